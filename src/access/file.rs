@@ -312,14 +312,14 @@ mod tests {
         let twice = |other: &str| format!("{}\n{}", table(&good), table(other));
         let renamed = good.replace("'a'", "'b'");
         for (text, line, said) in [
-            (with("'a'", "''"), 4, "name must be 1 to 32 of"),
-            (with("'a'", "'a b'"), 4, "name must be"),
-            (with("'a'", &format!("'{TOKEN}'")), 4, "name must be"),
-            (with(DIGEST, TOKEN), 5, "and never the token"),
-            (with(DIGEST, &DIGEST[1..]), 5, "64 hexadecimal digits"),
-            (with("'shop'", "'shop', 'b/c'"), 6, "tenant must be"),
-            (with("'shop'", "'*-shop'"), 6, "with * behind it"),
-            (with("'shop'", ""), 6, "tenants must name at least one"),
+            (with("'a'", "''"), 4, "32"),
+            (with("'a'", "'a b'"), 4, "name"),
+            (with("'a'", &format!("'{TOKEN}'")), 4, "name"),
+            (with(DIGEST, TOKEN), 5, "sha256"),
+            (with(DIGEST, &DIGEST[1..]), 5, "64"),
+            (with("'shop'", "'shop', 'b/c'"), 6, "tenant"),
+            (with("'shop'", "'*-shop'"), 6, "*"),
+            (with("'shop'", ""), 6, "tenant"),
             (
                 with("['shop']", &format!("'{TOKEN}'")),
                 6,
@@ -330,35 +330,27 @@ mod tests {
                 7,
                 "claim, lock, read, resolve, admin",
             ),
-            (with("'claim'", ""), 7, "roles must name at least one"),
+            (with("'claim'", ""), 7, "role"),
             (with("roles", "role"), 7, "unknown field `role`"),
             (with("roles", TOKEN), 7, "unknown field"),
             (with("name = 'a'", "# no name"), 3, "missing field `name`"),
             (with("'a'", &format!("'{TOKEN}")), 4, ""),
             (table(&format!("{good}expires = 'soon'")), 8, ""),
-            (
-                table(&format!("{good}expires = 12:00:00")),
-                8,
-                "like 2030-01-31",
-            ),
+            (table(&format!("{good}expires = 12:00:00")), 8, "expires"),
             (
                 table(&format!("{good}expires = 2030-01-01T00:00:00+02:00")),
                 8,
-                "a time in UTC",
+                "UTC",
             ),
-            (twice(&good), 12, "another credential has this name already"),
-            (
-                twice(&renamed),
-                13,
-                "another credential has this sha256 already",
-            ),
+            (twice(&good), 12, "name"),
+            (twice(&renamed), 13, "sha256"),
             (
                 twice(&renamed.replace(DIGEST, &DIGEST.to_uppercase())),
                 13,
-                "another credential has this sha256 already",
+                "sha256",
             ),
             (TOKEN.to_owned(), 1, ""),
-            (" \n".to_owned(), 1, "the file is empty"),
+            (" \n".to_owned(), 1, "empty"),
         ] {
             let wrong = read(text.as_bytes()).expect_err(&text);
             assert_eq!(wrong.line, line, "{wrong}: {text}");

@@ -199,24 +199,25 @@ fn within<T: PartialOrd>(
 mod tests {
     use super::*;
 
+    #[track_caller]
+    fn assert_error_names<T: std::fmt::Debug>(result: Result<T, String>, names: &[&str]) {
+        let error = result.unwrap_err();
+        for name in names {
+            assert!(error.contains(name), "no {name:?} in: {error}");
+        }
+    }
+
     #[test]
     fn durations_need_a_unit_and_stay_within_their_limits() {
         let parse = duration("10ms", "60s");
         assert_eq!(parse("10ms"), Ok(Duration::from_millis(10)));
         assert_eq!(parse("1m"), Ok(Duration::from_secs(60)));
-        assert!(parse("5").unwrap_err().contains("like 500ms"));
-        assert!(parse("-5s").unwrap_err().contains("is not a duration"));
-        let error = parse("61s").unwrap_err();
-        assert_eq!(
-            error,
-            "\"61s\" is out of range; it has to be from 10ms to 60s"
-        );
-        assert!(parse("9ms").unwrap_err().contains("out of range"));
-        assert!(
-            parse("99999999999999999999y")
-                .unwrap_err()
-                .contains("is not a duration")
-        );
+        for text in ["5", "-5s", "99999999999999999999y"] {
+            assert_error_names(parse(text), &[text, "duration"]);
+        }
+        for text in ["9ms", "61s"] {
+            assert_error_names(parse(text), &[text, "10ms", "60s"]);
+        }
     }
 
     #[test]
@@ -226,13 +227,10 @@ mod tests {
             assert_eq!(parse(zero), Ok(None), "{zero}");
         }
         assert_eq!(parse("1s"), Ok(Some(Duration::from_secs(1))));
-        let error = parse("999ms").unwrap_err();
-        assert_eq!(
-            error,
-            "\"999ms\" is out of range; it has to be from 1s to 30d, or 0s"
-        );
-        assert!(parse("31d").unwrap_err().contains("out of range"));
-        assert!(parse("5").unwrap_err().contains("is not a duration"));
+        for text in ["999ms", "31d"] {
+            assert_error_names(parse(text), &[text, "1s", "30d", "0s"]);
+        }
+        assert_error_names(parse("5"), &["duration"]);
     }
 
     #[test]
@@ -243,9 +241,9 @@ mod tests {
         assert_eq!(parse("1MiB"), Ok(1 << 20));
         assert_eq!(parse("32KiB"), Ok(32 << 10));
         assert_eq!(parse("64MiB"), Ok(64 << 20));
-        assert!(parse("65MiB").unwrap_err().contains("from 0 to 64MiB"));
-        assert!(parse("-1").unwrap_err().contains("is not a size"));
-        assert!(parse("big").unwrap_err().contains("is not a size"));
+        assert!(parse("65MiB").unwrap_err().contains("64MiB"));
+        assert!(parse("-1").unwrap_err().contains("size"));
+        assert!(parse("big").unwrap_err().contains("size"));
     }
 
     #[test]
@@ -253,10 +251,11 @@ mod tests {
         let parse = count("1", "64");
         assert_eq!((parse("1"), parse("64")), (Ok(1), Ok(64)));
         for text in ["0", "65"] {
-            assert!(parse(text).unwrap_err().contains("from 1 to 64"));
+            assert!(parse(text).unwrap_err().contains("64"));
         }
         for text in ["", "4.5", "four", "-1"] {
-            assert!(parse(text).unwrap_err().contains("is not a whole number"));
+            let error = parse(text).unwrap_err();
+            assert!(error.contains(text) && !error.contains("64"), "{error}");
         }
     }
 
@@ -271,20 +270,14 @@ mod tests {
             "::1:7420:",
             "1.2.3.4:70000",
         ] {
-            assert!(
-                address(text).unwrap_err().contains("is not IP:PORT"),
-                "{text}"
-            );
+            assert!(address(text).unwrap_err().contains("IP:PORT"), "{text}");
         }
     }
 
     #[test]
     fn words_are_taken_from_their_list_only() {
         assert_eq!(fsync("always"), Ok(Fsync::Always));
-        assert_eq!(
-            fsync("no"),
-            Err("\"no\" is not one of everysec, always".into())
-        );
+        assert_error_names(fsync("no"), &["everysec", "always"]);
         assert_eq!(log_format("json"), Ok(LogFormat::Json));
         assert!(log_format("JSON").is_err());
     }

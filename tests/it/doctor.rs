@@ -65,7 +65,15 @@ impl Diagnosis {
             .collect()
     }
 
-    /// Of one check: the level, and texts that finding and advice must have.
+    /// The `finding` or `advice` of a check.
+    #[track_caller]
+    fn text(&self, check: &str, field: &str) -> &str {
+        let found = self.checks().find(|said| said["check"] == check);
+        let text = found.and_then(|said| said[field].as_str());
+        text.unwrap_or_else(|| panic!("no {field} for {check}: {:#}", self.said))
+    }
+
+    /// Asserts a check's level and an identifier in its finding and in its advice; "" matches any text.
     #[track_caller]
     fn says(&self, check: &str, level: &str, finding: &str, advice: &str) -> &Self {
         let is_it = |said: &&Value| {

@@ -80,14 +80,14 @@ async fn calls_go_on_after_the_server_alone_was_killed() {
 #[tokio::test]
 async fn a_folder_that_another_program_uses_is_refused() {
     let folder = DataFolder::new();
-    let _first = start(&folder).await;
+    let first = start(&folder).await;
 
     let second = serve_to_its_end(&folder, &path()).await;
 
     assert_eq!(second.status.code(), Some(1));
     let said = String::from_utf8(second.stderr).expect("it prints UTF-8");
     assert!(
-        said.contains("is used by another claimlock") && said.contains("--data-dir"),
+        said.contains(&first.pid().to_string()) && said.contains("--data-dir"),
         "{said}"
     );
 }

@@ -100,7 +100,7 @@ fn over(quota: &str, status: &Status) -> Duration {
         (told.code, told.reason.as_str()),
         (Code::ResourceExhausted, "QUOTA_EXCEEDED")
     );
-    assert!(status.message().ends_with(quota), "{status:?}");
+    assert!(status.message().contains(quota), "{status:?}");
     told.retry_after.expect("a RetryInfo")
 }
 

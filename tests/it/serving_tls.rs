@@ -50,14 +50,7 @@ fn is_refused(ran: &Ran, why: &str) {
 #[track_caller]
 fn is_refused_for_its_certificate(ran: &Ran) {
     let alert = ran.stderr.contains("received fatal alert");
-    is_refused(
-        ran,
-        if alert {
-            "alert"
-        } else {
-            "another certificate"
-        },
-    );
+    is_refused(ran, if alert { "alert" } else { "certificate" });
 }
 
 #[tokio::test]
@@ -72,14 +65,11 @@ async fn callers_reach_a_service_by_tls_and_are_told_where_they_speak_otherwise_
         &health("https", secure, strange.path(), &[]).await,
         "certificate",
     );
-    is_refused(
-        &health("http", secure, ours.path(), &[]).await,
-        "this port speaks TLS: write https://",
-    );
+    is_refused(&health("http", secure, ours.path(), &[]).await, "https://");
     let plain = Service::start(&redis).await;
     is_refused(
         &health("https", plain.grpc, ours.path(), &[]).await,
-        "speaks no TLS: write http://",
+        "http://",
     );
 }
 
@@ -179,17 +169,17 @@ async fn a_service_does_not_start_with_files_that_do_not_make_a_certificate() {
     let good = file(ours, "server.pem");
     let key = file(ours, "server.key");
     let missing = file(ours, "missing");
-    for (certificate, key, clients, why) in [
-        (&missing, &key, &good, "missing cannot be read"),
-        (&key, &key, &good, "server.key: there is no certificate"),
-        (&good, &good, &good, "server.pem: there is no key"),
+    for (certificate, key, clients, names) in [
+        (&missing, &key, &good, ["missing", "os error 2"]),
+        (&key, &key, &good, ["tls-cert-file", "server.key"]),
+        (&good, &good, &good, ["tls-key-file", "server.pem"]),
         (
             &good,
             &file(others, "server.key"),
             &good,
-            "server.key: it is not the key of the certificate in ",
+            ["server.key", "server.pem"],
         ),
-        (&good, &key, &key, "server.key: there is no certificate"),
+        (&good, &key, &key, ["tls-client-ca-file", "server.key"]),
     ] {
         let flags = [
             "--tls-cert-file",
@@ -203,7 +193,9 @@ async fn a_service_does_not_start_with_files_that_do_not_make_a_certificate() {
             "serve --grpc-addr 127.0.0.1:0 --http-addr 127.0.0.1:0 --redis-url redis://127.0.0.1:1";
         let ran = shell.run(line, &flags).await;
         assert_eq!((ran.code, ran.stdout.as_str()), (2, ""), "{ran:?}");
-        assert!(ran.stderr.contains(why), "{why}: {ran:?}");
+        for name in names {
+            assert!(ran.stderr.contains(name), "{name}: {ran:?}");
+        }
     }
 }
 
@@ -275,8 +267,8 @@ async fn the_certificates_of_the_documentation_are_good_for_both_sides() {
 async fn the_doctor_looks_at_the_certificate() {
     let redis = RedisServer::start().await;
     for (certificates, level, finding) in [
-        (certificates(), "ok", "is good for"),
-        (expired_certificates(), "fail", "has expired on 2020-01-01"),
+        (certificates(), "ok", "server.pem"),
+        (expired_certificates(), "fail", "2020-01-01"),
     ] {
         let folder = certificates.path();
         let service = Service::with(&redis, speaking_tls(folder, None)).await;

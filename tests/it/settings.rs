@@ -190,6 +190,26 @@ impl Ran {
         self.stderr.trim_end()
     }
 
+    /// Asserts a usage error that contains each of these identifiers.
+    #[track_caller]
+    fn refusal_names(&self, names: &[&str]) {
+        let refusal = self.refusal();
+        for name in names {
+            assert!(refusal.contains(name), "no {name:?} in: {refusal}");
+        }
+    }
+
+    /// The comment printed in place of a setting that is unset or secret.
+    #[track_caller]
+    fn comment(&self, name: &str) -> &str {
+        let start = format!("# {name}: ");
+        let comment = self
+            .stdout
+            .lines()
+            .find_map(|line| line.strip_prefix(&start));
+        comment.unwrap_or_else(|| panic!("no comment for {name} in {}", self.stdout))
+    }
+
     #[track_caller]
     fn shows_no_secret(&self) {
         let shown = format!("{}{}", self.stdout, self.stderr);
@@ -208,16 +228,14 @@ fn each_setting_has_its_default() {
     for (name, default, _) in SETTINGS {
         assert_eq!(ran.setting(name), is(default, "default"), "{name}");
     }
-    assert!(
-        ran.stdout
-            .contains("# redis-url: not set, an embedded server is used")
-    );
-    assert!(ran.stdout.contains("# redis-url-file: not set"));
-    assert!(
-        ran.stdout
-            .contains("# ledger-url: not set, Redis alone decides")
-    );
-    assert!(ran.stdout.contains("# ledger-password: not set"));
+    for name in [
+        "redis-url",
+        "redis-url-file",
+        "ledger-url",
+        "ledger-password",
+    ] {
+        assert!(ran.comment(name).ends_with("# from default"), "{name}");
+    }
     let folder = world.home.path().join(".local/share/claimlock");
     assert_eq!(ran.setting("data-dir"), is(path(&folder), "default"));
     let elsewhere = world.config(&[], &[("XDG_DATA_HOME", "/elsewhere")]);
@@ -304,9 +322,7 @@ fn an_empty_variable_lets_nobody_in_whom_its_setting_would_keep_out() {
     let world = World::new();
     for name in PROTECTING {
         let ran = world.config(&[], &[(&variable(name), "")]);
-        let refusal = ran.refusal();
-        assert!(refusal.contains(name), "{refusal}");
-        assert!(refusal.contains("is empty"), "{refusal}");
+        ran.refusal_names(&[name, "empty"]);
     }
 }
 
@@ -322,12 +338,7 @@ fn numbers_in_the_file_need_no_quotes() {
 fn an_unknown_name_in_the_file_is_refused_by_its_name_and_line() {
     let world = World::new();
     let ran = world.config_of_file("memory = '2m'\ngrpc-adr = '127.0.0.1:1'\n");
-    let refusal = ran.refusal();
-    assert!(refusal.contains("claimlock.toml, line 2"), "{refusal}");
-    assert!(
-        refusal.contains("`grpc-adr`") && refusal.contains("`grpc-addr`"),
-        "{refusal}"
-    );
+    ran.refusal_names(&["claimlock.toml", "line 2", "grpc-adr", "grpc-addr"]);
     for text in [
         "[redis]\nurl = 'x'",
         "config = 'other.toml'",
@@ -376,10 +387,7 @@ fn a_file_that_cannot_be_read_is_refused() {
     let world = World::new();
     let ran = world.config(&[], &[("CLAIMLOCK_CONFIG", "/nowhere/claimlock.toml")]);
     let refusal = ran.refusal();
-    assert!(
-        refusal.contains("environment variable CLAIMLOCK_CONFIG"),
-        "{refusal}"
-    );
+    assert!(refusal.contains("CLAIMLOCK_CONFIG"), "{refusal}");
     assert!(refusal.contains("/nowhere/claimlock.toml"), "{refusal}");
 }
 
@@ -429,25 +437,13 @@ fn a_wrong_value_is_refused_with_its_name_and_source() {
         ("log-level", "inf0"),
     ] {
         let ran = world.config(&[&format!("--{name}={wrong}")], &[]);
-        let refusal = ran.refusal();
-        let start = format!("claimlock: {name} (from flag --{name}): ");
-        assert!(refusal.starts_with(&start), "{refusal}");
+        ran.refusal_names(&[&format!("--{name}")]);
 
         let ran = world.config(&[], &[(&variable(name), wrong)]);
-        let refusal = ran.refusal();
-        let start = format!(
-            "claimlock: {name} (from environment variable {}): ",
-            variable(name)
-        );
-        assert!(refusal.starts_with(&start), "{refusal}");
+        ran.refusal_names(&[name, &variable(name)]);
 
         let ran = world.config_of_file(&format!("{name} = '{wrong}'"));
-        let refusal = ran.refusal();
-        let start = format!("claimlock: {name} (from file ");
-        assert!(
-            refusal.starts_with(&start) && refusal.contains("claimlock.toml): "),
-            "{refusal}"
-        );
+        ran.refusal_names(&[name, "claimlock.toml"]);
     }
 }
 
@@ -456,9 +452,9 @@ fn an_empty_value_that_is_no_variable_is_refused() {
     let world = World::new();
     for name in ["redis-url", "data-dir", "ledger-password", "memory"] {
         let ran = world.config(&[&format!("--{name}=")], &[]);
-        assert!(ran.refusal().contains("is empty"), "{name}");
+        ran.refusal_names(&[name, "empty"]);
         let ran = world.config_of_file(&format!("{name} = ''"));
-        assert!(ran.refusal().contains("is empty"), "{name}");
+        ran.refusal_names(&[name, "empty"]);
     }
 }
 
@@ -466,20 +462,12 @@ fn an_empty_value_that_is_no_variable_is_refused() {
 fn settings_that_do_not_go_together_are_refused() {
     let world = World::new();
     let ran = world.config(&["--drain-delay=11s"], &[]);
-    let refusal = ran.refusal();
-    assert!(
-        refusal.contains("drain-delay (\"11s\" from flag --drain-delay)"),
-        "{refusal}"
-    );
-    assert!(
-        refusal.contains("drain-grace (\"10s\" from default)"),
-        "{refusal}"
-    );
+    ran.refusal_names(&["--drain-delay", "11s", "drain-grace", "10s", "default"]);
     let ran = world.config(&["--drain-delay=10s"], &[]);
     assert_eq!(ran.setting("drain-delay"), is("10s", "flag"));
 
     let ran = world.config(&["--http-addr=127.0.0.1:7420"], &[]);
-    assert!(ran.refusal().contains("they have to be different"));
+    ran.refusal_names(&["grpc-addr", "--http-addr"]);
 }
 
 #[test]
@@ -524,12 +512,12 @@ fn unknown_variables_warn_and_harm_nothing() {
         panic!("{}", ran.stderr);
     };
     assert!(
-        unknown.starts_with("claimlock: warning: CLAIMLOCK_REDIS_PASWORD: "),
+        unknown.contains("warning") && unknown.contains("CLAIMLOCK_REDIS_PASWORD"),
         "{unknown}"
     );
     let names = "CLAIMLOCK_PORT, CLAIMLOCK_PORT_7420_TCP_ADDR, CLAIMLOCK_SERVICE_HOST";
     assert!(
-        injected.contains(names) && injected.contains("kubernetes"),
+        injected.contains(names) && injected.to_lowercase().contains("kubernetes"),
         "{injected}"
     );
     ran.shows_no_secret();

@@ -59,7 +59,9 @@ async fn serve(redis_url: &str, flags: &[String]) -> Program {
 async fn why_it_is_away(program: &Program) -> String {
     let line = eventually("the log to say why", async || {
         let log = program.log();
-        let line = log.lines().find(|line| line.contains("does not answer"))?;
+        let line = log
+            .lines()
+            .find(|line| line.contains("WARN claimlock::store"))?;
         Some(line.to_owned())
     })
     .await;
@@ -109,15 +111,9 @@ async fn the_log_says_which_side_is_not_trusted_and_callers_are_not_told() {
         authority_and_identity(others.path())[1..].to_vec(),
     ];
     for (flags, why) in [
-        (
-            authority_and_identity(others.path()),
-            "redis is not trusted (redis-ca-file)",
-        ),
-        (
-            authority(theirs.path()),
-            "does not take the client certificate",
-        ),
-        (mixed.concat(), "does not take the client certificate"),
+        (authority_and_identity(others.path()), "redis-ca-file"),
+        (authority(theirs.path()), "redis-cert-file"),
+        (mixed.concat(), "redis-cert-file"),
     ] {
         let program = serve(&redis.tls_url(), &flags).await;
         let line = why_it_is_away(&program).await;

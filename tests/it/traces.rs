@@ -20,6 +20,8 @@ use tonic::Request;
 const TRACE: &str = "0af7651916cd43dd8448eb211c80319c";
 const SPAN: &str = "b7ad6b7169203331";
 const CLAIM: &str = "claimlock.v1.CoordinationService/Claim";
+/// Level and target of the log line for a failed export.
+const EXPORT_FAILED: &str = "WARN claimlock::trace";
 
 /// In the trace of its caller, which keeps it or does not.
 fn traced<T>(message: T, flags: &str) -> Request<T> {
@@ -159,10 +161,7 @@ async fn a_collector_behind_tls_is_trusted_by_its_authority_alone() {
                 continue;
             }
             eventually("the export to fail", async || {
-                program
-                    .log()
-                    .contains("spans cannot be exported")
-                    .then_some(())
+                program.log().contains(EXPORT_FAILED).then_some(())
             })
             .await;
             assert_eq!(collector.spans().len(), 0);
@@ -481,8 +480,7 @@ async fn a_collector_that_is_away_holds_up_neither_calls_nor_the_end_and_is_one_
             let mut client = program.coordination().await;
             let started = Instant::now();
             let mut calls = 0;
-            let lost = "spans cannot be exported";
-            while calls < 200 || !program.log().contains(lost) {
+            while calls < 200 || !program.log().contains(EXPORT_FAILED) {
                 client.claim(claim("k", "a")).await.expect("a claim");
                 calls += 1;
                 assert!(
@@ -493,6 +491,8 @@ async fn a_collector_that_is_away_holds_up_neither_calls_nor_the_end_and_is_one_
             }
             let per_call = started.elapsed() / calls;
             assert!(per_call < Duration::from_millis(100), "{per_call:?}");
+            let log = program.log();
+            assert_eq!(log.matches(EXPORT_FAILED).count(), 1, "{log}");
             let asked = Instant::now();
             program.signal(Signal::SIGTERM);
             assert!(program.ends().await.success());
@@ -502,7 +502,6 @@ async fn a_collector_that_is_away_holds_up_neither_calls_nor_the_end_and_is_one_
                 asked.elapsed()
             );
             let log = program.log();
-            assert_eq!(log.matches(lost).count(), 1, "{log}");
             let about_spans = log.lines().filter(|line| line.contains("span")).count();
             assert!(about_spans <= 2, "{log}");
         }

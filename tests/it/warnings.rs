@@ -31,7 +31,7 @@ async fn warned_of_as(
     let program = Program::serve(&url(&redis), &["--store-timeout", "30s"]).await;
     program.is_ready().await;
     let log = eventually("the log to say that redis answers", async || {
-        Some(program.log()).filter(|log| log.contains("redis answers"))
+        Some(program.log()).filter(|log| log.contains("INFO claimlock::store"))
     })
     .await;
     log.lines()
@@ -44,7 +44,7 @@ async fn warned_of_as(
 async fn a_redis_that_may_evict_keys_is_warned_of() {
     let warnings = warned_of(true, &["--maxmemory-policy", "allkeys-lru"]).await;
     assert_eq!(warnings.len(), 1, "{warnings:?}");
-    assert!(warnings[0].contains("may evict keys"), "{warnings:?}");
+    assert!(warnings[0].contains("allkeys-lru"), "{warnings:?}");
     assert!(warnings[0].contains("noeviction"), "{warnings:?}");
 }
 
@@ -52,14 +52,15 @@ async fn a_redis_that_may_evict_keys_is_warned_of() {
 async fn a_redis_that_persists_nothing_is_warned_of() {
     let warnings = warned_of(false, &[]).await;
     assert_eq!(warnings.len(), 1, "{warnings:?}");
-    assert!(warnings[0].contains("persists nothing"), "{warnings:?}");
+    assert!(warnings[0].contains("appendonly"), "{warnings:?}");
+    assert!(!warnings[0].contains("snapshot"), "{warnings:?}");
 }
 
 #[tokio::test]
 async fn a_redis_that_persists_by_snapshots_alone_is_warned_of() {
     let warnings = warned_of(false, &["--save", "3600 1"]).await;
     assert_eq!(warnings.len(), 1, "{warnings:?}");
-    assert!(warnings[0].contains("snapshots alone"), "{warnings:?}");
+    assert!(warnings[0].contains("3600 1"), "{warnings:?}");
 }
 
 /// With the least rights, that is.
@@ -67,10 +68,7 @@ async fn a_redis_that_persists_by_snapshots_alone_is_warned_of() {
 async fn a_redis_whose_settings_cannot_be_read_is_served_with_a_warning() {
     let warnings = warned_of_as(RedisServer::url, true, &[]).await;
     assert_eq!(warnings.len(), 1, "{warnings:?}");
-    assert!(
-        warnings[0].contains("does not let CONFIG be read"),
-        "{warnings:?}"
-    );
+    assert!(warnings[0].contains("CONFIG"), "{warnings:?}");
 }
 
 #[tokio::test]
@@ -126,7 +124,7 @@ async fn a_missing_or_wrong_password_is_told_once_and_not_once_for_each_script()
             let log = program.log();
             let line = log
                 .lines()
-                .find(|line| line.contains("redis does not answer"))?;
+                .find(|line| line.contains("WARN claimlock::store"))?;
             Some(line.to_owned())
         })
         .await;
@@ -141,7 +139,7 @@ async fn a_redis_that_is_away_at_the_start_is_named_with_the_reason() {
         let log = program.log();
         let line = log
             .lines()
-            .find(|line| line.contains("redis does not answer"))?;
+            .find(|line| line.contains("WARN claimlock::store"))?;
         line.contains("refused").then_some(())
     })
     .await;

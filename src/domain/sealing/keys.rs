@@ -134,23 +134,20 @@ mod tests {
     #[test]
     fn what_is_wrong_with_a_file_is_said_by_its_line_and_without_its_text() {
         for (text, said) in [
-            (String::new(), "no key"),
-            ("# a\nplain\n".to_owned(), "no key"),
-            (ONE.to_owned(), "line 1: write an id"),
-            (format!("\na {ONE} b"), "line 2: write an id"),
-            (format!("{ONE} a"), "line 1: the id"),
-            (format!("a {}", &ONE[..42]), "line 1: the key must be 32"),
-            (format!("a {ONE}{OTHER}"), "line 1: the key must be 32"),
-            (format!("a {ONE}\na {OTHER}"), "line 2 has the id of line 1"),
-            (
-                format!("a {ONE}\n#\nb {ONE}"),
-                "line 3 has the key of line 1",
-            ),
-            (format!("a {ONE}\nplain"), "line 2: plain can only"),
-            (format!("plain\nplain\na {ONE}"), "line 2: plain can only"),
+            (String::new(), &["key"][..]),
+            ("# a\nplain\n".to_owned(), &["key"]),
+            (ONE.to_owned(), &["line 1"]),
+            (format!("\na {ONE} b"), &["line 2"]),
+            (format!("{ONE} a"), &["line 1", "id"]),
+            (format!("a {}", &ONE[..42]), &["line 1", "32"]),
+            (format!("a {ONE}{OTHER}"), &["line 1", "32"]),
+            (format!("a {ONE}\na {OTHER}"), &["line 2", "id", "line 1"]),
+            (format!("a {ONE}\n#\nb {ONE}"), &["line 3", "key", "line 1"]),
+            (format!("a {ONE}\nplain"), &["line 2", "plain"]),
+            (format!("plain\nplain\na {ONE}"), &["line 2", "plain"]),
         ] {
-            let error = parse(&text).expect_err(said);
-            assert!(error.contains(said), "{error}");
+            let error = parse(&text).expect_err(&text);
+            assert!(said.iter().all(|part| error.contains(part)), "{error}");
             assert!(!error.contains(&ONE[..8]), "{error}");
         }
     }

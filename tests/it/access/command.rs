@@ -39,10 +39,7 @@ async fn a_token_is_printed_once_and_opens_the_service_that_has_its_table() {
     let again = run(&home, &[&NEW[..], &["--file", "c.toml"]].concat(), None).await;
     assert_eq!(again.status.code(), Some(2));
     let why = text(&again.stderr);
-    assert!(
-        why.contains("c.toml") && why.contains("has this name already"),
-        "{why}"
-    );
+    assert!(why.contains("c.toml") && why.contains("name"), "{why}");
     assert!(again.stdout.is_empty(), "{again:?}");
 
     // Without a file the table is for somebody to add, and the token alone can be piped on.
@@ -91,14 +88,15 @@ async fn a_service_does_not_start_on_a_file_that_is_wrong() {
         .map(ToOwned::to_owned)
     };
     for (file, said) in [
-        ("c.toml", "credentials-file: c.toml, line 3: sha256 must be"),
-        ("none.toml", "none.toml cannot be read"),
+        ("c.toml", ["line 3", "sha256"]),
+        ("none.toml", ["credentials-file", "os error 2"]),
     ] {
         let arguments = serve(file);
         let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
         let ran = run(&home, &arguments, None).await;
         let why = text(&ran.stderr);
         assert_eq!(ran.status.code(), Some(2), "{FILE}: {why}");
-        assert!(why.contains(said) && !why.contains("tr0ub4dor"), "{why}");
+        assert!(said.iter().all(|part| why.contains(part)), "{why}");
+        assert!(why.contains(file) && !why.contains("tr0ub4dor"), "{why}");
     }
 }

@@ -65,6 +65,6 @@ async fn a_service_that_lets_everybody_in_says_so_once() {
     let all = logs.all();
     let said = all
         .iter()
-        .filter(|line| line.to_string().contains("is let in"));
+        .filter(|line| line.to_string().contains("credentials-file"));
     assert_eq!(said.count(), 1, "{all:#?}");
 }

@@ -219,15 +219,15 @@ async fn a_file_that_is_wrong_changes_nothing_and_is_told_of_once() {
     let service = Service::with(&redis, file.settings()).await;
     let mut clients = Clients::of(&service).await;
     clients.token = Some(token_of("good"));
-    let said = |text: &str| {
+    let errors = || {
         let all = logs.of("claimlock::access::gate").into_iter();
-        let said = all.filter(|line| line["message"].as_str().is_some_and(|m| m.contains(text)));
-        said.collect::<Vec<_>>()
+        all.filter(|line| line["level"] == "ERROR")
+            .collect::<Vec<_>>()
     };
     let secret = token_of("next");
     file.write(&format!("{good}\n[[credential]]\nname = 'next'\nsha256 = '{secret}'\ntenants = ['shop']\nroles = ['lock']\n"));
     eventually("the file to be refused", async || {
-        (!said("stay as they were").is_empty()).then_some(())
+        (!errors().is_empty()).then_some(())
     })
     .await;
     clients
@@ -241,13 +241,12 @@ async fn a_file_that_is_wrong_changes_nothing_and_is_told_of_once() {
         clients.ask(claim("k", "a")).await.ok()
     })
     .await;
-    let refusals = said("stay as they were");
+    let refusals = errors();
     assert_eq!(refusals.len(), 1, "{refusals:?}");
     let error = refusals[0]["error"].as_str().expect("it says why");
-    assert!(
-        error.contains("credentials.toml, line 9: sha256 must be"),
-        "{error}"
-    );
+    for part in ["credentials.toml", "line 9", "sha256"] {
+        assert!(error.contains(part), "{error}");
+    }
     for line in logs.all() {
         assert!(!line.to_string().contains(&secret), "{line}");
     }

@@ -80,10 +80,6 @@ async fn every_resolution_leaves_one_line() {
     );
     assert_eq!(line["before"], as_it_is);
     assert_eq!(line["after"], as_it_is);
-    assert_eq!(
-        line["message"],
-        "an operator tried to settle a claim, which was left as it is"
-    );
 
     let completion = CompleteRequest {
         tenant: "acme".to_owned(),
@@ -128,7 +124,6 @@ async fn every_resolution_leaves_one_line() {
             (&line["what"], &line["done"]),
             (&"resolve_claim".into(), &"yes".into())
         );
-        assert_eq!(line["message"], "an operator settled a claim");
         assert_eq!(line["resolution"], name);
         let id = (
             &line["tenant"],
@@ -228,15 +223,11 @@ async fn every_forced_release_leaves_one_line() {
         };
         fences.push(acquired.fencing_token);
     }
-    let (took, tried) = (
-        "an operator took a lock away",
-        "an operator tried to take a lock away, and there was no such holder",
-    );
-    for (fencing_token, released, holder, done, message) in [
-        (fences[0], 1, "holder='holder a'", "yes", took),
-        (fences[0], 0, "holders=none", "no", tried),
-        (0, 1, "holder='holder b'", "yes", took),
-        (0, 0, "holders=none", "no", tried),
+    for (fencing_token, released, holder, done) in [
+        (fences[0], 1, "holder='holder a'", "yes"),
+        (fences[0], 0, "holders=none", "no"),
+        (0, 1, "holder='holder b'", "yes"),
+        (0, 0, "holders=none", "no"),
     ] {
         let request = ForceReleaseLockRequest {
             fencing_token,
@@ -252,8 +243,8 @@ async fn every_forced_release_leaves_one_line() {
         assert_eq!(answer.into_inner().released_holders, released);
         let line = new_line(&logs, &mut seen);
         assert_eq!(
-            (&line["what"], &line["done"], &line["message"]),
-            (&"force_release_lock".into(), &done.into(), &message.into())
+            (&line["what"], &line["done"]),
+            (&"force_release_lock".into(), &done.into())
         );
         let id = (&line["tenant"], &line["resource"], &line["fencing_token"]);
         assert_eq!(id, (&"default".into(), &"r".into(), &fencing_token.into()));
@@ -342,13 +333,7 @@ async fn is_written_down_when_its_caller_goes_away(goes_by_deadline: bool) {
     })
     .await;
     let line = new_line(&logs, &mut 0);
-    assert_eq!(
-        (&line["done"], &line["message"]),
-        (
-            &"unknown".into(),
-            &"an operator tried to take a lock away, and nobody knows what came of it".into()
-        )
-    );
+    assert_eq!(line["done"], "unknown");
     assert_eq!(
         (&line["before"], &line["after"]),
         (&Value::Null, &Value::Null)

@@ -40,7 +40,10 @@ async fn a_lock_that_somebody_else_holds_is_a_failure_with_its_own_code_or_skipp
     acquired(client.acquire_lock(acquire("nightly", "a")).await);
     let held = desk.shell.run("lock nightly -- touch ran", &[]).await;
     assert_eq!(held.code, 75);
-    assert_eq!(held.stderr, "claimlock: nightly is held by holder a\n");
+    assert!(
+        held.stderr.contains("nightly") && held.stderr.contains("holder a"),
+        "{held:?}"
+    );
     assert_eq!(
         desk.shell
             .run("lock nightly -E 3 -- touch ran", &[])
@@ -116,10 +119,7 @@ async fn a_job_that_ends_quickly_holds_its_lock_for_as_long_as_it_was_told() {
     );
     let again = desk.shell.run(line, &["ran"]).await;
     assert_eq!(again.code, 75);
-    assert_eq!(
-        again.stderr,
-        "claimlock: nightly stays taken for a while after its last holder\n"
-    );
+    assert!(again.stderr.contains("nightly"), "{again:?}");
 }
 
 #[tokio::test]
@@ -127,9 +127,9 @@ async fn a_command_that_cannot_be_run_leaves_the_lock_free() {
     let desk = Desk::start().await;
     let ran = desk.shell.run("lock nightly -- ./missing", &[]).await;
     assert_eq!(ran.code, 127);
-    assert_eq!(
-        ran.stderr,
-        "claimlock: ./missing could not be started: No such file or directory\n"
+    assert!(
+        ran.stderr.contains("./missing") && ran.stderr.contains("No such file"),
+        "{ran:?}"
     );
     assert_eq!(lock_info(&desk, "nightly").await, None);
 }

@@ -7,8 +7,6 @@ use nix::unistd::Pid;
 #[tokio::test]
 async fn what_a_command_left_behind_is_not_waited_for_even_if_it_prints_for_ever() {
     let desk = Desk::start().await;
-    let too_much =
-        "claimlock: the command printed more than 1048576 bytes: stored without its output\n";
     // Too much is printed before the command ends, as a busy machine may have no time for it afterwards.
     for (key, printing, ends_after, warning) in [
         ("slowly", "while :; do echo more; sleep 0.05; done", ":", ""),
@@ -16,7 +14,7 @@ async fn what_a_command_left_behind_is_not_waited_for_even_if_it_prints_for_ever
             "quickly",
             "head -c 1048577 /dev/zero; : > printed; exec yes more",
             "while [ ! -e printed ]; do sleep 0.05; done",
-            too_much,
+            "1048576",
         ),
     ] {
         let script = format!("sh -c '{printing}' & echo $! > left-{key}; {ends_after}");
@@ -26,7 +24,9 @@ async fn what_a_command_left_behind_is_not_waited_for_even_if_it_prints_for_ever
                 .through("sh", &["-c", "exec \"$0\" \"$@\" > /dev/null"], &line);
         command.arg(script);
         let ran = run(command).await;
-        assert_eq!((ran.code, ran.stderr.as_str()), (0, warning), "{key}");
+        assert_eq!(ran.code, 0, "{ran:?}");
+        assert_eq!(ran.stderr.is_empty(), warning.is_empty(), "{ran:?}");
+        assert!(ran.stderr.contains(warning), "{ran:?}");
         let left = desk.shell.written(&format!("left-{key}")).await;
         let left = Pid::from_raw(left.trim().parse().expect("a process"));
         // Nobody reads what it prints any more, which ends it by itself.

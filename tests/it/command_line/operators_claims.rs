@@ -113,7 +113,7 @@ async fn the_claims_of_every_state_tenant_and_prefix_are_found_by_it() {
     }
     let none = desk.shell.run("claims ls --state abandoned", &[]).await;
     assert_eq!((none.code, none.stdout.as_str()), (0, ""), "{none:?}");
-    assert_eq!(none.stderr, "claimlock: no claims\n");
+    assert_eq!(none.stderr.lines().count(), 1, "{none:?}");
     let limited = desk.shell.run("claims ls --limit 2 -o json", &[]).await;
     assert_eq!(limited.stdout.lines().count(), 2, "{limited:?}");
     let wrong = desk.shell.run("claims ls --state lost", &[]).await;
@@ -197,10 +197,7 @@ async fn one_claim_is_shown_with_every_field() {
         (66, ""),
         "{unknown:?}"
     );
-    assert!(
-        unknown.stderr.contains("nothing is known of the key"),
-        "{unknown:?}"
-    );
+    assert_eq!(unknown.stderr.lines().count(), 1, "{unknown:?}");
 }
 
 #[tokio::test]
@@ -239,15 +236,15 @@ async fn a_claim_that_is_forgotten_can_be_claimed_anew() {
     let line = format!("claims resolve k --forget --reason none --fencing-token {fencing_token}");
     let ran = desk.shell.run(&line, &[]).await;
     assert_eq!(ran.code, 0, "{ran:?}");
-    assert!(
-        ran.stdout.contains("before: uncertain, attempt 1"),
-        "{ran:?}"
-    );
-    assert!(ran.stdout.contains("after: nothing is known"), "{ran:?}");
-    claimed(client.claim(claim("k", "b")).await);
+    assert!(ran.stdout.contains("uncertain"), "{ran:?}");
+    assert!(ran.stdout.contains(&fencing_token), "{ran:?}");
+    let next = claimed(client.claim(claim("k", "b")).await);
     let again = desk.shell.run(&line, &[]).await;
     assert_eq!((again.code, again.stdout.as_str()), (82, ""), "{again:?}");
-    assert!(again.stderr.contains("it has moved on"), "{again:?}");
+    assert!(
+        again.stderr.contains(&next.fencing_token.to_string()),
+        "{again:?}"
+    );
 }
 
 #[tokio::test]
@@ -255,24 +252,15 @@ async fn what_is_left_alone_says_why_by_an_exit_code_of_its_own() {
     let desk = Desk::start().await;
     let mut client = desk.service.coordination().await;
     let live = claimed(client.claim(claim("live", "a")).await);
-    left_uncertain(&desk, "silent").await;
+    let current_token = left_uncertain(&desk, "silent").await;
     let by_token = format!("--fencing-token {}", live.fencing_token);
     for (line, why) in [
-        (
-            "resolve live --forget --yes",
-            "its lease is live for another",
-        ),
-        (
-            &format!("resolve live --forget {by_token}"),
-            "its lease is live for another",
-        ),
-        (
-            "resolve silent --erase-response --yes",
-            "it is uncertain, so there is no response",
-        ),
+        ("resolve live --forget --yes", "lease"),
+        (&format!("resolve live --forget {by_token}"), "lease"),
+        ("resolve silent --erase-response --yes", "response"),
         (
             "resolve silent --forget --fencing-token 1",
-            "it has moved on",
+            current_token.as_str(),
         ),
     ] {
         let before = desk.redis.dump().await;

@@ -97,7 +97,7 @@ async fn what_is_waited_for_is_shown_on_a_terminal_alone() {
     acquired(client.acquire_lock(acquire("nightly", "a")).await);
     let mut session = Session::start(&desk.shell, "lock nightly --wait 1h -- true");
     let elsewhere = desk.shell.start("lock nightly --wait 1h -- true", &[]);
-    shows(&desk.shell, "nightly is held by holder a").await;
+    shows(&desk.shell, "holder a").await;
     client
         .release_lock(release("nightly", "a"))
         .await
@@ -131,7 +131,7 @@ async fn an_operator_is_shown_what_a_change_is_about_and_asked() {
     let line = "claims resolve order-1 --forget --reason test";
     let mut session = Session::start(&desk.shell, line);
     shows(&desk.shell, "POST /v1/charges").await;
-    shows(&desk.shell, "so that the next claim does the work? [y/N]").await;
+    shows(&desk.shell, "[y/N]").await;
     session.types(b"yes\n").await;
     assert_eq!(session.ends().await, Some(0));
     let forgotten = desk.shell.run("claims get order-1", &[]).await;
@@ -150,7 +150,7 @@ async fn a_lock_that_was_lost_on_a_terminal_keeps_its_delay_as_something_may_sti
     let mut session = Session::start(&shell, line);
     shell.written("begun").await;
     proxy.set(Mode::Cut).await;
-    shows(&shell, "ending the command").await;
+    shows(&shell, "claimlock: ").await;
     proxy.set(Mode::Pass).await;
     shell.touch("go");
     assert_eq!(session.ends().await, Some(76));

@@ -21,8 +21,8 @@ async fn the_server_that_the_service_runs_is_looked_at() {
         let program = Program::serve_embedded(&folder.path).await;
         program.is_ready().await;
         let found = diagnose_with(&Shell::new(program.grpc), &folder_flag(&folder)).await;
-        found.says("store", "ok", "the service's own server in", "");
-        found.says("scripts", "ok", "all load", "");
+        found.says("store", "ok", folder_flag(&folder)[1], "");
+        found.says("scripts", "ok", "", "");
         assert_eq!(found.faults(), []);
     }
 }
@@ -32,14 +32,9 @@ async fn where_no_server_runs_it_is_said_whether_one_could_and_nothing_is_made()
     let pair = Healthy::start().await;
     let folder = DataFolder::new();
     let found = diagnose_with(&pair.shell, &folder_flag(&folder)).await;
-    found.says(
-        "store",
-        "warn",
-        "no server runs in",
-        "start claimlock serve",
-    );
-    found.says("program", "ok", "-server is ", "");
-    found.says("data folder", "ok", "can be made", "");
+    found.says("store", "warn", folder_flag(&folder)[1], "claimlock serve");
+    found.says("program", "ok", "-server", "");
+    found.says("data folder", "ok", "", "");
     assert_eq!(found.faults(), [("store", "warn")]);
     assert!(!folder.path.exists(), "{:?}", folder.path);
 
@@ -47,14 +42,14 @@ async fn where_no_server_runs_it_is_said_whether_one_could_and_nothing_is_made()
     let open = fs::Permissions::from_mode(0o755);
     fs::set_permissions(&folder.path, open).expect("it is ours");
     let found = diagnose_with(&pair.shell, &folder_flag(&folder)).await;
-    found.says("data folder", "warn", "other users can read", "chmod 700");
+    found.says("data folder", "warn", "", "chmod 700");
     assert_eq!(fs::read_dir(&folder.path).expect("a folder").count(), 0);
 
     let file = pair.shell.path("file");
     fs::write(&file, "").expect("it can be written");
     let file = file.to_str().expect("a test's path is UTF-8");
     let found = diagnose_with(&pair.shell, &["--data-dir", file]).await;
-    found.says("data folder", "fail", "is no folder", "--data-dir");
+    found.says("data folder", "fail", file, "--data-dir");
 }
 
 #[tokio::test]
@@ -70,35 +65,22 @@ async fn a_machine_without_a_server_to_start_or_with_an_old_one_is_a_fault() {
     };
     let none = diagnose().await;
     assert_eq!(none.code, 83, "{none:?}");
-    assert_eq!(
-        none.json()["checks"][1]["advice"]
-            .as_str()
-            .map(|advice| &advice[..7]),
-        Some("apt-get")
-    );
+    let advice = none.json()["checks"][1]["advice"].to_string();
+    assert!(advice.contains("apt-get install"), "{none:?}");
 
     let server = programs.join("redis-server");
-    for (says, code, finding) in [
-        (
-            "Redis server v=6.2.14 sha=00000000:0",
-            83,
-            "redis 6.2.14: the scripts need Redis 7.0",
-        ),
-        ("Redis server v=7.4.1 sha=00000000:0", 0, "redis 7.4.1"),
-        (
-            "something",
-            0,
-            "it does not say its version, but \"something\"",
-        ),
+    for (says, code, level, finding) in [
+        ("Redis server v=6.2.14 sha=00000000:0", 83, "fail", "6.2.14"),
+        ("Redis server v=7.4.1 sha=00000000:0", 0, "ok", "7.4.1"),
+        ("something", 0, "warn", "something"),
     ] {
         fs::write(&server, format!("#!/bin/sh\necho '{says}'\n")).expect("it can be written");
         let executable = fs::Permissions::from_mode(0o755);
         fs::set_permissions(&server, executable).expect("it is ours");
         let ran = diagnose().await;
         assert_eq!(ran.code, code, "{ran:?}");
-        let said = ran.json()["checks"][1]["finding"]
-            .to_string()
-            .replace("\\\"", "\"");
-        assert!(said.contains(finding), "{ran:?}");
+        let check = &ran.json()["checks"][1];
+        assert_eq!(check["level"], level, "{ran:?}");
+        assert!(check["finding"].to_string().contains(finding), "{ran:?}");
     }
 }

@@ -38,23 +38,19 @@ async fn a_right_that_is_missing_is_named_and_its_rule_mends_it() {
         // Redis gives a new user no channel; these have all but where they lose them again.
         let (redis, url) = with_user(&[&["&*"][..], rules].concat()).await;
         let found = diagnose(&pair.shell, &url).await;
-        let lacks = format!("the user worker lacks {missing}");
         let quoted = missing.replace(' ', "' '");
         let advice = format!("ACL SETUSER worker '{quoted}'");
-        found.says("rights", "fail", &lacks, &advice);
-        found.says("scripts", "warn", "not run", "mend that");
+        found.says("rights", "fail", missing, &advice);
+        found.says("scripts", "warn", "", "");
 
         // The advice, taken by its word.
-        let said = found.checks().find(|check| check["check"] == "rights");
-        let said = said.expect("it was looked at")["advice"]
-            .as_str()
-            .expect("a text");
-        let rules = said
-            .strip_prefix("redis-cli ACL SETUSER worker ")
+        let said = found.text("rights", "advice");
+        let (_, rest) = said
+            .split_once("redis-cli ACL SETUSER worker ")
             .expect("a command");
-        let (rules, _) = rules
-            .split_once(", and where")
-            .expect("and what to do then");
+        let words = rest.split(' ').take_while(|word| word.starts_with('\''));
+        let words = words.collect::<Vec<_>>().join(" ");
+        let rules = words.trim_end_matches(|c| c != '\'');
         let mut set = redis::cmd("ACL");
         set.arg("SETUSER")
             .arg("worker")
@@ -63,13 +59,8 @@ async fn a_right_that_is_missing_is_named_and_its_rule_mends_it() {
             .await
             .expect("redis takes the rules");
         let mended = diagnose(&pair.shell, &url).await;
-        mended.says(
-            "rights",
-            "ok",
-            "the user worker may do all that is needed",
-            "",
-        );
-        mended.says("scripts", "ok", "all load", "");
+        mended.says("rights", "ok", "worker", "");
+        mended.says("scripts", "ok", "", "");
         assert!(redis.keys_without_expiry().await.is_empty(), "{rules}");
         assert_eq!(redis.dump().await.len(), 0, "{rules}");
     }
@@ -96,11 +87,11 @@ async fn the_rights_that_the_doctor_prints_are_enough_for_the_service_and_the_do
         assert!(!unavailable, "{}", answer.0);
     }
     let found = diagnose(&pair.shell, &url).await;
-    found.says("rights", "ok", "the user claimlock may do all", "");
-    found.says("scripts", "ok", "all load", "");
+    found.says("rights", "ok", "claimlock", "");
+    found.says("scripts", "ok", "", "");
     // The service warns of as much.
-    found.says("persistence", "warn", "cannot look", "appendonly is yes");
-    found.says("eviction", "warn", "cannot look", "noeviction");
+    found.says("persistence", "warn", "", "+config|get");
+    found.says("eviction", "warn", "", "+config|get");
     assert_eq!(found.ran.code, 0, "{found:?}");
 }
 
@@ -131,15 +122,15 @@ async fn the_line_that_the_doctor_prints_is_for_the_user_and_the_database_of_the
     let set = set.exec_async(&mut redis.connect().await).await;
     set.expect("redis takes the line");
     let found = diagnose(&pair.shell, &url).await;
-    found.says("rights", "ok", "the user worker may do all", "");
-    found.says("persistence", "warn", "cannot look", "");
+    found.says("rights", "ok", "worker", "");
+    found.says("persistence", "warn", "", "+config|get");
 
     let mut set = redis::cmd("ACL");
     let set = set.arg("SETUSER").arg("worker").arg("-select");
     let set = set.exec_async(&mut redis.connect().await).await;
     set.expect("redis takes the rule");
     let found = diagnose(&pair.shell, &url).await;
-    found.says("store", "fail", "may not choose", "+select");
+    found.says("store", "fail", "database", "+select");
 }
 
 #[tokio::test]

@@ -143,7 +143,7 @@ async fn a_text_that_is_no_utf_8_is_named_by_its_field_and_not_repeated() {
             invalid("INVALID_FIELD", &[field]),
             "{method}"
         );
-        assert_eq!(status.message(), format!("{field} must be UTF-8"));
+        assert!(status.message().contains("UTF-8"), "{status:?}");
         assert!(!format!("{status:?}").contains("secret"), "{status:?}");
     }
 }

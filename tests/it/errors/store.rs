@@ -323,8 +323,11 @@ async fn each_call_is_a_defect(damage: &[(&str, &[&str])]) {
             retry_after: None,
         };
         assert_eq!(told(&status), expected, "{method}");
-        let id = status.message().split(' ').next_back().expect("an id");
-        uuid::Uuid::parse_str(id).expect("the message ends with an id");
+        let mut words = status
+            .message()
+            .split(|c: char| !c.is_ascii_hexdigit() && c != '-');
+        let id = words.find(|word| uuid::Uuid::parse_str(word).is_ok());
+        let id = id.expect("the message contains an id");
         let line = logged.iter().find(|line| line["id"] == id);
         let line = line.unwrap_or_else(|| panic!("{method}: {id} is not in {logged:?}"));
         assert_eq!(line["level"], "ERROR");

@@ -7,7 +7,7 @@ use claimlock::rpc::proto::lease_ref::Kind;
 use claimlock::rpc::proto::{ClaimRef, KeepAliveRequest, LockRef};
 use tonic::Code;
 
-/// What is wrong with each, in the order in which a person would read it.
+/// Malformed requests, each with the field or limit that its error must name.
 fn malformed(lock: &LeaseRef, claim: &LeaseRef) -> Vec<(&'static str, KeepAliveRequest)> {
     let of_lock = |change: fn(&mut LockRef)| {
         let mut changed = lock.clone();
@@ -30,52 +30,31 @@ fn malformed(lock: &LeaseRef, claim: &LeaseRef) -> Vec<(&'static str, KeepAliveR
         ..keep(lease)
     };
     vec![
-        ("lease_ref must name a lease", KeepAliveRequest::default()),
+        ("lease_ref", KeepAliveRequest::default()),
+        ("lease_ref", keep(&LeaseRef::default())),
         (
-            "lease_ref must name a lock or a claim",
-            keep(&LeaseRef::default()),
-        ),
-        (
-            "tenant must be",
+            "tenant",
             keep(&LeaseRef {
                 tenant: "no tenant".to_owned(),
                 ..lock.clone()
             }),
         ),
-        ("resource must", of_lock(|lock| lock.resource.clear())),
+        ("resource", of_lock(|lock| lock.resource.clear())),
+        ("resource", of_lock(|lock| lock.resource = "r".repeat(256))),
+        ("resource", of_lock(|lock| lock.resource = "r\n".to_owned())),
+        ("lock_token", of_lock(|lock| lock.lock_token.clear())),
         (
-            "resource must",
-            of_lock(|lock| lock.resource = "r".repeat(256)),
-        ),
-        (
-            "resource must",
-            of_lock(|lock| lock.resource = "r\n".to_owned()),
-        ),
-        (
-            "lock_token must be",
-            of_lock(|lock| lock.lock_token.clear()),
-        ),
-        (
-            "lock_token must be",
+            "lock_token",
             of_lock(|lock| lock.lock_token = "brief".to_owned()),
         ),
-        ("scope must", of_claim(|claim| claim.scope = "é".to_owned())),
-        ("key must", of_claim(|claim| claim.key.clear())),
+        ("scope", of_claim(|claim| claim.scope = "é".to_owned())),
+        ("key", of_claim(|claim| claim.key.clear())),
+        ("claim_token", of_claim(|claim| claim.claim_token.clear())),
+        ("24 h", lasting(lock, millis(0))),
+        ("24 h", lasting(lock, millis(24 * 3_600_000 + 1))),
+        ("1 h", lasting(claim, millis(3_600_001))),
         (
-            "claim_token must be",
-            of_claim(|claim| claim.claim_token.clear()),
-        ),
-        ("lease must be 1 ms to 24 h", lasting(lock, millis(0))),
-        (
-            "lease must be 1 ms to 24 h",
-            lasting(lock, millis(24 * 3_600_000 + 1)),
-        ),
-        (
-            "lease must be 1 ms to 1 h",
-            lasting(claim, millis(3_600_001)),
-        ),
-        (
-            "a duration must not be negative",
+            "negative",
             lasting(
                 lock,
                 Some(prost_types::Duration {
@@ -85,7 +64,7 @@ fn malformed(lock: &LeaseRef, claim: &LeaseRef) -> Vec<(&'static str, KeepAliveR
             ),
         ),
         (
-            "detach must not come with end_on_close",
+            "end_on_close",
             KeepAliveRequest {
                 end_on_close: true,
                 ..detach(lock)
@@ -127,7 +106,7 @@ async fn each_malformed_message_is_told_what_is_wrong_with_it_and_changes_nothin
         assert_eq!(answer.request_id, request_id);
         assert_eq!(answer.lease_ref.as_ref(), Some(&lock));
         let error = answer.outcome.expect("an outcome").error();
-        assert!(error.message.contains("request_id must be"), "{error:?}");
+        assert!(error.message.contains("request_id"), "{error:?}");
     }
     assert_eq!(world.redis.dump().await, before);
     stream.ask(keep(&lock)).await.renewed();

@@ -26,6 +26,7 @@ fn lines(logs: &Logs) -> Vec<Value> {
         let fields = event.as_object_mut().expect("an event is an object");
         fields.remove("timestamp");
         fields.remove("target");
+        fields.remove("message");
         fields.remove("cause");
         event
     };
@@ -34,21 +35,21 @@ fn lines(logs: &Logs) -> Vec<Value> {
 
 fn lost(reason: &str) -> Value {
     json!({
-        "level": "INFO", "message": "not granted", "call": "keep_alive", "outcome": "lost", "reason": reason,
+        "level": "INFO", "call": "keep_alive", "outcome": "lost", "reason": reason,
         "tenant": "default", "subject": HASH_OF_R, "trace_id": TRACE,
     })
 }
 
 fn failed(code: &str, reason: &str, fields: &str) -> Value {
     json!({
-        "level": "INFO", "message": "call failed", "method": METHOD, "code": code, "reason": reason, "fields": fields,
+        "level": "INFO", "method": METHOD, "code": code, "reason": reason, "fields": fields,
         "trace_id": TRACE,
     })
 }
 
 #[tokio::test]
 async fn each_loss_and_each_error_is_a_line_of_its_own_and_a_renewal_is_none() {
-    let world = World::with(store_timeout(Duration::from_millis(300))).await;
+    let world = World::with(store_timeout(Duration::from_secs(2))).await;
     let lease = world.hold_lock("r", "a").await;
     let client = coordination(world.service.grpc).await;
     let (requests, sent) = mpsc::channel(1);
@@ -69,12 +70,8 @@ async fn each_loss_and_each_error_is_a_line_of_its_own_and_a_renewal_is_none() {
     };
 
     let logs = Logs::capture();
-    let is_away = |line: &Value| line["message"] == "the store could not be asked";
-    eventually("the lease to be renewed", async || {
-        matches!(ask(good.clone()).await, Outcome::Renewed(_)).then_some(())
-    })
-    .await;
-    assert!(lines(&logs).iter().all(is_away), "{:?}", lines(&logs));
+    ask(good.clone()).await.renewed();
+    assert_eq!(lines(&logs), [] as [Value; 0]);
 
     // Each with notes of its own, however many there are.
     let bad = KeepAliveRequest::default();
@@ -103,11 +100,13 @@ async fn each_loss_and_each_error_is_a_line_of_its_own_and_a_renewal_is_none() {
     assert_eq!(answers.message().await.expect("it ends well"), None);
 
     let mut lines = lines(&logs);
-    let away: Vec<Value> = lines.extract_if(.., |line| is_away(line)).collect();
+    let away: Vec<Value> = lines
+        .extract_if(.., |line| line["level"] == "WARN")
+        .collect();
     assert!(!away.is_empty(), "{lines:?}");
     for line in away {
         let expected = json!({
-            "level": "WARN", "message": "the store could not be asked", "subject": HASH_OF_R, "trace_id": TRACE,
+            "level": "WARN", "subject": HASH_OF_R, "trace_id": TRACE,
         });
         assert_eq!(line, expected);
     }

@@ -103,14 +103,14 @@ async fn each_sslmode_means_what_it_means_to_libpq() {
             "sslmode=verify-ca&sslrootcert=STRANGE/ca.pem",
             "invalid peer certificate",
         ),
-        ("tls_only", "sslmode=verify-ca", "needs sslrootcert"),
+        ("tls_only", "sslmode=verify-ca", "sslrootcert"),
         ("tls_only", "sslmode=verify-full&sslrootcert=OWN/ca.pem", ""),
         (
             "tls_only",
             "sslmode=verify-full&sslrootcert=STRANGE/ca.pem",
             "invalid peer certificate",
         ),
-        ("tls_only", "sslmode=verify-full", "needs sslrootcert"),
+        ("tls_only", "sslmode=verify-full", "sslrootcert"),
         (
             "tls_only",
             "sslmode=verify-ca&sslrootcert=OWN/none.pem",
@@ -122,7 +122,7 @@ async fn each_sslmode_means_what_it_means_to_libpq() {
         (
             "elsewhere",
             &format!("{elsewhere}=verify-full"),
-            "is for another name than the one in ledger-url",
+            "ledger-url",
         ),
         (
             "certified",
@@ -138,7 +138,7 @@ async fn each_sslmode_means_what_it_means_to_libpq() {
         (
             "certified",
             "sslmode=require&sslcert=OWN/client.pem",
-            "only good together",
+            "sslkey",
         ),
         (
             "certified",

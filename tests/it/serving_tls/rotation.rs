@@ -199,18 +199,23 @@ async fn certificates_that_are_of_no_use_leave_the_old_ones_in_force() {
     let program = Program::serve(&redis.url(), &flags).await;
     program.is_ready().await;
     let until = Scrape::at(program.http).await.value(EXPIRES);
-    let says = async |words: &str| {
-        eventually(words, async || program.log().contains(words).then_some(())).await;
+    let startup = program.log().len();
+    let logs = async |level: &str, field: &str| {
+        let matches = |line: &str| line.contains(level) && line.contains(field);
+        eventually(&format!("{level} with {field}"), async || {
+            program.log()[startup..].lines().any(matches).then_some(())
+        })
+        .await;
     };
 
     fs::copy(new.path().join("server.pem"), &certificate).expect("a file");
-    says("the new certificates are of no use: the old ones stay in force").await;
+    logs("ERROR", "error=").await;
     mounted.certificate_of(expired.path());
-    says("the new certificate has expired: the old one stays in force").await;
+    logs("ERROR", "expires=").await;
     lets_in(program.grpc, &old.path().join("ca.pem"), old.path(), true).await;
     assert_eq!(Scrape::at(program.http).await.value(EXPIRES), until);
     mounted.certificate_of(new.path());
-    says("new certificates are in force").await;
+    logs("INFO", "expires=").await;
     lets_in(program.grpc, &new.path().join("ca.pem"), old.path(), true).await;
 }
 

@@ -29,7 +29,7 @@ fn the_password_of_the_ledger_is_not_printed_wherever_it_comes_from() {
         world.config(&[], &[("CLAIMLOCK_LEDGER_PASSWORD", SECRET)]),
         world.config_of_file(&format!("ledger-password = '{SECRET}'")),
     ] {
-        assert!(ran.stdout.contains("# ledger-password: hidden, from "));
+        assert!(!ran.comment("ledger-password").ends_with("# from default"));
         assert_eq!(ran.code, 0);
         ran.shows_no_secret();
     }
@@ -55,13 +55,9 @@ fn url_and_password_of_the_ledger_can_be_read_from_files_less_their_line_break()
             (
                 "ledger-url-file",
                 &url,
-                "# ledger-url: postgres://user@localhost/claims?password=***, read from ledger-url-file",
+                "postgres://user@localhost/claims?password=***",
             ),
-            (
-                "ledger-password-file",
-                &password,
-                "# ledger-password: read from ledger-password-file",
-            ),
+            ("ledger-password-file", &password, "ledger-password-file"),
         ] {
             for ran in [
                 world.config(&[&format!("--{name}"), path(file)], &[]),
@@ -69,7 +65,8 @@ fn url_and_password_of_the_ledger_can_be_read_from_files_less_their_line_break()
                 world.config_of_file(&format!("{name} = {:?}", path(file))),
             ] {
                 assert_eq!(ran.setting(name).0, path(file));
-                assert!(ran.stdout.contains(shown), "{}", ran.stdout);
+                let comment = ran.comment(name.trim_end_matches("-file"));
+                assert!(comment.contains(shown), "{comment}");
                 ran.shows_no_secret();
             }
         }
@@ -85,8 +82,7 @@ fn a_secret_of_the_ledgers_and_a_file_with_one_are_refused_together() {
             &[&format!("--{name}"), value],
             &[(&super::variable(&format!("{name}-file")), path(&file))],
         );
-        let refusal = ran.refusal();
-        assert!(refusal.contains("are both given"), "{refusal}");
+        ran.refusal_names(&[&format!("--{name}"), &format!("{name}-file")]);
         ran.shows_no_secret();
     }
 }

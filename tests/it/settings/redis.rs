@@ -11,7 +11,7 @@ fn the_password_of_redis_is_not_printed_wherever_it_comes_from() {
         world.config(&[], &[("CLAIMLOCK_REDIS_PASSWORD", SECRET)]),
         world.config_of_file(&format!("redis-password = '{SECRET}'")),
     ] {
-        assert!(ran.stdout.contains("# redis-password: hidden, from "));
+        assert!(!ran.comment("redis-password").ends_with("# from default"));
         assert_eq!(ran.code, 0);
         ran.shows_no_secret();
     }
@@ -21,7 +21,7 @@ fn the_password_of_redis_is_not_printed_wherever_it_comes_from() {
     ran.shows_no_secret();
     let both = [("CLAIMLOCK_REDIS_PASSWORD", SECRET)];
     let ran = world.config(&["--redis-password-file", path(&file)], &both);
-    assert!(ran.refusal().contains("are both given"));
+    ran.refusal_names(&["CLAIMLOCK_REDIS_PASSWORD", "--redis-password-file"]);
     ran.shows_no_secret();
 
     let mut help = world.claimlock("serve");
@@ -46,31 +46,24 @@ fn certificates_are_taken_for_a_redis_that_is_reached_by_tls_alone() {
     assert_eq!(ran.setting("redis-cert-file"), is(&certificate, "flag"));
     assert_eq!(ran.setting("redis-key-file"), is(&key, "flag"));
 
-    for (flags, said) in [
-        (
-            &[&*authority][..],
-            "redis-ca-file (from flag --redis-ca-file): is for TLS",
-        ),
+    for (flags, names) in [
+        (&[&*authority][..], ["--redis-ca-file", "rediss://"]),
         (
             &["--redis-url=redis://localhost", &authority],
-            "starts with rediss://",
+            ["--redis-ca-file", "rediss://"],
         ),
         (
             &[&identity[0], &identity[1]],
-            "redis-cert-file (from flag --redis-cert-file): is for TLS",
+            ["--redis-cert-file", "rediss://"],
         ),
-        (&[url, &identity[0]], "one is given without the other"),
-        (&[url, &identity[1]], "one is given without the other"),
+        (&[url, &identity[0]], ["redis-cert-file", "redis-key-file"]),
+        (&[url, &identity[1]], ["redis-cert-file", "redis-key-file"]),
         (
             &[url, &format!("--redis-ca-file={key}")],
-            "holds no certificate",
+            ["client.key", "PEM"],
         ),
-        (
-            &[url, &format!("--redis-key-file={ca}")],
-            "holds no private key",
-        ),
+        (&[url, &format!("--redis-key-file={ca}")], ["ca.pem", "PEM"]),
     ] {
-        let ran = world.config(flags, &[]);
-        assert!(ran.refusal().contains(said), "{flags:?}: {}", ran.refusal());
+        world.config(flags, &[]).refusal_names(&names);
     }
 }

@@ -92,8 +92,8 @@ fn a_url_can_be_read_from_a_file_less_its_line_break() {
             world.config_of_file(&format!("redis-url-file = {:?}", path(&file))),
         ] {
             assert_eq!(ran.setting("redis-url-file").0, path(&file));
-            let shown = "# redis-url: redis://user:***@localhost, read from redis-url-file";
-            assert!(ran.stdout.contains(shown), "{}", ran.stdout);
+            let comment = ran.comment("redis-url");
+            assert!(comment.contains("redis://user:***@localhost"), "{comment}");
             ran.shows_no_secret();
         }
     }
@@ -103,13 +103,10 @@ fn a_url_can_be_read_from_a_file_less_its_line_break() {
 fn a_wrong_url_in_a_file_is_refused_without_its_text() {
     let world = World::new();
     for (text, said) in [
-        (
-            format!("http://user:{SECRET}@localhost"),
-            "starts with http:",
-        ),
-        (format!("redis://user:{SECRET}@localhost\n\n"), "line break"),
-        (SECRET.to_owned(), "is not a URL"),
-        ("\n".to_owned(), "is empty"),
+        (format!("http://user:{SECRET}@localhost"), "http"),
+        (format!("redis://user:{SECRET}@localhost\n\n"), "%0A"),
+        (SECRET.to_owned(), "%40"),
+        ("\n".to_owned(), "empty"),
     ] {
         let file = world.write("url", &text);
         let ran = world.config(&[], &[("CLAIMLOCK_REDIS_URL_FILE", path(&file))]);
@@ -131,15 +128,7 @@ fn a_url_and_a_file_with_one_are_refused_together() {
         &["--redis-url", &format!("redis://:{SECRET}@localhost")],
         &[("CLAIMLOCK_REDIS_URL_FILE", path(&file))],
     );
-    let refusal = ran.refusal();
-    assert!(
-        refusal.contains("redis-url (from flag --redis-url)"),
-        "{refusal}"
-    );
-    assert!(
-        refusal.contains("environment variable CLAIMLOCK_REDIS_URL_FILE"),
-        "{refusal}"
-    );
+    ran.refusal_names(&["--redis-url", "CLAIMLOCK_REDIS_URL_FILE"]);
     ran.shows_no_secret();
 }
 

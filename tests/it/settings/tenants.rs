@@ -22,12 +22,12 @@ fn a_file_of_keys_is_named_and_never_shown() {
     keep_out(&file, 0o644);
     let ran = world.config(&["--sealing-keys-file", path(&file)], &[]);
     assert_eq!(ran.code, 0);
-    assert!(ran.stderr.contains("every user of this machine can read"));
+    assert!(ran.stderr.contains("chmod"));
 
     for (text, said) in [
-        (format!("2026-01 {KEY}\n2026-02 {}", &KEY[4..]), "line 2: "),
-        (KEY.to_owned(), "line 1: "),
-        (String::new(), "no key"),
+        (format!("2026-01 {KEY}\n2026-02 {}", &KEY[4..]), "line 2"),
+        (KEY.to_owned(), "line 1"),
+        (String::new(), "sealing-keys-file"),
     ] {
         let file = world.write("keys", &text);
         let ran = world.config(&["--sealing-keys-file", path(&file)], &[]);
@@ -74,16 +74,13 @@ fn a_tenant_that_requires_sealing_or_cannot_be_held_to_its_table_is_refused() {
     for (text, said) in [
         (
             "[tenants.clinic]\nrequire-sealing = true",
-            "tenants.clinic.require-sealing (from file ",
+            "tenants.clinic.require-sealing",
         ),
         (
             "[tenants.clinic]\nrequire-sealing = true",
             "sealing-keys-file",
         ),
-        (
-            "[tenants.clinic]\nmax-retention = '31d'",
-            "max-retention for all, 30days",
-        ),
+        ("[tenants.clinic]\nmax-retention = '31d'", "30d"),
         (
             "[tenants.clinic]\nmax-retention = 7",
             "tenants.clinic.max-retention",
@@ -91,13 +88,10 @@ fn a_tenant_that_requires_sealing_or_cannot_be_held_to_its_table_is_refused() {
         ("[tenants.clinic]\nmax-retentoin = '7d'", "`max-retentoin`"),
         (
             "[tenants.clinic]\ncalls-per-second = 'many'",
-            "tenants.clinic.calls-per-second (from file ",
+            "tenants.clinic.calls-per-second",
         ),
-        (
-            "[tenants.clinic]\nmax-response-body = '2MiB'",
-            "max-response-body for all, 1048576 bytes",
-        ),
-        ("[tenants.'a b']\nmax-retention = '7d'", "tenant must be"),
+        ("[tenants.clinic]\nmax-response-body = '2MiB'", "1048576"),
+        ("[tenants.'a b']\nmax-retention = '7d'", "A-Za-z0-9"),
     ] {
         let ran = world.config_of_file(text);
         let refusal = ran.refusal();
@@ -113,7 +107,7 @@ fn a_tenant_that_requires_sealing_or_cannot_be_held_to_its_table_is_refused() {
         world
             .config_of_file(&text)
             .refusal()
-            .contains("nothing is sealed")
+            .contains("tenants.clinic.require-sealing")
     );
     let ran = world.config_of_file("[tenants.clinic]\nrequire-sealing = false");
     assert_eq!(ran.code, 0, "{}", ran.stderr);

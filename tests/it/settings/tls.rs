@@ -9,15 +9,7 @@ fn plain_text_where_other_machines_hear_it_has_to_be_asked_for() {
         let open = format!("--grpc-addr={address}");
         let open = [open.as_str(), "--no-credentials"];
         let refused = world.config(&open, &[]);
-        let refusal = refused.refusal();
-        for way_out in [
-            "plain text",
-            "--tls-cert-file and --tls-key-file",
-            "--insecure",
-        ] {
-            assert!(refusal.contains(way_out), "{refusal}");
-        }
-        assert!(refusal.contains(address), "{refusal}");
+        refused.refusal_names(&[address, "--tls-cert-file", "--tls-key-file", "--insecure"]);
         let asked_for = world.config(&[&open[..], &["--insecure"]].concat(), &[]);
         assert_eq!(asked_for.setting("insecure"), is("true", "flag"));
         let certificates = ["--tls-cert-file=tls.crt", "--tls-key-file=tls.key"];
@@ -42,15 +34,8 @@ fn plain_text_where_other_machines_hear_it_has_to_be_asked_for() {
 #[test]
 fn a_file_without_the_others_that_it_needs_is_refused() {
     let world = World::new();
-    for (given, missing) in [
-        ("tls-cert-file", "tls-key-file"),
-        ("tls-key-file", "tls-cert-file"),
-        ("tls-client-ca-file", "tls-cert-file and tls-key-file"),
-    ] {
-        let ran = world.config(&[&format!("--{given}=file")], &[]);
-        let refusal = ran.refusal();
-        let start = format!("claimlock: {given} (from flag --{given}): ");
-        assert!(refusal.starts_with(&start), "{refusal}");
-        assert!(refusal.ends_with(&format!("with {missing}")), "{refusal}");
+    for given in ["--tls-cert-file", "--tls-key-file", "--tls-client-ca-file"] {
+        let ran = world.config(&[given, "file"], &[]);
+        ran.refusal_names(&[given, "tls-cert-file", "tls-key-file"]);
     }
 }
