@@ -11,7 +11,6 @@ from celery.signals import task_postrun
 from redis import Redis
 
 from claimlock import NoEffect, default_client
-from claimlock._core import runtime
 from claimlock.celery import current_claim, current_lock, idempotent_task, locked_task
 
 BROKER = os.environ["TEST_BROKER"]
@@ -97,8 +96,7 @@ def ignored(run: str, gate: str) -> str:
 
 @app.task
 def kept(run: str) -> None:
-    """Its process has it until it ends. On a busy machine it waits for longer than usual to give it back."""
-    runtime.AT_EXIT = 10
+    """Holds the lock until the pool process exits."""
     globals()["kept_lock"] = default_client().lock(run, lease=600)
 
 

@@ -20,7 +20,7 @@ _BUILT = Path(__file__).parents[3] / "target" / "debug" / "claimlock"
 if "CLAIMLOCK_BIN" not in os.environ and _BUILT.exists():
     os.environ["CLAIMLOCK_BIN"] = str(_BUILT)
 
-# A shell has what it starts in the background ignore it, and so all that is started from there.
+# Background jobs ignore SIGINT and children inherit that. A handler, in contrast, is reset to the default by exec.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
@@ -32,7 +32,7 @@ def name() -> str:
 
 
 @contextlib.contextmanager
-def hurried(client: Claimlock, seconds: float = 1.0) -> Iterator[None]:
+def hurried(client: Claimlock, seconds: float = 0.3) -> Iterator[None]:
     """Calls that are made meanwhile are to fail, and do so soon. Those that are to succeed keep the time they have."""
     connection = client._core.connection()
     before, connection.timeout = connection.timeout, seconds
@@ -42,8 +42,8 @@ def hurried(client: Claimlock, seconds: float = 1.0) -> Iterator[None]:
         connection.timeout = before
 
 
-def eventually(is_so: Callable[[], object], within: float = 60.0) -> None:
-    """Waits until it is so, and fails where it is not in time."""
+def eventually(is_so: Callable[[], object], within: float = 20.0) -> None:
+    """Polls a condition. The default limit is below the default lease, so lease expiry cannot satisfy it."""
     until = time.monotonic() + within
     while not is_so():
         assert time.monotonic() < until, f"it is not so within {within} s"

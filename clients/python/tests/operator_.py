@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from typing import TypeVar
 
@@ -47,13 +46,5 @@ def _lock(service: Service, resource: str) -> admin_pb2.LockInfo:
 
 
 def _ask(service: Service, ask: Callable[[admin_pb2_grpc.AdminServiceStub], T]) -> T:
-    """Asks until the service's store is heard of, which may stand still for a while on a busy machine."""
-    until = time.monotonic() + 30
     with grpc.insecure_channel(service.grpc_addr) as channel:
-        while True:
-            try:
-                return ask(admin_pb2_grpc.AdminServiceStub(channel))
-            except grpc.RpcError as error:
-                if error.code() is not grpc.StatusCode.UNAVAILABLE or time.monotonic() > until:
-                    raise
-            time.sleep(0.1)
+        return ask(admin_pb2_grpc.AdminServiceStub(channel))

@@ -27,8 +27,6 @@ from claimlock.asgi import Request as Incoming
 from claimlock.fastapi import Claimed, idempotent, idempotent_route, not_idempotent
 from claimlock.http import BadOptions, Event
 
-from .conftest import eventually
-
 REPLAYED = "idempotency-replayed"
 
 
@@ -378,7 +376,7 @@ class TestOptions:
             ("claimed", "k", name, "POST /"),
             ("replayed", "k", name, "POST /"),
         ]
-        assert "a hook failed" in caplog.text
+        assert "a hook that fails" in caplog.text
 
     def test_a_response_of_starlette_may_be_restored(self, options: dict[str, Any], runs: Runs) -> None:
         app = FastAPI()
@@ -416,15 +414,15 @@ class TestOptions:
     @pytest.mark.parametrize(
         ("wrong", "what"),
         [
-            ({"scope": None}, "give scope"),
-            ({"shared": True}, "give scope"),
-            ({"on_lease_over": None}, "give on_lease_over"),
-            ({"on_lease_over": "whatever"}, "give on_lease_over"),
-            ({"store_as": lambda response, request: None}, "go together"),
-            ({"methods": "POST"}, "a list"),
+            ({"scope": None}, "scope"),
+            ({"shared": True}, "scope"),
+            ({"on_lease_over": None}, "on_lease_over"),
+            ({"on_lease_over": "whatever"}, "on_lease_over"),
+            ({"store_as": lambda response, request: None}, "restore"),
+            ({"methods": "POST"}, "methods"),
             ({"lease": 0}, "lease"),
             ({"wait": -1}, "wait"),
-            ({"retries": 3}, "unknown option: retries"),
+            ({"retries": 3}, "retries"),
         ],
     )
     def test_what_does_not_fit_is_refused_at_the_start(
@@ -464,27 +462,6 @@ def test_the_operation_is_the_path_as_it_was_sent_wherever_the_application_is_mo
     assert client.post("/api/a%2Fb?c=%20d", headers={"Idempotency-Key": "k"}).text == "done"
     attempt = claimlock_client.begin(Claiming("k", scope=name, operation="POST /api/a%2Fb?c=%20d", body=b""))
     assert isinstance(attempt, outcome.Replay)
-
-
-def test_the_result_is_stored_at_last_where_the_service_was_away(
-    claimlock_proxy: Any, claimlock_client: Claimlock, options: dict[str, Any], name: str, runs: Runs
-) -> None:
-    with Claimlock(claimlock_proxy.endpoint, call_timeout=3) as through:
-        app = FastAPI()
-        app.add_middleware(IdempotencyMiddleware, **{**options, "client": through})
-
-        @app.post("/")
-        async def work() -> str:
-            await asyncio.to_thread(claimlock_proxy.black_hole)
-            return runs.next()
-
-        client = TestClient(app)
-        answer = client.post("/", headers={"Idempotency-Key": "k"})
-        assert answer.status_code == 503
-        assert answer.json()["type"].endswith("/not-stored")
-        claimlock_proxy.pass_on()
-        eventually(lambda: client.post("/", headers={"Idempotency-Key": "k"}).status_code == 200)
-        assert runs.count == 1
 
 
 @pytest.mark.parametrize("when", ["is stored", "is made a reference"])

@@ -85,7 +85,8 @@ def test_callers_who_are_not_known_do_not_share_their_keys(scope: Any, claimlock
     answer = app.post()
     assert (answer.status_code, kind_of(answer)) == (500, "misconfigured")
     assert app.runs == 0
-    assert "scope returned no text" in str(app.errors[0])
+    assert isinstance(app.errors[0], TypeError)
+    assert "scope" in str(app.errors[0])
 
 
 def test_a_result_that_cannot_be_stored_after_its_lost_claim_was_made_anew_is_stored_later(

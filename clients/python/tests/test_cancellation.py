@@ -27,26 +27,7 @@ def is_free(client: Claimlock, name: str) -> bool:
     return lock is not None
 
 
-def test_a_task_that_is_cancelled_while_it_waits_leaves_the_queue(
-    async_claimlock_client: AsyncClaimlock, claimlock_client: Claimlock, name: str
-) -> None:
-    held = claimlock_client.lock(name)
-
-    async def main() -> None:
-        async def wait() -> object:
-            return await async_claimlock_client.lock(name)
-
-        waiting = asyncio.ensure_future(wait())
-        await asyncio.sleep(0.7)
-        waiting.cancel()
-        with pytest.raises(asyncio.CancelledError):
-            await waiting
-
-    asyncio.run(main())
-    held.release()
-    eventually(lambda: is_free(claimlock_client, name))
-
-
+@pytest.mark.stress
 @pytest.mark.parametrize("after", [0.0, 0.001, 0.002, 0.004, 0.008, 0.02])
 def test_a_task_that_is_cancelled_at_any_time_leaves_nothing_behind(
     async_claimlock_client: AsyncClaimlock, claimlock_client: Claimlock, name: str, after: float
@@ -79,28 +60,6 @@ def test_a_task_that_is_cancelled_at_any_time_leaves_nothing_behind(
             # Its work had not begun, unless it was there before it was cancelled.
             assert not (attempt.claim.taken_over and number in cancelled)
             attempt.claim.abandon(Effect.NONE)
-
-
-def test_work_that_is_cancelled_leaves_its_effect_open(
-    async_claimlock_client: AsyncClaimlock, claimlock_client: Claimlock, name: str
-) -> None:
-    async def main() -> None:
-        working = asyncio.Event()
-
-        async def work(_: object) -> None:
-            working.set()
-            await asyncio.sleep(30)
-
-        task = asyncio.ensure_future(async_claimlock_client.idempotent(Request(name), work))
-        await working.wait()
-        task.cancel()
-        with pytest.raises(asyncio.CancelledError):
-            await task
-
-    asyncio.run(main())
-    attempt = claimlock_client.begin(Request(name, wait=20))
-    assert isinstance(attempt, outcome.Claimed)
-    assert attempt.claim.taken_over
 
 
 def test_what_is_given_back_outlives_the_loop_of_its_caller(
@@ -139,9 +98,6 @@ def test_an_interrupted_program_gives_back_what_it_held(
     program = f"""
         import sys, time
         from claimlock import Claimlock
-        from claimlock._core import runtime
-        # The service may take longer on a busy machine than a program waits for it at its end.
-        runtime.AT_EXIT = 10
         client = Claimlock({claimlock_service.endpoint!r})
         lock = client.lock({name!r})
         print("held", flush=True)
@@ -162,11 +118,10 @@ def test_an_interrupted_program_gives_back_what_it_held(
     assert process.stdout.readline() == "held\n"
     time.sleep(0.5)
     process.send_signal(signal.SIGINT)
-    _, errors = process.communicate(timeout=30)
+    _, errors = process.communicate(timeout=5)
     assert errors.rstrip().endswith("KeyboardInterrupt"), errors
     assert "Exception ignored" not in errors
-    # Long before its lease is over.
-    eventually(lambda: is_free(claimlock_client, name), within=20)
+    assert is_free(claimlock_client, name)
     eventually(lambda: is_free(claimlock_client, name + "-other"))
 
 

@@ -24,7 +24,7 @@ pytest.importorskip("redis")
 from celery import Celery
 from redis import Redis
 
-from claimlock import Claimlock
+from claimlock import Claimlock, Mismatch, Uncertain
 from claimlock.celery import current_claim, idempotent_task, locked_task
 from claimlock.testing import Service
 
@@ -171,7 +171,7 @@ class TestIdempotentTasks:
     def test_a_retry_after_an_unknown_effect_is_uncertain_where_a_guess_is_forbidden(
         self, tasks: ModuleType, did: Any, name: str
     ) -> None:
-        with pytest.raises(Exception, match="operator"):
+        with pytest.raises(Uncertain):
             tasks.autoretried.delay(name, harmless=False).get(timeout=30)
         assert len(did(name)) == 1
 
@@ -179,7 +179,7 @@ class TestIdempotentTasks:
         assert tasks.by_key.delay(name, 5, note_of="a").get(timeout=30) == 5
         assert tasks.by_key.delay(name, 5, note_of="b").get(timeout=30) == 5
         assert len(did(name)) == 1
-        with pytest.raises(Exception, match="other arguments"):
+        with pytest.raises(Mismatch):
             tasks.by_key.delay(name, 6, note_of="c").get(timeout=30)
 
     def test_a_delivery_that_finds_another_at_it_is_dropped_where_so_set(
@@ -279,9 +279,9 @@ def test_called_as_a_plain_function_a_task_is_a_plain_function() -> None:
 
 def test_decorators_in_the_wrong_order_are_refused() -> None:
     task = Celery().task(test_called_as_a_plain_function_a_task_is_a_plain_function)
-    with pytest.raises(TypeError, match=r"below @app\.task"):
+    with pytest.raises(TypeError, match=r"@app\.task"):
         idempotent_task(on_lease_over="take_over")(task)
-    with pytest.raises(TypeError, match=r"below @app\.task"):
+    with pytest.raises(TypeError, match=r"@app\.task"):
         locked_task("report")(task)
 
 

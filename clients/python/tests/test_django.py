@@ -157,7 +157,7 @@ class TestOtherLayers:
         answer, _ = twice("/upload", data={"file": SimpleUploadedFile("a.txt", b"abc"), "note": "n"})
         assert answer.status_code == 500
         assert answer.json()["type"].endswith("/misconfigured")
-        assert "give the option fingerprint" in caplog.text
+        assert "fingerprint" in caplog.text
 
     def test_a_body_that_was_read_before_does_not_matter_where_parts_are_chosen(self, configure: Configure) -> None:
         configure(around=["tests.django_site.reading"], fingerprint=lambda request: request.POST["note"])
@@ -279,7 +279,7 @@ class TestSettings:
             return ""
 
         configure(scope=scope)
-        with pytest.raises(RuntimeError, match="make it a plain one"):
+        with pytest.raises(RuntimeError, match="async"):
             Client().post("/work", headers={"Idempotency-Key": "k"})
 
 

@@ -168,7 +168,7 @@ def test_generators_are_refused() -> None:
 
     for function in (one, two):
         for decorate in (idempotent("key"), locked("resource")):
-            with pytest.raises(TypeError, match="is a generator"):
+            with pytest.raises(TypeError, match=function.__name__):
                 decorate(function)  # type: ignore[arg-type]
 
 
@@ -179,7 +179,7 @@ def test_names_that_a_function_has_not_are_told(claimlock_client: Claimlock) -> 
 
     with pytest.raises(TypeError, match="'nothing'"):
         work("a")
-    with pytest.raises(TypeError, match="no argument 'claim'"):
+    with pytest.raises(TypeError, match="'claim'"):
         idempotent("key", claim_as="claim")(lambda: 1)
     with pytest.raises(TypeError, match="work"):
         work()  # type: ignore[call-arg]

@@ -230,7 +230,7 @@ def test_a_result_that_is_not_stored_is_told_and_not_abandoned(
 
 
 def test_only_one_thing_can_say_what_was_asked_for(claimlock_client: Claimlock, name: str) -> None:
-    with pytest.raises(ValueError, match="json and body"):
+    with pytest.raises(ValueError, match=r"json.*body"):
         claimlock_client.begin(Request(name, json=1, body=b"1"))
 
 

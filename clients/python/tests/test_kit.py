@@ -47,7 +47,7 @@ def test_a_service_that_stands_still_goes_on(name: str) -> None:
 
 
 def test_settings_of_the_environment_are_not_those_of_the_service(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
-    monkeypatch.setenv("CLAIMLOCK_REDIS_URL", "redis://nowhere.invalid:1")
+    monkeypatch.setenv("CLAIMLOCK_REDIS_URL", "not a URL")
     with (
         start_claimlock(environ={"CLAIMLOCK_MAX_RESPONSE_BODY": "1KiB"}) as service,
         Claimlock(service.endpoint) as client,

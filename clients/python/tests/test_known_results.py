@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from claimlock import AsyncClaimlock, CallFailed, Claim, Claimlock, Request, Response, outcome
-from claimlock._core import at_last, runtime
+from claimlock._core import at_last
 from claimlock.http.port import complete_later
 from claimlock.testing import Proxy, Service
 
@@ -67,7 +67,7 @@ def test_a_caller_who_gives_up_while_its_result_is_stored_does_not_have_it_done_
             charging = asyncio.ensure_future(client.idempotent(Request(name), charge))
             await charged.wait()
             with pytest.raises(asyncio.TimeoutError):
-                await asyncio.wait_for(charging, 1)
+                await asyncio.wait_for(charging, 0.3)
             claimlock_proxy.pass_on()
             response = await asyncio.to_thread(replayed, claimlock_client, name)
             assert response is not None
@@ -156,8 +156,6 @@ def test_a_block_that_abandons_its_claim_though_its_result_is_known_is_obeyed(
 def test_a_client_that_is_closed_before_a_result_is_stored_does_not_abandon_it(
     claimlock_proxy: Proxy, claimlock_client: Claimlock, name: str, goes_on: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # On a busy machine it takes longer to be back.
-    monkeypatch.setattr(runtime, "RESULTS_AT_EXIT", 30.0)
     client = Claimlock(claimlock_proxy.endpoint)
     claim = claimed(client.begin(Request(name)))
     claimlock_proxy.cut()
@@ -168,7 +166,7 @@ def test_a_client_that_is_closed_before_a_result_is_stored_does_not_abandon_it(
             # As the middleware does. When the client is closed the next try is far off.
             monkeypatch.setattr(at_last, "_FIRST_PAUSE", 60.0)
             complete_later(claim, Response(201, (), b"receipt"), None)
-            time.sleep(1.5)
+            time.sleep(0.8)
     threading.Timer(3, claimlock_proxy.pass_on).start()
     client.close()
     assert replayed(claimlock_client, name) == Response(201, (), b"receipt")
@@ -181,10 +179,7 @@ def test_a_program_that_ends_before_a_result_is_stored_does_not_abandon_it(
         claimlock_service,
         name,
         """
-        from claimlock._core import runtime
         from claimlock.testing import Proxy
-        # On a busy machine it takes longer to be back.
-        runtime.RESULTS_AT_EXIT = 30
         proxy = Proxy(endpoint.removeprefix("http://"))
         client = Claimlock(proxy.endpoint)
         claim = client.begin(Request(name)).claim

@@ -8,6 +8,8 @@ import os
 import threading
 from pathlib import Path
 
+import pytest
+
 from claimlock import Claimlock, Request
 
 from .conftest import eventually
@@ -23,6 +25,7 @@ def files() -> int:
     return len(os.listdir("/proc/self/fd"))
 
 
+@pytest.mark.stress
 def test_ten_thousand_claims_and_locks_leave_nothing_behind(claimlock_client: Claimlock, name: str) -> None:
     client = claimlock_client.as_async()
 

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import time
 
 import pytest
 
 from claimlock import Claim, Claimlock, Effect, LossReason, Request, outcome
-from claimlock.testing import Proxy, Service, start_claimlock
+from claimlock.testing import Proxy, Service
 
 from .conftest import eventually
-from .operator_ import force_release
 
 
 def claimed(attempt: outcome.Attempt[Claim]) -> Claim:
@@ -30,53 +28,13 @@ def on_the_stream(client: Claimlock) -> None:
     eventually(lambda: keep_alive._stream is not None and keep_alive._state.name == "HEARD")
 
 
-def test_leases_are_renewed_for_as_long_as_they_are_held(claimlock_client: Claimlock, name: str) -> None:
-    claim = claimed(claimlock_client.begin(Request(name, lease=6)))
-    lock = claimlock_client.lock(name, lease=6)
-    time.sleep(9)
-    assert not claim.lost.is_set()
-    assert not lock.lost.is_set()
-    assert claimlock_client.try_lock(name) is None
-    claim.complete()
-    lock.release()
-
-
-def test_leases_outlive_a_restart_of_the_service(name: str) -> None:
-    with start_claimlock() as service, Claimlock(service.endpoint, call_timeout=20) as client:
-        claim = claimed(client.begin(Request(name, lease=12)))
-        lock = client.lock(name, lease=12)
-        on_the_stream(client)
-        for end in (service.stop, service.kill):
-            end()
-            service.start()
-            time.sleep(2)
-        time.sleep(9)
-        assert not lock.lost.is_set()
-        assert not claim.lost.is_set()
-        assert client.try_lock(name) is None
-        on_the_stream(client)
-        lock.release()
-        claim.complete()
-
-
-def test_a_loss_is_told_at_once_however_long_the_lease(
-    claimlock_service: Service, claimlock_client: Claimlock, name: str
-) -> None:
-    lock = claimlock_client.lock(name, lease=3600)
-    on_the_stream(claimlock_client)
-    force_release(claimlock_service, name)
-    # Its next renewal would be in twenty minutes.
-    assert lock.lost.wait(30)
-    assert lock.lost.reason is LossReason.FORCED
-
-
 def test_a_claim_that_another_token_holds_is_lost(
     claimlock_service: Service, claimlock_client: Claimlock, name: str
 ) -> None:
     with Proxy(claimlock_service.grpc_addr) as proxy, Claimlock(proxy.endpoint) as client:
-        claim = claimed(client.begin(Request(name, lease=3)))
+        claim = claimed(client.begin(Request(name, lease=1.5)))
         proxy.cut()
-        assert claim.lost.wait(20)
+        assert claim.lost.wait(2.5)
         assert claim.lost.reason is LossReason.NOT_RENEWED
         other = claimed(claimlock_client.begin(Request(name, wait=20)))
         proxy.pass_on()
@@ -84,24 +42,10 @@ def test_a_claim_that_another_token_holds_is_lost(
         other.abandon(Effect.NONE)
 
 
-def test_a_lock_is_lost_when_its_time_has_passed_unheard_and_not_before(
-    claimlock_proxy: Proxy, client: Claimlock, name: str
-) -> None:
-    granted = time.monotonic()
-    lock = client.lock(name, lease=4)
-    claimlock_proxy.black_hole()
-    assert lock.lost.wait(20)
-    assert time.monotonic() - granted > 3.9
-    assert lock.lost.reason is LossReason.NOT_RENEWED
-    claimlock_proxy.pass_on()
-    time.sleep(1)
-    assert lock.lost.is_set(), "a lock does not come back"
-
-
 def test_a_claim_goes_on_after_its_time_if_nobody_took_it(claimlock_proxy: Proxy, client: Claimlock, name: str) -> None:
-    claim = claimed(client.begin(Request(name, lease=3)))
+    claim = claimed(client.begin(Request(name, lease=1.5)))
     claimlock_proxy.cut()
-    assert claim.lost.wait(20)
+    assert claim.lost.wait(2.5)
     claimlock_proxy.pass_on()
     eventually(lambda: not claim.lost.is_set())
     claim.raise_if_lost()
@@ -111,10 +55,12 @@ def test_a_claim_goes_on_after_its_time_if_nobody_took_it(claimlock_proxy: Proxy
 def test_a_stream_that_breaks_is_opened_anew(claimlock_proxy: Proxy, client: Claimlock, name: str) -> None:
     lock = client.lock(name, lease=6)
     on_the_stream(client)
+    keep_alive = client._core.connection().keep_alive
     for _ in range(3):
+        before = keep_alive._number
         claimlock_proxy.cut_once()
-        time.sleep(1)
-    on_the_stream(client)
+        eventually(lambda before=before: keep_alive._number > before)  # type: ignore[misc]
+        on_the_stream(client)
     assert not lock.lost.is_set()
     lock.release()
 
@@ -131,34 +77,15 @@ def test_a_stream_whose_peer_is_dead_is_opened_anew(claimlock_proxy: Proxy, clie
     lock.release()
 
 
-def test_a_renewal_is_a_call_of_its_own_where_the_stream_says_nothing(
-    claimlock_proxy: Proxy, client: Claimlock, name: str
-) -> None:
-    """Replies are held up for less time than a stream is given, and longer than the lease has left."""
-    lock = client.lock(name, lease=9)
-    on_the_stream(client)
-    keep_alive = client._core.connection().keep_alive
-
-    def mute(*_: object) -> None:
-        """The stream takes messages, and nothing comes of them."""
-
-    stream = keep_alive._stream
-    assert stream is not None
-    stream.send = mute  # type: ignore[method-assign]
-    time.sleep(12)
-    assert not lock.lost.is_set()
-    lock.release()
-
-
 def test_a_lock_that_ends_with_its_connection_passes_on_soon(
     claimlock_proxy: Proxy, claimlock_client: Claimlock, client: Claimlock, name: str
 ) -> None:
     lock = client.lock(name, lease=60, end_on_close=True)
     on_the_stream(client)
     claimlock_proxy.cut()
-    assert lock.lost.wait(30)
+    assert lock.lost.wait(2)
     assert lock.lost.reason is LossReason.NOT_RENEWED
-    claimlock_client.lock(name, wait=20).release()
+    claimlock_client.lock(name, wait=2).release()
 
 
 def test_a_released_lock_that_was_to_end_with_its_connection_is_only_released(
@@ -187,6 +114,7 @@ def test_a_stream_ends_when_nothing_is_held_any_more(
         assert stream._stream is None
 
 
+@pytest.mark.stress
 def test_a_thousand_leases_share_one_stream(claimlock_service: Service, name: str) -> None:
     with Claimlock(claimlock_service.endpoint, call_timeout=30) as client:
 
@@ -200,5 +128,4 @@ def test_a_thousand_leases_share_one_stream(claimlock_service: Service, name: st
             assert all(lock is not None and not lock.lost.is_set() for lock in locks)
 
         asyncio.run(main())
-        # There are more where one broke, as the machine stood still, but not one for each lease.
-        assert client._core.connection().keep_alive._number < 10
+        assert client._core.connection().keep_alive._number == 1

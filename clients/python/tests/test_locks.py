@@ -90,12 +90,12 @@ def test_a_lock_that_nobody_refers_to_is_released(claimlock_client: Claimlock, n
 
 
 def test_a_lock_that_is_left_stands(claimlock_client: Claimlock, name: str) -> None:
-    lock = claimlock_client.lock(name, lease=4)
+    lock = claimlock_client.lock(name, lease=2)
     lock.leave()
     del lock
     gc.collect()
     assert claimlock_client.try_lock(name) is None
-    claimlock_client.lock(name, wait=10).release()
+    claimlock_client.lock(name, wait=3.5).release()
 
 
 def test_a_closed_client_gives_back_what_it_holds_and_connects_anew(
@@ -103,8 +103,7 @@ def test_a_closed_client_gives_back_what_it_holds_and_connects_anew(
 ) -> None:
     client = Claimlock(claimlock_service.endpoint)
     lock = client.lock(name)
-    # It waits for what is given back.
-    client.close(timeout=30)
+    client.close()
     assert lock.lost.reason is LossReason.RELEASED
     claimlock_client.lock(name, wait=0).release()
     with client.lock(name):
@@ -119,7 +118,7 @@ def test_a_block_whose_lock_was_lost_says_so_at_its_end(
         lock.raise_if_lost()
         force_release(claimlock_service, name)
         # Held for a second it is on the stream, over which that is told.
-        assert lock.lost.wait(25)
+        assert lock.lost.wait(3)
         with pytest.raises(LeaseLost):
             lock.raise_if_lost()
     assert lost.value.loss.reason is LossReason.FORCED
@@ -145,10 +144,10 @@ def test_a_lock_that_was_lost_keeps_its_delay_for_work_that_still_goes_on(
     claimlock_proxy: Proxy, claimlock_client: Claimlock, name: str, ended_by: str
 ) -> None:
     client = Claimlock(claimlock_proxy.endpoint)
-    lock = client.lock(name, lease=3, lock_delay=60)
+    lock = client.lock(name, lease=1.5, lock_delay=60)
     core = client._core.connection()
     claimlock_proxy.cut()
-    assert lock.lost.wait(20)
+    assert lock.lost.wait(2.5)
     claimlock_proxy.pass_on()
     if ended_by == "its block":
         with pytest.raises(LeaseLost), lock:
@@ -179,7 +178,7 @@ def test_a_task_whose_lock_is_lost_is_cancelled_where_it_stands(
 
     began = time.monotonic()
     asyncio.run(main())
-    assert time.monotonic() - began < 20
+    assert time.monotonic() - began < 4
 
 
 def test_a_task_goes_on_where_it_wants_to_and_is_told_at_the_end(
@@ -262,8 +261,8 @@ def test_a_lock_is_renewed_while_the_loop_is_blocked(
     async_claimlock_client: AsyncClaimlock, claimlock_client: Claimlock, name: str
 ) -> None:
     async def main() -> None:
-        async with async_claimlock_client.lock(name, lease=6) as lock:
-            time.sleep(9)  # noqa: ASYNC251
+        async with async_claimlock_client.lock(name, lease=2) as lock:
+            time.sleep(3)  # noqa: ASYNC251
             assert not lock.lost.is_set()
             assert claimlock_client.try_lock(name) is None
 

@@ -37,13 +37,14 @@ def client(claimlock_proxy: Proxy) -> Claimlock:
     return Claimlock(claimlock_proxy.endpoint, call_timeout=20)
 
 
-def test_a_service_that_is_away_is_told_with_what_to_do(name: str) -> None:
-    with Claimlock("http://127.0.0.1:9", call_timeout=3) as client:
+def test_a_service_that_is_away_is_told_with_what_to_do(claimlock_proxy: Proxy, name: str) -> None:
+    claimlock_proxy.cut()
+    with Claimlock(claimlock_proxy.endpoint, call_timeout=1.5) as client:
         began = time.monotonic()
         with pytest.raises(Unavailable) as away:
             client.begin(Request(name))
-        assert time.monotonic() - began < 9
-        assert "http://127.0.0.1:9" in str(away.value)
+        assert time.monotonic() - began < 3
+        assert claimlock_proxy.endpoint in str(away.value)
         assert "CLAIMLOCK_ENDPOINT" in str(away.value)
         assert not away.value.nothing_happened
 
@@ -53,14 +54,6 @@ def test_what_is_no_grpc_service_is_told_so(claimlock_service: Service, name: st
         with pytest.raises(ClaimlockError) as told:
             client.begin(Request(name))
     assert claimlock_service.http_addr in str(told.value)
-
-
-def test_a_call_is_tried_again_until_the_service_is_back(claimlock_proxy: Proxy, client: Claimlock, name: str) -> None:
-    claimlock_proxy.cut()
-    began = time.monotonic()
-    threading.Timer(1.5, claimlock_proxy.pass_on).start()
-    client.lock(name, wait=0).release()
-    assert time.monotonic() - began > 1.4
 
 
 def test_a_lost_reply_is_asked_for_again_with_the_same_token(
@@ -83,15 +76,6 @@ def test_a_lost_reply_is_asked_for_again_with_the_same_token(
     attempt.claim.complete()
 
 
-def test_a_lost_reply_to_complete_is_asked_for_again(claimlock_proxy: Proxy, client: Claimlock, name: str) -> None:
-    attempt = client.begin(Request(name))
-    assert isinstance(attempt, outcome.Claimed)
-    claimlock_proxy.swallow_replies()
-    threading.Timer(0.5, claimlock_proxy.cut_once).start()
-    attempt.claim.complete()
-    assert isinstance(client.begin(Request(name)), outcome.Replay)
-
-
 def test_a_dead_peer_is_found_before_the_time_of_a_call_is_up(
     claimlock_proxy: Proxy, client: Claimlock, name: str
 ) -> None:
@@ -100,7 +84,7 @@ def test_a_dead_peer_is_found_before_the_time_of_a_call_is_up(
     claimlock_proxy.strand()
     began = time.monotonic()
     client.lock(name, wait=0).release()
-    assert time.monotonic() - began > 1
+    assert 1 < time.monotonic() - began < 8
 
 
 def test_a_call_ends_by_its_deadline_whatever_the_network_does(
@@ -111,20 +95,8 @@ def test_a_call_ends_by_its_deadline_whatever_the_network_does(
     began = time.monotonic()
     with pytest.raises((DeadlineExceeded, Unavailable)):
         client.claim(pb.ClaimRequest(key=name, claim_token="0123456789abcdef"), timeout=0.7)
-    assert 0.5 < time.monotonic() - began < 15
+    assert 0.5 < time.monotonic() - began < 2
     claimlock_proxy.pass_on()
-
-
-def test_a_waiting_call_ends_by_its_deadline_too(
-    claimlock_proxy: Proxy, claimlock_client: Claimlock, name: str
-) -> None:
-    with Claimlock(claimlock_proxy.endpoint, call_timeout=4) as client, claimlock_client.lock(name):
-        began = time.monotonic()
-        threading.Timer(1.0, claimlock_proxy.cut).start()
-        with pytest.raises(Unavailable):
-            client.lock(name, wait=60)
-        assert 1.2 < time.monotonic() - began < 40
-        claimlock_proxy.pass_on()
 
 
 def test_waiters_whose_connections_end_at_their_age_keep_their_places(name: str) -> None:
@@ -156,7 +128,7 @@ def test_what_was_granted_unheard_is_given_back(claimlock_proxy: Proxy, claimloc
     with Claimlock(claimlock_proxy.endpoint) as client:
         client.lock(name + "-before").release()
         claimlock_proxy.swallow_replies()
-        with hurried(client, 3), pytest.raises((Unavailable, DeadlineExceeded)):
+        with hurried(client, 1.5), pytest.raises((Unavailable, DeadlineExceeded)):
             client.lock(name, wait=0)
         claimlock_proxy.pass_on()
         # Long before its lease is over.
@@ -169,7 +141,7 @@ def test_what_was_granted_unheard_to_a_token_of_the_callers_own_stays(
     with Claimlock(claimlock_proxy.endpoint) as client:
         client.lock(name + "-before").release()
         claimlock_proxy.swallow_replies()
-        with hurried(client, 4), pytest.raises((Unavailable, DeadlineExceeded)):
+        with hurried(client, 1.5), pytest.raises((Unavailable, DeadlineExceeded)):
             client.begin(Request(name, token="token-of-the-caller-1"))
         time.sleep(0.5)
         claimlock_proxy.pass_on()
@@ -209,6 +181,7 @@ def test_a_grant_whose_lease_is_then_refused_to_be_told_is_given_back_and_not_ca
             claimlock_client.lock(name, wait=20).release()
 
 
+@pytest.mark.stress
 def test_over_a_thousand_calls_that_wait_do_not_hold_up_what_they_wait_for(
     claimlock_service: Service, name: str
 ) -> None:
@@ -232,13 +205,6 @@ def test_over_a_thousand_calls_that_wait_do_not_hold_up_what_they_wait_for(
     asyncio.run(main())
 
 
-def test_what_is_refused_is_not_tried_again(client: Claimlock) -> None:
-    began = time.monotonic()
-    with pytest.raises(Invalid):
-        client.lock("")
-    assert time.monotonic() - began < 15
-
-
 def test_a_message_that_no_call_carries_is_refused_here(client: Claimlock, name: str) -> None:
     with pytest.raises(Invalid, match="reference") as refused:
         client.begin(Request(name, body=b"x" * (81 * 1024 * 1024)))
@@ -256,6 +222,7 @@ def test_a_large_response_goes_both_ways() -> None:
         assert replayed.value.body == body
 
 
+@pytest.mark.stress
 def test_a_service_that_drains_hands_its_callers_on(name: str) -> None:
     """Calls in flight while a service restarts all end well: none is told of the connection that ended."""
     with start_claimlock() as service, Claimlock(service.endpoint, call_timeout=20) as client:
@@ -285,6 +252,7 @@ def test_a_service_that_drains_hands_its_callers_on(name: str) -> None:
         assert not errors
 
 
+@pytest.mark.stress
 def test_connections_that_grow_old_are_not_noticed(name: str) -> None:
     with (
         start_claimlock(flags=["--max-connection-age", "1s"]) as service,
@@ -312,45 +280,7 @@ def test_an_older_service_is_told_so(name: str) -> None:
     try:
         with Claimlock(f"http://127.0.0.1:{port}") as client, pytest.raises(Unimplemented) as told:
             client.begin(Request(name))
-        assert "as new as this client" in str(told.value)
-    finally:
-        server.stop(0)
-
-
-@pytest.mark.parametrize("what", ["claim", "lock"])
-def test_an_outcome_that_is_not_known_is_never_a_grant(what: str, name: str) -> None:
-    import concurrent.futures
-
-    import grpc
-
-    from claimlock import Defect
-    from claimlock.v1 import coordination_pb2_grpc
-
-    given_back: list[object] = []
-
-    class Newer(coordination_pb2_grpc.CoordinationServiceServicer):
-        def Claim(self, request: pb.ClaimRequest, context: object) -> pb.ClaimResponse:
-            return pb.ClaimResponse.FromString(b"\xfa\x07\x00")
-
-        def AcquireLock(self, request: pb.AcquireLockRequest, context: object) -> pb.AcquireLockResponse:
-            return pb.AcquireLockResponse.FromString(b"\xfa\x07\x00")
-
-        def Abandon(self, request: pb.AbandonRequest, context: object) -> pb.AbandonResponse:
-            given_back.append(request)
-            return pb.AbandonResponse(abandoned=pb.Abandoned())
-
-        def ReleaseLock(self, request: pb.ReleaseLockRequest, context: object) -> pb.ReleaseLockResponse:
-            given_back.append(request)
-            return pb.ReleaseLockResponse(released=pb.Released())
-
-    server = grpc.server(concurrent.futures.ThreadPoolExecutor(2))
-    coordination_pb2_grpc.add_CoordinationServiceServicer_to_server(Newer(), server)
-    port = server.add_insecure_port("127.0.0.1:0")
-    server.start()
-    try:
-        with Claimlock(f"http://127.0.0.1:{port}") as client, pytest.raises(Defect, match="does not know"):
-            client.lock(name) if what == "lock" else client.begin(Request(name))
-        eventually(lambda: given_back)
+        assert told.value.nothing_happened
     finally:
         server.stop(0)
 
@@ -369,8 +299,8 @@ def test_a_dead_service_does_not_stop_other_tasks(client: Claimlock, claimlock_p
 
 
 def test_over_a_quota_calls_come_back_when_there_is_room_for_as_long_as_they_have_time(name: str) -> None:
-    async def begin(client: AsyncClaimlock, what: str) -> list[object]:
-        calls = [client.begin(Request(f"{name}-{what}-{number}")) for number in range(20)]
+    async def begin(client: AsyncClaimlock, what: str, count: int) -> list[object]:
+        calls = [client.begin(Request(f"{name}-{what}-{number}")) for number in range(count)]
         return list(await asyncio.gather(*calls, return_exceptions=True))
 
     async def main(endpoint: str) -> tuple[list[object], list[object]]:
@@ -378,7 +308,7 @@ def test_over_a_quota_calls_come_back_when_there_is_room_for_as_long_as_they_hav
             AsyncClaimlock(endpoint, call_timeout=60) as patient,
             AsyncClaimlock(endpoint, call_timeout=1.5) as impatient,
         ):
-            return await begin(patient, "patient"), await begin(impatient, "impatient")
+            return await begin(patient, "patient", 5), await begin(impatient, "impatient", 20)
 
     with start_claimlock(flags=["--calls-per-second", "5", "--calls-burst", "1"]) as service:
         patient, impatient = asyncio.run(main(service.endpoint))

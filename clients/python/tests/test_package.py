@@ -31,6 +31,7 @@ print(claimlock.__version__)
 """
 
 
+@pytest.mark.stress
 def test_a_wheel_of_the_folder_installs_and_has_all_modules(tmp_path: Path) -> None:
     pytest.importorskip("hatchling")
     pip = [sys.executable, "-m", "pip", "--disable-pip-version-check", "--quiet"]

@@ -53,8 +53,7 @@ def test_hundreds_of_calls_are_answered_each_over_one_stream_and_those_that_wait
     with start_claimlock() as service:
         asyncio.run(main(service.endpoint))
         eventually(lambda: handled(service).get("Pipeline", 0) >= 2)
-        # There are more where one broke, as the machine stood still, but not one for each call.
-        assert handled(service)["Pipeline"] < 10
+        assert handled(service)["Pipeline"] == 2
         # What the lock was kept alive by, where that took so long, goes by itself.
         assert not {"Claim", "AcquireLock", "ReleaseLock"} & handled(service).keys()
 

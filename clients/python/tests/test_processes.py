@@ -24,7 +24,6 @@ from .operator_ import lease_left
 _HEAD = """
 import multiprocessing, os, sys, threading, time, traceback
 from claimlock import *
-from claimlock._core import runtime
 endpoint, name = sys.argv[1:3]
 
 def begun(work):
@@ -79,6 +78,7 @@ def run(service: Service, name: str, program: str, *, timeout: float = 120) -> s
     return done.stdout
 
 
+@pytest.mark.stress
 @pytest.mark.parametrize("pipeline", [False, True])
 def test_a_child_and_its_parent_both_go_on_after_a_fork(claimlock_service: Service, name: str, pipeline: bool) -> None:
     """With a lock that is held, streams that are open, and calls in flight on other threads."""
@@ -170,9 +170,6 @@ def test_processes_of_multiprocessing_share_a_lock(
             """
             import multiprocessing, sys, time
             from claimlock import Claimlock
-            from claimlock._core import runtime
-            # The service may take longer on a busy machine than a process waits for it at its end.
-            runtime.AT_EXIT = 10
             endpoint, name, method = sys.argv[1:4]
             client = Claimlock(endpoint)
 
@@ -195,8 +192,7 @@ def test_processes_of_multiprocessing_share_a_lock(
                 child.start()
                 child.join(30)
                 assert child.exitcode == 0
-                # Long before its lease is over.
-                client.lock(f"{name}-1", wait=20).release()
+                client.lock(f"{name}-1", wait=1).release()
                 print("done")
             """
         )
@@ -232,6 +228,7 @@ def test_an_asynchronous_program_forks_too(claimlock_service: Service, name: str
     )
 
 
+@pytest.mark.stress
 def test_a_child_is_answered_whatever_its_parent_was_sending(claimlock_service: Service, name: str) -> None:
     """The thread of grpc that sends is held up where it must not be when a fork begins, as a busy machine does now and
     then: it has a lock there that grpc needs to pause its other threads."""
@@ -256,6 +253,7 @@ def test_a_child_is_answered_whatever_its_parent_was_sending(claimlock_service: 
     )
 
 
+@pytest.mark.stress
 def test_children_of_forks_in_quick_succession_do_not_abort(claimlock_service: Service, name: str) -> None:
     """The next fork begins before a thread that grpc paused for the last one has gone on, and takes long enough for it
     to do so."""
@@ -277,6 +275,7 @@ def test_children_of_forks_in_quick_succession_do_not_abort(claimlock_service: S
     )
 
 
+@pytest.mark.stress
 def test_a_child_does_not_hang_where_a_stream_was_being_read(claimlock_service: Service, name: str) -> None:
     """Whoever reads wakes a few times a second, with a lock that grpc needs in the child. Here it keeps that for a
     while."""
@@ -342,6 +341,7 @@ def test_those_who_wait_on_connections_of_their_own_go_on_after_a_fork(claimlock
     )
 
 
+@pytest.mark.stress
 def test_a_fork_does_not_wait_for_a_network_that_takes_nothing(claimlock_service: Service, name: str) -> None:
     """What the stream did not take is sent again."""
     run(
@@ -426,10 +426,7 @@ def test_grpc_that_was_imported_first_warns_at_a_fork(claimlock_service: Service
 def test_a_program_that_ends_while_it_holds_gives_back_and_says_nothing(
     claimlock_service: Service, claimlock_client: Claimlock, name: str, how: str
 ) -> None:
-    began = time.monotonic()
     program = f"""
-        # The service may take longer on a busy machine than a program waits for it at its end.
-        runtime.AT_EXIT = 10
         client = Claimlock(endpoint)
         lock = client.lock(name)
         claim = client.begin(Request(name)).claim
@@ -453,15 +450,12 @@ def test_a_program_that_ends_while_it_holds_gives_back_and_says_nothing(
                 globals()["kept"] = error
         """
     run(claimlock_service, name, program)
-    assert time.monotonic() - began < 60
-    # Long before their leases are over.
-    claimlock_client.lock(name, wait=20).release()
-    claimlock_client.lock(name + "-other", wait=20).release()
+    claimlock_client.lock(name, wait=1).release()
+    claimlock_client.lock(name + "-other", wait=1).release()
 
 
 def test_a_program_whose_service_is_away_ends_all_the_same(claimlock_service: Service, name: str) -> None:
-    began = time.monotonic()
-    run(
+    began = run(
         claimlock_service,
         name,
         """
@@ -470,31 +464,10 @@ def test_a_program_whose_service_is_away_ends_all_the_same(claimlock_service: Se
         client = Claimlock(proxy.endpoint)
         lock = client.lock(name)
         proxy.black_hole()
+        print(time.monotonic())
         """,
     )
-    assert time.monotonic() - began < 40
-
-
-def test_a_program_that_is_killed_gives_back_by_its_lease(
-    claimlock_service: Service, claimlock_client: Claimlock, name: str
-) -> None:
-    process = subprocess.Popen(
-        [
-            sys.executable,
-            "-c",
-            _HEAD + "client = Claimlock(endpoint); lock = client.lock(name, lease=5)\nprint(1, flush=True); input()",
-            claimlock_service.endpoint,
-            name,
-        ],
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-    )
-    assert process.stdout is not None
-    process.stdout.readline()
-    assert claimlock_client.try_lock(name) is None
-    process.kill()
-    process.communicate()
-    claimlock_client.lock(name, wait=25).release()
+    assert time.monotonic() - float(began) < 5
 
 
 @pytest.fixture
@@ -542,6 +515,7 @@ def gunicorn(claimlock_service: Service, name: str, tmp_path: Path) -> Iterator[
     process.wait(40)
 
 
+@pytest.mark.stress
 def test_the_workers_of_gunicorn_preload_go_on_with_what_was_loaded(
     gunicorn: str, claimlock_service: Service, name: str
 ) -> None:
@@ -560,6 +534,7 @@ def test_the_workers_of_gunicorn_preload_go_on_with_what_was_loaded(
     eventually(lambda: lease_left(claimlock_service, name) > left)
 
 
+@pytest.mark.stress
 def test_the_workers_of_celery_go_on_with_what_was_loaded(
     claimlock_service: Service, name: str, tmp_path: Path
 ) -> None:

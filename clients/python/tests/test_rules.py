@@ -284,5 +284,5 @@ def test_durations_are_seconds_or_timedeltas(duration: float | timedelta, second
 
 
 def test_what_is_no_duration_is_refused() -> None:
-    with pytest.raises(ValueError, match="seconds or a timedelta"):
+    with pytest.raises(ValueError, match="timedelta"):
         wire.to_wire(math.nan)

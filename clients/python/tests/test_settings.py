@@ -92,7 +92,7 @@ def test_settings_that_no_connection_can_be_made_from_are_told_at_once(settings:
 
 
 def test_a_call_timeout_that_is_none_is_told() -> None:
-    with pytest.raises(BadSettings, match="500ms"):
+    with pytest.raises(BadSettings, match="CLAIMLOCK_CALL_TIMEOUT"):
         Settings.from_env({"CLAIMLOCK_CALL_TIMEOUT": "soon"})
 
 

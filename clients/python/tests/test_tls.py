@@ -55,7 +55,7 @@ def test_a_service_is_asked_over_tls(
     url, is_mutual = endpoint
     monkeypatch.setenv("CLAIMLOCK_CA_FILE", str(certificates / "ca.pem"))
     if is_mutual:
-        with Claimlock(url, call_timeout=2) as client, pytest.raises(Unavailable):
+        with Claimlock(url, call_timeout=1.5) as client, pytest.raises(Unavailable):
             client.claim(pb.ClaimRequest(key=name))
         monkeypatch.setenv("CLAIMLOCK_CLIENT_CERT_FILE", str(certificates / "client.pem"))
         monkeypatch.setenv("CLAIMLOCK_CLIENT_KEY_FILE", str(certificates / "client.key"))
@@ -68,11 +68,12 @@ def test_a_service_is_asked_over_tls(
         assert len(client._core.connection().transport._lines) == 2
 
 
+@pytest.mark.parametrize("endpoint", ["server alone"], indirect=True)
 def test_a_service_that_nobody_vouches_for_is_told_so(certificates: Path, endpoint: tuple[str, bool]) -> None:
     url, _ = endpoint
     for ca in (None, str(certificates / "other.pem")):
         with (
-            Claimlock(url, ca_file=ca, call_timeout=2) as client,
+            Claimlock(url, ca_file=ca, call_timeout=1.5) as client,
             pytest.raises(Unavailable, match=r"(?i)certificate|ssl"),
         ):
             client.claim(pb.ClaimRequest(key="k"))
