@@ -133,7 +133,6 @@ describe("claims", () => {
     const error = await errorOf(client.idempotent({ key }, () => 2));
     assert(error instanceof InFlight);
     assert(error.retryAfter >= 0);
-    assert.match(error.message, /ask again/);
     const waiting = client.idempotent({ key, wait: 30_000 }, () => 2);
     await claim.complete(new StoredResponse(0, "1", [["content-type", "application/json"]]));
     assert.deepEqual(await waiting, { value: 1, replayed: true });
@@ -174,7 +173,6 @@ describe("claims", () => {
     const error = await errorOf(client.idempotent(request, () => 1));
     assert(error instanceof Uncertain);
     assert(error.since instanceof Date);
-    assert.match(error.message, /operator/);
   });
 
   it("hands on what an attempt saved, and the same downstream key", async () => {

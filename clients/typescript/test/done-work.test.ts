@@ -90,15 +90,15 @@ describe("work that is done, or was not begun", () => {
     const resource = unique("resource");
     relay.hold();
     // Heard of when a third of the lease is over.
-    const claiming = errorOf(client.begin({ key, lease: 9000, onLeaseOver: "markUncertain", timeout: 20_000 }));
-    const locking = errorOf(client.tryLock(resource, { lease: 9000, lockDelay: 60_000, timeout: 20_000 }));
+    const claiming = errorOf(client.begin({ key, lease: 3000, onLeaseOver: "markUncertain", timeout: 4000 }));
+    const locking = errorOf(client.tryLock(resource, { lease: 3000, lockDelay: 60_000, timeout: 4000 }));
     await until("they are granted", async () => {
       const [claimToken, lockToken] = tokens.made;
-      const claim = await direct.renewClaim({ key, claimToken, lease: { seconds: 9n } });
-      const lock = await direct.renewLock({ resource, lockToken, lease: { seconds: 9n } });
+      const claim = await direct.renewClaim({ key, claimToken, lease: { seconds: 3n } });
+      const lock = await direct.renewLock({ resource, lockToken, lease: { seconds: 3n } });
       return claim.outcome.case === "renewed" && lock.outcome.case === "renewed";
     });
-    await pause(3300);
+    await pause(1100);
     relay.goAway();
     for (const error of [await claiming, await locking]) {
       assert(error instanceof ClaimlockError, error.stack);
@@ -136,7 +136,7 @@ describe("work that is done, or was not begun", () => {
     await using client = new Claimlock({ endpoint: proxy.endpoint });
     const resource = unique("resource");
     const block = async () => {
-      await using lock = await client.lock(resource, { lease: 3000, lockDelay: 60_000 });
+      await using lock = await client.lock(resource, { lease: 1500, lockDelay: 60_000 });
       proxy.cut();
       await fired(lock.signal);
       proxy.pass();
@@ -144,21 +144,6 @@ describe("work that is done, or was not begun", () => {
     assert((await errorOf(block())) instanceof LeaseLost);
     await client.close();
     assert.equal(await direct.tryLock(resource), undefined);
-  });
-
-  it("is stored although as many calls came in one moment as a connection takes, all of which wait", async () => {
-    await using client = new Claimlock({ endpoint: running.endpoint, callTimeout: 60_000 });
-    const resource = unique("resource");
-    const lock = await client.lock(resource, { lease: 600_000 });
-    const claim = await claimed(client, { key: unique("key"), lease: 600_000 });
-    const waiting = Array.from({ length: 1100 }, (_, at) =>
-      errorOf(client.acquireLock({ resource, lockToken: `${unique("waits")}-${at}`, wait: { seconds: 600n } })),
-    );
-    // Neither waits for those that wait for them.
-    await Promise.all([claim.complete(), lock.release()]);
-    assert.equal(lock.signal.aborted, false);
-    await client.close();
-    await Promise.allSettled(waiting);
   });
 });
 

@@ -1,11 +1,12 @@
 import assert from "node:assert/strict";
-import { describe, it } from "node:test";
+import { afterEach, beforeEach, describe, it, mock } from "node:test";
 import { ClaimlockError, LeaseLost } from "../src/errors.js";
 import { KeptAlive, type Renew } from "../src/lease.js";
 import { now } from "../src/time.js";
 import { fired, pause, until } from "./support.js";
 
 const LEASE = 3000;
+const TICK = 10;
 
 /** A lease that was granted just now. */
 function kept(renew: Renew, { goesOn = false, atOnce = true } = {}): KeptAlive {
@@ -13,12 +14,27 @@ function kept(renew: Renew, { goesOn = false, atOnce = true } = {}): KeptAlive {
   return new KeptAlive(terms, renew);
 }
 
-/** Whether it is lost within that time, by a timer beside its own: where this process is held up both are late, in their order. */
 async function isLostWithin(lease: KeptAlive, milliseconds: number): Promise<boolean> {
   return await Promise.race([fired(lease.signal).then(() => true), pause(milliseconds).then(() => false)]);
 }
 
 describe("a lease that is kept alive", () => {
+  // A virtual clock that advances on every turn of the event loop.
+  let ticking: NodeJS.Immediate;
+  beforeEach(() => {
+    mock.timers.enable({ apis: ["setTimeout", "Date"], now: TICK });
+    mock.method(performance, "now", () => Date.now());
+    const tick = () => {
+      mock.timers.tick(TICK);
+      ticking = setImmediate(tick);
+    };
+    tick();
+  });
+  afterEach(() => {
+    clearImmediate(ticking);
+    mock.reset();
+  });
+
   it("counts from when its renewal was sent, however late that was answered", async () => {
     let sent = 0;
     const lease = kept(async () => {
@@ -29,7 +45,7 @@ describe("a lease that is kept alive", () => {
       await pause(LEASE - 500);
       return { leaseLeft: LEASE };
     });
-    assert(await isLostWithin(lease, 2 * LEASE - 600));
+    assert(await isLostWithin(lease, LEASE + TICK));
     const after = now() - sent;
     assert(after >= LEASE - 1, `lost after ${after} ms`);
   });
@@ -93,7 +109,7 @@ describe("a lease that is kept alive", () => {
     await until("it is renewed", () => answer !== undefined);
     lease.sever(500);
     answer?.();
-    assert(await isLostWithin(lease, LEASE - 500));
+    assert(await isLostWithin(lease, 500 + TICK));
   });
 
   it("tells nothing once it is stopped", async () => {

@@ -62,8 +62,8 @@ describe("locks", () => {
   it("keeps a lock for longer than its lease, and releases it at the end of the block", async () => {
     const resource = unique("resource");
     {
-      await using lock = await acquired(resource, { lease: 5000 });
-      await pause(11_000);
+      await using lock = await acquired(resource, { lease: 2000 });
+      await pause(3000);
       assert.equal(lock.signal.aborted, false);
       assert.equal(await other.tryLock(resource), undefined);
     }
@@ -100,8 +100,8 @@ describe("locks", () => {
   it("rejects work that ended under a lock that was lost meanwhile", async () => {
     const resource = unique("resource");
     const lost = await errorOf(
-      client.withLock(resource, { lease: 2000 }, () => {
-        stall(2500);
+      client.withLock(resource, { lease: 1500 }, () => {
+        stall(1600);
         return 1;
       }),
     );
@@ -113,14 +113,14 @@ describe("locks", () => {
     const lock = await acquired(unique("resource"), { lease: 1500 });
     const { signal } = lock;
     assert.equal(signal.aborted, false);
-    stall(2500);
+    stall(1600);
     // No timer has fired yet: whoever asks is told all the same.
     assert.equal(signal.aborted, true);
     assert.equal((lock.signal.reason as LeaseLost).reason, "NOT_RENEWED");
 
     const unasked = await acquired(unique("resource"), { lease: 1500 });
     const lost = fired(unasked.signal);
-    stall(2500);
+    stall(1600);
     assert.equal(((await lost) as LeaseLost).reason, "NOT_RENEWED");
     assert((await errorOf(unasked.release())) instanceof LeaseLost);
   });
@@ -128,7 +128,7 @@ describe("locks", () => {
   it("goes on with a claim whose time passed here where nobody took it, as a lock does not", async () => {
     const key = unique("key");
     const { value } = await client.idempotent({ key, lease: 1500 }, async (claim) => {
-      stall(2000);
+      stall(1600);
       await pause(300);
       assert.equal(claim.signal.aborted, true);
       return "done";
@@ -145,7 +145,7 @@ describe("locks", () => {
     const since = performance.now();
     giveUp.abort();
     assert((await waiting) instanceof Cancelled);
-    assert(performance.now() - since < 30_000);
+    assert(performance.now() - since < 1000);
     await lock.release();
     await until("the queue is empty", async () => {
       const next = await client.tryLock(resource);
@@ -168,10 +168,10 @@ describe("locks", () => {
 
   it("leaves a lock standing that it was told to leave", async () => {
     const resource = unique("resource");
-    const lock = await acquired(resource, { lease: 4000 });
+    const lock = await acquired(resource, { lease: 2000 });
     lock.leave();
     assert.equal(await client.tryLock(resource), undefined);
-    const next = await client.lock(resource, { wait: 20_000 });
+    const next = await client.lock(resource, { wait: 3500 });
     assert(next.fencingToken > lock.fencingToken);
     await next.release();
   });
@@ -182,7 +182,7 @@ describe("locks", () => {
     const lost = fired(lock.signal);
     await closing.close();
     await closing.close();
-    assert.match(((await lost) as Error).message, /client was closed/);
-    assert.match((await errorOf(closing.tryLock("resource"))).message, /make a new one/);
+    assert.equal(((await lost) as LeaseLost).reason, "NOT_RENEWED");
+    await assert.rejects(closing.tryLock("resource"), { reason: "CLOSED" });
   });
 });

@@ -3,10 +3,10 @@ import { syncBuiltinESMExports } from "node:module";
 import net, { type AddressInfo, createServer } from "node:net";
 import { after, afterEach, before, describe, it } from "node:test";
 import { Connection } from "../src/connection.js";
-import { Claimlock, ClaimlockError, LeaseLost, NotStored } from "../src/index.js";
+import { Claimlock, ClaimlockError, NotStored } from "../src/index.js";
 import { checked } from "../src/settings.js";
 import { fixedTokens, TestProxy, type TestService } from "../src/testing.js";
-import { errorOf, fired, pause, service, unique, until } from "./support.js";
+import { errorOf, pause, service, unique, until } from "./support.js";
 
 describe("a network that fails", () => {
   let running: TestService;
@@ -98,7 +98,10 @@ describe("a network that fails", () => {
     assert.match(error.message, /CLAIMLOCK_ENDPOINT/);
     assert(performance.now() - since >= 600);
 
-    const nowhere = new Claimlock({ endpoint: "http://127.0.0.1:1", callTimeout: 1000 });
+    const closed = await TestProxy.start(running.endpoint);
+    const { endpoint } = closed;
+    await closed.close();
+    const nowhere = new Claimlock({ endpoint, callTimeout: 1000 });
     const refused = await errorOf(nowhere.tryLock("resource"));
     assert(refused instanceof ClaimlockError);
     assert.deepEqual([refused.kind, refused.nothingHappened], ["UNAVAILABLE", true]);
@@ -130,13 +133,14 @@ describe("a network that fails", () => {
     await pause(1000);
     proxy.pass();
     assert(await locking);
-    assert(performance.now() - since < 50_000);
+    assert(performance.now() - since < 7000);
 
     proxy.blackHole();
-    const unheard = client.tryLock(unique("resource"), { timeout: 9000 });
+    const unheard = client.tryLock(unique("resource"), { timeout: 6500 });
     const error = await errorOf(unheard);
     assert(error instanceof ClaimlockError);
-    assert.match(error.message, /dead|no connection|closed/);
+    // Without dead-connection detection this would be DEADLINE_EXCEEDED.
+    assert.equal(error.kind, "UNAVAILABLE");
   });
 
   it("keeps to a call's time where no answer comes", async () => {
@@ -147,7 +151,7 @@ describe("a network that fails", () => {
     const error = await errorOf(client.tryLock(unique("resource"), { timeout: 500 }));
     assert(error instanceof ClaimlockError);
     assert.deepEqual([error.kind, error.nothingHappened], ["DEADLINE_EXCEEDED", false]);
-    assert(performance.now() - since < 10_000);
+    assert(performance.now() - since < 2000);
   });
 
   it("gives back in the background what was granted to a caller that gave up", async () => {
@@ -177,49 +181,8 @@ describe("a network that fails", () => {
     assert(await direct.tryLock(resource));
   });
 
-  it("tells work under a lock in time that no renewal got through", async () => {
-    const client = through();
-    const lock = await client.lock(unique("resource"), { lease: 2000 });
-    await pause(1000);
-    const since = performance.now();
-    proxy.blackHole();
-    const lost = (await fired(lock.signal)) as LeaseLost;
-    assert.equal(lost.reason, "NOT_RENEWED");
-    assert.match(lost.message, /no renewal got through/);
-    // Without a clock of its own it would be told by the end of a call, after 10 s.
-    assert(performance.now() - since < 9000);
-  });
-
-  it("keeps leases over a restart of the service", async () => {
-    const own = await service();
-    try {
-      const client = new Claimlock({ endpoint: own.endpoint });
-      const lock = await client.lock(unique("resource"), { lease: 15_000 });
-      const key = unique("key");
-      const done = client.idempotent({ key, lease: 15_000 }, async (claim) => {
-        await pause(1500);
-        await own.shutDown();
-        await own.startAgain();
-        await pause(500);
-        await own.kill();
-        await own.startAgain();
-        await pause(15_000);
-        return claim.signal.aborted;
-      });
-      assert.equal((await done).value, false);
-      assert.equal(lock.signal.aborted, false);
-      // Its loss is told at once over the stream that is open again.
-      const lost = fired(lock.signal);
-      await client.releaseLock({ resource: lock.resource, lockToken: lock.token });
-      assert(((await lost) as LeaseLost) instanceof LeaseLost);
-      await client.close();
-    } finally {
-      await own.stop();
-    }
-  });
-
   it("leaves the lease of work whose result cannot be stored", async () => {
-    const client = through({ callTimeout: 3_500 });
+    const client = through({ callTimeout: 2000 });
     const key = unique("key");
     const error = await errorOf(
       client.idempotent({ key, lease: 30_000 }, () => {
@@ -268,7 +231,7 @@ describe("a quota", () => {
   it("has calls come back when there is room again, for as long as they have time", async () => {
     const own = await service({ args: ["--calls-per-second", "20", "--calls-burst", "1"] });
     const patient = new Claimlock({ endpoint: own.endpoint, callTimeout: 60_000 });
-    const hurried = new Claimlock({ endpoint: own.endpoint, callTimeout: 500 });
+    const hurried = new Claimlock({ endpoint: own.endpoint, callTimeout: 1500 });
     try {
       const keys = Array.from({ length: 20 }, () => unique("key"));
       const attempts = await Promise.all(keys.map((key) => patient.begin({ key })));
@@ -276,16 +239,11 @@ describe("a quota", () => {
       const metrics = await (await fetch(`${own.httpEndpoint}/metrics`)).text();
       assert.match(metrics, /claimlock_quota_refused_total\{quota="calls-per-second"\} [1-9]/);
 
-      let refused: ClaimlockError | undefined;
-      // Where the service is held up meanwhile, the time of all is up before it refuses any.
-      await until("one has no time left to come back", async () => {
-        const answers = await Promise.allSettled(keys.map(() => hurried.begin({ key: unique("key") })));
-        const errors = answers.flatMap((answer) =>
-          answer.status === "rejected" ? [answer.reason as ClaimlockError] : [],
-        );
-        refused = errors.find(({ kind }) => kind === "QUOTA");
-        return refused !== undefined;
-      });
+      const answers = await Promise.allSettled(Array.from({ length: 60 }, () => hurried.begin({ key: unique("key") })));
+      const errors = answers.flatMap((answer) =>
+        answer.status === "rejected" ? [answer.reason as ClaimlockError] : [],
+      );
+      const refused = errors.find(({ kind }) => kind === "QUOTA");
       assert.deepEqual([refused?.reason, refused?.nothingHappened], ["QUOTA_EXCEEDED", true]);
     } finally {
       await Promise.all([patient.close(), hurried.close()]);

@@ -52,12 +52,12 @@ describe("calls over one stream", () => {
     return ofIt.reduce((sum, line) => sum + Number(line.split(" ").at(-1)), 0);
   };
 
-  it("are answered each once, with its own answer, thousands at a time", async () => {
+  it("are answered each once, with its own answer, hundreds at a time", async () => {
     await direct.renewLock({ resource: unique("resource"), lockToken: unique("token") });
     const before = await handled("Claim");
     const client = piped();
     const run = unique("many");
-    const claims = Array.from({ length: 5000 }, (_, at) => ({ key: `${run}-${at}`, claimToken: `${run}-token-${at}` }));
+    const claims = Array.from({ length: 200 }, (_, at) => ({ key: `${run}-${at}`, claimToken: `${run}-token-${at}` }));
     const answers = await Promise.all(claims.map((claim) => client.claim(claim)));
     for (const [at, { outcome }] of answers.entries()) {
       assert(outcome.case === "claimed", outcome.case);
@@ -158,11 +158,12 @@ describe("calls over one stream", () => {
       isOver = true;
     });
     const since = performance.now();
-    const late = [1400, 300].map(async (timeout) => {
+    const late = [2000, 300].map(async (timeout) => {
       const error = await errorOf(client.acquireLock({ resource: "r", lockToken: unique("late") }, { timeout }));
       assert(error instanceof ClaimlockError);
       assert.deepEqual([error.kind, error.nothingHappened], ["DEADLINE_EXCEEDED", false]);
-      assert(performance.now() - since >= timeout);
+      const elapsed = performance.now() - since;
+      assert(elapsed >= timeout && elapsed < timeout + 1500, `${elapsed} ms`);
     });
     await Promise.all(late);
     assert.equal(isOver, false);
@@ -182,7 +183,7 @@ describe("calls over one stream", () => {
     assert(error instanceof ClaimlockError);
     assert.equal(error.kind, "UNAVAILABLE");
     // It would be tried again for a minute.
-    assert(performance.now() - since < 30_000);
+    assert(performance.now() - since < 2000);
   });
 
   it("are told at once why their stream was refused, and not that it broke, where that came after its headers", async () => {

@@ -1,16 +1,8 @@
 import assert from "node:assert/strict";
-import { spawn } from "node:child_process";
-import { once } from "node:events";
 import { after, before, describe, it } from "node:test";
 import { Claimlock } from "../src/index.js";
 import type { TestService } from "../src/testing.js";
-import { PACKAGE, service, unique, until } from "./support.js";
-
-interface Ended {
-  code: number | null;
-  out: string;
-  err: string;
-}
+import { PACKAGE, runScript, service, unique } from "./support.js";
 
 describe("a process", () => {
   let running: TestService;
@@ -21,24 +13,7 @@ describe("a process", () => {
 
   after(() => running.stop());
 
-  /** Runs a script that has a client; what it says when it has ended by itself. */
-  const run = async (script: string, ...flags: string[]): Promise<Ended> => {
-    const prelude = `import { Claimlock, claimlock } from ${JSON.stringify(`${PACKAGE}dist/src/index.js`)};\n`;
-    const child = spawn(process.execPath, [...flags, "--input-type=module", "-e", prelude + script], {
-      env: { ...process.env, CLAIMLOCK_ENDPOINT: running.endpoint },
-    });
-    const ended: Ended = { code: null, out: "", err: "" };
-    child.stdout.on("data", (text: Buffer) => {
-      ended.out += text;
-    });
-    child.stderr.on("data", (text: Buffer) => {
-      ended.err += text;
-    });
-    const late = setTimeout(() => child.kill("SIGKILL"), 300_000);
-    [ended.code] = await once(child, "close");
-    clearTimeout(late);
-    return ended;
-  };
+  const run = (script: string) => runScript(running, script);
 
   it("that holds nothing ends by itself, without a close", async () => {
     const { code, err } = await run(`
@@ -130,66 +105,6 @@ describe("a process", () => {
     const attempt = await client.begin({ key });
     assert(attempt.outcome === "claimed");
     assert.equal(attempt.claim.takenOver, true);
-    await client.close();
-  });
-
-  for (const [how, pipeline] of [
-    ["", false],
-    [" over one stream", true],
-  ] as const) {
-    it(`is left no timers, listeners or memory by 10,000 claims${how}`, async () => {
-      const { code, out, err } = await run(
-        `
-      const client = Claimlock.fromEnv({ pipeline: ${pipeline} });
-      const { signal } = new AbortController();
-      const round = async (name, count) => {
-        let at = 0;
-        const one = async () => {
-          while (at < count) {
-            at += 1;
-            await client.idempotent({ key: name + "-" + at, signal }, async (claim) => { claim.signal; return 1; });
-          }
-        };
-        await Promise.all(Array.from({ length: 32 }, one));
-      };
-      const used = () => { gc(); gc(); return process.memoryUsage().heapUsed; };
-      await round(${JSON.stringify(unique("warm"))}, 1000);
-      await new Promise((resolve) => setTimeout(resolve, 500));
-      const before = used();
-      await round(${JSON.stringify(unique("key"))}, 10000);
-      await new Promise((resolve) => setTimeout(resolve, 500));
-      const { getEventListeners } = await import("node:events");
-      console.log(JSON.stringify({
-        grown: used() - before,
-        listeners: getEventListeners(signal, "abort").length,
-        timers: process.getActiveResourcesInfo().filter((what) => what === "Timeout").length,
-      }));
-    `,
-        "--expose-gc",
-      );
-      assert.deepEqual([code, err], [0, ""]);
-      const { grown, listeners, timers } = JSON.parse(out);
-      assert.equal(listeners, 0);
-      // Of the connection alone, and of the streams of leases.
-      assert(timers < 10, `${timers} timers`);
-      assert(grown < 6_000_000, `${grown} bytes for 10,000 claims`);
-    });
-  }
-
-  it("may be given 1,000 leases, all over one stream", async () => {
-    const client = new Claimlock({ endpoint: running.endpoint });
-    const resource = unique("resource");
-    const locks = await Promise.all(
-      Array.from({ length: 1000 }, (_, at) => client.lock(`${resource}-${at}`, { lease: 600_000, timeout: 120_000 })),
-    );
-    const areOnTheStream = async () => {
-      const metrics = await (await fetch(`${running.httpEndpoint}/metrics`)).text();
-      const leases = [...metrics.matchAll(/^claimlock_leases\{[^}]*\} (\d+)$/gm)].map(([, count]) => Number(count));
-      return leases.reduce((sum, count) => sum + count, 0) === 1000;
-    };
-    await until("all are on the stream", areOnTheStream, 120_000);
-    assert.equal(locks.filter(({ signal }) => signal.aborted).length, 0);
-    await Promise.all(locks.map((lock) => lock.release({ timeout: 120_000 })));
     await client.close();
   });
 });

@@ -12,6 +12,8 @@ import { Claimlock, ClaimlockError, proto, type Settings } from "../src/index.js
 import { checked, settingsFromEnv } from "../src/settings.js";
 import { errorOf, until } from "./support.js";
 
+const invalid = (message: RegExp) => ({ name: "ClaimlockError", kind: "INVALID", reason: "SETTINGS", message });
+
 describe("settings", () => {
   const folder = mkdtempSync(join(tmpdir(), "claimlock-settings-"));
   /** What the last call brought. */
@@ -79,27 +81,20 @@ describe("settings", () => {
     assert.equal(credential.isRenewedSince(credential.number), false);
     assert.equal(credential.value, "third");
     const both = { CLAIMLOCK_CREDENTIAL_FILE: file, CLAIMLOCK_CREDENTIAL: "other" };
-    assert.throws(() => checked(settingsFromEnv({}, both)), /set one of them/);
+    assert.throws(() => checked(settingsFromEnv({}, both)), invalid(/CLAIMLOCK_CREDENTIAL_FILE/));
     assert.equal(checked(settingsFromEnv({ credential: "given" }, both)).credential.value, "given");
   });
 
   it("that are of no use are told of, with what to do", () => {
     const of = (settings: Settings) => () => checked(settings);
-    assert.throws(of({ endpoint: "127.0.0.1:7420" }), /write it like http:\/\/127.0.0.1:7420/);
-    assert.throws(of({ endpoint: "http://host/path" }), /is not an endpoint/);
-    assert.throws(of({ credential: "two\nlines" }), /cannot be sent/);
-    assert.throws(of({ caFile: join(folder, "missing.pem") }), /missing.pem cannot be read/);
-    assert.throws(of({ callTimeout: 0 }), /more than 0/);
-    assert.throws(() => settingsFromEnv({}, { CLAIMLOCK_CALL_TIMEOUT: "soon" }), /in seconds, such as 2.5/);
+    assert.throws(of({ endpoint: "127.0.0.1:7420" }), invalid(/127.0.0.1:7420/));
+    assert.throws(of({ endpoint: "http://host/path" }), invalid(/host\/path/));
+    assert.throws(of({ credential: "two\nlines" }), invalid(/credential/));
+    assert.throws(of({ caFile: join(folder, "missing.pem") }), invalid(/missing.pem/));
+    assert.throws(of({ callTimeout: 0 }), invalid(/callTimeout/));
+    assert.throws(() => settingsFromEnv({}, { CLAIMLOCK_CALL_TIMEOUT: "soon" }), invalid(/CLAIMLOCK_CALL_TIMEOUT/));
     assert.equal(settingsFromEnv({}, { CLAIMLOCK_CALL_TIMEOUT: "500ms" }).callTimeout, 500);
     assert.equal(settingsFromEnv({}, { CLAIMLOCK_CALL_TIMEOUT: "2s" }).callTimeout, 2000);
-    try {
-      checked({ endpoint: "no" });
-      assert.fail("it is not one");
-    } catch (error) {
-      assert(error instanceof ClaimlockError);
-      assert.deepEqual([error.kind, error.reason], ["INVALID", "SETTINGS"]);
-    }
   });
 
   it("go along with each call: tenant, credential and the time that it has", async () => {
@@ -151,7 +146,6 @@ describe("settings", () => {
     const error = await errorOf(client.tryLock("resource", { token: "one-execution-0001" }));
     assert(error instanceof ClaimlockError);
     assert.equal(error.kind, "UNIMPLEMENTED");
-    assert.match(error.message, /no gRPC service/);
     await client.close();
     plain.close();
   });

@@ -1,3 +1,5 @@
+import { spawn } from "node:child_process";
+import { once } from "node:events";
 import { existsSync } from "node:fs";
 import { fileURLToPath } from "node:url";
 import { type ServiceOptions, startClaimlock, type TestService } from "../src/testing.js";
@@ -24,8 +26,8 @@ export function pause(milliseconds: number): Promise<void> {
   return new Promise((resolve) => setTimeout(resolve, milliseconds));
 }
 
-/** Waits until it is so. */
-export async function until(what: string, isSo: () => boolean | Promise<boolean>, limit = 60_000): Promise<void> {
+/** Polls a condition. The default limit is below the default lease, so lease expiry cannot satisfy it. */
+export async function until(what: string, isSo: () => boolean | Promise<boolean>, limit = 20_000): Promise<void> {
   const giveUp = performance.now() + limit;
   while (!(await isSo())) {
     if (performance.now() > giveUp) {
@@ -59,8 +61,30 @@ export async function errorOf(promise: Promise<unknown>): Promise<Error> {
 
 /** Holds up the event loop, as work that does not give way does. */
 export function stall(milliseconds: number): void {
-  const until = performance.now() + milliseconds;
-  while (performance.now() < until) {
-    // Nothing else runs meanwhile.
-  }
+  Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, milliseconds);
+}
+
+interface Ended {
+  code: number | null;
+  out: string;
+  err: string;
+}
+
+/** Runs a script in a child process with the client imported, and waits for it to exit. */
+export async function runScript(running: TestService, script: string, ...flags: string[]): Promise<Ended> {
+  const prelude = `import { Claimlock, claimlock } from ${JSON.stringify(`${PACKAGE}dist/src/index.js`)};\n`;
+  const child = spawn(process.execPath, [...flags, "--input-type=module", "-e", prelude + script], {
+    env: { ...process.env, CLAIMLOCK_ENDPOINT: running.endpoint },
+  });
+  const ended: Ended = { code: null, out: "", err: "" };
+  child.stdout.on("data", (text: Buffer) => {
+    ended.out += text;
+  });
+  child.stderr.on("data", (text: Buffer) => {
+    ended.err += text;
+  });
+  const late = setTimeout(() => child.kill("SIGKILL"), 300_000);
+  [ended.code] = await once(child, "close");
+  clearTimeout(late);
+  return ended;
 }

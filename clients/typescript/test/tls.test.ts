@@ -44,7 +44,7 @@ describe("a service that speaks TLS", () => {
 
   const claim = async (settings: Settings) => {
     const endpoint = running.endpoint.replace("http:", "https:");
-    await using client = new Claimlock({ endpoint, callTimeout: 3000, ...settings });
+    await using client = new Claimlock({ endpoint, callTimeout: 1500, ...settings });
     return await client.claim({ key: unique("key") });
   };
 

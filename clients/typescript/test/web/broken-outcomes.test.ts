@@ -129,7 +129,8 @@ test("a server that refuses requests for want of the service says why, once, whe
   );
   assert.equal(kindOf(await send(server.port)), "unavailable");
   assert.equal(kindOf(await send(server.port)), "unavailable");
-  assert.deepEqual(warnings, ["idempotency middleware: unavailable: nobody is there"]);
+  assert.equal(warnings.length, 1);
+  assert.match(String(warnings[0]), /unavailable.*nobody is there/);
 });
 
 /** A claim some of whose calls fail. */

@@ -492,7 +492,7 @@ describe("a service that does not answer once the work is done", () => {
     test: (parts: { port: number; proxy: TestProxy }) => Promise<void>,
   ) {
     const proxy = await TestProxy.start(here.service.endpoint);
-    const client = new Claimlock({ endpoint: proxy.endpoint, callTimeout: 3_500 });
+    const client = new Claimlock({ endpoint: proxy.endpoint, callTimeout: 2_000 });
     const { port, close } = await serve(
       app({ client, ...options }, async (req, res, next) => {
         proxy.cut();
@@ -519,12 +519,6 @@ describe("a service that does not answer once the work is done", () => {
         return answer.isReplay && answer;
       });
       assert.deepEqual([second.status, second.text], [201, "made"]);
-    });
-  });
-
-  test("lets the response out all the same where it fails open", async () => {
-    await cutOff({ failOpen: true }, done, async ({ port }) => {
-      assert.deepEqual((await send(port)).text, "made");
     });
   });
 

@@ -2,14 +2,14 @@ import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
 import { once } from "node:events";
 import { createReadStream } from "node:fs";
-import { writeFile } from "node:fs/promises";
+import { rm, writeFile } from "node:fs/promises";
 import http from "node:http";
 import net from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { Readable } from "node:stream";
 import { pipeline } from "node:stream/promises";
-import { describe, test } from "node:test";
+import { after, describe, test } from "node:test";
 import express, { type Express, type Request, type Response } from "express";
 import { idempotency } from "../../src/express.js";
 import { type Answer, begin, eventually, gate, kindOf, send, serve, whole, world } from "./support.js";
@@ -19,6 +19,7 @@ type Handler = (req: Request, res: Response) => unknown;
 const here = world();
 const file = join(tmpdir(), `claimlock-${process.pid}.txt`);
 await writeFile(file, "a file\n".repeat(20_000));
+after(() => rm(file));
 
 /** An application that has a handler twice: at /bare as Express serves it, at / under the middleware. */
 function app(handler: Handler, more: { maxResponse?: number; onClaimed?: () => void } = {}): Express {

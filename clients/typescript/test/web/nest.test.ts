@@ -356,7 +356,7 @@ describe("@Locked()", () => {
     const { service, app, close } = await locked(Stock);
     assert.deepEqual(await service.take("tea", 3), ["tea", 3, "stock-tea", "bigint"]);
     assert.equal(await service.move({ item: "tea" }, { bin: 4 }), "stock-tea-4");
-    await assert.rejects(service.nothing({}), /nothing for \{0\.missing\}/);
+    await assert.rejects(service.nothing({}), /\{0\.missing\}/);
     const free = await app.get(ClaimlockLocks).tryLock("stock-tea");
     assert.notEqual(free, undefined);
     await free?.release();
@@ -468,6 +468,6 @@ describe("ClaimlockModule", () => {
     const locks = app.get(ClaimlockLocks);
     await (await locks.tryLock("closing"))?.release();
     await app.close();
-    await assert.rejects(locks.tryLock("closing"), /closed/);
+    await assert.rejects(locks.tryLock("closing"), { reason: "CLOSED" });
   });
 });

@@ -118,7 +118,7 @@ export function kindOf(answer: Answer): string {
 
 /** Looks again and again until what is looked for is there. */
 export async function eventually<T>(what: string, look: () => T | Promise<T>): Promise<Exclude<T, false | undefined>> {
-  const until = performance.now() + 60_000;
+  const until = performance.now() + 20_000;
   for (;;) {
     const found = await look();
     if (found) {

@@ -5,7 +5,7 @@ import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
 import { after, before, describe, it } from "node:test";
 import { promisify } from "node:util";
-import { PACKAGE, service } from "./support.js";
+import { PACKAGE, service } from "../support.js";
 
 const run = promisify(execFile);
 
