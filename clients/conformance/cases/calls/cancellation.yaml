@@ -17,12 +17,12 @@
       with: {call: begin}
       ok: {}
     - await: begin
-      within: 8000
+      within: 1500
       error: {kind: CANCELLED}
     - network: pass
     - direct: Claim
       with: {key: k, claimToken: somebody-elses-1}
-      within: 30000
+      within: 5000
       eventually: {claimed: {takenOver: false}}
 
 - name: a lock whose caller gave up before the answer is released long before its lease ends
@@ -42,12 +42,12 @@
       with: {call: lock}
       ok: {}
     - await: lock
-      within: 8000
+      within: 1500
       error: {kind: CANCELLED}
     - network: pass
     - direct: AcquireLock
       with: {resource: r, lockToken: somebody-elses-1}
-      within: 30000
+      within: 5000
       eventually: {acquired: {$present: true}}
 
 - name: a lock whose waiting caller gave up is not in the queue any more
@@ -65,11 +65,11 @@
       with: {call: lock}
       ok: {}
     - await: lock
-      within: 8000
+      within: 1500
       error: {kind: CANCELLED}
     - direct: GetLock
       with: {resource: r}
-      within: 30000
+      within: 5000
       eventually: {lock: {queueLength: 0}}
 
 - name: whoever gives up waiting for a claim leaves that of the other
@@ -85,7 +85,7 @@
       with: {call: waiting}
       ok: {}
     - await: waiting
-      within: 8000
+      within: 1500
       error: {kind: CANCELLED}
     - do: complete
       with: {of: c}
@@ -103,7 +103,7 @@
       with: {call: call}
       ok: {}
     - await: call
-      within: 8000
+      within: 1500
       error: {kind: CANCELLED}
 
 - name: work whose caller gave up half-way is abandoned with an effect that nobody knows
@@ -116,11 +116,11 @@
       with: {call: work}
       ok: {}
     - await: work
-      within: 8000
+      within: 1500
       error: {kind: CANCELLED}
     - direct: Claim
       with: {key: k, claimToken: somebody-elses-1}
-      within: 30000
+      within: 5000
       eventually: {claimed: {attempt: "2", takenOver: true}}
 
 - name: work under a lock whose caller gave up half-way leaves the lock free
@@ -133,11 +133,11 @@
       with: {call: work}
       ok: {}
     - await: work
-      within: 8000
+      within: 1500
       error: {kind: CANCELLED}
     - direct: AcquireLock
       with: {resource: r, lockToken: somebody-elses-1}
-      within: 30000
+      within: 5000
       eventually: {acquired: {$present: true}}
 
 - name: a claim with a token of the caller's own is left to that token
@@ -157,7 +157,7 @@
       with: {call: begin}
       ok: {}
     - await: begin
-      within: 8000
+      within: 1500
       error: {kind: CANCELLED}
     - network: pass
     - do: begin

@@ -284,7 +284,7 @@
       ok: {outcome: claimed}
     - do: begin
       with: {as: d, key: k, waitMs: 800}
-      within: 15000
+      within: 2500
       notBefore: 750
       ok: {outcome: in_flight}
 

@@ -47,14 +47,14 @@
       ok: {acquired: {$present: true}}
 
 - name: a client that is closed in a black hole ends all the same
-  callTimeout: 3.5
+  callTimeout: 2
   steps:
     - do: tryLock
       with: {as: l, resource: r, leaseMs: 60000}
       ok: {outcome: acquired}
     - network: black-hole
     - do: close
-      within: 15000
+      within: 3500
       ok: {}
     - exits: 0
 
@@ -62,6 +62,6 @@
   steps:
     - service: kill
     - do: close
-      within: 8000
+      within: 2000
       ok: {}
     - exits: 0

@@ -24,26 +24,34 @@
     - do: call
       with: {method: ReleaseLock, timeoutMs: 800, request: {resource: r, lockToken: one-execution-0001}}
       started: release
+    - mark: sent
     - await: claim
-      within: 8000
+      since: sent
+      within: 2500
       error: {kind: {$oneOf: [DEADLINE_EXCEEDED, UNAVAILABLE]}}
     - await: renew claim
-      within: 8000
+      since: sent
+      within: 2500
       error: {kind: {$oneOf: [DEADLINE_EXCEEDED, UNAVAILABLE]}}
     - await: complete
-      within: 8000
+      since: sent
+      within: 2500
       error: {kind: {$oneOf: [DEADLINE_EXCEEDED, UNAVAILABLE]}}
     - await: abandon
-      within: 8000
+      since: sent
+      within: 2500
       error: {kind: {$oneOf: [DEADLINE_EXCEEDED, UNAVAILABLE]}}
     - await: acquire
-      within: 8000
+      since: sent
+      within: 2500
       error: {kind: {$oneOf: [DEADLINE_EXCEEDED, UNAVAILABLE]}}
     - await: renew lock
-      within: 8000
+      since: sent
+      within: 2500
       error: {kind: {$oneOf: [DEADLINE_EXCEEDED, UNAVAILABLE]}}
     - await: release
-      within: 8000
+      since: sent
+      within: 2500
       error: {kind: {$oneOf: [DEADLINE_EXCEEDED, UNAVAILABLE]}}
 
 - name: a call that is not answered over a good connection has its time, and no more
@@ -52,9 +60,9 @@
     Claim: [silence]
   steps:
     - do: call
-      with: {method: Claim, timeoutMs: 3500, request: {key: k, claimToken: one-execution-0001}}
-      notBefore: 3400
-      within: 15000
+      with: {method: Claim, timeoutMs: 2000, request: {key: k, claimToken: one-execution-0001}}
+      notBefore: 1900
+      within: 3500
       error: {kind: DEADLINE_EXCEEDED}
     - asked: Claim
       times: 1
@@ -65,24 +73,24 @@
     - network: black-hole
     - do: begin
       with: {as: c, key: k}
-      within: 8000
+      within: 2500
       error: {kind: {$oneOf: [DEADLINE_EXCEEDED, UNAVAILABLE]}}
     - do: tryLock
       with: {as: l, resource: r}
-      within: 8000
+      within: 2500
       error: {kind: {$oneOf: [DEADLINE_EXCEEDED, UNAVAILABLE]}}
     - do: withLock
       with: {as: w, resource: r}
-      within: 8000
+      within: 2500
       error: {kind: {$oneOf: [DEADLINE_EXCEEDED, UNAVAILABLE]}}
     - do: idempotent
       with: {as: i, key: k}
-      within: 8000
+      within: 2500
       error: {kind: {$oneOf: [DEADLINE_EXCEEDED, UNAVAILABLE]}}
     - noEvent: {event: working}
 
 - name: who waits for a lock is told after the deadline that the service is away, however long the wait
-  callTimeout: 3.5
+  callTimeout: 2
   steps:
     - direct: AcquireLock
       with: {resource: r, lockToken: somebody-elses-1, lease: 60s}
@@ -95,5 +103,5 @@
       eventually: {lock: {queueLength: 1}}
     - service: kill
     - await: lock
-      within: 30000
+      within: 4000
       error: {kind: UNAVAILABLE}

@@ -126,10 +126,10 @@
 - name: work that takes longer than its lease keeps its claim
   steps:
     - do: idempotent
-      with: {as: w, key: k, leaseMs: 5000}
+      with: {as: w, key: k, leaseMs: 3000}
       started: work
     - event: {event: working, of: w}
-    - pass: 7500
+    - pass: 4500
     - direct: Claim
       with: {key: k, claimToken: somebody-elses-1}
       ok: {inFlight: {attempt: "1"}}
@@ -170,7 +170,7 @@
       started: lost
     - network: black-hole
     - await: lost
-      within: 8000
+      within: 2000
       ok: {reason: NOT_RENEWED}
     - direct: Claim
       with: {key: k, claimToken: somebody-elses-1, lease: 60s}
@@ -186,7 +186,7 @@
       ok: {claim: {state: CLAIM_STATE_IN_FLIGHT, attempt: "2"}}
 
 - name: work whose result cannot be stored is told so, and its claim stands
-  callTimeout: 3.5
+  callTimeout: 2
   steps:
     - do: idempotent
       with: {as: w, key: k, leaseMs: 60000}
@@ -197,7 +197,7 @@
       with: {of: w, response: {status: 201, headers: [], body: ""}}
       ok: {}
     - await: work
-      within: 9500
+      within: 3500
       error: {kind: NOT_STORED}
     - network: pass
     # A client may go on storing it.

@@ -22,6 +22,7 @@
     # Without a renewal since then there would be less left of them.
     - direct: GetClaim
       with: {key: k}
+      within: 11000
       eventually: {claim: {leaseLeft: {$atLeast: 13000}}}
     - direct: GetLock
       with: {resource: r}
@@ -55,6 +56,7 @@
     # Without a renewal since then there would be less left of them.
     - direct: GetClaim
       with: {key: k}
+      within: 11000
       eventually: {claim: {leaseLeft: {$atLeast: 13000}}}
     - direct: GetLock
       with: {resource: r}
@@ -86,6 +88,7 @@
     # Without a renewal since then there would be less left of them.
     - direct: GetClaim
       with: {key: k}
+      within: 11000
       eventually: {claim: {leaseLeft: {$atLeast: 13000}}}
     - direct: GetLock
       with: {resource: r}
@@ -115,6 +118,7 @@
     # Without a renewal since then there would be less left of them.
     - direct: GetClaim
       with: {key: k}
+      within: 11000
       eventually: {claim: {leaseLeft: {$atLeast: 13000}}}
     - direct: GetLock
       with: {resource: r}
@@ -130,30 +134,31 @@
 - name: all leases of a client are renewed over one stream, each at a third of its time
   standIn:
     AcquireLock:
-      - response: {acquired: {lockToken: one-execution-0001, fencingToken: "1", leaseLeft: 12s}}
-      - response: {acquired: {lockToken: one-execution-0002, fencingToken: "1", leaseLeft: 12s}}
-    Claim: [response: {claimed: {claimToken: one-execution-0003, fencingToken: "1", attempt: "1", leaseLeft: 12s}}]
+      - response: {acquired: {lockToken: one-execution-0001, fencingToken: "1", leaseLeft: 3s}}
+      - response: {acquired: {lockToken: one-execution-0002, fencingToken: "1", leaseLeft: 3s}}
+    Claim: [response: {claimed: {claimToken: one-execution-0003, fencingToken: "1", attempt: "1", leaseLeft: 3s}}]
     ReleaseLock: [response: {released: {}}]
     Complete: [response: {completed: {}}]
     KeepAlive: [renewed]
   steps:
     - do: tryLock
-      with: {as: a, resource: r, leaseMs: 12000}
+      with: {as: a, resource: r, leaseMs: 3000}
       ok: {outcome: acquired}
     - do: tryLock
-      with: {as: b, resource: q, leaseMs: 12000}
+      with: {as: b, resource: q, leaseMs: 3000}
       ok: {outcome: acquired}
     - do: begin
-      with: {as: c, key: k, leaseMs: 12000}
+      with: {as: c, key: k, leaseMs: 3000}
       ok: {outcome: claimed}
     - do: lost
       with: {of: a}
       started: lost
-    - pass: 6000
+    - pass: 6500
     - pending: lost
-    # Three leases, each renewed after a second and then after four more: once more where the stream was opened meanwhile.
+    # Three leases, six renewals each. A client may also renew when the stream opens.
     - asked: KeepAliveRequest
-      times: {$all: [{$atLeast: 6}, {$atMost: 14}]}
+      within: 200
+      times: {$all: [{$atLeast: 15}, {$atMost: 27}]}
     - {asked: KeepAlive, times: 1}
     - {asked: RenewLock, times: 0}
     - {asked: RenewClaim, times: 0}
@@ -166,17 +171,17 @@
 
 - name: leases are renewed by calls where the service has no streams
   standIn:
-    AcquireLock: [response: {acquired: {lockToken: one-execution-0001, fencingToken: "1", leaseLeft: 5s}}]
-    RenewLock: [response: {renewed: {leaseLeft: 5s, fencingToken: "1"}}]
+    AcquireLock: [response: {acquired: {lockToken: one-execution-0001, fencingToken: "1", leaseLeft: 3s}}]
+    RenewLock: [response: {renewed: {leaseLeft: 3s, fencingToken: "1"}}]
     ReleaseLock: [response: {released: {}}]
   steps:
     - do: tryLock
-      with: {as: a, resource: r, leaseMs: 5000}
+      with: {as: a, resource: r, leaseMs: 3000}
       ok: {outcome: acquired}
     - do: lost
       with: {of: a}
       started: lost
-    - pass: 6200
+    - pass: 4500
     - pending: lost
     - asked: RenewLock
       times: {$atLeast: 3}
@@ -187,17 +192,18 @@
 
 - name: leases are renewed by calls where the stream says nothing
   standIn:
-    AcquireLock: [response: {acquired: {lockToken: one-execution-0001, fencingToken: "1", leaseLeft: 8s}}]
-    RenewLock: [response: {renewed: {leaseLeft: 8s, fencingToken: "1"}}]
+    AcquireLock: [response: {acquired: {lockToken: one-execution-0001, fencingToken: "1", leaseLeft: 4.5s}}]
+    RenewLock: [response: {renewed: {leaseLeft: 4.5s, fencingToken: "1"}}]
     ReleaseLock: [response: {released: {}}]
     KeepAlive: [silence]
   steps:
     - do: tryLock
-      with: {as: a, resource: r, leaseMs: 8000}
+      with: {as: a, resource: r, leaseMs: 4500}
       ok: {outcome: acquired}
     - do: lost
       with: {of: a}
       started: lost
+    - pass: 5000
     - asked: RenewLock
       times: {$atLeast: 1}
     - pending: lost
@@ -225,15 +231,15 @@
 - name: a lock that was waited for longer than its lease is not told as lost when it is granted
   steps:
     - direct: AcquireLock
-      with: {resource: r, lockToken: somebody-elses-1, lease: 5s}
+      with: {resource: r, lockToken: somebody-elses-1, lease: 3s}
       ok: {acquired: {$present: true}}
     - do: lock
-      with: {as: l, resource: r, leaseMs: 4500, waitMs: 20000}
+      with: {as: l, resource: r, leaseMs: 2000, waitMs: 20000}
       ok: {outcome: acquired}
     - do: lost
       with: {of: l}
       started: lock lost
-    - pass: 1500
+    - pass: 2500
     - pending: lock lost
     - do: release
       with: {of: l}
@@ -242,15 +248,15 @@
 - name: a claim that was waited for longer than its lease is not told as lost when it is granted
   steps:
     - direct: Claim
-      with: {key: k, claimToken: somebody-elses-1, lease: 5s}
+      with: {key: k, claimToken: somebody-elses-1, lease: 3s}
       ok: {claimed: {$present: true}}
     - do: begin
-      with: {as: c, key: k, leaseMs: 4500, waitMs: 20000}
+      with: {as: c, key: k, leaseMs: 2000, waitMs: 20000}
       ok: {outcome: claimed, takenOver: true, alreadyHeld: false}
     - do: lost
       with: {of: c}
       started: claim lost
-    - pass: 1500
+    - pass: 2500
     - pending: claim lost
     - do: complete
       with: {of: c}

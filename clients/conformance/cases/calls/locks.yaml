@@ -58,15 +58,15 @@
       ok: {outcome: acquired, fencingToken: {$above: "${second}"}}
 
 - name: a lock that is waited for in vain is held, after the wait and not the call's deadline
-  callTimeout: 3.5
+  callTimeout: 2
   steps:
     - direct: AcquireLock
       with: {resource: r, lockToken: somebody-elses-1, holder: another pod, lease: 30s}
       ok: {acquired: {$present: true}}
     - do: lock
-      with: {as: a, resource: r, waitMs: 4500}
-      notBefore: 4400
-      within: 15000
+      with: {as: a, resource: r, waitMs: 2500}
+      notBefore: 2400
+      within: 4000
       ok: {outcome: held, holders: [{holder: another pod}]}
 
 - name: many share a lock, and nobody has it alone meanwhile
@@ -201,10 +201,10 @@
 - name: work under a lock that takes longer than its lease keeps the lock
   steps:
     - do: withLock
-      with: {as: w, resource: r, leaseMs: 5000}
+      with: {as: w, resource: r, leaseMs: 3000}
       started: work
     - event: {event: working, of: w}
-    - pass: 7500
+    - pass: 4500
     - direct: AcquireLock
       with: {resource: r, lockToken: somebody-elses-1}
       ok: {held: {$present: true}}
@@ -227,7 +227,7 @@
       with: {resource: r, reason: a test}
       ok: {releasedHolders: 1}
     - await: lost
-      within: 8000
+      within: 3000
       ok: {reason: FORCED}
     # It may be dropped already.
     - do: finish

@@ -16,13 +16,13 @@
       ok: {releasedHolders: 1}
     - await: lost
       since: taken
-      within: 12000
+      within: 2000
       ok: {reason: FORCED}
 
 - name: that a claim was completed by somebody else is told with the next renewal
   steps:
     - do: begin
-      with: {as: c, key: k, token: one-execution-0001, leaseMs: 12000}
+      with: {as: c, key: k, token: one-execution-0001, leaseMs: 6000}
       ok: {outcome: claimed}
     - do: lost
       with: {of: c}
@@ -31,7 +31,7 @@
       with: {key: k, claimToken: one-execution-0001}
       ok: {completed: {$present: true}}
     - await: lost
-      within: 11000
+      within: 3000
       ok: {reason: COMPLETED}
 
 - name: a loss that is asked for late is told too
@@ -45,7 +45,7 @@
     - pass: 2000
     - do: lost
       with: {of: a}
-      within: 8000
+      within: 1500
       ok: {reason: FORCED}
 
 - name: a lock that cannot be renewed is lost before its lease ends, by the client's own clock
@@ -64,7 +64,7 @@
     - await: lost
       since: away
       notBefore: 1500
-      within: 8000
+      within: 5000
       ok: {reason: NOT_RENEWED}
 
 - name: a claim that cannot be renewed is lost before its lease ends, by the client's own clock
@@ -82,7 +82,7 @@
     - await: lost
       since: away
       notBefore: 1500
-      within: 8000
+      within: 5000
       ok: {reason: NOT_RENEWED}
 
 - name: what is sent counts from its sending, so an answer that comes late lengthens nothing
@@ -191,7 +191,7 @@
     - network: black-hole
     - await: lost
       since: away
-      within: 8000
+      within: 2500
       ok: {reason: NOT_RENEWED}
     # It may be dropped already.
     - do: finish
@@ -204,16 +204,17 @@
 - name: a lock stands until its lease ends when its holder is killed
   steps:
     - do: tryLock
-      with: {as: a, resource: r, leaseMs: 6500}
+      with: {as: a, resource: r, leaseMs: 5000}
       ok: {outcome: acquired}
     - pass: 1500
     - driver: kill
-    - pass: 1000
+    - pass: 1500
     - direct: AcquireLock
       with: {resource: r, lockToken: somebody-elses-1}
       ok: {held: {$present: true}}
     - direct: AcquireLock
       with: {resource: r, lockToken: somebody-elses-1}
+      within: 4500
       eventually: {acquired: {$present: true}}
 
 - name: a lock that is to end with its connection is free soon after its holder is killed
@@ -228,5 +229,5 @@
     - driver: kill
     - direct: AcquireLock
       with: {resource: r, lockToken: somebody-elses-1}
-      within: 30000
+      within: 2000
       eventually: {acquired: {$present: true}}

@@ -61,7 +61,7 @@
       with: {of: a}
       since: sent
       notBefore: 700
-      within: 8000
+      within: 3000
       ok: {reason: NOT_RENEWED}
 
 - name: a result whose storing has no outcome is not known to be stored
@@ -100,7 +100,7 @@
     - event: {event: working, of: w}
     - do: lost
       with: {of: w}
-      within: 12000
+      within: 3000
       ok: {reason: UNKNOWN}
     # It may be dropped already.
     - do: finish

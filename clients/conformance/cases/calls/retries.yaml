@@ -27,7 +27,7 @@
     - do: idempotent
       with: {as: w, key: k}
       notBefore: 500
-      within: 8000
+      within: 2500
       error: {kind: UNAVAILABLE}
     - noEvent: {of: w}
 
@@ -98,13 +98,13 @@
   steps:
     - do: tryLock
       with: {as: l, resource: r}
-      within: 15000
+      within: 2000
       error: {kind: UNAVAILABLE, reason: STORE_UNAVAILABLE, retryAfterMs: 60000, message: {$contains: the store is away}}
     - asked: AcquireLock
       times: 1
 
 - name: a deadline that is over while a call is tried again is told as UNAVAILABLE, which says more
-  callTimeout: 3.5
+  callTimeout: 2
   standIn:
     Complete:
       - status: {code: UNAVAILABLE, reason: STORE_UNAVAILABLE}
@@ -112,7 +112,7 @@
   steps:
     - do: call
       with: {method: Complete, request: {key: k, claimToken: one-execution-0001}}
-      within: 9000
+      within: 3500
       error: {kind: UNAVAILABLE, reason: STORE_UNAVAILABLE}
     - asked: Complete
       times: {$atLeast: 2}

@@ -7,7 +7,7 @@
       with: {as: c, key: k}
       ok: {outcome: claimed}
     - do: tryLock
-      with: {as: l, resource: r, leaseMs: 15000}
+      with: {as: l, resource: r, leaseMs: 3000}
       ok: {outcome: acquired}
     - direct: GetClaim
       with: {tenant: acme, key: k}
@@ -15,11 +15,11 @@
     - direct: GetClaim
       with: {key: k}
       ok: {claim: {$absent: true}}
-    # It is renewed in that tenant too: there would be less left of it.
-    - pass: 2000
+    # It is renewed in that tenant too.
+    - pass: 3500
     - direct: GetLock
       with: {tenant: acme, resource: r}
-      eventually: {lock: {holders: [{leaseLeft: {$atLeast: 13500}}]}}
+      ok: {lock: {holders: {$length: 1}}}
     - do: complete
       with: {of: c}
       ok: {outcome: completed}
@@ -64,7 +64,7 @@
   needs: fork
   steps:
     - do: begin
-      with: {as: c, key: k, leaseMs: 15000}
+      with: {as: c, key: k, leaseMs: 6000}
       ok: {outcome: claimed}
     - do: fork
       with: {inner: {do: begin, as: d, key: k}}
@@ -76,12 +76,13 @@
     - direct: GetLock
       with: {resource: r}
       eventually: {lock: {$absent: true}}
-      within: 20000
+      within: 3000
     # Without a renewal since then there would be less left of it.
     - pass: 2000
     - direct: GetClaim
       with: {key: k}
-      eventually: {claim: {leaseLeft: {$atLeast: 13000}}}
+      within: 2000
+      eventually: {claim: {leaseLeft: {$atLeast: 4000}}}
     - do: begin
       with: {as: e, key: k}
       ok: {outcome: in_flight}

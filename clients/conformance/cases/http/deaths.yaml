@@ -4,9 +4,7 @@
   steps:
     - send: { as: first, do: "gate=g-${id}", background: true }
     - until: { runs: { k: 1 } }
-    - holds: { for: 4500ms, claim: { attempt: 1 } }
-    # A renewal may be late on a machine that is busy. Without any it would stay over.
-    - until: { claim: { state: in_flight, attempt: 1 } }
+    - holds: { for: 4500ms, claim: { state: in_flight, attempt: 1 } }
     - send: { expect: { problem: in-flight } }
     - gate: g
     - answer: { of: first, expect: { fresh: 201 } }
@@ -21,9 +19,7 @@
     - until: { runs: { k: 1 } }
     - network: cut
     - network: pass
-    - holds: { for: 4500ms, claim: { attempt: 1 } }
-    # A renewal may be late on a machine that is busy. Without any it would stay over.
-    - until: { claim: { state: in_flight, attempt: 1 } }
+    - holds: { for: 4500ms, claim: { state: in_flight, attempt: 1 } }
     - gate: g
     - answer: { of: first, expect: { fresh: 201 } }
     - check: { runs: { k: 1 } }

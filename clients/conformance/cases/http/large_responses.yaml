@@ -45,7 +45,7 @@
 - case: a response over the limit that could not be completed is broken off
   # Its head is on the way already, so no 503 can be said; whoever got it whole would take it for done.
   alone: true
-  call_timeout: 3500ms
+  call_timeout: 2s
   steps:
     - until: { send: { key: warm, expect: { status: 201 } } }
     - send: { as: first, do: "gate=g-${id};big=1500000", background: true }

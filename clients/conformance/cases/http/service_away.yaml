@@ -60,7 +60,7 @@
 
 - case: work whose result cannot be stored is told so, and stored when the service is back
   alone: true
-  call_timeout: 3500ms
+  call_timeout: 2s
   steps:
     - until: { send: { key: warm, expect: { status: 201 } } }
     - send: { as: first, do: "gate=g-${id}", background: true }
@@ -76,7 +76,7 @@
 
 - case: work whose result is not heard of is told so, and stored when the service is back
   alone: true
-  call_timeout: 3500ms
+  call_timeout: 2s
   steps:
     - until: { send: { key: warm, expect: { status: 201 } } }
     - send: { as: first, do: "gate=g-${id}", background: true }
@@ -91,7 +91,7 @@
 
 - case: work whose result cannot be stored is told all the same where it fails open
   alone: true
-  call_timeout: 3500ms
+  call_timeout: 2s
   steps:
     - until: { send: { key: warm, expect: { status: 201 } } }
     - send: { to: /orders/open, as: first, do: "gate=g-${id}", background: true }
@@ -106,7 +106,7 @@
 
 - case: a failure whose claim cannot be given up is answered all the same
   alone: true
-  call_timeout: 3500ms
+  call_timeout: 2s
   steps:
     - until: { send: { key: warm, expect: { status: 201 } } }
     - send: { as: first, do: "gate=g-${id};throw", background: true }
