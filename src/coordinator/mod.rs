@@ -142,6 +142,11 @@ impl Coordinator {
         self.tiers.timeout()
     }
 
+    /// The timeout of a lock call. Locks never use the ledger, so its timeout does not apply.
+    pub(crate) fn lock_timeout(&self) -> Duration {
+        self.store.timeout()
+    }
+
     /// Waits for the clean-ups under way, no longer than until `limit`.
     pub async fn finish_cleanups(&self, limit: Instant) {
         self.cleanups.finish(limit).await;

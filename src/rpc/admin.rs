@@ -21,10 +21,6 @@ use tonic::{Request, Response, Status};
 pub(super) struct Admin(pub(super) Coordinator);
 
 impl Admin {
-    fn time_limit<T>(&self, request: &Request<T>) -> TimeLimit {
-        TimeLimit::of(request, self.0.call_timeout())
-    }
-
     /// Counts a look at what a tenant has.
     fn look(&self, tenant: &str) -> Result<Option<Counted>, Status> {
         let entered = self.0.quotas().enter(tenant, Begins::Look);
@@ -90,7 +86,7 @@ impl AdminService for Admin {
         &self,
         request: Request<GetClaimRequest>,
     ) -> Result<Response<GetClaimResponse>, Status> {
-        let limit = self.time_limit(&request);
+        let limit = TimeLimit::of(&request, self.0.call_timeout());
         let request = admitted(request)?;
         let _counted = self.look(&request.tenant)?;
         let id = convert::admin::claim_id(request);
@@ -102,7 +98,7 @@ impl AdminService for Admin {
         &self,
         request: Request<ListClaimsRequest>,
     ) -> Result<Response<ListClaimsResponse>, Status> {
-        let limit = self.time_limit(&request);
+        let limit = TimeLimit::of(&request, self.0.call_timeout());
         let (request, caller) = admitted_list(request)?;
         let _counted = self.look_at_list(&request.tenant, &caller)?;
         let list = convert::admin::list_claims(request, caller.permit());
@@ -114,7 +110,7 @@ impl AdminService for Admin {
         &self,
         request: Request<ResolveClaimRequest>,
     ) -> Result<Response<ResolveClaimResponse>, Status> {
-        let limit = self.time_limit(&request);
+        let limit = TimeLimit::of(&request, self.0.call_timeout());
         let operator = operator(&request);
         let resolution = convert::admin::resolve_claim(admitted(request)?, self.0.limits());
         let result = async { self.0.resolve_claim(operator, resolution?, limit.at).await };
@@ -125,7 +121,7 @@ impl AdminService for Admin {
         &self,
         request: Request<GetLockRequest>,
     ) -> Result<Response<GetLockResponse>, Status> {
-        let limit = self.time_limit(&request);
+        let limit = TimeLimit::of(&request, self.0.lock_timeout());
         let request = admitted(request)?;
         let _counted = self.look(&request.tenant)?;
         let id = convert::admin::lock_id(request);
@@ -137,7 +133,7 @@ impl AdminService for Admin {
         &self,
         request: Request<ListLocksRequest>,
     ) -> Result<Response<ListLocksResponse>, Status> {
-        let limit = self.time_limit(&request);
+        let limit = TimeLimit::of(&request, self.0.lock_timeout());
         let (request, caller) = admitted_list(request)?;
         let _counted = self.look_at_list(&request.tenant, &caller)?;
         let list = convert::admin::list_locks(request, caller.permit());
@@ -149,7 +145,7 @@ impl AdminService for Admin {
         &self,
         request: Request<ForceReleaseLockRequest>,
     ) -> Result<Response<ForceReleaseLockResponse>, Status> {
-        let limit = self.time_limit(&request);
+        let limit = TimeLimit::of(&request, self.0.lock_timeout());
         let operator = operator(&request);
         let release = convert::admin::force_release_lock(admitted(request)?);
         let result = async {

@@ -74,21 +74,17 @@ impl Terms {
         }
     }
 
-    fn limit(&self, coordinator: &Coordinator) -> TimeLimit {
-        TimeLimit::within(self.deadline, coordinator.call_timeout())
+    fn limit(&self, timeout: Duration) -> TimeLimit {
+        TimeLimit::within(self.deadline, timeout)
     }
 
     /// That of a call that may wait; one that asks for nonsense is refused soon anyway.
-    fn limit_with_wait(
-        &self,
-        coordinator: &Coordinator,
-        wait: Option<prost_types::Duration>,
-    ) -> TimeLimit {
+    fn limit_with_wait(&self, timeout: Duration, wait: Option<prost_types::Duration>) -> TimeLimit {
         let wait = wait.and_then(|wait| convert::duration(wait).ok());
         let wait = wait.unwrap_or_default().min(LONGEST_WAIT);
         // Whoever waited in vain leaves the queue and then tries a last time: each may take as long as a call.
         let calls = if wait.is_zero() { 1 } else { 2 };
-        TimeLimit::within(self.deadline, coordinator.call_timeout() * calls + wait)
+        TimeLimit::within(self.deadline, timeout * calls + wait)
     }
 }
 
@@ -151,7 +147,7 @@ impl Ask for ClaimRequest {
     }
 
     async fn ask(self, coordinator: &Coordinator, terms: Terms) -> Answered<ClaimResponse> {
-        let limit = terms.limit_with_wait(coordinator, self.wait);
+        let limit = terms.limit_with_wait(coordinator.call_timeout(), self.wait);
         let waits = waits(self.wait);
         let claim = convert::claims::claim(self, coordinator.limits());
         let listener = terms.listener.clone();
@@ -168,7 +164,7 @@ impl Ask for RenewClaimRequest {
     type Answer = RenewClaimResponse;
 
     async fn ask(self, coordinator: &Coordinator, terms: Terms) -> Answered<RenewClaimResponse> {
-        let limit = terms.limit(coordinator);
+        let limit = terms.limit(coordinator.call_timeout());
         let renewal = convert::claims::renew_claim(self);
         let result = async { coordinator.renew_claim(renewal?, limit.at).await };
         plain(limit, result.await.map(convert::claims::renew_response))
@@ -179,7 +175,7 @@ impl Ask for CompleteRequest {
     type Answer = CompleteResponse;
 
     async fn ask(self, coordinator: &Coordinator, terms: Terms) -> Answered<CompleteResponse> {
-        let limit = terms.limit(coordinator);
+        let limit = terms.limit(coordinator.call_timeout());
         let completion = convert::claims::complete(self, coordinator.limits());
         let result = async { coordinator.complete(completion?, limit.at).await };
         plain(limit, result.await.map(convert::claims::complete_response))
@@ -190,7 +186,7 @@ impl Ask for AbandonRequest {
     type Answer = AbandonResponse;
 
     async fn ask(self, coordinator: &Coordinator, terms: Terms) -> Answered<AbandonResponse> {
-        let limit = terms.limit(coordinator);
+        let limit = terms.limit(coordinator.call_timeout());
         let abandonment = convert::claims::abandon(self);
         let result = async { coordinator.abandon(abandonment?, limit.at).await };
         plain(limit, result.await.map(convert::claims::abandon_response))
@@ -207,7 +203,7 @@ impl Ask for AcquireLockRequest {
     }
 
     async fn ask(self, coordinator: &Coordinator, terms: Terms) -> Answered<AcquireLockResponse> {
-        let limit = terms.limit_with_wait(coordinator, self.wait);
+        let limit = terms.limit_with_wait(coordinator.lock_timeout(), self.wait);
         let waits = waits(self.wait);
         let acquisition = convert::locks::acquire(self, coordinator.limits());
         let asked = terms.ask(waits, |drain| async move {
@@ -224,7 +220,7 @@ impl Ask for RenewLockRequest {
     type Answer = RenewLockResponse;
 
     async fn ask(self, coordinator: &Coordinator, terms: Terms) -> Answered<RenewLockResponse> {
-        let limit = terms.limit(coordinator);
+        let limit = terms.limit(coordinator.lock_timeout());
         let renewal = convert::locks::renew(self);
         let result = async { coordinator.renew_lock(renewal?, limit.at).await };
         plain(limit, result.await.map(convert::locks::renew_response))
@@ -235,7 +231,7 @@ impl Ask for ReleaseLockRequest {
     type Answer = ReleaseLockResponse;
 
     async fn ask(self, coordinator: &Coordinator, terms: Terms) -> Answered<ReleaseLockResponse> {
-        let limit = terms.limit(coordinator);
+        let limit = terms.limit(coordinator.lock_timeout());
         let release = convert::locks::release(self);
         let result = async { coordinator.release_lock(release?, limit.at).await };
         plain(limit, result.await.map(convert::locks::release_response))

@@ -15,7 +15,7 @@ use super::{standstill, status};
 use crate::access::Caller;
 use crate::coordinator::{Coordinator, Counted, LeaseStream};
 use crate::domain::failure::Failure;
-use crate::domain::lease::{KeepAlive, RenewOutcome};
+use crate::domain::lease::{KeepAlive, LeaseName, RenewOutcome, Renewal};
 use crate::trace::{self, Call};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
@@ -53,6 +53,7 @@ pub(super) fn serve(
     let conversation = Conversation {
         leases: coordinator.open_stream(),
         timeout: coordinator.call_timeout(),
+        lock_timeout: coordinator.lock_timeout(),
         caller,
         call: Call::current(),
         answers,
@@ -81,6 +82,7 @@ enum End {
 struct Conversation {
     leases: LeaseStream,
     timeout: Duration,
+    lock_timeout: Duration,
     caller: Caller,
     call: Option<Call>,
     answers: Answers,
@@ -236,9 +238,15 @@ impl Conversation {
         match message {
             Ok(message) => {
                 let renews = matches!(message, KeepAlive::Renew { .. });
-                let asked = self
-                    .leases
-                    .take(message, came, Instant::now() + self.timeout);
+                let timeout = match message {
+                    KeepAlive::Renew {
+                        renewal: Renewal::Lock(_),
+                        ..
+                    }
+                    | KeepAlive::Detach(LeaseName::Lock(..)) => self.lock_timeout,
+                    _ => self.timeout,
+                };
+                let asked = self.leases.take(message, came, Instant::now() + timeout);
                 self.in_flight.push(Box::pin(async move {
                     let result = match part.clone() {
                         Some(part) => part.scope(asked).await,

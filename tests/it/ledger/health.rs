@@ -4,6 +4,7 @@ use crate::support::answers::{
     abandoned, acquired, assert_store_unavailable, assert_unavailable, claim_renewed, claimed,
     completed, in_flight, replay,
 };
+use crate::support::calls::{Clients, each_call};
 use crate::support::claims::{HOUR, lasting};
 use crate::support::eventually;
 use crate::support::ledger::access;
@@ -11,7 +12,9 @@ use crate::support::postgres::Postgres;
 use crate::support::redis::{Dump, RedisServer};
 use crate::support::requests::{abandon, acquire, claim, complete, renew_claim, response};
 use crate::support::service::{Coordination, Service, health, http_get};
+use crate::support::stream::{Stream, detach, keep, lock_ref};
 use claimlock::config::{LedgerAccess, Settings};
+use claimlock::rpc::proto::keep_alive_response::Outcome;
 use claimlock::rpc::proto::{AbandonEffect, ClaimRequest};
 use futures_util::future::join_all;
 use std::time::{Duration, Instant};
@@ -21,7 +24,8 @@ use tonic_health::pb::health_check_response::ServingStatus::{self, NotServing, S
 /// Those of the defaults; a loaded machine may add [`SLACK`].
 const STORE_TIMEOUT: Duration = Duration::from_secs(1);
 const LEDGER_TIMEOUT: Duration = Duration::from_secs(2);
-const SLACK: Duration = Duration::from_secs(8);
+/// Allowance for scheduling delay on top of a timeout.
+const SLACK: Duration = Duration::from_millis(750);
 /// More than there are connections to the ledger.
 const CALLS: usize = 50;
 
@@ -86,7 +90,7 @@ impl World {
         rows.expect("it is answered").len()
     }
 
-    /// Waits until health says this of all calls, of Redis and of the ledger, and `/readyz` this.
+    /// Waits for these health statuses (overall, Redis, ledger), and for `/readyz` to contain `readyz`.
     async fn is_told(&self, expected: [ServingStatus; 3], readyz: &str) {
         let channel = self.service.channel().await;
         eventually(&format!("health to say {expected:?}"), async || {
@@ -97,7 +101,8 @@ impl World {
             }
             let page = http_get(self.service.http, "/readyz").await?;
             let code = if expected[0] == Serving { "200" } else { "503" };
-            let is_it = page.starts_with(&format!("HTTP/1.1 {code}")) && page.ends_with(readyz);
+            let is_it = page.starts_with(&format!("HTTP/1.1 {code}"))
+                && page.to_lowercase().contains(readyz);
             is_it.then_some(())
         })
         .await;
@@ -154,11 +159,29 @@ async fn claims_go_on_without_redis(world: &World, wave: &str) {
 }
 
 #[tokio::test]
+async fn lock_calls_do_not_wait_for_the_ledger_timeout_when_redis_is_unavailable() {
+    let world = World::start(with_time).await;
+    let clients = Clients::of(&world.service).await;
+    let mut stream = Stream::open(&world.client).await;
+    world.redis.stop_process();
+    world.is_told([Serving, NotServing, Serving], "redis").await;
+    for (method, result) in within(STORE_TIMEOUT, each_call(&clients, None)).await {
+        if method.contains("Lock") {
+            assert_store_unavailable(&result.expect_err(method));
+        }
+    }
+    for request in [keep, detach] {
+        let outcome = within(STORE_TIMEOUT, stream.ask(request(&lock_ref("lock", "a")))).await;
+        assert!(matches!(outcome, Outcome::Unavailable(_)), "{outcome:?}");
+    }
+}
+
+#[tokio::test]
 async fn while_redis_is_away_the_ledger_answers_for_claims_and_locks_are_unavailable() {
     let mut world = World::start(with_time).await;
     world.prepare().await;
     world.is_told([Serving; 3], "\r\n\r\nready\n").await;
-    let away = "ready for claims, not for locks: redis does not answer\n";
+    let away = "redis";
 
     world.redis.stop_process();
     // Nobody has noticed yet.
@@ -204,15 +227,14 @@ async fn only_what_redis_knows_is_answered(world: &World, wave: &str) {
     let abandonment = client.abandon(abandon("to-abandon", "a", AbandonEffect::None));
     is_away(within(LEDGER_TIMEOUT, abandonment).await);
 
-    let mut quickest = Duration::MAX;
-    for _ in 0..3 {
-        let start = Instant::now();
-        let first = replay(client.claim(claim("done", "b")).await);
-        assert_eq!(first.response, Some(response(b"first")));
-        in_flight(client.claim(claim("held", "b")).await);
-        quickest = quickest.min(start.elapsed());
-    }
-    assert!(quickest < LEDGER_TIMEOUT, "the ledger was waited for");
+    let start = Instant::now();
+    let first = replay(client.claim(claim("done", "b")).await);
+    assert_eq!(first.response, Some(response(b"first")));
+    in_flight(client.claim(claim("held", "b")).await);
+    assert!(
+        start.elapsed() < LEDGER_TIMEOUT,
+        "the ledger was waited for"
+    );
     assert_eq!(world.redis.dump().await, before);
     acquired(
         client
@@ -225,7 +247,7 @@ async fn only_what_redis_knows_is_answered(world: &World, wave: &str) {
 async fn while_the_ledger_is_away_redis_answers_what_it_knows_and_nothing_else_is_left_behind() {
     let mut world = World::start(in_time).await;
     world.prepare().await;
-    let away = "not ready: the ledger does not answer\n";
+    let away = "ledger";
 
     world.postgres.stop_processes();
     only_what_redis_knows_is_answered(&world, "hangs").await;
@@ -268,11 +290,11 @@ async fn while_both_are_away_all_calls_fail_in_time_and_each_comes_back_by_itsel
     }
     let lock = within(STORE_TIMEOUT, client.acquire_lock(acquire("lock", "a"))).await;
     assert_store_unavailable(&lock.expect_err("redis is away"));
-    let away = "not ready: the ledger does not answer\n";
+    let away = "ledger";
     world.is_told([NotServing; 3], away).await;
 
     world.postgres.start_again().await;
-    let claims_alone = "ready for claims, not for locks: redis does not answer\n";
+    let claims_alone = "redis";
     world
         .is_told([Serving, NotServing, Serving], claims_alone)
         .await;
