@@ -9,6 +9,7 @@
 )]
 
 use protox::prost::Message as _;
+use std::collections::BTreeMap;
 use std::error::Error;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -74,7 +75,33 @@ fn main() -> Result<(), Box<dyn Error>> {
         .bytes(".")
         .build_transport(false)
         .compile_fds(descriptors)?;
+    fs::write(out.join("migrations.rs"), list_migrations()?)?;
     put_scripts_together(&out.join("lua"))
+}
+
+/// The files of `migrations/` as a Rust slice, for src/ledger/migration.rs.
+fn list_migrations() -> Result<String, Box<dyn Error>> {
+    let mut entries = BTreeMap::new();
+    for file in fs::read_dir("migrations")? {
+        let file = file?;
+        let file_name = file.file_name().to_string_lossy().into_owned();
+        let Some(stem) = file_name
+            .strip_suffix(".sql")
+            .filter(|stem| !stem.starts_with('.'))
+        else {
+            continue;
+        };
+        let (version, name) = stem
+            .strip_prefix('V')
+            .and_then(|rest| rest.split_once("__"))
+            .ok_or_else(|| format!("{file_name}: expected V<version>__<name>.sql"))?;
+        let sql = fs::read_to_string(file.path())?;
+        let entry = format!("Migration {{ version: {version}, name: {name:?}, sql: {sql:?} }},");
+        if entries.insert(version.parse::<i32>()?, entry).is_some() {
+            return Err(format!("two migrations have version {version}").into());
+        }
+    }
+    Ok(format!("&[{}]", entries.into_values().collect::<String>()))
 }
 
 /// Each file behind what either family shares. Which of them it is of is said in src/store/scripts.rs.

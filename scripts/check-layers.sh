@@ -50,7 +50,7 @@ BEGIN {
     home["jsonwebtoken"] = "access"
     home["postgres"] = home["postgres_types"] = home["tokio_postgres"] = home["sqlx"] = "ledger"
     home["tokio_rustls"] = "rpc"
-    home["refinery"] = home["tokio_postgres_rustls"] = home["rustls_native_certs"] = "ledger"
+    home["tokio_postgres_rustls"] = home["rustls_native_certs"] = "ledger"
     home["deadpool"] = home["deadpool_postgres"] = home["bb8_postgres"] = home["diesel"] = "ledger"
 
     # A statement on one line, the first line of a longer SELECT, or a file of statements.
@@ -307,8 +307,8 @@ self_test() {
     catches src/store/a.rs:1 "tokio_postgres outside src/ledger/"
     plant src/app.rs <<<'fn a() { sqlx::query("x"); }'
     catches src/app.rs:1 "sqlx outside src/ledger/"
-    plant src/app.rs <<<'use refinery::Runner;'
-    catches src/app.rs:1 "refinery outside src/ledger/"
+    plant src/app.rs <<<'use tokio_postgres_rustls::MakeRustlsConnect;'
+    catches src/app.rs:1 "tokio_postgres_rustls outside src/ledger/"
     plant src/app.rs <<<'use deadpool_postgres::Pool;'
     catches src/app.rs:1 "deadpool_postgres outside src/ledger/"
 

@@ -15,9 +15,6 @@ use crate::domain::audit;
 use crate::trace::{Collector, ExportError, Exporting, Protocol, SPANS};
 use std::time::Instant;
 
-/// Says of each migration, step by step, what the ledger says in a line.
-const MIGRATIONS: &str = "refinery";
-
 /// Why logging did not start.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -84,10 +81,7 @@ where
     let audit = Targets::new().with_target(audit::TARGET, Level::INFO);
     // Spans are for whoever exports them: a log would have them built for nothing.
     // Without a hint of its own this would let the libraries' most verbose events and spans be looked at one by one.
-    let for_the_log = filter_fn(|about| {
-        about.target() != SPANS
-            && (*about.level() <= Level::WARN || !about.target().starts_with(MIGRATIONS))
-    });
+    let for_the_log = filter_fn(|about| about.target() != SPANS);
     let for_the_log = for_the_log.with_max_level_hint(LevelFilter::TRACE);
     let filter = settings.level.filter().or(audit).and(for_the_log);
     let lines = tracing_subscriber::fmt::layer()

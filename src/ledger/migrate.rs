@@ -3,19 +3,15 @@
 //! The lock is that of the transaction in which all is done: a session's lock would stay with whatever connection a pooler
 //! happened to pick, and one held beside the work could take the last connection that the pooler has for it.
 
+use super::migration::{self, Migration};
 use super::pool::text;
 use super::target::{BadLedgerUrl, Connected, Target};
 use super::{LedgerSettings, pool};
-use refinery::{Migration, Runner};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Error};
-
-mod embedded {
-    refinery::embed_migrations!("migrations");
-}
 
 /// A look takes no longer, or the server is as good as away. It may have to wait in a pooler for others that migrate.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
@@ -212,21 +208,17 @@ impl Schema {
     }
 }
 
-fn runner() -> Runner {
-    embedded::migrations::runner()
-}
-
 /// The number of the newest, where none is missing.
 pub(super) fn none_of(missing: &[Migration]) -> Result<i32, MigrateError> {
     if missing.is_empty() {
-        return Ok(newest(runner().get_migrations()));
+        return Ok(newest(migration::ALL));
     }
     let names: Vec<String> = missing.iter().map(ToString::to_string).collect();
     Err(MigrateError::Behind(names.join(", ")))
 }
 
 fn newest(migrations: &[Migration]) -> i32 {
-    let versions = migrations.iter().map(Migration::version);
+    let versions = migrations.iter().map(|migration| migration.version);
     versions.max().unwrap_or(0)
 }
 
@@ -236,8 +228,7 @@ pub(super) async fn missing(client: &Client) -> Result<Vec<Migration>, MigrateEr
         Ok(applied) => applied.map_err(|error| MigrateError::from_driver(&error))?,
         Err(_) => return Err(MigrateError::Away("no answer in time".to_owned())),
     };
-    let mut known = runner().get_migrations().clone();
-    known.sort();
+    let mut known = migration::ALL.to_vec();
     let ours = newest(&known);
     if let Some((theirs, _, _)) = applied.last().filter(|(theirs, _, _)| *theirs > ours) {
         return Err(MigrateError::Newer {
@@ -246,11 +237,9 @@ pub(super) async fn missing(client: &Client) -> Result<Vec<Migration>, MigrateEr
         });
     }
     for (version, name, checksum) in &applied {
-        let same = known
-            .iter()
-            .find(|migration| migration.version() == *version);
+        let same = known.iter().find(|migration| migration.version == *version);
         if same.is_none_or(|migration| {
-            migration.name() != name || migration.checksum().to_string() != *checksum
+            migration.name != name || migration.checksum().to_string() != *checksum
         }) {
             return Err(MigrateError::Failed(format!(
                 "V{version}__{name} is not what this claimlock has under that number"
@@ -258,7 +247,7 @@ pub(super) async fn missing(client: &Client) -> Result<Vec<Migration>, MigrateEr
         }
     }
     known.retain(|migration| {
-        let version = migration.version();
+        let version = migration.version;
         !applied.iter().any(|(applied, _, _)| *applied == version)
     });
     Ok(known)
@@ -292,12 +281,15 @@ async fn apply_missing(client: &Client) -> Result<Vec<Migration>, MigrateError> 
         make_history(client).await?;
     }
     for migration in &missing {
-        let sql = migration.sql().expect("it is built into the program");
-        run(client, sql).await.map_err(|error| match error {
-            MigrateError::Failed(cause) => MigrateError::Failed(format!("{migration}: {cause}")),
-            other => other,
-        })?;
-        let (version, name) = (migration.version(), migration.name());
+        run(client, migration.sql)
+            .await
+            .map_err(|error| match error {
+                MigrateError::Failed(cause) => {
+                    MigrateError::Failed(format!("{migration}: {cause}"))
+                }
+                other => other,
+            })?;
+        let (version, name) = (migration.version, migration.name);
         let checksum = migration.checksum().to_string();
         let row: [(&(dyn ToSql + Sync), Type); 3] = [
             (&version, Type::INT4),

@@ -8,6 +8,7 @@ mod facts;
 mod group_commit;
 mod locked;
 mod migrate;
+mod migration;
 mod pool;
 mod row;
 mod statement;

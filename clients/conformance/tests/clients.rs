@@ -1,0 +1,186 @@
+//! Presents the tests of every client to nextest, so that all languages share one concurrency budget and one report.
+//!
+//! Each file of tests or conformance cases is one test here. `make clients` builds what they run.
+
+#[rustfmt::skip]
+#[allow(deprecated, clippy::all, reason = "the program is never edited")]
+#[path = "../../../tests/compat/v1/rust_v1.rs"]
+mod rust_v1;
+
+use claimlock_conformance::options::beside_this_program;
+use claimlock_conformance::service::Service;
+use libtest_mimic::{Arguments, Failed, Trial};
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode};
+
+const CLIENTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+const PYTHON: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../python/.venv/bin/python");
+const RUST: &str = env!("CARGO_BIN_EXE_claimlock-rust-driver");
+
+/// How much of a suite `make test` runs. `make test-matrix` runs the rest.
+#[derive(Clone, Copy, PartialEq)]
+enum Gate {
+    Full,
+    Smoke,
+}
+
+const SMOKE_FILES: [&str; 3] = ["every_call", "first_and_replay", "users"];
+
+/// Suite, client, coverage and command. Each `calls` client also has a smoke run over Pipeline.
+#[rustfmt::skip]
+const MATRIX: &[(&str, &str, Gate, &[&str])] = &[
+    ("calls", "rust", Gate::Full, &[RUST]),
+    ("calls", "typescript", Gate::Full, &["node", "typescript/dist/conformance/driver.js"]),
+    ("calls", "python-async", Gate::Full, &[PYTHON, "python/conformance/driver.py", "--mode", "async"]),
+    ("calls", "python-sync", Gate::Smoke, &[PYTHON, "python/conformance/driver.py", "--mode", "sync"]),
+    ("http", "express", Gate::Full, &["node", "typescript/dist/conformance/orders-express.js"]),
+    ("http", "fastify", Gate::Smoke, &["node", "typescript/dist/conformance/orders-fastify.js"]),
+    ("http", "nest", Gate::Smoke, &["node", "typescript/dist/conformance/orders-nest.js"]),
+    ("http", "fastapi", Gate::Full, &[PYTHON, "python/conformance/orders_fastapi.py"]),
+    ("http", "django", Gate::Smoke, &[PYTHON, "python/conformance/orders_django.py"]),
+    ("http", "django-asgi", Gate::Smoke, &[PYTHON, "python/conformance/orders_django.py", "--asgi"]),
+];
+
+fn main() -> ExitCode {
+    let tests = [conformance(), python(), typescript(), released_programs()];
+    libtest_mimic::run(
+        &Arguments::from_args(),
+        tests.into_iter().flatten().collect(),
+    )
+    .exit_code()
+}
+
+fn conformance() -> Vec<Trial> {
+    let mut tests = Vec::new();
+    for &(suite, client, gate, driver) in MATRIX {
+        for (stem, file) in files(&format!("conformance/cases/{suite}"), "", ".yaml") {
+            for pipeline in [false, true] {
+                if pipeline && suite != "calls" {
+                    continue;
+                }
+                let in_gate = (gate == Gate::Full && !pipeline) || SMOKE_FILES.contains(&&*stem);
+                let tier = if in_gate { "conformance" } else { "matrix" };
+                let transport = if pipeline { "pipeline" } else { suite };
+                let (name, file) = (
+                    format!("{tier}::{client}::{transport}::{stem}"),
+                    file.clone(),
+                );
+                tests.push(Trial::test(name, move || {
+                    let directory = tempfile::tempdir()?;
+                    let cases = directory.path().join("cases").join(suite);
+                    fs::create_dir_all(&cases)?;
+                    fs::copy(&file, cases.join(file.file_name().unwrap()))?;
+                    run(command(env!("CARGO_BIN_EXE_claimlock-conformance"), ".")
+                        .args([suite, "--client", client, "--jobs=1", "--folder"])
+                        .arg(directory.path())
+                        // The suites use no TLS, and loading certificates slows down every start of Node.js.
+                        .env_remove("NODE_EXTRA_CA_CERTS")
+                        .args(pipeline.then_some("--pipeline"))
+                        .arg("--")
+                        .args(driver))
+                }));
+            }
+        }
+    }
+    tests
+}
+
+fn python() -> Vec<Trial> {
+    let pytest = |name: &str, marker: &'static str, path: PathBuf| {
+        Trial::test(format!("python::{name}"), move || {
+            run(command(PYTHON, "python")
+                .args(["-m", "pytest", "-m", marker])
+                .arg(path))
+        })
+    };
+    files("python/tests", "test_", ".py")
+        .into_iter()
+        .map(|(stem, file)| pytest(&stem, "not stress", file))
+        .chain([pytest("stress_tests", "stress", "tests".into())])
+        .collect()
+}
+
+fn typescript() -> Vec<Trial> {
+    let test = |(stem, _): (String, PathBuf)| {
+        Trial::test(
+            format!("typescript::{}", stem.replace('/', "_")),
+            move || {
+                run(command("node", "typescript")
+                    .args(["--test", &format!("dist/test/{stem}.test.js")]))
+            },
+        )
+    };
+    files("typescript/test", "", ".test.ts")
+        .into_iter()
+        .map(test)
+        .collect()
+}
+
+fn released_programs() -> Vec<Trial> {
+    // On standard input, a program resolves its imports from the client's directory.
+    let script = |mut interpreter: Command, file: &str, endpoint: String| {
+        let program = File::open(format!("{CLIENTS}/../tests/compat/v1/{file}"))?;
+        run(interpreter
+            .env("CLAIMLOCK_ENDPOINT", endpoint)
+            .stdin(program))
+    };
+    vec![
+        with_server("compat::rust_v1", async |endpoint| {
+            rust_v1::run(&endpoint).await;
+            Ok(())
+        }),
+        with_server("compat::python_v1", async move |endpoint| {
+            script(command(PYTHON, "python"), "python_v1.py", endpoint)
+        }),
+        with_server("compat::typescript_v1", async move |endpoint| {
+            let mut node = command("node", "typescript");
+            node.arg("--input-type=module");
+            script(node, "typescript_v1.mjs", endpoint)
+        }),
+    ]
+}
+
+fn with_server(
+    name: &str,
+    test: impl AsyncFnOnce(String) -> Result<(), Failed> + Send + 'static,
+) -> Trial {
+    Trial::test(name, move || {
+        tokio::runtime::Runtime::new()?.block_on(async {
+            let server = Service::start(&beside_this_program("claimlock")?, &[]).await?;
+            test(format!("http://{}", server.grpc())).await
+        })
+    })
+}
+
+/// The matching files at any depth of a directory in `clients/`, each with its relative path less the suffix.
+fn files(directory: &str, prefix: &str, suffix: &str) -> Vec<(String, PathBuf)> {
+    let root = Path::new(CLIENTS).join(directory);
+    let found: Vec<_> = walkdir::WalkDir::new(&root)
+        .into_iter()
+        .map(Result::unwrap)
+        .filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix))
+        .filter_map(|entry| {
+            let relative = entry.path().strip_prefix(&root).ok()?.to_str()?;
+            Some((relative.strip_suffix(suffix)?.to_owned(), entry.into_path()))
+        })
+        .collect();
+    assert!(!found.is_empty(), "no tests in {directory}");
+    found
+}
+
+fn command(program: &str, directory: &str) -> Command {
+    let mut command = Command::new(program);
+    command
+        .current_dir(Path::new(CLIENTS).join(directory))
+        .env("CLAIMLOCK_BIN", beside_this_program("claimlock").unwrap());
+    command
+}
+
+fn run(command: &mut Command) -> Result<(), Failed> {
+    match command.status() {
+        Ok(status) if status.success() => Ok(()),
+        Ok(status) => Err(format!("{command:?}: {status}").into()),
+        Err(error) => Err(format!("{command:?}: {error}; run `make clients` first").into()),
+    }
+}

@@ -1,0 +1,30 @@
+//! The files of `migrations/`, embedded by the build script.
+
+use siphasher::sip::SipHasher13;
+use std::fmt;
+
+/// Every migration, in order of version.
+pub(super) const ALL: &[Migration] = include!(concat!(env!("OUT_DIR"), "/migrations.rs"));
+
+/// The file `V<version>__<name>.sql`.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Migration {
+    pub(super) version: i32,
+    pub(super) name: &'static str,
+    pub(super) sql: &'static str,
+}
+
+impl Migration {
+    /// Ledgers store this value, so the algorithm must never change.
+    pub(super) fn checksum(&self) -> u64 {
+        let (name, sql) = (self.name.as_bytes(), self.sql.as_bytes());
+        let input = [name, &[0xff], &self.version.to_ne_bytes(), sql, &[0xff]].concat();
+        SipHasher13::new().hash(&input)
+    }
+}
+
+impl fmt::Display for Migration {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "V{}__{}", self.version, self.name)
+    }
+}
