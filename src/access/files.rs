@@ -95,7 +95,7 @@ impl WatchedFiles {
 mod tests {
     use super::*;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn what_is_written_over_moved_into_place_or_missing_for_a_while_is_read_once_it_is_whole()
     {
         let folder = tempfile::tempdir().expect("a folder");

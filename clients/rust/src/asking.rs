@@ -4,7 +4,8 @@
 use crate::failure::Failure;
 use crate::{Client, time};
 use std::pin::Pin;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// The service's own default.
 pub(crate) const DEFAULT_LEASE: Duration = Duration::from_secs(30);

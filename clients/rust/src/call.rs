@@ -7,7 +7,8 @@ use crate::proto::coordination_service_client::CoordinationServiceClient;
 use crate::proto::pipeline_request::Call;
 use crate::proto::pipeline_response::Result as Outcome;
 use crate::{Client, time};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 use tonic_health::pb::HealthCheckRequest;
@@ -195,7 +196,7 @@ impl Client {
         let pipeline = self.shared.pipeline.as_ref()?;
         let timeout = limit.saturating_duration_since(Instant::now());
         let asking = pipeline.ask(&self.shared, timeout, call());
-        let answer = match tokio::time::timeout_at(limit.into(), asking).await {
+        let answer = match tokio::time::timeout_at(limit, asking).await {
             Ok(answer) => answer?,
             Err(_) => return Some(Err(Failure::deadline_exceeded(self.endpoint()))),
         };
@@ -225,7 +226,7 @@ impl Client {
             Some(channel) => Channel::clone(channel),
             None => self.shared.channel(),
         };
-        match tokio::time::timeout_at(limit.into(), send(channel, request)).await {
+        match tokio::time::timeout_at(limit, send(channel, request)).await {
             Ok(answer) => answer.map_err(|status| Failure::at(self.endpoint(), status)),
             Err(_) => Err(Failure::deadline_exceeded(self.endpoint())),
         }

@@ -13,7 +13,8 @@ use crate::{Client, Effect, time};
 use sha2::{Digest as _, Sha256};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// What asking for a claim came to.
 #[derive(Debug)]

@@ -6,7 +6,8 @@ use crate::keep_alive::KeepAlive;
 use crate::pipeline::Pipeline;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 use tokio_util::task::TaskTracker;
 use tonic::metadata::{Ascii, MetadataValue};

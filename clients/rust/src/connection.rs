@@ -9,8 +9,8 @@ use crate::proto::pipeline_request::Call;
 use crate::proto::pipeline_response::Result as Outcome;
 use crate::{Client, time};
 use std::sync::Arc;
-use std::time::Instant;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt as _};
 use tonic::transport::Channel;
@@ -44,7 +44,7 @@ impl Client {
         let limit = time::later(Instant::now(), self.call_timeout);
         let mut health = HealthClient::new(channel.clone());
         let asked = health.check(HealthCheckRequest::default());
-        match tokio::time::timeout_at(limit.into(), asked).await {
+        match tokio::time::timeout_at(limit, asked).await {
             Ok(answer) => answer.map_err(|status| Failure::at(self.endpoint(), status))?,
             Err(_) => return Err(Failure::deadline_exceeded(self.endpoint())),
         };

@@ -3,7 +3,8 @@
 use crate::client::{BadSettings, sendable};
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 
 /// How often a file is looked at. It is small and on this machine, as a mounted secret is.
@@ -140,7 +141,7 @@ mod tests {
         value.to_str().expect("text").to_owned()
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_credential_that_is_renewed_in_its_file_goes_with_the_calls_from_then_on() {
         let path = std::env::temp_dir().join(format!("credential-{}", uuid::Uuid::new_v4()));
         let write = |text: &str| std::fs::write(&path, text).expect("written");
@@ -155,11 +156,9 @@ mod tests {
         assert!(who.is_renewed_since(used));
         assert_eq!(sent(&who), "Bearer second");
         write("third\n");
-        let until = Instant::now() + Duration::from_secs(20);
-        while sent(&who) != "Bearer third" {
-            assert!(Instant::now() < until, "it is never looked at again");
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        assert_eq!(sent(&who), "Bearer second");
+        tokio::time::advance(LOOKS_EVERY).await;
+        assert_eq!(sent(&who), "Bearer third");
         std::fs::remove_file(&path).expect("removed");
         assert_eq!(sent(&who), "Bearer third");
     }

@@ -17,9 +17,10 @@ use crate::time::later;
 use prost_types::Duration as Wire;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use stream::Keeper;
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
 
 /// A service and its client may find out seconds apart that the path between them is gone, as each does by pings.
 const FOUND_OUT_APART: Duration = Duration::from_secs(3);
@@ -208,7 +209,7 @@ impl OnStream {
                 let _ = is_done.await;
             };
             // What does not get through in time is bounded by its lease.
-            let _ = tokio::time::timeout_at(limit.into(), detached).await;
+            let _ = tokio::time::timeout_at(limit, detached).await;
             drop(client);
         });
     }

@@ -12,8 +12,9 @@ use std::ops::ControlFlow;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::Poll;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// Why a claim or lock is no longer held.
@@ -364,7 +365,7 @@ impl Keeping {
             };
             tokio::select! {
                 told = news.next() => self.hear(told)?,
-                () = tokio::time::sleep_until(wake.into()) => {}
+                () = tokio::time::sleep_until(wake) => {}
             }
         }
     }
@@ -387,7 +388,7 @@ impl Keeping {
                 biased;
                 answer = &mut renewing => return self.answered(sent, answer),
                 told = news.next() => self.hear(told)?,
-                () = tokio::time::sleep_until(self.until().into()), if !self.is_over() => {
+                () = tokio::time::sleep_until(self.until()), if !self.is_over() => {
                     self.look_at_the_time()?;
                 }
             }

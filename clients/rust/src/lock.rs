@@ -9,7 +9,8 @@ use crate::proto::lease_ref::Kind;
 use crate::proto::{self, LockMode};
 use crate::{Client, time};
 use std::fmt;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// How a lock is held.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -1,6 +1,7 @@
 //! Durations on the wire.
 
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
+use tokio::time::Instant;
 
 /// A duration as the messages have it.
 #[must_use]

@@ -175,7 +175,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_request_or_a_message_that_does_not_come_to_its_end_is_given_up() {
         const SHORT: Duration = Duration::from_millis(100);
         const WHOLE: &[u8] = &[0, 0, 0, 0, 1, 7];
@@ -202,7 +202,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_stream_on_which_each_message_begins_with_the_end_of_another_is_not_too_slow() {
         let place = Places::new(1).take().expect("there is one");
         let held = Held::nothing(Guard::new(0).watch_somebody(place), Share::WhatIsLeft);

@@ -151,7 +151,7 @@ mod tests {
         Guard::new(0).watch_somebody(place)
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_greeting_that_does_not_come_to_its_end_ends_the_connection() {
         for (said, is_late) in [(GREETING_BYTES - 1, true), (GREETING_BYTES, false)] {
             let (service, mut peer) = tokio::io::duplex(100);

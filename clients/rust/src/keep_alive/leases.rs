@@ -7,7 +7,7 @@ use crate::time::later;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Instant;
+use tokio::time::Instant;
 
 /// By what they are of and by their tokens. Of one there may be several, where a token was asked for twice.
 #[derive(Default)]

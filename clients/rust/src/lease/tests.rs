@@ -43,38 +43,22 @@ fn unavailable() -> Result<Renewal, Failure> {
     Err(Status::unavailable("away").into())
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_lease_that_is_renewed_is_not_lost() {
-    // Renewed as often as a short one, but it stands for longer than a busy machine holds up a renewal.
-    let stands_for = Duration::from_secs(3);
-    let terms = Terms {
-        until: Instant::now() + stands_for,
-        ..terms(AfterItsTime::Stop)
-    };
-    let renewals = Arc::new(AtomicUsize::new(0));
-    let counted = renewals.clone();
-    let kept = started(terms, move |_| {
-        counted.fetch_add(1, Ordering::Relaxed);
-        async move {
-            Ok(Renewal::Renewed {
-                lease_left: stands_for,
-            })
-        }
-    });
-    let lost = tokio::time::timeout(stands_for + LEASE * 3, kept.lost()).await;
-    assert!(lost.is_err(), "{lost:?}");
+    let (kept, renewals) = kept(AfterItsTime::Stop, |_| renewed());
+    assert!(tokio::time::timeout(LEASE * 10, kept.lost()).await.is_err());
     assert!(renewals.load(Ordering::Relaxed) >= 3);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_lock_is_lost_when_its_time_has_passed_unheard_and_not_before() {
     let granted = Instant::now();
     let (kept, _) = kept(AfterItsTime::Stop, |_| unavailable());
     assert_eq!(kept.lost().await.reason, LossReason::NotRenewed);
-    assert!(granted.elapsed() >= LEASE);
+    assert_eq!(granted.elapsed(), LEASE);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_lock_that_was_lost_is_not_renewed_any_more() {
     let (kept, renewals) = kept(AfterItsTime::Stop, |_| unavailable());
     kept.lost().await;
@@ -83,7 +67,7 @@ async fn a_lock_that_was_lost_is_not_renewed_any_more() {
     assert_eq!(renewals.load(Ordering::Relaxed), at_the_loss);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_claim_whose_time_passed_unheard_goes_on_once_it_is_renewed() {
     let (kept, _) = kept(AfterItsTime::GoOn, |renewal| match renewal {
         0..6 => unavailable(),
@@ -97,7 +81,7 @@ async fn a_claim_whose_time_passed_unheard_goes_on_once_it_is_renewed() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_loss_that_the_service_tells_is_told_at_once_and_for_good() {
     let (kept, renewals) = kept(AfterItsTime::GoOn, |_| {
         Ok(Renewal::Lost(Loss {
@@ -114,7 +98,7 @@ async fn a_loss_that_the_service_tells_is_told_at_once_and_for_good() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn nothing_is_renewed_once_nobody_wants_it() {
     let (kept, renewals) = kept(AfterItsTime::GoOn, |_| renewed());
     drop(kept);
@@ -124,7 +108,7 @@ async fn nothing_is_renewed_once_nobody_wants_it() {
 /// Until when each renewal's answer was of use, and when it was sent or a little later.
 type Asked = Arc<Mutex<Vec<(Instant, Instant)>>>;
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_renewal_is_waited_for_no_longer_than_the_lease_stands() {
     let terms = terms(AfterItsTime::Stop);
     let until = terms.until;
@@ -133,7 +117,7 @@ async fn a_renewal_is_waited_for_no_longer_than_the_lease_stands() {
     let kept = started(terms, move |limit| {
         seen.lock().unwrap().push((limit, Instant::now()));
         async move {
-            tokio::time::sleep_until(limit.into()).await;
+            tokio::time::sleep_until(limit).await;
             unavailable()
         }
     });
@@ -142,13 +126,11 @@ async fn a_renewal_is_waited_for_no_longer_than_the_lease_stands() {
     assert!(limits.iter().all(|(limit, _)| *limit == until));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_lease_stands_from_when_its_renewal_was_sent_and_not_from_its_answer() {
     let asked = Asked::default();
     let seen = asked.clone();
-    let terms = terms(AfterItsTime::Stop);
-    let until = terms.until;
-    let kept = started(terms, move |limit| {
+    let kept = started(terms(AfterItsTime::Stop), move |limit| {
         let number = {
             let mut asked = seen.lock().unwrap();
             asked.push((limit, Instant::now()));
@@ -164,9 +146,8 @@ async fn a_lease_stands_from_when_its_renewal_was_sent_and_not_from_its_answer()
     });
     kept.lost().await;
     let asked = asked.lock().unwrap();
-    if let [(_, sent), (limit, _), ..] = asked[..] {
-        assert!(limit <= (sent + LEASE).max(until));
-    }
+    let ((_, sent), (limit, _)) = (asked[0], asked[1]);
+    assert_eq!(limit, sent + LEASE);
 }
 
 const LONG: Duration = Duration::from_secs(3600);
@@ -192,7 +173,7 @@ fn sever(news: &News, stands_for: Duration) {
     news.tell(|told| told.severed = Some(Severed { at, stands_until }));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_loss_that_is_told_unasked_ends_a_long_lease_at_once() {
     let (kept, news) = long(|_| std::future::pending());
     let loss = not_renewed();
@@ -206,7 +187,7 @@ async fn a_loss_that_is_told_unasked_ends_a_long_lease_at_once() {
     assert_eq!(kept.lost().await.reason, LossReason::TakenOver);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_lease_that_is_to_be_renewed_now_is() {
     let (asked, mut renewed) = tokio::sync::mpsc::channel(10);
     let (_kept, news) = long(move |_| {
@@ -222,16 +203,16 @@ async fn a_lease_that_is_to_be_renewed_now_is() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_lease_whose_stream_broke_is_lost_when_another_may_have_it_and_not_before() {
     let (kept, news) = long(|_| async { unavailable() });
     let severed = Instant::now();
     sever(&news, LEASE);
     assert_eq!(kept.lost().await.reason, LossReason::NotRenewed);
-    assert!(severed.elapsed() >= LEASE);
+    assert_eq!(severed.elapsed(), LEASE);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn only_a_renewal_that_was_sent_after_its_stream_broke_keeps_a_lease() {
     for again in [false, true] {
         let (answer, answered) = watch::channel(false);
@@ -250,22 +231,12 @@ async fn only_a_renewal_that_was_sent_after_its_stream_broke_keeps_a_lease() {
         });
         news.tell(|told| told.renew = true);
         tokio::time::sleep(LEASE / 3).await;
-        // Where it is to be kept, there is time for it on a busy machine.
-        sever(&news, if again { LONG } else { LEASE * 3 });
+        sever(&news, LEASE * 3);
         news.tell(|told| told.renew = true);
         tokio::time::sleep(LEASE / 3).await;
         answer.send_replace(true);
-        if again {
-            let deadline = Instant::now() + Duration::from_secs(20);
-            while kept.standing.borrow().severed.is_some() {
-                assert!(Instant::now() < deadline, "it is not kept");
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-            assert_eq!(kept.loss(), None);
-        } else {
-            let lost = tokio::time::timeout(LEASE * 6, kept.lost()).await;
-            assert!(lost.is_ok(), "the first answer keeps it");
-        }
+        let lost = tokio::time::timeout(LEASE * 6, kept.lost()).await;
+        assert_eq!(lost.is_err(), again, "{lost:?}");
     }
 }
 
@@ -285,7 +256,7 @@ fn a_lock_that_nothing_renews_any_more_is_lost() {
     assert_eq!(loss.reason, LossReason::NotRenewed);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn nothing_is_told_of_a_lease_that_ends_after_it_was_given_up() {
     let (kept, _) = kept(AfterItsTime::Stop, |_| unavailable());
     let lost = kept.lost_owned();
