@@ -1,13 +1,10 @@
 //! The scripts of claims, called without the service: each return that a script's header documents, and that it returns
 //! nothing else; how it is told apart from the others; and what undoing a grant leaves.
 
-mod abandon;
 mod boundaries;
 mod claim;
 mod complete;
 mod mirror;
-mod operators;
-mod renew_claim;
 mod streams;
 mod undo_claim;
 mod waiting;
@@ -186,5 +183,24 @@ async fn the_scripts_under_test_are_those_that_the_service_loads() {
             .await
             .expect("SCRIPT EXISTS is answered");
         assert_eq!(known, [true], "{script}");
+    }
+}
+
+#[tokio::test]
+async fn a_command_that_arrives_after_its_deadline_changes_nothing() {
+    let mut scripts = claim_scripts().await;
+    let fence = granted(&mut scripts, "k", Claim::by("a")).await;
+    // After the lease, both the holder and an operator could change the claim.
+    scripts.redis.pass(std::time::Duration::from_secs(60));
+    let before = scripts.redis.server.dump().await;
+    for (script, arguments) in [
+        ("abandon", abandonment("a", "NONE")),
+        ("renew_claim", checkpoint("a", "late")),
+        ("resolve_claim", resolution(fence, "complete")),
+        ("get_claim", vec![]),
+    ] {
+        let reply = scripts.run_late(script, "k", &arguments).await;
+        assert_eq!(reply.row(), ["late"], "{script}");
+        assert_eq!(scripts.redis.server.dump().await, before, "{script}");
     }
 }

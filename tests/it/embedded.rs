@@ -269,7 +269,7 @@ async fn a_server_that_another_hand_started_on_the_folder_is_taken_over() {
 }
 
 #[tokio::test]
-async fn a_server_left_running_that_is_loading_is_taken_over() {
+async fn stress_a_server_left_running_that_is_loading_is_taken_over() {
     let folder = DataFolder::new();
     let embedded = folder.start().await;
     set_many(&embedded, 20_000).await;
@@ -449,19 +449,21 @@ async fn a_valkey_that_is_installed_later_does_not_get_the_data_of_a_redis() {
     start().await.stop(BOUND).await;
 }
 
-/// A folder on a disk of its own, which is small; none where this user may mount nothing.
+/// An 8 MB tmpfs, unmounted on drop.
 struct SmallDisk(tempfile::TempDir);
 
 impl SmallDisk {
-    fn mount() -> Option<Self> {
+    fn mount() -> Self {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let mounted = std::process::Command::new("mount")
             .args(["-t", "tmpfs", "-o", "size=8m", "claimlock-test"])
             .arg(folder.path())
             .status();
-        mounted
-            .is_ok_and(|status| status.success())
-            .then(|| Self(folder))
+        assert!(
+            mounted.is_ok_and(|status| status.success()),
+            "cannot mount a tmpfs"
+        );
+        Self(folder)
     }
 }
 
@@ -475,11 +477,9 @@ impl Drop for SmallDisk {
 }
 
 #[tokio::test]
+#[ignore = "needs permission to mount a tmpfs: make test-disk-full"]
 async fn what_was_answered_while_the_disk_filled_up_outlives_an_ordinary_restart() {
-    let Some(disk) = SmallDisk::mount() else {
-        eprintln!("skipped: this user may not mount a small disk");
-        return;
-    };
+    let disk = SmallDisk::mount();
     let settings = EmbeddedSettings {
         data_dir: disk.0.path().join("data"),
         fsync_always: false,

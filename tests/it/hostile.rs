@@ -185,7 +185,7 @@ async fn calls_that_wait_leave_the_memory_for_requests_to_others() {
 
 /// Whoever asks for health has shown nothing.
 #[tokio::test]
-async fn health_checks_of_what_there_is_not_are_slowed_down_and_fill_no_log() {
+async fn stress_health_checks_of_what_there_is_not_are_slowed_down_and_fill_no_log() {
     let logs = Logs::capture();
     let redis = RedisServer::start().await;
     let service = Service::start(&redis).await;
@@ -281,8 +281,8 @@ async fn headers_that_go_on_and_on_end_their_connection() {
     closed(stream).await;
 }
 
-/// What a call took, of some that came one after the other: that in the middle, as a busy machine holds up some in any case.
-async fn p50(caller: &mut Coordination, name: &str) -> Duration {
+/// The p99 latency of sequential calls.
+async fn p99(caller: &mut Coordination, name: &str) -> Duration {
     let mut took = Vec::new();
     for number in 0..300 {
         let began = Instant::now();
@@ -290,25 +290,25 @@ async fn p50(caller: &mut Coordination, name: &str) -> Duration {
         took.push(began.elapsed());
     }
     took.sort();
-    took[took.len() / 2]
+    took[took.len() * 99 / 100]
 }
 
 /// `benches/hostile/run.sh` says how much exactly.
 #[tokio::test]
-async fn others_are_answered_beside_a_thousand_half_open_connections() {
+async fn stress_others_are_answered_beside_a_thousand_half_open_connections() {
     let redis = RedisServer::start().await;
     let service = Service::with(&redis, patient()).await;
     let mut caller = service.coordination().await;
-    let alone = p50(&mut caller, "alone").await;
+    let alone = p99(&mut caller, "alone").await;
     let open = half_open(service.grpc, 1000).await;
-    let beside = p50(&mut caller, "beside").await;
+    let beside = p99(&mut caller, "beside").await;
     drop(open);
-    eprintln!("p50 alone {alone:?}, beside them {beside:?}");
+    eprintln!("p99 alone {alone:?}, beside them {beside:?}");
     assert!(beside < alone * 10 + Duration::from_millis(50));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_flood_of_resets_is_slowed_down_and_others_are_answered() {
+async fn stress_a_flood_of_resets_is_slowed_down_and_others_are_answered() {
     const PEERS: usize = 8;
     let redis = RedisServer::start().await;
     let service = Service::with(&redis, patient()).await;
@@ -319,8 +319,7 @@ async fn a_flood_of_resets_is_slowed_down_and_others_are_answered() {
     let began = Instant::now();
     let flood = flood_of_resets(service.grpc, PEERS);
     let mut number = 0;
-    // On a busy machine it takes longer to see that others are answered.
-    while began.elapsed() < Duration::from_secs(4) || (number <= 10 && began.elapsed() < BOUND) {
+    while began.elapsed() < Duration::from_secs(4) {
         claimed(caller.claim(claim(&format!("k{number}"), "a")).await);
         number += 1;
     }

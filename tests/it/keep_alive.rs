@@ -27,30 +27,15 @@ use std::time::{Duration, Instant};
 
 /// Longer than any test waits: whatever ends before was ended.
 const LONG: Duration = Duration::from_secs(120);
-/// What a loaded machine may take for what a quiet one does in some milliseconds.
-const SOON: Duration = Duration::from_secs(15);
-/// The lease of what a round is about, which ends before the test gives up.
-const OF_A_ROUND: Duration = Duration::from_secs(30);
+/// Upper bound for cleanup that includes a reconnect.
+const SOON: Duration = Duration::from_secs(5);
 /// Far below what pings take to find that a client is dead.
 const AT_ONCE: Duration = Duration::from_secs(1);
 
-/// What takes a moment does so in the best of a few rounds at least, each of which is given its number and says how long it
-/// took; what waits for pings, or for a clean-up now and then, does not.
-async fn is_at_once(what: &str, mut round: impl AsyncFnMut(usize) -> Duration) {
-    let mut best = Duration::MAX;
-    let mut slow = 0;
-    for number in 0..5 {
-        let took = round(number).await;
-        eprintln!("{what}: after {took:?}");
-        // A service that had no processor for a while lets leases run out whose streams end then: that may be once.
-        slow += usize::from(took >= SOON);
-        assert!(slow < 2, "{what}: after {took:?}");
-        best = best.min(took);
-        if best < AT_ONCE {
-            return;
-        }
-    }
-    panic!("{what}: after {best:?} at best");
+/// Asserts that `scenario`, which returns the delay it measured, did not depend on a ping or on periodic cleanup.
+async fn is_at_once(what: &str, scenario: impl Future<Output = Duration>) {
+    let took = scenario.await;
+    assert!(took < AT_ONCE, "{what}: after {took:?}");
 }
 
 /// A service whose clients can be cut off, and another whose cannot.
@@ -102,12 +87,8 @@ impl World {
     }
 
     async fn hold_lock(&self, resource: &str, name: &str) -> LeaseRef {
-        self.hold_lock_for(LONG, resource, name).await
-    }
-
-    async fn hold_lock_for(&self, lease: Duration, resource: &str, name: &str) -> LeaseRef {
         self.acquire(AcquireLockRequest {
-            lease: crate::support::requests::proto_duration(lease),
+            lease: crate::support::requests::proto_duration(LONG),
             ..acquire(resource, name)
         })
         .await;

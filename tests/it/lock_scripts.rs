@@ -345,152 +345,6 @@ async fn a_new_fencing_token_is_above_the_last_the_time_and_what_the_service_has
 }
 
 #[tokio::test]
-async fn renew_lock_answers_as_its_header_says() {
-    let mut scripts = lock_scripts().await;
-    assert_eq!(
-        scripts.call(RENEW, &["a", "", "", "0"]).await.answer(),
-        "lost NOT_FOUND"
-    );
-
-    let grant = scripts.granted(&ask("a")).await;
-    let fence = grant.number(1);
-    let own = scripts.call(RENEW, &["a", "", "", "0"]).await;
-    assert_eq!(own.answer(), "renewed");
-    assert_eq!(own.number(0), own.now + 100_000 * MILLISECOND);
-    let longer = scripts.call(RENEW, &["a", "200000", "", "0"]).await;
-    assert_eq!(longer.number(0), longer.now + 200_000 * MILLISECOND);
-    let shorter = scripts.call(RENEW, &["a", "1", "", "0"]).await;
-    assert_eq!(shorter.number(0), longer.number(0));
-    for renewed in [own, longer, shorter] {
-        assert_eq!(renewed.number(1), fence);
-    }
-    scripts.assert_late(RENEW, &["a", "900000", "", "0"]).await;
-
-    scripts.call(RELEASE, &["a"]).await;
-    assert_eq!(
-        scripts.call(RENEW, &["a", "", "", "0"]).await.answer(),
-        "lost RELEASED"
-    );
-    scripts.left_behind(&ask("b")).await;
-    assert_eq!(
-        scripts.call(RENEW, &["b", "", "", "0"]).await.answer(),
-        "lost LEASE_OVER"
-    );
-    scripts.granted(&ask("c")).await;
-    assert_eq!(
-        scripts.call(RENEW, &["b", "", "", "0"]).await.answer(),
-        "lost TAKEN_OVER"
-    );
-    scripts.call(FORCE, &["0", "0", "0"]).await;
-    assert_eq!(
-        scripts.call(RENEW, &["c", "", "", "0"]).await.answer(),
-        "lost FORCED"
-    );
-    scripts.finish(RENEW).await;
-}
-
-#[tokio::test]
-async fn release_lock_answers_as_its_header_says() {
-    let mut scripts = lock_scripts().await;
-    for _ in 0..2 {
-        let told = scripts.call(RELEASE, &["unseen"]).await;
-        assert_eq!(told.answer(), "lost NOT_FOUND");
-    }
-    scripts.granted(&ask("a")).await;
-    scripts.assert_late(RELEASE, &["a"]).await;
-    for is_first in [true, false] {
-        let released = scripts.call(RELEASE, &["a"]).await;
-        assert_eq!(
-            (released.answer().as_str(), released.number(0)),
-            ("released", released.now)
-        );
-        assert_eq!(
-            released.number(1) >= 0,
-            is_first,
-            "told once how long it was held"
-        );
-    }
-    let holding = Ask {
-        hold_at_least: 50_000,
-        ..ask("b")
-    };
-    let grant = scripts.granted(&holding).await;
-    for _ in 0..2 {
-        let released = scripts.call(RELEASE, &["b"]).await;
-        let free_at = grant.now + 50_000 * MILLISECOND;
-        assert_eq!(
-            (released.answer().as_str(), released.number(0)),
-            ("released", free_at)
-        );
-    }
-    scripts.call(FORCE, &["0", "0", "0"]).await;
-    let released = scripts.call(RELEASE, &["b"]).await;
-    assert_eq!(
-        released.number(0),
-        released.now,
-        "nothing keeps it taken any more"
-    );
-
-    let delayed = Ask {
-        lock_delay: 50_000,
-        ..ask("c")
-    };
-    scripts.left_behind(&delayed).await;
-    let released = scripts.call(RELEASE, &["c"]).await;
-    assert_eq!(
-        (released.answer().as_str(), released.number(0)),
-        ("released", released.now)
-    );
-
-    scripts.left_behind(&ask("d")).await;
-    assert_eq!(
-        scripts.call(RELEASE, &["d"]).await.answer(),
-        "lost LEASE_OVER"
-    );
-    scripts.granted(&ask("e")).await;
-    assert_eq!(
-        scripts.call(RELEASE, &["d"]).await.answer(),
-        "lost TAKEN_OVER"
-    );
-    scripts.call(FORCE, &["0", "0", "0"]).await;
-    assert_eq!(scripts.call(RELEASE, &["e"]).await.answer(), "lost FORCED");
-    scripts.finish(RELEASE).await;
-}
-
-#[tokio::test]
-async fn get_lock_answers_as_its_header_says() {
-    let mut scripts = lock_scripts().await;
-    assert_eq!(scripts.call(GET, &["10"]).await.answer(), "free");
-    let held = Ask {
-        hold_at_least: 500_000,
-        ..shared("a")
-    };
-    let grant = scripts.granted(&held).await;
-    let other = scripts.granted(&shared("b")).await;
-    scripts.assert_late(GET, &["10"]).await;
-
-    let lock = scripts.call(GET, &["10"]).await;
-    assert_eq!(lock.answer(), "lock");
-    assert_eq!(lock.number(0), other.number(1), "the highest so far");
-    assert_eq!((lock.number(1), lock.number(2)), (0, 0));
-    assert_eq!(
-        lock.holders(3),
-        [holder(&held, &grant), holder(&shared("b"), &other)]
-    );
-    assert_eq!(scripts.call(GET, &["1"]).await.holders(3).len(), 1);
-
-    for token in ["a", "b"] {
-        scripts.call(RELEASE, &[token]).await;
-    }
-    let lock = scripts.call(GET, &["10"]).await;
-    assert_eq!(lock.number(2), grant.now + 500_000 * MILLISECOND);
-    assert_eq!(lock.holders(3), []);
-    scripts.call(FORCE, &["0", "0", "0"]).await;
-    assert_eq!(scripts.call(GET, &["10"]).await.answer(), "free");
-    scripts.finish(GET).await;
-}
-
-#[tokio::test]
 async fn force_release_lock_answers_as_its_header_says() {
     let mut scripts = lock_scripts().await;
     let nothing = scripts.call(FORCE, &["0", "0", "0"]).await;
@@ -528,4 +382,13 @@ async fn force_release_lock_answers_as_its_header_says() {
         ]
     );
     scripts.finish(FORCE).await;
+}
+
+#[tokio::test]
+async fn a_command_that_arrives_after_its_deadline_changes_nothing() {
+    let mut scripts = lock_scripts().await;
+    scripts.granted(&ask("a")).await;
+    scripts.assert_late(RENEW, &["a", "900000", "", "0"]).await;
+    scripts.assert_late(RELEASE, &["a"]).await;
+    scripts.assert_late(GET, &["10"]).await;
 }

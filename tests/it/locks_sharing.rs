@@ -1,6 +1,5 @@
 //! Who may hold a lock together: exclusive, shared and limited holders, and those that only count.
 
-use crate::support::eventually;
 use crate::support::failures::invalid;
 use crate::support::locks::{Answer, Locks, assert_left};
 use crate::support::requests::{acquire, millis, release, renew_lock, share, told_millis};
@@ -177,33 +176,24 @@ async fn a_holder_is_listed_however_many_only_count() {
 async fn whoever_asks_again_after_retry_after_gets_what_has_ended_by_then() {
     let locks = Locks::start().await;
     for (case, request, leases) in [
-        ("exclusive", acquire("r", "x"), [100, 500]),
-        ("shared", share("r", "x", 2), [500, 100_000]),
+        ("exclusive", acquire("r", "x"), [500, 1_000]),
+        ("shared", share("r", "x", 2), [1_000, 100_000]),
     ] {
-        let mut tries = 0;
-        // Once more where the machine was so slow that a lease ended before its time came to be asked for.
-        let (held, request) = eventually("a refusal", async || {
-            tries += 1;
-            let resource = format!("{case} {tries}");
-            for (name, lease) in ["first", "last"].into_iter().zip(leases) {
-                let holder = AcquireLockRequest {
-                    lease: millis(lease),
-                    ..share(&resource, name, 0)
-                };
-                locks.acquire(holder).await.acquired();
-            }
-            let request = AcquireLockRequest {
-                resource,
-                ..request.clone()
+        let resource = case.to_owned();
+        for (name, lease) in ["first", "last"].into_iter().zip(leases) {
+            let holder = AcquireLockRequest {
+                lease: millis(lease),
+                ..share(&resource, name, 0)
             };
-            match locks.acquire(request.clone()).await {
-                Answer::Held(held) => Some((held, request)),
-                _ => None,
-            }
-        })
-        .await;
+            locks.acquire(holder).await.acquired();
+        }
+        let request = AcquireLockRequest {
+            resource,
+            ..request.clone()
+        };
+        let held = locks.acquire(request.clone()).await.held();
         let retry_after = told_millis(held.retry_after);
-        assert!((1..=500).contains(&retry_after), "{retry_after}");
+        assert!((1..=1_000).contains(&retry_after), "{retry_after}");
         tokio::time::sleep(Duration::from_millis(retry_after)).await;
         locks.acquire(request).await.acquired();
     }

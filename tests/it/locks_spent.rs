@@ -97,18 +97,12 @@ async fn a_late_holder_changes_nothing_whoever_holds_the_lock_since() {
 #[tokio::test]
 async fn whose_lease_ended_before_another_acquisition_was_taken_over() {
     let locks = Locks::start().await;
-    let mut tries = 0;
-    // Once more where the machine was so slow that the lease ended before the other came.
-    let r = &eventually("both to hold the lock", async || {
-        tries += 1;
-        let resource = format!("r-{tries}");
-        let brief = leased(200, share(&resource, "a", 0));
-        locks.acquire(brief).await.acquired();
-        let long = leased(100_000, share(&resource, "present", 0));
-        locks.acquire(long).await.acquired();
-        (locks.holders(&resource).await.len() == 2).then_some(resource)
-    })
-    .await;
+    let r = "r";
+    let brief = leased(1_000, share(r, "a", 0));
+    locks.acquire(brief).await.acquired();
+    let long = leased(100_000, share(r, "present", 0));
+    locks.acquire(long).await.acquired();
+    assert_eq!(locks.holders(r).await.len(), 2);
     eventually("one lease to end", async || {
         (locks.holders(r).await == ["holder present"]).then_some(())
     })

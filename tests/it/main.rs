@@ -7,6 +7,7 @@ mod claim_scripts;
 mod claims;
 mod clock;
 mod command_line;
+mod compat;
 mod cron;
 mod doctor;
 mod documentation;

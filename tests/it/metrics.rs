@@ -320,7 +320,7 @@ async fn each_script_is_timed_and_the_store_is_up_or_not() {
 }
 
 #[tokio::test]
-async fn a_thousand_methods_that_nobody_serves_add_no_series() {
+async fn stress_a_thousand_methods_that_nobody_serves_add_no_series() {
     let (_redis, service, _clients) = world().await;
     let before = Scrape::of(&service).await;
     let raw = Raw::to(&service).await;
@@ -417,7 +417,7 @@ async fn every_series_that_is_known_beforehand_is_there_at_zero() {
     assert_eq!(Scrape::of(&service).await.names(), before.names());
 }
 
-/// `make unit` installs promtool where it is missing.
+/// `make test` installs promtool where it is missing.
 #[tokio::test]
 async fn promtool_finds_nothing_wrong_with_the_metrics() {
     use std::io::Write as _;

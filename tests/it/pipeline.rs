@@ -71,7 +71,7 @@ fn waits_for(resource: &str, name: &str) -> AcquireLockRequest {
 }
 
 #[tokio::test]
-async fn ten_thousand_calls_in_flight_are_answered_each_once() {
+async fn stress_ten_thousand_calls_in_flight_are_answered_each_once() {
     const CALLS: usize = 10_000;
     let world = World::start().await;
     let sent: Vec<_> = (0..CALLS)
@@ -114,7 +114,7 @@ async fn a_call_that_fails_in_redis_leaves_those_that_were_run_with_it_alone() {
 }
 
 #[tokio::test]
-async fn large_answers_are_not_all_made_while_redis_serves_nobody_else() {
+async fn stress_large_answers_are_not_all_made_while_redis_serves_nobody_else() {
     const CALLS: u64 = 32;
     let world = World::start().await;
     claimed(world.stream.ask(claim("k", "a")).await);

@@ -23,8 +23,8 @@ use tokio::task::JoinHandle;
 use tonic::transport::Endpoint;
 use tonic_health::pb::health_check_response::ServingStatus;
 
-/// What a loaded machine may add to a time that the program keeps.
-const SLACK: Duration = Duration::from_secs(12);
+/// Allowance for scheduling delay on top of a timeout.
+const SLACK: Duration = Duration::from_secs(2);
 /// For programs whose Redis answers, if not always at once.
 const PATIENT: [&str; 1] = ["--store-timeout=30s"];
 

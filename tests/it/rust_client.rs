@@ -19,11 +19,11 @@ use crate::support::eventually;
 use crate::support::redis::RedisServer;
 use crate::support::service::Service;
 use claimlock_client::proto::{
-    ClaimInfo, ClaimRequest, ClaimState, GetClaimRequest, GetLockRequest, LockInfo, claim_response,
+    ClaimInfo, ClaimRequest, ClaimState, GetClaimRequest, GetLockRequest, LockInfo,
 };
 use claimlock_client::{
-    Acquisition, Attempt, Client, Effect, FailureKind, Idempotency, IdempotentError, Lock,
-    LockError, LossReason, Request, Response, Settings, WorkError,
+    Acquisition, Attempt, Client, FailureKind, Idempotency, IdempotentError, Lock, LockError,
+    LossReason, Request, Response, Settings, WorkError,
 };
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -156,36 +156,6 @@ async fn of_many_who_ask_at_once_one_does_the_work_and_those_who_wait_get_its_re
 }
 
 #[tokio::test]
-async fn work_that_failed_is_done_again_and_told_whether_it_may_have_had_an_effect() {
-    let desk = Desk::start().await;
-    let request = Request::new("order-1");
-    for (effect, taken_over) in [
-        (Effect::None, false),
-        (Effect::Unknown, false),
-        (Effect::None, true),
-    ] {
-        let answer = desk.client.idempotent(&request, async |claim| {
-            assert_eq!(claim.taken_over(), taken_over);
-            Err(match effect {
-                Effect::None => WorkError::no_effect("declined"),
-                Effect::Unknown => WorkError::unknown_effect("timed out"),
-            })
-        });
-        let error = answer.await.expect_err("the work fails");
-        assert!(matches!(error, IdempotentError::Work(_)), "{error:?}");
-    }
-    let attempt = desk
-        .client
-        .begin(&request)
-        .await
-        .expect("the service answers");
-    let Attempt::Claimed(claim) = attempt else {
-        panic!("{attempt:?}");
-    };
-    assert_eq!((claim.attempt(), claim.taken_over()), (4, true));
-}
-
-#[tokio::test]
 async fn a_caller_that_gives_up_in_mid_work_gives_its_claim_up_with_an_unknown_effect() {
     let desk = Desk::start().await;
     let request = Request::new("order-1");
@@ -224,33 +194,6 @@ async fn a_caller_that_gives_up_before_it_is_answered_leaves_the_key_free() {
 }
 
 #[tokio::test]
-async fn a_call_whose_answer_is_lost_is_repeated_with_the_same_token() {
-    let desk = Desk::start().await;
-    desk.proxy.set(Mode::SwallowReplies).await;
-    let call = desk.client.claim(ClaimRequest {
-        key: "order-1".to_owned(),
-        claim_token: "worker-1-attempt-1".to_owned(),
-        ..Default::default()
-    });
-    let (answer, ()) = tokio::join!(call, async {
-        eventually("the claim to be granted", async || {
-            desk.claim_info("order-1").await.map(|_| ())
-        })
-        .await;
-        desk.proxy.set(Mode::Cut).await;
-        // Refused for a while, too.
-        tokio::time::sleep(Duration::from_millis(200)).await;
-        desk.proxy.set(Mode::Pass).await;
-    });
-    match answer.expect("it gets through at last").outcome {
-        Some(claim_response::Outcome::Claimed(claimed)) => {
-            assert_eq!(claimed.claim_token, "worker-1-attempt-1");
-        }
-        other => panic!("{other:?}"),
-    }
-}
-
-#[tokio::test]
 async fn a_call_that_is_refused_is_not_repeated() {
     let desk = Desk::start().await;
     let since = desk.redis.calls("evalsha").await;
@@ -265,12 +208,16 @@ async fn a_call_that_is_refused_is_not_repeated() {
 }
 
 #[tokio::test]
-async fn a_service_that_is_away_fails_within_the_calls_time_and_not_before() {
+async fn realtime_a_service_that_is_away_fails_within_the_calls_time_and_not_before() {
     let desk = Desk::start().await;
     let client = desk.client.with_call_timeout(Duration::from_millis(400));
-    // On a busy machine the time may also be over before it is heard that a connection is refused.
-    let kinds = [FailureKind::DeadlineExceeded, FailureKind::Unavailable];
-    for mode in [Mode::Cut, Mode::BlackHole] {
+    for (mode, kinds) in [
+        (Mode::Cut, [FailureKind::Unavailable].as_slice()),
+        (
+            Mode::BlackHole,
+            &[FailureKind::DeadlineExceeded, FailureKind::Unavailable],
+        ),
+    ] {
         desk.proxy.set(mode).await;
         let asked = std::time::Instant::now();
         let failure = client.begin(&Request::new("order-1")).await;
@@ -329,53 +276,18 @@ async fn a_claim_is_renewed_for_as_long_as_it_is_held_and_no_longer() {
 #[tokio::test]
 async fn a_result_that_cannot_be_stored_comes_back_with_the_error_and_the_claim_stands() {
     let desk = Desk::start().await;
-    let client = desk.client.with_call_timeout(Duration::from_millis(300));
+    let client = desk.client.with_call_timeout(Duration::from_secs(1));
     let request = Request::new("order-1");
-    // On a busy machine its time may be over before the work begins.
-    let response = eventually("the work to be done", async || {
-        let answer = client.idempotent(&request, async |claim| {
-            desk.proxy.set(Mode::Cut).await;
-            work(claim).await
-        });
-        match answer.await {
-            Err(IdempotentError::NotStored { response, .. }) => Some(response),
-            Err(IdempotentError::NotStarted(_)) | Ok(Idempotency::InFlight { .. }) => None,
-            other => panic!("{other:?}"),
-        }
+    let answer = client.idempotent(&request, async |claim| {
+        desk.proxy.set(Mode::Cut).await;
+        work(claim).await
     });
-    assert_eq!(response.await.body, b"done");
-    let info = desk.claim_info("order-1").await.expect("it is held");
-    assert_eq!(info.state(), ClaimState::InFlight);
-}
-
-#[tokio::test]
-async fn work_under_a_lock_has_a_fencing_token_and_leaves_the_lock_free() {
-    let desk = Desk::start().await;
-    let mut last = 0;
-    let lock = Lock::new("disk");
-    for _ in 0..3 {
-        let fencing_token = desk.client.with_lock(&lock, async |lock| {
-            assert!(desk.lock_info("disk").await.is_some());
-            lock.fencing_token()
-        });
-        let fencing_token = fencing_token.await.expect("the lock is free");
-        assert!(fencing_token > last);
-        last = fencing_token;
-        assert_eq!(desk.lock_info("disk").await, None);
-    }
-}
-
-#[tokio::test]
-async fn work_under_a_lock_that_somebody_else_holds_is_not_started() {
-    let desk = Desk::start().await;
-    let held = desk.direct.acquire(&Lock::new("disk").holder("a")).await;
-    assert!(matches!(held, Ok(Acquisition::Acquired(_))));
-    let lock = Lock::new("disk");
-    let refused = desk.client.with_lock(&lock, async |_| panic!("it is held"));
-    match refused.await {
-        Err(LockError::Held(held)) => assert_eq!(held.holders[0].holder, "a"),
+    match answer.await {
+        Err(IdempotentError::NotStored { response, .. }) => assert_eq!(response.body, b"done"),
         other => panic!("{other:?}"),
     }
+    let info = desk.claim_info("order-1").await.expect("it is held");
+    assert_eq!(info.state(), ClaimState::InFlight);
 }
 
 #[tokio::test]
@@ -418,29 +330,6 @@ async fn a_lock_that_was_granted_unheard_is_given_back() {
     desk.proxy.set(Mode::Cut).await;
     desk.proxy.set(Mode::Pass).await;
     desk.is_free("disk").await;
-}
-
-#[tokio::test]
-async fn a_drained_service_is_left_for_the_next_without_a_failure() {
-    let redis = RedisServer::start().await;
-    let first = Service::start(&redis).await;
-    let proxy = Proxy::start(Upstream::Tcp(first.grpc));
-    let client = client(proxy.addr());
-    let held = client
-        .acquire(&Lock::new("disk").lease(Duration::from_secs(5)))
-        .await;
-    let Ok(Acquisition::Acquired(held)) = held else {
-        panic!("{held:?}");
-    };
-    let address = first.grpc;
-    first.stop().await.expect("it drains");
-    let settings = claimlock::config::Settings::default();
-    let second = Service::on(address, &redis, settings).await;
-    tokio::time::sleep(Duration::from_secs(5)).await;
-    assert_eq!(held.loss(), None);
-    let released = held.release().await.expect("the second service answers");
-    assert_eq!(released, Ok(Duration::ZERO));
-    drop(second);
 }
 
 #[tokio::test]

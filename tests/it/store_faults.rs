@@ -4,12 +4,12 @@ use crate::support::answers::{
     acquired, assert_store_unavailable, claimed, completed, held, in_flight, released, replay,
 };
 use crate::support::blackhole::{LATENESS, Mode, Proxy, Upstream};
+use crate::support::eventually;
 use crate::support::redis::{Dump, RedisOptions, RedisServer};
 use crate::support::requests::{acquire, claim, complete, release, response};
 use crate::support::service::{
     Coordination, Service, health, http_status, nobody_has, patient, store_timeout,
 };
-use crate::support::{BOUND, eventually};
 use claimlock::rpc::proto::{GetClaimRequest, GetLockRequest};
 use futures_util::future::join_all;
 use std::time::{Duration, Instant};
@@ -19,8 +19,8 @@ use tonic_types::StatusExt;
 
 const CALLS: usize = 50;
 const TIMEOUT: Duration = Duration::from_secs(1);
-/// What a loaded machine may add to the store's timeout; a quiet one adds a few milliseconds.
-const SLACK: Duration = Duration::from_secs(8);
+/// Allowance for scheduling delay on top of a timeout.
+const SLACK: Duration = Duration::from_millis(750);
 
 /// A service and what a test asks of it.
 struct Asked {
@@ -95,7 +95,7 @@ impl Asked {
         .await;
         let recovered = since.elapsed();
         eprintln!("{what}: calls succeed again after {recovered:?}, {tries} tries");
-        assert!(recovered < BOUND / 2);
+        assert!(recovered < Duration::from_secs(10));
     }
 }
 
@@ -250,23 +250,24 @@ async fn connections_that_died_unnoticed_are_replaced_by_the_calls_that_find_out
 /// Connecting is work as well: where each late answer led to it, a Redis or a service with much to do for a moment never came to answer
 /// anything again.
 #[tokio::test]
-async fn a_redis_that_is_late_is_asked_over_the_connections_that_there_are() {
+async fn realtime_a_redis_that_is_late_is_asked_over_the_connections_that_there_are() {
     let redis = RedisServer::start().await;
     let timeout = Duration::from_millis(200);
     let asked = Asked::at(&redis.url(), timeout).await;
-    eventually("a redis to be late, but not for long", async || {
-        // Each new connection begins by loading them.
-        let before = redis.calls("script|load").await;
-        let since = Instant::now();
-        redis.stop_process();
-        asked.fails("late", timeout).await;
-        redis.resume_process();
-        asked.recovers(since, "late").await;
-        let loaded = redis.calls("script|load").await - before;
-        // After half a second without any answer it is asked over others.
-        (since.elapsed() < Duration::from_millis(450)).then(|| assert_eq!(loaded, 0))
-    })
-    .await;
+    // Each new connection begins by loading them.
+    let before = redis.calls("script|load").await;
+    let since = Instant::now();
+    redis.stop_process();
+    asked.fails("late", timeout).await;
+    redis.resume_process();
+    asked.recovers(since, "late").await;
+    let loaded = redis.calls("script|load").await - before;
+    assert_eq!(
+        loaded,
+        0,
+        "reconnected after a stall of {:?}",
+        since.elapsed()
+    );
 }
 
 /// Whoever gives up connecting has the other side begin anew: one that needed longer than that never came to answer anything.

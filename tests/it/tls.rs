@@ -51,7 +51,11 @@ fn authority_and_identity(certificates: &Path) -> Vec<String> {
 }
 
 async fn serve(redis_url: &str, flags: &[String]) -> Program {
-    let flags: Vec<_> = flags.iter().map(String::as_str).collect();
+    let flags: Vec<_> = flags
+        .iter()
+        .map(String::as_str)
+        .chain(["--store-timeout=2s"])
+        .collect();
     Program::serve(redis_url, &flags).await
 }
 

@@ -27,8 +27,8 @@ use tokio::task::JoinHandle;
 
 /// Longer than any test takes, also on a busy machine.
 const LONG: Duration = Duration::from_secs(180);
-/// A busy machine takes far longer than the service: what is measured is printed, and this is what is asserted.
-const SOON: Duration = Duration::from_secs(10);
+/// Upper bound for one handover.
+const SOON: Duration = Duration::from_secs(1);
 /// Of several, that in the middle is below this, which is less than the time between two looks of a service's.
 const AT_ONCE: Duration = Duration::from_millis(250);
 const LOCK: &str = "lock";

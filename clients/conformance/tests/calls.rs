@@ -111,7 +111,7 @@ fn a_driver_that_says_nothing_true_fails() {
 }
 
 #[test]
-fn a_driver_that_does_not_start_fails() {
+fn stress_a_driver_that_does_not_start_fails() {
     for (driver, because) in [
         (&["cat"][..], "answers neither with ok nor with error"),
         (&["true"], "the driver does not start"),
@@ -124,7 +124,7 @@ fn a_driver_that_does_not_start_fails() {
 }
 
 #[test]
-fn a_driver_that_agrees_to_everything_passes_no_case() {
+fn stress_a_driver_that_agrees_to_everything_passes_no_case() {
     let yes = r#"while read -r line; do id=${line#*\"id\":}; echo "{\"id\":${id%%[,\}]*},\"ok\":{\"outcome\":\"claimed\",\"token\":\"t\",\"fencingToken\":\"1\",\"attempt\":1,\"takenOver\":false,\"alreadyHeld\":false,\"checkpoint\":\"\"}}"; done"#;
     let output = run_in(None, &["--case", "token"], &["sh", "-c", yes]);
     let said = String::from_utf8_lossy(&output.stdout);

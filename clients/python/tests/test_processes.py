@@ -78,7 +78,6 @@ def run(service: Service, name: str, program: str, *, timeout: float = 120) -> s
     return done.stdout
 
 
-@pytest.mark.stress
 @pytest.mark.parametrize("pipeline", [False, True])
 def test_a_child_and_its_parent_both_go_on_after_a_fork(claimlock_service: Service, name: str, pipeline: bool) -> None:
     """With a lock that is held, streams that are open, and calls in flight on other threads."""
@@ -253,7 +252,6 @@ def test_a_child_is_answered_whatever_its_parent_was_sending(claimlock_service: 
     )
 
 
-@pytest.mark.stress
 def test_children_of_forks_in_quick_succession_do_not_abort(claimlock_service: Service, name: str) -> None:
     """The next fork begins before a thread that grpc paused for the last one has gone on, and takes long enough for it
     to do so."""

@@ -141,11 +141,14 @@ async fn nothing_that_a_whole_run_prints_has_a_secret_or_the_host_of_a_store_in_
     let metrics = Scrape::at(program.http).await.text;
     ledger.stop();
     redis.kill();
-    for key in ["k0", "new"] {
-        let claim = bearing(Some(&good), claim(key, "c"));
-        told.push(as_text(client.claim(claim).await));
-        told.push(others(&token_of("operator"), key).await);
-    }
+    let failures = ["k0", "new"].map(async |key| {
+        let claim = client
+            .clone()
+            .claim(bearing(Some(&good), claim(key, "c")))
+            .await;
+        as_text(claim) + &others(&token_of("operator"), key).await
+    });
+    told.extend(futures_util::future::join_all(failures).await);
     program.signal(Signal::SIGTERM);
     program.ends().await;
 

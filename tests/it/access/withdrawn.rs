@@ -267,11 +267,9 @@ async fn a_credential_that_expires_ends_what_is_open() {
     let service = Service::with(&redis, file.settings()).await;
     let client = service.coordination().await;
     let token = token_of("a");
-    match Stream::open_with(&client, Some(&token)).await {
-        Ok(mut stream) => is_withdrawn(&stream.hear().await.expect_err("it ends")),
-        // The machine was slow.
-        Err(status) => is_withdrawn(&status),
-    }
+    let opened = Stream::open_with(&client, Some(&token)).await;
+    let mut stream = opened.expect("the credential is still valid");
+    is_withdrawn(&stream.hear().await.expect_err("it ends"));
 }
 
 #[tokio::test]

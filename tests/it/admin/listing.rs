@@ -58,7 +58,7 @@ fn keys_of(claims: &[ClaimInfo]) -> Vec<&str> {
 }
 
 #[tokio::test]
-async fn every_claim_is_on_one_page_whatever_the_size_of_pages() {
+async fn stress_every_claim_is_on_one_page_whatever_the_size_of_pages() {
     let redis = RedisServer::start().await;
     let service = Service::with(&redis, patient()).await;
     claim_all(&service.coordination().await, names(0..3000)).await;
@@ -93,7 +93,7 @@ async fn every_claim_is_on_one_page_whatever_the_size_of_pages() {
 }
 
 #[tokio::test]
-async fn no_claim_that_stands_throughout_is_missed_while_others_come_and_go() {
+async fn stress_no_claim_that_stands_throughout_is_missed_while_others_come_and_go() {
     let redis = RedisServer::start().await;
     let service = Service::with(&redis, patient()).await;
     let client = service.coordination().await;

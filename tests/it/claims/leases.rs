@@ -162,7 +162,7 @@ async fn a_lease_of_a_millisecond_is_over_at_once_and_told_as_what_is_left() {
 }
 
 #[tokio::test]
-async fn in_flight_tells_when_to_ask_again() {
+async fn realtime_in_flight_tells_when_to_ask_again() {
     let mut world = World::start().await;
     world
         .ask(claim_for(HOUR, "k", "a"))
@@ -179,24 +179,18 @@ async fn in_flight_tells_when_to_ask_again() {
     // Not past the end of the lease: up to a millisecond later, for it is rounded up where the lease is rounded down.
     world.pass(HOUR - SECOND / 2);
     let answer = world.ask(claim("k", "b")).await;
-    if let Answer::InFlight(in_flight) = &answer {
-        let (retry_after, lease_left) = (
-            told_millis(in_flight.retry_after),
-            told_millis(in_flight.lease_left),
-        );
-        assert!(
-            (lease_left..=lease_left + 1).contains(&retry_after),
-            "{in_flight:?}"
-        );
-        assert!(lease_left <= 500, "{in_flight:?}");
-    } else {
-        // The machine was slower than what was left of the lease.
-        answer.expect_grant(Grant {
-            attempt: 2,
-            taken_over: true,
-            ..FIRST
-        });
-    }
+    let Answer::InFlight(in_flight) = &answer else {
+        panic!("{answer:?}")
+    };
+    let (retry_after, lease_left) = (
+        told_millis(in_flight.retry_after),
+        told_millis(in_flight.lease_left),
+    );
+    assert!(
+        (lease_left..=lease_left + 1).contains(&retry_after),
+        "{in_flight:?}"
+    );
+    assert!(lease_left <= 500, "{in_flight:?}");
     world.end().await;
 }
 

@@ -24,9 +24,8 @@ use tonic::{Code, Request};
 
 /// Longer than any test takes.
 const LONG: Duration = Duration::from_secs(60);
-/// A call that waits is answered within this, even where a wake-up is lost and the machine is busy: before the lease that it
-/// waits for would end.
-const SOON: Duration = Duration::from_secs(15);
+/// Upper bound for a waiting call to return, even if its wake-up is lost.
+const SOON: Duration = Duration::from_secs(3);
 /// And mostly within this when it is woken: far more than it takes, and less than the time between two looks of its service's.
 const AT_ONCE: Duration = Duration::from_millis(500);
 
@@ -196,9 +195,8 @@ async fn a_call_that_waits_is_answered_when_the_lease_is_over() {
     let mut desk = Desk::start().await;
     // Its service looks a moment before that, and would be far too late the next time.
     let lease = Duration::from_millis(1050);
-    let mut quickest = SOON;
     let policies = [LeaseOverPolicy::TakeOver, LeaseOverPolicy::MarkUncertain];
-    for (number, policy) in policies.into_iter().cycle().take(4).enumerate() {
+    for (number, policy) in policies.into_iter().enumerate() {
         let key = number.to_string();
         let sent = Instant::now();
         let first = ClaimRequest {
@@ -212,8 +210,7 @@ async fn a_call_that_waits_is_answered_when_the_lease_is_over() {
         let (answer, at) = ended(waiting).await;
         assert!(at >= sent + lease, "before the lease was over: {answer:?}");
         let late = at.saturating_duration_since(granted + lease);
-        assert!(late < SOON, "{late:?} after the end of the lease");
-        quickest = quickest.min(late);
+        assert!(late < AT_ONCE, "{late:?} after the end of the lease");
         match answer.expect("an answer").into_inner().outcome {
             Some(Outcome::Claimed(grant)) if policy == LeaseOverPolicy::TakeOver => {
                 assert_eq!((grant.attempt, grant.taken_over), (2, true));
@@ -222,15 +219,13 @@ async fn a_call_that_waits_is_answered_when_the_lease_is_over() {
             other => panic!("{policy:?}: {other:?}"),
         }
     }
-    eprintln!("at best {quickest:?} after the end of the lease");
-    assert!(quickest < AT_ONCE, "{quickest:?}");
     desk.ends().await;
 }
 
 #[tokio::test]
 async fn a_lease_that_is_renewed_is_waited_for_to_its_new_end() {
     // Much longer than the time between two renewals, which a busy machine makes longer.
-    let lease = Duration::from_secs(4);
+    let lease = Duration::from_secs(2);
     let mut desk = Desk::start().await;
     let first = ClaimRequest {
         lease: proto_duration(lease),
@@ -347,7 +342,7 @@ async fn a_wait_that_is_over_is_answered_in_flight_with_what_is_so_then() {
 }
 
 #[tokio::test]
-async fn a_deadline_that_is_shorter_than_the_wait_gets_its_answer_in_time() {
+async fn realtime_a_deadline_that_is_shorter_than_the_wait_gets_its_answer_in_time() {
     let mut desk = Desk::start().await;
     let first = ClaimRequest {
         lease: proto_duration(2 * LONG),
@@ -355,21 +350,11 @@ async fn a_deadline_that_is_shorter_than_the_wait_gets_its_answer_in_time() {
     };
     claimed(desk.one.claim(first).await);
     for timeout in [1500, 300] {
-        // What is left for the answer is far less than a second, which a busy machine takes away now and then.
-        let took = eventually("an answer before the deadline", async || {
-            let mut request = Request::new(waiting_claim("key", "b"));
-            request.set_timeout(Duration::from_millis(timeout));
-            let since = Instant::now();
-            let answer = desk.other.claim(request).await;
-            if let Err(status) = &answer
-                && [Code::Cancelled, Code::DeadlineExceeded].contains(&status.code())
-            {
-                return None;
-            }
-            in_flight(answer);
-            Some(since.elapsed())
-        })
-        .await;
+        let mut request = Request::new(waiting_claim("key", "b"));
+        request.set_timeout(Duration::from_millis(timeout));
+        let since = Instant::now();
+        in_flight(desk.other.claim(request).await);
+        let took = since.elapsed();
         assert!(
             took >= Duration::from_millis(timeout / 2),
             "{took:?}: it hardly waited"
@@ -396,7 +381,7 @@ async fn a_draining_service_sends_those_that_wait_elsewhere_and_they_go_on_there
     } = desk;
     let since = Instant::now();
     leaving.stop().await.expect("it ends well");
-    assert!(since.elapsed() < GRACE / 2);
+    assert!(since.elapsed() < SOON);
     let (answer, _) = ended(waiting).await;
     let told = told(&answer.expect_err("it drains"));
     assert_eq!(

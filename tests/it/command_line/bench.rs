@@ -191,7 +191,7 @@ async fn a_terminal_shows_how_far_it_has_come() {
 }
 
 #[tokio::test]
-async fn all_wait_at_once_for_locks_that_nobody_releases_and_leave_nothing() {
+async fn stress_all_wait_at_once_for_locks_that_nobody_releases_and_leave_nothing() {
     let desk = desk().await;
     // Both ways at the same time, as each takes as long as is waited.
     let going = WAYS.map(|way| {
@@ -233,7 +233,7 @@ async fn is_under_way(grpc: SocketAddr, name: &str) {
 }
 
 #[tokio::test]
-async fn a_service_that_goes_away_is_seen_in_the_answer_and_in_the_exit_code() {
+async fn stress_a_service_that_goes_away_is_seen_in_the_answer_and_in_the_exit_code() {
     let redis = RedisServer::start().await;
     let mut program = Program::serve(&redis.url(), &[]).await;
     program.is_ready().await;

@@ -100,10 +100,10 @@ async fn a_lock_outlives_its_lease_for_as_long_as_the_command_runs() {
     let desk = Desk::start().await;
     let going = desk
         .shell
-        .start("lock nightly --lease 5s -- sh -c", &[WAITS]);
+        .start("lock nightly --lease 2s -- sh -c", &[WAITS]);
     desk.shell.written("pid").await;
     // Longer than the lease, which is long enough for a busy machine to renew it in time.
-    tokio::time::sleep(Duration::from_millis(5500)).await;
+    tokio::time::sleep(Duration::from_millis(3000)).await;
     assert_eq!(desk.shell.run("lock nightly -- true", &[]).await.code, 75);
     desk.shell.touch("go");
     assert_eq!(going.ends().await, Ran::printing(0, "done\n"));

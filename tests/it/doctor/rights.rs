@@ -16,7 +16,7 @@ async fn with_user(rules: &[&str]) -> (RedisServer, String) {
 }
 
 #[tokio::test]
-async fn a_right_that_is_missing_is_named_and_its_rule_mends_it() {
+async fn stress_a_right_that_is_missing_is_named_and_its_rule_mends_it() {
     let pair = Healthy::start().await;
     for (rules, missing) in [
         (&["~cl:*", "+@all", "-zadd"][..], "+zadd"),
@@ -101,6 +101,7 @@ async fn the_line_that_the_doctor_prints_is_for_the_user_and_the_database_of_the
     let printed = pair.shell.run("doctor --acl", &[]).await;
     assert_eq!((printed.code, &*printed.stderr), (0, ""), "{printed:?}");
     let least = printed.stdout.trim_end();
+    assert!(least.ends_with(&crate::support::redis::least_rules().join(" ")));
     for (flags, user) in [
         (&["--redis-user", "payments"][..], "payments"),
         (&["--redis-url", "redis://worker:secret@nowhere"], "worker"),

@@ -325,7 +325,7 @@ async fn writes_that_are_refused_are_told_with_the_reason() {
 }
 
 #[tokio::test]
-async fn a_clock_that_is_off_is_warned_of_and_one_that_jumps_is_a_fault() {
+async fn realtime_a_clock_that_is_off_is_warned_of_and_one_that_jumps_is_a_fault() {
     let pair = Healthy::start().await;
     let redis = RedisServer::with(RedisOptions {
         appendonly: true,

@@ -8,7 +8,6 @@ use crate::support::redis::{RedisOptions, RedisServer};
 use crate::support::requests::claim;
 use crate::support::service::Service;
 use claimlock::config::Settings;
-use std::collections::BTreeSet;
 use std::time::Duration;
 use tonic::Code;
 
@@ -21,29 +20,16 @@ fn deadline_exceeded() -> Told {
     }
 }
 
-/// Makes each call with a deadline that the store will not meet, and has the service's answer win against the client's
-/// own timer, whose failure has no details. On a loaded machine the timer may win now and then.
+/// The server's status must arrive before the client's own timer, whose error has no details.
 async fn each_call_is_answered_in_time(clients: &Clients) {
-    let mut late = BTreeSet::new();
-    for _ in 0..10 {
-        late.clear();
-        for (method, answer) in each_call(clients, Some(Duration::from_millis(400))).await {
-            let status = answer.expect_err("the store does not answer");
-            if status.code() == Code::Cancelled && status.details().is_empty() {
-                late.insert(method);
-            } else {
-                assert_eq!(told(&status), deadline_exceeded(), "{method}");
-            }
-        }
-        if late.is_empty() {
-            return;
-        }
+    for (method, answer) in each_call(clients, Some(Duration::from_millis(400))).await {
+        let status = answer.expect_err("the store is unavailable");
+        assert_eq!(told(&status), deadline_exceeded(), "{method}");
     }
-    panic!("answered after the deadline, time and again: {late:?}");
 }
 
 #[tokio::test]
-async fn a_call_is_answered_before_its_deadline_while_redis_is_stopped() {
+async fn realtime_a_call_is_answered_before_its_deadline_while_redis_is_stopped() {
     let redis = RedisServer::start().await;
     let service = Service::start(&redis).await;
     let clients = Clients::of(&service).await;
@@ -56,7 +42,7 @@ async fn a_call_is_answered_before_its_deadline_while_redis_is_stopped() {
 }
 
 #[tokio::test]
-async fn a_call_is_answered_before_its_deadline_while_redis_is_down() {
+async fn realtime_a_call_is_answered_before_its_deadline_while_redis_is_down() {
     let mut redis = RedisServer::start().await;
     let service = Service::start(&redis).await;
     let clients = Clients::of(&service).await;
@@ -65,7 +51,7 @@ async fn a_call_is_answered_before_its_deadline_while_redis_is_down() {
 }
 
 #[tokio::test]
-async fn a_call_is_answered_before_its_deadline_while_the_network_swallows_all() {
+async fn realtime_a_call_is_answered_before_its_deadline_while_the_network_swallows_all() {
     let redis = RedisServer::with(RedisOptions {
         tcp: true,
         ..RedisOptions::default()

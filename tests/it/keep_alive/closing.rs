@@ -46,9 +46,9 @@ impl World {
 async fn a_lock_whose_client_is_killed_is_free_at_once() {
     let world = World::start().await;
     for way in [Way::Killed, Way::Cancelled, Way::Ended] {
-        is_at_once(&format!("{way:?}"), async |round| {
-            let resource = format!("{way:?}-{round}");
-            let lease = world.hold_lock_for(OF_A_ROUND, &resource, "a").await;
+        is_at_once(&format!("{way:?}"), async {
+            let resource = format!("{way:?}");
+            let lease = world.hold_lock(&resource, "a").await;
             let mut stream = world.stream().await;
             kept_until_close(&mut stream, &lease).await;
             // Once asked for, it holds for the stream.
@@ -94,9 +94,9 @@ const KEPT: &str = "keeps the lock";
 #[tokio::test]
 async fn a_lock_is_free_at_once_when_the_process_that_kept_it_is_killed() {
     let world = World::start().await;
-    is_at_once("SIGKILL", async |round| {
-        let resource = format!("r-{round}");
-        world.hold_lock_for(OF_A_ROUND, &resource, "a").await;
+    is_at_once("SIGKILL", async {
+        let resource = "r".to_owned();
+        world.hold_lock(&resource, "a").await;
         let mut process = a_process_that_keeps(&world, &resource).await;
         world.stays_held(&resource).await;
         process.kill().await.expect("our own child can be killed");
@@ -136,9 +136,9 @@ async fn a_process_that_keeps(world: &World, resource: &str) -> Child {
 #[tokio::test]
 async fn whoever_waits_for_a_lock_has_it_as_soon_as_its_holder_is_killed() {
     let world = World::start().await;
-    is_at_once("the next holds it", async |round| {
-        let resource = format!("r-{round}");
-        let lease = world.hold_lock_for(OF_A_ROUND, &resource, "a").await;
+    is_at_once("the next holds it", async {
+        let resource = "r".to_owned();
+        let lease = world.hold_lock(&resource, "a").await;
         let mut stream = world.stream().await;
         kept_until_close(&mut stream, &lease).await;
         let waits = AcquireLockRequest {
@@ -247,9 +247,9 @@ async fn a_lease_ends_with_its_stream_only_where_that_was_asked_for() {
 #[tokio::test]
 async fn leases_end_with_a_stream_that_rubbish_ends() {
     let world = World::start().await;
-    is_at_once("rubbish", async |round| {
-        let resource = format!("r-{round}");
-        let lease = world.hold_lock_for(OF_A_ROUND, &resource, "a").await;
+    is_at_once("rubbish", async {
+        let resource = "r".to_owned();
+        let lease = world.hold_lock(&resource, "a").await;
         let raw = Raw::to(&world.service).await;
         let good = framed_message(&KeepAliveRequest {
             request_id: 1,
@@ -360,7 +360,7 @@ async fn a_lease_ends_with_its_stream_though_nobody_heard_that_it_was_on_it() {
 }
 
 #[tokio::test]
-async fn thousands_of_leases_end_with_their_stream() {
+async fn stress_thousands_of_leases_end_with_their_stream() {
     const LEASES: usize = 5_000;
     const TOGETHER: usize = 100;
     let world = World::with(patient()).await;
@@ -388,7 +388,7 @@ async fn thousands_of_leases_end_with_their_stream() {
 
 #[tokio::test]
 async fn a_lease_that_is_renewed_with_a_longer_one_ends_with_its_stream_as_well() {
-    const SHORTER: Duration = Duration::from_secs(4);
+    const SHORTER: Duration = Duration::from_secs(2);
     let world = World::start().await;
     world
         .acquire(AcquireLockRequest {

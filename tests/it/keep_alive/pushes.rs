@@ -19,8 +19,8 @@ async fn time_until_told(stream: &mut Stream, lease: LeaseRef, reason: LossReaso
 async fn a_lock_that_is_taken_away_or_taken_over_is_told_to_be_lost_at_once() {
     let world = World::start().await;
     let mut stream = world.stream().await;
-    is_at_once("a lock taken away", async |round| {
-        let resource = format!("forced-{round}");
+    is_at_once("a lock taken away", async {
+        let resource = "forced".to_owned();
         let forced = world.hold_lock(&resource, "a").await;
         stream.ask(keep(&forced)).await.renewed();
         let mut admin = world.admin.clone();
@@ -31,11 +31,11 @@ async fn a_lock_that_is_taken_away_or_taken_over_is_told_to_be_lost_at_once() {
     })
     .await;
 
-    is_at_once("a lock taken over", async |round| {
-        let resource = format!("over-{round}");
+    is_at_once("a lock taken over", async {
+        let resource = "over".to_owned();
         // Until it ends it has to be renewed once.
         let brief = AcquireLockRequest {
-            lease: millis(3_000),
+            lease: millis(1_500),
             ..acquire(&resource, "a")
         };
         world.acquire(brief).await;
@@ -62,8 +62,8 @@ async fn a_claim_that_is_taken_over_or_resolved_is_told_to_be_lost_at_once() {
         lease: millis(100),
         ..claim(key, name)
     };
-    is_at_once("a claim taken over", async |round| {
-        let key = format!("taken-{round}");
+    is_at_once("a claim taken over", async {
+        let key = "taken".to_owned();
         let taken = world.hold_claim(brief(&key, "a"), "a").await;
         stream.ask(keep(&taken)).await.renewed();
         world.take_over(&key).await;
@@ -75,8 +75,8 @@ async fn a_claim_that_is_taken_over_or_resolved_is_told_to_be_lost_at_once() {
         ("completed", None),
         ("forgotten", Some(Resolution::Forget(Default::default()))),
     ] {
-        is_at_once(what, async |round| {
-            let key = format!("{what}-{round}");
+        is_at_once(what, async {
+            let key = what.to_owned();
             let grant = claimed(client.claim(brief(&key, "a")).await);
             let resolved = claim_ref(&key, "a");
             stream.ask(keep(&resolved)).await.renewed();

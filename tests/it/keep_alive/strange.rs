@@ -141,7 +141,7 @@ async fn a_thousand_malformed_messages_get_an_error_each_while_others_go_on() {
 }
 
 #[tokio::test]
-async fn a_client_that_does_not_read_is_not_read_from_any_more() {
+async fn stress_a_client_that_does_not_read_is_not_read_from_any_more() {
     /// What it wants to send: far more than lies in buffers on the way.
     const MESSAGES: usize = 100_000;
     const MORE_THAN_IN_FLIGHT: usize = 3000;
@@ -191,7 +191,7 @@ async fn a_client_that_does_not_read_is_not_read_from_any_more() {
 }
 
 #[tokio::test]
-async fn a_burst_of_messages_in_a_frame_each_cuts_no_connection() {
+async fn stress_a_burst_of_messages_in_a_frame_each_cuts_no_connection() {
     /// As of a process that has many leases, and renews them all at once.
     const MESSAGES: usize = 30_000;
     let world = World::with(store_timeout(LONG)).await;

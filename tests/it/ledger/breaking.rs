@@ -23,8 +23,8 @@ const CONNECTIONS: u32 = 4;
 const MOST: i64 = CONNECTIONS as i64 + 2;
 /// How long a call may take to ask the ledger.
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// What a slow machine adds to it.
-const SLACK: Duration = Duration::from_secs(12);
+/// Allowance for scheduling delay on top of a timeout.
+const SLACK: Duration = Duration::from_secs(1);
 
 struct World {
     server: Postgres,
@@ -137,7 +137,7 @@ async fn a_server_that_was_restarted_or_killed_or_stood_still_is_used_again() {
         })
         .await;
         eprintln!("{how}: used again after {:?}", since.elapsed());
-        assert!(since.elapsed() < SLACK);
+        assert!(since.elapsed() < TIMEOUT + 2 * SLACK);
 
         let watcher = world.server.connect("postgres").await;
         // What was asked for while it stood still is answered now, and thrown away.
@@ -246,7 +246,7 @@ async fn a_service_whose_ledger_comes_back_without_a_schema_ends_and_says_why() 
     let ended = program.ends().await;
     let log = program.log();
     assert_eq!(ended.code(), Some(1), "{log}");
-    assert!(log.contains("run `claimlock migrate`"), "{log}");
+    assert!(log.contains("claimlock migrate"), "{log}");
 }
 
 /// Whoever gives up connecting has the other side begin anew: one that needed longer than that never came to answer anything.

@@ -91,7 +91,7 @@ async fn nobody_waits_for_an_open_transaction(lease: Option<prost_types::Duratio
         tell("duplicates", duplicates),
         tell("a hundred duplicates at once", at_once),
     ];
-    assert!(p50s.iter().all(|took| *took < OPEN_FOR));
+    assert!(p50s.iter().all(|took| *took < OPEN_FOR / 3));
 
     join_all((0..100).map(|number| async move {
         // For a moment Redis's word for a live lease still counts.

@@ -3,7 +3,7 @@
 use super::application::{Completion, World, on, refused, unhurried, with_headers};
 use crate::support::BOUND;
 use crate::support::calls::resolve_claim;
-use crate::support::claims::{Answer, FIRST, RETENTION, SECOND, lasting, strict_claim};
+use crate::support::claims::{Answer, FIRST, RETENTION, lasting, strict_claim};
 use crate::support::failures::invalid;
 use crate::support::requests::{abandon, claim, complete, millis, renew_claim, token};
 use claimlock::config::Settings;
@@ -448,12 +448,8 @@ async fn the_next_claim_sees_it_at_once_if_the_service_is_told_too_and_else_long
     world.ask(long("quiet")).await;
     assert_eq!(application.complete(&on("quiet", "a")).await, Ok(()));
     let before = world.ask(claim("quiet", "b")).await;
-    // For a moment Redis's word for a live lease counts, unless the machine took longer to ask.
-    let is_early = asked.elapsed() < SECOND;
-    assert!(
-        !is_early || matches!(before, Answer::InFlight(_)),
-        "{before:?}"
-    );
+    // Redis serves the cached in-flight state for up to 2 s.
+    assert!(matches!(before, Answer::InFlight(_)), "{before:?}");
     world
         .ask(patient("quiet", "b"))
         .await

@@ -6,10 +6,11 @@ use crate::support::eventually;
 use crate::support::postgres::Database;
 use crate::support::redis::RedisServer;
 use crate::support::requests::{acquire, claim, complete, response};
-use crate::support::service::Service;
+use crate::support::service::{Service, health};
 use claimlock::config::Settings;
 use claimlock::rpc::proto::ClaimRequest;
 use std::time::{Duration, Instant};
+use tonic_health::pb::health_check_response::ServingStatus::NotServing;
 
 /// Less than a call waits for Redis where the ledger can answer as well.
 const AT_ONCE: Duration = Duration::from_millis(200);
@@ -51,18 +52,17 @@ async fn claims_go_on(refuse: &[&str], take_again: &[&str]) {
     // Locks need it.
     let lock = client.clone().acquire_lock(acquire("lock", "a")).await;
     assert!(lock.is_err(), "{lock:?}");
-    let mut number = 0;
-    eventually("claims that do not wait for redis", async || {
-        number += 1;
-        let (key, began) = (format!("new-{number}"), Instant::now());
-        ask(client, claim(&key, "a")).await.expect_grant(FIRST);
-        ask(client, complete(&key, "a", b"done")).await;
-        let took = began.elapsed();
-        let replay = ask(client, claim(&key, "b")).await;
-        replay.expect_replay(Some(&response(b"done")), 1, RETENTION);
-        (took < AT_ONCE).then_some(())
+    let channel = service.channel().await;
+    eventually("Redis to be marked unavailable", async || {
+        (health(&channel, "redis").await == NotServing).then_some(())
     })
     .await;
+    let began = Instant::now();
+    ask(client, claim("new", "a")).await.expect_grant(FIRST);
+    ask(client, complete("new", "a", b"done")).await;
+    assert!(began.elapsed() < AT_ONCE, "{:?}", began.elapsed());
+    let replay = ask(client, claim("new", "b")).await;
+    replay.expect_replay(Some(&response(b"done")), 1, RETENTION);
 
     tell(&redis, take_again).await;
     eventually("the result, long before the lease is over", async || {
@@ -78,7 +78,7 @@ async fn claims_go_on(refuse: &[&str], take_again: &[&str]) {
 }
 
 #[tokio::test]
-async fn claims_go_on_beside_a_redis_whose_memory_is_full() {
+async fn realtime_claims_go_on_beside_a_redis_whose_memory_is_full() {
     claims_go_on(
         &["CONFIG", "SET", "maxmemory", "1"],
         &["CONFIG", "SET", "maxmemory", "0"],
@@ -87,7 +87,7 @@ async fn claims_go_on_beside_a_redis_whose_memory_is_full() {
 }
 
 #[tokio::test]
-async fn claims_go_on_beside_a_redis_that_became_a_replica() {
+async fn realtime_claims_go_on_beside_a_redis_that_became_a_replica() {
     // Of nobody, so that it keeps what it has.
     claims_go_on(
         &["REPLICAOF", "127.0.0.1", "1"],

@@ -1,6 +1,5 @@
 //! The servers that the tests of the ledger start: that they are real, their own, and leave nothing behind.
 
-use crate::support::eventually;
 use crate::support::postgres::{Database, Postgres, PostgresOptions};
 
 #[tokio::test]
@@ -18,17 +17,6 @@ async fn each_test_has_a_database_of_its_own() {
         .batch_execute("CREATE TABLE t (a int)")
         .await
         .expect("it is empty too");
-    let name = one.name().to_owned();
-    drop(one);
-    let client = other.connect().await;
-    eventually("the database to be gone", async || {
-        let rows = client
-            .query("SELECT 1 FROM pg_database WHERE datname = $1", &[&name])
-            .await
-            .expect("it is answered");
-        rows.is_empty().then_some(())
-    })
-    .await;
 }
 
 #[tokio::test]

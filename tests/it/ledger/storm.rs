@@ -1,7 +1,6 @@
 //! Many clients, each key sent three times, while a part of all this is lost again and again: the work of each key is done once.
 
 use super::world::{faults, flush, is_open, on_ledger};
-use crate::support::BOUND;
 use crate::support::claims::{Answer, ClaimCall, lasting};
 use crate::support::postgres::{Database, Postgres, PostgresOptions};
 use crate::support::program::Program;
@@ -24,8 +23,8 @@ const SENT_AFTER: [usize; 3] = [0, 1, 300];
 /// Longer than any test: no claim may be taken over, since work that was taken over may have been done twice.
 const LEASE: Duration = Duration::from_secs(3600);
 const LONGEST_PAUSE: Duration = Duration::from_millis(100);
-/// What any call takes at most, however loaded the machine is.
-const LONGEST_CALL: Duration = Duration::from_secs(2 * BOUND.as_secs());
+/// Upper bound for any call.
+const LONGEST_CALL: Duration = Duration::from_secs(10);
 /// Between two things that go wrong.
 const PEACE: Duration = Duration::from_secs(1);
 
@@ -175,7 +174,7 @@ async fn two_services(redis: &RedisServer, ledger_url: &str) -> ([Program; 2], V
 }
 
 #[tokio::test]
-async fn no_work_is_done_twice_while_redis_is_flushed_killed_and_replaced_by_an_empty_one() {
+async fn stress_no_work_is_done_twice_while_redis_is_flushed_killed_and_replaced_by_an_empty_one() {
     let mut redis = RedisServer::start().await;
     let ledger = Database::create().await;
     let (_programs, clients) = two_services(&redis, &ledger.url()).await;
@@ -197,7 +196,7 @@ async fn no_work_is_done_twice_while_redis_is_flushed_killed_and_replaced_by_an_
 }
 
 #[tokio::test]
-async fn no_work_is_done_twice_while_services_end_between_the_ledger_and_redis() {
+async fn stress_no_work_is_done_twice_while_services_end_between_the_ledger_and_redis() {
     const PLACES: [&str; 6] = [
         "claim.before-ledger",
         "claim.before-mirror",
@@ -232,7 +231,7 @@ async fn no_work_is_done_twice_while_services_end_between_the_ledger_and_redis()
 }
 
 #[tokio::test]
-async fn no_work_is_done_twice_while_postgresql_is_restarted_and_killed() {
+async fn stress_no_work_is_done_twice_while_postgresql_is_restarted_and_killed() {
     let redis = RedisServer::start().await;
     let mut postgres = Postgres::with(PostgresOptions {
         fsync: true,

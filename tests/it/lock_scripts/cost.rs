@@ -54,7 +54,7 @@ impl Scripts {
         let mut connection = self.redis.connection();
         let sha: String = redis::cmd("SCRIPT")
             .arg("LOAD")
-            .arg(assemble("lock", ACQUIRE))
+            .arg(self.redis.pin_time(&assemble("lock", ACQUIRE)).await)
             .query_async(&mut connection)
             .await
             .expect("the script loads");
@@ -171,7 +171,7 @@ async fn commands_with(holders: usize) -> Vec<(&'static str, Commands)> {
 }
 
 #[tokio::test]
-async fn a_call_takes_as_many_commands_with_ten_thousand_holders_as_with_twenty() {
+async fn stress_a_call_takes_as_many_commands_with_ten_thousand_holders_as_with_twenty() {
     let few = commands_with(20).await;
     let many = commands_with(10_000).await;
     for ((what, few), (_, many)) in few.into_iter().zip(many) {
@@ -252,7 +252,7 @@ fn kept(service: &str, waiters: &[Ask]) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_call_takes_as_many_commands_with_ten_thousand_waiters_as_with_twenty() {
+async fn stress_a_call_takes_as_many_commands_with_ten_thousand_waiters_as_with_twenty() {
     let few = commands_with_waiters(20).await;
     let many = commands_with_waiters(10_000).await;
     for ((what, few), (_, many)) in few.into_iter().zip(many) {
@@ -272,7 +272,8 @@ async fn a_call_takes_as_many_commands_with_ten_thousand_waiters_as_with_twenty(
 }
 
 #[tokio::test]
-async fn speaking_for_waiters_costs_by_their_own_number_and_little_more_where_all_were_lost() {
+async fn stress_speaking_for_waiters_costs_by_their_own_number_and_little_more_where_all_were_lost()
+{
     let mut scripts = still_lock_scripts().await;
     scripts.granted(&ask("holder")).await;
     let own = scripts.crowd("here", 500).await;
@@ -301,7 +302,7 @@ async fn speaking_for_waiters_costs_by_their_own_number_and_little_more_where_al
 const STEP: u64 = 1200;
 
 #[tokio::test]
-async fn ten_thousand_leases_that_end_at_once_are_cleared_away_in_bounded_steps() {
+async fn stress_ten_thousand_leases_that_end_at_once_are_cleared_away_in_bounded_steps() {
     let mut scripts = lock_scripts().await;
     let limited = Ask {
         max_holders: 10_000,
@@ -393,7 +394,7 @@ async fn a_live_holder_is_listed_although_hundreds_that_were_released_count_for_
 }
 
 #[tokio::test]
-async fn ten_thousand_holders_are_taken_away_in_bounded_steps() {
+async fn stress_ten_thousand_holders_are_taken_away_in_bounded_steps() {
     let mut scripts = lock_scripts().await;
     scripts.share_with("a", 10_000, &shared("")).await;
     let (mut cursor, mut newest) = ("0".to_owned(), "0".to_owned());

@@ -154,7 +154,7 @@ async fn keep_waiting_answers_as_its_header_says() {
     let kept = scripts.keep("here", &[&own]).await;
     assert_eq!(kept.row(), ["waiting", "a", "0", "[]", "[]"]);
     let late = own.kept();
-    let late: Vec<&str> = ["here"]
+    let late: Vec<&str> = ["here", "0"]
         .into_iter()
         .chain(late.iter().map(String::as_str))
         .collect();

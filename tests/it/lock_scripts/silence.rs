@@ -192,7 +192,7 @@ async fn a_call_that_does_not_wait_gets_the_lock_as_soon_as_all_that_waited_are_
 }
 
 #[tokio::test]
-async fn three_thousand_silent_waiters_hold_nobody_up_either() {
+async fn stress_three_thousand_silent_waiters_hold_nobody_up_either() {
     let mut scripts = still_lock_scripts().await;
     let grant = scripts.granted(&ask("holder")).await;
     scripts.crowd("there", 3_000).await;

@@ -152,7 +152,7 @@ fn assert_reached(coverage: &Coverage, rows: &[&str], calls: &[&str], who: &[&st
 }
 
 #[test]
-fn every_row_of_claims_is_reached() {
+fn stress_every_row_of_claims_is_reached() {
     let coverage = coverage(ops::claims(20..=60));
     let calls = ["Claim", "RenewClaim", "Complete", "Abandon"];
     let held = [
@@ -234,7 +234,7 @@ fn every_row_of_claims_is_reached() {
 }
 
 #[test]
-fn every_row_of_locks_is_reached() {
+fn stress_every_row_of_locks_is_reached() {
     let coverage = coverage(ops::locks(20..=60));
     let calls = [
         "AcquireLock exclusive",

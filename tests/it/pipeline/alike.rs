@@ -222,7 +222,7 @@ async fn every_call_fails_as_its_unary_twin() {
 }
 
 #[tokio::test]
-async fn a_deadline_is_that_of_one_call() {
+async fn realtime_a_deadline_is_that_of_one_call() {
     let world = World::start().await;
     world.redis.stop_process();
     let soon = Duration::from_millis(100);
@@ -254,17 +254,8 @@ async fn a_deadline_is_that_of_one_call() {
 
     // A wait is cut to what the deadline leaves.
     acquired(world.stream.ask(waits_for("lock", "a")).await);
-    let a_while = Some(Duration::from_secs(2));
-    let mut tries = 0;
-    eventually("the waiter to be answered in time", async || {
-        tries += 1;
-        let waits = waits_for("lock", &format!("b{tries}"));
-        match world.stream.send_within(waits, a_while).comes().await {
-            // On a busy machine what the deadline leaves may not be enough for the answer.
-            Err(status) if status.code() == Code::DeadlineExceeded => None,
-            answer => Some(held(answer)),
-        }
-    })
-    .await;
+    let a_while = Some(Duration::from_secs(1));
+    let waiter = world.stream.send_within(waits_for("lock", "b"), a_while);
+    held(waiter.comes().await);
     world.finish().await;
 }

@@ -45,7 +45,7 @@ async fn a_call_that_waits_is_cancelled_at_once_and_leaves_its_place_to_the_next
 }
 
 #[tokio::test]
-async fn a_stream_that_is_full_of_those_that_wait_can_be_freed_over_itself() {
+async fn stress_a_stream_that_is_full_of_those_that_wait_can_be_freed_over_itself() {
     const FULL: usize = 10_000;
     let redis = RedisServer::start().await;
     let program = Program::serve(&redis.url(), &["--store-timeout", "60s"]).await;

@@ -60,7 +60,7 @@ async fn calls_in_flight_finish_at_a_drain_and_those_that_wait_or_are_new_are_to
 }
 
 #[tokio::test]
-async fn a_program_with_full_streams_ends_within_its_grace() {
+async fn stress_a_program_with_full_streams_ends_within_its_grace() {
     const GRACE: Duration = Duration::from_secs(4);
     /// The client never takes what they were answered.
     const UNREAD: usize = 3_000;

@@ -103,7 +103,7 @@ fn claim_of_its_own(number: usize) -> Call {
 }
 
 #[tokio::test]
-async fn a_client_that_does_not_read_has_ten_thousand_calls_in_flight_and_no_more() {
+async fn stress_a_client_that_does_not_read_has_ten_thousand_calls_in_flight_and_no_more() {
     const CALLS: usize = 40_000;
     let world = World::with(one_by_one(patient())).await;
     let mut unread = Unread::open(world.service.grpc, CALLS, claim_of_its_own).await;
@@ -137,7 +137,7 @@ fn peak_memory(program: &Program) -> usize {
 }
 
 #[tokio::test]
-async fn what_is_asked_to_be_stored_or_replayed_does_not_all_lie_in_memory() {
+async fn stress_what_is_asked_to_be_stored_or_replayed_does_not_all_lie_in_memory() {
     const CALLS: usize = 250;
     /// Each byte is in several places for a moment: the message, the command that stores it, the socket.
     const MOST: usize = 500;
@@ -221,7 +221,7 @@ async fn replays(program: &Program) -> f64 {
 }
 
 #[tokio::test]
-async fn claims_are_asked_no_more_at_a_time_than_there_is_room_for_large_answers() {
+async fn stress_claims_are_asked_no_more_at_a_time_than_there_is_room_for_large_answers() {
     const CALLS: usize = 1_000;
     /// It takes far fewer for the next to be taken for small.
     const SMALL: usize = 300;
@@ -259,7 +259,7 @@ async fn claims_are_asked_no_more_at_a_time_than_there_is_room_for_large_answers
 }
 
 #[tokio::test]
-async fn a_large_response_that_a_thousand_wait_for_is_not_asked_for_by_all_at_once() {
+async fn stress_a_large_response_that_a_thousand_wait_for_is_not_asked_for_by_all_at_once() {
     const CALLS: usize = 1_000;
     let (redis, program, mut client) = with_large().await;
     let unread = Unread::open(program.grpc, CALLS, |_| replay_after(MINUTE)).await;

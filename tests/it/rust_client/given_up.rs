@@ -2,12 +2,10 @@
 
 use super::holding::begun;
 use super::{Desk, work};
+use crate::support::BOUND;
 use crate::support::blackhole::Mode;
-use crate::support::{BOUND, eventually};
 use claimlock_client::proto::ClaimState;
-use claimlock_client::{
-    Attempt, Effect, Idempotency, IdempotentError, Request, Response, WorkError,
-};
+use claimlock_client::{Effect, Idempotency, IdempotentError, Request, Response, WorkError};
 use std::convert::Infallible;
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -55,19 +53,15 @@ async fn work_whose_result_could_not_be_stored_in_time_is_not_done_again_once_th
     let desk = Desk::start().await;
     let hasty = desk.client.with_call_timeout(TIMEOUT);
     let request = Request::new("order-1");
-    // On a busy machine its time may be over before the work begins.
-    eventually("the work to be done", async || {
-        let answer = hasty.idempotent(&request, async |_| {
-            desk.proxy.set(Mode::Cut).await;
-            Ok::<_, WorkError<Infallible>>(Response::new(201, "charged"))
-        });
-        match answer.await {
-            Err(IdempotentError::NotStored { .. }) => Some(()),
-            Err(IdempotentError::NotStarted(_)) | Ok(Idempotency::InFlight { .. }) => None,
-            other => panic!("{other:?}"),
-        }
-    })
-    .await;
+    let answer = hasty.idempotent(&request, async |_| {
+        desk.proxy.set(Mode::Cut).await;
+        Ok::<_, WorkError<Infallible>>(Response::new(201, "charged"))
+    });
+    let answer = answer.await;
+    assert!(
+        matches!(answer, Err(IdempotentError::NotStored { .. })),
+        "{answer:?}"
+    );
     desk.is_back().await;
     desk.is_replayed(Some(Response::new(201, "charged"))).await;
 }
@@ -77,13 +71,7 @@ async fn a_claim_that_is_dropped_after_its_result_could_not_be_stored_in_time_is
     let desk = Desk::start().await;
     let hasty = desk.client.with_call_timeout(TIMEOUT);
     let mut claim = begun(&desk.client, &Request::new("order-1")).await;
-    let mut other = eventually("the other to begin in time", async || {
-        match hasty.begin(&Request::new("order-2")).await {
-            Ok(Attempt::Claimed(claim)) => Some(claim),
-            _ => None,
-        }
-    })
-    .await;
+    let mut other = begun(&hasty, &Request::new("order-2")).await;
     desk.proxy.set(Mode::Cut).await;
     let response = Some(Response::new(201, "charged"));
     let storing = claim.complete(response.clone(), None);

@@ -90,38 +90,27 @@ async fn a_client_that_gives_up_leaves_the_queue_and_holds_nobody_up() {
 #[tokio::test]
 async fn a_client_whose_service_is_restarted_keeps_its_place() {
     let desk = Desk::start().await;
-    // On a busy machine it may take longer than a place is kept.
-    for attempt in 0..10 {
-        let resource = format!("disk-{attempt}");
-        let restarts = Service::start(&desk.redis).await;
-        let address = restarts.grpc;
-        let first = held(&desk.direct, &resource).await;
-        let served = Served::default();
-        let moves = waits(&client(address), &resource, 0, &served);
-        desk.queue_is(&resource, 1).await;
-        let stays = waits(&desk.direct, &resource, 1, &served);
-        desk.queue_is(&resource, 2).await;
+    let resource = "disk";
+    let restarts = Service::start(&desk.redis).await;
+    let address = restarts.grpc;
+    let first = held(&desk.direct, resource).await;
+    let served = Served::default();
+    let moves = waits(&client(address), resource, 0, &served);
+    desk.queue_is(resource, 1).await;
+    let stays = waits(&desk.direct, resource, 1, &served);
+    desk.queue_is(resource, 2).await;
 
-        let began = Instant::now();
-        restarts.stop().await.expect("it drains");
-        let restarted = Service::on(address, &desk.redis, Settings::default()).await;
-        if began.elapsed() > PLACE_IS_KEPT / 3 {
-            moves.abort();
-            stays.abort();
-            continue;
-        }
-        // Whoever did not come back has no place any more.
-        tokio::time::sleep(PLACE_IS_KEPT * 4 / 3).await;
-        let released = first.release().await.expect("the service answers");
-        assert!(released.is_ok());
-        for waiter in [moves, stays] {
-            waiter.await.expect("it gets the lock");
-        }
-        assert_eq!(*served.lock().unwrap(), [0, 1]);
-        drop(restarted);
-        return;
+    restarts.stop().await.expect("it drains");
+    let restarted = Service::on(address, &desk.redis, Settings::default()).await;
+    // Whoever did not come back has no place any more.
+    tokio::time::sleep(PLACE_IS_KEPT * 4 / 3).await;
+    let released = first.release().await.expect("the service answers");
+    assert!(released.is_ok());
+    for waiter in [moves, stays] {
+        waiter.await.expect("it gets the lock");
     }
-    panic!("the machine is too busy to restart a service within {PLACE_IS_KEPT:?}");
+    assert_eq!(*served.lock().unwrap(), [0, 1]);
+    drop(restarted);
 }
 
 #[tokio::test]

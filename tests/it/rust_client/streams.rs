@@ -55,7 +55,7 @@ async fn ended_calls(service: &Service, methods: &[&str]) -> f64 {
 }
 
 #[tokio::test]
-async fn many_leases_are_kept_alive_over_one_stream_and_by_no_call_of_their_own() {
+async fn stress_many_leases_are_kept_alive_over_one_stream_and_by_no_call_of_their_own() {
     let desk = Desk::start().await;
     let client = client(desk.service.grpc);
     let lease = Duration::from_secs(7);
@@ -142,7 +142,7 @@ async fn all_leases_move_to_another_connection_when_theirs_breaks() {
 }
 
 #[tokio::test]
-async fn a_lease_outlives_its_time_while_the_connection_is_a_hole_for_half_of_it() {
+async fn stress_a_lease_outlives_its_time_while_the_connection_is_a_hole_for_half_of_it() {
     let desk = Desk::start().await;
     let lease = Duration::from_secs(14);
     let held = held(&desk.client, &Lock::new("disk").lease(lease)).await;

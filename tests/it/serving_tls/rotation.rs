@@ -130,7 +130,7 @@ async fn lets_in(address: SocketAddr, trusts: &Path, shows: &Path, wanted: bool)
 }
 
 #[tokio::test]
-async fn certificate_key_and_authority_are_rotated_under_load_without_a_failed_call() {
+async fn stress_certificate_key_and_authority_are_rotated_under_load_without_a_failed_call() {
     let (old, new) = (certificates(), certificates());
     let (old, new) = (old.path(), new.path());
     let mounted = Mounted::new();

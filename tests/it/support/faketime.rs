@@ -63,3 +63,10 @@ pub fn write_clock(folder: &Path, time: &str) {
     fs::write(&next, format!("{time}\n")).expect("the clock's file can be written");
     fs::rename(&next, clock_file(folder)).expect("the clock's file can be replaced");
 }
+
+/// Removes the shared memory that libfaketime leaves behind when a process is killed.
+pub fn clean_up_after(pid: u32) {
+    for name in ["faketime_shm", "sem.faketime_sem"] {
+        let _ = fs::remove_file(format!("/dev/shm/{name}_{pid}"));
+    }
+}

@@ -47,12 +47,14 @@ pub const BOUND: Duration = Duration::from_secs(45);
 /// Waits until `check` gives a value; panics with `what` after [`BOUND`].
 pub async fn eventually<T>(what: &str, mut check: impl AsyncFnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + BOUND;
+    let mut pause = Duration::from_millis(4);
     loop {
         if let Some(value) = check().await {
             return value;
         }
         assert!(Instant::now() < deadline, "in vain waited for: {what}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
+        tokio::time::sleep(pause).await;
+        pause = (pause * 5 / 4).min(Duration::from_millis(40));
     }
 }
 

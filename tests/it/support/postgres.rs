@@ -1,5 +1,6 @@
-//! A real PostgreSQL: one that all tests of the process share, each with a database of its own in it, and one that a test
-//! has to itself.
+//! Real PostgreSQL servers: pooled ones, and private ones that a test can configure, stop and kill.
+
+mod pool;
 
 use super::faketime::{clock_environment, offset, standing, write_clock};
 use super::{eventually, free_port};
@@ -14,21 +15,20 @@ use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 use tokio::sync::OnceCell;
 use tokio_postgres::{Client, NoTls};
 
 /// The user that all tests connect as, who may do everything.
 const SUPERUSER: &str = "postgres";
-/// What each test's database is a copy of.
+/// The migrated database that a pooled server copies for each test.
 const TEMPLATE: &str = "claimlock_template";
 
-/// Stops the server and removes its folder once nobody holds the other end of its standard input: when the value is
-/// dropped, or when this process ends, however that comes about.
+/// Stops the server and removes its directory when standard input closes, which also happens if this process is killed.
+/// If it reads a process id instead, it waits for that process to exit.
 const WARDEN: &str = r#"
 trap '' INT TERM HUP
-cat >/dev/null
+read -r owner && while [ -d "/proc/$owner" ]; do sleep 1; done
 "$1"pg_ctl stop -D "$2/data" -m immediate -t 10 >/dev/null 2>&1 ||
     kill -KILL "$(head -n 1 "$2/data/postmaster.pid" 2>/dev/null)" 2>/dev/null
 rm -rf "$2"
@@ -56,19 +56,15 @@ pub struct Postgres {
     folder: PathBuf,
     port: u16,
     child: Option<Child>,
-    warden: Child,
-    /// A template has been made in it.
-    template: OnceCell<()>,
-    databases: AtomicU32,
+    warden: Option<Child>,
+    pool_lock: Option<File>,
 }
 
 impl Postgres {
-    /// The one that all tests share. Its settings are nobody's to change.
+    /// The pooled server that this process holds: one test under nextest, all tests under `cargo test`. Do not change its settings.
     pub async fn shared() -> &'static Self {
         static SHARED: OnceCell<Postgres> = OnceCell::const_new();
-        SHARED
-            .get_or_init(|| Self::with(PostgresOptions::default()))
-            .await
+        SHARED.get_or_init(|| Self::pooled(false)).await
     }
 
     /// One that this test alone has.
@@ -90,9 +86,8 @@ impl Postgres {
             folder,
             port: 0,
             child: None,
-            warden,
-            template: OnceCell::new(),
-            databases: AtomicU32::new(0),
+            warden: Some(warden),
+            pool_lock: None,
         };
         server.create();
         // The port is free when it is asked for, but nothing keeps it for us until the server has it.
@@ -111,21 +106,32 @@ impl Postgres {
         panic!("no free port in ten tries");
     }
 
-    fn create(&self) {
-        let mut initdb = program("initdb");
-        initdb
+    /// Fills the data directory. `initdb` runs once per PostgreSQL version; later servers copy its output.
+    fn initialize(&self) {
+        let version = run(program("initdb").arg("--version"));
+        let version = version.replace(|c: char| !c.is_ascii_alphanumeric(), "-");
+        let cache = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{version}{}", geteuid()));
+        let copy = |from: &Path, to: &Path| run(Command::new("cp").arg("-a").args([from, to]));
+        if cache.exists() {
+            copy(&cache, &self.data());
+            return;
+        }
+        run(program("initdb")
             .arg("--pgdata")
             .arg(self.data())
             .args(["--username", SUPERUSER, "--auth", "trust", "--encoding"])
             .args(["UTF8", "--locale", "C.UTF-8", "--no-sync"])
-            .args(["--no-instructions"])
-            .stdin(Stdio::null());
-        let made = initdb.output().expect("initdb can be run");
-        assert!(
-            made.status.success(),
-            "initdb failed: {}",
-            String::from_utf8_lossy(&made.stderr)
-        );
+            .args(["--no-instructions", "--wal-segsize=1"]));
+        let staging =
+            tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a temporary directory");
+        let staged = staging.path().join("data");
+        copy(&self.data(), &staged);
+        // The rename is atomic, and fails harmlessly if another test filled the cache first.
+        let _ = fs::rename(staged, cache);
+    }
+
+    fn create(&self) {
+        self.initialize();
 
         let on = |is_on| if is_on { "on" } else { "off" };
         let mut conf = format!(
@@ -133,6 +139,7 @@ impl Postgres {
              unix_socket_directories = '{}'\n\
              max_connections = 300\n\
              shared_buffers = 64MB\n\
+             max_wal_size = 64MB\n\
              timezone = 'UTC'\n\
              fsync = {fsync}\n\
              full_page_writes = {fsync}\n\
@@ -244,13 +251,12 @@ impl Postgres {
 
     /// A new database in it, with the schema.
     pub async fn database(&self) -> Database<'_> {
-        self.template
-            .get_or_init(async || {
-                self.create_database(TEMPLATE, "template0").await;
-                migrate(&self.url(TEMPLATE)).await;
-            })
-            .await;
-        self.new_database(TEMPLATE).await
+        if self.pool_lock.is_some() {
+            return self.new_database(TEMPLATE).await;
+        }
+        let database = self.empty_database().await;
+        migrate(&database.url()).await;
+        database
     }
 
     /// A new database with nothing in it.
@@ -260,15 +266,11 @@ impl Postgres {
 
     /// The URL of a new database, with the schema, that lasts as long as the server.
     pub async fn new_url(&self) -> String {
-        let database = self.database().await;
-        let url = database.url();
-        // Nobody is to drop it.
-        std::mem::forget(database);
-        url
+        self.database().await.url()
     }
 
     async fn new_database(&self, template: &str) -> Database<'_> {
-        let number = self.databases.fetch_add(1, Ordering::Relaxed);
+        let number = rand::random::<u32>();
         let name = format!("test_{number}");
         self.create_database(&name, template).await;
         Database { server: self, name }
@@ -388,15 +390,18 @@ impl Postgres {
 impl Drop for Postgres {
     fn drop(&mut self) {
         self.resume_processes();
-        drop(self.warden.stdin.take());
+        let Some(mut warden) = self.warden.take() else {
+            return;
+        };
+        drop(warden.stdin.take());
         if let Some(mut child) = self.child.take() {
             let _ = child.wait();
         }
-        let _ = self.warden.wait();
+        let _ = warden.wait();
     }
 }
 
-/// A database of a test's own; dropped with the value.
+/// A test's own database.
 #[derive(Debug)]
 pub struct Database<'a> {
     server: &'a Postgres,
@@ -404,7 +409,7 @@ pub struct Database<'a> {
 }
 
 impl Database<'static> {
-    /// In the server that all tests share, with the schema.
+    /// In the default server, with the schema.
     pub async fn create() -> Self {
         Postgres::shared().await.database().await
     }
@@ -443,23 +448,6 @@ impl Database<'_> {
     }
 }
 
-impl Drop for Database<'_> {
-    fn drop(&mut self) {
-        let drop = format!("DROP DATABASE IF EXISTS {} WITH (FORCE)", self.name);
-        // Nobody waits for it: whatever is left goes with the server.
-        let psql = program("psql")
-            .args(["--no-psqlrc", "--quiet", "--command", &drop])
-            .arg(self.server.url("postgres"))
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn();
-        if let Ok(mut psql) = psql {
-            std::thread::spawn(move || psql.wait());
-        }
-    }
-}
-
 /// A connection to any database.
 pub async fn connect(url: &str) -> Result<Client, tokio_postgres::Error> {
     let (client, connection) = tokio_postgres::connect(url, NoTls).await?;
@@ -485,6 +473,13 @@ pub fn ledger_settings(url: &str) -> LedgerSettings {
 async fn migrate(url: &str) {
     let schema = Schema::at(&ledger_settings(url)).expect("a test's own URL");
     schema.migrate().await.expect("it is empty");
+}
+
+/// Runs a command that must succeed, and returns its output.
+pub fn run(command: &mut Command) -> String {
+    let output = command.output().expect("the program is installed");
+    assert!(output.status.success(), "{command:?}: {output:?}");
+    String::from_utf8(output.stdout).expect("the output is UTF-8")
 }
 
 /// One of PostgreSQL's programs, of the newest version there is, under a user that it does not refuse to be run by.

@@ -8,7 +8,6 @@ use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::process::{ExitStatus, Stdio};
-use std::sync::atomic::{AtomicU16, Ordering};
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
@@ -30,7 +29,11 @@ pub const FILE: &str = env!("CARGO_BIN_EXE_claimlock");
 
 /// `claimlock` with nothing of the caller's environment.
 pub fn claimlock(home: &TempDir) -> Command {
-    let mut command = Command::new(FILE);
+    isolated(FILE, home)
+}
+
+fn isolated(binary: &str, home: &TempDir) -> Command {
+    let mut command = Command::new(binary);
     command
         .env_clear()
         .env("HOME", home.path())
@@ -48,11 +51,10 @@ pub fn path() -> String {
     std::env::var("PATH").expect("a test has a PATH")
 }
 
-/// All of 127.0.0.0/8 is this machine.
+/// A random loopback address, so that it also differs from those of other test processes.
 fn address_of_its_own() -> Ipv4Addr {
-    static NEXT: AtomicU16 = AtomicU16::new(1);
-    let [high, low] = NEXT.fetch_add(1, Ordering::Relaxed).to_be_bytes();
-    Ipv4Addr::new(127, 1, high, low)
+    let octet = || rand::random_range(1..255);
+    Ipv4Addr::new(127, octet(), octet(), octet())
 }
 
 impl Program {
@@ -69,6 +71,7 @@ impl Program {
         let is_said = flags.iter().any(|flag| flag.starts_with("--store-timeout"));
         let patience = (!is_said).then_some("--store-timeout=10s");
         Self::start(
+            FILE,
             &[],
             &[&url[..], &addresses, patience.as_slice(), flags].concat(),
         )
@@ -85,27 +88,40 @@ impl Program {
         let grpc_addr = format!("{}:0", address_of_its_own());
         let addresses = ["--grpc-addr", &grpc_addr, "--http-addr", "127.0.0.1:0"];
         let url = ["--redis-url", redis_url];
-        Self::start(&variables, &[&url[..], &addresses, flags].concat()).await
+        Self::start(FILE, &variables, &[&url[..], &addresses, flags].concat()).await
     }
 
     /// `claimlock serve` on a server of its own, which keeps its files in a folder.
     pub async fn serve_embedded(data_dir: &Path) -> Self {
         let data_dir = data_dir.to_str().expect("a test's folder is UTF-8");
         let addresses = ["--grpc-addr", "127.0.0.1:0", "--http-addr", "127.0.0.1:0"];
-        Self::start(&[], &[&addresses[..], &["--data-dir", data_dir]].concat()).await
+        Self::start(
+            FILE,
+            &[],
+            &[&addresses[..], &["--data-dir", data_dir]].concat(),
+        )
+        .await
     }
 
     /// `claimlock serve` on a Redis behind TLS, with the authorities that it trusts.
     pub async fn serve_trusting(authorities: &Path, redis_url: &str) -> Self {
         let addresses = ["--grpc-addr", "127.0.0.1:0", "--http-addr", "127.0.0.1:0"];
         let flags = [&addresses[..], &["--redis-url", redis_url]].concat();
-        Self::start(&[("SSL_CERT_FILE", authorities)], &flags).await
+        Self::start(FILE, &[("SSL_CERT_FILE", authorities)], &flags).await
     }
 
-    async fn start(environment: &[(&str, &Path)], flags: &[&str]) -> Self {
+    /// Starts any build of the server on free ports, and waits until it is ready.
+    pub async fn serve_binary(binary: &str, flags: &[&str]) -> Self {
+        let addresses = ["--grpc-addr", "127.0.0.1:0", "--http-addr", "127.0.0.1:0"];
+        let program = Self::start(binary, &[], &[&addresses, flags].concat()).await;
+        program.is_ready().await;
+        program
+    }
+
+    async fn start(binary: &str, environment: &[(&str, &Path)], flags: &[&str]) -> Self {
         let home = TempDir::new().expect("a temporary folder");
         let log = fs::File::create(home.path().join("log")).expect("a log file");
-        let mut child = claimlock(&home)
+        let mut child = isolated(binary, &home)
             .env("PATH", path())
             .envs(environment.iter().copied())
             .arg("serve")

@@ -22,8 +22,8 @@ use super::postgres::Postgres;
 use claimlock::config::{LedgerAccess, Settings};
 use tokio::sync::OnceCell;
 
-use super::faketime::{clock_environment, offset, standing, write_clock};
-use super::{eventually, free_port, program};
+use super::faketime::{clean_up_after, clock_environment, offset, standing, write_clock};
+use super::{eventually, free_port};
 
 const SCAN_PAGE: usize = 1000;
 /// The service's user, and the one that tests look on as.
@@ -201,6 +201,7 @@ impl RedisServer {
     pub fn kill(&mut self) {
         self.child.kill().expect("our own child can be killed");
         self.child.wait().expect("our own child can be waited for");
+        clean_up_after(self.child.id());
     }
 
     /// Starts the server again after [`RedisServer::kill`] or its own end, with the same folder,
@@ -360,6 +361,7 @@ impl Drop for RedisServer {
         // SIGKILL ends a stopped process too. A child that ended already is no failure.
         let _ = self.child.kill();
         let _ = self.child.wait();
+        clean_up_after(self.child.id());
     }
 }
 
@@ -367,12 +369,7 @@ impl Drop for RedisServer {
 pub fn least_rules() -> &'static [String] {
     static RULES: OnceLock<Vec<String>> = OnceLock::new();
     RULES.get_or_init(|| {
-        let printed = Command::new(program::FILE)
-            .args(["doctor", "--acl"])
-            .env_clear()
-            .output()
-            .expect("the program starts");
-        let line = String::from_utf8(printed.stdout).expect("it prints UTF-8");
+        let line = claimlock::store::doctor::least_acl(None, None).expect("no URL to reject");
         let rules = line
             .trim_end()
             .strip_prefix("ACL SETUSER claimlock ")
@@ -520,13 +517,19 @@ pub fn name_of_claim(key: &str) -> String {
     reason = "for a moment, and on Valkey alone"
 )]
 fn wait_for_valkey() {
-    static IS_VALKEY: OnceLock<bool> = OnceLock::new();
-    let is_valkey = IS_VALKEY.get_or_init(|| {
-        let version = Command::new("redis-server").arg("--version").output();
-        let said = version.expect("redis-server is on PATH").stdout;
-        String::from_utf8_lossy(&said).starts_with("Valkey")
-    });
-    if *is_valkey {
+    if is_valkey() {
         std::thread::sleep(Duration::from_millis(5));
     }
+}
+
+/// Whether the `redis-server` on PATH is Valkey.
+pub fn is_valkey() -> bool {
+    static IS_VALKEY: OnceLock<bool> = OnceLock::new();
+    *IS_VALKEY.get_or_init(|| {
+        let version = Command::new("redis-server").arg("--version").output();
+        version
+            .expect("redis-server is on PATH")
+            .stdout
+            .starts_with(b"Valkey")
+    })
 }

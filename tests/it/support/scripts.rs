@@ -180,6 +180,7 @@ impl Scripts {
     ) -> redis::RedisResult<Value> {
         let keys = (self.keys)(name);
         let mut command = redis::cmd("EVAL");
+        let text = self.redis.pin_time(text).await;
         command.arg(text).arg(keys.len()).arg(keys);
         command.arg(common.not_after).arg(common.highest_seen);
         let memory = u64::try_from(common.memory.as_millis()).expect("a test's memory is short");
@@ -191,16 +192,8 @@ impl Scripts {
     /// texts: one of a scalar, any number of a list.
     pub async fn look(&mut self, name: &str, body: &str) -> (i64, Vec<Vec<String>>) {
         let text = [&shared(self.family), body].join("\n");
-        let keys = (self.keys)(name);
-        let common = Common::default();
-        let value: Value = redis::cmd("EVAL")
-            .arg(&text)
-            .arg(keys.len())
-            .arg(keys)
-            .arg(common.not_after)
-            .arg(common.highest_seen)
-            .arg(common.memory.as_secs() * 1000)
-            .query_async(&mut self.redis.connection())
+        let value = self
+            .eval(Common::default(), &text, name, &[])
             .await
             .expect("a test's own script runs");
         match value {

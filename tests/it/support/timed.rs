@@ -2,7 +2,7 @@
 //! for a lease to end or fails because the machine was slow.
 
 use super::ledger::{self, TimedLedger};
-use super::redis::{RedisOptions, RedisServer};
+use super::redis::{RedisOptions, RedisServer, is_valkey};
 use redis::aio::MultiplexedConnection;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -90,7 +90,32 @@ impl TimedRedis {
             .query_async(&mut self.connection())
             .await
             .expect("TIME is answered");
-        seconds * 1_000_000 + micros
+        let now = seconds * 1_000_000 + micros;
+        match self.stands_at {
+            // Rounds to the nearest instant with the frozen fraction of a second; see `pin_time`.
+            Some(frozen) if is_valkey() => {
+                let fraction = i64::from(frozen.subsec_micros());
+                (now - fraction + 500_000) / 1_000_000 * 1_000_000 + fraction
+            }
+            _ => now,
+        }
+    }
+
+    /// Makes a script see the frozen time exactly. Valkey's TIME runs up to 1 ms ahead of a clock that libfaketime has frozen.
+    pub async fn pin_time(&self, script: &str) -> String {
+        const TIME: &str = "redis.call('TIME')";
+        if self.stands_at.is_none() || !is_valkey() {
+            return script.to_owned();
+        }
+        assert!(
+            script.contains(TIME),
+            "the script reads the clock another way"
+        );
+        let now = self.now().await;
+        script.replace(
+            TIME,
+            &format!("{{{}, {}}}", now / 1_000_000, now % 1_000_000),
+        )
     }
 
     /// Loses everything, as a server without persistence does.

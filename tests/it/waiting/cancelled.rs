@@ -119,7 +119,7 @@ async fn raced(world: &World, lock: &str, round: usize, lease: Duration) -> Dura
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_hundred_waits_cancelled_as_they_are_granted_leave_the_lock_to_the_next() {
+async fn stress_two_hundred_waits_cancelled_as_they_are_granted_leave_the_lock_to_the_next() {
     const LEASE: Duration = Duration::from_millis(600);
     let world = World::start().await;
     let races = (0..10).map(async |lock| {

@@ -34,7 +34,7 @@ async fn the_place_of_a_waiter_goes_to_the_later_call_of_its_token_and_the_earli
         let later = start(world.client(service));
         let asked_at = Instant::now();
         let told = held(call.await.expect("no panic"));
-        assert!(asked_at.elapsed() < SOON, "{:?}", asked_at.elapsed());
+        assert!(asked_at.elapsed() < 3 * SOON, "{:?}", asked_at.elapsed());
         assert_eq!(told.holders[0].holder, "holder holder");
         assert_eq!(world.queue_length().await, 2);
         call = later;

@@ -32,7 +32,7 @@ pub enum Moment {
 }
 
 /// The lease of the holder whose end grants the lock. By then the waiter stands in the queue, and its service hears no more.
-pub const UNTIL_GRANTED: Duration = Duration::from_millis(3_500);
+pub const UNTIL_GRANTED: Duration = Duration::from_millis(2_000);
 
 /// A service whose connections to Redis and to its callers can be hurt, and one that has none of this trouble.
 pub struct Hurt {

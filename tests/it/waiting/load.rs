@@ -190,7 +190,7 @@ fn signal(process: &Child, signal: Signal) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_update_under_the_lock_is_lost_though_clients_a_service_and_redis_fall_silent() {
+async fn stress_no_update_under_the_lock_is_lost_though_clients_a_service_and_redis_fall_silent() {
     let mut redis = RedisServer::durable().await;
     let resource = RedisServer::start().await;
     let mut counter = Counter(resource.connect().await);

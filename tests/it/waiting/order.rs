@@ -96,7 +96,7 @@ async fn with_ten_of_fifty_killed_in_between_the_rest_keep_their_order() {
 }
 
 #[tokio::test]
-async fn the_waiters_of_a_service_that_is_killed_hold_nobody_up_for_long() {
+async fn the_waiters_of_a_service_that_is_killed_delay_others_by_less_than_five_seconds() {
     let redis = RedisServer::start().await;
     let service = Service::with(&redis, patient()).await;
     let program = Program::serve(&redis.url(), &["--store-timeout", "30s"]).await;
@@ -129,7 +129,7 @@ async fn the_waiters_of_a_service_that_is_killed_hold_nobody_up_for_long() {
     let held_up = last.expect("ten of them") - killed_at;
     eprintln!("the waiters of a killed service held the others up for {held_up:?}");
     // All at once for 3 s, and not one after the other.
-    assert!(held_up < Duration::from_secs(15), "{held_up:?}");
+    assert!(held_up < Duration::from_secs(5), "{held_up:?}");
     super::queue_is_gone(&redis).await;
 }
 

@@ -12,8 +12,8 @@ use redis::aio::MultiplexedConnection;
 use std::time::{Duration, Instant};
 
 const WAITERS: usize = 50;
-/// A service looks by itself within less than a second, and Redis has to be reached again; the machine may be busy.
-const AT_LAST: Duration = Duration::from_secs(15);
+/// Upper bound for a handover after a fault: one reconnect and one poll of the queue.
+const AT_LAST: Duration = Duration::from_secs(3);
 
 /// Those of one service among the numbers.
 fn of_service(service: usize, numbers: &[usize]) -> Vec<usize> {
@@ -83,7 +83,7 @@ async fn without_any_wake_up_each_turn_comes_within_a_second() {
     let turns = served(line).await;
     assert_eq!(order(&turns), (0..6).collect::<Vec<_>>());
     let took = tell_hand_overs("no wake-ups at all", &turns, freed_at);
-    assert!(took.p50 < Duration::from_secs(3), "{took:?}");
+    assert!(took.p50 < Duration::from_secs(1), "{took:?}");
     assert!(took.longest < AT_LAST, "{took:?}");
     world.queue_is_gone().await;
 }

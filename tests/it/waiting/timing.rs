@@ -2,14 +2,13 @@
 
 use super::{AT_ONCE, LOCK, SOON, World, leased, median, waits};
 use crate::support::answers::{acquired, held, lock_renewed, released};
-use crate::support::eventually;
 use crate::support::requests::{acquire, millis, proto_duration, release, renew_lock, told_millis};
 use claimlock::rpc::proto::AcquireLockRequest;
 use std::time::{Duration, Instant};
-use tonic::{Code, Request};
+use tonic::Request;
 
-/// Long enough to be renewed in time on a busy machine.
-const LEASE: Duration = Duration::from_secs(4);
+/// Much longer than the interval between renewals.
+const LEASE: Duration = Duration::from_secs(2);
 
 /// Some milliseconds, so far apart that a service which only looks now and then is late for most of them.
 const LASTS: [u64; 5] = [400, 550, 700, 850, 1_000];
@@ -17,28 +16,9 @@ const LASTS: [u64; 5] = [400, 550, 700, 850, 1_000];
 /// How long after the end of what holders left behind their waiters have the locks; never before it.
 async fn late_by(what: &str, releases: bool, holds: impl Fn(u64) -> AcquireLockRequest) {
     let world = World::start().await;
-    // Where the machine stands still they are late together. A service that only looks is late in each round.
-    for round in 0..5 {
-        let (late, waited) = late_in(&world, round, releases, &holds).await;
-        eprintln!("{what}: had by the next {late:?} after its end");
-        if median(&late) < AT_ONCE {
-            assert!(median(&waited) > AT_ONCE, "{what}: {waited:?}");
-            return;
-        }
-    }
-    panic!("{what}: late in each round");
-}
-
-/// How late each was, and how long it is told to have waited.
-async fn late_in(
-    world: &World,
-    round: usize,
-    releases: bool,
-    holds: impl Fn(u64) -> AcquireLockRequest,
-) -> (Vec<Duration>, Vec<Duration>) {
     let late = LASTS.map(|lasts| {
         let (mut holder, mut waiter) = (world.client(0), world.client(1));
-        let lock = format!("lock-{lasts}-{round}");
+        let lock = format!("lock-{lasts}");
         let holds = AcquireLockRequest {
             resource: lock.clone(),
             ..holds(lasts)
@@ -61,11 +41,14 @@ async fn late_in(
         }
     });
     let late = futures_util::future::join_all(late).await;
-    late.into_iter().unzip()
+    let (late, waited): (Vec<_>, Vec<_>) = late.into_iter().unzip();
+    assert!(median(&late) < AT_ONCE, "{what}: {late:?}");
+    assert!(late.iter().all(|late| *late < SOON), "{what}: {late:?}");
+    assert!(median(&waited) > AT_ONCE, "{what}: {waited:?}");
 }
 
 #[tokio::test]
-async fn the_next_has_the_lock_when_the_lease_of_a_holder_that_died_ends() {
+async fn realtime_the_next_has_the_lock_when_the_lease_of_a_holder_that_died_ends() {
     late_by("lease", false, |lasts| AcquireLockRequest {
         lease: millis(lasts),
         ..acquire(LOCK, "holder")
@@ -74,7 +57,7 @@ async fn the_next_has_the_lock_when_the_lease_of_a_holder_that_died_ends() {
 }
 
 #[tokio::test]
-async fn the_next_has_the_lock_when_hold_at_least_is_over() {
+async fn realtime_the_next_has_the_lock_when_hold_at_least_is_over() {
     late_by("hold_at_least", true, |lasts| AcquireLockRequest {
         hold_at_least: millis(lasts),
         ..waits(LOCK, "holder")
@@ -83,7 +66,7 @@ async fn the_next_has_the_lock_when_hold_at_least_is_over() {
 }
 
 #[tokio::test]
-async fn the_next_has_the_lock_when_lock_delay_is_over() {
+async fn realtime_the_next_has_the_lock_when_lock_delay_is_over() {
     late_by("lock_delay", false, |lasts| AcquireLockRequest {
         lease: millis(100),
         lock_delay: millis(lasts - 100),
@@ -138,30 +121,18 @@ async fn a_wait_that_ends_is_answered_with_who_holds_the_lock_and_how_many_wait(
 }
 
 #[tokio::test]
-async fn a_call_whose_deadline_is_before_the_end_of_its_wait_is_answered_in_time() {
+async fn realtime_a_call_whose_deadline_is_before_the_end_of_its_wait_is_answered_in_time() {
     let mut world = World::start().await;
     acquired(world.client(0).acquire_lock(waits(LOCK, "holder")).await);
-    let mut tries = 0;
     for deadline in [150, 400, 1_200] {
         let deadline = Duration::from_millis(deadline);
-        let took = eventually("an answer in time", async || {
-            // One that could not leave in time is dropped.
-            world.waits(0).await;
-            tries += 1;
-            let mut request = Request::new(waits(LOCK, &tries.to_string()));
-            request.set_timeout(deadline);
-            let asked_at = Instant::now();
-            let answer = world.client(1).acquire_lock(request).await;
-            let took = asked_at.elapsed();
-            // On a machine that is busy it may come too late, but then for that reason.
-            if let Err(status) = &answer {
-                assert_eq!(status.code(), Code::DeadlineExceeded, "{status:?}");
-                return None;
-            }
-            assert_eq!(held(answer).queue_length, 0);
-            (took <= deadline).then_some(took)
-        })
-        .await;
+        let mut request = Request::new(waits(LOCK, &deadline.as_millis().to_string()));
+        request.set_timeout(deadline);
+        let asked_at = Instant::now();
+        let answer = world.client(1).acquire_lock(request).await;
+        let took = asked_at.elapsed();
+        assert_eq!(held(answer).queue_length, 0);
+        assert!(took <= deadline, "{took:?} of {deadline:?}");
         assert!(took * 10 >= deadline * 6, "it gave up after {took:?}");
     }
     world.waits(0).await;

@@ -22,7 +22,7 @@ const BOUND: Duration = Duration::from_secs(60);
 const STARTS_WITHIN: Duration = Duration::from_secs(20);
 /// A command that no driver has, and each answers: with UNSUPPORTED.
 const READY: &str = "ready";
-const BETWEEN_LOOKS: Duration = Duration::from_millis(10);
+const BETWEEN_LOOKS: Duration = Duration::from_millis(40);
 
 /// What is played on all stages.
 #[derive(Debug, Clone)]

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 /// How long what is to come about may take.
 const COMES_WITHIN: Duration = Duration::from_secs(60);
-const BETWEEN_LOOKS: Duration = Duration::from_millis(20);
+const BETWEEN_LOOKS: Duration = Duration::from_millis(40);
 
 /// Looks until it is so.
 pub(super) async fn until(run: &mut Run<'_>, look: &Look) -> Result<()> {

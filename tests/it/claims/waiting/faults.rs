@@ -90,7 +90,7 @@ async fn those_that_wait_go_on_waiting_while_redis_is_stopped_and_those_that_com
 #[tokio::test]
 async fn a_lease_that_ends_while_redis_is_stopped_is_taken_over_when_it_is_back() {
     // Somebody has to be seen waiting for it before it ends.
-    let lease = Duration::from_secs(4);
+    let lease = Duration::from_secs(2);
     let mut desk = Desk::in_time().await;
     let first = ClaimRequest {
         lease: proto_duration(lease),
@@ -113,7 +113,7 @@ async fn a_wait_that_is_over_while_redis_is_away_fails_as_any_call_does() {
     claimed(desk.one.claim(claim("key", "a")).await);
     let patient = ClaimRequest {
         // Long enough to be seen waiting.
-        wait: millis(4000),
+        wait: millis(2000),
         ..claim("key", "b")
     };
     let waiting = desk.one_waits(patient).await;

@@ -86,7 +86,7 @@ async fn of_many_that_wait_for_a_lease_to_end_each_gets_the_claim_once_if_each_a
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_hundred_that_wait_and_are_cancelled_at_any_moment_leave_nothing() {
+async fn stress_two_hundred_that_wait_and_are_cancelled_at_any_moment_leave_nothing() {
     let desk = Desk::start().await;
     // Nobody is to lose the claim between its grant and its end.
     let lease = Duration::from_secs(8);

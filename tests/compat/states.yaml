@@ -1,0 +1,167 @@
+# Every stored state: `write` creates it with one version of the server, and `read` checks it with another.
+#
+# A step is [RPC, holder, request, expected response]. The entry's name is the key or resource, and the holder selects the
+# token. Patterns are those of clients/conformance/README.md. After changing a `write`, run `make compat-fixtures`.
+
+claims:
+  in flight:
+    write:
+      - [Claim, a, {holder: pod-a, lease: 3600s, operation: charge}, &granted {claimed: {fencingToken: {$save: fence}}}]
+      - &checkpoint [RenewClaim, a, {checkpoint: {$bytes: step 2}, checkpointSequence: 2}, {renewed: {}}]
+    read:
+      - [Claim, b, {operation: charge}, {inFlight: {holder: pod-a, attempt: "1", leaseLeft: {$all: [{$above: 3400000}, {$atMost: 3601000}]}}}]
+      - [RenewClaim, a, {checkpoint: {$bytes: step 1}, checkpointSequence: 1}, {renewed: {fencingToken: "${fence}"}}]
+      - [Claim, a, {operation: charge}, {claimed: {alreadyHeld: true, checkpoint: {$bytes: step 2}}}]
+      - &complete
+        - Complete
+        - a
+        - response: &response {status: 201, headers: [{name: link, value: AP8=}, {name: link, value: Lw==}], body: AAH+/w==}
+        - completed: {}
+      - [Claim, b, {operation: charge}, &replay {replay: {response: *response}}]
+  completed with a JSON fingerprint:
+    write:
+      - [Claim, a, {operation: charge, retention: 7200s, jsonBody: {$bytes: '{"b": 1.0, "a": "é"}'}}, *granted]
+      - *complete
+    read:
+      - [Claim, b, {operation: charge, jsonBody: {$bytes: '{"a":"\u00e9","b":1}'}}, *replay]
+      - [Claim, b, {operation: charge, jsonBody: {$bytes: '{}'}}, {mismatch: {operation: charge}}]
+      - *complete
+      - [GetClaim, "", {}, {claim: {fencingToken: "${fence}", retentionLeft: {$all: [{$above: 7000000}, {$atMost: 7201000}]}}}]
+  completed with a body fingerprint and a large response:
+    write:
+      - [Claim, a, {body: AAE=}, *granted]
+      - [Complete, a, &large {response: {status: 200, body: {$bytes: {$repeat: [large, 1000]}}}}, {completed: {}}]
+    read:
+      - [Claim, b, {body: AAE=}, {replay: *large}]
+      - [Claim, b, {body: AAI=}, {mismatch: {}}]
+  completed with a digest and no response:
+    write:
+      - [Claim, a, &digest {fingerprint: {$bytes: {$repeat: [d, 32]}}}, *granted]
+      - [Complete, a, {}, {completed: {}}]
+    read:
+      - [Claim, b, *digest, &empty {replay: {response: null, attempt: "1"}}]
+      - [Claim, b, {}, {mismatch: {}}]
+  "escaped {name}/100%":
+    write:
+      - [Claim, a, &scoped {tenant: shop, scope: "user/{1}"}, *granted]
+      - [Complete, a, {tenant: shop, scope: "user/{1}", response: *response, responseRetention: 3600s}, {completed: {}}]
+    read:
+      - [Claim, b, *scoped, *replay]
+      - [ListClaims, "", {tenant: shop}, {claims: [{scope: "user/{1}", key: "escaped {name}/100%"}]}]
+  response expired:
+    write:
+      - &claim [Claim, a, {lease: 3600s}, *granted]
+      - [Complete, a, {response: *response, responseRetention: 0.001s}, {completed: {}}]
+    read:
+      - [Claim, b, {}, *empty]
+  response erased:
+    write:
+      - *claim
+      - *complete
+      - [ResolveClaim, "", {fencingToken: "${fence}", reason: test, eraseResponse: {}}, {resolved: true}]
+    read:
+      - [Claim, b, {}, *empty]
+  retention expired:
+    write:
+      - *claim
+      - [Complete, a, {retention: 1s}, {completed: {}}]
+    read:
+      - [Claim, a, {}, *empty]
+      - &fresh [Claim, b, {}, {claimed: {takenOver: false, fencingToken: {$above: "${fence}"}}}]
+  lease expired:
+    write:
+      - &brief [Claim, a, {lease: 0.001s}, *granted]
+    read:
+      - [GetClaim, "", {}, {claim: {state: CLAIM_STATE_LEASE_OVER}}]
+      - &takeover [Claim, b, {wait: 5s, lease: 3600s}, {claimed: {takenOver: true, attempt: "2", fencingToken: {$above: "${fence}"}}}]
+  taken over:
+    write: [*brief, *takeover]
+    read:
+      - [Complete, a, {}, {lost: {reason: LOSS_REASON_TAKEN_OVER}}]
+      - [Claim, b, {}, {claimed: {alreadyHeld: true, takenOver: true, attempt: "2"}}]
+  uncertain after its lease:
+    write:
+      - [Claim, a, {holder: pod-a, lease: 0.001s, onLeaseOver: LEASE_OVER_POLICY_MARK_UNCERTAIN}, *granted]
+    read:
+      - [Claim, b, {}, {uncertain: {holder: pod-a}}]
+      - &resolve [ResolveClaim, "", {fencingToken: "${fence}", reason: test, complete: *response}, {resolved: true}]
+  uncertain after Abandon:
+    write:
+      - &strict [Claim, a, {onLeaseOver: LEASE_OVER_POLICY_MARK_UNCERTAIN}, *granted]
+      - *checkpoint
+      - &unknown [Abandon, a, {effect: ABANDON_EFFECT_UNKNOWN, reason: timeout}, {abandoned: {}}]
+    read:
+      - [Claim, b, {}, {uncertain: {checkpoint: {$bytes: step 2}}}]
+      - [GetClaim, "", {}, {claim: {state: CLAIM_STATE_UNCERTAIN, abandonReason: timeout}}]
+  abandoned with unknown effect:
+    write: [*claim, *unknown]
+    read: [*unknown, *takeover]
+  abandoned with no effect:
+    write:
+      - *claim
+      - *checkpoint
+      - [Abandon, a, {effect: ABANDON_EFFECT_NONE, keepCheckpoint: true}, {abandoned: {}}]
+    read:
+      - [Claim, a, {}, &released {lost: {reason: LOSS_REASON_RELEASED}}]
+      - [Claim, b, {}, {claimed: {takenOver: false, checkpoint: {$bytes: step 2}}}]
+  completed by an operator:
+    write: [*strict, *unknown, *resolve]
+    read:
+      - [Claim, b, {}, *replay]
+  forgotten by an operator:
+    write:
+      - *strict
+      - *unknown
+      - [ResolveClaim, "", {fencingToken: "${fence}", reason: test, forget: {}}, {resolved: true}]
+    read:
+      - [Complete, a, {}, {lost: {}}]
+      - *fresh
+
+# These also pass when the record is lost.
+receipts:
+  receipt:
+    write:
+      - [Claim, a, {lease: 3600s, body: AAE=}, {claimed: {receipt: {$save: receipt}}}]
+    read:
+      - [Complete, a, {response: *response, receipt: "${receipt}"}, {completed: {}}]
+      - [Claim, b, {body: AAE=}, *replay]
+
+locks:
+  "exclusive {name}/100%":
+    write:
+      - &acquire [AcquireLock, a, {holder: pod-a, lease: 3600s}, &acquired {acquired: {fencingToken: {$save: fence}}}]
+    read:
+      - [AcquireLock, b, {}, {held: {holders: [{holder: pod-a, fencingToken: "${fence}", mode: LOCK_MODE_EXCLUSIVE}]}}]
+      - [ListLocks, "", {resourcePrefix: exclusive}, {locks: [{resource: "exclusive {name}/100%"}]}]
+      - [RenewLock, a, {}, {renewed: {fencingToken: "${fence}", leaseLeft: {$above: 3400000}}}]
+      - &release [ReleaseLock, a, {}, {released: {}}]
+      - &next [AcquireLock, b, {}, {acquired: {fencingToken: {$above: "${fence}"}}}]
+  shared with a limit:
+    write:
+      - [AcquireLock, a, {mode: LOCK_MODE_SHARED, lease: 3600s, maxHolders: 2}, *acquired]
+      - [AcquireLock, b, &shared {mode: LOCK_MODE_SHARED, lease: 3600s}, *acquired]
+    read:
+      - [AcquireLock, c, *shared, {held: {holders: {$length: 2}}}]
+      - *release
+      - [AcquireLock, c, *shared, *acquired]
+  released:
+    write: [*acquire, *release]
+    read: [*release, [AcquireLock, a, {}, *released], *next]
+  released within hold_at_least:
+    write: [[AcquireLock, a, {holdAtLeast: 3600s}, *acquired], *release]
+    read:
+      - [AcquireLock, b, {}, {held: {holders: []}}]
+      - [GetLock, "", {}, {lock: {freeIn: {$above: 3400000}}}]
+  expired within lock_delay:
+    write:
+      - [AcquireLock, a, {lease: 0.001s, lockDelay: 60s}, *acquired]
+    read:
+      - [AcquireLock, b, {}, {held: {holders: []}}]
+      - [RenewLock, a, {}, {lost: {reason: LOSS_REASON_LEASE_OVER}}]
+  expired:
+    write:
+      - [AcquireLock, a, {lease: 0.001s}, *acquired]
+    read: [*next, [RenewLock, a, {}, {lost: {reason: LOSS_REASON_TAKEN_OVER}}]]
+  released by an operator:
+    write: [*acquire, [ForceReleaseLock, "", {reason: test}, {releasedHolders: 1}]]
+    read: [[RenewLock, a, {}, {lost: {reason: LOSS_REASON_FORCED}}], *next]

@@ -1,0 +1,108 @@
+//! Upgrades from the real released binary.
+
+use super::{ALL, VARIANTS, client, read, released_binary, wait_for_queue, write};
+use crate::support::BOUND;
+use crate::support::postgres::Database;
+use crate::support::program::{FILE, Program};
+use crate::support::redis::RedisServer;
+use claimlock_client::{Idempotency, Lock, Request, Response, WorkError};
+use futures_util::future::join_all;
+use nix::sys::signal::Signal;
+use std::cell::Cell;
+
+/// Runs `check` in each variant, on the released and the current server sharing one Redis and one ledger.
+async fn side_by_side(check: impl AsyncFn([&Program; 2])) {
+    for variant in VARIANTS {
+        eprintln!("{variant:?}");
+        let redis = RedisServer::start().await;
+        let database = Database::empty().await;
+        let ledger = variant.ledger.then(|| database.url());
+        let old = variant
+            .serve(&released_binary(), &redis.url(), ledger.as_deref())
+            .await;
+        let new = variant.serve(FILE, &redis.url(), ledger.as_deref()).await;
+        check([&old, &new]).await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs the released binary: make test-upgrade"]
+async fn each_version_reads_what_the_other_writes() {
+    side_by_side(async |[old, new]| read(new, ALL, &write(old).await).await).await;
+    side_by_side(async |[old, new]| read(old, ALL, &write(new).await).await).await;
+}
+
+#[tokio::test]
+#[ignore = "needs the released binary: make test-upgrade"]
+async fn concurrent_claims_on_both_versions_run_the_work_once() {
+    side_by_side(async |servers| {
+        let clients = servers.map(client);
+        for key in 0..50 {
+            let (request, runs) = (Request::new(key.to_string()).wait(BOUND), Cell::new(0));
+            let expected = Response::new(201, key.to_string());
+            let calls = clients.iter().cycle().skip(key).take(8).map(|client| {
+                client.idempotent(&request, async |_| {
+                    runs.set(runs.get() + 1);
+                    Ok::<_, WorkError<()>>(expected.clone())
+                })
+            });
+            for result in join_all(calls).await {
+                let Ok(Idempotency::Done { response, .. }) = result else {
+                    panic!("{result:?}")
+                };
+                assert_eq!(response.as_ref(), Some(&expected));
+            }
+            assert_eq!(runs.get(), 1);
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "needs the released binary: make test-upgrade"]
+async fn waiters_on_both_versions_share_one_fifo_queue() {
+    side_by_side(async |servers| {
+        let lock = || Lock::new("queued").wait(BOUND);
+        let mut waiters = Vec::new();
+        let enqueue = async |_: &_| {
+            for position in 1..=10 {
+                let client = client(servers[position % 2]);
+                waiters.push(tokio::spawn(async move {
+                    client
+                        .with_lock(&lock(), async |held| held.fencing_token())
+                        .await
+                        .unwrap()
+                }));
+                wait_for_queue(servers[0], "queued", position).await;
+            }
+        };
+        client(servers[0])
+            .with_lock(&lock(), enqueue)
+            .await
+            .unwrap();
+        let tokens: Vec<_> = join_all(waiters)
+            .await
+            .into_iter()
+            .map(Result::unwrap)
+            .collect();
+        assert!(tokens.is_sorted_by(|a, b| a < b), "{tokens:?}");
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "needs the released binary: make test-upgrade"]
+async fn an_embedded_data_directory_is_carried_over_after_a_shutdown_or_a_crash() {
+    for signal in [Signal::SIGTERM, Signal::SIGKILL] {
+        let directory = crate::support::data_folder::DataFolder::new();
+        let flags = ["--data-dir", directory.path.to_str().unwrap()];
+        let mut old = Program::serve_binary(&released_binary(), &flags).await;
+        let saved = write(&old).await;
+        old.signal(signal);
+        old.ends().await;
+        let mut new = Program::serve_binary(FILE, &flags).await;
+        read(&new, ALL, &saved).await;
+        new.signal(Signal::SIGTERM);
+        assert!(new.ends().await.success());
+    }
+}
