@@ -1,126 +1,163 @@
-# `make help` lists what there is. Everything beyond Rust is installed when it is first needed.
+# `make help` lists the targets. Each installs the tools that it needs, or names what is missing.
 
-BUF_VERSION := 1.75.0
 DOCKER ?= docker
-
 # Passed to `claimlock serve`, as in: make run ARGS='--grpc-addr 127.0.0.1:7430 --http-addr 127.0.0.1:7431 --data-dir /var/tmp/claimlock-2'
 ARGS ?=
-# Passed to `cargo test`, as in: make unit TEST=a_late_holder
+# Part of a test name, as in: make unit TEST=a_late_holder
 TEST ?=
+# The Cargo profile for `make test-full` and its parts. PROFILE=dev reuses the build of `make test`.
+PROFILE ?= release-test
 # For `make fuzz`: one of fuzz/targets, and how long each runs.
 FUZZER ?=
 SECONDS ?= 60
-# One of the clients that `make conformance` knows, as in: make conformance CLIENT=python
-CLIENT ?=
+
+# The released commit that later versions stay compatible with.
+RELEASE := 00f1899
+released := target/released/$(RELEASE)/claimlock
 
 needs := scripts/install-needs.sh
-# A toolchain that is missing is a failure in CI, and a skip that is named elsewhere.
-node := scripts/with-toolchain.sh node
-python := scripts/with-toolchain.sh python
-# Tests of the service wait most of their time: there may be one more of them at a time than processors.
-one_more := $(shell echo $$(($$(getconf _NPROCESSORS_ONLN) + 1)))
-# Where `cargo install` puts cargo-deny, and rustup puts cargo.
-export PATH := $(PATH):$(HOME)/.cargo/bin
+workspace := --locked --workspace --all-features
+nextest := scripts/nextest.sh
+full := --cargo-profile $(PROFILE)
+buf := clients/typescript/node_modules/.bin/buf
+stores := test-redis-7 test-redis-8 test-valkey
+# Where install-needs.sh puts the tools that do not come from apt-get.
+export TOOLS_DIR ?= $(HOME)/.local/share/claimlock-tools
+export PATH := $(TOOLS_DIR)/node/bin:$(PATH):$(HOME)/.cargo/bin
 
 .DEFAULT_GOAL := help
-# The order of `test` is about the order in which a mistake is cheapest to find.
+# One step at a time: nextest owns the concurrency budget.
 .NOTPARALLEL:
-.PHONY: help run test test-needs fmt layers rules proto-lint deny clippy unit unit-with-ledger typescript python conformance examples \
-	fuzz generate doc docker clean
+.PHONY: help run check test test-full unit test-stress test-matrix test-examples $(stores) test-upgrade test-disk-full \
+	compat-fixtures test-needs clients lint fmt layers rules proto-lint client-lint deny clippy doc fuzz generate docker clean
 
-help: ## Lists the targets.
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  %-12s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
+help: ## List the targets.
+	@awk -F ':.*## ' '/^[a-z0-9 -]+:.*## / { printf "  %-16s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
 
-run: ## Builds, and serves on a Redis of its own. ARGS go to `claimlock serve`.
+run: ## Build and serve on an embedded Redis. ARGS go to `claimlock serve`.
 	@$(needs) build server
 	cargo build --release --locked
 	@scripts/try-next.sh
 	@exec cargo run --release --locked --quiet -- serve $(ARGS)
 
-test: test-needs fmt layers rules proto-lint deny clippy doc ## Runs every check and every test, as CI does.
-	@scripts/what-failed.sh --self-test
-	cargo test --no-run --locked --workspace --all-features
-	@scripts/side-by-side.sh \
-		'export RUST_TEST_THREADS=$(one_more); $(MAKE) --no-print-directory unit && $(MAKE) --no-print-directory unit-with-ledger' \
-		'$(MAKE) --no-print-directory typescript && $(MAKE) --no-print-directory conformance CLIENT=typescript && $(node) scripts/examples-needs.sh' \
-		'$(MAKE) --no-print-directory python && $(MAKE) --no-print-directory conformance CLIENT="python rust"'
-	@$(MAKE) --no-print-directory examples
+check: lint ## Format, lint, types, unit and model tests.
+	@$(needs) cargo-nextest
+	$(nextest) check
 
-# All there is to install, before anything runs beside something else.
+test: test-needs lint deny ## The CI gate: `check`, then the server, the clients and compatibility.
+	PROPTEST_CASES=64 $(nextest) default
+	PROPTEST_CASES=64 $(nextest) ledger-gate
+	cargo test $(workspace) --doc
+
+test-full: ## Everything that `test` leaves out. Continues after a failed part.
+	$(MAKE) --keep-going test-stress test-matrix test-examples $(stores) test-upgrade test-disk-full doc
+
+unit: test-needs clients ## Run the tests of any tier whose names contain TEST.
+	$(nextest) default $(if $(TEST),--ignore-default-filter $(TEST))
+
+test-stress: test-needs clients ## Floods, storms, long histories, and every claim test on a ledger.
+	$(nextest) stress $(full)
+	$(nextest) ledger $(full)
+
+test-matrix: test-needs clients ## The remaining conformance cases for every client variant.
+	$(nextest) matrix $(full)
+
+test-examples: test-needs clients ## Run the examples and check their results.
+	@$(needs) c++
+	cargo test $(workspace) --profile $(PROFILE) --no-run
+	CLAIMLOCK_BIN=$(CURDIR)/target/$(PROFILE:dev=debug)/claimlock scripts/check-examples.sh
+
+test-redis-7 test-redis-8 test-valkey: test-%: test-needs ## The server's tests on Redis 7.0, Redis 8 or Valkey 9.
+	@$(needs) $*
+	PATH="$(TOOLS_DIR)/$*/server:$$PATH" $(nextest) store $(full) $(TEST)
+
+test-upgrade: test-needs $(released) ## Run the released binary and this one on the same data.
+	RELEASED_BIN=$(CURDIR)/$(released) $(nextest) default $(full) --run-ignored only compat::upgrade::
+
+test-disk-full: test-needs ## Fill the embedded store's disk. Needs permission to mount.
+	@if unshare --mount mount -t tmpfs probe /mnt; then \
+		unshare --mount $(nextest) default $(full) --run-ignored only while_the_disk_filled_up; \
+	else echo 'SKIPPED test-disk-full: this user cannot mount a tmpfs'; fi
+
+# Redis 7.0 writes the oldest DUMP format, which every supported server can restore.
+compat-fixtures: test-needs $(released) ## Record tests/compat/fixtures with the released binary.
+	@$(needs) redis-7
+	PATH="$(TOOLS_DIR)/redis-7/server:$$PATH" RELEASED_BIN=$(CURDIR)/$(released) \
+		$(nextest) default --run-ignored only compat::fixtures::record
+
+$(released):
+	mkdir -p $(@D)/source
+	git archive $(RELEASE) | tar -x -C $(@D)/source
+	cd $(@D)/source && cargo build --release --locked --target-dir target
+	mv $(@D)/source/target/release/claimlock $@
+	rm -rf $(@D)/source
+
 test-needs:
-	@$(needs) build rustfmt clippy redis-server postgresql pgbouncer faketime promtool node cargo-deny python openssl c++ ps
+	@$(needs) build redis-server postgresql pgbouncer faketime promtool openssl ps cargo-nextest
 
-fmt: ## Checks the formatting; `cargo fmt` mends it.
+clients: ## Install the clients' dependencies, and type-check and build the TypeScript client.
+	@$(needs) node python
+	@scripts/python-needs.sh
+	@scripts/typescript-needs.sh
+	cd clients/typescript && npm run --silent build
+
+lint: fmt layers rules proto-lint client-lint clippy ## Every format, lint and type check.
+	scripts/lint.sh
+	sha256sum --check --quiet tests/compat/SHA256SUMS
+
+fmt: ## Check Rust formatting; `cargo fmt` fixes it.
 	@$(needs) build rustfmt
 	cargo fmt --all --check
 
-layers: ## Checks who uses whom, against the map of the modules.
+layers: ## Check the dependencies between modules.
 	@scripts/check-layers.sh --self-test
 	@scripts/check-layers.sh
 
-rules: ## Checks the alert rules, and when each fires.
+rules: ## Check and test the alert rules.
 	@$(needs) promtool
 	promtool check rules deploy/observability/alerts.yaml
 	promtool test rules deploy/observability/alerts_test.yaml
 
-proto-lint: ## Lints the wire contract, by buf and proto/buf.yaml.
-	@$(needs) node
-	npx --yes @bufbuild/buf@$(BUF_VERSION) lint proto
+proto-lint: clients ## Lint the wire contract and compare it with the released one.
+	$(buf) lint proto
+	$(buf) breaking proto --against tests/compat/v1/contract.binpb
 
-deny: ## Checks the dependencies: licences, bans, sources, advisories.
+client-lint: clients ## Lint the TypeScript and Python clients, and check their stubs.
+	scripts/generate-clients.sh typescript --check
+	scripts/generate-clients.sh python --check
+	cd clients/typescript && npm run --silent lint
+	cd clients/python && .venv/bin/ruff check . && .venv/bin/ruff format --check . && .venv/bin/mypy
+
+clippy: ## Lint the Rust code.
+	@$(needs) build clippy
+	cargo clippy $(workspace) --all-targets -- -D warnings
+
+deny: ## Check the dependencies: licences, bans, sources, advisories.
 	@$(needs) cargo-deny
 	scripts/check-dependencies.sh
 
-clippy: ## Lints the code, warnings denied.
-	@$(needs) build clippy
-	cargo clippy --locked --workspace --all-targets --all-features -- -D warnings
+doc: clients ## Build the API documentation in every language; warnings are errors.
+	@$(needs) build
+	RUSTDOCFLAGS='-D warnings' cargo doc $(workspace) --no-deps --document-private-items
+	cd clients/typescript && npm run --silent doc
+	clients/python/.venv/bin/python -W error::UserWarning -m pdoc --output-directory target/doc/python claimlock \
+		claimlock.testing claimlock.asgi claimlock.fastapi claimlock.django claimlock.celery claimlock.http.options '!claimlock.v1'
 
-unit: ## Runs the tests alone. TEST is a part of their names.
-	@$(needs) build redis-server postgresql pgbouncer faketime promtool
-	cargo test --locked --workspace --all-features --no-fail-fast $(TEST)
-
-unit-with-ledger: ## Runs the tests of claims once more, on a ledger.
-	@$(needs) build redis-server postgresql faketime
-	scripts/check-with-ledger.sh
-
-typescript: ## Checks and tests the TypeScript client.
-	@$(needs) build redis-server
-	cargo test --no-run --locked --workspace --all-features
-	@$(node) scripts/check-typescript.sh
-
-python: ## Checks and tests the Python client.
-	@$(needs) build redis-server openssl
-	cargo test --no-run --locked --workspace --all-features
-	@$(python) scripts/check-python.sh
-
-conformance: ## Holds every client to the suites in clients/conformance. CLIENT is one of them.
-	@$(needs) build redis-server
-	scripts/check-conformance.sh $(CLIENT)
-
-fuzz: ## Runs each fuzzer for SECONDS; FUZZER is one of them.
+fuzz: ## Run each fuzzer for SECONDS; FUZZER selects one.
 	@$(needs) build c++ cargo-fuzz
 	scripts/fuzz.sh $(SECONDS) $(FUZZER)
 
-examples: ## Runs the examples, each with what it must come to.
-	@$(needs) build redis-server postgresql c++ ps
-	cargo test --no-run --locked --workspace --all-features
-	@$(node) $(python) scripts/check-examples.sh
-
-generate: ## Generates the clients' stubs anew, from the wire contract.
-	@$(needs) build
+generate: ## Regenerate the clients' stubs from the wire contract.
+	@$(needs) build node python
 	CLAIMLOCK_GENERATE=1 cargo build --locked
-	@$(node) scripts/typescript-needs.sh
-	@$(node) scripts/generate-clients.sh typescript
-	@$(python) scripts/python-needs.sh
-	@$(python) scripts/generate-clients.sh python
+	@scripts/typescript-needs.sh
+	@scripts/generate-clients.sh typescript
+	@scripts/python-needs.sh
+	@scripts/generate-clients.sh python
 
-doc: ## Builds the documentation of the code, warnings denied.
-	@$(needs) build
-	RUSTDOCFLAGS='-D warnings' cargo doc --locked --workspace --all-features --no-deps --document-private-items
-
-docker: ## Builds both images: claimlock:slim, and claimlock:latest with its own Valkey.
+docker: ## Build both images: claimlock:slim, and claimlock:latest with an embedded Valkey.
 	$(DOCKER) build --target slim --tag claimlock:slim .
 	$(DOCKER) build --target embedded --tag claimlock:latest .
 
-clean: ## Removes what was built.
+clean: ## Remove the build output.
 	cargo clean

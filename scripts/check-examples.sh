@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs the examples against the service in target/debug, each with what it must come to.
+# Runs the examples against CLAIMLOCK_BIN or the service in target/debug, each with what it must come to.
 #
 #   scripts/check-examples.sh [NAME]...     all of them unless named
 set -euo pipefail
@@ -17,4 +17,4 @@ if [[ ! -e $installed || examples/requirements.txt -nt $installed ]]; then
     touch "$installed"
 fi
 
-CLAIMLOCK_BIN=$PWD/target/debug/claimlock PYTHON=$python examples/run-all.sh "$@"
+CLAIMLOCK_BIN=${CLAIMLOCK_BIN:-$PWD/target/debug/claimlock} PYTHON=$python examples/run-all.sh "$@"

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Generates the stubs of the TypeScript or the Python client from the wire contract. Needs what `make typescript-needs` or
-# `make python-needs` installs.
+# Generates the stubs of the TypeScript or the Python client from the wire contract. Needs what `make clients`
+# installs.
 #
 #   scripts/generate-clients.sh typescript|python            over the client's own
 #   scripts/generate-clients.sh typescript|python --check    beside them; fails where the client's own differ

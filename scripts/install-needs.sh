@@ -4,13 +4,16 @@
 #   scripts/install-needs.sh NEED...
 #
 # NEED: make, build, server, redis-server, postgresql, pgbouncer, faketime, promtool, etcd, node, python, c++, ps, openssl, cargo-deny,
-#   cargo-fuzz, rustfmt, clippy
+#   cargo-fuzz, cargo-nextest, rustfmt, clippy, shellcheck, luacheck, sqlfluff, redis-7, redis-8, valkey
 # Debian packages come by apt-get, with sudo where the caller is not root. Elsewhere it says what is
 # missing, for you to install.
 set -euo pipefail
 
 CARGO_DENY_VERSION=0.20.2
 CARGO_FUZZ_VERSION=0.13.2
+CARGO_NEXTEST_VERSION=0.9.132
+SQLFLUFF_VERSION=4.5.0
+TOOLS_DIR=${TOOLS_DIR:-$HOME/.local/share/claimlock-tools}
 
 # Debian packages to install, gathered so that one apt-get does it.
 packages=()
@@ -131,11 +134,16 @@ need_etcd() {
 need_node() {
     have node || packages+=(nodejs)
     have npx || packages+=(npm)
+    install_packages
+    [[ $(node --print 'parseInt(process.versions.node)') -ge 20 ]] || from_conda node nodejs=22 ||
+        fail "Node.js 20 or newer is required; found $(node --version)"
 }
 
 # For the Python client, in an environment of its own.
 need_python() {
     have python3 && python3 -c 'import venv, ensurepip' 2>/dev/null || packages+=(python3 python3-venv)
+    install_packages
+    python3 -c 'import sys; sys.exit(sys.version_info < (3, 10))' || fail "Python 3.10 or newer is required; found $(python3 --version)"
 }
 
 # Builds the database of an example, where there is none built for the machine.
@@ -161,26 +169,63 @@ need_clippy() {
     cargo clippy --version >/dev/null 2>&1 || rustup component add clippy
 }
 
+from_conda() { # directory in TOOLS_DIR, package
+    have micromamba && say "installing $2" && micromamba create --yes --quiet --prefix "$TOOLS_DIR/$1" --channel conda-forge "$2"
+}
+
+link_tool() {
+    mkdir -p "$HOME/.cargo/bin"
+    ln -sf "$TOOLS_DIR/$1/bin/$1" "$HOME/.cargo/bin/"
+}
+
+# Installs a Cargo subcommand: prebuilt if micromamba is available, otherwise from source.
+cargo_tool() { # crate, version to build
+    cargo "${1#cargo-}" --version >/dev/null 2>&1 && return
+    need_build
+    install_packages
+    if from_conda "$1" "$1"; then
+        link_tool "$1"
+    else
+        say "building $1 $2, which takes a few minutes"
+        CARGO_PROFILE_DEV_DEBUG=0 cargo install "$1" --debug --locked --version "$2"
+    fi
+}
+
 need_cargo-deny() {
     # It fetches the advisories' database with git, over TLS.
     have git || packages+=(ca-certificates git)
-    cargo deny --version >/dev/null 2>&1 && return
-    need_build
-    install_packages
-    # Built already, where there is a way to get that.
-    if have micromamba; then
-        local folder=$HOME/.local/share/cargo-deny
-        say 'installing cargo-deny'
-        if micromamba create --yes --quiet --prefix "$folder" --channel conda-forge cargo-deny; then
-            mkdir -p "$HOME/.cargo/bin"
-            ln -sf "$folder/bin/cargo-deny" "$HOME/.cargo/bin/"
-            return
-        fi
-    fi
-    say "installing cargo-deny $CARGO_DENY_VERSION, which takes a minute or two"
-    # Not optimised it is built in less than half the time, and still done in seconds.
-    CARGO_PROFILE_DEV_DEBUG=0 cargo install cargo-deny --debug --locked --version "$CARGO_DENY_VERSION"
+    cargo_tool cargo-deny "$CARGO_DENY_VERSION"
 }
+
+need_cargo-nextest() { cargo_tool cargo-nextest "$CARGO_NEXTEST_VERSION"; }
+
+need_shellcheck() { have shellcheck || packages+=(shellcheck); }
+
+need_luacheck() { have luacheck || packages+=(lua-check); }
+
+need_sqlfluff() {
+    have sqlfluff && return
+    need_python
+    python3 -m venv "$TOOLS_DIR/sqlfluff"
+    "$TOOLS_DIR/sqlfluff/bin/pip" install --quiet "sqlfluff==$SQLFLUFF_VERSION"
+    link_tool sqlfluff
+}
+
+# Installs one version of the store. With TOOLS_DIR/NAME/server first on PATH, it replaces any other Redis or Valkey.
+store() { # name, package, version
+    local links=$TOOLS_DIR/$1/server
+    [[ -x $links/redis-server ]] && return
+    from_conda "$1" "$2=$3" || fail "cannot install $2 $3: install micromamba, or link that server as $links/redis-server"
+    mkdir -p "$links"
+    ln -sf "../bin/$2" "$links/valkey-server"
+    ln -sf "../bin/$2" "$links/redis-server"
+}
+
+need_redis-7() { store redis-7 redis-server 7.0; }
+
+need_redis-8() { store redis-8 redis-server 8; }
+
+need_valkey() { store valkey valkey-server 9; }
 
 need_cargo-fuzz() {
     cargo fuzz --version >/dev/null 2>&1 && return
