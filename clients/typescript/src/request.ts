@@ -1,10 +1,31 @@
+import { inspect } from "node:util";
 import type { LeaseLost } from "./errors.js";
+import { invalid } from "./invalid.js";
 
 /** Bytes; text stands for its UTF-8. */
 export type Bytes = Uint8Array | string;
 
 /** What becomes of a claim whose holder fell silent: the next one gets the work, or is told that it is uncertain. */
 export type OnLeaseOver = "takeOver" | "markUncertain";
+
+/** Any accepted spelling of an {@link OnLeaseOver} policy. */
+export type LeaseOverPolicyName = OnLeaseOver | "take_over" | "take-over" | "mark_uncertain" | "mark-uncertain";
+
+/**
+ * Parses a policy name in camelCase, snake_case or kebab-case, ignoring letter case.
+ *
+ * @throws ClaimlockError of kind `INVALID` for any other value, including `undefined`.
+ */
+export function leaseOverPolicy(value: unknown): OnLeaseOver {
+  const name = typeof value === "string" ? value : "";
+  if (/^take[-_]?over$/i.test(name)) {
+    return "takeOver";
+  }
+  if (/^mark[-_]?uncertain$/i.test(name)) {
+    return "markUncertain";
+  }
+  throw invalid("onLeaseOver", `unknown policy ${inspect(value)}; expected 'takeOver' or 'markUncertain'`);
+}
 
 /** Whether the work of an abandoned claim may have changed anything. */
 export type Effect = "none" | "unknown";
@@ -53,7 +74,7 @@ export interface ClaimRequest extends AskOptions {
   /** How long the key is remembered, in milliseconds; 24 h unless set. */
   retention?: number | undefined;
   /** What becomes of the claim if its lease ends before it is completed; `takeOver` unless set. */
-  onLeaseOver?: OnLeaseOver | undefined;
+  onLeaseOver?: LeaseOverPolicyName | undefined;
 }
 
 /** The same, with how its result is kept. */

@@ -1,6 +1,6 @@
 import { create } from "@bufbuild/protobuf";
 import { type Timestamp, timestampDate } from "@bufbuild/protobuf/wkt";
-import { ClaimlockError, type LockHolder } from "./errors.js";
+import type { LockHolder } from "./errors.js";
 import {
   LeaseOverPolicy,
   LockMode,
@@ -12,7 +12,8 @@ import {
   type StoredResponse as WireResponse,
   StoredResponseSchema as WireResponseSchema,
 } from "./gen/claimlock/v1/coordination_pb.js";
-import { type Bytes, type ClaimRequest, type LockOptions, StoredResponse } from "./request.js";
+import { invalid } from "./invalid.js";
+import { type Bytes, type ClaimRequest, type LockOptions, leaseOverPolicy, StoredResponse } from "./request.js";
 import { fromWire, toWire } from "./time.js";
 
 const POLICIES = { takeOver: LeaseOverPolicy.TAKE_OVER, markUncertain: LeaseOverPolicy.MARK_UNCERTAIN } as const;
@@ -30,7 +31,7 @@ export function claimRequest(request: ClaimRequest, tenant: string, token: strin
     holder: request.holder ?? "",
     lease: toWire(request.lease, "lease"),
     retention: toWire(request.retention, "retention"),
-    onLeaseOver: request.onLeaseOver && oneOf(POLICIES, request.onLeaseOver, "onLeaseOver"),
+    onLeaseOver: request.onLeaseOver == null ? undefined : POLICIES[leaseOverPolicy(request.onLeaseOver)],
   });
 }
 
@@ -112,12 +113,4 @@ function oneOf<Names extends Record<string, number>>(names: Names, name: keyof N
     throw invalid(field, `${JSON.stringify(name)} is none of ${Object.keys(names).join(", ")}`);
   }
   return number;
-}
-
-function invalid(field: string, description: string): ClaimlockError {
-  return new ClaimlockError("INVALID", `${field}: ${description}`, {
-    reason: "INVALID_FIELD",
-    fields: [{ field, description }],
-    nothingHappened: true,
-  });
 }

@@ -28,7 +28,7 @@ from .client import Claim, Claimlock, HeldLock
 from .errors import ClaimlockError, InFlight, LeaseLost, LockHeld, Mismatch, NoEffect, Uncertain
 from .functions import Text, _Call, default_client
 from .http.port import complete_later
-from .request import Duration, Effect, LockMode, LockRequest, OnLeaseOver, Request, Response
+from .request import Duration, Effect, LeaseOverPolicy, LockMode, LockRequest, OnLeaseOver, Request, Response
 
 __all__ = ["Postponed", "Skipped", "current_claim", "current_lock", "idempotent_task", "locked_task"]
 
@@ -61,7 +61,7 @@ def current_lock() -> HeldLock | None:
 
 def idempotent_task(
     *,
-    on_lease_over: OnLeaseOver | Literal["take_over", "mark_uncertain"],
+    on_lease_over: LeaseOverPolicy,
     key: Text | None = None,
     scope: Text | None = None,
     fingerprint: Callable[..., Any] | None = None,
@@ -98,7 +98,7 @@ def idempotent_task(
     effect NONE where it raised ``NoEffect``, or ``self.retry(exc=NoEffect(...))``; else UNKNOWN. A retry of Celery's,
     by ``self.retry`` or ``autoretry_for``, is the next attempt at the same claim.
     """
-    policy = OnLeaseOver(on_lease_over.upper())
+    policy = OnLeaseOver(on_lease_over)
     if (store_as is None) != (restore is None):
         raise ValueError("store_as and restore go together: what is stored must be made a result again")
 

@@ -20,7 +20,7 @@ from ._core.client import Core
 from ._core.once import to_json_of
 from .aio import AsyncClaimlock
 from .client import Claimlock
-from .request import Duration, LockMode, LockRequest, OnLeaseOver, Request
+from .request import Duration, LeaseOverPolicy, LockMode, LockRequest, OnLeaseOver, Request
 from .settings import Settings
 
 __all__ = ["default_async_client", "default_client", "idempotent", "locked"]
@@ -80,7 +80,7 @@ def idempotent(
     retention: Duration | None = None,
     response_retention: Duration | None = None,
     wait: Duration = 0.0,
-    on_lease_over: OnLeaseOver = OnLeaseOver.TAKE_OVER,
+    on_lease_over: LeaseOverPolicy = OnLeaseOver.TAKE_OVER,
     holder: str | None = None,
     store_as: Callable[[Any], object] | None = None,
     restore: Callable[[Any], Any] | None = None,
@@ -105,6 +105,7 @@ def idempotent(
     Raises:
         TypeError: the function is a generator, or has no argument of a name that is used.
     """
+    policy = OnLeaseOver(on_lease_over)
 
     def decorate(function: Callable[P, R]) -> Callable[P, R]:
         call = _Call(function, claim_as)
@@ -128,7 +129,7 @@ def idempotent(
                 retention=retention,
                 response_retention=response_retention,
                 wait=wait,
-                on_lease_over=on_lease_over,
+                on_lease_over=policy,
                 holder=holder,
             )
 

@@ -6,9 +6,9 @@ import enum
 from collections.abc import Sequence
 from dataclasses import KW_ONLY, dataclass
 from datetime import timedelta
-from typing import TypeAlias
+from typing import Literal, TypeAlias
 
-__all__ = ["Duration", "Effect", "LockMode", "LockRequest", "OnLeaseOver", "Request", "Response"]
+__all__ = ["Duration", "Effect", "LeaseOverPolicy", "LockMode", "LockRequest", "OnLeaseOver", "Request", "Response"]
 
 Duration: TypeAlias = float | timedelta
 """Seconds, or a timedelta."""
@@ -22,6 +22,23 @@ class OnLeaseOver(str, enum.Enum):
     MARK_UNCERTAIN = "MARK_UNCERTAIN"
     """The next claim is told that it is uncertain, until somebody resolves it: for work, such as moving money, that
     must never be repeated on a guess."""
+
+    @classmethod
+    def _missing_(cls, value: object) -> OnLeaseOver:
+        """Accepts the snake_case, camelCase and kebab-case spellings."""
+        name = value.upper().replace("-", "_") if isinstance(value, str) else None
+        for policy in cls:
+            if name in (policy.value, policy.value.replace("_", "")):
+                return policy
+        raise ValueError(f"unknown on_lease_over policy {value!r}; expected 'take_over' or 'mark_uncertain'")
+
+
+LeaseOverPolicy: TypeAlias = (
+    OnLeaseOver
+    | Literal["take_over", "takeOver", "take-over", "TAKE_OVER"]
+    | Literal["mark_uncertain", "markUncertain", "mark-uncertain", "MARK_UNCERTAIN"]
+)
+"""An :class:`OnLeaseOver` member or its name."""
 
 
 class Effect(str, enum.Enum):
@@ -78,7 +95,7 @@ class Request:
     """How long the result itself is kept, where that is less than the key. As long as the key unless set."""
     wait: Duration = 0.0
     """How long to wait for a claim in flight to end. No wait unless set."""
-    on_lease_over: OnLeaseOver = OnLeaseOver.TAKE_OVER
+    on_lease_over: LeaseOverPolicy = OnLeaseOver.TAKE_OVER
     """What becomes of the claim if its lease ends before it is completed."""
     end_on_close: bool = False
     """Whether the claim's lease ends with the connection to the service, where that breaks before the claim is
@@ -86,6 +103,9 @@ class Request:
     on."""
     tenant: str = ""
     """The client's own unless set."""
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "on_lease_over", OnLeaseOver(self.on_lease_over))
 
 
 @dataclass(frozen=True)
