@@ -20,6 +20,7 @@ workspace := --locked --workspace --all-features
 nextest := scripts/nextest.sh
 full := --cargo-profile $(PROFILE)
 buf := clients/typescript/node_modules/.bin/buf
+pytest := clients/python/.venv/bin/python -m pytest
 stores := test-redis-7 test-redis-8 test-valkey
 # Where install-needs.sh puts the tools that do not come from apt-get.
 export TOOLS_DIR ?= $(HOME)/.local/share/claimlock-tools
@@ -29,10 +30,11 @@ export PATH := $(TOOLS_DIR)/node/bin:$(PATH):$(HOME)/.cargo/bin
 # One step at a time: nextest owns the concurrency budget.
 .NOTPARALLEL:
 .PHONY: help run check test test-full unit test-stress test-matrix test-examples $(stores) test-upgrade test-disk-full \
+	test-install test-install-clients test-install-rust \
 	compat-fixtures test-needs clients lint fmt layers rules proto-lint client-lint deny clippy doc fuzz generate docker clean
 
 help: ## List the targets.
-	@awk -F ':.*## ' '/^[a-z0-9 -]+:.*## / { printf "  %-16s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
+	@awk -F ':.*## ' '/^[a-z0-9 -]+:.*## / { printf "  %-20s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
 
 run: ## Build and serve on an embedded Redis. ARGS go to `claimlock serve`.
 	@$(needs) build server
@@ -50,7 +52,7 @@ test: test-needs lint deny ## The CI gate: `check`, then the server, the clients
 	cargo test $(workspace) --doc
 
 test-full: ## Everything that `test` leaves out. Continues after a failed part.
-	$(MAKE) --keep-going test-stress test-matrix test-examples $(stores) test-upgrade test-disk-full doc
+	$(MAKE) --keep-going test-stress test-matrix test-examples test-install $(stores) test-upgrade test-disk-full doc
 
 unit: test-needs clients ## Run the tests of any tier whose names contain TEST.
 	$(nextest) default $(if $(TEST),--ignore-default-filter $(TEST))
@@ -66,6 +68,18 @@ test-examples: test-needs clients ## Run the examples and check their results.
 	@$(needs) c++
 	cargo test $(workspace) --profile $(PROFILE) --no-run
 	CLAIMLOCK_BIN=$(CURDIR)/target/$(PROFILE:dev=debug)/claimlock scripts/check-examples.sh
+
+test-install: test-install-clients test-install-rust ## Install every package outside the checkout and make a first claim.
+
+test-install-clients: test-needs clients ## The npm and Python packages.
+	cargo test $(workspace) --profile $(PROFILE) --no-run
+	CI=true CLAIMLOCK_BIN=$(CURDIR)/target/$(PROFILE:dev=debug)/claimlock \
+		$(pytest) tests/install --ignore tests/install/test_rust.py -k '$(TEST)'
+
+test-install-rust: ## The server and the Rust client.
+	@$(needs) build redis-server python
+	@scripts/python-needs.sh
+	CARGO_TARGET_DIR=$(CURDIR)/target/install $(pytest) tests/install/test_rust.py -k '$(TEST)'
 
 test-redis-7 test-redis-8 test-valkey: test-%: test-needs ## The server's tests on Redis 7.0, Redis 8 or Valkey 9.
 	@$(needs) $*
@@ -126,7 +140,7 @@ client-lint: clients ## Lint the TypeScript and Python clients, and check their 
 	scripts/generate-clients.sh typescript --check
 	scripts/generate-clients.sh python --check
 	cd clients/typescript && npm run --silent lint
-	cd clients/python && .venv/bin/ruff check . && .venv/bin/ruff format --check . && .venv/bin/mypy
+	cd clients/python && .venv/bin/ruff check . ../../tests/install && .venv/bin/ruff format --check . ../../tests/install && .venv/bin/mypy
 
 clippy: ## Lint the Rust code.
 	@$(needs) build clippy

@@ -1,0 +1,61 @@
+"""The server and the Rust client. All builds are debug builds in ``CARGO_TARGET_DIR``, which `make` sets."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+from claimlock.testing import start_claimlock
+from support import HERE, LICENSE, run
+
+CRATES = ["claimlock-client", "claimlock"]
+
+
+@pytest.fixture(scope="module")
+def crates(repository: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A directory with both crates, packaged and unpacked."""
+    directory = tmp_path_factory.mktemp("crates")
+    # Verification would repeat the builds below.
+    run(repository, "cargo package --locked --no-verify -p claimlock-client -p claimlock --target-dir", directory)
+    for name in CRATES:
+        (archive,) = directory.glob(f"package/{name}-[0-9]*.crate")
+        (directory / name).mkdir()
+        # -m: with the archive's fixed timestamps, Cargo could reuse the build of an earlier run.
+        run(directory / name, "tar --strip-components=1 -xmf", archive)
+    return directory
+
+
+@pytest.mark.parametrize("name", CRATES)
+def test_the_crate_ships_the_licence(crates: Path, name: str) -> None:
+    assert (crates / name / "LICENSE").read_text() == LICENSE
+
+
+@pytest.mark.parametrize("source", ["crate", "git"])
+def test_the_server_and_client_make_a_first_claim(source: str, repository: Path, crates: Path, tmp_path: Path) -> None:
+    install = "cargo install --debug --locked --root ."
+    if source == "crate":
+        dependency = f'path = "{crates / "claimlock-client"}"'
+        patch = f"--config=patch.crates-io.claimlock-client.{dependency}"
+        # The packaged lock file expects the client in a registry.
+        run(crates / "claimlock", "cargo update --workspace", patch)
+        run(tmp_path, install, patch, "--path", crates / "claimlock")
+    else:
+        dependency = f'git = "{repository.as_uri()}"'
+        run(tmp_path, install, "--git", repository.as_uri(), "claimlock")
+
+    (tmp_path / "Cargo.toml").write_text(f"""
+        package = {{ name = "first-claim", edition = "2024" }}
+        bin = [{{ name = "first-claim", path = "first_claim.rs" }}]
+        profile.dev.debug = false
+
+        [dependencies]
+        claimlock-client = {{ {dependency} }}
+        tokio = {{ version = "1", features = ["macros", "rt"] }}
+    """)
+    shutil.copy(HERE / "first_claim.rs", tmp_path)
+    shutil.copy(repository / "Cargo.lock", tmp_path)
+
+    with start_claimlock(tmp_path / "bin/claimlock") as server:
+        for replayed in ["false", "true"]:
+            run(tmp_path, "bin/claimlock once job -- sh -c", "echo ran >> runs", CLAIMLOCK_ENDPOINT=server.endpoint)
+            assert (tmp_path / "runs").read_text() == "ran\n"
+            assert run(tmp_path, "cargo run --", server.endpoint).strip() == replayed
