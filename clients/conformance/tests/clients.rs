@@ -25,7 +25,7 @@ enum Gate {
     Smoke,
 }
 
-const SMOKE_FILES: [&str; 3] = ["every_call", "first_and_replay", "users"];
+const SMOKE_FILES: [&str; 4] = ["every_call", "first_and_replay", "users", "valid_retries"];
 
 /// Suite, client, coverage and command. Each `calls` client also has a smoke run over Pipeline.
 #[rustfmt::skip]
@@ -35,11 +35,14 @@ const MATRIX: &[(&str, &str, Gate, &[&str])] = &[
     ("calls", "python-async", Gate::Full, &[PYTHON, "python/conformance/driver.py", "--mode", "async"]),
     ("calls", "python-sync", Gate::Smoke, &[PYTHON, "python/conformance/driver.py", "--mode", "sync"]),
     ("http", "express", Gate::Full, &["node", "typescript/dist/conformance/orders-express.js"]),
+    ("http", "express4", Gate::Smoke, &["node", "typescript/dist/conformance/orders-express.js", "--express4"]),
+    ("http", "hono", Gate::Smoke, &["node", "typescript/dist/conformance/orders-hono.js"]),
     ("http", "fastify", Gate::Smoke, &["node", "typescript/dist/conformance/orders-fastify.js"]),
     ("http", "nest", Gate::Smoke, &["node", "typescript/dist/conformance/orders-nest.js"]),
     ("http", "fastapi", Gate::Full, &[PYTHON, "python/conformance/orders_fastapi.py"]),
     ("http", "django", Gate::Smoke, &[PYTHON, "python/conformance/orders_django.py"]),
     ("http", "django-asgi", Gate::Smoke, &[PYTHON, "python/conformance/orders_django.py", "--asgi"]),
+    ("http", "flask", Gate::Smoke, &[PYTHON, "python/conformance/orders_flask.py"]),
 ];
 
 fn main() -> ExitCode {

@@ -48,3 +48,13 @@
     - until: { claim: { state: uncertain } }
     - send: { to: /orders/uncertain, expect: { problem: uncertain } }
     - check: { runs: { k: 0 } }
+
+- case: the stricter policy of nested middleware applies to a failure and to a crash
+  alone: true
+  steps:
+    - send: { to: /orders/nested, key: failed, do: throw, expect: { status: 500 } }
+    - send: { to: /orders/nested, key: failed, expect: { problem: uncertain } }
+    - send: { to: /orders/nested, as: first, do: "gate=g-${id}", background: true }
+    - until: { runs: { k: 1, failed: 1 } }
+    - orders: kill
+    - until: { claim: { state: uncertain } }

@@ -142,3 +142,10 @@
     - send: { keys: ['m-${id};p=1'], expect: { problem: key-malformed } }
     - check: { runs: { m: 0, 'm-${id};p=1': 0 } }
     - check: { claim: { key: m, state: absent } }
+
+- case: an application shapes the body of a problem
+  steps:
+    - send: { to: /orders/shaped, keys: [], expect: { status: 400, json: { error: { code: key-missing } } } }
+    - claim: { operation: POST /orders/shaped, expect: claimed }
+    - send: { to: /orders/shaped, expect: { status: 409, json: { error: { code: in-flight } }, headers: { Retry-After: any } } }
+    - send: { to: /orders/shaped, json: { item: coffee }, expect: { status: 422, json: { error: { code: mismatch } } } }

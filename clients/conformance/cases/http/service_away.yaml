@@ -35,6 +35,21 @@
     - network: pass
     - until: { send: { to: /orders/open, key: after, expect: { status: 201, headers: { X-Attempt: any } } } }
 
+- case: failing open waits for an unreachable server only once
+  alone: true
+  call_timeout: 3s
+  steps:
+    - until: { send: { key: warm, expect: { status: 201 } } }
+    - network: black_hole
+    - send: { to: /orders/open, key: first, expect: { fresh: 201, headers: { X-Attempt: none } } }
+    - each:
+        expect: { fresh: 201, headers: { X-Attempt: none }, within: 2s }
+        requests: [{ to: /orders/open, key: a }, { to: /orders/open, key: b }, { to: /orders/open, key: c }]
+    - send: { expect: { problem: unavailable } }
+    - check: { runs: { k: 0 } }
+    - network: pass
+    - until: { send: { to: /orders/open, key: after, expect: { status: 201, replayed: true } } }
+
 - case: a route that fails open is protected while the service is there
   steps:
     - send: { to: /orders/open, as: first, expect: { fresh: 201, headers: { X-Attempt: "1" } } }

@@ -27,3 +27,42 @@
   steps:
     - send: { user: "${long:300}", expect: { problem: misconfigured } }
     - check: { runs: { k: 0 } }
+
+- case: a stringified null or object is not a scope
+  steps:
+    - each:
+        expect: { problem: misconfigured }
+        requests:
+          - { user: None }
+          - { user: "null" }
+          - { user: undefined }
+          - { user: "NaN" }
+          - { user: <nil> }
+          - { user: AnonymousUser }
+          - { user: "[object Object]" }
+          - { user: "user:[object Promise]" }
+          - { user: "<shop.User object at 0x7f3a5c0d1e50>" }
+          - { user: undefined, to: /orders/open }
+    - check: { runs: { k: 0 } }
+
+- case: ordinary user ids are scopes
+  steps:
+    - each:
+        expect: { fresh: 201 }
+        and_again: true
+        requests: [{ user: "42" }, { user: "0" }, { user: "auth0|5f7c" }, { user: nullman }, { user: jörg }, { user: jürg }]
+    - check: { runs: { k: 6 }, claim: { user: "42", state: completed } }
+
+- case: a user cannot choose a name that equals another user's hashed scope
+  steps:
+    - send: { user: "utf8-sha256:00", expect: { fresh: 201 } }
+    - check: { claim: { user: "utf8-sha256:${sha256:utf8-sha256:00}", state: completed } }
+
+- case: authentication runs before the claim and before a replay
+  steps:
+    - send: { to: /orders/private, expect: { status: 401, not_ours: true } }
+    - send: { to: /orders/private, user: anonymous, as: first, expect: { fresh: 201 } }
+    - send: { to: /orders/private, expect: { status: 401, not_ours: true } }
+    - send: { to: /orders/private, user: bert, expect: { fresh: 201, other_order_than: first } }
+    - send: { to: /orders/private, user: anonymous, expect: { replay: first } }
+    - check: { runs: { k: 2 } }

@@ -55,6 +55,8 @@ pub(super) struct Send {
     pub(super) keys: Option<Vec<String>>,
     /// `X-Do`.
     pub(super) r#do: Option<String>,
+    pub(super) headers: BTreeMap<String, String>,
+    pub(super) form: Option<Form>,
     pub(super) json: Option<Value>,
     pub(super) text: Option<String>,
     pub(super) r#type: Option<String>,
@@ -87,6 +89,8 @@ impl Default for Send {
             key: "k".to_owned(),
             keys: None,
             r#do: None,
+            headers: BTreeMap::new(),
+            form: None,
             json: None,
             text: None,
             r#type: None,
@@ -103,6 +107,26 @@ impl Default for Send {
             expect: None,
         }
     }
+}
+
+/// A `multipart/form-data` body.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Form {
+    pub(super) boundary: String,
+    pub(super) parts: Vec<Part>,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Part {
+    pub(super) name: String,
+    pub(super) filename: Option<String>,
+    pub(super) r#type: Option<String>,
+    pub(super) text: String,
+    /// The number of binary bytes that precede the text.
+    #[serde(default)]
+    pub(super) fill: usize,
 }
 
 /// What a response must be.
@@ -312,9 +336,13 @@ pub(super) struct DirectClaim {
     pub(super) text: Option<String>,
     pub(super) fill: Option<usize>,
     pub(super) json_fill: Option<usize>,
+    pub(super) form: Option<Form>,
     /// By the SHA-256 of the body alone.
     #[serde(default)]
     pub(super) digest: bool,
+    /// By the form's content fingerprint instead of its bytes.
+    #[serde(default)]
+    pub(super) by_parts: bool,
     pub(super) lease: Option<Length>,
     pub(super) on_lease_over: Option<Policy>,
     pub(super) r#as: Option<String>,

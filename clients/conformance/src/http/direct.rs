@@ -35,7 +35,9 @@ pub(super) struct Claimed {
 pub(super) async fn claim(client: &Client, asked: &DirectClaim, names: Names) -> Result<Claimed> {
     let content = asked.content(names)?;
     let is_json = content.is_json();
-    let fingerprint = if asked.digest {
+    let fingerprint = if let Some(form) = asked.form.as_ref().filter(|_| asked.by_parts) {
+        Fingerprint::Fingerprint(form.fingerprint().into())
+    } else if asked.digest {
         Fingerprint::Fingerprint(Sha256::digest(&content.bytes).to_vec().into())
     } else if is_json {
         Fingerprint::JsonBody(content.bytes.into())

@@ -1,10 +1,11 @@
 //! From what a case says to the bytes of a request.
 
-use super::case::{DirectClaim, Send};
+use super::case::{DirectClaim, Form, Send};
 use super::text::Names;
 use super::wire::Request;
 use crate::failed::Result;
 use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
 use std::net::SocketAddr;
 
 /// A body and its type.
@@ -24,6 +25,7 @@ const BYTES: &str = "application/octet-stream";
 
 /// What can be said of a body.
 struct Said<'a> {
+    form: Option<&'a Form>,
     json: Option<&'a Value>,
     text: Option<&'a str>,
     fill: Option<usize>,
@@ -33,6 +35,9 @@ struct Said<'a> {
 impl Said<'_> {
     fn content(&self, names: Names) -> Result<Content> {
         let (bytes, media_type) = match self {
+            Self {
+                form: Some(form), ..
+            } => return Ok(form.content()),
             Self {
                 fill: Some(length), ..
             } => (pattern(*length), BYTES),
@@ -55,6 +60,51 @@ impl Said<'_> {
     }
 }
 
+impl Form {
+    fn content(&self) -> Content {
+        let boundary = &self.boundary;
+        let mut bytes = Vec::new();
+        for part in &self.parts {
+            let name = &part.name;
+            let mut head =
+                format!("--{boundary}\r\nContent-Disposition: form-data; name=\"{name}\"");
+            if let Some(filename) = &part.filename {
+                head += &format!("; filename=\"{filename}\"");
+            }
+            if let Some(media_type) = &part.r#type {
+                head += &format!("\r\nContent-Type: {media_type}");
+            }
+            bytes.extend(format!("{head}\r\n\r\n").bytes());
+            bytes.extend(pattern(part.fill));
+            bytes.extend(format!("{}\r\n", part.text).bytes());
+        }
+        bytes.extend(format!("--{boundary}--\r\n").bytes());
+        Content {
+            bytes,
+            media_type: Some(format!("multipart/form-data; boundary={boundary}")),
+        }
+    }
+
+    /// The content fingerprint that orders.md specifies.
+    pub(super) fn fingerprint(&self) -> Vec<u8> {
+        let mut parts: Vec<_> = self.parts.iter().collect();
+        parts.sort_by_key(|part| Sha256::digest(&part.name));
+        let mut digest = Sha256::new_with_prefix("multipart/form-data");
+        for part in parts {
+            let (filename, media_type) = match &part.filename {
+                Some(filename) => (&**filename, part.r#type.as_deref().unwrap_or("text/plain")),
+                None => ("", ""),
+            };
+            for text in [&part.name, filename, media_type] {
+                digest.update(Sha256::digest(text));
+            }
+            let content = [&pattern(part.fill), part.text.as_bytes()].concat();
+            digest.update(Sha256::digest(content));
+        }
+        digest.finalize().to_vec()
+    }
+}
+
 /// Byte i is i mod 251: no two neighbouring pieces of a power of two are alike.
 pub(super) fn pattern(length: usize) -> Vec<u8> {
     (0..251).cycle().take(length).collect()
@@ -69,6 +119,7 @@ fn json_of(length: usize) -> Vec<u8> {
 impl DirectClaim {
     pub(super) fn content(&self, names: Names) -> Result<Content> {
         let said = Said {
+            form: self.form.as_ref(),
             json: self.json.as_ref(),
             text: self.text.as_deref(),
             fill: self.fill,
@@ -88,6 +139,7 @@ impl Send {
             });
         }
         let said = Said {
+            form: self.form.as_ref(),
             json: self.json.as_ref(),
             text: self.text.as_deref(),
             fill: self.fill,
@@ -126,6 +178,9 @@ impl Send {
         }
         if let Some(r#do) = &self.r#do {
             lines.push(format!("X-Do: {}", names.fill(r#do)?));
+        }
+        for (name, value) in &self.headers {
+            lines.push(format!("{name}: {value}"));
         }
         if let Some(media_type) = &content.media_type {
             lines.push(format!("Content-Type: {media_type}"));

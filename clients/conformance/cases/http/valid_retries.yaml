@@ -1,0 +1,95 @@
+# A retry may differ from the first request in its credentials, its multipart boundary and the encodings that it accepts.
+
+- case: a request refused before the work leaves the key free under both policies
+  steps:
+    - each:
+        requests:
+          - { do: refuse=401, expect: { status: 401, not_ours: true } }
+          - { do: refuse=429, expect: { status: 429, not_ours: true } }
+          - { do: refuse=307, expect: { status: 307, not_ours: true } }
+          - { do: refuse=308, expect: { status: 308, not_ours: true } }
+          - { to: /orders/uncertain, do: refuse=401, expect: { status: 401, not_ours: true } }
+          - { to: /orders/uncertain, do: refuse=429, expect: { status: 429, not_ours: true } }
+          - { to: /orders/uncertain, do: refuse=307, expect: { status: 307, not_ours: true } }
+          - { to: /orders/uncertain, do: refuse=308, expect: { status: 308, not_ours: true } }
+    - send: { as: first, expect: { fresh: 201, headers: { X-Taken-Over: "false" } } }
+    - send: { expect: { replay: first } }
+
+- case: a refusal after a checkpoint or a downstream key does not free the key
+  steps:
+    - each:
+        expect: { status: 401 }
+        and_again: true
+        requests: [{ key: a, do: checkpoint;refuse=401 }, { key: b, do: status=401 }]
+    - send: { to: /orders/uncertain, key: c, do: checkpoint;refuse=429, expect: { status: 429 } }
+    - send: { to: /orders/uncertain, key: c, expect: { problem: uncertain } }
+    - send: { to: /orders/uncertain, key: d, do: status=429, expect: { status: 429 } }
+    - send: { to: /orders/uncertain, key: d, expect: { problem: uncertain } }
+    - check: { runs: { a: 1, b: 1, c: 1, d: 1 } }
+
+- case: a refusal does not hide the possible effect of an earlier attempt
+  steps:
+    - send: { do: throw, expect: { status: 500 } }
+    - send: { do: refuse=401, expect: { status: 401 } }
+    - send: { expect: { fresh: 201, headers: { X-Taken-Over: "true" } } }
+
+- case: an explicit status setting applies to refusals
+  steps:
+    - send: { to: /orders/keep-errors, do: refuse=401, as: first, expect: { status: 401 } }
+    - send: { to: /orders/keep-errors, expect: { replay: first } }
+    - send: { to: /orders/drop-4xx, key: dropped, do: refuse=401, expect: { status: 401 } }
+    - send: { to: /orders/drop-4xx, key: dropped, expect: { fresh: 201, headers: { X-Taken-Over: "true" } } }
+
+- case: a form is compared by its content
+  steps:
+    - send:
+        form: &upload
+          boundary: first
+          parts:
+            - &note { name: note, text: grüße }
+            - &scan { name: scan, filename: ä.pdf, type: application/pdf, fill: 300000, text: a }
+        as: first
+        expect: { fresh: 201 }
+    - send: { form: { boundary: second, parts: [*note, *scan] }, chunked: 4093, expect: { replay: first } }
+    - send: { form: { boundary: third, parts: [*scan, *note] }, expect: { replay: first } }
+    - claim: { form: *upload, by_parts: true, expect: replay }
+    - each:
+        expect: { problem: mismatch }
+        requests:
+          - form: { boundary: first, parts: [*note] }
+          - form: { boundary: first, parts: [*note, *scan, *note] }
+          - form: { boundary: first, parts: [{ name: note, text: other }, *scan] }
+          - form: { boundary: first, parts: [*note, { name: scan, filename: ä.pdf, type: application/pdf, fill: 300000, text: b }] }
+          - form: { boundary: first, parts: [*note, { name: scan, filename: b.pdf, type: application/pdf, fill: 300000, text: a }] }
+          - form: { boundary: first, parts: [*note, { name: scan, filename: ä.pdf, type: image/png, fill: 300000, text: a }] }
+    - check: { runs: { k: 1 } }
+
+- case: the order of a repeated form field matters
+  steps:
+    - send: { form: { boundary: b, parts: [{ name: via, text: a }, { name: via, text: b }] }, expect: { fresh: 201 } }
+    - send: { form: { boundary: b, parts: [{ name: via, text: b }, { name: via, text: a }] }, expect: { problem: mismatch } }
+
+- case: a form stored under its 0.1.0 fingerprint replays
+  steps:
+    - claim: { form: &small { boundary: b, parts: [*note] }, as: small, expect: claimed }
+    - send: { form: *small, expect: { problem: in-flight } }
+    - complete: { of: small, status: 201, text: small }
+    - send: { form: *small, expect: { replayed: true, text: small } }
+    - claim: { key: large, form: *upload, digest: true, as: large, expect: claimed }
+    - complete: { of: large, status: 201, text: large }
+    - send: { key: large, form: *upload, expect: { replayed: true, text: large } }
+    - check: { runs: { k: 0, large: 0 } }
+
+- case: a compressed response is replayed in an encoding that the retry accepts
+  steps:
+    - send: { do: gzip, headers: { Accept-Encoding: gzip }, as: first, expect: { fresh: 201, headers: { Content-Encoding: gzip } } }
+    - each:
+        expect: { replay: first }
+        requests: [{ headers: { Accept-Encoding: "br, GZIP;q=0.5" } }, { headers: { Accept-Encoding: "*" } }]
+    - each:
+        expect:
+          replayed: true
+          headers: { Content-Encoding: none }
+          json: { order: "${order}", item: tea, amount: 3, by: anonymous }
+        requests: [{ headers: { Accept-Encoding: identity } }, { headers: { Accept-Encoding: "gzip;q=0, *" } }, {}]
+    - check: { runs: { k: 1 } }
