@@ -1,14 +1,15 @@
 //! `claimlock lock`.
 
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use claimlock_client::proto::LockHeld;
 use claimlock_client::{Acquisition, Client, HeldLock, Lock, Loss, Mode};
 use clap::{ArgMatches, Args, ValueEnum};
 
 use super::ask::{self, Ask};
-use super::command::{self, CommandLine, Ended, OutputGoes, Running};
+use super::command::{self, CommandLine, Ended, OutputGoes};
+use super::job::{self, Job, KILL_MARGIN, OnExpiry, Outcome, Terms};
 use super::output::{note, printable};
 use super::progress::Progress;
 use super::signals::{Signals, TOLD_TO_END};
@@ -33,10 +34,10 @@ Examples:
     claimlock lock transcode --shared --max-holders 3 --wait 1h -- \\
       transcode film.mkv
 
-The command finds CLAIMLOCK_RESOURCE, CLAIMLOCK_FENCING_TOKEN and CLAIMLOCK_TOKEN in its environment. When the lock \
-is lost it gets SIGTERM, and SIGKILL --kill-after later; so that nobody else gets in before that, the lock stays \
-taken for --lock-delay after its lease ended. Only a check of the fencing token at the resource itself protects \
-against a command that was paused for longer.
+The command finds CLAIMLOCK_RESOURCE, CLAIMLOCK_FENCING_TOKEN and CLAIMLOCK_TOKEN in its environment. If the lock is \
+lost or this program is killed, every process of the job gets SIGTERM, then SIGKILL after --kill-after or before the \
+lease and --lock-delay have passed, whichever comes first. Check the fencing token at the resource to protect against \
+a paused machine or a forced release.
 
 ",
     exit::codes!(
@@ -114,7 +115,7 @@ pub(super) struct LockCommand {
     #[arg(short = 'E', long, value_name = "CODE", default_value_t = exit::HELD)]
     conflict_exit_code: u8,
 
-    /// How long the command has between SIGTERM and SIGKILL when the lock is lost
+    /// The longest time between SIGTERM and SIGKILL when the job has to be stopped
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = any_duration)]
     kill_after: Duration,
 
@@ -130,13 +131,14 @@ const LONGEST_LOCK_DELAY: Duration = Duration::from_secs(60);
 impl LockCommand {
     pub(super) async fn run(self, matches: &ArgMatches) -> Result<ExitCode, Error> {
         // Another node may have it, and would find the lock taken for --hold-at-least.
-        if let Some(ended) = self.command.missing() {
+        if let Some(ended) = self.command.not_runnable() {
             note(ended.told_of(&self.command));
             return Ok(command::code(&ended));
         }
         let client = self.ask.client(matches)?;
         // From now on, as one that came between the lock and the command would leave the lock behind.
         let mut signals = Signals::listen().map_err(Error::Signals)?;
+        job::reap_children().map_err(Error::Signals)?;
         let code = tokio::select! {
             acquisition = self.acquire(&client) => match acquisition {
                 Ok(Acquisition::Acquired(held)) => self.run_under(held, &mut signals).await,
@@ -154,9 +156,8 @@ impl LockCommand {
         code
     }
 
-    async fn acquire(&self, client: &Client) -> Result<Acquisition, Error> {
-        let holder = self.holder.clone();
-        let lock_delay = self.lock_delay.unwrap_or_else(|| {
+    fn lock_delay(&self) -> Duration {
+        self.lock_delay.unwrap_or_else(|| {
             let known_after = if self.end_on_close {
                 LOSS_IS_KNOWN_AFTER
             } else {
@@ -164,7 +165,30 @@ impl LockCommand {
             };
             let delay = self.kill_after.saturating_add(known_after);
             delay.min(LONGEST_LOCK_DELAY)
-        });
+        })
+    }
+
+    async fn run_job(&self, job: &mut Job, held: &HeldLock, signals: &mut Signals) -> Outcome {
+        let lock_delay = self.lock_delay();
+        let (mut kill_after, mut horizon) = (self.kill_after, self.lease);
+        if self.end_on_close {
+            // The lock delay starts when this process dies or stops answering pings, however much of the lease is left.
+            kill_after =
+                kill_after.min(lock_delay.saturating_sub(LOSS_IS_KNOWN_AFTER + KILL_MARGIN));
+            horizon = LOSS_IS_KNOWN_AFTER;
+        }
+        let terms = Terms {
+            lease: self.lease,
+            kill_after,
+            on_expiry: OnExpiry::Terminate { lock_delay },
+        };
+        let expiry = || held.valid_until().min(Instant::now() + horizon);
+        job.run(signals, terms, expiry, held.lost()).await
+    }
+
+    async fn acquire(&self, client: &Client) -> Result<Acquisition, Error> {
+        let holder = self.holder.clone();
+        let lock_delay = self.lock_delay();
         let mut lock = Lock::new(&self.name)
             .holder(holder.unwrap_or_else(ask::default_holder))
             .lease(self.lease)
@@ -195,13 +219,12 @@ impl LockCommand {
             ("CLAIMLOCK_FENCING_TOKEN", held.fencing_token().to_string()),
             ("CLAIMLOCK_TOKEN", held.token().to_owned()),
         ];
-        let started = Running::start(&self.command, &variables, OutputGoes::Through);
+        let started = Job::start(&self.command, &variables, OutputGoes::Through);
         let (ended, loss) = match started {
-            Ok(mut running) => {
-                let lost = held.lost();
-                let (ended, loss) = running.supervise(signals, lost, self.kill_after).await;
-                if let Some(loss) = loss.as_ref().filter(|_| running.may_leave_something()) {
-                    // A release would end the delay that gives what is left the time to end.
+            Ok(mut job) => {
+                let Outcome { ended, loss, .. } = self.run_job(&mut job, &held, signals).await;
+                if let Some(loss) = loss.as_ref().filter(|_| job.is_on_terminal()) {
+                    // Without a process group or /proc, part of the job may remain. A release would cancel the lock delay.
                     held.leave();
                     return Err(self.lost(loss));
                 }

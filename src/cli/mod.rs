@@ -4,7 +4,6 @@ mod abandon;
 mod acquire;
 mod ask;
 mod bench;
-mod bound;
 mod claim;
 mod claims;
 mod command;
@@ -17,6 +16,7 @@ mod doctor;
 mod exit;
 mod health;
 mod input;
+mod job;
 mod listing;
 mod lock;
 mod locks;
@@ -95,7 +95,7 @@ enum Understood {
     /// What people call.
     Subcommand(Box<Chosen>),
     /// What this program calls itself by.
-    Bound(bound::RunBound),
+    Supervise(job::supervisor::Supervise),
 }
 
 struct Chosen {
@@ -112,9 +112,12 @@ struct Chosen {
 /// either.
 pub fn parse(line: impl IntoIterator<Item = OsString>) -> Result<Invocation, Error> {
     let line: Vec<_> = line.into_iter().collect();
-    if line.get(1).is_some_and(|first| first == bound::NAME) {
-        let bound = bound::RunBound::try_parse_from(&line[1..])?;
-        return Ok(Invocation(Understood::Bound(bound)));
+    if line
+        .get(1)
+        .is_some_and(|first| first == job::supervisor::NAME)
+    {
+        let supervise = job::supervisor::Supervise::try_parse_from(&line[1..])?;
+        return Ok(Invocation(Understood::Supervise(supervise)));
     }
     let mut matches = command().try_get_matches_from(line)?;
     let cli = Cli::from_arg_matches(&matches)?;
@@ -149,7 +152,7 @@ impl Invocation {
     pub async fn run(self) -> Result<ExitCode, Error> {
         let chosen = match self.0 {
             Understood::Subcommand(chosen) => chosen,
-            Understood::Bound(command) => return Ok(command.run()),
+            Understood::Supervise(command) => return Ok(command.run().await),
         };
         let matches = &chosen.matches;
         match chosen.command {

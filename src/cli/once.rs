@@ -12,7 +12,8 @@ use claimlock_client::{Attempt, Claim, Client, Effect, Policy, Request};
 use clap::{ArgMatches, Args};
 
 use super::ask::{self, Ask};
-use super::command::{self, CommandLine, Ended, OutputGoes, Running};
+use super::command::{self, CommandLine, Ended, OutputGoes};
+use super::job::{self, Job, OnExpiry, Outcome, Terms};
 use super::output::{note, printable};
 use super::progress::Progress;
 use super::signals::{Signals, TOLD_TO_END};
@@ -41,6 +42,9 @@ CLAIMLOCK_CHECKPOINT the path of a file with the checkpoint that an earlier run 
 A command that ends with 0 is done: its exit code and what it printed are stored, and the next time printed again \
 without running it. One that ends otherwise is run again the next time. What it prints goes through as it comes, and \
 is stored when it ends.
+
+If the lease cannot be renewed, the job is paused before another run can take over. It resumes when the lease is \
+renewed, and is killed if the claim was taken over. With --uncertain there is no takeover, so it keeps running.
 
 ",
     exit::codes!(
@@ -88,7 +92,7 @@ pub(super) struct Once {
     #[arg(long, value_name = "TEXT")]
     holder: Option<String>,
 
-    /// How long others wait if this node falls silent, from 1ms to 1h
+    /// How long others wait if this node stops renewing, up to 1h; values under 200ms are raised to that
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = any_duration)]
     lease: Duration,
 
@@ -104,7 +108,8 @@ pub(super) struct Once {
     #[arg(long)]
     uncertain: bool,
 
-    /// Store a failure as the result too, instead of running the command again the next time
+    /// Store a failure as the result too, instead of running the command again the next time; a run interrupted by a
+    /// signal to this program is not stored
     #[arg(long)]
     keep_failure: bool,
 
@@ -125,7 +130,7 @@ pub(super) struct Once {
     #[arg(short = 'E', long, value_name = "CODE", default_value_t = exit::HELD)]
     conflict_exit_code: u8,
 
-    /// How long the command has between SIGTERM and SIGKILL when the claim is lost
+    /// The longest time between SIGTERM and SIGKILL when the job has to be stopped
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = any_duration)]
     kill_after: Duration,
 
@@ -139,6 +144,7 @@ impl Once {
         let tenant = self.ask.tenant(matches)?;
         // From now on, as one that came between the claim and the command would leave the claim behind.
         let mut signals = Signals::listen().map_err(Error::Signals)?;
+        job::reap_children().map_err(Error::Signals)?;
         let code = tokio::select! {
             attempt = self.attempt(&client) => match attempt {
                 Ok(Attempt::Claimed(claim)) => self.do_it(claim, tenant, &mut signals).await,
@@ -159,7 +165,7 @@ impl Once {
             .scope(&self.scope)
             .operation(operation.unwrap_or_else(|| self.command.name()))
             .holder(self.holder.clone().unwrap_or_else(ask::default_holder))
-            .lease(self.lease)
+            .lease(self.lease())
             .retention(self.retention)
             .wait(self.wait);
         if self.uncertain {
@@ -173,6 +179,14 @@ impl Once {
             progress.waiting_for(format!("waiting: {}", runs(&self.key, in_flight)));
         });
         Ok(attempt.await?)
+    }
+
+    /// A lease too short to renew would keep the job paused. Invalid ones are left for the server to reject.
+    fn lease(&self) -> Duration {
+        match self.lease.as_millis() {
+            1..200 => Duration::from_millis(200),
+            _ => self.lease,
+        }
     }
 
     /// Each ends with a zero byte, which none can hold: so "a b" and "a" "b" differ.
@@ -214,9 +228,9 @@ impl Once {
             let path = file.path().to_string_lossy().into_owned();
             variables.push(("CLAIMLOCK_CHECKPOINT", path));
         }
-        let started = Running::start(&self.command, &variables, OutputGoes::Here);
-        let mut running = match started {
-            Ok(running) => running,
+        let started = Job::start(&self.command, &variables, OutputGoes::Here);
+        let mut job = match started {
+            Ok(job) => job,
             Err(error) => {
                 return Ok(self
                     .give_up(claim, &Ended::NotStarted(error), signals)
@@ -224,16 +238,34 @@ impl Once {
             }
         };
         let limit = if self.no_output { 0 } else { self.max_output };
-        let captured = Captured::start(running.take_output(), limit);
-        let lost = claim.lost_for_good();
-        let (ended, loss) = running.supervise(signals, lost, self.kill_after).await;
+        let captured = Captured::start(job.take_output(), limit);
+        let terms = Terms {
+            lease: self.lease(),
+            kill_after: self.kill_after,
+            on_expiry: if self.uncertain {
+                OnExpiry::Continue
+            } else {
+                OnExpiry::Pause
+            },
+        };
+        let running = job.run(
+            signals,
+            terms,
+            || claim.valid_until(),
+            claim.lost_for_good(),
+        );
+        let Outcome {
+            ended,
+            loss,
+            interrupted,
+        } = running.await;
         let captured = captured.finish(signals).await;
         if loss.is_some() {
             return Ok(ExitCode::from(exit::LOST));
         }
         let done = match &ended {
             Ended::NotStarted(_) | Ended::Unseen(_) => false,
-            Ended::With(status) => status.success() || self.keep_failure,
+            Ended::With(status) => status.success() || (self.keep_failure && !interrupted),
         };
         if !done {
             return Ok(self.give_up(claim, &ended, signals).await);

@@ -3,6 +3,8 @@
 use std::fs;
 use std::io;
 use std::process::ExitCode;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use nix::unistd::Pid;
@@ -15,18 +17,21 @@ use tokio::sync::mpsc;
 use super::exit;
 
 const PASSED_ON: [i32; 6] = [SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2];
+/// The signals that request a process to stop.
+pub(super) const STOP_SIGNALS: [i32; 4] = [SIGHUP, SIGINT, SIGQUIT, SIGTERM];
 
 /// Why there is none.
 pub(super) const TOLD_TO_END: &str = "told to end before the service answered";
 /// How long an answer is still waited for.
 const STILL_WAITS: Duration = Duration::from_secs(2);
 
-/// A signal, and whether the command got it as well: the terminal sends it to every process of the foreground group, and another
-/// `once` or `lock` to all that it runs.
+/// A signal and its origin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Received {
     pub(super) signal: i32,
-    pub(super) went_to_the_group: bool,
+    /// A terminal signals every process in its foreground group.
+    pub(super) from_terminal: bool,
+    pub(super) sender: Option<Pid>,
 }
 
 impl Received {
@@ -41,6 +46,7 @@ impl Received {
 pub(super) struct Signals {
     received: mpsc::Receiver<Received>,
     handle: Handle,
+    stop_requested: Arc<AtomicBool>,
 }
 
 impl Signals {
@@ -49,7 +55,13 @@ impl Signals {
         let taken = PASSED_ON.iter().filter(|signal| !ignored.contains(signal));
         let mut signals = SignalsInfo::<WithOrigin>::new(taken)?;
         let handle = signals.handle();
-        let keeper = super::bound::keeper_of_the_group();
+        let stop_requested = Arc::new(AtomicBool::new(false));
+        for signal in STOP_SIGNALS
+            .iter()
+            .filter(|signal| !ignored.contains(signal))
+        {
+            signal_hook::flag::register(*signal, stop_requested.clone())?;
+        }
         // More than a person sends before the command has one; further ones say nothing new.
         let (tell, received) = mpsc::channel(64);
         std::thread::Builder::new()
@@ -59,13 +71,23 @@ impl Signals {
                     let sender = origin.process.map(|process| Pid::from_raw(process.pid));
                     let received = Received {
                         signal: origin.signal,
-                        went_to_the_group: matches!(origin.cause, Cause::Kernel)
-                            || (keeper.is_some() && sender == keeper),
+                        from_terminal: matches!(origin.cause, Cause::Kernel),
+                        sender,
                     };
                     let _ = tell.try_send(received);
                 }
             })?;
-        Ok(Self { received, handle })
+        Ok(Self {
+            received,
+            handle,
+            stop_requested,
+        })
+    }
+
+    /// Whether one of [`STOP_SIGNALS`] has arrived. The signal handler sets this; [`Self::next`] can lag behind the exit of
+    /// a job that received the same Ctrl-C.
+    pub(super) fn stop_requested(&self) -> bool {
+        self.stop_requested.load(Ordering::SeqCst)
     }
 
     /// What the service says when the command has ended. None where this program is told to end before, and for a while after: the

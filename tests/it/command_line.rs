@@ -12,4 +12,5 @@ mod raw_verbs;
 mod reaching;
 mod signals;
 mod started;
+mod supervision;
 mod terminal;

@@ -289,6 +289,16 @@ impl Claim {
         &self.granted.checkpoint
     }
 
+    /// The earliest time at which the lease can expire if it is not renewed again. It can be lost sooner in other ways,
+    /// which [`Self::lost`] reports.
+    #[must_use]
+    pub fn valid_until(&self) -> std::time::Instant {
+        self.kept
+            .as_ref()
+            .map_or_else(Instant::now, KeptAlive::until)
+            .into_std()
+    }
+
     /// Waits until the claim is lost. After [`LossReason::NotRenewed`] it may come back, if nobody took it meanwhile;
     /// completing it tells.
     ///

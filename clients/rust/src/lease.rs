@@ -311,6 +311,10 @@ impl KeptAlive {
         }
     }
 
+    pub(crate) fn until(&self) -> Instant {
+        self.standing.borrow().until
+    }
+
     /// The loss, if it has been lost.
     pub(crate) fn loss(&self) -> Option<Loss> {
         self.standing.borrow().loss()

@@ -369,6 +369,16 @@ impl HeldLock {
         self.granted.fencing_token
     }
 
+    /// The earliest time at which the lease can expire if it is not renewed again. It can be lost sooner in other ways,
+    /// which [`Self::lost`] reports.
+    #[must_use]
+    pub fn valid_until(&self) -> std::time::Instant {
+        self.kept
+            .as_ref()
+            .map_or_else(Instant::now, KeptAlive::until)
+            .into_std()
+    }
+
     /// Waits until the lock is lost: by the service's word, or when its lease has ended on this process's monotonic clock.
     pub async fn lost(&self) -> Loss {
         match &self.kept {

@@ -1,5 +1,6 @@
 //! What `claimlock` does on a terminal, by util-linux's `script`.
 
+use super::supervision::{WRAPPERS, assert_no_overlap, pid_in, write_job};
 use crate::support::answers::{acquired, claimed};
 use crate::support::blackhole::{Mode, Proxy, Upstream};
 use crate::support::eventually;
@@ -87,6 +88,23 @@ async fn a_command_reads_from_the_terminal_and_gets_ctrl_c_once() {
         assert_eq!(session.ends().await, Some(5), "{subcommand}");
         let got = fs::read_to_string(desk.shell.path("got")).expect("it was written");
         assert_eq!(got, "INT\n", "{subcommand}");
+    }
+}
+
+#[tokio::test]
+async fn ctrl_c_stops_every_process_of_the_job() {
+    for wrapper in WRAPPERS {
+        let desk = Desk::start().await;
+        write_job(&desk.shell);
+        let mut session = Session::start(
+            &desk.shell,
+            &format!("{wrapper} --kill-after 200ms -- sh job"),
+        );
+        pid_in(&desk.shell, "child").await;
+        pid_in(&desk.shell, "daemon").await;
+        session.types(b"\x03").await;
+        assert_no_overlap(&desk, wrapper, &desk.shell).await;
+        assert_eq!(session.ends().await, Some(130), "{wrapper}");
     }
 }
 
