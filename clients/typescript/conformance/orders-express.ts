@@ -1,10 +1,14 @@
+import { createRequire } from "node:module";
 import { Readable } from "node:stream";
 import { pipeline } from "node:stream/promises";
-import express, { type Request, type Response } from "express";
+import type { Request, RequestHandler, Response } from "express";
 import { idempotency, idempotencyErrors } from "../src/express.js";
 import { type IdempotencyOptions, overridden } from "../src/http/options.js";
 import { announce, LARGEST_BODY, OrderService, port } from "./orders.js";
 
+const express: typeof import("express") = createRequire(import.meta.url)(
+  process.argv.includes("--express4") ? "express4" : "express",
+);
 const orders = new OrderService();
 const app = express();
 
@@ -22,7 +26,10 @@ const parsers = [
   express.raw({ limit: LARGEST_BODY, type: () => true }),
 ];
 
-async function order(req: Request, res: Response): Promise<void> {
+// Express 4 does not handle rejected promises.
+const order: RequestHandler = (req, res, next) => void respond(req, res).catch(next);
+
+async function respond(req: Request, res: Response): Promise<void> {
   const { rawHeaders, headers, body, idempotency: handle } = req;
   const response = await orders.order({ rawHeaders, headers, body, handle });
   res.once("finish", () => void response.background?.());
@@ -37,6 +44,8 @@ async function order(req: Request, res: Response): Promise<void> {
 
 const options = orders.options<Request>();
 const router = express.Router();
+router.use("/private", (req, res, next) => (req.get("X-User") ? next() : void res.sendStatus(401)));
+router.use("/nested", idempotency(options.orders));
 for (const [path, others] of Object.entries(options.others)) {
   const own = overridden(options.orders, others) as IdempotencyOptions<Request>;
   const method = path === "patch" ? "patch" : "post";

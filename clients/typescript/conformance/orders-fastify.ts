@@ -1,6 +1,7 @@
 import { Readable } from "node:stream";
 import Fastify, { type FastifyReply, type FastifyRequest, type RouteShorthandOptions } from "fastify";
 import { idempotency } from "../src/fastify.js";
+import { overridden } from "../src/http/options.js";
 import { announce, LARGEST_BODY, OrderService, port } from "./orders.js";
 
 const orders = new OrderService();
@@ -39,13 +40,28 @@ async function order(request: FastifyRequest, reply: FastifyReply): Promise<Fast
   return reply.send(whole ? response.body : Readable.from(response.body as AsyncIterable<Buffer>));
 }
 
+async function authenticate(request: FastifyRequest, reply: FastifyReply): Promise<void> {
+  if (!request.headers["x-user"]) {
+    await reply.code(401).send();
+  }
+}
+
 const options = orders.options<FastifyRequest>();
 await app.register(
   async (scope) => {
-    await scope.register(idempotency, options.orders);
+    // Not awaited, so that the suite covers routes that are declared before the plugin has loaded.
+    scope.register(idempotency, options.orders);
     scope.post("/", order);
-    for (const [path, others] of Object.entries(options.others)) {
-      const own: RouteShorthandOptions = { config: { idempotency: others } };
+    const { nested, ...routes } = options.others;
+    scope.register(async (inner) => {
+      await inner.register(idempotency, overridden<FastifyRequest>(options.orders, nested ?? {}));
+      inner.post("/nested", order);
+    });
+    for (const [path, others] of Object.entries(routes)) {
+      const own: RouteShorthandOptions = {
+        config: { idempotency: others },
+        preHandler: path === "private" ? authenticate : [],
+      };
       scope.route({ method: path === "patch" ? "PATCH" : "POST", url: `/${path}`, handler: order, ...own });
     }
     scope.get<{ Params: { order: string } }>("/:order", (request, reply) => {

@@ -1,6 +1,7 @@
 import "reflect-metadata";
 import { Readable } from "node:stream";
 import {
+  type CanActivate,
   Controller,
   Get,
   Head,
@@ -14,12 +15,16 @@ import {
   Req,
   Res,
   StreamableFile,
+  UnauthorizedException,
+  UseGuards,
 } from "@nestjs/common";
 import { NestFactory } from "@nestjs/core";
 import type { NestExpressApplication } from "@nestjs/platform-express";
-import { FastifyAdapter, type NestFastifyApplication } from "@nestjs/platform-fastify";
+import { FastifyAdapter, type NestFastifyApplication, RouteConfig } from "@nestjs/platform-fastify";
 import type { Request, Response } from "express";
 import type { FastifyReply } from "fastify";
+import { idempotency as middleware } from "../src/express.js";
+import { idempotency as plugin } from "../src/fastify.js";
 import type { IdempotencyHandle } from "../src/http/options.js";
 import { ClaimlockModule, IdempotencyClaim, Idempotent, type NestRequest } from "../src/nest.js";
 import { announce, LARGEST_BODY, OrderService, port } from "./orders.js";
@@ -28,6 +33,15 @@ const orders = new OrderService();
 const { orders: byDefault, others } = orders.options<NestRequest>();
 const isOnFastify = process.argv.includes("--fastify");
 type Reply = Response | FastifyReply;
+
+const authenticated: CanActivate = {
+  canActivate(context) {
+    if (!context.switchToHttp().getRequest<NestRequest>().headers["x-user"]) {
+      throw new UnauthorizedException();
+    }
+    return true;
+  },
+};
 
 @Controller()
 class Unprotected {
@@ -158,6 +172,38 @@ class Orders {
     return this.#order(request, claim, reply);
   }
 
+  @Post("shaped")
+  @Idempotent(others.shaped)
+  shaped(
+    @Req() request: Request,
+    @IdempotencyClaim() claim: IdempotencyHandle | undefined,
+    @Res({ passthrough: true }) reply: Reply,
+  ) {
+    return this.#order(request, claim, reply);
+  }
+
+  @Post("private")
+  @UseGuards(authenticated)
+  @Idempotent(others.private)
+  private(
+    @Req() request: Request,
+    @IdempotencyClaim() claim: IdempotencyHandle | undefined,
+    @Res({ passthrough: true }) reply: Reply,
+  ) {
+    return this.#order(request, claim, reply);
+  }
+
+  @Post("nested")
+  @RouteConfig({ idempotency: true })
+  @Idempotent(others.nested)
+  nested(
+    @Req() request: Request,
+    @IdempotencyClaim() claim: IdempotencyHandle | undefined,
+    @Res({ passthrough: true }) reply: Reply,
+  ) {
+    return this.#order(request, claim, reply);
+  }
+
   @Patch("patch")
   patch(
     @Req() request: Request,
@@ -216,11 +262,13 @@ if (isOnFastify) {
     done(null, bytes.length === 0 ? undefined : JSON.parse(bytes.toString()));
   });
   app.getHttpAdapter().getInstance().removeContentTypeParser("text/plain");
+  await app.register(plugin as never, { ...byDefault, global: false });
   app.useBodyParser("*", { bodyLimit: LARGEST_BODY });
   await app.listen(port(), "127.0.0.1");
   announce(app.getHttpServer());
 } else {
   const app = await NestFactory.create<NestExpressApplication>(App, options);
+  app.use("/orders/nested", middleware(byDefault));
   app.useBodyParser("json", { limit: LARGEST_BODY, type: ["application/json", "application/*+json"] });
   app.useBodyParser("raw", { limit: LARGEST_BODY, type: () => true });
   await app.listen(port(), "127.0.0.1");

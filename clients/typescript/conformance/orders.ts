@@ -2,6 +2,7 @@ import { once } from "node:events";
 import type { Server } from "node:http";
 import type { AddressInfo } from "node:net";
 import { setImmediate as turn } from "node:timers/promises";
+import { gzipSync } from "node:zlib";
 import { parseKey, valuesOf } from "../src/http/key.js";
 import type {
   IdempotencyEvent,
@@ -76,7 +77,7 @@ export class OrderService {
   }
 
   /** The options of each route, by its path. */
-  options<R extends { headers: Readonly<Record<string, string | string[] | undefined>> }>(): {
+  options<R>(headersOf = (request: R) => (request as OrderRequest).headers): {
     orders: IdempotencyOptions<R>;
     others: Record<string, IdempotencyOverrides<R>>;
   } {
@@ -84,7 +85,10 @@ export class OrderService {
       this.#hooks.set(hook, (this.#hooks.get(hook) ?? 0) + 1);
     };
     const orders: IdempotencyOptions<R> = {
-      scope: (request) => userOf(request.headers),
+      scope: (request) => {
+        const user = userOf(headersOf(request));
+        return /^\d+$/.test(user) ? Number(user) : user;
+      },
       onLeaseOver: "takeOver",
       lease: 3_000,
       onClaimed: count("claimed"),
@@ -107,6 +111,9 @@ export class OrderService {
       "drop-4xx": { storedStatuses: (status) => status >= 200 && status < 300 },
       brief: { responseRetention: 1_000 },
       patch: {},
+      shaped: { problemBody: ({ kind }) => ({ error: { code: kind } }) },
+      private: {},
+      nested: { onLeaseOver: "markUncertain" },
     };
     return { orders, others };
   }
@@ -122,6 +129,13 @@ export class OrderService {
     }
     if (asked.has("until-lost") && request.handle !== undefined && !request.handle.signal.aborted) {
       await once(request.handle.signal, "abort");
+    }
+    if (asked.has("checkpoint")) {
+      await request.handle?.saveCheckpoint("started");
+    }
+    if (asked.has("refuse")) {
+      const headers = { "Content-Type": "text/plain" };
+      return { order: 0, status: Number(asked.get("refuse")), headers, body: "refused", background: undefined };
     }
     if (asked.has("throw")) {
       throw new Error("told to throw");
@@ -196,6 +210,10 @@ export class OrderService {
       headers.Link = [`</orders/${order}>; rel="self"`, '</orders>; rel="collection"'];
     }
     const body = { order, ...ordered(request.body), by: userOf(request.headers) };
+    if (asked.has("gzip")) {
+      const encoding = { "Content-Encoding": "gzip", Vary: "Accept-Encoding" };
+      return respond(201, { ...headers, ...encoding }, gzipSync(JSON.stringify(body)));
+    }
     return respond(201, headers, JSON.stringify(body));
   }
 

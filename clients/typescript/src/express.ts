@@ -1,8 +1,9 @@
 /**
- * Middleware for Express 5: requests with an idempotency key are done once.
+ * Middleware for Express 4 and 5: requests with an idempotency key are done once.
  *
  * @packageDocumentation
  */
+import { isDeepStrictEqual } from "node:util";
 import type { ErrorRequestHandler, Request, RequestHandler } from "express";
 import { Guard } from "./http/guard.js";
 import { type IdempotencyHandle, type IdempotencyOptions, readOptions } from "./http/options.js";
@@ -29,23 +30,31 @@ declare global {
 export function idempotency<T = unknown>(options: IdempotencyOptions<Request, T>): RequestHandler {
   const guard = new Guard<Request>(readOptions(options));
   return async (req, res, next) => {
-    const { rawBody } = req as { rawBody?: unknown };
-    const exchange = { request: req, req, res, target: req.originalUrl, rawBody, body: req.body };
-    // What a function among the options throws goes the way of every error of Express.
-    const protection = await protect(guard, exchange);
-    switch (protection.is) {
-      case "claimed":
-        req.idempotency = protection.handle;
-        next();
-        break;
-      case "unprotected":
-        next();
-        break;
-      case "answered":
-        answer(res, protection.response);
-        break;
+    try {
+      const { rawBody } = req as { rawBody?: unknown };
+      const exchange = { request: req, req, res, target: req.originalUrl, rawBody, body: parsedBody(req) };
+      const protection = await protect(guard, exchange);
+      switch (protection.is) {
+        case "claimed":
+          req.idempotency = protection.handle;
+          break;
+        case "answered":
+          return answer(res, protection.response);
+        case "gone":
+          return;
+      }
+    } catch (error) {
+      // Express 4 ignores a rejected promise, and a falsy error would run the handler.
+      return next(error || new Error("an idempotency option failed without an error"));
     }
+    next();
   };
+}
+
+/** The parsers of Express 4 (which has `req.param`) set `body` to `{}` even when they skip a request. */
+function parsedBody(req: Request): unknown {
+  const { body } = req;
+  return "param" in req && !("_body" in req) && isDeepStrictEqual(body, {}) ? undefined : body;
 }
 
 /**

@@ -12,10 +12,10 @@ import type {
   preHandlerAsyncHookHandler,
   preParsingAsyncHookHandler,
   RouteHandlerMethod,
-  RouteOptions,
 } from "fastify";
 import { BodyCut, BodyTooLarge, peek } from "./http/body.js";
-import { type Content, isJson } from "./http/fingerprint.js";
+import { forEachRoute, type Route } from "./http/fastify-routes.js";
+import type { Content } from "./http/fingerprint.js";
 import { Guard } from "./http/guard.js";
 import { type HeaderLine, lines } from "./http/headers.js";
 import { valuesOf } from "./http/key.js";
@@ -53,9 +53,17 @@ export type IdempotencyPluginOptions = IdempotencyOverrides<FastifyRequest> & {
 const contents = new WeakMap<FastifyRequest, Content>();
 
 const plugin: FastifyPluginCallback<IdempotencyPluginOptions> = (fastify, { global = true, ...defaults }, done) => {
-  fastify.decorateRequest("idempotency", undefined);
-  fastify.addHook("onRoute", (route) => {
-    const chosen = route.config?.idempotency ?? global;
+  try {
+    // Routes may supply the scope and the policy. Any other mistake stops the application from starting.
+    readOptions(overridden({ shared: true, onLeaseOver: "takeOver" }, { ...defaults, shared: undefined }));
+  } catch (error) {
+    return done(error as Error);
+  }
+  if (!fastify.hasRequestDecorator("idempotency")) {
+    fastify.decorateRequest("idempotency", undefined);
+  }
+  forEachRoute(fastify, (route, followsPlugin) => {
+    const chosen = route.config?.idempotency ?? (global && followsPlugin);
     if (chosen !== false) {
       protectRoute(route, overridden(defaults, typeof chosen === "object" ? chosen : {}));
     }
@@ -64,7 +72,7 @@ const plugin: FastifyPluginCallback<IdempotencyPluginOptions> = (fastify, { glob
   done();
 };
 
-/** Routes of the same scope that are declared after it was registered are protected; it has to be awaited before. */
+/** Protects the routes in its scope that are declared after the `register` call, and earlier ones that set `config.idempotency`. */
 export const idempotency: FastifyPluginCallback<IdempotencyPluginOptions> = Object.assign(plugin, {
   // What fastify-plugin would set: the hooks are for the routes beside the plugin, not for those inside of it.
   [Symbol.for("skip-override")]: true,
@@ -74,10 +82,9 @@ export const idempotency: FastifyPluginCallback<IdempotencyPluginOptions> = Obje
 
 export default idempotency;
 
-function protectRoute(route: RouteOptions, options: IdempotencyOptions<FastifyRequest>): void {
+function protectRoute(route: Route, options: IdempotencyOptions<FastifyRequest>): void {
   const guard = new Guard<FastifyRequest>(readOptions(options));
-  const methods = Array.isArray(route.method) ? route.method : [route.method];
-  if (!methods.some((method) => guard.covers(method.toUpperCase()))) {
+  if (route.method !== undefined && !listed(route.method).some((method) => guard.covers(method.toUpperCase()))) {
     return;
   }
   // The last of the route's own hooks: whatever finds out whose request it is comes before.
@@ -92,7 +99,7 @@ function readingAhead(guard: Guard<FastifyRequest>): preParsingAsyncHookHandler 
     const isCovered = guard.covers(request.method) && valuesOf(request.raw.rawHeaders, header).length > 0;
     if (isCovered && fingerprint === undefined) {
       try {
-        const content = await peek(payload, isJson(request.headers["content-type"]), maxBody);
+        const content = await peek(payload, request.headers["content-type"], maxBody);
         contents.set(request, content);
         if ((content.jsonBody ?? content.body)?.length === 0) {
           // Nothing can be put back into a stream that was empty: it may have told its end before anybody comes to read it.
@@ -100,7 +107,7 @@ function readingAhead(guard: Guard<FastifyRequest>): preParsingAsyncHookHandler 
         }
       } catch (error) {
         if (error instanceof BodyTooLarge) {
-          send(reply, guard.tooLarge());
+          send(reply, await guard.render(guard.tooLarge(), request));
         } else if (error instanceof BodyCut) {
           reply.hijack();
         } else {
@@ -170,8 +177,8 @@ function linesSet(reply: FastifyReply): HeaderLine[] {
   return Object.entries(reply.getHeaders()).flatMap(([name, value]) => lines(name, value));
 }
 
-function listed<T>(hooks: T | T[] | undefined): T[] {
-  return hooks === undefined ? [] : Array.isArray(hooks) ? hooks : [hooks];
+function listed<T>(hooks: T | T[] | null | undefined): T[] {
+  return hooks == null ? [] : Array.isArray(hooks) ? hooks : [hooks];
 }
 
 function isPromise(value: unknown): value is Promise<unknown> {

@@ -1,6 +1,9 @@
 import type { IncomingMessage } from "node:http";
 import type { Readable } from "node:stream";
-import { type Content, ContentReader, contentOfBytes, contentOfValue, isJson } from "./fingerprint.js";
+import { type Content, ContentReader, contentOfBytes, contentOfValue } from "./fingerprint.js";
+import { MULTIPART } from "./form.js";
+import { mediaType } from "./headers.js";
+import { multerDigest } from "./multer.js";
 
 /** The body is larger than what is held in memory for it. */
 export class BodyTooLarge extends Error {
@@ -10,6 +13,33 @@ export class BodyTooLarge extends Error {
 /** The client went away before it had sent the whole body. */
 export class BodyCut extends Error {
   override name = "BodyCut";
+}
+
+/** Other code has read the body and left nothing to compare. */
+export class BodyConsumed extends Error {
+  override name = "BodyConsumed";
+
+  constructor() {
+    super(
+      "the request body was already read and its content cannot be recovered: run the idempotency middleware before the body or upload parser, or set the fingerprint option",
+    );
+  }
+}
+
+const observed = new WeakMap<IncomingMessage, ContentReader>();
+
+/** Hashes a body while another parser reads it, for frameworks that parse before the middleware can run. */
+export function observe(req: IncomingMessage): void {
+  const reader = new ContentReader(req.headers["content-type"]);
+  const { emit } = req;
+  // A "data" listener would start the stream before the parser is attached.
+  req.emit = (event: string, ...args: unknown[]) => {
+    if (event === "data" && observed.has(req)) {
+      reader.feed(Buffer.from(args[0] as Uint8Array));
+    }
+    return Reflect.apply(emit, req, [event, ...args]);
+  };
+  observed.set(req, reader);
 }
 
 /** Where the body of a request may be found. */
@@ -26,25 +56,52 @@ export interface BodySource {
  * What stands for the body of a request: its bytes, from the stream where nobody has read that yet, or else what a body parser
  * made of it.
  *
- * @throws BodyTooLarge, BodyCut
+ * @throws BodyTooLarge, BodyCut, BodyConsumed
  */
 export async function contentOf(source: BodySource, limit: number): Promise<Content> {
   const { req, rawBody, body } = source;
-  const json = isJson(req.headers["content-type"]);
+  const type = req.headers["content-type"];
+  const observer = observed.get(req);
+  observed.delete(req);
   if (rawBody instanceof Uint8Array || typeof rawBody === "string") {
-    return contentOfBytes(rawBody, json);
+    return await contentOfBytes(rawBody, type);
   }
   if (!hasBody(req)) {
-    return contentOfBytes("", false);
+    return await contentOfBytes("");
+  }
+  if (observer !== undefined && req.readableDidRead) {
+    // A parser that has stopped before the closing boundary leaves no form fingerprint.
+    const { fingerprint, legacy } = await observer.content();
+    return await parsedForm(legacy && fingerprint, body);
   }
   if (isUnread(req)) {
-    return await peek(req, json, limit);
+    return await peek(req, type, limit);
+  }
+  if (body instanceof Uint8Array || typeof body === "string") {
+    return await contentOfBytes(body, type);
   }
   if (body === undefined) {
-    // Somebody read the stream and left nothing: only the operation can be compared.
+    if (req.readableDidRead) {
+      throw new BodyConsumed();
+    }
+    // The stream was empty.
     return {};
   }
-  return body instanceof Uint8Array || typeof body === "string" ? contentOfBytes(body, json) : contentOfValue(body);
+  return await (mediaType(type) === MULTIPART
+    ? parsedForm(await multerDigest(req, body ?? {}), body)
+    : contentOfValue(body));
+}
+
+async function parsedForm(fingerprint: Uint8Array | undefined, fields: unknown): Promise<Content> {
+  if (fingerprint === undefined) {
+    throw new BodyConsumed();
+  }
+  try {
+    return { fingerprint, legacy: fields === undefined ? {} : await contentOfValue(fields) };
+  } catch {
+    // Version 0.1.0 failed on circular fields, so it stored no keys for them.
+    return { fingerprint };
+  }
 }
 
 function hasBody({ headers, httpVersionMajor }: IncomingMessage): boolean {
@@ -65,8 +122,8 @@ export function isUnread(req: IncomingMessage): boolean {
  *
  * @throws BodyTooLarge, BodyCut
  */
-export function peek(stream: Readable, json: boolean, limit: number): Promise<Content> {
-  const reader = new ContentReader(json);
+export function peek(stream: Readable, contentType: string | undefined, limit: number): Promise<Content> {
+  const reader = new ContentReader(contentType);
   const chunks: Uint8Array[] = [];
   let size = 0;
   return new Promise((resolve, reject) => {

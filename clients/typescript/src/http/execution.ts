@@ -1,14 +1,21 @@
 import { ClaimlockError, LeaseLost, NoEffect } from "../errors.js";
 import { type Claim, type ClaimRequest, type Effect, StoredResponse } from "../request.js";
+import { claimRequest } from "../wire.js";
+import { CircuitBreaker } from "./breaker.js";
 import { LONGEST_UNHEARD, type Verdict, type Written } from "./capture.js";
 import { completeLater } from "./completing.js";
 import type { Guard } from "./guard.js";
 import { storedHeaders } from "./headers.js";
-import { type IdempotencyHandle, isStoredByDefault } from "./options.js";
+import { type IdempotencyHandle, isStoredByDefault, type Options } from "./options.js";
 import { REFERENCE, type Subject } from "./subject.js";
 
 /** So long a response that is not stored waits for its claim to be abandoned, before it is sent all the same. */
 const ABANDONING = 2_000;
+/** Statuses with which authentication, rate limiters and routers refuse a request before any work is done. */
+const REFUSALS: ReadonlySet<number> = new Set([307, 308, 401, 429]);
+
+/** An execution as an inner layer of the middleware sees it. */
+export type OuterExecution = Pick<Execution<never>, "handle" | "failOpen" | "holds" | "join" | "reject">;
 
 /** What is known of a response, beside what is in it. */
 export interface Origin {
@@ -22,17 +29,74 @@ export interface Origin {
 export class Execution<R> {
   readonly #guard: Guard<R>;
   readonly #subject: Subject<R>;
-  readonly #asked: ClaimRequest;
   readonly #claim: Claim;
+  readonly #acceptEncoding: readonly string[];
+  #asked: ClaimRequest;
+  #failOpen: boolean;
+  #hasDefaultStatuses: boolean;
+  /** Whether the handler has saved a checkpoint or derived a downstream key, and so may have had an effect. */
+  #isUsed = false;
+  #isRejected = false;
   #error: { readonly thrown: unknown } | undefined;
   /** The handler, until it is done, where its framework tells when that is. */
   #work: Promise<unknown> | undefined;
 
-  constructor(guard: Guard<R>, subject: Subject<R>, asked: ClaimRequest, claim: Claim) {
+  constructor(
+    guard: Guard<R>,
+    subject: Subject<R>,
+    asked: ClaimRequest,
+    claim: Claim,
+    acceptEncoding: readonly string[],
+  ) {
     this.#guard = guard;
     this.#subject = subject;
     this.#asked = asked;
     this.#claim = claim;
+    this.#acceptEncoding = acceptEncoding;
+    this.#failOpen = guard.options.failOpen;
+    this.#hasDefaultStatuses = guard.options.hasDefaultStatuses;
+    claim.saveCheckpoint = this.#tracked(claim.saveCheckpoint);
+    claim.downstreamKey = this.#tracked(claim.downstreamKey);
+  }
+
+  #tracked<A extends unknown[], T>(method: (...args: A) => T): (...args: A) => T {
+    return (...args) => {
+      this.#isUsed = true;
+      return method.apply(this.#claim, args);
+    };
+  }
+
+  /** Whether every layer so far fails open. */
+  get failOpen(): boolean {
+    return this.#failOpen;
+  }
+
+  holds({ key, scope }: Subject<unknown>): boolean {
+    return key === this.#subject.key && scope === this.#subject.scope;
+  }
+
+  /**
+   * Applies an inner layer's stricter settings. Returns false if the claim is no longer held.
+   *
+   * @throws ClaimlockError if the policy could not be changed on the server.
+   */
+  async join(inner: Pick<Options<never>, "failOpen" | "hasDefaultStatuses" | "onLeaseOver">): Promise<boolean> {
+    this.#failOpen &&= inner.failOpen;
+    this.#hasDefaultStatuses &&= inner.hasDefaultStatuses;
+    if (inner.onLeaseOver === "takeOver" || this.#asked.onLeaseOver === "markUncertain") {
+      return true;
+    }
+    this.#asked = { ...this.#asked, onLeaseOver: "markUncertain" };
+    // Repeating Claim with the same token stores the policy, so it also applies if this process is killed.
+    const { client } = this.#guard;
+    const upgrade = () => client.claim(claimRequest(this.#asked, "", this.#claim.token));
+    const { outcome } = await CircuitBreaker.of(client).call(this.#failOpen, upgrade);
+    return outcome.case === "claimed";
+  }
+
+  /** An inner layer responds instead of the handler. Its response must not be stored. */
+  reject(): void {
+    this.#isRejected = true;
   }
 
   get handle(): IdempotencyHandle {
@@ -69,8 +133,17 @@ export class Execution<R> {
 
   /** A whole response was written: what is to be sent. Never rejects. */
   async written(response: Written, { isSuspect, isOfHandler }: Origin): Promise<Verdict> {
+    const isStillRunning = this.#work !== undefined && !isOfHandler;
+    const isRefusal = this.#hasDefaultStatuses && REFUSALS.has(response.status) && !isStillRunning;
+    if ((isRefusal || this.#isRejected) && !this.#isUsed) {
+      // Without a checkpoint the fingerprint is dropped too, so the key can be used at a redirect's target.
+      await this.#abandon("none", `refused with status ${response.status}`, {
+        keepCheckpoint: this.#claim.checkpoint.length > 0,
+      });
+      return "send";
+    }
     const isFailure = this.#error !== undefined && (response.status >= 500 || this.#effect === "none");
-    if (isFailure || isSuspect || !this.#stores(response.status)) {
+    if (isFailure || isSuspect || this.#isRejected || !this.#stores(response.status)) {
       if (this.#work !== undefined && !isOfHandler) {
         // A time limit, say: that tells nothing of the work, and nobody is to begin it again beside this one.
         void this.#abandonAfter(this.#work);
@@ -85,7 +158,11 @@ export class Execution<R> {
       await this.#complete(this.#claim, record);
       return "send";
     } catch (error) {
-      return error instanceof LeaseLost ? await this.#lost(error, record) : this.#notStored(this.#claim, record, error);
+      const verdict =
+        error instanceof LeaseLost ? await this.#lost(error, record) : this.#notStored(this.#claim, record, error);
+      return verdict === "send"
+        ? verdict
+        : await this.#guard.render(verdict, this.#subject.request, this.#acceptEncoding);
     }
   }
 
@@ -141,7 +218,7 @@ export class Execution<R> {
     const { options } = this.#guard;
     this.#guard.storeError(this.#subject, "not-stored", error);
     void completeLater(claim, record, { responseRetention: options.responseRetention });
-    if (options.failOpen) {
+    if (this.#failOpen) {
       return "send";
     }
     const detail = "The request was done, but its result is not stored yet. Try again with the same key.";

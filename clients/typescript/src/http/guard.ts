@@ -4,12 +4,17 @@ import { UNKNOWN_OUTCOME, unknownOutcome } from "../failure.js";
 import type { Attempt, ClaimRequest } from "../request.js";
 import { StoredResponse } from "../request.js";
 import { now } from "../time.js";
-import { Execution } from "./execution.js";
+import { BodyConsumed, BodyCut, BodyTooLarge } from "./body.js";
+import { CircuitBreaker } from "./breaker.js";
+import { negotiate } from "./encoding.js";
+import { Execution, type OuterExecution } from "./execution.js";
+import { isResponse, responseHeaders } from "./fetch-response.js";
 import { type Content, contentOfValue } from "./fingerprint.js";
 import { type HeaderLine, REPLAYED, storedHeaders } from "./headers.js";
 import { MalformedKey, parseKey } from "./key.js";
 import type { Hook, Options, RestoredResponse } from "./options.js";
-import { type ProblemKind, problem } from "./problem.js";
+import { type ProblemKind, ProblemResponse, problem } from "./problem.js";
+import { scopeText } from "./scope.js";
 import { REFERENCE, type Subject } from "./subject.js";
 
 /** While the service is away each request would be a warning: one in so many milliseconds says enough. */
@@ -21,10 +26,26 @@ export type Admission<R> =
   | { readonly is: "claimed"; readonly execution: Execution<R> }
   /** The handler is not called: this is the response. */
   | { readonly is: "answered"; readonly response: StoredResponse }
-  /** The handler is called without a claim. */
+  /** The handler is called without a claim of this layer. */
   | { readonly is: "unprotected" }
   /** The client went away before anything was begun. */
   | { readonly is: "gone" };
+
+/** What the guard needs from a request, in any framework. */
+export interface Incoming {
+  readonly method: string;
+  readonly operation: string;
+  /** The values of a request header. */
+  header(name: string): readonly string[];
+  /** Reads the body. Not called if the `fingerprint` option is set. */
+  content(): Promise<Content>;
+  /** Aborted when the client disconnects. */
+  readonly signal: AbortSignal;
+  /** Passed to `scope` after the request. */
+  readonly scopeArgs?: readonly unknown[] | undefined;
+  /** Set if an outer layer of the middleware has claimed this request. */
+  readonly outer: OuterExecution | undefined;
+}
 
 /** The rules of the middleware, once for all frameworks: what is answered without the handler. */
 export class Guard<R> {
@@ -46,7 +67,7 @@ export class Guard<R> {
   }
 
   /** The key that was sent with these values of the header; or the answer to a request without a good one; or neither. */
-  key(values: readonly string[]): string | StoredResponse | undefined {
+  #key(values: readonly string[]): string | StoredResponse | undefined {
     const { header, required } = this.options;
     try {
       const key = parseKey(values);
@@ -66,58 +87,126 @@ export class Guard<R> {
   /** The answer to a request whose body is too large to be looked at. The connection ends with it, as the rest is not read. */
   tooLarge(): StoredResponse {
     const detail = `The body of a request with an idempotency key may have ${this.options.maxBody} bytes at most.`;
-    const { status, headers, body } = this.problem("body-too-large", detail);
-    return new StoredResponse(status, body, [...headers, ["Connection", "close"]]);
+    return this.problem("body-too-large", detail);
   }
 
   problem(kind: ProblemKind, detail: string, retryAfter?: number): StoredResponse {
     return problem(kind, detail, this.options.problemBase, retryAfter);
   }
 
-  /** Asks for the claim. `content` says what the request is recognised by, unless the options choose its parts. */
-  async admit(
-    request: R,
-    asked: { key: string; operation: string; content: () => Promise<Content>; signal: AbortSignal },
-  ): Promise<Admission<R>> {
-    const { options } = this;
-    const scope = options.scope === undefined ? "" : await options.scope(request);
-    if (options.scope !== undefined && (typeof scope !== "string" || scope === "")) {
-      const subject = { request, key: asked.key, scope: "", operation: asked.operation };
-      const error = new TypeError(
-        "scope returned no text: every request must belong to somebody, unless shared is set",
-      );
-      return answered(this.#misconfigured(subject, error));
-    }
-    const operation = options.operation === undefined ? asked.operation : await options.operation(request);
-    const content =
-      options.fingerprint === undefined ? await asked.content() : contentOfValue(await options.fingerprint(request));
-    const subject = { request, key: asked.key, scope, operation };
-    const claim: ClaimRequest = {
-      ...content,
-      key: asked.key,
-      scope,
-      operation,
-      lease: options.lease,
-      retention: options.retention,
-      wait: options.wait,
-      onLeaseOver: options.onLeaseOver,
-    };
-    let attempt: Attempt;
-    try {
-      attempt = await this.client.begin({ ...claim, signal: asked.signal });
-    } catch (error) {
-      return this.#refused(subject, error);
-    }
-    // Not within that: the request may have been done, and what a function among the options throws now must not have it done again.
-    return await this.#decide(subject, claim, attempt);
+  /** Adapts a problem or a replay to the request that receives it. Never rejects. */
+  render(response: StoredResponse, request: R, acceptEncoding: readonly string[] = []): Promise<StoredResponse> {
+    return response instanceof ProblemResponse
+      ? response.format(this.options.problemBody, request)
+      : negotiate(response, acceptEncoding);
   }
 
-  async #decide(subject: Subject<R>, asked: ClaimRequest, attempt: Attempt): Promise<Admission<R>> {
+  /**
+   * Decides whether the handler runs.
+   *
+   * @throws whatever an option function throws.
+   */
+  async admit(request: R, incoming: Incoming): Promise<Admission<R>> {
+    const admission = await this.#admit(request, incoming);
+    if (admission.is !== "answered") {
+      return admission;
+    }
+    incoming.outer?.reject();
+    return answered(await this.render(admission.response, request, incoming.header("accept-encoding")));
+  }
+
+  async #admit(request: R, incoming: Incoming): Promise<Admission<R>> {
+    const { options } = this;
+    const key = this.covers(incoming.method) ? this.#key(incoming.header(options.header)) : undefined;
+    if (typeof key !== "string") {
+      return key === undefined ? { is: "unprotected" } : answered(key);
+    }
+    const subject = { request, key, scope: "", operation: incoming.operation };
+    if (options.scope !== undefined) {
+      const user = await options.scope(request, ...(incoming.scopeArgs ?? []));
+      try {
+        subject.scope = scopeText(user);
+      } catch (error) {
+        return answered(this.#misconfigured(subject, error));
+      }
+    }
+    if (incoming.outer !== undefined) {
+      return await this.#join(subject, incoming.outer);
+    }
+    if (options.operation !== undefined) {
+      subject.operation = await options.operation(request);
+    }
+    const content =
+      options.fingerprint === undefined ? incoming.content() : contentOfValue(await options.fingerprint(request));
+    return await content.then(
+      (read) => this.#claim(subject, read, incoming),
+      (error: unknown) => this.#unreadable(subject, error),
+    );
+  }
+
+  #unreadable(subject: Subject<R>, error: unknown): Admission<R> {
+    if (error instanceof BodyCut) {
+      return { is: "gone" };
+    }
+    if (error instanceof BodyTooLarge) {
+      return answered(this.tooLarge());
+    }
+    if (error instanceof BodyConsumed) {
+      return answered(this.#misconfigured(subject, error));
+    }
+    throw error;
+  }
+
+  async #join(subject: Subject<R>, outer: OuterExecution): Promise<Admission<R>> {
+    if (!outer.holds(subject)) {
+      // The outer layer replays before this one runs, so it could send one user's response to another.
+      const message =
+        "nested idempotency middleware found a different scope or key: give both layers the same scope and header, or keep this route out of the outer layer";
+      return answered(this.#misconfigured(subject, new TypeError(message)));
+    }
+    try {
+      return (await outer.join(this.options)) ? { is: "unprotected" } : answered(this.lost());
+    } catch (error) {
+      return this.#refused(subject, error, outer.failOpen);
+    }
+  }
+
+  async #claim(subject: Subject<R>, { legacy, ...content }: Content, incoming: Incoming): Promise<Admission<R>> {
+    const { client, options } = this;
+    const { key, scope, operation } = subject;
+    const { lease, retention, wait, onLeaseOver } = options;
+    const common = { key, scope, operation, lease, retention, wait, onLeaseOver };
+    let claim: ClaimRequest = { ...common, ...content };
+    let { failOpen } = options;
+    let attempt: Attempt;
+    const begin = () =>
+      CircuitBreaker.of(client).call(failOpen, () => client.begin({ ...claim, signal: incoming.signal }));
+    try {
+      attempt = await begin();
+      if (attempt.outcome === "mismatch" && legacy !== undefined) {
+        claim = { ...common, ...legacy };
+        // The key is known to be in use, so the handler must not run unprotected.
+        failOpen = false;
+        attempt = await begin();
+      }
+    } catch (error) {
+      return this.#refused(subject, error, failOpen);
+    }
+    // Not within that: the request may have been done, and what a function among the options throws now must not have it done again.
+    return await this.#decide(subject, claim, attempt, incoming.header("accept-encoding"));
+  }
+
+  async #decide(
+    subject: Subject<R>,
+    asked: ClaimRequest,
+    attempt: Attempt,
+    acceptEncoding: readonly string[],
+  ): Promise<Admission<R>> {
     const { options } = this;
     switch (attempt.outcome) {
       case "claimed":
         this.tell(options.onClaimed, subject, "claimed");
-        return { is: "claimed", execution: new Execution(this, subject, asked, attempt.claim) };
+        return { is: "claimed", execution: new Execution(this, subject, asked, attempt.claim, acceptEncoding) };
       case "replay":
         return answered(await this.replay(subject, attempt.response));
       case "inFlight": {
@@ -140,7 +229,7 @@ export class Guard<R> {
         return answered(this.lost());
       default:
         // An outcome of a later client is never a grant.
-        return this.#unavailable(subject, unknownOutcome("Claim"));
+        return this.#unavailable(subject, unknownOutcome("Claim"), false);
     }
   }
 
@@ -168,7 +257,7 @@ export class Guard<R> {
     if (restored === undefined) {
       return undefined;
     }
-    const response = responseOf(restored);
+    const response = await responseOf(restored);
     return new StoredResponse(response.status, response.body, storedHeaders(response.headers, responseHeaders));
   }
 
@@ -179,7 +268,7 @@ export class Guard<R> {
     return this.problem("lost", detail, 1000);
   }
 
-  #refused(subject: Subject<R>, error: unknown): Admission<R> {
+  #refused(subject: Subject<R>, error: unknown, failOpen: boolean): Admission<R> {
     if (error instanceof Cancelled) {
       return { is: "gone" };
     }
@@ -204,17 +293,17 @@ export class Guard<R> {
       case "FORBIDDEN":
       case "UNIMPLEMENTED": {
         const answer = this.#misconfigured(subject, error);
-        return this.options.failOpen ? { is: "unprotected" } : answered(answer);
+        return failOpen ? { is: "unprotected" } : answered(answer);
       }
       default:
-        return this.#unavailable(subject, error);
+        return this.#unavailable(subject, error, failOpen);
     }
   }
 
-  #unavailable(subject: Subject<R>, error: ClaimlockError): Admission<R> {
+  #unavailable(subject: Subject<R>, error: ClaimlockError, failOpen: boolean): Admission<R> {
     this.storeError(subject, "unavailable", error);
     // A service that gave an answer was asked: what it does not grant is not done, whatever the answer means.
-    if (this.options.failOpen && error.reason !== UNKNOWN_OUTCOME) {
+    if (failOpen && error.reason !== UNKNOWN_OUTCOME) {
       return { is: "unprotected" };
     }
     const detail = "Whether this request was done before cannot be checked now. Try again with the same key.";
@@ -273,7 +362,10 @@ function answered(response: StoredResponse): { is: "answered"; response: StoredR
 }
 
 /** A response that an application made anew, in the form of one that is stored. */
-export function responseOf(restored: RestoredResponse | StoredResponse): StoredResponse {
+async function responseOf(restored: RestoredResponse | StoredResponse | Response): Promise<StoredResponse> {
+  if (isResponse(restored)) {
+    return new StoredResponse(restored.status, new Uint8Array(await restored.arrayBuffer()), responseHeaders(restored));
+  }
   if (restored instanceof StoredResponse) {
     return restored;
   }

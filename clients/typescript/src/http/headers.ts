@@ -88,3 +88,8 @@ export function setSince(before: readonly HeaderLine[], now: readonly HeaderLine
     JSON.stringify(headers.filter(([other]) => other.toLowerCase() === name).map(([, value]) => value));
   return now.filter(([name]) => values(before, name.toLowerCase()) !== values(now, name.toLowerCase()));
 }
+
+/** The media type of a Content-Type value, in lower case and without parameters. */
+export function mediaType(contentType: string | undefined): string {
+  return (contentType ?? "").split(";", 1)[0]?.trim().toLowerCase() ?? "";
+}

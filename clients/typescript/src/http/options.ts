@@ -1,7 +1,14 @@
 import type { Claimlock } from "../client.js";
-import type { Claim, OnLeaseOver, StoredResponse } from "../request.js";
+import {
+  type Claim,
+  type LeaseOverPolicyName,
+  leaseOverPolicy,
+  type OnLeaseOver,
+  type StoredResponse,
+} from "../request.js";
 import type { HeaderFilter } from "./headers.js";
-import { PROBLEM_BASE } from "./problem.js";
+import { PROBLEM_BASE, type ProblemBody } from "./problem.js";
+import type { ScopeValue } from "./scope.js";
 
 /** A value, or a promise of one. */
 export type Awaitable<T> = T | Promise<T>;
@@ -56,7 +63,7 @@ export interface CommonOptions<R> {
    * What becomes of a request whose process fell silent: the next try does it again (`takeOver`), or nobody does until an operator
    * has decided (`markUncertain`).
    */
-  onLeaseOver: OnLeaseOver;
+  onLeaseOver: LeaseOverPolicyName;
   /** Whether a request without a key is refused (400). True unless set; with false it goes on unprotected. */
   required?: boolean | undefined;
   /** POST and PATCH unless set. Others are left alone. */
@@ -67,7 +74,10 @@ export interface CommonOptions<R> {
   fingerprint?: ((request: R) => unknown) | undefined;
   /** What the key is used for, at most 255 bytes. `METHOD path?query` as sent unless set. */
   operation?: ((request: R) => Awaitable<string>) | undefined;
-  /** 200 to 499 without 408, 409, 425 and 429 unless set. With others the claim is abandoned with an unknown effect. */
+  /**
+   * The statuses to store; any other abandons the claim with an unknown effect. Default: 200 to 499 except 408, 409, 425 and 429.
+   * Unless this is set, a 401, 429, 307 or 308 frees the key if the handler has not saved a checkpoint or derived a downstream key.
+   */
   storedStatuses?: Iterable<number> | ((status: number) => boolean) | undefined;
   /** Which headers of a response are stored. All but Set-Cookie, Date and those of the connection unless set. */
   responseHeaders?: HeaderFilter | undefined;
@@ -99,13 +109,15 @@ export interface CommonOptions<R> {
   onStoreError?: Hook<R> | undefined;
   /** What the type URIs of problems begin with. `https://claimlock.io/problems/` unless set. */
   problemBase?: string | undefined;
+  /** Replaces the body of the middleware's own errors, sent as `application/json`. The status and `Retry-After` are unchanged. */
+  problemBody?: ProblemBody<R> | undefined;
 }
 
 /** Whose key it is: one of the two must be said. */
-export type ScopeOption<R> =
+export type ScopeOption<R, A extends unknown[] = []> =
   | {
-      /** Whose key it is, the user or merchant: 1 to 255 printable ASCII characters. */
-      scope: (request: R) => Awaitable<string>;
+      /** Returns the ID of the authenticated user or merchant who owns the key. */
+      scope: (request: R, ...args: A) => Awaitable<ScopeValue>;
       shared?: false | undefined;
     }
   | {
@@ -120,7 +132,7 @@ export type ReferenceOption<R, T> =
       /** What is stored in place of a response: any JSON, such as the order's number. */
       storeAs: (response: HandlerResponse, request: R) => Awaitable<T>;
       /** Makes the response anew of what `storeAs` returned; undefined where that is not possible any more. */
-      restore: (reference: T, request: R) => Awaitable<RestoredResponse | StoredResponse | undefined>;
+      restore: (reference: T, request: R) => Awaitable<RestoredResponse | StoredResponse | Response | undefined>;
     }
   | { storeAs?: undefined; restore?: undefined };
 
@@ -139,7 +151,9 @@ export class BadOptions extends TypeError {
 
 /** The options as they are used. */
 export interface Options<R> extends Omit<CommonOptions<R>, "storedStatuses" | "methods"> {
-  scope: ((request: R) => Awaitable<string>) | undefined;
+  scope: ((request: R, ...args: unknown[]) => unknown) | undefined;
+  onLeaseOver: OnLeaseOver;
+  hasDefaultStatuses: boolean;
   required: boolean;
   methods: ReadonlySet<string>;
   header: string;
@@ -149,7 +163,9 @@ export interface Options<R> extends Omit<CommonOptions<R>, "storedStatuses" | "m
   maxResponse: number;
   problemBase: string;
   storeAs: ((response: HandlerResponse, request: R) => unknown) | undefined;
-  restore: ((reference: unknown, request: R) => Awaitable<RestoredResponse | StoredResponse | undefined>) | undefined;
+  restore:
+    | ((reference: unknown, request: R) => Awaitable<RestoredResponse | StoredResponse | Response | undefined>)
+    | undefined;
 }
 
 /** Options with others over them. */
@@ -179,10 +195,9 @@ export function readOptions<R, T>(given: IdempotencyOptions<R, T>): Options<R> {
       "give scope, a function of the request that says whose key it is (the user, the merchant), or shared: true where all callers share one set of keys",
     );
   }
-  if (given.onLeaseOver !== "takeOver" && given.onLeaseOver !== "markUncertain") {
-    throw new BadOptions(
-      "give onLeaseOver, what becomes of a request whose process fell silent: 'takeOver' (the next try does it again) or 'markUncertain' (nobody does until an operator has decided)",
-    );
+  const onLeaseOver = readPolicy(given.onLeaseOver);
+  if (given.problemBody !== undefined && typeof given.problemBody !== "function") {
+    throw new BadOptions("problemBody must be a function");
   }
   if ((given.storeAs === undefined) !== (given.restore === undefined)) {
     throw new BadOptions("storeAs and restore go together: what is stored must be made a response again");
@@ -200,6 +215,8 @@ export function readOptions<R, T>(given: IdempotencyOptions<R, T>): Options<R> {
   return {
     ...options,
     scope: given.scope,
+    onLeaseOver,
+    hasDefaultStatuses: storedStatuses === undefined,
     required: given.required ?? true,
     methods: new Set(Array.from(methods ?? ["POST", "PATCH"], (method) => method.toUpperCase())),
     header: given.header ?? "Idempotency-Key",
@@ -211,6 +228,17 @@ export function readOptions<R, T>(given: IdempotencyOptions<R, T>): Options<R> {
     storeAs: given.storeAs,
     restore: given.restore as Options<R>["restore"],
   };
+}
+
+function readPolicy(name: unknown): OnLeaseOver {
+  try {
+    return leaseOverPolicy(name);
+  } catch (cause) {
+    throw new BadOptions(
+      "set onLeaseOver to 'takeOver' (after a crash, a retry runs the handler again) or 'markUncertain' (retries are rejected until an operator decides)",
+      { cause },
+    );
+  }
 }
 
 const NAMES: ReadonlySet<string> = new Set(
@@ -242,6 +270,7 @@ const NAMES: ReadonlySet<string> = new Set(
     onLost: 0,
     onStoreError: 0,
     problemBase: 0,
+    problemBody: 0,
   } satisfies Record<keyof CommonOptions<never> | "scope" | "shared" | "storeAs" | "restore", 0>),
 );
 

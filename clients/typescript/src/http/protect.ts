@@ -1,9 +1,9 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 import type { IncomingMessage, ServerResponse } from "node:http";
 import type { StoredResponse } from "../request.js";
-import { BodyCut, type BodySource, BodyTooLarge, contentOf, isUnread } from "./body.js";
+import { type BodySource, contentOf, isUnread } from "./body.js";
 import { Capture, prepare } from "./capture.js";
-import type { Execution } from "./execution.js";
+import type { Execution, OuterExecution } from "./execution.js";
 import { type Content, operationOf } from "./fingerprint.js";
 import type { Admission, Guard } from "./guard.js";
 import type { HeaderLine } from "./headers.js";
@@ -35,7 +35,7 @@ export type Protection =
   | { readonly is: "gone" };
 
 interface Running {
-  readonly execution: Pick<Execution<never>, "failed" | "works">;
+  readonly execution: OuterExecution & Pick<Execution<never>, "failed" | "works">;
   readonly capture: Capture;
 }
 
@@ -51,16 +51,12 @@ const atWork = new AsyncLocalStorage<IncomingMessage>();
 export async function protect<R>(guard: Guard<R>, exchange: Exchange<R>): Promise<Protection> {
   const { req, res } = exchange;
   const { options } = guard;
-  if (!guard.covers(req.method) || running.has(req)) {
+  if (!guard.covers(req.method)) {
     return { is: "unprotected" };
-  }
-  const key = guard.key(valuesOf(req.rawHeaders, options.header));
-  if (typeof key !== "string") {
-    return key === undefined ? { is: "unprotected" } : { is: "answered", response: key };
   }
   // Where it is only read ahead, a client that goes away takes it along from whoever comes to read it then.
   const isReadAhead = exchange.content === undefined && options.fingerprint === undefined && isUnread(req);
-  const admission = await admit(guard, exchange, key);
+  const admission = await admit(guard, exchange);
   if (admission.is !== "claimed") {
     return admission;
   }
@@ -85,26 +81,20 @@ export async function protect<R>(guard: Guard<R>, exchange: Exchange<R>): Promis
   return { is: "claimed", handle: execution.handle };
 }
 
-async function admit<R>(guard: Guard<R>, exchange: Exchange<R>, key: string): Promise<Admission<R>> {
+async function admit<R>(guard: Guard<R>, exchange: Exchange<R>): Promise<Admission<R>> {
   const { req, res } = exchange;
   const left = new AbortController();
   const onClose = () => left.abort();
   res.once("close", onClose);
   try {
     return await guard.admit(exchange.request, {
-      key,
+      method: req.method ?? "",
+      header: (name) => valuesOf(req.rawHeaders, name),
+      outer: running.get(req)?.execution,
       operation: operationOf(req.method ?? "", exchange.target),
       content: async () => exchange.content ?? (await contentOf(exchange, guard.options.maxBody)),
       signal: left.signal,
     });
-  } catch (error) {
-    if (error instanceof BodyCut) {
-      return { is: "gone" };
-    }
-    if (error instanceof BodyTooLarge) {
-      return { is: "answered", response: guard.tooLarge() };
-    }
-    throw error;
   } finally {
     res.off("close", onClose);
   }

@@ -12,4 +12,5 @@ export type {
   RestoredResponse,
   ScopeOption,
 } from "./options.js";
-export type { ProblemKind } from "./problem.js";
+export type { Problem, ProblemBody, ProblemKind } from "./problem.js";
+export type { ScopeValue } from "./scope.js";

@@ -1,11 +1,20 @@
 import type { IncomingMessage, OutgoingHttpHeaders, ServerResponse } from "node:http";
-import { type CallHandler, type ExecutionContext, Inject, Injectable, type NestInterceptor } from "@nestjs/common";
-import { catchError, type Observable, of } from "rxjs";
+import { Readable } from "node:stream";
+import {
+  type CallHandler,
+  type ExecutionContext,
+  Inject,
+  Injectable,
+  type NestInterceptor,
+  StreamableFile,
+} from "@nestjs/common";
+import { catchError, map, type Observable, of } from "rxjs";
 import { NoEffect } from "../errors.js";
-import { type HeaderLine, lines } from "../http/headers.js";
+import { isResponse, responseHeaders } from "../http/fetch-response.js";
+import { type HeaderLine, lines, setLines } from "../http/headers.js";
 import type { IdempotencyHandle } from "../http/options.js";
 import { answerInstead, handlerFailed, protect } from "../http/protect.js";
-import { wasLockedOut } from "./locked.js";
+import { problemBodies, wasLockedOut } from "./locked.js";
 import type { NestRequest } from "./options.js";
 import { type Handler, IdempotentRoutes } from "./routes.js";
 
@@ -38,10 +47,16 @@ export class IdempotencyInterceptor implements NestInterceptor {
     const baseline = reply.raw === undefined ? [] : linesSet(reply.getHeaders?.() ?? {});
     const { originalUrl: target, rawBody, body } = request;
     const protection = await protect(guard, { request, req, res, target, rawBody, body, baseline });
+    problemBodies.set(request, guard.options.problemBody);
+    // Fastify sends a fetch Response itself. Express would serialize it as `{}`.
+    const handle = () =>
+      next
+        .handle()
+        .pipe(map((result) => (reply.raw === undefined && isResponse(result) ? unwrap(result, res) : result)));
     switch (protection.is) {
       case "claimed":
         request.idempotency = protection.handle;
-        return next.handle().pipe(
+        return handle().pipe(
           catchError((error: unknown) => {
             const isLockedOut = wasLockedOut(error, context.getHandler());
             handlerFailed(req, isLockedOut ? new NoEffect("the handler's lock is held", { cause: error }) : error);
@@ -49,7 +64,7 @@ export class IdempotencyInterceptor implements NestInterceptor {
           }),
         );
       case "unprotected":
-        return next.handle();
+        return handle();
       case "answered":
         // NestJS goes on to answer by itself, with the status of the handler and with what is returned here. That is what is replaced.
         answerInstead(res, protection.response, baseline);
@@ -61,6 +76,16 @@ export class IdempotencyInterceptor implements NestInterceptor {
         return of(undefined);
     }
   }
+}
+
+function unwrap(response: Response, res: ServerResponse): StreamableFile | undefined {
+  res.statusCode = response.status;
+  setLines(res, responseHeaders(response));
+  if (response.body === null) {
+    return undefined;
+  }
+  // The default error handler would end a broken stream as if it were complete.
+  return new StreamableFile(Readable.fromWeb(response.body)).setErrorHandler((error) => res.destroy(error));
 }
 
 function linesSet(headers: OutgoingHttpHeaders): HeaderLine[] {

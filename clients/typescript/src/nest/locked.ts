@@ -4,9 +4,9 @@ import { HttpAdapterHost } from "@nestjs/core";
 import { isObservable, lastValueFrom } from "rxjs";
 import { Claimlock } from "../client.js";
 import { LockHeld } from "../errors.js";
-import { PROBLEM_BASE, problem } from "../http/problem.js";
+import { PROBLEM_BASE, type ProblemBody, problem } from "../http/problem.js";
 import type { HeldLock, LockOptions, TryLockOptions } from "../request.js";
-import { CLAIMLOCK_OPTIONS, type ClaimlockModuleOptions } from "./options.js";
+import { CLAIMLOCK_OPTIONS, type ClaimlockModuleOptions, type NestRequest } from "./options.js";
 
 /** Locks, injectable. */
 @Injectable()
@@ -111,11 +111,15 @@ export function wasLockedOut(error: unknown, method: unknown): boolean {
   return typeof error === "object" && error !== null && lockedOut.get(error) === method;
 }
 
+/** The error format of a request's `@Idempotent()` handler, which overrides the module's. */
+export const problemBodies = new WeakMap<NestRequest, ProblemBody<NestRequest> | undefined>();
+
 /** Answers requests whose lock is held: 409, with when to try again. */
 @Catch(LockHeld)
 export class LockHeldFilter implements ExceptionFilter<LockHeld> {
   readonly #host: HttpAdapterHost;
   readonly #problemBase: string;
+  readonly #problemBody: ProblemBody<NestRequest> | undefined;
 
   constructor(
     @Inject(HttpAdapterHost) host: HttpAdapterHost,
@@ -123,14 +127,21 @@ export class LockHeldFilter implements ExceptionFilter<LockHeld> {
   ) {
     this.#host = host;
     this.#problemBase = options.idempotency?.problemBase ?? PROBLEM_BASE;
+    this.#problemBody = options.idempotency?.problemBody;
   }
 
-  catch(error: LockHeld, host: ArgumentsHost): void {
+  catch(error: LockHeld, host: ArgumentsHost): Promise<void> {
     if (host.getType() !== "http") {
       throw error;
     }
+    return this.#respond(error, host);
+  }
+
+  async #respond(error: LockHeld, host: ArgumentsHost): Promise<void> {
     const detail = "What this request works on is being worked on by another one. Try again later.";
-    const { status, headers, body } = problem("lock-held", detail, this.#problemBase, error.retryAfter ?? 1000);
+    const locked = problem("lock-held", detail, this.#problemBase, error.retryAfter ?? 1000);
+    const request = host.switchToHttp().getRequest<NestRequest>();
+    const { status, headers, body } = await locked.format(problemBodies.get(request) ?? this.#problemBody, request);
     const response = host.switchToHttp().getResponse();
     const { httpAdapter } = this.#host;
     for (const [name, value] of headers) {

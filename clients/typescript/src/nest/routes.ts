@@ -1,7 +1,11 @@
 import { Inject, Injectable, type OnModuleInit, type Type } from "@nestjs/common";
-import { DiscoveryService, MetadataScanner, Reflector } from "@nestjs/core";
+import { DiscoveryService, HttpAdapterHost, MetadataScanner, Reflector } from "@nestjs/core";
+import type { FastifyInstance } from "fastify";
 import { Claimlock } from "../client.js";
+import { observe } from "../http/body.js";
+import { MULTIPART } from "../http/form.js";
 import { Guard } from "../http/guard.js";
+import { mediaType } from "../http/headers.js";
 import { type IdempotencyOverrides, overridden, readOptions } from "../http/options.js";
 import { IDEMPOTENT } from "./decorators.js";
 import { CLAIMLOCK_OPTIONS, type ClaimlockModuleOptions, type NestRequest } from "./options.js";
@@ -18,6 +22,7 @@ export class IdempotentRoutes implements OnModuleInit {
   readonly #discovery: DiscoveryService;
   readonly #scanner: MetadataScanner;
   readonly #reflector: Reflector;
+  readonly #host: HttpAdapterHost;
 
   constructor(
     @Inject(CLAIMLOCK_OPTIONS) options: ClaimlockModuleOptions,
@@ -25,21 +30,42 @@ export class IdempotentRoutes implements OnModuleInit {
     @Inject(DiscoveryService) discovery: DiscoveryService,
     @Inject(MetadataScanner) scanner: MetadataScanner,
     @Inject(Reflector) reflector: Reflector,
+    @Inject(HttpAdapterHost) host: HttpAdapterHost,
   ) {
     this.#options = options;
     this.#client = client;
     this.#discovery = discovery;
     this.#scanner = scanner;
     this.#reflector = reflector;
+    this.#host = host;
   }
 
   onModuleInit(): void {
+    const keyHeaders = new Set<string>();
     for (const { metatype } of this.#discovery.getControllers()) {
       const prototype: Record<string, Handler> | undefined = metatype?.prototype;
       for (const name of prototype === undefined ? [] : this.#scanner.getAllMethodNames(prototype)) {
-        this.guard(metatype as Type, prototype?.[name] as Handler);
+        const guard = this.guard(metatype as Type, prototype?.[name] as Handler);
+        if (guard !== undefined) {
+          keyHeaders.add(guard.options.header.toLowerCase());
+        }
       }
     }
+    this.#observeUploads([...keyHeaders]);
+  }
+
+  /** With `attachFieldsToBody`, `@fastify/multipart` consumes an upload before any interceptor runs. */
+  #observeUploads(keyHeaders: readonly string[]): void {
+    const { httpAdapter } = this.#host;
+    if (httpAdapter?.getType() !== "fastify") {
+      return;
+    }
+    httpAdapter.getInstance<FastifyInstance>().addHook("preParsing", ({ raw, headers }, _reply, payload, done) => {
+      if (mediaType(headers["content-type"]) === MULTIPART && keyHeaders.some((name) => name in headers)) {
+        observe(raw);
+      }
+      done(null, payload);
+    });
   }
 
   /** The guard of a handler of a controller; undefined where it is not protected. */

@@ -44,7 +44,7 @@ describe("options that do not fit", () => {
     "no scope": [{ onLeaseOver: "takeOver" }, /scope/],
     "a scope beside shared": [{ ...fits, scope: () => "a" }, /scope/],
     "no onLeaseOver": [{ shared: true }, /onLeaseOver/],
-    "an onLeaseOver of another client": [{ ...fits, onLeaseOver: "TAKE_OVER" }, /onLeaseOver/],
+    "an unknown onLeaseOver": [{ ...fits, onLeaseOver: "uncertain" }, /onLeaseOver/],
     "a name that is not known": [{ ...fits, retentionMs: 1 }, /retentionMs/],
     "storeAs alone": [{ ...fits, storeAs: () => 1 }, /restore/],
     "methods that are no list": [{ ...fits, methods: "POST" }, /methods/],

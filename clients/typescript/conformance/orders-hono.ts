@@ -1,0 +1,53 @@
+import type { Server } from "node:http";
+import { Readable } from "node:stream";
+import { type HttpBindings, serve } from "@hono/node-server";
+import { type Context, Hono } from "hono";
+import { honoIdempotency, idempotencyClaim } from "../src/fetch.js";
+import { isJson } from "../src/http/fingerprint.js";
+import { overridden } from "../src/http/options.js";
+import { announce, OrderService, port } from "./orders.js";
+
+type Env = { Bindings: HttpBindings };
+const orders = new OrderService();
+const app = new Hono<Env>();
+
+app.get("/live", (c) => c.body(null, 204));
+app.get("/runs", (c) => c.json(orders.runs()));
+app.get("/hooks", (c) => c.json(orders.hooks()));
+app.post("/gates/:name", (c) => {
+  orders.open(c.req.param("name"));
+  return c.body(null, 204);
+});
+app.get("/flags/:name", (c) => c.body(null, orders.hasFlag(c.req.param("name")) ? 200 : 404));
+
+async function order(c: Context<Env>): Promise<Response> {
+  const bytes = Buffer.from(await c.req.arrayBuffer());
+  const { status, headers, body, background } = await orders.order({
+    rawHeaders: c.env.incoming.rawHeaders,
+    headers: c.req.header(),
+    body: isJson(c.req.header("content-type")) && bytes.length > 0 ? JSON.parse(bytes.toString()) : bytes,
+    handle: idempotencyClaim(c),
+  });
+  void background?.();
+  const isWhole = body === undefined || typeof body === "string" || body instanceof Buffer;
+  return new Response(isWhole ? body : Readable.toWeb(Readable.from(body, { objectMode: false })), {
+    status,
+    headers: Object.entries(headers).flatMap(([name, values]) => [values].flat().map((value) => [name, value])),
+  });
+}
+
+const options = orders.options<Context<Env>>((c) => c.req.header());
+const byDefault = honoIdempotency(options.orders);
+app.use("/orders/private", async (c, next) => (c.req.header("x-user") ? await next() : c.body(null, 401)));
+app.use("/orders/nested", byDefault);
+for (const [path, others] of Object.entries(options.others)) {
+  const own = honoIdempotency(overridden<Context<Env>>(options.orders, others));
+  app.on(path === "patch" ? "PATCH" : "POST", `/orders/${path}`, own, order);
+}
+app.post("/orders", byDefault, order);
+app.get("/orders/:order", byDefault, (c) => {
+  const read = orders.read(Number(c.req.param("order")));
+  return c.json(read, 200, { "X-Reads": String(read.reads) });
+});
+
+const server = serve({ fetch: app.fetch, port: port(), hostname: "127.0.0.1" }, () => announce(server as Server));

@@ -1,0 +1,92 @@
+/**
+ * Idempotency keys for handlers that take a `Request` and return a `Response`, such as those of Next.js and Hono. Requires Node.js.
+ *
+ * @packageDocumentation
+ */
+import { handles, protectFetch } from "./http/fetch-exchange.js";
+import { Guard } from "./http/guard.js";
+import {
+  type Awaitable,
+  type CommonOptions,
+  type IdempotencyHandle,
+  type IdempotencyOptions,
+  type ReferenceOption,
+  readOptions,
+  type ScopeOption,
+} from "./http/options.js";
+
+export { BadOptions } from "./http/options.js";
+export type * from "./http/public.js";
+
+/**
+ * Wraps a handler so that it runs once per idempotency key. Authenticate outside the wrapper, as a replay skips the handler.
+ * `scope` receives the same arguments as the handler.
+ *
+ * @throws BadOptions for a missing, unknown or out-of-range option.
+ */
+export function withIdempotency<R extends Request = Request, A extends unknown[] = [], T = unknown>(
+  options: CommonOptions<R> & ScopeOption<R, A> & ReferenceOption<R, T>,
+  handler: (request: R, ...args: A) => Awaitable<Response>,
+): (request: R, ...args: A) => Promise<Response> {
+  const guard = new Guard<R>(readOptions(options as IdempotencyOptions<R, T>));
+  return (request, ...args) =>
+    protectFetch(guard, { request, raw: request, args, run: async () => await handler(request, ...args) });
+}
+
+/** The parts of Hono's `Context` that the middleware uses. */
+export interface HonoContext {
+  readonly req: {
+    readonly raw: Request;
+    readonly bodyCache: object;
+    arrayBuffer(): Promise<ArrayBuffer>;
+    formData(): Promise<FormData>;
+  };
+  readonly error: unknown;
+  readonly finalized: boolean;
+  get res(): Response;
+  set res(response: Response | undefined);
+  newResponse(body: null): Response;
+}
+
+/**
+ * Hono middleware, to be mounted after authentication. Option functions receive the `Context`.
+ *
+ * @throws BadOptions for a missing, unknown or out-of-range option.
+ */
+export function honoIdempotency<C extends HonoContext, T = unknown>(
+  options: IdempotencyOptions<C, T>,
+): (context: C, next: () => Promise<void>) => Promise<void> {
+  const guard = new Guard<C>(readOptions(options));
+  return async (context, next) => {
+    const { req } = context;
+    if (!guard.covers(req.raw.method)) {
+      return await next();
+    }
+    const response = await protectFetch(guard, {
+      request: context,
+      raw: req.raw,
+      baseline: [...context.newResponse(null).headers],
+      // Hono derives every form of the body from the first one read. A re-encoded form needs its new boundary.
+      cachedBody: async () =>
+        new Response(await (Object.keys(req.bodyCache)[0] === "formData" ? req.formData() : req.arrayBuffer())),
+      run: async (failed) => {
+        await next();
+        if (!context.finalized) {
+          throw new TypeError("the handler must return a Response");
+        }
+        if (context.error !== undefined) {
+          failed(context.error);
+        }
+        return context.res;
+      },
+    });
+    // Otherwise Hono copies the headers of the handler's response to the one that replaces it.
+    context.res = undefined;
+    context.res = response;
+  };
+}
+
+/** The claim under which a handler runs, or undefined if the request is not protected. */
+export function idempotencyClaim(request: Request | HonoContext): IdempotencyHandle | undefined {
+  return handles.get(request) ?? ("req" in request ? handles.get(request.req.raw) : undefined);
+}

@@ -1,0 +1,214 @@
+import assert from "node:assert/strict";
+import { randomUUID } from "node:crypto";
+import { describe, test } from "node:test";
+import { gzipSync } from "node:zlib";
+import express from "express";
+import Fastify, { type FastifyReply, type FastifyRequest } from "fastify";
+import { Hono } from "hono";
+import { idempotency } from "../../src/express.js";
+import { BadOptions, idempotency as plugin } from "../../src/fastify.js";
+import { honoIdempotency, type IdempotencyOverrides, withIdempotency } from "../../src/fetch.js";
+import { overridden } from "../../src/http/options.js";
+import { Claimlock } from "../../src/index.js";
+import { TestProxy } from "../../src/testing.js";
+import { adapters, fastifyListener, type Handler, listen, type Options } from "./adapters.js";
+import { eventually, kindOf, serve, world } from "./support.js";
+
+const here = world();
+const options = (overrides: IdempotencyOverrides<unknown> = {}): Options =>
+  overridden({ client: here.client, scope: () => 42, onLeaseOver: "take_over", onStoreError() {} }, overrides);
+const created = async () => new Response(randomUUID(), { status: 201, headers: { "X-Order": "1" } });
+const keyed = (key: string) =>
+  new Request("http://localhost/", { method: "POST", headers: { "Idempotency-Key": key } });
+
+for (const [name, adapter] of Object.entries(adapters)) {
+  describe(name, () => {
+    test("a fetch Response is sent and replayed, from the handler or from restore", async (t) => {
+      for (const reference of [{}, { storeAs: () => 1, restore: created }]) {
+        const post = await listen(t, await adapter(created, options(reference)));
+        const [first, retry] = [await post(), await post()];
+        for (const { status, headers, text } of [first, retry]) {
+          assert.deepEqual([status, headers["x-order"], text.length], [201, "1", 36]);
+        }
+        assert.deepEqual([retry.isReplay, retry.text === first.text], [true, !reference.restore]);
+      }
+    });
+
+    test("a failing or invalid option gives 500 without running the handler", async (t) => {
+      const handler = t.mock.fn(created);
+      for (const broken of [
+        { scope: () => assert.fail("thrown") },
+        { scope: () => Promise.reject() },
+        { scope: () => String({ id: 1 }) },
+        { operation: () => Promise.reject(new Error("rejected")) },
+        { fingerprint: () => assert.fail("thrown") },
+      ]) {
+        const post = await listen(t, await adapter(handler, options({ ...broken, failOpen: true })));
+        assert.equal((await post()).status, 500);
+      }
+      assert.equal(handler.mock.callCount(), 0);
+    });
+
+    test("a refusal frees the key unless the claim was used or statuses are explicit", async (t) => {
+      for (const [status, isUsed, storedStatuses, expected] of [
+        [401, false, undefined, 201],
+        [429, false, undefined, 201],
+        [401, true, undefined, 401],
+        [429, true, undefined, 409],
+        [308, false, [308], 308],
+        [307, false, [201], 409],
+      ] as const) {
+        const handler: Handler = async (claim) =>
+          claim?.attempt === 1 ? new Response(isUsed ? claim.downstreamKey("payment") : "", { status }) : created();
+        const post = await listen(
+          t,
+          await adapter(handler, options({ onLeaseOver: "mark-uncertain", storedStatuses })),
+        );
+        assert.deepEqual([(await post()).status, (await post()).status], [status, expected]);
+      }
+    });
+
+    test("the stricter of two nested policies wins", async (t) => {
+      const [lax, strict] = [options(), options({ onLeaseOver: "mark_uncertain" })];
+      for (const [inner, outer] of [
+        [lax, strict],
+        [strict, lax],
+      ] as const) {
+        const post = await listen(t, await adapter(async () => assert.fail("crash"), inner, outer));
+        assert.deepEqual([(await post()).status, kindOf(await post())], [500, "uncertain"]);
+      }
+    });
+
+    test("an inner layer's scope and required key are enforced, and its errors are not stored", async (t) => {
+      const outer = options({ shared: true, onLeaseOver: "markUncertain", storedStatuses: () => true });
+      for (const [kind, inner] of Object.entries({ misconfigured: {}, "key-missing": { header: "X-Key" } })) {
+        const post = await listen(t, await adapter(created, options(inner), outer));
+        const [first, retry] = [await post(), await post()];
+        assert.deepEqual([kindOf(first), kindOf(retry), retry.isReplay], [kind, kind, false]);
+      }
+    });
+
+    test("a fail-closed inner layer reports an unstored result, in the custom format", async (t) => {
+      const client = new Claimlock({ endpoint: here.service.endpoint });
+      const outer = options({ client, failOpen: true, problemBody: async ({ kind }) => ({ error: kind }) });
+      const post = await listen(t, await adapter(() => client.close().then(created), options({ client }), outer));
+      const { status, headers, text } = await post();
+      assert.deepEqual(
+        [status, headers["content-type"], headers["retry-after"], headers["x-order"], text],
+        [503, "application/json", "1", undefined, '{"error":"not-stored"}'],
+      );
+    });
+  });
+}
+
+test("fail-open routes share an outage and recover; fail-closed routes never bypass", async (t) => {
+  const proxy = await TestProxy.start(here.service.endpoint);
+  const client = new Claimlock({ endpoint: proxy.endpoint, callTimeout: 1_000 });
+  t.after(() => client.close().then(() => proxy.close()));
+  const begin = t.mock.method(client, "begin");
+  const probe = t.mock.method(client, "renewClaim");
+  const onStoreError = t.mock.fn();
+  const key = randomUUID();
+  const post = (failOpen: boolean) => withIdempotency(options({ client, failOpen, onStoreError }), created)(keyed(key));
+  proxy.cut();
+  const responses = [await post(true), ...(await Promise.all([post(true), post(true), post(true)]))];
+  assert.ok(responses.every(({ status }) => status === 201));
+  assert.deepEqual(
+    [begin, probe, onStoreError].map(({ mock }) => mock.callCount()),
+    [1, 1, 4],
+  );
+  assert.equal((await post(false)).status, 503);
+  proxy.pass();
+  await eventually("a replay", async () => {
+    return (await post(true)).headers.has("idempotency-replayed");
+  });
+});
+
+test("a 401 thrown by authentication after the middleware frees the key", async (t) => {
+  const app = express()
+    .set("env", "test")
+    .use(idempotency(options({ onLeaseOver: "markUncertain" })));
+  const post = await listen(
+    t,
+    app.use((req, res, next) => (req.get("X-User") ? res.end() : next({ status: 401 }))),
+  );
+  assert.deepEqual([(await post()).status, (await post({ headers: { "X-User": "anna" } })).status], [401, 200]);
+});
+
+test("Fastify without await protects later routes and earlier ones that opt in, after their authentication", async (t) => {
+  const preHandler = async (request: FastifyRequest, reply: FastifyReply) =>
+    request.headers["x-user"] ? undefined : reply.code(401).send();
+  const app = Fastify();
+  app.post("/login", created);
+  app.register(async (child) => child.post("/early-child", { preHandler, config: { idempotency: true } }, created));
+  app.post("/early", { preHandler, config: { idempotency: true } }, created);
+  app.register(import("../../src/fastify.js"), options());
+  app.post("/late", { preHandler }, created);
+  app.post("/own-errors", { preHandler, errorHandler: () => "error" }, created);
+  app.register(async (child) => child.post("/late-child", { preHandler }, created));
+  app.post("/off", { config: { idempotency: false } }, created);
+  app.post("/invalid", { config: { idempotency: { lease: -1 } } }, created);
+  app.setErrorHandler((_error, _request, reply) => reply.code(555).send());
+  const post = await listen(t, await fastifyListener(app));
+  for (const path of ["/early", "/early-child", "/late", "/own-errors", "/late-child"]) {
+    const request = { path, key: randomUUID(), headers: { "X-User": "anna" } };
+    assert.equal((await post(request)).text, (await post(request)).text, path);
+    assert.equal((await post({ ...request, headers: {} })).status, 401, path);
+    assert.equal(kindOf(await post({ ...request, key: undefined })), "key-missing", path);
+  }
+  for (const [path, status] of Object.entries({
+    "/login": 201,
+    "/off": 201,
+    "/unknown": 404,
+    "/invalid": 555,
+    "/invalid?again": 555,
+  })) {
+    assert.equal((await post({ path, key: undefined })).status, status, path);
+  }
+});
+
+test("Fastify does not start with an unknown policy", async () => {
+  const app = Fastify().register(plugin, options({ onLeaseOver: "retry" as never }));
+  await assert.rejects(async () => await app.ready(), BadOptions);
+});
+
+test("Hono sends the current value of headers set by earlier middleware", async () => {
+  let requests = 0;
+  const app = new Hono().use((c, next) => {
+    c.header("X-Request", String(++requests));
+    return next();
+  });
+  app.post("/", honoIdempotency(options()), (c) => c.text("done"));
+  const request = keyed(randomUUID());
+  const seen = [await app.fetch(request), await app.fetch(request)].map(({ headers }) => [
+    headers.get("x-request"),
+    headers.get("idempotency-replayed"),
+  ]);
+  assert.deepEqual(seen, [
+    ["1", null],
+    ["2", "true"],
+  ]);
+});
+
+test("a proxied response that fetch has decoded loses its Content-Encoding", async (t) => {
+  const upstream = await serve((_req, res) => res.setHeader("Content-Encoding", "gzip").end(gzipSync("done")));
+  t.after(upstream.close);
+  const route = withIdempotency(options(), () => fetch(`http://127.0.0.1:${upstream.port}`));
+  const request = keyed(randomUUID());
+  for (const response of [await route(request), await route(request)]) {
+    assert.deepEqual([response.headers.get("content-encoding"), await response.text()], [null, "done"]);
+  }
+});
+
+test("a fetch handler's broken stream is not stored", async () => {
+  for (const maxResponse of [1, 100]) {
+    const body = new ReadableStream({
+      start: (controller) => controller.enqueue(Buffer.from("half")),
+      pull: (controller) => controller.error(new Error("broken")),
+    });
+    const route = withIdempotency(options({ maxResponse, onLeaseOver: "markUncertain" }), () => new Response(body));
+    const request = keyed(randomUUID());
+    await assert.rejects(async () => (await route(request)).text(), /broken/);
+    await eventually("uncertain", async () => (await (await route(request)).text()).includes("/uncertain"));
+  }
+});

@@ -1,0 +1,29 @@
+import { mkdtemp, readFile, symlink, writeFile } from "node:fs/promises";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { PACKAGE } from "../support.js";
+
+/** The application code that the examples import. */
+const SERVICES = `
+  export interface User { id: number }
+  const users = new Map([["Bearer anna", { id: 0 }], ["Bearer bert", { id: 42 }]]);
+  export const findUser = async (authorization?: string | null) => users.get(authorization ?? "");
+  export const charge = async (user: User, order: unknown, key?: string) => ({ user, order, key, run: Math.random() });`;
+
+/** Writes each example in docs/web.md to a temporary project, in a file named after its section. */
+export async function extractExamples(extension: string, compile = (source: string) => source): Promise<string> {
+  const page = await readFile(join(PACKAGE, "docs/web.md"), "utf8");
+  const directory = await mkdtemp(join(tmpdir(), "claimlock-examples-"));
+  for (const name of ["package.json", "dist", "node_modules"]) {
+    await symlink(join(PACKAGE, name), join(directory, name));
+  }
+  const write = (name = "", source = "") =>
+    writeFile(join(directory, `${name}.${extension}`), compile(source), { flag: "wx" });
+  await write("services", SERVICES);
+  for (const section of page.split(/^## /m)) {
+    for (const [, source] of section.matchAll(/```ts\n(.*?)```/gs)) {
+      await write(/\w+/.exec(section)?.[0], source);
+    }
+  }
+  return directory;
+}
