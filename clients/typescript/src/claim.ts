@@ -4,6 +4,7 @@ import { type Context, giveUp, timeLeft } from "./context.js";
 import { downstreamKey } from "./downstream-key.js";
 import { ClaimlockError, LeaseLost } from "./errors.js";
 import { lossOf, unknownOutcome } from "./failure.js";
+import { fingerprinted } from "./fingerprint.js";
 import {
   AbandonEffect,
   type AbandonRequest,
@@ -42,6 +43,23 @@ const EFFECTS = { none: AbandonEffect.NONE, unknown: AbandonEffect.UNKNOWN } as 
 export type OwnAttempt = Exclude<Attempt, { outcome: "claimed" }> | { outcome: "claimed"; claim: HeldClaim };
 
 export async function begin(context: Context, request: ClaimRequest): Promise<OwnAttempt> {
+  // A plain request is read before this function first yields, so the caller may reuse its object.
+  const prepared = fingerprinted(request);
+  const { current, legacy } = "current" in prepared ? prepared : await prepared;
+  const attempt = await claimOnce(context, current);
+  if (attempt.outcome !== "mismatch" || legacy === undefined) {
+    return attempt;
+  }
+  // The weaker legacy fingerprint finds existing keys, but must not start one. Abandoning would spend a caller's own token.
+  const old = await claimOnce(context, legacy);
+  if (old.outcome !== "claimed" || old.claim.takenOver || old.claim.checkpoint.length > 0 || request.token) {
+    return old;
+  }
+  await old.claim.abandon("none", "claiming again with the full fingerprint");
+  return claimOnce(context, current);
+}
+
+async function claimOnce(context: Context, request: ClaimRequest): Promise<OwnAttempt> {
   const { caller, background } = context;
   const isTokenOurs = !request.token;
   const message = claimRequest(request, caller.settings.tenant, request.token || newToken());
@@ -204,7 +222,7 @@ export class HeldClaim implements Claim {
     const message = create(RenewClaimRequestSchema, {
       ...nameOf(this.#message),
       lease: this.#message.lease,
-      checkpoint: bytes(checkpoint),
+      checkpoint: bytes(checkpoint, "checkpoint"),
       checkpointSequence: this.#checkpoints,
     });
     const renewal = renewalIn(await this.#context.caller.call(renewClaim, message, options), this.key);

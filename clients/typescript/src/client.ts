@@ -1,3 +1,4 @@
+import { types } from "node:util";
 import {
   create,
   type DescMessage,
@@ -9,6 +10,7 @@ import { Background } from "./asking.js";
 import { Caller } from "./call.js";
 import { begin } from "./claim.js";
 import type { Context } from "./context.js";
+import { checkWork, generatorError } from "./deferred.js";
 import { Cancelled, LeaseLost, LockHeld } from "./errors.js";
 import {
   type AbandonRequestSchema,
@@ -87,8 +89,8 @@ export class Claimlock implements AsyncDisposable {
   }
 
   /**
-   * Does the work unless it has been done, and remembers its result: a {@link StoredResponse}, or any value that JSON has a form
-   * for. The value that is given back went through JSON, so that it is the same for whoever it is replayed to. With a
+   * Does the work unless it has been done, and remembers its result: a {@link StoredResponse}, a fetch `Response`, or JSON, which may
+   * contain Map, Set, bigint, bytes and Error. The first caller also gets a copy made from what is stored, as a replay does. With a
    * {@link Reference} that is stored in its place, and the value made anew of it.
    *
    * A caller that gives up, by its signal, gives the claim up where the work was not started. Work that was started is told by its
@@ -145,6 +147,7 @@ export class Claimlock implements AsyncDisposable {
    * @throws whatever the work throws.
    */
   async withLock<T>(resource: string, options: LockOptions, work: (lock: HeldLock) => Promise<T> | T): Promise<T> {
+    checkWork(work);
     const { signal } = options;
     const lock = await this.#acquire(resource, options);
     if (signal?.aborted) {
@@ -157,6 +160,9 @@ export class Claimlock implements AsyncDisposable {
       const done = await unlessLost(lock, working);
       if (lock.loss !== undefined) {
         throw lock.loss;
+      }
+      if (types.isGeneratorObject(done)) {
+        throw generatorError();
       }
       await lock[Symbol.asyncDispose]();
       return done;

@@ -1,5 +1,6 @@
 import { begin, type HeldClaim } from "./claim.js";
 import type { Context } from "./context.js";
+import { checkWork, generatorError, onlyCreatedGenerator } from "./deferred.js";
 import {
   Cancelled,
   ClaimlockError,
@@ -13,9 +14,12 @@ import {
 } from "./errors.js";
 import { type Claim, type Done, type IdempotentRequest, type Reference, StoredResponse } from "./request.js";
 import { onAbort } from "./signals.js";
+import { parse, stringify } from "./values.js";
+import { bytes } from "./wire.js";
 
 const CONTENT_TYPE = "content-type";
 const JSON_TYPE = "application/json";
+const EXTENDED_JSON_TYPE = "application/vnd.claimlock.js+json";
 
 /** Does the work unless it has been done, and remembers its result. */
 export async function idempotent<T, S>(
@@ -24,6 +28,7 @@ export async function idempotent<T, S>(
   work: (claim: Claim) => Promise<T> | T,
   reference: Reference<T, S> | undefined,
 ): Promise<Done<T>> {
+  checkWork(work);
   const { key, signal } = request;
   const attempt = await begin(context, request);
   switch (attempt.outcome) {
@@ -48,7 +53,15 @@ export async function idempotent<T, S>(
     claim.abandonInBackground("none", "its caller gave up before the work was started", { keepCheckpoint: true });
     throw new Cancelled(signal.reason, { nothingHappened: true });
   }
-  const result = await done(claim, signal, work);
+  let returned: Promise<T> | T | undefined;
+  const result = await done(claim, signal, () => {
+    returned = work(claim);
+    return returned;
+  });
+  if (onlyCreatedGenerator(work, returned)) {
+    await claim.abandon("none", "the work did not run", { keepCheckpoint: claim.checkpoint.length > 0 });
+    throw generatorError();
+  }
   return { value: await stored(claim, request, result, reference), replayed: false };
 }
 
@@ -88,15 +101,17 @@ async function stored<T, S>(
 ): Promise<T> {
   const { timeout, responseRetention } = request;
   let response: StoredResponse;
+  let value: T;
   try {
-    response = toStore(reference === undefined ? result : await reference.storeAs(result));
+    response = await toStore(reference === undefined ? result : await reference.storeAs(result));
+    value = reference === undefined ? restored<T>(response) : result;
   } catch (error) {
     // Whatever it is: a lock that was lost there, or a service that could not be asked, says nothing of this claim.
     throw await notStored(claim, request, result, error, { canNeverBe: true });
   }
   try {
     await claim.complete(response, { timeout, responseRetention });
-    return reference === undefined ? restored<T>(response) : result;
+    return value;
   } catch (error) {
     if (error instanceof LeaseLost) {
       throw lostAfterWork(error, result);
@@ -145,20 +160,18 @@ function lostAfterWork(loss: LeaseLost, result: unknown): LeaseLost {
 
 /**
  * A result as it is stored: a response as it is, a value as its JSON with status 0 and `content-type: application/json`, no value
- * as an empty body with status 0.
+ * as an empty body with status 0. A value that needs extended JSON has its own content type.
  */
-function toStore(result: unknown): StoredResponse {
+async function toStore(result: unknown): Promise<StoredResponse> {
   if (result instanceof StoredResponse) {
+    bytes(result.body, "StoredResponse.body");
     return result;
   }
   if (result === undefined) {
     return new StoredResponse(0);
   }
-  const text = JSON.stringify(result);
-  if (text === undefined) {
-    throw new TypeError("the result of the work has no form in JSON: return a value that has, or a StoredResponse");
-  }
-  return new StoredResponse(0, text, [[CONTENT_TYPE, JSON_TYPE]]);
+  const { text, isPlain } = stringify(result);
+  return new StoredResponse(0, await text, [[CONTENT_TYPE, isPlain ? JSON_TYPE : EXTENDED_JSON_TYPE]]);
 }
 
 /** What was given to {@link toStore}, by its shape. */
@@ -170,6 +183,9 @@ function restored<T>(response: StoredResponse): T {
   if (header === undefined && response.body.byteLength === 0) {
     return undefined as T;
   }
-  const isJson = header?.[0] === CONTENT_TYPE && header[1] === JSON_TYPE && response.headers.length === 1;
-  return isJson ? JSON.parse(response.text()) : (response as T);
+  const type = header?.[0] === CONTENT_TYPE && response.headers.length === 1 ? header[1] : undefined;
+  if (type === EXTENDED_JSON_TYPE) {
+    return parse(response.text()) as T;
+  }
+  return type === JSON_TYPE ? JSON.parse(response.text()) : (response as T);
 }

@@ -63,7 +63,7 @@ export interface ClaimRequest extends AskOptions {
   scope?: string | undefined;
   /** What the key is used for, such as `POST /v1/charges`; the same key on another operation is a mismatch. At most 255 bytes. */
   operation?: string | undefined;
-  /** What was asked for, a value that `JSON.stringify` takes. The service hashes it in canonical form (RFC 8785). */
+  /** The request content: JSON, which may contain Map, Set, bigint, bytes, Blob and FormData. Key order is ignored. */
   json?: unknown;
   /** The same as JSON text, where that is at hand. */
   jsonBody?: Bytes | undefined;

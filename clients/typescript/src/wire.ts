@@ -1,3 +1,4 @@
+import { types } from "node:util";
 import { create } from "@bufbuild/protobuf";
 import { type Timestamp, timestampDate } from "@bufbuild/protobuf/wkt";
 import type { LockHolder } from "./errors.js";
@@ -15,6 +16,7 @@ import {
 import { invalid } from "./invalid.js";
 import { type Bytes, type ClaimRequest, type LockOptions, leaseOverPolicy, StoredResponse } from "./request.js";
 import { fromWire, toWire } from "./time.js";
+import { typeName } from "./values.js";
 
 const POLICIES = { takeOver: LeaseOverPolicy.TAKE_OVER, markUncertain: LeaseOverPolicy.MARK_UNCERTAIN } as const;
 const MODES = { exclusive: LockMode.EXCLUSIVE, shared: LockMode.SHARED } as const;
@@ -26,7 +28,7 @@ export function claimRequest(request: ClaimRequest, tenant: string, token: strin
     scope: request.scope ?? "",
     key: request.key,
     operation: request.operation ?? "",
-    request: fingerprinted(request),
+    request: content(request),
     claimToken: token,
     holder: request.holder ?? "",
     lease: toWire(request.lease, "lease"),
@@ -82,29 +84,27 @@ export function date(timestamp: Timestamp | undefined): Date | undefined {
   return timestamp && timestampDate(timestamp);
 }
 
-export function bytes(value: Bytes): Uint8Array {
-  return typeof value === "string" ? Buffer.from(value, "utf8") : value;
+export function bytes(value: Bytes, field: string): Uint8Array {
+  if (typeof value === "string") {
+    return Buffer.from(value, "utf8");
+  }
+  if (!types.isUint8Array(value)) {
+    const hint = field === "body" || field === "jsonBody" ? "; pass other values as json" : "";
+    throw invalid(field, `expected a string or Uint8Array, got ${typeName(value)}${hint}`);
+  }
+  return value;
 }
 
-function fingerprinted({ json, jsonBody, body, fingerprint }: ClaimRequest): WireClaimRequest["request"] {
-  const given = [json, jsonBody, body, fingerprint].filter((one) => one !== undefined);
-  if (given.length > 1) {
-    throw invalid("request", "give one of json, jsonBody, body and fingerprint");
-  }
-  if (json !== undefined) {
-    const text = JSON.stringify(json);
-    if (text === undefined) {
-      throw invalid("json", "give a value that JSON has a form for");
-    }
-    return { case: "jsonBody", value: bytes(text) };
-  }
+function content({ jsonBody, body, fingerprint }: ClaimRequest): WireClaimRequest["request"] {
   if (jsonBody !== undefined) {
-    return { case: "jsonBody", value: bytes(jsonBody) };
+    return { case: "jsonBody", value: bytes(jsonBody, "jsonBody") };
   }
   if (body !== undefined) {
-    return { case: "body", value: bytes(body) };
+    return { case: "body", value: bytes(body, "body") };
   }
-  return fingerprint === undefined ? { case: undefined } : { case: "fingerprint", value: fingerprint };
+  return fingerprint === undefined
+    ? { case: undefined }
+    : { case: "fingerprint", value: bytes(fingerprint, "fingerprint") };
 }
 
 function oneOf<Names extends Record<string, number>>(names: Names, name: keyof Names & string, field: string): number {

@@ -232,7 +232,7 @@ describe("claims", () => {
 
   it("has a result that JSON has no form for count as done", async () => {
     const key = unique("key");
-    const error = await errorOf(client.idempotent({ key }, () => 1n));
+    const error = await errorOf(client.idempotent({ key }, () => Symbol()));
     assert(error instanceof NotStored);
     assert((await errorOf(client.idempotent({ key }, () => 2))) instanceof ResponseGone);
   });
