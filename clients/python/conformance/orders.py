@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gzip
 import json
 import threading
 from collections import Counter
@@ -15,6 +16,12 @@ from claimlock.http import AsyncHandle, Event, Handle, Response, parse_key
 from claimlock.http.fingerprint import is_json
 
 PIECE = 64 * 1024
+HOP_BY_HOP = ("Connection", "X-Hop", "Keep-Alive", "Proxy-Authenticate")
+
+
+def scope_of(request: Any) -> str | int:
+    user: str = request.headers.get("X-User", "anonymous")
+    return int(user) if user.isdecimal() else user
 
 
 class Gate:
@@ -61,6 +68,26 @@ class Orders:
         self._lock = threading.Lock()
         self._reads = 0
 
+    def options(self) -> dict[str, Any]:
+        """The options of every protected route."""
+        hooks = {f"on_{name}": self.counting(name) for name in ("claimed", "replayed", "conflict", "mismatch", "lost")}
+        hooks["on_store_error"] = self.counting("storeError")
+        return {"scope": scope_of, "on_lease_over": "take_over", "lease": 3, **hooks}
+
+    def variants(self) -> dict[str, dict[str, Any]]:
+        """The overrides of each route below /orders."""
+        return {
+            "optional": {"required": False},
+            "waiting": {"wait": 5},
+            "uncertain": {"on_lease_over": "mark_uncertain"},
+            "open": {"fail_open": True},
+            "reference": {"store_as": self.reference, "restore": self.restore},
+            "keep-errors": {"stored_statuses": range(200, 600)},
+            "drop-4xx": {"stored_statuses": range(200, 300)},
+            "brief": {"response_retention": 1},
+            "shaped": {"problem_body": lambda problem, request: {"error": {"code": problem["kind"]}}},
+        }
+
     def gate(self, name: str) -> Gate:
         with self._lock:
             return self._gates.setdefault(name, Gate())
@@ -86,6 +113,8 @@ class Orders:
         self, do: Do, user: str | None, content_type: str, body: bytes, handle: Handle | AsyncHandle | None
     ) -> Made:
         """Makes an order, and the response that tells of it."""
+        if "refuse" in do:
+            return Made(int(do["refuse"]), [("Content-Type", "text/plain")], [b"refused"])
         item, amount = None, len(body)
         if body and is_json(content_type):
             asked = json.loads(body)
@@ -130,7 +159,11 @@ class Orders:
         if "hop" in do:
             headers += [("Connection", "X-Hop"), ("X-Hop", "1"), ("Keep-Alive", "timeout=7")]
             headers += [("Proxy-Authenticate", "Basic")]
-        return Made(201, headers, [_json({"order": order, "item": item, "amount": amount, "by": user})])
+        body = _json({"order": order, "item": item, "amount": amount, "by": user})
+        if "gzip" in do:
+            headers += [("Content-Encoding", "gzip"), ("Vary", "Accept-Encoding")]
+            body = gzip.compress(body)
+        return Made(201, headers, [body])
 
     def reference(self, response: Response, request: Any) -> Any:
         headers = {name.lower(): value for name, value in response.headers}

@@ -4,22 +4,24 @@ uvicorn."""
 from __future__ import annotations
 
 import asyncio
-import os
-import socket
 import sys
 import threading
 from collections.abc import AsyncIterator
+from types import SimpleNamespace
 from typing import Any
 
 import django
 from django.conf import settings
+from django.core.asgi import get_asgi_application
+from django.core.wsgi import get_wsgi_application
 from django.http import HttpRequest, HttpResponse, JsonResponse, StreamingHttpResponse
 from django.http.response import HttpResponseBase
 from django.urls import path
 
 from claimlock.django import idempotent, not_idempotent
 from claimlock.http.django_response import on_close
-from orders import Do, Made, Orders
+from orders import HOP_BY_HOP, Do, Made, Orders
+from orders_server import serve_asgi, serve_wsgi
 
 ASGI = "--asgi" in sys.argv
 orders = Orders()
@@ -31,17 +33,8 @@ settings.configure(
     MIDDLEWARE=["claimlock.django.IdempotencyMiddleware"],
     ROOT_URLCONF=__name__,
     SECRET_KEY="of no use here",
-    CLAIMLOCK={
-        "scope": lambda request: request.headers.get("X-User", "anonymous"),
-        "on_lease_over": "take_over",
-        "lease": 3,
-        "on_claimed": orders.counting("claimed"),
-        "on_replayed": orders.counting("replayed"),
-        "on_conflict": orders.counting("conflict"),
-        "on_mismatch": orders.counting("mismatch"),
-        "on_lost": orders.counting("lost"),
-        "on_store_error": orders.counting("storeError"),
-    },
+    CLAIMLOCK=orders.options(),
+    REST_FRAMEWORK={"UNAUTHENTICATED_USER": None},
 )
 django.setup()
 
@@ -52,6 +45,8 @@ def order(request: HttpRequest) -> HttpResponseBase:
         orders.gate(do["gate"]).wait()
     if "until-lost" in do:
         handle.lost.wait()
+    if "checkpoint" in do:
+        handle.save_checkpoint(b"saved")
     return finished(request, do, handle)
 
 
@@ -61,6 +56,8 @@ async def order_async(request: HttpRequest) -> HttpResponseBase:
         await orders.gate(do["gate"]).wait_async()
     if "until-lost" in do:
         await handle.as_async().lost
+    if "checkpoint" in do:
+        await handle.as_async().save_checkpoint(b"saved")
     return finished(request, do, handle)
 
 
@@ -94,7 +91,7 @@ def respond(made: Made) -> HttpResponseBase:
             response.cookies.load(value)
         elif name == "Link" and name in response:
             response[name] += f", {value}"
-        elif ASGI or name not in ("Connection", "X-Hop", "Keep-Alive", "Proxy-Authenticate"):
+        elif ASGI or name not in HOP_BY_HOP:
             # WSGI leaves the headers of the connection to the server.
             response[name] = value
     return response
@@ -140,27 +137,36 @@ def live(request: HttpRequest) -> HttpResponse:
 
 def variant(name: str, **options: Any) -> Any:
     """The one view under options of its own."""
+    return path(f"orders/{name}", idempotent(**options)(order_async if ASGI else order))
 
-    async def view_async(request: HttpRequest) -> HttpResponseBase:
-        return await order_async(request)
 
-    def view(request: HttpRequest) -> HttpResponseBase:
-        return order(request)
+def private() -> Any:
+    """The view behind REST framework's authentication, which cannot be imported before Django is set up."""
+    from rest_framework.authentication import BasicAuthentication
+    from rest_framework.permissions import IsAuthenticated
+    from rest_framework.views import APIView
 
-    mark = idempotent(**options)
-    return path(f"orders/{name}", mark(view_async) if ASGI else mark(view))
+    class HeaderAuthentication(BasicAuthentication):
+        def authenticate(self, request: Any) -> Any:
+            user = request.headers.get("X-User")
+            return (SimpleNamespace(pk=user, is_authenticated=True), None) if user else None
+
+    @idempotent(scope=lambda request: request.user.pk)
+    class Private(APIView):
+        authentication_classes = (HeaderAuthentication,)
+        permission_classes = (IsAuthenticated,)
+
+        def post(self, request: Any) -> HttpResponseBase:
+            return order(request)
+
+    return Private.as_view()
 
 
 urlpatterns = [
     path("orders", order_async if ASGI else order),
-    variant("optional", required=False),
-    variant("waiting", wait=5),
-    variant("uncertain", on_lease_over="mark_uncertain"),
-    variant("open", fail_open=True),
-    variant("reference", store_as=orders.reference, restore=orders.restore),
-    variant("keep-errors", stored_statuses=range(200, 600)),
-    variant("drop-4xx", stored_statuses=range(200, 300)),
-    variant("brief", response_retention=1),
+    *(variant(name, **options) for name, options in orders.variants().items()),
+    path("orders/private", private()),
+    path("orders/nested", idempotent()(idempotent(on_lease_over="mark_uncertain")(order_async if ASGI else order))),
     variant("patch"),
     path("orders/<int:number>", read),
     path("runs", runs),
@@ -171,41 +177,7 @@ urlpatterns = [
 ]
 
 
-def serve_asgi() -> None:
-    import uvicorn
-    from django.core.asgi import get_asgi_application
-
-    listener = socket.create_server(("127.0.0.1", int(os.environ.get("PORT", "0"))), backlog=512)
-    announce(listener.getsockname()[1])
-    config = uvicorn.Config(get_asgi_application(), log_level="warning", access_log=False, lifespan="off")
-    asyncio.run(uvicorn.Server(config).serve(sockets=[listener]))
-
-
-def serve_wsgi() -> None:
-    from django.core.wsgi import get_wsgi_application
-    from gunicorn.app.base import BaseApplication
-
-    class Gunicorn(BaseApplication):  # type: ignore[misc]
-        def load_config(self) -> None:
-            self.cfg.set("bind", f"127.0.0.1:{os.environ.get('PORT', '0')}")
-            self.cfg.set("worker_class", "gthread")
-            # One process, since what the service remembers is in memory.
-            self.cfg.set("workers", 1)
-            self.cfg.set("threads", 64)
-            self.cfg.set("loglevel", "warning")
-            self.cfg.set("when_ready", lambda server: announce(server.LISTENERS[0].sock.getsockname()[1]))
-
-        def load(self) -> Any:
-            return get_wsgi_application()
-
-    Gunicorn().run()
-
-
-def announce(port: int) -> None:
-    print(f"listening on http://127.0.0.1:{port}", flush=True)
-
-
 if __name__ == "__main__":
     # The views are found by this module's name.
     sys.modules["orders_django"] = sys.modules["__main__"]
-    serve_asgi() if ASGI else serve_wsgi()
+    serve_asgi(get_asgi_application()) if ASGI else serve_wsgi(get_wsgi_application())

@@ -1,50 +1,28 @@
-"""The order service of the conformance suite with FastAPI, served by uvicorn."""
+"""The order service of the conformance suite with FastAPI, served by uvicorn.
+
+It uses the ASGI middleware, or with `--routes`, `idempotent_route` on every route.
+"""
 
 from __future__ import annotations
 
 import asyncio
-import os
-import socket
+import sys
 from collections.abc import AsyncIterator
+from typing import Any
 
-import uvicorn
-from fastapi import FastAPI, Request
+from fastapi import APIRouter, Depends, FastAPI, HTTPException, Request
 from fastapi.responses import JSONResponse, Response, StreamingResponse
 from starlette.background import BackgroundTask
 
 from claimlock.asgi import IdempotencyMiddleware, Rule
+from claimlock.fastapi import idempotent_route
 from orders import Do, Made, Orders
+from orders_server import serve_asgi
 
 orders = Orders()
 app = FastAPI()
-app.add_middleware(
-    IdempotencyMiddleware,
-    scope=lambda request: request.headers.get("x-user", "anonymous"),
-    on_lease_over="take_over",
-    lease=3,
-    on_claimed=orders.counting("claimed"),
-    on_replayed=orders.counting("replayed"),
-    on_conflict=orders.counting("conflict"),
-    on_mismatch=orders.counting("mismatch"),
-    on_lost=orders.counting("lost"),
-    on_store_error=orders.counting("storeError"),
-    rules=[
-        Rule("/orders/optional", required=False),
-        Rule("/orders/waiting", wait=5),
-        Rule("/orders/uncertain", on_lease_over="mark_uncertain"),
-        Rule("/orders/open", fail_open=True),
-        Rule("/orders/reference", store_as=orders.reference, restore=orders.restore),
-        Rule("/orders/keep-errors", stored_statuses=range(200, 600)),
-        Rule("/orders/drop-4xx", stored_statuses=range(200, 300)),
-        Rule("/orders/brief", response_retention=1),
-        Rule("/gates/*", protect=False),
-    ],
-)
 
 
-@app.post("/orders")
-@app.post("/orders/{variant}")
-@app.patch("/orders/patch")
 async def order(request: Request) -> Response:
     orders.count_run(request.headers.get("idempotency-key"))
     do = Do(request.headers.get("x-do"))
@@ -53,6 +31,8 @@ async def order(request: Request) -> Response:
         await orders.gate(do["gate"]).wait_async()
     if "until-lost" in do:
         await handle.lost
+    if "checkpoint" in do:
+        await handle.save_checkpoint(b"saved")
     do.maybe_throw()
     content_type = request.headers.get("content-type", "")
     made = orders.make(do, request.headers.get("x-user"), content_type, await request.body(), handle)
@@ -117,12 +97,30 @@ async def live() -> None:
     return None
 
 
-def main() -> None:
-    listener = socket.create_server(("127.0.0.1", int(os.environ.get("PORT", "0"))), backlog=512)
-    print(f"listening on http://127.0.0.1:{listener.getsockname()[1]}", flush=True)
-    config = uvicorn.Config(app, log_level="warning", access_log=False)
-    asyncio.run(uvicorn.Server(config).serve(sockets=[listener]))
+async def authenticate(request: Request) -> str:
+    if "x-user" not in request.headers:
+        raise HTTPException(401)
+    return request.headers["x-user"]
 
+
+def add_protected(path: str, **options: Any) -> None:
+    router = APIRouter(route_class=idempotent_route(**orders.options() | options))
+    router.add_api_route(path, order, methods=["POST", "PATCH"])
+    app.include_router(router)
+
+
+add_protected("/orders/private", scope=Depends(authenticate))
+add_protected("/orders/nested", on_lease_over="mark_uncertain")
+rules = [Rule("/orders/nested")]
+variants = {f"/orders/{name}": options for name, options in orders.variants().items()}
+for path, options in {"/orders": {}, "/orders/patch": {}, **variants}.items():
+    if "--routes" in sys.argv:
+        add_protected(path, **options)
+    else:
+        app.add_api_route(path, order, methods=["POST", "PATCH"])
+        rules.append(Rule(path, **options))
+rules += [Rule(path, protect=False) for path in (["*"] if "--routes" in sys.argv else ["/orders/private", "/gates/*"])]
+app.add_middleware(IdempotencyMiddleware, rules=rules, **orders.options())
 
 if __name__ == "__main__":
-    main()
+    serve_asgi(app)

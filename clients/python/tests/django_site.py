@@ -167,6 +167,11 @@ def reading(get_response: Any) -> Any:
     return middleware
 
 
+def consuming(get_response: Any) -> Any:
+    """An outer middleware that discards the body."""
+    return lambda request: request.read() and get_response(request)
+
+
 def converting(get_response: Any) -> Any:
     """A middleware within that makes responses of exceptions."""
 

@@ -10,15 +10,9 @@ import pytest
 
 pytest.importorskip("django")
 
-import django
-from django.conf import settings
+from . import django_setup  # noqa: F401
 
-if not settings.configured:
-    settings.configure(
-        ALLOWED_HOSTS=["*"], LOGGING_CONFIG=None, ROOT_URLCONF="tests.django_site", SECRET_KEY="of no use here"
-    )
-    django.setup()
-
+# isort: split
 from django.core.exceptions import ImproperlyConfigured
 from django.core.files.uploadedfile import SimpleUploadedFile
 from django.http import HttpRequest
@@ -138,8 +132,8 @@ class TestOtherLayers:
         assert first.content == b"come back later"
         assert site.runs == []
         first, second = ask("/work")
-        # Both attempts before changed nothing, and the key was free.
-        assert first.content == second.content == b"run 1 attempt 3"
+        # The earlier requests never claimed the key.
+        assert first.content == second.content == b"run 1 attempt 1"
 
     def test_a_forged_request_takes_no_key(self, configure: Configure) -> None:
         configure(around=["django.middleware.csrf.CsrfViewMiddleware"])
@@ -153,11 +147,21 @@ class TestOtherLayers:
     def test_a_body_that_was_read_before_is_told_to_the_developer(
         self, configure: Configure, caplog: pytest.LogCaptureFixture
     ) -> None:
-        configure(around=["tests.django_site.reading"])
+        configure(around=["tests.django_site.consuming"])
         answer, _ = twice("/upload", data={"file": SimpleUploadedFile("a.txt", b"abc"), "note": "n"})
         assert answer.status_code == 500
         assert answer.json()["type"].endswith("/misconfigured")
         assert "fingerprint" in caplog.text
+
+    def test_a_parsed_form_has_the_fingerprint_of_the_raw_one(self, configure: Configure) -> None:
+        def upload(content: bytes) -> Any:
+            data = {"file": SimpleUploadedFile("ä.txt", content), "note": "grüße"}
+            return Client().post("/upload", data, headers={"Idempotency-Key": "k"})
+
+        configure(around=["tests.django_site.reading"])
+        assert (upload(b"abc").content.decode(), upload(b"abd").status_code) == ("ä.txt 3 grüße", 422)
+        with override_settings(MIDDLEWARE=[OURS]):
+            assert upload(b"abc")[REPLAYED] == "true"
 
     def test_a_body_that_was_read_before_does_not_matter_where_parts_are_chosen(self, configure: Configure) -> None:
         configure(around=["tests.django_site.reading"], fingerprint=lambda request: request.POST["note"])
@@ -206,7 +210,7 @@ class TestBodies:
     def test_a_stream_over_the_limit_is_worked_off_when_nobody_reads_on(self, configure: Configure) -> None:
         configure()
         request = RequestFactory().post("/large", headers={"Idempotency-Key": "k"})
-        response: Any = IdempotencyMiddleware(reached(site.large))(request)
+        response: Any = around(site.large)(request)
         assert len(next(iter(response))) > 0
         response.close()
         assert site.drained == ["worked off", "closed"]
@@ -230,15 +234,10 @@ class TestBodies:
         assert twice("/large-async")[0].status_code == 409
 
 
-def reached(view: Any) -> Any:
-    """The layers within, as Django makes them."""
-
-    def get_response(request: HttpRequest) -> Any:
-        watch = request._claimlock_watch  # type: ignore[attr-defined]
-        watch.view_reached = True
-        return view(request)
-
-    return get_response
+def around(view: Any) -> IdempotencyMiddleware:
+    """The middleware, called as Django's handler calls it."""
+    middleware = IdempotencyMiddleware(lambda request: middleware.process_view(request, view, (), {}) or view(request))
+    return middleware
 
 
 class TestSettings:
@@ -303,7 +302,8 @@ def test_a_view_goes_on_when_django_gives_the_request_up(configure: Configure) -
         started, gate = asyncio.Event(), asyncio.Event()
 
         async def view(request: HttpRequest) -> Any:
-            request._claimlock_watch.view_reached = True  # type: ignore[attr-defined]
+            if response := await middleware.process_view(request, view, (), {}):
+                return response
             started.set()
             await gate.wait()
             return site.HttpResponse(site.run())

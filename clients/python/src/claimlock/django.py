@@ -1,7 +1,7 @@
-"""Idempotency for Django, under WSGI and under ASGI.
+"""Idempotency for Django and Django REST framework, under WSGI and under ASGI.
 
 >>> MIDDLEWARE = [..., "claimlock.django.IdempotencyMiddleware"]
->>> CLAIMLOCK = {"scope": lambda request: str(request.user.pk), "on_lease_over": "take_over"}
+>>> CLAIMLOCK = {"scope": lambda request: request.user.pk, "on_lease_over": "take_over", "views": "marked"}
 
 A view finds the claim of its request in ``request.idempotency`` (a ``Handle``, or None where there is none).
 """
@@ -11,6 +11,8 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from functools import lru_cache, partial
 from typing import Any, TypeVar, cast
 
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction
@@ -24,61 +26,51 @@ from django.urls import Resolver404, resolve
 from django.utils.module_loading import import_string
 from typing_extensions import Unpack
 
-from .errors import NoEffect
-from .http.django_request import Unreadable, close_body, read_body, target
-from .http.django_response import AsyncSide, Side, SyncSide, django_response, nobody_reads, response_of, settle
-from .http.fingerprint import operation_of
-from .http.guard import Answer, Execution, Guard, Unprotected
+from .http.django_exchange import Exchange
+from .http.django_response import AsyncSide, Side, SyncSide, nobody_reads, response_of
+from .http.django_views import EXCHANGE, MARK, Mark, current_exchange, gated, marks_of
+from .http.guard import Guard
 from .http.handle import Handle
-from .http.options import BadOptions, MiddlewareSettings, Options
+from .http.options import BadOptions, MiddlewareSettings, Options, lease_over_policy
 from .http.port import run
 from .http.tasks import keep
+from .request import OnLeaseOver
 
 __all__ = ["Handle", "IdempotencyMiddleware", "idempotent", "not_idempotent"]
 
 V = TypeVar("V", bound=Callable[..., Any])
 
-_MARK = "claimlock_mark"
-_WATCH = "_claimlock_watch"
 _SAFE = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})
 # Options that settings can name by a dotted path, since settings cannot import what imports models.
 _FUNCTIONS = frozenset(
     {"client", "scope", "fingerprint", "operation", "stored_statuses", "response_headers", "store_as", "restore"}
-    | {"on_claimed", "on_replayed", "on_conflict", "on_mismatch", "on_lost", "on_store_error"}
+    | {"on_claimed", "on_replayed", "on_conflict", "on_mismatch", "on_lost", "on_store_error", "problem_body"}
 )
-
-
-class _Mark:
-    """What a view says of itself."""
-
-    def __init__(self, settings: MiddlewareSettings[HttpRequest] | None) -> None:
-        self.settings = settings
+# For Django's admin and login pages: a browser form cannot send a key.
+_KEY_OPTIONAL = Mark({"required": False})
 
 
 def idempotent(**settings: Unpack[MiddlewareSettings[HttpRequest]]) -> Callable[[V], V]:
-    """Marks a view: the middleware lets each of its requests be done once, with these options in place of those in
-    ``settings.CLAIMLOCK``. For a class: ``@method_decorator(idempotent(...), name="dispatch")``."""
+    """Protects a view function, view class or handler method. The options override ``settings.CLAIMLOCK``.
 
-    def mark(view: V) -> V:
-        setattr(view, _MARK, _Mark(settings))
-        return view
+    Write it below authentication decorators. It requires ``IdempotencyMiddleware``.
+    """
+    if "on_lease_over" in settings:
+        settings["on_lease_over"] = lease_over_policy(settings["on_lease_over"])
+    mark = Mark(settings)
 
-    return mark
+    def decorate(view: V) -> V:
+        marked = view if isinstance(view, type) else gated(view, mark)
+        setattr(marked, MARK, mark)
+        return cast("V", marked)
+
+    return decorate
 
 
 def not_idempotent(view: V) -> V:
     """Marks a view that the middleware leaves alone."""
-    setattr(view, _MARK, _Mark(None))
+    setattr(view, MARK, Mark(None))
     return view
-
-
-class _Watch:
-    """What became of a request in the layers within."""
-
-    def __init__(self) -> None:
-        self.view_reached = False
-        self.raised: BaseException | None = None
-        self.uncaught = False
 
 
 class IdempotencyMiddleware:
@@ -101,9 +93,10 @@ class IdempotencyMiddleware:
             markcoroutinefunction(self)
             self.process_view = _view_reached_async
             self.process_exception = _view_raised_async
-        self._settings, only_marked = _read_settings()
-        self._unmarked = None if only_marked else self._guard(self._settings)
-        self._marked: dict[_Mark, Guard[HttpRequest, Any] | None] = {}
+        self._settings, self._only_marked = _read_settings()
+        self._guard_of = lru_cache(maxsize=1024)(self._guard)
+        # Report invalid settings at startup.
+        self._guard_of(())
 
     def __call__(self, request: HttpRequest) -> HttpResponseBase | Awaitable[HttpResponseBase]:
         """Serves a request."""
@@ -122,91 +115,63 @@ class IdempotencyMiddleware:
 
     async def _serve(self, request: HttpRequest) -> HttpResponseBase:
         request.idempotency = None  # type: ignore[attr-defined]
-        guard = self._guard_of(request)
-        if guard is None:
-            return await self._side.respond(request)
-        value = request.META.get(f"HTTP_{guard.options.header.upper().replace('-', '_')}")
-        key = guard.key([] if value is None else [value.encode("latin-1")])
-        if isinstance(key, Answer):
-            return django_response(key.response)
-        if key is None:
-            return await self._side.respond(request)
+        exchange = Exchange(request, self._side, self._marks_of(request), self._guard_of)
+        setattr(request, EXCHANGE, exchange)
+        token = current_exchange.set(exchange)
         try:
-            content = read_body(request, guard.options)
-        except Unreadable as error:
-            return django_response(guard.problem(error.problem, error.detail).response)
-        operation = operation_of(request.method or "", target(request))
-        match await guard.begin(request, key=key, operation=operation, content=content):
-            case Answer(answer):
-                response: HttpResponseBase = django_response(answer)
-            case Unprotected():
-                response = await self._side.respond(request)
-            case Execution() as execution:
-                response = await self._execute(execution, request, guard.options.max_response)
-        close_body(request, response)
-        return response
+            return await exchange.respond()
+        finally:
+            current_exchange.reset(token)
 
-    async def _execute(
-        self, execution: Execution[HttpRequest, Any], request: HttpRequest, limit: int
-    ) -> HttpResponseBase:
-        watch = _Watch()
-        setattr(request, _WATCH, watch)
-        request.idempotency = Handle(execution)  # type: ignore[attr-defined]
+    def _marks_of(self, request: HttpRequest) -> tuple[Mark, ...] | None:
+        """None if the request is exempt."""
+        if request.method in _SAFE:
+            return None
         try:
-            response = await self._side.respond(request)
-        except (Exception, asyncio.CancelledError) as error:
-            await execution.fail(error)
-            raise
-        if isinstance(watch.raised, NoEffect):
-            execution.changed_nothing = True
-        if watch.uncaught:
-            await execution.fail(watch.raised or RuntimeError("a layer within raised"))
-            return response
-        if not watch.view_reached:
-            # Another middleware answered, of CSRF or maintenance say: that is no result of the work.
-            await execution.fail(NoEffect("the view was not asked"))
-            return response
-        return await settle(execution, response, self._side, limit)
+            match = resolve(request.path_info, getattr(request, "urlconf", None))
+        except Resolver404:
+            return None
+        marks = marks_of(match.func, request.method or "")
+        if marks or self._only_marked:
+            return None if marks and marks[-1].settings is None else marks
+        bases = getattr(match.func, "view_class", object).__mro__
+        is_form = "admin" in match.app_names or any(base.__module__ == "django.contrib.auth.views" for base in bases)
+        return (_KEY_OPTIONAL,) if is_form else ()
 
-    def _guard(self, settings: MiddlewareSettings[HttpRequest]) -> Guard[HttpRequest, Any]:
+    def _guard(self, marks: tuple[Mark, ...]) -> Guard[HttpRequest, Any] | None:
+        if self._only_marked and not marks:
+            return None
+        settings = self._settings.copy()
+        overrides = [mark.settings for mark in marks if mark.settings]
+        for override in overrides:
+            settings.update(override)
+        if any(override.get("on_lease_over") is OnLeaseOver.MARK_UNCERTAIN for override in overrides):
+            settings["on_lease_over"] = OnLeaseOver.MARK_UNCERTAIN
         try:
             options = Options.of(settings)
         except BadOptions as error:
             raise ImproperlyConfigured(f"settings.CLAIMLOCK: {error}") from error
+        if options.scope is not None:
+            # request.user queries the database, which Django forbids on the event loop.
+            options = replace(options, scope=partial(self._side.call, options.scope))
         return Guard(options, self._side.port(options.client), response_of)
 
-    def _guard_of(self, request: HttpRequest) -> Guard[HttpRequest, Any] | None:
-        if request.method in _SAFE:
-            return None
-        try:
-            view = resolve(request.path_info, getattr(request, "urlconf", None)).func
-        except Resolver404:
-            return None
-        guard = self._unmarked
-        mark: _Mark | None = getattr(view, _MARK, None)
-        if mark is not None:
-            if mark not in self._marked:
-                self._marked[mark] = None if mark.settings is None else self._guard({**self._settings, **mark.settings})
-            guard = self._marked[mark]
-        return guard if guard is not None and request.method in guard.options.methods else None
 
-
-def _view_reached(request: HttpRequest, view: Any, args: Any, kwargs: Any) -> None:
-    """All layers within have let the request pass."""
-    watch = getattr(request, _WATCH, None)
-    if watch is not None:
-        watch.view_reached = True
+def _view_reached(request: HttpRequest, view: Any, args: Any, kwargs: Any) -> HttpResponseBase | None:
+    exchange: Exchange | None = getattr(request, EXCHANGE, None)
+    return exchange.admit_sync(view) if exchange is not None and exchange.enter(view) else None
 
 
 def _view_raised(request: HttpRequest, exception: Exception) -> None:
     """Before it becomes a response."""
-    watch = getattr(request, _WATCH, None)
-    if watch is not None:
-        watch.raised = exception
+    exchange = getattr(request, EXCHANGE, None)
+    if exchange is not None:
+        exchange.raised = exception
 
 
-async def _view_reached_async(request: HttpRequest, view: Any, args: Any, kwargs: Any) -> None:
-    _view_reached(request, view, args, kwargs)
+async def _view_reached_async(request: HttpRequest, view: Any, args: Any, kwargs: Any) -> HttpResponseBase | None:
+    exchange: Exchange | None = getattr(request, EXCHANGE, None)
+    return await exchange.admit_async(view) if exchange is not None and exchange.enter(view) else None
 
 
 async def _view_raised_async(request: HttpRequest, exception: Exception) -> None:
@@ -218,6 +183,11 @@ def _read_settings() -> tuple[MiddlewareSettings[HttpRequest], bool]:
     views = given.pop("views", "all")
     if views not in ("all", "marked"):
         raise ImproperlyConfigured('settings.CLAIMLOCK: views is "all" or "marked"')
+    if "on_lease_over" in given:
+        try:
+            lease_over_policy(given["on_lease_over"])
+        except BadOptions as error:
+            raise ImproperlyConfigured(f"settings.CLAIMLOCK: {error}") from error
     for name in _FUNCTIONS & given.keys():
         if isinstance(given[name], str):
             given[name] = import_string(given[name])
@@ -227,7 +197,7 @@ def _read_settings() -> tuple[MiddlewareSettings[HttpRequest], bool]:
 @receiver(got_request_exception, dispatch_uid="claimlock")
 def _note_uncaught(sender: Any, request: HttpRequest | None = None, **kwargs: Any) -> None:
     """Django is about to make a 500 of an exception. Sent for those alone that are no response, such as Http404."""
-    watch: _Watch | None = getattr(request, _WATCH, None)
-    if watch is not None:
-        watch.uncaught = True
-        watch.raised = watch.raised or sys.exc_info()[1]
+    exchange: Exchange | None = getattr(request, EXCHANGE, None)
+    if exchange is not None:
+        exchange.uncaught = True
+        exchange.raised = exchange.raised or sys.exc_info()[1]

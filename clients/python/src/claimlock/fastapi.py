@@ -1,23 +1,25 @@
-"""Idempotency for single routers and routes of FastAPI. For a whole application:
-``claimlock.asgi.IdempotencyMiddleware``.
+"""Idempotency for FastAPI routers. A key is claimed, or its response replayed, after all dependencies have passed.
 
->>> payments = APIRouter(route_class=idempotent_route(scope=user_of, on_lease_over="mark_uncertain"))
+>>> payments = APIRouter(route_class=idempotent_route(scope=Depends(user_id), on_lease_over="mark_uncertain"))
 >>> @payments.post("/payments")
 ... async def pay(payment: Payment, claim: Claimed) -> Receipt: ...
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Annotated, Any, ClassVar, TypeVar, cast
+from collections.abc import Callable, Coroutine
+from typing import Annotated, Any, ClassVar, TypeVar
 
-from fastapi import Depends
+from fastapi import Depends, Response, params
 from fastapi import Request as FastAPIRequest
+from fastapi.exceptions import RequestValidationError
 from fastapi.routing import APIRoute
 from typing_extensions import Unpack
 
-from .asgi import IdempotencyMiddleware, Request
-from .http.asgi_exchange import Receive, Scope, Send
+from .http.asgi_exchange import Exchange, Receive, Send, asgi_guard
+from .http.asgi_request import Request, Scope
+from .http.fastapi_endpoint import claim_of, gated, resolve_skipped
+from .http.guard import Guard
 from .http.handle import AsyncHandle
 from .http.options import MiddlewareSettings
 
@@ -26,6 +28,7 @@ __all__ = ["Claimed", "idempotent", "idempotent_route", "not_idempotent"]
 F = TypeVar("F", bound=Callable[..., Any])
 
 _MARK = "claimlock_mark"
+_SCOPE = "claimlock.scope"
 
 
 def idempotent(**settings: Unpack[MiddlewareSettings[Request]]) -> Callable[[F], F]:
@@ -49,28 +52,59 @@ class _IdempotentRoute(APIRoute):
     settings: ClassVar[MiddlewareSettings[Request]]
 
     def __init__(self, path: str, endpoint: Callable[..., Any], **options: Any) -> None:
-        super().__init__(path, endpoint, **options)
         own: MiddlewareSettings[Request] = {}
         marked: MiddlewareSettings[Request] | None = getattr(endpoint, _MARK, own)
-        self._protected: IdempotencyMiddleware | None = None
+        self._guard: Guard[Request, Any] | None = None
         if marked is not None:
             settings: MiddlewareSettings[Request] = {**self.settings, **marked}
-            self._protected = IdempotencyMiddleware(super().handle, **settings)
+            scope_dependency = _scope_dependency(settings.get("scope"))
+            if scope_dependency is not None:
+                settings["scope"] = _resolved_scope
+            self._guard = asgi_guard(settings)
+            if any(method.upper() in self._guard.options.methods for method in options.get("methods") or ["GET"]):
+                endpoint = gated(path, endpoint, scope_dependency)
+        super().__init__(path, endpoint, **options)
+
+    def get_route_handler(self) -> Callable[[FastAPIRequest], Coroutine[Any, Any, Response]]:
+        handler = super().get_route_handler()
+
+        async def handle(request: FastAPIRequest) -> Response:
+            try:
+                return await handler(request)
+            except RequestValidationError as error:
+                return resolve_skipped(request, error)
+
+        return handle
 
     async def handle(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if self._protected is None or scope["method"] not in (self.methods or ()):
+        scope.setdefault("state", {}).setdefault("idempotency", None)
+        if self._guard is None or scope["method"] not in self._guard.options.methods.intersection(self.methods or ()):
             return await super().handle(scope, receive, send)
-        await self._protected(scope, receive, send)
+        await Exchange(self._guard, scope, receive, send).serve(super().handle, deferred=True)
+
+
+def _scope_dependency(scope: object) -> Any:
+    """For ``scope=Depends(...)``, a dependency that saves the result for ``_resolved_scope``."""
+
+    async def save(request: FastAPIRequest, value: Any = scope) -> None:
+        request.scope[_SCOPE] = value
+
+    return Depends(save) if isinstance(scope, params.Depends) else None
+
+
+def _resolved_scope(request: Request) -> Any:
+    if _SCOPE not in request.scope:
+        raise RuntimeError("a dependency needs Claimed before the scope is known: make it a parameter of the endpoint")
+    return request.scope[_SCOPE]
 
 
 def idempotent_route(**settings: Unpack[MiddlewareSettings[Request]]) -> type[APIRoute]:
-    """The ``route_class`` of a router whose requests are each done once. ``MiddlewareSettings`` lists its options."""
+    """The ``route_class`` of a router whose requests are each done once. ``MiddlewareSettings`` lists its options.
+
+    ``scope`` may also be ``Depends(dependency)``, where the dependency returns the user's id.
+    """
     return type("IdempotentRoute", (_IdempotentRoute,), {"settings": settings})
 
 
-async def _claim_of(request: FastAPIRequest) -> AsyncHandle | None:
-    return cast("AsyncHandle | None", getattr(request.state, "idempotency", None))
-
-
 #: A parameter of an endpoint: the claim of its request, or None where it has none.
-Claimed = Annotated[AsyncHandle | None, Depends(_claim_of)]
+Claimed = Annotated[AsyncHandle | None, Depends(claim_of)]

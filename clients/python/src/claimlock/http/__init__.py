@@ -1,5 +1,5 @@
-"""What the middleware of all frameworks has in common. Use ``claimlock.asgi``, ``claimlock.fastapi`` or
-``claimlock.django``."""
+"""What the middleware of all frameworks has in common. Use ``claimlock.asgi``, ``claimlock.fastapi``,
+``claimlock.django``, ``claimlock.flask`` or ``claimlock.wsgi``."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from .handle import AsyncHandle, Handle
 from .key import MalformedKey, parse_key
 from .options import BadOptions, MiddlewareSettings
 from .outgoing import ResponseWithheld
-from .problem import Problem
+from .problem import Problem, ProblemDetails
 
 __all__ = [
     "AsyncHandle",
@@ -20,6 +20,7 @@ __all__ = [
     "MalformedKey",
     "MiddlewareSettings",
     "Problem",
+    "ProblemDetails",
     "Response",
     "ResponseWithheld",
     "parse_key",

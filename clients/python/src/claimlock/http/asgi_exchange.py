@@ -3,21 +3,30 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Awaitable, Callable, MutableMapping
-from typing import Any, Literal, TypeAlias
+from contextlib import ExitStack
+from typing import Any, TypeAlias
 
 from ..request import Response
-from .fingerprint import Content
-from .guard import Execution
+from .asgi_request import Request, Scope
+from .fingerprint import Content, operation_of
+from .guard import EXECUTION, Answer, Execution, Guard
+from .handle import AsyncHandle
+from .incoming import CUT_OFF, Fingerprints, Incoming, Unreadable, too_large
+from .options import MiddlewareSettings, Options
 from .outgoing import Outgoing, ResponseWithheld
+from .port import AsyncPort
 from .spool import Spool
 from .tasks import keep, log_failure
 
 Message: TypeAlias = MutableMapping[str, Any]
-Scope: TypeAlias = MutableMapping[str, Any]
 Receive: TypeAlias = Callable[[], Awaitable[Message]]
 Send: TypeAlias = Callable[[Message], Awaitable[None]]
 ASGIApp: TypeAlias = Callable[[Scope, Receive, Send], Awaitable[None]]
+
+#: The scope key of an exchange whose application calls ``admit`` itself.
+EXCHANGE = "claimlock.exchange"
 
 # Ways to send a body, or more after it, that cannot be held back: the application is not offered them.
 _NOT_OFFERED = ("http.response.pathsend", "http.response.zerocopysend", "http.response.trailers")
@@ -25,32 +34,20 @@ _NOT_OFFERED = ("http.response.pathsend", "http.response.zerocopysend", "http.re
 _BEFORE = frozenset({"http.response.early_hint", "http.response.push", "http.response.debug"})
 
 
-async def read_body(
-    receive: Receive, body: Spool, content: Content, limit: int | None
-) -> Literal["whole", "too large", "cut off"]:
+async def read_body(receive: Receive, body: Spool, content: Content, limit: int | None) -> Fingerprints | Unreadable:
     """Reads the request's body into ``body`` and ``content``."""
     while True:
         message = await receive()
         if message["type"] == "http.disconnect":
-            return "cut off"
+            return CUT_OFF
         chunk = message.get("body", b"")
         if limit is not None and body.size + len(chunk) > limit:
-            return "too large"
+            return too_large(limit)
         if chunk:
             content.feed(chunk)
             await _io(body, body.write, chunk)
         if not message.get("more_body", False):
-            return "whole"
-
-
-def read_again(body: Spool, receive: Receive) -> Receive:
-    """Gives the application the body that was read, and then what the server says."""
-    body.rewind()
-
-    async def receive_again() -> Message:
-        return await _next_of(body) or await receive()
-
-    return receive_again
+            return content.fingerprints()
 
 
 async def _next_of(body: Spool) -> Message | None:
@@ -76,10 +73,18 @@ class Exchange:
     """Runs the application in a task of its own, which goes on when the client hangs up, and holds its response back
     until the claim is completed."""
 
-    def __init__(self, execution: Execution[Any, Any], body: Spool, limit: int, send: Send) -> None:
-        self._execution = execution
-        self._body = body
-        self._out = Outgoing(limit)
+    def __init__(self, guard: Guard[Request, Any], scope: Scope, receive: Receive, send: Send) -> None:
+        self.answer_due = False
+        """Set by a deferred application once the caller may receive the ``Answer`` that ``admit`` returned."""
+        self._guard = guard
+        self._scope = scope
+        self._body = Spool()
+        request = Request(scope, self._body)
+        self._incoming = Incoming(request, operation_of(request.method, request.target), self._header)
+        self._is_decided = False
+        self._admitted: Execution[Request, Any] | Answer | None = None
+        self._out = Outgoing(guard.options.max_response)
+        self._receive_next = receive
         self._send_on = send
         self._start: Message | None = None
         self._passing_on = False
@@ -88,7 +93,48 @@ class Exchange:
         self._over = asyncio.Event()
         self._withheld: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
-    async def run(self, app: ASGIApp, scope: Scope) -> None:
+    def _header(self, name: str) -> list[bytes]:
+        wanted = name.lower().encode("latin-1")
+        return [value for header, value in self._scope["headers"] if header.lower() == wanted]
+
+    async def serve(self, app: ASGIApp, *, deferred: bool = False) -> None:
+        """Serves the request. If ``deferred``, the application calls ``admit`` once it has authenticated the caller."""
+        scope, incoming = self._scope, self._incoming
+        if deferred:
+            scope[EXCHANGE] = self
+        with ExitStack() as cleanup:
+            cleanup.callback(self._body.close)
+            has_key = self._guard.has_key(incoming)
+            if has_key:
+                content = Content(incoming.request.headers.get("content-type", ""))
+                # The outer layer has applied its own limit.
+                limit = None if EXECUTION in scope else self._guard.options.max_body
+                incoming.content = await read_body(self._receive_next, self._body, content, limit)
+                self._body.rewind()
+            if incoming.content is CUT_OFF:
+                return
+            if not deferred or isinstance(incoming.content, Unreadable):
+                await self.admit()
+            if isinstance(self._admitted, Answer):
+                await answer(self._send_on, self._admitted.response)
+            elif has_key and (deferred or self._admitted is not None):
+                # The work outlives a cancelled request, and closes the body itself.
+                cleanup.pop_all()
+                await self._run(app, scope)
+            else:
+                await app(scope, self._receive if has_key else self._receive_next, self._send_on)
+
+    async def admit(self) -> Execution[Request, Any] | Answer | None:
+        """Claims the key. Later calls return the same result."""
+        if not self._is_decided:
+            self._admitted = await self._guard.admit(self._incoming, self._scope.get(EXECUTION))
+            self._is_decided = True
+            if isinstance(self._admitted, Execution):
+                self._scope[EXECUTION] = self._admitted
+                self._scope["state"]["idempotency"] = AsyncHandle(self._admitted)
+        return self._admitted
+
+    async def _run(self, app: ASGIApp, scope: Scope) -> None:
         """Runs the application to its end, background tasks included. Raises what it raises."""
         offered = scope.get("extensions")
         if offered:
@@ -111,15 +157,14 @@ class Exchange:
 
     async def _work(self, app: ASGIApp, scope: Scope) -> None:
         try:
-            self._body.rewind()
             await app(scope, self._receive, self._send)
         except (Exception, asyncio.CancelledError) as error:
-            if self._ending is None:
-                await self._execution.fail(error)
+            if self._ending is None and isinstance(self._admitted, Execution):
+                await self._admitted.fail(error, _status_of(error))
             raise
         else:
-            if self._ending is None:
-                await self._execution.fail(RuntimeError("the application sent no whole response"))
+            if self._ending is None and isinstance(self._admitted, Execution):
+                await self._admitted.fail(RuntimeError("the application sent no whole response"))
         finally:
             self._over.set()
             self._body.close()
@@ -127,22 +172,30 @@ class Exchange:
     async def _receive(self) -> Message:
         if not self._over.is_set() and (message := await _next_of(self._body)) is not None:
             return message
+        if not isinstance(self._admitted, Execution):
+            return await self._receive_next()
         # That the client hung up is kept from the application: it would stop what must be done and stored.
         await self._over.wait()
         return {"type": "http.disconnect"}
 
     async def _send(self, message: Message) -> None:
         kind = message["type"]
-        if kind == "http.response.start":
+        if self.answer_due and isinstance(self._admitted, Answer):
+            # A stored response has been through the route's handler already: discard its second pass.
+            if kind == "http.response.start":
+                await answer(self._pass_on, self._admitted.response)
+        elif not isinstance(self._admitted, Execution):
+            await self._pass_on(message)
+        elif kind == "http.response.start":
             self._start = message
         elif kind == "http.response.body":
-            await self._add(message.get("body", b""), more=message.get("more_body", False))
+            await self._add(self._admitted, message.get("body", b""), more=message.get("more_body", False))
         elif kind in _BEFORE:
             await self._pass_on(message)
         else:
             raise RuntimeError(f"{kind} is not among the extensions that the scope offers")
 
-    async def _add(self, chunk: bytes, *, more: bool) -> None:
+    async def _add(self, execution: Execution[Request, Any], chunk: bytes, *, more: bool) -> None:
         if self._start is None or self._ending is not None:
             raise RuntimeError("http.response.body before http.response.start, or after the last of its kind")
         if free := self._out.add(chunk):
@@ -152,17 +205,17 @@ class Exchange:
             await self._pass_on({"type": "http.response.body", "body": free, "more_body": True})
         if not more:
             # Not stopped half-way where the application gives up on its own sending.
-            self._ending = keep(self._end(self._start))
+            self._ending = keep(self._end(execution, self._start))
             await asyncio.shield(self._ending)
 
-    async def _end(self, start: Message) -> None:
+    async def _end(self, execution: Execution[Request, Any], start: Message) -> None:
         try:
             own = Response(
                 start["status"],
                 [(name.decode("latin-1"), value) for name, value in start.get("headers", ())],
                 self._out.rest() if self._out.whole else b"",
             )
-            response = await self._execution.finish(own, whole=self._out.whole)
+            response = await execution.finish(own, whole=self._out.whole)
             if response is own:
                 if not self._passing_on:
                     await self._pass_on(start)
@@ -187,3 +240,23 @@ class Exchange:
 async def _io(body: Spool, call: Callable[..., Any], *args: Any) -> Any:
     """Reads or writes the body, on a thread where that may block."""
     return await asyncio.to_thread(call, *args) if body.on_disk else call(*args)
+
+
+def _status_of(error: BaseException) -> int | None:
+    """The status of a Starlette ``HTTPException`` on its way to an outer exception handler."""
+    exceptions = sys.modules.get("starlette.exceptions")
+    return error.status_code if exceptions is not None and isinstance(error, exceptions.HTTPException) else None
+
+
+def asgi_guard(settings: MiddlewareSettings[Request]) -> Guard[Request, Any]:
+    """Validates the settings. Raises ``BadOptions``."""
+    options = Options.of(settings)
+    return Guard(options, AsyncPort(options.client), _response_of)
+
+
+def _response_of(response: Any) -> Response:
+    """Takes what looks like a response of Starlette, too."""
+    if isinstance(response, Response):
+        return response
+    headers = [(name.decode("latin-1"), value) for name, value in response.raw_headers]
+    return Response(response.status_code, headers, bytes(response.body))

@@ -5,19 +5,18 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from dataclasses import replace
 from functools import partial
 from typing import Any, Protocol, cast
 
-from asgiref.sync import sync_to_async
+from asgiref.sync import iscoroutinefunction, sync_to_async
 from django.http import HttpRequest, HttpResponse, StreamingHttpResponse
 from django.http.response import HttpResponseBase
 
 from ..request import Response
 from .guard import Execution
-from .outgoing import Outgoing, ResponseWithheld
-from .port import AsyncPort, BlockingPort, Port, run
+from .port import AsyncPort, BlockingPort, Port
 from .response import has_content
+from .streaming import SyncTail, as_async, closing, settle_stream
 from .tasks import keep, log_failure
 
 _log = logging.getLogger("claimlock.http")
@@ -30,6 +29,9 @@ class Side(Protocol):
 
     def port(self, client: Any) -> Port[Any]:
         """The client's calls."""
+
+    async def call(self, function: Callable[..., Any], *args: Any) -> Any:
+        """Calls application code that may query the database."""
 
     async def respond(self, request: HttpRequest) -> HttpResponseBase:
         """The response of the layers within."""
@@ -53,18 +55,20 @@ class SyncSide:
     def port(self, client: Any) -> Port[Any]:
         return BlockingPort(client)
 
+    async def call(self, function: Callable[..., Any], *args: Any) -> Any:
+        return function(*args)
+
     async def respond(self, request: HttpRequest) -> HttpResponseBase:
         return self._get_response(request)
 
-    async def chunks(self, response: StreamingHttpResponse) -> AsyncIterator[bytes]:
-        for chunk in response:
-            yield chunk
+    def chunks(self, response: StreamingHttpResponse) -> AsyncIterator[bytes]:
+        return as_async(response)
 
     def stream(self, response: StreamingHttpResponse, body: bytes) -> None:
         response.streaming_content = [body]
 
     def tail(self, chunks: AsyncIterator[bytes]) -> Iterator[bytes]:
-        return _SyncTail(chunks)
+        return SyncTail(chunks)
 
 
 class AsyncSide:
@@ -75,6 +79,9 @@ class AsyncSide:
 
     def port(self, client: Any) -> Port[Any]:
         return AsyncPort(client)
+
+    async def call(self, function: Callable[..., Any], *args: Any) -> Any:
+        return function(*args) if iscoroutinefunction(function) else await sync_to_async(lambda: function(*args))()
 
     async def respond(self, request: HttpRequest) -> HttpResponseBase:
         return await self._get_response(request)
@@ -90,7 +97,7 @@ class AsyncSide:
             yield chunk
 
     def stream(self, response: StreamingHttpResponse, body: bytes) -> None:
-        response.streaming_content = _once(body) if response.is_async else [body]
+        response.streaming_content = as_async([body]) if response.is_async else [body]
 
     def tail(self, chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
         return _AsyncTail(chunks)
@@ -134,71 +141,20 @@ def _repeated(made: HttpResponse, name: str) -> bool:
     return name in made and name.lower() != "content-type"
 
 
-async def settle(
-    execution: Execution[HttpRequest, Any], response: HttpResponseBase, side: Side, limit: int
-) -> HttpResponseBase:
+async def settle(execution: Execution[HttpRequest, Any], response: HttpResponseBase, side: Side) -> HttpResponseBase:
     """Completes the claim with the response. Returns what is to be sent."""
-    if isinstance(response, StreamingHttpResponse):
-        return await _settle_stream(execution, response, side, limit)
-    own = response_of(response)
-    whole = len(own.body) <= limit
-    if not whole:
-        own = replace(own, body=b"")
-    verdict = await execution.finish(own, whole=whole)
-    return response if verdict is own else django_response(verdict, response)
-
-
-async def _settle_stream(
-    execution: Execution[HttpRequest, Any], response: StreamingHttpResponse, side: Side, limit: int
-) -> HttpResponseBase:
-    out = Outgoing(limit)
-    chunks = side.chunks(response)
-    try:
-        free = b""
-        async for chunk in chunks:
-            free = out.add(chunk)
-            if not out.whole:
-                break
-    except (Exception, asyncio.CancelledError) as error:
-        await execution.fail(error)
-        raise
-    if out.whole:
-        own = response_of(response, out.rest())
+    if not isinstance(response, StreamingHttpResponse):
+        own = response_of(response)
         verdict = await execution.finish(own)
-        if verdict is not own:
-            return django_response(verdict, response)
-        side.stream(response, own.body)
-        return response
-    closers = _take_closers(response)
-    response.streaming_content = side.tail(_tail(execution, response, chunks, out, free, closers))
+        return response if verdict is own else django_response(verdict, response)
+    result = await settle_stream(execution, partial(response_of, response, b""), side.chunks(response))
+    if isinstance(result, Response):
+        return django_response(result, response)
+    if isinstance(result, bytes):
+        side.stream(response, result)
+    else:
+        response.streaming_content = side.tail(closing(result, *_take_closers(response)))
     return response
-
-
-async def _tail(
-    execution: Execution[HttpRequest, Any],
-    response: StreamingHttpResponse,
-    chunks: AsyncIterator[bytes],
-    out: Outgoing,
-    free: bytes,
-    closers: list[Callable[[], Any]],
-) -> AsyncIterator[bytes]:
-    own = response_of(response, b"")
-    try:
-        if free:
-            yield free
-        try:
-            async for chunk in chunks:
-                if free := out.add(chunk):
-                    yield free
-        except (Exception, asyncio.CancelledError) as error:
-            await execution.fail(error)
-            raise
-        if await execution.finish(own, whole=False) is not own:
-            raise ResponseWithheld("the response's claim could not be completed")
-        yield out.rest()
-    finally:
-        for close in closers:
-            close()
 
 
 def nobody_reads(work: asyncio.Task[HttpResponseBase]) -> None:
@@ -226,34 +182,6 @@ def on_close(response: HttpResponseBase, close: Callable[[], Any]) -> None:
 def _closers(response: HttpResponseBase) -> list[Callable[[], Any]]:
     closers: list[Callable[[], Any]] = cast("Any", response)._resource_closers
     return closers
-
-
-async def _once(body: bytes) -> AsyncIterator[bytes]:
-    yield body
-
-
-class _SyncTail(Iterator[bytes]):
-    def __init__(self, chunks: AsyncIterator[bytes]) -> None:
-        self._chunks = chunks
-        self._over = False
-
-    def __next__(self) -> bytes:
-        try:
-            return run(anext(self._chunks))
-        except BaseException as error:
-            self._over = True
-            if isinstance(error, StopAsyncIteration):
-                raise StopIteration from None
-            raise
-
-    def close(self) -> None:
-        while not self._over:
-            try:
-                next(self)
-            except StopIteration:
-                return
-            except Exception:
-                _log.exception("a request whose client is gone failed")
 
 
 class _AsyncTail(AsyncIterator[bytes]):

@@ -7,6 +7,9 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
+from .form import MULTIPART, FormHasher
+from .incoming import Fingerprints
+
 _LONGEST_OPERATION = 255
 #: Larger contents are not sent to the service: their SHA-256 is.
 LARGEST_SENT = 256 * 1024
@@ -22,8 +25,12 @@ def operation_of(method: str, target: str) -> str:
 
 def is_json(content_type: str) -> bool:
     """Whether a content type is JSON's: ``application/json``, or anything that ends in ``+json``."""
-    media_type = content_type.partition(";")[0].strip().lower()
+    media_type = _media_type(content_type)
     return media_type == "application/json" or media_type.endswith("+json")
+
+
+def _media_type(content_type: str) -> str:
+    return content_type.partition(";")[0].strip().lower()
 
 
 class Content:
@@ -31,11 +38,14 @@ class Content:
 
     def __init__(self, content_type: str) -> None:
         self._json = is_json(content_type)
+        self._form = FormHasher(content_type) if _media_type(content_type) == MULTIPART else None
         self._held = bytearray()
         self._digest: hashlib._Hash | None = None
 
     def feed(self, chunk: bytes) -> None:
         """Takes the next bytes of the body."""
+        if self._form is not None:
+            self._form.feed(chunk)
         if self._digest is None and len(self._held) + len(chunk) <= LARGEST_SENT:
             self._held += chunk
             return
@@ -49,6 +59,18 @@ class Content:
         if self._digest is not None:
             return {"fingerprint": self._digest.digest()}
         return {"json_body" if self._json else "body": bytes(self._held)}
+
+    def fingerprints(self) -> Fingerprints:
+        """A form's digest, if it has one, then the raw body, by which version 0.1.0 compared forms."""
+        form = None if self._form is None else self._form.digest()
+        return [self.request()] if form is None else [{"fingerprint": form}, self.request()]
+
+
+def fingerprints_of(content_type: str, body: bytes) -> Fingerprints:
+    """Fingerprints a body that is already in memory."""
+    content = Content(content_type)
+    content.feed(body)
+    return content.fingerprints()
 
 
 def chosen(parts: Any) -> Mapping[str, Any]:

@@ -10,21 +10,27 @@ from __future__ import annotations
 import inspect
 import json
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import Any, Generic, TypeAlias, TypeVar
+from typing import Any, Generic, TypeVar
 
 from .. import outcome
+from .._core import wire
 from .._core.failure import UNKNOWN_OUTCOME
 from ..errors import CallFailed, ClaimlockError, ErrorKind, Loss, NoEffect
-from ..request import Effect, Request, Response
+from ..request import Effect, OnLeaseOver, Request, Response
+from ..v1 import coordination_pb2 as pb
+from .breaker import breaker_of
+from .encoding import negotiate
 from .events import Event, Hook
 from .fingerprint import chosen
+from .incoming import CONSUMED, Fingerprints, Incoming, Unreadable
 from .key import MalformedKey, parse_key
 from .options import Options, stored_by_default
 from .port import C, Port
-from .problem import Problem
+from .problem import Problem, ProblemDetails, with_json_body
 from .response import replayed, stored_headers
+from .scope import InvalidScope, normalize_scope
 
 R = TypeVar("R")
 
@@ -32,6 +38,9 @@ _log = logging.getLogger("claimlock.http")
 
 # Marks a record that holds what ``store_as`` made instead of a response: the contract's "any bytes with status 0".
 _REFERENCE = 0
+
+#: The key under which inner layers find the ``Execution`` in the ASGI scope or WSGI environ.
+EXECUTION = "claimlock.execution"
 
 
 @dataclass(frozen=True)
@@ -42,6 +51,7 @@ class Subject(Generic[R]):
     key: str
     scope: str
     operation: str
+    accept_encoding: str | None
 
 
 @dataclass(frozen=True)
@@ -49,11 +59,6 @@ class Answer:
     """The application is not asked: this is the response."""
 
     response: Response
-
-
-@dataclass(frozen=True)
-class Unprotected:
-    """The application is asked without a claim, since the middleware fails open."""
 
 
 class Guard(Generic[R, C]):
@@ -67,55 +72,132 @@ class Guard(Generic[R, C]):
         self._port = port
         self._response_of = response_of
 
-    def key(self, values: Sequence[bytes]) -> str | Answer | None:
-        """The key of a request whose header has these values; None for one that goes on without."""
+    def has_key(self, incoming: Incoming[R]) -> bool:
+        """Whether the request has a valid key, in which case ``admit`` needs its content."""
         try:
-            key = parse_key(values)
-        except MalformedKey as error:
-            return self.problem(Problem.KEY_MALFORMED, f"{self.options.header}: {error}.")
-        if key is None and self.options.required:
-            return self.problem(
-                Problem.KEY_MISSING,
-                f"Send the header {self.options.header} with a value of your own for each request, such as a UUID, "
-                "and repeat it when you try again.",
-            )
-        return key
+            return parse_key(incoming.header(self.options.header)) is not None
+        except MalformedKey:
+            return False
 
-    def problem(self, problem: Problem, detail: str, retry_after: float | None = None) -> Answer:
+    async def problem(self, request: R, problem: Problem, detail: str, retry_after: float | None = None) -> Answer:
         """A problem as an answer."""
-        return Answer(problem.response(detail, base=self.options.problem_base, retry_after=retry_after))
+        base = self.options.problem_base
+        response = problem.response(detail, base=base, retry_after=retry_after)
+        if self.options.problem_body is not None:
+            details = ProblemDetails(
+                kind=problem.kind, type=base + problem.kind, title=problem.title, status=problem.status, detail=detail
+            )
+            try:
+                response = with_json_body(response, await _maybe(self.options.problem_body(details, request)))
+            except Exception:
+                _log.exception("problem_body failed; sending the default body")
+        return Answer(response)
 
-    async def begin(
-        self, request: R, *, key: str, operation: str, content: Mapping[str, Any]
-    ) -> Execution[R, C] | Answer | Unprotected:
-        """Asks for the claim. ``content`` is what the request is recognised by, unless the options choose its parts."""
-        options = self.options
+    async def admit(self, incoming: Incoming[R], outer: Execution[Any, Any] | None) -> Execution[R, C] | Answer | None:
+        """Returns a new claim, the response to send instead of running the handler, or None.
+
+        None means that the handler runs with nothing for this layer to store: the key is optional and absent, the
+        route fails open, or an ``outer`` layer holds the claim.
+        """
+        if outer is not None:
+            return await self._join(incoming, outer)
+        options, request, content = self.options, incoming.request, incoming.content
+        try:
+            key = parse_key(incoming.header(options.header))
+        except MalformedKey as error:
+            return await self.problem(request, Problem.KEY_MALFORMED, f"{options.header}: {error}.")
+        if key is None:
+            detail = (
+                f"Send the header {options.header} with a value of your own for each request, such as a UUID, "
+                "and repeat it when you try again."
+            )
+            return await self.problem(request, Problem.KEY_MISSING, detail) if options.required else None
+        if isinstance(content, Unreadable) and content is not CONSUMED:
+            return await self.problem(request, content.problem, content.detail)
+        operation = incoming.operation
         if options.operation is not None:
             operation = await _text("operation", options.operation(request))
         if options.fingerprint is not None:
-            content = chosen(await _maybe(options.fingerprint(request)))
-        scope = "" if options.scope is None else await _maybe(options.scope(request))
-        if options.scope is not None and not (isinstance(scope, str) and scope):
-            # Else all those of whom it is not known who they are would share their keys, and responses.
-            text = "scope returned no text: every request must belong to somebody, unless shared is set"
-            return await self._misconfigured(Subject(request, key, "", operation), TypeError(text))
-        subject = Subject(request, key, scope, operation)
-        asked = Request(
-            key=key,
-            scope=scope,
-            operation=operation,
-            lease=options.lease,
-            retention=options.retention,
-            response_retention=options.response_retention,
-            wait=options.wait,
-            on_lease_over=options.on_lease_over,
-            **content,
-        )
-        try:
-            attempt = await self._port.begin(asked)
-        except ClaimlockError as error:
-            return await self._refused(subject, error)
+            content = [chosen(await _maybe(options.fingerprint(request)))]
+        accepted = incoming.header("Accept-Encoding")
+        subject = Subject(request, key, "", operation, b",".join(accepted).decode("latin-1") if accepted else None)
+        if isinstance(content, Unreadable):
+            return await self._misconfigured(subject, RuntimeError(content.detail))
+        if options.scope is not None:
+            try:
+                subject = replace(subject, scope=normalize_scope(await _maybe(options.scope(request))))
+            except InvalidScope as error:
+                return await self._misconfigured(subject, error)
+        return await self._claim(subject, content)
+
+    async def _claim(self, subject: Subject[R], fingerprints: Fingerprints) -> Execution[R, C] | Answer | None:
+        options = self.options
+        fail_open = options.fail_open
+        for content in fingerprints:
+            asked = Request(
+                key=subject.key,
+                scope=subject.scope,
+                operation=subject.operation,
+                lease=options.lease,
+                retention=options.retention,
+                response_retention=options.response_retention,
+                wait=options.wait,
+                on_lease_over=options.on_lease_over,
+                **content,
+            )
+            try:
+                attempt = await self._begin(asked, fail_open)
+            except ClaimlockError as error:
+                return await self._refused(subject, error, fail_open)
+            if not isinstance(attempt, outcome.Mismatch):
+                break
+            # The key is known to be in use, so an outage must not let the handler run.
+            fail_open = False
         return await self._decide(subject, asked, attempt)
+
+    async def _begin(self, asked: Request, fail_open: bool) -> outcome.Attempt[C]:
+        core = self._port.core()
+        breaker = breaker_of(core)
+        if fail_open and breaker.outage is not None:
+            await self._port.wait(core, lambda: breaker.check(core, asked))
+        with breaker.observe():
+            return await self._port.begin(asked)
+
+    async def _join(self, incoming: Incoming[R], outer: Execution[Any, Any]) -> Answer | None:
+        """Applies this layer's stricter settings to the claim of an outer layer."""
+        options, subject = self.options, replace(outer.subject, request=incoming.request)
+        # Also covers a scope function that raises.
+        outer.rejected = True
+        outer.fail_open = outer.fail_open and options.fail_open
+        outer.refusals &= options.refusals
+        if options.required and not self.has_key(incoming):
+            _log.warning("nested idempotency layers use different headers: %s is ignored", options.header)
+        if options.scope is not None:
+            try:
+                scope = normalize_scope(await _maybe(options.scope(subject.request)))
+            except InvalidScope as error:
+                return await self._misconfigured(subject, error)
+            if scope != subject.scope:
+                text = "nested idempotency layers have different scopes: exclude this route from the outer layer"
+                return await self._misconfigured(subject, ValueError(text))
+        is_stricter = OnLeaseOver.MARK_UNCERTAIN == options.on_lease_over != outer.asked.on_lease_over
+        answer = await self._upgrade(subject, outer) if is_stricter else None
+        outer.rejected = answer is not None
+        return answer
+
+    async def _upgrade(self, subject: Subject[R], outer: Execution[Any, Any]) -> Answer | None:
+        """Repeats the claim with its token, so that MARK_UNCERTAIN applies even if this process is killed."""
+        outer.asked = replace(outer.asked, on_lease_over=OnLeaseOver.MARK_UNCERTAIN)
+        message, core = wire.claim_request(outer.asked), outer.claim._core
+        message.claim_token = outer.claim.token
+        message.ClearField("wait")
+        try:
+            reply = await self._port.wait(core, lambda: core.call("Claim", message, pb.ClaimResponse, None))
+        except ClaimlockError as error:
+            return await self._refused(subject, error, outer.fail_open)
+        if reply.HasField("claimed"):
+            return None
+        return await self.problem(subject.request, Problem.LOST, "Another attempt took the request over. Try again.", 1)
 
     async def _decide(
         self, subject: Subject[R], asked: Request, attempt: outcome.Attempt[C]
@@ -129,15 +211,18 @@ class Guard(Generic[R, C]):
             case outcome.InFlight(retry_after):
                 await self.tell(self.options.on_conflict, subject, Problem.IN_FLIGHT.kind)
                 detail = "A request with this key is being worked on. Try again with the same key."
-                return self.problem(Problem.IN_FLIGHT, detail, retry_after)
+                return await self.problem(subject.request, Problem.IN_FLIGHT, detail, retry_after)
             case outcome.Mismatch():
                 await self.tell(self.options.on_mismatch, subject, Problem.MISMATCH.kind)
-                return self.problem(
-                    Problem.MISMATCH, "This key was used for another request. Use a new key for a new request."
+                return await self.problem(
+                    subject.request,
+                    Problem.MISMATCH,
+                    "This key was used for another request. Use a new key for a new request.",
                 )
             case outcome.Uncertain():
                 await self.tell(self.options.on_conflict, subject, Problem.UNCERTAIN.kind)
-                return self.problem(
+                return await self.problem(
+                    subject.request,
                     Problem.UNCERTAIN,
                     "An earlier request with this key may or may not have been done; it is being looked into. "
                     "Do not send it with another key.",
@@ -150,11 +235,13 @@ class Guard(Generic[R, C]):
         if stored is not None and stored.status == _REFERENCE:
             stored = await self._restore(subject, stored)
         if stored is None:
-            return self.problem(
-                Problem.RESPONSE_GONE, "The request with this key was done, but its response is no longer kept."
+            return await self.problem(
+                subject.request,
+                Problem.RESPONSE_GONE,
+                "The request with this key was done, but its response is no longer kept.",
             )
         await self.tell(self.options.on_replayed, subject, "replayed")
-        return Answer(replayed(stored))
+        return Answer(replayed(negotiate(stored, subject.accept_encoding)))
 
     async def _restore(self, subject: Subject[R], stored: Response) -> Response | None:
         if self.options.restore is None:
@@ -172,32 +259,37 @@ class Guard(Generic[R, C]):
     async def lost(self, subject: Subject[R], loss: Loss) -> Answer:
         """The answer where the work was done here, but its claim was lost, and nobody has stored a response."""
         _log.warning("claim lost before its response was stored: %s %s", loss.reason.value, loss.detail)
-        return self.problem(
-            Problem.LOST, "The request was taken over by another try before its result was stored. Try again.", 1
+        return await self.problem(
+            subject.request,
+            Problem.LOST,
+            "The request was taken over by another try before its result was stored. Try again.",
+            1,
         )
 
-    async def _refused(self, subject: Subject[R], error: ClaimlockError) -> Answer | Unprotected:
+    async def _refused(self, subject: Subject[R], error: ClaimlockError, fail_open: bool) -> Answer | None:
         if error.kind is ErrorKind.RESPONSE_LOST:
             return await self.replay(subject, None)
         problem = _problem_of(error)
         if problem is Problem.MISCONFIGURED:
             refusal = await self._misconfigured(subject, error)
-            return Unprotected() if self.options.fail_open and error.kind not in _ANSWERED else refusal
+            return None if fail_open and error.kind not in _ANSWERED else refusal
         await self.store_error(subject, problem, error)
         # A service that gave an answer was asked: what it does not grant is not done, whatever the answer means.
-        if self.options.fail_open and problem is not Problem.QUOTA and error.reason != UNKNOWN_OUTCOME:
-            return Unprotected()
+        if fail_open and problem is not Problem.QUOTA and error.reason != UNKNOWN_OUTCOME:
+            return None
         match problem:
             case Problem.QUOTA:
                 detail = "Too many requests with idempotency keys. Try again later with the same key."
-                return self.problem(problem, detail, error.retry_after or 1)
+                return await self.problem(subject.request, problem, detail, error.retry_after or 1)
             case _:
                 detail = "Whether this request was done before cannot be checked now. Try again with the same key."
-                return self.problem(problem, detail, error.retry_after or 1)
+                return await self.problem(subject.request, problem, detail, error.retry_after or 1)
 
     async def _misconfigured(self, subject: Subject[R], error: Exception) -> Answer:
         await self.store_error(subject, Problem.MISCONFIGURED, error)
-        return self.problem(Problem.MISCONFIGURED, "The server is not set up to check idempotency keys.")
+        return await self.problem(
+            subject.request, Problem.MISCONFIGURED, "The server is not set up to check idempotency keys."
+        )
 
     async def store_error(self, subject: Subject[R], problem: Problem, error: Exception) -> None:
         """Tells of an error that the client is not told in full."""
@@ -221,15 +313,22 @@ class Execution(Generic[R, C]):
     def __init__(self, guard: Guard[R, C], port: Port[C], subject: Subject[R], asked: Request, claim: C) -> None:
         self.claim = claim
         self.changed_nothing = False
+        self.claim_used = False
+        """Whether the handler saved a checkpoint or derived a downstream key."""
+        self.rejected = False
+        """Whether an inner layer stopped the request before the handler."""
+        self.fail_open = guard.options.fail_open
+        self.refusals = guard.options.refusals
+        self.max_response = guard.options.max_response
         self._guard = guard
         self._port = port
-        self._subject = subject
-        self._asked = asked
+        self.subject = subject
+        self.asked = asked
         self._keep = guard.options.response_retention
 
-    async def fail(self, error: BaseException) -> None:
-        """The application raised instead of answering."""
-        self.changed_nothing = self.changed_nothing or isinstance(error, NoEffect)
+    async def fail(self, error: BaseException, status: int | None = None) -> None:
+        """The application raised. ``status`` is what the framework will map the error to, if that is known."""
+        self.changed_nothing = self.changed_nothing or isinstance(error, NoEffect) or self._is_refusal(status)
         await self._abandon(f"raised {type(error).__name__}")
 
     async def finish(self, response: Response, *, whole: bool = True) -> Response:
@@ -237,11 +336,14 @@ class Execution(Generic[R, C]):
 
         ``whole`` is False where the body outgrew the limit and is not at hand; then the work is remembered without it.
         """
-        if not self._stores(response.status):
+        refused = self._is_refusal(response.status)
+        if refused or self.rejected or not self._stores(response.status):
+            self.changed_nothing = self.changed_nothing or refused
             await self._abandon(f"status {response.status}")
             return response
         self.claim._claim.mark_done()
-        record = await self._record(response, whole)
+        whole = whole and len(response.body) <= self.max_response
+        record = await self._record(response if whole else replace(response, body=b""), whole)
         try:
             loss = await self._complete(self.claim, record)
         except ClaimlockError as error:
@@ -249,6 +351,9 @@ class Execution(Generic[R, C]):
         if loss is None:
             return response
         return await self._lost(loss, record, response)
+
+    def _is_refusal(self, status: int | None) -> bool:
+        return not self.claim_used and (self.rejected or status in self.refusals)
 
     def _stores(self, status: int) -> bool:
         try:
@@ -264,14 +369,14 @@ class Execution(Generic[R, C]):
             if error.kind is not ErrorKind.INVALID or record is None:
                 raise
             # Over the service's own limits. That the work is done must be remembered all the same.
-            await self._guard.store_error(self._subject, Problem.RESPONSE_GONE, error)
+            await self._guard.store_error(self.subject, Problem.RESPONSE_GONE, error)
             return await self._port.complete(claim, None, None)
 
     async def _record(self, response: Response, whole: bool) -> Response | None:
         options = self._guard.options
         try:
             if options.store_as is not None:
-                reference = await _maybe(options.store_as(response, self._subject.request))
+                reference = await _maybe(options.store_as(response, self.subject.request))
                 return Response(_REFERENCE, [], json.dumps(reference).encode())
             if not whole:
                 return None
@@ -279,25 +384,26 @@ class Execution(Generic[R, C]):
         except Exception as error:
             # The application's own functions. The work is done, so its response goes out whatever they raise.
             _log.exception("the response cannot be stored")
-            await self._guard.store_error(self._subject, Problem.RESPONSE_GONE, error)
+            await self._guard.store_error(self.subject, Problem.RESPONSE_GONE, error)
             return None
 
     async def _not_stored(
         self, claim: C, response: Response, record: Response | None, error: ClaimlockError
     ) -> Response:
-        await self._guard.store_error(self._subject, Problem.NOT_STORED, error)
+        await self._guard.store_error(self.subject, Problem.NOT_STORED, error)
         self._port.complete_later(claim, record, self._keep)
-        if self._guard.options.fail_open:
+        if self.fail_open:
             return response
         detail = "The request was done, but its result is not stored yet. Try again with the same key."
-        return self._guard.problem(Problem.NOT_STORED, detail, error.retry_after or 1).response
+        answer = await self._guard.problem(self.subject.request, Problem.NOT_STORED, detail, error.retry_after or 1)
+        return answer.response
 
     async def _lost(self, loss: Loss, record: Response | None, response: Response) -> Response:
         """The claim is somebody else's: their response counts, if it is there already."""
-        guard, subject = self._guard, self._subject
+        guard, subject = self._guard, self.subject
         await guard.tell(guard.options.on_lost, subject, Problem.LOST.kind)
         try:
-            attempt = await self._port.begin(replace(self._asked, token=self.claim.token, wait=0.0))
+            attempt = await self._port.begin(replace(self.asked, token=self.claim.token, wait=0.0))
             match attempt:
                 case outcome.Replay(stored) if stored is not None:
                     return (await guard.replay(subject, stored)).response
@@ -313,7 +419,7 @@ class Execution(Generic[R, C]):
             loss = await self._complete(claim, record)
         except ClaimlockError as error:
             return await self._not_stored(claim, response, record, error)
-        return response if loss is None else (await self._guard.lost(self._subject, loss)).response
+        return response if loss is None else (await self._guard.lost(self.subject, loss)).response
 
     async def _abandon(self, reason: str) -> None:
         effect = Effect.NONE if self.changed_nothing else Effect.UNKNOWN
@@ -321,10 +427,8 @@ class Execution(Generic[R, C]):
             await self._port.abandon(self.claim, effect, reason)
         except ClaimlockError as error:
             # The lease ends it instead.
-            await self._guard.store_error(self._subject, Problem.UNAVAILABLE, error)
+            await self._guard.store_error(self.subject, Problem.UNAVAILABLE, error)
 
-
-Admitted: TypeAlias = "Execution[R, C] | Answer | Unprotected"
 
 _PROBLEMS = {
     ErrorKind.QUOTA: Problem.QUOTA,
@@ -351,4 +455,6 @@ async def _text(option: str, value: Any) -> str:
 
 
 async def _maybe(value: Any) -> Any:
-    return await value if inspect.isawaitable(value) else value
+    while inspect.isawaitable(value):
+        value = await value
+    return value

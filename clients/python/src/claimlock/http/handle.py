@@ -44,6 +44,7 @@ class _Shared:
     def downstream_key(self, name: str) -> str:
         """A key that is the same over all tries, to hand to a service that the work calls, such as a payment
         provider."""
+        self._execution.claim_used = True
         return self._claim.downstream_key(name)
 
     def no_effect(self) -> None:
@@ -62,6 +63,7 @@ class Handle(_Shared):
 
     def save_checkpoint(self, data: bytes) -> None:
         """Saves how far the work has come, for the next try should this one fall silent. At most 64 KiB."""
+        self._execution.claim_used = True
         self._face().save_checkpoint(data)
 
     def as_async(self) -> AsyncHandle:
@@ -83,6 +85,7 @@ class AsyncHandle(_Shared):
 
     async def save_checkpoint(self, data: bytes) -> None:
         """Saves how far the work has come, for the next try should this one fall silent. At most 64 KiB."""
+        self._execution.claim_used = True
         await self._face().save_checkpoint(data)
 
     def as_sync(self) -> Handle:

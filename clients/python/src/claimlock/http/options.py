@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any, Generic, Literal, TypeAlias, TypeVar
+from typing import Any, Generic, TypeAlias, TypeVar
 
 from typing_extensions import TypedDict
 
-from ..request import Duration, OnLeaseOver, Response
+from ..request import Duration, LeaseOverPolicy, OnLeaseOver, Response
 from .events import Hook
-from .problem import PROBLEM_BASE
+from .problem import PROBLEM_BASE, ProblemDetails
 from .response import HeaderFilter
 
 R = TypeVar("R")
@@ -33,11 +33,10 @@ class MiddlewareSettings(TypedDict, Generic[R], total=False):
     """The client: an ``AsyncClaimlock`` in an asynchronous application, a ``Claimlock`` elsewhere. By default one that
     is made of the environment with the first request, one per process."""
     scope: Callable[[R], Any]
-    """Whose key it is, the user or merchant: at most 255 printable ASCII characters. This or ``shared`` must be
-    given."""
+    """Returns the id of the authenticated user: a string, integer, UUID or ObjectId. Required unless ``shared``."""
     shared: bool
     """True: all callers share one set of keys, so that anybody who sends another's key gets the other's response."""
-    on_lease_over: OnLeaseOver | Literal["TAKE_OVER", "MARK_UNCERTAIN", "take_over", "mark_uncertain"]
+    on_lease_over: LeaseOverPolicy
     """What becomes of a request whose process fell silent. Must be given."""
     required: bool
     """Whether a request without a key is refused (400). Default True; False passes it on, unprotected."""
@@ -50,7 +49,8 @@ class MiddlewareSettings(TypedDict, Generic[R], total=False):
     operation: Callable[[R], Any]
     """What the key is used for, at most 255 bytes. Default: ``METHOD path?query`` as sent."""
     stored_statuses: Statuses
-    """Default: 200 to 499 without 408, 409, 425 and 429. Others are abandoned with effect UNKNOWN."""
+    """Default: 200 to 499 without 408, 409, 425 and 429. Others are abandoned with effect UNKNOWN. Unless this is
+    set, a 401, 429, 307 or 308 frees the key if the handler has not used its claim."""
     response_headers: HeaderFilter
     """Which headers of the response are stored. Default: all but Set-Cookie, Date and those of the connection."""
     retention: Duration
@@ -79,6 +79,8 @@ class MiddlewareSettings(TypedDict, Generic[R], total=False):
     on_store_error: Hook[R]
     problem_base: str
     """What the type URIs of problems begin with. Default ``https://claimlock.io/problems/``."""
+    problem_body: Callable[[ProblemDetails, R], Any]
+    """Returns the JSON to send in place of an RFC 9457 problem body."""
 
 
 def stored_by_default(status: int) -> bool:
@@ -103,6 +105,8 @@ class Options(Generic[R]):
     fingerprint: Callable[[R], Any] | None = None
     operation: Callable[[R], Any] | None = None
     stores: Callable[[int], bool] = stored_by_default
+    refusals: frozenset[int] = frozenset({307, 308, 401, 429})
+    """Statuses that mean the request was refused before any work."""
     response_headers: HeaderFilter | None = None
     retention: Duration | None = None
     response_retention: Duration | None = None
@@ -120,6 +124,7 @@ class Options(Generic[R]):
     on_lost: Hook[R] | None = None
     on_store_error: Hook[R] | None = None
     problem_base: str = PROBLEM_BASE
+    problem_body: Callable[[ProblemDetails, R], Any] | None = None
 
     @staticmethod
     def of(settings: MiddlewareSettings[R]) -> Options[R]:
@@ -129,13 +134,17 @@ class Options(Generic[R]):
         if unknown:
             raise BadOptions(f"unknown option: {', '.join(sorted(unknown))}")
         _read_scope(given)
-        given["on_lease_over"] = _lease_over(given.get("on_lease_over"))
+        given["on_lease_over"] = lease_over_policy(given.get("on_lease_over"))
         if (given.get("store_as") is None) != (given.get("restore") is None):
             raise BadOptions("store_as and restore go together: what is stored must be made a response again")
         if "methods" in given:
             given["methods"] = _methods(given["methods"])
         if "stored_statuses" in given:
             given["stores"] = _statuses(given.pop("stored_statuses"))
+            given["refusals"] = frozenset()
+        for name in ("scope", "problem_body"):
+            if given.get(name) is not None and not callable(given[name]):
+                raise BadOptions(f"{name} must be a function")
         for name in ("retention", "response_retention", "lease"):
             if given.get(name) is not None and _seconds(given[name]) <= 0:
                 raise BadOptions(f"{name} must be more than 0 seconds")
@@ -152,13 +161,14 @@ def _read_scope(given: dict[str, Any]) -> None:
         )
 
 
-def _lease_over(value: Any) -> OnLeaseOver:
+def lease_over_policy(value: Any) -> OnLeaseOver:
+    """Parses ``on_lease_over``. Raises ``BadOptions``."""
     try:
-        return OnLeaseOver(value.upper())
-    except (AttributeError, ValueError):
+        return OnLeaseOver(value)
+    except ValueError:
         raise BadOptions(
-            "give on_lease_over, what becomes of a request whose process fell silent: 'take_over' (the next try does "
-            "it again) or 'mark_uncertain' (nobody does until an operator decides)"
+            f"on_lease_over is {value!r}; expected 'take_over' (a retry runs a crashed request again) or "
+            "'mark_uncertain' (retries are refused until an operator decides)"
         ) from None
 
 

@@ -6,6 +6,7 @@ import logging
 from collections.abc import Awaitable
 from typing import Protocol, TypeVar
 
+from .._core.client import Core, Make
 from ..aio import AsyncClaim, AsyncClaimlock
 from ..client import Claim, Claimlock
 from ..errors import LeaseLost, Loss
@@ -21,6 +22,12 @@ _log = logging.getLogger("claimlock.http")
 
 class Port(Protocol[C]):
     """The calls of the middleware. Those of a synchronous application never suspend, so that ``run`` can drive them."""
+
+    def core(self) -> Core:
+        """The client's core."""
+
+    async def wait(self, core: Core, make: Make[T]) -> T:
+        """Runs a coroutine on a client's loop."""
 
     async def begin(self, request: Request) -> Attempt[C]:
         """Asks for a claim."""
@@ -40,6 +47,12 @@ class AsyncPort:
 
     def __init__(self, client: AsyncClaimlock | Claimlock | None) -> None:
         self._given = client.as_async() if isinstance(client, Claimlock) else client
+
+    def core(self) -> Core:
+        return (self._given or default_async_client())._core
+
+    async def wait(self, core: Core, make: Make[T]) -> T:
+        return await core.wait(make)
 
     async def begin(self, request: Request) -> Attempt[AsyncClaim]:
         return await (self._given or default_async_client()).begin(request)
@@ -68,6 +81,12 @@ class BlockingPort:
 
     def __init__(self, client: AsyncClaimlock | Claimlock | None) -> None:
         self._given = client.as_sync() if isinstance(client, AsyncClaimlock) else client
+
+    def core(self) -> Core:
+        return (self._given or default_client())._core
+
+    async def wait(self, core: Core, make: Make[T]) -> T:
+        return core.run(make)
 
     async def begin(self, request: Request) -> Attempt[Claim]:
         return (self._given or default_client()).begin(request)

@@ -5,11 +5,22 @@ from __future__ import annotations
 import json
 import math
 from enum import Enum
+from typing import TypedDict
 
 from ..request import Response
 from .response import sized
 
 PROBLEM_BASE = "https://claimlock.io/problems/"
+
+
+class ProblemDetails(TypedDict):
+    """The first argument of the ``problem_body`` option."""
+
+    kind: str
+    type: str
+    title: str
+    status: int
+    detail: str
 
 
 class Problem(Enum):
@@ -41,3 +52,11 @@ class Problem(Enum):
         if retry_after is not None:
             headers.append(("Retry-After", b"%d" % max(1, math.ceil(retry_after))))
         return sized(Response(self.status, headers, json.dumps(body).encode()))
+
+
+def with_json_body(problem: Response, body: object) -> Response:
+    """Replaces a problem's body with the result of ``problem_body``."""
+    if body is None:
+        raise TypeError("problem_body returned None")
+    headers = [(name, b"application/json" if name == "Content-Type" else value) for name, value in problem.headers]
+    return sized(Response(problem.status, headers, json.dumps(body, allow_nan=False, separators=(",", ":")).encode()))

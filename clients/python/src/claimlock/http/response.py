@@ -78,3 +78,13 @@ def replayed(response: Response) -> Response:
 def has_content(status: int) -> bool:
     """Whether a response of this status has a body at all (RFC 9110, section 6.4.1)."""
     return not (100 <= status < 200 or status in (204, 304))
+
+
+def binary_headers(headers: Iterable[tuple[str, str]]) -> list[Header]:
+    """Converts WSGI headers for storage."""
+    return [(name, value.encode("latin-1")) for name, value in headers]
+
+
+def text_headers(headers: Iterable[Header]) -> list[tuple[str, str]]:
+    """Converts stored headers for WSGI."""
+    return [(name, value.decode("latin-1")) for name, value in headers]

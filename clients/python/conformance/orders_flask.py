@@ -1,0 +1,106 @@
+"""The order service of the conformance suite with Flask, served by gunicorn.
+
+It uses the view decorator, or with `--wsgi`, the WSGI middleware.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+from typing import Any
+
+from flask import Flask, Response, abort, g, request
+
+from claimlock.flask import current_claim, idempotent
+from claimlock.wsgi import IdempotencyMiddleware, Rule
+from orders import HOP_BY_HOP, Do, Orders
+from orders_server import serve_wsgi
+
+WSGI = "--wsgi" in sys.argv
+orders = Orders()
+app = Flask(__name__)
+# The WSGI middleware sees only the exceptions that the framework lets through.
+app.config["PROPAGATE_EXCEPTIONS"] = WSGI
+
+
+@app.before_request
+def authenticate() -> None:
+    if request.path == "/orders/private":
+        g.user = request.headers.get("X-User") or abort(401)
+
+
+def order() -> Response:
+    orders.count_run(request.headers.get("Idempotency-Key"))
+    do = Do(request.headers.get("X-Do"))
+    handle: Any = current_claim()
+    if "gate" in do:
+        orders.gate(do["gate"]).wait()
+    if "until-lost" in do:
+        handle.lost.wait()
+    if "checkpoint" in do:
+        handle.save_checkpoint(b"saved")
+    do.maybe_throw()
+    made = orders.make(do, request.headers.get("X-User"), request.mimetype, request.get_data(), handle)
+    response = Response(iter(made.pieces) if made.streamed else b"".join(made.pieces), made.status)
+    del response.headers["Content-Type"]
+    response.headers.extend([header for header in made.headers if header[0] not in HOP_BY_HOP])
+    if "background" in do:
+        response.call_on_close(threading.Thread(target=later, args=(do["background"],), daemon=True).start)
+    return response
+
+
+def later(name: str) -> None:
+    orders.gate(name).wait()
+    orders.flags.add(name)
+
+
+@app.get("/orders/<int:number>")
+@idempotent(**orders.options())
+def read(number: int) -> Response:
+    body, reads = orders.read(number)
+    return Response(body, content_type="application/json", headers={"X-Reads": reads})
+
+
+@app.get("/runs")
+def runs() -> dict[str, int]:
+    return dict(orders.runs)
+
+
+@app.get("/hooks")
+def hooks() -> dict[str, int]:
+    return orders.hook_counts()
+
+
+@app.post("/gates/<name>")
+def open_gate(name: str) -> tuple[str, int]:
+    orders.gate(name).open()
+    return "", 204
+
+
+@app.get("/flags/<name>")
+def flag(name: str) -> tuple[str, int]:
+    return "", 200 if name in orders.flags else 404
+
+
+@app.get("/live")
+def live() -> tuple[str, int]:
+    return "", 204
+
+
+def add_protected(path: str, **options: Any) -> None:
+    app.add_url_rule(path, path, idempotent(**orders.options() | options)(order), methods=["POST", "PATCH"])
+
+
+add_protected("/orders/private", scope=lambda request: g.user)
+add_protected("/orders/nested", on_lease_over="mark_uncertain")
+rules = [Rule("/orders/nested")]
+variants = {f"/orders/{name}": options for name, options in orders.variants().items()}
+for path, options in {"/orders": {}, "/orders/patch": {}, **variants}.items():
+    if WSGI:
+        app.add_url_rule(path, path, order, methods=["POST", "PATCH"])
+        rules.append(Rule(path, **options))
+    else:
+        add_protected(path, **options)
+
+if __name__ == "__main__":
+    serve_wsgi(IdempotencyMiddleware(app, rules=[*rules, Rule("*", protect=False)], **orders.options()))

@@ -1,0 +1,84 @@
+"""The request that callbacks receive in an ASGI application."""
+
+from __future__ import annotations
+
+import json
+from collections import UserDict
+from collections.abc import MutableMapping
+from functools import cached_property
+from typing import Any, TypeAlias
+from urllib.parse import quote
+
+from .incoming import Headers
+from .spool import Spool
+
+Scope: TypeAlias = MutableMapping[str, Any]
+
+
+class State(UserDict[str, Any]):
+    """``request.state``, readable by key or, as in Starlette, by attribute."""
+
+    def __getattr__(self, name: str) -> Any:
+        try:
+            return vars(self)["data"][name]
+        except KeyError:
+            raise AttributeError(f"request.state has no {name!r}: has authentication run?") from None
+
+
+class Request:
+    """A request as the options' functions get it. For more of it, ``starlette.requests.Request(request.scope)``."""
+
+    def __init__(self, scope: Scope, body: Spool) -> None:
+        self.scope = scope
+        """The connection's scope, by the ASGI specification."""
+        self._body = body
+
+    @property
+    def method(self) -> str:
+        """In upper case."""
+        return str(self.scope["method"])
+
+    @property
+    def path(self) -> str:
+        """Decoded, and without the path that the application is mounted at."""
+        return route_path(self.scope)
+
+    @property
+    def target(self) -> str:
+        """``path?query`` as it was sent."""
+        raw: bytes | None = self.scope.get("raw_path")
+        path = quote(self.scope["path"]) if raw is None else raw.partition(b"?")[0].decode("latin-1")
+        query: bytes = self.scope.get("query_string", b"")
+        return f"{path}?{query.decode('latin-1')}" if query else path
+
+    @cached_property
+    def headers(self) -> Headers:
+        """By name, in any case."""
+        return Headers(self.scope["headers"])
+
+    @property
+    def state(self) -> State:
+        """What outer middleware, or the dependencies of an ``idempotent_route``, put into ``request.state``."""
+        state = State()
+        state.data = self.scope.get("state", {})
+        return state
+
+    @property
+    def user(self) -> Any:
+        """The user, where an authentication middleware is around this one."""
+        return self.scope["user"]
+
+    def body(self) -> bytes:
+        """The whole body."""
+        return self._body.whole()
+
+    def json(self) -> Any:
+        """The body as JSON."""
+        return json.loads(self.body())
+
+
+def route_path(scope: Scope) -> str:
+    """The path without that which the application is mounted at."""
+    path: str = scope["path"]
+    root: str = scope.get("root_path", "").rstrip("/")
+    return path[len(root) :] if root and path.startswith(f"{root}/") else path

@@ -1,0 +1,67 @@
+"""A circuit breaker that spares fail-open requests the call timeout while the server is unreachable."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Iterator
+from weakref import WeakKeyDictionary
+
+from .._core import failure
+from .._core.asking import new_token
+from .._core.client import Core
+from .._core.connection import Connection
+from ..errors import CallFailed, ErrorKind
+from ..request import Request
+from ..v1 import coordination_pb2 as pb
+
+# Requests wait for a probe until it is this many seconds old.
+_PROBE_WAIT = 0.25
+_UNREACHABLE = (ErrorKind.UNAVAILABLE, ErrorKind.DEADLINE_EXCEEDED)
+
+
+class Breaker:
+    """Shared by all routes that use one client in one process."""
+
+    def __init__(self) -> None:
+        self.outage: CallFailed | None = None
+        self._probe: asyncio.Task[None] | None = None
+        self._wait_until = 0.0
+
+    @contextlib.contextmanager
+    def observe(self) -> Iterator[None]:
+        """Records whether the call in the block reached the server."""
+        try:
+            yield
+        except CallFailed as error:
+            # A copy has no traceback, which would keep the request alive.
+            self.outage = failure.again(error) if error.kind in _UNREACHABLE else None
+            raise
+        self.outage = None
+
+    async def check(self, core: Core, request: Request) -> None:
+        """Raises the last failure unless a probe finds the server reachable. Runs on the client's loop."""
+        now = asyncio.get_running_loop().time()
+        if self._probe is None or self._probe.done():
+            self._probe = asyncio.create_task(self._run_probe(core, request))
+            self._wait_until = now + _PROBE_WAIT
+        await asyncio.wait([self._probe], timeout=max(self._wait_until - now, 0))
+        if (outage := self.outage) is not None:
+            raise failure.again(outage)
+
+    async def _run_probe(self, core: Core, request: Request) -> None:
+        # Renewing with an unused token reads the store and changes nothing.
+        message = pb.RenewClaimRequest(
+            tenant=core.settings.tenant, scope=request.scope, key=request.key, claim_token=new_token()
+        )
+        connection = core.connection()
+        with contextlib.suppress(CallFailed), self.observe():
+            await connection.transport.call("RenewClaim", message, connection.runtime.loop.time() + connection.timeout)
+
+
+_breakers: WeakKeyDictionary[Connection, Breaker] = WeakKeyDictionary()
+
+
+def breaker_of(core: Core) -> Breaker:
+    """The client's breaker. A forked process gets its own."""
+    return _breakers.setdefault(core.connection(), Breaker())

@@ -1,0 +1,138 @@
+"""One Django request. The middleware reads its body and stores its response; the claim is made in between."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import cached_property
+from typing import Any
+
+from asgiref.sync import async_to_sync, sync_to_async
+from django.http import HttpRequest
+from django.http.response import HttpResponseBase
+
+from ..errors import NoEffect
+from .django_request import read_body, rewind_body, target
+from .django_response import AsyncSide, Side, django_response, on_close, settle
+from .django_views import VIEW, Mark, access_checks, claim_point
+from .fingerprint import operation_of
+from .guard import EXECUTION, Answer, Execution, Guard
+from .handle import Handle
+from .incoming import CONSUMED, Incoming, Unreadable
+from .port import run
+from .spool import Spool
+from .wsgi_request import incoming_of
+
+
+class Exchange:
+    """The idempotency state of a request."""
+
+    def __init__(
+        self,
+        request: HttpRequest,
+        side: Side,
+        marks: tuple[Mark, ...] | None,
+        guard_of: Callable[[tuple[Mark, ...]], Guard[HttpRequest, Any] | None],
+    ) -> None:
+        """``marks`` is None if the request is exempt."""
+        self.raised: BaseException | None = None
+        self.uncaught = False
+        self._request = request
+        self._side = side
+        self._marks = marks
+        self._guard_of = guard_of
+        self._pending: list[Guard[HttpRequest, Any]] = []
+        self._point: object = None
+        self._body: Spool | None = None
+        self._answer: Answer | None = None
+        self._execution: Execution[HttpRequest, Any] | None = None
+        if marks is not None:
+            self._add(guard_of(marks))
+
+    @cached_property
+    def _incoming(self) -> Incoming[HttpRequest]:
+        request = self._request
+        return incoming_of(request, request.META, operation_of(request.method or "", target(request)))
+
+    def _add(self, guard: Guard[HttpRequest, Any] | None) -> None:
+        if guard is None or self._request.method not in guard.options.methods:
+            return
+        self._pending.append(guard)
+        if self._body is None and guard.has_key(self._incoming):
+            self._body = Spool()
+            self._incoming.content = read_body(self._request, self._body, guard.options.max_body)
+
+    def enter(self, view: Any) -> bool:
+        """Chooses the claim point in the view that Django is about to call. Returns whether it is here."""
+        if self._pending:
+            self._point = claim_point(view, self._request.method or "")
+        return self.reach(VIEW)
+
+    def reach(self, point: object) -> bool:
+        """Notes that the request has reached a point. Returns whether it must be admitted here."""
+        if isinstance(point, Mark) and self._marks is not None and point not in self._marks:
+            # A nested mark, or one hidden by a decorator that does not use functools.wraps.
+            self._marks += (point,)
+            self._add(self._guard_of(self._marks))
+        if point is self._point:
+            self._point = None
+        return self._point is None and bool(self._pending)
+
+    def admit_sync(self, view: Any) -> HttpResponseBase | None:
+        """Claims the key. Returns the response to send if the view must not run."""
+        return async_to_sync(self._admit)(view) if isinstance(self._side, AsyncSide) else run(self._admit(view))
+
+    async def admit_async(self, view: Any) -> HttpResponseBase | None:
+        """``admit_sync`` for a caller on an event loop."""
+        return await (self._admit(view) if isinstance(self._side, AsyncSide) else sync_to_async(self.admit_sync)(view))
+
+    async def _admit(self, view: Any) -> HttpResponseBase | None:
+        request = self._request
+        for check in access_checks(view):
+            refusal: HttpResponseBase | None = await self._side.call(check, request)
+            if refusal is not None:
+                return refusal
+        if self._body is not None:
+            rewind_body(request, self._body)
+        held = self._execution or getattr(request, "scope", request.META).get(EXECUTION)
+        # A guard stays pending until it admits the request, in case a decorator calls the view again.
+        while self._pending:
+            admitted = await self._pending[0].admit(self._incoming, held)
+            if isinstance(admitted, Answer):
+                self._answer = admitted
+                return django_response(admitted.response)
+            if admitted is not None:
+                held = self._execution = admitted
+            del self._pending[0]
+        self._answer = None
+        request.idempotency = held and Handle(held)  # type: ignore[attr-defined]
+        return None
+
+    async def respond(self) -> HttpResponseBase:
+        """Runs the inner middleware and the view, and settles the claim if one was made."""
+        response = await self._respond()
+        if self._body is not None:
+            on_close(response, self._body.close)
+        return response
+
+    async def _respond(self) -> HttpResponseBase:
+        if self._pending and isinstance(body := self._incoming.content, Unreadable) and body is not CONSUMED:
+            # Inner layers must not parse what is left of the body.
+            return django_response((await self._pending[0].problem(self._request, body.problem, body.detail)).response)
+        try:
+            response = await self._side.respond(self._request)
+        except (Exception, asyncio.CancelledError) as error:
+            if self._execution is not None:
+                await self._execution.fail(error)
+            raise
+        if self._answer is not None:
+            # A stored response has been through the inner layers already: discard their second pass.
+            response = django_response(self._answer.response, response)
+        if self._execution is None:
+            return response
+        if isinstance(self.raised, NoEffect):
+            self._execution.changed_nothing = True
+        if self.uncaught:
+            await self._execution.fail(self.raised or RuntimeError("an inner layer raised"))
+            return response
+        return await settle(self._execution, response, self._side)

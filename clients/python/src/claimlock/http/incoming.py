@@ -1,0 +1,66 @@
+"""A request in the form that all framework adapters pass to the guard."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Generic, TypeAlias, TypeVar
+
+from .problem import Problem
+
+R = TypeVar("R")
+
+
+@dataclass(frozen=True)
+class Unreadable:
+    """Why a body has no fingerprint."""
+
+    problem: Problem
+    detail: str
+
+
+CUT_OFF = Unreadable(Problem.CUT_OFF, "The body ended early.")
+CONSUMED = Unreadable(
+    Problem.MISCONFIGURED,
+    "the request body was consumed before it could be fingerprinted: read it with request.body (Django) or "
+    "request.get_data() (Flask), read it after the idempotency layer, or set the fingerprint option",
+)
+
+#: The content fields of a claim, followed by those under which an earlier version may have stored the same body.
+Fingerprints: TypeAlias = Sequence[Mapping[str, Any]]
+
+
+def too_large(limit: int | None) -> Unreadable:
+    """The body exceeds ``max_body``."""
+    return Unreadable(Problem.BODY_TOO_LARGE, f"The body is larger than {limit} bytes.")
+
+
+@dataclass
+class Incoming(Generic[R]):
+    """A request on a protected route."""
+
+    request: R
+    """The framework's request, for the application's callbacks."""
+    operation: str
+    header: Callable[[str], Sequence[bytes]]
+    """Returns all values of a header."""
+    content: Fingerprints | Unreadable = ()
+    """Empty until the body is read, which is only necessary if the request has a key."""
+
+
+class Headers(Mapping[str, str]):
+    """The headers of a request by name, in any case; the first where one came twice."""
+
+    def __init__(self, raw: Sequence[tuple[bytes, bytes]]) -> None:
+        self._values: dict[str, str] = {}
+        for name, value in raw:
+            self._values.setdefault(name.decode("latin-1").lower(), value.decode("latin-1"))
+
+    def __getitem__(self, name: str) -> str:
+        return self._values[name.lower()]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._values)
+
+    def __len__(self) -> int:
+        return len(self._values)

@@ -1,0 +1,55 @@
+"""Per-path options for the ASGI and WSGI middleware."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from typing import Any, Generic, TypeVar
+
+from typing_extensions import Unpack
+
+from .guard import Guard
+from .options import MiddlewareSettings
+
+R = TypeVar("R")
+
+
+class PathRule(Generic[R]):
+    """Options of their own for the paths of one pattern: ``Rule("/payments/*", wait=5)``.
+
+    In a pattern ``{name}`` stands for one segment and ``*`` for anything. ``protect=False`` leaves the paths alone.
+    """
+
+    def __init__(self, path: str, *, protect: bool = True, **settings: Unpack[MiddlewareSettings[R]]) -> None:
+        self.protect = protect
+        self.settings = settings
+        parts = re.split(r"(\{\w+\}|\*)", path)
+        self._pattern = re.compile("".join(_regex(part) for part in parts))
+
+    def matches(self, path: str) -> bool:
+        """Whether it is for this path."""
+        return self._pattern.fullmatch(path) is not None
+
+
+def _regex(part: str) -> str:
+    if part == "*":
+        return ".*"
+    return "[^/]+" if part.startswith("{") and part.endswith("}") else re.escape(part)
+
+
+class Rules(Generic[R]):
+    """The guards of one middleware."""
+
+    def __init__(
+        self,
+        rules: Sequence[PathRule[R]],
+        settings: MiddlewareSettings[R],
+        build: Callable[[MiddlewareSettings[R]], Guard[R, Any]],
+    ) -> None:
+        self._default = build(settings)
+        self._rules = [(rule, build({**settings, **rule.settings}) if rule.protect else None) for rule in rules]
+
+    def guard_of(self, method: str, path: str) -> Guard[R, Any] | None:
+        """None if the request is exempt."""
+        guard = next((guard for rule, guard in self._rules if rule.matches(path)), self._default)
+        return guard if guard is not None and method in guard.options.methods else None

@@ -1,0 +1,41 @@
+"""Converts the result of an application's ``scope`` function into a claim scope."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from uuid import UUID
+
+_HASHED = "utf8-sha256:"
+_MAX_LENGTH = 255
+_NULLS = frozenset({"None", "null", "undefined", "NaN", "<nil>", "AnonymousUser"})
+_OBJECT = re.compile(r"\[object [^\[\]]+\]|<.{1,255} at 0x[0-9a-fA-F]+>")
+
+
+class InvalidScope(TypeError):
+    """The value does not identify one user, so using it could replay one user's response to another."""
+
+    def __init__(self, value: str) -> None:
+        super().__init__(
+            f"scope returned {value}: authenticate the request first and return the user's id as a string, an integer "
+            "or a UUID, or set shared=True if all callers share their keys"
+        )
+
+
+def normalize_scope(value: object) -> str:
+    """Returns the scope to send to the server. Raises ``InvalidScope``."""
+    if isinstance(value, int) and not isinstance(value, bool):
+        value = str(int(value))
+    elif isinstance(value, UUID) or any(base.__name__ == "ObjectId" for base in type(value).__mro__):
+        value = str(value)
+    if not isinstance(value, str):
+        raise InvalidScope("None" if value is None else f"a value of type {type(value).__name__}")
+    if not value.strip() or value in _NULLS:
+        raise InvalidScope(f"the text {value!r}")
+    if _OBJECT.search(value):
+        raise InvalidScope("a stringified object")
+    if value.startswith(_HASHED) or not (value.isascii() and value.isprintable()):
+        return _HASHED + hashlib.sha256(value.encode(errors="surrogatepass")).hexdigest()
+    if len(value) > _MAX_LENGTH:
+        raise InvalidScope(f"more than {_MAX_LENGTH} characters")
+    return value

@@ -1,0 +1,225 @@
+"""Django and REST framework views are claimed after their access checks, under WSGI and ASGI."""
+
+from __future__ import annotations
+
+from . import django_setup  # noqa: F401
+
+# isort: split
+from collections.abc import Iterator
+from functools import partial
+from typing import Any
+
+import pytest
+from asgiref.sync import async_to_sync
+from django.conf import settings
+from django.contrib import admin
+from django.contrib.auth.decorators import login_required, permission_required
+from django.contrib.auth.mixins import LoginRequiredMixin
+from django.contrib.auth.models import User
+from django.contrib.auth.views import LoginView
+from django.core.management import call_command
+from django.http import JsonResponse
+from django.test import AsyncClient, Client, override_settings
+from django.urls import path
+from django.utils.decorators import method_decorator
+from django.views import View
+from django.views.decorators.http import require_POST
+from rest_framework.authentication import TokenAuthentication
+from rest_framework.authtoken.models import Token
+from rest_framework.decorators import api_view, authentication_classes, permission_classes
+from rest_framework.permissions import IsAdminUser
+from rest_framework.response import Response
+from rest_framework.throttling import BaseThrottle
+from rest_framework.views import APIView
+from rest_framework.viewsets import ViewSet
+
+from claimlock import Claimlock
+from claimlock.django import idempotent, not_idempotent
+
+from .test_web_docs import assert_users_are_isolated, documented
+
+runs: list[int] = []
+
+
+def order(request: Any, respond: Any = JsonResponse) -> Any:
+    runs.append(request.user.pk)
+    return respond({"order": len(runs), "user": request.user.pk}, status=int(request.headers.get("X-Status", 201)))
+
+
+async def order_async(request: Any) -> Any:
+    return order(request)
+
+
+class Throttle(BaseThrottle):
+    def allow_request(self, request: Any, view: Any) -> bool:
+        return "X-Throttle" not in request.headers
+
+
+class Api(APIView):
+    authentication_classes = (TokenAuthentication,)
+    permission_classes = (IsAdminUser,)
+    throttle_classes = (Throttle,)
+
+    def post(self, request: Any) -> Any:
+        return order(request, Response)
+
+    def finalize_response(self, request: Any, response: Any, *args: Any, **kwargs: Any) -> Any:
+        assert response.data
+        return super().finalize_response(request, response, *args, **kwargs)
+
+
+class Actions(ViewSet, Api):
+    def create(self, request: Any) -> Any:
+        return order(request, Response)
+
+    marked = idempotent()(create)
+    exempt = not_idempotent(lambda self, request: order(request, Response))
+
+
+class Page(LoginRequiredMixin, View):
+    def post(self, request: Any) -> Any:
+        return order(request)
+
+
+class AsyncPage(View):
+    @method_decorator([login_required, idempotent()])
+    async def post(self, request: Any) -> Any:
+        return order(request)
+
+
+class WorksInDispatch(View):
+    def dispatch(self, request: Any) -> Any:
+        return order(request)
+
+
+def api(function: Any) -> Any:
+    return api_view(["POST"])(
+        authentication_classes([TokenAuthentication])(permission_classes([IsAdminUser])(function))
+    )
+
+
+def without_wraps(view: Any) -> Any:
+    return lambda request: view(request)
+
+
+def subclass(base: type, decorator: Any) -> Any:
+    return decorator(type("Subclass", (base,), {})).as_view()
+
+
+mark_dispatch = method_decorator(idempotent(), name="dispatch")
+needs_permission = permission_required("auth.add_user", raise_exception=True)
+# Each view with the `views` setting and the status for an anonymous caller.
+VIEWS = {
+    "APIView": (Api.as_view(), "all", 401),
+    "ViewSet": (Actions.as_view({"post": "create"}), "all", 401),
+    "api_view": (api(lambda request: order(request)), "all", 401),
+    "marked action": (Actions.as_view({"post": "marked"}), "marked", 401),
+    "marked class": (subclass(Api, idempotent()), "marked", 401),
+    "marked dispatch": (subclass(Api, mark_dispatch), "marked", 401),
+    "mark above api_view": (idempotent()(api(lambda request: order(request))), "marked", 401),
+    "mark below api_view": (api(idempotent()(order)), "marked", 401),
+    "login_required": (require_POST(login_required(order)), "all", 302),
+    "async login_required": (login_required(order_async), "all", 302),
+    "permission_required": (needs_permission(order), "all", 403),
+    "mark above login_required": (idempotent()(login_required(order)), "marked", 302),
+    "async mark": (login_required(idempotent()(order_async)), "marked", 302),
+    "hidden mark": (login_required(without_wraps(idempotent()(order))), "marked", 302),
+    "mixin": (Page.as_view(), "all", 302),
+    "mixin with marked dispatch": (subclass(Page, mark_dispatch), "marked", 302),
+    "async handler": (AsyncPage.as_view(), "marked", 302),
+    "work in dispatch": (login_required(WorksInDispatch.as_view()), "all", 302),
+}
+
+
+@pytest.fixture(scope="module")
+def sessions() -> dict[str, Any]:
+    call_command("migrate", verbosity=0)
+    cookies = {}
+    for username in ("ann", "bob"):
+        user, client = User.objects.create_superuser(username, password="secret"), Client()
+        Token.objects.create(user=user, key=username)
+        client.force_login(user)
+        cookies[username] = client.cookies
+    return cookies
+
+
+@pytest.fixture
+def docs(claimlock_client: Claimlock, sessions: Any) -> Iterator[dict[str, Any]]:
+    runs.clear()
+    User.objects.update(is_staff=True, is_superuser=True)
+    code = documented("Django and Django REST framework")
+    with override_settings(MIDDLEWARE=code["MIDDLEWARE"], CLAIMLOCK={**code["CLAIMLOCK"], "client": claimlock_client}):
+        yield code
+
+
+@pytest.fixture(params=[Client, AsyncClient])
+def post(request: pytest.FixtureRequest, docs: Any, sessions: Any, name: str) -> Any:
+    def send(view: Any, user: str | None, **headers: str) -> Any:
+        client = request.param()
+        if user and hasattr(view, "cls"):
+            headers["Authorization"] = f"Token {user}"
+        elif user:
+            client.cookies = sessions[user]
+        call = client.post if request.param is Client else async_to_sync(client.post)
+        with override_settings(ROOT_URLCONF=(path("orders", view),)):
+            return call("/orders", {"item": "tea"}, headers={"Idempotency-Key": name, **headers})
+
+    return send
+
+
+def test_documented_rest_framework_view(docs: Any, post: Any) -> None:
+    assert_users_are_isolated(partial(post, docs["Orders"].as_view()))
+
+
+def test_documented_plain_view(docs: Any, post: Any) -> None:
+    assert_users_are_isolated(partial(post, docs["create_order"]), 302)
+
+
+@pytest.mark.parametrize(("view", "views", "refusal"), VIEWS.values(), ids=VIEWS)
+def test_users_are_isolated(post: Any, view: Any, views: str, refusal: int) -> None:
+    settings.CLAIMLOCK.update(views=views, scope=lambda request: str(request.user.pk))
+    assert_users_are_isolated(partial(post, view), refusal)
+    assert runs == [1, 2]
+
+
+def test_login_required_middleware_runs_first(post: Any) -> None:
+    settings.CLAIMLOCK["views"] = "all"
+    settings.MIDDLEWARE.insert(-1, "django.contrib.auth.middleware.LoginRequiredMiddleware")
+    assert_users_are_isolated(partial(post, order), 302)
+
+
+@pytest.mark.parametrize("view", [Api.as_view(), needs_permission(order)])
+def test_revoked_permission_blocks_the_replay(post: Any, view: Any) -> None:
+    settings.CLAIMLOCK["views"] = "all"
+    assert post(view, "ann").status_code == 201
+    User.objects.update(is_staff=False, is_superuser=False)
+    assert post(view, "ann").status_code == 403
+
+
+def test_throttling_precedes_claim_and_replay(post: Any) -> None:
+    view = idempotent(on_lease_over="markUncertain")(Api.as_view())
+    assert [post(view, "ann", **headers).status_code for headers in [{"X-Throttle": "1"}, {}] * 2] == [429, 201] * 2
+    assert runs == [1]
+
+
+def test_stricter_mark_wins(post: Any) -> None:
+    view = idempotent(on_lease_over="mark-uncertain")(api(idempotent(on_lease_over="take_over")(order)))
+    assert [post(view, "ann", **{"X-Status": "502"}).status_code for _ in range(2)] == [502, 409]
+
+
+def test_exempt_action_runs_every_time(post: Any) -> None:
+    view = idempotent()(Actions.as_view({"post": "exempt"}))
+    assert [post(view, "ann").json()["order"] for _ in range(2)] == [1, 2]
+
+
+def test_anonymous_caller_of_a_public_view_gets_no_shared_scope(post: Any) -> None:
+    assert (post(idempotent()(order), None).status_code, runs) == (500, [])
+
+
+@pytest.mark.parametrize("override", [{}, {"views": "all"}])
+@pytest.mark.parametrize("url", ["/admin/login/", "/login/"])
+def test_login_pages_need_no_key(docs: Any, override: Any, url: str) -> None:
+    settings.CLAIMLOCK.update(override)
+    with override_settings(ROOT_URLCONF=(path("admin/", admin.site.urls), path("login/", LoginView.as_view()))):
+        response = Client().post(url, {"username": "ann", "password": "secret"})
+    assert (response.status_code, "sessionid" in response.cookies) == (302, True)

@@ -1,0 +1,143 @@
+"""``idempotent_route`` claims and replays only after dependencies have passed."""
+
+import asyncio
+from collections.abc import Iterator
+from typing import Annotated, Any
+
+import httpx
+import pytest
+from anyio import to_thread
+from fastapi import APIRouter, BackgroundTasks, Depends, FastAPI, Header, HTTPException, Request, UploadFile
+from fastapi.routing import APIRoute
+from fastapi.testclient import TestClient
+
+from claimlock import Claimlock
+from claimlock.asgi import IdempotencyMiddleware
+from claimlock.fastapi import Claimed, idempotent, idempotent_route
+
+from .test_web_docs import assert_users_are_isolated
+
+
+def rejects_with_401(request: Request, x_user: Annotated[str | None, Header()] = None) -> None:
+    if x_user is None:
+        raise HTTPException(401)
+    request.state.user = {"ann": 1, "bob": 2}[x_user]
+
+
+def rejects_with_422(request: Request, x_user: Annotated[str, Header()]) -> None:
+    rejects_with_401(request, x_user)
+
+
+AUTH = pytest.mark.parametrize(("auth", "refusal"), [(rejects_with_401, 401), (rejects_with_422, 422)])
+
+
+@pytest.fixture
+def options(claimlock_client: Claimlock) -> dict[str, Any]:
+    return {"client": claimlock_client, "scope": lambda request: "shop", "on_lease_over": "mark_uncertain"}
+
+
+def app_of(endpoint: Any, route_class: Any, **dependencies: Any) -> FastAPI:
+    router = APIRouter(route_class=route_class, dependencies=dependencies.get("router"))
+    router.post("/", status_code=201, dependencies=dependencies.get("route"))(endpoint)
+    app = FastAPI(dependencies=dependencies.get("app"))
+    app.include_router(router, dependencies=dependencies.get("include"))
+    return app
+
+
+def poster(app: FastAPI, key: str) -> Any:
+    return lambda user=None, **body: TestClient(app).post(
+        "/", headers={"Idempotency-Key": key} | ({"X-User": user} if user else {}), **body
+    )
+
+
+@AUTH
+@pytest.mark.parametrize("place", ["app", "include", "router", "route", "parameter"])
+@pytest.mark.parametrize("kind", ["sync", "async", "generator", "dependency"])
+def test_users_are_isolated(options: Any, name: str, auth: Any, refusal: int, place: str, kind: str) -> None:
+    runs = []
+    checked = Depends(auth if place == "parameter" else lambda: None)
+
+    def work(request: Request, claim: Claimed) -> dict[str, int]:
+        runs.append(claim.attempt)
+        return {"order": len(runs), "user": request.state.user}
+
+    def plain(claim: "Claimed", request: "Request", user: None = checked) -> "dict[str, int]":
+        return work(request, claim)
+
+    async def coroutine(claim: Claimed, request: Request, user: None = checked) -> dict[str, int]:
+        return work(request, claim)
+
+    def generator(claim: Claimed, request: Request, user: None = checked) -> Iterator[dict[str, int]]:
+        yield work(request, claim)
+
+    async def dependent(result: Annotated[Any, Depends(work)], user: None = checked) -> Any:
+        return result
+
+    endpoint = {"sync": plain, "async": coroutine, "generator": generator, "dependency": dependent}[kind]
+    route = idempotent_route(**options | {"scope": lambda request: request.state.user})
+    assert_users_are_isolated(poster(app_of(endpoint, route, **{place: [Depends(auth)]}), name), refusal)
+    assert runs == [1, 1]
+
+
+@AUTH
+def test_early_claim_does_not_replay_before_authentication(options: Any, name: str, auth: Any, refusal: int) -> None:
+    runs = []
+
+    def audit(claim: Claimed) -> None:
+        assert claim.key == name
+
+    app = app_of(lambda: runs.append(1), idempotent_route(**options), app=[Depends(audit)], route=[Depends(auth)])
+    responses = [poster(app, name)(user) for user in (None, "ann") * 2]
+    assert ([response.status_code for response in responses], runs) == ([refusal, 201] * 2, [1])
+    assert responses[0].json() == responses[2].json()
+
+
+def test_uploads_overrides_and_openapi(options: Any, name: str) -> None:
+    tasks = []
+
+    def notify(background: BackgroundTasks) -> None:
+        background.add_task(tasks.append, "sent")
+
+    async def upload(file: UploadFile, claim: Claimed, user: Annotated[None, Depends(rejects_with_401)]) -> str:
+        """Uploads a file."""
+        return (await file.read()).decode()
+
+    app = app_of(upload, idempotent_route(**options))
+    assert app.openapi() == app_of(upload, APIRoute).openapi()
+    app.dependency_overrides[rejects_with_401] = notify
+    first, retry, other = (poster(app, name)(files={"file": content}) for content in (b"a", b"a", b"b"))
+    assert (first.json(), retry.json(), other.status_code, tasks) == ("a", "a", 422, ["sent"])
+
+
+def test_waiting_duplicates_do_not_exhaust_the_thread_pool(options: Any, name: str) -> None:
+    def endpoint() -> int:
+        return 1
+
+    async def storm() -> set[int]:
+        to_thread.current_default_thread_limiter().total_tokens = 1
+        transport = httpx.ASGITransport(app_of(endpoint, idempotent_route(wait=10, **options)))
+        async with httpx.AsyncClient(transport=transport, headers={"Idempotency-Key": name}) as client:
+            responses = await asyncio.gather(*(client.post("http://localhost/") for _ in range(5)))
+        return {response.status_code for response in responses}
+
+    assert asyncio.run(storm()) == {201}
+
+
+def test_trailing_slash_redirect_and_raised_refusals_free_the_key(options: Any, name: str) -> None:
+    statuses = iter([401, 429, 402])
+    app = FastAPI()
+    app.add_middleware(IdempotencyMiddleware, **options)
+
+    @app.post("/orders/")
+    def endpoint() -> None:
+        raise HTTPException(next(statuses))
+
+    client = TestClient(app, headers={"Idempotency-Key": name})
+    assert [client.post("/orders").status_code for _ in range(3)] == [401, 429, 402]
+
+
+def test_mark_without_idempotent_route_is_reported(options: Any, name: str, caplog: pytest.LogCaptureFixture) -> None:
+    app = app_of(idempotent(wait=1)(lambda: None), APIRoute)
+    app.add_middleware(IdempotencyMiddleware, **options)
+    poster(app, name)()
+    assert "must use idempotent_route" in caplog.text
