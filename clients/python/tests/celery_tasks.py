@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import time
+from decimal import Decimal
 from typing import Any
 
 from celery import Celery, Task
@@ -95,6 +96,13 @@ def ignored(run: str, gate: str) -> str:
 
 
 @app.task
+@idempotent_task(key="{run}", on_lease_over="take_over")
+def priced(run: str, amount: Decimal) -> Decimal:
+    note(run)
+    return amount
+
+
+@app.task
 def kept(run: str) -> None:
     """Holds the lock until the pool process exits."""
     globals()["kept_lock"] = default_client().lock(run, lease=600)
@@ -104,7 +112,7 @@ def kept(run: str) -> None:
 @idempotent_task(on_lease_over="take_over")
 def unserialisable(run: str) -> str | None:
     note(run)
-    return b"no JSON"  # type: ignore[return-value]
+    return object()  # type: ignore[return-value]
 
 
 @app.task

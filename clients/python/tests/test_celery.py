@@ -12,6 +12,7 @@ import sys
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from decimal import Decimal
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -181,6 +182,13 @@ class TestIdempotentTasks:
         assert len(did(name)) == 1
         with pytest.raises(Mismatch):
             tasks.by_key.delay(name, 6, note_of="c").get(timeout=30)
+
+    def test_a_different_decimal_is_a_mismatch(self, tasks: ModuleType, did: Any, name: str) -> None:
+        assert tasks.priced.delay(name, Decimal(10)).get(timeout=30) == Decimal(10)
+        assert tasks.priced.delay(amount=Decimal(10), run=name).get(timeout=30) == Decimal(10)
+        with pytest.raises(Mismatch):
+            tasks.priced.delay(name, Decimal(9999)).get(timeout=30)
+        assert len(did(name)) == 1
 
     def test_a_delivery_that_finds_another_at_it_is_dropped_where_so_set(
         self, tasks: ModuleType, did: Any, name: str

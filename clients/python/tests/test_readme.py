@@ -6,8 +6,10 @@ import asyncio
 import re
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
+from celery import Celery
 
 from claimlock import Claimlock, functions
 from claimlock.testing import Service
@@ -69,6 +71,19 @@ def test_decorators(
     scope = run("Decorators, for any function", claimlock_service, name)
     assert scope["charge"](name, 5) == scope["charge"](name, amount=5) == {"charged": 5}
     asyncio.run(scope["report"](name))
+
+
+def test_the_examples_of_the_tasks_guide(
+    claimlock_client: Claimlock, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(functions, "_default", claimlock_client._core)
+    guide = (Path(__file__).parents[1] / "docs" / "tasks.md").read_text()
+    provider = Mock(**{"charge.return_value": "receipt"})
+    scope: dict[str, Any] = {"__name__": "guide", "app": Celery(set_as_current=False), "provider": provider}
+    exec("".join(re.findall(r"```python\n(.*?)```", guide, re.DOTALL)), scope)
+    assert [scope["charge"].apply((1,), task_id=name).get() for _ in range(2)] == ["receipt"] * 2
+    provider.charge.assert_called_once()
+    scope["settle"].apply((name,)).get()
 
 
 def test_the_test_kit(claimlock_service: Service, name: str) -> None:

@@ -7,12 +7,12 @@ granted unheard is given back in the background.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import Awaitable, Callable, Generator, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from . import outcome
-from ._core import once
+from ._core import deferred, once
 from ._core.client import Core
 from ._core.guarding import Guarding
 from ._core.handles import ClaimCore, Grip, LockCore
@@ -90,7 +90,10 @@ class AsyncClaimlock:
 
     async def begin(self, request: Request) -> outcome.Attempt[AsyncClaim]:
         """Asks for a claim; see :meth:`claimlock.Claimlock.begin`."""
-        answer = await self._core.wait(lambda: self._core.begin(request))
+        return await self._begin([request], None)
+
+    async def _begin(self, requests: Sequence[Request], legacy: Request | None) -> outcome.Attempt[AsyncClaim]:
+        answer = await self._core.wait(lambda: once.begin(self._core, requests, legacy))
         return outcome.Claimed(AsyncClaim(self._core, answer.claim)) if isinstance(answer, outcome.Claimed) else answer
 
     async def idempotent(
@@ -106,14 +109,29 @@ class AsyncClaimlock:
         Work that is cancelled abandons its claim, with effect UNKNOWN. Once it is done, its result is stored in the
         background.
         """
-        attempt = await self.begin(request)
+        deferred.check_function(work, allow_async=True)
+        return await self._finish(await self.begin(request), request, work, store_as, restore)
+
+    async def _finish(
+        self,
+        attempt: outcome.Attempt[AsyncClaim],
+        request: Request,
+        work: Callable[[AsyncClaim], Awaitable[T]],
+        store_as: Callable[[T], object] | None,
+        restore: Callable[[Any], T] | None,
+        decorated: Callable[..., object] | None = None,
+    ) -> outcome.Done[T]:
+        """Replays or runs the work. ``decorated`` is the user's function if ``work`` comes from a decorator."""
         if not isinstance(attempt, outcome.Claimed):
             return once.replayed(attempt, request, restore)
         async with attempt.claim as claim:
-            value = await work(claim)
+            value = await deferred.resolve(work(claim))
+            if error := deferred.not_run(decorated or work, value):
+                await claim.abandon(Effect.NONE, reason="the work did not run", keep_checkpoint=bool(claim.checkpoint))
+                raise error
             claim._claim.mark_done()
             try:
-                result = once.Result(value, store_as)
+                result = once.Result(value, store_as, exact_types=decorated is not None)
             except Exception:
                 # It is done, which is remembered whatever becomes of its result.
                 with once.storing(claim, None):

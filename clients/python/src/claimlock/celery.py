@@ -11,11 +11,13 @@
 from __future__ import annotations
 
 import functools
+import itertools
 import json
 import logging
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from dataclasses import replace
 from typing import Any, Literal, ParamSpec, TypeVar, cast
 
 from celery import Task, current_task
@@ -23,10 +25,13 @@ from celery.exceptions import Ignore, Retry
 from celery.signals import worker_process_shutdown
 
 from . import outcome
-from ._core import runtime
+from ._core import deferred, runtime
+from ._core.arguments import Call, Function, Spelling, Text
+from ._values import results
+from ._values.fingerprint import as_json, plain_json, with_digest
 from .client import Claim, Claimlock, HeldLock
 from .errors import ClaimlockError, InFlight, LeaseLost, LockHeld, Mismatch, NoEffect, Uncertain
-from .functions import Text, _Call, default_client
+from .functions import default_client
 from .http.port import complete_later
 from .request import Duration, Effect, LeaseOverPolicy, LockMode, LockRequest, OnLeaseOver, Request, Response
 
@@ -34,6 +39,9 @@ __all__ = ["Postponed", "Skipped", "current_claim", "current_lock", "idempotent_
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+_MAX_SPELLINGS = 64
+"""Bounds the Claim calls that one mismatch costs."""
 
 _log = logging.getLogger("claimlock.celery")
 _claim: ContextVar[Claim | None] = ContextVar("claimlock_claim", default=None)
@@ -84,8 +92,8 @@ def idempotent_task(
         key: a template such as ``"charge-{order}"``, or a function of the task's arguments. By default it is
             the task's id, which all deliveries and retries of one message share.
         scope: whose key it is, likewise. By default the function's module and name.
-        fingerprint: makes what a key is recognised by of the arguments, any JSON. By default, where ``key`` is given,
-            all arguments, if they are JSON.
+        fingerprint: a function of the arguments that returns the values to compare when a key is reused. By default,
+            if ``key`` is given, all arguments.
         in_flight: what a delivery does that finds another worker at it: ``"retry"`` sends it again for when it is worth
             asking, ``"ignore"`` drops it.
         lease: how long the claim stands if the worker falls silent. Default 30 s.
@@ -94,7 +102,7 @@ def idempotent_task(
         store_as: makes what is stored of the result, any JSON; ``restore`` makes the result of it again.
         client: by default ``claimlock.default_client()``.
 
-    What the task returns must be JSON, or be made that by ``store_as``. Where it raises, the claim is abandoned: with
+    A replayed result has the same types as the original result. If the task raises, the claim is abandoned: with
     effect NONE where it raised ``NoEffect``, or ``self.retry(exc=NoEffect(...))``; else UNKNOWN. A retry of Celery's,
     by ``self.retry`` or ``autoretry_for``, is the next attempt at the same claim.
     """
@@ -104,14 +112,14 @@ def idempotent_task(
 
     def decorate(function: Callable[P, T]) -> Callable[P, T]:
         _check_order(function, "idempotent_task")
-        call = _Call(function, None)
-        named = f"{function.__module__}.{function.__qualname__}"
+        decorated = Function(function, None, allow_async=False)
 
         @functools.wraps(function)
         def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
             task = _running()
+            call = _TaskCall(decorated, args, kwargs)
             if key is not None:
-                name = _text(call, key, args, kwargs)
+                name = call.text("key", key)
             elif task is not None and task.request.id is not None:
                 name = task.request.id
             else:
@@ -119,18 +127,23 @@ def idempotent_task(
                 return function(*args, **kwargs)
             request = Request(
                 key=name,
-                scope=named if scope is None else _text(call, scope, args, kwargs),
-                json=_recognised_by(key, fingerprint, args, kwargs),
+                scope=decorated.name if scope is None else call.text("scope", scope),
                 lease=lease,
                 retention=retention,
                 on_lease_over=policy,
             )
-            attempt = (client or default_client()).begin(request)
+            # A task id already identifies the message, and self.retry() may change the arguments under it.
+            is_compared = key is not None or fingerprint is not None
+            requests, legacy = _fingerprinted(request, call, fingerprint) if is_compared else ([request], None)
+            attempt = (client or default_client())._begin(requests, legacy)
             if not isinstance(attempt, outcome.Claimed):
                 return cast("T", _elsewhere(attempt, task, name, in_flight, restore))
             claim = attempt.claim
             with _at_work(claim):
                 value = function(*args, **kwargs)
+                if error := deferred.not_run(function, value):
+                    claim.abandon(Effect.NONE, reason="the work did not run", keep_checkpoint=bool(claim.checkpoint))
+                    raise error
                 claim._claim.mark_done()
             _store(claim, _record(value, store_as), response_retention)
             return value
@@ -172,12 +185,12 @@ def locked_task(
     def decorate(function: Callable[P, T]) -> Callable[P, T]:
         _check_order(function, "locked_task")
 
-        call = _Call(function, None)
+        decorated = Function(function, None, allow_async=False)
 
         @functools.wraps(function)
         def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
             request = LockRequest(
-                _text(call, resource, args, kwargs),
+                _TaskCall(decorated, args, kwargs).text("resource", resource),
                 lease=lease,
                 mode=lock_mode,
                 max_holders=max_holders,
@@ -192,7 +205,7 @@ def locked_task(
                     raise Skipped(f"others hold {request.resource}") from error
                 return cast("T", _postpone(task, error))
             with lock, _set(_lock, lock):
-                return function(*args, **kwargs)
+                return deferred.check_result(function(*args, **kwargs))
 
         return wrapper
 
@@ -210,34 +223,45 @@ def _running() -> Task[Any, Any] | None:
     return None if task is None or task.request.called_directly else cast("Task[Any, Any]", task)
 
 
-def _without_task(args: tuple[Any, ...]) -> tuple[Any, ...]:
-    """The arguments of the message: without ``self`` of a bound task."""
-    return args[1:] if args and isinstance(args[0], Task) else args
+class _TaskCall(Call):
+    """A call of a task. With ``bind=True`` the task is the receiver, whatever its parameter is named."""
+
+    def __init__(self, function: Function, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        super().__init__(function, args, kwargs)
+        if args and isinstance(args[0], Task):
+            self.receivers, args = 1, args[1:]
+        self._message = args, kwargs
+
+    def preferred_spelling(self) -> Spelling:
+        return self._message
 
 
-def _text(call: _Call, text: Text, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
-    if callable(text):
-        return text(*_without_task(args), **kwargs)
-    return call.text(text, call.bind(args, kwargs))
+def _payload(spelling: Spelling) -> dict[str, object]:
+    return {"args": spelling[0], "kwargs": spelling[1]}
 
 
-def _recognised_by(
-    key: Text | None,
-    fingerprint: Callable[..., Any] | None,
-    args: tuple[Any, ...],
-    kwargs: dict[str, Any],
-) -> Any:
-    args = _without_task(args)
-    if fingerprint is not None:
-        return fingerprint(*args, **kwargs)
-    if key is None:
-        return None
-    arguments = {"args": args, "kwargs": kwargs}
-    try:
-        json.dumps(arguments)
-    except (TypeError, ValueError):
-        return None
-    return arguments
+def _fingerprinted(
+    request: Request, call: _TaskCall, select: Callable[..., Any] | None
+) -> tuple[list[Request], Request | None]:
+    """The request with each fingerprint that this call may be stored under, and with the one of version 0.1.0.
+
+    Version 0.1.0 fingerprints a JSON message as it was spelled, and other messages not at all. To share keys with
+    such workers, a JSON message is stored as spelled, and its other spellings are tried after a mismatch.
+    """
+    value = _payload(call.preferred_spelling()) if select is None else call.apply(select)
+    if value is None:
+        return [request], None
+    legacy = replace(request, json_body=as_json(value))
+    bodies = [plain_json(value)]
+    if select is None:
+        value = call.without_defaults()
+        spellings = list(itertools.islice(call.spellings(), _MAX_SPELLINGS + 1))
+        if len(spellings) > _MAX_SPELLINGS:
+            # Too many to try, so all of them are stored under the first.
+            bodies, spellings = [], spellings[:1]
+        bodies += [plain_json(_payload(spelling)) for spelling in spellings]
+    requests = [replace(request, json_body=body) for body in dict.fromkeys(bodies) if body]
+    return requests or [with_digest(request, value, call.function.name)], legacy
 
 
 def _elsewhere(
@@ -248,8 +272,8 @@ def _elsewhere(
     restore: Callable[[Any], Any] | None,
 ) -> Any:
     match attempt:
-        case outcome.Replay(Response(body=body)):
-            stored = json.loads(body)
+        case outcome.Replay(Response() as response):
+            stored = results.decode(response) if results.has_types(response) else json.loads(response.body)
             return stored if restore is None else restore(stored)
         case outcome.Replay():
             # Done, and its result was told then: that stands.
@@ -298,10 +322,16 @@ def _at_work(claim: Claim) -> Iterator[None]:
 
 def _record(value: Any, store_as: Callable[[Any], Any] | None) -> Response | None:
     try:
-        return Response(body=json.dumps(value if store_as is None else store_as(value)).encode())
+        if store_as is not None:
+            value = store_as(value)
+            # Restore functions rely on getting the JSON form of what has one.
+            with suppress(TypeError):
+                return Response(body=json.dumps(value).encode())
+        response = results.encode(value)
+        return response if results.has_types(response) else Response(body=json.dumps(value).encode())
     except Exception:
         # The work is done, which is remembered all the same.
-        _log.exception("the result of an idempotent task is not stored: make it JSON, or give store_as and restore")
+        _log.exception("the result of an idempotent task is not stored; later deliveries will be skipped")
         return None
 
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from . import outcome
-from ._core import once
+from ._core import deferred, once
 from ._core.client import Core
 from ._core.handles import ClaimCore, Grip, LockCore
 from .errors import CallFailed, ErrorKind, LockHeld
@@ -94,7 +94,10 @@ class Claimlock:
             back in
                 the background, unless the token is the caller's own.
         """
-        answer = self._core.run(lambda: self._core.begin(request))
+        return self._begin([request], None)
+
+    def _begin(self, requests: Sequence[Request], legacy: Request | None) -> outcome.Attempt[Claim]:
+        answer = self._core.run(lambda: once.begin(self._core, requests, legacy))
         return outcome.Claimed(Claim(self._core, answer.claim)) if isinstance(answer, outcome.Claimed) else answer
 
     def idempotent(
@@ -107,15 +110,17 @@ class Claimlock:
     ) -> outcome.Done[T]:
         """Does the work unless it has been done, and remembers its result.
 
-        What the work returns is stored: a :class:`Response` as it is, anything else as JSON, and is returned in that
-        form each time, so that a tuple is a list the first time too. ``store_as`` makes what is stored from what the
-        work returned, such as a reference in place of personal data, and ``restore`` makes the value of it where it
-        is replayed.
+        The result is stored. A dict or list that ``json.dumps`` accepts is returned in its JSON form each time, so a
+        tuple inside it is a list the first time too. Other results keep their types: a :class:`Response`, a tuple such
+        as Flask's ``body, 402``, a ``Decimal``, a dataclass. ``store_as`` converts the result to what is stored, such
+        as a reference in place of personal data, and ``restore`` converts it back on replay.
 
         Work that raises abandons the claim, with effect NONE where it raised :class:`NoEffect`, else UNKNOWN. Once it
         is done, a caller who gives up leaves its result to be stored in the background.
 
         Raises:
+            TypeError: the work is asynchronous or a generator (the key stays free), or its result has an unsupported
+                type (the key is completed without a result).
             InFlight: somebody else does it.
             Mismatch: the key was used for another request.
             Uncertain: somebody fell silent who may have done it.
@@ -126,14 +131,29 @@ class Claimlock:
             NotStored: the work was done, but its result could not be stored.
             CallFailed: the claim could not be asked for: the work was not started.
         """
-        attempt = self.begin(request)
+        deferred.check_function(work, allow_async=False)
+        return self._finish(self.begin(request), request, work, store_as, restore)
+
+    def _finish(
+        self,
+        attempt: outcome.Attempt[Claim],
+        request: Request,
+        work: Callable[[Claim], T],
+        store_as: Callable[[T], object] | None,
+        restore: Callable[[Any], T] | None,
+        decorated: Callable[..., object] | None = None,
+    ) -> outcome.Done[T]:
+        """Replays or runs the work. ``decorated`` is the user's function if ``work`` comes from a decorator."""
         if not isinstance(attempt, outcome.Claimed):
             return once.replayed(attempt, request, restore)
         with attempt.claim as claim:
             value = work(claim)
+            if error := deferred.not_run(decorated or work, value):
+                claim.abandon(Effect.NONE, reason="the work did not run", keep_checkpoint=bool(claim.checkpoint))
+                raise error
             claim._claim.mark_done()
             try:
-                result = once.Result(value, store_as)
+                result = once.Result(value, store_as, exact_types=decorated is not None)
             except Exception:
                 # It is done, which is remembered whatever becomes of its result.
                 with once.storing(claim, None):

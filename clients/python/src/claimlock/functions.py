@@ -10,14 +10,17 @@
 from __future__ import annotations
 
 import functools
-import inspect
 import os
 import threading
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any, ParamSpec, TypeAlias, TypeVar, cast
 
+from ._core import deferred
+from ._core.arguments import Call, Function
+from ._core.arguments import Text as Text
 from ._core.client import Core
-from ._core.once import to_json_of
+from ._values.fingerprint import as_json, plain_json, with_digest
 from .aio import AsyncClaimlock
 from .client import Claimlock
 from .request import Duration, LeaseOverPolicy, LockMode, LockRequest, OnLeaseOver, Request
@@ -28,8 +31,6 @@ __all__ = ["default_async_client", "default_client", "idempotent", "locked"]
 P = ParamSpec("P")
 R = TypeVar("R")
 Client: TypeAlias = Claimlock | AsyncClaimlock
-Text: TypeAlias = str | Callable[..., str]
-"""A template, filled with the function's arguments by name, or a function of the same arguments."""
 
 ARGUMENTS = "arguments"
 
@@ -90,13 +91,14 @@ def idempotent(
     """Has a function done once for a key, and its result returned to every later call with it.
 
     The function returns and raises what :meth:`claimlock.Claimlock.idempotent` does, the value without its wrapping.
+    A replayed result has the same types as the original.
 
     Args:
         key: the idempotency key: a template such as ``"charge-{order_id}"``, or a function of the arguments.
         scope: whose key it is, likewise.
         operation: what the key is used for, likewise; the function's module and name unless given.
-        fingerprint: what is compared where a key comes again: all arguments as JSON unless it is a function of the
-            arguments that returns what ``json.dumps`` takes. With ``None`` only the operation is compared.
+        fingerprint: what is compared where a key comes again: all arguments except ``self``, or what this function of
+            the arguments returns. With ``None`` only the operation is compared.
         claim_as: the name of a keyword argument by which the function gets its :class:`Claim` or :class:`AsyncClaim`.
         client: the default client unless given. Either twin does.
 
@@ -106,25 +108,17 @@ def idempotent(
         TypeError: the function is a generator, or has no argument of a name that is used.
     """
     policy = OnLeaseOver(on_lease_over)
+    if not (fingerprint in (None, ARGUMENTS) or callable(fingerprint)):
+        raise TypeError(f"fingerprint must be a function of the arguments or None, not {fingerprint!r}")
 
     def decorate(function: Callable[P, R]) -> Callable[P, R]:
-        call = _Call(function, claim_as)
-        named = f"{function.__module__}.{function.__qualname__}"
+        decorated = Function(function, claim_as)
 
-        def request(arguments: inspect.BoundArguments) -> Request:
-            json_body = None
-            if fingerprint is not None:
-                json_body = to_json_of(
-                    function.__qualname__,
-                    call.all(arguments)
-                    if fingerprint == ARGUMENTS
-                    else cast("Callable[..., object]", fingerprint)(*arguments.args, **arguments.kwargs),
-                )
-            return Request(
-                call.text(key, arguments),
-                scope=call.text(scope, arguments),
-                operation=named if operation is None else call.text(operation, arguments),
-                json_body=json_body,
+        def requests(call: Call) -> tuple[Request, Request | None]:
+            request = Request(
+                call.text("key", key),
+                scope=call.text("scope", scope),
+                operation=decorated.name if operation is None else call.text("operation", operation),
                 lease=lease,
                 retention=retention,
                 response_retention=response_retention,
@@ -132,28 +126,26 @@ def idempotent(
                 on_lease_over=policy,
                 holder=holder,
             )
+            return (request, None) if fingerprint is None else _fingerprinted(request, call, fingerprint)
 
-        if call.is_async:
+        if deferred.is_async(function):
 
             @functools.wraps(function)
             async def asynchronously(*args: P.args, **kwargs: P.kwargs) -> Any:
-                arguments = call.bind(args, kwargs)
-                done = await _async(client).idempotent(
-                    request(arguments),
-                    lambda claim: cast(Any, call.run(arguments, claim)),
-                    store_as=store_as,
-                    restore=restore,
-                )
+                call = Call(decorated, args, kwargs)
+                request, legacy = requests(call)
+                attempt = await _async(client)._begin([request], legacy)
+                done = await _async(client)._finish(attempt, request, call.run, store_as, restore, function)
                 return done.value
 
             return cast("Callable[P, R]", asynchronously)
 
         @functools.wraps(function)
         def synchronously(*args: P.args, **kwargs: P.kwargs) -> R:
-            arguments = call.bind(args, kwargs)
-            done = _sync(client).idempotent(
-                request(arguments), lambda claim: call.run(arguments, claim), store_as=store_as, restore=restore
-            )
+            call = Call(decorated, args, kwargs)
+            request, legacy = requests(call)
+            attempt = _sync(client)._begin([request], legacy)
+            done = _sync(client)._finish(attempt, request, call.run, store_as, restore, function)
             return cast(R, done.value)
 
         return synchronously
@@ -193,11 +185,11 @@ def locked(
     """
 
     def decorate(function: Callable[P, R]) -> Callable[P, R]:
-        call = _Call(function, lock_as)
+        decorated = Function(function, lock_as)
 
-        def request(arguments: inspect.BoundArguments) -> LockRequest:
+        def request(call: Call) -> LockRequest:
             return LockRequest(
-                call.text(resource, arguments),
+                call.text("resource", resource),
                 holder=holder,
                 lease=lease,
                 mode=mode,
@@ -207,22 +199,22 @@ def locked(
                 end_on_close=end_on_close,
             )
 
-        if call.is_async:
+        if deferred.is_async(function):
 
             @functools.wraps(function)
             async def asynchronously(*args: P.args, **kwargs: P.kwargs) -> Any:
-                arguments = call.bind(args, kwargs)
-                taking = _async(client).acquire(request(arguments), wait=wait, cancel_on_loss=cancel_on_loss)
+                call = Call(decorated, args, kwargs)
+                taking = _async(client).acquire(request(call), wait=wait, cancel_on_loss=cancel_on_loss)
                 async with taking as held:
-                    return await cast(Any, call.run(arguments, held))
+                    return deferred.check_result(await deferred.resolve(call.run(held)))
 
             return cast("Callable[P, R]", asynchronously)
 
         @functools.wraps(function)
         def synchronously(*args: P.args, **kwargs: P.kwargs) -> R:
-            arguments = call.bind(args, kwargs)
-            with _sync(client).acquire(request(arguments), wait=wait) as held:
-                return cast(R, call.run(arguments, held))
+            call = Call(decorated, args, kwargs)
+            with _sync(client).acquire(request(call), wait=wait) as held:
+                return cast(R, deferred.check_result(call.run(held)))
 
         return synchronously
 
@@ -241,62 +233,14 @@ def _async(client: Client | None) -> AsyncClaimlock:
     return client.as_async() if isinstance(client, Claimlock) else client
 
 
-class _Call:
-    """A function that is decorated, and how it is called."""
-
-    def __init__(self, function: Callable[..., Any], handle_as: str | None) -> None:
-        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-            raise TypeError(
-                f"{function.__qualname__} is a generator: what it yields would come after it was stored or unlocked. "
-                "Decorate a function that consumes it"
-            )
-        self._function = function
-        self._handle_as = handle_as
-        self.is_async = inspect.iscoroutinefunction(function)
-        signature = inspect.signature(function)
-        parameters = signature.parameters
-        takes_any = any(parameter.kind is inspect.Parameter.VAR_KEYWORD for parameter in parameters.values())
-        if handle_as is not None:
-            if handle_as not in parameters and not takes_any:
-                raise TypeError(f"{function.__qualname__} has no argument {handle_as!r}")
-            if handle_as in parameters:
-                # It is given here, and not by whoever calls.
-                left = [parameter for name, parameter in parameters.items() if name != handle_as]
-                signature = signature.replace(parameters=left)
-        self._signature = signature
-        names = list(signature.parameters)
-        self._self = names[0] if names and names[0] in ("self", "cls") else None
-
-    def bind(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> inspect.BoundArguments:
-        try:
-            arguments = self._signature.bind(*args, **kwargs)
-        except TypeError as error:
-            raise TypeError(f"{self._function.__qualname__}() {error}") from None
-        arguments.apply_defaults()
-        return arguments
-
-    def run(self, arguments: inspect.BoundArguments, handle: object) -> Any:
-        given = {} if self._handle_as is None else {self._handle_as: handle}
-        return self._function(*arguments.args, **arguments.kwargs, **given)
-
-    def all(self, arguments: inspect.BoundArguments) -> dict[str, Any]:
-        """All but the object that a method is of."""
-        return {name: value for name, value in arguments.arguments.items() if name != self._self}
-
-    def text(self, text: Text, arguments: inspect.BoundArguments) -> str:
-        if callable(text):
-            return text(*arguments.args, **arguments.kwargs)
-        try:
-            return text.format_map(_flat(arguments))
-        except (KeyError, IndexError) as error:
-            raise TypeError(
-                f"{self._function.__qualname__} has no argument {error} that {text!r} could be filled with"
-            ) from None
-
-
-def _flat(arguments: inspect.BoundArguments) -> dict[str, Any]:
-    named = dict(arguments.arguments)
-    for name, parameter in arguments.signature.parameters.items():
-        if parameter.kind is inspect.Parameter.VAR_KEYWORD:
-            named.update(named.pop(name, {}))
-    return named
+def _fingerprinted(request: Request, call: Call, select: Callable[..., object] | str) -> tuple[Request, Request | None]:
+    """The request with its fingerprint, and with the one that version 0.1.0 computed, if any."""
+    if callable(select):
+        value = legacy_value = call.apply(select)
+    else:
+        value, legacy_value = call.arguments(), dict(list(call.bound.arguments.items())[call.has_self :])
+    legacy_body = as_json(legacy_value)
+    legacy = replace(request, json_body=legacy_body) if legacy_body else None
+    if body := plain_json(value):
+        return replace(request, json_body=body), legacy
+    return with_digest(request, value if callable(select) else call.without_defaults(), call.function.name), legacy

@@ -2,44 +2,55 @@
 
 from __future__ import annotations
 
-import inspect
-import json
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Generic, Protocol, TypeVar
 
 from .. import outcome
+from .._values import fingerprint, results
 from ..errors import CallFailed, InFlight, LeaseLost, Mismatch, NotStored, ResponseGone, Uncertain
-from ..request import Request, Response
-from . import wire
+from ..request import Effect, Request, Response
+from .client import Core
+from .handles import ClaimCore, Grip
 from .loss import lease_lost
 
 T = TypeVar("T")
-_JSON = ("content-type", b"application/json")
+
+
+async def begin(core: Core, requests: Sequence[Request], legacy: Request | None) -> outcome.Attempt[Grip[ClaimCore]]:
+    """Claims a key with the first of several equivalent fingerprints that matches.
+
+    ``legacy`` has the weaker fingerprint that version 0.1.0 computed. It finds existing keys, but never starts one.
+    """
+    for request in requests:
+        attempt = await core.begin(request)
+        if not isinstance(attempt, outcome.Mismatch):
+            return attempt
+    if legacy is None or legacy in requests:
+        return attempt
+    attempt = await core.begin(legacy)
+    if isinstance(attempt, outcome.Claimed) and not (attempt.claim.held.taken_over or attempt.claim.held.checkpoint):
+        await attempt.claim.held.abandon(Effect.NONE, "claiming again with the full fingerprint")
+        return await begin(core, requests, None)
+    return attempt
 
 
 class Result(Generic[T]):
     """What work returned, and what is stored of it."""
 
-    def __init__(self, value: T, store_as: Callable[[T], object] | None) -> None:
-        if inspect.iscoroutine(value):
-            value.close()
-            raise TypeError("the work is asynchronous, and this client is not: use AsyncClaimlock, or as_async()")
+    def __init__(self, value: T, store_as: Callable[[T], object] | None, *, exact_types: bool) -> None:
         stored = value if store_as is None else store_as(value)
+        # Callers of client.idempotent, and restore functions, rely on getting the JSON form of what has one.
+        prefer_json = store_as is not None or (not exact_types and isinstance(stored, dict | list))
         if isinstance(stored, Response):
             self.response = stored
-            self._value: Any = value
-            return
-        try:
-            body = wire.to_json(stored)
-        except (TypeError, ValueError) as error:
-            raise TypeError(
-                f"what the work returned cannot be stored: {error}. Return what json.dumps takes, or a Response, or "
-                "give store_as= and restore="
-            ) from error
-        self.response = Response(0, (_JSON,), body)
-        # What a replay will make of it is what the first caller gets, too.
-        self._value = json.loads(body) if store_as is None else value
+        elif prefer_json and (body := fingerprint.plain_json(stored)):
+            self.response = Response(0, (results.JSON_HEADER,), body)
+        else:
+            self.response = results.encode(stored)
+        # The first caller gets what a replay will return.
+        is_unchanged = store_as is not None or isinstance(stored, Response) or results.has_types(self.response)
+        self._value: Any = value if is_unchanged else results.decode(self.response)
 
     def done(self) -> outcome.Done[T]:
         return outcome.Done(self._value, replayed=False, response=self.response)
@@ -51,7 +62,7 @@ def replayed(attempt: outcome.Attempt[Any], request: Request, restore: Callable[
     if isinstance(attempt, outcome.Replay):
         if attempt.response is None:
             raise ResponseGone(f"{key!r} is done, but no result of it is kept: look at what the work changed")
-        stored: Any = _restored(attempt.response)
+        stored = results.decode(attempt.response)
         return outcome.Done(restore(stored) if restore else stored, replayed=True, response=attempt.response)
     if isinstance(attempt, outcome.InFlight):
         by = f" by {attempt.holder}" if attempt.holder else ""
@@ -73,12 +84,6 @@ def replayed(attempt: outcome.Attempt[Any], request: Request, restore: Callable[
         )
     assert isinstance(attempt, outcome.Lost), "what is claimed is not replayed"
     raise lease_lost(f"the claim of {key!r}", attempt.loss)
-
-
-def _restored(response: Response) -> object:
-    if response.status == 0 and tuple(response.headers) == (_JSON,):
-        return json.loads(response.body)
-    return response
 
 
 class _Claim(Protocol):
@@ -107,14 +112,3 @@ def storing(claim: _Claim, response: Response | None) -> Iterator[None]:
             reason=failed.reason,
             retry_after=failed.retry_after,
         ) from failed
-
-
-def to_json_of(function: str, arguments: object) -> bytes:
-    """What a function is called with, to be compared where its key comes again."""
-    try:
-        return wire.to_json(arguments)
-    except (TypeError, ValueError) as error:
-        raise TypeError(
-            f"the arguments of {function} cannot be compared: {error}. Give fingerprint= a function that makes what "
-            "json.dumps takes of them, or None"
-        ) from error

@@ -1,0 +1,1 @@
+"""Converts Python values to fingerprints and stored results."""
