@@ -2,7 +2,7 @@ import { OptionDefaults } from "typedoc";
 
 /** @type {Partial<import("typedoc").TypeDocOptions>} */
 export default {
-  entryPoints: ["src/index.ts", "src/express.ts", "src/fastify.ts", "src/nest.ts", "src/testing.ts"],
+  entryPoints: ["src/index.ts", "src/express.ts", "src/fastify.ts", "src/fetch.ts", "src/nest.ts", "src/testing.ts"],
   out: "dist/doc",
   excludeExternals: true,
   // Where there is no clone of the repository, or one without a remote, links would be broken.
