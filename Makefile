@@ -155,13 +155,14 @@ doc: clients ## Build the API documentation in every language; warnings are erro
 	RUSTDOCFLAGS='-D warnings' cargo doc $(workspace) --no-deps --document-private-items
 	cd clients/typescript && npm run --silent doc
 	clients/python/.venv/bin/python -W error::UserWarning -m pdoc --output-directory target/doc/python claimlock \
-		claimlock.testing claimlock.asgi claimlock.fastapi claimlock.django claimlock.celery claimlock.http.options '!claimlock.v1'
+		claimlock.testing claimlock.asgi claimlock.fastapi claimlock.django claimlock.wsgi claimlock.flask \
+		claimlock.celery claimlock.http.options '!claimlock.v1'
 
 fuzz: ## Run each fuzzer for SECONDS; FUZZER selects one.
 	@$(needs) build c++ cargo-fuzz
 	scripts/fuzz.sh $(SECONDS) $(FUZZER)
 
-generate: ## Regenerate the clients' stubs from the wire contract.
+generate: ## Regenerate the clients' stubs and the root package.json.
 	@$(needs) build node python
 	CLAIMLOCK_GENERATE=1 cargo build --locked
 	@scripts/typescript-needs.sh

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Generates the stubs of the TypeScript or the Python client from the wire contract. Needs what `make clients`
-# installs.
+# installs. For TypeScript, also generates the root package.json.
 #
 #   scripts/generate-clients.sh typescript|python            over the client's own
 #   scripts/generate-clients.sh typescript|python --check    beside them; fails where the client's own differ
@@ -15,10 +15,21 @@ if [[ ${2:-} == --check ]]; then
     trap 'rm -rf "$out"' EXIT
 fi
 
+minimum_version() {
+    sed -n "s/^ *\"$1>=\([0-9.]*\).*/\1/p" "$folder/pyproject.toml"
+}
+
 case $client in
     typescript)
         stubs=src/gen
         (cd "$folder" && npx --no-install buf generate --output "$out")
+        manifest=$(node "$root/scripts/root-package.mjs")
+        if [[ $out == "$folder" ]]; then
+            echo "$manifest" >"$root/package.json"
+        elif [[ $manifest != "$(<"$root/package.json")" ]]; then
+            echo "error: package.json is out of date with clients/typescript/package.json: make generate" >&2
+            exit 1
+        fi
         ;;
     python)
         stubs=src/claimlock/v1
@@ -26,6 +37,12 @@ case $client in
         "$folder/.venv/bin/python" -m grpc_tools.protoc -I "$root/proto" \
             --python_out="$out/src" --pyi_out="$out/src" --grpc_python_out="$out/src" \
             "$root"/proto/claimlock/v1/*.proto
+        # The stubs refuse to load on a runtime older than their generator. Lower that limit to the minimum versions in
+        # pyproject.toml, which `make test-install` tests. An older generator has no wheels for the newest Python.
+        protobuf=$(minimum_version protobuf)
+        grpcio=$(minimum_version grpcio)
+        perl -0pi -e "s/Domain.PUBLIC,\K(\s+\d+,){3}/ ${protobuf//./, },/ or die" "$out/$stubs"/*_pb2.py
+        perl -0pi -e "s/GRPC_GENERATED_VERSION = '\K[\d.]+/$grpcio/ or die" "$out/$stubs"/*_pb2_grpc.py
         ;;
     *)
         echo "error: no such client: $client" >&2

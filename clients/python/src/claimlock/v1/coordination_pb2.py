@@ -10,10 +10,7 @@ from google.protobuf import runtime_version as _runtime_version
 from google.protobuf import symbol_database as _symbol_database
 from google.protobuf.internal import builder as _builder
 _runtime_version.ValidateProtobufRuntimeVersion(
-    _runtime_version.Domain.PUBLIC,
-    7,
-    35,
-    1,
+    _runtime_version.Domain.PUBLIC, 5, 27, 2,
     '',
     'claimlock/v1/coordination.proto'
 )

@@ -1,0 +1,63 @@
+"""The Python client."""
+
+import re
+import sys
+from importlib.metadata import Distribution, distributions
+from pathlib import Path
+
+import pytest
+from support import LICENSE, assert_first_claim, run
+
+PYTHON = "venv/bin/python"
+INSTALL = f"{PYTHON} -m pip install --no-compile"
+
+
+@pytest.fixture(scope="module")
+def wheel(repository: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Built from the source distribution, so this tests both."""
+    directory = tmp_path_factory.mktemp("wheel")
+    run(repository / "clients/python", Path(sys.executable), "-m", "build", "--outdir", directory)
+    return next(directory.glob("*.whl"))
+
+
+@pytest.fixture
+def project(tmp_path: Path) -> Path:
+    run(tmp_path, "python3 -m venv venv")
+    return tmp_path
+
+
+def client_in(location: Path) -> Distribution:
+    (client,) = distributions(name="claimlock", path=[str(location)])
+    return client
+
+
+@pytest.mark.parametrize("source", ["wheel", "git"])
+def test_the_package_is_complete_and_makes_a_first_claim(
+    source: str, project: Path, repository: Path, wheel: Path
+) -> None:
+    run(project, INSTALL, wheel if source == "wheel" else f"git+{repository.as_uri()}#subdirectory=clients/python")
+
+    client = client_in(next(project.glob("venv/lib/*/site-packages")))
+    assert client.read_text("licenses/LICENSE") == LICENSE
+    installed = {str(path) for path in client.files or [] if ".dist-info/" not in str(path)}
+    assert installed == set(run(repository / "clients/python/src", "git ls-files").split())
+    run(project, f"{PYTHON} -W error -c", "from claimlock import aio, asgi, testing, wsgi")
+    assert_first_claim(project, PYTHON, "first.py", repository / "clients/python/README.md")
+
+
+def test_it_works_with_the_otlp_exporter(project: Path, repository: Path, wheel: Path) -> None:
+    run(project, INSTALL, wheel, "opentelemetry-exporter-otlp==1.41.*")
+    run(project, f"{PYTHON} -W error -c", "import claimlock, opentelemetry.exporter.otlp.proto.grpc.trace_exporter")
+    assert_first_claim(project, PYTHON, "first.py", repository / "clients/python/README.md")
+
+
+def test_the_client_tests_pass_on_the_minimum_versions(project: Path, repository: Path, wheel: Path) -> None:
+    minimum = [re.sub(r">=([\d.]+).*", r"==\1", requirement) for requirement in client_in(wheel).requires or []]
+    run(project, f"{INSTALL} gunicorn httpx opentelemetry-sdk pytest redis uvicorn", wheel, *minimum)
+    # These tests themselves use newer framework features.
+    excluded = [
+        "a_commit_that_fails_in_a_dependency_of_the_function",  # FastAPI's Depends(scope=...)
+        "a_task_whose_worker_was_killed",  # Kombu's unacked_restore_interval
+    ]
+    selection = ["-m", "not stress", "-k", f"not ({' or '.join(excluded)})"]
+    run(repository / "clients/python", project / "venv/bin/pytest", "-q", "--tb=short", *selection)
