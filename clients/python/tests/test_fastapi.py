@@ -141,3 +141,16 @@ def test_mark_without_idempotent_route_is_reported(options: Any, name: str, capl
     app.add_middleware(IdempotencyMiddleware, **options)
     poster(app, name)()
     assert "must use idempotent_route" in caplog.text
+
+
+def test_annotation_defined_after_the_endpoint(options: Any, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    router = APIRouter(route_class=idempotent_route(**options))
+
+    @router.post("/")
+    def echo(body: "Later") -> Any:  # noqa: F821
+        return body
+
+    monkeypatch.setitem(globals(), "Later", dict[str, int])
+    app = FastAPI()
+    app.include_router(router)
+    assert poster(app, name)(json={"a": 1}).json() == {"a": 1}

@@ -32,7 +32,7 @@ def gated(path: str, endpoint: Callable[..., Any], scope_dependency: Any) -> Cal
     previous: object = getattr(endpoint, _GATED, None)
     if previous is endpoint:
         # Older versions of include_router rebuild each route from its endpoint.
-        return endpoint
+        endpoint = vars(endpoint)["__wrapped__"]
     dependencies = get_dependant(path=path, call=endpoint).dependencies
     claims = [each.name for each in dependencies if each.call is claim_of and each.name]
     late = [each.name for each in dependencies if _needs_claim(each)]
@@ -59,15 +59,30 @@ def gated(path: str, endpoint: Callable[..., Any], scope_dependency: Any) -> Cal
         # A generator cannot return a replay, so it is skipped like a dependency that needs the claim.
         wrapper, added["claimlock_claim"] = call_generator, Depends(claim_of)
     keyword = inspect.Parameter.KEYWORD_ONLY
-    declared = get_typed_signature(endpoint).parameters.values()
-    parameters = [each.replace(kind=keyword) for each in declared if each.name not in claims]
+    signature = _signature(endpoint)
+    parameters = [each.replace(kind=keyword) for each in signature.parameters.values() if each.name not in claims]
     parameters += [inspect.Parameter(name, keyword, default=default) for name, default in added.items()]
     parameters.sort(key=lambda each: each.name in late)
     wraps(endpoint)(wrapper)
     wrapper.__name__ = get_name(endpoint)
-    wrapper.__signature__ = inspect.Signature(parameters, return_annotation=get_typed_return_annotation(endpoint))
+    wrapper.__signature__ = signature.replace(parameters=parameters)
     setattr(wrapper, _GATED, wrapper)
     return wrapper  # type: ignore[no-any-return]
+
+
+def _signature(endpoint: Callable[..., Any]) -> inspect.Signature:
+    """Resolves annotations in the endpoint's module. Names that it defines later are left for ``include_router``."""
+
+    def choose(resolved: object, written: object) -> object:
+        return written if "ForwardRef(" in repr(resolved) else resolved
+
+    raw = inspect.signature(endpoint)
+    parameters = [
+        each.replace(annotation=choose(each.annotation, raw.parameters[name].annotation))
+        for name, each in get_typed_signature(endpoint).parameters.items()
+    ]
+    returned = choose(get_typed_return_annotation(endpoint), raw.return_annotation)
+    return inspect.Signature(parameters, return_annotation=returned)
 
 
 def _is(kind: Callable[[Any], bool], call: Any) -> bool:
