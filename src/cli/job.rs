@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use claimlock_client::{Loss, LossReason};
 use tokio::process::{Child, ChildStderr, ChildStdout};
+use tokio_util::task::TaskTracker;
 
 use super::command::{CommandLine, Ended, OutputGoes};
 use super::output::note;
@@ -99,6 +100,10 @@ impl Job {
             interrupted: false,
         };
         let mut forwarded = Vec::new();
+        // The job may have filled standard error, and stopping it must not wait for a reader.
+        let reports = TaskTracker::new();
+        let report = |text: String| drop(reports.spawn_blocking(|| note(text)));
+        let mut finished = false;
         let mut outage_reported = false;
         let expiry = || protocol::to_shared(valid_until());
         let mut control = Control::Start(terms, expiry());
@@ -110,7 +115,7 @@ impl Job {
                     forwarded.push(received.signal);
                     Control::Signal {
                         number: received.signal,
-                        delivered: self.on_terminal && received.from_terminal,
+                        to_group: received.to_group,
                     }
                 }
                 event = self.channel.receive() => match event {
@@ -122,6 +127,7 @@ impl Job {
                         if outcome.interrupted || status.signal().is_some() {
                             Control::Terminate
                         } else {
+                            finished = true;
                             Control::Detach
                         }
                     }
@@ -129,12 +135,14 @@ impl Job {
                         outcome.ended = Ended::NotStarted(io::Error::from_raw_os_error(errno));
                         break;
                     }
+                    // The command finished first, so the server decides whether its result counts.
+                    Some(Event::Expired) if finished => Control::Detach,
                     Some(Event::Expired) => outcome.lose(Loss {
                         reason: LossReason::NotRenewed,
                         detail: "the lease was not renewed in time".to_owned(),
-                    }),
+                    }, report),
                     Some(Event::Killing) => {
-                        note("the job is still running; sending SIGKILL");
+                        report("the job is still running; sending SIGKILL".into());
                         Control::Lease(expiry())
                     }
                     Some(Event::Done) => break,
@@ -145,11 +153,11 @@ impl Job {
                         break;
                     }
                 },
-                loss = &mut lost, if outcome.loss.is_none() => outcome.lose(loss),
+                loss = &mut lost, if outcome.loss.is_none() => outcome.lose(loss, report),
                 () = tokio::time::sleep(terms.margin()) => {
                     let outage = terms.on_expiry == OnExpiry::Pause && valid_until().elapsed() > REPORT_PAUSE_AFTER;
                     if outage && !outage_reported {
-                        note("the lease cannot be renewed; the job is paused until the server is available");
+                        report("the lease cannot be renewed; the job is paused until the server is available".into());
                     }
                     outage_reported = outage;
                     Control::Lease(expiry())
@@ -158,14 +166,16 @@ impl Job {
         }
         // Fails if `reap_children` was first; the events carry everything that matters.
         let _ = self.supervisor.wait().await;
+        reports.close();
+        reports.wait().await;
         outcome
     }
 }
 
 impl Outcome {
-    fn lose(&mut self, loss: Loss) -> Control {
+    fn lose(&mut self, loss: Loss, report: impl Fn(String)) -> Control {
         let loss = self.loss.get_or_insert_with(|| {
-            note(format_args!("{loss}; ending the command"));
+            report(format!("{loss}; ending the command"));
             loss
         });
         match loss.reason {

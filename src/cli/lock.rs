@@ -153,7 +153,7 @@ impl LockCommand {
             received = signals.next() => Ok(received.exit_code()),
         };
         ask::finish(&client).await;
-        code
+        code.inspect(|&code| signals.propagate_ctrl_c(code))
     }
 
     fn lock_delay(&self) -> Duration {

@@ -156,7 +156,7 @@ impl Once {
             received = signals.next() => Ok(received.exit_code()),
         };
         ask::finish(&client).await;
-        code
+        code.inspect(|&code| signals.propagate_ctrl_c(code))
     }
 
     async fn attempt(&self, client: &Client) -> Result<Attempt, Error> {

@@ -7,8 +7,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use nix::unistd::Pid;
-use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
+use nix::unistd::{Pid, getsid};
+use signal_hook::consts::{
+    SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGTSTP, SIGTTIN, SIGTTOU, SIGUSR1, SIGUSR2,
+};
 use signal_hook::iterator::exfiltrator::WithOrigin;
 use signal_hook::iterator::{Handle, SignalsInfo};
 use signal_hook::low_level::siginfo::Cause;
@@ -29,8 +31,8 @@ const STILL_WAITS: Duration = Duration::from_secs(2);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Received {
     pub(super) signal: i32,
-    /// A terminal signals every process in its foreground group.
-    pub(super) from_terminal: bool,
+    /// The terminal sent it to every process in the foreground group.
+    pub(super) to_group: bool,
     pub(super) sender: Option<Pid>,
 }
 
@@ -47,6 +49,7 @@ pub(super) struct Signals {
     received: mpsc::Receiver<Received>,
     handle: Handle,
     stop_requested: Arc<AtomicBool>,
+    ctrl_c: bool,
 }
 
 impl Signals {
@@ -71,7 +74,9 @@ impl Signals {
                     let sender = origin.process.map(|process| Pid::from_raw(process.pid));
                     let received = Received {
                         signal: origin.signal,
-                        from_terminal: matches!(origin.cause, Cause::Kernel),
+                        // A hang-up goes only to the session leader.
+                        to_group: matches!(origin.cause, Cause::Kernel)
+                            && !(origin.signal == SIGHUP && getsid(None) == Ok(Pid::this())),
                         sender,
                     };
                     let _ = tell.try_send(received);
@@ -81,6 +86,7 @@ impl Signals {
             received,
             handle,
             stop_requested,
+            ctrl_c: false,
         })
     }
 
@@ -107,10 +113,21 @@ impl Signals {
         }
     }
 
+    /// Dies of SIGINT if Ctrl-C caused this exit code. A calling script continues after a plain exit with 130.
+    pub(super) fn propagate_ctrl_c(&self, code: ExitCode) {
+        // PID 1 cannot die of its own signal.
+        if self.ctrl_c && code == exit::of_signal(SIGINT) && std::process::id() != 1 {
+            let _ = signal_hook::low_level::emulate_default_handler(SIGINT);
+        }
+    }
+
     /// The next signal. Safe to drop and to ask again.
     pub(super) async fn next(&mut self) -> Received {
         match self.received.recv().await {
-            Some(received) => received,
+            Some(received) => {
+                self.ctrl_c |= received.signal == SIGINT && received.to_group;
+                received
+            }
             // The thread ends with this value alone.
             None => std::future::pending().await,
         }
@@ -121,6 +138,17 @@ impl Drop for Signals {
     fn drop(&mut self) {
         self.handle.close();
     }
+}
+
+/// Keeps the terminal from suspending this process. Unlike an ignored signal, a handler is not passed on to a command.
+pub(super) fn prevent_suspension() -> io::Result<()> {
+    let ignored = ignored();
+    for signal in [SIGTSTP, SIGTTIN, SIGTTOU] {
+        if !ignored.contains(&signal) {
+            signal_hook::flag::register(signal, Arc::default())?;
+        }
+    }
+    Ok(())
 }
 
 /// The signals that this program was started with as ignored, where the system tells.

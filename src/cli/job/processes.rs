@@ -8,7 +8,7 @@ use std::fs;
 use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
-use nix::unistd::{Pid, getpid};
+use nix::unistd::{Pid, getpgid, getpid};
 use rustix::process::{WaitId, WaitIdOptions, WaitOptions, wait, waitid};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -47,8 +47,15 @@ impl Tree {
         self.command = Some(Pid::from_raw(if leads_group { -pid } else { pid }));
     }
 
-    pub(super) fn contains(&self, pid: Pid) -> bool {
-        self.members(|_| true).contains(&pid)
+    /// Whether this is a running process outside the job.
+    pub(super) fn excludes(&self, pid: Pid) -> bool {
+        !self.members(|_| true).contains(&pid)
+            && Process::read(pid).is_some_and(|process| !process.exited)
+    }
+
+    /// Whether the command is in the same process group as `other`.
+    pub(super) fn shares_group(&self, other: Pid) -> bool {
+        getpgid(self.command) == getpgid(Some(other))
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -91,8 +98,12 @@ impl Tree {
     }
 
     pub(super) fn resume(&self) {
-        // Children first, so that no parent sees a stopped child.
-        for pid in self.members(|_| true).into_iter().rev() {
+        // Children first, so that no parent sees a stopped child. A nested supervisor checks its own lease and resumes its job.
+        for pid in self
+            .members(|process| process.name != SUPERVISOR)
+            .into_iter()
+            .rev()
+        {
             let _ = kill(pid, Signal::SIGCONT);
         }
     }
@@ -109,16 +120,16 @@ impl Tree {
         }
     }
 
-    /// The live processes, parents first, without the subtrees that `include` rejects.
-    fn members(&self, include: impl Fn(&Process) -> bool) -> Vec<Pid> {
+    /// The live processes, parents first, without the descendants of those that `descend` rejects.
+    fn members(&self, descend: impl Fn(&Process) -> bool) -> Vec<Pid> {
         let Some(mut rest) = Process::all() else {
             return Vec::from_iter(self.command.filter(|&pid| kill(pid, None).is_ok()));
         };
-        rest.retain(|process| include(process) && !self.unrelated.contains(&process.pid));
+        rest.retain(|process| !self.unrelated.contains(&process.pid));
         let (mut members, mut parents) = (Vec::new(), vec![getpid()]);
         while let Some(parent) = parents.pop() {
             for child in rest.extract_if(.., |process| process.parent == parent) {
-                parents.push(child.pid);
+                parents.extend(descend(&child).then_some(child.pid));
                 members.extend((!child.exited).then_some(child.pid));
             }
         }

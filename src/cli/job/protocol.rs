@@ -64,10 +64,10 @@ pub(super) enum Control {
     Start(Terms, Duration),
     /// The lease expires at this time.
     Lease(Duration),
-    /// The wrapper received a signal. It is `delivered` if the terminal also sent it to the job.
+    /// The wrapper received a signal, alone or with its whole process group.
     Signal {
         number: i32,
-        delivered: bool,
+        to_group: bool,
     },
     /// Send SIGTERM now and SIGKILL later.
     Terminate,

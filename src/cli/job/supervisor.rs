@@ -11,7 +11,7 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use clap::Parser;
-use nix::libc::{EINVAL, ENOEXEC};
+use nix::libc::{EINVAL, ENOEXEC, SIGCONT};
 use nix::sys::signal::Signal;
 use nix::unistd::{getppid, setsid};
 use rustix::process::{WaitOptions, wait};
@@ -21,7 +21,7 @@ use super::processes::{POLL_INTERVAL, SUPERVISOR, Tree, is_suspended};
 use super::protocol::{Channel, Control, Event, OnExpiry, Terms, now};
 use crate::cli::command::CommandLine;
 use crate::cli::exit;
-use crate::cli::signals::{STOP_SIGNALS, Signals};
+use crate::cli::signals::{STOP_SIGNALS, Signals, prevent_suspension};
 
 /// The name of the subcommand.
 pub(in crate::cli) const NAME: &str = "run-bound";
@@ -77,6 +77,8 @@ impl Supervise {
     async fn supervise(&self, channel: &mut Channel<Event, Control>) -> io::Result<()> {
         let _ = std::fs::write("/proc/self/comm", SUPERVISOR);
         let mut signals = Signals::listen()?;
+        prevent_suspension()?;
+        let mut continued = signal(SignalKind::from_raw(SIGCONT))?;
         let mut children = signal(SignalKind::child())?;
         let Some(Control::Start(terms, expiry)) = channel.receive().await else {
             return Ok(());
@@ -106,10 +108,12 @@ impl Supervise {
                 },
                 received = signals.next() => {
                     // `kill $PPID` in the job is meant for the wrapper. Other senders, such as systemd, signal it too.
-                    if connected && received.sender.is_some_and(|sender| job.tree.contains(sender)) {
+                    if connected && received.sender.is_some_and(|sender| !job.tree.excludes(sender)) {
                         let _ = nix::sys::signal::kill(getppid(), Signal::try_from(received.signal).ok());
                     }
                 }
+                // An enclosing `once` had paused this process and its job.
+                _ = continued.recv() => if now() < job.limit() { job.tree.resume() },
                 _ = children.recv() => {}
                 () = tokio::time::sleep(job.next_check()) => {}
             }
@@ -174,9 +178,14 @@ impl Supervisor {
             {
                 self.terminate(Duration::ZERO);
             }
-            Control::Signal { number, delivered } => {
+            Control::Signal { number, to_group } => {
+                let delivered = to_group && self.tree.shares_group(getppid());
                 if !delivered && let Ok(signal) = Signal::try_from(number) {
                     self.tree.forward(signal);
+                    if STOP_SIGNALS.contains(&number) && now() < self.limit() {
+                        // A stopped command would not handle it.
+                        self.tree.forward(Signal::SIGCONT);
+                    }
                 }
             }
             Control::Terminate => self.terminate(self.terms.kill_after),
@@ -196,9 +205,9 @@ impl Supervisor {
     fn terminate(&mut self, grace: Duration) {
         let mut kill_at = now().saturating_add(grace);
         match self.state {
-            State::Running => self.tree.terminate(),
+            State::Running if now() < self.limit() => self.tree.terminate(),
             // It must not run again, even to clean up.
-            State::Paused => kill_at = now(),
+            State::Running | State::Paused => kill_at = now(),
             State::Terminating { kill_at: earlier } => kill_at = kill_at.min(earlier),
             State::Killing | State::Detached => return,
         }
@@ -227,7 +236,8 @@ impl Supervisor {
         match self.state {
             State::Running => self.run_until().saturating_sub(now()),
             State::Terminating { .. } => self.limit().saturating_sub(now()).min(POLL_INTERVAL),
-            State::Paused | State::Killing | State::Detached => POLL_INTERVAL,
+            State::Paused => self.terms.margin(),
+            State::Killing | State::Detached => POLL_INTERVAL,
         }
     }
 
@@ -262,6 +272,8 @@ impl Supervisor {
                 self.terminate(Duration::ZERO);
                 return Some(Event::Expired);
             }
+            // Another process may have sent SIGCONT.
+            State::Paused => self.tree.pause(),
             State::Terminating { kill_at } if now() >= kill_at.min(self.limit()) => {
                 self.state = State::Killing;
                 return self.tree.kill().then_some(Event::Killing);

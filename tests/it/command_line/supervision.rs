@@ -178,10 +178,46 @@ async fn an_expired_claim_pauses_the_job_unless_it_cannot_be_taken_over() {
     };
     eventually("the job to pause", async || stopped(b).then_some(())).await;
     assert!(!stopped(a));
+    kill(b, Signal::SIGCONT).unwrap();
+    eventually("the job to pause again", async || stopped(b).then_some(())).await;
+    // SIGTERM also ends a job that another process has stopped.
+    kill(a, Signal::SIGSTOP).unwrap();
     for (going, pid) in [(&running, a), (&paused, b)] {
         going.signal(Signal::SIGTERM);
         is_gone(pid).await;
     }
+}
+
+#[tokio::test]
+async fn resuming_a_job_does_not_revive_a_nested_job_that_lost_its_lock() {
+    let desk = Desk::start().await;
+    write_job(&desk.shell);
+    let program = crate::support::program::FILE;
+    let line = format!(
+        "once outer --lease 1s -- {program} lock job --lease 3s --kill-after 200ms -- sh job"
+    );
+    let going = desk.shell.start(&line, &[]);
+    pid_in(&desk.shell, "child").await;
+    going.signal(Signal::SIGSTOP);
+    assert_no_overlap(&desk, "lock job", &desk.shell).await;
+    going.signal(Signal::SIGCONT);
+    assert_eq!(going.ends().await.code, 76);
+    assert!(desk.shell.written("log").await.ends_with("new\n"));
+}
+
+#[tokio::test]
+async fn a_full_standard_error_does_not_delay_termination() {
+    let desk = Desk::start().await;
+    let going = desk.shell.start(
+        "lock job --lease 1h -- sh -c",
+        &["echo $$ > pid; exec yes >&2"],
+    );
+    let job = pid_in(&desk.shell, "pid").await;
+    desk.shell
+        .run("locks release job -y --reason test", &[])
+        .await;
+    is_gone(job).await;
+    assert_eq!(going.ends().await.code, 76);
 }
 
 #[tokio::test]

@@ -4,8 +4,9 @@ use super::supervision::{WRAPPERS, assert_no_overlap, pid_in, write_job};
 use crate::support::answers::{acquired, claimed};
 use crate::support::blackhole::{Mode, Proxy, Upstream};
 use crate::support::eventually;
+use crate::support::program::FILE;
 use crate::support::requests::{acquire, claim, millis, release};
-use crate::support::shell::{Desk, Shell};
+use crate::support::shell::{Desk, Shell, is_gone};
 use claimlock::rpc::proto::ClaimRequest;
 use claimlock::rpc::proto::GetLockRequest;
 use std::fs;
@@ -20,13 +21,17 @@ struct Session {
 
 impl Session {
     fn start(shell: &Shell, line: &str) -> Self {
+        Self::run(shell, &format!("exec {FILE} {line}"))
+    }
+
+    fn run(shell: &Shell, script: &str) -> Self {
         // Only to have its environment and folder.
         let like = shell.command("", &[]);
         let like = like.as_std();
         let mut command = Command::new("script");
         command
             .args(["--quiet", "--flush", "--return", "--command"])
-            .arg(format!("exec {} {line}", env!("CARGO_BIN_EXE_claimlock")))
+            .arg(script)
             .arg("screen")
             .env_clear()
             .envs(
@@ -106,6 +111,32 @@ async fn ctrl_c_stops_every_process_of_the_job() {
         assert_no_overlap(&desk, wrapper, &desk.shell).await;
         assert_eq!(session.ends().await, Some(130), "{wrapper}");
     }
+}
+
+#[tokio::test]
+async fn ctrl_c_stops_the_calling_script_even_if_the_command_left_the_foreground_group() {
+    for prefix in ["", "setsid"] {
+        let desk = Desk::start().await;
+        fs::write(desk.shell.path("job"), "echo $$ > pid; exec sleep 100").unwrap();
+        let script = format!("exec bash -c '{FILE} lock job -- {prefix} sh job; touch next'");
+        let mut session = Session::run(&desk.shell, &script);
+        pid_in(&desk.shell, "pid").await;
+        session.types(b"\x03").await;
+        assert_eq!(session.ends().await, Some(130), "{prefix}");
+        assert!(!desk.shell.exists("next"), "{prefix}");
+    }
+}
+
+#[tokio::test]
+async fn closing_the_terminal_stops_the_job() {
+    let desk = Desk::start().await;
+    let session = Session::start(
+        &desk.shell,
+        "lock job -- sh -c 'echo $$ > pid; exec sleep 100'",
+    );
+    let job = pid_in(&desk.shell, "pid").await;
+    drop(session);
+    is_gone(job).await;
 }
 
 #[tokio::test]
