@@ -8,7 +8,7 @@ export const MULTIPART = "multipart/form-data";
 const MAX_PARTS = 10_000;
 /** Well below the sizes at which the parser truncates a part's headers. */
 const MAX_HEADER_BYTES = 8 * 1024;
-const WHITESPACE = Buffer.from(" \t\r\n");
+const SPACE = 0x20;
 const SLICE = 64 * 1024;
 const PARAMETER = /\s*;\s*([\w*-]+)=(?:"((?:[^"\\]|\\.)*)"|([^ \t";]+))/gy;
 
@@ -38,14 +38,16 @@ export class FormHasher {
   readonly #parser: Dicer;
   readonly #parts: Promise<Buffer | undefined>[] = [];
   readonly #isComplete: Promise<boolean>;
+  /** The closing boundary without its last dash. Dicer also discards a boundary that ends in a single dash. */
   readonly #closing: string;
   /** The last bytes seen, until the closing boundary is found. */
   #tail: Buffer | undefined = Buffer.alloc(0);
-  #hasEpilogue = false;
+  /** Non-whitespace bytes after `#closing`: just the last dash in a well-formed body. */
+  #trailing = 0;
   #parsed = Promise.resolve();
 
   private constructor(boundary: string) {
-    this.#closing = `\r\n--${boundary}--`;
+    this.#closing = `\r\n--${boundary}-`;
     // Parts are hashed at once, and Dicer's backpressure can stall when a paused part ends.
     const config = { boundary, partHwm: Number.MAX_SAFE_INTEGER };
     this.#parser = new Dicer(config).on("part", (part) => this.#parts.push(hashPart(part)));
@@ -83,14 +85,19 @@ export class FormHasher {
       this.#tail = at < 0 ? bytes.subarray(-this.#closing.length) : undefined;
       rest = bytes.subarray(at < 0 ? bytes.length : at + this.#closing.length);
     }
-    this.#hasEpilogue ||= rest.some((byte) => !WHITESPACE.includes(byte));
+    this.#trailing += rest.reduce((count, byte) => count + (byte > SPACE ? 1 : 0), 0);
   }
 
   /** Undefined unless every part was understood. */
   async digest(): Promise<Buffer | undefined> {
     await this.#parsed;
     this.#parser.end();
-    if (!(await this.#isComplete) || this.#hasEpilogue || this.#parts.length === 0 || this.#parts.length > MAX_PARTS) {
+    if (
+      !(await this.#isComplete) ||
+      this.#trailing !== 1 ||
+      this.#parts.length === 0 ||
+      this.#parts.length > MAX_PARTS
+    ) {
       return undefined;
     }
     const parts = await Promise.all(this.#parts);

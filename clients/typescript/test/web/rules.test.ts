@@ -106,6 +106,7 @@ test("a form that is not fully understood has no digest", async () => {
     `${good}--cut\r\nContent-Type: unfinished\r\n${END}`,
     `${good}--cutlery\r\n\r\nmore\r\n${END}`,
     `${good}--cut--more\r\n${good}${END}`,
+    `${good}--cut-\r\n${END}`,
     good + END + good + END,
   ]) {
     for (const size of [1, 7, 1000]) {
