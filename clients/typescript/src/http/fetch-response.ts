@@ -1,10 +1,15 @@
+import { storedHeaders } from "./headers.js";
+
 /** Also true for a `Response` from another realm or implementation, such as that of `@hono/node-server`. */
 export function isResponse(value: unknown): value is Response {
   return Object.prototype.toString.call(value) === "[object Response]";
 }
 
-/** The headers that match the body as it is read. `fetch` decodes a body but keeps the headers of the encoded one. */
+/** The headers to send. A response from `fetch` still has those of the upstream connection, and of the encoding that `fetch` removed. */
 export function responseHeaders({ headers, url }: Response): [string, string][] {
-  const isDecoded = url !== "" && /^((x-)?gzip|deflate|br|[, ])+$/i.test(headers.get("content-encoding") ?? "");
-  return [...headers].filter(([name]) => !(isDecoded && ["content-encoding", "content-length"].includes(name)));
+  if (!url) {
+    return [...headers];
+  }
+  const isDecoded = /^((x-)?gzip|deflate|br|[, ])+$/i.test(headers.get("content-encoding") ?? "");
+  return storedHeaders([...headers], (name) => !(isDecoded && name === "content-encoding")).map((line) => [...line]);
 }

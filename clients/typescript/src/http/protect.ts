@@ -100,6 +100,11 @@ async function admit<R>(guard: Guard<R>, exchange: Exchange<R>): Promise<Admissi
   }
 }
 
+/** Whether any layer of the middleware has claimed this request. */
+export function isClaimed(req: IncomingMessage): boolean {
+  return running.has(req);
+}
+
 /** Calls the handler of a request, of a framework that takes a promise for its end. What it returns is given back. */
 export function callHandler(req: IncomingMessage, handler: () => unknown): unknown {
   const result = atWork.run(req, handler);

@@ -13,7 +13,8 @@ import { NoEffect } from "../errors.js";
 import { isResponse, responseHeaders } from "../http/fetch-response.js";
 import { type HeaderLine, lines, setLines } from "../http/headers.js";
 import type { IdempotencyHandle } from "../http/options.js";
-import { answerInstead, handlerFailed, protect } from "../http/protect.js";
+import { answerInstead, handlerFailed, isClaimed, protect } from "../http/protect.js";
+import { deferDisconnect } from "./disconnect.js";
 import { problemBodies, wasLockedOut } from "./locked.js";
 import type { NestRequest } from "./options.js";
 import { type Handler, IdempotentRoutes } from "./routes.js";
@@ -47,8 +48,11 @@ export class IdempotencyInterceptor implements NestInterceptor {
     const baseline = reply.raw === undefined ? [] : linesSet(reply.getHeaders?.() ?? {});
     const { originalUrl: target, rawBody, body } = request;
     const protection = await protect(guard, { request, req, res, target, rawBody, body, baseline });
+    if (isClaimed(req)) {
+      deferDisconnect(req, res);
+    }
     problemBodies.set(request, guard.options.problemBody);
-    // Fastify sends a fetch Response itself. Express would serialize it as `{}`.
+    // Fastify sends a fetch Response itself. On Express, NestJS 11 would serialize it as `{}`.
     const handle = () =>
       next
         .handle()
@@ -80,7 +84,7 @@ export class IdempotencyInterceptor implements NestInterceptor {
 
 function unwrap(response: Response, res: ServerResponse): StreamableFile | undefined {
   res.statusCode = response.status;
-  setLines(res, responseHeaders(response));
+  setLines(res, [...lines("set-cookie", res.getHeader("set-cookie")), ...responseHeaders(response)]);
   if (response.body === null) {
     return undefined;
   }

@@ -9,10 +9,10 @@ import { idempotency } from "../../src/express.js";
 import { BadOptions, idempotency as plugin } from "../../src/fastify.js";
 import { honoIdempotency, type IdempotencyOverrides, withIdempotency } from "../../src/fetch.js";
 import { overridden } from "../../src/http/options.js";
-import { Claimlock } from "../../src/index.js";
+import { Claimlock, LockHeld } from "../../src/index.js";
 import { TestProxy } from "../../src/testing.js";
 import { adapters, fastifyListener, type Handler, listen, type Options } from "./adapters.js";
-import { eventually, kindOf, serve, world } from "./support.js";
+import { begin, eventually, gate, kindOf, send, serve, world } from "./support.js";
 
 const here = world();
 const options = (overrides: IdempotencyOverrides<unknown> = {}): Options =>
@@ -32,6 +32,27 @@ for (const [name, adapter] of Object.entries(adapters)) {
         }
         assert.deepEqual([retry.isReplay, retry.text === first.text], [true, !reference.restore]);
       }
+    });
+
+    test("a fetch Response completes the key although the client has disconnected", async (t) => {
+      const closed = gate();
+      const handler = t.mock.fn(() => closed.opened.then(created));
+      const { port, server, close } = await serve(await adapter(handler, options({ wait: 5_000 })));
+      t.after(close);
+      server.once("connection", (socket) => socket.once("close", closed.open));
+      const key = randomUUID();
+      const first = begin(port, { key }).on("error", () => {});
+      await eventually("the handler", () => handler.mock.callCount() === 1);
+      first.destroy();
+      const retry = await send(port, { key });
+      assert.deepEqual([retry.status, retry.isReplay, handler.mock.callCount()], [201, true, 1], retry.text);
+    });
+
+    test("problemBody applies to errors outside the claim", async (t) => {
+      const locked = () => Promise.reject(new LockHeld("order", { holders: [], queueLength: 0, retryAfter: 1 }));
+      const post = await listen(t, await adapter(locked, options({ maxBody: 1, problemBody: ({ kind }) => [kind] })));
+      const [kind, request] = name.startsWith("NestJS") ? ["lock-held", {}] : ["body-too-large", { body: "long" }];
+      assert.deepEqual(JSON.parse((await post(request)).text), [kind]);
     });
 
     test("a failing or invalid option gives 500 without running the handler", async (t) => {
@@ -105,7 +126,7 @@ test("fail-open routes share an outage and recover; fail-closed routes never byp
   const proxy = await TestProxy.start(here.service.endpoint);
   const client = new Claimlock({ endpoint: proxy.endpoint, callTimeout: 1_000 });
   t.after(() => client.close().then(() => proxy.close()));
-  const begin = t.mock.method(client, "begin");
+  const claim = t.mock.method(client, "begin");
   const probe = t.mock.method(client, "renewClaim");
   const onStoreError = t.mock.fn();
   const key = randomUUID();
@@ -114,7 +135,7 @@ test("fail-open routes share an outage and recover; fail-closed routes never byp
   const responses = [await post(true), ...(await Promise.all([post(true), post(true), post(true)]))];
   assert.ok(responses.every(({ status }) => status === 201));
   assert.deepEqual(
-    [begin, probe, onStoreError].map(({ mock }) => mock.callCount()),
+    [claim, probe, onStoreError].map(({ mock }) => mock.callCount()),
     [1, 1, 4],
   );
   assert.equal((await post(false)).status, 503);

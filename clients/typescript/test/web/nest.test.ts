@@ -1,7 +1,7 @@
 import "reflect-metadata";
 import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
-import type { AddressInfo } from "node:net";
+import type { AddressInfo, Socket } from "node:net";
 import { describe, test } from "node:test";
 import {
   BadRequestException,
@@ -18,6 +18,7 @@ import {
   HttpException,
   Inject,
   Injectable,
+  Ip,
   Module,
   type NestInterceptor,
   Param,
@@ -32,7 +33,7 @@ import {
 import { type AbstractHttpAdapter, NestFactory } from "@nestjs/core";
 import { ExpressAdapter } from "@nestjs/platform-express";
 import { FastifyAdapter } from "@nestjs/platform-fastify";
-import { map } from "rxjs";
+import { from, map } from "rxjs";
 import { type HeldLock, NoEffect } from "../../src/index.js";
 import {
   BadOptions,
@@ -46,7 +47,7 @@ import {
   Locked,
   type NestRequest,
 } from "../../src/nest.js";
-import { eventually, gate, kindOf, send, world } from "./support.js";
+import { begin, eventually, gate, kindOf, send, world } from "./support.js";
 
 const here = world();
 const platforms: Record<string, () => AbstractHttpAdapter> = {
@@ -283,6 +284,28 @@ for (const [platform, adapter] of Object.entries(platforms)) {
         [201, true],
         [403, false],
       ]);
+    });
+
+    test("an Observable's result is stored although the client has disconnected", async (t) => {
+      const [started, closed] = [gate(), gate()];
+      @Controller()
+      class Orders {
+        @Post()
+        @Idempotent({ wait: 5_000 })
+        order(@Ip() ip: string) {
+          started.open();
+          return from(closed.opened.then(() => ip));
+        }
+      }
+      const { app, port, close } = await serve(adapter(), [Orders]);
+      t.after(close);
+      app.getHttpServer().once("connection", (socket: Socket) => socket.once("close", closed.open));
+      const key = randomUUID();
+      const first = begin(port, { key }).on("error", () => {});
+      await started.opened;
+      first.destroy();
+      const retry = await send(port, { key });
+      assert.deepEqual([retry.text, retry.isReplay], ["127.0.0.1", true]);
     });
 
     test("a GET handler of a protected controller is left alone", async () => {
