@@ -25,10 +25,11 @@ export type * from "./http/public.js";
  * @throws BadOptions for a missing, unknown or out-of-range option.
  */
 export function withIdempotency<R extends Request = Request, A extends unknown[] = [], T = unknown>(
-  options: CommonOptions<R> & ScopeOption<R, A> & ReferenceOption<R, T>,
   handler: (request: R, ...args: A) => Awaitable<Response>,
+  // The indexed type keeps a `scope` with fewer parameters from narrowing A.
+  options: CommonOptions<R> & ScopeOption<R, [A][A extends unknown ? 0 : never]> & ReferenceOption<R, T>,
 ): (request: R, ...args: A) => Promise<Response> {
-  const guard = new Guard<R>(readOptions(options as IdempotencyOptions<R, T>));
+  const guard = new Guard<R>(readOptions(options as unknown as IdempotencyOptions<R, T>));
   return (request, ...args) =>
     protectFetch(guard, { request, raw: request, args, run: async () => await handler(request, ...args) });
 }

@@ -99,7 +99,7 @@ export const adapters: Record<string, Adapter> = {
     return getRequestListener(app.post("/", (c) => handler(idempotencyClaim(c))).fetch);
   },
   fetch: async (handler, inner, outer) => {
-    const route = withIdempotency<Request>(inner, (request) => handler(idempotencyClaim(request)));
-    return getRequestListener(outer ? withIdempotency(outer, route) : route);
+    const route = withIdempotency<Request>((request) => handler(idempotencyClaim(request)), inner);
+    return getRequestListener(outer ? withIdempotency(route, outer) : route);
   },
 };

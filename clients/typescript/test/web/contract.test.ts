@@ -130,7 +130,7 @@ test("fail-open routes share an outage and recover; fail-closed routes never byp
   const probe = t.mock.method(client, "renewClaim");
   const onStoreError = t.mock.fn();
   const key = randomUUID();
-  const post = (failOpen: boolean) => withIdempotency(options({ client, failOpen, onStoreError }), created)(keyed(key));
+  const post = (failOpen: boolean) => withIdempotency(created, options({ client, failOpen, onStoreError }))(keyed(key));
   proxy.cut();
   const responses = [await post(true), ...(await Promise.all([post(true), post(true), post(true)]))];
   assert.ok(responses.every(({ status }) => status === 201));
@@ -214,7 +214,7 @@ test("Hono sends the current value of headers set by earlier middleware", async 
 test("a proxied response that fetch has decoded loses its Content-Encoding", async (t) => {
   const upstream = await serve((_req, res) => res.setHeader("Content-Encoding", "gzip").end(gzipSync("done")));
   t.after(upstream.close);
-  const route = withIdempotency(options(), () => fetch(`http://127.0.0.1:${upstream.port}`));
+  const route = withIdempotency(() => fetch(`http://127.0.0.1:${upstream.port}`), options());
   const request = keyed(randomUUID());
   for (const response of [await route(request), await route(request)]) {
     assert.deepEqual([response.headers.get("content-encoding"), await response.text()], [null, "done"]);
@@ -227,9 +227,21 @@ test("a fetch handler's broken stream is not stored", async () => {
       start: (controller) => controller.enqueue(Buffer.from("half")),
       pull: (controller) => controller.error(new Error("broken")),
     });
-    const route = withIdempotency(options({ maxResponse, onLeaseOver: "markUncertain" }), () => new Response(body));
+    const route = withIdempotency(() => new Response(body), options({ maxResponse, onLeaseOver: "markUncertain" }));
     const request = keyed(randomUUID());
     await assert.rejects(async () => (await route(request)).text(), /broken/);
     await eventually("uncertain", async () => (await (await route(request)).text()).includes("/uncertain"));
+  }
+});
+
+test("a fetch handler's scope may take fewer arguments than the handler", async () => {
+  const common = { client: here.client, onLeaseOver: "takeOver" } as const;
+  const handler = (_request: Request, user: string, id: number) => new Response(user + id);
+  for (const route of [
+    withIdempotency(handler, { ...common, scope: (request: Request) => request.url }),
+    withIdempotency(handler, { ...common, scope: (_request, user) => user }),
+    withIdempotency((r, user: string, id: number) => handler(r, user, id), { ...common, scope: (r) => r.url }),
+  ]) {
+    assert.equal(await (await route(keyed(randomUUID()), "anna", 1)).text(), "anna1");
   }
 });

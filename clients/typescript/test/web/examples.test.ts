@@ -59,7 +59,7 @@ for (const [name, load] of Object.entries(examples)) {
 
 test("the error body example has Stripe's format", async () => {
   const { problemBody } = await example("Error");
-  const handler = withIdempotency({ shared: true, onLeaseOver: "takeOver", problemBody }, () => new Response());
+  const handler = withIdempotency(() => new Response(), { shared: true, onLeaseOver: "takeOver", problemBody });
   const response = await handler(new Request("http://localhost/", { method: "POST" }));
   assert.match(await response.text(), /^{"error":{"type":"idempotency_error","code":"key-missing"/);
 });

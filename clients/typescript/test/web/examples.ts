@@ -22,7 +22,8 @@ export async function extractExamples(extension: string, compile = (source: stri
   await write("services", SERVICES);
   for (const section of page.split(/^## /m)) {
     for (const [, source] of section.matchAll(/```ts\n(.*?)```/gs)) {
-      await write(/\w+/.exec(section)?.[0], source);
+      // Next.js resolves imports without an extension; Node.js does not.
+      await write(/\w+/.exec(section)?.[0], source?.replace('"./services"', '"./services.js"'));
     }
   }
   return directory;
