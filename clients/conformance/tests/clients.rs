@@ -39,10 +39,13 @@ const MATRIX: &[(&str, &str, Gate, &[&str])] = &[
     ("http", "hono", Gate::Smoke, &["node", "typescript/dist/conformance/orders-hono.js"]),
     ("http", "fastify", Gate::Smoke, &["node", "typescript/dist/conformance/orders-fastify.js"]),
     ("http", "nest", Gate::Smoke, &["node", "typescript/dist/conformance/orders-nest.js"]),
+    ("http", "nest-fastify", Gate::Smoke, &["node", "typescript/dist/conformance/orders-nest.js", "--fastify"]),
     ("http", "fastapi", Gate::Full, &[PYTHON, "python/conformance/orders_fastapi.py"]),
+    ("http", "fastapi-routes", Gate::Smoke, &[PYTHON, "python/conformance/orders_fastapi.py", "--routes"]),
     ("http", "django", Gate::Smoke, &[PYTHON, "python/conformance/orders_django.py"]),
     ("http", "django-asgi", Gate::Smoke, &[PYTHON, "python/conformance/orders_django.py", "--asgi"]),
     ("http", "flask", Gate::Smoke, &[PYTHON, "python/conformance/orders_flask.py"]),
+    ("http", "wsgi", Gate::Smoke, &[PYTHON, "python/conformance/orders_flask.py", "--wsgi"]),
 ];
 
 fn main() -> ExitCode {
