@@ -14,7 +14,7 @@ import type {
   RouteHandlerMethod,
 } from "fastify";
 import { BodyCut, BodyTooLarge, peek } from "./http/body.js";
-import { forEachRoute, type Route } from "./http/fastify-routes.js";
+import { forEachRoute, onRequestOutside, type Route } from "./http/fastify-routes.js";
 import type { Content } from "./http/fingerprint.js";
 import { Guard } from "./http/guard.js";
 import { type HeaderLine, lines } from "./http/headers.js";
@@ -24,6 +24,7 @@ import {
   type IdempotencyOptions,
   type IdempotencyOverrides,
   overridden,
+  readMethods,
   readOptions,
 } from "./http/options.js";
 import { answer, callHandler, handlerFailed, protect } from "./http/protect.js";
@@ -66,6 +67,15 @@ const plugin: FastifyPluginCallback<IdempotencyPluginOptions> = (fastify, { glob
     const chosen = route.config?.idempotency ?? (global && followsPlugin);
     if (chosen !== false) {
       protectRoute(route, overridden(defaults, typeof chosen === "object" ? chosen : {}));
+    }
+  });
+  onRequestOutside(fastify, ({ method, routeOptions: { config, url } }) => {
+    const chosen = config.idempotency;
+    const methods = (typeof chosen === "object" && chosen?.methods) || defaults.methods;
+    if (chosen && readMethods(methods).has(method)) {
+      throw new Error(
+        `${method} ${url} sets config.idempotency outside the plugin's encapsulation context: register the plugin on a parent of this route, or wrap the plugin that registers it in fastify-plugin`,
+      );
     }
   });
   fastify.addHook("onError", async (request, _reply, error) => handlerFailed(request.raw, error));

@@ -1,4 +1,4 @@
-import type { FastifyInstance, RouteOptions } from "fastify";
+import type { FastifyInstance, FastifyRequest, RouteOptions } from "fastify";
 
 /** What Fastify's route options and its compiled route context have in common. */
 export type Route = Pick<RouteOptions, "config" | "preParsing" | "preHandler" | "handler"> &
@@ -39,6 +39,23 @@ export function forEachRoute(fastify: FastifyInstance, visit: (route: Route, fol
       const context: Route & { errorHandler: object } = Reflect.get(request, contextKey);
       visit(context, loaded in context.errorHandler);
       Reflect.set(config, visited, true);
+    }
+    done();
+  });
+}
+
+/** Calls `check` for requests to routes that no registration of the plugin reaches. */
+export function onRequestOutside(fastify: FastifyInstance, check: (request: FastifyRequest) => void): void {
+  // An encapsulated instance has its parent as prototype, so descendants inherit the mark.
+  const registered = Symbol.for("claimlock.registered");
+  Reflect.set(fastify, registered, true);
+  let root = fastify;
+  while (Object.getPrototypeOf(root)?.addHook !== undefined) {
+    root = Object.getPrototypeOf(root);
+  }
+  root.addHook("onRequest", (request, _reply, done) => {
+    if (!(registered in request.server)) {
+      check(request);
     }
     done();
   });

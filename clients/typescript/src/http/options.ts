@@ -218,7 +218,7 @@ export function readOptions<R, T>(given: IdempotencyOptions<R, T>): Options<R> {
     onLeaseOver,
     hasDefaultStatuses: storedStatuses === undefined,
     required: given.required ?? true,
-    methods: new Set(Array.from(methods ?? ["POST", "PATCH"], (method) => method.toUpperCase())),
+    methods: readMethods(methods),
     header: given.header ?? "Idempotency-Key",
     stores: statuses(storedStatuses),
     failOpen: given.failOpen ?? false,
@@ -228,6 +228,10 @@ export function readOptions<R, T>(given: IdempotencyOptions<R, T>): Options<R> {
     storeAs: given.storeAs,
     restore: given.restore as Options<R>["restore"],
   };
+}
+
+export function readMethods(methods: Iterable<string> | undefined): ReadonlySet<string> {
+  return new Set(Array.from(methods ?? ["POST", "PATCH"], (method) => method.toUpperCase()));
 }
 
 function readPolicy(name: unknown): OnLeaseOver {

@@ -188,6 +188,26 @@ test("Fastify without await protects later routes and earlier ones that opt in, 
   }
 });
 
+test("a Fastify route that opts in outside the plugin's context fails instead of running unprotected", async (t) => {
+  const optIn = { config: { idempotency: true } };
+  const app = Fastify().post("/plain", created).all("/root", optIn, created);
+  app.register(async (child) => child.post("/before", optIn, created));
+  for (const path of ["/one", "/two"]) {
+    app.register(async (child) => {
+      await child.register(plugin, options());
+      child.register(async (grandchild) => grandchild.post(path, optIn, created));
+    });
+  }
+  app.register(async (child) => child.post("/after", { config: { idempotency: { wait: 1 } } }, created));
+  const post = await listen(t, await fastifyListener(app));
+  for (const path of ["/root", "/before", "/after"]) {
+    assert.match((await post({ path })).text, /500.*outside the plugin's encapsulation context/);
+  }
+  for (const request of [{ path: "/plain" }, { path: "/one" }, { path: "/two" }, { path: "/root", method: "GET" }]) {
+    assert.equal((await post({ ...request, key: randomUUID() })).status, 201, request.path);
+  }
+});
+
 test("Fastify does not start with an unknown policy", async () => {
   const app = Fastify().register(plugin, options({ onLeaseOver: "retry" as never }));
   await assert.rejects(async () => await app.ready(), BadOptions);
