@@ -64,21 +64,21 @@ export async function contentOf(source: BodySource, limit: number): Promise<Cont
   const observer = observed.get(req);
   observed.delete(req);
   if (rawBody instanceof Uint8Array || typeof rawBody === "string") {
-    return await contentOfBytes(rawBody, type);
+    return contentOfBytes(rawBody, type);
   }
   if (!hasBody(req)) {
-    return await contentOfBytes("");
+    return contentOfBytes("");
   }
   if (observer !== undefined && req.readableDidRead) {
     // A parser that has stopped before the closing boundary leaves no form fingerprint.
-    const { fingerprint, legacy } = await observer.content();
-    return await parsedForm(legacy && fingerprint, body);
+    const { fingerprint, legacy } = observer.content();
+    return parsedForm(legacy && fingerprint, body);
   }
   if (isUnread(req)) {
     return await peek(req, type, limit);
   }
   if (body instanceof Uint8Array || typeof body === "string") {
-    return await contentOfBytes(body, type);
+    return contentOfBytes(body, type);
   }
   if (body === undefined) {
     if (req.readableDidRead) {
@@ -87,17 +87,15 @@ export async function contentOf(source: BodySource, limit: number): Promise<Cont
     // The stream was empty.
     return {};
   }
-  return await (mediaType(type) === MULTIPART
-    ? parsedForm(await multerDigest(req, body ?? {}), body)
-    : contentOfValue(body));
+  return mediaType(type) === MULTIPART ? parsedForm(await multerDigest(req, body ?? {}), body) : contentOfValue(body);
 }
 
-async function parsedForm(fingerprint: Uint8Array | undefined, fields: unknown): Promise<Content> {
+function parsedForm(fingerprint: Uint8Array | undefined, fields: unknown): Content {
   if (fingerprint === undefined) {
     throw new BodyConsumed();
   }
   try {
-    return { fingerprint, legacy: fields === undefined ? {} : await contentOfValue(fields) };
+    return { fingerprint, legacy: fields === undefined ? {} : contentOfValue(fields) };
   } catch {
     // Version 0.1.0 failed on circular fields, so it stored no keys for them.
     return { fingerprint };

@@ -88,7 +88,7 @@ async function readContent({ raw, cachedBody }: FetchExchange<unknown>, limit: n
   for (const chunk of chunks) {
     reader.feed(chunk);
   }
-  return await reader.content();
+  return reader.content();
 }
 
 function cloneOf(request: Request): Request {

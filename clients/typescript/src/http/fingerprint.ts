@@ -53,8 +53,8 @@ export class ContentReader {
   }
 
   /** What stands for all that was fed. */
-  async content(): Promise<Content> {
-    const fingerprint = await this.#form?.digest();
+  content(): Content {
+    const fingerprint = this.#form?.digest();
     return fingerprint === undefined ? this.#bytes() : { fingerprint, legacy: this.#bytes() };
   }
 
@@ -68,14 +68,14 @@ export class ContentReader {
 }
 
 /** What stands for these bytes. */
-export function contentOfBytes(bytes: Uint8Array | string, contentType?: string): Promise<Content> {
+export function contentOfBytes(bytes: Uint8Array | string, contentType?: string): Content {
   const reader = new ContentReader(contentType);
   reader.feed(typeof bytes === "string" ? Buffer.from(bytes) : bytes);
   return reader.content();
 }
 
 /** What stands for a value: bytes as they are, or any JSON. */
-export function contentOfValue(value: unknown): Promise<Content> {
+export function contentOfValue(value: unknown): Content {
   return value instanceof Uint8Array
     ? contentOfBytes(value)
     : contentOfBytes(JSON.stringify(value) ?? "null", "application/json");

@@ -1,15 +1,13 @@
-import { createHash } from "node:crypto";
+import { createHash, type Hash } from "node:crypto";
 import { MIMEType } from "node:util";
-import { Dicer } from "@fastify/busboy";
 import type { Bytes } from "../request.js";
 import { mediaType } from "./headers.js";
 
 export const MULTIPART = "multipart/form-data";
 const MAX_PARTS = 10_000;
-/** Well below the sizes at which the parser truncates a part's headers. */
 const MAX_HEADER_BYTES = 8 * 1024;
 const SPACE = 0x20;
-const SLICE = 64 * 1024;
+const BLANK_LINE = "\r\n\r\n";
 const PARAMETER = /\s*;\s*([\w*-]+)=(?:"((?:[^"\\]|\\.)*)"|([^ \t";]+))/gy;
 
 /** What identifies a part, apart from its content. Fields have no filename or type. */
@@ -33,27 +31,21 @@ export function formDigest(parts: readonly Buffer[]): Buffer {
   return sha256(Buffer.concat([Buffer.from(MULTIPART), ...sorted]));
 }
 
-/** Hashes a multipart body as it arrives. Uses Dicer, as Busboy itself silently skips parts that it does not understand. */
+/**
+ * Hashes a multipart body as it arrives. Busboy is unsuitable here: it silently skips input that it does not understand, and as
+ * CommonJS it does not load from an ES module bundle.
+ */
 export class FormHasher {
-  readonly #parser: Dicer;
-  readonly #parts: Promise<Buffer | undefined>[] = [];
-  readonly #isComplete: Promise<boolean>;
-  /** The closing boundary without its last dash. Dicer also discards a boundary that ends in a single dash. */
-  readonly #closing: string;
-  /** The last bytes seen, until the closing boundary is found. */
-  #tail: Buffer | undefined = Buffer.alloc(0);
-  /** Non-whitespace bytes after `#closing`: just the last dash in a well-formed body. */
-  #trailing = 0;
-  #parsed = Promise.resolve();
+  readonly #delimiter: string;
+  readonly #parts: Buffer[] = [];
+  #state: "content" | "header" | "closed" | "invalid" = "content";
+  /** Undefined before the first boundary. */
+  #part: { header: PartHeader; content: Hash } | undefined;
+  /** Input that is not parsed yet. The initial line break makes the first boundary look like the others. */
+  #pending = Buffer.from("\r\n");
 
   private constructor(boundary: string) {
-    this.#closing = `\r\n--${boundary}-`;
-    // Parts are hashed at once, and Dicer's backpressure can stall when a paused part ends.
-    const config = { boundary, partHwm: Number.MAX_SAFE_INTEGER };
-    this.#parser = new Dicer(config).on("part", (part) => this.#parts.push(hashPart(part)));
-    this.#isComplete = new Promise((resolve) => {
-      this.#parser.on("finish", () => resolve(true)).on("error", () => resolve(false));
-    });
+    this.#delimiter = `\r\n--${boundary}`;
   }
 
   /** Undefined unless the content type is that of a multipart form with a usable boundary. */
@@ -67,81 +59,87 @@ export class FormHasher {
   }
 
   feed(chunk: Uint8Array): void {
-    this.#findEpilogue(chunk);
-    this.#parsed = this.#parsed.then(async () => {
-      // One slice at a time, so that parsing stops soon after the part limit.
-      for (let at = 0; at < chunk.length && this.#parts.length <= MAX_PARTS; at += SLICE) {
-        await new Promise((resolve) => this.#parser.write(chunk.subarray(at, at + SLICE), resolve));
+    this.#pending = Buffer.concat([this.#pending, chunk]);
+    for (let previous = ""; previous !== this.#state; ) {
+      previous = this.#state;
+      if (this.#state === "content") {
+        this.#readContent();
+      } else if (this.#state === "header") {
+        this.#readHeader();
+      } else if (this.#take(this.#pending.length).some((byte) => byte > SPACE)) {
+        // Another parser may read what follows the closing boundary as content.
+        this.#state = "invalid";
       }
-    });
-  }
-
-  /** Dicer discards whatever follows the closing boundary, which another parser may read as content. */
-  #findEpilogue(chunk: Uint8Array): void {
-    let rest = chunk;
-    if (this.#tail !== undefined) {
-      const bytes = Buffer.concat([this.#tail, chunk]);
-      const at = bytes.indexOf(this.#closing);
-      this.#tail = at < 0 ? bytes.subarray(-this.#closing.length) : undefined;
-      rest = bytes.subarray(at < 0 ? bytes.length : at + this.#closing.length);
     }
-    this.#trailing += rest.reduce((count, byte) => count + (byte > SPACE ? 1 : 0), 0);
   }
 
   /** Undefined unless every part was understood. */
-  async digest(): Promise<Buffer | undefined> {
-    await this.#parsed;
-    this.#parser.end();
-    if (
-      !(await this.#isComplete) ||
-      this.#trailing !== 1 ||
-      this.#parts.length === 0 ||
-      this.#parts.length > MAX_PARTS
-    ) {
-      return undefined;
+  digest(): Buffer | undefined {
+    return this.#state === "closed" && this.#parts.length > 0 ? formDigest(this.#parts) : undefined;
+  }
+
+  #readContent(): void {
+    const part = this.#part;
+    const end = this.#pending.indexOf(this.#delimiter, 0, "latin1");
+    const bytes = this.#take(end < 0 ? Math.max(0, this.#pending.length - this.#delimiter.length) : end);
+    part?.content.update(bytes);
+    if (bytes.length > 0 && part?.header.filename?.length === 0) {
+      // An empty file input counts as an empty field. With content, it must not equal a field.
+      this.#state = "invalid";
+    } else if (end >= 0) {
+      this.#take(this.#delimiter.length);
+      if (part !== undefined) {
+        this.#parts.push(partDigest(part.header, part.content.digest()));
+      }
+      this.#state = this.#parts.length > MAX_PARTS ? "invalid" : "header";
     }
-    const parts = await Promise.all(this.#parts);
-    return parts.every((part) => part !== undefined) ? formDigest(parts) : undefined;
+  }
+
+  #readHeader(): void {
+    const end = this.#pending.subarray(0, MAX_HEADER_BYTES).indexOf(BLANK_LINE);
+    if (this.#pending.toString("latin1", 0, 2) === "--") {
+      this.#take(2);
+      this.#state = "closed";
+    } else if (end >= 0) {
+      const header = parseHeader(this.#take(end + BLANK_LINE.length).toString("latin1", 0, end));
+      this.#part = header && { header, content: createHash("sha256") };
+      this.#state = header ? "content" : "invalid";
+    } else if (this.#pending.length >= MAX_HEADER_BYTES) {
+      this.#state = "invalid";
+    }
+  }
+
+  #take(length: number): Buffer {
+    const bytes = this.#pending.subarray(0, length);
+    this.#pending = this.#pending.subarray(length);
+    return bytes;
   }
 }
 
-type RawHeaders = Record<string, string[] | undefined>;
-
-function hashPart(part: Dicer.PartStream): Promise<Buffer | undefined> {
-  const content = createHash("sha256");
-  let header: PartHeader | undefined;
-  return new Promise((resolve) => {
-    part.on("header", (headers) => {
-      header = parseHeader(headers as RawHeaders);
-    });
-    part.on("data", (chunk) => {
-      content.update(chunk);
-      // An empty file input counts as an empty field. With content, it must not equal a field.
-      if (header?.filename?.length === 0) {
-        header = undefined;
-      }
-    });
-    part.on("end", () => resolve(header && partDigest(header, content.digest())));
-    part.on("error", () => resolve(undefined));
-  });
-}
-
-/** Undefined for anything that the application's parser might read differently. */
-function parseHeader(headers: RawHeaders): PartHeader | undefined {
-  const parameters = parseDisposition(headers["content-disposition"]?.[0] ?? "");
+/** Parses the text between a boundary and the next blank line. Undefined if the application's parser might read it differently. */
+function parseHeader(text: string): PartHeader | undefined {
+  const [afterBoundary, ...lines] = text.split("\r\n");
+  const headers = new Map<string, string>();
+  for (const line of lines) {
+    const [, name, value = ""] = /^(\w[\w-]*):(.*)$/.exec(line) ?? [];
+    if (name === undefined || headers.has(name.toLowerCase())) {
+      return undefined;
+    }
+    headers.set(name.toLowerCase(), value.trimStart());
+  }
+  const parameters = parseDisposition(headers.get("content-disposition") ?? "");
   const name = parameters?.get("name");
   const filename = parameters?.get("filename");
   if (
     !name?.length ||
     // .NET repeats the filename in this parameter. If they differ, parsers disagree on which applies.
     parameters?.get("filename*")?.equals(filename ?? Buffer.alloc(0)) === false ||
-    Object.values(headers).some((values) => values?.length !== 1) ||
-    JSON.stringify(headers).length > MAX_HEADER_BYTES ||
-    !/^(7bit|8bit|binary)$/i.test(headers["content-transfer-encoding"]?.[0] ?? "binary")
+    afterBoundary !== "" ||
+    !/^(7bit|8bit|binary)$/i.test(headers.get("content-transfer-encoding") ?? "binary")
   ) {
     return undefined;
   }
-  const type = mediaType(headers["content-type"]?.[0]) || "text/plain";
+  const type = mediaType(headers.get("content-type")) || "text/plain";
   return { name, filename, type: filename?.length ? type : "" };
 }
 

@@ -138,7 +138,7 @@ export class Guard<R> {
     }
     const content =
       options.fingerprint === undefined ? incoming.content() : contentOfValue(await options.fingerprint(request));
-    return await content.then(
+    return await Promise.resolve(content).then(
       (read) => this.#claim(subject, read, incoming),
       (error: unknown) => this.#unreadable(subject, error),
     );

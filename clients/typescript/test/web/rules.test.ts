@@ -61,17 +61,17 @@ const part = (parameters: string, content = "1") =>
   `--cut\r\nContent-Disposition: form-data${parameters}\r\n\r\n${content}\r\n`;
 const END = "--cut--\r\n";
 
-async function digest(body: string, chunkSize = 1 << 20) {
+function digest(body: string, chunkSize = 1 << 20) {
   const hasher = FormHasher.for('Multipart/Form-Data; boundary="cut"');
   assert.ok(hasher);
   const bytes = Buffer.from(body);
   for (let at = 0; at < bytes.length; at += chunkSize) {
     hasher.feed(bytes.subarray(at, at + chunkSize));
   }
-  return await hasher.digest();
+  return hasher.digest();
 }
 
-test("a form's digest follows the contract however the body is split", async () => {
+test("a form's digest follows the contract however the body is split", () => {
   const tricky = "-\r\r\n--cu\r\n\r\n-x\r\n--c\r";
   const body = [
     part('; name="a"; filename="à\\".txt"\r\nContent-Type: Text/CSV; charset=utf-8', tricky),
@@ -83,11 +83,11 @@ test("a form's digest follows the contract however the body is split", async () 
   const fields = ["b", "", "", "", "a", 'à".txt', "text/csv", tricky, "a", "ä", "text/plain", "1"];
   const expected = sha256(Buffer.concat([Buffer.from("multipart/form-data"), ...fields.map(sha256)]));
   for (let size = 1; size <= body.length; size++) {
-    assert.deepEqual(await digest(body, size), expected, `chunks of ${size}`);
+    assert.deepEqual(digest(body, size), expected, `chunks of ${size}`);
   }
 });
 
-test("a form that is not fully understood has no digest", async () => {
+test("a form that is not fully understood has no digest", () => {
   const good = part("; name=a");
   for (const body of [
     "",
@@ -110,10 +110,10 @@ test("a form that is not fully understood has no digest", async () => {
     good + END + good + END,
   ]) {
     for (const size of [1, 7, 1000]) {
-      assert.equal(await digest(body, size), undefined, JSON.stringify(body));
+      assert.equal(digest(body, size), undefined, JSON.stringify(body));
     }
   }
-  assert.equal(await digest(part(`; name=${"a".repeat(100_000)}`) + END), undefined);
-  assert.equal(await digest(good.repeat(10_001) + END), undefined);
-  assert.ok(await digest(good.repeat(10_000) + END));
+  assert.equal(digest(part(`; name=${"a".repeat(100_000)}`) + END), undefined);
+  assert.equal(digest(good.repeat(10_001) + END), undefined);
+  assert.ok(digest(good.repeat(10_000) + END));
 });
