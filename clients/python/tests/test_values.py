@@ -162,17 +162,7 @@ def test_a_data_argument_named_cls_is_compared(protect: Protect) -> None:
 
 
 @pytest.mark.parametrize("amount", [5, Decimal(5)])
-@pytest.mark.parametrize(
-    "key",
-    [
-        "{order}-{currency}",
-        lambda order: order,
-        lambda order, currency: f"{order}-{currency}",
-        lambda self, order, **_: order,
-        lambda o, a, c, **_: o,
-        lambda *_, **kwargs: kwargs["order"],
-    ],
-)
+@pytest.mark.parametrize("key", ["{order}-{currency}", lambda *args, session: args[-3]])
 def test_all_spellings_of_a_call_are_equal(protect: Protect, key: object, amount: object) -> None:
     runs, unset = itertools.count(), object()
 
@@ -185,6 +175,34 @@ def test_all_spellings_of_a_call_are_equal(protect: Protect, key: object, amount
     assert charge(currency="eur", amount=amount, order=7) == charge(7, amount, session=unset) == 0
     with pytest.raises(Mismatch):
         charge(7, 6)
+
+
+@pytest.mark.parametrize(
+    "key", [lambda order, amount, currency: order, lambda o, a: o, lambda *a, **_: a[0], lambda *_, **kw: kw["order"]]
+)
+def test_a_task_key_function_works_with_every_spelling(task: Protect, key: object) -> None:
+    runs = itertools.count()
+    charge = task(key=key)(lambda order, amount, currency="eur": next(runs))
+    assert charge(7, 5) == charge(7, amount=5) == charge(amount=5, order=7) == charge(7, 5, "eur") == 0
+
+
+def test_a_misordered_task_key_function_gets_no_other_spelling(task: Protect) -> None:
+    with pytest.raises(TypeError, match="amount"):
+        task(key=lambda order, currency: currency)(lambda order, amount, currency="eur": never())(7, amount=5)
+
+
+def test_key_functions_receive_arguments_by_position(protect: Protect) -> None:
+    seen = []
+    protect(key=lambda b, a: seen.append((b, a)) or "k")(lambda a, b: 1)(1, 2)
+    assert seen == [(1, 2)]
+
+
+def test_a_scope_template_needs_only_one_field(protect: Protect, name: str) -> None:
+    runs = itertools.count()
+    work = protect(key=name, scope="{org}:{user}")(lambda org, user: next(runs))
+    assert [work(None, user) for user in (1, 2, 1)] == [0, 1, 0]
+    with pytest.raises(TypeError, match="filled with None"):
+        work(None, None)
 
 
 def test_variadic_and_many_optional_arguments(protect: Protect) -> None:

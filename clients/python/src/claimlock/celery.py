@@ -11,6 +11,7 @@
 from __future__ import annotations
 
 import functools
+import inspect
 import itertools
 import json
 import logging
@@ -230,10 +231,23 @@ class _TaskCall(Call):
         super().__init__(function, args, kwargs)
         if args and isinstance(args[0], Task):
             self.receivers, args = 1, args[1:]
-        self._message = args, kwargs
+        self.message = args, kwargs
 
-    def preferred_spelling(self) -> Spelling:
-        return self._message
+    def apply(self, callback: Callable[..., Any]) -> Any:
+        """Passes the arguments as they were sent or, if the function cannot take that, in another spelling."""
+        try:
+            return callback(*self.message[0], **self.message[1])
+        except (TypeError, LookupError):
+            own = list(self._parameters)
+            with suppress(ValueError):  # Built-ins such as str have no signature.
+                declared = inspect.signature(callback).parameters.values()
+                names = [p.name for p in declared if p.kind <= p.POSITIONAL_OR_KEYWORD]
+                if any(name in own and own.index(name) != i for i, name in enumerate(names, self.receivers)):
+                    raise  # Its result would depend on the spelling.
+            for args, kwargs in itertools.islice(self.spellings(), _MAX_SPELLINGS):
+                with suppress(TypeError, LookupError):
+                    return callback(*args, **kwargs)
+            raise
 
 
 def _payload(spelling: Spelling) -> dict[str, object]:
@@ -248,7 +262,7 @@ def _fingerprinted(
     Version 0.1.0 fingerprints a JSON message as it was spelled, and other messages not at all. To share keys with
     such workers, a JSON message is stored as spelled, and its other spellings are tried after a mismatch.
     """
-    value = _payload(call.preferred_spelling()) if select is None else call.apply(select)
+    value = _payload(call.message) if select is None else call.apply(select)
     if value is None:
         return [request], None
     legacy = replace(request, json_body=as_json(value))

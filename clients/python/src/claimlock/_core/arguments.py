@@ -20,7 +20,6 @@ Spelling: TypeAlias = tuple[tuple[Any, ...], dict[str, Any]]
 Role: TypeAlias = Literal["key", "scope", "resource", "operation"]
 
 _POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
-_VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 _JSON_TYPES = (str, int, float, bool, list, dict, type(None))
 
 
@@ -109,55 +108,9 @@ class Call:
         named = {n: v for n, v in self.bound.arguments.items() if self._parameters[n].kind != Parameter.VAR_KEYWORD}
         return named | self.bound.kwargs
 
-    def preferred_spelling(self) -> Spelling:
-        """How a key, scope or fingerprint function is called if its signature allows. Stored keys depend on it."""
-        return self.bound.args, self.bound.kwargs
-
     def apply(self, callback: Callable[..., Any]) -> Any:
-        """Calls a key, scope or fingerprint function with the arguments, in a spelling that it accepts."""
-        failure: Exception | None = None
-        for args, kwargs in self._spellings_for(callback):
-            try:
-                return callback(*args, **kwargs)
-            except LookupError as error:
-                # `lambda *args, **kwargs: kwargs["order"]` accepts every spelling, but works with only some.
-                failure = failure or error
-        raise failure or TypeError(
-            f"a function with the parameters {inspect.signature(callback)} cannot take the arguments of "
-            f"{self.function.name}{self.function.signature}: use the same parameter names"
-        )
-
-    def _spellings_for(self, callback: Callable[..., Any]) -> Iterator[Spelling]:
-        preferred = self.preferred_spelling()
-        try:
-            signature = inspect.signature(callback)
-        except ValueError:  # Built-ins such as str have no signature.
-            yield self.bound.args[self.receivers :], self.bound.kwargs
-            return
-        named = self._by_name()
-        declared = [p.name for p in signature.parameters.values() if p.kind not in _VARIADIC]
-        candidates = [
-            preferred,
-            (self.bound.args[self.receivers :], self.bound.kwargs),
-            (self.bound.args, self.bound.kwargs),
-            ((), named),
-            ((), {name: named[name] for name in declared if name in named}) if declared else preferred,
-            next(self.spellings()),
-        ]
-        misnamed = []
-        for args, kwargs in candidates:
-            try:
-                given = signature.bind(*args, **kwargs).arguments
-            except TypeError:
-                continue
-            # A parameter that is named after an argument must not receive a different one.
-            if all(given[name] is named[name] for name in declared if name in given and name in named):
-                yield args, kwargs
-                if len(declared) == len(signature.parameters):
-                    return
-            elif args is preferred[0]:
-                misnamed.append(preferred)
-        yield from misnamed
+        """Calls a key, scope or fingerprint function. Stored keys depend on how the arguments are passed."""
+        return callback(*self.bound.args, **self.bound.kwargs)
 
     def text(self, role: Role, text: Text) -> str:
         """Evaluates a template or function. Raises ``TypeError`` if the result does not identify anything."""
@@ -169,9 +122,7 @@ class Call:
             value, fields = self.apply(text) if callable(text) else text, []
         if role == "operation" or (isinstance(text, str) and not fields and value.isascii()):
             return cast(str, value)
-        # One missing part of a scope merges users. A key may have optional parts, as long as one part is set.
-        missing = [field is None or field == "None" for field in fields]
-        if any(missing) and (role == "scope" or (role == "key" and all(missing))):
+        if role != "resource" and fields and all(field is None or field == "None" for field in fields):
             raise TypeError(f"the {role} template {text!r} of {self.function.name} was filled with None")
         if role == "scope" and value == "":
             return ""  # The scope that all callers share.
