@@ -1,5 +1,4 @@
 /** Detects generators, whose body would run only after the claim is completed or the lock is released. */
-import { types } from "node:util";
 import { typeName } from "./values.js";
 
 export function generatorError(): TypeError {
@@ -16,12 +15,4 @@ export function checkWork(work: unknown): void {
   if (typeName(work).endsWith("GeneratorFunction")) {
     throw generatorError();
   }
-}
-
-/**
- * Whether `work` has the form `() => generate()`, so that nothing has run. A function with a block body may have had an effect
- * before it returned a generator, and freeing its key would repeat that effect.
- */
-export function onlyCreatedGenerator(work: unknown, result: unknown): boolean {
-  return types.isGeneratorObject(result) && !String(work).endsWith("}");
 }

@@ -1,6 +1,6 @@
 import { begin, type HeldClaim } from "./claim.js";
 import type { Context } from "./context.js";
-import { checkWork, generatorError, onlyCreatedGenerator } from "./deferred.js";
+import { checkWork } from "./deferred.js";
 import {
   Cancelled,
   ClaimlockError,
@@ -53,15 +53,7 @@ export async function idempotent<T, S>(
     claim.abandonInBackground("none", "its caller gave up before the work was started", { keepCheckpoint: true });
     throw new Cancelled(signal.reason, { nothingHappened: true });
   }
-  let returned: Promise<T> | T | undefined;
-  const result = await done(claim, signal, () => {
-    returned = work(claim);
-    return returned;
-  });
-  if (onlyCreatedGenerator(work, returned)) {
-    await claim.abandon("none", "the work did not run", { keepCheckpoint: claim.checkpoint.length > 0 });
-    throw generatorError();
-  }
+  const result = await done(claim, signal, work);
   return { value: await stored(claim, request, result, reference), replayed: false };
 }
 

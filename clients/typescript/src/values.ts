@@ -146,11 +146,21 @@ function isOpaque(value: object): boolean {
   if (["then", "pipe", Symbol.asyncIterator].some((method) => typeof Reflect.get(value, method) === "function")) {
     return true;
   }
-  const prototype = Object.getPrototypeOf(value);
-  if (prototype === null || Object.getPrototypeOf(prototype) === null || Object.keys(value).length > 0) {
+  return Object.keys(value).length === 0 && hasHiddenState(value, Object.getPrototypeOf(value));
+}
+
+/** Distinguishes an instance with private state from one that is empty, such as a DTO whose optional fields are all absent. */
+function hasHiddenState(value: object, prototype: object | null): boolean {
+  if (prototype === null || Object.getPrototypeOf(prototype) === null) {
     return false;
   }
-  return typeName(value) !== "Object" || Reflect.ownKeys(prototype).some((key) => key !== "constructor");
+  return (
+    typeName(value) !== "Object" ||
+    (Reflect.ownKeys(value).length > 0 && Reflect.ownKeys(prototype).length > 1) ||
+    // Private fields show only in the source: as `this.#name`, or as `get(this)` and the like once compiled to a WeakMap.
+    /\.#|[(,] ?this[,)]/.test(String(prototype.constructor)) ||
+    hasHiddenState(value, Object.getPrototypeOf(prototype))
+  );
 }
 
 /**

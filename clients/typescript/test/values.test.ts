@@ -65,6 +65,17 @@ describe("values of idempotent work", () => {
     it(`replays ${name}`, async () => assert.deepEqual(await firstAndReplay(() => value), [value, value]));
   }
 
+  it("accepts an instance whose optional fields are all absent", async () => {
+    class Filter {
+      declare name?: string;
+      isEmpty() {
+        return this.name === undefined;
+      }
+    }
+    const json = new Filter();
+    assert.deepEqual((await client.idempotent({ key: unique("key"), json }, () => json)).value, {});
+  });
+
   it("replays values of another realm", async () => {
     const value = [{}, new Set([1])];
     assert.deepEqual(await firstAndReplay(() => runInNewContext("[{}, new Set([1])]")), [value, value]);
@@ -99,6 +110,16 @@ describe("values of idempotent work", () => {
     "a nested promise": () => ({ id: Promise.resolve(1) }),
     "an iterator": () => [1].values(),
     "private fields": () => new Money(),
+    "inherited private fields": () => new (class extends Money {})(),
+    "state in a WeakMap": () => {
+      const cents = new WeakMap();
+      return new (class {
+        constructor() {
+          cents.set(this, 5);
+        }
+      })();
+    },
+    "a generator returned by an expression with an effect": () => unique("effect") && generate(),
     "a network error": () => Response.error(),
     "a StoredResponse whose body is not bytes": () => new StoredResponse(200, { a: 1 } as never),
     "an endless Response": () =>
@@ -179,7 +200,7 @@ describe("values of idempotent work", () => {
 
   for (const onLeaseOver of ["takeOver", "markUncertain"] as const) {
     it(`rejects generators and leaves the key and lock free under ${onLeaseOver}`, async () => {
-      for (const work of [generate, generateAsync, generate.bind(null), () => generate(), () => generateAsync()]) {
+      for (const work of [generate, generateAsync, generate.bind(null)]) {
         const request = { key: unique("key"), onLeaseOver };
         await assert.rejects(client.idempotent<unknown>(request, work), /is a generator/);
         assert.deepEqual(await client.idempotent(request, (claim) => claim.takenOver), {
@@ -187,6 +208,10 @@ describe("values of idempotent work", () => {
           replayed: false,
         });
         await assert.rejects(client.withLock<unknown>(request.key, {}, work), /is a generator/);
+        await assert.rejects(
+          client.withLock<unknown>(request.key, {}, () => work()),
+          /is a generator/,
+        );
         await client.withLock(request.key, { wait: 0 }, () => {});
       }
     });
