@@ -80,14 +80,17 @@ export async function contentOf(source: BodySource, limit: number): Promise<Cont
   if (body instanceof Uint8Array || typeof body === "string") {
     return contentOfBytes(body, type);
   }
-  if (body === undefined) {
-    if (req.readableDidRead) {
-      throw new BodyConsumed();
-    }
+  if (body === undefined && !req.readableDidRead) {
     // The stream was empty.
     return {};
   }
-  return mediaType(type) === MULTIPART ? parsedForm(await multerDigest(req, body ?? {}), body) : contentOfValue(body);
+  if (mediaType(type) === MULTIPART) {
+    return parsedForm(await multerDigest(req, body ?? {}), body);
+  }
+  if (body === undefined) {
+    throw new BodyConsumed();
+  }
+  return contentOfValue(body);
 }
 
 function parsedForm(fingerprint: Uint8Array | undefined, fields: unknown): Content {

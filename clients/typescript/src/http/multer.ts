@@ -8,6 +8,10 @@ interface UploadedFile {
   readonly mimetype?: string;
   readonly buffer?: Uint8Array;
   readonly path?: string;
+  // The names that express-fileupload uses.
+  readonly name?: string;
+  readonly data?: Uint8Array;
+  readonly tempFilePath?: string;
 }
 
 interface Uploads {
@@ -15,7 +19,7 @@ interface Uploads {
   readonly files?: UploadedFile[] | Record<string, UploadedFile[]>;
 }
 
-/** The fingerprint of a form that multer has parsed. Undefined if another parser did, or a file is neither in memory nor on disk. */
+/** The fingerprint of a form parsed by multer or express-fileupload. Undefined unless every file is in memory or on disk. */
 export async function multerDigest(req: object, fields: object): Promise<Buffer | undefined> {
   const { file, files } = req as Uploads;
   // Multer's fields have no prototype. Another parser may have put files where they cannot be found.
@@ -23,12 +27,14 @@ export async function multerDigest(req: object, fields: object): Promise<Buffer 
     return undefined;
   }
   const parts = Object.entries(fields).flatMap(([name, value]) => fieldParts(name, value));
-  for (const upload of [file ?? [], ...Object.values(files ?? {})].flat()) {
-    const part = await filePart(upload).catch(() => undefined);
-    if (part === undefined) {
-      return undefined;
+  for (const [field, uploads] of [["", file ?? []] as const, ...Object.entries(files ?? {})]) {
+    for (const upload of [uploads].flat()) {
+      const part = await filePart(field, upload).catch(() => undefined);
+      if (part === undefined) {
+        return undefined;
+      }
+      parts.push(part);
     }
-    parts.push(part);
   }
   return formDigest(parts);
 }
@@ -49,16 +55,13 @@ function fieldParts(name: string, value: unknown): Buffer[] {
   return entries.flatMap(([key, item]) => fieldParts(isRepeated ? name : `${name}[${key}]`, item));
 }
 
-async function filePart({
-  fieldname,
-  originalname,
-  mimetype,
-  buffer,
-  path,
-}: UploadedFile): Promise<Buffer | undefined> {
-  if (fieldname === undefined || originalname === undefined) {
+async function filePart(field: string, file: UploadedFile): Promise<Buffer | undefined> {
+  const { fieldname = field, originalname = file.name, mimetype, path = file.tempFilePath } = file;
+  if (originalname === undefined) {
     return undefined;
   }
+  // `data` is empty if there is a temporary file.
+  const buffer = file.buffer ?? (path ? undefined : file.data);
   const chunks = buffer === undefined ? path && createReadStream(path) : [buffer];
   if (!chunks) {
     return undefined;

@@ -109,6 +109,13 @@ for (const [name, adapter] of Object.entries(adapters)) {
       }
     });
 
+    test("nested scopes are compared by value", async (t) => {
+      for (const [scope, status] of Object.entries({ "42": 201, "42:anna": 500 })) {
+        const post = await listen(t, await adapter(created, options({ scope: () => scope }), options()));
+        assert.equal((await post()).status, status);
+      }
+    });
+
     test("a fail-closed inner layer reports an unstored result, in the custom format", async (t) => {
       const client = new Claimlock({ endpoint: here.service.endpoint });
       const outer = options({ client, failOpen: true, problemBody: async ({ kind }) => ({ error: kind }) });

@@ -72,11 +72,26 @@ function onHono(read: (c: Context) => Promise<unknown>) {
   );
 }
 
+/** Gives multer's result the shape that express-fileupload produces. */
+const asFileUpload: RequestHandler = (req, _res, next) => {
+  const {
+    originalname: name,
+    buffer: data = Buffer.alloc(0),
+    path: tempFilePath = "",
+    mimetype,
+    size,
+  } = Object(req.file);
+  Object.assign(req, { file: undefined, files: { file: { name, data, tempFilePath, mimetype, size } } });
+  next();
+};
+
 const setups: Record<string, () => RequestListener | Promise<RequestListener>> = {
   "before multer": () => onExpress([], [multer().any()]),
   "after multer in memory": () => onExpress([multer().single("file")]),
   "after multer on disk": () => onExpress([multer({ dest }).fields([{ name: "file" }])]),
   "after multer on Express 4": () => onExpress([express4.json(), multer().any()], [], express4),
+  "express-fileupload's fields in memory": () => onExpress([multer().single("file"), asFileUpload]),
+  "express-fileupload's fields on disk": () => onExpress([multer({ dest }).single("file"), asFileUpload]),
   Fastify: () => fastifyListener(Fastify().register(multipart).register(plugin, options()).post("/", fastifySize)),
   "NestJS with FileInterceptor": () => {
     @Controller()
