@@ -17,9 +17,10 @@ from django.contrib.auth.decorators import login_required, permission_required
 from django.contrib.auth.mixins import LoginRequiredMixin
 from django.contrib.auth.models import User
 from django.contrib.auth.views import LoginView
+from django.core.exceptions import ImproperlyConfigured
 from django.core.management import call_command
 from django.http import JsonResponse
-from django.test import AsyncClient, Client, override_settings
+from django.test import AsyncClient, Client, RequestFactory, override_settings
 from django.urls import path
 from django.utils.decorators import method_decorator
 from django.views import View
@@ -223,3 +224,44 @@ def test_login_pages_need_no_key(docs: Any, override: Any, url: str) -> None:
     with override_settings(ROOT_URLCONF=(path("admin/", admin.site.urls), path("login/", LoginView.as_view()))):
         response = Client().post(url, {"username": "ann", "password": "secret"})
     assert (response.status_code, "sessionid" in response.cookies) == (302, True)
+
+
+@pytest.mark.parametrize("kind", [kind for kind, (_, views, _) in VIEWS.items() if views == "marked"])
+def test_mark_without_the_middleware_fails_before_the_view(post: Any, kind: str) -> None:
+    settings.MIDDLEWARE.pop()
+    with pytest.raises(ImproperlyConfigured, match="IdempotencyMiddleware"):
+        post(VIEWS[kind][0], "ann")
+    assert runs == []
+
+
+def test_unit_tests_can_call_a_marked_view_directly() -> None:
+    assert idempotent()(lambda request: "done")(RequestFactory().post("/")) == "done"
+
+
+def test_protecting_a_class_keeps_the_method_order_of_its_subclasses(post: Any) -> None:
+    class Accepted(Api):
+        def post(self, request: Any) -> Any:
+            return Response("accepted", 202)
+
+    marked = idempotent()(type("Marked", (Api,), {}))
+    assert post(marked.as_view(), "ann").status_code == 201
+    assert post(type("Both", (marked, Accepted), {}).as_view(), "bob").status_code == 202
+
+
+def test_override_of_a_marked_handler_runs_once(docs: Any, post: Any) -> None:
+    class Audited(docs["Orders"]):
+        def post(self, request: Any) -> Any:
+            runs.append(request.user.pk)
+            return super().post(request)
+
+    assert_users_are_isolated(partial(post, Audited.as_view()))
+    assert runs == [1, 2]
+
+
+def test_handler_chosen_in_initial_is_protected(post: Any) -> None:
+    class Versioned(Api):
+        def initial(self, request: Any) -> None:
+            super().initial(request)
+            self.post = partial(order, respond=Response)
+
+    assert_users_are_isolated(partial(post, idempotent()(Versioned.as_view())))

@@ -143,6 +143,43 @@ def test_mark_without_idempotent_route_is_reported(options: Any, name: str, capl
     assert "must use idempotent_route" in caplog.text
 
 
+@pytest.mark.parametrize("above", [False, True])
+@pytest.mark.parametrize(
+    "mark", [{}, {"on_lease_over": "mark_uncertain"}, {"scope": str}, {"required": True}, {"fail_open": False}]
+)
+def test_mark_whose_protection_would_be_lost_fails(options: Any, name: str, above: bool, mark: Any) -> None:
+    app = FastAPI()
+    if mark:
+        lax = {"on_lease_over": "take_over", "required": False, "fail_open": True}
+        app.add_middleware(IdempotencyMiddleware, **options | lax)
+    outer, inner = (idempotent(**mark), app.post("/"))[:: 1 if above else -1]
+    outer(inner(lambda: pytest.fail("the endpoint ran")))
+    with pytest.raises(RuntimeError, match="must use idempotent_route"):
+        poster(app, name)()
+
+
+def test_mark_above_the_route_decorator_applies(options: Any, name: str) -> None:
+    router = APIRouter(route_class=idempotent_route(**options | {"on_lease_over": "take_over"}))
+
+    @idempotent(on_lease_over="mark_uncertain")
+    @router.post("/")
+    def endpoint() -> None:
+        raise HTTPException(502)
+
+    app = FastAPI()
+    app.include_router(router)
+    assert [poster(app, name)().status_code for _ in range(2)] == [502, 409]
+
+
+@pytest.mark.parametrize("mark", [{"scope": Depends(rejects_with_401)}, {"methods": ["PUT"]}])
+def test_mark_above_the_route_decorator_that_cannot_apply_fails(options: Any, name: str, mark: Any) -> None:
+    app = FastAPI()
+    app.router.route_class = idempotent_route(**options)
+    idempotent(**mark)(app.post("/")(lambda: pytest.fail("the endpoint ran")))
+    with pytest.raises(RuntimeError, match="below the route decorator"):
+        poster(app, name)()
+
+
 def test_annotation_defined_after_the_endpoint(options: Any, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     router = APIRouter(route_class=idempotent_route(**options))
 

@@ -6,7 +6,18 @@ import io
 from typing import Any
 
 import pytest
-from flask import Flask, Response, abort, has_app_context, jsonify, redirect, request, send_file, stream_with_context
+from flask import (
+    Blueprint,
+    Flask,
+    Response,
+    abort,
+    has_app_context,
+    jsonify,
+    redirect,
+    request,
+    send_file,
+    stream_with_context,
+)
 
 from claimlock import Claimlock, NoEffect
 from claimlock.flask import idempotent
@@ -127,3 +138,19 @@ def test_consumed_body_is_misconfigured(serve: Any, size: int, caplog: pytest.Lo
     response = serve(lambda: "done", lambda: request.stream.read(size))(data=b"abc")
     assert response.json["type"].endswith("/misconfigured")
     assert "fingerprint option" in caplog.text
+
+
+def test_misplaced_decorator_fails_before_the_view(claimlock_client: Claimlock) -> None:
+    app, shop = Flask(__name__), Blueprint("shop", __name__)
+    once = idempotent(client=claimlock_client, shared=True, on_lease_over="take_over")
+    once(app.post("/app")(lambda: pytest.fail("the view ran")))
+    once(shop.post("/shop")(lambda: pytest.fail("the view ran")))
+    app.post("/protected", endpoint="protected")(once(app.post("/plain", endpoint="plain")(lambda: "done")))
+    app.register_blueprint(shop)
+    app.testing = True
+    for path in ("/app", "/shop"):
+        with pytest.raises(RuntimeError, match="below the route decorator"):
+            app.test_client().post(path)
+    assert [app.test_client().post(path).status_code for path in ("/plain", "/protected")] == [200, 400]
+    with pytest.raises(TypeError, match="decorate its methods"):
+        once(type("Orders", (), {}))

@@ -8,20 +8,17 @@ there is none).
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 
 from typing_extensions import Unpack
 
-from .http.asgi_exchange import EXCHANGE, ASGIApp, Exchange, Receive, Send, asgi_guard
+from .http.asgi_exchange import MIDDLEWARE, ASGIApp, Exchange, Receive, Send, asgi_guard
 from .http.asgi_request import Request, Scope, route_path
 from .http.handle import AsyncHandle, Handle
 from .http.options import MiddlewareSettings
 from .http.rules import PathRule, Rules
 
 __all__ = ["AsyncHandle", "Handle", "IdempotencyMiddleware", "Request", "Rule"]
-
-_log = logging.getLogger("claimlock.http")
 
 
 class Rule(PathRule[Request]):
@@ -49,6 +46,5 @@ class IdempotencyMiddleware:
         guard = self._rules.guard_of(scope["method"], route_path(scope))
         if guard is None:
             return await self._app(scope, receive, send)
+        scope[MIDDLEWARE] = guard.options
         await Exchange(guard, scope, receive, send).serve(self._app)
-        if EXCHANGE not in scope and getattr(scope.get("endpoint"), "claimlock_mark", None):
-            _log.warning("@idempotent on %r has no effect: its router must use idempotent_route", scope["endpoint"])

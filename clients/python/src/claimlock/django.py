@@ -28,7 +28,16 @@ from typing_extensions import Unpack
 
 from .http.django_exchange import Exchange
 from .http.django_response import AsyncSide, Side, SyncSide, nobody_reads, response_of
-from .http.django_views import EXCHANGE, MARK, Mark, current_exchange, gated, marks_of
+from .http.django_views import (
+    EXCHANGE,
+    MARK,
+    SAFE_METHODS,
+    Mark,
+    current_exchange,
+    gated,
+    hooked,
+    marks_of,
+)
 from .http.guard import Guard
 from .http.handle import Handle
 from .http.options import BadOptions, MiddlewareSettings, Options, lease_over_policy
@@ -40,7 +49,6 @@ __all__ = ["Handle", "IdempotencyMiddleware", "idempotent", "not_idempotent"]
 
 V = TypeVar("V", bound=Callable[..., Any])
 
-_SAFE = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})
 # Options that settings can name by a dotted path, since settings cannot import what imports models.
 _FUNCTIONS = frozenset(
     {"client", "scope", "fingerprint", "operation", "stored_statuses", "response_headers", "store_as", "restore"}
@@ -60,7 +68,7 @@ def idempotent(**settings: Unpack[MiddlewareSettings[HttpRequest]]) -> Callable[
     mark = Mark(settings)
 
     def decorate(view: V) -> V:
-        marked = view if isinstance(view, type) else gated(view, mark)
+        marked = hooked(view) if isinstance(view, type) else gated(view, mark)
         setattr(marked, MARK, mark)
         return cast("V", marked)
 
@@ -125,7 +133,7 @@ class IdempotencyMiddleware:
 
     def _marks_of(self, request: HttpRequest) -> tuple[Mark, ...] | None:
         """None if the request is exempt."""
-        if request.method in _SAFE:
+        if request.method in SAFE_METHODS:
             return None
         try:
             match = resolve(request.path_info, getattr(request, "urlconf", None))

@@ -7,7 +7,9 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Coroutine
+from functools import cache
 from typing import Annotated, Any, ClassVar, TypeVar
 
 from fastapi import Depends, Response, params
@@ -16,16 +18,19 @@ from fastapi.exceptions import RequestValidationError
 from fastapi.routing import APIRoute
 from typing_extensions import Unpack
 
-from .http.asgi_exchange import Exchange, Receive, Send, asgi_guard
+from .http.asgi_exchange import MIDDLEWARE, Exchange, Receive, Send, asgi_guard
 from .http.asgi_request import Request, Scope
-from .http.fastapi_endpoint import claim_of, gated, resolve_skipped
-from .http.guard import Guard
+from .http.fastapi_endpoint import claim_of, gated, resolve_skipped, ungated
+from .http.guard import EXECUTION, Guard
 from .http.handle import AsyncHandle
-from .http.options import MiddlewareSettings
+from .http.options import MiddlewareSettings, Options
+from .request import OnLeaseOver
 
 __all__ = ["Claimed", "idempotent", "idempotent_route", "not_idempotent"]
 
 F = TypeVar("F", bound=Callable[..., Any])
+
+_log = logging.getLogger("claimlock.http")
 
 _MARK = "claimlock_mark"
 _SCOPE = "claimlock.scope"
@@ -34,6 +39,7 @@ _SCOPE = "claimlock.scope"
 def idempotent(**settings: Unpack[MiddlewareSettings[Request]]) -> Callable[[F], F]:
     """Marks an endpoint of a router that has ``idempotent_route``: these options in place of the router's. Write it
     below the route's decorator."""
+    _check_plain_routes()
 
     def mark(endpoint: F) -> F:
         setattr(endpoint, _MARK, settings)
@@ -48,22 +54,53 @@ def not_idempotent(endpoint: F) -> F:
     return endpoint
 
 
+@cache
+def _check_plain_routes() -> None:
+    """Wraps ``APIRoute.handle`` once. FastAPI has no hook through which a decorator could see its endpoint's route."""
+    original = APIRoute.handle
+
+    async def handle(self: APIRoute, scope: Scope, receive: Receive, send: Send) -> None:
+        mark = None if isinstance(self, _IdempotentRoute) else getattr(self.endpoint, _MARK, None)
+        if mark is not None and scope["method"] in map(str.upper, mark.get("methods", Options.methods)):
+            message = f"@idempotent on {self.name} has no effect: its router must use idempotent_route"
+            if MIDDLEWARE not in scope or _is_stricter(mark, scope[MIDDLEWARE]):
+                if EXECUTION in scope:
+                    scope[EXECUTION].rejected = True
+                raise RuntimeError(message)
+            _log.warning(message)
+        await original(self, scope, receive, send)
+
+    APIRoute.handle = handle  # type: ignore[method-assign]
+
+
+def _is_stricter(mark: MiddlewareSettings[Request], outer: Options[Request]) -> bool:
+    return (
+        OnLeaseOver(mark.get("on_lease_over", "take_over")) not in (OnLeaseOver.TAKE_OVER, outer.on_lease_over)
+        or mark.get("scope", outer.scope) != outer.scope
+        or (mark.get("required", False) and not outer.required)
+        or (outer.fail_open and not mark.get("fail_open", True))
+    )
+
+
 class _IdempotentRoute(APIRoute):
     settings: ClassVar[MiddlewareSettings[Request]]
 
     def __init__(self, path: str, endpoint: Callable[..., Any], **options: Any) -> None:
-        own: MiddlewareSettings[Request] = {}
-        marked: MiddlewareSettings[Request] | None = getattr(endpoint, _MARK, own)
+        endpoint = ungated(endpoint)
+        self._unmarked = None if hasattr(endpoint, _MARK) else endpoint
         self._guard: Guard[Request, Any] | None = None
-        if marked is not None:
-            settings: MiddlewareSettings[Request] = {**self.settings, **marked}
-            scope_dependency = _scope_dependency(settings.get("scope"))
-            if scope_dependency is not None:
-                settings["scope"] = _resolved_scope
-            self._guard = asgi_guard(settings)
+        mark: Any = getattr(endpoint, _MARK, {})
+        if mark is not None:
+            self._guard = self._guard_of(mark)
             if any(method.upper() in self._guard.options.methods for method in options.get("methods") or ["GET"]):
-                endpoint = gated(path, endpoint, scope_dependency)
+                endpoint = gated(path, endpoint, _scope_dependency(mark.get("scope", self.settings.get("scope"))))
         super().__init__(path, endpoint, **options)
+
+    def _guard_of(self, mark: MiddlewareSettings[Request]) -> Guard[Request, Any]:
+        settings: MiddlewareSettings[Request] = {**self.settings, **mark}
+        if isinstance(settings.get("scope"), params.Depends):
+            settings["scope"] = _resolved_scope
+        return asgi_guard(settings)
 
     def get_route_handler(self) -> Callable[[FastAPIRequest], Coroutine[Any, Any, Response]]:
         handler = super().get_route_handler()
@@ -77,6 +114,11 @@ class _IdempotentRoute(APIRoute):
         return handle
 
     async def handle(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if mark := getattr(self._unmarked, _MARK, None):
+            # The mark was added after the route was built, which is too late to change its dependencies.
+            if "methods" in mark or isinstance(mark.get("scope"), params.Depends):
+                raise RuntimeError(f"@idempotent on {self.name} must be written below the route decorator")
+            self._guard, self._unmarked = self._guard_of(mark), None
         scope.setdefault("state", {}).setdefault("idempotency", None)
         if self._guard is None or scope["method"] not in self._guard.options.methods.intersection(self.methods or ()):
             return await super().handle(scope, receive, send)

@@ -8,10 +8,12 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable
 from functools import wraps
 from typing import Any
 from urllib.parse import urlencode
+from weakref import WeakKeyDictionary
 
 import flask
 from flask import Request, after_this_request, current_app
@@ -36,6 +38,8 @@ __all__ = ["Handle", "current_claim", "idempotent"]
 
 # The environ key of an execution that waits for Flask's response.
 _UNSETTLED = "claimlock.unsettled"
+# The functions that were passed to the decorator, and their protected methods.
+_decorated: WeakKeyDictionary[Callable[..., Any], frozenset[str]] = WeakKeyDictionary()
 
 
 def idempotent(**settings: Unpack[MiddlewareSettings[Request]]) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
@@ -47,6 +51,11 @@ def idempotent(**settings: Unpack[MiddlewareSettings[Request]]) -> Callable[[Cal
     guard = Guard(options, BlockingPort(options.client), _restored)
 
     def decorate(view: Callable[..., Any]) -> Callable[..., Any]:
+        if isinstance(view, type):
+            raise TypeError(f"@idempotent cannot protect the class {view.__name__}: decorate its methods")
+        if inspect.isfunction(view):
+            _decorated[view] = options.methods
+
         @wraps(view)
         def protected(*args: Any, **kwargs: Any) -> Any:
             admitted = _admit(guard)
@@ -73,6 +82,16 @@ def current_claim() -> Handle | None:
     """The claim of the current request, or None if the request is not protected."""
     execution = flask.request.environ.get(EXECUTION)
     return None if execution is None else Handle(execution)
+
+
+@flask.request_started.connect
+def _check_order(app: flask.Flask, **extra: Any) -> None:
+    """A route decorator below ``@idempotent`` registers the unprotected function, and no route reaches the wrapper."""
+    view = app.view_functions.get(flask.request.endpoint or "")
+    if inspect.isfunction(view) and flask.request.method in _decorated.get(view, ()):
+        others = (other for other in app.view_functions.values() if other is not view)
+        if not any(inspect.unwrap(other) is inspect.unwrap(view) for other in others):
+            raise RuntimeError(f"@idempotent does not protect {view.__name__}: write it below the route decorator")
 
 
 def _admit(guard: Guard[Request, Any]) -> Execution[Request, Any] | Answer | None:

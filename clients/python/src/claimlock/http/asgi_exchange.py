@@ -27,6 +27,8 @@ ASGIApp: TypeAlias = Callable[[Scope, Receive, Send], Awaitable[None]]
 
 #: The scope key of an exchange whose application calls ``admit`` itself.
 EXCHANGE = "claimlock.exchange"
+#: The scope key of the options with which the ASGI middleware handles the request.
+MIDDLEWARE = "claimlock.middleware"
 
 # Ways to send a body, or more after it, that cannot be held back: the application is not offered them.
 _NOT_OFFERED = ("http.response.pathsend", "http.response.zerocopysend", "http.response.trailers")

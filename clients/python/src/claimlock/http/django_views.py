@@ -3,22 +3,21 @@
 from __future__ import annotations
 
 import inspect
-import logging
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import wraps
-from types import FunctionType
 from typing import Any
 
 from asgiref.sync import iscoroutinefunction
 from django.contrib.auth.decorators import user_passes_test
+from django.core.exceptions import ImproperlyConfigured
 from django.http import HttpRequest
+from django.views import View
 
 from .options import MiddlewareSettings
 
-_log = logging.getLogger("claimlock.http")
-
+SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})
 MARK = "claimlock_mark"
 #: The request attribute that holds its ``Exchange``.
 EXCHANGE = "_claimlock_exchange"
@@ -42,7 +41,10 @@ class Mark:
 def marks_of(view: Any, method: str) -> tuple[Mark, ...]:
     """The marks on a view's class, on the view and on its handler, least specific first."""
     cls, name = _handler_of(view, method)
-    found = (getattr(cls, MARK, None), getattr(view, MARK, None), _handler_mark(getattr(cls, name, None)))
+    # An override inherits @idempotent, or its own work would run again around a replay from super().
+    bases = (_handler_mark(vars(base).get(name)) for base in getattr(cls, "__mro__", ()))
+    inherited = next((mark for mark in bases if mark and mark.settings is not None), None)
+    found = (getattr(cls, MARK, None), getattr(view, MARK, None), _handler_mark(getattr(cls, name, None)) or inherited)
     return tuple(mark for mark in found if mark is not None)
 
 
@@ -59,14 +61,7 @@ def claim_point(view: Any, method: str) -> object:
     if not is_rest and not all(dispatch.__module__.startswith(_FRAMEWORK) for dispatch in dispatchers):
         # The application's own dispatch() may do the work itself.
         return VIEW
-    if handler is not None and getattr(handler, _HOOKED, None) is not handler:
-        # Neither framework has a hook between its access checks and the handler, so the class gets one.
-        declared = inspect.getattr_static(cls, name)
-        if not isinstance(declared, FunctionType | staticmethod):
-            return VIEW
-        hook = gated(handler, HANDLER)
-        setattr(hook, _HOOKED, hook)
-        setattr(cls, name, staticmethod(hook) if isinstance(declared, staticmethod) else hook)
+    hooked(cls)
     return HANDLER
 
 
@@ -107,6 +102,50 @@ def _allow(request: HttpRequest) -> Any:
     return None
 
 
+def _require_middleware(*args: Any) -> None:
+    for arg in args:
+        # A request from RequestFactory has no resolver_match, so unit tests can call a view directly.
+        if getattr(arg, "resolver_match", None) and arg.method not in SAFE_METHODS and not hasattr(arg, EXCHANGE):
+            raise ImproperlyConfigured("@idempotent requires claimlock.django.IdempotencyMiddleware in MIDDLEWARE")
+
+
+def hooked(cls: Any) -> Any:
+    """Gives a view class a claim point between its access checks and its handler. Neither framework has one."""
+    own = vars(cls).get("dispatch")
+    if getattr(own, _HOOKED, None) is cls:
+        return cls
+
+    @wraps(getattr(cls, "dispatch", View.dispatch))
+    def dispatch(self: Any, *args: Any, **kwargs: Any) -> Any:
+        if (mark := getattr(self, MARK, None)) and mark.settings is not None:
+            _require_middleware(*args)
+        if hasattr(getattr(self, "request", None), EXCHANGE) and self.request.method not in SAFE_METHODS:
+            _gate_handler(self, self.request.method.lower())
+        return own(self, *args, **kwargs) if own else super(cls, self).dispatch(*args, **kwargs)
+
+    setattr(dispatch, _HOOKED, cls)
+    cls.dispatch = dispatch
+    return cls
+
+
+def _gate_handler(view: Any, name: str) -> None:
+    """Changes only this instance, so that method resolution in subclasses is unaffected."""
+
+    def gate() -> None:
+        if name in view.http_method_names and hasattr(view, name):
+            setattr(view, name, gated(getattr(view, name), HANDLER))
+
+    def initial(*args: Any, **kwargs: Any) -> Any:
+        result = original(*args, **kwargs)
+        gate()
+        return result
+
+    gate()
+    if hasattr(view, "check_throttles"):
+        # REST framework looks the handler up after initial(), which may replace it.
+        original, view.initial = view.initial, initial
+
+
 def gated(view: Callable[..., Any], point: object) -> Callable[..., Any]:
     """Wraps a view or handler method so that a request whose claim point this is gets claimed first."""
 
@@ -114,7 +153,7 @@ def gated(view: Callable[..., Any], point: object) -> Callable[..., Any]:
         # REST framework's request forwards attribute lookups to Django's.
         exchange = next((getattr(arg, EXCHANGE) for arg in args if hasattr(arg, EXCHANGE)), current_exchange.get(None))
         if exchange is None and isinstance(point, Mark):
-            _log.warning("@idempotent has no effect: add claimlock.django.IdempotencyMiddleware to MIDDLEWARE")
+            _require_middleware(*args)
         return exchange if exchange is not None and exchange.reach(point) else None
 
     def call(*args: Any, **kwargs: Any) -> Any:

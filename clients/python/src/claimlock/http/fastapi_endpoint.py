@@ -27,12 +27,13 @@ _CONNECTION = "claimlock_connection"
 _SKIP = "claimlock.skip"
 
 
+def ungated(endpoint: Any) -> Any:
+    """Undoes ``gated``. Older versions of ``include_router`` rebuild each route from its endpoint."""
+    return vars(endpoint)["__wrapped__"] if getattr(endpoint, _GATED, None) is endpoint else endpoint
+
+
 def gated(path: str, endpoint: Callable[..., Any], scope_dependency: Any) -> Callable[..., Any]:
     """Wraps an endpoint so that it runs only if the request is admitted."""
-    previous: object = getattr(endpoint, _GATED, None)
-    if previous is endpoint:
-        # Older versions of include_router rebuild each route from its endpoint.
-        endpoint = vars(endpoint)["__wrapped__"]
     dependencies = get_dependant(path=path, call=endpoint).dependencies
     claims = [each.name for each in dependencies if each.call is claim_of and each.name]
     late = [each.name for each in dependencies if _needs_claim(each)]
