@@ -73,10 +73,8 @@ def test_import_and_require_share_one_copy(bare: Path, bundle: str | None, tmp_p
 
 
 def test_the_http_adapters_load_from_an_es_module_bundle(bare: Path, tmp_path: Path) -> None:
-    # esbuild needs this banner for any CommonJS dependency, here the multipart parser.
-    banner = "--banner:js=const require = (await import('node:module')).createRequire(import.meta.url);"
     for entry in ["express", "fastify", "fetch"]:
-        bundle = run(bare, f"npx esbuild @claimlock/client/{entry} --bundle --platform=node --format=esm", banner)
+        bundle = run(bare, f"npx esbuild @claimlock/client/{entry} --bundle --platform=node --format=esm")
         (tmp_path / "bundle.mjs").write_text(bundle)
         run(tmp_path, "node bundle.mjs")
 

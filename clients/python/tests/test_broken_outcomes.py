@@ -79,7 +79,7 @@ def test_an_answer_that_is_no_grant_does_not_have_the_request_done_also_where_it
     assert (app.runs, app.errors) == (0, [error])
 
 
-@pytest.mark.parametrize("scope", ["", None, 7])
+@pytest.mark.parametrize("scope", ["", None, True, 7.5])
 def test_callers_who_are_not_known_do_not_share_their_keys(scope: Any, claimlock_client: Claimlock) -> None:
     app = App(claimlock_client, shared=False, scope=lambda _: scope)
     answer = app.post()

@@ -187,6 +187,7 @@ _FAMILIES: dict[str, Codec] = {
     "bson.ObjectId": _TEXT,
     "pydantic.BaseModel": Codec(lambda model: model.__getstate__(), _load_pydantic, _pydantic_fields),
     "pydantic._BaseUrl": _TEXT,
+    "pydantic_core.Url": _TEXT,
     "pydantic._SecretBase": Codec(lambda secret: secret.get_secret_value(), None),
     "django.Model": Codec(
         _dump_django_model,

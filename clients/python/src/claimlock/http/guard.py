@@ -157,6 +157,8 @@ class Guard(Generic[R, C]):
 
     async def _begin(self, asked: Request, fail_open: bool) -> outcome.Attempt[C]:
         core = self._port.core()
+        if core is None:  # The application passed a stub or wrapper as its client.
+            return await self._port.begin(asked)
         breaker = breaker_of(core)
         if fail_open and breaker.outage is not None:
             await self._port.wait(core, lambda: breaker.check(core, asked))

@@ -23,7 +23,7 @@ _log = logging.getLogger("claimlock.http")
 class Port(Protocol[C]):
     """The calls of the middleware. Those of a synchronous application never suspend, so that ``run`` can drive them."""
 
-    def core(self) -> Core:
+    def core(self) -> Core | None:
         """The client's core."""
 
     async def wait(self, core: Core, make: Make[T]) -> T:
@@ -48,8 +48,8 @@ class AsyncPort:
     def __init__(self, client: AsyncClaimlock | Claimlock | None) -> None:
         self._given = client.as_async() if isinstance(client, Claimlock) else client
 
-    def core(self) -> Core:
-        return (self._given or default_async_client())._core
+    def core(self) -> Core | None:
+        return getattr(self._given or default_async_client(), "_core", None)
 
     async def wait(self, core: Core, make: Make[T]) -> T:
         return await core.wait(make)
@@ -82,8 +82,8 @@ class BlockingPort:
     def __init__(self, client: AsyncClaimlock | Claimlock | None) -> None:
         self._given = client.as_sync() if isinstance(client, AsyncClaimlock) else client
 
-    def core(self) -> Core:
-        return (self._given or default_client())._core
+    def core(self) -> Core | None:
+        return getattr(self._given or default_client(), "_core", None)
 
     async def wait(self, core: Core, make: Make[T]) -> T:
         return core.run(make)
