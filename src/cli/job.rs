@@ -139,7 +139,7 @@ impl Job {
                     Some(Event::Expired) if finished => Control::Detach,
                     Some(Event::Expired) => outcome.lose(Loss {
                         reason: LossReason::NotRenewed,
-                        detail: "the lease was not renewed in time".to_owned(),
+                        detail: "its lease ran out, as no renewal got through".to_owned(),
                     }, report),
                     Some(Event::Killing) => {
                         report("the job is still running; sending SIGKILL".into());

@@ -11,6 +11,7 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use clap::Parser;
+use futures_util::FutureExt as _;
 use nix::libc::{EINVAL, ENOEXEC, SIGCONT};
 use nix::sys::signal::Signal;
 use nix::unistd::{getppid, setsid};
@@ -117,6 +118,10 @@ impl Supervise {
                 _ = children.recv() => {}
                 () = tokio::time::sleep(job.next_check()) => {}
             }
+            // A scan of /proc can take longer than the interval between lease updates. Act on the latest one.
+            while let Some(Some(control)) = channel.receive().now_or_never() {
+                job.apply(&control);
+            }
             while let Ok(Some((child, status))) = wait(WaitOptions::NOHANG) {
                 if child.as_raw_pid() == pid {
                     channel.send(&Event::Exited(status.as_raw())).await;
@@ -207,7 +212,11 @@ impl Supervisor {
         match self.state {
             State::Running if now() < self.limit() => self.tree.terminate(),
             // It must not run again, even to clean up.
-            State::Running | State::Paused => kill_at = now(),
+            State::Running | State::Paused => {
+                self.tree.kill();
+                self.state = State::Killing;
+                return;
+            }
             State::Terminating { kill_at: earlier } => kill_at = kill_at.min(earlier),
             State::Killing | State::Detached => return,
         }
