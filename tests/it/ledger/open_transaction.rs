@@ -109,7 +109,7 @@ async fn an_open_transaction_that_completed_a_claim_holds_up_no_duplicate_and_no
 
 /// Then only whoever has locked the row knows what is true.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_open_transaction_holds_up_no_duplicate_when_the_lease_is_over_either() {
+async fn realtime_an_open_transaction_holds_up_no_duplicate_when_the_lease_is_over_either() {
     nobody_waits_for_an_open_transaction(millis(1)).await;
 }
 
@@ -177,7 +177,7 @@ async fn a_strict_claim_is_never_granted_after_a_transaction_that_was_rolled_bac
 
 /// Each of them tries until its time is over, and a try that waited for its row would hold one of two connections.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_open_transaction_that_completed_many_claims_holds_up_no_other_key_while_their_holders_ask()
+async fn realtime_an_open_transaction_that_completed_many_claims_holds_up_no_other_key_while_their_holders_ask()
  {
     const CLAIMS: usize = 200;
     let mut settings = Settings::default();
