@@ -12,7 +12,7 @@ pub mod failures;
 pub mod faketime;
 pub mod filling;
 pub mod hostile;
-#[path = "../../../src/access/jwt/issuer.rs"]
+#[path = "../../src/access/jwt/issuer.rs"]
 pub mod issuer;
 pub mod ledger;
 pub mod locks;
