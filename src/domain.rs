@@ -5,7 +5,9 @@
 pub mod audit;
 pub mod claim;
 pub mod clock;
+pub mod clock_skew;
 pub mod duration;
+pub mod encryption;
 pub mod failure;
 pub mod fingerprint;
 #[cfg(any(fuzzing, test))]
@@ -20,7 +22,12 @@ pub mod quota;
 pub mod receipt;
 pub mod record;
 pub mod response;
-pub mod sealing;
-pub mod steadiness;
 pub mod tls;
 pub mod token;
+
+#[deprecated(note = "renamed to `clock_skew`")]
+#[doc(hidden)]
+pub use clock_skew as steadiness;
+#[deprecated(note = "renamed to `encryption`")]
+#[doc(hidden)]
+pub use encryption as sealing;

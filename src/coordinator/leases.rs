@@ -1,7 +1,7 @@
 //! Streams that keep leases alive: which leases are on each, so that it is told of their loss, and those end with it that
 //! shall. What a lease is, and which stream it belongs to, the store knows; a stream asks for it anew with every renewal.
 
-mod looks;
+mod polling;
 
 use super::Coordinator;
 use super::cleanup::Cleanups;
@@ -119,7 +119,7 @@ impl Entry {
             first_stamp: stamp,
             stamp,
             unanswered: 0,
-            look_at: now + looks::AFTER,
+            look_at: now + polling::AFTER,
             end_on_close: false,
             ends_at: None,
             lost: None,
@@ -156,7 +156,7 @@ impl Stream {
                 let entry = entry.or_insert_with(|| Entry::new(stamp, now));
                 entry.stamp = stamp;
                 entry.unanswered += 1;
-                entry.look_at = now + looks::AFTER;
+                entry.look_at = now + polling::AFTER;
                 entry.end_on_close |= end_on_close;
                 name
             }
@@ -346,10 +346,10 @@ mod tests {
     use super::*;
     use crate::domain::claim::RenewClaim;
     use crate::domain::duration::{Millis, Retention};
+    use crate::domain::encryption::Sealer;
     use crate::domain::failure::{Cause, Tier};
     use crate::domain::lease::Renewal;
     use crate::domain::name::{ClaimId, IdempotencyKey, Scope, Tenant};
-    use crate::domain::sealing::Sealer;
     use crate::domain::token::ClaimToken;
     use crate::metrics::TenantLimit;
     use crate::store::{Store, StoreSettings};

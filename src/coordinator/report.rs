@@ -1,11 +1,11 @@
 //! Makes what came of each call seen: the one place that counts outcomes and logs refusals.
 
 use crate::domain::claim::{AbandonOutcome, ClaimOutcome, CompleteOutcome};
+use crate::domain::encryption::Sealer;
 use crate::domain::failure::Failure;
 use crate::domain::lease::{LeaseName, LossReason, RenewOutcome};
 use crate::domain::lock::{AcquireOutcome, ReleaseOutcome};
 use crate::domain::name::{ClaimId, LockId, Tenant};
-use crate::domain::sealing::Sealer;
 use crate::metrics::Metrics;
 use crate::trace::{self, REFUSALS};
 use std::time::Instant;

@@ -11,12 +11,12 @@ use crate::domain::claim::{
     Abandon, AbandonOutcome, Claim, ClaimInfo, ClaimOutcome, ClaimState, Complete, CompleteOutcome,
     ListClaims, RenewClaim, Resolution, ResolveClaim, Resolved,
 };
+use crate::domain::encryption::Sealer;
 use crate::domain::failure::Failure;
 use crate::domain::lease::RenewOutcome;
 use crate::domain::name::ClaimId;
 use crate::domain::page::Page;
 use crate::domain::record::Record;
-use crate::domain::sealing::Sealer;
 use crate::domain::token::{ClaimToken, Nonce};
 use crate::faults;
 use crate::ledger::{self, Ledger};

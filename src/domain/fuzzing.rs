@@ -2,11 +2,11 @@
 //! run through it by a test.
 
 use super::duration::{Millis, Retention};
+use super::encryption::{Part, Sealer};
 use super::fingerprint::{canonical, has_inexact_integer};
 use super::name::{ClaimId, IdempotencyKey, Scope, Tenant};
 use super::page::Position;
 use super::receipt::{self, Receipt};
-use super::sealing::{Part, Sealer};
 use super::token::ClaimToken;
 use serde_json::Value;
 use std::fmt::Write as _;
