@@ -13,10 +13,10 @@ mod report;
 mod tiers;
 
 pub use admin::Operator;
-pub use claims::Listener;
+pub use claims::ResponseCapacity;
 pub use cleanup::Grant;
 pub use leases::LeaseStream;
-pub use quotas::{Begins, Count, Counted, Quotas};
+pub use quotas::{QuotaCounter, QuotaGuard, Quotas, RequestKind};
 
 use crate::domain::limits::Limits;
 use crate::ledger::Ledger;
@@ -152,3 +152,19 @@ impl Coordinator {
         self.cleanups.finish(limit).await;
     }
 }
+
+#[deprecated(note = "renamed to `RequestKind`")]
+#[doc(hidden)]
+pub use RequestKind as Begins;
+
+#[deprecated(note = "renamed to `ResponseCapacity`")]
+#[doc(hidden)]
+pub use ResponseCapacity as Listener;
+
+#[deprecated(note = "renamed to `QuotaCounter`")]
+#[doc(hidden)]
+pub type Count = QuotaCounter;
+
+#[deprecated(note = "renamed to `QuotaGuard`")]
+#[doc(hidden)]
+pub type Counted = QuotaGuard;

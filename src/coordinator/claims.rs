@@ -20,7 +20,7 @@ use tokio::sync::SemaphorePermit;
 use tokio_util::sync::CancellationToken;
 
 /// Who is told what many calls come to, and may not take it as fast as it comes.
-pub trait Listener: Debug + Send + Sync {
+pub trait ResponseCapacity: Debug + Send + Sync {
     /// Room for an answer of any size, for as long as it is asked for; none where there is none now.
     fn room(&self) -> Option<SemaphorePermit<'_>>;
 
@@ -37,7 +37,7 @@ impl Coordinator {
         &self,
         claim: Claim,
         time: CallTime,
-        listener: Option<Arc<dyn Listener>>,
+        listener: Option<Arc<dyn ResponseCapacity>>,
     ) -> Result<(ClaimOutcome, Option<Grant>), Failure> {
         let nonce = Nonce::new();
         let lease = Duration::from_millis(claim.lease.millis().get());
@@ -178,7 +178,7 @@ struct Claiming {
     time: CallTime,
     /// Cancelled when the caller went away, of one that waits.
     gone: Option<CancellationToken>,
-    listener: Option<Arc<dyn Listener>>,
+    listener: Option<Arc<dyn ResponseCapacity>>,
 }
 
 impl Claiming {
@@ -258,7 +258,7 @@ impl Claiming {
     /// What its listener has room for, as soon as that is so; none where it is not by then.
     async fn room<'a>(
         &self,
-        listener: &'a dyn Listener,
+        listener: &'a dyn ResponseCapacity,
         gone: &CancellationToken,
         until: Instant,
     ) -> Result<Option<SemaphorePermit<'a>>, Failure> {

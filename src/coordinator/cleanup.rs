@@ -42,7 +42,7 @@ pub struct Grant {
 
 impl Grant {
     /// The answer is on its way, or the caller knows that it has to ask again: the grant stands.
-    pub fn heard(mut self) {
+    pub fn mark_delivered(mut self) {
         self.undo = None;
     }
 }
@@ -134,7 +134,7 @@ impl Cleanups {
             if may_be_granted {
                 return (result, Some(grant));
             }
-            grant.heard();
+            grant.mark_delivered();
             (result, None)
         }));
         async move {
@@ -144,7 +144,7 @@ impl Cleanups {
                     // The caller is told that nobody knows, and asks again with its token: unless it has no more time to.
                     let asks_again = !matches!(failure, Failure::Cancelled) && !is_given_up();
                     if let Some(grant) = grant.filter(|_| asks_again) {
-                        grant.heard();
+                        grant.mark_delivered();
                     }
                     Err(failure)
                 }
@@ -315,5 +315,13 @@ impl Undo {
                 on.store.undo_lock(id, token, &self.nonce, limit).await
             }
         }
+    }
+}
+
+impl Grant {
+    #[deprecated(note = "renamed to `mark_delivered`")]
+    #[doc(hidden)]
+    pub fn heard(self) {
+        self.mark_delivered();
     }
 }

@@ -111,7 +111,7 @@ struct Entry {
 }
 
 /// A lease is counted by the metrics, and as its tenant's.
-type Alive = (Counted, Option<quotas::Counted>);
+type Alive = (Counted, Option<quotas::QuotaGuard>);
 
 impl Entry {
     fn new(stamp: i64, now: Instant) -> Self {
@@ -346,7 +346,7 @@ mod tests {
     use super::*;
     use crate::domain::claim::RenewClaim;
     use crate::domain::duration::{Millis, Retention};
-    use crate::domain::encryption::Sealer;
+    use crate::domain::encryption::Encryptor;
     use crate::domain::failure::{Cause, Tier};
     use crate::domain::lease::Renewal;
     use crate::domain::name::{ClaimId, IdempotencyKey, Scope, Tenant};
@@ -370,8 +370,13 @@ mod tests {
             memory: Millis::new(600_000),
             max_retention: Retention::largest(Millis::new(600_000)).into(),
         };
-        let store = Store::open("unix:///nowhere", settings, Sealer::off(), metrics.clone())
-            .expect("a URL");
+        let store = Store::open(
+            "unix:///nowhere",
+            settings,
+            Encryptor::off(),
+            metrics.clone(),
+        )
+        .expect("a URL");
         let streams = Streams::default();
         let quotas = Quotas::new(Arc::default(), metrics.clone());
         let stream = streams.open(Tiers::new(store, None), metrics, quotas);

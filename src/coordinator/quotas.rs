@@ -28,7 +28,7 @@ const SWEEP_FROM: usize = 1024;
 
 /// What a call begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Begins {
+pub enum RequestKind {
     /// A claim or a lock, or the wait for one.
     Work {
         /// Whether it may wait.
@@ -72,9 +72,9 @@ struct Accounts {
 struct Account {
     quota: Quota,
     pace: Pace,
-    in_flight: Count,
-    waiters: Count,
-    leases: Count,
+    in_flight: QuotaCounter,
+    waiters: QuotaCounter,
+    leases: QuotaCounter,
     /// Since the last line in the log, and when that was, in nanoseconds.
     refused: AtomicU64,
     said_at: AtomicU64,
@@ -105,8 +105,8 @@ impl Quotas {
     /// # Errors
     ///
     /// When the tenant is over a quota. Nothing has happened then.
-    pub fn enter(&self, tenant: &str, begins: Begins) -> Result<Option<Counted>, Failure> {
-        let waits = begins == Begins::Work { waits: true };
+    pub fn enter(&self, tenant: &str, begins: RequestKind) -> Result<Option<QuotaGuard>, Failure> {
+        let waits = begins == RequestKind::Work { waits: true };
         if !(self.0.has.calls || waits && self.0.has.waiters) {
             return Ok(None);
         }
@@ -122,7 +122,7 @@ impl Quotas {
     /// # Errors
     ///
     /// When the credential is over one.
-    pub fn look_at_all(&self, credential: &str) -> Result<Option<Counted>, Failure> {
+    pub fn enter_cross_tenant_read(&self, credential: &str) -> Result<Option<QuotaGuard>, Failure> {
         if !self.0.has.calls {
             return Ok(None);
         }
@@ -130,7 +130,7 @@ impl Quotas {
         let name = format!("all, for {credential}");
         let quota = || Some(self.0.limits.for_all.clone());
         match self.account_in(&self.0.readers, &name, quota) {
-            Some(account) => self.enter_as(&name, &account, Begins::Look),
+            Some(account) => self.enter_as(&name, &account, RequestKind::Look),
             None => Ok(None),
         }
     }
@@ -139,12 +139,12 @@ impl Quotas {
         &self,
         name: &str,
         account: &Account,
-        begins: Begins,
-    ) -> Result<Option<Counted>, Failure> {
-        let waits = begins == Begins::Work { waits: true };
+        begins: RequestKind,
+    ) -> Result<Option<QuotaGuard>, Failure> {
+        let waits = begins == RequestKind::Work { waits: true };
         let quota = &account.quota;
         let refused = |kind, retry_after| Err(self.refuse(name, account, kind, retry_after));
-        if matches!(begins, Begins::Work { .. })
+        if matches!(begins, RequestKind::Work { .. })
             && quota
                 .keep_alive_leases
                 .is_some_and(|most| account.leases.now() >= most)
@@ -184,7 +184,7 @@ impl Quotas {
     }
 
     /// A stream keeps a lease of this tenant's alive, until the answer is dropped. That is never refused.
-    pub(super) fn lease(&self, tenant: &Tenant) -> Option<Counted> {
+    pub(super) fn lease(&self, tenant: &Tenant) -> Option<QuotaGuard> {
         if !self.0.has.leases {
             return None;
         }
@@ -200,8 +200,8 @@ impl Quotas {
     pub fn open_stream(
         &self,
         tenant: Option<&Tenant>,
-        on_connection: &Count,
-    ) -> Result<Option<Counted>, Failure> {
+        on_connection: &QuotaCounter,
+    ) -> Result<Option<QuotaGuard>, Failure> {
         let kind = QuotaKind::StreamsPerConnection;
         let most = self.0.limits.of(tenant).streams_per_connection;
         on_connection.one_of(most).map_err(|Full| {
@@ -292,9 +292,9 @@ impl Account {
         Self {
             quota,
             pace: Pace::default(),
-            in_flight: Count::default(),
-            waiters: Count::default(),
-            leases: Count::default(),
+            in_flight: QuotaCounter::default(),
+            waiters: QuotaCounter::default(),
+            leases: QuotaCounter::default(),
             refused: AtomicU64::new(0),
             said_at: AtomicU64::new(0),
         }
@@ -313,39 +313,39 @@ fn is_idle(account: &Arc<Account>, now: u64) -> bool {
 
 /// How many there are now. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct Count(Arc<AtomicU32>);
+pub struct QuotaCounter(Arc<AtomicU32>);
 
 /// One of them, until it is dropped.
 #[derive(Debug)]
-pub struct Counted(Arc<AtomicU32>);
+pub struct QuotaGuard(Arc<AtomicU32>);
 
 /// There are as many as there may be.
 struct Full;
 
-impl Count {
+impl QuotaCounter {
     fn now(&self) -> u32 {
         self.0.load(Relaxed)
     }
 
-    fn another(&self) -> Counted {
+    fn another(&self) -> QuotaGuard {
         self.0.fetch_add(1, Relaxed);
-        Counted(self.0.clone())
+        QuotaGuard(self.0.clone())
     }
 
     /// Another one if there are fewer than this. What has no limit is not counted.
-    fn one_of(&self, most: Option<u32>) -> Result<Option<Counted>, Full> {
+    fn one_of(&self, most: Option<u32>) -> Result<Option<QuotaGuard>, Full> {
         let Some(most) = most else {
             return Ok(None);
         };
         let another = |now| (now < most).then(|| now + 1);
         match self.0.fetch_update(Relaxed, Relaxed, another) {
-            Ok(_) => Ok(Some(Counted(self.0.clone()))),
+            Ok(_) => Ok(Some(QuotaGuard(self.0.clone()))),
             Err(_) => Err(Full),
         }
     }
 }
 
-impl Drop for Counted {
+impl Drop for QuotaGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Relaxed);
     }
@@ -395,13 +395,21 @@ fn steps(per_second: u32, burst: u32) -> (u64, u64) {
     (every, every * u64::from(burst))
 }
 
+impl Quotas {
+    #[deprecated(note = "renamed to `enter_cross_tenant_read`")]
+    #[doc(hidden)]
+    pub fn look_at_all(&self, credential: &str) -> Result<Option<QuotaGuard>, Failure> {
+        self.enter_cross_tenant_read(credential)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::metrics::TenantLimit;
 
     const SECOND: u64 = 1_000_000_000;
-    const WORK: Begins = Begins::Work { waits: false };
+    const WORK: RequestKind = RequestKind::Work { waits: false };
 
     fn quotas(for_all: Quota) -> Quotas {
         let limits = Limits {
@@ -466,7 +474,7 @@ mod tests {
         enter().expect_err("no room");
         // Neither another tenant's, nor one that waits.
         quotas.enter("bank", WORK).expect("room");
-        let waits = Begins::Work { waits: true };
+        let waits = RequestKind::Work { waits: true };
         quotas.enter("shop", waits).expect("no limit");
         drop((one, other));
         assert!(enter().expect("room").is_some());

@@ -1,7 +1,7 @@
 //! Makes what came of each call seen: the one place that counts outcomes and logs refusals.
 
 use crate::domain::claim::{AbandonOutcome, ClaimOutcome, CompleteOutcome};
-use crate::domain::encryption::Sealer;
+use crate::domain::encryption::Encryptor;
 use crate::domain::failure::Failure;
 use crate::domain::lease::{LeaseName, LossReason, RenewOutcome};
 use crate::domain::lock::{AcquireOutcome, ReleaseOutcome};
@@ -34,12 +34,12 @@ impl<'a> Subject<'a> {
     }
 
     /// What stands for it in the log.
-    fn logged(&self, sealer: &Sealer) -> String {
+    fn log_hash(&self, sealer: &Encryptor) -> String {
         match self {
             Self::Claim(id) => {
-                sealer.logged(&[id.tenant.as_str(), id.scope.as_str(), id.key.as_str()])
+                sealer.log_hash(&[id.tenant.as_str(), id.scope.as_str(), id.key.as_str()])
             }
-            Self::Lock(id) => sealer.logged(&[id.tenant.as_str(), id.resource.as_str()]),
+            Self::Lock(id) => sealer.log_hash(&[id.tenant.as_str(), id.resource.as_str()]),
         }
     }
 }
@@ -139,7 +139,7 @@ done_or_lost! {
 #[derive(Debug)]
 pub(super) struct Report<'a> {
     metrics: &'a Metrics,
-    sealer: &'a Sealer,
+    sealer: &'a Encryptor,
     /// The verb.
     call: &'static str,
     subject: Subject<'a>,
@@ -149,7 +149,7 @@ pub(super) struct Report<'a> {
 impl<'a> Report<'a> {
     pub(super) fn begin(
         metrics: &'a Metrics,
-        sealer: &'a Sealer,
+        sealer: &'a Encryptor,
         call: &'static str,
         subject: Subject<'a>,
     ) -> Self {
@@ -171,7 +171,7 @@ impl<'a> Report<'a> {
                 self.log(outcome);
             }
             Err(_) if tracing::enabled!(target: REFUSALS, Level::WARN) => {
-                trace::note_subject(|| self.subject.logged(self.sealer));
+                trace::note_subject(|| self.subject.log_hash(self.sealer));
             }
             Err(_) => {}
         }
@@ -189,7 +189,7 @@ impl<'a> Report<'a> {
             outcome = outcome.name(),
             reason,
             tenant = self.subject.tenant().as_str(),
-            subject = self.subject.logged(self.sealer),
+            subject = self.subject.log_hash(self.sealer),
             trace_id = trace::current_id(),
             "not granted"
         );
@@ -210,12 +210,12 @@ mod tests {
             scope: Scope::parse("payments".to_owned()).expect("a scope"),
             key: IdempotencyKey::parse("order-1001".to_owned()).expect("a key"),
         };
-        let off = Sealer::off();
-        assert_eq!(Subject::Claim(&claim).logged(&off), "fad0165191c5a664");
+        let off = Encryptor::off();
+        assert_eq!(Subject::Claim(&claim).log_hash(&off), "fad0165191c5a664");
         let lock = LockId {
             tenant,
             resource: Resource::parse("nightly-report".to_owned()).expect("a resource"),
         };
-        assert_eq!(Subject::Lock(&lock).logged(&off), "ee93c1370bfd030d");
+        assert_eq!(Subject::Lock(&lock).log_hash(&off), "ee93c1370bfd030d");
     }
 }

@@ -11,7 +11,7 @@ use crate::domain::claim::{
     Abandon, AbandonOutcome, Claim, ClaimInfo, ClaimOutcome, ClaimState, Complete, CompleteOutcome,
     ListClaims, RenewClaim, Resolution, ResolveClaim, Resolved,
 };
-use crate::domain::encryption::Sealer;
+use crate::domain::encryption::Encryptor;
 use crate::domain::failure::Failure;
 use crate::domain::lease::RenewOutcome;
 use crate::domain::name::ClaimId;
@@ -76,7 +76,7 @@ impl Tiers {
     }
 
     /// What makes of a name what stands for it in the log.
-    pub(super) fn sealer(&self) -> &Sealer {
+    pub(super) fn sealer(&self) -> &Encryptor {
         self.store.sealer()
     }
 

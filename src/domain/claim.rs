@@ -5,7 +5,7 @@ use super::fingerprint::Fingerprint;
 use super::lease::LossReason;
 use super::name::{AbandonReason, ClaimId, Holder, Operation, OperatorReason, Prefix};
 use super::page::Position;
-use super::permit::Whose;
+use super::permit::TenantFilter;
 use super::receipt::Receipt;
 use super::response::StoredResponse;
 use super::token::ClaimToken;
@@ -302,7 +302,7 @@ pub struct ClaimInfo {
 #[derive(Clone, Debug)]
 pub struct ListClaims {
     /// Of one tenant, or of all that the caller may read.
-    pub whose: Whose,
+    pub whose: TenantFilter,
     /// Only keys that start with this.
     pub prefix: Prefix,
     /// Only those in this state.

@@ -103,7 +103,7 @@ impl Clock {
 
     /// Whether the tier was away a moment ago, or is away, so that what is sent now is read once it is back: those that could
     /// not be heard then are yet to be heard again.
-    pub fn was_away(&self) -> bool {
+    pub fn recently_unavailable(&self) -> bool {
         self.silence
             .lasts_or_ended_lately(self.micros(Instant::now()))
     }
@@ -163,6 +163,14 @@ impl Bounds {
         seen.lower <= self.upper
             && seen.upper >= self.lower
             && seen.since.saturating_duration_since(self.since) < TRUSTED_FOR
+    }
+}
+
+impl Clock {
+    #[deprecated(note = "renamed to `recently_unavailable`")]
+    #[doc(hidden)]
+    pub fn was_away(&self) -> bool {
+        self.recently_unavailable()
     }
 }
 

@@ -3,15 +3,15 @@
 use std::time::{Duration, Instant, SystemTime};
 
 /// How many looks are enough.
-pub const LOOKS: u32 = 6;
+pub const SAMPLE_COUNT: u32 = 6;
 /// How far apart they are.
-pub const PAUSE: Duration = Duration::from_millis(100);
+pub const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 /// What two looks may differ by without a jump: scheduling aside, clocks that NTP corrects drift far less.
 const SLACK: i64 = 20_000;
 
 /// What was seen of a clock, in microseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ClockSeen {
+pub struct ClockSkew {
     /// How far it is ahead of this machine's at least; less than zero where it may be behind.
     pub ahead: i64,
     /// How far it is behind this machine's at least; less than zero where it may be ahead.
@@ -22,7 +22,7 @@ pub struct ClockSeen {
 
 /// The looks so far.
 #[derive(Debug)]
-pub struct Looks {
+pub struct ClockSampler {
     start: Instant,
     /// Against the machine's clock, and against one that never jumps.
     wall: Option<Bounds>,
@@ -32,12 +32,12 @@ pub struct Looks {
 
 /// A question for the time, under way.
 #[derive(Clone, Copy, Debug)]
-pub struct Look {
+pub struct PendingSample {
     wall: i64,
     sent: Duration,
 }
 
-impl Default for Looks {
+impl Default for ClockSampler {
     fn default() -> Self {
         Self {
             start: Instant::now(),
@@ -48,17 +48,17 @@ impl Default for Looks {
     }
 }
 
-impl Looks {
+impl ClockSampler {
     /// The time is about to be asked for.
-    pub fn begin(&self) -> Look {
-        Look {
+    pub fn begin(&self) -> PendingSample {
+        PendingSample {
             wall: wall_clock(),
             sent: self.start.elapsed(),
         }
     }
 
     /// It was told, in microseconds since 1970.
-    pub fn end(&mut self, look: Look, told: i64) {
+    pub fn end(&mut self, look: PendingSample, told: i64) {
         let (received, wall) = (self.start.elapsed(), wall_clock());
         let seen = Bounds::new(told, micros(look.sent), micros(received));
         self.jumped = self
@@ -73,9 +73,9 @@ impl Looks {
     }
 
     /// What they come to; none without any.
-    pub fn seen(&self) -> Option<ClockSeen> {
+    pub fn skew(&self) -> Option<ClockSkew> {
         let wall = self.wall?;
-        Some(ClockSeen {
+        Some(ClockSkew {
             ahead: wall.lower,
             behind: -wall.upper,
             jumped: self.jumped,
@@ -136,6 +136,34 @@ fn micros(duration: Duration) -> i64 {
 fn wall_clock() -> i64 {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     since.map_or(0, micros)
+}
+
+#[deprecated(note = "renamed to `ClockSkew`")]
+#[doc(hidden)]
+pub type ClockSeen = ClockSkew;
+
+#[deprecated(note = "renamed to `ClockSampler`")]
+#[doc(hidden)]
+pub type Looks = ClockSampler;
+
+#[deprecated(note = "renamed to `PendingSample`")]
+#[doc(hidden)]
+pub type Look = PendingSample;
+
+#[deprecated(note = "renamed to `SAMPLE_COUNT`")]
+#[doc(hidden)]
+pub use SAMPLE_COUNT as LOOKS;
+
+#[deprecated(note = "renamed to `SAMPLE_INTERVAL`")]
+#[doc(hidden)]
+pub use SAMPLE_INTERVAL as PAUSE;
+
+impl ClockSampler {
+    #[deprecated(note = "renamed to `skew`")]
+    #[doc(hidden)]
+    pub fn seen(&self) -> Option<ClockSkew> {
+        self.skew()
+    }
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Durations as they are stored: whole milliseconds, rounded up. Two that could be mistaken for one another
 //! are two types. And moments, which are Redis's alone to name.
 
-use super::failure::Refused;
+use super::failure::InvalidValue;
 use std::time::Duration;
 
 /// Microseconds since 1970 on Redis's clock.
@@ -38,12 +38,12 @@ macro_rules! bounded {
 
         impl $type {
             /// Takes a duration within the bounds.
-            pub fn parse(duration: Duration) -> Result<Self, Refused> {
+            pub fn parse(duration: Duration) -> Result<Self, InvalidValue> {
                 let (least, most): (Duration, Duration) = ($least, $most);
                 if (least..=most).contains(&duration) {
                     return Ok(Self(Millis::rounded_up(duration)));
                 }
-                Err(Refused::invalid(concat!($what, " must be ", $range)))
+                Err(InvalidValue::invalid(concat!($what, " must be ", $range)))
             }
 
             /// The same, or the longest that there may be.
@@ -115,24 +115,24 @@ impl Retention {
     }
 
     /// A retention of a key: 1 s to the server's largest.
-    pub fn parse(duration: Duration, largest: Retention) -> Result<Self, Refused> {
+    pub fn parse(duration: Duration, largest: Retention) -> Result<Self, InvalidValue> {
         let millis = Millis::rounded_up(duration);
         if duration >= secs(1) && millis <= largest.0 {
             return Ok(Self(millis));
         }
-        Err(Refused::invalid(format!(
+        Err(InvalidValue::invalid(format!(
             "retention must be 1 s to {} s",
             largest.0.get() / 1000
         )))
     }
 
     /// A retention of a response, which may be as short as a millisecond.
-    pub fn parse_of_response(duration: Duration, largest: Retention) -> Result<Self, Refused> {
+    pub fn parse_of_response(duration: Duration, largest: Retention) -> Result<Self, InvalidValue> {
         let millis = Millis::rounded_up(duration);
         if duration > NONE && millis <= largest.0 {
             return Ok(Self(millis));
         }
-        Err(Refused::invalid(format!(
+        Err(InvalidValue::invalid(format!(
             "response_retention must be more than zero, and at most {} s",
             largest.0.get() / 1000
         )))

@@ -58,7 +58,7 @@ const KEYED_BYTES: usize = 1 + MARK_BYTES + 32;
 const LOGGED_BYTES: usize = 8;
 
 /// The bytes in an envelope of this length, of which the first byte is known; none in none.
-pub fn bytes_within(envelope_bytes: i64, first: u8) -> i64 {
+pub fn plaintext_len(envelope_bytes: i64, first: u8) -> i64 {
     let around = match first {
         PLAIN => 1,
         _ => (HEADER_BYTES + TAG_BYTES) as i64,
@@ -68,13 +68,13 @@ pub fn bytes_within(envelope_bytes: i64, first: u8) -> i64 {
 
 /// Seals and opens. Cheap to clone.
 #[derive(Clone)]
-pub struct Sealer {
+pub struct Encryptor {
     keys: Arc<[Key]>,
     /// The first key does. Without, what is new is stored as it is.
     seals: bool,
 }
 
-impl fmt::Debug for Sealer {
+impl fmt::Debug for Encryptor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Sealer")
             .field("keys", &self.keys)
@@ -83,7 +83,7 @@ impl fmt::Debug for Sealer {
     }
 }
 
-impl Sealer {
+impl Encryptor {
     /// Seals nothing.
     pub fn off() -> Self {
         Self {
@@ -212,7 +212,7 @@ impl Sealer {
     }
 
     /// Whether a stored fingerprint or digest can be compared with.
-    pub fn knows(&self, stored: &[u8]) -> bool {
+    pub fn has_key_for(&self, stored: &[u8]) -> bool {
         if stored.len() != KEYED_BYTES {
             return true;
         }
@@ -222,12 +222,12 @@ impl Sealer {
 
     /// What stands for a name in the log, its parts divided by NUL: logs must not hold what callers name their keys and
     /// resources by, and still tell which lines belong together.
-    pub fn logged(&self, parts: &[&str]) -> String {
+    pub fn log_hash(&self, parts: &[&str]) -> String {
         self.logged_with(self.keys.first().filter(|_| self.seals), parts)
     }
 
     /// The same, and what may have stood for it before.
-    pub fn logged_ever(&self, parts: &[&str]) -> Vec<String> {
+    pub fn all_log_hashes(&self, parts: &[&str]) -> Vec<String> {
         let keyed = self.keys.iter().map(Some);
         keyed
             .chain([None])
@@ -278,6 +278,34 @@ fn no_envelope() -> Failure {
 
 fn defect(error: postcard::Error) -> Failure {
     Failure::Defect(Cause::new(format!("a stored response: {error}")))
+}
+
+#[deprecated(note = "renamed to `Encryptor`")]
+#[doc(hidden)]
+pub type Sealer = Encryptor;
+
+#[deprecated(note = "renamed to `plaintext_len`")]
+#[doc(hidden)]
+pub use plaintext_len as bytes_within;
+
+impl Encryptor {
+    #[deprecated(note = "renamed to `has_key_for`")]
+    #[doc(hidden)]
+    pub fn knows(&self, stored: &[u8]) -> bool {
+        self.has_key_for(stored)
+    }
+
+    #[deprecated(note = "renamed to `log_hash`")]
+    #[doc(hidden)]
+    pub fn logged(&self, parts: &[&str]) -> String {
+        self.log_hash(parts)
+    }
+
+    #[deprecated(note = "renamed to `all_log_hashes`")]
+    #[doc(hidden)]
+    pub fn logged_ever(&self, parts: &[&str]) -> Vec<String> {
+        self.all_log_hashes(parts)
+    }
 }
 
 #[cfg(test)]

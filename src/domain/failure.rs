@@ -7,14 +7,14 @@ use std::time::Duration;
 
 /// Why a value was refused: what is wrong with it, for the client, without repeating the value.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refused {
+pub struct InvalidValue {
     /// What the field must be, in a few words.
     pub why: String,
     /// True where it is just too long or too large.
     pub too_large: bool,
 }
 
-impl Refused {
+impl InvalidValue {
     /// A value that is missing, malformed or out of range.
     pub fn invalid(why: impl Into<String>) -> Self {
         Self {
@@ -38,7 +38,7 @@ pub struct FieldViolation {
     /// The field's name as in the contract, dotted where it is nested.
     pub field: Cow<'static, str>,
     /// What is wrong with it.
-    pub refused: Refused,
+    pub refused: InvalidValue,
 }
 
 /// What is told to nobody but the log: an error of a driver, with hosts and inner texts.
@@ -119,7 +119,7 @@ pub enum Failure {
 
 impl Failure {
     /// One bad field.
-    pub fn field(field: impl Into<Cow<'static, str>>, refused: Refused) -> Self {
+    pub fn field(field: impl Into<Cow<'static, str>>, refused: InvalidValue) -> Self {
         let field = field.into();
         Self::Invalid(vec![FieldViolation { field, refused }])
     }
@@ -134,7 +134,7 @@ impl Violations {
     pub fn check<T>(
         &mut self,
         field: impl Into<Cow<'static, str>>,
-        value: Result<T, Refused>,
+        value: Result<T, InvalidValue>,
     ) -> Option<T> {
         let field = field.into();
         match value {
@@ -154,3 +154,7 @@ impl Violations {
         }
     }
 }
+
+#[deprecated(note = "renamed to `InvalidValue`")]
+#[doc(hidden)]
+pub type Refused = InvalidValue;

@@ -3,7 +3,7 @@
 //! Version 1 is SHA-256 over `"claimlock-1"`, the kind (`none`, `digest`, `raw`, `json`), the operation and
 //! the content, each preceded by its length as eight bytes, most significant first.
 
-use super::failure::Refused;
+use super::failure::InvalidValue;
 use super::name::Operation;
 use serde::de::{Error as _, MapAccess, SeqAccess, Visitor};
 use sha2::{Digest, Sha256};
@@ -34,7 +34,7 @@ pub enum Content<'a> {
 
 impl Fingerprint {
     /// The fingerprint of an operation and its content.
-    pub fn of(operation: &Operation, content: Content<'_>) -> Result<Self, Refused> {
+    pub fn of(operation: &Operation, content: Content<'_>) -> Result<Self, InvalidValue> {
         let operation = operation.as_str().as_bytes();
         Ok(match content {
             Content::None => Self::hash("none", operation, b""),
@@ -42,7 +42,7 @@ impl Fingerprint {
                 Self::hash("digest", operation, digest)
             }
             Content::Digest(_) => {
-                return Err(Refused::invalid("fingerprint must be 1 to 64 bytes"));
+                return Err(InvalidValue::invalid("fingerprint must be 1 to 64 bytes"));
             }
             Content::Raw(bytes) => Self::hash("raw", operation, bytes),
             Content::Json(bytes) => match canonical(bytes) {

@@ -2,7 +2,7 @@
 //! run through it by a test.
 
 use super::duration::{Millis, Retention};
-use super::encryption::{Part, Sealer};
+use super::encryption::{Encryptor, Part};
 use super::fingerprint::{canonical, has_inexact_integer};
 use super::name::{ClaimId, IdempotencyKey, Scope, Tenant};
 use super::page::Position;
@@ -72,8 +72,8 @@ pub fn stored(data: &[u8]) {
     position(data);
     receipt_with(data, &id);
     let key = format!("one {}=", "A".repeat(43));
-    let sealed = Sealer::with_keys(&key).expect("a key");
-    for sealer in [&Sealer::off(), &sealed] {
+    let sealed = Encryptor::with_keys(&key).expect("a key");
+    for sealer in [&Encryptor::off(), &sealed] {
         for part in [Part::Response, Part::Checkpoint] {
             // Whatever it is, it opens or it does not.
             let _ = sealer.open(&id, part, data);

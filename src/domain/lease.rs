@@ -60,7 +60,7 @@ pub enum KeepAlive {
 
 /// The stream that asks for a lease to be kept, or no longer, as a ledger writes it down.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Keeper {
+pub struct KeepAliveOwner {
     /// Its name among those of all services.
     pub stream: String,
     /// When it was asked: microseconds on Redis's clock, greater than of all that it was asked before.
@@ -129,3 +129,7 @@ pub enum RenewOutcome {
     /// The token does not hold it.
     Lost(LossReason),
 }
+
+#[deprecated(note = "renamed to `KeepAliveOwner`")]
+#[doc(hidden)]
+pub type Keeper = KeepAliveOwner;

@@ -4,7 +4,7 @@ use super::duration::{HoldAtLeast, LockDelay, LockLease, LockWait};
 use super::lease::LossReason;
 use super::name::{Holder, LockId, OperatorReason, Prefix};
 use super::page::Position;
-use super::permit::Whose;
+use super::permit::TenantFilter;
 use super::token::LockToken;
 use std::time::Duration;
 
@@ -172,7 +172,7 @@ pub struct LockInfo {
 #[derive(Clone, Debug)]
 pub struct ListLocks {
     /// Of one tenant, or of all that the caller may read.
-    pub whose: Whose,
+    pub whose: TenantFilter,
     /// Only resources that start with this.
     pub prefix: Prefix,
     /// How many a page holds at most.

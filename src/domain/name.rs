@@ -1,22 +1,22 @@
 //! Names: of tenants, scopes, keys, operations, holders and resources.
 
-use super::failure::Refused;
+use super::failure::InvalidValue;
 
-fn printable_ascii(text: &str, at_least: usize, what: &str) -> Result<(), Refused> {
+fn printable_ascii(text: &str, at_least: usize, what: &str) -> Result<(), InvalidValue> {
     let fits = (at_least..=255).contains(&text.len());
     if fits && text.bytes().all(|b| (0x20..=0x7e).contains(&b)) {
         return Ok(());
     }
-    Err(Refused::invalid(format!(
+    Err(InvalidValue::invalid(format!(
         "{what} must be {at_least} to 255 printable ASCII characters"
     )))
 }
 
-fn short_utf8(text: &str, most: usize, what: &str) -> Result<(), Refused> {
+fn short_utf8(text: &str, most: usize, what: &str) -> Result<(), InvalidValue> {
     if text.len() <= most {
         return Ok(());
     }
-    Err(Refused::invalid(format!(
+    Err(InvalidValue::invalid(format!(
         "{what} must be at most {most} bytes of UTF-8"
     )))
 }
@@ -29,8 +29,8 @@ macro_rules! name {
 
         impl $type {
             /// Takes the text if it is one.
-            pub fn parse(text: String) -> Result<Self, Refused> {
-                let check: fn(&str) -> Result<(), Refused> = $check;
+            pub fn parse(text: String) -> Result<Self, InvalidValue> {
+                let check: fn(&str) -> Result<(), InvalidValue> = $check;
                 check(&text)?;
                 Ok(Self(text))
             }
@@ -51,13 +51,13 @@ name!(
         if (1..=64).contains(&text.len()) && text.bytes().all(allowed) {
             return Ok(());
         }
-        Err(Refused::invalid("tenant must be 1 to 64 of [A-Za-z0-9._-]"))
+        Err(InvalidValue::invalid("tenant must be 1 to 64 of [A-Za-z0-9._-]"))
     }
 );
 
 impl Tenant {
     /// The tenant of a request that names none and carries no credential.
-    pub fn or_default(text: String) -> Result<Self, Refused> {
+    pub fn or_default(text: String) -> Result<Self, InvalidValue> {
         if text.is_empty() {
             return Ok(Self("default".to_owned()));
         }
@@ -119,7 +119,7 @@ name!(
     OperatorReason,
     |text| {
         if text.trim().is_empty() {
-            return Err(Refused::invalid("reason must be given: it goes to the audit log"));
+            return Err(InvalidValue::invalid("reason must be given: it goes to the audit log"));
         }
         short_utf8(text, 1024, "reason")
     }

@@ -1,6 +1,6 @@
 //! Pages of a listing.
 
-use super::failure::Refused;
+use super::failure::InvalidValue;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
@@ -40,7 +40,7 @@ impl Position {
     }
 
     /// The position that a token stands for; the first page's for an empty one.
-    pub fn parse(token: &str) -> Result<Self, Refused> {
+    pub fn parse(token: &str) -> Result<Self, InvalidValue> {
         if token.is_empty() {
             return Ok(Self::first());
         }
@@ -52,7 +52,8 @@ impl Position {
             let (position, rest): (Self, _) = postcard::take_from_bytes(bytes).ok()?;
             (rest.is_empty() && !position.is_end()).then_some(position)
         };
-        read().ok_or_else(|| Refused::invalid("page_token must be one that a listing returned"))
+        read()
+            .ok_or_else(|| InvalidValue::invalid("page_token must be one that a listing returned"))
     }
 
     /// The token that stands for it; empty for the end.

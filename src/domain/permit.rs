@@ -1,6 +1,6 @@
 //! What a credential allows: which roles, with which tenants.
 
-use super::failure::{Failure, Refused};
+use super::failure::{Failure, InvalidValue};
 use super::name::Tenant;
 use std::sync::Arc;
 
@@ -57,7 +57,7 @@ pub enum TenantPattern {
 
 impl TenantPattern {
     /// Reads a name, or a prefix with `*` behind it.
-    pub fn parse(text: &str) -> Result<Self, Refused> {
+    pub fn parse(text: &str) -> Result<Self, InvalidValue> {
         match text.strip_suffix('*') {
             None => Tenant::parse(text.to_owned()).map(Self::One),
             Some("") => Ok(Self::Prefix(String::new())),
@@ -80,14 +80,14 @@ const LONGEST_TOLD: usize = 128;
 
 /// Whose claims or locks are listed.
 #[derive(Clone, Debug)]
-pub enum Whose {
+pub enum TenantFilter {
     /// One tenant's.
     One(Tenant),
     /// Those of all tenants that a credential is for.
     All(Vec<TenantPattern>),
 }
 
-impl Whose {
+impl TenantFilter {
     /// The tenant, if it is one.
     pub fn one(&self) -> Option<&Tenant> {
         match self {
@@ -207,10 +207,10 @@ impl Permit {
     }
 
     /// All tenants that it is for.
-    pub fn tenants(&self) -> Whose {
+    pub fn tenants(&self) -> TenantFilter {
         match self.tenants.as_slice() {
-            [TenantPattern::One(one)] => Whose::One(one.clone()),
-            several => Whose::All(several.to_vec()),
+            [TenantPattern::One(one)] => TenantFilter::One(one.clone()),
+            several => TenantFilter::All(several.to_vec()),
         }
     }
 
@@ -232,11 +232,15 @@ impl Permit {
             tenant.push_str(own.as_str());
         } else {
             let why = "tenant must be named: the credential is not for exactly one";
-            return Err(Failure::field("tenant", Refused::invalid(why)));
+            return Err(Failure::field("tenant", InvalidValue::invalid(why)));
         }
         self.has(role)
     }
 }
+
+#[deprecated(note = "renamed to `TenantFilter`")]
+#[doc(hidden)]
+pub use TenantFilter as Whose;
 
 #[cfg(test)]
 mod tests {

@@ -7,7 +7,7 @@
 //! says than it would be without: each raises those that all tenants get.
 
 use super::duration::{Millis, Retention};
-use super::failure::Refused;
+use super::failure::InvalidValue;
 use super::fingerprint::Fingerprint;
 use super::name::ClaimId;
 use super::token::ClaimToken;
@@ -68,7 +68,7 @@ impl Receipt {
         claim: &ClaimId,
         token: &ClaimToken,
         largest: Retention,
-    ) -> Result<Self, Refused> {
+    ) -> Result<Self, InvalidValue> {
         let Some((&VERSION, rest)) = bytes.split_first() else {
             return Err(foreign());
         };
@@ -94,7 +94,7 @@ impl Receipt {
     }
 
     /// Refuses a fencing token that no service can have given out yet. `highest` is the highest that one can have.
-    pub fn check_against(&self, highest: i64) -> Result<(), Refused> {
+    pub fn check_against(&self, highest: i64) -> Result<(), InvalidValue> {
         if self.fencing_token <= highest {
             return Ok(());
         }
@@ -102,8 +102,8 @@ impl Receipt {
     }
 }
 
-fn foreign() -> Refused {
-    Refused::invalid("receipt was not issued for this claim and token")
+fn foreign() -> InvalidValue {
+    InvalidValue::invalid("receipt was not issued for this claim and token")
 }
 
 pub(super) fn digest(claim: &ClaimId, token: &ClaimToken, fields: &[u8]) -> [u8; DIGEST_BYTES] {

@@ -1,6 +1,6 @@
 //! The result of the work, worth replaying to the letter.
 
-use super::failure::{Refused, Violations};
+use super::failure::{InvalidValue, Violations};
 use super::limits::Limits;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -33,13 +33,13 @@ impl StoredResponse {
             (0..=999)
                 .contains(&status)
                 .then_some(status)
-                .ok_or_else(|| Refused::invalid("status must be 0 to 999")),
+                .ok_or_else(|| InvalidValue::invalid("status must be 0 to 999")),
         );
         // One is enough to say what is wrong, and there may be thousands.
         let named = match headers.iter().position(|(name, _)| name.is_empty()) {
             Some(nameless) => bad.check(
                 format!("{field}.headers[{nameless}].name"),
-                Err(Refused::invalid("a header must have a name")),
+                Err(InvalidValue::invalid("a header must have a name")),
             ),
             None => Some(()),
         };
@@ -90,11 +90,11 @@ impl StoredResponse {
     }
 }
 
-fn within(bytes: usize, most: usize, what: &str) -> Result<(), Refused> {
+fn within(bytes: usize, most: usize, what: &str) -> Result<(), InvalidValue> {
     if bytes <= most {
         return Ok(());
     }
-    Err(Refused::too_large(format!(
+    Err(InvalidValue::too_large(format!(
         "{what} must be at most {most} bytes"
     )))
 }

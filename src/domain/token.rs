@@ -1,6 +1,6 @@
 //! Tokens: what callers prove that they hold a claim or a lock with.
 
-use super::failure::Refused;
+use super::failure::InvalidValue;
 use uuid::Uuid;
 
 macro_rules! token {
@@ -11,16 +11,16 @@ macro_rules! token {
 
         impl $type {
             /// Takes the text if it is a token: 16 to 64 of `[A-Za-z0-9_-]`.
-            pub fn parse(text: String) -> Result<Self, Refused> {
+            pub fn parse(text: String) -> Result<Self, InvalidValue> {
                 let allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'-');
                 if (16..=64).contains(&text.len()) && text.bytes().all(allowed) {
                     return Ok(Self(text));
                 }
-                Err(Refused::invalid(concat!($name, " must be 16 to 64 of [A-Za-z0-9_-]")))
+                Err(InvalidValue::invalid(concat!($name, " must be 16 to 64 of [A-Za-z0-9_-]")))
             }
 
             /// The token given, or a new one where none was.
-            pub fn or_new(text: String) -> Result<Self, Refused> {
+            pub fn or_new(text: String) -> Result<Self, InvalidValue> {
                 if text.is_empty() {
                     return Ok(Self(Uuid::new_v4().to_string()));
                 }

@@ -5,8 +5,8 @@ use super::*;
 const OLD: &str = "old q83vASNFZ4mrze8BI0VniavN7wEjRWeJq83vASNFZ4k=";
 const NEW: &str = "new AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 
-fn sealer(lines: &[&str]) -> Sealer {
-    Sealer::with_keys(&lines.join("\n")).expect("a file of keys")
+fn sealer(lines: &[&str]) -> Encryptor {
+    Encryptor::with_keys(&lines.join("\n")).expect("a file of keys")
 }
 
 fn id(tenant: &str, scope: &str, key: &str) -> ClaimId {
@@ -72,11 +72,11 @@ fn an_envelope_that_was_touched_or_cut_does_not_open() {
 #[test]
 fn an_operator_sees_the_bytes_within_whatever_is_around_them() {
     let id = id("t", "s", "k");
-    for sealer in [Sealer::off(), sealer(&[NEW])] {
+    for sealer in [Encryptor::off(), sealer(&[NEW])] {
         for bytes in [&b""[..], b"a", b"step 3 of 5"] {
             let envelope = sealer.seal(&id, Part::Checkpoint, bytes);
             let first = envelope.first().copied().unwrap_or(0);
-            let within = bytes_within(envelope.len() as i64, first);
+            let within = plaintext_len(envelope.len() as i64, first);
             assert_eq!(within, bytes.len() as i64, "{sealer:?}");
         }
     }
@@ -87,13 +87,13 @@ fn an_older_key_opens_and_one_that_is_gone_is_told() {
     let id = id("t", "s", "k");
     let envelope = sealer(&[OLD]).seal_response(&id, &response(b"x"));
     let envelope = envelope.expect("it can be sealed");
-    let open = |sealer: &Sealer| sealer.open_response(&id, &envelope);
+    let open = |sealer: &Encryptor| sealer.open_response(&id, &envelope);
     for has_it in [sealer(&[NEW, OLD]), sealer(&["plain", OLD])] {
         assert_eq!(open(&has_it).expect("it opens"), response(b"x"));
     }
     // Another secret under its id is another key.
     let exchanged = NEW.replace("new", "old");
-    for lacks_it in [sealer(&[NEW]), sealer(&[&exchanged]), Sealer::off()] {
+    for lacks_it in [sealer(&[NEW]), sealer(&[&exchanged]), Encryptor::off()] {
         assert!(matches!(open(&lacks_it), Err(Failure::SealingKeyGone)));
     }
 }
@@ -101,7 +101,7 @@ fn an_older_key_opens_and_one_that_is_gone_is_told() {
 #[test]
 fn what_was_stored_before_there_were_keys_still_opens() {
     let id = id("t", "s", "k");
-    let envelope = Sealer::off().seal(&id, Part::Checkpoint, b"x");
+    let envelope = Encryptor::off().seal(&id, Part::Checkpoint, b"x");
     let opened = sealer(&[NEW]).open(&id, Part::Checkpoint, &envelope);
     assert_eq!(opened.expect("it opens"), b"x");
 }
@@ -110,7 +110,7 @@ fn what_was_stored_before_there_were_keys_still_opens() {
 fn hashes_are_found_again_under_every_key_there_was() {
     let id = id("t", "s", "k");
     let ages = [
-        Sealer::off(),
+        Encryptor::off(),
         sealer(&["plain", OLD]),
         sealer(&[OLD]),
         sealer(&[OLD, NEW]),
@@ -121,17 +121,17 @@ fn hashes_are_found_again_under_every_key_there_was() {
         for now in &ages[3..] {
             let (one, other) = (fingerprint(b"1"), fingerprint(b"2"));
             let stored = &before.fingerprints(&id, &one)[0];
-            assert!(now.knows(stored));
+            assert!(now.has_key_for(stored));
             assert!(now.fingerprints(&id, &one).contains(stored));
             assert!(!now.fingerprints(&id, &other).contains(stored));
             let stored = &before.digests(&id, Some(&response(b"1")))[0];
-            assert!(now.knows(stored));
+            assert!(now.has_key_for(stored));
             assert!(now.digests(&id, Some(&response(b"1"))).contains(stored));
             assert!(!now.digests(&id, Some(&response(b"2"))).contains(stored));
         }
     }
     let stored = &sealer(&[OLD]).fingerprints(&id, &fingerprint(b"1"))[0];
-    assert!(!sealer(&[NEW]).knows(stored) && !Sealer::off().knows(stored));
+    assert!(!sealer(&[NEW]).has_key_for(stored) && !Encryptor::off().has_key_for(stored));
 }
 
 #[test]
@@ -166,13 +166,13 @@ fn a_digest_without_a_key_is_always_one_of_those_that_are_compared() {
 fn names_in_the_log_are_hashed_and_with_a_key_where_there_is_one() {
     let name = ["default", "payments", "order-1001"];
     let plain = "fad0165191c5a664";
-    assert_eq!(Sealer::off().logged(&name), plain);
-    assert_eq!(Sealer::off().logged_ever(&name), [plain]);
+    assert_eq!(Encryptor::off().log_hash(&name), plain);
+    assert_eq!(Encryptor::off().all_log_hashes(&name), [plain]);
     // Computed apart from this code, with Python's hmac.
     let keyed = "0e4306b321b02f8f";
     let sealer = sealer(&[NEW, OLD]);
-    assert_eq!(sealer.logged(&name), keyed);
-    let ever = sealer.logged_ever(&name);
+    assert_eq!(sealer.log_hash(&name), keyed);
+    let ever = sealer.all_log_hashes(&name);
     assert_eq!((ever.len(), &*ever[0], &*ever[2]), (3, keyed, plain));
 }
 
