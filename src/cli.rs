@@ -2,7 +2,7 @@
 
 mod abandon;
 mod acquire;
-mod ask;
+mod connection;
 mod bench;
 mod claim;
 mod claims;
@@ -25,7 +25,7 @@ mod man;
 mod migrate;
 mod once;
 mod output;
-mod people;
+mod humanize;
 mod progress;
 mod release;
 mod renew;

@@ -7,7 +7,7 @@ use claimlock_client::proto::abandon_response::Outcome;
 use claimlock_client::proto::{AbandonEffect, AbandonRequest};
 use clap::{ArgMatches, Args, ValueEnum};
 
-use super::ask::Ask;
+use super::connection::Ask;
 use super::output::{self, Output};
 use super::{Error, exit};
 

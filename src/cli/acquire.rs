@@ -8,7 +8,7 @@ use claimlock_client::proto::{AcquireLockRequest, LockMode};
 use claimlock_client::{json, wire};
 use clap::{ArgMatches, Args};
 
-use super::ask::{self, Ask};
+use super::connection::{self, Ask};
 use super::output::{self, Output};
 use super::{Error, exit};
 use crate::config::any_duration;
@@ -89,7 +89,7 @@ impl AcquireCommand {
         let mut request = AcquireLockRequest {
             resource: self.name,
             lock_token: self.token.unwrap_or_else(claimlock_client::new_token),
-            holder: self.holder.unwrap_or_else(ask::default_holder),
+            holder: self.holder.unwrap_or_else(connection::default_holder),
             lease: Some(wire(self.lease)),
             wait: self.wait.map(wire),
             max_holders: self.max_holders.unwrap_or_default(),

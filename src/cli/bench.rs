@@ -1,15 +1,15 @@
 //! `claimlock bench`: puts load on a service, and measures it.
 
 mod claim;
-mod held;
+mod held_locks;
 mod keepalive;
 mod load;
 mod lock;
-mod order;
+mod fairness;
 mod pipeline;
 mod report;
 mod run;
-mod tally;
+mod stats;
 mod wait;
 
 use std::fmt::Write as _;
@@ -24,7 +24,7 @@ use self::load::Load;
 use self::run::{Job, Measured};
 use super::output::{Format, OutputForPeople};
 use super::signals::{Received, Signals};
-use super::{Error, ask, exit};
+use super::{Error, connection, exit};
 use crate::config::ClientArgs;
 
 const HELP: &str = "\
@@ -111,7 +111,7 @@ impl Bench {
     async fn start(common: &CommonArgs, matches: &ArgMatches, count: u32) -> Result<Self, Error> {
         let settings = common.service.load(matches)?;
         let (tenant, patience) = (settings.tenant.clone(), settings.call_timeout);
-        let client = ask::client(settings)?;
+        let client = connection::client(settings)?;
         let mut connections = Vec::new();
         for _ in 0..count {
             connections.push(client.new_connection().await?);

@@ -9,7 +9,7 @@ use claimlock_client::proto::{ClaimRequest, LeaseOverPolicy};
 use claimlock_client::{json, wire};
 use clap::{ArgMatches, Args};
 
-use super::ask::{self, Ask};
+use super::connection::{self, Ask};
 use super::input::Input;
 use super::output::{self, Output};
 use super::{Error, exit};
@@ -112,7 +112,7 @@ impl ClaimCommand {
             key: self.key,
             operation: self.operation,
             claim_token: self.token.unwrap_or_else(claimlock_client::new_token),
-            holder: self.holder.unwrap_or_else(ask::default_holder),
+            holder: self.holder.unwrap_or_else(connection::default_holder),
             lease: Some(wire(self.lease)),
             retention: Some(wire(self.retention)),
             wait: self.wait.map(wire),

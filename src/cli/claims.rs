@@ -11,7 +11,7 @@ use claimlock_client::{Client, json};
 use clap::{ArgMatches, Args, Subcommand, ValueEnum};
 use serde_json::Value;
 
-use super::people::{moment, text, told};
+use super::humanize::{moment, text, told};
 use super::{Error, exit};
 
 const HELP: &str = "\

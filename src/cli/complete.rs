@@ -8,7 +8,7 @@ use claimlock_client::proto::{CompleteRequest, Header, StoredResponse};
 use claimlock_client::{json, wire};
 use clap::{ArgMatches, Args};
 
-use super::ask::Ask;
+use super::connection::Ask;
 use super::input::Input;
 use super::output::{self, Output};
 use super::{Error, exit};

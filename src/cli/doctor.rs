@@ -4,7 +4,7 @@ mod certificate;
 mod clock;
 mod embedded;
 mod ledger;
-mod service;
+mod server;
 mod store;
 
 use std::process::ExitCode;
@@ -15,7 +15,7 @@ use serde_json::json;
 
 use super::output::{self, Format, OutputForPeople};
 use super::progress::Progress;
-use super::{Error, ask, exit};
+use super::{Error, connection, exit};
 use crate::app::{self, redis_access};
 use crate::config::{AllSettingsArgs, Loaded, Settings};
 use crate::store::doctor::{examine, least_acl};
@@ -156,14 +156,14 @@ impl Doctor {
             return Ok(ExitCode::SUCCESS);
         }
         let endpoint = of_client.endpoint.clone();
-        let client = ask::client(of_client)?;
+        let client = connection::client(of_client)?;
         let looking = async {
             let progress = Progress::new();
             progress.waiting_for("looking at the store and the service".to_owned());
             tokio::join!(
                 look_at_store(&loaded.settings),
                 ledger::look(&loaded.settings, AT_LEAST),
-                service::look(&client, &endpoint),
+                server::look(&client, &endpoint),
             )
         };
         let (of_store, of_ledger, of_service) = looking.await;

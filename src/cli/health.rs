@@ -11,7 +11,7 @@ use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use super::ask::Ask;
+use super::connection::Ask;
 use super::output::{self, Format, OutputForPeople};
 use super::{Error, exit};
 

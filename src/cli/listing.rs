@@ -5,7 +5,7 @@ use clap::{ArgMatches, Args};
 use serde_json::Value;
 
 use super::Error;
-use super::ask::Ask;
+use super::connection::Ask;
 use super::output::{self, Format, OutputForPeople, note};
 use super::table::Table;
 

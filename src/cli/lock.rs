@@ -7,7 +7,7 @@ use claimlock_client::proto::LockHeld;
 use claimlock_client::{Acquisition, Client, HeldLock, Lock, Loss, Mode};
 use clap::{ArgMatches, Args, ValueEnum};
 
-use super::ask::{self, Ask};
+use super::connection::{self, Ask};
 use super::command::{self, CommandLine, Ended, OutputGoes};
 use super::job::{self, Job, KILL_MARGIN, OnExpiry, Outcome, Terms};
 use super::output::{note, printable};
@@ -152,7 +152,7 @@ impl LockCommand {
             },
             received = signals.next() => Ok(received.exit_code()),
         };
-        ask::finish(&client).await;
+        connection::finish(&client).await;
         code.inspect(|&code| signals.propagate_ctrl_c(code))
     }
 
@@ -190,7 +190,7 @@ impl LockCommand {
         let holder = self.holder.clone();
         let lock_delay = self.lock_delay();
         let mut lock = Lock::new(&self.name)
-            .holder(holder.unwrap_or_else(ask::default_holder))
+            .holder(holder.unwrap_or_else(connection::default_holder))
             .lease(self.lease)
             .wait(self.wait)
             .end_on_close(self.end_on_close);

@@ -11,7 +11,7 @@ use claimlock_client::{Client, json};
 use clap::{ArgMatches, Args, Subcommand};
 use serde_json::Value;
 
-use super::people::{text, told};
+use super::humanize::{text, told};
 use super::table::{self, Table};
 use super::{Error, exit};
 

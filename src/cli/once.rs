@@ -11,7 +11,7 @@ use claimlock_client::proto::{InFlight, Mismatch, Replay, Uncertain};
 use claimlock_client::{Attempt, Claim, Client, Effect, Policy, Request};
 use clap::{ArgMatches, Args};
 
-use super::ask::{self, Ask};
+use super::connection::{self, Ask};
 use super::command::{self, CommandLine, Ended, OutputGoes};
 use super::job::{self, Job, OnExpiry, Outcome, Terms};
 use super::output::{note, printable};
@@ -155,7 +155,7 @@ impl Once {
             },
             received = signals.next() => Ok(received.exit_code()),
         };
-        ask::finish(&client).await;
+        connection::finish(&client).await;
         code.inspect(|&code| signals.propagate_ctrl_c(code))
     }
 
@@ -164,7 +164,7 @@ impl Once {
         let mut request = Request::new(&self.key)
             .scope(&self.scope)
             .operation(operation.unwrap_or_else(|| self.command.name()))
-            .holder(self.holder.clone().unwrap_or_else(ask::default_holder))
+            .holder(self.holder.clone().unwrap_or_else(connection::default_holder))
             .lease(self.lease())
             .retention(self.retention)
             .wait(self.wait);

@@ -7,7 +7,7 @@ use claimlock_client::proto::ReleaseLockRequest;
 use claimlock_client::proto::release_lock_response::Outcome;
 use clap::{ArgMatches, Args};
 
-use super::ask::Ask;
+use super::connection::Ask;
 use super::output::{self, Output};
 use super::{Error, exit};
 

@@ -9,7 +9,7 @@ use claimlock_client::proto::{
 use claimlock_client::{json, wire};
 use clap::{ArgMatches, Args, Subcommand};
 
-use super::ask::Ask;
+use super::connection::Ask;
 use super::input::Input;
 use super::output::{self, Output};
 use super::{Error, exit};

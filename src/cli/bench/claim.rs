@@ -16,7 +16,7 @@ use clap::{ArgMatches, Args};
 use super::load::LoadArgs;
 use super::report::Report;
 use super::run::{Job, Round};
-use super::tally::Problem;
+use super::stats::Problem;
 use super::{Bench, CommonArgs, HELP, numbered};
 use crate::cli::Error;
 use crate::config::any_duration;

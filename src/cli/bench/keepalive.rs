@@ -14,10 +14,10 @@ use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio_stream::StreamExt as _;
 
-use super::held::{self, Held};
+use super::held_locks::{self, Held};
 use super::report::Report;
 use super::run::Measured;
-use super::tally::{Problem, Tally, took};
+use super::stats::{Problem, Tally, took};
 use super::{Bench, CommonArgs, HELP};
 use crate::cli::Error;
 use crate::cli::progress::Progress;
@@ -53,7 +53,7 @@ pub(super) struct KeepAliveBench {
 
 impl KeepAliveBench {
     pub(super) async fn run(self, matches: &ArgMatches) -> Result<ExitCode, Error> {
-        let mut bench = Bench::start(&self.common, matches, held::CONNECTIONS).await?;
+        let mut bench = Bench::start(&self.common, matches, held_locks::CONNECTIONS).await?;
         let count = u64::from(self.locks);
         let locks = Held::acquire(&mut bench, count, self.lease).await?;
         let measured = keep_alive(&mut bench, &locks, self.lease, self.duration).await?;

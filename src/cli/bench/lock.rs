@@ -15,10 +15,10 @@ use clap::{ArgMatches, Args};
 use serde_json::json;
 
 use super::load::LoadArgs;
-use super::order::{Grant, overtaken};
+use super::fairness::{Grant, overtaken};
 use super::report::{self, Report};
 use super::run::{Job, Round};
-use super::tally::Problem;
+use super::stats::Problem;
 use super::{Bench, CommonArgs, HELP, numbered};
 use crate::cli::Error;
 

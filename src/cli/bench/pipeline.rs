@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::run::{AFTER_A_FAILURE, Ended, Job, Round, Running, UnderWay};
-use super::tally::Problem;
+use super::stats::Problem;
 
 /// Does what these callers do, over one stream, and over another where that broke.
 pub(super) async fn call<J: Job>(

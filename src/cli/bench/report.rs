@@ -7,7 +7,7 @@ use hdrhistogram::Histogram;
 use serde_json::{Map, Value, json};
 
 use super::run::Measured;
-use super::tally::Seen;
+use super::stats::Seen;
 use crate::cli::output::{self, Format};
 use crate::cli::table::{self, Table};
 use crate::cli::{Error, exit};

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::load::Load;
 use super::pipeline;
-use super::tally::{Laps, Problem, Tally};
+use super::stats::{Laps, Problem, Tally};
 use crate::cli::progress::Progress;
 use crate::cli::signals::{Received, Signals};
 

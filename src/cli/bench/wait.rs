@@ -12,11 +12,11 @@ use claimlock_client::wire;
 use clap::{ArgMatches, Args};
 use serde_json::json;
 
-use super::held::Held;
+use super::held_locks::Held;
 use super::load::{CALLS_OF_A_CONNECTION, Load};
 use super::report::Report;
 use super::run::{Job, Round};
-use super::tally::Problem;
+use super::stats::Problem;
 use super::{Bench, CommonArgs, HELP};
 use crate::cli::Error;
 use crate::config::any_duration;

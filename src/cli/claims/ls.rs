@@ -6,7 +6,7 @@ use claimlock_client::proto::{ClaimInfo, ClaimState, ListClaimsRequest};
 use clap::{ArgMatches, Args};
 
 use super::super::listing::{ListArgs, Listing, Page};
-use super::super::people::{age, text, told};
+use super::super::humanize::{age, text, told};
 use super::super::{Error, exit};
 use super::{StateArg, state, to_json};
 

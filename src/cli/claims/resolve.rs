@@ -7,12 +7,12 @@ use claimlock_client::proto::{ClaimInfo, ClaimState, EraseResponse, Forget, Reso
 use clap::{ArgMatches, Args};
 use serde_json::json;
 
-use super::super::ask::Ask;
+use super::super::connection::Ask;
 use super::super::complete::{header, response};
 use super::super::confirm::{Confirm, left};
 use super::super::input::Input;
 use super::super::output::{self, Format, OutputForPeople};
-use super::super::people::told;
+use super::super::humanize::told;
 use super::super::table::{self, Table};
 use super::super::{Error, exit};
 use super::{Which, fields, state, to_json};

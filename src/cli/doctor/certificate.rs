@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::super::people;
+use super::super::humanize;
 use super::Check;
 use crate::config::Settings;
 use crate::rpc::look_at_certificate;
@@ -37,12 +37,12 @@ pub(super) fn look(settings: &Settings) -> Option<Check> {
         ),
         Some(left) if is_soon(left, times.in_all) => Check::warn(
             CHECK,
-            format!("{shown} expires in {}, on {end}", people::short(left)),
+            format!("{shown} expires in {}, on {end}", humanize::short(left)),
             "see why it was not renewed; a service that runs takes the new one by itself",
         ),
         Some(left) => Check::ok(
             CHECK,
-            format!("{shown} is good for {}, until {end}", people::short(left)),
+            format!("{shown} is good for {}, until {end}", humanize::short(left)),
         ),
     })
 }

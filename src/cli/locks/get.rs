@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use clap::{ArgMatches, Args};
 
-use super::super::ask::Ask;
+use super::super::connection::Ask;
 use super::super::output::{self, Format, OutputForPeople};
 use super::super::{Error, exit};
 use super::{described, look, to_json};

@@ -6,7 +6,7 @@ use claimlock_client::proto::{ListLocksRequest, LockInfo};
 use clap::{ArgMatches, Args};
 
 use super::super::listing::{ListArgs, Listing, Page};
-use super::super::people::{NONE, text, told};
+use super::super::humanize::{NONE, text, told};
 use super::super::{Error, exit};
 use super::{mode, to_json};
 

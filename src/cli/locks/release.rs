@@ -6,7 +6,7 @@ use claimlock_client::proto::ForceReleaseLockRequest;
 use clap::{ArgMatches, Args};
 use serde_json::json;
 
-use super::super::ask::Ask;
+use super::super::connection::Ask;
 use super::super::confirm::{Confirm, left};
 use super::super::output::{self, Format, OutputForPeople};
 use super::super::{Error, exit};

@@ -13,7 +13,7 @@ use claimlock_client::wire;
 
 use super::load::Load;
 use super::run::{Job, Round};
-use super::tally::Problem;
+use super::stats::Problem;
 use super::{Bench, numbered};
 use crate::cli::Error;
 
