@@ -1,7 +1,7 @@
 /** The driver of the suite of calls: takes commands, a line of JSON each, from standard input, and answers them on standard output. */
 import { createInterface } from "node:readline";
 import { Claimlock } from "../src/index.js";
-import { Desk, type Json } from "./desk.js";
+import { Desk, type Json } from "./dispatcher.js";
 
 const client = Claimlock.fromEnv({ pipeline: Boolean(process.env.CLAIMLOCK_PIPELINE) });
 const desk = new Desk(client, (line) => process.stdout.write(`${JSON.stringify(line)}\n`));

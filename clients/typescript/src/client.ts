@@ -6,11 +6,7 @@ import {
   type MessageInitShape,
   type MessageShape,
 } from "@bufbuild/protobuf";
-import { Background } from "./asking.js";
-import { Caller } from "./call.js";
-import { begin } from "./claim.js";
 import type { Context } from "./context.js";
-import { checkWork, generatorError } from "./deferred.js";
 import { Cancelled, LeaseLost, LockHeld } from "./errors.js";
 import {
   type AbandonRequestSchema,
@@ -29,9 +25,13 @@ import {
   type RenewLockRequestSchema,
   type RenewLockResponse,
 } from "./gen/claimlock/v1/coordination_pb.js";
-import { idempotent } from "./idempotent.js";
-import { KeepAlive } from "./keep-alive.js";
+import { begin } from "./idempotency/claim.js";
+import { idempotent } from "./idempotency/idempotent.js";
+import { KeepAlive } from "./lease/keep-alive.js";
+import { Background } from "./lease/pending-grant.js";
 import { type AcquiredLock, acquire } from "./lock.js";
+import { checked, type Settings, settingsFromEnv } from "./settings.js";
+import { Caller } from "./transport/rpc-client.js";
 import type {
   Attempt,
   CallOptions,
@@ -43,10 +43,10 @@ import type {
   LockOptions,
   Reference,
   TryLockOptions,
-} from "./request.js";
-import { checked, type Settings, settingsFromEnv } from "./settings.js";
-import { onAbort } from "./signals.js";
-import { within } from "./time.js";
+} from "./types.js";
+import { checkWork, generatorError } from "./util/check-work.js";
+import { onAbort } from "./util/signals.js";
+import { within } from "./util/time.js";
 
 const service = CoordinationService.method;
 

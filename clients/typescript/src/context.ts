@@ -1,7 +1,7 @@
-import type { Background } from "./asking.js";
-import type { Caller } from "./call.js";
-import type { KeepAlive, Member } from "./keep-alive.js";
-import { now, within } from "./time.js";
+import type { KeepAlive, Member } from "./lease/keep-alive.js";
+import type { Background } from "./lease/pending-grant.js";
+import type { Caller } from "./transport/rpc-client.js";
+import { now, within } from "./util/time.js";
 
 /** What a client and all that is held by it share. */
 export interface Context {

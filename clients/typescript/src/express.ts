@@ -6,8 +6,8 @@
 import { isDeepStrictEqual } from "node:util";
 import type { ErrorRequestHandler, Request, RequestHandler } from "express";
 import { Guard } from "./http/guard.js";
+import { answer, handlerFailed, protect } from "./http/node-exchange.js";
 import { type IdempotencyHandle, type IdempotencyOptions, readOptions } from "./http/options.js";
-import { answer, handlerFailed, protect } from "./http/protect.js";
 
 export { BadOptions } from "./http/options.js";
 export type * from "./http/public.js";

@@ -19,6 +19,7 @@ import type { Content } from "./http/fingerprint.js";
 import { Guard } from "./http/guard.js";
 import { type HeaderLine, lines } from "./http/headers.js";
 import { valuesOf } from "./http/key.js";
+import { answer, callHandler, handlerFailed, protect } from "./http/node-exchange.js";
 import {
   type IdempotencyHandle,
   type IdempotencyOptions,
@@ -27,8 +28,7 @@ import {
   readMethods,
   readOptions,
 } from "./http/options.js";
-import { answer, callHandler, handlerFailed, protect } from "./http/protect.js";
-import type { StoredResponse } from "./request.js";
+import type { StoredResponse } from "./types.js";
 
 export { BadOptions } from "./http/options.js";
 export type * from "./http/public.js";

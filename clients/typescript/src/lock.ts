@@ -1,8 +1,6 @@
 import { create } from "@bufbuild/protobuf";
-import { askOrGiveUp, DEFAULT_LEASE, isStale, sinceGranted, Waiting } from "./asking.js";
 import { type Context, giveUp, timeLeft } from "./context.js";
 import { LeaseLost, LockHeld } from "./errors.js";
-import { lossOf, unknownOutcome } from "./failure.js";
 import {
   CoordinationService,
   LeaseRefSchema,
@@ -13,12 +11,14 @@ import {
   type AcquireLockRequest as WireAcquireLockRequest,
   type LockHeld as WireLockHeld,
 } from "./gen/claimlock/v1/coordination_pb.js";
-import { Member } from "./keep-alive.js";
-import type { Renewal } from "./lease.js";
-import type { CallOptions, HeldLock, LockOptions } from "./request.js";
-import { fromWire, now } from "./time.js";
-import { newToken } from "./tokens.js";
-import { lockHolder, lockRequest } from "./wire.js";
+import { Member } from "./lease/keep-alive.js";
+import { askOrGiveUp, DEFAULT_LEASE, isStale, sinceGranted, Waiting } from "./lease/pending-grant.js";
+import type { Renewal } from "./lease/renewer.js";
+import { newToken } from "./lease/tokens.js";
+import { lossOf, unknownOutcome } from "./transport/failure.js";
+import { lockHolder, lockRequest } from "./transport/wire.js";
+import type { CallOptions, HeldLock, LockOptions } from "./types.js";
+import { fromWire, now } from "./util/time.js";
 
 const { acquireLock, renewLock, releaseLock } = CoordinationService.method;
 

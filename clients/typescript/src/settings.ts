@@ -1,6 +1,6 @@
 import { readFileSync } from "node:fs";
-import { Credential } from "./credential.js";
 import { ClaimlockError } from "./errors.js";
+import { Credential } from "./transport/credential.js";
 
 /** How the service is reached. */
 export interface Settings {

@@ -4,5 +4,5 @@
  * @packageDocumentation
  */
 export { TestProxy } from "./testing/proxy.js";
-export { type ServiceOptions, startClaimlock, type TestService } from "./testing/service.js";
+export { type ServiceOptions, startClaimlock, type TestService } from "./testing/server.js";
 export { fixedTokens, type TokenSource } from "./testing/tokens.js";

@@ -1,13 +1,13 @@
 import assert from "node:assert/strict";
 import { describe, it } from "node:test";
 import { Code, ConnectError } from "@connectrpc/connect";
-import { Pauses, Tries } from "../src/call.js";
-import { downstreamKey } from "../src/downstream-key.js";
 import { ClaimlockError } from "../src/errors.js";
-import { failureOf } from "../src/failure.js";
 import { ErrorInfoSchema } from "../src/gen/google/rpc/error_details_pb.js";
-import { mayEndLeases } from "../src/keep-alive.js";
-import { Alarm, fromWire, now, sleep, toWire } from "../src/time.js";
+import { downstreamKey } from "../src/idempotency/downstream-key.js";
+import { mayEndLeases } from "../src/lease/keep-alive.js";
+import { failureOf } from "../src/transport/failure.js";
+import { Pauses, Tries } from "../src/transport/rpc-client.js";
+import { Alarm, fromWire, now, sleep, toWire } from "../src/util/time.js";
 import { errorOf, stall, until } from "./support.js";
 
 describe("the pauses between tries", () => {

@@ -1,8 +1,8 @@
 import assert from "node:assert/strict";
 import { afterEach, beforeEach, describe, it, mock } from "node:test";
 import { ClaimlockError, LeaseLost } from "../src/errors.js";
-import { KeptAlive, type Renew } from "../src/lease.js";
-import { now } from "../src/time.js";
+import { KeptAlive, type Renew } from "../src/lease/renewer.js";
+import { now } from "../src/util/time.js";
 import { fired, pause, until } from "./support.js";
 
 const LEASE = 3000;

@@ -2,10 +2,10 @@ import assert from "node:assert/strict";
 import { syncBuiltinESMExports } from "node:module";
 import net, { type AddressInfo, createServer } from "node:net";
 import { after, afterEach, before, describe, it } from "node:test";
-import { Connection } from "../src/connection.js";
 import { Claimlock, ClaimlockError, NotStored } from "../src/index.js";
 import { checked } from "../src/settings.js";
 import { fixedTokens, TestProxy, type TestService } from "../src/testing.js";
+import { Connection } from "../src/transport/connection.js";
 import { errorOf, pause, service, unique, until } from "./support.js";
 
 describe("a network that fails", () => {

@@ -1,8 +1,8 @@
 import type { OutgoingHttpHeader, ServerResponse } from "node:http";
 import type { Readable } from "node:stream";
-import type { StoredResponse } from "../request.js";
+import type { StoredResponse } from "../types.js";
 import { type HeaderLine, hasContent, lines, linesOf, setLines, setSince } from "./headers.js";
-import { Mask } from "./mask.js";
+import { Mask } from "./property-mask.js";
 
 /** What a handler has written, by whatever method. */
 export interface Written {

@@ -1,6 +1,6 @@
 import { promisify } from "node:util";
 import zlib from "node:zlib";
-import { StoredResponse } from "../request.js";
+import { StoredResponse } from "../types.js";
 import type { HeaderLine } from "./headers.js";
 
 const MAX_DECODED = 32 * 1024 * 1024;

@@ -1,13 +1,13 @@
 import { ClaimlockError, LeaseLost, NoEffect } from "../errors.js";
-import { type Claim, type ClaimRequest, type Effect, StoredResponse } from "../request.js";
-import { claimRequest } from "../wire.js";
-import { CircuitBreaker } from "./breaker.js";
+import { claimRequest } from "../transport/wire.js";
+import { type Claim, type ClaimRequest, type Effect, StoredResponse } from "../types.js";
 import { LONGEST_UNHEARD, type Verdict, type Written } from "./capture.js";
-import { completeLater } from "./completing.js";
+import { CircuitBreaker } from "./circuit-breaker.js";
+import { completeLater } from "./completion-retry.js";
 import type { Guard } from "./guard.js";
 import { storedHeaders } from "./headers.js";
+import { REFERENCE, type Subject } from "./keyed-request.js";
 import { type IdempotencyHandle, isStoredByDefault, type Options } from "./options.js";
-import { REFERENCE, type Subject } from "./subject.js";
 
 /** So long a response that is not stored waits for its claim to be abandoned, before it is sent all the same. */
 const ABANDONING = 2_000;

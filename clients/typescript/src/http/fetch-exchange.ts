@@ -1,4 +1,4 @@
-import type { StoredResponse } from "../request.js";
+import type { StoredResponse } from "../types.js";
 import { BodyConsumed, BodyCut, BodyTooLarge } from "./body.js";
 import { LONGEST_UNHEARD, type Verdict } from "./capture.js";
 import type { Execution, OuterExecution } from "./execution.js";

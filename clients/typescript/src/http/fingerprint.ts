@@ -1,5 +1,5 @@
 import { createHash } from "node:crypto";
-import type { ClaimRequest } from "../request.js";
+import type { ClaimRequest } from "../types.js";
 import { FormHasher } from "./form.js";
 import { mediaType } from "./headers.js";
 

@@ -1,6 +1,6 @@
 import { createHash, type Hash } from "node:crypto";
 import { MIMEType } from "node:util";
-import type { Bytes } from "../request.js";
+import type { Bytes } from "../types.js";
 import { mediaType } from "./headers.js";
 
 export const MULTIPART = "multipart/form-data";

@@ -1,21 +1,21 @@
 import { type Claimlock, claimlock } from "../client.js";
 import { Cancelled, ClaimlockError, type LeaseLost } from "../errors.js";
-import { UNKNOWN_OUTCOME, unknownOutcome } from "../failure.js";
-import type { Attempt, ClaimRequest } from "../request.js";
-import { StoredResponse } from "../request.js";
-import { now } from "../time.js";
+import { UNKNOWN_OUTCOME, unknownOutcome } from "../transport/failure.js";
+import type { Attempt, ClaimRequest } from "../types.js";
+import { StoredResponse } from "../types.js";
+import { now } from "../util/time.js";
 import { BodyConsumed, BodyCut, BodyTooLarge } from "./body.js";
-import { CircuitBreaker } from "./breaker.js";
+import { CircuitBreaker } from "./circuit-breaker.js";
 import { negotiate } from "./encoding.js";
 import { Execution, type OuterExecution } from "./execution.js";
 import { isResponse, responseHeaders } from "./fetch-response.js";
 import { type Content, contentOfValue } from "./fingerprint.js";
 import { type HeaderLine, REPLAYED, storedHeaders } from "./headers.js";
 import { MalformedKey, parseKey } from "./key.js";
+import { REFERENCE, type Subject } from "./keyed-request.js";
 import type { Hook, Options, RestoredResponse } from "./options.js";
 import { type ProblemKind, ProblemResponse, problem } from "./problem.js";
 import { scopeText } from "./scope.js";
-import { REFERENCE, type Subject } from "./subject.js";
 
 /** While the service is away each request would be a warning: one in so many milliseconds says enough. */
 const BETWEEN_WARNINGS = 10_000;

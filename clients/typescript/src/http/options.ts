@@ -5,7 +5,7 @@ import {
   leaseOverPolicy,
   type OnLeaseOver,
   type StoredResponse,
-} from "../request.js";
+} from "../types.js";
 import type { HeaderFilter } from "./headers.js";
 import { PROBLEM_BASE, type ProblemBody } from "./problem.js";
 import type { ScopeValue } from "./scope.js";

@@ -1,5 +1,5 @@
 import { inspect } from "node:util";
-import { StoredResponse } from "../request.js";
+import { StoredResponse } from "../types.js";
 import type { HeaderLine } from "./headers.js";
 
 /** What the type URIs of problems begin with. */

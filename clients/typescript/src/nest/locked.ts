@@ -5,7 +5,7 @@ import { isObservable, lastValueFrom } from "rxjs";
 import { Claimlock } from "../client.js";
 import { LockHeld } from "../errors.js";
 import { PROBLEM_BASE, type ProblemBody, problem } from "../http/problem.js";
-import type { HeldLock, LockOptions, TryLockOptions } from "../request.js";
+import type { HeldLock, LockOptions, TryLockOptions } from "../types.js";
 import { CLAIMLOCK_OPTIONS, type ClaimlockModuleOptions, type NestRequest } from "./options.js";
 
 /** Locks, injectable. */

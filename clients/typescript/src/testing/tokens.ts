@@ -1,4 +1,4 @@
-import { setTokenSource } from "../tokens.js";
+import { setTokenSource } from "../lease/tokens.js";
 
 /** Tokens that are known beforehand, until it is disposed of. */
 export interface TokenSource extends Disposable {

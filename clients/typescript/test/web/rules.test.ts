@@ -6,7 +6,7 @@ import { negotiate } from "../../src/http/encoding.js";
 import { FormHasher, sha256 } from "../../src/http/form.js";
 import { problem } from "../../src/http/problem.js";
 import { scopeText } from "../../src/http/scope.js";
-import { StoredResponse } from "../../src/request.js";
+import { StoredResponse } from "../../src/types.js";
 
 test("user IDs become scopes", () => {
   const objects = [randomUUID(), "507f1f77bcf86cd799439011"].map((id) => ({ toString: () => id }));

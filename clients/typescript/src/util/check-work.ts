@@ -1,5 +1,5 @@
 /** Detects generators, whose body would run only after the claim is completed or the lock is released. */
-import { typeName } from "./values.js";
+import { typeName } from "./extended-json.js";
 
 export function generatorError(): TypeError {
   return new TypeError(

@@ -1,6 +1,4 @@
-import { begin, type HeldClaim } from "./claim.js";
-import type { Context } from "./context.js";
-import { checkWork } from "./deferred.js";
+import type { Context } from "../context.js";
 import {
   Cancelled,
   ClaimlockError,
@@ -11,11 +9,13 @@ import {
   NotStored,
   ResponseGone,
   Uncertain,
-} from "./errors.js";
-import { type Claim, type Done, type IdempotentRequest, type Reference, StoredResponse } from "./request.js";
-import { onAbort } from "./signals.js";
-import { parse, stringify } from "./values.js";
-import { bytes } from "./wire.js";
+} from "../errors.js";
+import { bytes } from "../transport/wire.js";
+import { type Claim, type Done, type IdempotentRequest, type Reference, StoredResponse } from "../types.js";
+import { checkWork } from "../util/check-work.js";
+import { parse, stringify } from "../util/extended-json.js";
+import { onAbort } from "../util/signals.js";
+import { begin, type HeldClaim } from "./claim.js";
 
 const CONTENT_TYPE = "content-type";
 const JSON_TYPE = "application/json";

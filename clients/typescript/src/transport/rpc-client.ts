@@ -2,15 +2,15 @@ import { type DescMessage, type DescMethodUnary, type MessageShape, toBinary } f
 import type { Duration } from "@bufbuild/protobuf/wkt";
 import type { Transport } from "@connectrpc/connect";
 import { createGrpcTransport } from "@connectrpc/connect-node";
+import { Cancelled, ClaimlockError } from "../errors.js";
+import type { CheckedSettings } from "../settings.js";
+import type { CallOptions } from "../types.js";
+import { onAbort } from "../util/signals.js";
+import { Alarm, fromWire, now, sleep, throwIfAborted, toWire } from "../util/time.js";
 import { Connection } from "./connection.js";
-import { Cancelled, ClaimlockError } from "./errors.js";
 import { deadlineExceeded, failureOf, neverSent, TIME_IS_UP, tooLarge } from "./failure.js";
 import { MAX_MESSAGE } from "./grpc-stream.js";
 import { Pipeline } from "./pipeline.js";
-import type { CallOptions } from "./request.js";
-import type { CheckedSettings } from "./settings.js";
-import { onAbort } from "./signals.js";
-import { Alarm, fromWire, now, sleep, throwIfAborted, toWire } from "./time.js";
 import { activeContext, prepareTraces } from "./trace.js";
 
 /** The pause before the first repeat at most, which doubles with each, up to the last. */

@@ -1,6 +1,6 @@
 import { inspect } from "node:util";
 import type { LeaseLost } from "./errors.js";
-import { invalid } from "./invalid.js";
+import { invalid } from "./util/invalid-argument.js";
 
 /** Bytes; text stands for its UTF-8. */
 export type Bytes = Uint8Array | string;

@@ -1,7 +1,7 @@
 import type { Claimlock } from "../client.js";
 import { ClaimlockError } from "../errors.js";
-import { within } from "../time.js";
-import { newToken } from "../tokens.js";
+import { newToken } from "../lease/tokens.js";
+import { within } from "../util/time.js";
 
 /** Requests wait for a probe only until it is this many milliseconds old. */
 const PROBE_WAIT = 250;

@@ -1,6 +1,6 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 import type { IncomingMessage, ServerResponse } from "node:http";
-import type { StoredResponse } from "../request.js";
+import type { StoredResponse } from "../types.js";
 import { type BodySource, contentOf, isUnread } from "./body.js";
 import { Capture, prepare } from "./capture.js";
 import type { Execution, OuterExecution } from "./execution.js";

@@ -1,17 +1,17 @@
 import { create } from "@bufbuild/protobuf";
 import type { Duration } from "@bufbuild/protobuf/wkt";
-import { type Caller, LONGEST_PAUSE, Pauses } from "./call.js";
-import { ClaimlockError, LeaseLost } from "./errors.js";
-import { CREDENTIAL_INVALID, failureOfAnswer, lossOf, unknownOutcome } from "./failure.js";
+import { ClaimlockError, LeaseLost } from "../errors.js";
 import {
   type KeepAliveRequest,
   KeepAliveRequestSchema,
   type KeepAliveResponse,
   type LeaseRef,
-} from "./gen/claimlock/v1/coordination_pb.js";
-import { KeptAlive, type Renewal, type Terms } from "./lease.js";
-import { type End, type State, Stream } from "./stream.js";
-import { Alarm, fromWire, now, within } from "./time.js";
+} from "../gen/claimlock/v1/coordination_pb.js";
+import { CREDENTIAL_INVALID, failureOfAnswer, lossOf, unknownOutcome } from "../transport/failure.js";
+import { type Caller, LONGEST_PAUSE, Pauses } from "../transport/rpc-client.js";
+import { Alarm, fromWire, now, within } from "../util/time.js";
+import { type End, type State, Stream } from "./keep-alive-stream.js";
+import { KeptAlive, type Renewal, type Terms } from "./renewer.js";
 
 /** A stream that has had no lease for so long is closed. */
 const CLOSED_AFTER = 30_000;

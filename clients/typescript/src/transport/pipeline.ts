@@ -7,9 +7,17 @@ import {
   toBinary,
 } from "@bufbuild/protobuf";
 import type { Duration } from "@bufbuild/protobuf/wkt";
-import type { Caller } from "./call.js";
+import { Cancelled, ClaimlockError } from "../errors.js";
+import {
+  CoordinationService,
+  type PipelineRequest,
+  PipelineRequestSchema,
+  type PipelineResponse,
+  PipelineResponseSchema,
+} from "../gen/claimlock/v1/coordination_pb.js";
+import { onAbort } from "../util/signals.js";
+import { Alarm, now, toWire } from "../util/time.js";
 import type { Connection } from "./connection.js";
-import { Cancelled, ClaimlockError } from "./errors.js";
 import {
   CREDENTIAL_INVALID,
   deadlineExceeded,
@@ -18,16 +26,8 @@ import {
   tooLarge,
   unknownOutcome,
 } from "./failure.js";
-import {
-  CoordinationService,
-  type PipelineRequest,
-  PipelineRequestSchema,
-  type PipelineResponse,
-  PipelineResponseSchema,
-} from "./gen/claimlock/v1/coordination_pb.js";
 import { GrpcStream, type Hearer, MAX_MESSAGE } from "./grpc-stream.js";
-import { onAbort } from "./signals.js";
-import { Alarm, now, toWire } from "./time.js";
+import type { Caller } from "./rpc-client.js";
 
 const PATH = `/${CoordinationService.typeName}/${CoordinationService.method.pipeline.name}`;
 /** Where the service has no such streams, being older than this client say, it is asked for one again after this. */

@@ -1,5 +1,5 @@
-import { type ClaimlockError, LeaseLost } from "./errors.js";
-import { Alarm, now } from "./time.js";
+import { type ClaimlockError, LeaseLost } from "../errors.js";
+import { Alarm, now } from "../util/time.js";
 
 /** The shortest pause between two renewals, where the lease itself is short. */
 const SHORTEST_PAUSE = 5;

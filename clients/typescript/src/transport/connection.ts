@@ -1,8 +1,8 @@
 import * as http2 from "node:http2";
 import * as net from "node:net";
 import * as tls from "node:tls";
-import type { CheckedSettings } from "./settings.js";
-import { Alarm, now } from "./time.js";
+import type { CheckedSettings } from "../settings.js";
+import { Alarm, now } from "../util/time.js";
 
 /** Together they find a service that is gone within five seconds. */
 const PING_EVERY = 3000;

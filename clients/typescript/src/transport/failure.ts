@@ -1,10 +1,10 @@
 import type { DescMessage, MessageShape } from "@bufbuild/protobuf";
 import { Code, ConnectError } from "@connectrpc/connect";
+import { ClaimlockError, type ErrorKind, LeaseLost, type LossReason } from "../errors.js";
+import { type CallError, type Lost, LossReason as WireReason } from "../gen/claimlock/v1/coordination_pb.js";
+import { BadRequestSchema, ErrorInfoSchema, RetryInfoSchema } from "../gen/google/rpc/error_details_pb.js";
+import { fromWire } from "../util/time.js";
 import { NotConnected } from "./connection.js";
-import { ClaimlockError, type ErrorKind, LeaseLost, type LossReason } from "./errors.js";
-import { type CallError, type Lost, LossReason as WireReason } from "./gen/claimlock/v1/coordination_pb.js";
-import { BadRequestSchema, ErrorInfoSchema, RetryInfoSchema } from "./gen/google/rpc/error_details_pb.js";
-import { fromWire } from "./time.js";
 
 /** What to do about a failure, where the service's own text does not say. */
 const ADVICE: Partial<Record<ErrorKind, string>> = {

@@ -1,7 +1,7 @@
 /** JSON extended with the types that `JSON.stringify` silently loses, written as `{"$claimlock": type, value}`. */
 import { createHash, randomUUID } from "node:crypto";
 import { types } from "node:util";
-import { responseHeaders } from "./http/fetch-response.js";
+import { responseHeaders } from "../http/fetch-response.js";
 
 const TAG = "$claimlock";
 /** Stops an endless response body from exhausting memory. The server's own limit is usually far lower. */

@@ -1,7 +1,7 @@
 import { types } from "node:util";
 import { create } from "@bufbuild/protobuf";
 import { type Timestamp, timestampDate } from "@bufbuild/protobuf/wkt";
-import type { LockHolder } from "./errors.js";
+import type { LockHolder } from "../errors.js";
 import {
   LeaseOverPolicy,
   LockMode,
@@ -12,11 +12,11 @@ import {
   type LockHolder as WireLockHolder,
   type StoredResponse as WireResponse,
   StoredResponseSchema as WireResponseSchema,
-} from "./gen/claimlock/v1/coordination_pb.js";
-import { invalid } from "./invalid.js";
-import { type Bytes, type ClaimRequest, type LockOptions, leaseOverPolicy, StoredResponse } from "./request.js";
-import { fromWire, toWire } from "./time.js";
-import { typeName } from "./values.js";
+} from "../gen/claimlock/v1/coordination_pb.js";
+import { type Bytes, type ClaimRequest, type LockOptions, leaseOverPolicy, StoredResponse } from "../types.js";
+import { typeName } from "../util/extended-json.js";
+import { invalid } from "../util/invalid-argument.js";
+import { fromWire, toWire } from "../util/time.js";
 
 const POLICIES = { takeOver: LeaseOverPolicy.TAKE_OVER, markUncertain: LeaseOverPolicy.MARK_UNCERTAIN } as const;
 const MODES = { exclusive: LockMode.EXCLUSIVE, shared: LockMode.SHARED } as const;

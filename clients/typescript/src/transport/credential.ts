@@ -1,5 +1,5 @@
 import { readFileSync } from "node:fs";
-import { now } from "./time.js";
+import { now } from "../util/time.js";
 
 /** How often a file is looked at. It is small and on this machine, as a mounted secret is. */
 const LOOKS_EVERY = 1000;

@@ -1,4 +1,4 @@
-import { ClaimlockError } from "./errors.js";
+import { ClaimlockError } from "../errors.js";
 
 /** The error for an argument that is rejected before anything is sent. */
 export function invalid(field: string, description: string): ClaimlockError {

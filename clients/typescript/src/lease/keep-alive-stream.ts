@@ -1,12 +1,12 @@
 import type { Transport } from "@connectrpc/connect";
-import type { ClaimlockError } from "./errors.js";
-import { failureOf } from "./failure.js";
+import type { ClaimlockError } from "../errors.js";
 import {
   CoordinationService,
   type KeepAliveRequest,
   type KeepAliveResponse,
-} from "./gen/claimlock/v1/coordination_pb.js";
-import { Alarm, now } from "./time.js";
+} from "../gen/claimlock/v1/coordination_pb.js";
+import { failureOf } from "../transport/failure.js";
+import { Alarm, now } from "../util/time.js";
 
 /** A stream counts as broken where something was not answered for so long. Leases do not wait for that. */
 const SILENT_AFTER = 10_000;

@@ -1,5 +1,5 @@
 import { ClaimlockError, LeaseLost } from "../errors.js";
-import type { Claim, CompleteOptions, StoredResponse } from "../request.js";
+import type { Claim, CompleteOptions, StoredResponse } from "../types.js";
 
 const FIRST_PAUSE = 250;
 const LONGEST_PAUSE = 5_000;

@@ -1,6 +1,6 @@
-import { invalid } from "./invalid.js";
-import type { ClaimRequest } from "./request.js";
-import { digest, stringify } from "./values.js";
+import type { ClaimRequest } from "../types.js";
+import { digest, stringify } from "../util/extended-json.js";
+import { invalid } from "../util/invalid-argument.js";
 
 interface Fingerprinted {
   current: ClaimRequest;

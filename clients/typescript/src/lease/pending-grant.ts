@@ -1,7 +1,7 @@
 import type { Duration } from "@bufbuild/protobuf/wkt";
-import { copied } from "./call.js";
-import { ClaimlockError } from "./errors.js";
-import { fromWire, now, sleep, toWire } from "./time.js";
+import { ClaimlockError } from "../errors.js";
+import { copied } from "../transport/rpc-client.js";
+import { fromWire, now, sleep, toWire } from "../util/time.js";
 
 /** The service's own default, in milliseconds. */
 export const DEFAULT_LEASE = 30_000;

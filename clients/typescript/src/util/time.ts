@@ -1,5 +1,5 @@
 import type { Duration } from "@bufbuild/protobuf/wkt";
-import { Cancelled, ClaimlockError } from "./errors.js";
+import { Cancelled, ClaimlockError } from "../errors.js";
 import { onAbort } from "./signals.js";
 
 /** Milliseconds on the monotonic clock of this process. */

@@ -1,10 +1,6 @@
 import { create } from "@bufbuild/protobuf";
-import { askOrGiveUp, DEFAULT_LEASE, isStale, sinceGranted, Waiting } from "./asking.js";
-import { type Context, giveUp, timeLeft } from "./context.js";
-import { downstreamKey } from "./downstream-key.js";
-import { ClaimlockError, LeaseLost } from "./errors.js";
-import { lossOf, unknownOutcome } from "./failure.js";
-import { fingerprinted } from "./fingerprint.js";
+import { type Context, giveUp, timeLeft } from "../context.js";
+import { ClaimlockError, LeaseLost } from "../errors.js";
 import {
   AbandonEffect,
   type AbandonRequest,
@@ -18,9 +14,13 @@ import {
   type RenewClaimResponse,
   type Claimed as WireClaimed,
   type ClaimRequest as WireClaimRequest,
-} from "./gen/claimlock/v1/coordination_pb.js";
-import { Member } from "./keep-alive.js";
-import type { Renewal } from "./lease.js";
+} from "../gen/claimlock/v1/coordination_pb.js";
+import { Member } from "../lease/keep-alive.js";
+import { askOrGiveUp, DEFAULT_LEASE, isStale, sinceGranted, Waiting } from "../lease/pending-grant.js";
+import type { Renewal } from "../lease/renewer.js";
+import { newToken } from "../lease/tokens.js";
+import { lossOf, unknownOutcome } from "../transport/failure.js";
+import { bytes, claimRequest, date, storedResponseFromWire, storedResponseToWire } from "../transport/wire.js";
 import type {
   AbandonOptions,
   Attempt,
@@ -31,10 +31,10 @@ import type {
   CompleteOptions,
   Effect,
   StoredResponse,
-} from "./request.js";
-import { fromWire, now, toWire } from "./time.js";
-import { newToken } from "./tokens.js";
-import { bytes, claimRequest, date, storedResponseFromWire, storedResponseToWire } from "./wire.js";
+} from "../types.js";
+import { fromWire, now, toWire } from "../util/time.js";
+import { downstreamKey } from "./downstream-key.js";
+import { fingerprinted } from "./fingerprint.js";
 
 const { claim, renewClaim, complete, abandon } = CoordinationService.method;
 const EFFECTS = { none: AbandonEffect.NONE, unknown: AbandonEffect.UNKNOWN } as const;
