@@ -14,8 +14,8 @@ use std::error::Error;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-#[path = "src/store/condense.rs"]
-mod condense;
+#[path = "src/store/preprocess.rs"]
+mod preprocess;
 
 const FILES: [&str; 2] = [
     "claimlock/v1/coordination.proto",
@@ -131,5 +131,5 @@ fn assemble(shared: &[&str], body: &str) -> String {
         .chain(shared.iter().copied())
         .chain([body])
         .collect();
-    condense::in_bunches(&condense::condense(&parts.join("\n")))
+    preprocess::in_bunches(&preprocess::condense(&parts.join("\n")))
 }

@@ -1,22 +1,22 @@
 //! PostgreSQL, where it decides: connections, statements and their answers. The only place for SQL.
 
 mod admin;
-mod ask;
 mod claims;
+mod connector;
+mod contention;
 pub mod doctor;
-mod facts;
 mod group_commit;
-mod locked;
+mod health;
+mod key_mutex;
+mod metadata;
 mod migrate;
 mod migration;
 mod pool;
+mod query;
 mod row;
 mod statement;
 mod sweep;
-mod target;
 mod tls;
-mod turns;
-mod watch;
 
 use crate::domain::clock::Clock;
 use crate::domain::duration::Millis;
@@ -25,7 +25,11 @@ use crate::domain::limits::MaxRetention;
 use crate::domain::sealing::Sealer;
 use crate::metrics::{Metrics, StatementMetrics};
 use crate::trace::{Database, System};
+pub use connector::BadLedgerUrl;
+use connector::Target;
 use group_commit::Queue;
+pub use health::WATCHED_EVERY;
+use key_mutex::Turns;
 pub use migrate::{MigrateError, Migrated, Schema};
 use pool::Pool;
 use statement::Asked;
@@ -33,10 +37,6 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::{Duration, Instant};
-pub use target::BadLedgerUrl;
-use target::Target;
-use turns::Turns;
-pub use watch::WATCHED_EVERY;
 
 /// How a ledger is reached and what it remembers.
 #[derive(Clone)]

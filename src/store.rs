@@ -1,25 +1,25 @@
 //! Redis: keys, scripts, replies, pool, clock and the embedded server. The only place for `redis` and `bb8`.
 
-mod access;
 mod arguments;
-mod bunches;
+mod batch;
+mod cache;
 mod claims;
-mod condense;
+mod connector;
 pub mod doctor;
 pub mod embedded;
 #[cfg(any(fuzzing, test))]
 pub mod fuzzing;
+mod health;
 mod keys;
 mod leases;
 mod liveness;
 mod locks;
-mod mirror;
 mod pool;
+mod preprocess;
 mod reply;
 mod scan;
 mod scripts;
 mod wakeups;
-mod watch;
 
 use crate::domain::clock::{self, Clock};
 use crate::domain::duration::Millis;
@@ -28,15 +28,15 @@ use crate::domain::limits::MaxRetention;
 use crate::domain::sealing::Sealer;
 use crate::metrics::{Metrics, ScriptMetrics};
 use crate::trace::{self, Database, System};
-use access::Door;
-pub use access::{Access, BadUrl};
 use arguments::Arguments;
-use bunches::Call;
-pub use condense::{condense, in_bunches};
+use batch::Call;
+pub use cache::{Concerned, Peek};
+use connector::Door;
+pub use connector::{Access, BadUrl};
 pub use leases::{Asked, Standing};
 pub use locks::{Attempt, InQueue, Patience, Turns, Waiter};
-pub use mirror::{Concerned, Peek};
 use pool::{Link, Pool};
+pub use preprocess::{condense, in_bunches};
 use redis::{ConnectionInfo, ErrorKind, RedisError, ServerErrorKind};
 use reply::Reply;
 use scripts::{Lua, Repeat};

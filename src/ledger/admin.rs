@@ -1,9 +1,9 @@
 //! What operators see and do, and what a new ledger takes in.
 
 use super::Ledger;
-use super::ask::Parameter;
 use super::claims::millis;
-use super::locked::not_busy;
+use super::contention::not_busy;
+use super::query::Parameter;
 use super::row::{ResponseColumns, Told, defect, left, point, state_name, to_text};
 use super::statement::{Asked, Statement};
 use crate::domain::claim::{

@@ -1,8 +1,8 @@
 //! The transitions of a claim: what each function of the schema is given, and what its answer means.
 
 use super::Ledger;
-use super::ask::{AskError, Parameter};
-use super::locked::not_busy;
+use super::contention::not_busy;
+use super::query::{AskError, Parameter};
 use super::row::{ResponseColumns, Told, defect, left, to_text, wait};
 use super::statement::{Asked, Statement};
 use crate::domain::claim::{

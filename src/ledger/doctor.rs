@@ -3,15 +3,15 @@
 //! Says what was found, in types; what to think of it and what to do is for others to say. Every step is bounded, and
 //! nothing is written.
 
-mod reach;
+mod connectivity;
 mod schema;
 mod server;
 
+use super::connector::Target;
 use super::migrate::{self, MigrateError};
-use super::target::Target;
 use super::{LedgerSettings, OWN_CONNECTIONS};
 use crate::domain::steadiness::{ClockSeen, LOOKS, Looks, PAUSE};
-pub use reach::Unreachable;
+pub use connectivity::Unreachable;
 pub use schema::{Application, Claims, OVERDUE_COUNTED, Rights};
 pub use server::{Connections, OLDEST_VERSION, Pooling, Server};
 use std::time::{Duration, Instant};

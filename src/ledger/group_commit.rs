@@ -5,8 +5,8 @@
 //! found its row locked knows that already. For that reason only statements that may be repeated are asked in groups.
 
 use super::Ledger;
-use super::ask::{Parameter, is_about_a_lock};
 use super::pool::{self, Lease};
+use super::query::{Parameter, is_about_a_lock};
 use super::statement::Statement;
 use bytes::BytesMut;
 use futures_util::future::{join_all, join3};

@@ -3,9 +3,9 @@
 //! The lock is that of the transaction in which all is done: a session's lock would stay with whatever connection a pooler
 //! happened to pick, and one held beside the work could take the last connection that the pooler has for it.
 
+use super::connector::{BadLedgerUrl, Connected, Target};
 use super::migration::{self, Migration};
 use super::pool::text;
-use super::target::{BadLedgerUrl, Connected, Target};
 use super::{LedgerSettings, pool};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

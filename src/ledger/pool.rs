@@ -4,9 +4,9 @@
 //! once its statement has been cancelled. It keeps its place in the pool until then, so that a server that is slow is not
 //! given more to do by connections nobody counts.
 
-use super::ask::Parameter;
+use super::connector::Target;
+use super::query::Parameter;
 use super::statement::{Asked, Statement};
-use super::target::Target;
 use crate::domain::clock::Clock;
 use bb8_postgres::bb8::{ErrorSink, ManageConnection, Pool as Connections, PooledConnection};
 use futures_util::FutureExt;

@@ -2,8 +2,8 @@
 //! time does, and all of them pause.
 
 use super::Ledger;
-use super::ask::Parameter;
-use super::locked::not_busy;
+use super::contention::not_busy;
+use super::query::Parameter;
 use super::row::defect;
 use super::statement::{Asked, Statement};
 use crate::domain::failure::Failure;

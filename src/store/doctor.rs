@@ -4,8 +4,8 @@
 //! is written for it is gone within seconds.
 
 mod clock;
-mod reach;
-mod rights;
+mod connectivity;
+mod permissions;
 mod scripts;
 mod server;
 
@@ -13,13 +13,13 @@ use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, FromRedisValue, RedisError};
 use std::time::{Duration, Instant};
 
-pub use reach::Unreachable;
-pub use rights::{Missing, Rights, least_acl};
+pub use connectivity::Unreachable;
+pub use permissions::{Missing, Rights, least_acl};
 pub use scripts::Scripts;
 pub use server::{Memory, Persistence, Role, Server, is_new_enough};
 
-use super::access::{Access, Door};
-use super::watch::try_to_write;
+use super::connector::{Access, Door};
+use super::health::try_to_write;
 use crate::domain::steadiness::ClockSeen;
 
 /// What was found at a Redis that answers.
@@ -92,7 +92,7 @@ pub async fn examine(
     let persistence = server::look_at_persistence(&mut asked).await;
     let memory = server::look_at_memory(&mut asked).await;
     let clock = clock::look(&mut asked).await;
-    let rights = rights::look(&mut asked).await;
+    let rights = permissions::look(&mut asked).await;
     let writes = look_at_writes(&mut asked).await;
     let scripts = if rights.missing.is_empty() && writes == Writes::Taken {
         scripts::run(access, timeout).await

@@ -6,8 +6,8 @@
 //! certainly none is a new one started. What makes that certain is a lock that the server itself
 //! holds for as long as it lives (see `folder`).
 
-mod folder;
-pub mod look;
+mod data_dir;
+pub mod inspect;
 mod server;
 
 use std::env;
@@ -21,7 +21,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time;
 
-use folder::Folder;
+use data_dir::Folder;
 use server::{Ending, Launcher, Process};
 
 /// How long `start` waits for the server to answer. One that cannot run ends within milliseconds;
@@ -274,3 +274,7 @@ async fn watch(launcher: Launcher, mut process: Process, mut stop: oneshot::Rece
         };
     }
 }
+
+#[deprecated(note = "renamed to `inspect`")]
+#[doc(hidden)]
+pub use inspect as look;

@@ -1,7 +1,7 @@
 //! What holds of replies whatever Redis says, for the fuzzers in `fuzz/`.
 
 use super::reply::{Fields, Reply};
-use super::{claims, keys, leases, locks, mirror};
+use super::{cache, claims, keys, leases, locks};
 use crate::domain::failure::Failure;
 use crate::domain::fuzzing::claim_id;
 use crate::domain::sealing::Sealer;
@@ -19,7 +19,7 @@ const READERS: [Read; 10] = [
     |reply| locks::holders(reply).map(drop),
     |reply| locks::numbers(reply.fields().nested()?).map(drop),
     |reply| locks::tokens(reply.fields().nested()?).map(drop),
-    |reply| mirror::exported(reply.fields(), Instant::now()).map(drop),
+    |reply| cache::exported(reply.fields(), Instant::now()).map(drop),
     |reply| reply.lasted().map(drop),
 ];
 

@@ -4,8 +4,8 @@
 //! and nobody waits for a slot. Nobody pings before a call either: whoever waits for long has the connection asked whether it is
 //! there, and the pool replaces one that is not, and all that are as old, at the next checkout.
 
-use super::access::Door;
-use super::bunches::Bunches;
+use super::batch::Bunches;
+use super::connector::Door;
 use super::liveness::Liveness;
 use super::{StoreSettings, scripts};
 use crate::domain::clock::Clock;

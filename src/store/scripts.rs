@@ -1,6 +1,6 @@
 //! The Lua scripts: one atomic transition per file, put together with what they share.
 
-use super::bunches::Call;
+use super::batch::Call;
 use redis::aio::MultiplexedConnection;
 use redis::{Cmd, ErrorKind, RedisError, Script, ServerErrorKind, Value};
 use std::sync::LazyLock;

@@ -1,6 +1,6 @@
 //! What a PostgreSQL is, and how it was set up to keep what it is given.
 
-use super::super::target::Target;
+use super::super::connector::Target;
 use super::{Asked, Unreachable};
 
 /// `server_version_num` of the first whose SQL the schema is written in: functions without a quoted body.

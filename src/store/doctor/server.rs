@@ -1,6 +1,6 @@
 //! What a Redis is, and how it was set up to keep what it is given.
 
-use super::super::watch::{OLDEST_VERSION, hello};
+use super::super::health::{OLDEST_VERSION, hello};
 use super::{Asked, Seen, Unseen};
 use std::collections::HashMap;
 

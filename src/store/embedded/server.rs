@@ -19,7 +19,7 @@ use tokio::process::{Child, Command};
 use tokio::time::{self, Instant};
 
 use super::EmbeddedError;
-use super::folder::{Folder, failed_at, write_pid};
+use super::data_dir::{Folder, failed_at, write_pid};
 
 const LOG: &str = "redis.log";
 const LARGEST_LOG: u64 = 1 << 20;

@@ -3,7 +3,7 @@
 //! Redis looks at the user's rights before it looks at what a command is given. So what would write a hash or a sorted set
 //! is given nonsense: an error about that is as good an answer as OK, and no key is ever there without an expiry.
 
-use super::super::access::{Access, BadUrl, Door};
+use super::super::connector::{Access, BadUrl, Door};
 use super::super::{keys, wakeups::ServiceId};
 use super::scripts::{scratch_claim, scratch_lock};
 use super::{Asked, Trouble};

@@ -2,9 +2,9 @@
 //! knew before.
 
 use super::Ledger;
-use super::ask::Parameter;
 use super::claims::millis;
-use super::locked::not_busy;
+use super::contention::not_busy;
+use super::query::Parameter;
 use super::row::defect;
 use super::statement::{Asked, Statement};
 use crate::domain::failure::Failure;

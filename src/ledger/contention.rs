@@ -1,10 +1,10 @@
 //! Rows that another transaction has locked: how long is waited for one, and what a Claim is told meanwhile.
 
-use super::ask::{AskError, Parameter};
 use super::claims::{ASK_AGAIN_WITHIN, CLAIM, in_flight, policy_number};
+use super::key_mutex::{Place, Turn};
+use super::query::{AskError, Parameter};
 use super::row::{Told, defect, wait};
 use super::statement::Statement;
-use super::turns::{Place, Turn};
 use super::{Ledger, unavailable};
 use crate::domain::claim::{Claim, ClaimOutcome, InFlight, LeaseOverPolicy};
 use crate::domain::duration::Timestamp;

@@ -1,12 +1,15 @@
 //! Looks at PostgreSQL at regular intervals: whether it answers, what time it has, and the epoch.
 
 use super::Ledger;
-use super::ask::AskError;
+use super::query::AskError;
 use super::statement::{Asked, Statement};
 use crate::domain::failure::{Cause, Failure};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
+
+/// Documented for log filters, so it is independent of the module path.
+const LOG_TARGET: &str = "claimlock::ledger::watch";
 
 /// How far apart the looks are. What is true of the ledger's clock and epoch is known by the next one.
 pub const WATCHED_EVERY: Duration = Duration::from_secs(1);
@@ -35,9 +38,11 @@ impl Ledger {
                 let is_up = looked.is_ok();
                 match looked {
                     Err(cause) if was_up != Some(false) => {
-                        tracing::warn!(cause = cause.for_log(), "the ledger does not answer");
+                        tracing::warn!(target: LOG_TARGET, cause = cause.for_log(), "the ledger does not answer");
                     }
-                    Ok(()) if was_up != Some(true) => tracing::info!("the ledger answers"),
+                    Ok(()) if was_up != Some(true) => {
+                        tracing::info!(target: LOG_TARGET, "the ledger answers")
+                    }
                     Ok(()) | Err(_) => {}
                 }
                 was_up = Some(is_up);

@@ -1,7 +1,7 @@
 //! Looks at a data folder and the server for it, and changes nothing: neither is made, locked or started.
 
 use super::EmbeddedError;
-use super::folder::{Socket, failed_at};
+use super::data_dir::{Socket, failed_at};
 use super::server::find_program;
 use std::ffi::OsStr;
 use std::fs;

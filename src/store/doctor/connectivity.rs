@@ -1,6 +1,6 @@
 //! Why a Redis cannot be asked.
 
-use super::super::access::{in_words, io_error, tls_error};
+use super::super::connector::{in_words, io_error, tls_error};
 use redis::{ErrorKind, RedisError, ServerErrorKind};
 use std::io;
 

@@ -9,6 +9,9 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
+/// Documented for log filters, so it is independent of the module path.
+const LOG_TARGET: &str = "claimlock::store::watch";
+
 /// Promise 7 of the README holds from the next look after Redis's clock was set back, so the looks are close together.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// For how long it is asked how it is set up.
@@ -29,7 +32,7 @@ impl Store {
                 if let Err(cause) = looked.as_ref()
                     && was_up != is_up
                 {
-                    tracing::warn!(cause = cause.for_log(), "redis does not answer");
+                    tracing::warn!(target: LOG_TARGET, cause = cause.for_log(), "redis does not answer");
                 }
                 store.up.store(is_up == Some(true), Ordering::Relaxed);
                 store.metrics.store_is_up(is_up == Some(true));
@@ -38,7 +41,7 @@ impl Store {
                 });
                 if looked.is_ok() && was_up != is_up {
                     store.warn().await;
-                    tracing::info!("redis answers");
+                    tracing::info!(target: LOG_TARGET, "redis answers");
                 }
                 was_up = is_up;
                 tokio::time::sleep(LOOK_EVERY).await;
@@ -86,12 +89,15 @@ impl Store {
         match tokio::time::timeout(WARNINGS_WITHIN, asking).await {
             Ok(Ok(warnings)) => warnings
                 .iter()
-                .for_each(|warning| tracing::warn!("{warning}")),
+                .for_each(|warning| tracing::warn!(target: LOG_TARGET, "{warning}")),
             Ok(Err(cause)) => tracing::debug!(
+                target: LOG_TARGET,
                 cause = cause.for_log(),
                 "could not look how redis is set up"
             ),
-            Err(_) => tracing::debug!("redis did not say in time how it is set up"),
+            Err(_) => {
+                tracing::debug!(target: LOG_TARGET, "redis did not say in time how it is set up")
+            }
         }
     }
 }
