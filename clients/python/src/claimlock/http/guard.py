@@ -108,8 +108,8 @@ class Guard(Generic[R, C]):
             return await self.problem(request, Problem.KEY_MALFORMED, f"{options.header}: {error}.")
         if key is None:
             detail = (
-                f"Send the header {options.header} with a value of your own for each request, such as a UUID, "
-                "and repeat it when you try again."
+                f"The {options.header} header is required. Send a unique value, such as a UUID, "
+                "and reuse it when you retry the request."
             )
             return await self.problem(request, Problem.KEY_MISSING, detail) if options.required else None
         if isinstance(content, Unreadable) and content is not CONSUMED:
@@ -199,7 +199,7 @@ class Guard(Generic[R, C]):
             return await self._refused(subject, error, outer.fail_open)
         if reply.HasField("claimed"):
             return None
-        return await self.problem(subject.request, Problem.LOST, "Another attempt took the request over. Try again.", 1)
+        return await self.problem(subject.request, Problem.LOST, "Another attempt took over. Retry the request.", 1)
 
     async def _decide(
         self, subject: Subject[R], asked: Request, attempt: outcome.Attempt[C]
@@ -212,22 +212,22 @@ class Guard(Generic[R, C]):
                 return await self.replay(subject, response)
             case outcome.InFlight(retry_after):
                 await self.tell(self.options.on_conflict, subject, Problem.IN_FLIGHT.kind)
-                detail = "A request with this key is being worked on. Try again with the same key."
+                detail = "A request with this key is in progress. Retry with the same key."
                 return await self.problem(subject.request, Problem.IN_FLIGHT, detail, retry_after)
             case outcome.Mismatch():
                 await self.tell(self.options.on_mismatch, subject, Problem.MISMATCH.kind)
                 return await self.problem(
                     subject.request,
                     Problem.MISMATCH,
-                    "This key was used for another request. Use a new key for a new request.",
+                    "This key was used for a different request. Use a new key for each new request.",
                 )
             case outcome.Uncertain():
                 await self.tell(self.options.on_conflict, subject, Problem.UNCERTAIN.kind)
                 return await self.problem(
                     subject.request,
                     Problem.UNCERTAIN,
-                    "An earlier request with this key may or may not have been done; it is being looked into. "
-                    "Do not send it with another key.",
+                    "The outcome of an earlier request with this key is unknown and must be resolved by an operator. "
+                    "Do not retry with a new key.",
                 )
             case outcome.Lost(loss):
                 return await self.lost(subject, loss)
@@ -240,7 +240,7 @@ class Guard(Generic[R, C]):
             return await self.problem(
                 subject.request,
                 Problem.RESPONSE_GONE,
-                "The request with this key was done, but its response is no longer kept.",
+                "The request with this key was processed, but its response is no longer available.",
             )
         await self.tell(self.options.on_replayed, subject, "replayed")
         return Answer(replayed(negotiate(stored, subject.accept_encoding)))
@@ -264,7 +264,7 @@ class Guard(Generic[R, C]):
         return await self.problem(
             subject.request,
             Problem.LOST,
-            "The request was taken over by another try before its result was stored. Try again.",
+            "Another attempt took over the request before its result was stored. Retry with the same key.",
             1,
         )
 
@@ -281,16 +281,16 @@ class Guard(Generic[R, C]):
             return None
         match problem:
             case Problem.QUOTA:
-                detail = "Too many requests with idempotency keys. Try again later with the same key."
+                detail = "Too many requests with idempotency keys. Retry later with the same key."
                 return await self.problem(subject.request, problem, detail, error.retry_after or 1)
             case _:
-                detail = "Whether this request was done before cannot be checked now. Try again with the same key."
+                detail = "The idempotency check is temporarily unavailable. Retry with the same key."
                 return await self.problem(subject.request, problem, detail, error.retry_after or 1)
 
     async def _misconfigured(self, subject: Subject[R], error: Exception) -> Answer:
         await self.store_error(subject, Problem.MISCONFIGURED, error)
         return await self.problem(
-            subject.request, Problem.MISCONFIGURED, "The server is not set up to check idempotency keys."
+            subject.request, Problem.MISCONFIGURED, "The server is misconfigured and cannot check idempotency keys."
         )
 
     async def store_error(self, subject: Subject[R], problem: Problem, error: Exception) -> None:
@@ -396,7 +396,7 @@ class Execution(Generic[R, C]):
         self._port.complete_later(claim, record, self._keep)
         if self.fail_open:
             return response
-        detail = "The request was done, but its result is not stored yet. Try again with the same key."
+        detail = "The request was processed, but its result is not stored yet. Retry with the same key."
         answer = await self._guard.problem(self.subject.request, Problem.NOT_STORED, detail, error.retry_after or 1)
         return answer.response
 

@@ -19,7 +19,7 @@ class Unreadable:
     detail: str
 
 
-CUT_OFF = Unreadable(Problem.CUT_OFF, "The body ended early.")
+CUT_OFF = Unreadable(Problem.CUT_OFF, "The request body is incomplete.")
 CONSUMED = Unreadable(
     Problem.MISCONFIGURED,
     "the request body was consumed before it could be fingerprinted: read it with request.body (Django) or "

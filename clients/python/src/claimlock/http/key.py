@@ -39,11 +39,11 @@ def _quoted(value: bytes) -> str:
     try:
         item = http_sf.parse(value, tltype="item")
     except http_sf.StructuredFieldError as error:
-        raise MalformedKey("the key is not a string of RFC 8941") from error
+        raise MalformedKey("the key is not a valid RFC 8941 string") from error
     content = item[0] if isinstance(item, tuple) else item
     # A leading quote begins nothing but a string; this is for the type checker and for later versions of the RFC.
     if type(content) is not str:
-        raise MalformedKey("the key is not a string of RFC 8941")
+        raise MalformedKey("the key is not a valid RFC 8941 string")
     return content
 
 
@@ -51,9 +51,9 @@ def _bare(value: bytes) -> str:
     try:
         text = value.decode("ascii")
     except UnicodeDecodeError as error:
-        raise MalformedKey("the key has characters outside of ASCII") from error
+        raise MalformedKey("the key contains non-ASCII characters") from error
     if len(text) <= _LONGEST and text and not _BARE.fullmatch(text):
         raise MalformedKey(
-            "a key without quotes is printable ASCII without space, quote, comma, semicolon and backslash"
+            "an unquoted key must be printable ASCII without spaces, quotes, commas, semicolons or backslashes"
         )
     return text
