@@ -1,6 +1,6 @@
 //! Puts the service together: wire, health, serve, drain.
 
-mod files;
+mod fd_limit;
 mod http;
 mod ledger;
 mod readiness;
@@ -318,7 +318,7 @@ async fn serve(
     tokio::spawn(http::serve(listeners.http, pages, ending.cut.clone()));
     let serve_settings = ServeSettings {
         max_message: settings.max_response_body + settings.max_response_headers + MESSAGE_SLACK,
-        max_connections: files::room_for(settings),
+        max_connections: fd_limit::room_for(settings),
         request_memory: settings.request_memory,
         max_connection_age: settings.max_connection_age,
         drain_grace: settings.drain_grace,

@@ -2,14 +2,14 @@
 //! the line that may be logged in the end. The only place for OpenTelemetry.
 
 mod export;
-mod parent;
+mod context;
 mod span;
 
 pub use export::{Collector, ExportError, Exporting, Protocol};
-pub use parent::{Origin, TraceId};
+pub use context::{Origin, TraceId};
 pub use span::{Arrival, Database, SPANS, Sent, System};
 
-use parent::SpanIds;
+use context::SpanIds;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use tracing::Span;

@@ -5,7 +5,7 @@
 //! built. No span is entered, so that no log line carries one about; who is whose child is said outright.
 
 use super::export::Seen;
-use super::parent::{SpanIds, TraceId};
+use super::context::{SpanIds, TraceId};
 use opentelemetry::trace::{
     SpanContext, SpanId, Status, TraceContextExt as _, TraceFlags, TraceState,
 };
