@@ -5,6 +5,7 @@ mod claims;
 mod connector;
 mod contention;
 pub mod doctor;
+mod error;
 mod group_commit;
 mod health;
 mod key_mutex;

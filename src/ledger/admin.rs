@@ -2,10 +2,9 @@
 
 use super::Ledger;
 use super::claims::millis;
-use super::contention::not_busy;
-use super::query::Parameter;
+use super::query::not_busy;
 use super::row::{ResponseColumns, Told, defect, left, point, state_name, to_text};
-use super::statement::{Asked, Statement};
+use super::statement::{Asked, Parameter, Statement};
 use crate::domain::claim::{
     ClaimInfo, ClaimState, LeaseOverPolicy, ListClaims, Resolution, ResolveClaim, Resolved,
 };

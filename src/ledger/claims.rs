@@ -1,10 +1,9 @@
 //! The transitions of a claim: what each function of the schema is given, and what its answer means.
 
 use super::Ledger;
-use super::contention::not_busy;
-use super::query::{AskError, Parameter};
+use super::query::{AskError, not_busy};
 use super::row::{ResponseColumns, Told, defect, left, to_text, wait};
-use super::statement::{Asked, Statement};
+use super::statement::{Asked, Parameter, Statement};
 use crate::domain::claim::{
     Abandon, AbandonEffect, AbandonOutcome, Claim, ClaimOutcome, Claimed, Complete,
     CompleteOutcome, InFlight, LeaseOverPolicy, RenewClaim, Replay, Uncertain,

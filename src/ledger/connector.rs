@@ -1,7 +1,7 @@
 //! Where PostgreSQL is, and how it is spoken to: what a URL says, as libpq means it.
 
+use super::LedgerSettings;
 use super::tls::{self, Tls, TlsError};
-use super::{LedgerSettings, pool};
 use futures_util::stream;
 use futures_util::{StreamExt as _, pin_mut};
 use std::fmt;
@@ -33,6 +33,21 @@ const KEY: &str = "sslkey";
 /// A connection on which nothing is heard is probed after this time: a server that vanished is noticed while nobody asks.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
 
+/// Minimum TCP connect timeout. Short because a dropped SYN is only retransmitted after a second.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time allowed for the handshake. Generous because a retry starts over, so a busy server might
+/// never finish one.
+const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
+/// The TCP connect timeout per host, given the request timeout.
+pub(super) fn connect_timeout(timeout: Duration) -> Duration {
+    CONNECT_TIMEOUT.max(timeout / 2)
+}
+
+/// The timeout of one connection attempt across all hosts.
+pub(super) fn attempt_timeout(timeout: Duration, target: &Target) -> Duration {
+    connect_timeout(timeout) * target.hosts() + GREETING_TIMEOUT
+}
+
 /// How PostgreSQL is reached.
 #[derive(Clone)]
 pub(super) struct Target {
@@ -45,7 +60,7 @@ pub(super) struct Target {
 impl Target {
     /// That of these settings.
     pub(super) fn of(settings: &LedgerSettings) -> Result<Self, BadLedgerUrl> {
-        let connect_timeout = pool::connect_timeout(settings.timeout);
+        let connect_timeout = connect_timeout(settings.timeout);
         Self::parse(&settings.url, settings.password.as_deref(), connect_timeout)
     }
 

@@ -2,9 +2,9 @@
 
 use super::claims::{ASK_AGAIN_WITHIN, CLAIM, in_flight, policy_number};
 use super::key_mutex::{Place, Turn};
-use super::query::{AskError, Parameter};
+use super::query::{AskError, not_busy};
 use super::row::{Told, defect, wait};
-use super::statement::Statement;
+use super::statement::{Parameter, Statement};
 use super::{Ledger, unavailable};
 use crate::domain::claim::{Claim, ClaimOutcome, InFlight, LeaseOverPolicy};
 use crate::domain::duration::Timestamp;
@@ -179,12 +179,4 @@ fn is_stricter(claim: &Claim, record: &Record) -> bool {
     let policy = i64::from(policy_number(claim.on_lease_over));
     policy > record.policy
         || (claim.on_lease_over == LeaseOverPolicy::MarkUncertain && record.before_is_laxer)
-}
-
-/// Where only a lock was in the way, the next try may find it gone.
-pub(super) fn not_busy(error: AskError) -> Failure {
-    match error {
-        AskError::Busy => unavailable("another transaction holds the row of the claim"),
-        AskError::Failure(failure) => failure,
-    }
 }

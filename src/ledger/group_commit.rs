@@ -5,9 +5,9 @@
 //! found its row locked knows that already. For that reason only statements that may be repeated are asked in groups.
 
 use super::Ledger;
-use super::pool::{self, Lease};
-use super::query::{Parameter, is_about_a_lock};
-use super::statement::Statement;
+use super::error::{is_about_a_lock, text};
+use super::pool::Lease;
+use super::statement::{Parameter, Statement};
 use bytes::BytesMut;
 use futures_util::future::{join_all, join3};
 use std::collections::VecDeque;
@@ -77,7 +77,7 @@ impl Queue {
     fn close(&self, error: &tokio_postgres::Error) {
         if !self.is_closed.swap(true, Ordering::Relaxed) {
             tracing::info!(
-                reason = pool::text(error),
+                reason = text(error),
                 "postgresql takes no transactions: each call has one of its own"
             );
         }
@@ -187,7 +187,7 @@ impl Ledger {
                 join3(begin, join_all(asked), lease.batch_execute("COMMIT")).await;
             // As pgbouncer says it; its SQLSTATE is that of other errors as well.
             if let Err(error) = &begun
-                && pool::text(error).contains("statement pooling")
+                && text(error).contains("statement pooling")
             {
                 self.0.queue.close(error);
             }

@@ -3,10 +3,9 @@
 
 use super::Ledger;
 use super::claims::millis;
-use super::contention::not_busy;
-use super::query::Parameter;
+use super::query::not_busy;
 use super::row::defect;
-use super::statement::{Asked, Statement};
+use super::statement::{Asked, Parameter, Statement};
 use crate::domain::failure::Failure;
 use crate::domain::limits::Limits;
 use serde_json::{Value, json};

@@ -3,10 +3,10 @@
 //! The lock is that of the transaction in which all is done: a session's lock would stay with whatever connection a pooler
 //! happened to pick, and one held beside the work could take the last connection that the pooler has for it.
 
-use super::connector::{BadLedgerUrl, Connected, Target};
+use super::LedgerSettings;
+use super::connector::{BadLedgerUrl, Connected, Target, attempt_timeout};
+use super::error::text;
 use super::migration::{self, Migration};
-use super::pool::text;
-use super::{LedgerSettings, pool};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio_postgres::error::SqlState;
@@ -114,7 +114,7 @@ impl Schema {
 
     pub(super) fn of(target: Arc<Target>, timeout: Duration) -> Self {
         Self {
-            patience: pool::attempt_timeout(timeout, &target),
+            patience: attempt_timeout(timeout, &target),
             target,
         }
     }

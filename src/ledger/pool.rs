@@ -4,14 +4,12 @@
 //! once its statement has been cancelled. It keeps its place in the pool until then, so that a server that is slow is not
 //! given more to do by connections nobody counts.
 
-use super::connector::Target;
-use super::query::Parameter;
-use super::statement::{Asked, Statement};
+use super::connector::{Target, attempt_timeout, connect_timeout};
+use super::error::text;
+use super::statement::{Asked, Parameter, Statement};
 use crate::domain::clock::Clock;
 use bb8_postgres::bb8::{ErrorSink, ManageConnection, Pool as Connections, PooledConnection};
 use futures_util::FutureExt;
-use rustls::CertificateError;
-use std::error::Error as _;
 use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -21,28 +19,12 @@ use tokio::task::JoinHandle;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Error, Row};
 
-/// How long a server may take to accept a connection, or half the ledger's time where that is more. Short, since a SYN that went into
-/// a black hole is only sent again after a second.
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long one that accepted it may take for all the rest. It is there, and to give up would have it begin anew: one that is busy
-/// would never come to the end.
-const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pool's own patience, which also bounds the pause between two attempts to connect: half of it.
 const CHECKOUT_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// While so many connections are busy, a call waits a moment for one of them to take it along: a transaction of many calls costs
 /// far less than many transactions at once. Measured by `benches/ledger/run.sh`.
 const FEW: usize = 2;
-
-/// How long a server may take to accept a connection.
-pub(super) fn connect_timeout(timeout: Duration) -> Duration {
-    CONNECT_TIMEOUT.max(timeout / 2)
-}
-
-/// How long one attempt to connect to any of the servers may take.
-pub(super) fn attempt_timeout(timeout: Duration, target: &Target) -> Duration {
-    connect_timeout(timeout) * target.hosts() + GREETING_TIMEOUT
-}
 
 /// A connection, and the generation that it belongs to.
 pub(super) struct Link {
@@ -260,41 +242,6 @@ pub(super) enum Problem {
     NoAnswer,
     #[error("the connection broke")]
     Broken,
-}
-
-/// What went wrong, for the log: the driver tells the half of it, and its sources the rest.
-pub(super) fn text(error: &Error) -> String {
-    if let Some(error) = error.as_db_error() {
-        return format!("{} (SQLSTATE {})", error.message(), error.code().code());
-    }
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(error) = source {
-        if is_for_another_name(error) {
-            return "the certificate of postgresql is for another name than the one in ledger-url"
-                .to_owned();
-        }
-        text = format!("{text}: {error}");
-        source = error.source();
-    }
-    text
-}
-
-/// TLS would tell the names.
-fn is_for_another_name(error: &(dyn std::error::Error + 'static)) -> bool {
-    let inner = error
-        .downcast_ref::<std::io::Error>()
-        .and_then(std::io::Error::get_ref);
-    let of_tls = match inner {
-        Some(inner) => inner.downcast_ref::<rustls::Error>(),
-        None => error.downcast_ref::<rustls::Error>(),
-    };
-    matches!(
-        of_tls,
-        Some(rustls::Error::InvalidCertificate(
-            CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. }
-        ))
-    )
 }
 
 #[derive(Clone)]

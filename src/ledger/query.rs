@@ -1,8 +1,9 @@
 //! The one way to ask PostgreSQL something: bounded, in one round trip, and again where the connection broke.
 
+use super::error::{LOCKED, text};
 use super::group_commit::Answer;
-use super::pool::{self, Lease, Pool};
-use super::statement::Statement;
+use super::pool::{Lease, Pool};
+use super::statement::{Parameter, Statement};
 use super::{Ledger, unavailable};
 use crate::domain::clock;
 use crate::domain::failure::{Cause, Failure};
@@ -11,9 +12,6 @@ use std::time::{Duration, Instant};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Error, Row};
-
-/// A parameter, and what it is on the other side.
-pub(in crate::ledger) type Parameter<'a> = (&'a (dyn ToSql + Sync), Type);
 
 /// Why a statement has no answer.
 #[derive(Debug)]
@@ -30,8 +28,14 @@ impl From<Failure> for AskError {
     }
 }
 
-/// lock_not_available
-const LOCKED: &str = "55P03";
+/// Reports a locked row as unavailable, because a retry may succeed.
+pub(super) fn not_busy(error: AskError) -> Failure {
+    match error {
+        AskError::Busy => unavailable("another transaction holds the row of the claim"),
+        AskError::Failure(failure) => failure,
+    }
+}
+
 /// How long a call waits for a busy connection to take it along, before it asks for one of its own.
 const PATIENCE: Duration = Duration::from_millis(10);
 /// Pause before a statement that PostgreSQL was not ready for is sent again.
@@ -230,7 +234,7 @@ impl Ledger {
                 Advice::Reconnect => {
                     lease.spend();
                     if !statement.may_be_repeated {
-                        return Err(unavailable(pool::text(&error)).into());
+                        return Err(unavailable(text(&error)).into());
                     }
                 }
                 Advice::WaitAndRepeat => tokio::time::sleep(NOT_READY_PAUSE).await,
@@ -238,9 +242,9 @@ impl Ledger {
                     lease.spend();
                     tokio::time::sleep(NOT_READY_PAUSE).await;
                 }
-                Advice::GiveUp => return Err(unavailable(pool::text(&error)).into()),
+                Advice::GiveUp => return Err(unavailable(text(&error)).into()),
                 Advice::Defect => {
-                    let cause = format!("{}: {}", statement.asked.name(), pool::text(&error));
+                    let cause = format!("{}: {}", statement.asked.name(), text(&error));
                     return Err(Failure::Defect(Cause::new(cause)).into());
                 }
             }
@@ -248,7 +252,7 @@ impl Ledger {
             lease = pool
                 .lease(limit)
                 .await
-                .map_err(|cause| unavailable(format!("{}; {cause}", pool::text(&error))))?;
+                .map_err(|cause| unavailable(format!("{}; {cause}", text(&error))))?;
         }
     }
 }
@@ -259,12 +263,7 @@ fn read<'a, T: tokio_postgres::types::FromSql<'a>>(
     column: &str,
 ) -> Result<T, Failure> {
     row.try_get(column)
-        .map_err(|error| Failure::Defect(Cause::new(pool::text(&error))))
-}
-
-/// Whether another transaction held a row for longer than the statement waits.
-pub(super) fn is_about_a_lock(error: &Error) -> bool {
-    error.code().is_some_and(|state| state.code() == LOCKED)
+        .map_err(|error| Failure::Defect(Cause::new(text(&error))))
 }
 
 #[derive(Debug, PartialEq, Eq)]

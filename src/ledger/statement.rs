@@ -1,5 +1,10 @@
 //! What PostgreSQL is asked.
 
+use tokio_postgres::types::{ToSql, Type};
+
+/// A bind parameter and its SQL type.
+pub(in crate::ledger) type Parameter<'a> = (&'a (dyn ToSql + Sync), Type);
+
 /// A kind of statement, under the name that metrics and traces have for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::ledger) enum Asked {

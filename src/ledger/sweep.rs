@@ -2,10 +2,9 @@
 //! time does, and all of them pause.
 
 use super::Ledger;
-use super::contention::not_busy;
-use super::query::Parameter;
+use super::query::not_busy;
 use super::row::defect;
-use super::statement::{Asked, Statement};
+use super::statement::{Asked, Parameter, Statement};
 use crate::domain::failure::Failure;
 use crate::metrics::Swept;
 use std::convert::Infallible;

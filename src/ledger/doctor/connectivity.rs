@@ -1,6 +1,6 @@
 //! Why a PostgreSQL cannot be asked.
 
-use super::super::pool::text;
+use super::super::error::text;
 use std::error::Error as _;
 use std::io;
 use tokio_postgres::Error;
