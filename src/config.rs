@@ -5,15 +5,15 @@
 //! not set.
 
 mod client;
+mod encryption;
 mod environment;
 mod given;
 mod ledger;
 mod quotas;
-mod redis_access;
+mod redis_url;
 mod resolve;
-mod sealing;
-mod secret;
 mod sources;
+mod store;
 mod tenants;
 mod tls;
 mod values;
@@ -36,8 +36,8 @@ pub use client::{ClientArgs, ClientSettings};
 pub use environment::{CLIENT_VARIABLES, PREFIX, Traces, Warning};
 use given::{Given, GivenToClient, Text};
 pub use ledger::{LedgerAccess, LedgerUrl};
-pub use redis_access::RedisAccess;
-pub use secret::{RedisUrl, hide_passwords};
+pub use redis_url::{RedisUrl, hide_passwords};
+pub use store::RedisAccess;
 pub use values::{Fsync, LogFormat, LogLevel, any_duration, any_size};
 
 /// What the service runs with.

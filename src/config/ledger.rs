@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use super::secret::{HIDDEN, hide_passwords};
+use super::redis_url::{HIDDEN, hide_passwords};
 
 /// What the service is told of the ledger.
 #[derive(Clone)]

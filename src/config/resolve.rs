@@ -11,7 +11,7 @@ use super::sources::{Field, Secret, Sources, given_on, read_file, wrong};
 use super::values::{self, address, count, duration, size};
 use super::{
     Given, LedgerAccess, LedgerUrl, Loaded, LogLevel, LogSettings, Origin, RedisUrl, Settings,
-    SettingsError, Text, environment, sealing, variable,
+    SettingsError, Text, encryption, environment, variable,
 };
 use crate::domain::quota::Quotas;
 
@@ -40,7 +40,7 @@ pub(super) fn load(
     let mut warnings = environment::unknown_variables(std::env::vars_os(), known);
     let (traces, odd) = environment::traces(|name| std::env::var_os(name)?.into_string().ok());
     warnings.extend(odd);
-    warnings.extend(sealing::warning(&sources.in_force));
+    warnings.extend(encryption::warning(&sources.in_force));
     Ok(Loaded {
         traces,
         settings,
