@@ -1,6 +1,6 @@
 //! Claims: asking for one, and holding it while the work is done.
 
-use crate::asking::{DEFAULT_LEASE, GiveUp, Waiting, is_stale};
+use crate::pending_grant::{DEFAULT_LEASE, GiveUp, Waiting, is_stale};
 use crate::call::{LONGEST_PAUSE, Pauses};
 use crate::failure::{Failure, FailureKind};
 use crate::keep_alive::{EndOnClose, OnStream};

@@ -40,7 +40,7 @@
 //!
 //! A [`Client`] is cheap to clone, connects at its first call, and belongs to the tokio runtime of that call.
 
-mod asking;
+mod pending_grant;
 mod call;
 mod channels;
 mod claim;

@@ -1,6 +1,6 @@
 //! Locks: acquiring one, and holding it while the work is done.
 
-use crate::asking::{DEFAULT_LEASE, GiveUp, Waiting, is_stale};
+use crate::pending_grant::{DEFAULT_LEASE, GiveUp, Waiting, is_stale};
 use crate::failure::Failure;
 use crate::keep_alive::{EndOnClose, OnStream};
 use crate::lease::{AfterItsTime, KeptAlive, Loss, Renewal, Terms};
