@@ -1,17 +1,24 @@
-//! Typed settings of `claimlock serve`, and of the subcommands that ask a service.
+//! Configuration of the server and of the CLI's client commands.
 //!
-//! Each setting is taken from the first source that gives it: its flag, its environment variable
-//! (`CLAIMLOCK_` and the flag's name), the TOML file, its default. An empty variable counts as
-//! not set.
+//! Precedence: flag, environment variable, TOML file, default. Each setting is defined once, in the
+//! module of its topic. `schema` lists the topics, and `resolve` reads them into [`Settings`].
 
 mod client;
 mod encryption;
 mod environment;
-mod given;
+mod file;
+mod flags;
 mod ledger;
+mod limits;
+mod listeners;
+mod observability;
 mod quotas;
 mod redis_url;
+#[cfg(test)]
+pub(crate) mod reference;
 mod resolve;
+mod schema;
+mod setting;
 mod sources;
 mod store;
 mod tenants;
@@ -27,105 +34,104 @@ use std::time::Duration;
 
 use clap::{ArgMatches, Args};
 
+use crate::domain::encryption::Encryptor;
 use crate::domain::limits::TenantRetention;
 use crate::domain::name::Tenant;
 use crate::domain::quota::Quotas;
-use crate::domain::sealing::Sealer;
 use crate::domain::tls::TlsFiles;
-pub use client::{ClientArgs, ClientSettings};
+pub use client::ClientSettings;
 pub use environment::{CLIENT_VARIABLES, PREFIX, Traces, Warning};
-use given::{Given, GivenToClient, Text};
+use file::ConfigFile;
+use flags::Flags;
 pub use ledger::{LedgerAccess, LedgerUrl};
 pub use redis_url::{RedisUrl, hide_passwords};
+use setting::variable;
+use sources::Sources;
 pub use store::RedisAccess;
 pub use values::{Fsync, LogFormat, LogLevel, any_duration, any_size};
 
-/// What the service runs with.
-///
-/// [`Settings::default`] is what is in force when nothing is given at all.
+/// The server's settings. `docs/configuration.md` lists their defaults and ranges.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// Where gRPC is served; port 0 takes a free one.
+    /// The gRPC listen address.
     pub grpc_addr: SocketAddr,
-    /// Where health is served over HTTP; port 0 takes a free one.
+    /// The HTTP listen address for health checks and metrics.
     pub http_addr: SocketAddr,
-    /// What gRPC speaks TLS with; plain text without.
+    /// The TLS files of the gRPC port; `None` means plaintext.
     pub tls: Option<TlsFiles>,
-    /// Whether plain text may be spoken where other machines hear it.
+    /// Whether plaintext is allowed on a non-loopback address.
     pub insecure: bool,
-    /// The file of credentials that callers may have; everybody is let in without.
+    /// The accepted credentials; `None` disables authentication.
     pub credentials_file: Option<PathBuf>,
-    /// The Redis to use; none means the embedded server.
+    /// The Redis URL; `None` starts the embedded store.
     pub redis_url: Option<RedisUrl>,
-    /// Who asks it, and by what it is known.
+    /// Credentials and TLS files for Redis.
     pub redis_access: RedisAccess,
-    /// Connections in the pool, 1 to 64.
+    /// The Redis connection pool size.
     pub redis_connections: u32,
-    /// How many calls Redis runs as one, 1 to 1000.
+    /// The maximum batch size of a script call.
     pub redis_calls_at_once: u32,
-    /// How long a call may take to ask the store, 10 ms to 60 s.
+    /// The timeout of one Redis request.
     pub store_timeout: Duration,
-    /// The folder of the embedded server as it was given; see [`Settings::data_folder`].
+    /// The configured data directory. [`Settings::data_folder`] applies the default.
     pub data_dir: Option<PathBuf>,
-    /// How often the embedded server writes to the disk.
+    /// The fsync policy of the embedded store.
     pub embedded_fsync: Fsync,
-    /// The PostgreSQL that decides about claims, if one does.
+    /// Connection settings of the ledger.
     pub ledger: LedgerAccess,
-    /// What seals responses and checkpoints, with the keys of the file that was named.
-    pub sealer: Sealer,
-    /// The longest retention that a caller may ask for, 1 s to 10 years.
+    /// Encrypts responses and checkpoints at rest.
+    pub sealer: Encryptor,
+    /// The maximum retention that a client may request.
     pub max_retention: Duration,
-    /// The tenants for which that is less.
+    /// Lower retention limits of individual tenants.
     pub tenants: HashMap<Tenant, TenantRetention>,
-    /// How long spent tokens and a lock's last fencing token are remembered, 1 s to 24 h.
+    /// `--token-retention`: how long spent tokens and a lock's last fencing token are kept.
     pub memory: Duration,
-    /// The most bytes in the body of a stored response.
+    /// The maximum body size of a stored response, in bytes.
     pub max_response_body: usize,
-    /// The most bytes in the headers of a stored response, names and values together.
+    /// The maximum total size of a stored response's headers, in bytes.
     pub max_response_headers: usize,
-    /// How long serving goes on after SIGTERM while health says otherwise.
+    /// How long to keep serving after SIGTERM while readiness checks fail.
     pub drain_delay: Duration,
-    /// How long after SIGTERM the process ends at the latest; never less than the delay.
+    /// The maximum time from SIGTERM to exit; at least `drain_delay`.
     pub drain_grace: Duration,
-    /// Connections on the gRPC port at once, 10 to 1,000,000.
+    /// The maximum number of gRPC connections.
     pub max_connections: u32,
-    /// The most bytes that requests and answers hold, beside what each connection always has.
+    /// The bytes that requests and responses may use beyond each connection's allowance.
     pub request_memory: usize,
-    /// About when a connection is ended, for its client to come back over another; none lets it last.
+    /// The age at which a connection is closed gracefully; `None` means never.
     pub max_connection_age: Option<Duration>,
-    /// What tenants may have of this service.
+    /// Per-tenant rate limits and quotas.
     pub quotas: Quotas,
-    /// How many tenants the metrics tell apart, 0 to 1000.
+    /// How many tenants get their own metric label.
     pub metrics_tenants: u32,
-    /// What is logged, and how.
+    /// The log format and level.
     pub log: LogSettings,
 }
 
-/// What is logged, and how.
+/// The log format and level.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogSettings {
-    /// What a line looks like.
+    /// The line format.
     pub format: LogFormat,
     /// Which events are logged.
     pub level: LogLevel,
 }
 
 impl Settings {
-    /// The folder of the embedded server: the one that was given, or `claimlock` in the user's
-    /// data folder (`$XDG_DATA_HOME`, `~/.local/share`).
+    /// The data directory of the embedded store.
     ///
     /// # Errors
     ///
-    /// When none was given and the user has no home folder. Only the embedded server needs one, so
-    /// this is not asked before it does.
+    /// If none is configured and the user has no home directory.
     pub fn data_folder(&self) -> Result<PathBuf, SettingsError> {
         self.data_dir
             .clone()
-            .or_else(default_data_folder)
+            .or_else(store::default_data_dir)
             .ok_or_else(|| {
                 SettingsError::new(
-                    "data-dir (from default): there is no home folder to put it in; \
-                 give a folder with --data-dir, or a server with --redis-url",
+                    "data-dir (from default): the user has no home directory; \
+                     set --data-dir or --redis-url",
                 )
             })
     }
@@ -137,21 +143,19 @@ impl Default for Settings {
     }
 }
 
-/// One line that says which setting is wrong, where it came from, and what to write instead.
-///
-/// No password gets into it, whatever it is made from.
+/// A one-line error that names the setting, its source and the fix. Passwords are redacted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct SettingsError(String);
 
 impl SettingsError {
     pub(crate) fn new(text: impl AsRef<str>) -> Self {
-        // A line break can come in with a path, and would make two lines of one error.
+        // A path may contain a line break.
         Self(hide_passwords(&text.as_ref().replace(['\n', '\r'], " ")))
     }
 }
 
-/// The source of a setting that is in force.
+/// The source of a setting's value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Origin {
     /// A flag on the command line.
@@ -160,12 +164,12 @@ pub enum Origin {
     Environment,
     /// The settings file.
     File(PathBuf),
-    /// Nobody gave it.
+    /// The built-in default.
     Default,
 }
 
 impl Origin {
-    /// One word for it.
+    /// The name of the source.
     #[must_use]
     pub fn word(&self) -> &'static str {
         match self {
@@ -176,7 +180,7 @@ impl Origin {
         }
     }
 
-    /// Where exactly the setting of this name was found.
+    /// Names the flag, variable or file that set `name`.
     fn describe(&self, name: &str) -> String {
         match self {
             Self::Flag => format!("flag --{name}"),
@@ -187,10 +191,10 @@ impl Origin {
     }
 }
 
-/// A setting as it is in force, to be shown: secrets are hidden.
+/// A setting's effective value for display, with secrets redacted.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct InForce {
-    /// Its name, as in the file and as the flag.
+pub struct EffectiveSetting {
+    /// The flag name and file key.
     pub name: Cow<'static, str>,
     /// Its value as it was written, or why there is none.
     pub value: Result<String, String>,
@@ -198,8 +202,8 @@ pub struct InForce {
     pub origin: Origin,
 }
 
-impl fmt::Display for InForce {
-    /// A line of TOML, a comment where there is no value.
+impl fmt::Display for EffectiveSetting {
+    /// A line of TOML, or a comment if there is no value.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.value {
             Ok(value) => write!(f, "{} = {}", self.name, toml_literal(value)),
@@ -208,7 +212,7 @@ impl fmt::Display for InForce {
     }
 }
 
-/// A whole number stays one; everything else is a string.
+/// Formats a canonical integer as a number, and anything else as a string.
 fn toml_literal(text: &str) -> toml::Value {
     match text.parse::<i64>() {
         Ok(number) if number.to_string() == text => toml::Value::Integer(number),
@@ -216,95 +220,89 @@ fn toml_literal(text: &str) -> toml::Value {
     }
 }
 
-/// The settings, and what there is to tell about them.
+/// The result of loading the server's configuration.
 #[derive(Debug, Clone)]
-pub struct Loaded {
-    /// What is in force.
+pub struct LoadedSettings {
+    /// The parsed settings.
     pub settings: Settings,
-    /// The same to be shown, in the order of the help.
-    pub in_force: Vec<InForce>,
-    /// Where traces are exported to, if they are.
+    /// The effective values for display, in the order of the help.
+    pub in_force: Vec<EffectiveSetting>,
+    /// The trace export settings, if export is enabled.
     pub traces: Option<Traces>,
     /// To be logged once logging has started.
     pub warnings: Vec<Warning>,
 }
 
-/// The flags and variables of the settings, for each subcommand that takes them.
+/// The flags and variables of the server.
 #[derive(Args)]
 pub struct SettingsArgs {
-    /// A TOML file with any of the settings below, each under its flag's name without the leading
-    /// dashes: grpc-addr = "127.0.0.1:7420". Paths in it count from the working directory
-    /// [default: none]
-    #[arg(
-        long,
-        value_name = "PATH",
-        env = "CLAIMLOCK_CONFIG",
-        help_heading = "File"
-    )]
-    config: Option<Text>,
-
     #[command(flatten)]
-    given: Given,
+    flags: Flags<true, false>,
 }
 
 impl SettingsArgs {
-    /// Puts the settings together from all sources; `matches` tells flags from variables.
+    /// Loads the settings from all sources.
     ///
     /// # Errors
     ///
-    /// When a file cannot be read, or a setting in force is not valid.
-    pub fn load(&self, matches: &ArgMatches) -> Result<Loaded, SettingsError> {
-        resolve::load(self.config.as_ref(), &self.given, matches)
+    /// If a file cannot be read or a setting is invalid.
+    pub fn load(&self, _matches: &ArgMatches) -> Result<LoadedSettings, SettingsError> {
+        let file = ConfigFile::read(&self.flags.0)?;
+        resolve::load(&self.flags.0, &file)
     }
 }
 
-/// The flags and variables of the service and of its clients, for a subcommand that looks at a service from both
-/// sides: one file has both, as the service has it.
+/// The flags and variables of the subcommands that call a server.
 #[derive(Args)]
-pub struct AllSettingsArgs {
-    /// A TOML file with any of the settings of claimlock serve, each under its flag's name without the leading
-    /// dashes, and with those of its clients in the table `[client]` [default: none]
-    #[arg(
-        long,
-        value_name = "PATH",
-        env = "CLAIMLOCK_CONFIG",
-        help_heading = "File"
-    )]
-    config: Option<Text>,
-
+pub struct ClientArgs {
     #[command(flatten)]
-    given: Given,
-
-    #[command(flatten)]
-    given_to_client: GivenToClient,
+    flags: Flags<false, true>,
 }
 
-impl AllSettingsArgs {
-    /// Puts the settings of both together from all sources; `matches` tells flags from variables.
+impl ClientArgs {
+    /// Loads the settings from all sources.
     ///
     /// # Errors
     ///
-    /// When a file cannot be read, or a setting in force is not valid.
-    pub fn load(&self, matches: &ArgMatches) -> Result<(Loaded, ClientSettings), SettingsError> {
-        let config = self.config.as_ref();
+    /// If a file cannot be read or a setting is invalid.
+    pub fn load(&self, _matches: &ArgMatches) -> Result<ClientSettings, SettingsError> {
+        let file = ConfigFile::read(&self.flags.0)?;
+        client::read(Sources::new(&self.flags.0, &file.client))
+    }
+}
+
+/// The flags and variables of both the server and its clients.
+#[derive(Args)]
+pub struct AllSettingsArgs {
+    #[command(flatten)]
+    flags: Flags<true, true>,
+}
+
+impl AllSettingsArgs {
+    /// Loads the settings from all sources.
+    ///
+    /// # Errors
+    ///
+    /// If a file cannot be read or a setting is invalid.
+    pub fn load(
+        &self,
+        _matches: &ArgMatches,
+    ) -> Result<(LoadedSettings, ClientSettings), SettingsError> {
+        let file = ConfigFile::read(&self.flags.0)?;
         Ok((
-            resolve::load(config, &self.given, matches)?,
-            client::load(config, &self.given_to_client, matches)?,
+            resolve::load(&self.flags.0, &file)?,
+            client::read(Sources::new(&self.flags.0, &file.client))?,
         ))
     }
 }
 
-fn default_data_folder() -> Option<PathBuf> {
-    use etcetera::BaseStrategy;
+#[deprecated(note = "renamed to `EffectiveSetting`")]
+#[doc(hidden)]
+pub type InForce = EffectiveSetting;
 
-    let folders = etcetera::choose_base_strategy().ok()?;
-    Some(folders.data_dir().join("claimlock"))
-}
-
-/// The environment variable of a setting.
-fn variable(name: &str) -> String {
-    format!("{PREFIX}{}", name.replace('-', "_").to_ascii_uppercase())
-}
+#[deprecated(note = "renamed to `LoadedSettings`")]
+#[doc(hidden)]
+pub type Loaded = LoadedSettings;
 
 #[cfg(test)]
 mod tests {

@@ -1,40 +1,43 @@
-//! The file of keys with which responses and checkpoints are sealed.
+//! Settings of encryption at rest.
 
 use std::os::unix::fs::PermissionsExt as _;
 
-use super::environment::Warning;
-use super::sources::{Sources, wrong};
-use super::{Given, InForce, Origin, SettingsError};
-use crate::domain::sealing::Sealer;
+use super::setting::{Setting, Topic};
+use super::sources::Sources;
+use super::{SettingsError, Warning};
+use crate::domain::encryption::Encryptor;
 
-const NAME: &str = "sealing-keys-file";
-/// That whoever is neither its owner nor of its group may read a file.
-const OTHERS_READ: u32 = 0o004;
+pub(super) const TOPIC: Topic = Topic {
+    heading: "Encryption at rest",
+    settings: &[KEYS_FILE],
+};
 
-impl Sources<'_, Given> {
-    pub(super) fn sealer(&mut self) -> Result<Sealer, SettingsError> {
-        let Some((path, origin)) = self.find(NAME, |g| &g.sealing_keys_file)? else {
-            let nothing = "not set, nothing is sealed".to_owned();
-            self.note(NAME, Err(nothing), Origin::Default);
-            return Ok(Sealer::off());
-        };
-        let sealer = match std::fs::read_to_string(&path) {
-            Ok(text) => Sealer::with_keys(&text).map_err(|problem| format!("{path}: {problem}")),
-            Err(error) => Err(format!("cannot read {path}: {error}")),
-        };
-        let sealer = sealer.map_err(|problem| wrong(NAME, &origin.describe(NAME), &problem))?;
-        self.note(NAME, Ok(path), origin);
-        Ok(sealer)
-    }
+const KEYS_FILE: Setting = Setting::new(
+    "sealing-keys-file",
+    "PATH",
+    "Keys that encrypt stored responses and checkpoints. Each line has an id, a space and the \
+     output of `openssl rand -base64 32`. The first key encrypts; all keys decrypt",
+)
+.if_unset("no encryption")
+.security_critical();
+
+const WORLD_READABLE: u32 = 0o004;
+
+pub(super) fn read(sources: &mut Sources) -> Result<Encryptor, SettingsError> {
+    let keys = sources.optional(&KEYS_FILE, |path| match std::fs::read_to_string(path) {
+        Ok(text) => Encryptor::with_keys(&text).map_err(|problem| format!("{path}: {problem}")),
+        Err(error) => Err(format!("cannot read {path}: {error}")),
+    })?;
+    Ok(keys.unwrap_or_else(Encryptor::off))
 }
 
-/// Keys that everybody can read seal nothing.
-pub(super) fn warning(in_force: &[InForce]) -> Option<Warning> {
-    let file = in_force.iter().find(|setting| setting.name == NAME)?;
+pub(super) fn warning(sources: &Sources) -> Option<Warning> {
+    let mut effective = sources.effective.iter();
+    let file = effective.find(|setting| setting.name == KEYS_FILE.name)?;
     let path = file.value.as_ref().ok()?;
     let mode = std::fs::metadata(path).ok()?.permissions().mode();
-    (mode & OTHERS_READ != 0).then(|| Warning {
+    (mode & WORLD_READABLE != 0).then(|| Warning {
         about: vec![path.clone()],
-        advice: "every user of this machine can read the sealing keys; chmod o-rwx keeps them out",
+        advice: "the encryption key file is world-readable; run chmod o-rwx on it",
     })
 }

@@ -1,15 +1,13 @@
-//! Variables that are no settings: whose name begins as ours do, but that nothing reads, and those of OpenTelemetry, which
-//! mean the same to every program.
+//! Reads the OpenTelemetry variables, and warns about unknown `CLAIMLOCK_` variables.
 
 use std::ffi::OsString;
 use std::fmt;
 use std::time::Duration;
 
-/// What every variable of Claimlock begins with.
+/// The prefix of Claimlock's environment variables.
 pub const PREFIX: &str = "CLAIMLOCK_";
 
-/// What the clients and the subcommands that act as one read, and what `once` and `lock` tell their commands; `serve` has
-/// no use for them.
+/// Variables that clients read, or that `once` and `lock` set for a job. `serve` ignores them.
 pub const CLIENT_VARIABLES: [&str; 14] = [
     "CLAIMLOCK_ENDPOINT",
     "CLAIMLOCK_TENANT",
@@ -27,12 +25,12 @@ pub const CLIENT_VARIABLES: [&str; 14] = [
     "CLAIMLOCK_TAKEN_OVER",
 ];
 
-/// Something odd that does not stop the service; to be logged once logging has started.
+/// A non-fatal configuration problem, logged once logging has started.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Warning {
-    /// The environment variables, or the file, that it is about.
+    /// The variables, setting or file concerned.
     pub about: Vec<String>,
-    /// What is odd about them, and what to do.
+    /// The problem and its fix.
     pub advice: &'static str,
 }
 
@@ -42,27 +40,27 @@ impl fmt::Display for Warning {
     }
 }
 
-/// Where OpenTelemetry's own variables have traces sent.
+/// Trace export settings from the OpenTelemetry variables.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Traces {
     /// OTLP over gRPC; over HTTP otherwise.
     pub grpc: bool,
-    /// Whether by TLS.
+    /// Whether the endpoint uses TLS.
     pub tls: bool,
-    /// How long one batch may take.
+    /// The export timeout of one batch.
     pub timeout: Duration,
-    /// Which share of the traces that no caller began is kept, with a sampler that otherwise does as the caller does.
+    /// The sampling ratio of root traces, if the sampler is parent-based.
     pub kept: Option<f64>,
 }
 
-const PROTOCOLS: &str = "the protocols are grpc and http/protobuf; http/protobuf is used";
-const EXPORTERS: &str = "the exporters of traces are otlp and none; no traces are exported";
+const PROTOCOLS: &str = "expected grpc or http/protobuf; using http/protobuf";
+const EXPORTERS: &str = "expected otlp or none; trace export is disabled";
 
-/// Whether and how traces are exported, and what is odd about that. The variables are those of OpenTelemetry ("OTLP Exporter
-/// Configuration", "Environment Variable Specification"); one that is empty is not set. All others, the libraries read.
+/// Reads the trace export settings. An empty variable is treated as unset. The OpenTelemetry SDK
+/// reads the remaining variables itself.
 pub(super) fn traces(variable: impl Fn(&str) -> Option<String>) -> (Option<Traces>, Vec<Warning>) {
     let variable = |name: &str| variable(name).filter(|value| !value.is_empty());
-    let of_traces = |name: &str| {
+    let otlp_variable = |name: &str| {
         [
             format!("OTEL_EXPORTER_OTLP_TRACES_{name}"),
             format!("OTEL_EXPORTER_OTLP_{name}"),
@@ -70,12 +68,12 @@ pub(super) fn traces(variable: impl Fn(&str) -> Option<String>) -> (Option<Trace
         .into_iter()
         .find_map(|name| variable(&name).map(|value| (name, value)))
     };
-    let odd = |name: &str, advice| Warning {
+    let warning = |name: &str, advice| Warning {
         about: vec![name.to_owned()],
         advice,
     };
 
-    let Some((_, endpoint)) = of_traces("ENDPOINT") else {
+    let Some((_, endpoint)) = otlp_variable("ENDPOINT") else {
         return (None, vec![]);
     };
     if variable("OTEL_SDK_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true")) {
@@ -84,19 +82,19 @@ pub(super) fn traces(variable: impl Fn(&str) -> Option<String>) -> (Option<Trace
     match variable("OTEL_TRACES_EXPORTER").as_deref() {
         None | Some("otlp") => {}
         Some("none") => return (None, vec![]),
-        Some(_) => return (None, vec![odd("OTEL_TRACES_EXPORTER", EXPORTERS)]),
+        Some(_) => return (None, vec![warning("OTEL_TRACES_EXPORTER", EXPORTERS)]),
     }
     let mut warnings = Vec::new();
-    let grpc = match of_traces("PROTOCOL") {
+    let grpc = match otlp_variable("PROTOCOL") {
         None => false,
         Some((name, protocol)) => {
             if !["grpc", "http/protobuf"].contains(&protocol.as_str()) {
-                warnings.push(odd(&name, PROTOCOLS));
+                warnings.push(warning(&name, PROTOCOLS));
             }
             protocol == "grpc"
         }
     };
-    let timeout = of_traces("TIMEOUT").and_then(|(_, millis)| millis.parse().ok());
+    let timeout = otlp_variable("TIMEOUT").and_then(|(_, millis)| millis.parse().ok());
     let traces = Traces {
         grpc,
         tls: endpoint.to_ascii_lowercase().starts_with("https://"),
@@ -121,12 +119,10 @@ pub(super) fn traces(variable: impl Fn(&str) -> Option<String>) -> (Option<Trace
 
 const UNKNOWN: &str =
     "unknown environment variables are ignored; claimlock serve --help lists the known ones";
-const KUBERNETES: &str = "variables that kubernetes sets for a service of this name are ignored; \
-                          enableServiceLinks: false in the pod's spec keeps them away";
+const KUBERNETES: &str = "Kubernetes service link variables are ignored; \
+                          set enableServiceLinks: false in the pod spec to remove them";
 
-/// Warns of the names in an environment that begin with [`PREFIX`] and are not known.
-///
-/// Their values are looked at, but never shown: a misspelt name may hold a secret.
+/// Warns about unknown variables that start with [`PREFIX`]. Values may be secrets and are omitted.
 pub(super) fn unknown_variables(
     environment: impl Iterator<Item = (OsString, OsString)>,
     known: impl Fn(&str) -> bool,
@@ -208,7 +204,7 @@ mod tests {
             kept: Some(1.0),
         };
         assert_eq!(traces_of(&[ENDPOINT]), (Some(on(false, false, 10)), vec![]));
-        let of_traces_alone = [
+        let trace_specific = [
             (
                 "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT",
                 "HTTPS://collector:4317",
@@ -220,7 +216,7 @@ mod tests {
             ENDPOINT,
         ];
         assert_eq!(
-            traces_of(&of_traces_alone),
+            traces_of(&trace_specific),
             (Some(on(true, true, 2)), vec![])
         );
     }

@@ -1,22 +1,100 @@
-//! How the ledger is reached.
+//! Settings of the PostgreSQL ledger.
 
 use std::fmt;
 use std::time::Duration;
 
+use super::SettingsError;
 use super::redis_url::{HIDDEN, hide_passwords};
+use super::setting::{Setting, Topic};
+use super::sources::Sources;
 
-/// What the service is told of the ledger.
+pub(super) const TOPIC: Topic = Topic {
+    heading: "Ledger",
+    settings: &[
+        URL,
+        URL_FILE,
+        PASSWORD,
+        PASSWORD_FILE,
+        CONNECTIONS,
+        TIMEOUT,
+        NO_MIGRATE,
+    ],
+};
+
+const URL: Setting = Setting::new(
+    "ledger-url",
+    "URL",
+    "PostgreSQL database that is the source of truth for claims: postgres://USER@HOST/DATABASE, \
+     with libpq parameters such as sslmode. Its password is redacted in all output",
+)
+.if_unset("no ledger");
+
+const URL_FILE: Setting = Setting::new(
+    "ledger-url-file",
+    "PATH",
+    "File that contains the ledger URL, instead of --ledger-url",
+);
+
+const PASSWORD: Setting = Setting::new(
+    "ledger-password",
+    "PASSWORD",
+    "PostgreSQL password, overriding the URL",
+)
+.hidden();
+
+const PASSWORD_FILE: Setting = Setting::new(
+    "ledger-password-file",
+    "PATH",
+    "File that contains the PostgreSQL password, instead of CLAIMLOCK_LEDGER_PASSWORD",
+);
+
+const CONNECTIONS: Setting = Setting::new(
+    "ledger-connections",
+    "COUNT",
+    "PostgreSQL connection pool size. When all are busy, up to 16 requests share one \
+     transaction",
+)
+.default("16")
+.range("1", "500");
+
+const TIMEOUT: Setting = Setting::new(
+    "ledger-timeout",
+    "DURATION",
+    "Time a request waits for the ledger before it fails with UNAVAILABLE",
+)
+.default("2s")
+.range("100ms", "60s");
+
+const NO_MIGRATE: Setting = Setting::switch(
+    "no-migrate",
+    "Do not migrate the schema at startup. If it is out of date, the server exits; run \
+     `claimlock migrate` first",
+);
+
+pub(super) fn read(sources: &mut Sources) -> Result<LedgerAccess, SettingsError> {
+    Ok(LedgerAccess {
+        url: sources.url(&URL, &URL_FILE, LedgerUrl::parse)?,
+        password: sources
+            .secret(&PASSWORD, &PASSWORD_FILE)?
+            .map(|secret| secret.text),
+        connections: sources.count(&CONNECTIONS)?,
+        timeout: sources.duration(&TIMEOUT)?,
+        may_migrate: !sources.switch(&NO_MIGRATE)?,
+    })
+}
+
+/// Connection settings of the ledger.
 #[derive(Clone)]
 pub struct LedgerAccess {
-    /// Where it is; none where Redis alone decides.
+    /// The database URL; `None` disables the ledger.
     pub url: Option<LedgerUrl>,
-    /// The password of its user, which counts before one in the URL.
+    /// The password. Overrides the URL.
     pub password: Option<String>,
-    /// Connections for calls, 1 to 500.
+    /// The connection pool size.
     pub connections: u32,
-    /// How long a call may take to ask it, 100 ms to 60 s.
+    /// The timeout of one request.
     pub timeout: Duration,
-    /// Whether the service brings the schema to what it needs.
+    /// Whether the server migrates the schema at startup.
     pub may_migrate: bool,
 }
 
@@ -31,36 +109,34 @@ impl fmt::Debug for LedgerAccess {
     }
 }
 
-/// Where PostgreSQL is: `postgres://user@host/database`, with what libpq knows after a `?`.
+/// A PostgreSQL URL: `postgres://user@host/database`, with optional libpq parameters.
 ///
 /// `Debug` and `Display` hide the password; only [`LedgerUrl::expose`] shows it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct LedgerUrl(String);
 
 impl LedgerUrl {
-    /// Takes what looks like one. Whether it leads anywhere, and what its parameters mean, the driver knows.
+    /// Checks the scheme and rejects whitespace. The driver validates the rest.
     ///
     /// # Errors
     ///
-    /// Says what is wrong without repeating the URL: one that does not parse cannot be told apart
-    /// from its password.
+    /// If the URL is invalid. The error omits it, since its password cannot be redacted reliably.
     pub fn parse(text: &str) -> Result<Self, String> {
         if text.contains(|c: char| c.is_whitespace() || c.is_control()) {
-            return Err("contains a space or a line break; write it as %20 or %0A".into());
+            return Err("contains a space or a line break; encode it as %20 or %0A".into());
         }
         if !["postgres://", "postgresql://"]
             .iter()
             .any(|scheme| text.starts_with(scheme))
         {
             return Err(
-                "does not start with postgres://; write it like postgres://user@host/database"
-                    .into(),
+                "does not start with postgres://; expected postgres://user@host/database".into(),
             );
         }
         Ok(Self(text.to_owned()))
     }
 
-    /// The URL as it was given, password included: for the driver that connects, and nothing else.
+    /// The URL with its password. Pass it only to the driver.
     #[must_use]
     pub fn expose(&self) -> &str {
         &self.0

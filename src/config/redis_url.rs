@@ -1,12 +1,12 @@
-//! The Redis URL, which may carry a password, and the rule that keeps passwords out of every text.
+//! Redis URL validation, and password redaction for any text that contains a URL.
 
 use std::fmt;
 
 const SCHEMES: [&str; 4] = ["redis", "rediss", "valkey", "valkeys"];
-/// What stands in place of a password.
+/// The replacement for a password.
 pub(super) const HIDDEN: &str = "***";
 
-/// Where Redis is: `redis://`, `rediss://` (TLS) or `unix:` with the path of a socket.
+/// A Redis URL: `redis://`, `rediss://` (TLS) or `unix:` with a socket path.
 ///
 /// `Debug` and `Display` hide the password; only [`RedisUrl::expose`] shows it.
 #[derive(Clone, PartialEq, Eq)]
@@ -17,42 +17,39 @@ impl RedisUrl {
     ///
     /// # Errors
     ///
-    /// Says what is wrong without repeating the URL: one that does not parse cannot be told apart
-    /// from its password.
+    /// If the URL is invalid. The error omits it, since its password cannot be redacted reliably.
     pub fn parse(text: &str) -> Result<Self, String> {
         if text.contains(|c: char| c.is_whitespace() || c.is_control()) {
-            return Err("contains a space or a line break; write it as %20 or %0A".into());
+            return Err("contains a space or a line break; encode it as %20 or %0A".into());
         }
         let url = url::Url::parse(text).map_err(|error| {
             format!(
-                "is not a URL ({error}); write it like redis://user:password@host:6379, \
+                "is not a URL ({error}); use the form redis://user:password@host:6379, \
                  with / ? # @ % in the password written as %2F %3F %23 %40 %25"
             )
         })?;
         if url.fragment().is_some() {
-            return Err(
-                "contains a #, which means nothing here; in a password write it as %23".into(),
-            );
+            return Err("contains a #; in a password, encode it as %23".into());
         }
         match url.scheme() {
             "unix" => check_socket(&url)?,
             scheme if SCHEMES.contains(&scheme) => check_server(&url)?,
             scheme => {
                 return Err(format!(
-                    "starts with {scheme}:, but only redis://, rediss://, valkey://, valkeys:// and unix: are known"
+                    "has the unsupported scheme {scheme}; expected redis://, rediss://, valkey://, valkeys:// or unix:"
                 ));
             }
         }
         Ok(Self(text.to_owned()))
     }
 
-    /// The URL as it was given, password included: for the client that connects, and nothing else.
+    /// The URL with its password. Pass it only to the driver.
     #[must_use]
     pub fn expose(&self) -> &str {
         &self.0
     }
 
-    /// Whether it is reached by TLS.
+    /// Whether the scheme selects TLS.
     #[must_use]
     pub fn is_tls(&self) -> bool {
         ["rediss:", "valkeys:"]
@@ -73,7 +70,7 @@ impl RedisUrl {
     }
 }
 
-/// The client ignores a parameter that it does not know, a misspelt password among them.
+/// Rejects unknown parameters, such as a misspelt `pass`, which the driver would ignore.
 fn check_parameters(url: &url::Url, known: &[&str]) -> Result<(), String> {
     let mut pairs = url.query().unwrap_or_default().split('&');
     if pairs.all(|pair| pair.is_empty() || known.contains(&pair.split('=').next().unwrap_or(pair)))
@@ -82,26 +79,26 @@ fn check_parameters(url: &url::Url, known: &[&str]) -> Result<(), String> {
     }
     let known = known.join(", ");
     Err(format!(
-        "has a parameter after the ? that is not known; these are: {known}"
+        "has an unknown query parameter; expected one of: {known}"
     ))
 }
 
 fn check_socket(url: &url::Url) -> Result<(), String> {
     let has_host = url.host_str().is_some_and(|host| !host.is_empty());
     if has_host || url.path().len() < 2 || !url.path().starts_with('/') {
-        return Err("has no absolute path; write it like unix:///run/redis/redis.sock".into());
+        return Err("has no absolute path; use the form unix:///run/redis/redis.sock".into());
     }
     check_parameters(url, &["db", "user", "pass", "protocol"])
 }
 
 fn check_server(url: &url::Url) -> Result<(), String> {
     if url.host_str().is_none_or(str::is_empty) {
-        return Err("has no host; write it like redis://host:6379".into());
+        return Err("has no host; use the form redis://host:6379".into());
     }
     let database = url.path().trim_matches('/');
     if !database.is_empty() && database.parse::<u32>().is_err() {
         return Err(
-            "has a path that is not the number of a database; write it like redis://host:6379/0, \
+            "has a path that is not a database number; use the form redis://host:6379/0, \
              and a / in a password as %2F"
                 .into(),
         );
@@ -121,10 +118,9 @@ impl fmt::Debug for RedisUrl {
     }
 }
 
-/// Puts `***` in place of every password of a URL in a text.
+/// Replaces the password of every URL in `text` with `***`.
 ///
-/// A password that was not percent-encoded can contain anything, so what counts is the last `@` of
-/// the line: rather hide too much than show a part of one.
+/// An unencoded password can contain anything, so this redacts up to the last `@` of the line.
 #[must_use]
 pub fn hide_passwords(text: &str) -> String {
     text.split_inclusive('\n')
@@ -136,7 +132,7 @@ fn hide_user_info(line: &str) -> String {
     let mut parts = line.split("://");
     let mut out = parts.next().unwrap_or_default().to_owned();
     for part in parts {
-        // PostgreSQL always wants a user, and has him stand alone where the password is elsewhere.
+        // In a PostgreSQL URL, a user without a password is normal.
         let names_a_user = out.ends_with("postgres") || out.ends_with("postgresql");
         out.push_str("://");
         match part.rfind('@') {
@@ -157,7 +153,7 @@ fn hide_user_info(line: &str) -> String {
     out
 }
 
-/// The form that URLs of sockets take: `unix:///run/redis.sock?user=name&pass=secret`.
+/// Redacts passwords in query parameters, as in `unix:///run/redis.sock?user=name&pass=secret`.
 fn hide_query(line: &str) -> String {
     ["pass=", "password="]
         .iter()

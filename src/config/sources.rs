@@ -1,195 +1,248 @@
-//! Where settings come from, and what is told of one that is wrong.
+//! Merges the sources of settings, parses values, and records where each one came from.
 
 use std::borrow::Cow;
-use std::path::{Path, PathBuf};
+use std::collections::HashMap;
+use std::fmt;
+use std::time::Duration;
 
-use clap::ArgMatches;
-use clap::parser::ValueSource;
+use super::setting::Setting;
+use super::{EffectiveSetting, Origin, SettingsError, values};
 
-use super::{Given, InForce, Origin, SettingsError, Text};
-
-/// A secret, and where it was found.
-pub(super) struct Secret {
+/// An unparsed value. It has no `Debug` because it may be a secret.
+#[derive(Clone)]
+pub(super) struct RawValue {
     pub(super) text: String,
-    /// For an error.
-    pub(super) place: String,
-    /// The file that held it.
-    pub(super) path: Option<String>,
     pub(super) origin: Origin,
 }
 
-/// Where a setting stands among those that a source can give.
-pub(super) type Field<G> = fn(&G) -> &Option<Text>;
+/// Unparsed values by setting name.
+pub(super) type RawValues = HashMap<&'static str, RawValue>;
 
-/// The sources of the settings `G`, and what has been found in them.
-pub(super) struct Sources<'a, G> {
-    /// The command line, which has the environment in it.
-    pub(super) line: Option<(&'a G, &'a ArgMatches)>,
-    pub(super) file: Option<(PathBuf, G)>,
-    pub(super) in_force: Vec<InForce>,
+pub(super) struct Secret {
+    pub(super) text: String,
+    /// The file that it was read from.
+    pub(super) path: Option<String>,
+    /// Its source, as an error names it.
+    location: String,
+    origin: Origin,
 }
 
-impl<G> Sources<'_, G> {
-    /// A setting that has a default.
-    pub(super) fn one<T>(
-        &mut self,
-        name: &'static str,
-        field: Field<G>,
-        default: &str,
-        parse: impl Fn(&str) -> Result<T, String>,
-    ) -> Result<T, SettingsError> {
-        let (text, origin) = self
-            .find(name, field)?
-            .unwrap_or_else(|| (default.to_owned(), Origin::Default));
-        let value =
-            parse(&text).map_err(|problem| wrong(name, &origin.describe(name), &problem))?;
-        self.note(name, Ok(text), origin);
-        Ok(value)
-    }
+#[derive(Default)]
+pub(super) struct Sources {
+    values: RawValues,
+    /// The settings read so far, for `claimlock config`.
+    pub(super) effective: Vec<EffectiveSetting>,
+}
 
-    /// The text of a setting from the first source that gives it.
-    pub(super) fn find(
-        &self,
-        name: &str,
-        field: Field<G>,
-    ) -> Result<Option<(String, Origin)>, SettingsError> {
-        let on_line = self
-            .line
-            .and_then(|(given, matches)| given_on(matches, name, field(given).as_ref()));
-        let found = on_line.or_else(|| {
-            let (path, given) = self.file.as_ref()?;
-            Some((field(given).as_ref()?.0.clone(), Origin::File(path.clone())))
-        });
-        match &found {
-            Some((text, origin)) if text.is_empty() => {
-                let problem = "is empty; leave the setting out to get its default";
-                Err(wrong(name, &origin.describe(name), problem))
-            }
-            _ => Ok(found),
+impl Sources {
+    /// `flags`, which include the environment, override `file`.
+    pub(super) fn new(flags: &RawValues, file: &RawValues) -> Self {
+        let mut values = file.clone();
+        values.extend(flags.clone());
+        Self {
+            values,
+            effective: Vec::new(),
         }
     }
 
-    /// A secret that a setting holds, or a file that another setting names.
-    pub(super) fn secret(
-        &self,
-        [name, file_name]: [&str; 2],
-        [field, file_field]: [Field<G>; 2],
-    ) -> Result<Option<Secret>, SettingsError> {
-        let itself = self.find(name, field)?;
-        let file = self.find(file_name, file_field)?;
-        match (itself, file) {
-            (Some((_, itself)), Some((_, file))) => Err(SettingsError::new(format!(
-                "{name} (from {}) and {file_name} (from {}) are both given; leave one of them out",
-                itself.describe(name),
-                file.describe(file_name),
-            ))),
-            (Some((text, origin)), None) => Ok(Some(Secret {
-                text,
-                place: origin.describe(name),
-                path: None,
-                origin,
-            })),
-            (None, Some((path, origin))) => {
-                let place = origin.describe(file_name);
-                let text = read_secret(Path::new(&path))
-                    .map_err(|problem| wrong(file_name, &place, &problem))?;
-                Ok(Some(Secret {
-                    text,
-                    place: format!("file {path}, named by {place}"),
-                    path: Some(path),
-                    origin,
-                }))
+    pub(super) fn origin(&self, setting: &Setting) -> Origin {
+        let value = self.values.get(setting.name);
+        value.map_or(Origin::Default, |value| value.origin.clone())
+    }
+
+    fn text(&self, setting: &Setting) -> Result<Option<String>, SettingsError> {
+        match self.values.get(setting.name) {
+            Some(value) if value.text.is_empty() => {
+                Err(self.invalid(setting, "is empty; omit the setting to use its default"))
             }
+            Some(value) => Ok(Some(value.text.clone())),
+            None => Ok(setting.default.map(str::to_owned)),
+        }
+    }
+
+    /// Reads a setting that may be unset.
+    pub(super) fn optional<T>(
+        &mut self,
+        setting: &Setting,
+        parse: impl Fn(&str) -> Result<T, String>,
+    ) -> Result<Option<T>, SettingsError> {
+        let text = self.text(setting)?;
+        let value = text.as_deref().map(parse).transpose();
+        let value = value.map_err(|problem| self.invalid(setting, &problem))?;
+        let shown = text.ok_or_else(|| unset(setting));
+        self.record(setting.name, shown, self.origin(setting));
+        Ok(value)
+    }
+
+    /// Reads a setting that has a default.
+    pub(super) fn get<T>(
+        &mut self,
+        setting: &Setting,
+        parse: impl Fn(&str) -> Result<T, String>,
+    ) -> Result<T, SettingsError> {
+        let value = self.optional(setting, parse)?;
+        Ok(value.expect("the setting has a default"))
+    }
+
+    pub(super) fn switch(&mut self, setting: &Setting) -> Result<bool, SettingsError> {
+        self.get(setting, values::boolean)
+    }
+
+    pub(super) fn count(&mut self, setting: &Setting) -> Result<u32, SettingsError> {
+        self.get(setting, |text| setting.count(text))
+    }
+
+    pub(super) fn duration(&mut self, setting: &Setting) -> Result<Duration, SettingsError> {
+        self.get(setting, |text| setting.duration(text))
+    }
+
+    pub(super) fn size(&mut self, setting: &Setting) -> Result<usize, SettingsError> {
+        self.get(setting, |text| setting.size(text))
+    }
+
+    /// Reads a secret that is set inline or in a file, and records only its source.
+    pub(super) fn secret(
+        &mut self,
+        inline: &Setting,
+        file: &Setting,
+    ) -> Result<Option<Secret>, SettingsError> {
+        let secret = self.find_secret(inline, file)?;
+        let shown = match &secret {
+            None => unset(inline),
+            Some(secret) if secret.path.is_some() => format!("read from {}", file.name),
+            Some(secret) => format!("hidden, from {}", secret.location),
+        };
+        let origin = secret.as_ref().map(|secret| secret.origin.clone());
+        self.record(inline.name, Err(shown), origin.unwrap_or(Origin::Default));
+        self.optional(file, values::path)?;
+        Ok(secret)
+    }
+
+    /// Reads a URL that is set inline or in a file. `T`'s `Display` must redact the password.
+    pub(super) fn url<T: fmt::Display>(
+        &mut self,
+        inline: &Setting,
+        file: &Setting,
+        parse: impl Fn(&str) -> Result<T, String>,
+    ) -> Result<Option<T>, SettingsError> {
+        let url = match self.find_secret(inline, file)? {
+            None => {
+                self.record(inline.name, Err(unset(inline)), Origin::Default);
+                None
+            }
+            Some(secret) => {
+                let url = parse(&secret.text)
+                    .map_err(|problem| invalid_at(inline.name, &secret.location, &problem))?;
+                let shown = match secret.path {
+                    None => Ok(url.to_string()),
+                    Some(_) => Err(format!("{url}, read from {}", file.name)),
+                };
+                self.record(inline.name, shown, secret.origin);
+                Some(url)
+            }
+        };
+        self.optional(file, values::path)?;
+        Ok(url)
+    }
+
+    fn find_secret(
+        &self,
+        inline: &Setting,
+        file: &Setting,
+    ) -> Result<Option<Secret>, SettingsError> {
+        let location = |setting: &Setting| self.origin(setting).describe(setting.name);
+        match (self.text(inline)?, self.text(file)?) {
+            (Some(_), Some(_)) => Err(SettingsError::new(format!(
+                "{} (from {}) and {} (from {}) are both set; remove one",
+                inline.name,
+                location(inline),
+                file.name,
+                location(file),
+            ))),
+            (Some(text), None) => Ok(Some(Secret {
+                text,
+                path: None,
+                location: location(inline),
+                origin: self.origin(inline),
+            })),
+            (None, Some(path)) => Ok(Some(Secret {
+                text: read_secret(&path).map_err(|problem| self.invalid(file, &problem))?,
+                location: format!("file {path}, named by {}", location(file)),
+                path: Some(path),
+                origin: self.origin(file),
+            })),
             (None, None) => Ok(None),
         }
     }
 
-    pub(super) fn note(
+    pub(super) fn record(
         &mut self,
         name: impl Into<Cow<'static, str>>,
         value: Result<String, String>,
         origin: Origin,
     ) {
-        self.in_force.push(InForce {
+        self.effective.push(EffectiveSetting {
             name: name.into(),
             value,
             origin,
         });
     }
 
-    /// Two settings, valid each, that do not go together.
-    pub(super) fn at_odds(&self, one: &str, other: &str, problem: &str) -> SettingsError {
-        let describe = |name: &str| {
-            let found = self.in_force.iter().find(|setting| setting.name == name);
-            let setting = found.expect("it was settled before");
-            let text = setting.value.as_deref().unwrap_or_default();
-            format!("{name} ({text:?} from {})", setting.origin.describe(name))
+    pub(super) fn invalid(&self, setting: &Setting, problem: &str) -> SettingsError {
+        invalid(setting.name, &self.origin(setting), problem)
+    }
+
+    /// Rejects `setting` if it is set and `other` is not.
+    pub(super) fn require(&self, setting: &Setting, other: &Setting) -> Result<(), SettingsError> {
+        if self.values.contains_key(setting.name) && !self.values.contains_key(other.name) {
+            return Err(self.invalid(setting, &format!("requires {}", other.name)));
+        }
+        Ok(())
+    }
+
+    /// An error for two valid values that cannot be combined. It quotes both, so not for secrets.
+    pub(super) fn conflict(
+        &self,
+        first: &Setting,
+        second: &Setting,
+        problem: &str,
+    ) -> SettingsError {
+        let describe = |setting: &Setting| {
+            let text = self.text(setting).ok().flatten().unwrap_or_default();
+            let location = self.origin(setting).describe(setting.name);
+            format!("{} ({text:?} from {location})", setting.name)
         };
         SettingsError::new(format!(
             "{} and {}: {problem}",
-            describe(one),
-            describe(other)
+            describe(first),
+            describe(second)
         ))
     }
 }
 
-/// Without these the service is open, or what it stores is: an empty variable is more likely a mistake than meant.
-const PROTECTING: [&str; 5] = [
-    "credentials-file",
-    "tls-cert-file",
-    "tls-key-file",
-    "tls-client-ca-file",
-    "sealing-keys-file",
-];
-
-/// What the command line or the environment says; an empty variable says nothing, but where it would let somebody in.
-pub(super) fn given_on(
-    matches: &ArgMatches,
-    name: &str,
-    text: Option<&Text>,
-) -> Option<(String, Origin)> {
-    let text = text?.0.clone();
-    match matches.value_source(&name.replace('-', "_")) {
-        Some(ValueSource::EnvVariable) if text.is_empty() && !PROTECTING.contains(&name) => None,
-        Some(ValueSource::EnvVariable) => Some((text, Origin::Environment)),
-        _ => Some((text, Origin::Flag)),
+fn unset(setting: &Setting) -> String {
+    match setting.if_unset {
+        Some(effect) => format!("not set ({effect})"),
+        None => "not set".to_owned(),
     }
 }
 
-pub(super) fn read_file(path: &str, origin: &Origin) -> Result<(PathBuf, Given), SettingsError> {
-    let text = std::fs::read_to_string(path).map_err(|error| {
-        wrong(
-            "config",
-            &origin.describe("config"),
-            &format!("cannot read {path:?}: {error}"),
-        )
-    })?;
-    let given = toml::from_str(&text).map_err(|error| {
-        // The error's own text quotes the line, and the line may hold a secret.
-        let line = error.span().map_or(1, |span| {
-            1 + text
-                .bytes()
-                .take(span.start)
-                .filter(|byte| *byte == b'\n')
-                .count()
-        });
-        SettingsError::new(format!("file {path}, line {line}: {}", error.message()))
-    })?;
-    Ok((PathBuf::from(path), given))
+pub(super) fn invalid(name: &str, origin: &Origin, problem: &str) -> SettingsError {
+    invalid_at(name, &origin.describe(name), problem)
 }
 
-pub(super) fn wrong(name: &str, place: &str, problem: &str) -> SettingsError {
-    SettingsError::new(format!("{name} (from {place}): {problem}"))
+fn invalid_at(name: &str, location: &str, problem: &str) -> SettingsError {
+    SettingsError::new(format!("{name} (from {location}): {problem}"))
 }
 
-/// Files of secrets end in a line break more often than not.
-fn read_secret(path: &Path) -> Result<String, String> {
-    let text = std::fs::read_to_string(path)
-        .map_err(|error| format!("cannot read {}: {error}", path.display()))?;
+/// Reads a secret file, without its trailing newline.
+fn read_secret(path: &str) -> Result<String, String> {
+    let text =
+        std::fs::read_to_string(path).map_err(|error| format!("cannot read {path}: {error}"))?;
     let line = text.strip_suffix('\n').unwrap_or(&text);
     let secret = line.strip_suffix('\r').unwrap_or(line);
     if secret.is_empty() {
-        return Err(format!("{} is empty", path.display()));
+        return Err(format!("{path} is empty"));
     }
     Ok(secret.to_owned())
 }

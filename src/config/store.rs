@@ -1,4 +1,4 @@
-//! Who the service is to Redis, and whom it takes for Redis, beside what the URL says.
+//! Settings of Redis and the embedded store.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -6,29 +6,133 @@ use std::path::PathBuf;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-use super::sources::{Field, Sources, wrong};
-use super::{Given, InForce, Origin, RedisUrl, SettingsError};
+use super::setting::{Setting, Topic};
+use super::sources::Sources;
+use super::{Origin, RedisUrl, Settings, SettingsError, values};
 
-const USER: &str = "redis-user";
-const PASSWORD: [&str; 2] = ["redis-password", "redis-password-file"];
-const CA: &str = "redis-ca-file";
-const CERTIFICATE: &str = "redis-cert-file";
-const KEY: &str = "redis-key-file";
+pub(super) const TOPIC: Topic = Topic {
+    heading: "Store",
+    settings: &[
+        URL,
+        URL_FILE,
+        USER,
+        PASSWORD,
+        PASSWORD_FILE,
+        CA_FILE,
+        CERT_FILE,
+        KEY_FILE,
+        CONNECTIONS,
+        BATCH_SIZE,
+        TIMEOUT,
+        DATA_DIR,
+        EMBEDDED_FSYNC,
+    ],
+};
 
-/// How Redis is reached, beside its URL.
-///
-/// The files are read again for every connection, so only their names are kept.
+pub(super) const URL: Setting = Setting::new(
+    "redis-url",
+    "URL",
+    "Redis or Valkey URL: redis://HOST:PORT, rediss:// for TLS, or unix:PATH. Its password is \
+     redacted in all output",
+)
+.if_unset("embedded store");
+
+pub(super) const URL_FILE: Setting = Setting::new(
+    "redis-url-file",
+    "PATH",
+    "File that contains the Redis URL, instead of --redis-url",
+);
+
+const USER: Setting = Setting::new(
+    "redis-user",
+    "NAME",
+    "Redis ACL user, overriding the URL. `claimlock doctor --acl` prints the permissions it \
+     needs",
+);
+
+const PASSWORD: Setting = Setting::new(
+    "redis-password",
+    "PASSWORD",
+    "Redis password, overriding the URL",
+)
+.hidden();
+
+const PASSWORD_FILE: Setting = Setting::new(
+    "redis-password-file",
+    "PATH",
+    "File that contains the Redis password, instead of CLAIMLOCK_REDIS_PASSWORD. Read for each \
+     new connection",
+);
+
+const CA_FILE: Setting = Setting::new(
+    "redis-ca-file",
+    "PATH",
+    "PEM CA certificates that verify a rediss:// server. All Redis TLS files are read for each \
+     new connection",
+)
+.if_unset("system trust store");
+
+const CERT_FILE: Setting = Setting::new(
+    "redis-cert-file",
+    "PATH",
+    "PEM client certificate for mutual TLS with Redis",
+);
+
+const KEY_FILE: Setting = Setting::new(
+    "redis-key-file",
+    "PATH",
+    "PEM private key of the Redis client certificate",
+);
+
+pub(super) const CONNECTIONS: Setting = Setting::new(
+    "redis-connections",
+    "COUNT",
+    "Multiplexed Redis connections, shared by all requests",
+)
+.default("4")
+.range("1", "64");
+
+pub(super) const BATCH_SIZE: Setting = Setting::new(
+    "redis-calls-at-once",
+    "COUNT",
+    "Maximum requests batched into one script call. A batch blocks other Redis clients while it \
+     runs",
+)
+.default("64")
+.range("1", "1000");
+
+pub(super) const TIMEOUT: Setting = Setting::new(
+    "store-timeout",
+    "DURATION",
+    "Time a request waits for Redis before it fails with UNAVAILABLE",
+)
+.default("1s")
+.range("10ms", "60s");
+
+const DATA_DIR: Setting = Setting::new("data-dir", "PATH", "Data directory of the embedded store")
+    .if_unset("$XDG_DATA_HOME/claimlock or ~/.local/share/claimlock");
+
+pub(super) const EMBEDDED_FSYNC: Setting = Setting::new(
+    "embedded-fsync",
+    "POLICY",
+    "Fsync policy of the embedded store. `everysec` can lose 2s of writes if the machine \
+     crashes, or if the store is killed on a slow disk. `always` is slower and loses no \
+     acknowledged write",
+)
+.default("everysec");
+
+/// Credentials and TLS files for Redis. The files are read for each new connection.
 #[derive(Clone, Default)]
 pub struct RedisAccess {
-    /// The ACL user, which counts before one in the URL.
+    /// The ACL user. Overrides the URL.
     pub user: Option<String>,
-    /// The user's password, which counts before one in the URL.
+    /// The password. Overrides the URL.
     pub password: Option<String>,
-    /// The file that holds the password.
+    /// The file that contains the password.
     pub password_file: Option<PathBuf>,
-    /// The authorities that vouch for Redis; none means the system's.
+    /// Trusted CA certificates; `None` uses the system trust store.
     pub ca_file: Option<PathBuf>,
-    /// The service's own certificate, and its key.
+    /// The client certificate and its private key.
     pub identity_files: Option<(PathBuf, PathBuf)>,
 }
 
@@ -42,96 +146,72 @@ impl fmt::Debug for RedisAccess {
     }
 }
 
-impl Sources<'_, Given> {
-    pub(super) fn redis_access(&mut self) -> Result<RedisAccess, SettingsError> {
-        let user = self.plain(USER, |g| &g.redis_user, |_| Ok(()))?;
-        let password = self.secret(
-            PASSWORD,
-            [|g| &g.redis_password, |g| &g.redis_password_file],
-        )?;
-        self.note_hidden(PASSWORD, password.as_ref());
-        let (password, password_file) = match password {
-            Some(secret) => match secret.path {
-                Some(path) => (None, Some(path.into())),
-                None => (Some(secret.text), None),
-            },
-            None => (None, None),
-        };
-        let ca_file = self.plain(CA, |g| &g.redis_ca_file, holds_certificates)?;
-        let certificate = self.plain(CERTIFICATE, |g| &g.redis_cert_file, holds_certificates)?;
-        let key = self.plain(KEY, |g| &g.redis_key_file, holds_a_key)?;
-        let identity_files = match (certificate, key) {
-            (Some(certificate), Some(key)) => Some((certificate.into(), key.into())),
-            (None, None) => None,
-            _ => {
-                return Err(SettingsError::new(format!(
-                    "{CERTIFICATE} and {KEY}: one is given without the other"
-                )));
-            }
-        };
-        Ok(RedisAccess {
-            user,
-            password,
-            password_file,
-            ca_file: ca_file.map(PathBuf::from),
-            identity_files,
-        })
-    }
-
-    /// Whoever names an authority takes it for granted that it is asked.
-    pub(super) fn is_tls_wherever_it_is_meant(
-        &self,
-        url: Option<&RedisUrl>,
-    ) -> Result<(), SettingsError> {
-        if url.is_some_and(RedisUrl::is_tls) {
-            return Ok(());
-        }
-        let of_tls = |setting: &&InForce| {
-            [CA, CERTIFICATE].contains(&&*setting.name) && setting.origin != Origin::Default
-        };
-        match self.in_force.iter().find(of_tls) {
-            Some(setting) => Err(wrong(
-                &setting.name,
-                &setting.origin.describe(&setting.name),
-                "is for TLS, and there is no redis-url that starts with rediss://",
-            )),
-            None => Ok(()),
-        }
-    }
-
-    /// A setting that has no default.
-    fn plain(
-        &mut self,
-        name: &'static str,
-        field: Field<Given>,
-        check: impl Fn(&str) -> Result<(), String>,
-    ) -> Result<Option<String>, SettingsError> {
-        let Some((text, origin)) = self.find(name, field)? else {
-            self.note(name, Err("not set".to_owned()), Origin::Default);
-            return Ok(None);
-        };
-        check(&text).map_err(|problem| wrong(name, &origin.describe(name), &problem))?;
-        self.note(name, Ok(text.clone()), origin);
-        Ok(Some(text))
-    }
+pub(super) fn redis_access(sources: &mut Sources) -> Result<RedisAccess, SettingsError> {
+    let user = sources.optional(&USER, values::string)?;
+    let (password, password_file) = match sources.secret(&PASSWORD, &PASSWORD_FILE)? {
+        Some(secret) if secret.path.is_some() => (None, secret.path.map(PathBuf::from)),
+        secret => (secret.map(|secret| secret.text), None),
+    };
+    let ca_file = sources.optional(&CA_FILE, certificate_file)?;
+    let certificate = sources.optional(&CERT_FILE, certificate_file)?;
+    let key = sources.optional(&KEY_FILE, key_file)?;
+    sources.require(&CERT_FILE, &KEY_FILE)?;
+    sources.require(&KEY_FILE, &CERT_FILE)?;
+    Ok(RedisAccess {
+        user,
+        password,
+        password_file,
+        ca_file,
+        identity_files: certificate.zip(key),
+    })
 }
 
-fn holds_certificates(path: &str) -> Result<(), String> {
-    let pem = read(path)?;
-    let mut certificates = CertificateDer::pem_slice_iter(&pem).peekable();
-    if certificates.peek().is_none() || certificates.any(|one| one.is_err()) {
-        return Err(format!("{path} holds no certificate in PEM"));
+/// Rejects TLS files that a plaintext URL would silently ignore.
+pub(super) fn validate(sources: &Sources, settings: &Settings) -> Result<(), SettingsError> {
+    let uses_tls = settings.redis_url.as_ref().is_some_and(RedisUrl::is_tls);
+    for setting in [&CA_FILE, &CERT_FILE] {
+        if !uses_tls && sources.origin(setting) != Origin::Default {
+            return Err(sources.invalid(setting, "requires TLS; use a rediss:// redis-url"));
+        }
     }
     Ok(())
 }
 
-fn holds_a_key(path: &str) -> Result<(), String> {
-    match PrivateKeyDer::from_pem_slice(&read(path)?) {
-        Ok(_) => Ok(()),
-        Err(_) => Err(format!("{path} holds no private key in PEM")),
+pub(super) fn data_dir(sources: &mut Sources) -> Result<Option<PathBuf>, SettingsError> {
+    if sources.origin(&DATA_DIR) != Origin::Default {
+        return sources.optional(&DATA_DIR, values::path);
     }
+    // The default is resolved on use, so only the embedded store needs a home directory.
+    let shown = match default_data_dir() {
+        Some(directory) => directory
+            .into_os_string()
+            .into_string()
+            .map_err(|directory| format!("{}, not UTF-8", directory.display())),
+        None => Err("not set, and the user has no home directory".to_owned()),
+    };
+    sources.record(DATA_DIR.name, shown, Origin::Default);
+    Ok(None)
 }
 
-fn read(path: &str) -> Result<Vec<u8>, String> {
-    std::fs::read(path).map_err(|error| format!("cannot read {path}: {error}"))
+pub(super) fn default_data_dir() -> Option<PathBuf> {
+    use etcetera::BaseStrategy;
+
+    let directories = etcetera::choose_base_strategy().ok()?;
+    Some(directories.data_dir().join("claimlock"))
+}
+
+fn certificate_file(path: &str) -> Result<PathBuf, String> {
+    let pem = values::file_contents(path)?;
+    let mut certificates = CertificateDer::pem_slice_iter(&pem).peekable();
+    if certificates.peek().is_none() || certificates.any(|certificate| certificate.is_err()) {
+        return Err(format!("{path} contains no certificate in PEM format"));
+    }
+    Ok(path.into())
+}
+
+fn key_file(path: &str) -> Result<PathBuf, String> {
+    match PrivateKeyDer::from_pem_slice(&values::file_contents(path)?) {
+        Ok(_) => Ok(path.into()),
+        Err(_) => Err(format!("{path} contains no private key in PEM format")),
+    }
 }

@@ -1,107 +1,139 @@
-//! What holds for single tenants: tables `[tenants.NAME]` of the settings file.
+//! Per-tenant overrides: the `[tenants.NAME]` tables of the configuration file.
 
-use std::collections::HashMap;
-use std::time::Duration;
-
-use super::given::{GivenToTenant, Text};
-use super::sources::{Sources, wrong};
-use super::values::{duration, yes_or_no};
-use super::{Given, Origin, Settings, SettingsError};
+use super::setting::{Setting, Topic};
+use super::sources::{RawValue, RawValues, Sources, invalid};
+use super::{Origin, Settings, SettingsError, limits, quotas, values};
 use crate::domain::duration::{Millis, Retention};
 use crate::domain::limits::TenantRetention;
 use crate::domain::name::Tenant;
 use crate::domain::quota::Quota;
 
-type OfTenants = (HashMap<Tenant, TenantRetention>, HashMap<Tenant, Quota>);
+pub(super) const TOPICS: &[Topic] = &[TOPIC, quotas::TOPIC];
 
-impl Sources<'_, Given> {
-    /// Held against the settings that are for all.
-    pub(super) fn tenants(&mut self, for_all: &Settings) -> Result<OfTenants, SettingsError> {
-        let Some((path, given)) = self.file.take() else {
-            return Ok(OfTenants::default());
-        };
-        let origin = Origin::File(path.clone());
-        let mut of_tenants = OfTenants::default();
-        for (name, given) in &given.tenants {
-            let tenant = Tenant::parse(name.clone())
-                .map_err(|refused| wrong("tenants", &origin.describe("tenants"), &refused.why))?;
-            let retention = self.tenant(name, given, &origin, for_all)?;
-            let quota = self.quota(name, given, &origin, for_all)?;
-            of_tenants.0.insert(tenant.clone(), retention);
-            of_tenants.1.insert(tenant, quota);
+pub(super) const TOPIC: Topic = Topic {
+    heading: "Tenant overrides",
+    settings: &[
+        REQUIRE_ENCRYPTION,
+        MAX_RETENTION,
+        MAX_RESPONSE_RETENTION,
+        MAX_RESPONSE_BODY,
+    ],
+};
+
+const REQUIRE_ENCRYPTION: Setting = Setting::switch(
+    "require-sealing",
+    "Refuse to start without encryption at rest",
+);
+
+const MAX_RETENTION: Setting = Setting::new(
+    "max-retention",
+    "DURATION",
+    "Maximum key retention, at most the global limit",
+)
+.if_unset("the global limit");
+
+const MAX_RESPONSE_RETENTION: Setting = Setting::new(
+    "max-response-retention",
+    "DURATION",
+    "Maximum response retention, at most the global max-retention",
+)
+.if_unset("the key retention");
+
+const MAX_RESPONSE_BODY: Setting = Setting::new(
+    "max-response-body",
+    "SIZE",
+    "Maximum response body size, at most the global limit",
+)
+.if_unset("the global limit");
+
+/// Validates one tenant's table against the global settings, and adds it to them.
+pub(super) fn add(
+    sources: &mut Sources,
+    settings: &mut Settings,
+    path: &str,
+    name: &str,
+    values: &RawValues,
+) -> Result<(), SettingsError> {
+    let tenant = Tenant::parse(name.to_owned())
+        .map_err(|error| invalid("tenants", &Origin::File(path.into()), &error.why))?;
+    let mut table = TenantTable {
+        name,
+        values,
+        sources,
+    };
+    table.get(&REQUIRE_ENCRYPTION, |text| {
+        if values::boolean(text)? && !settings.sealer.is_on() {
+            return Err("encryption at rest is off; set sealing-keys-file".to_owned());
         }
-        self.file = Some((path, given));
-        Ok(of_tenants)
-    }
+        Ok(())
+    })?;
+    let retention = table.retention(settings)?;
+    let quota = table.quota(settings)?;
+    settings.tenants.insert(tenant.clone(), retention);
+    settings.quotas.tenants.insert(tenant, quota);
+    Ok(())
+}
 
-    fn tenant(
-        &mut self,
-        tenant: &str,
-        given: &GivenToTenant,
-        origin: &Origin,
-        for_all: &Settings,
-    ) -> Result<TenantRetention, SettingsError> {
-        let requires_sealing = self.of_tenant(
-            tenant,
-            "require-sealing",
-            given.require_sealing.as_ref(),
-            origin,
-            |text| match yes_or_no(text)? {
-                true if !for_all.sealer.is_on() => {
-                    Err("nothing is sealed; name a file of keys with sealing-keys-file".to_owned())
-                }
-                required => Ok(required),
-            },
-        );
-        requires_sealing?;
-        let largest = for_all.max_retention;
-        let at_most = |text: &str| {
-            let own: Duration = duration("1s", "10y")(text)?;
-            if own > largest {
-                return Err(format!(
-                    "is over the max-retention for all, {}",
-                    humantime::format_duration(largest)
-                ));
+struct TenantTable<'a> {
+    name: &'a str,
+    values: &'a RawValues,
+    sources: &'a mut Sources,
+}
+
+impl TenantTable<'_> {
+    fn retention(&mut self, global: &Settings) -> Result<TenantRetention, SettingsError> {
+        let parse = |text: &str| {
+            let retention = limits::MAX_RETENTION.duration(text)?;
+            if retention > global.max_retention {
+                let max = humantime::format_duration(global.max_retention);
+                return Err(format!("{text:?} exceeds the global max-retention, {max}"));
             }
-            Ok(Retention::largest(Millis::rounded_up(own)))
+            Ok(Retention::largest(Millis::rounded_up(retention)))
         };
         Ok(TenantRetention {
-            key: self.of_tenant(
-                tenant,
-                "max-retention",
-                given.max_retention.as_ref(),
-                origin,
-                at_most,
-            )?,
-            response: self.of_tenant(
-                tenant,
-                "max-response-retention",
-                given.max_response_retention.as_ref(),
-                origin,
-                at_most,
-            )?,
+            key: self.get(&MAX_RETENTION, parse)?,
+            response: self.get(&MAX_RESPONSE_RETENTION, parse)?,
         })
     }
 
-    pub(super) fn of_tenant<T>(
+    fn quota(&mut self, global: &Settings) -> Result<Quota, SettingsError> {
+        let mut quota = global.quotas.for_all.clone();
+        for (setting, field) in quotas::counts(&mut quota) {
+            if let Some(limit) = self.get(&setting, |text| setting.count(text))? {
+                *field = (limit > 0).then_some(limit);
+            }
+        }
+        for (setting, field) in quotas::durations(&mut quota) {
+            if let Some(limit) = self.get(&setting, |text| setting.duration(text))? {
+                *field = limit;
+            }
+        }
+        let max = global.max_response_body;
+        let parse = |text: &str| match limits::MAX_RESPONSE_BODY.size(text)? {
+            size if size > max => Err(format!(
+                "{text:?} exceeds the global max-response-body, {max} bytes"
+            )),
+            size => Ok(size),
+        };
+        quota.max_response_body = self.get(&MAX_RESPONSE_BODY, parse)?;
+        Ok(quota)
+    }
+
+    fn get<T>(
         &mut self,
-        tenant: &str,
-        setting: &str,
-        text: Option<&Text>,
-        origin: &Origin,
+        setting: &Setting,
         parse: impl Fn(&str) -> Result<T, String>,
     ) -> Result<Option<T>, SettingsError> {
-        let Some(Text(text)) = text else {
+        let Some(RawValue { text, origin }) = self.values.get(setting.name) else {
             return Ok(None);
         };
-        // A name may have dots, which divide names in TOML.
-        let name = match tenant.contains('.') {
-            true => format!("tenants.\"{tenant}\".{setting}"),
-            false => format!("tenants.{tenant}.{setting}"),
+        // An unquoted dot would split the TOML key.
+        let key = match self.name.contains('.') {
+            true => format!("tenants.\"{}\".{}", self.name, setting.name),
+            false => format!("tenants.{}.{}", self.name, setting.name),
         };
-        let value =
-            parse(text).map_err(|problem| wrong(&name, &origin.describe(&name), &problem))?;
-        self.note(name, Ok(text.clone()), origin.clone());
+        let value = parse(text).map_err(|problem| invalid(&key, origin, &problem))?;
+        self.sources.record(key, Ok(text.clone()), origin.clone());
         Ok(Some(value))
     }
 }

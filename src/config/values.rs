@@ -1,24 +1,23 @@
-//! What the text of a setting has to look like, and what it becomes.
-//!
-//! Each parser's error completes the sentence that begins with the setting's name.
+//! Parsers for setting values. The caller prefixes each error with the setting's name.
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
 
-/// How often the embedded server writes its append-only file to the disk.
+/// The fsync policy of the embedded store's append-only file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fsync {
     /// Once a second: a crash of the machine loses up to a second of changes.
     EverySecond,
-    /// Before every answer: nothing is lost, and every change waits for the disk.
+    /// Before every response: no acknowledged write is lost, and each waits for the disk.
     Always,
 }
 
 impl Fsync {
-    /// The word that the server's own `appendfsync` setting uses.
+    /// The value of Redis's `appendfsync` setting.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -28,17 +27,17 @@ impl Fsync {
     }
 }
 
-/// What a log line looks like.
+/// The format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     Text,
-    /// For machines: one JSON object per line.
+    /// One JSON object per line.
     Json,
 }
 
-/// These warn of each odd frame that a peer sends, and so would let it fill the log. Whoever wants to hear of it asks for `debug`, or
-/// names them.
+/// These crates warn about every malformed frame, which would let a peer flood the log. They are
+/// silenced unless the level is at least `debug` or a directive names them.
 const QUIET: &str = "h2=error,hyper=error,";
 
 /// Which events are logged: a level, or directives such as `info,claimlock=debug`.
@@ -50,8 +49,8 @@ impl LogLevel {
     ///
     /// # Errors
     ///
-    /// When it is neither. A single word that is no level is refused too: it would be taken for a
-    /// target, and a misspelt level would silence nearly everything.
+    /// If it is neither. A bare word must be a level: otherwise a misspelt level would parse as a
+    /// target and silence nearly everything.
     pub fn parse(text: &str) -> Result<Self, String> {
         let misspelt = text.split(',').map(str::trim).find(|part| {
             !part.contains(['=', '[', ']', '{', '}'])
@@ -59,35 +58,47 @@ impl LogLevel {
         });
         if let Some(word) = misspelt {
             return Err(format!(
-                "{word:?} is not a level; write off, error, warn, info, debug or trace, \
+                "{word:?} is not a log level; expected off, error, warn, info, debug or trace, \
                  and TARGET=LEVEL for a single target, such as info,claimlock=debug"
             ));
         }
         match EnvFilter::builder().parse(text) {
             Ok(_) => Ok(Self(text.to_owned())),
             Err(error) => Err(format!(
-                "{text:?} is not understood ({error}); write it like info,claimlock=debug"
+                "{text:?} is not a log filter ({error}); use the form info,claimlock=debug"
             )),
         }
     }
 
-    /// The filter that it stands for.
+    /// Builds the log filter.
     #[must_use]
     pub fn filter(&self) -> EnvFilter {
-        let asks_for_all = self.0.split(',').any(|part| {
+        let is_verbose = self.0.split(',').any(|part| {
             let level = part.trim().parse::<LevelFilter>();
             part.contains('[') || level.is_ok_and(|level| level > LevelFilter::INFO)
         });
-        let quiet = if asks_for_all { "" } else { QUIET };
+        let quiet = if is_verbose { "" } else { QUIET };
         EnvFilter::builder()
             .parse(format!("{quiet}{}", self.0))
-            .expect("it parsed when it was made")
+            .expect("validated by `parse`")
     }
+}
+
+pub(super) fn string(text: &str) -> Result<String, String> {
+    Ok(text.to_owned())
+}
+
+pub(super) fn path(text: &str) -> Result<PathBuf, String> {
+    Ok(text.into())
+}
+
+pub(super) fn file_contents(path: &str) -> Result<Vec<u8>, String> {
+    std::fs::read(path).map_err(|error| format!("cannot read {path}: {error}"))
 }
 
 pub(super) fn address(text: &str) -> Result<SocketAddr, String> {
     text.parse().map_err(|_| {
-        format!("{text:?} is not IP:PORT; write it like 127.0.0.1:7420, 0.0.0.0:7420 or [::]:7420")
+        format!("{text:?} is not IP:PORT; use the form 127.0.0.1:7420, 0.0.0.0:7420 or [::]:7420")
     })
 }
 
@@ -98,7 +109,7 @@ pub(super) fn fsync(text: &str) -> Result<Fsync, String> {
     )
 }
 
-pub(super) fn yes_or_no(text: &str) -> Result<bool, String> {
+pub(super) fn boolean(text: &str) -> Result<bool, String> {
     one_of(text, &[("true", true), ("false", false)])
 }
 
@@ -124,12 +135,12 @@ fn one_of<T: Copy>(text: &str, choices: &[(&str, T)]) -> Result<T, String> {
     }
 }
 
-/// A duration with its unit, within the limits that are written the same way.
+/// Parses a duration within an inclusive range.
 pub(super) fn duration(low: &str, high: &str) -> impl Fn(&str) -> Result<Duration, String> {
     move |text| within(text, low, high, any_duration)
 }
 
-/// The same, or 0s for none.
+/// Like [`duration`], but zero means `None`.
 pub(super) fn duration_or_none(
     low: &str,
     high: &str,
@@ -146,10 +157,10 @@ pub(super) fn duration_or_none(
 ///
 /// # Errors
 ///
-/// Where it is none, with how to write one.
+/// If `text` is not a duration.
 pub fn any_duration(text: &str) -> Result<Duration, String> {
     humantime::parse_duration(text).map_err(|_| {
-        format!("{text:?} is not a duration; write it with a unit, like 500ms, 10s, 5m, 24h or 30d")
+        format!("{text:?} is not a duration; use a number and a unit, such as 500ms, 10s, 5m, 24h or 30d")
     })
 }
 
@@ -157,11 +168,11 @@ pub fn any_duration(text: &str) -> Result<Duration, String> {
 ///
 /// # Errors
 ///
-/// Where it is none, with how to write one.
+/// If `text` is not a size.
 pub fn any_size(text: &str) -> Result<usize, String> {
     let size = text.parse::<bytesize::ByteSize>().ok();
     let bytes = size.and_then(|size| usize::try_from(size.as_u64()).ok());
-    bytes.ok_or_else(|| format!("{text:?} is not a size; write it like 1048576, 512KiB or 1MiB"))
+    bytes.ok_or_else(|| format!("{text:?} is not a size; use the form 1048576, 512KiB or 1MiB"))
 }
 
 /// A number of bytes, with or without a unit, within limits.
@@ -190,7 +201,7 @@ fn within<T: PartialOrd>(
         Ok(value)
     } else {
         Err(format!(
-            "{text:?} is out of range; it has to be from {low} to {high}"
+            "{text:?} is out of range; expected {low} to {high}"
         ))
     }
 }

@@ -28,7 +28,7 @@ const SETTINGS: [(&str, &str, &str); 32] = [
     ("ledger-timeout", "2s", "100ms"),
     ("no-migrate", "false", "true"),
     ("max-retention", "30d", "10y"),
-    ("memory", "10m", "24h"),
+    ("token-retention", "10m", "24h"),
     ("max-response-body", "1MiB", "1048577"),
     ("max-response-headers", "32KiB", "31KiB"),
     ("drain-delay", "0s", "3s"),
@@ -268,51 +268,115 @@ fn flag_wins_over_environment_over_file_over_default() {
     let world = World::new();
     let file = world.write(
         "claimlock.toml",
-        "store-timeout = '2s'\nmemory = '2m'\nlog-level = 'warn'",
+        "store-timeout = '2s'\ntoken-retention = '2m'\nlog-level = 'warn'",
     );
     let ran = world.config(
         &["--store-timeout", "4s"],
         &[
             ("CLAIMLOCK_CONFIG", path(&file)),
             ("CLAIMLOCK_STORE_TIMEOUT", "3s"),
-            ("CLAIMLOCK_MEMORY", "3m"),
+            ("CLAIMLOCK_TOKEN_RETENTION", "3m"),
         ],
     );
     assert_eq!(ran.setting("store-timeout"), is("4s", "flag"));
-    assert_eq!(ran.setting("memory"), is("3m", "environment"));
+    assert_eq!(ran.setting("token-retention"), is("3m", "environment"));
     assert_eq!(ran.setting("log-level"), is("warn", "file"));
     assert_eq!(ran.setting("log-format"), is("text", "default"));
 }
 
 #[test]
+fn memory_is_a_deprecated_alias_of_token_retention_in_every_source() {
+    let world = World::new();
+    let (old, new) = ("memory", "token-retention");
+    // The name that each source uses, and the setting that takes effect.
+    for (flag, environment, file, name, expected) in [
+        (Some(old), Some(new), "", old, is("1m", "flag")),
+        (Some(new), Some(old), "", new, is("1m", "flag")),
+        (
+            None,
+            Some(old),
+            "token-retention = '3m'",
+            old,
+            is("2m", "environment"),
+        ),
+        (
+            None,
+            Some(new),
+            "memory = '3m'",
+            new,
+            is("2m", "environment"),
+        ),
+        (None, None, "memory = '3m'", old, is("3m", "file")),
+        (
+            None,
+            None,
+            "memory = '3m'\ntoken-retention = '4m'",
+            new,
+            is("4m", "file"),
+        ),
+    ] {
+        let mut command = world.claimlock("config");
+        command
+            .env("CLAIMLOCK_CONFIG", world.write("claimlock.toml", file))
+            .args(flag.map(|name| format!("--{name}=1m")))
+            .envs(environment.map(|name| (variable(name), "2m")));
+        let ran = Ran::from(&mut command);
+        assert_eq!(ran.setting(name), expected);
+        assert_eq!(ran.stderr.lines().count(), 1, "{}", ran.stderr);
+        assert!(ran.stderr.contains(new), "{}", ran.stderr);
+    }
+    world
+        .config(&["--memory=25h"], &[])
+        .refusal_names(&["--memory", "24h"]);
+}
+
+#[test]
+fn a_value_of_the_wrong_toml_type_is_refused_with_its_line() {
+    let world = World::new();
+    for text in [
+        "waiters = [1]",
+        "client = 1",
+        "tenants = 1",
+        "tenants.clinic = 1",
+        "client.endpoint = {}",
+    ] {
+        world.config_of_file(&format!("\n{text}")).refusal_names(&[
+            "claimlock.toml",
+            "line 2",
+            "expected",
+        ]);
+    }
+}
+
+#[test]
 fn the_file_of_the_flag_wins_over_the_file_of_the_environment() {
     let world = World::new();
-    let one = world.write("one.toml", "memory = '1m'");
-    let two = world.write("two.toml", "memory = '2m'");
+    let one = world.write("one.toml", "token-retention = '1m'");
+    let two = world.write("two.toml", "token-retention = '2m'");
     let ran = world.config(
         &["--config", path(&one)],
         &[("CLAIMLOCK_CONFIG", path(&two))],
     );
-    assert_eq!(ran.setting("memory"), is("1m", "file"));
+    assert_eq!(ran.setting("token-retention"), is("1m", "file"));
 }
 
 #[test]
 fn an_empty_variable_counts_as_not_set() {
     let world = World::new();
-    let file = world.write("claimlock.toml", "memory = '2m'");
+    let file = world.write("claimlock.toml", "token-retention = '2m'");
     let mut variables: Vec<_> = SETTINGS.iter().map(|(name, ..)| variable(name)).collect();
     let others = WITHOUT_DEFAULT.iter();
     let others = others.filter(|name| !PROTECTING.contains(name));
     variables.extend(others.map(|name| variable(name)));
     let mut empty: Vec<_> = variables.iter().map(|name| (name.as_str(), "")).collect();
     let ran = world.config(&["--config", path(&file)], &empty);
-    assert_eq!(ran.setting("memory"), is("2m", "file"));
+    assert_eq!(ran.setting("token-retention"), is("2m", "file"));
     assert_eq!(ran.setting("grpc-addr"), is("127.0.0.1:7420", "default"));
     assert_eq!(ran.stderr, "");
 
     empty.push(("CLAIMLOCK_CONFIG", ""));
     assert_eq!(
-        world.config(&[], &empty).setting("memory"),
+        world.config(&[], &empty).setting("token-retention"),
         is("10m", "default")
     );
 }
@@ -329,7 +393,7 @@ fn an_empty_variable_lets_nobody_in_whom_its_setting_would_keep_out() {
 #[test]
 fn numbers_in_the_file_need_no_quotes() {
     let world = World::new();
-    let ran = world.config_of_file("redis-connections = 8\nmax-response-body = 1000");
+    let ran = world.config_of_file("redis-connections = 0x8\nmax-response-body = 1_000");
     assert_eq!(ran.setting("redis-connections"), is("8", "file"));
     assert_eq!(ran.setting("max-response-body"), is("1000", "file"));
 }
@@ -337,7 +401,7 @@ fn numbers_in_the_file_need_no_quotes() {
 #[test]
 fn an_unknown_name_in_the_file_is_refused_by_its_name_and_line() {
     let world = World::new();
-    let ran = world.config_of_file("memory = '2m'\ngrpc-adr = '127.0.0.1:1'\n");
+    let ran = world.config_of_file("token-retention = '2m'\ngrpc-adr = '127.0.0.1:1'\n");
     ran.refusal_names(&["claimlock.toml", "line 2", "grpc-adr", "grpc-addr"]);
     for text in [
         "[redis]\nurl = 'x'",
@@ -417,7 +481,7 @@ fn a_wrong_value_is_refused_with_its_name_and_source() {
         ("no-migrate", "perhaps"),
         ("no-credentials", "perhaps"),
         ("max-retention", "11y"),
-        ("memory", "25h"),
+        ("token-retention", "25h"),
         ("max-response-body", "65MiB"),
         ("max-response-headers", "2MiB"),
         ("drain-delay", "1"),
@@ -450,7 +514,12 @@ fn a_wrong_value_is_refused_with_its_name_and_source() {
 #[test]
 fn an_empty_value_that_is_no_variable_is_refused() {
     let world = World::new();
-    for name in ["redis-url", "data-dir", "ledger-password", "memory"] {
+    for name in [
+        "redis-url",
+        "data-dir",
+        "ledger-password",
+        "token-retention",
+    ] {
         let ran = world.config(&[&format!("--{name}=")], &[]);
         ran.refusal_names(&[name, "empty"]);
         let ran = world.config_of_file(&format!("{name} = ''"));

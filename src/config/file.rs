@@ -1,0 +1,109 @@
+//! Reads settings from the TOML configuration file.
+
+use std::collections::BTreeMap;
+
+use toml::Spanned;
+use toml::de::{DeTable, DeValue};
+
+use super::setting::Topic;
+use super::sources::{RawValue, RawValues, invalid};
+use super::{Origin, SettingsError, schema, tenants};
+
+#[derive(Default)]
+pub(super) struct ConfigFile {
+    pub(super) path: String,
+    pub(super) server: RawValues,
+    pub(super) client: RawValues,
+    pub(super) tenants: BTreeMap<String, RawValues>,
+}
+
+/// A byte offset in the file, and a message. It never quotes a value, which may be a secret.
+type ParseError = (usize, String);
+
+impl ConfigFile {
+    /// Reads the file that `--config` names. Without one, the result is empty.
+    pub(super) fn read(flags: &RawValues) -> Result<Self, SettingsError> {
+        let name = schema::CONFIG.name;
+        let Some(RawValue { text: path, origin }) = flags.get(name) else {
+            return Ok(Self::default());
+        };
+        let text = std::fs::read_to_string(path)
+            .map_err(|error| invalid(name, origin, &format!("cannot read {path:?}: {error}")))?;
+        Self::parse(path, &text).map_err(|(offset, message)| {
+            let before = text.bytes().take(offset);
+            let line = 1 + before.filter(|byte| *byte == b'\n').count();
+            SettingsError::new(format!("file {path}, line {line}: {message}"))
+        })
+    }
+
+    fn parse(path: &str, text: &str) -> Result<Self, ParseError> {
+        let root = DeTable::parse(text).map_err(|error| {
+            let offset = error.span().map_or(0, |span| span.start);
+            (offset, error.message().to_owned())
+        })?;
+        let root = root.get_ref();
+        let mut file = Self {
+            path: path.to_owned(),
+            server: values(path, root, schema::SERVER, &["tenants", "client"])?,
+            ..Self::default()
+        };
+        if let Some(client) = root.get("client") {
+            file.client = values(path, table(client)?, schema::CLIENT, &[])?;
+        }
+        if let Some(all) = root.get("tenants") {
+            for (name, tenant) in table(all)? {
+                let values = values(path, table(tenant)?, tenants::TOPICS, &[])?;
+                file.tenants.insert(name.get_ref().to_string(), values);
+            }
+        }
+        Ok(file)
+    }
+}
+
+fn table<'a>(value: &'a Spanned<DeValue<'_>>) -> Result<&'a DeTable<'a>, ParseError> {
+    let table = value.get_ref().as_table();
+    table.ok_or_else(|| (value.span().start, "expected a table".to_owned()))
+}
+
+/// The values of `table`, whose keys must be settings of `topics` or one of `subtables`.
+fn values(
+    path: &str,
+    table: &DeTable<'_>,
+    topics: &[Topic],
+    subtables: &[&'static str],
+) -> Result<RawValues, ParseError> {
+    let names = || schema::settings(topics).map(|setting| setting.name);
+    let mut values = RawValues::new();
+    for (key, value) in table {
+        let (offset, key) = (key.span().start, &**key.get_ref());
+        if subtables.contains(&key) {
+            continue;
+        }
+        let name = names().find(|name| *name == key).ok_or_else(|| {
+            let known: Vec<_> = names().chain(subtables.iter().copied()).collect();
+            let known = known.join("`, `");
+            (
+                offset,
+                format!("unknown field `{key}`, expected one of `{known}`"),
+            )
+        })?;
+        let text = scalar(value.get_ref())
+            .ok_or_else(|| (offset, format!("{name}: expected a string or a number")))?;
+        let origin = Origin::File(path.into());
+        values.insert(name, RawValue { text, origin });
+    }
+    Ok(values)
+}
+
+/// Accepts any scalar type. The setting's own parser validates the text later.
+fn scalar(value: &DeValue<'_>) -> Option<String> {
+    Some(match value {
+        DeValue::String(text) => text.to_string(),
+        DeValue::Integer(number) => i64::from_str_radix(number.as_str(), number.radix())
+            .ok()?
+            .to_string(),
+        DeValue::Float(number) => number.as_str().parse::<f64>().ok()?.to_string(),
+        DeValue::Boolean(value) => value.to_string(),
+        _ => return None,
+    })
+}

@@ -1,0 +1,82 @@
+//! Reads settings from flags and environment variables.
+
+use clap::parser::ValueSource;
+use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
+
+use super::setting::{BOOLEAN, Setting, Topic, variable};
+use super::sources::{RawValue, RawValues};
+use super::{Origin, schema};
+
+/// `--config`, and the flags of the server, the client or both.
+pub(super) struct Flags<const SERVER: bool, const CLIENT: bool>(pub(super) RawValues);
+
+impl<const SERVER: bool, const CLIENT: bool> Flags<SERVER, CLIENT> {
+    fn topics() -> impl Iterator<Item = &'static Topic> {
+        let server = if SERVER { schema::SERVER } else { &[] };
+        let client = if CLIENT { schema::CLIENT } else { &[] };
+        std::iter::once(&schema::FILE).chain(server).chain(client)
+    }
+}
+
+impl<const SERVER: bool, const CLIENT: bool> Args for Flags<SERVER, CLIENT> {
+    fn augment_args(command: Command) -> Command {
+        command.args(Self::topics().flat_map(|topic| {
+            let args = topic.settings.iter().map(arg);
+            args.map(|arg| arg.help_heading(topic.heading))
+        }))
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
+}
+
+impl<const SERVER: bool, const CLIENT: bool> FromArgMatches for Flags<SERVER, CLIENT> {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let mut flags = Self(RawValues::new());
+        flags.update_from_arg_matches(matches)?;
+        Ok(flags)
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        let settings = Self::topics().flat_map(|topic| topic.settings);
+        self.0
+            .extend(settings.filter_map(|setting| Some((setting.name, value(matches, setting)?))));
+        Ok(())
+    }
+}
+
+fn id(setting: &Setting) -> String {
+    setting.name.replace('-', "_")
+}
+
+/// The default appears only in the help: as a clap default, it would override the file.
+fn arg(setting: &Setting) -> Arg {
+    let default = setting.default.or(setting.if_unset).unwrap_or("none");
+    let arg = Arg::new(id(setting))
+        .long(setting.name)
+        .env(variable(setting.name))
+        .value_name(setting.value_name)
+        .help(format!("{} [default: {default}]", setting.description()))
+        .hide(setting.hidden);
+    match setting.value_name {
+        BOOLEAN => arg
+            .num_args(0..=1)
+            .default_missing_value("true")
+            .require_equals(true),
+        _ => arg,
+    }
+}
+
+fn value(matches: &ArgMatches, setting: &Setting) -> Option<RawValue> {
+    let id = id(setting);
+    let text = matches.get_one::<String>(&id)?.clone();
+    let origin = match matches.value_source(&id) {
+        Some(ValueSource::EnvVariable) if text.is_empty() && !setting.security_critical => {
+            return None;
+        }
+        Some(ValueSource::EnvVariable) => Origin::Environment,
+        _ => Origin::Flag,
+    };
+    Some(RawValue { text, origin })
+}

@@ -1,0 +1,146 @@
+//! Settings of the listening ports: addresses, authentication, connections and graceful shutdown.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use super::setting::{Setting, Topic};
+use super::sources::Sources;
+use super::{Settings, SettingsError, tls, values};
+
+pub(super) const ADDRESSES: Topic = Topic {
+    heading: "Addresses",
+    settings: &[GRPC_ADDR, HTTP_ADDR],
+};
+
+pub(super) const GRPC_ADDR: Setting = Setting::new(
+    "grpc-addr",
+    "IP:PORT",
+    "gRPC listen address. Port 0 picks a free port, which the first line on stdout reports",
+)
+.default("127.0.0.1:7420");
+
+pub(super) const HTTP_ADDR: Setting = Setting::new(
+    "http-addr",
+    "IP:PORT",
+    "HTTP listen address for /healthz, /readyz and /metrics. Port 0 picks a free port",
+)
+.default("127.0.0.1:7421");
+
+pub(super) const AUTHENTICATION: Topic = Topic {
+    heading: "Authentication",
+    settings: &[CREDENTIALS_FILE, NO_CREDENTIALS],
+};
+
+const CREDENTIALS_FILE: Setting = Setting::new(
+    "credentials-file",
+    "PATH",
+    "TOML file of accepted credentials, reloaded on change. Create one with `claimlock \
+     credential new`",
+)
+.if_unset("no authentication")
+.security_critical();
+
+const NO_CREDENTIALS: Setting = Setting::switch(
+    "no-credentials",
+    "Allow a non-loopback address without authentication. Ignored if --credentials-file is set",
+);
+
+pub(super) const SHUTDOWN: Topic = Topic {
+    heading: "Graceful shutdown",
+    settings: &[DRAIN_DELAY, DRAIN_GRACE],
+};
+
+pub(super) const DRAIN_DELAY: Setting = Setting::new(
+    "drain-delay",
+    "DURATION",
+    "Time to keep serving after SIGTERM while readiness checks fail, so that load balancers \
+     notice. At most --drain-grace",
+)
+.default("0s")
+.range("0s", "1h");
+
+pub(super) const DRAIN_GRACE: Setting = Setting::new(
+    "drain-grace",
+    "DURATION",
+    "Maximum time from SIGTERM to exit, including --drain-delay",
+)
+.default("10s")
+.range("0s", "1h");
+
+pub(super) const CONNECTIONS: Topic = Topic {
+    heading: "Connections",
+    settings: &[MAX_CONNECTIONS, REQUEST_MEMORY, MAX_CONNECTION_AGE],
+};
+
+pub(super) const MAX_CONNECTIONS: Setting = Setting::new(
+    "max-connections",
+    "COUNT",
+    "Maximum open connections. At the limit, the oldest connection that was never used is \
+     evicted",
+)
+.default("10000")
+.range("10", "1000000");
+
+pub(super) const REQUEST_MEMORY: Setting = Setting::new(
+    "request-memory",
+    "SIZE",
+    "Memory limit for in-flight requests and responses, in addition to 256KiB per connection. \
+     Requests over it fail with OVERLOADED",
+)
+.default("256MiB")
+.range("16MiB", "1TiB");
+
+const MAX_CONNECTION_AGE: Setting = Setting::new(
+    "max-connection-age",
+    "DURATION",
+    "Age, with 10% jitter, at which a connection is closed gracefully so that clients \
+     rebalance; 0s means never",
+)
+.default("0s")
+.range("1s", "30d");
+
+fn is_exposed(address: SocketAddr) -> bool {
+    !address.ip().to_canonical().is_loopback()
+}
+
+pub(super) fn credentials_file(
+    sources: &mut Sources,
+    grpc_addr: SocketAddr,
+) -> Result<Option<PathBuf>, SettingsError> {
+    let file = sources.optional(&CREDENTIALS_FILE, values::path)?;
+    let opted_out = sources.switch(&NO_CREDENTIALS)?;
+    if file.is_none() && is_exposed(grpc_addr) && !opted_out {
+        return Err(sources.conflict(
+            &GRPC_ADDR,
+            &NO_CREDENTIALS,
+            "a non-loopback address requires authentication; set --credentials-file, or \
+             --no-credentials if the network restricts access",
+        ));
+    }
+    Ok(file)
+}
+
+pub(super) fn max_connection_age(sources: &mut Sources) -> Result<Option<Duration>, SettingsError> {
+    let (min, max) = MAX_CONNECTION_AGE.bounds();
+    sources.get(&MAX_CONNECTION_AGE, values::duration_or_none(min, max))
+}
+
+pub(super) fn validate(sources: &Sources, settings: &Settings) -> Result<(), SettingsError> {
+    if settings.drain_delay > settings.drain_grace {
+        let problem = "the delay must not exceed the grace period";
+        return Err(sources.conflict(&DRAIN_DELAY, &DRAIN_GRACE, problem));
+    }
+    if settings.grpc_addr == settings.http_addr && settings.grpc_addr.port() != 0 {
+        return Err(sources.conflict(&GRPC_ADDR, &HTTP_ADDR, "the addresses must differ"));
+    }
+    if is_exposed(settings.grpc_addr) && settings.tls.is_none() && !settings.insecure {
+        return Err(sources.conflict(
+            &GRPC_ADDR,
+            &tls::INSECURE,
+            "a non-loopback address requires TLS; set --tls-cert-file and --tls-key-file, or \
+             --insecure if a proxy terminates TLS",
+        ));
+    }
+    Ok(())
+}

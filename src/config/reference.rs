@@ -1,0 +1,62 @@
+//! Renders `docs/configuration.md` from the setting definitions.
+
+use super::setting::{Setting, Topic};
+use super::{schema, tenants};
+
+const INTRODUCTION: &str = r#"# Configuration reference
+
+Each setting has three forms. In order of precedence:
+
+1. A flag: `--store-timeout 2s`.
+2. An environment variable: `CLAIMLOCK_STORE_TIMEOUT=2s`. An empty variable is treated as unset.
+3. A key in the TOML file named by `--config` or `CLAIMLOCK_CONFIG`: `store-timeout = "2s"`.
+
+`claimlock config` prints the effective values and their sources. Durations need a unit (`500ms`, `5m`, `30d`), sizes
+are bytes or have a unit (`512KiB`), and paths are relative to the working directory. Do not pass secrets as flags,
+which other users can read. [Tracing](observability.md#traces) uses the standard OpenTelemetry variables.
+"#;
+
+pub(crate) fn markdown() -> String {
+    let mut page = INTRODUCTION.to_owned();
+    page.extend(schema::SERVER.iter().map(|topic| section(topic, "--", "")));
+    let tenant = "A `[tenants.NAME]` table in the file accepts every quota, and these keys.\n\n";
+    page += &section(&tenants::TOPIC, "", tenant);
+    let client =
+        "For [commands](cli.md) that call a server. In the file, use the `[client]` table.\n\n";
+    page.extend(
+        schema::CLIENT
+            .iter()
+            .map(|topic| section(topic, "--", client)),
+    );
+    page
+}
+
+/// Whether this page documents the flags under a help heading.
+pub(crate) fn covers(heading: &str) -> bool {
+    let topics = schema::SERVER.iter().chain(schema::CLIENT);
+    topics
+        .chain([&schema::FILE])
+        .any(|topic| topic.heading == heading)
+}
+
+fn section(topic: &Topic, prefix: &str, introduction: &str) -> String {
+    let mut section = format!("\n## {}\n\n{introduction}", topic.heading);
+    section += "| Setting | Default | Description |\n|---|---|---|\n";
+    section.extend(topic.settings.iter().map(|setting| row(setting, prefix)));
+    section
+}
+
+fn row(setting: &Setting, prefix: &str) -> String {
+    let default = match setting.default {
+        Some(value) => format!("`{value}`"),
+        None => setting.if_unset.unwrap_or("none").to_owned(),
+    };
+    let mut description = setting.description();
+    if setting.security_critical {
+        description += ". An empty variable is an error";
+    }
+    format!(
+        "| `{prefix}{}` | {default} | {description} |\n",
+        setting.name
+    )
+}

@@ -1,0 +1,37 @@
+//! Every setting, by topic, in the order of the help.
+
+use super::setting::{Setting, Topic};
+use super::{client, encryption, ledger, limits, listeners, observability, quotas, store, tls};
+
+pub(super) const CONFIG: Setting = Setting::new(
+    "config",
+    "PATH",
+    "TOML configuration file. Keys are flag names without the leading dashes, and client settings \
+     go in the [client] table. Paths are relative to the working directory",
+);
+
+pub(super) const FILE: Topic = Topic {
+    heading: "File",
+    settings: &[CONFIG],
+};
+
+pub(super) const SERVER: &[Topic] = &[
+    listeners::ADDRESSES,
+    tls::TOPIC,
+    listeners::AUTHENTICATION,
+    store::TOPIC,
+    ledger::TOPIC,
+    encryption::TOPIC,
+    limits::TOPIC,
+    listeners::SHUTDOWN,
+    listeners::CONNECTIONS,
+    quotas::TOPIC,
+    observability::METRICS,
+    observability::LOGS,
+];
+
+pub(super) const CLIENT: &[Topic] = &[client::TOPIC];
+
+pub(super) fn settings(topics: &[Topic]) -> impl Iterator<Item = &'static Setting> {
+    topics.iter().flat_map(|topic| topic.settings)
+}
