@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from claimlock import AsyncClaimlock, Claimlock, NotStored, OnLeaseOver, Request, Response, ResponseGone, outcome
-from claimlock.http.port import complete_later
+from claimlock.http.client_adapter import complete_later
 
 
 def _request(name: str) -> Request:

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from claimlock.http import MalformedKey, Problem, Response, parse_key
+from claimlock.http.client_adapter import run
 from claimlock.http.fingerprint import LARGEST_SENT, Content, chosen, is_json, operation_of
-from claimlock.http.outgoing import Outgoing
-from claimlock.http.port import run
 from claimlock.http.response import replayed, stored_headers
+from claimlock.http.response_buffer import Outgoing
 from claimlock.http.spool import Spool
 
 

@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from claimlock import AsyncClaimlock, CallFailed, Claim, Claimlock, Request, Response, outcome
-from claimlock._core import at_last
-from claimlock.http.port import complete_later
+from claimlock._core import completion_retry
+from claimlock.http.client_adapter import complete_later
 from claimlock.testing import Proxy, Service
 
 from .conftest import hurried
@@ -164,7 +164,7 @@ def test_a_client_that_is_closed_before_a_result_is_stored_does_not_abandon_it(
             claim.complete(Response(201, (), b"receipt"))
         if goes_on:
             # As the middleware does. When the client is closed the next try is far off.
-            monkeypatch.setattr(at_last, "_FIRST_PAUSE", 60.0)
+            monkeypatch.setattr(completion_retry, "_FIRST_PAUSE", 60.0)
             complete_later(claim, Response(201, (), b"receipt"), None)
             time.sleep(0.8)
     threading.Timer(3, claimlock_proxy.pass_on).start()

@@ -24,7 +24,7 @@ from claimlock import (
     Unimplemented,
     outcome,
 )
-from claimlock._core import asking, failure
+from claimlock._core import acquisition, failure
 from claimlock.testing import Proxy, Service, start_claimlock
 from claimlock.v1 import coordination_pb2 as pb
 
@@ -157,7 +157,7 @@ def test_a_grant_whose_lease_is_then_refused_to_be_told_is_given_back_and_not_ca
     claimlock_service: Service, claimlock_client: Claimlock, name: str, what: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As it was long on its way, it is asked what is left of its lease."""
-    monkeypatch.setattr(asking, "is_stale", lambda *_: True)
+    monkeypatch.setattr(acquisition, "is_stale", lambda *_: True)
     with Claimlock(claimlock_service.endpoint) as client:
         way = client._core.connection().way
         asked: list[str] = []

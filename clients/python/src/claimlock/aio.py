@@ -12,9 +12,9 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from . import outcome
-from ._core import deferred, once
+from ._core import deferred, idempotency
+from ._core.cancel_on_loss import Guarding
 from ._core.client import Core
-from ._core.guarding import Guarding
 from ._core.handles import ClaimCore, Grip, LockCore
 from .errors import CallFailed, ErrorKind, LockHeld
 from .request import Duration, Effect, LockMode, LockRequest, Request, Response
@@ -93,7 +93,7 @@ class AsyncClaimlock:
         return await self._begin([request], None)
 
     async def _begin(self, requests: Sequence[Request], legacy: Request | None) -> outcome.Attempt[AsyncClaim]:
-        answer = await self._core.wait(lambda: once.begin(self._core, requests, legacy))
+        answer = await self._core.wait(lambda: idempotency.begin(self._core, requests, legacy))
         return outcome.Claimed(AsyncClaim(self._core, answer.claim)) if isinstance(answer, outcome.Claimed) else answer
 
     async def idempotent(
@@ -123,7 +123,7 @@ class AsyncClaimlock:
     ) -> outcome.Done[T]:
         """Replays or runs the work. ``decorated`` is the user's function if ``work`` comes from a decorator."""
         if not isinstance(attempt, outcome.Claimed):
-            return once.replayed(attempt, request, restore)
+            return idempotency.replayed(attempt, request, restore)
         async with attempt.claim as claim:
             value = await deferred.resolve(work(claim))
             if error := deferred.not_run(decorated or work, value):
@@ -131,13 +131,13 @@ class AsyncClaimlock:
                 raise error
             claim._claim.mark_done()
             try:
-                result = once.Result(value, store_as, exact_types=decorated is not None)
+                result = idempotency.Result(value, store_as, exact_types=decorated is not None)
             except Exception:
                 # It is done, which is remembered whatever becomes of its result.
-                with once.storing(claim, None):
+                with idempotency.storing(claim, None):
                     await claim.complete()
                 raise
-            with once.storing(claim, result.response):
+            with idempotency.storing(claim, result.response):
                 try:
                     await claim.complete(result.response, response_retention=request.response_retention)
                 except CallFailed as failed:

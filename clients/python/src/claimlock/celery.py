@@ -33,7 +33,7 @@ from ._values.fingerprint import as_json, plain_json, with_digest
 from .client import Claim, Claimlock, HeldLock
 from .errors import ClaimlockError, InFlight, LeaseLost, LockHeld, Mismatch, NoEffect, Uncertain
 from .functions import default_client
-from .http.port import complete_later
+from .http.client_adapter import complete_later
 from .request import Duration, Effect, LeaseOverPolicy, LockMode, LockRequest, OnLeaseOver, Request, Response
 
 __all__ = ["Postponed", "Skipped", "current_claim", "current_lock", "idempotent_task", "locked_task"]

@@ -7,7 +7,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from . import outcome
-from ._core import deferred, once
+from ._core import deferred, idempotency
 from ._core.client import Core
 from ._core.handles import ClaimCore, Grip, LockCore
 from .errors import CallFailed, ErrorKind, LockHeld
@@ -97,7 +97,7 @@ class Claimlock:
         return self._begin([request], None)
 
     def _begin(self, requests: Sequence[Request], legacy: Request | None) -> outcome.Attempt[Claim]:
-        answer = self._core.run(lambda: once.begin(self._core, requests, legacy))
+        answer = self._core.run(lambda: idempotency.begin(self._core, requests, legacy))
         return outcome.Claimed(Claim(self._core, answer.claim)) if isinstance(answer, outcome.Claimed) else answer
 
     def idempotent(
@@ -145,7 +145,7 @@ class Claimlock:
     ) -> outcome.Done[T]:
         """Replays or runs the work. ``decorated`` is the user's function if ``work`` comes from a decorator."""
         if not isinstance(attempt, outcome.Claimed):
-            return once.replayed(attempt, request, restore)
+            return idempotency.replayed(attempt, request, restore)
         with attempt.claim as claim:
             value = work(claim)
             if error := deferred.not_run(decorated or work, value):
@@ -153,13 +153,13 @@ class Claimlock:
                 raise error
             claim._claim.mark_done()
             try:
-                result = once.Result(value, store_as, exact_types=decorated is not None)
+                result = idempotency.Result(value, store_as, exact_types=decorated is not None)
             except Exception:
                 # It is done, which is remembered whatever becomes of its result.
-                with once.storing(claim, None):
+                with idempotency.storing(claim, None):
                     claim.complete()
                 raise
-            with once.storing(claim, result.response):
+            with idempotency.storing(claim, result.response):
                 try:
                     claim.complete(result.response, response_retention=request.response_retention)
                 except CallFailed as failed:

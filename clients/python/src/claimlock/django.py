@@ -26,6 +26,7 @@ from django.urls import Resolver404, resolve
 from django.utils.module_loading import import_string
 from typing_extensions import Unpack
 
+from .http.client_adapter import run
 from .http.django_exchange import Exchange
 from .http.django_response import AsyncSide, Side, SyncSide, nobody_reads, response_of
 from .http.django_views import (
@@ -41,7 +42,6 @@ from .http.django_views import (
 from .http.guard import Guard
 from .http.handle import Handle
 from .http.options import BadOptions, MiddlewareSettings, Options, lease_over_policy
-from .http.port import run
 from .http.tasks import keep
 from .request import OnLeaseOver
 

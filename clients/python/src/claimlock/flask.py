@@ -21,13 +21,13 @@ from typing_extensions import Unpack
 from werkzeug.exceptions import ClientDisconnected
 
 from .errors import NoEffect
+from .http.client_adapter import BlockingPort, run
 from .http.fingerprint import fingerprints_of
 from .http.form import MULTIPART, parsed_form_digest
 from .http.guard import EXECUTION, Answer, Execution, Guard
 from .http.handle import Handle
 from .http.incoming import CONSUMED, CUT_OFF, Fingerprints, Unreadable, too_large
 from .http.options import MiddlewareSettings, Options
-from .http.port import BlockingPort, run
 from .http.response import binary_headers, text_headers
 from .http.spool import Spool
 from .http.streaming import SyncTail, as_async, closing, settle_stream

@@ -18,11 +18,11 @@ from typing import Any, TypeAlias
 
 from typing_extensions import Unpack
 
+from .http.client_adapter import BlockingPort, run
 from .http.guard import EXECUTION, Answer, Execution, Guard
 from .http.handle import Handle
 from .http.incoming import Headers
 from .http.options import MiddlewareSettings, Options
-from .http.port import BlockingPort, run
 from .http.response import binary_headers, text_headers
 from .http.rules import PathRule, Rules
 from .http.spool import Spool

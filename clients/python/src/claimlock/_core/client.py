@@ -16,8 +16,8 @@ from ..errors import BadSettings, CallFailed, LeaseLost, LockHeld
 from ..request import Duration, LockRequest, Request
 from ..settings import Settings
 from ..v1 import coordination_pb2 as pb
-from . import asking, failure, runtime, wire
-from .asking import LONGEST_WAIT, LONGEST_WAIT_IN_TURN, Waiting
+from . import acquisition, failure, runtime, wire
+from .acquisition import LONGEST_WAIT, LONGEST_WAIT_IN_TURN, Waiting
 from .call import with_tenant
 from .connection import Connection
 from .handles import ClaimCore, Grip, LockCore, release_of, unheard
@@ -137,7 +137,7 @@ class Core:
         connection = self.connection()
         message = with_tenant(wire.claim_request(request), self.settings.tenant)
         ours = request.token is None
-        message.claim_token = request.token or asking.new_token()
+        message.claim_token = request.token or acquisition.new_token()
         wait = Waiting(request.wait, LONGEST_WAIT)
         first: pb.Claimed | None = None
         with _given_back(connection, "Abandon", unheard(message), ours) as asked:
@@ -150,7 +150,7 @@ class Core:
                     await wait.pause(wire.from_wire(answer.in_flight.retry_after))
                     continue
                 waited = connection.runtime.loop.time() - sent
-                if which == "claimed" and first is None and asking.is_stale(waited, answer.claimed):
+                if which == "claimed" and first is None and acquisition.is_stale(waited, answer.claimed):
                     first = answer.claimed
                     asked.was_granted = True
                     continue
@@ -177,7 +177,7 @@ class Core:
         connection = self.connection()
         message = with_tenant(wire.lock_request(lock), self.settings.tenant)
         ours = lock.token is None
-        message.lock_token = lock.token or asking.new_token()
+        message.lock_token = lock.token or acquisition.new_token()
         waiting = Waiting(wait, LONGEST_WAIT_IN_TURN)
         first: pb.LockAcquired | None = None
         with _given_back(connection, "ReleaseLock", release_of(message), ours) as asked:
@@ -190,7 +190,7 @@ class Core:
                     await waiting.pause(wire.from_wire(answer.held.retry_after))
                     continue
                 waited = connection.runtime.loop.time() - sent - wire.from_wire(answer.acquired.waited)
-                if which == "acquired" and first is None and asking.is_stale(waited, answer.acquired):
+                if which == "acquired" and first is None and acquisition.is_stale(waited, answer.acquired):
                     first = answer.acquired
                     asked.was_granted = True
                     continue

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 from ..errors import CallFailed, ErrorKind, LeaseLost, Loss, NoEffect, WrongProcess
 from ..request import Duration, Effect, Response
 from ..v1 import coordination_pb2 as pb
-from . import at_last, failure, wire
+from . import completion_retry, failure, wire
 from .keep_alive import Lease, OnStream
 from .lease import DEFAULT_LEASE, AfterItsTime, Keeping, Renewal, Renewed, Terms
 from .loss import LossState, lease_lost
@@ -256,7 +256,7 @@ class ClaimCore(Held):
 
     def _store_at_last(self) -> None:
         if self._storing is None and not self.is_settled:
-            self._storing = self._connection.in_background(at_last.store(self))
+            self._storing = self._connection.in_background(completion_retry.store(self))
 
     def _stop_storing(self) -> None:
         if self._storing is not None and self._storing is not asyncio.current_task():
@@ -294,7 +294,7 @@ class ClaimCore(Held):
             return
         self._let_go()
         if self._result is not None:
-            self._connection.store_at_the_end(at_last.store_before_the_end(self))
+            self._connection.store_at_the_end(completion_retry.store_before_the_end(self))
             return
         if was_taken:
             message = self._abandonment(Effect.UNKNOWN, "its holder gave up in mid-work", False)

@@ -8,8 +8,8 @@ from .events import Event, Hook
 from .handle import AsyncHandle, Handle
 from .key import MalformedKey, parse_key
 from .options import BadOptions, MiddlewareSettings
-from .outgoing import ResponseWithheld
 from .problem import Problem, ProblemDetails
+from .response_buffer import ResponseWithheld
 
 __all__ = [
     "AsyncHandle",

@@ -10,13 +10,13 @@ from typing import Any, TypeAlias
 
 from ..request import Response
 from .asgi_request import Request, Scope
+from .client_adapter import AsyncPort
 from .fingerprint import Content, operation_of
 from .guard import EXECUTION, Answer, Execution, Guard
 from .handle import AsyncHandle
 from .incoming import CUT_OFF, Fingerprints, Incoming, Unreadable, too_large
 from .options import MiddlewareSettings, Options
-from .outgoing import Outgoing, ResponseWithheld
-from .port import AsyncPort
+from .response_buffer import Outgoing, ResponseWithheld
 from .spool import Spool
 from .tasks import keep, log_failure
 

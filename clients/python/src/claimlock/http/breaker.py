@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from weakref import WeakKeyDictionary
 
 from .._core import failure
-from .._core.asking import new_token
+from .._core.acquisition import new_token
 from .._core.client import Core
 from .._core.connection import Connection
 from ..errors import CallFailed, ErrorKind

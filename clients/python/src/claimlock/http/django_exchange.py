@@ -12,6 +12,7 @@ from django.http import HttpRequest
 from django.http.response import HttpResponseBase
 
 from ..errors import NoEffect
+from .client_adapter import run
 from .django_request import read_body, rewind_body, target
 from .django_response import AsyncSide, Side, django_response, on_close, settle
 from .django_views import VIEW, Mark, access_checks, claim_point
@@ -19,7 +20,6 @@ from .fingerprint import operation_of
 from .guard import EXECUTION, Answer, Execution, Guard
 from .handle import Handle
 from .incoming import CONSUMED, Incoming, Unreadable
-from .port import run
 from .spool import Spool
 from .wsgi_request import incoming_of
 

@@ -13,8 +13,8 @@ from django.http import HttpRequest, HttpResponse, StreamingHttpResponse
 from django.http.response import HttpResponseBase
 
 from ..request import Response
+from .client_adapter import AsyncPort, BlockingPort, Port
 from .guard import Execution
-from .port import AsyncPort, BlockingPort, Port
 from .response import has_content
 from .streaming import SyncTail, as_async, closing, settle_stream
 from .tasks import keep, log_failure

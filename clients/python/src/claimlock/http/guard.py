@@ -21,13 +21,13 @@ from ..errors import CallFailed, ClaimlockError, ErrorKind, Loss, NoEffect
 from ..request import Effect, OnLeaseOver, Request, Response
 from ..v1 import coordination_pb2 as pb
 from .breaker import breaker_of
+from .client_adapter import C, Port
 from .encoding import negotiate
 from .events import Event, Hook
 from .fingerprint import chosen
 from .incoming import CONSUMED, Fingerprints, Incoming, Unreadable
 from .key import MalformedKey, parse_key
 from .options import Options, stored_by_default
-from .port import C, Port
 from .problem import Problem, ProblemDetails, with_json_body
 from .response import replayed, stored_headers
 from .scope import InvalidScope, normalize_scope

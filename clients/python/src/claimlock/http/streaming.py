@@ -9,9 +9,9 @@ from dataclasses import replace
 from typing import Any
 
 from ..request import Response
+from .client_adapter import run
 from .guard import Execution
-from .outgoing import Outgoing, ResponseWithheld
-from .port import run
+from .response_buffer import Outgoing, ResponseWithheld
 
 _log = logging.getLogger("claimlock.http")
 

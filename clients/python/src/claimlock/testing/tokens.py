@@ -7,7 +7,7 @@ import itertools
 import threading
 from collections.abc import Iterator
 
-from .._core import asking
+from .._core import acquisition
 
 __all__ = ["fixed_tokens"]
 
@@ -30,8 +30,8 @@ def fixed_tokens(*tokens: str) -> Iterator[list[str]]:
             given.append(token)
             return token
 
-    made, asking.new_token = asking.new_token, next_token
+    made, acquisition.new_token = acquisition.new_token, next_token
     try:
         yield given
     finally:
-        asking.new_token = made
+        acquisition.new_token = made
