@@ -3,20 +3,20 @@
 //! `file` reads a file of them, `credentials` is the set that comes of it, and `gate` holds the set and replaces it. Another
 //! kind of credential is a table of the file, a `Proof`, and what `Credentials::find` does with what is presented.
 
+mod authentication;
 mod certificate;
 mod credentials;
-mod file;
-mod files;
-mod gate;
+mod credentials_file;
+mod federated;
+mod file_watcher;
 mod jwt;
 mod keys;
 mod token;
-mod vouched;
 
+pub use authentication::{BadCredentials, Gate};
 pub use credentials::{Caller, Credentials};
-pub use file::{Table, Wrong, check};
-pub use files::{Contents, Unreadable, WatchedFiles};
-pub use gate::{BadCredentials, Gate};
+pub use credentials_file::{Table, Wrong, check};
+pub use file_watcher::{Contents, Unreadable, WatchedFiles};
 pub use keys::{BadKeys, NoKeys, NotFetched};
 pub use token::{Digest, NewToken};
 

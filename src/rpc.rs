@@ -1,34 +1,21 @@
 //! gRPC: conversion, status, layers and thin handlers. The only place for `tonic` and `prost`.
 
-mod admin;
-mod calls;
 mod connection;
-mod convert;
-mod coordination;
 mod deadline;
-mod ending;
 #[cfg(any(fuzzing, test))]
 pub mod fuzzing;
-mod guard;
-mod health;
-mod keep_alive;
-mod layer;
-mod lingering;
-mod observe;
-mod permits;
-mod pipeline;
-mod serve;
-mod services;
-mod sparing;
-mod standstill;
+mod graceful_shutdown;
+mod handlers;
+mod middleware;
+mod server;
+mod stall_detector;
 mod status;
-mod tls;
 
-pub use ending::Ending;
-pub use guard::{Place, Places};
-pub use health::Health;
-pub use serve::{Port, ServeSettings, serve};
-pub use tls::{Times, Tls, TlsError, look_at_certificate};
+pub use connection::connection_limit::{Place, Places};
+pub use connection::tls::{Times, Tls, TlsError, look_at_certificate};
+pub use graceful_shutdown::Ending;
+pub use handlers::health::Health;
+pub use server::{Port, ServeSettings, serve};
 
 /// The wire contract, generated.
 #[allow(missing_docs, clippy::all, clippy::pedantic)]

@@ -2,10 +2,10 @@
 
 use super::Presented;
 use super::certificate::NamePattern;
+use super::federated::Vouched;
 use super::jwt::JwtRule;
 use super::keys::NoKeys;
 use super::token::Digest;
-use super::vouched::Vouched;
 use crate::domain::failure::Failure;
 use crate::domain::permit::{Permit, Role};
 use std::collections::HashMap;
@@ -486,7 +486,9 @@ mod tests {
         let lacks_its_keys = "[[jwt]]\nname = 'b'\nissuer = 'i'\naudience = 'a'\njwks-file = '/none'\n\
                               tenants = ['*']\nroles = ['claim']\n";
         let mut file = vec![expired];
-        file.extend(super::super::file::read(lacks_its_keys.as_bytes()).expect("a good file"));
+        file.extend(
+            super::super::credentials_file::read(lacks_its_keys.as_bytes()).expect("a good file"),
+        );
         Credentials::after(&before, file).expect_err("there are no keys");
         caller.is_good().expect("it is as it was");
     }

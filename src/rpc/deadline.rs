@@ -1,6 +1,6 @@
 //! The time that a call has: its own deadline, or that of the store.
 
-use super::layer::Arrived;
+use super::middleware::service::Arrived;
 use super::status::from_failure;
 use crate::coordinator::CallTime;
 use crate::domain::failure::Failure;

@@ -1,6 +1,6 @@
 //! What holds of requests whatever bytes they are made of, for the fuzzers in `fuzz/`.
 
-use super::convert;
+use super::handlers::convert;
 use super::proto::{
     AbandonRequest, AcquireLockRequest, ClaimRequest, CompleteRequest, ForceReleaseLockRequest,
     GetClaimRequest, GetLockRequest, KeepAliveRequest, ListClaimsRequest, ListLocksRequest,

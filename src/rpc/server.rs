@@ -4,19 +4,19 @@
 //! CANCELLED; so connections are accepted here.
 
 use super::DESCRIPTOR_SET;
-use super::admin::Admin;
-use super::connection::connection;
-use super::coordination::Coordination;
-use super::ending::Ending;
-use super::guard::Door;
-use super::health::Health;
-use super::layer::Calls;
-use super::observe::Observer;
+use super::connection::admission::Door;
+use super::connection::lifecycle::connection;
+use super::connection::tls::Tls;
+use super::graceful_shutdown::Ending;
+use super::handlers::admin::Admin;
+use super::handlers::coordination::Coordination;
+use super::handlers::health::Health;
+use super::handlers::router::Services;
+use super::middleware::observability::Observer;
+use super::middleware::service::Calls;
 use super::proto::admin_service_server::AdminServiceServer;
 use super::proto::coordination_service_server::CoordinationServiceServer;
-use super::services::Services;
-use super::standstill;
-use super::tls::Tls;
+use super::stall_detector;
 use crate::access::Gate;
 use crate::coordinator::{Coordinator, Count};
 use crate::metrics::Metrics;
@@ -75,7 +75,7 @@ pub async fn serve(
     settings: ServeSettings,
     ending: Ending,
 ) {
-    standstill::watch();
+    stall_detector::watch();
     let calls = Calls {
         observer: Observer::new(&metrics, &DESCRIPTOR_SETS),
         service: services(coordinator, &health, settings),

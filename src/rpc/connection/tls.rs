@@ -1,6 +1,6 @@
 //! TLS on the port for gRPC, with certificates that may change while it is served.
 
-use super::connection::in_time;
+use super::lifecycle::in_time;
 use crate::access::{Contents, Unreadable, WatchedFiles};
 use crate::domain::tls::TlsFiles;
 use crate::metrics::Metrics;
@@ -18,6 +18,9 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use x509_cert::der::Decode as _;
 use x509_cert::time::Validity;
+
+/// Operators filter on this target, so it does not follow the module path.
+const LOG_TARGET: &str = "claimlock::rpc::tls";
 
 /// A handshake takes a round trip or two.
 const HANDSHAKE_WITHIN: Duration = Duration::from_secs(10);
@@ -202,9 +205,9 @@ impl Tls {
             .times
             .map(|times| tracing::field::display(times.end()));
         if first.has_expired() {
-            tracing::error!(expires, "the certificate has expired: callers refuse it");
+            tracing::error!(target: LOG_TARGET, expires, "the certificate has expired: callers refuse it");
         } else {
-            tracing::info!(expires, "gRPC is served by TLS");
+            tracing::info!(target: LOG_TARGET, expires, "gRPC is served by TLS");
         }
         let (sender, in_force) = watch::channel(first.in_force(&metrics));
         tokio::spawn(renew(files, watched, contents, sender, metrics));
@@ -258,18 +261,19 @@ async fn renew(
             Ok(new) => {
                 let expires = new.times.map(|times| tracing::field::display(times.end()));
                 if !new.has_expired() {
-                    tracing::info!(expires, "new certificates are in force");
+                    tracing::info!(target: LOG_TARGET, expires, "new certificates are in force");
                     in_force.send_replace(new.in_force(&metrics));
                     good = contents;
                     continue;
                 }
                 tracing::error!(
+                    target: LOG_TARGET,
                     expires,
                     "the new certificate has expired: the old one stays in force"
                 );
             }
             Err(error) => {
-                tracing::error!(%error, "the new certificates are of no use: the old ones stay in force");
+                tracing::error!(target: LOG_TARGET, %error, "the new certificates are of no use: the old ones stay in force");
             }
         }
         if contents[OWN_FILES..] == good[OWN_FILES..] {
@@ -277,7 +281,7 @@ async fn renew(
         }
         let with_old = [&good[..OWN_FILES], &contents[OWN_FILES..]].concat();
         if let Ok(new) = Certificates::of(&files, &with_old) {
-            tracing::info!("the new authorities of clients are in force");
+            tracing::info!(target: LOG_TARGET, "the new authorities of clients are in force");
             in_force.send_replace(new.in_force(&metrics));
             good = with_old;
         }

@@ -1,9 +1,9 @@
 //! The calls of a connection: what each holds, and whether anything came of it.
 
-use super::Conduct;
-use super::arriving::Arriving;
-use super::memory::{Held, Share};
-use crate::rpc::observe::code;
+use super::memory_limit::{Held, Share};
+use super::request_body::Arriving;
+use super::state::Conduct;
+use crate::rpc::middleware::observability::code;
 use crate::rpc::status;
 use http::{HeaderMap, Request, Response};
 use http_body::{Body, Frame, SizeHint};
@@ -217,7 +217,8 @@ impl<R: Body + Unpin> Body for Answer<R> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{FEW, Guard, Places};
+    use super::super::connection_limit::Places;
+    use super::super::state::{FEW, Guard};
     use super::*;
     use http_body_util::{BodyExt as _, StreamBody};
     use prost::bytes::Bytes;

@@ -159,7 +159,7 @@ impl Remembered {
 #[cfg(test)]
 mod tests {
     use super::super::credentials::{Caller, Credentials};
-    use super::super::{Presented, file};
+    use super::super::{Presented, credentials_file};
     use super::*;
     use crate::access::jwt::issuer::{Issuer, in_seconds, jwks};
     use crate::domain::permit::Role;
@@ -182,7 +182,7 @@ mod tests {
             rule("teams", "tenant-claim = 'team'\ntenants = ['team-*']\nroles = ['claim']"),
             "[[certificate]]\nname = 'mesh'\nsan = '{tenant}.test'\ntenants = ['*']\nroles = ['lock']\n".to_owned(),
         ];
-        let file = file::read(text.concat().as_bytes()).expect("a good file");
+        let file = credentials_file::read(text.concat().as_bytes()).expect("a good file");
         let credentials = Credentials::after(&Credentials::default(), file);
         (credentials.expect("the keys are there"), folder)
     }

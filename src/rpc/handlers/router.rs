@@ -1,7 +1,7 @@
 //! Leads each call to its service.
 
 use super::coordination::Coordination;
-use super::proto::coordination_service_server::{CoordinationServiceServer, SERVICE_NAME};
+use crate::rpc::proto::coordination_service_server::{CoordinationServiceServer, SERVICE_NAME};
 use http::{Request, Response};
 use http_body::Body;
 use hyper::service::Service;
@@ -13,9 +13,9 @@ use tonic::service::Routes;
 
 /// All that is served. Nearly every call is one to the first, which is asked without a router.
 #[derive(Clone, Debug)]
-pub(super) struct Services {
-    pub(super) coordination: CoordinationServiceServer<Coordination>,
-    pub(super) others: Routes,
+pub(in crate::rpc) struct Services {
+    pub(in crate::rpc) coordination: CoordinationServiceServer<Coordination>,
+    pub(in crate::rpc) others: Routes,
 }
 
 impl<B> Service<Request<B>> for Services

@@ -1,24 +1,24 @@
 //! AdminService: each handler parses, calls, maps and returns.
 
 use super::convert;
-use super::deadline::TimeLimit;
-use super::layer::Arrived;
-use super::permits::{self, Lists, OfTenant};
-use super::proto::admin_service_server::AdminService;
-use super::proto::{
+use crate::access::Caller;
+use crate::coordinator::{Begins, Coordinator, Counted, Operator};
+use crate::domain::name::Tenant;
+use crate::rpc::deadline::TimeLimit;
+use crate::rpc::middleware::authorization::{self, Lists, OfTenant};
+use crate::rpc::middleware::service::Arrived;
+use crate::rpc::proto::admin_service_server::AdminService;
+use crate::rpc::proto::{
     ForceReleaseLockRequest, ForceReleaseLockResponse, GetClaimRequest, GetClaimResponse,
     GetLockRequest, GetLockResponse, ListClaimsRequest, ListClaimsResponse, ListLocksRequest,
     ListLocksResponse, ResolveClaimRequest, ResolveClaimResponse,
 };
-use super::status;
-use crate::access::Caller;
-use crate::coordinator::{Begins, Coordinator, Counted, Operator};
-use crate::domain::name::Tenant;
+use crate::rpc::status;
 use tonic::{Request, Response, Status};
 
 /// The handlers.
 #[derive(Clone, Debug)]
-pub(super) struct Admin(pub(super) Coordinator);
+pub(in crate::rpc) struct Admin(pub(in crate::rpc) Coordinator);
 
 impl Admin {
     /// Counts a look at what a tenant has.
@@ -68,7 +68,7 @@ fn operator<T>(request: &Request<T>) -> Operator {
 fn admitted<M: OfTenant>(request: Request<M>) -> Result<M, Status> {
     let caller = Arrived::of(&request).caller.clone();
     let mut message = request.into_inner();
-    permits::admit(&caller, &mut message).map_err(status::from_failure)?;
+    authorization::admit(&caller, &mut message).map_err(status::from_failure)?;
     Ok(message)
 }
 
@@ -76,7 +76,7 @@ fn admitted<M: OfTenant>(request: Request<M>) -> Result<M, Status> {
 fn admitted_list<M: Lists>(request: Request<M>) -> Result<(M, Caller), Status> {
     let caller = Arrived::of(&request).caller.clone();
     let mut message = request.into_inner();
-    permits::admit_list(&caller, &mut message).map_err(status::from_failure)?;
+    authorization::admit_list(&caller, &mut message).map_err(status::from_failure)?;
     Ok((message, caller))
 }
 

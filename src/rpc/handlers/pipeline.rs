@@ -4,25 +4,25 @@
 //! One task runs all calls of a stream. It never stops polling them while it waits for something else: whoever holds a place in
 //! a queue of the store's driver and does not move on would hold up everybody else's calls.
 
-mod room;
+mod flow_control;
 
-use super::calls::{self, Answered, Terms};
 use super::convert;
-use super::deadline::CallerDeadline;
-use super::layer::Unheard;
-use super::observe::log_failure;
-use super::proto::pipeline_request::Call;
-use super::proto::pipeline_response::Result as Outcome;
-use super::proto::{PipelineRequest, PipelineResponse};
-use super::status;
+use super::unary::{self, Answered, Terms};
 use crate::access::Caller;
 use crate::coordinator::{Coordinator, Counted, Grant};
 use crate::domain::failure::Failure;
+use crate::rpc::deadline::CallerDeadline;
+use crate::rpc::middleware::observability::log_failure;
+use crate::rpc::middleware::service::Unheard;
+use crate::rpc::proto::pipeline_request::Call;
+use crate::rpc::proto::pipeline_response::Result as Outcome;
+use crate::rpc::proto::{PipelineRequest, PipelineResponse};
+use crate::rpc::status;
 use crate::trace;
+use flow_control::{Answer, Bunch, Room};
 use futures_util::future::{AbortHandle, Abortable};
 use futures_util::stream::FuturesUnordered;
 use prost::Message as _;
-use room::{Answer, Bunch, Room};
 use std::collections::HashMap;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -33,7 +33,7 @@ use tokio_stream::Stream as _;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::{Code, Status, Streaming};
 
-pub(super) use room::Told;
+pub(super) use flow_control::Told;
 
 const METHOD: &str = "claimlock.v1.CoordinationService/Pipeline";
 /// How many messages are taken, and how many answers gathered, before other tasks have their turn.
@@ -102,7 +102,7 @@ pub(super) fn serve(
 }
 
 fn waits(message: &PipelineRequest) -> bool {
-    calls::waits(match &message.call {
+    unary::waits(match &message.call {
         Some(Call::Claim(claim)) => claim.wait,
         Some(Call::AcquireLock(acquire)) => acquire.wait,
         _ => None,
@@ -291,7 +291,7 @@ impl Conversation {
     ) {
         // One that waits may do so for long, and is not to keep others from being read: it takes room when it asks.
         let reserved = match &call {
-            Call::Claim(claim) if !calls::waits(claim.wait) => self.expected,
+            Call::Claim(claim) if !unary::waits(claim.wait) => self.expected,
             _ => 0,
         };
         self.reserved += reserved;
@@ -389,20 +389,20 @@ impl Future for Running {
 async fn ask(coordinator: Arc<Coordinator>, call: Call, terms: Terms) -> (Outcome, Option<Grant>) {
     let on = &*coordinator;
     let answered = match call {
-        Call::Claim(call) => as_outcome(calls::answer(call, on, terms).await, Outcome::Claim),
+        Call::Claim(call) => as_outcome(unary::answer(call, on, terms).await, Outcome::Claim),
         Call::RenewClaim(call) => {
-            as_outcome(calls::answer(call, on, terms).await, Outcome::RenewClaim)
+            as_outcome(unary::answer(call, on, terms).await, Outcome::RenewClaim)
         }
-        Call::Complete(call) => as_outcome(calls::answer(call, on, terms).await, Outcome::Complete),
-        Call::Abandon(call) => as_outcome(calls::answer(call, on, terms).await, Outcome::Abandon),
+        Call::Complete(call) => as_outcome(unary::answer(call, on, terms).await, Outcome::Complete),
+        Call::Abandon(call) => as_outcome(unary::answer(call, on, terms).await, Outcome::Abandon),
         Call::AcquireLock(call) => {
-            as_outcome(calls::answer(call, on, terms).await, Outcome::AcquireLock)
+            as_outcome(unary::answer(call, on, terms).await, Outcome::AcquireLock)
         }
         Call::RenewLock(call) => {
-            as_outcome(calls::answer(call, on, terms).await, Outcome::RenewLock)
+            as_outcome(unary::answer(call, on, terms).await, Outcome::RenewLock)
         }
         Call::ReleaseLock(call) => {
-            as_outcome(calls::answer(call, on, terms).await, Outcome::ReleaseLock)
+            as_outcome(unary::answer(call, on, terms).await, Outcome::ReleaseLock)
         }
         Call::Cancel(_) => Err(status::from_failure(Failure::Cancelled)),
     };

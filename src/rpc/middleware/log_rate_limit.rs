@@ -9,7 +9,7 @@ const IN: Duration = Duration::from_secs(10);
 
 /// Writes down some lines of one kind, and counts the others.
 #[derive(Debug, Default)]
-pub(super) struct Sparing(Mutex<State>);
+pub(in crate::rpc) struct Sparing(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
@@ -21,14 +21,14 @@ struct State {
 
 /// A line may be written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Line {
+pub(in crate::rpc) struct Line {
     /// How many were left out before it, if any.
-    pub(super) left_out: Option<u64>,
+    pub(in crate::rpc) left_out: Option<u64>,
 }
 
 impl Sparing {
     /// Another line; none where there were enough.
-    pub(super) fn line(&self) -> Option<Line> {
+    pub(in crate::rpc) fn line(&self) -> Option<Line> {
         self.line_at(Instant::now())
     }
 

@@ -1,18 +1,18 @@
 //! The calls that have one answer, whichever way they come in: each is parsed, asked and mapped here, and nowhere else.
 
 use super::convert;
-use super::deadline::{CallerDeadline, TimeLimit};
-use super::layer::Arrived;
-use super::permits::{OfTenant, admit};
-use super::proto::{
+use crate::access::Caller;
+use crate::coordinator::{Begins, Coordinator, Grant, Listener};
+use crate::domain::failure::Failure;
+use crate::rpc::deadline::{CallerDeadline, TimeLimit};
+use crate::rpc::middleware::authorization::{OfTenant, admit};
+use crate::rpc::middleware::service::Arrived;
+use crate::rpc::proto::{
     AbandonRequest, AbandonResponse, AcquireLockRequest, AcquireLockResponse, ClaimRequest,
     ClaimResponse, CompleteRequest, CompleteResponse, ReleaseLockRequest, ReleaseLockResponse,
     RenewClaimRequest, RenewClaimResponse, RenewLockRequest, RenewLockResponse,
 };
-use super::status;
-use crate::access::Caller;
-use crate::coordinator::{Begins, Coordinator, Grant, Listener};
-use crate::domain::failure::Failure;
+use crate::rpc::status;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;

@@ -1,10 +1,14 @@
 //! Lets connections in.
 
-use super::{Conduct, Guard, Places};
+use super::connection_limit::Places;
+use super::state::{Conduct, Guard};
 use crate::metrics::{Metrics, TurnedAway};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+/// Operators filter on this target, so it does not follow the module path.
+const LOG_TARGET: &str = "claimlock::rpc::guard::door";
 
 /// Whoever opens many connections is not to fill the log as well.
 const SAID_EVERY: Duration = Duration::from_secs(60);
@@ -43,6 +47,7 @@ impl Door {
             if self.said.is_none_or(|said| said.elapsed() > SAID_EVERY) {
                 self.said = Some(Instant::now());
                 tracing::warn!(
+                    target: LOG_TARGET,
                     %peer,
                     connections = self.most,
                     "there are as many connections as there may be: those that never called make room"

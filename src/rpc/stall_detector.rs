@@ -1,7 +1,7 @@
 //! Whether this process stood still for so long that connections were given up for it: the machine was moved, or the process had no
 //! processor. A connection that is cut right after that says nothing of its peer, whose answer to a ping had come and was not read.
 
-use super::connection::PING_TIMEOUT;
+use super::connection::lifecycle::PING_TIMEOUT;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;

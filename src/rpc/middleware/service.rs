@@ -1,14 +1,14 @@
 //! What surrounds every call: its deadline, its answer's way out, and codec failures put into words.
 
-use super::deadline::CallerDeadline;
-use super::ending::Ending;
-use super::observe::{Observed, Observer, code};
-use super::permits::Door;
-use super::status;
+use super::authorization::Door;
+use super::observability::{Observed, Observer, code};
 use crate::access::{Caller, Gate, Presented};
 use crate::coordinator::{Count, Grant};
 use crate::domain::failure::Failure;
 use crate::domain::permit::Role;
+use crate::rpc::deadline::CallerDeadline;
+use crate::rpc::graceful_shutdown::Ending;
+use crate::rpc::status;
 use http::{Request, Response};
 use http_body::{Body, Frame, SizeHint};
 use hyper::service::Service;
@@ -23,22 +23,22 @@ use tonic::Status;
 
 /// How a call came in, in its extensions: all in one, since each of them is allocated.
 #[derive(Clone, Debug)]
-pub(super) struct Arrived {
+pub(in crate::rpc) struct Arrived {
     /// The address it came from.
-    pub(super) peer: Option<SocketAddr>,
+    pub(in crate::rpc) peer: Option<SocketAddr>,
     /// That of its connection: whatever waits or stays open says so to its caller at the first step.
-    pub(super) ending: Arc<Ending>,
+    pub(in crate::rpc) ending: Arc<Ending>,
     /// When its caller stops listening, if it sent `grpc-timeout`.
-    pub(super) deadline: Option<CallerDeadline>,
+    pub(in crate::rpc) deadline: Option<CallerDeadline>,
     /// Who asks.
-    pub(super) caller: Caller,
+    pub(in crate::rpc) caller: Caller,
     /// Those that are open on its connection.
-    pub(super) open_streams: Count,
+    pub(in crate::rpc) open_streams: Count,
 }
 
 impl Arrived {
     /// Every request that is served has it.
-    pub(super) fn of<T>(request: &tonic::Request<T>) -> &Self {
+    pub(in crate::rpc) fn of<T>(request: &tonic::Request<T>) -> &Self {
         let arrived = request.extensions().get();
         arrived.expect("each request passes the layer that says how it arrived")
     }
@@ -46,16 +46,16 @@ impl Arrived {
 
 /// What has been answered, and its callers have not heard of yet, in a response's extensions.
 #[derive(Clone)]
-pub(super) struct Unheard(pub(super) Arc<dyn HandOn>);
+pub(in crate::rpc) struct Unheard(pub(in crate::rpc) Arc<dyn HandOn>);
 
 /// Is told when all that was taken of an answer, up to now, has been handed to the transport.
-pub(super) trait HandOn: Send + Sync {
+pub(in crate::rpc) trait HandOn: Send + Sync {
     fn is_handed_on(&self);
 }
 
 impl Unheard {
     /// The grant that an answer tells of. It is taken back with the value, unless it was handed on before.
-    pub(super) fn grant(grant: Grant) -> Self {
+    pub(in crate::rpc) fn grant(grant: Grant) -> Self {
         Self(Arc::new(Mutex::new(Some(grant))))
     }
 }
@@ -75,7 +75,7 @@ impl HandOn for Mutex<Option<Grant>> {
 /// In the extensions of a response whose stream ends by itself once its connection drains, and so is left alone until calls
 /// have no more time.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct EndsItself;
+pub(in crate::rpc) struct EndsItself;
 
 /// In the extensions of a request that waited for its issuer's keys, which it does once.
 #[derive(Clone, Copy, Debug)]
@@ -83,21 +83,21 @@ struct WaitedForKeys;
 
 /// Surrounds the service with what every call needs.
 #[derive(Clone, Debug)]
-pub(super) struct Calls<S> {
-    pub(super) service: S,
-    pub(super) observer: Observer,
+pub(in crate::rpc) struct Calls<S> {
+    pub(in crate::rpc) service: S,
+    pub(in crate::rpc) observer: Observer,
     /// That of the connection: open streams end with the first step, calls in flight have no more time at the second.
-    pub(super) ending: Arc<Ending>,
+    pub(in crate::rpc) ending: Arc<Ending>,
     /// Who is at its other end.
-    pub(super) peer: Option<SocketAddr>,
+    pub(in crate::rpc) peer: Option<SocketAddr>,
     /// It speaks plain text where it should not, and is told so by whatever it calls.
-    pub(super) want_tls: bool,
+    pub(in crate::rpc) want_tls: bool,
     /// Its certificate, which an authority of ours has signed.
-    pub(super) certificate: Option<CertificateDer<'static>>,
+    pub(in crate::rpc) certificate: Option<CertificateDer<'static>>,
     /// Whom it lets in.
-    pub(super) gate: Gate,
+    pub(in crate::rpc) gate: Gate,
     /// That of the connection.
-    pub(super) open_streams: Count,
+    pub(in crate::rpc) open_streams: Count,
 }
 
 impl<S, B> Service<Request<B>> for Calls<S>
@@ -216,7 +216,7 @@ fn in_our_words(response: Response<tonic::body::Body>) -> Response<tonic::body::
 
 /// An answer's body, which knows when the answer has been handed to the transport, and ends an open stream when its
 /// connection drains, or its reader may read no longer.
-pub(super) struct AnswerBody {
+pub(in crate::rpc) struct AnswerBody {
     body: tonic::body::Body,
     observed: Observed,
     unheard: Option<Unheard>,

@@ -7,15 +7,16 @@
 //! stream takes more memory than its answers in flight and the leases on it.
 
 use super::convert::leases as convert;
-use super::observe::log_failure;
-use super::permits;
-use super::proto::keep_alive_response::Outcome;
-use super::proto::{KeepAliveRequest, KeepAliveResponse, LeaseRef};
-use super::{standstill, status};
 use crate::access::Caller;
 use crate::coordinator::{Coordinator, Counted, LeaseStream};
 use crate::domain::failure::Failure;
 use crate::domain::lease::{KeepAlive, LeaseName, RenewOutcome, Renewal};
+use crate::rpc::middleware::authorization;
+use crate::rpc::middleware::observability::log_failure;
+use crate::rpc::proto::keep_alive_response::Outcome;
+use crate::rpc::proto::{KeepAliveRequest, KeepAliveResponse, LeaseRef};
+use crate::rpc::stall_detector;
+use crate::rpc::status;
 use crate::trace::{self, Call};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
@@ -38,7 +39,7 @@ type Answer = Result<KeepAliveResponse, Status>;
 type Answers = mpsc::Sender<Answer>;
 type Message = Result<Option<KeepAliveRequest>, Status>;
 /// What is told on a stream.
-pub(super) type Told = ReceiverStream<Answer>;
+pub(in crate::rpc) type Told = ReceiverStream<Answer>;
 
 /// Serves a stream until its client ends it or goes away, or until it drains. It goes on for a moment after that: what is in
 /// flight has to be heard of before it is known what there is to clean up.
@@ -107,7 +108,7 @@ impl Conversation {
         // Whoever is told something here may have gone away.
         match end {
             // Its peer may be there, and count on them.
-            End::Closed | End::Broken(_) if standstill::was_lately() => drop(leases),
+            End::Closed | End::Broken(_) if stall_detector::was_lately() => drop(leases),
             End::Closed => leases.end(),
             End::Broken(status) => {
                 leases.end();
@@ -216,7 +217,7 @@ impl Conversation {
         let admitted = match &mut message.lease_ref {
             Some(lease_ref) => {
                 names_tenant = !lease_ref.tenant.is_empty();
-                permits::admit(&self.caller, lease_ref)
+                authorization::admit(&self.caller, lease_ref)
             }
             None => Ok(()),
         };

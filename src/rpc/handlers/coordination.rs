@@ -1,19 +1,19 @@
 //! CoordinationService: what has one answer is answered as [`calls`] says, by itself or among others on a stream.
 
-use super::calls::{self, Ask, Terms};
-use super::guard::Large;
 use super::keep_alive;
-use super::layer::{Arrived, EndsItself, Unheard};
 use super::pipeline;
-use super::proto::coordination_service_server::CoordinationService;
-use super::proto::{
+use super::unary::{self, Ask, Terms};
+use crate::coordinator::{Coordinator, Counted};
+use crate::rpc::connection::accounting::Large;
+use crate::rpc::middleware::service::{Arrived, EndsItself, Unheard};
+use crate::rpc::proto::coordination_service_server::CoordinationService;
+use crate::rpc::proto::{
     AbandonRequest, AbandonResponse, AcquireLockRequest, AcquireLockResponse, ClaimRequest,
     ClaimResponse, CompleteRequest, CompleteResponse, KeepAliveRequest, PipelineRequest,
     ReleaseLockRequest, ReleaseLockResponse, RenewClaimRequest, RenewClaimResponse,
     RenewLockRequest, RenewLockResponse,
 };
-use super::status;
-use crate::coordinator::{Coordinator, Counted};
+use crate::rpc::status;
 use prost::Message as _;
 use std::sync::Arc;
 use tonic::{Request, Response, Status, Streaming};
@@ -23,12 +23,12 @@ const LARGE: usize = 8 * 1024;
 
 /// The handlers.
 #[derive(Clone, Debug)]
-pub(super) struct Coordination(pub(super) Arc<Coordinator>);
+pub(in crate::rpc) struct Coordination(pub(in crate::rpc) Arc<Coordinator>);
 
 impl Coordination {
     async fn answer<M: Ask>(&self, request: Request<M>) -> Result<Response<M::Answer>, Status> {
         let terms = Terms::of(&request);
-        let (answer, grant) = calls::answer(request.into_inner(), &self.0, terms).await?;
+        let (answer, grant) = unary::answer(request.into_inner(), &self.0, terms).await?;
         let bytes = answer.encoded_len();
         let mut response = Response::new(answer);
         if bytes > LARGE {

@@ -1,7 +1,7 @@
 //! Sees each call to its end, and records how it was answered.
 
-use super::permits::Door;
-use super::sparing::{Line, Sparing};
+use super::authorization::Door;
+use super::log_rate_limit::{Line, Sparing};
 use crate::access::Caller;
 use crate::metrics::{CallMetrics, Code, MethodMetrics, MethodName, Metrics};
 use crate::trace::{Arrival, Call, REFUSALS};
@@ -15,34 +15,34 @@ use tonic::Code as GrpcCode;
 
 /// Knows every method that is served.
 #[derive(Clone, Debug)]
-pub(super) struct Observer {
+pub(in crate::rpc) struct Observer {
     calls: CallMetrics,
     strangers: Arc<Strangers>,
 }
 
 /// What is said in the log of those who have shown nothing.
 #[derive(Debug, Default)]
-pub(super) struct Strangers {
+pub(in crate::rpc) struct Strangers {
     calls: Sparing,
     /// Those with whom no TLS came about.
-    pub(super) handshakes: Sparing,
+    pub(in crate::rpc) handshakes: Sparing,
 }
 
 impl Observer {
     /// Of the services that these descriptors describe.
-    pub(super) fn new(metrics: &Metrics, descriptors: &[&[u8]]) -> Self {
+    pub(in crate::rpc) fn new(metrics: &Metrics, descriptors: &[&[u8]]) -> Self {
         Self {
             calls: metrics.calls(descriptors.iter().flat_map(|set| methods(set))),
             strangers: Arc::default(),
         }
     }
 
-    pub(super) fn strangers(&self) -> &Strangers {
+    pub(in crate::rpc) fn strangers(&self) -> &Strangers {
         &self.strangers
     }
 
     /// A call begins that came from this address, and of whom if that is known.
-    pub(super) fn begin<B>(
+    pub(in crate::rpc) fn begin<B>(
         &self,
         request: &Request<B>,
         peer: Option<SocketAddr>,
@@ -91,7 +91,7 @@ fn methods(descriptor_set: &[u8]) -> Vec<MethodName> {
 
 /// A call on its way. Dropped without an answer, its caller went away.
 #[derive(Debug)]
-pub(super) struct Observed {
+pub(in crate::rpc) struct Observed {
     method: Arc<MethodMetrics>,
     started: Instant,
     call: Call,
@@ -101,19 +101,19 @@ pub(super) struct Observed {
 }
 
 impl Observed {
-    pub(super) fn call(&self) -> &Call {
+    pub(in crate::rpc) fn call(&self) -> &Call {
         &self.call
     }
 
     /// It was answered, if these headers or trailers have a status: the first one counts.
-    pub(super) fn saw(&mut self, headers: &HeaderMap) {
+    pub(in crate::rpc) fn saw(&mut self, headers: &HeaderMap) {
         if let Some(code) = code(headers) {
             self.answered(code);
         }
     }
 
     /// It was answered with this code.
-    pub(super) fn answered(&mut self, code: GrpcCode) {
+    pub(in crate::rpc) fn answered(&mut self, code: GrpcCode) {
         if std::mem::replace(&mut self.is_answered, true) {
             return;
         }
@@ -140,7 +140,7 @@ impl Observed {
 }
 
 /// The one line of a message on a stream that failed.
-pub(super) fn log_failure(method: &str, call: &Call, code: GrpcCode) {
+pub(in crate::rpc) fn log_failure(method: &str, call: &Call, code: GrpcCode) {
     log(method, call, code, None);
 }
 
@@ -173,7 +173,7 @@ impl Drop for Observed {
 }
 
 /// The status that ends a call, where headers or trailers have one.
-pub(super) fn code(headers: &HeaderMap) -> Option<GrpcCode> {
+pub(in crate::rpc) fn code(headers: &HeaderMap) -> Option<GrpcCode> {
     Some(GrpcCode::from_bytes(headers.get("grpc-status")?.as_bytes()))
 }
 

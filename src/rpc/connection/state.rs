@@ -7,22 +7,10 @@
 //! - [`memory`]: what requests hold that have not been answered
 //! - [`watched`] and [`calls`]: a connection's bytes and calls, each held to that
 
-mod arriving;
-mod calls;
-mod door;
-mod memory;
-mod pace;
-mod places;
-mod watched;
-
-pub(super) use calls::{Guarded, Large};
-pub(super) use door::Door;
-pub use places::{Place, Places};
-pub(super) use watched::Watched;
-
+use super::connection_limit::Place;
+use super::memory_limit::Memory;
+use super::rate_limit::{self, Pace};
 use crate::metrics::Counted;
-use memory::Memory;
-use pace::Pace;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -31,10 +19,10 @@ use std::time::Instant;
 /// Calls that a connection may give up for each that was answered; none beyond so many are remembered.
 const MOST_CREDIT: usize = 1000;
 /// From here on a connection is read from as fast as its bytes come.
-const MANY: usize = 100;
+pub(super) const MANY: usize = 100;
 /// And up to here it rests with its address. One answer is not enough: of a flood some calls are answered too, before it is known that
 /// they were reset.
-const FEW: usize = 3;
+pub(super) const FEW: usize = 3;
 /// Bytes on a connection that neither begin a call that is answered nor are taken by one: the protocol's own, mostly. From here on
 /// each [`USELESS_BYTES`] of them count as a call that came to nothing.
 const PATIENCE_BYTES: u64 = 256 * 1024;
@@ -42,14 +30,14 @@ const USELESS_BYTES: u64 = 1024;
 
 /// What all connections of a service share.
 #[derive(Clone, Debug)]
-struct Guard {
+pub(super) struct Guard {
     pace: Arc<Pace>,
-    memory: Arc<Memory>,
+    pub(super) memory: Arc<Memory>,
 }
 
 impl Guard {
     /// With so many bytes for requests, beside what each connection always has.
-    fn new(request_memory: usize) -> Self {
+    pub(super) fn new(request_memory: usize) -> Self {
         Self {
             pace: Arc::default(),
             memory: Arc::new(Memory::new(request_memory)),
@@ -57,10 +45,10 @@ impl Guard {
     }
 
     /// Watches a connection that has a place.
-    fn watch(&self, peer: SocketAddr, place: Place, counted: Counted) -> Arc<Conduct> {
+    pub(super) fn watch(&self, peer: SocketAddr, place: Place, counted: Counted) -> Arc<Conduct> {
         Arc::new(Conduct {
             peer,
-            address: pace::of_whom(peer.ip()),
+            address: rate_limit::of_whom(peer.ip()),
             _counted: counted,
             place,
             guard: self.clone(),
@@ -73,19 +61,19 @@ impl Guard {
 
 /// How the peer of one connection behaves.
 #[derive(Debug)]
-pub(super) struct Conduct {
+pub(in crate::rpc) struct Conduct {
     peer: SocketAddr,
     /// Whoever answers for it.
     address: IpAddr,
     _counted: Counted,
     place: Place,
-    guard: Guard,
+    pub(super) guard: Guard,
     /// Calls that were answered, less those that came to nothing since.
     credit: AtomicUsize,
     /// Bytes that came since the last one that was of use.
     useless: AtomicU64,
     /// Bytes that its requests hold.
-    held: AtomicUsize,
+    pub(super) held: AtomicUsize,
 }
 
 impl Conduct {
@@ -100,7 +88,7 @@ impl Conduct {
     }
 
     /// A call was answered, by somebody who may ask.
-    fn was_of_use(&self) {
+    pub(super) fn was_of_use(&self) {
         self.useless.store(0, Ordering::Relaxed);
         self.place.keep();
         let more = |credit| (credit < MOST_CREDIT).then_some(credit + 1);
@@ -110,7 +98,7 @@ impl Conduct {
     }
 
     /// Calls were given up before they were answered, or refused.
-    fn came_to_nothing(&self, calls: u32) {
+    pub(super) fn came_to_nothing(&self, calls: u32) {
         for call in 0..calls {
             let less = |credit: usize| credit.checked_sub(1);
             let paid = self
@@ -124,7 +112,7 @@ impl Conduct {
     }
 
     /// Bytes came from it.
-    fn sent(&self, bytes: u64) {
+    pub(super) fn sent(&self, bytes: u64) {
         let before = self.useless.fetch_add(bytes, Ordering::Relaxed);
         let counted = |bytes: u64| bytes.saturating_sub(PATIENCE_BYTES) / USELESS_BYTES;
         let calls = counted(before + bytes) - counted(before);
@@ -134,22 +122,22 @@ impl Conduct {
     }
 
     /// A call took bytes that came.
-    fn took_bytes(&self) {
+    pub(super) fn took_bytes(&self) {
         self.useless.store(0, Ordering::Relaxed);
     }
 
     /// Whether a call over it was answered lately, other than for health.
-    fn has_been_of_use(&self) -> bool {
+    pub(super) fn has_been_of_use(&self) -> bool {
         self.credit.load(Ordering::Relaxed) > 0
     }
 
     /// Many more calls were answered than came to nothing.
-    fn is_proven(&self) -> bool {
+    pub(super) fn is_proven(&self) -> bool {
         self.credit.load(Ordering::Relaxed) >= MANY
     }
 
     /// Until when nothing is read from it, if that is not now.
-    fn rests_until(&self) -> Option<Instant> {
+    pub(super) fn rests_until(&self) -> Option<Instant> {
         let pace = &self.guard.pace;
         if self.credit.load(Ordering::Relaxed) > FEW || !pace.has_debtors() {
             return None;
@@ -161,7 +149,7 @@ impl Conduct {
 #[cfg(test)]
 impl Guard {
     /// Watches a peer that nothing is known of.
-    fn watch_somebody(&self, place: Place) -> Arc<Conduct> {
+    pub(super) fn watch_somebody(&self, place: Place) -> Arc<Conduct> {
         use crate::metrics::{Metrics, TenantLimit};
         let counted = Metrics::new("0", TenantLimit::none()).connection();
         self.watch(([192, 0, 2, 1], 1).into(), place, counted)
@@ -170,6 +158,7 @@ impl Guard {
 
 #[cfg(test)]
 mod tests {
+    use super::super::connection_limit::Places;
     use super::*;
 
     fn somebody() -> Arc<Conduct> {

@@ -1,7 +1,7 @@
 //! Lets callers in, by the credentials in force at that moment.
 
 use super::credentials::{Caller, Credentials, Pass};
-use super::file::{self, Wrong};
+use super::credentials_file::{self, Wrong};
 use super::keys::NoKeys;
 use super::{Contents, Presented, Unreadable, WatchedFiles};
 use crate::domain::failure::Failure;
@@ -12,6 +12,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::task::AbortOnDropHandle;
+
+/// Operators filter on this target, so it does not follow the module path.
+const LOG_TARGET: &str = "claimlock::access::gate";
 
 /// Why no credentials could be had from a file.
 #[derive(Debug, thiserror::Error)]
@@ -68,6 +71,7 @@ impl Gate {
         let (files, contents) = WatchedFiles::open(vec![path.clone()])?;
         let credentials = read(&path, &contents, &Credentials::default())?;
         tracing::info!(
+            target: LOG_TARGET,
             credentials = credentials.count(),
             "callers need a credential"
         );
@@ -126,7 +130,7 @@ fn read(
     contents: &Contents,
     before: &Credentials,
 ) -> Result<Credentials, BadCredentials> {
-    let read = file::read(&contents[0]).map_err(|wrong| BadCredentials::Wrong {
+    let read = credentials_file::read(&contents[0]).map_err(|wrong| BadCredentials::Wrong {
         path: path.to_owned(),
         wrong,
     })?;
@@ -152,13 +156,14 @@ async fn read_again(path: PathBuf, mut files: WatchedFiles, in_force: Arc<ArcSwa
                 in_force.store(now.clone());
                 let withdrawn = before.withdraw_what_is_not_in(&now);
                 tracing::info!(
+                    target: LOG_TARGET,
                     credentials = now.count(),
                     withdrawn = withdrawn.join(" "),
                     "credentials read again"
                 );
             }
             Err(error) => {
-                tracing::error!(%error, "credentials stay as they were: the file cannot be used");
+                tracing::error!(target: LOG_TARGET, %error, "credentials stay as they were: the file cannot be used");
                 lacking = matches!(error, BadCredentials::NoKeys(_)).then_some(contents);
             }
         }

@@ -1,6 +1,6 @@
 //! A request as it arrives: what it holds meanwhile, and for how long it may.
 
-use super::memory::Held;
+use super::memory_limit::Held;
 use crate::rpc::status;
 use http_body::{Body, Frame, SizeHint};
 use prost::bytes::Bytes;
@@ -152,8 +152,9 @@ where
 
 #[cfg(test)]
 mod tests {
-    use super::super::memory::Share;
-    use super::super::{Guard, Places};
+    use super::super::connection_limit::Places;
+    use super::super::memory_limit::Share;
+    use super::super::state::Guard;
     use super::*;
     use std::convert::Infallible;
 

@@ -1,9 +1,10 @@
 //! gRPC health: `""` and both services say whether calls can be answered, `redis` and `ledger` whether that tier answers, and
 //! `liveness` follows the process alone.
 
-use super::proto::admin_service_server::AdminServiceServer;
-use super::proto::coordination_service_server::CoordinationServiceServer;
-use super::{admin::Admin, coordination::Coordination};
+use super::admin::Admin;
+use super::coordination::Coordination;
+use crate::rpc::proto::admin_service_server::AdminServiceServer;
+use crate::rpc::proto::coordination_service_server::CoordinationServiceServer;
 use tonic::metadata::MetadataValue;
 use tonic::server::NamedService;
 use tonic::{Request, Response, Status};
@@ -62,7 +63,7 @@ impl Health {
     }
 
     /// The service that health checks ask.
-    pub(super) fn service(&self) -> HealthServer<WithVersion> {
+    pub(in crate::rpc) fn service(&self) -> HealthServer<WithVersion> {
         HealthServer::new(WithVersion(HealthService::from_health_reporter(
             self.reporter.clone(),
         )))
@@ -74,7 +75,7 @@ const VERSION_KEY: &str = "claimlock-version";
 
 /// gRPC health that tells the version.
 #[derive(Debug)]
-pub(super) struct WithVersion(HealthService);
+pub(in crate::rpc) struct WithVersion(HealthService);
 
 fn with_version<T>(mut response: Response<T>) -> Response<T> {
     let version = MetadataValue::from_static(env!("CARGO_PKG_VERSION"));

@@ -3,7 +3,7 @@
 //! Each connection always has some, and what it takes beyond that comes from what all share: so the whole is bounded, and whoever
 //! takes all there is to share keeps nobody else from small calls.
 
-use super::Conduct;
+use super::state::Conduct;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -121,7 +121,8 @@ impl Drop for Held {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Guard, Places};
+    use super::super::connection_limit::Places;
+    use super::super::state::Guard;
     use super::*;
 
     #[test]

@@ -1,6 +1,6 @@
 //! The bytes of a connection: when they have to come, and how fast they are read.
 
-use super::Conduct;
+use super::state::Conduct;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -140,7 +140,8 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Watched<T> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Guard, Places};
+    use super::super::connection_limit::Places;
+    use super::super::state::Guard;
     use super::*;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -176,7 +177,7 @@ mod tests {
             let mut watched = Watched::new(service, conduct.clone());
             conduct.came_to_nothing(230);
             if is_of_use {
-                (0..super::super::MANY).for_each(|_| conduct.was_of_use());
+                (0..super::super::state::MANY).for_each(|_| conduct.was_of_use());
             }
             let mut read = vec![0; SENT];
             let mut reading = std::pin::pin!(watched.read(&mut read));

@@ -1,18 +1,18 @@
 //! Which role each call and each request takes, and whose claims or locks it is about.
 
-use super::proto::lease_ref::Kind;
-use super::proto::{
+use crate::access::Caller;
+use crate::domain::failure::Failure;
+use crate::domain::permit::Role;
+use crate::rpc::proto::lease_ref::Kind;
+use crate::rpc::proto::{
     AbandonRequest, AcquireLockRequest, ClaimRequest, CompleteRequest, ForceReleaseLockRequest,
     GetClaimRequest, GetLockRequest, LeaseRef, ListClaimsRequest, ListLocksRequest,
     ReleaseLockRequest, RenewClaimRequest, RenewLockRequest, ResolveClaimRequest,
 };
-use crate::access::Caller;
-use crate::domain::failure::Failure;
-use crate::domain::permit::Role;
 
 /// What a method takes before its requests are looked at.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Door {
+pub(in crate::rpc) enum Door {
     /// Nothing: whoever routes calls to the service has no credential.
     Open,
     /// The role to read, and all the while that it is open: what the service offers is told by streams.
@@ -23,7 +23,7 @@ pub(super) enum Door {
 
 impl Door {
     /// That of the method at this path.
-    pub(super) fn at(path: &str) -> Self {
+    pub(in crate::rpc) fn at(path: &str) -> Self {
         match path.strip_prefix("/grpc.") {
             Some(path) if path.starts_with("health.v1.Health/") => Self::Open,
             Some(path) if path.starts_with("reflection.") => Self::Reading,
@@ -33,7 +33,7 @@ impl Door {
 }
 
 /// A request about what one tenant has.
-pub(super) trait OfTenant {
+pub(in crate::rpc) trait OfTenant {
     /// What it takes to ask it, and the tenant that it names.
     fn takes(&mut self) -> (Role, &mut String);
 }
@@ -57,7 +57,7 @@ takes! {
 }
 
 /// A request for a list of what one tenant has, or all that its caller may read.
-pub(super) trait Lists {
+pub(in crate::rpc) trait Lists {
     /// The tenant that it names, unless it is for all. It may not be both, which is seen later.
     fn lists(&mut self) -> Option<&mut String>;
 }
@@ -85,13 +85,13 @@ impl OfTenant for LeaseRef {
 }
 
 /// Lets a request through that its caller may ask, with its tenant filled in.
-pub(super) fn admit(caller: &Caller, request: &mut impl OfTenant) -> Result<(), Failure> {
+pub(in crate::rpc) fn admit(caller: &Caller, request: &mut impl OfTenant) -> Result<(), Failure> {
     let (role, tenant) = request.takes();
     caller.admit(role, tenant)
 }
 
 /// The same of one for a list.
-pub(super) fn admit_list(caller: &Caller, request: &mut impl Lists) -> Result<(), Failure> {
+pub(in crate::rpc) fn admit_list(caller: &Caller, request: &mut impl Lists) -> Result<(), Failure> {
     match request.lists() {
         Some(tenant) => caller.admit(Role::Read, tenant),
         None => caller.has(Role::Read),

@@ -1,18 +1,18 @@
 //! Between the contract's messages and the domain's types.
 
-pub(super) mod admin;
-pub(super) mod claims;
-pub(super) mod leases;
-pub(super) mod locks;
-pub(super) mod pipeline;
+pub(in crate::rpc) mod admin;
+pub(in crate::rpc) mod claims;
+pub(in crate::rpc) mod leases;
+pub(in crate::rpc) mod locks;
+pub(in crate::rpc) mod pipeline;
 
-use super::proto;
 use crate::domain::duration::Timestamp;
 use crate::domain::failure::{Refused, Violations};
 use crate::domain::lease::{LossReason, RenewOutcome};
 use crate::domain::limits::Limits;
 use crate::domain::quota::Quota;
 use crate::domain::response::StoredResponse;
+use crate::rpc::proto;
 use std::time::Duration;
 
 /// A duration that is set, as one that is zero or more.

@@ -1,0 +1,9 @@
+//! Processing common to all requests.
+//!
+//! [`service`] wraps the handlers and sees only headers. Handlers call [`authorization`] themselves,
+//! because the tenant is in the decoded message.
+
+pub(super) mod authorization;
+mod log_rate_limit;
+pub(super) mod observability;
+pub(super) mod service;
