@@ -76,7 +76,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .build_transport(false)
         .compile_fds(descriptors)?;
     fs::write(out.join("migrations.rs"), list_migrations()?)?;
-    put_scripts_together(&out.join("lua"))
+    build_scripts(&out.join("lua"))
 }
 
 /// The files of `migrations/` as a Rust slice, for src/ledger/migration.rs.
@@ -105,7 +105,7 @@ fn list_migrations() -> Result<String, Box<dyn Error>> {
 }
 
 /// Each file behind what either family shares. Which of them it is of is said in src/store/scripts.rs.
-fn put_scripts_together(out: &Path) -> Result<(), Box<dyn Error>> {
+fn build_scripts(out: &Path) -> Result<(), Box<dyn Error>> {
     for (family, shared) in FAMILIES {
         let out = out.join(family);
         fs::create_dir_all(&out)?;
@@ -131,5 +131,5 @@ fn assemble(shared: &[&str], body: &str) -> String {
         .chain(shared.iter().copied())
         .chain([body])
         .collect();
-    preprocess::in_bunches(&preprocess::condense(&parts.join("\n")))
+    preprocess::wrap_for_batching(&preprocess::optimize_script(&parts.join("\n")))
 }

@@ -21,19 +21,19 @@ mod tls;
 
 use crate::domain::clock::Clock;
 use crate::domain::duration::Millis;
+use crate::domain::encryption::Encryptor;
 use crate::domain::failure::{Cause, Failure, Tier};
 use crate::domain::limits::MaxRetention;
-use crate::domain::sealing::Sealer;
 use crate::metrics::{Metrics, StatementMetrics};
 use crate::trace::{Database, System};
 pub use connector::BadLedgerUrl;
-use connector::Target;
+use connector::Connector;
 use group_commit::Queue;
-pub use health::WATCHED_EVERY;
-use key_mutex::Turns;
+pub use health::HEALTH_CHECK_INTERVAL;
+use key_mutex::KeyMutex;
 pub use migrate::{MigrateError, Migrated, Schema};
 use pool::Pool;
-use statement::Asked;
+use statement::StatementKind;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -72,13 +72,13 @@ impl fmt::Debug for LedgerSettings {
 pub struct Ledger(Arc<Inner>);
 
 struct Inner {
-    target: Arc<Target>,
+    connector: Arc<Connector>,
     /// For calls.
     pool: Pool,
     /// Calls that wait for a connection.
     queue: Queue,
     /// For what the service does for itself, which is not to wait for calls.
-    own: Pool,
+    background_pool: Pool,
     clock: Arc<Clock>,
     /// The highest that an answer carried.
     epoch: AtomicI64,
@@ -86,9 +86,9 @@ struct Inner {
     up: AtomicBool,
     database: Database,
     settings: LedgerSettings,
-    sealer: Sealer,
+    encryptor: Encryptor,
     metrics: Metrics,
-    turns: Turns,
+    key_mutex: KeyMutex,
     /// Each at its number.
     statement_metrics: Vec<StatementMetrics>,
 }
@@ -102,7 +102,7 @@ impl fmt::Debug for Ledger {
 }
 
 /// One for looking, one for sweeping.
-const OWN_CONNECTIONS: u32 = 2;
+const BACKGROUND_CONNECTIONS: u32 = 2;
 /// When it may be worth asking again after the ledger could not be asked.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 
@@ -114,30 +114,36 @@ impl Ledger {
     /// Where the URL is none, or names files that cannot be used.
     pub fn open(
         settings: LedgerSettings,
-        sealer: Sealer,
+        encryptor: Encryptor,
         metrics: Metrics,
     ) -> Result<Self, BadLedgerUrl> {
-        let target = Target::of(&settings)?;
+        let connector = Connector::of(&settings)?;
         let database = Database {
             system: System::PostgreSql,
-            namespace: target.database(),
+            namespace: connector.database(),
         };
-        let target = Arc::new(target);
+        let connector = Arc::new(connector);
         let clock = Arc::new(Clock::new());
-        let pool =
-            |connections| Pool::new(target.clone(), clock.clone(), connections, settings.timeout);
+        let pool = |connections| {
+            Pool::new(
+                connector.clone(),
+                clock.clone(),
+                connections,
+                settings.timeout,
+            )
+        };
         Ok(Self(Arc::new(Inner {
             pool: pool(settings.connections),
             queue: Queue::default(),
-            own: pool(OWN_CONNECTIONS),
-            target,
+            background_pool: pool(BACKGROUND_CONNECTIONS),
+            connector,
             clock,
             epoch: AtomicI64::new(0),
             up: AtomicBool::new(true),
             database,
-            sealer,
-            turns: Turns::default(),
-            statement_metrics: metrics.statements(Asked::ALL.map(Asked::name)),
+            encryptor,
+            key_mutex: KeyMutex::default(),
+            statement_metrics: metrics.statements(StatementKind::ALL.map(StatementKind::name)),
             metrics,
             settings,
         })))
@@ -145,7 +151,7 @@ impl Ledger {
 
     /// Its schema.
     pub fn schema(&self) -> Schema {
-        Schema::of(self.0.target.clone(), self.0.settings.timeout)
+        Schema::of(self.0.connector.clone(), self.0.settings.timeout)
     }
 
     /// How long a call may take.
@@ -164,13 +170,13 @@ impl Ledger {
     }
 
     /// The highest fencing token that a receipt can name. Waits for the first connection, before which nothing is known.
-    pub async fn highest_fencing_token(&self, limit: Instant) -> Result<i64, Failure> {
-        self.0.pool.lease(limit).await.map_err(unavailable)?;
+    pub async fn highest_fencing_token(&self, deadline: Instant) -> Result<i64, Failure> {
+        self.0.pool.get(deadline).await.map_err(unavailable)?;
         Ok(self.0.clock.highest_possible_fence())
     }
 
     /// An answer carried this epoch.
-    fn saw_epoch(&self, epoch: i64) {
+    fn observe_epoch(&self, epoch: i64) {
         self.0.epoch.fetch_max(epoch, Ordering::Relaxed);
     }
 
@@ -180,13 +186,13 @@ impl Ledger {
     }
 
     /// What seals and opens what is stored.
-    pub(in crate::ledger) fn sealer(&self) -> &Sealer {
-        &self.0.sealer
+    pub(in crate::ledger) fn encryptor(&self) -> &Encryptor {
+        &self.0.encryptor
     }
 
     /// Whose turn it is to ask about a key.
-    fn turns(&self) -> &Turns {
-        &self.0.turns
+    fn key_mutex(&self) -> &KeyMutex {
+        &self.0.key_mutex
     }
 
     /// What this ledger runs with.
@@ -202,3 +208,7 @@ fn unavailable(cause: impl fmt::Display) -> Failure {
         cause: Cause::new(cause),
     }
 }
+
+#[deprecated(note = "renamed to `HEALTH_CHECK_INTERVAL`")]
+#[doc(hidden)]
+pub use HEALTH_CHECK_INTERVAL as WATCHED_EVERY;

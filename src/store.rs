@@ -23,29 +23,29 @@ mod wakeups;
 
 use crate::domain::clock::{self, Clock};
 use crate::domain::duration::Millis;
+use crate::domain::encryption::Encryptor;
 use crate::domain::failure::{Cause, Failure, Tier};
 use crate::domain::limits::MaxRetention;
-use crate::domain::sealing::Sealer;
 use crate::metrics::{Metrics, ScriptMetrics};
 use crate::trace::{self, Database, System};
 use arguments::Arguments;
 use batch::Call;
-pub use cache::{Concerned, Peek};
-use connector::Door;
-pub use connector::{Access, BadUrl};
-pub use leases::{Asked, Standing};
-pub use locks::{Attempt, InQueue, Patience, Turns, Waiter};
-use pool::{Link, Pool};
-pub use preprocess::{condense, in_bunches};
+pub use cache::{CacheLookup, CacheSubscribers};
+use connector::Connector;
+pub use connector::{BadUrl, ConnectOptions};
+pub use leases::{LeaseStatus, StreamRequest};
+pub use locks::{Attempt, QueuePolicy, QueuePosition, QueueUpdate, Waiter};
+use pool::{Connection, Pool};
+pub use preprocess::{optimize_script, wrap_for_batching};
 use redis::{ConnectionInfo, ErrorKind, RedisError, ServerErrorKind};
 use reply::Reply;
-use scripts::{Lua, Repeat};
+use scripts::{Lua, Retry};
 use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
-use wakeups::ServiceId;
+use wakeups::InstanceId;
 pub use wakeups::WakeUp;
 
 /// How a store is reached and what it remembers.
@@ -65,14 +65,14 @@ pub struct StoreSettings {
 
 /// All state, in one Redis. Cheap to clone.
 #[derive(Clone)]
-pub struct Store(Arc<Reached>);
+pub struct Store(Arc<StoreInner>);
 
 /// A Redis, and what is known of it.
-pub struct Reached {
-    door: Door,
+pub struct StoreInner {
+    connector: Connector,
     pool: Pool,
     /// Names this process to scripts, which wake it by it.
-    service: ServiceId,
+    instance_id: InstanceId,
     clock: Arc<Clock>,
     database: Database,
     settings: StoreSettings,
@@ -82,15 +82,15 @@ pub struct Reached {
     /// No look found Redis away that was the last one.
     up: AtomicBool,
     /// What must not lie in Redis for everybody to read.
-    sealer: Sealer,
+    encryptor: Encryptor,
     /// Redis answered, but would not take a call: its memory is full, say.
-    refuses: AtomicBool,
+    rejects_writes: AtomicBool,
 }
 
 impl Deref for Store {
-    type Target = Reached;
+    type Target = StoreInner;
 
-    fn deref(&self) -> &Reached {
+    fn deref(&self) -> &StoreInner {
         &self.0
     }
 }
@@ -104,35 +104,35 @@ impl fmt::Debug for Store {
 }
 
 /// Pause before a call that Redis was not ready for is sent again.
-const NOT_READY_PAUSE: Duration = Duration::from_millis(10);
+const NOT_READY_BACKOFF: Duration = Duration::from_millis(10);
 /// When it may be worth asking again after the store could not be asked.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 
 impl Store {
     /// A store that is reached by a URL at least. Connects in the background.
     pub fn open(
-        access: impl Into<Access>,
+        options: impl Into<ConnectOptions>,
         settings: StoreSettings,
-        sealer: Sealer,
+        encryptor: Encryptor,
         metrics: Metrics,
     ) -> Result<Self, BadUrl> {
-        let door = Door::to(access.into())?;
+        let connector = Connector::new(options.into())?;
         scripts::prepare();
         let clock = Arc::new(Clock::new());
-        let database = database(door.info());
-        let pool = Pool::new(door.clone(), clock.clone(), &settings);
-        Ok(Self(Arc::new(Reached {
+        let database = database(connector.info());
+        let pool = Pool::new(connector.clone(), clock.clone(), &settings);
+        Ok(Self(Arc::new(StoreInner {
             database,
             pool,
-            door,
-            service: ServiceId::new(),
+            connector,
+            instance_id: InstanceId::new(),
             clock,
             settings,
             script_metrics: metrics.scripts(scripts::NAMES.iter().copied()),
             metrics,
             up: AtomicBool::new(true),
-            sealer,
-            refuses: AtomicBool::default(),
+            encryptor,
+            rejects_writes: AtomicBool::default(),
         })))
     }
 
@@ -142,13 +142,13 @@ impl Store {
     }
 
     /// What seals and opens what is stored.
-    pub fn sealer(&self) -> &Sealer {
-        &self.sealer
+    pub fn encryptor(&self) -> &Encryptor {
+        &self.encryptor
     }
 
     /// The highest fencing token that a receipt can name. Waits for the first connection, before which nothing is known.
-    pub async fn highest_fencing_token(&self, limit: Instant) -> Result<i64, Failure> {
-        self.pool.link(limit).await.map_err(unavailable)?;
+    pub async fn highest_fencing_token(&self, deadline: Instant) -> Result<i64, Failure> {
+        self.pool.get(deadline).await.map_err(unavailable)?;
         Ok(self.clock.highest_possible_fence())
     }
 
@@ -158,36 +158,36 @@ impl Store {
         &self,
         script: &'static Lua,
         keys: &[String],
-        limit: Instant,
+        deadline: Instant,
         arguments: impl Fn(&mut Arguments),
     ) -> Result<Reply, Failure> {
         // A refusal's own time says more of Redis's clock than the shared estimate, which other replies move.
         let mut corrected = None;
         loop {
             // What the script is given is about now, so it is made once there is a connection.
-            let link = self.pool.link(limit).await.map_err(unavailable)?;
-            let mut given = Arguments::new();
-            given
-                .arg(corrected.unwrap_or_else(|| self.clock.not_after(limit)))
+            let conn = self.pool.get(deadline).await.map_err(unavailable)?;
+            let mut packed = Arguments::new();
+            packed
+                .arg(corrected.unwrap_or_else(|| self.clock.not_after(deadline)))
                 .arg(self.clock.highest_fence())
                 .arg(self.settings.memory.get());
-            arguments(&mut given);
+            arguments(&mut packed);
 
             let sent = Instant::now();
-            let sending = trace::sending(&self.database, scripts::NAMES[script.number]);
-            let answer = link.bunches.make(Call {
+            let sending = trace::sending(&self.database, scripts::NAMES[script.index]);
+            let response = conn.batcher.submit(Call {
                 script,
                 keys: keys.to_vec(),
-                arguments: given,
-                limit,
+                arguments: packed,
+                deadline,
             });
-            let answer = tokio::time::timeout_at(limit.into(), answer).await;
-            self.script_metrics[script.number].took(sent.elapsed());
-            let Ok(Ok(answer)) = answer else {
+            let response = tokio::time::timeout_at(deadline.into(), response).await;
+            self.script_metrics[script.index].took(sent.elapsed());
+            let Ok(Ok(response)) = response else {
                 sending.failed(None, "timeout");
                 return Err(unavailable("no answer in time"));
             };
-            match answer {
+            match response {
                 Ok(value) => {
                     drop(sending);
                     let reply = Reply::parse(value)?;
@@ -197,38 +197,38 @@ impl Store {
                         return Ok(reply);
                     }
                     // Redis's clock had been set forward, or the call lay about: then the limit ends this.
-                    corrected = Some(clock::after(reply.now, received, limit));
+                    corrected = Some(clock::after(reply.now, received, deadline));
                 }
                 Err(error) => {
                     sending.failed(error.code(), "connection_broken");
                     drop(sending);
-                    let lost_for_good = script.repeat == Repeat::Otherwise;
-                    if lost_for_good && matches!(advice(&error), Advice::Reconnect) {
-                        link.liveness.report(&error);
+                    let cannot_retry = script.retry == Retry::Unsafe;
+                    if cannot_retry && matches!(recovery_for(&error), Recovery::Reconnect) {
+                        conn.liveness.report(&error);
                         return Err(unavailable(&error));
                     }
-                    self.recover(&error, &link).await?;
+                    self.recover(&error, &conn).await?;
                 }
             }
         }
     }
 
     /// Gets ready to send again what failed, or gives up.
-    async fn recover(&self, error: &RedisError, link: &Link) -> Result<(), Failure> {
-        match advice(error) {
-            Advice::Reconnect => {
+    async fn recover(&self, error: &RedisError, conn: &Connection) -> Result<(), Failure> {
+        match recovery_for(error) {
+            Recovery::Reconnect => {
                 if is_read_only(error) {
-                    self.refuses.store(true, Ordering::Relaxed);
+                    self.rejects_writes.store(true, Ordering::Relaxed);
                 }
-                link.liveness.report(error);
+                conn.liveness.report(error);
             }
-            Advice::WaitAndRepeat => tokio::time::sleep(NOT_READY_PAUSE).await,
-            Advice::GiveUp => {
-                self.refuses.store(true, Ordering::Relaxed);
+            Recovery::WaitAndRetry => tokio::time::sleep(NOT_READY_BACKOFF).await,
+            Recovery::GiveUp => {
+                self.rejects_writes.store(true, Ordering::Relaxed);
                 return Err(unavailable(error));
             }
-            Advice::Refused => return Err(unavailable(error)),
-            Advice::Defect => return Err(Failure::Defect(Cause::new(error))),
+            Recovery::Refused => return Err(unavailable(error)),
+            Recovery::Internal => return Err(Failure::Defect(Cause::new(error))),
         }
         Ok(())
     }
@@ -242,37 +242,37 @@ fn database(info: &ConnectionInfo) -> Database {
     }
 }
 
-enum Advice {
+enum Recovery {
     /// The connection broke, or leads to the wrong server.
     Reconnect,
     /// Redis is loading, failing over, busy with somebody's script, or forgot ours again just after it was loaded.
-    WaitAndRepeat,
+    WaitAndRetry,
     /// Redis will not take the call: it is out of memory, may not write, or refuses us.
     GiveUp,
     /// It is not for a service without a ledger to change it.
     Refused,
     /// A script failed, or the key holds what is not ours.
-    Defect,
+    Internal,
 }
 
-fn advice(error: &RedisError) -> Advice {
+fn recovery_for(error: &RedisError) -> Recovery {
     match error.kind() {
-        ErrorKind::Io => Advice::Reconnect,
+        ErrorKind::Io => Recovery::Reconnect,
         ErrorKind::Server(
             ServerErrorKind::BusyLoading
             | ServerErrorKind::TryAgain
             | ServerErrorKind::MasterDown
             | ServerErrorKind::ClusterDown
             | ServerErrorKind::NoScript,
-        ) => Advice::WaitAndRepeat,
-        ErrorKind::Server(ServerErrorKind::ReadOnly) => Advice::Reconnect,
-        ErrorKind::Server(ServerErrorKind::ResponseError) => Advice::Defect,
-        _ if error.is_unrecoverable_error() => Advice::Reconnect,
+        ) => Recovery::WaitAndRetry,
+        ErrorKind::Server(ServerErrorKind::ReadOnly) => Recovery::Reconnect,
+        ErrorKind::Server(ServerErrorKind::ResponseError) => Recovery::Internal,
+        _ if error.is_unrecoverable_error() => Recovery::Reconnect,
         _ => match error.code() {
-            Some("BUSY") => Advice::WaitAndRepeat,
-            Some("WRONGTYPE") => Advice::Defect,
-            Some("LEDGERED") => Advice::Refused,
-            _ => Advice::GiveUp,
+            Some("BUSY") => Recovery::WaitAndRetry,
+            Some("WRONGTYPE") => Recovery::Internal,
+            Some("LEDGERED") => Recovery::Refused,
+            _ => Recovery::GiveUp,
         },
     }
 }
@@ -287,5 +287,57 @@ fn unavailable(cause: impl fmt::Display) -> Failure {
         tier: Tier::Redis,
         retry_after: RETRY_AFTER,
         cause: Cause::new(cause),
+    }
+}
+
+#[deprecated(note = "renamed to `StoreInner`")]
+#[doc(hidden)]
+pub type Reached = StoreInner;
+
+#[deprecated(note = "renamed to `ConnectOptions`")]
+#[doc(hidden)]
+pub type Access = ConnectOptions;
+
+#[deprecated(note = "renamed to `StreamRequest`")]
+#[doc(hidden)]
+pub type Asked = StreamRequest;
+
+#[deprecated(note = "renamed to `QueuePosition`")]
+#[doc(hidden)]
+pub type InQueue = QueuePosition;
+
+#[deprecated(note = "renamed to `QueueUpdate`")]
+#[doc(hidden)]
+pub type Turns = QueueUpdate;
+
+#[deprecated(note = "renamed to `CacheSubscribers`")]
+#[doc(hidden)]
+pub type Concerned = CacheSubscribers;
+
+#[deprecated(note = "renamed to `LeaseStatus`")]
+#[doc(hidden)]
+pub use LeaseStatus as Standing;
+
+#[deprecated(note = "renamed to `QueuePolicy`")]
+#[doc(hidden)]
+pub use QueuePolicy as Patience;
+
+#[deprecated(note = "renamed to `CacheLookup`")]
+#[doc(hidden)]
+pub use CacheLookup as Peek;
+
+#[deprecated(note = "renamed to `optimize_script`")]
+#[doc(hidden)]
+pub use optimize_script as condense;
+
+#[deprecated(note = "renamed to `wrap_for_batching`")]
+#[doc(hidden)]
+pub use wrap_for_batching as in_bunches;
+
+impl Store {
+    #[deprecated(note = "renamed to `encryptor`")]
+    #[doc(hidden)]
+    pub fn sealer(&self) -> &Encryptor {
+        self.encryptor()
     }
 }

@@ -2,41 +2,41 @@
 
 use super::Ledger;
 use super::claims::millis;
-use super::query::not_busy;
-use super::row::{ResponseColumns, Told, defect, left, point, state_name, to_text};
-use super::statement::{Asked, Parameter, Statement};
+use super::query::into_failure;
+use super::row::{Reply, ResponseColumns, finite, internal_error, left, state_name, to_text};
+use super::statement::{Parameter, Statement, StatementKind};
 use crate::domain::claim::{
     ClaimInfo, ClaimState, LeaseOverPolicy, ListClaims, Resolution, ResolveClaim, Resolved,
 };
-use crate::domain::failure::{Failure, Refused};
+use crate::domain::encryption;
+use crate::domain::failure::{Failure, InvalidValue};
 use crate::domain::name::{ClaimId, IdempotencyKey, Scope, Tenant};
 use crate::domain::page::{Page, Position};
 use crate::domain::record::{Record, RecordState};
-use crate::domain::sealing;
 use crate::trace::Origin;
 use std::borrow::Cow;
 use std::time::Instant;
 use tokio_postgres::types::Type;
 
 const RESOLVE: Statement = Statement {
-    asked: Asked::Resolve,
+    kind: StatementKind::Resolve,
     text: "SELECT * FROM claimlock.resolve($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17)",
     // A second try finds it settled, and would say that there was nothing to do.
-    may_be_repeated: false,
-    in_groups: false,
+    idempotent: false,
+    batchable: false,
 };
 const ADOPT: Statement = Statement {
-    asked: Asked::Adopt,
+    kind: StatementKind::Adopt,
     text: "SELECT * FROM claimlock.adopt($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, $18, $19, \
            $20, $21, $22, $23, $24, $25, $26, $27, $28, $29, $30, $31, $32, $33, $34, $35, $36, $37, $38, $39, $40, $41, $42)",
-    may_be_repeated: true,
-    in_groups: false,
+    idempotent: true,
+    batchable: false,
 };
 const LIST: Statement = Statement {
-    asked: Asked::List,
+    kind: StatementKind::List,
     text: "SELECT (l.told).*, l.tenant, l.scope, l.key FROM claimlock.list($1, $2, $3, $4, $5, $6, $7, $8, $9) l",
-    may_be_repeated: true,
-    in_groups: false,
+    idempotent: true,
+    batchable: false,
 };
 
 impl Ledger {
@@ -44,17 +44,17 @@ impl Ledger {
     pub async fn get_claim(
         &self,
         id: &ClaimId,
-        limit: Instant,
+        deadline: Instant,
     ) -> Result<Option<ClaimInfo>, Failure> {
-        let told = self.look_with(id, None, false, limit).await?;
-        Ok(self.info(id, &told))
+        let reply = self.read_committed(id, None, false, deadline).await?;
+        Ok(self.info(id, &reply))
     }
 
     /// A page of claims, in the order of their names. It may have few, where it would take long to find more.
     pub async fn list_claims(
         &self,
         list: &ListClaims,
-        limit: Instant,
+        deadline: Instant,
     ) -> Result<Page<ClaimInfo>, Failure> {
         let page_size = i32::try_from(list.page_size).unwrap_or(i32::MAX);
         let after = after(&list.start)?;
@@ -68,20 +68,20 @@ impl Ledger {
             (&page_size, Type::INT4),
         ];
         let rows = self
-            .call(LIST, &parameters, limit)
+            .call(LIST, &parameters, deadline)
             .await
-            .map_err(not_busy)?;
+            .map_err(into_failure)?;
         let mut page = Page {
             items: Vec::new(),
             next_page_token: String::new(),
         };
         for row in &rows {
-            let told = Told::read(row, 0, as_of)?;
-            let name = |column: &str| row.try_get::<_, String>(column).map_err(defect);
-            match told.kind.as_str() {
+            let reply = Reply::read(row, 0, as_of)?;
+            let name = |column: &str| row.try_get::<_, String>(column).map_err(internal_error);
+            match reply.kind.as_str() {
                 "claim" => {
                     let id = id(name("tenant")?, name("scope")?, name("key")?)?;
-                    let info = self.info(&id, &told);
+                    let info = self.info(&id, &reply);
                     let is_wanted = |info: &ClaimInfo| {
                         list.covers(&info.id) && list.state.is_none_or(|s| info.state == s)
                     };
@@ -104,7 +104,7 @@ impl Ledger {
                     page.next_page_token = position.token();
                 }
                 "end" => {}
-                _ => return Err(told.unknown()),
+                _ => return Err(reply.unexpected_kind()),
             }
         }
         Ok(page)
@@ -114,15 +114,15 @@ impl Ledger {
     pub async fn resolve_claim(
         &self,
         request: &ResolveClaim,
-        limit: Instant,
+        deadline: Instant,
     ) -> Result<(Resolved, Record), Failure> {
-        let (id, sealer) = (&request.id, self.sealer());
+        let (id, encryptor) = (&request.id, self.encryptor());
         let completed_with = match &request.resolution {
             Resolution::Complete(response) => Some(response),
             Resolution::Forget | Resolution::EraseResponse => None,
         };
-        let response = ResponseColumns::of(sealer, id, completed_with)?;
-        let digests = sealer.digests(id, completed_with);
+        let response = ResponseColumns::of(encryptor, id, completed_with)?;
+        let digests = encryptor.digests(id, completed_with);
         let body: &[u8] = &response.body;
         let response_retention = request
             .response_retention
@@ -137,18 +137,20 @@ impl Ledger {
             (&response.values, Type::BYTEA_ARRAY),
             (&body, Type::BYTEA),
             (&response.body_bytes, Type::INT8),
-            (&response.is_sealed, Type::BOOL),
+            (&response.is_encrypted, Type::BOOL),
             (&response_retention, Type::INT8),
         ];
-        let rows = self.rows_in_turn(RESOLVE, id, &parameters, limit).await?;
+        let rows = self
+            .call_rows_serialized(RESOLVE, id, &parameters, deadline)
+            .await?;
         let mut rows = rows.into_iter();
         let mut now = rows
             .next()
-            .ok_or_else(|| defect("the ledger answered nothing"))?;
+            .ok_or_else(|| internal_error("the ledger answered nothing"))?;
         let resolved = match now.kind.as_str() {
             "resolved" => {
                 if let (Some(kept), Some(plain)) = (&mut now.record.response, completed_with) {
-                    kept.envelope = Some(response.into_envelope(sealer, id, plain)?);
+                    kept.envelope = Some(response.into_envelope(encryptor, id, plain)?);
                 }
                 Resolved {
                     resolved: true,
@@ -164,7 +166,7 @@ impl Ledger {
                     after: info,
                 }
             }
-            _ => return Err(now.unknown()),
+            _ => return Err(now.unexpected_kind()),
         };
         Ok((resolved, now.record))
     }
@@ -175,20 +177,21 @@ impl Ledger {
         &self,
         id: &ClaimId,
         record: &Record,
-        limit: Instant,
+        deadline: Instant,
     ) -> Result<Record, Failure> {
         let since = i64::try_from(record.as_of.elapsed().as_micros()).unwrap_or(0);
-        let left = |micros: i64| point(micros).map(|micros| micros - since);
-        let ago = |micros: i64| point(micros).map(|micros| micros + since);
+        let left = |micros: i64| finite(micros).map(|micros| micros - since);
+        let ago = |micros: i64| finite(micros).map(|micros| micros + since);
         let kept = record.response.as_ref();
         let envelope = kept.and_then(|kept| kept.envelope.as_deref());
         // Whoever has the key can still read what cannot be opened here.
-        let opened = envelope.and_then(|envelope| self.sealer().open_response(id, envelope).ok());
+        let opened =
+            envelope.and_then(|envelope| self.encryptor().open_response(id, envelope).ok());
         let response = match (&opened, envelope) {
-            (Some(response), _) => Some(ResponseColumns::of(self.sealer(), id, Some(response))?),
+            (Some(response), _) => Some(ResponseColumns::of(self.encryptor(), id, Some(response))?),
             (None, Some(envelope)) => Some(ResponseColumns {
                 body: Cow::Borrowed(envelope),
-                is_sealed: true,
+                is_encrypted: true,
                 ..ResponseColumns::default()
             }),
             (None, None) => None,
@@ -203,7 +206,7 @@ impl Ledger {
         let classes = spent.iter().map(|spent| i16::try_from(spent.class));
         let spent_classes: Vec<i16> = classes.map(|class| class.unwrap_or(1)).collect();
         let spent_digests: Vec<Option<&[u8]>> =
-            spent.iter().map(|spent| some(&spent.digest)).collect();
+            spent.iter().map(|spent| non_empty(&spent.digest)).collect();
         let parameters: [Parameter<'_>; 36] = [
             (&state_name(record.state), Type::TEXT),
             (&record.token, Type::TEXT),
@@ -218,22 +221,22 @@ impl Ledger {
             (&ago(record.renewed_ago), Type::INT8),
             (&record.ended_ago.and_then(ago), Type::INT8),
             (&left(record.expires_left), Type::INT8),
-            (&some(&record.fingerprint), Type::BYTEA),
+            (&non_empty(&record.fingerprint), Type::BYTEA),
             (&to_text(&record.operation), Type::TEXT),
             (&to_text(&record.holder), Type::TEXT),
             (&record.taken_over, Type::BOOL),
-            (&some(&record.checkpoint), Type::BYTEA),
+            (&non_empty(&record.checkpoint), Type::BYTEA),
             (&record.checkpoint_sequence, Type::INT8),
             (&to_text(&record.abandon_reason), Type::TEXT),
-            (&some(&record.origin), Type::BYTEA),
+            (&non_empty(&record.origin), Type::BYTEA),
             (&kept.map(|kept| kept.status), Type::INT4),
             (&response.as_ref().map(|r| &r.names), Type::TEXT_ARRAY),
             (&response.as_ref().map(|r| &r.values), Type::BYTEA_ARRAY),
             (&body, Type::BYTEA),
             (&kept.map(|kept| kept.body_bytes), Type::INT8),
-            (&response.as_ref().map(|r| r.is_sealed), Type::BOOL),
+            (&response.as_ref().map(|r| r.is_encrypted), Type::BOOL),
             (&kept.and_then(|kept| left(kept.left)), Type::INT8),
-            (&some(&record.digest), Type::BYTEA),
+            (&non_empty(&record.digest), Type::BYTEA),
             (&spent_tokens, Type::TEXT_ARRAY),
             (&spent_reasons, Type::TEXT_ARRAY),
             (&spent_left, Type::INT8_ARRAY),
@@ -242,24 +245,26 @@ impl Ledger {
             (&left(record.receipts_left), Type::INT8),
             (&record.version, Type::INT8),
         ];
-        let rows = self.rows_in_turn(ADOPT, id, &parameters, limit).await?;
-        let mut told = rows
+        let rows = self
+            .call_rows_serialized(ADOPT, id, &parameters, deadline)
+            .await?;
+        let mut reply = rows
             .into_iter()
             .next()
-            .ok_or_else(|| defect("the ledger answered nothing"))?;
-        if told.kind != "adopted" {
-            return Err(told.unknown());
+            .ok_or_else(|| internal_error("the ledger answered nothing"))?;
+        if reply.kind != "adopted" {
+            return Err(reply.unexpected_kind());
         }
         // It is taken in whether or not its response can be read; who asks for that is told.
-        let _ = told.open_response(self.sealer(), id);
-        Ok(told.record)
+        let _ = reply.open_response(self.encryptor(), id);
+        Ok(reply.record)
     }
 
     /// What an operator sees; none where the key is not known.
-    fn info(&self, id: &ClaimId, told: &Told) -> Option<ClaimInfo> {
-        let record = &told.record;
+    fn info(&self, id: &ClaimId, reply: &Reply) -> Option<ClaimInfo> {
+        let record = &reply.record;
         let is_live = record.lease_left > 0;
-        let state = match told.state() {
+        let state = match reply.state() {
             RecordState::None => return None,
             RecordState::Completed => ClaimState::Completed,
             RecordState::Abandoned => ClaimState::Abandoned,
@@ -283,10 +288,10 @@ impl Ledger {
                 2 => LeaseOverPolicy::MarkUncertain,
                 _ => LeaseOverPolicy::TakeOver,
             },
-            claimed_at: told.ago(record.claimed_ago),
-            renewed_at: told.ago(record.renewed_ago),
+            claimed_at: reply.ago(record.claimed_ago),
+            renewed_at: reply.ago(record.renewed_ago),
             completed_at: (state == ClaimState::Completed)
-                .then(|| record.ended_ago.and_then(|ago| told.ago(ago)))
+                .then(|| record.ended_ago.and_then(|ago| reply.ago(ago)))
                 .flatten(),
             lease_left: (record.state == RecordState::InFlight).then(|| left(record.lease_left)),
             retention_left: left(record.expires_left),
@@ -294,7 +299,7 @@ impl Ledger {
             response_bytes: kept
                 .filter(|kept| kept.left > 0)
                 .map_or(0, |kept| kept.body_bytes),
-            checkpoint_bytes: sealing::bytes_within(
+            checkpoint_bytes: encryption::plaintext_len(
                 checkpoint_bytes,
                 checkpoint.first().copied().unwrap_or(0),
             ),
@@ -309,7 +314,7 @@ impl Ledger {
 }
 
 /// Nothing, where there is nothing in it.
-fn some(bytes: &[u8]) -> Option<&[u8]> {
+fn non_empty(bytes: &[u8]) -> Option<&[u8]> {
     Some(bytes).filter(|bytes| !bytes.is_empty())
 }
 
@@ -322,13 +327,14 @@ fn after(start: &Position) -> Result<[&str; 3], Failure> {
         (None, [tenant, scope, key]) => Ok([tenant, scope, key]),
         _ => Err(Failure::field(
             "page_token",
-            Refused::invalid("page_token must be one that a listing returned"),
+            InvalidValue::invalid("page_token must be one that a listing returned"),
         )),
     }
 }
 
 fn id(tenant: String, scope: String, key: String) -> Result<ClaimId, Failure> {
-    let not_ours = |refused: Refused| defect(format!("the ledger has a name: {}", refused.why));
+    let not_ours =
+        |invalid: InvalidValue| internal_error(format!("the ledger has a name: {}", invalid.why));
     Ok(ClaimId {
         tenant: Tenant::parse(tenant).map_err(not_ours)?,
         scope: Scope::parse(scope).map_err(not_ours)?,

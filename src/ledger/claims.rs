@@ -1,81 +1,81 @@
 //! The transitions of a claim: what each function of the schema is given, and what its answer means.
 
 use super::Ledger;
-use super::query::{AskError, not_busy};
-use super::row::{ResponseColumns, Told, defect, left, to_text, wait};
-use super::statement::{Asked, Parameter, Statement};
+use super::query::{QueryError, into_failure};
+use super::row::{Reply, ResponseColumns, internal_error, left, to_text, wait};
+use super::statement::{Parameter, Statement, StatementKind};
 use crate::domain::claim::{
     Abandon, AbandonEffect, AbandonOutcome, Claim, ClaimOutcome, Claimed, Complete,
     CompleteOutcome, InFlight, LeaseOverPolicy, RenewClaim, Replay, Uncertain,
 };
 use crate::domain::duration::{Millis, Retention, Timestamp};
+use crate::domain::encryption::Part;
 use crate::domain::failure::Failure;
-use crate::domain::lease::{Keeper, LossReason, RenewOutcome};
+use crate::domain::lease::{KeepAliveOwner, LossReason, RenewOutcome};
 use crate::domain::name::ClaimId;
 use crate::domain::receipt::Receipt;
 use crate::domain::record::{Record, RecordState};
-use crate::domain::sealing::Part;
 use crate::domain::token::{ClaimToken, Nonce};
 use crate::trace;
 use std::time::{Duration, Instant};
 use tokio_postgres::types::{ToSql, Type};
 
 /// A caller that is told to ask again is told to do so within this time, since work may end before its lease.
-pub(super) const ASK_AGAIN_WITHIN: Duration = Duration::from_secs(1);
+pub(super) const MAX_RETRY_AFTER: Duration = Duration::from_secs(1);
 
 pub(super) const CLAIM: Statement = Statement {
-    asked: Asked::Claim,
+    kind: StatementKind::Claim,
     text: "SELECT * FROM claimlock.claim($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16)",
-    may_be_repeated: true,
-    in_groups: true,
+    idempotent: true,
+    batchable: true,
 };
 const RENEW: Statement = Statement {
-    asked: Asked::Renew,
+    kind: StatementKind::Renew,
     text: "SELECT * FROM claimlock.renew($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14)",
-    may_be_repeated: true,
-    in_groups: false,
+    idempotent: true,
+    batchable: false,
 };
 const COMPLETE: Statement = Statement {
-    asked: Asked::Complete,
+    kind: StatementKind::Complete,
     text: "SELECT * FROM claimlock.complete_claim($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, \
            $18, $19, $20, $21, $22)",
-    may_be_repeated: true,
-    in_groups: true,
+    idempotent: true,
+    batchable: true,
 };
 const ABANDON: Statement = Statement {
-    asked: Asked::Abandon,
+    kind: StatementKind::Abandon,
     text: "SELECT * FROM claimlock.abandon_claim($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)",
-    may_be_repeated: true,
-    in_groups: false,
+    idempotent: true,
+    batchable: false,
 };
 const UNDO: Statement = Statement {
-    asked: Asked::Undo,
+    kind: StatementKind::Undo,
     text: "SELECT * FROM claimlock.undo($1, $2, $3, $4, $5, $6, $7, $8)",
-    may_be_repeated: true,
-    in_groups: false,
+    idempotent: true,
+    batchable: false,
 };
 const END_LEASE: Statement = Statement {
-    asked: Asked::EndLease,
+    kind: StatementKind::EndLease,
     text: "SELECT * FROM claimlock.end_lease($1, $2, $3, $4, $5, $6, $7, $8, $9)",
-    may_be_repeated: true,
-    in_groups: false,
+    idempotent: true,
+    batchable: false,
 };
 const LOOK: Statement = Statement {
-    asked: Asked::Look,
+    kind: StatementKind::Look,
     text: "SELECT * FROM claimlock.look($1, $2, $3, $4, $5, $6, $7, $8)",
-    may_be_repeated: true,
-    in_groups: false,
+    idempotent: true,
+    batchable: false,
 };
 
 const KEPT_BY: Statement = Statement {
-    asked: Asked::Look,
+    kind: StatementKind::Look,
     text: "SELECT FROM claimlock.claims WHERE tenant = $1 AND scope = $2 AND key = $3 AND token = $4 AND kept_by = $5",
-    may_be_repeated: true,
-    in_groups: false,
+    idempotent: true,
+    batchable: false,
 };
 
 /// By how much a lease is extended, and with what.
-struct Extent {
+struct Extension {
     /// In milliseconds; none for that of the claim.
     lease: Option<i64>,
     /// As stored.
@@ -84,14 +84,14 @@ struct Extent {
 }
 
 impl Ledger {
-    pub(super) async fn ask_to_claim(
+    pub(super) async fn call_claim(
         &self,
         statement: Statement,
         claim: &Claim,
         nonce: &Nonce,
-        limit: Instant,
-    ) -> Result<Told, AskError> {
-        let fingerprints = self.sealer().fingerprints(&claim.id, &claim.fingerprint);
+        deadline: Instant,
+    ) -> Result<Reply, QueryError> {
+        let fingerprints = self.encryptor().fingerprints(&claim.id, &claim.fingerprint);
         let origin = trace::current_origin();
         let parameters: [Parameter<'_>; 10] = [
             (&claim.token.as_str(), Type::TEXT),
@@ -105,7 +105,8 @@ impl Ledger {
             (&self.max_retention(&claim.id), Type::INT8),
             (&origin.as_bytes(), Type::BYTEA),
         ];
-        self.tell(statement, &claim.id, &parameters, limit).await
+        self.call_one(statement, &claim.id, &parameters, deadline)
+            .await
     }
 
     /// What a function says to a Claim.
@@ -113,39 +114,41 @@ impl Ledger {
         &self,
         claim: &Claim,
         nonce: &Nonce,
-        told: Told,
-        limit: Instant,
+        reply: Reply,
+        deadline: Instant,
     ) -> Result<(ClaimOutcome, Record), Failure> {
-        let outcome = match told.kind.as_str() {
-            "claimed" => match self.granted(claim, &told) {
+        let outcome = match reply.kind.as_str() {
+            "claimed" => match self.granted(claim, &reply) {
                 Ok(claimed) => ClaimOutcome::Claimed(claimed),
                 Err(failure) => {
                     // A grant that nobody can be told of must not stand in the way.
-                    let undone = self.undo_claim(&claim.id, &claim.token, nonce, limit).await;
+                    let undone = self
+                        .undo_claim(&claim.id, &claim.token, nonce, deadline)
+                        .await;
                     return Err(undone.err().unwrap_or(failure));
                 }
             },
-            "in_flight" => ClaimOutcome::InFlight(in_flight(&told)),
-            "replay" => return self.replayed(claim, told),
-            "mismatch" => self.mismatch(&told)?,
+            "in_flight" => ClaimOutcome::InFlight(in_flight(&reply)),
+            "replay" => return self.replayed(claim, reply),
+            "mismatch" => self.mismatch(&reply)?,
             "uncertain" => ClaimOutcome::Uncertain(Uncertain {
-                since: Timestamp(told.now + told.record.lease_left),
-                attempt: told.record.attempt,
-                checkpoint: self.checkpoint(&claim.id, &told.record)?,
-                holder: told.record.holder.clone(),
+                since: Timestamp(reply.now + reply.record.lease_left),
+                attempt: reply.record.attempt,
+                checkpoint: self.checkpoint(&claim.id, &reply.record)?,
+                holder: reply.record.holder.clone(),
             }),
-            "lost" => ClaimOutcome::Lost(told.loss()?),
-            _ => return Err(told.unknown()),
+            "lost" => ClaimOutcome::Lost(reply.loss()?),
+            _ => return Err(reply.unexpected_kind()),
         };
-        Ok((outcome, told.record))
+        Ok((outcome, reply.record))
     }
 
-    fn granted(&self, claim: &Claim, told: &Told) -> Result<Claimed, Failure> {
-        let record = &told.record;
+    fn granted(&self, claim: &Claim, reply: &Reply) -> Result<Claimed, Failure> {
+        let record = &reply.record;
         self.saw_fence(record.fencing_token);
         let retention = Millis::new(u64::try_from(record.retention_ms).unwrap_or(0));
         let receipt = Receipt {
-            expires_at: told.now + record.expires_left,
+            expires_at: reply.now + record.expires_left,
             fencing_token: record.fencing_token,
             attempt: record.attempt,
             retention: Retention::stored_within(
@@ -159,7 +162,7 @@ impl Ledger {
             fencing_token: record.fencing_token,
             attempt: record.attempt,
             lease_left: left(record.lease_left),
-            already_held: told.already_held,
+            already_held: reply.already_held,
             taken_over: record.taken_over,
             checkpoint: self.checkpoint(&claim.id, record)?,
             receipt: receipt.issue(&claim.id, &claim.token),
@@ -169,35 +172,35 @@ impl Ledger {
     pub(super) fn replayed(
         &self,
         claim: &Claim,
-        mut told: Told,
+        mut reply: Reply,
     ) -> Result<(ClaimOutcome, Record), Failure> {
-        let is_kept = told.state() == RecordState::Completed
-            && told
+        let is_kept = reply.state() == RecordState::Completed
+            && reply
                 .record
                 .response
                 .as_ref()
                 .is_some_and(|kept| kept.left > 0);
-        let response = told.open_response(self.sealer(), &claim.id)?;
+        let response = reply.open_response(self.encryptor(), &claim.id)?;
         if is_kept && response.is_none() {
             return Err(Failure::ResponseLost);
         }
         let outcome = ClaimOutcome::Replay(Replay {
             response,
-            completed_at: Timestamp(told.now - told.record.ended_ago.unwrap_or(0)),
-            retention_left: left(told.record.expires_left),
-            attempt: told.record.attempt,
-            origin: told.record.origin.clone(),
+            completed_at: Timestamp(reply.now - reply.record.ended_ago.unwrap_or(0)),
+            retention_left: left(reply.record.expires_left),
+            attempt: reply.record.attempt,
+            origin: reply.record.origin.clone(),
         });
-        Ok((outcome, told.record))
+        Ok((outcome, reply.record))
     }
 
     /// A fingerprint under a key that is gone says nothing.
-    pub(super) fn mismatch(&self, told: &Told) -> Result<ClaimOutcome, Failure> {
-        if !self.sealer().knows(&told.record.fingerprint) {
+    pub(super) fn mismatch(&self, reply: &Reply) -> Result<ClaimOutcome, Failure> {
+        if !self.encryptor().has_key_for(&reply.record.fingerprint) {
             return Err(Failure::SealingKeyGone);
         }
         Ok(ClaimOutcome::Mismatch {
-            operation: told.record.operation.clone(),
+            operation: reply.record.operation.clone(),
         })
     }
 
@@ -205,30 +208,31 @@ impl Ledger {
         if record.checkpoint.is_empty() {
             return Ok(Vec::new());
         }
-        self.sealer().open(id, Part::Checkpoint, &record.checkpoint)
+        self.encryptor()
+            .open(id, Part::Checkpoint, &record.checkpoint)
     }
 
     /// Extends the lease on a claim, for a stream if one asked, and can save a checkpoint.
     pub async fn renew_claim(
         &self,
         renewal: &RenewClaim,
-        keeper: Option<&Keeper>,
-        limit: Instant,
+        keeper: Option<&KeepAliveOwner>,
+        deadline: Instant,
     ) -> Result<(RenewOutcome, Record), Failure> {
         let lease = renewal.lease.map(|lease| millis(lease.millis()));
         let checkpoint = renewal.checkpoint.as_ref();
-        let sealed = checkpoint.map(|checkpoint| {
-            self.sealer()
+        let encrypted = checkpoint.map(|checkpoint| {
+            self.encryptor()
                 .seal(&renewal.id, Part::Checkpoint, &checkpoint.bytes)
         });
         let sequence = checkpoint.map_or(0, |checkpoint| checkpoint.sequence);
         let sequence = i64::try_from(sequence).unwrap_or(i64::MAX);
-        let extent = Extent {
+        let extension = Extension {
             lease,
-            checkpoint: sealed,
+            checkpoint: encrypted,
             sequence,
         };
-        self.renew(&renewal.id, &renewal.token, extent, keeper, limit)
+        self.renew(&renewal.id, &renewal.token, extension, keeper, deadline)
             .await
     }
 
@@ -238,56 +242,58 @@ impl Ledger {
         &self,
         id: &ClaimId,
         token: &ClaimToken,
-        keeper: &Keeper,
-        limit: Instant,
+        keeper: &KeepAliveOwner,
+        deadline: Instant,
     ) -> Result<(RenewOutcome, Record), Failure> {
-        let nothing = Extent {
+        let nothing = Extension {
             lease: Some(0),
             checkpoint: None,
             sequence: 0,
         };
-        self.renew(id, token, nothing, Some(keeper), limit).await
+        self.renew(id, token, nothing, Some(keeper), deadline).await
     }
 
     async fn renew(
         &self,
         id: &ClaimId,
         token: &ClaimToken,
-        extent: Extent,
-        keeper: Option<&Keeper>,
-        limit: Instant,
+        extension: Extension,
+        keeper: Option<&KeepAliveOwner>,
+        deadline: Instant,
     ) -> Result<(RenewOutcome, Record), Failure> {
         let parameters: [Parameter<'_>; 8] = [
             (&token.as_str(), Type::TEXT),
-            (&extent.lease, Type::INT8),
-            (&extent.checkpoint, Type::BYTEA),
-            (&extent.sequence, Type::INT8),
+            (&extension.lease, Type::INT8),
+            (&extension.checkpoint, Type::BYTEA),
+            (&extension.sequence, Type::INT8),
             (&self.max_retention(id), Type::INT8),
             (&keeper.map(|keeper| &keeper.stream), Type::TEXT),
             (&keeper.map(|keeper| keeper.asked), Type::INT8),
             (&keeper.map(|keeper| keeper.now), Type::INT8),
         ];
-        let told = self.tell_in_turn(RENEW, id, &parameters, limit).await?;
-        let outcome = match told.kind.as_str() {
+        let reply = self
+            .call_one_serialized(RENEW, id, &parameters, deadline)
+            .await?;
+        let outcome = match reply.kind.as_str() {
             "renewed" => RenewOutcome::Renewed {
-                lease_left: left(told.record.lease_left),
-                fencing_token: told.record.fencing_token,
+                lease_left: left(reply.record.lease_left),
+                fencing_token: reply.record.fencing_token,
             },
-            "lost" => RenewOutcome::Lost(told.loss()?),
-            _ => return Err(told.unknown()),
+            "lost" => RenewOutcome::Lost(reply.loss()?),
+            _ => return Err(reply.unexpected_kind()),
         };
-        Ok((outcome, told.record))
+        Ok((outcome, reply.record))
     }
 
     /// Stores the result of the work.
     pub async fn complete(
         &self,
         completion: &Complete,
-        limit: Instant,
+        deadline: Instant,
     ) -> Result<(CompleteOutcome, Record), Failure> {
-        let (id, sealer) = (&completion.id, self.sealer());
-        let response = ResponseColumns::of(sealer, id, completion.response.as_ref())?;
-        let digests = sealer.digests(id, completion.response.as_ref());
+        let (id, encryptor) = (&completion.id, self.encryptor());
+        let response = ResponseColumns::of(encryptor, id, completion.response.as_ref())?;
+        let digests = encryptor.digests(id, completion.response.as_ref());
         let retention = completion
             .retention
             .map(|retention| millis(retention.millis()));
@@ -296,7 +302,7 @@ impl Ledger {
             .map(|retention| millis(retention.millis()));
         let receipt = completion.receipt.as_ref();
         let receipt_fingerprint = receipt.and_then(|receipt| {
-            sealer
+            encryptor
                 .fingerprints(id, &receipt.fingerprint)
                 .into_iter()
                 .next()
@@ -312,7 +318,7 @@ impl Ledger {
             (&response.values, Type::BYTEA_ARRAY),
             (&body, Type::BYTEA),
             (&response.body_bytes, Type::INT8),
-            (&response.is_sealed, Type::BOOL),
+            (&response.is_encrypted, Type::BOOL),
             (&retention, Type::INT8),
             (&response_retention, Type::INT8),
             (&receipt.map(|receipt| receipt.expires_at), Type::INT8),
@@ -324,26 +330,29 @@ impl Ledger {
             ),
             (&receipt_fingerprint, Type::BYTEA),
         ];
-        let mut told = self.tell_in_turn(COMPLETE, id, &parameters, limit).await?;
-        let outcome = match told.kind.as_str() {
+        let mut reply = self
+            .call_one_serialized(COMPLETE, id, &parameters, deadline)
+            .await?;
+        let outcome = match reply.kind.as_str() {
             // The key is another's by now, or nobody's: only the token is remembered.
-            "completed" if told.reason.is_some() => CompleteOutcome::Completed {
+            "completed" if reply.reason.is_some() => CompleteOutcome::Completed {
                 retention_left: Duration::ZERO,
                 by_receipt: false,
             },
             "completed" => {
                 // Redis is to have the response, too, and the function does not send it back.
-                if let (Some(kept), Some(plain)) = (&mut told.record.response, &completion.response)
+                if let (Some(kept), Some(plain)) =
+                    (&mut reply.record.response, &completion.response)
                 {
-                    kept.envelope = Some(response.into_envelope(sealer, id, plain)?);
+                    kept.envelope = Some(response.into_envelope(encryptor, id, plain)?);
                 }
                 CompleteOutcome::Completed {
-                    retention_left: left(told.record.expires_left),
-                    by_receipt: told.already_held,
+                    retention_left: left(reply.record.expires_left),
+                    by_receipt: reply.already_held,
                 }
             }
             "lost" => {
-                let (record, token) = (&told.record, completion.token.as_str());
+                let (record, token) = (&reply.record, completion.token.as_str());
                 let spent = record.spent.iter().find(|spent| spent.token == token);
                 let digest = match spent {
                     Some(spent) => &*spent.digest,
@@ -351,21 +360,21 @@ impl Ledger {
                     None => b"",
                 };
                 // One under a key that is gone says nothing of what the token completed.
-                if !sealer.knows(digest) {
+                if !encryptor.has_key_for(digest) {
                     return Err(Failure::SealingKeyGone);
                 }
-                CompleteOutcome::Lost(told.loss()?)
+                CompleteOutcome::Lost(reply.loss()?)
             }
-            _ => return Err(told.unknown()),
+            _ => return Err(reply.unexpected_kind()),
         };
-        Ok((outcome, told.record))
+        Ok((outcome, reply.record))
     }
 
     /// Gives a claim up.
     pub async fn abandon(
         &self,
         abandonment: &Abandon,
-        limit: Instant,
+        deadline: Instant,
     ) -> Result<(AbandonOutcome, Record), Failure> {
         let effect = match abandonment.effect {
             AbandonEffect::None => "NONE",
@@ -378,15 +387,15 @@ impl Ledger {
             (&to_text(abandonment.reason.as_str()), Type::TEXT),
             (&self.max_retention(&abandonment.id), Type::INT8),
         ];
-        let told = self
-            .tell_in_turn(ABANDON, &abandonment.id, &parameters, limit)
+        let reply = self
+            .call_one_serialized(ABANDON, &abandonment.id, &parameters, deadline)
             .await?;
-        let outcome = match told.kind.as_str() {
+        let outcome = match reply.kind.as_str() {
             "abandoned" => AbandonOutcome::Abandoned,
-            "lost" => AbandonOutcome::Lost(told.loss()?),
-            _ => return Err(told.unknown()),
+            "lost" => AbandonOutcome::Lost(reply.loss()?),
+            _ => return Err(reply.unexpected_kind()),
         };
-        Ok((outcome, told.record))
+        Ok((outcome, reply.record))
     }
 
     /// Takes back the grant that the call named `nonce` created, unless somebody has heard of it.
@@ -395,16 +404,18 @@ impl Ledger {
         id: &ClaimId,
         token: &ClaimToken,
         nonce: &Nonce,
-        limit: Instant,
+        deadline: Instant,
     ) -> Result<Record, Failure> {
         let parameters: [Parameter<'_>; 2] = [
             (&token.as_str(), Type::TEXT),
             (&nonce.as_bytes(), Type::BYTEA),
         ];
-        let told = self.tell_in_turn(UNDO, id, &parameters, limit).await?;
-        match told.kind.as_str() {
-            "undone" | "kept" => Ok(told.record),
-            _ => Err(told.unknown()),
+        let reply = self
+            .call_one_serialized(UNDO, id, &parameters, deadline)
+            .await?;
+        match reply.kind.as_str() {
+            "undone" | "kept" => Ok(reply.record),
+            _ => Err(reply.unexpected_kind()),
         }
     }
 
@@ -414,33 +425,37 @@ impl Ledger {
         id: &ClaimId,
         token: &ClaimToken,
         stream: &str,
-        limit: Instant,
+        deadline: Instant,
     ) -> Result<Record, Failure> {
         let parameters: [Parameter<'_>; 3] = [
             (&token.as_str(), Type::TEXT),
             (&stream, Type::TEXT),
             (&self.max_retention(id), Type::INT8),
         ];
-        let told = self.tell_in_turn(END_LEASE, id, &parameters, limit).await?;
-        match told.kind.as_str() {
-            "ended" | "kept" => Ok(told.record),
-            _ => Err(told.unknown()),
+        let reply = self
+            .call_one_serialized(END_LEASE, id, &parameters, deadline)
+            .await?;
+        match reply.kind.as_str() {
+            "ended" | "kept" => Ok(reply.record),
+            _ => Err(reply.unexpected_kind()),
         }
     }
 
     /// How much of its lease a token has left, or why it does not hold the key.
-    pub async fn look_at(
+    pub async fn lease_status(
         &self,
         id: &ClaimId,
         token: &ClaimToken,
-        limit: Instant,
+        deadline: Instant,
     ) -> Result<(Result<Duration, LossReason>, Record), Failure> {
-        let told = self.look_with(id, Some(token), false, limit).await?;
-        let standing = match told.kind.as_str() {
-            "claim" => Ok(left(told.record.lease_left)),
-            _ => Err(told.loss()?),
+        let reply = self
+            .read_committed(id, Some(token), false, deadline)
+            .await?;
+        let status = match reply.kind.as_str() {
+            "claim" => Ok(left(reply.record.lease_left)),
+            _ => Err(reply.loss()?),
         };
-        Ok((standing, told.record))
+        Ok((status, reply.record))
     }
 
     /// Whether a claim is to end with a stream.
@@ -449,7 +464,7 @@ impl Ledger {
         id: &ClaimId,
         token: &ClaimToken,
         stream: &str,
-        limit: Instant,
+        deadline: Instant,
     ) -> Result<bool, Failure> {
         let texts: [&(dyn ToSql + Sync); 5] = [
             &id.tenant.as_str(),
@@ -459,63 +474,67 @@ impl Ledger {
             &stream,
         ];
         let parameters = texts.map(|text| (text, Type::TEXT));
-        let rows = self.ask_apart(KEPT_BY, &parameters, limit).await;
-        Ok(!rows.map_err(not_busy)?.is_empty())
+        let rows = self.query_background(KEPT_BY, &parameters, deadline).await;
+        Ok(!rows.map_err(into_failure)?.is_empty())
     }
 
     /// What is known of a key; none where nothing is.
-    pub async fn look(&self, id: &ClaimId, limit: Instant) -> Result<Option<Record>, Failure> {
-        let told = self.look_with(id, None, false, limit).await?;
-        Ok(Some(told.record).filter(|record| record.version > 0))
+    pub async fn get_record(
+        &self,
+        id: &ClaimId,
+        deadline: Instant,
+    ) -> Result<Option<Record>, Failure> {
+        let reply = self.read_committed(id, None, false, deadline).await?;
+        Ok(Some(reply.record).filter(|record| record.version > 0))
     }
 
     /// What is known of a key, as it was committed. Waits for no lock.
-    pub(super) async fn look_with(
+    pub(super) async fn read_committed(
         &self,
         id: &ClaimId,
         token: Option<&ClaimToken>,
         with_response: bool,
-        limit: Instant,
-    ) -> Result<Told, Failure> {
+        deadline: Instant,
+    ) -> Result<Reply, Failure> {
         let parameters: [Parameter<'_>; 2] = [
             (&token.map(ClaimToken::as_str), Type::TEXT),
             (&with_response, Type::BOOL),
         ];
-        let told = self.tell(LOOK, id, &parameters, limit).await;
-        let told = told.map_err(not_busy)?;
-        match told.kind.as_str() {
-            "claim" | "lost" => Ok(told),
-            _ => Err(told.unknown()),
+        let reply = self.call_one(LOOK, id, &parameters, deadline).await;
+        let reply = reply.map_err(into_failure)?;
+        match reply.kind.as_str() {
+            "claim" | "lost" => Ok(reply),
+            _ => Err(reply.unexpected_kind()),
         }
     }
 
-    async fn tell(
+    async fn call_one(
         &self,
         statement: Statement,
         id: &ClaimId,
         parameters: &[Parameter<'_>],
-        limit: Instant,
-    ) -> Result<Told, AskError> {
-        let rows = self.tell_rows(statement, id, parameters, limit).await?;
-        let told = rows.into_iter().next();
-        Ok(told.ok_or_else(|| defect("the ledger answered nothing"))?)
+        deadline: Instant,
+    ) -> Result<Reply, QueryError> {
+        let rows = self.call_rows(statement, id, parameters, deadline).await?;
+        let reply = rows.into_iter().next();
+        Ok(reply.ok_or_else(|| internal_error("the ledger answered nothing"))?)
     }
 
-    pub(super) async fn tell_rows(
+    pub(super) async fn call_rows(
         &self,
         statement: Statement,
         id: &ClaimId,
         parameters: &[Parameter<'_>],
-        limit: Instant,
-    ) -> Result<Vec<Told>, AskError> {
+        deadline: Instant,
+    ) -> Result<Vec<Reply>, QueryError> {
         let names: [&(dyn ToSql + Sync); 3] =
             [&id.tenant.as_str(), &id.scope.as_str(), &id.key.as_str()];
         let mut all: Vec<Parameter<'_>> = names.map(|name| (name, Type::TEXT)).to_vec();
         all.extend(parameters.iter().cloned());
         let as_of = Instant::now();
-        let rows = self.call(statement, &all, limit).await?;
-        let told = rows.iter().map(|row| Told::read(row, 0, as_of));
-        Ok(told.collect::<Result<_, Failure>>()?)
+        let rows = self.call(statement, &all, deadline).await?;
+        let reply = rows.iter().map(|row| Reply::read(row, 0, as_of));
+        Ok(reply.collect::<Result<_, Failure>>()?)
     }
 
     /// That of whoever has the key.
@@ -524,13 +543,13 @@ impl Ledger {
     }
 }
 
-pub(super) fn in_flight(told: &Told) -> InFlight {
-    let record = &told.record;
+pub(super) fn in_flight(reply: &Reply) -> InFlight {
+    let record = &reply.record;
     InFlight {
-        retry_after: wait(record.lease_left).min(ASK_AGAIN_WITHIN),
+        retry_after: wait(record.lease_left).min(MAX_RETRY_AFTER),
         lease_left: left(record.lease_left),
         attempt: record.attempt,
-        claimed_at: Timestamp(told.now - record.claimed_ago),
+        claimed_at: Timestamp(reply.now - record.claimed_ago),
         holder: record.holder.clone(),
     }
 }
@@ -544,5 +563,24 @@ pub(super) fn policy_number(policy: LeaseOverPolicy) -> i16 {
     match policy {
         LeaseOverPolicy::TakeOver => 1,
         LeaseOverPolicy::MarkUncertain => 2,
+    }
+}
+
+impl Ledger {
+    #[deprecated(note = "renamed to `lease_status`")]
+    #[doc(hidden)]
+    pub async fn look_at(
+        &self,
+        id: &ClaimId,
+        token: &ClaimToken,
+        deadline: Instant,
+    ) -> Result<(Result<Duration, LossReason>, Record), Failure> {
+        self.lease_status(id, token, deadline).await
+    }
+
+    #[deprecated(note = "renamed to `get_record`")]
+    #[doc(hidden)]
+    pub async fn look(&self, id: &ClaimId, deadline: Instant) -> Result<Option<Record>, Failure> {
+        self.get_record(id, deadline).await
     }
 }

@@ -37,27 +37,27 @@ const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time allowed for the handshake. Generous because a retry starts over, so a busy server might
 /// never finish one.
-const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The TCP connect timeout per host, given the request timeout.
 pub(super) fn connect_timeout(timeout: Duration) -> Duration {
     CONNECT_TIMEOUT.max(timeout / 2)
 }
 
 /// The timeout of one connection attempt across all hosts.
-pub(super) fn attempt_timeout(timeout: Duration, target: &Target) -> Duration {
-    connect_timeout(timeout) * target.hosts() + GREETING_TIMEOUT
+pub(super) fn attempt_timeout(timeout: Duration, connector: &Connector) -> Duration {
+    connect_timeout(timeout) * connector.hosts() + HANDSHAKE_TIMEOUT
 }
 
 /// How PostgreSQL is reached.
 #[derive(Clone)]
-pub(super) struct Target {
+pub(super) struct Connector {
     pub(super) config: Config,
     pub(super) tls: Tls,
     /// Under `sslmode=prefer`, where TLS failed: the same without it.
     pub(super) without_tls: Option<Box<Config>>,
 }
 
-impl Target {
+impl Connector {
     /// That of these settings.
     pub(super) fn of(settings: &LedgerSettings) -> Result<Self, BadLedgerUrl> {
         let connect_timeout = connect_timeout(settings.timeout);
@@ -70,7 +70,7 @@ impl Target {
         password: Option<&str>,
         connect_timeout: Duration,
     ) -> Result<Self, BadLedgerUrl> {
-        let (url, about_tls) = take_out_tls(url)?;
+        let (url, tls_settings) = split_tls_parameters(url)?;
         let mut config: Config = url
             .parse()
             .map_err(|_| bad("is no PostgreSQL URL, or has parameters that are not known"))?;
@@ -97,7 +97,7 @@ impl Target {
         let mode = if sockets_only && config.get_hostaddrs().is_empty() {
             tls::Mode::Disable
         } else {
-            about_tls.mode
+            tls_settings.mode
         };
         config.ssl_mode(match mode {
             tls::Mode::Disable => SslMode::Disable,
@@ -110,7 +110,10 @@ impl Target {
             Box::new(plain)
         });
         Ok(Self {
-            tls: Tls::new(&tls::Settings { mode, ..about_tls })?,
+            tls: Tls::new(&tls::Settings {
+                mode,
+                ..tls_settings
+            })?,
             config,
             without_tls,
         })
@@ -129,7 +132,7 @@ impl Target {
             }),
             Err(error) => match &self.without_tls {
                 // As libpq does.
-                Some(plain) if may_do_without_tls(&error) => {
+                Some(plain) if should_retry_without_tls(&error) => {
                     let (client, connection) = plain.connect(NoTls).await?;
                     Ok(Connected {
                         client,
@@ -160,10 +163,10 @@ impl Target {
     }
 }
 
-impl fmt::Debug for Target {
+impl fmt::Debug for Connector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // The driver's own text hides the password.
-        f.debug_struct("Target")
+        f.debug_struct("Connector")
             .field("config", &self.config)
             .finish_non_exhaustive()
     }
@@ -191,17 +194,17 @@ where
         // What broke it is told to whoever waits for an answer on it.
         while let Some(Ok(message)) = messages.next().await {
             // That a schema is there already is what was hoped for.
-            if let AsyncMessage::Notice(told) = message
-                && *told.code() != SqlState::DUPLICATE_SCHEMA
+            if let AsyncMessage::Notice(received) = message
+                && *received.code() != SqlState::DUPLICATE_SCHEMA
             {
-                notice(told.message().to_owned());
+                notice(received.message().to_owned());
             }
         }
     })
 }
 
 /// The handshake failed, or the server wants no TLS from here.
-fn may_do_without_tls(error: &Error) -> bool {
+fn should_retry_without_tls(error: &Error) -> bool {
     match error.code() {
         Some(code) => *code == SqlState::INVALID_AUTHORIZATION_SPECIFICATION,
         None => error.to_string().contains("TLS"),
@@ -215,7 +218,7 @@ fn bad(why: &str) -> BadLedgerUrl {
 }
 
 /// The driver knows less of TLS than libpq, so that its parameters are ours.
-fn take_out_tls(url: &str) -> Result<(String, tls::Settings), BadLedgerUrl> {
+fn split_tls_parameters(url: &str) -> Result<(String, tls::Settings), BadLedgerUrl> {
     let (rest, query) = url.split_once('?').unwrap_or((url, ""));
     let mut settings = tls::Settings::default();
     let mut others = Vec::new();
@@ -246,5 +249,5 @@ fn take_out_tls(url: &str) -> Result<(String, tls::Settings), BadLedgerUrl> {
     } else {
         format!("{rest}?{}", others.join("&"))
     };
-    Ok((url, settings.meant_as_by_libpq()))
+    Ok((url, settings.with_libpq_semantics()))
 }

@@ -1,9 +1,9 @@
 //! Rows that another transaction has locked: how long is waited for one, and what a Claim is told meanwhile.
 
-use super::claims::{ASK_AGAIN_WITHIN, CLAIM, in_flight, policy_number};
-use super::key_mutex::{Place, Turn};
-use super::query::{AskError, not_busy};
-use super::row::{Told, defect, wait};
+use super::claims::{CLAIM, MAX_RETRY_AFTER, in_flight, policy_number};
+use super::key_mutex::{KeyGuard, WaitOutcome};
+use super::query::{QueryError, into_failure};
+use super::row::{Reply, internal_error, wait};
 use super::statement::{Parameter, Statement};
 use super::{Ledger, unavailable};
 use crate::domain::claim::{Claim, ClaimOutcome, InFlight, LeaseOverPolicy};
@@ -17,9 +17,9 @@ use std::time::{Duration, Instant};
 
 /// For how long a claim waits for others of this service that ask about its key before it looks what is known. The function itself
 /// waits for less.
-const LOCKED_FOR: Duration = Duration::from_millis(50);
+const KEY_WAIT: Duration = Duration::from_millis(50);
 /// The first pause before what found a row locked is tried again. Each is twice the one before, and no connection is kept meanwhile.
-const PAUSE: Duration = Duration::from_millis(10);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(10);
 
 impl Ledger {
     /// Claims a key; `nonce` names the call, for [`Ledger::undo_claim`].
@@ -30,66 +30,69 @@ impl Ledger {
         &self,
         claim: &Claim,
         nonce: &Nonce,
-        limit: Instant,
+        deadline: Instant,
     ) -> Result<(ClaimOutcome, Record), Failure> {
         let since = Instant::now();
-        let patience = since + limit.saturating_duration_since(since) / 2;
-        let mut look_after = LOCKED_FOR;
+        let wait_until = since + deadline.saturating_duration_since(since) / 2;
+        let mut poll_interval = KEY_WAIT;
         loop {
-            let next_look = patience.min(Instant::now() + look_after);
-            let place = self.turns().wait_unless_locked(&claim.id, since, next_look);
-            let is_locked = match place.await {
-                Place::Turn(turn) => {
+            let next_poll = wait_until.min(Instant::now() + poll_interval);
+            let acquire = self
+                .key_mutex()
+                .wait_unless_locked(&claim.id, since, next_poll);
+            let is_locked = match acquire.await {
+                WaitOutcome::Acquired(guard) => {
                     return self
-                        .claim_in_turn(turn, claim, nonce, patience, limit)
+                        .claim_with_guard(guard, claim, nonce, wait_until, deadline)
                         .await;
                 }
-                Place::Locked => true,
-                Place::Waiting => false,
+                WaitOutcome::RowLocked => true,
+                WaitOutcome::TimedOut => false,
             };
-            let (outcome, record) = self.claim_what_is_locked(claim, limit).await?;
-            if is_locked || says_who(claim, &outcome, &record) || Instant::now() >= patience {
+            let (outcome, record) = self.claim_from_snapshot(claim, deadline).await?;
+            if is_locked || is_conclusive(claim, &outcome, &record) || Instant::now() >= wait_until
+            {
                 return Ok((outcome, record));
             }
-            look_after *= 2;
+            poll_interval *= 2;
         }
     }
 
     /// The same for the one of this service whose turn it is.
-    async fn claim_in_turn(
+    async fn claim_with_guard(
         &self,
-        turn: Turn<'_>,
+        guard: KeyGuard<'_>,
         claim: &Claim,
         nonce: &Nonce,
-        patience: Instant,
-        limit: Instant,
+        wait_until: Instant,
+        deadline: Instant,
     ) -> Result<(ClaimOutcome, Record), Failure> {
-        let (mut statement, mut pause) = (CLAIM, PAUSE);
+        let (mut statement, mut backoff) = (CLAIM, INITIAL_BACKOFF);
         loop {
-            match self.ask_to_claim(statement, claim, nonce, limit).await {
+            match self.call_claim(statement, claim, nonce, deadline).await {
                 // An application has it, and may keep it for long.
-                Ok(told) if told.kind == "open" => break,
-                Ok(told) if told.kind == "busy" => {}
-                Ok(told) => {
-                    drop(turn);
-                    return self.claimed(claim, nonce, told, limit).await;
+                Ok(reply) if reply.kind == "open" => break,
+                Ok(reply) if reply.kind == "busy" => {}
+                Ok(reply) => {
+                    drop(guard);
+                    return self.claimed(claim, nonce, reply, deadline).await;
                 }
-                Err(AskError::Busy) => {}
-                Err(AskError::Failure(failure)) => return Err(failure),
+                Err(QueryError::Busy) => {}
+                Err(QueryError::Failure(failure)) => return Err(failure),
             }
-            let (outcome, record) = self.claim_what_is_locked(claim, limit).await?;
-            if says_who(claim, &outcome, &record) && !is_stricter(claim, &record) {
+            let (outcome, record) = self.claim_from_snapshot(claim, deadline).await?;
+            if is_conclusive(claim, &outcome, &record) && !is_stricter(claim, &record) {
                 return Ok((outcome, record));
             }
-            if Instant::now() + pause >= patience {
+            if Instant::now() + backoff >= wait_until {
                 break;
             }
-            tokio::time::sleep(pause).await;
-            pause *= 2;
-            statement = CLAIM.alone();
+            tokio::time::sleep(backoff).await;
+            backoff *= 2;
+            statement = CLAIM.unbatched();
         }
-        turn.found_locked();
-        self.claim_what_is_locked(claim, limit).await
+        guard.mark_row_locked();
+        self.claim_from_snapshot(claim, deadline).await
     }
 
     /// What can be said while another transaction holds the row, which may be an application's that completes the claim.
@@ -97,79 +100,83 @@ impl Ledger {
     /// A policy that is stricter than the row's cannot be written down then. The claim itself is never granted against it: whoever
     /// is told to be in flight has to ask again, and it counts from then on. Until then others take the key over as they could
     /// before this one asked.
-    async fn claim_what_is_locked(
+    async fn claim_from_snapshot(
         &self,
         claim: &Claim,
-        limit: Instant,
+        deadline: Instant,
     ) -> Result<(ClaimOutcome, Record), Failure> {
-        let told = self.look_with(&claim.id, None, true, limit).await?;
-        let record = &told.record;
-        let fingerprints = self.sealer().fingerprints(&claim.id, &claim.fingerprint);
+        let reply = self.read_committed(&claim.id, None, true, deadline).await?;
+        let record = &reply.record;
+        let fingerprints = self.encryptor().fingerprints(&claim.id, &claim.fingerprint);
         let is_same = record.fingerprint.is_empty() || fingerprints.contains(&record.fingerprint);
-        let state = told.state();
+        let state = reply.state();
         if state != RecordState::None && !is_same {
-            return Ok((self.mismatch(&told)?, told.record));
+            return Ok((self.mismatch(&reply)?, reply.record));
         }
         if state == RecordState::Completed {
-            return self.replayed(claim, told);
+            return self.replayed(claim, reply);
         }
         let token = claim.token.as_str();
         let spent = record.spent.iter().find(|spent| spent.token == token);
         let outcome = match spent {
             Some(spent) => {
                 let reason = LossReason::parse(&spent.reason);
-                ClaimOutcome::Lost(reason.ok_or_else(|| defect("no reason for a loss"))?)
+                ClaimOutcome::Lost(reason.ok_or_else(|| internal_error("no reason for a loss"))?)
             }
             None => ClaimOutcome::InFlight(InFlight {
-                retry_after: wait(record.lease_left).clamp(LOCKED_FOR, ASK_AGAIN_WITHIN),
+                retry_after: wait(record.lease_left).clamp(KEY_WAIT, MAX_RETRY_AFTER),
                 attempt: record.attempt.max(1),
-                claimed_at: told.ago(record.claimed_ago).unwrap_or(Timestamp(told.now)),
-                ..in_flight(&told)
+                claimed_at: reply
+                    .ago(record.claimed_ago)
+                    .unwrap_or(Timestamp(reply.now)),
+                ..in_flight(&reply)
             }),
         };
-        Ok((outcome, told.record))
+        Ok((outcome, reply.record))
     }
 
     /// Asks about a key when it is this call's turn; where the row is locked, that is a failure.
-    pub(super) async fn tell_in_turn(
+    pub(super) async fn call_one_serialized(
         &self,
         statement: Statement,
         id: &ClaimId,
         parameters: &[Parameter<'_>],
-        limit: Instant,
-    ) -> Result<Told, Failure> {
-        let rows = self.rows_in_turn(statement, id, parameters, limit).await?;
+        deadline: Instant,
+    ) -> Result<Reply, Failure> {
+        let rows = self
+            .call_rows_serialized(statement, id, parameters, deadline)
+            .await?;
         rows.into_iter()
             .next()
-            .ok_or_else(|| defect("the ledger answered nothing"))
+            .ok_or_else(|| internal_error("the ledger answered nothing"))
     }
 
     /// The same, with all rows of the answer.
-    pub(super) async fn rows_in_turn(
+    pub(super) async fn call_rows_serialized(
         &self,
         statement: Statement,
         id: &ClaimId,
         parameters: &[Parameter<'_>],
-        limit: Instant,
-    ) -> Result<Vec<Told>, Failure> {
-        let turn = self.turns().wait(id, limit).await;
-        let _turn = turn.ok_or_else(|| unavailable("others wait for the same claim"))?;
-        let (mut statement, mut pause) = (statement, PAUSE);
+        deadline: Instant,
+    ) -> Result<Vec<Reply>, Failure> {
+        let guard = self.key_mutex().wait(id, deadline).await;
+        let _turn = guard.ok_or_else(|| unavailable("others wait for the same claim"))?;
+        let (mut statement, mut backoff) = (statement, INITIAL_BACKOFF);
         loop {
-            match self.tell_rows(statement, id, parameters, limit).await {
-                Err(AskError::Busy) if Instant::now() + pause < limit => {
-                    tokio::time::sleep(pause).await;
-                    pause *= 2;
-                    statement = statement.alone();
+            match self.call_rows(statement, id, parameters, deadline).await {
+                Err(QueryError::Busy) if Instant::now() + backoff < deadline => {
+                    tokio::time::sleep(backoff).await;
+                    backoff *= 2;
+                    statement = statement.unbatched();
                 }
-                rows => return rows.map_err(not_busy),
+                rows => return rows.map_err(into_failure),
             }
         }
     }
 }
 
 /// Whether a Claim is told what holds, and not only that somebody else has the row. Who has the key himself is to be told that.
-fn says_who(claim: &Claim, outcome: &ClaimOutcome, record: &Record) -> bool {
+fn is_conclusive(claim: &Claim, outcome: &ClaimOutcome, record: &Record) -> bool {
     let is_held_by_another = record.lease_left().is_some() && record.token != claim.token.as_str();
     is_held_by_another || !matches!(outcome, ClaimOutcome::InFlight(_))
 }

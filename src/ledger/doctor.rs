@@ -7,19 +7,19 @@ mod connectivity;
 mod schema;
 mod server;
 
-use super::connector::Target;
+use super::connector::Connector;
 use super::migrate::{self, MigrateError};
-use super::{LedgerSettings, OWN_CONNECTIONS};
-use crate::domain::steadiness::{ClockSeen, LOOKS, Looks, PAUSE};
+use super::{BACKGROUND_CONNECTIONS, LedgerSettings};
+use crate::domain::clock_skew::{ClockSampler, ClockSkew, SAMPLE_COUNT, SAMPLE_INTERVAL};
 pub use connectivity::Unreachable;
-pub use schema::{Application, Claims, OVERDUE_COUNTED, Rights};
+pub use schema::{Application, Claims, OVERDUE_COUNTED, Permissions};
 pub use server::{Connections, OLDEST_VERSION, Pooling, Server};
 use std::time::{Duration, Instant};
 use tokio_postgres::{Client, Row};
 
 /// What was found at a PostgreSQL that answers.
 #[derive(Debug)]
-pub struct Examination {
+pub struct Diagnostics {
     /// How long it took to answer a question.
     pub round_trip: Duration,
     /// What it is, and how it was set up.
@@ -29,7 +29,7 @@ pub struct Examination {
     /// How many of them one service holds.
     pub connections_wanted: i64,
     /// What time it has.
-    pub clock: ClockSeen,
+    pub clock: ClockSkew,
     /// The number of the schema, which is what this program needs, or what is wrong with it.
     pub schema: Result<i32, MigrateError>,
     /// What is in the schema; none where it is not there, or not what this program knows.
@@ -40,7 +40,7 @@ pub struct Examination {
 #[derive(Debug)]
 pub struct Contents {
     /// What its user may do.
-    pub rights: Rights,
+    pub rights: Permissions,
     /// What is in its table; none where the user may not look.
     pub claims: Option<Claims>,
     /// Whether applications may complete claims in transactions of their own.
@@ -55,56 +55,56 @@ pub struct Contents {
 pub async fn examine(
     settings: &LedgerSettings,
     timeout: Duration,
-) -> Result<Examination, Unreachable> {
-    let target = Target::of(settings).map_err(|bad| Unreachable::BadUrl(bad.to_string()))?;
-    let mut asked = Asked::connect(&target, timeout).await?;
+) -> Result<Diagnostics, Unreachable> {
+    let connector = Connector::of(settings).map_err(|bad| Unreachable::BadUrl(bad.to_string()))?;
+    let mut probe = Probe::connect(&connector, timeout).await?;
     let sent = Instant::now();
-    asked.row("SELECT 1").await?;
+    probe.row("SELECT 1").await?;
     let round_trip = sent.elapsed();
-    let server = server::look(&mut asked).await?;
-    let connections = server::look_at_connections(&mut asked, &target).await?;
-    let clock = look_at_clock(&mut asked).await?;
-    let schema = asked.bounded(migrate::missing(&asked.client)).await?;
-    let schema = schema.and_then(|missing| migrate::none_of(&missing));
+    let server = server::inspect(&mut probe).await?;
+    let connections = server::inspect_connections(&mut probe, &connector).await?;
+    let clock = inspect_clock(&mut probe).await?;
+    let schema = probe.with_timeout(migrate::missing(&probe.client)).await?;
+    let schema = schema.and_then(|missing| migrate::require_up_to_date(&missing));
     let contents = match &schema {
-        Ok(_) | Err(MigrateError::NotAllowed(_)) => Some(schema::look(&mut asked).await?),
+        Ok(_) | Err(MigrateError::NotAllowed(_)) => Some(schema::inspect(&mut probe).await?),
         Err(_) => None,
     };
-    Ok(Examination {
+    Ok(Diagnostics {
         round_trip,
         server,
         connections,
-        connections_wanted: i64::from(settings.connections + OWN_CONNECTIONS),
+        connections_wanted: i64::from(settings.connections + BACKGROUND_CONNECTIONS),
         clock,
         schema,
         contents,
     })
 }
 
-async fn look_at_clock(asked: &mut Asked) -> Result<ClockSeen, Unreachable> {
+async fn inspect_clock(probe: &mut Probe) -> Result<ClockSkew, Unreachable> {
     const NOW: &str = "SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint";
 
-    let mut looks = Looks::default();
-    for n in 0..LOOKS {
+    let mut sampler = ClockSampler::default();
+    for n in 0..SAMPLE_COUNT {
         if n > 0 {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(SAMPLE_INTERVAL).await;
         }
-        let look = looks.begin();
-        looks.end(look, asked.row(NOW).await?.try_get(0)?);
+        let sample = sampler.begin();
+        sampler.end(sample, probe.row(NOW).await?.try_get(0)?);
     }
-    looks.seen().ok_or(Unreachable::NoAnswer)
+    sampler.skew().ok_or(Unreachable::NoAnswer)
 }
 
 /// A connection that is asked one question after the other.
-struct Asked {
+struct Probe {
     client: Client,
     timeout: Duration,
 }
 
-impl Asked {
-    async fn connect(target: &Target, timeout: Duration) -> Result<Self, Unreachable> {
-        let connecting = target.connect(|_| ());
-        match tokio::time::timeout(timeout * target.hosts(), connecting).await {
+impl Probe {
+    async fn connect(connector: &Connector, timeout: Duration) -> Result<Self, Unreachable> {
+        let connecting = connector.connect(|_| ());
+        match tokio::time::timeout(timeout * connector.hosts(), connecting).await {
             Ok(connected) => Ok(Self {
                 client: connected?.client,
                 timeout,
@@ -114,19 +114,27 @@ impl Asked {
     }
 
     /// The first row of an answer.
-    async fn row(&mut self, question: &str) -> Result<Row, Unreachable> {
-        let rows = self.rows(question).await?;
+    async fn row(&mut self, sql: &str) -> Result<Row, Unreachable> {
+        let rows = self.rows(sql).await?;
         let row = rows.into_iter().next();
         row.ok_or_else(|| Unreachable::Otherwise("its answer is empty".to_owned()))
     }
 
-    async fn rows(&mut self, question: &str) -> Result<Vec<Row>, Unreachable> {
-        let answer = self.bounded(self.client.query_typed(question, &[]));
-        Ok(answer.await??)
+    async fn rows(&mut self, sql: &str) -> Result<Vec<Row>, Unreachable> {
+        let result = self.with_timeout(self.client.query_typed(sql, &[]));
+        Ok(result.await??)
     }
 
-    async fn bounded<T>(&self, answer: impl Future<Output = T>) -> Result<T, Unreachable> {
-        let answer = tokio::time::timeout(self.timeout, answer).await;
-        answer.map_err(|_| Unreachable::NoAnswer)
+    async fn with_timeout<T>(&self, result: impl Future<Output = T>) -> Result<T, Unreachable> {
+        let result = tokio::time::timeout(self.timeout, result).await;
+        result.map_err(|_| Unreachable::NoAnswer)
     }
 }
+
+#[deprecated(note = "renamed to `Diagnostics`")]
+#[doc(hidden)]
+pub type Examination = Diagnostics;
+
+#[deprecated(note = "renamed to `Permissions`")]
+#[doc(hidden)]
+pub type Rights = Permissions;

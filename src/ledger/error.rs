@@ -5,23 +5,25 @@ use std::error::Error as _;
 use tokio_postgres::Error;
 
 /// The SQLSTATE of a lock timeout.
-pub(super) const LOCKED: &str = "55P03";
+pub(super) const LOCK_NOT_AVAILABLE: &str = "55P03";
 
 /// Whether the statement timed out waiting for a row lock.
-pub(super) fn is_about_a_lock(error: &Error) -> bool {
-    error.code().is_some_and(|state| state.code() == LOCKED)
+pub(super) fn is_lock_timeout(error: &Error) -> bool {
+    error
+        .code()
+        .is_some_and(|state| state.code() == LOCK_NOT_AVAILABLE)
 }
 
 /// Formats an error with its source chain. `doctor::connectivity`, `migrate` and `group_commit`
 /// match on substrings of the result.
-pub(super) fn text(error: &Error) -> String {
+pub(super) fn describe(error: &Error) -> String {
     if let Some(error) = error.as_db_error() {
         return format!("{} (SQLSTATE {})", error.message(), error.code().code());
     }
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(error) = source {
-        if is_for_another_name(error) {
+        if is_name_mismatch(error) {
             return "the certificate of postgresql is for another name than the one in ledger-url"
                 .to_owned();
         }
@@ -32,7 +34,7 @@ pub(super) fn text(error: &Error) -> String {
 }
 
 /// The rustls message for this error contains host names, which must not be logged.
-fn is_for_another_name(error: &(dyn std::error::Error + 'static)) -> bool {
+fn is_name_mismatch(error: &(dyn std::error::Error + 'static)) -> bool {
     let inner = error
         .downcast_ref::<std::io::Error>()
         .and_then(std::io::Error::get_ref);

@@ -5,8 +5,8 @@
 //! found its row locked knows that already. For that reason only statements that may be repeated are asked in groups.
 
 use super::Ledger;
-use super::error::{is_about_a_lock, text};
-use super::pool::Lease;
+use super::error::{describe, is_lock_timeout};
+use super::pool::Checkout;
 use super::statement::{Parameter, Statement};
 use bytes::BytesMut;
 use futures_util::future::{join_all, join3};
@@ -20,34 +20,34 @@ use tokio_postgres::Row;
 use tokio_postgres::types::{IsNull, ToSql, Type, to_sql_checked};
 
 /// So many at most are asked together: the first is answered no earlier than the last.
-const LARGEST_GROUP: usize = 16;
+const MAX_BATCH_SIZE: usize = 16;
 
 /// Calls that wait for a connection, in the order in which they came.
 #[derive(Debug, Default)]
 pub(super) struct Queue {
-    line: Mutex<Line>,
+    state: Mutex<QueueState>,
     /// A pooler that gives each statement another connection has no transactions of many.
     is_closed: AtomicBool,
 }
 
 #[derive(Debug, Default)]
-struct Line {
+struct QueueState {
     /// Their places ascend.
-    waiting: VecDeque<Waiting>,
-    last_place: u64,
+    pending: VecDeque<PendingCall>,
+    last_id: u64,
 }
 
 #[derive(Debug)]
-struct Waiting {
-    place: u64,
+struct PendingCall {
+    id: u64,
     statement: Statement,
     parameters: Encoded,
-    answer: oneshot::Sender<Answer>,
+    result: oneshot::Sender<BatchResult>,
 }
 
 /// What came of a call in a group.
 #[derive(Debug)]
-pub(super) enum Answer {
+pub(super) enum BatchResult {
     /// It was done.
     Done {
         /// When it was sent.
@@ -58,14 +58,14 @@ pub(super) enum Answer {
     /// Nothing was done: another transaction holds the row.
     Locked,
     /// Nothing was done, or nobody knows: it has to be asked by itself.
-    Alone,
+    RetryUnbatched,
 }
 
 /// A place in the queue. Who drops it leaves the queue, unless the call is being asked.
-pub(super) struct Place<'a> {
+pub(super) struct Ticket<'a> {
     queue: &'a Queue,
-    place: u64,
-    answer: oneshot::Receiver<Answer>,
+    id: u64,
+    result: oneshot::Receiver<BatchResult>,
 }
 
 impl Queue {
@@ -77,7 +77,7 @@ impl Queue {
     fn close(&self, error: &tokio_postgres::Error) {
         if !self.is_closed.swap(true, Ordering::Relaxed) {
             tracing::info!(
-                reason = text(error),
+                reason = describe(error),
                 "postgresql takes no transactions: each call has one of its own"
             );
         }
@@ -88,53 +88,55 @@ impl Queue {
         &self,
         statement: Statement,
         parameters: &[Parameter<'_>],
-    ) -> Result<Place<'_>, Box<dyn Error + Sync + Send>> {
+    ) -> Result<Ticket<'_>, Box<dyn Error + Sync + Send>> {
         let parameters = Encoded::of(parameters)?;
-        let (sender, answer) = oneshot::channel();
-        let mut line = self.line();
-        line.last_place += 1;
-        let place = line.last_place;
-        line.waiting.push_back(Waiting {
-            place,
+        let (sender, result) = oneshot::channel();
+        let mut state = self.state();
+        state.last_id += 1;
+        let id = state.last_id;
+        state.pending.push_back(PendingCall {
+            id,
             statement,
             parameters,
-            answer: sender,
+            result: sender,
         });
-        Ok(Place {
+        Ok(Ticket {
             queue: self,
-            place,
-            answer,
+            id,
+            result,
         })
     }
 
-    fn next_group(&self) -> Vec<Waiting> {
-        let mut line = self.line();
-        let some = line.waiting.len().min(LARGEST_GROUP);
-        line.waiting.drain(..some).collect()
+    fn next_batch(&self) -> Vec<PendingCall> {
+        let mut state = self.state();
+        let count = state.pending.len().min(MAX_BATCH_SIZE);
+        state.pending.drain(..count).collect()
     }
 
-    fn line(&self) -> MutexGuard<'_, Line> {
-        self.line
+    fn state(&self) -> MutexGuard<'_, QueueState> {
+        self.state
             .lock()
             .expect("nothing panics while it holds the queue")
     }
 }
 
-impl Place<'_> {
+impl Ticket<'_> {
     /// What came of the call, once a group took it along.
-    pub(super) async fn answer(&mut self) -> Answer {
-        (&mut self.answer).await.unwrap_or(Answer::Alone)
+    pub(super) async fn result(&mut self) -> BatchResult {
+        (&mut self.result)
+            .await
+            .unwrap_or(BatchResult::RetryUnbatched)
     }
 
     /// Leaves the queue; false where it is too late for that.
     pub(super) fn leave(&self) -> bool {
-        let waiting = &mut self.queue.line().waiting;
-        let found = waiting.binary_search_by_key(&self.place, |waiting| waiting.place);
-        found.is_ok_and(|found| waiting.remove(found).is_some())
+        let pending = &mut self.queue.state().pending;
+        let found = pending.binary_search_by_key(&self.id, |pending| pending.id);
+        found.is_ok_and(|found| pending.remove(found).is_some())
     }
 }
 
-impl Drop for Place<'_> {
+impl Drop for Ticket<'_> {
     fn drop(&mut self) {
         self.leave();
     }
@@ -142,79 +144,80 @@ impl Drop for Place<'_> {
 
 impl Ledger {
     /// Has a connection that is no longer needed ask what waits for one, before it goes back to the pool.
-    pub(super) fn hand_on(&self, lease: Lease) {
-        let group = self.0.queue.next_group();
-        if group.is_empty() {
+    pub(super) fn release_connection(&self, checkout: Checkout) {
+        let batch = self.0.queue.next_batch();
+        if batch.is_empty() {
             return;
         }
         let ledger = self.clone();
-        tokio::spawn(async move { ledger.ask_groups(lease, group).await });
+        tokio::spawn(async move { ledger.run_batches(checkout, batch).await });
     }
 
-    async fn ask_groups(&self, mut lease: Lease, mut group: Vec<Waiting>) {
-        while !group.is_empty() && !lease.is_broken() {
-            group.retain(|waiting| !waiting.answer.is_closed());
+    async fn run_batches(&self, mut checkout: Checkout, mut batch: Vec<PendingCall>) {
+        while !batch.is_empty() && !checkout.is_broken() {
+            batch.retain(|pending| !pending.result.is_closed());
             // The same order everywhere, so that no two groups wait for each other.
-            group.sort_by(|one, other| one.parameters.name().cmp(&other.parameters.name()));
-            lease.asks();
-            match tokio::time::timeout(self.timeout(), self.ask_group(&lease, group)).await {
-                Ok(is_sound) => {
-                    lease.is_answered();
-                    if !is_sound {
-                        lease.spend();
+            batch.sort_by(|one, other| one.parameters.claim_id().cmp(&other.parameters.claim_id()));
+            checkout.start_query();
+            match tokio::time::timeout(self.timeout(), self.run_batch(&checkout, batch)).await {
+                Ok(is_reusable) => {
+                    checkout.finish_query();
+                    if !is_reusable {
+                        checkout.discard();
                         return;
                     }
                 }
                 Err(_) => return,
             }
-            group = self.0.queue.next_group();
+            batch = self.0.queue.next_batch();
         }
     }
 
     /// Whether the connection may be asked more: what went wrong, if anything, was a lock.
-    async fn ask_group(&self, lease: &Lease, group: Vec<Waiting>) -> bool {
+    async fn run_batch(&self, checkout: &Checkout, batch: Vec<PendingCall>) -> bool {
         let sent = Instant::now();
-        let asked = group.iter().map(|waiting| async {
-            let parameters = waiting.parameters.parameters();
+        let query = batch.iter().map(|pending| async {
+            let parameters = pending.parameters.parameters();
             // Not once more: that would come after the transaction, and hide that it failed.
-            let parameters = as_given(&parameters);
-            lease.ask_once(waiting.statement, &parameters).await
+            let parameters = as_parameters(&parameters);
+            checkout.run_once(pending.statement, &parameters).await
         });
         // All of it is sent at once, as each part is when it is polled first.
-        let (answers, is_committed) = if group.len() > 1 {
-            let begin = lease.batch_execute("BEGIN ISOLATION LEVEL READ COMMITTED");
-            let (begun, answers, committed) =
-                join3(begin, join_all(asked), lease.batch_execute("COMMIT")).await;
+        let (results, is_committed) = if batch.len() > 1 {
+            let begin = checkout.batch_execute("BEGIN ISOLATION LEVEL READ COMMITTED");
+            let (begun, results, committed) =
+                join3(begin, join_all(query), checkout.batch_execute("COMMIT")).await;
             // As pgbouncer says it; its SQLSTATE is that of other errors as well.
             if let Err(error) = &begun
-                && text(error).contains("statement pooling")
+                && describe(error).contains("statement pooling")
             {
                 self.0.queue.close(error);
             }
-            (answers, begun.is_ok() && committed.is_ok())
+            (results, begun.is_ok() && committed.is_ok())
         } else {
-            (join_all(asked).await, true)
+            (join_all(query).await, true)
         };
-        let is_done = is_committed && answers.iter().all(Result::is_ok);
+        let is_done = is_committed && results.iter().all(Result::is_ok);
         // What came after the failure of one fails for that.
-        let first_failure = answers.iter().find_map(|answer| answer.as_ref().err());
-        let is_sound = is_committed && first_failure.is_none_or(is_about_a_lock);
-        for (waiting, answer) in group.into_iter().zip(answers) {
-            let answer = match answer {
-                Ok(rows) if is_done => Answer::Done { sent, rows },
-                Err(error) if is_about_a_lock(&error) => Answer::Locked,
-                _ => Answer::Alone,
+        let first_failure = results.iter().find_map(|result| result.as_ref().err());
+        let is_reusable = is_committed && first_failure.is_none_or(is_lock_timeout);
+        for (pending, result) in batch.into_iter().zip(results) {
+            let result = match result {
+                Ok(rows) if is_done => BatchResult::Done { sent, rows },
+                Err(error) if is_lock_timeout(&error) => BatchResult::Locked,
+                _ => BatchResult::RetryUnbatched,
             };
             // Whoever asked may have gone away.
-            let _ = waiting.answer.send(answer);
+            let _ = pending.result.send(result);
         }
-        is_sound
+        is_reusable
     }
 }
 
-fn as_given<'a>(parameters: &'a [(Raw<'a>, Type)]) -> Vec<Parameter<'a>> {
-    let as_given = |(value, of): &'a (Raw<'a>, Type)| (value as &(dyn ToSql + Sync), of.clone());
-    parameters.iter().map(as_given).collect()
+fn as_parameters<'a>(parameters: &'a [(Raw<'a>, Type)]) -> Vec<Parameter<'a>> {
+    let as_parameters =
+        |(value, of): &'a (Raw<'a>, Type)| (value as &(dyn ToSql + Sync), of.clone());
+    parameters.iter().map(as_parameters).collect()
 }
 
 /// Parameters as they are sent, so that they outlive the call that gave them.
@@ -226,7 +229,7 @@ struct Encoded {
 }
 
 /// Where the tenant, the scope and the key are among the parameters.
-const NAME: [usize; 3] = [3, 4, 5];
+const CLAIM_ID_POSITIONS: [usize; 3] = [3, 4, 5];
 
 impl Encoded {
     fn of(parameters: &[Parameter<'_>]) -> Result<Self, Box<dyn Error + Sync + Send>> {
@@ -252,8 +255,8 @@ impl Encoded {
         self.parameters.iter().map(raw).collect()
     }
 
-    fn name(&self) -> [&[u8]; 3] {
-        NAME.map(|at| &self.bytes[self.parameters[at - 1].0..self.parameters[at].0])
+    fn claim_id(&self) -> [&[u8]; 3] {
+        CLAIM_ID_POSITIONS.map(|at| &self.bytes[self.parameters[at - 1].0..self.parameters[at].0])
     }
 }
 

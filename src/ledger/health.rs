@@ -1,8 +1,8 @@
 //! Looks at PostgreSQL at regular intervals: whether it answers, what time it has, and the epoch.
 
 use super::Ledger;
-use super::query::AskError;
-use super::statement::{Asked, Statement};
+use super::query::QueryError;
+use super::statement::{Statement, StatementKind};
 use crate::domain::failure::{Cause, Failure};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -12,16 +12,16 @@ use tokio::sync::watch;
 const LOG_TARGET: &str = "claimlock::ledger::watch";
 
 /// How far apart the looks are. What is true of the ledger's clock and epoch is known by the next one.
-pub const WATCHED_EVERY: Duration = Duration::from_secs(1);
+pub const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// By way of the schema, so that it is not up before its schema is there. A standby answers, but takes no claim.
-const LOOK: Statement = Statement {
-    asked: Asked::Watch,
+const HEALTH_CHECK: Statement = Statement {
+    kind: StatementKind::Watch,
     text: "SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint AS now_us, e.epoch, \
            pg_is_in_recovery() AS is_standby \
            FROM claimlock.epoch e WHERE e.is_only",
-    may_be_repeated: true,
-    in_groups: false,
+    idempotent: true,
+    batchable: false,
 };
 
 impl Ledger {
@@ -34,9 +34,9 @@ impl Ledger {
         tokio::spawn(async move {
             let mut was_up = None;
             while !up.is_closed() {
-                let looked = ledger.look_around().await;
-                let is_up = looked.is_ok();
-                match looked {
+                let result = ledger.check_health().await;
+                let is_up = result.is_ok();
+                match result {
                     Err(cause) if was_up != Some(false) => {
                         tracing::warn!(target: LOG_TARGET, cause = cause.for_log(), "the ledger does not answer");
                     }
@@ -49,21 +49,23 @@ impl Ledger {
                 ledger.0.up.store(is_up, Ordering::Relaxed);
                 ledger.0.metrics.ledger_is_up(is_up);
                 up.send_if_modified(|up| std::mem::replace(up, is_up) != is_up);
-                tokio::time::sleep(WATCHED_EVERY).await;
+                tokio::time::sleep(HEALTH_CHECK_INTERVAL).await;
             }
         });
         receiver
     }
 
-    async fn look_around(&self) -> Result<(), Cause> {
+    async fn check_health(&self) -> Result<(), Cause> {
         let sent = Instant::now();
-        let looked = self.ask_apart(LOOK, &[], sent + self.timeout()).await;
+        let result = self
+            .query_background(HEALTH_CHECK, &[], sent + self.timeout())
+            .await;
         let received = Instant::now();
-        let rows = looked.map_err(|error| match error {
-            AskError::Failure(Failure::StoreUnavailable { cause, .. } | Failure::Defect(cause)) => {
-                cause
-            }
-            AskError::Busy | AskError::Failure(_) => Cause::new("the schema is locked"),
+        let rows = result.map_err(|error| match error {
+            QueryError::Failure(
+                Failure::StoreUnavailable { cause, .. } | Failure::Defect(cause),
+            ) => cause,
+            QueryError::Busy | QueryError::Failure(_) => Cause::new("the schema is locked"),
         })?;
         let row = rows
             .first()
@@ -73,7 +75,7 @@ impl Ledger {
         };
         let (now, epoch, is_standby) = read().map_err(Cause::new)?;
         self.0.clock.observe(sent, received, now);
-        self.saw_epoch(epoch);
+        self.observe_epoch(epoch);
         if is_standby {
             return Err(Cause::new("it is a standby"));
         }

@@ -9,41 +9,45 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 
 /// Who waits for which key. Holds nothing for a key that nobody asks about.
 #[derive(Debug, Default)]
-pub(super) struct Turns(StdMutex<HashMap<ClaimId, Key>>);
+pub(super) struct KeyMutex(StdMutex<HashMap<ClaimId, Key>>);
 
 #[derive(Debug)]
 struct Key {
     /// When the one whose turn it was last found the row locked, and gave up.
-    turn: Arc<Mutex<Option<Instant>>>,
+    mutex: Arc<Mutex<Option<Instant>>>,
     /// That have the turn, or wait for it.
     callers: usize,
 }
 
 /// A place among those that ask about a key; with the turn, once it has come.
 #[derive(Debug)]
-pub(super) struct Turn<'a> {
-    turns: &'a Turns,
+pub(super) struct KeyGuard<'a> {
+    key_mutex: &'a KeyMutex,
     id: &'a ClaimId,
-    turn: Option<OwnedMutexGuard<Option<Instant>>>,
+    guard: Option<OwnedMutexGuard<Option<Instant>>>,
 }
 
 /// Where whoever waited for the turn is.
 #[derive(Debug)]
-pub(super) enum Place<'a> {
-    Turn(Turn<'a>),
+pub(super) enum WaitOutcome<'a> {
+    Acquired(KeyGuard<'a>),
     /// It came, and there is no use in another try.
-    Locked,
+    RowLocked,
     /// It has not come yet.
-    Waiting,
+    TimedOut,
 }
 
-impl Turns {
+impl KeyMutex {
     /// Waits for the turn until `limit`; none where it has not come by then.
-    pub(super) async fn wait<'a>(&'a self, id: &'a ClaimId, limit: Instant) -> Option<Turn<'a>> {
-        let (mut place, turn) = self.enter(id);
-        let turn = tokio::time::timeout_at(limit.into(), turn.lock_owned()).await;
-        place.turn = Some(turn.ok()?);
-        Some(place)
+    pub(super) async fn wait<'a>(
+        &'a self,
+        id: &'a ClaimId,
+        deadline: Instant,
+    ) -> Option<KeyGuard<'a>> {
+        let (mut entry, mutex) = self.enter(id);
+        let guard = tokio::time::timeout_at(deadline.into(), mutex.lock_owned()).await;
+        entry.guard = Some(guard.ok()?);
+        Some(entry)
     }
 
     /// The same, unless it turns out that the row is locked by somebody for whom nobody waits, as others found after `since`.
@@ -51,30 +55,30 @@ impl Turns {
         &'a self,
         id: &'a ClaimId,
         since: Instant,
-        limit: Instant,
-    ) -> Place<'a> {
-        match self.wait(id, limit).await {
-            None => Place::Waiting,
-            Some(turn) => match turn.turn.as_deref().copied().flatten() {
-                Some(found) if found >= since => Place::Locked,
-                _ => Place::Turn(turn),
+        deadline: Instant,
+    ) -> WaitOutcome<'a> {
+        match self.wait(id, deadline).await {
+            None => WaitOutcome::TimedOut,
+            Some(guard) => match guard.guard.as_deref().copied().flatten() {
+                Some(found) if found >= since => WaitOutcome::RowLocked,
+                _ => WaitOutcome::Acquired(guard),
             },
         }
     }
 
-    fn enter<'a>(&'a self, id: &'a ClaimId) -> (Turn<'a>, Arc<Mutex<Option<Instant>>>) {
+    fn enter<'a>(&'a self, id: &'a ClaimId) -> (KeyGuard<'a>, Arc<Mutex<Option<Instant>>>) {
         let mut keys = self.keys();
         let key = keys.entry(id.clone()).or_insert_with(|| Key {
-            turn: Arc::default(),
+            mutex: Arc::default(),
             callers: 0,
         });
         key.callers += 1;
-        let place = Turn {
-            turns: self,
+        let entry = KeyGuard {
+            key_mutex: self,
             id,
-            turn: None,
+            guard: None,
         };
-        (place, key.turn.clone())
+        (entry, key.mutex.clone())
     }
 
     fn keys(&self) -> MutexGuard<'_, HashMap<ClaimId, Key>> {
@@ -84,19 +88,19 @@ impl Turns {
     }
 }
 
-impl Turn<'_> {
+impl KeyGuard<'_> {
     /// Lets those that have waited till now know that the row is locked.
-    pub(super) fn found_locked(mut self) {
-        if let Some(turn) = &mut self.turn {
-            **turn = Some(Instant::now());
+    pub(super) fn mark_row_locked(mut self) {
+        if let Some(guard) = &mut self.guard {
+            **guard = Some(Instant::now());
         }
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for KeyGuard<'_> {
     fn drop(&mut self) {
-        self.turn = None;
-        let mut keys = self.turns.keys();
+        self.guard = None;
+        let mut keys = self.key_mutex.keys();
         if let Some(key) = keys.get_mut(self.id) {
             key.callers -= 1;
             if key.callers == 0 {
@@ -127,13 +131,13 @@ mod tests {
 
     #[tokio::test]
     async fn one_caller_of_a_key_has_the_turn_and_other_keys_have_theirs() {
-        let turns = Arc::new(Turns::default());
+        let key_mutex = Arc::new(KeyMutex::default());
         let (inside, most) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
         let callers = (0..50).map(|_| {
-            let (turns, inside, most) = (turns.clone(), inside.clone(), most.clone());
+            let (key_mutex, inside, most) = (key_mutex.clone(), inside.clone(), most.clone());
             tokio::spawn(async move {
                 let id = id("k");
-                let _turn = turns.wait(&id, in_a_minute()).await.expect("it comes");
+                let _turn = key_mutex.wait(&id, in_a_minute()).await.expect("it comes");
                 most.fetch_max(inside.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
                 tokio::task::yield_now().await;
                 inside.fetch_sub(1, Ordering::SeqCst);
@@ -145,53 +149,62 @@ mod tests {
         assert_eq!(most.load(Ordering::SeqCst), 1);
 
         let (one, other) = (id("k"), id("l"));
-        let _one = turns.wait(&one, Instant::now()).await.expect("it is free");
-        assert!(turns.wait(&one, Instant::now()).await.is_none());
-        assert!(turns.wait(&other, Instant::now()).await.is_some());
+        let _one = key_mutex
+            .wait(&one, Instant::now())
+            .await
+            .expect("it is free");
+        assert!(key_mutex.wait(&one, Instant::now()).await.is_none());
+        assert!(key_mutex.wait(&other, Instant::now()).await.is_some());
     }
 
     #[tokio::test]
     async fn nothing_is_left_of_a_key_that_nobody_asks_about_whoever_gave_up() {
-        let turns = Turns::default();
+        let key_mutex = KeyMutex::default();
         let id = id("k");
-        let turn = turns.wait(&id, Instant::now()).await.expect("it is free");
-        assert!(turns.wait(&id, Instant::now()).await.is_none());
+        let guard = key_mutex
+            .wait(&id, Instant::now())
+            .await
+            .expect("it is free");
+        assert!(key_mutex.wait(&id, Instant::now()).await.is_none());
         {
             // One that is cancelled.
-            let waiting = turns.wait(&id, in_a_minute());
+            let waiting = key_mutex.wait(&id, in_a_minute());
             assert!(
                 tokio::time::timeout(Duration::from_millis(1), waiting)
                     .await
                     .is_err()
             );
         }
-        assert_eq!(turns.keys().len(), 1);
-        drop(turn);
-        assert_eq!(turns.keys().len(), 0);
+        assert_eq!(key_mutex.keys().len(), 1);
+        drop(guard);
+        assert_eq!(key_mutex.keys().len(), 0);
     }
 
     #[tokio::test]
     async fn those_that_waited_while_the_row_was_found_locked_do_not_try_as_well() {
-        let turns = Turns::default();
+        let key_mutex = KeyMutex::default();
         let (id, since) = (id("k"), Instant::now());
-        let turn = turns.wait(&id, since).await.expect("it is free");
-        let place = turns.wait_unless_locked(&id, since, since).await;
-        assert!(matches!(place, Place::Waiting), "{place:?}");
-        let mut claim = Box::pin(turns.wait_unless_locked(&id, since, in_a_minute()));
-        let mut completion = Box::pin(turns.wait(&id, in_a_minute()));
+        let guard = key_mutex.wait(&id, since).await.expect("it is free");
+        let outcome = key_mutex.wait_unless_locked(&id, since, since).await;
+        assert!(matches!(outcome, WaitOutcome::TimedOut), "{outcome:?}");
+        let mut claim = Box::pin(key_mutex.wait_unless_locked(&id, since, in_a_minute()));
+        let mut completion = Box::pin(key_mutex.wait(&id, in_a_minute()));
         let a_moment = Duration::from_millis(1);
         let waited = tokio::time::timeout(a_moment, &mut claim).await;
         assert!(waited.is_err());
         let waited = tokio::time::timeout(a_moment, &mut completion).await;
         assert!(waited.is_err());
 
-        turn.found_locked();
-        let place = claim.await;
-        assert!(matches!(place, Place::Locked), "{place:?}");
-        let turn = completion.await.expect("others have another try");
-        drop(turn);
+        guard.mark_row_locked();
+        let outcome = claim.await;
+        assert!(matches!(outcome, WaitOutcome::RowLocked), "{outcome:?}");
+        let guard = completion.await.expect("others have another try");
+        drop(guard);
         let now = Instant::now();
-        let place = turns.wait_unless_locked(&id, now, now).await;
-        assert!(matches!(place, Place::Turn(_)), "it may be free by now");
+        let outcome = key_mutex.wait_unless_locked(&id, now, now).await;
+        assert!(
+            matches!(outcome, WaitOutcome::Acquired(_)),
+            "it may be free by now"
+        );
     }
 }

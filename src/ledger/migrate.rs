@@ -4,8 +4,8 @@
 //! happened to pick, and one held beside the work could take the last connection that the pooler has for it.
 
 use super::LedgerSettings;
-use super::connector::{BadLedgerUrl, Connected, Target, attempt_timeout};
-use super::error::text;
+use super::connector::{BadLedgerUrl, Connected, Connector, attempt_timeout};
+use super::error::describe;
 use super::migration::{self, Migration};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -14,7 +14,7 @@ use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Error};
 
 /// A look takes no longer, or the server is as good as away. It may have to wait in a pooler for others that migrate.
-const ANSWER_WITHIN: Duration = Duration::from_secs(10);
+const HISTORY_TIMEOUT: Duration = Duration::from_secs(10);
 
 const LOCK: &str = "SELECT pg_advisory_xact_lock(hashtextextended('claimlock.migrate', 0))";
 const HISTORY_EXISTS: &str = "SELECT 1 FROM pg_catalog.pg_class c \
@@ -22,11 +22,11 @@ const HISTORY_EXISTS: &str = "SELECT 1 FROM pg_catalog.pg_class c \
     WHERE n.nspname = 'claimlock' AND c.relname = 'schema_history'";
 const CREATE_HISTORY: &str = "CREATE TABLE claimlock.schema_history \
     (version int PRIMARY KEY, name text NOT NULL, applied_on text NOT NULL, checksum text NOT NULL)";
-const NOTE: &str = "INSERT INTO claimlock.schema_history (version, name, applied_on, checksum) \
+const INSERT_HISTORY: &str = "INSERT INTO claimlock.schema_history (version, name, applied_on, checksum) \
     VALUES ($1, $2, to_char(now() AT TIME ZONE 'UTC', 'YYYY-MM-DD\"T\"HH24:MI:SS\"Z\"'), $3)";
 
 /// Pause before a PostgreSQL that was away is tried again.
-const TRY_AGAIN_AFTER: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Why the schema is not what this program needs.
 #[derive(Debug, thiserror::Error)]
@@ -65,22 +65,22 @@ pub enum MigrateError {
 impl MigrateError {
     /// By SQLSTATE (PostgreSQL's documentation, appendix A).
     fn from_driver(error: &Error) -> Self {
-        let told = text(error);
+        let message = describe(error);
         let Some(state) = error.code() else {
             // The driver says so itself, and asks no further.
-            return if told.contains("password missing") {
+            return if message.contains("password missing") {
                 Self::Refused("it has to give a password, and none is set".to_owned())
             } else {
-                Self::Away(told)
+                Self::Away(message)
             };
         };
         match (state, &state.code()[..2]) {
-            (&SqlState::INSUFFICIENT_PRIVILEGE, _) => Self::NotAllowed(told),
+            (&SqlState::INSUFFICIENT_PRIVILEGE, _) => Self::NotAllowed(message),
             (&SqlState::READ_ONLY_SQL_TRANSACTION, _) | (_, "08" | "53" | "57" | "58") => {
-                Self::Away(told)
+                Self::Away(message)
             }
-            (_, "28" | "3D") => Self::Refused(told),
-            _ => Self::Failed(told),
+            (_, "28" | "3D") => Self::Refused(message),
+            _ => Self::Failed(message),
         }
     }
 }
@@ -97,8 +97,8 @@ pub struct Migrated {
 /// The schema in a database, as far as it is a matter of migrations. Holds no connection.
 #[derive(Clone, Debug)]
 pub struct Schema {
-    target: Arc<Target>,
-    patience: Duration,
+    connector: Arc<Connector>,
+    connect_timeout: Duration,
 }
 
 impl Schema {
@@ -108,14 +108,14 @@ impl Schema {
     ///
     /// Where the URL is none, or names files that cannot be used.
     pub fn at(settings: &LedgerSettings) -> Result<Self, BadLedgerUrl> {
-        let target = Arc::new(Target::of(settings)?);
-        Ok(Self::of(target, settings.timeout))
+        let connector = Arc::new(Connector::of(settings)?);
+        Ok(Self::of(connector, settings.timeout))
     }
 
-    pub(super) fn of(target: Arc<Target>, timeout: Duration) -> Self {
+    pub(super) fn of(connector: Arc<Connector>, timeout: Duration) -> Self {
         Self {
-            patience: attempt_timeout(timeout, &target),
-            target,
+            connect_timeout: attempt_timeout(timeout, &connector),
+            connector,
         }
     }
 
@@ -151,7 +151,7 @@ impl Schema {
     /// Where it is not.
     pub async fn is_migrated(&self) -> Result<(), MigrateError> {
         let connected = self.connect(Arc::default()).await?;
-        none_of(&missing(&connected.client).await?).map(drop)
+        require_up_to_date(&missing(&connected.client).await?).map(drop)
     }
 
     /// Brings the schema to what is needed, or looks whether it is that.
@@ -178,16 +178,16 @@ impl Schema {
     /// # Errors
     ///
     /// Where waiting does not help.
-    pub async fn prepare_at_last(&self, may_migrate: bool) -> Result<(), MigrateError> {
-        let mut told = String::new();
+    pub async fn prepare_with_retry(&self, may_migrate: bool) -> Result<(), MigrateError> {
+        let mut message = String::new();
         loop {
             match self.prepare(may_migrate).await {
                 Err(MigrateError::Away(cause)) => {
-                    if told != cause {
+                    if message != cause {
                         tracing::warn!(cause, "the ledger cannot be reached: trying again");
-                        told = cause;
+                        message = cause;
                     }
-                    tokio::time::sleep(TRY_AGAIN_AFTER).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
                 done => return done,
             }
@@ -195,13 +195,13 @@ impl Schema {
     }
 
     async fn connect(&self, notices: Arc<Mutex<Vec<String>>>) -> Result<Connected, MigrateError> {
-        let connecting = self.target.connect(move |notice| {
+        let connecting = self.connector.connect(move |notice| {
             notices
                 .lock()
                 .expect("nothing panics while it holds a text")
                 .push(notice);
         });
-        match tokio::time::timeout(self.patience, connecting).await {
+        match tokio::time::timeout(self.connect_timeout, connecting).await {
             Ok(connected) => connected.map_err(|error| MigrateError::from_driver(&error)),
             Err(_) => Err(MigrateError::Away("no answer in time".to_owned())),
         }
@@ -209,7 +209,7 @@ impl Schema {
 }
 
 /// The number of the newest, where none is missing.
-pub(super) fn none_of(missing: &[Migration]) -> Result<i32, MigrateError> {
+pub(super) fn require_up_to_date(missing: &[Migration]) -> Result<i32, MigrateError> {
     if missing.is_empty() {
         return Ok(newest(migration::ALL));
     }
@@ -224,7 +224,7 @@ fn newest(migrations: &[Migration]) -> i32 {
 
 /// Those that have not been applied, in their order.
 pub(super) async fn missing(client: &Client) -> Result<Vec<Migration>, MigrateError> {
-    let applied = match tokio::time::timeout(ANSWER_WITHIN, applied(client)).await {
+    let applied = match tokio::time::timeout(HISTORY_TIMEOUT, applied(client)).await {
         Ok(applied) => applied.map_err(|error| MigrateError::from_driver(&error))?,
         Err(_) => return Err(MigrateError::Away("no answer in time".to_owned())),
     };
@@ -278,7 +278,7 @@ async fn apply_missing(client: &Client) -> Result<Vec<Migration>, MigrateError> 
     // Another service may have been faster.
     let missing = missing(client).await?;
     if !missing.is_empty() {
-        make_history(client).await?;
+        create_history_table(client).await?;
     }
     for migration in &missing {
         run(client, migration.sql)
@@ -296,8 +296,8 @@ async fn apply_missing(client: &Client) -> Result<Vec<Migration>, MigrateError> 
             (&name, Type::TEXT),
             (&checksum, Type::TEXT),
         ];
-        let noted = client.query_typed(NOTE, &row).await;
-        noted.map_err(|error| MigrateError::from_driver(&error))?;
+        let inserted = client.query_typed(INSERT_HISTORY, &row).await;
+        inserted.map_err(|error| MigrateError::from_driver(&error))?;
     }
     run(client, "COMMIT").await?;
     Ok(missing)
@@ -309,7 +309,7 @@ async fn run(client: &Client, sql: &str) -> Result<(), MigrateError> {
 }
 
 /// Where it is kept what was applied, which is in the schema itself.
-async fn make_history(client: &Client) -> Result<(), MigrateError> {
+async fn create_history_table(client: &Client) -> Result<(), MigrateError> {
     // Who may not create schemas can still use one that is there.
     for (exists, create) in [
         (
@@ -325,4 +325,12 @@ async fn make_history(client: &Client) -> Result<(), MigrateError> {
         }
     }
     Ok(())
+}
+
+impl Schema {
+    #[deprecated(note = "renamed to `prepare_with_retry`")]
+    #[doc(hidden)]
+    pub async fn prepare_at_last(&self, may_migrate: bool) -> Result<(), MigrateError> {
+        self.prepare_with_retry(may_migrate).await
+    }
 }

@@ -4,9 +4,9 @@
 //! once its statement has been cancelled. It keeps its place in the pool until then, so that a server that is slow is not
 //! given more to do by connections nobody counts.
 
-use super::connector::{Target, attempt_timeout, connect_timeout};
-use super::error::text;
-use super::statement::{Asked, Parameter, Statement};
+use super::connector::{Connector, attempt_timeout, connect_timeout};
+use super::error::describe;
+use super::statement::{Parameter, Statement, StatementKind};
 use crate::domain::clock::Clock;
 use bb8_postgres::bb8::{ErrorSink, ManageConnection, Pool as Connections, PooledConnection};
 use futures_util::FutureExt;
@@ -24,70 +24,70 @@ const CHECKOUT_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// While so many connections are busy, a call waits a moment for one of them to take it along: a transaction of many calls costs
 /// far less than many transactions at once. Measured by `benches/ledger/run.sh`.
-const FEW: usize = 2;
+const BATCHING_THRESHOLD: usize = 2;
 
 /// A connection, and the generation that it belongs to.
-pub(super) struct Link {
+pub(super) struct Connection {
     client: Client,
     /// Reads and writes for the client, and ends when the connection does.
     driver: JoinHandle<()>,
-    target: Arc<Target>,
+    connector: Arc<Connector>,
     with_tls: bool,
     generation: u64,
     current: Arc<AtomicU64>,
-    is_spent: AtomicBool,
+    is_discarded: AtomicBool,
     claim: OnceCell<tokio_postgres::Statement>,
     complete: OnceCell<tokio_postgres::Statement>,
-    keeps_statements: Arc<AtomicBool>,
+    use_prepared: Arc<AtomicBool>,
 }
 
-impl Link {
+impl Connection {
     /// Asks a statement, and once more where it was not done for having been prepared.
-    pub(super) async fn ask(
+    pub(super) async fn run(
         &self,
         statement: Statement,
         parameters: &[Parameter<'_>],
     ) -> Result<Vec<Row>, Error> {
-        match self.ask_once(statement, parameters).await {
-            Err(error) if is_not_kept(&error) => {
+        match self.run_once(statement, parameters).await {
+            Err(error) if is_prepared_statement_error(&error) => {
                 self.client.query_typed(statement.text, parameters).await
             }
-            answer => answer,
+            result => result,
         }
     }
 
     /// Asks a statement. Those that each claim needs are parsed and planned once for a connection, which is over a third of what
     /// they cost PostgreSQL; unless it turns out that a pooler is between, which gives each transaction another one.
-    pub(super) async fn ask_once(
+    pub(super) async fn run_once(
         &self,
         statement: Statement,
         parameters: &[Parameter<'_>],
     ) -> Result<Vec<Row>, Error> {
         // No two of them have as many parameters, so that none is taken for another that has its name behind a pooler.
-        let kept = match statement.asked {
-            Asked::Claim => Some(&self.claim),
-            Asked::Complete => Some(&self.complete),
+        let cached = match statement.kind {
+            StatementKind::Claim => Some(&self.claim),
+            StatementKind::Complete => Some(&self.complete),
             _ => None,
         };
-        if let Some(kept) = kept.filter(|_| self.keeps_statements.load(Ordering::Relaxed)) {
-            let answer = self.ask_kept(kept, statement.text, parameters).await;
-            if let Err(error) = &answer
-                && is_not_kept(error)
-                && self.keeps_statements.swap(false, Ordering::Relaxed)
+        if let Some(cached) = cached.filter(|_| self.use_prepared.load(Ordering::Relaxed)) {
+            let result = self.run_prepared(cached, statement.text, parameters).await;
+            if let Err(error) = &result
+                && is_prepared_statement_error(error)
+                && self.use_prepared.swap(false, Ordering::Relaxed)
             {
                 tracing::info!(
-                    reason = text(error),
+                    reason = describe(error),
                     "postgresql is behind a pooler that keeps no prepared statements: going on without"
                 );
             }
-            return answer;
+            return result;
         }
         self.client.query_typed(statement.text, parameters).await
     }
 
-    async fn ask_kept(
+    async fn run_prepared(
         &self,
-        kept: &OnceCell<tokio_postgres::Statement>,
+        cached: &OnceCell<tokio_postgres::Statement>,
         text: &str,
         parameters: &[Parameter<'_>],
     ) -> Result<Vec<Row>, Error> {
@@ -95,26 +95,26 @@ impl Link {
             let types: Vec<Type> = parameters.iter().map(|(_, of)| of.clone()).collect();
             self.client.prepare_typed(text, &types).await
         };
-        let prepared = kept.get_or_try_init(prepare).await?;
+        let prepared = cached.get_or_try_init(prepare).await?;
         let values: Vec<&(dyn ToSql + Sync)> = parameters.iter().map(|(value, _)| *value).collect();
         self.client.query(prepared, &values).await
     }
 
     pub(super) fn is_broken(&self) -> bool {
         self.client.is_closed()
-            || self.is_spent.load(Ordering::Relaxed)
+            || self.is_discarded.load(Ordering::Relaxed)
             || self.generation != self.current.load(Ordering::Relaxed)
     }
 
     /// Has the pool replace this connection.
-    pub(super) fn spend(&self) {
-        self.is_spent.store(true, Ordering::Relaxed);
+    pub(super) fn discard(&self) {
+        self.is_discarded.store(true, Ordering::Relaxed);
     }
 
     /// The same for all that are as old: what broke this one, a machine that went away say, is likely to have broken those
     /// that nobody is using as well.
-    fn spend_all_as_old(&self) {
-        self.spend();
+    fn discard_generation(&self) {
+        self.discard();
         // Where it fails somebody reported it before.
         let _ = self.current.compare_exchange(
             self.generation,
@@ -126,22 +126,28 @@ impl Link {
 
     /// Has PostgreSQL give up what runs on this connection, and waits a moment for it to do so. Only a server that does not even answer
     /// that has its other connections replaced: where there is just much to do, connecting would be more of it.
-    async fn quiesce(&self, patience: Duration) {
+    async fn cancel_running_query(&self, cancel_timeout: Duration) {
         let token = self.client.cancel_token();
         let cancelling = async {
             let cancelled = if self.with_tls {
-                token.cancel_query(self.target.tls.connector()).await
+                token.cancel_query(self.connector.tls.connector()).await
             } else {
                 token.cancel_query(tokio_postgres::NoTls).await
             };
             if let Err(error) = cancelled {
-                tracing::debug!(error = text(&error), "a statement could not be cancelled");
+                tracing::debug!(
+                    error = describe(&error),
+                    "a statement could not be cancelled"
+                );
             }
             // Answered after all that was sent before.
             let _ = self.client.simple_query("").await;
         };
-        if tokio::time::timeout(patience, cancelling).await.is_err() {
-            self.spend_all_as_old();
+        if tokio::time::timeout(cancel_timeout, cancelling)
+            .await
+            .is_err()
+        {
+            self.discard_generation();
             self.driver.abort();
         }
     }
@@ -149,7 +155,7 @@ impl Link {
 
 /// Whether a statement failed for having been prepared: then nothing of it was done. Not where a pooler ends the connection, for
 /// which it has one of these states, too.
-fn is_not_kept(error: &Error) -> bool {
+fn is_prepared_statement_error(error: &Error) -> bool {
     // invalid_sql_statement_name, duplicate_prepared_statement; protocol_violation, by another one of that name;
     // feature_not_supported, where the schema was changed since
     let states = ["26000", "42P05", "08P01", "0A000"];
@@ -158,7 +164,7 @@ fn is_not_kept(error: &Error) -> bool {
         .is_some_and(|error| error.severity() != "FATAL" && states.contains(&error.code().code()))
 }
 
-impl Deref for Link {
+impl Deref for Connection {
     type Target = Client;
 
     fn deref(&self) -> &Client {
@@ -167,39 +173,39 @@ impl Deref for Link {
 }
 
 pub(super) struct Manager {
-    target: Arc<Target>,
+    connector: Arc<Connector>,
     clock: Arc<Clock>,
     attempt_timeout: Duration,
     generation: Arc<AtomicU64>,
     /// Whether a connection is the same one all along.
-    keeps_statements: Arc<AtomicBool>,
+    use_prepared: Arc<AtomicBool>,
 }
 
 impl Manager {
-    async fn open(&self) -> Result<Link, Problem> {
+    async fn open(&self) -> Result<Connection, ConnectError> {
         let generation = self.generation.load(Ordering::Relaxed);
         let connected = self
-            .target
+            .connector
             .connect(|notice| tracing::debug!(notice, "postgresql remarks"))
             .await?;
-        look_at_clock(&connected.client, &self.clock).await?;
-        Ok(Link {
+        sample_clock(&connected.client, &self.clock).await?;
+        Ok(Connection {
             client: connected.client,
             driver: connected.driver,
             with_tls: connected.with_tls,
-            target: self.target.clone(),
+            connector: self.connector.clone(),
             generation,
             current: self.generation.clone(),
-            is_spent: AtomicBool::new(false),
+            is_discarded: AtomicBool::new(false),
             claim: OnceCell::new(),
             complete: OnceCell::new(),
-            keeps_statements: self.keeps_statements.clone(),
+            use_prepared: self.use_prepared.clone(),
         })
     }
 }
 
 /// Reads PostgreSQL's clock.
-pub(super) async fn look_at_clock(client: &Client, clock: &Clock) -> Result<(), Error> {
+pub(super) async fn sample_clock(client: &Client, clock: &Clock) -> Result<(), Error> {
     const NOW: &str = "SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint";
 
     let sent = Instant::now();
@@ -211,35 +217,35 @@ pub(super) async fn look_at_clock(client: &Client, clock: &Clock) -> Result<(), 
 }
 
 impl ManageConnection for Manager {
-    type Connection = Link;
-    type Error = Problem;
+    type Connection = Connection;
+    type Error = ConnectError;
 
-    async fn connect(&self) -> Result<Link, Problem> {
+    async fn connect(&self) -> Result<Connection, ConnectError> {
         tokio::time::timeout(self.attempt_timeout, self.open())
             .await
-            .unwrap_or_else(|_| Err(Problem::NoAnswer))
+            .unwrap_or_else(|_| Err(ConnectError::Timeout))
     }
 
-    async fn is_valid(&self, link: &mut Link) -> Result<(), Problem> {
-        if link.is_broken() {
-            Err(Problem::Broken)
+    async fn is_valid(&self, conn: &mut Connection) -> Result<(), ConnectError> {
+        if conn.is_broken() {
+            Err(ConnectError::Broken)
         } else {
             Ok(())
         }
     }
 
-    fn has_broken(&self, link: &mut Link) -> bool {
-        link.is_broken()
+    fn has_broken(&self, conn: &mut Connection) -> bool {
+        conn.is_broken()
     }
 }
 
 /// Why there is no connection.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Problem {
-    #[error("{}", text(.0))]
+pub(super) enum ConnectError {
+    #[error("{}", describe(.0))]
     Driver(#[from] Error),
     #[error("no answer in time")]
-    NoAnswer,
+    Timeout,
     #[error("the connection broke")]
     Broken,
 }
@@ -248,20 +254,20 @@ pub(super) enum Problem {
 pub(super) struct Pool {
     pool: Connections<Manager>,
     last_error: LastError,
-    patience: Duration,
+    cancel_timeout: Duration,
     /// How many are lent out.
     busy: Arc<AtomicUsize>,
 }
 
 impl Pool {
     pub(super) fn new(
-        target: Arc<Target>,
+        connector: Arc<Connector>,
         clock: Arc<Clock>,
         connections: u32,
         timeout: Duration,
     ) -> Self {
         let last_error = LastError::default();
-        let attempt_timeout = attempt_timeout(timeout, &target);
+        let attempt_timeout = attempt_timeout(timeout, &connector);
         let pool = Connections::builder()
             .max_size(connections)
             .min_idle(connections)
@@ -271,44 +277,44 @@ impl Pool {
             .connection_timeout(CHECKOUT_TIMEOUT)
             .error_sink(Box::new(last_error.clone()))
             .build_unchecked(Manager {
-                target,
+                connector,
                 clock,
                 attempt_timeout,
                 generation: Arc::default(),
-                keeps_statements: Arc::new(AtomicBool::new(true)),
+                use_prepared: Arc::new(AtomicBool::new(true)),
             });
         Self {
             pool,
             last_error,
-            patience: connect_timeout(timeout),
+            cancel_timeout: connect_timeout(timeout),
             busy: Arc::default(),
         }
     }
 
     /// A connection of one's own right now, unless so many are busy that the call is better off in their company.
-    pub(super) fn free_while_few_are_busy(&self) -> Option<Lease> {
-        if self.busy.load(Ordering::Relaxed) >= FEW {
+    pub(super) fn try_get_if_lightly_loaded(&self) -> Option<Checkout> {
+        if self.busy.load(Ordering::Relaxed) >= BATCHING_THRESHOLD {
             return None;
         }
-        let link = self.pool.get_owned().now_or_never()?.ok()?;
-        Some(self.lent(link))
+        let conn = self.pool.get_owned().now_or_never()?.ok()?;
+        Some(self.check_out(conn))
     }
 
-    fn lent(&self, link: PooledConnection<'static, Manager>) -> Lease {
+    fn check_out(&self, conn: PooledConnection<'static, Manager>) -> Checkout {
         self.busy.fetch_add(1, Ordering::Relaxed);
-        Lease {
-            link: Some(link),
+        Checkout {
+            conn: Some(conn),
             busy: self.busy.clone(),
-            patience: self.patience,
-            is_asked: false,
+            cancel_timeout: self.cancel_timeout,
+            query_in_flight: false,
         }
     }
 
     /// A connection of one's own, as soon as there is one; why there is none where there is not until `limit`.
-    pub(super) async fn lease(&self, limit: Instant) -> Result<Lease, String> {
-        while Instant::now() < limit {
-            match tokio::time::timeout_at(limit.into(), self.pool.get_owned()).await {
-                Ok(Ok(link)) => return Ok(self.lent(link)),
+    pub(super) async fn get(&self, deadline: Instant) -> Result<Checkout, String> {
+        while Instant::now() < deadline {
+            match tokio::time::timeout_at(deadline.into(), self.pool.get_owned()).await {
+                Ok(Ok(conn)) => return Ok(self.check_out(conn)),
                 Ok(Err(_)) => {}
                 Err(_) => break,
             }
@@ -318,44 +324,44 @@ impl Pool {
 }
 
 /// A connection that is lent out. Goes back to the pool with the value, unless a statement was not answered on it.
-pub(super) struct Lease {
-    link: Option<PooledConnection<'static, Manager>>,
+pub(super) struct Checkout {
+    conn: Option<PooledConnection<'static, Manager>>,
     busy: Arc<AtomicUsize>,
-    patience: Duration,
-    is_asked: bool,
+    cancel_timeout: Duration,
+    query_in_flight: bool,
 }
 
-impl Lease {
+impl Checkout {
     /// A statement is sent.
-    pub(super) fn asks(&mut self) {
-        self.is_asked = true;
+    pub(super) fn start_query(&mut self) {
+        self.query_in_flight = true;
     }
 
     /// It was answered.
-    pub(super) fn is_answered(&mut self) {
-        self.is_asked = false;
+    pub(super) fn finish_query(&mut self) {
+        self.query_in_flight = false;
     }
 }
 
-impl Deref for Lease {
-    type Target = Link;
+impl Deref for Checkout {
+    type Target = Connection;
 
-    fn deref(&self) -> &Link {
-        self.link.as_ref().expect("it is taken out by drop alone")
+    fn deref(&self) -> &Connection {
+        self.conn.as_ref().expect("it is taken out by drop alone")
     }
 }
 
-impl Drop for Lease {
+impl Drop for Checkout {
     fn drop(&mut self) {
         self.busy.fetch_sub(1, Ordering::Relaxed);
-        let Some(link) = self.link.take().filter(|_| self.is_asked) else {
+        let Some(conn) = self.conn.take().filter(|_| self.query_in_flight) else {
             return;
         };
-        link.spend();
-        let patience = self.patience;
+        conn.discard();
+        let cancel_timeout = self.cancel_timeout;
         // Without a runtime the connection ends with it.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            runtime.spawn(async move { link.quiesce(patience).await });
+            runtime.spawn(async move { conn.cancel_running_query(cancel_timeout).await });
         }
     }
 }
@@ -371,13 +377,13 @@ impl LastError {
     }
 }
 
-impl ErrorSink<Problem> for LastError {
-    fn sink(&self, error: Problem) {
+impl ErrorSink<ConnectError> for LastError {
+    fn sink(&self, error: ConnectError) {
         tracing::debug!(%error, "postgresql connection failed");
         *self.0.lock().expect("nothing panics while it holds a text") = Some(error.to_string());
     }
 
-    fn boxed_clone(&self) -> Box<dyn ErrorSink<Problem>> {
+    fn boxed_clone(&self) -> Box<dyn ErrorSink<ConnectError>> {
         Box::new(self.clone())
     }
 }

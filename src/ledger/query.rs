@@ -1,8 +1,8 @@
 //! The one way to ask PostgreSQL something: bounded, in one round trip, and again where the connection broke.
 
-use super::error::{LOCKED, text};
-use super::group_commit::Answer;
-use super::pool::{Lease, Pool};
+use super::error::{LOCK_NOT_AVAILABLE, describe};
+use super::group_commit::BatchResult;
+use super::pool::{Checkout, Pool};
 use super::statement::{Parameter, Statement};
 use super::{Ledger, unavailable};
 use crate::domain::clock;
@@ -15,46 +15,46 @@ use tokio_postgres::{Error, Row};
 
 /// Why a statement has no answer.
 #[derive(Debug)]
-pub(in crate::ledger) enum AskError {
+pub(in crate::ledger) enum QueryError {
     /// Another transaction holds the row, and did not let go of it in the time that the statement waits for that.
     Busy,
     /// All else.
     Failure(Failure),
 }
 
-impl From<Failure> for AskError {
+impl From<Failure> for QueryError {
     fn from(failure: Failure) -> Self {
         Self::Failure(failure)
     }
 }
 
 /// Reports a locked row as unavailable, because a retry may succeed.
-pub(super) fn not_busy(error: AskError) -> Failure {
+pub(super) fn into_failure(error: QueryError) -> Failure {
     match error {
-        AskError::Busy => unavailable("another transaction holds the row of the claim"),
-        AskError::Failure(failure) => failure,
+        QueryError::Busy => unavailable("another transaction holds the row of the claim"),
+        QueryError::Failure(failure) => failure,
     }
 }
 
 /// How long a call waits for a busy connection to take it along, before it asks for one of its own.
-const PATIENCE: Duration = Duration::from_millis(10);
+const BATCH_WAIT: Duration = Duration::from_millis(10);
 /// Pause before a statement that PostgreSQL was not ready for is sent again.
-const NOT_READY_PAUSE: Duration = Duration::from_millis(10);
+const NOT_READY_BACKOFF: Duration = Duration::from_millis(10);
 
 /// What the functions of the schema are given first.
-struct Common {
+struct CommonParameters {
     not_after: i64,
-    highest: i64,
-    memory: i64,
+    highest_fence: i64,
+    token_retention: i64,
 }
 
-impl Common {
+impl CommonParameters {
     fn and<'a>(&'a self, parameters: &[Parameter<'a>]) -> Vec<Parameter<'a>> {
         let mut all: Vec<Parameter<'a>> = Vec::with_capacity(3 + parameters.len());
         all.extend([
             (&self.not_after as &(dyn ToSql + Sync), Type::INT8),
-            (&self.highest, Type::INT8),
-            (&self.memory, Type::INT8),
+            (&self.highest_fence, Type::INT8),
+            (&self.token_retention, Type::INT8),
         ]);
         all.extend_from_slice(parameters);
         all
@@ -62,11 +62,11 @@ impl Common {
 }
 
 /// How a wait for a connection ended.
-enum Company {
+enum BatchWait {
     /// A group took the call along.
-    Answered { sent: Instant, rows: Vec<Row> },
+    Executed { sent: Instant, rows: Vec<Row> },
     /// One is free.
-    Free(Box<Lease>),
+    Free(Box<Checkout>),
 }
 
 impl Ledger {
@@ -77,13 +77,13 @@ impl Ledger {
         &self,
         statement: Statement,
         parameters: &[Parameter<'_>],
-        limit: Instant,
-    ) -> Result<Vec<Row>, AskError> {
+        deadline: Instant,
+    ) -> Result<Vec<Row>, QueryError> {
         // A refusal's own time says more of PostgreSQL's clock than the shared estimate, which other answers move.
         let mut corrected = None;
         loop {
             let (sent, rows) = self
-                .ask_for_call(statement, parameters, corrected, limit)
+                .dispatch(statement, parameters, corrected, deadline)
                 .await?;
             let received = Instant::now();
             let Some(row) = rows.first() else {
@@ -92,167 +92,181 @@ impl Ledger {
             let now: i64 = read(row, "now_us")?;
             self.0.clock.observe(sent, received, now);
             if let Some(epoch) = read(row, "epoch")? {
-                self.saw_epoch(epoch);
+                self.observe_epoch(epoch);
             }
             if read::<&str>(row, "kind")? != "late" {
                 return Ok(rows);
             }
-            if Instant::now() >= limit {
+            if Instant::now() >= deadline {
                 return Err(unavailable("no answer in time").into());
             }
             // PostgreSQL's clock had been set forward, or the call lay about: then the limit ends this.
-            corrected = Some(clock::after(now, received, limit));
+            corrected = Some(clock::after(now, received, deadline));
         }
     }
 
     /// Asks once, by itself while few do, and else in company; says when it was sent as well.
-    async fn ask_for_call(
+    async fn dispatch(
         &self,
         statement: Statement,
         parameters: &[Parameter<'_>],
         corrected: Option<i64>,
-        limit: Instant,
-    ) -> Result<(Instant, Vec<Row>), AskError> {
-        let lease = match self.0.pool.free_while_few_are_busy() {
-            Some(lease) => lease,
-            None if statement.in_groups && self.0.queue.is_open() => {
-                let common = self.common(corrected, limit);
+        deadline: Instant,
+    ) -> Result<(Instant, Vec<Row>), QueryError> {
+        let checkout = match self.0.pool.try_get_if_lightly_loaded() {
+            Some(checkout) => checkout,
+            None if statement.batchable && self.0.queue.is_open() => {
+                let common = self.common(corrected, deadline);
                 let parameters = common.and(parameters);
-                match self.wait_in_company(statement, &parameters, limit).await? {
-                    Company::Answered { sent, rows } => return Ok((sent, rows)),
-                    Company::Free(lease) => *lease,
+                match self
+                    .wait_for_batch(statement, &parameters, deadline)
+                    .await?
+                {
+                    BatchWait::Executed { sent, rows } => return Ok((sent, rows)),
+                    BatchWait::Free(checkout) => *checkout,
                 }
             }
-            None => self.0.pool.lease(limit).await.map_err(unavailable)?,
+            None => self.0.pool.get(deadline).await.map_err(unavailable)?,
         };
         // Nothing is known of the clock before there was a connection.
-        let common = self.common(corrected, limit);
+        let common = self.common(corrected, deadline);
         let parameters = common.and(parameters);
         let sent = Instant::now();
-        let asked = self.ask_on(lease, &self.0.pool, statement, &parameters, limit);
-        let (rows, lease) = asked.await?;
-        self.hand_on(lease);
+        let query = self.query_with_retry(checkout, &self.0.pool, statement, &parameters, deadline);
+        let (rows, checkout) = query.await?;
+        self.release_connection(checkout);
         Ok((sent, rows))
     }
 
     /// Waits for a connection of its own, or for an answer to come by somebody else's.
-    async fn wait_in_company(
+    async fn wait_for_batch(
         &self,
         statement: Statement,
         parameters: &[Parameter<'_>],
-        limit: Instant,
-    ) -> Result<Company, AskError> {
-        let sending = trace::sending(&self.0.database, statement.asked.name());
-        let mut place = self
+        deadline: Instant,
+    ) -> Result<BatchWait, QueryError> {
+        let sending = trace::sending(&self.0.database, statement.kind.name());
+        let mut ticket = self
             .0
             .queue
             .enter(statement, parameters)
             .map_err(|error| Failure::Defect(Cause::new(error)))?;
-        let lease = async {
+        let checkout = async {
             // One that is busy takes the call along, unless what it asks takes long.
-            tokio::time::sleep(PATIENCE).await;
-            self.0.pool.lease(limit).await
+            tokio::time::sleep(BATCH_WAIT).await;
+            self.0.pool.get(deadline).await
         };
-        let answer = tokio::select! {
+        let result = tokio::select! {
             biased;
-            answer = place.answer() => answer,
-            lease = lease => {
-                if place.leave() {
-                    return Ok(Company::Free(Box::new(lease.map_err(unavailable)?)));
+            result = ticket.result() => result,
+            checkout = checkout => {
+                if ticket.leave() {
+                    return Ok(BatchWait::Free(Box::new(checkout.map_err(unavailable)?)));
                 }
-                drop(lease);
-                let answer = tokio::time::timeout_at(limit.into(), place.answer()).await;
-                answer.map_err(|_| unavailable("no answer in time"))?
+                drop(checkout);
+                let result = tokio::time::timeout_at(deadline.into(), ticket.result()).await;
+                result.map_err(|_| unavailable("no answer in time"))?
             }
         };
-        match answer {
-            Answer::Done { sent, rows } => {
-                self.0.statement_metrics[statement.asked as usize].took(sent.elapsed());
-                Ok(Company::Answered { sent, rows })
+        match result {
+            BatchResult::Done { sent, rows } => {
+                self.0.statement_metrics[statement.kind as usize].took(sent.elapsed());
+                Ok(BatchWait::Executed { sent, rows })
             }
-            Answer::Locked => {
-                sending.failed(Some(LOCKED), "connection_broken");
-                Err(AskError::Busy)
+            BatchResult::Locked => {
+                sending.failed(Some(LOCK_NOT_AVAILABLE), "connection_broken");
+                Err(QueryError::Busy)
             }
-            Answer::Alone => {
-                let lease = self.0.pool.lease(limit).await;
-                Ok(Company::Free(Box::new(lease.map_err(unavailable)?)))
+            BatchResult::RetryUnbatched => {
+                let checkout = self.0.pool.get(deadline).await;
+                Ok(BatchWait::Free(Box::new(checkout.map_err(unavailable)?)))
             }
         }
     }
 
-    fn common(&self, corrected: Option<i64>, limit: Instant) -> Common {
-        Common {
-            not_after: corrected.unwrap_or_else(|| self.0.clock.not_after(limit)),
-            highest: self.0.clock.highest_fence(),
-            memory: i64::try_from(self.settings().memory.get()).unwrap_or(i64::MAX),
+    fn common(&self, corrected: Option<i64>, deadline: Instant) -> CommonParameters {
+        CommonParameters {
+            not_after: corrected.unwrap_or_else(|| self.0.clock.not_after(deadline)),
+            highest_fence: self.0.clock.highest_fence(),
+            token_retention: i64::try_from(self.settings().memory.get()).unwrap_or(i64::MAX),
         }
     }
 
     /// Asks a statement for the service itself, on connections apart, until it is answered or the limit has passed.
-    pub(in crate::ledger) async fn ask_apart(
+    pub(in crate::ledger) async fn query_background(
         &self,
         statement: Statement,
         parameters: &[Parameter<'_>],
-        limit: Instant,
-    ) -> Result<Vec<Row>, AskError> {
-        let lease = self.0.own.lease(limit).await.map_err(unavailable)?;
-        let asked = self.ask_on(lease, &self.0.own, statement, parameters, limit);
-        Ok(asked.await?.0)
+        deadline: Instant,
+    ) -> Result<Vec<Row>, QueryError> {
+        let checkout = self
+            .0
+            .background_pool
+            .get(deadline)
+            .await
+            .map_err(unavailable)?;
+        let query = self.query_with_retry(
+            checkout,
+            &self.0.background_pool,
+            statement,
+            parameters,
+            deadline,
+        );
+        Ok(query.await?.0)
     }
 
     /// Asks on one connection, and on others of the pool where it broke. The one that answered is given back with the answer.
-    async fn ask_on(
+    async fn query_with_retry(
         &self,
-        mut lease: Lease,
+        mut checkout: Checkout,
         pool: &Pool,
         statement: Statement,
         parameters: &[Parameter<'_>],
-        limit: Instant,
-    ) -> Result<(Vec<Row>, Lease), AskError> {
+        deadline: Instant,
+    ) -> Result<(Vec<Row>, Checkout), QueryError> {
         loop {
             let sent = Instant::now();
-            let sending = trace::sending(&self.0.database, statement.asked.name());
-            lease.asks();
-            let answer = lease.ask(statement, parameters);
-            let answer = tokio::time::timeout_at(limit.into(), answer).await;
-            self.0.statement_metrics[statement.asked as usize].took(sent.elapsed());
-            let Ok(answer) = answer else {
+            let sending = trace::sending(&self.0.database, statement.kind.name());
+            checkout.start_query();
+            let result = checkout.run(statement, parameters);
+            let result = tokio::time::timeout_at(deadline.into(), result).await;
+            self.0.statement_metrics[statement.kind as usize].took(sent.elapsed());
+            let Ok(result) = result else {
                 sending.failed(None, "timeout");
                 return Err(unavailable("no answer in time").into());
             };
-            lease.is_answered();
-            let error = match answer {
-                Ok(rows) => return Ok((rows, lease)),
+            checkout.finish_query();
+            let error = match result {
+                Ok(rows) => return Ok((rows, checkout)),
                 Err(error) => error,
             };
             let state = error.code().map(SqlState::code);
             sending.failed(state, "connection_broken");
             drop(sending);
-            match advice(&error) {
-                Advice::Busy => return Err(AskError::Busy),
-                Advice::Reconnect => {
-                    lease.spend();
-                    if !statement.may_be_repeated {
-                        return Err(unavailable(text(&error)).into());
+            match recovery_for(&error) {
+                Recovery::Busy => return Err(QueryError::Busy),
+                Recovery::Reconnect => {
+                    checkout.discard();
+                    if !statement.idempotent {
+                        return Err(unavailable(describe(&error)).into());
                     }
                 }
-                Advice::WaitAndRepeat => tokio::time::sleep(NOT_READY_PAUSE).await,
-                Advice::WaitAndReconnect => {
-                    lease.spend();
-                    tokio::time::sleep(NOT_READY_PAUSE).await;
+                Recovery::WaitAndRetry => tokio::time::sleep(NOT_READY_BACKOFF).await,
+                Recovery::WaitAndReconnect => {
+                    checkout.discard();
+                    tokio::time::sleep(NOT_READY_BACKOFF).await;
                 }
-                Advice::GiveUp => return Err(unavailable(text(&error)).into()),
-                Advice::Defect => {
-                    let cause = format!("{}: {}", statement.asked.name(), text(&error));
+                Recovery::GiveUp => return Err(unavailable(describe(&error)).into()),
+                Recovery::Internal => {
+                    let cause = format!("{}: {}", statement.kind.name(), describe(&error));
                     return Err(Failure::Defect(Cause::new(cause)).into());
                 }
             }
-            drop(lease);
-            lease = pool
-                .lease(limit)
+            drop(checkout);
+            checkout = pool
+                .get(deadline)
                 .await
-                .map_err(|cause| unavailable(format!("{}; {cause}", text(&error))))?;
+                .map_err(|cause| unavailable(format!("{}; {cause}", describe(&error))))?;
         }
     }
 }
@@ -263,59 +277,59 @@ fn read<'a, T: tokio_postgres::types::FromSql<'a>>(
     column: &str,
 ) -> Result<T, Failure> {
     row.try_get(column)
-        .map_err(|error| Failure::Defect(Cause::new(text(&error))))
+        .map_err(|error| Failure::Defect(Cause::new(describe(&error))))
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Advice {
+enum Recovery {
     /// The row is locked.
     Busy,
     /// The connection broke, or is about to: what came of the statement is unknown.
     Reconnect,
     /// Nothing was done, and the next time may be better.
-    WaitAndRepeat,
+    WaitAndRetry,
     /// The same, over another connection: this one leads to a server that may not write.
     WaitAndReconnect,
     /// PostgreSQL will not take the statement: its disk is full, the schema is not there, or it refuses us.
     GiveUp,
     /// A function failed, or was called the wrong way.
-    Defect,
+    Internal,
 }
 
 /// By the driver's error, or the SQLSTATE (PostgreSQL's documentation, appendix A).
-fn advice(error: &Error) -> Advice {
+fn recovery_for(error: &Error) -> Recovery {
     match error.code() {
-        Some(state) => advice_on(state.code()),
-        None if error.is_closed() || is_about_the_connection(error) => Advice::Reconnect,
-        None => Advice::Defect,
+        Some(state) => recovery_for_sqlstate(state.code()),
+        None if error.is_closed() || is_io_error(error) => Recovery::Reconnect,
+        None => Recovery::Internal,
     }
 }
 
-fn is_about_the_connection(error: &Error) -> bool {
+fn is_io_error(error: &Error) -> bool {
     use std::error::Error as _;
     error
         .source()
         .is_some_and(|source| source.is::<std::io::Error>())
 }
 
-fn advice_on(state: &str) -> Advice {
+fn recovery_for_sqlstate(state: &str) -> Recovery {
     match state {
-        LOCKED => Advice::Busy,
+        LOCK_NOT_AVAILABLE => Recovery::Busy,
         // serialization_failure, deadlock_detected; query_canceled, by the server's own limit or by a pooler's mistake
-        "40001" | "40P01" | "57014" => Advice::WaitAndRepeat,
+        "40001" | "40P01" | "57014" => Recovery::WaitAndRetry,
         // read_only_sql_transaction: a standby, or a primary that became one; in_failed_sql_transaction, which is none of ours
-        "25006" | "25P02" => Advice::WaitAndReconnect,
+        "25006" | "25P02" => Recovery::WaitAndReconnect,
         // admin_shutdown, crash_shutdown, cannot_connect_now, database_dropped, idle_session_timeout
-        "57P01" | "57P02" | "57P03" | "57P04" | "57P05" => Advice::Reconnect,
+        "57P01" | "57P02" | "57P03" | "57P04" | "57P05" => Recovery::Reconnect,
         // insufficient_privilege, undefined_table, undefined_function, undefined_object, undefined_column
-        "42501" | "42P01" | "42883" | "42704" | "42703" => Advice::GiveUp,
+        "42501" | "42P01" | "42883" | "42704" | "42703" => Recovery::GiveUp,
         _ => match &state[..2] {
             // connection_exception, which is what a pooler's own errors have too
-            "08" => Advice::Reconnect,
+            "08" => Recovery::Reconnect,
             // invalid authorization, invalid schema, insufficient resources, object not in the state for it, operator's
             // intervention, system error, internal error
-            "28" | "3F" | "53" | "55" | "57" | "58" | "XX" => Advice::GiveUp,
-            _ => Advice::Defect,
+            "28" | "3F" | "53" | "55" | "57" | "58" | "XX" => Recovery::GiveUp,
+            _ => Recovery::Internal,
         },
     }
 }
@@ -326,19 +340,19 @@ mod tests {
 
     #[test]
     fn a_state_that_is_not_known_is_judged_by_its_class() {
-        for (state, advised) in [
-            ("55P03", Advice::Busy),
-            ("57P01", Advice::Reconnect),
-            ("08P01", Advice::Reconnect),
-            ("53300", Advice::GiveUp),
-            ("58030", Advice::GiveUp),
-            ("3F000", Advice::GiveUp),
-            ("42601", Advice::Defect),
-            ("22003", Advice::Defect),
-            ("23505", Advice::Defect),
-            ("P0001", Advice::Defect),
+        for (state, expected) in [
+            ("55P03", Recovery::Busy),
+            ("57P01", Recovery::Reconnect),
+            ("08P01", Recovery::Reconnect),
+            ("53300", Recovery::GiveUp),
+            ("58030", Recovery::GiveUp),
+            ("3F000", Recovery::GiveUp),
+            ("42601", Recovery::Internal),
+            ("22003", Recovery::Internal),
+            ("23505", Recovery::Internal),
+            ("P0001", Recovery::Internal),
         ] {
-            assert_eq!(advice_on(state), advised, "{state}");
+            assert_eq!(recovery_for_sqlstate(state), expected, "{state}");
         }
     }
 }

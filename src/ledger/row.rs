@@ -1,12 +1,12 @@
 //! What a function of the schema answers, and how values of the domain stand in its columns.
 
 use crate::domain::duration::Timestamp;
+use crate::domain::encryption::Encryptor;
 use crate::domain::failure::{Cause, Failure};
 use crate::domain::lease::LossReason;
 use crate::domain::name::ClaimId;
 use crate::domain::record::{Record, RecordState, RecordedResponse, SpentToken};
 use crate::domain::response::StoredResponse;
-use crate::domain::sealing::Sealer;
 use std::borrow::Cow;
 use std::time::{Duration, Instant};
 use tokio_postgres::Row;
@@ -15,11 +15,11 @@ use tokio_postgres::types::FromSql;
 /// What stands for no point in time where time left or gone by is told: further away than any that there is.
 const NEVER: i64 = 1 << 53;
 /// Whatever is that far away, in microseconds, was no point in time: over thirty years, while nothing is kept for one.
-const IS_NEVER: i64 = 1_000_000_000_000_000;
+const NEVER_THRESHOLD: i64 = 1_000_000_000_000_000;
 
 /// An answer: `claimlock.told`.
 #[derive(Debug)]
-pub(super) struct Told {
+pub(super) struct Reply {
     /// Microseconds on PostgreSQL's clock.
     pub(super) now: i64,
     /// What came of it.
@@ -30,17 +30,17 @@ pub(super) struct Told {
     pub(super) already_held: bool,
     /// The row as it is now.
     pub(super) record: Record,
-    response: Option<KeptResponse>,
+    response: Option<ResponseData>,
 }
 
 /// A response as its columns have it.
 #[derive(Debug)]
-enum KeptResponse {
+enum ResponseData {
     Plain(StoredResponse),
-    Sealed(Vec<u8>),
+    Encrypted(Vec<u8>),
 }
 
-impl Told {
+impl Reply {
     /// Reads it from a row in which its first column is at `first`. `as_of` is when it was asked for.
     pub(super) fn read(row: &Row, first: usize, as_of: Instant) -> Result<Self, Failure> {
         let mut row = Columns { row, next: first };
@@ -89,7 +89,7 @@ impl Told {
         let values: Option<Vec<Vec<u8>>> = row.take("response_header_values")?;
         let body: Option<Vec<u8>> = row.take("response_body")?;
         let body_bytes = row.number("response_body_bytes")?;
-        let is_sealed: Option<bool> = row.take("response_sealed")?;
+        let is_encrypted: Option<bool> = row.take("response_sealed")?;
         let left: Option<i64> = row.take("response_left_us")?;
         record.response = left.map(|left| RecordedResponse {
             status: status.unwrap_or(0),
@@ -97,12 +97,12 @@ impl Told {
             left,
             envelope: None,
         });
-        let response = body.map(|body| match is_sealed {
-            Some(true) => KeptResponse::Sealed(body),
+        let response = body.map(|body| match is_encrypted {
+            Some(true) => ResponseData::Encrypted(body),
             _ => {
                 let names = names.into_iter().flatten().map(from_text);
                 let headers = names.zip(values.into_iter().flatten()).collect();
-                KeptResponse::Plain(StoredResponse::stored(status.unwrap_or(0), headers, body))
+                ResponseData::Plain(StoredResponse::stored(status.unwrap_or(0), headers, body))
             }
         });
 
@@ -120,14 +120,14 @@ impl Told {
     }
 
     /// A kind that the function does not answer with.
-    pub(super) fn unknown(&self) -> Failure {
-        defect(format!("the ledger answered {}", self.kind))
+    pub(super) fn unexpected_kind(&self) -> Failure {
+        internal_error(format!("the ledger answered {}", self.kind))
     }
 
     /// Why it was lost.
     pub(super) fn loss(&self) -> Result<LossReason, Failure> {
         self.reason
-            .ok_or_else(|| defect("the ledger does not say why it was lost"))
+            .ok_or_else(|| internal_error("the ledger does not say why it was lost"))
     }
 
     /// Whether the key is known to anybody but tokens that are spent: its state now, by the stored times.
@@ -142,7 +142,7 @@ impl Told {
     /// The response that goes along, in the clear; it stands in the record as Redis keeps it from then on.
     pub(super) fn open_response(
         &mut self,
-        sealer: &Sealer,
+        encryptor: &Encryptor,
         id: &ClaimId,
     ) -> Result<Option<StoredResponse>, Failure> {
         let kept = self.record.response.as_mut();
@@ -150,11 +150,13 @@ impl Told {
             return Ok(None);
         };
         let (response, envelope) = match response {
-            KeptResponse::Plain(response) => {
-                let envelope = sealer.seal_response(id, &response)?;
+            ResponseData::Plain(response) => {
+                let envelope = encryptor.seal_response(id, &response)?;
                 (response, envelope)
             }
-            KeptResponse::Sealed(envelope) => (sealer.open_response(id, &envelope)?, envelope),
+            ResponseData::Encrypted(envelope) => {
+                (encryptor.open_response(id, &envelope)?, envelope)
+            }
         };
         kept.envelope = Some(envelope);
         Ok(Some(response))
@@ -162,7 +164,7 @@ impl Told {
 
     /// A moment on PostgreSQL's clock, for people; none where there is none.
     pub(super) fn ago(&self, micros: i64) -> Option<Timestamp> {
-        (micros < IS_NEVER).then(|| Timestamp(self.now - micros))
+        (micros < NEVER_THRESHOLD).then(|| Timestamp(self.now - micros))
     }
 }
 
@@ -175,12 +177,12 @@ pub(super) struct ResponseColumns<'a> {
     pub(super) values: Vec<&'a [u8]>,
     pub(super) body: Cow<'a, [u8]>,
     pub(super) body_bytes: i64,
-    pub(super) is_sealed: bool,
+    pub(super) is_encrypted: bool,
 }
 
 impl<'a> ResponseColumns<'a> {
     pub(super) fn of(
-        sealer: &Sealer,
+        encryptor: &Encryptor,
         id: &ClaimId,
         response: Option<&'a StoredResponse>,
     ) -> Result<Self, Failure> {
@@ -190,12 +192,12 @@ impl<'a> ResponseColumns<'a> {
         let mut columns = Self {
             has_response: true,
             status: response.status(),
-            body_bytes: i64::try_from(response.body().len()).map_err(defect)?,
-            is_sealed: sealer.is_on(),
+            body_bytes: i64::try_from(response.body().len()).map_err(internal_error)?,
+            is_encrypted: encryptor.is_on(),
             ..Self::default()
         };
-        if columns.is_sealed {
-            columns.body = Cow::Owned(sealer.seal_response(id, response)?);
+        if columns.is_encrypted {
+            columns.body = Cow::Owned(encryptor.seal_response(id, response)?);
         } else {
             columns.body = Cow::Borrowed(response.body());
             let headers = response.headers().iter();
@@ -208,14 +210,14 @@ impl<'a> ResponseColumns<'a> {
     /// The same response as Redis keeps it.
     pub(super) fn into_envelope(
         self,
-        sealer: &Sealer,
+        encryptor: &Encryptor,
         id: &ClaimId,
         response: &StoredResponse,
     ) -> Result<Vec<u8>, Failure> {
-        if self.is_sealed {
+        if self.is_encrypted {
             return Ok(self.body.into_owned());
         }
-        sealer.seal_response(id, response)
+        encryptor.seal_response(id, response)
     }
 }
 
@@ -255,8 +257,8 @@ fn from_text(text: String) -> String {
 }
 
 /// Time left or gone by, as the functions take it.
-pub(super) fn point(micros: i64) -> Option<i64> {
-    (micros.abs() < IS_NEVER).then_some(micros)
+pub(super) fn finite(micros: i64) -> Option<i64> {
+    (micros.abs() < NEVER_THRESHOLD).then_some(micros)
 }
 
 /// A state as the rows name it.
@@ -277,12 +279,15 @@ fn state(name: Option<&str>) -> Result<RecordState, Failure> {
         Some("completed") => Ok(RecordState::Completed),
         Some("given_up") => Ok(RecordState::GivenUp),
         Some("abandoned") => Ok(RecordState::Abandoned),
-        Some(other) => Err(defect(format!("the ledger told of the state {other}"))),
+        Some(other) => Err(internal_error(format!(
+            "the ledger told of the state {other}"
+        ))),
     }
 }
 
 fn loss(word: &str) -> Result<LossReason, Failure> {
-    LossReason::parse(word).ok_or_else(|| defect(format!("the ledger lost for the reason {word}")))
+    LossReason::parse(word)
+        .ok_or_else(|| internal_error(format!("the ledger lost for the reason {word}")))
 }
 
 /// Rounded down to a millisecond; zero if it is over.
@@ -296,7 +301,7 @@ pub(super) fn wait(micros: i64) -> Duration {
 }
 
 /// An answer that no function of ours gives.
-pub(super) fn defect(what: impl std::fmt::Display) -> Failure {
+pub(super) fn internal_error(what: impl std::fmt::Display) -> Failure {
     Failure::Defect(Cause::new(what))
 }
 
@@ -310,12 +315,12 @@ impl<'a> Columns<'a> {
     fn take<T: FromSql<'a>>(&mut self, name: &str) -> Result<T, Failure> {
         let column = self.row.columns().get(self.next);
         if column.is_none_or(|column| column.name() != name) {
-            return Err(defect(format!(
+            return Err(internal_error(format!(
                 "the ledger does not tell {name} where it should"
             )));
         }
         self.next += 1;
-        self.row.try_get(self.next - 1).map_err(defect)
+        self.row.try_get(self.next - 1).map_err(internal_error)
     }
 
     fn number(&mut self, name: &str) -> Result<i64, Failure> {

@@ -7,7 +7,7 @@ pub(in crate::ledger) type Parameter<'a> = (&'a (dyn ToSql + Sync), Type);
 
 /// A kind of statement, under the name that metrics and traces have for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::ledger) enum Asked {
+pub(in crate::ledger) enum StatementKind {
     Claim,
     Renew,
     Complete,
@@ -23,7 +23,7 @@ pub(in crate::ledger) enum Asked {
     Watch,
 }
 
-impl Asked {
+impl StatementKind {
     /// All of them, in the order of their numbers.
     pub(in crate::ledger) const ALL: [Self; 13] = [
         Self::Claim,
@@ -66,20 +66,20 @@ impl Asked {
 #[derive(Clone, Copy, Debug)]
 pub(in crate::ledger) struct Statement {
     /// What it is.
-    pub(in crate::ledger) asked: Asked,
+    pub(in crate::ledger) kind: StatementKind,
     /// Its SQL, with `$1` for the first parameter.
     pub(in crate::ledger) text: &'static str,
     /// Whether it may be sent again where the answer was lost with the connection: a repeat gets the same answer.
-    pub(in crate::ledger) may_be_repeated: bool,
+    pub(in crate::ledger) idempotent: bool,
     /// Whether it may be asked in one transaction with others: then it is short, wants few locks, and may be repeated.
-    pub(in crate::ledger) in_groups: bool,
+    pub(in crate::ledger) batchable: bool,
 }
 
 impl Statement {
     /// The same, to be asked by itself: what had to wait for a lock once is not to hold up others by doing so again.
-    pub(in crate::ledger) fn alone(self) -> Self {
+    pub(in crate::ledger) fn unbatched(self) -> Self {
         Self {
-            in_groups: false,
+            batchable: false,
             ..self
         }
     }
@@ -91,12 +91,12 @@ mod tests {
 
     #[test]
     fn each_has_its_own_number_and_name() {
-        for (number, asked) in Asked::ALL.into_iter().enumerate() {
-            assert_eq!(asked as usize, number);
-            let like = Asked::ALL
+        for (number, kind) in StatementKind::ALL.into_iter().enumerate() {
+            assert_eq!(kind as usize, number);
+            let like = StatementKind::ALL
                 .into_iter()
-                .filter(|other| other.name() == asked.name());
-            assert_eq!(like.count(), 1, "{asked:?}");
+                .filter(|other| other.name() == kind.name());
+            assert_eq!(like.count(), 1, "{kind:?}");
         }
     }
 }

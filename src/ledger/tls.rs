@@ -68,7 +68,7 @@ pub(super) struct Settings {
 impl Settings {
     /// "require" verifies where there is somebody to trust, and the system's authorities, who vouch for everybody, are no
     /// use without the name (PostgreSQL's documentation, 34.19.1 and `sslrootcert`).
-    pub(super) fn meant_as_by_libpq(mut self) -> Self {
+    pub(super) fn with_libpq_semantics(mut self) -> Self {
         if self.roots == Roots::System {
             self.mode = Mode::VerifyFull;
         } else if self.mode == Mode::Require && self.roots != Roots::None {
@@ -88,9 +88,9 @@ pub(super) enum TlsError {
         why: String,
     },
     #[error("sslmode={0} needs sslrootcert: a file of the authorities to trust, or system")]
-    NobodyToTrust(&'static str),
+    MissingRoots(&'static str),
     #[error("sslcert and sslkey are only good together")]
-    HalfACertificate,
+    IncompleteIdentity,
     #[error("sslrootcert=system: the system trusts nobody: {0}")]
     NoSystemRoots(String),
     #[error("TLS cannot be set up: {0}")]
@@ -118,7 +118,7 @@ impl MakeRustls {
                     .with_client_auth_cert(chain, private)
                     .map_err(|error| file_error("sslkey", key, &error))?
             }
-            _ => return Err(TlsError::HalfACertificate),
+            _ => return Err(TlsError::IncompleteIdentity),
         };
         Ok(Self(MakeRustlsConnect::new(config)))
     }
@@ -179,9 +179,9 @@ fn trust(
     let mut roots = RootCertStore::empty();
     let path = match &settings.roots {
         Roots::None if settings.mode == Mode::VerifyCa => {
-            return Err(TlsError::NobodyToTrust("verify-ca"));
+            return Err(TlsError::MissingRoots("verify-ca"));
         }
-        Roots::None => return Err(TlsError::NobodyToTrust("verify-full")),
+        Roots::None => return Err(TlsError::MissingRoots("verify-full")),
         Roots::System => {
             let found = rustls_native_certs::load_native_certs();
             if found.certs.is_empty() {

@@ -4,7 +4,7 @@ use redis::{RedisWrite, ToRedisArgs};
 use std::io;
 
 /// What most calls have room in.
-const USUAL: usize = 512;
+const INITIAL_CAPACITY: usize = 512;
 
 /// Strings in MessagePack, one behind the other.
 #[derive(Debug)]
@@ -12,7 +12,7 @@ pub(super) struct Arguments(Vec<u8>);
 
 impl Arguments {
     pub(super) fn new() -> Self {
-        Self(Vec::with_capacity(USUAL))
+        Self(Vec::with_capacity(INITIAL_CAPACITY))
     }
 
     /// Adds what Redis would be given by itself for it: one argument, or as many as it has parts.
@@ -34,7 +34,7 @@ impl RedisWrite for Arguments {
     }
 
     fn writer_for_next_arg(&mut self) -> impl io::Write + '_ {
-        Next {
+        ArgWriter {
             arguments: self,
             bytes: Vec::new(),
         }
@@ -46,12 +46,12 @@ fn length(bytes: usize) -> u32 {
 }
 
 /// An argument that is written in parts.
-struct Next<'a> {
+struct ArgWriter<'a> {
     arguments: &'a mut Arguments,
     bytes: Vec<u8>,
 }
 
-impl io::Write for Next<'_> {
+impl io::Write for ArgWriter<'_> {
     fn write(&mut self, part: &[u8]) -> io::Result<usize> {
         self.bytes.write(part)
     }
@@ -61,7 +61,7 @@ impl io::Write for Next<'_> {
     }
 }
 
-impl Drop for Next<'_> {
+impl Drop for ArgWriter<'_> {
     fn drop(&mut self) {
         self.arguments.write_arg(&self.bytes);
     }

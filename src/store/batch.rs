@@ -15,7 +15,7 @@ use std::time::Instant;
 use tokio::sync::oneshot;
 
 /// With so much to say the next call is left to the next bunch.
-const MOST_BYTES: usize = 64 * 1024;
+const MAX_BATCH_BYTES: usize = 64 * 1024;
 
 /// A call of a script.
 pub(super) struct Call {
@@ -23,169 +23,170 @@ pub(super) struct Call {
     pub(super) keys: Vec<String>,
     pub(super) arguments: Arguments,
     /// When it is given up. One that is on its way by then is made all the same, unless Redis is told when it is too late.
-    pub(super) limit: Instant,
+    pub(super) deadline: Instant,
 }
 
 /// What a script returned, or why it did not.
-pub(super) type Answer = Result<Value, RedisError>;
+pub(super) type CallResult = Result<Value, RedisError>;
 
 /// The calls of scripts on a connection. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct Bunches {
+pub(super) struct Batcher {
     connection: MultiplexedConnection,
     /// Of a bunch. Redis does nothing else while it runs one.
-    most_calls: usize,
+    max_calls: usize,
     /// Each at its script's number.
-    lines: Arc<[Mutex<Line>]>,
+    queues: Arc<[Mutex<Queue>]>,
     liveness: Liveness,
 }
 
 /// The calls of a script that are to be made.
 #[derive(Default)]
-struct Line {
-    waiting: VecDeque<Waiting>,
+struct Queue {
+    pending: VecDeque<PendingCall>,
     /// How many send them, a bunch at a time each.
     senders: usize,
 }
 
-struct Waiting {
+struct PendingCall {
     call: Call,
-    answer: oneshot::Sender<Answer>,
+    response: oneshot::Sender<CallResult>,
 }
 
-impl Bunches {
+impl Batcher {
     /// With a single call to a bunch none waits for another.
-    pub(super) fn on(
+    pub(super) fn new(
         connection: MultiplexedConnection,
         liveness: Liveness,
-        most_calls: usize,
+        max_calls: usize,
     ) -> Self {
         Self {
             connection,
-            most_calls,
-            lines: NAMES.iter().map(|_| Mutex::default()).collect(),
+            max_calls,
+            queues: NAMES.iter().map(|_| Mutex::default()).collect(),
             liveness,
         }
     }
 
     /// Makes a call, whether or not anybody still waits for the answer by then.
-    pub(super) fn make(&self, call: Call) -> oneshot::Receiver<Answer> {
-        let (sender, answer) = oneshot::channel();
-        let number = call.script.number;
-        let waiting = Waiting {
+    pub(super) fn submit(&self, call: Call) -> oneshot::Receiver<CallResult> {
+        let (sender, response) = oneshot::channel();
+        let index = call.script.index;
+        let pending = PendingCall {
             call,
-            answer: sender,
+            response: sender,
         };
-        if self.line(number).takes(waiting, self.most_calls) {
-            tokio::spawn(self.clone().send(number));
+        if self.queue(index).push(pending, self.max_calls) {
+            tokio::spawn(self.clone().send(index));
         }
-        answer
+        response
     }
 
-    fn line(&self, number: usize) -> MutexGuard<'_, Line> {
-        let line = self.lines[number].lock();
-        line.expect("nothing panics while it holds the line")
+    fn queue(&self, index: usize) -> MutexGuard<'_, Queue> {
+        let queue = self.queues[index].lock();
+        queue.expect("nothing panics while it holds the line")
     }
 
     /// Sends one bunch of a script after the other, until nobody waits.
-    async fn send(mut self, number: usize) {
+    async fn send(mut self, index: usize) {
         loop {
             // Whoever is about to make a call comes along.
             tokio::task::yield_now().await;
-            let Some(bunch) = self.line(number).next_bunch(self.most_calls) else {
+            let Some(batch) = self.queue(index).next_batch(self.max_calls) else {
                 return;
             };
-            let rest = self.run(bunch).await;
-            self.line(number).put_back(rest);
+            let rest = self.run(batch).await;
+            self.queue(index).requeue(rest);
         }
     }
 
     /// Has a bunch run, and answers its calls. Those that Redis left, since the others had taken it long enough, are returned.
-    async fn run(&mut self, mut bunch: VecDeque<Waiting>) -> VecDeque<Waiting> {
-        let calls = || bunch.iter().map(|waiting| &waiting.call);
-        let (Some(first), Some(limit)) = (bunch.front(), calls().map(|call| call.limit).max())
+    async fn run(&mut self, mut batch: VecDeque<PendingCall>) -> VecDeque<PendingCall> {
+        let calls = || batch.iter().map(|pending| &pending.call);
+        let (Some(first), Some(deadline)) =
+            (batch.front(), calls().map(|call| call.deadline).max())
         else {
-            return bunch;
+            return batch;
         };
         let script = first.call.script;
         let command = script.command(calls());
         let liveness = self.liveness.clone();
-        let answer = async {
+        let response = async {
             tokio::select! {
                 biased;
-                answer = script.run(&command, &mut self.connection) => answer,
-                () = liveness.is_no_more() => Err(broken()),
+                response = script.run(&command, &mut self.connection) => response,
+                () = liveness.closed() => Err(connection_lost()),
             }
         };
-        let answers = match tokio::time::timeout_at(limit.into(), answer).await {
-            Ok(Ok(Value::Array(answers))) if !answers.is_empty() => answers,
-            Ok(Ok(_)) => return answer_all(bunch, &strange()),
-            Ok(Err(error)) => return answer_all(bunch, &error),
+        let responses = match tokio::time::timeout_at(deadline.into(), response).await {
+            Ok(Ok(Value::Array(responses))) if !responses.is_empty() => responses,
+            Ok(Ok(_)) => return fail_all(batch, &unexpected_reply()),
+            Ok(Err(error)) => return fail_all(batch, &error),
             // Each of those who wait has a limit of its own, and this was the last.
             Err(_) => return VecDeque::new(),
         };
-        for answer in answers {
-            if let Some(waiting) = bunch.pop_front() {
-                waiting.tell(match answer {
+        for response in responses {
+            if let Some(pending) = batch.pop_front() {
+                pending.respond(match response {
                     Value::SimpleString(error) => Err(as_error(&error)),
                     returned => Ok(returned),
                 });
             }
         }
-        bunch
+        batch
     }
 }
 
-impl Line {
+impl Queue {
     /// Takes a call. True where one more is to send: nobody does, or a bunch has just become full.
-    fn takes(&mut self, waiting: Waiting, most_calls: usize) -> bool {
-        self.waiting.push_back(waiting);
-        let one_more = self.senders == 0 || self.waiting.len().is_multiple_of(most_calls);
-        self.senders += usize::from(one_more);
-        one_more
+    fn push(&mut self, pending: PendingCall, max_calls: usize) -> bool {
+        self.pending.push_back(pending);
+        let needs_sender = self.senders == 0 || self.pending.len().is_multiple_of(max_calls);
+        self.senders += usize::from(needs_sender);
+        needs_sender
     }
 
     /// What is to be sent next. None where a sender has nothing left to do: what is not a full bunch is for the last of them.
-    fn next_bunch(&mut self, most_calls: usize) -> Option<VecDeque<Waiting>> {
+    fn next_batch(&mut self, max_calls: usize) -> Option<VecDeque<PendingCall>> {
         let is_last = self.senders == 1;
-        if self.waiting.is_empty() || !(is_last || self.waiting.len() >= most_calls) {
+        if self.pending.is_empty() || !(is_last || self.pending.len() >= max_calls) {
             self.senders -= 1;
             return None;
         }
-        let mut bunch = VecDeque::with_capacity(self.waiting.len().min(most_calls));
+        let mut batch = VecDeque::with_capacity(self.pending.len().min(max_calls));
         let (mut bytes, now) = (0, Instant::now());
-        while bunch.len() < most_calls && bytes < MOST_BYTES {
-            let Some(next) = self.waiting.pop_front() else {
+        while batch.len() < max_calls && bytes < MAX_BATCH_BYTES {
+            let Some(next) = self.pending.pop_front() else {
                 break;
             };
             // Whoever waited was told that it failed.
-            if now < next.call.limit {
+            if now < next.call.deadline {
                 bytes += next.call.arguments.packed().len();
-                bunch.push_back(next);
+                batch.push_back(next);
             }
         }
-        Some(bunch)
+        Some(batch)
     }
 
     /// Has calls be the first of the next bunch.
-    fn put_back(&mut self, rest: VecDeque<Waiting>) {
+    fn requeue(&mut self, rest: VecDeque<PendingCall>) {
         for next in rest.into_iter().rev() {
-            self.waiting.push_front(next);
+            self.pending.push_front(next);
         }
     }
 }
 
-impl Waiting {
-    fn tell(self, answer: Answer) {
+impl PendingCall {
+    fn respond(self, response: CallResult) {
         // Whoever asked may have gone away.
-        let _ = self.answer.send(answer);
+        let _ = self.response.send(response);
     }
 }
 
 /// Nothing is left of a bunch of which each call came to the same error.
-fn answer_all(bunch: VecDeque<Waiting>, error: &RedisError) -> VecDeque<Waiting> {
-    for waiting in bunch {
-        waiting.tell(Err(error.clone()));
+fn fail_all(batch: VecDeque<PendingCall>, error: &RedisError) -> VecDeque<PendingCall> {
+    for pending in batch {
+        pending.respond(Err(error.clone()));
     }
     VecDeque::new()
 }
@@ -194,15 +195,15 @@ fn answer_all(bunch: VecDeque<Waiting>, error: &RedisError) -> VecDeque<Waiting>
 fn as_error(text: &str) -> RedisError {
     match redis::parse_redis_value(format!("-{text}\r\n").as_bytes()) {
         Ok(Value::ServerError(error)) => error.into(),
-        Ok(_) => strange(),
+        Ok(_) => unexpected_reply(),
         Err(error) => error,
     }
 }
 
-fn strange() -> RedisError {
+fn unexpected_reply() -> RedisError {
     RedisError::from((ErrorKind::UnexpectedReturnType, "no answer of a script"))
 }
 
-fn broken() -> RedisError {
+fn connection_lost() -> RedisError {
     RedisError::from((ErrorKind::Io, "the connection broke"))
 }

@@ -2,8 +2,8 @@
 
 use super::arguments::Arguments;
 use super::claims::{in_flight, policy_number, replay};
-use super::leases::Asked;
-use super::reply::{Fields, defect};
+use super::leases::StreamRequest;
+use super::reply::{Fields, internal_error};
 use super::{Store, keys, scripts};
 use crate::domain::claim::{Claim, ClaimOutcome};
 use crate::domain::failure::Failure;
@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 /// What Redis has to say to a Claim.
 #[derive(Debug)]
-pub enum Peek {
+pub enum CacheLookup {
     /// This, and no ledger would say anything else.
     Final(ClaimOutcome),
     /// This, unless the ledger has a later version than this one.
@@ -28,15 +28,15 @@ pub enum Peek {
 
 /// Whom a copy concerns beside those that the record names.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Concerned {
+pub struct CacheSubscribers {
     /// A call here waits for the claim in flight to end.
     pub waits_here: bool,
     /// The message of a stream that renewed the lease.
-    pub asked: Option<Asked>,
+    pub asked: Option<StreamRequest>,
 }
 
 /// The part of the usual time that a call waits for Redis which the ledger can answer as well.
-const PART_OF_TIMEOUT: u32 = 4;
+const CACHE_TIMEOUT_DIVISOR: u32 = 4;
 /// Keys that are looked at in one page while a new ledger takes in what Redis has.
 const PAGE: usize = 200;
 
@@ -46,18 +46,18 @@ impl Store {
     pub async fn peek_claim(
         &self,
         claim: &Claim,
-        told_of_end: bool,
+        notify_on_end: bool,
         epoch: i64,
-        limit: Instant,
-    ) -> Result<Peek, Failure> {
+        deadline: Instant,
+    ) -> Result<CacheLookup, Failure> {
         let keys = keys::claim(&claim.id);
         let mut reply = self
-            .run(&scripts::PEEK_CLAIM, &keys, limit, |call| {
+            .run(&scripts::PEEK_CLAIM, &keys, deadline, |call| {
                 call.arg(claim.token.as_str())
                     .arg(policy_number(claim.on_lease_over))
-                    .arg(self.told(told_of_end))
+                    .arg(self.subscriber(notify_on_end))
                     .arg(epoch);
-                for fingerprint in self.sealer.fingerprints(&claim.id, &claim.fingerprint) {
+                for fingerprint in self.encryptor.fingerprints(&claim.id, &claim.fingerprint) {
                     call.arg(fingerprint);
                 }
             })
@@ -66,18 +66,18 @@ impl Store {
             "in_flight" => {
                 let outcome = ClaimOutcome::InFlight(in_flight(&mut reply)?);
                 Ok(match reply.fields().integer()? {
-                    0 => Peek::Final(outcome),
-                    version => Peek::UnlessLater(outcome, version),
+                    0 => CacheLookup::Final(outcome),
+                    version => CacheLookup::UnlessLater(outcome, version),
                 })
             }
-            "replay" => Ok(Peek::Final(ClaimOutcome::Replay(replay(
-                &self.sealer,
+            "replay" => Ok(CacheLookup::Final(ClaimOutcome::Replay(replay(
+                &self.encryptor,
                 &claim.id,
                 &mut reply,
             )?))),
-            "ask" => Ok(Peek::Ask),
-            "unledgered" => Ok(Peek::Unledgered),
-            _ => Err(reply.unknown()),
+            "ask" => Ok(CacheLookup::Ask),
+            "unledgered" => Ok(CacheLookup::Unledgered),
+            _ => Err(reply.unexpected_kind()),
         }
     }
 
@@ -86,13 +86,13 @@ impl Store {
         &self,
         id: &ClaimId,
         record: &Record,
-        concerned: Concerned,
-        limit: Instant,
+        subscribers: CacheSubscribers,
+        deadline: Instant,
     ) -> Result<(), Failure> {
-        let (owner, stamp) = self.owner(concerned.asked);
+        let (owner, stamp) = self.owner(subscribers.asked);
         let reply = self
-            .run(&scripts::MIRROR_CLAIM, &keys::claim(id), limit, |call| {
-                call.arg(self.told(concerned.waits_here))
+            .run(&scripts::MIRROR_CLAIM, &keys::claim(id), deadline, |call| {
+                call.arg(self.subscriber(subscribers.waits_here))
                     .arg(&owner)
                     .arg(stamp)
                     // Not later than it was: else a lease would be over here after it is in the ledger.
@@ -102,7 +102,7 @@ impl Store {
             .await?;
         match reply.kind.as_str() {
             "mirrored" | "older" => Ok(()),
-            _ => Err(reply.unknown()),
+            _ => Err(reply.unexpected_kind()),
         }
     }
 
@@ -111,36 +111,36 @@ impl Store {
         &self,
         id: &ClaimId,
         lost_before: i64,
-        limit: Instant,
+        deadline: Instant,
     ) -> Result<Option<Record>, Failure> {
         let as_of = Instant::now();
         let mut reply = self
-            .run(&scripts::EXPORT_CLAIM, &keys::claim(id), limit, |call| {
+            .run(&scripts::EXPORT_CLAIM, &keys::claim(id), deadline, |call| {
                 call.arg(lost_before);
             })
             .await?;
         match reply.kind.as_str() {
             "record" => Ok(Some(exported(reply.fields(), as_of)?)),
             "nothing" => Ok(None),
-            _ => Err(reply.unknown()),
+            _ => Err(reply.unexpected_kind()),
         }
     }
 
     /// Some of the claims that Redis has a record of, and where to look on; nowhere after the last.
-    pub async fn claims_known(
+    pub async fn scan_claim_ids(
         &self,
         from: &Position,
-        limit: Instant,
+        deadline: Instant,
     ) -> Result<(Vec<ClaimId>, Position), Failure> {
-        let everything = Prefix::parse(String::new()).map_err(|_| defect("no prefix"))?;
+        let everything = Prefix::parse(String::new()).map_err(|_| internal_error("no prefix"))?;
         let pattern = keys::claims_pattern(None, &everything);
-        self.found(&pattern, PAGE, from, limit, keys::parse_claim)
+        self.scan_ids(&pattern, PAGE, from, deadline, keys::parse_claim)
             .await
     }
 
     /// How long a call waits for Redis that the ledger can answer as well.
     pub fn short_timeout(&self) -> Duration {
-        self.settings.timeout / PART_OF_TIMEOUT
+        self.settings.timeout / CACHE_TIMEOUT_DIVISOR
     }
 
     /// Whether Redis answered when it was looked at last, if it was.
@@ -149,9 +149,9 @@ impl Store {
     }
 
     /// What scripts are to tell of the end of a claim in flight: this service, or nobody.
-    pub(super) fn told(&self, told_of_end: bool) -> &str {
-        if told_of_end {
-            self.service.as_str()
+    pub(super) fn subscriber(&self, notify_on_end: bool) -> &str {
+        if notify_on_end {
+            self.instance_id.as_str()
         } else {
             ""
         }
@@ -220,7 +220,7 @@ pub(super) fn exported(fields: &mut Fields, as_of: Instant) -> Result<Record, Fa
     let response_kind = response.integer()?;
     let recorded = RecordedResponse {
         left: response.integer()?,
-        status: i32::try_from(response.integer()?).map_err(defect)?,
+        status: i32::try_from(response.integer()?).map_err(internal_error)?,
         body_bytes: response.integer()?,
         envelope: Some(response.bytes()?).filter(|_| response_kind == 1),
     };
@@ -288,5 +288,17 @@ fn state_of(number: i64) -> Result<RecordState, Failure> {
     let state = usize::try_from(number).ok().and_then(|n| STATES.get(n));
     state
         .copied()
-        .ok_or_else(|| defect(format!("a script told of the state {number}")))
+        .ok_or_else(|| internal_error(format!("a script told of the state {number}")))
+}
+
+impl Store {
+    #[deprecated(note = "renamed to `scan_claim_ids`")]
+    #[doc(hidden)]
+    pub async fn claims_known(
+        &self,
+        from: &Position,
+        deadline: Instant,
+    ) -> Result<(Vec<ClaimId>, Position), Failure> {
+        self.scan_claim_ids(from, deadline).await
+    }
 }

@@ -1,8 +1,8 @@
 //! The transitions of a claim: what each script is given, and what its reply means.
 
 use super::arguments::Arguments;
-use super::leases::{ASK_AGAIN_WITHIN, Asked, loss, optional, renewed};
-use super::reply::{Fields, Reply, defect};
+use super::leases::{MAX_RETRY_AFTER, StreamRequest, loss, optional, renewed};
+use super::reply::{Fields, Reply, internal_error};
 use super::{Store, keys, scripts};
 use crate::domain::claim::{
     Abandon, AbandonEffect, AbandonOutcome, Claim, ClaimInfo, ClaimOutcome, ClaimState, Claimed,
@@ -10,12 +10,12 @@ use crate::domain::claim::{
     ResolveClaim, Resolved, Uncertain,
 };
 use crate::domain::duration::{Millis, Retention, Timestamp};
+use crate::domain::encryption::{self, Encryptor, Part};
 use crate::domain::failure::Failure;
 use crate::domain::lease::{LossReason, RenewOutcome};
 use crate::domain::name::ClaimId;
 use crate::domain::receipt::Receipt;
 use crate::domain::response::StoredResponse;
-use crate::domain::sealing::{self, Part, Sealer};
 use crate::domain::token::{ClaimToken, Nonce};
 use crate::trace::{self, Origin};
 use std::time::{Duration, Instant};
@@ -27,12 +27,12 @@ impl Store {
         &self,
         claim: &Claim,
         nonce: &Nonce,
-        told_of_end: bool,
-        limit: Instant,
+        notify_on_end: bool,
+        deadline: Instant,
     ) -> Result<ClaimOutcome, Failure> {
-        let fingerprints = self.sealer.fingerprints(&claim.id, &claim.fingerprint);
+        let fingerprints = self.encryptor.fingerprints(&claim.id, &claim.fingerprint);
         let mut reply = self
-            .run(&scripts::CLAIM, &keys::claim(&claim.id), limit, |call| {
+            .run(&scripts::CLAIM, &keys::claim(&claim.id), deadline, |call| {
                 call.arg(claim.token.as_str())
                     .arg(nonce.as_bytes())
                     .arg(fingerprints[0].as_slice())
@@ -43,7 +43,7 @@ impl Store {
                     .arg(policy_number(claim.on_lease_over))
                     .arg(self.max_retention(&claim.id))
                     .arg(trace::current_origin().as_bytes())
-                    .arg(self.told(told_of_end))
+                    .arg(self.subscriber(notify_on_end))
                     .arg(&fingerprints[1..]);
             })
             .await?;
@@ -52,13 +52,15 @@ impl Store {
                 Ok(claimed) => Ok(ClaimOutcome::Claimed(claimed)),
                 Err(failure) => {
                     // A grant that nobody can be told of must not stand in the way.
-                    let undone = self.undo_claim(&claim.id, &claim.token, nonce, limit).await;
+                    let undone = self
+                        .undo_claim(&claim.id, &claim.token, nonce, deadline)
+                        .await;
                     Err(undone.err().unwrap_or(failure))
                 }
             },
             "in_flight" => Ok(ClaimOutcome::InFlight(in_flight(&mut reply)?)),
             "replay" => Ok(ClaimOutcome::Replay(replay(
-                &self.sealer,
+                &self.encryptor,
                 &claim.id,
                 &mut reply,
             )?)),
@@ -66,7 +68,7 @@ impl Store {
             "mismatch" => {
                 let operation = reply.fields().text()?;
                 // A fingerprint under a key that is gone says nothing.
-                if !self.sealer.knows(&reply.fields().bytes()?) {
+                if !self.encryptor.has_key_for(&reply.fields().bytes()?) {
                     return Err(Failure::SealingKeyGone);
                 }
                 Ok(ClaimOutcome::Mismatch { operation })
@@ -76,7 +78,7 @@ impl Store {
                 Ok(ClaimOutcome::Uncertain(uncertain))
             }
             "lost" => Ok(ClaimOutcome::Lost(loss(&mut reply)?)),
-            _ => Err(reply.unknown()),
+            _ => Err(reply.unexpected_kind()),
         }
     }
 
@@ -114,7 +116,7 @@ impl Store {
     }
 
     fn checkpoint(&self, id: &ClaimId, fields: &mut Fields) -> Result<Vec<u8>, Failure> {
-        self.sealer.open(id, Part::Checkpoint, &fields.bytes()?)
+        self.encryptor.open(id, Part::Checkpoint, &fields.bytes()?)
     }
 
     fn envelope(
@@ -125,7 +127,7 @@ impl Store {
         let Some(response) = response else {
             return Ok(Envelope(None));
         };
-        let bytes = self.sealer.seal_response(id, response)?;
+        let bytes = self.encryptor.seal_response(id, response)?;
         Ok(Envelope(Some((
             bytes,
             response.status(),
@@ -152,11 +154,11 @@ impl Store {
     pub async fn watch_claim(
         &self,
         id: &ClaimId,
-        limit: Instant,
+        deadline: Instant,
     ) -> Result<Option<Duration>, Failure> {
         let mut reply = self
-            .run(&scripts::WATCH_CLAIM, &keys::claim(id), limit, |call| {
-                call.arg(self.service.as_str());
+            .run(&scripts::WATCH_CLAIM, &keys::claim(id), deadline, |call| {
+                call.arg(self.instance_id.as_str());
             })
             .await?;
         match reply.kind.as_str() {
@@ -165,7 +167,7 @@ impl Store {
                 Ok(Some(reply.wait(lease_end)))
             }
             "ended" => Ok(None),
-            _ => Err(reply.unknown()),
+            _ => Err(reply.unexpected_kind()),
         }
     }
 
@@ -175,16 +177,16 @@ impl Store {
         id: &ClaimId,
         token: &ClaimToken,
         nonce: &Nonce,
-        limit: Instant,
+        deadline: Instant,
     ) -> Result<(), Failure> {
         let reply = self
-            .run(&scripts::UNDO_CLAIM, &keys::claim(id), limit, |call| {
+            .run(&scripts::UNDO_CLAIM, &keys::claim(id), deadline, |call| {
                 call.arg(token.as_str()).arg(nonce.as_bytes());
             })
             .await?;
         match reply.kind.as_str() {
             "undone" | "kept" => Ok(()),
-            _ => Err(reply.unknown()),
+            _ => Err(reply.unexpected_kind()),
         }
     }
 
@@ -192,20 +194,20 @@ impl Store {
     pub async fn renew_claim(
         &self,
         renewal: &RenewClaim,
-        asked: Option<Asked>,
-        limit: Instant,
+        stream_request: Option<StreamRequest>,
+        deadline: Instant,
     ) -> Result<RenewOutcome, Failure> {
-        let (owner, stamp) = self.owner(asked);
+        let (owner, stamp) = self.owner(stream_request);
         let checkpoint = renewal.checkpoint.as_ref();
         let envelope = checkpoint.map(|checkpoint| {
-            self.sealer
+            self.encryptor
                 .seal(&renewal.id, Part::Checkpoint, &checkpoint.bytes)
         });
         let mut reply = self
             .run(
                 &scripts::RENEW_CLAIM,
                 &keys::claim(&renewal.id),
-                limit,
+                deadline,
                 |call| {
                     call.arg(renewal.token.as_str())
                         .arg(optional(renewal.lease.map(|lease| lease.millis())))
@@ -225,17 +227,17 @@ impl Store {
     pub async fn complete(
         &self,
         completion: &Complete,
-        limit: Instant,
+        deadline: Instant,
     ) -> Result<CompleteOutcome, Failure> {
         let response = self.envelope(&completion.id, completion.response.as_ref())?;
         let digests = self
-            .sealer
+            .encryptor
             .digests(&completion.id, completion.response.as_ref());
         let mut reply = self
             .run(
                 &scripts::COMPLETE,
                 &keys::claim(&completion.id),
-                limit,
+                deadline,
                 |call| {
                     call.arg(completion.token.as_str())
                         .arg(digests[0].as_slice());
@@ -248,7 +250,7 @@ impl Store {
                     match &completion.receipt {
                         Some(receipt) => {
                             let fingerprints = self
-                                .sealer
+                                .encryptor
                                 .fingerprints(&completion.id, &receipt.fingerprint);
                             call.arg(receipt.expires_at)
                                 .arg(receipt.fencing_token)
@@ -271,12 +273,12 @@ impl Store {
                 })
             }
             "lost" => Ok(CompleteOutcome::Lost(loss(&mut reply)?)),
-            "other" => match self.sealer.knows(&reply.fields().bytes()?) {
+            "other" => match self.encryptor.has_key_for(&reply.fields().bytes()?) {
                 true => Ok(CompleteOutcome::Lost(LossReason::Completed)),
                 // A digest under a key that is gone says nothing.
                 false => Err(Failure::SealingKeyGone),
             },
-            _ => Err(reply.unknown()),
+            _ => Err(reply.unexpected_kind()),
         }
     }
 
@@ -284,13 +286,13 @@ impl Store {
     pub async fn abandon(
         &self,
         abandonment: &Abandon,
-        limit: Instant,
+        deadline: Instant,
     ) -> Result<AbandonOutcome, Failure> {
         let mut reply = self
             .run(
                 &scripts::ABANDON,
                 &keys::claim(&abandonment.id),
-                limit,
+                deadline,
                 |call| {
                     call.arg(abandonment.token.as_str())
                         .arg(match abandonment.effect {
@@ -306,7 +308,7 @@ impl Store {
         match reply.kind.as_str() {
             "abandoned" => Ok(AbandonOutcome::Abandoned),
             "lost" => Ok(AbandonOutcome::Lost(loss(&mut reply)?)),
-            _ => Err(reply.unknown()),
+            _ => Err(reply.unexpected_kind()),
         }
     }
 
@@ -314,14 +316,14 @@ impl Store {
     pub async fn get_claim(
         &self,
         id: &ClaimId,
-        limit: Instant,
+        deadline: Instant,
     ) -> Result<Option<ClaimInfo>, Failure> {
         let mut reply = self
-            .run(&scripts::GET_CLAIM, &keys::claim(id), limit, |_| {})
+            .run(&scripts::GET_CLAIM, &keys::claim(id), deadline, |_| {})
             .await?;
         match reply.kind.as_str() {
             "claim" => claim_info(id, &mut reply),
-            _ => Err(reply.unknown()),
+            _ => Err(reply.unexpected_kind()),
         }
     }
 
@@ -329,19 +331,19 @@ impl Store {
     pub async fn resolve_claim(
         &self,
         request: &ResolveClaim,
-        limit: Instant,
+        deadline: Instant,
     ) -> Result<Resolved, Failure> {
         let response = match &request.resolution {
             Resolution::Complete(response) => Some(response),
             Resolution::Forget | Resolution::EraseResponse => None,
         };
-        let digests = self.sealer.digests(&request.id, response);
+        let digests = self.encryptor.digests(&request.id, response);
         let response = self.envelope(&request.id, response)?;
         let mut reply = self
             .run(
                 &scripts::RESOLVE_CLAIM,
                 &keys::claim(&request.id),
-                limit,
+                deadline,
                 |call| {
                     call.arg(request.fencing_token)
                         .arg(request.resolution.name())
@@ -366,7 +368,7 @@ impl Store {
                     after: info,
                 })
             }
-            _ => Err(reply.unknown()),
+            _ => Err(reply.unexpected_kind()),
         }
     }
 }
@@ -394,14 +396,18 @@ pub(super) fn policy_number(policy: LeaseOverPolicy) -> u8 {
     }
 }
 
-pub(super) fn replay(sealer: &Sealer, id: &ClaimId, reply: &mut Reply) -> Result<Replay, Failure> {
+pub(super) fn replay(
+    encryptor: &Encryptor,
+    id: &ClaimId,
+    reply: &mut Reply,
+) -> Result<Replay, Failure> {
     let has_response = reply.fields().flag()?;
     let envelope = reply.fields().bytes()?;
     let completed_at = Timestamp(reply.fields().integer()?);
     let expires_at = reply.fields().integer()?;
     Ok(Replay {
         response: match has_response {
-            true => Some(sealer.open_response(id, &envelope)?),
+            true => Some(encryptor.open_response(id, &envelope)?),
             false => None,
         },
         completed_at,
@@ -414,7 +420,7 @@ pub(super) fn replay(sealer: &Sealer, id: &ClaimId, reply: &mut Reply) -> Result
 pub(super) fn in_flight(reply: &mut Reply) -> Result<InFlight, Failure> {
     let lease_end = reply.fields().integer()?;
     Ok(InFlight {
-        retry_after: reply.wait(lease_end).min(ASK_AGAIN_WITHIN),
+        retry_after: reply.wait(lease_end).min(MAX_RETRY_AFTER),
         lease_left: reply.left(lease_end),
         attempt: reply.fields().integer()?,
         claimed_at: Timestamp(reply.fields().integer()?),
@@ -431,7 +437,11 @@ pub(super) fn claim_info(id: &ClaimId, reply: &mut Reply) -> Result<Option<Claim
         "UNCERTAIN" => ClaimState::Uncertain,
         "COMPLETED" => ClaimState::Completed,
         "ABANDONED" => ClaimState::Abandoned,
-        other => return Err(defect(format!("a script described the state {other}"))),
+        other => {
+            return Err(internal_error(format!(
+                "a script described the state {other}"
+            )));
+        }
     };
     let timestamp = |micros: i64| (micros > 0).then_some(Timestamp(micros));
     let mut info = ClaimInfo {
@@ -450,7 +460,7 @@ pub(super) fn claim_info(id: &ClaimId, reply: &mut Reply) -> Result<Option<Claim
         completed_at: timestamp(fields.integer()?),
         lease_left: timestamp(fields.integer()?).map(|Timestamp(lease_end)| reply.left(lease_end)),
         retention_left: reply.left(fields.integer()?),
-        response_status: i32::try_from(fields.integer()?).map_err(defect)?,
+        response_status: i32::try_from(fields.integer()?).map_err(internal_error)?,
         response_bytes: fields.integer()?,
         checkpoint_bytes: fields.integer()?,
         taken_over: fields.flag()?,
@@ -460,7 +470,7 @@ pub(super) fn claim_info(id: &ClaimId, reply: &mut Reply) -> Result<Option<Claim
             .map(|id| id.to_string())
             .unwrap_or_default(),
     };
-    let first = u8::try_from(fields.integer()?).map_err(defect)?;
-    info.checkpoint_bytes = sealing::bytes_within(info.checkpoint_bytes, first);
+    let first = u8::try_from(fields.integer()?).map_err(internal_error)?;
+    info.checkpoint_bytes = encryption::plaintext_len(info.checkpoint_bytes, first);
     Ok(Some(info))
 }

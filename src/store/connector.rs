@@ -18,7 +18,7 @@ pub struct BadUrl;
 
 /// Where a Redis is, who asks it, and by what each is known.
 #[derive(Clone, Default)]
-pub struct Access {
+pub struct ConnectOptions {
     /// `redis://`, `rediss://` or `unix:`.
     pub url: String,
     /// Counts before one in the URL, as does the password.
@@ -33,13 +33,13 @@ pub struct Access {
     pub identity_files: Option<(PathBuf, PathBuf)>,
 }
 
-impl fmt::Debug for Access {
+impl fmt::Debug for ConnectOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Access").finish_non_exhaustive()
     }
 }
 
-impl From<&str> for Access {
+impl From<&str> for ConnectOptions {
     /// With what the URL says alone.
     fn from(url: &str) -> Self {
         Self {
@@ -52,30 +52,30 @@ impl From<&str> for Access {
 /// Where clients for new connections come from. What is in files is read for each, so that one that was replaced counts from
 /// the next connection on.
 #[derive(Clone)]
-pub(super) struct Door {
-    access: Access,
+pub(super) struct Connector {
+    options: ConnectOptions,
     info: ConnectionInfo,
 }
 
-impl Door {
-    pub(super) fn to(access: Access) -> Result<Self, BadUrl> {
+impl Connector {
+    pub(super) fn new(options: ConnectOptions) -> Result<Self, BadUrl> {
         // For rediss://. It fails where one is installed already, which will do as well.
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let mut info = access
+        let mut info = options
             .url
             .as_str()
             .into_connection_info()
             .map_err(|_| BadUrl)?;
         // It takes a right of its own, and a round trip for each connection.
         let mut login = info.redis_settings().clone().set_skip_set_lib_name();
-        if let Some(user) = &access.user {
+        if let Some(user) = &options.user {
             login = login.set_username(user);
         }
-        if let Some(password) = &access.password {
+        if let Some(password) = &options.password {
             login = login.set_password(password);
         }
         info = info.set_redis_settings(login);
-        Ok(Self { access, info })
+        Ok(Self { options, info })
     }
 
     /// The server's address and our user; the password may be another by the next connection.
@@ -85,7 +85,7 @@ impl Door {
 
     pub(super) fn client(&self) -> RedisResult<Client> {
         let mut info = self.info.clone();
-        if let Some(file) = &self.access.password_file {
+        if let Some(file) = &self.options.password_file {
             let password = String::from_utf8_lossy(&read(file)?).into_owned();
             // Files of secrets end in a line break more often than not.
             let password = password.strip_suffix('\n').unwrap_or(&password);
@@ -93,8 +93,8 @@ impl Door {
             let login = info.redis_settings().clone().set_password(password);
             info = info.set_redis_settings(login);
         }
-        let root_cert = self.access.ca_file.as_deref().map(read).transpose()?;
-        let client_tls = match &self.access.identity_files {
+        let root_cert = self.options.ca_file.as_deref().map(read).transpose()?;
+        let client_tls = match &self.options.identity_files {
             Some((certificate, key)) => Some(ClientTlsConfig {
                 client_cert: read(certificate)?,
                 client_key: read(key)?,
@@ -112,26 +112,29 @@ impl Door {
     }
 }
 
-impl Door {
+impl Connector {
     /// The reason for a connection that did not come about, in words that say which setting to look at where it is TLS.
-    pub(super) fn explained(&self, error: RedisError) -> RedisError {
+    pub(super) fn explain_tls_error(&self, error: RedisError) -> RedisError {
         let Some(cause) = io_error(&error) else {
             return error;
         };
         let is_tls = matches!(self.info.addr(), ConnectionAddr::TcpTls { .. });
-        let words = match tls_error(cause) {
-            Some(problem) => in_words(problem),
+        let message = match tls_error(cause) {
+            Some(problem) => describe_tls_error(problem),
             // With TLS 1.3 a server looks at a client's certificate when the client is through already.
             None if is_tls && CLOSED.contains(&cause.kind()) => {
-                format!("{NOT_OURS}, or closes the connection for another reason: {cause}")
+                format!(
+                    "{CLIENT_CERT_REJECTED}, or closes the connection for another reason: {cause}"
+                )
             }
             None => return error,
         };
-        io::Error::new(cause.kind(), words).into()
+        io::Error::new(cause.kind(), message).into()
     }
 }
 
-const NOT_OURS: &str = "redis does not take the client certificate (redis-cert-file), or wants one";
+const CLIENT_CERT_REJECTED: &str =
+    "redis does not take the client certificate (redis-cert-file), or wants one";
 const CLOSED: [io::ErrorKind; 4] = [
     io::ErrorKind::ConnectionReset,
     io::ErrorKind::ConnectionAborted,
@@ -140,7 +143,7 @@ const CLOSED: [io::ErrorKind; 4] = [
 ];
 
 /// What went wrong with TLS, without the host that a certificate was not for.
-pub(super) fn in_words(error: &rustls::Error) -> String {
+pub(super) fn describe_tls_error(error: &rustls::Error) -> String {
     use rustls::{AlertDescription as Alert, CertificateError as Bad, Error};
     match error {
         Error::AlertReceived(
@@ -153,7 +156,7 @@ pub(super) fn in_words(error: &rustls::Error) -> String {
             | Alert::DecryptError
             | Alert::UnknownCA
             | Alert::UnsupportedCertificate),
-        ) => format!("{NOT_OURS}: {alert:?}"),
+        ) => format!("{CLIENT_CERT_REJECTED}: {alert:?}"),
         Error::InvalidCertificate(Bad::NotValidForName | Bad::NotValidForNameContext { .. }) => {
             "the certificate of redis is for another name than the one in redis-url".to_owned()
         }

@@ -14,29 +14,29 @@ use redis::{AsyncConnectionConfig, FromRedisValue, RedisError};
 use std::time::{Duration, Instant};
 
 pub use connectivity::Unreachable;
-pub use permissions::{Missing, Rights, least_acl};
+pub use permissions::{MissingPermission, Permissions, minimal_acl};
 pub use scripts::Scripts;
 pub use server::{Memory, Persistence, Role, Server, is_new_enough};
 
-use super::connector::{Access, Door};
-use super::health::try_to_write;
-use crate::domain::steadiness::ClockSeen;
+use super::connector::{ConnectOptions, Connector};
+use super::health::probe_write;
+use crate::domain::clock_skew::ClockSkew;
 
 /// What was found at a Redis that answers.
 #[derive(Debug)]
-pub struct Examination {
+pub struct Diagnostics {
     /// How long it took to answer a PING.
     pub round_trip: Duration,
     /// What it is.
-    pub server: Seen<Server>,
+    pub server: ProbeResult<Server>,
     /// What it keeps.
-    pub persistence: Seen<Persistence>,
+    pub persistence: ProbeResult<Persistence>,
     /// How much it may hold, and what it does when it holds that.
-    pub memory: Seen<Memory>,
+    pub memory: ProbeResult<Memory>,
     /// What time it has.
-    pub clock: Seen<ClockSeen>,
+    pub clock: ProbeResult<ClockSkew>,
     /// What its user may do.
-    pub rights: Rights,
+    pub rights: Permissions,
     /// Whether it takes a write.
     pub writes: Writes,
     /// Whether the scripts do what they should.
@@ -44,11 +44,11 @@ pub struct Examination {
 }
 
 /// What was seen, or why nothing was.
-pub type Seen<T> = Result<T, Unseen>;
+pub type ProbeResult<T> = Result<T, ProbeError>;
 
 /// Why nothing was seen.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Unseen {
+pub enum ProbeError {
     /// The user may not ask, or the server does not know the question; what it said.
     Refused(String),
     /// No answer came in time.
@@ -82,24 +82,24 @@ pub enum Writes {
 ///
 /// Where it cannot be asked anything, with the reason.
 pub async fn examine(
-    access: impl Into<Access>,
+    options: impl Into<ConnectOptions>,
     timeout: Duration,
-) -> Result<Examination, Unreachable> {
-    let access = access.into();
-    let mut asked = Asked::connect(access.clone(), timeout).await?;
-    let round_trip = asked.ping().await?;
-    let server = server::look(&mut asked).await;
-    let persistence = server::look_at_persistence(&mut asked).await;
-    let memory = server::look_at_memory(&mut asked).await;
-    let clock = clock::look(&mut asked).await;
-    let rights = permissions::look(&mut asked).await;
-    let writes = look_at_writes(&mut asked).await;
+) -> Result<Diagnostics, Unreachable> {
+    let options = options.into();
+    let mut probe = Probe::connect(options.clone(), timeout).await?;
+    let round_trip = probe.ping().await?;
+    let server = server::inspect(&mut probe).await;
+    let persistence = server::inspect_persistence(&mut probe).await;
+    let memory = server::inspect_memory(&mut probe).await;
+    let clock = clock::inspect(&mut probe).await;
+    let rights = permissions::inspect(&mut probe).await;
+    let writes = inspect_writes(&mut probe).await;
     let scripts = if rights.missing.is_empty() && writes == Writes::Taken {
-        scripts::run(access, timeout).await
+        scripts::run(options, timeout).await
     } else {
         Scripts::NotRun
     };
-    Ok(Examination {
+    Ok(Diagnostics {
         round_trip,
         server,
         persistence,
@@ -111,11 +111,11 @@ pub async fn examine(
     })
 }
 
-async fn look_at_writes(asked: &mut Asked) -> Writes {
-    match asked.bounded(async |c| try_to_write(c).await).await {
+async fn inspect_writes(probe: &mut Probe) -> Writes {
+    match probe.with_timeout(async |c| probe_write(c).await).await {
         Ok(()) => Writes::Taken,
-        Err(Trouble::NoAnswer) => Writes::NoAnswer,
-        Err(Trouble::Error(error)) => match error.code() {
+        Err(QueryError::NoAnswer) => Writes::NoAnswer,
+        Err(QueryError::Error(error)) => match error.code() {
             Some("OOM") => Writes::OutOfMemory,
             Some("MISCONF") => Writes::CannotPersist,
             Some("READONLY") => Writes::ReadOnly,
@@ -129,51 +129,54 @@ async fn look_at_writes(asked: &mut Asked) -> Writes {
 const REFUSALS: [&str; 3] = ["NOPERM", "MISCONF", "MASTERDOWN"];
 
 /// A connection that is asked one question after the other.
-struct Asked {
-    door: Door,
+struct Probe {
+    connector: Connector,
     connection: MultiplexedConnection,
     timeout: Duration,
     user: String,
     /// An answer did not come in time: no other is waited for, so that many questions cost no more than one.
-    is_silent: bool,
+    timed_out: bool,
 }
 
 /// Why a question has no answer.
-enum Trouble {
+enum QueryError {
     Error(RedisError),
     NoAnswer,
 }
 
-impl From<Trouble> for Unseen {
-    fn from(trouble: Trouble) -> Self {
-        match trouble {
-            Trouble::Error(error) => Self::Refused(
+impl From<QueryError> for ProbeError {
+    fn from(error: QueryError) -> Self {
+        match error {
+            QueryError::Error(error) => Self::Refused(
                 error
                     .detail()
                     .map_or_else(|| error.to_string(), str::to_owned),
             ),
-            Trouble::NoAnswer => Self::NoAnswer,
+            QueryError::NoAnswer => Self::NoAnswer,
         }
     }
 }
 
-impl Asked {
-    async fn connect(access: Access, timeout: Duration) -> Result<Self, Unreachable> {
-        let door = Door::to(access).map_err(|bad| Unreachable::Otherwise(bad.to_string()))?;
-        let user = door.info().redis_settings().username();
+impl Probe {
+    async fn connect(options: ConnectOptions, timeout: Duration) -> Result<Self, Unreachable> {
+        let connector =
+            Connector::new(options).map_err(|bad| Unreachable::Otherwise(bad.to_string()))?;
+        let user = connector.info().redis_settings().username();
         let user = user.unwrap_or("default").to_owned();
         let config = AsyncConnectionConfig::new()
             .set_connection_timeout(Some(timeout))
             .set_response_timeout(None);
-        let client = door.client().map_err(|error| Unreachable::of(&error))?;
+        let client = connector
+            .client()
+            .map_err(|error| Unreachable::of(&error))?;
         let connecting = client.get_multiplexed_async_connection_with_config(&config);
         match tokio::time::timeout(timeout, connecting).await {
             Ok(connected) => Ok(Self {
                 connection: connected.map_err(|error| Unreachable::of(&error))?,
-                door,
+                connector,
                 timeout,
                 user,
-                is_silent: false,
+                timed_out: false,
             }),
             Err(_) => Err(Unreachable::NoAnswer),
         }
@@ -181,34 +184,59 @@ impl Asked {
 
     async fn ping(&mut self) -> Result<Duration, Unreachable> {
         let sent = Instant::now();
-        match self.ask::<redis::Value>(&redis::cmd("PING")).await {
+        match self.query::<redis::Value>(&redis::cmd("PING")).await {
             Ok(_) => Ok(sent.elapsed()),
             // An answer all the same: to a user without the right to ask, or of a server that takes no writes, nor this.
-            Err(Trouble::Error(error)) if REFUSALS.contains(&error.code().unwrap_or("")) => {
+            Err(QueryError::Error(error)) if REFUSALS.contains(&error.code().unwrap_or("")) => {
                 Ok(sent.elapsed())
             }
-            Err(Trouble::Error(error)) => Err(Unreachable::of(&error)),
-            Err(Trouble::NoAnswer) => Err(Unreachable::NoAnswer),
+            Err(QueryError::Error(error)) => Err(Unreachable::of(&error)),
+            Err(QueryError::NoAnswer) => Err(Unreachable::NoAnswer),
         }
     }
 
-    async fn ask<T: FromRedisValue>(&mut self, command: &redis::Cmd) -> Result<T, Trouble> {
-        self.bounded(async |c| command.query_async(c).await).await
+    async fn query<T: FromRedisValue>(&mut self, command: &redis::Cmd) -> Result<T, QueryError> {
+        self.with_timeout(async |c| command.query_async(c).await)
+            .await
     }
 
-    async fn bounded<T>(
+    async fn with_timeout<T>(
         &mut self,
-        asking: impl AsyncFnOnce(&mut MultiplexedConnection) -> Result<T, RedisError>,
-    ) -> Result<T, Trouble> {
-        if self.is_silent {
-            return Err(Trouble::NoAnswer);
+        request: impl AsyncFnOnce(&mut MultiplexedConnection) -> Result<T, RedisError>,
+    ) -> Result<T, QueryError> {
+        if self.timed_out {
+            return Err(QueryError::NoAnswer);
         }
-        match tokio::time::timeout(self.timeout, asking(&mut self.connection)).await {
-            Ok(answer) => answer.map_err(Trouble::Error),
+        match tokio::time::timeout(self.timeout, request(&mut self.connection)).await {
+            Ok(result) => result.map_err(QueryError::Error),
             Err(_) => {
-                self.is_silent = true;
-                Err(Trouble::NoAnswer)
+                self.timed_out = true;
+                Err(QueryError::NoAnswer)
             }
         }
     }
 }
+
+#[deprecated(note = "renamed to `Diagnostics`")]
+#[doc(hidden)]
+pub type Examination = Diagnostics;
+
+#[deprecated(note = "renamed to `Permissions`")]
+#[doc(hidden)]
+pub type Rights = Permissions;
+
+#[deprecated(note = "renamed to `ProbeResult`")]
+#[doc(hidden)]
+pub type Seen<T> = ProbeResult<T>;
+
+#[deprecated(note = "renamed to `ProbeError`")]
+#[doc(hidden)]
+pub use ProbeError as Unseen;
+
+#[deprecated(note = "renamed to `MissingPermission`")]
+#[doc(hidden)]
+pub use MissingPermission as Missing;
+
+#[deprecated(note = "renamed to `minimal_acl`")]
+#[doc(hidden)]
+pub use minimal_acl as least_acl;

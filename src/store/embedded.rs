@@ -21,16 +21,16 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time;
 
-use data_dir::Folder;
-use server::{Ending, Launcher, Process};
+use data_dir::DataDir;
+use server::{Exit, Launcher, Process};
 
 /// How long `start` waits for the server to answer. One that cannot run ends within milliseconds;
 /// one that has much to load takes longer, and the pool waits for it.
-const FIRST_ANSWER: Duration = Duration::from_secs(2);
-const FIRST_PAUSE: Duration = Duration::from_millis(50);
-const LONGEST_PAUSE: Duration = Duration::from_secs(5);
+const STARTUP_WAIT: Duration = Duration::from_secs(2);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(5);
 /// A server that ran for this long before it ended is not in a loop of failing starts.
-const STEADY: Duration = Duration::from_secs(10);
+const STABLE_UPTIME: Duration = Duration::from_secs(10);
 
 /// What the embedded server needs to know.
 #[derive(Debug, Clone)]
@@ -67,7 +67,7 @@ pub enum EmbeddedError {
         "the data folder {} is used by another claimlock{}: stop that one, or name another folder \
          with --data-dir",
         path.display(),
-        of_process(*pid)
+        pid_suffix(*pid)
     )]
     FolderInUse {
         /// The folder.
@@ -96,7 +96,7 @@ pub enum EmbeddedError {
     #[error(
         "a server that was left running in {} does not answer: end it{} and start again",
         path.display(),
-        of_process(*pid)
+        pid_suffix(*pid)
     )]
     Unreachable {
         /// The folder.
@@ -115,7 +115,7 @@ pub enum EmbeddedError {
     /// The server ended before it answered.
     #[error(
         "the embedded server ended at its start{}; the end of {}:\n{log_tail}",
-        with_status(*status),
+        status_suffix(*status),
         log.display()
     )]
     Ended {
@@ -128,12 +128,12 @@ pub enum EmbeddedError {
     },
 }
 
-fn of_process(pid: Option<i32>) -> String {
+fn pid_suffix(pid: Option<i32>) -> String {
     pid.map(|pid| format!(" (process {pid})"))
         .unwrap_or_default()
 }
 
-fn with_status(status: Option<ExitStatus>) -> String {
+fn status_suffix(status: Option<ExitStatus>) -> String {
     status
         .map(|status| format!(" ({status})"))
         .unwrap_or_default()
@@ -148,7 +148,7 @@ pub struct Embedded {
     url: String,
     socket: PathBuf,
     stop: oneshot::Sender<Duration>,
-    watch: JoinHandle<()>,
+    supervisor: JoinHandle<()>,
 }
 
 impl Embedded {
@@ -168,30 +168,30 @@ impl Embedded {
     ) -> Result<Self, EmbeddedError> {
         let program = server::find_program(search_path, &settings.data_dir)
             .ok_or(EmbeddedError::NoServerProgram)?;
-        let folder = Folder::open(&settings.data_dir)?;
-        let url = folder.socket_url();
-        let socket = folder.socket_to_connect().to_owned();
-        let launcher = Launcher::new(program, folder, settings.fsync_always);
+        let dir = DataDir::open(&settings.data_dir)?;
+        let url = dir.socket_url();
+        let socket = dir.socket_to_connect().to_owned();
+        let launcher = Launcher::new(program, dir, settings.fsync_always);
 
-        let mut process = launcher.bring_up().await?;
+        let mut process = launcher.start_or_adopt().await?;
         tokio::select! {
-            ending = process.ended() => {
-                let Ending { status, log_tail } = ending;
+            exit = process.wait_for_exit() => {
+                let Exit { status, log_tail } = exit;
                 return Err(EmbeddedError::Ended { status, log: launcher.log_path(), log_tail });
             }
-            answered = time::timeout(FIRST_ANSWER, launcher.answers()) => {
+            answered = time::timeout(STARTUP_WAIT, launcher.wait_ready()) => {
                 if answered.is_err() {
                     tracing::warn!("the embedded server does not answer yet, or is still loading");
                 }
             }
         }
         let (stop, stopped) = oneshot::channel();
-        let watch = tokio::spawn(watch(launcher, process, stopped));
+        let supervisor = tokio::spawn(supervise(launcher, process, stopped));
         Ok(Self {
             url,
             socket,
             stop,
-            watch,
+            supervisor,
         })
     }
 
@@ -210,18 +210,18 @@ impl Embedded {
     ///
     /// Killing can lose what was answered for while a slow disk was at a sync; see
     /// [`EmbeddedSettings::fsync_always`].
-    pub async fn stop(self, within: Duration) {
+    pub async fn stop(self, timeout: Duration) {
         // A watch that is gone has nothing left to stop; joining it tells why.
-        let _ = self.stop.send(within);
-        if let Err(error) = self.watch.await {
+        let _ = self.stop.send(timeout);
+        if let Err(error) = self.supervisor.await {
             tracing::error!(%error, "the embedded server's watch failed");
         }
     }
 }
 
-async fn end(launcher: &Launcher, process: Process, within: Duration) {
-    let deadline = Instant::now() + within;
-    if launcher.has_written_all(within / 2).await {
+async fn shut_down(launcher: &Launcher, process: Process, timeout: Duration) {
+    let deadline = Instant::now() + timeout;
+    if launcher.wait_for_aof_flush(timeout / 2).await {
         process
             .terminate(deadline.saturating_duration_since(Instant::now()))
             .await;
@@ -235,37 +235,41 @@ async fn end(launcher: &Launcher, process: Process, within: Duration) {
 
 /// Starts the server again whenever it ends, until it is told to stop it. Where the teller is
 /// dropped without a word, the server is left running.
-async fn watch(launcher: Launcher, mut process: Process, mut stop: oneshot::Receiver<Duration>) {
-    let mut pause = FIRST_PAUSE;
+async fn supervise(
+    launcher: Launcher,
+    mut process: Process,
+    mut stop: oneshot::Receiver<Duration>,
+) {
+    let mut backoff = INITIAL_BACKOFF;
     loop {
         let since = Instant::now();
-        let ending = tokio::select! {
-            ending = process.ended() => ending,
-            within = &mut stop => {
-                if let Ok(within) = within {
-                    end(&launcher, process, within).await;
+        let exit = tokio::select! {
+            exit = process.wait_for_exit() => exit,
+            timeout = &mut stop => {
+                if let Ok(timeout) = timeout {
+                    shut_down(&launcher, process, timeout).await;
                 }
                 return;
             }
         };
-        if since.elapsed() > STEADY {
-            pause = FIRST_PAUSE;
+        if since.elapsed() > STABLE_UPTIME {
+            backoff = INITIAL_BACKOFF;
         }
         tracing::error!(
-            status = ending.status.map(tracing::field::display),
-            log_tail = ending.log_tail,
+            status = exit.status.map(tracing::field::display),
+            log_tail = exit.log_tail,
             "the embedded server ended, starting it again"
         );
         process = loop {
             tokio::select! {
-                () = time::sleep(pause) => {}
+                () = time::sleep(backoff) => {}
                 _ = &mut stop => return,
             }
-            pause = (pause * 2).min(LONGEST_PAUSE);
+            backoff = (backoff * 2).min(MAX_BACKOFF);
             // Spawning is the last thing that bring_up does, so a stop never drops it with a server
             // just started.
             tokio::select! {
-                started = launcher.bring_up() => match started {
+                started = launcher.start_or_adopt() => match started {
                     Ok(process) => break process,
                     Err(error) => tracing::error!(%error, "cannot start the embedded server"),
                 },

@@ -2,9 +2,9 @@
 
 use super::reply::{Fields, Reply};
 use super::{cache, claims, keys, leases, locks};
+use crate::domain::encryption::Encryptor;
 use crate::domain::failure::Failure;
 use crate::domain::fuzzing::claim_id;
-use crate::domain::sealing::Sealer;
 use std::time::Instant;
 
 type Read = fn(&mut Reply) -> Result<(), Failure>;
@@ -12,7 +12,7 @@ type Read = fn(&mut Reply) -> Result<(), Failure>;
 /// Everything that replies are read as.
 const READERS: [Read; 10] = [
     |reply| claims::in_flight(reply).map(drop),
-    |reply| claims::replay(&Sealer::off(), &claim_id(), reply).map(drop),
+    |reply| claims::replay(&Encryptor::off(), &claim_id(), reply).map(drop),
     |reply| claims::claim_info(&claim_id(), reply).map(drop),
     |reply| leases::renewed(reply).map(drop),
     |reply| leases::loss(reply).map(drop),
@@ -20,7 +20,7 @@ const READERS: [Read; 10] = [
     |reply| locks::numbers(reply.fields().nested()?).map(drop),
     |reply| locks::tokens(reply.fields().nested()?).map(drop),
     |reply| cache::exported(reply.fields(), Instant::now()).map(drop),
-    |reply| reply.lasted().map(drop),
+    |reply| reply.duration().map(drop),
 ];
 
 /// A reply, as it comes over the wire, is read or refused, and so is the name of a key.

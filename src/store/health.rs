@@ -13,9 +13,9 @@ use tokio::sync::watch;
 const LOG_TARGET: &str = "claimlock::store::watch";
 
 /// Promise 7 of the README holds from the next look after Redis's clock was set back, so the looks are close together.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// For how long it is asked how it is set up.
-const WARNINGS_WITHIN: Duration = Duration::from_secs(5);
+const CONFIG_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// `#!lua` and functions of newer scripts came with this version.
 pub(super) const OLDEST_VERSION: u32 = 7;
 
@@ -27,9 +27,9 @@ impl Store {
         tokio::spawn(async move {
             let mut was_up = None;
             while !up.is_closed() {
-                let looked = store.look().await;
-                let is_up = Some(looked.is_ok());
-                if let Err(cause) = looked.as_ref()
+                let result = store.check_health().await;
+                let is_up = Some(result.is_ok());
+                if let Err(cause) = result.as_ref()
                     && was_up != is_up
                 {
                     tracing::warn!(target: LOG_TARGET, cause = cause.for_log(), "redis does not answer");
@@ -39,40 +39,40 @@ impl Store {
                 up.send_if_modified(|up| {
                     std::mem::replace(up, is_up == Some(true)) != (is_up == Some(true))
                 });
-                if looked.is_ok() && was_up != is_up {
-                    store.warn().await;
+                if result.is_ok() && was_up != is_up {
+                    store.log_config_warnings().await;
                     tracing::info!(target: LOG_TARGET, "redis answers");
                 }
                 was_up = is_up;
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(HEALTH_CHECK_INTERVAL).await;
             }
         });
         receiver
     }
 
-    async fn look(&self) -> Result<(), Cause> {
-        let limit = Instant::now() + self.timeout();
-        let mut link = self.pool.link(limit).await.map_err(Cause::new)?;
-        let liveness = link.liveness.clone();
-        let looking = async {
-            pool::look_at_clock(&mut link.connection, &self.clock).await?;
-            if self.refuses.load(Ordering::Relaxed) {
-                try_to_write(&mut link.connection).await?;
-                self.refuses.store(false, Ordering::Relaxed);
+    async fn check_health(&self) -> Result<(), Cause> {
+        let deadline = Instant::now() + self.timeout();
+        let mut conn = self.pool.get(deadline).await.map_err(Cause::new)?;
+        let liveness = conn.liveness.clone();
+        let check = async {
+            pool::sample_clock(&mut conn.connection, &self.clock).await?;
+            if self.rejects_writes.load(Ordering::Relaxed) {
+                probe_write(&mut conn.connection).await?;
+                self.rejects_writes.store(false, Ordering::Relaxed);
             }
             Ok::<(), redis::RedisError>(())
         };
-        let looked = tokio::select! {
+        let result = tokio::select! {
             biased;
-            looked = looking => looked,
-            () = liveness.is_no_more() => return Err(Cause::new("the connection broke")),
-            () = tokio::time::sleep_until(limit.into()) => return Err(Cause::new("no answer in time")),
+            result = check => result,
+            () = liveness.closed() => return Err(Cause::new("the connection broke")),
+            () = tokio::time::sleep_until(deadline.into()) => return Err(Cause::new("no answer in time")),
         };
-        looked.map_err(|error| {
+        result.map_err(|error| {
             // The address may lead to another server by now.
             if error.is_io_error() || is_read_only(&error) {
                 liveness.report(&error);
-            } else if !self.refuses.load(Ordering::Relaxed) {
+            } else if !self.rejects_writes.load(Ordering::Relaxed) {
                 liveness.report_broken();
             }
             Cause::new(error)
@@ -80,13 +80,13 @@ impl Store {
     }
 
     /// Says what an operator should know. That takes some questions more, for which no caller waits.
-    async fn warn(&self) {
-        let asking = async {
-            let link = self.pool.link(Instant::now() + self.timeout()).await;
-            let mut link = link.map_err(Cause::new)?;
-            warnings(&mut link.connection).await.map_err(Cause::new)
+    async fn log_config_warnings(&self) {
+        let check = async {
+            let conn = self.pool.get(Instant::now() + self.timeout()).await;
+            let mut conn = conn.map_err(Cause::new)?;
+            warnings(&mut conn.connection).await.map_err(Cause::new)
         };
-        match tokio::time::timeout(WARNINGS_WITHIN, asking).await {
+        match tokio::time::timeout(CONFIG_CHECK_TIMEOUT, check).await {
             Ok(Ok(warnings)) => warnings
                 .iter()
                 .for_each(|warning| tracing::warn!(target: LOG_TARGET, "{warning}")),
@@ -103,7 +103,7 @@ impl Store {
 }
 
 /// Writes a key that is gone in a moment: after a refusal only this tells whether calls can be answered again.
-pub(super) async fn try_to_write(
+pub(super) async fn probe_write(
     connection: &mut MultiplexedConnection,
 ) -> Result<(), redis::RedisError> {
     let mut set = redis::cmd("SET");
@@ -116,8 +116,8 @@ async fn warnings(
     connection: &mut MultiplexedConnection,
 ) -> Result<Vec<String>, redis::RedisError> {
     let mut warnings = Vec::new();
-    let told = allowed(hello(connection).await)?.unwrap_or_default();
-    let of = |name: &str| told.get(name).map_or("unknown", String::as_str);
+    let properties = allowed(hello(connection).await)?.unwrap_or_default();
+    let of = |name: &str| properties.get(name).map_or("unknown", String::as_str);
     let version = of("version");
     if is_new_enough(of("server"), version) != Some(true) {
         warnings.push(format!(
@@ -161,18 +161,19 @@ async fn warnings(
 pub(super) async fn hello(
     connection: &mut MultiplexedConnection,
 ) -> Result<HashMap<String, String>, redis::RedisError> {
-    let told: HashMap<String, redis::Value> = redis::cmd("HELLO").query_async(connection).await?;
+    let properties: HashMap<String, redis::Value> =
+        redis::cmd("HELLO").query_async(connection).await?;
     let text = |value| redis::from_redis_value::<String>(value).ok();
-    Ok(told
+    Ok(properties
         .into_iter()
         .filter_map(|(name, value)| Some((name, text(value)?)))
         .collect())
 }
 
 /// What Redis answered; none where it would not, to a user without the right to ask say.
-fn allowed<T>(answer: Result<T, redis::RedisError>) -> Result<Option<T>, redis::RedisError> {
-    match answer {
-        Ok(answer) => Ok(Some(answer)),
+fn allowed<T>(response: Result<T, redis::RedisError>) -> Result<Option<T>, redis::RedisError> {
+    match response {
+        Ok(response) => Ok(Some(response)),
         Err(error) if error.is_io_error() => Err(error),
         Err(_) => Ok(None),
     }

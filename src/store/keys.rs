@@ -15,14 +15,14 @@
 //! cl:w:service                 the channel on which scripts wake a service
 //! ```
 
-use super::wakeups::ServiceId;
+use super::wakeups::InstanceId;
 use crate::domain::name::{ClaimId, IdempotencyKey, LockId, Prefix, Resource, Scope, Tenant};
 use percent_encoding::{
     AsciiSet, NON_ALPHANUMERIC, PercentEncode, percent_decode_str, utf8_percent_encode,
 };
 
 /// What every key begins with.
-pub(super) const START: &str = "cl:";
+pub(super) const PREFIX: &str = "cl:";
 
 /// Written for a moment, to see whether Redis takes a write.
 pub(super) const PROBE: &str = "cl:probe";
@@ -75,8 +75,8 @@ pub(super) fn lock(id: &LockId) -> Vec<String> {
 }
 
 /// The channel on which scripts wake a service.
-pub(super) fn channel(service: &ServiceId) -> String {
-    format!("{CHANNEL}{}", service.as_str())
+pub(super) fn channel(instance_id: &InstanceId) -> String {
+    format!("{CHANNEL}{}", instance_id.as_str())
 }
 
 /// The MATCH pattern of the records of claims.

@@ -1,14 +1,14 @@
 //! What the scripts of claims and those of locks are given and answer alike, and the leases that streams keep alive.
 
-use super::reply::{Reply, defect};
+use super::reply::{Reply, internal_error};
 use super::{Store, keys, scripts};
 use crate::domain::duration::Millis;
 use crate::domain::failure::Failure;
-use crate::domain::lease::{Keeper, LeaseName, LossReason, RenewOutcome};
+use crate::domain::lease::{KeepAliveOwner, LeaseName, LossReason, RenewOutcome};
 use std::time::{Duration, Instant};
 
 /// A caller that is told to ask again is told to do so within this time, since work may end before its lease.
-pub(super) const ASK_AGAIN_WITHIN: Duration = Duration::from_secs(1);
+pub(super) const MAX_RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// An argument that is empty where the script is to use what it knows.
 pub(super) fn optional(millis: Option<Millis>) -> String {
@@ -26,19 +26,20 @@ pub(super) fn renewed(reply: &mut Reply) -> Result<RenewOutcome, Failure> {
             })
         }
         "lost" => Ok(RenewOutcome::Lost(loss(reply)?)),
-        _ => Err(reply.unknown()),
+        _ => Err(reply.unexpected_kind()),
     }
 }
 
 /// Why the token does not hold what it names.
 pub(super) fn loss(reply: &mut Reply) -> Result<LossReason, Failure> {
     let word = reply.fields().text()?;
-    LossReason::parse(&word).ok_or_else(|| defect(format!("a script lost for the reason {word}")))
+    LossReason::parse(&word)
+        .ok_or_else(|| internal_error(format!("a script lost for the reason {word}")))
 }
 
 /// A message on a stream of this service's that keeps leases alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Asked {
+pub struct StreamRequest {
     /// Which stream.
     pub stream: u64,
     /// When it came: microseconds on Redis's clock as estimated here, greater than of all earlier ones on the stream.
@@ -47,7 +48,7 @@ pub struct Asked {
 
 /// How a lease stands that a stream kept alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum LeaseStatus {
     /// It is on the stream.
     Kept {
         /// Time left on it.
@@ -61,9 +62,9 @@ pub enum Standing {
 
 impl Store {
     /// Waits until something is known of Redis's clock, no longer than until `limit`.
-    pub async fn knows_the_time(&self, limit: Instant) {
+    pub async fn wait_for_clock(&self, deadline: Instant) {
         // Where nothing is, whatever is asked next fails for the same reason.
-        let _ = self.pool.link(limit).await;
+        let _ = self.pool.get(deadline).await;
     }
 
     /// A moment on Redis's clock, as far as it is known: not after it, and little before.
@@ -72,23 +73,23 @@ impl Store {
     }
 
     /// What scripts know a stream of this service's by; nothing where none asked.
-    pub(super) fn owner(&self, asked: Option<Asked>) -> (String, i64) {
-        match asked {
-            Some(asked) => (self.stream(asked.stream), asked.stamp),
+    pub(super) fn owner(&self, stream_request: Option<StreamRequest>) -> (String, i64) {
+        match stream_request {
+            Some(stream_request) => (self.stream(stream_request.stream), stream_request.stamp),
             None => (String::new(), 0),
         }
     }
 
     /// What all services know a stream of this one's by.
     pub fn stream(&self, number: u64) -> String {
-        format!("{}.{number}", self.service.as_str())
+        format!("{}.{number}", self.instance_id.as_str())
     }
 
     /// Who asked, for a ledger.
-    pub fn keeper(&self, asked: Asked) -> Keeper {
-        Keeper {
-            stream: self.stream(asked.stream),
-            asked: asked.stamp,
+    pub fn keeper(&self, stream_request: StreamRequest) -> KeepAliveOwner {
+        KeepAliveOwner {
+            stream: self.stream(stream_request.stream),
+            asked: stream_request.stamp,
             now: self.stamp(Instant::now()),
         }
     }
@@ -96,9 +97,9 @@ impl Store {
     /// Takes a lease off a stream, if it is on it, and leaves it standing; says how much of it is left.
     pub async fn detach(
         &self,
-        asked: Asked,
+        stream_request: StreamRequest,
         lease: &LeaseName,
-        limit: Instant,
+        deadline: Instant,
     ) -> Result<RenewOutcome, Failure> {
         let (script, keys, token) = match lease {
             LeaseName::Lock(id, token) => (&scripts::DETACH_LOCK, keys::lock(id), token.as_str()),
@@ -106,22 +107,22 @@ impl Store {
                 (&scripts::DETACH_CLAIM, keys::claim(id), token.as_str())
             }
         };
-        let stream = self.stream(asked.stream);
+        let stream = self.stream(stream_request.stream);
         let mut reply = self
-            .run(script, &keys, limit, |call| {
-                call.arg(token).arg(&stream).arg(asked.stamp);
+            .run(script, &keys, deadline, |call| {
+                call.arg(token).arg(&stream).arg(stream_request.stamp);
             })
             .await?;
         renewed(&mut reply)
     }
 
     /// Looks how a lease stands, and leaves it as it is.
-    pub async fn look_at_lease(
+    pub async fn lease_status(
         &self,
         stream: u64,
         lease: &LeaseName,
-        limit: Instant,
-    ) -> Result<Standing, Failure> {
+        deadline: Instant,
+    ) -> Result<LeaseStatus, Failure> {
         let (script, keys, token) = match lease {
             LeaseName::Lock(id, token) => (&scripts::LOOK_AT_LOCK, keys::lock(id), token.as_str()),
             LeaseName::Claim(id, token) => {
@@ -130,20 +131,20 @@ impl Store {
         };
         let stream = self.stream(stream);
         let mut reply = self
-            .run(script, &keys, limit, |call| {
+            .run(script, &keys, deadline, |call| {
                 call.arg(token).arg(&stream);
             })
             .await?;
         match reply.kind.as_str() {
             "kept" => {
                 let lease_end = reply.fields().integer()?;
-                Ok(Standing::Kept {
+                Ok(LeaseStatus::Kept {
                     lease_left: reply.left(lease_end),
                 })
             }
-            "elsewhere" => Ok(Standing::Elsewhere),
-            "lost" => Ok(Standing::Lost(loss(&mut reply)?)),
-            _ => Err(reply.unknown()),
+            "elsewhere" => Ok(LeaseStatus::Elsewhere),
+            "lost" => Ok(LeaseStatus::Lost(loss(&mut reply)?)),
+            _ => Err(reply.unexpected_kind()),
         }
     }
 
@@ -152,7 +153,7 @@ impl Store {
         &self,
         stream: u64,
         lease: &LeaseName,
-        limit: Instant,
+        deadline: Instant,
     ) -> Result<(), Failure> {
         let (script, keys, token) = match lease {
             LeaseName::Lock(id, token) => (&scripts::END_LOCK, keys::lock(id), token.as_str()),
@@ -160,7 +161,7 @@ impl Store {
         };
         let stream = self.stream(stream);
         let reply = self
-            .run(script, &keys, limit, |call| {
+            .run(script, &keys, deadline, |call| {
                 call.arg(token).arg(&stream);
                 if let LeaseName::Claim(id, _) = lease {
                     call.arg(self.max_retention(id));
@@ -169,7 +170,26 @@ impl Store {
             .await?;
         match reply.kind.as_str() {
             "ended" | "kept" => Ok(()),
-            _ => Err(reply.unknown()),
+            _ => Err(reply.unexpected_kind()),
         }
+    }
+}
+
+impl Store {
+    #[deprecated(note = "renamed to `wait_for_clock`")]
+    #[doc(hidden)]
+    pub async fn knows_the_time(&self, deadline: Instant) {
+        self.wait_for_clock(deadline).await
+    }
+
+    #[deprecated(note = "renamed to `lease_status`")]
+    #[doc(hidden)]
+    pub async fn look_at_lease(
+        &self,
+        stream: u64,
+        lease: &LeaseName,
+        deadline: Instant,
+    ) -> Result<LeaseStatus, Failure> {
+        self.lease_status(stream, lease, deadline).await
     }
 }

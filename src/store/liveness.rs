@@ -13,45 +13,45 @@ use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
 /// Where no answer has come for so long, the connection is asked for a sign of life, and so again and again.
-const DOUBT: Duration = Duration::from_millis(50);
+const PROBE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// What is known of a connection. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct Liveness(Arc<Known>);
+pub(super) struct Liveness(Arc<Inner>);
 
-pub(super) struct Known {
+pub(super) struct Inner {
     connection: MultiplexedConnection,
     /// All connections of a generation are replaced together.
     generation: u64,
     current: Arc<AtomicU64>,
     /// How long a sign of life may take: as long as another connection.
-    patience: Duration,
-    last_asked: Mutex<Instant>,
+    probe_timeout: Duration,
+    last_probe: Mutex<Instant>,
     /// No answer will come any more.
     dead: CancellationToken,
 }
 
 impl Deref for Liveness {
-    type Target = Known;
+    type Target = Inner;
 
-    fn deref(&self) -> &Known {
+    fn deref(&self) -> &Inner {
         &self.0
     }
 }
 
 impl Liveness {
-    pub(super) fn of(
+    pub(super) fn new(
         connection: MultiplexedConnection,
         current: Arc<AtomicU64>,
         generation: u64,
-        patience: Duration,
+        probe_timeout: Duration,
     ) -> Self {
-        Self(Arc::new(Known {
+        Self(Arc::new(Inner {
             connection,
             generation,
             current,
-            patience,
-            last_asked: Mutex::new(Instant::now()),
+            probe_timeout,
+            last_probe: Mutex::new(Instant::now()),
             dead: CancellationToken::new(),
         }))
     }
@@ -83,39 +83,39 @@ impl Liveness {
 
     /// For whoever waits for an answer: ends once none will come. The driver tells most of those that wait on a connection that
     /// broke, but not whoever sent just then: its call stays in a queue that nobody reads any more. Whoever asks after that is refused.
-    pub(super) async fn is_no_more(&self) {
-        let asks = async {
+    pub(super) async fn closed(&self) {
+        let probes = async {
             loop {
-                tokio::time::sleep(DOUBT).await;
-                self.ask();
+                tokio::time::sleep(PROBE_INTERVAL).await;
+                self.probe();
             }
         };
         tokio::select! {
             () = self.dead.cancelled() => {}
-            () = asks => {}
+            () = probes => {}
         }
     }
 
     /// Asks for a sign of life, which whoever doubts need not wait for. Not once for each of them; but again though an answer is still
     /// missing, as that question may be one that nobody reads.
-    fn ask(&self) {
+    fn probe(&self) {
         {
-            let last_asked = self.last_asked.lock();
-            let mut last_asked = last_asked.expect("nothing panics while it holds a time");
-            if last_asked.elapsed() < DOUBT {
+            let last_probe = self.last_probe.lock();
+            let mut last_probe = last_probe.expect("nothing panics while it holds a time");
+            if last_probe.elapsed() < PROBE_INTERVAL {
                 return;
             }
-            *last_asked = Instant::now();
+            *last_probe = Instant::now();
         }
-        let asked = self.clone();
+        let liveness = self.clone();
         tokio::spawn(async move {
-            let mut connection = asked.connection.clone();
-            let question = redis::cmd("TIME");
-            let answer = question.exec_async(&mut connection);
-            match tokio::time::timeout(asked.patience, answer).await {
-                Ok(Err(error)) if error.is_io_error() => asked.report(&error),
+            let mut connection = liveness.connection.clone();
+            let command = redis::cmd("TIME");
+            let response = command.exec_async(&mut connection);
+            match tokio::time::timeout(liveness.probe_timeout, response).await {
+                Ok(Err(error)) if error.is_io_error() => liveness.report(&error),
                 Ok(_) => {}
-                Err(_) => asked.report_broken(),
+                Err(_) => liveness.report_broken(),
             }
         });
     }

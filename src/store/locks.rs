@@ -1,9 +1,9 @@
 //! The transitions of a lock: what each script is given, and what its reply means.
 
-use super::leases::{ASK_AGAIN_WITHIN, Asked, loss, optional, renewed};
-use super::reply::{Fields, Reply, defect};
+use super::leases::{MAX_RETRY_AFTER, StreamRequest, loss, optional, renewed};
+use super::reply::{Fields, Reply, internal_error};
 use super::{Store, keys, scripts};
-use crate::domain::failure::{Failure, Refused};
+use crate::domain::failure::{Failure, InvalidValue};
 use crate::domain::lease::RenewOutcome;
 use crate::domain::lock::{
     AcquireLock, AcquireOutcome, Acquired, ForceReleaseLock, ForceReleased, Held, HolderInfo,
@@ -18,7 +18,7 @@ const HOLDERS_SHOWN: usize = 1000;
 
 /// What an attempt does that cannot have the lock at once.
 #[derive(Clone, Copy, Debug)]
-pub enum Patience {
+pub enum QueuePolicy {
     /// It is answered; a place that another call of its token has in the queue stays.
     None,
     /// It waits in turn, with the ticket that it had, if it had one.
@@ -27,7 +27,7 @@ pub enum Patience {
     Last,
 }
 
-impl Patience {
+impl QueuePolicy {
     fn name(self) -> &'static str {
         match self {
             Self::None => "no",
@@ -50,12 +50,12 @@ pub enum Attempt {
     /// The call has its answer.
     Ended(AcquireOutcome),
     /// It waits in turn.
-    Waits(InQueue),
+    Waits(QueuePosition),
 }
 
 /// A place in the queue.
 #[derive(Clone, Debug)]
-pub struct InQueue {
+pub struct QueuePosition {
     /// What places are ordered by.
     pub ticket: i64,
     /// What stood in the way.
@@ -81,7 +81,7 @@ pub struct Waiter {
 
 /// Which waiters of a service's have something to do.
 #[derive(Clone, Debug)]
-pub struct Turns {
+pub struct QueueUpdate {
     /// The first in the queue, if it is this service's, and when it may try.
     pub first: Option<(LockToken, Duration)>,
     /// Which of those spoken for lost their place to a later call of their token, the first being 0.
@@ -96,14 +96,14 @@ impl Store {
         &self,
         request: &AcquireLock,
         nonce: &Nonce,
-        patience: Patience,
-        limit: Instant,
+        policy: QueuePolicy,
+        deadline: Instant,
     ) -> Result<Attempt, Failure> {
         let mut reply = self
             .run(
                 &scripts::ACQUIRE_LOCK,
                 &keys::lock(&request.id),
-                limit,
+                deadline,
                 |call| {
                     call.arg(request.token.as_str())
                         .arg(nonce.as_bytes())
@@ -113,10 +113,10 @@ impl Store {
                         .arg(request.max_holders)
                         .arg(request.hold_at_least.millis().get())
                         .arg(request.lock_delay.millis().get())
-                        .arg(patience.name())
-                        .arg(self.service.as_str())
-                        .arg(patience.ticket())
-                        .arg(u8::from(self.clock.was_away()));
+                        .arg(policy.name())
+                        .arg(self.instance_id.as_str())
+                        .arg(policy.ticket())
+                        .arg(u8::from(self.clock.recently_unavailable()));
                 },
             )
             .await?;
@@ -126,7 +126,7 @@ impl Store {
                 let fencing_token = reply.fields().integer()?;
                 let lease_end = reply.fields().integer()?;
                 self.clock.saw_fence(fencing_token);
-                self.count_held(reply.fields().nested()?)?;
+                self.record_hold_times(reply.fields().nested()?)?;
                 Ok(Attempt::Ended(AcquireOutcome::Acquired(Acquired {
                     token: request.token.clone(),
                     fencing_token,
@@ -136,14 +136,15 @@ impl Store {
                 })))
             }
             "held" | "queued" => {
-                let queue_length = u32::try_from(reply.fields().integer()?).map_err(defect)?;
+                let queue_length =
+                    u32::try_from(reply.fields().integer()?).map_err(internal_error)?;
                 let changes_at = reply.fields().integer()?;
                 let at_least = Duration::from_millis(1);
                 let holders = holders(&mut reply)?;
-                self.count_held(reply.fields().nested()?)?;
+                self.record_hold_times(reply.fields().nested()?)?;
                 let held = Held {
                     queue_length,
-                    retry_after: reply.wait(changes_at).clamp(at_least, ASK_AGAIN_WITHIN),
+                    retry_after: reply.wait(changes_at).clamp(at_least, MAX_RETRY_AFTER),
                     holders,
                 };
                 if reply.kind == "held" {
@@ -152,7 +153,7 @@ impl Store {
                 let ticket = reply.fields().integer()?;
                 self.clock.saw_fence(ticket);
                 let is_first = reply.fields().flag()?;
-                Ok(Attempt::Waits(InQueue {
+                Ok(Attempt::Waits(QueuePosition {
                     ticket,
                     held,
                     try_after: is_first.then(|| reply.wait(changes_at)),
@@ -161,11 +162,11 @@ impl Store {
             "lost" => Ok(Attempt::Ended(AcquireOutcome::Lost(loss(&mut reply)?))),
             "other_mode" => Err(Failure::field(
                 "mode",
-                Refused::invalid(
+                InvalidValue::invalid(
                     "mode must be the one that this token holds the lock in, or waits for it in",
                 ),
             )),
-            _ => Err(reply.unknown()),
+            _ => Err(reply.unexpected_kind()),
         }
     }
 
@@ -174,12 +175,12 @@ impl Store {
         &self,
         id: &LockId,
         waiters: &[Waiter],
-        limit: Instant,
-    ) -> Result<Turns, Failure> {
+        deadline: Instant,
+    ) -> Result<QueueUpdate, Failure> {
         let mut reply = self
-            .run(&scripts::KEEP_WAITING, &keys::lock(id), limit, |call| {
-                call.arg(self.service.as_str())
-                    .arg(u8::from(self.clock.was_away()));
+            .run(&scripts::KEEP_WAITING, &keys::lock(id), deadline, |call| {
+                call.arg(self.instance_id.as_str())
+                    .arg(u8::from(self.clock.recently_unavailable()));
                 for waiter in waiters {
                     call.arg(waiter.token.as_str())
                         .arg(waiter.nonce.as_bytes())
@@ -190,11 +191,11 @@ impl Store {
             })
             .await?;
         if reply.kind != "waiting" {
-            return Err(reply.unknown());
+            return Err(reply.unexpected_kind());
         }
         let first = reply.fields().text()?;
         let wait = u64::try_from(reply.fields().integer()?).unwrap_or(0);
-        Ok(Turns {
+        Ok(QueueUpdate {
             first: LockToken::parse(first)
                 .ok()
                 .map(|token| (token, Duration::from_micros(wait))),
@@ -209,16 +210,16 @@ impl Store {
         id: &LockId,
         token: &LockToken,
         nonce: &Nonce,
-        limit: Instant,
+        deadline: Instant,
     ) -> Result<(), Failure> {
         let reply = self
-            .run(&scripts::UNDO_LOCK, &keys::lock(id), limit, |call| {
+            .run(&scripts::UNDO_LOCK, &keys::lock(id), deadline, |call| {
                 call.arg(token.as_str()).arg(nonce.as_bytes());
             })
             .await?;
         match reply.kind.as_str() {
             "undone" | "kept" => Ok(()),
-            _ => Err(reply.unknown()),
+            _ => Err(reply.unexpected_kind()),
         }
     }
 
@@ -226,15 +227,15 @@ impl Store {
     pub async fn renew_lock(
         &self,
         renewal: &RenewLock,
-        asked: Option<Asked>,
-        limit: Instant,
+        stream_request: Option<StreamRequest>,
+        deadline: Instant,
     ) -> Result<RenewOutcome, Failure> {
-        let (owner, stamp) = self.owner(asked);
+        let (owner, stamp) = self.owner(stream_request);
         let mut reply = self
             .run(
                 &scripts::RENEW_LOCK,
                 &keys::lock(&renewal.id),
-                limit,
+                deadline,
                 |call| {
                     call.arg(renewal.token.as_str())
                         .arg(optional(renewal.lease.map(|lease| lease.millis())))
@@ -250,13 +251,13 @@ impl Store {
     pub async fn release_lock(
         &self,
         release: &ReleaseLock,
-        limit: Instant,
+        deadline: Instant,
     ) -> Result<ReleaseOutcome, Failure> {
         let mut reply = self
             .run(
                 &scripts::RELEASE_LOCK,
                 &keys::lock(&release.id),
-                limit,
+                deadline,
                 |call| {
                     call.arg(release.token.as_str());
                 },
@@ -265,7 +266,7 @@ impl Store {
         match reply.kind.as_str() {
             "released" => {
                 let free_at = reply.fields().integer()?;
-                if let Some(held) = reply.lasted()? {
+                if let Some(held) = reply.duration()? {
                     self.metrics.lock_held(held);
                 }
                 Ok(ReleaseOutcome::Released {
@@ -273,24 +274,28 @@ impl Store {
                 })
             }
             "lost" => Ok(ReleaseOutcome::Lost(loss(&mut reply)?)),
-            _ => Err(reply.unknown()),
+            _ => Err(reply.unexpected_kind()),
         }
     }
 
     /// What an operator sees of a lock; `None` where it is free.
-    pub async fn get_lock(&self, id: &LockId, limit: Instant) -> Result<Option<LockInfo>, Failure> {
-        self.look_at_lock(id, HOLDERS_SHOWN, limit).await
+    pub async fn get_lock(
+        &self,
+        id: &LockId,
+        deadline: Instant,
+    ) -> Result<Option<LockInfo>, Failure> {
+        self.lock_info(id, HOLDERS_SHOWN, deadline).await
     }
 
     /// The same with no more than so many holders.
-    pub(super) async fn look_at_lock(
+    pub(super) async fn lock_info(
         &self,
         id: &LockId,
         holders_shown: usize,
-        limit: Instant,
+        deadline: Instant,
     ) -> Result<Option<LockInfo>, Failure> {
         let mut reply = self
-            .run(&scripts::GET_LOCK, &keys::lock(id), limit, |call| {
+            .run(&scripts::GET_LOCK, &keys::lock(id), deadline, |call| {
                 call.arg(holders_shown);
             })
             .await?;
@@ -298,7 +303,8 @@ impl Store {
             "free" => Ok(None),
             "lock" => {
                 let fencing_token = reply.fields().integer()?;
-                let queue_length = u32::try_from(reply.fields().integer()?).map_err(defect)?;
+                let queue_length =
+                    u32::try_from(reply.fields().integer()?).map_err(internal_error)?;
                 let free_at = reply.fields().integer()?;
                 Ok(Some(LockInfo {
                     id: id.clone(),
@@ -308,7 +314,7 @@ impl Store {
                     holders: holders(&mut reply)?,
                 }))
             }
-            _ => Err(reply.unknown()),
+            _ => Err(reply.unexpected_kind()),
         }
     }
 
@@ -316,26 +322,26 @@ impl Store {
     pub async fn force_release_lock(
         &self,
         request: &ForceReleaseLock,
-        limit: Instant,
+        deadline: Instant,
     ) -> Result<ForceReleased, Failure> {
         let keys = keys::lock(&request.id);
         let mut released = ForceReleased::default();
         let (mut cursor, mut newest) = ("0".to_owned(), 0);
         loop {
             let mut reply = self
-                .run(&scripts::FORCE_RELEASE_LOCK, &keys, limit, |call| {
+                .run(&scripts::FORCE_RELEASE_LOCK, &keys, deadline, |call| {
                     call.arg(request.fencing_token).arg(&cursor).arg(newest);
                 })
                 .await?;
             if reply.kind != "released" {
-                return Err(reply.unknown());
+                return Err(reply.unexpected_kind());
             }
             cursor = reply.fields().text()?;
             newest = reply.fields().integer()?;
             released.released_holders +=
-                u32::try_from(reply.fields().integer()?).map_err(defect)?;
+                u32::try_from(reply.fields().integer()?).map_err(internal_error)?;
             released.ended.extend(holders(&mut reply)?);
-            self.count_held(reply.fields().nested()?)?;
+            self.record_hold_times(reply.fields().nested()?)?;
             if cursor == "0" {
                 return Ok(released);
             }
@@ -343,7 +349,7 @@ impl Store {
     }
 
     /// Counts the holds that a script found to be over, each with how long it lasted.
-    fn count_held(&self, mut held: Fields) -> Result<(), Failure> {
+    fn record_hold_times(&self, mut held: Fields) -> Result<(), Failure> {
         while !held.is_empty() {
             let micros = u64::try_from(held.integer()?).unwrap_or(0);
             self.metrics.lock_held(Duration::from_micros(micros));
@@ -356,7 +362,7 @@ impl Store {
 pub(super) fn numbers(mut fields: Fields) -> Result<Vec<usize>, Failure> {
     let mut numbers = Vec::new();
     while !fields.is_empty() {
-        numbers.push(usize::try_from(fields.integer()? - 1).map_err(defect)?);
+        numbers.push(usize::try_from(fields.integer()? - 1).map_err(internal_error)?);
     }
     Ok(numbers)
 }
@@ -364,7 +370,8 @@ pub(super) fn numbers(mut fields: Fields) -> Result<Vec<usize>, Failure> {
 pub(super) fn tokens(mut fields: Fields) -> Result<Vec<LockToken>, Failure> {
     let mut tokens = Vec::new();
     while !fields.is_empty() {
-        tokens.push(LockToken::parse(fields.text()?).map_err(|refused| defect(refused.why))?);
+        tokens
+            .push(LockToken::parse(fields.text()?).map_err(|invalid| internal_error(invalid.why))?);
     }
     Ok(tokens)
 }
@@ -378,7 +385,7 @@ pub(super) fn holders(reply: &mut Reply) -> Result<Vec<HolderInfo>, Failure> {
         let mode = match fields.text()?.as_str() {
             "EXCLUSIVE" => LockMode::Exclusive,
             "SHARED" => LockMode::Shared,
-            other => return Err(defect(format!("a script named the mode {other}"))),
+            other => return Err(internal_error(format!("a script named the mode {other}"))),
         };
         let acquired_at = fields.integer()?;
         let lease_end = fields.integer()?;

@@ -4,8 +4,8 @@
 //! and nobody waits for a slot. Nobody pings before a call either: whoever waits for long has the connection asked whether it is
 //! there, and the pool replaces one that is not, and all that are as old, at the next checkout.
 
-use super::batch::Bunches;
-use super::connector::Door;
+use super::batch::Batcher;
+use super::connector::Connector;
 use super::liveness::Liveness;
 use super::{StoreSettings, scripts};
 use crate::domain::clock::Clock;
@@ -21,27 +21,27 @@ use std::time::{Duration, Instant};
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often that is doubled while attempts end by it: one that is given up has Redis begin anew, and where there is much to do it
 /// would never come to the end.
-const MOST_DOUBLINGS: u32 = 2;
+const MAX_TIMEOUT_DOUBLINGS: u32 = 2;
 /// The pool's own patience, which also bounds the pause between two attempts to connect: half of it.
 const CHECKOUT_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// What goes to Redis in one write at most, where so many calls are made at once: a bunch of those of a stream.
-const CALLS_OF_A_WRITE: usize = 512;
-const BYTES_OF_A_WRITE: usize = 128 * 1024;
+const MAX_CALLS_PER_WRITE: usize = 512;
+const MAX_BYTES_PER_WRITE: usize = 128 * 1024;
 
 /// A connection, and what is known of it.
 #[derive(Clone)]
-pub(super) struct Link {
+pub(super) struct Connection {
     pub(super) connection: MultiplexedConnection,
     /// The calls of scripts on it.
-    pub(super) bunches: Bunches,
+    pub(super) batcher: Batcher,
     pub(super) liveness: Liveness,
 }
 
 pub(super) struct Manager {
-    door: Door,
+    connector: Connector,
     clock: Arc<Clock>,
-    calls_at_once: usize,
+    max_batch_size: usize,
     connect_timeout: Duration,
     /// Attempts that ended by their time limit since one did not.
     timed_out: AtomicU32,
@@ -49,69 +49,72 @@ pub(super) struct Manager {
 }
 
 impl bb8::ManageConnection for Manager {
-    type Connection = Link;
+    type Connection = Connection;
     type Error = RedisError;
 
     /// Connects, reads the clock and loads the scripts, so that the first call finds all of it there.
-    async fn connect(&self) -> Result<Link, RedisError> {
+    async fn connect(&self) -> Result<Connection, RedisError> {
         let generation = self.generation.load(Ordering::Relaxed);
-        let doublings = self.timed_out.load(Ordering::Relaxed).min(MOST_DOUBLINGS);
-        let patience = self.connect_timeout * 2_u32.pow(doublings);
+        let doublings = self
+            .timed_out
+            .load(Ordering::Relaxed)
+            .min(MAX_TIMEOUT_DOUBLINGS);
+        let timeout = self.connect_timeout * 2_u32.pow(doublings);
         let connecting = async {
             // Calls have time limits of their own.
             let config = AsyncConnectionConfig::new()
                 .set_connection_timeout(None)
                 .set_response_timeout(None)
-                .set_pipeline_buffer_size(CALLS_OF_A_WRITE)
-                .set_write_backpressure_boundary(BYTES_OF_A_WRITE);
+                .set_pipeline_buffer_size(MAX_CALLS_PER_WRITE)
+                .set_write_backpressure_boundary(MAX_BYTES_PER_WRITE);
             let mut connection = self
-                .door
+                .connector
                 .client()?
                 .get_multiplexed_async_connection_with_config(&config)
                 .await?;
             // A refusal for want of a password, say, comes once then, not once for each script.
-            look_at_clock(&mut connection, &self.clock).await?;
+            sample_clock(&mut connection, &self.clock).await?;
             scripts::load_all(&mut connection).await?;
-            let liveness = Liveness::of(
+            let liveness = Liveness::new(
                 connection.clone(),
                 self.generation.clone(),
                 generation,
                 self.connect_timeout,
             );
-            Ok(Link {
-                bunches: Bunches::on(connection.clone(), liveness.clone(), self.calls_at_once),
+            Ok(Connection {
+                batcher: Batcher::new(connection.clone(), liveness.clone(), self.max_batch_size),
                 connection,
                 liveness,
             })
         };
-        if let Ok(connected) = tokio::time::timeout(patience, connecting).await {
+        if let Ok(connected) = tokio::time::timeout(timeout, connecting).await {
             self.timed_out.store(0, Ordering::Relaxed);
-            return connected.map_err(|error| self.door.explained(error));
+            return connected.map_err(|error| self.connector.explain_tls_error(error));
         }
         self.timed_out.fetch_add(1, Ordering::Relaxed);
-        Err(no_answer())
+        Err(timeout_error())
     }
 
-    async fn is_valid(&self, link: &mut Link) -> Result<(), RedisError> {
-        if link.liveness.is_broken() {
-            Err(no_answer())
+    async fn is_valid(&self, conn: &mut Connection) -> Result<(), RedisError> {
+        if conn.liveness.is_broken() {
+            Err(timeout_error())
         } else {
             Ok(())
         }
     }
 
-    fn has_broken(&self, link: &mut Link) -> bool {
-        link.liveness.is_broken()
+    fn has_broken(&self, conn: &mut Connection) -> bool {
+        conn.liveness.is_broken()
     }
 }
 
 /// What is said of an answer that did not come.
-pub(super) fn no_answer() -> RedisError {
+pub(super) fn timeout_error() -> RedisError {
     RedisError::from((redis::ErrorKind::Io, "no answer in time"))
 }
 
 /// Reads Redis's clock.
-pub(super) async fn look_at_clock(
+pub(super) async fn sample_clock(
     connection: &mut MultiplexedConnection,
     clock: &Clock,
 ) -> Result<(), RedisError> {
@@ -129,7 +132,7 @@ pub(super) struct Pool {
 }
 
 impl Pool {
-    pub(super) fn new(door: Door, clock: Arc<Clock>, settings: &StoreSettings) -> Self {
+    pub(super) fn new(connector: Connector, clock: Arc<Clock>, settings: &StoreSettings) -> Self {
         let last_error = LastError::default();
         let pool = bb8::Pool::builder()
             .max_size(settings.connections)
@@ -140,9 +143,9 @@ impl Pool {
             .connection_timeout(CHECKOUT_TIMEOUT)
             .error_sink(Box::new(last_error.clone()))
             .build_unchecked(Manager {
-                door,
+                connector,
                 clock,
-                calls_at_once: settings.calls_at_once,
+                max_batch_size: settings.calls_at_once,
                 connect_timeout: CONNECT_TIMEOUT.max(settings.timeout / 2),
                 timed_out: AtomicU32::new(0),
                 generation: Arc::default(),
@@ -151,10 +154,10 @@ impl Pool {
     }
 
     /// A connection, as soon as there is one; why there is none where there is not until `limit`.
-    pub(super) async fn link(&self, limit: Instant) -> Result<Link, String> {
-        while Instant::now() < limit {
-            match tokio::time::timeout_at(limit.into(), self.pool.get()).await {
-                Ok(Ok(link)) => return Ok(link.clone()),
+    pub(super) async fn get(&self, deadline: Instant) -> Result<Connection, String> {
+        while Instant::now() < deadline {
+            match tokio::time::timeout_at(deadline.into(), self.pool.get()).await {
+                Ok(Ok(conn)) => return Ok(conn.clone()),
                 Ok(Err(_)) => {}
                 Err(_) => break,
             }

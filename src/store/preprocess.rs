@@ -14,20 +14,27 @@ use std::mem::take;
 use std::ops::Range;
 
 /// What stands behind each script.
-const BUNCH: &str = include_str!("../../lua/shared/bunch.lua");
+const BATCH_DRIVER: &str = include_str!("../../lua/shared/bunch.lua");
 
 /// A script that is run for any number of calls, each on its own; see `lua/shared/bunch.lua`.
-pub fn in_bunches(script: &str) -> String {
+pub fn wrap_for_batching(script: &str) -> String {
     let (shebang, transition) = match script.split_once('\n') {
         Some((first, rest)) if first.starts_with("#!") => ([first, "\n"].concat(), rest),
         _ => (String::new(), script),
     };
     let begin = "local function transition(KEYS, ARGV) ";
-    [&shebang, begin, transition, "\nend\n", &condense(BUNCH)].concat()
+    [
+        &shebang,
+        begin,
+        transition,
+        "\nend\n",
+        &optimize_script(BATCH_DRIVER),
+    ]
+    .concat()
 }
 
 /// A script that does the same in less time.
-pub fn condense(text: &str) -> String {
+pub fn optimize_script(text: &str) -> String {
     let mut constants = HashMap::new();
     let mut lines: Vec<String> = Vec::new();
     for line in text.lines() {
@@ -45,8 +52,8 @@ pub fn condense(text: &str) -> String {
             .map(|token| constants.get(token).map_or(token, String::as_str))
             .collect();
     }
-    leave_out_unused(&mut lines);
-    make_late(&mut lines);
+    remove_unused_functions(&mut lines);
+    defer_definitions(&mut lines);
     lines.join("\n")
 }
 
@@ -69,7 +76,7 @@ fn constants_in(line: &str) -> Option<Vec<(String, String)>> {
 }
 
 /// Empties the lines of functions that nothing calls which is called itself.
-fn leave_out_unused(lines: &mut [String]) {
+fn remove_unused_functions(lines: &mut [String]) {
     let functions = functions(lines);
     let names = functions.iter().map(|function| function.name.as_str());
     let by_name: HashMap<&str, usize> = names.zip(0..).collect();
@@ -77,8 +84,8 @@ fn leave_out_unused(lines: &mut [String]) {
     let mut to_read: Vec<&str> = Vec::new();
     let mut next = 0;
     for function in &functions {
-        to_read.extend(lines[next..function.begins].iter().map(String::as_str));
-        next = function.ends;
+        to_read.extend(lines[next..function.start].iter().map(String::as_str));
+        next = function.end;
     }
     to_read.extend(lines[next..].iter().map(String::as_str));
     while let Some(line) = to_read.pop() {
@@ -87,7 +94,7 @@ fn leave_out_unused(lines: &mut [String]) {
             if let Some(called) = called.filter(|called| used.insert(**called)) {
                 let function = &functions[*called];
                 to_read.extend(
-                    lines[function.begins..function.ends]
+                    lines[function.start..function.end]
                         .iter()
                         .map(String::as_str),
                 );
@@ -96,7 +103,7 @@ fn leave_out_unused(lines: &mut [String]) {
     }
     let unused: Vec<_> = (0..functions.len())
         .filter(|function| !used.contains(function))
-        .flat_map(|function| functions[function].begins..functions[function].ends)
+        .flat_map(|function| functions[function].start..functions[function].end)
         .collect();
     for line in unused {
         lines[line].clear();
@@ -104,22 +111,22 @@ fn leave_out_unused(lines: &mut [String]) {
 }
 
 /// Moves each function to the first statement that needs it, into the same line.
-fn make_late(lines: &mut [String]) {
+fn defer_definitions(lines: &mut [String]) {
     let functions = functions(lines);
-    let said: Vec<Said> = functions
+    let symbols: Vec<Symbols> = functions
         .iter()
-        .map(|function| Said::by(&lines[function.begins..function.ends]))
+        .map(|function| Symbols::of(&lines[function.start..function.end]))
         .collect();
-    let mut waiting: Vec<(&Function, &Said)> = Vec::new();
+    let mut waiting: Vec<(&Function, &Symbols)> = Vec::new();
     let mut next = 0;
     while next < lines.len() {
-        let function = functions.iter().zip(&said);
+        let function = functions.iter().zip(&symbols);
         if let Some(function) = function
             .into_iter()
-            .find(|(function, _)| function.begins == next)
+            .find(|(function, _)| function.start == next)
         {
             waiting.push(function);
-            next = function.0.ends;
+            next = function.0.end;
             continue;
         }
         let rest = lines[next + 1..].iter();
@@ -127,12 +134,12 @@ fn make_late(lines: &mut [String]) {
         let needed = needed(lines, next..next + length, &waiting);
         let (now, later) = waiting
             .into_iter()
-            .partition(|(function, _)| needed.contains(&function.begins));
+            .partition(|(function, _)| needed.contains(&function.start));
         waiting = later;
-        let now: Vec<(&Function, &Said)> = now;
+        let now: Vec<(&Function, &Symbols)> = now;
         let mut words: Vec<String> = now
             .into_iter()
-            .flat_map(|(function, _)| function.begins..function.ends)
+            .flat_map(|(function, _)| function.start..function.end)
             .map(|line| take(&mut lines[line]).trim_start().to_owned())
             .collect();
         words.push(take(&mut lines[next]));
@@ -146,12 +153,12 @@ fn make_late(lines: &mut [String]) {
 fn needed(
     lines: &[String],
     statement: Range<usize>,
-    waiting: &[(&Function, &Said)],
+    waiting: &[(&Function, &Symbols)],
 ) -> HashSet<usize> {
     let declared: Vec<&str> = match lines[statement.start].strip_prefix("local ") {
         Some(rest) => tokens(rest)
             .take_while(|token| *token != "=")
-            .filter(|token| token.starts_with(is_of_word))
+            .filter(|token| token.starts_with(is_word_char))
             .collect(),
         None => Vec::new(),
     };
@@ -161,25 +168,25 @@ fn needed(
         .collect();
     let mut needed = HashSet::new();
     // Whatever a function calls stands before it.
-    for (function, said) in waiting.iter().rev() {
+    for (function, symbols) in waiting.iter().rev() {
         let is_called = words.contains(function.name.as_str());
-        if is_called || declared.iter().any(|name| said.free.contains(*name)) {
-            words.extend(said.words.iter().map(String::as_str));
-            needed.insert(function.begins);
+        if is_called || declared.iter().any(|name| symbols.free.contains(*name)) {
+            words.extend(symbols.words.iter().map(String::as_str));
+            needed.insert(function.start);
         }
     }
     needed
 }
 
 /// What a function says, read once.
-struct Said {
+struct Symbols {
     words: HashSet<String>,
     /// The names of variables that are not its own.
     free: HashSet<String>,
 }
 
-impl Said {
-    fn by(function: &[String]) -> Self {
+impl Symbols {
+    fn of(function: &[String]) -> Self {
         let mut words: HashSet<String> = HashSet::new();
         let (mut variables, mut free) = (HashSet::new(), HashSet::new());
         for line in function {
@@ -205,23 +212,23 @@ impl Said {
 }
 
 fn begins_statement(line: &str) -> bool {
-    const GOES_ON: [&str; 6] = ["end", "else", "elseif", "until", "}", ")"];
+    const CONTINUATIONS: [&str; 6] = ["end", "else", "elseif", "until", "}", ")"];
     tokens(line)
         .next()
-        .is_some_and(|first| first != " " && !GOES_ON.contains(&first))
+        .is_some_and(|first| first != " " && !CONTINUATIONS.contains(&first))
 }
 
 struct Function {
     name: String,
-    begins: usize,
+    start: usize,
     /// The line behind it.
-    ends: usize,
+    end: usize,
 }
 
 /// The functions that begin at the margin, and so end there as well.
 fn functions(lines: &[String]) -> Vec<Function> {
     let mut functions = Vec::new();
-    for (begins, line) in lines.iter().enumerate() {
+    for (start, line) in lines.iter().enumerate() {
         let Some((name, _)) = line
             .strip_prefix("local function ")
             .and_then(|rest| rest.split_once('('))
@@ -230,15 +237,15 @@ fn functions(lines: &[String]) -> Vec<Function> {
         };
         let length = match line.ends_with(" end") {
             true => 0,
-            false => lines[begins..]
+            false => lines[start..]
                 .iter()
                 .position(|line| line == "end")
                 .expect("a function at the margin ends there"),
         };
         functions.push(Function {
             name: name.to_owned(),
-            begins,
-            ends: begins + length + 1,
+            start,
+            end: start + length + 1,
         });
     }
     functions
@@ -262,8 +269,8 @@ fn tokens(mut line: &str) -> impl Iterator<Item = &str> {
                 ends
             })
             .map_or(line.len(), |end| end + 1)
-        } else if is_of_word(first) {
-            line.find(|letter| !is_of_word(letter))
+        } else if is_word_char(first) {
+            line.find(|letter| !is_word_char(letter))
                 .unwrap_or(line.len())
         } else {
             first.len_utf8()
@@ -274,7 +281,7 @@ fn tokens(mut line: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-fn is_of_word(letter: char) -> bool {
+fn is_word_char(letter: char) -> bool {
     letter.is_ascii_alphanumeric() || letter == '_'
 }
 
@@ -286,14 +293,14 @@ mod tests {
     fn constants_give_way_to_their_values_but_not_in_strings_or_longer_names() {
         let text =
             "local A, B_2 = 1, 'x -- y'  -- both\nlocal r = {A, 'A', A_1, r.a, \"B_2\", B_2} -- A";
-        let condensed = "\nlocal r = {1, 'A', A_1, r.a, \"B_2\", 'x -- y'}";
-        assert_eq!(condense(text), condensed);
+        let optimized = "\nlocal r = {1, 'A', A_1, r.a, \"B_2\", 'x -- y'}";
+        assert_eq!(optimize_script(text), optimized);
     }
 
     #[test]
     fn what_has_to_be_computed_stays() {
         let text = "local NOW = now()\nlocal a = 1\nlocal DAY = 24 * HOUR\nreturn DAY, NOW, a";
-        assert_eq!(condense(text), text);
+        assert_eq!(optimize_script(text), text);
     }
 
     const FUNCTIONS: &str = "local function one(a) return a end\n\
@@ -304,22 +311,22 @@ mod tests {
 
     #[test]
     fn functions_that_nobody_calls_are_left_out_and_lines_keep_their_numbers() {
-        let condensed = condense(&[FUNCTIONS, "return one(1)"].concat());
+        let optimized = optimize_script(&[FUNCTIONS, "return one(1)"].concat());
         let expected = "\n\n\n\nlocal b = 2\n\n\n\nif b then\n  return\nend\n\
                         local function one(a) return a end return one(1)";
-        assert_eq!(condensed, expected);
+        assert_eq!(optimized, expected);
     }
 
     #[test]
     fn a_function_is_made_for_the_first_statement_that_needs_it_behind_what_it_calls() {
-        let condensed =
-            condense(&[FUNCTIONS, "local c = {\n  three(),\n}\nreturn one(c)"].concat());
+        let optimized =
+            optimize_script(&[FUNCTIONS, "local c = {\n  three(),\n}\nreturn one(c)"].concat());
         let expected = "\n\n\n\nlocal b = 2\n\n\n\nif b then\n  return\nend\n\
                         local function one(a) return a end \
                         local function two(a) if a then return one(a) end end \
                         local function three() return two(b) end \
                         local c = {\n  three(),\n}\nreturn one(c)";
-        assert_eq!(condensed, expected);
+        assert_eq!(optimized, expected);
     }
 
     #[test]
@@ -328,15 +335,15 @@ mod tests {
         let text = |variable| format!("local b = 2\n{get}\nlocal {variable} = 1\nreturn get()");
         for other in ["a", "own", "get_b"] {
             let late = format!("local b = 2\n\nlocal {other} = 1\n{get} return get()");
-            assert_eq!(condense(&text(other)), late);
+            assert_eq!(optimize_script(&text(other)), late);
         }
         let early = format!("local b = 2\n\n{get} local c, b = 1\nreturn get()");
-        assert_eq!(condense(&text("c, b")), early);
+        assert_eq!(optimize_script(&text("c, b")), early);
     }
 
     #[test]
     fn an_escaped_quote_ends_no_string() {
         let line = r"return 'it\'s -- A' -- so";
-        assert_eq!(condense(line), r"return 'it\'s -- A'");
+        assert_eq!(optimize_script(line), r"return 'it\'s -- A'");
     }
 }

@@ -52,14 +52,14 @@ impl Reply {
     }
 
     /// A span of time on Redis's clock; none where it is negative, which says that there was none.
-    pub(super) fn lasted(&mut self) -> Result<Option<Duration>, Failure> {
+    pub(super) fn duration(&mut self) -> Result<Option<Duration>, Failure> {
         let micros = self.fields().integer()?;
         Ok(u64::try_from(micros).ok().map(Duration::from_micros))
     }
 
     /// A kind that the script's header does not name.
-    pub(super) fn unknown(&self) -> Failure {
-        defect(format!("a script answered {}", self.kind))
+    pub(super) fn unexpected_kind(&self) -> Failure {
+        internal_error(format!("a script answered {}", self.kind))
     }
 }
 
@@ -86,7 +86,7 @@ impl Fields {
     fn next(&mut self) -> Result<Value, Failure> {
         self.0
             .next()
-            .ok_or_else(|| defect("a script's reply is too short"))
+            .ok_or_else(|| internal_error("a script's reply is too short"))
     }
 
     pub(super) fn integer(&mut self) -> Result<i64, Failure> {
@@ -108,7 +108,8 @@ impl Fields {
     }
 
     pub(super) fn text(&mut self) -> Result<String, Failure> {
-        String::from_utf8(self.bytes()?).map_err(|_| defect("a script's reply is not UTF-8"))
+        String::from_utf8(self.bytes()?)
+            .map_err(|_| internal_error("a script's reply is not UTF-8"))
     }
 
     pub(super) fn nested(&mut self) -> Result<Fields, Failure> {
@@ -124,10 +125,10 @@ fn unexpected(wanted: &str, got: &Value) -> Failure {
         Value::Array(_) => "an array",
         _ => "something else",
     };
-    defect(format!("a script's reply has {got} for {wanted}"))
+    internal_error(format!("a script's reply has {got} for {wanted}"))
 }
 
 /// A reply that no script of ours gives.
-pub(super) fn defect(what: impl std::fmt::Display) -> Failure {
+pub(super) fn internal_error(what: impl std::fmt::Display) -> Failure {
     Failure::Defect(Cause::new(what))
 }

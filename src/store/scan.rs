@@ -11,11 +11,11 @@ use std::collections::HashSet;
 use std::time::Instant;
 
 /// How many keys Redis looks at in one step, at least and at most.
-const SMALLEST_STEP: usize = 10;
-const LARGEST_STEP: usize = 1000;
+const MIN_SCAN_COUNT: usize = 10;
+const MAX_SCAN_COUNT: usize = 1000;
 
 /// How many records are looked at together.
-const LOOKS_AT_ONCE: usize = 50;
+const FETCH_CONCURRENCY: usize = 50;
 /// An answer with all holders of many locks would be larger than clients take.
 const HOLDERS_LISTED: usize = 10;
 
@@ -24,16 +24,16 @@ impl Store {
     pub async fn list_claims(
         &self,
         list: &ListClaims,
-        limit: Instant,
+        deadline: Instant,
     ) -> Result<Page<ClaimInfo>, Failure> {
         let pattern = keys::claims_pattern(list.whose.one(), &list.prefix);
         let parse = |key: &str| keys::parse_claim(key).filter(|id| list.covers(id));
         let found = self
-            .scan(&pattern, list.page_size, &list.start, limit, parse)
+            .scan(&pattern, list.page_size, &list.start, deadline, parse)
             .await?;
         let wanted = |claim: &ClaimInfo| list.state.is_none_or(|state| claim.state == state);
-        let look = |id: ClaimId| async move { self.get_claim(&id, limit).await };
-        let mut page = look_at(found, limit, look).await?;
+        let fetch = |id: ClaimId| async move { self.get_claim(&id, deadline).await };
+        let mut page = fetch_page(found, deadline, fetch).await?;
         page.items.retain(wanted);
         Ok(page)
     }
@@ -42,15 +42,15 @@ impl Store {
     pub async fn list_locks(
         &self,
         list: &ListLocks,
-        limit: Instant,
+        deadline: Instant,
     ) -> Result<Page<LockInfo>, Failure> {
         let pattern = keys::locks_pattern(list.whose.one(), &list.prefix);
         let parse = |key: &str| keys::parse_lock(key).filter(|id| list.covers(id));
         let found = self
-            .scan(&pattern, list.page_size, &list.start, limit, parse)
+            .scan(&pattern, list.page_size, &list.start, deadline, parse)
             .await?;
-        let look = |id: LockId| async move { self.look_at_lock(&id, HOLDERS_LISTED, limit).await };
-        look_at(found, limit, look).await
+        let fetch = |id: LockId| async move { self.lock_info(&id, HOLDERS_LISTED, deadline).await };
+        fetch_page(found, deadline, fetch).await
     }
 
     /// Names that match, at most `page_size` and each once, and where the next page starts. Stops in time to look at
@@ -64,11 +64,11 @@ impl Store {
         pattern: &str,
         page_size: usize,
         start: &Position,
-        limit: Instant,
+        deadline: Instant,
         parse: impl Fn(&str) -> Option<T>,
-    ) -> Result<Found<T>, Failure> {
-        let stop_at = part_of(limit, 1, 3);
-        let usual_step = page_size.clamp(SMALLEST_STEP, LARGEST_STEP);
+    ) -> Result<ScanResult<T>, Failure> {
+        let stop_at = partial_deadline(deadline, 1, 3);
+        let usual_step = page_size.clamp(MIN_SCAN_COUNT, MAX_SCAN_COUNT);
         let mut step = usual_step;
         let mut has_time = true;
         let mut position = start.clone();
@@ -85,20 +85,20 @@ impl Store {
                     names.push((key, name));
                 }
             }
-            let room = page_size - names.len();
-            let Some(cursor) = position.cursor.filter(|_| room > 0 && has_time) else {
+            let remaining = page_size - names.len();
+            let Some(cursor) = position.cursor.filter(|_| remaining > 0 && has_time) else {
                 // Callers get the position, and are not to learn others' names by it.
                 position.found.retain(|key| parse(key).is_some());
-                return Ok(Found { names, position });
+                return Ok(ScanResult { names, position });
             };
-            let (next, found) = self.scan_step(pattern, cursor, step, limit).await?;
-            if found.len() > room && step > room {
+            let (next, found) = self.scan_step(pattern, cursor, step, deadline).await?;
+            if found.len() > remaining && step > remaining {
                 // Again in a smaller step: then what is left over is little enough to go along.
-                step = room;
+                step = remaining;
                 continue;
             }
             step = if found.is_empty() {
-                (step * 2).min(LARGEST_STEP)
+                (step * 2).min(MAX_SCAN_COUNT)
             } else {
                 usual_step
             };
@@ -111,15 +111,17 @@ impl Store {
     }
 
     /// The same without their keys.
-    pub(super) async fn found<T>(
+    pub(super) async fn scan_ids<T>(
         &self,
         pattern: &str,
         page_size: usize,
         start: &Position,
-        limit: Instant,
+        deadline: Instant,
         parse: impl Fn(&str) -> Option<T>,
     ) -> Result<(Vec<T>, Position), Failure> {
-        let found = self.scan(pattern, page_size, start, limit, parse).await?;
+        let found = self
+            .scan(pattern, page_size, start, deadline, parse)
+            .await?;
         let names = found.names.into_iter().map(|(_, name)| name).collect();
         Ok((names, found.position))
     }
@@ -130,7 +132,7 @@ impl Store {
         pattern: &str,
         cursor: u64,
         count: usize,
-        limit: Instant,
+        deadline: Instant,
     ) -> Result<(u64, Vec<String>), Failure> {
         let mut scan = redis::cmd("SCAN");
         scan.arg(cursor)
@@ -139,15 +141,15 @@ impl Store {
             .arg("COUNT")
             .arg(count);
         loop {
-            let mut link = self.pool.link(limit).await.map_err(unavailable)?;
-            let answer = scan.query_async::<(u64, Vec<Vec<u8>>)>(&mut link.connection);
-            match tokio::time::timeout_at(limit.into(), answer).await {
+            let mut conn = self.pool.get(deadline).await.map_err(unavailable)?;
+            let response = scan.query_async::<(u64, Vec<Vec<u8>>)>(&mut conn.connection);
+            match tokio::time::timeout_at(deadline.into(), response).await {
                 // A key of ours is ASCII; one that only looks like it may not be.
                 Ok(Ok((next, keys))) => {
                     let keys = keys.into_iter().map(String::from_utf8);
                     return Ok((next, keys.filter_map(Result::ok).collect()));
                 }
-                Ok(Err(error)) => self.recover(&error, &link).await?,
+                Ok(Err(error)) => self.recover(&error, &conn).await?,
                 Err(_) => return Err(unavailable("no answer in time")),
             }
         }
@@ -155,35 +157,35 @@ impl Store {
 }
 
 /// What a listing found: each name with its key, and where to look on.
-struct Found<T> {
+struct ScanResult<T> {
     names: Vec<(String, T)>,
     position: Position,
 }
 
 /// Looks at what was found, as far as the time goes; the rest is left to the next page.
-async fn look_at<T: Clone, I, F>(
-    found: Found<T>,
-    limit: Instant,
-    look: impl Fn(T) -> F,
+async fn fetch_page<T: Clone, I, F>(
+    found: ScanResult<T>,
+    deadline: Instant,
+    fetch: impl Fn(T) -> F,
 ) -> Result<Page<I>, Failure>
 where
     F: Future<Output = Result<Option<I>, Failure>>,
 {
-    let Found {
+    let ScanResult {
         names,
         mut position,
     } = found;
-    let stop_at = part_of(limit, 1, 2);
+    let stop_at = partial_deadline(deadline, 1, 2);
     let mut items = Vec::new();
-    let mut bunches = names.chunks(LOOKS_AT_ONCE);
-    for bunch in bunches.by_ref() {
-        let known = try_join_all(bunch.iter().map(|(_, name)| look(name.clone()))).await?;
+    let mut batches = names.chunks(FETCH_CONCURRENCY);
+    for batch in batches.by_ref() {
+        let known = try_join_all(batch.iter().map(|(_, name)| fetch(name.clone()))).await?;
         items.extend(known.into_iter().flatten());
         if Instant::now() >= stop_at {
             break;
         }
     }
-    let left = bunches.flatten().map(|(key, _)| key.clone());
+    let left = batches.flatten().map(|(key, _)| key.clone());
     position.found.extend(left);
     Ok(Page {
         items,
@@ -192,7 +194,7 @@ where
 }
 
 /// A part of the time that is left.
-fn part_of(limit: Instant, part: u32, of: u32) -> Instant {
+fn partial_deadline(deadline: Instant, part: u32, of: u32) -> Instant {
     let now = Instant::now();
-    now + limit.saturating_duration_since(now) * part / of
+    now + deadline.saturating_duration_since(now) * part / of
 }

@@ -9,29 +9,29 @@ const NO_SCRIPT: ErrorKind = ErrorKind::Server(ServerErrorKind::NoScript);
 
 /// What a call gets that is sent again because its answer was lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Repeat {
+pub(super) enum Retry {
     /// What the first one got.
-    Alike,
+    Safe,
     /// Something else, from which nobody can tell what came of the first.
-    Otherwise,
+    Unsafe,
 }
 
 /// A script, with its text to load it by.
 pub(super) struct Lua {
     /// Its place among all scripts.
-    pub(super) number: usize,
+    pub(super) index: usize,
     text: &'static str,
     script: Script,
-    pub(super) repeat: Repeat,
+    pub(super) retry: Retry,
 }
 
 impl Lua {
-    fn new(which: Which, text: &'static str, repeat: Repeat) -> Self {
+    fn new(id: ScriptId, text: &'static str, retry: Retry) -> Self {
         Self {
-            number: which as usize,
+            index: id as usize,
             text,
             script: Script::new(text),
-            repeat,
+            retry,
         }
     }
 
@@ -57,13 +57,13 @@ impl Lua {
         command: &Cmd,
         connection: &mut MultiplexedConnection,
     ) -> Result<Value, RedisError> {
-        let answer = command.query_async(connection).await;
-        match &answer {
+        let response = command.query_async(connection).await;
+        match &response {
             Err(error) if error.kind() == NO_SCRIPT => {
                 self.script.load_async(connection).await?;
                 command.query_async(connection).await
             }
-            _ => answer,
+            _ => response,
         }
     }
 }
@@ -83,16 +83,16 @@ macro_rules! text {
 }
 
 macro_rules! scripts {
-    ($($name:ident: $family:ident / $file:literal, $repeat:ident;)*) => {
+    ($($name:ident: $family:ident / $file:literal, $retry:ident;)*) => {
         #[derive(Clone, Copy)]
         #[expect(non_camel_case_types, clippy::upper_case_acronyms, reason = "named as the statics are")]
-        enum Which { $($name),* }
+        enum ScriptId { $($name),* }
 
         /// The names of all scripts, each at its number.
         pub(super) const NAMES: &[&str] = &[$($file),*];
 
         $(pub(super) static $name: LazyLock<Lua> = LazyLock::new(|| {
-            Lua::new(Which::$name, text!($family / $file), Repeat::$repeat)
+            Lua::new(ScriptId::$name, text!($family / $file), Retry::$retry)
         });)*
 
         fn all() -> Vec<&'static Lua> {
@@ -102,30 +102,30 @@ macro_rules! scripts {
 }
 
 scripts! {
-    CLAIM: claim / "claim", Alike;
-    WATCH_CLAIM: claim / "watch_claim", Alike;
-    RENEW_CLAIM: claim / "renew_claim", Alike;
-    DETACH_CLAIM: claim / "detach_claim", Alike;
-    END_CLAIM: claim / "end_claim", Alike;
-    LOOK_AT_CLAIM: claim / "look_at_claim", Alike;
-    COMPLETE: claim / "complete", Alike;
-    ABANDON: claim / "abandon", Alike;
-    UNDO_CLAIM: claim / "undo_claim", Alike;
-    GET_CLAIM: claim / "get_claim", Alike;
-    RESOLVE_CLAIM: claim / "resolve_claim", Otherwise;
-    PEEK_CLAIM: claim / "peek_claim", Alike;
-    MIRROR_CLAIM: claim / "mirror_claim", Alike;
-    EXPORT_CLAIM: claim / "export_claim", Alike;
-    ACQUIRE_LOCK: lock / "acquire_lock", Alike;
-    KEEP_WAITING: lock / "keep_waiting", Alike;
-    RENEW_LOCK: lock / "renew_lock", Alike;
-    DETACH_LOCK: lock / "detach_lock", Alike;
-    END_LOCK: lock / "end_lock", Alike;
-    LOOK_AT_LOCK: lock / "look_at_lock", Alike;
-    RELEASE_LOCK: lock / "release_lock", Alike;
-    UNDO_LOCK: lock / "undo_lock", Alike;
-    GET_LOCK: lock / "get_lock", Alike;
-    FORCE_RELEASE_LOCK: lock / "force_release_lock", Otherwise;
+    CLAIM: claim / "claim", Safe;
+    WATCH_CLAIM: claim / "watch_claim", Safe;
+    RENEW_CLAIM: claim / "renew_claim", Safe;
+    DETACH_CLAIM: claim / "detach_claim", Safe;
+    END_CLAIM: claim / "end_claim", Safe;
+    LOOK_AT_CLAIM: claim / "look_at_claim", Safe;
+    COMPLETE: claim / "complete", Safe;
+    ABANDON: claim / "abandon", Safe;
+    UNDO_CLAIM: claim / "undo_claim", Safe;
+    GET_CLAIM: claim / "get_claim", Safe;
+    RESOLVE_CLAIM: claim / "resolve_claim", Unsafe;
+    PEEK_CLAIM: claim / "peek_claim", Safe;
+    MIRROR_CLAIM: claim / "mirror_claim", Safe;
+    EXPORT_CLAIM: claim / "export_claim", Safe;
+    ACQUIRE_LOCK: lock / "acquire_lock", Safe;
+    KEEP_WAITING: lock / "keep_waiting", Safe;
+    RENEW_LOCK: lock / "renew_lock", Safe;
+    DETACH_LOCK: lock / "detach_lock", Safe;
+    END_LOCK: lock / "end_lock", Safe;
+    LOOK_AT_LOCK: lock / "look_at_lock", Safe;
+    RELEASE_LOCK: lock / "release_lock", Safe;
+    UNDO_LOCK: lock / "undo_lock", Safe;
+    GET_LOCK: lock / "get_lock", Safe;
+    FORCE_RELEASE_LOCK: lock / "force_release_lock", Unsafe;
 }
 
 /// Hashes every script, which the first connection would wait for.

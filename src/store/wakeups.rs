@@ -3,7 +3,7 @@
 //! None of them is needed for the truth: one that is lost costs a waiter no more than the time until its service looks by
 //! itself. So whatever cannot be read is skipped.
 
-use super::pool::no_answer;
+use super::pool::timeout_error;
 use super::{Store, keys};
 use crate::domain::lease::{LeaseName, LossReason};
 use crate::domain::name::{ClaimId, LockId};
@@ -17,9 +17,9 @@ use uuid::Uuid;
 
 /// Names this process to scripts.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct ServiceId(String);
+pub(super) struct InstanceId(String);
 
-impl ServiceId {
+impl InstanceId {
     pub(super) fn new() -> Self {
         Self(Uuid::new_v4().simple().to_string())
     }
@@ -68,55 +68,57 @@ pub enum WakeUp {
 }
 
 /// A subscription that says nothing for so long is asked whether it is alive.
-const ASK_EVERY: Duration = Duration::from_secs(2);
-const PAUSE: Duration = Duration::from_millis(100);
+const PING_INTERVAL: Duration = Duration::from_secs(2);
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 /// How many times as long as for a call an answer about a subscription is waited for at most. Nobody else waits for it, and to begin
 /// anew has all who wait look by themselves: where there is much to do already that is more of it.
-const MOST_PATIENCE: u32 = 4;
+const MAX_TIMEOUT_FACTOR: u32 = 4;
 
 impl Store {
     /// Hands every wake-up to `handle`, which must not block, until the answer is dropped.
     pub fn listen(&self, handle: impl Fn(WakeUp) + Send + Sync + 'static) -> AbortOnDropHandle<()> {
         let store = self.clone();
         AbortOnDropHandle::new(tokio::spawn(async move {
-            let mut patience = store.timeout();
+            let mut timeout = store.timeout();
             loop {
-                let ended = match tokio::time::timeout(patience, store.subscribe()).await {
+                let ended = match tokio::time::timeout(timeout, store.subscribe()).await {
                     Ok(Ok(connection)) => {
-                        patience = store.timeout();
-                        store.hear(connection, &handle).await
+                        timeout = store.timeout();
+                        store.dispatch(connection, &handle).await
                     }
                     Ok(Err(error)) => Err(error),
                     // Where there is much to do another attempt would not come to the end either.
                     Err(_) => {
-                        patience = (2 * patience).min(MOST_PATIENCE * store.timeout());
-                        Err(no_answer())
+                        timeout = (2 * timeout).min(MAX_TIMEOUT_FACTOR * store.timeout());
+                        Err(timeout_error())
                     }
                 };
                 if let Err(error) = ended {
                     tracing::debug!(%error, "there is no subscription to wake-ups");
                 }
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RECONNECT_DELAY).await;
             }
         }))
     }
 
     async fn subscribe(&self) -> Result<PubSub, RedisError> {
-        let mut connection = self.door.client()?.get_async_pubsub().await?;
-        connection.subscribe(keys::channel(&self.service)).await?;
+        let mut connection = self.connector.client()?.get_async_pubsub().await?;
+        connection
+            .subscribe(keys::channel(&self.instance_id))
+            .await?;
         Ok(connection)
     }
 
     /// Hands on what comes, until the subscription ends.
-    async fn hear(
+    async fn dispatch(
         &self,
         connection: PubSub,
         handle: &(impl Fn(WakeUp) + Sync),
     ) -> Result<(), RedisError> {
-        let (mut asking, mut messages) = connection.split();
+        let (mut sink, mut messages) = connection.split();
         handle(WakeUp::Listening);
         loop {
-            match tokio::time::timeout(ASK_EVERY, messages.next()).await {
+            match tokio::time::timeout(PING_INTERVAL, messages.next()).await {
                 Ok(Some(message)) => {
                     if let Some(wake_up) = parse(message.get_payload_bytes()) {
                         handle(wake_up);
@@ -124,10 +126,10 @@ impl Store {
                 }
                 Ok(None) => return Ok(()),
                 Err(_) => {
-                    let answer = asking.ping::<redis::Value>();
-                    tokio::time::timeout(MOST_PATIENCE * self.timeout(), answer)
+                    let response = sink.ping::<redis::Value>();
+                    tokio::time::timeout(MAX_TIMEOUT_FACTOR * self.timeout(), response)
                         .await
-                        .unwrap_or_else(|_| Err(no_answer()))?;
+                        .unwrap_or_else(|_| Err(timeout_error()))?;
                 }
             }
         }
@@ -225,7 +227,7 @@ mod tests {
     #[test]
     fn a_loss_is_read_back_for_either_kind_of_lease() {
         let lost = |key: &str| parse(format!("lost 17 {key} {TOKEN} FORCED").as_bytes());
-        let told = |lease| {
+        let expected = |lease| {
             Some(WakeUp::LeaseLost {
                 stream: 17,
                 lease,
@@ -235,7 +237,7 @@ mod tests {
         let token = LockToken::parse(TOKEN.to_owned()).expect("a token");
         assert_eq!(
             lost(&keys::lock(&nightly())[1]),
-            told(LeaseName::Lock(nightly(), token))
+            expected(LeaseName::Lock(nightly(), token))
         );
         let claim = ClaimId {
             tenant: nightly().tenant,
@@ -245,7 +247,7 @@ mod tests {
         let token = ClaimToken::parse(TOKEN.to_owned()).expect("a token");
         assert_eq!(
             lost(&keys::claim(&claim)[0]),
-            told(LeaseName::Claim(claim, token))
+            expected(LeaseName::Claim(claim, token))
         );
     }
 

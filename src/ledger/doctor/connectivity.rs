@@ -1,6 +1,6 @@
 //! Why a PostgreSQL cannot be asked.
 
-use super::super::error::text;
+use super::super::error::describe;
 use std::error::Error as _;
 use std::io;
 use tokio_postgres::Error;
@@ -43,24 +43,24 @@ pub enum Unreachable {
 
 impl From<Error> for Unreachable {
     fn from(error: Error) -> Self {
-        let told = text(&error);
+        let message = describe(&error);
         if let Some(state) = error.code() {
             return match *state {
                 SqlState::INVALID_PASSWORD => Self::PasswordWrong,
-                SqlState::INVALID_AUTHORIZATION_SPECIFICATION => Self::NotLetIn(told),
+                SqlState::INVALID_AUTHORIZATION_SPECIFICATION => Self::NotLetIn(message),
                 SqlState::INVALID_CATALOG_NAME => Self::NoDatabase,
-                SqlState::TOO_MANY_CONNECTIONS => Self::TooManyConnections(told),
-                SqlState::CANNOT_CONNECT_NOW => Self::NotReady(told),
-                _ => Self::Otherwise(told),
+                SqlState::TOO_MANY_CONNECTIONS => Self::TooManyConnections(message),
+                SqlState::CANNOT_CONNECT_NOW => Self::NotReady(message),
+                _ => Self::Otherwise(message),
             };
         }
         if error.is_closed() {
             return Self::Closed;
         }
-        if told.contains("TLS") {
-            return Self::Tls(told);
+        if message.contains("TLS") {
+            return Self::Tls(message);
         }
-        if told.contains("password missing") {
+        if message.contains("password missing") {
             return Self::PasswordWanted;
         }
         let kind = error
@@ -78,12 +78,12 @@ impl From<Error> for Unreachable {
                 | io::ErrorKind::UnexpectedEof,
             ) => Self::Closed,
             // The standard library has no kind for it.
-            _ if told.contains("lookup address") => Self::UnknownHost,
+            _ if message.contains("lookup address") => Self::UnknownHost,
             // What it cannot read is in no message of PostgreSQL's.
             Some(io::ErrorKind::InvalidInput | io::ErrorKind::InvalidData) => Self::NotPostgres,
             // It ended within what would be a message.
-            _ if told.contains("bytes remaining on stream") => Self::NotPostgres,
-            _ => Self::Otherwise(told),
+            _ if message.contains("bytes remaining on stream") => Self::NotPostgres,
+            _ => Self::Otherwise(message),
         }
     }
 }

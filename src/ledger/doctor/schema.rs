@@ -1,10 +1,10 @@
 //! What is in the schema, and who may use it.
 
-use super::{Asked, Contents, Unreachable};
+use super::{Contents, Probe, Unreachable};
 
 /// What a user may do with the schema.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Rights {
+pub struct Permissions {
     /// What is missing, as GRANT has it.
     pub missing: Vec<String>,
     /// The statements that give a user all that the service needs, for who does not own the schema.
@@ -52,21 +52,21 @@ fn grants(user: &str) -> String {
     )
 }
 
-pub(super) async fn look(asked: &mut Asked) -> Result<Contents, Unreachable> {
-    let rights = look_at_rights(asked).await?;
+pub(super) async fn inspect(probe: &mut Probe) -> Result<Contents, Unreachable> {
+    let rights = inspect_permissions(probe).await?;
     Ok(Contents {
         claims: if rights.missing.is_empty() {
-            Some(look_at_claims(asked).await?)
+            Some(inspect_claims(probe).await?)
         } else {
             None
         },
         rights,
-        application: look_at_application(asked).await?,
+        application: inspect_application(probe).await?,
     })
 }
 
 /// By way of the catalogues, which everybody may read: a name in a schema that one may not use cannot even be asked about.
-async fn look_at_rights(asked: &mut Asked) -> Result<Rights, Unreachable> {
+async fn inspect_permissions(probe: &mut Probe) -> Result<Permissions, Unreachable> {
     const MISSING: &str = "
         WITH schema AS (SELECT n.oid FROM pg_namespace n WHERE n.nspname = 'claimlock'),
           relation AS (SELECT c.oid, c.relname FROM pg_class c, schema s WHERE c.relnamespace = s.oid),
@@ -85,17 +85,17 @@ async fn look_at_rights(asked: &mut Asked) -> Result<Rights, Unreachable> {
         SELECT 'EXECUTE ON FUNCTION claimlock.' || p.proname FROM pg_proc p, schema s
           WHERE p.pronamespace = s.oid AND NOT p.prosecdef AND NOT has_function_privilege(p.oid, 'EXECUTE')";
 
-    let missing = asked.rows(MISSING).await?;
+    let missing = probe.rows(MISSING).await?;
     let missing: Result<_, _> = missing.iter().map(|row| row.try_get(0)).collect();
-    let user = asked.row("SELECT quote_ident(current_user)").await?;
-    Ok(Rights {
+    let user = probe.row("SELECT quote_ident(current_user)").await?;
+    Ok(Permissions {
         missing: missing?,
         grants: grants(user.try_get(0)?),
     })
 }
 
-async fn look_at_claims(asked: &mut Asked) -> Result<Claims, Unreachable> {
-    let question = format!(
+async fn inspect_claims(probe: &mut Probe) -> Result<Claims, Unreachable> {
+    let sql = format!(
         "SELECT greatest(c.reltuples::bigint, pg_stat_get_live_tuples(c.oid)), pg_total_relation_size(c.oid),
            coalesce('autovacuum_enabled=false' = ANY (c.reloptions), false),
            (SELECT count(*) FROM (SELECT FROM claimlock.claims d WHERE d.sweep_at < now() LIMIT {OVERDUE_COUNTED}) due),
@@ -105,7 +105,7 @@ async fn look_at_claims(asked: &mut Asked) -> Result<Claims, Unreachable> {
            )
          FROM pg_class c WHERE c.oid = 'claimlock.claims'::regclass"
     );
-    let row = asked.row(&question).await?;
+    let row = probe.row(&sql).await?;
     Ok(Claims {
         rows: row.try_get(0)?,
         bytes: row.try_get(1)?,
@@ -115,13 +115,13 @@ async fn look_at_claims(asked: &mut Asked) -> Result<Claims, Unreachable> {
     })
 }
 
-async fn look_at_application(asked: &mut Asked) -> Result<Application, Unreachable> {
+async fn inspect_application(probe: &mut Probe) -> Result<Application, Unreachable> {
     const MAY: &str = "
         SELECT bool_and(has_schema_privilege(r.oid, n.oid, 'USAGE') AND has_function_privilege(r.oid, p.oid, 'EXECUTE'))
           FROM pg_roles r, pg_namespace n, pg_proc p
           WHERE r.rolname = 'claimlock_application' AND n.nspname = 'claimlock' AND p.pronamespace = n.oid AND p.prosecdef";
 
-    Ok(match asked.row(MAY).await?.try_get(0)? {
+    Ok(match probe.row(MAY).await?.try_get(0)? {
         Some(true) => Application::May,
         Some(false) => Application::MayNot,
         None => Application::Absent,

@@ -1,7 +1,7 @@
 //! What a PostgreSQL is, and how it was set up to keep what it is given.
 
-use super::super::connector::Target;
-use super::{Asked, Unreachable};
+use super::super::connector::Connector;
+use super::{Probe, Unreachable};
 
 /// `server_version_num` of the first whose SQL the schema is written in: functions without a quoted body.
 pub const OLDEST_VERSION: i32 = 140_000;
@@ -37,7 +37,7 @@ pub struct Server {
     pub may_migrate: bool,
 }
 
-pub(super) async fn look(asked: &mut Asked) -> Result<Server, Unreachable> {
+pub(super) async fn inspect(probe: &mut Probe) -> Result<Server, Unreachable> {
     const SERVER: &str = "
         SELECT current_setting('server_version'), current_setting('server_version_num')::int,
           pg_is_in_recovery(), current_setting('default_transaction_read_only') = 'on',
@@ -56,7 +56,7 @@ pub(super) async fn look(asked: &mut Asked) -> Result<Server, Unreachable> {
             has_database_privilege(current_database(), 'CREATE')
           )";
 
-    let row = asked.row(SERVER).await?;
+    let row = probe.row(SERVER).await?;
     Ok(Server {
         version: row.try_get(0)?,
         version_number: row.try_get(1)?,
@@ -96,9 +96,9 @@ pub enum Pooling {
     ByStatement,
 }
 
-pub(super) async fn look_at_connections(
-    asked: &mut Asked,
-    target: &Target,
+pub(super) async fn inspect_connections(
+    probe: &mut Probe,
+    connector: &Connector,
 ) -> Result<Connections, Unreachable> {
     const CONNECTIONS: &str = "
         SELECT least(
@@ -109,31 +109,33 @@ pub(super) async fn look_at_connections(
           ),
           (SELECT coalesce(sum(s.numbackends), 0)::bigint FROM pg_stat_database s)";
 
-    let row = asked.row(CONNECTIONS).await?;
+    let row = probe.row(CONNECTIONS).await?;
     Ok(Connections {
         limit: row.try_get(0)?,
         in_use: row.try_get(1)?,
-        pooling: look_at_pooling(asked, target).await?,
+        pooling: inspect_pooling(probe, connector).await?,
     })
 }
 
 /// Two clients that are served by the same process share a pooler's connections. One that others keep busy gives each
 /// transaction another, so that one client is served by several.
-async fn look_at_pooling(asked: &mut Asked, target: &Target) -> Result<Pooling, Unreachable> {
+async fn inspect_pooling(probe: &mut Probe, connector: &Connector) -> Result<Pooling, Unreachable> {
     const SERVED_BY: &str = "SELECT pg_backend_pid()";
     const TIMES: usize = 4;
 
-    let mut other = Asked::connect(target, asked.timeout).await?;
+    let mut other = Probe::connect(connector, probe.timeout).await?;
     let (mut ours, mut others) = (Vec::<i32>::new(), Vec::<i32>::new());
     for _ in 0..TIMES {
-        ours.push(asked.row(SERVED_BY).await?.try_get(0)?);
+        ours.push(probe.row(SERVED_BY).await?.try_get(0)?);
         others.push(other.row(SERVED_BY).await?.try_get(0)?);
     }
     if ours.iter().all(|process| *process == ours[0]) && !others.contains(&ours[0]) {
         return Ok(Pooling::None);
     }
     // A pooler that goes by statements ends the connection on which somebody begins a transaction.
-    let begun = other.bounded(other.client.batch_execute("BEGIN")).await?;
+    let begun = other
+        .with_timeout(other.client.batch_execute("BEGIN"))
+        .await?;
     Ok(match begun {
         Ok(()) => Pooling::ByTransaction,
         Err(_) => Pooling::ByStatement,

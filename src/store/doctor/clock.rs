@@ -1,17 +1,17 @@
 //! What time a Redis has, and whether its clock jumps.
 
-use super::{Asked, Seen, Unseen};
-use crate::domain::steadiness::{ClockSeen, LOOKS, Looks, PAUSE};
+use super::{Probe, ProbeError, ProbeResult};
+use crate::domain::clock_skew::{ClockSampler, ClockSkew, SAMPLE_COUNT, SAMPLE_INTERVAL};
 
-pub(super) async fn look(asked: &mut Asked) -> Seen<ClockSeen> {
-    let mut looks = Looks::default();
-    for n in 0..LOOKS {
+pub(super) async fn inspect(probe: &mut Probe) -> ProbeResult<ClockSkew> {
+    let mut sampler = ClockSampler::default();
+    for n in 0..SAMPLE_COUNT {
         if n > 0 {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(SAMPLE_INTERVAL).await;
         }
-        let look = looks.begin();
-        let (seconds, part): (i64, i64) = asked.ask(&redis::cmd("TIME")).await?;
-        looks.end(look, seconds * 1_000_000 + part);
+        let sample = sampler.begin();
+        let (seconds, part): (i64, i64) = probe.query(&redis::cmd("TIME")).await?;
+        sampler.end(sample, seconds * 1_000_000 + part);
     }
-    looks.seen().ok_or(Unseen::NoAnswer)
+    sampler.skew().ok_or(ProbeError::NoAnswer)
 }

@@ -1,6 +1,6 @@
 //! Why a Redis cannot be asked.
 
-use super::super::connector::{in_words, io_error, tls_error};
+use super::super::connector::{describe_tls_error, io_error, tls_error};
 use redis::{ErrorKind, RedisError, ServerErrorKind};
 use std::io;
 
@@ -57,7 +57,7 @@ impl Unreachable {
             return Self::Otherwise(text);
         };
         if let Some(problem) = tls_error(error) {
-            return Self::Tls(in_words(problem));
+            return Self::Tls(describe_tls_error(problem));
         }
         match error.kind() {
             io::ErrorKind::ConnectionRefused => Self::Refused,

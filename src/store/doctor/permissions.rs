@@ -3,28 +3,28 @@
 //! Redis looks at the user's rights before it looks at what a command is given. So what would write a hash or a sorted set
 //! is given nonsense: an error about that is as good an answer as OK, and no key is ever there without an expiry.
 
-use super::super::connector::{Access, BadUrl, Door};
-use super::super::{keys, wakeups::ServiceId};
+use super::super::connector::{BadUrl, ConnectOptions, Connector};
+use super::super::{keys, wakeups::InstanceId};
 use super::scripts::{scratch_claim, scratch_lock};
-use super::{Asked, Trouble};
+use super::{Probe, QueryError};
 use redis::{Cmd, RedisError};
 use std::collections::BTreeSet;
 
 /// What is written goes after this many milliseconds at the latest.
-const GONE_AFTER: u64 = 5_000;
+const SCRATCH_TTL_MS: u64 = 5_000;
 
 /// What a user may do.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Rights {
+pub struct Permissions {
     /// Whose rights they are.
     pub user: String,
     /// What is missing, each once.
-    pub missing: Vec<Missing>,
+    pub missing: Vec<MissingPermission>,
 }
 
 /// A right that the service needs and does not have.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Missing {
+pub enum MissingPermission {
     /// To call a command; with a bar before its subcommand, as ACL rules have it.
     Command(String),
     /// To use keys that begin with this.
@@ -35,13 +35,15 @@ pub enum Missing {
 
 /// The ACL SETUSER line that makes a user of no more rights than the service needs, with PASSWORD where the password goes:
 /// for this one, else for the one of the access, else for one named claimlock.
-pub fn least_acl(user: Option<&str>, access: Option<Access>) -> Result<String, BadUrl> {
-    let door = access.map(Door::to).transpose()?;
-    let login = door.as_ref().map(|door| door.info().redis_settings());
+pub fn minimal_acl(user: Option<&str>, options: Option<ConnectOptions>) -> Result<String, BadUrl> {
+    let connector = options.map(Connector::new).transpose()?;
+    let login = connector
+        .as_ref()
+        .map(|connector| connector.info().redis_settings());
     let user = user.or_else(|| login?.username()).unwrap_or("claimlock");
     let mut rules = vec![
-        Missing::Keys(keys::START).rule(),
-        Missing::Channels(keys::CHANNEL).rule(),
+        MissingPermission::Keys(keys::PREFIX).rule(),
+        MissingPermission::Channels(keys::CHANNEL).rule(),
     ];
     let tried = commands(&keys::claim(&scratch_claim()), &keys::lock(&scratch_lock()));
     let mut names: BTreeSet<_> = tried.into_iter().map(|(name, _)| name).collect();
@@ -58,7 +60,7 @@ pub fn least_acl(user: Option<&str>, access: Option<Access>) -> Result<String, B
     ))
 }
 
-impl Missing {
+impl MissingPermission {
     /// The rule that gives it, as ACL SETUSER takes it.
     pub fn rule(&self) -> String {
         match self {
@@ -69,9 +71,9 @@ impl Missing {
     }
 }
 
-pub(super) async fn look(asked: &mut Asked) -> Rights {
+pub(super) async fn inspect(probe: &mut Probe) -> Permissions {
     let mut missing = Vec::new();
-    let mut note = |found: Option<Missing>| {
+    let mut note = |found: Option<MissingPermission>| {
         if let Some(found) = found
             && !missing.contains(&found)
         {
@@ -82,21 +84,21 @@ pub(super) async fn look(asked: &mut Asked) -> Rights {
     let lock = keys::lock(&scratch_lock());
     for key in claim.iter().chain(&lock) {
         let mut set = redis::cmd("SET");
-        set.arg(key).arg("").arg("PX").arg(GONE_AFTER);
-        note(try_it(asked, "set", &set).await);
+        set.arg(key).arg("").arg("PX").arg(SCRATCH_TTL_MS);
+        note(check_permission(probe, "set", &set).await);
     }
     for (command, try_command) in commands(&claim, &lock) {
-        note(try_it(asked, command, &try_command).await);
+        note(check_permission(probe, command, &try_command).await);
     }
-    note(asked.may_subscribe().await);
-    let mut probe = redis::cmd("SET");
-    probe.arg(keys::PROBE).arg("").arg("PX").arg(1);
-    note(try_it(asked, "set", &probe).await);
+    note(probe.may_subscribe().await);
+    let mut write = redis::cmd("SET");
+    write.arg(keys::PROBE).arg("").arg("PX").arg(1);
+    note(check_permission(probe, "set", &write).await);
     let mut clean_up = redis::cmd("UNLINK");
     clean_up.arg(&claim).arg(&lock);
-    note(try_it(asked, "unlink", &clean_up).await);
-    Rights {
-        user: asked.user.clone(),
+    note(check_permission(probe, "unlink", &clean_up).await);
+    Permissions {
+        user: probe.user.clone(),
         missing,
     }
 }
@@ -109,22 +111,22 @@ fn commands(claim: &[String], lock: &[String]) -> Vec<(&'static str, Cmd)> {
     let [holders, ends, ..] = lock else {
         unreachable!("a lock has more keys than that")
     };
-    let command = |words: &[&str]| {
-        let mut command = redis::cmd(words[0]);
-        for word in &words[1..] {
+    let command = |parts: &[&str]| {
+        let mut command = redis::cmd(parts[0]);
+        for word in &parts[1..] {
             command.arg(*word);
         }
         command
     };
     let nothing = "return 1";
-    let channel = keys::channel(&ServiceId::new());
+    let channel = keys::channel(&InstanceId::new());
     vec![
         ("time", command(&["TIME"])),
         ("scan", command(&["SCAN", "0", "COUNT", "1"])),
         ("script|load", command(&["SCRIPT", "LOAD", nothing])),
         (
             "evalsha",
-            command(&["EVALSHA", SHA_OF_NOTHING, "1", record]),
+            command(&["EVALSHA", NOOP_SCRIPT_SHA, "1", record]),
         ),
         ("get", command(&["GET", record])),
         ("get", command(&["GET", response])),
@@ -159,46 +161,52 @@ fn commands(claim: &[String], lock: &[String]) -> Vec<(&'static str, Cmd)> {
     ]
 }
 
-impl Asked {
+impl Probe {
     /// Whether the user may listen to its own channel, which takes a connection for that alone.
-    async fn may_subscribe(&self) -> Option<Missing> {
+    async fn may_subscribe(&self) -> Option<MissingPermission> {
         let subscribing = async {
-            let mut connection = self.door.client()?.get_async_pubsub().await?;
-            connection.subscribe(keys::channel(&ServiceId::new())).await
+            let mut connection = self.connector.client()?.get_async_pubsub().await?;
+            connection
+                .subscribe(keys::channel(&InstanceId::new()))
+                .await
         };
         match tokio::time::timeout(self.timeout, subscribing).await {
-            Ok(Err(error)) => refused("subscribe", &error),
+            Ok(Err(error)) => missing_permission("subscribe", &error),
             _ => None,
         }
     }
 }
 
 /// Of `return 1`, which the command before loaded; where it was not, NOSCRIPT says that it may be called.
-const SHA_OF_NOTHING: &str = "e0e1f9fabfc9d4800c877a703b823ac0578ff8db";
+const NOOP_SCRIPT_SHA: &str = "e0e1f9fabfc9d4800c877a703b823ac0578ff8db";
 
 /// What the user has no right to; nothing where the command is done, or fails for another reason.
-async fn try_it(asked: &mut Asked, name: &str, command: &Cmd) -> Option<Missing> {
-    match asked.ask::<redis::Value>(command).await {
-        Err(Trouble::Error(error)) => refused(name, &error),
+async fn check_permission(
+    probe: &mut Probe,
+    name: &str,
+    command: &Cmd,
+) -> Option<MissingPermission> {
+    match probe.query::<redis::Value>(command).await {
+        Err(QueryError::Error(error)) => missing_permission(name, &error),
         _ => None,
     }
 }
 
 /// What right an error says is missing.
-fn refused(name: &str, error: &RedisError) -> Option<Missing> {
+fn missing_permission(name: &str, error: &RedisError) -> Option<MissingPermission> {
     if error.code() != Some("NOPERM") {
         return None;
     }
     // "… to access a key", "… one of the keys …", "… one of the channels …"; the other is "… to run the 'get' command".
     let detail = error.detail().unwrap_or("");
     Some(if detail.contains("to run the") {
-        Missing::Command(name.to_owned())
+        MissingPermission::Command(name.to_owned())
     } else if detail.contains("channel") {
-        Missing::Channels(keys::CHANNEL)
+        MissingPermission::Channels(keys::CHANNEL)
     } else if detail.contains("key") {
-        Missing::Keys(keys::START)
+        MissingPermission::Keys(keys::PREFIX)
     } else {
-        Missing::Command(name.to_owned())
+        MissingPermission::Command(name.to_owned())
     })
 }
 
@@ -208,8 +216,8 @@ mod tests {
     use std::fs;
     use std::path::Path;
 
-    fn called_in(folder: &Path, found: &mut BTreeSet<String>) {
-        for entry in fs::read_dir(folder).expect("the folder is in the repo") {
+    fn called_in(dir: &Path, found: &mut BTreeSet<String>) {
+        for entry in fs::read_dir(dir).expect("the folder is in the repo") {
             let path = entry.expect("a readable folder").path();
             if path.is_dir() {
                 called_in(&path, found);

@@ -1,6 +1,6 @@
 //! Runs a claim and a lock through their lives, on names that nobody else has.
 
-use super::super::{Access, Attempt, Patience, Store, StoreSettings, keys};
+use super::super::{Attempt, ConnectOptions, QueuePolicy, Store, StoreSettings, keys};
 use crate::domain::claim::{
     Abandon, AbandonEffect, AbandonOutcome, Claim, ClaimOutcome, Complete, CompleteOutcome,
     LeaseOverPolicy, RenewClaim,
@@ -8,6 +8,7 @@ use crate::domain::claim::{
 use crate::domain::duration::{
     ClaimLease, ClaimWait, HoldAtLeast, LockDelay, LockLease, LockWait, Millis, Retention,
 };
+use crate::domain::encryption::Encryptor;
 use crate::domain::failure::Failure;
 use crate::domain::fingerprint::{Content, Fingerprint};
 use crate::domain::lease::RenewOutcome;
@@ -17,7 +18,6 @@ use crate::domain::lock::{
 use crate::domain::name::{
     AbandonReason, ClaimId, Holder, IdempotencyKey, LockId, Operation, Resource, Scope, Tenant,
 };
-use crate::domain::sealing::Sealer;
 use crate::domain::token::{ClaimToken, LockToken, Nonce};
 use crate::metrics::{Metrics, TenantLimit};
 use std::time::{Duration, Instant};
@@ -69,7 +69,7 @@ fn unique() -> String {
 }
 
 /// Runs them; what is left is removed, and goes by itself within seconds where it cannot be.
-pub(super) async fn run(access: Access, timeout: Duration) -> Scripts {
+pub(super) async fn run(options: ConnectOptions, timeout: Duration) -> Scripts {
     let settings = StoreSettings {
         connections: 1,
         calls_at_once: 1,
@@ -79,7 +79,7 @@ pub(super) async fn run(access: Access, timeout: Duration) -> Scripts {
     };
     // Nobody reads them.
     let metrics = Metrics::new(env!("CARGO_PKG_VERSION"), TenantLimit::none());
-    let store = match Store::open(access, settings, Sealer::off(), metrics) {
+    let store = match Store::open(options, settings, Encryptor::off(), metrics) {
         Ok(store) => store,
         Err(bad) => {
             return Scripts::Fail {
@@ -91,12 +91,12 @@ pub(super) async fn run(access: Access, timeout: Duration) -> Scripts {
     let start = Instant::now();
     let (claims, lock) = ([scratch_claim(), scratch_claim()], scratch_lock());
     let ran = async {
-        live_claims(&store, &claims, timeout).await?;
-        live_lock(&store, &lock, timeout).await
+        exercise_claims(&store, &claims, timeout).await?;
+        exercise_lock(&store, &lock, timeout).await
     };
     let outcome = match ran.await {
         Ok(()) => Scripts::Work(start.elapsed()),
-        Err(Failed { step, cause }) => Scripts::Fail { step, cause },
+        Err(StepError { step, cause }) => Scripts::Fail { step, cause },
     };
     let mut left = keys::lock(&lock);
     left.extend(claims.iter().flat_map(keys::claim));
@@ -106,13 +106,13 @@ pub(super) async fn run(access: Access, timeout: Duration) -> Scripts {
 }
 
 async fn remove(store: &Store, keys: &[String]) -> Result<(), redis::RedisError> {
-    let client = store.door.client()?;
+    let client = store.connector.client()?;
     let mut connection = client.get_multiplexed_async_connection().await?;
     let mut unlink = redis::cmd("UNLINK");
     unlink.arg(keys).exec_async(&mut connection).await
 }
 
-struct Failed {
+struct StepError {
     step: &'static str,
     cause: String,
 }
@@ -122,7 +122,7 @@ fn expected<T: std::fmt::Debug, R>(
     step: &'static str,
     outcome: Result<T, Failure>,
     is: impl FnOnce(&T) -> Option<R>,
-) -> Result<R, Failed> {
+) -> Result<R, StepError> {
     let cause = match outcome {
         Ok(outcome) => match is(&outcome) {
             Some(value) => return Ok(value),
@@ -133,16 +133,16 @@ fn expected<T: std::fmt::Debug, R>(
         }
         Err(failure) => format!("{failure:?}"),
     };
-    Err(Failed { step, cause })
+    Err(StepError { step, cause })
 }
 
 /// One claim is renewed and completed, the other given up.
-async fn live_claims(
+async fn exercise_claims(
     store: &Store,
     [completed, abandoned]: &[ClaimId; 2],
     timeout: Duration,
-) -> Result<(), Failed> {
-    let limit = || Instant::now() + timeout;
+) -> Result<(), StepError> {
+    let deadline = || Instant::now() + timeout;
     let token = ClaimToken::or_new(String::new()).expect("a new one is one");
     let nothing = Fingerprint::of(&Operation::unnamed(), Content::None);
     let nothing = nothing.expect("there is nothing to refuse");
@@ -158,7 +158,7 @@ async fn live_claims(
             on_lease_over: LeaseOverPolicy::TakeOver,
             wait: ClaimWait::parse(Duration::ZERO).expect("it is within the limits"),
         };
-        let claimed = store.claim(&claim, &Nonce::new(), false, limit()).await;
+        let claimed = store.claim(&claim, &Nonce::new(), false, deadline()).await;
         expected("claim", claimed, |outcome| {
             matches!(outcome, ClaimOutcome::Claimed(_)).then_some(())
         })?;
@@ -171,7 +171,7 @@ async fn live_claims(
     };
     expected(
         "renew claim",
-        store.renew_claim(&renewal, None, limit()).await,
+        store.renew_claim(&renewal, None, deadline()).await,
         |outcome| matches!(outcome, RenewOutcome::Renewed { .. }).then_some(()),
     )?;
     let completion = Complete {
@@ -184,12 +184,12 @@ async fn live_claims(
     };
     expected(
         "complete",
-        store.complete(&completion, limit()).await,
+        store.complete(&completion, deadline()).await,
         |outcome| matches!(outcome, CompleteOutcome::Completed { .. }).then_some(()),
     )?;
     expected(
         "look at a claim",
-        store.get_claim(completed, limit()).await,
+        store.get_claim(completed, deadline()).await,
         |_| Some(()),
     )?;
     let abandonment = Abandon {
@@ -201,13 +201,13 @@ async fn live_claims(
     };
     expected(
         "abandon",
-        store.abandon(&abandonment, limit()).await,
+        store.abandon(&abandonment, deadline()).await,
         |outcome| matches!(outcome, AbandonOutcome::Abandoned).then_some(()),
     )
 }
 
-async fn live_lock(store: &Store, id: &LockId, timeout: Duration) -> Result<(), Failed> {
-    let limit = || Instant::now() + timeout;
+async fn exercise_lock(store: &Store, id: &LockId, timeout: Duration) -> Result<(), StepError> {
+    let deadline = || Instant::now() + timeout;
     let token = LockToken::or_new(String::new()).expect("a new one is one");
     let none = Duration::ZERO;
     let acquisition = AcquireLock {
@@ -224,7 +224,7 @@ async fn live_lock(store: &Store, id: &LockId, timeout: Duration) -> Result<(), 
     expected(
         "acquire",
         store
-            .acquire_lock(&acquisition, &Nonce::new(), Patience::None, limit())
+            .acquire_lock(&acquisition, &Nonce::new(), QueuePolicy::None, deadline())
             .await,
         |outcome| matches!(outcome, Attempt::Ended(AcquireOutcome::Acquired(_))).then_some(()),
     )?;
@@ -235,7 +235,7 @@ async fn live_lock(store: &Store, id: &LockId, timeout: Duration) -> Result<(), 
     };
     expected(
         "renew lock",
-        store.renew_lock(&renewal, None, limit()).await,
+        store.renew_lock(&renewal, None, deadline()).await,
         |outcome| matches!(outcome, RenewOutcome::Renewed { .. }).then_some(()),
     )?;
     let release = ReleaseLock {
@@ -244,10 +244,12 @@ async fn live_lock(store: &Store, id: &LockId, timeout: Duration) -> Result<(), 
     };
     expected(
         "release",
-        store.release_lock(&release, limit()).await,
+        store.release_lock(&release, deadline()).await,
         |outcome| matches!(outcome, ReleaseOutcome::Released { .. }).then_some(()),
     )?;
-    expected("look at a lock", store.get_lock(id, limit()).await, |_| {
-        Some(())
-    })
+    expected(
+        "look at a lock",
+        store.get_lock(id, deadline()).await,
+        |_| Some(()),
+    )
 }

@@ -1,7 +1,7 @@
 //! What a Redis is, and how it was set up to keep what it is given.
 
 use super::super::health::{OLDEST_VERSION, hello};
-use super::{Asked, Seen, Unseen};
+use super::{Probe, ProbeError, ProbeResult};
 use std::collections::HashMap;
 
 /// What a Redis is.
@@ -42,20 +42,20 @@ pub fn is_new_enough(product: &str, version: &str) -> Option<bool> {
     Some(product == "valkey" || major >= OLDEST_VERSION)
 }
 
-pub(super) async fn look(asked: &mut Asked) -> Seen<Server> {
-    let info = info(asked, "server").await;
-    let told = match asked.bounded(async |c| hello(c).await).await {
-        Ok(told) => told,
+pub(super) async fn inspect(probe: &mut Probe) -> ProbeResult<Server> {
+    let info = info(probe, "server").await;
+    let properties = match probe.with_timeout(async |c| hello(c).await).await {
+        Ok(properties) => properties,
         Err(_) => info.as_ref().map_err(Clone::clone)?.clone(),
     };
-    let of = |names: &[&str]| names.iter().find_map(|name| told.get(*name)).cloned();
+    let of = |names: &[&str]| names.iter().find_map(|name| properties.get(*name)).cloned();
     let product = match of(&["server", "server_name"]) {
         Some(product) => product,
         None => "redis".to_owned(),
     };
     let version = of(&["version", "valkey_version", "redis_version"]).unwrap_or_default();
     let mode = of(&["mode", "server_mode", "redis_mode"]);
-    let replication = self::info(asked, "replication").await.unwrap_or_default();
+    let replication = self::info(probe, "replication").await.unwrap_or_default();
     let role = of(&["role"]).or_else(|| replication.get("role").cloned());
     let role = match (mode.as_deref(), role.as_deref()) {
         (Some("sentinel"), _) => Role::Sentinel,
@@ -88,10 +88,10 @@ pub struct Persistence {
     pub failing: Vec<&'static str>,
 }
 
-pub(super) async fn look_at_persistence(asked: &mut Asked) -> Seen<Persistence> {
-    let info = info(asked, "persistence").await;
-    let config = config(asked, &["appendonly", "appendfsync", "save"]).await;
-    let unseen = seen_either(&info, &config);
+pub(super) async fn inspect_persistence(probe: &mut Probe) -> ProbeResult<Persistence> {
+    let info = info(probe, "persistence").await;
+    let config = config(probe, &["appendonly", "appendfsync", "save"]).await;
+    let error = error_if_both_failed(&info, &config);
     let (info, config) = (info.unwrap_or_default(), config.unwrap_or_default());
     let statuses = [
         ("aof_last_write_status", "the append-only file"),
@@ -108,8 +108,8 @@ pub(super) async fn look_at_persistence(asked: &mut Asked) -> Seen<Persistence> 
         .collect();
     let appendonly = config.get("appendonly").map(|value| value == "yes");
     let appendonly = appendonly.or_else(|| info.get("aof_enabled").map(|value| value == "1"));
-    match unseen {
-        Some(unseen) => Err(unseen),
+    match error {
+        Some(error) => Err(error),
         None => Ok(Persistence {
             appendonly,
             appendfsync: config.get("appendfsync").cloned(),
@@ -130,14 +130,14 @@ pub struct Memory {
     pub limit: Option<u64>,
 }
 
-pub(super) async fn look_at_memory(asked: &mut Asked) -> Seen<Memory> {
-    let info = info(asked, "memory").await;
-    let config = config(asked, &["maxmemory", "maxmemory-policy"]).await;
-    let unseen = seen_either(&info, &config);
+pub(super) async fn inspect_memory(probe: &mut Probe) -> ProbeResult<Memory> {
+    let info = info(probe, "memory").await;
+    let config = config(probe, &["maxmemory", "maxmemory-policy"]).await;
+    let error = error_if_both_failed(&info, &config);
     let (info, config) = (info.unwrap_or_default(), config.unwrap_or_default());
     let number = |text: &String| text.parse().ok();
-    match unseen {
-        Some(unseen) => Err(unseen),
+    match error {
+        Some(error) => Err(error),
         None => Ok(Memory {
             policy: config
                 .get("maxmemory-policy")
@@ -153,34 +153,34 @@ pub(super) async fn look_at_memory(asked: &mut Asked) -> Seen<Memory> {
 }
 
 /// Why neither tells anything; none where one does.
-fn seen_either(
-    info: &Seen<HashMap<String, String>>,
-    config: &Seen<HashMap<String, String>>,
-) -> Option<Unseen> {
+fn error_if_both_failed(
+    info: &ProbeResult<HashMap<String, String>>,
+    config: &ProbeResult<HashMap<String, String>>,
+) -> Option<ProbeError> {
     match (info, config) {
-        (Err(_), Err(unseen)) => Some(unseen.clone()),
+        (Err(_), Err(error)) => Some(error.clone()),
         _ => None,
     }
 }
 
-async fn info(asked: &mut Asked, section: &str) -> Seen<HashMap<String, String>> {
+async fn info(probe: &mut Probe, section: &str) -> ProbeResult<HashMap<String, String>> {
     let mut info = redis::cmd("INFO");
-    let text: String = asked.ask(info.arg(section)).await?;
+    let text: String = probe.query(info.arg(section)).await?;
     let pairs = text.lines().filter_map(|line| line.split_once(':'));
     Ok(pairs
         .map(|(name, value)| (name.to_owned(), value.trim().to_owned()))
         .collect())
 }
 
-async fn config(asked: &mut Asked, names: &[&str]) -> Seen<HashMap<String, String>> {
+async fn config(probe: &mut Probe, names: &[&str]) -> ProbeResult<HashMap<String, String>> {
     let mut config = redis::cmd("CONFIG");
     config.arg("GET");
     for name in names {
         config.arg(name);
     }
-    let settings: HashMap<String, String> = asked.ask(&config).await?;
+    let settings: HashMap<String, String> = probe.query(&config).await?;
     if settings.is_empty() {
-        return Err(Unseen::Refused("CONFIG GET tells nothing".to_owned()));
+        return Err(ProbeError::Refused("CONFIG GET tells nothing".to_owned()));
     }
     Ok(settings)
 }

@@ -21,15 +21,15 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 
 use super::EmbeddedError;
 
-const SERVICE_LOCK: &str = "claimlock.lock";
+const INSTANCE_LOCK: &str = "claimlock.lock";
 const SERVER_LOCK: &str = "server.lock";
 const SOCKET: &str = "redis.sock";
 
 /// The shortest limit of a socket address in use is 104 bytes with the closing zero, and Redis cuts
 /// a longer path off a byte early without a word.
-const LONGEST_SOCKET_PATH: usize = 100;
+const MAX_SOCKET_PATH: usize = 100;
 
-const OUTSIDE_A_PATH: &AsciiSet = &NON_ALPHANUMERIC
+const PATH_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'/')
     .remove(b'-')
     .remove(b'_')
@@ -38,10 +38,10 @@ const OUTSIDE_A_PATH: &AsciiSet = &NON_ALPHANUMERIC
 
 /// A data folder that is this service's alone for as long as the value lives.
 #[derive(Debug)]
-pub(super) struct Folder {
+pub(super) struct DataDir {
     path: PathBuf,
     socket: Socket,
-    _lock: ServiceLock,
+    _lock: InstanceLock,
 }
 
 /// One socket under the two names by which server and service reach it.
@@ -50,22 +50,22 @@ pub(super) struct Socket {
     to_listen: PathBuf,
     to_connect: PathBuf,
     /// Keeps the descriptor open that `to_connect` goes through.
-    _folder: Option<File>,
+    _dir: Option<File>,
 }
 
 /// Unlocks explicitly: a child that is forked at this moment for something else holds a copy of the
 /// descriptor until its exec, and closing ours alone would leave the folder locked for that long.
 #[derive(Debug)]
-struct ServiceLock(File);
+struct InstanceLock(File);
 
-impl Drop for ServiceLock {
+impl Drop for InstanceLock {
     fn drop(&mut self) {
         // The kernel does it anyway when the process ends.
         let _ = self.0.unlock();
     }
 }
 
-impl Folder {
+impl DataDir {
     pub(super) fn open(path: &Path) -> Result<Self, EmbeddedError> {
         let failed = failed_at(path);
         DirBuilder::new()
@@ -79,8 +79,8 @@ impl Folder {
         if mode & 0o007 != 0 {
             tracing::warn!(folder = %path.display(), "other users can read the data folder");
         }
-        let lock = lock_for_service(&path)?;
-        let socket = Socket::in_folder(&path)?;
+        let lock = lock_for_instance(&path)?;
+        let socket = Socket::in_dir(&path)?;
         Ok(Self {
             path,
             socket,
@@ -130,48 +130,48 @@ impl Socket {
     }
 
     pub(super) fn url(&self) -> String {
-        let path = percent_encode(self.to_connect.as_os_str().as_bytes(), OUTSIDE_A_PATH);
+        let path = percent_encode(self.to_connect.as_os_str().as_bytes(), PATH_ENCODE_SET);
         format!("unix://{path}")
     }
 
-    pub(super) fn in_folder(folder: &Path) -> Result<Self, EmbeddedError> {
-        let path = folder.join(SOCKET);
-        if path.as_os_str().len() <= LONGEST_SOCKET_PATH {
+    pub(super) fn in_dir(dir: &Path) -> Result<Self, EmbeddedError> {
+        let path = dir.join(SOCKET);
+        if path.as_os_str().len() <= MAX_SOCKET_PATH {
             return Ok(Self {
                 to_listen: path.clone(),
                 to_connect: path,
-                _folder: None,
+                _dir: None,
             });
         }
         // The socket stays in the folder, where every later start finds it: the server works in the
         // folder and needs no more than the file's name, and we go through a descriptor of the
         // folder.
-        let opened = File::open(folder).map_err(failed_at(folder))?;
+        let opened = File::open(dir).map_err(failed_at(dir))?;
         let shortcut = PathBuf::from(format!("/proc/self/fd/{}", opened.as_raw_fd()));
         if !shortcut.exists() {
             return Err(EmbeddedError::PathTooLong {
-                path: folder.to_owned(),
+                path: dir.to_owned(),
             });
         }
         Ok(Self {
             to_listen: PathBuf::from(SOCKET),
             to_connect: shortcut.join(SOCKET),
-            _folder: Some(opened),
+            _dir: Some(opened),
         })
     }
 }
 
-fn lock_for_service(folder: &Path) -> Result<ServiceLock, EmbeddedError> {
-    let path = folder.join(SERVICE_LOCK);
+fn lock_for_instance(dir: &Path) -> Result<InstanceLock, EmbeddedError> {
+    let path = dir.join(INSTANCE_LOCK);
     let failed = failed_at(&path);
     let (mut file, lock) = try_lock(&path).map_err(&failed)?;
     let Some(lock) = lock else {
         return Err(EmbeddedError::FolderInUse {
-            path: folder.to_owned(),
+            path: dir.to_owned(),
             pid: read_pid(&mut file),
         });
     };
-    let mut lock = ServiceLock(lock);
+    let mut lock = InstanceLock(lock);
     write_pid(&mut lock.0, process::id()).map_err(&failed)?;
     Ok(lock)
 }

@@ -16,7 +16,7 @@ use nix::unistd::{AccessFlags, access};
 
 /// What was found of an embedded server.
 #[derive(Debug)]
-pub enum Found {
+pub enum ServerStatus {
     /// One runs, at this URL. Its socket may be reached only for as long as the value lives.
     Running(Running),
     /// None runs: what one would be started from.
@@ -24,7 +24,7 @@ pub enum Found {
         /// The program, where one was found.
         program: Option<Program>,
         /// Whether its folder can be used.
-        folder: FolderSeen,
+        folder: DataDirStatus,
     },
 }
 
@@ -52,7 +52,7 @@ pub struct Program {
 
 /// A data folder that no server runs in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FolderSeen {
+pub enum DataDirStatus {
     /// It can be used, and only its owner and group can read it.
     Usable,
     /// It can be used, and other users of the machine can read it.
@@ -73,25 +73,25 @@ pub enum FolderSeen {
 /// # Errors
 ///
 /// Where the folder's socket cannot be reached on this system.
-pub async fn look(
+pub async fn inspect(
     data_dir: &Path,
     search_path: &OsStr,
     timeout: Duration,
-) -> Result<Found, EmbeddedError> {
+) -> Result<ServerStatus, EmbeddedError> {
     if data_dir.is_dir() {
-        let folder = fs::canonicalize(data_dir).map_err(failed_at(data_dir))?;
-        let socket = Socket::in_folder(&folder)?;
+        let dir = fs::canonicalize(data_dir).map_err(failed_at(data_dir))?;
+        let socket = Socket::in_dir(&dir)?;
         let connecting = UnixStream::connect(socket.to_connect());
         // One that takes no connection in time is there all the same.
-        let is_there = match tokio::time::timeout(timeout, connecting).await {
+        let exists = match tokio::time::timeout(timeout, connecting).await {
             Ok(Ok(_)) | Err(_) => true,
             Ok(Err(error)) => !matches!(
                 error.kind(),
                 io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused
             ),
         };
-        if is_there {
-            return Ok(Found::Running(Running { socket }));
+        if exists {
+            return Ok(ServerStatus::Running(Running { socket }));
         }
     }
     let program = match find_program(search_path, data_dir) {
@@ -101,24 +101,24 @@ pub async fn look(
         }),
         None => None,
     };
-    let folder = look_at_folder(data_dir);
-    Ok(Found::NotRunning { program, folder })
+    let folder = inspect_data_dir(data_dir);
+    Ok(ServerStatus::NotRunning { program, folder })
 }
 
-fn look_at_folder(path: &Path) -> FolderSeen {
+fn inspect_data_dir(path: &Path) -> DataDirStatus {
     let may_write = |path: &Path| access(path, AccessFlags::W_OK | AccessFlags::X_OK).is_ok();
     match fs::metadata(path) {
-        Ok(found) if !found.is_dir() => FolderSeen::NoFolder,
-        Ok(_) if !may_write(path) => FolderSeen::NotWritable,
-        Ok(found) if found.permissions().mode() & 0o007 != 0 => FolderSeen::OpenToOthers,
-        Ok(_) => FolderSeen::Usable,
+        Ok(found) if !found.is_dir() => DataDirStatus::NoFolder,
+        Ok(_) if !may_write(path) => DataDirStatus::NotWritable,
+        Ok(found) if found.permissions().mode() & 0o007 != 0 => DataDirStatus::OpenToOthers,
+        Ok(_) => DataDirStatus::Usable,
         Err(_) => {
             let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-            let nearest = path.ancestors().find(|folder| folder.exists());
-            if nearest.is_some_and(|folder| folder.is_dir() && may_write(folder)) {
-                FolderSeen::CanBeMade
+            let nearest = path.ancestors().find(|dir| dir.exists());
+            if nearest.is_some_and(|dir| dir.is_dir() && may_write(dir)) {
+                DataDirStatus::CanBeMade
             } else {
-                FolderSeen::CannotBeMade
+                DataDirStatus::CannotBeMade
             }
         }
     }
@@ -128,24 +128,36 @@ fn look_at_folder(path: &Path) -> FolderSeen {
 async fn version(program: &Path, timeout: Duration) -> Result<(String, String), String> {
     let mut command = Command::new(program);
     command.arg("--version").kill_on_drop(true);
-    let said = match tokio::time::timeout(timeout, command.output()).await {
+    let output = match tokio::time::timeout(timeout, command.output()).await {
         Ok(Ok(output)) => String::from_utf8_lossy(&output.stdout).into_owned(),
         Ok(Err(error)) => return Err(error.to_string()),
         Err(_) => return Err("it does not say its version in time".to_owned()),
     };
-    parse_version(&said).ok_or_else(|| {
-        let first = said.lines().next().unwrap_or_default();
+    parse_version(&output).ok_or_else(|| {
+        let first = output.lines().next().unwrap_or_default();
         format!("it does not say its version, but {first:?}")
     })
 }
 
-fn parse_version(said: &str) -> Option<(String, String)> {
-    let product = said.split_whitespace().next()?.to_lowercase();
-    let version = said
+fn parse_version(output: &str) -> Option<(String, String)> {
+    let product = output.split_whitespace().next()?.to_lowercase();
+    let version = output
         .split_whitespace()
         .find_map(|word| word.strip_prefix("v="))?;
     Some((product, version.to_owned()))
 }
+
+#[deprecated(note = "renamed to `ServerStatus`")]
+#[doc(hidden)]
+pub use ServerStatus as Found;
+
+#[deprecated(note = "renamed to `DataDirStatus`")]
+#[doc(hidden)]
+pub use DataDirStatus as FolderSeen;
+
+#[deprecated(note = "renamed to `inspect`")]
+#[doc(hidden)]
+pub use inspect as look;
 
 #[cfg(test)]
 mod tests {
@@ -153,12 +165,13 @@ mod tests {
 
     #[test]
     fn both_servers_say_their_version() {
-        let said = "Redis server v=7.0.15 sha=00000000:0 malloc=jemalloc-5.3.0 bits=64 build=ae4d7";
+        let output =
+            "Redis server v=7.0.15 sha=00000000:0 malloc=jemalloc-5.3.0 bits=64 build=ae4d7";
         let redis = ("redis".to_owned(), "7.0.15".to_owned());
-        assert_eq!(parse_version(said), Some(redis));
-        let said = "Valkey server v=8.1.1 sha=00000000:0 malloc=jemalloc-5.3.0 bits=64 build=1";
+        assert_eq!(parse_version(output), Some(redis));
+        let output = "Valkey server v=8.1.1 sha=00000000:0 malloc=jemalloc-5.3.0 bits=64 build=1";
         let valkey = ("valkey".to_owned(), "8.1.1".to_owned());
-        assert_eq!(parse_version(said), Some(valkey));
+        assert_eq!(parse_version(output), Some(valkey));
         assert_eq!(parse_version("command not found"), None);
     }
 }

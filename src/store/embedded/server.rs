@@ -19,35 +19,35 @@ use tokio::process::{Child, Command};
 use tokio::time::{self, Instant};
 
 use super::EmbeddedError;
-use super::data_dir::{Folder, failed_at, write_pid};
+use super::data_dir::{DataDir, failed_at, write_pid};
 
 const LOG: &str = "redis.log";
-const LARGEST_LOG: u64 = 1 << 20;
+const MAX_LOG_BYTES: u64 = 1 << 20;
 const LOG_TAIL: u64 = 2 << 10;
 const LOG_TAIL_LINES: usize = 8;
 
 /// Names the program that the server in the folder was last started from.
-const USED_LAST: &str = "server";
+const LAST_PROGRAM_FILE: &str = "server";
 /// Takes up room on the disk that the server may need at its end.
-const RESERVE: &str = "reserve";
+const RESERVE_FILE: &str = "reserve";
 /// More than is answered while the disk fills up.
-const RESERVED: usize = 4 << 20;
+const RESERVE_BYTES: usize = 4 << 20;
 
-const POLL: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a server that was left running may take to answer before it is replaced. Loading a
 /// file is answered too.
-const TAKE_OVER: Duration = Duration::from_secs(3);
+const ADOPT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long one question to a new server may take.
-const FIRST_TRY: Duration = Duration::from_secs(1);
+const PING_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a server that does not answer may take to end in order.
-const REPLACE: Duration = Duration::from_secs(2);
+const SIGTERM_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the kernel may take to clear away what was killed.
-const KILLED: Duration = Duration::from_secs(5);
+const SIGKILL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The first server program on the search path: that from which a server was started last in the folder, since neither reads all that
 /// the other writes, and else any Valkey before any Redis.
-pub(super) fn find_program(search_path: &OsStr, folder: &Path) -> Option<PathBuf> {
-    let used_last = fs::read_to_string(folder.join(USED_LAST)).ok();
+pub(super) fn find_program(search_path: &OsStr, dir: &Path) -> Option<PathBuf> {
+    let used_last = fs::read_to_string(dir.join(LAST_PROGRAM_FILE)).ok();
     used_last
         .as_deref()
         .into_iter()
@@ -60,7 +60,7 @@ pub(super) fn find_program(search_path: &OsStr, folder: &Path) -> Option<PathBuf
 #[derive(Debug)]
 pub(super) struct Launcher {
     program: PathBuf,
-    folder: Folder,
+    dir: DataDir,
     appendfsync: &'static str,
 }
 
@@ -69,68 +69,68 @@ pub(super) struct Launcher {
 pub(super) enum Process {
     Started {
         child: Child,
-        log: LogPart,
+        log: LogSegment,
     },
     /// Not our child, so nothing but its socket tells of its end: `connection` is never used, only
     /// seen closed.
-    TakenOver {
+    Adopted {
         pid: Pid,
         connection: UnixStream,
-        log: LogPart,
+        log: LogSegment,
         socket: PathBuf,
     },
 }
 
 /// What is known about a server's end.
 #[derive(Debug)]
-pub(super) struct Ending {
+pub(super) struct Exit {
     pub(super) status: Option<ExitStatus>,
     pub(super) log_tail: String,
 }
 
 /// What a server that was left running had to say.
-enum Answer {
+enum Ownership {
     Ours,
     Foreign,
-    Later(RedisError),
+    Unknown(RedisError),
 }
 
 impl Launcher {
-    pub(super) fn new(program: PathBuf, folder: Folder, fsync_always: bool) -> Self {
+    pub(super) fn new(program: PathBuf, dir: DataDir, fsync_always: bool) -> Self {
         Self {
             program,
-            folder,
+            dir,
             appendfsync: if fsync_always { "always" } else { "everysec" },
         }
     }
 
     pub(super) fn log_path(&self) -> PathBuf {
-        self.folder.path().join(LOG)
+        self.dir.path().join(LOG)
     }
 
     /// Takes over the server that lives in the folder, or starts one. Never leaves two of them on
     /// one folder, as each would write into the other's file.
-    pub(super) async fn bring_up(&self) -> Result<Process, EmbeddedError> {
-        let deadline = Instant::now() + TAKE_OVER;
-        let socket = self.folder.socket_to_connect();
+    pub(super) async fn start_or_adopt(&self) -> Result<Process, EmbeddedError> {
+        let deadline = Instant::now() + ADOPT_TIMEOUT;
+        let socket = self.dir.socket_to_connect();
         loop {
             match UnixStream::connect(socket).await {
-                Ok(connection) => match self.ask_whose(deadline).await {
-                    Answer::Ours => return self.take_over(connection),
-                    Answer::Foreign => {
+                Ok(connection) => match self.check_ownership(deadline).await {
+                    Ownership::Ours => return self.adopt(connection),
+                    Ownership::Foreign => {
                         return Err(EmbeddedError::ForeignServer {
                             path: socket.to_owned(),
                         });
                     }
-                    Answer::Later(error) => {
+                    Ownership::Unknown(error) => {
                         tracing::debug!(%error, "the server in the data folder does not answer")
                     }
                 },
-                Err(error) if nobody_listens(&error) => {
+                Err(error) if is_not_listening(&error) => {
                     // Held without a socket: by a server that has not got as far as to listen, or
                     // whose socket was removed, or by its child that has yet to notice that its
                     // parent was killed.
-                    if let Some(lock) = self.folder.lock_for_server()? {
+                    if let Some(lock) = self.dir.lock_for_server()? {
                         return self.spawn(lock);
                     }
                 }
@@ -141,96 +141,96 @@ impl Launcher {
             if Instant::now() >= deadline {
                 return self.replace().await;
             }
-            time::sleep(POLL).await;
+            time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Returns when the server has loaded its data and answers.
-    pub(super) async fn answers(&self) {
+    pub(super) async fn wait_ready(&self) {
         loop {
-            let answered: RedisResult<()> = async {
-                let mut connection = self.connect(FIRST_TRY).await?;
+            let result: RedisResult<()> = async {
+                let mut connection = self.connect(PING_TIMEOUT).await?;
                 redis::cmd("PING").exec_async(&mut connection).await
             }
             .await;
-            match answered {
+            match result {
                 Ok(()) => return,
                 // One that cannot read its file has often said that it is loading it.
                 Err(error) if error.code().is_some_and(|code| code != "LOADING") => return,
-                Err(_) => time::sleep(POLL).await,
+                Err(_) => time::sleep(POLL_INTERVAL).await,
             }
         }
     }
 
     /// Waits until the server has written down all that it answered. Where the disk is full it keeps the last of that in memory, and
     /// would take it along when it ends: so it gets the room that was reserved for this. False where that was not enough.
-    pub(super) async fn has_written_all(&self, within: Duration) -> bool {
-        let deadline = Instant::now() + within;
-        while self.failed_to_write(within / 2).await {
+    pub(super) async fn wait_for_aof_flush(&self, timeout: Duration) -> bool {
+        let deadline = Instant::now() + timeout;
+        while self.aof_write_failed(timeout / 2).await {
             // Nobody else may have taken the room yet.
-            let _ = fs::remove_file(self.folder.path().join(RESERVE));
+            let _ = fs::remove_file(self.dir.path().join(RESERVE_FILE));
             if Instant::now() >= deadline {
                 return false;
             }
-            time::sleep(POLL).await;
+            time::sleep(POLL_INTERVAL).await;
         }
         true
     }
 
-    async fn failed_to_write(&self, within: Duration) -> bool {
-        let asked: RedisResult<String> = async {
-            let mut connection = self.connect(within).await?;
-            let mut question = redis::cmd("INFO");
-            question.arg("persistence");
-            question.query_async(&mut connection).await
+    async fn aof_write_failed(&self, timeout: Duration) -> bool {
+        let result: RedisResult<String> = async {
+            let mut connection = self.connect(timeout).await?;
+            let mut command = redis::cmd("INFO");
+            command.arg("persistence");
+            command.query_async(&mut connection).await
         }
         .await;
-        asked.is_ok_and(|said| said.contains("aof_last_write_status:err"))
+        result.is_ok_and(|info| info.contains("aof_last_write_status:err"))
     }
 
     /// Without it all goes on as it would with it, until the disk is full.
-    fn reserve_room(&self) {
-        let path = self.folder.path().join(RESERVE);
-        let is_there = fs::metadata(&path).is_ok_and(|file| file.len() == RESERVED as u64);
-        if !is_there && let Err(error) = fs::write(&path, vec![0; RESERVED]) {
+    fn reserve_disk_space(&self) {
+        let path = self.dir.path().join(RESERVE_FILE);
+        let exists = fs::metadata(&path).is_ok_and(|file| file.len() == RESERVE_BYTES as u64);
+        if !exists && let Err(error) = fs::write(&path, vec![0; RESERVE_BYTES]) {
             tracing::warn!(%error, "cannot reserve room on the disk for the end of the embedded server");
             let _ = fs::remove_file(&path);
         }
     }
 
-    async fn connect(&self, within: Duration) -> RedisResult<MultiplexedConnection> {
+    async fn connect(&self, timeout: Duration) -> RedisResult<MultiplexedConnection> {
         let config = AsyncConnectionConfig::new()
-            .set_connection_timeout(Some(within))
-            .set_response_timeout(Some(within));
-        redis::Client::open(self.folder.socket_url())?
+            .set_connection_timeout(Some(timeout))
+            .set_response_timeout(Some(timeout));
+        redis::Client::open(self.dir.socket_url())?
             .get_multiplexed_async_connection_with_config(&config)
             .await
     }
 
     /// Asks the server on the socket whether this folder is its own, and makes it keep its data as
     /// we were told to: it may have been started with other settings.
-    async fn ask_whose(&self, deadline: Instant) -> Answer {
-        let asked: RedisResult<bool> = async {
+    async fn check_ownership(&self, deadline: Instant) -> Ownership {
+        let result: RedisResult<bool> = async {
             let left = deadline.saturating_duration_since(Instant::now());
             let mut connection = self.connect(left).await?;
-            let wished = [
+            let required = [
                 ("appendonly", "yes"),
                 ("appendfsync", self.appendfsync),
                 ("maxmemory-policy", "noeviction"),
             ];
             // In one go, as a server that is loading answers only now and then.
-            let mut questions = redis::pipe();
-            for name in iter::once("dir").chain(wished.map(|(name, _)| name)) {
-                questions.cmd("CONFIG").arg("GET").arg(name);
+            let mut pipeline = redis::pipe();
+            for name in iter::once("dir").chain(required.map(|(name, _)| name)) {
+                pipeline.cmd("CONFIG").arg("GET").arg(name);
             }
-            let answers: Vec<(String, Vec<u8>)> = questions.query_async(&mut connection).await?;
-            let [(_, folder), current @ ..] = &answers[..] else {
+            let responses: Vec<(String, Vec<u8>)> = pipeline.query_async(&mut connection).await?;
+            let [(_, dir), current @ ..] = &responses[..] else {
                 return Ok(false);
             };
-            if folder != self.folder.path().as_os_str().as_bytes() {
+            if dir != self.dir.path().as_os_str().as_bytes() {
                 return Ok(false);
             }
-            for ((name, value), (_, current)) in wished.iter().zip(current) {
+            for ((name, value), (_, current)) in required.iter().zip(current) {
                 // While it is loading it refuses some of these even where they change nothing.
                 if current != value.as_bytes() {
                     let mut change = redis::cmd("CONFIG");
@@ -245,56 +245,59 @@ impl Launcher {
             Ok(true)
         }
         .await;
-        match asked {
-            Ok(true) => Answer::Ours,
-            Ok(false) => Answer::Foreign,
-            Err(error) => Answer::Later(error),
+        match result {
+            Ok(true) => Ownership::Ours,
+            Ok(false) => Ownership::Foreign,
+            Err(error) => Ownership::Unknown(error),
         }
     }
 
-    fn take_over(&self, connection: UnixStream) -> Result<Process, EmbeddedError> {
-        let socket = self.folder.socket_to_connect();
+    fn adopt(&self, connection: UnixStream) -> Result<Process, EmbeddedError> {
+        let socket = self.dir.socket_to_connect();
         let Some(pid) = peer(&connection) else {
             return Err(EmbeddedError::ForeignServer {
                 path: socket.to_owned(),
             });
         };
-        let folder = self.folder.path().display();
-        tracing::info!(%pid, %folder, "took over the server that was left running");
-        Ok(Process::TakenOver {
+        let dir = self.dir.path().display();
+        tracing::info!(%pid, folder = %dir, "took over the server that was left running");
+        Ok(Process::Adopted {
             pid,
             connection,
-            log: LogPart::from_now_on(&self.log_path()),
+            log: LogSegment::at_end(&self.log_path()),
             socket: socket.to_owned(),
         })
     }
 
     /// Ends the server that holds the folder but does not answer, and starts another.
     async fn replace(&self) -> Result<Process, EmbeddedError> {
-        let holder = self.folder.lock_holder();
+        let holder = self.dir.lock_holder();
         if let Some(pid) = holder {
             tracing::warn!(%pid, "the server that was left running does not answer, replacing it");
-            for (signal, bound) in [(Signal::SIGTERM, REPLACE), (Signal::SIGKILL, KILLED)] {
+            for (signal, bound) in [
+                (Signal::SIGTERM, SIGTERM_TIMEOUT),
+                (Signal::SIGKILL, SIGKILL_TIMEOUT),
+            ] {
                 send(pid, signal);
                 let deadline = Instant::now() + bound;
                 while Instant::now() < deadline {
-                    if let Some(lock) = self.folder.lock_for_server()? {
+                    if let Some(lock) = self.dir.lock_for_server()? {
                         return self.spawn(lock);
                     }
-                    time::sleep(POLL).await;
+                    time::sleep(POLL_INTERVAL).await;
                 }
             }
         }
         Err(EmbeddedError::Unreachable {
-            path: self.folder.path().to_owned(),
+            path: self.dir.path().to_owned(),
             pid: holder.map(Pid::as_raw),
         })
     }
 
     fn spawn(&self, lock: File) -> Result<Process, EmbeddedError> {
         let log_path = self.log_path();
-        let (output, log) = LogPart::begin(&log_path).map_err(failed_at(&log_path))?;
-        let mut record = lock.try_clone().map_err(failed_at(self.folder.path()))?;
+        let (output, log) = LogSegment::begin(&log_path).map_err(failed_at(&log_path))?;
+        let mut record = lock.try_clone().map_err(failed_at(self.dir.path()))?;
         let errors = output.try_clone().map_err(failed_at(&log_path))?;
         let child = Command::new(&self.program)
             .args(self.arguments())
@@ -309,10 +312,10 @@ impl Launcher {
                 program: self.program.clone(),
                 source,
             })?;
-        self.reserve_room();
+        self.reserve_disk_space();
         if let Some(name) = self.program.file_name() {
             // Without it the next start takes the one that it would take for a new folder.
-            let _ = fs::write(self.folder.path().join(USED_LAST), name.as_bytes());
+            let _ = fs::write(self.dir.path().join(LAST_PROGRAM_FILE), name.as_bytes());
         }
         if let Some(pid) = child.id() {
             // Only the replacement of a server that hangs needs it.
@@ -322,7 +325,7 @@ impl Launcher {
             tracing::info!(
                 pid,
                 program = %self.program.display(),
-                folder = %self.folder.path().display(),
+                folder = %self.dir.path().display(),
                 "started the embedded server"
             );
         }
@@ -331,12 +334,12 @@ impl Launcher {
 
     /// All settings go on the command line, so that no configuration file of the machine is read.
     fn arguments(&self) -> Vec<OsString> {
-        let folder = self.folder.path();
+        let dir = self.dir.path();
         let settings: [(&str, &OsStr); 12] = [
             ("--port", "0".as_ref()),
-            ("--unixsocket", self.folder.socket_to_listen().as_ref()),
+            ("--unixsocket", self.dir.socket_to_listen().as_ref()),
             ("--unixsocketperm", "700".as_ref()),
-            ("--dir", folder.as_ref()),
+            ("--dir", dir.as_ref()),
             ("--daemonize", "no".as_ref()),
             ("--appendonly", "yes".as_ref()),
             ("--appendfsync", self.appendfsync.as_ref()),
@@ -357,16 +360,16 @@ impl Launcher {
 
 impl Process {
     /// Returns when the server is gone. Can be dropped and called again.
-    pub(super) async fn ended(&mut self) -> Ending {
+    pub(super) async fn wait_for_exit(&mut self) -> Exit {
         match self {
             Self::Started { child, log } => {
                 let status = child.wait().await.ok();
-                Ending {
+                Exit {
                     status,
                     log_tail: log.tail(),
                 }
             }
-            Self::TakenOver {
+            Self::Adopted {
                 pid,
                 connection,
                 log,
@@ -381,11 +384,11 @@ impl Process {
                             *pid = peer(&again).unwrap_or(*pid);
                             *connection = again;
                         }
-                        Err(error) if nobody_listens(&error) => break,
-                        Err(_) => time::sleep(POLL).await,
+                        Err(error) if is_not_listening(&error) => break,
+                        Err(_) => time::sleep(POLL_INTERVAL).await,
                     }
                 }
-                Ending {
+                Exit {
                     status: None,
                     log_tail: log.tail(),
                 }
@@ -394,16 +397,19 @@ impl Process {
     }
 
     /// Ends the server: in order if it does so within the bound, by force if not.
-    pub(super) async fn terminate(mut self, within: Duration) {
+    pub(super) async fn terminate(mut self, timeout: Duration) {
         let Some(pid) = self.pid() else { return };
         send(pid, Signal::SIGTERM);
-        if time::timeout(within, self.ended()).await.is_ok() {
+        if time::timeout(timeout, self.wait_for_exit()).await.is_ok() {
             tracing::info!(%pid, "stopped the embedded server");
             return;
         }
         tracing::warn!(%pid, "the embedded server did not stop in time, killing it");
         send(pid, Signal::SIGKILL);
-        if time::timeout(KILLED, self.ended()).await.is_err() {
+        if time::timeout(SIGKILL_TIMEOUT, self.wait_for_exit())
+            .await
+            .is_err()
+        {
             tracing::error!(%pid, "the embedded server could not be killed");
         }
     }
@@ -414,23 +420,23 @@ impl Process {
             Self::Started { child, .. } => child
                 .id()
                 .map(|id| Pid::from_raw(id.try_into().expect("the kernel's ids are positive i32"))),
-            Self::TakenOver { pid, .. } => Some(*pid),
+            Self::Adopted { pid, .. } => Some(*pid),
         }
     }
 }
 
 /// The part of the server's log that one server wrote.
 #[derive(Debug)]
-pub(super) struct LogPart {
+pub(super) struct LogSegment {
     path: PathBuf,
     start: u64,
 }
 
-impl LogPart {
+impl LogSegment {
     /// Opens the log for a new server. One that grew large is put aside first, as a server that
     /// fails again and again would fill the disk.
     fn begin(path: &Path) -> io::Result<(File, Self)> {
-        if fs::metadata(path).is_ok_and(|log| log.len() > LARGEST_LOG) {
+        if fs::metadata(path).is_ok_and(|log| log.len() > MAX_LOG_BYTES) {
             fs::rename(path, path.with_extension("log.old"))?;
         }
         let file = OpenOptions::new()
@@ -438,10 +444,10 @@ impl LogPart {
             .create(true)
             .mode(0o600)
             .open(path)?;
-        Ok((file, Self::from_now_on(path)))
+        Ok((file, Self::at_end(path)))
     }
 
-    fn from_now_on(path: &Path) -> Self {
+    fn at_end(path: &Path) -> Self {
         Self {
             path: path.to_owned(),
             start: fs::metadata(path).map_or(0, |log| log.len()),
@@ -489,7 +495,7 @@ async fn closed(connection: &UnixStream) {
     }
 }
 
-fn nobody_listens(error: &io::Error) -> bool {
+fn is_not_listening(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused
