@@ -10,7 +10,7 @@
 //!
 //! Per-tenant rate limits are quotas, which [`crate::coordinator`] enforces.
 
-pub(super) mod accounting;
+mod accounting;
 pub(super) mod admission;
 pub(super) mod connection_limit;
 pub(super) mod lifecycle;
@@ -18,6 +18,7 @@ mod lingering_close;
 mod memory_limit;
 mod rate_limit;
 mod request_body;
+pub(super) mod settings;
 mod state;
 mod throttled_io;
 pub(super) mod tls;

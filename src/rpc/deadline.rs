@@ -1,6 +1,5 @@
 //! The time that a call has: its own deadline, or that of the store.
 
-use super::middleware::service::Arrived;
 use super::status::from_failure;
 use crate::coordinator::CallTime;
 use crate::domain::failure::Failure;
@@ -48,10 +47,6 @@ pub(super) struct TimeLimit {
 const LONGEST_MARGIN: Duration = Duration::from_millis(20);
 
 impl TimeLimit {
-    pub(super) fn of<T>(request: &tonic::Request<T>, store_timeout: Duration) -> Self {
-        Self::within(Arrived::of(request).deadline, store_timeout)
-    }
-
     pub(super) fn within(caller: Option<CallerDeadline>, store_timeout: Duration) -> Self {
         let now = Instant::now();
         let store_limit = now + store_timeout;

@@ -40,3 +40,19 @@ impl Ending {
         self.cut.cancel();
     }
 }
+
+/// What comes of it within the first of the limits, or the second from the drain on.
+pub(super) async fn in_time<T>(
+    coming: impl Future<Output = T>,
+    [usually, at_drain]: [Duration; 2],
+    drain: &CancellationToken,
+) -> Option<T> {
+    let too_late = async {
+        drain.cancelled().await;
+        tokio::time::sleep(at_drain).await;
+    };
+    tokio::select! {
+        came = tokio::time::timeout(usually, coming) => came.ok(),
+        () = too_late => None,
+    }
+}

@@ -3,6 +3,7 @@
 //! [`service`] wraps the handlers and sees only headers. Handlers call [`authorization`] themselves,
 //! because the tenant is in the decoded message.
 
+mod authentication;
 pub(super) mod authorization;
 mod log_rate_limit;
 pub(super) mod observability;

@@ -3,9 +3,9 @@
 //! tonic's own server waits for open streams without an end when it shuts down, and answers a passed deadline with
 //! CANCELLED; so connections are accepted here.
 
-use super::DESCRIPTOR_SET;
 use super::connection::admission::Door;
 use super::connection::lifecycle::connection;
+use super::connection::settings::ServeSettings;
 use super::connection::tls::Tls;
 use super::graceful_shutdown::Ending;
 use super::handlers::admin::Admin;
@@ -37,24 +37,11 @@ pub struct Port {
     pub tls: Option<Tls>,
 }
 
-/// How connections are treated.
-#[derive(Clone, Copy, Debug)]
-pub struct ServeSettings {
-    /// Connections at once.
-    pub max_connections: usize,
-    /// Bytes of memory for requests and answers, beside what each connection always has.
-    pub request_memory: usize,
-    /// Bytes of one message.
-    pub max_message: usize,
-    /// About when a connection is ended; none lets it last.
-    pub max_connection_age: Option<Duration>,
-    /// How long it may then still be open.
-    pub drain_grace: Duration,
-}
-
 /// Pause after a connection could not be accepted, for want of file descriptors say.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
+/// The encoded descriptors of the Claimlock API.
+const DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/claimlock_descriptor.bin"));
 /// What reflection shows.
 const REFLECTED: [&[u8]; 2] = [DESCRIPTOR_SET, tonic_health::pb::FILE_DESCRIPTOR_SET];
 /// All that is served.

@@ -1,12 +1,13 @@
 //! Whether this process stood still for so long that connections were given up for it: the machine was moved, or the process had no
 //! processor. A connection that is cut right after that says nothing of its peer, whose answer to a ping had come and was not read.
 
-use super::connection::lifecycle::PING_TIMEOUT;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
+/// The HTTP/2 ping timeout, and therefore the shortest stall that can close a connection.
+pub(super) const PING_TIMEOUT: Duration = Duration::from_millis(1500);
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 /// By then all connections that are cut for it have been.
 const LATELY: Duration = Duration::from_secs(3);

@@ -3,6 +3,7 @@
 use super::memory_limit::{Held, Share};
 use super::request_body::Arriving;
 use super::state::Conduct;
+use crate::rpc::extensions::Large;
 use crate::rpc::middleware::observability::code;
 use crate::rpc::status;
 use http::{HeaderMap, Request, Response};
@@ -37,10 +38,6 @@ const FINISHING: [&str; 7] = [
 ];
 /// It is open to everybody, so that who asks it has shown nothing.
 const HEALTH: &str = "/grpc.health.v1.Health/";
-
-/// The bytes of an answer that is large, in the extensions of its response.
-#[derive(Clone, Copy, Debug)]
-pub(in crate::rpc) struct Large(pub(in crate::rpc) usize);
 
 /// Surrounds the service for one connection.
 #[derive(Clone, Debug)]

@@ -2,14 +2,15 @@
 
 use super::accounting::Guarded;
 use super::lingering_close::{Lingering, linger};
+use super::settings::ServeSettings;
 use super::state::Conduct;
 use super::throttled_io::Watched;
 use super::tls::{PLAIN_TEXT, Stream, Tls};
 use crate::coordinator::Count;
-use crate::rpc::graceful_shutdown::Ending;
+use crate::rpc::graceful_shutdown::{Ending, in_time};
 use crate::rpc::handlers::router::Services;
 use crate::rpc::middleware::service::Calls;
-use crate::rpc::server::ServeSettings;
+use crate::rpc::stall_detector::PING_TIMEOUT;
 use crate::trace::REFUSALS;
 use hyper::server::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -21,7 +22,6 @@ use tokio_util::sync::CancellationToken;
 
 /// Together they find a peer that is gone within five seconds.
 const PING_EVERY: Duration = Duration::from_secs(3);
-pub(in crate::rpc) const PING_TIMEOUT: Duration = Duration::from_millis(1500);
 /// A connection that says nothing at all is closed after this.
 const FIRST_BYTE_WITHIN: Duration = Duration::from_secs(10);
 /// The same at the drain: what it says first may be on its way.
@@ -151,22 +151,6 @@ async fn first_byte(stream: &TcpStream, drain: &CancellationToken) -> Option<u8>
     let limits = [FIRST_BYTE_WITHIN, FIRST_BYTE_AT_DRAIN_WITHIN];
     let peeked = in_time(stream.peek(&mut first), limits, drain).await;
     matches!(peeked, Some(Ok(1..))).then_some(first[0])
-}
-
-/// What comes of it within the first of the limits, or the second from the drain on.
-pub(super) async fn in_time<T>(
-    coming: impl Future<Output = T>,
-    [usually, at_drain]: [Duration; 2],
-    drain: &CancellationToken,
-) -> Option<T> {
-    let too_late = async {
-        drain.cancelled().await;
-        tokio::time::sleep(at_drain).await;
-    };
-    tokio::select! {
-        came = tokio::time::timeout(usually, coming) => came.ok(),
-        () = too_late => None,
-    }
 }
 
 #[cfg(test)]

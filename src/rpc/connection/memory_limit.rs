@@ -5,30 +5,14 @@
 
 use super::state::Conduct;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 
 /// What each connection has for itself.
 pub(super) const OF_EACH: usize = 256 * 1024;
 
-/// What all share.
-#[derive(Debug)]
-pub(super) struct Memory {
-    most: usize,
-    taken: AtomicUsize,
-}
-
 /// There is none left.
 #[derive(Debug)]
 pub(super) struct Full;
-
-impl Memory {
-    pub(super) fn new(most: usize) -> Self {
-        Self {
-            most,
-            taken: AtomicUsize::new(0),
-        }
-    }
-}
 
 /// What a call may take of that which all share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -8,7 +8,6 @@
 //! - [`watched`] and [`calls`]: a connection's bytes and calls, each held to that
 
 use super::connection_limit::Place;
-use super::memory_limit::Memory;
 use super::rate_limit::{self, Pace};
 use crate::metrics::Counted;
 use std::net::{IpAddr, SocketAddr};
@@ -27,6 +26,22 @@ pub(super) const FEW: usize = 3;
 /// each [`USELESS_BYTES`] of them count as a call that came to nothing.
 const PATIENCE_BYTES: u64 = 256 * 1024;
 const USELESS_BYTES: u64 = 1024;
+
+/// What all share.
+#[derive(Debug)]
+pub(super) struct Memory {
+    pub(super) most: usize,
+    pub(super) taken: AtomicUsize,
+}
+
+impl Memory {
+    fn new(most: usize) -> Self {
+        Self {
+            most,
+            taken: AtomicUsize::new(0),
+        }
+    }
+}
 
 /// What all connections of a service share.
 #[derive(Clone, Debug)]

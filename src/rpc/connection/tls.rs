@@ -1,9 +1,9 @@
 //! TLS on the port for gRPC, with certificates that may change while it is served.
 
-use super::lifecycle::in_time;
 use crate::access::{Contents, Unreadable, WatchedFiles};
 use crate::domain::tls::TlsFiles;
 use crate::metrics::Metrics;
+use crate::rpc::graceful_shutdown::in_time;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};

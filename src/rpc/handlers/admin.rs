@@ -5,8 +5,8 @@ use crate::access::Caller;
 use crate::coordinator::{Begins, Coordinator, Counted, Operator};
 use crate::domain::name::Tenant;
 use crate::rpc::deadline::TimeLimit;
+use crate::rpc::extensions::Arrived;
 use crate::rpc::middleware::authorization::{self, Lists, OfTenant};
-use crate::rpc::middleware::service::Arrived;
 use crate::rpc::proto::admin_service_server::AdminService;
 use crate::rpc::proto::{
     ForceReleaseLockRequest, ForceReleaseLockResponse, GetClaimRequest, GetClaimResponse,
@@ -14,6 +14,7 @@ use crate::rpc::proto::{
     ListLocksResponse, ResolveClaimRequest, ResolveClaimResponse,
 };
 use crate::rpc::status;
+use std::time::Duration;
 use tonic::{Request, Response, Status};
 
 /// The handlers.
@@ -80,13 +81,17 @@ fn admitted_list<M: Lists>(request: Request<M>) -> Result<(M, Caller), Status> {
     Ok((message, caller))
 }
 
+fn time_limit<T>(request: &Request<T>, store_timeout: Duration) -> TimeLimit {
+    TimeLimit::within(Arrived::of(request).deadline, store_timeout)
+}
+
 #[tonic::async_trait]
 impl AdminService for Admin {
     async fn get_claim(
         &self,
         request: Request<GetClaimRequest>,
     ) -> Result<Response<GetClaimResponse>, Status> {
-        let limit = TimeLimit::of(&request, self.0.call_timeout());
+        let limit = time_limit(&request, self.0.call_timeout());
         let request = admitted(request)?;
         let _counted = self.look(&request.tenant)?;
         let id = convert::admin::claim_id(request);
@@ -98,7 +103,7 @@ impl AdminService for Admin {
         &self,
         request: Request<ListClaimsRequest>,
     ) -> Result<Response<ListClaimsResponse>, Status> {
-        let limit = TimeLimit::of(&request, self.0.call_timeout());
+        let limit = time_limit(&request, self.0.call_timeout());
         let (request, caller) = admitted_list(request)?;
         let _counted = self.look_at_list(&request.tenant, &caller)?;
         let list = convert::admin::list_claims(request, caller.permit());
@@ -110,7 +115,7 @@ impl AdminService for Admin {
         &self,
         request: Request<ResolveClaimRequest>,
     ) -> Result<Response<ResolveClaimResponse>, Status> {
-        let limit = TimeLimit::of(&request, self.0.call_timeout());
+        let limit = time_limit(&request, self.0.call_timeout());
         let operator = operator(&request);
         let resolution = convert::admin::resolve_claim(admitted(request)?, self.0.limits());
         let result = async { self.0.resolve_claim(operator, resolution?, limit.at).await };
@@ -121,7 +126,7 @@ impl AdminService for Admin {
         &self,
         request: Request<GetLockRequest>,
     ) -> Result<Response<GetLockResponse>, Status> {
-        let limit = TimeLimit::of(&request, self.0.lock_timeout());
+        let limit = time_limit(&request, self.0.lock_timeout());
         let request = admitted(request)?;
         let _counted = self.look(&request.tenant)?;
         let id = convert::admin::lock_id(request);
@@ -133,7 +138,7 @@ impl AdminService for Admin {
         &self,
         request: Request<ListLocksRequest>,
     ) -> Result<Response<ListLocksResponse>, Status> {
-        let limit = TimeLimit::of(&request, self.0.lock_timeout());
+        let limit = time_limit(&request, self.0.lock_timeout());
         let (request, caller) = admitted_list(request)?;
         let _counted = self.look_at_list(&request.tenant, &caller)?;
         let list = convert::admin::list_locks(request, caller.permit());
@@ -145,7 +150,7 @@ impl AdminService for Admin {
         &self,
         request: Request<ForceReleaseLockRequest>,
     ) -> Result<Response<ForceReleaseLockResponse>, Status> {
-        let limit = TimeLimit::of(&request, self.0.lock_timeout());
+        let limit = time_limit(&request, self.0.lock_timeout());
         let operator = operator(&request);
         let release = convert::admin::force_release_lock(admitted(request)?);
         let result = async {

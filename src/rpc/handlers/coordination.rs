@@ -4,8 +4,7 @@ use super::keep_alive;
 use super::pipeline;
 use super::unary::{self, Ask, Terms};
 use crate::coordinator::{Coordinator, Counted};
-use crate::rpc::connection::accounting::Large;
-use crate::rpc::middleware::service::{Arrived, EndsItself, Unheard};
+use crate::rpc::extensions::{Arrived, EndsItself, Large, Unheard};
 use crate::rpc::proto::coordination_service_server::CoordinationService;
 use crate::rpc::proto::{
     AbandonRequest, AbandonResponse, AcquireLockRequest, AcquireLockResponse, ClaimRequest,

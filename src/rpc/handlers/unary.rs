@@ -5,8 +5,8 @@ use crate::access::Caller;
 use crate::coordinator::{Begins, Coordinator, Grant, Listener};
 use crate::domain::failure::Failure;
 use crate::rpc::deadline::{CallerDeadline, TimeLimit};
+use crate::rpc::extensions::Arrived;
 use crate::rpc::middleware::authorization::{OfTenant, admit};
-use crate::rpc::middleware::service::Arrived;
 use crate::rpc::proto::{
     AbandonRequest, AbandonResponse, AcquireLockRequest, AcquireLockResponse, ClaimRequest,
     ClaimResponse, CompleteRequest, CompleteResponse, ReleaseLockRequest, ReleaseLockResponse,

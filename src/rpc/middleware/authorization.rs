@@ -10,28 +10,6 @@ use crate::rpc::proto::{
     ReleaseLockRequest, RenewClaimRequest, RenewLockRequest, ResolveClaimRequest,
 };
 
-/// What a method takes before its requests are looked at.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::rpc) enum Door {
-    /// Nothing: whoever routes calls to the service has no credential.
-    Open,
-    /// The role to read, and all the while that it is open: what the service offers is told by streams.
-    Reading,
-    /// A credential. Each request says what else.
-    Guarded,
-}
-
-impl Door {
-    /// That of the method at this path.
-    pub(in crate::rpc) fn at(path: &str) -> Self {
-        match path.strip_prefix("/grpc.") {
-            Some(path) if path.starts_with("health.v1.Health/") => Self::Open,
-            Some(path) if path.starts_with("reflection.") => Self::Reading,
-            _ => Self::Guarded,
-        }
-    }
-}
-
 /// A request about what one tenant has.
 pub(in crate::rpc) trait OfTenant {
     /// What it takes to ask it, and the tenant that it names.

@@ -1,6 +1,6 @@
 //! Sees each call to its end, and records how it was answered.
 
-use super::authorization::Door;
+use super::authentication::Door;
 use super::log_rate_limit::{Line, Sparing};
 use crate::access::Caller;
 use crate::metrics::{CallMetrics, Code, MethodMetrics, MethodName, Metrics};

@@ -1,12 +1,12 @@
 //! What surrounds every call: its deadline, its answer's way out, and codec failures put into words.
 
-use super::authorization::Door;
+use super::authentication::{Door, let_in};
 use super::observability::{Observed, Observer, code};
 use crate::access::{Caller, Gate, Presented};
-use crate::coordinator::{Count, Grant};
+use crate::coordinator::Count;
 use crate::domain::failure::Failure;
-use crate::domain::permit::Role;
 use crate::rpc::deadline::CallerDeadline;
+use crate::rpc::extensions::{Arrived, EndsItself, Unheard};
 use crate::rpc::graceful_shutdown::Ending;
 use crate::rpc::status;
 use http::{Request, Response};
@@ -16,66 +16,10 @@ use rustls::pki_types::CertificateDer;
 use std::future::Future;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Instant;
 use tonic::Status;
-
-/// How a call came in, in its extensions: all in one, since each of them is allocated.
-#[derive(Clone, Debug)]
-pub(in crate::rpc) struct Arrived {
-    /// The address it came from.
-    pub(in crate::rpc) peer: Option<SocketAddr>,
-    /// That of its connection: whatever waits or stays open says so to its caller at the first step.
-    pub(in crate::rpc) ending: Arc<Ending>,
-    /// When its caller stops listening, if it sent `grpc-timeout`.
-    pub(in crate::rpc) deadline: Option<CallerDeadline>,
-    /// Who asks.
-    pub(in crate::rpc) caller: Caller,
-    /// Those that are open on its connection.
-    pub(in crate::rpc) open_streams: Count,
-}
-
-impl Arrived {
-    /// Every request that is served has it.
-    pub(in crate::rpc) fn of<T>(request: &tonic::Request<T>) -> &Self {
-        let arrived = request.extensions().get();
-        arrived.expect("each request passes the layer that says how it arrived")
-    }
-}
-
-/// What has been answered, and its callers have not heard of yet, in a response's extensions.
-#[derive(Clone)]
-pub(in crate::rpc) struct Unheard(pub(in crate::rpc) Arc<dyn HandOn>);
-
-/// Is told when all that was taken of an answer, up to now, has been handed to the transport.
-pub(in crate::rpc) trait HandOn: Send + Sync {
-    fn is_handed_on(&self);
-}
-
-impl Unheard {
-    /// The grant that an answer tells of. It is taken back with the value, unless it was handed on before.
-    pub(in crate::rpc) fn grant(grant: Grant) -> Self {
-        Self(Arc::new(Mutex::new(Some(grant))))
-    }
-}
-
-impl HandOn for Mutex<Option<Grant>> {
-    fn is_handed_on(&self) {
-        let grant = self
-            .lock()
-            .expect("nothing panics while it holds a grant")
-            .take();
-        if let Some(grant) = grant {
-            grant.heard();
-        }
-    }
-}
-
-/// In the extensions of a response whose stream ends by itself once its connection drains, and so is left alone until calls
-/// have no more time.
-#[derive(Clone, Copy, Debug)]
-pub(in crate::rpc) struct EndsItself;
 
 /// In the extensions of a request that waited for its issuer's keys, which it does once.
 #[derive(Clone, Copy, Debug)]
@@ -184,15 +128,6 @@ impl<S> Calls<S> {
         let answer = AnswerBody::wrap(refused.into_http(), self.ending.clone(), observed, None);
         Box::pin(std::future::ready(Ok(answer)))
     }
-}
-
-fn let_in(caller: Caller, door: Door) -> Result<Caller, Failure> {
-    match door {
-        Door::Open => {}
-        Door::Reading => caller.has(Role::Read)?,
-        Door::Guarded => caller.is_good()?,
-    }
-    Ok(caller)
 }
 
 async fn passed(deadline: Option<CallerDeadline>) {

@@ -1,7 +1,7 @@
 //! What of a stream is in flight: each call from when it is read until its answer has been handed to the transport.
 
 use crate::coordinator::{Counted, Grant, Listener};
-use crate::rpc::middleware::service::HandOn;
+use crate::rpc::extensions::HandOn;
 use crate::rpc::proto::PipelineResponse;
 use futures_util::future::BoxFuture;
 use futures_util::task::AtomicWaker;
