@@ -1,8 +1,7 @@
-//! The command line: one file a subcommand.
+//! The command-line interface, with one module per subcommand.
 
 mod abandon;
 mod acquire;
-mod connection;
 mod bench;
 mod claim;
 mod claims;
@@ -11,10 +10,12 @@ mod complete;
 mod completions;
 mod config;
 mod confirm;
+mod connection;
 mod credential;
 mod doctor;
 mod exit;
 mod health;
+mod humanize;
 mod input;
 mod job;
 mod listing;
@@ -25,7 +26,6 @@ mod man;
 mod migrate;
 mod once;
 mod output;
-mod humanize;
 mod progress;
 mod release;
 mod renew;
@@ -46,9 +46,9 @@ use crate::config::{SettingsError, hide_passwords};
 use crate::{app, telemetry};
 
 const HELP: &str = "\
-Run a service with claimlock serve. The others ask one, at http://127.0.0.1:7420 unless --endpoint, \
-CLAIMLOCK_ENDPOINT or endpoint in the table [client] of a --config file says otherwise. Each has examples, and its \
-exit codes, in its own --help.";
+Start a server with claimlock serve. Client commands connect to http://127.0.0.1:7420; override \
+this with --endpoint, CLAIMLOCK_ENDPOINT, or endpoint in the [client] table of a --config file. \
+Run a command with --help for examples and exit codes.";
 
 /// Idempotency keys and locks over gRPC, for services in any language.
 #[derive(Parser)]
@@ -88,28 +88,26 @@ enum Subcommands {
     Man(man::Man),
 }
 
-/// A command line that was understood.
-pub struct Invocation(Understood);
+/// A parsed command line.
+pub struct Invocation(Parsed);
 
-enum Understood {
-    /// What people call.
-    Subcommand(Box<Chosen>),
-    /// What this program calls itself by.
+enum Parsed {
+    Subcommand(Box<ParsedSubcommand>),
+    /// The internal job supervisor that `once` and `lock` spawn.
     Supervise(job::supervisor::Supervise),
 }
 
-struct Chosen {
+struct ParsedSubcommand {
     command: Subcommands,
-    /// The innermost subcommand's own matches: they tell which values came from the environment.
+    /// Matches of the innermost subcommand, which record the source of each value.
     matches: ArgMatches,
 }
 
-/// Reads a command line, and the environment where a flag is missing.
+/// Parses a command line. Environment variables supply missing flags.
 ///
 /// # Errors
 ///
-/// When it is not understood, and when help or the version is asked for: [`Error::report`] prints
-/// either.
+/// Fails on invalid arguments, `--help` and `--version`. [`Error::report`] prints all three.
 pub fn parse(line: impl IntoIterator<Item = OsString>) -> Result<Invocation, Error> {
     let line: Vec<_> = line.into_iter().collect();
     if line
@@ -117,24 +115,24 @@ pub fn parse(line: impl IntoIterator<Item = OsString>) -> Result<Invocation, Err
         .is_some_and(|first| first == job::supervisor::NAME)
     {
         let supervise = job::supervisor::Supervise::try_parse_from(&line[1..])?;
-        return Ok(Invocation(Understood::Supervise(supervise)));
+        return Ok(Invocation(Parsed::Supervise(supervise)));
     }
     let mut matches = command().try_get_matches_from(line)?;
     let cli = Cli::from_arg_matches(&matches)?;
     while let Some((_, inner)) = matches.remove_subcommand() {
         matches = inner;
     }
-    Ok(Invocation(Understood::Subcommand(Box::new(Chosen {
+    Ok(Invocation(Parsed::Subcommand(Box::new(ParsedSubcommand {
         command: cli.command,
         matches,
     }))))
 }
 
 fn command() -> clap::Command {
-    // Help would print the variables' values, secrets among them.
+    // By default, help prints the values of environment variables, including secrets.
     hide_values(Cli::command())
-        .mut_subcommand("migrate", migrate::hide_what_does_not_count)
-        .mut_subcommand("log-hash", log_hash::hide_what_does_not_count)
+        .mut_subcommand("migrate", migrate::hide_unused_settings)
+        .mut_subcommand("log-hash", log_hash::hide_unused_settings)
 }
 
 fn hide_values(command: clap::Command) -> clap::Command {
@@ -144,18 +142,18 @@ fn hide_values(command: clap::Command) -> clap::Command {
 }
 
 impl Invocation {
-    /// Does what it asks for.
+    /// Runs the subcommand.
     ///
     /// # Errors
     ///
-    /// Whatever the subcommand fails with.
+    /// Returns the subcommand's error.
     pub async fn run(self) -> Result<ExitCode, Error> {
-        let chosen = match self.0 {
-            Understood::Subcommand(chosen) => chosen,
-            Understood::Supervise(command) => return Ok(command.run().await),
+        let parsed = match self.0 {
+            Parsed::Subcommand(parsed) => parsed,
+            Parsed::Supervise(command) => return Ok(command.run().await),
         };
-        let matches = &chosen.matches;
-        match chosen.command {
+        let matches = &parsed.matches;
+        match parsed.command {
             Subcommands::Serve(serve) => serve.run(matches).await,
             Subcommands::Config(config) => config.run(matches),
             Subcommands::Migrate(migrate) => migrate.run(matches).await,
@@ -180,55 +178,55 @@ impl Invocation {
     }
 }
 
-/// Why the program ends before its time.
+/// A reason for the CLI to exit early.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The command line was not understood, or asks for help or the version.
+    /// The arguments are invalid, or request help or the version.
     #[error(transparent)]
     Line(#[from] clap::Error),
-    /// A setting is wrong.
+    /// A setting is invalid.
     #[error(transparent)]
     Settings(#[from] SettingsError),
     /// The asynchronous runtime did not start.
-    #[error("cannot start the threads that do the work: {0}")]
+    #[error("cannot start the async runtime: {0}")]
     Runtime(#[source] io::Error),
     /// Logging did not start.
     #[error(transparent)]
     Telemetry(#[from] telemetry::Error),
-    /// Standard output does not take what is printed.
+    /// Writing to standard output failed.
     #[error("cannot write to standard output: {0}")]
     Output(#[source] io::Error),
-    /// A folder does not take what is to be written there.
+    /// Writing to a directory failed.
     #[error("cannot write to {}: {source}", .folder.display())]
     Folder {
-        /// Which.
+        /// Path of the directory.
         folder: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
-    /// A file cannot be read, or does not take what is to be written.
+    /// Reading or writing a file failed.
     #[error("cannot write to {}: {source}", .file.display())]
     File {
-        /// Which.
+        /// Path of the file.
         file: PathBuf,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The service failed.
+    /// The server failed.
     #[error(transparent)]
     App(#[from] app::Error),
-    /// Signals cannot be taken.
-    #[error("cannot wait for signals: {0}")]
+    /// Installing signal handlers failed.
+    #[error("cannot install signal handlers: {0}")]
     Signals(#[source] io::Error),
-    /// A call to a service failed.
+    /// An RPC failed.
     #[error("{0}")]
     Service(#[source] Box<Failure>),
-    /// Nothing failed, but it came out otherwise than was asked for.
+    /// An unsuccessful outcome with its own exit code, such as a lock conflict.
     #[error("{text}")]
     Outcome {
         /// The exit code.
         code: u8,
-        /// What it came to.
+        /// The message to print.
         text: String,
     },
 }
@@ -240,14 +238,14 @@ impl From<Failure> for Error {
 }
 
 impl Error {
-    /// Prints it where it belongs, and gives the exit code: 2 for the command line and settings,
-    /// 1 for failures of this program, 0 for help, and those that the help of a subcommand lists.
+    /// Prints the error and returns the exit code: 0 for help, 1 for a local failure, 2 for a usage
+    /// error, or a code listed in the subcommand's help.
     #[must_use]
     pub fn report(&self) -> ExitCode {
-        // Nothing is left to be told to when the streams themselves are closed.
+        // Write errors are ignored because there is nowhere to report them.
         match self {
             Self::Line(error) => {
-                let _ = print_line_error(error);
+                let _ = print_usage_error(error);
             }
             _ => {
                 output::note(self);
@@ -263,7 +261,7 @@ impl Error {
             | Self::App(
                 app::Error::LedgerUrl(_) | app::Error::Credentials(_) | app::Error::Tls(_),
             ) => exit::USAGE,
-            Self::Service(failure) => exit::of_failure(failure),
+            Self::Service(failure) => exit::from_failure(failure),
             Self::Outcome { code, .. } => *code,
             Self::Runtime(_)
             | Self::Telemetry(_)
@@ -276,8 +274,8 @@ impl Error {
     }
 }
 
-/// As clap prints it, but for passwords: it quotes what it does not understand.
-fn print_line_error(error: &clap::Error) -> io::Result<()> {
+/// Prints a clap error with passwords redacted, because clap echoes invalid arguments.
+fn print_usage_error(error: &clap::Error) -> io::Result<()> {
     if !error.use_stderr() {
         return error.print();
     }
@@ -299,8 +297,8 @@ mod tests {
         command().debug_assert();
     }
 
-    /// The flags of a subcommand that are no settings: they are for this one run.
-    const OF_ONE_RUN: [&str; 5] = ["acl", "help", "output", "over-http", "strict"];
+    /// Per-invocation flags, which have no environment variable.
+    const NON_SETTING_FLAGS: [&str; 5] = ["acl", "help", "output", "over-http", "strict"];
 
     #[test]
     fn every_setting_has_the_variable_that_its_flag_says() {
@@ -308,11 +306,11 @@ mod tests {
             let command = command();
             let subcommand = command
                 .find_subcommand(subcommand)
-                .expect("it is one of ours");
+                .expect("the subcommand exists");
             let settings = subcommand
                 .get_arguments()
                 .map(|arg| (arg, arg.get_long().expect("settings are flags")))
-                .filter(|(_, flag)| !OF_ONE_RUN.contains(flag));
+                .filter(|(_, flag)| !NON_SETTING_FLAGS.contains(flag));
             for (arg, flag) in settings {
                 let variable = format!("CLAIMLOCK_{}", flag.replace('-', "_").to_uppercase());
                 assert_eq!(arg.get_env(), Some(variable.as_ref()), "{flag}");
@@ -321,25 +319,25 @@ mod tests {
         }
     }
 
-    /// What a help text says below the flags, of every subcommand.
-    fn texts_below_the_flags(command: &clap::Command, into: &mut Vec<(String, String)>) {
+    /// Collects the after-help text of a command and all its subcommands.
+    fn collect_after_help(command: &clap::Command, into: &mut Vec<(String, String)>) {
         let text = command.get_after_help().map(ToString::to_string);
         into.push((command.get_name().to_owned(), text.unwrap_or_default()));
         for inner in command.get_subcommands() {
-            texts_below_the_flags(inner, into);
+            collect_after_help(inner, into);
         }
     }
 
     #[test]
     fn examples_can_be_copied_from_a_terminal_of_80_columns() {
         let mut texts = Vec::new();
-        texts_below_the_flags(&command(), &mut texts);
+        collect_after_help(&command(), &mut texts);
         for (name, text) in &texts {
             for line in text.lines().filter(|line| line.starts_with(' ')) {
-                // A longer one is broken by the help, in the middle of a command.
+                // clap would wrap a longer line in the middle of a command.
                 assert!(line.chars().count() <= 80, "{name}: {line}");
             }
-            // A paragraph is one line: the help breaks it, and a break of ours would come on top.
+            // clap wraps paragraphs, so they must not contain hard line breaks.
             let lines: Vec<_> = text.lines().collect();
             for pair in lines.windows(2) {
                 let starts = |line: &str| line.starts_with(|first: char| !first.is_whitespace());
@@ -356,7 +354,7 @@ mod tests {
     #[test]
     fn exit_codes_stand_in_a_column() {
         let mut texts = Vec::new();
-        texts_below_the_flags(&command(), &mut texts);
+        collect_after_help(&command(), &mut texts);
         let lists = texts.iter().filter_map(|(name, text)| {
             let (_, codes) = text.split_once("Exit codes:\n")?;
             Some((name, codes))

@@ -1,4 +1,4 @@
-//! The `claimlock` program: everything it does lives in the library.
+//! Entry point of the `claimlock` binary.
 
 use std::process::ExitCode;
 
@@ -18,7 +18,7 @@ fn start() -> Result<ExitCode, cli::Error> {
         .build()
         .map_err(cli::Error::Runtime)?;
     let outcome = runtime.block_on(command.run());
-    // Dropping the runtime would wait for blocking work without a bound, past the end of a drain.
+    // Dropping the runtime would wait indefinitely for blocking tasks, past the drain timeout.
     runtime.shutdown_background();
     outcome
 }

@@ -7,21 +7,21 @@ use claimlock_client::proto::abandon_response::Outcome;
 use claimlock_client::proto::{AbandonEffect, AbandonRequest};
 use clap::{ArgMatches, Args, ValueEnum};
 
-use super::connection::Ask;
-use super::output::{self, Output};
+use super::connection::ConnectionArgs;
+use super::output::{self, JsonOutput};
 use super::{Error, exit};
 
 const HELP: &str = concat!(
     "\
 Examples:
-  The card was declined before anything was charged, so the next try may do it:
+  Allow a retry after the card was declined:
     claimlock abandon \"order-$ID\" --token \"$token\" --effect none \\
       --reason declined
 
-  The connection broke half-way, and nobody knows:
+  Report an unknown result after the connection was lost:
     claimlock abandon \"order-$ID\" --token \"$token\" --effect unknown
 
-Prints the AbandonResponse of the wire contract. A call that is repeated gets the same answer.
+Prints the AbandonResponse message. Safe to retry.
 
 ",
     exit::codes!(
@@ -32,23 +32,22 @@ Prints the AbandonResponse of the wire contract. A call that is repeated gets th
     )
 );
 
-/// Whether the work may have changed anything.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum EffectArg {
-    /// It changed nothing: the next claim may do it
+    /// No side effects; the next claim may do the work
     None,
-    /// Nobody knows: as if the lease had ended now
+    /// Possible side effects; treated as if the lease expired now
     Unknown,
 }
 
-/// Give a claim up
+/// Abandon a claim without storing a result
 #[derive(Args)]
 #[command(after_help = HELP)]
 pub(super) struct AbandonCommand {
     /// The idempotency key
     key: String,
 
-    /// Whose key it is
+    /// Namespace of the key
     #[arg(long, value_name = "NAME", env = "CLAIMLOCK_SCOPE", default_value = "")]
     scope: String,
 
@@ -56,28 +55,28 @@ pub(super) struct AbandonCommand {
     #[arg(long, value_name = "TOKEN")]
     token: String,
 
-    /// Whether the work may have changed anything
+    /// Whether the work may have had side effects
     #[arg(long, value_name = "EFFECT")]
     effect: EffectArg,
 
-    /// Why, for operators to read; at most 1 KiB
+    /// Reason shown to operators, at most 1 KiB
     #[arg(long, value_name = "TEXT", default_value = "")]
     reason: String,
 
-    /// With --effect none: keep fingerprint and checkpoint for the next claim
+    /// With --effect none: keep the fingerprint and checkpoint for the next claim
     #[arg(long)]
     keep_checkpoint: bool,
 
     #[command(flatten)]
-    output: Output,
+    output: JsonOutput,
 
     #[command(flatten)]
-    ask: Ask,
+    connection: ConnectionArgs,
 }
 
 impl AbandonCommand {
     pub(super) async fn run(self, matches: &ArgMatches) -> Result<ExitCode, Error> {
-        let client = self.ask.client(matches)?;
+        let client = self.connection.client(matches)?;
         let mut request = AbandonRequest {
             scope: self.scope,
             key: self.key,
@@ -91,14 +90,14 @@ impl AbandonCommand {
             EffectArg::Unknown => AbandonEffect::Unknown,
         });
         let response = client.abandon(request).await?;
-        output::answer(
+        output::response(
             self.output.format,
             &json::to_value("AbandonResponse", &response),
         )?;
         Ok(ExitCode::from(match response.outcome {
             Some(Outcome::Abandoned(_)) => 0,
             Some(Outcome::Lost(_)) => exit::LOST,
-            None => exit::DEFECT,
+            None => exit::INTERNAL,
         }))
     }
 }

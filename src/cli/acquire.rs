@@ -8,27 +8,27 @@ use claimlock_client::proto::{AcquireLockRequest, LockMode};
 use claimlock_client::{json, wire};
 use clap::{ArgMatches, Args};
 
-use super::connection::{self, Ask};
-use super::output::{self, Output};
+use super::connection::{self, ConnectionArgs};
+use super::output::{self, JsonOutput};
 use super::{Error, exit};
 use crate::config::any_duration;
 
 const HELP: &str = concat!(
     "\
 Examples:
-  A lock for as long as a script runs, ten minutes at most:
+  Hold a lock until the script exits, for at most ten minutes:
     token=$(uuidgen)
     claimlock acquire backup --token \"$token\" --lease 10m || exit
     trap 'claimlock release backup --token \"$token\"' EXIT
 
-Prints the AcquireLockResponse of the wire contract. For a command to be run under a lock that is renewed, see \
-claimlock lock.
+Prints the AcquireLockResponse message. To run a command with automatic renewal, use claimlock \
+lock.
 
 ",
     exit::codes!(
         "
    0  acquired
-  75  held by somebody else
+  75  the lock is already held
   76  lost: the token is spent
 "
     )
@@ -36,56 +36,58 @@ claimlock lock.
 
 /// Acquire a lock
 ///
-/// It stands for its lease, until it is released, and can be renewed.
+/// The lock is held until it is released or its lease expires. Extend the lease with claimlock
+/// renew lock.
 #[derive(Args)]
 #[command(after_help = HELP)]
 pub(super) struct AcquireCommand {
-    /// What is locked, at most 255 printable ASCII characters
+    /// Resource to lock, at most 255 printable ASCII characters
     name: String,
 
-    /// The token of this acquisition, 16 to 64 of [A-Za-z0-9_-]; a call that is repeated with it gets the same answer
-    /// [default: a random one, which is in the answer]
+    /// Lock token, 16 to 64 characters of [A-Za-z0-9_-]; reuse it to retry safely [default: random,
+    /// returned in the response]
     #[arg(long, value_name = "TOKEN")]
     token: Option<String>,
 
-    /// Who asks, for operators to read [default: host and process]
+    /// Holder name shown to operators [default: hostname and PID]
     #[arg(long, value_name = "TEXT")]
     holder: Option<String>,
 
-    /// How long the lock stands without a renewal, from 1ms to 24h
+    /// Lease duration, from 1ms to 24h
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = any_duration)]
     lease: Duration,
 
-    /// How long to wait in turn, at most 1h; the same token asked again within 3s keeps its place
+    /// Time to wait in the FIFO queue, at most 1h; a retry with the same token within 3s keeps its
+    /// position
     #[arg(long, value_name = "DURATION", value_parser = any_duration)]
     wait: Option<Duration>,
 
-    /// Share it with others that share it
+    /// Acquire a shared lock instead of an exclusive one
     #[arg(long)]
     shared: bool,
 
-    /// How many may share it at once [default: any number]
+    /// Maximum number of shared holders [default: unlimited]
     #[arg(long, value_name = "COUNT", requires = "shared")]
     max_holders: Option<i32>,
 
-    /// How long the lock stays taken at least, even if released sooner
+    /// Minimum time the lock stays held, even if released sooner
     #[arg(long, value_name = "DURATION", value_parser = any_duration)]
     hold_at_least: Option<Duration>,
 
-    /// How long nobody gets the lock after its lease ended without a release, at most 60s
+    /// Time the lock stays unavailable after its lease expires, at most 60s
     #[arg(long, value_name = "DURATION", value_parser = any_duration)]
     lock_delay: Option<Duration>,
 
     #[command(flatten)]
-    output: Output,
+    output: JsonOutput,
 
     #[command(flatten)]
-    ask: Ask,
+    connection: ConnectionArgs,
 }
 
 impl AcquireCommand {
     pub(super) async fn run(self, matches: &ArgMatches) -> Result<ExitCode, Error> {
-        let client = self.ask.client(matches)?;
+        let client = self.connection.client(matches)?;
         let mut request = AcquireLockRequest {
             resource: self.name,
             lock_token: self.token.unwrap_or_else(claimlock_client::new_token),
@@ -101,7 +103,7 @@ impl AcquireCommand {
             request.set_mode(LockMode::Shared);
         }
         let response = client.acquire_lock(request).await?;
-        output::answer(
+        output::response(
             self.output.format,
             &json::to_value("AcquireLockResponse", &response),
         )?;
@@ -109,7 +111,7 @@ impl AcquireCommand {
             Some(Outcome::Acquired(_)) => 0,
             Some(Outcome::Held(_)) => exit::HELD,
             Some(Outcome::Lost(_)) => exit::LOST,
-            None => exit::DEFECT,
+            None => exit::INTERNAL,
         }))
     }
 }

@@ -1,11 +1,11 @@
-//! `claimlock bench`: puts load on a service, and measures it.
+//! `claimlock bench`: a load generator.
 
 mod claim;
+mod fairness;
 mod held_locks;
 mod keepalive;
 mod load;
 mod lock;
-mod fairness;
 mod pipeline;
 mod report;
 mod run;
@@ -21,53 +21,53 @@ use claimlock_client::Connection;
 use clap::{ArgMatches, Args, Subcommand};
 
 use self::load::Load;
-use self::run::{Job, Measured};
-use super::output::{Format, OutputForPeople};
+use self::run::{Measurement, Workload};
+use super::output::{Format, TableOutput};
 use super::signals::{Received, Signals};
 use super::{Error, connection, exit};
 use crate::config::ClientArgs;
 
 const HELP: &str = "\
 Examples:
-  How many keys a second are claimed and completed by 256 callers:
+  Claim-and-complete throughput with 256 concurrent callers:
     claimlock bench claim --complete --in-flight 256
 
-  How many where their calls share a Pipeline stream on each connection:
+  Claim throughput with one Pipeline stream per connection:
     claimlock bench claim --pipeline --in-flight 1000
 
-  How long a duplicate waits for its replay where 2000 come a second:
+  Replay latency at 2,000 requests per second:
     claimlock bench claim --replay --rate 2000
 
-  How fast one lock goes round among 16 who want it, and whether in turn:
+  Handover rate and fairness of one lock with 16 contenders:
     claimlock bench lock --contended 16
 
   50,000 locks kept alive for a minute:
     claimlock bench keepalive --locks 50000 --duration 1m
 
-  What 10,000 callers cost who wait for 1,000 locks while none is released:
+  Server cost of 10,000 idle waiters on 1,000 locks:
     claimlock bench wait --waiters 10000 --locks 1000 --duration 1m
 
-Measures a real service: do not point it at one that others depend on. What it leaves there is gone some minutes later. \
-Ctrl-C ends it, and prints what there is. docs/performance.md says what the figures mean.
+Do not run this against a production server. Benchmark data expires within minutes by default. \
+Ctrl-C stops the run and prints the results so far. See docs/performance.md for how to read them.
 
 Exit codes:
-   0  every call was answered as it should be
-  83  some failed: the answer says how many, and why
-   *  128 and the signal's number where one ended it, as 130 after Ctrl-C
-  69  the service could not be reached
-   1  this program failed
-   2  a flag, a setting or a value is wrong";
+   0  all requests succeeded
+  83  some requests failed; the report lists counts and causes
+   *  128 + N if interrupted by signal N (130 after Ctrl-C)
+  69  server unreachable
+   1  local error
+   2  invalid flag, setting or value";
 
-/// Put load on a service, and measure it
+/// Measure a server's throughput and latency
 #[derive(Args)]
 #[command(after_help = HELP)]
 pub(super) struct BenchCommand {
     #[command(subcommand)]
-    what: What,
+    command: Command,
 }
 
 #[derive(Subcommand)]
-enum What {
+enum Command {
     Claim(claim::ClaimBench),
     Lock(lock::LockBench),
     Keepalive(keepalive::KeepAliveBench),
@@ -76,41 +76,41 @@ enum What {
 
 impl BenchCommand {
     pub(super) async fn run(self, matches: &ArgMatches) -> Result<ExitCode, Error> {
-        match self.what {
-            What::Claim(claim) => claim.run(matches).await,
-            What::Lock(lock) => lock.run(matches).await,
-            What::Keepalive(keepalive) => keepalive.run(matches).await,
-            What::Wait(wait) => wait.run(matches).await,
+        match self.command {
+            Command::Claim(claim) => claim.run(matches).await,
+            Command::Lock(lock) => lock.run(matches).await,
+            Command::Keepalive(keepalive) => keepalive.run(matches).await,
+            Command::Wait(wait) => wait.run(matches).await,
         }
     }
 }
 
-/// The flags that each of them has.
+/// Flags shared by all benchmarks.
 #[derive(Args)]
 struct CommonArgs {
     #[command(flatten)]
-    output: OutputForPeople,
+    output: TableOutput,
 
     #[command(flatten)]
     service: ClientArgs,
 }
 
-/// A service that is reached, and this run.
+/// The connections and settings of one benchmark run.
 struct Bench {
     format: Format,
-    /// What the run's names begin with, so that it meets no other.
+    /// Unique prefix for keys and resources, so that runs do not collide.
     name: String,
     tenant: String,
     connections: Vec<Connection>,
-    /// For how long an answer is waited for when the load is over.
-    patience: Duration,
+    /// Time to wait for outstanding responses after the run ends.
+    grace: Duration,
     signals: Signals,
 }
 
 impl Bench {
     async fn start(common: &CommonArgs, matches: &ArgMatches, count: u32) -> Result<Self, Error> {
         let settings = common.service.load(matches)?;
-        let (tenant, patience) = (settings.tenant.clone(), settings.call_timeout);
+        let (tenant, grace) = (settings.tenant.clone(), settings.call_timeout);
         let client = connection::client(settings)?;
         let mut connections = Vec::new();
         for _ in 0..count {
@@ -121,52 +121,57 @@ impl Bench {
             name: format!("bench-{}", &claimlock_client::new_token()[..8]),
             tenant,
             connections,
-            patience,
+            grace,
             signals: Signals::listen().map_err(Error::Signals)?,
         })
     }
 
-    /// Runs a load, whose rounds are so called.
-    async fn run<J: Job>(&mut self, job: &Arc<J>, load: &Load, what: &str) -> Measured {
+    /// Runs a workload. `unit` names its rounds in the progress line.
+    async fn run<W: Workload>(
+        &mut self,
+        workload: &Arc<W>,
+        load: &Load,
+        unit: &str,
+    ) -> Measurement {
         let signals = &mut self.signals;
-        run::run(job, &self.connections, load, self.patience, what, signals).await
+        run::run(workload, &self.connections, load, self.grace, unit, signals).await
     }
 
-    /// Does what has to be there before anything can be measured.
-    async fn prepare<J: Job>(
+    /// Runs `count` unmeasured setup rounds. Fails if any of them fails.
+    async fn prepare<W: Workload>(
         &mut self,
-        job: &Arc<J>,
+        workload: &Arc<W>,
         load: &Load,
         count: u64,
-        what: &str,
+        unit: &str,
     ) -> Result<(), Error> {
-        let prepared = self.run(job, &load.of_preparing(count), what).await;
+        let prepared = self.run(workload, &load.for_setup(count), unit).await;
         if let Some(signal) = prepared.signal {
             return Err(stopped(signal));
         }
-        match prepared.tally.problems.iter().next() {
+        match prepared.stats.errors.iter().next() {
             None => Ok(()),
             Some((code, seen)) => Err(Error::Outcome {
-                code: exit::FAULTY,
+                code: exit::CHECK_FAILED,
                 text: format!(
-                    "{} of {count} {what}, and then there was {code}: {}",
-                    prepared.tally.done, seen.first
+                    "setup failed after {} of {count} {unit}: {code}: {}",
+                    prepared.stats.done, seen.first
                 ),
             }),
         }
     }
 }
 
-/// Names that are of one length, whatever their numbers, and long enough for tokens.
+/// Returns a fixed-width name that is long enough to be a token.
 fn numbered(name: &str, number: u64) -> String {
     let mut text = String::with_capacity(name.len() + "-".len() + 15);
-    write!(text, "{name}-{number:015}").expect("a string takes everything");
+    write!(text, "{name}-{number:015}").expect("writing to a String cannot fail");
     text
 }
 
 fn stopped(signal: Received) -> Error {
     Error::Outcome {
-        code: exit::after_signal(signal.signal),
-        text: "stopped before anything was measured".to_owned(),
+        code: exit::signal_code(signal.signal),
+        text: "interrupted during benchmark setup".to_owned(),
     }
 }

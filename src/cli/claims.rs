@@ -1,4 +1,4 @@
-//! `claimlock claims`: what operators see of claims, and do about them.
+//! `claimlock claims`: administrative commands for claims.
 
 mod get;
 mod ls;
@@ -11,27 +11,27 @@ use claimlock_client::{Client, json};
 use clap::{ArgMatches, Args, Subcommand, ValueEnum};
 use serde_json::Value;
 
-use super::humanize::{moment, text, told};
+use super::humanize::{duration, text, timestamp};
 use super::{Error, exit};
 
 const HELP: &str = "\
 Examples:
-  What waits for somebody to decide, one in full, and the decision:
+  List uncertain claims, then inspect and resolve one:
     claimlock claims ls --state uncertain
     claimlock claims get order-1001
     claimlock claims resolve order-1001 --forget \\
       --reason 'not charged, see bank ref 88'";
 
-/// Look at claims, and settle those whose holders no longer do
+/// List, inspect and resolve claims
 #[derive(Args)]
 #[command(after_help = HELP)]
 pub(super) struct ClaimsCommand {
     #[command(subcommand)]
-    what: What,
+    command: Command,
 }
 
 #[derive(Subcommand)]
-enum What {
+enum Command {
     Ls(ls::Ls),
     Get(get::Get),
     Resolve(Box<resolve::Resolve>),
@@ -39,10 +39,10 @@ enum What {
 
 impl ClaimsCommand {
     pub(super) async fn run(self, matches: &ArgMatches) -> Result<ExitCode, Error> {
-        match self.what {
-            What::Ls(ls) => ls.run(matches).await,
-            What::Get(get) => get.run(matches).await,
-            What::Resolve(resolve) => resolve.run(matches).await,
+        match self.command {
+            Command::Ls(ls) => ls.run(matches).await,
+            Command::Get(get) => get.run(matches).await,
+            Command::Resolve(resolve) => resolve.run(matches).await,
         }
     }
 }
@@ -50,15 +50,15 @@ impl ClaimsCommand {
 /// The states of a claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum StateArg {
-    /// A lease is live
+    /// The lease is active
     InFlight,
-    /// The lease ended; the next claim takes over
+    /// The lease expired; the next claim takes over
     LeaseOver,
-    /// The lease ended, and the next claim gets nothing until the claim is resolved
+    /// The result is unknown; new claims are blocked until it is resolved
     Uncertain,
     /// The work is done
     Completed,
-    /// It was given up without an effect
+    /// Abandoned without side effects
     Abandoned,
 }
 
@@ -74,20 +74,19 @@ impl From<StateArg> for ClaimState {
     }
 }
 
-/// Which claim.
+/// Identifies a claim.
 #[derive(Args)]
-struct Which {
+struct ClaimRef {
     /// The idempotency key
     key: String,
 
-    /// Whose key it is
+    /// Namespace of the key
     #[arg(long, value_name = "NAME", default_value = "")]
     scope: String,
 }
 
-impl Which {
-    /// The claim as it is now.
-    async fn look(&self, client: &Client) -> Result<ClaimInfo, Error> {
+impl ClaimRef {
+    async fn fetch(&self, client: &Client) -> Result<ClaimInfo, Error> {
         let response = client
             .get_claim(GetClaimRequest {
                 scope: self.scope.clone(),
@@ -96,13 +95,13 @@ impl Which {
             })
             .await?;
         response.claim.ok_or_else(|| Error::Outcome {
-            code: exit::NOT_KNOWN,
-            text: format!("nothing is known of the key {:?}", self.key),
+            code: exit::NO_RECORD,
+            text: format!("key {:?} not found", self.key),
         })
     }
 }
 
-/// The word that `--state` takes.
+/// The state as `--state` spells it.
 fn state(claim: &ClaimInfo) -> &'static str {
     match claim.state() {
         ClaimState::Unspecified => "unknown",
@@ -118,9 +117,9 @@ fn to_json(claim: &ClaimInfo) -> Value {
     json::to_value("ClaimInfo", claim)
 }
 
-/// Every field, for people.
+/// All fields in human-readable form.
 fn fields(claim: &ClaimInfo) -> Vec<(&'static str, String)> {
-    // Taken apart, so that a field that the contract gains is not forgotten here.
+    // Destructured so that a new protobuf field causes a compile error.
     let ClaimInfo {
         tenant,
         scope,
@@ -153,11 +152,11 @@ fn fields(claim: &ClaimInfo) -> Vec<(&'static str, String)> {
         ("fencing token", fencing_token.to_string()),
         ("holder", text(holder)),
         ("on lease over", policy(claim).to_owned()),
-        ("claimed at", moment(*claimed_at)),
-        ("renewed at", moment(*renewed_at)),
-        ("completed at", moment(*completed_at)),
-        ("lease left", told(*lease_left)),
-        ("retention left", told(*retention_left)),
+        ("claimed at", timestamp(*claimed_at)),
+        ("renewed at", timestamp(*renewed_at)),
+        ("completed at", timestamp(*completed_at)),
+        ("lease left", duration(*lease_left)),
+        ("retention left", duration(*retention_left)),
         ("response status", response_status.to_string()),
         ("response bytes", response_bytes.to_string()),
         ("checkpoint bytes", checkpoint_bytes.to_string()),

@@ -1,4 +1,4 @@
-//! The command line that `once` and `lock` run, and how it ended.
+//! The command that `once` and `lock` run, and its exit status.
 
 use std::ffi::{OsStr, OsString};
 use std::io;
@@ -12,7 +12,6 @@ use nix::libc::{EACCES, ENOENT};
 use super::exit;
 use super::output::printable;
 
-/// What to run.
 #[derive(Args)]
 pub(super) struct CommandLine {
     /// The command and its arguments, after --
@@ -22,7 +21,7 @@ pub(super) struct CommandLine {
 
 impl CommandLine {
     /// Checks, without running it, whether the command is missing or not executable.
-    pub(super) fn not_runnable(&self) -> Option<Ended> {
+    pub(super) fn not_runnable(&self) -> Option<Termination> {
         let program = &self.argv[0];
         if which::which(program) != Err(which::Error::CannotFindBinaryPath) {
             return None;
@@ -34,10 +33,10 @@ impl CommandLine {
             std::env::split_paths(&path).any(|directory| directory.join(program).is_file())
         };
         let errno = if exists { EACCES } else { ENOENT };
-        Some(Ended::NotStarted(io::Error::from_raw_os_error(errno)))
+        Some(Termination::NotStarted(io::Error::from_raw_os_error(errno)))
     }
 
-    /// The program's own name, without its folder.
+    /// The program's file name, without the directory.
     pub(super) fn name(&self) -> String {
         let program = Path::new(&self.argv[0]);
         let name = program.file_name().unwrap_or(OsStr::new("command"));
@@ -45,76 +44,79 @@ impl CommandLine {
     }
 }
 
-/// Whether the command's output is read here, or goes where this program's goes.
+/// Whether the command's output is captured or inherited from this process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum OutputGoes {
-    Here,
-    Through,
+pub(super) enum OutputMode {
+    Capture,
+    Inherit,
 }
 
 /// How a command ended.
 #[derive(Debug)]
-pub(super) enum Ended {
-    /// By itself or by a signal.
-    With(ExitStatus),
-    /// It was never run.
+pub(super) enum Termination {
+    /// Exited or was killed by a signal.
+    Exited(ExitStatus),
     NotStarted(io::Error),
-    /// It was run, and how it ended cannot be found out.
-    Unseen(io::Error),
+    /// Started, but its exit status is unavailable.
+    Unknown(io::Error),
 }
 
-impl Ended {
-    /// What a shell would make of it.
+impl Termination {
+    /// The exit code that a shell would report.
     pub(super) fn exit_code(&self) -> u8 {
         match self {
-            Self::With(status) => match (status.code(), status.signal()) {
+            Self::Exited(status) => match (status.code(), status.signal()) {
                 (Some(code), _) => u8::try_from(code).unwrap_or(u8::MAX),
                 (None, Some(signal)) => u8::try_from(128 + signal).unwrap_or(u8::MAX),
-                (None, None) => exit::DEFECT,
+                (None, None) => exit::INTERNAL,
             },
             Self::NotStarted(error) if error.kind() == io::ErrorKind::NotFound => exit::NOT_FOUND,
             Self::NotStarted(_) => exit::CANNOT_RUN,
-            Self::Unseen(_) => exit::DEFECT,
+            Self::Unknown(_) => exit::INTERNAL,
         }
     }
 
-    /// For whoever ran it: `line` is known to nobody else.
-    pub(super) fn told_of(&self, line: &CommandLine) -> String {
+    /// A message for the local user. Unlike [`Self::reason`], it can include the program's path.
+    pub(super) fn describe(&self, line: &CommandLine) -> String {
         match self {
             Self::NotStarted(error) => {
                 let program = line.argv[0].to_string_lossy();
                 format!(
                     "{} could not be started: {}",
                     printable(&program),
-                    plain(error)
+                    without_errno(error)
                 )
             }
-            Self::With(_) | Self::Unseen(_) => self.reason(),
+            Self::Unknown(error) => format!(
+                "the command's exit status is unknown: {}",
+                without_errno(error)
+            ),
+            Self::Exited(_) => self.reason(),
         }
     }
 
-    /// For the log and the operator.
+    /// The abandon reason stored with the claim.
     pub(super) fn reason(&self) -> String {
         match self {
-            Self::With(status) => match status.signal() {
+            Self::Exited(status) => match status.signal() {
                 Some(signal) => format!("the command was ended by signal {signal}"),
                 None => format!("the command ended with exit code {}", self.exit_code()),
             },
             Self::NotStarted(error) => {
-                format!("the command could not be started: {}", plain(error))
+                format!("the command could not be started: {}", without_errno(error))
             }
-            Self::Unseen(error) => {
+            Self::Unknown(error) => {
                 format!(
                     "how the command ended cannot be found out: {}",
-                    plain(error)
+                    without_errno(error)
                 )
             }
         }
     }
 }
 
-/// Without the "(os error 2)" at its end.
-fn plain(error: &io::Error) -> String {
+/// Formats an error without the "(os error N)" suffix.
+fn without_errno(error: &io::Error) -> String {
     let text = error.to_string();
     match text.rfind(" (os error") {
         Some(end) => text[..end].to_owned(),
@@ -122,7 +124,6 @@ fn plain(error: &io::Error) -> String {
     }
 }
 
-/// The exit code of a program that ran a command.
-pub(super) fn code(ended: &Ended) -> ExitCode {
+pub(super) fn code(ended: &Termination) -> ExitCode {
     ExitCode::from(ended.exit_code())
 }

@@ -8,23 +8,23 @@ use claimlock_client::proto::{CompleteRequest, Header, StoredResponse};
 use claimlock_client::{json, wire};
 use clap::{ArgMatches, Args};
 
-use super::connection::Ask;
+use super::connection::ConnectionArgs;
 use super::input::Input;
-use super::output::{self, Output};
+use super::output::{self, JsonOutput};
 use super::{Error, exit};
 use crate::config::any_duration;
 
 const HELP: &str = concat!(
     "\
 Examples:
-  That the work is done:
+  Mark the work as done:
     claimlock complete \"order-$ID\" --token \"$token\"
 
-  With the response that later claims get:
+  Also store a response for later claims to replay:
     claimlock complete \"$KEY\" --token \"$token\" --status 201 \\
       --header 'content-type: application/json' --body answer.json
 
-Prints the CompleteResponse of the wire contract. A call that is repeated changes nothing more.
+Prints the CompleteResponse message. Safe to retry.
 
 ",
     exit::codes!(
@@ -35,16 +35,16 @@ Prints the CompleteResponse of the wire contract. A call that is repeated change
     )
 );
 
-/// Store the result of a claim's work
+/// Complete a claim and store its result
 ///
-/// Every later claim of the key gets it as a replay.
+/// Later claims of the key replay the result.
 #[derive(Args)]
 #[command(after_help = HELP)]
 pub(super) struct CompleteCommand {
     /// The idempotency key
     key: String,
 
-    /// Whose key it is
+    /// Namespace of the key
     #[arg(long, value_name = "NAME", env = "CLAIMLOCK_SCOPE", default_value = "")]
     scope: String,
 
@@ -52,42 +52,43 @@ pub(super) struct CompleteCommand {
     #[arg(long, value_name = "TOKEN")]
     token: String,
 
-    /// The response's status, such as an HTTP status
+    /// Response status, such as an HTTP status code
     #[arg(long, value_name = "NUMBER")]
     status: Option<i32>,
 
-    /// A header of the response; can be given more than once
+    /// Response header; repeatable
     #[arg(long = "header", value_name = "NAME: VALUE", value_parser = header)]
     headers: Vec<(String, String)>,
 
-    /// The response's body; - for standard input
+    /// File with the response body; - for standard input
     #[arg(long, value_name = "PATH")]
     body: Option<Input>,
 
-    /// How long the key is remembered from now [default: as the claim says]
+    /// How long to retain the key from now [default: the claim's retention]
     #[arg(long, value_name = "DURATION", value_parser = any_duration)]
     retention: Option<Duration>,
 
-    /// How long the response is kept, where that is less than the key [default: as long]
+    /// How long to retain the response, if shorter than the key's retention [default: same as the
+    /// key]
     #[arg(long, value_name = "DURATION", value_parser = any_duration)]
     response_retention: Option<Duration>,
 
     #[command(flatten)]
-    output: Output,
+    output: JsonOutput,
 
     #[command(flatten)]
-    ask: Ask,
+    connection: ConnectionArgs,
 }
 
-/// A header as HTTP writes it.
+/// Parses `name: value`.
 pub(super) fn header(text: &str) -> Result<(String, String), String> {
     let (name, value) = text
         .split_once(':')
-        .ok_or_else(|| format!("{text:?} is not a header; write it like 'name: value'"))?;
+        .ok_or_else(|| format!("invalid header {text:?}: expected 'name: value'"))?;
     Ok((name.trim().to_owned(), value.trim().to_owned()))
 }
 
-/// A response, if any part of one was given.
+/// Builds the response to store, or `None` if no part of it was given.
 pub(super) fn response(
     status: Option<i32>,
     headers: Vec<(String, String)>,
@@ -112,7 +113,7 @@ pub(super) fn response(
 
 impl CompleteCommand {
     pub(super) async fn run(self, matches: &ArgMatches) -> Result<ExitCode, Error> {
-        let client = self.ask.client(matches)?;
+        let client = self.connection.client(matches)?;
         let response = client
             .complete(CompleteRequest {
                 scope: self.scope,
@@ -124,14 +125,14 @@ impl CompleteCommand {
                 ..Default::default()
             })
             .await?;
-        output::answer(
+        output::response(
             self.output.format,
             &json::to_value("CompleteResponse", &response),
         )?;
         Ok(ExitCode::from(match response.outcome {
             Some(Outcome::Completed(_)) => 0,
             Some(Outcome::Lost(_)) => exit::LOST,
-            None => exit::DEFECT,
+            None => exit::INTERNAL,
         }))
     }
 }

@@ -14,17 +14,17 @@ Examples:
     claimlock completions bash \\
       > ~/.local/share/bash-completion/completions/claimlock
 
-  zsh, in a folder of $fpath:
+  zsh, in a directory on $fpath:
     claimlock completions zsh > ~/.zfunc/_claimlock
 
   fish:
     claimlock completions fish > ~/.config/fish/completions/claimlock.fish";
 
-/// Print a script that completes this program's command lines
+/// Print a shell completion script
 #[derive(Args)]
 #[command(after_help = HELP)]
 pub(super) struct Completions {
-    /// Which shell it is for
+    /// Target shell
     shell: Shell,
 }
 

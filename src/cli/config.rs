@@ -6,20 +6,20 @@ use std::process::ExitCode;
 use clap::{ArgMatches, Args};
 
 use super::{Error, output};
-use crate::config::{InForce, SettingsArgs};
+use crate::config::{EffectiveSetting, SettingsArgs};
 
-/// Long values push their own comment aside, not everyone's.
-const WIDEST_COLUMN: usize = 48;
+/// Longer lines are ignored when aligning the comments.
+const MAX_COLUMN_WIDTH: usize = 48;
 
 const EXAMPLES: &str = "\
 Examples:
-  What would be in force with this variable, and where each setting comes from:
+  Show the effective value and source of each setting:
     CLAIMLOCK_STORE_TIMEOUT=500ms claimlock config
 
-  Check a file; the exit code is 2 where a setting is wrong:
+  Validate a file (exit code 2 if a setting is invalid):
     claimlock config --config claimlock.toml > /dev/null";
 
-/// Print the settings of claimlock serve that are in force, as a file for --config, with passwords hidden
+/// Print the effective server configuration as TOML, with passwords redacted
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct Config {
@@ -38,17 +38,17 @@ impl Config {
     }
 }
 
-/// A file for `--config`, each setting with its source beside it.
-fn document(settings: &[InForce]) -> String {
-    let lines: Vec<_> = settings.iter().map(InForce::to_string).collect();
+/// Renders a `--config` file with each setting's source in a comment.
+fn document(settings: &[EffectiveSetting]) -> String {
+    let lines: Vec<_> = settings.iter().map(EffectiveSetting::to_string).collect();
     let widths = lines.iter().map(|line| line.chars().count());
     let column = widths
-        .filter(|width| *width <= WIDEST_COLUMN)
+        .filter(|width| *width <= MAX_COLUMN_WIDTH)
         .max()
         .unwrap_or(0);
 
     let mut document =
-        String::from("# Claimlock's settings in force; a password is shown as ***\n\n");
+        String::from("# Effective Claimlock configuration; passwords are shown as ***\n\n");
     for (line, setting) in lines.iter().zip(settings) {
         let _ = writeln!(
             document,

@@ -1,4 +1,4 @@
-//! The question before a change that cannot be taken back.
+//! Confirmation prompt for irreversible changes.
 
 use std::io::{self, IsTerminal as _, Write as _};
 
@@ -7,47 +7,47 @@ use clap::Args;
 use super::{Error, exit};
 use crate::config::SettingsError;
 
-/// How a change is confirmed that is made to whatever is there.
+/// Confirms a change that is not guarded by a fencing token.
 #[derive(Args)]
 pub(super) struct Confirm {
-    /// Do not ask whether this is what is meant; needed where there is no terminal to ask on
+    /// Skip the confirmation prompt; without a terminal, this or --fencing-token is required
     #[arg(short, long)]
     yes: bool,
 }
 
 impl Confirm {
-    /// Refuses at once where nobody can be asked.
-    pub(super) fn is_possible(&self) -> Result<(), Error> {
+    /// Fails early if a prompt is needed and there is no terminal.
+    pub(super) fn ensure_available(&self) -> Result<(), Error> {
         if self.yes || (io::stdin().is_terminal() && io::stderr().is_terminal()) {
             return Ok(());
         }
         Err(Error::Settings(SettingsError::new(
-            "there is no terminal to ask on whether this is what is meant: name what was looked at with \
-             --fencing-token, or take what is there with --yes",
+            "confirmation requires a terminal: pass --fencing-token to select a grant, or --yes \
+             to skip the prompt",
         )))
     }
 
-    /// Shows what it is about, and asks.
-    pub(super) fn ask(&self, shown: &str, question: &str) -> Result<(), Error> {
+    /// Prints the details and asks for confirmation.
+    pub(super) fn prompt(&self, details: &str, question: &str) -> Result<(), Error> {
         if self.yes {
             return Ok(());
         }
         let mut terminal = io::stderr().lock();
-        let asked = write!(terminal, "{shown}{question} [y/N] ").and_then(|()| terminal.flush());
+        let asked = write!(terminal, "{details}{question} [y/N] ").and_then(|()| terminal.flush());
         drop(terminal);
         let mut answer = String::new();
         let answered = asked.and_then(|()| io::stdin().read_line(&mut answer));
         if answered.is_ok() && ["y", "yes"].contains(&answer.trim().to_lowercase().as_str()) {
             return Ok(());
         }
-        Err(left("nothing was changed"))
+        Err(not_applied("nothing was changed"))
     }
 }
 
-/// An operator's change that was not made.
-pub(super) fn left(why: impl Into<String>) -> Error {
+/// The error for an administrative change that was not applied.
+pub(super) fn not_applied(why: impl Into<String>) -> Error {
     Error::Outcome {
-        code: exit::LEFT,
+        code: exit::NOT_APPLIED,
         text: why.into(),
     }
 }

@@ -1,4 +1,4 @@
-//! What every subcommand that asks a service shares: reaching it, and naming who asks.
+//! Connection flags and client setup for the subcommands that call a server.
 
 use std::time::Duration;
 
@@ -8,42 +8,39 @@ use clap::{ArgMatches, Args};
 use super::Error;
 use crate::config::{ClientArgs, ClientSettings, SettingsError};
 
-/// What is given back in the background gets this long when the program ends.
-const FINISH: Duration = Duration::from_secs(3);
+/// Time allowed at exit for background releases and abandons.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Where the service is and who asks.
+/// The server endpoint and the caller's identity.
 #[derive(Args)]
-pub(super) struct Ask {
+pub(super) struct ConnectionArgs {
     #[command(flatten)]
-    service: ClientArgs,
+    args: ClientArgs,
 }
 
-impl Ask {
-    /// A client as the flags, the environment and the file say. Connects at its first call.
+impl ConnectionArgs {
+    /// Builds a client from flags, environment and configuration file. It connects lazily.
     pub(super) fn client(&self, matches: &ArgMatches) -> Result<Client, Error> {
-        client(self.service.load(matches)?)
+        client(self.args.load(matches)?)
     }
 
-    /// How long an answer is waited for.
     pub(super) fn call_timeout(&self, matches: &ArgMatches) -> Result<Duration, Error> {
-        Ok(self.service.load(matches)?.call_timeout)
+        Ok(self.args.load(matches)?.call_timeout)
     }
 
-    /// Who asks.
     pub(super) fn tenant(&self, matches: &ArgMatches) -> Result<String, Error> {
-        Ok(self.service.load(matches)?.tenant)
+        Ok(self.args.load(matches)?.tenant)
     }
 
-    /// A client for a call that names no tenant, or all of them, whatever the settings say.
-    pub(super) fn client_of_no_tenant(&self, matches: &ArgMatches) -> Result<Client, Error> {
+    /// Builds a client that ignores the configured tenant, for cross-tenant requests.
+    pub(super) fn client_without_tenant(&self, matches: &ArgMatches) -> Result<Client, Error> {
         client(ClientSettings {
             tenant: String::new(),
-            ..self.service.load(matches)?
+            ..self.args.load(matches)?
         })
     }
 }
 
-/// A client with these settings.
 pub(super) fn client(settings: ClientSettings) -> Result<Client, Error> {
     let ClientSettings {
         endpoint,
@@ -66,15 +63,14 @@ pub(super) fn client(settings: ClientSettings) -> Result<Client, Error> {
         traceparent,
         pipeline: false,
     })
-    .map_err(|bad| Error::Settings(SettingsError::new(bad.to_string())))
+    .map_err(|error| Error::Settings(SettingsError::new(error.to_string())))
 }
 
-/// Waits for what is given back in the background.
+/// Waits for background releases and abandons.
 pub(super) async fn finish(client: &Client) {
-    client.finish(FINISH).await;
+    client.finish(CLEANUP_TIMEOUT).await;
 }
 
-/// This process, for people to read.
 pub(super) fn default_holder() -> String {
     let host = nix::unistd::gethostname().unwrap_or_default();
     format!("{} pid {}", host.to_string_lossy(), std::process::id())

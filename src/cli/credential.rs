@@ -1,4 +1,4 @@
-//! `claimlock credential`: what callers show to a service.
+//! `claimlock credential`.
 
 mod new;
 
@@ -10,27 +10,27 @@ use super::Error;
 
 const HELP: &str = "\
 Examples:
-  For a service that claims and locks for the tenant billing:
+  Allow an application to use claims and locks in the billing tenant:
     claimlock credential new --name billing-2027 --tenant billing \\
         --role claim --role lock --file credentials.toml > billing.token";
 
-/// Make credentials for callers
+/// Create client credentials
 #[derive(Args)]
 #[command(after_help = HELP)]
 pub(super) struct CredentialCommand {
     #[command(subcommand)]
-    what: What,
+    command: Command,
 }
 
 #[derive(Subcommand)]
-enum What {
+enum Command {
     New(new::New),
 }
 
 impl CredentialCommand {
     pub(super) fn run(self) -> Result<ExitCode, Error> {
-        match self.what {
-            What::New(new) => new.run(),
+        match self.command {
+            Command::New(new) => new.run(),
         }
     }
 }

@@ -13,71 +13,71 @@ use std::time::Duration;
 use clap::{ArgMatches, Args};
 use serde_json::json;
 
-use super::output::{self, Format, OutputForPeople};
+use super::output::{self, Format, TableOutput};
 use super::progress::Progress;
 use super::{Error, connection, exit};
 use crate::app::{self, redis_access};
-use crate::config::{AllSettingsArgs, Loaded, Settings};
-use crate::store::doctor::{examine, least_acl};
+use crate::config::{AllSettingsArgs, LoadedSettings, Settings};
+use crate::store::doctor::{examine, minimal_acl};
 
 const HELP: &str = concat!(
     "\
 Examples:
-  On the machine where the service runs, with the settings that it runs with:
+  Check a deployment, on the server's host and with its configuration:
     claimlock doctor --config /etc/claimlock.toml
 
-  A Redis that is to be used, before anything uses it:
+  Check a Redis server before using it:
     claimlock doctor --redis-url redis://redis.example.com:6379
 
-  A user of Redis for the service alone, PASSWORD being its password:
+  Print a least-privilege Redis ACL (replace PASSWORD in the output):
     claimlock doctor --acl --redis-user payments
 
-  The ledger too:
+  Also check the ledger:
     claimlock doctor --redis-url redis://redis.example.com:6379 \\
       --ledger-url postgres://claimlock@db.example.com/claimlock
 
-  In a pipeline, where a warning is a fault too:
+  Treat warnings as failures in CI:
     claimlock doctor --strict -o json |
       jq -r '.checks[] | select(.level != \"ok\") | .finding'
 
-Looks at the store that claimlock serve would use with the same settings, at the ledger where one is set, and asks the \
-service at --endpoint. To find out what it may do, it writes to the store: keys of its own, which are gone within \
-seconds; to the ledger it writes nothing. Each line is ok, warn or FAIL, with what was found and what to do about it. No \
-step waits for longer than --store-timeout or --ledger-timeout, or a second, or --call-timeout.
+Checks the store, ledger and TLS certificate that claimlock serve would use with the same \
+settings, and the server at --endpoint. Each check reports ok, warn or FAIL, with a suggested fix. \
+To test permissions, it writes Redis keys that are removed within seconds; it never writes to the \
+ledger. Each step is limited by --store-timeout or --ledger-timeout (at least 1s), or by \
+--call-timeout.
 
 ",
     "\
 Exit codes:
-   0  nothing failed; with --strict: nothing is to be warned of either
-  83  something failed, such as to reach the store, the ledger or the service
-   1  this program failed
-   2  a flag, a setting or a value is wrong"
+   0  no check failed; with --strict, there were no warnings either
+  83  a check failed
+   1  local error
+   2  invalid flag, setting or value"
 );
 
-/// No question to the store or the ledger is given less than this, so that a short timeout of the service's is no fault here.
-const AT_LEAST: Duration = Duration::from_secs(1);
+/// Lower bound for store and ledger timeouts, so that a tight setting causes no false failures.
+const MIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Look for what is wrong with the store, the ledger and the service, and say what to do
+/// Diagnose problems with the store, ledger and server
 #[derive(Args)]
 #[command(after_help = HELP)]
 pub(super) struct Doctor {
-    /// Take a warning for a failure
+    /// Treat warnings as failures
     #[arg(long)]
     strict: bool,
 
-    /// Print the ACL SETUSER line of a user of Redis that may do what the service does, and nothing else, and look at
-    /// nothing
+    /// Print the ACL SETUSER command for a least-privilege Redis user instead of running checks
     #[arg(long, conflicts_with = "strict")]
     acl: bool,
 
     #[command(flatten)]
-    output: OutputForPeople,
+    output: TableOutput,
 
     #[command(flatten)]
     settings: AllSettingsArgs,
 }
 
-/// How bad a finding is.
+/// The severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Level {
     Ok,
@@ -95,13 +95,13 @@ impl Level {
     }
 }
 
-/// One thing that was looked at.
+/// The result of one check.
 #[derive(Debug)]
 struct Check {
     check: &'static str,
     level: Level,
     finding: String,
-    /// What to do; nothing where all is well.
+    /// The suggested fix; `None` if the check passed.
     advice: Option<String>,
 }
 
@@ -132,7 +132,7 @@ impl Check {
 
     fn lines(&self) -> String {
         let Self { check, finding, .. } = self;
-        // A server's own words are in some of them.
+        // Findings can contain untrusted text from a server.
         let finding = output::printable(finding);
         let mut lines = format!("{:<4}  {check}: {finding}\n", self.level.word());
         if let Some(advice) = &self.advice {
@@ -144,35 +144,35 @@ impl Check {
 
 impl Doctor {
     pub(super) async fn run(self, matches: &ArgMatches) -> Result<ExitCode, Error> {
-        let (loaded, of_client) = self.settings.load(matches)?;
+        let (loaded, client_settings) = self.settings.load(matches)?;
         if self.acl {
             let settings = &loaded.settings;
             let user = settings.redis_access.user.as_deref();
-            let line = least_acl(user, redis_access(settings)).map_err(app::Error::from)?;
+            let line = minimal_acl(user, redis_access(settings)).map_err(app::Error::from)?;
             output::line(&match self.output.format {
                 Format::Json => json!({ "acl": line }).to_string(),
                 Format::Table => line,
             })?;
             return Ok(ExitCode::SUCCESS);
         }
-        let endpoint = of_client.endpoint.clone();
-        let client = connection::client(of_client)?;
-        let looking = async {
+        let endpoint = client_settings.endpoint.clone();
+        let client = connection::client(client_settings)?;
+        let checking = async {
             let progress = Progress::new();
-            progress.waiting_for("looking at the store and the service".to_owned());
+            progress.waiting_for("running checks".to_owned());
             tokio::join!(
-                look_at_store(&loaded.settings),
-                ledger::look(&loaded.settings, AT_LEAST),
-                server::look(&client, &endpoint),
+                check_store(&loaded.settings),
+                ledger::run(&loaded.settings, MIN_TIMEOUT),
+                server::run(&client, &endpoint),
             )
         };
-        let (of_store, of_ledger, of_service) = looking.await;
-        let checks: Vec<_> = of_settings(&loaded)
+        let (store_checks, ledger_checks, server_checks) = checking.await;
+        let checks: Vec<_> = check_settings(&loaded)
             .into_iter()
-            .chain(of_store)
-            .chain(of_ledger)
-            .chain(certificate::look(&loaded.settings))
-            .chain(of_service)
+            .chain(store_checks)
+            .chain(ledger_checks)
+            .chain(certificate::run(&loaded.settings))
+            .chain(server_checks)
             .collect();
         let worst = checks.iter().map(|check| check.level).max();
         let tolerated = if self.strict { Level::Ok } else { Level::Warn };
@@ -184,7 +184,11 @@ impl Doctor {
                 output::write(lines.as_bytes())?;
             }
         }
-        Ok(ExitCode::from(if is_healthy { 0 } else { exit::FAULTY }))
+        Ok(ExitCode::from(if is_healthy {
+            0
+        } else {
+            exit::CHECK_FAILED
+        }))
     }
 }
 
@@ -203,24 +207,23 @@ fn to_json(is_healthy: bool, checks: &[Check]) -> serde_json::Value {
     json!({"healthy": is_healthy, "checks": checks})
 }
 
-/// What is odd about the settings themselves.
-fn of_settings(loaded: &Loaded) -> Vec<Check> {
+fn check_settings(loaded: &LoadedSettings) -> Vec<Check> {
     let warnings = loaded.warnings.iter();
     warnings
         .map(|warning| Check::warn("settings", warning.about.join(", "), warning.advice))
         .collect()
 }
 
-async fn look_at_store(settings: &Settings) -> Vec<Check> {
-    let timeout = settings.store_timeout.max(AT_LEAST);
+async fn check_store(settings: &Settings) -> Vec<Check> {
+    let timeout = settings.store_timeout.max(MIN_TIMEOUT);
     let (Some(url), Some(access)) = (&settings.redis_url, redis_access(settings)) else {
-        return embedded::look(settings, timeout).await;
+        return embedded::run(settings, timeout).await;
     };
     if url.is_redacted() {
         return vec![Check::fail(
             "store",
-            format!("the password in {url} is hidden, as claimlock config prints it"),
-            "put in the real one, or name a file that holds the URL with --redis-url-file",
+            format!("the password in {url} is a placeholder from claimlock config"),
+            "use the real password, or read the URL from a file with --redis-url-file",
         )];
     }
     match examine(access, timeout).await {

@@ -1,54 +1,52 @@
-//! The exit codes. Those of sysexits.h where one fits, so that a script can tell "held by somebody else" from "the
-//! command failed".
+//! Exit codes. They follow sysexits.h where possible, so that scripts can distinguish a conflict
+//! from a failure of the wrapped command.
 
 use std::process::ExitCode;
 
 use claimlock_client::{Failure, FailureKind};
 
-/// The command line, a setting, or a value that the service refuses.
+/// An invalid flag or setting, or a value that the server rejects.
 pub(super) const USAGE: u8 = 2;
 /// The key was used for another request.
 pub(super) const MISMATCH: u8 = 65;
-/// What was asked for is not there: the key is not known, the lock is free.
-pub(super) const NOT_KNOWN: u8 = 66;
-/// The service, or its store, could not be asked in time.
+/// The key does not exist, or the lock is free.
+pub(super) const NO_RECORD: u8 = 66;
+/// The server or its store is unavailable or timed out.
 pub(super) const UNAVAILABLE: u8 = 69;
-/// A defect, or an answer that is not understood.
-pub(super) const DEFECT: u8 = 70;
-/// The work was done, and could not be recorded.
+/// A bug or an unrecognized response.
+pub(super) const INTERNAL: u8 = 70;
+/// The work was done, but its result could not be stored.
 pub(super) const NOT_RECORDED: u8 = 74;
-/// Somebody else holds it: later it may work.
+/// Another caller holds the claim or lock; a retry may succeed.
 pub(super) const HELD: u8 = 75;
 /// The claim or lock was lost.
 pub(super) const LOST: u8 = 76;
-/// The credential is missing, wrong, or not for this; or a quota is used up.
+/// Authentication or authorization failed, or a quota is exceeded.
 pub(super) const NOT_ALLOWED: u8 = 77;
-/// It may have been done or not: an operator decides.
+/// The claim is uncertain and must be resolved by an operator.
 pub(super) const UNCERTAIN: u8 = 79;
-/// It has been done already.
-pub(super) const DONE_BEFORE: u8 = 80;
-/// It has been done, and its response is no longer kept.
+/// The claim is already completed.
+pub(super) const ALREADY_COMPLETED: u8 = 80;
+/// The claim is completed, but its response is no longer stored.
 pub(super) const RESPONSE_GONE: u8 = 81;
-/// An operator's change was not made: what it was meant for has moved on.
-pub(super) const LEFT: u8 = 82;
-/// Something is set up or runs otherwise than it should.
-pub(super) const FAULTY: u8 = 83;
-/// The command could not be run, or was not found: as a shell says it.
+/// An administrative change was rejected or not confirmed.
+pub(super) const NOT_APPLIED: u8 = 82;
+/// A `doctor` check or a `bench` request failed.
+pub(super) const CHECK_FAILED: u8 = 83;
+/// Shell conventions for a command that is not executable or not found.
 pub(super) const CANNOT_RUN: u8 = 126;
 pub(super) const NOT_FOUND: u8 = 127;
 
-/// What a shell makes of a command that a signal ended.
-pub(super) fn of_signal(signal: i32) -> ExitCode {
-    ExitCode::from(after_signal(signal))
+/// The shell's exit code for a process killed by `signal`.
+pub(super) fn from_signal(signal: i32) -> ExitCode {
+    ExitCode::from(signal_code(signal))
 }
 
-/// The same as a number.
-pub(super) fn after_signal(signal: i32) -> u8 {
+pub(super) fn signal_code(signal: i32) -> u8 {
     u8::try_from(128 + signal).unwrap_or(u8::MAX)
 }
 
-/// That of a call that failed.
-pub(super) fn of_failure(failure: &Failure) -> u8 {
+pub(super) fn from_failure(failure: &Failure) -> u8 {
     match failure.kind {
         FailureKind::Invalid => USAGE,
         FailureKind::Unauthenticated | FailureKind::Forbidden | FailureKind::Quota => NOT_ALLOWED,
@@ -57,22 +55,22 @@ pub(super) fn of_failure(failure: &Failure) -> u8 {
         | FailureKind::DeadlineExceeded
         | FailureKind::NotGrpc => UNAVAILABLE,
         FailureKind::ResponseLost => RESPONSE_GONE,
-        FailureKind::Unimplemented | FailureKind::Defect => DEFECT,
+        FailureKind::Unimplemented | FailureKind::Defect => INTERNAL,
     }
 }
 
-/// The part of a help text that lists exit codes: those of the subcommand, each on a line of its own after a line break,
-/// then those of all that call a service.
+/// Builds the "Exit codes" help section from the subcommand's own codes and those common to all
+/// client commands. `$own` must start and end with a newline.
 macro_rules! codes {
     ($own:literal) => {
         concat!(
             "Exit codes:",
             $own,
-            "  69  the service, or its store, could not be asked in time\n",
-            "  77  the credential is missing, wrong or not for this, or a quota is used up\n",
-            "   1  this program failed\n",
-            "   2  a flag, a setting or a value is wrong\n",
-            "  70  a defect",
+            "  69  server or store unavailable, or request timed out\n",
+            "  77  authentication failed, permission denied or quota exceeded\n",
+            "   1  local error\n",
+            "   2  invalid flag, setting or value\n",
+            "  70  internal error",
         )
     };
 }

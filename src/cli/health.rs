@@ -11,17 +11,17 @@ use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use super::connection::Ask;
-use super::output::{self, Format, OutputForPeople};
+use super::connection::ConnectionArgs;
+use super::output::{self, Format, TableOutput};
 use super::{Error, exit};
 
 const HELP: &str = concat!(
     "\
 Examples:
-  Whether a service can be reached, and answers:
+  Check a remote server:
     claimlock health --endpoint https://claimlock.internal:7420
 
-  In a container's health check, whatever callers have to show:
+  Run a container health check, without TLS or credentials:
     claimlock health --over-http --call-timeout 2s
 
 ",
@@ -32,28 +32,29 @@ Examples:
     )
 );
 
-/// What the HTTP port answers is a line; this is more than any.
-const LONGEST_ANSWER: u64 = 16 * 1024;
+/// Ample for the one-line `/readyz` response.
+const MAX_RESPONSE_BYTES: u64 = 16 * 1024;
 
-/// Say whether the service can answer calls now
+/// Check whether the server is ready
 ///
-/// Asks the gRPC health service, which says so while Redis answers and the service is not shutting down.
+/// Queries the gRPC health service. Exits with 69 if the server is unreachable or not serving, for
+/// example during shutdown.
 #[derive(Args)]
 #[command(after_help = HELP)]
 pub(super) struct HealthCommand {
-    /// Ask the service on this machine over its HTTP port, where neither TLS nor a credential is needed
+    /// Query /readyz on the HTTP port instead, which needs no TLS or credentials
     #[arg(long)]
     over_http: bool,
 
-    /// That port, as claimlock serve has it [default: 127.0.0.1:7421]
+    /// With --over-http: the server's HTTP address [default: 127.0.0.1:7421]
     #[arg(long, value_name = "IP:PORT", env = "CLAIMLOCK_HTTP_ADDR")]
     http_addr: Option<String>,
 
     #[command(flatten)]
-    output: OutputForPeople,
+    output: TableOutput,
 
     #[command(flatten)]
-    ask: Ask,
+    connection: ConnectionArgs,
 }
 
 impl HealthCommand {
@@ -64,9 +65,9 @@ impl HealthCommand {
                 .as_deref()
                 .filter(|address| !address.is_empty());
             let address = address.unwrap_or("127.0.0.1:7421");
-            over_http(address, self.ask.call_timeout(matches)?).await?
+            over_http(address, self.connection.call_timeout(matches)?).await?
         } else {
-            self.ask.client(matches)?.health().await?
+            self.connection.client(matches)?.health().await?
         };
         let status = if health.serving {
             "serving"
@@ -96,29 +97,32 @@ async fn over_http(address: &str, timeout: Duration) -> Result<Health, Error> {
         text: format!("http-addr {address:?}: {why}"),
     };
     let parsed: Result<SocketAddr, _> = address.parse();
-    let parsed = parsed.map_err(|_| failed(exit::USAGE, "this is not IP:PORT".to_owned()))?;
-    let answer = match tokio::time::timeout(timeout, is_ready(parsed)).await {
-        Ok(answer) => answer.map_err(|error| error.to_string()),
-        Err(_) => Err("no answer came in time".to_owned()),
+    let parsed = parsed.map_err(|_| failed(exit::USAGE, "expected IP:PORT".to_owned()))?;
+    let response = match tokio::time::timeout(timeout, is_ready(parsed)).await {
+        Ok(response) => response.map_err(|error| error.to_string()),
+        Err(_) => Err("request timed out".to_owned()),
     };
     Ok(Health {
-        serving: answer.map_err(|why| failed(exit::UNAVAILABLE, why))?,
+        serving: response.map_err(|why| failed(exit::UNAVAILABLE, why))?,
         version: None,
     })
 }
 
-/// What is listened on with 0.0.0.0 or `[::]` is reached by it too, on the same machine.
+/// A wildcard listen address (0.0.0.0 or `[::]`) also works as a destination on the same host.
 async fn is_ready(address: SocketAddr) -> io::Result<bool> {
     let mut stream = TcpStream::connect(address).await?;
     let request = b"GET /readyz HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n";
     stream.write_all(request).await?;
-    let mut answer = Vec::new();
-    stream.take(LONGEST_ANSWER).read_to_end(&mut answer).await?;
-    match answer.get(..12) {
+    let mut response = Vec::new();
+    stream
+        .take(MAX_RESPONSE_BYTES)
+        .read_to_end(&mut response)
+        .await?;
+    match response.get(..12) {
         Some(b"HTTP/1.1 200") => Ok(true),
         Some(b"HTTP/1.1 503") => Ok(false),
         _ => Err(io::Error::other(
-            "what answers is not Claimlock's HTTP port",
+            "unexpected response; not Claimlock's HTTP port",
         )),
     }
 }

@@ -1,13 +1,13 @@
-//! Values as people read them.
+//! Human-readable formatting of text, durations and timestamps.
 
 use std::time::{Duration, SystemTime};
 
 use super::output;
 
-/// What stands where there is no value.
+/// Placeholder for a missing value.
 pub(super) const NONE: &str = "-";
 
-/// A text that somebody chose.
+/// Formats user-supplied text.
 pub(super) fn text(text: &str) -> String {
     match text {
         "" => NONE.to_owned(),
@@ -15,7 +15,7 @@ pub(super) fn text(text: &str) -> String {
     }
 }
 
-/// A duration to its largest unit, rounded down: `12s`, `3h`.
+/// Formats a duration in a single unit, rounded down: `12s`, `3h`.
 pub(super) fn short(duration: Duration) -> String {
     let seconds = duration.as_secs();
     match seconds {
@@ -28,18 +28,18 @@ pub(super) fn short(duration: Duration) -> String {
     }
 }
 
-/// A duration that the service told.
-pub(super) fn told(duration: Option<impl TryInto<Duration>>) -> String {
+/// Formats an optional protobuf duration.
+pub(super) fn duration(duration: Option<impl TryInto<Duration>>) -> String {
     duration
         .and_then(|duration| duration.try_into().ok())
         .map_or_else(|| NONE.to_owned(), short)
 }
 
-/// How long ago it was by this machine's clock. The service tells points in time on Redis's, which may be another: then
-/// the age is off by as much, and nothing is older than it can be.
+/// Formats the time elapsed on the local clock. Timestamps come from the store's clock, so the
+/// result includes any skew. A future timestamp has age zero.
 #[expect(
     clippy::disallowed_methods,
-    reason = "for people to read: nothing is decided by it, and the wire tells no age"
+    reason = "display only; the API returns timestamps, not ages"
 )]
 pub(super) fn age(time: Option<impl TryInto<SystemTime>>) -> String {
     let Some(time) = time.and_then(|time| time.try_into().ok()) else {
@@ -48,8 +48,8 @@ pub(super) fn age(time: Option<impl TryInto<SystemTime>>) -> String {
     short(SystemTime::now().duration_since(time).unwrap_or_default())
 }
 
-/// A point in time, and how long ago it was.
-pub(super) fn moment(time: Option<impl TryInto<SystemTime> + ToString + Copy>) -> String {
+/// Formats a timestamp and its age.
+pub(super) fn timestamp(time: Option<impl TryInto<SystemTime> + ToString + Copy>) -> String {
     match time {
         Some(time) => format!("{} ({} ago)", time.to_string(), age(Some(time))),
         None => NONE.to_owned(),

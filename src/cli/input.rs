@@ -8,10 +8,10 @@ use std::str::FromStr;
 use super::Error;
 use crate::config::SettingsError;
 
-/// Where to read from.
+/// A file argument; `-` means standard input.
 #[derive(Clone, Debug)]
 pub(super) enum Input {
-    Standard,
+    Stdin,
     File(PathBuf),
 }
 
@@ -20,7 +20,7 @@ impl FromStr for Input {
 
     fn from_str(path: &str) -> Result<Self, Infallible> {
         Ok(match path {
-            "-" => Self::Standard,
+            "-" => Self::Stdin,
             path => Self::File(path.into()),
         })
     }
@@ -30,7 +30,7 @@ impl Input {
     pub(super) fn read(&self) -> Result<Vec<u8>, Error> {
         let mut bytes = Vec::new();
         let (read, name) = match self {
-            Self::Standard => (
+            Self::Stdin => (
                 io::stdin().read_to_end(&mut bytes).map(|_| bytes),
                 "standard input".to_owned(),
             ),

@@ -16,7 +16,7 @@ use claimlock_client::{Loss, LossReason};
 use tokio::process::{Child, ChildStderr, ChildStdout};
 use tokio_util::task::TaskTracker;
 
-use super::command::{CommandLine, Ended, OutputGoes};
+use super::command::{CommandLine, OutputMode, Termination};
 use super::output::note;
 use super::signals::Signals;
 pub(super) use processes::reap_children;
@@ -29,7 +29,7 @@ const REPORT_PAUSE_AFTER: Duration = Duration::from_secs(5);
 
 /// How a job ended.
 pub(super) struct Outcome {
-    pub(super) ended: Ended,
+    pub(super) ended: Termination,
     pub(super) loss: Option<Loss>,
     /// The wrapper was signalled to stop before the command exited.
     pub(super) interrupted: bool,
@@ -49,13 +49,13 @@ impl Job {
     pub(super) fn start(
         line: &CommandLine,
         variables: &[(&str, String)],
-        output: OutputGoes,
+        output: OutputMode,
     ) -> io::Result<Self> {
         let (channel, remote) = Channel::open()?;
         let on_terminal = std::fs::File::open("/dev/tty").is_ok();
         let mut command = supervisor::command(line, &remote, on_terminal);
         command.envs(variables.iter().map(|(name, value)| (name, value)));
-        if output == OutputGoes::Here {
+        if output == OutputMode::Capture {
             command.stdout(Stdio::piped()).stderr(Stdio::piped());
         }
         let tree = Tree::adopt_orphans();
@@ -95,7 +95,7 @@ impl Job {
     ) -> Outcome {
         let mut lost = std::pin::pin!(lost);
         let mut outcome = Outcome {
-            ended: Ended::Unseen(io::Error::other("the job supervisor was killed")),
+            ended: Termination::Unknown(io::Error::other("the job supervisor was killed")),
             loss: None,
             interrupted: false,
         };
@@ -121,7 +121,7 @@ impl Job {
                 event = self.channel.receive() => match event {
                     Some(Event::Exited(status)) => {
                         let status = ExitStatus::from_raw(status);
-                        outcome.ended = Ended::With(status);
+                        outcome.ended = Termination::Exited(status);
                         let signal = i32::from(outcome.ended.exit_code()) - 128;
                         outcome.interrupted = signals.stop_requested() || forwarded.contains(&signal);
                         if outcome.interrupted || status.signal().is_some() {
@@ -132,14 +132,14 @@ impl Job {
                         }
                     }
                     Some(Event::NotStarted(errno)) => {
-                        outcome.ended = Ended::NotStarted(io::Error::from_raw_os_error(errno));
+                        outcome.ended = Termination::NotStarted(io::Error::from_raw_os_error(errno));
                         break;
                     }
                     // The command finished first, so the server decides whether its result counts.
                     Some(Event::Expired) if finished => Control::Detach,
                     Some(Event::Expired) => outcome.lose(Loss {
                         reason: LossReason::NotRenewed,
-                        detail: "its lease ran out, as no renewal got through".to_owned(),
+                        detail: "lease expired because no renewal succeeded".to_owned(),
                     }, report),
                     Some(Event::Killing) => {
                         report("the job is still running; sending SIGKILL".into());
@@ -175,7 +175,7 @@ impl Job {
 impl Outcome {
     fn lose(&mut self, loss: Loss, report: impl Fn(String)) -> Control {
         let loss = self.loss.get_or_insert_with(|| {
-            report(format!("{loss}; ending the command"));
+            report(format!("{loss}; stopping the command"));
             loss
         });
         match loss.reason {

@@ -1,52 +1,52 @@
-//! A listing, page by page, printed as it comes.
+//! Paginated listing that prints each page as it arrives.
 
 use claimlock_client::{Client, Failure};
 use clap::{ArgMatches, Args};
 use serde_json::Value;
 
 use super::Error;
-use super::connection::Ask;
-use super::output::{self, Format, OutputForPeople, note};
+use super::connection::ConnectionArgs;
+use super::output::{self, Format, TableOutput, note};
 use super::table::Table;
 
-/// A page takes the service some milliseconds, and is far from the largest answer that a client takes.
-const PAGE: usize = 500;
-/// Where only a few are asked for, most of a page may be passed over.
-const SMALLEST_PAGE: usize = 50;
+/// Takes the server a few milliseconds and stays well below the client's message size limit.
+const MAX_PAGE_SIZE: usize = 500;
+/// Applies even with a small `--limit`, because filters can discard most of a page.
+const MIN_PAGE_SIZE: usize = 50;
 
-/// What every list takes.
+/// Flags shared by the `ls` subcommands.
 #[derive(Args)]
 pub(super) struct ListArgs {
-    /// Those of every tenant, not of one
+    /// List across all tenants
     #[arg(long)]
     pub(super) all_tenants: bool,
 
-    /// Only those whose names begin with this
+    /// List only names with this prefix
     #[arg(long, value_name = "TEXT", default_value = "")]
     pub(super) prefix: String,
 
-    /// No more than this many
+    /// Maximum number of results
     #[arg(long, value_name = "COUNT")]
     pub(super) limit: Option<usize>,
 
     #[command(flatten)]
-    pub(super) output: OutputForPeople,
+    pub(super) output: TableOutput,
 
     #[command(flatten)]
-    ask: Ask,
+    connection: ConnectionArgs,
 }
 
 impl ListArgs {
     pub(super) fn client(&self, matches: &ArgMatches) -> Result<Client, Error> {
         if self.all_tenants {
-            self.ask.client_of_no_tenant(matches)
+            self.connection.client_without_tenant(matches)
         } else {
-            self.ask.client(matches)
+            self.connection.client(matches)
         }
     }
 }
 
-/// A page as it came: what is on it, and where the next one starts.
+/// One page of results and the next page token.
 pub(super) struct Page<T> {
     pub(super) items: Vec<T>,
     pub(super) next: String,
@@ -55,30 +55,29 @@ pub(super) struct Page<T> {
 /// How a list is printed.
 pub(super) struct Listing<T> {
     pub(super) format: Format,
-    /// The most that are listed.
     pub(super) limit: Option<usize>,
-    /// What is listed, in the plural.
-    pub(super) what: &'static str,
+    /// Plural name of the listed items.
+    pub(super) noun: &'static str,
     pub(super) header: Vec<&'static str>,
     pub(super) row: fn(&T) -> Vec<String>,
     pub(super) json: fn(&T) -> Value,
 }
 
 impl<T> Listing<T> {
-    /// Prints what `page` gives, by the size of a page and where it starts, to its end.
+    /// Fetches and prints every page. `page` takes a page size and a page token.
     pub(super) async fn print(
         self,
         mut page: impl AsyncFnMut(i32, String) -> Result<Page<T>, Failure>,
     ) -> Result<(), Error> {
-        let mut room = self.limit.unwrap_or(usize::MAX);
-        let size = room.clamp(SMALLEST_PAGE, PAGE);
-        let size = i32::try_from(size).expect("it is at most a page");
+        let mut remaining = self.limit.unwrap_or(usize::MAX);
+        let size = remaining.clamp(MIN_PAGE_SIZE, MAX_PAGE_SIZE);
+        let size = i32::try_from(size).expect("the page size fits in i32");
         let mut table = Table::new(self.header);
         let (mut start, mut listed) = (String::new(), 0);
         loop {
             let Page { mut items, next } = page(size, start).await?;
-            items.truncate(room);
-            room -= items.len();
+            items.truncate(remaining);
+            remaining -= items.len();
             listed += items.len();
             let text = match self.format {
                 Format::Json => items
@@ -87,14 +86,14 @@ impl<T> Listing<T> {
                     .collect(),
                 Format::Table => table.page(&items.iter().map(self.row).collect::<Vec<_>>()),
             };
-            let is_read = output::write_on(text.as_bytes())?;
-            if next.is_empty() || room == 0 || !is_read {
+            let pipe_open = output::write_if_open(text.as_bytes())?;
+            if next.is_empty() || remaining == 0 || !pipe_open {
                 break;
             }
             start = next;
         }
         if listed == 0 {
-            note(format_args!("no {}", self.what));
+            note(format_args!("no {}", self.noun));
         }
         Ok(())
     }

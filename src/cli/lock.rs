@@ -7,43 +7,44 @@ use claimlock_client::proto::LockHeld;
 use claimlock_client::{Acquisition, Client, HeldLock, Lock, Loss, Mode};
 use clap::{ArgMatches, Args, ValueEnum};
 
-use super::connection::{self, Ask};
-use super::command::{self, CommandLine, Ended, OutputGoes};
+use super::command::{self, CommandLine, OutputMode, Termination};
+use super::connection::{self, ConnectionArgs};
 use super::job::{self, Job, KILL_MARGIN, OnExpiry, Outcome, Terms};
 use super::output::{note, printable};
 use super::progress::Progress;
-use super::signals::{Signals, TOLD_TO_END};
+use super::signals::{INTERRUPTED, Signals};
 use super::{Error, exit};
 use crate::config::any_duration;
 
 const HELP: &str = concat!(
     "\
 Examples:
-  A nightly job that runs on one node; the others skip it:
+  Run a nightly job on one node and skip it on the others:
     claimlock lock nightly --if-held=skip -- make-report
 
-  The same where clocks differ by up to a minute, and the job takes a second:
+  Keep a short job from running twice when clocks differ by up to a minute:
     claimlock lock nightly-report --if-held=skip --hold-at-least 2m \\
       -- make-report
 
-  Waiting for the lock, and telling the storage whose turn it is:
+  Wait for the lock and pass the fencing token to the storage system:
     claimlock lock disk-7 --wait 5m -- \\
       sh -c 'rewrite --fence \"$CLAIMLOCK_FENCING_TOKEN\" /mnt/7'
 
-  At most three at once:
+  Allow at most three concurrent jobs:
     claimlock lock transcode --shared --max-holders 3 --wait 1h -- \\
       transcode film.mkv
 
-The command finds CLAIMLOCK_RESOURCE, CLAIMLOCK_FENCING_TOKEN and CLAIMLOCK_TOKEN in its environment. If the lock is \
-lost or this program is killed, every process of the job gets SIGTERM, then SIGKILL after --kill-after or before the \
-lease and --lock-delay have passed, whichever comes first. Check the fencing token at the resource to protect against \
-a paused machine or a forced release.
+The command receives CLAIMLOCK_RESOURCE, CLAIMLOCK_FENCING_TOKEN and CLAIMLOCK_TOKEN in its \
+environment. If the lock is lost or claimlock is killed, every process of the job gets SIGTERM, \
+then SIGKILL after --kill-after or before the lease and --lock-delay have passed, whichever comes \
+first. Check the fencing token at the resource to protect against a paused machine or a forced \
+release.
 
 ",
     exit::codes!(
         "
-   *  that of the command; 128 + N where signal N ended it
-  75  held by somebody else (-E sets another code; 0 with --if-held=skip)
+   *  the command's exit code, or 128 + N if it was killed by signal N
+  75  the lock is already held (override with -E; 0 with --if-held=skip)
   76  the lock was lost while the command ran
  126  the command could not be run
  127  the command was not found
@@ -51,67 +52,66 @@ a paused machine or a forced release.
     )
 );
 
-/// What to do where somebody else holds the lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum IfHeld {
-    /// Fail, with the exit code of -E
+    /// Exit with the code set by -E
     Fail,
-    /// Run nothing, and end with 0
+    /// Skip the command and exit with 0
     Skip,
 }
 
 /// Run a command under a lock
 ///
-/// Acquires the lock NAME, runs the command with the lock renewed all the while, and releases it.
+/// Acquires the lock NAME, renews it while the command runs, and then releases it.
 #[derive(Args)]
 #[command(after_help = HELP)]
 pub(super) struct LockCommand {
-    /// What is locked, at most 255 printable ASCII characters
+    /// Resource to lock, at most 255 printable ASCII characters
     name: String,
 
     #[command(flatten)]
     command: CommandLine,
 
-    /// How long others wait if this node falls silent, from 1ms to 24h
+    /// Lease duration, from 1ms to 24h; renewed automatically
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = any_duration)]
     lease: Duration,
 
-    /// How long to wait in turn for the lock; first come, first served
+    /// Time to wait for the lock in the FIFO queue
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = any_duration)]
     wait: Duration,
 
-    /// Share it with others that share it
+    /// Acquire a shared lock instead of an exclusive one
     #[arg(long)]
     shared: bool,
 
-    /// How many may share it at once [default: any number]
+    /// Maximum number of shared holders [default: unlimited]
     #[arg(long, value_name = "COUNT", requires = "shared")]
     max_holders: Option<i32>,
 
-    /// How long the lock stays taken at least, so that a job that ends quickly does not run again on a node whose
+    /// Minimum time the lock stays held, so that a short job does not run again on a node whose
     /// clock is behind
     #[arg(long, value_name = "DURATION", value_parser = any_duration)]
     hold_at_least: Option<Duration>,
 
-    /// How long nobody gets the lock after its lease ended without a release, at most 60s [default: as --kill-after, and
-    /// 5s more with --end-on-close]
+    /// Time the lock stays unavailable after its lease expires, at most 60s [default: --kill-after,
+    /// plus 5s with --end-on-close]
     #[arg(long, value_name = "DURATION", value_parser = any_duration)]
     lock_delay: Option<Duration>,
 
-    /// End the lock with the connection to the service, so that others need not wait for the lease when this program is
-    /// killed; a connection that breaks while the command runs may cost it the lock
+    /// End the lease when the connection closes, for faster failover if claimlock is killed; a
+    /// network failure can then lose the lock
     #[arg(long)]
     end_on_close: bool,
 
-    /// Who holds it, for operators to read [default: host and process]
+    /// Holder name shown to operators [default: hostname and PID]
     #[arg(long, value_name = "TEXT")]
     holder: Option<String>,
 
-    /// What to do where somebody else holds the lock
+    /// Action if the lock is already held
     #[arg(long, value_name = "WHAT", default_value = "fail")]
     if_held: IfHeld,
 
-    /// The exit code where somebody else holds the lock
+    /// Exit code if the lock is already held
     #[arg(short = 'E', long, value_name = "CODE", default_value_t = exit::HELD)]
     conflict_exit_code: u8,
 
@@ -120,34 +120,34 @@ pub(super) struct LockCommand {
     kill_after: Duration,
 
     #[command(flatten)]
-    ask: Ask,
+    connection: ConnectionArgs,
 }
 
-/// How long after a lock ended with the connection that may be known here at the latest.
-const LOSS_IS_KNOWN_AFTER: Duration = Duration::from_secs(5);
-/// The service takes no longer delay.
-const LONGEST_LOCK_DELAY: Duration = Duration::from_secs(60);
+/// Maximum time for the client to detect that a closed connection ended its lease.
+const LOSS_DETECTION_TIME: Duration = Duration::from_secs(5);
+/// The server's limit.
+const MAX_LOCK_DELAY: Duration = Duration::from_secs(60);
 
 impl LockCommand {
     pub(super) async fn run(self, matches: &ArgMatches) -> Result<ExitCode, Error> {
-        // Another node may have it, and would find the lock taken for --hold-at-least.
+        // Fail before acquiring, or --hold-at-least would block a node that can run the command.
         if let Some(ended) = self.command.not_runnable() {
-            note(ended.told_of(&self.command));
+            note(ended.describe(&self.command));
             return Ok(command::code(&ended));
         }
-        let client = self.ask.client(matches)?;
-        // From now on, as one that came between the lock and the command would leave the lock behind.
+        let client = self.connection.client(matches)?;
+        // Listen first: a signal between acquiring and starting the command would leak the lock.
         let mut signals = Signals::listen().map_err(Error::Signals)?;
         job::reap_children().map_err(Error::Signals)?;
         let code = tokio::select! {
             acquisition = self.acquire(&client) => match acquisition {
-                Ok(Acquisition::Acquired(held)) => self.run_under(held, &mut signals).await,
+                Ok(Acquisition::Acquired(held)) => self.run_locked(held, &mut signals).await,
                 Ok(Acquisition::Held(by)) => self.held(&by),
                 Ok(Acquisition::Lost(loss)) => Err(Error::Outcome {
                     code: exit::LOST,
                     text: format!("{} could not be locked: {loss}", self.name),
                 }),
-                // What may have been granted is given back.
+                // `finish` waits for the release of any undelivered grant.
                 Err(failure) => Err(failure),
             },
             received = signals.next() => Ok(received.exit_code()),
@@ -158,13 +158,13 @@ impl LockCommand {
 
     fn lock_delay(&self) -> Duration {
         self.lock_delay.unwrap_or_else(|| {
-            let known_after = if self.end_on_close {
-                LOSS_IS_KNOWN_AFTER
+            let detection_time = if self.end_on_close {
+                LOSS_DETECTION_TIME
             } else {
                 Duration::ZERO
             };
-            let delay = self.kill_after.saturating_add(known_after);
-            delay.min(LONGEST_LOCK_DELAY)
+            let delay = self.kill_after.saturating_add(detection_time);
+            delay.min(MAX_LOCK_DELAY)
         })
     }
 
@@ -174,8 +174,8 @@ impl LockCommand {
         if self.end_on_close {
             // The lock delay starts when this process dies or stops answering pings, however much of the lease is left.
             kill_after =
-                kill_after.min(lock_delay.saturating_sub(LOSS_IS_KNOWN_AFTER + KILL_MARGIN));
-            horizon = LOSS_IS_KNOWN_AFTER;
+                kill_after.min(lock_delay.saturating_sub(LOSS_DETECTION_TIME + KILL_MARGIN));
+            horizon = LOSS_DETECTION_TIME;
         }
         let terms = Terms {
             lease: self.lease,
@@ -213,13 +213,13 @@ impl LockCommand {
         Ok(acquisition.await?)
     }
 
-    async fn run_under(&self, held: HeldLock, signals: &mut Signals) -> Result<ExitCode, Error> {
+    async fn run_locked(&self, held: HeldLock, signals: &mut Signals) -> Result<ExitCode, Error> {
         let variables = [
             ("CLAIMLOCK_RESOURCE", self.name.clone()),
             ("CLAIMLOCK_FENCING_TOKEN", held.fencing_token().to_string()),
             ("CLAIMLOCK_TOKEN", held.token().to_owned()),
         ];
-        let started = Job::start(&self.command, &variables, OutputGoes::Through);
+        let started = Job::start(&self.command, &variables, OutputMode::Inherit);
         let (ended, loss) = match started {
             Ok(mut job) => {
                 let Outcome { ended, loss, .. } = self.run_job(&mut job, &held, signals).await;
@@ -230,26 +230,26 @@ impl LockCommand {
                 }
                 (ended, loss)
             }
-            Err(error) => (Ended::NotStarted(error), None),
+            Err(error) => (Termination::NotStarted(error), None),
         };
-        if matches!(ended, Ended::NotStarted(_) | Ended::Unseen(_)) {
-            note(ended.told_of(&self.command));
+        if matches!(ended, Termination::NotStarted(_) | Termination::Unknown(_)) {
+            note(ended.describe(&self.command));
         }
-        // It may have been lost in the same moment in which the command ended.
+        // The lock may have been lost just as the command exited.
         let loss = loss.or_else(|| held.loss());
         let not_released = |why: &dyn std::fmt::Display| {
             note(format_args!(
-                "the lock could not be released, and stays taken until its lease ends: {why}"
+                "the lock could not be released and stays held until its lease expires: {why}"
             ));
         };
-        let loss = match signals.unless_told_to_end(held.release()).await {
+        let loss = match signals.unless_interrupted(held.release()).await {
             Some(Ok(released)) => loss.or(released.err()),
             Some(Err(failure)) => {
                 not_released(&failure);
                 loss
             }
             None => {
-                not_released(&TOLD_TO_END);
+                not_released(&INTERRUPTED);
                 loss
             }
         };
@@ -262,7 +262,7 @@ impl LockCommand {
     fn lost(&self, loss: &Loss) -> Error {
         Error::Outcome {
             code: exit::LOST,
-            text: format!("{} was lost while the command ran: {loss}", self.name),
+            text: format!("lock {} was lost while the command ran: {loss}", self.name),
         }
     }
 
@@ -285,8 +285,8 @@ fn held_by(name: &str, held: &LockHeld) -> String {
         .filter(|holder| !holder.is_empty())
         .collect();
     match (held.holders.is_empty(), holders.is_empty()) {
-        (true, _) => format!("{name} stays taken for a while after its last holder"),
-        (false, true) => format!("{name} is held by somebody else"),
+        (true, _) => format!("{name} is temporarily unavailable (minimum hold time or lock delay)"),
+        (false, true) => format!("{name} is held by another caller"),
         (false, false) => format!("{name} is held by {}", holders.join(", ")),
     }
 }

@@ -1,4 +1,4 @@
-//! `claimlock locks`: what operators see of locks, and do about them.
+//! `claimlock locks`: administrative commands for locks.
 
 mod get;
 mod ls;
@@ -11,28 +11,28 @@ use claimlock_client::{Client, json};
 use clap::{ArgMatches, Args, Subcommand};
 use serde_json::Value;
 
-use super::humanize::{text, told};
+use super::humanize::{duration, text};
 use super::table::{self, Table};
 use super::{Error, exit};
 
 const HELP: &str = "\
 Examples:
-  Who holds what, one of them in full, and an end to it:
+  List locks, then inspect and force-release one:
     claimlock locks ls
     claimlock locks get nightly-report
     claimlock locks release nightly-report \\
       --reason 'node-a hangs in the kernel, rebooted'";
 
-/// Look at locks, and take them away from holders that do not release them
+/// List, inspect and force-release locks
 #[derive(Args)]
 #[command(after_help = HELP)]
 pub(super) struct LocksCommand {
     #[command(subcommand)]
-    what: What,
+    command: Command,
 }
 
 #[derive(Subcommand)]
-enum What {
+enum Command {
     Ls(ls::Ls),
     Get(get::Get),
     Release(release::Release),
@@ -40,16 +40,15 @@ enum What {
 
 impl LocksCommand {
     pub(super) async fn run(self, matches: &ArgMatches) -> Result<ExitCode, Error> {
-        match self.what {
-            What::Ls(ls) => ls.run(matches).await,
-            What::Get(get) => get.run(matches).await,
-            What::Release(release) => release.run(matches).await,
+        match self.command {
+            Command::Ls(ls) => ls.run(matches).await,
+            Command::Get(get) => get.run(matches).await,
+            Command::Release(release) => release.run(matches).await,
         }
     }
 }
 
-/// The lock as it is now.
-async fn look(client: &Client, resource: &str) -> Result<LockInfo, Error> {
+async fn fetch(client: &Client, resource: &str) -> Result<LockInfo, Error> {
     let response = client
         .get_lock(GetLockRequest {
             resource: resource.to_owned(),
@@ -57,7 +56,7 @@ async fn look(client: &Client, resource: &str) -> Result<LockInfo, Error> {
         })
         .await?;
     response.lock.ok_or_else(|| Error::Outcome {
-        code: exit::NOT_KNOWN,
+        code: exit::NO_RECORD,
         text: format!("the lock {resource:?} is free"),
     })
 }
@@ -74,9 +73,9 @@ fn mode(holder: &LockHolder) -> &'static str {
     }
 }
 
-/// Every field, for people: those of the lock, then its holders.
-fn described(lock: &LockInfo) -> String {
-    // Taken apart, so that a field that the contract gains is not forgotten here.
+/// Formats all fields of a lock, followed by a table of its holders.
+fn details(lock: &LockInfo) -> String {
+    // Destructured so that a new protobuf field causes a compile error.
     let LockInfo {
         tenant,
         resource,
@@ -85,21 +84,21 @@ fn described(lock: &LockInfo) -> String {
         fencing_token,
         free_in,
     } = lock;
-    let mut described = table::pairs(&[
+    let mut details = table::pairs(&[
         ("tenant", text(tenant)),
         ("resource", text(resource)),
         ("fencing token", fencing_token.to_string()),
         ("waiting", queue_length.to_string()),
-        ("free in", told(*free_in)),
+        ("free in", duration(*free_in)),
         ("holders", holders.len().to_string()),
     ]);
     if !holders.is_empty() {
         let rows: Vec<_> = holders.iter().map(row).collect();
         let mut table = Table::new(vec!["FENCING TOKEN", "MODE", "HELD FOR", "LEASE", "HOLDER"]);
-        described.push('\n');
-        described.push_str(&table.page(&rows));
+        details.push('\n');
+        details.push_str(&table.page(&rows));
     }
-    described
+    details
 }
 
 fn row(one: &LockHolder) -> Vec<String> {
@@ -113,8 +112,8 @@ fn row(one: &LockHolder) -> Vec<String> {
     vec![
         fencing_token.to_string(),
         mode(one).to_owned(),
-        told(*held_for),
-        told(*lease_left),
+        duration(*held_for),
+        duration(*lease_left),
         text(holder),
     ]
 }

@@ -8,31 +8,31 @@ use super::{Error, output};
 use crate::config::SettingsArgs;
 
 const HELP: &str = "\
-A log line tells its key or resource by a hash (subject). This works it out, with the settings of the service: where \
-that seals what it stores the hash has a key, of the sealing keys file. Prints a line for each key there is, the newest \
-first, and one for lines that were logged without any; grep takes them all.
+Logs identify a key or resource by a hash in the subject field. With encryption at rest the hash \
+is keyed, so use the server's settings. Prints one hash per encryption key, newest first, and then \
+the unkeyed hash.
 
 Examples:
-  All lines about a claim:
+  Find all log lines for a claim:
     claimlock log-hash order-1001 --scope payments > hashes
     journalctl --unit claimlock | grep -F -f hashes
 
-  About a lock, with keys that were changed since:
+  Print the hashes of a lock with encryption at rest enabled:
     claimlock log-hash nightly-report --lock \\
         --sealing-keys-file /etc/claimlock/sealing-keys
 
 Exit codes:
-   0  printed
-   2  a flag or a setting is wrong";
+   0  success
+   2  invalid flag or setting";
 
-/// Print by what log lines tell a key or a resource
+/// Print the hash that identifies a key or resource in the logs
 #[derive(Args)]
 #[command(after_help = HELP)]
 pub(super) struct LogHash {
-    /// The key, or what is locked
+    /// Idempotency key, or resource with --lock
     name: String,
 
-    /// Whose key it is
+    /// Namespace of the key
     #[arg(
         long,
         value_name = "SCOPE",
@@ -41,11 +41,11 @@ pub(super) struct LogHash {
     )]
     scope: String,
 
-    /// It is what a lock is on, and no key
+    /// Treat NAME as a lock resource
     #[arg(long, conflicts_with = "scope")]
     lock: bool,
 
-    /// Whose keys and locks they are
+    /// Tenant that owns the key or resource
     #[arg(
         long,
         value_name = "NAME",
@@ -58,25 +58,28 @@ pub(super) struct LogHash {
     settings: SettingsArgs,
 }
 
-/// Keeps the help to the settings that mean something here.
-pub(super) fn hide_what_does_not_count(command: clap::Command) -> clap::Command {
+/// Hides the server settings that this subcommand ignores.
+pub(super) fn hide_unused_settings(command: clap::Command) -> clap::Command {
     command.mut_args(|arg| {
-        let counts = matches!(arg.get_help_heading(), None | Some("File" | "Sealing"));
-        if counts { arg } else { arg.hide(true) }
+        let is_used = matches!(
+            arg.get_help_heading(),
+            None | Some("File" | "Encryption at rest")
+        );
+        if is_used { arg } else { arg.hide(true) }
     })
 }
 
 impl LogHash {
     pub(super) fn run(self, matches: &ArgMatches) -> Result<ExitCode, Error> {
-        let sealer = self.settings.load(matches)?.settings.sealer;
-        // An empty variable says nothing.
+        let encryptor = self.settings.load(matches)?.settings.sealer;
+        // An empty variable is treated as unset.
         let tenant = match self.tenant.as_str() {
             "" => "default",
             tenant => tenant,
         };
         let hashes = match self.lock {
-            true => sealer.logged_ever(&[tenant, &self.name]),
-            false => sealer.logged_ever(&[tenant, &self.scope, &self.name]),
+            true => encryptor.all_log_hashes(&[tenant, &self.name]),
+            false => encryptor.all_log_hashes(&[tenant, &self.scope, &self.name]),
         };
         output::write(format!("{}\n", hashes.join("\n")).as_bytes())?;
         Ok(ExitCode::SUCCESS)

@@ -9,17 +9,17 @@ use super::{Error, output};
 
 const HELP: &str = "\
 Examples:
-  Look at one:
+  View the main page:
     claimlock man > claimlock.1 && man ./claimlock.1
 
-  Install one for each subcommand:
+  Install the pages for all subcommands:
     claimlock man --dir /usr/local/share/man/man1";
 
-/// Print the manual page, or write one for each subcommand
+/// Generate man pages
 #[derive(Args)]
 #[command(after_help = HELP)]
 pub(super) struct Man {
-    /// A folder to write a page for each subcommand into
+    /// Write one page per subcommand to this directory instead of printing the main page
     #[arg(long, value_name = "PATH")]
     dir: Option<PathBuf>,
 }

@@ -9,21 +9,21 @@ use crate::config::{SettingsArgs, SettingsError};
 use crate::{app, telemetry};
 
 const HELP: &str = "\
-The schema is claimlock, in the database that the URL names. Where it is up to date nothing is done, for which no \
-right to change anything is needed; else its user has to be one who may create schemas there. Any number of these can \
-run at the same time, and services go on meanwhile. All settings of claimlock serve are taken, so that one file does for \
-both; those above count.
+Migrates the claimlock schema in the --ledger-url database. The user needs permission to create \
+schemas, unless the schema is already up to date. Safe to run concurrently and while servers are \
+running. Accepts all claimlock serve settings, so both commands can share a configuration file, \
+but uses only those listed here.
 
 Examples:
-  As a step of a deployment, before services that run with --no-migrate:
+  Migrate before deploying servers that run with --no-migrate:
     claimlock migrate --ledger-url postgres://owner@db.example.com/claimlock
 
 Exit codes:
-   0  the schema is what this version needs
-   1  it is not, and could not be made so
-   2  a flag or a setting is wrong";
+   0  the schema is up to date
+   1  migration failed
+   2  invalid flag or setting";
 
-/// Bring the schema of the ledger to what this version needs
+/// Apply pending ledger schema migrations
 #[derive(Args)]
 #[command(after_help = HELP)]
 pub(super) struct Migrate {
@@ -31,13 +31,13 @@ pub(super) struct Migrate {
     settings: SettingsArgs,
 }
 
-/// Keeps the help to the settings that mean something here.
-pub(super) fn hide_what_does_not_count(command: clap::Command) -> clap::Command {
+/// Hides the server settings that this subcommand ignores.
+pub(super) fn hide_unused_settings(command: clap::Command) -> clap::Command {
     command.mut_args(|arg| {
         let heading = arg.get_help_heading();
-        let counts = matches!(heading, None | Some("File" | "Ledger" | "Logs"))
+        let is_used = matches!(heading, None | Some("File" | "Ledger" | "Logs"))
             && !["no_migrate", "ledger_connections"].contains(&arg.get_id().as_str());
-        if counts { arg } else { arg.hide(true) }
+        if is_used { arg } else { arg.hide(true) }
     })
 }
 
@@ -46,11 +46,11 @@ impl Migrate {
         let loaded = self.settings.load(matches)?;
         let Some(url) = &loaded.settings.ledger.url else {
             return Err(Error::Settings(SettingsError::new(
-                "ledger-url is not set: name the ledger with --ledger-url",
+                "ledger-url is not set: pass the PostgreSQL URL with --ledger-url",
             )));
         };
         if url.is_redacted() {
-            return Err(serve::hidden("ledger-url", url));
+            return Err(serve::redacted_url_error("ledger-url", url));
         }
         telemetry::start(&loaded.settings.log, None)?;
         let migrated = app::migrate(&loaded.settings).await?;

@@ -11,37 +11,38 @@ use claimlock_client::proto::{InFlight, Mismatch, Replay, Uncertain};
 use claimlock_client::{Attempt, Claim, Client, Effect, Policy, Request};
 use clap::{ArgMatches, Args};
 
-use super::connection::{self, Ask};
-use super::command::{self, CommandLine, Ended, OutputGoes};
+use super::command::{self, CommandLine, OutputMode, Termination};
+use super::connection::{self, ConnectionArgs};
 use super::job::{self, Job, OnExpiry, Outcome, Terms};
 use super::output::{note, printable};
 use super::progress::Progress;
-use super::signals::{Signals, TOLD_TO_END};
+use super::signals::{INTERRUPTED, Signals};
 use super::{Error, exit};
 use crate::config::{any_duration, any_size};
 use checkpoint::CheckpointFile;
-use output::Captured;
-use stored::Stored;
+use output::Capture;
+use stored::StoredResult;
 
 const HELP: &str = concat!(
     "\
 Examples:
-  A report that is made once a day, on whichever node cron starts it first:
+  Run a daily report on whichever node starts first:
     claimlock once \"report-$(date +%F)\" -- make-report --mail
 
-  A payment that must not be sent again on a guess when a node dies half-way:
+  Never retry a payout automatically after a crash:
     claimlock once \"payout-$ID\" --uncertain -- send-payout \"$ID\"
 
-  A deployment step that every pod tries, and that all wait for:
+  Run a migration in one pod while the others wait for it:
     claimlock once \"migrate-$VERSION\" --wait 10m -- ./migrate.sh
 
-The command finds CLAIMLOCK_KEY, CLAIMLOCK_ATTEMPT (1 for the first), CLAIMLOCK_TAKEN_OVER (1 where an earlier run \
-may have had an effect, else 0), CLAIMLOCK_FENCING_TOKEN, CLAIMLOCK_TOKEN and CLAIMLOCK_SCOPE in its environment, and in \
-CLAIMLOCK_CHECKPOINT the path of a file with the checkpoint that an earlier run saved, where it did (claimlock renew claim --help).
+The command receives CLAIMLOCK_KEY, CLAIMLOCK_SCOPE, CLAIMLOCK_TOKEN, CLAIMLOCK_FENCING_TOKEN, \
+CLAIMLOCK_ATTEMPT (starting at 1) and CLAIMLOCK_TAKEN_OVER (1 if an earlier run may have had side \
+effects, otherwise 0) in its environment. If an earlier run saved a checkpoint with claimlock \
+renew claim, CLAIMLOCK_CHECKPOINT is the path of a file that contains it.
 
-A command that ends with 0 is done: its exit code and what it printed are stored, and the next time printed again \
-without running it. One that ends otherwise is run again the next time. What it prints goes through as it comes, and \
-is stored when it ends.
+Output is streamed while the command runs. If it exits with 0, its exit code and output are \
+stored, and later invocations replay them without running it. By default, a failed command runs \
+again on the next invocation.
 
 If the lease cannot be renewed, the job is paused before another run can take over. It resumes when the lease is \
 renewed, and is killed if the claim was taken over. With --uncertain there is no takeover, so it keeps running.
@@ -49,15 +50,13 @@ renewed, and is killed if the claim was taken over. With --uncertain there is no
 ",
     exit::codes!(
         "
-   *  that of the command, also when it is replayed; 128 + N where signal N
-      ended it
-  65  the key was used for another command, or for other arguments
-  74  the command was run, and its result could not be stored
-  75  it is running elsewhere (-E sets another code)
-  76  the claim was lost while the command ran, to an operator or to another run
-  79  an earlier run fell silent and may have had an effect: see claimlock
-      claims resolve --help
-  81  it was done, and its exit code is not kept
+   *  the command's exit code, also on replay; 128 + N if killed by signal N
+  65  the key was used with a different command or arguments
+  74  the command ran, but its result could not be stored
+  75  the command is running elsewhere (override with -E)
+  76  the claim was taken over or resolved while the command ran
+  79  the result of an earlier run is uncertain; see claimlock claims resolve
+  81  already completed, but the exit code is no longer stored
  126  the command could not be run
  127  the command was not found
 "
@@ -66,67 +65,67 @@ renewed, and is killed if the claim was taken over. With --uncertain there is no
 
 /// Run a command once, and replay its result the next time
 ///
-/// Claims KEY, runs the command with the claim renewed all the while, and stores its exit code and output.
+/// Claims KEY, renews the claim while the command runs, and stores its exit code and output.
 #[derive(Args)]
 #[command(after_help = HELP)]
 pub(super) struct Once {
-    /// What is done once, at most 255 printable ASCII characters
+    /// The idempotency key, at most 255 printable ASCII characters
     key: String,
 
     #[command(flatten)]
     command: CommandLine,
 
-    /// Whose key it is: keys of different scopes never meet
+    /// Namespace of the key
     #[arg(long, value_name = "NAME", default_value = "")]
     scope: String,
 
-    /// What the key is used for, for operators to read; another one is a mismatch [default: the command's name]
+    /// Operation name; reusing the key for a different operation is a mismatch [default: the
+    /// command's name]
     #[arg(long, value_name = "TEXT")]
     operation: Option<String>,
 
-    /// Take the same key with other arguments for the same; from the first run on
+    /// Exclude the arguments from the fingerprint; must be set from the first run
     #[arg(long)]
     ignore_arguments: bool,
 
-    /// Who runs it, for operators to read [default: host and process]
+    /// Holder name shown to operators [default: hostname and PID]
     #[arg(long, value_name = "TEXT")]
     holder: Option<String>,
 
-    /// How long others wait if this node stops renewing, up to 1h; values under 200ms are raised to that
+    /// Lease duration, at most 1h; renewed automatically; values under 200ms are raised to 200ms
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = any_duration)]
     lease: Duration,
 
-    /// How long the key is remembered
+    /// How long to retain the key
     #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = any_duration)]
     retention: Duration,
 
-    /// How long to wait where it is running elsewhere
+    /// Time to wait if the command is running elsewhere
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = any_duration)]
     wait: Duration,
 
-    /// Where a run falls silent, or fails, let nobody run it again before an operator says so
+    /// If a run fails or its lease expires, block further runs until an operator resolves the claim
     #[arg(long)]
     uncertain: bool,
 
-    /// Store a failure as the result too, instead of running the command again the next time; a run interrupted by a
-    /// signal to this program is not stored
+    /// Store and replay failures too, except for a run interrupted by a signal to claimlock
     #[arg(long)]
     keep_failure: bool,
 
-    /// Do not store what the command prints, only its exit code
+    /// Store only the exit code, not the output
     #[arg(long)]
     no_output: bool,
 
-    /// How much of what the command prints is stored at most; more is passed through and not stored
+    /// Maximum output size to store; larger output is streamed but not stored
     #[arg(long, value_name = "SIZE", default_value = "1MiB", value_parser = any_size)]
     max_output: usize,
 
-    /// How long its exit code and what it printed are kept, where that is less than the key; afterwards nothing is run, and the exit
-    /// code is 81 [default: as long]
+    /// How long to retain the exit code and output; after that, invocations exit with 81 until the
+    /// key expires [default: same as --retention]
     #[arg(long, value_name = "DURATION", value_parser = output_retention)]
     output_retention: Option<Duration>,
 
-    /// The exit code where it is running elsewhere
+    /// Exit code if the command is running elsewhere
     #[arg(short = 'E', long, value_name = "CODE", default_value_t = exit::HELD)]
     conflict_exit_code: u8,
 
@@ -135,22 +134,22 @@ pub(super) struct Once {
     kill_after: Duration,
 
     #[command(flatten)]
-    ask: Ask,
+    connection: ConnectionArgs,
 }
 
 impl Once {
     pub(super) async fn run(self, matches: &ArgMatches) -> Result<ExitCode, Error> {
-        let client = self.ask.client(matches)?;
-        let tenant = self.ask.tenant(matches)?;
-        // From now on, as one that came between the claim and the command would leave the claim behind.
+        let client = self.connection.client(matches)?;
+        let tenant = self.connection.tenant(matches)?;
+        // Listen first: a signal between claiming and starting the command would leak the claim.
         let mut signals = Signals::listen().map_err(Error::Signals)?;
         job::reap_children().map_err(Error::Signals)?;
         let code = tokio::select! {
             attempt = self.attempt(&client) => match attempt {
-                Ok(Attempt::Claimed(claim)) => self.do_it(claim, tenant, &mut signals).await,
-                Ok(Attempt::Replay(replay)) => replay_it(replay),
+                Ok(Attempt::Claimed(claim)) => self.execute(claim, tenant, &mut signals).await,
+                Ok(Attempt::Replay(replay)) => replay_result(replay),
                 Ok(refused) => self.refused(&refused),
-                // What may have been granted is given back.
+                // `finish` waits for any undelivered grant to be abandoned.
                 Err(failure) => Err(failure),
             },
             received = signals.next() => Ok(received.exit_code()),
@@ -164,7 +163,11 @@ impl Once {
         let mut request = Request::new(&self.key)
             .scope(&self.scope)
             .operation(operation.unwrap_or_else(|| self.command.name()))
-            .holder(self.holder.clone().unwrap_or_else(connection::default_holder))
+            .holder(
+                self.holder
+                    .clone()
+                    .unwrap_or_else(connection::default_holder),
+            )
             .lease(self.lease())
             .retention(self.retention)
             .wait(self.wait);
@@ -176,7 +179,10 @@ impl Once {
         }
         let progress = Progress::new();
         let attempt = client.begin_with(&request, |in_flight| {
-            progress.waiting_for(format!("waiting: {}", runs(&self.key, in_flight)));
+            progress.waiting_for(format!(
+                "waiting: {}",
+                in_flight_message(&self.key, in_flight)
+            ));
         });
         Ok(attempt.await?)
     }
@@ -189,7 +195,7 @@ impl Once {
         }
     }
 
-    /// Each ends with a zero byte, which none can hold: so "a b" and "a" "b" differ.
+    /// NUL-terminates each argument, so that `"a b"` and `"a" "b"` have different fingerprints.
     fn arguments(&self) -> Vec<u8> {
         use std::os::unix::ffi::OsStrExt as _;
         let argv = self.command.argv.iter();
@@ -197,16 +203,14 @@ impl Once {
             .collect()
     }
 
-    async fn do_it(
+    async fn execute(
         &self,
         claim: Claim,
         tenant: String,
         signals: &mut Signals,
     ) -> Result<ExitCode, Error> {
-        let checkpoint = CheckpointFile::of(claim.checkpoint()).unwrap_or_else(|error| {
-            note(format_args!(
-                "the checkpoint of an earlier run cannot be handed on: {error}"
-            ));
+        let checkpoint = CheckpointFile::create(claim.checkpoint()).unwrap_or_else(|error| {
+            note(format_args!("cannot write the checkpoint file: {error}"));
             None
         });
         let mut variables = vec![
@@ -220,7 +224,7 @@ impl Once {
             ("CLAIMLOCK_TOKEN", claim.token().to_owned()),
             ("CLAIMLOCK_SCOPE", self.scope.clone()),
         ];
-        // For claimlock itself, where the command calls it.
+        // For nested claimlock invocations.
         if !tenant.is_empty() {
             variables.push(("CLAIMLOCK_TENANT", tenant));
         }
@@ -228,17 +232,17 @@ impl Once {
             let path = file.path().to_string_lossy().into_owned();
             variables.push(("CLAIMLOCK_CHECKPOINT", path));
         }
-        let started = Job::start(&self.command, &variables, OutputGoes::Here);
+        let started = Job::start(&self.command, &variables, OutputMode::Capture);
         let mut job = match started {
             Ok(job) => job,
             Err(error) => {
                 return Ok(self
-                    .give_up(claim, &Ended::NotStarted(error), signals)
+                    .abandon(claim, &Termination::NotStarted(error), signals)
                     .await);
             }
         };
         let limit = if self.no_output { 0 } else { self.max_output };
-        let captured = Captured::start(job.take_output(), limit);
+        let captured = Capture::start(job.take_output(), limit);
         let terms = Terms {
             lease: self.lease(),
             kill_after: self.kill_after,
@@ -264,26 +268,26 @@ impl Once {
             return Ok(ExitCode::from(exit::LOST));
         }
         let done = match &ended {
-            Ended::NotStarted(_) | Ended::Unseen(_) => false,
-            Ended::With(status) => status.success() || (self.keep_failure && !interrupted),
+            Termination::NotStarted(_) | Termination::Unknown(_) => false,
+            Termination::Exited(status) => status.success() || (self.keep_failure && !interrupted),
         };
         if !done {
-            return Ok(self.give_up(claim, &ended, signals).await);
+            return Ok(self.abandon(claim, &ended, signals).await);
         }
-        if captured.is_too_much && !self.no_output {
+        if captured.over_limit && !self.no_output {
             note(format_args!(
-                "the command printed more than {} bytes: stored without its output",
+                "output exceeds --max-output ({} bytes); storing only the exit code",
                 self.max_output
             ));
         }
-        let stored = Stored::new(ended.exit_code(), captured, self.no_output);
-        match signals.unless_told_to_end(self.store(claim, stored)).await {
-            Some(stores) => stores?,
+        let stored = StoredResult::new(ended.exit_code(), captured, self.no_output);
+        match signals.unless_interrupted(self.store(claim, stored)).await {
+            Some(result) => result?,
             None => {
                 return Err(Error::Outcome {
                     code: exit::NOT_RECORDED,
                     text: format!(
-                        "the command was run, but its result may not be stored: {TOLD_TO_END}"
+                        "the command ran, but its result may not be stored: {INTERRUPTED}"
                     ),
                 });
             }
@@ -291,60 +295,62 @@ impl Once {
         Ok(command::code(&ended))
     }
 
-    async fn store(&self, mut claim: Claim, stored: Stored) -> Result<(), Error> {
+    async fn store(&self, mut claim: Claim, stored: StoredResult) -> Result<(), Error> {
         let without_output = stored.without_output();
-        // One that is longer than the key's says nothing, and may be longer than the service takes.
-        let kept_for = self.output_retention.map(|kept| kept.min(self.retention));
-        let mut stores = claim.complete(Some(stored.into_response()), kept_for).await;
-        if stores
+        // A value above the key's retention has no effect and could exceed the server's limit.
+        let retention = self.output_retention.map(|kept| kept.min(self.retention));
+        let mut result = claim
+            .complete(Some(stored.into_response()), retention)
+            .await;
+        if result
             .as_ref()
             .is_err_and(|failure| failure.reason == "TOO_LARGE")
         {
-            note("the service takes no output of this size: stored without it");
+            note("output exceeds the server's size limit; storing only the exit code");
             let response = without_output.into_response();
-            stores = claim.complete(Some(response), kept_for).await;
+            result = claim.complete(Some(response), retention).await;
         }
-        match stores {
+        match result {
             Ok(Ok(())) => Ok(()),
             Ok(Err(loss)) => Err(Error::Outcome {
                 code: exit::LOST,
-                text: format!("the command was run, but its claim was lost meanwhile: {loss}"),
+                text: format!("the command ran, but its claim was lost: {loss}"),
             }),
             Err(failure) => {
                 claim.leave();
                 Err(Error::Outcome {
                     code: exit::NOT_RECORDED,
-                    text: format!("the command was run, but its result is not stored: {failure}"),
+                    text: format!("the command ran, but its result is not stored: {failure}"),
                 })
             }
         }
     }
 
-    /// The command had no success: the next run may try, as the policy of the claim says where this one may have had an
-    /// effect.
-    async fn give_up(&self, claim: Claim, ended: &Ended, signals: &mut Signals) -> ExitCode {
+    /// Abandons the claim after a failed run. If the command may have had side effects, the claim's
+    /// policy decides whether it can run again.
+    async fn abandon(&self, claim: Claim, ended: &Termination, signals: &mut Signals) -> ExitCode {
         let effect = match ended {
-            Ended::NotStarted(_) => {
-                note(ended.told_of(&self.command));
+            Termination::NotStarted(_) => {
+                note(ended.describe(&self.command));
                 Effect::None
             }
-            Ended::Unseen(_) => {
-                note(ended.told_of(&self.command));
+            Termination::Unknown(_) => {
+                note(ended.describe(&self.command));
                 Effect::Unknown
             }
-            Ended::With(_) => Effect::Unknown,
+            Termination::Exited(_) => Effect::Unknown,
         };
         let reason = ended.reason();
         let abandoned = match signals
-            .unless_told_to_end(claim.abandon(effect, &reason))
+            .unless_interrupted(claim.abandon(effect, &reason))
             .await
         {
             Some(abandoned) => abandoned.map_err(|failure| failure.to_string()),
-            None => Err(TOLD_TO_END.to_owned()),
+            None => Err(INTERRUPTED.to_owned()),
         };
         if let Err(why) = abandoned {
             note(format_args!(
-                "the claim could not be given up, and stands until its lease ends: {why}"
+                "the claim could not be abandoned and stays held until its lease expires: {why}"
             ));
         }
         command::code(ended)
@@ -353,12 +359,14 @@ impl Once {
     fn refused(&self, refused: &Attempt) -> Result<ExitCode, Error> {
         let key = &self.key;
         let (code, text) = match refused {
-            Attempt::InFlight(in_flight) => (self.conflict_exit_code, runs(key, in_flight)),
+            Attempt::InFlight(in_flight) => {
+                (self.conflict_exit_code, in_flight_message(key, in_flight))
+            }
             Attempt::Mismatch(Mismatch { operation }) => (
                 exit::MISMATCH,
                 format!(
-                    "{key} was first used for another command or other arguments ({}), or without --ignore-arguments; \
-                     claimlock claims resolve {key} --forget lets it be used anew",
+                    "{key} was first used with a different command or arguments ({}), or without \
+                     --ignore-arguments; to reuse it, run claimlock claims resolve {key} --forget",
                     printable(operation)
                 ),
             ),
@@ -367,40 +375,40 @@ impl Once {
             }) => (
                 exit::UNCERTAIN,
                 format!(
-                    "{key} is uncertain: attempt {attempt} by {holder:?} fell silent or failed, and may have had \
-                     an effect; settle it with claimlock claims resolve"
+                    "{key} is uncertain: attempt {attempt} by {holder:?} failed or stopped \
+                     renewing and may have had side effects; see claimlock claims resolve"
                 ),
             ),
             Attempt::Lost(loss) => (exit::LOST, format!("{key} could not be claimed: {loss}")),
-            Attempt::Claimed(_) | Attempt::Replay(_) => (exit::DEFECT, String::new()),
+            Attempt::Claimed(_) | Attempt::Replay(_) => (exit::INTERNAL, String::new()),
         };
         Err(Error::Outcome { code, text })
     }
 }
 
-/// The service takes none that is shorter, and would say so when the command has been run.
+/// Validates the minimum up front; the server would reject it only after the command has run.
 fn output_retention(text: &str) -> Result<Duration, String> {
     match any_duration(text)? {
         kept if kept < Duration::from_millis(1) => Err(format!(
-            "{text:?} is less than 1ms; --no-output stores no output at all"
+            "{text:?} is less than 1ms; use --no-output to store no output"
         )),
         kept => Ok(kept),
     }
 }
 
-fn runs(key: &str, in_flight: &InFlight) -> String {
+fn in_flight_message(key: &str, in_flight: &InFlight) -> String {
     match printable(&in_flight.holder).as_str() {
         "" => format!("{key} is running elsewhere"),
         holder => format!("{key} is running elsewhere ({holder})"),
     }
 }
 
-fn replay_it(replay: Replay) -> Result<ExitCode, Error> {
+fn replay_result(replay: Replay) -> Result<ExitCode, Error> {
     let Some(response) = replay.response else {
         return Err(Error::Outcome {
             code: exit::RESPONSE_GONE,
-            text: "it was done before, and its exit code and output are not kept".to_owned(),
+            text: "already completed; the exit code and output are no longer stored".to_owned(),
         });
     };
-    Stored::from_response(response.into()).replay()
+    StoredResult::from_response(response.into()).replay()
 }

@@ -1,4 +1,4 @@
-//! What the subcommands print: JSON for programs, tables for people.
+//! JSON and human-readable output.
 
 use std::io::{self, Write as _};
 
@@ -7,19 +7,18 @@ use serde_json::Value;
 
 use super::Error;
 
-/// What an answer looks like.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Format {
-    /// One line of JSON, in the form that proto3 gives the messages of the wire contract
+    /// Single-line JSON; API messages use the proto3 JSON mapping
     Json,
-    /// Lines for people to read
+    /// Human-readable text
     Table,
 }
 
-/// For subcommands that scripts call.
+/// The `--output` flag, defaulting to JSON.
 #[derive(Args)]
-pub(super) struct Output {
-    /// What the answer looks like
+pub(super) struct JsonOutput {
+    /// Output format
     #[arg(
         short = 'o',
         long = "output",
@@ -29,10 +28,10 @@ pub(super) struct Output {
     pub(super) format: Format,
 }
 
-/// For subcommands that people call.
+/// The `--output` flag, defaulting to a table.
 #[derive(Args)]
-pub(super) struct OutputForPeople {
-    /// What the answer looks like
+pub(super) struct TableOutput {
+    /// Output format
     #[arg(
         short = 'o',
         long = "output",
@@ -42,12 +41,12 @@ pub(super) struct OutputForPeople {
     pub(super) format: Format,
 }
 
-/// Prints an answer, whose outcome is its only field.
-pub(super) fn answer(format: Format, answer: &Value) -> Result<(), Error> {
+/// Prints a response message whose only field is its outcome.
+pub(super) fn response(format: Format, response: &Value) -> Result<(), Error> {
     match format {
-        Format::Json => line(&answer.to_string()),
+        Format::Json => line(&response.to_string()),
         Format::Table => {
-            let outcomes = answer.as_object().into_iter().flatten();
+            let outcomes = response.as_object().into_iter().flatten();
             let lines: Vec<_> = outcomes
                 .flat_map(|(outcome, fields)| {
                     let mut lines = vec![words(outcome)];
@@ -63,17 +62,17 @@ pub(super) fn answer(format: Format, answer: &Value) -> Result<(), Error> {
     }
 }
 
-/// Writes to standard output. A reader that has seen enough, as `head` does, is no failure.
+/// Writes a line to standard output. A closed pipe, as with `head`, is not an error.
 pub(super) fn line(text: &str) -> Result<(), Error> {
     write(format!("{text}\n").as_bytes())
 }
 
 pub(super) fn write(bytes: &[u8]) -> Result<(), Error> {
-    write_on(bytes).map(|_| ())
+    write_if_open(bytes).map(|_| ())
 }
 
-/// The same, and whether there is still a reader.
-pub(super) fn write_on(bytes: &[u8]) -> Result<bool, Error> {
+/// Writes to standard output and returns whether the pipe is still open.
+pub(super) fn write_if_open(bytes: &[u8]) -> Result<bool, Error> {
     let mut out = io::stdout().lock();
     match out.write_all(bytes).and_then(|()| out.flush()) {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(false),
@@ -81,13 +80,13 @@ pub(super) fn write_on(bytes: &[u8]) -> Result<bool, Error> {
     }
 }
 
-/// Says something beside the answer, on standard error.
+/// Prints a diagnostic on standard error.
 pub(super) fn note(text: impl std::fmt::Display) {
-    // Without standard error there is no one to tell.
+    // A failed write to standard error cannot be reported.
     let _ = writeln!(io::stderr(), "claimlock: {text}");
 }
 
-/// Each value under the names that lead to it.
+/// Flattens nested JSON into (path, value) pairs.
 pub(super) fn flatten(value: &Value, path: &str) -> Vec<(String, String)> {
     let below = |name: &str| match path {
         "" => words(name),
@@ -107,7 +106,7 @@ pub(super) fn flatten(value: &Value, path: &str) -> Vec<(String, String)> {
     }
 }
 
-/// A value as a person reads it.
+/// Formats a JSON value for display.
 pub(super) fn text(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
@@ -116,7 +115,7 @@ pub(super) fn text(value: &Value) -> String {
     }
 }
 
-/// Text of somebody else's, whose control characters are not to reach the terminal.
+/// Escapes control characters in untrusted text before it reaches the terminal.
 pub(super) fn printable(text: &str) -> String {
     text.chars()
         .flat_map(|c| match c {
@@ -126,7 +125,7 @@ pub(super) fn printable(text: &str) -> String {
         .collect()
 }
 
-/// `fencingToken` as `fencing token`.
+/// Converts `fencingToken` to `fencing token`.
 pub(super) fn words(name: &str) -> String {
     name.chars()
         .flat_map(|c| match c {

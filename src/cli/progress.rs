@@ -1,4 +1,4 @@
-//! A line on the terminal while something is waited for; nothing where there is none.
+//! A progress spinner, shown only if standard error is a terminal.
 
 use std::io::{self, IsTerminal as _};
 use std::time::Duration;
@@ -7,21 +7,20 @@ use indicatif::{ProgressBar, ProgressStyle};
 
 const TICK: Duration = Duration::from_millis(100);
 
-/// What is going on. Gone with the value.
+/// Cleared on drop.
 pub(super) struct Progress(ProgressBar);
 
 impl Progress {
-    /// Shows what is waited for, and for how long it has been.
+    /// A spinner with a message and the elapsed time.
     pub(super) fn new() -> Self {
-        Self::like("{spinner} {msg}; waited {elapsed}")
+        Self::with_template("{spinner} {msg}; waited {elapsed}")
     }
 
-    /// Shows only what it is told.
-    pub(super) fn of_words() -> Self {
-        Self::like("{spinner} {msg}")
+    pub(super) fn message_only() -> Self {
+        Self::with_template("{spinner} {msg}")
     }
 
-    fn like(template: &str) -> Self {
+    fn with_template(template: &str) -> Self {
         if !io::stderr().is_terminal() {
             return Self(ProgressBar::hidden());
         }
@@ -31,15 +30,15 @@ impl Progress {
         Self(bar)
     }
 
-    /// Shows how far something has come.
-    pub(super) fn has_come(&self, how_far: String) {
-        self.0.set_message(how_far);
+    /// Sets the message and advances the spinner once.
+    pub(super) fn update(&self, message: String) {
+        self.0.set_message(message);
         self.0.tick();
     }
 
-    /// Shows what is waited for.
-    pub(super) fn waiting_for(&self, what: String) {
-        self.0.set_message(what);
+    /// Sets the message and keeps the spinner turning.
+    pub(super) fn waiting_for(&self, message: String) {
+        self.0.set_message(message);
         self.0.enable_steady_tick(TICK);
     }
 }

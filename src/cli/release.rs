@@ -7,24 +7,24 @@ use claimlock_client::proto::ReleaseLockRequest;
 use claimlock_client::proto::release_lock_response::Outcome;
 use clap::{ArgMatches, Args};
 
-use super::connection::Ask;
-use super::output::{self, Output};
+use super::connection::ConnectionArgs;
+use super::output::{self, JsonOutput};
 use super::{Error, exit};
 
 const HELP: &str = concat!(
     "\
 Examples:
-  A lock that claimlock acquire got with this token:
+  Release a lock obtained with claimlock acquire:
     claimlock release backup --token \"$token\"
 
-Prints the ReleaseLockResponse of the wire contract. A call that is repeated gets the same answer. To take a lock \
-away from another holder, see claimlock locks release.
+Prints the ReleaseLockResponse message. Safe to retry. To force-release another holder's lock, use \
+claimlock locks release.
 
 ",
     exit::codes!(
         "
    0  released
-  76  lost: this token did not hold the lock; whoever holds it now keeps it
+  76  lost: this token does not hold the lock; other holders are unaffected
 "
     )
 );
@@ -33,23 +33,23 @@ away from another holder, see claimlock locks release.
 #[derive(Args)]
 #[command(after_help = HELP)]
 pub(super) struct ReleaseCommand {
-    /// What is locked
+    /// The locked resource
     name: String,
 
-    /// The token that holds it
+    /// The token that holds the lock
     #[arg(long, value_name = "TOKEN")]
     token: String,
 
     #[command(flatten)]
-    output: Output,
+    output: JsonOutput,
 
     #[command(flatten)]
-    ask: Ask,
+    connection: ConnectionArgs,
 }
 
 impl ReleaseCommand {
     pub(super) async fn run(self, matches: &ArgMatches) -> Result<ExitCode, Error> {
-        let client = self.ask.client(matches)?;
+        let client = self.connection.client(matches)?;
         let response = client
             .release_lock(ReleaseLockRequest {
                 resource: self.name,
@@ -57,14 +57,14 @@ impl ReleaseCommand {
                 ..Default::default()
             })
             .await?;
-        output::answer(
+        output::response(
             self.output.format,
             &json::to_value("ReleaseLockResponse", &response),
         )?;
         Ok(ExitCode::from(match response.outcome {
             Some(Outcome::Released(_)) => 0,
             Some(Outcome::Lost(_)) => exit::LOST,
-            None => exit::DEFECT,
+            None => exit::INTERNAL,
         }))
     }
 }

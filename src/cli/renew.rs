@@ -9,29 +9,29 @@ use claimlock_client::proto::{
 use claimlock_client::{json, wire};
 use clap::{ArgMatches, Args, Subcommand};
 
-use super::connection::Ask;
+use super::connection::ConnectionArgs;
 use super::input::Input;
-use super::output::{self, Output};
+use super::output::{self, JsonOutput};
 use super::{Error, exit};
 use crate::config::any_duration;
 
 const HELP: &str = concat!(
     "\
 Examples:
-  Five more minutes for a lock:
+  Extend a lock's lease to five minutes from now:
     claimlock renew lock backup --token \"$token\" --lease 5m
 
-  Inside a command of claimlock once: how far it has come, for who takes over:
+  Save a checkpoint from a command running under claimlock once:
     claimlock renew claim \"$CLAIMLOCK_KEY\" --token \"$CLAIMLOCK_TOKEN\" \\
       --checkpoint progress.txt
 
-Prints the RenewLockResponse or RenewClaimResponse of the wire contract. A lease never gets shorter.
+Prints the RenewLockResponse or RenewClaimResponse message. Renewal never shortens a lease.
 
 ",
     exit::codes!(
         "
    0  renewed
-  76  lost: this token does not hold it any more
+  76  lost: this token no longer holds the claim or lock
 "
     )
 );
@@ -41,11 +41,11 @@ Prints the RenewLockResponse or RenewClaimResponse of the wire contract. A lease
 #[command(after_help = HELP)]
 pub(super) struct RenewCommand {
     #[command(subcommand)]
-    what: What,
+    command: Command,
 }
 
 #[derive(Subcommand)]
-enum What {
+enum Command {
     Claim(RenewClaim),
     Lock(RenewLock),
 }
@@ -57,56 +57,56 @@ struct RenewClaim {
     /// The idempotency key
     key: String,
 
-    /// Whose key it is
+    /// Namespace of the key
     #[arg(long, value_name = "NAME", env = "CLAIMLOCK_SCOPE", default_value = "")]
     scope: String,
 
-    /// The token that holds it
+    /// The token that holds the claim
     #[arg(long, value_name = "TOKEN")]
     token: String,
 
-    /// The new lease, from now [default: the one that the claim was made with]
+    /// New lease duration, from now [default: the original duration]
     #[arg(long, value_name = "DURATION", value_parser = any_duration)]
     lease: Option<Duration>,
 
-    /// How far the work has come, at most 64 KiB, for whoever takes over; - for standard input
+    /// File with progress to save for a takeover, at most 64 KiB; - for standard input
     #[arg(long, value_name = "PATH")]
     checkpoint: Option<Input>,
 
     #[command(flatten)]
-    output: Output,
+    output: JsonOutput,
 
     #[command(flatten)]
-    ask: Ask,
+    connection: ConnectionArgs,
 }
 
 /// Extend the lease on a lock
 #[derive(Args)]
 #[command(after_help = HELP)]
 struct RenewLock {
-    /// What is locked
+    /// The locked resource
     name: String,
 
-    /// The token that holds it
+    /// The token that holds the lock
     #[arg(long, value_name = "TOKEN")]
     token: String,
 
-    /// The new lease, from now [default: the one that the lock was acquired with]
+    /// New lease duration, from now [default: the original duration]
     #[arg(long, value_name = "DURATION", value_parser = any_duration)]
     lease: Option<Duration>,
 
     #[command(flatten)]
-    output: Output,
+    output: JsonOutput,
 
     #[command(flatten)]
-    ask: Ask,
+    connection: ConnectionArgs,
 }
 
 impl RenewCommand {
     pub(super) async fn run(self, matches: &ArgMatches) -> Result<ExitCode, Error> {
-        match self.what {
-            What::Claim(claim) => claim.run(matches).await,
-            What::Lock(lock) => lock.run(matches).await,
+        match self.command {
+            Command::Claim(claim) => claim.run(matches).await,
+            Command::Lock(lock) => lock.run(matches).await,
         }
     }
 }
@@ -114,7 +114,7 @@ impl RenewCommand {
 impl RenewClaim {
     async fn run(self, matches: &ArgMatches) -> Result<ExitCode, Error> {
         use renew_claim_response::Outcome;
-        let client = self.ask.client(matches)?;
+        let client = self.connection.client(matches)?;
         let checkpoint = self.checkpoint.as_ref().map(Input::read).transpose()?;
         let response = client
             .renew_claim(RenewClaimRequest {
@@ -126,14 +126,14 @@ impl RenewClaim {
                 ..Default::default()
             })
             .await?;
-        output::answer(
+        output::response(
             self.output.format,
             &json::to_value("RenewClaimResponse", &response),
         )?;
         Ok(ExitCode::from(match response.outcome {
             Some(Outcome::Renewed(_)) => 0,
             Some(Outcome::Lost(_)) => exit::LOST,
-            None => exit::DEFECT,
+            None => exit::INTERNAL,
         }))
     }
 }
@@ -141,7 +141,7 @@ impl RenewClaim {
 impl RenewLock {
     async fn run(self, matches: &ArgMatches) -> Result<ExitCode, Error> {
         use renew_lock_response::Outcome;
-        let client = self.ask.client(matches)?;
+        let client = self.connection.client(matches)?;
         let response = client
             .renew_lock(RenewLockRequest {
                 resource: self.name,
@@ -150,14 +150,14 @@ impl RenewLock {
                 ..Default::default()
             })
             .await?;
-        output::answer(
+        output::response(
             self.output.format,
             &json::to_value("RenewLockResponse", &response),
         )?;
         Ok(ExitCode::from(match response.outcome {
             Some(Outcome::Renewed(_)) => 0,
             Some(Outcome::Lost(_)) => exit::LOST,
-            None => exit::DEFECT,
+            None => exit::INTERNAL,
         }))
     }
 }

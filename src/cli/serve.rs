@@ -9,36 +9,36 @@ use crate::config::{SettingsArgs, SettingsError};
 use crate::{app, telemetry};
 
 const EXAMPLES: &str = "\
-Each setting is taken from the first that gives it: its flag, its variable, the file, its default. An empty variable \
-counts as not set. `claimlock config` prints what is in force.
+Flags override environment variables, which override the configuration file. An empty variable is \
+treated as unset. Run claimlock config to print the effective settings.
 
 Examples:
-  With a server of its own, which keeps its files in the user's data folder:
+  With the embedded store, in the user's data directory:
     claimlock serve
 
-  On a Redis of yours, open to other machines by TLS, with credentials:
+  With an external Redis, TLS and authentication, on all interfaces:
     claimlock serve --redis-url redis://redis.example.com:6379 \\
         --grpc-addr 0.0.0.0:7420 --http-addr 0.0.0.0:7421 \\
         --tls-cert-file tls.crt --tls-key-file tls.key \\
         --credentials-file credentials.toml
 
-  In a container behind a proxy that speaks TLS, with the URL in a secret:
+  In a container behind a TLS-terminating proxy, with the URL in a secret:
     CLAIMLOCK_GRPC_ADDR=0.0.0.0:7420 CLAIMLOCK_HTTP_ADDR=0.0.0.0:7421 \\
         CLAIMLOCK_INSECURE=true \\
         CLAIMLOCK_REDIS_URL_FILE=/run/secrets/redis-url \\
         CLAIMLOCK_CREDENTIALS_FILE=/etc/claimlock/credentials.toml \\
         claimlock serve --log-format json
 
-  With a ledger in PostgreSQL, so that claims outlive what happens to Redis:
+  With a PostgreSQL ledger, so that claims survive Redis data loss:
     CLAIMLOCK_LEDGER_PASSWORD_FILE=/run/secrets/ledger \\
         claimlock serve --redis-url redis://redis.example.com:6379 \\
         --ledger-url postgres://claimlock@db.example.com/claimlock
 
-  With a file, started from what is in force now:
+  With a configuration file generated from the current settings:
     claimlock config > claimlock.toml
     claimlock serve --config claimlock.toml";
 
-/// Serve claims and locks until SIGTERM or Ctrl-C.
+/// Run the server until SIGTERM or Ctrl-C
 #[derive(Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct Serve {
@@ -51,10 +51,10 @@ impl Serve {
         let loaded = self.settings.load(matches)?;
         let settings = &loaded.settings;
         if let Some(url) = settings.redis_url.as_ref().filter(|url| url.is_redacted()) {
-            return Err(hidden("redis-url", url));
+            return Err(redacted_url_error("redis-url", url));
         }
         if let Some(url) = settings.ledger.url.as_ref().filter(|url| url.is_redacted()) {
-            return Err(hidden("ledger-url", url));
+            return Err(redacted_url_error("ledger-url", url));
         }
         let telemetry = telemetry::start(&loaded.settings.log, loaded.traces.as_ref())?;
         for warning in &loaded.warnings {
@@ -65,10 +65,10 @@ impl Serve {
     }
 }
 
-/// What `claimlock config` prints is no URL to connect to.
-pub(super) fn hidden(setting: &str, url: &dyn std::fmt::Display) -> Error {
+/// The error for a redacted URL copied from the output of `claimlock config`.
+pub(super) fn redacted_url_error(setting: &str, url: &dyn std::fmt::Display) -> Error {
     Error::Settings(SettingsError::new(format!(
-        "{setting}: the password in {url} is hidden, as claimlock config prints it; put in the real one, or name a file \
-         that holds the URL with {setting}-file"
+        "{setting}: the password in {url} is a placeholder from claimlock config; use the real \
+         password, or read the URL from a file with {setting}-file"
     )))
 }

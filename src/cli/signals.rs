@@ -1,4 +1,4 @@
-//! Signals that are for the command which runs, and so far for the program that waits to run it.
+//! Signal handling. Signals are forwarded to a running job; otherwise they interrupt the CLI.
 
 use std::fs;
 use std::io;
@@ -18,14 +18,14 @@ use tokio::sync::mpsc;
 
 use super::exit;
 
-const PASSED_ON: [i32; 6] = [SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2];
+const FORWARDED: [i32; 6] = [SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2];
 /// The signals that request a process to stop.
 pub(super) const STOP_SIGNALS: [i32; 4] = [SIGHUP, SIGINT, SIGQUIT, SIGTERM];
 
-/// Why there is none.
-pub(super) const TOLD_TO_END: &str = "told to end before the service answered";
-/// How long an answer is still waited for.
-const STILL_WAITS: Duration = Duration::from_secs(2);
+/// The message for a request cancelled by [`Signals::unless_interrupted`].
+pub(super) const INTERRUPTED: &str = "interrupted before the server responded";
+/// Time to keep waiting for a response after a signal.
+const RESPONSE_GRACE: Duration = Duration::from_secs(2);
 
 /// A signal and its origin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,14 +37,14 @@ pub(super) struct Received {
 }
 
 impl Received {
-    /// That of a program which ends because of it.
+    /// The exit code of a process killed by this signal.
     pub(super) fn exit_code(self) -> ExitCode {
-        exit::of_signal(self.signal)
+        exit::from_signal(self.signal)
     }
 }
 
-/// Takes signals from now on, instead of what they do by default. One that is ignored, as under `nohup` and after a
-/// script's `&`, stays so, for the command too.
+/// Intercepts signals. Those ignored at startup, as under `nohup` or after `&` in a script, stay
+/// ignored here and in the command.
 pub(super) struct Signals {
     received: mpsc::Receiver<Received>,
     handle: Handle,
@@ -55,8 +55,8 @@ pub(super) struct Signals {
 impl Signals {
     pub(super) fn listen() -> io::Result<Self> {
         let ignored = ignored();
-        let taken = PASSED_ON.iter().filter(|signal| !ignored.contains(signal));
-        let mut signals = SignalsInfo::<WithOrigin>::new(taken)?;
+        let handled = FORWARDED.iter().filter(|signal| !ignored.contains(signal));
+        let mut signals = SignalsInfo::<WithOrigin>::new(handled)?;
         let handle = signals.handle();
         let stop_requested = Arc::new(AtomicBool::new(false));
         for signal in STOP_SIGNALS
@@ -65,8 +65,8 @@ impl Signals {
         {
             signal_hook::flag::register(*signal, stop_requested.clone())?;
         }
-        // More than a person sends before the command has one; further ones say nothing new.
-        let (tell, received) = mpsc::channel(64);
+        // Signals beyond this backlog are redundant and can be dropped.
+        let (queue, received) = mpsc::channel(64);
         std::thread::Builder::new()
             .name("signals".to_owned())
             .spawn(move || {
@@ -79,7 +79,7 @@ impl Signals {
                             && !(origin.signal == SIGHUP && getsid(None) == Ok(Pid::this())),
                         sender,
                     };
-                    let _ = tell.try_send(received);
+                    let _ = queue.try_send(received);
                 }
             })?;
         Ok(Self {
@@ -96,39 +96,39 @@ impl Signals {
         self.stop_requested.load(Ordering::SeqCst)
     }
 
-    /// What the service says when the command has ended. None where this program is told to end before, and for a while after: the
-    /// command may have ended by that very signal, and be done.
-    pub(super) async fn unless_told_to_end<T>(
+    /// Awaits a request, or returns `None` shortly after a signal. The grace period matters because
+    /// the same signal may have made the command finish, and its result should still be stored.
+    pub(super) async fn unless_interrupted<T>(
         &mut self,
-        asked: impl Future<Output = T>,
+        request: impl Future<Output = T>,
     ) -> Option<T> {
-        let told = async {
+        let interrupted = async {
             self.next().await;
-            tokio::time::sleep(STILL_WAITS).await;
+            tokio::time::sleep(RESPONSE_GRACE).await;
         };
         tokio::select! {
             biased;
-            answer = asked => Some(answer),
-            () = told => None,
+            response = request => Some(response),
+            () = interrupted => None,
         }
     }
 
     /// Dies of SIGINT if Ctrl-C caused this exit code. A calling script continues after a plain exit with 130.
     pub(super) fn propagate_ctrl_c(&self, code: ExitCode) {
         // PID 1 cannot die of its own signal.
-        if self.ctrl_c && code == exit::of_signal(SIGINT) && std::process::id() != 1 {
+        if self.ctrl_c && code == exit::from_signal(SIGINT) && std::process::id() != 1 {
             let _ = signal_hook::low_level::emulate_default_handler(SIGINT);
         }
     }
 
-    /// The next signal. Safe to drop and to ask again.
+    /// Waits for the next signal. Cancel safe.
     pub(super) async fn next(&mut self) -> Received {
         match self.received.recv().await {
             Some(received) => {
                 self.ctrl_c |= received.signal == SIGINT && received.to_group;
                 received
             }
-            // The thread ends with this value alone.
+            // The thread exits only when `self` is dropped.
             None => std::future::pending().await,
         }
     }
@@ -151,7 +151,7 @@ pub(super) fn prevent_suspension() -> io::Result<()> {
     Ok(())
 }
 
-/// The signals that this program was started with as ignored, where the system tells.
+/// The signals that this process ignores. Empty without `/proc`.
 fn ignored() -> Vec<i32> {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
@@ -169,15 +169,15 @@ mod tests {
 
     #[tokio::test]
     async fn a_signal_that_ended_the_command_does_not_keep_its_result_from_being_stored() {
-        let mut signals = Signals::listen().expect("it takes signals");
-        raise(Signal::SIGUSR2).expect("it is taken");
+        let mut signals = Signals::listen().expect("handlers are installed");
+        raise(Signal::SIGUSR2).expect("the signal is raised");
         let stored = async {
             tokio::time::sleep(Duration::from_millis(50)).await;
             "stored"
         };
-        assert_eq!(signals.unless_told_to_end(stored).await, Some("stored"));
-        raise(Signal::SIGUSR2).expect("it is taken");
+        assert_eq!(signals.unless_interrupted(stored).await, Some("stored"));
+        raise(Signal::SIGUSR2).expect("the signal is raised");
         let never = std::future::pending::<()>();
-        assert_eq!(signals.unless_told_to_end(never).await, None);
+        assert_eq!(signals.unless_interrupted(never).await, None);
     }
 }

@@ -1,12 +1,12 @@
-//! Tables for people: columns that line up, a page at a time.
+//! Text tables with aligned columns.
 
 use std::fmt::Write as _;
 
-/// A longer value pushes the rest of its own row aside, not everyone's.
-const WIDEST_COLUMN: usize = 40;
+/// A longer value shifts the rest of its row instead of widening the column.
+const MAX_COLUMN_WIDTH: usize = 40;
 const GAP: &str = "  ";
 
-/// A table that is printed page by page, so that a long one needs no more memory than a page.
+/// A table printed page by page, so that memory use is bounded by the page size.
 pub(super) struct Table {
     widths: Vec<usize>,
     header: Vec<&'static str>,
@@ -20,14 +20,14 @@ impl Table {
         }
     }
 
-    /// The rows as text, below the header where they are the first. The values of the last column can have any length.
+    /// Formats rows, with the header before the first page. The last column can have any width.
     pub(super) fn page(&mut self, rows: &[Vec<String>]) -> String {
         if rows.is_empty() {
             return String::new();
         }
         for row in rows {
             for (width, cell) in self.widths.iter_mut().zip(row) {
-                *width = (*width).max(cell.chars().count().min(WIDEST_COLUMN));
+                *width = (*width).max(cell.chars().count().min(MAX_COLUMN_WIDTH));
             }
         }
         let mut text = String::new();
@@ -53,7 +53,7 @@ impl Table {
     }
 }
 
-/// Names and their values, one pair a line.
+/// Formats one name and value per line.
 pub(super) fn pairs(pairs: &[(&'static str, String)]) -> String {
     let widest = pairs.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
     pairs.iter().fold(String::new(), |mut text, (name, value)| {

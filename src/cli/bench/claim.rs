@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use claimlock_client::proto::claim_response::Outcome;
 use claimlock_client::proto::pipeline_request::Call;
-use claimlock_client::proto::pipeline_response::Result as Answer;
+use claimlock_client::proto::pipeline_response::Result as Response;
 use claimlock_client::proto::{
     ClaimRequest, CompleteRequest, Header, StoredResponse, complete_response,
 };
@@ -15,43 +15,43 @@ use clap::{ArgMatches, Args};
 
 use super::load::LoadArgs;
 use super::report::Report;
-use super::run::{Job, Round};
-use super::stats::Problem;
+use super::run::{Round, Workload};
+use super::stats::RoundError;
 use super::{Bench, CommonArgs, HELP, numbered};
 use crate::cli::Error;
 use crate::config::any_duration;
 
 const SCOPE: &str = "bench";
 
-/// Claim keys
+/// Benchmark claims, completions or replays
 #[derive(Args)]
 #[command(after_help = HELP)]
 pub(super) struct ClaimBench {
-    /// Complete each claim, with a response
+    /// Complete each claim with a response
     #[arg(long, conflicts_with = "replay")]
     complete: bool,
 
-    /// Claim keys that are completed, which are made first
+    /// Complete a set of keys first, then measure replays
     #[arg(long)]
     replay: bool,
 
-    /// The size of a response's body in bytes
+    /// Response body size in bytes
     #[arg(long, value_name = "BYTES", default_value_t = 200)]
     response: u32,
 
-    /// How many keys to replay, over and over
+    /// Number of distinct keys to replay
     #[arg(long, value_name = "N", default_value_t = 10_000, requires = "replay", value_parser = clap::value_parser!(u64).range(1..))]
     keys: u64,
 
-    /// The keys are there, from an earlier run with this --name and --complete
+    /// Skip setup and reuse the keys of an earlier --complete run with the same --name
     #[arg(long, requires_all = ["replay", "name"])]
     prepared: bool,
 
-    /// What the keys' names begin with: at most 40 of [A-Za-z0-9_-] [default: a random one]
+    /// Key prefix, at most 40 characters of [A-Za-z0-9_-] [default: random]
     #[arg(long, value_name = "NAME", value_parser = name)]
     name: Option<String>,
 
-    /// How long the keys are remembered
+    /// How long to retain the keys
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = any_duration)]
     retention: Duration,
 
@@ -62,31 +62,29 @@ pub(super) struct ClaimBench {
     common: CommonArgs,
 }
 
-/// It is part of tokens, too.
+/// The prefix is also used in tokens, so the same character rules apply.
 fn name(text: &str) -> Result<String, String> {
-    let is_good = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
-    if text.is_empty() || text.len() > 40 || !text.chars().all(is_good) {
-        return Err("it is not 1 to 40 of [A-Za-z0-9_-]".to_owned());
+    let is_valid = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
+    if text.is_empty() || text.len() > 40 || !text.chars().all(is_valid) {
+        return Err("expected 1 to 40 characters of [A-Za-z0-9_-]".to_owned());
     }
     Ok(text.to_owned())
 }
 
-/// What callers do with a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Doing {
+enum Mode {
     Claim,
     Complete,
-    /// Of so many keys.
+    /// Cycles through this many keys.
     Replay(u64),
 }
 
 struct Claims {
     name: String,
-    doing: Doing,
+    mode: Mode,
     claim: ClaimRequest,
     complete: CompleteRequest,
-    /// Of those who claim what is completed.
-    late_token: String,
+    replay_token: String,
 }
 
 impl ClaimBench {
@@ -94,10 +92,10 @@ impl ClaimBench {
         let load = self.load.load();
         let mut bench = Bench::start(&self.common, matches, load.connections).await?;
         let name = self.name.clone().unwrap_or_else(|| bench.name.clone());
-        let claims = |doing| {
+        let claims = |mode| {
             Arc::new(Claims {
                 name: name.clone(),
-                doing,
+                mode,
                 claim: ClaimRequest {
                     tenant: bench.tenant.clone(),
                     scope: SCOPE.to_owned(),
@@ -111,32 +109,32 @@ impl ClaimBench {
                     response: Some(response(self.response)),
                     ..Default::default()
                 },
-                late_token: format!("late-{}", bench.name),
+                replay_token: format!("late-{}", bench.name),
             })
         };
-        let (doing, what, calls): (_, _, &[_]) = match (self.complete, self.replay) {
-            (true, _) => (Doing::Complete, "pairs", &["claim", "complete"]),
-            (_, true) => (Doing::Replay(self.keys), "replays", &["claim"]),
-            _ => (Doing::Claim, "claims", &["claim"]),
+        let (mode, unit, calls): (_, _, &[_]) = match (self.complete, self.replay) {
+            (true, _) => (Mode::Complete, "pairs", &["claim", "complete"]),
+            (_, true) => (Mode::Replay(self.keys), "replays", &["claim"]),
+            _ => (Mode::Claim, "claims", &["claim"]),
         };
-        let (job, completing) = (claims(doing), claims(Doing::Complete));
+        let (workload, completing) = (claims(mode), claims(Mode::Complete));
         if self.replay && !self.prepared {
             bench
                 .prepare(&completing, &load, self.keys, "keys completed")
                 .await?;
         }
-        let measured = bench.run(&job, &load, what).await;
+        let measured = bench.run(&workload, &load, unit).await;
         Report {
-            what,
+            unit,
             calls,
-            more: Vec::new(),
+            extra: Vec::new(),
             measured: &measured,
         }
         .print(bench.format)
     }
 }
 
-/// Bytes that nothing can compress, as most bodies are sent compressed.
+/// The body is incompressible, because most real bodies are already compressed.
 fn response(bytes: u32) -> StoredResponse {
     StoredResponse {
         status: 201,
@@ -151,18 +149,18 @@ fn response(bytes: u32) -> StoredResponse {
 impl Claims {
     /// Long enough to be a token.
     fn key(&self, round: &Round) -> String {
-        match self.doing {
-            Doing::Replay(keys) => numbered(&self.name, round.number % keys),
+        match self.mode {
+            Mode::Replay(keys) => numbered(&self.name, round.number % keys),
             _ => numbered(&self.name, round.number),
         }
     }
 }
 
-impl Job for Claims {
+impl Workload for Claims {
     fn begin(&self, round: &Round) -> Call {
         let key = self.key(round);
-        let claim_token = match self.doing {
-            Doing::Replay(_) => self.late_token.clone(),
+        let claim_token = match self.mode {
+            Mode::Replay(_) => self.replay_token.clone(),
             _ => key.clone(),
         };
         Call::Claim(ClaimRequest {
@@ -172,21 +170,21 @@ impl Job for Claims {
         })
     }
 
-    fn hear(&self, round: &Round, answer: Answer) -> Result<Option<Call>, Problem> {
-        let outcome = match answer {
-            Answer::Claim(answer) => answer.outcome,
-            Answer::Complete(answer) => {
-                return match answer.outcome {
+    fn on_response(&self, round: &Round, response: Response) -> Result<Option<Call>, RoundError> {
+        let outcome = match response {
+            Response::Claim(response) => response.outcome,
+            Response::Complete(response) => {
+                return match response.outcome {
                     Some(complete_response::Outcome::Completed(_)) => Ok(None),
-                    _ => Err(Problem::Unexpected("lost to Complete")),
+                    _ => Err(RoundError::Unexpected("lost to Complete")),
                 };
             }
             _ => None,
         };
-        match (self.doing, &outcome) {
-            (Doing::Replay(_), Some(Outcome::Replay(_))) => Ok(None),
-            (Doing::Claim, Some(Outcome::Claimed(_))) => Ok(None),
-            (Doing::Complete, Some(Outcome::Claimed(_))) => {
+        match (self.mode, &outcome) {
+            (Mode::Replay(_), Some(Outcome::Replay(_))) => Ok(None),
+            (Mode::Claim, Some(Outcome::Claimed(_))) => Ok(None),
+            (Mode::Complete, Some(Outcome::Claimed(_))) => {
                 let key = self.key(round);
                 Ok(Some(Call::Complete(CompleteRequest {
                     claim_token: key.clone(),
@@ -194,7 +192,7 @@ impl Job for Claims {
                     ..self.complete.clone()
                 })))
             }
-            _ => Err(Problem::Unexpected(name_of(outcome.as_ref()))),
+            _ => Err(RoundError::Unexpected(name_of(outcome.as_ref()))),
         }
     }
 }

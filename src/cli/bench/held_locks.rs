@@ -1,10 +1,10 @@
-//! Locks that are held while a load runs.
+//! A set of locks held for the duration of a benchmark.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use claimlock_client::proto::pipeline_request::Call;
-use claimlock_client::proto::pipeline_response::Result as Answer;
+use claimlock_client::proto::pipeline_response::Result as Response;
 use claimlock_client::proto::{
     AcquireLockRequest, AcquireLockResponse, ReleaseLockRequest, ReleaseLockResponse,
     acquire_lock_response, release_lock_response,
@@ -12,29 +12,27 @@ use claimlock_client::proto::{
 use claimlock_client::wire;
 
 use super::load::Load;
-use super::run::{Job, Round};
-use super::stats::Problem;
+use super::run::{Round, Workload};
+use super::stats::RoundError;
 use super::{Bench, numbered};
 use crate::cli::Error;
 
-/// How many calls acquire them, and release them, at a time, and over how many connections.
+/// Concurrency for acquiring and releasing the set.
 const CALLERS: u32 = 64;
 pub(super) const CONNECTIONS: u32 = 4;
 
-/// The locks, by their numbers, which count from 0.
-pub(super) struct Held {
+/// Locks numbered from 0 to `count - 1`.
+pub(super) struct HeldLocks {
     name: String,
     pub(super) tenant: String,
     pub(super) count: u64,
     lease: Duration,
 }
 
-/// Acquires each.
-struct Acquire(Arc<Held>);
-/// Releases each.
-struct Release(Arc<Held>);
+struct Acquire(Arc<HeldLocks>);
+struct Release(Arc<HeldLocks>);
 
-impl Held {
+impl HeldLocks {
     pub(super) async fn acquire(
         bench: &mut Bench,
         count: u64,
@@ -53,7 +51,7 @@ impl Held {
         Ok(locks)
     }
 
-    /// What cannot be released ends with its lease.
+    /// Ignores failures: the remaining leases expire.
     pub(super) async fn release(self: Arc<Self>, bench: &mut Bench) {
         let count = self.count;
         let release = Arc::new(Release(self));
@@ -66,7 +64,7 @@ impl Held {
         numbered(&self.name, number)
     }
 
-    /// The name will do: nobody else has it.
+    /// The resource name is unique, so it doubles as the token.
     pub(super) fn token(&self, number: u64) -> String {
         self.resource(number)
     }
@@ -79,7 +77,7 @@ fn load() -> Load {
     }
 }
 
-impl Job for Acquire {
+impl Workload for Acquire {
     fn begin(&self, round: &Round) -> Call {
         Call::AcquireLock(AcquireLockRequest {
             tenant: self.0.tenant.clone(),
@@ -90,17 +88,17 @@ impl Job for Acquire {
         })
     }
 
-    fn hear(&self, _: &Round, answer: Answer) -> Result<Option<Call>, Problem> {
-        match answer {
-            Answer::AcquireLock(AcquireLockResponse {
+    fn on_response(&self, _: &Round, response: Response) -> Result<Option<Call>, RoundError> {
+        match response {
+            Response::AcquireLock(AcquireLockResponse {
                 outcome: Some(acquire_lock_response::Outcome::Acquired(_)),
             }) => Ok(None),
-            _ => Err(Problem::Unexpected("no lock to AcquireLock")),
+            _ => Err(RoundError::Unexpected("no lock to AcquireLock")),
         }
     }
 }
 
-impl Job for Release {
+impl Workload for Release {
     fn begin(&self, round: &Round) -> Call {
         Call::ReleaseLock(ReleaseLockRequest {
             tenant: self.0.tenant.clone(),
@@ -109,12 +107,12 @@ impl Job for Release {
         })
     }
 
-    fn hear(&self, _: &Round, answer: Answer) -> Result<Option<Call>, Problem> {
-        match answer {
-            Answer::ReleaseLock(ReleaseLockResponse {
+    fn on_response(&self, _: &Round, response: Response) -> Result<Option<Call>, RoundError> {
+        match response {
+            Response::ReleaseLock(ReleaseLockResponse {
                 outcome: Some(release_lock_response::Outcome::Released(_)),
             }) => Ok(None),
-            _ => Err(Problem::Unexpected("lost to ReleaseLock")),
+            _ => Err(RoundError::Unexpected("lost to ReleaseLock")),
         }
     }
 }

@@ -14,36 +14,35 @@ use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio_stream::StreamExt as _;
 
-use super::held_locks::{self, Held};
+use super::held_locks::{self, HeldLocks};
 use super::report::Report;
-use super::run::Measured;
-use super::stats::{Problem, Tally, took};
+use super::run::Measurement;
+use super::stats::{RoundError, Stats, record_latency};
 use super::{Bench, CommonArgs, HELP};
 use crate::cli::Error;
 use crate::cli::progress::Progress;
 use crate::config::any_duration;
 
-/// As often as the clients renew a lease while it lasts.
+/// Matches the client libraries.
 const RENEWALS_PER_LEASE: u32 = 3;
-/// Renewals that are on their way to the stream.
-const ON_THEIR_WAY: usize = 1024;
-/// When the stream does not take as many as are due, it is tried again after this.
-const FULL_FOR: Duration = Duration::from_millis(1);
-const SHOWN_EVERY: Duration = Duration::from_millis(200);
+const SEND_BUFFER: usize = 1024;
+/// Retry delay when the send buffer is full.
+const SEND_RETRY_DELAY: Duration = Duration::from_millis(1);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Keep locks alive over one stream
+/// Benchmark lock renewals on one KeepAlive stream
 #[derive(Args)]
 #[command(after_help = HELP)]
 pub(super) struct KeepAliveBench {
-    /// How many
+    /// Number of locks
     #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     locks: u32,
 
-    /// The lease on each, which is renewed three times while it lasts
+    /// Lease duration; each lock is renewed three times per lease
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = any_duration)]
     lease: Duration,
 
-    /// For how long they are kept alive
+    /// How long to keep renewing
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = any_duration)]
     duration: Duration,
 
@@ -55,12 +54,12 @@ impl KeepAliveBench {
     pub(super) async fn run(self, matches: &ArgMatches) -> Result<ExitCode, Error> {
         let mut bench = Bench::start(&self.common, matches, held_locks::CONNECTIONS).await?;
         let count = u64::from(self.locks);
-        let locks = Held::acquire(&mut bench, count, self.lease).await?;
+        let locks = HeldLocks::acquire(&mut bench, count, self.lease).await?;
         let measured = keep_alive(&mut bench, &locks, self.lease, self.duration).await?;
         let code = Report {
-            what: "renewals",
+            unit: "renewals",
             calls: &["renewal"],
-            more: vec![("locks", json!(count))],
+            extra: vec![("locks", json!(count))],
             measured: &measured,
         }
         .print(bench.format)?;
@@ -69,16 +68,16 @@ impl KeepAliveBench {
     }
 }
 
-/// Renews each lock in turn, evenly over the time that there is between two renewals of one.
+/// Renews the locks round-robin, spread evenly over the renewal interval.
 async fn keep_alive(
     bench: &mut Bench,
-    locks: &Held,
+    locks: &HeldLocks,
     lease: Duration,
     duration: Duration,
-) -> Result<Measured, Error> {
+) -> Result<Measurement, Error> {
     let between = lease / RENEWALS_PER_LEASE;
     let count = locks.count;
-    let (outgoing, messages) = mpsc::channel(ON_THEIR_WAY);
+    let (outgoing, messages) = mpsc::channel(SEND_BUFFER);
     let mut stream = Renewals {
         locks,
         each: between.as_secs_f64() / count as f64,
@@ -86,75 +85,75 @@ async fn keep_alive(
         sent: 0,
         sent_at: vec![None; usize::try_from(count).unwrap_or(usize::MAX)],
         outgoing,
-        tally: Tally::new(),
+        stats: Stats::new(),
     };
-    // The service may wait for the first message before it takes the stream.
-    stream.send_what_is_due(Instant::now());
-    let answers = bench.connections[0].keep_alive(messages).await?;
-    let mut answers = pin!(answers);
+    // The server may wait for the first message before it accepts the stream.
+    stream.send_due(Instant::now());
+    let responses = bench.connections[0].keep_alive(messages).await?;
+    let mut responses = pin!(responses);
 
     let until = stream.began + duration;
-    let mut give_up_at = until + bench.patience;
-    let progress = Progress::of_words();
-    let mut shown = tokio::time::interval(SHOWN_EVERY);
+    let mut deadline = until + bench.grace;
+    let progress = Progress::message_only();
+    let mut progress_tick = tokio::time::interval(PROGRESS_INTERVAL);
     let mut signal = None;
-    let mut has_room_at = stream.began;
+    let mut retry_at = stream.began;
     loop {
-        let is_over = signal.is_some() || Instant::now() >= until;
-        if is_over && stream.unanswered() == 0 {
+        let stopping = signal.is_some() || Instant::now() >= until;
+        if stopping && stream.unanswered() == 0 {
             break;
         }
-        let wake_at = if is_over {
-            give_up_at
+        let wake_at = if stopping {
+            deadline
         } else {
-            stream.next_due().max(has_room_at).min(until)
+            stream.next_due().max(retry_at).min(until)
         };
         tokio::select! {
-            answer = answers.next() => if !stream.hear(answer) {
+            response = responses.next() => if !stream.on_response(response) {
                 break;
             },
             () = tokio::time::sleep_until(wake_at.into()) => {
                 let now = Instant::now();
-                if now >= give_up_at {
+                if now >= deadline {
                     break;
                 }
-                if !is_over && now < until && !stream.send_what_is_due(now) {
-                    has_room_at = now + FULL_FOR;
+                if !stopping && now < until && !stream.send_due(now) {
+                    retry_at = now + SEND_RETRY_DELAY;
                 }
             }
             received = bench.signals.next() => {
-                give_up_at = Instant::now() + if signal.is_none() { bench.patience } else { Duration::ZERO };
+                deadline = Instant::now() + if signal.is_none() { bench.grace } else { Duration::ZERO };
                 signal = Some(received);
             }
-            _ = shown.tick() => {
+            _ = progress_tick.tick() => {
                 let left = until.saturating_duration_since(Instant::now()).as_secs();
-                progress.has_come(format!("{count} locks kept alive; {left} s left"));
+                progress.update(format!("{count} locks kept alive; {left} s left"));
             }
         }
     }
     let unanswered = stream.unanswered();
     if unanswered > 0 {
-        stream.tally.fail(&Problem::Unanswered, unanswered);
+        stream.stats.fail(&RoundError::Unanswered, unanswered);
     }
-    let ended = stream.tally.last_answer.unwrap_or(stream.began);
-    Ok(Measured {
-        lasted: ended - stream.began,
-        tally: stream.tally,
+    let ended = stream.stats.last_response.unwrap_or(stream.began);
+    Ok(Measurement {
+        elapsed: ended - stream.began,
+        stats: stream.stats,
         signal,
     })
 }
 
-/// What goes over the stream.
+/// State of the renewal stream.
 struct Renewals<'a> {
-    locks: &'a Held,
-    /// The seconds between one renewal and the next.
+    locks: &'a HeldLocks,
+    /// Seconds between consecutive renewals.
     each: f64,
     began: Instant,
     sent: u64,
-    /// When the renewal of each lock was sent that is not answered yet.
+    /// Send time of each lock's outstanding renewal.
     sent_at: Vec<Option<Instant>>,
     outgoing: mpsc::Sender<KeepAliveRequest>,
-    tally: Tally,
+    stats: Stats,
 }
 
 impl Renewals<'_> {
@@ -163,11 +162,11 @@ impl Renewals<'_> {
     }
 
     fn unanswered(&self) -> u64 {
-        self.sent - self.tally.done - self.tally.failed
+        self.sent - self.stats.done - self.stats.failed
     }
 
-    /// Returns whether all of it was sent.
-    fn send_what_is_due(&mut self, now: Instant) -> bool {
+    /// Returns false if the send buffer is full.
+    fn send_due(&mut self, now: Instant) -> bool {
         while self.next_due() <= now {
             let number = self.sent % self.locks.count;
             let message = KeepAliveRequest {
@@ -184,56 +183,58 @@ impl Renewals<'_> {
             match self.outgoing.try_send(message) {
                 Ok(()) => {}
                 Err(TrySendError::Full(_)) => return false,
-                // Why it ended is the next thing heard.
+                // The response stream reports the cause.
                 Err(TrySendError::Closed(_)) => return true,
             }
-            self.sent_at[place(number)] = Some(now);
+            self.sent_at[index(number)] = Some(now);
             self.sent += 1;
         }
         true
     }
 
-    /// Nothing more comes: what was not answered failed, and so did the rest of the time.
-    fn end(&mut self, problem: &Problem) -> bool {
-        self.tally.fail(problem, self.unanswered().max(1));
-        self.sent = self.tally.done + self.tally.failed;
+    /// Fails all outstanding renewals. A stream that ends early counts as at least one failure.
+    fn end(&mut self, problem: &RoundError) -> bool {
+        self.stats.fail(problem, self.unanswered().max(1));
+        self.sent = self.stats.done + self.stats.failed;
         false
     }
 
-    /// Returns whether there may be more to hear.
-    fn hear(&mut self, answer: Option<Result<KeepAliveResponse, Failure>>) -> bool {
-        let answer = match answer {
-            Some(Ok(answer)) => answer,
+    /// Returns whether the stream is still usable.
+    fn on_response(&mut self, response: Option<Result<KeepAliveResponse, Failure>>) -> bool {
+        let response = match response {
+            Some(Ok(response)) => response,
             Some(Err(failure)) => return self.end(&failure.into()),
-            None => return self.end(&Problem::Unexpected("with the end of the stream")),
+            None => return self.end(&RoundError::Unexpected("with the end of the stream")),
         };
-        let problem = match answer.outcome {
+        let problem = match response.outcome {
             Some(Outcome::Renewed(_)) => None,
             Some(Outcome::Lost(_)) => Some("lost"),
             Some(Outcome::Unavailable(_)) => Some("unavailable"),
             Some(Outcome::Error(_)) => Some("an error"),
-            Some(Outcome::Draining(_)) => return self.end(&Problem::Unexpected("that it drains")),
+            Some(Outcome::Draining(_)) => {
+                return self.end(&RoundError::Unexpected("that it drains"));
+            }
             None => Some("an outcome that is not known here"),
         };
-        let Some(number) = u64::try_from(answer.request_id - 1).ok() else {
-            // Said of its own accord; the next renewal is told it too.
+        let Some(number) = u64::try_from(response.request_id - 1).ok() else {
+            // Server-initiated notification; the next renewal gets the same result.
             return true;
         };
         let now = Instant::now();
-        self.tally.last_answer = Some(now);
+        self.stats.last_response = Some(now);
         match problem {
             None => {
-                self.tally.done += 1;
-                if let Some(sent) = self.sent_at[place(number % self.locks.count)].take() {
-                    took(&mut self.tally.times[0], now - sent);
+                self.stats.done += 1;
+                if let Some(sent) = self.sent_at[index(number % self.locks.count)].take() {
+                    record_latency(&mut self.stats.latencies[0], now - sent);
                 }
             }
-            Some(problem) => self.tally.fail(&Problem::Unexpected(problem), 1),
+            Some(problem) => self.stats.fail(&RoundError::Unexpected(problem), 1),
         }
         true
     }
 }
 
-fn place(number: u64) -> usize {
-    usize::try_from(number).expect("there is a place for each lock")
+fn index(number: u64) -> usize {
+    usize::try_from(number).expect("the lock count fits in usize")
 }

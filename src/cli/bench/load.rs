@@ -1,4 +1,4 @@
-//! How much is asked of the service, and for how long.
+//! Load parameters: concurrency, rate and duration.
 
 use std::time::Duration;
 
@@ -6,21 +6,21 @@ use clap::Args;
 
 use crate::config::any_duration;
 
-/// As many calls at a time as a service takes over one connection, each by itself.
-pub(super) const CALLS_OF_A_CONNECTION: u32 = 1000;
+/// The server's limit on concurrent unary RPCs per connection.
+pub(super) const MAX_CALLS_PER_CONNECTION: u32 = 1000;
 
-/// The flags of every load that consists of calls.
+/// Flags shared by the claim and lock benchmarks.
 #[derive(Args)]
 pub(super) struct LoadArgs {
-    /// How many callers there are, each of which asks again as soon as it was answered
+    /// Number of concurrent callers, each with one request in flight
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     in_flight: u32,
 
-    /// Begin so many a second, however long answers take; --in-flight is then the most at a time
+    /// Start N rounds per second regardless of latency; --in-flight limits concurrency
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     rate: Option<u32>,
 
-    /// Send all calls of a connection over one Pipeline stream, instead of each by itself
+    /// Use one Pipeline stream per connection instead of unary RPCs
     #[arg(long)]
     pipeline: bool,
 
@@ -28,37 +28,36 @@ pub(super) struct LoadArgs {
     time: TimeArgs,
 }
 
-/// The flags of every load whose callers are counted otherwise.
+/// Load flags that are independent of the number of callers.
 #[derive(Args)]
 pub(super) struct TimeArgs {
-    /// For how long it is measured
+    /// Measurement duration
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = any_duration)]
     duration: Duration,
 
-    /// For how long it runs before that
+    /// Warm-up time before measuring
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = any_duration)]
     warm_up: Duration,
 
-    /// End when so many were begun, if that is sooner
+    /// Stop early after N measured rounds
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
 
-    /// Over how many connections
+    /// Number of connections
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=1000))]
     connections: u32,
 }
 
-/// How much is asked, and for how long.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Load {
     pub(super) callers: u32,
-    /// A second; none where each caller asks again as soon as it was answered.
+    /// Rounds per second, or `None` for a closed loop.
     pub(super) rate: Option<u32>,
     pub(super) duration: Duration,
     pub(super) warm_up: Duration,
     pub(super) count: Option<u64>,
     pub(super) connections: u32,
-    /// Whether calls share a stream, or go each by itself.
+    /// Use Pipeline streams instead of unary RPCs.
     pub(super) pipeline: bool,
 }
 
@@ -87,20 +86,20 @@ impl TimeArgs {
 }
 
 impl Load {
-    /// With so many callers instead, who wait for one another.
-    pub(super) fn of_those_who_wait(mut self, callers: u32) -> Self {
+    /// Sets the number of callers that contend for one lock.
+    pub(super) fn with_contenders(mut self, callers: u32) -> Self {
         self.callers = callers;
         self.connections = self.connections.min(callers);
         if !self.pipeline {
-            // What they wait for could not be sent over one that is full of them.
-            let least = callers.div_ceil(CALLS_OF_A_CONNECTION);
+            // A connection filled with waiters could not carry the release that they wait for.
+            let least = callers.div_ceil(MAX_CALLS_PER_CONNECTION);
             self.connections = self.connections.max(least);
         }
         self
     }
 
-    /// What has to be there before: so many, however long it takes, as fast as these callers can.
-    pub(super) fn of_preparing(&self, count: u64) -> Self {
+    /// The load for setup: exactly `count` rounds at full speed.
+    pub(super) fn for_setup(&self, count: u64) -> Self {
         Self {
             rate: None,
             duration: Duration::from_secs(24 * 3600),
@@ -129,7 +128,7 @@ mod tests {
                 pipeline,
                 ..Load::default()
             };
-            let load = load.of_those_who_wait(callers);
+            let load = load.with_contenders(callers);
             assert_eq!((load.callers, load.connections), (callers, connections));
         }
     }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use claimlock_client::proto::acquire_lock_response::Outcome;
 use claimlock_client::proto::pipeline_request::Call;
-use claimlock_client::proto::pipeline_response::Result as Answer;
+use claimlock_client::proto::pipeline_response::Result as Response;
 use claimlock_client::proto::{
     AcquireLockRequest, LockAcquired, ReleaseLockRequest, release_lock_response,
 };
@@ -14,22 +14,22 @@ use claimlock_client::wire;
 use clap::{ArgMatches, Args};
 use serde_json::json;
 
-use super::load::LoadArgs;
 use super::fairness::{Grant, overtaken};
+use super::load::LoadArgs;
 use super::report::{self, Report};
-use super::run::{Job, Round};
-use super::stats::Problem;
+use super::run::{Round, Workload};
+use super::stats::RoundError;
 use super::{Bench, CommonArgs, HELP, numbered};
 use crate::cli::Error;
 
-/// Longer than any queue takes that callers of one program make.
-const IN_TURN: Duration = Duration::from_secs(600);
+/// Longer than any queueing delay that one benchmark can cause.
+const MAX_WAIT: Duration = Duration::from_secs(600);
 
-/// Acquire locks, and release them
+/// Benchmark acquiring and releasing locks
 #[derive(Args)]
 #[command(after_help = HELP)]
 pub(super) struct LockBench {
-    /// So many callers want the same lock, and wait for it in turn; else each has one of its own
+    /// Have N callers contend for one lock instead of using one lock each
     #[arg(long, value_name = "N", conflicts_with_all = ["in_flight", "rate"], value_parser = clap::value_parser!(u32).range(2..=10_000))]
     contended: Option<u32>,
 
@@ -44,7 +44,7 @@ struct Locks {
     name: String,
     acquire: AcquireLockRequest,
     release: ReleaseLockRequest,
-    /// Of the one lock that all want, where it is one.
+    /// Recorded only with `--contended`.
     grants: Option<Mutex<Vec<Grant>>>,
 }
 
@@ -52,14 +52,14 @@ impl LockBench {
     pub(super) async fn run(self, matches: &ArgMatches) -> Result<ExitCode, Error> {
         let mut load = self.load.load();
         if let Some(callers) = self.contended {
-            load = load.of_those_who_wait(callers);
+            load = load.with_contenders(callers);
         }
         let mut bench = Bench::start(&self.common, matches, load.connections).await?;
-        let job = Arc::new(Locks {
+        let workload = Arc::new(Locks {
             name: bench.name.clone(),
             acquire: AcquireLockRequest {
                 tenant: bench.tenant.clone(),
-                wait: self.contended.map(|_| wire(IN_TURN)),
+                wait: self.contended.map(|_| wire(MAX_WAIT)),
                 ..Default::default()
             },
             release: ReleaseLockRequest {
@@ -68,23 +68,23 @@ impl LockBench {
             },
             grants: self.contended.map(|_| Mutex::default()),
         });
-        let what = match self.contended {
+        let unit = match self.contended {
             Some(_) => "hand-overs",
             None => "pairs",
         };
-        let measured = bench.run(&job, &load, what).await;
-        let in_turn = job.grants.as_ref().map(|grants| {
-            let mut grants = grants.lock().expect("nothing panics while it adds one");
-            let spread = report::spread(&measured.tally.times[0]);
+        let measured = bench.run(&workload, &load, unit).await;
+        let fairness = workload.grants.as_ref().map(|grants| {
+            let mut grants = grants.lock().expect("the grants mutex is not poisoned");
+            let spread = report::spread(&measured.stats.latencies[0]);
             [
                 ("overtaken", json!(overtaken(&mut grants))),
                 ("spread", spread),
             ]
         });
         Report {
-            what,
+            unit,
             calls: &["acquire", "release"],
-            more: in_turn.into_iter().flatten().collect(),
+            extra: fairness.into_iter().flatten().collect(),
             measured: &measured,
         }
         .print(bench.format)
@@ -103,16 +103,16 @@ impl Locks {
         numbered(&self.name, round.number)
     }
 
-    fn note(&self, asked: Instant, acquired: &LockAcquired) {
+    fn record_grant(&self, sent: Instant, acquired: &LockAcquired) {
         if let Some(grants) = &self.grants {
-            let grant = Grant::new(asked, acquired);
-            let mut grants = grants.lock().expect("nothing panics while it adds one");
+            let grant = Grant::new(sent, acquired);
+            let mut grants = grants.lock().expect("the grants mutex is not poisoned");
             grants.push(grant);
         }
     }
 }
 
-impl Job for Locks {
+impl Workload for Locks {
     fn begin(&self, round: &Round) -> Call {
         Call::AcquireLock(AcquireLockRequest {
             resource: self.resource(round),
@@ -121,21 +121,21 @@ impl Job for Locks {
         })
     }
 
-    fn hear(&self, round: &Round, answer: Answer) -> Result<Option<Call>, Problem> {
-        let outcome = match answer {
-            Answer::AcquireLock(answer) => answer.outcome,
-            Answer::ReleaseLock(answer) => {
-                return match answer.outcome {
+    fn on_response(&self, round: &Round, response: Response) -> Result<Option<Call>, RoundError> {
+        let outcome = match response {
+            Response::AcquireLock(response) => response.outcome,
+            Response::ReleaseLock(response) => {
+                return match response.outcome {
                     Some(release_lock_response::Outcome::Released(_)) => Ok(None),
-                    _ => Err(Problem::Unexpected("lost to ReleaseLock")),
+                    _ => Err(RoundError::Unexpected("lost to ReleaseLock")),
                 };
             }
             _ => None,
         };
         match outcome {
-            Some(Outcome::Acquired(acquired)) => self.note(round.start, &acquired),
-            Some(Outcome::Held(_)) => return Err(Problem::Unexpected("held")),
-            _ => return Err(Problem::Unexpected("lost to AcquireLock")),
+            Some(Outcome::Acquired(acquired)) => self.record_grant(round.start, &acquired),
+            Some(Outcome::Held(_)) => return Err(RoundError::Unexpected("held")),
+            _ => return Err(RoundError::Unexpected("lost to AcquireLock")),
         }
         Ok(Some(Call::ReleaseLock(ReleaseLockRequest {
             resource: self.resource(round),

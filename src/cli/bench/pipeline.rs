@@ -1,7 +1,7 @@
-//! Callers whose calls go over one Pipeline stream.
+//! Multiplexes benchmark callers over one Pipeline stream.
 //!
-//! One task does what all of them do: it hears every answer that has come, and hands on what follows in one bunch. So no call
-//! costs a task or a wake-up of its own, which would be taken from the service where both share a machine.
+//! One task handles all available responses and sends the next requests as a batch. A task or
+//! wake-up per request would take CPU time from a server on the same machine.
 
 use std::ops::ControlFlow::{Break, Continue};
 use std::ops::Range;
@@ -17,103 +17,102 @@ use futures_util::{FutureExt as _, StreamExt as _, TryFutureExt as _, stream};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::run::{AFTER_A_FAILURE, Ended, Job, Round, Running, UnderWay};
-use super::stats::Problem;
+use super::run::{ActiveRound, FAILURE_BACKOFF, Round, RoundOutcome, Runner, Workload};
+use super::stats::RoundError;
 
-/// Does what these callers do, over one stream, and over another where that broke.
-pub(super) async fn call<J: Job>(
-    running: Arc<Running<J>>,
+/// Runs the callers, reopening the stream if it fails.
+pub(super) async fn call<W: Workload>(
+    runner: Arc<Runner<W>>,
     callers: Range<u32>,
     mut connection: Connection,
 ) {
     let mut callers = Callers {
-        running,
+        runner,
         first: callers.start,
         rounds: callers.clone().map(|_| None).collect(),
         free: callers.rev().collect(),
-        resting: Vec::new(),
-        rested_at: Instant::now(),
+        backing_off: Vec::new(),
+        backoff_until: Instant::now(),
         next: None,
         in_flight: 0,
-        bunch: Vec::new(),
+        batch: Vec::new(),
     };
-    while callers.need_another_stream(&mut connection).await {}
+    while callers.run_stream(&mut connection).await {}
 }
 
-struct Callers<J> {
-    running: Arc<Running<J>>,
+struct Callers<W> {
+    runner: Arc<Runner<W>>,
     first: u32,
-    /// What each of them does.
-    rounds: Vec<Option<UnderWay>>,
+    /// The current round of each caller.
+    rounds: Vec<Option<ActiveRound>>,
     free: Vec<u32>,
-    /// Those whose calls failed.
-    resting: Vec<u32>,
-    rested_at: Instant,
-    /// The next round, where it is not due yet. Its caller is not free any more.
+    /// Callers that are backing off after a failure.
+    backing_off: Vec<u32>,
+    backoff_until: Instant,
+    /// A round that is not due yet. Its caller is already reserved.
     next: Option<Round>,
     in_flight: usize,
-    /// What is to be sent.
-    bunch: Vec<PipelineRequest>,
+    batch: Vec<PipelineRequest>,
 }
 
-impl<J: Job> Callers<J> {
-    /// Goes on over a stream until that or the load is over.
-    async fn need_another_stream(&mut self, connection: &mut Connection) -> bool {
-        // There is a call in flight for each bunch at least.
-        let (outgoing, bunches) = mpsc::channel(self.rounds.len());
-        let requests = ReceiverStream::new(bunches).flat_map(stream::iter);
-        let mut answers = pin!(connection.pipeline(requests).try_flatten_stream());
+impl<W: Workload> Callers<W> {
+    /// Runs until the stream or the benchmark ends. Returns whether to open another stream.
+    async fn run_stream(&mut self, connection: &mut Connection) -> bool {
+        // Each batch has at least one request in flight, so the channel cannot fill up.
+        let (outgoing, batches) = mpsc::channel(self.rounds.len());
+        let requests = ReceiverStream::new(batches).flat_map(stream::iter);
+        let mut responses = pin!(connection.pipeline(requests).try_flatten_stream());
         loop {
-            let goes_on = self.begin_what_is_due(Instant::now());
-            if !self.bunch.is_empty() {
-                let next = Vec::with_capacity(self.bunch.len());
-                // Where the stream is over, that is heard next.
-                let _ = outgoing.try_send(std::mem::replace(&mut self.bunch, next));
+            let has_more = self.start_due_rounds(Instant::now());
+            if !self.batch.is_empty() {
+                let next = Vec::with_capacity(self.batch.len());
+                // If the stream has closed, the next read reports it.
+                let _ = outgoing.try_send(std::mem::replace(&mut self.batch, next));
             }
-            if self.in_flight == 0 && !goes_on {
+            if self.in_flight == 0 && !has_more {
                 return false;
             }
             let wakes_at = self.wakes_at();
             tokio::select! {
-                // Opened by the first call, so that a service that is away is not asked all the time.
-                answer = answers.next(), if self.in_flight > 0 => {
+                // Open the stream lazily, to avoid a busy loop while the server is unavailable.
+                response = responses.next(), if self.in_flight > 0 => {
                     let now = Instant::now();
-                    let mut heard = Some(answer);
-                    while let Some(answer) = heard {
-                        if !self.hear(answer, now) {
+                    let mut received = Some(response);
+                    while let Some(response) = received {
+                        if !self.on_response(response, now) {
                             return true;
                         }
-                        heard = answers.next().now_or_never();
+                        received = responses.next().now_or_never();
                     }
                 }
                 () = sleep_until(wakes_at), if wakes_at.is_some() => {}
-                () = self.running.is_over.cancelled(), if wakes_at.is_some() => {}
+                () = self.runner.stopping.cancelled(), if wakes_at.is_some() => {}
             }
         }
     }
 
-    /// Returns whether there may be more to begin later.
-    fn begin_what_is_due(&mut self, now: Instant) -> bool {
-        if self.running.is_over.is_cancelled() {
-            self.resting.clear();
+    /// Returns whether more rounds may start later.
+    fn start_due_rounds(&mut self, now: Instant) -> bool {
+        if self.runner.stopping.is_cancelled() {
+            self.backing_off.clear();
             if let Some(round) = self.next.take() {
-                self.running.give_back(&round);
+                self.runner.cancel_round(&round);
             }
             return false;
         }
-        if now >= self.rested_at {
-            self.free.append(&mut self.resting);
+        if now >= self.backoff_until {
+            self.free.append(&mut self.backing_off);
         }
         loop {
             let round = if let Some(mut round) = self.next.take() {
-                // The timer's lateness is not the service's.
+                // Do not count timer lag as server latency.
                 round.start = round.start.max(now);
                 round
             } else {
                 let Some(caller) = self.free.pop() else {
                     return true;
                 };
-                let Some(round) = self.running.take_round(caller, now) else {
+                let Some(round) = self.runner.take_round(caller, now) else {
                     self.free.push(caller);
                     return false;
                 };
@@ -123,66 +122,75 @@ impl<J: Job> Callers<J> {
                 self.next = Some(round);
                 return true;
             }
-            let (under_way, call) = self.running.begin(round);
-            self.rounds[(round.caller - self.first) as usize] = Some(under_way);
+            let (active, call) = self.runner.begin(round);
+            self.rounds[(round.caller - self.first) as usize] = Some(active);
             self.in_flight += 1;
             self.send(round.caller, call);
         }
     }
 
     fn send(&mut self, caller: u32, call: Call) {
-        self.bunch.push(PipelineRequest {
+        self.batch.push(PipelineRequest {
             request_id: i64::from(caller) + 1,
             timeout: None,
             call: Some(call),
         });
     }
 
-    /// When there is something to do, whatever is heard until then.
+    /// The time at which the next round is due or the backoff ends.
     fn wakes_at(&self) -> Option<Instant> {
         let next = self.next.map(|round| round.start);
-        let rested = (!self.resting.is_empty()).then_some(self.rested_at);
-        next.into_iter().chain(rested).min()
+        let backoff_end = (!self.backing_off.is_empty()).then_some(self.backoff_until);
+        next.into_iter().chain(backoff_end).min()
     }
 
-    /// Returns whether there may be more to hear.
-    fn hear(&mut self, answer: Option<Result<PipelineResponse, Failure>>, now: Instant) -> bool {
-        let problem = match answer {
+    /// Returns whether the stream is still open.
+    fn on_response(
+        &mut self,
+        response: Option<Result<PipelineResponse, Failure>>,
+        now: Instant,
+    ) -> bool {
+        let problem = match response {
             Some(Ok(PipelineResponse { request_id, result })) => {
-                let answer = match result {
-                    Some(Outcome::Error(error)) => Err(Problem::Failed(error.into())),
+                let response = match result {
+                    Some(Outcome::Error(error)) => Err(RoundError::Failed(error.into())),
                     Some(outcome) => Ok(outcome),
-                    None => Err(Problem::Unexpected("an outcome that is not known here")),
+                    None => Err(RoundError::Unexpected("an outcome that is not known here")),
                 };
                 if let Ok(caller) = u32::try_from(request_id - 1) {
-                    self.answered(caller, answer, now);
+                    self.record_response(caller, response, now);
                 }
                 return true;
             }
-            Some(Err(failure)) => Problem::Failed(failure),
-            None => Problem::Unexpected("with the end of the stream"),
+            Some(Err(failure)) => RoundError::Failed(failure),
+            None => RoundError::Unexpected("with the end of the stream"),
         };
         for caller in (self.first..).take(self.rounds.len()) {
-            self.answered(caller, Err(problem.clone()), now);
+            self.record_response(caller, Err(problem.clone()), now);
         }
-        self.bunch.clear();
+        self.batch.clear();
         false
     }
 
-    fn answered(&mut self, caller: u32, answer: Result<Outcome, Problem>, now: Instant) {
-        let place = caller.checked_sub(self.first);
-        let round = place.and_then(|place| self.rounds.get_mut(place as usize));
-        // Nobody waits for an answer to what was not asked.
+    fn record_response(
+        &mut self,
+        caller: u32,
+        response: Result<Outcome, RoundError>,
+        now: Instant,
+    ) {
+        let index = caller.checked_sub(self.first);
+        let round = index.and_then(|index| self.rounds.get_mut(index as usize));
+        // Ignore responses with an unknown request ID.
         let Some(round) = round else { return };
-        let Some(under_way) = round else { return };
-        match self.running.hear(under_way, answer, now) {
+        let Some(active) = round else { return };
+        match self.runner.on_response(active, response, now) {
             Continue(call) => return self.send(caller, call),
-            Break(Ended::Well) => self.free.push(caller),
-            Break(Ended::Failed) => {
-                if self.resting.is_empty() {
-                    self.rested_at = now + AFTER_A_FAILURE;
+            Break(RoundOutcome::Succeeded) => self.free.push(caller),
+            Break(RoundOutcome::Failed) => {
+                if self.backing_off.is_empty() {
+                    self.backoff_until = now + FAILURE_BACKOFF;
                 }
-                self.resting.push(caller);
+                self.backing_off.push(caller);
             }
         }
         *round = None;

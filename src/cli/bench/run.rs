@@ -1,4 +1,4 @@
-//! Runs a load: callers that go round and round, until the time is up, enough is done, or a signal comes.
+//! Runs a workload until it reaches its duration or round count, or a signal arrives.
 
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -12,96 +12,97 @@ use tokio_util::sync::CancellationToken;
 
 use super::load::Load;
 use super::pipeline;
-use super::stats::{Laps, Problem, Tally};
+use super::stats::{RoundError, RoundTimer, Stats};
 use crate::cli::progress::Progress;
 use crate::cli::signals::{Received, Signals};
 
-/// The callers share this many tallies, so that they seldom meet at one.
-const TALLIES: usize = 16;
-/// A caller whose call failed waits this long, or a service that is away would be asked as fast as it can be.
-pub(super) const AFTER_A_FAILURE: Duration = Duration::from_millis(10);
-const SHOWN_EVERY: Duration = Duration::from_millis(200);
+/// Statistics are sharded to reduce lock contention.
+const STATS_SHARDS: usize = 16;
+/// Prevents a busy loop while the server is unavailable.
+pub(super) const FAILURE_BACKOFF: Duration = Duration::from_millis(10);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
-/// What callers do, over and over.
-pub(super) trait Job: Send + Sync + 'static {
-    /// The first call of a round.
+/// The sequence of requests that each caller repeats.
+pub(super) trait Workload: Send + Sync + 'static {
+    /// Returns the first request of a round.
     fn begin(&self, round: &Round) -> Call;
 
-    /// What follows an answer: the next call of the round, or nothing where that was the last.
-    fn hear(&self, round: &Round, answer: Outcome) -> Result<Option<Call>, Problem>;
+    /// Checks a response and returns the next request, or `None` if the round is complete.
+    fn on_response(&self, round: &Round, response: Outcome) -> Result<Option<Call>, RoundError>;
 }
 
-/// Which one it is.
+/// One iteration of a workload.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Round {
-    /// No other round of the run has it: they count from 0.
+    /// Sequence number within the run, from 0.
     pub(super) number: u64,
-    /// Who does it: from 0, and one round at a time.
+    /// Caller index, from 0. A caller runs one round at a time.
     pub(super) caller: u32,
-    /// When it was to begin: the time that it waited for a caller to be free is part of what it took.
+    /// Scheduled start. Time spent waiting for a free caller counts as latency.
     pub(super) start: Instant,
-    counts: bool,
+    is_measured: bool,
 }
 
-/// A round that has begun.
-pub(super) struct UnderWay {
+pub(super) struct ActiveRound {
     round: Round,
-    laps: Laps,
+    timer: RoundTimer,
 }
 
-/// How a round did.
-pub(super) enum Ended {
-    Well,
+pub(super) enum RoundOutcome {
+    Succeeded,
     Failed,
 }
 
-/// What came of a load.
+/// The result of a run.
 #[derive(Debug)]
-pub(super) struct Measured {
-    pub(super) tally: Tally,
-    pub(super) lasted: Duration,
-    /// What ended it before its time.
+pub(super) struct Measurement {
+    pub(super) stats: Stats,
+    pub(super) elapsed: Duration,
+    /// The signal that interrupted the run, if any.
     pub(super) signal: Option<Received>,
 }
 
-pub(super) struct Running<J> {
-    job: Arc<J>,
+pub(super) struct Runner<W> {
+    workload: Arc<W>,
     load: Load,
     began: Instant,
-    /// Rounds that begin from here on count.
-    counts_from: Instant,
+    /// End of the warm-up. Earlier rounds are not measured.
+    measure_from: Instant,
     until: Instant,
-    pub(super) is_over: CancellationToken,
-    begun: Mutex<Begun>,
-    tallies: Vec<Mutex<Tally>>,
+    pub(super) stopping: CancellationToken,
+    started: Mutex<RoundCounts>,
+    shards: Vec<Mutex<Stats>>,
 }
 
 #[derive(Default)]
-struct Begun {
+struct RoundCounts {
     all: u64,
     counted: u64,
 }
 
-/// Runs a load to its end. `patience` is for calls that are not answered by then. `what` are its rounds.
-pub(super) async fn run<J: Job>(
-    job: &Arc<J>,
+/// Runs a workload, then waits up to `grace` for outstanding responses. `unit` names the rounds in
+/// the progress line.
+pub(super) async fn run<W: Workload>(
+    workload: &Arc<W>,
     connections: &[Connection],
     load: &Load,
-    patience: Duration,
-    what: &str,
+    grace: Duration,
+    unit: &str,
     signals: &mut Signals,
-) -> Measured {
+) -> Measurement {
     let began = Instant::now();
-    let counts_from = began + load.warm_up;
-    let running = Arc::new(Running {
-        job: job.clone(),
+    let measure_from = began + load.warm_up;
+    let runner = Arc::new(Runner {
+        workload: workload.clone(),
         load: load.clone(),
         began,
-        counts_from,
-        until: counts_from + load.duration,
-        is_over: CancellationToken::new(),
-        begun: Mutex::default(),
-        tallies: (0..TALLIES).map(|_| Mutex::new(Tally::new())).collect(),
+        measure_from,
+        until: measure_from + load.duration,
+        stopping: CancellationToken::new(),
+        started: Mutex::default(),
+        shards: (0..STATS_SHARDS)
+            .map(|_| Mutex::new(Stats::new()))
+            .collect(),
     });
     let mut callers = JoinSet::new();
     if load.pipeline {
@@ -110,21 +111,21 @@ pub(super) async fn run<J: Job>(
         for (first, connection) in firsts.zip(connections) {
             let callers_on_it = first..load.callers.min(first + each);
             callers.spawn(pipeline::call(
-                running.clone(),
+                runner.clone(),
                 callers_on_it,
                 connection.clone(),
             ));
         }
     } else {
         for (caller, connection) in (0..load.callers).zip(connections.iter().cycle()) {
-            callers.spawn(running.clone().call(caller, connection.clone()));
+            callers.spawn(runner.clone().call(caller, connection.clone()));
         }
     }
 
-    let progress = Progress::of_words();
-    let mut shown = tokio::time::interval(SHOWN_EVERY);
+    let progress = Progress::message_only();
+    let mut progress_tick = tokio::time::interval(PROGRESS_INTERVAL);
     let mut signal = None;
-    let mut give_up_at = running.until + patience;
+    let mut deadline = runner.until + grace;
     loop {
         tokio::select! {
             ended = callers.join_next() => match ended {
@@ -132,30 +133,30 @@ pub(super) async fn run<J: Job>(
                 None => break,
             },
             received = signals.next() => {
-                // Whoever insists does not want to wait for what is in flight.
-                give_up_at = Instant::now() + if signal.is_none() { patience } else { Duration::ZERO };
+                // A second signal skips the wait for outstanding responses.
+                deadline = Instant::now() + if signal.is_none() { grace } else { Duration::ZERO };
                 signal = Some(received);
-                running.is_over.cancel();
+                runner.stopping.cancel();
             }
-            () = tokio::time::sleep_until(give_up_at.into()) => callers.shutdown().await,
-            _ = shown.tick() => progress.has_come(running.how_far(what)),
+            () = tokio::time::sleep_until(deadline.into()) => callers.shutdown().await,
+            _ = progress_tick.tick() => progress.update(runner.progress_message(unit)),
         }
     }
     drop(progress);
-    running.measured(signal)
+    runner.measured(signal)
 }
 
-impl<J: Job> Running<J> {
+impl<W: Workload> Runner<W> {
     async fn call(self: Arc<Self>, caller: u32, mut connection: Connection) {
         while let Some(round) = self.next_round(caller).await {
-            let (mut under_way, mut call) = self.begin(round);
+            let (mut active, mut call) = self.begin(round);
             loop {
-                let answer = connection.ask(call).await.map_err(Problem::Failed);
-                match self.hear(&mut under_way, answer, Instant::now()) {
+                let response = connection.call(call).await.map_err(RoundError::Failed);
+                match self.on_response(&mut active, response, Instant::now()) {
                     Continue(next) => call = next,
-                    Break(Ended::Well) => break,
-                    Break(Ended::Failed) => {
-                        tokio::time::sleep(AFTER_A_FAILURE).await;
+                    Break(RoundOutcome::Succeeded) => break,
+                    Break(RoundOutcome::Failed) => {
+                        tokio::time::sleep(FAILURE_BACKOFF).await;
                         break;
                     }
                 }
@@ -163,92 +164,98 @@ impl<J: Job> Running<J> {
         }
     }
 
-    /// The next round, when its time has come; none where there is to be no other.
+    /// Waits until the next round is due. Returns `None` at the end of the run.
     async fn next_round(&self, caller: u32) -> Option<Round> {
         let mut round = self.take_round(caller, Instant::now())?;
         if round.start > Instant::now() {
             tokio::select! {
                 () = tokio::time::sleep_until(round.start.into()) => {}
-                () = self.is_over.cancelled() => {
-                    self.give_back(&round);
+                () = self.stopping.cancelled() => {
+                    self.cancel_round(&round);
                     return None;
                 }
             }
-            // The timer's lateness is not the service's.
+            // Do not count timer lag as server latency.
             round.start = Instant::now();
         }
         Some(round)
     }
 
-    /// The next round, which may not be due yet; none where there is to be no other.
+    /// Reserves the next round, which may not be due yet. Returns `None` at the end of the run.
     pub(super) fn take_round(&self, caller: u32, now: Instant) -> Option<Round> {
-        if self.is_over.is_cancelled() {
+        if self.stopping.is_cancelled() {
             return None;
         }
-        let mut begun = locked(&self.begun);
+        let mut started = locked(&self.started);
         let start = match self.load.rate {
-            Some(rate) => self.began + Duration::from_secs_f64(begun.all as f64 / f64::from(rate)),
+            Some(rate) => {
+                self.began + Duration::from_secs_f64(started.all as f64 / f64::from(rate))
+            }
             None => now,
         };
-        let counts = start >= self.counts_from;
-        let is_enough = counts && self.load.count.is_some_and(|count| begun.counted >= count);
-        if start >= self.until || is_enough {
+        let is_measured = start >= self.measure_from;
+        let count_reached = is_measured
+            && self
+                .load
+                .count
+                .is_some_and(|count| started.counted >= count);
+        if start >= self.until || count_reached {
             return None;
         }
-        begun.counted += u64::from(counts);
-        begun.all += 1;
+        started.counted += u64::from(is_measured);
+        started.all += 1;
         Some(Round {
-            number: begun.all - 1,
+            number: started.all - 1,
             caller,
             start,
-            counts,
+            is_measured,
         })
     }
 
-    pub(super) fn give_back(&self, round: &Round) {
-        locked(&self.begun).counted -= u64::from(round.counts);
+    pub(super) fn cancel_round(&self, round: &Round) {
+        locked(&self.started).counted -= u64::from(round.is_measured);
     }
 
-    pub(super) fn begin(&self, round: Round) -> (UnderWay, Call) {
-        let call = self.job.begin(&round);
-        let laps = Laps::since(round.start);
-        (UnderWay { round, laps }, call)
+    pub(super) fn begin(&self, round: Round) -> (ActiveRound, Call) {
+        let call = self.workload.begin(&round);
+        let timer = RoundTimer::since(round.start);
+        (ActiveRound { round, timer }, call)
     }
 
-    /// Takes an answer in. The round goes on with another call, or is over.
-    pub(super) fn hear(
+    /// Records a response, and continues with the next request or ends the round.
+    pub(super) fn on_response(
         &self,
-        under_way: &mut UnderWay,
-        answer: Result<Outcome, Problem>,
+        active: &mut ActiveRound,
+        response: Result<Outcome, RoundError>,
         now: Instant,
-    ) -> ControlFlow<Ended, Call> {
-        let UnderWay { round, laps } = under_way;
-        let next = answer.and_then(|answer| self.job.hear(round, answer));
+    ) -> ControlFlow<RoundOutcome, Call> {
+        let ActiveRound { round, timer } = active;
+        let next = response.and_then(|response| self.workload.on_response(round, response));
         if next.is_ok() {
-            laps.answered(now);
+            timer.record_response(now);
         }
         let (result, ended) = match next {
             Ok(Some(call)) => return Continue(call),
-            Ok(None) => (Ok(()), Ended::Well),
-            Err(problem) => (Err(problem), Ended::Failed),
+            Ok(None) => (Ok(()), RoundOutcome::Succeeded),
+            Err(problem) => (Err(problem), RoundOutcome::Failed),
         };
-        if round.counts {
-            let tally = &self.tallies[round.caller as usize % TALLIES];
-            locked(tally).add(laps, result, now);
+        if round.is_measured {
+            let stats = &self.shards[round.caller as usize % STATS_SHARDS];
+            locked(stats).add(timer, result, now);
         }
         Break(ended)
     }
 
-    fn how_far(&self, what: &str) -> String {
+    fn progress_message(&self, unit: &str) -> String {
         let now = Instant::now();
-        if now < self.counts_from {
+        if now < self.measure_from {
             return "warming up".to_owned();
         }
-        let (done, failed) = self.tallies.iter().fold((0, 0), |(done, failed), tally| {
-            let tally = locked(tally);
-            (done + tally.done, failed + tally.failed)
+        let (done, failed) = self.shards.iter().fold((0, 0), |(done, failed), stats| {
+            let stats = locked(stats);
+            (done + stats.done, failed + stats.failed)
         });
-        let per_second = done as f64 / (now - self.counts_from).as_secs_f64().max(0.001);
+        let per_second = done as f64 / (now - self.measure_from).as_secs_f64().max(0.001);
         let left = match self.load.count {
             Some(count) => format!("{} to go", count.saturating_sub(done + failed)),
             None => format!(
@@ -260,35 +267,35 @@ impl<J: Job> Running<J> {
             0 => String::new(),
             failed => format!(", {failed} failed"),
         };
-        format!("{done} {what}, {per_second:.0}/s{failures}; {left}")
+        format!("{done} {unit}, {per_second:.0}/s{failures}; {left}")
     }
 
-    fn measured(&self, signal: Option<Received>) -> Measured {
-        let mut tally = Tally::new();
-        for one in &self.tallies {
-            tally.merge(&locked(one));
+    fn measured(&self, signal: Option<Received>) -> Measurement {
+        let mut stats = Stats::new();
+        for one in &self.shards {
+            stats.merge(&locked(one));
         }
-        let counted = locked(&self.begun).counted;
-        let unanswered = counted - tally.done - tally.failed;
+        let counted = locked(&self.started).counted;
+        let unanswered = counted - stats.done - stats.failed;
         if unanswered > 0 {
-            tally.fail(&Problem::Unanswered, unanswered);
+            stats.fail(&RoundError::Unanswered, unanswered);
         }
-        let is_enough = self.load.count == Some(counted);
-        let is_cut_short = is_enough || signal.is_some();
-        let last = tally.last_answer.unwrap_or(self.counts_from);
+        let count_reached = self.load.count == Some(counted);
+        let is_cut_short = count_reached || signal.is_some();
+        let last = stats.last_response.unwrap_or(self.measure_from);
         let ended = if is_cut_short {
             last
         } else {
             last.max(self.until)
         };
-        Measured {
-            tally,
-            lasted: ended.saturating_duration_since(self.counts_from),
+        Measurement {
+            stats,
+            elapsed: ended.saturating_duration_since(self.measure_from),
             signal,
         }
     }
 }
 
-fn locked<T>(of_all: &Mutex<T>) -> MutexGuard<'_, T> {
-    of_all.lock().expect("nothing panics while it counts")
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().expect("the statistics mutex is not poisoned")
 }

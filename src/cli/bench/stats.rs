@@ -1,4 +1,4 @@
-//! What is counted while a load runs: times by a histogram, failures by their code.
+//! Benchmark statistics: latency histograms and error counts.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -6,34 +6,33 @@ use std::time::{Duration, Instant};
 use claimlock_client::{Failure, FailureKind};
 use hdrhistogram::Histogram;
 
-/// Times are told to three digits, whatever they are.
+/// Significant digits of the histograms.
 const DIGITS: u8 = 3;
-/// No round has more calls.
-const MOST_CALLS: usize = 2;
+const MAX_CALLS_PER_ROUND: usize = 2;
 
-/// Why a round did not come to what it was for.
+/// The reason a round failed.
 #[derive(Clone, Debug)]
-pub(super) enum Problem {
+pub(super) enum RoundError {
     /// A call failed.
     Failed(Failure),
-    /// It was answered otherwise than it should be.
+    /// The response had the wrong outcome. The text is part of `code` in the JSON report.
     Unexpected(&'static str),
-    /// The load was over before it was answered.
+    /// No response arrived before the run ended.
     Unanswered,
 }
 
-impl From<Failure> for Problem {
+impl From<Failure> for RoundError {
     fn from(failure: Failure) -> Self {
         Self::Failed(failure)
     }
 }
 
-impl Problem {
-    /// The code, and the reason where there is one: what is told apart.
+impl RoundError {
+    /// The key that errors are grouped by: the code, followed by the reason if there is one.
     pub(super) fn code(&self) -> String {
         let (code, reason) = match self {
             Self::Failed(failure) => (code(failure.kind), failure.reason.as_str()),
-            Self::Unexpected(answer) => ("UNEXPECTED", *answer),
+            Self::Unexpected(response) => ("UNEXPECTED", *response),
             Self::Unanswered => ("UNANSWERED", ""),
         };
         match reason {
@@ -46,13 +45,13 @@ impl Problem {
     fn text(&self) -> String {
         match self {
             Self::Failed(failure) => failure.to_string(),
-            Self::Unexpected(answer) => format!("the service answered {answer}"),
-            Self::Unanswered => "no answer came while it was waited for".to_owned(),
+            Self::Unexpected(response) => format!("the server responded {response}"),
+            Self::Unanswered => "timed out waiting for a response".to_owned(),
         }
     }
 }
 
-/// The name of the gRPC code. A connection that broke under a call has none of the service's: it is as if it were away.
+/// Returns the gRPC status name. A broken connection counts as `UNAVAILABLE`.
 fn code(kind: FailureKind) -> &'static str {
     match kind {
         FailureKind::Invalid => "INVALID_ARGUMENT",
@@ -69,65 +68,64 @@ fn code(kind: FailureKind) -> &'static str {
     }
 }
 
-/// The calls of one round, each timed from the answer before it.
+/// Latencies of the requests in one round, each measured from the previous response.
 #[derive(Debug)]
-pub(super) struct Laps {
+pub(super) struct RoundTimer {
     last: Instant,
-    taken: [Duration; MOST_CALLS],
+    taken: [Duration; MAX_CALLS_PER_ROUND],
     calls: usize,
 }
 
-impl Laps {
+impl RoundTimer {
     pub(super) fn since(start: Instant) -> Self {
         Self {
             last: start,
-            taken: [Duration::ZERO; MOST_CALLS],
+            taken: [Duration::ZERO; MAX_CALLS_PER_ROUND],
             calls: 0,
         }
     }
 
-    /// The call that was sent last has been answered as it should be.
-    pub(super) fn answered(&mut self, now: Instant) {
+    /// Records a successful response.
+    pub(super) fn record_response(&mut self, now: Instant) {
         self.taken[self.calls] = now - self.last;
         self.calls += 1;
         self.last = now;
     }
 }
 
-/// How many of one problem there were, and the first of them.
+/// The count and first message of one error code.
 #[derive(Clone, Debug)]
-pub(super) struct Seen {
+pub(super) struct ErrorCount {
     pub(super) count: u64,
     pub(super) first: String,
 }
 
-/// What came of some rounds.
 #[derive(Debug)]
-pub(super) struct Tally {
-    /// Rounds of which every call was answered as it should be.
+pub(super) struct Stats {
+    /// Rounds in which every request succeeded.
     pub(super) done: u64,
     pub(super) failed: u64,
-    /// By the place of the call in its round, in microseconds.
-    pub(super) times: [Histogram<u64>; MOST_CALLS],
-    pub(super) problems: BTreeMap<String, Seen>,
-    pub(super) last_answer: Option<Instant>,
+    /// Latencies in microseconds, indexed by the request's position in its round.
+    pub(super) latencies: [Histogram<u64>; MAX_CALLS_PER_ROUND],
+    pub(super) errors: BTreeMap<String, ErrorCount>,
+    pub(super) last_response: Option<Instant>,
 }
 
-impl Tally {
+impl Stats {
     pub(super) fn new() -> Self {
         Self {
             done: 0,
             failed: 0,
-            times: std::array::from_fn(|_| histogram()),
-            problems: BTreeMap::new(),
-            last_answer: None,
+            latencies: std::array::from_fn(|_| histogram()),
+            errors: BTreeMap::new(),
+            last_response: None,
         }
     }
 
-    pub(super) fn add(&mut self, laps: &Laps, result: Result<(), Problem>, now: Instant) {
-        self.last_answer = self.last_answer.max(Some(now));
-        for (times, taken) in self.times.iter_mut().zip(&laps.taken[..laps.calls]) {
-            took(times, *taken);
+    pub(super) fn add(&mut self, timer: &RoundTimer, result: Result<(), RoundError>, now: Instant) {
+        self.last_response = self.last_response.max(Some(now));
+        for (latencies, taken) in self.latencies.iter_mut().zip(&timer.taken[..timer.calls]) {
+            record_latency(latencies, *taken);
         }
         match result {
             Ok(()) => self.done += 1,
@@ -135,11 +133,11 @@ impl Tally {
         }
     }
 
-    pub(super) fn fail(&mut self, problem: &Problem, count: u64) {
+    pub(super) fn fail(&mut self, problem: &RoundError, count: u64) {
         self.failed += count;
-        self.problems
+        self.errors
             .entry(problem.code())
-            .or_insert_with(|| Seen {
+            .or_insert_with(|| ErrorCount {
                 count: 0,
                 first: problem.text(),
             })
@@ -149,28 +147,31 @@ impl Tally {
     pub(super) fn merge(&mut self, other: &Self) {
         self.done += other.done;
         self.failed += other.failed;
-        for (mine, theirs) in self.times.iter_mut().zip(&other.times) {
-            mine.add(theirs).expect("it grows as it has to");
+        for (mine, theirs) in self.latencies.iter_mut().zip(&other.latencies) {
+            mine.add(theirs)
+                .expect("the histogram resizes automatically");
         }
-        for (code, seen) in &other.problems {
-            match self.problems.get_mut(code) {
+        for (code, seen) in &other.errors {
+            match self.errors.get_mut(code) {
                 Some(mine) => mine.count += seen.count,
                 None => {
-                    self.problems.insert(code.clone(), seen.clone());
+                    self.errors.insert(code.clone(), seen.clone());
                 }
             }
         }
-        self.last_answer = self.last_answer.max(other.last_answer);
+        self.last_response = self.last_response.max(other.last_response);
     }
 }
 
 pub(super) fn histogram() -> Histogram<u64> {
-    Histogram::new(DIGITS).expect("three digits are as many as it can have")
+    Histogram::new(DIGITS).expect("the precision is supported")
 }
 
-pub(super) fn took(times: &mut Histogram<u64>, taken: Duration) {
+pub(super) fn record_latency(latencies: &mut Histogram<u64>, taken: Duration) {
     let micros = u64::try_from(taken.as_micros()).unwrap_or(u64::MAX);
-    times.record(micros).expect("it grows as it has to");
+    latencies
+        .record(micros)
+        .expect("the histogram resizes automatically");
 }
 
 #[cfg(test)]
@@ -179,26 +180,26 @@ mod tests {
 
     #[test]
     fn what_is_merged_adds_up() {
-        let mut all = Tally::new();
-        for (done, answer) in [(3, "held"), (2, "lost")] {
-            let mut tally = Tally::new();
+        let mut all = Stats::new();
+        for (done, response) in [(3, "held"), (2, "lost")] {
+            let mut stats = Stats::new();
             let now = Instant::now();
             let start = now - Duration::from_secs(60);
             for _ in 0..done {
-                let mut laps = Laps::since(start);
-                laps.answered(now);
-                tally.add(&laps, Ok(()), now);
+                let mut timer = RoundTimer::since(start);
+                timer.record_response(now);
+                stats.add(&timer, Ok(()), now);
             }
-            for answer in [answer, "held"] {
-                let problem = Problem::Unexpected(answer);
-                tally.add(&Laps::since(start), Err(problem), now);
+            for response in [response, "held"] {
+                let problem = RoundError::Unexpected(response);
+                stats.add(&RoundTimer::since(start), Err(problem), now);
             }
-            all.merge(&tally);
+            all.merge(&stats);
         }
-        assert_eq!((all.done, all.failed, all.times[0].len()), (5, 4, 5));
-        let longest = all.times[0].max();
+        assert_eq!((all.done, all.failed, all.latencies[0].len()), (5, 4, 5));
+        let longest = all.latencies[0].max();
         assert!((60_000_000..61_000_000).contains(&longest), "{longest}");
-        let counts = all.problems.iter();
+        let counts = all.errors.iter();
         let counts: Vec<_> = counts
             .map(|(code, seen)| (code.as_str(), seen.count))
             .collect();

@@ -4,29 +4,28 @@ use std::process::ExitCode;
 
 use clap::{ArgMatches, Args};
 
-use super::super::connection::Ask;
-use super::super::output::{self, Format, OutputForPeople};
+use super::super::connection::ConnectionArgs;
+use super::super::output::{self, Format, TableOutput};
 use super::super::{Error, exit, table};
-use super::{Which, fields, to_json};
+use super::{ClaimRef, fields, to_json};
 
 const HELP: &str = concat!(
     "\
 Examples:
-  All there is to know of a key:
+  Show all fields of a claim:
     claimlock claims get order-1001
 
-  Whether a key is done, for a script:
+  Check in a script whether a key is completed:
     claimlock claims get order-1001 -o json |
       jq -e '.state == \"CLAIM_STATE_COMPLETED\"'
 
-Nothing is shown of the request, the response and the checkpoint but their sizes. As JSON, it is the ClaimInfo of \
-the wire contract.
+Request, response and checkpoint contents are never shown. JSON output is the ClaimInfo message.
 
 ",
     exit::codes!(
         "
-   0  shown
-  66  nothing is known of the key
+   0  success
+  66  key not found
 "
     )
 );
@@ -36,19 +35,19 @@ the wire contract.
 #[command(after_help = HELP)]
 pub(super) struct Get {
     #[command(flatten)]
-    which: Which,
+    claim: ClaimRef,
 
     #[command(flatten)]
-    output: OutputForPeople,
+    output: TableOutput,
 
     #[command(flatten)]
-    ask: Ask,
+    connection: ConnectionArgs,
 }
 
 impl Get {
     pub(super) async fn run(self, matches: &ArgMatches) -> Result<ExitCode, Error> {
-        let client = self.ask.client(matches)?;
-        let claim = self.which.look(&client).await?;
+        let client = self.connection.client(matches)?;
+        let claim = self.claim.fetch(&client).await?;
         match self.output.format {
             Format::Json => output::line(&to_json(&claim).to_string())?,
             Format::Table => output::write(table::pairs(&fields(&claim)).as_bytes())?,

@@ -5,27 +5,27 @@ use std::process::ExitCode;
 use claimlock_client::proto::{ClaimInfo, ClaimState, ListClaimsRequest};
 use clap::{ArgMatches, Args};
 
+use super::super::humanize::{age, duration, text};
 use super::super::listing::{ListArgs, Listing, Page};
-use super::super::humanize::{age, text, told};
 use super::super::{Error, exit};
 use super::{StateArg, state, to_json};
 
 const HELP: &str = concat!(
     "\
 Examples:
-  What waits for somebody to decide:
+  List claims that need an operator's decision:
     claimlock claims ls --state uncertain --all-tenants
 
-  The keys of one customer, for a program:
+  Print the keys of one customer:
     claimlock claims ls --prefix 'customer-7/' -o json | jq -r .key
 
-They come in no order, and page by page: what is claimed or forgotten meanwhile may be listed or not. As JSON, each \
-is one line, with the fields of ClaimInfo of the wire contract.
+Results are unordered, and concurrent changes may or may not appear. JSON output is one ClaimInfo \
+message per line.
 
 ",
     exit::codes!(
         "
-   0  listed, also where there are none
+   0  success, even if the list is empty
 "
     )
 );
@@ -34,7 +34,7 @@ is one line, with the fields of ClaimInfo of the wire contract.
 #[derive(Args)]
 #[command(after_help = HELP)]
 pub(super) struct Ls {
-    /// Only those in this state
+    /// List only claims in this state
     #[arg(long, value_name = "STATE")]
     state: Option<StateArg>,
 
@@ -49,7 +49,7 @@ impl Ls {
         let listing = Listing {
             format: self.list.output.format,
             limit: self.list.limit,
-            what: "claims",
+            noun: "claims",
             header: vec![
                 "KEY", "SCOPE", "TENANT", "STATE", "ATTEMPT", "LEASE", "AGE", "HOLDER",
             ],
@@ -83,7 +83,7 @@ fn row(claim: &ClaimInfo) -> Vec<String> {
         text(&claim.tenant),
         state(claim).to_owned(),
         claim.attempt.to_string(),
-        told(claim.lease_left),
+        duration(claim.lease_left),
         age(claim.claimed_at),
         text(&claim.holder),
     ]

@@ -9,53 +9,53 @@ use clap::Args;
 use clap::builder::PossibleValuesParser;
 
 use super::super::{Error, output};
-use crate::access::{self, NewToken, Table};
+use crate::access::{self, CredentialEntry, NewToken};
 use crate::config::SettingsError;
 use crate::domain::permit::Role;
 
 const HELP: &str = "\
-The token is printed once, on standard output, and stored nowhere. What the service is to know of it is a table of its \
-credentials-file, with a digest from which nobody can make the token. It is printed on standard error, unless --file \
-takes it; the service reads the file again within seconds.
+Prints the token once on standard output and does not store it. The matching credentials-file \
+entry, which contains only a digest of the token, is printed on standard error or appended to \
+--file. The server reloads that file within seconds.
 
 Examples:
-  For a service that claims and locks for the tenant billing:
+  Allow an application to use claims and locks in the billing tenant:
     claimlock credential new --name billing-2027 --tenant billing \\
         --role claim --role lock --file credentials.toml > billing.token
 
-  For operators who look at all tenants and settle claims, until 2028:
+  Allow operators to inspect and resolve claims in all tenants until 2028:
     claimlock credential new --name operators --tenant '*' \\
         --role read --role resolve --expires 2028-01-01
 
-  Use one:
+  Use a token:
     CLAIMLOCK_CREDENTIAL_FILE=billing.token claimlock claim order-1001
 
 Exit codes:
-   0  printed
-   1  this program failed
-   2  a flag is wrong, or the file";
+   0  success
+   1  local error
+   2  invalid flag or credentials file";
 
-/// Make a token, and the table by which the service knows it
+/// Generate a bearer token and its credentials-file entry
 #[derive(Args)]
 #[command(after_help = HELP)]
 pub(super) struct New {
-    /// What logs call it: who has it, and since when perhaps
+    /// Name that identifies the credential in logs
     #[arg(long, value_name = "NAME")]
     name: String,
 
-    /// Whose claims and locks it is for; with * behind it for all tenants that begin so. Can be given again
+    /// Tenant to grant access to; a trailing * matches a prefix; repeatable
     #[arg(long = "tenant", value_name = "TENANT", required = true)]
     tenants: Vec<String>,
 
-    /// What it allows. Can be given again
+    /// Role to grant; repeatable
     #[arg(long = "role", value_name = "ROLE", required = true, value_parser = PossibleValuesParser::new(Role::ALL.map(Role::word)))]
     roles: Vec<String>,
 
-    /// From when on it is good no longer, in UTC: 2028-01-01, or 2028-01-01T12:00:00Z [default: never]
+    /// Expiry time in UTC, such as 2028-01-01 or 2028-01-01T12:00:00Z [default: never]
     #[arg(long, value_name = "DATE")]
     expires: Option<toml::value::Datetime>,
 
-    /// The credentials-file of the service, to add the table to; a new one if there is none [default: none]
+    /// Credentials file to append the entry to; created if missing
     #[arg(long, value_name = "PATH")]
     file: Option<PathBuf>,
 }
@@ -63,20 +63,20 @@ pub(super) struct New {
 impl New {
     pub(super) fn run(self) -> Result<ExitCode, Error> {
         let token = NewToken::generate();
-        let table = Table {
+        let entry = CredentialEntry {
             name: &self.name,
             digest: token.digest(),
             tenants: &self.tenants,
             roles: &self.roles,
             expires: self.expires,
         };
-        let table = table.to_string();
-        access::check(&table).map_err(|wrong| SettingsError::new(wrong.problem()))?;
+        let entry = entry.to_string();
+        access::check(&entry).map_err(|error| SettingsError::new(error.problem()))?;
         match &self.file {
-            Some(path) => add(path, &table)?,
+            Some(path) => add(path, &entry)?,
             None => {
-                let text = format!("# For the credentials-file of the service:\n\n{table}");
-                // Without standard error there is no one to tell.
+                let text = format!("# Add this entry to the server's credentials-file:\n\n{entry}");
+                // A failed write to standard error cannot be reported.
                 let _ = io::stderr().write_all(text.as_bytes());
             }
         }
@@ -85,8 +85,8 @@ impl New {
     }
 }
 
-/// Adds a table to a file of credentials, which has to be good with it.
-fn add(path: &Path, table: &str) -> Result<(), Error> {
+/// Appends an entry to a credentials file, unless that would make the file invalid.
+fn add(path: &Path, entry: &str) -> Result<(), Error> {
     let failed = |source| Error::File {
         file: path.to_owned(),
         source,
@@ -105,10 +105,13 @@ fn add(path: &Path, table: &str) -> Result<(), Error> {
         text if text.ends_with('\n') => "\n",
         _ => "\n\n",
     };
-    let added = format!("{gap}{table}");
-    access::check(&(text + &added)).map_err(|wrong| {
-        SettingsError::new(format!("{} would have a wrong {wrong}", path.display()))
+    let added = format!("{gap}{entry}");
+    access::check(&(text + &added)).map_err(|error| {
+        SettingsError::new(format!(
+            "cannot add the credential to {}: {error}",
+            path.display()
+        ))
     })?;
-    // In one piece, for the service to read.
+    // A single write, because the server can reload the file at any time.
     file.write_all(added.as_bytes()).map_err(failed)
 }

@@ -1,55 +1,59 @@
-//! What is told of the certificate that callers are shown.
+//! Checks the server's TLS certificate.
 
 use std::time::Duration;
 
 use super::super::humanize;
 use super::Check;
 use crate::config::Settings;
-use crate::rpc::look_at_certificate;
+use crate::rpc::inspect_certificate;
 
 const CHECK: &str = "certificate";
-/// Of the time that a certificate is good for; whatever renews it does so earlier.
-const LAST_PART: u32 = 10;
-const AT_MOST: Duration = Duration::from_secs(30 * 86_400);
+/// Warn in the last tenth of the validity period. Automatic renewal happens before that.
+const WARNING_DIVISOR: u32 = 10;
+const MAX_WARNING_PERIOD: Duration = Duration::from_secs(30 * 86_400);
 
-pub(super) fn look(settings: &Settings) -> Option<Check> {
+pub(super) fn run(settings: &Settings) -> Option<Check> {
     let files = settings.tls.as_ref()?;
     let shown = files.certificate.display();
-    let times = match look_at_certificate(files) {
-        Ok(times) => times,
+    let validity = match inspect_certificate(files) {
+        Ok(validity) => validity,
         Err(error) => {
             return Some(Check::fail(
                 CHECK,
                 error.to_string(),
-                "mend the file: with these no service starts, and one that runs keeps what it had",
+                "fix the file; until then the server cannot start, and running instances keep \
+                 their previous certificate",
             ));
         }
     };
-    let Some(times) = times else {
-        return Some(Check::ok(CHECK, format!("{shown} can be used")));
+    let Some(validity) = validity else {
+        return Some(Check::ok(CHECK, format!("{shown} is usable")));
     };
-    let end = times.end();
-    Some(match times.left {
+    let end = validity.end();
+    Some(match validity.left {
         None => Check::fail(
             CHECK,
-            format!("{shown} has expired on {end}: callers refuse it"),
-            "renew it; a service that runs takes the new one by itself",
+            format!("{shown} expired on {end}: clients will reject it"),
+            "renew the certificate; the server reloads it automatically",
         ),
-        Some(left) if is_soon(left, times.in_all) => Check::warn(
+        Some(left) if expires_soon(left, validity.in_all) => Check::warn(
             CHECK,
             format!("{shown} expires in {}, on {end}", humanize::short(left)),
-            "see why it was not renewed; a service that runs takes the new one by itself",
+            "check why it was not renewed; the server reloads a new certificate automatically",
         ),
         Some(left) => Check::ok(
             CHECK,
-            format!("{shown} is good for {}, until {end}", humanize::short(left)),
+            format!(
+                "{shown} is valid for {}, until {end}",
+                humanize::short(left)
+            ),
         ),
     })
 }
 
-/// Whether so little is left of a certificate's time that it should have been renewed.
-fn is_soon(left: Duration, in_all: Duration) -> bool {
-    left < AT_MOST.min(in_all / LAST_PART)
+/// Whether the certificate should have been renewed by now.
+fn expires_soon(left: Duration, in_all: Duration) -> bool {
+    left < MAX_WARNING_PERIOD.min(in_all / WARNING_DIVISOR)
 }
 
 #[cfg(test)]
@@ -69,7 +73,7 @@ mod tests {
             (31 * DAYS, 3650 * DAYS, false),
         ] {
             let [left, in_all] = [left, in_all].map(Duration::from_secs);
-            assert_eq!(is_soon(left, in_all), soon, "{left:?} of {in_all:?}");
+            assert_eq!(expires_soon(left, in_all), soon, "{left:?} of {in_all:?}");
         }
     }
 }

@@ -1,38 +1,40 @@
-//! What is told of the clock of a store or a ledger.
+//! Checks the store or ledger clock for skew and jumps.
 
 use super::Check;
-use crate::domain::steadiness::ClockSeen;
+use crate::domain::clock_skew::ClockSkew;
 
-/// In microseconds. Less than this is nothing to speak of between machines that keep time by NTP.
-const SKEW_TOLD: i64 = 1_000_000;
+/// Smaller offsets are normal between hosts that use NTP.
+const MAX_SKEW_MICROS: i64 = 1_000_000;
 
-pub(super) fn check(check: &'static str, seen: &ClockSeen) -> Check {
+pub(super) fn check(check: &'static str, seen: &ClockSkew) -> Check {
     let seconds = |micros: i64| format!("{:.1} s", micros as f64 / 1e6);
-    let off = |way: &str, micros: i64| {
+    let off = |direction: &str, micros: i64| {
         Check::warn(
             check,
-            format!("its clock is {} {way} this machine's", seconds(micros)),
-            "have both keep time by NTP (timedatectl, chronyc tracking); the clock that is wrong may jump when it is \
-             mended, so mend it while nothing is claimed",
+            format!("{} {direction} the local clock", seconds(micros)),
+            "synchronize both hosts with NTP (timedatectl, chronyc tracking); the clock may jump, \
+             so do this while no claims are in flight",
         )
     };
     match seen {
-        ClockSeen {
+        ClockSkew {
             jumped: Some(micros),
             ..
         } => {
-            let way = if *micros > 0 { "forward" } else { "back" };
+            let direction = if *micros > 0 { "forward" } else { "back" };
             Check::fail(
                 check,
                 format!(
-                    "its clock jumped {way} by {} while it was looked at: leases end too early or too late",
+                    "jumped {direction} by {} during the check: leases will expire too early or too \
+                     late",
                     seconds(micros.abs())
                 ),
-                "have its machine slew its clock, never step it (chrony: makestep 1 3), and let nothing suspend it",
+                "configure the host to slew its clock instead of stepping it (chrony: makestep 1 \
+                 3), and do not suspend it",
             )
         }
-        ClockSeen { ahead, .. } if *ahead > SKEW_TOLD => off("ahead of", *ahead),
-        ClockSeen { behind, .. } if *behind > SKEW_TOLD => off("behind", *behind),
-        ClockSeen { .. } => Check::ok(check, "goes steadily, and as this machine's does"),
+        ClockSkew { ahead, .. } if *ahead > MAX_SKEW_MICROS => off("ahead of", *ahead),
+        ClockSkew { behind, .. } if *behind > MAX_SKEW_MICROS => off("behind", *behind),
+        ClockSkew { .. } => Check::ok(check, "stable and in sync with the local clock"),
     }
 }

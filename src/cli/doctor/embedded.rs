@@ -1,58 +1,58 @@
-//! What is told of a server of the service's own.
+//! Checks the embedded store.
 
 use std::time::Duration;
 
 use super::{Check, store};
 use crate::config::Settings;
 use crate::store::doctor::{examine, is_new_enough};
-use crate::store::embedded::look::{FolderSeen, Found, Program, look as look_at};
+use crate::store::embedded::inspect::{DataDirStatus, Program, ServerStatus, inspect};
 
 const CHECK: &str = "store";
 const PROGRAM: &str = "program";
-const FOLDER: &str = "data folder";
+const DATA_DIR: &str = "data folder";
 
-pub(super) async fn look(settings: &Settings, timeout: Duration) -> Vec<Check> {
+pub(super) async fn run(settings: &Settings, timeout: Duration) -> Vec<Check> {
     let data_dir = match settings.data_folder() {
         Ok(data_dir) => data_dir,
         Err(error) => {
             return vec![Check::fail(
-                FOLDER,
+                DATA_DIR,
                 error.to_string(),
-                "give a folder with --data-dir, or a server with --redis-url",
+                "set --data-dir, or use an external Redis with --redis-url",
             )];
         }
     };
     let shown = data_dir.display().to_string();
     let search_path = std::env::var_os("PATH").unwrap_or_default();
-    match look_at(&data_dir, &search_path, timeout).await {
-        Ok(Found::Running(running)) => {
-            let place = format!("the service's own server in {shown}");
+    match inspect(&data_dir, &search_path, timeout).await {
+        Ok(ServerStatus::Running(running)) => {
+            let target = format!("the embedded store in {shown}");
             match examine(running.url().as_str(), timeout).await {
-                Ok(found) => store::checks(&found, &place),
-                Err(why) => vec![store::unreachable(&why, &place, timeout)],
+                Ok(found) => store::checks(&found, &target),
+                Err(why) => vec![store::unreachable(&why, &target, timeout)],
             }
         }
-        Ok(Found::NotRunning { program, folder }) => {
+        Ok(ServerStatus::NotRunning { program, folder }) => {
             let none = Check::warn(
                 CHECK,
-                format!("no server runs in {shown}; claimlock serve starts one"),
-                "start claimlock serve, or name the Redis that it uses with --redis-url",
+                format!("no embedded store is running in {shown}"),
+                "run claimlock serve, or set --redis-url if the server uses an external Redis",
             );
             vec![
                 none,
-                of_program(program.as_ref()),
-                of_folder(folder, &shown),
+                check_program(program.as_ref()),
+                check_data_dir(folder, &shown),
             ]
         }
         Err(error) => vec![Check::fail(
-            FOLDER,
+            DATA_DIR,
             error.to_string(),
-            "name another folder with --data-dir",
+            "choose another directory with --data-dir",
         )],
     }
 }
 
-fn of_program(program: Option<&Program>) -> Check {
+fn check_program(program: Option<&Program>) -> Check {
     const INSTALL: &str =
         "apt-get install redis-server (macOS: brew install redis, Fedora: dnf install valkey)";
     let Some(Program { path, version }) = program else {
@@ -68,16 +68,20 @@ fn of_program(program: Option<&Program>) -> Check {
             Some(true) => Check::ok(PROGRAM, format!("{path} is {product} {version}")),
             Some(false) => Check::fail(
                 PROGRAM,
-                format!("{path} is {product} {version}: the scripts need Redis 7.0, or Valkey"),
-                format!("put a newer one before it on PATH: {INSTALL}"),
+                format!(
+                    "{path} is {product} {version}: Redis 7.0 or newer, or Valkey, is required"
+                ),
+                format!("install a newer version earlier on PATH: {INSTALL}"),
             ),
-            None => odd(format!("{path} says that it is {product} {version}")),
+            None => unrecognized_program(format!(
+                "{path} reports an unrecognized version: {product} {version}"
+            )),
         },
-        Err(problem) => odd(format!("{path}: {problem}")),
+        Err(problem) => unrecognized_program(format!("{path}: {problem}")),
     }
 }
 
-fn odd(finding: String) -> Check {
+fn unrecognized_program(finding: String) -> Check {
     Check::warn(
         PROGRAM,
         finding,
@@ -85,33 +89,35 @@ fn odd(finding: String) -> Check {
     )
 }
 
-fn of_folder(folder: FolderSeen, shown: &str) -> Check {
+fn check_data_dir(folder: DataDirStatus, shown: &str) -> Check {
     match folder {
-        FolderSeen::Usable => Check::ok(FOLDER, format!("{shown} can be used")),
-        FolderSeen::CanBeMade => {
-            Check::ok(FOLDER, format!("{shown} is not there yet, and can be made"))
-        }
-        FolderSeen::OpenToOthers => Check::warn(
-            FOLDER,
+        DataDirStatus::Usable => Check::ok(DATA_DIR, format!("{shown} is usable")),
+        DataDirStatus::CanBeMade => Check::ok(
+            DATA_DIR,
+            format!("{shown} does not exist but can be created"),
+        ),
+        DataDirStatus::OpenToOthers => Check::warn(
+            DATA_DIR,
             format!("other users can read {shown}, which holds keys, holders and responses"),
             format!("chmod 700 {shown}"),
         ),
-        FolderSeen::CannotBeMade => Check::fail(
-            FOLDER,
-            format!("{shown} is not there, and this user cannot make it"),
-            "make it for this user, or name another one with --data-dir",
+        DataDirStatus::CannotBeMade => Check::fail(
+            DATA_DIR,
+            format!("{shown} does not exist and the current user cannot create it"),
+            "create it for this user, or choose another directory with --data-dir",
         ),
-        FolderSeen::NotWritable => Check::fail(
-            FOLDER,
-            format!("this user cannot write in {shown}"),
+        DataDirStatus::NotWritable => Check::fail(
+            DATA_DIR,
+            format!("{shown} is not writable by the current user"),
             format!(
-                "chown it to the user of the service (chown -R USER {shown}), or name another one with --data-dir"
+                "change its owner (chown -R USER {shown}), or choose another directory with \
+                 --data-dir"
             ),
         ),
-        FolderSeen::NoFolder => Check::fail(
-            FOLDER,
-            format!("{shown} is no folder"),
-            "name another one with --data-dir",
+        DataDirStatus::NoFolder => Check::fail(
+            DATA_DIR,
+            format!("{shown} is not a directory"),
+            "choose another directory with --data-dir",
         ),
     }
 }

@@ -1,4 +1,4 @@
-//! What is told of a service that was asked for its health.
+//! Checks the reachability, health and version of a Claimlock server.
 
 use std::error::Error;
 use std::io;
@@ -11,7 +11,7 @@ use super::Check;
 const CHECK: &str = "service";
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-pub(super) async fn look(client: &Client, endpoint: &str) -> Vec<Check> {
+pub(super) async fn run(client: &Client, endpoint: &str) -> Vec<Check> {
     let sent = Instant::now();
     match client.health().await {
         Ok(health) => {
@@ -19,117 +19,120 @@ pub(super) async fn look(client: &Client, endpoint: &str) -> Vec<Check> {
             vec![
                 Check::ok(
                     CHECK,
-                    format!("{endpoint} answers in {took:.1} ms, the connection included"),
+                    format!("{endpoint} responded in {took:.1} ms, including connection setup"),
                 ),
-                of_health(&health),
-                of_version(health.version.as_deref()),
+                check_health(&health),
+                check_version(health.version.as_deref()),
             ]
         }
         Err(failure) => vec![unreachable(&failure, endpoint)],
     }
 }
 
-fn of_health(health: &Health) -> Check {
+fn check_health(health: &Health) -> Check {
     const CHECK: &str = "health";
     if health.serving {
         return Check::ok(CHECK, "serving");
     }
     Check::fail(
         CHECK,
-        "not serving: it cannot ask its store or its ledger, or is shutting down",
-        "mend what is wrong with the store or the ledger; the service's log says \"redis does not answer\" or \"the ledger does not answer\", and why",
+        "not serving: the store or ledger is unavailable, or the server is shutting down",
+        "search the server log for \"redis is unavailable\" or \"ledger is unavailable\"",
     )
 }
 
-fn of_version(version: Option<&str>) -> Check {
+fn check_version(version: Option<&str>) -> Check {
     const CHECK: &str = "service version";
     match version {
-        Some(VERSION) => Check::ok(CHECK, format!("{VERSION}, as this program")),
+        Some(VERSION) => Check::ok(CHECK, format!("{VERSION}, same as the CLI")),
         Some(other) => Check::warn(
             CHECK,
-            format!("{} of the service, {VERSION} of this program", other),
-            "use the same version of both, or look at the changelog for what differs",
+            format!("version mismatch: server {}, CLI {VERSION}", other),
+            "use matching versions, or check the changelog for differences",
         ),
         None => Check::warn(
             CHECK,
-            "the service does not tell",
-            "make sure that it is Claimlock of this version, and that no proxy takes the metadata claimlock-version away",
+            "the server did not report a version",
+            "check that the server runs this version of Claimlock and that no proxy strips the \
+             claimlock-version metadata",
         ),
     }
 }
 
 fn unreachable(failure: &Failure, endpoint: &str) -> Check {
-    let words = &failure.message;
-    let (finding, advice) = match Cause::of(failure) {
+    let message = &failure.message;
+    let (finding, advice) = match Cause::classify(failure) {
         Cause::Refused => (
-            format!("nobody listens: {endpoint} refuses the connection"),
-            "start it (claimlock serve), or name the right one with --endpoint; it listens on 127.0.0.1 alone unless \
-             --grpc-addr says otherwise",
+            format!("connection refused: {endpoint}"),
+            "run claimlock serve, or check --endpoint; the server listens only on 127.0.0.1 \
+             unless --grpc-addr is set",
         ),
         Cause::UnknownHost => (
-            format!("the host's name has no address: {endpoint}"),
-            "mend the name in --endpoint, or the DNS (getent hosts NAME)",
+            format!("cannot resolve host: {endpoint}"),
+            "check the hostname in --endpoint, and DNS (getent hosts NAME)",
         ),
-        Cause::NoAnswer => (
-            format!("no answer in time: {endpoint}"),
-            "look for a firewall between here and there, and whether the service hangs; where it is just far away, set a \
-             longer --call-timeout",
+        Cause::Timeout => (
+            format!("timed out: {endpoint}"),
+            "check for a firewall or an unresponsive server; on a slow network, increase \
+             --call-timeout",
         ),
         Cause::Tls => (
-            format!("TLS fails: {words}: {endpoint}"),
-            "name the authority that vouches for it with --ca-file, and use the name that its certificate is for; where it \
-             wants one of yours, name it with --client-cert-file and --client-key-file; where it speaks no TLS write http://",
+            format!("TLS error: {message}: {endpoint}"),
+            "set the CA certificate with --ca-file and use a hostname that matches the server \
+             certificate; for mutual TLS, set --client-cert-file and --client-key-file; if the \
+             server does not use TLS, use http://",
         ),
-        Cause::WantsTls => (format!("speaks TLS alone: {endpoint}"), "write https://"),
+        Cause::TlsRequired => (format!("TLS required: {endpoint}"), "use https://"),
         Cause::NotGrpc => (
-            format!("what answers does not speak gRPC ({words}): {endpoint}"),
-            "name the port for gRPC (7420, not 7421); where it speaks TLS write https://; a proxy between must pass HTTP/2 on",
+            format!("not a gRPC server ({message}): {endpoint}"),
+            "use the gRPC port (7420, not 7421), and https:// if TLS is enabled; any proxy must \
+             forward HTTP/2",
         ),
         Cause::Closed => (
-            format!("closes the connection before it answers: {endpoint}"),
-            "where it speaks TLS write https://, and where it wants a certificate of yours name it with --client-cert-file and \
-             --client-key-file; name the port for gRPC (7420, not 7421); a service that shuts down says so in its log",
+            format!("connection closed before a response: {endpoint}"),
+            "use the gRPC port (7420, not 7421), and https:// if TLS is enabled; for mutual TLS, \
+             set --client-cert-file and --client-key-file; check the server log for a shutdown",
         ),
         Cause::NotClaimlock => (
-            format!("what answers knows no health checks: {endpoint}"),
-            "mend host and port in --endpoint: this is some other gRPC service",
+            format!("gRPC health service not implemented: {endpoint}"),
+            "check the host and port in --endpoint; this is not a Claimlock server",
         ),
         Cause::NotAllowed => (
-            format!("does not let this credential ask ({words}): {endpoint}"),
-            "mend --credential-file, or CLAIMLOCK_CREDENTIAL",
+            format!("access denied ({message}): {endpoint}"),
+            "check --credential-file or CLAIMLOCK_CREDENTIAL",
         ),
-        Cause::Otherwise => (
-            format!("cannot be asked ({words}): {endpoint}"),
-            "look at the service's log",
+        Cause::Other => (
+            format!("request failed ({message}): {endpoint}"),
+            "check the server log",
         ),
     };
     Check::fail(CHECK, finding, advice)
 }
 
-/// Why a service cannot be asked.
+/// The reason a health check failed.
 enum Cause {
     Refused,
     UnknownHost,
-    NoAnswer,
+    Timeout,
     Tls,
-    WantsTls,
+    TlsRequired,
     NotGrpc,
-    /// What does not speak HTTP/2 may hang up before or while it is greeted, and so may what shuts down.
+    /// Closed during the handshake: the peer does not support HTTP/2 or is shutting down.
     Closed,
     NotClaimlock,
     NotAllowed,
-    Otherwise,
+    Other,
 }
 
 impl Cause {
-    fn of(failure: &Failure) -> Self {
-        let words = &failure.message;
+    fn classify(failure: &Failure) -> Self {
+        let message = &failure.message;
         match failure.kind {
-            // As gRPC says it of a 404.
+            // Includes HTTP 404, which gRPC maps to UNIMPLEMENTED.
             FailureKind::NotGrpc => return Self::NotGrpc,
             FailureKind::Unimplemented => return Self::NotClaimlock,
-            FailureKind::DeadlineExceeded => return Self::NoAnswer,
-            FailureKind::Forbidden if failure.reason == "TLS_REQUIRED" => return Self::WantsTls,
+            FailureKind::DeadlineExceeded => return Self::Timeout,
+            FailureKind::Forbidden if failure.reason == "TLS_REQUIRED" => return Self::TlsRequired,
             FailureKind::Unauthenticated | FailureKind::Forbidden | FailureKind::Quota => {
                 return Self::NotAllowed;
             }
@@ -137,27 +140,27 @@ impl Cause {
         }
         let mut cause = failure.source();
         while let Some(error) = cause {
-            if let Some(cause) = Self::of_io(error) {
+            if let Some(cause) = Self::from_io(error) {
                 return cause;
             }
             cause = error.source();
         }
-        // None has a type that can be seen from here.
-        if words.contains("lookup address") {
+        // These error types are not accessible here, so match on the message.
+        if message.contains("lookup address") {
             Self::UnknownHost
-        } else if words.contains("http2")
-            || words.contains("h2 protocol")
-            || words.contains("HTTP status")
+        } else if message.contains("http2")
+            || message.contains("h2 protocol")
+            || message.contains("HTTP status")
         {
             Self::NotGrpc
-        } else if words.contains("connection closed") {
+        } else if message.contains("connection closed") {
             Self::Closed
         } else {
-            Self::Otherwise
+            Self::Other
         }
     }
 
-    fn of_io(error: &(dyn Error + 'static)) -> Option<Self> {
+    fn from_io(error: &(dyn Error + 'static)) -> Option<Self> {
         if error.is::<rustls::Error>() {
             return Some(Self::Tls);
         }
@@ -170,7 +173,7 @@ impl Cause {
         }
         match error.kind() {
             io::ErrorKind::ConnectionRefused => Some(Self::Refused),
-            io::ErrorKind::TimedOut => Some(Self::NoAnswer),
+            io::ErrorKind::TimedOut => Some(Self::Timeout),
             io::ErrorKind::ConnectionReset
             | io::ErrorKind::ConnectionAborted
             | io::ErrorKind::BrokenPipe
@@ -188,8 +191,8 @@ mod tests {
 
     #[test]
     fn a_service_of_another_version_is_warned_of() {
-        assert_eq!(of_version(Some(VERSION)).level, Level::Ok);
-        let other = of_version(Some("0.0.9"));
+        assert_eq!(check_version(Some(VERSION)).level, Level::Ok);
+        let other = check_version(Some("0.0.9"));
         assert_eq!(other.level, Level::Warn);
         assert!(other.finding.contains("0.0.9"), "{other:?}");
         assert!(other.advice.is_some(), "{other:?}");

@@ -1,122 +1,127 @@
-//! What is told of a Redis that was looked at.
+//! Checks the Redis store.
 
 use std::time::Duration;
 
 use bytesize::ByteSize;
 
 use super::{Check, clock};
-use crate::domain::steadiness::ClockSeen;
+use crate::domain::clock_skew::ClockSkew;
 use crate::store::doctor::{
-    Examination, Memory, Persistence, Rights, Role, Scripts, Seen, Server, Unreachable, Unseen,
-    Writes,
+    Diagnostics, Memory, Permissions, Persistence, ProbeError, ProbeResult, Role, Scripts, Server,
+    Unreachable, Writes,
 };
 
 const CHECK: &str = "store";
-/// Beyond this the memory is nearly full.
-const NEARLY_FULL_PERCENT: u64 = 90;
+const MEMORY_WARNING_PERCENT: u64 = 90;
 
-/// Why it could not be asked, and what to do.
-pub(super) fn unreachable(why: &Unreachable, place: &str, timeout: Duration) -> Check {
+/// Maps a connection failure to a finding and a fix.
+pub(super) fn unreachable(why: &Unreachable, target: &str, timeout: Duration) -> Check {
     let timeout = humantime::format_duration(timeout);
     let (finding, advice) = match why {
         Unreachable::Refused => (
-            format!("nobody listens: {place} refuses the connection"),
-            "start it (systemctl start redis-server), or name the right one with --redis-url",
+            format!("connection refused: {target}"),
+            "start Redis (systemctl start redis-server), or check --redis-url",
         ),
         Unreachable::NoSocket => (
-            format!("the socket is not there: {place}"),
-            "start the server, and compare its unixsocket setting with the path in --redis-url",
+            format!("socket not found: {target}"),
+            "start Redis, and check that its unixsocket setting matches --redis-url",
         ),
         Unreachable::SocketForbidden => (
-            format!("this user may not use the socket: {place}"),
+            format!("permission denied on the socket: {target}"),
             "add the user to the socket's group (usermod -aG redis USER), and set unixsocketperm 770",
         ),
         Unreachable::UnknownHost => (
-            format!("the host's name has no address: {place}"),
-            "mend the name in --redis-url, or the DNS (getent hosts NAME)",
+            format!("cannot resolve host: {target}"),
+            "check the hostname in --redis-url, and DNS (getent hosts NAME)",
         ),
         Unreachable::NoAnswer => (
-            format!("no answer within {timeout}: {place}"),
-            "look for a firewall between here and there, and whether the server hangs (redis-cli PING); where it is just \
-             far away, set a longer --store-timeout; where the URL says rediss:// and it speaks no TLS, write redis://",
+            format!("timed out after {timeout}: {target}"),
+            "check for a firewall or an unresponsive server (redis-cli PING); on a slow network, \
+             increase --store-timeout; if Redis does not use TLS, use redis:// instead of \
+             rediss://",
         ),
         Unreachable::Closed => (
-            format!("closes the connection before it answers: {place}"),
-            "where it speaks TLS write rediss://; else its log says why (maxclients, protected-mode)",
+            format!("connection closed before a response: {target}"),
+            "use rediss:// if Redis requires TLS; otherwise check its log (maxclients, \
+             protected-mode)",
         ),
         Unreachable::Tls(problem) => (
-            format!("TLS fails: {problem}: {place}"),
-            "name its authority with --redis-ca-file, or have the system trust it (update-ca-certificates, SSL_CERT_FILE), \
-             and use the name that its certificate is for; where it asks for one of ours, name it with --redis-cert-file and \
-             --redis-key-file; where it speaks no TLS write redis://",
+            format!("TLS error: {problem}: {target}"),
+            "set the CA certificate with --redis-ca-file or in the system trust store \
+             (update-ca-certificates, SSL_CERT_FILE) and use a hostname that matches the server \
+             certificate; for mutual TLS, set --redis-cert-file and --redis-key-file; if Redis \
+             does not use TLS, use redis://",
         ),
         Unreachable::PasswordWanted => (
-            format!("wants a password, and none was given (NOAUTH): {place}"),
-            "name a file that holds it with --redis-password-file, and the user with --redis-user; or write both into the URL, \
-             redis://USER:PASSWORD@HOST:6379, best in a file that --redis-url-file names",
+            format!("password required (NOAUTH): {target}"),
+            "set --redis-password-file and --redis-user, or put redis://USER:PASSWORD@HOST:6379 \
+             in a file and set --redis-url-file",
         ),
         Unreachable::PasswordWrong => (
-            format!("refuses the user or the password (WRONGPASS): {place}"),
-            "compare them with the server's (redis-cli ACL LIST, requirepass); / ? # @ % in a password are written \
-             %2F %3F %23 %40 %25",
+            format!("invalid user or password (WRONGPASS): {target}"),
+            "check the credentials (redis-cli ACL LIST, requirepass); in a URL, encode / ? # @ % \
+             as %2F %3F %23 %40 %25",
         ),
         Unreachable::DatabaseForbidden => (
-            format!("the user may not choose the database: {place}"),
-            "redis-cli ACL SETUSER USER +select, or leave the number out of --redis-url, which names the first",
+            format!("no permission to select the database: {target}"),
+            "redis-cli ACL SETUSER USER +select, or remove the number from --redis-url to use \
+             database 0",
         ),
         Unreachable::Loading => (
-            format!("is still loading its data: {place}"),
-            "wait; redis-cli INFO persistence says how far it is (loading_eta_seconds)",
+            format!("still loading its dataset: {target}"),
+            "retry later; redis-cli INFO persistence shows the progress (loading_eta_seconds)",
         ),
         Unreachable::NotRedis => (
-            format!("what answers is no Redis: {place}"),
-            "mend host and port in --redis-url",
+            format!("not a Redis server: {target}"),
+            "check the host and port in --redis-url",
         ),
         Unreachable::Otherwise(problem) => (
-            format!("cannot be asked ({problem}): {place}"),
-            "try it by hand: redis-cli -u URL PING",
+            format!("request failed ({problem}): {target}"),
+            "test the connection: redis-cli -u URL PING",
         ),
     };
     Check::fail(CHECK, finding, advice)
 }
 
-/// All that was found at one that answers.
-pub(super) fn checks(found: &Examination, place: &str) -> Vec<Check> {
+pub(super) fn checks(found: &Diagnostics, target: &str) -> Vec<Check> {
     let round_trip = found.round_trip.as_secs_f64() * 1000.0;
     let mut checks = vec![Check::ok(
         CHECK,
-        format!("{place} answers in {round_trip:.1} ms"),
+        format!("{target} responded in {round_trip:.1} ms"),
     )];
-    checks.extend(of_server(&found.server));
-    checks.extend(of_persistence(&found.persistence));
-    checks.extend(of_memory(&found.memory));
-    checks.push(of_clock(&found.clock));
-    checks.push(of_rights(&found.rights));
-    checks.push(of_writes(&found.writes, &found.server));
-    checks.push(of_scripts(&found.scripts));
+    checks.extend(check_server(&found.server));
+    checks.extend(check_persistence(&found.persistence));
+    checks.extend(check_memory(&found.memory));
+    checks.push(check_clock(&found.clock));
+    checks.push(check_permissions(&found.rights));
+    checks.push(check_writes(&found.writes, &found.server));
+    checks.push(check_scripts(&found.scripts));
     checks
 }
 
-/// A check for which nothing could be seen.
-fn cannot_look(check: &'static str, unseen: &Unseen, advice: &str) -> Check {
-    match unseen {
-        Unseen::Refused(words) => Check::warn(check, format!("cannot look: {words}"), advice),
-        Unseen::NoAnswer => Check::fail(
+/// Reports a check whose query was rejected or timed out.
+fn inconclusive(check: &'static str, error: &ProbeError, advice: &str) -> Check {
+    match error {
+        ProbeError::Refused(message) => {
+            Check::warn(check, format!("cannot check: {message}"), advice)
+        }
+        ProbeError::NoAnswer => Check::fail(
             check,
-            "no answer in time",
-            "see whether the server is overloaded or hangs: redis-cli --latency, redis-cli SLOWLOG GET",
+            "timed out",
+            "check whether Redis is overloaded or blocked: redis-cli --latency, redis-cli SLOWLOG \
+             GET",
         ),
     }
 }
 
-fn of_server(server: &Seen<Server>) -> Vec<Check> {
+fn check_server(server: &ProbeResult<Server>) -> Vec<Check> {
     let (version, role) = ("version", "role");
     let server = match server {
         Ok(server) => server,
-        Err(unseen) => {
-            let advice = "make sure that it is Redis 7.0 or newer, or Valkey, and a primary; \
-                          the right +info or +hello lets this look";
-            return vec![cannot_look(version, unseen, advice)];
+        Err(error) => {
+            let advice = "verify that the server is a primary running Redis 7.0 or newer, or Valkey; this \
+             check needs +info or +hello";
+            return vec![inconclusive(version, error, advice)];
         }
     };
     let name = match server.product.as_str() {
@@ -125,129 +130,128 @@ fn of_server(server: &Seen<Server>) -> Vec<Check> {
         other => other,
     };
     let name = format!("{name} {}", server.version);
-    let of_version = match server.is_new_enough() {
+    let version_check = match server.is_new_enough() {
         Some(true) => Check::ok(version, name),
         Some(false) => Check::fail(
             version,
-            format!("{name} is too old: the scripts need Redis 7.0, or Valkey"),
-            "install Redis 7.0 or newer, or Valkey, with the data folder of this one",
+            format!("{name} is too old: Redis 7.0 or newer, or Valkey, is required"),
+            "upgrade to Redis 7.0 or newer, or Valkey, and keep the data directory",
         ),
         None => Check::warn(
             version,
-            format!("{name} is no version that is known here"),
-            "make sure that it does what Redis 7.0 does",
+            format!("unrecognized version: {name}"),
+            "verify that the server is compatible with Redis 7.0",
         ),
     };
-    let of_role = match &server.role {
-        Role::Primary => Check::ok(role, "a primary of its own"),
+    let role_check = match &server.role {
+        Role::Primary => Check::ok(role, "standalone primary"),
         Role::Replica(primary) => {
             let primary = primary.as_deref();
             Check::fail(
                 role,
                 format!(
-                    "a replica of {}, which takes no writes",
-                    primary.unwrap_or("another")
+                    "replica of {}; cannot accept writes",
+                    primary.unwrap_or("another server")
                 ),
                 match primary {
-                    Some(primary) => format!("name its primary: --redis-url redis://{primary}"),
-                    None => "name its primary with --redis-url".to_owned(),
+                    Some(primary) => format!("use the primary: --redis-url redis://{primary}"),
+                    None => "point --redis-url at the primary".to_owned(),
                 },
             )
         }
         Role::Cluster => Check::fail(
             role,
-            "a node of a Cluster, which claimlock cannot use yet",
-            "name a primary of its own with --redis-url",
+            "Redis Cluster is not supported",
+            "point --redis-url at a standalone primary",
         ),
         Role::Sentinel => Check::fail(
             role,
-            "a Sentinel, which holds no data, and which claimlock cannot use yet",
-            "name the primary that it watches with --redis-url (redis-cli SENTINEL MASTERS)",
+            "Redis Sentinel is not supported",
+            "point --redis-url at the monitored primary (redis-cli SENTINEL MASTERS)",
         ),
     };
-    vec![of_version, of_role]
+    vec![version_check, role_check]
 }
 
-fn of_persistence(persistence: &Seen<Persistence>) -> Vec<Check> {
+fn check_persistence(persistence: &ProbeResult<Persistence>) -> Vec<Check> {
     const CHECK: &str = "persistence";
-    const TURN_ON: &str = "redis-cli CONFIG SET appendonly yes, and the same in redis.conf (redis-cli CONFIG REWRITE)";
+    const TURN_ON: &str =
+        "redis-cli CONFIG SET appendonly yes, then save it with redis-cli CONFIG REWRITE";
     let found = match persistence {
         Ok(found) => found,
-        Err(unseen) => {
-            let advice =
-                "make sure that appendonly is yes; the rights +config|get and +info let this look";
-            return vec![cannot_look(CHECK, unseen, advice)];
+        Err(error) => {
+            let advice = "verify that appendonly is yes; this check needs +config|get and +info";
+            return vec![inconclusive(CHECK, error, advice)];
         }
     };
     let save = found.save.as_deref();
     let mut checks = vec![
         match (found.appendonly, found.appendfsync.as_deref(), save) {
-            (Some(true), Some("always"), _) => Check::ok(
-                CHECK,
-                "an append-only file, written to the disk before every answer",
-            ),
+            (Some(true), Some("always"), _) => {
+                Check::ok(CHECK, "append-only file, fsync before every response")
+            }
             (Some(true), Some("no"), _) => Check::warn(
                 CHECK,
-                "an append-only file that is written to the disk whenever the system likes (appendfsync no): a crash of the \
-             machine can lose half a minute",
-                "redis-cli CONFIG SET appendfsync everysec, and the same in redis.conf (redis-cli CONFIG REWRITE)",
+                "append-only file without fsync (appendfsync no): a host crash can lose about 30 \
+                 s of writes",
+                "redis-cli CONFIG SET appendfsync everysec, then save it with redis-cli CONFIG \
+                 REWRITE",
             ),
             (Some(true), _, _) => Check::ok(
                 CHECK,
-                "an append-only file, written to the disk every second: a crash of the machine can lose the last two",
+                "append-only file, fsync every second: a host crash can lose up to 2 s of writes",
             ),
             (Some(false), _, Some("")) => Check::fail(
                 CHECK,
-                "nothing is persisted: a restart forgets every claim and lock, and the work is done again",
+                "disabled: a restart loses all claims and locks, causing duplicate work",
                 TURN_ON,
             ),
             (Some(false), _, Some(save)) => Check::warn(
                 CHECK,
-                format!("snapshots alone (save {save}): a crash forgets what came after the last"),
+                format!("snapshots only (save {save}): a crash loses writes since the last one"),
                 TURN_ON,
             ),
             (Some(false), _, None) => Check::warn(
                 CHECK,
-                "no append-only file; whether there are snapshots cannot be seen",
+                "no append-only file; snapshot settings unknown",
                 TURN_ON,
             ),
-            (None, _, _) => cannot_look(
+            (None, _, _) => inconclusive(
                 CHECK,
-                &Unseen::Refused("it does not say whether it has an append-only file".to_owned()),
-                "make sure that appendonly is yes",
+                &ProbeError::Refused("the server does not report appendonly".to_owned()),
+                "verify that appendonly is yes",
             ),
         },
     ];
     for what in &found.failing {
         checks.push(Check::fail(
             CHECK,
-            format!("the last try to write {what} failed"),
-            "look for a full disk and for rights in its data folder (df -h, redis-cli CONFIG GET dir, its log), then \
-             redis-cli BGREWRITEAOF or BGSAVE",
+            format!("the last attempt to write {what} failed"),
+            "check free space and permissions in the data directory (df -h, redis-cli CONFIG GET \
+             dir, the Redis log), then run redis-cli BGREWRITEAOF or BGSAVE",
         ));
     }
     checks
 }
 
-fn of_memory(memory: &Seen<Memory>) -> Vec<Check> {
-    let (eviction, room) = ("eviction", "memory");
+fn check_memory(memory: &ProbeResult<Memory>) -> Vec<Check> {
+    let (eviction, usage) = ("eviction", "memory");
     let found = match memory {
         Ok(found) => found,
-        Err(unseen) => {
-            let advice = "make sure that maxmemory-policy is noeviction; the rights +config|get and +info let this look";
-            return vec![cannot_look(eviction, unseen, advice)];
+        Err(error) => {
+            let advice = "verify that maxmemory-policy is noeviction; this check needs +config|get and +info";
+            return vec![inconclusive(eviction, error, advice)];
         }
     };
     let limit = found.limit.unwrap_or(0);
-    let advice = "redis-cli CONFIG SET maxmemory-policy noeviction, and the same in redis.conf (redis-cli CONFIG REWRITE)";
+    let advice = "redis-cli CONFIG SET maxmemory-policy noeviction, then save it with redis-cli CONFIG REWRITE";
     let mut checks = vec![match found.policy.as_deref() {
-        Some("noeviction") => {
-            Check::ok(eviction, "nothing is evicted (maxmemory-policy noeviction)")
-        }
+        Some("noeviction") => Check::ok(eviction, "disabled (maxmemory-policy noeviction)"),
         Some(policy) if limit > 0 => Check::fail(
             eviction,
             format!(
-                "keys are evicted when memory is full (maxmemory-policy {policy}): an evicted claim is done again"
+                "keys are evicted when memory is full (maxmemory-policy {policy}), causing \
+                 duplicate work"
             ),
             advice,
         ),
@@ -258,7 +262,7 @@ fn of_memory(memory: &Seen<Memory>) -> Vec<Check> {
         ),
         None => Check::warn(
             eviction,
-            "cannot look: it does not say its maxmemory-policy",
+            "cannot check: the server does not report maxmemory-policy",
             advice,
         ),
     }];
@@ -267,17 +271,18 @@ fn of_memory(memory: &Seen<Memory>) -> Vec<Check> {
     };
     let shown = |bytes| ByteSize(bytes).to_string();
     checks.push(match limit {
-        0 => Check::ok(room, format!("{} in use, with no limit", shown(used))),
+        0 => Check::ok(usage, format!("{} in use, with no limit", shown(used))),
         limit => {
             let percent = used.saturating_mul(100) / limit;
             let text = format!("{} of {} in use ({percent} %)", shown(used), shown(limit));
-            if percent < NEARLY_FULL_PERCENT {
-                Check::ok(room, text)
+            if percent < MEMORY_WARNING_PERCENT {
+                Check::ok(usage, text)
             } else {
                 Check::warn(
-                    room,
-                    format!("{text}: when it is full no claim or lock is granted"),
-                    "give it more (redis-cli CONFIG SET maxmemory), or keep less: shorter retentions, smaller responses",
+                    usage,
+                    format!("{text}: new claims and locks fail when memory is full"),
+                    "raise the limit (redis-cli CONFIG SET maxmemory), or reduce retention or \
+                     response sizes",
                 )
             }
         }
@@ -285,97 +290,99 @@ fn of_memory(memory: &Seen<Memory>) -> Vec<Check> {
     checks
 }
 
-fn of_clock(clock: &Seen<ClockSeen>) -> Check {
+fn check_clock(clock: &ProbeResult<ClockSkew>) -> Check {
     const CHECK: &str = "clock";
     match clock {
         Ok(seen) => clock::check(CHECK, seen),
-        Err(unseen) => cannot_look(CHECK, unseen, "give its user the right +time"),
+        Err(error) => inconclusive(CHECK, error, "grant +time to the Redis user"),
     }
 }
 
-fn of_rights(rights: &Rights) -> Check {
+fn check_permissions(rights: &Permissions) -> Check {
     const CHECK: &str = "rights";
-    let Rights { user, missing } = rights;
+    let Permissions { user, missing } = rights;
     if missing.is_empty() {
-        return Check::ok(CHECK, format!("the user {user} may do all that is needed"));
+        return Check::ok(CHECK, format!("user {user} has all required permissions"));
     }
     let rules: Vec<_> = missing.iter().map(|missing| missing.rule()).collect();
-    // A shell makes something else of & ~ * and |.
+    // & ~ * and | are shell metacharacters.
     let quoted: Vec<_> = rules.iter().map(|rule| format!("'{rule}'")).collect();
     let (rules, quoted) = (rules.join(" "), quoted.join(" "));
     Check::fail(
         CHECK,
-        format!("the user {user} lacks {rules}"),
+        format!("user {user} lacks {rules}"),
         format!(
-            "redis-cli ACL SETUSER {user} {quoted}, and where the users are in a file redis-cli ACL SAVE; all that is \
-             needed: claimlock doctor --acl"
+            "redis-cli ACL SETUSER {user} {quoted}, and redis-cli ACL SAVE if you use an ACL \
+             file; claimlock doctor --acl prints the full ACL"
         ),
     )
 }
 
-fn of_writes(writes: &Writes, server: &Seen<Server>) -> Check {
+fn check_writes(writes: &Writes, server: &ProbeResult<Server>) -> Check {
     const CHECK: &str = "writes";
     let (finding, advice) = match writes {
-        Writes::Taken => return Check::ok(CHECK, "taken"),
+        Writes::Taken => return Check::ok(CHECK, "accepted"),
         Writes::Forbidden => (
-            "refused to this user".to_owned(),
-            "give it the rights above",
+            "rejected: permission denied".to_owned(),
+            "grant the permissions listed above",
         ),
         Writes::OutOfMemory => (
-            "refused: its memory is full (OOM)".to_owned(),
-            "give it more (redis-cli CONFIG SET maxmemory), or free some (redis-cli --bigkeys)",
+            "rejected: out of memory (OOM)".to_owned(),
+            "raise the limit (redis-cli CONFIG SET maxmemory), or free memory (redis-cli \
+             --bigkeys)",
         ),
         Writes::CannotPersist => (
-            "refused: it cannot persist what it has (MISCONF)".to_owned(),
-            "look for a full disk and for rights in its data folder (df -h, redis-cli CONFIG GET dir, its log), then \
-             redis-cli BGREWRITEAOF or BGSAVE",
+            "rejected: cannot persist to disk (MISCONF)".to_owned(),
+            "check free space and permissions in the data directory (df -h, redis-cli CONFIG GET \
+             dir, the Redis log), then run redis-cli BGREWRITEAOF or BGSAVE",
         ),
         Writes::ReadOnly => (
-            "refused: it is a read-only replica (READONLY)".to_owned(),
+            "rejected: read-only replica (READONLY)".to_owned(),
             match server {
                 Ok(Server {
                     role: Role::Replica(_),
                     ..
-                }) => "name its primary, as above",
-                _ => "name its primary with --redis-url",
+                }) => "use the primary, as shown above",
+                _ => "point --redis-url at the primary",
             },
         ),
         Writes::TooFewReplicas => (
-            "refused: it has fewer good replicas than it wants (NOREPLICAS)".to_owned(),
-            "start them, or redis-cli CONFIG SET min-replicas-to-write 0",
+            "rejected: not enough healthy replicas (NOREPLICAS)".to_owned(),
+            "start the replicas, or run redis-cli CONFIG SET min-replicas-to-write 0",
         ),
-        Writes::Otherwise(words) => (
-            format!("refused: {words}"),
-            "try it by hand: redis-cli -u URL SET cl:probe '' PX 1",
+        Writes::Otherwise(message) => (
+            format!("rejected: {message}"),
+            "test a write: redis-cli -u URL SET cl:probe '' PX 1",
         ),
         Writes::NoAnswer => (
-            "no answer in time".to_owned(),
-            "see whether the server is overloaded or hangs: redis-cli --latency, redis-cli SLOWLOG GET",
+            "timed out".to_owned(),
+            "check whether Redis is overloaded or blocked: redis-cli --latency, redis-cli SLOWLOG \
+             GET",
         ),
     };
     Check::fail(CHECK, finding, advice)
 }
 
-fn of_scripts(scripts: &Scripts) -> Check {
+fn check_scripts(scripts: &Scripts) -> Check {
     const CHECK: &str = "scripts";
     match scripts {
         Scripts::Work(took) => {
             let took = took.as_secs_f64() * 1000.0;
             Check::ok(
                 CHECK,
-                format!("all load; a claim and a lock went through their lives in {took:.0} ms"),
+                format!("all loaded; a test claim and lock took {took:.0} ms"),
             )
         }
         Scripts::NotRun => Check::warn(
             CHECK,
-            "not run: they would fail by what is said above",
-            "mend that, and look again",
+            "skipped because of the failures above",
+            "fix them and run claimlock doctor again",
         ),
         Scripts::Fail { step, cause } => Check::fail(
             CHECK,
             format!("{step} failed: {cause}"),
-            "a Redis that is another's (a proxy, a service that only speaks its protocol) may not run scripts: use Redis \
-             7.0 or newer, or Valkey",
+            "proxies and Redis-compatible servers may not support Lua scripts; use Redis 7.0 or \
+             newer, or Valkey",
         ),
     }
 }

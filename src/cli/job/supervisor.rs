@@ -64,7 +64,7 @@ pub(super) fn command(
 impl Supervise {
     pub(in crate::cli) async fn run(self) -> ExitCode {
         let Ok(mut channel) = Channel::inherit(self.reader, self.writer) else {
-            return exit::DEFECT.into();
+            return exit::INTERNAL.into();
         };
         let last = match self.supervise(&mut channel).await {
             Ok(()) => Event::Done,

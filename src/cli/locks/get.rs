@@ -4,23 +4,23 @@ use std::process::ExitCode;
 
 use clap::{ArgMatches, Args};
 
-use super::super::connection::Ask;
-use super::super::output::{self, Format, OutputForPeople};
+use super::super::connection::ConnectionArgs;
+use super::super::output::{self, Format, TableOutput};
 use super::super::{Error, exit};
-use super::{described, look, to_json};
+use super::{details, fetch, to_json};
 
 const HELP: &str = concat!(
     "\
 Examples:
-  Who holds a lock, since when, and for how much longer:
+  Show the holders and their remaining leases:
     claimlock locks get nightly-report
 
-As JSON, it is the LockInfo of the wire contract.
+JSON output is the LockInfo message.
 
 ",
     exit::codes!(
         "
-   0  shown
+   0  success
   66  the lock is free
 "
     )
@@ -30,23 +30,23 @@ As JSON, it is the LockInfo of the wire contract.
 #[derive(Args)]
 #[command(after_help = HELP)]
 pub(super) struct Get {
-    /// What is locked
+    /// The locked resource
     name: String,
 
     #[command(flatten)]
-    output: OutputForPeople,
+    output: TableOutput,
 
     #[command(flatten)]
-    ask: Ask,
+    connection: ConnectionArgs,
 }
 
 impl Get {
     pub(super) async fn run(self, matches: &ArgMatches) -> Result<ExitCode, Error> {
-        let client = self.ask.client(matches)?;
-        let lock = look(&client, &self.name).await?;
+        let client = self.connection.client(matches)?;
+        let lock = fetch(&client, &self.name).await?;
         match self.output.format {
             Format::Json => output::line(&to_json(&lock).to_string())?,
-            Format::Table => output::write(described(&lock).as_bytes())?,
+            Format::Table => output::write(details(&lock).as_bytes())?,
         }
         Ok(ExitCode::SUCCESS)
     }

@@ -5,34 +5,33 @@ use std::process::ExitCode;
 use claimlock_client::proto::{ListLocksRequest, LockInfo};
 use clap::{ArgMatches, Args};
 
+use super::super::humanize::{NONE, duration, text};
 use super::super::listing::{ListArgs, Listing, Page};
-use super::super::humanize::{NONE, text, told};
 use super::super::{Error, exit};
 use super::{mode, to_json};
 
 const HELP: &str = concat!(
     "\
 Examples:
-  Who holds what:
+  List locks and their holders:
     claimlock locks ls
 
-  The locks of one kind that are held by a node that is gone, for a program:
+  Print the disk locks held by one node:
     claimlock locks ls --prefix 'disk-' -o json |
       jq -r 'select(.holders[]?.holder | startswith(\"node-b \")).resource'
 
-They come in no order, and page by page: what is acquired or released meanwhile may be listed or not. Ten holders of \
-each are looked at; claimlock locks get shows all. As JSON, each is one line, with the fields of LockInfo of the \
-wire contract.
+Results are unordered, and concurrent changes may or may not appear. Each lock includes up to ten \
+holders; claimlock locks get shows all. JSON output is one LockInfo message per line.
 
 ",
     exit::codes!(
         "
-   0  listed, also where there are none
+   0  success, even if the list is empty
 "
     )
 );
 
-/// List locks that are taken
+/// List held locks
 #[derive(Args)]
 #[command(after_help = HELP)]
 pub(super) struct Ls {
@@ -46,7 +45,7 @@ impl Ls {
         let listing = Listing {
             format: self.list.output.format,
             limit: self.list.limit,
-            what: "locks",
+            noun: "locks",
             header: vec![
                 "RESOURCE", "TENANT", "MODE", "WAITING", "LEASE", "HELD FOR", "FREE IN", "HOLDER",
             ],
@@ -72,7 +71,7 @@ impl Ls {
     }
 }
 
-/// Of a lock with more than one holder it tells the first, and how many others were looked at.
+/// Shows the first holder and the number of other holders in the response.
 fn row(lock: &LockInfo) -> Vec<String> {
     let first = lock.holders.first();
     let none = || NONE.to_owned();
@@ -85,9 +84,9 @@ fn row(lock: &LockInfo) -> Vec<String> {
         text(&lock.tenant),
         first.map_or(NONE, mode).to_owned(),
         lock.queue_length.to_string(),
-        first.map_or_else(none, |first| told(first.lease_left)),
-        first.map_or_else(none, |first| told(first.held_for)),
-        told(lock.free_in),
+        first.map_or_else(none, |first| duration(first.lease_left)),
+        first.map_or_else(none, |first| duration(first.held_for)),
+        duration(lock.free_in),
         holder,
     ]
 }

@@ -1,16 +1,16 @@
-//! How far an earlier run had come, for the command that takes over.
+//! Passes an earlier run's checkpoint to the command that takes over.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-/// A file with a checkpoint, that nobody else reads; gone with the value.
+/// A temporary file that only its owner can read. Deleted on drop.
 pub(super) struct CheckpointFile(PathBuf);
 
 impl CheckpointFile {
-    /// None where there is no checkpoint.
-    pub(super) fn of(checkpoint: &[u8]) -> io::Result<Option<Self>> {
+    /// Returns `None` for an empty checkpoint.
+    pub(super) fn create(checkpoint: &[u8]) -> io::Result<Option<Self>> {
         if checkpoint.is_empty() {
             return Ok(None);
         }

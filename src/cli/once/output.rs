@@ -1,4 +1,4 @@
-//! What a command prints: passed through as it comes, and kept up to a limit.
+//! Streams a command's output and captures it up to a size limit.
 
 use std::io;
 use std::sync::Arc;
@@ -13,52 +13,51 @@ use tokio_util::sync::CancellationToken;
 use crate::cli::output::note;
 use crate::cli::signals::Signals;
 
-/// What a command left in a pipe is there when it has ended. What it started may hold the pipe open for ever: once the
-/// command has ended, this long a silence is taken for the end.
-const SILENCE: Duration = Duration::from_millis(200);
-/// And what it started may go on printing for ever: it is waited for no longer than this, and what is more than a pipe
-/// holds is taken for no longer.
-const LONGEST_REST: Duration = Duration::from_secs(2);
-const MOST_IN_A_PIPE: usize = 1024 * 1024;
-/// After a signal, a reader that takes nothing gets so long.
-const PATIENCE: Duration = Duration::from_secs(1);
-const PIECE: usize = 64 * 1024;
+/// A background process can keep the pipe open after the command exits. From then on, this much
+/// idle time counts as the end of the output.
+const IDLE_TIMEOUT: Duration = Duration::from_millis(200);
+/// A background process can also write forever. This limits the total wait for more output, and the
+/// elapsed time once more than a full pipe has been read.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+const MAX_PIPE_CAPACITY: usize = 1024 * 1024;
+/// Time allowed for a blocked reader after a signal.
+const READER_GRACE: Duration = Duration::from_secs(1);
+const BUFFER_SIZE: usize = 64 * 1024;
 
-/// What was printed, kept as far as the limit allows.
 #[derive(Debug, Default)]
-pub(super) struct Printed {
+pub(super) struct CapturedOutput {
     pub(super) stdout: Vec<u8>,
     pub(super) stderr: Vec<u8>,
-    /// More was printed than the limit; nothing is kept then.
-    pub(super) is_too_much: bool,
+    /// The output exceeded the limit, so both buffers are empty.
+    pub(super) over_limit: bool,
 }
 
-/// Passes one stream through, and ends with what is kept of it.
-type Copy = JoinHandle<Vec<u8>>;
+/// Forwards one stream and returns the captured bytes.
+type CopyTask = JoinHandle<Vec<u8>>;
 
-/// Output that is being passed through.
-pub(super) struct Captured {
-    copies: Option<(Copy, Copy)>,
-    watched: Watched,
+/// A capture in progress.
+pub(super) struct Capture {
+    copies: Option<(CopyTask, CopyTask)>,
+    control: CopyControl,
     limit: usize,
     total: Arc<AtomicUsize>,
 }
 
-/// What a copy is told meanwhile.
+/// Notifications for the copy tasks.
 #[derive(Clone, Default)]
-struct Watched {
-    /// The command has ended.
+struct CopyControl {
+    /// The command has exited.
     ended: CancellationToken,
-    /// Nobody waits for a reader any more.
-    unread: CancellationToken,
+    /// Stop waiting for a blocked reader.
+    stop_forwarding: CancellationToken,
 }
 
-impl Captured {
+impl Capture {
     pub(super) fn start(output: Option<(ChildStdout, ChildStderr)>, limit: usize) -> Self {
-        let watched = Watched::default();
+        let control = CopyControl::default();
         let total = Arc::new(AtomicUsize::new(0));
         let copies = output.map(|(stdout, stderr)| {
-            let copy = |from, to| pass_through(from, to, limit, total.clone(), watched.clone());
+            let copy = |from, to| pass_through(from, to, limit, total.clone(), control.clone());
             (
                 tokio::spawn(copy(
                     Box::new(stdout) as Source,
@@ -69,16 +68,16 @@ impl Captured {
         });
         Self {
             copies,
-            watched,
+            control,
             limit,
             total,
         }
     }
 
-    /// Takes what is left after the command has ended. A signal has no command to go to any more, and is for a reader that
-    /// takes nothing: it gets nothing more then.
-    pub(super) async fn finish(self, signals: &mut Signals) -> Printed {
-        self.watched.ended.cancel();
+    /// Drains the pipes after the command has exited. A signal at this point stops forwarding, so
+    /// that a blocked reader cannot prevent the exit.
+    pub(super) async fn finish(self, signals: &mut Signals) -> CapturedOutput {
+        self.control.ended.cancel();
         let copies = async {
             match self.copies {
                 Some((stdout, stderr)) => tokio::join!(stdout, stderr),
@@ -87,8 +86,8 @@ impl Captured {
         };
         let give_up = async {
             signals.next().await;
-            tokio::time::sleep(PATIENCE).await;
-            self.watched.unread.cancel();
+            tokio::time::sleep(READER_GRACE).await;
+            self.control.stop_forwarding.cancel();
             std::future::pending().await
         };
         let (stdout, stderr) = tokio::select! {
@@ -96,15 +95,15 @@ impl Captured {
             never = give_up => never,
         };
         if self.total.load(Ordering::Relaxed) > self.limit {
-            return Printed {
-                is_too_much: true,
-                ..Printed::default()
+            return CapturedOutput {
+                over_limit: true,
+                ..CapturedOutput::default()
             };
         }
-        Printed {
+        CapturedOutput {
             stdout: stdout.unwrap_or_default(),
             stderr: stderr.unwrap_or_default(),
-            is_too_much: false,
+            over_limit: false,
         }
     }
 }
@@ -117,30 +116,30 @@ async fn pass_through(
     mut to: Target,
     limit: usize,
     total: Arc<AtomicUsize>,
-    watched: Watched,
+    control: CopyControl,
 ) -> Vec<u8> {
     let mut kept = Vec::new();
-    let mut piece = vec![0; PIECE];
-    let mut is_read = true;
-    let mut rest = None;
+    let mut buffer = vec![0; BUFFER_SIZE];
+    let mut pipe_open = true;
+    let mut drain = None;
     loop {
-        let read = from.read(&mut piece);
-        let read = if watched.ended.is_cancelled() {
-            rest.get_or_insert_with(Rest::new).next(read).await
+        let read = from.read(&mut buffer);
+        let read = if control.ended.is_cancelled() {
+            drain.get_or_insert_with(Drain::new).next(read).await
         } else {
             tokio::select! {
                 biased;
                 read = read => read.ok(),
-                () = watched.ended.cancelled() => continue,
+                () = control.ended.cancelled() => continue,
             }
         };
         let Some(length @ 1..) = read else { break };
-        let printed = &piece[..length];
-        if is_read {
-            // Where nobody reads it any more, the command goes on all the same: its result is to be stored.
-            is_read = tokio::select! {
+        let printed = &buffer[..length];
+        if pipe_open {
+            // Keep capturing after the reader closes, because the result must still be stored.
+            pipe_open = tokio::select! {
                 is_written = write(&mut to, printed) => is_written,
-                () = watched.unread.cancelled() => false,
+                () = control.stop_forwarding.cancelled() => false,
             };
         }
         if total.fetch_add(length, Ordering::Relaxed) + length > limit {
@@ -160,43 +159,41 @@ async fn write(to: &mut Target, printed: &[u8]) -> bool {
     match written.await {
         Ok(()) => true,
         Err(error) => {
-            // A reader that has seen enough, as `head` does, is no failure.
+            // A reader such as `head` may close the pipe early.
             if error.kind() != io::ErrorKind::BrokenPipe {
-                note(format_args!(
-                    "what the command prints cannot be passed on: {error}"
-                ));
+                note(format_args!("cannot forward the command's output: {error}"));
             }
             false
         }
     }
 }
 
-/// What is in a pipe after the command has ended: from then on by others too.
-struct Rest {
+/// Limits reads after the command has exited, when background processes may still be writing.
+struct Drain {
     since: Instant,
-    taken: usize,
+    bytes_read: usize,
     waited: Duration,
 }
 
-impl Rest {
+impl Drain {
     fn new() -> Self {
         Self {
             since: Instant::now(),
-            taken: 0,
+            bytes_read: 0,
             waited: Duration::ZERO,
         }
     }
 
-    /// What is read next, as long as it can be what the command left.
+    /// Returns the length of the next read, or `None` once a limit is reached.
     async fn next(&mut self, read: impl Future<Output = io::Result<usize>>) -> Option<usize> {
-        let is_enough = self.taken > MOST_IN_A_PIPE && self.since.elapsed() > LONGEST_REST;
-        if is_enough || self.waited > LONGEST_REST {
+        let is_enough = self.bytes_read > MAX_PIPE_CAPACITY && self.since.elapsed() > DRAIN_TIMEOUT;
+        if is_enough || self.waited > DRAIN_TIMEOUT {
             return None;
         }
         let waits_since = Instant::now();
-        let length = tokio::time::timeout(SILENCE, read).await.ok()?.ok()?;
+        let length = tokio::time::timeout(IDLE_TIMEOUT, read).await.ok()?.ok()?;
         self.waited += waits_since.elapsed();
-        self.taken += length;
+        self.bytes_read += length;
         Some(length)
     }
 }

@@ -1,11 +1,11 @@
-//! The result of a command as a stored response: status 0, the exit code and the length of standard output as headers, and
-//! standard output followed by standard error as the body.
+//! Encodes a command's result as a stored response. The status is 0, the headers hold the exit code
+//! and the length of standard output, and the body is standard output, then standard error.
 
 use std::process::ExitCode;
 
 use claimlock_client::Response;
 
-use super::output::Printed;
+use super::output::CapturedOutput;
 use crate::cli::{Error, exit, output};
 
 const EXIT_CODE: &str = "exit-code";
@@ -15,15 +15,15 @@ const TYPE: &str = "application/vnd.claimlock.command-output";
 
 /// The result of a command.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Stored {
+pub(super) struct StoredResult {
     exit_code: u8,
-    /// Standard output and standard error; none where they were not stored.
+    /// Standard output and standard error, if they were stored.
     printed: Option<(Vec<u8>, Vec<u8>)>,
 }
 
-impl Stored {
-    pub(super) fn new(exit_code: u8, printed: Printed, no_output: bool) -> Self {
-        let keeps = !no_output && !printed.is_too_much;
+impl StoredResult {
+    pub(super) fn new(exit_code: u8, printed: CapturedOutput, no_output: bool) -> Self {
+        let keeps = !no_output && !printed.over_limit;
         Self {
             exit_code,
             printed: keeps.then_some((printed.stdout, printed.stderr)),
@@ -52,7 +52,8 @@ impl Stored {
         }
     }
 
-    /// A response that something else stored under the key, an operator say, is a success whose body is printed.
+    /// A response from another source, such as an operator, is treated as a success with the body
+    /// as standard output.
     pub(super) fn from_response(response: Response) -> Self {
         let number = |name: &str| {
             let header = response.headers.iter().find(|(found, _)| found == name);
@@ -71,21 +72,21 @@ impl Stored {
             }
         };
         Self {
-            exit_code: exit_code.map_or(0, |code| u8::try_from(code).unwrap_or(exit::DEFECT)),
+            exit_code: exit_code.map_or(0, |code| u8::try_from(code).unwrap_or(exit::INTERNAL)),
             printed,
         }
     }
 
-    /// Prints what the command printed, and gives its exit code.
+    /// Prints the stored output and returns the stored exit code.
     pub(super) fn replay(self) -> Result<ExitCode, Error> {
         use std::io::Write as _;
         match self.printed {
             Some((stdout, stderr)) => {
                 output::write(&stdout)?;
-                // Where standard error is closed there is no one to print it for.
+                // A failed write to standard error cannot be reported.
                 let _ = std::io::stderr().write_all(&stderr);
             }
-            None => output::note("it was done before; what it printed was not stored"),
+            None => output::note("already completed; the output was not stored"),
         }
         Ok(ExitCode::from(self.exit_code))
     }
@@ -102,17 +103,20 @@ mod tests {
             Some((Vec::new(), Vec::new())),
             Some((vec![0, 255], b"warning\n".to_vec())),
         ] {
-            let stored = || Stored {
+            let stored = || StoredResult {
                 exit_code: 3,
                 printed: printed.clone(),
             };
-            assert_eq!(Stored::from_response(stored().into_response()), stored());
+            assert_eq!(
+                StoredResult::from_response(stored().into_response()),
+                stored()
+            );
         }
     }
 
     #[test]
     fn what_an_operator_stored_is_a_success() {
-        let stored = Stored::from_response(Response::new(201, b"paid\n".to_vec()));
+        let stored = StoredResult::from_response(Response::new(201, b"paid\n".to_vec()));
         assert_eq!(stored.exit_code, 0);
         assert_eq!(stored.printed, Some((b"paid\n".to_vec(), Vec::new())));
     }
@@ -121,7 +125,7 @@ mod tests {
         let response = Response::new(0, b"printed".to_vec())
             .header(EXIT_CODE, "3")
             .header(STDOUT_BYTES, "1000");
-        let stored = Stored::from_response(response);
+        let stored = StoredResult::from_response(response);
         assert_eq!(stored.exit_code, 3);
         assert_eq!(stored.printed, Some((b"printed".to_vec(), Vec::new())));
     }
