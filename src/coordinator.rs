@@ -1,5 +1,5 @@
-//! What a call does, whatever it came in by: claims, locks, what operators do, and cleaning up after callers
-//! that went away.
+//! Transport-independent request logic: claims, locks, admin actions, quotas, and cleanup after
+//! cancelled requests.
 
 mod admin;
 mod claim_waits;
@@ -33,35 +33,34 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-/// The time that a call has.
+/// A request's deadline and drain signal.
 #[derive(Clone, Debug)]
 pub struct CallTime {
-    /// When it has to be answered.
+    /// The deadline.
     pub limit: Instant,
-    /// That is when its caller stops listening, and not when the store had its time.
+    /// True if `limit` is the client's deadline rather than the store timeout.
     pub is_callers: bool,
-    /// Cancelled where it is to wait no longer, since the service or its connection is about to end.
+    /// Cancelled when the server or connection starts draining, which ends any wait.
     pub drain: CancellationToken,
 }
 
-/// What a call needs of its time to try a last time after it waited: a tenth, at most this.
-const LONGEST_LAST_TRY: Duration = Duration::from_millis(100);
+/// A waiting request reserves 10% of its time, up to this limit, for a final attempt.
+const MAX_FINAL_ATTEMPT_TIME: Duration = Duration::from_millis(100);
 
 impl CallTime {
-    /// Until when a call may wait that began at `started`, so that its answer still comes in time.
+    /// When the request must stop waiting in order to respond before its deadline.
     fn wait_until(&self, started: Instant, wait: Duration) -> Instant {
         let all = self.limit.saturating_duration_since(started);
-        let last_try = (all / 10).min(LONGEST_LAST_TRY);
+        let last_try = (all / 10).min(MAX_FINAL_ATTEMPT_TIME);
         (started + wait).min(self.limit - last_try)
     }
 
-    /// When its caller gives it up, if ever.
-    fn given_up_at(&self) -> Option<Instant> {
+    fn client_deadline(&self) -> Option<Instant> {
         self.is_callers.then_some(self.limit)
     }
 }
 
-/// Decides every call. Cheap to clone; the state is all in the store.
+/// Executes requests. Cheap to clone; all claim and lock state is in the store.
 #[derive(Clone, Debug)]
 pub struct Coordinator {
     store: Store,
@@ -73,31 +72,31 @@ pub struct Coordinator {
     streams: Streams,
     claim_waits: ClaimWaits,
     quotas: Quotas,
-    /// What runs beside the calls, for as long as there is a coordinator.
+    /// Background tasks, aborted when the last clone is dropped.
     _background: Arc<[AbortOnDropHandle<()>; 4]>,
 }
 
 impl Coordinator {
-    /// Over a store, and a ledger if one is to decide, within limits.
+    /// Creates a coordinator. The ledger, if given, is the source of truth for claims.
     pub fn new(store: Store, ledger: Option<Ledger>, limits: Limits, metrics: Metrics) -> Self {
         let tiers = Tiers::new(store.clone(), ledger);
         let importing = tiers.import();
-        let (queue, speaking) = Queue::new(store.clone(), metrics.clone());
+        let (queue, heartbeat) = Queue::new(store.clone(), metrics.clone());
         let streams = Streams::default();
-        let looking = streams.look();
+        let polling = streams.start_polling();
         let claim_waits = ClaimWaits::new(tiers.clone(), metrics.clone());
         let listening = store.listen({
             let (queue, streams) = (queue.clone(), streams.clone());
             let claim_waits = claim_waits.clone();
             move |wake_up| match wake_up {
                 WakeUp::Listening => {
-                    queue.speak_now();
-                    claim_waits.look_now();
-                    streams.look_now();
+                    queue.heartbeat_now();
+                    claim_waits.poll_now();
+                    streams.poll_now();
                 }
                 WakeUp::Turn { lock, token, after } => queue.turn(&lock, &token, after),
                 WakeUp::PlaceTaken { lock, token, nonce } => {
-                    queue.place_taken(&lock, &token, &nonce);
+                    queue.supersede(&lock, &token, &nonce);
                 }
                 WakeUp::LeaseLost {
                     stream,
@@ -112,7 +111,7 @@ impl Coordinator {
             queue,
             streams,
             claim_waits,
-            _background: Arc::new([speaking, looking, listening, importing]),
+            _background: Arc::new([heartbeat, polling, listening, importing]),
             cleanups: Cleanups::new(store.clone(), tiers.clone()),
             quotas: Quotas::new(limits.quotas.clone(), metrics.clone()),
             tiers,
@@ -122,22 +121,22 @@ impl Coordinator {
         }
     }
 
-    /// What is taken at most.
+    /// The configured limits.
     pub fn limits(&self) -> &Limits {
         &self.limits
     }
 
-    /// What tenants have of it now.
+    /// Per-tenant quota enforcement.
     pub fn quotas(&self) -> &Quotas {
         &self.quotas
     }
 
-    /// Whether claims can be answered while Redis is away.
+    /// Whether claims can be served while Redis is unavailable.
     pub fn can_do_without_redis(&self) -> watch::Receiver<bool> {
         self.tiers.can_do_without_redis()
     }
 
-    /// How long a call may take that brings no deadline of its own.
+    /// The timeout for requests without a client deadline.
     pub fn call_timeout(&self) -> Duration {
         self.tiers.timeout()
     }
@@ -147,7 +146,7 @@ impl Coordinator {
         self.store.timeout()
     }
 
-    /// Waits for the clean-ups under way, no longer than until `limit`.
+    /// Waits for pending cleanups, at most until `limit`.
     pub async fn finish_cleanups(&self, limit: Instant) {
         self.cleanups.finish(limit).await;
     }

@@ -1,6 +1,6 @@
-//! Names and rules without I/O: what a key, a token, a lease and an outcome are.
+//! Domain types and validation rules, without I/O.
 //!
-//! Every type here has one way in, which checks it. Nothing here knows of the wire, of Redis or of SQL.
+//! Values are validated once, at construction. Nothing here depends on gRPC, Redis or SQL.
 
 pub mod audit;
 pub mod claim;

@@ -1,12 +1,12 @@
-//! Where a test can have the process end, or stand still: between two steps that belong together.
+//! Fault injection: lets tests abort the process or pause a task between two related steps.
 //!
-//! Only with the feature `faults`, which no release is built with. The variable `TEST_FAULTS` says what happens where, as in
-//! `complete.before-mirror=end@3 claim.before-mirror=stand@/tmp/gate`:
+//! Requires the `faults` feature, which release builds omit. `TEST_FAULTS` assigns actions to fault
+//! points, for example `complete.before-mirror=end@3 claim.before-mirror=stand@/tmp/gate`:
 //!
-//! - `end@N`: the process is gone the Nth time that the place is passed, as after SIGKILL
-//! - `stand@FILE`: the first to pass the place makes the file, and goes on when it is gone again
+//! - `end@N`: abort the process, like SIGKILL, the Nth time the point is reached
+//! - `stand@FILE`: the first task to reach the point creates FILE and waits until it is deleted
 
-/// A place that the process passes.
+/// A fault point. Does nothing without the `faults` feature.
 #[cfg(not(feature = "faults"))]
 #[inline]
 pub async fn point(_: &'static str) {}
@@ -22,22 +22,22 @@ mod with_faults {
     use std::sync::atomic::{AtomicUsize, Ordering};
     use std::time::Duration;
 
-    const LOOK_EVERY: Duration = Duration::from_millis(2);
+    const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
     struct Fault {
-        place: String,
-        what: What,
-        passed: AtomicUsize,
+        point: String,
+        action: Action,
+        hits: AtomicUsize,
     }
 
-    enum What {
-        End(usize),
-        Stand(PathBuf),
+    enum Action {
+        Abort(usize),
+        Pause(PathBuf),
     }
 
     #[expect(
         clippy::disallowed_methods,
-        reason = "no setting: nobody but a test has a use for it"
+        reason = "test-only variable, not a setting"
     )]
     static FAULTS: LazyLock<Vec<Fault>> = LazyLock::new(|| {
         let faults = std::env::var("TEST_FAULTS").unwrap_or_default();
@@ -45,34 +45,34 @@ mod with_faults {
     });
 
     fn parse(text: &str) -> Fault {
-        let parsed = text.split_once('=').and_then(|(place, what)| {
-            let what = match what.split_once('@')? {
-                ("end", time) => What::End(time.parse().ok()?),
-                ("stand", file) => What::Stand(file.into()),
+        let parsed = text.split_once('=').and_then(|(point, action)| {
+            let action = match action.split_once('@')? {
+                ("end", hit) => Action::Abort(hit.parse().ok()?),
+                ("stand", file) => Action::Pause(file.into()),
                 _ => return None,
             };
             Some(Fault {
-                place: place.to_owned(),
-                what,
-                passed: AtomicUsize::new(0),
+                point: point.to_owned(),
+                action,
+                hits: AtomicUsize::new(0),
             })
         });
-        parsed.unwrap_or_else(|| panic!("TEST_FAULTS has {text}"))
+        parsed.unwrap_or_else(|| panic!("invalid TEST_FAULTS entry: {text}"))
     }
 
-    /// A place that the process passes.
+    /// Runs the actions configured for the named fault point.
     pub async fn point(name: &'static str) {
-        for fault in FAULTS.iter().filter(|fault| fault.place == name) {
-            let time = fault.passed.fetch_add(1, Ordering::Relaxed) + 1;
-            match &fault.what {
-                What::End(at) if *at == time => std::process::abort(),
-                What::Stand(file) if time == 1 => {
-                    File::create_new(file).expect("nobody else makes this file");
+        for fault in FAULTS.iter().filter(|fault| fault.point == name) {
+            let hit = fault.hits.fetch_add(1, Ordering::Relaxed) + 1;
+            match &fault.action {
+                Action::Abort(at) if *at == hit => std::process::abort(),
+                Action::Pause(file) if hit == 1 => {
+                    File::create_new(file).expect("failed to create the pause file");
                     while file.exists() {
-                        tokio::time::sleep(LOOK_EVERY).await;
+                        tokio::time::sleep(POLL_INTERVAL).await;
                     }
                 }
-                What::End(_) | What::Stand(_) => {}
+                Action::Abort(_) | Action::Pause(_) => {}
             }
         }
     }

@@ -1,5 +1,5 @@
-//! What operators see and do. Every change leaves a line in the audit log: who, what, why, before and after. So a
-//! change runs to its end even where its operator goes away meanwhile.
+//! Admin operations. Every change writes an audit line (who, what, why, before and after), so
+//! changes run to completion even if the client disconnects.
 
 use super::Coordinator;
 use super::cleanup::Cleanups;
@@ -14,12 +14,12 @@ use crate::store::Store;
 use crate::trace;
 use std::time::Instant;
 
-/// Who makes a change, as far as the transport can tell.
+/// The operator's identity, as reported by the transport.
 #[derive(Clone, Debug)]
 pub struct Operator(pub String);
 
 impl Coordinator {
-    /// A claim, if the key is known.
+    /// Returns the claim, if it exists.
     pub async fn get_claim(
         &self,
         id: ClaimId,
@@ -28,7 +28,7 @@ impl Coordinator {
         self.tiers.get_claim(&id, limit).await
     }
 
-    /// A page of claims.
+    /// Returns a page of claims.
     pub async fn list_claims(
         &self,
         list: ListClaims,
@@ -37,7 +37,7 @@ impl Coordinator {
         self.tiers.list_claims(&list, limit).await
     }
 
-    /// Settles a claim whose holder no longer does.
+    /// Applies an operator's resolution to a claim.
     pub async fn resolve_claim(
         &self,
         operator: Operator,
@@ -46,15 +46,15 @@ impl Coordinator {
     ) -> Result<Resolved, Failure> {
         let (tiers, cleanups) = (self.tiers.clone(), self.cleanups.clone());
         let resolving = resolve_claim(tiers, cleanups, operator, request, limit);
-        self.cleanups.run_to_end(resolving).await
+        self.cleanups.run_to_completion(resolving).await
     }
 
-    /// A lock, unless it is free.
+    /// Returns the lock, unless it is free.
     pub async fn get_lock(&self, id: LockId, limit: Instant) -> Result<Option<LockInfo>, Failure> {
         self.store.get_lock(&id, limit).await
     }
 
-    /// A page of locks that are taken.
+    /// Returns a page of taken locks.
     pub async fn list_locks(
         &self,
         list: ListLocks,
@@ -63,7 +63,7 @@ impl Coordinator {
         self.store.list_locks(&list, limit).await
     }
 
-    /// Takes a lock away from its holders.
+    /// Force-releases a lock.
     pub async fn force_release_lock(
         &self,
         operator: Operator,
@@ -71,7 +71,7 @@ impl Coordinator {
         limit: Instant,
     ) -> Result<ForceReleased, Failure> {
         let releasing = force_release_lock(self.store.clone(), operator, request, limit);
-        self.cleanups.run_to_end(releasing).await
+        self.cleanups.run_to_completion(releasing).await
     }
 }
 
@@ -83,9 +83,9 @@ async fn resolve_claim(
     limit: Instant,
 ) -> Result<Resolved, Failure> {
     let result = tiers.resolve_claim(&request, limit).await;
-    let result = result.map(|(resolved, unheard)| {
-        if let Some((record, before)) = unheard.zip(resolved.before.as_ref()) {
-            cleanups.take_away(request.id.clone(), record, before.retention_left);
+    let result = result.map(|(resolved, unmirrored)| {
+        if let Some((record, before)) = unmirrored.zip(resolved.before.as_ref()) {
+            cleanups.invalidate_later(request.id.clone(), record, before.retention_left);
         }
         resolved
     });
@@ -100,7 +100,7 @@ async fn resolve_claim(
             "an operator tried to settle a claim, and nobody knows what came of it",
         ),
     };
-    let told = result.as_ref().ok();
+    let outcome = result.as_ref().ok();
     tracing::info!(
         target: audit::TARGET,
         who = operator.0,
@@ -112,8 +112,8 @@ async fn resolve_claim(
         fencing_token = request.fencing_token,
         why = request.reason.as_str(),
         done,
-        before = told.map(|resolved| audit::claim(resolved.before.as_ref())),
-        after = told.map(|resolved| audit::claim(resolved.after.as_ref())),
+        before = outcome.map(|resolved| audit::claim(resolved.before.as_ref())),
+        after = outcome.map(|resolved| audit::claim(resolved.after.as_ref())),
         trace_id = trace::current_id(),
         "{message}"
     );
@@ -138,7 +138,7 @@ async fn force_release_lock(
             "an operator tried to take a lock away, and nobody knows what came of it",
         ),
     };
-    let told = result.as_ref().ok();
+    let outcome = result.as_ref().ok();
     tracing::info!(
         target: audit::TARGET,
         who = operator.0,
@@ -148,8 +148,8 @@ async fn force_release_lock(
         fencing_token = request.fencing_token,
         why = request.reason.as_str(),
         done,
-        before = told.map(|released| audit::holders(&released.ended)),
-        after = told.map(|released| format!("released_holders={}", released.released_holders)),
+        before = outcome.map(|released| audit::holders(&released.ended)),
+        after = outcome.map(|released| format!("released_holders={}", released.released_holders)),
         trace_id = trace::current_id(),
         "{message}"
     );

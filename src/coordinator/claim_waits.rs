@@ -1,14 +1,15 @@
-//! Calls that wait for claims in flight to end, as far as they asked this service.
+//! This instance's requests that wait for in-flight claims to end.
 //!
-//! However many wait for one key, one watcher looks at it, and when the claim ended one of them asks for all, the scout: the
-//! one that has waited longest. Where it gets the claim there is a new one to wait for. Any other answer is the others' too.
+//! Each key has one watcher task, however many requests wait. When the claim ends, only the
+//! longest-waiting request, the leader, retries. If it gets the claim, the others keep waiting. If
+//! its result applies to them too, they are all woken.
 
 use super::tiers::Tiers;
 use crate::domain::claim::ClaimOutcome;
 use crate::domain::failure::Failure;
 use crate::domain::name::ClaimId;
 use crate::domain::token::ClaimToken;
-use crate::metrics::{Counted, Metrics};
+use crate::metrics::{GaugeGuard, Metrics};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -16,18 +17,17 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Notify, Semaphore};
 use tokio_util::task::AbortOnDropHandle;
 
-/// How often the service looks at a key: a wake-up that is lost costs no more than this.
-const LOOK_EVERY: Duration = Duration::from_millis(800);
-/// Keys that were claimed at once shall not be looked at at once for ever.
+/// Bounds the delay from a lost wake-up.
+const POLL_INTERVAL: Duration = Duration::from_millis(800);
+/// Desynchronizes polls of keys that were claimed together.
 const JITTER_MILLIS: u64 = 150;
-/// At how many keys at once.
-const LOOKS_AT_ONCE: usize = 256;
-/// A lease is over after what is told to be left of it, which is rounded down to this.
-const ROUNDED_TO: Duration = Duration::from_millis(1);
-/// Pause before a scout asks where the store could not be asked.
-const AWAY_PAUSE: Duration = Duration::from_millis(100);
+const MAX_CONCURRENT_POLLS: usize = 256;
+/// Remaining lease times are rounded down to this resolution.
+const LEASE_RESOLUTION: Duration = Duration::from_millis(1);
+/// Delay before the leader retries if the store is unavailable.
+const UNAVAILABLE_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// All that wait for claims. Cheap to clone.
+/// The registry of local claim waiters. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(super) struct ClaimWaits(Arc<Inner>);
 
@@ -35,8 +35,8 @@ pub(super) struct ClaimWaits(Arc<Inner>);
 struct Inner {
     tiers: Tiers,
     metrics: Metrics,
-    keys: Mutex<HashMap<ClaimId, Key>>,
-    looks: Semaphore,
+    keys: Mutex<HashMap<ClaimId, KeyWaiters>>,
+    poll_permits: Semaphore,
 }
 
 impl ClaimWaits {
@@ -45,91 +45,95 @@ impl ClaimWaits {
             tiers,
             metrics,
             keys: Mutex::default(),
-            looks: Semaphore::new(LOOKS_AT_ONCE),
+            poll_permits: Semaphore::new(MAX_CONCURRENT_POLLS),
         }))
     }
 
-    /// Has a wake-up find the call from now on.
-    pub(super) fn enter(&self, id: &ClaimId, token: &ClaimToken) -> Waiting {
-        let caller = Arc::new(Caller {
+    /// Registers a request for wake-ups.
+    pub(super) fn enter(&self, id: &ClaimId, token: &ClaimToken) -> WaitHandle {
+        let waiter = Arc::new(Waiter {
             token: token.clone(),
-            is_called: AtomicBool::new(false),
-            bell: Notify::new(),
+            is_woken: AtomicBool::new(false),
+            notify: Notify::new(),
         });
         let mut keys = self.keys();
         let number = keys
             .entry(id.clone())
-            .or_insert_with(Key::new)
-            .enter(caller.clone());
-        Waiting {
+            .or_insert_with(KeyWaiters::new)
+            .enter(waiter.clone());
+        WaitHandle {
             waits: self.clone(),
             id: id.clone(),
             number,
-            caller,
+            waiter,
             counted: None,
-            end: End::WithoutAnswer,
+            exit: ExitReason::Inconclusive,
         }
     }
 
-    /// A script says that a claim in flight ended.
+    /// Handles a notification that an in-flight claim ended.
     pub(super) fn ended(&self, id: &ClaimId) {
-        self.with(id, Key::ended);
+        self.with(id, KeyWaiters::ended);
     }
 
-    /// A script says that a token was given up that may wait here.
+    /// Wakes the waiters whose token was abandoned.
     pub(super) fn token_spent(&self, id: &ClaimId, token: &ClaimToken) {
         self.with(id, |key| {
-            let callers = key.callers.values();
-            let spent = callers.filter(|caller| caller.token == *token);
-            spent.for_each(|caller| caller.call());
+            let waiters = key.waiters.values();
+            let spent = waiters.filter(|waiter| waiter.token == *token);
+            spent.for_each(|waiter| waiter.wake());
         });
     }
 
-    /// Wake-ups may have been lost.
-    pub(super) fn look_now(&self) {
-        self.keys().values_mut().for_each(Key::look_now);
+    /// Polls all keys immediately, because wake-ups may have been lost.
+    pub(super) fn poll_now(&self) {
+        self.keys().values_mut().for_each(KeyWaiters::poll_now);
     }
 
-    fn keys(&self) -> MutexGuard<'_, HashMap<ClaimId, Key>> {
-        self.0
-            .keys
-            .lock()
-            .expect("nothing panics while it holds those that wait")
+    fn keys(&self) -> MutexGuard<'_, HashMap<ClaimId, KeyWaiters>> {
+        self.0.keys.lock().expect("mutex poisoned")
     }
 
-    fn with<T>(&self, id: &ClaimId, work: impl FnOnce(&mut Key) -> T) -> Option<T> {
+    fn with<T>(&self, id: &ClaimId, work: impl FnOnce(&mut KeyWaiters) -> T) -> Option<T> {
         self.keys().get_mut(id).map(work)
     }
 
-    /// Looks at a key, and sends scouts when its lease is over, for as long as somebody waits for it.
+    /// While a key has waiters, polls it and wakes the leader when its lease expires.
     async fn watch(self, id: ClaimId) {
-        while let Some((due, planned)) = self.with(&id, |key| (key.due(), key.planned.clone())) {
-            match due {
-                Due::Look => self.look(&id).await,
-                Due::Scout => drop(self.with(&id, Key::send_due_scout)),
-                Due::At(at) => {
-                    let _ = tokio::time::timeout_at(at.into(), planned.notified()).await;
+        while let Some((next_action, rescheduled)) =
+            self.with(&id, |key| (key.next_action(), key.rescheduled.clone()))
+        {
+            match next_action {
+                Action::Poll => self.poll(&id).await,
+                Action::WakeLeader => drop(self.with(&id, KeyWaiters::ensure_leader)),
+                Action::SleepUntil(at) => {
+                    let _ = tokio::time::timeout_at(at.into(), rescheduled.notified()).await;
                 }
             }
         }
     }
 
-    async fn look(&self, id: &ClaimId) {
-        let _permit = self.0.looks.acquire().await.expect("it is never closed");
+    async fn poll(&self, id: &ClaimId) {
+        let _permit = self
+            .0
+            .poll_permits
+            .acquire()
+            .await
+            .expect("semaphore is never closed");
         let limit = Instant::now() + self.0.tiers.timeout();
         match self.0.tiers.watch_claim(id, limit).await {
             Ok(Some(lease_left)) => drop(self.with(id, |key| key.found_in_flight(lease_left))),
-            Ok(None) => drop(self.with(id, Key::found_ended)),
+            Ok(None) => drop(self.with(id, KeyWaiters::found_ended)),
             Err(failure) => {
-                tracing::debug!(?failure, "could not look at what is waited for");
-                let is_away = matches!(failure, Failure::StoreUnavailable { .. });
-                // What is wrong with the key is told to whoever claims it.
+                tracing::debug!(?failure, "failed to poll an in-flight claim");
+                let unavailable = matches!(failure, Failure::StoreUnavailable { .. });
+                // For other errors, wake the leader so that its retry reports them.
                 self.with(
                     id,
-                    if is_away {
-                        Key::look_later
+                    if unavailable {
+                        KeyWaiters::poll_later
                     } else {
-                        Key::found_ended
+                        KeyWaiters::found_ended
                     },
                 );
             }
@@ -137,195 +141,195 @@ impl ClaimWaits {
     }
 }
 
-/// Those that wait for one key, and what is known of it.
+/// The waiters and polling schedule of one key.
 #[derive(Debug)]
-struct Key {
-    /// In the order in which they came.
-    callers: BTreeMap<u64, Arc<Caller>>,
+struct KeyWaiters {
+    /// In arrival order.
+    waiters: BTreeMap<u64, Arc<Waiter>>,
     entered: u64,
-    scout: Option<u64>,
-    /// When the next one is sent, if no wake-up comes before: when the lease is over, say.
-    scout_at: Option<Instant>,
-    look_at: Instant,
-    /// Notified when the watcher has to look at those times again.
-    planned: Arc<Notify>,
+    leader: Option<u64>,
+    /// When to wake a leader if no notification arrives first, typically at lease expiry.
+    retry_at: Option<Instant>,
+    poll_at: Instant,
+    /// Notifies the watcher that the schedule changed.
+    rescheduled: Arc<Notify>,
     watcher: Option<AbortOnDropHandle<()>>,
 }
 
 #[derive(Debug)]
-struct Caller {
+struct Waiter {
     token: ClaimToken,
-    is_called: AtomicBool,
-    bell: Notify,
+    is_woken: AtomicBool,
+    notify: Notify,
 }
 
-impl Caller {
-    fn call(&self) {
-        self.is_called.store(true, Ordering::Relaxed);
-        self.bell.notify_one();
+impl Waiter {
+    fn wake(&self) {
+        self.is_woken.store(true, Ordering::Relaxed);
+        self.notify.notify_one();
     }
 }
 
-/// What the watcher has to do next.
+/// The watcher's next action.
 #[derive(Debug)]
-enum Due {
-    Look,
-    Scout,
-    At(Instant),
+enum Action {
+    Poll,
+    WakeLeader,
+    SleepUntil(Instant),
 }
 
-/// How a call ends.
+/// Why a waiter left.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum End {
+enum ExitReason {
     /// It got the claim.
     Granted,
-    /// With what the others will be told as well.
-    LikeTheOthers,
-    /// With what says nothing of the key.
-    WithoutAnswer,
+    /// Its result also applies to the other waiters.
+    SharedResult,
+    /// Its result, if any, does not reflect the key's state.
+    Inconclusive,
 }
 
-impl Key {
+impl KeyWaiters {
     fn new() -> Self {
         Self {
-            callers: BTreeMap::new(),
+            waiters: BTreeMap::new(),
             entered: 0,
-            scout: None,
-            scout_at: None,
-            look_at: next_look(),
-            planned: Arc::default(),
+            leader: None,
+            retry_at: None,
+            poll_at: next_poll(),
+            rescheduled: Arc::default(),
             watcher: None,
         }
     }
 
-    fn enter(&mut self, caller: Arc<Caller>) -> u64 {
+    fn enter(&mut self, waiter: Arc<Waiter>) -> u64 {
         self.entered += 1;
-        self.callers.insert(self.entered, caller);
+        self.waiters.insert(self.entered, waiter);
         self.entered
     }
 
-    fn due(&self) -> Due {
+    fn next_action(&self) -> Action {
         let now = Instant::now();
-        match self.scout_at {
-            Some(at) if at <= now => Due::Scout,
-            _ if self.look_at <= now => Due::Look,
-            Some(at) => Due::At(at.min(self.look_at)),
-            None => Due::At(self.look_at),
+        match self.retry_at {
+            Some(at) if at <= now => Action::WakeLeader,
+            _ if self.poll_at <= now => Action::Poll,
+            Some(at) => Action::SleepUntil(at.min(self.poll_at)),
+            None => Action::SleepUntil(self.poll_at),
         }
     }
 
-    /// What a scout that is out already asks may be older than this, so it asks again.
+    /// Wakes the leader even if it is already retrying, as that attempt may predate the end.
     fn ended(&mut self) {
-        match self.scout.and_then(|scout| self.callers.get(&scout)) {
-            Some(scout) => scout.call(),
-            None => self.send_scout(),
+        match self.leader.and_then(|leader| self.waiters.get(&leader)) {
+            Some(leader) => leader.wake(),
+            None => self.elect_leader(),
         }
     }
 
-    fn send_scout(&mut self) {
-        let first = self.callers.first_key_value();
-        self.scout = first.map(|(number, caller)| {
-            caller.call();
+    fn elect_leader(&mut self) {
+        let first = self.waiters.first_key_value();
+        self.leader = first.map(|(number, waiter)| {
+            waiter.wake();
             *number
         });
     }
 
-    fn send_due_scout(&mut self) {
-        self.scout_at = None;
-        if self.scout.is_none() {
-            self.send_scout();
+    fn ensure_leader(&mut self) {
+        self.retry_at = None;
+        if self.leader.is_none() {
+            self.elect_leader();
         }
     }
 
     fn found_in_flight(&mut self, lease_left: Duration) {
-        self.look_later();
-        self.scout_at = Some(Instant::now() + lease_left);
+        self.poll_later();
+        self.retry_at = Some(Instant::now() + lease_left);
     }
 
     fn found_ended(&mut self) {
-        self.look_later();
-        self.send_due_scout();
+        self.poll_later();
+        self.ensure_leader();
     }
 
-    fn look_now(&mut self) {
-        self.look_at = Instant::now();
-        self.planned.notify_one();
+    fn poll_now(&mut self) {
+        self.poll_at = Instant::now();
+        self.rescheduled.notify_one();
     }
 
-    fn look_later(&mut self) {
-        self.look_at = next_look();
+    fn poll_later(&mut self) {
+        self.poll_at = next_poll();
     }
 
-    fn plan_scout(&mut self, at: Instant) {
-        self.scout_at = Some(at);
-        self.planned.notify_one();
+    fn schedule_retry(&mut self, at: Instant) {
+        self.retry_at = Some(at);
+        self.rescheduled.notify_one();
     }
 
-    /// A claim in flight was the answer, which had the service told of its end, as a look does.
+    /// Handles an in-flight outcome. Like a poll, the attempt subscribed to the end of the claim.
     fn refused(&mut self, number: u64, lease_left: Duration) {
-        self.no_longer_scouts(number);
-        self.look_later();
-        self.plan_scout(Instant::now() + lease_left + ROUNDED_TO);
+        self.step_down(number);
+        self.poll_later();
+        self.schedule_retry(Instant::now() + lease_left + LEASE_RESOLUTION);
     }
 
-    fn unheard(&mut self, number: u64) {
-        self.no_longer_scouts(number);
-        self.plan_scout(Instant::now() + AWAY_PAUSE);
+    fn store_unavailable(&mut self, number: u64) {
+        self.step_down(number);
+        self.schedule_retry(Instant::now() + UNAVAILABLE_RETRY_DELAY);
     }
 
-    /// One that was called since it asked has to ask again.
-    fn no_longer_scouts(&mut self, number: u64) {
-        let is_called = self
-            .callers
+    /// Clears the leader, unless it was woken during its attempt and must retry.
+    fn step_down(&mut self, number: u64) {
+        let is_woken = self
+            .waiters
             .get(&number)
-            .is_some_and(|caller| caller.is_called.load(Ordering::Relaxed));
-        if self.scout == Some(number) && !is_called {
-            self.scout = None;
+            .is_some_and(|waiter| waiter.is_woken.load(Ordering::Relaxed));
+        if self.leader == Some(number) && !is_woken {
+            self.leader = None;
         }
     }
 
-    fn leave(&mut self, number: u64, end: End) {
-        self.callers.remove(&number);
-        let was_scout = self.scout == Some(number);
-        if was_scout {
-            self.scout = None;
+    fn leave(&mut self, number: u64, exit: ExitReason) {
+        self.waiters.remove(&number);
+        let was_leader = self.leader == Some(number);
+        if was_leader {
+            self.leader = None;
         }
-        match end {
-            // Nobody is told yet when this one ends.
-            End::Granted => {
-                self.scout_at = None;
-                self.look_now();
+        match exit {
+            // Poll to subscribe to the end of the new claim.
+            ExitReason::Granted => {
+                self.retry_at = None;
+                self.poll_now();
             }
-            End::LikeTheOthers if was_scout => self.callers.values().for_each(|c| c.call()),
-            End::WithoutAnswer if was_scout => self.send_scout(),
-            End::LikeTheOthers | End::WithoutAnswer => {}
+            ExitReason::SharedResult if was_leader => self.waiters.values().for_each(|c| c.wake()),
+            ExitReason::Inconclusive if was_leader => self.elect_leader(),
+            ExitReason::SharedResult | ExitReason::Inconclusive => {}
         }
     }
 }
 
-fn next_look() -> Instant {
-    Instant::now() + LOOK_EVERY + Duration::from_millis(rand::random_range(0..=JITTER_MILLIS))
+fn next_poll() -> Instant {
+    Instant::now() + POLL_INTERVAL + Duration::from_millis(rand::random_range(0..=JITTER_MILLIS))
 }
 
-/// A call that waits, or tries a first time whether it has to. Dropped, it is woken no more; if it was to ask for all, the next
-/// one is.
+/// A claim waiter's registration, created before its first attempt. Dropping it stops wake-ups and,
+/// if it was the leader, hands over to the next waiter.
 #[derive(Debug)]
-pub(super) struct Waiting {
+pub(super) struct WaitHandle {
     waits: ClaimWaits,
     id: ClaimId,
     number: u64,
-    caller: Arc<Caller>,
-    /// From its first refusal on.
-    counted: Option<Counted>,
-    end: End,
+    waiter: Arc<Waiter>,
+    /// Set after the first in-flight outcome.
+    counted: Option<GaugeGuard>,
+    exit: ExitReason,
 }
 
-impl Waiting {
+impl WaitHandle {
     pub(super) fn was_refused(&self) -> bool {
         self.counted.is_some()
     }
 
-    /// A claim is in flight, with so much left of its lease.
+    /// Records an in-flight outcome and starts the key's watcher if needed.
     pub(super) fn refused(&mut self, lease_left: Duration) {
         if self.counted.is_none() {
             self.counted = Some(self.waits.0.metrics.waiter());
@@ -339,48 +343,51 @@ impl Waiting {
         });
     }
 
-    /// The store could not be asked.
-    pub(super) fn unheard(&self) {
-        self.waits.with(&self.id, |key| key.unheard(self.number));
+    /// Schedules a retry after the store was unavailable.
+    pub(super) fn store_unavailable(&self) {
+        self.waits
+            .with(&self.id, |key| key.store_unavailable(self.number));
     }
 
-    /// Waits until it is to try again.
-    pub(super) async fn called(&self) {
+    /// Waits until the request should retry.
+    pub(super) async fn woken(&self) {
         loop {
-            let rings = self.caller.bell.notified();
-            if self.caller.is_called.swap(false, Ordering::Relaxed) {
+            let notified = self.waiter.notify.notified();
+            if self.waiter.is_woken.swap(false, Ordering::Relaxed) {
                 return;
             }
-            rings.await;
+            notified.await;
         }
     }
 
-    /// It waits no longer.
-    pub(super) fn answered(mut self, result: &Result<ClaimOutcome, Failure>) {
-        self.end = match result {
-            Ok(ClaimOutcome::Claimed(_)) => End::Granted,
-            // To be refused at its first try can be for what it asks, not for what the key has become.
-            _ if !self.was_refused() => End::WithoutAnswer,
+    /// Deregisters with the request's final result.
+    pub(super) fn finish(mut self, result: &Result<ClaimOutcome, Failure>) {
+        self.exit = match result {
+            Ok(ClaimOutcome::Claimed(_)) => ExitReason::Granted,
+            // A first attempt can be rejected because of the request rather than a state change.
+            _ if !self.was_refused() => ExitReason::Inconclusive,
             Ok(
                 ClaimOutcome::Replay(_)
                 | ClaimOutcome::Mismatch { .. }
                 | ClaimOutcome::Uncertain(_),
             )
             | Err(Failure::ResponseLost | Failure::SealingKeyGone | Failure::Defect(_)) => {
-                End::LikeTheOthers
+                ExitReason::SharedResult
             }
-            // A token is spent for itself.
-            Ok(ClaimOutcome::InFlight(_) | ClaimOutcome::Lost(_)) | Err(_) => End::WithoutAnswer,
+            // A spent token affects only this waiter.
+            Ok(ClaimOutcome::InFlight(_) | ClaimOutcome::Lost(_)) | Err(_) => {
+                ExitReason::Inconclusive
+            }
         };
     }
 }
 
-impl Drop for Waiting {
+impl Drop for WaitHandle {
     fn drop(&mut self) {
         let mut keys = self.waits.keys();
         if let Some(key) = keys.get_mut(&self.id) {
-            key.leave(self.number, self.end);
-            if key.callers.is_empty() {
+            key.leave(self.number, self.exit);
+            if key.waiters.is_empty() {
                 keys.remove(&self.id);
             }
         }
@@ -393,94 +400,99 @@ mod tests {
 
     const LEASE: Duration = Duration::from_secs(30);
 
-    /// Three calls that wait, each refused once.
-    fn three_wait() -> (Key, [Arc<Caller>; 3]) {
-        let mut key = Key::new();
-        let callers = ["a", "b", "c"].map(|name| {
+    /// Three waiters, each after one in-flight outcome.
+    fn three_waiters() -> (KeyWaiters, [Arc<Waiter>; 3]) {
+        let mut key = KeyWaiters::new();
+        let waiters = ["a", "b", "c"].map(|name| {
             let token = format!("token-of-a-test-{name}");
-            Arc::new(Caller {
+            Arc::new(Waiter {
                 token: ClaimToken::parse(token).expect("a token"),
-                is_called: AtomicBool::new(false),
-                bell: Notify::new(),
+                is_woken: AtomicBool::new(false),
+                notify: Notify::new(),
             })
         });
-        for caller in &callers {
-            let number = key.enter(caller.clone());
+        for waiter in &waiters {
+            let number = key.enter(waiter.clone());
             key.refused(number, LEASE);
         }
-        (key, callers)
+        (key, waiters)
     }
 
-    /// Who has been called since this was asked last, as [`Waiting::called`] finds out.
-    fn called(callers: &[Arc<Caller>; 3]) -> [bool; 3] {
-        callers
+    /// Reads and clears the wake-up flags, like [`WaitHandle::woken`].
+    fn woken(waiters: &[Arc<Waiter>; 3]) -> [bool; 3] {
+        waiters
             .each_ref()
-            .map(|caller| caller.is_called.swap(false, Ordering::Relaxed))
+            .map(|waiter| waiter.is_woken.swap(false, Ordering::Relaxed))
     }
 
     #[test]
     fn the_one_that_waits_longest_asks_for_all_and_any_end_has_one_asked() {
-        let (mut key, callers) = three_wait();
-        assert_eq!(called(&callers), [false; 3]);
+        let (mut key, waiters) = three_waiters();
+        assert_eq!(woken(&waiters), [false; 3]);
         for _ in 0..2 {
             key.ended();
-            assert_eq!(called(&callers), [true, false, false]);
+            assert_eq!(woken(&waiters), [true, false, false]);
             key.refused(1, LEASE);
         }
-        key.leave(1, End::Granted);
-        assert!(matches!(key.due(), Due::Look), "to be told of its end");
-        assert_eq!(called(&callers), [false; 3]);
+        key.leave(1, ExitReason::Granted);
+        assert!(
+            matches!(key.next_action(), Action::Poll),
+            "must subscribe to the new claim"
+        );
+        assert_eq!(woken(&waiters), [false; 3]);
         key.found_ended();
-        assert_eq!(called(&callers), [false, true, false]);
+        assert_eq!(woken(&waiters), [false, true, false]);
     }
 
     #[test]
     fn an_end_while_the_scout_asks_has_it_ask_again() {
-        let (mut key, callers) = three_wait();
+        let (mut key, waiters) = three_waiters();
         key.ended();
-        assert_eq!(called(&callers), [true, false, false]);
+        assert_eq!(woken(&waiters), [true, false, false]);
         key.ended();
         key.refused(1, LEASE);
-        assert_eq!(key.scout, Some(1));
-        assert_eq!(called(&callers), [true, false, false]);
+        assert_eq!(key.leader, Some(1));
+        assert_eq!(woken(&waiters), [true, false, false]);
         key.refused(1, LEASE);
-        assert_eq!(key.scout, None);
+        assert_eq!(key.leader, None);
     }
 
     #[test]
     fn a_scout_that_goes_away_without_an_answer_has_the_next_one_ask() {
-        let (mut key, callers) = three_wait();
+        let (mut key, waiters) = three_waiters();
         key.ended();
-        called(&callers);
-        key.leave(1, End::WithoutAnswer);
-        assert_eq!(called(&callers), [false, true, false]);
-        // One that was not to ask leaves that alone.
-        key.leave(3, End::WithoutAnswer);
-        assert_eq!(called(&callers), [false; 3]);
-        assert_eq!(key.scout, Some(2));
+        woken(&waiters);
+        key.leave(1, ExitReason::Inconclusive);
+        assert_eq!(woken(&waiters), [false, true, false]);
+        // A non-leader leaving does not affect the leader.
+        key.leave(3, ExitReason::Inconclusive);
+        assert_eq!(woken(&waiters), [false; 3]);
+        assert_eq!(key.leader, Some(2));
     }
 
     #[test]
     fn what_the_scout_is_told_the_others_ask_for_as_well() {
-        let (mut key, callers) = three_wait();
+        let (mut key, waiters) = three_waiters();
         key.ended();
-        called(&callers);
-        key.leave(1, End::LikeTheOthers);
-        assert_eq!(called(&callers), [false, true, true]);
-        // They are answered in any order, and wake nobody else.
-        key.leave(3, End::LikeTheOthers);
-        assert_eq!(called(&callers), [false; 3]);
+        woken(&waiters);
+        key.leave(1, ExitReason::SharedResult);
+        assert_eq!(woken(&waiters), [false, true, true]);
+        // The others finish in any order without further wake-ups.
+        key.leave(3, ExitReason::SharedResult);
+        assert_eq!(woken(&waiters), [false; 3]);
     }
 
     #[test]
     fn a_scout_that_could_not_ask_is_followed_by_another_soon() {
-        let (mut key, callers) = three_wait();
+        let (mut key, waiters) = three_waiters();
         key.ended();
-        called(&callers);
-        key.unheard(1);
-        assert_eq!(key.scout, None);
-        assert!(matches!(key.due(), Due::At(at) if at <= Instant::now() + AWAY_PAUSE));
-        key.send_due_scout();
-        assert_eq!(called(&callers), [true, false, false]);
+        woken(&waiters);
+        key.store_unavailable(1);
+        assert_eq!(key.leader, None);
+        assert!(
+            matches!(key.next_action(), Action::SleepUntil(at) if at <= Instant::now() + UNAVAILABLE_RETRY_DELAY)
+        );
+        key.ensure_leader();
+        assert_eq!(woken(&waiters), [true, false, false]);
     }
 }

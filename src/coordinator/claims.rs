@@ -1,7 +1,7 @@
-//! Claims.
+//! Claim operations: claim (with optional waiting), renew, complete and abandon.
 
 use super::claim_waits::ClaimWaits;
-use super::cleanup::{Grant, Undo, What};
+use super::cleanup::{Grant, Undo, UndoTarget};
 use super::report::{Report, Subject};
 use super::tiers::Tiers;
 use super::{CallTime, Coordinator};
@@ -19,56 +19,58 @@ use std::time::{Duration, Instant};
 use tokio::sync::SemaphorePermit;
 use tokio_util::sync::CancellationToken;
 
-/// Who is told what many calls come to, and may not take it as fast as it comes.
+/// Backpressure from a client that multiplexes requests and may read responses slowly.
 pub trait ResponseCapacity: Debug + Send + Sync {
-    /// Room for an answer of any size, for as long as it is asked for; none where there is none now.
+    /// Reserves capacity for a response of any size while the store is queried; `None` if there is
+    /// no capacity now.
     fn room(&self) -> Option<SemaphorePermit<'_>>;
 
-    /// The same as soon as there is some.
+    /// Waits for capacity and reserves it.
     fn room_to_come(&self) -> BoxFuture<'_, SemaphorePermit<'_>>;
 }
 
-// What takes two steps, the ledger and its copy, runs to its end even where its caller goes away between them.
+// With a ledger, an operation writes to PostgreSQL and then to Redis. It runs to completion even if
+// the client disconnects between the two.
 impl Coordinator {
-    /// Claims a key before the work it stands for is done, at once or after waiting for a claim in flight to end. A new
-    /// grant comes with a [`Grant`], to be kept until its caller has heard of it. One that waits asks only when its listener,
-    /// if it has one, has room for the answer.
+    /// Claims a key, optionally waiting for an in-flight claim to end. A new grant comes with a
+    /// [`Grant`] guard, which must be kept until the response is delivered. A waiting request
+    /// reserves `capacity`, if given, before it queries the store.
     pub async fn claim(
         &self,
         claim: Claim,
         time: CallTime,
-        listener: Option<Arc<dyn ResponseCapacity>>,
+        capacity: Option<Arc<dyn ResponseCapacity>>,
     ) -> Result<(ClaimOutcome, Option<Grant>), Failure> {
         let nonce = Nonce::new();
         let lease = Duration::from_millis(claim.lease.millis().get());
         let undo = Undo {
-            what: What::Claim(claim.id.clone(), claim.token.clone()),
+            target: UndoTarget::Claim(claim.id.clone(), claim.token.clone()),
             nonce: nonce.clone(),
-            given_up_at: time.given_up_at(),
+            client_deadline: time.client_deadline(),
             until: time.limit + lease,
         };
         let claim = Arc::new(claim);
         let report = Report::begin(
             &self.metrics,
-            self.tiers.sealer(),
+            self.tiers.encryptor(),
             "claim",
             Subject::Claim(&claim.id),
         );
-        let gone = (claim.wait.millis().get() > 0).then(CancellationToken::new);
-        let _gone = gone.clone().map(CancellationToken::drop_guard);
-        let claiming = Claiming {
+        let cancel = (claim.wait.millis().get() > 0).then(CancellationToken::new);
+        let _cancel_on_drop = cancel.clone().map(CancellationToken::drop_guard);
+        let task = ClaimTask {
             tiers: self.tiers.clone(),
             waits: self.claim_waits.clone(),
             claim: claim.clone(),
             nonce,
             time,
-            gone,
-            listener,
+            cancel,
+            capacity,
         };
-        let call = claiming.run();
+        let call = task.run();
         let result = self
             .cleanups
-            .outlive_caller(undo, call, |outcome| {
+            .run_with_rollback(undo, call, |outcome| {
                 matches!(outcome, ClaimOutcome::Claimed(claimed) if !claimed.already_held)
             })
             .await;
@@ -87,14 +89,14 @@ impl Coordinator {
     ) -> Result<RenewOutcome, Failure> {
         let report = Report::begin(
             &self.metrics,
-            self.tiers.sealer(),
+            self.tiers.encryptor(),
             "renew_claim",
             Subject::Claim(&renewal.id),
         );
         let result = if self.tiers.has_ledger() {
             let (tiers, renewal) = (self.tiers.clone(), renewal.clone());
             let renewing = async move { tiers.renew_claim(&renewal, None, limit).await };
-            self.cleanups.run_to_end(renewing).await
+            self.cleanups.run_to_completion(renewing).await
         } else {
             self.tiers.renew_claim(&renewal, None, limit).await
         };
@@ -110,14 +112,14 @@ impl Coordinator {
     ) -> Result<CompleteOutcome, Failure> {
         let report = Report::begin(
             &self.metrics,
-            self.tiers.sealer(),
+            self.tiers.encryptor(),
             "complete",
             Subject::Claim(&completion.id),
         );
         let result = if self.tiers.has_ledger() {
             let (tiers, completion) = (self.tiers.clone(), completion.clone());
             let completing = async move { check_and_complete(&tiers, &completion, limit).await };
-            self.cleanups.run_to_end(completing).await
+            self.cleanups.run_to_completion(completing).await
         } else {
             check_and_complete(&self.tiers, &completion, limit).await
         };
@@ -131,7 +133,7 @@ impl Coordinator {
         result
     }
 
-    /// Gives a claim up.
+    /// Abandons a claim.
     pub async fn abandon(
         &self,
         abandonment: Abandon,
@@ -139,14 +141,14 @@ impl Coordinator {
     ) -> Result<AbandonOutcome, Failure> {
         let report = Report::begin(
             &self.metrics,
-            self.tiers.sealer(),
+            self.tiers.encryptor(),
             "abandon",
             Subject::Claim(&abandonment.id),
         );
         let result = if self.tiers.has_ledger() {
             let (tiers, abandonment) = (self.tiers.clone(), abandonment.clone());
             let abandoning = async move { tiers.abandon(&abandonment, limit).await };
-            self.cleanups.run_to_end(abandoning).await
+            self.cleanups.run_to_completion(abandoning).await
         } else {
             self.tiers.abandon(&abandonment, limit).await
         };
@@ -169,62 +171,66 @@ async fn check_and_complete(
     tiers.complete(completion, limit).await
 }
 
-/// One call, which runs to its end even where its caller goes away: what it got is taken back then.
-struct Claiming {
+/// A claim request. It runs to completion if the client disconnects, and its grant is then rolled
+/// back.
+struct ClaimTask {
     tiers: Tiers,
     waits: ClaimWaits,
     claim: Arc<Claim>,
     nonce: Nonce,
     time: CallTime,
-    /// Cancelled when the caller went away, of one that waits.
-    gone: Option<CancellationToken>,
-    listener: Option<Arc<dyn ResponseCapacity>>,
+    /// Cancelled when the client disconnects. Only set for requests that may wait.
+    cancel: Option<CancellationToken>,
+    capacity: Option<Arc<dyn ResponseCapacity>>,
 }
 
-impl Claiming {
+impl ClaimTask {
     async fn run(self) -> Result<ClaimOutcome, Failure> {
-        match &self.gone {
-            Some(gone) => Box::pin(self.wait(gone)).await,
+        match &self.cancel {
+            Some(cancel) => Box::pin(self.wait(cancel)).await,
             None => self.attempt(false, self.time.limit).await,
         }
     }
 
-    async fn attempt(&self, told_of_end: bool, limit: Instant) -> Result<ClaimOutcome, Failure> {
+    async fn attempt(&self, subscribe: bool, limit: Instant) -> Result<ClaimOutcome, Failure> {
         self.tiers
-            .claim(&self.claim, &self.nonce, told_of_end, limit)
+            .claim(&self.claim, &self.nonce, subscribe, limit)
             .await
     }
 
-    async fn wait(&self, gone: &CancellationToken) -> Result<ClaimOutcome, Failure> {
-        if let Some(result) = self.wait_for_end(gone).await {
+    async fn wait(&self, cancel: &CancellationToken) -> Result<ClaimOutcome, Failure> {
+        if let Some(result) = self.wait_for_end(cancel).await {
             return result;
         }
-        let _room = match &self.listener {
-            Some(listener) => self.room(&**listener, gone, self.time.limit).await?,
+        let _permit = match &self.capacity {
+            Some(capacity) => {
+                self.reserve_capacity(&**capacity, cancel, self.time.limit)
+                    .await?
+            }
             None => None,
         };
         self.attempt(false, self.time.limit).await
     }
 
-    /// Tries until something else than a claim in flight is the answer; none where the wait is over before.
+    /// Retries until the outcome is not in-flight. Returns `None` if the wait times out.
     async fn wait_for_end(
         &self,
-        gone: &CancellationToken,
+        cancel: &CancellationToken,
     ) -> Option<Result<ClaimOutcome, Failure>> {
         let wait = Duration::from_millis(self.claim.wait.millis().get());
         let wait_until = self.time.wait_until(Instant::now(), wait);
         let enter = || self.waits.enter(&self.claim.id, &self.claim.token);
-        // A wake-up may overtake the answer that says that there is something to wait for.
+        // Register first: a wake-up can arrive before the in-flight reply.
         let mut waiting = enter();
         loop {
-            let mut room = None;
-            if let Some(listener) = &self.listener {
-                room = listener.room();
-                if room.is_none() {
-                    // Of those that wait for the key another one is to ask for all meanwhile.
+            let mut permit = None;
+            if let Some(capacity) = &self.capacity {
+                permit = capacity.room();
+                if permit.is_none() {
+                    // Deregister while blocked, so that another waiter can become the leader.
                     drop(waiting);
-                    room = match self.room(&**listener, gone, wait_until).await {
-                        Ok(Some(room)) => Some(room),
+                    permit = match self.reserve_capacity(&**capacity, cancel, wait_until).await {
+                        Ok(Some(permit)) => Some(permit),
                         Ok(None) => return None,
                         Err(failure) => return Some(Err(failure)),
                     };
@@ -233,40 +239,42 @@ impl Claiming {
             }
             let limit = (Instant::now() + self.tiers.timeout()).min(self.time.limit);
             match self.attempt(true, limit).await {
-                // Its lease may be over, and an application's transaction yet to say what came of it.
+                // The lease may have expired while an application's transaction is still open.
                 Ok(ClaimOutcome::InFlight(in_flight)) => {
                     waiting.refused(in_flight.lease_left.max(in_flight.retry_after));
                 }
-                // Whoever waits already goes on for as long as it wants to.
-                Err(Failure::StoreUnavailable { .. }) if waiting.was_refused() => waiting.unheard(),
+                // A request that is already waiting keeps waiting through an outage.
+                Err(Failure::StoreUnavailable { .. }) if waiting.was_refused() => {
+                    waiting.store_unavailable()
+                }
                 result => {
-                    waiting.answered(&result);
+                    waiting.finish(&result);
                     return Some(result);
                 }
             }
-            drop(room);
+            drop(permit);
             tokio::select! {
                 biased;
-                () = gone.cancelled() => return Some(Err(Failure::Cancelled)),
+                () = cancel.cancelled() => return Some(Err(Failure::Cancelled)),
                 () = self.time.drain.cancelled() => return Some(Err(Failure::Draining)),
-                () = waiting.called() => {}
+                () = waiting.woken() => {}
                 () = tokio::time::sleep_until(wait_until.into()) => return None,
             }
         }
     }
 
-    /// What its listener has room for, as soon as that is so; none where it is not by then.
-    async fn room<'a>(
+    /// Waits for response capacity. Returns `None` if there is none by `until`.
+    async fn reserve_capacity<'a>(
         &self,
-        listener: &'a dyn ResponseCapacity,
-        gone: &CancellationToken,
+        capacity: &'a dyn ResponseCapacity,
+        cancel: &CancellationToken,
         until: Instant,
     ) -> Result<Option<SemaphorePermit<'a>>, Failure> {
         tokio::select! {
             biased;
-            () = gone.cancelled() => Err(Failure::Cancelled),
+            () = cancel.cancelled() => Err(Failure::Cancelled),
             () = self.time.drain.cancelled() => Err(Failure::Draining),
-            room = listener.room_to_come() => Ok(Some(room)),
+            permit = capacity.room_to_come() => Ok(Some(permit)),
             () = tokio::time::sleep_until(until.into()) => Ok(None),
         }
     }

@@ -1,7 +1,7 @@
-//! Takes back what was granted to a call whose caller went away before it heard of it, and ends what was to end with its
-//! stream.
+//! Background cleanup: rolls back undelivered grants, ends the leases of closed streams and retries
+//! cache invalidations.
 
-use super::queue::Speaking;
+use super::queue::HeartbeatLock;
 use super::tiers::Tiers;
 use crate::domain::failure::{Cause, Failure};
 use crate::domain::lease::LeaseName;
@@ -22,26 +22,27 @@ use tokio::sync::Semaphore;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-const FIRST_PAUSE: Duration = Duration::from_millis(50);
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
-/// Grants that are taken back at once. While Redis is away each call that is given up may have been one, and the first are those that
-/// most likely were. What the others got, if anything, ends with its lease.
-const MOST_UNDOS: usize = 20_000;
-/// Leases of one stream that are ended at once.
-const ENDED_AT_ONCE: usize = 256;
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
+/// Maximum concurrent rollbacks. During a Redis outage any cancelled request may have been granted,
+/// most likely the earliest ones. Grants beyond this limit expire with their lease.
+const MAX_CONCURRENT_UNDOS: usize = 20_000;
+/// Maximum leases of one stream that are ended concurrently.
+const END_LEASE_CONCURRENCY: usize = 256;
 
-/// A grant, or a call that may have got one, which is taken back when this is dropped: unless its caller heard of it.
+/// Guards an actual or possible grant. Dropping it rolls the grant back unless it was marked as
+/// delivered.
 #[derive(Debug)]
-#[must_use = "a grant that is dropped unheard is taken back"]
+#[must_use = "dropping an undelivered grant rolls it back"]
 pub struct Grant {
     undo: Option<Undo>,
     cleanups: Cleanups,
-    /// Has the end of the service wait for this as for a task, until it is heard or its undo is a task of its own.
-    _unsettled: TaskTrackerToken,
+    /// Delays shutdown until the grant is delivered or its rollback task is spawned.
+    _shutdown_guard: TaskTrackerToken,
 }
 
 impl Grant {
-    /// The answer is on its way, or the caller knows that it has to ask again: the grant stands.
+    /// Keeps the grant: the response is being sent, or the client knows that it must retry.
     pub fn mark_delivered(mut self) {
         self.undo = None;
     }
@@ -57,73 +58,74 @@ impl Drop for Grant {
 
 #[derive(Debug)]
 pub(super) struct Undo {
-    pub(super) what: What,
-    /// Names the call whose grant it is.
+    pub(super) target: UndoTarget,
+    /// Identifies the request that created the grant.
     pub(super) nonce: Nonce,
-    /// When its caller stops listening, if it said so.
-    pub(super) given_up_at: Option<Instant>,
-    /// By then the lease has ended, and there is nothing left to undo.
+    /// The client's deadline, if it set one.
+    pub(super) client_deadline: Option<Instant>,
+    /// After this the lease has expired and no rollback is needed.
     pub(super) until: Instant,
 }
 
 #[derive(Debug)]
-pub(super) enum What {
+pub(super) enum UndoTarget {
     Claim(ClaimId, ClaimToken),
-    /// With what may put the token's place back while it is on its way.
-    Lock(LockId, LockToken, Option<Speaking>),
+    /// Includes a waiter's heartbeat lock, because an in-flight heartbeat could requeue it.
+    Lock(LockId, LockToken, Option<HeartbeatLock>),
 }
 
-/// The clean-ups under way. Cheap to clone, as each call does.
+/// Tracks pending cleanups. Cloned for every request, so cloning must be cheap.
 #[derive(Clone, Debug)]
-pub(super) struct Cleanups(Arc<UnderWay>);
+pub(super) struct Cleanups(Arc<Inner>);
 
 #[derive(Debug)]
-pub(super) struct UnderWay {
+pub(super) struct Inner {
     store: Store,
     tiers: Tiers,
     tasks: TaskTracker,
-    /// A permit for each grant that is being taken back.
+    /// One permit per running rollback.
     undos: Arc<Semaphore>,
-    /// Claims of which Redis still has what an operator took away.
-    not_taken_away: AtomicUsize,
+    /// Number of resolved claims that still have stale data in Redis.
+    pending_invalidations: AtomicUsize,
 }
 
 impl Deref for Cleanups {
-    type Target = UnderWay;
+    type Target = Inner;
 
-    fn deref(&self) -> &UnderWay {
+    fn deref(&self) -> &Inner {
         &self.0
     }
 }
 
 impl Cleanups {
     pub(super) fn new(store: Store, tiers: Tiers) -> Self {
-        Self(Arc::new(UnderWay {
+        Self(Arc::new(Inner {
             store,
             tiers,
             tasks: TaskTracker::new(),
-            undos: Arc::new(Semaphore::new(MOST_UNDOS)),
-            not_taken_away: AtomicUsize::new(0),
+            undos: Arc::new(Semaphore::new(MAX_CONCURRENT_UNDOS)),
+            pending_invalidations: AtomicUsize::new(0),
         }))
     }
 
-    /// Runs a call to its end even where its caller goes away meanwhile: only when Redis has answered, or can no longer
-    /// act on the call, is it known what there is to undo. Returns the grant with a new one alone.
-    pub(super) fn outlive_caller<T: Send + 'static>(
+    /// Runs `call` to completion even if the client disconnects: what to roll back is known only
+    /// once Redis has replied or can no longer execute the command. Returns a guard only for a new
+    /// grant.
+    pub(super) fn run_with_rollback<T: Send + 'static>(
         &self,
         undo: Undo,
         call: impl Future<Output = Result<T, Failure>> + Send + 'static,
         is_new_grant: fn(&T) -> bool,
     ) -> impl Future<Output = Result<(T, Option<Grant>), Failure>> + Send {
-        let given_up_at = undo.given_up_at;
-        let is_given_up = move || given_up_at.is_some_and(|at| at <= Instant::now());
+        let client_deadline = undo.client_deadline;
+        let deadline_passed = move || client_deadline.is_some_and(|at| at <= Instant::now());
         let grant = Grant {
             undo: Some(undo),
             cleanups: self.clone(),
-            _unsettled: self.unsettled(),
+            _shutdown_guard: self.shutdown_guard(),
         };
-        // Mapped, since a block that awaits the call would have room for it twice.
-        let running = self.outliving(call.map(move |result| {
+        // Uses `map` because an async block would store the future twice.
+        let running = self.spawn_on_drop(call.map(move |result| {
             let may_be_granted = match &result {
                 Ok(outcome) => is_new_grant(outcome),
                 Err(failure) => matches!(
@@ -141,9 +143,10 @@ impl Cleanups {
             match running.await? {
                 (Ok(outcome), grant) => Ok((outcome, grant)),
                 (Err(failure), grant) => {
-                    // The caller is told that nobody knows, and asks again with its token: unless it has no more time to.
-                    let asks_again = !matches!(failure, Failure::Cancelled) && !is_given_up();
-                    if let Some(grant) = grant.filter(|_| asks_again) {
+                    // The result is unknown. Keep the grant for the client's retry, unless it
+                    // cancelled or ran out of time.
+                    let will_retry = !matches!(failure, Failure::Cancelled) && !deadline_passed();
+                    if let Some(grant) = grant.filter(|_| will_retry) {
                         grant.mark_delivered();
                     }
                     Err(failure)
@@ -152,25 +155,28 @@ impl Cleanups {
         }
     }
 
-    /// Runs a call to its end even where its caller goes away meanwhile.
-    pub(super) fn run_to_end<T: Send + 'static>(
+    /// Runs `call` to completion even if the client disconnects.
+    pub(super) fn run_to_completion<T: Send + 'static>(
         &self,
         call: impl Future<Output = Result<T, Failure>> + Send + 'static,
     ) -> impl Future<Output = Result<T, Failure>> + Send {
-        let running = self.outliving(call);
+        let running = self.spawn_on_drop(call);
         async move { running.await? }
     }
 
-    /// Boxes the call at once: what holds it until then, and is moved about with it, is to be small.
-    fn outliving<F: Future<Output: Send> + Send + 'static>(&self, call: F) -> Outliving<'_, F> {
-        Outliving {
+    /// Boxes `call` immediately to keep the enclosing futures small.
+    fn spawn_on_drop<F: Future<Output: Send> + Send + 'static>(
+        &self,
+        call: F,
+    ) -> SpawnOnDrop<'_, F> {
+        SpawnOnDrop {
             call: Some(Box::pin(call)),
             tasks: &self.tasks,
         }
     }
 
     fn start(&self, undo: Undo) {
-        // Dropped at the very end of the process, there is no runtime left to clean up with; the lease bounds it.
+        // There is no runtime during process exit; the grant then expires with its lease.
         if tokio::runtime::Handle::try_current().is_err() {
             return;
         }
@@ -182,14 +188,15 @@ impl Cleanups {
             let _permit = permit;
             let (cleanups, undo) = (&cleanups, &undo);
             let timeout = cleanups.tiers.timeout();
-            let done = until_done(timeout, undo.until, |limit| undo.run(cleanups, limit)).await;
+            let done =
+                retry_with_backoff(timeout, undo.until, |limit| undo.run(cleanups, limit)).await;
             if let Err(failure) = done {
-                tracing::error!(?failure, "could not take back a grant that nobody heard of");
+                tracing::error!(?failure, "failed to roll back an undelivered grant");
             }
         });
     }
 
-    /// Ends leases with their stream, each until it would have ended by itself.
+    /// Ends the leases of a closed stream, retrying each until it would have expired anyway.
     pub(super) fn end_leases(&self, stream: u64, leases: Vec<(LeaseName, Instant)>) {
         let tiers = self.tiers.clone();
         self.tasks.spawn(async move {
@@ -197,93 +204,96 @@ impl Cleanups {
             let end = async |(lease, until): (LeaseName, Instant)| {
                 let lease = &lease;
                 let end_it = |limit| tiers.end_lease(stream, lease, limit);
-                if let Err(failure) = until_done(tiers.timeout(), until, end_it).await {
-                    tracing::error!(?failure, "could not end a lease with its stream");
+                if let Err(failure) = retry_with_backoff(tiers.timeout(), until, end_it).await {
+                    tracing::error!(?failure, "failed to end a lease after its stream closed");
                 }
             };
             futures_util::stream::iter(leases)
-                .for_each_concurrent(ENDED_AT_ONCE, end)
+                .for_each_concurrent(END_LEASE_CONCURRENCY, end)
                 .await;
         });
     }
 
-    /// Redis could not hear that an operator took away what it has a copy of: tells it as soon as it is back, unless the copy is
-    /// gone by itself before.
-    pub(super) fn take_away(&self, id: ClaimId, record: Record, kept_for: Duration) {
-        tracing::warn!("redis is away, and still has what an operator took away: it is told later");
-        self.not_taken_away.fetch_add(1, Ordering::Relaxed);
+    /// Retries a cache update that failed after an operator removed a claim's data, until Redis
+    /// recovers or the stale entry expires.
+    pub(super) fn invalidate_later(&self, id: ClaimId, record: Record, ttl: Duration) {
+        tracing::warn!("redis unavailable: cache invalidation for a resolved claim deferred");
+        self.pending_invalidations.fetch_add(1, Ordering::Relaxed);
         let cleanups = self.clone();
         self.tasks.spawn(async move {
-            let (tiers, until) = (&cleanups.tiers, Instant::now() + kept_for);
-            let tell = |limit| tiers.tell_redis(&id, &record, limit);
-            match until_done(tiers.timeout(), until, tell).await {
-                Ok(()) => tracing::info!("redis no longer has what an operator took away"),
+            let (tiers, until) = (&cleanups.tiers, Instant::now() + ttl);
+            let write = |limit| tiers.write_cache(&id, &record, limit);
+            match retry_with_backoff(tiers.timeout(), until, write).await {
+                Ok(()) => tracing::info!("deferred cache invalidation complete"),
                 Err(failure) => tracing::error!(
                     ?failure,
-                    "redis still has what an operator took away, and cannot be told"
+                    "deferred cache invalidation failed: removed data is still in redis"
                 ),
             }
-            cleanups.not_taken_away.fetch_sub(1, Ordering::Relaxed);
+            cleanups
+                .pending_invalidations
+                .fetch_sub(1, Ordering::Relaxed);
         });
     }
 
-    /// Has the end of the service wait, as for a task, until the answer is dropped.
-    pub(super) fn unsettled(&self) -> TaskTrackerToken {
+    /// Delays shutdown until the returned token is dropped.
+    pub(super) fn shutdown_guard(&self) -> TaskTrackerToken {
         self.tasks.token()
     }
 
     pub(super) async fn finish(&self, limit: Instant) {
         self.tasks.close();
-        // Whatever is not taken back by then ends with its lease.
+        // Grants not rolled back by then expire with their lease.
         let _ = tokio::time::timeout_at(limit.into(), self.tasks.wait()).await;
-        let claims = self.not_taken_away.load(Ordering::Relaxed);
+        let claims = self.pending_invalidations.load(Ordering::Relaxed);
         if claims > 0 {
             tracing::error!(
                 claims,
-                "redis still has what an operator took away, until it expires there or the key is claimed again"
+                "shutting down with cache invalidations pending: removed data stays in redis until it expires or the key is claimed again"
             );
         }
     }
 }
 
-/// A call that its caller runs itself, since a task for each would cost more than most calls do. Where it is dropped before
-/// its end it goes on as one.
-struct Outliving<'a, F: Future<Output: Send> + Send + 'static> {
+/// Polls a future inline and spawns it if dropped before completion. Spawning every request would
+/// cost more than most requests do.
+struct SpawnOnDrop<'a, F: Future<Output: Send> + Send + 'static> {
     call: Option<Pin<Box<F>>>,
     tasks: &'a TaskTracker,
 }
 
-impl<F: Future<Output: Send> + Send + 'static> Future for Outliving<'_, F> {
+impl<F: Future<Output: Send> + Send + 'static> Future for SpawnOnDrop<'_, F> {
     type Output = Result<F::Output, Failure>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Some(call) = &mut self.call else {
             return Poll::Pending;
         };
-        // A defect in one call is to end that one alone, and not all others on its stream.
+        // A panic must fail only this request, not the others on its stream.
         let polled = catch_unwind(AssertUnwindSafe(|| call.as_mut().poll(cx)));
         let result = match polled {
             Ok(Poll::Pending) => return Poll::Pending,
             Ok(Poll::Ready(output)) => Ok(output),
-            Err(_) => Err(Failure::Defect(Cause::new("a call panicked"))),
+            Err(_) => Err(Failure::Defect(Cause::new("request handler panicked"))),
         };
         self.call = None;
         Poll::Ready(result)
     }
 }
 
-impl<F: Future<Output: Send> + Send + 'static> Drop for Outliving<'_, F> {
+impl<F: Future<Output: Send> + Send + 'static> Drop for SpawnOnDrop<'_, F> {
     fn drop(&mut self) {
         let Some(call) = self.call.take() else { return };
-        // Without a runtime, at the very end of the process, the lease bounds what it gets.
+        // There is no runtime during process exit; any grant then expires with its lease.
         if tokio::runtime::Handle::try_current().is_ok() {
-            self.tasks.spawn(trace::carried(call));
+            self.tasks.spawn(trace::in_current_call(call));
         }
     }
 }
 
-/// Tries, and tries again while the store cannot be asked, until there is nothing left to do.
-async fn until_done<F>(
+/// Retries with exponential backoff while the store is unavailable. Returns `Ok` once `until` has
+/// passed, as nothing is left to clean up.
+async fn retry_with_backoff<F>(
     timeout: Duration,
     until: Instant,
     attempt: impl Fn(Instant) -> F,
@@ -291,12 +301,12 @@ async fn until_done<F>(
 where
     F: Future<Output = Result<(), Failure>>,
 {
-    let mut pause = FIRST_PAUSE;
+    let mut backoff = INITIAL_BACKOFF;
     while Instant::now() < until {
         match attempt((Instant::now() + timeout).min(until)).await {
             Err(Failure::StoreUnavailable { .. }) => {
-                tokio::time::sleep(pause).await;
-                pause = (pause * 2).min(LONGEST_PAUSE);
+                tokio::time::sleep(backoff).await;
+                backoff = (backoff * 2).min(MAX_BACKOFF);
             }
             done => return done,
         }
@@ -305,14 +315,22 @@ where
 }
 
 impl Undo {
-    async fn run(&self, on: &Cleanups, limit: Instant) -> Result<(), Failure> {
-        match &self.what {
-            What::Claim(id, token) => on.tiers.undo_claim(id, token, &self.nonce, limit).await,
-            What::Lock(id, token, speaking) => {
-                if let Some(speaking) = speaking {
-                    speaking.is_over().await;
+    async fn run(&self, cleanups: &Cleanups, limit: Instant) -> Result<(), Failure> {
+        match &self.target {
+            UndoTarget::Claim(id, token) => {
+                cleanups
+                    .tiers
+                    .undo_claim(id, token, &self.nonce, limit)
+                    .await
+            }
+            UndoTarget::Lock(id, token, heartbeat) => {
+                if let Some(heartbeat) = heartbeat {
+                    heartbeat.wait_idle().await;
                 }
-                on.store.undo_lock(id, token, &self.nonce, limit).await
+                cleanups
+                    .store
+                    .undo_lock(id, token, &self.nonce, limit)
+                    .await
             }
         }
     }

@@ -1,5 +1,6 @@
-//! Streams that keep leases alive: which leases are on each, so that it is told of their loss, and those end with it that
-//! shall. What a lease is, and which stream it belongs to, the store knows; a stream asks for it anew with every renewal.
+//! Tracks the leases attached to each keep-alive stream, to report their loss and to apply
+//! `end_on_close`. The store is the source of truth for which stream owns a lease; every renewal
+//! reasserts ownership.
 
 mod polling;
 
@@ -10,8 +11,8 @@ use super::report::{Report, Subject};
 use super::tiers::Tiers;
 use crate::domain::failure::Failure;
 use crate::domain::lease::{KeepAlive, LeaseName, LossReason, RenewOutcome};
-use crate::metrics::{Counted, Metrics};
-use crate::store::Asked;
+use crate::metrics::{GaugeGuard, Metrics};
+use crate::store::StreamRequest;
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -19,23 +20,24 @@ use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-/// How long a lease is tried to end with its stream at least: renewals beside the stream may have made it longer than it heard.
-const WORTH_TRYING: Duration = Duration::from_secs(60);
+/// Minimum time to keep trying to end a closed stream's lease. Renewals outside the stream may have
+/// extended it past the known expiry.
+const MIN_END_RETRY_WINDOW: Duration = Duration::from_secs(60);
 
-/// While a stream has more leases than this, it does not take up others of which nobody knows whether they are on it: while
-/// the store is away, none of those can be looked at.
-const UNSURE_UP_TO: usize = 50_000;
+/// Above this many leases, a stream drops those whose attachment is unconfirmed. They cannot be
+/// polled and pruned while the store is unavailable.
+const UNCONFIRMED_LEASE_LIMIT: usize = 50_000;
 
-/// The streams that are open. Cheap to clone.
+/// The registry of open streams. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Streams(Arc<Open>);
+pub(super) struct Streams(Arc<Registry>);
 
 #[derive(Debug, Default)]
-struct Open {
+struct Registry {
     opened: AtomicU64,
     streams: Mutex<HashMap<u64, Arc<Stream>>>,
-    /// Rings when leases are to be looked at now.
-    bell: Notify,
+    /// Triggers an immediate poll.
+    notify: Notify,
 }
 
 impl Streams {
@@ -48,27 +50,24 @@ impl Streams {
             table: Mutex::new(Table {
                 leases: HashMap::new(),
                 last_stamp: 0,
-                to_tell: VecDeque::new(),
+                pending_losses: VecDeque::new(),
             }),
-            bell: Notify::new(),
+            notify: Notify::new(),
         });
         self.streams().insert(stream.number, stream.clone());
         stream
     }
 
-    /// A script says that a lease is lost that a stream kept alive.
+    /// Routes a lease-lost notification from the store to its stream.
     pub(super) fn lost(&self, number: u64, lease: &LeaseName, reason: LossReason) {
         let stream = self.streams().get(&number).cloned();
         if let Some(stream) = stream {
-            stream.is_lost(lease, reason);
+            stream.record_loss(lease, reason);
         }
     }
 
     fn streams(&self) -> MutexGuard<'_, HashMap<u64, Arc<Stream>>> {
-        self.0
-            .streams
-            .lock()
-            .expect("nothing panics while it holds the streams")
+        self.0.streams.lock().expect("mutex poisoned")
     }
 }
 
@@ -79,47 +78,46 @@ struct Stream {
     metrics: Metrics,
     quotas: Quotas,
     table: Mutex<Table>,
-    /// Rings when there is something to tell.
-    bell: Notify,
+    /// Signals a pending loss notification.
+    notify: Notify,
 }
 
 #[derive(Debug)]
 struct Table {
     leases: HashMap<LeaseName, Entry>,
     last_stamp: i64,
-    /// Losses that the client has not been told of. No more than leases on the stream.
-    to_tell: VecDeque<(LeaseName, LossReason)>,
+    /// Losses not yet sent to the client. Bounded by the number of leases on the stream.
+    pending_losses: VecDeque<(LeaseName, LossReason)>,
 }
 
 /// A lease on a stream.
 #[derive(Debug)]
 struct Entry {
-    /// Of the first message about it, and of the last.
+    /// Stamps of the first and latest requests for this lease.
     first_stamp: i64,
     stamp: i64,
-    /// Messages about it that are under way.
-    unanswered: usize,
-    /// When the store is asked how it stands, if no message has come by then.
-    look_at: Instant,
-    /// It ends with the stream.
+    /// Number of requests in flight.
+    in_flight: usize,
+    /// When to poll the store, unless a request arrives first.
+    poll_at: Instant,
     end_on_close: bool,
-    /// When it ends, as far as was heard; nothing before a renewal succeeded.
+    /// Last known expiry; `None` until a renewal succeeds.
     ends_at: Option<Instant>,
-    /// It is lost, whatever is answered yet to messages up to this stamp.
+    /// A loss that overrides the results of requests up to this stamp.
     lost: Option<(LossReason, i64)>,
-    counted: Option<Alive>,
+    counted: Option<LeaseGuards>,
 }
 
-/// A lease is counted by the metrics, and as its tenant's.
-type Alive = (Counted, Option<quotas::QuotaGuard>);
+/// Counts a lease in the metrics and against its tenant's quota.
+type LeaseGuards = (GaugeGuard, Option<quotas::QuotaGuard>);
 
 impl Entry {
     fn new(stamp: i64, now: Instant) -> Self {
         Self {
             first_stamp: stamp,
             stamp,
-            unanswered: 0,
-            look_at: now + polling::AFTER,
+            in_flight: 0,
+            poll_at: now + polling::IDLE_INTERVAL,
             end_on_close: false,
             ends_at: None,
             lost: None,
@@ -130,21 +128,19 @@ impl Entry {
 
 impl Stream {
     fn table(&self) -> MutexGuard<'_, Table> {
-        self.table
-            .lock()
-            .expect("nothing panics while it holds a stream's leases")
+        self.table.lock().expect("mutex poisoned")
     }
 
-    fn count(&self, name: &LeaseName) -> Alive {
+    fn count(&self, name: &LeaseName) -> LeaseGuards {
         (self.metrics.lease(name), self.quotas.lease(name.tenant()))
     }
 
-    /// Takes note of a message that came in, no earlier than `came`, before it is asked: what comes of it may be told sooner than it
-    /// is answered.
-    fn comes_in(&self, message: &KeepAlive, came: Instant) -> (LeaseName, Asked) {
+    /// Records a request received no earlier than `received`. Must precede the store call, because
+    /// a loss notification can arrive before the reply.
+    fn record_request(&self, message: &KeepAlive, received: Instant) -> (LeaseName, StreamRequest) {
         let now = Instant::now();
         let mut table = self.table();
-        let stamp = self.tiers.stamp(came).max(table.last_stamp + 1);
+        let stamp = self.tiers.stamp(received).max(table.last_stamp + 1);
         table.last_stamp = stamp;
         let name = match message {
             KeepAlive::Renew {
@@ -155,8 +151,8 @@ impl Stream {
                 let entry = table.leases.entry(name.clone());
                 let entry = entry.or_insert_with(|| Entry::new(stamp, now));
                 entry.stamp = stamp;
-                entry.unanswered += 1;
-                entry.look_at = now + polling::AFTER;
+                entry.in_flight += 1;
+                entry.poll_at = now + polling::IDLE_INTERVAL;
                 entry.end_on_close |= end_on_close;
                 name
             }
@@ -165,15 +161,15 @@ impl Stream {
                 name.clone()
             }
         };
-        let asked = Asked {
+        let request = StreamRequest {
             stream: self.number,
             stamp,
         };
-        (name, asked)
+        (name, request)
     }
 
-    /// Takes note of what came of a message. Returns what its sender is to be told.
-    fn is_answered(
+    /// Records a request's result and returns the result for the client.
+    fn record_result(
         &self,
         name: &LeaseName,
         stamp: i64,
@@ -183,9 +179,9 @@ impl Stream {
         let Some(entry) = table.leases.get_mut(name) else {
             return result;
         };
-        // Any older one was about an entry that is no more.
+        // Older requests belong to an entry that has been removed.
         if entry.first_stamp <= stamp {
-            entry.unanswered = entry.unanswered.saturating_sub(1);
+            entry.in_flight = entry.in_flight.saturating_sub(1);
         }
         let is_latest = entry.stamp <= stamp;
         match result {
@@ -203,10 +199,10 @@ impl Stream {
             Ok(RenewOutcome::Lost(_)) if is_latest => {
                 table.leases.remove(name);
             }
-            // Nobody knows whether the lease is on the stream. Its client knows that it has to ask again; but if it goes away
-            // instead, what was to end with the stream is to do so.
+            // The attachment is unconfirmed and the client should retry. Keep `end_on_close`
+            // entries in case it disconnects instead.
             Err(_) if is_latest && entry.ends_at.is_none() => {
-                if !entry.end_on_close || table.leases.len() > UNSURE_UP_TO {
+                if !entry.end_on_close || table.leases.len() > UNCONFIRMED_LEASE_LIMIT {
                     table.leases.remove(name);
                 }
             }
@@ -215,7 +211,7 @@ impl Stream {
         result
     }
 
-    fn is_lost(&self, name: &LeaseName, reason: LossReason) {
+    fn record_loss(&self, name: &LeaseName, reason: LossReason) {
         let mut table = self.table();
         let up_to = table.last_stamp;
         let Some(entry) = table.leases.get_mut(name) else {
@@ -227,13 +223,13 @@ impl Stream {
         entry.lost = Some((reason, up_to));
         entry.ends_at = Some(Instant::now());
         entry.counted = None;
-        table.to_tell.push_back((name.clone(), reason));
-        self.bell.notify_one();
+        table.pending_losses.push_back((name.clone(), reason));
+        self.notify.notify_one();
     }
 }
 
 impl Coordinator {
-    /// A new stream.
+    /// Opens a keep-alive stream.
     pub fn open_stream(&self) -> LeaseStream {
         LeaseStream {
             stream: self.streams.open(
@@ -243,54 +239,58 @@ impl Coordinator {
             ),
             streams: self.streams.clone(),
             cleanups: self.cleanups.clone(),
-            _unsettled: self.cleanups.unsettled(),
+            _shutdown_guard: self.cleanups.shutdown_guard(),
         }
     }
 }
 
-/// A stream that keeps leases alive. Dropped, it leaves them all standing.
+/// A keep-alive stream. Dropping it does not end its leases.
 #[derive(Debug)]
 pub struct LeaseStream {
     stream: Arc<Stream>,
     streams: Streams,
     cleanups: Cleanups,
-    /// Has the end of the service wait for what the stream leaves to be done.
-    _unsettled: TaskTrackerToken,
+    /// Delays shutdown until the stream has scheduled its cleanup.
+    _shutdown_guard: TaskTrackerToken,
 }
 
 impl LeaseStream {
-    /// Gets ready to take messages, no longer than until `limit`: they are put in order by the store's clock.
+    /// Waits, at most until `limit`, for an estimate of the store's clock, which orders requests.
     pub async fn ready(&self, limit: Instant) {
-        self.stream.tiers.knows_the_time(limit).await;
+        self.stream.tiers.wait_for_clock(limit).await;
     }
 
-    /// Takes a message that came no earlier than `came`: of two streams that a client renews a lease on, the one that it turned to
-    /// last has it, however long the other left its messages lying. Its answer has to be waited for even where nobody hears it any
-    /// more: only then may the stream end.
+    /// Handles a request received no earlier than `received`. If a client renews a lease on two
+    /// streams, the one it used last owns the lease, regardless of processing delays.
+    ///
+    /// The returned future must complete before the stream ends, even if the client has
+    /// disconnected.
     pub fn take(
         &self,
         message: KeepAlive,
-        came: Instant,
+        received: Instant,
         limit: Instant,
     ) -> impl Future<Output = Result<RenewOutcome, Failure>> + Send + use<> {
         let stream = self.stream.clone();
-        let (name, asked) = stream.comes_in(&message, came);
+        let (name, request) = stream.record_request(&message, received);
         async move {
             let report = Report::begin(
                 &stream.metrics,
-                stream.tiers.sealer(),
+                stream.tiers.encryptor(),
                 CALL,
                 Subject::of(&name),
             );
             let result = match &message {
                 KeepAlive::Renew { renewal, .. } => {
-                    stream.tiers.renew_for(asked, renewal, limit).await
+                    stream.tiers.renew_for(request, renewal, limit).await
                 }
-                // Boxed, since it would be room that each renewal has to have as well.
-                KeepAlive::Detach(name) => Box::pin(stream.tiers.detach(asked, name, limit)).await,
+                // Boxed to keep the renewal future small.
+                KeepAlive::Detach(name) => {
+                    Box::pin(stream.tiers.detach(request, name, limit)).await
+                }
             };
-            let result = stream.is_answered(&name, asked.stamp, result);
-            // Whoever takes a lease off has done with it, and most have released it before: that is no loss.
+            let result = stream.record_result(&name, request.stamp, result);
+            // Clients usually release a lease before detaching it, so do not report that as a loss.
             if matches!(message, KeepAlive::Renew { .. }) {
                 report.end(result.as_ref());
             }
@@ -298,28 +298,29 @@ impl LeaseStream {
         }
     }
 
-    /// Waits for the loss of a lease on the stream that is to be told.
+    /// Waits for the next lease loss to report to the client.
     pub async fn lost(&self) -> (LeaseName, LossReason) {
         loop {
-            let rings = self.stream.bell.notified();
-            let next = self.stream.table().to_tell.pop_front();
+            let notified = self.stream.notify.notified();
+            let next = self.stream.table().pending_losses.pop_front();
             if let Some((name, reason)) = next {
                 let report = Report::begin(
                     &self.stream.metrics,
-                    self.stream.tiers.sealer(),
+                    self.stream.tiers.encryptor(),
                     CALL,
                     Subject::of(&name),
                 );
                 report.end(Ok(&RenewOutcome::Lost(reason)));
                 return (name, reason);
             }
-            rings.await;
+            notified.await;
         }
     }
 
-    /// The stream ended, and not because the service or its connection did: so do the leases that shall.
+    /// Closes the stream and ends its `end_on_close` leases. Not for streams closed by a server or
+    /// connection drain.
     pub fn end(self) {
-        let at_least = Instant::now() + WORTH_TRYING;
+        let at_least = Instant::now() + MIN_END_RETRY_WINDOW;
         let leases = std::mem::take(&mut self.stream.table().leases);
         let ending = leases.into_iter().filter_map(|(name, entry)| {
             let ends = entry.end_on_close && entry.lost.is_none();
@@ -338,7 +339,7 @@ impl Drop for LeaseStream {
     }
 }
 
-/// As what the log knows messages.
+/// The `call` log field for keep-alive requests.
 const CALL: &str = "keep_alive";
 
 #[cfg(test)]
@@ -356,7 +357,7 @@ mod tests {
 
     pub(super) const LEASE: Duration = Duration::from_secs(30);
 
-    /// A stream, on a store that nothing is asked of.
+    /// A stream whose store is never queried.
     pub(super) fn stream() -> Arc<Stream> {
         open_stream().1
     }
@@ -407,11 +408,11 @@ mod tests {
         })
     }
 
-    fn away() -> Result<RenewOutcome, Failure> {
+    fn unavailable() -> Result<RenewOutcome, Failure> {
         Err(Failure::StoreUnavailable {
             tier: Tier::Redis,
             retry_after: LEASE,
-            cause: Cause::new("away"),
+            cause: Cause::new("unavailable"),
         })
     }
 
@@ -420,7 +421,7 @@ mod tests {
     }
 
     impl Stream {
-        pub(super) fn on_it(&self) -> usize {
+        pub(super) fn lease_count(&self) -> usize {
             self.table().leases.len()
         }
     }
@@ -430,7 +431,7 @@ mod tests {
         let stream = stream();
         let stamps = [(); 100].map(|()| {
             stream
-                .comes_in(&message("k", false), Instant::now())
+                .record_request(&message("k", false), Instant::now())
                 .1
                 .stamp
         });
@@ -440,58 +441,61 @@ mod tests {
     #[tokio::test]
     async fn a_renewal_that_is_answered_after_its_loss_was_told_is_told_to_be_lost() {
         let stream = stream();
-        let (name, before) = stream.comes_in(&message("k", true), Instant::now());
-        stream.is_lost(&name, LossReason::Forced);
-        // Told once, however often it is heard.
-        stream.is_lost(&name, LossReason::TakenOver);
-        assert_eq!(stream.table().to_tell.len(), 1);
-        let told = stream.is_answered(&name, before.stamp, renewed());
+        let (name, before) = stream.record_request(&message("k", true), Instant::now());
+        stream.record_loss(&name, LossReason::Forced);
+        // Duplicate notifications are reported once.
+        stream.record_loss(&name, LossReason::TakenOver);
+        assert_eq!(stream.table().pending_losses.len(), 1);
+        let reported = stream.record_result(&name, before.stamp, renewed());
         assert_eq!(
-            told.expect("it is answered"),
+            reported.expect("an outcome"),
             RenewOutcome::Lost(LossReason::Forced)
         );
-        // What is asked since, the store knows better: a takeover may have been undone.
-        let (_, after) = stream.comes_in(&message("k", false), Instant::now());
-        let told = stream.is_answered(&name, after.stamp, renewed());
-        assert!(matches!(told, Ok(RenewOutcome::Renewed { .. })), "{told:?}");
+        // For later requests the store's result wins: the takeover may have been rolled back.
+        let (_, after) = stream.record_request(&message("k", false), Instant::now());
+        let reported = stream.record_result(&name, after.stamp, renewed());
+        assert!(
+            matches!(reported, Ok(RenewOutcome::Renewed { .. })),
+            "{reported:?}"
+        );
         assert!(stream.table().leases[&name].lost.is_none());
     }
 
     #[tokio::test]
     async fn what_was_lost_or_never_was_is_on_the_stream_no_more() {
         let stream = stream();
-        let (name, first) = stream.comes_in(&message("k", false), Instant::now());
-        let (_, second) = stream.comes_in(&message("k", false), Instant::now());
-        // The first says nothing of what was asked since.
-        let _ = stream.is_answered(&name, first.stamp, lost(LossReason::NotFound));
-        assert_eq!(stream.on_it(), 1);
-        let _ = stream.is_answered(&name, second.stamp, lost(LossReason::NotFound));
-        assert_eq!(stream.on_it(), 0);
+        let (name, first) = stream.record_request(&message("k", false), Instant::now());
+        let (_, second) = stream.record_request(&message("k", false), Instant::now());
+        // The first result does not affect the later request.
+        let _ = stream.record_result(&name, first.stamp, lost(LossReason::NotFound));
+        assert_eq!(stream.lease_count(), 1);
+        let _ = stream.record_result(&name, second.stamp, lost(LossReason::NotFound));
+        assert_eq!(stream.lease_count(), 0);
 
-        let (name, unheard) = stream.comes_in(&message("k", false), Instant::now());
-        let _ = stream.is_answered(&name, unheard.stamp, away());
-        assert_eq!(stream.on_it(), 0, "nobody knows whether it is on it");
-        let (name, unheard) = stream.comes_in(&message("to end", true), Instant::now());
-        let _ = stream.is_answered(&name, unheard.stamp, away());
-        assert_eq!(stream.on_it(), 1, "if it is, it ends with it");
-        stream.comes_in(&KeepAlive::Detach(name), Instant::now());
-        let (name, heard) = stream.comes_in(&message("k", false), Instant::now());
-        let _ = stream.is_answered(&name, heard.stamp, renewed());
-        let (_, unheard) = stream.comes_in(&message("k", false), Instant::now());
-        let _ = stream.is_answered(&name, unheard.stamp, away());
-        assert_eq!(stream.on_it(), 1, "it was");
+        let (name, failed) = stream.record_request(&message("k", false), Instant::now());
+        let _ = stream.record_result(&name, failed.stamp, unavailable());
+        assert_eq!(stream.lease_count(), 0, "an unconfirmed lease is dropped");
+        let (name, failed) = stream.record_request(&message("to end", true), Instant::now());
+        let _ = stream.record_result(&name, failed.stamp, unavailable());
+        assert_eq!(stream.lease_count(), 1, "an end_on_close lease is kept");
+        stream.record_request(&KeepAlive::Detach(name), Instant::now());
+        let (name, confirmed) = stream.record_request(&message("k", false), Instant::now());
+        let _ = stream.record_result(&name, confirmed.stamp, renewed());
+        let (_, failed) = stream.record_request(&message("k", false), Instant::now());
+        let _ = stream.record_result(&name, failed.stamp, unavailable());
+        assert_eq!(stream.lease_count(), 1, "a confirmed lease is kept");
     }
 
     #[tokio::test]
     async fn a_detached_lease_is_not_put_back_by_an_answer_to_what_was_asked_before() {
         let stream = stream();
-        let (name, renewal) = stream.comes_in(&message("k", true), Instant::now());
-        stream.comes_in(&KeepAlive::Detach(name.clone()), Instant::now());
-        let _ = stream.is_answered(&name, renewal.stamp, renewed());
-        assert_eq!(stream.on_it(), 0);
-        // And it is to end with the stream no more.
-        let (_, again) = stream.comes_in(&message("k", false), Instant::now());
-        let _ = stream.is_answered(&name, again.stamp, renewed());
+        let (name, renewal) = stream.record_request(&message("k", true), Instant::now());
+        stream.record_request(&KeepAlive::Detach(name.clone()), Instant::now());
+        let _ = stream.record_result(&name, renewal.stamp, renewed());
+        assert_eq!(stream.lease_count(), 0);
+        // Detaching also clears `end_on_close`.
+        let (_, again) = stream.record_request(&message("k", false), Instant::now());
+        let _ = stream.record_result(&name, again.stamp, renewed());
         assert!(!stream.table().leases[&name].end_on_close);
     }
 }

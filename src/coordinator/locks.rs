@@ -1,68 +1,72 @@
-//! Locks.
+//! Lock operations: acquire (with optional waiting), renew and release.
 
-use super::cleanup::{Grant, Undo, What};
-use super::queue::{Called, Waiting};
+use super::cleanup::{Grant, Undo, UndoTarget};
+use super::queue::{WaitHandle, WakeReason};
 use super::report::{Report, Subject};
 use super::{CallTime, Coordinator};
 use crate::domain::failure::Failure;
 use crate::domain::lease::RenewOutcome;
 use crate::domain::lock::{AcquireLock, AcquireOutcome, ReleaseLock, ReleaseOutcome, RenewLock};
 use crate::domain::token::Nonce;
-use crate::store::{Attempt, InQueue, Patience, Store};
+use crate::store::{Attempt, QueuePolicy, QueuePosition, Store};
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
 impl Coordinator {
-    /// Acquires a lock, at once or after waiting in turn. A new grant comes with a [`Grant`], to be kept until its caller has
-    /// heard of it. A call that is dropped leaves the queue.
+    /// Acquires a lock, optionally waiting in its FIFO queue. A new grant comes with a [`Grant`]
+    /// guard, which must be kept until the response is delivered. Dropping the future removes the
+    /// request from the queue.
     pub async fn acquire_lock(
         &self,
         request: AcquireLock,
         time: CallTime,
     ) -> Result<(AcquireOutcome, Option<Grant>), Failure> {
         let nonce = Nonce::new();
-        let lasting = [
+        let max_hold = [
             request.lease.millis(),
             request.lock_delay.millis(),
             request.hold_at_least.millis(),
         ];
-        let lasting: Duration = lasting.iter().map(|m| Duration::from_millis(m.get())).sum();
-        // A wake-up may overtake the answer that says that there is something to wait for.
+        let max_hold: Duration = max_hold
+            .iter()
+            .map(|m| Duration::from_millis(m.get()))
+            .sum();
+        // Register first: a wake-up can arrive before the reply to the enqueue.
         let waits = request.wait.millis().get() > 0;
         let waiting = waits.then(|| self.queue.enter(&request, &nonce));
-        let speaking = waiting.as_ref().map(Waiting::speaking);
+        let heartbeat = waiting.as_ref().map(WaitHandle::heartbeat);
         let undo = Undo {
-            what: What::Lock(request.id.clone(), request.token.clone(), speaking),
+            target: UndoTarget::Lock(request.id.clone(), request.token.clone(), heartbeat),
             nonce: nonce.clone(),
-            given_up_at: time.given_up_at(),
-            until: time.limit + lasting,
+            client_deadline: time.client_deadline(),
+            until: time.limit + max_hold,
         };
         let id = request.id.clone();
         let report = Report::begin(
             &self.metrics,
-            self.tiers.sealer(),
+            self.tiers.encryptor(),
             "acquire_lock",
             Subject::Lock(&id),
         );
-        let gone = CancellationToken::new();
-        let _gone = gone.clone().drop_guard();
+        let cancel = CancellationToken::new();
+        let _cancel_on_drop = cancel.clone().drop_guard();
         let acquisition = Acquisition {
             store: self.store.clone(),
             request,
             nonce,
             time,
-            gone,
+            cancel,
         };
         let cleanups = &self.cleanups;
-        // Thousands may wait, and none is to have room for more than it needs.
+        // Separate futures keep each one small, which matters with thousands of waiters.
         let result = match waiting {
             Some(waiting) => {
-                let call = acquisition.wait_in_turn(waiting);
-                cleanups.outlive_caller(undo, call, is_new_grant).await
+                let call = acquisition.wait_in_queue(waiting);
+                cleanups.run_with_rollback(undo, call, is_new_grant).await
             }
             None => {
                 let call = acquisition.try_once();
-                cleanups.outlive_caller(undo, call, is_new_grant).await
+                cleanups.run_with_rollback(undo, call, is_new_grant).await
             }
         };
         report.end(result.as_ref().map(|(outcome, _)| outcome));
@@ -77,7 +81,7 @@ impl Coordinator {
     ) -> Result<RenewOutcome, Failure> {
         let report = Report::begin(
             &self.metrics,
-            self.tiers.sealer(),
+            self.tiers.encryptor(),
             "renew_lock",
             Subject::Lock(&renewal.id),
         );
@@ -94,7 +98,7 @@ impl Coordinator {
     ) -> Result<ReleaseOutcome, Failure> {
         let report = Report::begin(
             &self.metrics,
-            self.tiers.sealer(),
+            self.tiers.encryptor(),
             "release_lock",
             Subject::Lock(&release.id),
         );
@@ -108,73 +112,77 @@ fn is_new_grant(outcome: &AcquireOutcome) -> bool {
     matches!(outcome, AcquireOutcome::Acquired(acquired) if !acquired.already_held)
 }
 
-/// One call, which runs to its end even where its caller goes away: what it got is taken back then.
+/// An acquire request. It runs to completion if the client disconnects, and its grant is then
+/// rolled back.
 struct Acquisition {
     store: Store,
     request: AcquireLock,
     nonce: Nonce,
     time: CallTime,
-    /// Cancelled when the caller went away.
-    gone: CancellationToken,
+    /// Cancelled when the client disconnects.
+    cancel: CancellationToken,
 }
 
-/// Pause before a waiter tries again where the store could not be asked.
-const AWAY_PAUSE: Duration = Duration::from_millis(100);
+/// Delay before a waiter retries if the store is unavailable.
+const UNAVAILABLE_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 impl Acquisition {
     async fn try_once(self) -> Result<AcquireOutcome, Failure> {
-        match self.attempt(Patience::None, self.time.limit).await? {
+        match self.attempt(QueuePolicy::None, self.time.limit).await? {
             Attempt::Ended(outcome) => Ok(outcome),
-            Attempt::Waits(place) => Ok(AcquireOutcome::Held(place.held)),
+            Attempt::Waits(position) => Ok(AcquireOutcome::Held(position.held)),
         }
     }
 
-    async fn attempt(&self, patience: Patience, limit: Instant) -> Result<Attempt, Failure> {
+    async fn attempt(&self, policy: QueuePolicy, limit: Instant) -> Result<Attempt, Failure> {
         self.store
-            .acquire_lock(&self.request, &self.nonce, patience, limit)
+            .acquire_lock(&self.request, &self.nonce, policy, limit)
             .await
     }
 
-    /// Until when one script of a call that may have long yet is waited for.
-    fn soon(&self) -> Instant {
+    /// The deadline for one script call. The request's own deadline may be much later.
+    fn attempt_deadline(&self) -> Instant {
         (Instant::now() + self.store.timeout()).min(self.time.limit)
     }
 
-    async fn wait_in_turn(self, waiting: Waiting) -> Result<AcquireOutcome, Failure> {
+    async fn wait_in_queue(self, waiting: WaitHandle) -> Result<AcquireOutcome, Failure> {
         let started = Instant::now();
         let wait = Duration::from_millis(self.request.wait.millis().get());
         let wait_until = self.time.wait_until(started, wait);
-        let mut place: Option<InQueue> = None;
+        let mut position: Option<QueuePosition> = None;
         loop {
-            // Whoever went away before may have asked anew by now, and have the place.
-            if self.gone.is_cancelled() {
+            // The client may already have retried, and the retry now owns the queue position.
+            if self.cancel.is_cancelled() {
                 return Err(Failure::Cancelled);
             }
-            let join = Patience::Join(waiting.ticket());
+            let join = QueuePolicy::Join(waiting.ticket());
             let waited = started.elapsed();
-            match self.attempt(join, self.soon()).await {
-                Ok(Attempt::Ended(outcome)) => return Ok(after_waiting(outcome, waited, place)),
-                Ok(Attempt::Waits(new)) => {
-                    waiting.stands(new.ticket, new.try_after);
-                    place = Some(new);
+            match self.attempt(join, self.attempt_deadline()).await {
+                Ok(Attempt::Ended(outcome)) => {
+                    return Ok(with_wait_time(outcome, waited, position));
                 }
-                // Whoever stands in the queue already stays for as long as it wants to.
-                Err(Failure::StoreUnavailable { .. }) if place.is_some() => {
-                    waiting.try_after(AWAY_PAUSE);
+                Ok(Attempt::Waits(new)) => {
+                    waiting.set_queued(new.ticket, new.try_after);
+                    position = Some(new);
+                }
+                // A request that is already queued keeps waiting through an outage.
+                Err(Failure::StoreUnavailable { .. }) if position.is_some() => {
+                    waiting.try_after(UNAVAILABLE_RETRY_DELAY);
                 }
                 Err(failure) => return Err(failure),
             }
-            let held = || place.as_ref().map(|place| place.held.clone());
+            let held = || position.as_ref().map(|position| position.held.clone());
             tokio::select! {
                 biased;
-                () = self.gone.cancelled() => return Err(Failure::Cancelled),
-                // The place stays until its deadline, for the same token to come back to.
+                () = self.cancel.cancelled() => return Err(Failure::Cancelled),
+                // The position is kept until it expires, so that the token can resume it.
                 () = self.time.drain.cancelled() => return Err(Failure::Draining),
-                called = waiting.called() => if let (Called::PlaceTaken, Some(held)) = (called, held()) {
+                woken = waiting.woken() => if let (WakeReason::Superseded, Some(held)) = (woken, held()) {
                     waiting.depart(self.time.limit).await;
-                    // What was on its way may have put it back, where the later call left meanwhile.
+                    // An in-flight heartbeat may have requeued this request if the newer one has
+                    // since left.
                     let (id, token) = (&self.request.id, &self.request.token);
-                    let _ = self.store.undo_lock(id, token, &self.nonce, self.soon()).await;
+                    let _ = self.store.undo_lock(id, token, &self.nonce, self.attempt_deadline()).await;
                     return Ok(AcquireOutcome::Held(held));
                 },
                 () = tokio::time::sleep_until(wait_until.into()) => break,
@@ -183,21 +191,22 @@ impl Acquisition {
         let left = self.time.limit.saturating_duration_since(Instant::now());
         waiting.depart(Instant::now() + left / 2).await;
         let waited = started.elapsed();
-        match self.attempt(Patience::Last, self.time.limit).await? {
-            Attempt::Ended(outcome) => Ok(after_waiting(outcome, waited, place)),
-            Attempt::Waits(place) => Ok(AcquireOutcome::Held(place.held)),
+        match self.attempt(QueuePolicy::Last, self.time.limit).await? {
+            Attempt::Ended(outcome) => Ok(with_wait_time(outcome, waited, position)),
+            Attempt::Waits(position) => Ok(AcquireOutcome::Held(position.held)),
         }
     }
 }
 
-/// Says how long the call waited, if it did: until the lock was asked for that it got, since its caller counts the lease from then.
-fn after_waiting(
+/// Sets the wait time if the request was queued. It is measured up to the start of the successful
+/// attempt, because the client counts the lease from then.
+fn with_wait_time(
     outcome: AcquireOutcome,
     waited: Duration,
-    place: Option<InQueue>,
+    position: Option<QueuePosition>,
 ) -> AcquireOutcome {
     match outcome {
-        AcquireOutcome::Acquired(mut acquired) if place.is_some() => {
+        AcquireOutcome::Acquired(mut acquired) if position.is_some() => {
             acquired.waited = waited;
             AcquireOutcome::Acquired(acquired)
         }

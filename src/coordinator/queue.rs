@@ -1,28 +1,28 @@
-//! Those that wait in turn for locks, as far as they asked this service. The queues themselves are in the store; here is whom
-//! a wake-up is for, and whom the service speaks for.
+//! This instance's lock waiters. The FIFO queues are in the store; this module routes wake-ups to
+//! waiters and sends the heartbeats that keep them queued.
 
 use crate::domain::lock::{AcquireLock, LockMode};
 use crate::domain::name::LockId;
 use crate::domain::token::{LockToken, Nonce};
-use crate::metrics::{Counted, Metrics};
-use crate::store::{Store, Turns, Waiter};
+use crate::metrics::{GaugeGuard, Metrics};
+use crate::store::{QueueUpdate, Store, Waiter};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, OwnedMutexGuard};
 use tokio_util::task::AbortOnDropHandle;
 
-/// How often the service speaks for its waiters, and looks whose turn it is: a wake-up that is lost costs no more than this.
-const SPEAK_EVERY: Duration = Duration::from_millis(700);
-/// Services that were started at once shall not speak at once for ever.
+/// Heartbeats also poll the head of the queue, so this bounds the delay from a lost wake-up.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(700);
+/// Desynchronizes instances that started together.
 const JITTER_MILLIS: u64 = 100;
-/// How long an answer is waited for, however long other calls may take: before the places are dropped there has to be time
-/// for another try, over another connection.
-const SPEAK_FOR_AT_MOST: Duration = Duration::from_millis(700);
-/// For how many waiters by one script, so that none takes long.
-const WAITERS_AT_ONCE: usize = 500;
+/// Caps the store timeout for heartbeats, leaving time to retry on another connection before queue
+/// positions expire.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(700);
+/// Maximum waiters per script call, to keep scripts short.
+const HEARTBEAT_BATCH_SIZE: usize = 500;
 
-/// All waiters of this service's. Cheap to clone.
+/// The registry of local lock waiters. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(super) struct Queue(Arc<Inner>);
 
@@ -31,322 +31,313 @@ struct Inner {
     store: Store,
     metrics: Metrics,
     resources: Mutex<HashMap<LockId, Resource>>,
-    speak_now: Notify,
+    heartbeat_now: Notify,
 }
 
 #[derive(Debug, Default)]
 struct Resource {
-    places: HashMap<LockToken, Vec<Arc<Place>>>,
-    speaking: Speaking,
+    entries: HashMap<LockToken, Vec<Arc<QueueEntry>>>,
+    heartbeat: HeartbeatLock,
 }
 
-/// Held while the service speaks for those that wait for one lock: whoever leaves has to wait until it is no longer spoken
-/// for, or it would be put back.
+/// Held while a heartbeat for one lock is in flight. A departing waiter must wait for it, or the
+/// heartbeat could requeue the waiter.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Speaking(Arc<tokio::sync::Mutex<()>>);
+pub(super) struct HeartbeatLock(Arc<tokio::sync::Mutex<()>>);
 
-impl Speaking {
-    /// Waits until nothing is on its way for those that have left before.
-    pub(super) async fn is_over(&self) {
+impl HeartbeatLock {
+    /// Waits for any in-flight heartbeat, which may still include departed waiters.
+    pub(super) async fn wait_idle(&self) {
         drop(self.0.lock().await);
     }
 }
 
-/// What a waiter is told.
+/// Why a waiter was woken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Called {
-    /// To try for the lock.
+pub(super) enum WakeReason {
+    /// It should try to acquire the lock.
     Turn,
-    /// That a later call of its token has its place.
-    PlaceTaken,
+    /// A newer request with the same token took over its queue position.
+    Superseded,
 }
 
 #[derive(Debug)]
-struct Place {
+struct QueueEntry {
     nonce: Nonce,
     mode: LockMode,
     max_holders: u32,
     state: Mutex<State>,
-    bell: Notify,
+    notify: Notify,
 }
 
 #[derive(Debug, Default)]
 struct State {
     ticket: Option<i64>,
     try_at: Option<Instant>,
-    is_taken: bool,
+    is_superseded: bool,
 }
 
-impl Place {
+impl QueueEntry {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state
-            .lock()
-            .expect("nothing panics while it holds a place")
+        self.state.lock().expect("mutex poisoned")
     }
 
-    /// What is told may have been overtaken by what was told before: the earliest counts.
+    /// Schedules an attempt. Notifications can arrive out of order, so the earliest time wins.
     fn try_at(&self, at: Instant) {
         let mut state = self.state();
         state.try_at = Some(state.try_at.map_or(at, |before| before.min(at)));
         drop(state);
-        self.bell.notify_one();
+        self.notify.notify_one();
     }
 
-    fn taken(&self) {
-        self.state().is_taken = true;
-        self.bell.notify_one();
+    fn supersede(&self) {
+        self.state().is_superseded = true;
+        self.notify.notify_one();
     }
 }
 
 impl Queue {
-    /// Empty; speaks for those that enter until the answer's second part is dropped.
+    /// Creates an empty registry and sends heartbeats until the returned handle is dropped.
     pub(super) fn new(store: Store, metrics: Metrics) -> (Self, AbortOnDropHandle<()>) {
         let queue = Self(Arc::new(Inner {
             store,
             metrics,
             resources: Mutex::default(),
-            speak_now: Notify::new(),
+            heartbeat_now: Notify::new(),
         }));
-        let speaker = queue.clone();
-        let speaking = AbortOnDropHandle::new(tokio::spawn(async move {
+        let sender = queue.clone();
+        let heartbeat = AbortOnDropHandle::new(tokio::spawn(async move {
             loop {
                 let jitter = Duration::from_millis(rand::random_range(0..=JITTER_MILLIS));
-                let pause = tokio::time::sleep(SPEAK_EVERY + jitter);
+                let pause = tokio::time::sleep(HEARTBEAT_INTERVAL + jitter);
                 tokio::select! {
                     () = pause => {}
-                    () = speaker.0.speak_now.notified() => {}
+                    () = sender.0.heartbeat_now.notified() => {}
                 }
-                speaker.speak();
+                sender.send_heartbeats();
             }
         }));
-        (queue, speaking)
+        (queue, heartbeat)
     }
 
-    /// Has a wake-up find the call from now on.
-    pub(super) fn enter(&self, request: &AcquireLock, nonce: &Nonce) -> Waiting {
-        let place = Arc::new(Place {
+    /// Registers a request for wake-ups.
+    pub(super) fn enter(&self, request: &AcquireLock, nonce: &Nonce) -> WaitHandle {
+        let entry = Arc::new(QueueEntry {
             nonce: nonce.clone(),
             mode: request.mode,
             max_holders: request.max_holders,
             state: Mutex::default(),
-            bell: Notify::new(),
+            notify: Notify::new(),
         });
         let mut resources = self.resources();
         let resource = resources.entry(request.id.clone()).or_default();
-        let places = resource.places.entry(request.token.clone()).or_default();
-        places.push(place.clone());
-        Waiting {
+        let entries = resource.entries.entry(request.token.clone()).or_default();
+        entries.push(entry.clone());
+        WaitHandle {
             queue: self.clone(),
             id: request.id.clone(),
             token: request.token.clone(),
-            place,
-            speaking: resource.speaking.clone(),
+            entry,
+            heartbeat: resource.heartbeat.clone(),
             _counted: self.0.metrics.waiter(),
         }
     }
 
-    /// A script says whose turn it is.
+    /// Schedules the token's next attempt.
     pub(super) fn turn(&self, id: &LockId, token: &LockToken, after: Duration) {
         let at = Instant::now() + after;
-        self.each(id, token, |place| place.try_at(at));
+        self.each(id, token, |entry| entry.try_at(at));
     }
 
-    /// A script says whose place another call has.
-    pub(super) fn place_taken(&self, id: &LockId, token: &LockToken, nonce: &[u8]) {
-        self.each(id, token, |place| {
-            if place.nonce.as_bytes() == nonce {
-                place.taken();
+    /// Notifies a waiter that a newer request took over its position.
+    pub(super) fn supersede(&self, id: &LockId, token: &LockToken, nonce: &[u8]) {
+        self.each(id, token, |entry| {
+            if entry.nonce.as_bytes() == nonce {
+                entry.supersede();
             }
         });
     }
 
-    /// Wake-ups may have been lost.
-    pub(super) fn speak_now(&self) {
-        self.0.speak_now.notify_one();
+    /// Sends heartbeats immediately, because wake-ups may have been lost.
+    pub(super) fn heartbeat_now(&self) {
+        self.0.heartbeat_now.notify_one();
     }
 
-    fn each(&self, id: &LockId, token: &LockToken, tell: impl Fn(&Place)) {
+    fn each(&self, id: &LockId, token: &LockToken, action: impl Fn(&QueueEntry)) {
         let resources = self.resources();
-        let places = resources
+        let entries = resources
             .get(id)
-            .and_then(|resource| resource.places.get(token));
-        for place in places.into_iter().flatten() {
-            tell(place);
+            .and_then(|resource| resource.entries.get(token));
+        for entry in entries.into_iter().flatten() {
+            action(entry);
         }
     }
 
     fn resources(&self) -> MutexGuard<'_, HashMap<LockId, Resource>> {
-        self.0
-            .resources
-            .lock()
-            .expect("nothing panics while it holds the waiters")
+        self.0.resources.lock().expect("mutex poisoned")
     }
 
-    /// Each resource by itself, so that one whose answer does not come keeps no other from being spoken for.
-    fn speak(&self) {
+    /// Spawns one task per resource, so that a stalled reply does not delay the others.
+    fn send_heartbeats(&self) {
         let resources = self.resources();
         for (id, resource) in resources.iter() {
-            // Otherwise what was said before is on its way yet.
-            if let Ok(speaking) = resource.speaking.0.clone().try_lock_owned() {
+            // Skip the resource if its previous heartbeat is still in flight.
+            if let Ok(heartbeat) = resource.heartbeat.0.clone().try_lock_owned() {
                 let (queue, id) = (self.clone(), id.clone());
-                tokio::spawn(async move { queue.speak_for(&id, speaking).await });
+                tokio::spawn(async move { queue.send_heartbeat(&id, heartbeat).await });
             }
         }
     }
 
-    async fn speak_for(&self, id: &LockId, mut held: OwnedMutexGuard<()>) {
-        let speaking = Speaking(OwnedMutexGuard::mutex(&held).clone());
-        let mut spoken_for = 0;
+    async fn send_heartbeat(&self, id: &LockId, mut held: OwnedMutexGuard<()>) {
+        let heartbeat = HeartbeatLock(OwnedMutexGuard::mutex(&held).clone());
+        let mut last_ticket = 0;
         loop {
-            // Whoever left meanwhile is among them no more.
-            let waiters = self.waiters(id, &speaking, spoken_for);
+            // Read each batch afresh to exclude waiters that have left.
+            let waiters = self.waiters(id, &heartbeat, last_ticket);
             if waiters.is_empty() {
                 return;
             }
-            let limit = Instant::now() + self.0.store.timeout().min(SPEAK_FOR_AT_MOST);
+            let limit = Instant::now() + self.0.store.timeout().min(HEARTBEAT_TIMEOUT);
             match self.0.store.keep_waiting(id, &waiters, limit).await {
-                Ok(turns) => self.tell(id, &waiters, &turns),
+                Ok(update) => self.wake_waiters(id, &waiters, &update),
                 Err(failure) => {
-                    tracing::debug!(?failure, "could not speak for those that wait");
+                    tracing::debug!(?failure, "lock waiter heartbeat failed");
                     return;
                 }
             }
-            // Whoever came meanwhile has only just said itself that it waits.
-            if waiters.len() < WAITERS_AT_ONCE {
+            // Waiters that joined in the meantime do not need a heartbeat yet.
+            if waiters.len() < HEARTBEAT_BATCH_SIZE {
                 return;
             }
-            spoken_for = waiters.last().map_or(spoken_for, |last| last.ticket);
-            // Those that leave do not wait for all the others.
+            last_ticket = waiters.last().map_or(last_ticket, |last| last.ticket);
+            // Let waiters depart between batches.
             drop(held);
-            held = speaking.0.clone().lock_owned().await;
+            held = heartbeat.0.clone().lock_owned().await;
         }
     }
 
-    /// The next of those whose speaking this is, after that ticket, the first in the queue first: where it was lost they are
-    /// put back in bunches.
-    fn waiters(&self, id: &LockId, speaking: &Speaking, after: i64) -> Vec<Waiter> {
+    /// The next batch of waiters under `heartbeat` with a ticket above `after`. Sorted by ticket,
+    /// because a lost queue is rebuilt one batch at a time.
+    fn waiters(&self, id: &LockId, heartbeat: &HeartbeatLock, after: i64) -> Vec<Waiter> {
         let resources = self.resources();
         let resource = resources
             .get(id)
-            .filter(|resource| Arc::ptr_eq(&resource.speaking.0, &speaking.0));
-        let places = resource.into_iter().flat_map(|r| &r.places);
-        let each = places.flat_map(|(token, places)| places.iter().map(move |p| (token, p)));
-        let stand = each.filter_map(|(token, place)| {
-            let ticket = place.state().ticket.filter(|ticket| *ticket > after)?;
-            Some((ticket, token, place))
+            .filter(|resource| Arc::ptr_eq(&resource.heartbeat.0, &heartbeat.0));
+        let entries = resource.into_iter().flat_map(|r| &r.entries);
+        let each = entries.flat_map(|(token, entries)| entries.iter().map(move |p| (token, p)));
+        let queued = each.filter_map(|(token, entry)| {
+            let ticket = entry.state().ticket.filter(|ticket| *ticket > after)?;
+            Some((ticket, token, entry))
         });
-        let mut stand: Vec<_> = stand.collect();
-        stand.sort_unstable_by_key(|(ticket, ..)| *ticket);
-        let next = stand.into_iter().take(WAITERS_AT_ONCE);
-        next.map(|(ticket, token, place)| Waiter {
+        let mut queued: Vec<_> = queued.collect();
+        queued.sort_unstable_by_key(|(ticket, ..)| *ticket);
+        let next = queued.into_iter().take(HEARTBEAT_BATCH_SIZE);
+        next.map(|(ticket, token, entry)| Waiter {
             token: token.clone(),
-            nonce: place.nonce.clone(),
+            nonce: entry.nonce.clone(),
             ticket,
-            mode: place.mode,
-            max_holders: place.max_holders,
+            mode: entry.mode,
+            max_holders: entry.max_holders,
         })
         .collect()
     }
 
-    fn tell(&self, id: &LockId, spoken_for: &[Waiter], turns: &Turns) {
-        if let Some((token, after)) = &turns.first {
+    fn wake_waiters(&self, id: &LockId, batch: &[Waiter], update: &QueueUpdate) {
+        if let Some((token, after)) = &update.first {
             self.turn(id, token, *after);
         }
-        for token in &turns.over {
+        for token in &update.over {
             self.turn(id, token, Duration::ZERO);
         }
-        for waiter in turns
-            .taken
-            .iter()
-            .filter_map(|number| spoken_for.get(*number))
-        {
-            self.place_taken(id, &waiter.token, waiter.nonce.as_bytes());
+        for waiter in update.taken.iter().filter_map(|number| batch.get(*number)) {
+            self.supersede(id, &waiter.token, waiter.nonce.as_bytes());
         }
     }
 }
 
-/// A call that waits in turn. Dropped, it is woken and spoken for no more.
+/// A lock waiter's registration. Dropping it stops wake-ups and heartbeats.
 #[derive(Debug)]
-pub(super) struct Waiting {
+pub(super) struct WaitHandle {
     queue: Queue,
     id: LockId,
     token: LockToken,
-    place: Arc<Place>,
-    speaking: Speaking,
-    _counted: Counted,
+    entry: Arc<QueueEntry>,
+    heartbeat: HeartbeatLock,
+    _counted: GaugeGuard,
 }
 
-impl Waiting {
-    /// What of it may be on its way after it left.
-    pub(super) fn speaking(&self) -> Speaking {
-        self.speaking.clone()
+impl WaitHandle {
+    /// The lock to await before removing this waiter from the store's queue.
+    pub(super) fn heartbeat(&self) -> HeartbeatLock {
+        self.heartbeat.clone()
     }
 
-    /// The ticket that it has, if it has one yet.
+    /// The queue ticket, once assigned.
     pub(super) fn ticket(&self) -> Option<i64> {
-        self.place.state().ticket
+        self.entry.state().ticket
     }
 
-    /// It stands in the queue.
-    pub(super) fn stands(&self, ticket: i64, try_after: Option<Duration>) {
-        self.place.state().ticket = Some(ticket);
+    /// Records that the store queued this waiter.
+    pub(super) fn set_queued(&self, ticket: i64, try_after: Option<Duration>) {
+        self.entry.state().ticket = Some(ticket);
         if let Some(after) = try_after {
             self.try_after(after);
         }
     }
 
-    /// It is to try again after this.
+    /// Schedules another attempt.
     pub(super) fn try_after(&self, after: Duration) {
-        self.place.try_at(Instant::now() + after);
+        self.entry.try_at(Instant::now() + after);
     }
 
-    /// Waits until it is told something.
-    pub(super) async fn called(&self) -> Called {
+    /// Waits until an attempt is due or the request is superseded.
+    pub(super) async fn woken(&self) -> WakeReason {
         loop {
-            let rings = self.place.bell.notified();
+            let notified = self.entry.notify.notified();
             let try_at = {
-                let mut state = self.place.state();
-                if state.is_taken {
-                    return Called::PlaceTaken;
+                let mut state = self.entry.state();
+                if state.is_superseded {
+                    return WakeReason::Superseded;
                 }
                 if state.try_at.is_some_and(|at| at <= Instant::now()) {
                     state.try_at = None;
-                    return Called::Turn;
+                    return WakeReason::Turn;
                 }
                 state.try_at
             };
             match try_at {
                 Some(at) => {
-                    let _ = tokio::time::timeout_at(at.into(), rings).await;
+                    let _ = tokio::time::timeout_at(at.into(), notified).await;
                 }
-                None => rings.await,
+                None => notified.await,
             }
         }
     }
 
-    /// Is spoken for no more, also by what is on its way, which is waited for until `limit`: only then can it leave the queue for
-    /// good.
+    /// Deregisters, then waits until `limit` for any in-flight heartbeat. Only then can the waiter
+    /// be removed from the queue permanently.
     pub(super) async fn depart(self, limit: Instant) {
-        let speaking = self.speaking();
+        let heartbeat = self.heartbeat();
         drop(self);
-        // What is on its way for longer puts it back for a moment.
-        let _ = tokio::time::timeout_at(limit.into(), speaking.is_over()).await;
+        // A heartbeat that takes longer requeues the waiter briefly.
+        let _ = tokio::time::timeout_at(limit.into(), heartbeat.wait_idle()).await;
     }
 }
 
-impl Drop for Waiting {
+impl Drop for WaitHandle {
     fn drop(&mut self) {
         let mut resources = self.queue.resources();
         let Some(resource) = resources.get_mut(&self.id) else {
             return;
         };
-        if let Some(places) = resource.places.get_mut(&self.token) {
-            places.retain(|place| !Arc::ptr_eq(place, &self.place));
-            if places.is_empty() {
-                resource.places.remove(&self.token);
+        if let Some(entries) = resource.entries.get_mut(&self.token) {
+            entries.retain(|entry| !Arc::ptr_eq(entry, &self.entry));
+            if entries.is_empty() {
+                resource.entries.remove(&self.token);
             }
         }
-        if resource.places.is_empty() {
+        if resource.entries.is_empty() {
             resources.remove(&self.id);
         }
     }
@@ -358,16 +349,16 @@ mod tests {
 
     #[test]
     fn a_wake_up_is_not_lost_to_an_answer_that_it_overtook() {
-        let place = Place {
+        let entry = QueueEntry {
             nonce: Nonce::new(),
             mode: LockMode::Exclusive,
             max_holders: 0,
             state: Mutex::default(),
-            bell: Notify::new(),
+            notify: Notify::new(),
         };
         let now = Instant::now();
-        place.try_at(now);
-        place.try_at(now + Duration::from_secs(30));
-        assert_eq!(place.state().try_at, Some(now));
+        entry.try_at(now);
+        entry.try_at(now + Duration::from_secs(30));
+        assert_eq!(entry.state().try_at, Some(now));
     }
 }

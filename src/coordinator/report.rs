@@ -1,4 +1,4 @@
-//! Makes what came of each call seen: the one place that counts outcomes and logs refusals.
+//! Records request outcomes in metrics, traces and the refusal log.
 
 use crate::domain::claim::{AbandonOutcome, ClaimOutcome, CompleteOutcome};
 use crate::domain::encryption::Encryptor;
@@ -11,7 +11,7 @@ use crate::trace::{self, REFUSALS};
 use std::time::Instant;
 use tracing::Level;
 
-/// What a call is about.
+/// The claim or lock that a request targets.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Subject<'a> {
     Claim(&'a ClaimId),
@@ -33,35 +33,33 @@ impl<'a> Subject<'a> {
         }
     }
 
-    /// What stands for it in the log.
-    fn log_hash(&self, sealer: &Encryptor) -> String {
+    fn log_hash(&self, encryptor: &Encryptor) -> String {
         match self {
             Self::Claim(id) => {
-                sealer.log_hash(&[id.tenant.as_str(), id.scope.as_str(), id.key.as_str()])
+                encryptor.log_hash(&[id.tenant.as_str(), id.scope.as_str(), id.key.as_str()])
             }
-            Self::Lock(id) => sealer.log_hash(&[id.tenant.as_str(), id.resource.as_str()]),
+            Self::Lock(id) => encryptor.log_hash(&[id.tenant.as_str(), id.resource.as_str()]),
         }
     }
 }
 
-/// Whether a call got what it asked for.
+/// Classifies an outcome for logging.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Got {
-    It,
-    /// Others have it.
+pub(super) enum OutcomeKind {
+    Success,
+    /// Not granted because of the key's or lock's current state.
     Refused,
-    /// Its token has it no more.
+    /// The token no longer holds the claim or lock.
     Lost(LossReason),
 }
 
-/// An outcome as it is counted and told.
+/// An outcome that can be counted and logged.
 pub(super) trait Outcome {
-    /// Its word.
     fn name(&self) -> &'static str;
 
-    fn got(&self) -> Got;
+    fn kind(&self) -> OutcomeKind;
 
-    /// Counts it; the call began at `started`.
+    /// Updates the metrics for a request that began at `started`.
     fn count(&self, metrics: &Metrics, tenant: &Tenant, started: Instant);
 }
 
@@ -70,11 +68,11 @@ impl Outcome for ClaimOutcome {
         self.name()
     }
 
-    fn got(&self) -> Got {
+    fn kind(&self) -> OutcomeKind {
         match self {
-            Self::Claimed(_) | Self::Replay(_) => Got::It,
-            Self::InFlight(_) | Self::Mismatch { .. } | Self::Uncertain(_) => Got::Refused,
-            Self::Lost(reason) => Got::Lost(*reason),
+            Self::Claimed(_) | Self::Replay(_) => OutcomeKind::Success,
+            Self::InFlight(_) | Self::Mismatch { .. } | Self::Uncertain(_) => OutcomeKind::Refused,
+            Self::Lost(reason) => OutcomeKind::Lost(*reason),
         }
     }
 
@@ -88,11 +86,11 @@ impl Outcome for AcquireOutcome {
         self.name()
     }
 
-    fn got(&self) -> Got {
+    fn kind(&self) -> OutcomeKind {
         match self {
-            Self::Acquired(_) => Got::It,
-            Self::Held(_) => Got::Refused,
-            Self::Lost(reason) => Got::Lost(*reason),
+            Self::Acquired(_) => OutcomeKind::Success,
+            Self::Held(_) => OutcomeKind::Refused,
+            Self::Lost(reason) => OutcomeKind::Lost(*reason),
         }
     }
 
@@ -101,7 +99,7 @@ impl Outcome for AcquireOutcome {
     }
 }
 
-/// Those that either do what they are for, or are lost.
+/// Implements [`Outcome`] for types with one success variant and `Lost`.
 macro_rules! done_or_lost {
     ($($outcome:ident: $done:literal;)*) => {
         $(impl Outcome for $outcome {
@@ -112,10 +110,10 @@ macro_rules! done_or_lost {
                 }
             }
 
-            fn got(&self) -> Got {
+            fn kind(&self) -> OutcomeKind {
                 match self {
-                    Self::Lost(reason) => Got::Lost(*reason),
-                    _ => Got::It,
+                    Self::Lost(reason) => OutcomeKind::Lost(*reason),
+                    _ => OutcomeKind::Success,
                 }
             }
 
@@ -135,12 +133,12 @@ done_or_lost! {
     ReleaseOutcome: "released";
 }
 
-/// Reports what comes of one call.
+/// Reports the outcome of one request.
 #[derive(Debug)]
 pub(super) struct Report<'a> {
     metrics: &'a Metrics,
-    sealer: &'a Encryptor,
-    /// The verb.
+    encryptor: &'a Encryptor,
+    /// The operation name.
     call: &'static str,
     subject: Subject<'a>,
     started: Instant,
@@ -149,20 +147,20 @@ pub(super) struct Report<'a> {
 impl<'a> Report<'a> {
     pub(super) fn begin(
         metrics: &'a Metrics,
-        sealer: &'a Encryptor,
+        encryptor: &'a Encryptor,
         call: &'static str,
         subject: Subject<'a>,
     ) -> Self {
         Self {
             metrics,
-            sealer,
+            encryptor,
             call,
             subject,
             started: Instant::now(),
         }
     }
 
-    /// The call came to its end. What failed is logged where its caller is told of it, and is told here what it was about.
+    /// Records the result. The RPC layer logs failures; this only attaches their subject.
     pub(super) fn end<O: Outcome>(self, result: Result<&O, &Failure>) {
         match result {
             Ok(outcome) => {
@@ -171,17 +169,17 @@ impl<'a> Report<'a> {
                 self.log(outcome);
             }
             Err(_) if tracing::enabled!(target: REFUSALS, Level::WARN) => {
-                trace::note_subject(|| self.subject.log_hash(self.sealer));
+                trace::note_subject(|| self.subject.log_hash(self.encryptor));
             }
             Err(_) => {}
         }
     }
 
     fn log(&self, outcome: &impl Outcome) {
-        let reason = match outcome.got() {
-            Got::It => return,
-            Got::Refused => None,
-            Got::Lost(reason) => Some(reason.name()),
+        let reason = match outcome.kind() {
+            OutcomeKind::Success => return,
+            OutcomeKind::Refused => None,
+            OutcomeKind::Lost(reason) => Some(reason.name()),
         };
         tracing::info!(
             target: REFUSALS,
@@ -189,7 +187,7 @@ impl<'a> Report<'a> {
             outcome = outcome.name(),
             reason,
             tenant = self.subject.tenant().as_str(),
-            subject = self.subject.log_hash(self.sealer),
+            subject = self.subject.log_hash(self.encryptor),
             trace_id = trace::current_id(),
             "not granted"
         );

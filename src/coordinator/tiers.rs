@@ -1,8 +1,9 @@
-//! Where claims are: in Redis alone, or in a ledger that decides, with Redis as its fast copy.
+//! Routes claim operations to Redis only, or to the ledger with Redis as a cache.
 //!
-//! With a ledger a Claim is answered by Redis where nothing can have changed what it says, and else by the ledger; everything
-//! else is done in the ledger, and then copied to Redis. A copy that cannot be made is no failure: the ledger's answer stands,
-//! and whoever asks Redis is sent to the ledger, at the latest when the lease that Redis knows of is over.
+//! With a ledger, Redis serves a claim request only if the cached result cannot be stale.
+//! Everything else runs in the ledger and is then mirrored to Redis. A failed cache write does not
+//! fail the request: the ledger is the source of truth, and readers fall through to it at the
+//! latest when the cached lease expires.
 
 mod import;
 mod leases;
@@ -20,42 +21,42 @@ use crate::domain::record::Record;
 use crate::domain::token::{ClaimToken, Nonce};
 use crate::faults;
 use crate::ledger::{self, Ledger};
-use crate::store::{Asked, Concerned, Peek, Store};
+use crate::store::{CacheLookup, CacheSubscribers, Store, StreamRequest};
 use std::ops::Deref;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{OnceCell, watch};
 
-/// Later than any epoch, and still exact for a script.
-const NOTHING_COUNTS: i64 = (1 << 53) - 1;
+/// Above every real epoch, so no cache entry is trusted, and still exact in Lua.
+const MAX_EPOCH: i64 = (1 << 53) - 1;
 
-/// Both tiers, or the one there is. Cheap to clone.
+/// Redis and the optional ledger. Cheap to clone.
 #[derive(Clone, Debug)]
-pub(super) struct Tiers(Arc<Both>);
+pub(super) struct Tiers(Arc<Inner>);
 
 #[derive(Debug)]
-pub(super) struct Both {
+pub(super) struct Inner {
     store: Store,
     ledger: Option<Ledger>,
-    /// Everything that Redis knew before there was a ledger is in it, and what the ledger lost since.
+    /// Whether the ledger has imported all claims from Redis that predate it or that it lost.
     is_imported: watch::Sender<bool>,
-    /// Copies of rows with a lower version may be of what it lost.
+    /// Cache entries below this version may hold rows that the ledger lost.
     lost_before: OnceCell<i64>,
 }
 
 impl Deref for Tiers {
-    type Target = Both;
+    type Target = Inner;
 
-    fn deref(&self) -> &Both {
+    fn deref(&self) -> &Inner {
         &self.0
     }
 }
 
-/// Begins what takes a ledger in a place of its own: else each call that takes none would have room for it as well, on the
-/// stack and wherever it is moved.
+/// Boxes the ledger future out of line, so that it does not enlarge the future or stack frame of
+/// the Redis-only path.
 #[inline(never)]
-fn apart<'a, T, F: Future<Output = T> + Send + 'a>(
+fn boxed<'a, T, F: Future<Output = T> + Send + 'a>(
     begin: impl FnOnce() -> F,
 ) -> Pin<Box<dyn Future<Output = T> + Send + 'a>> {
     Box::pin(begin())
@@ -63,7 +64,7 @@ fn apart<'a, T, F: Future<Output = T> + Send + 'a>(
 
 impl Tiers {
     pub(super) fn new(store: Store, ledger: Option<Ledger>) -> Self {
-        Self(Arc::new(Both {
+        Self(Arc::new(Inner {
             store,
             ledger,
             is_imported: watch::Sender::new(false),
@@ -75,143 +76,152 @@ impl Tiers {
         self.ledger.is_some()
     }
 
-    /// What makes of a name what stands for it in the log.
-    pub(super) fn sealer(&self) -> &Encryptor {
-        self.store.sealer()
+    pub(super) fn encryptor(&self) -> &Encryptor {
+        self.store.encryptor()
     }
 
-    /// How long a call may take.
+    /// The longer of the two tiers' timeouts.
     pub(super) fn timeout(&self) -> Duration {
-        let ledgers = self.ledger.as_ref().map_or(Duration::ZERO, Ledger::timeout);
-        self.store.timeout().max(ledgers)
+        let ledger_timeout = self.ledger.as_ref().map_or(Duration::ZERO, Ledger::timeout);
+        self.store.timeout().max(ledger_timeout)
     }
 
-    /// Claims a key; `nonce` names the call, for [`Tiers::undo_claim`]. With `told_of_end` this service is told when a claim in
-    /// flight ends that is in the way.
+    /// Claims a key. `nonce` identifies the request for [`Tiers::undo_claim`]. With `subscribe`,
+    /// this instance is notified when a conflicting in-flight claim ends.
     pub(super) async fn claim(
         &self,
         claim: &Claim,
         nonce: &Nonce,
-        told_of_end: bool,
+        subscribe: bool,
         limit: Instant,
     ) -> Result<ClaimOutcome, Failure> {
         let Some(ledger) = &self.ledger else {
-            return self.store.claim(claim, nonce, told_of_end, limit).await;
+            return self.store.claim(claim, nonce, subscribe, limit).await;
         };
-        apart(|| self.claim_with(ledger, claim, nonce, told_of_end, limit)).await
+        boxed(|| self.claim_with_ledger(ledger, claim, nonce, subscribe, limit)).await
     }
 
-    async fn claim_with(
+    async fn claim_with_ledger(
         &self,
         ledger: &Ledger,
         claim: &Claim,
         nonce: &Nonce,
-        told_of_end: bool,
+        subscribe: bool,
         limit: Instant,
     ) -> Result<ClaimOutcome, Failure> {
-        if let Some(outcome) = self.peek(ledger, claim, told_of_end, limit).await? {
+        if let Some(outcome) = self.peek(ledger, claim, subscribe, limit).await? {
             return Ok(outcome);
         }
         faults::point("claim.before-ledger").await;
         let (outcome, record) = ledger.claim(claim, nonce, limit).await?;
-        let concerned = Concerned {
-            waits_here: told_of_end,
+        let subscribers = CacheSubscribers {
+            waits_here: subscribe,
             asked: None,
         };
         faults::point("claim.before-mirror").await;
-        self.mirror(&claim.id, &record, concerned).await;
+        self.mirror(&claim.id, &record, subscribers).await;
         faults::point("claim.after-mirror").await;
         Ok(outcome)
     }
 
-    /// What Redis has to say that no ledger would say otherwise.
+    /// Returns the cached outcome if the ledger could not contradict it.
     async fn peek(
         &self,
         ledger: &Ledger,
         claim: &Claim,
-        told_of_end: bool,
+        subscribe: bool,
         limit: Instant,
     ) -> Result<Option<ClaimOutcome>, Failure> {
         if self.is_imported() && !self.store.seems_up() {
             return Ok(None);
         }
-        let soon = self.soon(limit);
-        // Before the ledger was heard at all, what was forgotten in it is not known, and nothing here counts.
+        let redis_deadline = self.redis_deadline(limit);
+        // Until the ledger's epoch is known, any cached key may have been forgotten.
         let epoch = Some(ledger.epoch()).filter(|epoch| *epoch > 0);
-        let epoch = epoch.unwrap_or(NOTHING_COUNTS);
-        let peeked = self.store.peek_claim(claim, told_of_end, epoch, soon);
+        let epoch = epoch.unwrap_or(MAX_EPOCH);
+        let peeked = self
+            .store
+            .peek_claim(claim, subscribe, epoch, redis_deadline);
         match peeked.await {
-            Ok(Peek::Final(outcome)) => Ok(Some(outcome)),
-            Ok(Peek::UnlessLater(outcome, version)) => {
-                let is_later = self.is_later(ledger, &claim.id, version, limit).await;
-                Ok((!is_later).then_some(outcome))
+            Ok(CacheLookup::Final(outcome)) => Ok(Some(outcome)),
+            Ok(CacheLookup::UnlessLater(outcome, version)) => {
+                let ledger_is_newer = self
+                    .ledger_is_newer(ledger, &claim.id, version, limit)
+                    .await;
+                Ok((!ledger_is_newer).then_some(outcome))
             }
-            Ok(Peek::Ask) => {
-                self.tell_ledger(ledger, &claim.id, limit).await?;
+            Ok(CacheLookup::Ask) => {
+                self.ensure_imported(ledger, &claim.id, limit).await?;
                 Ok(None)
             }
-            Ok(Peek::Unledgered) => {
+            Ok(CacheLookup::Unledgered) => {
                 self.adopt(ledger, &claim.id, limit).await?;
                 Ok(None)
             }
-            // It is written over with what the ledger says.
+            // The invalid entry will be overwritten from the ledger.
             Err(Failure::Defect(cause)) if self.is_imported() => {
                 tracing::error!(
                     cause = cause.for_log(),
-                    "redis has no claim where one should be: the ledger is asked"
+                    "invalid claim record in redis; falling back to the ledger"
                 );
                 Ok(None)
             }
-            Err(failure) => self.go_on_without_redis(failure).map(|()| None),
+            Err(failure) => self.fall_back_to_ledger(failure).map(|()| None),
         }
     }
 
-    /// Whether the ledger has a later version than Redis. Where it has an older one it lost what Redis still knows, and a claim is
-    /// in flight for as long as its lease is live, as it is while the ledger cannot be asked.
-    async fn is_later(&self, ledger: &Ledger, id: &ClaimId, version: i64, limit: Instant) -> bool {
+    /// Whether the ledger has a newer version than Redis. If it has an older one (it lost data) or
+    /// is unavailable, the cached claim stays in flight until its lease expires.
+    async fn ledger_is_newer(
+        &self,
+        ledger: &Ledger,
+        id: &ClaimId,
+        version: i64,
+        limit: Instant,
+    ) -> bool {
         if !ledger.seems_up() {
             return false;
         }
-        let Ok(Some(record)) = ledger.look(id, limit).await else {
+        let Ok(Some(record)) = ledger.get_record(id, limit).await else {
             return false;
         };
         if record.version == version {
-            // It counts anew from here.
-            self.mirror(id, &record, Concerned::default()).await;
+            // Revalidate the cache entry.
+            self.mirror(id, &record, CacheSubscribers::default()).await;
         }
         record.version > version
     }
 
-    /// Extends the lease on a claim, for a stream if one asked, and can save a checkpoint.
+    /// Extends a claim's lease, optionally for a stream, and saves the checkpoint if there is one.
     pub(super) async fn renew_claim(
         &self,
         renewal: &RenewClaim,
-        asked: Option<Asked>,
+        asked: Option<StreamRequest>,
         limit: Instant,
     ) -> Result<RenewOutcome, Failure> {
         let Some(ledger) = &self.ledger else {
             return self.store.renew_claim(renewal, asked, limit).await;
         };
-        apart(|| self.renew_with(ledger, renewal, asked, limit)).await
+        boxed(|| self.renew_with_ledger(ledger, renewal, asked, limit)).await
     }
 
-    async fn renew_with(
+    async fn renew_with_ledger(
         &self,
         ledger: &Ledger,
         renewal: &RenewClaim,
-        asked: Option<Asked>,
+        asked: Option<StreamRequest>,
         limit: Instant,
     ) -> Result<RenewOutcome, Failure> {
-        self.tell_ledger(ledger, &renewal.id, limit).await?;
+        self.ensure_imported(ledger, &renewal.id, limit).await?;
         faults::point("renew.before-ledger").await;
         let keeper = asked.map(|asked| self.store.keeper(asked));
         let (outcome, record) = ledger.renew_claim(renewal, keeper.as_ref(), limit).await?;
-        let concerned = Concerned {
+        let subscribers = CacheSubscribers {
             waits_here: false,
             asked,
         };
         faults::point("renew.before-mirror").await;
-        self.mirror(&renewal.id, &record, concerned).await;
+        self.mirror(&renewal.id, &record, subscribers).await;
         faults::point("renew.after-mirror").await;
         Ok(outcome)
     }
@@ -225,26 +235,26 @@ impl Tiers {
         let Some(ledger) = &self.ledger else {
             return self.store.complete(completion, limit).await;
         };
-        apart(|| self.complete_with(ledger, completion, limit)).await
+        boxed(|| self.complete_with_ledger(ledger, completion, limit)).await
     }
 
-    async fn complete_with(
+    async fn complete_with_ledger(
         &self,
         ledger: &Ledger,
         completion: &Complete,
         limit: Instant,
     ) -> Result<CompleteOutcome, Failure> {
-        self.tell_ledger(ledger, &completion.id, limit).await?;
+        self.ensure_imported(ledger, &completion.id, limit).await?;
         faults::point("complete.before-ledger").await;
         let (outcome, record) = ledger.complete(completion, limit).await?;
         faults::point("complete.before-mirror").await;
-        self.mirror(&completion.id, &record, Concerned::default())
+        self.mirror(&completion.id, &record, CacheSubscribers::default())
             .await;
         faults::point("complete.after-mirror").await;
         Ok(outcome)
     }
 
-    /// The highest fencing token that a receipt can name.
+    /// The highest fencing token that a valid receipt can contain.
     pub(super) async fn highest_fencing_token(&self, limit: Instant) -> Result<i64, Failure> {
         match &self.ledger {
             Some(ledger) => ledger.highest_fencing_token(limit).await,
@@ -252,7 +262,6 @@ impl Tiers {
         }
     }
 
-    /// Gives a claim up.
     pub(super) async fn abandon(
         &self,
         abandonment: &Abandon,
@@ -261,26 +270,26 @@ impl Tiers {
         let Some(ledger) = &self.ledger else {
             return self.store.abandon(abandonment, limit).await;
         };
-        apart(|| self.abandon_with(ledger, abandonment, limit)).await
+        boxed(|| self.abandon_with_ledger(ledger, abandonment, limit)).await
     }
 
-    async fn abandon_with(
+    async fn abandon_with_ledger(
         &self,
         ledger: &Ledger,
         abandonment: &Abandon,
         limit: Instant,
     ) -> Result<AbandonOutcome, Failure> {
-        self.tell_ledger(ledger, &abandonment.id, limit).await?;
+        self.ensure_imported(ledger, &abandonment.id, limit).await?;
         faults::point("abandon.before-ledger").await;
         let (outcome, record) = ledger.abandon(abandonment, limit).await?;
         faults::point("abandon.before-mirror").await;
-        self.mirror(&abandonment.id, &record, Concerned::default())
+        self.mirror(&abandonment.id, &record, CacheSubscribers::default())
             .await;
         faults::point("abandon.after-mirror").await;
         Ok(outcome)
     }
 
-    /// Takes back the grant that the call named `nonce` created, unless somebody has heard of it.
+    /// Rolls back the grant created by the request with this `nonce`, unless it was delivered.
     pub(super) async fn undo_claim(
         &self,
         id: &ClaimId,
@@ -294,13 +303,13 @@ impl Tiers {
         faults::point("undo.before-ledger").await;
         let record = ledger.undo_claim(id, token, nonce, limit).await?;
         faults::point("undo.before-mirror").await;
-        self.mirror(id, &record, Concerned::default()).await;
+        self.mirror(id, &record, CacheSubscribers::default()).await;
         faults::point("undo.after-mirror").await;
         Ok(())
     }
 
-    /// Looks whether a claim in flight still is, and has this service told when it ends. Returns when its lease is over at
-    /// the latest, seen from now; none where it has ended.
+    /// Subscribes this instance to the end of an in-flight claim. Returns an upper bound on the
+    /// remaining lease time, or `None` if the claim has already ended.
     pub(super) async fn watch_claim(
         &self,
         id: &ClaimId,
@@ -310,17 +319,16 @@ impl Tiers {
             return self.store.watch_claim(id, limit).await;
         };
         if self.store.seems_up() {
-            match self.store.watch_claim(id, self.soon(limit)).await {
+            match self.store.watch_claim(id, self.redis_deadline(limit)).await {
                 Err(Failure::StoreUnavailable { .. }) => {}
                 watched => return watched,
             }
         }
         let limit = Instant::now() + ledger.timeout();
-        let record = ledger.look(id, limit).await?;
+        let record = ledger.get_record(id, limit).await?;
         Ok(record.and_then(|record| record.lease_left()))
     }
 
-    /// What an operator sees of a key; `None` where it is not known.
     pub(super) async fn get_claim(
         &self,
         id: &ClaimId,
@@ -329,11 +337,10 @@ impl Tiers {
         let Some(ledger) = &self.ledger else {
             return self.store.get_claim(id, limit).await;
         };
-        self.tell_ledger(ledger, id, limit).await?;
+        self.ensure_imported(ledger, id, limit).await?;
         ledger.get_claim(id, limit).await
     }
 
-    /// A page of claims.
     pub(super) async fn list_claims(
         &self,
         list: &ListClaims,
@@ -345,7 +352,8 @@ impl Tiers {
         }
     }
 
-    /// Settles a claim whose holder no longer does. Says as well what Redis has yet to hear where it still has what that took away.
+    /// Resolves a claim. If Redis may still cache the removed data, also returns the record to
+    /// mirror later.
     pub(super) async fn resolve_claim(
         &self,
         request: &ResolveClaim,
@@ -354,52 +362,58 @@ impl Tiers {
         let Some(ledger) = &self.ledger else {
             return Ok((self.store.resolve_claim(request, limit).await?, None));
         };
-        self.tell_ledger(ledger, &request.id, limit).await?;
+        self.ensure_imported(ledger, &request.id, limit).await?;
         let (resolved, record) = ledger.resolve_claim(request, limit).await?;
-        let is_copied = self
-            .mirror(&request.id, &record, Concerned::default())
+        let is_mirrored = self
+            .mirror(&request.id, &record, CacheSubscribers::default())
             .await;
         let was_completed = |claim: &ClaimInfo| claim.state == ClaimState::Completed;
-        let takes_away = !matches!(request.resolution, Resolution::Complete(_))
+        let removes_data = !matches!(request.resolution, Resolution::Complete(_))
             || resolved.before.as_ref().is_some_and(was_completed);
-        if resolved.resolved && takes_away && !is_copied {
-            // In a moment all services know that they must not take the word of Redis for it.
-            tokio::time::sleep(ledger::WATCHED_EVERY * 2).await;
+        if resolved.resolved && removes_data && !is_mirrored {
+            // Give all instances time to see the new epoch and distrust the stale entry.
+            tokio::time::sleep(ledger::HEALTH_CHECK_INTERVAL * 2).await;
             return Ok((resolved, Some(record)));
         }
         Ok((resolved, None))
     }
 
-    /// Has Redis hear what the ledger said of a claim.
-    pub(super) async fn tell_redis(
+    /// Writes a ledger record to Redis.
+    pub(super) async fn write_cache(
         &self,
         id: &ClaimId,
         record: &Record,
         limit: Instant,
     ) -> Result<(), Failure> {
-        let concerned = Concerned::default();
-        self.store.mirror_claim(id, record, concerned, limit).await
+        let subscribers = CacheSubscribers::default();
+        self.store
+            .mirror_claim(id, record, subscribers, limit)
+            .await
     }
 
-    /// Copies to Redis what the ledger says. Returns whether that was done.
-    async fn mirror(&self, id: &ClaimId, record: &Record, concerned: Concerned) -> bool {
+    /// Best-effort write of a ledger record to Redis. Returns whether it succeeded.
+    async fn mirror(&self, id: &ClaimId, record: &Record, subscribers: CacheSubscribers) -> bool {
         if record.version == 0 {
             return false;
         }
         if self.store.seems_up() {
             let limit = Instant::now() + self.store.short_timeout();
-            match self.store.mirror_claim(id, record, concerned, limit).await {
+            match self
+                .store
+                .mirror_claim(id, record, subscribers, limit)
+                .await
+            {
                 Ok(()) => return true,
                 Err(failure) => {
-                    tracing::debug!(?failure, "could not copy to redis what the ledger says");
+                    tracing::debug!(?failure, "failed to mirror a ledger record to redis");
                 }
             }
         }
         false
     }
 
-    /// Has the ledger hear of what Redis alone knows of a claim. Once all of it has been imported there is nothing left.
-    async fn tell_ledger(
+    /// Imports one claim from Redis, unless the full import has finished.
+    async fn ensure_imported(
         &self,
         ledger: &Ledger,
         id: &ClaimId,
@@ -416,13 +430,13 @@ impl Tiers {
             .lost_before
             .get_or_try_init(|| ledger.lost_before(limit));
         let lost_before = *lost_before.await?;
-        // A second time where a service without the ledger completed it meanwhile.
+        // Check twice: an instance without a ledger may have completed the claim meanwhile.
         for _ in 0..2 {
             let Some(known) = self.store.export_claim(id, lost_before, limit).await? else {
                 break;
             };
             let record = ledger.adopt(id, &known, limit).await?;
-            self.mirror(id, &record, Concerned::default()).await;
+            self.mirror(id, &record, CacheSubscribers::default()).await;
             if known.version > 0 {
                 break;
             }
@@ -434,21 +448,21 @@ impl Tiers {
         *self.is_imported.borrow()
     }
 
-    /// Whether claims can be answered while Redis is away: a ledger decides, and has heard of all that Redis knew.
+    /// Whether claims can be served without Redis: there is a ledger and its import has finished.
     pub(super) fn can_do_without_redis(&self) -> watch::Receiver<bool> {
         self.is_imported.subscribe()
     }
 
-    /// Redis cannot be asked: the ledger knows enough, unless something may be in Redis that it has not heard of.
-    fn go_on_without_redis(&self, failure: Failure) -> Result<(), Failure> {
+    /// Ignores a Redis outage, unless Redis may hold claims that have not been imported.
+    fn fall_back_to_ledger(&self, failure: Failure) -> Result<(), Failure> {
         match failure {
             Failure::StoreUnavailable { .. } if self.is_imported() => Ok(()),
             failure => Err(failure),
         }
     }
 
-    /// By when Redis has to answer for the ledger to have time left.
-    fn soon(&self, limit: Instant) -> Instant {
+    /// The deadline for Redis, shortened after the import to leave time for the ledger fallback.
+    fn redis_deadline(&self, limit: Instant) -> Instant {
         if self.is_imported() {
             limit.min(Instant::now() + self.store.short_timeout())
         } else {

@@ -1,17 +1,16 @@
-//! What is written down of operators' acts, as words and `key=value` pairs. People read it and search in it, so
-//! neither is to change without need.
+//! Formats audit log values as `key=value` pairs. Operators search them, so keep the format stable.
 
 use super::claim::{ClaimInfo, ClaimState};
 use super::lock::{HolderInfo, LockMode};
 use std::time::Duration;
 
-/// The target of their log lines. No setting silences it: who forced a lock open has to be known.
+/// The audit log target. No setting disables it, so that admin actions are always attributable.
 pub const TARGET: &str = "claimlock::audit";
 
-/// How many holders a line names; of the others it says how many.
-const HOLDERS_WRITTEN: usize = 100;
+/// Maximum holders listed per line; the rest are only counted.
+const MAX_LISTED_HOLDERS: usize = 100;
 
-/// A claim before or after what was done to it.
+/// Formats a claim's state before or after an admin action.
 pub fn claim(claim: Option<&ClaimInfo>) -> String {
     let Some(claim) = claim else {
         return "state=absent".to_owned();
@@ -37,12 +36,12 @@ pub fn claim(claim: Option<&ClaimInfo>) -> String {
     )
 }
 
-/// Those whose hold on a lock ended.
+/// Formats the holders removed by a force-release.
 pub fn holders(ended: &[HolderInfo]) -> String {
     if ended.is_empty() {
         return "holders=none".to_owned();
     }
-    let written = &ended[..ended.len().min(HOLDERS_WRITTEN)];
+    let written = &ended[..ended.len().min(MAX_LISTED_HOLDERS)];
     let mut texts: Vec<String> = written.iter().map(holder).collect();
     if written.len() < ended.len() {
         texts.push(format!("others={}", ended.len() - written.len()));
@@ -68,8 +67,8 @@ fn seconds(duration: Duration) -> String {
     format!("{:.3}s", duration.as_secs_f64())
 }
 
-/// A value that a caller chose, so that it cannot be taken for a pair of its own. In single quotes, since the log puts the
-/// whole text in double ones.
+/// Quotes a client-supplied value so that it cannot inject a pair. Uses single quotes because the
+/// log wraps the whole text in double quotes.
 fn quoted(value: &str) -> String {
     let mut text = String::with_capacity(value.len() + 2);
     text.push('\'');
@@ -106,7 +105,7 @@ mod tests {
         };
         let one = "holder='node-a' fencing_token=41 mode=shared held_for=1.250s lease_left=0.000s";
         assert_eq!(holders(std::slice::from_ref(&info)), one);
-        let many = holders(&vec![info; HOLDERS_WRITTEN + 3]);
+        let many = holders(&vec![info; MAX_LISTED_HOLDERS + 3]);
         assert!(many.starts_with(&format!("{one}; {one}; ")), "{many}");
         assert!(many.ends_with(&format!("{one}; others=3")), "{many}");
     }

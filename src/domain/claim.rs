@@ -1,4 +1,4 @@
-//! Claims: what is asked, and what comes of it.
+//! Claim requests and outcomes.
 
 use super::duration::{ClaimLease, ClaimWait, Retention, Timestamp};
 use super::fingerprint::Fingerprint;
@@ -11,94 +11,94 @@ use super::response::StoredResponse;
 use super::token::ClaimToken;
 use std::time::Duration;
 
-/// What becomes of a claim whose lease ends before it is completed. The greater one is the stricter.
+/// What happens if a lease expires before its claim is completed. Ordered by increasing strictness.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LeaseOverPolicy {
-    /// The next claim gets the work.
+    /// The next claim takes over.
     TakeOver,
-    /// The next claim gets the outcome uncertain until someone resolves it.
+    /// The claim becomes uncertain until it is resolved.
     MarkUncertain,
 }
 
 /// Claims a key.
 #[derive(Clone, Debug)]
 pub struct Claim {
-    /// Which key.
+    /// The claim's name.
     pub id: ClaimId,
-    /// Whose execution.
+    /// Identifies the execution.
     pub token: ClaimToken,
-    /// What the key is used for.
+    /// The operation name.
     pub operation: Operation,
-    /// What was asked for.
+    /// The request fingerprint.
     pub fingerprint: Fingerprint,
-    /// Who asks, for people to read.
+    /// Human-readable holder name.
     pub holder: Holder,
-    /// How long it stands without being renewed.
+    /// Lease duration.
     pub lease: ClaimLease,
-    /// How long the key is remembered.
+    /// How long the key is retained.
     pub retention: Retention,
-    /// What becomes of it if its holder falls silent.
+    /// What happens if the lease expires.
     pub on_lease_over: LeaseOverPolicy,
-    /// How long it may wait for a claim in flight to end.
+    /// Maximum time to wait for an in-flight claim to end.
     pub wait: ClaimWait,
 }
 
 /// Renews a claim.
 #[derive(Clone, Debug)]
 pub struct RenewClaim {
-    /// Which key.
+    /// The claim's name.
     pub id: ClaimId,
-    /// Whose execution.
+    /// Identifies the execution.
     pub token: ClaimToken,
-    /// The new lease from now; none for that of the claim.
+    /// New lease duration, counted from now; `None` reuses the claim's.
     pub lease: Option<ClaimLease>,
-    /// Replaces the checkpoint, with its sequence.
+    /// Replaces the stored checkpoint.
     pub checkpoint: Option<Checkpoint>,
 }
 
-/// What an attempt saved for the next.
+/// Progress saved for the next attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Checkpoint {
-    /// The bytes.
+    /// Opaque application data.
     pub bytes: Vec<u8>,
-    /// Grows within one grant; 0 always replaces.
+    /// Increases within a grant; 0 always overwrites.
     pub sequence: u64,
 }
 
 /// Completes a claim.
 #[derive(Clone, Debug)]
 pub struct Complete {
-    /// Which key.
+    /// The claim's name.
     pub id: ClaimId,
-    /// Whose execution.
+    /// Identifies the execution.
     pub token: ClaimToken,
-    /// The result, if it is to be replayed.
+    /// The response to replay, if any.
     pub response: Option<StoredResponse>,
-    /// How long the key is remembered from now; none for the claim's.
+    /// Key retention, counted from now; `None` reuses the claim's.
     pub retention: Option<Retention>,
-    /// How long the response is kept; none for as long as the key.
+    /// Response retention; `None` keeps it as long as the key.
     pub response_retention: Option<Retention>,
-    /// The receipt of the claim, if the caller handed it back.
+    /// The claim's receipt, if the client supplied it.
     pub receipt: Option<Receipt>,
 }
 
-/// Whether the work of a claim that is given up may have changed anything.
+/// Whether the work of an abandoned claim may have had side effects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AbandonEffect {
-    /// It changed nothing.
+    /// No side effects.
     None,
-    /// Nobody knows.
+    /// Side effects are possible.
     Unknown,
 }
 
-/// Gives a claim up.
+/// Abandons a claim.
 #[derive(Clone, Debug)]
 pub struct Abandon {
-    /// Which key.
+    /// The claim's name.
     pub id: ClaimId,
-    /// Whose execution.
+    /// Identifies the execution.
     pub token: ClaimToken,
-    /// Whether it may have changed anything.
+    /// Whether the work may have had side effects.
     pub effect: AbandonEffect,
     /// Keeps fingerprint and checkpoint for the next claim.
     pub keep_checkpoint: bool,
@@ -106,28 +106,28 @@ pub struct Abandon {
     pub reason: AbandonReason,
 }
 
-/// What comes of a Claim.
+/// The outcome of [`Claim`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClaimOutcome {
     /// The token holds the key.
     Claimed(Claimed),
-    /// Another token does.
+    /// Another token holds the key.
     InFlight(InFlight),
     /// The work is done.
     Replay(Replay),
     /// The key was used for another request.
     Mismatch {
-        /// What it was first used for.
+        /// The operation of the original request.
         operation: String,
     },
-    /// A holder fell silent, and the claim waits for someone to resolve it.
+    /// The holder's result is unknown and the claim must be resolved.
     Uncertain(Uncertain),
     /// The token is spent.
     Lost(LossReason),
 }
 
 impl ClaimOutcome {
-    /// The words for them in metrics, log lines and traces, each at its own number.
+    /// Outcome names for metrics, logs and traces, indexed by [`Self::number`].
     pub const NAMES: [&str; 6] = [
         "claimed",
         "in_flight",
@@ -137,7 +137,7 @@ impl ClaimOutcome {
         "lost",
     ];
 
-    /// Where its word stands.
+    /// The index into [`Self::NAMES`].
     pub fn number(&self) -> usize {
         match self {
             Self::Claimed(_) => 0,
@@ -149,7 +149,7 @@ impl ClaimOutcome {
         }
     }
 
-    /// The word for it.
+    /// The name used in metrics, logs and traces.
     pub fn name(&self) -> &'static str {
         Self::NAMES[self.number()]
     }
@@ -166,20 +166,20 @@ pub struct Claimed {
     pub attempt: i64,
     /// Time left on the lease.
     pub lease_left: Duration,
-    /// True for a repeat.
+    /// True if the token already held the key, as on a retry.
     pub already_held: bool,
-    /// True where an earlier holder may have had an effect.
+    /// True if an earlier holder may have had side effects.
     pub taken_over: bool,
-    /// What an earlier attempt saved.
+    /// The checkpoint saved by an earlier attempt.
     pub checkpoint: Vec<u8>,
     /// Opaque bytes for Complete.
     pub receipt: Vec<u8>,
 }
 
-/// Somebody else holds the key.
+/// Another token holds the key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InFlight {
-    /// When to ask again.
+    /// Suggested retry delay.
     pub retry_after: Duration,
     /// Time left on the holder's lease.
     pub lease_left: Duration,
@@ -187,56 +187,56 @@ pub struct InFlight {
     pub attempt: i64,
     /// When it was granted.
     pub claimed_at: Timestamp,
-    /// Who holds it.
+    /// Human-readable holder name.
     pub holder: String,
 }
 
-/// The work is done.
+/// The result of a completed claim.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Replay {
-    /// The result, unless none was stored or its own retention is over.
+    /// The response, unless none was stored or it has expired.
     pub response: Option<StoredResponse>,
     /// When it was completed.
     pub completed_at: Timestamp,
-    /// How long the key is still remembered.
+    /// Remaining key retention.
     pub retention_left: Duration,
     /// The attempt that completed it.
     pub attempt: i64,
-    /// The call that made that attempt's grant, in the bytes that were given to the claim.
+    /// Encoded trace context of the request that was granted that attempt.
     pub origin: Vec<u8>,
 }
 
-/// A holder fell silent, and nobody may guess what came of it.
+/// A claim whose holder stopped without a known result.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Uncertain {
-    /// When its lease ended.
+    /// When the lease ended.
     pub since: Timestamp,
-    /// Its attempt.
+    /// The holder's attempt number.
     pub attempt: i64,
-    /// What it saved.
+    /// The last checkpoint.
     pub checkpoint: Vec<u8>,
-    /// Who it was.
+    /// Human-readable holder name.
     pub holder: String,
 }
 
-/// What comes of a Complete.
+/// The outcome of [`Complete`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CompleteOutcome {
     /// The result is stored.
     Completed {
-        /// How long the key is still remembered.
+        /// Remaining key retention.
         retention_left: Duration,
-        /// Nothing was known of the key, and the receipt made its record.
+        /// The record was missing and was rebuilt from the receipt.
         by_receipt: bool,
     },
     /// The token does not hold the claim.
     Lost(LossReason),
 }
 
-/// What comes of an Abandon.
+/// The outcome of [`Abandon`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AbandonOutcome {
-    /// It is given up.
+    /// The claim was abandoned.
     Abandoned,
     /// The token does not hold the claim.
     Lost(LossReason),
@@ -247,32 +247,32 @@ pub enum AbandonOutcome {
 pub enum ClaimState {
     /// A lease is live.
     InFlight,
-    /// The next claim takes over.
+    /// The lease expired; the next claim takes over.
     LeaseOver,
-    /// It waits for someone to resolve it.
+    /// The claim must be resolved.
     Uncertain,
     /// The work is done.
     Completed,
-    /// It was given up without an effect.
+    /// Abandoned without side effects.
     Abandoned,
 }
 
-/// What an operator sees of a claim.
+/// The admin view of a claim.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClaimInfo {
-    /// Which key.
+    /// The claim's name.
     pub id: ClaimId,
-    /// What it is used for.
+    /// The operation name.
     pub operation: String,
-    /// Its state now.
+    /// The current state.
     pub state: ClaimState,
     /// The last attempt.
     pub attempt: i64,
     /// The last fencing token.
     pub fencing_token: i64,
-    /// Who held it last.
+    /// Name of the last holder.
     pub holder: String,
-    /// What becomes of it if its holder falls silent.
+    /// What happens if the lease expires.
     pub on_lease_over: LeaseOverPolicy,
     /// When the last grant was made.
     pub claimed_at: Option<Timestamp>,
@@ -282,45 +282,45 @@ pub struct ClaimInfo {
     pub completed_at: Option<Timestamp>,
     /// Time left on a live lease.
     pub lease_left: Option<Duration>,
-    /// How long it is still remembered.
+    /// Remaining key retention.
     pub retention_left: Duration,
     /// The status of the stored response.
     pub response_status: i32,
-    /// Bytes of the stored response's body.
+    /// Size of the stored response body.
     pub response_bytes: i64,
-    /// Bytes of the checkpoint.
+    /// Size of the checkpoint.
     pub checkpoint_bytes: i64,
-    /// True where an earlier holder may have had an effect.
+    /// True if an earlier holder may have had side effects.
     pub taken_over: bool,
-    /// Why it was given up.
+    /// Why the claim was abandoned.
     pub abandon_reason: String,
-    /// The trace of the call that made it.
+    /// Trace ID of the request that created the grant.
     pub trace_id: String,
 }
 
 /// Lists claims, a page at a time.
 #[derive(Clone, Debug)]
 pub struct ListClaims {
-    /// Of one tenant, or of all that the caller may read.
+    /// The tenants to list.
     pub whose: TenantFilter,
-    /// Only keys that start with this.
+    /// Key prefix.
     pub prefix: Prefix,
-    /// Only those in this state.
+    /// Optional state filter.
     pub state: Option<ClaimState>,
-    /// How many a page holds at most.
+    /// Maximum number of items per page.
     pub page_size: usize,
     /// Where the page starts.
     pub start: Position,
 }
 
 impl ListClaims {
-    /// Whether a claim is one of those to be listed, in whatever state.
+    /// Whether the claim matches the tenant and prefix filters. Ignores the state filter.
     pub fn covers(&self, id: &ClaimId) -> bool {
         self.whose.has(id.tenant.as_str()) && id.key.as_str().starts_with(self.prefix.as_str())
     }
 }
 
-/// What an operator makes of a claim whose holder no longer settles it.
+/// How an operator resolves a claim.
 #[derive(Clone, Debug)]
 pub enum Resolution {
     /// The work was done: every later claim replays this.
@@ -332,7 +332,7 @@ pub enum Resolution {
 }
 
 impl Resolution {
-    /// The word for it in scripts and audit lines.
+    /// The name used in the Lua scripts and the audit log.
     pub fn name(&self) -> &'static str {
         match self {
             Self::Complete(_) => "complete",
@@ -342,28 +342,28 @@ impl Resolution {
     }
 }
 
-/// Settles a claim.
+/// Resolves a claim.
 #[derive(Clone, Debug)]
 pub struct ResolveClaim {
-    /// Which key.
+    /// The claim's name.
     pub id: ClaimId,
-    /// The grant that was looked at.
+    /// Fencing token of the grant that the operator inspected.
     pub fencing_token: i64,
-    /// Why, for the audit log.
+    /// Recorded in the audit log.
     pub reason: OperatorReason,
-    /// How.
+    /// The resolution to apply.
     pub resolution: Resolution,
-    /// How long a response is kept that it is completed with; none for as long as the key.
+    /// Response retention for [`Resolution::Complete`]; `None` keeps it as long as the key.
     pub response_retention: Option<Retention>,
 }
 
-/// What came of settling a claim.
+/// The result of [`ResolveClaim`].
 #[derive(Clone, Debug)]
 pub struct Resolved {
-    /// False where it had moved on or its lease is live.
+    /// False if the claim has changed since it was inspected or its lease is live.
     pub resolved: bool,
-    /// What it was before.
+    /// The claim before the request.
     pub before: Option<ClaimInfo>,
-    /// What it is now.
+    /// The claim after the request.
     pub after: Option<ClaimInfo>,
 }

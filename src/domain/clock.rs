@@ -1,52 +1,51 @@
-//! What this service knows of the clock of a tier: Redis's, or the ledger's.
+//! Estimates the offset between the local clock and the Redis or ledger clock.
 //!
-//! A reply that carries the time bounds the difference between that clock and ours from both sides: the clock was
-//! read after the call was sent and before its reply came. The lower bound is what deadlines are made from, so
-//! that a command never outlives the call that sent it. Replies narrow the bounds; one that contradicts them
-//! means that the clock jumped.
+//! A timestamped reply bounds the offset on both sides, because the remote clock was read between
+//! send and receive. Deadlines use the lower bound, so a command never outlives its request.
+//! Further replies narrow the bounds; a reply outside them means that the clock jumped.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 
-/// Clocks drift apart by a millisecond at most in this time (at 500 ppm, the most that NTP corrects).
-const TRUSTED_FOR: Duration = Duration::from_secs(2);
+/// Clocks drift by at most 1 ms in this time (at 500 ppm, the maximum NTP slew rate).
+const BOUNDS_TTL: Duration = Duration::from_secs(2);
 
-/// It is asked every half second, so whoever does not hear of it for so long may take it to have been away.
-const AWAY_AFTER: Duration = Duration::from_millis(1500);
-/// Within this all services have heard of it again, and said what they have to say.
-const AWAY_A_MOMENT_AGO: Duration = Duration::from_millis(2500);
+/// The tier is polled every 500 ms, so a gap this long between replies indicates an outage.
+const OUTAGE_THRESHOLD: Duration = Duration::from_millis(1500);
+/// Time for all instances to reconnect and send their heartbeats after an outage.
+const RECOVERY_GRACE: Duration = Duration::from_millis(2500);
 
-/// By how much a fencing token may be ahead of the clock that was not seen here, in microseconds: a day. Another service may have
-/// seen it before the clock was set back.
+/// How far an unseen fencing token may be ahead of the clock: one day, in microseconds. Another
+/// instance may have issued it before the clock jumped backward.
 const FENCE_SLACK: i64 = 24 * 3600 * 1_000_000;
 
-/// A tier's clock as seen from here, and the highest fencing token seen.
+/// An estimate of a tier's clock, and the highest fencing token seen.
 #[derive(Debug)]
 pub struct Clock {
-    /// Our monotonic clock counts from here.
+    /// Zero point of the local monotonic clock.
     origin: Instant,
     bounds: Mutex<Option<Bounds>>,
     highest_fence: AtomicI64,
-    silence: Silence,
+    outage: OutageDetector,
 }
 
-/// Whether the tier was away: microseconds on our clock, 0 for never.
+/// Detects outages from gaps between replies. Times are local microseconds; 0 means never.
 #[derive(Debug, Default)]
-struct Silence {
-    heard: AtomicI64,
-    /// When it was heard again after it had not been for long.
+struct OutageDetector {
+    last_reply: AtomicI64,
+    /// When the last outage ended.
     ended: AtomicI64,
 }
 
-/// The tier's clock less ours, in microseconds, is between the two.
+/// Bounds on the tier's clock minus the local clock, in microseconds.
 #[derive(Clone, Copy, Debug)]
 struct Bounds {
     lower: i64,
     upper: i64,
     since: Instant,
-    /// When the newest of the replies they were made from came.
-    heard: Instant,
+    /// When the latest contributing reply arrived.
+    last_reply: Instant,
 }
 
 impl Default for Clock {
@@ -56,71 +55,67 @@ impl Default for Clock {
 }
 
 impl Clock {
-    /// Of which nothing is known yet.
+    /// A clock with no observations.
     pub fn new() -> Self {
         Self {
             origin: Instant::now(),
             bounds: Mutex::new(None),
             highest_fence: AtomicI64::new(0),
-            silence: Silence::default(),
+            outage: OutageDetector::default(),
         }
     }
 
-    /// Takes note of a reply that said what time it was.
-    pub fn observe(&self, sent: Instant, received: Instant, micros_there: i64) {
-        self.silence.heard(self.micros(received));
+    /// Records a timestamped reply.
+    pub fn observe(&self, sent: Instant, received: Instant, remote_micros: i64) {
+        self.outage.record_reply(self.micros(received));
         let seen = Bounds {
-            lower: micros_there - self.micros(received),
-            upper: micros_there - self.micros(sent),
+            lower: remote_micros - self.micros(received),
+            upper: remote_micros - self.micros(sent),
             since: received,
-            heard: received,
+            last_reply: received,
         };
-        let mut bounds = self
-            .bounds
-            .lock()
-            .expect("nothing panics while it holds the clock");
+        let mut bounds = self.bounds.lock().expect("mutex poisoned");
         *bounds = Some(match *bounds {
             Some(known) if known.agrees_with(&seen) => Bounds {
                 lower: known.lower.max(seen.lower),
                 upper: known.upper.min(seen.upper),
                 since: known.since,
-                heard: known.heard.max(received),
+                last_reply: known.last_reply.max(received),
             },
-            // It was on its way when the clock was seen to be behind that: it may have been read before a jump back.
-            Some(known) if sent < known.heard && seen.lower > known.upper => known,
+            // This reply overlapped one that showed an earlier time, so it may predate a backward
+            // jump.
+            Some(known) if sent < known.last_reply && seen.lower > known.upper => known,
             _ => seen,
         });
     }
 
-    /// The moment on that clock that is at or before `limit` on ours; 0, which has always passed, while nothing is known.
+    /// Converts `limit` to the tier's clock, erring early. Before the first observation, returns 0,
+    /// which is always in the past.
     pub fn not_after(&self, limit: Instant) -> i64 {
-        let bounds = self
-            .bounds
-            .lock()
-            .expect("nothing panics while it holds the clock");
+        let bounds = self.bounds.lock().expect("mutex poisoned");
         bounds.map_or(0, |bounds| bounds.lower + self.micros(limit))
     }
 
-    /// Whether the tier was away a moment ago, or is away, so that what is sent now is read once it is back: those that could
-    /// not be heard then are yet to be heard again.
+    /// Whether the tier is unavailable or has only just recovered. If so, a command sent now may
+    /// run before other instances have reconnected.
     pub fn recently_unavailable(&self) -> bool {
-        self.silence
-            .lasts_or_ended_lately(self.micros(Instant::now()))
+        self.outage
+            .is_ongoing_or_recent(self.micros(Instant::now()))
     }
 
-    /// The highest fencing token that a grant of this service's carried.
+    /// The highest fencing token granted through this instance.
     pub fn highest_fence(&self) -> i64 {
         self.highest_fence.load(Ordering::Relaxed)
     }
 
-    /// The highest that any service can have given out by now. Beyond what was seen here it follows the clock alone, so that no
-    /// number of calls raises it.
+    /// An upper bound on the fencing tokens issued by any instance. Above the highest token seen,
+    /// it depends only on the clock, so requests cannot inflate it.
     pub fn highest_possible_fence(&self) -> i64 {
         let now = self.not_after(Instant::now());
         self.highest_fence().max(now.saturating_add(FENCE_SLACK))
     }
 
-    /// A grant of this service's carried it.
+    /// Records a fencing token granted through this instance.
     pub fn saw_fence(&self, fence: i64) {
         self.highest_fence.fetch_max(fence, Ordering::Relaxed);
     }
@@ -133,25 +128,25 @@ impl Clock {
     }
 }
 
-impl Silence {
-    fn heard(&self, now: i64) {
-        let before = self.heard.fetch_max(now, Ordering::Relaxed);
-        if before > 0 && now - before > micros(AWAY_AFTER) {
+impl OutageDetector {
+    fn record_reply(&self, now: i64) {
+        let before = self.last_reply.fetch_max(now, Ordering::Relaxed);
+        if before > 0 && now - before > micros(OUTAGE_THRESHOLD) {
             self.ended.fetch_max(now, Ordering::Relaxed);
         }
     }
 
-    fn lasts_or_ended_lately(&self, now: i64) -> bool {
-        let heard = self.heard.load(Ordering::Relaxed);
+    fn is_ongoing_or_recent(&self, now: i64) -> bool {
+        let last_reply = self.last_reply.load(Ordering::Relaxed);
         let ended = self.ended.load(Ordering::Relaxed);
-        (heard > 0 && now - heard > micros(AWAY_AFTER))
-            || (ended > 0 && now - ended < micros(AWAY_A_MOMENT_AGO))
+        (last_reply > 0 && now - last_reply > micros(OUTAGE_THRESHOLD))
+            || (ended > 0 && now - ended < micros(RECOVERY_GRACE))
     }
 }
 
-/// The moment on a tier's clock that is at or before `limit` on ours, by one reply alone.
-pub fn after(micros_there: i64, received: Instant, limit: Instant) -> i64 {
-    micros_there + micros(limit.saturating_duration_since(received))
+/// Converts `limit` to a tier's clock using a single reply, erring early.
+pub fn after(remote_micros: i64, received: Instant, limit: Instant) -> i64 {
+    remote_micros + micros(limit.saturating_duration_since(received))
 }
 
 fn micros(duration: Duration) -> i64 {
@@ -162,7 +157,7 @@ impl Bounds {
     fn agrees_with(&self, seen: &Bounds) -> bool {
         seen.lower <= self.upper
             && seen.upper >= self.lower
-            && seen.since.saturating_duration_since(self.since) < TRUSTED_FOR
+            && seen.since.saturating_duration_since(self.since) < BOUNDS_TTL
     }
 }
 
@@ -221,7 +216,7 @@ mod tests {
         clock.observe(at(&clock, 20), at(&clock, 21), 1_000_000);
         clock.observe(at(&clock, 19), at(&clock, 22), 5_009_500);
         assert_eq!(clock.not_after(at(&clock, 22)), 1_001_000);
-        // One that was sent since is newer for certain.
+        // A request sent after the jump was observed is definitely newer.
         clock.observe(at(&clock, 23), at(&clock, 24), 5_013_500);
         assert_eq!(clock.not_after(at(&clock, 24)), 5_013_500);
     }
@@ -236,23 +231,26 @@ mod tests {
 
     #[test]
     fn redis_was_away_for_a_while_after_it_was_not_heard_for_long() {
-        let silence = Silence::default();
+        let outage = OutageDetector::default();
         let ms = |millis: i64| millis * 1000;
-        let away = |millis| silence.lasts_or_ended_lately(ms(millis));
-        silence.heard(ms(5_000));
-        assert!(!away(5_000), "it may have been there");
-        silence.heard(ms(6_000));
-        assert!(!away(6_000) && !away(7_500));
-        // What is sent now is read when it is back.
-        assert!(away(7_600));
-        silence.heard(ms(8_000));
-        // One that was on its way says nothing.
-        silence.heard(ms(7_900));
-        assert!(away(8_000));
-        silence.heard(ms(9_000));
-        silence.heard(ms(10_000));
-        assert!(away(10_400));
-        assert!(!away(10_500));
+        let unavailable = |millis| outage.is_ongoing_or_recent(ms(millis));
+        outage.record_reply(ms(5_000));
+        assert!(
+            !unavailable(5_000),
+            "the first reply does not imply an outage"
+        );
+        outage.record_reply(ms(6_000));
+        assert!(!unavailable(6_000) && !unavailable(7_500));
+        // A command sent now runs after recovery.
+        assert!(unavailable(7_600));
+        outage.record_reply(ms(8_000));
+        // An out-of-order reply is ignored.
+        outage.record_reply(ms(7_900));
+        assert!(unavailable(8_000));
+        outage.record_reply(ms(9_000));
+        outage.record_reply(ms(10_000));
+        assert!(unavailable(10_400));
+        assert!(!unavailable(10_500));
     }
 
     #[test]
@@ -260,12 +258,12 @@ mod tests {
         let clock = Clock::new();
         let now = Instant::now();
         clock.observe(now, now, 5_000_000);
-        let most = clock.highest_possible_fence();
-        assert!(most >= 5_000_000 + FENCE_SLACK);
-        clock.saw_fence(most - 1);
-        assert!(clock.highest_possible_fence() < most + FENCE_SLACK);
-        clock.saw_fence(2 * most);
-        assert_eq!(clock.highest_possible_fence(), 2 * most);
+        let max = clock.highest_possible_fence();
+        assert!(max >= 5_000_000 + FENCE_SLACK);
+        clock.saw_fence(max - 1);
+        assert!(clock.highest_possible_fence() < max + FENCE_SLACK);
+        clock.saw_fence(2 * max);
+        assert_eq!(clock.highest_possible_fence(), 2 * max);
     }
 
     #[test]

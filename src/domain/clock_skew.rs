@@ -1,36 +1,36 @@
-//! What a few looks at another's clock tell: whether it goes as this machine's does, and whether it jumps.
+//! Samples a remote clock to detect skew and jumps.
 
 use std::time::{Duration, Instant, SystemTime};
 
-/// How many looks are enough.
+/// Number of samples to take.
 pub const SAMPLE_COUNT: u32 = 6;
-/// How far apart they are.
+/// Delay between samples.
 pub const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
-/// What two looks may differ by without a jump: scheduling aside, clocks that NTP corrects drift far less.
-const SLACK: i64 = 20_000;
+/// Larger offset changes, in microseconds, count as a jump. NTP-corrected clocks drift far less.
+const JUMP_THRESHOLD: i64 = 20_000;
 
-/// What was seen of a clock, in microseconds.
+/// The measured skew of a remote clock, in microseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClockSkew {
-    /// How far it is ahead of this machine's at least; less than zero where it may be behind.
+    /// Minimum lead over the local clock; negative if it may be behind.
     pub ahead: i64,
-    /// How far it is behind this machine's at least; less than zero where it may be ahead.
+    /// Minimum lag behind the local clock; negative if it may be ahead.
     pub behind: i64,
-    /// How far it jumped while it was looked at; forward where that is more than zero.
+    /// Size of a jump during sampling; positive means forward.
     pub jumped: Option<i64>,
 }
 
-/// The looks so far.
+/// Accumulates samples of a remote clock.
 #[derive(Debug)]
 pub struct ClockSampler {
     start: Instant,
-    /// Against the machine's clock, and against one that never jumps.
+    /// Offsets from the local wall clock and monotonic clock.
     wall: Option<Bounds>,
-    steady: Option<Bounds>,
+    monotonic: Option<Bounds>,
     jumped: Option<i64>,
 }
 
-/// A question for the time, under way.
+/// A time query in flight.
 #[derive(Clone, Copy, Debug)]
 pub struct PendingSample {
     wall: i64,
@@ -42,14 +42,14 @@ impl Default for ClockSampler {
         Self {
             start: Instant::now(),
             wall: None,
-            steady: None,
+            monotonic: None,
             jumped: None,
         }
     }
 }
 
 impl ClockSampler {
-    /// The time is about to be asked for.
+    /// Starts a sample. Call this just before querying the remote clock.
     pub fn begin(&self) -> PendingSample {
         PendingSample {
             wall: wall_clock(),
@@ -57,22 +57,22 @@ impl ClockSampler {
         }
     }
 
-    /// It was told, in microseconds since 1970.
-    pub fn end(&mut self, look: PendingSample, told: i64) {
+    /// Completes a sample with the remote time, in microseconds since the Unix epoch.
+    pub fn end(&mut self, sample: PendingSample, remote: i64) {
         let (received, wall) = (self.start.elapsed(), wall_clock());
-        let seen = Bounds::new(told, micros(look.sent), micros(received));
+        let seen = Bounds::new(remote, micros(sample.sent), micros(received));
         self.jumped = self
             .jumped
-            .or_else(|| self.steady.and_then(|known| known.jump_to(seen)));
-        self.steady = Some(match self.steady {
-            Some(known) if self.jumped.is_none() => known.and(seen),
+            .or_else(|| self.monotonic.and_then(|known| known.jump_to(seen)));
+        self.monotonic = Some(match self.monotonic {
+            Some(known) if self.jumped.is_none() => known.intersect(seen),
             _ => seen,
         });
-        let seen = Bounds::new(told, look.wall, wall);
+        let seen = Bounds::new(remote, sample.wall, wall);
         self.wall = Some(self.wall.map_or(seen, |known| known.narrower(seen)));
     }
 
-    /// What they come to; none without any.
+    /// The measured skew; `None` without samples.
     pub fn skew(&self) -> Option<ClockSkew> {
         let wall = self.wall?;
         Some(ClockSkew {
@@ -83,7 +83,7 @@ impl ClockSampler {
     }
 }
 
-/// The other clock less one of ours is between the two.
+/// Bounds on the remote clock minus a local clock.
 #[derive(Clone, Copy, Debug)]
 struct Bounds {
     lower: i64,
@@ -91,24 +91,24 @@ struct Bounds {
 }
 
 impl Bounds {
-    fn new(told: i64, before: i64, after: i64) -> Self {
+    fn new(remote: i64, before: i64, after: i64) -> Self {
         Self {
-            lower: told - after,
-            upper: told - before,
+            lower: remote - after,
+            upper: remote - before,
         }
     }
 
     fn jump_to(self, later: Self) -> Option<i64> {
         let forward = later.lower - self.upper;
         let back = self.lower - later.upper;
-        match (forward > SLACK, back > SLACK) {
+        match (forward > JUMP_THRESHOLD, back > JUMP_THRESHOLD) {
             (true, _) => Some(forward),
             (_, true) => Some(-back),
             (false, false) => None,
         }
     }
 
-    fn and(self, other: Self) -> Self {
+    fn intersect(self, other: Self) -> Self {
         Self {
             lower: self.lower.max(other.lower),
             upper: self.upper.min(other.upper),
@@ -128,10 +128,10 @@ fn micros(duration: Duration) -> i64 {
     i64::try_from(duration.as_micros()).unwrap_or(i64::MAX)
 }
 
-/// Microseconds since 1970 by this machine.
+/// Local time in microseconds since the Unix epoch.
 #[expect(
     clippy::disallowed_methods,
-    reason = "another clock is held against this one; nothing is decided by it"
+    reason = "used only to diagnose clock skew"
 )]
 fn wall_clock() -> i64 {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
@@ -173,7 +173,7 @@ mod tests {
     #[test]
     fn a_jump_is_told_apart_from_a_slow_answer() {
         let quick = Bounds::new(5_000_000, 0, 1_000);
-        // Half a second passed, and the answer took a third.
+        // The reply took 300 ms.
         let slow = Bounds::new(5_400_000, 300_000, 600_000);
         assert_eq!(quick.jump_to(slow), None);
         let forward = Bounds::new(8_500_000, 500_000, 501_000);

@@ -1,10 +1,10 @@
-//! Durations as they are stored: whole milliseconds, rounded up. Two that could be mistaken for one another
-//! are two types. And moments, which are Redis's alone to name.
+//! Durations and timestamps. Durations are stored in whole milliseconds, rounded up, and each kind
+//! has its own type so that they cannot be mixed up. Timestamps come from the store's clock.
 
 use super::failure::InvalidValue;
 use std::time::Duration;
 
-/// Microseconds since 1970 on Redis's clock.
+/// Microseconds since the Unix epoch on the Redis clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Timestamp(pub i64);
 
@@ -13,7 +13,7 @@ pub struct Timestamp(pub i64);
 pub struct Millis(u64);
 
 impl Millis {
-    /// A duration rounded up to a millisecond, so that nobody gets less than was asked for.
+    /// Rounds up to whole milliseconds, so the result is never shorter than requested.
     pub fn rounded_up(duration: Duration) -> Self {
         let millis = duration.as_nanos().div_ceil(1_000_000);
         Self(u64::try_from(millis).unwrap_or(u64::MAX))
@@ -24,34 +24,34 @@ impl Millis {
         Self(millis)
     }
 
-    /// As a number.
+    /// The number of milliseconds.
     pub const fn get(self) -> u64 {
         self.0
     }
 }
 
 macro_rules! bounded {
-    ($(#[$doc:meta])* $type:ident, $what:literal, $least:expr, $most:expr, $range:literal) => {
+    ($(#[$doc:meta])* $type:ident, $field:literal, $min:expr, $max:expr, $range:literal) => {
         $(#[$doc])*
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub struct $type(Millis);
 
         impl $type {
-            /// Takes a duration within the bounds.
+            /// Validates that the duration is within bounds.
             pub fn parse(duration: Duration) -> Result<Self, InvalidValue> {
-                let (least, most): (Duration, Duration) = ($least, $most);
-                if (least..=most).contains(&duration) {
+                let (min, max): (Duration, Duration) = ($min, $max);
+                if (min..=max).contains(&duration) {
                     return Ok(Self(Millis::rounded_up(duration)));
                 }
-                Err(InvalidValue::invalid(concat!($what, " must be ", $range)))
+                Err(InvalidValue::invalid(concat!($field, " must be ", $range)))
             }
 
-            /// The same, or the longest that there may be.
+            /// Caps the duration at `longest`.
             pub fn at_most(self, longest: Duration) -> Self {
                 Self(self.0.min(Millis::rounded_up(longest)))
             }
 
-            /// As stored.
+            /// The duration in milliseconds.
             pub fn millis(self) -> Millis {
                 self.0
             }
@@ -68,19 +68,19 @@ const HOUR: Duration = secs(3600);
 const DAY: Duration = secs(24 * 3600);
 
 bounded!(
-    /// How long a claim stands without being renewed.
+    /// How long a claim remains valid without renewal.
     ClaimLease, "lease", MILLISECOND, HOUR, "1 ms to 1 h"
 );
 bounded!(
-    /// How long a lock stands without being renewed.
+    /// How long a lock remains valid without renewal.
     LockLease, "lease", MILLISECOND, DAY, "1 ms to 24 h"
 );
 bounded!(
-    /// How long a claim may wait for the one in flight.
+    /// Maximum time to wait for an in-flight claim to end.
     ClaimWait, "wait", NONE, secs(60), "at most 60 s"
 );
 bounded!(
-    /// How long an acquisition may wait in turn.
+    /// Maximum time to wait in a lock's queue.
     LockWait, "wait", NONE, HOUR, "at most 1 h"
 );
 bounded!(
@@ -88,7 +88,7 @@ bounded!(
     HoldAtLeast, "hold_at_least", NONE, DAY, "at most 24 h"
 );
 bounded!(
-    /// How long nobody gets a lock after its lease ended without a release.
+    /// How long a lock stays unavailable after its lease expires without a release.
     LockDelay, "lock_delay", NONE, secs(60), "at most 60 s"
 );
 
@@ -104,17 +104,17 @@ impl Default for LockLease {
     }
 }
 
-/// How long a key, or a response, is remembered.
+/// How long a key or response is retained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Retention(Millis);
 
 impl Retention {
-    /// What a claim gets that names none: 24 h, or the server's largest where that is less.
+    /// The default retention: 24 h, capped at `largest`.
     pub fn default_within(largest: Retention) -> Self {
         Self(Millis::rounded_up(DAY).min(largest.0))
     }
 
-    /// A retention of a key: 1 s to the server's largest.
+    /// Validates a key retention: 1 s to `largest`.
     pub fn parse(duration: Duration, largest: Retention) -> Result<Self, InvalidValue> {
         let millis = Millis::rounded_up(duration);
         if duration >= secs(1) && millis <= largest.0 {
@@ -126,29 +126,29 @@ impl Retention {
         )))
     }
 
-    /// A retention of a response, which may be as short as a millisecond.
+    /// Validates a response retention, which may be as short as 1 ms.
     pub fn parse_of_response(duration: Duration, largest: Retention) -> Result<Self, InvalidValue> {
         let millis = Millis::rounded_up(duration);
         if duration > NONE && millis <= largest.0 {
             return Ok(Self(millis));
         }
         Err(InvalidValue::invalid(format!(
-            "response_retention must be more than zero, and at most {} s",
+            "response_retention must be greater than 0 and at most {} s",
             largest.0.get() / 1000
         )))
     }
 
-    /// The server's largest.
+    /// Wraps the configured maximum retention.
     pub const fn largest(millis: Millis) -> Self {
         Self(millis)
     }
 
-    /// One that a grant was stored with, or the server's largest where that is less.
+    /// A previously stored retention, capped at `largest`.
     pub fn stored_within(millis: Millis, largest: Retention) -> Self {
         Self(millis.min(largest.0))
     }
 
-    /// As stored.
+    /// The duration in milliseconds.
     pub const fn millis(self) -> Millis {
         self.0
     }

@@ -1,14 +1,16 @@
-//! Sealing: what must not be read by whoever reads Redis or PostgreSQL.
+//! Encryption at rest for data stored in Redis and PostgreSQL.
 //!
-//! An envelope is a byte that says of what form it is, and then
+//! An envelope starts with a format byte:
 //!
-//! - 0: what it holds, to be read by anybody;
-//! - 1: the mark of a key, a nonce, and what it holds sealed by AES-256-GCM. The name of the claim and the part are its
-//!   additional data, and its key is one of their own, made from both by HMAC-SHA-256: so an envelope opens nowhere else, and
-//!   random nonces are enough for any number of claims.
+//! - 0: plaintext follows.
+//! - 1: a key tag, a nonce and AES-256-GCM ciphertext follow.
 //!
-//! A keyed hash is the byte 2, the mark of a key, and HMAC-SHA-256 over the name of the claim and the hash. It is longer than
-//! any hash without a key.
+//! The claim ID and [`Part`] are the associated data, and also derive the AES key via HMAC-SHA-256.
+//! An envelope therefore decrypts only for its own claim and part, and random nonces are safe for
+//! any number of claims.
+//!
+//! A keyed hash is the byte 2, a key tag, and HMAC-SHA-256 over the claim ID and the unkeyed hash.
+//! It is longer than any unkeyed hash.
 
 mod keys;
 
@@ -16,7 +18,7 @@ use super::failure::{Cause, Failure};
 use super::fingerprint::Fingerprint;
 use super::name::ClaimId;
 use super::response::{ResponseDigest, StoredResponse};
-use keys::{Key, Mark};
+use keys::{Key, KeyTag};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hmac;
 use ring::rand::{SecureRandom as _, SystemRandom};
@@ -24,7 +26,7 @@ use sha2::{Digest as _, Sha256};
 use std::fmt;
 use std::sync::Arc;
 
-/// What is sealed.
+/// The part of a claim that an envelope holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
     /// A stored response.
@@ -42,203 +44,207 @@ impl Part {
     }
 }
 
-/// Begins an envelope that is none: whoever reads it can read what is in it.
+/// Format byte of a plaintext envelope.
 const PLAIN: u8 = 0;
-/// Begins one that is.
-const SEALED: u8 = 1;
-/// Begins a hash with a key.
+/// Format byte of an encrypted envelope.
+const ENCRYPTED: u8 = 1;
+/// Format byte of a keyed hash.
 const KEYED: u8 = 2;
 
-const MARK_BYTES: usize = size_of::<Mark>();
-/// What stands before what is sealed.
-const HEADER_BYTES: usize = 1 + MARK_BYTES + NONCE_LEN;
-const TAG_BYTES: usize = 16;
-const KEYED_BYTES: usize = 1 + MARK_BYTES + 32;
-/// What is told of a hash in the log.
-const LOGGED_BYTES: usize = 8;
+const KEY_TAG_BYTES: usize = size_of::<KeyTag>();
+const HEADER_BYTES: usize = 1 + KEY_TAG_BYTES + NONCE_LEN;
+const AUTH_TAG_BYTES: usize = 16;
+const KEYED_BYTES: usize = 1 + KEY_TAG_BYTES + 32;
+/// Log hashes are truncated to this length.
+const LOG_HASH_BYTES: usize = 8;
 
-/// The bytes in an envelope of this length, of which the first byte is known; none in none.
+/// The plaintext length of an envelope, given its length and first byte; 0 if it is empty.
 pub fn plaintext_len(envelope_bytes: i64, first: u8) -> i64 {
-    let around = match first {
+    let overhead = match first {
         PLAIN => 1,
-        _ => (HEADER_BYTES + TAG_BYTES) as i64,
+        _ => (HEADER_BYTES + AUTH_TAG_BYTES) as i64,
     };
-    (envelope_bytes - around).max(0)
+    (envelope_bytes - overhead).max(0)
 }
 
-/// Seals and opens. Cheap to clone.
+/// Encrypts and decrypts stored data and computes keyed hashes. Cheap to clone.
 #[derive(Clone)]
 pub struct Encryptor {
     keys: Arc<[Key]>,
-    /// The first key does. Without, what is new is stored as it is.
-    seals: bool,
+    /// Whether new data is encrypted with the first key or stored as plaintext.
+    enabled: bool,
 }
 
 impl fmt::Debug for Encryptor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Sealer")
+        f.debug_struct("Encryptor")
             .field("keys", &self.keys)
-            .field("seals", &self.seals)
+            .field("enabled", &self.enabled)
             .finish()
     }
 }
 
 impl Encryptor {
-    /// Seals nothing.
+    /// An encryptor without keys, which stores plaintext.
     pub fn off() -> Self {
         Self {
             keys: Arc::new([]),
-            seals: false,
+            enabled: false,
         }
     }
 
-    /// With the keys of a file: a line each, an id and 32 bytes in base64. The first one seals, and all of them open. Where the
-    /// line `plain` comes first none seals.
+    /// Parses the contents of a key file: one id and one base64-encoded 32-byte key per line. The
+    /// first key encrypts and all keys decrypt. If the first line is `plain`, new data is not
+    /// encrypted.
     ///
     /// # Errors
     ///
-    /// Says what is wrong with the file, without any of its text.
+    /// If the file is malformed. The message never quotes its contents.
     pub fn with_keys(file: &str) -> Result<Self, String> {
-        let (keys, seals) = keys::parse(file)?;
+        let (keys, enabled) = keys::parse(file)?;
         Ok(Self {
             keys: keys.into(),
-            seals,
+            enabled,
         })
     }
 
-    /// Whether anything is sealed.
+    /// Whether new data is encrypted.
     pub fn is_on(&self) -> bool {
-        self.seals
+        self.enabled
     }
 
-    /// The ids of all keys, for people.
+    /// The human-readable ids of all keys.
     pub fn key_ids(&self) -> impl Iterator<Item = &str> {
         self.keys.iter().map(|key| key.id.as_str())
     }
 
-    /// The envelope to store. Of nothing it is nothing.
+    /// Wraps `plain` in an envelope, encrypted if enabled. Empty input gives empty output.
     pub fn seal(&self, id: &ClaimId, part: Part, plain: &[u8]) -> Vec<u8> {
         if plain.is_empty() {
             return Vec::new();
         }
-        let Some(key) = self.keys.first().filter(|_| self.seals) else {
+        let Some(key) = self.keys.first().filter(|_| self.enabled) else {
             return [&[PLAIN], plain].concat();
         };
         let mut nonce = [0; NONCE_LEN];
         SystemRandom::new()
             .fill(&mut nonce)
-            .expect("the system has random bytes, or no token could be made either");
-        let mut envelope = Vec::with_capacity(HEADER_BYTES + plain.len() + TAG_BYTES);
-        envelope.push(SEALED);
-        envelope.extend_from_slice(&key.mark);
+            .expect("system random number generator failed");
+        let mut envelope = Vec::with_capacity(HEADER_BYTES + plain.len() + AUTH_TAG_BYTES);
+        envelope.push(ENCRYPTED);
+        envelope.extend_from_slice(&key.tag);
         envelope.extend_from_slice(&nonce);
         envelope.extend_from_slice(plain);
-        let name = named(id, part.name());
-        let tag = key_of(key, &name)
+        let name = context(id, part.name());
+        let tag = derive_key(key, &name)
             .seal_in_place_separate_tag(
                 Nonce::assume_unique_for_key(nonce),
                 Aad::from(&name),
                 &mut envelope[HEADER_BYTES..],
             )
-            .expect("no message is too long for AES-GCM");
+            .expect("plaintext is within the AES-GCM size limit");
         envelope.extend_from_slice(tag.as_ref());
         envelope
     }
 
-    /// What an envelope holds.
+    /// Returns the plaintext of an envelope.
     pub fn open(&self, id: &ClaimId, part: Part, envelope: &[u8]) -> Result<Vec<u8>, Failure> {
-        let sealed = match envelope.split_first() {
+        let ciphertext = match envelope.split_first() {
             None => return Ok(Vec::new()),
             Some((&PLAIN, plain)) => return Ok(plain.to_vec()),
-            Some((&SEALED, sealed)) => sealed,
-            Some(_) => return Err(no_envelope()),
+            Some((&ENCRYPTED, ciphertext)) => ciphertext,
+            Some(_) => return Err(invalid_envelope()),
         };
-        let (mark, sealed) = sealed.split_first_chunk().ok_or_else(no_envelope)?;
-        let (nonce, sealed) = sealed.split_first_chunk().ok_or_else(no_envelope)?;
-        let key = self.key(mark).ok_or(Failure::SealingKeyGone)?;
-        let name = named(id, part.name());
-        let mut plain = sealed.to_vec();
-        let opened = key_of(key, &name).open_in_place(
+        let (tag, ciphertext) = ciphertext
+            .split_first_chunk()
+            .ok_or_else(invalid_envelope)?;
+        let (nonce, ciphertext) = ciphertext
+            .split_first_chunk()
+            .ok_or_else(invalid_envelope)?;
+        let key = self.key(tag).ok_or(Failure::SealingKeyGone)?;
+        let name = context(id, part.name());
+        let mut plain = ciphertext.to_vec();
+        let opened = derive_key(key, &name).open_in_place(
             Nonce::assume_unique_for_key(*nonce),
             Aad::from(&name),
             &mut plain,
         );
-        let length = opened.map_err(|_| no_envelope())?.len();
+        let length = opened.map_err(|_| invalid_envelope())?.len();
         plain.truncate(length);
         Ok(plain)
     }
 
-    /// A response in its envelope.
+    /// Serializes a response into an envelope.
     pub fn seal_response(
         &self,
         id: &ClaimId,
         response: &StoredResponse,
     ) -> Result<Vec<u8>, Failure> {
-        let plain = postcard::to_stdvec(response).map_err(defect)?;
+        let plain = postcard::to_stdvec(response).map_err(encoding_error)?;
         Ok(self.seal(id, Part::Response, &plain))
     }
 
-    /// The response in an envelope.
+    /// Deserializes a response from an envelope.
     pub fn open_response(&self, id: &ClaimId, envelope: &[u8]) -> Result<StoredResponse, Failure> {
         let plain = self.open(id, Part::Response, envelope)?;
-        postcard::from_bytes(&plain).map_err(defect)
+        postcard::from_bytes(&plain).map_err(encoding_error)
     }
 
-    /// The fingerprint as it is stored, and as it may have been stored before.
+    /// All possible stored forms of a fingerprint, starting with the one to write.
     pub fn fingerprints(&self, id: &ClaimId, fingerprint: &Fingerprint) -> Vec<Vec<u8>> {
         self.hashes(id, b"fingerprint", fingerprint.as_bytes())
     }
 
-    /// The digest of a response, or of there being none, as it is stored, and as it may have been stored before.
+    /// All possible stored digests of an optional response, starting with the one to write.
     pub fn digests(&self, id: &ClaimId, response: Option<&StoredResponse>) -> Vec<Vec<u8>> {
         let digest = ResponseDigest::of(response);
         self.hashes(id, b"digest", digest.as_bytes())
     }
 
-    fn hashes(&self, id: &ClaimId, what: &[u8], plain: &[u8]) -> Vec<Vec<u8>> {
+    fn hashes(&self, id: &ClaimId, purpose: &[u8], plain: &[u8]) -> Vec<Vec<u8>> {
         let mut hashes = Vec::with_capacity(self.keys.len() + 1);
         if !self.keys.is_empty() {
-            let mut name = named(id, what);
+            let mut name = context(id, purpose);
             name.extend_from_slice(plain);
             hashes.extend(self.keys.iter().map(|key| {
                 let hash = hmac::sign(&key.hashing, &name);
-                [&[KEYED], &key.mark[..], hash.as_ref()].concat()
+                [&[KEYED], &key.tag[..], hash.as_ref()].concat()
             }));
         }
-        // From before anything was sealed, or for now.
-        let place = if self.seals { hashes.len() } else { 0 };
-        hashes.insert(place, plain.to_vec());
+        // The unkeyed hash also matches data written before encryption was enabled.
+        let index = if self.enabled { hashes.len() } else { 0 };
+        hashes.insert(index, plain.to_vec());
         hashes
     }
 
-    /// Whether a stored fingerprint or digest can be compared with.
+    /// Whether a stored fingerprint or digest is comparable: unkeyed, or made with a known key.
     pub fn has_key_for(&self, stored: &[u8]) -> bool {
         if stored.len() != KEYED_BYTES {
             return true;
         }
-        let mark = stored[1..].first_chunk();
-        mark.is_some_and(|mark| self.key(mark).is_some())
+        let tag = stored[1..].first_chunk();
+        tag.is_some_and(|tag| self.key(tag).is_some())
     }
 
-    /// What stands for a name in the log, its parts divided by NUL: logs must not hold what callers name their keys and
-    /// resources by, and still tell which lines belong together.
+    /// Hashes the NUL-joined parts of a name, so that log lines can be correlated without exposing
+    /// keys or resource names.
     pub fn log_hash(&self, parts: &[&str]) -> String {
-        self.logged_with(self.keys.first().filter(|_| self.seals), parts)
+        self.log_hash_with(self.keys.first().filter(|_| self.enabled), parts)
     }
 
-    /// The same, and what may have stood for it before.
+    /// The log hash under every key, followed by the unkeyed hash, for searching older logs.
     pub fn all_log_hashes(&self, parts: &[&str]) -> Vec<String> {
         let keyed = self.keys.iter().map(Some);
         keyed
             .chain([None])
-            .map(|key| self.logged_with(key, parts))
+            .map(|key| self.log_hash_with(key, parts))
             .collect()
     }
 
-    fn logged_with(&self, key: Option<&Key>, parts: &[&str]) -> String {
+    fn log_hash_with(&self, key: Option<&Key>, parts: &[&str]) -> String {
         let name = parts.join("\0");
         let hex = |hash: &[u8]| {
-            let bytes = hash[..LOGGED_BYTES].iter();
+            let bytes = hash[..LOG_HASH_BYTES].iter();
             bytes.map(|byte| format!("{byte:02x}")).collect()
         };
         match key {
@@ -247,37 +253,39 @@ impl Encryptor {
         }
     }
 
-    fn key(&self, mark: &Mark) -> Option<&Key> {
-        self.keys.iter().find(|key| key.mark == *mark)
+    fn key(&self, tag: &KeyTag) -> Option<&Key> {
+        self.keys.iter().find(|key| key.tag == *tag)
     }
 }
 
-/// The key of one part of one claim.
-fn key_of(key: &Key, name: &[u8]) -> LessSafeKey {
-    let bytes = hmac::sign(&key.sealing, name);
+/// Derives the AES key for one part of one claim.
+fn derive_key(key: &Key, name: &[u8]) -> LessSafeKey {
+    let bytes = hmac::sign(&key.encryption, name);
     let key = UnboundKey::new(&AES_256_GCM, bytes.as_ref());
-    LessSafeKey::new(key.expect("the hash is as long as a key"))
+    LessSafeKey::new(key.expect("HMAC-SHA-256 output is a valid AES-256 key"))
 }
 
-/// What something is, and of which claim: each part preceded by its length.
-fn named(id: &ClaimId, what: &[u8]) -> Vec<u8> {
+/// Encodes a purpose and a claim ID, each part prefixed with its length.
+fn context(id: &ClaimId, purpose: &[u8]) -> Vec<u8> {
     let names = [id.tenant.as_str(), id.scope.as_str(), id.key.as_str()];
-    let mut named = Vec::new();
-    for part in [what].into_iter().chain(names.map(str::as_bytes)) {
-        named.extend_from_slice(&(part.len() as u64).to_be_bytes());
-        named.extend_from_slice(part);
+    let mut context = Vec::new();
+    for part in [purpose].into_iter().chain(names.map(str::as_bytes)) {
+        context.extend_from_slice(&(part.len() as u64).to_be_bytes());
+        context.extend_from_slice(part);
     }
-    named
+    context
 }
 
-fn no_envelope() -> Failure {
+fn invalid_envelope() -> Failure {
     Failure::Defect(Cause::new(
-        "what is stored was not sealed for this claim, or is no longer as it was",
+        "decryption failed: stored data is corrupt or belongs to another claim",
     ))
 }
 
-fn defect(error: postcard::Error) -> Failure {
-    Failure::Defect(Cause::new(format!("a stored response: {error}")))
+fn encoding_error(error: postcard::Error) -> Failure {
+    Failure::Defect(Cause::new(format!(
+        "invalid stored response encoding: {error}"
+    )))
 }
 
 #[deprecated(note = "renamed to `Encryptor`")]

@@ -1,16 +1,16 @@
-//! What can go wrong with a call. An expected result is an outcome, never a failure.
+//! Request failures. Expected results are outcomes, not failures.
 
 use super::permit::Role;
 use std::borrow::Cow;
 use std::fmt;
 use std::time::Duration;
 
-/// Why a value was refused: what is wrong with it, for the client, without repeating the value.
+/// A validation error. It is sent to the client and never includes the rejected value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InvalidValue {
-    /// What the field must be, in a few words.
+    /// The violated constraint.
     pub why: String,
-    /// True where it is just too long or too large.
+    /// True if the value only exceeds a size limit.
     pub too_large: bool,
 }
 
@@ -23,7 +23,7 @@ impl InvalidValue {
         }
     }
 
-    /// A value that is over a limit of the server's.
+    /// A value that exceeds a server size limit.
     pub fn too_large(why: impl Into<String>) -> Self {
         Self {
             why: why.into(),
@@ -32,18 +32,18 @@ impl InvalidValue {
     }
 }
 
-/// A field of a request and what is wrong with it.
+/// An invalid request field.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FieldViolation {
-    /// The field's name as in the contract, dotted where it is nested.
+    /// The protobuf field name; a dotted path for nested fields.
     pub field: Cow<'static, str>,
-    /// What is wrong with it.
+    /// The validation error.
     pub refused: InvalidValue,
 }
 
-/// What is told to nobody but the log: an error of a driver, with hosts and inner texts.
+/// Error details for the log only: driver errors can contain hosts and other internals.
 ///
-/// It has no `Display`, so that it cannot slip into a text for a client.
+/// Does not implement `Display`, so it cannot leak into a client-facing message by accident.
 pub struct Cause(String);
 
 impl Cause {
@@ -64,73 +64,73 @@ impl fmt::Debug for Cause {
     }
 }
 
-/// Where state lives.
+/// A storage tier.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tier {
-    /// Redis, which is all there is where no ledger decides.
+    /// Redis, the only tier unless a ledger is configured.
     Redis,
     /// PostgreSQL.
     Ledger,
 }
 
-/// Why a call ended without an outcome.
+/// Why a request ended without an outcome.
 #[derive(Debug)]
 pub enum Failure {
-    /// Fields of the request are missing, malformed or out of range. Nothing happened.
+    /// Fields are missing, malformed or out of range. The request had no effect.
     Invalid(Vec<FieldViolation>),
-    /// A tier could not be asked in time, or would not answer. What came of it is unknown.
+    /// A tier timed out or was unavailable. The request may or may not have taken effect.
     StoreUnavailable {
-        /// Which one.
+        /// The tier that failed.
         tier: Tier,
-        /// When it may be worth asking again.
+        /// Suggested retry delay.
         retry_after: Duration,
-        /// What the driver said.
+        /// The driver error.
         cause: Cause,
     },
     /// The caller's deadline passed.
     DeadlineExceeded,
-    /// The service, or the connection that the call came by, is about to end. Nothing was granted; a place in a queue stays for
-    /// a while.
+    /// The server or connection is shutting down. Nothing was granted; a queue position is kept
+    /// briefly.
     Draining,
-    /// The caller went away, or took its call back.
+    /// The client disconnected or cancelled the request.
     Cancelled,
-    /// The response of a completed claim was lost before its time.
+    /// The response of a completed claim was lost before its retention expired.
     ResponseLost,
-    /// What is known of the claim was sealed with a key that this service does not have.
+    /// The claim was encrypted with a key that this instance does not have.
     SealingKeyGone,
-    /// The call came in plain text where TLS is spoken.
+    /// A plaintext request reached a TLS listener.
     TlsRequired,
-    /// No credential came with the call, or none that is known and still good.
+    /// The credential is missing, unknown or no longer valid.
     CredentialInvalid,
-    /// The credential is not for this tenant.
+    /// The credential has no access to this tenant.
     TenantForbidden,
-    /// The credential does not allow this.
+    /// The credential lacks this role.
     RoleRequired(Role),
-    /// The tenant uses all that it may of something. Nothing happened.
+    /// The tenant exceeded a quota. The request had no effect.
     QuotaExceeded {
-        /// Of what, in a few words.
+        /// The quota's name.
         quota: &'static str,
-        /// When there may be some again.
+        /// Suggested retry delay.
         retry_after: Duration,
     },
-    /// A defect of the service.
+    /// An internal error.
     Defect(Cause),
 }
 
 impl Failure {
-    /// One bad field.
+    /// A failure with a single invalid field.
     pub fn field(field: impl Into<Cow<'static, str>>, refused: InvalidValue) -> Self {
         let field = field.into();
         Self::Invalid(vec![FieldViolation { field, refused }])
     }
 }
 
-/// Collects what is wrong with a request, so that every bad field is named at once.
+/// Collects field violations so that all of them are reported together.
 #[derive(Debug, Default)]
 pub struct Violations(Vec<FieldViolation>);
 
 impl Violations {
-    /// The value, or `None` after noting what is wrong with it.
+    /// Returns the value, or records the violation and returns `None`.
     pub fn check<T>(
         &mut self,
         field: impl Into<Cow<'static, str>>,
@@ -146,7 +146,7 @@ impl Violations {
         }
     }
 
-    /// The parts once all of them are there, else the failure that names each bad field.
+    /// Returns `parts` if present and valid, otherwise a failure listing every violation.
     pub fn finish<T>(self, parts: Option<T>) -> Result<T, Failure> {
         match parts {
             Some(parts) if self.0.is_empty() => Ok(parts),

@@ -1,7 +1,7 @@
-//! What a key was first used for, so that a key reused for something else is caught.
+//! Request fingerprints, which detect reuse of a key for a different request.
 //!
-//! Version 1 is SHA-256 over `"claimlock-1"`, the kind (`none`, `digest`, `raw`, `json`), the operation and
-//! the content, each preceded by its length as eight bytes, most significant first.
+//! Version 1 is SHA-256 over `"claimlock-1"`, the kind (`none`, `digest`, `raw`, `json`), the
+//! operation and the content, each prefixed with its length as a big-endian `u64`.
 
 use super::failure::InvalidValue;
 use super::name::Operation;
@@ -11,24 +11,24 @@ use std::fmt;
 
 const DOMAIN: &[u8] = b"claimlock-1";
 const VERSION: u8 = 1;
-/// Integers beyond this may be read as another number by somebody else (RFC 7493, section 2.2).
-const LARGEST_EXACT: u64 = (1 << 53) - 1;
+/// Other parsers may round larger integers (RFC 7493, section 2.2).
+const MAX_SAFE_INTEGER: u64 = (1 << 53) - 1;
 
 /// A fingerprint: the byte 1 for its version, then the 32 bytes of the hash.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fingerprint(Vec<u8>);
 
-/// What was asked for, as the caller gave it.
+/// The request content supplied by the client.
 #[derive(Clone, Copy, Debug)]
 pub enum Content<'a> {
     /// Nothing: only the operation is compared.
     None,
-    /// A digest of the caller's own, 1 to 64 bytes.
+    /// A client-computed digest, 1 to 64 bytes.
     Digest(&'a [u8]),
     /// The bytes of a request.
     Raw(&'a [u8]),
-    /// A request in JSON, brought into canonical form (RFC 8785) if it is I-JSON (RFC 7493) and nested at most 127
-    /// deep, else raw.
+    /// A JSON request. Canonicalized (RFC 8785) if it is I-JSON (RFC 7493) nested at most 127 deep;
+    /// otherwise hashed as raw bytes.
     Json(&'a [u8]),
 }
 
@@ -52,10 +52,10 @@ impl Fingerprint {
         })
     }
 
-    /// One that was stored, if it has the form of one.
+    /// Wraps stored bytes if they are a well-formed fingerprint.
     pub fn stored(bytes: Vec<u8>) -> Option<Self> {
-        let is_one = bytes.first() == Some(&VERSION) && bytes.len() == 1 + Sha256::output_size();
-        is_one.then_some(Self(bytes))
+        let is_valid = bytes.first() == Some(&VERSION) && bytes.len() == 1 + Sha256::output_size();
+        is_valid.then_some(Self(bytes))
     }
 
     /// The bytes to store and to compare.
@@ -75,8 +75,8 @@ impl Fingerprint {
     }
 }
 
-/// The canonical form (RFC 8785) of what is I-JSON, which is also what any other implementation would make of
-/// it; `None` for all else.
+/// The canonical form (RFC 8785). Returns `None` unless the input is I-JSON, for which all
+/// implementations agree.
 pub(super) fn canonical(bytes: &[u8]) -> Option<Vec<u8>> {
     let text = std::str::from_utf8(bytes).ok()?;
     if has_inexact_integer(text) {
@@ -86,8 +86,8 @@ pub(super) fn canonical(bytes: &[u8]) -> Option<Vec<u8>> {
     serde_json_canonicalizer::to_vec(&value).ok()
 }
 
-/// Whether a number is written as an integer that a double may not hold. The parser cannot tell: it hands such
-/// a literal on as a float.
+/// Whether the text has an integer literal that a double may not represent exactly. The parser
+/// cannot detect this because it may convert the literal to a float.
 pub(super) fn has_inexact_integer(text: &str) -> bool {
     let mut rest = text.bytes().peekable();
     while let Some(byte) = rest.next() {
@@ -107,7 +107,7 @@ pub(super) fn has_inexact_integer(text: &str) -> bool {
                         _ => is_integer = false,
                     }
                 }
-                if is_integer && integer > LARGEST_EXACT {
+                if is_integer && integer > MAX_SAFE_INTEGER {
                     return true;
                 }
             }
@@ -160,7 +160,7 @@ impl<'de> Visitor<'de> for IJsonVisitor {
     fn visit_f64<E: serde::de::Error>(self, value: f64) -> Result<Self::Value, E> {
         serde_json::Number::from_f64(value)
             .map(Into::into)
-            .ok_or_else(|| E::custom("a number that overflows"))
+            .ok_or_else(|| E::custom("number out of range"))
     }
 
     fn visit_str<E>(self, value: &str) -> Result<Self::Value, E> {
@@ -183,7 +183,7 @@ impl<'de> Visitor<'de> for IJsonVisitor {
         let mut object = serde_json::Map::new();
         while let Some((name, IJson(value))) = members.next_entry::<String, IJson>()? {
             if object.insert(name, value).is_some() {
-                return Err(A::Error::custom("a name that comes twice"));
+                return Err(A::Error::custom("duplicate object key"));
             }
         }
         Ok(object.into())
@@ -344,7 +344,7 @@ mod tests {
             .iter()
             .map(|b| format!("{b:02x}"))
             .collect();
-        // Computed apart from this code, with Python's hashlib.
+        // Computed independently with Python's hashlib.
         assert_eq!(
             hex,
             "01a87d7f0390e8393281115fa71973e8addac966d1d956ab6614e98b60f36c11cf"

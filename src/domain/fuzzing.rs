@@ -1,5 +1,4 @@
-//! What holds of names, fingerprints and stored bytes whatever they are made of, for the fuzzers in `fuzz/`. Their corpus is also
-//! run through it by a test.
+//! Invariants checked by the fuzz targets in `fuzz/`. A unit test also runs their corpus.
 
 use super::duration::{Millis, Retention};
 use super::encryption::{Encryptor, Part};
@@ -11,7 +10,7 @@ use super::token::ClaimToken;
 use serde_json::Value;
 use std::fmt::Write as _;
 
-/// A claim that bytes can be held against.
+/// A fixed claim ID for fuzz inputs.
 pub fn claim_id() -> ClaimId {
     ClaimId {
         tenant: Tenant::parse("t".to_owned()).expect("a tenant"),
@@ -20,31 +19,31 @@ pub fn claim_id() -> ClaimId {
     }
 }
 
-/// The same JSON has one canonical form however it was written, and that form is its own.
+/// Checks that equivalent JSON has one canonical form and that canonicalization is idempotent.
 pub fn fingerprint(data: &[u8]) {
     let Some(form) = canonical(data) else {
         return;
     };
     let text = std::str::from_utf8(&form).expect("the canonical form is text");
     let value: Value = serde_json::from_str(text).expect("the canonical form is JSON");
-    let otherwise = written_otherwise(&value);
+    let reformatted = reformat(&value);
     assert_eq!(
-        canonical(otherwise.as_bytes()).as_deref(),
+        canonical(reformatted.as_bytes()).as_deref(),
         Some(&form[..]),
-        "{otherwise} is {text}"
+        "{reformatted} is {text}"
     );
-    // A float of sixteen digits or more without a fraction is written as an integer, which as such is not I-JSON.
+    // A whole float of 16 or more digits is written as an integer, which may not be I-JSON.
     if !has_inexact_integer(text) {
         assert_eq!(canonical(&form).as_deref(), Some(&form[..]), "{text}");
     }
 }
 
-/// The same value with other white space, escapes and numbers, its members in the reverse order.
-fn written_otherwise(value: &Value) -> String {
+/// Serializes a value with different whitespace, escapes, number format and member order.
+fn reformat(value: &Value) -> String {
     let text = |text: &str| {
         let mut written = "\"".to_owned();
         for unit in text.encode_utf16() {
-            write!(written, "\\u{unit:04X}").expect("a string takes everything");
+            write!(written, "\\u{unit:04X}").expect("writing to a String cannot fail");
         }
         written + "\""
     };
@@ -53,45 +52,46 @@ fn written_otherwise(value: &Value) -> String {
         Value::Number(number) => format!("{:e}", number.as_f64().expect("a double")),
         Value::String(string) => text(string),
         Value::Array(items) => {
-            let items: Vec<_> = items.iter().map(written_otherwise).collect();
+            let items: Vec<_> = items.iter().map(reformat).collect();
             format!("[ {} ]", items.join("\n, "))
         }
         Value::Object(members) => {
-            let member = |(name, value): (&String, &Value)| {
-                format!("{} :{}", text(name), written_otherwise(value))
-            };
+            let member =
+                |(name, value): (&String, &Value)| format!("{} :{}", text(name), reformat(value));
             let members: Vec<_> = members.iter().rev().map(member).collect();
             format!(" {{{}\n}}", members.join(" ,"))
         }
     }
 }
 
-/// What was stored or handed out by a service, and comes back as anything at all, is refused, or means one thing only.
+/// Checks that arbitrary page tokens, receipts and envelopes are rejected or round-trip.
 pub fn stored(data: &[u8]) {
     let id = claim_id();
     position(data);
     receipt_with(data, &id);
     let key = format!("one {}=", "A".repeat(43));
-    let sealed = Encryptor::with_keys(&key).expect("a key");
-    for sealer in [&Encryptor::off(), &sealed] {
+    let keyed = Encryptor::with_keys(&key).expect("a key");
+    for encryptor in [&Encryptor::off(), &keyed] {
         for part in [Part::Response, Part::Checkpoint] {
-            // Whatever it is, it opens or it does not.
-            let _ = sealer.open(&id, part, data);
-            let envelope = sealer.seal(&id, part, data);
-            let opened = sealer.open(&id, part, &envelope);
-            assert_eq!(opened.expect("it is ours"), data);
+            // Must not panic.
+            let _ = encryptor.open(&id, part, data);
+            let envelope = encryptor.seal(&id, part, data);
+            let opened = encryptor.open(&id, part, &envelope);
+            assert_eq!(opened.expect("envelope round-trips"), data);
         }
-        if let Ok(response) = sealer.open_response(&id, data) {
-            let again = sealer.seal_response(&id, &response).expect("it was stored");
-            let again = sealer.open_response(&id, &again);
-            assert_eq!(again.expect("it is ours"), response);
+        if let Ok(response) = encryptor.open_response(&id, data) {
+            let again = encryptor
+                .seal_response(&id, &response)
+                .expect("response serializes");
+            let again = encryptor.open_response(&id, &again);
+            assert_eq!(again.expect("envelope round-trips"), response);
         }
     }
-    let mut envelope = sealed.seal(&id, Part::Response, data);
+    let mut envelope = keyed.seal(&id, Part::Response, data);
     if let Some(last) = envelope.last_mut() {
         *last ^= 1;
-        let opened = sealed.open(&id, Part::Response, &envelope);
-        assert!(opened.is_err(), "it was touched");
+        let opened = keyed.open(&id, Part::Response, &envelope);
+        assert!(opened.is_err(), "tampered envelope was accepted");
     }
 }
 
@@ -104,7 +104,7 @@ fn position(data: &[u8]) {
     }
 }
 
-/// With the digest that no caller has a reason to make.
+/// Parses arbitrary receipt fields under a forged but valid digest.
 fn receipt_with(fields: &[u8], id: &ClaimId) {
     const LARGEST: Retention = Retention::largest(Millis::new(1000));
     let token = ClaimToken::parse("x".repeat(16)).expect("a token");
@@ -122,30 +122,30 @@ pub(crate) mod tests {
     use rand::rngs::StdRng;
     use rand::{RngExt as _, SeedableRng as _};
 
-    /// How often each file is changed in some places.
-    const CHANGES: usize = 500;
+    /// Mutations per corpus file.
+    const MUTATIONS: usize = 500;
 
-    /// Runs a fuzzer's corpus through what it asserts, and each file with bytes changed, left out and repeated.
-    pub(crate) fn run(target: &str, holds: fn(&[u8])) {
-        let folder = format!("{}/fuzz/corpus/{target}", env!("CARGO_MANIFEST_DIR"));
-        let entries = std::fs::read_dir(&folder).expect("there is a corpus");
+    /// Checks every corpus file and random mutations of it.
+    pub(crate) fn run(target: &str, check: fn(&[u8])) {
+        let directory = format!("{}/fuzz/corpus/{target}", env!("CARGO_MANIFEST_DIR"));
+        let entries = std::fs::read_dir(&directory).expect("corpus exists");
         let mut seen = 0;
         for entry in entries {
-            let path = entry.expect("the folder can be read").path();
+            let path = entry.expect("corpus is readable").path();
             let data = std::fs::read(path).expect("a file");
-            holds(&data);
+            check(&data);
             let mut random = StdRng::seed_from_u64(seen);
-            for _ in 0..CHANGES {
-                let changed = changed(&data, &mut random);
-                let result = std::panic::catch_unwind(|| holds(&changed));
-                assert!(result.is_ok(), "{target}: {}", changed.escape_ascii());
+            for _ in 0..MUTATIONS {
+                let mutated = mutated(&data, &mut random);
+                let result = std::panic::catch_unwind(|| check(&mutated));
+                assert!(result.is_ok(), "{target}: {}", mutated.escape_ascii());
             }
             seen += 1;
         }
-        assert!(seen > 3, "{seen} files in {folder}");
+        assert!(seen > 3, "{seen} files in {directory}");
     }
 
-    fn changed(data: &[u8], random: &mut StdRng) -> Vec<u8> {
+    fn mutated(data: &[u8], random: &mut StdRng) -> Vec<u8> {
         let mut data = data.to_vec();
         for _ in 0..random.random_range(1..5) {
             let at = random.random_range(0..=data.len());

@@ -1,4 +1,4 @@
-//! What claims and locks have in common: each is a lease that a token holds, can renew and can lose.
+//! Lease types shared by claims and locks.
 
 use super::claim::RenewClaim;
 use super::lock::RenewLock;
@@ -6,17 +6,17 @@ use super::name::{ClaimId, LockId, Tenant};
 use super::token::{ClaimToken, LockToken};
 use std::time::Duration;
 
-/// Names a lease: what is held, and the token that holds it.
+/// Identifies a lease by its claim or lock and the holder's token.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum LeaseName {
-    /// Of a lock.
+    /// A lock lease.
     Lock(LockId, LockToken),
-    /// Of a claim.
+    /// A claim lease.
     Claim(ClaimId, ClaimToken),
 }
 
 impl LeaseName {
-    /// Whose it is.
+    /// The tenant that owns the lease.
     pub fn tenant(&self) -> &Tenant {
         match self {
             Self::Lock(id, _) => &id.tenant,
@@ -25,17 +25,17 @@ impl LeaseName {
     }
 }
 
-/// A renewal of either.
+/// A lease renewal request.
 #[derive(Clone, Debug)]
 pub enum Renewal {
-    /// Of a lock.
+    /// Renews a lock.
     Lock(RenewLock),
-    /// Of a claim.
+    /// Renews a claim.
     Claim(RenewClaim),
 }
 
 impl Renewal {
-    /// Which lease.
+    /// The lease to renew.
     pub fn name(&self) -> LeaseName {
         match self {
             Self::Lock(renewal) => LeaseName::Lock(renewal.id.clone(), renewal.token.clone()),
@@ -44,50 +44,50 @@ impl Renewal {
     }
 }
 
-/// What a stream asks for one of its leases.
+/// A request on a keep-alive stream.
 #[derive(Clone, Debug)]
 pub enum KeepAlive {
-    /// To renew it, and from now on to tell of its loss.
+    /// Renews a lease and subscribes the stream to its loss.
     Renew {
-        /// Which, and by how much.
+        /// The lease and its new duration.
         renewal: Renewal,
-        /// To end it when the stream ends, too.
+        /// Whether to end the lease when the stream closes.
         end_on_close: bool,
     },
-    /// To take it off the stream, and leave it standing.
+    /// Detaches a lease from the stream without ending it.
     Detach(LeaseName),
 }
 
-/// The stream that asks for a lease to be kept, or no longer, as a ledger writes it down.
+/// The stream that attaches or detaches a lease, as recorded in the ledger.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeepAliveOwner {
-    /// Its name among those of all services.
+    /// Stream ID, unique across instances.
     pub stream: String,
-    /// When it was asked: microseconds on Redis's clock, greater than of all that it was asked before.
+    /// Request time in microseconds on the Redis clock; strictly increasing per stream.
     pub asked: i64,
-    /// That clock now, as far as it is known; 0 where nothing is.
+    /// Estimated current Redis time; 0 if unknown.
     pub now: i64,
 }
 
-/// Why a token no longer holds what it names.
+/// Why a token no longer holds its claim or lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LossReason {
-    /// Nothing is known under this name and token.
+    /// No record matches the name and token.
     NotFound,
-    /// Somebody else holds it, or held it since.
+    /// Another token holds it or has held it since.
     TakenOver,
     /// It was released or abandoned with this token.
     Released,
-    /// An operator took it away.
+    /// An operator revoked it.
     Forced,
     /// The claim is completed.
     Completed,
-    /// The lease on the lock ended.
+    /// The lock's lease expired.
     LeaseOver,
 }
 
 impl LossReason {
-    /// All of them, each at its own number.
+    /// All reasons, in discriminant order.
     pub const ALL: [Self; 6] = [
         Self::NotFound,
         Self::TakenOver,
@@ -97,13 +97,13 @@ impl LossReason {
         Self::LeaseOver,
     ];
 
-    /// The one that a word of the scripts' stands for.
+    /// Parses a reason returned by a script.
     pub fn parse(word: &str) -> Option<Self> {
         let is_it = |reason: &Self| reason.name().eq_ignore_ascii_case(word);
         Self::ALL.into_iter().find(is_it)
     }
 
-    /// The word for it in metrics and log lines; the scripts write it in capitals.
+    /// The name used in metrics and logs. Scripts use it in upper case.
     pub fn name(self) -> &'static str {
         match self {
             Self::NotFound => "not_found",
@@ -116,12 +116,12 @@ impl LossReason {
     }
 }
 
-/// What comes of a renewal.
+/// The outcome of a renewal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RenewOutcome {
     /// The lease was extended.
     Renewed {
-        /// Time left on it.
+        /// Time left on the lease.
         lease_left: Duration,
         /// The grant's fencing token.
         fencing_token: i64,

@@ -1,4 +1,4 @@
-//! What the server takes at most.
+//! Size and retention limits.
 
 use super::duration::Retention;
 use super::name::Tenant;
@@ -9,44 +9,43 @@ use std::sync::Arc;
 /// Limits that an operator can set.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// The longest that a key, or its response, is remembered.
+    /// Maximum retention of keys and responses.
     pub max_retention: MaxRetention,
-    /// Bytes of a stored response's body.
+    /// Maximum stored response body, in bytes.
     pub max_response_body: usize,
-    /// Bytes of a stored response's header names and values together.
+    /// Maximum total size of a stored response's header names and values, in bytes.
     pub max_response_headers: usize,
-    /// What tenants may have of one service.
+    /// Per-tenant quotas.
     pub quotas: Arc<Quotas>,
 }
 
-/// Bytes of a checkpoint.
+/// Maximum checkpoint size, in bytes.
 pub const MAX_CHECKPOINT: usize = 64 * 1024;
 
-/// The server's largest retention, and those of tenants that have less. Cheap to clone.
+/// The server's maximum retention, with lower per-tenant overrides. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct MaxRetention {
     largest: Retention,
     tenants: Arc<HashMap<Tenant, TenantRetention>>,
 }
 
-/// The largest retentions of one tenant; none where it is as all others.
+/// One tenant's retention overrides; `None` means no override.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TenantRetention {
-    /// Of a key.
+    /// Maximum key retention.
     pub key: Option<Retention>,
-    /// Of a response.
+    /// Maximum response retention.
     pub response: Option<Retention>,
 }
 
 impl From<Retention> for MaxRetention {
-    /// The same for all.
     fn from(largest: Retention) -> Self {
         Self::new(largest, HashMap::new())
     }
 }
 
 impl MaxRetention {
-    /// The server's, and those of single tenants.
+    /// Combines the server's maximum with per-tenant overrides.
     pub fn new(largest: Retention, tenants: HashMap<Tenant, TenantRetention>) -> Self {
         Self {
             largest,
@@ -54,12 +53,12 @@ impl MaxRetention {
         }
     }
 
-    /// That of tenants which have none of their own.
+    /// The maximum for tenants without an override.
     pub fn of_all(&self) -> Retention {
         self.largest
     }
 
-    /// That of a tenant's keys.
+    /// The tenant's maximum key retention.
     pub fn of(&self, tenant: &Tenant) -> Retention {
         let own = self.tenants.get(tenant).and_then(|own| own.key);
         own.map_or(self.largest, |own| {
@@ -67,13 +66,13 @@ impl MaxRetention {
         })
     }
 
-    /// That of a tenant's responses, where they may not be kept for as long as their key.
+    /// The tenant's maximum response retention, if it has a separate one.
     pub fn of_responses(&self, tenant: &Tenant) -> Option<Retention> {
         let own = self.tenants.get(tenant)?.response?;
         Some(Retention::stored_within(own.millis(), self.of(tenant)))
     }
 
-    /// Those that have less, with how long their keys are remembered at most.
+    /// The tenants with overrides, and their maximum key retention.
     pub fn tenants(&self) -> impl Iterator<Item = (&Tenant, Retention)> {
         self.tenants.keys().map(|tenant| (tenant, self.of(tenant)))
     }

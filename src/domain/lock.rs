@@ -1,4 +1,4 @@
-//! Locks: what is asked, and what comes of it.
+//! Lock requests and outcomes.
 
 use super::duration::{HoldAtLeast, LockDelay, LockLease, LockWait};
 use super::lease::LossReason;
@@ -18,7 +18,7 @@ pub enum LockMode {
 }
 
 impl LockMode {
-    /// The word for it in scripts.
+    /// The name used in the Lua scripts.
     pub fn name(self) -> &'static str {
         match self {
             Self::Exclusive => "EXCLUSIVE",
@@ -30,62 +30,62 @@ impl LockMode {
 /// Acquires a lock.
 #[derive(Clone, Debug)]
 pub struct AcquireLock {
-    /// Which lock.
+    /// The lock's name.
     pub id: LockId,
-    /// Which acquisition.
+    /// Identifies the acquisition.
     pub token: LockToken,
-    /// Who asks, for people to read.
+    /// Human-readable holder name.
     pub holder: Holder,
-    /// How long it stands without being renewed.
+    /// Lease duration.
     pub lease: LockLease,
-    /// How it is shared.
+    /// Exclusive or shared.
     pub mode: LockMode,
-    /// How many may hold it at once; 0 for no limit.
+    /// Maximum number of concurrent holders; 0 for no limit.
     pub max_holders: u32,
-    /// How long it stays taken after it was acquired.
+    /// Minimum time the lock stays taken after it is acquired.
     pub hold_at_least: HoldAtLeast,
-    /// How much longer nobody gets it after its lease ended.
+    /// How long the lock stays unavailable after its lease expires.
     pub lock_delay: LockDelay,
-    /// How long to wait for it in turn.
+    /// Maximum time to wait in the FIFO queue.
     pub wait: LockWait,
 }
 
 /// Renews a lock.
 #[derive(Clone, Debug)]
 pub struct RenewLock {
-    /// Which lock.
+    /// The lock's name.
     pub id: LockId,
-    /// Which acquisition.
+    /// Identifies the acquisition.
     pub token: LockToken,
-    /// The new lease from now; none for that of the acquisition.
+    /// New lease duration, counted from now; `None` reuses the acquisition's.
     pub lease: Option<LockLease>,
 }
 
 /// Releases a lock.
 #[derive(Clone, Debug)]
 pub struct ReleaseLock {
-    /// Which lock.
+    /// The lock's name.
     pub id: LockId,
-    /// Which acquisition.
+    /// Identifies the acquisition.
     pub token: LockToken,
 }
 
-/// What comes of an acquisition.
+/// The outcome of [`AcquireLock`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AcquireOutcome {
     /// The token holds the lock.
     Acquired(Acquired),
-    /// Others hold it.
+    /// The lock is held by others.
     Held(Held),
     /// The token is spent.
     Lost(LossReason),
 }
 
 impl AcquireOutcome {
-    /// The words for them in metrics, log lines and traces, each at its own number.
+    /// Outcome names for metrics, logs and traces, indexed by [`Self::number`].
     pub const NAMES: [&str; 3] = ["acquired", "held", "lost"];
 
-    /// Where its word stands.
+    /// The index into [`Self::NAMES`].
     pub fn number(&self) -> usize {
         match self {
             Self::Acquired(_) => 0,
@@ -94,7 +94,7 @@ impl AcquireOutcome {
         }
     }
 
-    /// The word for it.
+    /// The name used in metrics, logs and traces.
     pub fn name(&self) -> &'static str {
         Self::NAMES[self.number()]
     }
@@ -109,42 +109,42 @@ pub struct Acquired {
     pub fencing_token: i64,
     /// Time left on the lease.
     pub lease_left: Duration,
-    /// How long it was waited for in turn.
+    /// Time spent in the queue.
     pub waited: Duration,
-    /// True for a repeat.
+    /// True if the token already held the lock, as on a retry.
     pub already_held: bool,
 }
 
 /// Others hold the lock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Held {
-    /// Up to ten of them; empty while it stays taken with no holder.
+    /// Up to ten holders; empty if the lock is taken but has no holder.
     pub holders: Vec<HolderInfo>,
-    /// How many wait in turn.
+    /// Number of waiters.
     pub queue_length: u32,
-    /// When to ask again.
+    /// Suggested retry delay.
     pub retry_after: Duration,
 }
 
-/// What is told of a holder.
+/// A holder of a lock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HolderInfo {
-    /// Who it is.
+    /// Human-readable holder name.
     pub holder: String,
     /// Its fencing token.
     pub fencing_token: i64,
-    /// How it shares the lock.
+    /// Exclusive or shared.
     pub mode: LockMode,
-    /// How long it has held it.
+    /// Time since the acquisition.
     pub held_for: Duration,
     /// Time left on its lease.
     pub lease_left: Duration,
 }
 
-/// What comes of a release.
+/// The outcome of [`ReleaseLock`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReleaseOutcome {
-    /// It is released.
+    /// The lock was released.
     Released {
         /// Time during which the lock stays taken because of hold_at_least.
         free_in: Duration,
@@ -153,57 +153,57 @@ pub enum ReleaseOutcome {
     Lost(LossReason),
 }
 
-/// What an operator sees of a lock.
+/// The admin view of a lock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LockInfo {
-    /// Which lock.
+    /// The lock's name.
     pub id: LockId,
-    /// Those that hold it.
+    /// Current holders.
     pub holders: Vec<HolderInfo>,
-    /// How many wait in turn.
+    /// Number of waiters.
     pub queue_length: u32,
-    /// The highest fencing token given out so far.
+    /// The highest fencing token issued so far.
     pub fencing_token: i64,
-    /// Time during which it stays taken with no holder.
+    /// How long the lock stays taken without a holder.
     pub free_in: Duration,
 }
 
 /// Lists locks, a page at a time.
 #[derive(Clone, Debug)]
 pub struct ListLocks {
-    /// Of one tenant, or of all that the caller may read.
+    /// The tenants to list.
     pub whose: TenantFilter,
-    /// Only resources that start with this.
+    /// Resource name prefix.
     pub prefix: Prefix,
-    /// How many a page holds at most.
+    /// Maximum number of items per page.
     pub page_size: usize,
     /// Where the page starts.
     pub start: Position,
 }
 
 impl ListLocks {
-    /// Whether a lock is one of those to be listed.
+    /// Whether the lock matches the tenant and prefix filters.
     pub fn covers(&self, id: &LockId) -> bool {
         self.whose.has(id.tenant.as_str()) && id.resource.as_str().starts_with(self.prefix.as_str())
     }
 }
 
-/// Takes a lock away from its holders.
+/// Force-releases a lock.
 #[derive(Clone, Debug)]
 pub struct ForceReleaseLock {
-    /// Which lock.
+    /// The lock's name.
     pub id: LockId,
-    /// Only this holder's; 0 for all.
+    /// Releases only the holder with this fencing token; 0 releases all.
     pub fencing_token: i64,
-    /// Why, for the audit log.
+    /// Recorded in the audit log.
     pub reason: OperatorReason,
 }
 
-/// What came of taking a lock away.
+/// The result of [`ForceReleaseLock`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ForceReleased {
-    /// How many held it.
+    /// Number of active holders released.
     pub released_holders: u32,
-    /// Those whose hold ended, also those that only kept it taken.
+    /// All removed holders, including former holders that still kept the lock taken.
     pub ended: Vec<HolderInfo>,
 }

@@ -1,23 +1,23 @@
-//! Names: of tenants, scopes, keys, operations, holders and resources.
+//! Validated names for tenants, scopes, keys, operations, holders and resources.
 
 use super::failure::InvalidValue;
 
-fn printable_ascii(text: &str, at_least: usize, what: &str) -> Result<(), InvalidValue> {
-    let fits = (at_least..=255).contains(&text.len());
+fn printable_ascii(text: &str, min: usize, field: &str) -> Result<(), InvalidValue> {
+    let fits = (min..=255).contains(&text.len());
     if fits && text.bytes().all(|b| (0x20..=0x7e).contains(&b)) {
         return Ok(());
     }
     Err(InvalidValue::invalid(format!(
-        "{what} must be {at_least} to 255 printable ASCII characters"
+        "{field} must be {min} to 255 printable ASCII characters"
     )))
 }
 
-fn short_utf8(text: &str, most: usize, what: &str) -> Result<(), InvalidValue> {
-    if text.len() <= most {
+fn short_utf8(text: &str, max: usize, field: &str) -> Result<(), InvalidValue> {
+    if text.len() <= max {
         return Ok(());
     }
     Err(InvalidValue::invalid(format!(
-        "{what} must be at most {most} bytes of UTF-8"
+        "{field} must be at most {max} bytes of UTF-8"
     )))
 }
 
@@ -28,14 +28,14 @@ macro_rules! name {
         pub struct $type(String);
 
         impl $type {
-            /// Takes the text if it is one.
+            /// Validates the text.
             pub fn parse(text: String) -> Result<Self, InvalidValue> {
                 let check: fn(&str) -> Result<(), InvalidValue> = $check;
                 check(&text)?;
                 Ok(Self(text))
             }
 
-            /// The text as it was given.
+            /// The value as a string.
             pub fn as_str(&self) -> &str {
                 &self.0
             }
@@ -44,19 +44,19 @@ macro_rules! name {
 }
 
 name!(
-    /// Who runs the service that asks: 1 to 64 of `[A-Za-z0-9._-]`.
+    /// A tenant name: 1 to 64 characters from `[A-Za-z0-9._-]`.
     Tenant,
     |text| {
         let allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');
         if (1..=64).contains(&text.len()) && text.bytes().all(allowed) {
             return Ok(());
         }
-        Err(InvalidValue::invalid("tenant must be 1 to 64 of [A-Za-z0-9._-]"))
+        Err(InvalidValue::invalid("tenant must be 1 to 64 characters from [A-Za-z0-9._-]"))
     }
 );
 
 impl Tenant {
-    /// The tenant of a request that names none and carries no credential.
+    /// Validates the name, or returns the `default` tenant if it is empty.
     pub fn or_default(text: String) -> Result<Self, InvalidValue> {
         if text.is_empty() {
             return Ok(Self("default".to_owned()));
@@ -66,7 +66,7 @@ impl Tenant {
 }
 
 name!(
-    /// Whose key it is: at most 255 printable ASCII characters; may be empty.
+    /// A namespace for keys, such as a user ID: 0 to 255 printable ASCII characters.
     Scope,
     |text| printable_ascii(text, 0, "scope")
 );
@@ -78,48 +78,48 @@ name!(
 );
 
 name!(
-    /// What is locked: 1 to 255 printable ASCII characters.
+    /// The name of a locked resource: 1 to 255 printable ASCII characters.
     Resource,
     |text| printable_ascii(text, 1, "resource")
 );
 
 name!(
-    /// The first characters of a key or resource, to list by; may be empty.
+    /// A key or resource prefix for filtering a listing; may be empty.
     Prefix,
     |text| printable_ascii(text, 0, "prefix")
 );
 
 name!(
-    /// What a key is used for, such as `POST /v1/charges`: at most 255 bytes of UTF-8.
+    /// An operation name, such as `POST /v1/charges`: at most 255 bytes of UTF-8.
     Operation,
     |text| short_utf8(text, 255, "operation")
 );
 
 impl Operation {
-    /// That of a request that names none.
+    /// The empty operation, used if a request omits it.
     pub fn unnamed() -> Self {
         Self(String::new())
     }
 }
 
 name!(
-    /// Who asks, for people to read: at most 255 bytes of UTF-8.
+    /// A human-readable holder name: at most 255 bytes of UTF-8.
     Holder,
     |text| short_utf8(text, 255, "holder")
 );
 
 name!(
-    /// Why a claim is given up: at most 1 KiB of UTF-8; may be empty.
+    /// Why a claim is abandoned: at most 1 KiB of UTF-8; may be empty.
     AbandonReason,
     |text| short_utf8(text, 1024, "reason")
 );
 
 name!(
-    /// Why an operator changes something: 1 byte to 1 KiB of UTF-8, for the audit log.
+    /// The reason for an admin action, for the audit log: 1 byte to 1 KiB of UTF-8.
     OperatorReason,
     |text| {
         if text.trim().is_empty() {
-            return Err(InvalidValue::invalid("reason must be given: it goes to the audit log"));
+            return Err(InvalidValue::invalid("reason is required for the audit log"));
         }
         short_utf8(text, 1024, "reason")
     }
@@ -128,9 +128,9 @@ name!(
 /// The full name of a claim.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ClaimId {
-    /// The boundary of credentials and quotas.
+    /// The unit of access control and quotas.
     pub tenant: Tenant,
-    /// Whose key it is.
+    /// The key's namespace within the tenant.
     pub scope: Scope,
     /// The idempotency key.
     pub key: IdempotencyKey,
@@ -139,9 +139,9 @@ pub struct ClaimId {
 /// The full name of a lock.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct LockId {
-    /// The boundary of credentials and quotas.
+    /// The unit of access control and quotas.
     pub tenant: Tenant,
-    /// What is locked.
+    /// The locked resource.
     pub resource: Resource,
 }
 

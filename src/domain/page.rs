@@ -1,4 +1,4 @@
-//! Pages of a listing.
+//! Pagination.
 
 use super::failure::InvalidValue;
 use base64::Engine as _;
@@ -10,18 +10,18 @@ const VERSION: u8 = 1;
 /// A page of a listing.
 #[derive(Clone, Debug)]
 pub struct Page<T> {
-    /// What is on it.
+    /// The items on this page.
     pub items: Vec<T>,
-    /// Where the next one starts; empty on the last.
+    /// Token for the next page; empty on the last page.
     pub next_page_token: String,
 }
 
-/// Where a page starts, in the store's own terms. Callers see it as an opaque token.
+/// A store-specific listing position. Clients see it as an opaque page token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Position {
-    /// Where to look on; none where everything has been looked at.
+    /// Scan cursor; `None` once the scan is complete.
     pub cursor: Option<u64>,
-    /// Names that were found and had no room on the page before.
+    /// Names already scanned that did not fit on the previous page.
     pub found: Vec<String>,
 }
 
@@ -39,7 +39,7 @@ impl Position {
         self.cursor.is_none() && self.found.is_empty()
     }
 
-    /// The position that a token stands for; the first page's for an empty one.
+    /// Decodes a page token. An empty token selects the first page.
     pub fn parse(token: &str) -> Result<Self, InvalidValue> {
         if token.is_empty() {
             return Ok(Self::first());
@@ -52,11 +52,12 @@ impl Position {
             let (position, rest): (Self, _) = postcard::take_from_bytes(bytes).ok()?;
             (rest.is_empty() && !position.is_end()).then_some(position)
         };
-        read()
-            .ok_or_else(|| InvalidValue::invalid("page_token must be one that a listing returned"))
+        read().ok_or_else(|| {
+            InvalidValue::invalid("page_token must be a next_page_token from a previous response")
+        })
     }
 
-    /// The token that stands for it; empty for the end.
+    /// Encodes the position as a page token; empty at the end of the listing.
     pub fn token(&self) -> String {
         if self.is_end() {
             return String::new();

@@ -1,26 +1,26 @@
-//! What a credential allows: which roles, with which tenants.
+//! Authorization: the roles and tenants that a credential grants access to.
 
 use super::failure::{Failure, InvalidValue};
 use super::name::Tenant;
 use std::sync::Arc;
 
-/// What somebody may do with a tenant's claims and locks.
+/// A set of permissions on a tenant's claims and locks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     /// Claim keys, and renew, complete and abandon those claims.
     Claim,
     /// Acquire locks, and renew and release them.
     Lock,
-    /// See claims and locks, and what the service offers.
+    /// Read claims, locks and server information.
     Read,
-    /// Settle claims that nobody else can.
+    /// Resolve claims.
     Resolve,
-    /// All of it, and to take locks away from their holders.
+    /// All other roles, plus force-releasing locks.
     Admin,
 }
 
 impl Role {
-    /// All there are.
+    /// All roles.
     pub const ALL: [Self; 5] = [
         Self::Claim,
         Self::Lock,
@@ -29,7 +29,7 @@ impl Role {
         Self::Admin,
     ];
 
-    /// Its name.
+    /// The role's name.
     pub fn word(self) -> &'static str {
         match self {
             Self::Claim => "claim",
@@ -40,23 +40,23 @@ impl Role {
         }
     }
 
-    /// The role of this name.
+    /// Parses a role name.
     pub fn parse(word: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|role| role.word() == word)
     }
 }
 
-/// Tenants that a credential is for.
+/// Matches the tenants that a credential can access.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TenantPattern {
-    /// The one of this name.
+    /// An exact tenant name.
     One(Tenant),
-    /// All whose names begin with this.
+    /// All tenants with this prefix.
     Prefix(String),
 }
 
 impl TenantPattern {
-    /// Reads a name, or a prefix with `*` behind it.
+    /// Parses a tenant name, or a prefix followed by `*`.
     pub fn parse(text: &str) -> Result<Self, InvalidValue> {
         match text.strip_suffix('*') {
             None => Tenant::parse(text.to_owned()).map(Self::One),
@@ -75,20 +75,20 @@ impl TenantPattern {
     }
 }
 
-/// How much of somebody's name is told.
-const LONGEST_TOLD: usize = 128;
+/// Subjects are truncated to this many characters in permit names.
+const MAX_SUBJECT_CHARS: usize = 128;
 
-/// Whose claims or locks are listed.
+/// Selects the tenants in a listing.
 #[derive(Clone, Debug)]
 pub enum TenantFilter {
-    /// One tenant's.
+    /// A single tenant.
     One(Tenant),
-    /// Those of all tenants that a credential is for.
+    /// All tenants that match a credential's patterns.
     All(Vec<TenantPattern>),
 }
 
 impl TenantFilter {
-    /// The tenant, if it is one.
+    /// The tenant, if this is a single-tenant filter.
     pub fn one(&self) -> Option<&Tenant> {
         match self {
             Self::One(tenant) => Some(tenant),
@@ -96,7 +96,7 @@ impl TenantFilter {
         }
     }
 
-    /// Whether this tenant's are among them.
+    /// Whether the tenant matches.
     pub fn has(&self, tenant: &str) -> bool {
         match self {
             Self::One(one) => one.as_str() == tenant,
@@ -104,7 +104,8 @@ impl TenantFilter {
         }
     }
 
-    /// Where tenants are in order: what the next one that is among them begins with or is, behind one that is not.
+    /// The smallest matching name or prefix after a non-matching tenant. Lets an ordered scan skip
+    /// ahead.
     pub fn next_after(&self, tenant: &str) -> Option<&str> {
         let Self::All(patterns) = self else {
             return None;
@@ -117,18 +118,18 @@ impl TenantFilter {
     }
 }
 
-/// What one credential allows.
+/// The permissions of one credential.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Permit {
     name: Arc<str>,
     tenants: Vec<TenantPattern>,
     roles: Vec<Role>,
-    /// The tenant of a request that names none.
+    /// Used if a request omits the tenant.
     own: Option<Tenant>,
 }
 
 impl Permit {
-    /// For these tenants, in these roles. The name is for logs, and is no secret.
+    /// Grants `roles` on `tenants`. The name is logged and must not be secret.
     pub fn new(name: String, tenants: Vec<TenantPattern>, roles: Vec<Role>) -> Self {
         let own = match tenants.as_slice() {
             [TenantPattern::One(own)] => Some(own.clone()),
@@ -142,7 +143,7 @@ impl Permit {
         }
     }
 
-    /// That of everybody, where no credentials are asked for.
+    /// Full access, used when authentication is disabled.
     pub fn everything() -> Self {
         let own = Tenant::or_default(String::new());
         Self {
@@ -153,22 +154,22 @@ impl Permit {
         }
     }
 
-    /// That of nobody.
+    /// No access.
     pub fn nothing() -> Self {
         Self::new("nobody".to_owned(), Vec::new(), Vec::new())
     }
 
-    /// What is left of it for one of those whom it is for, with the tenants and roles that he names, where he has to name
-    /// them. None where no tenant is left.
+    /// Restricts the permit to the tenants and roles that a subject asserts. A `None` argument adds
+    /// no restriction. Returns `None` if no tenant remains.
     pub fn narrowed(
         &self,
-        whom: &str,
+        subject: &str,
         tenants: Option<Vec<&str>>,
         roles: Option<Vec<&str>>,
     ) -> Option<Self> {
         let tenants: Vec<_> = match tenants {
             None => self.tenants.clone(),
-            // Whatever stands there is a name: nobody widens a permit by a pattern.
+            // Treat these as literal names, so that a pattern cannot widen the permit.
             Some(named) => named
                 .into_iter()
                 .filter(|tenant| self.is_for(tenant))
@@ -184,29 +185,29 @@ impl Permit {
                 .filter(|role| self.has(*role).is_ok())
                 .collect(),
         };
-        // Others chose these words, and they are to make no line of the log look like another.
-        let told = whom.chars().take(LONGEST_TOLD);
-        let plain = told.map(|char| if char.is_ascii_graphic() { char } else { '?' });
-        let name = format!("{}/{}", self.name, plain.collect::<String>());
+        // The subject is untrusted: sanitize it to prevent log injection.
+        let truncated = subject.chars().take(MAX_SUBJECT_CHARS);
+        let sanitized = truncated.map(|char| if char.is_ascii_graphic() { char } else { '?' });
+        let name = format!("{}/{}", self.name, sanitized.collect::<String>());
         (!tenants.is_empty()).then(|| Self::new(name, tenants, roles))
     }
 
-    /// What the credential is called.
+    /// The credential's name.
     pub fn name(&self) -> &Arc<str> {
         &self.name
     }
 
-    /// The tenant that it is for, where that is exactly one.
+    /// The default tenant, if the permit covers exactly one.
     pub fn own(&self) -> Option<&Tenant> {
         self.own.as_ref()
     }
 
-    /// Whether it is good for this tenant.
+    /// Whether the permit covers this tenant.
     pub fn is_for(&self, tenant: &str) -> bool {
         self.tenants.iter().any(|pattern| pattern.matches(tenant))
     }
 
-    /// All tenants that it is for.
+    /// A filter for all tenants that the permit covers.
     pub fn tenants(&self) -> TenantFilter {
         match self.tenants.as_slice() {
             [TenantPattern::One(one)] => TenantFilter::One(one.clone()),
@@ -214,7 +215,7 @@ impl Permit {
         }
     }
 
-    /// Whether it has this role, for whichever tenant.
+    /// Checks the role, regardless of tenant.
     pub fn has(&self, role: Role) -> Result<(), Failure> {
         match self.roles.contains(&role) || self.roles.contains(&Role::Admin) {
             true => Ok(()),
@@ -222,7 +223,7 @@ impl Permit {
         }
     }
 
-    /// Whether it allows this role with a request's tenant, which is filled in where the request names none.
+    /// Authorizes `role` on `tenant`. Fills in the default tenant if `tenant` is empty.
     pub fn admit(&self, role: Role, tenant: &mut String) -> Result<(), Failure> {
         if !tenant.is_empty() {
             if !self.is_for(tenant) {
@@ -231,7 +232,7 @@ impl Permit {
         } else if let Some(own) = &self.own {
             tenant.push_str(own.as_str());
         } else {
-            let why = "tenant must be named: the credential is not for exactly one";
+            let why = "tenant is required unless the credential covers exactly one tenant";
             return Err(Failure::field("tenant", InvalidValue::invalid(why)));
         }
         self.has(role)
@@ -252,7 +253,7 @@ mod tests {
         Permit::new("test".to_owned(), tenants, roles.to_vec())
     }
 
-    /// The tenant that a request comes to be for, or a word for why it is refused.
+    /// The effective tenant, or a label for the rejection.
     fn admitted(permit: &Permit, role: Role, tenant: &str) -> Result<String, &'static str> {
         let mut tenant = tenant.to_owned();
         match permit.admit(role, &mut tenant) {
@@ -297,7 +298,7 @@ mod tests {
 
     #[test]
     fn a_listing_in_the_order_of_tenants_goes_on_with_the_next_that_may_be_read() {
-        let whose = permit(&["team-*", "bank", "shop"], &[]).tenants();
+        let filter = permit(&["team-*", "bank", "shop"], &[]).tenants();
         for (behind, next) in [
             ("", Some("bank")),
             ("a", Some("bank")),
@@ -306,8 +307,8 @@ mod tests {
             ("team", Some("team-")),
             ("teams", None),
         ] {
-            assert!(!whose.has(behind), "{behind}");
-            assert_eq!(whose.next_after(behind), next, "{behind}");
+            assert!(!filter.has(behind), "{behind}");
+            assert_eq!(filter.next_after(behind), next, "{behind}");
         }
         assert!(permit(&["*"], &[]).tenants().has("anybody"));
     }

@@ -1,26 +1,26 @@
-//! What a tenant may have of one service at most.
+//! Per-tenant quota settings. Quotas apply per server instance.
 
 use super::name::Tenant;
 use std::collections::HashMap;
 use std::time::Duration;
 
-/// What is counted of a tenant, each under the name of its setting.
+/// The kinds of quota, named after their settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum QuotaKind {
-    /// Calls that begin something, by the second.
+    /// Rate of requests that start new work.
     CallsPerSecond,
-    /// Those of them that are at work now.
+    /// Concurrent requests that start new work.
     CallsInFlight,
-    /// Those that may wait.
+    /// Concurrent requests that may wait.
     Waiters,
     /// Leases that streams keep alive.
     KeepAliveLeases,
-    /// Open streams of one connection.
+    /// Open streams per connection.
     StreamsPerConnection,
 }
 
 impl QuotaKind {
-    /// All there are, each at its own number.
+    /// All kinds, in discriminant order.
     pub const ALL: [Self; 5] = [
         Self::CallsPerSecond,
         Self::CallsInFlight,
@@ -29,7 +29,7 @@ impl QuotaKind {
         Self::StreamsPerConnection,
     ];
 
-    /// Its name.
+    /// The name used in settings, errors and metrics.
     pub fn name(self) -> &'static str {
         match self {
             Self::CallsPerSecond => "calls-per-second",
@@ -41,31 +41,31 @@ impl QuotaKind {
     }
 }
 
-/// What one tenant may have at most; none where there is no limit.
+/// One tenant's limits. `None` means unlimited unless stated otherwise.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Quota {
-    /// Calls a second that begin something.
+    /// Rate limit for requests that start new work.
     pub calls_per_second: Option<u32>,
-    /// How many of them may come at once after a pause; none for as many as in a second.
+    /// Burst size; defaults to `calls_per_second`.
     pub calls_burst: Option<u32>,
-    /// Calls at work at a time.
+    /// Maximum concurrent requests that do not wait.
     pub calls_in_flight: Option<u32>,
-    /// Calls that may wait, at a time.
+    /// Maximum concurrent requests that may wait.
     pub waiters: Option<u32>,
-    /// Leases on streams from which on nothing new is granted.
+    /// Number of kept-alive leases at which new claims and acquisitions are rejected.
     pub keep_alive_leases: Option<u32>,
-    /// Streams that are open on one connection.
+    /// Maximum open streams per connection.
     pub streams_per_connection: Option<u32>,
-    /// The longest lease that may be asked for.
+    /// Maximum lease duration.
     pub max_lease: Duration,
-    /// How long a call waits at most.
+    /// Maximum wait time.
     pub max_wait: Duration,
-    /// Bytes of a stored response's body; none for those of the service.
+    /// Maximum stored response body in bytes; `None` uses the server limit.
     pub max_response_body: Option<usize>,
 }
 
 impl Default for Quota {
-    /// No limit to anything.
+    /// No limits.
     fn default() -> Self {
         Self {
             calls_per_second: None,
@@ -81,23 +81,23 @@ impl Default for Quota {
     }
 }
 
-/// Those of all tenants.
+/// The default quota and per-tenant overrides.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Quotas {
-    /// Of each that has none of its own.
+    /// Applies to each tenant without an override.
     pub for_all: Quota,
-    /// Of single ones.
+    /// Per-tenant overrides.
     pub tenants: HashMap<Tenant, Quota>,
 }
 
 impl Quotas {
-    /// That of a tenant, as far as it is known which one it is.
+    /// The tenant's quota, or the default if the tenant is `None` or has no override.
     pub fn of(&self, tenant: Option<&Tenant>) -> &Quota {
         let own = tenant.and_then(|tenant| self.tenants.get(tenant));
         own.unwrap_or(&self.for_all)
     }
 
-    /// All of them.
+    /// Iterates over the overrides and the default.
     pub fn each(&self) -> impl Iterator<Item = &Quota> {
         self.tenants.values().chain([&self.for_all])
     }

@@ -1,10 +1,10 @@
-//! A receipt: enough of a grant for its result to be stored even where the record was lost meanwhile.
+//! Receipts carry enough of a grant to complete the claim even if its record was lost.
 //!
-//! It binds tenant, scope, key, token and fields by a SHA-256 over all of them. That catches a receipt handed
-//! in for another claim. It is no seal, and need not be one: whoever may complete a key may claim it as well,
-//! so a forged receipt gains nothing that a claim would not, as long as it keeps within the same limits. A
-//! fencing token from the far future is refused, and the next one of the key is never higher for what a receipt
-//! says than it would be without: each raises those that all tenants get.
+//! A SHA-256 digest binds the tenant, scope, key, token and fields, which detects a receipt used
+//! for the wrong claim. It is not a MAC and need not be: a client that may complete a key may also
+//! claim it, so forgery gains nothing as long as the same limits apply. Fencing tokens affect those
+//! issued to all tenants, so a far-future one is rejected and a receipt never raises the key's next
+//! one.
 
 use super::duration::{Millis, Retention};
 use super::failure::InvalidValue;
@@ -16,15 +16,15 @@ use sha2::{Digest, Sha256};
 use std::ops::RangeInclusive;
 
 pub(super) const VERSION: u8 = 1;
-const MOST_BYTES: usize = 256;
-/// What a script can tell apart.
-const EXACT: RangeInclusive<i64> = 1..=(1 << 53) - 1;
+const MAX_BYTES: usize = 256;
+/// Positive integers that Lua represents exactly.
+const SAFE_INTEGERS: RangeInclusive<i64> = 1..=(1 << 53) - 1;
 const DIGEST_BYTES: usize = 32;
 
-/// What a receipt says of a grant.
+/// The grant data in a receipt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Receipt {
-    /// When the record of the claim would expire: microseconds on Redis's clock.
+    /// When the claim's record would expire, in microseconds on the Redis clock.
     pub expires_at: i64,
     /// The grant's fencing token.
     pub fencing_token: i64,
@@ -32,7 +32,7 @@ pub struct Receipt {
     pub attempt: i64,
     /// The claim's retention.
     pub retention: Retention,
-    /// What was asked for.
+    /// The request fingerprint.
     pub fingerprint: Fingerprint,
 }
 
@@ -46,7 +46,7 @@ struct Fields {
 }
 
 impl Receipt {
-    /// The opaque bytes that a caller gets: version, digest, fields.
+    /// Encodes the opaque bytes sent to the client: version, digest, fields.
     pub fn issue(&self, claim: &ClaimId, token: &ClaimToken) -> Vec<u8> {
         let fields = postcard::to_stdvec(&Fields {
             expires_at: self.expires_at,
@@ -62,7 +62,8 @@ impl Receipt {
         bytes
     }
 
-    /// Reads a receipt back if it was issued for this claim and token, and says nothing that no service would.
+    /// Decodes a receipt, checking that it matches the claim and token and that its values are in
+    /// range.
     pub fn parse(
         bytes: &[u8],
         claim: &ClaimId,
@@ -70,19 +71,19 @@ impl Receipt {
         largest: Retention,
     ) -> Result<Self, InvalidValue> {
         let Some((&VERSION, rest)) = bytes.split_first() else {
-            return Err(foreign());
+            return Err(invalid_receipt());
         };
         let Some((bound, fields)) = rest.split_at_checked(DIGEST_BYTES) else {
-            return Err(foreign());
+            return Err(invalid_receipt());
         };
-        if bytes.len() > MOST_BYTES || bound != digest(claim, token, fields) {
-            return Err(foreign());
+        if bytes.len() > MAX_BYTES || bound != digest(claim, token, fields) {
+            return Err(invalid_receipt());
         }
-        let fields: Fields = postcard::from_bytes(fields).map_err(|_| foreign())?;
+        let fields: Fields = postcard::from_bytes(fields).map_err(|_| invalid_receipt())?;
         let numbers = [fields.fencing_token, fields.attempt, fields.expires_at];
-        let fingerprint = Fingerprint::stored(fields.fingerprint).ok_or_else(foreign)?;
-        if !numbers.iter().all(|number| EXACT.contains(number)) {
-            return Err(foreign());
+        let fingerprint = Fingerprint::stored(fields.fingerprint).ok_or_else(invalid_receipt)?;
+        if !numbers.iter().all(|number| SAFE_INTEGERS.contains(number)) {
+            return Err(invalid_receipt());
         }
         Ok(Self {
             expires_at: fields.expires_at,
@@ -93,16 +94,16 @@ impl Receipt {
         })
     }
 
-    /// Refuses a fencing token that no service can have given out yet. `highest` is the highest that one can have.
+    /// Rejects a fencing token above `highest`, the most that any instance can have issued.
     pub fn check_against(&self, highest: i64) -> Result<(), InvalidValue> {
         if self.fencing_token <= highest {
             return Ok(());
         }
-        Err(foreign())
+        Err(invalid_receipt())
     }
 }
 
-fn foreign() -> InvalidValue {
+fn invalid_receipt() -> InvalidValue {
     InvalidValue::invalid("receipt was not issued for this claim and token")
 }
 
@@ -170,9 +171,9 @@ mod tests {
     fn a_receipt_that_was_touched_anywhere_is_refused() {
         let bytes = receipt().issue(&claim("s", "k"), &token("a"));
         for i in 0..bytes.len() {
-            let mut touched = bytes.clone();
-            touched[i] ^= 1;
-            let result = Receipt::parse(&touched, &claim("s", "k"), &token("a"), LARGEST);
+            let mut tampered = bytes.clone();
+            tampered[i] ^= 1;
+            let result = Receipt::parse(&tampered, &claim("s", "k"), &token("a"), LARGEST);
             assert!(result.is_err(), "byte {i}");
         }
         for length in 0..bytes.len() {

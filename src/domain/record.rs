@@ -1,77 +1,77 @@
-//! What is known of a claim, in the form in which it goes from the ledger to Redis, and from Redis to a ledger that is new.
+//! The claim state exchanged between tiers: mirrored from the ledger to Redis, or imported from
+//! Redis into a new ledger.
 //!
-//! The clocks of the two are not the same, so no point in time is in it: only time left, and time gone by. Microseconds.
+//! The tiers have different clocks, so times are relative (remaining or elapsed), in microseconds.
 
 use std::time::{Duration, Instant};
 
-/// Everything that is known of a key.
+/// The full state of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// All that is left and gone by counts from here: when it was asked for, which was before it was read.
+    /// The base of all relative times: when the query was sent, so no later than the read.
     pub as_of: Instant,
-    /// The time on the ledger's clock when it said so, microseconds; 0 for what never was in one. For people: nothing is
-    /// counted from it.
+    /// Ledger time of the read, in microseconds; 0 if never in a ledger. For display only.
     pub now: i64,
-    /// Grows with each change of the row; 0 for what was never in a ledger.
+    /// Increases with each change to the row; 0 if never in a ledger.
     pub version: i64,
-    /// Of the ledger when this was read; forgetting any key raises it.
+    /// The ledger epoch at the time of the read. Forgetting any key increases it.
     pub epoch: i64,
     /// The state that was stored, whether or not it has expired since.
     pub state: RecordState,
-    /// Who holds or held it; empty for nobody.
+    /// Token of the current or last holder; empty if there is none.
     pub token: String,
-    /// Of the last grant.
+    /// Fencing token of the last grant.
     pub fencing_token: i64,
-    /// The highest given out.
+    /// The highest fencing token issued.
     pub last_fencing_token: i64,
-    /// Of the last grant.
+    /// Attempt number of the last grant.
     pub attempt: i64,
     /// 1 for TAKE_OVER, 2 for MARK_UNCERTAIN.
     pub policy: i64,
-    /// In milliseconds.
+    /// Lease duration in milliseconds.
     pub lease_ms: i64,
-    /// In milliseconds.
+    /// Retention in milliseconds.
     pub retention_ms: i64,
-    /// Negative where it is over.
+    /// Remaining lease time; negative if expired.
     pub lease_left: i64,
-    /// Since the last grant.
+    /// Time since the last grant.
     pub claimed_ago: i64,
-    /// Since the last renewal.
+    /// Time since the last renewal.
     pub renewed_ago: i64,
-    /// Since it was completed or given up; none where it was not.
+    /// Time since the claim was completed or abandoned, if it was.
     pub ended_ago: Option<i64>,
-    /// Negative where it has expired.
+    /// Remaining retention; negative if expired.
     pub expires_left: i64,
-    /// As stored; empty where none is kept.
+    /// The stored fingerprint; empty if there is none.
     pub fingerprint: Vec<u8>,
-    /// What the key is used for.
+    /// The operation name.
     pub operation: String,
-    /// Who held it last.
+    /// Name of the last holder.
     pub holder: String,
-    /// An undo of the grant would bring back a policy that is laxer than this one can be made meanwhile.
+    /// Rolling back the grant would restore a policy less strict than the current one can become.
     pub before_is_laxer: bool,
     /// An earlier holder may have had an effect.
     pub taken_over: bool,
-    /// As stored.
+    /// The checkpoint envelope.
     pub checkpoint: Vec<u8>,
-    /// Of the last checkpoint in this grant.
+    /// Sequence number of this grant's last checkpoint.
     pub checkpoint_sequence: i64,
-    /// Why it was given up.
+    /// Why the claim was abandoned.
     pub abandon_reason: String,
-    /// The call that made the grant.
+    /// Trace context of the request that created the grant.
     pub origin: Vec<u8>,
-    /// What is known of the response; none where none was stored.
+    /// The stored response, if any.
     pub response: Option<RecordedResponse>,
-    /// Tells equal responses, as stored; empty where nothing was completed.
+    /// The stored response digest; empty unless completed.
     pub digest: Vec<u8>,
-    /// Tokens that can hold the key no more, oldest first.
+    /// Tokens that can no longer hold the key, oldest first.
     pub spent: Vec<SpentToken>,
-    /// How long the last receipt of the key's is good.
+    /// Remaining validity of the key's last receipt.
     pub receipts_left: i64,
 }
 
 impl Record {
-    /// What is left of the lease by now; none where nobody holds the key, or fell silent.
+    /// The lease time remaining now; `None` if the key is not held or the lease has expired.
     pub fn lease_left(&self) -> Option<Duration> {
         let micros = u64::try_from(self.lease_left).ok()?;
         let left = Duration::from_micros(micros).checked_sub(self.as_of.elapsed())?;
@@ -82,42 +82,42 @@ impl Record {
 /// The state of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RecordState {
-    /// Only spent tokens and numbers are remembered.
+    /// Only spent tokens and counters are retained.
     None,
-    /// A token holds the key, or fell silent.
+    /// A token holds the key, although its lease may have expired.
     InFlight,
     /// The work is done.
     Completed,
-    /// Given up with effect UNKNOWN.
+    /// Abandoned with effect UNKNOWN.
     GivenUp,
-    /// Given up with effect NONE.
+    /// Abandoned with effect NONE.
     Abandoned,
 }
 
-/// A response, as far as a record has it.
+/// A stored response's metadata and, if loaded, its envelope.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecordedResponse {
-    /// Its status.
+    /// The response status.
     pub status: i32,
-    /// The bytes of its body, before they were sealed.
+    /// Body size in bytes before encryption.
     pub body_bytes: i64,
-    /// How long it is kept; negative where that is over.
+    /// Remaining retention; negative if expired.
     pub left: i64,
-    /// The envelope as Redis keeps it; none where it was not read, or is gone.
+    /// The envelope in Redis format; `None` if it was not read or no longer exists.
     pub envelope: Option<Vec<u8>>,
 }
 
-/// A token that can hold the key no more.
+/// A token that can no longer hold the key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SpentToken {
-    /// Which.
+    /// The token.
     pub token: String,
-    /// Why: a word of the scripts'.
+    /// The loss reason, as spelled by the Lua scripts.
     pub reason: String,
-    /// How long this is remembered.
+    /// Remaining retention.
     pub left: i64,
-    /// Counted among its like: 0 never granted, 1 granted, 2 forgotten.
+    /// The class it is counted in: 0 never granted, 1 granted, 2 forgotten.
     pub class: i64,
-    /// What it completed; empty where nothing.
+    /// Digest of the response it completed the claim with; empty if it did not.
     pub digest: Vec<u8>,
 }

@@ -1,11 +1,11 @@
-//! The result of the work, worth replaying to the letter.
+//! Stored responses, which are replayed byte for byte.
 
 use super::failure::{InvalidValue, Violations};
 use super::limits::Limits;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-/// Names and values in order; a name may come more than once.
+/// Ordered name-value pairs; names may repeat.
 pub type Headers = Vec<(String, Vec<u8>)>;
 
 /// An HTTP response, or any bytes with status 0.
@@ -17,10 +17,10 @@ pub struct StoredResponse {
 }
 
 impl StoredResponse {
-    /// Takes a response that is within the limits, or notes what is wrong with it in the parts of `field`. How large its body may
-    /// be depends on whose it is.
+    /// Validates a response and records violations under `field`. `max_body` is the tenant's body
+    /// size limit.
     pub fn parse(
-        bad: &mut Violations,
+        violations: &mut Violations,
         field: &str,
         status: i32,
         headers: Headers,
@@ -28,29 +28,29 @@ impl StoredResponse {
         limits: &Limits,
         max_body: usize,
     ) -> Option<Self> {
-        let status = bad.check(
+        let status = violations.check(
             format!("{field}.status"),
             (0..=999)
                 .contains(&status)
                 .then_some(status)
                 .ok_or_else(|| InvalidValue::invalid("status must be 0 to 999")),
         );
-        // One is enough to say what is wrong, and there may be thousands.
+        // Report only the first unnamed header; there may be thousands.
         let named = match headers.iter().position(|(name, _)| name.is_empty()) {
-            Some(nameless) => bad.check(
+            Some(nameless) => violations.check(
                 format!("{field}.headers[{nameless}].name"),
                 Err(InvalidValue::invalid("a header must have a name")),
             ),
             None => Some(()),
         };
         let header_bytes = headers.iter().map(|(n, v)| n.len() + v.len()).sum();
-        let headers = bad.check(
+        let headers = violations.check(
             format!("{field}.headers"),
-            within(header_bytes, limits.max_response_headers, "headers").map(|()| headers),
+            check_size(header_bytes, limits.max_response_headers, "headers").map(|()| headers),
         );
-        let body = bad.check(
+        let body = violations.check(
             format!("{field}.body"),
-            within(body.len(), max_body, "body").map(|()| body),
+            check_size(body.len(), max_body, "body").map(|()| body),
         );
         named?;
         Some(Self {
@@ -60,7 +60,7 @@ impl StoredResponse {
         })
     }
 
-    /// One that was stored.
+    /// Rebuilds a response read from storage, without validation.
     pub fn stored(status: i32, headers: Headers, body: Vec<u8>) -> Self {
         Self {
             status,
@@ -69,12 +69,12 @@ impl StoredResponse {
         }
     }
 
-    /// The HTTP status; 0 where there is none.
+    /// The HTTP status; 0 if there is none.
     pub fn status(&self) -> i32 {
         self.status
     }
 
-    /// Names and values in order; a name may come more than once.
+    /// Ordered name-value pairs; names may repeat.
     pub fn headers(&self) -> &[(String, Vec<u8>)] {
         &self.headers
     }
@@ -84,27 +84,27 @@ impl StoredResponse {
         &self.body
     }
 
-    /// Status, headers and body, to be handed on.
+    /// Splits the response into status, headers and body.
     pub fn into_parts(self) -> (i32, Headers, Vec<u8>) {
         (self.status, self.headers, self.body)
     }
 }
 
-fn within(bytes: usize, most: usize, what: &str) -> Result<(), InvalidValue> {
-    if bytes <= most {
+fn check_size(bytes: usize, max: usize, field: &str) -> Result<(), InvalidValue> {
+    if bytes <= max {
         return Ok(());
     }
     Err(InvalidValue::too_large(format!(
-        "{what} must be at most {most} bytes"
+        "{field} must be at most {max} bytes"
     )))
 }
 
-/// Tells equal responses, and none, without keeping them: SHA-256.
+/// A SHA-256 digest for comparing responses without retaining them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ResponseDigest([u8; 32]);
 
 impl ResponseDigest {
-    /// The digest of a response, or of there being none.
+    /// Hashes a response. `None` has its own distinct digest.
     pub fn of(response: Option<&StoredResponse>) -> Self {
         let mut hash = Sha256::new();
         let mut part = |bytes: &[u8]| {
@@ -122,7 +122,7 @@ impl ResponseDigest {
         Self(hash.finalize().into())
     }
 
-    /// Its bytes.
+    /// The raw digest.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }

@@ -1,23 +1,23 @@
-//! Which files callers are spoken to by TLS with.
+//! TLS settings for the gRPC listener.
 
 use std::path::PathBuf;
 
-/// The files of the service's own certificate, and how clients show theirs. All are PEM.
+/// The server's PEM files and client authentication settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsFiles {
-    /// The certificate, and those between it and its authority.
+    /// The server certificate, followed by any intermediate certificates.
     pub certificate: PathBuf,
-    /// Its key.
+    /// The private key.
     pub key: PathBuf,
-    /// None where no client is asked for a certificate.
+    /// `None` if client certificates are not requested.
     pub clients: Option<ClientCertificates>,
 }
 
-/// The certificates of clients.
+/// Mutual TLS settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientCertificates {
-    /// The file of the authorities that sign them.
+    /// The CA certificates trusted to sign client certificates.
     pub authorities: PathBuf,
-    /// Whether a client that has none is turned away.
+    /// Whether to reject clients without a certificate.
     pub required: bool,
 }

@@ -1,4 +1,4 @@
-//! Tokens: what callers prove that they hold a claim or a lock with.
+//! Tokens that prove ownership of a claim or lock.
 
 use super::failure::InvalidValue;
 use uuid::Uuid;
@@ -10,16 +10,16 @@ macro_rules! token {
         pub struct $type(String);
 
         impl $type {
-            /// Takes the text if it is a token: 16 to 64 of `[A-Za-z0-9_-]`.
+            /// Validates a token: 16 to 64 characters from `[A-Za-z0-9_-]`.
             pub fn parse(text: String) -> Result<Self, InvalidValue> {
                 let allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'-');
                 if (16..=64).contains(&text.len()) && text.bytes().all(allowed) {
                     return Ok(Self(text));
                 }
-                Err(InvalidValue::invalid(concat!($name, " must be 16 to 64 of [A-Za-z0-9_-]")))
+                Err(InvalidValue::invalid(concat!($name, " must be 16 to 64 characters from [A-Za-z0-9_-]")))
             }
 
-            /// The token given, or a new one where none was.
+            /// Validates the token, or generates one if `text` is empty.
             pub fn or_new(text: String) -> Result<Self, InvalidValue> {
                 if text.is_empty() {
                     return Ok(Self(Uuid::new_v4().to_string()));
@@ -27,7 +27,7 @@ macro_rules! token {
                 Self::parse(text)
             }
 
-            /// The text as it was given.
+            /// The token as a string.
             pub fn as_str(&self) -> &str {
                 &self.0
             }
@@ -36,27 +36,28 @@ macro_rules! token {
 }
 
 token!(
-    /// Names one execution of the work that a key stands for.
+    /// Identifies one execution of a key's work.
     ClaimToken,
     "claim_token"
 );
 token!(
-    /// Names one acquisition of a lock.
+    /// Identifies one acquisition of a lock.
     LockToken,
     "lock_token"
 );
 
-/// Names one call, so that its grant can be told from a later one of the same token. Never empty.
+/// Identifies one request, to distinguish its grant from a later grant to the same token. Never
+/// empty.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Nonce([u8; 16]);
 
 impl Nonce {
-    /// A new one.
+    /// Generates a random nonce.
     pub fn new() -> Self {
         Self(rand::random())
     }
 
-    /// Its sixteen bytes.
+    /// The 16 raw bytes.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }

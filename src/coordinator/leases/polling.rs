@@ -1,119 +1,138 @@
-//! Asks the store how leases stand that nothing was heard of for a while: such a lease may be over, or on another stream, and
-//! is forgotten then; or it was renewed beside its stream, which still has to tell of its loss and to end it; or it was lost
-//! unheard. So no stream knows more leases than the store knows to be its own, and those of the last moments.
+//! Polls the store for leases that are idle on their stream.
+//!
+//! A lease that ended or moved to another stream is dropped, and a missed loss is reported. A lease
+//! renewed outside its stream stays attached. A stream therefore tracks only the leases that the
+//! store assigns to it, plus recently used ones.
 
 use super::{Entry, Stream, Streams};
 use crate::domain::failure::Failure;
 use crate::domain::lease::{LeaseName, LossReason};
-use crate::store::Standing;
+use crate::store::LeaseStatus;
 use futures_util::{StreamExt as _, stream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tokio_util::task::AbortOnDropHandle;
 
-/// How long after the last message about it a lease is looked at, and then again and again.
-pub(super) const AFTER: Duration = Duration::from_secs(60);
-const EVERY: Duration = Duration::from_secs(10);
-/// When what the store could not be asked is asked again.
-const AGAIN_AFTER: Duration = Duration::from_millis(500);
-/// Leases of all streams that are looked at at once.
-const AT_ONCE: usize = 64;
+/// Idle time before a lease is polled, and the time between its polls.
+pub(super) const IDLE_INTERVAL: Duration = Duration::from_secs(60);
+const SCAN_INTERVAL: Duration = Duration::from_secs(10);
+/// Retry delay if the store is unavailable.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Maximum concurrent polls across all streams.
+const CONCURRENCY: usize = 64;
 
 impl Streams {
-    /// Looks at leases for as long as the answer is kept.
-    pub fn look(&self) -> AbortOnDropHandle<()> {
+    /// Polls idle leases until the returned handle is dropped.
+    pub fn start_polling(&self) -> AbortOnDropHandle<()> {
         let streams = self.clone();
         AbortOnDropHandle::new(tokio::spawn(async move {
             loop {
-                let pause = match streams.look_at_what_is_due().await {
-                    Ok(()) => EVERY,
-                    Err(StoreIsAway) => AGAIN_AFTER,
+                let pause = match streams.poll_due_leases().await {
+                    Ok(()) => SCAN_INTERVAL,
+                    Err(StoreUnavailable) => RETRY_DELAY,
                 };
-                let _ = tokio::time::timeout(pause, streams.0.bell.notified()).await;
+                let _ = tokio::time::timeout(pause, streams.0.notify.notified()).await;
             }
         }))
     }
 
-    /// Looks at all there are: what was told of some may have gone unheard.
-    pub fn look_now(&self) {
+    /// Polls all leases immediately, because loss notifications may have been missed.
+    pub fn poll_now(&self) {
         let now = Instant::now();
         for stream in self.streams().values() {
             for entry in stream.table().leases.values_mut() {
-                entry.look_at = now;
+                entry.poll_at = now;
             }
         }
-        self.0.bell.notify_one();
+        self.0.notify.notify_one();
     }
 
-    async fn look_at_what_is_due(&self) -> Result<(), StoreIsAway> {
+    async fn poll_due_leases(&self) -> Result<(), StoreUnavailable> {
         let now = Instant::now();
         let streams: Vec<_> = self.streams().values().cloned().collect();
-        let is_away = AtomicBool::new(false);
+        let unavailable = AtomicBool::new(false);
         stream::iter(streams)
-            .flat_map(|on| stream::iter(on.due(now).into_iter().map(move |due| (on.clone(), due))))
-            .for_each_concurrent(AT_ONCE, async |(on, due): (Arc<Stream>, Due)| {
-                if is_away.load(Ordering::Relaxed) {
-                    return;
-                }
-                let limit = Instant::now() + on.tiers.timeout();
-                match on.tiers.look_at_lease(on.number, &due.name, limit).await {
-                    Ok(standing) => on.stands(&due, standing, Instant::now()),
-                    Err(Failure::StoreUnavailable { .. }) => is_away.store(true, Ordering::Relaxed),
-                    Err(failure) => {
-                        tracing::error!(?failure, "could not look how a lease stands");
-                        on.look_later(&due, Instant::now());
-                    }
-                }
+            .flat_map(|owner| {
+                stream::iter(
+                    owner
+                        .due(now)
+                        .into_iter()
+                        .map(move |due| (owner.clone(), due)),
+                )
             })
+            .for_each_concurrent(
+                CONCURRENCY,
+                async |(owner, due): (Arc<Stream>, DueLease)| {
+                    if unavailable.load(Ordering::Relaxed) {
+                        return;
+                    }
+                    let limit = Instant::now() + owner.tiers.timeout();
+                    match owner
+                        .tiers
+                        .lease_status(owner.number, &due.name, limit)
+                        .await
+                    {
+                        Ok(status) => owner.apply_status(&due, status, Instant::now()),
+                        Err(Failure::StoreUnavailable { .. }) => {
+                            unavailable.store(true, Ordering::Relaxed)
+                        }
+                        Err(failure) => {
+                            tracing::error!(?failure, "failed to poll lease status");
+                            owner.poll_later(&due, Instant::now());
+                        }
+                    }
+                },
+            )
             .await;
-        if is_away.into_inner() {
-            return Err(StoreIsAway);
+        if unavailable.into_inner() {
+            return Err(StoreUnavailable);
         }
         Ok(())
     }
 }
 
-struct StoreIsAway;
+struct StoreUnavailable;
 
-/// A lease that is to be looked at.
-struct Due {
+/// A lease that is due for polling.
+struct DueLease {
     name: LeaseName,
-    /// Of the last message about it: where another comes, that one asks how the lease stands.
+    /// Stamp of the lease's latest request. A newer request supersedes the poll.
     stamp: i64,
 }
 
 impl Stream {
-    /// What is to be looked at. The answer to a message that is under way says as much as a look, and may come later.
-    fn due(&self, now: Instant) -> Vec<Due> {
+    /// The leases to poll. Skips those with a request in flight, whose reply is as informative and
+    /// may be newer.
+    fn due(&self, now: Instant) -> Vec<DueLease> {
         let table = self.table();
         let is_due =
-            |(_, entry): &(&LeaseName, &Entry)| entry.unanswered == 0 && entry.look_at <= now;
+            |(_, entry): &(&LeaseName, &Entry)| entry.in_flight == 0 && entry.poll_at <= now;
         let due = table.leases.iter().filter(is_due);
-        due.map(|(name, entry)| Due {
+        due.map(|(name, entry)| DueLease {
             name: name.clone(),
             stamp: entry.stamp,
         })
         .collect()
     }
 
-    fn look_later(&self, due: &Due, now: Instant) {
+    fn poll_later(&self, due: &DueLease, now: Instant) {
         if let Some(entry) = self.table().leases.get_mut(&due.name) {
-            entry.look_at = entry.look_at.max(now + AFTER);
+            entry.poll_at = entry.poll_at.max(now + IDLE_INTERVAL);
         }
     }
 
-    fn stands(&self, due: &Due, standing: Standing, now: Instant) {
+    fn apply_status(&self, due: &DueLease, status: LeaseStatus, now: Instant) {
         let mut table = self.table();
         let entry = table.leases.get_mut(&due.name);
         let Some(entry) = entry.filter(|entry| entry.stamp == due.stamp) else {
             return;
         };
-        match standing {
-            Standing::Kept { lease_left } => {
-                entry.look_at = now + AFTER;
+        match status {
+            LeaseStatus::Kept { lease_left } => {
+                entry.poll_at = now + IDLE_INTERVAL;
                 entry.ends_at = Some(now + lease_left);
-                // A claim's can be over, and be renewed yet.
+                // An expired claim lease can still be renewed, so keep the entry.
                 if lease_left.is_zero() {
                     entry.counted = None;
                 } else if entry.lost.is_none() {
@@ -121,23 +140,23 @@ impl Stream {
                     entry.counted.get_or_insert_with(counted);
                 }
             }
-            Standing::Lost(reason) => {
-                let is_news = entry.lost.is_none();
+            LeaseStatus::Lost(reason) => {
+                let is_unreported = entry.lost.is_none();
                 table.leases.remove(&due.name);
-                if is_news && !is_own_doing(reason) {
-                    table.to_tell.push_back((due.name.clone(), reason));
-                    self.bell.notify_one();
+                if is_unreported && !is_client_initiated(reason) {
+                    table.pending_losses.push_back((due.name.clone(), reason));
+                    self.notify.notify_one();
                 }
             }
-            Standing::Elsewhere => {
+            LeaseStatus::Elsewhere => {
                 table.leases.remove(&due.name);
             }
         }
     }
 }
 
-/// Nobody is told of what he did himself.
-fn is_own_doing(reason: LossReason) -> bool {
+/// Clients are not notified of losses that they caused.
+fn is_client_initiated(reason: LossReason) -> bool {
     matches!(reason, LossReason::Released | LossReason::Completed)
 }
 
@@ -146,99 +165,100 @@ mod tests {
     use super::super::tests::{LEASE, lost, message, open_stream, renewed, stream};
     use super::*;
 
-    const KEPT: Standing = Standing::Kept { lease_left: LEASE };
+    const KEPT: LeaseStatus = LeaseStatus::Kept { lease_left: LEASE };
 
     impl Stream {
-        fn keeps(&self, key: &str) -> LeaseName {
-            let (name, asked) = self.comes_in(&message(key, true), Instant::now());
-            let _ = self.is_answered(&name, asked.stamp, renewed());
+        fn attach(&self, key: &str) -> LeaseName {
+            let (name, request) = self.record_request(&message(key, true), Instant::now());
+            let _ = self.record_result(&name, request.stamp, renewed());
             name
         }
 
-        fn only_due(&self, now: Instant) -> Due {
+        fn only_due(&self, now: Instant) -> DueLease {
             let due = self.due(now);
-            let [due] = <[Due; 1]>::try_from(due).unwrap_or_else(|due| panic!("{}", due.len()));
+            let [due] =
+                <[DueLease; 1]>::try_from(due).unwrap_or_else(|due| panic!("{}", due.len()));
             due
         }
 
-        fn told(&self) -> Vec<LossReason> {
-            let told = self.table().to_tell.drain(..).collect::<Vec<_>>();
-            told.into_iter().map(|(_, reason)| reason).collect()
+        fn reported(&self) -> Vec<LossReason> {
+            let reported = self.table().pending_losses.drain(..).collect::<Vec<_>>();
+            reported.into_iter().map(|(_, reason)| reason).collect()
         }
     }
 
     #[tokio::test]
     async fn a_lease_is_on_its_stream_for_as_long_as_the_store_says_so() {
         let stream = stream();
-        let name = stream.keeps("k");
+        let name = stream.attach("k");
         let mut now = Instant::now();
         assert!(stream.due(now).is_empty());
-        // Far longer than the stream has heard that it lasts.
+        // Far beyond the expiry known to the stream.
         for _ in 0..100 {
-            now += AFTER;
-            stream.stands(&stream.only_due(now), KEPT, now);
-            assert!(stream.due(now + AFTER / 2).is_empty());
+            now += IDLE_INTERVAL;
+            stream.apply_status(&stream.only_due(now), KEPT, now);
+            assert!(stream.due(now + IDLE_INTERVAL / 2).is_empty());
         }
         let entry_ends = stream.table().leases[&name].ends_at;
         assert_eq!(entry_ends, Some(now + LEASE));
         assert!(stream.table().leases[&name].end_on_close);
-        stream.is_lost(&name, LossReason::TakenOver);
-        assert_eq!(stream.told(), [LossReason::TakenOver]);
-        // Once told, it need not be known any more.
-        let taken_over = Standing::Lost(LossReason::TakenOver);
-        stream.stands(&stream.only_due(now + AFTER), taken_over, now);
-        assert_eq!((stream.on_it(), stream.told()), (0, vec![]));
+        stream.record_loss(&name, LossReason::TakenOver);
+        assert_eq!(stream.reported(), [LossReason::TakenOver]);
+        // Once the loss is reported, the entry can be dropped.
+        let taken_over = LeaseStatus::Lost(LossReason::TakenOver);
+        stream.apply_status(&stream.only_due(now + IDLE_INTERVAL), taken_over, now);
+        assert_eq!((stream.lease_count(), stream.reported()), (0, vec![]));
     }
 
     #[tokio::test]
     async fn what_is_lost_unheard_is_told_and_what_is_over_or_elsewhere_is_forgotten() {
-        let now = Instant::now() + AFTER * 2;
-        let told = |reason: LossReason| (Standing::Lost(reason), vec![reason]);
-        for (standing, expected) in [
-            told(LossReason::TakenOver),
-            told(LossReason::Forced),
-            told(LossReason::LeaseOver),
-            told(LossReason::NotFound),
-            (Standing::Lost(LossReason::Released), vec![]),
-            (Standing::Lost(LossReason::Completed), vec![]),
-            (Standing::Elsewhere, vec![]),
+        let now = Instant::now() + IDLE_INTERVAL * 2;
+        let reported = |reason: LossReason| (LeaseStatus::Lost(reason), vec![reason]);
+        for (status, expected) in [
+            reported(LossReason::TakenOver),
+            reported(LossReason::Forced),
+            reported(LossReason::LeaseOver),
+            reported(LossReason::NotFound),
+            (LeaseStatus::Lost(LossReason::Released), vec![]),
+            (LeaseStatus::Lost(LossReason::Completed), vec![]),
+            (LeaseStatus::Elsewhere, vec![]),
         ] {
             let stream = stream();
-            stream.keeps("k");
-            stream.stands(&stream.only_due(now), standing, now);
-            assert_eq!((stream.on_it(), stream.told()), (0, expected));
+            stream.attach("k");
+            stream.apply_status(&stream.only_due(now), status, now);
+            assert_eq!((stream.lease_count(), stream.reported()), (0, expected));
         }
     }
 
     #[tokio::test]
     async fn all_leases_are_looked_at_when_something_may_have_gone_unheard() {
         let (streams, stream) = open_stream();
-        let name = stream.keeps("k");
-        let (_, under_way) = stream.comes_in(&message("k", false), Instant::now());
-        streams.look_now();
-        // What is under way may have been renewed before it was lost, so its answer is no look.
+        let name = stream.attach("k");
+        let (_, in_flight) = stream.record_request(&message("k", false), Instant::now());
+        streams.poll_now();
+        // The in-flight renewal may predate the loss, so its reply does not replace the poll.
         assert!(stream.due(Instant::now()).is_empty());
-        let _ = stream.is_answered(&name, under_way.stamp, renewed());
-        assert_eq!(stream.only_due(Instant::now()).stamp, under_way.stamp);
-        let (_, since) = stream.comes_in(&message("k", false), Instant::now());
-        let _ = stream.is_answered(&name, since.stamp, renewed());
+        let _ = stream.record_result(&name, in_flight.stamp, renewed());
+        assert_eq!(stream.only_due(Instant::now()).stamp, in_flight.stamp);
+        let (_, since) = stream.record_request(&message("k", false), Instant::now());
+        let _ = stream.record_result(&name, since.stamp, renewed());
         assert!(stream.due(Instant::now()).is_empty());
     }
 
     #[tokio::test]
     async fn a_message_says_more_than_a_look_that_began_before_it() {
         let stream = stream();
-        stream.keeps("k");
-        let now = Instant::now() + AFTER * 2;
+        stream.attach("k");
+        let now = Instant::now() + IDLE_INTERVAL * 2;
         let due = stream.only_due(now);
-        let (name, asked) = stream.comes_in(&message("k", false), Instant::now());
-        stream.stands(&due, Standing::Elsewhere, now);
-        assert_eq!(stream.on_it(), 1);
-        assert!(stream.due(now).is_empty(), "one is under way");
-        let _ = stream.is_answered(&name, asked.stamp, renewed());
-        assert_eq!(stream.only_due(now).stamp, asked.stamp);
-        let (_, asked) = stream.comes_in(&message("k", false), Instant::now());
-        let _ = stream.is_answered(&name, asked.stamp, lost(LossReason::NotFound));
+        let (name, request) = stream.record_request(&message("k", false), Instant::now());
+        stream.apply_status(&due, LeaseStatus::Elsewhere, now);
+        assert_eq!(stream.lease_count(), 1);
+        assert!(stream.due(now).is_empty(), "a request is in flight");
+        let _ = stream.record_result(&name, request.stamp, renewed());
+        assert_eq!(stream.only_due(now).stamp, request.stamp);
+        let (_, request) = stream.record_request(&message("k", false), Instant::now());
+        let _ = stream.record_result(&name, request.stamp, lost(LossReason::NotFound));
         assert!(stream.due(now).is_empty());
     }
 }

@@ -1,5 +1,5 @@
-//! Takes into a new ledger what Redis knew before there was one. Until that is done a claim of which the ledger knows nothing
-//! may still be one that Redis knows, and nothing is granted without asking it.
+//! Imports existing claims from Redis into a new ledger. Until the import finishes, a claim may
+//! exist only in Redis, so nothing is granted without checking Redis.
 
 use super::Tiers;
 use crate::domain::failure::{Failure, Tier};
@@ -11,14 +11,14 @@ use rand::seq::SliceRandom as _;
 use std::time::{Duration, Instant};
 use tokio_util::task::AbortOnDropHandle;
 
-/// Pause before it is tried again where a tier could not be asked.
-const AGAIN_AFTER: Duration = Duration::from_secs(1);
-/// How many claims are on their way to the ledger: few enough to leave most of its connections to callers.
-const AT_ONCE: usize = 4;
+/// Retry delay if a tier is unavailable.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Kept low to leave most ledger connections free for requests.
+const CONCURRENCY: usize = 4;
 
 impl Tiers {
-    /// Imports for as long as the answer is kept, or there is something to import. Every service does, each for itself: what one
-    /// has taken in is nothing to the others.
+    /// Runs the import until it finishes or the returned handle is dropped. Every instance runs it
+    /// independently; importing a claim again is a no-op.
     pub(in crate::coordinator) fn import(&self) -> AbortOnDropHandle<()> {
         let tiers = self.clone();
         AbortOnDropHandle::new(tokio::spawn(async move {
@@ -26,58 +26,59 @@ impl Tiers {
                 return;
             };
             while let Err(failure) = tiers.import_all(ledger).await {
-                tracing::debug!(?failure, "could not take into the ledger what redis knows");
-                tokio::time::sleep(AGAIN_AFTER).await;
+                tracing::debug!(?failure, "ledger import from redis failed; retrying");
+                tokio::time::sleep(RETRY_DELAY).await;
             }
             tiers.is_imported.send_replace(true);
         }))
     }
 
     async fn import_all(&self, ledger: &Ledger) -> Result<(), Failure> {
-        if ledger.imported(self.one_step()).await? {
+        if ledger.imported(self.step_deadline()).await? {
             return Ok(());
         }
         let mut position = Position::first();
         let mut known = 0_u64;
         while !position.is_end() {
-            let (mut ids, next) = self.store.claims_known(&position, self.one_step()).await?;
-            // Services that start together are not to get in each other's way at every claim.
+            let (mut ids, next) = self
+                .store
+                .scan_claim_ids(&position, self.step_deadline())
+                .await?;
+            // Reduces contention between instances that start together.
             ids.shuffle(&mut rand::rng());
             stream::iter(ids.iter().map(Ok))
-                .try_for_each_concurrent(AT_ONCE, |id| self.import_one(ledger, id))
+                .try_for_each_concurrent(CONCURRENCY, |id| self.import_one(ledger, id))
                 .await?;
             known += ids.len() as u64;
             position = next;
         }
-        ledger.set_imported(self.one_step()).await?;
-        tracing::info!(
-            claims = known,
-            "the ledger has heard of all that redis knew"
-        );
+        ledger.set_imported(self.step_deadline()).await?;
+        tracing::info!(claims = known, "ledger import from redis complete");
         Ok(())
     }
 
     async fn import_one(&self, ledger: &Ledger, id: &ClaimId) -> Result<(), Failure> {
         loop {
-            match self.adopt(ledger, id, self.one_step()).await {
-                // It stays in Redis, where each call on the key meets it, and is not to keep all others out.
+            match self.adopt(ledger, id, self.step_deadline()).await {
+                // Skip this claim so that it does not block the import. It stays in Redis, where
+                // requests for its key still find it.
                 Err(Failure::Defect(cause)) => {
                     tracing::error!(
                         cause = cause.for_log(),
-                        "a claim that redis knows cannot be taken into the ledger"
+                        "ledger import skipped an invalid claim in redis"
                     );
                     return Ok(());
                 }
-                // All that was looked at so far need not be looked at again for that.
+                // Retry here to avoid restarting the scan.
                 Err(Failure::StoreUnavailable {
                     tier: Tier::Ledger, ..
-                }) => tokio::time::sleep(AGAIN_AFTER).await,
+                }) => tokio::time::sleep(RETRY_DELAY).await,
                 imported => return imported,
             }
         }
     }
 
-    fn one_step(&self) -> Instant {
+    fn step_deadline(&self) -> Instant {
         Instant::now() + self.timeout()
     }
 }

@@ -1,99 +1,102 @@
-//! The leases that streams keep alive. Which stream a lease is on both tiers know, and the ledger alone for certain: Redis may not
-//! have heard of the last renewal.
+//! Keep-alive operations across tiers. Both tiers record which stream owns a claim's lease, but the
+//! ledger is authoritative because Redis may have missed the last renewal.
 
 use super::Tiers;
 use crate::domain::failure::Failure;
 use crate::domain::lease::{LeaseName, RenewOutcome, Renewal};
-use crate::store::{Asked, Concerned, Standing};
+use crate::store::{CacheSubscribers, LeaseStatus, StreamRequest};
 use std::time::Instant;
 
 impl Tiers {
-    /// Waits until something is known of Redis's clock, no longer than until `limit`.
-    pub(in crate::coordinator) async fn knows_the_time(&self, limit: Instant) {
+    /// Waits, at most until `limit`, for an estimate of the Redis clock.
+    pub(in crate::coordinator) async fn wait_for_clock(&self, limit: Instant) {
         let limit = match &self.ledger {
-            Some(_) => self.soon(limit),
+            Some(_) => self.redis_deadline(limit),
             None => limit,
         };
-        self.store.knows_the_time(limit).await;
+        self.store.wait_for_clock(limit).await;
     }
 
-    /// A moment on Redis's clock, as far as it is known: not after it, and little before.
+    /// Converts `at` to the Redis clock, erring slightly early.
     pub(in crate::coordinator) fn stamp(&self, at: Instant) -> i64 {
         self.store.stamp(at)
     }
 
-    /// Renews a lease for a stream, which it belongs to from then on.
+    /// Renews a lease and makes the stream its owner.
     pub(in crate::coordinator) async fn renew_for(
         &self,
-        asked: Asked,
+        asked: StreamRequest,
         renewal: &Renewal,
         limit: Instant,
     ) -> Result<RenewOutcome, Failure> {
         match renewal {
             Renewal::Lock(renewal) => self.store.renew_lock(renewal, Some(asked), limit).await,
-            // What a ledger takes would be room that each renewal of a lock has to have as well.
+            // Boxed to keep the future small for lock renewals.
             Renewal::Claim(renewal) => {
                 Box::pin(self.renew_claim(renewal, Some(asked), limit)).await
             }
         }
     }
 
-    /// Takes a lease off a stream, if it is on it, and leaves it standing; says how much of it is left.
+    /// Detaches a lease from the stream, if attached, without ending it. Returns the time left.
     pub(in crate::coordinator) async fn detach(
         &self,
-        asked: Asked,
+        asked: StreamRequest,
         lease: &LeaseName,
         limit: Instant,
     ) -> Result<RenewOutcome, Failure> {
         let (Some(ledger), LeaseName::Claim(id, token)) = (&self.ledger, lease) else {
             return self.store.detach(asked, lease, limit).await;
         };
-        self.tell_ledger(ledger, id, limit).await?;
+        self.ensure_imported(ledger, id, limit).await?;
         let keeper = self.store.keeper(asked);
         let (outcome, record) = ledger.detach(id, token, &keeper, limit).await?;
-        self.mirror(id, &record, Concerned::default()).await;
+        self.mirror(id, &record, CacheSubscribers::default()).await;
         if self.store.seems_up()
-            && let Err(failure) = self.store.detach(asked, lease, self.soon(limit)).await
+            && let Err(failure) = self
+                .store
+                .detach(asked, lease, self.redis_deadline(limit))
+                .await
         {
-            tracing::debug!(?failure, "could not take a lease off its stream");
+            tracing::debug!(?failure, "failed to detach a lease from its stream");
         }
         Ok(outcome)
     }
 
-    /// Looks how a lease stands, and leaves it as it is.
-    pub(in crate::coordinator) async fn look_at_lease(
+    /// Reads a lease's status without changing it.
+    pub(in crate::coordinator) async fn lease_status(
         &self,
         stream: u64,
         lease: &LeaseName,
         limit: Instant,
-    ) -> Result<Standing, Failure> {
+    ) -> Result<LeaseStatus, Failure> {
         let (Some(ledger), LeaseName::Claim(id, token)) = (&self.ledger, lease) else {
-            return self.store.look_at_lease(stream, lease, limit).await;
+            return self.store.lease_status(stream, lease, limit).await;
         };
         if self.store.seems_up() {
-            let soon = self.soon(limit);
-            match self.store.look_at_lease(stream, lease, soon).await {
-                // Redis may have forgotten it, or not have heard of a renewal or of who took it over.
-                Ok(Standing::Lost(_)) | Err(Failure::StoreUnavailable { .. }) => {}
-                Ok(Standing::Kept { lease_left }) if lease_left.is_zero() => {}
-                Ok(Standing::Elsewhere) => {
+            let redis_deadline = self.redis_deadline(limit);
+            match self.store.lease_status(stream, lease, redis_deadline).await {
+                // Redis may have lost the entry or missed a renewal or takeover.
+                Ok(LeaseStatus::Lost(_)) | Err(Failure::StoreUnavailable { .. }) => {}
+                Ok(LeaseStatus::Kept { lease_left }) if lease_left.is_zero() => {}
+                Ok(LeaseStatus::Elsewhere) => {
                     let limit = Instant::now() + ledger.timeout();
                     let stream = self.store.stream(stream);
                     if !ledger.is_kept_by(id, token, &stream, limit).await? {
-                        return Ok(Standing::Elsewhere);
+                        return Ok(LeaseStatus::Elsewhere);
                     }
                 }
-                standing => return standing,
+                status => return status,
             }
         }
         let limit = Instant::now() + ledger.timeout();
-        match ledger.look_at(id, token, limit).await?.0 {
-            Ok(lease_left) => Ok(Standing::Kept { lease_left }),
-            Err(reason) => Ok(Standing::Lost(reason)),
+        match ledger.lease_status(id, token, limit).await?.0 {
+            Ok(lease_left) => Ok(LeaseStatus::Kept { lease_left }),
+            Err(reason) => Ok(LeaseStatus::Lost(reason)),
         }
     }
 
-    /// Ends a lease that a stream kept alive that is no more, unless another stream has it by now.
+    /// Ends a closed stream's lease, unless another stream now owns it.
     pub(in crate::coordinator) async fn end_lease(
         &self,
         stream: u64,
@@ -104,7 +107,7 @@ impl Tiers {
             (Some(ledger), LeaseName::Claim(id, token)) => {
                 let stream = self.store.stream(stream);
                 let record = ledger.end_lease(id, token, &stream, limit).await?;
-                self.mirror(id, &record, Concerned::default()).await;
+                self.mirror(id, &record, CacheSubscribers::default()).await;
                 Ok(())
             }
             _ => self.store.end_lease(stream, lease, limit).await,

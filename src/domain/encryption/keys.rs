@@ -1,4 +1,4 @@
-//! The keys to seal with. An operator makes one secret for each; what it is used for has keys of its own, derived from it.
+//! Key file parsing and key derivation. Each secret yields a separate subkey per purpose.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -7,23 +7,23 @@ use ring::hmac;
 use std::fmt;
 
 const SECRET_BYTES: usize = 32;
-const LONGEST_ID: usize = 64;
-/// The line that stands first where nothing is to be sealed.
-const NONE_SEALS: &str = "plain";
+const MAX_ID_LEN: usize = 64;
+/// As the first line of a key file, disables encryption of new data.
+const PLAIN_DIRECTIVE: &str = "plain";
 
-/// Tells stored bytes by the key that they were made with. It comes from the secret and not from the id, so that a secret that
-/// was exchanged under its old id is another key.
-pub(super) type Mark = [u8; 8];
+/// Identifies the key that produced stored data. Derived from the secret, not the id, so a new
+/// secret under an old id is a different key.
+pub(super) type KeyTag = [u8; 8];
 
 pub(super) struct Key {
-    /// For people.
+    /// Human-readable name.
     pub(super) id: String,
-    pub(super) mark: Mark,
-    /// Makes the keys that seal: one for each claim and part.
-    pub(super) sealing: hmac::Key,
+    pub(super) tag: KeyTag,
+    /// Derives one AES key per claim and part.
+    pub(super) encryption: hmac::Key,
     /// For fingerprints and digests.
     pub(super) hashing: hmac::Key,
-    /// For what stands for names in the log.
+    /// For log hashes.
     pub(super) logging: hmac::Key,
 }
 
@@ -41,75 +41,79 @@ impl Key {
             secret
                 .expand(&[purpose], HKDF_SHA256)
                 .and_then(|derived| derived.fill(&mut bytes))
-                .expect("it is as long as the hash");
+                .expect("output length matches SHA-256");
             bytes
         };
         let key = |purpose: &[u8]| hmac::Key::new(hmac::HMAC_SHA256, &derived(purpose));
-        let mut mark = Mark::default();
-        mark.copy_from_slice(&derived(b"mark")[..size_of::<Mark>()]);
+        let mut tag = KeyTag::default();
+        tag.copy_from_slice(&derived(b"mark")[..size_of::<KeyTag>()]);
         Self {
             id: id.to_owned(),
-            mark,
-            sealing: key(b"sealing"),
+            tag,
+            encryption: key(b"sealing"),
             hashing: key(b"hashing"),
             logging: key(b"logging"),
         }
     }
 }
 
-/// The keys of a file, and whether the first of them seals. What is wrong is said without any of the text.
+/// Returns the keys and whether the first one encrypts new data. Errors never quote the file.
 pub(super) fn parse(text: &str) -> Result<(Vec<Key>, bool), String> {
     let mut keys: Vec<Key> = Vec::new();
     let mut lines = Vec::new();
-    let mut seals = true;
+    let mut enabled = true;
     for (number, line) in (1..).zip(text.lines()) {
         let line = line.trim();
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
-        if line == NONE_SEALS {
-            if !seals || !keys.is_empty() {
+        if line == PLAIN_DIRECTIVE {
+            if !enabled || !keys.is_empty() {
                 return Err(format!(
-                    "line {number}: {NONE_SEALS} can only stand first, and once"
+                    "line {number}: {PLAIN_DIRECTIVE} must appear only once, before any key"
                 ));
             }
-            seals = false;
+            enabled = false;
             continue;
         }
         let key = parse_line(line).map_err(|problem| format!("line {number}: {problem}"))?;
         for (other, other_number) in keys.iter().zip(&lines) {
             if other.id == key.id {
-                return Err(format!("line {number} has the id of line {other_number}"));
+                return Err(format!(
+                    "line {number}: duplicate id, already used on line {other_number}"
+                ));
             }
-            if other.mark == key.mark {
-                return Err(format!("line {number} has the key of line {other_number}"));
+            if other.tag == key.tag {
+                return Err(format!(
+                    "line {number}: duplicate key, already used on line {other_number}"
+                ));
             }
         }
         keys.push(key);
         lines.push(number);
     }
     if keys.is_empty() {
-        return Err("there is no key in it".to_owned());
+        return Err("no keys found".to_owned());
     }
-    Ok((keys, seals))
+    Ok((keys, enabled))
 }
 
 fn parse_line(line: &str) -> Result<Key, String> {
     let words: Vec<&str> = line.split_whitespace().collect();
     let [id, secret] = words[..] else {
-        return Err("write an id, a space and the key".to_owned());
+        return Err("expected an id and a key, separated by a space".to_owned());
     };
     let allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');
-    if id.len() > LONGEST_ID || !id.bytes().all(allowed) {
+    if id.len() > MAX_ID_LEN || !id.bytes().all(allowed) {
         return Err(format!(
-            "the id, which comes first, must be 1 to {LONGEST_ID} of [A-Za-z0-9._-]"
+            "the id (first field) must be 1 to {MAX_ID_LEN} characters from [A-Za-z0-9._-]"
         ));
     }
     let secret = STANDARD.decode(secret).ok();
     match secret.and_then(|secret| secret.try_into().ok()) {
         Some(secret) => Ok(Key::of(id, &secret)),
         None => Err(format!(
-            "the key must be {SECRET_BYTES} bytes in base64, as openssl rand -base64 {SECRET_BYTES} makes them"
+            "the key must be {SECRET_BYTES} bytes in base64; generate one with: openssl rand -base64 {SECRET_BYTES}"
         )),
     }
 }
@@ -124,16 +128,16 @@ mod tests {
     #[test]
     fn a_file_has_a_key_a_line_and_comments() {
         let text = format!("# made in June\n\n 2026-06\t{ONE} \r\n2026-01 {OTHER}\n");
-        let (keys, seals) = parse(&text).expect("it is one");
+        let (keys, enabled) = parse(&text).expect("valid key file");
         let ids: Vec<_> = keys.iter().map(|key| key.id.as_str()).collect();
-        assert_eq!((ids, seals), (vec!["2026-06", "2026-01"], true));
-        let (keys, seals) = parse(&format!("plain\na {ONE}")).expect("it is one");
-        assert_eq!((keys.len(), seals), (1, false));
+        assert_eq!((ids, enabled), (vec!["2026-06", "2026-01"], true));
+        let (keys, enabled) = parse(&format!("plain\na {ONE}")).expect("valid key file");
+        assert_eq!((keys.len(), enabled), (1, false));
     }
 
     #[test]
     fn what_is_wrong_with_a_file_is_said_by_its_line_and_without_its_text() {
-        for (text, said) in [
+        for (text, expected) in [
             (String::new(), &["key"][..]),
             ("# a\nplain\n".to_owned(), &["key"]),
             (ONE.to_owned(), &["line 1"]),
@@ -147,18 +151,18 @@ mod tests {
             (format!("plain\nplain\na {ONE}"), &["line 2", "plain"]),
         ] {
             let error = parse(&text).expect_err(&text);
-            assert!(said.iter().all(|part| error.contains(part)), "{error}");
+            assert!(expected.iter().all(|part| error.contains(part)), "{error}");
             assert!(!error.contains(&ONE[..8]), "{error}");
         }
     }
 
-    /// Or all that was sealed by an earlier version is lost.
+    /// A change would make data encrypted by earlier versions unreadable.
     #[test]
     fn what_is_derived_from_a_secret_never_changes() {
-        let (keys, _) = parse(&format!("a {OTHER}")).expect("it is one");
-        // Computed apart from this code, with Python's hmac.
+        let (keys, _) = parse(&format!("a {OTHER}")).expect("valid key file");
+        // Computed independently with Python's hmac.
         assert_eq!(
-            keys[0].mark,
+            keys[0].tag,
             [0xaf, 0x40, 0x6b, 0xe6, 0xda, 0xa2, 0xee, 0xc5]
         );
         let hash = hmac::sign(&keys[0].hashing, b"x");

@@ -5,8 +5,8 @@ use super::*;
 const OLD: &str = "old q83vASNFZ4mrze8BI0VniavN7wEjRWeJq83vASNFZ4k=";
 const NEW: &str = "new AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 
-fn sealer(lines: &[&str]) -> Encryptor {
-    Encryptor::with_keys(&lines.join("\n")).expect("a file of keys")
+fn encryptor(lines: &[&str]) -> Encryptor {
+    Encryptor::with_keys(&lines.join("\n")).expect("valid key file")
 }
 
 fn id(tenant: &str, scope: &str, key: &str) -> ClaimId {
@@ -27,12 +27,12 @@ fn response(body: &[u8]) -> StoredResponse {
 
 #[test]
 fn what_is_sealed_opens_for_its_own_claim_and_part_alone() {
-    let sealer = sealer(&[NEW]);
+    let encryptor = encryptor(&[NEW]);
     let own = id("t", "s", "k");
-    let envelope = sealer.seal(&own, Part::Checkpoint, b"step 3 of 5");
+    let envelope = encryptor.seal(&own, Part::Checkpoint, b"step 3 of 5");
     assert!(!envelope.windows(4).any(|window| window == b"step"));
-    let opened = sealer.open(&own, Part::Checkpoint, &envelope);
-    assert_eq!(opened.expect("it opens"), b"step 3 of 5");
+    let opened = encryptor.open(&own, Part::Checkpoint, &envelope);
+    assert_eq!(opened.expect("decrypts"), b"step 3 of 5");
 
     for other in [
         id("u", "s", "k"),
@@ -40,31 +40,31 @@ fn what_is_sealed_opens_for_its_own_claim_and_part_alone() {
         id("t", "s", "u"),
         id("t", "sk", "k"),
     ] {
-        let opened = sealer.open(&other, Part::Checkpoint, &envelope);
+        let opened = encryptor.open(&other, Part::Checkpoint, &envelope);
         assert!(matches!(opened, Err(Failure::Defect(_))), "{other:?}");
     }
-    let opened = sealer.open(&own, Part::Response, &envelope);
+    let opened = encryptor.open(&own, Part::Response, &envelope);
     assert!(matches!(opened, Err(Failure::Defect(_))));
     assert_ne!(
-        sealer.seal(&own, Part::Checkpoint, b"step 3 of 5"),
+        encryptor.seal(&own, Part::Checkpoint, b"step 3 of 5"),
         envelope
     );
 }
 
 #[test]
 fn an_envelope_that_was_touched_or_cut_does_not_open() {
-    let sealer = sealer(&[NEW]);
+    let encryptor = encryptor(&[NEW]);
     let id = id("t", "s", "k");
-    let envelope = sealer.seal(&id, Part::Response, b"x");
-    for place in 0..envelope.len() {
-        let mut touched = envelope.clone();
-        // Of the first byte it makes a form that there is not.
-        touched[place] ^= 0x80;
-        let opened = sealer.open(&id, Part::Response, &touched);
-        assert!(opened.is_err(), "byte {place}");
+    let envelope = encryptor.seal(&id, Part::Response, b"x");
+    for index in 0..envelope.len() {
+        let mut tampered = envelope.clone();
+        // In the first byte, this produces an unknown format.
+        tampered[index] ^= 0x80;
+        let opened = encryptor.open(&id, Part::Response, &tampered);
+        assert!(opened.is_err(), "byte {index}");
     }
     for length in 1..envelope.len() {
-        let opened = sealer.open(&id, Part::Response, &envelope[..length]);
+        let opened = encryptor.open(&id, Part::Response, &envelope[..length]);
         assert!(opened.is_err(), "length {length}");
     }
 }
@@ -72,12 +72,12 @@ fn an_envelope_that_was_touched_or_cut_does_not_open() {
 #[test]
 fn an_operator_sees_the_bytes_within_whatever_is_around_them() {
     let id = id("t", "s", "k");
-    for sealer in [Encryptor::off(), sealer(&[NEW])] {
+    for encryptor in [Encryptor::off(), encryptor(&[NEW])] {
         for bytes in [&b""[..], b"a", b"step 3 of 5"] {
-            let envelope = sealer.seal(&id, Part::Checkpoint, bytes);
+            let envelope = encryptor.seal(&id, Part::Checkpoint, bytes);
             let first = envelope.first().copied().unwrap_or(0);
             let within = plaintext_len(envelope.len() as i64, first);
-            assert_eq!(within, bytes.len() as i64, "{sealer:?}");
+            assert_eq!(within, bytes.len() as i64, "{encryptor:?}");
         }
     }
 }
@@ -85,15 +85,19 @@ fn an_operator_sees_the_bytes_within_whatever_is_around_them() {
 #[test]
 fn an_older_key_opens_and_one_that_is_gone_is_told() {
     let id = id("t", "s", "k");
-    let envelope = sealer(&[OLD]).seal_response(&id, &response(b"x"));
-    let envelope = envelope.expect("it can be sealed");
-    let open = |sealer: &Encryptor| sealer.open_response(&id, &envelope);
-    for has_it in [sealer(&[NEW, OLD]), sealer(&["plain", OLD])] {
-        assert_eq!(open(&has_it).expect("it opens"), response(b"x"));
+    let envelope = encryptor(&[OLD]).seal_response(&id, &response(b"x"));
+    let envelope = envelope.expect("encrypts");
+    let open = |encryptor: &Encryptor| encryptor.open_response(&id, &envelope);
+    for has_it in [encryptor(&[NEW, OLD]), encryptor(&["plain", OLD])] {
+        assert_eq!(open(&has_it).expect("decrypts"), response(b"x"));
     }
-    // Another secret under its id is another key.
+    // A new secret under the same id is a different key.
     let exchanged = NEW.replace("new", "old");
-    for lacks_it in [sealer(&[NEW]), sealer(&[&exchanged]), Encryptor::off()] {
+    for lacks_it in [
+        encryptor(&[NEW]),
+        encryptor(&[&exchanged]),
+        Encryptor::off(),
+    ] {
         assert!(matches!(open(&lacks_it), Err(Failure::SealingKeyGone)));
     }
 }
@@ -102,8 +106,8 @@ fn an_older_key_opens_and_one_that_is_gone_is_told() {
 fn what_was_stored_before_there_were_keys_still_opens() {
     let id = id("t", "s", "k");
     let envelope = Encryptor::off().seal(&id, Part::Checkpoint, b"x");
-    let opened = sealer(&[NEW]).open(&id, Part::Checkpoint, &envelope);
-    assert_eq!(opened.expect("it opens"), b"x");
+    let opened = encryptor(&[NEW]).open(&id, Part::Checkpoint, &envelope);
+    assert_eq!(opened.expect("decrypts"), b"x");
 }
 
 #[test]
@@ -111,11 +115,11 @@ fn hashes_are_found_again_under_every_key_there_was() {
     let id = id("t", "s", "k");
     let ages = [
         Encryptor::off(),
-        sealer(&["plain", OLD]),
-        sealer(&[OLD]),
-        sealer(&[OLD, NEW]),
-        sealer(&[NEW, OLD]),
-        sealer(&["plain", NEW, OLD]),
+        encryptor(&["plain", OLD]),
+        encryptor(&[OLD]),
+        encryptor(&[OLD, NEW]),
+        encryptor(&[NEW, OLD]),
+        encryptor(&["plain", NEW, OLD]),
     ];
     for before in &ages {
         for now in &ages[3..] {
@@ -130,33 +134,33 @@ fn hashes_are_found_again_under_every_key_there_was() {
             assert!(!now.digests(&id, Some(&response(b"2"))).contains(stored));
         }
     }
-    let stored = &sealer(&[OLD]).fingerprints(&id, &fingerprint(b"1"))[0];
-    assert!(!sealer(&[NEW]).has_key_for(stored) && !Encryptor::off().has_key_for(stored));
+    let stored = &encryptor(&[OLD]).fingerprints(&id, &fingerprint(b"1"))[0];
+    assert!(!encryptor(&[NEW]).has_key_for(stored) && !Encryptor::off().has_key_for(stored));
 }
 
 #[test]
 fn a_keyed_hash_says_nothing_to_who_has_no_key_not_even_that_two_requests_are_equal() {
-    let sealer = sealer(&[NEW]);
+    let encryptor = encryptor(&[NEW]);
     let (one, other) = (id("t", "s", "k"), id("t", "s", "l"));
     let fingerprint = fingerprint(b"1");
-    let stored = &sealer.fingerprints(&one, &fingerprint)[0];
-    assert_ne!(stored, &sealer.fingerprints(&other, &fingerprint)[0]);
+    let stored = &encryptor.fingerprints(&one, &fingerprint)[0];
+    assert_ne!(stored, &encryptor.fingerprints(&other, &fingerprint)[0]);
     let plain = &fingerprint.as_bytes()[1..];
     assert!(!stored.windows(plain.len()).any(|window| window == plain));
     let denied = response(b"denied");
     assert_ne!(
-        sealer.digests(&one, Some(&denied))[0],
-        sealer.digests(&other, Some(&denied))[0]
+        encryptor.digests(&one, Some(&denied))[0],
+        encryptor.digests(&other, Some(&denied))[0]
     );
 }
 
-/// The functions in the database have no key, and store what they complete a claim with under the digest without one.
+/// The SQL functions have no key, so they complete claims with the unkeyed digest.
 #[test]
 fn a_digest_without_a_key_is_always_one_of_those_that_are_compared() {
     let id = id("t", "s", "k");
     for response in [None, Some(response(b""))] {
         let plain = ResponseDigest::of(response.as_ref()).as_bytes().to_vec();
-        let digests = sealer(&[NEW]).digests(&id, response.as_ref());
+        let digests = encryptor(&[NEW]).digests(&id, response.as_ref());
         assert!(digests[0] != plain && digests.contains(&plain));
     }
 }
@@ -168,16 +172,16 @@ fn names_in_the_log_are_hashed_and_with_a_key_where_there_is_one() {
     let plain = "fad0165191c5a664";
     assert_eq!(Encryptor::off().log_hash(&name), plain);
     assert_eq!(Encryptor::off().all_log_hashes(&name), [plain]);
-    // Computed apart from this code, with Python's hmac.
+    // Computed independently with Python's hmac.
     let keyed = "0e4306b321b02f8f";
-    let sealer = sealer(&[NEW, OLD]);
-    assert_eq!(sealer.log_hash(&name), keyed);
-    let ever = sealer.all_log_hashes(&name);
+    let encryptor = encryptor(&[NEW, OLD]);
+    assert_eq!(encryptor.log_hash(&name), keyed);
+    let ever = encryptor.all_log_hashes(&name);
     assert_eq!((ever.len(), &*ever[0], &*ever[2]), (3, keyed, plain));
 }
 
 #[test]
 fn no_key_is_in_what_can_be_printed() {
-    let printed = format!("{:?}", sealer(&[NEW, OLD]));
-    assert_eq!(printed, "Sealer { keys: [new, old], seals: true }");
+    let printed = format!("{:?}", encryptor(&[NEW, OLD]));
+    assert_eq!(printed, "Encryptor { keys: [new, old], enabled: true }");
 }
