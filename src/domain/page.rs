@@ -53,7 +53,7 @@ impl Position {
             (rest.is_empty() && !position.is_end()).then_some(position)
         };
         read().ok_or_else(|| {
-            InvalidValue::invalid("page_token must be a next_page_token from a previous response")
+            InvalidValue::invalid("page_token must come from a previous list response")
         })
     }
 
