@@ -1,10 +1,10 @@
-//! Claims: asking for one, and holding it while the work is done.
+//! Claiming an idempotency key, and the guard that holds the claim.
 
-use crate::pending_grant::{DEFAULT_LEASE, GiveUp, Waiting, is_stale};
-use crate::call::{LONGEST_PAUSE, Pauses};
+use crate::backoff::{Backoff, MAX_BACKOFF};
 use crate::failure::{Failure, FailureKind};
-use crate::keep_alive::{EndOnClose, OnStream};
-use crate::lease::{AfterItsTime, KeptAlive, Loss, Renewal, Terms};
+use crate::keep_alive::{EndOnClose, StreamLease};
+use crate::lease::{LeaseTerms, Loss, OnExpiry, Renewal, RenewalHandle};
+use crate::pending_grant::{DEFAULT_LEASE, PendingGrant, WaitBudget, is_stale};
 use crate::proto::claim_response::Outcome;
 use crate::proto::lease_ref::Kind;
 use crate::proto::{self, AbandonEffect};
@@ -16,65 +16,65 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// What asking for a claim came to.
+/// The outcome of [`Client::begin`].
 #[derive(Debug)]
 #[expect(
     clippy::large_enum_variant,
-    reason = "one at a time, and what is granted is the case to be quick in"
+    reason = "short-lived; boxing would add an allocation to the common case"
 )]
 pub enum Attempt {
-    /// It is this caller's to do: do it, then complete or abandon the claim.
+    /// The claim was granted. Do the work, then complete or abandon it.
     Claimed(Claim),
-    /// Somebody else does it.
+    /// Another caller holds the claim.
     InFlight(proto::InFlight),
-    /// It is done.
+    /// The work was already completed.
     Replay(proto::Replay),
-    /// The key was used for another request.
+    /// The key was used with a different request.
     Mismatch(proto::Mismatch),
-    /// Somebody fell silent who may have done it: an operator decides.
+    /// A previous holder may have done the work. An operator must resolve the claim.
     Uncertain(proto::Uncertain),
-    /// The token that was given is spent.
+    /// The caller-supplied token is spent.
     Lost(Loss),
 }
 
 impl Client {
-    /// Asks for a claim. One that is granted is renewed in the background for as long as the value lives.
+    /// Claims a key. A granted [`Claim`] is renewed in the background until it is dropped.
     ///
     /// # Errors
     ///
-    /// Where it could not be answered in time, or is refused. Whatever may have been granted is given back in the
-    /// background.
+    /// Fails if the request is rejected or times out. Any undelivered grant is abandoned in the
+    /// background, unless [`Request::token`] was set.
     pub async fn begin(&self, request: &Request) -> Result<Attempt, Failure> {
         self.begin_with(request, |_| {}).await
     }
 
-    /// The same, telling what it waits for, each time that it is answered.
+    /// Like [`Client::begin`], but calls `on_wait` before each wait for an in-flight claim.
     ///
     /// # Errors
     ///
-    /// As [`Client::begin`].
+    /// See [`Client::begin`].
     pub async fn begin_with(
         &self,
         request: &Request,
-        mut waiting: impl FnMut(&proto::InFlight) + Send,
+        mut on_wait: impl FnMut(&proto::InFlight) + Send,
     ) -> Result<Attempt, Failure> {
         let mut message = request.message.clone();
-        let is_token_ours = message.claim_token.is_empty();
-        if is_token_ours {
+        let is_generated_token = message.claim_token.is_empty();
+        if is_generated_token {
             message.claim_token = crate::new_token();
         }
-        let abandoning = abandon(self.clone(), unheard(&message));
-        let give_up = GiveUp::armed(self, is_token_ours, abandoning);
-        let mut wait = Waiting::for_at_most(request.wait);
+        let abandoning = abandon(self.clone(), rollback_request(&message));
+        let pending = PendingGrant::new(self, is_generated_token, abandoning);
+        let mut wait = WaitBudget::for_claim(request.wait);
         let mut first = None;
         loop {
-            message.wait = wait.of_a_call();
+            message.wait = wait.next_wait();
             let sent = Instant::now();
-            let answer = match self.claim(message.clone()).await {
-                Ok(answer) => answer,
-                Err(failure) => return Err(give_up.after(failure, first.is_some())),
+            let response = match self.claim(message.clone()).await {
+                Ok(response) => response,
+                Err(failure) => return Err(pending.on_failure(failure, first.is_some())),
             };
-            let attempt = match answer.outcome {
+            let attempt = match response.outcome {
                 Some(Outcome::Claimed(claimed))
                     if first.is_none()
                         && is_stale(sent, Duration::ZERO, time::from_wire(claimed.lease_left)) =>
@@ -83,8 +83,8 @@ impl Client {
                     continue;
                 }
                 Some(Outcome::Claimed(mut claimed)) => {
-                    give_up.disarm();
-                    // Where its lease was over when it was asked again, this is another grant.
+                    pending.disarm();
+                    // If the lease expired before the request was resent, this is a new grant.
                     let is_same =
                         |first: &proto::Claimed| first.fencing_token == claimed.fencing_token;
                     if let Some(first) = first.filter(is_same) {
@@ -102,9 +102,9 @@ impl Client {
                         sent,
                     )));
                 }
-                Some(Outcome::InFlight(in_flight)) if !wait.is_over() => {
+                Some(Outcome::InFlight(in_flight)) if !wait.is_exhausted() => {
                     first = None;
-                    waiting(&in_flight);
+                    on_wait(&in_flight);
                     wait.pause(in_flight.retry_after).await;
                     continue;
                 }
@@ -115,14 +115,14 @@ impl Client {
                 Some(Outcome::Lost(lost)) => Attempt::Lost(lost.into()),
                 None => return Err(Failure::unknown_outcome("Claim")),
             };
-            give_up.disarm();
+            pending.disarm();
             return Ok(attempt);
         }
     }
 }
 
-/// Gives up what may have been granted by this claim; its work was not started.
-fn unheard(claim: &proto::ClaimRequest) -> proto::AbandonRequest {
+/// Builds the request that abandons an undelivered grant, whose work never started.
+fn rollback_request(claim: &proto::ClaimRequest) -> proto::AbandonRequest {
     let mut message = proto::AbandonRequest {
         tenant: claim.tenant.clone(),
         scope: claim.scope.clone(),
@@ -138,12 +138,12 @@ fn unheard(claim: &proto::ClaimRequest) -> proto::AbandonRequest {
 
 async fn abandon(client: Client, message: proto::AbandonRequest) {
     if let Err(failure) = client.abandon(message).await {
-        tracing::debug!(%failure, "a claim could not be abandoned");
+        tracing::debug!(%failure, "failed to abandon claim");
     }
 }
 
-/// Stores the result of work whose caller went away, trying until then: nobody else hears what becomes of it.
-async fn complete(client: Client, mut message: proto::CompleteRequest, limit: Instant) {
+/// Retries Complete until `deadline`. Failures are logged because the caller is gone.
+async fn complete(client: Client, mut message: proto::CompleteRequest, deadline: Instant) {
     use proto::complete_response::Outcome;
     let without_response = proto::CompleteRequest {
         response: None,
@@ -151,49 +151,51 @@ async fn complete(client: Client, mut message: proto::CompleteRequest, limit: In
         response_retention: None,
         ..message.clone()
     };
-    let mut pauses = Pauses::default();
+    let mut backoff = Backoff::default();
     loop {
         let failure = match client.complete(message.clone()).await.map(|it| it.outcome) {
             Ok(Some(Outcome::Completed(_))) => return,
             Ok(Some(Outcome::Lost(lost))) => {
                 let loss = lost.detail;
-                return tracing::warn!(loss, "work is done, but its claim was lost");
+                return tracing::warn!(loss, "work finished, but its claim was lost");
             }
             Ok(None) => Failure::unknown_outcome("Complete"),
             Err(failure) => failure,
         };
-        // One that is refused never will be stored: at least nobody is to do the work again.
+        // Retrying a rejected response is futile. Complete without it to prevent re-execution.
         if failure.kind == FailureKind::Invalid && message != without_response {
             message.clone_from(&without_response);
             continue;
         }
-        let left = limit.saturating_duration_since(Instant::now());
-        match pauses.next(failure.retry_after, left, LONGEST_PAUSE) {
+        let left = deadline.saturating_duration_since(Instant::now());
+        match backoff.next(failure.retry_after, left, MAX_BACKOFF) {
             Some(pause) if failure.kind != FailureKind::Invalid => tokio::time::sleep(pause).await,
-            _ => return tracing::warn!(%failure, "work is done, but its result is not stored"),
+            _ => return tracing::warn!(%failure, "work finished, but storing its result failed"),
         }
     }
 }
 
-/// How a claim is to end, by the word of its holder.
+/// The request with which the holder ends a claim.
 #[derive(Debug)]
-enum Ending {
+enum FinalRequest {
     Complete(proto::CompleteRequest),
     Abandon(proto::AbandonRequest),
 }
 
-/// A claim that is held. Dropped before it is completed or abandoned, it is abandoned in the background with an unknown
-/// effect. Dropped while one of them is under way, or after it failed, that goes on in the background: a result that is known
-/// is never given up.
+/// A held claim.
+///
+/// Dropping an unfinished claim abandons it in the background with [`Effect::Unknown`]. If
+/// completing or abandoning it was interrupted, or completing it failed, that request is retried in
+/// the background instead, so that a known result is not discarded.
 #[derive(Debug)]
 pub struct Claim {
     client: Client,
     message: proto::ClaimRequest,
     granted: proto::Claimed,
-    kept: Option<KeptAlive>,
+    renewer: Option<RenewalHandle>,
     checkpoints: Arc<AtomicI64>,
-    /// Known from when it is first told to the service.
-    ending: Option<Ending>,
+    /// Set before it is first sent, so that `Drop` can resend it.
+    final_request: Option<FinalRequest>,
     is_settled: bool,
 }
 
@@ -205,13 +207,13 @@ impl Claim {
         granted: proto::Claimed,
         sent: Instant,
     ) -> Self {
-        let terms = Terms {
+        let terms = LeaseTerms {
             lease: message
                 .lease
                 .map_or(DEFAULT_LEASE, |lease| time::from_wire(Some(lease))),
             until: time::later(sent, time::from_wire(granted.lease_left)),
-            after_its_time: AfterItsTime::GoOn,
-            at_once: end_on_close,
+            on_expiry: OnExpiry::KeepRenewing,
+            renew_immediately: end_on_close,
         };
         let kind = Kind::Claim(proto::ClaimRef {
             scope: message.scope.clone(),
@@ -221,7 +223,8 @@ impl Claim {
         let end_on_close = end_on_close.then_some(EndOnClose {
             delay: Duration::ZERO,
         });
-        let on_stream = OnStream::new(client, &message.tenant, kind, message.lease, end_on_close);
+        let stream_lease =
+            StreamLease::new(client, &message.tenant, kind, message.lease, end_on_close);
         let renewal = proto::RenewClaimRequest {
             tenant: message.tenant.clone(),
             scope: message.scope.clone(),
@@ -231,14 +234,14 @@ impl Claim {
             ..Default::default()
         };
         let renewing = client.clone();
-        let kept = KeptAlive::start(terms, on_stream, move |limit| {
-            let client = renewing.until(limit);
+        let renewer = RenewalHandle::start(terms, stream_lease, move |deadline| {
+            let client = renewing.with_deadline(deadline);
             let renewal = renewal.clone();
-            async move { renewal_of(client.renew_claim(renewal).await?) }
+            async move { parse_renewal(client.renew_claim(renewal).await?) }
         });
-        // Where its token held it before, checkpoints may have been saved that are not counted here: these come after them.
+        // The token may have saved checkpoints earlier, so start above their sequence numbers.
         let checkpoints = if granted.already_held {
-            time::since_the_epoch()
+            time::unix_millis()
         } else {
             0
         };
@@ -246,32 +249,33 @@ impl Claim {
             client: client.clone(),
             message,
             granted,
-            kept: Some(kept),
+            renewer: Some(renewer),
             checkpoints: Arc::new(AtomicI64::new(checkpoints)),
-            ending: None,
+            final_request: None,
             is_settled: false,
         }
     }
 
-    /// The token that holds it.
+    /// The claim token.
     #[must_use]
     pub fn token(&self) -> &str {
         &self.granted.claim_token
     }
 
-    /// Higher than that of every earlier grant of the key.
+    /// The fencing token, which is higher than that of every earlier grant of the key.
     #[must_use]
     pub fn fencing_token(&self) -> i64 {
         self.granted.fencing_token
     }
 
-    /// 1 for the first grant of the key.
+    /// The attempt number, starting at 1.
     #[must_use]
     pub fn attempt(&self) -> i64 {
         self.granted.attempt
     }
 
-    /// Whether its token held it already: a call was repeated, or somebody else uses the same token and may do the work too.
+    /// Whether the token already held the claim. Either the request was retried, or another caller
+    /// uses the same token and may also be doing the work.
     #[must_use]
     pub fn already_held(&self) -> bool {
         self.granted.already_held
@@ -283,7 +287,7 @@ impl Claim {
         self.granted.taken_over
     }
 
-    /// What an earlier attempt saved; empty if nothing.
+    /// The checkpoint saved by an earlier attempt; empty if there is none.
     #[must_use]
     pub fn checkpoint(&self) -> &[u8] {
         &self.granted.checkpoint
@@ -293,45 +297,46 @@ impl Claim {
     /// which [`Self::lost`] reports.
     #[must_use]
     pub fn valid_until(&self) -> std::time::Instant {
-        self.kept
+        self.renewer
             .as_ref()
-            .map_or_else(Instant::now, KeptAlive::until)
+            .map_or_else(Instant::now, RenewalHandle::until)
             .into_std()
     }
 
-    /// Waits until the claim is lost. After [`LossReason::NotRenewed`] it may come back, if nobody took it meanwhile;
-    /// completing it tells.
+    /// Waits until the claim is lost. After [`LossReason::NotRenewed`], the claim can still be
+    /// renewed or completed if no other caller has taken it over.
     ///
     /// [`LossReason::NotRenewed`]: crate::LossReason::NotRenewed
     pub async fn lost(&self) -> Loss {
-        match &self.kept {
-            Some(kept) => kept.lost().await,
+        match &self.renewer {
+            Some(renewer) => renewer.lost().await,
             None => std::future::pending().await,
         }
     }
 
-    /// As [`Claim::lost`], for a task of its own, which may outlive this value: after its end nothing is told any more.
+    /// Like [`Claim::lost`], but does not borrow the claim, so it can be spawned. Losses after the
+    /// claim is dropped are not reported.
     pub fn lost_owned(&self) -> impl Future<Output = Loss> + Send + use<> {
-        let told = self.kept.as_ref().map(KeptAlive::lost_owned);
+        let lost = self.renewer.as_ref().map(RenewalHandle::lost_owned);
         async move {
-            match told {
-                Some(told) => told.await,
+            match lost {
+                Some(lost) => lost.await,
                 None => std::future::pending().await,
             }
         }
     }
 
-    /// Waits until the service says that the claim is lost: taken over, completed or taken away. Where the service cannot
-    /// be heard this does not end, as the claim can still be completed while nobody took it.
+    /// Waits until the server confirms that the claim is lost. Stays pending while the server is
+    /// unreachable, because the claim can be completed until it is taken over.
     pub async fn lost_for_good(&self) -> Loss {
-        match &self.kept {
-            Some(kept) => kept.lost_for_good().await,
+        match &self.renewer {
+            Some(renewer) => renewer.lost_for_good().await,
             None => std::future::pending().await,
         }
     }
 
-    /// A key for a service that the work calls, such as a payment provider: the same for all attempts of this claim's key, so
-    /// that the provider too does it once, and another for each `name`. 64 hexadecimal digits.
+    /// Derives an idempotency key (64 hex digits) for a downstream service, such as a payment
+    /// provider. It is the same for every attempt of this claim and differs for each `name`.
     #[must_use]
     pub fn downstream_key(&self, name: &str) -> String {
         let parts = [
@@ -343,8 +348,8 @@ impl Claim {
         ];
         let mut digest = Sha256::new();
         for part in parts {
-            // With their lengths, or the end of one could be the beginning of the next.
-            let length = u64::try_from(part.len()).expect("a length fits");
+            // Length prefixes keep the boundaries between parts unambiguous.
+            let length = u64::try_from(part.len()).expect("usize fits in u64");
             digest.update(length.to_be_bytes());
             digest.update(part);
         }
@@ -352,14 +357,14 @@ impl Claim {
         digits.iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
-    /// Saves how far the work has come, for the next attempt should this one fall silent. At most 64 KiB.
+    /// Saves up to 64 KiB of progress for a later attempt to resume from.
     ///
     /// # Errors
     ///
-    /// Where it could not be answered in time, or is refused.
+    /// Fails if the request is rejected or times out.
     pub async fn save_checkpoint(&self, checkpoint: Vec<u8>) -> Result<Result<(), Loss>, Failure> {
         let sequence = self.checkpoints.fetch_add(1, Ordering::Relaxed) + 1;
-        let answer = self.client.renew_claim(proto::RenewClaimRequest {
+        let response = self.client.renew_claim(proto::RenewClaimRequest {
             tenant: self.message.tenant.clone(),
             scope: self.message.scope.clone(),
             key: self.message.key.clone(),
@@ -368,20 +373,20 @@ impl Claim {
             checkpoint: Some(checkpoint.into()),
             checkpoint_sequence: sequence,
         });
-        Ok(match renewal_of(answer.await?)? {
+        Ok(match parse_renewal(response.await?)? {
             Renewal::Renewed { .. } => Ok(()),
             Renewal::Lost(loss) => Err(loss),
         })
     }
 
-    /// Stores the result of the work; none stores that it is done. The response itself is kept for `response_retention`,
-    /// where that is given and less than the key's retention.
+    /// Completes the claim and stores the response, if any. `response_retention` makes the response
+    /// expire earlier than the key.
     ///
     /// # Errors
     ///
-    /// Where it could not be answered in time, or is refused: then the claim is still held and can be completed again, or
-    /// abandoned. The lease goes on being renewed meanwhile. Where it is dropped instead, the result goes on being stored in
-    /// the background, and one that was refused is left out.
+    /// Fails if the request is rejected or times out. The claim is then still renewed, and can be
+    /// completed again or abandoned. If it is dropped instead, completion is retried in the
+    /// background, without the response if the server rejects it as invalid.
     pub async fn complete(
         &mut self,
         response: Option<Response>,
@@ -395,11 +400,11 @@ impl Claim {
         .await
     }
 
-    /// The same, saying more.
+    /// Like [`Claim::complete`], with all options.
     ///
     /// # Errors
     ///
-    /// As [`Claim::complete`].
+    /// See [`Claim::complete`].
     pub async fn complete_with(
         &mut self,
         completion: Completion,
@@ -415,64 +420,70 @@ impl Claim {
             response_retention: completion.response_retention.map(time::to_wire),
             receipt: self.granted.receipt.clone(),
         };
-        self.ending = Some(Ending::Complete(message.clone()));
+        self.final_request = Some(FinalRequest::Complete(message.clone()));
         let outcome = match self.client.complete(message).await?.outcome {
             Some(Outcome::Completed(_)) => Ok(()),
             Some(Outcome::Lost(lost)) => Err(lost.into()),
             None => return Err(Failure::unknown_outcome("Complete")),
         };
-        self.settled();
+        self.mark_settled();
         Ok(outcome)
     }
 
-    /// Gives the claim up. With [`Effect::None`] the next claim may do the work; with [`Effect::Unknown`] it is as if the
-    /// lease had ended now.
+    /// Abandons the claim. [`Effect::None`] lets the next caller do the work. [`Effect::Unknown`]
+    /// is treated like an expired lease.
     ///
     /// # Errors
     ///
-    /// Where it could not be answered in time, or is refused.
+    /// Fails if the request is rejected or times out.
     pub async fn abandon(self, effect: Effect, reason: &str) -> Result<Result<(), Loss>, Failure> {
-        let message = self.abandonment(effect, reason);
-        self.abandoned_by(message).await
+        let message = self.abandon_request(effect, reason);
+        self.send_abandon(message).await
     }
 
-    /// The same with [`Effect::None`], where the next claim is to bring the same request and to find the checkpoint that was
-    /// saved. For work that stops in the middle in good order.
+    /// Abandons the claim with [`Effect::None`], but keeps its fingerprint and checkpoint so that
+    /// the next attempt can resume. Use it when work stops cleanly partway through.
     ///
     /// # Errors
     ///
-    /// As [`Claim::abandon`].
-    pub async fn hand_on(self, reason: &str) -> Result<Result<(), Loss>, Failure> {
+    /// See [`Claim::abandon`].
+    pub async fn hand_off(self, reason: &str) -> Result<Result<(), Loss>, Failure> {
         let message = proto::AbandonRequest {
             keep_checkpoint: true,
-            ..self.abandonment(Effect::None, reason)
+            ..self.abandon_request(Effect::None, reason)
         };
-        self.abandoned_by(message).await
+        self.send_abandon(message).await
     }
 
-    async fn abandoned_by(
+    #[deprecated(note = "renamed to `hand_off`")]
+    #[doc(hidden)]
+    pub async fn hand_on(self, reason: &str) -> Result<Result<(), Loss>, Failure> {
+        self.hand_off(reason).await
+    }
+
+    async fn send_abandon(
         mut self,
         message: proto::AbandonRequest,
     ) -> Result<Result<(), Loss>, Failure> {
         use proto::abandon_response::Outcome;
-        self.ending = Some(Ending::Abandon(message.clone()));
-        let answer = self.client.abandon(message).await;
-        // Whatever became of it: this token is not to do the work any more.
-        self.settled();
-        match answer?.outcome {
+        self.final_request = Some(FinalRequest::Abandon(message.clone()));
+        let response = self.client.abandon(message).await;
+        // Stop renewing even if the request failed.
+        self.mark_settled();
+        match response?.outcome {
             Some(Outcome::Abandoned(_)) => Ok(Ok(())),
             Some(Outcome::Lost(lost)) => Ok(Err(lost.into())),
             None => Err(Failure::unknown_outcome("Abandon")),
         }
     }
 
-    /// Lets go of the claim without a word: it stands until its lease ends. For work that was done, and whose result could
-    /// not be stored.
+    /// Stops renewing without abandoning, so the claim stays held until its lease expires. Use it
+    /// when the work is done but its result could not be stored.
     pub fn leave(mut self) {
-        self.settled();
+        self.mark_settled();
     }
 
-    fn abandonment(&self, effect: Effect, reason: &str) -> proto::AbandonRequest {
+    fn abandon_request(&self, effect: Effect, reason: &str) -> proto::AbandonRequest {
         let mut message = proto::AbandonRequest {
             tenant: self.message.tenant.clone(),
             scope: self.message.scope.clone(),
@@ -488,22 +499,23 @@ impl Claim {
         message
     }
 
-    /// For as long as the claim would stand by itself, and renewed meanwhile: whoever is granted it next does the work again.
+    /// Retries for one lease or the call timeout, whichever is longer. Renewal continues meanwhile,
+    /// because a takeover would run the work again.
     fn complete_in_background(&mut self, message: proto::CompleteRequest) {
         let lease = self.message.lease;
         let lease = lease.map_or(DEFAULT_LEASE, |lease| time::from_wire(Some(lease)));
-        let limit = time::later(Instant::now(), lease.max(self.client.call_timeout));
-        let completing = complete(self.client.clone(), message, limit);
-        let kept = self.kept.take();
+        let deadline = time::later(Instant::now(), lease.max(self.client.call_timeout));
+        let completing = complete(self.client.clone(), message, deadline);
+        let renewer = self.renewer.take();
         self.client.in_background(async move {
             completing.await;
-            drop(kept);
+            drop(renewer);
         });
     }
 
-    fn settled(&mut self) {
+    fn mark_settled(&mut self) {
         self.is_settled = true;
-        self.kept = None;
+        self.renewer = None;
     }
 }
 
@@ -512,22 +524,22 @@ impl Drop for Claim {
         if self.is_settled {
             return;
         }
-        let message = match self.ending.take() {
-            Some(Ending::Complete(message)) => return self.complete_in_background(message),
-            Some(Ending::Abandon(message)) => message,
-            None => self.abandonment(Effect::Unknown, "its holder gave up in mid-work"),
+        let message = match self.final_request.take() {
+            Some(FinalRequest::Complete(message)) => return self.complete_in_background(message),
+            Some(FinalRequest::Abandon(message)) => message,
+            None => self.abandon_request(Effect::Unknown, "its holder gave up in mid-work"),
         };
         let abandoning = abandon(self.client.clone(), message);
         self.client.in_background(abandoning);
     }
 }
 
-fn renewal_of(response: proto::RenewClaimResponse) -> Result<Renewal, Failure> {
+fn parse_renewal(response: proto::RenewClaimResponse) -> Result<Renewal, Failure> {
     use proto::renew_claim_response::Outcome;
     let (renewed, lost) = match response.outcome {
         Some(Outcome::Renewed(renewed)) => (Some(renewed), None),
         Some(Outcome::Lost(lost)) => (None, Some(lost)),
         None => (None, None),
     };
-    Renewal::of(renewed, lost).ok_or_else(|| Failure::unknown_outcome("RenewClaim"))
+    Renewal::from_outcome(renewed, lost).ok_or_else(|| Failure::unknown_outcome("RenewClaim"))
 }

@@ -1,7 +1,7 @@
-//! The client: where the service is, and who asks.
+//! The client and its connection settings.
 
 use crate::channels::Channels;
-use crate::credential::WhoAsks;
+use crate::credential::CallMetadata;
 use crate::keep_alive::KeepAlive;
 use crate::pipeline::Pipeline;
 use std::path::PathBuf;
@@ -13,32 +13,35 @@ use tokio_util::task::TaskTracker;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity, Uri};
 
-/// Together they find a service that is gone within five seconds.
-const PING_EVERY: Duration = Duration::from_secs(3);
+/// Together with `PING_TIMEOUT`, detects a dead connection within 5 s.
+const PING_INTERVAL: Duration = Duration::from_secs(3);
 const PING_TIMEOUT: Duration = Duration::from_millis(1500);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How the service is reached.
+/// Connection settings.
 #[derive(Clone)]
 pub struct Settings {
     /// `http://host:port`, or `https://` for TLS.
     pub endpoint: String,
-    /// Whose names these are; empty for the credential's own, or `default`.
+    /// The tenant. If empty, the server uses the credential's tenant, or `default`.
     pub tenant: String,
     /// A bearer token.
     pub credential: Option<String>,
-    /// A file that holds it instead, such as a mounted secret. It is read again when it changes.
+    /// A file containing the bearer token, such as a mounted secret. Reloaded when it changes.
+    /// Mutually exclusive with `credential`.
     pub credential_file: Option<PathBuf>,
-    /// Certificate authorities in PEM, instead of the system's.
+    /// PEM-encoded CA certificates to trust instead of the system's.
     pub ca_pem: Option<Vec<u8>>,
     /// The client's certificate and its key in PEM, for mutual TLS.
     pub identity_pem: Option<(Vec<u8>, Vec<u8>)>,
-    /// How long a call may take, beside what it waits for; and how long the service may not be heard of meanwhile.
+    /// The timeout per call, including retries but excluding `wait`. Also limits how long the
+    /// server may be unreachable during a wait. Defaults to 10 s.
     pub call_timeout: Duration,
-    /// Sends calls over a stream that they share instead of each by itself: for hundreds in flight, at a fraction of the cost.
+    /// Multiplexes calls over Pipeline streams, which is much cheaper than unary RPCs when hundreds
+    /// of calls are in flight.
     pub pipeline: bool,
-    /// W3C `traceparent` sent along, so that the service's spans belong to the caller's trace.
+    /// A W3C `traceparent` header to send, so that the server's spans join the caller's trace.
     pub traceparent: Option<String>,
 }
 
@@ -58,27 +61,29 @@ impl Default for Settings {
     }
 }
 
-/// Settings that no connection can be made from.
+/// Invalid [`Settings`].
 #[derive(Debug, thiserror::Error)]
 pub enum BadSettings {
     /// Not `http://host:port` or `https://host:port`.
-    #[error("{0:?} is not an endpoint: write it like http://127.0.0.1:7420 or https://host:port")]
+    #[error(
+        "invalid endpoint {0:?}: expected a URL like http://127.0.0.1:7420 or https://host:port"
+    )]
     Endpoint(String),
-    /// A certificate, key or authority that cannot be read.
-    #[error("the certificates cannot be used: {0}")]
+    /// A certificate, private key or CA certificate could not be loaded.
+    #[error("invalid TLS certificate or key: {0}")]
     Tls(#[source] tonic::transport::Error),
-    /// It has line breaks or other characters that cannot be sent.
-    #[error("the {0} holds characters that cannot be sent")]
+    /// The named setting contains characters, such as line breaks, that a header cannot carry.
+    #[error("the {0} contains characters that are not allowed in a header")]
     Unsendable(&'static str),
-    /// A token, and a file that holds one.
-    #[error("a credential and a credential file are given: leave one of them out")]
+    /// Both `credential` and `credential_file` are set.
+    #[error("both a credential and a credential file are set; use only one")]
     TwoCredentials,
-    /// The file of the credential cannot be read, or is empty.
-    #[error("the credential file {path} cannot be used: {why}", path = .0.display(), why = .1)]
+    /// The credential file is unreadable or empty.
+    #[error("cannot read credential file {path}: {why}", path = .0.display(), why = .1)]
     CredentialFile(PathBuf, #[source] std::io::Error),
 }
 
-/// Asks the service. Cheap to clone; connects at its first call.
+/// A Claimlock client. Cheap to clone; connects on first use.
 #[derive(Clone)]
 pub struct Client {
     pub(crate) shared: Arc<Shared>,
@@ -88,17 +93,17 @@ pub struct Client {
 pub(crate) struct Shared {
     pub(crate) channels: Channels,
     pub(crate) tenant: String,
-    pub(crate) who_asks: Arc<WhoAsks>,
+    pub(crate) metadata: Arc<CallMetadata>,
     pub(crate) keep_alive: KeepAlive,
-    /// Only where calls go over it.
+    /// `None` unless [`Settings::pipeline`] is set.
     pub(crate) pipeline: Option<Pipeline>,
-    /// What is given back for callers that went away.
+    /// Cleanup tasks for dropped futures and guards.
     pub(crate) background: TaskTracker,
 }
 
 impl Shared {
     pub(crate) fn channel(&self) -> Channel {
-        self.channels.first()
+        self.channels.primary()
     }
 
     pub(crate) fn endpoint(&self) -> &Uri {
@@ -116,11 +121,11 @@ impl std::fmt::Debug for Client {
 }
 
 impl Client {
-    /// A client for an endpoint, with no credential.
+    /// Creates a client with default settings and no credential.
     ///
     /// # Errors
     ///
-    /// Where it is none.
+    /// Fails if the endpoint is invalid.
     pub fn connect_lazily(endpoint: impl Into<String>) -> Result<Self, BadSettings> {
         Self::new(Settings {
             endpoint: endpoint.into(),
@@ -128,17 +133,17 @@ impl Client {
         })
     }
 
-    /// A client with these settings.
+    /// Creates a client without connecting.
     ///
     /// # Errors
     ///
-    /// Where no connection can be made from them.
+    /// Fails if the settings are invalid.
     pub fn new(settings: Settings) -> Result<Self, BadSettings> {
         let call_timeout = settings.call_timeout;
         Ok(Self {
             shared: Arc::new(Shared {
                 channels: Channels::new(endpoint(&settings)?),
-                who_asks: Arc::new(WhoAsks::new(
+                metadata: Arc::new(CallMetadata::new(
                     settings.credential.as_deref(),
                     settings.credential_file,
                     settings.traceparent,
@@ -152,7 +157,7 @@ impl Client {
         })
     }
 
-    /// The same client, whose calls may take this long.
+    /// Returns a clone with a different call timeout.
     #[must_use]
     pub fn with_call_timeout(&self, call_timeout: Duration) -> Self {
         Self {
@@ -161,23 +166,24 @@ impl Client {
         }
     }
 
-    /// Waits for what is given back in the background, no longer than this. For a process that is about to end.
-    pub async fn finish(&self, limit: Duration) {
+    /// Waits up to `timeout` for background releases, abandons and completions. Call this before
+    /// the process exits.
+    pub async fn finish(&self, timeout: Duration) {
         let background = &self.shared.background;
         background.close();
-        // What does not get through in time is bounded by its lease.
-        let _ = tokio::time::timeout(limit, background.wait()).await;
+        // Anything not cleaned up in time expires with its lease.
+        let _ = tokio::time::timeout(timeout, background.wait()).await;
         background.reopen();
     }
 
-    /// The health of the service: whether it can answer calls now, and its version.
+    /// Returns the server's readiness and version.
     ///
     /// # Errors
     ///
-    /// Where it cannot be asked.
+    /// Fails if the server is unreachable.
     pub async fn health(&self) -> Result<crate::call::Health, crate::Failure> {
-        let limit = crate::time::later(Instant::now(), self.call_timeout);
-        self.check_health(limit).await
+        let deadline = crate::time::later(Instant::now(), self.call_timeout);
+        self.check_health(deadline).await
     }
 
     pub(crate) fn endpoint(&self) -> &Uri {
@@ -198,7 +204,7 @@ fn endpoint(settings: &Settings) -> Result<Endpoint, BadSettings> {
     }
     let endpoint = endpoint
         .connect_timeout(CONNECT_TIMEOUT)
-        .http2_keep_alive_interval(PING_EVERY)
+        .http2_keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_TIMEOUT)
         .tcp_nodelay(true);
     if !is_tls {
@@ -214,7 +220,7 @@ fn endpoint(settings: &Settings) -> Result<Endpoint, BadSettings> {
     endpoint.tls_config(tls).map_err(BadSettings::Tls)
 }
 
-pub(crate) fn sendable(
+pub(crate) fn metadata_value(
     what: &'static str,
     text: Option<String>,
 ) -> Result<Option<MetadataValue<Ascii>>, BadSettings> {

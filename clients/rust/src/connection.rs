@@ -1,4 +1,4 @@
-//! Connections on which every call is sent once, as it is: for programs that measure a service.
+//! Raw connections without retries or deadlines, for benchmarks.
 
 use crate::call::MAX_MESSAGE;
 use crate::client::Shared;
@@ -18,9 +18,8 @@ use tonic::{Request, Response, Status, Streaming};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
-/// A connection apart from that of its client. No call on it has a deadline or is tried again, and nothing is given back for a
-/// caller that goes away but what the service itself takes back: an application wants the [`Client`]. A clone shares the
-/// connection.
+/// A dedicated connection for benchmarks. Calls have no deadlines, retries or client-side cleanup
+/// on cancellation, so applications should use [`Client`]. Clones share the connection.
 #[derive(Clone)]
 pub struct Connection {
     stub: CoordinationServiceClient<Channel>,
@@ -34,18 +33,18 @@ impl std::fmt::Debug for Connection {
 }
 
 impl Client {
-    /// Makes a new [`Connection`], now. Something answers at its other end.
+    /// Opens a new [`Connection`] and verifies it with a health check.
     ///
     /// # Errors
     ///
-    /// Where nobody answers.
+    /// Fails if the server is unreachable.
     pub async fn new_connection(&self) -> Result<Connection, Failure> {
         let channel = self.shared.channels.open();
-        let limit = time::later(Instant::now(), self.call_timeout);
+        let deadline = time::later(Instant::now(), self.call_timeout);
         let mut health = HealthClient::new(channel.clone());
-        let asked = health.check(HealthCheckRequest::default());
-        match tokio::time::timeout_at(limit, asked).await {
-            Ok(answer) => answer.map_err(|status| Failure::at(self.endpoint(), status))?,
+        let check = health.check(HealthCheckRequest::default());
+        match tokio::time::timeout_at(deadline, check).await {
+            Ok(response) => response.map_err(|status| Failure::at(self.endpoint(), status))?,
             Err(_) => return Err(Failure::deadline_exceeded(self.endpoint())),
         };
         let stub = CoordinationServiceClient::new(channel)
@@ -61,21 +60,21 @@ impl Client {
 macro_rules! calls {
     ($($call:ident by $method:ident;)+) => {
         impl Connection {
-            /// Makes a call by itself.
+            /// Sends one unary RPC.
             ///
             /// # Errors
             ///
-            /// Where it could not be answered, or is refused.
-            pub async fn ask(&mut self, call: Call) -> Result<Outcome, Failure> {
-                let answered = match call {
+            /// Fails on a transport error or if the request is rejected.
+            pub async fn call(&mut self, call: Call) -> Result<Outcome, Failure> {
+                let result = match call {
                     $(Call::$call(message) => {
                         let request = self.request(message);
-                        let answered = self.stub.$method(request).await;
-                        answered.map(|answer| Outcome::$call(answer.into_inner()))
+                        let result = self.stub.$method(request).await;
+                        result.map(|response| Outcome::$call(response.into_inner()))
                     })+
                     Call::Cancel(_) => Err(Status::invalid_argument("only a call on a stream can be cancelled")),
                 };
-                answered.map_err(|status| Failure::at(self.shared.endpoint(), status))
+                result.map_err(|status| Failure::at(self.shared.endpoint(), status))
             }
         }
     };
@@ -92,26 +91,32 @@ calls! {
 }
 
 impl Connection {
-    /// Opens a stream that keeps leases alive. The service may take it only once there is a message.
+    #[deprecated(note = "renamed to `call`")]
+    #[doc(hidden)]
+    pub async fn ask(&mut self, call: Call) -> Result<Outcome, Failure> {
+        self.call(call).await
+    }
+
+    /// Opens a KeepAlive stream. The server may not accept it until the first message is sent.
     ///
     /// # Errors
     ///
-    /// Where it could not be opened; the stream itself says why it ended.
+    /// Fails if the stream cannot be opened. Later errors are yielded by the stream.
     pub async fn keep_alive(
         &mut self,
         messages: mpsc::Receiver<proto::KeepAliveRequest>,
     ) -> Result<impl Stream<Item = Result<proto::KeepAliveResponse, Failure>> + use<>, Failure>
     {
         let request = self.request(ReceiverStream::new(messages));
-        let answers = self.stub.keep_alive(request).await;
-        self.told(answers)
+        let responses = self.stub.keep_alive(request).await;
+        self.map_errors(responses)
     }
 
-    /// Opens a stream that carries calls. What is ready when the stream of messages is asked goes out in one write.
+    /// Opens a Pipeline stream. Messages that are ready together are batched into one write.
     ///
     /// # Errors
     ///
-    /// Where it could not be opened; the stream itself says why it ended.
+    /// Fails if the stream cannot be opened. Later errors are yielded by the stream.
     pub async fn pipeline<M>(
         &mut self,
         messages: M,
@@ -120,27 +125,27 @@ impl Connection {
         M: Stream<Item = proto::PipelineRequest> + Send + 'static,
     {
         let request = self.request(messages);
-        let answers = self.stub.pipeline(request).await;
-        self.told(answers)
+        let responses = self.stub.pipeline(request).await;
+        self.map_errors(responses)
     }
 
-    fn told<A>(
+    fn map_errors<A>(
         &self,
-        answers: Result<Response<Streaming<A>>, Status>,
+        responses: Result<Response<Streaming<A>>, Status>,
     ) -> Result<impl Stream<Item = Result<A, Failure>> + use<A>, Failure> {
         let shared = self.shared.clone();
         let failure = move |status| Failure::at(shared.endpoint(), status);
-        match answers {
-            Ok(answers) => Ok(answers
+        match responses {
+            Ok(responses) => Ok(responses
                 .into_inner()
-                .map(move |answer| answer.map_err(&failure))),
+                .map(move |response| response.map_err(&failure))),
             Err(status) => Err(failure(status)),
         }
     }
 
     fn request<M>(&self, message: M) -> Request<M> {
         let mut request = Request::new(message);
-        self.shared.who_asks.tell(request.metadata_mut());
+        self.shared.metadata.apply(request.metadata_mut());
         request
     }
 }

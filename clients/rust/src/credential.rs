@@ -1,36 +1,36 @@
-//! Who asks: the credential that goes with each call, which may be in a file that somebody renews.
+//! Per-request metadata: the bearer token, optionally reloaded from a file, and `traceparent`.
 
-use crate::client::{BadSettings, sendable};
+use crate::client::{BadSettings, metadata_value};
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 
-/// How often a file is looked at. It is small and on this machine, as a mounted secret is.
-const LOOKS_EVERY: Duration = Duration::from_secs(1);
+/// How often the token file is reread. The read blocks, so the file should be small and local.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 type Value = MetadataValue<Ascii>;
 
-/// What says in a call's metadata who makes it.
-pub(crate) struct WhoAsks {
+/// The headers added to every request.
+pub(crate) struct CallMetadata {
     authorization: Option<Authorization>,
     traceparent: Option<Value>,
 }
 
 enum Authorization {
     Fixed(Value),
-    InFile(PathBuf, Mutex<Read>),
+    InFile(PathBuf, Mutex<CachedToken>),
 }
 
-struct Read {
+struct CachedToken {
     value: Value,
-    looked: Instant,
-    /// How many there have been.
-    number: u64,
+    read_at: Instant,
+    /// Incremented whenever the token changes.
+    generation: u64,
 }
 
-impl WhoAsks {
+impl CallMetadata {
     pub(crate) fn new(
         credential: Option<&str>,
         file: Option<PathBuf>,
@@ -40,31 +40,31 @@ impl WhoAsks {
             (Some(_), Some(_)) => return Err(BadSettings::TwoCredentials),
             (Some(credential), None) => Some(Authorization::Fixed(bearer(credential)?)),
             (None, Some(path)) => {
-                let read = Mutex::new(Read {
+                let cached = Mutex::new(CachedToken {
                     value: read(&path)?,
-                    looked: Instant::now(),
-                    number: 0,
+                    read_at: Instant::now(),
+                    generation: 0,
                 });
-                Some(Authorization::InFile(path, read))
+                Some(Authorization::InFile(path, cached))
             }
             (None, None) => None,
         };
         Ok(Self {
             authorization,
-            traceparent: sendable("traceparent", traceparent)?,
+            traceparent: metadata_value("traceparent", traceparent)?,
         })
     }
 
-    pub(crate) fn tell(&self, metadata: &mut MetadataMap) {
+    pub(crate) fn apply(&self, metadata: &mut MetadataMap) {
         let authorization = match &self.authorization {
             None => None,
             Some(Authorization::Fixed(value)) => Some(value.clone()),
-            Some(Authorization::InFile(path, read)) => {
-                let mut read = locked(read);
-                if read.looked.elapsed() >= LOOKS_EVERY {
-                    read.look(path);
+            Some(Authorization::InFile(path, cached)) => {
+                let mut cached = locked(cached);
+                if cached.read_at.elapsed() >= RELOAD_INTERVAL {
+                    cached.reload(path);
                 }
-                Some(read.value.clone())
+                Some(cached.value.clone())
             }
         };
         if let Some(authorization) = authorization {
@@ -75,34 +75,34 @@ impl WhoAsks {
         }
     }
 
-    /// The number of the credential that calls go with now.
-    pub(crate) fn number(&self) -> u64 {
+    /// The generation of the current token.
+    pub(crate) fn generation(&self) -> u64 {
         match &self.authorization {
-            Some(Authorization::InFile(_, read)) => locked(read).number,
+            Some(Authorization::InFile(_, cached)) => locked(cached).generation,
             _ => 0,
         }
     }
 
-    /// Whether there is another one than that of this number, which the service refused.
-    pub(crate) fn is_renewed_since(&self, number: u64) -> bool {
-        let Some(Authorization::InFile(path, read)) = &self.authorization else {
+    /// Rereads the file and returns whether the token is newer than `generation`.
+    pub(crate) fn is_rotated_since(&self, generation: u64) -> bool {
+        let Some(Authorization::InFile(path, cached)) = &self.authorization else {
             return false;
         };
-        let mut read = locked(read);
-        read.look(path);
-        read.number > number
+        let mut cached = locked(cached);
+        cached.reload(path);
+        cached.generation > generation
     }
 }
 
-impl Read {
-    /// While a file is being replaced it may be away, or empty: then the last credential stands.
-    fn look(&mut self, path: &PathBuf) {
-        self.looked = Instant::now();
+impl CachedToken {
+    /// Keeps the previous token if the file is missing or empty, as it can be during rotation.
+    fn reload(&mut self, path: &PathBuf) {
+        self.read_at = Instant::now();
         if let Ok(value) = read(path)
             && value != self.value
         {
             self.value = value;
-            self.number += 1;
+            self.generation += 1;
         }
     }
 }
@@ -113,7 +113,7 @@ fn read(path: &PathBuf) -> Result<Value, BadSettings> {
     match text.trim() {
         "" => Err(BadSettings::CredentialFile(
             path.clone(),
-            std::io::Error::other("it is empty"),
+            std::io::Error::other("file is empty"),
         )),
         credential => bearer(credential),
     }
@@ -126,17 +126,17 @@ fn bearer(credential: &str) -> Result<Value, BadSettings> {
     Ok(value)
 }
 
-fn locked(read: &Mutex<Read>) -> MutexGuard<'_, Read> {
-    read.lock().expect("nothing panics while it holds it")
+fn locked(cached: &Mutex<CachedToken>) -> MutexGuard<'_, CachedToken> {
+    cached.lock().expect("mutex poisoned")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn sent(who: &WhoAsks) -> String {
+    fn sent(source: &CallMetadata) -> String {
         let mut metadata = MetadataMap::new();
-        who.tell(&mut metadata);
+        source.apply(&mut metadata);
         let value = metadata.get("authorization").expect("a credential");
         value.to_str().expect("text").to_owned()
     }
@@ -146,20 +146,20 @@ mod tests {
         let path = std::env::temp_dir().join(format!("credential-{}", uuid::Uuid::new_v4()));
         let write = |text: &str| std::fs::write(&path, text).expect("written");
         write("first\n");
-        let who = WhoAsks::new(None, Some(path.clone()), None).expect("a credential");
-        assert_eq!(sent(&who), "Bearer first");
-        let used = who.number();
-        assert!(!who.is_renewed_since(used));
+        let source = CallMetadata::new(None, Some(path.clone()), None).expect("a credential");
+        assert_eq!(sent(&source), "Bearer first");
+        let used = source.generation();
+        assert!(!source.is_rotated_since(used));
         write("");
-        assert!(!who.is_renewed_since(used), "it is being replaced");
+        assert!(!source.is_rotated_since(used), "it is being replaced");
         write("second\n");
-        assert!(who.is_renewed_since(used));
-        assert_eq!(sent(&who), "Bearer second");
+        assert!(source.is_rotated_since(used));
+        assert_eq!(sent(&source), "Bearer second");
         write("third\n");
-        assert_eq!(sent(&who), "Bearer second");
-        tokio::time::advance(LOOKS_EVERY).await;
-        assert_eq!(sent(&who), "Bearer third");
+        assert_eq!(sent(&source), "Bearer second");
+        tokio::time::advance(RELOAD_INTERVAL).await;
+        assert_eq!(sent(&source), "Bearer third");
         std::fs::remove_file(&path).expect("removed");
-        assert_eq!(sent(&who), "Bearer third");
+        assert_eq!(sent(&source), "Bearer third");
     }
 }

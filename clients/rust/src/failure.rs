@@ -1,4 +1,4 @@
-//! Why a call failed, in the service's own terms.
+//! RPC errors and their classification.
 
 use crate::proto;
 use crate::time::from_wire;
@@ -11,78 +11,77 @@ use tonic_types::{ErrorDetails, StatusExt as _};
 const DOMAIN: &str = "claimlock";
 const TOO_LARGE: &str = "TOO_LARGE";
 const QUOTA_EXCEEDED: &str = "QUOTA_EXCEEDED";
-/// The reason where the caller's credential is good no longer, or never was.
+/// The error reason for an unknown, expired or revoked credential.
 pub(crate) const CREDENTIAL_INVALID: &str = "CREDENTIAL_INVALID";
-const CLOSED_BY_TLS: &str = ", as by a service that wants another certificate of its caller";
+const CLIENT_CERT_HINT: &str = " (the server may require a different client certificate)";
 
-/// What kind of failure it was, which says what may be done about it.
+/// The category of a [`Failure`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FailureKind {
-    /// Nothing happened: the request is malformed, or too large ([`Failure::reason`] `TOO_LARGE`).
+    /// The request is malformed or too large ([`Failure::reason`] `TOO_LARGE`). It had no effect.
     Invalid,
-    /// Nothing happened: no valid credential.
+    /// The credential is missing or invalid. The request had no effect.
     Unauthenticated,
-    /// Nothing happened: the credential is not for this tenant or call.
+    /// The credential lacks permission for this tenant or method. The request had no effect.
     Forbidden,
-    /// Nothing happened: a quota is used up, and was for as long as the call had time.
+    /// A quota was exceeded and did not recover before the deadline. The request had no effect.
     Quota,
-    /// The service, or what it stores things in, could not be asked for as long as the call had time. What became of the
-    /// call is unknown.
+    /// The server or its store was unavailable until the deadline. The outcome is unknown.
     Unavailable,
-    /// The claim is completed, but its response was lost before its time. Trying again does not help; an operator decides.
+    /// The claim is completed, but its response was lost before it expired. Retrying does not help;
+    /// an operator must resolve it.
     ResponseLost,
-    /// The service does not have the key with which it sealed what it knows of the claim, so that nothing is granted. Trying again
-    /// does not help before the key is back.
+    /// The server lacks the encryption key for this claim, so nothing was granted. Retrying does
+    /// not help until the key is restored.
     SealingKeyGone,
-    /// No answer came in time. What became of the call is unknown.
+    /// The request timed out. The outcome is unknown.
     DeadlineExceeded,
-    /// The service does not know the call: it is older than this client.
+    /// The server does not support the method, because it is older than this client.
     Unimplemented,
-    /// What answers is no gRPC service: the HTTP port, or a proxy that does not know it.
+    /// The endpoint is not a gRPC server. It may be the HTTP port or a misconfigured proxy.
     NotGrpc,
-    /// A defect in the service or here. What became of the call is unknown.
+    /// An internal error in the server or client. The outcome is unknown.
     Defect,
 }
 
-/// A call that failed. An outcome that is to be expected is no failure.
+/// A failed RPC. Expected outcomes, such as a held lock, are not failures.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{}{message}", .endpoint.as_ref().map(|endpoint| format!("{endpoint}: ")).unwrap_or_default())]
 pub struct Failure {
-    /// What kind it is.
+    /// The category.
     pub kind: FailureKind,
-    /// For people to read.
+    /// A human-readable description.
     pub message: String,
-    /// `google.rpc.ErrorInfo.reason`, such as `STORE_UNAVAILABLE`; empty where the service did not say.
+    /// `google.rpc.ErrorInfo.reason`, such as `STORE_UNAVAILABLE`; empty if there was none.
     pub reason: String,
-    /// When it may be worth trying again.
+    /// The retry delay suggested by the server.
     pub retry_after: Option<Duration>,
-    /// Where the service was looked for, where nothing was heard of it.
+    /// The endpoint, set if the server was unreachable or did not respond.
     pub endpoint: Option<String>,
-    /// The status as it came.
+    /// The underlying gRPC status.
     #[source]
     pub status: Status,
-    /// What became of an earlier try is unknown, whatever this one was told.
-    pub(crate) is_of_a_repeat: bool,
+    pub(crate) earlier_attempt_may_have_applied: bool,
 }
 
 impl Failure {
-    /// Whether nothing can have happened because of the call.
+    /// Whether the call, including all of its retries, certainly had no effect.
     #[must_use]
     pub fn nothing_happened(&self) -> bool {
-        !self.is_of_a_repeat
+        !self.earlier_attempt_may_have_applied
             && match self.kind {
                 FailureKind::Invalid
                 | FailureKind::Unauthenticated
                 | FailureKind::Forbidden
                 | FailureKind::Unimplemented => true,
-                // Others say so too, and only the service knows.
+                // Proxies also return RESOURCE_EXHAUSTED, without that guarantee.
                 FailureKind::Quota => self.reason == QUOTA_EXCEEDED,
                 _ => false,
             }
     }
 
-    /// Whether the same call may succeed a little later. Over a quota the service says when.
-    pub(crate) fn may_pass(&self) -> bool {
+    /// Quota errors are only retryable if the server suggested a delay.
+    pub(crate) fn is_retryable(&self) -> bool {
         match self.kind {
             FailureKind::Unavailable => true,
             FailureKind::Quota => self.retry_after.is_some(),
@@ -90,17 +89,17 @@ impl Failure {
         }
     }
 
-    /// An answer that this client does not understand, which is never a grant.
+    /// An unrecognized outcome, which must never be treated as a grant.
     pub(crate) fn unknown_outcome(call: &str) -> Self {
         Self::from(Status::internal(format!(
-            "the service answered {call} with an outcome that this client does not know"
+            "unknown outcome in {call} response; the client may be older than the server"
         )))
     }
 
-    /// What no channel carries, and so no service can take.
+    /// A request that exceeds the client's message size limit.
     pub(crate) fn too_large(size: usize) -> Self {
         let details = ErrorDetails::with_error_info(TOO_LARGE, DOMAIN, []);
-        let message = format!("a message of {size} bytes is too large for a call");
+        let message = format!("request too large: {size} bytes");
         Self::from(Status::with_error_details(
             Code::InvalidArgument,
             message,
@@ -108,32 +107,31 @@ impl Failure {
         ))
     }
 
-    /// There is no stream to keep a lease alive on that is to end with its stream.
+    /// An `end_on_close` lease has no stream to be renewed on.
     pub(crate) fn stream_is_down() -> Self {
-        Self::from(Status::unavailable(
-            "the stream that keeps leases alive is down",
-        ))
+        Self::from(Status::unavailable("KeepAlive stream is disconnected"))
     }
 
-    /// Of a call to this endpoint that was not answered in time.
+    /// A client-side timeout.
     pub(crate) fn deadline_exceeded(endpoint: &Uri) -> Self {
-        let status = Status::deadline_exceeded("no answer came in time");
+        let status = Status::deadline_exceeded("request timed out");
         Self {
-            endpoint: Some(without_user(endpoint)),
+            endpoint: Some(without_userinfo(endpoint)),
             ..Self::from(status)
         }
     }
 
-    /// Of a call to this endpoint.
+    /// Converts a status, adding the endpoint if the server was not reached.
     pub(crate) fn at(endpoint: &Uri, status: Status) -> Self {
-        let is_unheard = is_of_transport(&status) || is_no_grpc(&status);
+        let is_unreachable = is_transport_error(&status) || is_not_grpc(&status);
         let mut failure = Self::from(status);
-        if is_unheard {
-            failure.endpoint = Some(without_user(endpoint));
-            // By TLS 1.3 a caller is refused after it took the handshake for done, and the reason gets lost on the way here.
+        if is_unreachable {
+            failure.endpoint = Some(without_userinfo(endpoint));
+            // TLS 1.3 rejects a client certificate after the client considers the handshake
+            // complete, and the transport loses the alert.
             let is_tls = endpoint.scheme_str() == Some("https");
             if is_tls && failure.message.contains("connection closed") {
-                failure.message.push_str(CLOSED_BY_TLS);
+                failure.message.push_str(CLIENT_CERT_HINT);
             }
         }
         failure
@@ -148,10 +146,10 @@ impl From<Status> for Failure {
             .map_or_else(String::new, |info| info.reason.clone());
         let retry_after = details.retry_info().and_then(|retry| retry.retry_delay);
         let kind = kind(&status, &reason);
-        let message = if is_of_transport(&status) {
+        let message = if is_transport_error(&status) {
             with_causes(&status)
-        } else if is_no_grpc(&status) {
-            format!("what answers is no gRPC service: {}", status.message())
+        } else if is_not_grpc(&status) {
+            format!("endpoint is not a gRPC server: {}", status.message())
         } else {
             status.message().to_owned()
         };
@@ -162,7 +160,7 @@ impl From<Status> for Failure {
             retry_after,
             endpoint: None,
             status,
-            is_of_a_repeat: false,
+            earlier_attempt_may_have_applied: false,
         }
     }
 }
@@ -171,7 +169,7 @@ impl From<proto::Unavailable> for Failure {
     fn from(unavailable: proto::Unavailable) -> Self {
         Self {
             retry_after: Some(from_wire(unavailable.retry_after)),
-            ..Self::from(Status::unavailable("the store could not be asked"))
+            ..Self::from(Status::unavailable("store unavailable"))
         }
     }
 }
@@ -192,43 +190,43 @@ fn kind(status: &Status, reason: &str) -> FailureKind {
         Code::InvalidArgument => FailureKind::Invalid,
         Code::Unauthenticated => FailureKind::Unauthenticated,
         Code::PermissionDenied => FailureKind::Forbidden,
-        // What HTTP/2 calls ENHANCE_YOUR_CALM cuts a connection under its calls.
-        Code::ResourceExhausted if is_of_transport(status) => FailureKind::Unavailable,
+        // HTTP/2 ENHANCE_YOUR_CALM closes a connection with requests in flight.
+        Code::ResourceExhausted if is_transport_error(status) => FailureKind::Unavailable,
         Code::ResourceExhausted => FailureKind::Quota,
         Code::Unavailable if reason == "RESPONSE_LOST" => FailureKind::ResponseLost,
         Code::Unavailable if reason == "SEALING_KEY_GONE" => FailureKind::SealingKeyGone,
         Code::Unavailable => FailureKind::Unavailable,
         Code::DeadlineExceeded => FailureKind::DeadlineExceeded,
-        _ if is_no_grpc(status) => FailureKind::NotGrpc,
+        _ if is_not_grpc(status) => FailureKind::NotGrpc,
         Code::Unimplemented => FailureKind::Unimplemented,
-        _ if timed_out_here(status) => FailureKind::DeadlineExceeded,
-        // The channel's own words for a connection that broke under a call.
-        Code::Unknown | Code::Internal | Code::Cancelled if is_of_transport(status) => {
+        _ if is_local_timeout(status) => FailureKind::DeadlineExceeded,
+        // tonic uses these codes when a connection breaks during a request.
+        Code::Unknown | Code::Internal | Code::Cancelled if is_transport_error(status) => {
             FailureKind::Unavailable
         }
         _ => FailureKind::Defect,
     }
 }
 
-/// A name or a password before the host is nobody's business.
-fn without_user(endpoint: &Uri) -> String {
+/// Formats the endpoint without any username or password.
+fn without_userinfo(endpoint: &Uri) -> String {
     let scheme = endpoint.scheme_str().unwrap_or_default();
     let host = endpoint.host().unwrap_or_default();
     let port = endpoint.port().map(|port| format!(":{port}"));
     format!("{scheme}://{host}{}", port.unwrap_or_default())
 }
 
-/// Whether the channel made it, and not the service: only then it has a source.
-fn is_of_transport(status: &Status) -> bool {
+/// Only statuses created by the transport have a source.
+fn is_transport_error(status: &Status) -> bool {
     status.source().is_some()
 }
 
-/// What the channel makes of an HTTP answer without a status of gRPC.
-fn is_no_grpc(status: &Status) -> bool {
+/// Matches tonic's error for an HTTP response without a gRPC status.
+fn is_not_grpc(status: &Status) -> bool {
     status.message().starts_with("grpc-status header missing")
 }
 
-fn timed_out_here(status: &Status) -> bool {
+fn is_local_timeout(status: &Status) -> bool {
     let mut source = status.source();
     while let Some(error) = source {
         if error.is::<tonic::TimeoutExpired>() {
@@ -239,7 +237,7 @@ fn timed_out_here(status: &Status) -> bool {
     false
 }
 
-/// "transport error" alone helps nobody: "connection refused" is at the end of the chain.
+/// Appends the source chain, which has the useful part, such as "connection refused".
 fn with_causes(status: &Status) -> String {
     let mut text = status.message().to_owned();
     let mut source = status.source();
@@ -251,9 +249,9 @@ fn with_causes(status: &Status) -> String {
         }
         source = error.source();
     }
-    // As rustls puts it when what comes is no TLS.
+    // rustls reports this when the peer responds in plaintext.
     if text.contains("InvalidContentType") {
-        text.push_str(": what answers speaks no TLS: write http://");
+        text.push_str(": endpoint does not use TLS; use http://");
     }
     text
 }
@@ -270,7 +268,7 @@ mod tests {
         let of_others = Status::resource_exhausted("too many calls");
         let mut cut = Status::resource_exhausted("h2 protocol error");
         cut.set_source(Arc::new(std::io::Error::other("too_many_pings")));
-        let told = [of_service, of_others, cut].map(|status| {
+        let actual = [of_service, of_others, cut].map(|status| {
             let failure = Failure::from(status);
             (failure.kind, failure.nothing_happened())
         });
@@ -279,6 +277,6 @@ mod tests {
             (FailureKind::Quota, false),
             (FailureKind::Unavailable, false),
         ];
-        assert_eq!(told, expected);
+        assert_eq!(actual, expected);
     }
 }

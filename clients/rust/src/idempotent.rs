@@ -1,4 +1,4 @@
-//! Work that is done once, and its result replayed.
+//! Runs work once per idempotency key and replays its result.
 
 use crate::claim::{Attempt, Claim};
 use crate::failure::{Failure, FailureKind};
@@ -9,39 +9,39 @@ use crate::{Client, time};
 use std::fmt;
 use std::time::Duration;
 
-/// What asking for the work came to.
+/// The outcome of [`Client::idempotent`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum Idempotency {
-    /// It is done: now, or by an earlier call.
+    /// The work was completed by this call or an earlier one.
     Done {
-        /// Its result. `None` where none was stored, or where it was kept for less time than the key.
+        /// The result, or `None` if none was stored or it has expired.
         response: Option<Response>,
-        /// Whether an earlier call did it. HTTP: `Idempotency-Replayed: true`.
+        /// Whether an earlier call did the work. HTTP: `Idempotency-Replayed: true`.
         replayed: bool,
     },
-    /// Somebody else does it. HTTP: 409 with Retry-After.
+    /// Another caller holds the claim. HTTP: 409 with Retry-After.
     InFlight {
-        /// When to ask again.
+        /// The suggested retry delay.
         retry_after: Duration,
     },
-    /// The key was used for another request. HTTP: 422.
+    /// The key was used with a different request. HTTP: 422.
     Mismatch,
-    /// Somebody fell silent who may have done it; an operator decides. HTTP: 409.
+    /// A previous holder may have done the work. An operator must resolve the claim. HTTP: 409.
     Uncertain,
-    /// The token that the request brought is spent: asking again with it does not help. Never with one that is made here.
+    /// The token set with [`Request::token`] is spent. Retrying with it does not help.
     Lost(Loss),
 }
 
-/// Whether work that failed may have changed anything.
+/// Whether failed work may have had side effects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// It changed nothing: the next call may do it.
+    /// No side effects, so the next caller may do the work.
     None,
-    /// Nobody knows: what happens next is up to the claim's policy.
+    /// Possible side effects, so the claim's [`Policy`](crate::Policy) applies.
     Unknown,
 }
 
-/// Why work failed, and whether it may have changed anything.
+/// An error returned by the work, with its [`Effect`].
 #[derive(Debug)]
 pub struct WorkError<E> {
     error: E,
@@ -49,7 +49,7 @@ pub struct WorkError<E> {
 }
 
 impl<E> WorkError<E> {
-    /// It changed nothing for certain.
+    /// The work certainly had no side effects.
     pub fn no_effect(error: E) -> Self {
         Self {
             error,
@@ -57,7 +57,7 @@ impl<E> WorkError<E> {
         }
     }
 
-    /// It may have changed something.
+    /// The work may have had side effects.
     pub fn unknown_effect(error: E) -> Self {
         Self {
             error,
@@ -66,23 +66,24 @@ impl<E> WorkError<E> {
     }
 }
 
-/// Why there is no result to give.
+/// An error from [`Client::idempotent`].
 #[derive(Debug)]
 pub enum IdempotentError<E> {
     /// The work itself failed; its claim was abandoned.
     Work(E),
-    /// The claim could not be asked for: the work was not started.
+    /// The Claim request failed, so the work was not started.
     NotStarted(Failure),
-    /// The work was done, but somebody else took it over meanwhile: it may have been done twice. Not stored.
+    /// The work finished after its claim was lost, so it may have run twice. The result was not
+    /// stored.
     Lost {
         /// Why the claim was lost.
         loss: Loss,
-        /// The result of the work that was done here.
+        /// The result of this execution.
         response: Response,
     },
-    /// The work was done, but its result could not be stored in time. It must not simply be done again: storing it goes on
-    /// in the background, for as long as a lease. Where that fails too the claim's policy decides. Where the service refuses the
-    /// result, as it is too large, the claim is completed without it.
+    /// The work finished, but storing its result failed. Do not run it again: completion is retried
+    /// in the background for about one lease, after which the claim's policy applies. If the server
+    /// rejects the result as too large, the claim is completed without it.
     NotStored {
         /// Why it could not be stored.
         failure: Failure,
@@ -120,14 +121,15 @@ impl<E: std::error::Error + 'static> std::error::Error for IdempotentError<E> {
 }
 
 impl Client {
-    /// Does the work unless it has been done, and remembers its result.
+    /// Runs `work` and stores its result, or replays the result of an earlier call.
     ///
-    /// Dropping the future gives the claim up in the background: with no effect where the work had not been started, else
-    /// with an unknown one. Once the work is done its result goes on being stored there instead.
+    /// Dropping the future abandons the claim in the background: with [`Effect::None`] before the
+    /// work starts, and with [`Effect::Unknown`] while it runs. If the work has finished, its
+    /// result is stored in the background instead.
     ///
     /// # Errors
     ///
-    /// Where the work failed, or the claim could not be asked for, or the result not be stored.
+    /// Fails if claiming the key, running the work or storing the result fails.
     pub async fn idempotent<E>(
         &self,
         request: &Request,
@@ -158,7 +160,7 @@ impl Client {
             Ok(response) => response,
             Err(WorkError { error, effect }) => {
                 if let Err(failure) = claim.abandon(effect, "the work failed").await {
-                    tracing::debug!(%failure, "a claim could not be abandoned");
+                    tracing::debug!(%failure, "failed to abandon claim");
                 }
                 return Err(IdempotentError::Work(error));
             }
@@ -170,11 +172,12 @@ impl Client {
             }),
             Ok(Err(loss)) => Err(IdempotentError::Lost { loss, response }),
             Err(failure) => {
-                // One that is refused never will be stored: at least nobody is to do the work again.
+                // Retrying a rejected response is futile. Complete without it to prevent
+                // re-execution.
                 if failure.kind == FailureKind::Invalid {
                     let _ = claim.complete(None, None).await;
                 }
-                // Where the claim is not completed yet, that goes on in the background from here.
+                // If the claim is still not completed, dropping it retries in the background.
                 Err(IdempotentError::NotStored { failure, response })
             }
         }

@@ -1,87 +1,90 @@
-//! Messages as JSON, in the form that proto3 gives them: names in lowerCamelCase, 64-bit integers as strings, bytes in
-//! base64, durations like `"29.5s"`, unset fields left out.
+//! The proto3 JSON mapping for API messages: lowerCamelCase names, 64-bit integers as strings,
+//! bytes as base64, durations like `"29.5s"`, and unset fields omitted.
 
 use prost::Message;
 use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor};
 use serde_json::Value;
 use std::sync::LazyLock;
 
-static CONTRACT: LazyLock<DescriptorPool> = LazyLock::new(|| {
+static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
     let descriptors = include_bytes!("generated/claimlock_descriptor.bin");
-    DescriptorPool::decode(&descriptors[..]).expect("it was made from the contract")
+    DescriptorPool::decode(&descriptors[..]).expect("generated descriptors are valid")
 });
 
-/// What is no message of the contract's.
+/// The input is not a valid message of the named type.
 #[derive(Debug, thiserror::Error)]
-pub enum NotAMessage {
-    /// JSON that has other fields, or other types.
-    #[error("it is no {0}: {1}")]
+pub enum DecodeError {
+    /// The JSON has unknown fields or wrong types.
+    #[error("invalid {0}: {1}")]
     Json(String, #[source] serde_json::Error),
-    /// Bytes that are no message at all, or not this one.
-    #[error("it is no {0}: {1}")]
+    /// The bytes are not a valid protobuf encoding of the message.
+    #[error("invalid {0}: {1}")]
     Bytes(String, #[source] prost::DecodeError),
 }
 
 fn descriptor(name: &str) -> MessageDescriptor {
-    CONTRACT
+    DESCRIPTORS
         .get_message_by_name(&format!("claimlock.v1.{name}"))
-        .expect("the contract has the message")
+        .expect("name must be a claimlock.v1 message")
 }
 
-/// A message of the contract as JSON; `name` is its own, such as `ClaimResponse`.
+/// Converts a message to JSON. `name` is its unqualified type name, such as `ClaimResponse`.
 ///
 /// # Panics
 ///
-/// Where the contract has no message of this name and shape.
+/// Panics if `name` is not a `claimlock.v1` message or does not match `message`.
 #[must_use]
 pub fn to_value(name: &str, message: &impl Message) -> Value {
-    from_bytes(name, &message.encode_to_vec())
-        .expect("the message has the shape that its name says")
+    from_bytes(name, &message.encode_to_vec()).expect("name must match the message type")
 }
 
-/// A message of the contract from JSON; `name` is its own, such as `ClaimRequest`.
+/// Parses a message from JSON. `name` is its unqualified type name, such as `ClaimRequest`.
 ///
 /// # Errors
 ///
-/// Where the JSON has another shape.
+/// Fails if the JSON does not match the message type.
 ///
 /// # Panics
 ///
-/// Where the contract has no message of this name and shape.
-pub fn from_value<M: Message + Default>(name: &str, value: &Value) -> Result<M, NotAMessage> {
+/// Panics if `name` is not a `claimlock.v1` message or does not match `M`.
+pub fn from_value<M: Message + Default>(name: &str, value: &Value) -> Result<M, DecodeError> {
     let bytes = to_bytes(name, value)?;
-    Ok(M::decode(bytes.as_slice()).expect("the message has the shape that its name says"))
+    Ok(M::decode(bytes.as_slice()).expect("name must match the message type"))
 }
 
-/// The same, as it goes over the wire.
+/// Converts JSON to the protobuf binary encoding.
 ///
 /// # Errors
 ///
-/// Where the JSON has another shape.
+/// Fails if the JSON does not match the message type.
 ///
 /// # Panics
 ///
-/// Where the contract has no message of this name.
-pub fn to_bytes(name: &str, value: &Value) -> Result<Vec<u8>, NotAMessage> {
+/// Panics if `name` is not a `claimlock.v1` message.
+pub fn to_bytes(name: &str, value: &Value) -> Result<Vec<u8>, DecodeError> {
     DynamicMessage::deserialize(descriptor(name), value)
         .map(|message| message.encode_to_vec())
-        .map_err(|error| NotAMessage::Json(name.to_owned(), error))
+        .map_err(|error| DecodeError::Json(name.to_owned(), error))
 }
 
-/// As JSON, from how it goes over the wire.
+/// Converts the protobuf binary encoding to JSON.
 ///
 /// # Errors
 ///
-/// Where the bytes are no such message.
+/// Fails if the bytes do not match the message type.
 ///
 /// # Panics
 ///
-/// Where the contract has no message of this name.
-pub fn from_bytes(name: &str, bytes: &[u8]) -> Result<Value, NotAMessage> {
+/// Panics if `name` is not a `claimlock.v1` message.
+pub fn from_bytes(name: &str, bytes: &[u8]) -> Result<Value, DecodeError> {
     let message = DynamicMessage::decode(descriptor(name), bytes)
-        .map_err(|error| NotAMessage::Bytes(name.to_owned(), error))?;
-    Ok(serde_json::to_value(&message).expect("a message of the contract has a form in JSON"))
+        .map_err(|error| DecodeError::Bytes(name.to_owned(), error))?;
+    Ok(serde_json::to_value(&message).expect("API messages serialize to JSON"))
 }
+
+#[deprecated(note = "renamed to `DecodeError`")]
+#[doc(hidden)]
+pub use DecodeError as NotAMessage;
 
 #[cfg(test)]
 mod tests {

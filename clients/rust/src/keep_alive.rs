@@ -1,16 +1,16 @@
-//! Renewals over the one stream that a client and its clones have for all their leases.
+//! Lease renewal over the KeepAlive stream shared by a client and its clones.
 //!
-//! Whoever keeps a lease alive decides when it is renewed, and asks here. A task of its own ([`stream`]) holds the stream:
-//! it sends what is asked, hands each answer to whoever asked, and tells leases what the service says of its own accord.
-//! Where the stream is down or silent, a renewal is a call of its own.
+//! Each lease schedules its own renewals (see [`crate::lease`]). A background task ([`stream`])
+//! sends them and routes responses and server notifications back. If the stream is down or
+//! unresponsive, renewals fall back to unary RPCs.
 
 mod leases;
 mod stream;
 
 use crate::Client;
-use crate::call::{LONGEST_PAUSE, Pauses};
+use crate::backoff::{Backoff, MAX_BACKOFF};
 use crate::failure::{Failure, FailureKind};
-use crate::lease::{News, Renewal};
+use crate::lease::{Mailbox, Renewal};
 use crate::proto::LeaseRef;
 use crate::proto::lease_ref::Kind;
 use crate::time::later;
@@ -18,65 +18,58 @@ use prost_types::Duration as Wire;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use stream::Keeper;
+use stream::StreamTask;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-/// A service and its client may find out seconds apart that the path between them is gone, as each does by pings.
-const FOUND_OUT_APART: Duration = Duration::from_secs(3);
-/// A lease that could not be moved to another stream in that time hardly will be.
-const MOVED_WITHIN: Duration = Duration::from_secs(2);
+/// How much later than the server the client may detect a broken connection. Both rely on pings.
+const DETECTION_SKEW: Duration = Duration::from_secs(3);
+/// A lease that has not moved to a new stream within this time is unlikely to make it.
+const REATTACH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What a renewal is answered. Where there is no answer the stream is down.
-type Answer = Result<Renewal, Failure>;
+type RenewalResult = Result<Renewal, Failure>;
 
-/// What is asked of the task that holds the stream.
-enum Order {
-    Renew(Arc<Lease>, oneshot::Sender<Answer>),
-    /// Takes a lease off the stream. What comes with it is dropped when that is done, or nothing more is to be done.
+/// A command for the stream task. It drops a renewal's sender if the stream is down.
+enum Command {
+    Renew(Arc<Lease>, oneshot::Sender<RenewalResult>),
+    /// Detaches a lease. The sender is dropped once that is done or no longer needed.
     Detach(Arc<Lease>, Option<oneshot::Sender<()>>),
 }
 
-/// The way to the task that holds a client's stream, which is started by the first renewal.
+/// A handle to the stream task, which starts with the first renewal.
 #[derive(Default)]
 pub(crate) struct KeepAlive {
-    orders: Mutex<Option<mpsc::Sender<Order>>>,
+    commands: Mutex<Option<mpsc::Sender<Command>>>,
 }
 
 impl KeepAlive {
-    /// The task ended where the runtime did that it was started on.
-    fn running(&self) -> Option<mpsc::Sender<Order>> {
-        let orders = self
-            .orders
-            .lock()
-            .expect("nothing panics while it holds it");
-        orders.clone().filter(|orders| !orders.is_closed())
+    /// Returns `None` if the task was never started or its runtime has shut down.
+    fn running(&self) -> Option<mpsc::Sender<Command>> {
+        let commands = self.commands.lock().expect("mutex poisoned");
+        commands.clone().filter(|commands| !commands.is_closed())
     }
 
-    fn running_or(&self, start: impl FnOnce() -> mpsc::Sender<Order>) -> mpsc::Sender<Order> {
-        let mut orders = self
-            .orders
-            .lock()
-            .expect("nothing panics while it holds it");
-        match &*orders {
+    fn running_or(&self, start: impl FnOnce() -> mpsc::Sender<Command>) -> mpsc::Sender<Command> {
+        let mut commands = self.commands.lock().expect("mutex poisoned");
+        match &*commands {
             Some(running) if !running.is_closed() => running.clone(),
-            _ => orders.insert(start()).clone(),
+            _ => commands.insert(start()).clone(),
         }
     }
 }
 
-/// A lease as the stream has it.
+/// Lease data shared with the stream task.
 pub(crate) struct Lease {
     kind: Kind,
     tenant: String,
-    /// The new lease of each renewal.
+    /// The duration requested by each renewal.
     lease: Option<Wire>,
     end_on_close: Option<EndOnClose>,
-    news: Arc<News>,
-    was_asked_for: AtomicBool,
-    is_given_up: AtomicBool,
-    /// Its stream broke, it was to end with that, and no stream has renewed it since.
-    is_severed: AtomicBool,
+    mailbox: Arc<Mailbox>,
+    renewal_requested: AtomicBool,
+    is_detached: AtomicBool,
+    /// Set when the stream of an `end_on_close` lease breaks, until a new stream renews it.
+    is_disconnected: AtomicBool,
 }
 
 impl Lease {
@@ -89,28 +82,29 @@ impl Lease {
 }
 
 /// A lease that is renewed over its client's stream.
-pub(crate) struct OnStream {
+pub(crate) struct StreamLease {
     client: Client,
     lease: Arc<Lease>,
 }
 
-/// A lease that is to end with the stream that renewed it last, unless it is given up before.
+/// Marks a lease that ends with the stream that last renewed it, unless it is detached first.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct EndOnClose {
-    /// For how long nobody else gets what it stands for after that.
+    /// The lock delay that follows; zero for claims.
     pub(crate) delay: Duration,
 }
 
 impl EndOnClose {
-    /// How long it counts as held after its stream broke here: no longer than it is certain that nobody else has it, nor
-    /// than it takes to move it to another stream. What is left of the delay is for ending the work.
-    fn stands_for(self) -> Duration {
-        let is_safe = self.delay.saturating_sub(FOUND_OUT_APART);
-        is_safe.min(MOVED_WITHIN)
+    /// How long the lease is still considered held after the client detects a broken stream. No
+    /// other caller can be granted it in this period. The rest of the delay is for stopping the
+    /// work.
+    fn grace_period(self) -> Duration {
+        let safe_for = self.delay.saturating_sub(DETECTION_SKEW);
+        safe_for.min(REATTACH_TIMEOUT)
     }
 }
 
-impl OnStream {
+impl StreamLease {
     pub(crate) fn new(
         client: &Client,
         tenant: &str,
@@ -129,87 +123,92 @@ impl OnStream {
                 tenant: tenant.to_owned(),
                 lease,
                 end_on_close,
-                news: Arc::default(),
-                was_asked_for: AtomicBool::new(false),
-                is_given_up: AtomicBool::new(false),
-                is_severed: AtomicBool::new(false),
+                mailbox: Arc::default(),
+                renewal_requested: AtomicBool::new(false),
+                is_detached: AtomicBool::new(false),
+                is_disconnected: AtomicBool::new(false),
             }),
         }
     }
 
-    pub(crate) fn news(&self) -> &Arc<News> {
-        &self.lease.news
+    pub(crate) fn mailbox(&self) -> &Arc<Mailbox> {
+        &self.lease.mailbox
     }
 
-    /// Renews it, over the stream or `by_call`; the answer is of use until `limit`. Where the stream says nothing, half of
-    /// that time is left to the call.
-    pub(crate) async fn renew<R>(&self, limit: Instant, by_call: impl Fn(Instant) -> R) -> Answer
+    /// Renews over the stream. Falls back to `unary` if the stream is down or does not respond
+    /// within half of the time until `deadline`.
+    pub(crate) async fn renew<R>(
+        &self,
+        deadline: Instant,
+        unary: impl Fn(Instant) -> R,
+    ) -> RenewalResult
     where
-        R: Future<Output = Answer>,
+        R: Future<Output = RenewalResult>,
     {
-        let mut pauses = Pauses::default();
+        let mut backoff = Backoff::default();
         loop {
-            let half = limit.saturating_duration_since(Instant::now()) / 2;
-            let patience = half.min(self.client.call_timeout);
-            let answer = tokio::time::timeout(patience, self.ask()).await;
-            match answer {
+            let half = deadline.saturating_duration_since(Instant::now()) / 2;
+            let timeout = half.min(self.client.call_timeout);
+            let reply = tokio::time::timeout(timeout, self.renew_on_stream()).await;
+            match reply {
                 Ok(Some(Err(failure))) if failure.kind == FailureKind::Unavailable => {
-                    let left = limit.saturating_duration_since(Instant::now());
-                    let Some(pause) = pauses.next(failure.retry_after, left, LONGEST_PAUSE) else {
+                    let left = deadline.saturating_duration_since(Instant::now());
+                    let Some(pause) = backoff.next(failure.retry_after, left, MAX_BACKOFF) else {
                         return Err(failure);
                     };
                     tokio::time::sleep(pause).await;
                 }
-                Ok(Some(answer)) => return answer,
-                // It would not keep the service from ending the lease with the stream that broke.
-                _ if self.lease.is_severed.load(Ordering::Relaxed) => {
+                Ok(Some(reply)) => return reply,
+                // A unary renewal would not stop the server from ending the lease with the old
+                // stream.
+                _ if self.lease.is_disconnected.load(Ordering::Relaxed) => {
                     return Err(Failure::stream_is_down());
                 }
-                Ok(None) | Err(_) => return by_call(limit).await,
+                Ok(None) | Err(_) => return unary(deadline).await,
             }
         }
     }
 
-    async fn ask(&self) -> Option<Answer> {
+    async fn renew_on_stream(&self) -> Option<RenewalResult> {
         let shared = &self.client.shared;
-        self.lease.was_asked_for.store(true, Ordering::Relaxed);
-        let orders = shared.keep_alive.running_or(|| Keeper::start(shared));
-        let (answer, answered) = oneshot::channel();
-        let order = Order::Renew(self.lease.clone(), answer);
-        orders.send(order).await.ok()?;
-        answered.await.ok()
+        self.lease.renewal_requested.store(true, Ordering::Relaxed);
+        let commands = shared.keep_alive.running_or(|| StreamTask::start(shared));
+        let (reply, response) = oneshot::channel();
+        let command = Command::Renew(self.lease.clone(), reply);
+        commands.send(command).await.ok()?;
+        response.await.ok()
     }
 
-    /// Takes it off the stream, on which it is renewed no more.
-    pub(crate) fn give_up(&self) {
-        let was_given_up = self.lease.is_given_up.swap(true, Ordering::Relaxed);
-        if was_given_up || !self.lease.was_asked_for.load(Ordering::Relaxed) {
+    /// Removes the lease from the stream for good.
+    pub(crate) fn detach(&self) {
+        let was_detached = self.lease.is_detached.swap(true, Ordering::Relaxed);
+        if was_detached || !self.lease.renewal_requested.load(Ordering::Relaxed) {
             return;
         }
-        let Some(orders) = self.client.shared.keep_alive.running() else {
+        let Some(commands) = self.client.shared.keep_alive.running() else {
             return;
         };
         let (done, is_done) = oneshot::channel();
-        // One that was to end with the stream may do so still, unless its end is waited for.
+        // Wait for confirmation, or closing the stream could still end an `end_on_close` lease.
         let waits = self.lease.end_on_close.is_some();
-        let order = Order::Detach(self.lease.clone(), waits.then_some(done));
-        let order = match orders.try_send(order) {
+        let command = Command::Detach(self.lease.clone(), waits.then_some(done));
+        let command = match commands.try_send(command) {
             Ok(()) if !waits => return,
             Ok(()) => None,
-            Err(mpsc::error::TrySendError::Full(order)) => Some(order),
+            Err(mpsc::error::TrySendError::Full(command)) => Some(command),
             Err(mpsc::error::TrySendError::Closed(_)) => return,
         };
         let client = self.client.clone();
-        let limit = later(Instant::now(), client.call_timeout);
+        let deadline = later(Instant::now(), client.call_timeout);
         self.client.in_background(async move {
             let detached = async {
-                if let Some(order) = order {
-                    let _ = orders.send(order).await;
+                if let Some(command) = command {
+                    let _ = commands.send(command).await;
                 }
                 let _ = is_done.await;
             };
-            // What does not get through in time is bounded by its lease.
-            let _ = tokio::time::timeout_at(limit, detached).await;
+            // On timeout, the lease is left to expire.
+            let _ = tokio::time::timeout_at(deadline, detached).await;
             drop(client);
         });
     }

@@ -1,10 +1,10 @@
-//! A lease that is kept alive in the background, and the news of its loss.
+//! Background lease renewal and loss detection.
 
 #[cfg(test)]
 mod tests;
 
 use crate::failure::Failure;
-use crate::keep_alive::OnStream;
+use crate::keep_alive::StreamLease;
 use crate::proto;
 use crate::time::later;
 use std::fmt;
@@ -20,32 +20,32 @@ use tokio_util::sync::CancellationToken;
 /// Why a claim or lock is no longer held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LossReason {
-    /// Nothing is known of it: its lease ended some time ago, or it never was.
+    /// The server has no record of it: it expired some time ago or never existed.
     NotFound,
-    /// Somebody else holds it, or held it since.
+    /// It has since been granted to another caller.
     TakenOver,
     /// It was released or abandoned with this token.
     Released,
-    /// An operator took it away.
+    /// An operator revoked it.
     Forced,
     /// The claim is completed.
     Completed,
-    /// The lease ended, by the service's word.
+    /// The server reported that the lease expired.
     LeaseOver,
-    /// The lease ended on the clock of this process, since no renewal got through; or the connection broke with which it
-    /// was to end. The service was not heard.
+    /// The lease expired on the local clock because no renewal succeeded, or the connection of an
+    /// `end_on_close` lease broke. The server has not confirmed the loss.
     NotRenewed,
     /// A reason that this client does not know.
     Unknown,
 }
 
-/// That a claim or lock is no longer held, and why.
+/// The loss of a claim or lock.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{detail}")]
 pub struct Loss {
-    /// Why.
+    /// The cause.
     pub reason: LossReason,
-    /// For people to read.
+    /// A human-readable description.
     pub detail: String,
 }
 
@@ -67,15 +67,18 @@ impl From<proto::Lost> for Loss {
     }
 }
 
-/// What a renewal came to.
+/// The outcome of a renewal.
 pub(crate) enum Renewal {
     Renewed { lease_left: Duration },
     Lost(Loss),
 }
 
 impl Renewal {
-    /// An outcome that is not known extends nothing.
-    pub(crate) fn of(renewed: Option<proto::Renewed>, lost: Option<proto::Lost>) -> Option<Self> {
+    /// Returns `None` for an unknown outcome, which must not extend the lease.
+    pub(crate) fn from_outcome(
+        renewed: Option<proto::Renewed>,
+        lost: Option<proto::Lost>,
+    ) -> Option<Self> {
         match (renewed, lost) {
             (Some(renewed), _) => Some(Self::Renewed {
                 lease_left: crate::time::from_wire(renewed.lease_left),
@@ -86,378 +89,386 @@ impl Renewal {
     }
 }
 
-/// What happens when the lease's time has passed here and no renewal got through.
+/// What to do when a lease expires on the local clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum AfterItsTime {
-    /// A lock whose lease ended is never renewed.
+pub(crate) enum OnExpiry {
+    /// An expired lock can never be renewed.
     Stop,
-    /// A claim that nobody took goes on by its next renewal.
-    GoOn,
+    /// An expired claim can be renewed until it is taken over.
+    KeepRenewing,
 }
 
-/// A lease as it was granted.
+/// The parameters of a granted lease.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Terms {
+pub(crate) struct LeaseTerms {
     pub(crate) lease: Duration,
-    /// Until when it stands at least.
+    /// The earliest possible expiry.
     pub(crate) until: Instant,
-    pub(crate) after_its_time: AfterItsTime,
-    /// Whether its end depends on being known to the service's stream, so that it is renewed there at once.
-    pub(crate) at_once: bool,
+    pub(crate) on_expiry: OnExpiry,
+    /// Set for `end_on_close`, which only takes effect once the lease is on the stream.
+    pub(crate) renew_immediately: bool,
 }
 
-/// What a lease hears beside the answers to its renewals.
+/// Delivers events from the stream task to a lease's renewal task.
 #[derive(Debug, Default)]
-pub(crate) struct News {
-    told: Mutex<Told>,
-    is_new: Notify,
+pub(crate) struct Mailbox {
+    events: Mutex<LeaseEvents>,
+    notify: Notify,
 }
 
-/// All that is new.
+/// Pending events, coalesced.
 #[derive(Debug, Default)]
-pub(crate) struct Told {
-    /// It is lost, by the service's word.
+pub(crate) struct LeaseEvents {
+    /// The server reported a loss.
     pub(crate) lost: Option<Loss>,
-    /// It may have ended with its stream.
-    pub(crate) severed: Option<Severed>,
-    /// It is to be renewed now.
+    /// The lease may have ended with its stream.
+    pub(crate) disconnected: Option<Disconnect>,
+    /// The lease should be renewed immediately.
     pub(crate) renew: bool,
 }
 
-/// That the stream broke with which a lease was to end.
+/// The stream of an `end_on_close` lease broke.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Severed {
+pub(crate) struct Disconnect {
     pub(crate) at: Instant,
-    /// Nobody else can have what it stands for before that.
-    pub(crate) stands_until: Instant,
+    /// No other caller can be granted the claim or lock before this time.
+    pub(crate) valid_until: Instant,
 }
 
-impl News {
-    pub(crate) fn tell(&self, tell: impl FnOnce(&mut Told)) {
-        tell(&mut self.lock());
-        self.is_new.notify_one();
+impl Mailbox {
+    pub(crate) fn publish(&self, update: impl FnOnce(&mut LeaseEvents)) {
+        update(&mut self.lock());
+        self.notify.notify_one();
     }
 
-    /// Waits for something new. Safe to drop and to ask again.
-    async fn next(&self) -> Told {
-        self.is_new.notified().await;
+    /// Waits for events. Cancel-safe.
+    async fn next(&self) -> LeaseEvents {
+        self.notify.notified().await;
         std::mem::take(&mut *self.lock())
     }
 
-    fn lock(&self) -> MutexGuard<'_, Told> {
-        self.told.lock().expect("nothing panics while it tells")
+    fn lock(&self) -> MutexGuard<'_, LeaseEvents> {
+        self.events.lock().expect("mutex poisoned")
     }
 }
 
-/// How a lease stands, as far as is known here.
+/// The client's view of a lease.
 #[derive(Debug)]
-struct Standing {
-    /// Until when it does at least.
+struct LeaseState {
+    /// The earliest possible expiry.
     until: Instant,
-    /// When its stream broke, until it is renewed after that.
-    severed: Option<Instant>,
-    /// The loss that was told.
+    /// When the stream broke. Cleared by a later renewal.
+    disconnected: Option<Instant>,
+    /// The loss reported by the renewal task.
     loss: Option<Loss>,
 }
 
-impl Standing {
-    /// The loss, if it was told or the time has passed: whoever is to tell of that may have been held up, as by work that does
-    /// not await, and with it all that is on its runtime.
+impl LeaseState {
+    /// Returns the reported loss, or else checks the clock. The renewal task may not have run, for
+    /// example if the work is blocking the runtime.
     fn loss(&self) -> Option<Loss> {
-        let by_the_clock = || match self.severed {
+        let local_expiry = || match self.disconnected {
             _ if Instant::now() < self.until => None,
-            Some(_) => Some(severed()),
+            Some(_) => Some(disconnected()),
             None => Some(not_renewed()),
         };
-        self.loss.clone().or_else(by_the_clock)
+        self.loss.clone().or_else(local_expiry)
     }
 
-    /// It was renewed. Returns whether that ends a loss that was told.
-    fn renewed(&mut self, until: Instant, after_its_time: AfterItsTime) -> bool {
-        // Whoever looked at the clock meanwhile has seen that it is lost.
-        if after_its_time == AfterItsTime::Stop && Instant::now() >= self.until {
+    /// Applies a successful renewal. Returns `true` if that clears a reported loss.
+    fn renewed(&mut self, until: Instant, on_expiry: OnExpiry) -> bool {
+        // The holder may already have observed the expiry, so a lock must stay lost.
+        if on_expiry == OnExpiry::Stop && Instant::now() >= self.until {
             return false;
         }
-        self.severed = None;
+        self.disconnected = None;
         self.until = self.until.max(until);
         Instant::now() < self.until && self.loss.take().is_some()
     }
 }
 
-/// Waits until a lease is lost. Nothing where nobody renews it any more. Its time is looked at, too, while it `is_kept`.
-async fn lost(mut standing: watch::Receiver<Standing>, is_kept: impl Fn() -> bool) -> Option<Loss> {
-    let seen = standing.clone();
-    let mut told = pin!(async move {
-        let told = standing.wait_for(|standing| standing.loss.is_some()).await;
-        told.ok().and_then(|standing| standing.loss.clone())
+/// Waits for a loss, also checking the clock on each poll while `is_held`. Returns `None` if the
+/// renewal task stops without reporting one.
+async fn lost(mut state: watch::Receiver<LeaseState>, is_held: impl Fn() -> bool) -> Option<Loss> {
+    let seen = state.clone();
+    let mut reported = pin!(async move {
+        let reported = state.wait_for(|state| state.loss.is_some()).await;
+        reported.ok().and_then(|state| state.loss.clone())
     });
     std::future::poll_fn(|context| {
-        let loss = is_kept().then(|| seen.borrow().loss()).flatten();
+        let loss = is_held().then(|| seen.borrow().loss()).flatten();
         match loss {
             Some(loss) => Poll::Ready(Some(loss)),
-            None => told.as_mut().poll(context),
+            None => reported.as_mut().poll(context),
         }
     })
     .await
 }
 
-/// Renews a lease until it is dropped; tells when it is lost.
-pub(crate) struct KeptAlive {
-    standing: watch::Receiver<Standing>,
+/// Keeps a lease renewed until dropped, and reports its loss.
+pub(crate) struct RenewalHandle {
+    state: watch::Receiver<LeaseState>,
     stop: CancellationToken,
-    on_stream: Option<Arc<OnStream>>,
+    stream_lease: Option<Arc<StreamLease>>,
 }
 
-impl fmt::Debug for KeptAlive {
+impl fmt::Debug for RenewalHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("KeptAlive")
+        f.debug_struct("RenewalHandle")
             .field("loss", &self.loss())
             .finish()
     }
 }
 
-impl Drop for KeptAlive {
+impl Drop for RenewalHandle {
     fn drop(&mut self) {
         self.stop.cancel();
-        if let Some(on_stream) = &self.on_stream {
-            on_stream.give_up();
+        if let Some(stream_lease) = &self.stream_lease {
+            stream_lease.detach();
         }
     }
 }
 
-/// The shortest pause between two renewals, where the lease itself is short.
-const SHORTEST_PAUSE: Duration = Duration::from_millis(5);
-/// When a lease is renewed first at the latest. What is held for longer is then on the stream, over which its loss is told
-/// at once.
+/// Limits the renewal rate of very short leases.
+const MIN_RENEWAL_INTERVAL: Duration = Duration::from_millis(5);
+/// The maximum delay before the first renewal, which attaches the lease to the stream so that the
+/// server can push loss notifications.
 const FIRST_RENEWAL: Duration = Duration::from_secs(1);
 
-impl KeptAlive {
-    /// Renews at a third of the lease: over the stream, and where that cannot be, `by_call`, which is given until when its
-    /// answer is of use.
+impl RenewalHandle {
+    /// Starts renewing every third of the lease. `unary` is the fallback if the stream is
+    /// unavailable, and takes the renewal's deadline.
     pub(crate) fn start<R>(
-        terms: Terms,
-        on_stream: OnStream,
-        by_call: impl Fn(Instant) -> R + Send + Sync + 'static,
+        terms: LeaseTerms,
+        stream_lease: StreamLease,
+        unary: impl Fn(Instant) -> R + Send + Sync + 'static,
     ) -> Self
     where
         R: Future<Output = Result<Renewal, Failure>> + Send,
     {
-        let on_stream = Arc::new(on_stream);
-        let renewing = on_stream.clone();
-        let by_call = Arc::new(by_call);
-        let mut kept = Self::start_with(terms, on_stream.news().clone(), move |limit| {
-            let (renewing, by_call) = (renewing.clone(), by_call.clone());
-            async move { renewing.renew(limit, &*by_call).await }
-        });
-        kept.on_stream = Some(on_stream);
-        kept
+        let stream_lease = Arc::new(stream_lease);
+        let renewing = stream_lease.clone();
+        let unary = Arc::new(unary);
+        let mut renewer =
+            Self::start_with(terms, stream_lease.mailbox().clone(), move |deadline| {
+                let (renewing, unary) = (renewing.clone(), unary.clone());
+                async move { renewing.renew(deadline, &*unary).await }
+            });
+        renewer.stream_lease = Some(stream_lease);
+        renewer
     }
 
     fn start_with<R>(
-        terms: Terms,
-        news: Arc<News>,
+        terms: LeaseTerms,
+        mailbox: Arc<Mailbox>,
         renew: impl Fn(Instant) -> R + Send + Sync + 'static,
     ) -> Self
     where
         R: Future<Output = Result<Renewal, Failure>> + Send,
     {
-        let (tell, standing) = watch::channel(Standing {
+        let (sender, state) = watch::channel(LeaseState {
             until: terms.until,
-            severed: None,
+            disconnected: None,
             loss: None,
         });
         let stop = CancellationToken::new();
         let stopped = stop.clone();
         tokio::spawn(async move {
             tokio::select! {
-                () = Keeping::new(terms, tell).run(&news, renew) => {}
+                () = RenewalTask::new(terms, sender).run(&mailbox, renew) => {}
                 () = stopped.cancelled() => {}
             }
         });
         Self {
-            standing,
+            state,
             stop,
-            on_stream: None,
+            stream_lease: None,
         }
     }
 
-    /// Waits until the lease is lost. Safe to drop and to ask again.
+    /// Waits until the lease is lost. Cancel-safe.
     pub(crate) async fn lost(&self) -> Loss {
-        let lost = lost(self.standing.clone(), || true).await;
-        // What renews it ends with the loss told, with this value, or with the runtime that it was started on.
+        let lost = lost(self.state.clone(), || true).await;
+        // `None` means that the renewal task's runtime has shut down.
         lost.unwrap_or_else(not_renewed)
     }
 
-    /// The same without a hold on this value, after whose end it does not end.
+    /// Like `lost`, but does not borrow the handle. Stays pending once the handle is dropped.
     pub(crate) fn lost_owned(&self) -> impl Future<Output = Loss> + Send + use<> {
-        let (standing, stop) = (self.standing.clone(), self.stop.clone());
+        let (state, stop) = (self.state.clone(), self.stop.clone());
         async move {
-            match lost(standing, || !stop.is_cancelled()).await {
+            match lost(state, || !stop.is_cancelled()).await {
                 Some(loss) => loss,
                 None => std::future::pending().await,
             }
         }
     }
 
-    /// Waits until the service says that the lease is lost: that no renewal gets through is no reason yet.
+    /// Waits until the server confirms a loss, ignoring local expiry.
     pub(crate) async fn lost_for_good(&self) -> Loss {
-        let mut standing = self.standing.clone();
-        let is_told = |standing: &Standing| matches!(&standing.loss, Some(loss) if loss.reason != LossReason::NotRenewed);
-        let told = standing.wait_for(is_told).await;
-        let told = told.ok().and_then(|standing| standing.loss.clone());
-        match told {
+        let mut state = self.state.clone();
+        let is_confirmed = |state: &LeaseState| matches!(&state.loss, Some(loss) if loss.reason != LossReason::NotRenewed);
+        let reported = state.wait_for(is_confirmed).await;
+        let reported = reported.ok().and_then(|state| state.loss.clone());
+        match reported {
             Some(loss) => loss,
             None => std::future::pending().await,
         }
     }
 
     pub(crate) fn until(&self) -> Instant {
-        self.standing.borrow().until
+        self.state.borrow().until
     }
 
-    /// The loss, if it has been lost.
     pub(crate) fn loss(&self) -> Option<Loss> {
-        self.standing.borrow().loss()
+        self.state.borrow().loss()
     }
 }
 
-/// A lease while it is kept alive.
-struct Keeping {
-    terms: Terms,
-    /// When it is to be renewed.
+/// The renewal loop of one lease.
+struct RenewalTask {
+    terms: LeaseTerms,
+    /// When the next renewal is due.
     next: Instant,
-    standing: watch::Sender<Standing>,
+    state: watch::Sender<LeaseState>,
 }
 
-impl Keeping {
-    fn new(terms: Terms, standing: watch::Sender<Standing>) -> Self {
-        let mut keeping = Self {
+impl RenewalTask {
+    fn new(terms: LeaseTerms, state: watch::Sender<LeaseState>) -> Self {
+        let mut task = Self {
             terms,
             next: Instant::now(),
-            standing,
+            state,
         };
-        if !terms.at_once {
-            keeping.next += keeping.pause().min(FIRST_RENEWAL);
+        if !terms.renew_immediately {
+            task.next += task.interval().min(FIRST_RENEWAL);
         }
-        keeping
+        task
     }
 
-    fn pause(&self) -> Duration {
-        (self.terms.lease / 3).max(SHORTEST_PAUSE)
+    fn interval(&self) -> Duration {
+        (self.terms.lease / 3).max(MIN_RENEWAL_INTERVAL)
     }
 
-    async fn run<R>(mut self, news: &News, renew: impl Fn(Instant) -> R)
+    async fn run<R>(mut self, mailbox: &Mailbox, renew: impl Fn(Instant) -> R)
     where
         R: Future<Output = Result<Renewal, Failure>>,
     {
-        while self.is_due(news).await.is_continue()
-            && self.is_renewed(news, &renew).await.is_continue()
+        while self.wait_until_due(mailbox).await.is_continue()
+            && self.renew_once(mailbox, &renew).await.is_continue()
         {}
     }
 
-    /// Waits until it is to be renewed.
-    async fn is_due(&mut self, news: &News) -> ControlFlow<()> {
+    async fn wait_until_due(&mut self, mailbox: &Mailbox) -> ControlFlow<()> {
         loop {
-            self.look_at_the_time()?;
+            self.check_expiry()?;
             if Instant::now() >= self.next {
                 return ControlFlow::Continue(());
             }
-            let wake = if self.is_over() {
+            let wake = if self.is_lost() {
                 self.next
             } else {
                 self.next.min(self.until())
             };
             tokio::select! {
-                told = news.next() => self.hear(told)?,
+                events = mailbox.next() => self.handle_events(events)?,
                 () = tokio::time::sleep_until(wake) => {}
             }
         }
     }
 
-    async fn is_renewed<R>(&mut self, news: &News, renew: impl Fn(Instant) -> R) -> ControlFlow<()>
+    async fn renew_once<R>(
+        &mut self,
+        mailbox: &Mailbox,
+        renew: impl Fn(Instant) -> R,
+    ) -> ControlFlow<()>
     where
         R: Future<Output = Result<Renewal, Failure>>,
     {
         let sent = Instant::now();
-        // What is heard after the lease's end comes too late for a lock, and is as good as before for a claim.
-        let limit = if self.until() > sent {
+        // A response after expiry is useless for a lock, but can still revive a claim.
+        let deadline = if self.until() > sent {
             self.until()
         } else {
             later(sent, self.terms.lease)
         };
-        self.next = later(sent, self.pause());
-        let mut renewing = pin!(renew(limit));
+        self.next = later(sent, self.interval());
+        let mut renewing = pin!(renew(deadline));
         loop {
             tokio::select! {
                 biased;
-                answer = &mut renewing => return self.answered(sent, answer),
-                told = news.next() => self.hear(told)?,
-                () = tokio::time::sleep_until(self.until()), if !self.is_over() => {
-                    self.look_at_the_time()?;
+                result = &mut renewing => return self.handle_result(sent, result),
+                events = mailbox.next() => self.handle_events(events)?,
+                () = tokio::time::sleep_until(self.until()), if !self.is_lost() => {
+                    self.check_expiry()?;
                 }
             }
         }
     }
 
-    fn answered(&mut self, sent: Instant, answer: Result<Renewal, Failure>) -> ControlFlow<()> {
-        match answer {
-            // What was sent before its stream broke says nothing of what that did to it.
-            Ok(Renewal::Renewed { .. }) if self.was_severed_since(sent) => {}
+    fn handle_result(
+        &mut self,
+        sent: Instant,
+        result: Result<Renewal, Failure>,
+    ) -> ControlFlow<()> {
+        match result {
+            // A renewal sent before the disconnect does not prove that the lease survived it.
+            Ok(Renewal::Renewed { .. }) if self.was_disconnected_since(sent) => {}
             Ok(Renewal::Renewed { lease_left }) => {
-                let (until, after_its_time) = (later(sent, lease_left), self.terms.after_its_time);
-                self.standing
-                    .send_if_modified(|standing| standing.renewed(until, after_its_time));
+                let (until, on_expiry) = (later(sent, lease_left), self.terms.on_expiry);
+                self.state
+                    .send_if_modified(|state| state.renewed(until, on_expiry));
             }
             Ok(Renewal::Lost(loss)) => return self.lost(loss),
-            Err(failure) => tracing::debug!(%failure, "a lease could not be renewed"),
+            Err(failure) => tracing::debug!(%failure, "failed to renew lease"),
         }
         ControlFlow::Continue(())
     }
 
-    fn hear(&mut self, told: Told) -> ControlFlow<()> {
-        if let Some(loss) = told.lost {
+    fn handle_events(&mut self, events: LeaseEvents) -> ControlFlow<()> {
+        if let Some(loss) = events.lost {
             return self.lost(loss);
         }
-        if let Some(severed) = told.severed {
-            self.standing.send_if_modified(|standing| {
-                standing.severed = Some(severed.at);
-                standing.until = standing.until.min(severed.stands_until);
-                // Nobody is to wake for that.
+        if let Some(disconnected) = events.disconnected {
+            self.state.send_if_modified(|state| {
+                state.disconnected = Some(disconnected.at);
+                state.until = state.until.min(disconnected.valid_until);
+                // Watchers only need to wake for a loss.
                 false
             });
         }
-        if told.renew {
+        if events.renew {
             self.next = Instant::now();
         }
         ControlFlow::Continue(())
     }
 
     fn until(&self) -> Instant {
-        self.standing.borrow().until
+        self.state.borrow().until
     }
 
-    fn was_severed_since(&self, sent: Instant) -> bool {
-        let severed = self.standing.borrow().severed;
-        severed.is_some_and(|at| sent <= at)
+    fn was_disconnected_since(&self, sent: Instant) -> bool {
+        let disconnected = self.state.borrow().disconnected;
+        disconnected.is_some_and(|at| sent <= at)
     }
 
-    /// Whether a loss was told.
-    fn is_over(&self) -> bool {
-        self.standing.borrow().loss.is_some()
+    /// Whether a loss has been reported.
+    fn is_lost(&self) -> bool {
+        self.state.borrow().loss.is_some()
     }
 
-    /// Tells of the loss where its time has passed.
-    fn look_at_the_time(&mut self) -> ControlFlow<()> {
-        if self.is_over() {
+    /// Reports a loss if the lease has expired on the local clock.
+    fn check_expiry(&mut self) -> ControlFlow<()> {
+        if self.is_lost() {
             return ControlFlow::Continue(());
         }
-        let Some(loss) = self.standing.borrow().loss() else {
+        let Some(loss) = self.state.borrow().loss() else {
             return ControlFlow::Continue(());
         };
-        self.tell(loss);
-        match self.terms.after_its_time {
-            AfterItsTime::Stop => ControlFlow::Break(()),
-            AfterItsTime::GoOn => {
+        self.report_loss(loss);
+        match self.terms.on_expiry {
+            OnExpiry::Stop => ControlFlow::Break(()),
+            OnExpiry::KeepRenewing => {
                 self.next = Instant::now();
                 ControlFlow::Continue(())
             }
@@ -465,26 +476,25 @@ impl Keeping {
     }
 
     fn lost(&self, loss: Loss) -> ControlFlow<()> {
-        self.tell(loss);
+        self.report_loss(loss);
         ControlFlow::Break(())
     }
 
-    fn tell(&self, loss: Loss) {
-        self.standing
-            .send_modify(|standing| standing.loss = Some(loss));
+    fn report_loss(&self, loss: Loss) {
+        self.state.send_modify(|state| state.loss = Some(loss));
     }
 }
 
 fn not_renewed() -> Loss {
     Loss {
         reason: LossReason::NotRenewed,
-        detail: "its lease ran out, as no renewal got through".to_owned(),
+        detail: "lease expired because no renewal succeeded".to_owned(),
     }
 }
 
-fn severed() -> Loss {
+fn disconnected() -> Loss {
     Loss {
         reason: LossReason::NotRenewed,
-        detail: "the connection that it was to end with broke".to_owned(),
+        detail: "connection lost while end_on_close was set".to_owned(),
     }
 }

@@ -1,4 +1,4 @@
-//! Client of Claimlock: *has this request been done already?* and *may I work on this alone?*
+//! The Rust client for Claimlock: idempotency keys and distributed locks over gRPC.
 //!
 //! ```no_run
 //! use claimlock_client::{Client, Idempotency, Request, Response, WorkError};
@@ -24,23 +24,30 @@
 //! # }
 //! ```
 //!
-//! What every call here does:
+//! # Deadlines, retries and cancellation
 //!
-//! - it has a deadline, told to the service too;
-//! - UNAVAILABLE, and a connection that broke, is tried again within that deadline, with the same token, after a jittered
-//!   pause that is no shorter than the service asked for; nothing else is tried again;
-//! - one that waits is tried again for as long as its wait lasts, but no longer than the service is heard of;
-//! - a claim or lock whose caller gives up, by dropping a future or a guard, is given back in the background. A result that
-//!   is known by then is stored there instead. A process that is about to end calls [`Client::finish`] to wait for that.
+//! - Every call has a deadline, which is propagated to the server.
+//! - `UNAVAILABLE`, broken connections and quota errors with a retry delay are retried until the
+//!   deadline, with the same token and jittered exponential backoff. `UNAUTHENTICATED` is retried
+//!   if the credential file has changed.
+//! - A call with a `wait` is retried throughout that wait, unless the server is unreachable for the
+//!   call timeout.
+//! - Dropping a future or guard abandons the claim or releases the lock in the background. If the
+//!   result is already known, it is stored instead. Call [`Client::finish`] before the process
+//!   exits to wait for this.
 //!
-//! The leases of what it holds are renewed over one stream for it and all its clones, and by calls where that is down.
+//! # Connections
 //!
-//! With [`Settings::pipeline`] calls share a stream as well, and those that wait another, at a fraction of the cost of a call each,
-//! with the same deadlines and repeats.
+//! A client and its clones renew all leases over one KeepAlive stream, and fall back to unary RPCs
+//! while it is down.
 //!
-//! A [`Client`] is cheap to clone, connects at its first call, and belongs to the tokio runtime of that call.
+//! [`Settings::pipeline`] multiplexes calls over shared streams, with the same deadlines and
+//! retries.
+//!
+//! A [`Client`] is cheap to clone. It connects on its first call and is bound to that call's Tokio
+//! runtime.
 
-mod pending_grant;
+mod backoff;
 mod call;
 mod channels;
 mod claim;
@@ -54,6 +61,7 @@ pub mod json;
 mod keep_alive;
 mod lease;
 mod lock;
+mod pending_grant;
 mod pipeline;
 mod request;
 mod time;
@@ -69,13 +77,13 @@ pub use lock::{Acquisition, HeldLock, Lock, LockError, Mode};
 pub use request::{Completion, Policy, Request, Response};
 pub use time::to_wire as wire;
 
-/// A token that nobody else has: one for each execution, to be repeated on every retry of a call.
+/// Generates a random token. Use one per execution, and reuse it when retrying a call.
 #[must_use]
 pub fn new_token() -> String {
     uuid::Uuid::new_v4().to_string()
 }
 
-/// The messages of the wire contract `claimlock.v1`, generated, and its bare stubs.
+/// Generated messages and gRPC stubs for `claimlock.v1`.
 #[allow(missing_docs, clippy::all, clippy::pedantic)]
 pub mod proto {
     include!("generated/claimlock.v1.rs");

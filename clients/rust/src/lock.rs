@@ -1,9 +1,9 @@
-//! Locks: acquiring one, and holding it while the work is done.
+//! Acquiring a lock, and the guard that holds it.
 
-use crate::pending_grant::{DEFAULT_LEASE, GiveUp, Waiting, is_stale};
 use crate::failure::Failure;
-use crate::keep_alive::{EndOnClose, OnStream};
-use crate::lease::{AfterItsTime, KeptAlive, Loss, Renewal, Terms};
+use crate::keep_alive::{EndOnClose, StreamLease};
+use crate::lease::{LeaseTerms, Loss, OnExpiry, Renewal, RenewalHandle};
+use crate::pending_grant::{DEFAULT_LEASE, PendingGrant, WaitBudget, is_stale};
 use crate::proto::acquire_lock_response::Outcome;
 use crate::proto::lease_ref::Kind;
 use crate::proto::{self, LockMode};
@@ -12,17 +12,17 @@ use std::fmt;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How a lock is held.
+/// The lock mode.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Mode {
-    /// One holder, and no shared ones.
+    /// A single holder.
     #[default]
     Exclusive,
-    /// Many shared holders, and no exclusive one.
+    /// Any number of shared holders, but no exclusive holder.
     Shared,
 }
 
-/// A lock that is to be acquired.
+/// A request for a lock.
 #[derive(Clone, Debug, Default)]
 #[must_use]
 pub struct Lock {
@@ -32,7 +32,7 @@ pub struct Lock {
 }
 
 impl Lock {
-    /// On a resource.
+    /// Creates a request for an exclusive lock on a resource.
     pub fn new(resource: impl Into<String>) -> Self {
         Self {
             message: proto::AcquireLockRequest {
@@ -44,33 +44,34 @@ impl Lock {
         }
     }
 
-    /// The token of this acquisition; a random one unless it is given. Whoever asks with the same one has the same lock: it
-    /// is for one execution alone. A lock that was granted to it unheard is not given back, and is there to be asked for
-    /// again.
+    /// Sets the lock token, which is random by default. Callers with the same token share the lock,
+    /// so use it for one execution only. The client does not release an undelivered grant for this
+    /// token; retry with the token to recover it.
     pub fn token(mut self, token: impl Into<String>) -> Self {
         self.message.lock_token = token.into();
         self
     }
 
-    /// Who is asking, for people to read.
+    /// Sets a human-readable holder name, such as a host or pod.
     pub fn holder(mut self, holder: impl Into<String>) -> Self {
         self.message.holder = holder.into();
         self
     }
 
-    /// How long the lock stands if this process falls silent; renewed at each third of it. 30 s unless set.
+    /// Sets the lease, which is renewed every third of its duration. Default 30 s; at most 24 h.
     pub fn lease(mut self, lease: Duration) -> Self {
         self.message.lease = Some(time::to_wire(lease));
         self
     }
 
-    /// How long to wait in turn for it. Up to an hour is one wait; where it is longer, a new place is taken each hour.
+    /// Sets how long to wait in the FIFO queue. A wait of over an hour rejoins the back of the
+    /// queue every hour.
     pub fn wait(mut self, wait: Duration) -> Self {
         self.wait = wait;
         self
     }
 
-    /// How it is held.
+    /// Sets the lock mode.
     pub fn mode(mut self, mode: Mode) -> Self {
         self.message.set_mode(match mode {
             Mode::Exclusive => LockMode::Exclusive,
@@ -79,61 +80,63 @@ impl Lock {
         self
     }
 
-    /// With [`Mode::Shared`], how many may hold it at once, which makes it a semaphore; 0 for no limit.
+    /// Limits the number of [`Mode::Shared`] holders, making the lock a semaphore. 0 means no
+    /// limit.
     pub fn max_holders(mut self, max_holders: i32) -> Self {
         self.message.max_holders = max_holders;
         self
     }
 
-    /// How long the lock stays taken at least, even if released sooner.
+    /// Sets a minimum hold time, which applies even if the lock is released sooner.
     pub fn hold_at_least(mut self, hold_at_least: Duration) -> Self {
         self.message.hold_at_least = Some(time::to_wire(hold_at_least));
         self
     }
 
-    /// How much longer nobody gets the lock if the lease ends without a release.
+    /// Sets how long the lock stays unavailable if the lease expires without a release.
     pub fn lock_delay(mut self, lock_delay: Duration) -> Self {
         self.message.lock_delay = Some(time::to_wire(lock_delay));
         self
     }
 
-    /// Whether the lock ends with the connection to the service, and its `lock_delay` begins, where that breaks before it
-    /// is released: so it passes on soon when this process is killed, and not when its lease ends. Off unless set.
+    /// Ends the lease and starts `lock_delay` when the connection breaks, so that the lock is freed
+    /// soon after this process is killed. Off by default.
     ///
-    /// A connection may also break under a process that goes on. Then the lock is renewed over another if that is sooner
-    /// than the service notices; else it is lost. Where the service cannot be heard that is told two seconds after the
-    /// break was noticed here, which may be three seconds later than the service did: so have a `lock_delay` of five
-    /// seconds, and as long as it takes to end the work. With less than five it is told sooner, with three or less at once.
+    /// A connection can also break while the process keeps running. The lock is then lost, unless
+    /// it is renewed on a new connection before the server notices. If the server is unreachable,
+    /// the client reports the loss 2 s after it detects the break, which can be 3 s after the
+    /// server did. Set `lock_delay` to 5 s plus the time needed to stop the work. Below 5 s the
+    /// loss is reported sooner, and at 3 s or less immediately.
     pub fn end_on_close(mut self, end_on_close: bool) -> Self {
         self.end_on_close = end_on_close;
         self
     }
 }
 
-/// What asking for a lock came to.
+/// The outcome of [`Client::acquire`].
 #[derive(Debug)]
 #[expect(
     clippy::large_enum_variant,
-    reason = "one at a time, and what is granted is the case to be quick in"
+    reason = "short-lived; boxing would add an allocation to the common case"
 )]
 pub enum Acquisition {
-    /// It is held by this caller.
+    /// The lock was acquired.
     Acquired(HeldLock),
-    /// Others hold it.
+    /// The lock is held by other callers.
     Held(proto::LockHeld),
-    /// The token that was given is spent.
+    /// The caller-supplied token is spent.
     Lost(Loss),
 }
 
-/// Why work under a lock came to no result.
+/// An error from [`Client::with_lock`].
 #[derive(Debug)]
 pub enum LockError {
-    /// Others hold the lock: the work was not started.
+    /// The lock is held by other callers, so the work was not started.
     Held(proto::LockHeld),
-    /// The lock was lost, or its token was spent. Work that had been started was dropped where it stood, or was done when
-    /// the loss was heard of.
+    /// The lock was lost or its token is spent. If the work had started, it was either cancelled or
+    /// finished before the loss was detected.
     Lost(Loss),
-    /// The lock could not be asked for: the work was not started.
+    /// The AcquireLock request failed, so the work was not started.
     NotStarted(Failure),
 }
 
@@ -147,7 +150,7 @@ impl fmt::Display for LockError {
                 _ => f.write_str("the lock is held"),
             },
             Self::Lost(loss) => write!(f, "the lock was lost: {loss}"),
-            Self::NotStarted(failure) => write!(f, "the lock could not be asked for: {failure}"),
+            Self::NotStarted(failure) => write!(f, "failed to acquire the lock: {failure}"),
         }
     }
 }
@@ -163,13 +166,14 @@ impl std::error::Error for LockError {
 }
 
 impl Client {
-    /// Works under a lock, which is renewed meanwhile and released afterwards. Work whose lock is lost is dropped where
-    /// it stands, and the lock is left to its `lock_delay`: whatever the work changes should also check
-    /// [`HeldLock::fencing_token`].
+    /// Acquires a lock, runs `work` while renewing it, and releases it.
+    ///
+    /// If the lock is lost, the work's future is dropped and the lock is not released, so its
+    /// `lock_delay` applies. The protected resource should also check [`HeldLock::fencing_token`].
     ///
     /// # Errors
     ///
-    /// Where the lock is held by others, could not be asked for, or was lost before the work was done.
+    /// Fails if the lock is held, the request fails, or the lock is lost before the work finishes.
     pub async fn with_lock<T>(
         &self,
         lock: &Lock,
@@ -183,7 +187,7 @@ impl Client {
         let done = tokio::select! {
             biased;
             loss = held.lost() => {
-                // What the work began may go on elsewhere: a release would end the delay that gives it the time to end.
+                // Releasing would cancel the lock delay, which lets in-flight operations finish.
                 held.leave();
                 return Err(LockError::Lost(loss));
             }
@@ -192,53 +196,53 @@ impl Client {
         let loss = held.loss();
         match held.release().await {
             Ok(Ok(_)) => Ok(done),
-            // Work that does not await cannot be dropped, nor can work that ends before the loss is heard of.
+            // The work blocked without yielding, or finished before the loss was detected.
             Ok(Err(loss)) => Err(LockError::Lost(loss)),
             Err(failure) => {
-                tracing::debug!(%failure, "a lock could not be released");
-                // As far as anybody knows it was held, unless its time had passed; the lease bounds it.
+                tracing::debug!(%failure, "failed to release lock");
+                // Succeed unless a loss was detected before the release. The lease will expire.
                 loss.map_or(Ok(done), |loss| Err(LockError::Lost(loss)))
             }
         }
     }
 
-    /// Asks for a lock. One that is acquired is renewed in the background for as long as the value lives.
+    /// Acquires a lock. The [`HeldLock`] is renewed in the background until it is dropped.
     ///
     /// # Errors
     ///
-    /// Where it could not be answered in time, or is refused. Whatever may have been granted is given back in the
-    /// background.
+    /// Fails if the request is rejected or times out. Any undelivered grant is released in the
+    /// background, unless [`Lock::token`] was set.
     pub async fn acquire(&self, lock: &Lock) -> Result<Acquisition, Failure> {
         self.acquire_with(lock, |_| {}).await
     }
 
-    /// The same, telling what it waits for: before it waits, and each time that it is answered.
+    /// Like [`Client::acquire`], but calls `on_wait` with the current holders before each wait.
     ///
     /// # Errors
     ///
-    /// As [`Client::acquire`].
+    /// See [`Client::acquire`].
     pub async fn acquire_with(
         &self,
         lock: &Lock,
-        mut waiting: impl FnMut(&proto::LockHeld) + Send,
+        mut on_wait: impl FnMut(&proto::LockHeld) + Send,
     ) -> Result<Acquisition, Failure> {
         let mut message = lock.message.clone();
-        let is_token_ours = message.lock_token.is_empty();
-        if is_token_ours {
+        let is_generated_token = message.lock_token.is_empty();
+        if is_generated_token {
             message.lock_token = crate::new_token();
         }
-        let releasing = release(self.clone(), release_of(&message));
-        let give_up = GiveUp::armed(self, is_token_ours, releasing);
-        let mut wait = Waiting::in_turn(lock.wait);
+        let releasing = release(self.clone(), release_request(&message));
+        let pending = PendingGrant::new(self, is_generated_token, releasing);
+        let mut wait = WaitBudget::for_lock(lock.wait);
         let mut first = None;
         loop {
-            message.wait = wait.of_a_call();
+            message.wait = wait.next_wait();
             let sent = Instant::now();
-            let answer = match self.acquire_lock(message.clone()).await {
-                Ok(answer) => answer,
-                Err(failure) => return Err(give_up.after(failure, first.is_some())),
+            let response = match self.acquire_lock(message.clone()).await {
+                Ok(response) => response,
+                Err(failure) => return Err(pending.on_failure(failure, first.is_some())),
             };
-            match answer.outcome {
+            match response.outcome {
                 Some(Outcome::Acquired(acquired))
                     if first.is_none()
                         && is_stale(
@@ -250,8 +254,8 @@ impl Client {
                     first = Some(acquired);
                 }
                 Some(Outcome::Acquired(mut acquired)) => {
-                    give_up.disarm();
-                    // Where its lease was over when it was asked again, this is another grant.
+                    pending.disarm();
+                    // If the lease expired before the request was resent, this is a new grant.
                     let is_same =
                         |first: &proto::LockAcquired| first.fencing_token == acquired.fencing_token;
                     if let Some(first) = first.filter(is_same) {
@@ -265,17 +269,17 @@ impl Client {
                     let held = HeldLock::new(self, message, lock.end_on_close, acquired, sent);
                     return Ok(Acquisition::Acquired(held));
                 }
-                Some(Outcome::Held(held)) if !wait.is_over() => {
+                Some(Outcome::Held(held)) if !wait.is_exhausted() => {
                     first = None;
-                    waiting(&held);
+                    on_wait(&held);
                     wait.pause(held.retry_after).await;
                 }
                 Some(Outcome::Held(held)) => {
-                    give_up.disarm();
+                    pending.disarm();
                     return Ok(Acquisition::Held(held));
                 }
                 Some(Outcome::Lost(lost)) => {
-                    give_up.disarm();
+                    pending.disarm();
                     return Ok(Acquisition::Lost(lost.into()));
                 }
                 None => return Err(Failure::unknown_outcome("AcquireLock")),
@@ -286,11 +290,11 @@ impl Client {
 
 async fn release(client: Client, message: proto::ReleaseLockRequest) {
     if let Err(failure) = client.release_lock(message).await {
-        tracing::debug!(%failure, "a lock could not be released");
+        tracing::debug!(%failure, "failed to release lock");
     }
 }
 
-fn release_of(acquisition: &proto::AcquireLockRequest) -> proto::ReleaseLockRequest {
+fn release_request(acquisition: &proto::AcquireLockRequest) -> proto::ReleaseLockRequest {
     proto::ReleaseLockRequest {
         tenant: acquisition.tenant.clone(),
         resource: acquisition.resource.clone(),
@@ -298,14 +302,14 @@ fn release_of(acquisition: &proto::AcquireLockRequest) -> proto::ReleaseLockRequ
     }
 }
 
-/// A lock that is held; released in the background when it is dropped. One that was lost by then is left as by
-/// [`HeldLock::leave`].
+/// A held lock. Dropping it releases it in the background, unless it was lost, in which case
+/// dropping is equivalent to [`HeldLock::leave`].
 #[derive(Debug)]
 pub struct HeldLock {
     client: Client,
     message: proto::AcquireLockRequest,
     granted: proto::LockAcquired,
-    kept: Option<KeptAlive>,
+    renewer: Option<RenewalHandle>,
 }
 
 impl HeldLock {
@@ -316,17 +320,17 @@ impl HeldLock {
         granted: proto::LockAcquired,
         sent: Instant,
     ) -> Self {
-        let terms = Terms {
+        let terms = LeaseTerms {
             lease: message
                 .lease
                 .map_or(DEFAULT_LEASE, |lease| time::from_wire(Some(lease))),
-            // It was granted when the wait in turn was over, which may be long after the call was sent.
+            // The lease started after the wait in the queue, not when the request was sent.
             until: time::later(
                 sent,
                 time::from_wire(granted.waited).saturating_add(time::from_wire(granted.lease_left)),
             ),
-            after_its_time: AfterItsTime::Stop,
-            at_once: end_on_close,
+            on_expiry: OnExpiry::Stop,
+            renew_immediately: end_on_close,
         };
         let kind = Kind::Lock(proto::LockRef {
             resource: message.resource.clone(),
@@ -335,7 +339,8 @@ impl HeldLock {
         let end_on_close = end_on_close.then(|| EndOnClose {
             delay: time::from_wire(message.lock_delay),
         });
-        let on_stream = OnStream::new(client, &message.tenant, kind, message.lease, end_on_close);
+        let stream_lease =
+            StreamLease::new(client, &message.tenant, kind, message.lease, end_on_close);
         let renewal = proto::RenewLockRequest {
             tenant: message.tenant.clone(),
             resource: message.resource.clone(),
@@ -343,27 +348,27 @@ impl HeldLock {
             lease: message.lease,
         };
         let renewing = client.clone();
-        let kept = KeptAlive::start(terms, on_stream, move |limit| {
-            let client = renewing.until(limit);
+        let renewer = RenewalHandle::start(terms, stream_lease, move |deadline| {
+            let client = renewing.with_deadline(deadline);
             let renewal = renewal.clone();
-            async move { renewal_of(client.renew_lock(renewal).await?) }
+            async move { parse_renewal(client.renew_lock(renewal).await?) }
         });
         Self {
             client: client.clone(),
             message,
             granted,
-            kept: Some(kept),
+            renewer: Some(renewer),
         }
     }
 
-    /// The token that holds it.
+    /// The lock token.
     #[must_use]
     pub fn token(&self) -> &str {
         &self.granted.lock_token
     }
 
-    /// Higher than that of every earlier acquisition of the resource. Hand it to whatever the lock protects, and have that
-    /// refuse a smaller one.
+    /// The fencing token, which is higher than that of every earlier acquisition. Pass it to the
+    /// protected resource, which should reject tokens lower than the highest it has seen.
     #[must_use]
     pub fn fencing_token(&self) -> i64 {
         self.granted.fencing_token
@@ -373,26 +378,27 @@ impl HeldLock {
     /// which [`Self::lost`] reports.
     #[must_use]
     pub fn valid_until(&self) -> std::time::Instant {
-        self.kept
+        self.renewer
             .as_ref()
-            .map_or_else(Instant::now, KeptAlive::until)
+            .map_or_else(Instant::now, RenewalHandle::until)
             .into_std()
     }
 
-    /// Waits until the lock is lost: by the service's word, or when its lease has ended on this process's monotonic clock.
+    /// Waits until the server reports a loss or the lease expires on the local monotonic clock.
     pub async fn lost(&self) -> Loss {
-        match &self.kept {
-            Some(kept) => kept.lost().await,
+        match &self.renewer {
+            Some(renewer) => renewer.lost().await,
             None => std::future::pending().await,
         }
     }
 
-    /// The same for a task of its own, which may outlive this value: after its end nothing is told any more.
+    /// Like [`HeldLock::lost`], but does not borrow the lock, so it can be spawned. Losses after
+    /// the lock is dropped are not reported.
     pub fn lost_owned(&self) -> impl Future<Output = Loss> + Send + use<> {
-        let told = self.kept.as_ref().map(KeptAlive::lost_owned);
+        let lost = self.renewer.as_ref().map(RenewalHandle::lost_owned);
         async move {
-            match told {
-                Some(told) => told.await,
+            match lost {
+                Some(lost) => lost.await,
                 None => std::future::pending().await,
             }
         }
@@ -401,26 +407,27 @@ impl HeldLock {
     /// The loss, if the lock has been lost.
     #[must_use]
     pub fn loss(&self) -> Option<Loss> {
-        self.kept.as_ref().and_then(KeptAlive::loss)
+        self.renewer.as_ref().and_then(RenewalHandle::loss)
     }
 
-    /// Lets go of the lock without a word: it stands until its lease and its lock delay end. For work that may not have come
-    /// to its end everywhere.
+    /// Stops renewing without releasing, so the lock stays held until its lease and lock delay
+    /// expire. Use it when operations started by the work may still be running.
     pub fn leave(mut self) {
-        self.kept = None;
+        self.renewer = None;
     }
 
-    /// Releases it. Says for how long it stays taken because of `hold_at_least`, or that it was not held any more.
+    /// Releases the lock. Returns the remaining `hold_at_least` time, or the [`Loss`] if the lock
+    /// was no longer held.
     ///
     /// # Errors
     ///
-    /// Where it could not be answered in time: the lease bounds the lock then.
+    /// Fails if the request is rejected or times out. The lock is then left to expire.
     pub async fn release(mut self) -> Result<Result<Duration, Loss>, Failure> {
         use proto::release_lock_response::Outcome;
-        let message = release_of(&self.message);
-        let answer = self.client.release_lock(message).await;
-        self.kept = None;
-        match answer?.outcome {
+        let message = release_request(&self.message);
+        let response = self.client.release_lock(message).await;
+        self.renewer = None;
+        match response?.outcome {
             Some(Outcome::Released(released)) => Ok(Ok(time::from_wire(released.free_in))),
             Some(Outcome::Lost(lost)) => Ok(Err(lost.into())),
             None => Err(Failure::unknown_outcome("ReleaseLock")),
@@ -430,19 +437,23 @@ impl HeldLock {
 
 impl Drop for HeldLock {
     fn drop(&mut self) {
-        if self.kept.take().is_some_and(|kept| kept.loss().is_none()) {
-            let releasing = release(self.client.clone(), release_of(&self.message));
+        if self
+            .renewer
+            .take()
+            .is_some_and(|renewer| renewer.loss().is_none())
+        {
+            let releasing = release(self.client.clone(), release_request(&self.message));
             self.client.in_background(releasing);
         }
     }
 }
 
-fn renewal_of(response: proto::RenewLockResponse) -> Result<Renewal, Failure> {
+fn parse_renewal(response: proto::RenewLockResponse) -> Result<Renewal, Failure> {
     use proto::renew_lock_response::Outcome;
     let (renewed, lost) = match response.outcome {
         Some(Outcome::Renewed(renewed)) => (Some(renewed), None),
         Some(Outcome::Lost(lost)) => (None, Some(lost)),
         None => (None, None),
     };
-    Renewal::of(renewed, lost).ok_or_else(|| Failure::unknown_outcome("RenewLock"))
+    Renewal::from_outcome(renewed, lost).ok_or_else(|| Failure::unknown_outcome("RenewLock"))
 }

@@ -1,9 +1,9 @@
-//! Calls over Pipeline streams for a client and all its clones, where its settings ask for that.
+//! Multiplexes the calls of a client and its clones over Pipeline streams.
 //!
-//! All calls that are answered at once share one. Those that may wait have others, on which they can fill all the room that there is
-//! without being in the way of what they wait for. Each stream is opened by the first call for it, and by the next one after it broke
-//! or began to drain. Whatever waits for an answer on one that breaks fails as a call does whose connection broke, and is tried
-//! again like that.
+//! Non-blocking calls share one stream. Blocking calls use separate streams, so that they cannot
+//! starve the releases and completions they are waiting for. Streams are opened on demand and
+//! replaced when they break or drain. Calls on a broken stream are retried like unary RPCs on a
+//! broken connection.
 
 use crate::client::Shared;
 use crate::failure::{CREDENTIAL_INVALID, Failure, FailureKind};
@@ -23,76 +23,76 @@ use tokio_stream::{Stream as Messages, StreamExt as _};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
-/// Where the service has no such streams, being older than this client say, it is asked for one again after this.
-const ASKED_FOR_AGAIN_AFTER: Duration = Duration::from_secs(60);
-/// Calls that wait on one stream, at most: fewer than a service reads before it has answered some.
-const MOST_WAITING: usize = 9_000;
-/// The reason of a call's error where the service is about to end.
+/// The delay before trying again if the server does not support Pipeline.
+const UNSUPPORTED_RETRY_DELAY: Duration = Duration::from_secs(60);
+/// Per stream. Below the number of in-flight calls at which the server stops reading.
+const MAX_BLOCKING_CALLS: usize = 9_000;
+/// The error reason during graceful shutdown.
 const DRAINING: &str = "DRAINING";
 
-/// The way over a client's streams.
+/// A client's Pipeline streams.
 #[derive(Default)]
 pub(crate) struct Pipeline {
     stream: Mutex<Option<Arc<Stream>>>,
-    of_those_that_wait: Mutex<Vec<Arc<Stream>>>,
+    blocking: Mutex<Vec<Arc<Stream>>>,
     last_request_id: AtomicI64,
-    /// Until then all calls go by themselves.
-    alone_until: Mutex<Option<Instant>>,
+    /// All calls use unary RPCs until this time.
+    unary_until: Mutex<Option<Instant>>,
 }
 
-/// What a call is told.
-enum Told {
+/// The result of a pipelined call.
+enum Reply {
     Outcome(Outcome),
-    /// The stream ended, and so it is for all that were on it.
+    /// The stream ended, failing all of its calls.
     Broken(Status),
-    /// It is to go by itself: something on the stream could not be read, and nobody knows which call that was; or the stream was
-    /// refused, or its credential is good no longer, neither of which says anything of this call.
-    Alone,
-    /// The service has no such streams.
-    Unknown,
+    /// The failure may be unrelated to this call: an unidentified message was invalid, the stream
+    /// was rejected, or the stream's credential is no longer valid.
+    RetryUnary,
+    /// The server does not implement Pipeline.
+    Unsupported,
 }
 
 struct Stream {
-    /// Those of calls, by their request_id, and those of calls that are cancelled.
-    requests: mpsc::UnboundedSender<ToSend>,
+    /// The request IDs of calls to send or cancel.
+    requests: mpsc::UnboundedSender<Outgoing>,
     calls: Arc<Calls>,
 }
 
-enum ToSend {
+enum Outgoing {
     Call(i64),
     Cancel(i64),
 }
 
-/// Those that wait for an answer on a stream.
+/// The calls awaiting a response on one stream.
 #[derive(Default)]
-struct Calls(Mutex<Waiting>);
+struct Calls(Mutex<PendingCalls>);
 
 #[derive(Default)]
-struct Waiting {
-    by_id: HashMap<i64, OfCall>,
-    takes_no_more: bool,
+struct PendingCalls {
+    by_id: HashMap<i64, PendingCall>,
+    is_closed: bool,
 }
 
-struct OfCall {
-    tell: oneshot::Sender<Told>,
-    /// Until the stream takes it. It is gone with a caller who gives up before.
+struct PendingCall {
+    responder: oneshot::Sender<Reply>,
+    /// Kept here until it is sent, so that it is freed if the caller cancels first.
     unsent: Option<Box<PipelineRequest>>,
 }
 
 impl Pipeline {
-    /// What comes of a call over the stream. Nothing where it is to go by itself.
-    pub(crate) async fn ask(
+    /// Sends a call over a stream. Returns `None` if a unary RPC must be used instead.
+    pub(crate) async fn call(
         &self,
         shared: &Shared,
         timeout: Duration,
         call: Call,
     ) -> Option<Result<Outcome, Status>> {
-        if locked(&self.alone_until).is_some_and(|until| Instant::now() < until) {
+        if locked(&self.unary_until).is_some_and(|until| Instant::now() < until) {
             return None;
         }
         let request_id = self.last_request_id.fetch_add(1, Ordering::Relaxed) + 1;
         let stream = match waits(&call) {
-            true => self.stream_to_wait_on(shared),
+            true => self.blocking_stream(shared),
             false => self.stream(shared),
         };
         let request = PipelineRequest {
@@ -100,48 +100,48 @@ impl Pipeline {
             timeout: Some(time::to_wire(timeout)),
             call: Some(call),
         };
-        // One that ended just now takes none. The next may do so as well, where the runtime is about to end.
-        let Some(told) = stream.calls.enter(request) else {
-            return Some(Err(broken("it is gone")));
+        // The stream just closed. Do not loop: during runtime shutdown, the next would close too.
+        let Some(reply) = stream.calls.register(request) else {
+            return Some(Err(broken("stream task stopped")));
         };
-        let asked = Asked { stream, request_id };
-        // Where the stream is over, its end is told.
-        let _ = asked.stream.requests.send(ToSend::Call(request_id));
-        match told.await {
-            Ok(Told::Outcome(outcome)) => Some(Ok(outcome)),
-            Ok(Told::Broken(status)) => Some(Err(status)),
-            Ok(Told::Alone) => None,
-            Ok(Told::Unknown) => {
-                *locked(&self.alone_until) = Some(Instant::now() + ASKED_FOR_AGAIN_AFTER);
+        let guard = CancelGuard { stream, request_id };
+        // If the stream has ended, the error arrives through `reply`.
+        let _ = guard.stream.requests.send(Outgoing::Call(request_id));
+        match reply.await {
+            Ok(Reply::Outcome(outcome)) => Some(Ok(outcome)),
+            Ok(Reply::Broken(status)) => Some(Err(status)),
+            Ok(Reply::RetryUnary) => None,
+            Ok(Reply::Unsupported) => {
+                *locked(&self.unary_until) = Some(Instant::now() + UNSUPPORTED_RETRY_DELAY);
                 None
             }
-            // Its task went with the runtime that it was on.
-            Err(_) => Some(Err(broken("it is gone"))),
+            // The reader task's runtime has shut down.
+            Err(_) => Some(Err(broken("stream task stopped"))),
         }
     }
 
     fn stream(&self, shared: &Shared) -> Arc<Stream> {
         let mut stream = locked(&self.stream);
         match &*stream {
-            Some(open) if open.takes_more() => open.clone(),
+            Some(open) if open.is_open() => open.clone(),
             _ => stream.insert(Stream::open(shared)).clone(),
         }
     }
 
-    /// One with room for another call that waits. Those that are not needed any more are closed.
-    fn stream_to_wait_on(&self, shared: &Shared) -> Arc<Stream> {
-        let mut streams = locked(&self.of_those_that_wait);
-        let mut with_room = None;
+    /// Returns a stream with capacity for another blocking call. Closes surplus idle streams.
+    fn blocking_stream(&self, shared: &Shared) -> Arc<Stream> {
+        let mut streams = locked(&self.blocking);
+        let mut available = None;
         streams.retain(|stream| {
-            let waiting = stream.takes_more().then(|| stream.calls.len());
-            let has_room = waiting.is_some_and(|waiting| waiting < MOST_WAITING);
-            let is_needed = with_room.is_none() || waiting != Some(0);
-            if has_room && with_room.is_none() {
-                with_room = Some(stream.clone());
+            let waiting = stream.is_open().then(|| stream.calls.len());
+            let has_capacity = waiting.is_some_and(|waiting| waiting < MAX_BLOCKING_CALLS);
+            let is_needed = available.is_none() || waiting != Some(0);
+            if has_capacity && available.is_none() {
+                available = Some(stream.clone());
             }
             waiting.is_some() && is_needed
         });
-        with_room.unwrap_or_else(|| {
+        available.unwrap_or_else(|| {
             let stream = Stream::open(shared);
             streams.push(stream.clone());
             stream
@@ -149,7 +149,7 @@ impl Pipeline {
     }
 }
 
-/// Whether a call may be answered late, because of others.
+/// Whether the call can block on another holder.
 fn waits(call: &Call) -> bool {
     let wait = match call {
         Call::Claim(claim) => claim.wait,
@@ -160,11 +160,11 @@ fn waits(call: &Call) -> bool {
 }
 
 impl Stream {
-    /// Opens one, on the runtime of whoever calls.
+    /// Opens a stream and spawns its reader on the current runtime.
     fn open(shared: &Shared) -> Arc<Self> {
         #[expect(
             clippy::disallowed_methods,
-            reason = "there are no more in it than callers who wait"
+            reason = "bounded by the number of pending calls"
         )]
         let (requests, sent) = mpsc::unbounded_channel();
         let calls = Arc::new(Calls::default());
@@ -173,47 +173,49 @@ impl Stream {
             move |sent| calls.take(sent)
         });
         let mut request = Request::new(sent);
-        shared.who_asks.tell(request.metadata_mut());
+        shared.metadata.apply(request.metadata_mut());
         let stub = CoordinationServiceClient::new(shared.channel())
             .max_decoding_message_size(crate::call::MAX_MESSAGE)
             .max_encoding_message_size(crate::call::MAX_MESSAGE);
-        tokio::spawn(Hearing(calls.clone()).hear(stub, request));
+        tokio::spawn(ResponseReader(calls.clone()).dispatch(stub, request));
         Arc::new(Self { requests, calls })
     }
 
-    fn takes_more(&self) -> bool {
-        !self.requests.is_closed() && !locked(&self.calls.0).takes_no_more
+    fn is_open(&self) -> bool {
+        !self.requests.is_closed() && !locked(&self.calls.0).is_closed
     }
 }
 
 impl Calls {
-    /// Where its answer will be told; nothing where the stream takes no more calls.
-    fn enter(&self, request: PipelineRequest) -> Option<oneshot::Receiver<Told>> {
+    /// Returns the receiver for the call's reply, or `None` if the stream is closed to new calls.
+    fn register(&self, request: PipelineRequest) -> Option<oneshot::Receiver<Reply>> {
         let request = Box::new(request);
         let mut waiting = locked(&self.0);
-        if waiting.takes_no_more {
+        if waiting.is_closed {
             return None;
         }
-        let (tell, told) = oneshot::channel();
+        let (responder, reply) = oneshot::channel();
         let request_id = request.request_id;
         let unsent = Some(request);
-        waiting.by_id.insert(request_id, OfCall { tell, unsent });
-        Some(told)
+        waiting
+            .by_id
+            .insert(request_id, PendingCall { responder, unsent });
+        Some(reply)
     }
 
     fn len(&self) -> usize {
         locked(&self.0).by_id.len()
     }
 
-    /// What is to be sent now; nothing for a call whose caller gave up meanwhile.
-    fn take(&self, sent: ToSend) -> Option<PipelineRequest> {
+    /// Returns the message to send, or `None` if the call was cancelled in the meantime.
+    fn take(&self, sent: Outgoing) -> Option<PipelineRequest> {
         match sent {
-            ToSend::Call(request_id) => {
+            Outgoing::Call(request_id) => {
                 let mut waiting = locked(&self.0);
                 let request = waiting.by_id.get_mut(&request_id)?.unsent.take()?;
                 Some(*request)
             }
-            ToSend::Cancel(request_id) => Some(PipelineRequest {
+            Outgoing::Cancel(request_id) => Some(PipelineRequest {
                 request_id,
                 timeout: None,
                 call: Some(Call::Cancel(CancelCall {})),
@@ -221,126 +223,126 @@ impl Calls {
         }
     }
 
-    fn hear(&self, request_id: i64, outcome: Outcome) {
+    fn dispatch(&self, request_id: i64, outcome: Outcome) {
         let mut waiting = locked(&self.0);
         let reason = match &outcome {
             Outcome::Error(error) => error.reason.as_str(),
             _ => "",
         };
-        // The client may have another credential by now, and nothing was done for this one.
-        let is_of_credential = reason == CREDENTIAL_INVALID;
-        if is_of_credential || reason == DRAINING {
-            // The others on it finish; whoever comes from now on finds a new one, perhaps with a new credential.
-            waiting.takes_no_more = true;
+        // The call had no effect, and the client may have a newer credential by now.
+        let is_credential_invalid = reason == CREDENTIAL_INVALID;
+        if is_credential_invalid || reason == DRAINING {
+            // Pending calls finish on this stream. New calls open a new one.
+            waiting.is_closed = true;
         }
-        // Whoever cancelled does not wait any more.
+        // Cancelled calls have already been removed.
         if let Some(call) = waiting.by_id.remove(&request_id) {
-            let _ = call.tell.send(match is_of_credential {
-                true => Told::Alone,
-                false => Told::Outcome(outcome),
+            let _ = call.responder.send(match is_credential_invalid {
+                true => Reply::RetryUnary,
+                false => Reply::Outcome(outcome),
             });
         }
     }
 
-    fn end(&self, told: impl Fn() -> Told) {
+    fn end(&self, reply: impl Fn() -> Reply) {
         let mut waiting = locked(&self.0);
-        waiting.takes_no_more = true;
+        waiting.is_closed = true;
         for (_, call) in waiting.by_id.drain() {
-            let _ = call.tell.send(told());
+            let _ = call.responder.send(reply());
         }
     }
 }
 
-/// Whoever hears what is told on a stream. With the value all that wait on it are told that it is over.
-struct Hearing(Arc<Calls>);
+/// Routes a stream's responses to their callers. Dropping it fails all pending calls.
+struct ResponseReader(Arc<Calls>);
 
-impl Hearing {
-    async fn hear(
+impl ResponseReader {
+    async fn dispatch(
         self,
         mut stub: CoordinationServiceClient<Channel>,
         request: Request<impl Messages<Item = PipelineRequest> + Send + 'static>,
     ) {
-        let mut answers = match stub.pipeline(request).await {
-            Ok(answers) => answers.into_inner(),
+        let mut responses = match stub.pipeline(request).await {
+            Ok(responses) => responses.into_inner(),
             Err(status) => {
                 return match Failure::from(status.clone()).kind {
-                    FailureKind::Unimplemented => self.0.end(|| Told::Unknown),
+                    FailureKind::Unimplemented => self.0.end(|| Reply::Unsupported),
                     FailureKind::Quota | FailureKind::Unauthenticated => {
-                        self.0.end(|| Told::Alone);
+                        self.0.end(|| Reply::RetryUnary);
                     }
-                    // Nothing was taken: each call fails as it would have by itself.
-                    _ => self.0.end(|| Told::Broken(status.clone())),
+                    // The stream was not accepted, so each call fails as a unary RPC would have.
+                    _ => self.0.end(|| Reply::Broken(status.clone())),
                 };
             }
         };
-        let mut is_heard = false;
+        let mut got_response = false;
         let status = loop {
-            match answers.message().await {
-                Ok(Some(answer)) => {
-                    is_heard = true;
+            match responses.message().await {
+                Ok(Some(response)) => {
+                    got_response = true;
                     let unknown = || Outcome::Error(unknown_outcome());
-                    let outcome = answer.result.unwrap_or_else(unknown);
-                    self.0.hear(answer.request_id, outcome);
+                    let outcome = response.result.unwrap_or_else(unknown);
+                    self.0.dispatch(response.request_id, outcome);
                 }
-                Ok(None) => break broken("the service closed it"),
+                Ok(None) => break broken("closed by the server"),
                 Err(status) => break status,
             }
         };
-        tracing::debug!(%status, "a stream that carried calls is over");
+        tracing::debug!(%status, "Pipeline stream ended");
         let failure = Failure::from(status.clone());
-        let was_refused = !is_heard && failure.nothing_happened();
+        let was_refused = !got_response && failure.nothing_happened();
         match failure.kind {
-            FailureKind::Unavailable => self.0.end(|| Told::Broken(status.clone())),
-            FailureKind::Invalid => self.0.end(|| Told::Alone),
-            // A service may send its headers before it says so.
-            FailureKind::Unimplemented if was_refused => self.0.end(|| Told::Unknown),
+            FailureKind::Unavailable => self.0.end(|| Reply::Broken(status.clone())),
+            FailureKind::Invalid => self.0.end(|| Reply::RetryUnary),
+            // A server may send response headers before it rejects the stream.
+            FailureKind::Unimplemented if was_refused => self.0.end(|| Reply::Unsupported),
             FailureKind::Quota | FailureKind::Unauthenticated if was_refused => {
-                self.0.end(|| Told::Alone);
+                self.0.end(|| Reply::RetryUnary);
             }
-            FailureKind::Forbidden if was_refused => self.0.end(|| Told::Broken(status.clone())),
-            // It says nothing of what became of any one call.
-            _ => self.0.end(|| Told::Broken(broken(status.message()))),
+            FailureKind::Forbidden if was_refused => self.0.end(|| Reply::Broken(status.clone())),
+            // The outcome of the individual calls is unknown.
+            _ => self.0.end(|| Reply::Broken(broken(status.message()))),
         }
     }
 }
 
-impl Drop for Hearing {
+impl Drop for ResponseReader {
     fn drop(&mut self) {
-        self.0.end(|| Told::Broken(broken("it is gone")));
+        self.0.end(|| Reply::Broken(broken("stream task stopped")));
     }
 }
 
-/// A call that waits for its answer. Dropped before that, it is cancelled, if it was sent.
-struct Asked {
+/// Cancels a call on drop if it was sent and is still awaiting its response.
+struct CancelGuard {
     stream: Arc<Stream>,
     request_id: i64,
 }
 
-impl Drop for Asked {
+impl Drop for CancelGuard {
     fn drop(&mut self) {
-        let given_up = locked(&self.stream.calls.0).by_id.remove(&self.request_id);
-        if given_up.is_some_and(|call| call.unsent.is_none()) {
-            // Where the stream is over, so is the call.
-            let _ = self.stream.requests.send(ToSend::Cancel(self.request_id));
+        let cancelled = locked(&self.stream.calls.0).by_id.remove(&self.request_id);
+        if cancelled.is_some_and(|call| call.unsent.is_none()) {
+            // If the stream has ended, the call has too.
+            let _ = self.stream.requests.send(Outgoing::Cancel(self.request_id));
         }
     }
 }
 
 fn broken(why: &str) -> Status {
-    Status::unavailable(format!("the stream that carries calls broke: {why}"))
+    Status::unavailable(format!("Pipeline stream failed: {why}"))
 }
 
-/// An answer that this client does not understand, which is never a grant.
+/// An unrecognized result, which must never be treated as a grant.
 fn unknown_outcome() -> CallError {
     CallError {
         code: Code::Internal.into(),
-        message: "the service answered with what this client does not know".to_owned(),
+        message: "unknown outcome in Pipeline response".to_owned(),
         ..CallError::default()
     }
 }
 
-fn locked<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
-    of.lock().expect("nothing panics while it holds it")
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().expect("mutex poisoned")
 }
 
 #[cfg(test)]
@@ -354,14 +356,14 @@ mod tests {
             request_id,
             ..PipelineRequest::default()
         };
-        let told = calls.enter(request(1)).expect("it takes calls");
+        let reply = calls.register(request(1)).expect("it takes calls");
         let error = CallError {
             code: Code::Unauthenticated.into(),
             reason: CREDENTIAL_INVALID.to_owned(),
             ..CallError::default()
         };
-        calls.hear(1, Outcome::Error(error));
-        assert!(matches!(told.await, Ok(Told::Alone)));
-        assert!(calls.enter(request(2)).is_none(), "it takes no more");
+        calls.dispatch(1, Outcome::Error(error));
+        assert!(matches!(reply.await, Ok(Reply::RetryUnary)));
+        assert!(calls.register(request(2)).is_none(), "it takes no more");
     }
 }

@@ -1,20 +1,20 @@
-//! What is asked to be done once, and its result.
+//! Idempotent requests and their stored responses.
 
 use crate::proto::claim_request::Request as Fingerprint;
 use crate::{proto, time};
 use std::time::Duration;
 
-/// What becomes of a claim whose holder fell silent.
+/// What happens to a claim whose lease expires before it is completed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Policy {
-    /// The next claim gets the work, told that it was taken over.
+    /// The next caller is granted the claim, with `taken_over` set.
     #[default]
     TakeOver,
-    /// The next claim is told that it is uncertain, until somebody resolves it.
+    /// Later callers get the outcome `Uncertain` until the claim is resolved.
     MarkUncertain,
 }
 
-/// A request that is to be done once.
+/// An idempotent request.
 #[derive(Clone, Debug, Default)]
 #[must_use]
 pub struct Request {
@@ -24,7 +24,7 @@ pub struct Request {
 }
 
 impl Request {
-    /// By its idempotency key.
+    /// Creates a request for an idempotency key.
     pub fn new(key: impl Into<String>) -> Self {
         Self {
             message: proto::ClaimRequest {
@@ -36,77 +36,78 @@ impl Request {
         }
     }
 
-    /// Whose key it is: keys of different scopes never meet.
+    /// Sets the key's namespace, such as a user or account ID.
     pub fn scope(mut self, scope: impl Into<String>) -> Self {
         self.message.scope = scope.into();
         self
     }
 
-    /// What the key is used for, such as `POST /v1/charges`; the same key on another operation is a mismatch.
+    /// Sets the operation, such as `POST /v1/charges`. Reusing the key with a different operation
+    /// is a mismatch.
     pub fn operation(mut self, operation: impl Into<String>) -> Self {
         self.message.operation = operation.into();
         self
     }
 
-    /// What was asked for; the same key with other bytes is a mismatch.
+    /// Fingerprints the raw request body. Reusing the key with different bytes is a mismatch.
     pub fn body(mut self, body: Vec<u8>) -> Self {
         self.message.request = Some(Fingerprint::Body(body.into()));
         self
     }
 
-    /// What was asked for in JSON, where key order and white space do not matter.
+    /// Fingerprints a JSON request body, ignoring key order and whitespace.
     pub fn json(mut self, body: Vec<u8>) -> Self {
         self.message.request = Some(Fingerprint::JsonBody(body.into()));
         self
     }
 
-    /// A digest of what was asked for, 1 to 64 bytes.
+    /// Sets a precomputed fingerprint of 1 to 64 bytes.
     pub fn fingerprint(mut self, digest: Vec<u8>) -> Self {
         self.message.request = Some(Fingerprint::Fingerprint(digest.into()));
         self
     }
 
-    /// The token of this execution; a random one unless it is given. Whoever asks with the same one has the same claim: it
-    /// is for one execution alone. A claim that was granted to it unheard is not given back, and is there to be asked for
-    /// again.
+    /// Sets the claim token, which is random by default. Callers with the same token share the
+    /// claim, so use it for one execution only. The client does not abandon an undelivered grant
+    /// for this token; retry with the token to recover it.
     pub fn token(mut self, token: impl Into<String>) -> Self {
         self.message.claim_token = token.into();
         self
     }
 
-    /// Who is asking, for people to read.
+    /// Sets a human-readable holder name, such as a host or pod.
     pub fn holder(mut self, holder: impl Into<String>) -> Self {
         self.message.holder = holder.into();
         self
     }
 
-    /// How long the claim stands if this process falls silent; renewed at each third of it. 30 s unless set.
+    /// Sets the lease, which is renewed every third of its duration. Default 30 s; at most 1 h.
     pub fn lease(mut self, lease: Duration) -> Self {
         self.message.lease = Some(time::to_wire(lease));
         self
     }
 
-    /// How long the key is remembered; 24 h unless set.
+    /// Sets how long the key is retained. Default 24 h.
     pub fn retention(mut self, retention: Duration) -> Self {
         self.message.retention = Some(time::to_wire(retention));
         self
     }
 
-    /// How long to wait for a claim in flight to end.
+    /// Sets how long to wait for an in-flight claim to finish. By default there is no wait.
     pub fn wait(mut self, wait: Duration) -> Self {
         self.wait = wait;
         self
     }
 
-    /// Whether the claim's lease ends with the connection to the service, where that breaks before the claim is settled: so
-    /// it passes on as [`Request::on_lease_over`] says soon when this process is killed, and not when its lease ends. Off
-    /// unless set, as a connection may also break under a process that goes on, whose work may then be done twice.
+    /// Ends the lease when the connection breaks, so that [`Request::on_lease_over`] applies soon
+    /// after this process is killed. Off by default, because a connection can also break while the
+    /// process keeps running, and the work may then run twice.
     pub fn end_on_close(mut self, end_on_close: bool) -> Self {
         self.end_on_close = end_on_close;
         self
     }
 
-    /// What becomes of the claim if its lease ends before it is completed.
+    /// Sets what happens if the lease expires before the claim is completed.
     pub fn on_lease_over(mut self, policy: Policy) -> Self {
         self.message.set_on_lease_over(match policy {
             Policy::TakeOver => proto::LeaseOverPolicy::TakeOver,
@@ -116,19 +117,19 @@ impl Request {
     }
 }
 
-/// A result worth replaying.
+/// A result to store and replay.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Response {
     /// An HTTP status, or 0.
     pub status: i32,
-    /// In order; a name may come more than once.
+    /// Ordered headers; names may repeat.
     pub headers: Vec<(String, Vec<u8>)>,
-    /// Any bytes.
+    /// The body, as arbitrary bytes.
     pub body: Vec<u8>,
 }
 
 impl Response {
-    /// Without headers.
+    /// Creates a response without headers.
     #[must_use]
     pub fn new(status: i32, body: impl Into<Vec<u8>>) -> Self {
         Self {
@@ -138,7 +139,7 @@ impl Response {
         }
     }
 
-    /// With one more header.
+    /// Appends a header.
     #[must_use]
     pub fn header(mut self, name: impl Into<String>, value: impl Into<Vec<u8>>) -> Self {
         self.headers.push((name.into(), value.into()));
@@ -146,14 +147,14 @@ impl Response {
     }
 }
 
-/// What is stored of work that is done.
+/// Options for [`Claim::complete_with`](crate::Claim::complete_with).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Completion {
-    /// Its result. None stores that it is done.
+    /// The result. `None` records only that the work is done.
     pub response: Option<Response>,
-    /// How long the key is remembered from now; as the claim said unless set.
+    /// How long to retain the key from now. Defaults to the claim's retention.
     pub retention: Option<Duration>,
-    /// How long the response itself is kept, where that is less than the key.
+    /// How long to retain the response, if shorter than the key's retention.
     pub response_retention: Option<Duration>,
 }
 

@@ -1,39 +1,38 @@
-//! Durations on the wire.
+//! Time helpers and protobuf duration conversions.
 
 use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
 
-/// A duration as the messages have it.
+/// Converts a duration to its protobuf form, saturating on overflow.
 #[must_use]
 pub fn to_wire(duration: Duration) -> prost_types::Duration {
-    // Nothing that the service takes is anywhere near the limit.
     duration.try_into().unwrap_or(prost_types::Duration {
         seconds: i64::MAX,
         nanos: 0,
     })
 }
 
-/// What is told as time left; nothing told, or less than nothing, is none.
+/// Converts from protobuf. Unset and negative durations become zero.
 pub(crate) fn from_wire(duration: Option<prost_types::Duration>) -> Duration {
     duration
         .and_then(|duration| duration.try_into().ok())
         .unwrap_or_default()
 }
 
-/// Longer than anything is waited for, and short enough for every clock and header.
-const FOR_EVER: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+/// Effectively infinite, but small enough not to overflow an `Instant` or a timeout header.
+const MAX_DURATION: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
-/// The moment that is so much later than another. What a caller or a service takes for endless is not too long for it.
+/// Adds a duration to an instant without overflowing, even for `Duration::MAX`.
 pub(crate) fn later(moment: Instant, by: Duration) -> Instant {
-    moment + by.min(FOR_EVER)
+    moment + by.min(MAX_DURATION)
 }
 
-/// The time of day, in milliseconds: a number that is higher than whatever was counted from zero.
+/// Unix time in milliseconds, used as a value greater than any counter that started at zero.
 #[expect(
     clippy::disallowed_methods,
-    reason = "no time is measured by it, and a clock that is off harms nothing"
+    reason = "not used to measure time, so clock skew is harmless"
 )]
-pub(crate) fn since_the_epoch() -> i64 {
+pub(crate) fn unix_millis() -> i64 {
     let since = SystemTime::now()
         .duration_since(SystemTime::UNIX_EPOCH)
         .unwrap_or_default();

@@ -1,7 +1,7 @@
-//! The leases that a stream keeps alive.
+//! The registry of leases on the KeepAlive stream.
 
 use super::Lease;
-use crate::lease::{Loss, Severed};
+use crate::lease::{Disconnect, Loss};
 use crate::proto::lease_ref::Kind;
 use crate::time::later;
 use std::collections::HashMap;
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::time::Instant;
 
-/// By what they are of and by their tokens. Of one there may be several, where a token was asked for twice.
+/// Leases by name and token. An entry has several members if a token was used more than once.
 #[derive(Default)]
 pub(super) struct Leases {
     by_kind: HashMap<Kind, Vec<Member>>,
@@ -17,8 +17,8 @@ pub(super) struct Leases {
 
 struct Member {
     lease: Arc<Lease>,
-    /// The number of the stream that it was sent on last.
-    on: Option<u64>,
+    /// The stream on which it was last renewed.
+    stream_id: Option<u64>,
 }
 
 impl Leases {
@@ -26,27 +26,30 @@ impl Leases {
         self.by_kind.is_empty()
     }
 
-    /// Takes note of a lease that is renewed, and on which stream if on one.
-    pub(super) fn put(&mut self, lease: &Arc<Lease>, on: Option<u64>) {
+    /// Registers a lease and, if given, the stream on which it is being renewed.
+    pub(super) fn insert(&mut self, lease: &Arc<Lease>, stream_id: Option<u64>) {
         let members = self.by_kind.entry(lease.kind.clone()).or_default();
         match members
             .iter_mut()
             .find(|member| Arc::ptr_eq(&member.lease, lease))
         {
-            Some(member) => member.on = on.or(member.on),
+            Some(member) => member.stream_id = stream_id.or(member.stream_id),
             None => members.push(Member {
                 lease: lease.clone(),
-                on,
+                stream_id,
             }),
         }
     }
 
-    /// Takes a lease out. Says whether that leaves nobody who wants it on this stream.
-    pub(super) fn take(&mut self, lease: &Arc<Lease>, stream: u64) -> bool {
+    /// Removes a lease. Returns `true` if it was the last member and must be detached from
+    /// `stream`.
+    pub(super) fn remove(&mut self, lease: &Arc<Lease>, stream: u64) -> bool {
         let Some(members) = self.by_kind.get_mut(&lease.kind) else {
             return false;
         };
-        let was_on = members.iter().any(|member| member.on == Some(stream));
+        let was_on = members
+            .iter()
+            .any(|member| member.stream_id == Some(stream));
         members.retain(|member| !Arc::ptr_eq(&member.lease, lease));
         let is_last = members.is_empty();
         if is_last {
@@ -55,37 +58,38 @@ impl Leases {
         was_on && is_last
     }
 
-    /// A lease is lost.
+    /// Removes a lost lease and notifies its holders.
     pub(super) fn lost(&mut self, kind: &Kind, loss: &Loss) {
         for member in self.by_kind.remove(kind).unwrap_or_default() {
             member
                 .lease
-                .news
-                .tell(|told| told.lost = Some(loss.clone()));
+                .mailbox
+                .publish(|events| events.lost = Some(loss.clone()));
         }
     }
 
-    /// Has those renewed that are not on this stream.
+    /// Triggers an immediate renewal of every lease that is not on `stream` yet.
     pub(super) fn move_to(&self, stream: u64) {
         for member in self.by_kind.values().flatten() {
-            if member.on != Some(stream) {
-                member.lease.news.tell(|told| told.renew = true);
+            if member.stream_id != Some(stream) {
+                member.lease.mailbox.publish(|events| events.renew = true);
             }
         }
     }
 
-    /// Tells those that were to end with a stream that it broke.
-    pub(super) fn sever(&self, stream: u64) {
+    /// Notifies the `end_on_close` leases on `stream` that it broke.
+    pub(super) fn disconnect(&self, stream: u64) {
         let now = Instant::now();
-        for Member { lease, on } in self.by_kind.values().flatten() {
-            let Some(end_on_close) = lease.end_on_close.filter(|_| *on == Some(stream)) else {
+        for Member { lease, stream_id } in self.by_kind.values().flatten() {
+            let Some(end_on_close) = lease.end_on_close.filter(|_| *stream_id == Some(stream))
+            else {
                 continue;
             };
-            lease.is_severed.store(true, Ordering::Relaxed);
-            lease.news.tell(|told| {
-                told.severed = Some(Severed {
+            lease.is_disconnected.store(true, Ordering::Relaxed);
+            lease.mailbox.publish(|events| {
+                events.disconnected = Some(Disconnect {
                     at: now,
-                    stands_until: later(now, end_on_close.stands_for()),
+                    valid_until: later(now, end_on_close.grace_period()),
                 });
             });
         }

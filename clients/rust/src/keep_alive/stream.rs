@@ -1,10 +1,10 @@
-//! The task that holds the stream: opens it, and again where it broke, and hands on what goes over it.
+//! The background task that owns the KeepAlive stream, routes its messages and reconnects.
 
 use super::leases::Leases;
-use super::{Answer, Lease, Order};
-use crate::call::{LONGEST_PAUSE, Pauses};
+use super::{Command, Lease, RenewalResult};
+use crate::backoff::{Backoff, MAX_BACKOFF};
 use crate::client::Shared;
-use crate::credential::WhoAsks;
+use crate::credential::CallMetadata;
 use crate::failure::{CREDENTIAL_INVALID, Failure, FailureKind};
 use crate::lease::Renewal;
 use crate::proto::coordination_service_client::CoordinationServiceClient;
@@ -22,49 +22,50 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Request, Status, Streaming};
 
-/// Orders, and messages, that are on their way.
-const ON_THEIR_WAY: usize = 1024;
-/// A stream counts as broken where something was not answered for so long. Leases do not wait for that.
-const SILENT_AFTER: Duration = Duration::from_secs(10);
-/// A stream that has had no lease for so long is closed.
-const CLOSED_AFTER: Duration = Duration::from_secs(30);
-/// Where a stream cannot be had, as from a service that is older than this client, it is asked for again after this. So long,
-/// too, is the longest pause after streams that were opened and on which nothing was heard.
-const ASKED_FOR_AGAIN_AFTER: Duration = Duration::from_secs(60);
-/// A stream that fell silent is left open for so long, as its leases could end with it: meanwhile they go to the next.
-const LEFT_OPEN_FOR: Duration = Duration::from_secs(3);
+/// The capacity of the command queue and of the outgoing message queue.
+const QUEUE_CAPACITY: usize = 1024;
+/// A stream is considered broken if a response takes this long. Renewals fall back sooner.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// A stream without leases is closed after this time.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The delay before trying again if streams are unsupported, for example by an older server. Also
+/// the maximum backoff for streams that open but never respond.
+const UNSUPPORTED_RETRY_DELAY: Duration = Duration::from_secs(60);
+/// How long an unresponsive stream stays open, so that its `end_on_close` leases can move to the
+/// next one first.
+const LINGER: Duration = Duration::from_secs(3);
 
-/// Holds the stream of a client.
-pub(super) struct Keeper {
+/// Owns a client's KeepAlive stream.
+pub(super) struct StreamTask {
     channel: Channel,
-    who_asks: Arc<WhoAsks>,
-    orders: mpsc::Receiver<Order>,
+    metadata: Arc<CallMetadata>,
+    commands: mpsc::Receiver<Command>,
     leases: Leases,
-    /// How many streams there have been.
-    number: u64,
+    /// Incremented for each new stream.
+    stream_id: u64,
     last_request_id: i64,
-    /// Between streams, since one on which something was heard.
-    pauses: Pauses,
-    /// How many streams that is.
-    unheard: u32,
+    /// The reconnect backoff, reset by any response.
+    backoff: Backoff,
+    /// The number of streams opened since the last response.
+    attempts: u32,
 }
 
-impl Keeper {
-    /// Starts the task, on the runtime of whoever renews first. It ends when nobody can give orders any more.
-    pub(super) fn start(shared: &Shared) -> mpsc::Sender<Order> {
-        let (give, orders) = mpsc::channel(ON_THEIR_WAY);
-        let keeper = Self {
+impl StreamTask {
+    /// Spawns the task on the current runtime. It exits when all senders are dropped.
+    pub(super) fn start(shared: &Shared) -> mpsc::Sender<Command> {
+        let (sender, commands) = mpsc::channel(QUEUE_CAPACITY);
+        let task = Self {
             channel: shared.channel(),
-            who_asks: shared.who_asks.clone(),
-            orders,
+            metadata: shared.metadata.clone(),
+            commands,
             leases: Leases::default(),
-            number: 0,
+            stream_id: 0,
             last_request_id: 0,
-            pauses: Pauses::default(),
-            unheard: 0,
+            backoff: Backoff::default(),
+            attempts: 0,
         };
-        tokio::spawn(keeper.run());
-        give
+        tokio::spawn(task.run());
+        sender
     }
 
     async fn run(mut self) {
@@ -76,114 +77,116 @@ impl Keeper {
                     return;
                 }
             }
-            self.number += 1;
-            self.unheard += 1;
+            self.stream_id += 1;
+            self.attempts += 1;
             let mut stream = self.open();
-            let end = self.hold(&mut stream, first.take()).await;
-            let Some(pause) = self.pause_after(&end, stream.state) else {
+            let end = self.drive(&mut stream, first.take()).await;
+            let Some(pause) = self.reconnect_delay(&end, stream.state) else {
                 return;
             };
-            tracing::debug!(?end, ?pause, "a stream that kept leases alive is over");
+            tracing::debug!(?end, ?pause, "KeepAlive stream ended");
             if end.may_end_leases(stream.state) {
-                self.leases.sever(self.number);
+                self.leases.disconnect(self.stream_id);
             }
             match end {
-                End::Silent => stream.leave_open(),
+                End::Unresponsive => stream.linger(),
                 _ => drop(stream),
             }
-            if !self.turn_away_for(pause).await {
+            if !self.reject_for(pause).await {
                 return;
             }
         }
     }
 
-    async fn first_renewal(&mut self) -> Option<Order> {
+    async fn first_renewal(&mut self) -> Option<Command> {
         loop {
-            match self.orders.recv().await? {
-                order @ Order::Renew(..) => return Some(order),
-                Order::Detach(..) => {}
+            match self.commands.recv().await? {
+                command @ Command::Renew(..) => return Some(command),
+                Command::Detach(..) => {}
             }
         }
     }
 
     fn open(&self) -> Stream {
-        let (outgoing, messages) = mpsc::channel(ON_THEIR_WAY);
+        let (outgoing, messages) = mpsc::channel(QUEUE_CAPACITY);
         let mut stub = CoordinationServiceClient::new(self.channel.clone());
         let mut request = Request::new(ReceiverStream::new(messages));
-        self.who_asks.tell(request.metadata_mut());
+        self.metadata.apply(request.metadata_mut());
         let opening = async move { Ok(stub.keep_alive(request).await?.into_inner()) };
         Stream {
             outgoing,
             incoming: Incoming::Opening(Box::pin(opening)),
-            waiting: BTreeMap::new(),
+            pending: BTreeMap::new(),
             opened_at: Instant::now(),
             state: State::Opening,
         }
     }
 
-    /// Hands on what goes over a stream, until it is over.
-    async fn hold(&mut self, stream: &mut Stream, first: Option<Order>) -> End {
-        if let Some(order) = first {
-            self.send(stream, order);
+    /// Routes commands and responses until the stream ends.
+    async fn drive(&mut self, stream: &mut Stream, first: Option<Command>) -> End {
+        if let Some(command) = first {
+            self.send(stream, command);
         }
         let mut empty_since = Instant::now();
         loop {
             if !self.leases.is_empty() {
                 empty_since = Instant::now();
             }
-            let silent_at = stream.silent_at();
-            let has_room = stream.outgoing.capacity() > 0;
+            let response_deadline = stream.response_deadline();
+            let has_capacity = stream.outgoing.capacity() > 0;
             tokio::select! {
-                heard = stream.incoming.next() => match heard {
-                    Ok(Heard::Opened) => {
+                event = stream.incoming.next() => match event {
+                    Ok(Event::Opened) => {
                         stream.state = State::Opened;
-                        self.leases.move_to(self.number);
+                        self.leases.move_to(self.stream_id);
                     }
-                    Ok(Heard::Message(message)) => if self.hear(stream, message) {
+                    Ok(Event::Message(message)) => if self.handle_response(stream, message) {
                         return End::Draining;
                     },
-                    Ok(Heard::End) => return End::Closed,
+                    Ok(Event::End) => return End::Closed,
                     Err(status) => return End::Failed(status.into()),
                 },
-                is_open = takes_more(&stream.outgoing), if !has_room => if !is_open {
+                is_open = wait_for_capacity(&stream.outgoing), if !has_capacity => if !is_open {
                     return End::Closed;
                 },
-                order = self.orders.recv(), if has_room => match order {
-                    Some(order) => self.send(stream, order),
-                    None => return End::Unwanted,
+                command = self.commands.recv(), if has_capacity => match command {
+                    Some(command) => self.send(stream, command),
+                    None => return End::ClientDropped,
                 },
-                () = sleep_until(silent_at) => return End::Silent,
-                () = sleep_until(Some(empty_since + CLOSED_AFTER)), if self.leases.is_empty() => {
+                () = sleep_until(response_deadline) => return End::Unresponsive,
+                () = sleep_until(Some(empty_since + IDLE_TIMEOUT)), if self.leases.is_empty() => {
                     return End::Idle;
                 }
             }
         }
     }
 
-    /// Sends what an order asks for. There is room for it.
-    fn send(&mut self, stream: &mut Stream, order: Order) {
-        let (lease, asked) = match order {
-            // Whoever asked has found another way, or does not want it any more.
-            Order::Renew(_, answer) if answer.is_closed() => return,
-            Order::Renew(lease, _) if lease.is_given_up.load(Ordering::Relaxed) => return,
-            Order::Renew(lease, answer) => {
-                // Some services take a stream when something is sent on it. Where none was taken, nobody waits for it.
-                let goes_there = stream.state != State::Opening || self.unheard == 1;
-                self.leases.put(&lease, goes_there.then_some(self.number));
-                if !goes_there {
+    /// Sends the request for a command. The outgoing queue must have capacity.
+    fn send(&mut self, stream: &mut Stream, command: Command) {
+        let (lease, responder) = match command {
+            // The caller has fallen back to a unary RPC or no longer needs the renewal.
+            Command::Renew(_, reply) if reply.is_closed() => return,
+            Command::Renew(lease, _) if lease.is_detached.load(Ordering::Relaxed) => return,
+            Command::Renew(lease, reply) => {
+                // Some servers only accept a stream after its first message, so send early on the
+                // first attempt. On later attempts, do not make renewals wait for the stream.
+                let should_send = stream.state != State::Opening || self.attempts == 1;
+                self.leases
+                    .insert(&lease, should_send.then_some(self.stream_id));
+                if !should_send {
                     return;
                 }
-                (lease, Asked::Renewal(answer))
+                (lease, Responder::Renewal(reply))
             }
-            Order::Detach(lease, done) => {
-                if !self.leases.take(&lease, self.number) {
+            Command::Detach(lease, done) => {
+                if !self.leases.remove(&lease, self.stream_id) {
                     return;
                 }
-                (lease, Asked::Detachment(done))
+                (lease, Responder::Detachment(done))
             }
         };
         self.last_request_id += 1;
-        let detach = matches!(asked, Asked::Detachment(_));
+        let detach = matches!(responder, Responder::Detachment(_));
         let message = KeepAliveRequest {
             request_id: self.last_request_id,
             lease_ref: Some(lease.reference()),
@@ -191,34 +194,34 @@ impl Keeper {
             end_on_close: lease.end_on_close.is_some() && !detach,
             detach,
         };
-        // It is gone where nothing goes over the stream any more, which is heard next.
+        // Fails only if the stream is closed, which the next read reports.
         if stream.outgoing.try_send(message).is_ok() {
-            let waiting = Waiting {
+            let pending = PendingRequest {
                 sent: Instant::now(),
                 lease,
-                asked,
+                responder,
             };
-            stream.waiting.insert(self.last_request_id, waiting);
+            stream.pending.insert(self.last_request_id, pending);
         }
     }
 
-    /// Hands on what the service says. Returns whether it is about to end.
-    fn hear(&mut self, stream: &mut Stream, message: KeepAliveResponse) -> bool {
+    /// Routes a response or notification. Returns `true` if the server is draining.
+    fn handle_response(&mut self, stream: &mut Stream, message: KeepAliveResponse) -> bool {
         if matches!(message.outcome, Some(Outcome::Draining(_))) {
             return true;
         }
-        stream.state = State::Heard;
-        self.pauses = Pauses::default();
-        self.unheard = 0;
-        let waiting = stream.waiting.remove(&message.request_id);
-        match (waiting, message.outcome) {
-            (Some(waiting), outcome) => match waiting.asked {
-                Asked::Renewal(answer) => {
-                    let outcome = self.answer(&waiting.lease, outcome);
-                    // It may have found another way meanwhile.
-                    let _ = answer.send(outcome);
+        stream.state = State::Active;
+        self.backoff = Backoff::default();
+        self.attempts = 0;
+        let pending = stream.pending.remove(&message.request_id);
+        match (pending, message.outcome) {
+            (Some(pending), outcome) => match pending.responder {
+                Responder::Renewal(reply) => {
+                    let outcome = self.renewal_result(&pending.lease, outcome);
+                    // The caller may have fallen back to a unary RPC.
+                    let _ = reply.send(outcome);
                 }
-                Asked::Detachment(done) => drop(done),
+                Responder::Detachment(done) => drop(done),
             },
             (None, Some(Outcome::Lost(lost))) => {
                 if let Some(kind) = message.lease_ref.and_then(|lease_ref| lease_ref.kind) {
@@ -230,10 +233,10 @@ impl Keeper {
         false
     }
 
-    fn answer(&mut self, lease: &Lease, outcome: Option<Outcome>) -> Answer {
+    fn renewal_result(&mut self, lease: &Lease, outcome: Option<Outcome>) -> RenewalResult {
         match outcome {
             Some(Outcome::Renewed(renewed)) => {
-                lease.is_severed.store(false, Ordering::Relaxed);
+                lease.is_disconnected.store(false, Ordering::Relaxed);
                 Ok(Renewal::Renewed {
                     lease_left: crate::time::from_wire(renewed.lease_left),
                 })
@@ -249,43 +252,44 @@ impl Keeper {
         }
     }
 
-    /// How long to do without a stream. Nothing where nobody wants one any more.
-    fn pause_after(&mut self, end: &End, state: State) -> Option<Duration> {
+    /// Returns the delay before the next stream, or `None` if the client was dropped.
+    fn reconnect_delay(&mut self, end: &End, state: State) -> Option<Duration> {
         let longest = match state {
-            State::Opened if !end.is_of_credential() => ASKED_FOR_AGAIN_AFTER,
-            State::Opening | State::Opened | State::Heard => LONGEST_PAUSE,
+            State::Opened if !end.is_credential_invalid() => UNSUPPORTED_RETRY_DELAY,
+            State::Opening | State::Opened | State::Active => MAX_BACKOFF,
         };
-        let cannot_be_had = match end {
-            End::Unwanted => return None,
+        let is_unsupported = match end {
+            End::ClientDropped => return None,
             End::Idle => return Some(Duration::ZERO),
-            _ if state == State::Heard => false,
+            _ if state == State::Active => false,
             End::Draining | End::Closed => false,
-            End::Silent => true,
-            // The next one is opened with the credential that is in its file then.
-            End::Failed(_) if end.is_of_credential() => false,
+            End::Unresponsive => true,
+            // The credential file may have been rotated by the next attempt.
+            End::Failed(_) if end.is_credential_invalid() => false,
             End::Failed(failure) => failure.kind != FailureKind::Unavailable,
         };
-        if cannot_be_had {
-            self.unheard = 0;
-            return Some(ASKED_FOR_AGAIN_AFTER.mul_f64(rand::random_range(0.5..=1.0)));
+        if is_unsupported {
+            self.attempts = 0;
+            return Some(UNSUPPORTED_RETRY_DELAY.mul_f64(rand::random_range(0.5..=1.0)));
         }
-        self.pauses.next(None, Duration::MAX, longest)
+        self.backoff.next(None, Duration::MAX, longest)
     }
 
-    /// While there is no stream, whoever asks is told so. Returns whether anybody can still ask.
-    async fn turn_away_for(&mut self, pause: Duration) -> bool {
+    /// Rejects renewals during `pause`, so that they fall back to unary RPCs. Returns `false` if
+    /// the client was dropped.
+    async fn reject_for(&mut self, pause: Duration) -> bool {
         let until = later(Instant::now(), pause);
         loop {
             tokio::select! {
                 () = sleep_until(Some(until)) => return true,
-                order = self.orders.recv() => match order {
-                    Some(Order::Renew(lease, _)) => {
-                        if !lease.is_given_up.load(Ordering::Relaxed) {
-                            self.leases.put(&lease, None);
+                command = self.commands.recv() => match command {
+                    Some(Command::Renew(lease, _)) => {
+                        if !lease.is_detached.load(Ordering::Relaxed) {
+                            self.leases.insert(&lease, None);
                         }
                     }
-                    Some(Order::Detach(lease, _)) => {
-                        self.leases.take(&lease, self.number);
+                    Some(Command::Detach(lease, _)) => {
+                        self.leases.remove(&lease, self.stream_id);
                     }
                     None => return false,
                 },
@@ -294,92 +298,94 @@ impl Keeper {
     }
 }
 
-/// How a stream came to its end.
+/// Why a stream ended.
 #[derive(Debug)]
 enum End {
-    /// The service, or the connection, is about to end. Its leases stand.
+    /// The server or connection is shutting down gracefully. Leases remain valid.
     Draining,
-    /// By the service, without a word.
+    /// The server closed the stream without an error.
     Closed,
     Failed(Failure),
-    /// Something was not answered for too long.
-    Silent,
-    /// There is no lease any more.
+    /// A response timed out.
+    Unresponsive,
+    /// No leases are left.
     Idle,
-    /// Nor is there a client.
-    Unwanted,
+    ClientDropped,
 }
 
 impl End {
-    /// Whether leases that are to end with the stream may have done so.
+    /// Whether the server may have ended the stream's `end_on_close` leases.
     fn may_end_leases(&self, state: State) -> bool {
         match self {
             Self::Draining => false,
-            // They stand, for whoever has their tokens and another credential.
-            Self::Failed(_) if self.is_of_credential() => false,
-            // It was refused. Where the connection broke nobody knows whether it was taken.
+            // The leases remain valid and can be renewed with another credential.
+            Self::Failed(_) if self.is_credential_invalid() => false,
+            // A rejected stream has no leases, but after a connection error it is unknown whether
+            // the server accepted it.
             Self::Failed(failure) if state == State::Opening => {
                 failure.kind == FailureKind::Unavailable
             }
-            Self::Closed | Self::Failed(_) | Self::Silent | Self::Idle | Self::Unwanted => true,
+            Self::Closed
+            | Self::Failed(_)
+            | Self::Unresponsive
+            | Self::Idle
+            | Self::ClientDropped => true,
         }
     }
 
-    /// Whether the credential that it was opened with is good no longer.
-    fn is_of_credential(&self) -> bool {
+    /// Whether the stream's credential has expired or been revoked.
+    fn is_credential_invalid(&self) -> bool {
         matches!(self, Self::Failed(failure) if failure.reason == CREDENTIAL_INVALID)
     }
 }
 
-/// How far a stream has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     Opening,
-    /// The service took it.
+    /// The server accepted the stream.
     Opened,
-    /// And has said something on it.
-    Heard,
+    /// The server has sent at least one message.
+    Active,
 }
 
-/// One stream.
 struct Stream {
     outgoing: mpsc::Sender<KeepAliveRequest>,
     incoming: Incoming,
-    /// What is not answered yet; the first one has waited longest.
-    waiting: BTreeMap<i64, Waiting>,
+    /// Requests awaiting a response, by request ID, and therefore oldest first.
+    pending: BTreeMap<i64, PendingRequest>,
     opened_at: Instant,
     state: State,
 }
 
-struct Waiting {
+struct PendingRequest {
     sent: Instant,
     lease: Arc<Lease>,
-    asked: Asked,
+    responder: Responder,
 }
 
-enum Asked {
-    Renewal(oneshot::Sender<Answer>),
+enum Responder {
+    Renewal(oneshot::Sender<RenewalResult>),
     Detachment(Option<oneshot::Sender<()>>),
 }
 
 impl Stream {
-    /// When it counts as silent.
-    fn silent_at(&self) -> Option<Instant> {
-        let since = match self.waiting.first_key_value() {
-            Some((_, waiting)) => waiting.sent,
+    /// The time at which the stream will be considered unresponsive.
+    fn response_deadline(&self) -> Option<Instant> {
+        let since = match self.pending.first_key_value() {
+            Some((_, pending)) => pending.sent,
             None if self.state == State::Opening => self.opened_at,
             None => return None,
         };
-        Some(later(since, SILENT_AFTER))
+        Some(later(since, RESPONSE_TIMEOUT))
     }
 
-    /// Goes on being open for a while, unheard. Whoever waits for an answer is told that there will be none.
-    fn leave_open(self) {
+    /// Fails all pending requests, but keeps the stream open for [`LINGER`].
+    fn linger(self) {
         let Self {
             outgoing, incoming, ..
         } = self;
         tokio::spawn(async move {
-            tokio::time::sleep(LEFT_OPEN_FOR).await;
+            tokio::time::sleep(LINGER).await;
             drop((outgoing, incoming));
         });
     }
@@ -390,27 +396,27 @@ enum Incoming {
     Open(Box<Streaming<KeepAliveResponse>>),
 }
 
-enum Heard {
+enum Event {
     Opened,
     Message(KeepAliveResponse),
     End,
 }
 
 impl Incoming {
-    /// What is heard next. Safe to drop and to ask again.
-    async fn next(&mut self) -> Result<Heard, Status> {
+    /// Waits for the next event. Cancel-safe.
+    async fn next(&mut self) -> Result<Event, Status> {
         match self {
             Self::Opening(opening) => {
                 *self = Self::Open(Box::new(opening.await?));
-                Ok(Heard::Opened)
+                Ok(Event::Opened)
             }
-            Self::Open(open) => Ok(open.message().await?.map_or(Heard::End, Heard::Message)),
+            Self::Open(open) => Ok(open.message().await?.map_or(Event::End, Event::Message)),
         }
     }
 }
 
-/// Waits until there is room for a message. Says that there will be none where nobody takes them any more.
-async fn takes_more(outgoing: &mpsc::Sender<KeepAliveRequest>) -> bool {
+/// Returns `false` if the queue is closed.
+async fn wait_for_capacity(outgoing: &mpsc::Sender<KeepAliveRequest>) -> bool {
     outgoing.reserve().await.is_ok()
 }
 
@@ -436,10 +442,10 @@ mod tests {
                 ..CallError::default()
             }))
         };
-        for state in [State::Opening, State::Opened, State::Heard] {
+        for state in [State::Opening, State::Opened, State::Active] {
             assert!(failed(Code::Unavailable, "").may_end_leases(state));
             assert!(!failed(Code::Unauthenticated, CREDENTIAL_INVALID).may_end_leases(state));
         }
-        assert!(failed(Code::Internal, "INTERNAL").may_end_leases(State::Heard));
+        assert!(failed(Code::Internal, "INTERNAL").may_end_leases(State::Active));
     }
 }

@@ -1,4 +1,4 @@
-//! What keeping a lease alive comes to, with renewals that are answered here.
+//! Tests of the renewal loop with stubbed renewals.
 
 use super::*;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -6,33 +6,36 @@ use tonic::Status;
 
 const LEASE: Duration = Duration::from_millis(90);
 
-fn terms(after_its_time: AfterItsTime) -> Terms {
-    Terms {
+fn terms(on_expiry: OnExpiry) -> LeaseTerms {
+    LeaseTerms {
         lease: LEASE,
         until: Instant::now() + LEASE,
-        after_its_time,
-        at_once: false,
+        on_expiry,
+        renew_immediately: false,
     }
 }
 
-fn started<R>(terms: Terms, renew: impl Fn(Instant) -> R + Send + Sync + 'static) -> KeptAlive
+fn started<R>(
+    terms: LeaseTerms,
+    renew: impl Fn(Instant) -> R + Send + Sync + 'static,
+) -> RenewalHandle
 where
     R: Future<Output = Result<Renewal, Failure>> + Send,
 {
-    KeptAlive::start_with(terms, Arc::default(), renew)
+    RenewalHandle::start_with(terms, Arc::default(), renew)
 }
 
-fn kept(
-    after_its_time: AfterItsTime,
+fn renewer(
+    on_expiry: OnExpiry,
     renew: impl Fn(usize) -> Result<Renewal, Failure> + Send + Sync + 'static,
-) -> (KeptAlive, Arc<AtomicUsize>) {
+) -> (RenewalHandle, Arc<AtomicUsize>) {
     let renewals = Arc::new(AtomicUsize::new(0));
     let counted = renewals.clone();
-    let kept = started(terms(after_its_time), move |_| {
+    let renewer = started(terms(on_expiry), move |_| {
         let answer = renew(counted.fetch_add(1, Ordering::Relaxed));
         async move { answer }
     });
-    (kept, renewals)
+    (renewer, renewals)
 }
 
 fn renewed() -> Result<Renewal, Failure> {
@@ -45,23 +48,27 @@ fn unavailable() -> Result<Renewal, Failure> {
 
 #[tokio::test(start_paused = true)]
 async fn a_lease_that_is_renewed_is_not_lost() {
-    let (kept, renewals) = kept(AfterItsTime::Stop, |_| renewed());
-    assert!(tokio::time::timeout(LEASE * 10, kept.lost()).await.is_err());
+    let (renewer, renewals) = renewer(OnExpiry::Stop, |_| renewed());
+    assert!(
+        tokio::time::timeout(LEASE * 10, renewer.lost())
+            .await
+            .is_err()
+    );
     assert!(renewals.load(Ordering::Relaxed) >= 3);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_lock_is_lost_when_its_time_has_passed_unheard_and_not_before() {
     let granted = Instant::now();
-    let (kept, _) = kept(AfterItsTime::Stop, |_| unavailable());
-    assert_eq!(kept.lost().await.reason, LossReason::NotRenewed);
+    let (renewer, _) = renewer(OnExpiry::Stop, |_| unavailable());
+    assert_eq!(renewer.lost().await.reason, LossReason::NotRenewed);
     assert_eq!(granted.elapsed(), LEASE);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_lock_that_was_lost_is_not_renewed_any_more() {
-    let (kept, renewals) = kept(AfterItsTime::Stop, |_| unavailable());
-    kept.lost().await;
+    let (renewer, renewals) = renewer(OnExpiry::Stop, |_| unavailable());
+    renewer.lost().await;
     let at_the_loss = renewals.load(Ordering::Relaxed);
     tokio::time::sleep(LEASE * 2).await;
     assert_eq!(renewals.load(Ordering::Relaxed), at_the_loss);
@@ -69,13 +76,13 @@ async fn a_lock_that_was_lost_is_not_renewed_any_more() {
 
 #[tokio::test(start_paused = true)]
 async fn a_claim_whose_time_passed_unheard_goes_on_once_it_is_renewed() {
-    let (kept, _) = kept(AfterItsTime::GoOn, |renewal| match renewal {
+    let (renewer, _) = renewer(OnExpiry::KeepRenewing, |renewal| match renewal {
         0..6 => unavailable(),
         _ => renewed(),
     });
-    assert_eq!(kept.lost().await.reason, LossReason::NotRenewed);
+    assert_eq!(renewer.lost().await.reason, LossReason::NotRenewed);
     let deadline = Instant::now() + Duration::from_secs(20);
-    while kept.loss().is_some() {
+    while renewer.loss().is_some() {
         assert!(Instant::now() < deadline, "it does not go on");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -83,58 +90,58 @@ async fn a_claim_whose_time_passed_unheard_goes_on_once_it_is_renewed() {
 
 #[tokio::test(start_paused = true)]
 async fn a_loss_that_the_service_tells_is_told_at_once_and_for_good() {
-    let (kept, renewals) = kept(AfterItsTime::GoOn, |_| {
+    let (renewer, renewals) = renewer(OnExpiry::KeepRenewing, |_| {
         Ok(Renewal::Lost(Loss {
             reason: LossReason::TakenOver,
             detail: "taken over".to_owned(),
         }))
     });
-    assert_eq!(kept.lost().await.reason, LossReason::TakenOver);
+    assert_eq!(renewer.lost().await.reason, LossReason::TakenOver);
     tokio::time::sleep(LEASE).await;
     assert_eq!(renewals.load(Ordering::Relaxed), 1);
     assert_eq!(
-        kept.loss().map(|loss| loss.reason),
+        renewer.loss().map(|loss| loss.reason),
         Some(LossReason::TakenOver)
     );
 }
 
 #[tokio::test(start_paused = true)]
 async fn nothing_is_renewed_once_nobody_wants_it() {
-    let (kept, renewals) = kept(AfterItsTime::GoOn, |_| renewed());
-    drop(kept);
+    let (renewer, renewals) = renewer(OnExpiry::KeepRenewing, |_| renewed());
+    drop(renewer);
     tokio::time::sleep(LEASE * 2).await;
     assert_eq!(renewals.load(Ordering::Relaxed), 0);
 }
-/// Until when each renewal's answer was of use, and when it was sent or a little later.
-type Asked = Arc<Mutex<Vec<(Instant, Instant)>>>;
+/// The deadline and approximate send time of each renewal.
+type Requests = Arc<Mutex<Vec<(Instant, Instant)>>>;
 
 #[tokio::test(start_paused = true)]
 async fn a_renewal_is_waited_for_no_longer_than_the_lease_stands() {
-    let terms = terms(AfterItsTime::Stop);
+    let terms = terms(OnExpiry::Stop);
     let until = terms.until;
-    let asked = Asked::default();
-    let seen = asked.clone();
-    let kept = started(terms, move |limit| {
-        seen.lock().unwrap().push((limit, Instant::now()));
+    let requests = Requests::default();
+    let seen = requests.clone();
+    let renewer = started(terms, move |deadline| {
+        seen.lock().unwrap().push((deadline, Instant::now()));
         async move {
-            tokio::time::sleep_until(limit).await;
+            tokio::time::sleep_until(deadline).await;
             unavailable()
         }
     });
-    assert_eq!(kept.lost().await.reason, LossReason::NotRenewed);
-    let limits = asked.lock().unwrap();
-    assert!(limits.iter().all(|(limit, _)| *limit == until));
+    assert_eq!(renewer.lost().await.reason, LossReason::NotRenewed);
+    let limits = requests.lock().unwrap();
+    assert!(limits.iter().all(|(deadline, _)| *deadline == until));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_lease_stands_from_when_its_renewal_was_sent_and_not_from_its_answer() {
-    let asked = Asked::default();
-    let seen = asked.clone();
-    let kept = started(terms(AfterItsTime::Stop), move |limit| {
+    let requests = Requests::default();
+    let seen = requests.clone();
+    let renewer = started(terms(OnExpiry::Stop), move |deadline| {
         let number = {
-            let mut asked = seen.lock().unwrap();
-            asked.push((limit, Instant::now()));
-            asked.len()
+            let mut requests = seen.lock().unwrap();
+            requests.push((deadline, Instant::now()));
+            requests.len()
         };
         async move {
             tokio::time::sleep(LEASE / 3).await;
@@ -144,72 +151,72 @@ async fn a_lease_stands_from_when_its_renewal_was_sent_and_not_from_its_answer()
             }
         }
     });
-    kept.lost().await;
-    let asked = asked.lock().unwrap();
-    let ((_, sent), (limit, _)) = (asked[0], asked[1]);
-    assert_eq!(limit, sent + LEASE);
+    renewer.lost().await;
+    let requests = requests.lock().unwrap();
+    let ((_, sent), (deadline, _)) = (requests[0], requests[1]);
+    assert_eq!(deadline, sent + LEASE);
 }
 
 const LONG: Duration = Duration::from_secs(3600);
 
-/// A lock with a long lease, whose renewals are answered in turn; and where it hears of what is new.
-fn long<R>(renew: impl Fn(Instant) -> R + Send + Sync + 'static) -> (KeptAlive, Arc<News>)
+/// Starts renewing a lock with a long lease. Returns its handle and mailbox.
+fn long<R>(renew: impl Fn(Instant) -> R + Send + Sync + 'static) -> (RenewalHandle, Arc<Mailbox>)
 where
     R: Future<Output = Result<Renewal, Failure>> + Send,
 {
-    let terms = Terms {
+    let terms = LeaseTerms {
         lease: LONG,
         until: Instant::now() + LONG,
-        ..terms(AfterItsTime::Stop)
+        ..terms(OnExpiry::Stop)
     };
-    let news = Arc::new(News::default());
-    let kept = KeptAlive::start_with(terms, news.clone(), renew);
-    (kept, news)
+    let mailbox = Arc::new(Mailbox::default());
+    let renewer = RenewalHandle::start_with(terms, mailbox.clone(), renew);
+    (renewer, mailbox)
 }
 
-fn sever(news: &News, stands_for: Duration) {
+fn disconnect(mailbox: &Mailbox, grace_period: Duration) {
     let at = Instant::now();
-    let stands_until = at + stands_for;
-    news.tell(|told| told.severed = Some(Severed { at, stands_until }));
+    let valid_until = at + grace_period;
+    mailbox.publish(|events| events.disconnected = Some(Disconnect { at, valid_until }));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_loss_that_is_told_unasked_ends_a_long_lease_at_once() {
-    let (kept, news) = long(|_| std::future::pending());
+    let (renewer, mailbox) = long(|_| std::future::pending());
     let loss = not_renewed();
     for reason in [LossReason::Forced, LossReason::TakenOver] {
         let loss = Loss {
             reason,
             ..loss.clone()
         };
-        news.tell(|told| told.lost = Some(loss));
+        mailbox.publish(|events| events.lost = Some(loss));
     }
-    assert_eq!(kept.lost().await.reason, LossReason::TakenOver);
+    assert_eq!(renewer.lost().await.reason, LossReason::TakenOver);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_lease_that_is_to_be_renewed_now_is() {
-    let (asked, mut renewed) = tokio::sync::mpsc::channel(10);
-    let (_kept, news) = long(move |_| {
-        let asked = asked.clone();
+    let (requests, mut renewed) = tokio::sync::mpsc::channel(10);
+    let (_kept, mailbox) = long(move |_| {
+        let requests = requests.clone();
         async move {
-            let _ = asked.send(()).await;
+            let _ = requests.send(()).await;
             Ok(Renewal::Renewed { lease_left: LONG })
         }
     });
     for _ in 0..3 {
-        news.tell(|told| told.renew = true);
+        mailbox.publish(|events| events.renew = true);
         assert_eq!(renewed.recv().await, Some(()));
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_lease_whose_stream_broke_is_lost_when_another_may_have_it_and_not_before() {
-    let (kept, news) = long(|_| async { unavailable() });
-    let severed = Instant::now();
-    sever(&news, LEASE);
-    assert_eq!(kept.lost().await.reason, LossReason::NotRenewed);
-    assert_eq!(severed.elapsed(), LEASE);
+    let (renewer, mailbox) = long(|_| async { unavailable() });
+    let disconnected = Instant::now();
+    disconnect(&mailbox, LEASE);
+    assert_eq!(renewer.lost().await.reason, LossReason::NotRenewed);
+    assert_eq!(disconnected.elapsed(), LEASE);
 }
 
 #[tokio::test(start_paused = true)]
@@ -217,7 +224,7 @@ async fn only_a_renewal_that_was_sent_after_its_stream_broke_keeps_a_lease() {
     for again in [false, true] {
         let (answer, answered) = watch::channel(false);
         let number = AtomicUsize::new(0);
-        let (kept, news) = long(move |_| {
+        let (renewer, mailbox) = long(move |_| {
             let mut answered = answered.clone();
             let number = number.fetch_add(1, Ordering::Relaxed);
             async move {
@@ -229,13 +236,13 @@ async fn only_a_renewal_that_was_sent_after_its_stream_broke_keeps_a_lease() {
                 }
             }
         });
-        news.tell(|told| told.renew = true);
+        mailbox.publish(|events| events.renew = true);
         tokio::time::sleep(LEASE / 3).await;
-        sever(&news, LEASE * 3);
-        news.tell(|told| told.renew = true);
+        disconnect(&mailbox, LEASE * 3);
+        mailbox.publish(|events| events.renew = true);
         tokio::time::sleep(LEASE / 3).await;
         answer.send_replace(true);
-        let lost = tokio::time::timeout(LEASE * 6, kept.lost()).await;
+        let lost = tokio::time::timeout(LEASE * 6, renewer.lost()).await;
         assert_eq!(lost.is_err(), again, "{lost:?}");
     }
 }
@@ -247,19 +254,19 @@ fn a_lock_that_nothing_renews_any_more_is_lost() {
         runtime.enable_time().build().expect("it needs no more")
     };
     let first = runtime();
-    let kept = {
+    let renewer = {
         let _inside = first.enter();
-        started(terms(AfterItsTime::Stop), |_| async { renewed() })
+        started(terms(OnExpiry::Stop), |_| async { renewed() })
     };
     drop(first);
-    let loss = runtime().block_on(kept.lost());
+    let loss = runtime().block_on(renewer.lost());
     assert_eq!(loss.reason, LossReason::NotRenewed);
 }
 
 #[tokio::test(start_paused = true)]
 async fn nothing_is_told_of_a_lease_that_ends_after_it_was_given_up() {
-    let (kept, _) = kept(AfterItsTime::Stop, |_| unavailable());
-    let lost = kept.lost_owned();
-    drop(kept);
+    let (renewer, _) = renewer(OnExpiry::Stop, |_| unavailable());
+    let lost = renewer.lost_owned();
+    drop(renewer);
     assert!(tokio::time::timeout(LEASE * 3, lost).await.is_err());
 }

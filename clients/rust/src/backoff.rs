@@ -1,0 +1,173 @@
+//! Retry timing: jittered exponential backoff within a deadline.
+
+use crate::time;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The upper bound on the first retry delay. It doubles with each retry.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
+pub(crate) const MAX_BACKOFF: Duration = Duration::from_secs(2);
+/// Lower for blocking calls, because the server keeps a token's queue position for only 3 s.
+const MAX_WAITER_BACKOFF: Duration = Duration::from_millis(500);
+/// An attempt that lasted longer than this was on a connection that was responding to pings.
+const DEAD_CONNECTION_DETECTION: Duration = Duration::from_secs(6);
+/// No retry is made with less time than this left.
+const MIN_ATTEMPT_TIME: Duration = Duration::from_millis(20);
+
+/// Decides whether and when a call is retried.
+pub(crate) struct RetryBudget {
+    /// The maximum time without contact with the server.
+    call_timeout: Duration,
+    /// The overall deadline, including the wait.
+    deadline: Instant,
+    waits: bool,
+    last_contact: Instant,
+    backoff: Backoff,
+}
+
+impl RetryBudget {
+    pub(crate) fn new(call_timeout: Duration, deadline: Instant, waits: bool) -> Self {
+        Self {
+            call_timeout,
+            deadline,
+            waits,
+            last_contact: Instant::now(),
+            backoff: Backoff::default(),
+        }
+    }
+
+    /// Returns the delay before the next attempt, or `None` to give up.
+    pub(crate) fn pause(
+        &mut self,
+        tried: Instant,
+        now: Instant,
+        retry_after: Option<Duration>,
+    ) -> Option<Duration> {
+        if self.waits && now - tried > DEAD_CONNECTION_DETECTION {
+            self.last_contact = now;
+            self.backoff = Backoff::default();
+        }
+        let give_up = time::later(self.last_contact, self.call_timeout).min(self.deadline);
+        let left = give_up.saturating_duration_since(now);
+        let max = if self.waits {
+            MAX_WAITER_BACKOFF
+        } else {
+            MAX_BACKOFF
+        };
+        self.backoff.next(retry_after, left, max)
+    }
+}
+
+/// The backoff state of one operation. Jitter keeps clients from retrying in lockstep.
+#[derive(Debug, Default)]
+pub(crate) struct Backoff {
+    retries: u32,
+}
+
+impl Backoff {
+    /// Returns `retry_after` plus a random delay, or `None` if no time is left for another attempt.
+    /// The random part is at most half of the remaining time, so retries continue up to the
+    /// deadline.
+    pub(crate) fn next(
+        &mut self,
+        retry_after: Option<Duration>,
+        left: Duration,
+        max: Duration,
+    ) -> Option<Duration> {
+        let retry_after = retry_after.unwrap_or_default();
+        let available = left.checked_sub(retry_after)?;
+        if available < MIN_ATTEMPT_TIME {
+            return None;
+        }
+        let max = INITIAL_BACKOFF
+            .saturating_mul(1 << self.retries.min(16))
+            .min(max)
+            .min(available / 2);
+        self.retries += 1;
+        Some(retry_after + max.mul_f64(rand::random()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pauses_grow_up_to_a_bound_and_are_never_shorter_than_asked_for() {
+        let mut backoff = Backoff::default();
+        let retry_after = Duration::from_millis(500);
+        for retry in 0..40 {
+            let pause = backoff.next(Some(retry_after), Duration::MAX, MAX_BACKOFF);
+            let pause = pause.expect("there is time");
+            let max = (INITIAL_BACKOFF * 2_u32.pow(retry.min(10))).min(MAX_BACKOFF);
+            assert!(
+                (retry_after..=retry_after + max).contains(&pause),
+                "{retry}: {pause:?}"
+            );
+        }
+    }
+    #[test]
+    fn a_call_is_tried_again_for_as_long_as_it_has_time_and_no_longer() {
+        let mut backoff = Backoff::default();
+        let mut left = Duration::from_secs(10);
+        while let Some(pause) = backoff.next(None, left, MAX_BACKOFF) {
+            assert!(pause <= left / 2, "{pause:?} of {left:?}");
+            left -= pause + Duration::from_micros(500);
+        }
+        assert!(left < MIN_ATTEMPT_TIME, "{left:?} is left");
+        let retry_after = Some(Duration::from_secs(5));
+        let next = backoff.next(retry_after, Duration::from_secs(5), MAX_BACKOFF);
+        assert_eq!(next, None);
+    }
+
+    const TIMEOUT: Duration = Duration::from_secs(10);
+
+    /// The total time spent if every attempt fails after `lasting`.
+    fn tried_for(waits: Duration, lasting: Duration) -> Duration {
+        let started = Instant::now();
+        let mut retries = RetryBudget::new(TIMEOUT, started + waits + TIMEOUT, !waits.is_zero());
+        let mut now = started;
+        loop {
+            let tried = now;
+            now += lasting;
+            match retries.pause(tried, now, None) {
+                Some(pause) => now += pause,
+                None => return now - started,
+            }
+        }
+    }
+
+    #[test]
+    fn a_service_that_is_away_is_told_after_the_calls_time_however_long_it_would_wait() {
+        for waits in [Duration::ZERO, Duration::from_secs(3600)] {
+            for lasting in [1, 1000, 4600] {
+                let lasting = Duration::from_millis(lasting);
+                let tried_for = tried_for(waits, lasting);
+                let least = TIMEOUT - lasting - MIN_ATTEMPT_TIME;
+                assert!(
+                    (least..=TIMEOUT + lasting).contains(&tried_for),
+                    "{tried_for:?} of tries that lasted {lasting:?}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn a_call_that_waits_is_asked_again_for_as_long_as_it_is_heard_of() {
+        let minute = Duration::from_secs(60);
+        assert_eq!(tried_for(Duration::ZERO, minute), minute);
+        assert!(tried_for(10 * minute, minute) > 10 * minute);
+    }
+
+    #[test]
+    fn a_waiter_comes_back_while_its_place_is_kept() {
+        let started = Instant::now();
+        let far = time::later(started, Duration::MAX);
+        let mut retries = RetryBudget::new(Duration::MAX, far, true);
+        for _ in 0..40 {
+            let pause = retries.pause(started, started, Some(Duration::from_millis(100)));
+            let pause = pause.expect("there is time");
+            assert!(pause <= Duration::from_millis(600), "{pause:?}");
+        }
+    }
+}
