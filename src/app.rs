@@ -1,22 +1,22 @@
-//! Puts the service together: wire, health, serve, drain.
+//! Server startup, component wiring and graceful shutdown.
 
 mod fd_limit;
 mod http;
 mod ledger;
 mod readiness;
 
-use crate::access::{BadCredentials, Gate};
+use crate::access::{Authenticator, CredentialsError};
 use crate::config::{Fsync, Settings, SettingsError};
 use crate::coordinator::Coordinator;
 use crate::domain::duration::{Millis, Retention};
 use crate::domain::limits::{Limits, MaxRetention};
 use crate::ledger::{BadLedgerUrl, Ledger, LedgerSettings, MigrateError, Migrated, Schema};
 use crate::metrics::{Metrics, TenantLimit};
-use crate::rpc::{self, Ending, Health, Port, ServeSettings, Tls, TlsError};
+use crate::rpc::{self, GracefulShutdown, Health, Port, ServeSettings, Tls, TlsError};
 use crate::store::embedded::{Embedded, EmbeddedError, EmbeddedSettings};
-use crate::store::{Access, BadUrl, Store, StoreSettings};
+use crate::store::{BadUrl, ConnectOptions, Store, StoreSettings};
 use crate::telemetry::Telemetry;
-use readiness::{Readiness, TiersUp};
+use readiness::{BackendHealth, Readiness};
 use std::future::pending;
 use std::io::Write as _;
 use std::net::SocketAddr;
@@ -26,59 +26,60 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// Why the service could not start, or had to stop.
+/// A startup failure or fatal runtime error.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// An address that cannot be listened on.
-    #[error("cannot listen on {address}: {source}: name another address with {flag}")]
+    /// A listener could not be bound.
+    #[error("cannot listen on {address}: {source}; choose another address with {flag}")]
     Listen {
-        /// Which one.
+        /// The listen address.
         address: SocketAddr,
-        /// The flag that names it.
+        /// The flag that sets the address.
         flag: &'static str,
-        /// What the system said.
+        /// The OS error.
         source: std::io::Error,
     },
-    /// The embedded server cannot be started.
+    /// The embedded store failed to start.
     #[error(transparent)]
     Embedded(#[from] EmbeddedError),
-    /// Settings that only show to be wrong when they are used.
+    /// A setting was found to be invalid on first use.
     #[error(transparent)]
     Settings(#[from] SettingsError),
-    /// The Redis URL cannot be used.
+    /// The Redis URL is invalid.
     #[error("redis-url: {0}")]
     RedisUrl(#[from] BadUrl),
-    /// The ledger's URL cannot be used.
+    /// The ledger URL is invalid.
     #[error("ledger-url: {0}")]
     LedgerUrl(#[from] BadLedgerUrl),
-    /// The credentials of callers cannot be had.
+    /// The credentials file could not be loaded.
     #[error("credentials-file: {0}")]
-    Credentials(#[from] BadCredentials),
-    /// Callers cannot be spoken to by TLS with the certificates that were named.
+    Credentials(#[from] CredentialsError),
+    /// The TLS certificates or key could not be loaded.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// The ledger's schema is not what is needed.
+    /// The ledger schema is incompatible or could not be migrated.
     #[error(transparent)]
     Schema(#[from] MigrateError),
-    /// Signals cannot be waited for.
-    #[error("cannot wait for signals: {0}")]
+    /// The signal handlers could not be installed.
+    #[error("cannot install signal handlers: {0}")]
     Signals(std::io::Error),
 }
 
-/// What a message may hold beside the largest response: names, a request's body, the framing.
-const MESSAGE_SLACK: usize = 4 * 1024 * 1024;
-/// The part of what the delay leaves of the grace period that is kept when clean-ups have had their time, for the embedded
-/// server; and the part of it by which the process is gone before the period ends, so that nobody kills it for being late.
-const STOP_SHARE: u32 = 10;
-const EXIT_SHARE: u32 = 20;
-/// The part of the whole period that is left when the last spans have had their time.
-const FLUSH_SHARE: u32 = 50;
+/// Message size allowed on top of the largest stored response, for names, request body and framing.
+const MESSAGE_OVERHEAD: usize = 4 * 1024 * 1024;
+/// Cleanups must finish with 1/10 of the drain time (grace period minus drain delay) left, which is
+/// reserved for stopping the embedded store.
+const STOP_DIVISOR: u32 = 10;
+/// Shutdown finishes with 1/20 of the drain time left, so that the process is not killed.
+const EXIT_DIVISOR: u32 = 20;
+/// The final span flush must finish with 1/50 of the whole grace period left.
+const FLUSH_DIVISOR: u32 = 50;
 
-/// Brings the ledger's schema to what this version needs.
+/// Applies pending ledger migrations.
 ///
 /// # Errors
 ///
-/// When that cannot be done.
+/// Fails if the ledger URL is invalid, PostgreSQL is unreachable or a migration fails.
 pub async fn migrate(settings: &Settings) -> Result<Migrated, Error> {
     match ledger_settings(settings) {
         Some(settings) => Ok(Schema::at(&settings)?.migrate().await?),
@@ -86,16 +87,16 @@ pub async fn migrate(settings: &Settings) -> Result<Migrated, Error> {
     }
 }
 
-/// How the service gets at its ledger; none where Redis alone decides.
+/// The ledger connection settings, or `None` if no ledger is configured.
 pub fn ledger_settings(settings: &Settings) -> Option<LedgerSettings> {
     ledger::settings(settings, &limits(settings))
 }
 
-/// How the service gets at its Redis; none where it has a server of its own.
-pub fn redis_access(settings: &Settings) -> Option<Access> {
+/// The Redis connection settings, or `None` if the embedded store is used.
+pub fn redis_access(settings: &Settings) -> Option<ConnectOptions> {
     let url = settings.redis_url.as_ref()?;
     let access = settings.redis_access.clone();
-    Some(Access {
+    Some(ConnectOptions {
         url: url.expose().to_owned(),
         user: access.user,
         password: access.password,
@@ -117,7 +118,7 @@ fn limits(settings: &Settings) -> Limits {
     }
 }
 
-/// Where the service listens.
+/// The server's listening sockets.
 #[derive(Debug)]
 pub struct Listeners {
     /// For gRPC.
@@ -127,7 +128,7 @@ pub struct Listeners {
 }
 
 impl Listeners {
-    /// Takes both ports; port 0 takes a free one.
+    /// Binds both ports. Port 0 selects a free port.
     pub async fn bind(settings: &Settings) -> Result<Self, Error> {
         let bind = async |address: SocketAddr, flag| {
             TcpListener::bind(address)
@@ -145,11 +146,11 @@ impl Listeners {
     }
 }
 
-/// Serves until SIGTERM or Ctrl-C. Says on the first line of standard output where it listens.
+/// Serves until SIGTERM or Ctrl-C. Prints the listen addresses as the first line of stdout.
 ///
 /// # Errors
 ///
-/// When it cannot start.
+/// Fails if the server cannot start or the ledger schema is unusable.
 pub async fn run_until_signalled(settings: Settings, telemetry: Telemetry) -> Result<(), Error> {
     let shutdown = CancellationToken::new();
     stop_on_signals(shutdown.clone())?;
@@ -165,7 +166,7 @@ pub async fn run_until_signalled(settings: Settings, telemetry: Telemetry) -> Re
     run_announced(settings, listeners, shutdown, announce).await?;
     if let Ok(signalled) = signalled.await {
         telemetry
-            .finish(signalled + grace - grace / FLUSH_SHARE)
+            .finish(signalled + grace - grace / FLUSH_DIVISOR)
             .await;
     }
     Ok(())
@@ -182,7 +183,7 @@ fn announce(listeners: &Listeners) {
         address(&listeners.grpc),
         address(&listeners.http)
     );
-    // Nobody may be reading it.
+    // Ignore errors: stdout may be closed.
     let mut out = std::io::stdout().lock();
     let _ = out.write_all(line.as_bytes()).and_then(|()| out.flush());
 }
@@ -205,7 +206,7 @@ fn stop_on_signals(shutdown: CancellationToken) -> Result<(), Error> {
 ///
 /// # Errors
 ///
-/// When it cannot start.
+/// Fails if the server cannot start or the ledger schema is unusable.
 pub async fn run(
     settings: Settings,
     listeners: Listeners,
@@ -214,7 +215,8 @@ pub async fn run(
     run_announced(settings, listeners, shutdown, |_| ()).await
 }
 
-/// The same, and calls `announce` once nothing can fail any more: whoever reads an address shall find a service there.
+/// Like [`run`], but calls `announce` once startup can no longer fail, so that clients can rely on
+/// the announced addresses.
 async fn run_announced(
     settings: Settings,
     listeners: Listeners,
@@ -231,7 +233,7 @@ async fn run_announced(
         let served = serve(&settings, redis, listeners, shutdown, announce).await;
         let end = match &served {
             Ok(end) => *end,
-            // Nobody has asked it anything yet.
+            // There is no shutdown deadline, so allow a full grace period.
             Err(_) => Instant::now() + settings.drain_grace,
         };
         embedded
@@ -243,22 +245,21 @@ async fn run_announced(
     Ok(())
 }
 
-fn gate(settings: &Settings) -> Result<Gate, BadCredentials> {
+fn authenticator(settings: &Settings) -> Result<Authenticator, CredentialsError> {
     match &settings.credentials_file {
-        Some(path) => Gate::guarded(path.clone()),
+        Some(path) => Authenticator::guarded(path.clone()),
         None => {
-            tracing::info!(
-                "everybody who reaches the service is let in: there is no credentials-file"
-            );
-            Ok(Gate::open())
+            tracing::info!("authentication is disabled: credentials-file is not set");
+            Ok(Authenticator::open())
         }
     }
 }
 
-/// Serves until `shutdown` is cancelled and drains; returns by when the rest must be done.
+/// Serves until `shutdown` is cancelled, then drains. Returns the deadline for the remaining
+/// shutdown steps.
 async fn serve(
     settings: &Settings,
-    redis: Access,
+    redis: ConnectOptions,
     listeners: Listeners,
     shutdown: CancellationToken,
     announce: impl FnOnce(&Listeners),
@@ -267,15 +268,18 @@ async fn serve(
         env!("CARGO_PKG_VERSION"),
         TenantLimit(settings.metrics_tenants as usize),
     );
-    let gate = gate(settings)?;
+    let authenticator = authenticator(settings)?;
     let tls = settings.tls.clone();
     let tls = tls
         .map(|files| Tls::open(files, metrics.clone()))
         .transpose()?;
     let limits = limits(settings);
-    let sealer = settings.sealer.clone();
-    if let Some(key) = sealer.key_ids().next().filter(|_| sealer.is_on()) {
-        tracing::info!(key, "responses and checkpoints are sealed");
+    let encryptor = settings.sealer.clone();
+    if let Some(key) = encryptor.key_ids().next().filter(|_| encryptor.is_on()) {
+        tracing::info!(
+            key,
+            "encryption at rest is enabled for responses and checkpoints"
+        );
     }
     let store = Store::open(
         redis,
@@ -286,13 +290,13 @@ async fn serve(
             memory: Millis::rounded_up(settings.memory),
             max_retention: limits.max_retention.clone(),
         },
-        sealer.clone(),
+        encryptor.clone(),
         metrics.clone(),
     )?;
     let ledger = ledger::settings(settings, &limits)
-        .map(|settings| Ledger::open(settings, sealer, metrics.clone()))
+        .map(|settings| Ledger::open(settings, encryptor, metrics.clone()))
         .transpose()?;
-    let mut useless = match &ledger {
+    let mut ledger_task = match &ledger {
         Some(ledger) => {
             let may_migrate = settings.ledger.may_migrate;
             ledger::prepare(ledger.clone(), may_migrate, limits.clone()).await?
@@ -301,7 +305,7 @@ async fn serve(
     };
     let (redis_up, ledger_up) = (store.watch(), ledger.as_ref().map(Ledger::watch));
     let coordinator = Coordinator::new(store, ledger, limits, metrics.clone());
-    let tiers_up = TiersUp {
+    let backends = BackendHealth {
         redis: redis_up,
         ledger: ledger_up,
         without_redis: coordinator.can_do_without_redis(),
@@ -309,16 +313,16 @@ async fn serve(
 
     announce(&listeners);
     let health = Health::new().await;
-    let (ready, readiness) = watch::channel(Readiness::RedisAway);
-    let ending = Ending::default();
-    let pages = http::Pages {
+    let (ready, readiness) = watch::channel(Readiness::RedisUnavailable);
+    let graceful = GracefulShutdown::default();
+    let state = http::HttpState {
         readiness,
         metrics: metrics.clone(),
     };
-    tokio::spawn(http::serve(listeners.http, pages, ending.cut.clone()));
+    tokio::spawn(http::serve(listeners.http, state, graceful.cut.clone()));
     let serve_settings = ServeSettings {
-        max_message: settings.max_response_body + settings.max_response_headers + MESSAGE_SLACK,
-        max_connections: fd_limit::room_for(settings),
+        max_message: settings.max_response_body + settings.max_response_headers + MESSAGE_OVERHEAD,
+        max_connections: fd_limit::max_connections(settings),
         request_memory: settings.request_memory,
         max_connection_age: settings.max_connection_age,
         drain_grace: settings.drain_grace,
@@ -331,39 +335,39 @@ async fn serve(
         coordinator.clone(),
         health.clone(),
         metrics,
-        gate,
+        authenticator,
         serve_settings,
-        ending.clone(),
+        graceful.clone(),
     ));
 
     let failed = tokio::select! {
-        () = tiers_up.tell(&health, &ready) => None,
+        () = backends.publish(&health, &ready) => None,
         () = shutdown.cancelled() => None,
-        error = &mut useless => error.ok(),
+        error = &mut ledger_task => error.ok(),
     };
-    useless.abort();
+    ledger_task.abort();
     if let Some(error) = &failed {
         tracing::error!(%error, "the ledger cannot be used: shutting down");
     }
 
     let end = Instant::now() + settings.drain_grace;
-    readiness::set(&health, &ready, Readiness::Ending).await;
-    // Load balancers get this long to notice; calls are served all the while.
+    readiness::set(&health, &ready, Readiness::ShuttingDown).await;
+    // Keep serving while load balancers notice the readiness change.
     tokio::time::sleep(settings.drain_delay).await;
     let left = end.saturating_duration_since(Instant::now());
-    let late = || tracing::warn!("calls did not finish within the grace period: telling them so");
+    let late = || tracing::warn!("requests did not finish within the grace period; aborting them");
     tokio::select! {
         _ = &mut grpc => {}
-        () = ending.within(left, late) => {
-            // It ends at once now.
+        () = graceful.within(left, late) => {
+            // Returns immediately at this point.
             let _ = grpc.await;
         }
     }
-    coordinator.finish_cleanups(end - left / STOP_SHARE).await;
-    ending.cut.cancel();
+    coordinator.finish_cleanups(end - left / STOP_DIVISOR).await;
+    graceful.cut.cancel();
     tracing::info!("stopped");
     match failed {
         Some(error) => Err(error.into()),
-        None => Ok(end - left / EXIT_SHARE),
+        None => Ok(end - left / EXIT_DIVISOR),
     }
 }

@@ -1,9 +1,8 @@
-//! What is counted and measured, for Prometheus.
+//! Prometheus metrics.
 //!
-//! No label is ever made of what a caller chose, but for the tenant, and that only by a setting with a bound: the number
-//! of series does not grow with use. Every series that is known beforehand is there from the start, at zero, so that
-//! the first of its kind is seen as a growth. Who records holds the series itself, not its labels: nothing is looked up
-//! per call that does not have to be.
+//! Cardinality is bounded: the only client-controlled label is the tenant, which is opt-in and
+//! capped. Known series are initialized to zero so that their first increment shows up in `rate()`.
+//! Callers hold handles to their series to avoid a label lookup per request.
 
 mod calls;
 mod outcomes;
@@ -32,21 +31,22 @@ type Labels = Vec<(&'static str, String)>;
 type Counters = Family<Labels, Counter>;
 type Histograms = Family<Labels, Histogram, fn() -> Histogram>;
 
-/// What [`Metrics::text`] is, for a header.
+/// The `Content-Type` of [`Metrics::text`].
 pub const CONTENT_TYPE: &str = prometheus_text::CONTENT_TYPE;
 
-/// Seconds that a call or a script takes: most well below a millisecond, none longer than the store's timeout for long.
-const SHORT: [f64; 15] = [
+/// Buckets for RPC and storage latency, in seconds. Most samples are below a millisecond, and few
+/// exceed the store timeout.
+const LATENCY_BUCKETS: [f64; 15] = [
     0.0001, 0.000_25, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5,
     10.0,
 ];
-/// Seconds that a lock is waited for or held: up to a day.
-const LONG: [f64; 15] = [
+/// Buckets for lock wait and hold times, in seconds, up to one day.
+const LOCK_BUCKETS: [f64; 15] = [
     0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1.0, 5.0, 15.0, 60.0, 300.0, 900.0, 3600.0, 21_600.0,
     86_400.0,
 ];
 
-/// All series of one service. Cheap to clone.
+/// All metrics of one server instance. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Metrics(Arc<Inner>);
 
@@ -63,65 +63,64 @@ struct Inner {
     store_duration: Histograms,
     store_up: Gauge,
     ledger_duration: Histograms,
-    /// The one series is there where a ledger is.
+    /// A family, so that the series only exists if a ledger is configured.
     ledger_up: Family<Labels, Gauge>,
     ledger_clean: Family<Labels, Gauge>,
-    swept: [Counter; Swept::ALL.len()],
+    swept: [Counter; SweepAction::ALL.len()],
     connections: Gauge,
-    turned_away: [Counter; TurnedAway::ALL.len()],
-    /// The one series is there where TLS is spoken.
+    connection_rejected: [Counter; ConnectionRejection::ALL.len()],
+    /// A family, so that the series only exists if TLS is enabled.
     certificate_expiry: Family<Labels, Gauge>,
     waiters: Gauge,
     lock_leases: Gauge,
     claim_leases: Gauge,
 }
 
-fn short() -> Histogram {
-    Histogram::new(SHORT)
+fn latency_histogram() -> Histogram {
+    Histogram::new(LATENCY_BUCKETS)
 }
 
-fn long() -> Histogram {
-    Histogram::new(LONG)
+fn lock_histogram() -> Histogram {
+    Histogram::new(LOCK_BUCKETS)
 }
 
 impl Metrics {
-    /// Those of a service of this version.
+    /// Registers all metrics. `version` is exported in `claimlock_build_info`.
     pub fn new(version: &'static str, tenants: TenantLimit) -> Self {
         let mut registry = Registry::default();
-        let at = &mut registry;
 
         let handled = Counters::default();
-        at.register(
+        registry.register(
             "grpc_server_handled",
-            "Calls that were answered, by the code of the answer",
+            "Completed RPCs, by status code",
             handled.clone(),
         );
-        let handling = histograms(short);
-        at.register_with_unit(
+        let handling = histograms(latency_histogram);
+        registry.register_with_unit(
             "grpc_server_handling",
-            "Time from a call's headers to the end of its answer",
+            "RPC latency, from request headers to the end of the response",
             Unit::Seconds,
             handling.clone(),
         );
-        let outcomes = Outcomes::register(at, tenants);
-        let lock_wait = long();
-        at.register_with_unit(
+        let outcomes = Outcomes::register(&mut registry, tenants);
+        let lock_wait = lock_histogram();
+        registry.register_with_unit(
             "claimlock_lock_wait",
-            "Time that it took to acquire a lock, of those that were acquired",
+            "Wait time of successful lock acquisitions",
             Unit::Seconds,
             lock_wait.clone(),
         );
-        let lock_held = long();
-        at.register_with_unit(
+        let lock_held = lock_histogram();
+        registry.register_with_unit(
             "claimlock_lock_held",
-            "Time that a lock was held, known when it is released, taken away, or found to be over",
+            "Lock hold time, recorded on release, forced release or detected expiry",
             Unit::Seconds,
             lock_held.clone(),
         );
         let lost = Counters::default();
-        at.register(
+        registry.register(
             "claimlock_lease_lost",
-            "Callers that were told that their token no longer holds the claim or lock",
+            "Responses reporting that a token no longer holds its claim or lock",
             lost.clone(),
         );
         let lost = LossReason::ALL.map(|reason| {
@@ -129,97 +128,97 @@ impl Metrics {
             lost.get_or_create_owned(&labels)
         });
         let over_quota = Counters::default();
-        at.register(
+        registry.register(
             "claimlock_quota_refused",
-            "Calls that were refused since their tenant was over a quota",
+            "Requests rejected because the tenant exceeded a quota",
             over_quota.clone(),
         );
         let over_quota = QuotaKind::ALL.map(|kind| {
             let labels = vec![("quota", kind.name().to_owned())];
             over_quota.get_or_create_owned(&labels)
         });
-        let store_duration = histograms(short);
-        at.register_with_unit(
+        let store_duration = histograms(latency_histogram);
+        registry.register_with_unit(
             "claimlock_store_duration",
-            "Time that Redis took to answer a script, or that was waited in vain",
+            "Redis script latency, including timeouts",
             Unit::Seconds,
             store_duration.clone(),
         );
         let store_up = Gauge::default();
-        at.register(
+        registry.register(
             "claimlock_store_up",
-            "1 while Redis answers, as of the last look half a second ago at most",
+            "1 if Redis passed the last health check (every 500 ms)",
             store_up.clone(),
         );
-        let ledger_duration = histograms(short);
-        at.register_with_unit(
+        let ledger_duration = histograms(latency_histogram);
+        registry.register_with_unit(
             "claimlock_ledger_duration",
-            "Time that PostgreSQL took to answer a statement, or that was waited in vain",
+            "PostgreSQL statement latency, including timeouts",
             Unit::Seconds,
             ledger_duration.clone(),
         );
         let ledger_up = Family::default();
-        at.register(
+        registry.register(
             "claimlock_ledger_up",
-            "1 while PostgreSQL answers, as of the last look a second ago at most",
+            "1 if PostgreSQL passed the last health check (at most 1 s ago)",
             ledger_up.clone(),
         );
         let ledger_clean = Family::default();
-        at.register_with_unit(
+        registry.register_with_unit(
             "claimlock_ledger_clean_timestamp",
-            "When this service last found no row of the ledger left to clear away",
+            "Last time this instance found no expired ledger rows left to clean up",
             Unit::Seconds,
             ledger_clean.clone(),
         );
         let swept = Counters::default();
-        at.register(
+        registry.register(
             "claimlock_ledger_swept",
-            "Rows of the ledger that this service cleared away, or looked at for that",
+            "Ledger rows processed by this instance's cleanup, by action",
             swept.clone(),
         );
-        let swept = Swept::ALL.map(|what| {
+        let swept = SweepAction::ALL.map(|what| {
             let labels = vec![("what", what.name().to_owned())];
             swept.get_or_create_owned(&labels)
         });
         let connections = Gauge::default();
-        at.register(
+        registry.register(
             "claimlock_connections",
-            "Connections on the gRPC port now",
+            "Open connections on the gRPC port",
             connections.clone(),
         );
-        let turned_away = Counters::default();
-        at.register(
+        let connection_rejected = Counters::default();
+        registry.register(
             "claimlock_connections_turned_away",
-            "Connections that were refused, or had to make room for another, because there were as many as there may be",
-            turned_away.clone(),
+            "Connections refused or evicted because of the connection limit",
+            connection_rejected.clone(),
         );
-        let turned_away = TurnedAway::ALL.map(|how| {
+        let connection_rejected = ConnectionRejection::ALL.map(|how| {
             let labels = vec![("how", how.name().to_owned())];
-            turned_away.get_or_create_owned(&labels)
+            connection_rejected.get_or_create_owned(&labels)
         });
         let certificate_expiry = Family::default();
-        at.register_with_unit(
+        registry.register_with_unit(
             "claimlock_tls_certificate_expiry_timestamp",
-            "When the certificate expires that callers are shown",
+            "Expiry time of the server's TLS certificate",
             Unit::Seconds,
             certificate_expiry.clone(),
         );
         let waiters = Gauge::default();
-        at.register(
+        registry.register(
             "claimlock_waiters",
-            "Calls that wait now: for their turn with a lock, or for a claim in flight to end",
+            "Requests waiting for a lock or for an in-flight claim to finish",
             waiters.clone(),
         );
         let leases = Family::<Labels, Gauge>::default();
-        at.register(
+        registry.register(
             "claimlock_leases",
-            "Leases that streams keep alive now",
+            "Leases attached to KeepAlive streams",
             leases.clone(),
         );
         let leases = |kind: &str| leases.get_or_create_owned(&vec![("kind", kind.to_owned())]);
-        at.register(
+        registry.register(
             "claimlock_build",
-            "What is running; always 1",
+            "Build information; always 1",
             Info::new(vec![("version", version)]),
         );
 
@@ -239,7 +238,7 @@ impl Metrics {
             ledger_clean,
             swept,
             connections,
-            turned_away,
+            connection_rejected,
             certificate_expiry,
             waiters,
             lock_leases: leases("lock"),
@@ -247,21 +246,21 @@ impl Metrics {
         }))
     }
 
-    /// Everything in the text format 0.0.4, which every scraper reads.
+    /// Encodes all metrics in Prometheus text format 0.0.4, which every scraper supports.
     pub fn text(&self) -> String {
         let mut text = String::with_capacity(64 * 1024);
         match prometheus_text::encode(&mut text, &self.0.registry) {
             Ok(()) => text,
-            Err(error) => unreachable!("a string takes whatever is written to it: {error}"),
+            Err(error) => unreachable!("writing to a String cannot fail: {error}"),
         }
     }
 
-    /// Those of the gRPC methods that are served.
+    /// Creates the series for the given gRPC methods.
     pub fn calls(&self, methods: impl IntoIterator<Item = MethodName>) -> CallMetrics {
         CallMetrics::new(&self.0.handled, &self.0.handling, methods)
     }
 
-    /// One for each script by its name, in the same order.
+    /// Creates one latency series per Redis script, in the order of `names`.
     pub fn scripts(&self, names: impl IntoIterator<Item = &'static str>) -> Vec<ScriptMetrics> {
         let one = |name: &str| {
             let labels = vec![("script", name.to_owned())];
@@ -270,7 +269,7 @@ impl Metrics {
         names.into_iter().map(one).collect()
     }
 
-    /// One for each statement to the ledger by its name, in the same order.
+    /// Creates one latency series per ledger statement, in the order of `names`.
     pub fn statements(
         &self,
         names: impl IntoIterator<Item = &'static str>,
@@ -282,7 +281,7 @@ impl Metrics {
         names.into_iter().map(one).collect()
     }
 
-    /// Counts what came of a Claim.
+    /// Records the outcome of a Claim request.
     pub fn claim(&self, tenant: &Tenant, outcome: &ClaimOutcome) {
         self.0.outcomes.claim(tenant, outcome);
         if let ClaimOutcome::Lost(reason) = outcome {
@@ -290,7 +289,7 @@ impl Metrics {
         }
     }
 
-    /// Counts what came of an AcquireLock that began `waited` ago.
+    /// Records the outcome and wait time of an AcquireLock request.
     pub fn acquire_lock(&self, tenant: &Tenant, outcome: &AcquireOutcome, waited: Duration) {
         self.0.outcomes.acquire(tenant, outcome);
         match outcome {
@@ -302,61 +301,67 @@ impl Metrics {
         }
     }
 
-    /// Counts a loss that a caller was told of.
+    /// Counts a lost lease reported to a client.
     pub fn lost(&self, reason: LossReason) {
         self.0.lost[reason as usize].inc();
     }
 
-    /// Counts a call that was refused for this.
+    /// Counts a request rejected by a quota.
     pub fn over_quota(&self, kind: QuotaKind) {
         self.0.over_quota[kind as usize].inc();
     }
 
-    /// Records how long a lock was held that is held no more.
+    /// Records the total hold time of a lock.
     pub fn lock_held(&self, held: Duration) {
         self.0.lock_held.observe(held.as_secs_f64());
     }
 
-    /// There is a connection, until the answer is dropped.
-    pub fn connection(&self) -> Counted {
-        Counted::in_gauge(&self.0.connections)
+    /// Counts an open connection until the guard is dropped.
+    pub fn connection(&self) -> GaugeGuard {
+        GaugeGuard::increment(&self.0.connections)
     }
 
-    /// Counts a connection for which there was no place.
-    pub fn turned_away(&self, how: TurnedAway) {
-        self.0.turned_away[how as usize].inc();
+    /// Counts a connection closed because of the connection limit.
+    pub fn connection_rejected(&self, how: ConnectionRejection) {
+        self.0.connection_rejected[how as usize].inc();
     }
 
-    /// A call waits, until the answer is dropped.
-    pub fn waiter(&self) -> Counted {
-        Counted::in_gauge(&self.0.waiters)
+    #[deprecated(note = "renamed to `connection_rejected`")]
+    #[doc(hidden)]
+    pub fn turned_away(&self, how: ConnectionRejection) {
+        self.connection_rejected(how);
     }
 
-    /// A stream keeps a lease alive, until the answer is dropped.
-    pub fn lease(&self, lease: &LeaseName) -> Counted {
-        Counted::in_gauge(match lease {
+    /// Counts a waiting request until the guard is dropped.
+    pub fn waiter(&self) -> GaugeGuard {
+        GaugeGuard::increment(&self.0.waiters)
+    }
+
+    /// Counts a lease on a KeepAlive stream until the guard is dropped.
+    pub fn lease(&self, lease: &LeaseName) -> GaugeGuard {
+        GaugeGuard::increment(match lease {
             LeaseName::Lock(..) => &self.0.lock_leases,
             LeaseName::Claim(..) => &self.0.claim_leases,
         })
     }
 
-    /// Says whether Redis answers.
+    /// Records the result of a Redis health check.
     pub fn store_is_up(&self, up: bool) {
         self.0.store_up.set(i64::from(up));
     }
 
-    /// Counts rows of the ledger that were over.
-    pub fn swept(&self, what: Swept, rows: u64) {
+    /// Counts ledger rows processed by the sweeper.
+    pub fn swept(&self, what: SweepAction, rows: u64) {
         self.0.swept[what as usize].inc_by(rows);
     }
 
-    /// Says whether PostgreSQL answers.
+    /// Records the result of a PostgreSQL health check.
     pub fn ledger_is_up(&self, up: bool) {
         let series = self.0.ledger_up.get_or_create_owned(&Labels::new());
         series.set(i64::from(up));
     }
 
-    /// Callers are shown a certificate that expires this long after 1970 began.
+    /// Records the server certificate's expiry, as time since the Unix epoch.
     pub fn certificate_expires(&self, at: Duration) {
         let series = self
             .0
@@ -365,10 +370,10 @@ impl Metrics {
         series.set(i64::try_from(at.as_secs()).unwrap_or(i64::MAX));
     }
 
-    /// No row of the ledger is over now that was not cleared away.
+    /// Records that the ledger currently has no backlog of expired rows.
     #[expect(
         clippy::disallowed_methods,
-        reason = "Prometheus holds it against its own clock"
+        reason = "Prometheus compares the value with its own wall clock"
     )]
     pub fn ledger_is_clean(&self) {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
@@ -378,16 +383,16 @@ impl Metrics {
     }
 }
 
-/// What became of a connection for which there was no place, or no longer.
+/// How a connection was closed at the connection limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TurnedAway {
-    /// It was closed at once.
+pub enum ConnectionRejection {
+    /// A new connection was closed immediately.
     Refused,
-    /// It had been of no use yet, and made room for a new one.
+    /// An unused connection was evicted to admit a new one.
     Displaced,
 }
 
-impl TurnedAway {
+impl ConnectionRejection {
     const ALL: [Self; 2] = [Self::Refused, Self::Displaced];
 
     fn name(self) -> &'static str {
@@ -398,18 +403,18 @@ impl TurnedAway {
     }
 }
 
-/// What became of a row of the ledger that was due.
+/// What the sweeper did with a ledger row that was due for cleanup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Swept {
-    /// It is gone.
+pub enum SweepAction {
+    /// The row was deleted.
     Deleted,
-    /// Its response is.
+    /// The stored response was erased.
     Erased,
-    /// It turned out to live longer.
+    /// The row had not expired yet and was rescheduled.
     Postponed,
 }
 
-impl Swept {
+impl SweepAction {
     const ALL: [Self; 3] = [Self::Deleted, Self::Erased, Self::Postponed];
 
     fn name(self) -> &'static str {
@@ -421,40 +426,40 @@ impl Swept {
     }
 }
 
-/// One of those that a gauge counts now, until it is dropped.
+/// Increments a gauge on creation and decrements it on drop.
 #[derive(Debug)]
-pub struct Counted(Gauge);
+pub struct GaugeGuard(Gauge);
 
-impl Counted {
-    fn in_gauge(gauge: &Gauge) -> Self {
+impl GaugeGuard {
+    fn increment(gauge: &Gauge) -> Self {
         gauge.inc();
         Self(gauge.clone())
     }
 }
 
-impl Drop for Counted {
+impl Drop for GaugeGuard {
     fn drop(&mut self) {
         self.0.dec();
     }
 }
 
-/// Measures one script.
+/// The latency histogram of one Redis script.
 #[derive(Clone, Debug)]
 pub struct ScriptMetrics(Histogram);
 
 impl ScriptMetrics {
-    /// Records one call of it.
+    /// Records one execution.
     pub fn took(&self, time: Duration) {
         self.0.observe(time.as_secs_f64());
     }
 }
 
-/// Measures one statement.
+/// The latency histogram of one SQL statement.
 #[derive(Clone, Debug)]
 pub struct StatementMetrics(Histogram);
 
 impl StatementMetrics {
-    /// Records that it was sent once.
+    /// Records one execution.
     pub fn took(&self, time: Duration) {
         self.0.observe(time.as_secs_f64());
     }
@@ -463,6 +468,16 @@ impl StatementMetrics {
 fn histograms(one: fn() -> Histogram) -> Histograms {
     Histograms::new_with_constructor(one)
 }
+
+#[deprecated(note = "renamed to `ConnectionRejection`")]
+#[doc(hidden)]
+pub use ConnectionRejection as TurnedAway;
+#[deprecated(note = "renamed to `GaugeGuard`")]
+#[doc(hidden)]
+pub type Counted = GaugeGuard;
+#[deprecated(note = "renamed to `SweepAction`")]
+#[doc(hidden)]
+pub use SweepAction as Swept;
 
 #[cfg(test)]
 mod tests {

@@ -1,4 +1,5 @@
-//! Logs: one line per event on standard error; standard output is for the addresses. Traces, where they are exported.
+//! Sets up logging and optional trace export. Logs go to stderr, one line per event; stdout is
+//! reserved for the startup line.
 
 use std::io::{self, IsTerminal, Write};
 
@@ -12,42 +13,42 @@ use tracing_subscriber::util::SubscriberInitExt;
 
 use crate::config::{LogFormat, LogSettings, Traces};
 use crate::domain::audit;
-use crate::trace::{Collector, ExportError, Exporting, Protocol, SPANS};
+use crate::trace::{Collector, ExportError, Protocol, SPANS, TraceExporter};
 use std::time::Instant;
 
-/// Why logging did not start.
+/// An error initializing logging or tracing.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A process logs to one place only.
-    #[error("logging has been started before in this process")]
+    /// A global subscriber is already installed.
+    #[error("logging is already initialized in this process")]
     StartedBefore(#[source] tracing_subscriber::util::TryInitError),
-    /// Traces cannot be exported as the environment says.
+    /// The trace exporter could not be set up.
     #[error(transparent)]
     Export(#[from] ExportError),
 }
 
-/// What has to be ended in order.
+/// A handle for flushing telemetry on shutdown.
 #[derive(Clone, Debug)]
 pub struct Telemetry {
-    exporting: Option<Exporting>,
+    exporter: Option<TraceExporter>,
 }
 
 impl Telemetry {
-    /// Exports the spans that are left, no longer than until `limit`.
+    /// Flushes the remaining spans, waiting until `limit` at most.
     pub async fn finish(self, limit: Instant) {
-        if let Some(exporting) = self.exporting {
-            exporting.finish(limit).await;
+        if let Some(exporter) = self.exporter {
+            exporter.finish(limit).await;
         }
     }
 }
 
-/// Starts logging for the whole process, and exporting traces; has to be called on the runtime.
+/// Installs the global logger and starts trace export. Must be called within a Tokio runtime.
 ///
 /// # Errors
 ///
-/// When it was started before, and when traces cannot be exported as the environment says.
+/// Fails if logging is already initialized or the trace exporter cannot be set up.
 pub fn start(settings: &LogSettings, traces: Option<&Traces>) -> Result<Telemetry, Error> {
-    let exporting = traces.map(|traces| {
+    let exporter = traces.map(|traces| {
         let collector = Collector {
             protocol: if traces.grpc {
                 Protocol::Grpc
@@ -58,20 +59,20 @@ pub fn start(settings: &LogSettings, traces: Option<&Traces>) -> Result<Telemetr
             timeout: traces.timeout,
             kept: traces.kept,
         };
-        Exporting::start(&collector, env!("CARGO_PKG_VERSION"))
+        TraceExporter::start(&collector, env!("CARGO_PKG_VERSION"))
     });
-    let exporting = exporting.transpose()?;
+    let exporter = exporter.transpose()?;
     let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
     let ansi = io::stderr().is_terminal() && !no_color;
-    subscriber(settings, exporting.as_ref(), ansi, io::stderr)
+    subscriber(settings, exporter.as_ref(), ansi, io::stderr)
         .try_init()
         .map_err(Error::StartedBefore)?;
-    Ok(Telemetry { exporting })
+    Ok(Telemetry { exporter })
 }
 
 fn subscriber<W>(
     settings: &LogSettings,
-    exporting: Option<&Exporting>,
+    exporter: Option<&TraceExporter>,
     ansi: bool,
     writer: W,
 ) -> Box<dyn Subscriber + Send + Sync>
@@ -79,13 +80,13 @@ where
     W: for<'a> MakeWriter<'a> + Send + Sync + 'static,
 {
     let audit = Targets::new().with_target(audit::TARGET, Level::INFO);
-    // Spans are for whoever exports them: a log would have them built for nothing.
-    // Without a hint of its own this would let the libraries' most verbose events and spans be looked at one by one.
-    let for_the_log = filter_fn(|about| about.target() != SPANS);
-    let for_the_log = for_the_log.with_max_level_hint(LevelFilter::TRACE);
-    let filter = settings.level.filter().or(audit).and(for_the_log);
+    // The log layer must not enable export spans, or they would be created needlessly. Without a
+    // level hint, this filter would be evaluated for every trace-level event in dependencies.
+    let exclude_spans = filter_fn(|metadata| metadata.target() != SPANS);
+    let exclude_spans = exclude_spans.with_max_level_hint(LevelFilter::TRACE);
+    let filter = settings.level.filter().or(audit).and(exclude_spans);
     let lines = tracing_subscriber::fmt::layer()
-        // Its report of a failed write goes to standard error, which panics when that is closed.
+        // Write errors would be reported on stderr, which panics if stderr is closed.
         .log_internal_errors(false)
         .with_ansi(ansi)
         .with_writer(OneLine(writer));
@@ -98,15 +99,15 @@ where
             .boxed(),
     };
     let registry = tracing_subscriber::registry().with(lines.with_filter(filter));
-    // A layer that may be none is no way to say this: it has no filter where it is none, and has every span of every
-    // library built.
-    match exporting {
-        Some(exporting) => Box::new(registry.with(exporting.layer())),
+    // Do not use `Option<Layer>`: `None` has no filter, so it enables every span in every
+    // dependency.
+    match exporter {
+        Some(exporter) => Box::new(registry.with(exporter.layer())),
         None => Box::new(registry),
     }
 }
 
-/// Keeps an event on one line: a line break in a value that a caller chose could forge another.
+/// Escapes line breaks so that client-supplied values cannot forge log lines.
 struct OneLine<W>(W);
 
 impl<'a, W: MakeWriter<'a>> MakeWriter<'a> for OneLine<W> {
@@ -120,7 +121,7 @@ impl<'a, W: MakeWriter<'a>> MakeWriter<'a> for OneLine<W> {
 struct OneLineWriter<W>(W);
 
 impl<W: Write> Write for OneLineWriter<W> {
-    /// The layer above writes each event at once.
+    /// Relies on the formatting layer writing each event in a single call.
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
         let text = event.strip_suffix(b"\n").unwrap_or(event);
         if text.contains(&b'\n') || text.contains(&b'\r') {
@@ -151,7 +152,7 @@ mod tests {
 
     use super::*;
     use crate::config::LogLevel;
-    use crate::trace::{self, Arrival, Call, Database};
+    use crate::trace::{self, Call, Database, RequestInfo};
     use std::sync::atomic::{AtomicUsize, Ordering};
     use tracing::span::{Attributes, Id, Record};
     use tracing::subscriber::Interest;
@@ -173,9 +174,9 @@ mod tests {
         }
     }
 
-    /// What is logged meanwhile, line by line.
+    /// Returns the lines logged by `events`.
     fn logged(format: LogFormat, level: &str, events: impl FnOnce()) -> Vec<String> {
-        let _alone = trace::alone();
+        let _guard = trace::test_lock();
         let level = LogLevel::parse(level).expect("tests give valid levels");
         let written = Written::default();
         let writer = written.clone();
@@ -252,19 +253,19 @@ mod tests {
         assert_eq!(event["span"]["method"], "Claim");
     }
 
-    /// Passes everything on, and counts the spans that are built.
+    /// A subscriber wrapper that counts created spans.
     struct Counting<S> {
         inner: S,
         built: Arc<AtomicUsize>,
     }
 
     impl<S: Subscriber> Subscriber for Counting<S> {
-        fn register_callsite(&self, about: &'static Metadata<'static>) -> Interest {
-            self.inner.register_callsite(about)
+        fn register_callsite(&self, metadata: &'static Metadata<'static>) -> Interest {
+            self.inner.register_callsite(metadata)
         }
 
-        fn enabled(&self, about: &Metadata<'_>) -> bool {
-            self.inner.enabled(about)
+        fn enabled(&self, metadata: &Metadata<'_>) -> bool {
+            self.inner.enabled(metadata)
         }
 
         fn max_level_hint(&self) -> Option<LevelFilter> {
@@ -297,9 +298,9 @@ mod tests {
         }
     }
 
-    /// How many spans are built by a call that asks Redis once, that of a library which carries it included.
+    /// Counts the spans created by a call with one Redis script, including an enclosing h2 span.
     fn spans_of_a_call(subscriber: impl Subscriber + Send + Sync) -> usize {
-        let _alone = trace::alone();
+        let _guard = trace::test_lock();
         let built = Arc::<AtomicUsize>::default();
         let counting = Counting {
             inner: subscriber,
@@ -308,31 +309,31 @@ mod tests {
         tracing::subscriber::with_default(counting, || {
             let frame = tracing::trace_span!(target: "h2::codec", "frame");
             let _frame = frame.entered();
-            let call = Call::begin(Arrival {
+            let call = Call::begin(RequestInfo {
                 method: "Claim",
                 traceparent: Some("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"),
-                ..Arrival::default()
+                ..RequestInfo::default()
             });
             let database = Database {
                 system: trace::System::Redis,
                 namespace: "0".to_owned(),
             };
-            call.during(|| drop(trace::sending(&database, "claim")));
-            call.answered("OK", false);
+            call.during(|| drop(trace::db_span(&database, "claim")));
+            call.record_status("OK", false);
         });
         built.load(Ordering::Relaxed)
     }
 
-    fn logs(level: &str, exporting: Option<&Exporting>) -> impl Subscriber + Send + Sync {
+    fn logs(level: &str, exporter: Option<&TraceExporter>) -> impl Subscriber + Send + Sync {
         let level = LogLevel::parse(level).expect("tests give valid levels");
         let format = LogFormat::Json;
-        subscriber(&LogSettings { format, level }, exporting, false, io::sink)
+        subscriber(&LogSettings { format, level }, exporter, false, io::sink)
     }
 
-    /// Of whatever verbosity: a log alone builds none.
+    /// Logging creates no export spans at any level.
     #[test]
     fn no_span_is_built_unless_traces_are_exported() {
-        // That of the library where a log asks for it.
+        // The h2 span is created if the log filter enables it.
         for (level, of_library) in [
             ("info", 0),
             ("off,claimlock::spans=trace", 0),
@@ -342,17 +343,18 @@ mod tests {
             let built = spans_of_a_call(logs(level, None));
             assert_eq!(built, of_library, "{level}");
         }
-        // Where they are, it is seen. (Of the call alone: the exporter is not found behind what counts, and so has no ids for it.)
-        let exporting = Exporting::nowhere(Some(0.0));
-        assert_eq!(spans_of_a_call(logs("off", Some(&exporting))), 1);
+        // With an exporter, the call's span is created. The database span is not: the wrapper hides
+        // the exporter from downcasts, so the call has no span IDs.
+        let exporter = TraceExporter::noop(Some(0.0));
+        assert_eq!(spans_of_a_call(logs("off", Some(&exporter))), 1);
     }
 
     #[test]
     fn what_the_libraries_say_at_their_most_verbose_is_not_even_looked_at() {
-        let exporting = Exporting::nowhere(Some(1.0));
-        for exporting in [None, Some(&exporting)] {
-            let hint = logs("warn", exporting).max_level_hint();
-            // The audit's level, whatever the log's own.
+        let exporter = TraceExporter::noop(Some(1.0));
+        for exporter in [None, Some(&exporter)] {
+            let hint = logs("warn", exporter).max_level_hint();
+            // The audit log's level applies regardless of the configured level.
             assert_eq!(hint, Some(LevelFilter::INFO));
         }
     }

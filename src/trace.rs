@@ -1,50 +1,50 @@
-//! What goes with a call on its way down, beside its arguments: the trace that it is a part of, and what its layers note for
-//! the line that may be logged in the end. The only place for OpenTelemetry.
+//! Task-local request context: the trace and the fields collected for the request's log line. This
+//! is the only module that uses OpenTelemetry.
 
-mod export;
 mod context;
+mod export;
 mod span;
 
-pub use export::{Collector, ExportError, Exporting, Protocol};
 pub use context::{Origin, TraceId};
-pub use span::{Arrival, Database, SPANS, Sent, System};
+pub use export::{Collector, ExportError, Protocol, TraceExporter};
+pub use span::{Database, DbSpan, RequestInfo, SPANS, System};
 
 use context::SpanIds;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use tracing::Span;
 
-/// The target of log lines about calls that did not get what they asked for: as many as callers make, so it is one that can be
-/// silenced alone.
+/// The log target for rejected requests. Clients control the volume of these lines, so they have a
+/// separate target that can be silenced.
 pub const REFUSALS: &str = "claimlock::refusals";
 
 tokio::task_local! {
     static CURRENT: Call;
 }
 
-/// One call. Cheap to clone.
+/// The context of one RPC. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Call(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    /// Disabled where no spans are exported.
+    /// Disabled if spans are not exported.
     span: Span,
-    /// That span's ids.
+    /// The IDs of `span`.
     own: Option<SpanIds>,
-    /// Those of the span that the caller named.
+    /// The IDs from the client's `traceparent` header.
     caller: Option<SpanIds>,
-    /// What the caller's credential is called.
+    /// The name of the client's credential.
     credential: Option<Arc<str>>,
     notes: Notes,
 }
 
 impl Call {
-    /// One that arrived.
-    pub fn begin(arrival: Arrival<'_>) -> Self {
-        let caller = arrival.traceparent.and_then(SpanIds::parse);
-        let credential = arrival.credential.cloned();
-        let (span, own) = span::of_call(arrival, caller);
+    /// Creates the context for an incoming request.
+    pub fn begin(request: RequestInfo<'_>) -> Self {
+        let caller = request.traceparent.and_then(SpanIds::parse);
+        let credential = request.credential.cloned();
+        let (span, own) = span::server_span(request, caller);
         Self(Arc::new(Inner {
             span,
             own,
@@ -54,22 +54,23 @@ impl Call {
         }))
     }
 
-    /// Runs a part of the call, which finds it by [`Call::current`].
-    pub fn scope<F: Future>(self, part: F) -> impl Future<Output = F::Output> {
-        CURRENT.scope(self, part)
+    /// Runs a future with this context as [`Call::current`].
+    pub fn scope<F: Future>(self, work: F) -> impl Future<Output = F::Output> {
+        CURRENT.scope(self, work)
     }
 
-    /// The same for a part that does not wait.
-    pub fn during<T>(&self, part: impl FnOnce() -> T) -> T {
-        CURRENT.sync_scope(self.clone(), part)
+    /// The synchronous version of [`Call::scope`].
+    pub fn during<T>(&self, work: impl FnOnce() -> T) -> T {
+        CURRENT.sync_scope(self.clone(), work)
     }
 
-    /// The call that the running task works for.
+    /// Returns the context of the current task.
     pub fn current() -> Option<Self> {
         CURRENT.try_with(Self::clone).ok()
     }
 
-    /// One of the many parts of a call that are answered each by itself: in its trace, with notes of its own and no spans.
+    /// Creates the context for one request within a stream. It shares the stream's trace, has its
+    /// own notes and creates no spans.
     pub fn part(&self) -> Self {
         Self(Arc::new(Inner {
             span: Span::none(),
@@ -80,41 +81,45 @@ impl Call {
         }))
     }
 
-    /// The trace that it is a part of.
+    /// The ID of the trace that the call belongs to.
     pub fn trace_id(&self) -> Option<TraceId> {
         self.0.own.or(self.0.caller).map(|ids| ids.trace)
     }
 
-    /// What the credential of its caller is called, where it has one.
+    /// The name of the client's credential, if authenticated.
     pub fn credential(&self) -> Option<&str> {
         self.0.credential.as_deref()
     }
 
-    /// It was answered with this code, which may count as a failure of the service's.
-    pub fn answered(&self, code: &'static str, failed: bool) {
-        if self.is_seen() {
-            span::answered(&self.0.span, code, failed);
+    /// Records the status code on the span. `failed` marks it as a server error.
+    pub fn record_status(&self, code: &'static str, failed: bool) {
+        if self.is_sampled() {
+            span::record_status(&self.0.span, code, failed);
         }
     }
 
-    /// Whether its span is exported.
-    fn is_seen(&self) -> bool {
+    #[deprecated(note = "renamed to `record_status`")]
+    #[doc(hidden)]
+    pub fn answered(&self, code: &'static str, failed: bool) {
+        self.record_status(code, failed);
+    }
+
+    fn is_sampled(&self) -> bool {
         self.0.own.is_some_and(|ids| ids.sampled)
     }
 
-    /// Whether a span was built for it.
     #[cfg(test)]
     fn has_span(&self) -> bool {
         !self.0.span.is_disabled()
     }
 
-    /// What its layers noted.
+    /// The log fields collected so far.
     pub fn notes(&self) -> &Notes {
         &self.0.notes
     }
 }
 
-/// What there is to tell of a call at its end. Of each the first note stands.
+/// Fields for the log line written when a call ends. The first value set for a field wins.
 #[derive(Debug, Default)]
 pub struct Notes {
     subject: OnceLock<String>,
@@ -123,114 +128,129 @@ pub struct Notes {
 }
 
 impl Notes {
-    /// What the call is about, as a log line may say it.
+    /// The claim or lock that the call refers to, in a form that is safe to log.
     pub fn subject(&self) -> Option<&str> {
         self.subject.get().map(String::as_str)
     }
 
-    /// Why it failed, in the word that its caller is told.
+    /// The error reason returned to the client.
     pub fn reason(&self) -> Option<&'static str> {
         self.refused.get().map(|(reason, _)| *reason)
     }
 
-    /// The fields of the request that are wrong.
+    /// The names of the invalid request fields.
     pub fn bad_fields(&self) -> Option<&str> {
         let (_, fields) = self.refused.get()?;
         (!fields.is_empty()).then_some(fields)
     }
 
-    /// Whether its failure has its line already.
+    /// Whether the failure has already been logged.
     pub fn is_logged(&self) -> bool {
         self.logged.load(Ordering::Relaxed)
     }
 }
 
-/// Marks the current call's span with what came of it.
+/// Records the outcome on the current call's span.
 pub fn note_outcome(outcome: &'static str) {
-    if let Some(call) = Call::current().filter(Call::is_seen) {
+    if let Some(call) = Call::current().filter(Call::is_sampled) {
         span::outcome(&call.0.span, outcome);
     }
 }
 
-/// The current call as a claim remembers it; see [`Origin`].
+/// Returns the current call's trace context in the form stored with a claim.
 pub fn current_origin() -> Origin {
     let Some(call) = Call::current() else {
         return Origin::default();
     };
     match call.0.own {
-        Some(own) if own.sampled => Origin::of_span(own),
+        Some(own) if own.sampled => Origin::from_span(own),
         _ => call
             .trace_id()
-            .map_or_else(Origin::default, Origin::of_trace),
+            .map_or_else(Origin::default, Origin::from_trace),
     }
 }
 
-/// Has the current call's span lead to that of the call that a claim remembers.
+/// Links the current call's span to the span stored with a claim.
 pub fn link(origin: &Origin) {
-    if let Some(call) = Call::current().filter(Call::is_seen)
+    if let Some(call) = Call::current().filter(Call::is_sampled)
         && let Some(to) = origin.span()
     {
         span::link(&call.0.span, to);
     }
 }
 
-/// A script is sent to Redis, or a statement to PostgreSQL, for the current call.
-pub fn sending(database: &Database, script: &'static str) -> Sent {
-    match Call::current().filter(Call::is_seen) {
-        Some(call) => Sent::child_of(&call.0.span, database, script),
-        None => Sent::unseen(),
+/// Starts a child span of the current call for a Redis script or PostgreSQL statement.
+pub fn db_span(database: &Database, script: &'static str) -> DbSpan {
+    match Call::current().filter(Call::is_sampled) {
+        Some(call) => DbSpan::child_of(&call.0.span, database, script),
+        None => DbSpan::disabled(),
     }
 }
 
-/// Notes what the current call is about.
+/// Records the claim or lock that the current call refers to.
 pub fn note_subject(subject: impl FnOnce() -> String) {
     if let Some(call) = Call::current() {
         let _ = call.0.notes.subject.set(subject());
     }
 }
 
-/// Notes why it fails, and the fields that are to blame.
+/// Records the current call's error reason and invalid fields.
 pub fn note_refused(reason: &'static str, fields: impl FnOnce() -> String) {
     if let Some(call) = Call::current() {
         let _ = call.0.notes.refused.set((reason, fields()));
     }
 }
 
-/// Notes that its failure has its line.
+/// Marks the current call's failure as already logged.
 pub fn note_logged() {
     if let Some(call) = Call::current() {
         call.0.notes.logged.store(true, Ordering::Relaxed);
     }
 }
 
-/// What the current call is about, for a log line.
+/// The current call's subject, as a log field.
 pub fn current_subject() -> Option<String> {
     Call::current()?.notes().subject().map(str::to_owned)
 }
 
-/// Has a part that is to run as a task of its own go on working for the current call.
-pub fn carried<F: Future>(part: F) -> impl Future<Output = F::Output> {
+/// Propagates the current call's context to a future that will be spawned as a new task.
+pub fn in_current_call<F: Future>(future: F) -> impl Future<Output = F::Output> {
     let call = Call::current();
     async move {
         match call {
-            Some(call) => call.scope(part).await,
-            None => part.await,
+            Some(call) => call.scope(future).await,
+            None => future.await,
         }
     }
 }
 
-/// The trace of the current call, for a log line.
+/// The current call's trace ID, as a log field.
 pub fn current_id() -> Option<tracing::field::DisplayValue<TraceId>> {
     Some(tracing::field::display(Call::current()?.trace_id()?))
 }
 
-/// What is said at one place of the code is enabled for the whole process, as soon as one subscriber wants it. So tests
-/// that count what another is not to see have to be alone.
+#[deprecated(note = "renamed to `RequestInfo`")]
+#[doc(hidden)]
+pub type Arrival<'a> = RequestInfo<'a>;
+#[deprecated(note = "renamed to `TraceExporter`")]
+#[doc(hidden)]
+pub type Exporting = TraceExporter;
+#[deprecated(note = "renamed to `DbSpan`")]
+#[doc(hidden)]
+pub type Sent = DbSpan;
+#[deprecated(note = "renamed to `db_span`")]
+#[doc(hidden)]
+pub use db_span as sending;
+#[deprecated(note = "renamed to `in_current_call`")]
+#[doc(hidden)]
+pub use in_current_call as carried;
+
+/// Serializes tests that install a subscriber. `tracing` caches callsite interest per process, so
+/// one test's subscriber could enable spans that another test expects to be disabled.
 #[cfg(test)]
-pub(crate) fn alone() -> std::sync::MutexGuard<'static, ()> {
-    static ALONE: std::sync::Mutex<()> = std::sync::Mutex::new(());
-    // A test that failed leaves nothing behind that would harm the next.
-    ALONE
-        .lock()
+pub(crate) fn test_lock() -> std::sync::MutexGuard<'static, ()> {
+    static LOCK: std::sync::Mutex<()> = std::sync::Mutex::new(());
+    // The mutex guards no data, so poisoning is harmless.
+    LOCK.lock()
         .unwrap_or_else(std::sync::PoisonError::into_inner)
 }

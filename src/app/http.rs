@@ -1,8 +1,8 @@
-//! Health over HTTP, for probes that speak no gRPC, and the metrics.
+//! The HTTP server for health probes and metrics.
 
 use super::readiness::Readiness;
 use crate::metrics::{self, Metrics};
-use crate::rpc::{Place, Places};
+use crate::rpc::{ConnectionLimiter, ConnectionSlot};
 use axum::Router;
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -17,36 +17,33 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// Connections at once, of which the oldest makes room for a new one: a probe always gets in.
-const MOST_CONNECTIONS: usize = 256;
-/// The next request has to come within this time, headers and all.
-const REQUEST_WITHIN: Duration = Duration::from_secs(90);
-const MOST_HEADER_BYTES: u32 = 16 * 1024;
-/// By HTTP/2, which a client of gRPC speaks that was given this port: it is told so by the pages' own answers.
-const MOST_REQUESTS: u32 = 16;
-const PING_EVERY: Duration = Duration::from_secs(30);
-/// Pause after a connection could not be accepted.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+/// At this limit the oldest connection is evicted, so that a probe can always connect.
+const MAX_CONNECTIONS: usize = 256;
+/// Includes the idle time before the request.
+const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(90);
+const MAX_HEADER_BYTES: u32 = 16 * 1024;
+/// HTTP/2 is supported so that a gRPC client pointed at this port gets a recognizable error.
+const MAX_CONCURRENT_STREAMS: u32 = 16;
+const PING_INTERVAL: Duration = Duration::from_secs(30);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 const NOT_READY: StatusCode = StatusCode::SERVICE_UNAVAILABLE;
 
-/// What the pages are made of.
+/// State shared by the handlers.
 #[derive(Clone, Debug)]
-pub(super) struct Pages {
-    /// Whether calls can be answered.
+pub(super) struct HttpState {
     pub(super) readiness: watch::Receiver<Readiness>,
     pub(super) metrics: Metrics,
 }
 
-/// Serves `/healthz`, which says that the process is alive, `/readyz`, which says whether calls can be answered, and
-/// `/metrics`, until `stop` is cancelled.
-pub(super) async fn serve(listener: TcpListener, pages: Pages, stop: CancellationToken) {
+/// Serves `/healthz` (liveness), `/readyz` (readiness) and `/metrics` until `stop` is cancelled.
+pub(super) async fn serve(listener: TcpListener, state: HttpState, stop: CancellationToken) {
     let router = Router::new()
         .route("/healthz", get(|| async { "alive\n" }))
         .route("/readyz", get(readyz))
         .route("/metrics", get(text))
-        .with_state(pages);
-    let places = Places::new(MOST_CONNECTIONS);
+        .with_state(state);
+    let limiter = ConnectionLimiter::new(MAX_CONNECTIONS);
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
@@ -54,56 +51,61 @@ pub(super) async fn serve(listener: TcpListener, pages: Pages, stop: Cancellatio
         };
         match accepted {
             Ok((stream, _)) => {
-                if let Some(place) = places.take() {
-                    tokio::spawn(connection(stream, place, router.clone(), stop.clone()));
+                if let Some(slot) = limiter.take() {
+                    tokio::spawn(connection(stream, slot, router.clone(), stop.clone()));
                 }
             }
             Err(error) => {
-                tracing::warn!(%error, "a connection to the HTTP port could not be accepted");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tracing::warn!(%error, "failed to accept a connection on the HTTP port");
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }
 }
 
-async fn connection(stream: TcpStream, place: Place, router: Router, stop: CancellationToken) {
+async fn connection(
+    stream: TcpStream,
+    slot: ConnectionSlot,
+    router: Router,
+    stop: CancellationToken,
+) {
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder
         .http1()
         .timer(TokioTimer::new())
-        .header_read_timeout(REQUEST_WITHIN)
-        .max_buf_size(MOST_HEADER_BYTES as usize);
+        .header_read_timeout(HEADER_READ_TIMEOUT)
+        .max_buf_size(MAX_HEADER_BYTES as usize);
     builder
         .http2()
         .timer(TokioTimer::new())
-        .keep_alive_interval(PING_EVERY)
-        .max_concurrent_streams(MOST_REQUESTS)
-        .max_header_list_size(MOST_HEADER_BYTES);
+        .keep_alive_interval(PING_INTERVAL)
+        .max_concurrent_streams(MAX_CONCURRENT_STREAMS)
+        .max_header_list_size(MAX_HEADER_BYTES);
     let served = builder.serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
     tokio::select! {
-        // Whoever asked has gone, or said nothing that could be read.
+        // The client disconnected or sent a malformed request.
         _ = served => {}
-        () = place.lost() => {}
+        () = slot.lost() => {}
         () = stop.cancelled() => {}
     }
 }
 
-async fn readyz(State(pages): State<Pages>) -> (StatusCode, &'static str) {
-    match *pages.readiness.borrow() {
+async fn readyz(State(state): State<HttpState>) -> (StatusCode, &'static str) {
+    match *state.readiness.borrow() {
         Readiness::Ready => (StatusCode::OK, "ready\n"),
-        Readiness::ClaimsAlone => (
+        Readiness::ClaimsOnly => (
             StatusCode::OK,
-            "ready for claims, not for locks: redis does not answer\n",
+            "ready for claims, not for locks: redis is unavailable\n",
         ),
-        Readiness::RedisAway => (NOT_READY, "not ready: redis does not answer\n"),
-        Readiness::LedgerAway => (NOT_READY, "not ready: the ledger does not answer\n"),
-        Readiness::Ending => (NOT_READY, "not ready: the service is shutting down\n"),
+        Readiness::RedisUnavailable => (NOT_READY, "not ready: redis is unavailable\n"),
+        Readiness::LedgerUnavailable => (NOT_READY, "not ready: the ledger is unavailable\n"),
+        Readiness::ShuttingDown => (NOT_READY, "not ready: the server is shutting down\n"),
     }
 }
 
-async fn text(State(pages): State<Pages>) -> impl IntoResponse {
+async fn text(State(state): State<HttpState>) -> impl IntoResponse {
     (
         [(CONTENT_TYPE, metrics::CONTENT_TYPE)],
-        pages.metrics.text(),
+        state.metrics.text(),
     )
 }

@@ -1,4 +1,4 @@
-//! The ledger, where one decides: found, brought to the schema that is needed, and told what it has to know.
+//! Ledger startup: migrates the schema, publishes the server's limits and runs the sweeper.
 
 use super::Error;
 use crate::config::Settings;
@@ -8,10 +8,10 @@ use crate::ledger::{Ledger, LedgerSettings, MigrateError};
 use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 
-/// Pause before it is told again what it did not hear.
-const TELL_AGAIN_AFTER: Duration = Duration::from_secs(1);
+/// The delay between attempts to publish the limits.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// How it is reached; none where Redis alone decides.
+/// The connection settings, or `None` if no ledger is configured.
 pub(super) fn settings(settings: &Settings, limits: &Limits) -> Option<LedgerSettings> {
     let access = &settings.ledger;
     Some(LedgerSettings {
@@ -24,35 +24,38 @@ pub(super) fn settings(settings: &Settings, limits: &Limits) -> Option<LedgerSet
     })
 }
 
-/// Brings the schema to what is needed. While PostgreSQL is away the service starts without, and goes on with this in the
-/// background: what Redis knows can be answered. The answer ends only where the ledger can never be used.
+/// Checks or migrates the schema. If PostgreSQL is unavailable, retries in the background so that
+/// the server can start and serve cached state. The returned task only finishes if the ledger is
+/// permanently unusable.
 pub(super) async fn prepare(
     ledger: Ledger,
     may_migrate: bool,
     limits: Limits,
 ) -> Result<JoinHandle<MigrateError>, Error> {
     let schema = ledger.schema();
-    let is_told = match schema.prepare(may_migrate).await {
-        // Applications may use its functions as soon as this service answers: they keep to its settings by then.
-        Ok(()) => tell(&ledger, &limits).await,
+    let published = match schema.prepare(may_migrate).await {
+        // Applications may call the SQL functions as soon as the server is up, so the limits must
+        // be published first.
+        Ok(()) => publish_limits(&ledger, &limits).await,
         Err(MigrateError::Away(_)) => false,
         Err(error) => return Err(error.into()),
     };
     Ok(tokio::spawn(async move {
-        if let Err(error) = schema.prepare_at_last(may_migrate).await {
+        if let Err(error) = schema.prepare_with_retry(may_migrate).await {
             return error;
         }
-        while !is_told && !tell(&ledger, &limits).await {
-            tokio::time::sleep(TELL_AGAIN_AFTER).await;
+        while !published && !publish_limits(&ledger, &limits).await {
+            tokio::time::sleep(RETRY_DELAY).await;
         }
         match ledger.sweep().await {}
     }))
 }
 
-/// Tells it what applications' own functions keep to. Whether it has heard.
-async fn tell(ledger: &Ledger, limits: &Limits) -> bool {
-    let told = ledger.configure(limits, Instant::now() + ledger.timeout());
-    told.await
-        .inspect_err(|failure| tracing::debug!(?failure, "could not tell the ledger our settings"))
+/// Stores the limits enforced by the application-facing SQL functions. Returns `true` on success.
+async fn publish_limits(ledger: &Ledger, limits: &Limits) -> bool {
+    let configure = ledger.configure(limits, Instant::now() + ledger.timeout());
+    configure
+        .await
+        .inspect_err(|failure| tracing::debug!(?failure, "failed to publish limits to the ledger"))
         .is_ok()
 }

@@ -1,37 +1,34 @@
-//! Whether calls can be answered, by what is known of the tiers.
+//! Derives readiness from the health of Redis and PostgreSQL.
 
 use crate::rpc::Health;
 use std::future::pending;
 use tokio::sync::watch;
 
-/// Whether calls can be answered, or why not.
+/// Whether the server can handle requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Readiness {
-    /// They can.
     Ready,
-    /// Those about claims can, by the ledger; those about locks cannot.
-    ClaimsAlone,
-    /// Redis does not answer, and there is no ledger that knows all that it did.
-    RedisAway,
-    /// The ledger decides, and does not answer.
-    LedgerAway,
-    /// The service is shutting down.
-    Ending,
+    /// Redis is unavailable. The ledger can serve claims, but lock requests fail.
+    ClaimsOnly,
+    /// Redis is unavailable, and there is no ledger or its backfill is incomplete.
+    RedisUnavailable,
+    LedgerUnavailable,
+    ShuttingDown,
 }
 
-/// What is known of the tiers.
+/// The latest health check results.
 #[derive(Debug)]
-pub(super) struct TiersUp {
+pub(super) struct BackendHealth {
     pub(super) redis: watch::Receiver<bool>,
-    /// None where Redis alone decides.
+    /// `None` if no ledger is configured.
     pub(super) ledger: Option<watch::Receiver<bool>>,
-    /// Whether claims can be answered while Redis is away.
+    /// Whether claims can be served while Redis is unavailable.
     pub(super) without_redis: watch::Receiver<bool>,
 }
 
-impl TiersUp {
-    /// Keeps health and readiness in step with the tiers, for ever.
-    pub(super) async fn tell(mut self, health: &Health, readiness: &watch::Sender<Readiness>) {
+impl BackendHealth {
+    /// Updates gRPC health and HTTP readiness on every change. Never returns.
+    pub(super) async fn publish(mut self, health: &Health, readiness: &watch::Sender<Readiness>) {
         loop {
             let redis = *self.redis.borrow_and_update();
             let ledger = self.ledger.as_mut().map(|up| *up.borrow_and_update());
@@ -40,13 +37,13 @@ impl TiersUp {
             if let Some(ledger) = ledger {
                 health.set_tier("ledger", ledger).await;
             }
-            let is = match (redis, ledger) {
-                (_, Some(false)) => Readiness::LedgerAway,
-                (false, _) if !without_redis => Readiness::RedisAway,
-                (false, _) => Readiness::ClaimsAlone,
+            let state = match (redis, ledger) {
+                (_, Some(false)) => Readiness::LedgerUnavailable,
+                (false, _) if !without_redis => Readiness::RedisUnavailable,
+                (false, _) => Readiness::ClaimsOnly,
                 (true, _) => Readiness::Ready,
             };
-            set(health, readiness, is).await;
+            set(health, readiness, state).await;
             tokio::select! {
                 () = change(Some(&mut self.redis)) => {}
                 () = change(self.ledger.as_mut()) => {}
@@ -56,14 +53,14 @@ impl TiersUp {
     }
 }
 
-/// Says everywhere whether calls can be answered.
-pub(super) async fn set(health: &Health, readiness: &watch::Sender<Readiness>, is: Readiness) {
-    let is_ready = matches!(is, Readiness::Ready | Readiness::ClaimsAlone);
+/// Updates both the gRPC health service and `/readyz`.
+pub(super) async fn set(health: &Health, readiness: &watch::Sender<Readiness>, state: Readiness) {
+    let is_ready = matches!(state, Readiness::Ready | Readiness::ClaimsOnly);
     health.set_ready(is_ready).await;
-    readiness.send_replace(is);
+    readiness.send_replace(state);
 }
 
-/// Never, where nothing is watched any more.
+/// Waits for a change. Stays pending if the channel is absent or closed.
 async fn change(watched: Option<&mut watch::Receiver<bool>>) {
     if let Some(watched) = watched
         && watched.changed().await.is_ok()

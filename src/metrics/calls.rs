@@ -1,4 +1,4 @@
-//! Calls over gRPC, by the names that the gRPC middleware for Go made common.
+//! Per-method gRPC metrics, using the names from go-grpc-middleware.
 
 use super::{Counters, Histograms, Labels};
 use prometheus_client::metrics::counter::Counter;
@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The codes of gRPC, in the order of their numbers.
+/// gRPC status code names, indexed by code.
 const CODES: [&str; 17] = [
     "OK",
     "Canceled",
@@ -27,23 +27,23 @@ const CODES: [&str; 17] = [
     "DataLoss",
     "Unauthenticated",
 ];
-/// Stands for a method that is not served: a caller can make up any number of them.
+/// The label shared by all unknown methods, so that clients cannot create new series.
 const UNKNOWN: &str = "unknown";
 
-/// The number of a gRPC code.
+/// A numeric gRPC status code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Code(pub i32);
 
-/// A method as the contract has it.
+/// A gRPC method as declared in the proto files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MethodName {
-    /// Its service, with the package.
+    /// The fully qualified service name.
     pub service: String,
-    /// Its own name.
+    /// The method name.
     pub method: String,
-    /// Whether the caller sends a stream.
+    /// Whether the request is a stream.
     pub client_streams: bool,
-    /// Whether the server does.
+    /// Whether the response is a stream.
     pub server_streams: bool,
 }
 
@@ -58,10 +58,10 @@ impl MethodName {
     }
 }
 
-/// The series of every method that is served, and of all others together.
+/// Metrics for each served method, plus one shared set for unknown methods.
 #[derive(Clone, Debug)]
 pub struct CallMetrics {
-    /// By path, `/service/method`.
+    /// Keyed by request path, `/service/method`.
     known: Arc<HashMap<String, Arc<MethodMetrics>>>,
     unknown: Arc<MethodMetrics>,
 }
@@ -72,7 +72,7 @@ impl CallMetrics {
         handling: &Histograms,
         methods: impl IntoIterator<Item = MethodName>,
     ) -> Self {
-        let of = |name: String, kind: &str, service: &str, method: &str| {
+        let register = |name: String, kind: &str, service: &str, method: &str| {
             let labels = || -> Labels {
                 vec![
                     ("grpc_type", kind.to_owned()),
@@ -80,28 +80,28 @@ impl CallMetrics {
                     ("grpc_method", method.to_owned()),
                 ]
             };
-            let of_code = |code: &str| {
+            let counter_for = |code: &str| {
                 let labels = [labels(), vec![("grpc_code", code.to_owned())]].concat();
                 handled.get_or_create_owned(&labels)
             };
             Arc::new(MethodMetrics {
                 name,
-                handled: CODES.map(of_code),
+                handled: CODES.map(counter_for),
                 handling: handling.get_or_create_owned(&labels()),
             })
         };
         let known = methods.into_iter().map(|name| {
             let full = format!("{}/{}", name.service, name.method);
-            let metrics = of(full.clone(), name.kind(), &name.service, &name.method);
+            let metrics = register(full.clone(), name.kind(), &name.service, &name.method);
             (format!("/{full}"), metrics)
         });
         Self {
             known: Arc::new(known.collect()),
-            unknown: of("_OTHER".to_owned(), UNKNOWN, UNKNOWN, UNKNOWN),
+            unknown: register("_OTHER".to_owned(), UNKNOWN, UNKNOWN, UNKNOWN),
         }
     }
 
-    /// Those of the method at a path.
+    /// Returns the metrics for a request path.
     pub fn at(&self, path: &str) -> &Arc<MethodMetrics> {
         self.known.get(path).unwrap_or(&self.unknown)
     }
@@ -116,14 +116,14 @@ pub struct MethodMetrics {
 }
 
 impl MethodMetrics {
-    /// `service/method`, or `_OTHER` for all that are not served.
+    /// `service/method`, or `_OTHER` for unknown methods.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Records a call that was answered.
+    /// Records a completed RPC.
     pub fn handled(&self, code: Code, took: Duration) {
-        // A code that gRPC does not know counts as UNKNOWN, as it says.
+        // The gRPC specification maps undefined codes to UNKNOWN.
         let number = usize::try_from(code.0).unwrap_or(2);
         self.handled.get(number).unwrap_or(&self.handled[2]).inc();
         self.handling.observe(took.as_secs_f64());

@@ -1,4 +1,4 @@
-//! What came of claims and acquisitions, of all tenants together or of each of the first few.
+//! Outcome counters for claims and lock acquisitions, optionally labelled by tenant.
 
 use super::{Counters, Labels};
 use crate::domain::claim::ClaimOutcome;
@@ -9,33 +9,33 @@ use prometheus_client::registry::Registry;
 use std::collections::HashMap;
 use std::sync::{Arc, PoisonError, RwLock};
 
-/// How many tenants are told apart at most.
+/// The maximum number of tenants that get their own label value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TenantLimit(pub usize);
 
 impl TenantLimit {
-    /// Tenants are not told apart.
+    /// Disables the tenant label.
     pub fn none() -> Self {
         Self(0)
     }
 }
 
-/// Stands for every tenant that came when the limit was reached.
+/// The label value for tenants first seen after the limit was reached.
 const OTHER: &str = "other";
 
 #[derive(Debug)]
 pub(super) struct Outcomes {
     claims: Counters,
     acquisitions: Counters,
-    /// Of all tenants that are not told apart.
-    rest: OfTenant,
+    /// Shared by all tenants without their own label value.
+    other: TenantCounters,
     limit: TenantLimit,
-    /// By name; never more than the limit.
-    tenants: RwLock<HashMap<String, Arc<OfTenant>>>,
+    /// Keyed by tenant name; at most `limit` entries.
+    tenants: RwLock<HashMap<String, Arc<TenantCounters>>>,
 }
 
 #[derive(Debug)]
-struct OfTenant {
+struct TenantCounters {
     claims: [Counter; ClaimOutcome::NAMES.len()],
     acquisitions: [Counter; AcquireOutcome::NAMES.len()],
 }
@@ -56,7 +56,7 @@ impl Outcomes {
         );
         let tenant = (limit.0 > 0).then_some(OTHER);
         Self {
-            rest: OfTenant::new(&claims, &acquisitions, tenant),
+            other: TenantCounters::new(&claims, &acquisitions, tenant),
             claims,
             acquisitions,
             limit,
@@ -65,48 +65,50 @@ impl Outcomes {
     }
 
     pub(super) fn claim(&self, tenant: &Tenant, outcome: &ClaimOutcome) {
-        self.of(tenant, |of| of.claims[outcome.number()].inc());
+        self.with_counters(tenant, |counters| counters.claims[outcome.number()].inc());
     }
 
     pub(super) fn acquire(&self, tenant: &Tenant, outcome: &AcquireOutcome) {
-        self.of(tenant, |of| of.acquisitions[outcome.number()].inc());
+        self.with_counters(tenant, |counters| {
+            counters.acquisitions[outcome.number()].inc()
+        });
     }
 
-    fn of(&self, tenant: &Tenant, count: impl Fn(&OfTenant) -> u64) {
+    fn with_counters(&self, tenant: &Tenant, count: impl Fn(&TenantCounters) -> u64) {
         let tenant = tenant.as_str();
         if self.limit.0 == 0 || tenant == OTHER {
-            count(&self.rest);
+            count(&self.other);
             return;
         }
         {
             let tenants = self.tenants.read().unwrap_or_else(PoisonError::into_inner);
-            if let Some(of) = tenants.get(tenant) {
-                count(of);
+            if let Some(counters) = tenants.get(tenant) {
+                count(counters);
                 return;
             }
             if tenants.len() >= self.limit.0 {
-                count(&self.rest);
+                count(&self.other);
                 return;
             }
         }
         let mut tenants = self.tenants.write().unwrap_or_else(PoisonError::into_inner);
-        // Others may have come in between.
+        // Another thread may have added tenants between the two locks.
         if tenants.len() >= self.limit.0 && !tenants.contains_key(tenant) {
-            count(&self.rest);
+            count(&self.other);
             return;
         }
-        let of = tenants.entry(tenant.to_owned()).or_insert_with(|| {
-            Arc::new(OfTenant::new(
+        let counters = tenants.entry(tenant.to_owned()).or_insert_with(|| {
+            Arc::new(TenantCounters::new(
                 &self.claims,
                 &self.acquisitions,
                 Some(tenant),
             ))
         });
-        count(of);
+        count(counters);
     }
 }
 
-impl OfTenant {
+impl TenantCounters {
     fn new(claims: &Counters, acquisitions: &Counters, tenant: Option<&str>) -> Self {
         let labels = |outcome: &str| -> Labels {
             let outcome = ("outcome", outcome.to_owned());
@@ -135,7 +137,7 @@ mod tests {
         }
         let mut text = String::new();
         prometheus_client::encoding::prometheus_text::encode(&mut text, &registry)
-            .expect("a string takes it");
+            .expect("writing to a String cannot fail");
         let mut lines: Vec<String> = text
             .lines()
             .filter(|line| line.starts_with("claimlock_claims_total{outcome=\"lost\""))

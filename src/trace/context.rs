@@ -1,8 +1,8 @@
-//! The ids of W3C Trace Context.
+//! W3C Trace Context IDs.
 
 use std::fmt;
 
-/// Names a trace: sixteen bytes, not all of them zero.
+/// A trace ID: 16 bytes, not all zero.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TraceId(pub(super) [u8; 16]);
 
@@ -12,18 +12,18 @@ impl fmt::Display for TraceId {
     }
 }
 
-/// A span of some trace.
+/// Identifies a span and its trace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SpanIds {
     pub(super) trace: TraceId,
     pub(super) span: [u8; 8],
-    /// Whether it was kept, as far as is known.
+    /// The `sampled` trace flag.
     pub(super) sampled: bool,
 }
 
 impl SpanIds {
-    /// Those of a header `traceparent` (W3C Trace Context, "traceparent Header"): version, trace id, span id and flags. A
-    /// later version may have more behind them.
+    /// Parses a `traceparent` header: version, trace ID, span ID and flags. Later versions may
+    /// append more fields.
     pub(super) fn parse(traceparent: &str) -> Option<Self> {
         let mut parts = traceparent.split('-');
         let [version] = hex(parts.next()?)?;
@@ -40,31 +40,31 @@ impl SpanIds {
     }
 }
 
-/// The call that made a grant, in the bytes that its record keeps: the trace's sixteen, and the span's eight where there is one
-/// that somebody can look at. Empty where it was not traced.
+/// The trace context stored with a grant: the 16-byte trace ID, followed by the 8-byte span ID if
+/// the span was sampled. Empty if the call was not traced.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Origin(Vec<u8>);
 
 impl Origin {
-    pub(super) fn of_span(ids: SpanIds) -> Self {
+    pub(super) fn from_span(ids: SpanIds) -> Self {
         Self([&ids.trace.0[..], &ids.span].concat())
     }
 
-    pub(super) fn of_trace(trace: TraceId) -> Self {
+    pub(super) fn from_trace(trace: TraceId) -> Self {
         Self(trace.0.to_vec())
     }
 
-    /// As a record has it.
+    /// Wraps stored bytes.
     pub fn of_bytes(bytes: Vec<u8>) -> Self {
         Self(bytes)
     }
 
-    /// As a record keeps it.
+    /// The bytes to store.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// Its trace.
+    /// The trace ID, if the call was traced.
     pub fn trace_id(&self) -> Option<TraceId> {
         Some(TraceId(*self.0.first_chunk()?))
     }
@@ -78,7 +78,7 @@ impl Origin {
     }
 }
 
-/// Lower-case digits of exactly so many bytes.
+/// Decodes exactly `N` bytes of lowercase hex.
 fn hex<const N: usize>(text: &str) -> Option<[u8; N]> {
     let digit = |byte: u8| match byte {
         b'0'..=b'9' => Some(byte - b'0'),
@@ -123,8 +123,8 @@ mod tests {
             let origin = Origin::of_bytes(origin.as_bytes().to_vec());
             (origin.trace_id(), origin.span())
         };
-        assert_eq!(kept(Origin::of_span(ids)), (Some(ids.trace), Some(ids)));
-        assert_eq!(kept(Origin::of_trace(ids.trace)), (Some(ids.trace), None));
+        assert_eq!(kept(Origin::from_span(ids)), (Some(ids.trace), Some(ids)));
+        assert_eq!(kept(Origin::from_trace(ids.trace)), (Some(ids.trace), None));
         assert_eq!(kept(Origin::default()), (None, None));
     }
 

@@ -1,7 +1,7 @@
-//! Hands finished spans to a collector, by OTLP.
+//! Exports spans to a collector over OTLP.
 //!
-//! The libraries read the standard variables `OTEL_…` for themselves: endpoint, headers, timeout, batches, resource; of the
-//! samplers those that do not follow the caller.
+//! The OpenTelemetry libraries read the standard `OTEL_*` variables themselves: endpoint, headers,
+//! timeout, batching, resource, and samplers that are not parent-based.
 
 use super::span::SPANS;
 use opentelemetry::trace::TracerProvider as _;
@@ -25,7 +25,7 @@ use tracing_subscriber::Layer;
 use tracing_subscriber::layer::{Context, Filter};
 use tracing_subscriber::registry::LookupSpan;
 
-/// How the collector is spoken to.
+/// The OTLP transport.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
     /// OTLP over gRPC.
@@ -34,40 +34,40 @@ pub enum Protocol {
     Http,
 }
 
-/// Where spans go.
+/// Collector settings.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Collector {
-    /// How it is spoken to.
+    /// The transport.
     pub protocol: Protocol,
-    /// Whether by TLS.
+    /// Whether to use TLS.
     pub tls: bool,
-    /// How long one batch may take, if that was set.
+    /// The export timeout per batch.
     pub timeout: Duration,
-    /// Which share of the traces that no caller began is kept, and no trace that its caller does not keep. With none, the
-    /// library's sampler decides, which sees every call.
+    /// The sampling ratio for root spans; other spans follow their parent's decision. If `None`, a
+    /// span is created for every call and the SDK's sampler decides.
     pub kept: Option<f64>,
 }
 
-/// Why spans cannot be exported.
+/// An error setting up trace export.
 #[derive(Debug, thiserror::Error)]
 pub enum ExportError {
-    /// A variable of OpenTelemetry's is wrong.
-    #[error("traces cannot be exported: {0}")]
+    /// An `OTEL_*` variable is invalid.
+    #[error("cannot export traces: {0}")]
     Build(#[from] ExporterBuildError),
-    /// TLS was asked for, and there is nothing to check certificates with.
-    #[error("traces cannot be exported: no certificate authorities: {0}")]
+    /// TLS is enabled, but the system's CA certificates could not be loaded.
+    #[error("cannot export traces: failed to load CA certificates: {0}")]
     Authorities(std::io::Error),
 }
 
-/// Exports what its layer sees. Cheap to clone.
+/// Exports the spans recorded by its [layer](Self::layer). Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Exporting {
+pub struct TraceExporter {
     provider: SdkTracerProvider,
-    seen: Seen,
+    filter: SpanFilter,
 }
 
-impl Exporting {
-    /// Starts; has to be called on the runtime.
+impl TraceExporter {
+    /// Starts the exporter. Must be called within a Tokio runtime.
     pub fn start(collector: &Collector, version: &'static str) -> Result<Self, ExportError> {
         let builder = SpanExporter::builder();
         let exporter = match collector.protocol {
@@ -98,36 +98,36 @@ impl Exporting {
                 }
             }
         };
-        let on_runtime = OnRuntime {
+        let on_runtime = RuntimeExporter {
             exporter: Arc::new(exporter),
             runtime: Handle::current(),
-            works: AtomicBool::new(true),
+            healthy: AtomicBool::new(true),
         };
         let mut provider = SdkTracerProvider::builder()
             .with_resource(resource(version))
             .with_span_processor(BatchSpanProcessor::builder(on_runtime).build());
         if collector.kept.is_some() {
-            // What is not kept is not even seen.
+            // `SpanFilter` has already made the sampling decision.
             provider = provider.with_sampler(Sampler::ParentBased(Box::new(Sampler::AlwaysOn)));
         }
         Ok(Self {
             provider: provider.build(),
-            seen: Seen {
+            filter: SpanFilter {
                 kept: collector.kept,
             },
         })
     }
 
-    /// Exports to nobody.
+    /// Creates an exporter that discards all spans.
     #[cfg(test)]
-    pub(crate) fn nowhere(kept: Option<f64>) -> Self {
+    pub(crate) fn noop(kept: Option<f64>) -> Self {
         Self {
             provider: SdkTracerProvider::builder().build(),
-            seen: Seen { kept },
+            filter: SpanFilter { kept },
         }
     }
 
-    /// Sees the spans of calls, and nothing else.
+    /// Returns a `tracing` layer that only receives RPC and database spans.
     pub fn layer<S>(&self) -> impl Layer<S> + use<S>
     where
         S: Subscriber + for<'a> LookupSpan<'a>,
@@ -140,33 +140,34 @@ impl Exporting {
             .with_target(false)
             .with_threads(false)
             .with_tracked_inactivity(false)
-            .with_filter(self.seen)
+            .with_filter(self.filter)
     }
 
-    /// Hands over what is left, no longer than until `limit`, and ends.
+    /// Flushes the remaining spans and shuts down, waiting until `limit` at most.
     pub async fn finish(self, limit: Instant) {
         let left = limit.saturating_duration_since(Instant::now());
-        let ending = tokio::task::spawn_blocking(move || self.provider.shutdown_with_timeout(left));
-        match tokio::time::timeout_at(limit.into(), ending).await {
+        let shutdown =
+            tokio::task::spawn_blocking(move || self.provider.shutdown_with_timeout(left));
+        match tokio::time::timeout_at(limit.into(), shutdown).await {
             Ok(Ok(Ok(()))) => {}
-            Ok(Ok(Err(error))) => tracing::warn!(%error, "the last spans were not exported"),
-            Ok(Err(_)) | Err(_) => tracing::warn!("the last spans were not exported in time"),
+            Ok(Ok(Err(error))) => tracing::warn!(%error, "failed to flush spans on shutdown"),
+            Ok(Err(_)) | Err(_) => tracing::warn!("timed out flushing spans on shutdown"),
         }
     }
 }
 
-/// Which spans are built: none but those of calls and scripts, and of these none of a trace that is not kept. The sampler
-/// would say so too late, as a span costs most before it is asked.
+/// Enables only RPC and database spans of sampled traces. Sampling happens here because most of a
+/// span's cost is incurred before the SDK's sampler runs.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Seen {
+pub(super) struct SpanFilter {
     kept: Option<f64>,
 }
 
-impl Seen {
-    /// Whether the span of a call is to be built, whose caller keeps its trace or does not, or began none.
-    pub(super) fn keeps(by_caller: Option<bool>) -> bool {
+impl SpanFilter {
+    /// Whether to create a span for a call. `parent_sampled` is `None` if it has no parent.
+    pub(super) fn should_sample(parent_sampled: Option<bool>) -> bool {
         let kept = tracing::dispatcher::get_default(|all| all.downcast_ref::<Self>()?.kept);
-        match (kept, by_caller) {
+        match (kept, parent_sampled) {
             (None, _) => true,
             (Some(_), Some(kept)) => kept,
             (Some(share), None) => share >= 1.0 || rand::random::<f64>() < share,
@@ -174,13 +175,13 @@ impl Seen {
     }
 }
 
-impl<S> Filter<S> for Seen {
-    fn enabled(&self, about: &Metadata<'_>, _: &Context<'_, S>) -> bool {
-        about.target() == SPANS
+impl<S> Filter<S> for SpanFilter {
+    fn enabled(&self, metadata: &Metadata<'_>, _: &Context<'_, S>) -> bool {
+        metadata.target() == SPANS
     }
 
-    fn callsite_enabled(&self, about: &'static Metadata<'static>) -> Interest {
-        if about.target() == SPANS {
+    fn callsite_enabled(&self, metadata: &'static Metadata<'static>) -> Interest {
+        if metadata.target() == SPANS {
             Interest::always()
         } else {
             Interest::never()
@@ -192,13 +193,13 @@ impl<S> Filter<S> for Seen {
     }
 }
 
-/// What the spans are said to come from: what the variables say, and else the name of the program.
+/// Builds the resource from the environment, with defaults for the service name and version.
 fn resource(version: &'static str) -> Resource {
-    let given = Resource::builder().build();
-    let name = given.get(&Key::from_static_str("service.name"));
+    let detected = Resource::builder().build();
+    let name = detected.get(&Key::from_static_str("service.name"));
     let is_named = name.is_some_and(|name| !name.as_str().starts_with("unknown_service"));
     let mut resource = Resource::builder();
-    if given
+    if detected
         .get(&Key::from_static_str("service.version"))
         .is_none()
     {
@@ -210,38 +211,38 @@ fn resource(version: &'static str) -> Resource {
     resource.build()
 }
 
-/// Exports on the service's own runtime: the thread that gathers the batches has none, which the clients need. Says when
-/// the collector goes away and when it is back, not each time that it is not there.
+/// Runs exports on the server's Tokio runtime, because the OTLP clients need one and the batch
+/// processor's thread has none. Logs only the first failure and the recovery.
 #[derive(Debug)]
-struct OnRuntime {
+struct RuntimeExporter {
     exporter: Arc<SpanExporter>,
     runtime: Handle,
-    works: AtomicBool,
+    healthy: AtomicBool,
 }
 
-impl opentelemetry_sdk::trace::SpanExporter for OnRuntime {
+impl opentelemetry_sdk::trace::SpanExporter for RuntimeExporter {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
         let exporter = self.exporter.clone();
-        let exporting = self
+        let task = self
             .runtime
             .spawn(async move { exporter.export(batch).await });
-        let result = match exporting.await {
+        let result = match task.await {
             Ok(result) => result,
             Err(error) => Err(OTelSdkError::InternalFailure(error.to_string())),
         };
-        let worked = self.works.swap(result.is_ok(), Ordering::Relaxed);
+        let was_healthy = self.healthy.swap(result.is_ok(), Ordering::Relaxed);
         match &result {
-            Err(error) if worked => {
-                tracing::warn!(%error, "spans cannot be exported, and are lost meanwhile");
+            Err(error) if was_healthy => {
+                tracing::warn!(%error, "span export failed; dropping spans until it recovers");
             }
-            Ok(()) if !worked => tracing::info!("spans are exported again"),
+            Ok(()) if !was_healthy => tracing::info!("span export recovered"),
             Ok(()) | Err(_) => {}
         }
         result
     }
 
     fn set_resource(&mut self, resource: &Resource) {
-        // It is set before anything is exported.
+        // Called before the first export, so the `Arc` is not shared yet.
         if let Some(exporter) = Arc::get_mut(&mut self.exporter) {
             exporter.set_resource(resource);
         }
@@ -251,7 +252,7 @@ impl opentelemetry_sdk::trace::SpanExporter for OnRuntime {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::trace::{Arrival, Call};
+    use crate::trace::{Call, RequestInfo};
     use tracing_subscriber::layer::SubscriberExt as _;
 
     const SAMPLED: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
@@ -260,27 +261,27 @@ mod tests {
     #[test]
     fn no_span_is_built_of_a_trace_that_is_not_kept() {
         const CALLS: usize = 2000;
-        let _alone = crate::trace::alone();
+        let _guard = crate::trace::test_lock();
         for (kept, traceparent, expected) in [
             (Some(1.0), None, CALLS..=CALLS),
             (Some(0.0), None, 0..=0),
             (Some(0.5), None, CALLS / 4..=CALLS * 3 / 4),
             (Some(0.5), Some(SAMPLED), CALLS..=CALLS),
             (Some(0.5), Some(NOT_SAMPLED), 0..=0),
-            // Then the sampler is asked, which has to see them.
+            // The SDK's sampler decides, so every span is created.
             (None, None, CALLS..=CALLS),
             (None, Some(NOT_SAMPLED), CALLS..=CALLS),
         ] {
-            let exporting = Exporting::nowhere(kept);
-            // As the program has it.
+            let exporter = TraceExporter::noop(kept);
+            // Boxed, as in production.
             let subscriber: Box<dyn Subscriber + Send + Sync> =
-                Box::new(tracing_subscriber::registry().with(exporting.layer()));
+                Box::new(tracing_subscriber::registry().with(exporter.layer()));
             let built = tracing::subscriber::with_default(subscriber, || {
                 let calls = (0..CALLS).map(|_| {
-                    Call::begin(Arrival {
+                    Call::begin(RequestInfo {
                         method: "Claim",
                         traceparent,
-                        ..Arrival::default()
+                        ..RequestInfo::default()
                     })
                 });
                 calls.filter(Call::has_span).count()

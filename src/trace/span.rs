@@ -1,11 +1,10 @@
-//! Spans as OpenTelemetry's semantic conventions have them: of calls that are served (RPC), and of what is asked of Redis on
-//! their behalf (database client calls).
+//! RPC server and database client spans that follow the OpenTelemetry semantic conventions.
 //!
-//! They are built by `tracing` under a target of their own, which nothing but the exporter enables: without it none is
-//! built. No span is entered, so that no log line carries one about; who is whose child is said outright.
+//! The spans have their own `tracing` target, which only the exporter enables. They are never
+//! entered, which keeps them out of log lines, so parents are set explicitly.
 
-use super::export::Seen;
 use super::context::{SpanIds, TraceId};
+use super::export::SpanFilter;
 use opentelemetry::trace::{
     SpanContext, SpanId, Status, TraceContextExt as _, TraceFlags, TraceState,
 };
@@ -19,47 +18,50 @@ use tracing_opentelemetry::OpenTelemetrySpanExt as _;
 /// The target of all spans.
 pub const SPANS: &str = "claimlock::spans";
 
-/// A call as it arrives.
+/// The metadata of an incoming request.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Arrival<'a> {
-    /// `service/method`, or `_OTHER`: a name that the caller made up says nothing, and could say anything.
+pub struct RequestInfo<'a> {
+    /// `service/method`, or `_OTHER` for unknown methods, whose names are untrusted input.
     pub method: &'a str,
-    /// The header of this name.
+    /// The `traceparent` header.
     pub traceparent: Option<&'a str>,
-    /// The header of this name.
+    /// The `tracestate` header.
     pub tracestate: Option<&'a str>,
-    /// Where the caller means to be, by name and port.
+    /// The host and port that the client addressed.
     pub server: Option<(&'a str, Option<u16>)>,
-    /// Where it is itself.
+    /// The client's address.
     pub peer: Option<SocketAddr>,
-    /// What its credential is called.
+    /// The name of the client's credential.
     pub credential: Option<&'a Arc<str>>,
 }
 
-/// The span of a call, disabled where nobody exports it, and its ids where somebody does.
-pub(super) fn of_call(arrival: Arrival<'_>, caller: Option<SpanIds>) -> (Span, Option<SpanIds>) {
-    if !Seen::keeps(caller.map(|caller| caller.sampled)) {
+/// Returns a call's span and its IDs, or a disabled span if it will not be exported.
+pub(super) fn server_span(
+    request: RequestInfo<'_>,
+    caller: Option<SpanIds>,
+) -> (Span, Option<SpanIds>) {
+    if !SpanFilter::should_sample(caller.map(|caller| caller.sampled)) {
         return (Span::none(), None);
     }
     let span = tracing::info_span!(
         target: SPANS,
         parent: None,
         "call",
-        otel.name = arrival.method,
+        otel.name = request.method,
         otel.kind = "server",
         rpc.system.name = "grpc",
-        rpc.method = arrival.method,
-        server.address = arrival.server.map(|(host, _)| host),
-        server.port = arrival.server.and_then(|(_, port)| port),
-        network.peer.address = arrival.peer.map(|peer| tracing::field::display(peer.ip())),
-        network.peer.port = arrival.peer.map(|peer| peer.port()),
+        rpc.method = request.method,
+        server.address = request.server.map(|(host, _)| host),
+        server.port = request.server.and_then(|(_, port)| port),
+        network.peer.address = request.peer.map(|peer| tracing::field::display(peer.ip())),
+        network.peer.port = request.peer.map(|peer| peer.port()),
     );
     if span.is_disabled() {
         return (span, None);
     }
     if let Some(caller) = caller {
-        // It fails where something else than the exporter enabled the span.
-        let _ = span.set_parent(remote(caller, arrival.tracestate));
+        // Fails if a layer other than the exporter enabled the span.
+        let _ = span.set_parent(remote(caller, request.tracestate));
     }
     let context = span.context();
     let own = context.span().span_context().clone();
@@ -86,19 +88,17 @@ fn remote(caller: SpanIds, tracestate: Option<&str>) -> Context {
     Context::new().with_remote_span_context(span_context(caller, state.unwrap_or_default()))
 }
 
-/// The span of a call leads to another one.
 pub(super) fn link(span: &Span, to: SpanIds) {
     span.add_link(span_context(to, TraceState::default()));
 }
 
-/// The outcome of a call.
 pub(super) fn outcome(span: &Span, outcome: &'static str) {
     span.set_attribute("claimlock.outcome", outcome);
 }
 
-/// The code that a call was answered with; whether it counts as the server's failure.
-pub(super) fn answered(span: &Span, code: &'static str, failed: bool) {
-    // The second is what version 1.45 of the conventions made of the first.
+/// Records the status code. `failed` marks it as a server error.
+pub(super) fn record_status(span: &Span, code: &'static str, failed: bool) {
+    // Version 1.45 of the conventions renamed the first attribute to the second.
     span.set_attribute("rpc.response.status_code", code);
     span.set_attribute("rpc.status_code", code);
     if failed {
@@ -111,10 +111,10 @@ fn fail(span: &Span, error: impl Into<Value>) {
     span.set_status(Status::error(""));
 }
 
-/// What a database is.
+/// The database system.
 #[derive(Clone, Copy, Debug)]
 pub enum System {
-    /// Redis, or what speaks like it.
+    /// Redis or a compatible server.
     Redis,
     /// PostgreSQL.
     PostgreSql,
@@ -128,7 +128,7 @@ impl System {
         }
     }
 
-    /// What has a script run, or a function.
+    /// The command that invokes a script or SQL function.
     fn operation(self) -> &'static str {
         match self {
             Self::Redis => "EVALSHA",
@@ -137,20 +137,20 @@ impl System {
     }
 }
 
-/// The server that is asked. Where it is, is told to nobody who reads traces.
+/// A database as described in spans. Its address is deliberately left out.
 #[derive(Clone, Debug)]
 pub struct Database {
-    /// Its kind.
+    /// The database system.
     pub system: System,
-    /// The number of the database, or its name.
+    /// The database number or name.
     pub namespace: String,
 }
 
-/// The span of one script or statement that is sent; closed with the value.
+/// The span of one script or statement. It ends on drop.
 #[derive(Debug)]
-pub struct Sent(Option<Span>);
+pub struct DbSpan(Option<Span>);
 
-impl Sent {
+impl DbSpan {
     pub(super) fn child_of(parent: &Span, database: &Database, script: &'static str) -> Self {
         let operation = database.system.operation();
         Self(Some(tracing::info_span!(
@@ -166,11 +166,11 @@ impl Sent {
         )))
     }
 
-    pub(super) fn unseen() -> Self {
+    pub(super) fn disabled() -> Self {
         Self(None)
     }
 
-    /// It failed: by a code that the server gave, or by something that has a name of its own.
+    /// Marks the span as failed, with the database's error `code` or, without one, with `error`.
     pub fn failed(&self, code: Option<&str>, error: &str) {
         let Some(span) = &self.0 else { return };
         if let Some(code) = code {
