@@ -1,6 +1,6 @@
-"""The driver by which the suite of calls uses this client: a JSON command a line on standard input, an answer a line on
-standard output. ``--mode sync`` drives :class:`claimlock.Claimlock`, ``--mode async``
-:class:`claimlock.AsyncClaimlock`.
+"""Conformance driver: reads JSON commands from stdin and writes responses to stdout, one per line.
+
+``--mode sync`` drives :class:`claimlock.Claimlock`, and ``--mode async`` drives :class:`claimlock.AsyncClaimlock`.
 """
 
 from __future__ import annotations
@@ -48,15 +48,15 @@ def say(said: Answer) -> None:
 
 
 class WorkFailed(Exception):
-    """What the work throws when it is told to fail."""
+    """Raised by the work on a ``fail`` command."""
 
 
 class Cancelled(BaseException):
-    """What work hears on a thread whose command is cancelled, as a KeyboardInterrupt would tell it."""
+    """Raised on the thread of a cancelled command, like KeyboardInterrupt."""
 
 
 class Refused(Exception):
-    """An error in the driver's own terms."""
+    """The driver rejected a command."""
 
     def __init__(self, kind: str, message: str) -> None:
         super().__init__(message)
@@ -171,7 +171,7 @@ def held(error: claimlock.LockHeld) -> Answer:
 
 
 def refusal(error: claimlock.ClaimlockError) -> Answer | None:
-    """An outcome that the one-call form raises."""
+    """Converts an exception from ``idempotent`` to an outcome."""
     if isinstance(error, claimlock.InFlight):
         return {
             "outcome": "in_flight",
@@ -195,7 +195,7 @@ def failed(error: BaseException) -> Answer:
     if isinstance(error, Refused):
         return {"kind": error.kind, "reason": "", "message": str(error)}
     if isinstance(error, (asyncio.CancelledError, concurrent.futures.CancelledError, Cancelled)):
-        return {"kind": "CANCELLED", "reason": "", "message": "its caller gave up"}
+        return {"kind": "CANCELLED", "reason": "", "message": "cancelled by the caller"}
     if isinstance(error, (WorkFailed, NoEffect)):
         return {"kind": "WORK", "reason": "", "message": str(error)}
     if isinstance(error, (claimlock.ClaimlockError,)):
@@ -213,7 +213,7 @@ def failed(error: BaseException) -> Answer:
 
 
 class Driver:
-    """What both modes share. A command runs on a task of its own, or on a thread of its own."""
+    """Base class for both modes. Each command runs in its own task or thread."""
 
     def __init__(self) -> None:
         self.held: dict[str, Any] = {}
@@ -232,7 +232,7 @@ class Driver:
         try:
             return self.held[command["of"]]
         except KeyError:
-            raise Refused("INVALID", f"nothing is known as {command['of']!r}") from None
+            raise Refused("INVALID", f"unknown handle {command['of']!r}") from None
 
     def working(self, command: Command, handle: Any) -> None:
         name = command["as"]
@@ -245,7 +245,7 @@ class Driver:
         say(event)
 
     def ordered(self, command: Command) -> Callable[[], Any]:
-        """What the work that is waiting is to do."""
+        """The action that a ``finish`` or ``fail`` command gives to the waiting work."""
         if command["do"] == "finish":
             response = response_of(command.get("response"))
             return lambda: response
@@ -304,7 +304,7 @@ class AsyncDriver(Driver):
     async def do(self, command: Command) -> Answer:
         doing: Callable[[Command], Awaitable[Answer]] | None = getattr(self, f"do_{command['do']}", None)
         if doing is None:
-            raise Refused("UNSUPPORTED", f"{command['do']!r} is no command of this driver")
+            raise Refused("UNSUPPORTED", f"unsupported command {command['do']!r}")
         return await doing(command)
 
     async def do_call(self, command: Command) -> Answer:
@@ -376,7 +376,7 @@ class AsyncDriver(Driver):
     async def do_finish(self, command: Command) -> Answer:
         ordered = self.works.pop(command["of"], None)
         if ordered is None:
-            raise Refused("INVALID", f"no work is known as {command['of']!r}")
+            raise Refused("INVALID", f"unknown work {command['of']!r}")
         if not ordered.done():
             ordered.set_result(self.ordered(command))
         return {}
@@ -427,7 +427,7 @@ class AsyncDriver(Driver):
 
 
 class Running:
-    """A command on its thread, and how it is broken off there: as a KeyboardInterrupt would in a main thread."""
+    """A command running on a thread. Cancelling it simulates a KeyboardInterrupt."""
 
     def __init__(self) -> None:
         self.lock = threading.Lock()
@@ -447,7 +447,7 @@ class Running:
         with self.lock:
             self.future = future
             if self.is_cancelled and self.ordered is None:
-                # What is done at the end of a block that was cancelled is not broken off.
+                # Do not interrupt the cleanup of a cancelled block.
                 future.cancel()
 
     def works(self, ordered: OrderedWork) -> None:
@@ -462,7 +462,7 @@ def _cancels() -> Any:
 
 
 class OrderedWork:
-    """Work that waits to be told what to do."""
+    """Work that blocks until it receives an action."""
 
     def __init__(self) -> None:
         self._is_told = threading.Event()
@@ -475,7 +475,7 @@ class OrderedWork:
 
     def do(self) -> Any:
         self._is_told.wait()
-        assert self._told is not None, "it was told"
+        assert self._told is not None, "no action was set"
         return self._told()
 
 
@@ -488,7 +488,7 @@ class SyncDriver(Driver):
         self.watch()
 
     def watch(self) -> None:
-        """Knows what each thread waits for, so that a command can be broken off there."""
+        """Tracks the future that each thread waits for, so that its command can be cancelled."""
         core = self.client._core
         run = core.run
 
@@ -533,7 +533,7 @@ class SyncDriver(Driver):
     def do(self, command: Command) -> Answer:
         doing: Callable[[Command], Answer] | None = getattr(self, f"do_{command['do']}", None)
         if doing is None:
-            raise Refused("UNSUPPORTED", f"{command['do']!r} is no command of this driver")
+            raise Refused("UNSUPPORTED", f"unsupported command {command['do']!r}")
         return doing(command)
 
     def do_call(self, command: Command) -> Answer:
@@ -600,7 +600,7 @@ class SyncDriver(Driver):
         self.working(command, handle)
 
         def watch_for_a_loss() -> None:
-            # Work on a thread looks at the signal; this one waits for it.
+            # Synchronous work is not cancelled on loss, so wait for the signal.
             if handle.lost.wait():
                 ordered.give(lambda: handle.raise_if_lost())
 
@@ -611,7 +611,7 @@ class SyncDriver(Driver):
     def do_finish(self, command: Command) -> Answer:
         ordered = self.works.pop(command["of"], None)
         if ordered is None:
-            raise Refused("INVALID", f"no work is known as {command['of']!r}")
+            raise Refused("INVALID", f"unknown work {command['of']!r}")
         ordered.give(self.ordered(command))
         return {}
 
@@ -657,7 +657,7 @@ class SyncDriver(Driver):
 
 
 def forked(do: Callable[[], Answer], client: Claimlock) -> Answer:
-    """What a command is answered in a forked child."""
+    """Runs a command in a forked child and returns its response."""
     reading, writing = os.pipe()
     child = os.fork()
     if child == 0:

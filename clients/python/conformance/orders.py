@@ -1,4 +1,4 @@
-"""The order service of the conformance suite, but for its framework: what it does, and what it remembers."""
+"""Framework-independent logic and state of the conformance suite's order service."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def scope_of(request: Any) -> str | int:
 
 
 class Gate:
-    """Holds up whoever waits, thread or task, until it is opened. It stays open."""
+    """A latch that blocks threads and tasks until it is opened."""
 
     def __init__(self) -> None:
         self._opened = threading.Event()
@@ -48,7 +48,7 @@ class Gate:
 
 @dataclass
 class Made:
-    """What the handler answers."""
+    """The handler's response."""
 
     status: int
     headers: list[tuple[str, str]]
@@ -57,7 +57,7 @@ class Made:
 
 
 class Orders:
-    """All that the service remembers."""
+    """The order service's in-memory state."""
 
     def __init__(self) -> None:
         self.runs: Counter[str] = Counter()
@@ -112,7 +112,7 @@ class Orders:
     def make(
         self, do: Do, user: str | None, content_type: str, body: bytes, handle: Handle | AsyncHandle | None
     ) -> Made:
-        """Makes an order, and the response that tells of it."""
+        """Creates an order and its response."""
         if "refuse" in do:
             return Made(int(do["refuse"]), [("Content-Type", "text/plain")], [b"refused"])
         item, amount = None, len(body)
@@ -181,7 +181,7 @@ class Orders:
 
 
 class Do:
-    """What the header X-Do tells the handler to do."""
+    """The handler instructions in the X-Do header."""
 
     def __init__(self, header: str | None) -> None:
         parts = [part.strip().partition("=") for part in (header or "").split(";")]

@@ -1,5 +1,4 @@
-"""The order service of the conformance suite with Django: under WSGI by gunicorn's threads, with `--asgi` by
-uvicorn."""
+"""The conformance suite's order service on Django, served by gunicorn, or by uvicorn with `--asgi`."""
 
 from __future__ import annotations
 
@@ -92,7 +91,7 @@ def respond(made: Made) -> HttpResponseBase:
         elif name == "Link" and name in response:
             response[name] += f", {value}"
         elif ASGI or name not in HOP_BY_HOP:
-            # WSGI leaves the headers of the connection to the server.
+            # WSGI leaves hop-by-hop headers to the server.
             response[name] = value
     return response
 
@@ -136,7 +135,7 @@ def live(request: HttpRequest) -> HttpResponse:
 
 
 def variant(name: str, **options: Any) -> Any:
-    """The one view under options of its own."""
+    """Routes the order view with different options."""
     return path(f"orders/{name}", idempotent(**options)(order_async if ASGI else order))
 
 

@@ -24,7 +24,7 @@ def serve_wsgi(app: Any) -> None:
         def load_config(self) -> None:
             self.cfg.set("bind", f"127.0.0.1:{os.environ.get('PORT', '0')}")
             self.cfg.set("worker_class", "gthread")
-            # One process, since what the service remembers is in memory.
+            # One process, because the state is in memory.
             self.cfg.set("workers", 1)
             self.cfg.set("threads", 64)
             self.cfg.set("loglevel", "warning")

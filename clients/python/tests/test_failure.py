@@ -60,10 +60,10 @@ def test_a_connection_that_broke_is_told_by_the_channels_own_words(code: str, te
 def test_leases_may_end_with_a_stream_that_broke_but_not_with_its_credential() -> None:
     held = keep_alive.KeepAlive(None)  # type: ignore[arg-type]
     for held._state in keep_alive._State:
-        assert held._may_end_leases(keep_alive._End.FAILED, of("UNAVAILABLE"))
+        assert held._may_end_leases(keep_alive._EndReason.FAILED, of("UNAVAILABLE"))
         refused = of("UNAUTHENTICATED", "", "CREDENTIAL_INVALID")
-        assert not held._may_end_leases(keep_alive._End.FAILED, refused)
-        assert held._pause_after(keep_alive._End.FAILED, refused) < 1
+        assert not held._may_end_leases(keep_alive._EndReason.FAILED, refused)
+        assert held._reopen_delay(keep_alive._EndReason.FAILED, refused) < 1
 
 
 def test_an_unheard_service_is_told_with_where_it_was_looked_for() -> None:

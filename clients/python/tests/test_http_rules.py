@@ -10,9 +10,9 @@ import pytest
 
 from claimlock.http import MalformedKey, Problem, Response, parse_key
 from claimlock.http.client_adapter import run
-from claimlock.http.fingerprint import LARGEST_SENT, Content, chosen, is_json, operation_of
+from claimlock.http.fingerprint import MAX_INLINE_BODY, Content, custom_fingerprint, is_json, operation_of
 from claimlock.http.response import replayed, stored_headers
-from claimlock.http.response_buffer import Outgoing
+from claimlock.http.response_buffer import ResponseBuffer
 from claimlock.http.spool import Spool
 
 
@@ -94,18 +94,18 @@ def test_json_is_told_by_its_content_type(content_type: str, json_like: bool) ->
 
 def test_a_large_content_is_told_by_its_digest() -> None:
     content = Content("application/json")
-    content.feed(b"x" * LARGEST_SENT)
-    assert content.request() == {"json_body": b"x" * LARGEST_SENT}
+    content.feed(b"x" * MAX_INLINE_BODY)
+    assert content.request() == {"json_body": b"x" * MAX_INLINE_BODY}
     content.feed(b"y")
     whole = Content("text/plain")
-    whole.feed(b"x" * LARGEST_SENT + b"y")
+    whole.feed(b"x" * MAX_INLINE_BODY + b"y")
     assert content.request() == whole.request()
     assert len(content.request()["fingerprint"]) == 32
 
 
 def test_chosen_parts_are_json_or_bytes() -> None:
-    assert json.loads(chosen({"order": 1})["json_body"]) == {"order": 1}
-    assert chosen(b"raw") == {"body": b"raw"}
+    assert json.loads(custom_fingerprint({"order": 1})["json_body"]) == {"order": 1}
+    assert custom_fingerprint(b"raw") == {"body": b"raw"}
 
 
 def test_what_belongs_to_one_response_or_connection_is_not_stored() -> None:
@@ -145,7 +145,7 @@ def test_a_problem_says_what_it_is() -> None:
 
 
 def test_a_body_is_held_whole_up_to_the_limit_and_its_last_chunk_beyond() -> None:
-    out = Outgoing(4)
+    out = ResponseBuffer(4)
     assert [out.add(b"ab"), out.add(b""), out.add(b"cd")] == [b"", b"", b""]
     assert (out.whole, out.rest()) == (True, b"abcd")
     assert [out.add(b"e"), out.add(b""), out.add(b"fg")] == [b"abcd", b"", b"e"]

@@ -202,15 +202,15 @@ def test_a_result_that_is_not_stored_is_told_and_not_abandoned(
     claimlock_service: Service, claimlock_client: Claimlock, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with Proxy(claimlock_service.grpc_addr) as proxy, Claimlock(proxy.endpoint) as client:
-        way = client._core.connection().way
-        really = way.call
+        sender = client._core.connection().sender
+        really = sender.call
         asked: list[str] = []
 
         async def call(method: str, message: Any, limit: float) -> Any:
             asked.append(method)
             return await really(method, message, limit)
 
-        monkeypatch.setattr(way, "call", call)
+        monkeypatch.setattr(sender, "call", call)
 
         def work(claim: Claim) -> int:
             proxy.cut()

@@ -31,7 +31,7 @@ def test_a_service_keeps_what_it_stored_over_a_restart_and_a_crash(name: str) ->
             assert client.idempotent(Request(name), lambda _: 2).replayed
         with urllib.request.urlopen(f"http://{service.http_addr}/metrics", timeout=10) as answer:
             assert b"claimlock_build_info" in answer.read()
-        folder = service._folder
+        folder = service._directory
         assert service.log
     assert not folder.exists()
 

@@ -164,7 +164,7 @@ def test_a_client_that_is_closed_before_a_result_is_stored_does_not_abandon_it(
             claim.complete(Response(201, (), b"receipt"))
         if goes_on:
             # As the middleware does. When the client is closed the next try is far off.
-            monkeypatch.setattr(completion_retry, "_FIRST_PAUSE", 60.0)
+            monkeypatch.setattr(completion_retry, "_INITIAL_BACKOFF", 60.0)
             complete_later(claim, Response(201, (), b"receipt"), None)
             time.sleep(0.8)
     threading.Timer(3, claimlock_proxy.pass_on).start()

@@ -25,7 +25,7 @@ def client(claimlock_proxy: Proxy) -> Claimlock:
 def on_the_stream(client: Claimlock) -> None:
     """Waits until what the client holds has been renewed over its stream."""
     keep_alive = client._core.connection().keep_alive
-    eventually(lambda: keep_alive._stream is not None and keep_alive._state.name == "HEARD")
+    eventually(lambda: keep_alive._stream is not None and keep_alive._state.name == "ACTIVE")
 
 
 def test_a_claim_that_another_token_holds_is_lost(
@@ -102,10 +102,10 @@ def test_a_stream_ends_when_nothing_is_held_any_more(
 ) -> None:
     from claimlock._core import keep_alive
 
-    monkeypatch.setattr(keep_alive, "_CLOSED_AFTER", 0.1)
-    monkeypatch.setattr(keep_alive, "_SILENT_AFTER", 0.5)
+    monkeypatch.setattr(keep_alive, "_IDLE_TIMEOUT", 0.1)
+    monkeypatch.setattr(keep_alive, "_RESPONSE_TIMEOUT", 0.5)
     # One that a busy machine opens no sooner than that is followed by the next.
-    monkeypatch.setattr(keep_alive, "_ASKED_FOR_AGAIN_AFTER", 0.5)
+    monkeypatch.setattr(keep_alive, "_REOPEN_DELAY", 0.5)
     for _ in range(2):
         with client.lock(name):
             on_the_stream(client)

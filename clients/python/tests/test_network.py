@@ -159,9 +159,9 @@ def test_a_grant_whose_lease_is_then_refused_to_be_told_is_given_back_and_not_ca
     """As it was long on its way, it is asked what is left of its lease."""
     monkeypatch.setattr(acquisition, "is_stale", lambda *_: True)
     with Claimlock(claimlock_service.endpoint) as client:
-        way = client._core.connection().way
+        sender = client._core.connection().sender
         asked: list[str] = []
-        really = way.call
+        really = sender.call
 
         async def call(method: str, message: Any, limit: float) -> Any:
             asked.append(method)
@@ -169,7 +169,7 @@ def test_a_grant_whose_lease_is_then_refused_to_be_told_is_given_back_and_not_ca
                 raise failure.failure("RESOURCE_EXHAUSTED", "a quota", failure.Details("QUOTA_EXCEEDED"), "")
             return await really(method, message, limit)
 
-        monkeypatch.setattr(way, "call", call)
+        monkeypatch.setattr(sender, "call", call)
         with pytest.raises(QuotaExceeded) as refused:
             client.begin(Request(name)) if what == "Claim" else client.lock(name)
         assert not refused.value.nothing_happened

@@ -74,7 +74,7 @@ def serving(servicer: coordination_pb2_grpc.CoordinationServiceServicer) -> Iter
 def test_a_release_gets_through_though_the_streams_of_those_that_wait_are_full(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pipeline, "_MOST_WAITING", 2)
+    monkeypatch.setattr(pipeline, "_MAX_WAITERS", 2)
     waiting: queue.SimpleQueue[object] = queue.SimpleQueue()
     is_released = threading.Event()
 
@@ -217,7 +217,7 @@ def test_a_stream_that_drains_is_not_broken_off_after_its_last_answer_which_coul
 def test_a_stream_that_nobody_uses_is_closed(
     claimlock_service: Service, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pipeline, "_CLOSED_AFTER", 0.3)
+    monkeypatch.setattr(pipeline, "_IDLE_TIMEOUT", 0.3)
 
     def streams() -> set[threading.Thread]:
         return {thread for thread in threading.enumerate() if thread.name == "claimlock-stream"}

@@ -307,7 +307,7 @@ def test_those_who_wait_on_connections_of_their_own_go_on_after_a_fork(claimlock
         """
         from claimlock._core import transport
         # As if there were thousands.
-        transport._MOST_WAITING_BESIDE_OTHERS = transport._MOST_WAITING = 1
+        transport._MAX_PRIMARY_WAITERS = transport._MAX_WAITERS = 1
         client = Claimlock(endpoint)
         held = client.lock(name)
         def wait():
@@ -325,7 +325,7 @@ def test_those_who_wait_on_connections_of_their_own_go_on_after_a_fork(claimlock
                 thread.join(60)
             assert len(got) == 2, got
         until = time.monotonic() + 20
-        while len(client._core.connection().transport._lines) < 4:
+        while len(client._core.connection().transport._channels) < 4:
             assert time.monotonic() < until
             time.sleep(0.01)
         children = [begun(child) for _ in range(3)]

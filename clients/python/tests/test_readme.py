@@ -59,7 +59,7 @@ def test_a_first_lock_runs_as_it_is_written(
 
 
 def test_the_same_with_asyncio(claimlock_service: Service, name: str, capsys: pytest.CaptureFixture[str]) -> None:
-    scope = run("The same with asyncio", claimlock_service, name)
+    scope = run("Asyncio", claimlock_service, name)
     asyncio.run(scope["main"]())
     assert capsys.readouterr().out.startswith("{'attempt': 1} ")
 
@@ -68,7 +68,7 @@ def test_decorators(
     claimlock_service: Service, claimlock_client: Claimlock, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(functions, "_default", claimlock_client._core)
-    scope = run("Decorators, for any function", claimlock_service, name)
+    scope = run("Decorators", claimlock_service, name)
     assert scope["charge"](name, 5) == scope["charge"](name, amount=5) == {"charged": 5}
     asyncio.run(scope["report"](name))
 

@@ -14,8 +14,8 @@ import pytest
 
 from claimlock import Loss, LossReason, Unavailable
 from claimlock._core import failure, wire
-from claimlock._core.call import Pauses, Tries
-from claimlock._core.lease import AfterItsTime, Keeping, News, Renewal, Renewed, Terms
+from claimlock._core.call import Backoff, RetryBudget
+from claimlock._core.lease import LeaseEvents, LeaseTerms, OnExpiry, Renewal, Renewed, Renewer
 from claimlock._core.loss import LossState
 
 LEASE = 0.15
@@ -59,9 +59,9 @@ def unavailable() -> Unavailable:
 class Kept:
     """A lease that is kept alive, whose renewals are answered in turn."""
 
-    def __init__(self, renew: Renew, after: AfterItsTime = AfterItsTime.STOP, lease: float = LEASE) -> None:
+    def __init__(self, renew: Renew, after: OnExpiry = OnExpiry.STOP, lease: float = LEASE) -> None:
         self.loss = LossState()
-        self.news = News()
+        self.events = LeaseEvents()
         self.renewals: list[float] = []
         loop = asyncio.get_running_loop()
 
@@ -70,8 +70,8 @@ class Kept:
             return await renew(limit)
 
         self.granted = loop.time()
-        terms = Terms(lease, self.granted + lease, after, at_once=False)
-        self.keeping = asyncio.ensure_future(Keeping(terms, self.loss, self.news, counted).run())
+        terms = LeaseTerms(lease, self.granted + lease, after, renew_immediately=False)
+        self.keeping = asyncio.ensure_future(Renewer(terms, self.loss, self.events, counted).run())
 
     async def lost(self, within: float = 20) -> Loss:
         return await asyncio.wait_for(self.loss.wait_async(), within)
@@ -129,7 +129,7 @@ def test_a_claim_whose_time_passed_unheard_goes_on_once_it_is_renewed() -> None:
             number += 1
             return await (away if number < 8 else renewed)(limit)
 
-        kept = Kept(renew, AfterItsTime.GO_ON)
+        kept = Kept(renew, OnExpiry.KEEP_RENEWING)
         assert (await kept.lost()).reason is LossReason.NOT_RENEWED
         await until(lambda: kept.loss.loss is None)
         kept.keeping.cancel()
@@ -142,7 +142,7 @@ def test_a_loss_that_the_service_tells_is_for_good() -> None:
         async def renew(_: float) -> Renewal:
             return Loss(LossReason.TAKEN_OVER, "taken over")
 
-        kept = Kept(renew, AfterItsTime.GO_ON)
+        kept = Kept(renew, OnExpiry.KEEP_RENEWING)
         assert (await kept.lost()).reason is LossReason.TAKEN_OVER
         await asyncio.sleep(LEASE)
         assert len(kept.renewals) == 1
@@ -182,8 +182,8 @@ def test_a_loss_that_is_told_unasked_ends_a_long_lease_at_once() -> None:
     async def main() -> None:
         kept = Kept(never, lease=3600)
         await asyncio.sleep(0)
-        kept.news.lost = Loss(LossReason.FORCED)
-        kept.news.wake()
+        kept.events.lost = Loss(LossReason.FORCED)
+        kept.events.wake()
         assert (await kept.lost()).reason is LossReason.FORCED
 
     run(main())
@@ -197,8 +197,8 @@ def test_a_lease_that_is_to_be_renewed_now_is() -> None:
         kept = Kept(long, lease=3600)
         for count in range(1, 4):
             await asyncio.sleep(0.01)
-            kept.news.renew = True
-            kept.news.wake()
+            kept.events.renew = True
+            kept.events.wake()
             await until(lambda count=count: len(kept.renewals) >= count)  # type: ignore[misc]
         kept.keeping.cancel()
 
@@ -220,13 +220,13 @@ def test_only_a_renewal_that_was_sent_after_its_stream_broke_keeps_a_lease(again
             return Renewed(3600) if mine == 1 or again else await away(limit)
 
         kept = Kept(renew, lease=3600)
-        kept.news.renew = True
-        kept.news.wake()
+        kept.events.renew = True
+        kept.events.wake()
         await asyncio.sleep(0.05)
-        kept.news.severed = (loop.time(), loop.time() + LEASE * 3)
-        kept.news.wake()
-        kept.news.renew = True
-        kept.news.wake()
+        kept.events.disconnected = (loop.time(), loop.time() + LEASE * 3)
+        kept.events.wake()
+        kept.events.renew = True
+        kept.events.wake()
         await asyncio.sleep(0.05)
         answer.set()
         try:
@@ -242,7 +242,7 @@ def test_only_a_renewal_that_was_sent_after_its_stream_broke_keeps_a_lease(again
 
 
 def test_pauses_grow_up_to_a_bound_and_are_never_shorter_than_asked_for() -> None:
-    pauses = Pauses()
+    pauses = Backoff()
     for repeat in range(40):
         pause = pauses.next(0.5, math.inf, 2.0)
         assert pause is not None
@@ -250,21 +250,21 @@ def test_pauses_grow_up_to_a_bound_and_are_never_shorter_than_asked_for() -> Non
 
 
 def test_what_is_left_is_halved_at_most_and_too_little_is_none() -> None:
-    assert Pauses().next(None, 0.01, 2.0) is None
-    assert Pauses().next(5, 4, 2.0) is None
-    pause = Pauses().next(None, 0.06, 2.0)
+    assert Backoff().next(None, 0.01, 2.0) is None
+    assert Backoff().next(5, 4, 2.0) is None
+    pause = Backoff().next(None, 0.06, 2.0)
     assert pause is not None
     assert pause <= 0.03
 
 
 def test_a_call_that_waits_is_tried_for_as_long_as_the_service_is_heard_of() -> None:
-    tries = Tries(10, 1000, waits=True, now=0)
+    tries = RetryBudget(10, 1000, waits=True, now=0)
     assert tries.pause(0, 9, None) is not None
     # The last try lasted for longer than a dead connection stays unnoticed.
     assert tries.pause(9.1, 15.2, None) is not None
     assert tries.pause(20, 24, None) is not None
     assert tries.pause(25, 25.3, None) is None
-    assert Tries(10, 10, waits=False, now=0).pause(0, 10, None) is None
+    assert RetryBudget(10, 10, waits=False, now=0).pause(0, 10, None) is None
 
 
 @pytest.mark.parametrize(

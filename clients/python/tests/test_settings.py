@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from claimlock import AsyncClaimlock, BadSettings, Claimlock, Settings
-from claimlock._core.transport import Reach
+from claimlock._core.transport import ChannelConfig
 
 from .conftest import eventually
 
@@ -39,13 +39,13 @@ def test_a_credential_file_in_code_beats_a_credential_of_the_environment(
     path = tmp_path / "credential"
     path.write_text("of the file\n")
     settings = Claimlock(credential_file=str(path)).settings
-    assert Reach(settings).credential.metadata == _bearer("of the file")
+    assert ChannelConfig(settings).credential.metadata == _bearer("of the file")
 
 
 def test_a_credential_that_is_renewed_in_its_file_goes_with_the_calls_from_then_on(tmp_path: Path) -> None:
     path = tmp_path / "credential"
     path.write_text("first\n")
-    credential = Reach(Settings(credential_file=str(path))).credential
+    credential = ChannelConfig(Settings(credential_file=str(path))).credential
     assert credential.metadata == _bearer("first")
     path.write_text("")
     assert not credential.is_renewed_since(0), "it is being replaced"
@@ -55,7 +55,7 @@ def test_a_credential_that_is_renewed_in_its_file_goes_with_the_calls_from_then_
     path.write_text("third\n")
     eventually(lambda: credential.metadata == _bearer("third"))
     path.unlink()
-    assert not credential.is_renewed_since(credential.number)
+    assert not credential.is_renewed_since(credential.generation)
     assert credential.metadata == _bearer("third")
 
 
@@ -106,8 +106,8 @@ def test_a_call_timeout_that_is_none_is_told() -> None:
     ],
 )
 def test_an_endpoint_is_a_host_and_a_port(endpoint: str, target: str) -> None:
-    assert Reach(Settings(endpoint=endpoint)).target == target
+    assert ChannelConfig(Settings(endpoint=endpoint)).target == target
 
 
 def test_a_name_in_an_endpoint_is_nobodys_business() -> None:
-    assert Reach(Settings(endpoint="http://user:password@host:1")).endpoint == "http://host:1"
+    assert ChannelConfig(Settings(endpoint="http://user:password@host:1")).endpoint == "http://host:1"

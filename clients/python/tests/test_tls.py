@@ -62,10 +62,10 @@ def test_a_service_is_asked_over_tls(
     with Claimlock(url) as client:
         assert client.claim(pb.ClaimRequest(key=name)).HasField("claimed")
         # Over a connection of its own, as where many wait.
-        monkeypatch.setattr(client._core.connection().transport._line, "room", 0)
+        monkeypatch.setattr(client._core.connection().transport._primary, "capacity", 0)
         waiting = pb.ClaimRequest(key=name, wait=duration_pb2.Duration(nanos=1_000_000))
         assert client.claim(waiting).HasField("in_flight")
-        assert len(client._core.connection().transport._lines) == 2
+        assert len(client._core.connection().transport._channels) == 2
 
 
 @pytest.mark.parametrize("endpoint", ["server alone"], indirect=True)

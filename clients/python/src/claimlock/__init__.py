@@ -1,4 +1,4 @@
-"""Client of Claimlock: *has this request been done already?* and *may I work on this alone?*"""
+"""Claimlock client: idempotency keys and distributed locks."""
 
 from __future__ import annotations
 

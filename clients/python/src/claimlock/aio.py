@@ -1,8 +1,7 @@
-"""The asynchronous client, the twin of :mod:`claimlock.client`.
+"""The asyncio counterpart of :mod:`claimlock.client`.
 
-Both wait for one core, which runs on a thread of its own: so leases are renewed while the application's event loop is
-busy, and a client may be used from any number of loops. A call whose task is cancelled is broken off, and what it was
-granted unheard is given back in the background.
+I/O runs on a background thread, so leases are renewed while the application's event loop is busy, and several loops can
+share a client. Cancelling a task cancels its call and rolls back any undelivered grant in the background.
 """
 
 from __future__ import annotations
@@ -13,9 +12,9 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from . import outcome
 from ._core import deferred, idempotency
-from ._core.cancel_on_loss import Guarding
+from ._core.cancel_on_loss import CancelOnLoss
 from ._core.client import Core
-from ._core.handles import ClaimCore, Grip, LockCore
+from ._core.handles import ClaimCore, HandleRef, LockCore
 from .errors import CallFailed, ErrorKind, LockHeld
 from .request import Duration, Effect, LockMode, LockRequest, Request, Response
 from .settings import Settings
@@ -31,12 +30,12 @@ T = TypeVar("T")
 
 
 class AsyncClaimlock:
-    """Asks the service. The asynchronous twin of :class:`claimlock.Claimlock`, with the same settings and rules.
+    """The asynchronous client, with the same settings and behaviour as :class:`claimlock.Claimlock`.
 
-    ``async with AsyncClaimlock() as client:`` closes it at the end.
+    ``async with AsyncClaimlock() as client:`` closes it on exit.
 
     Raises:
-        BadSettings: where no connection can be made from the settings.
+        BadSettings: the settings are invalid.
     """
 
     def __init__(
@@ -53,7 +52,7 @@ class AsyncClaimlock:
         traceparent: str | None = None,
         pipeline: bool = False,
     ) -> None:
-        self._core = Core.from_given(
+        self._core = Core.from_overrides(
             endpoint=endpoint,
             tenant=tenant,
             credential=credential,
@@ -68,7 +67,7 @@ class AsyncClaimlock:
 
     @classmethod
     def from_settings(cls, settings: Settings) -> AsyncClaimlock:
-        """With these settings, whatever the environment says."""
+        """Creates a client from these settings, ignoring the environment."""
         return cls._of(Core(settings))
 
     @classmethod
@@ -79,22 +78,24 @@ class AsyncClaimlock:
 
     @property
     def settings(self) -> Settings:
-        """What it was made with."""
+        """The client's settings."""
         return self._core.settings
 
     def as_sync(self) -> Claimlock:
-        """The synchronous twin, on the same connection."""
+        """Returns a synchronous client that shares this connection."""
         from .client import Claimlock
 
         return Claimlock._of(self._core)
 
     async def begin(self, request: Request) -> outcome.Attempt[AsyncClaim]:
-        """Asks for a claim; see :meth:`claimlock.Claimlock.begin`."""
+        """Requests a claim; see :meth:`claimlock.Claimlock.begin`."""
         return await self._begin([request], None)
 
     async def _begin(self, requests: Sequence[Request], legacy: Request | None) -> outcome.Attempt[AsyncClaim]:
-        answer = await self._core.wait(lambda: idempotency.begin(self._core, requests, legacy))
-        return outcome.Claimed(AsyncClaim(self._core, answer.claim)) if isinstance(answer, outcome.Claimed) else answer
+        attempt = await self._core.wait(lambda: idempotency.begin(self._core, requests, legacy))
+        return (
+            outcome.Claimed(AsyncClaim(self._core, attempt.claim)) if isinstance(attempt, outcome.Claimed) else attempt
+        )
 
     async def idempotent(
         self,
@@ -104,10 +105,10 @@ class AsyncClaimlock:
         store_as: Callable[[T], object] | None = None,
         restore: Callable[[Any], T] | None = None,
     ) -> outcome.Done[T]:
-        """Does the work unless it has been done, and remembers its result; see :meth:`claimlock.Claimlock.idempotent`.
+        """Runs the work once per key, and replays its result; see :meth:`claimlock.Claimlock.idempotent`.
 
-        Work that is cancelled abandons its claim, with effect UNKNOWN. Once it is done, its result is stored in the
-        background.
+        Cancellation during the work abandons the claim with effect UNKNOWN. If the work has already finished, its
+        result is stored in the background.
         """
         deferred.check_function(work, allow_async=True)
         return await self._finish(await self.begin(request), request, work, store_as, restore)
@@ -133,7 +134,7 @@ class AsyncClaimlock:
             try:
                 result = idempotency.Result(value, store_as, exact_types=decorated is not None)
             except Exception:
-                # It is done, which is remembered whatever becomes of its result.
+                # The work ran, so complete the claim even without a result.
                 with idempotency.storing(claim, None):
                     await claim.complete()
                 raise
@@ -142,7 +143,7 @@ class AsyncClaimlock:
                     await claim.complete(result.response, response_retention=request.response_retention)
                 except CallFailed as failed:
                     if failed.kind is ErrorKind.INVALID:
-                        # Over the service's limits: likewise.
+                        # The result exceeds the server's limits. Complete without it.
                         await claim.complete()
                     raise
             return result.done()
@@ -162,7 +163,7 @@ class AsyncClaimlock:
         tenant: str = "",
         cancel_on_loss: bool = True,
     ) -> AsyncHeldLock | None:
-        """Acquires a lock if nobody holds it: ``None`` if somebody does; see :meth:`claimlock.Claimlock.try_lock`."""
+        """Acquires a lock, or returns ``None`` if it is held; see :meth:`claimlock.Claimlock.try_lock`."""
         lock = LockRequest(
             resource,
             token=token,
@@ -196,11 +197,11 @@ class AsyncClaimlock:
         tenant: str = "",
         cancel_on_loss: bool = True,
     ) -> LockContext:
-        """Acquires a lock, waiting in turn; see :meth:`claimlock.Claimlock.lock`.
+        """Acquires a lock, waiting in FIFO order; see :meth:`claimlock.Claimlock.lock`.
 
-        Both ``lock = await client.lock("report", wait=5)`` and ``async with client.lock("report", wait=5) as lock:``.
-        With ``cancel_on_loss`` the block of the latter is cancelled where the lock is lost, and raises
-        :class:`LeaseLost`; without, it goes on, and raises at its end.
+        Use ``lock = await client.lock("report", wait=5)`` or ``async with client.lock("report", wait=5) as lock:``.
+        Losing the lock cancels the block and raises :class:`LeaseLost`. With ``cancel_on_loss=False``, the block
+        finishes first.
         """
         lock = LockRequest(
             resource,
@@ -217,17 +218,16 @@ class AsyncClaimlock:
         return self.acquire(lock, wait=wait, cancel_on_loss=cancel_on_loss)
 
     def acquire(self, lock: LockRequest, *, wait: Duration | None = 0.0, cancel_on_loss: bool = True) -> LockContext:
-        """The same by a :class:`LockRequest`; without a wait it is answered at once."""
+        """Like :meth:`lock`, but takes a :class:`LockRequest` and does not wait by default."""
 
         async def held() -> AsyncHeldLock:
-            grip = await self._core.wait(lambda: self._core.acquire(lock, wait))
-            return AsyncHeldLock(self._core, grip, cancel_on_loss)
+            ref = await self._core.wait(lambda: self._core.acquire(lock, wait))
+            return AsyncHeldLock(self._core, ref, cancel_on_loss)
 
         return LockContext(held)
 
     async def claim(self, message: pb.ClaimRequest, *, timeout: Duration | None = None) -> pb.ClaimResponse:
-        """The call as it is, with the deadline and the retries that every call has; see
-        :meth:`claimlock.Claimlock.claim`."""
+        """Makes a raw Claim call with the usual deadline and retries; see :meth:`claimlock.Claimlock.claim`."""
         return await self._core.wait(lambda: self._core.call("Claim", message, pb.ClaimResponse, timeout))
 
     async def renew_claim(
@@ -241,7 +241,7 @@ class AsyncClaimlock:
         return await self._core.wait(lambda: self._core.call("Complete", message, pb.CompleteResponse, timeout))
 
     async def abandon(self, message: pb.AbandonRequest, *, timeout: Duration | None = None) -> pb.AbandonResponse:
-        """Gives a claim up; see :meth:`claim`."""
+        """Abandons a claim; see :meth:`claim`."""
         return await self._core.wait(lambda: self._core.call("Abandon", message, pb.AbandonResponse, timeout))
 
     async def acquire_lock(
@@ -263,7 +263,7 @@ class AsyncClaimlock:
         return await self._core.wait(lambda: self._core.call("ReleaseLock", message, pb.ReleaseLockResponse, timeout))
 
     async def close(self, timeout: Duration | None = None) -> None:
-        """Waits for what is given back in the background; see :meth:`claimlock.Claimlock.close`."""
+        """Releases held claims and locks, and closes the connection; see :meth:`claimlock.Claimlock.close`."""
         await self._core.close_async(timeout)
 
     async def __aenter__(self) -> AsyncClaimlock:
@@ -279,27 +279,27 @@ class AsyncClaimlock:
 
 
 class AsyncClaim:
-    """A claim that is held, and kept alive until it is settled. The twin of :class:`claimlock.Claim`."""
+    """A held claim. The asynchronous counterpart of :class:`claimlock.Claim`."""
 
-    def __init__(self, core: Core, grip: Grip[ClaimCore]) -> None:
+    def __init__(self, core: Core, ref: HandleRef[ClaimCore]) -> None:
         self._core = core
-        self._grip = grip.taken()
-        self._claim = grip.held
+        self._ref = ref.mark_delivered()
+        self._claim = ref.held
         self._lost = AsyncLossSignal(self._claim.loss)
 
     @property
     def key(self) -> str:
-        """Its idempotency key."""
+        """The idempotency key."""
         return self._claim.key
 
     @property
     def token(self) -> str:
-        """The token that holds it."""
+        """The holder's token."""
         return self._claim.token
 
     @property
     def fencing_token(self) -> int:
-        """Higher than that of every earlier grant of the key. Hand it to whatever the work changes."""
+        """Increases with every grant of the key. Pass it to the systems that the work modifies."""
         return self._claim.fencing_token
 
     @property
@@ -314,31 +314,32 @@ class AsyncClaim:
 
     @property
     def already_held(self) -> bool:
-        """Whether its token held it already: a call was repeated, or somebody else uses the same token."""
+        """Whether this token already held the claim, because the call was retried or the token is shared."""
         return self._claim.already_held
 
     @property
     def checkpoint(self) -> bytes:
-        """What an earlier attempt saved; empty if nothing."""
+        """The checkpoint saved by an earlier attempt, or empty."""
         return self._claim.checkpoint
 
     @property
     def lost(self) -> AsyncLossSignal:
-        """Set while the claim counts as lost. After NOT_RENEWED it may come back, if nobody took it meanwhile:
-        completing it tells."""
+        """Set while the claim is considered lost.
+
+        A NOT_RENEWED claim can recover unless it was taken over. :meth:`complete` gives the definitive result.
+        """
         return self._lost
 
     def raise_if_lost(self) -> None:
-        """Raises:
-        LeaseLost: where the claim counts as lost."""
+        """Raises :class:`LeaseLost` if the claim is considered lost."""
         self._claim.raise_if_lost()
 
     def downstream_key(self, name: str) -> str:
-        """A key that is the same over all attempts; see :meth:`claimlock.Claim.downstream_key`."""
+        """Derives a key that is the same on every attempt; see :meth:`claimlock.Claim.downstream_key`."""
         return self._claim.downstream_key(name)
 
     async def save_checkpoint(self, data: bytes) -> None:
-        """Saves how far the work has come; see :meth:`claimlock.Claim.save_checkpoint`."""
+        """Saves progress for the next attempt; see :meth:`claimlock.Claim.save_checkpoint`."""
         await self._core.wait(lambda: self._claim.save_checkpoint(data))
 
     async def complete(
@@ -354,11 +355,11 @@ class AsyncClaim:
     async def abandon(
         self, effect: Effect = Effect.UNKNOWN, *, reason: str = "", keep_checkpoint: bool = False
     ) -> None:
-        """Gives the claim up; see :meth:`claimlock.Claim.abandon`."""
+        """Abandons the claim; see :meth:`claimlock.Claim.abandon`."""
         await self._core.wait(lambda: self._claim.abandon(effect, reason, keep_checkpoint))
 
     def leave(self) -> None:
-        """Lets go of the claim without a word: it stands until its lease ends."""
+        """Stops renewing, so the claim is held until its lease expires."""
         self._claim.leave()
 
     async def __aenter__(self) -> AsyncClaim:
@@ -367,77 +368,73 @@ class AsyncClaim:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> Literal[False]:
-        await self._core.wait_quietly(self._claim.ending(error))
+        await self._core.wait_cleanup(self._claim.cleanup(error))
         return False
 
 
 class AsyncHeldLock:
-    """A lock that is held, and kept alive until it is released. The twin of :class:`claimlock.HeldLock`.
+    """A held lock. The asynchronous counterpart of :class:`claimlock.HeldLock`.
 
-    ``async with`` releases it at the end of the block. With ``cancel_on_loss``, which is set unless said otherwise, the
-    block is cancelled where the lock is lost, and :class:`LeaseLost` comes out of it in place of the cancellation;
-    without, that is raised at the end of the block, unless the block raised something itself.
+    ``async with`` releases it on exit. Losing the lock cancels the block, which raises :class:`LeaseLost` instead of
+    ``CancelledError``. With ``cancel_on_loss=False``, the block finishes first, and its own exception takes precedence.
     """
 
-    def __init__(self, core: Core, grip: Grip[LockCore], cancel_on_loss: bool = True) -> None:
+    def __init__(self, core: Core, ref: HandleRef[LockCore], cancel_on_loss: bool = True) -> None:
         self._core = core
-        self._grip = grip.taken()
-        self._lock = grip.held
+        self._ref = ref.mark_delivered()
+        self._lock = ref.held
         self._lost = AsyncLossSignal(self._lock.loss)
-        self._guarding = Guarding(self._lock.loss) if cancel_on_loss else None
+        self._canceller = CancelOnLoss(self._lock.loss) if cancel_on_loss else None
 
     @property
     def resource(self) -> str:
-        """What is locked."""
+        """The name of the locked resource."""
         return self._lock.resource
 
     @property
     def token(self) -> str:
-        """The token that holds it."""
+        """The holder's token."""
         return self._lock.token
 
     @property
     def fencing_token(self) -> int:
-        """Higher than that of every earlier acquisition of the resource. Hand it to whatever the lock protects, and
-        have that refuse a smaller one."""
+        """Increases with every acquisition. Pass it to the protected resource, which should reject lower tokens."""
         return self._lock.fencing_token
 
     @property
     def lost(self) -> AsyncLossSignal:
-        """Set when the lock is lost: by the service's word, or when its lease has ended on this process's clock."""
+        """Set when the server reports the lock lost, or its lease expires on the local clock."""
         return self._lost
 
     def raise_if_lost(self) -> None:
-        """Raises:
-        LeaseLost: where the lock is lost."""
+        """Raises :class:`LeaseLost` if the lock is lost."""
         self._lock.raise_if_lost()
 
     async def release(self) -> float:
-        """Releases it. Returns for how many seconds it stays taken because of ``hold_at_least``; see
-        :meth:`claimlock.HeldLock.release`."""
+        """Releases the lock and returns the remaining ``hold_at_least``; see :meth:`claimlock.HeldLock.release`."""
         return await self._core.wait(self._lock.release)
 
     def leave(self) -> None:
-        """Lets go of the lock without a word: it stands until its lease and its lock delay end."""
+        """Stops renewing without releasing. The lock stays unavailable until its lease and lock delay expire."""
         self._lock.leave()
 
     async def __aenter__(self) -> AsyncHeldLock:
-        if self._guarding:
-            self._guarding.start()
+        if self._canceller:
+            self._canceller.start()
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> Literal[False]:
-        was_cancelled_here = self._guarding.stop(error) if self._guarding else False
-        lost = await self._core.wait_quietly(self._lock.ending())
+        was_cancelled_here = self._canceller.stop(error) if self._canceller else False
+        lost = await self._core.wait_cleanup(self._lock.cleanup())
         if (was_cancelled_here or error is None) and lost is not None:
             raise lost from None
         return False
 
 
 class LockContext:
-    """A lock that is being asked for: to be awaited, or entered by ``async with``."""
+    """A pending lock acquisition. Await it, or use it with ``async with``."""
 
     def __init__(self, acquire: Callable[[], Awaitable[AsyncHeldLock]]) -> None:
         self._acquire = acquire
@@ -453,5 +450,5 @@ class LockContext:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> Literal[False]:
-        assert self._held is not None, "it was entered"
+        assert self._held is not None, "__aexit__ called before __aenter__"
         return await self._held.__aexit__(kind, error, traceback)

@@ -1,9 +1,8 @@
-"""Idempotency for ASGI applications: FastAPI, Starlette, and whatever else speaks ASGI on asyncio.
+"""Idempotency for FastAPI, Starlette and other ASGI applications on asyncio.
 
 >>> app.add_middleware(IdempotencyMiddleware, scope=user_of, on_lease_over="take_over")
 
-The application finds the claim of its request in ``request.state.idempotency`` (an ``AsyncHandle``, or None where
-there is none).
+``request.state.idempotency`` holds the request's claim: an ``AsyncHandle``, or None if it has none.
 """
 
 from __future__ import annotations
@@ -15,6 +14,7 @@ from typing_extensions import Unpack
 from .http.asgi_exchange import MIDDLEWARE, ASGIApp, Exchange, Receive, Send, asgi_guard
 from .http.asgi_request import Request, Scope, route_path
 from .http.handle import AsyncHandle, Handle
+from .http.incoming import Headers as Headers  # Deprecated import path.
 from .http.options import MiddlewareSettings
 from .http.rules import PathRule, Rules
 
@@ -26,9 +26,9 @@ class Rule(PathRule[Request]):
 
 
 class IdempotencyMiddleware:
-    """Pure ASGI middleware that lets each request be done once. ``MiddlewareSettings`` lists its options.
+    """Pure ASGI middleware that runs each request once. ``MiddlewareSettings`` lists its options.
 
-    ``rules`` give other options to some paths; the first that matches counts. Authentication must run outside it; for
+    The first matching entry of ``rules`` overrides them. Authentication must run outside this middleware; for
     FastAPI dependencies, use ``claimlock.fastapi.idempotent_route``.
     """
 

@@ -1,4 +1,4 @@
-"""Celery tasks that are done once, and tasks that are done by one worker at a time.
+"""Idempotency and locking decorators for Celery tasks.
 
 >>> @app.task(acks_late=True)
 ... @idempotent_task(on_lease_over="take_over")
@@ -50,21 +50,20 @@ _lock: ContextVar[HeldLock | None] = ContextVar("claimlock_lock", default=None)
 
 
 class Skipped(Ignore, NoEffect):
-    """The task is left alone, since another worker does it or has done it. Its state stays as it is."""
+    """The delivery is dropped because another worker is running the task or has run it. Its state is unchanged."""
 
 
 class Postponed(Retry, NoEffect):
-    """The task is sent again for later, since another worker does it now. That does not count as one of its retries."""
+    """The task was requeued because another worker holds its claim or lock. This does not count as a retry."""
 
 
 def current_claim() -> Claim | None:
-    """The claim of the idempotent task that runs here: ``attempt``, ``taken_over``, ``checkpoint``, ``downstream_key``
-    and so on. None in other tasks, and in one that is called as a plain function."""
+    """The claim of the current idempotent task, or None if it has none, as in a direct call without ``key``."""
     return _claim.get()
 
 
 def current_lock() -> HeldLock | None:
-    """The lock of the locked task that runs here: ``fencing_token``, ``lost``. None in other tasks."""
+    """The lock of the current locked task, or None in other tasks."""
     return _lock.get()
 
 
@@ -82,34 +81,34 @@ def idempotent_task(
     restore: Callable[[Any], Any] | None = None,
     client: Claimlock | None = None,
 ) -> Callable[[Callable[P, T]], Callable[P, T]]:
-    """Has a task done once, however often its message is delivered. Write it below ``@app.task(...)``.
+    """Runs a task once, even if its message is redelivered. Write it below ``@app.task(...)``.
 
     Durations are seconds or timedeltas.
 
     Args:
-        on_lease_over: what becomes of a task whose worker fell silent: ``"take_over"`` (the next delivery does it,
-            told so by ``current_claim().taken_over``) or ``"mark_uncertain"`` (it fails with ``Uncertain`` until an
-            operator decides).
-        key: a template such as ``"charge-{order}"``, or a function of the task's arguments. By default it is
-            the task's id, which all deliveries and retries of one message share.
-        scope: whose key it is, likewise. By default the function's module and name.
-        fingerprint: a function of the arguments that returns the values to compare when a key is reused. By default,
-            if ``key`` is given, all arguments.
-        in_flight: what a delivery does that finds another worker at it: ``"retry"`` sends it again for when it is worth
-            asking, ``"ignore"`` drops it.
-        lease: how long the claim stands if the worker falls silent. Default 30 s.
-        retention: how long the key is remembered. Default 24 h. Longer than a message may be delivered late.
-        response_retention: how long the result is kept, where that is less.
-        store_as: makes what is stored of the result, any JSON; ``restore`` makes the result of it again.
-        client: by default ``claimlock.default_client()``.
+        on_lease_over: the policy if a worker stops renewing. With ``"take_over"``, the next delivery runs with
+            ``current_claim().taken_over`` set. With ``"mark_uncertain"``, it raises ``Uncertain`` until an operator
+            resolves the claim.
+        key: a template such as ``"charge-{order}"``, or a function of the task's arguments. Defaults to the task id,
+            which all deliveries and retries of a message share.
+        scope: the key's namespace, as a template or function. Defaults to the function's module and name.
+        fingerprint: a function of the arguments that returns the values to compare when a key is reused. Defaults to
+            all arguments if ``key`` is set.
+        in_flight: if another worker is running the task, ``"retry"`` requeues the delivery with the server's retry
+            delay, and ``"ignore"`` drops it.
+        lease: how long the claim stays valid without a renewal. Default 30 s.
+        retention: how long the key is kept. Default 24 h. It should exceed the longest redelivery delay.
+        response_retention: how long the result is kept, if shorter than ``retention``.
+        store_as: converts the result to the JSON value to store. ``restore`` converts it back.
+        client: defaults to ``claimlock.default_client()``.
 
-    A replayed result has the same types as the original result. If the task raises, the claim is abandoned: with
-    effect NONE where it raised ``NoEffect``, or ``self.retry(exc=NoEffect(...))``; else UNKNOWN. A retry of Celery's,
-    by ``self.retry`` or ``autoretry_for``, is the next attempt at the same claim.
+    A replayed result has the same types as the original. If the task raises, the claim is abandoned with effect NONE
+    for ``NoEffect`` or ``self.retry(exc=NoEffect(...))``, otherwise UNKNOWN. A Celery retry (``self.retry`` or
+    ``autoretry_for``) is the next attempt at the same claim.
     """
     policy = OnLeaseOver(on_lease_over)
     if (store_as is None) != (restore is None):
-        raise ValueError("store_as and restore go together: what is stored must be made a result again")
+        raise ValueError("store_as and restore must be set together")
 
     def decorate(function: Callable[P, T]) -> Callable[P, T]:
         _check_order(function, "idempotent_task")
@@ -124,7 +123,7 @@ def idempotent_task(
             elif task is not None and task.request.id is not None:
                 name = task.request.id
             else:
-                # Called as a plain function: no message stands behind it that could come again.
+                # A direct call has no message that could be redelivered.
                 return function(*args, **kwargs)
             request = Request(
                 key=name,
@@ -138,9 +137,9 @@ def idempotent_task(
             requests, legacy = _fingerprinted(request, call, fingerprint) if is_compared else ([request], None)
             attempt = (client or default_client())._begin(requests, legacy)
             if not isinstance(attempt, outcome.Claimed):
-                return cast("T", _elsewhere(attempt, task, name, in_flight, restore))
+                return cast("T", _handle_duplicate(attempt, task, name, in_flight, restore))
             claim = attempt.claim
-            with _at_work(claim):
+            with _under_claim(claim):
                 value = function(*args, **kwargs)
                 if error := deferred.not_run(function, value):
                     claim.abandon(Effect.NONE, reason="the work did not run", keep_checkpoint=bool(claim.checkpoint))
@@ -166,20 +165,18 @@ def locked_task(
     lock_delay: Duration | None = None,
     client: Claimlock | None = None,
 ) -> Callable[[Callable[P, T]], Callable[P, T]]:
-    """Has a task done under a lock. Write it below ``@app.task(...)``, and below ``@idempotent_task`` if it is that
-    too.
+    """Runs a task under a lock. Write it below ``@app.task(...)`` and any ``@idempotent_task``.
 
     Durations are seconds or timedeltas.
 
     Args:
-        resource: what is locked: a template such as ``"account/{account}"``, or a function of the task's arguments.
-        held: what becomes of the task where others hold the lock: ``"retry"`` sends it again for when it is worth
-            asking, ``"skip"`` drops it.
-        wait: how long to wait in turn before that. Default 0. The worker's slot is taken meanwhile.
-        lease, hold_at_least, lock_delay, mode, max_holders: as ``claimlock.LockRequest`` has them.
-        client: by default ``claimlock.default_client()``.
+        resource: the lock name: a template such as ``"account/{account}"``, or a function of the task's arguments.
+        held: if the lock is held, ``"retry"`` requeues the task with the server's retry delay, and ``"skip"`` drops it.
+        wait: how long to wait in the queue before ``held`` applies. Default 0. Waiting occupies a worker slot.
+        lease, hold_at_least, lock_delay, mode, max_holders: see ``claimlock.LockRequest``.
+        client: defaults to ``claimlock.default_client()``.
 
-    Raises ``LeaseLost`` after work that was done while the lock was lost.
+    Raises ``LeaseLost`` after the task if the lock was lost while it ran.
     """
     lock_mode = LockMode(mode.upper())
 
@@ -203,7 +200,7 @@ def locked_task(
             except LockHeld as error:
                 task = _running()
                 if held == "skip" and task is not None:
-                    raise Skipped(f"others hold {request.resource}") from error
+                    raise Skipped(f"the lock on {request.resource} is held") from error
                 return cast("T", _postpone(task, error))
             with lock, _set(_lock, lock):
                 return deferred.check_result(function(*args, **kwargs))
@@ -215,11 +212,11 @@ def locked_task(
 
 def _check_order(function: Any, name: str) -> None:
     if isinstance(function, Task):
-        raise TypeError(f"write @{name} below @app.task, so that it is the function that it decorates")
+        raise TypeError(f"write @{name} below @app.task, so that it decorates the function")
 
 
 def _running() -> Task[Any, Any] | None:
-    """The task that runs here, unless there is none or it was called as a plain function."""
+    """The current task, or None outside a task and in a direct call."""
     task: Any = cast("Any", current_task)._get_current_object()
     return None if task is None or task.request.called_directly else cast("Task[Any, Any]", task)
 
@@ -278,7 +275,7 @@ def _fingerprinted(
     return requests or [with_digest(request, value, call.function.name)], legacy
 
 
-def _elsewhere(
+def _handle_duplicate(
     attempt: outcome.Attempt[Claim],
     task: Task[Any, Any] | None,
     key: str,
@@ -290,47 +287,49 @@ def _elsewhere(
             stored = results.decode(response) if results.has_types(response) else json.loads(response.body)
             return stored if restore is None else restore(stored)
         case outcome.Replay():
-            # Done, and its result was told then: that stands.
-            raise Skipped("it is done, and its result is no longer kept")
+            # Do not overwrite the result that the first delivery reported to Celery.
+            raise Skipped("the task already ran, and its result is no longer stored")
         case outcome.InFlight(retry_after):
-            error = InFlight("another worker is at it", retry_after=retry_after)
+            error = InFlight("another worker is running the task", retry_after=retry_after)
             if in_flight == "ignore" and task is not None:
-                raise Skipped("another worker is at it")
+                raise Skipped("another worker is running the task")
             return _postpone(task, error)
         case outcome.Mismatch(operation):
-            raise Mismatch(f"the key {key!r} was used with other arguments", operation=operation)
+            raise Mismatch(f"the key {key!r} was used with different arguments", operation=operation)
         case outcome.Uncertain(holder=holder):
-            raise Uncertain("a worker fell silent that may have done it: an operator decides", holder=holder)
+            raise Uncertain(
+                "an earlier attempt's outcome is unknown: an operator must resolve the claim", holder=holder
+            )
         case outcome.Lost(loss):
             raise LeaseLost("the claim's token is spent", loss=loss)
         case _:
-            raise AssertionError("Claimed is no outcome of another's work")
+            raise AssertionError("unexpected Claimed outcome")
 
 
 def _postpone(task: Task[Any, Any] | None, error: InFlight | LockHeld) -> Any:
     if task is None or task.request.is_eager:
         raise error
     countdown = error.retry_after or 1.0
-    # As task.retry does, but without counting: the task's own retries are for its own failures.
+    # Like task.retry, but without using up the retries meant for the task's own failures.
     signature = task.signature_from_request(countdown=countdown)
     signature.apply_async()
     raise Postponed(str(error), when=cast("Any", countdown), sig=signature) from error
 
 
 @contextmanager
-def _at_work(claim: Claim) -> Iterator[None]:
-    """Abandons the claim where the task raises."""
+def _under_claim(claim: Claim) -> Iterator[None]:
+    """Sets the current claim, and abandons it if the task raises."""
     try:
         with _set(_claim, claim):
             yield
     except BaseException as error:
         reason = error.exc if isinstance(error, Retry) else error
-        nothing = isinstance(error, NoEffect) or isinstance(reason, NoEffect)
+        no_effect = isinstance(error, NoEffect) or isinstance(reason, NoEffect)
         try:
-            # The task may have completed it by itself.
-            claim._give_up(Effect.NONE if nothing else Effect.UNKNOWN, f"raised {type(error).__name__}")
+            # The task may have completed the claim itself.
+            claim._abandon_unless_done(Effect.NONE if no_effect else Effect.UNKNOWN, f"raised {type(error).__name__}")
         except ClaimlockError as failure:
-            _log.warning("a claim could not be abandoned: %s", failure)
+            _log.warning("failed to abandon a claim: %s", failure)
         raise
 
 
@@ -338,13 +337,13 @@ def _record(value: Any, store_as: Callable[[Any], Any] | None) -> Response | Non
     try:
         if store_as is not None:
             value = store_as(value)
-            # Restore functions rely on getting the JSON form of what has one.
+            # Restore functions expect JSON-serializable values in their JSON form.
             with suppress(TypeError):
                 return Response(body=json.dumps(value).encode())
         response = results.encode(value)
         return response if results.has_types(response) else Response(body=json.dumps(value).encode())
     except Exception:
-        # The work is done, which is remembered all the same.
+        # The work ran, so complete the claim even without a result.
         _log.exception("the result of an idempotent task is not stored; later deliveries will be skipped")
         return None
 
@@ -360,8 +359,8 @@ def _store(claim: Claim, record: Response | None, response_retention: Duration |
 
 
 @worker_process_shutdown.connect
-def _give_back(**_: Any) -> None:
-    """A process of the prefork pool ends without ``atexit``: results that are not stored yet would be lost."""
+def _on_worker_shutdown(**_: Any) -> None:
+    """Flushes pending results, because prefork workers exit without running ``atexit`` handlers."""
     runtime.at_exit()
 
 

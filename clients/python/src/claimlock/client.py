@@ -1,4 +1,4 @@
-"""The synchronous client. It waits for what the one core does on a thread of its own; see :mod:`claimlock.aio`."""
+"""The synchronous client. For asyncio, see :mod:`claimlock.aio`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar
 from . import outcome
 from ._core import deferred, idempotency
 from ._core.client import Core
-from ._core.handles import ClaimCore, Grip, LockCore
+from ._core.handles import ClaimCore, HandleRef, LockCore
 from .errors import CallFailed, ErrorKind, LockHeld
 from .request import Duration, Effect, LockMode, LockRequest, Request, Response
 from .settings import Settings
@@ -25,16 +25,17 @@ T = TypeVar("T")
 
 
 class Claimlock:
-    """Asks the service. Made from the environment but for what is given here; see :class:`claimlock.Settings`.
+    """The synchronous client. Arguments override environment variables; see :class:`claimlock.Settings`.
 
-    Threads may share one, and so may the processes that are forked from this one: each has a connection of its own,
-    made at its first call. ``with Claimlock() as client:`` closes it at the end.
+    It is thread-safe and fork-safe: each process opens its own connection on its first call. ``with Claimlock() as
+    client:`` closes it on exit.
 
-    Every call has a deadline, ``call_timeout`` seconds beside what it waits for. UNAVAILABLE is tried again until then,
-    with the same token, after jittered pauses no shorter than the service asked for; nothing else is tried again.
+    A call's deadline is ``call_timeout`` plus any requested wait. Until then, UNAVAILABLE and quota errors with a retry
+    delay are retried with the same token and jittered backoff, never sooner than the server requested. An
+    authentication failure is retried if the credential file has changed.
 
     Raises:
-        BadSettings: where no connection can be made from the settings.
+        BadSettings: the settings are invalid.
     """
 
     def __init__(
@@ -51,7 +52,7 @@ class Claimlock:
         traceparent: str | None = None,
         pipeline: bool = False,
     ) -> None:
-        self._core = Core.from_given(
+        self._core = Core.from_overrides(
             endpoint=endpoint,
             tenant=tenant,
             credential=credential,
@@ -66,7 +67,7 @@ class Claimlock:
 
     @classmethod
     def from_settings(cls, settings: Settings) -> Claimlock:
-        """With these settings, whatever the environment says."""
+        """Creates a client from these settings, ignoring the environment."""
         return cls._of(Core(settings))
 
     @classmethod
@@ -77,28 +78,27 @@ class Claimlock:
 
     @property
     def settings(self) -> Settings:
-        """What it was made with."""
+        """The client's settings."""
         return self._core.settings
 
     def as_async(self) -> AsyncClaimlock:
-        """The asynchronous twin, on the same connection."""
+        """Returns an asynchronous client that shares this connection."""
         from .aio import AsyncClaimlock
 
         return AsyncClaimlock._of(self._core)
 
     def begin(self, request: Request) -> outcome.Attempt[Claim]:
-        """Asks for a claim. One that is granted is kept alive in the background until it is settled or let go of.
+        """Requests a claim. A granted claim is renewed in the background until it is completed, abandoned or left.
 
         Raises:
-            CallFailed: where it could not be answered in time, or is refused. What may have been granted is given
-            back in
-                the background, unless the token is the caller's own.
+            CallFailed: the call timed out or was rejected. Any undelivered grant is rolled back in the background,
+                unless the caller supplied the token.
         """
         return self._begin([request], None)
 
     def _begin(self, requests: Sequence[Request], legacy: Request | None) -> outcome.Attempt[Claim]:
-        answer = self._core.run(lambda: idempotency.begin(self._core, requests, legacy))
-        return outcome.Claimed(Claim(self._core, answer.claim)) if isinstance(answer, outcome.Claimed) else answer
+        attempt = self._core.run(lambda: idempotency.begin(self._core, requests, legacy))
+        return outcome.Claimed(Claim(self._core, attempt.claim)) if isinstance(attempt, outcome.Claimed) else attempt
 
     def idempotent(
         self,
@@ -108,28 +108,26 @@ class Claimlock:
         store_as: Callable[[T], object] | None = None,
         restore: Callable[[Any], T] | None = None,
     ) -> outcome.Done[T]:
-        """Does the work unless it has been done, and remembers its result.
+        """Runs the work once per key, and replays its result to later calls.
 
         The result is stored. A dict or list that ``json.dumps`` accepts is returned in its JSON form each time, so a
         tuple inside it is a list the first time too. Other results keep their types: a :class:`Response`, a tuple such
         as Flask's ``body, 402``, a ``Decimal``, a dataclass. ``store_as`` converts the result to what is stored, such
         as a reference in place of personal data, and ``restore`` converts it back on replay.
 
-        Work that raises abandons the claim, with effect NONE where it raised :class:`NoEffect`, else UNKNOWN. Once it
-        is done, a caller who gives up leaves its result to be stored in the background.
+        If the work raises, the claim is abandoned with effect NONE for :class:`NoEffect`, otherwise UNKNOWN. If the
+        caller is interrupted after the work has finished, the result is stored in the background.
 
         Raises:
             TypeError: the work is asynchronous or a generator (the key stays free), or its result has an unsupported
                 type (the key is completed without a result).
-            InFlight: somebody else does it.
-            Mismatch: the key was used for another request.
-            Uncertain: somebody fell silent who may have done it.
-            ResponseGone: it is done, but no result of it is kept.
-            LeaseLost: the token that the request brought is spent, or the work was done, but its claim was lost
-            meanwhile:
-                then ``response`` is set.
-            NotStored: the work was done, but its result could not be stored.
-            CallFailed: the claim could not be asked for: the work was not started.
+            InFlight: another attempt is in progress.
+            Mismatch: the key was used for a different request.
+            Uncertain: the outcome of an earlier attempt is unknown.
+            ResponseGone: the claim is completed, but has no stored result.
+            LeaseLost: the supplied token is spent, or the claim was lost while the work ran (``response`` is then set).
+            NotStored: the work ran, but its result could not be stored.
+            CallFailed: the claim request failed, and the work did not start.
         """
         deferred.check_function(work, allow_async=False)
         return self._finish(self.begin(request), request, work, store_as, restore)
@@ -155,7 +153,7 @@ class Claimlock:
             try:
                 result = idempotency.Result(value, store_as, exact_types=decorated is not None)
             except Exception:
-                # It is done, which is remembered whatever becomes of its result.
+                # The work ran, so complete the claim even without a result.
                 with idempotency.storing(claim, None):
                     claim.complete()
                 raise
@@ -164,7 +162,7 @@ class Claimlock:
                     claim.complete(result.response, response_retention=request.response_retention)
                 except CallFailed as failed:
                     if failed.kind is ErrorKind.INVALID:
-                        # Over the service's limits: likewise.
+                        # The result exceeds the server's limits. Complete without it.
                         claim.complete()
                     raise
             return result.done()
@@ -183,11 +181,11 @@ class Claimlock:
         end_on_close: bool = False,
         tenant: str = "",
     ) -> HeldLock | None:
-        """Acquires a lock if nobody holds it: ``None`` if somebody does. See :class:`LockRequest` for the options.
+        """Acquires a lock without waiting, or returns ``None`` if it is held. :class:`LockRequest` lists the options.
 
         Raises:
-            LeaseLost: the token that was given is spent.
-            CallFailed: where it could not be answered in time, or is refused.
+            LeaseLost: the supplied token is spent.
+            CallFailed: the call timed out or was rejected.
         """
         lock = LockRequest(
             resource,
@@ -221,15 +219,15 @@ class Claimlock:
         end_on_close: bool = False,
         tenant: str = "",
     ) -> HeldLock:
-        """Acquires a lock, waiting in turn for ``wait`` seconds, or for as long as it takes where that is ``None``. A
-        service that is not heard of for ``call_timeout`` ends the wait.
+        """Acquires a lock, waiting in FIFO order for up to ``wait`` seconds, or indefinitely for ``None``.
 
-        ``with client.lock("report", wait=5) as lock:`` releases it at the end of the block.
+        The wait fails if the server is unreachable for ``call_timeout``. ``with client.lock("report", wait=5) as
+        lock:`` releases the lock on exit.
 
         Raises:
-            LockHeld: others hold it, and the wait is over.
-            LeaseLost: the token that was given is spent.
-            CallFailed: where it could not be answered in time, or is refused.
+            LockHeld: the lock is still held after the wait.
+            LeaseLost: the supplied token is spent.
+            CallFailed: the call timed out or was rejected.
         """
         lock = LockRequest(
             resource,
@@ -246,7 +244,7 @@ class Claimlock:
         return self.acquire(lock, wait=wait)
 
     def acquire(self, lock: LockRequest, *, wait: Duration | None = 0.0) -> HeldLock:
-        """The same by a :class:`LockRequest`; without a wait it is answered at once.
+        """Like :meth:`lock`, but takes a :class:`LockRequest` and does not wait by default.
 
         Raises:
             LockHeld, LeaseLost, CallFailed: as :meth:`lock`.
@@ -254,13 +252,12 @@ class Claimlock:
         return HeldLock(self._core, self._core.run(lambda: self._core.acquire(lock, wait)))
 
     def claim(self, message: pb.ClaimRequest, *, timeout: Duration | None = None) -> pb.ClaimResponse:
-        """The call as it is, with the deadline and the retries that every call has. Nothing is kept alive or given
-        back.
+        """Makes a raw Claim call with the usual deadline and retries. The grant is not renewed or rolled back.
 
-        ``timeout`` is the call's own in place of the client's ``call_timeout``, in seconds.
+        ``timeout`` overrides ``call_timeout`` for this call.
 
         Raises:
-            CallFailed: where it could not be answered in time, or is refused.
+            CallFailed: the call timed out or was rejected.
         """
         return self._core.run(lambda: self._core.call("Claim", message, pb.ClaimResponse, timeout))
 
@@ -273,7 +270,7 @@ class Claimlock:
         return self._core.run(lambda: self._core.call("Complete", message, pb.CompleteResponse, timeout))
 
     def abandon(self, message: pb.AbandonRequest, *, timeout: Duration | None = None) -> pb.AbandonResponse:
-        """Gives a claim up; see :meth:`claim`."""
+        """Abandons a claim; see :meth:`claim`."""
         return self._core.run(lambda: self._core.call("Abandon", message, pb.AbandonResponse, timeout))
 
     def acquire_lock(
@@ -293,11 +290,9 @@ class Claimlock:
         return self._core.run(lambda: self._core.call("ReleaseLock", message, pb.ReleaseLockResponse, timeout))
 
     def close(self, timeout: Duration | None = None) -> None:
-        """Waits for what is given back in the background, no longer than ``timeout`` seconds, and closes the
-        connection. Unless that is given it is two seconds, and ten where the result of work that is done is not stored
-        yet.
+        """Releases held claims and locks, and closes the connection. A later call reconnects.
 
-        What is still held is given back too. A call after that connects anew.
+        Waits up to ``timeout`` seconds for background calls: by default two, or ten if a result is not stored yet.
         """
         self._core.close(timeout)
 
@@ -314,32 +309,32 @@ class Claimlock:
 
 
 class Claim:
-    """A claim that is held, and kept alive until it is settled.
+    """A held claim, renewed in the background until it is completed or abandoned.
 
-    As a context manager it abandons a claim that the block leaves unsettled: with effect NONE where the block raised
-    :class:`NoEffect`, else UNKNOWN. One that nobody refers to any more is abandoned in the background with effect
-    UNKNOWN. Once :meth:`complete` was called, neither happens: its result goes on being stored in the background.
+    Leaving its ``with`` block abandons it, with effect NONE if the block raised :class:`NoEffect`, otherwise UNKNOWN.
+    Garbage collection abandons it with effect UNKNOWN. After :meth:`complete` has been called, both instead keep trying
+    to store the result in the background.
     """
 
-    def __init__(self, core: Core, grip: Grip[ClaimCore]) -> None:
+    def __init__(self, core: Core, ref: HandleRef[ClaimCore]) -> None:
         self._core = core
-        self._grip = grip.taken()
-        self._claim = grip.held
+        self._ref = ref.mark_delivered()
+        self._claim = ref.held
         self._lost = LossSignal(self._claim.loss)
 
     @property
     def key(self) -> str:
-        """Its idempotency key."""
+        """The idempotency key."""
         return self._claim.key
 
     @property
     def token(self) -> str:
-        """The token that holds it."""
+        """The holder's token."""
         return self._claim.token
 
     @property
     def fencing_token(self) -> int:
-        """Higher than that of every earlier grant of the key. Hand it to whatever the work changes."""
+        """Increases with every grant of the key. Pass it to the systems that the work modifies."""
         return self._claim.fencing_token
 
     @property
@@ -354,39 +349,39 @@ class Claim:
 
     @property
     def already_held(self) -> bool:
-        """Whether its token held it already: a call was repeated, or somebody else uses the same token."""
+        """Whether this token already held the claim, because the call was retried or the token is shared."""
         return self._claim.already_held
 
     @property
     def checkpoint(self) -> bytes:
-        """What an earlier attempt saved; empty if nothing."""
+        """The checkpoint saved by an earlier attempt, or empty."""
         return self._claim.checkpoint
 
     @property
     def lost(self) -> LossSignal:
-        """Set while the claim counts as lost. After NOT_RENEWED it may come back, if nobody took it meanwhile:
-        completing it tells."""
+        """Set while the claim is considered lost.
+
+        A NOT_RENEWED claim can recover unless it was taken over. :meth:`complete` gives the definitive result.
+        """
         return self._lost
 
     def raise_if_lost(self) -> None:
-        """Raises:
-        LeaseLost: where the claim counts as lost."""
+        """Raises :class:`LeaseLost` if the claim is considered lost."""
         self._claim.raise_if_lost()
 
     def downstream_key(self, name: str) -> str:
-        """A key that is the same over all attempts, to hand to a service that this work calls, such as a payment
-        provider.
+        """Derives an idempotency key for a downstream service, such as a payment provider.
 
-        64 hexadecimal digits, made of the client's tenant, scope, key and ``name``.
+        It is the same on every attempt: 64 hexadecimal digits derived from the tenant, scope, key and ``name``.
         """
         return self._claim.downstream_key(name)
 
     def save_checkpoint(self, data: bytes) -> None:
-        """Saves how far the work has come, for the next attempt should this one fall silent. At most 64 KiB.
+        """Saves up to 64 KiB of progress for the next attempt.
 
         Raises:
             LeaseLost: the claim is no longer held.
-            CallFailed: where it could not be answered in time, or is refused.
+            CallFailed: the call timed out or was rejected.
         """
         self._core.run(lambda: self._claim.save_checkpoint(data))
 
@@ -397,33 +392,32 @@ class Claim:
         retention: Duration | None = None,
         response_retention: Duration | None = None,
     ) -> None:
-        """Stores the result of the work; ``None`` stores that it is done. ``retention`` seconds from now the key is
-        forgotten, and ``response_retention`` seconds from now the response.
+        """Completes the claim and stores the response, if any.
+
+        The key expires ``retention`` seconds from now, and the response ``response_retention`` seconds from now.
 
         Raises:
-            LeaseLost: nothing was stored: the claim is no longer held.
-            CallFailed: where it could not be answered in time, or is refused: then the claim is still held and can be
-                completed again, or abandoned. Where neither is done, storing goes on in the background from the end of
-                the block, for ten minutes.
+            LeaseLost: the claim is no longer held, and nothing was stored.
+            CallFailed: the call timed out or was rejected. The claim is still held, so you can complete it again or
+                abandon it. Otherwise, completion is retried in the background for ten minutes after the block exits.
         """
         self._core.run(lambda: self._claim.complete(response, retention, response_retention))
 
     def abandon(self, effect: Effect = Effect.UNKNOWN, *, reason: str = "", keep_checkpoint: bool = False) -> None:
-        """Gives the claim up. With ``Effect.NONE`` the next claim may do the work.
+        """Abandons the claim. With ``Effect.NONE``, the next attempt may run the work.
 
         Raises:
             LeaseLost: the claim was no longer held.
-            CallFailed: where it could not be answered in time, or is refused.
+            CallFailed: the call timed out or was rejected.
         """
         self._core.run(lambda: self._claim.abandon(effect, reason, keep_checkpoint))
 
     def leave(self) -> None:
-        """Lets go of the claim without a word: it stands until its lease ends. For work that was done, and whose result
-        could not be stored."""
+        """Stops renewing, so the claim is held until its lease expires. For results that could not be stored."""
         self._claim.leave()
 
-    def _give_up(self, effect: Effect, reason: str) -> None:
-        """Abandons it, unless it was settled or its work is done."""
+    def _abandon_unless_done(self, effect: Effect, reason: str) -> None:
+        """Abandons the claim, unless it is settled or its work is done."""
         self._core.run(lambda: self._claim.end(effect, reason))
 
     def __enter__(self) -> Claim:
@@ -432,61 +426,58 @@ class Claim:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> Literal[False]:
-        self._core.run_quietly(self._claim.ending(error))
+        self._core.run_cleanup(self._claim.cleanup(error))
         return False
 
 
 class HeldLock:
-    """A lock that is held, and kept alive until it is released.
+    """A held lock, renewed in the background until it is released.
 
-    As a context manager it releases the lock at the end of the block, and raises :class:`LeaseLost` there if it was
-    lost meanwhile, unless the block raised something itself. A lock that nobody refers to any more is released in the
-    background.
+    Leaving its ``with`` block releases it, or raises :class:`LeaseLost` if it was lost and the block did not raise.
+    Garbage collection releases it in the background.
     """
 
-    def __init__(self, core: Core, grip: Grip[LockCore]) -> None:
+    def __init__(self, core: Core, ref: HandleRef[LockCore]) -> None:
         self._core = core
-        self._grip = grip.taken()
-        self._lock = grip.held
+        self._ref = ref.mark_delivered()
+        self._lock = ref.held
         self._lost = LossSignal(self._lock.loss)
 
     @property
     def resource(self) -> str:
-        """What is locked."""
+        """The name of the locked resource."""
         return self._lock.resource
 
     @property
     def token(self) -> str:
-        """The token that holds it."""
+        """The holder's token."""
         return self._lock.token
 
     @property
     def fencing_token(self) -> int:
-        """Higher than that of every earlier acquisition of the resource. Hand it to whatever the lock protects, and
-        have that refuse a smaller one."""
+        """Increases with every acquisition. Pass it to the protected resource, which should reject lower tokens."""
         return self._lock.fencing_token
 
     @property
     def lost(self) -> LossSignal:
-        """Set when the lock is lost: by the service's word, or when its lease has ended on this process's clock."""
+        """Set when the server reports the lock lost, or its lease expires on the local clock."""
         return self._lost
 
     def raise_if_lost(self) -> None:
-        """Raises:
-        LeaseLost: where the lock is lost."""
+        """Raises :class:`LeaseLost` if the lock is lost."""
         self._lock.raise_if_lost()
 
     def release(self) -> float:
-        """Releases it. Returns for how many seconds it stays taken because of ``hold_at_least``.
+        """Releases the lock. Returns the seconds for which it stays unavailable because of ``hold_at_least``.
 
         Raises:
-            LeaseLost: it was not held any more.
-            CallFailed: where it could not be answered in time: the lease bounds the lock then.
+            LeaseLost: the lock was no longer held.
+            CallFailed: the call failed. The lock may stay held until its lease expires.
         """
         return self._core.run(self._lock.release)
 
     def leave(self) -> None:
-        """Lets go of the lock without a word: it stands until its lease and its lock delay end."""
+        """Stops renewing without releasing. The lock stays unavailable until its lease and lock delay expire."""
         self._lock.leave()
 
     def __enter__(self) -> HeldLock:
@@ -495,7 +486,7 @@ class HeldLock:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> Literal[False]:
-        lost = self._core.run_quietly(self._lock.ending())
+        lost = self._core.run_cleanup(self._lock.cleanup())
         if error is None and lost is not None:
             raise lost
         return False

@@ -3,7 +3,7 @@
 >>> MIDDLEWARE = [..., "claimlock.django.IdempotencyMiddleware"]
 >>> CLAIMLOCK = {"scope": lambda request: request.user.pk, "on_lease_over": "take_over", "views": "marked"}
 
-A view finds the claim of its request in ``request.idempotency`` (a ``Handle``, or None where there is none).
+``request.idempotency`` holds the request's claim: a ``Handle``, or None if it has none.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from typing_extensions import Unpack
 
 from .http.client_adapter import run
 from .http.django_exchange import Exchange
-from .http.django_response import AsyncSide, Side, SyncSide, nobody_reads, response_of
+from .http.django_response import AsgiInterface, ServerInterface, WsgiInterface, close_unsent, response_of
 from .http.django_views import (
     EXCHANGE,
     MARK,
@@ -49,7 +49,7 @@ __all__ = ["Handle", "IdempotencyMiddleware", "idempotent", "not_idempotent"]
 
 V = TypeVar("V", bound=Callable[..., Any])
 
-# Options that settings can name by a dotted path, since settings cannot import what imports models.
+# These options accept a dotted path, because settings cannot import modules that import models.
 _FUNCTIONS = frozenset(
     {"client", "scope", "fingerprint", "operation", "stored_statuses", "response_headers", "store_as", "restore"}
     | {"on_claimed", "on_replayed", "on_conflict", "on_mismatch", "on_lost", "on_store_error", "problem_body"}
@@ -76,16 +76,16 @@ def idempotent(**settings: Unpack[MiddlewareSettings[HttpRequest]]) -> Callable[
 
 
 def not_idempotent(view: V) -> V:
-    """Marks a view that the middleware leaves alone."""
+    """Exempts a view from the middleware."""
     setattr(view, MARK, Mark(None))
     return view
 
 
 class IdempotencyMiddleware:
-    """Lets each request be done once. Its options are ``settings.CLAIMLOCK``, and ``MiddlewareSettings`` lists them;
-    one more is ``views``: ``"all"`` (the default) or ``"marked"``, for those alone that ``@idempotent(...)`` marks.
+    """Runs each request once. Configure it in ``settings.CLAIMLOCK``; ``MiddlewareSettings`` lists the options.
 
-    It belongs after whatever finds out who the user is, and after GZipMiddleware: closer to the view.
+    The additional option ``views`` is ``"all"`` (the default), or ``"marked"`` to protect only ``@idempotent`` views.
+    List this middleware after authentication and GZipMiddleware.
     """
 
     sync_capable = True
@@ -93,8 +93,8 @@ class IdempotencyMiddleware:
 
     def __init__(self, get_response: Callable[[HttpRequest], Any]) -> None:
         self._async = iscoroutinefunction(get_response)
-        self._side: Side = AsyncSide(get_response) if self._async else SyncSide(get_response)
-        # Django looks for both by their names, and calls coroutine functions without a thread between.
+        self._interface: ServerInterface = AsgiInterface(get_response) if self._async else WsgiInterface(get_response)
+        # Django looks these hooks up by name, and calls coroutine functions without a thread switch.
         self.process_view: Callable[..., Any] = _view_reached
         self.process_exception: Callable[..., Any] = _view_raised
         if self._async:
@@ -109,21 +109,21 @@ class IdempotencyMiddleware:
     def __call__(self, request: HttpRequest) -> HttpResponseBase | Awaitable[HttpResponseBase]:
         """Serves a request."""
         if self._async:
-            return self._serve_to_its_end(request)
+            return self._serve_shielded(request)
         return run(self._serve(request))
 
-    async def _serve_to_its_end(self, request: HttpRequest) -> HttpResponseBase:
-        """Django cancels this when the client hangs up; the view goes on, and its response is stored."""
+    async def _serve_shielded(self, request: HttpRequest) -> HttpResponseBase:
+        """Django cancels this when the client disconnects. The view keeps running, and its response is stored."""
         work = keep(self._serve(request))
         try:
             return await asyncio.shield(work)
         except asyncio.CancelledError:
-            work.add_done_callback(nobody_reads)
+            work.add_done_callback(close_unsent)
             raise
 
     async def _serve(self, request: HttpRequest) -> HttpResponseBase:
         request.idempotency = None  # type: ignore[attr-defined]
-        exchange = Exchange(request, self._side, self._marks_of(request), self._guard_of)
+        exchange = Exchange(request, self._interface, self._marks_of(request), self._guard_of)
         setattr(request, EXCHANGE, exchange)
         token = current_exchange.set(exchange)
         try:
@@ -161,8 +161,8 @@ class IdempotencyMiddleware:
             raise ImproperlyConfigured(f"settings.CLAIMLOCK: {error}") from error
         if options.scope is not None:
             # request.user queries the database, which Django forbids on the event loop.
-            options = replace(options, scope=partial(self._side.call, options.scope))
-        return Guard(options, self._side.port(options.client), response_of)
+            options = replace(options, scope=partial(self._interface.call, options.scope))
+        return Guard(options, self._interface.port(options.client), response_of)
 
 
 def _view_reached(request: HttpRequest, view: Any, args: Any, kwargs: Any) -> HttpResponseBase | None:
@@ -171,7 +171,7 @@ def _view_reached(request: HttpRequest, view: Any, args: Any, kwargs: Any) -> Ht
 
 
 def _view_raised(request: HttpRequest, exception: Exception) -> None:
-    """Before it becomes a response."""
+    """Records the exception before Django converts it to a response."""
     exchange = getattr(request, EXCHANGE, None)
     if exchange is not None:
         exchange.raised = exception
@@ -190,7 +190,7 @@ def _read_settings() -> tuple[MiddlewareSettings[HttpRequest], bool]:
     given = dict(getattr(django_settings, "CLAIMLOCK", {}))
     views = given.pop("views", "all")
     if views not in ("all", "marked"):
-        raise ImproperlyConfigured('settings.CLAIMLOCK: views is "all" or "marked"')
+        raise ImproperlyConfigured('settings.CLAIMLOCK: views must be "all" or "marked"')
     if "on_lease_over" in given:
         try:
             lease_over_policy(given["on_lease_over"])
@@ -204,7 +204,7 @@ def _read_settings() -> tuple[MiddlewareSettings[HttpRequest], bool]:
 
 @receiver(got_request_exception, dispatch_uid="claimlock")
 def _note_uncaught(sender: Any, request: HttpRequest | None = None, **kwargs: Any) -> None:
-    """Django is about to make a 500 of an exception. Sent for those alone that are no response, such as Http404."""
+    """Records an exception that becomes a 500. Django does not send this signal for handled ones such as Http404."""
     exchange: Exchange | None = getattr(request, EXCHANGE, None)
     if exchange is not None:
         exchange.uncaught = True

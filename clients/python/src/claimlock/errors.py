@@ -1,8 +1,8 @@
-"""What can go wrong, each with its own class.
+"""Exceptions and error details.
 
-An expected result of :meth:`claimlock.Claimlock.begin` is an outcome (:mod:`claimlock.outcome`) and no error. The
-one-call forms (:meth:`claimlock.Claimlock.idempotent`, :meth:`claimlock.Claimlock.lock`, the decorators) return only
-where there is something to return, and raise what is below for all else.
+:meth:`claimlock.Claimlock.begin` returns expected outcomes as values (:mod:`claimlock.outcome`).
+:meth:`claimlock.Claimlock.idempotent`, :meth:`claimlock.Claimlock.lock` and the decorators raise an exception for every
+outcome other than success.
 """
 
 from __future__ import annotations
@@ -47,83 +47,81 @@ __all__ = [
 
 
 class ErrorKind(str, enum.Enum):
-    """What kind of failure it was, which says what may be done about it."""
+    """The category of an error."""
 
     INVALID = "INVALID"
-    """Nothing happened: the request is malformed, or too large (reason ``TOO_LARGE``)."""
+    """The request is malformed or too large (reason ``TOO_LARGE``). The call had no effect."""
     UNAUTHENTICATED = "UNAUTHENTICATED"
-    """Nothing happened: no valid credential."""
+    """The credential is missing or invalid. The call had no effect."""
     FORBIDDEN = "FORBIDDEN"
-    """Nothing happened: the credential is not for this tenant or call."""
+    """The credential lacks permission for this tenant or method. The call had no effect."""
     QUOTA = "QUOTA"
-    """Nothing happened: a quota is used up."""
+    """A quota is exceeded. The call had no effect."""
     UNAVAILABLE = "UNAVAILABLE"
-    """The service, or its store, could not be asked for as long as the call had time. What became of it is unknown."""
+    """The server or its store was unreachable until the deadline. The call may have taken effect."""
     RESPONSE_LOST = "RESPONSE_LOST"
-    """The claim is completed, but its response was lost before its time. Trying again does not help."""
+    """The claim is completed, but the store lost its response before it expired. Retrying does not help."""
     SEALING_KEY_GONE = "SEALING_KEY_GONE"
-    """The service does not have the key with which it sealed what it knows of the claim, so that nothing is granted.
-    Trying again does not help before the key is back."""
+    """The server lacks the claim's encryption key, so nothing was granted. Restore the key before retrying."""
     DEADLINE_EXCEEDED = "DEADLINE_EXCEEDED"
-    """No answer came in time. What became of the call is unknown."""
+    """The call timed out. It may have taken effect."""
     UNIMPLEMENTED = "UNIMPLEMENTED"
-    """The service does not know the call: it is older than this client, or no Claimlock."""
+    """The server is older than this client, or is not a Claimlock server."""
     DEFECT = "DEFECT"
-    """A defect in the service or here. What became of the call is unknown."""
+    """An internal error in the server or client. The call may have taken effect."""
     IN_FLIGHT = "IN_FLIGHT"
-    """Somebody else does the work."""
+    """Another attempt is in progress."""
     MISMATCH = "MISMATCH"
-    """The key was used for another request."""
+    """The key was used for a different request."""
     UNCERTAIN = "UNCERTAIN"
-    """Somebody fell silent who may have done the work: an operator decides."""
+    """The outcome of an earlier attempt is unknown. An operator must resolve the claim."""
     RESPONSE_GONE = "RESPONSE_GONE"
-    """The work is done, but no result of it is kept."""
+    """The claim is completed, but has no stored result."""
     NOT_STORED = "NOT_STORED"
     """The work is done, but its result could not be stored."""
     LOST = "LOST"
     """The claim or lock is no longer held."""
     HELD = "HELD"
-    """Others hold the lock."""
+    """The lock is held by another caller."""
     SETTINGS = "SETTINGS"
-    """No connection can be made from the settings."""
+    """The settings are invalid."""
     PROCESS = "PROCESS"
-    """A handle was used in a process that did not get it."""
+    """A handle was used outside the process that acquired it."""
 
 
 class LossReason(str, enum.Enum):
     """Why a claim or lock is no longer held."""
 
     NOT_FOUND = "NOT_FOUND"
-    """Nothing is known of it: its lease ended some time ago, or it never was."""
+    """The server has no record of the grant: it expired some time ago or never existed."""
     TAKEN_OVER = "TAKEN_OVER"
-    """Somebody else holds it, or held it since."""
+    """Another holder has acquired it since."""
     RELEASED = "RELEASED"
     """It was released or abandoned with this token."""
     FORCED = "FORCED"
-    """An operator took it away."""
+    """An operator revoked it."""
     COMPLETED = "COMPLETED"
     """The claim is completed."""
     LEASE_OVER = "LEASE_OVER"
-    """The lease ended, by the service's word."""
+    """The server reported that the lease expired."""
     NOT_RENEWED = "NOT_RENEWED"
-    """The lease ended on the clock of this process, since no renewal got through; or the connection broke with which it
-    was to end. The service was not heard."""
+    """Detected locally: no renewal succeeded before expiry, or the connection of an ``end_on_close`` lease broke."""
     UNKNOWN = "UNKNOWN"
     """A reason that this client does not know."""
 
 
 @dataclass(frozen=True)
 class Loss:
-    """That a claim or lock is no longer held, and why."""
+    """Describes the loss of a claim or lock."""
 
     reason: LossReason
     detail: str = ""
-    """For people to read."""
+    """A human-readable explanation."""
 
 
 @dataclass(frozen=True)
 class FieldViolation:
-    """A field of a request that the service refuses."""
+    """An invalid request field."""
 
     field: str
     description: str
@@ -131,7 +129,7 @@ class FieldViolation:
 
 @dataclass(frozen=True)
 class LockHolder:
-    """One of those that hold a lock."""
+    """A current holder of a lock."""
 
     holder: str
     fencing_token: int
@@ -143,13 +141,13 @@ class LockHolder:
 
 
 class ClaimlockError(Exception):
-    """Of everything that this package raises, but for :class:`NoEffect`."""
+    """Base class of the client's errors. :class:`NoEffect` does not derive from it."""
 
     kind: ErrorKind
     reason: str
-    """``google.rpc.ErrorInfo.reason``, such as ``STORE_UNAVAILABLE``; empty where the service did not say."""
+    """``google.rpc.ErrorInfo.reason``, such as ``STORE_UNAVAILABLE``. Empty if the server sent none."""
     retry_after: float | None
-    """When it may be worth trying again, in seconds; ``None`` where that does not help or nobody knows."""
+    """The suggested retry delay in seconds. ``None`` if it is unknown or retrying does not help."""
 
     def __init__(self, message: str, *, kind: ErrorKind, reason: str = "", retry_after: float | None = None) -> None:
         super().__init__(message)
@@ -159,26 +157,26 @@ class ClaimlockError(Exception):
 
 
 class BadSettings(ClaimlockError, ValueError):
-    """No connection can be made from the settings."""
+    """The settings are invalid."""
 
     def __init__(self, message: str) -> None:
         super().__init__(message, kind=ErrorKind.SETTINGS)
 
 
 class WrongProcess(ClaimlockError):
-    """A handle was used in a process that did not get it, such as a forked child. The parent goes on holding it."""
+    """A handle was used in a forked child. The parent still holds the claim or lock."""
 
     def __init__(self, message: str) -> None:
         super().__init__(message, kind=ErrorKind.PROCESS)
 
 
 class CallFailed(ClaimlockError):
-    """A call failed. Each kind has a class of its own below."""
+    """Base class of RPC failures."""
 
     code: str
     """The gRPC status, such as ``UNAVAILABLE``."""
     nothing_happened: bool
-    """Whether nothing can have happened because of the call."""
+    """Whether the call is known to have had no effect."""
 
     def __init__(
         self,
@@ -196,53 +194,50 @@ class CallFailed(ClaimlockError):
 
 
 class Invalid(CallFailed):
-    """Nothing happened: the request is malformed or too large. Repeating it as it is does not help."""
+    """The request is malformed or too large, and had no effect. Fix it before retrying."""
 
     violations: Sequence[FieldViolation] = ()
-    """The fields that are refused, where the service names them."""
+    """The invalid fields, if the server reported them."""
 
 
 class Unauthenticated(CallFailed):
-    """Nothing happened: no valid credential."""
+    """The credential is missing or invalid. The call had no effect."""
 
 
 class Forbidden(CallFailed):
-    """Nothing happened: the credential is not for this tenant or call."""
+    """The credential lacks permission for this tenant or method. The call had no effect."""
 
 
 class QuotaExceeded(CallFailed):
-    """Nothing happened: a quota is used up."""
+    """A quota is exceeded. The call had no effect."""
 
 
 class Unavailable(CallFailed):
-    """The service, or its store, could not be asked for as long as the call had time. It was tried again until then.
-    What became of the call is unknown."""
+    """The server or its store was unreachable despite retries until the deadline. The call may have taken effect."""
 
 
 class ResponseLost(CallFailed):
-    """The claim is completed, but its response was lost before its time. Trying again does not help."""
+    """The claim is completed, but the store lost its response before it expired. Retrying does not help."""
 
 
 class SealingKeyGone(CallFailed):
-    """The service does not have the key with which it sealed what it knows of the claim, so that nothing is granted.
-    Trying again does not help before the key is back."""
+    """The server lacks the claim's encryption key, so nothing was granted. Restore the key before retrying."""
 
 
 class DeadlineExceeded(CallFailed):
-    """No answer came in time. What became of the call is unknown."""
+    """The call timed out. It may have taken effect."""
 
 
 class Unimplemented(CallFailed):
-    """The service does not know the call, or is no Claimlock."""
+    """The server does not implement the method, or is not a Claimlock server."""
 
 
 class Defect(CallFailed):
-    """A defect in the service or here, or an answer that this client does not know, which is never a grant. What
-    became of the call is unknown."""
+    """An internal error, or an unrecognized outcome (never treated as a grant). The call may have taken effect."""
 
 
 class InFlight(ClaimlockError):
-    """Somebody else does the work: ask again after ``retry_after`` seconds. HTTP: 409 with Retry-After."""
+    """Another attempt is in progress. Retry after ``retry_after`` seconds. HTTP: 409 with Retry-After."""
 
     def __init__(self, message: str, *, retry_after: float, lease_left: float = 0.0, holder: str = "") -> None:
         super().__init__(message, kind=ErrorKind.IN_FLIGHT, retry_after=retry_after)
@@ -251,16 +246,16 @@ class InFlight(ClaimlockError):
 
 
 class Mismatch(ClaimlockError):
-    """The key was used for another request. HTTP: 422."""
+    """The key was used for a different request. HTTP: 422."""
 
     def __init__(self, message: str, *, operation: str = "") -> None:
         super().__init__(message, kind=ErrorKind.MISMATCH)
         self.operation = operation
-        """What the key was first used for."""
+        """The operation that first used the key."""
 
 
 class Uncertain(ClaimlockError):
-    """Somebody fell silent who may have done the work: an operator decides. HTTP: 409, no Retry-After."""
+    """The outcome of an earlier attempt is unknown, and an operator must resolve it. HTTP: 409, no Retry-After."""
 
     def __init__(self, message: str, *, holder: str = "") -> None:
         super().__init__(message, kind=ErrorKind.UNCERTAIN)
@@ -268,20 +263,22 @@ class Uncertain(ClaimlockError):
 
 
 class ResponseGone(ClaimlockError):
-    """The work is done, but no result of it is kept: none was stored, or it was kept for less time than the key."""
+    """The claim is completed, but its result was never stored or has expired."""
 
     def __init__(self, message: str) -> None:
         super().__init__(message, kind=ErrorKind.RESPONSE_GONE)
 
 
 class NotStored(ClaimlockError):
-    """The work is done, but its result could not be stored. It must not simply be done again: the claim stands until
-    its lease ends, and its policy decides then. ``__cause__`` says why."""
+    """The work ran, but its result could not be stored; see ``__cause__``.
+
+    Do not rerun the work blindly. The claim is held until its lease expires, and then ``on_lease_over`` applies.
+    """
 
     def __init__(self, message: str, *, response: Response | None, reason: str = "", retry_after: float | None = None):
         super().__init__(message, kind=ErrorKind.NOT_STORED, reason=reason, retry_after=retry_after)
         self.response = response
-        """The result of the work that was done here."""
+        """The result that could not be stored."""
 
 
 class LeaseLost(ClaimlockError):
@@ -291,12 +288,12 @@ class LeaseLost(ClaimlockError):
         super().__init__(message, kind=ErrorKind.LOST, reason=loss.reason.value)
         self.loss = loss
         self.response = response
-        """The result of work that was done all the same, by :meth:`claimlock.Claimlock.idempotent`; else ``None``. It
-        is not stored, and may have been done twice."""
+        """The unstored result if :meth:`claimlock.Claimlock.idempotent` ran the work, which may then have run twice.
+        Otherwise ``None``."""
 
 
 class LockHeld(ClaimlockError):
-    """Others hold the lock, and the wait is over."""
+    """The lock is still held by another caller after the wait."""
 
     def __init__(
         self,
@@ -312,8 +309,8 @@ class LockHeld(ClaimlockError):
 
 
 class NoEffect(Exception):
-    """Raised by the work itself: it failed, and changed nothing for certain, so that the next call may do it.
+    """Raise this from work that failed without side effects, so that the next attempt may run it.
 
-    Raise it from the error that says why: ``raise NoEffect("card declined") from error``. Any other exception leaves
-    open whether something was changed, and the claim's ``on_lease_over`` decides what happens next.
+    Example: ``raise NoEffect("card declined") from error``. After any other exception the effect is unknown, and
+    ``on_lease_over`` applies.
     """

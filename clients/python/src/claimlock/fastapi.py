@@ -37,8 +37,7 @@ _SCOPE = "claimlock.scope"
 
 
 def idempotent(**settings: Unpack[MiddlewareSettings[Request]]) -> Callable[[F], F]:
-    """Marks an endpoint of a router that has ``idempotent_route``: these options in place of the router's. Write it
-    below the route's decorator."""
+    """Overrides the ``idempotent_route`` options for one endpoint. Write it below the route decorator."""
     _check_plain_routes()
 
     def mark(endpoint: F) -> F:
@@ -49,7 +48,7 @@ def idempotent(**settings: Unpack[MiddlewareSettings[Request]]) -> Callable[[F],
 
 
 def not_idempotent(endpoint: F) -> F:
-    """Marks an endpoint that is left alone. Write it below the route's decorator."""
+    """Exempts an endpoint. Write it below the route decorator."""
     setattr(endpoint, _MARK, None)
     return endpoint
 
@@ -141,12 +140,12 @@ def _resolved_scope(request: Request) -> Any:
 
 
 def idempotent_route(**settings: Unpack[MiddlewareSettings[Request]]) -> type[APIRoute]:
-    """The ``route_class`` of a router whose requests are each done once. ``MiddlewareSettings`` lists its options.
+    """Returns a ``route_class`` that runs each request once. ``MiddlewareSettings`` lists the options.
 
     ``scope`` may also be ``Depends(dependency)``, where the dependency returns the user's id.
     """
     return type("IdempotentRoute", (_IdempotentRoute,), {"settings": settings})
 
 
-#: A parameter of an endpoint: the claim of its request, or None where it has none.
+#: Annotates an endpoint parameter that receives the request's claim, or None if it has none.
 Claimed = Annotated[AsyncHandle | None, Depends(claim_of)]

@@ -21,7 +21,7 @@ from typing_extensions import Unpack
 from werkzeug.exceptions import ClientDisconnected
 
 from .errors import NoEffect
-from .http.client_adapter import BlockingPort, run
+from .http.client_adapter import BlockingAdapter, run
 from .http.fingerprint import fingerprints_of
 from .http.form import MULTIPART, parsed_form_digest
 from .http.guard import EXECUTION, Answer, Execution, Guard
@@ -48,7 +48,7 @@ def idempotent(**settings: Unpack[MiddlewareSettings[Request]]) -> Callable[[Cal
     ``MiddlewareSettings`` lists the options.
     """
     options = Options.of(settings)
-    guard = Guard(options, BlockingPort(options.client), _restored)
+    guard = Guard(options, BlockingAdapter(options.client), _restored)
 
     def decorate(view: Callable[..., Any]) -> Callable[..., Any]:
         if isinstance(view, type):

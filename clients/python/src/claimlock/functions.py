@@ -1,4 +1,4 @@
-"""Decorators for any function, synchronous or asynchronous, and the clients that they use unless told otherwise.
+"""Decorators for synchronous and asynchronous functions, and the default clients.
 
 >>> @idempotent("charge-{order_id}", operation="charge")
 ... def charge(order_id: str, amount: int) -> dict[str, str]: ...
@@ -38,14 +38,14 @@ _lock = threading.Lock()
 _default: Core | None = None
 
 
-def _renew_the_lock() -> None:
+def _reset_lock() -> None:
     global _lock
     _lock = threading.Lock()
 
 
 if hasattr(os, "register_at_fork"):
     # Another thread may hold it at a fork.
-    os.register_at_fork(after_in_child=_renew_the_lock)
+    os.register_at_fork(after_in_child=_reset_lock)
 
 
 def _default_core() -> Core:
@@ -58,16 +58,16 @@ def _default_core() -> Core:
 
 
 def default_client() -> Claimlock:
-    """The process's own, made from the environment when it is first asked for.
+    """Returns the process-wide client, configured from the environment on first use.
 
     Raises:
-        BadSettings: where no connection can be made from the environment.
+        BadSettings: the settings in the environment are invalid.
     """
     return Claimlock._of(_default_core())
 
 
 def default_async_client() -> AsyncClaimlock:
-    """The asynchronous twin of :func:`default_client`, on the same connection."""
+    """The asynchronous counterpart of :func:`default_client`, on the same connection."""
     return AsyncClaimlock._of(_default_core())
 
 
@@ -88,24 +88,24 @@ def idempotent(
     claim_as: str | None = None,
     client: Client | None = None,
 ) -> Callable[[Callable[P, R]], Callable[P, R]]:
-    """Has a function done once for a key, and its result returned to every later call with it.
+    """Runs a function once per key, and replays its result to later calls.
 
-    The function returns and raises what :meth:`claimlock.Claimlock.idempotent` does, the value without its wrapping.
-    A replayed result has the same types as the original.
+    It behaves like :meth:`claimlock.Claimlock.idempotent`, but returns the value instead of a :class:`Done`. A replayed
+    result has the same types as the original.
 
     Args:
         key: the idempotency key: a template such as ``"charge-{order_id}"``, or a function of the arguments.
-        scope: whose key it is, likewise.
-        operation: what the key is used for, likewise; the function's module and name unless given.
-        fingerprint: what is compared where a key comes again: all arguments except ``self``, or what this function of
-            the arguments returns. With ``None`` only the operation is compared.
-        claim_as: the name of a keyword argument by which the function gets its :class:`Claim` or :class:`AsyncClaim`.
-        client: the default client unless given. Either twin does.
+        scope: the key's namespace, as a template or function.
+        operation: the operation name, as a template or function. Defaults to the function's module and name.
+        fingerprint: a function of the arguments that returns the values to compare when a key is reused. Defaults to
+            all arguments except ``self``. With ``None``, only the operation is compared.
+        claim_as: the parameter that receives the :class:`Claim` or :class:`AsyncClaim`.
+        client: a synchronous or asynchronous client. Defaults to :func:`default_client`.
 
-    The other options are those of :class:`Request`.
+    See :class:`Request` for the other options.
 
     Raises:
-        TypeError: the function is a generator, or has no argument of a name that is used.
+        TypeError: the function is a generator, or an option names a parameter that it does not have.
     """
     policy = OnLeaseOver(on_lease_over)
     if not (fingerprint in (None, ARGUMENTS) or callable(fingerprint)):
@@ -168,20 +168,19 @@ def locked(
     lock_as: str | None = None,
     client: Client | None = None,
 ) -> Callable[[Callable[P, R]], Callable[P, R]]:
-    """Has a function run under a lock, waiting for it as :meth:`claimlock.Claimlock.lock` does.
+    """Runs a function under a lock; see :meth:`claimlock.Claimlock.lock`.
 
     Args:
-        resource: what is locked: a template such as ``"report-{day}"``, or a function of the arguments.
-        wait: how long to wait in turn, in seconds: 0 is not at all, ``None`` as long as it takes.
-        cancel_on_loss: whether an asynchronous function is cancelled where the lock is lost.
-        lock_as: the name of a keyword argument by which the function gets its :class:`HeldLock` or
-            :class:`AsyncHeldLock`.
-        client: the default client unless given. Either twin does.
+        resource: the lock name: a template such as ``"report-{day}"``, or a function of the arguments.
+        wait: seconds to wait in the queue. 0 does not wait, and ``None`` waits indefinitely.
+        cancel_on_loss: whether to cancel an asynchronous function if the lock is lost.
+        lock_as: the parameter that receives the :class:`HeldLock` or :class:`AsyncHeldLock`.
+        client: a synchronous or asynchronous client. Defaults to :func:`default_client`.
 
-    The other options are those of :class:`LockRequest`.
+    See :class:`LockRequest` for the other options.
 
     Raises:
-        TypeError: the function is a generator, or has no argument of a name that is used.
+        TypeError: the function is a generator, or an option names a parameter that it does not have.
     """
 
     def decorate(function: Callable[P, R]) -> Callable[P, R]:

@@ -1,11 +1,11 @@
-"""What asking for a claim came to: an expected result, and no error.
+"""The expected outcomes of a claim request.
 
 >>> match client.begin(request):
 ...     case outcome.Claimed(claim): ...
 ...     case outcome.Replay(response): ...
 ...     case outcome.InFlight(retry_after): ...
 
-``Attempt`` is one of the classes below; each says its name in ``outcome``.
+``Attempt`` is the union of these outcomes. Each has its name in the ``outcome`` attribute.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ T = TypeVar("T", covariant=True)
 
 @dataclass(frozen=True)
 class Claimed(Generic[C]):
-    """It is this caller's to do: do it, then complete or abandon the claim."""
+    """The claim was granted. Run the work, then complete or abandon the claim."""
 
     claim: C
     outcome: ClassVar[Literal["claimed"]] = "claimed"
@@ -33,10 +33,10 @@ class Claimed(Generic[C]):
 
 @dataclass(frozen=True)
 class InFlight:
-    """Somebody else does it. HTTP: 409 with Retry-After."""
+    """Another attempt is in progress. HTTP: 409 with Retry-After."""
 
     retry_after: float
-    """When to ask again, in seconds."""
+    """The suggested retry delay in seconds."""
     lease_left: float = 0.0
     """Seconds."""
     attempt: int = 0
@@ -47,10 +47,10 @@ class InFlight:
 
 @dataclass(frozen=True)
 class Replay:
-    """It is done. HTTP: the stored response."""
+    """The claim is already completed. HTTP: the stored response."""
 
     response: Response | None
-    """``None`` where none was stored, or where it was kept for less time than the key and is gone."""
+    """``None`` if no response was stored or it has expired."""
     completed_at: datetime | None = None
     retention_left: float = 0.0
     """Seconds."""
@@ -60,16 +60,16 @@ class Replay:
 
 @dataclass(frozen=True)
 class Mismatch:
-    """The key was used for another request. HTTP: 422."""
+    """The key was used for a different request. HTTP: 422."""
 
     operation: str
-    """What the key was first used for."""
+    """The operation that first used the key."""
     outcome: ClassVar[Literal["mismatch"]] = "mismatch"
 
 
 @dataclass(frozen=True)
 class Uncertain:
-    """Somebody fell silent who may have done it: an operator decides. HTTP: 409."""
+    """The outcome of an earlier attempt is unknown, and an operator must resolve it. HTTP: 409."""
 
     since: datetime | None = None
     """When the holder's lease ended."""
@@ -81,7 +81,7 @@ class Uncertain:
 
 @dataclass(frozen=True)
 class Lost:
-    """The token that the request brought is spent. Never with one that is made here."""
+    """The supplied token is spent. This does not occur with generated tokens."""
 
     loss: Loss
     outcome: ClassVar[Literal["lost"]] = "lost"
@@ -92,11 +92,11 @@ Attempt: TypeAlias = Claimed[C] | InFlight | Replay | Mismatch | Uncertain | Los
 
 @dataclass(frozen=True)
 class Done(Generic[T]):
-    """The work is done: now, or by an earlier call."""
+    """The result of work that this call or an earlier one ran."""
 
     value: T
-    """What the work returned, the same each time."""
+    """The work's return value, the same on every replay."""
     replayed: bool
-    """Whether an earlier call did it. HTTP: ``Idempotency-Replayed: true``."""
+    """Whether an earlier call ran the work. HTTP: ``Idempotency-Replayed: true``."""
     response: Response | None = field(repr=False, default=None)
-    """As it is stored."""
+    """The stored form of the value."""

@@ -1,4 +1,4 @@
-"""What is asked to be done once, and its result."""
+"""Claim requests, lock requests and stored responses."""
 
 from __future__ import annotations
 
@@ -15,13 +15,12 @@ Duration: TypeAlias = float | timedelta
 
 
 class OnLeaseOver(str, enum.Enum):
-    """What becomes of a claim whose holder fell silent. Its work may or may not have taken effect."""
+    """The policy for a claim whose lease expires before completion. Its work may have taken effect."""
 
     TAKE_OVER = "TAKE_OVER"
-    """The next claim gets the work, told that it was taken over."""
+    """The next attempt is granted the claim, with ``taken_over`` set."""
     MARK_UNCERTAIN = "MARK_UNCERTAIN"
-    """The next claim is told that it is uncertain, until somebody resolves it: for work, such as moving money, that
-    must never be repeated on a guess."""
+    """Later attempts receive ``Uncertain`` until the claim is resolved. For work that must never run twice."""
 
     @classmethod
     def _missing_(cls, value: object) -> OnLeaseOver:
@@ -45,9 +44,9 @@ class Effect(str, enum.Enum):
     """Whether work that failed may have changed anything."""
 
     NONE = "NONE"
-    """It changed nothing: the next claim may do it."""
+    """There were no side effects, so the next attempt may run."""
     UNKNOWN = "UNKNOWN"
-    """Nobody knows: as if the lease had ended now, so ``on_lease_over`` decides."""
+    """There may have been side effects. ``on_lease_over`` applies, as if the lease had expired."""
 
 
 class LockMode(str, enum.Enum):
@@ -61,48 +60,47 @@ class LockMode(str, enum.Enum):
 
 @dataclass(frozen=True)
 class Request:
-    """A request that is to be done once, by its idempotency key.
+    """A request to run once per idempotency key.
 
-    At most one of ``json``, ``json_body``, ``body`` and ``fingerprint`` says what was asked for, so that a key that is
-    reused for something else is caught. Durations are seconds or timedeltas.
+    Set at most one of ``json``, ``json_body``, ``body`` and ``fingerprint`` to detect reuse of the key with a different
+    payload. Durations are seconds or timedeltas.
     """
 
     key: str
     """1 to 255 printable ASCII characters, as the end client sent it."""
     _: KW_ONLY
     scope: str = ""
-    """Whose key it is: keys of different scopes never meet. Empty where all callers share one set of keys."""
+    """The key's namespace, such as a user id. Empty if all callers share their keys."""
     operation: str = ""
-    """What the key is used for, such as ``POST /v1/charges``; at most 255 bytes of UTF-8."""
+    """The operation name, such as ``POST /v1/charges``; at most 255 bytes of UTF-8."""
     json: object = None
-    """What was asked for as a value that ``json.dumps`` takes. ``None`` is not set."""
+    """The payload as a value that ``json.dumps`` accepts. ``None`` means unset."""
     json_body: bytes | str | None = None
-    """What was asked for as JSON text, as it came: key order and white space do not matter."""
+    """The payload as JSON text. Key order and whitespace are ignored."""
     body: bytes | None = None
-    """What was asked for as bytes."""
+    """The payload as bytes."""
     fingerprint: bytes | None = None
-    """A digest of what was asked for, 1 to 64 bytes, compared as it is."""
+    """A digest of the payload, 1 to 64 bytes, compared exactly."""
     token: str | None = None
-    """The token of this execution; a random one unless it is given. It is for one execution alone. A claim that was
-    granted to it unheard is not given back, and is there to be asked for again."""
+    """Identifies one execution; random by default. If you supply it, an undelivered grant is not rolled back, and a
+    retry with the same token recovers it."""
     holder: str | None = None
-    """Who is asking, for people to read: a host, a pod. At most 255 bytes."""
+    """A human-readable caller name, such as a host or pod. At most 255 bytes."""
     lease: Duration | None = None
-    """How long the claim stands if this process falls silent; renewed at each third of it. 30 s unless set."""
+    """How long the claim stays valid without a renewal. Renewed every third of this duration. Default 30 s."""
     retention: Duration | None = None
-    """How long the key is remembered. 24 h unless set."""
+    """How long the key is kept. Default 24 h."""
     response_retention: Duration | None = None
-    """How long the result itself is kept, where that is less than the key. As long as the key unless set."""
+    """How long the result is kept, if shorter than ``retention``."""
     wait: Duration = 0.0
-    """How long to wait for a claim in flight to end. No wait unless set."""
+    """How long to wait for an attempt that is in progress."""
     on_lease_over: LeaseOverPolicy = OnLeaseOver.TAKE_OVER
-    """What becomes of the claim if its lease ends before it is completed."""
+    """The policy if the lease expires before the claim is completed."""
     end_on_close: bool = False
-    """Whether the claim's lease ends with the connection to the service, where that breaks before the claim is
-    settled: so it passes on soon when this process is killed. A connection may also break under a process that goes
-    on."""
+    """Ends the lease when the connection breaks, for fast takeover after a crash. A network failure can also trigger
+    this while the process is still running."""
     tenant: str = ""
-    """The client's own unless set."""
+    """Defaults to the client's tenant."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "on_lease_over", OnLeaseOver(self.on_lease_over))
@@ -110,37 +108,36 @@ class Request:
 
 @dataclass(frozen=True)
 class Response:
-    """A result worth replaying to the letter: an HTTP response, or any bytes with status 0."""
+    """A result that is replayed verbatim: an HTTP response, or arbitrary bytes with status 0."""
 
     status: int = 0
     headers: Sequence[tuple[str, bytes]] = ()
-    """In order; a name may come more than once."""
+    """Ordered. Names may repeat."""
     body: bytes = b""
 
 
 @dataclass(frozen=True)
 class LockRequest:
-    """A lock that is to be acquired. Durations are seconds or timedeltas."""
+    """A request to acquire a lock. Durations are seconds or timedeltas."""
 
     resource: str
-    """What is locked, 1 to 255 printable ASCII characters."""
+    """The lock name, 1 to 255 printable ASCII characters."""
     _: KW_ONLY
     token: str | None = None
-    """The token of this acquisition; a random one unless it is given. It is for one execution alone."""
+    """Identifies one acquisition; random by default. Do not share it between executions."""
     holder: str | None = None
-    """Who is asking, for people to read: a host, a pod. At most 255 bytes."""
+    """A human-readable caller name, such as a host or pod. At most 255 bytes."""
     lease: Duration | None = None
-    """How long the lock stands if this process falls silent; renewed at each third of it. 30 s unless set."""
+    """How long the lock stays valid without a renewal. Renewed every third of this duration. Default 30 s."""
     mode: LockMode = LockMode.EXCLUSIVE
     max_holders: int = 0
-    """With ``SHARED``, how many may hold it at once, which makes it a semaphore. 0 is no limit."""
+    """With ``SHARED``, the maximum number of holders, as in a semaphore. 0 means no limit."""
     hold_at_least: Duration | None = None
-    """How long the lock stays taken at least, even if released sooner."""
+    """The minimum time for which the lock stays held, even if it is released sooner."""
     lock_delay: Duration | None = None
-    """How much longer nobody gets the lock if the lease ends without a release."""
+    """How long the lock stays unavailable after its lease expires without a release."""
     end_on_close: bool = False
-    """Whether the lock ends with the connection to the service, and its ``lock_delay`` begins. Have a ``lock_delay`` of
-    five seconds, and as long as it takes to end the work, so that a connection that breaks under a process that goes
-    on is told as a loss before others can have the lock."""
+    """Ends the lease and starts ``lock_delay`` when the connection breaks. Set ``lock_delay`` to five seconds plus the
+    time needed to stop the work, so that a disconnected holder stops before the next one starts."""
     tenant: str = ""
-    """The client's own unless set."""
+    """Defaults to the client's tenant."""

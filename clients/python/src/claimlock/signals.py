@@ -19,7 +19,7 @@ class _Signal:
         self._state = state
 
     def is_set(self) -> bool:
-        """Whether the lease counts as lost now."""
+        """Whether the lease is currently considered lost."""
         return self._state.loss is not None
 
     @property
@@ -29,7 +29,7 @@ class _Signal:
 
     @property
     def reason(self) -> LossReason | None:
-        """Why it is lost, if it is."""
+        """The reason for the loss, if any."""
         loss = self._state.loss
         return loss.reason if loss else None
 
@@ -38,15 +38,15 @@ class _Signal:
 
 
 class LossSignal(_Signal):
-    """Tells threads that a lease is lost, like a ``threading.Event`` that somebody else sets."""
+    """Notifies threads that a lease is lost, like a read-only ``threading.Event``."""
 
     def wait(self, timeout: Duration | None = None) -> bool:
-        """Waits until the lease is lost, no longer than ``timeout`` seconds. Returns whether it is."""
+        """Waits up to ``timeout`` seconds for a loss. Returns whether the lease is lost."""
         return self._state.wait(timeout)
 
 
 class AsyncLossSignal(_Signal):
-    """Tells tasks that a lease is lost: ``loss = await lock.lost``."""
+    """Notifies tasks that a lease is lost: ``loss = await lock.lost``."""
 
     async def wait(self) -> Loss:
         """Waits until the lease is lost, and returns the loss."""

@@ -18,7 +18,7 @@ from typing import Any, TypeAlias
 
 from typing_extensions import Unpack
 
-from .http.client_adapter import BlockingPort, run
+from .http.client_adapter import BlockingAdapter, run
 from .http.guard import EXECUTION, Answer, Execution, Guard
 from .http.handle import Handle
 from .http.incoming import Headers
@@ -171,4 +171,4 @@ def _path(environ: dict[str, Any]) -> str:
 
 def _guard(settings: MiddlewareSettings[Request]) -> Guard[Request, Any]:
     options = Options.of(settings)
-    return Guard(options, BlockingPort(options.client))
+    return Guard(options, BlockingAdapter(options.client))

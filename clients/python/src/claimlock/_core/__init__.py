@@ -1,15 +1,17 @@
-"""The one implementation of the rules, which both clients wait for.
+"""The implementation shared by the synchronous and asynchronous clients.
 
-It is asyncio code on a thread of its own (:mod:`.runtime`). The map, from below:
+It runs on an asyncio loop in a background thread. Modules, lowest layer first:
 
-``wire``, ``failure``   messages and statuses to values and errors, and back
-``transport``           the only place for grpc
-``runtime``             the thread, what happens to it at a fork and at the process's end
-``call``                one call: its deadline and its repeats
-``loss``, ``lease``     a lease that is kept alive, and the news of its loss
-``keep_alive``          renewals over the one stream
-``asking``              how long is waited for a claim or lock
-``handles``             a claim or lock that is held
-``client``              asking for them; what the clients call
-``once``, ``guarding``  results in the one-call form; blocks that are cancelled
+``wire``, ``failure``         conversion of protobuf messages and gRPC statuses
+``transport``, ``stream``     gRPC channels and streams
+``runtime``, ``forks``        the background thread, fork safety and cleanup at exit
+``call``, ``pipeline``        deadlines, retries and multiplexing
+``loss``, ``lease``           lease renewal and loss notification
+``keep_alive``                the shared KeepAlive stream
+``acquisition``               tokens and wait budgets
+``handles``                   held claims and locks
+``completion_retry``          background retries of Complete
+``connection``, ``client``    per-process state and the entry points of both clients
+``idempotency``               result storage and replay for ``idempotent``
+``cancel_on_loss``            task cancellation when a lock is lost
 """

@@ -1,4 +1,4 @@
-"""Blocks that are cancelled where their lock is lost."""
+"""Cancels an ``async with`` block when its lock is lost."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from ..errors import Loss
 from .loss import LossState
 
 
-class Guarding:
-    """Cancels the task that started it when a loss is told, until it is stopped. Used on the task's own loop."""
+class CancelOnLoss:
+    """Cancels the calling task if the lease is lost between ``start`` and ``stop``. Use on that task's loop."""
 
     def __init__(self, state: LossState) -> None:
         self._state = state
@@ -22,13 +22,13 @@ class Guarding:
     def start(self) -> None:
         self._task = asyncio.current_task()
         self._loop = asyncio.get_running_loop()
-        # What Python 3.10 cannot tell, it does not ask.
+        # Task.cancelling requires Python 3.11.
         self._cancelling = self._task.cancelling() if hasattr(self._task, "cancelling") else 0  # type: ignore[union-attr]
         self._was_cancelled = False
-        self._state.on_loss(self._tell)
+        self._state.on_loss(self._on_loss)
 
-    def _tell(self, _: Loss) -> None:
-        # A loop that is closed has no block that goes on.
+    def _on_loss(self, _: Loss) -> None:
+        # A closed loop has no task to cancel.
         with contextlib.suppress(RuntimeError):
             self._loop.call_soon_threadsafe(self._cancel)
 
@@ -38,10 +38,10 @@ class Guarding:
             self._task.cancel()
 
     def stop(self, error: BaseException | None) -> bool:
-        """Whether the block ended because it was cancelled here, and for no other reason."""
+        """Returns whether the lease loss was the only reason that the block was cancelled."""
         task, self._task = self._task, None
-        self._state.forget(self._tell)
+        self._state.remove_callback(self._on_loss)
         if task is None or not self._was_cancelled:
             return False
-        is_also_others = hasattr(task, "uncancel") and task.uncancel() > self._cancelling
-        return isinstance(error, asyncio.CancelledError) and not is_also_others
+        cancelled_externally = hasattr(task, "uncancel") and task.uncancel() > self._cancelling
+        return isinstance(error, asyncio.CancelledError) and not cancelled_externally

@@ -1,4 +1,4 @@
-"""Asking for claims and locks; what both clients call, and how they wait for it."""
+"""Acquires claims and locks, and bridges application threads and loops to the core's loop."""
 
 from __future__ import annotations
 
@@ -17,49 +17,49 @@ from ..request import Duration, LockRequest, Request
 from ..settings import Settings
 from ..v1 import coordination_pb2 as pb
 from . import acquisition, failure, runtime, wire
-from .acquisition import LONGEST_WAIT, LONGEST_WAIT_IN_TURN, Waiting
+from .acquisition import MAX_CLAIM_WAIT, MAX_LOCK_WAIT, WaitBudget
 from .call import with_tenant
 from .connection import Connection
-from .handles import ClaimCore, Grip, LockCore, release_of, unheard
+from .handles import ClaimCore, HandleRef, LockCore, release_of, rollback_request
 from .loss import lease_lost
-from .transport import Reach
+from .transport import ChannelConfig
 
 T = TypeVar("T")
 A = TypeVar("A", bound=Message)
-Make = Callable[[], Coroutine[Any, Any, T]]
+CoroutineFactory = Callable[[], Coroutine[Any, Any, T]]
 
 
 class Core:
-    """A client, whichever face it has. Made anywhere; each process has a connection of its own."""
+    """The state behind a synchronous or asynchronous client. Each process gets its own connection."""
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
         self._timeout = wire.seconds(settings.call_timeout)
         if self._timeout <= 0:
-            raise BadSettings(f"a call_timeout of {self._timeout} s leaves no time for a call")
-        self._reach = Reach(settings)
+            raise BadSettings(f"call_timeout must be positive, got {self._timeout} s")
+        self._config = ChannelConfig(settings)
         self._connection: Connection | None = None
 
     @classmethod
-    def from_given(cls, **given: object) -> Core:
-        """From the environment, but for what is given."""
-        return cls(Settings.from_env().with_given(given))
+    def from_overrides(cls, **overrides: object) -> Core:
+        """Reads settings from the environment and applies the overrides."""
+        return cls(Settings.from_env().with_given(overrides))
 
     def connection(self) -> Connection:
-        """This process's, made where there is none yet. On any thread."""
+        """Returns this process's connection, creating it on first use. Thread-safe."""
         found = self._connection
         if found is None or found.pid != os.getpid():
             running = runtime.current()
             with running.lock:
                 found = self._connection
                 if found is None or found.pid != running.pid:
-                    found = self._connection = Connection(self._reach, running, self._timeout)
+                    found = self._connection = Connection(self._config, running, self._timeout)
         return found
 
-    # -- waiting for it ------------------------------------------------------------------------------------------------
+    # -- on the caller's thread ----------------------------------------------------------------------------------------
 
-    def run(self, make: Make[T]) -> T:
-        """Waits for it on this thread. An exception meanwhile, such as KeyboardInterrupt, breaks it off."""
+    def run(self, make: CoroutineFactory[T]) -> T:
+        """Runs a coroutine on the core's loop and blocks. An exception such as KeyboardInterrupt cancels it."""
         future = self.connection().runtime.submit(make)
         try:
             return future.result()
@@ -67,11 +67,11 @@ class Core:
             future.cancel()
             raise
         finally:
-            # Nothing is to keep the result from being given back where it does not get to whoever asked.
+            # A traceback must not keep an undelivered grant alive, or it would not be released.
             del future
 
-    async def wait(self, make: Make[T]) -> T:
-        """Waits for it on the caller's loop. A caller who is cancelled breaks it off."""
+    async def wait(self, make: CoroutineFactory[T]) -> T:
+        """Runs a coroutine on the core's loop and awaits it. Cancellation propagates to it."""
         future = self.connection().runtime.submit(make)
         try:
             await _ended(future)
@@ -82,22 +82,21 @@ class Core:
         finally:
             del future
 
-    def run_quietly(self, make: Make[None] | None) -> LeaseLost | None:
-        """The same of what is left to do at the end of a block. It goes on where the caller does not wait, and only a
-        loss is told."""
+    def run_cleanup(self, make: CoroutineFactory[None] | None) -> LeaseLost | None:
+        """Runs the cleanup of a ``with`` block, shielded from cancellation. Returns the lease loss, if any."""
         return None if make is None else self.run(lambda: self._end(make))
 
-    async def wait_quietly(self, make: Make[None] | None) -> LeaseLost | None:
+    async def wait_cleanup(self, make: CoroutineFactory[None] | None) -> LeaseLost | None:
         return None if make is None else await self.wait(lambda: self._end(make))
 
-    async def _end(self, make: Make[None]) -> LeaseLost | None:
+    async def _end(self, make: CoroutineFactory[None]) -> LeaseLost | None:
         async def end() -> LeaseLost | None:
             try:
                 await make()
             except LeaseLost as lost:
                 return lost
             except CallFailed:
-                # As far as anybody knows it was held until now; the lease bounds it.
+                # No loss is known, and the lease will expire by itself.
                 pass
             return None
 
@@ -119,146 +118,150 @@ class Core:
         if connection is None or connection.pid != os.getpid():
             return None
         self._connection = None
-        limit = None if timeout is None else wire.seconds(timeout)
-        return connection.runtime.submit(lambda: connection.close(limit))
+        deadline = None if timeout is None else wire.seconds(timeout)
+        return connection.runtime.submit(lambda: connection.close(deadline))
 
     # -- on the core's loop --------------------------------------------------------------------------------------------
 
-    async def call(self, name: str, message: Any, answer: type[A], timeout: Duration | None) -> A:
-        """A call as it is, whose answer is of that type."""
+    async def call(self, name: str, message: Any, response: type[A], timeout: Duration | None) -> A:
+        """Makes a raw call with a deadline and retries."""
         named = with_tenant(message, self.settings.tenant)
         limited = None if timeout is None else wire.seconds(timeout)
-        answered = await self.connection().call(name, named, timeout=limited)
-        assert isinstance(answered, answer), "the channel makes no other"
-        return answered
+        result = await self.connection().call(name, named, timeout=limited)
+        assert isinstance(result, response), "unexpected response type"
+        return result
 
-    async def begin(self, request: Request) -> outcome.Attempt[Grip[ClaimCore]]:
-        """Asks for a claim."""
+    async def begin(self, request: Request) -> outcome.Attempt[HandleRef[ClaimCore]]:
+        """Requests a claim."""
         connection = self.connection()
         message = with_tenant(wire.claim_request(request), self.settings.tenant)
-        ours = request.token is None
+        is_generated = request.token is None
         message.claim_token = request.token or acquisition.new_token()
-        wait = Waiting(request.wait, LONGEST_WAIT)
+        wait = WaitBudget(request.wait, MAX_CLAIM_WAIT)
         first: pb.Claimed | None = None
-        with _given_back(connection, "Abandon", unheard(message), ours) as asked:
+        with _rollback_on_failure(connection, "Abandon", rollback_request(message), is_generated) as pending:
             while True:
                 sent = connection.runtime.loop.time()
                 _set_wait(message, wait)
-                answer: pb.ClaimResponse = await connection.call("Claim", message)
-                which = answer.WhichOneof("outcome")
-                if which == "in_flight" and not wait.is_over():
-                    await wait.pause(wire.from_wire(answer.in_flight.retry_after))
+                response: pb.ClaimResponse = await connection.call("Claim", message)
+                which = response.WhichOneof("outcome")
+                if which == "in_flight" and not wait.is_exhausted():
+                    await wait.pause(wire.from_wire(response.in_flight.retry_after))
                     continue
                 waited = connection.runtime.loop.time() - sent
-                if which == "claimed" and first is None and acquisition.is_stale(waited, answer.claimed):
-                    first = answer.claimed
-                    asked.was_granted = True
+                if which == "claimed" and first is None and acquisition.is_stale(waited, response.claimed):
+                    first = response.claimed
+                    pending.was_granted = True
                     continue
                 break
             if which is None:
                 raise failure.unknown_outcome("Claim")
         if which == "claimed":
-            granted = answer.claimed
-            # Of another grant it would be where all that was known of the first is lost.
+            granted = response.claimed
+            # The fencing tokens differ only if the server lost its record of the first grant.
             if first is not None and first.fencing_token == granted.fencing_token:
                 first.lease_left.CopyFrom(granted.lease_left)
                 granted = first
-            held = ClaimCore(connection, message, request.end_on_close, granted, sent, ours)
-            return outcome.Claimed(Grip(held))
-        return _refusal(answer, which)
+            held = ClaimCore(connection, message, request.end_on_close, granted, sent, is_generated)
+            return outcome.Claimed(HandleRef(held))
+        return _refusal(response, which)
 
-    async def acquire(self, lock: LockRequest, wait: Duration | None) -> Grip[LockCore]:
-        """Asks for a lock.
+    async def acquire(self, lock: LockRequest, wait: Duration | None) -> HandleRef[LockCore]:
+        """Acquires a lock.
 
         Raises:
-            LockHeld: others hold it, and the wait is over.
-            LeaseLost: the token that was given is spent.
+            LockHeld: the lock is still held after the wait.
+            LeaseLost: the supplied token is spent.
         """
         connection = self.connection()
         message = with_tenant(wire.lock_request(lock), self.settings.tenant)
-        ours = lock.token is None
+        is_generated = lock.token is None
         message.lock_token = lock.token or acquisition.new_token()
-        waiting = Waiting(wait, LONGEST_WAIT_IN_TURN)
+        waiting = WaitBudget(wait, MAX_LOCK_WAIT)
         first: pb.LockAcquired | None = None
-        with _given_back(connection, "ReleaseLock", release_of(message), ours) as asked:
+        with _rollback_on_failure(connection, "ReleaseLock", release_of(message), is_generated) as pending:
             while True:
                 sent = connection.runtime.loop.time()
                 _set_wait(message, waiting)
-                answer: pb.AcquireLockResponse = await connection.call("AcquireLock", message)
-                which = answer.WhichOneof("outcome")
-                if which == "held" and not waiting.is_over():
-                    await waiting.pause(wire.from_wire(answer.held.retry_after))
+                response: pb.AcquireLockResponse = await connection.call("AcquireLock", message)
+                which = response.WhichOneof("outcome")
+                if which == "held" and not waiting.is_exhausted():
+                    await waiting.pause(wire.from_wire(response.held.retry_after))
                     continue
-                waited = connection.runtime.loop.time() - sent - wire.from_wire(answer.acquired.waited)
-                if which == "acquired" and first is None and acquisition.is_stale(waited, answer.acquired):
-                    first = answer.acquired
-                    asked.was_granted = True
+                waited = connection.runtime.loop.time() - sent - wire.from_wire(response.acquired.waited)
+                if which == "acquired" and first is None and acquisition.is_stale(waited, response.acquired):
+                    first = response.acquired
+                    pending.was_granted = True
                     continue
                 break
             if which is None:
                 raise failure.unknown_outcome("AcquireLock")
         if which == "acquired":
-            granted = answer.acquired
+            granted = response.acquired
             if first is not None and first.fencing_token == granted.fencing_token:
                 first.lease_left.CopyFrom(granted.lease_left)
                 first.ClearField("waited")
                 granted = first
-            return Grip(LockCore(connection, message, lock.end_on_close, granted, sent, ours))
+            return HandleRef(LockCore(connection, message, lock.end_on_close, granted, sent, is_generated))
         if which == "lost":
-            raise lease_lost(f"the lock on {lock.resource!r}", wire.loss(answer.lost))
-        raise _held(lock.resource, answer.held)
+            raise lease_lost(f"the lock on {lock.resource!r}", wire.loss(response.lost))
+        raise _held(lock.resource, response.held)
 
 
-class _Asked:
-    """What became of the calls that ask for one thing."""
+class _PendingGrant:
+    """The state of an acquisition that has not returned to its caller yet."""
 
     was_granted = False
-    """By one before the last, which asked for what is left of the lease."""
+    """Whether an earlier call was granted, and the current call only fetches the remaining lease."""
 
 
 @contextlib.contextmanager
-def _given_back(connection: Connection, name: str, message: Any, ours: bool) -> Iterator[_Asked]:
-    """Gives back in the background what may have been granted to a call whose answer nobody got. Not where the token
-    is the caller's own: it may be that of work which is going on, and was only asked for again."""
-    asked = _Asked()
+def _rollback_on_failure(
+    connection: Connection, name: str, message: Any, is_generated: bool
+) -> Iterator[_PendingGrant]:
+    """On failure, rolls back a possible undelivered grant in the background.
+
+    A caller-supplied token is not rolled back, because it may belong to work that is still running.
+    """
+    pending = _PendingGrant()
     try:
-        yield asked
+        yield pending
     except CallFailed as failed:
-        failed.nothing_happened = failed.nothing_happened and not asked.was_granted
-        if ours and not failed.nothing_happened:
-            connection.quietly(name, message)
+        failed.nothing_happened = failed.nothing_happened and not pending.was_granted
+        if is_generated and not failed.nothing_happened:
+            connection.call_in_background(name, message)
         raise
     except BaseException:
-        if ours:
-            connection.quietly(name, message)
+        if is_generated:
+            connection.call_in_background(name, message)
         raise
 
 
-def _set_wait(message: Any, waiting: Waiting) -> None:
-    wait = waiting.of_a_call()
+def _set_wait(message: Any, waiting: WaitBudget) -> None:
+    wait = waiting.next_wait()
     if wait is None:
         message.ClearField("wait")
     else:
         message.wait.CopyFrom(wait)
 
 
-def _refusal(answer: pb.ClaimResponse, which: str) -> outcome.Attempt[Any]:
+def _refusal(response: pb.ClaimResponse, which: str) -> outcome.Attempt[Any]:
     if which == "in_flight":
-        return wire.in_flight(answer.in_flight)
+        return wire.in_flight(response.in_flight)
     if which == "replay":
-        return wire.replay(answer.replay)
+        return wire.replay(response.replay)
     if which == "mismatch":
-        return outcome.Mismatch(answer.mismatch.operation)
+        return outcome.Mismatch(response.mismatch.operation)
     if which == "uncertain":
-        return wire.uncertain(answer.uncertain)
-    return outcome.Lost(wire.loss(answer.lost))
+        return wire.uncertain(response.uncertain)
+    return outcome.Lost(wire.loss(response.lost))
 
 
 def _held(resource: str, held: pb.LockHeld) -> LockHeld:
     holders = wire.holders(held.holders)
     by = f" by {holders[0].holder}" if holders and holders[0].holder else ""
     return LockHeld(
-        f"the lock on {resource!r} is held{by}: wait for it, or try again later",
+        f"the lock on {resource!r} is held{by}: increase wait= or retry later",
         holders=holders,
         queue_length=held.queue_length,
         retry_after=wire.from_wire(held.retry_after),
@@ -266,7 +269,7 @@ def _held(resource: str, held: pb.LockHeld) -> LockHeld:
 
 
 async def _ended(future: Future[Any]) -> None:
-    """Waits on this loop until it is done."""
+    """Awaits a concurrent future on the running loop."""
     loop = asyncio.get_running_loop()
     ended: asyncio.Future[None] = loop.create_future()
 
@@ -274,10 +277,10 @@ async def _ended(future: Future[Any]) -> None:
         if not ended.done():
             ended.set_result(None)
 
-    def tell(_: Future[Any]) -> None:
-        # A loop that is closed has nobody who waits.
+    def notify(_: Future[Any]) -> None:
+        # A closed loop has no waiters.
         with contextlib.suppress(RuntimeError):
             loop.call_soon_threadsafe(wake)
 
-    future.add_done_callback(tell)
+    future.add_done_callback(notify)
     await ended

@@ -1,4 +1,4 @@
-"""A result that could not be stored when its work was done, and is stored at last. On the core's loop."""
+"""Retries storing a finished result in the background. Runs on the core's loop."""
 
 from __future__ import annotations
 
@@ -16,34 +16,34 @@ _log = logging.getLogger("claimlock")
 
 # In seconds.
 _GIVE_UP_AFTER = 600.0
-_FIRST_PAUSE = 0.25
-_LONGEST_PAUSE = 10.0
-_LONGEST_PAUSE_AT_THE_END = 1.0
+_INITIAL_BACKOFF = 0.25
+_MAX_BACKOFF = 10.0
+_MAX_BACKOFF_ON_CLOSE = 1.0
 
 
-async def store(claim: ClaimCore, longest_pause: float = _LONGEST_PAUSE) -> None:
-    """Goes on completing a claim, which is kept alive meanwhile: until it is stored or lost, or for ten minutes."""
+async def store(claim: ClaimCore, max_backoff: float = _MAX_BACKOFF) -> None:
+    """Retries Complete for up to ten minutes, until it succeeds or the claim is lost. Renewals continue."""
     loop = asyncio.get_running_loop()
-    give_up = loop.time() + _GIVE_UP_AFTER
-    pause = min(_FIRST_PAUSE, longest_pause)
-    while loop.time() < give_up:
+    deadline = loop.time() + _GIVE_UP_AFTER
+    backoff = min(_INITIAL_BACKOFF, max_backoff)
+    while loop.time() < deadline:
         try:
             return await claim.store()
         except LeaseLost as lost:
             return _log.warning("the result of %s could not be stored: %s", claim.what, lost)
         except CallFailed as failed:
             _log.debug("the result of %s could not be stored yet: %s", claim.what, failed)
-        await asyncio.sleep(pause * random.uniform(0.5, 1.0))
-        pause = min(2 * pause, longest_pause)
+        await asyncio.sleep(backoff * random.uniform(0.5, 1.0))
+        backoff = min(2 * backoff, max_backoff)
     _log.error("the result of %s could not be stored for ten minutes", claim.what)
-    # Its lease ends, and its policy decides.
+    # Let the lease expire, so that on_lease_over applies.
     claim.leave()
 
 
-async def store_before_the_end(claim: ClaimCore) -> None:
-    """The same while its client is being closed, which cancels this when it has waited for long enough."""
+async def store_on_close(claim: ClaimCore) -> None:
+    """Like ``store``, with a shorter backoff. The closing client cancels it after a timeout."""
     try:
-        await store(claim, _LONGEST_PAUSE_AT_THE_END)
+        await store(claim, _MAX_BACKOFF_ON_CLOSE)
     except asyncio.CancelledError:
-        _log.error("the result of %s is not stored: its client was closed before the service answered", claim.what)
+        _log.error("the result of %s was not stored: the client closed before the server responded", claim.what)
         raise

@@ -1,5 +1,4 @@
-"""What a client has in one process: its channel, its stream, what is held over them, and what goes on in the
-background."""
+"""A client's per-process state: transport, streams, held leases and background tasks."""
 
 from __future__ import annotations
 
@@ -12,7 +11,7 @@ from ..errors import CallFailed, Loss, LossReason
 from . import call, runtime
 from .keep_alive import KeepAlive
 from .pipeline import Pipeline
-from .transport import Reach, Transport
+from .transport import ChannelConfig, Transport
 
 if TYPE_CHECKING:
     from .handles import Held
@@ -21,35 +20,35 @@ log = logging.getLogger("claimlock")
 
 
 class Connection:
-    """Used on its loop alone, but for ``runtime`` and ``pid``."""
+    """Use only on the core's loop, except for ``runtime`` and ``pid``."""
 
-    def __init__(self, reach: Reach, running: runtime.Runtime, timeout: float) -> None:
+    def __init__(self, config: ChannelConfig, running: runtime.Runtime, timeout: float) -> None:
         self.runtime = running
         self.pid = running.pid
         self.timeout = timeout
-        """How long a call may take, in seconds, beside what it waits for."""
+        """The call timeout in seconds, excluding any requested wait."""
         self.held: set[Held] = set()
-        self._reach = reach
+        self._config = config
         self._transport: Transport | None = None
-        self._way: call.Way | None = None
+        self._sender: call.Sender | None = None
         self._keep_alive: KeepAlive | None = None
         self._background: set[asyncio.Task[Any]] = set()
-        self._last_results: list[asyncio.Task[Any]] = []
-        runtime.opened(self)
+        self._final_completions: list[asyncio.Task[Any]] = []
+        runtime.close_at_exit(self)
 
     @property
     def transport(self) -> Transport:
         """Connects at the first call."""
         if self._transport is None:
-            self._transport = Transport(self._reach, self.runtime.loop)
+            self._transport = Transport(self._config, self.runtime.loop)
         return self._transport
 
     @property
-    def way(self) -> call.Way:
-        """By which its calls go."""
-        if self._way is None:
-            self._way = Pipeline(self.transport) if self._reach.by_pipeline else self.transport
-        return self._way
+    def sender(self) -> call.Sender:
+        """The pipeline if it is enabled, otherwise the unary transport."""
+        if self._sender is None:
+            self._sender = Pipeline(self.transport) if self._config.use_pipeline else self.transport
+        return self._sender
 
     @property
     def keep_alive(self) -> KeepAlive:
@@ -57,49 +56,51 @@ class Connection:
             self._keep_alive = KeepAlive(self.transport)
         return self._keep_alive
 
-    async def call(self, name: str, message: Any, *, timeout: float | None = None, limit: float | None = None) -> Any:
-        """Calls with the message, which stays as it is, for ``timeout`` seconds or until ``limit`` on the loop's clock.
+    async def call(
+        self, name: str, message: Any, *, timeout: float | None = None, deadline: float | None = None
+    ) -> Any:
+        """Sends a copy of the message, retrying for ``timeout`` seconds or until ``deadline`` on the loop's clock.
 
         Raises:
-            CallFailed: where it could not be answered in time, or is refused.
+            CallFailed: the call timed out or was rejected.
         """
-        if limit is not None:
-            timeout = max(limit - self.runtime.loop.time(), 0.0)
+        if deadline is not None:
+            timeout = max(deadline - self.runtime.loop.time(), 0.0)
         copy = type(message)()
         copy.CopyFrom(message)
-        return await call.call(self.way, name, copy, self.timeout if timeout is None else timeout)
+        return await call.call(self.sender, name, copy, self.timeout if timeout is None else timeout)
 
-    def quietly(self, name: str, message: Any) -> None:
-        """Gives back, in the background, what nobody wants or has heard of."""
-        self.in_background(self._quietly(name, message))
+    def call_in_background(self, name: str, message: Any) -> None:
+        """Sends a best-effort release or abandon call."""
+        self.in_background(self._call_best_effort(name, message))
 
-    async def _quietly(self, name: str, message: Any) -> None:
+    async def _call_best_effort(self, name: str, message: Any) -> None:
         try:
             await self.call(name, message)
         except CallFailed as failed:
-            # Its lease bounds it.
-            log.debug("what is given back could not be: %s", failed)
+            # The lease will expire by itself.
+            log.debug("background release failed: %s", failed)
 
     def in_background(self, work: Coroutine[Any, Any, Any]) -> asyncio.Task[Any]:
-        """Goes on whatever its caller does."""
+        """Starts a task that outlives its caller."""
         task = self.runtime.loop.create_task(work)
         self._background.add(task)
         task.add_done_callback(self._background.discard)
         return task
 
-    def store_at_the_end(self, work: Coroutine[Any, Any, Any]) -> None:
-        """In the background too, and worth to be waited for where this is closed: without it work is done again."""
-        self._last_results.append(self.in_background(work))
+    def complete_on_close(self, work: Coroutine[Any, Any, Any]) -> None:
+        """Starts a completion that ``close`` waits longer for, because losing it could make the work run twice."""
+        self._final_completions.append(self.in_background(work))
 
     async def close(self, timeout: float | None = None) -> None:
-        """Gives back what is held, waits for that, no longer than ``timeout`` seconds, and ends all that goes on."""
+        """Releases held claims and locks, waits up to ``timeout`` seconds, then cancels the remaining tasks."""
         for held in list(self.held):
-            held.give_back()
-            held.loss.tell(_CLOSED)
+            held.release_in_background()
+            held.loss.notify(_CLOSED)
         if self._background:
-            await asyncio.wait(set(self._background), timeout=runtime.AT_EXIT if timeout is None else timeout)
-        if self._last_results and timeout is None:
-            await asyncio.wait(self._last_results, timeout=runtime.RESULTS_AT_EXIT - runtime.AT_EXIT)
+            await asyncio.wait(set(self._background), timeout=runtime.CLOSE_TIMEOUT if timeout is None else timeout)
+        if self._final_completions and timeout is None:
+            await asyncio.wait(self._final_completions, timeout=runtime.COMPLETION_TIMEOUT - runtime.CLOSE_TIMEOUT)
         for task in list(self._background):
             task.cancel()
         if self._keep_alive is not None:
@@ -108,4 +109,4 @@ class Connection:
             self._transport.close()
 
 
-_CLOSED = Loss(LossReason.RELEASED, "its client was closed")
+_CLOSED = Loss(LossReason.RELEASED, "the client was closed")

@@ -1,4 +1,4 @@
-"""The credential that goes with each call, which may be in a file that somebody renews."""
+"""The bearer credential, optionally reloaded from a file."""
 
 from __future__ import annotations
 
@@ -9,58 +9,58 @@ from pathlib import Path
 from ..errors import BadSettings
 from ..settings import Settings
 
-# How often a file is looked at, in seconds. It is small and on this machine, as a mounted secret is.
-_LOOKS_EVERY = 1.0
+# In seconds. A blocking read is acceptable because the file is small and local, such as a mounted secret.
+_RELOAD_INTERVAL = 1.0
 
 
 class Credential:
-    """Used on the core's loop alone, but for its first reading."""
+    """After construction, use only on the core's loop."""
 
     def __init__(self, settings: Settings) -> None:
         if settings.credential is not None and settings.credential_file is not None:
-            raise BadSettings("credential and credential_file are given: only one can be")
+            raise BadSettings("credential and credential_file are mutually exclusive")
         self._path = None if settings.credential_file is None else Path(settings.credential_file)
         self._value = settings.credential or ""
-        self._looked = time.monotonic()
-        self.number = 0
-        """How many there have been before it."""
+        self._loaded_at = time.monotonic()
+        self.generation = 0
+        """Incremented each time the credential changes."""
         if self._path is not None:
             self._value = _read(self._path)
-        sendable("credential", self._value)
+        check_header("credential", self._value)
 
     @property
     def metadata(self) -> tuple[tuple[str, str], ...]:
-        """What a call or stream that begins now carries."""
-        if self._path is not None and time.monotonic() - self._looked >= _LOOKS_EVERY:
-            self._look(self._path)
+        """The authorization metadata for a new call or stream."""
+        if self._path is not None and time.monotonic() - self._loaded_at >= _RELOAD_INTERVAL:
+            self._reload(self._path)
         return (("authorization", f"Bearer {self._value}"),) if self._value else ()
 
-    def is_renewed_since(self, number: int) -> bool:
-        """Whether there is another one than that of this number, which the service refused."""
+    def is_renewed_since(self, generation: int) -> bool:
+        """Reloads the file, and returns whether the credential is newer than the generation that was rejected."""
         if self._path is not None:
-            self._look(self._path)
-        return self.number > number
+            self._reload(self._path)
+        return self.generation > generation
 
-    def _look(self, path: Path) -> None:
-        """While a file is being replaced it may be away, or empty: then the last credential stands."""
-        self._looked = time.monotonic()
+    def _reload(self, path: Path) -> None:
+        """Keeps the current credential if the file is missing or empty, which can happen during rotation."""
+        self._loaded_at = time.monotonic()
         with contextlib.suppress(BadSettings):
             value = _read(path)
             if value and value != self._value:
                 self._value = value
-                self.number += 1
+                self.generation += 1
 
 
 def _read(path: Path) -> str:
     try:
         text = path.read_bytes().decode("ascii", "replace").strip()
     except OSError as error:
-        raise BadSettings(f"the credential_file {str(path)!r} cannot be read: {error.strerror}") from error
-    return sendable("credential", text) or ""
+        raise BadSettings(f"cannot read credential_file {str(path)!r}: {error.strerror}") from error
+    return check_header("credential", text) or ""
 
 
-def sendable(what: str, text: str | None) -> str | None:
-    """The text, if a header can carry it."""
+def check_header(what: str, text: str | None) -> str | None:
+    """Returns the text, or raises ``BadSettings`` if it is not a valid header value."""
     if text is not None and not all(" " <= character <= "~" for character in text):
-        raise BadSettings(f"the {what} holds characters that cannot be sent")
+        raise BadSettings(f"{what} must contain only printable ASCII characters")
     return text

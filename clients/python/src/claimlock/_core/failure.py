@@ -1,4 +1,4 @@
-"""What became of a call that failed, in the service's own terms."""
+"""Maps gRPC statuses and stream errors to exceptions."""
 
 from __future__ import annotations
 
@@ -30,32 +30,32 @@ from .wire import from_wire
 DOMAIN = "claimlock"
 TOO_LARGE = "TOO_LARGE"
 UNKNOWN_OUTCOME = "UNKNOWN_OUTCOME"
-# The reason where the caller's credential is good no longer, or never was.
+# The credential is unknown, expired or revoked.
 CREDENTIAL_INVALID = "CREDENTIAL_INVALID"
 _DETAILS = "grpc-status-details-bin"
 
-# The channel's own words for a connection that broke, or was ended by the service, under a call.
+# grpc's messages for a connection that broke or was closed during a call.
 _BROKEN = re.compile(
     r"received rst_stream|stream removed|stream closed|socket closed|connection reset|broken pipe|goaway|"
     r"transport closed|endpoint closed|connection (?:refused|aborted|closed)|peer closed|keepalive",
     re.IGNORECASE,
 )
-# What the channel makes of an HTTP answer without a status of gRPC.
+# grpc's messages for an HTTP response without a gRPC status.
 _NO_GRPC = re.compile(r"http2 header with status|missing grpc-status|grpc-status header missing|content-type", re.I)
 
 
 @dataclass(frozen=True)
 class Details:
-    """What a status carries beside code and text."""
+    """The error details of a gRPC status."""
 
     reason: str = ""
-    """Empty where the service did not say, or something else than the service speaks."""
+    """Empty if the status has no Claimlock ``ErrorInfo``, for example because a proxy sent it."""
     retry_after: float | None = None
     violations: tuple[FieldViolation, ...] = field(default=())
 
 
 def details_of(trailers: Iterable[tuple[str, str | bytes]]) -> Details:
-    """What the trailers of a status tell."""
+    """Parses the error details in a call's trailers."""
     for name, value in trailers:
         if name == _DETAILS and isinstance(value, bytes):
             try:
@@ -81,15 +81,15 @@ def _details(status: status_pb2.Status) -> Details:
 
 
 def failure(code: str, text: str, details: Details, endpoint: str) -> CallFailed:
-    """The error for a status that came from a call to this endpoint."""
+    """Builds the exception for a gRPC status."""
     kind = _kind(code, text, details)
-    is_unheard = not details.reason
-    if is_unheard and _NO_GRPC.search(text) and kind is not ErrorKind.UNAVAILABLE:
-        text = f"what answers is no gRPC service: {text}"
-    if is_unheard:
+    lacks_reason = not details.reason
+    if lacks_reason and _NO_GRPC.search(text) and kind is not ErrorKind.UNAVAILABLE:
+        text = f"not a gRPC server: {text}"
+    if lacks_reason:
         text = f"{endpoint}: {text}"
-    # Only the service knows that nothing happened, and a status that it did not make is not its word.
-    nothing_happened = kind in _NOTHING_HAPPENED and not (is_unheard and kind is ErrorKind.QUOTA)
+    # RESOURCE_EXHAUSTED proves that the call had no effect only if it came from the server.
+    nothing_happened = kind in _NOTHING_HAPPENED and not (lacks_reason and kind is ErrorKind.QUOTA)
     error = _CLASSES[kind](
         f"{text}{_advice(kind, details)}",
         kind=kind,
@@ -113,9 +113,9 @@ def _kind(code: str, text: str, details: Details) -> ErrorKind:
 
 
 def too_large(size: int) -> CallFailed:
-    """What no channel carries, and so no service can take."""
+    """The message exceeds the channel's size limit."""
     return Invalid(
-        f"a message of {size} bytes is too large for a call: store a reference in its place",
+        f"message too large ({size} bytes): store a reference instead",
         kind=ErrorKind.INVALID,
         code="INVALID_ARGUMENT",
         reason=TOO_LARGE,
@@ -124,9 +124,9 @@ def too_large(size: int) -> CallFailed:
 
 
 def unknown_outcome(call: str) -> CallFailed:
-    """An answer that this client does not understand, which is never a grant."""
+    """The response has an unrecognized outcome, which must never be treated as a grant."""
     return Defect(
-        f"the service answered {call} with an outcome that this client does not know: use a newer client",
+        f"unknown outcome in the {call} response: upgrade the client",
         kind=ErrorKind.DEFECT,
         code="INTERNAL",
         reason=UNKNOWN_OUTCOME,
@@ -134,21 +134,21 @@ def unknown_outcome(call: str) -> CallFailed:
 
 
 def deadline_exceeded(endpoint: str) -> CallFailed:
-    return failure("DEADLINE_EXCEEDED", "no answer came in time", Details(), endpoint)
+    return failure("DEADLINE_EXCEEDED", "deadline exceeded", Details(), endpoint)
 
 
 def stream_is_down() -> CallFailed:
-    """There is no stream to keep a lease alive on that is to end with its stream."""
-    return Unavailable("the stream that keeps leases alive is down", kind=ErrorKind.UNAVAILABLE, code="UNAVAILABLE")
+    """An ``end_on_close`` lease has no stream to renew on."""
+    return Unavailable("KeepAlive stream is down", kind=ErrorKind.UNAVAILABLE, code="UNAVAILABLE")
 
 
 def stream_broke(why: str) -> CallFailed:
-    """What became of a call on it is unknown."""
-    return Unavailable(f"the stream that carries calls broke: {why}", kind=ErrorKind.UNAVAILABLE, code="UNAVAILABLE")
+    """The outcome of calls in flight on the stream is unknown."""
+    return Unavailable(f"Pipeline stream failed: {why}", kind=ErrorKind.UNAVAILABLE, code="UNAVAILABLE")
 
 
-def again(failed: CallFailed) -> CallFailed:
-    """The same for another caller, as each raises its own."""
+def clone(failed: CallFailed) -> CallFailed:
+    """Copies an error, so that each caller raises its own instance."""
     return type(failed)(
         str(failed),
         kind=failed.kind,
@@ -159,19 +159,19 @@ def again(failed: CallFailed) -> CallFailed:
     )
 
 
-def broken_off_for_a_fork() -> CallFailed:
-    """What is said of a stream that could not go on, or need not, when a process forked."""
-    return Unavailable("the process forked meanwhile", kind=ErrorKind.UNAVAILABLE, code="UNAVAILABLE")
+def cancelled_for_fork() -> CallFailed:
+    """The stream was idle or blocked at a fork, and was cancelled."""
+    return Unavailable("stream cancelled by a fork", kind=ErrorKind.UNAVAILABLE, code="UNAVAILABLE")
 
 
 def was_closed() -> CallFailed:
-    return Unavailable("the client was closed meanwhile", kind=ErrorKind.UNAVAILABLE, code="CANCELLED")
+    return Unavailable("the client was closed", kind=ErrorKind.UNAVAILABLE, code="CANCELLED")
 
 
 def of_unavailable(message: pb.Unavailable) -> CallFailed:
-    """What the stream says of a renewal that could not be made."""
+    """Converts a KeepAlive ``Unavailable`` response."""
     return Unavailable(
-        "the store could not be asked",
+        "store unavailable",
         kind=ErrorKind.UNAVAILABLE,
         code="UNAVAILABLE",
         retry_after=from_wire(message.retry_after),
@@ -179,7 +179,7 @@ def of_unavailable(message: pb.Unavailable) -> CallFailed:
 
 
 def of_call_error(error: pb.CallError, endpoint: str) -> CallFailed:
-    """What a stream says of a renewal or call that failed."""
+    """Converts a per-request error from a stream."""
     code = code_pb2.Code.Name(error.code) if error.code in code_pb2.Code.values() else "UNKNOWN"
     retry_after = from_wire(error.retry_after) if error.HasField("retry_after") else None
     return failure(code, error.message, Details(error.reason, retry_after), endpoint)
@@ -187,19 +187,19 @@ def of_call_error(error: pb.CallError, endpoint: str) -> CallFailed:
 
 def _advice(kind: ErrorKind, details: Details) -> str:
     if kind is ErrorKind.UNAVAILABLE and not details.reason:
-        return ". Is the service running, and is this its gRPC address (endpoint=, CLAIMLOCK_ENDPOINT)?"
+        return ". Is the server running, and is this its gRPC address (endpoint=, CLAIMLOCK_ENDPOINT)?"
     if kind is ErrorKind.UNAVAILABLE:
-        return ". Try again later, and see what `claimlock doctor` finds"
+        return ". Retry later, or run `claimlock doctor` to diagnose"
     if kind is ErrorKind.DEADLINE_EXCEEDED:
-        return ". Repeat the call with the same token, or give it more time (call_timeout=, CLAIMLOCK_CALL_TIMEOUT)"
+        return ". Retry with the same token, or increase the timeout (call_timeout=, CLAIMLOCK_CALL_TIMEOUT)"
     if kind is ErrorKind.UNAUTHENTICATED:
-        return ". Set credential= or CLAIMLOCK_CREDENTIAL to one that the service knows"
+        return ". Set credential= or CLAIMLOCK_CREDENTIAL to a valid credential"
     if kind is ErrorKind.UNIMPLEMENTED and not details.reason:
-        return ". Is this the service's gRPC address, and is the service as new as this client?"
+        return ". Check the gRPC address, and that the server is not older than this client"
     if kind is ErrorKind.RESPONSE_LOST:
-        return ". Trying again does not help: the work is done, and an operator decides"
+        return ". Do not retry: the work is done, and an operator must resolve the claim"
     if kind is ErrorKind.SEALING_KEY_GONE:
-        return ". Trying again does not help before the file of its sealing keys has that key again"
+        return ". Restore the encryption key to the server's key file before retrying"
     return ""
 
 

@@ -1,4 +1,4 @@
-"""A claim or lock that is held. What they are asked is done on the core's loop, but for what is said otherwise."""
+"""Held claims and locks. Methods run on the core's loop unless marked thread-safe."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from ..errors import CallFailed, ErrorKind, LeaseLost, Loss, NoEffect, WrongProc
 from ..request import Duration, Effect, Response
 from ..v1 import coordination_pb2 as pb
 from . import completion_retry, failure, wire
-from .keep_alive import Lease, OnStream
-from .lease import DEFAULT_LEASE, AfterItsTime, Keeping, Renewal, Renewed, Terms
+from .keep_alive import Lease, StreamRenewal
+from .lease import DEFAULT_LEASE, LeaseTerms, OnExpiry, Renewal, Renewed, Renewer
 from .loss import LossState, lease_lost
 
 if TYPE_CHECKING:
@@ -26,88 +26,87 @@ H = TypeVar("H", bound="Held")
 log = logging.getLogger("claimlock")
 
 
-class Grip(Generic[H]):
-    """What whoever holds something holds it by: when that is gone, it is given back in the background."""
+class HandleRef(Generic[H]):
+    """The application's reference to a claim or lock. Garbage-collecting it releases the grant in the background."""
 
     def __init__(self, held: H) -> None:
         self.held = held
-        self._is_taken = False
+        self._is_delivered = False
 
-    def taken(self) -> Grip[H]:
-        """The caller has it: its work may begin."""
-        self._is_taken = True
+    def mark_delivered(self) -> HandleRef[H]:
+        """Records that the grant reached the caller, so its work may have started."""
+        self._is_delivered = True
         return self
 
     def __del__(self) -> None:
-        # Where the interpreter ends, what this needs may be gone already.
+        # Dependencies may already be gone at interpreter shutdown.
         with contextlib.suppress(Exception):
-            self.held.dropped(self._is_taken)
+            self.held.dropped(self._is_delivered)
 
 
 class Held:
-    """What a claim and a lock share."""
+    """Base class of held claims and locks."""
 
     what: str
-    """For people to read."""
+    """Identifies the claim or lock in messages."""
 
     def __init__(
-        self, connection: Connection, ref: pb.LeaseRef, message: Any, terms: Terms, delay: float | None
+        self, connection: Connection, ref: pb.LeaseRef, message: Any, terms: LeaseTerms, delay: float | None
     ) -> None:
         self._connection = connection
         self.loss = LossState()
         self._lease = Lease(ref, message.lease if message.HasField("lease") else None, delay)
-        self._on_stream = OnStream(connection.keep_alive, self._lease, connection.timeout)
+        self._stream_renewal = StreamRenewal(connection.keep_alive, self._lease, connection.timeout)
         self.is_settled = False
-        keeping = Keeping(terms, self.loss, self._lease.news, self._renew)
-        self._keeping = asyncio.ensure_future(keeping.run())
+        renewer = Renewer(terms, self.loss, self._lease.events, self._renew)
+        self._renewer = asyncio.ensure_future(renewer.run())
         connection.held.add(self)
 
-    async def _renew(self, limit: float) -> Renewal:
-        return await self._on_stream.renew(limit, self._renew_by_call)
+    async def _renew(self, deadline: float) -> Renewal:
+        return await self._stream_renewal.renew(deadline, self._renew_by_call)
 
-    async def _renew_by_call(self, limit: float) -> Renewal:
+    async def _renew_by_call(self, deadline: float) -> Renewal:
         raise NotImplementedError
 
-    def _let_go(self) -> None:
-        """It is not renewed any more."""
+    def _stop_renewing(self) -> None:
         self.is_settled = True
         if self in self._connection.held:
             self._connection.held.discard(self)
-            self._keeping.cancel()
-            detached = self._connection.keep_alive.give_up(self._lease)
-            # One that was to end with the stream may do so still, unless its end is waited for.
+            self._renewer.cancel()
+            detached = self._connection.keep_alive.detach(self._lease)
+            # Until the detach is acknowledged, closing the stream could still end an end_on_close lease.
             if detached is not None and self._lease.end_on_close is not None:
-                self._connection.in_background(_done(detached, self._connection.timeout))
+                self._connection.in_background(_wait_detached(detached, self._connection.timeout))
 
-    def give_back(self, was_taken: bool = True) -> None:
-        """In the background."""
+    def release_in_background(self, was_delivered: bool = True) -> None:
+        """Releases or abandons the grant without waiting. A claim with a result is completed instead."""
         raise NotImplementedError
 
-    def dropped(self, was_taken: bool) -> None:
-        """Nobody has it any more. On any thread, and in any process."""
-        if not self.is_settled and self.is_here():
-            self._connection.runtime.post(lambda: self.give_back(was_taken))
+    def dropped(self, was_delivered: bool) -> None:
+        """Called when the last reference is dropped. Thread-safe and fork-safe."""
+        if not self.is_settled and self.is_owner_process():
+            self._connection.runtime.post(lambda: self.release_in_background(was_delivered))
 
     def leave(self) -> None:
-        """Lets go of it without a word. On any thread."""
+        """Stops renewing without releasing. Thread-safe."""
         self.check()
         self.is_settled = True
-        self._connection.runtime.post(self._let_go)
+        self._connection.runtime.post(self._stop_renewing)
 
-    def is_here(self) -> bool:
-        """Whether it is of this process. On any thread."""
+    def is_owner_process(self) -> bool:
+        """Whether this process acquired the grant. Thread-safe."""
         return self._connection.pid == os.getpid()
 
     def check(self) -> None:
-        """On any thread."""
-        if not self.is_here():
+        """Thread-safe."""
+        if not self.is_owner_process():
             raise WrongProcess(
-                f"{self.what} is held by process {self._connection.pid}, and this is its child {os.getpid()}: "
-                "ask for it here, or leave it to the parent"
+                f"{self.what} is held by process {self._connection.pid}, not by its child {os.getpid()}: "
+                "acquire it in the child, or use it only in the parent"
             )
 
     def raise_if_lost(self) -> None:
-        """On any thread."""
+        """Thread-safe."""
         error = self.loss.error(self.what)
         if error is not None:
             raise error
@@ -117,7 +116,7 @@ class Held:
 
 
 class ClaimCore(Held):
-    """A claim that is held."""
+    """A held claim."""
 
     def __init__(
         self,
@@ -126,7 +125,7 @@ class ClaimCore(Held):
         end_on_close: bool,
         granted: pb.Claimed,
         sent: float,
-        ours: bool,
+        is_generated: bool,
     ) -> None:
         self.what = f"the claim of {message.key!r}"
         self.key = message.key
@@ -137,15 +136,15 @@ class ClaimCore(Held):
         self.already_held = granted.already_held
         self.checkpoint = granted.checkpoint
         self._message = message
-        self._is_token_ours = ours
+        self._is_token_generated = is_generated
         self._receipt = granted.receipt
-        # What it is completed with, from when its work is done. From then on the claim is not given up any more, as the
-        # next try would do the work again.
+        # Set once the work is done. The claim is then never abandoned implicitly, because a retry would repeat the
+        # work.
         self._result: pb.CompleteRequest | None = None
         self._storing: asyncio.Task[None] | None = None
-        # Where its token held it before, checkpoints may have been saved that are not counted here: these come after.
+        # If the token already held the claim, start above any sequence number that it may have used.
         self._checkpoints = time.time_ns() // 1_000_000 if granted.already_held else 0
-        # Every call of the claim names it like that.
+        # The fields that identify the claim in every request.
         self._names: dict[str, Any] = {
             "tenant": message.tenant,
             "scope": message.scope,
@@ -156,11 +155,11 @@ class ClaimCore(Held):
             tenant=message.tenant,
             claim=pb.ClaimRef(scope=message.scope, key=message.key, claim_token=granted.claim_token),
         )
-        terms = Terms(
+        terms = LeaseTerms(
             lease=wire.from_wire(message.lease) if message.HasField("lease") else DEFAULT_LEASE,
             until=sent + wire.from_wire(granted.lease_left),
-            after_its_time=AfterItsTime.GO_ON,
-            at_once=end_on_close,
+            on_expiry=OnExpiry.KEEP_RENEWING,
+            renew_immediately=end_on_close,
         )
         super().__init__(connection, ref, message, terms, 0.0 if end_on_close else None)
 
@@ -170,16 +169,16 @@ class ClaimCore(Held):
             message.lease.CopyFrom(self._message.lease)
         return message
 
-    async def _renew_by_call(self, limit: float) -> Renewal:
-        return await self._renewed(self._renewal(), limit)
+    async def _renew_by_call(self, deadline: float) -> Renewal:
+        return await self._renewed(self._renewal(), deadline)
 
-    async def _renewed(self, message: pb.RenewClaimRequest, limit: float | None) -> Renewal:
-        answer: pb.RenewClaimResponse = await self._connection.call("RenewClaim", message, limit=limit)
-        outcome = answer.WhichOneof("outcome")
+    async def _renewed(self, message: pb.RenewClaimRequest, deadline: float | None) -> Renewal:
+        response: pb.RenewClaimResponse = await self._connection.call("RenewClaim", message, deadline=deadline)
+        outcome = response.WhichOneof("outcome")
         if outcome == "renewed":
-            return Renewed(wire.from_wire(answer.renewed.lease_left))
+            return Renewed(wire.from_wire(response.renewed.lease_left))
         if outcome == "lost":
-            return wire.loss(answer.lost)
+            return wire.loss(response.lost)
         raise failure.unknown_outcome("RenewClaim")
 
     async def save_checkpoint(self, data: bytes) -> None:
@@ -193,27 +192,27 @@ class ClaimCore(Held):
             raise lease_lost(self.what, renewal)
 
     def mark_done(self) -> None:
-        """Whatever happens from now on, that is remembered. On any thread."""
+        """Records that the work is done, so that cleanup completes the claim. Thread-safe."""
         if self._result is None:
             self._result = self._completion()
 
     def complete(
         self, response: Response | None, retention: Duration | None, response_retention: Duration | None
     ) -> Coroutine[Any, Any, None]:
-        """On any thread, but for what it returns."""
+        """Thread-safe, but the returned coroutine must run on the core's loop."""
         self.check()
-        self._remember(response, retention, response_retention)
+        self._set_result(response, retention, response_retention)
         return self._complete()
 
     def complete_later(self, response: Response | None, response_retention: Duration | None) -> None:
-        """Goes on completing it in the background. On any thread."""
-        self._remember(response, None, response_retention)
-        self._connection.runtime.post(self._store_at_last)
+        """Completes the claim in the background, with retries. Thread-safe."""
+        self._set_result(response, None, response_retention)
+        self._connection.runtime.post(self._store_in_background)
 
     def _completion(self) -> pb.CompleteRequest:
         return pb.CompleteRequest(**self._names, receipt=self._receipt)
 
-    def _remember(
+    def _set_result(
         self, response: Response | None, retention: Duration | None, response_retention: Duration | None
     ) -> None:
         self.mark_done()
@@ -230,31 +229,30 @@ class ClaimCore(Held):
         try:
             await self._send_result()
         except asyncio.CancelledError:
-            self._store_at_last()
+            self._store_in_background()
             raise
 
     async def _send_result(self) -> None:
-        answer: pb.CompleteResponse = await self._connection.call("Complete", self._result)
-        outcome = answer.WhichOneof("outcome")
+        response: pb.CompleteResponse = await self._connection.call("Complete", self._result)
+        outcome = response.WhichOneof("outcome")
         if outcome is None:
             raise failure.unknown_outcome("Complete")
-        self._let_go()
+        self._stop_renewing()
         if outcome == "lost":
-            raise self._lost(answer.lost)
+            raise self._lost(response.lost)
 
     async def store(self) -> None:
-        """Completes it with what is known. A result that is refused is left out: that the work is done is remembered
-        all the same."""
+        """Completes the claim. If the server rejects the result as invalid, completes it without a result."""
         try:
             await self._send_result()
         except CallFailed as failed:
             if failed.kind is not ErrorKind.INVALID or self._result == self._completion():
                 raise
-            log.error("the result of %s was refused, and is left out: %s", self.what, failed)
+            log.error("the result of %s was rejected; completing without it: %s", self.what, failed)
             self._result = self._completion()
             await self._send_result()
 
-    def _store_at_last(self) -> None:
+    def _store_in_background(self) -> None:
         if self._storing is None and not self.is_settled:
             self._storing = self._connection.in_background(completion_retry.store(self))
 
@@ -262,8 +260,8 @@ class ClaimCore(Held):
         if self._storing is not None and self._storing is not asyncio.current_task():
             self._storing.cancel()
 
-    def _let_go(self) -> None:
-        super()._let_go()
+    def _stop_renewing(self) -> None:
+        super()._stop_renewing()
         self._stop_storing()
 
     def _abandonment(self, effect: Effect, reason: str, keep_checkpoint: bool) -> pb.AbandonRequest:
@@ -276,43 +274,43 @@ class ClaimCore(Held):
         self._stop_storing()
         message = self._abandonment(effect, reason, keep_checkpoint)
         try:
-            answer: pb.AbandonResponse = await self._connection.call("Abandon", message)
+            response: pb.AbandonResponse = await self._connection.call("Abandon", message)
         except asyncio.CancelledError:
-            self._connection.quietly("Abandon", message)
+            self._connection.call_in_background("Abandon", message)
             raise
         finally:
-            # Whatever became of it: this token is not to do the work any more.
-            self._let_go()
-        outcome = answer.WhichOneof("outcome")
+            # Even if the call failed, this token must not keep the claim.
+            self._stop_renewing()
+        outcome = response.WhichOneof("outcome")
         if outcome == "lost":
-            raise self._lost(answer.lost)
+            raise self._lost(response.lost)
         if outcome is None:
             raise failure.unknown_outcome("Abandon")
 
-    def give_back(self, was_taken: bool = True) -> None:
+    def release_in_background(self, was_delivered: bool = True) -> None:
         if self.is_settled:
             return
-        self._let_go()
+        self._stop_renewing()
         if self._result is not None:
-            self._connection.store_at_the_end(completion_retry.store_before_the_end(self))
+            self._connection.complete_on_close(completion_retry.store_on_close(self))
             return
-        if was_taken:
+        if was_delivered:
             message = self._abandonment(Effect.UNKNOWN, "its holder gave up in mid-work", False)
-        elif self._is_token_ours:
-            message = unheard(self._message)
+        elif self._is_token_generated:
+            message = rollback_request(self._message)
         else:
             return
-        self._connection.quietly("Abandon", message)
+        self._connection.call_in_background("Abandon", message)
 
-    def dropped(self, was_taken: bool) -> None:
+    def dropped(self, was_delivered: bool) -> None:
         if self._result is None:
-            super().dropped(was_taken)
-        elif self.is_here():
-            self._connection.runtime.post(self._store_at_last)
+            super().dropped(was_delivered)
+        elif self.is_owner_process():
+            self._connection.runtime.post(self._store_in_background)
 
-    def ending(self, error: BaseException | None) -> Callable[[], Coroutine[Any, Any, None]] | None:
-        """What is left to do at the end of a block, if anything. On any thread, and in any process."""
-        if self.is_settled or not self.is_here():
+    def cleanup(self, error: BaseException | None) -> Callable[[], Coroutine[Any, Any, None]] | None:
+        """Returns the cleanup for the end of a ``with`` block, if any. Thread-safe and fork-safe."""
+        if self.is_settled or not self.is_owner_process():
             return None
         if isinstance(error, NoEffect):
             effect, reason = Effect.NONE, "the work failed without effect"
@@ -323,14 +321,14 @@ class ClaimCore(Held):
         return lambda: self.end(effect, reason)
 
     async def end(self, effect: Effect, reason: str) -> None:
-        """Gives it up, unless it was settled, also on the way here, or its work is done: then that is stored."""
+        """Stores the result if the work is done. Otherwise abandons the claim, unless it is already settled."""
         if self._result is not None:
-            self._store_at_last()
+            self._store_in_background()
         elif not self.is_settled:
             await self.abandon(effect, reason)
 
     def downstream_key(self, name: str) -> str:
-        """On any thread."""
+        """Thread-safe."""
         digest = hashlib.sha256()
         for part in ("claimlock-downstream-1", self._names["tenant"], self._names["scope"], self._names["key"], name):
             encoded = part.encode()
@@ -339,8 +337,8 @@ class ClaimCore(Held):
         return digest.hexdigest()
 
 
-def unheard(claim: pb.ClaimRequest) -> pb.AbandonRequest:
-    """Gives up what may have been granted by this claim; its work was not started."""
+def rollback_request(claim: pb.ClaimRequest) -> pb.AbandonRequest:
+    """Builds the request that rolls back an undelivered claim, whose work never started."""
     return pb.AbandonRequest(
         tenant=claim.tenant,
         scope=claim.scope,
@@ -353,7 +351,7 @@ def unheard(claim: pb.ClaimRequest) -> pb.AbandonRequest:
 
 
 class LockCore(Held):
-    """A lock that is held."""
+    """A held lock."""
 
     def __init__(
         self,
@@ -362,78 +360,79 @@ class LockCore(Held):
         end_on_close: bool,
         granted: pb.LockAcquired,
         sent: float,
-        ours: bool,
+        is_generated: bool,
     ) -> None:
         self.what = f"the lock on {message.resource!r}"
         self.resource = message.resource
         self.token = granted.lock_token
         self.fencing_token = granted.fencing_token
         self._message = message
-        self._is_token_ours = ours
+        self._is_token_generated = is_generated
         ref = pb.LeaseRef(
             tenant=message.tenant, lock=pb.LockRef(resource=message.resource, lock_token=message.lock_token)
         )
-        terms = Terms(
+        terms = LeaseTerms(
             lease=wire.from_wire(message.lease) if message.HasField("lease") else DEFAULT_LEASE,
-            # It was granted when the wait in turn was over, which may be long after the call was sent.
+            # The lease starts after the time spent in the queue.
             until=sent + wire.from_wire(granted.waited) + wire.from_wire(granted.lease_left),
-            after_its_time=AfterItsTime.STOP,
-            at_once=end_on_close,
+            on_expiry=OnExpiry.STOP,
+            renew_immediately=end_on_close,
         )
         delay = wire.from_wire(message.lock_delay) if end_on_close else None
         super().__init__(connection, ref, message, terms, delay)
 
-    async def _renew_by_call(self, limit: float) -> Renewal:
+    async def _renew_by_call(self, deadline: float) -> Renewal:
         message = pb.RenewLockRequest(
             tenant=self._message.tenant, resource=self.resource, lock_token=self._message.lock_token
         )
         if self._message.HasField("lease"):
             message.lease.CopyFrom(self._message.lease)
-        answer: pb.RenewLockResponse = await self._connection.call("RenewLock", message, limit=limit)
-        outcome = answer.WhichOneof("outcome")
+        response: pb.RenewLockResponse = await self._connection.call("RenewLock", message, deadline=deadline)
+        outcome = response.WhichOneof("outcome")
         if outcome == "renewed":
-            return Renewed(wire.from_wire(answer.renewed.lease_left))
+            return Renewed(wire.from_wire(response.renewed.lease_left))
         if outcome == "lost":
-            return wire.loss(answer.lost)
+            return wire.loss(response.lost)
         raise failure.unknown_outcome("RenewLock")
 
     async def release(self) -> float:
         self.check()
         message = release_of(self._message)
         try:
-            answer: pb.ReleaseLockResponse = await self._connection.call("ReleaseLock", message)
+            response: pb.ReleaseLockResponse = await self._connection.call("ReleaseLock", message)
         except asyncio.CancelledError:
-            self._connection.quietly("ReleaseLock", message)
+            self._connection.call_in_background("ReleaseLock", message)
             raise
         finally:
-            self._let_go()
-        outcome = answer.WhichOneof("outcome")
+            self._stop_renewing()
+        outcome = response.WhichOneof("outcome")
         if outcome == "lost":
-            raise self._lost(answer.lost)
+            raise self._lost(response.lost)
         if outcome is None:
             raise failure.unknown_outcome("ReleaseLock")
-        return wire.from_wire(answer.released.free_in)
+        return wire.from_wire(response.released.free_in)
 
-    def give_back(self, was_taken: bool = True) -> None:
+    def release_in_background(self, was_delivered: bool = True) -> None:
         if self.is_settled:
             return
-        self._let_go()
-        # Released after a loss it would be free at once, and not after its delay, which is there for work that still
-        # goes on.
-        if (was_taken or self._is_token_ours) and self.loss.loss is None:
-            self._connection.quietly("ReleaseLock", release_of(self._message))
+        self._stop_renewing()
+        # Releasing a lost lock would skip its lock delay, which protects work that is still running.
+        if (was_delivered or self._is_token_generated) and self.loss.loss is None:
+            self._connection.call_in_background("ReleaseLock", release_of(self._message))
 
-    def ending(self) -> Callable[[], Coroutine[Any, Any, None]] | None:
-        """What is left to do at the end of a block, if anything; raises where the lock was lost. On any thread, and
-        in any process."""
-        if self.is_settled or not self.is_here():
+    def cleanup(self) -> Callable[[], Coroutine[Any, Any, None]] | None:
+        """Returns the cleanup for the end of a ``with`` block, if any. Thread-safe and fork-safe.
+
+        The cleanup raises ``LeaseLost`` if the lock was lost.
+        """
+        if self.is_settled or not self.is_owner_process():
             return None
         return self._end
 
     async def _end(self) -> None:
         error = self.loss.error(self.what)
         if error is not None:
-            self._let_go()
+            self._stop_renewing()
             raise error
         await self.release()
 
@@ -444,6 +443,6 @@ def release_of(acquisition: pb.AcquireLockRequest) -> pb.ReleaseLockRequest:
     )
 
 
-async def _done(detached: asyncio.Future[Any], timeout: float) -> None:
-    # What does not get through in time is bounded by its lease.
+async def _wait_detached(detached: asyncio.Future[Any], timeout: float) -> None:
+    # On timeout, the lease expires by itself.
     await asyncio.wait([detached], timeout=timeout)

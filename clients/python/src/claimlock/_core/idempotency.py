@@ -1,4 +1,4 @@
-"""Results in the one-call form: what is stored of them, what is made of a replay, and what is raised for all else."""
+"""Stores and replays results for ``idempotent``, and converts other outcomes to exceptions."""
 
 from __future__ import annotations
 
@@ -11,13 +11,15 @@ from .._values import fingerprint, results
 from ..errors import CallFailed, InFlight, LeaseLost, Mismatch, NotStored, ResponseGone, Uncertain
 from ..request import Effect, Request, Response
 from .client import Core
-from .handles import ClaimCore, Grip
+from .handles import ClaimCore, HandleRef
 from .loss import lease_lost
 
 T = TypeVar("T")
 
 
-async def begin(core: Core, requests: Sequence[Request], legacy: Request | None) -> outcome.Attempt[Grip[ClaimCore]]:
+async def begin(
+    core: Core, requests: Sequence[Request], legacy: Request | None
+) -> outcome.Attempt[HandleRef[ClaimCore]]:
     """Claims a key with the first of several equivalent fingerprints that matches.
 
     ``legacy`` has the weaker fingerprint that version 0.1.0 computed. It finds existing keys, but never starts one.
@@ -36,11 +38,11 @@ async def begin(core: Core, requests: Sequence[Request], legacy: Request | None)
 
 
 class Result(Generic[T]):
-    """What work returned, and what is stored of it."""
+    """The work's return value and its stored form."""
 
     def __init__(self, value: T, store_as: Callable[[T], object] | None, *, exact_types: bool) -> None:
         stored = value if store_as is None else store_as(value)
-        # Callers of client.idempotent, and restore functions, rely on getting the JSON form of what has one.
+        # Callers of client.idempotent, and restore functions, expect JSON-serializable values in their JSON form.
         prefer_json = store_as is not None or (not exact_types and isinstance(stored, dict | list))
         if isinstance(stored, Response):
             self.response = stored
@@ -57,32 +59,32 @@ class Result(Generic[T]):
 
 
 def replayed(attempt: outcome.Attempt[Any], request: Request, restore: Callable[[Any], T] | None) -> outcome.Done[T]:
-    """The result of an earlier call, where there is one."""
+    """Returns the replayed result, or raises the exception for any other outcome."""
     key = request.key
     if isinstance(attempt, outcome.Replay):
         if attempt.response is None:
-            raise ResponseGone(f"{key!r} is done, but no result of it is kept: look at what the work changed")
+            raise ResponseGone(f"{key!r} is completed, but has no stored result: look it up in your own data")
         stored = results.decode(attempt.response)
         return outcome.Done(restore(stored) if restore else stored, replayed=True, response=attempt.response)
     if isinstance(attempt, outcome.InFlight):
         by = f" by {attempt.holder}" if attempt.holder else ""
         raise InFlight(
-            f"{key!r} is being done{by}: ask again in {attempt.retry_after:.3g} s, or wait for it (wait=)",
+            f"{key!r} is being processed{by}: retry in {attempt.retry_after:.3g} s, or set wait=",
             retry_after=attempt.retry_after,
             lease_left=attempt.lease_left,
             holder=attempt.holder,
         )
     if isinstance(attempt, outcome.Mismatch):
         raise Mismatch(
-            f"{key!r} was used for another request ({attempt.operation!r}): use a new key for a new request",
+            f"{key!r} was used for a different request ({attempt.operation!r}): use a new key for a new request",
             operation=attempt.operation,
         )
     if isinstance(attempt, outcome.Uncertain):
         raise Uncertain(
-            f"{key!r} may or may not have been done, as its holder fell silent: an operator has to resolve it",
+            f"the outcome of an earlier attempt at {key!r} is unknown: an operator must resolve the claim",
             holder=attempt.holder,
         )
-    assert isinstance(attempt, outcome.Lost), "what is claimed is not replayed"
+    assert isinstance(attempt, outcome.Lost), "a granted claim cannot be replayed"
     raise lease_lost(f"the claim of {key!r}", attempt.loss)
 
 
@@ -95,19 +97,19 @@ class _Claim(Protocol):
 
 @contextmanager
 def storing(claim: _Claim, response: Response | None) -> Iterator[None]:
-    """The work is done: what goes wrong from now on must not have it done again."""
+    """Converts completion errors to exceptions that say the work ran, so that callers do not repeat it."""
     try:
         yield
     except LeaseLost as lost:
         raise LeaseLost(
-            f"{claim.key!r} is done, but its claim was lost meanwhile, so that it may have been done twice: {lost}",
+            f"the work for {claim.key!r} ran, but its claim was lost, so it may have run twice: {lost}",
             loss=lost.loss,
             response=response,
         ) from lost
     except CallFailed as failed:
         claim.leave()
         raise NotStored(
-            f"{claim.key!r} is done, but its result is not stored, so do not simply do it again: {failed}",
+            f"the work for {claim.key!r} ran, but its result was not stored; a retry may repeat it: {failed}",
             response=response,
             reason=failed.reason,
             retry_after=failed.retry_after,

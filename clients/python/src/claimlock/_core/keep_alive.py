@@ -1,8 +1,7 @@
-"""Renewals over the one stream that a client has for all its leases. All on the core's loop.
+"""Renews all of a client's leases over one KeepAlive stream. Runs on the core's loop.
 
-Whoever keeps a lease alive decides when it is renewed, and asks here. The stream is opened for the first renewal,
-hands each answer to whoever asked, and tells leases what the service says of its own accord. Where it is down or
-silent, a renewal is a call of its own.
+Each lease's ``Renewer`` schedules its renewals. The stream opens on the first one, matches responses to requests and
+forwards loss notifications. If it is down or unresponsive, renewals fall back to unary RPCs.
 """
 
 from __future__ import annotations
@@ -18,61 +17,62 @@ from google.protobuf import duration_pb2
 from ..errors import CallFailed, Loss, Unavailable
 from ..v1 import coordination_pb2 as pb
 from . import failure
-from .call import LONGEST_PAUSE, Pauses
-from .lease import News, Renewal, Renewed
+from .call import MAX_BACKOFF, Backoff
+from .lease import LeaseEvents, Renewal, Renewed
 from .stream import Stream
 from .transport import Transport
-from .wire import FOR_EVER, from_wire, loss
+from .wire import FOREVER, from_wire, loss
 
 log = logging.getLogger("claimlock")
 
-# All in seconds. A service and its client may find out so far apart that the path between them is gone, as each does by
-# pings.
-_FOUND_OUT_APART = 3.0
-# A lease that could not be moved to another stream in that time hardly will be.
-_MOVED_WITHIN = 2.0
-# A stream counts as broken where something was not answered for so long. Leases do not wait for that.
-_SILENT_AFTER = 10.0
-# A stream that has had no lease for so long is closed.
-_CLOSED_AFTER = 30.0
-# Where a stream cannot be had, as from a service that is older than this client, it is asked for again after this. So
-# long, too, is the longest pause after streams that were opened and on which nothing was heard.
-_ASKED_FOR_AGAIN_AFTER = 60.0
-# A stream that fell silent is left open for so long, as its leases could end with it: meanwhile they go to the next.
-_LEFT_OPEN_FOR = 3.0
+# Durations are in seconds. Client and server each detect a dead connection by pings, up to this far apart.
+_DETECTION_SKEW = 3.0
+# Time allowed for moving a lease to a new stream.
+_REATTACH_TIMEOUT = 2.0
+# A stream is considered broken if a response takes this long. Renewals fall back without waiting for that.
+_RESPONSE_TIMEOUT = 10.0
+# A stream without leases is closed after this time.
+_IDLE_TIMEOUT = 30.0
+# Delay before reopening a rejected stream, for example on an older server. Also the maximum backoff for streams that
+# open but never respond.
+_REOPEN_DELAY = 60.0
+# An unresponsive stream stays open while its leases move to the next one, because closing it could end them.
+_CLOSE_DELAY = 3.0
 
 
 class Lease:
-    """A lease as the stream has it."""
+    """A lease's state on the stream."""
 
     def __init__(self, ref: pb.LeaseRef, lease: duration_pb2.Duration | None, end_on_close: float | None) -> None:
         self.ref = ref
         self.key = key_of(ref)
         self.lease = lease
-        """The new lease of each renewal."""
+        """The duration that each renewal requests."""
         self.end_on_close = end_on_close
-        """For how long nobody else gets what it stands for after its stream broke, where it is to end with that."""
-        self.news = News()
-        self.was_asked_for = False
-        self.is_given_up = False
-        self.is_severed = False
-        """Its stream broke, it was to end with that, and no stream has renewed it since."""
+        """For an ``end_on_close`` lease, the lock delay that follows a disconnect. Otherwise None."""
+        self.events = LeaseEvents()
+        self.was_requested = False
+        self.is_detached = False
+        self.is_disconnected = False
+        """Whether this ``end_on_close`` lease lost its stream and has not been renewed on another."""
 
-    def stands_for(self) -> float:
-        """How long it counts as held after its stream broke here: no longer than it is certain that nobody else has
-        it, nor than it takes to move it to another stream. What is left of the delay is for ending the work."""
-        return min(max((self.end_on_close or 0.0) - _FOUND_OUT_APART, 0.0), _MOVED_WITHIN)
+    def grace_period(self) -> float:
+        """How long the lease is considered held after the client sees its stream break.
+
+        It is limited to the time in which there can be no other holder, and to the reattach timeout. The rest of the
+        lock delay is left for stopping the work.
+        """
+        return min(max((self.end_on_close or 0.0) - _DETECTION_SKEW, 0.0), _REATTACH_TIMEOUT)
 
 
 def key_of(ref: pb.LeaseRef) -> bytes:
-    """What it is of and by which token; the service names the tenant where the client need not."""
+    """Identifies a lease by name and token. Omits the tenant, which the server may fill in."""
     of = ref.lock if ref.WhichOneof("kind") == "lock" else ref.claim
     return (ref.WhichOneof("kind") or "").encode() + of.SerializeToString(deterministic=True)
 
 
 class _Leases:
-    """By what they are of. Of one there may be several, where a token was asked for twice; each with the number of the
-    stream that it was sent on last."""
+    """Leases by key, each with the number of its last stream. Acquiring twice with one token shares a key."""
 
     def __init__(self) -> None:
         self._members: dict[bytes, dict[Lease, int | None]] = {}
@@ -84,8 +84,8 @@ class _Leases:
         members = self._members.setdefault(lease.key, {})
         members[lease] = on if on is not None else members.get(lease)
 
-    def take(self, lease: Lease, stream: int) -> bool:
-        """Takes it out. Says whether that leaves nobody who wants it on this stream."""
+    def remove(self, lease: Lease, stream: int) -> bool:
+        """Removes a lease. Returns whether its key should now be detached from this stream."""
         members = self._members.get(lease.key)
         if members is None:
             return False
@@ -98,57 +98,57 @@ class _Leases:
 
     def lost(self, key: bytes, loss: Loss) -> None:
         for lease in self._members.pop(key, ()):
-            lease.news.lost = loss
-            lease.news.wake()
+            lease.events.lost = loss
+            lease.events.wake()
 
     def move_to(self, stream: int) -> None:
-        """Has those renewed that are not on this stream."""
+        """Triggers a renewal of each lease that is not on this stream."""
         for members in self._members.values():
             for lease, on in members.items():
                 if on != stream:
-                    lease.news.renew = True
-                    lease.news.wake()
+                    lease.events.renew = True
+                    lease.events.wake()
 
-    def sever(self, stream: int, now: float) -> None:
-        """Tells those that were to end with a stream that it broke."""
+    def disconnect(self, stream: int, now: float) -> None:
+        """Notifies the ``end_on_close`` leases on a stream that it broke."""
         for members in self._members.values():
             for lease, on in members.items():
                 if on == stream and lease.end_on_close is not None:
-                    lease.is_severed = True
-                    lease.news.severed = (now, now + lease.stands_for())
-                    lease.news.wake()
+                    lease.is_disconnected = True
+                    lease.events.disconnected = (now, now + lease.grace_period())
+                    lease.events.wake()
 
 
 class _State(enum.Enum):
-    """How far a stream has come."""
+    """The state of the current stream."""
 
     OPENING = enum.auto()
     OPENED = enum.auto()
-    """The service took it."""
-    HEARD = enum.auto()
-    """And has said something on it."""
+    """The server accepted the stream."""
+    ACTIVE = enum.auto()
+    """The server has sent a message on it."""
 
 
-class _End(enum.Enum):
-    """How a stream came to its end."""
+class _EndReason(enum.Enum):
+    """Why a stream ended."""
 
     DRAINING = enum.auto()
-    """The service, or the connection, is about to end. Its leases stand."""
+    """The server or connection is shutting down gracefully. Leases remain valid."""
     CLOSED = enum.auto()
-    """By the service, without a word."""
+    """The server closed it without an error."""
     FAILED = enum.auto()
-    SILENT = enum.auto()
-    """Something was not answered for too long."""
+    UNRESPONSIVE = enum.auto()
+    """A response timed out."""
     IDLE = enum.auto()
-    """There is no lease any more."""
+    """It has no leases left."""
 
 
-# What is asked: a renewal, whose answer is none where the stream is down, or a detachment.
-_Asked = asyncio.Future["Renewal | CallFailed | None"]
+# Resolves to None for a detach, or if the stream is down.
+_ResponseFuture = asyncio.Future["Renewal | CallFailed | None"]
 
 
 class KeepAlive:
-    """The stream of a client, and the leases that it keeps alive."""
+    """A client's KeepAlive stream and its leases."""
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
@@ -156,61 +156,61 @@ class KeepAlive:
         self._task: asyncio.Task[None] | None = None
         self._stream: Stream[pb.KeepAliveRequest, pb.KeepAliveResponse] | None = None
         self._state = _State.OPENING
-        self._ended: asyncio.Future[tuple[_End, Exception | None]] | None = None
+        self._ended: asyncio.Future[tuple[_EndReason, Exception | None]] | None = None
         self._opened_at = 0.0
-        # What is not answered yet, with when it was sent; the first one has waited longest.
-        self._waiting: dict[int, tuple[float, Lease, _Asked, bool]] = {}
+        # Pending requests with their send times, oldest first.
+        self._waiting: dict[int, tuple[float, Lease, _ResponseFuture, bool]] = {}
         self._last_request_id = 0
-        # How many streams there have been, and how many since one on which something was heard, with the pauses
-        # between.
+        # Streams opened in total and since the last response, and the reconnect backoff.
         self._number = 0
-        self._unheard = 0
-        self._pauses = Pauses()
+        self._open_attempts = 0
+        self._backoff = Backoff()
 
-    def ask(self, lease: Lease) -> _Asked:
-        """Asks for a renewal. The answer is none where the stream is down."""
-        lease.was_asked_for = True
-        answer: _Asked = asyncio.get_running_loop().create_future()
-        if lease.is_given_up or self._transport.is_closed:
-            answer.set_result(None)
-            return answer
+    def renew(self, lease: Lease) -> _ResponseFuture:
+        """Requests a renewal. The future resolves to None if the stream is down."""
+        lease.was_requested = True
+        response: _ResponseFuture = asyncio.get_running_loop().create_future()
+        if lease.is_detached or self._transport.is_closed:
+            response.set_result(None)
+            return response
         if self._task is None:
             self._leases.put(lease, None)
             self._open()
             self._task = asyncio.ensure_future(self._run())
-        # Some services take a stream when something is sent on it. Where none was taken, nobody waits for it.
-        goes_there = self._stream is not None and (self._state is not _State.OPENING or self._unheard == 1)
-        self._leases.put(lease, self._number if goes_there else None)
-        if goes_there:
+        # Some servers accept a stream only after its first message, so the first attempt sends while opening. After a
+        # failed attempt, renewals do not wait for the stream.
+        use_stream = self._stream is not None and (self._state is not _State.OPENING or self._open_attempts == 1)
+        self._leases.put(lease, self._number if use_stream else None)
+        if use_stream:
             message = pb.KeepAliveRequest(lease_ref=lease.ref, end_on_close=lease.end_on_close is not None)
             if lease.lease is not None:
                 message.lease.CopyFrom(lease.lease)
-            self._send(message, lease, answer, detaches=False)
+            self._send(message, lease, response, detaches=False)
         else:
-            answer.set_result(None)
-        return answer
+            response.set_result(None)
+        return response
 
-    def give_up(self, lease: Lease) -> _Asked | None:
-        """Takes a lease off the stream, on which it is renewed no more. What is returned is done when that is."""
-        was_given_up, lease.is_given_up = lease.is_given_up, True
-        if was_given_up or not lease.was_asked_for:
+    def detach(self, lease: Lease) -> _ResponseFuture | None:
+        """Removes a lease from the stream. Returns a future for the acknowledgement if a detach was sent."""
+        was_detached, lease.is_detached = lease.is_detached, True
+        if was_detached or not lease.was_requested:
             return None
-        if not self._leases.take(lease, self._number) or self._stream is None:
+        if not self._leases.remove(lease, self._number) or self._stream is None:
             return None
-        done: _Asked = asyncio.get_running_loop().create_future()
+        done: _ResponseFuture = asyncio.get_running_loop().create_future()
         self._send(pb.KeepAliveRequest(lease_ref=lease.ref, detach=True), lease, done, detaches=True)
         return done
 
     def close(self) -> None:
-        """Ends the stream. Its leases stand, but for those that are to end with it."""
+        """Closes the stream. Leases remain valid unless they are ``end_on_close``."""
         if self._task is not None:
             self._task.cancel()
 
-    def _send(self, message: pb.KeepAliveRequest, lease: Lease, asked: _Asked, *, detaches: bool) -> None:
-        assert self._stream is not None, "it was looked at"
+    def _send(self, message: pb.KeepAliveRequest, lease: Lease, future: _ResponseFuture, *, detaches: bool) -> None:
+        assert self._stream is not None, "no open stream"
         self._last_request_id += 1
         message.request_id = self._last_request_id
-        self._waiting[message.request_id] = (self._now(), lease, asked, detaches)
+        self._waiting[message.request_id] = (self._now(), lease, future, detaches)
         self._stream.send(message)
 
     async def _run(self) -> None:
@@ -218,70 +218,67 @@ class KeepAlive:
             while self._leases:
                 if self._stream is None:
                     self._open()
-                end, error = await self._hold()
-                pause = self._pause_after(end, error)
-                log.debug(
-                    "a stream that kept leases alive is over: %s %s; next in %.3f s", end.name, error or "", pause
-                )
+                end, error = await self._wait_for_end()
+                pause = self._reopen_delay(end, error)
+                log.debug("KeepAlive stream ended: %s %s; reopening in %.3f s", end.name, error or "", pause)
                 if self._may_end_leases(end, error):
-                    self._leases.sever(self._number, self._now())
-                self._let_go(_LEFT_OPEN_FOR if end is _End.SILENT else 0.0)
+                    self._leases.disconnect(self._number, self._now())
+                self._close_stream(_CLOSE_DELAY if end is _EndReason.UNRESPONSIVE else 0.0)
                 await asyncio.sleep(pause)
         finally:
-            self._let_go(0.0)
+            self._close_stream(0.0)
             self._task = None
 
     def _open(self) -> None:
         self._number += 1
-        self._unheard += 1
+        self._open_attempts += 1
         self._state = _State.OPENING
         self._opened_at = self._now()
         ended = self._ended = asyncio.get_running_loop().create_future()
         number = self._number
 
-        def opened() -> None:
+        def on_open() -> None:
             if number == self._number and self._stream is not None:
                 self._state = _State.OPENED
                 self._leases.move_to(number)
 
-        def heard(message: pb.KeepAliveResponse) -> None:
+        def on_message(message: pb.KeepAliveResponse) -> None:
             if number == self._number and self._stream is not None:
-                self._hear(message)
+                self._on_message(message)
 
-        def over(error: Exception | None) -> None:
+        def on_end(error: Exception | None) -> None:
             if not ended.done():
-                ended.set_result((_End.CLOSED if error is None else _End.FAILED, error))
+                ended.set_result((_EndReason.CLOSED if error is None else _EndReason.FAILED, error))
 
-        self._stream = self._transport.open_keep_alive(opened, heard, over)
+        self._stream = self._transport.open_keep_alive(on_open, on_message, on_end)
 
-    def _let_go(self, later: float) -> None:
-        """Of the stream. Whoever waits for an answer is told that there will be none."""
+    def _close_stream(self, later: float) -> None:
+        """Resolves pending requests to None, and closes the stream after ``later`` seconds."""
         stream, self._stream = self._stream, None
         waiting, self._waiting = self._waiting, {}
-        for _, _, asked, _ in waiting.values():
-            if not asked.done():
-                asked.set_result(None)
+        for _, _, future, _ in waiting.values():
+            if not future.done():
+                future.set_result(None)
         if stream is not None:
             if later > 0:
                 asyncio.get_running_loop().call_later(later, stream.close)
             else:
                 stream.close()
 
-    async def _hold(self) -> tuple[_End, Exception | None]:
-        """Waits until the stream is over."""
-        assert self._ended is not None, "a stream was opened"
+    async def _wait_for_end(self) -> tuple[_EndReason, Exception | None]:
+        assert self._ended is not None, "no stream was opened"
         empty_since = self._now()
         while not self._ended.done():
             now = self._now()
             if self._leases:
                 empty_since = now
             waits_since = self._waits_since()
-            if waits_since is not None and now >= waits_since + _SILENT_AFTER:
-                return _End.SILENT, None
-            if not self._leases and now >= empty_since + _CLOSED_AFTER:
-                return _End.IDLE, None
-            # What is sent from now on is not overdue before that.
-            wake = (now if waits_since is None else waits_since) + _SILENT_AFTER
+            if waits_since is not None and now >= waits_since + _RESPONSE_TIMEOUT:
+                return _EndReason.UNRESPONSIVE, None
+            if not self._leases and now >= empty_since + _IDLE_TIMEOUT:
+                return _EndReason.IDLE, None
+            # No request sent from now on can time out earlier.
+            wake = (now if waits_since is None else waits_since) + _RESPONSE_TIMEOUT
             await asyncio.wait([self._ended], timeout=max(wake - now, 0.0))
         return self._ended.result()
 
@@ -290,29 +287,29 @@ class KeepAlive:
             return sent
         return self._opened_at if self._state is _State.OPENING else None
 
-    def _hear(self, message: pb.KeepAliveResponse) -> None:
+    def _on_message(self, message: pb.KeepAliveResponse) -> None:
         outcome = message.WhichOneof("outcome")
         if outcome == "draining":
             if self._ended is not None and not self._ended.done():
-                self._ended.set_result((_End.DRAINING, None))
+                self._ended.set_result((_EndReason.DRAINING, None))
             return
-        self._state = _State.HEARD
-        self._pauses = Pauses()
-        self._unheard = 0
+        self._state = _State.ACTIVE
+        self._backoff = Backoff()
+        self._open_attempts = 0
         waiting = self._waiting.pop(message.request_id, None)
         if waiting is None:
             if outcome == "lost":
                 self._leases.lost(key_of(message.lease_ref), loss(message.lost))
             return
-        _, lease, asked, detaches = waiting
-        answer = None if detaches else self._answer(lease, message, outcome)
-        # Whoever asked may have found another way meanwhile.
-        if not asked.done():
-            asked.set_result(answer)
+        _, lease, future, detaches = waiting
+        response = None if detaches else self._response(lease, message, outcome)
+        # The renewal may have fallen back to a unary RPC.
+        if not future.done():
+            future.set_result(response)
 
-    def _answer(self, lease: Lease, message: pb.KeepAliveResponse, outcome: str | None) -> Renewal | CallFailed:
+    def _response(self, lease: Lease, message: pb.KeepAliveResponse, outcome: str | None) -> Renewal | CallFailed:
         if outcome == "renewed":
-            lease.is_severed = False
+            lease.is_disconnected = False
             return Renewed(from_wire(message.renewed.lease_left))
         if outcome == "lost":
             lost = loss(message.lost)
@@ -321,85 +318,84 @@ class KeepAlive:
         if outcome == "unavailable":
             return failure.of_unavailable(message.unavailable)
         if outcome == "error":
-            return failure.of_call_error(message.error, self._transport.reach.endpoint)
+            return failure.of_call_error(message.error, self._transport.config.endpoint)
         return failure.unknown_outcome("KeepAlive")
 
-    def _may_end_leases(self, end: _End, error: Exception | None) -> bool:
-        """Whether leases that are to end with the stream may have done so."""
-        if _is_of_credential(error):
-            # They stand, for whoever has their tokens and another credential.
+    def _may_end_leases(self, end: _EndReason, error: Exception | None) -> bool:
+        """Whether the server may have ended the stream's ``end_on_close`` leases."""
+        if _is_credential_error(error):
+            # The leases remain valid, and can be renewed with a new credential.
             return False
-        if end is _End.FAILED and self._state is _State.OPENING:
-            # It was refused. Where the connection broke nobody knows whether it was taken.
+        if end is _EndReason.FAILED and self._state is _State.OPENING:
+            # A rejected stream had no leases, but one whose connection broke may have been accepted.
             return isinstance(error, Unavailable)
-        return end is not _End.DRAINING
+        return end is not _EndReason.DRAINING
 
-    def _pause_after(self, end: _End, error: Exception | None) -> float:
-        """How long to do without a stream."""
-        if end is _End.IDLE:
+    def _reopen_delay(self, end: _EndReason, error: Exception | None) -> float:
+        """The delay before opening the next stream."""
+        if end is _EndReason.IDLE:
             return 0.0
-        # Where its credential is good no longer, the next one is opened with that which is in its file then.
-        is_of_credential = _is_of_credential(error)
-        cannot_be_had = self._state is not _State.HEARD and (
-            end is _End.SILENT or (end is _End.FAILED and not isinstance(error, Unavailable) and not is_of_credential)
+        # An invalid credential gets the short backoff, because its file may be about to be rotated.
+        is_credential_error = _is_credential_error(error)
+        is_unsupported = self._state is not _State.ACTIVE and (
+            end is _EndReason.UNRESPONSIVE
+            or (end is _EndReason.FAILED and not isinstance(error, Unavailable) and not is_credential_error)
         )
-        if cannot_be_had:
-            self._unheard = 0
-            return _ASKED_FOR_AGAIN_AFTER * random.uniform(0.5, 1.0)
-        is_unheard = self._state is _State.OPENED and not is_of_credential
-        longest = _ASKED_FOR_AGAIN_AFTER if is_unheard else LONGEST_PAUSE
-        return self._pauses.next(None, FOR_EVER, longest) or 0.0
+        if is_unsupported:
+            self._open_attempts = 0
+            return _REOPEN_DELAY * random.uniform(0.5, 1.0)
+        never_responded = self._state is _State.OPENED and not is_credential_error
+        longest = _REOPEN_DELAY if never_responded else MAX_BACKOFF
+        return self._backoff.next(None, FOREVER, longest) or 0.0
 
     def _now(self) -> float:
         return asyncio.get_running_loop().time()
 
 
-def _is_of_credential(error: Exception | None) -> bool:
-    """Whether the credential that a stream was opened with is good no longer."""
+def _is_credential_error(error: Exception | None) -> bool:
     return isinstance(error, CallFailed) and error.reason == failure.CREDENTIAL_INVALID
 
 
-class OnStream:
-    """A lease that is renewed over its client's stream."""
+class StreamRenewal:
+    """Renews one lease over the client's stream, with a unary fallback."""
 
     def __init__(self, keep_alive: KeepAlive, lease: Lease, timeout: float) -> None:
         self._keep_alive = keep_alive
         self.lease = lease
         self._timeout = timeout
 
-    async def renew(self, limit: float, by_call: Callable[[float], Awaitable[Renewal]]) -> Renewal:
-        """Renews it, over the stream or ``by_call``; the answer is of use until ``limit``. Where the stream says
-        nothing, half of that time is left to the call.
+    async def renew(self, deadline: float, by_call: Callable[[float], Awaitable[Renewal]]) -> Renewal:
+        """Renews by ``deadline``. If the stream does not respond, at least half of the time is left for ``by_call``.
 
         Raises:
-            CallFailed: where it could not be renewed.
+            CallFailed: the renewal failed.
         """
         loop = asyncio.get_running_loop()
-        pauses = Pauses()
+        backoff = Backoff()
         while True:
-            patience = min((limit - loop.time()) / 2, self._timeout)
-            answer = await self._answer(max(patience, 0.0))
-            if isinstance(answer, Unavailable):
-                pause = pauses.next(answer.retry_after, limit - loop.time(), LONGEST_PAUSE)
+            timeout = min((deadline - loop.time()) / 2, self._timeout)
+            response = await self._response(max(timeout, 0.0))
+            if isinstance(response, Unavailable):
+                pause = backoff.next(response.retry_after, deadline - loop.time(), MAX_BACKOFF)
                 if pause is None:
-                    raise answer
+                    raise response
                 await asyncio.sleep(pause)
-            elif isinstance(answer, CallFailed):
-                raise answer
-            elif answer is not None:
-                return answer
-            elif self.lease.is_severed:
-                # It would not keep the service from ending the lease with the stream that broke.
+            elif isinstance(response, CallFailed):
+                raise response
+            elif response is not None:
+                return response
+            elif self.lease.is_disconnected:
+                # A unary renewal would not stop the server from ending the lease with the broken stream.
                 raise failure.stream_is_down()
             else:
-                return await by_call(limit)
+                return await by_call(deadline)
 
-    async def _answer(self, patience: float) -> Renewal | CallFailed | None:
-        asked = self._keep_alive.ask(self.lease)
-        if not asked.done():
-            await asyncio.wait([asked], timeout=patience)
-        if asked.done():
-            return asked.result()
-        # Nobody hears the answer any more.
-        asked.cancel()
+    async def _response(self, timeout: float) -> Renewal | CallFailed | None:
+        future = self._keep_alive.renew(self.lease)
+        if not future.done():
+            await asyncio.wait([future], timeout=timeout)
+        if future.done():
+            return future.result()
+        # Discard a late response.
+        future.cancel()
         return None

@@ -1,5 +1,4 @@
-"""A lease that is kept alive in the background, and the news of its loss. All on the core's loop, in seconds on its
-clock, which is ``time.monotonic``."""
+"""Schedules renewals and detects expiry. Runs on the core's loop; times are ``time.monotonic`` seconds."""
 
 from __future__ import annotations
 
@@ -14,12 +13,11 @@ from .loss import NOT_RENEWED, LossState
 
 log = logging.getLogger("claimlock")
 
-# The service's own default.
+# The server's default.
 DEFAULT_LEASE = 30.0
-# The shortest pause between two renewals, where the lease itself is short.
-_SHORTEST_PAUSE = 0.005
-# When a lease is renewed first at the latest. What is held for longer is then on the stream, over which its loss is
-# told at once.
+# Limits the renewal rate of very short leases.
+_MIN_INTERVAL = 0.005
+# Latest time for the first renewal. It attaches the lease to the stream, which reports losses immediately.
 _FIRST_RENEWAL = 1.0
 
 
@@ -29,41 +27,40 @@ class Renewed:
 
 
 Renewal = Renewed | Loss
-"""What a renewal came to."""
+"""The result of a renewal."""
 
 
-class AfterItsTime(enum.Enum):
-    """What happens when the lease's time has passed here and no renewal got through."""
+class OnExpiry(enum.Enum):
+    """What to do when a lease expires on the local clock."""
 
     STOP = enum.auto()
-    """A lock whose lease ended is never renewed."""
-    GO_ON = enum.auto()
-    """A claim that nobody took goes on by its next renewal."""
+    """An expired lock is never renewed."""
+    KEEP_RENEWING = enum.auto()
+    """An expired claim can still be renewed unless it was taken over."""
 
 
 @dataclass(frozen=True)
-class Terms:
-    """A lease as it was granted."""
+class LeaseTerms:
+    """The terms of a granted lease."""
 
     lease: float
     until: float
-    """Until when it stands at least."""
-    after_its_time: AfterItsTime
-    at_once: bool
-    """Whether its end depends on being known to the service's stream, so that it is renewed there at once."""
+    """The earliest time at which it can expire."""
+    on_expiry: OnExpiry
+    renew_immediately: bool
+    """Set for ``end_on_close``, which takes effect only once the lease is attached to the stream."""
 
 
-class News:
-    """What a lease hears beside the answers to its renewals."""
+class LeaseEvents:
+    """Notifications from the stream to a lease's renewer."""
 
     def __init__(self) -> None:
         self.lost: Loss | None = None
-        """It is lost, by the service's word."""
-        self.severed: tuple[float, float] | None = None
-        """It may have ended with its stream: when that broke, and before when nobody else can have what it stands
-        for."""
+        """A loss reported by the server."""
+        self.disconnected: tuple[float, float] | None = None
+        """For ``end_on_close``: when the stream broke, and until when there can be no other holder."""
         self.renew = False
-        """It is to be renewed now."""
+        """Requests an immediate renewal."""
         self._is_new = False
         self._waiter: asyncio.Future[None] | None = None
 
@@ -73,7 +70,7 @@ class News:
             self._waiter.set_result(None)
 
     async def wait(self, until: float | None) -> None:
-        """Waits for something new, or until then."""
+        """Waits for an event or until the given time."""
         if not self._is_new:
             loop = asyncio.get_running_loop()
             self._waiter = loop.create_future()
@@ -87,104 +84,106 @@ class News:
         self._is_new = False
 
 
-class Keeping:
-    """A lease while it is kept alive: renewed at a third of its time, until it is lost or nobody wants it."""
+class Renewer:
+    """Renews a lease every third of its duration, until it is lost or the task is cancelled."""
 
-    def __init__(self, terms: Terms, loss: LossState, news: News, renew: Callable[[float], Awaitable[Renewal]]) -> None:
+    def __init__(
+        self, terms: LeaseTerms, loss: LossState, events: LeaseEvents, renew: Callable[[float], Awaitable[Renewal]]
+    ) -> None:
         self._terms = terms
         self._loss = loss
-        self._news = news
+        self._events = events
         self._renew = renew
         self._until = terms.until
-        loss.stands_until(terms.until)
+        loss.valid_until(terms.until)
         now = asyncio.get_running_loop().time()
-        self._next = now if terms.at_once else now + min(self._pause(), _FIRST_RENEWAL)
-        # When its stream broke, until it is renewed after that.
-        self._severed: float | None = None
+        self._next = now if terms.renew_immediately else now + min(self._interval(), _FIRST_RENEWAL)
+        # When the stream broke. Cleared by a later renewal.
+        self._disconnected_at: float | None = None
 
-    def _pause(self) -> float:
-        return max(self._terms.lease / 3, _SHORTEST_PAUSE)
+    def _interval(self) -> float:
+        return max(self._terms.lease / 3, _MIN_INTERVAL)
 
     async def run(self) -> None:
-        while await self._is_due() and await self._is_renewed():
+        while await self._wait_until_due() and await self._renew_once():
             pass
 
-    async def _is_due(self) -> bool:
-        """Waits until it is to be renewed. False where it is not any more."""
+    async def _wait_until_due(self) -> bool:
+        """Waits until the next renewal is due. Returns False if renewals must stop."""
         loop = asyncio.get_running_loop()
         while True:
-            if not (self._hear() and self._look_at_the_time()):
+            if not (self._apply_events() and self._check_expiry()):
                 return False
             if loop.time() >= self._next:
                 return True
-            await self._news.wait(self._next if self._is_over() else min(self._next, self._until))
+            await self._events.wait(self._next if self._is_lost() else min(self._next, self._until))
 
-    async def _is_renewed(self) -> bool:
+    async def _renew_once(self) -> bool:
         loop = asyncio.get_running_loop()
         sent = loop.time()
-        # What is heard after the lease's end comes too late for a lock, and is as good as before for a claim.
-        limit = self._until if self._until > sent else sent + self._terms.lease
-        self._next = sent + self._pause()
-        renewing = asyncio.ensure_future(self._renew(limit))
-        renewing.add_done_callback(lambda _: self._news.wake())
+        # A renewal must finish before expiry. An already expired claim gets one more lease duration.
+        deadline = self._until if self._until > sent else sent + self._terms.lease
+        self._next = sent + self._interval()
+        renewing = asyncio.ensure_future(self._renew(deadline))
+        renewing.add_done_callback(lambda _: self._events.wake())
         try:
             while not renewing.done():
-                if not (self._hear() and self._look_at_the_time()):
+                if not (self._apply_events() and self._check_expiry()):
                     return False
-                await self._news.wait(None if self._is_over() else self._until)
-            return self._answered(sent, renewing)
+                await self._events.wait(None if self._is_lost() else self._until)
+            return self._apply_renewal(sent, renewing)
         finally:
             renewing.cancel()
 
-    def _answered(self, sent: float, renewing: asyncio.Future[Renewal]) -> bool:
+    def _apply_renewal(self, sent: float, renewing: asyncio.Future[Renewal]) -> bool:
         try:
-            answer = renewing.result()
+            response = renewing.result()
         except CallFailed as failed:
-            log.debug("a lease could not be renewed: %s", failed)
+            log.debug("lease renewal failed: %s", failed)
             return True
         except Exception:
-            # Whatever it was: the lease's own time tells when it is lost.
-            log.exception("a lease could not be renewed")
+            # Keep trying. Local expiry will report the loss.
+            log.exception("lease renewal failed")
             return True
-        if isinstance(answer, Loss):
-            self._loss.tell(answer)
+        if isinstance(response, Loss):
+            self._loss.notify(response)
             return False
-        # What was sent before its stream broke says nothing of what that did to it.
-        if self._severed is None or sent > self._severed:
-            self._severed = None
-            self._until = max(self._until, sent + answer.lease_left)
-            self._loss.stands_until(self._until)
+        # A renewal sent before the disconnect does not prove that the lease survived it.
+        if self._disconnected_at is None or sent > self._disconnected_at:
+            self._disconnected_at = None
+            self._until = max(self._until, sent + response.lease_left)
+            self._loss.valid_until(self._until)
             now = asyncio.get_running_loop().time()
-            if now < self._until and self._terms.after_its_time is AfterItsTime.GO_ON:
-                self._loss.take_back()
+            if now < self._until and self._terms.on_expiry is OnExpiry.KEEP_RENEWING:
+                self._loss.clear()
         return True
 
-    def _hear(self) -> bool:
-        news = self._news
-        if news.lost is not None:
-            self._loss.tell(news.lost)
+    def _apply_events(self) -> bool:
+        events = self._events
+        if events.lost is not None:
+            self._loss.notify(events.lost)
             return False
-        if news.severed is not None:
-            self._severed, stands_until = news.severed
-            self._until = min(self._until, stands_until)
-            self._loss.stands_until(self._until)
-            news.severed = None
-        if news.renew:
+        if events.disconnected is not None:
+            self._disconnected_at, valid_until = events.disconnected
+            self._until = min(self._until, valid_until)
+            self._loss.valid_until(self._until)
+            events.disconnected = None
+        if events.renew:
             self._next = asyncio.get_running_loop().time()
-            news.renew = False
+            events.renew = False
         return True
 
-    def _is_over(self) -> bool:
-        return self._loss.is_told
+    def _is_lost(self) -> bool:
+        return self._loss.is_notified
 
-    def _look_at_the_time(self) -> bool:
-        """Tells of the loss where its time has passed."""
+    def _check_expiry(self) -> bool:
+        """Reports a loss if the lease has expired. Returns whether to keep renewing."""
         now = asyncio.get_running_loop().time()
-        if now < self._until or self._is_over():
+        if now < self._until or self._is_lost():
             return True
-        self._loss.tell(NOT_RENEWED if self._severed is None else _SEVERED)
+        self._loss.notify(NOT_RENEWED if self._disconnected_at is None else _DISCONNECTED)
         self._next = now
-        return self._terms.after_its_time is AfterItsTime.GO_ON
+        return self._terms.on_expiry is OnExpiry.KEEP_RENEWING
 
 
-_SEVERED = Loss(LossReason.NOT_RENEWED, "the connection that it was to end with broke")
+_DISCONNECTED = Loss(LossReason.NOT_RENEWED, "connection lost while end_on_close was set")

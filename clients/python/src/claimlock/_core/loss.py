@@ -1,4 +1,4 @@
-"""That a lease is lost, as threads and tasks hear of it."""
+"""Notifies threads and tasks that a lease is lost."""
 
 from __future__ import annotations
 
@@ -13,100 +13,99 @@ from ..errors import LeaseLost, Loss, LossReason
 from ..request import Duration
 from .wire import seconds
 
-NOT_RENEWED = Loss(LossReason.NOT_RENEWED, "its lease ran out, as no renewal got through")
+NOT_RENEWED = Loss(LossReason.NOT_RENEWED, "lease expired because no renewal succeeded")
 
 
 class LossState:
-    """Whether a lease is lost. Told on the core's loop, read anywhere.
+    """Whether a lease is lost. Written on the core's loop and readable from any thread.
 
-    Where its time has passed it counts as lost before the loop tells of it, which a process that stood still may be
-    about to do.
+    Reads also check the clock, so a process that resumes from a pause sees the expiry before the loop reports it.
     """
 
-    __slots__ = ("_lock", "_loss", "_told", "_until")
+    __slots__ = ("_callbacks", "_lock", "_loss", "_until")
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._told: list[Callable[[Loss], None]] = []
+        self._callbacks: list[Callable[[Loss], None]] = []
         self._loss: Loss | None = None
         self._until = math.inf
 
     @property
     def loss(self) -> Loss | None:
-        """The loss, if the lease counts as lost now."""
+        """The loss, or None if the lease is still valid."""
         if self._loss is None and time.monotonic() >= self._until:
             return NOT_RENEWED
         return self._loss
 
     @property
-    def is_told(self) -> bool:
-        """Whether those who wait for it were told."""
+    def is_notified(self) -> bool:
+        """Whether the callbacks have been notified."""
         return self._loss is not None
 
-    def stands_until(self, until: float) -> None:
-        """Until when it stands at least, on the clock of ``time.monotonic``."""
+    def valid_until(self, until: float) -> None:
+        """Sets the expiry, in ``time.monotonic`` seconds."""
         self._until = until
 
-    def tell(self, loss: Loss) -> None:
+    def notify(self, loss: Loss) -> None:
         with self._lock:
             self._loss = loss
-            told, self._told = self._told, []
-        for tell in told:
-            tell(loss)
+            callbacks, self._callbacks = self._callbacks, []
+        for notify in callbacks:
+            notify(loss)
 
-    def take_back(self) -> None:
-        """The lease goes on after all."""
+    def clear(self) -> None:
+        """Clears the loss after a late renewal succeeded."""
         self._loss = None
 
-    def on_loss(self, tell: Callable[[Loss], None]) -> None:
-        """Has it called once, at the next loss, or now where there is one already."""
+    def on_loss(self, notify: Callable[[Loss], None]) -> None:
+        """Calls the callback once: at the next loss, or now if the lease is already lost."""
         with self._lock:
             loss = self._loss
             if loss is None:
-                self._told.append(tell)
+                self._callbacks.append(notify)
         if loss is not None:
-            tell(loss)
+            notify(loss)
 
-    def forget(self, tell: Callable[[Loss], None]) -> None:
+    def remove_callback(self, notify: Callable[[Loss], None]) -> None:
         with self._lock, contextlib.suppress(ValueError):
-            self._told.remove(tell)
+            self._callbacks.remove(notify)
 
     def wait(self, timeout: Duration | None) -> bool:
         is_lost = threading.Event()
 
-        def tell(_: Loss) -> None:
+        def notify(_: Loss) -> None:
             is_lost.set()
 
-        self.on_loss(tell)
+        self.on_loss(notify)
         try:
             return is_lost.wait(None if timeout is None else seconds(timeout))
         finally:
-            self.forget(tell)
+            self.remove_callback(notify)
 
     async def wait_async(self) -> Loss:
         loop = asyncio.get_running_loop()
-        heard: asyncio.Future[Loss] = loop.create_future()
+        future: asyncio.Future[Loss] = loop.create_future()
 
-        def hear(loss: Loss) -> None:
-            if not heard.done():
-                heard.set_result(loss)
+        def resolve(loss: Loss) -> None:
+            if not future.done():
+                future.set_result(loss)
 
-        def tell(loss: Loss) -> None:
-            # A loop that is closed has nobody who waits.
+        def notify(loss: Loss) -> None:
+            # A closed loop has no waiters.
             with contextlib.suppress(RuntimeError):
-                loop.call_soon_threadsafe(hear, loss)
+                loop.call_soon_threadsafe(resolve, loss)
 
-        self.on_loss(tell)
+        self.on_loss(notify)
         try:
-            return await heard
+            return await future
         finally:
-            self.forget(tell)
+            self.remove_callback(notify)
 
     def error(self, what: str) -> LeaseLost | None:
-        """What to raise, if it is lost."""
+        """The exception to raise if the lease is lost."""
         loss = self.loss
         return None if loss is None else lease_lost(what, loss)
 
 
 def lease_lost(what: str, loss: Loss) -> LeaseLost:
-    return LeaseLost(f"{what} is lost: {loss.detail or loss.reason.value}", loss=loss)
+    return LeaseLost(f"{what} was lost: {loss.detail or loss.reason.value}", loss=loss)

@@ -1,9 +1,8 @@
-"""Calls over Pipeline streams, for a client whose settings ask for that. All on the core's loop.
+"""Multiplexes calls over Pipeline streams. Runs on the core's loop.
 
-All that are answered at once share one. Those that may wait have others, on which they can fill all the room that there
-is without being in the way of what they wait for. Each stream is opened by the first call for it, and by the next one
-after it broke or began to drain. Whatever waits for an answer on one that breaks fails as a call does whose connection
-broke, and is tried again like that.
+Calls that do not wait share one stream. Waiters use separate streams, so that they cannot block the Complete or
+ReleaseLock they are waiting for. Streams open on demand, and are replaced after they break or start draining. Calls on
+a broken stream are retried like unary RPCs on a broken connection.
 """
 
 from __future__ import annotations
@@ -18,28 +17,27 @@ from google.protobuf.message import Message
 from ..errors import CallFailed, ErrorKind
 from ..v1 import coordination_pb2 as pb
 from . import failure
-from .call import wait_less
+from .call import set_remaining_wait
 from .credential import Credential
-from .stream import Unsent
+from .stream import QueuedMessage
 from .transport import MAX_MESSAGE, Transport
 from .wire import to_wire, wait_of
 
 log = logging.getLogger("claimlock")
 
-# All in seconds. Where the service has no such streams, being older than this client say, it is asked for one again
-# after this.
-_ASKED_FOR_AGAIN_AFTER = 60.0
-# A stream on which nothing was asked for so long is closed.
-_CLOSED_AFTER = 30.0
-# One that is closed and that the service has not ended by then is broken off.
-_ENDED_WITHIN = 5.0
-# Calls that wait on one stream, at most: fewer than a service reads before it has answered some.
-_MOST_WAITING = 9_000
-# What a message on the stream has beside the call that it carries, in bytes at most.
+# Durations are in seconds. How long to use unary RPCs if the server does not implement Pipeline.
+_REOPEN_DELAY = 60.0
+# An unused stream is closed after this time.
+_IDLE_TIMEOUT = 30.0
+# A half-closed stream is cancelled if the server has not ended it within this time.
+_CLOSE_TIMEOUT = 5.0
+# Per stream. Below the number of pending requests at which the server stops reading.
+_MAX_WAITERS = 9_000
+# Maximum overhead of a PipelineRequest, in bytes.
 _ENVELOPE = 64
-# The reason of a call's error where the service is about to end.
+# The error reason during graceful shutdown.
 _DRAINING = "DRAINING"
-# Where the messages of the stream have a call, and its answer.
+# Each method's field in PipelineRequest and PipelineResponse.
 _FIELDS = {
     "Claim": "claim",
     "RenewClaim": "renew_claim",
@@ -52,14 +50,14 @@ _FIELDS = {
 
 
 class Pipeline:
-    """The way over a client's streams. A call goes by itself where they do not take it."""
+    """Sends calls over Pipeline streams, falling back to unary RPCs."""
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
         self._stream: _Stream | None = None
-        self._of_those_that_wait: list[_Stream] = []
+        self._waiter_streams: list[_Stream] = []
         self._last_request_id = 0
-        self._alone_until = 0.0
+        self._unary_until = 0.0
 
     @property
     def is_closed(self) -> bool:
@@ -69,106 +67,108 @@ class Pipeline:
     def credential(self) -> Credential:
         return self._transport.credential
 
-    async def call(self, name: str, message: Any, limit: float) -> Any:
-        """One try, which ends by ``limit`` on the loop's clock.
+    async def call(self, name: str, message: Any, deadline: float) -> Any:
+        """Makes one attempt. ``deadline`` is on the loop's clock.
 
         Raises:
-            CallFailed: where it does not end well.
+            CallFailed: the attempt failed.
         """
         now = asyncio.get_running_loop().time()
-        goes_alone = (
-            self.is_closed or now >= limit or now < self._alone_until or message.ByteSize() > MAX_MESSAGE - _ENVELOPE
+        use_unary = (
+            self.is_closed or now >= deadline or now < self._unary_until or message.ByteSize() > MAX_MESSAGE - _ENVELOPE
         )
-        if not goes_alone:
+        if not use_unary:
             wait = wait_of(message)
-            stream = self._stream_to_wait_on() if wait > 0 else self._stream_of_others()
-            told = await self._ask(stream, name, message, limit)
-            if isinstance(told, CallFailed):
-                raise told
-            if told is not None:
-                return self._answer(name, told)
+            stream = self._waiter_stream() if wait > 0 else self._primary_stream()
+            result = await self._send(stream, name, message, deadline)
+            if isinstance(result, CallFailed):
+                raise result
+            if result is not None:
+                return self._unwrap(name, result)
             if wait > 0:
-                # It may have waited there.
-                wait_less(message, wait - (asyncio.get_running_loop().time() - now))
-        return await self._transport.call(name, message, limit)
+                # Subtract the time already spent on the stream.
+                set_remaining_wait(message, wait - (asyncio.get_running_loop().time() - now))
+        return await self._transport.call(name, message, deadline)
 
-    def _stream_of_others(self) -> _Stream:
-        if self._stream is None or not self._stream.takes_more:
-            self._stream = _Stream(self._transport, self._there_are_none)
+    def _primary_stream(self) -> _Stream:
+        if self._stream is None or not self._stream.accepts_calls:
+            self._stream = _Stream(self._transport, self._on_unsupported)
         return self._stream
 
-    def _stream_to_wait_on(self) -> _Stream:
-        """One with room for another call that waits."""
-        streams = self._of_those_that_wait = [stream for stream in self._of_those_that_wait if stream.takes_more]
+    def _waiter_stream(self) -> _Stream:
+        """Returns a stream with capacity for another waiter."""
+        streams = self._waiter_streams = [stream for stream in self._waiter_streams if stream.accepts_calls]
         for stream in streams:
-            if stream.in_flight < _MOST_WAITING:
+            if stream.in_flight < _MAX_WAITERS:
                 return stream
-        streams.append(_Stream(self._transport, self._there_are_none))
+        streams.append(_Stream(self._transport, self._on_unsupported))
         return streams[-1]
 
-    async def _ask(
-        self, stream: _Stream, name: str, message: Message, limit: float
+    async def _send(
+        self, stream: _Stream, name: str, message: Message, deadline: float
     ) -> pb.PipelineResponse | CallFailed | None:
-        """What it is told; nothing where it is to go by itself."""
+        """Returns the response or error, or None to fall back to a unary RPC."""
         loop = asyncio.get_running_loop()
         self._last_request_id += 1
         request_id = self._last_request_id
         carried: dict[str, Any] = {_FIELDS[name]: message}
-        told = stream.ask(pb.PipelineRequest(request_id=request_id, timeout=to_wire(limit - loop.time()), **carried))
-        too_late = loop.call_at(limit, self._too_late, told)
+        result = stream.send(
+            pb.PipelineRequest(request_id=request_id, timeout=to_wire(deadline - loop.time()), **carried)
+        )
+        timer = loop.call_at(deadline, self._on_deadline, result)
         try:
-            return await told
+            return await result
         finally:
-            too_late.cancel()
-            stream.give_up(request_id)
+            timer.cancel()
+            stream.cancel(request_id)
 
-    def _too_late(self, told: _Told) -> None:
-        _tell(told, failure.deadline_exceeded(self._transport.reach.endpoint))
+    def _on_deadline(self, result: _ResponseFuture) -> None:
+        _resolve(result, failure.deadline_exceeded(self._transport.config.endpoint))
 
-    def _answer(self, name: str, told: pb.PipelineResponse) -> Any:
-        which = told.WhichOneof("result")
+    def _unwrap(self, name: str, result: pb.PipelineResponse) -> Any:
+        which = result.WhichOneof("result")
         if which == "error":
-            raise failure.of_call_error(told.error, self._transport.reach.endpoint)
+            raise failure.of_call_error(result.error, self._transport.config.endpoint)
         if which != _FIELDS[name]:
             raise failure.unknown_outcome(name)
-        return getattr(told, which)
+        return getattr(result, which)
 
-    def _there_are_none(self) -> None:
-        self._alone_until = asyncio.get_running_loop().time() + _ASKED_FOR_AGAIN_AFTER
+    def _on_unsupported(self) -> None:
+        self._unary_until = asyncio.get_running_loop().time() + _REOPEN_DELAY
 
 
-_Told = asyncio.Future["pb.PipelineResponse | CallFailed | None"]
+_ResponseFuture = asyncio.Future["pb.PipelineResponse | CallFailed | None"]
 
 
 class _Stream:
-    """A stream, and those that wait for an answer on it."""
+    """A Pipeline stream and its pending calls."""
 
-    def __init__(self, transport: Transport, there_are_none: Callable[[], None]) -> None:
-        self.takes_more = True
-        self._there_are_none = there_are_none
-        self._waiting: dict[int, tuple[_Told, Unsent[pb.PipelineRequest]]] = {}
+    def __init__(self, transport: Transport, on_unsupported: Callable[[], None]) -> None:
+        self.accepts_calls = True
+        self._on_unsupported = on_unsupported
+        self._waiting: dict[int, tuple[_ResponseFuture, QueuedMessage[pb.PipelineRequest]]] = {}
         self._is_opened = False
-        self._is_heard = False
+        self._has_responded = False
         self._was_used = False
         self._loop = asyncio.get_running_loop()
-        self._looks = self._loop.call_later(_CLOSED_AFTER, self._look)
-        self._stream = transport.open_pipeline(self._opened, self._hear, self._end, lambda: bool(self._waiting))
+        self._timer = self._loop.call_later(_IDLE_TIMEOUT, self._check_idle)
+        self._stream = transport.open_pipeline(self._opened, self._on_message, self._end, lambda: bool(self._waiting))
 
     @property
     def in_flight(self) -> int:
         return len(self._waiting)
 
-    def ask(self, request: pb.PipelineRequest) -> _Told:
-        told: _Told = self._loop.create_future()
+    def send(self, request: pb.PipelineRequest) -> _ResponseFuture:
+        result: _ResponseFuture = self._loop.create_future()
         self._was_used = True
-        self._waiting[request.request_id] = told, self._stream.send(request)
-        return told
+        self._waiting[request.request_id] = result, self._stream.send(request)
+        return result
 
-    def give_up(self, request_id: int) -> None:
-        """Takes a call back, or cancels it where it was sent, unless it was answered."""
-        given_up = self._waiting.pop(request_id, None)
-        if given_up is not None:
-            _, unsent = given_up
+    def cancel(self, request_id: int) -> None:
+        """Dequeues a pending call, or sends a cancellation if it was already sent."""
+        pending = self._waiting.pop(request_id, None)
+        if pending is not None:
+            _, unsent = pending
             if unsent.take() is None:
                 self._stream.send(pb.PipelineRequest(request_id=request_id, cancel=pb.CancelCall()))
             self._close_if_done()
@@ -176,67 +176,67 @@ class _Stream:
     def _opened(self) -> None:
         self._is_opened = True
 
-    def _hear(self, answer: pb.PipelineResponse) -> None:
-        self._is_heard = True
-        # The client may have another credential by now, and nothing was done for this one.
-        is_of_credential = answer.error.reason == failure.CREDENTIAL_INVALID
-        if is_of_credential or answer.error.reason == _DRAINING:
-            # The others on it finish; whoever comes from now on finds a new one, perhaps with a new credential.
-            self.takes_more = False
-        # Whoever gave up does not wait any more.
-        asked = self._waiting.pop(answer.request_id, None)
-        if asked is not None:
-            told, _ = asked
-            _tell(told, None if is_of_credential else answer)
+    def _on_message(self, response: pb.PipelineResponse) -> None:
+        self._has_responded = True
+        # The call had no effect, and the client may have a new credential by now.
+        is_credential_error = response.error.reason == failure.CREDENTIAL_INVALID
+        if is_credential_error or response.error.reason == _DRAINING:
+            # Pending calls finish here. New calls open a new stream with the current credential.
+            self.accepts_calls = False
+        # Absent if the call was cancelled.
+        pending = self._waiting.pop(response.request_id, None)
+        if pending is not None:
+            result, _ = pending
+            _resolve(result, None if is_credential_error else response)
         self._close_if_done()
 
-    def _look(self) -> None:
-        """Closes it where nobody uses it."""
+    def _check_idle(self) -> None:
+        """Closes the stream if it has been idle since the last check."""
         if not self._waiting and not self._was_used:
-            self.takes_more = False
+            self.accepts_calls = False
             self._close_if_done()
             return
         self._was_used = False
-        self._looks = self._loop.call_later(_CLOSED_AFTER, self._look)
+        self._timer = self._loop.call_later(_IDLE_TIMEOUT, self._check_idle)
 
     def _close_if_done(self) -> None:
-        if not self.takes_more and not self._waiting:
-            self._looks.cancel()
-            # The service ends it. Broken off, it could take back the last grant, whose holder has heard of it.
+        if not self.accepts_calls and not self._waiting:
+            self._timer.cancel()
+            # Half-close: cancelling could make the server roll back a grant that was already delivered.
             self._stream.finish()
-            self._looks = self._loop.call_later(_ENDED_WITHIN, self._stream.close)
+            self._timer = self._loop.call_later(_CLOSE_TIMEOUT, self._stream.close)
 
     def _end(self, error: Exception | None) -> None:
-        self.takes_more = False
+        self.accepts_calls = False
         waiting, self._waiting = self._waiting, {}
         if waiting:
-            log.debug("a stream that carried calls is over: %s", error or "the service closed it")
-        why = self._why(error)
-        for told, _ in waiting.values():
-            _tell(told, None if why is None else failure.again(why))
-        self._looks.cancel()
+            log.debug("Pipeline stream ended: %s", error or "closed by the server")
+        cause = self._call_error(error)
+        for result, _ in waiting.values():
+            _resolve(result, None if cause is None else failure.clone(cause))
+        self._timer.cancel()
         self._stream.close()
 
-    def _why(self, error: Exception | None) -> CallFailed | None:
-        """What calls on it are told; nothing where each is to go by itself."""
+    def _call_error(self, error: Exception | None) -> CallFailed | None:
+        """The error for the pending calls, or None to resend each as a unary RPC."""
         if isinstance(error, CallFailed):
-            if error.kind is ErrorKind.UNIMPLEMENTED and not self._is_heard:
-                self._there_are_none()
+            if error.kind is ErrorKind.UNIMPLEMENTED and not self._has_responded:
+                self._on_unsupported()
                 return None
             if error.kind is ErrorKind.INVALID:
-                # Something on it could not be read, and nobody knows which call that was.
+                # One request could not be decoded, but the status does not say which.
                 return None
-            # Where nothing was taken each call fails as it would have by itself.
-            was_refused = not self._is_heard and (error.nothing_happened or not self._is_opened)
+            # If the stream was never accepted, each call fails as a unary RPC would have.
+            was_refused = not self._has_responded and (error.nothing_happened or not self._is_opened)
             if was_refused and error.kind in (ErrorKind.QUOTA, ErrorKind.UNAUTHENTICATED):
-                # That is of the stream, or of the credential that it was opened with, and not of any call.
+                # The error concerns the stream or its credential, not the calls.
                 return None
             if error.kind is ErrorKind.UNAVAILABLE or was_refused:
                 return error
-        # It says nothing of what became of any one call.
-        return failure.stream_broke(str(error or "the service closed it"))
+        # The outcome of the individual calls is unknown.
+        return failure.stream_broke(str(error or "closed by the server"))
 
 
-def _tell(told: _Told, what: pb.PipelineResponse | CallFailed | None) -> None:
-    if not told.done():
-        told.set_result(what)
+def _resolve(result: _ResponseFuture, value: pb.PipelineResponse | CallFailed | None) -> None:
+    if not result.done():
+        result.set_result(value)

@@ -1,8 +1,7 @@
-"""The thread that the core runs on, of which a process has one; a forked child gets its own.
+"""The core's background thread. Each process has one.
 
-What grpc does at a fork is to pause its own threads, and it goes wrong where any other is inside grpc then. All calls
-are made on this thread, so it stands still while a fork is made. The parent goes on as if nothing had been; the child
-starts anew, and keeps for ever, untouched, what it inherited.
+At a fork, grpc pauses its own threads, and fails if another thread is inside grpc. This thread makes all calls, so it
+is paused too. The parent then resumes. The child starts a new runtime and never uses or frees the inherited one.
 """
 
 from __future__ import annotations
@@ -25,16 +24,15 @@ from .forks import can_fork
 T = TypeVar("T")
 log = logging.getLogger("claimlock")
 
-# How long a fork waits for the thread to stand still, in seconds. It does nothing that takes long.
-_STANDS_STILL_WITHIN = 5.0
-# How long the end of a process, or of a client, is held up by what is given back, in seconds; and by results that are
-# not stored yet.
-AT_EXIT = 2.0
-RESULTS_AT_EXIT = 10.0
+# Seconds that a fork waits for the thread to pause. The thread never blocks for long.
+_PAUSE_TIMEOUT = 5.0
+# Seconds that process exit or client close waits for releases, and for results that are not stored yet.
+CLOSE_TIMEOUT = 2.0
+COMPLETION_TIMEOUT = 10.0
 
 
 class Closable(Protocol):
-    """What is closed at the end of a process."""
+    """A resource that is closed at process exit."""
 
     pid: int
 
@@ -46,11 +44,11 @@ class Runtime:
 
     def __init__(self) -> None:
         self.pid = os.getpid()
-        # Not what a policy of the application makes: it is to be the same everywhere.
+        # Bypass the application's event loop policy, for consistent behaviour.
         self.loop: asyncio.AbstractEventLoop = asyncio.SelectorEventLoop()
         self.lock = threading.Lock()
-        """For what is made once in a process."""
-        self._goes_on = threading.Event()
+        """Guards per-process initialization."""
+        self._resumed = threading.Event()
         self.thread = threading.Thread(target=self._run, name="claimlock", daemon=True)
         self.thread.start()
 
@@ -59,43 +57,43 @@ class Runtime:
         self.loop.run_forever()
 
     def submit(self, make: Callable[[], Coroutine[Any, Any, T]]) -> Future[T]:
-        """Runs a coroutine on the loop, in the context of whoever asks. Cancelling the future cancels it."""
+        """Runs a coroutine on the loop, in the caller's context. Cancelling the future cancels it."""
         if threading.current_thread() is self.thread:
-            raise RuntimeError("the core's own thread cannot wait for itself")
+            raise RuntimeError("calling the client from its background thread would deadlock")
         return asyncio.run_coroutine_threadsafe(make(), self.loop)
 
     def post(self, work: Callable[[], object]) -> None:
-        """Has something done on the loop. Safe where the garbage is collected, on any thread."""
-        # The loop is closed where the process ends.
+        """Schedules a callback on the loop. Safe to call from any thread and from finalizers."""
+        # The loop may be closed at process exit.
         with contextlib.suppress(RuntimeError):
             self.loop.call_soon_threadsafe(work)
 
-    def stand_still(self) -> None:
-        self._goes_on.clear()
-        stands = threading.Event()
+    def pause(self) -> None:
+        self._resumed.clear()
+        paused = threading.Event()
 
-        def stand() -> None:
-            stands.set()
-            self._goes_on.wait()
+        def block() -> None:
+            paused.set()
+            self._resumed.wait()
 
-        self.loop.call_soon_threadsafe(stand)
-        if not stands.wait(_STANDS_STILL_WITHIN):
-            log.warning("forking while claimlock is in mid-call: the child may not be able to use grpc")
+        self.loop.call_soon_threadsafe(block)
+        if not paused.wait(_PAUSE_TIMEOUT):
+            log.warning("forking during a claimlock call: the child may not be able to use grpc")
 
-    def go_on(self) -> None:
-        self._goes_on.set()
+    def resume(self) -> None:
+        self._resumed.set()
 
 
 _lock = threading.Lock()
 _current: Runtime | None = None
 _open: weakref.WeakSet[Closable] = weakref.WeakSet()
-# What a child inherited of its parents is never touched again: not even their destructors are to run.
+# Keeps objects inherited from the parent alive, so that their destructors never run in the child.
 _inherited: list[object] = []
 _was_warned = False
 
 
 def current() -> Runtime:
-    """This process's, started where there is none yet."""
+    """Returns this process's runtime, starting it on first use."""
     global _current
     found = _current
     if found is not None and found.pid == os.getpid():
@@ -104,12 +102,12 @@ def current() -> Runtime:
         if _current is None or _current.pid != os.getpid():
             _inherited.append(_current)
             _current = Runtime()
-            _close_at_the_end_of_a_worker()
+            _register_worker_finalizer()
         return _current
 
 
-def opened(closable: Closable) -> None:
-    """Has it closed at the end of the process, unless nobody has it any more."""
+def close_at_exit(closable: Closable) -> None:
+    """Closes the resource at process exit, unless it is garbage-collected first."""
     with _lock:
         _open.add(closable)
 
@@ -122,26 +120,26 @@ def _before_fork() -> None:
     if not can_fork() and not _was_warned:
         _was_warned = True
         log.warning(
-            "this process forks after it used claimlock, and grpc was imported before claimlock without fork support: "
+            "forking after using claimlock, but grpc was imported before claimlock without fork support: "
             "the child may hang. Set GRPC_ENABLE_FORK_SUPPORT=1, or import claimlock first"
         )
-    running.stand_still()
+    running.pause()
 
 
 def _after_fork_in_parent() -> None:
     if _current is not None:
-        _current.go_on()
+        _current.resume()
 
 
 def _after_fork_in_child() -> None:
     global _lock, _current, _open
     _inherited.extend((_current, _lock, _open, list(_open)))
     _lock, _current, _open = threading.Lock(), None, weakref.WeakSet()
-    stream.forget()
+    stream.reset_after_fork()
 
 
 def at_exit() -> None:
-    """Gives back what this process still holds, and waits for it, but not for long."""
+    """Releases this process's claims and locks, with a bounded wait."""
     running = _current
     if running is None or running.pid != os.getpid() or not running.thread.is_alive():
         return
@@ -153,11 +151,11 @@ def at_exit() -> None:
 
     if closables:
         with contextlib.suppress(Exception):
-            running.submit(close).result(RESULTS_AT_EXIT + 0.5)
+            running.submit(close).result(COMPLETION_TIMEOUT + 0.5)
 
 
-def _close_at_the_end_of_a_worker() -> None:
-    """A process of multiprocessing ends without ``atexit``."""
+def _register_worker_finalizer() -> None:
+    """multiprocessing workers exit without running ``atexit`` handlers."""
     processes = sys.modules.get("multiprocessing.process")
     if processes is not None and processes.parent_process() is not None:
         from multiprocessing import util

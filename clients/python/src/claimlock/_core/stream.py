@@ -1,11 +1,10 @@
-"""A stream of messages both ways, and how it stands still while a fork is made.
+"""Fork-safe bidirectional gRPC streams.
 
-grpc sends on a thread of its own, and pauses that for a fork. Where that happens while a message is on its way, the
-thread keeps a lock that grpc needs to pause the others: after five seconds grpc gives up, and no call of the child is
-ever answered. So nothing may be on its way by then.
+grpc pauses its sender thread for a fork. If a send is in progress, that thread holds a lock that grpc needs to pause
+the others. grpc gives up after five seconds, and every call in the child hangs. Sends must therefore finish first.
 
-Whoever reads a stream is no thread of grpc's, which does not pause it. It must neither be inside grpc when the process
-forks, nor have the stream's lock, on which the child would wait for ever. So the lock is held while that happens.
+grpc does not pause our reader thread. At the fork, it must not be inside grpc or hold the stream's lock, or the child
+would deadlock. The forking thread therefore holds that lock across the fork.
 """
 
 from __future__ import annotations
@@ -26,87 +25,88 @@ from . import failure
 from .forks import grpc
 
 Sent = TypeVar("Sent", bound=Message)
-Heard = TypeVar("Heard", bound=Message)
+Received = TypeVar("Received", bound=Message)
 
-# How long a fork waits for a message that a service or a network does not take, in seconds. Then its stream is broken
-# off; and how long it waits for that.
-_SENT_WITHIN = 2.0
-_BROKEN_OFF_WITHIN = 1.0
-# How long it waits for the locks of all streams, in seconds. Nobody has one for long.
-_LOCKED_WITHIN = 2.0
-# How often it is looked whether the thread that sends has ended.
-_LOOKS_EVERY = 0.01
+# Seconds that a fork waits for a blocked send before cancelling its stream, and then for the cancellation.
+_SEND_TIMEOUT = 2.0
+_CANCEL_TIMEOUT = 1.0
+# Seconds that a fork waits for all stream locks, which are held only briefly.
+_LOCK_TIMEOUT = 2.0
+# How often to check whether the sender thread has exited.
+_POLL_INTERVAL = 0.01
 
 _lock = threading.Lock()
-# Held from the preparation of a fork to its end, as threads may fork at once.
+# Serializes concurrent forks.
 _forking = threading.Lock()
-_is_minding_forks = False
-_may_go_on = threading.Event()
-_may_go_on.set()
-_all_outgoing: weakref.WeakSet[_Outgoing[Any]] = weakref.WeakSet()
-# Those that are held for a fork.
+_hooks_registered = False
+_resumed = threading.Event()
+_resumed.set()
+_send_queues: weakref.WeakSet[_SendQueue[Any]] = weakref.WeakSet()
+# The stream locks held across the current fork.
 _locks: list[Any] = []
 
 
-def mind_forks() -> None:
-    """Once there is a channel, with the first of which grpc registers what it does for forks. Of what is done before
-    one the last that was registered comes first, and after it last: streams are to stand still for all of that."""
-    global _is_minding_forks
+def register_fork_hooks() -> None:
+    """Call after creating a channel, because grpc registers its fork hooks with the first one.
+
+    Hooks registered later run earlier before a fork and later after it, so streams stay paused throughout grpc's hooks.
+    """
+    global _hooks_registered
     with _lock:
-        was_minding, _is_minding_forks = _is_minding_forks, True
-    if not was_minding and hasattr(os, "register_at_fork"):
+        was_registered, _hooks_registered = _hooks_registered, True
+    if not was_registered and hasattr(os, "register_at_fork"):
         os.register_at_fork(before=_pause, after_in_parent=_resume)
 
 
 def _pause() -> None:
     _forking.acquire()
-    _may_go_on.clear()
+    _resumed.clear()
     with _lock:
-        all_outgoing = list(_all_outgoing)
-    for outgoing in all_outgoing:
-        outgoing.settle()
+        send_queues = list(_send_queues)
+    for outgoing in send_queues:
+        outgoing.quiesce()
 
 
 def _resume() -> None:
-    _may_go_on.set()
-    # It is free where the fork began before these were registered.
+    _resumed.set()
+    # Not locked if the fork began before these hooks were registered.
     if _forking.locked():
         _forking.release()
 
 
-def _hold() -> None:
-    """After grpc has paused its threads, which need the locks until then."""
+def _acquire_locks() -> None:
+    """Runs after grpc has paused its threads, which need the locks until then."""
     with _lock:
-        all_outgoing = list(_all_outgoing)
-    until = time.monotonic() + _LOCKED_WITHIN
-    for outgoing in all_outgoing:
-        # There is none where the application has calls of grpc wrapped.
+        send_queues = list(_send_queues)
+    until = time.monotonic() + _LOCK_TIMEOUT
+    for outgoing in send_queues:
+        # The lock is inaccessible if the application wraps grpc calls.
         lock = getattr(getattr(outgoing.call, "_state", None), "condition", None)
         if lock is not None and lock.acquire(timeout=max(until - time.monotonic(), 0.0)):
             _locks.append(lock)
 
 
-def _let_go() -> None:
-    """In the child too, before grpc ends there what the parent has open."""
+def _release_locks() -> None:
+    """Also runs in the child, before grpc closes the inherited calls."""
     while _locks:
         _locks.pop().release()
 
 
 if hasattr(os, "register_at_fork"):
-    # Before there is a channel, and so after what grpc does before a fork.
-    os.register_at_fork(before=_hold, after_in_parent=_let_go, after_in_child=_let_go)
+    # Registered before any channel exists, so the locks are taken after grpc's pre-fork hook.
+    os.register_at_fork(before=_acquire_locks, after_in_parent=_release_locks, after_in_child=_release_locks)
 
 
-def forget() -> None:
-    """In a forked child, which has no streams."""
-    global _lock, _forking, _may_go_on, _all_outgoing
+def reset_after_fork() -> None:
+    """Resets the module state in a forked child, which has no streams."""
+    global _lock, _forking, _resumed, _send_queues
     _lock, _forking = threading.Lock(), threading.Lock()
-    _may_go_on, _all_outgoing = threading.Event(), weakref.WeakSet()
-    _may_go_on.set()
+    _resumed, _send_queues = threading.Event(), weakref.WeakSet()
+    _resumed.set()
 
 
-class Unsent(Generic[Sent]):
-    """A message that can be taken once: to be sent, or back."""
+class QueuedMessage(Generic[Sent]):
+    """A message that can be taken once, either to send it or to cancel it."""
 
     __slots__ = ("_message",)
 
@@ -114,34 +114,34 @@ class Unsent(Generic[Sent]):
         self._message = [message]
 
     def take(self) -> Sent | None:
-        # Whatever thread is first has it.
+        # list.pop is atomic, so only one thread gets the message.
         with contextlib.suppress(IndexError):
             return self._message.pop()
         return None
 
 
-class _Outgoing(Generic[Sent]):
-    """What is to be sent, for the thread of grpc that asks for one message after another."""
+class _SendQueue(Generic[Sent]):
+    """The request iterator that grpc's sender thread consumes."""
 
     def __init__(self, is_needed: Callable[[], bool]) -> None:
         self._is_needed = is_needed
-        self._messages: queue.SimpleQueue[Unsent[Sent] | None] = queue.SimpleQueue()
-        self._nothing_is_on_its_way = threading.Event()
-        self._nothing_is_on_its_way.set()
+        self._messages: queue.SimpleQueue[QueuedMessage[Sent] | None] = queue.SimpleQueue()
+        self._idle = threading.Event()
+        self._idle.set()
         self._thread: threading.Thread | None = None
         self.call: Any = None
-        self.was_broken_off = False
+        self.was_cancelled = False
 
-    def put(self, message: Unsent[Sent] | None) -> None:
-        """None is the end."""
+    def put(self, message: QueuedMessage[Sent] | None) -> None:
+        """None ends the stream."""
         self._messages.put(message)
 
-    def __iter__(self) -> _Outgoing[Sent]:
+    def __iter__(self) -> _SendQueue[Sent]:
         return self
 
     def __next__(self) -> Sent:
         self._thread = threading.current_thread()
-        self._nothing_is_on_its_way.set()
+        self._idle.set()
         while True:
             unsent = self._messages.get()
             if unsent is None:
@@ -150,23 +150,23 @@ class _Outgoing(Generic[Sent]):
             if message is not None:
                 break
         while True:
-            # In this order, and a fork does it in the other: one of the two sees what the other did.
-            self._nothing_is_on_its_way.clear()
-            if _may_go_on.is_set():
+            # Each side clears its own flag before checking the other's, so a send and a fork cannot both proceed.
+            self._idle.clear()
+            if _resumed.is_set():
                 return message
-            self._nothing_is_on_its_way.set()
-            _may_go_on.wait()
+            self._idle.set()
+            _resumed.wait()
 
-    def settle(self) -> None:
-        # grpc looks once a second whether there is a fork, unless something happens on a stream.
-        if not self._is_needed() or not self._settles_within(_SENT_WITHIN):
-            self.was_broken_off = True
+    def quiesce(self) -> None:
+        # With an idle stream open, grpc checks for a fork only once a second, so cancel unneeded streams.
+        if not self._is_needed() or not self._wait_idle(_SEND_TIMEOUT):
+            self.was_cancelled = True
             self.call.cancel()
-            self._settles_within(_BROKEN_OFF_WITHIN)
+            self._wait_idle(_CANCEL_TIMEOUT)
 
-    def _settles_within(self, seconds: float) -> bool:
+    def _wait_idle(self, seconds: float) -> bool:
         until = time.monotonic() + seconds
-        while not self._nothing_is_on_its_way.wait(_LOOKS_EVERY):
+        while not self._idle.wait(_POLL_INTERVAL):
             if self._thread is not None and not self._thread.is_alive():
                 return True
             if time.monotonic() >= until:
@@ -174,65 +174,67 @@ class _Outgoing(Generic[Sent]):
         return True
 
 
-class Stream(Generic[Sent, Heard]):
-    """A stream that is open until it is closed or breaks, read on a thread of its own."""
+class Stream(Generic[Sent, Received]):
+    """A bidirectional stream with a dedicated reader thread."""
 
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
-        call: Callable[[_Outgoing[Sent]], Any],
+        call: Callable[[_SendQueue[Sent]], Any],
         failed: Callable[[Any], Exception],
-        opened: Callable[[], None],
-        heard: Callable[[Heard], None],
-        ended: Callable[[Exception | None], None],
+        on_open: Callable[[], None],
+        on_message: Callable[[Received], None],
+        on_end: Callable[[Exception | None], None],
         is_needed: Callable[[], bool] = lambda: True,
     ) -> None:
-        """``opened``, ``heard`` and ``ended`` are called on the loop, as is ``failed``, which tells the error of a call
-        of grpc. Where it is not needed when the process forks, on any thread, it is broken off."""
-        outgoing = self._outgoing = _Outgoing[Sent](is_needed)
+        """The callbacks run on the loop, including ``failed``, which converts a failed grpc call to an exception.
+
+        Only ``is_needed`` runs on the forking thread. If it returns False, the stream is cancelled.
+        """
+        outgoing = self._outgoing = _SendQueue[Sent](is_needed)
         self._call = outgoing.call = call(outgoing)
         with _lock:
-            _all_outgoing.add(outgoing)
-        calling = self._call
+            _send_queues.add(outgoing)
+        rpc = self._call
 
         def why() -> Exception:
-            return failure.broken_off_for_a_fork() if outgoing.was_broken_off else failed(calling)
+            return failure.cancelled_for_fork() if outgoing.was_cancelled else failed(rpc)
 
         def read() -> None:
             try:
-                calling.initial_metadata()
-                if calling.is_active():
-                    post(loop, opened)
+                rpc.initial_metadata()
+                if rpc.is_active():
+                    post(loop, on_open)
                 while True:
-                    # What is heard while a fork is prepared is handed on; the next is asked for after it.
-                    _may_go_on.wait()
-                    post(loop, heard, next(calling))
+                    # A read in progress is still delivered, but no new read starts during a fork.
+                    _resumed.wait()
+                    post(loop, on_message, next(rpc))
             except StopIteration:
-                post(loop, ended, None)
+                post(loop, on_end, None)
             except grpc.RpcError:
-                post(loop, lambda: ended(why()))
+                post(loop, lambda: on_end(why()))
             except Exception as error:
-                post(loop, ended, error)
+                post(loop, on_end, error)
 
         threading.Thread(target=read, name="claimlock-stream", daemon=True).start()
 
-    def send(self, message: Sent) -> Unsent[Sent]:
-        unsent = Unsent(message)
+    def send(self, message: Sent) -> QueuedMessage[Sent]:
+        unsent = QueuedMessage(message)
         self._outgoing.put(unsent)
         return unsent
 
     def finish(self) -> None:
-        """Sends no more, and leaves it to the service to end the stream."""
+        """Half-closes the stream and lets the server end it."""
         self._outgoing.put(None)
 
     def close(self) -> None:
-        """Breaks it off."""
+        """Cancels the stream."""
         self._outgoing.put(None)
         self._call.cancel()
 
 
-def post(loop: asyncio.AbstractEventLoop, work: Callable[..., object], *given: object) -> None:
-    """Has something done on the loop, from any thread."""
-    # A loop that is closed is that of a process which is ending.
+def post(loop: asyncio.AbstractEventLoop, work: Callable[..., object], *args: object) -> None:
+    """Schedules a callback on the loop from any thread."""
+    # The loop may be closed at process exit.
     with contextlib.suppress(RuntimeError):
-        loop.call_soon_threadsafe(work, *given)
+        loop.call_soon_threadsafe(work, *args)

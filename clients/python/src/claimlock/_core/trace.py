@@ -1,4 +1,4 @@
-"""The W3C trace context of whoever calls, where there is OpenTelemetry."""
+"""Propagates the W3C trace context, using OpenTelemetry if it is installed."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def _propagator() -> Any:
 
 
 def context(traceparent: str | None) -> tuple[tuple[str, str], ...]:
-    """As metadata: of the current span, else what was given."""
+    """Returns metadata for the current span, falling back to the configured ``traceparent``."""
     propagator = _propagator()
     if propagator is not None:
         carrier: dict[str, str] = {}

@@ -1,4 +1,4 @@
-"""Values as the messages have them, and back."""
+"""Converts between Python values and protobuf messages."""
 
 from __future__ import annotations
 
@@ -15,33 +15,33 @@ from ..errors import LockHolder, Loss, LossReason
 from ..request import Duration, Effect, LockMode, LockRequest, OnLeaseOver, Request, Response
 from ..v1 import coordination_pb2 as pb
 
-FOR_EVER = 10 * 365 * 24 * 3600.0
-"""Longer than anything is waited for, in seconds, and short enough for every clock."""
+FOREVER = 10 * 365 * 24 * 3600.0
+"""An effectively infinite wait in seconds, small enough not to overflow any clock."""
 
 
 def seconds(duration: Duration) -> float:
-    """What a caller gives, in seconds."""
+    """Converts a duration to seconds."""
     value = duration.total_seconds() if isinstance(duration, timedelta) else float(duration)
     if math.isnan(value):
-        raise ValueError("a duration is not a number: give seconds or a timedelta")
+        raise ValueError("duration is NaN: pass seconds or a timedelta")
     return value
 
 
 def to_wire(duration: Duration) -> duration_pb2.Duration:
-    """Rounded to a nanosecond; what is endless is very long."""
-    value = max(-FOR_EVER, min(seconds(duration), FOR_EVER))
+    """Rounds to nanoseconds and clamps to ``FOREVER``."""
+    value = max(-FOREVER, min(seconds(duration), FOREVER))
     nanos = round(value * 1_000_000_000)
     whole = abs(nanos) // 1_000_000_000 * (1 if nanos >= 0 else -1)
     return duration_pb2.Duration(seconds=whole, nanos=nanos - whole * 1_000_000_000)
 
 
 def from_wire(duration: duration_pb2.Duration) -> float:
-    """What is told as time left, in seconds; less than nothing is none."""
+    """Converts to seconds. Negative durations become zero."""
     return max(0.0, duration.seconds + duration.nanos / 1_000_000_000)
 
 
 def wait_of(message: Message) -> float:
-    """How long a call with this message may wait for others, in seconds."""
+    """The message's ``wait`` in seconds, or zero if it has none."""
     return from_wire(message.wait) if "wait" in message.DESCRIPTOR.fields_by_name else 0.0  # type: ignore[attr-defined]
 
 
@@ -51,7 +51,7 @@ def when(timestamp: timestamp_pb2.Timestamp) -> datetime:
 
 
 def claim_request(request: Request) -> pb.ClaimRequest:
-    """Without token and wait, which are not the same for every call."""
+    """Leaves the token and wait for the caller to set."""
     message = pb.ClaimRequest(
         tenant=request.tenant,
         scope=request.scope,
@@ -62,7 +62,7 @@ def claim_request(request: Request) -> pb.ClaimRequest:
     )
     given = [name for name in ("json", "json_body", "body", "fingerprint") if getattr(request, name) is not None]
     if len(given) > 1:
-        raise ValueError(f"{' and '.join(given)} are given: only one can say what was asked for")
+        raise ValueError(f"{' and '.join(given)} are mutually exclusive")
     if request.json is not None:
         message.json_body = to_json(request.json)
     elif request.json_body is not None:
@@ -80,7 +80,7 @@ def claim_request(request: Request) -> pb.ClaimRequest:
 
 
 def lock_request(lock: LockRequest) -> pb.AcquireLockRequest:
-    """Without token and wait, which are not the same for every call."""
+    """Leaves the token and wait for the caller to set."""
     message = pb.AcquireLockRequest(
         tenant=lock.tenant,
         resource=lock.resource,
@@ -98,7 +98,7 @@ def lock_request(lock: LockRequest) -> pb.AcquireLockRequest:
 
 
 def to_json(value: object) -> bytes:
-    """The same bytes for the same value."""
+    """Serializes deterministically."""
     return json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":"), sort_keys=True).encode()
 
 

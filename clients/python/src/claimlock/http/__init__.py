@@ -1,4 +1,4 @@
-"""What the middleware of all frameworks has in common. Use ``claimlock.asgi``, ``claimlock.fastapi``,
+"""Code shared by the framework integrations. Use ``claimlock.asgi``, ``claimlock.fastapi``,
 ``claimlock.django``, ``claimlock.flask`` or ``claimlock.wsgi``."""
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""One request and its response between an ASGI server and an application that works under a claim."""
+"""Handles one ASGI request and its response under a claim."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from typing import Any, TypeAlias
 
 from ..request import Response
 from .asgi_request import Request, Scope
-from .client_adapter import AsyncPort
+from .client_adapter import AsyncAdapter
 from .fingerprint import Content, operation_of
 from .guard import EXECUTION, Answer, Execution, Guard
 from .handle import AsyncHandle
 from .incoming import CUT_OFF, Fingerprints, Incoming, Unreadable, too_large
 from .options import MiddlewareSettings, Options
-from .response_buffer import Outgoing, ResponseWithheld
+from .response_buffer import ResponseBuffer, ResponseWithheld
 from .spool import Spool
 from .tasks import keep, log_failure
 
@@ -30,10 +30,10 @@ EXCHANGE = "claimlock.exchange"
 #: The scope key of the options with which the ASGI middleware handles the request.
 MIDDLEWARE = "claimlock.middleware"
 
-# Ways to send a body, or more after it, that cannot be held back: the application is not offered them.
-_NOT_OFFERED = ("http.response.pathsend", "http.response.zerocopysend", "http.response.trailers")
-# What may go out before the response: it is passed on as it comes.
-_BEFORE = frozenset({"http.response.early_hint", "http.response.push", "http.response.debug"})
+# Hidden from the application, because their output cannot be buffered.
+_HIDDEN_EXTENSIONS = ("http.response.pathsend", "http.response.zerocopysend", "http.response.trailers")
+# Messages that may precede the response, and are forwarded immediately.
+_EARLY_MESSAGES = frozenset({"http.response.early_hint", "http.response.push", "http.response.debug"})
 
 
 async def read_body(receive: Receive, body: Spool, content: Content, limit: int | None) -> Fingerprints | Unreadable:
@@ -72,8 +72,7 @@ async def answer(send: Send, response: Response) -> None:
 
 
 class Exchange:
-    """Runs the application in a task of its own, which goes on when the client hangs up, and holds its response back
-    until the claim is completed."""
+    """Runs the application in a task that survives disconnects, and buffers its response until it is stored."""
 
     def __init__(self, guard: Guard[Request, Any], scope: Scope, receive: Receive, send: Send) -> None:
         self.answer_due = False
@@ -85,14 +84,14 @@ class Exchange:
         self._incoming = Incoming(request, operation_of(request.method, request.target), self._header)
         self._is_decided = False
         self._admitted: Execution[Request, Any] | Answer | None = None
-        self._out = Outgoing(guard.options.max_response)
+        self._out = ResponseBuffer(guard.options.max_response)
         self._receive_next = receive
         self._send_on = send
         self._start: Message | None = None
-        self._passing_on = False
+        self._forwarding = False
         self._client_gone = False
         self._ending: asyncio.Task[None] | None = None
-        self._over = asyncio.Event()
+        self._finished = asyncio.Event()
         self._withheld: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def _header(self, name: str) -> list[bytes]:
@@ -137,10 +136,10 @@ class Exchange:
         return self._admitted
 
     async def _run(self, app: ASGIApp, scope: Scope) -> None:
-        """Runs the application to its end, background tasks included. Raises what it raises."""
+        """Runs the application to completion, including background tasks, and propagates its exceptions."""
         offered = scope.get("extensions")
         if offered:
-            scope["extensions"] = {name: value for name, value in offered.items() if name not in _NOT_OFFERED}
+            scope["extensions"] = {name: value for name, value in offered.items() if name not in _HIDDEN_EXTENSIONS}
         work = keep(self._work(app, scope))
         try:
             await asyncio.wait({work, self._withheld}, return_when=asyncio.FIRST_COMPLETED)
@@ -148,7 +147,7 @@ class Exchange:
                 raise ResponseWithheld("the response's claim could not be completed")
             work.result()
         except asyncio.CancelledError:
-            # The server gave the request up. The work goes on, and its response is stored.
+            # The ASGI server cancelled the request. The work continues, and its response is stored.
             self._client_gone = True
             raise
         finally:
@@ -166,18 +165,18 @@ class Exchange:
             raise
         else:
             if self._ending is None and isinstance(self._admitted, Execution):
-                await self._admitted.fail(RuntimeError("the application sent no whole response"))
+                await self._admitted.fail(RuntimeError("the application did not send a complete response"))
         finally:
-            self._over.set()
+            self._finished.set()
             self._body.close()
 
     async def _receive(self) -> Message:
-        if not self._over.is_set() and (message := await _next_of(self._body)) is not None:
+        if not self._finished.is_set() and (message := await _next_of(self._body)) is not None:
             return message
         if not isinstance(self._admitted, Execution):
             return await self._receive_next()
-        # That the client hung up is kept from the application: it would stop what must be done and stored.
-        await self._over.wait()
+        # Hide a disconnect from the application, so that it finishes the work.
+        await self._finished.wait()
         return {"type": "http.disconnect"}
 
     async def _send(self, message: Message) -> None:
@@ -185,28 +184,28 @@ class Exchange:
         if self.answer_due and isinstance(self._admitted, Answer):
             # A stored response has been through the route's handler already: discard its second pass.
             if kind == "http.response.start":
-                await answer(self._pass_on, self._admitted.response)
+                await answer(self._forward, self._admitted.response)
         elif not isinstance(self._admitted, Execution):
-            await self._pass_on(message)
+            await self._forward(message)
         elif kind == "http.response.start":
             self._start = message
         elif kind == "http.response.body":
             await self._add(self._admitted, message.get("body", b""), more=message.get("more_body", False))
-        elif kind in _BEFORE:
-            await self._pass_on(message)
+        elif kind in _EARLY_MESSAGES:
+            await self._forward(message)
         else:
-            raise RuntimeError(f"{kind} is not among the extensions that the scope offers")
+            raise RuntimeError(f"unsupported ASGI message {kind}: not listed in scope['extensions']")
 
     async def _add(self, execution: Execution[Request, Any], chunk: bytes, *, more: bool) -> None:
         if self._start is None or self._ending is not None:
-            raise RuntimeError("http.response.body before http.response.start, or after the last of its kind")
+            raise RuntimeError("http.response.body before http.response.start, or after the final chunk")
         if free := self._out.add(chunk):
-            if not self._passing_on:
-                self._passing_on = True
-                await self._pass_on(self._start)
-            await self._pass_on({"type": "http.response.body", "body": free, "more_body": True})
+            if not self._forwarding:
+                self._forwarding = True
+                await self._forward(self._start)
+            await self._forward({"type": "http.response.body", "body": free, "more_body": True})
         if not more:
-            # Not stopped half-way where the application gives up on its own sending.
+            # Shielded, so that completion finishes even if the application cancels its send.
             self._ending = keep(self._end(execution, self._start))
             await asyncio.shield(self._ending)
 
@@ -219,28 +218,28 @@ class Exchange:
             )
             response = await execution.finish(own, whole=self._out.whole)
             if response is own:
-                if not self._passing_on:
-                    await self._pass_on(start)
-                await self._pass_on({"type": "http.response.body", "body": self._out.rest(), "more_body": False})
-            elif not self._passing_on:
-                await answer(self._pass_on, response)
+                if not self._forwarding:
+                    await self._forward(start)
+                await self._forward({"type": "http.response.body", "body": self._out.rest(), "more_body": False})
+            elif not self._forwarding:
+                await answer(self._forward, response)
             else:
                 self._withheld.set_result(None)
         finally:
-            self._over.set()
+            self._finished.set()
 
-    async def _pass_on(self, message: Message) -> None:
+    async def _forward(self, message: Message) -> None:
         if self._client_gone:
             return
         try:
             await self._send_on(message)
         except OSError:
-            # By the specification: the client is gone. The application goes on as if it were there.
+            # In ASGI, OSError means that the client disconnected. Let the application continue.
             self._client_gone = True
 
 
 async def _io(body: Spool, call: Callable[..., Any], *args: Any) -> Any:
-    """Reads or writes the body, on a thread where that may block."""
+    """Reads or writes the body, on a thread if it is on disk."""
     return await asyncio.to_thread(call, *args) if body.on_disk else call(*args)
 
 
@@ -253,11 +252,11 @@ def _status_of(error: BaseException) -> int | None:
 def asgi_guard(settings: MiddlewareSettings[Request]) -> Guard[Request, Any]:
     """Validates the settings. Raises ``BadOptions``."""
     options = Options.of(settings)
-    return Guard(options, AsyncPort(options.client), _response_of)
+    return Guard(options, AsyncAdapter(options.client), _response_of)
 
 
 def _response_of(response: Any) -> Response:
-    """Takes what looks like a response of Starlette, too."""
+    """Also accepts Starlette-style responses."""
     if isinstance(response, Response):
         return response
     headers = [(name.decode("latin-1"), value) for name, value in response.raw_headers]

@@ -26,11 +26,11 @@ class State(UserDict[str, Any]):
 
 
 class Request:
-    """A request as the options' functions get it. For more of it, ``starlette.requests.Request(request.scope)``."""
+    """The request that callbacks receive. For the full API, use ``starlette.requests.Request(request.scope)``."""
 
     def __init__(self, scope: Scope, body: Spool) -> None:
         self.scope = scope
-        """The connection's scope, by the ASGI specification."""
+        """The ASGI connection scope."""
         self._body = body
 
     @property
@@ -40,7 +40,7 @@ class Request:
 
     @property
     def path(self) -> str:
-        """Decoded, and without the path that the application is mounted at."""
+        """Decoded, and relative to the application's mount point."""
         return route_path(self.scope)
 
     @property
@@ -53,19 +53,19 @@ class Request:
 
     @cached_property
     def headers(self) -> Headers:
-        """By name, in any case."""
+        """Names are case-insensitive."""
         return Headers(self.scope["headers"])
 
     @property
     def state(self) -> State:
-        """What outer middleware, or the dependencies of an ``idempotent_route``, put into ``request.state``."""
+        """The ``request.state`` set by outer middleware, or by the dependencies of an ``idempotent_route``."""
         state = State()
         state.data = self.scope.get("state", {})
         return state
 
     @property
     def user(self) -> Any:
-        """The user, where an authentication middleware is around this one."""
+        """The user set by an outer authentication middleware."""
         return self.scope["user"]
 
     def body(self) -> bytes:
@@ -78,7 +78,7 @@ class Request:
 
 
 def route_path(scope: Scope) -> str:
-    """The path without that which the application is mounted at."""
+    """The path relative to the application's mount point."""
     path: str = scope["path"]
     root: str = scope.get("root_path", "").rstrip("/")
     return path[len(root) :] if root and path.startswith(f"{root}/") else path

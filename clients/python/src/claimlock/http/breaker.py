@@ -35,7 +35,7 @@ class Breaker:
             yield
         except CallFailed as error:
             # A copy has no traceback, which would keep the request alive.
-            self.outage = failure.again(error) if error.kind in _UNREACHABLE else None
+            self.outage = failure.clone(error) if error.kind in _UNREACHABLE else None
             raise
         self.outage = None
 
@@ -47,7 +47,7 @@ class Breaker:
             self._wait_until = now + _PROBE_WAIT
         await asyncio.wait([self._probe], timeout=max(self._wait_until - now, 0))
         if (outage := self.outage) is not None:
-            raise failure.again(outage)
+            raise failure.clone(outage)
 
     async def _run_probe(self, core: Core, request: Request) -> None:
         # Renewing with an unused token reads the store and changes nothing.

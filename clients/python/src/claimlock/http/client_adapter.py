@@ -1,4 +1,4 @@
-"""What the rules of the middleware need of the client, in an asynchronous application and in a synchronous one."""
+"""Gives the middleware one interface to the synchronous and asynchronous clients."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import logging
 from collections.abc import Awaitable
 from typing import Protocol, TypeVar
 
-from .._core.client import Core, Make
+from .._core.client import Core, CoroutineFactory
 from ..aio import AsyncClaim, AsyncClaimlock
 from ..client import Claim, Claimlock
 from ..errors import LeaseLost, Loss
@@ -20,42 +20,42 @@ C = TypeVar("C", bound="Claim | AsyncClaim")
 _log = logging.getLogger("claimlock.http")
 
 
-class Port(Protocol[C]):
-    """The calls of the middleware. Those of a synchronous application never suspend, so that ``run`` can drive them."""
+class ClientAdapter(Protocol[C]):
+    """The client calls that the middleware uses. The blocking adapter never suspends, so ``run`` can drive it."""
 
     def core(self) -> Core | None:
         """The client's core."""
 
-    async def wait(self, core: Core, make: Make[T]) -> T:
+    async def wait(self, core: Core, make: CoroutineFactory[T]) -> T:
         """Runs a coroutine on a client's loop."""
 
     async def begin(self, request: Request) -> Attempt[C]:
-        """Asks for a claim."""
+        """Requests a claim."""
 
     async def complete(self, claim: C, response: Response | None, response_retention: Duration | None) -> Loss | None:
-        """Completes it. Returns the loss if it was lost."""
+        """Completes the claim. Returns the loss if it is no longer held."""
 
     def complete_later(self, claim: C, response: Response | None, response_retention: Duration | None) -> None:
-        """Goes on completing in the background, with the claim kept alive."""
+        """Retries completion in the background while renewing the claim."""
 
     async def abandon(self, claim: C, effect: Effect, reason: str) -> None:
-        """Gives it up."""
+        """Abandons the claim."""
 
 
-class AsyncPort:
+class AsyncAdapter:
     """Awaits the asynchronous client."""
 
     def __init__(self, client: AsyncClaimlock | Claimlock | None) -> None:
-        self._given = client.as_async() if isinstance(client, Claimlock) else client
+        self._client = client.as_async() if isinstance(client, Claimlock) else client
 
     def core(self) -> Core | None:
-        return getattr(self._given or default_async_client(), "_core", None)
+        return getattr(self._client or default_async_client(), "_core", None)
 
-    async def wait(self, core: Core, make: Make[T]) -> T:
+    async def wait(self, core: Core, make: CoroutineFactory[T]) -> T:
         return await core.wait(make)
 
     async def begin(self, request: Request) -> Attempt[AsyncClaim]:
-        return await (self._given or default_async_client()).begin(request)
+        return await (self._client or default_async_client()).begin(request)
 
     async def complete(
         self, claim: AsyncClaim, response: Response | None, response_retention: Duration | None
@@ -76,20 +76,20 @@ class AsyncPort:
             _log.info("abandoned a claim that was lost: %s", lost)
 
 
-class BlockingPort:
+class BlockingAdapter:
     """Calls the synchronous client."""
 
     def __init__(self, client: AsyncClaimlock | Claimlock | None) -> None:
-        self._given = client.as_sync() if isinstance(client, AsyncClaimlock) else client
+        self._client = client.as_sync() if isinstance(client, AsyncClaimlock) else client
 
     def core(self) -> Core | None:
-        return getattr(self._given or default_client(), "_core", None)
+        return getattr(self._client or default_client(), "_core", None)
 
-    async def wait(self, core: Core, make: Make[T]) -> T:
+    async def wait(self, core: Core, make: CoroutineFactory[T]) -> T:
         return core.run(make)
 
     async def begin(self, request: Request) -> Attempt[Claim]:
-        return (self._given or default_client()).begin(request)
+        return (self._client or default_client()).begin(request)
 
     async def complete(
         self, claim: Claim, response: Response | None, response_retention: Duration | None
@@ -111,7 +111,7 @@ class BlockingPort:
 
 
 def complete_later(claim: Claim | AsyncClaim, response: Response | None, response_retention: Duration | None) -> None:
-    """Goes on completing a claim in the background, on the client's own thread."""
+    """Retries completion on the client's background thread."""
     claim._claim.complete_later(response, response_retention)
 
 
@@ -125,4 +125,4 @@ def run(work: Awaitable[T]) -> T:
         return result
     finally:
         steps.close()
-    raise RuntimeError("an async function was given to middleware that runs synchronously: make it a plain one")
+    raise RuntimeError("synchronous middleware cannot await an async callback: use a regular function")

@@ -14,7 +14,7 @@ from django.http.response import HttpResponseBase
 from ..errors import NoEffect
 from .client_adapter import run
 from .django_request import read_body, rewind_body, target
-from .django_response import AsyncSide, Side, django_response, on_close, settle
+from .django_response import AsgiInterface, ServerInterface, django_response, on_close, settle
 from .django_views import VIEW, Mark, access_checks, claim_point
 from .fingerprint import operation_of
 from .guard import EXECUTION, Answer, Execution, Guard
@@ -30,7 +30,7 @@ class Exchange:
     def __init__(
         self,
         request: HttpRequest,
-        side: Side,
+        interface: ServerInterface,
         marks: tuple[Mark, ...] | None,
         guard_of: Callable[[tuple[Mark, ...]], Guard[HttpRequest, Any] | None],
     ) -> None:
@@ -38,7 +38,7 @@ class Exchange:
         self.raised: BaseException | None = None
         self.uncaught = False
         self._request = request
-        self._side = side
+        self._interface = interface
         self._marks = marks
         self._guard_of = guard_of
         self._pending: list[Guard[HttpRequest, Any]] = []
@@ -80,16 +80,20 @@ class Exchange:
 
     def admit_sync(self, view: Any) -> HttpResponseBase | None:
         """Claims the key. Returns the response to send if the view must not run."""
-        return async_to_sync(self._admit)(view) if isinstance(self._side, AsyncSide) else run(self._admit(view))
+        return (
+            async_to_sync(self._admit)(view) if isinstance(self._interface, AsgiInterface) else run(self._admit(view))
+        )
 
     async def admit_async(self, view: Any) -> HttpResponseBase | None:
         """``admit_sync`` for a caller on an event loop."""
-        return await (self._admit(view) if isinstance(self._side, AsyncSide) else sync_to_async(self.admit_sync)(view))
+        return await (
+            self._admit(view) if isinstance(self._interface, AsgiInterface) else sync_to_async(self.admit_sync)(view)
+        )
 
     async def _admit(self, view: Any) -> HttpResponseBase | None:
         request = self._request
         for check in access_checks(view):
-            refusal: HttpResponseBase | None = await self._side.call(check, request)
+            refusal: HttpResponseBase | None = await self._interface.call(check, request)
             if refusal is not None:
                 return refusal
         if self._body is not None:
@@ -120,7 +124,7 @@ class Exchange:
             # Inner layers must not parse what is left of the body.
             return django_response((await self._pending[0].problem(self._request, body.problem, body.detail)).response)
         try:
-            response = await self._side.respond(self._request)
+            response = await self._interface.respond(self._request)
         except (Exception, asyncio.CancelledError) as error:
             if self._execution is not None:
                 await self._execution.fail(error)
@@ -135,4 +139,4 @@ class Exchange:
         if self.uncaught:
             await self._execution.fail(self.raised or RuntimeError("an inner layer raised"))
             return response
-        return await settle(self._execution, response, self._side)
+        return await settle(self._execution, response, self._interface)

@@ -1,4 +1,4 @@
-"""Requests of Django as the middleware reads them."""
+"""Reads Django requests."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from .wsgi_request import raw_target, spool_body
 
 
 def target(request: HttpRequest) -> str:
-    """``path?query`` as it was sent, as far as the server tells."""
+    """``path?query`` as it was sent, if the server provides it. Otherwise Django's reconstruction."""
     scope: dict[str, Any] | None = getattr(request, "scope", None)
     if scope is not None and scope.get("raw_path"):
         path = scope["raw_path"].partition(b"?")[0].decode("latin-1")
@@ -26,13 +26,13 @@ def target(request: HttpRequest) -> str:
 def read_body(request: Any, body: Spool, limit: int | None) -> Fingerprints | Unreadable:
     """Fingerprints the body and puts it back, so that the view finds it unread.
 
-    Django's own limit for ``request.body`` does not count here, as it does not for uploads; ``max_body`` does.
+    ``max_body`` applies here. As with uploads, Django's limit for ``request.body`` does not.
     """
     if hasattr(request, "_body"):
         return fingerprints_of(request.META.get("CONTENT_TYPE", ""), request._body)
     if request._read_started:
         return _parsed_form(request) if request.content_type == MULTIPART else CONSUMED
-    content = spool_body(request.META, _in_chunks(request) or request._stream, body, limit)
+    content = spool_body(request.META, _chunked_input(request) or request._stream, body, limit)
     if not isinstance(content, Unreadable):
         request.META["CONTENT_LENGTH"] = str(body.size)
         # HttpRequest has no public way to put a body back.
@@ -55,9 +55,11 @@ def _parsed_form(request: Any) -> Fingerprints | Unreadable:
     return CONSUMED if digest is None else [{"fingerprint": digest}]
 
 
-def _in_chunks(request: HttpRequest) -> Any:
-    """A body that comes without a length, under WSGI. Django takes it for an empty one; then another request would be
-    the same by its key, and one that was cut off would be done."""
+def _chunked_input(request: HttpRequest) -> Any:
+    """The WSGI input of a request without Content-Length, otherwise None.
+
+    Django treats such a body as empty, so different requests would share a fingerprint and truncated ones would run.
+    """
     if request.META.get("wsgi.input_terminated") and not request.META.get("CONTENT_LENGTH"):
         return request.META["wsgi.input"]
     return None

@@ -1,4 +1,4 @@
-"""Responses of Django on their way through the middleware, under WSGI and under ASGI."""
+"""Converts, buffers and stores Django responses under WSGI and ASGI."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from django.http import HttpRequest, HttpResponse, StreamingHttpResponse
 from django.http.response import HttpResponseBase
 
 from ..request import Response
-from .client_adapter import AsyncPort, BlockingPort, Port
+from .client_adapter import AsyncAdapter, BlockingAdapter, ClientAdapter
 from .guard import Execution
 from .response import has_content
 from .streaming import SyncTail, as_async, closing, settle_stream
@@ -24,36 +24,36 @@ _log = logging.getLogger("claimlock.http")
 _END = object()
 
 
-class Side(Protocol):
-    """What differs between WSGI and ASGI."""
+class ServerInterface(Protocol):
+    """Abstracts the differences between WSGI and ASGI."""
 
-    def port(self, client: Any) -> Port[Any]:
-        """The client's calls."""
+    def port(self, client: Any) -> ClientAdapter[Any]:
+        """Returns the adapter for the client."""
 
     async def call(self, function: Callable[..., Any], *args: Any) -> Any:
         """Calls application code that may query the database."""
 
     async def respond(self, request: HttpRequest) -> HttpResponseBase:
-        """The response of the layers within."""
+        """Calls the inner middleware and the view."""
 
     def chunks(self, response: StreamingHttpResponse) -> AsyncIterator[bytes]:
-        """The body of a response in its pieces."""
+        """Iterates over a streaming body."""
 
     def stream(self, response: StreamingHttpResponse, body: bytes) -> None:
-        """Makes this the body of a response again."""
+        """Puts a buffered body back into a streaming response."""
 
     def tail(self, chunks: AsyncIterator[bytes]) -> Any:
-        """Makes pieces readable for the server."""
+        """Wraps the remaining chunks in the iterator type that the server expects."""
 
 
-class SyncSide:
-    """WSGI: nothing awaits, and ``run`` drives it."""
+class WsgiInterface:
+    """The WSGI implementation. It never suspends, so ``run`` can drive it."""
 
     def __init__(self, get_response: Callable[[HttpRequest], HttpResponseBase]) -> None:
         self._get_response = get_response
 
-    def port(self, client: Any) -> Port[Any]:
-        return BlockingPort(client)
+    def port(self, client: Any) -> ClientAdapter[Any]:
+        return BlockingAdapter(client)
 
     async def call(self, function: Callable[..., Any], *args: Any) -> Any:
         return function(*args)
@@ -71,14 +71,14 @@ class SyncSide:
         return SyncTail(chunks)
 
 
-class AsyncSide:
-    """ASGI."""
+class AsgiInterface:
+    """The ASGI implementation."""
 
     def __init__(self, get_response: Callable[[HttpRequest], Awaitable[HttpResponseBase]]) -> None:
         self._get_response = get_response
 
-    def port(self, client: Any) -> Port[Any]:
-        return AsyncPort(client)
+    def port(self, client: Any) -> ClientAdapter[Any]:
+        return AsyncAdapter(client)
 
     async def call(self, function: Callable[..., Any], *args: Any) -> Any:
         return function(*args) if iscoroutinefunction(function) else await sync_to_async(lambda: function(*args))()
@@ -104,7 +104,7 @@ class AsyncSide:
 
 
 def response_of(response: HttpResponseBase | Response, body: bytes | None = None) -> Response:
-    """Django's response in the form that the core knows."""
+    """Converts a Django response for storage."""
     if isinstance(response, Response):
         return response
     headers = [(name, value.encode("latin-1")) for name, value in response.items()]
@@ -119,7 +119,7 @@ def _content(response: HttpResponseBase) -> bytes:
 
 
 def django_response(response: Response, instead_of: HttpResponseBase | None = None) -> HttpResponse:
-    """A response of the core in Django's form. What the one it stands for would close is closed with it."""
+    """Builds a Django response, which takes over the close callbacks of ``instead_of``."""
     made = HttpResponse(response.body, status=response.status)
     if not any(name.lower() == "content-type" for name, _ in response.headers):
         del made["Content-Type"]
@@ -130,7 +130,7 @@ def django_response(response: Response, instead_of: HttpResponseBase | None = No
         if name.lower() == "set-cookie":
             made.cookies.load(text)
             continue
-        # A response of Django has one line a name; a list is the same in one line (RFC 9110, section 5.2).
+        # Django keeps one value per header. A comma-separated list is equivalent (RFC 9110, section 5.2).
         made[name] = f"{made[name]}, {text}" if _repeated(made, name) else text
     if instead_of is not None:
         _closers(made).extend(_take_closers(instead_of))
@@ -141,8 +141,10 @@ def _repeated(made: HttpResponse, name: str) -> bool:
     return name in made and name.lower() != "content-type"
 
 
-async def settle(execution: Execution[HttpRequest, Any], response: HttpResponseBase, side: Side) -> HttpResponseBase:
-    """Completes the claim with the response. Returns what is to be sent."""
+async def settle(
+    execution: Execution[HttpRequest, Any], response: HttpResponseBase, side: ServerInterface
+) -> HttpResponseBase:
+    """Completes the claim with the response. Returns the response to send."""
     if not isinstance(response, StreamingHttpResponse):
         own = response_of(response)
         verdict = await execution.finish(own)
@@ -157,8 +159,8 @@ async def settle(execution: Execution[HttpRequest, Any], response: HttpResponseB
     return response
 
 
-def nobody_reads(work: asyncio.Task[HttpResponseBase]) -> None:
-    """A callback for a response that comes when its client is gone: closes what it would have closed."""
+def close_unsent(work: asyncio.Task[HttpResponseBase]) -> None:
+    """A task callback that closes the resources of a response whose client has disconnected."""
     if work.cancelled() or work.exception() is not None:
         log_failure(work)
         return
@@ -167,7 +169,7 @@ def nobody_reads(work: asyncio.Task[HttpResponseBase]) -> None:
 
 
 def _take_closers(response: HttpResponseBase) -> list[Callable[[], Any]]:
-    """Takes what a response closes away from it, since it would be closed before the rest of it was worked off."""
+    """Removes and returns the close callbacks, which Django could otherwise run before the body is consumed."""
     closers = _closers(response)
     taken = list(closers)
     closers.clear()
@@ -175,7 +177,7 @@ def _take_closers(response: HttpResponseBase) -> list[Callable[[], Any]]:
 
 
 def on_close(response: HttpResponseBase, close: Callable[[], Any]) -> None:
-    """Has something closed with a response, as Django does with what it streams."""
+    """Registers a callback to run when Django closes the response."""
     _closers(response).append(close)
 
 
@@ -185,7 +187,7 @@ def _closers(response: HttpResponseBase) -> list[Callable[[], Any]]:
 
 
 class _AsyncTail(AsyncIterator[bytes]):
-    """A task of its own works off the pieces, one ahead of the reader, or without one."""
+    """Consumes chunks in a separate task, one ahead of the reader, and drains them if the reader disconnects."""
 
     def __init__(self, chunks: AsyncIterator[bytes]) -> None:
         self._queue: asyncio.Queue[bytes | BaseException | None] = asyncio.Queue(maxsize=1)
@@ -200,7 +202,7 @@ class _AsyncTail(AsyncIterator[bytes]):
             await self._put(None)
         except Exception as error:
             if self._gone.is_set():
-                _log.exception("a request whose client is gone failed")
+                _log.exception("request failed after the client disconnected")
             await self._put(error)
 
     async def _put(self, item: bytes | BaseException | None) -> None:
@@ -222,3 +224,10 @@ class _AsyncTail(AsyncIterator[bytes]):
     def close(self) -> None:
         # Django closes responses on another thread.
         self._loop.call_soon_threadsafe(self._gone.set)
+
+
+# Deprecated aliases.
+Side = ServerInterface
+SyncSide = WsgiInterface
+AsyncSide = AsgiInterface
+nobody_reads = close_unsent

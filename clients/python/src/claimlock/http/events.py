@@ -1,4 +1,4 @@
-"""What hooks are told."""
+"""Events passed to middleware hooks."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ R = TypeVar("R")
 
 @dataclass(frozen=True)
 class Event(Generic[R]):
-    """Something that the middleware did with a request."""
+    """Describes how the middleware handled a request."""
 
     request: R
     key: str
     scope: str
     operation: str
     outcome: str
-    """What came of it: ``claimed``, ``replayed``, or the kind of problem that was answered, such as ``in-flight``."""
+    """``claimed``, ``replayed``, or a problem kind such as ``in-flight``."""
     error: Exception | None = None
-    """What went wrong, of ``on_store_error``."""
+    """The error, for ``on_store_error``."""
 
 
-#: Called for its effect, such as counting; what it raises is logged and goes no further. An async function is awaited
-#: in an asynchronous application.
+#: An observer, for example for metrics. Its exceptions are logged and ignored. It may be async in an asynchronous
+#: application.
 Hook: TypeAlias = Callable[[Event[R]], Any]

@@ -1,4 +1,4 @@
-"""What a request is recognised by: its operation, and its content."""
+"""Fingerprints a request by its operation and body."""
 
 from __future__ import annotations
 
@@ -10,21 +10,21 @@ from typing import Any
 from .form import MULTIPART, FormHasher
 from .incoming import Fingerprints
 
-_LONGEST_OPERATION = 255
-#: Larger contents are not sent to the service: their SHA-256 is.
-LARGEST_SENT = 256 * 1024
+_MAX_OPERATION_BYTES = 255
+#: Larger bodies are sent to the server as a SHA-256 digest.
+MAX_INLINE_BODY = 256 * 1024
 
 
 def operation_of(method: str, target: str) -> str:
-    """The operation of a request: ``METHOD path?query`` as it was sent, or a digest of that where it is too long."""
+    """Returns ``METHOD path?query``, hashing the target if the result would be too long."""
     operation = f"{method} {target}"
-    if len(operation.encode()) <= _LONGEST_OPERATION:
+    if len(operation.encode()) <= _MAX_OPERATION_BYTES:
         return operation
     return f"{method} sha256:{hashlib.sha256(target.encode()).hexdigest()}"
 
 
 def is_json(content_type: str) -> bool:
-    """Whether a content type is JSON's: ``application/json``, or anything that ends in ``+json``."""
+    """Whether the media type is ``application/json`` or ends in ``+json``."""
     media_type = _media_type(content_type)
     return media_type == "application/json" or media_type.endswith("+json")
 
@@ -34,7 +34,7 @@ def _media_type(content_type: str) -> str:
 
 
 class Content:
-    """The content of a request as it comes in, in bounded memory."""
+    """Fingerprints a body incrementally, in bounded memory."""
 
     def __init__(self, content_type: str) -> None:
         self._json = is_json(content_type)
@@ -43,10 +43,10 @@ class Content:
         self._digest: hashlib._Hash | None = None
 
     def feed(self, chunk: bytes) -> None:
-        """Takes the next bytes of the body."""
+        """Adds the next chunk."""
         if self._form is not None:
             self._form.feed(chunk)
-        if self._digest is None and len(self._held) + len(chunk) <= LARGEST_SENT:
+        if self._digest is None and len(self._held) + len(chunk) <= MAX_INLINE_BODY:
             self._held += chunk
             return
         if self._digest is None:
@@ -55,7 +55,7 @@ class Content:
         self._digest.update(chunk)
 
     def request(self) -> Mapping[str, Any]:
-        """The field of ``claimlock.Request`` that stands for all that was fed."""
+        """The ``claimlock.Request`` field that represents the body so far."""
         if self._digest is not None:
             return {"fingerprint": self._digest.digest()}
         return {"json_body" if self._json else "body": bytes(self._held)}
@@ -73,8 +73,13 @@ def fingerprints_of(content_type: str, body: bytes) -> Fingerprints:
     return content.fingerprints()
 
 
-def chosen(parts: Any) -> Mapping[str, Any]:
-    """The field of ``claimlock.Request`` for the parts that an application chose: any JSON, or bytes as they are."""
+def custom_fingerprint(parts: Any) -> Mapping[str, Any]:
+    """The ``claimlock.Request`` field for the result of the ``fingerprint`` option: a JSON value or raw bytes."""
     content = Content("" if isinstance(parts, bytes) else "application/json")
     content.feed(parts if isinstance(parts, bytes) else json.dumps(parts).encode())
     return content.request()
+
+
+# Deprecated aliases.
+LARGEST_SENT = MAX_INLINE_BODY
+chosen = custom_fingerprint

@@ -1,8 +1,7 @@
-"""The rules of the middleware, once for all frameworks: what is answered without the application, and what becomes of
-the application's response.
+"""Framework-independent middleware logic: admits, replays or rejects requests, and stores responses.
 
-They are written as coroutines over a ``Port``. The one of an asynchronous application awaits; the one of a synchronous
-application never does, and ``port.run`` drives the same coroutines through without an event loop.
+It is written as coroutines over a ``ClientAdapter``. The synchronous adapter never suspends, so ``client_adapter.run``
+can drive the same code without an event loop.
 """
 
 from __future__ import annotations
@@ -21,10 +20,10 @@ from ..errors import CallFailed, ClaimlockError, ErrorKind, Loss, NoEffect
 from ..request import Effect, OnLeaseOver, Request, Response
 from ..v1 import coordination_pb2 as pb
 from .breaker import breaker_of
-from .client_adapter import C, Port
+from .client_adapter import C, ClientAdapter
 from .encoding import negotiate
 from .events import Event, Hook
-from .fingerprint import chosen
+from .fingerprint import custom_fingerprint
 from .incoming import CONSUMED, Fingerprints, Incoming, Unreadable
 from .key import MalformedKey, parse_key
 from .options import Options, stored_by_default
@@ -36,7 +35,7 @@ R = TypeVar("R")
 
 _log = logging.getLogger("claimlock.http")
 
-# Marks a record that holds what ``store_as`` made instead of a response: the contract's "any bytes with status 0".
+# The status of a record that holds a ``store_as`` value. In the API, status 0 means arbitrary bytes.
 _REFERENCE = 0
 
 #: The key under which inner layers find the ``Execution`` in the ASGI scope or WSGI environ.
@@ -45,7 +44,7 @@ EXECUTION = "claimlock.execution"
 
 @dataclass(frozen=True)
 class Subject(Generic[R]):
-    """What one request is to the service."""
+    """A request and the values that identify its claim."""
 
     request: R
     key: str
@@ -56,20 +55,23 @@ class Subject(Generic[R]):
 
 @dataclass(frozen=True)
 class Answer:
-    """The application is not asked: this is the response."""
+    """A response to send without running the handler."""
 
     response: Response
 
 
 class Guard(Generic[R, C]):
-    """What the middleware does with requests under one set of options."""
+    """Applies one set of middleware options to requests."""
 
     def __init__(
-        self, options: Options[R], port: Port[C], response_of: Callable[[Any], Response] = lambda response: response
+        self,
+        options: Options[R],
+        port: ClientAdapter[C],
+        response_of: Callable[[Any], Response] = lambda response: response,
     ) -> None:
-        """``response_of`` reads a response of the framework, as ``restore`` may return it."""
+        """``response_of`` converts a framework response returned by ``restore``."""
         self.options = options
-        self._port = port
+        self._adapter = port
         self._response_of = response_of
 
     def has_key(self, incoming: Incoming[R]) -> bool:
@@ -80,7 +82,7 @@ class Guard(Generic[R, C]):
             return False
 
     async def problem(self, request: R, problem: Problem, detail: str, retry_after: float | None = None) -> Answer:
-        """A problem as an answer."""
+        """Builds a problem response."""
         base = self.options.problem_base
         response = problem.response(detail, base=base, retry_after=retry_after)
         if self.options.problem_body is not None:
@@ -88,7 +90,7 @@ class Guard(Generic[R, C]):
                 kind=problem.kind, type=base + problem.kind, title=problem.title, status=problem.status, detail=detail
             )
             try:
-                response = with_json_body(response, await _maybe(self.options.problem_body(details, request)))
+                response = with_json_body(response, await _maybe_await(self.options.problem_body(details, request)))
             except Exception:
                 _log.exception("problem_body failed; sending the default body")
         return Answer(response)
@@ -118,14 +120,14 @@ class Guard(Generic[R, C]):
         if options.operation is not None:
             operation = await _text("operation", options.operation(request))
         if options.fingerprint is not None:
-            content = [chosen(await _maybe(options.fingerprint(request)))]
+            content = [custom_fingerprint(await _maybe_await(options.fingerprint(request)))]
         accepted = incoming.header("Accept-Encoding")
         subject = Subject(request, key, "", operation, b",".join(accepted).decode("latin-1") if accepted else None)
         if isinstance(content, Unreadable):
             return await self._misconfigured(subject, RuntimeError(content.detail))
         if options.scope is not None:
             try:
-                subject = replace(subject, scope=normalize_scope(await _maybe(options.scope(request))))
+                subject = replace(subject, scope=normalize_scope(await _maybe_await(options.scope(request))))
             except InvalidScope as error:
                 return await self._misconfigured(subject, error)
         return await self._claim(subject, content)
@@ -156,14 +158,14 @@ class Guard(Generic[R, C]):
         return await self._decide(subject, asked, attempt)
 
     async def _begin(self, asked: Request, fail_open: bool) -> outcome.Attempt[C]:
-        core = self._port.core()
+        core = self._adapter.core()
         if core is None:  # The application passed a stub or wrapper as its client.
-            return await self._port.begin(asked)
+            return await self._adapter.begin(asked)
         breaker = breaker_of(core)
         if fail_open and breaker.outage is not None:
-            await self._port.wait(core, lambda: breaker.check(core, asked))
+            await self._adapter.wait(core, lambda: breaker.check(core, asked))
         with breaker.observe():
-            return await self._port.begin(asked)
+            return await self._adapter.begin(asked)
 
     async def _join(self, incoming: Incoming[R], outer: Execution[Any, Any]) -> Answer | None:
         """Applies this layer's stricter settings to the claim of an outer layer."""
@@ -176,7 +178,7 @@ class Guard(Generic[R, C]):
             _log.warning("nested idempotency layers use different headers: %s is ignored", options.header)
         if options.scope is not None:
             try:
-                scope = normalize_scope(await _maybe(options.scope(subject.request)))
+                scope = normalize_scope(await _maybe_await(options.scope(subject.request)))
             except InvalidScope as error:
                 return await self._misconfigured(subject, error)
             if scope != subject.scope:
@@ -194,7 +196,7 @@ class Guard(Generic[R, C]):
         message.claim_token = outer.claim.token
         message.ClearField("wait")
         try:
-            reply = await self._port.wait(core, lambda: core.call("Claim", message, pb.ClaimResponse, None))
+            reply = await self._adapter.wait(core, lambda: core.call("Claim", message, pb.ClaimResponse, None))
         except ClaimlockError as error:
             return await self._refused(subject, error, outer.fail_open)
         if reply.HasField("claimed"):
@@ -206,23 +208,23 @@ class Guard(Generic[R, C]):
     ) -> Execution[R, C] | Answer:
         match attempt:
             case outcome.Claimed(claim):
-                await self.tell(self.options.on_claimed, subject, "claimed")
-                return Execution(self, self._port, subject, asked, claim)
+                await self.call_hook(self.options.on_claimed, subject, "claimed")
+                return Execution(self, self._adapter, subject, asked, claim)
             case outcome.Replay(response):
                 return await self.replay(subject, response)
             case outcome.InFlight(retry_after):
-                await self.tell(self.options.on_conflict, subject, Problem.IN_FLIGHT.kind)
+                await self.call_hook(self.options.on_conflict, subject, Problem.IN_FLIGHT.kind)
                 detail = "A request with this key is in progress. Retry with the same key."
                 return await self.problem(subject.request, Problem.IN_FLIGHT, detail, retry_after)
             case outcome.Mismatch():
-                await self.tell(self.options.on_mismatch, subject, Problem.MISMATCH.kind)
+                await self.call_hook(self.options.on_mismatch, subject, Problem.MISMATCH.kind)
                 return await self.problem(
                     subject.request,
                     Problem.MISMATCH,
                     "This key was used for a different request. Use a new key for each new request.",
                 )
             case outcome.Uncertain():
-                await self.tell(self.options.on_conflict, subject, Problem.UNCERTAIN.kind)
+                await self.call_hook(self.options.on_conflict, subject, Problem.UNCERTAIN.kind)
                 return await self.problem(
                     subject.request,
                     Problem.UNCERTAIN,
@@ -233,7 +235,7 @@ class Guard(Generic[R, C]):
                 return await self.lost(subject, loss)
 
     async def replay(self, subject: Subject[R], stored: Response | None) -> Answer:
-        """The answer to a request that was done before."""
+        """Builds the response for a completed claim."""
         if stored is not None and stored.status == _REFERENCE:
             stored = await self._restore(subject, stored)
         if stored is None:
@@ -242,24 +244,22 @@ class Guard(Generic[R, C]):
                 Problem.RESPONSE_GONE,
                 "The request with this key was processed, but its response is no longer available.",
             )
-        await self.tell(self.options.on_replayed, subject, "replayed")
+        await self.call_hook(self.options.on_replayed, subject, "replayed")
         return Answer(replayed(negotiate(stored, subject.accept_encoding)))
 
     async def _restore(self, subject: Subject[R], stored: Response) -> Response | None:
         if self.options.restore is None:
-            error = LookupError(
-                "the stored result is a reference, and there is no option restore to make a response of it"
-            )
+            error = LookupError("the stored result is a reference, but the restore option is not set")
             await self.store_error(subject, Problem.RESPONSE_GONE, error)
             return None
-        restored = await _maybe(self.options.restore(json.loads(stored.body), subject.request))
+        restored = await _maybe_await(self.options.restore(json.loads(stored.body), subject.request))
         if restored is None:
             return None
         response = self._response_of(restored)
         return replace(response, headers=stored_headers(response.headers, self.options.response_headers))
 
     async def lost(self, subject: Subject[R], loss: Loss) -> Answer:
-        """The answer where the work was done here, but its claim was lost, and nobody has stored a response."""
+        """Builds the response for a lost claim that has no stored result."""
         _log.warning("claim lost before its response was stored: %s %s", loss.reason.value, loss.detail)
         return await self.problem(
             subject.request,
@@ -274,9 +274,9 @@ class Guard(Generic[R, C]):
         problem = _problem_of(error)
         if problem is Problem.MISCONFIGURED:
             refusal = await self._misconfigured(subject, error)
-            return None if fail_open and error.kind not in _ANSWERED else refusal
+            return None if fail_open and error.kind not in _NEVER_FAIL_OPEN else refusal
         await self.store_error(subject, problem, error)
-        # A service that gave an answer was asked: what it does not grant is not done, whatever the answer means.
+        # Fail open only for outages. A quota error or an unknown outcome means that the server responded.
         if fail_open and problem is not Problem.QUOTA and error.reason != UNKNOWN_OUTCOME:
             return None
         match problem:
@@ -294,25 +294,31 @@ class Guard(Generic[R, C]):
         )
 
     async def store_error(self, subject: Subject[R], problem: Problem, error: Exception) -> None:
-        """Tells of an error that the client is not told in full."""
+        """Logs an error and passes it to ``on_store_error``. The HTTP client does not see its details."""
         _log.warning("%s %s: %s", problem.kind, type(error).__name__, error)
-        await self.tell(self.options.on_store_error, subject, problem.kind, error)
+        await self.call_hook(self.options.on_store_error, subject, problem.kind, error)
 
-    async def tell(self, hook: Hook[R] | None, subject: Subject[R], what: str, error: Exception | None = None) -> None:
-        """Calls a hook, and goes on whatever it does."""
+    async def call_hook(
+        self, hook: Hook[R] | None, subject: Subject[R], what: str, error: Exception | None = None
+    ) -> None:
+        """Calls a hook, logging and ignoring its exceptions."""
         if hook is None:
             return
         event = Event(subject.request, subject.key, subject.scope, subject.operation, what, error)
         try:
-            await _maybe(hook(event))
+            await _maybe_await(hook(event))
         except Exception:
             _log.exception("a hook failed")
 
+    tell = call_hook  # Deprecated alias.
+
 
 class Execution(Generic[R, C]):
-    """A request that the application is doing under its claim. One of ``finish`` and ``fail`` ends it."""
+    """A request that is running under a claim. End it with either ``finish`` or ``fail``."""
 
-    def __init__(self, guard: Guard[R, C], port: Port[C], subject: Subject[R], asked: Request, claim: C) -> None:
+    def __init__(
+        self, guard: Guard[R, C], port: ClientAdapter[C], subject: Subject[R], asked: Request, claim: C
+    ) -> None:
         self.claim = claim
         self.changed_nothing = False
         self.claim_used = False
@@ -323,10 +329,10 @@ class Execution(Generic[R, C]):
         self.refusals = guard.options.refusals
         self.max_response = guard.options.max_response
         self._guard = guard
-        self._port = port
+        self._adapter = port
         self.subject = subject
         self.asked = asked
-        self._keep = guard.options.response_retention
+        self._response_retention = guard.options.response_retention
 
     async def fail(self, error: BaseException, status: int | None = None) -> None:
         """The application raised. ``status`` is what the framework will map the error to, if that is known."""
@@ -334,9 +340,9 @@ class Execution(Generic[R, C]):
         await self._abandon(f"raised {type(error).__name__}")
 
     async def finish(self, response: Response, *, whole: bool = True) -> Response:
-        """The application answered: what is to be sent, this response itself or another.
+        """Completes or abandons the claim. Returns the handler's response, or a replacement to send.
 
-        ``whole`` is False where the body outgrew the limit and is not at hand; then the work is remembered without it.
+        ``whole`` is False if the body exceeded the limit. The claim is then completed without it.
         """
         refused = self._is_refusal(response.status)
         if refused or self.rejected or not self._stores(response.status):
@@ -361,30 +367,30 @@ class Execution(Generic[R, C]):
         try:
             return self._guard.options.stores(status)
         except Exception:
-            _log.exception("stored_statuses failed; the default decides")
+            _log.exception("stored_statuses failed; using the default")
             return stored_by_default(status)
 
     async def _complete(self, claim: C, record: Response | None) -> Loss | None:
         try:
-            return await self._port.complete(claim, record, self._keep)
+            return await self._adapter.complete(claim, record, self._response_retention)
         except CallFailed as error:
             if error.kind is not ErrorKind.INVALID or record is None:
                 raise
-            # Over the service's own limits. That the work is done must be remembered all the same.
+            # The response exceeds the server's limits. Complete without it.
             await self._guard.store_error(self.subject, Problem.RESPONSE_GONE, error)
-            return await self._port.complete(claim, None, None)
+            return await self._adapter.complete(claim, None, None)
 
     async def _record(self, response: Response, whole: bool) -> Response | None:
         options = self._guard.options
         try:
             if options.store_as is not None:
-                reference = await _maybe(options.store_as(response, self.subject.request))
+                reference = await _maybe_await(options.store_as(response, self.subject.request))
                 return Response(_REFERENCE, [], json.dumps(reference).encode())
             if not whole:
                 return None
             return replace(response, headers=stored_headers(response.headers, options.response_headers))
         except Exception as error:
-            # The application's own functions. The work is done, so its response goes out whatever they raise.
+            # An application callback failed. The work ran, so its response is still sent.
             _log.exception("the response cannot be stored")
             await self._guard.store_error(self.subject, Problem.RESPONSE_GONE, error)
             return None
@@ -393,7 +399,7 @@ class Execution(Generic[R, C]):
         self, claim: C, response: Response, record: Response | None, error: ClaimlockError
     ) -> Response:
         await self._guard.store_error(self.subject, Problem.NOT_STORED, error)
-        self._port.complete_later(claim, record, self._keep)
+        self._adapter.complete_later(claim, record, self._response_retention)
         if self.fail_open:
             return response
         detail = "The request was processed, but its result is not stored yet. Retry with the same key."
@@ -401,22 +407,22 @@ class Execution(Generic[R, C]):
         return answer.response
 
     async def _lost(self, loss: Loss, record: Response | None, response: Response) -> Response:
-        """The claim is somebody else's: their response counts, if it is there already."""
+        """Handles a lost claim by replaying the new holder's response, if there is one."""
         guard, subject = self._guard, self.subject
-        await guard.tell(guard.options.on_lost, subject, Problem.LOST.kind)
+        await guard.call_hook(guard.options.on_lost, subject, Problem.LOST.kind)
         try:
-            attempt = await self._port.begin(replace(self.asked, token=self.claim.token, wait=0.0))
+            attempt = await self._adapter.begin(replace(self.asked, token=self.claim.token, wait=0.0))
             match attempt:
                 case outcome.Replay(stored) if stored is not None:
                     return (await guard.replay(subject, stored)).response
                 case outcome.Claimed(claim):
-                    # Nothing was known of the key any more, so nobody else did the work: this result counts.
-                    return await self._complete_anew(claim, record, response)
+                    # The server has no record of the key or of another attempt, so store this result.
+                    return await self._complete_reclaimed(claim, record, response)
         except ClaimlockError as error:
-            _log.warning("a lost claim could not be looked up: %s", error)
+            _log.warning("failed to look up a lost claim: %s", error)
         return (await guard.lost(subject, loss)).response
 
-    async def _complete_anew(self, claim: C, record: Response | None, response: Response) -> Response:
+    async def _complete_reclaimed(self, claim: C, record: Response | None, response: Response) -> Response:
         try:
             loss = await self._complete(claim, record)
         except ClaimlockError as error:
@@ -426,9 +432,9 @@ class Execution(Generic[R, C]):
     async def _abandon(self, reason: str) -> None:
         effect = Effect.NONE if self.changed_nothing else Effect.UNKNOWN
         try:
-            await self._port.abandon(self.claim, effect, reason)
+            await self._adapter.abandon(self.claim, effect, reason)
         except ClaimlockError as error:
-            # The lease ends it instead.
+            # The lease will expire by itself.
             await self._guard.store_error(self.subject, Problem.UNAVAILABLE, error)
 
 
@@ -441,8 +447,8 @@ _PROBLEMS = {
     ErrorKind.UNIMPLEMENTED: Problem.MISCONFIGURED,
     ErrorKind.SETTINGS: Problem.MISCONFIGURED,
 }
-# The service was asked, and did not grant it: the request may have been done.
-_ANSWERED = {ErrorKind.INVALID, ErrorKind.SEALING_KEY_GONE}
+# These never fail open: the server rejected the claim, and the request may have run before.
+_NEVER_FAIL_OPEN = {ErrorKind.INVALID, ErrorKind.SEALING_KEY_GONE}
 
 
 def _problem_of(error: ClaimlockError) -> Problem:
@@ -450,13 +456,13 @@ def _problem_of(error: ClaimlockError) -> Problem:
 
 
 async def _text(option: str, value: Any) -> str:
-    text = await _maybe(value)
+    text = await _maybe_await(value)
     if not isinstance(text, str):
         raise TypeError(f"the option {option} returned {text!r}: it must return a string")
     return text
 
 
-async def _maybe(value: Any) -> Any:
+async def _maybe_await(value: Any) -> Any:
     while inspect.isawaitable(value):
         value = await value
     return value

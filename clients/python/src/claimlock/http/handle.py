@@ -1,4 +1,4 @@
-"""The claim of a request, as the application finds it."""
+"""The handler's interface to its request's claim."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from ..signals import AsyncLossSignal, LossSignal
 from .guard import Execution
 
 
-class _Shared:
+class _BaseHandle:
     def __init__(self, execution: Execution[Any, Any]) -> None:
         self._execution = execution
         self._claim: Claim | AsyncClaim = execution.claim
@@ -22,76 +22,76 @@ class _Shared:
 
     @property
     def attempt(self) -> int:
-        """1 for the first try of the request."""
+        """The attempt number, starting at 1."""
         return self._claim.attempt
 
     @property
     def taken_over(self) -> bool:
-        """Whether an earlier try may have had an effect: look before you do it again."""
+        """Whether an earlier attempt may have had an effect. If so, check before repeating the work."""
         return self._claim.taken_over
 
     @property
     def fencing_token(self) -> int:
-        """Higher than that of every earlier try. Hand it to whatever the work changes, and have that refuse a smaller
-        one."""
+        """Increases with every attempt. Pass it to the systems you modify, which should reject lower tokens."""
         return self._claim.fencing_token
 
     @property
     def checkpoint(self) -> bytes:
-        """What an earlier try saved; empty if nothing."""
+        """The checkpoint saved by an earlier attempt, or empty."""
         return self._claim.checkpoint
 
     def downstream_key(self, name: str) -> str:
-        """A key that is the same over all tries, to hand to a service that the work calls, such as a payment
-        provider."""
+        """Derives a key that is the same on every attempt, for a downstream service such as a payment provider."""
         self._execution.claim_used = True
         return self._claim.downstream_key(name)
 
     def no_effect(self) -> None:
-        """Says that the request changed nothing, so that the next try may do it, should its response not be stored: as
-        ``NoEffect`` does where it is raised, for errors that the application makes responses of by itself."""
+        """Declares that the request had no side effects, so a retry may run if the response is not stored.
+
+        Use it instead of raising ``NoEffect`` when the handler builds its own error response.
+        """
         self._execution.changed_nothing = True
 
 
-class Handle(_Shared):
-    """The claim of a request that is being done."""
+class Handle(_BaseHandle):
+    """The claim of a running request."""
 
     @property
     def lost(self) -> LossSignal:
-        """Set while the claim counts as lost: stop what cannot be undone."""
-        return self._face().lost
+        """Set while the claim is considered lost. Check it before irreversible steps."""
+        return self._typed_claim().lost
 
     def save_checkpoint(self, data: bytes) -> None:
-        """Saves how far the work has come, for the next try should this one fall silent. At most 64 KiB."""
+        """Saves up to 64 KiB of progress for the next attempt."""
         self._execution.claim_used = True
-        self._face().save_checkpoint(data)
+        self._typed_claim().save_checkpoint(data)
 
     def as_async(self) -> AsyncHandle:
-        """The same, for code that awaits."""
+        """Returns an asynchronous handle for the same claim."""
         return AsyncHandle(self._execution)
 
-    def _face(self) -> Claim:
+    def _typed_claim(self) -> Claim:
         claim = self._claim
-        return claim if isinstance(claim, Claim) else Claim(claim._core, claim._grip)
+        return claim if isinstance(claim, Claim) else Claim(claim._core, claim._ref)
 
 
-class AsyncHandle(_Shared):
-    """The claim of a request that is being done."""
+class AsyncHandle(_BaseHandle):
+    """The claim of a running request."""
 
     @property
     def lost(self) -> AsyncLossSignal:
-        """Set while the claim counts as lost: ``await handle.lost``."""
-        return self._face().lost
+        """Set while the claim is considered lost: ``await handle.lost``."""
+        return self._typed_claim().lost
 
     async def save_checkpoint(self, data: bytes) -> None:
-        """Saves how far the work has come, for the next try should this one fall silent. At most 64 KiB."""
+        """Saves up to 64 KiB of progress for the next attempt."""
         self._execution.claim_used = True
-        await self._face().save_checkpoint(data)
+        await self._typed_claim().save_checkpoint(data)
 
     def as_sync(self) -> Handle:
-        """The same, for code that runs on a thread, such as an endpoint by plain ``def``."""
+        """Returns a blocking handle for code on a thread, such as a plain ``def`` endpoint."""
         return Handle(self._execution)
 
-    def _face(self) -> AsyncClaim:
+    def _typed_claim(self) -> AsyncClaim:
         claim = self._claim
-        return claim if isinstance(claim, AsyncClaim) else AsyncClaim(claim._core, claim._grip)
+        return claim if isinstance(claim, AsyncClaim) else AsyncClaim(claim._core, claim._ref)

@@ -49,7 +49,7 @@ class Incoming(Generic[R]):
 
 
 class Headers(Mapping[str, str]):
-    """The headers of a request by name, in any case; the first where one came twice."""
+    """Case-insensitive request headers. A repeated header has its first value."""
 
     def __init__(self, raw: Sequence[tuple[bytes, bytes]]) -> None:
         self._values: dict[str, str] = {}

@@ -1,4 +1,4 @@
-"""Reads the idempotency key out of a header."""
+"""Parses the idempotency key header."""
 
 from __future__ import annotations
 
@@ -7,20 +7,20 @@ from collections.abc import Sequence
 
 import http_sf
 
-_LONGEST = 255
-# Printable ASCII without space, quote, comma, semicolon and backslash: what can be told from a structured field.
+_MAX_LENGTH = 255
+# Printable ASCII except space, quote, comma, semicolon and backslash, which are structured field syntax.
 _BARE = re.compile(r"[!#-+\--:<-\[\]-~]{1,255}")
 
 
 class MalformedKey(ValueError):
-    """The header holds no key; the message says why, and is safe to send to the client."""
+    """The header is not a valid key. The message is safe to send to the client."""
 
 
 def parse_key(values: Sequence[bytes]) -> str | None:
-    """The key of a request that sent the header with these values: None if it sent none.
+    """Parses the header's values. Returns None if the header is absent.
 
-    A key is a string of RFC 8941 (``"abc"``, its parameters ignored) or bare (``abc``); both are the same key.
-    Raises ``MalformedKey`` for what is neither, for an empty or overlong key and for more than one header.
+    An RFC 8941 string (``"abc"``, parameters ignored) and an unquoted key (``abc``) are equivalent. Raises
+    ``MalformedKey`` for any other syntax, an empty or overlong key, or a repeated header.
     """
     if not values:
         return None
@@ -30,8 +30,8 @@ def parse_key(values: Sequence[bytes]) -> str | None:
     key = _quoted(value) if value.startswith(b'"') else _bare(value)
     if not key:
         raise MalformedKey("the key is empty")
-    if len(key) > _LONGEST:
-        raise MalformedKey(f"the key is longer than {_LONGEST} characters")
+    if len(key) > _MAX_LENGTH:
+        raise MalformedKey(f"the key is longer than {_MAX_LENGTH} characters")
     return key
 
 
@@ -41,7 +41,7 @@ def _quoted(value: bytes) -> str:
     except http_sf.StructuredFieldError as error:
         raise MalformedKey("the key is not a valid RFC 8941 string") from error
     content = item[0] if isinstance(item, tuple) else item
-    # A leading quote begins nothing but a string; this is for the type checker and for later versions of the RFC.
+    # A leading quote always starts a string. This check is for the type checker and future RFC versions.
     if type(content) is not str:
         raise MalformedKey("the key is not a valid RFC 8941 string")
     return content
@@ -52,7 +52,7 @@ def _bare(value: bytes) -> str:
         text = value.decode("ascii")
     except UnicodeDecodeError as error:
         raise MalformedKey("the key contains non-ASCII characters") from error
-    if len(text) <= _LONGEST and text and not _BARE.fullmatch(text):
+    if len(text) <= _MAX_LENGTH and text and not _BARE.fullmatch(text):
         raise MalformedKey(
             "an unquoted key must be printable ASCII without spaces, quotes, commas, semicolons or backslashes"
         )

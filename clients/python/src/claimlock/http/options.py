@@ -1,4 +1,4 @@
-"""What the middleware is told: the settings as they are written, and as they are used."""
+"""Middleware options and their validation."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from .response import HeaderFilter
 
 R = TypeVar("R")
 
-#: Statuses that are kept: a set of them, or a function that says so of each.
+#: The statuses to store, as a collection or a predicate.
 Statuses: TypeAlias = Collection[int] | Callable[[int], bool]
 
 _NOT_STORED = frozenset({408, 409, 425, 429})
@@ -24,53 +24,53 @@ _MEBIBYTE = 1024 * 1024
 
 
 class MiddlewareSettings(TypedDict, Generic[R], total=False):
-    """The options of the middleware, of any framework. ``R`` is the framework's request.
+    """Middleware options for all frameworks. ``R`` is the framework's request type.
 
-    Durations are seconds or timedeltas. Each function may be an async one where the application is asynchronous.
+    Durations are seconds or timedeltas. Callbacks may be async in an asynchronous application.
     """
 
     client: Any
-    """The client: an ``AsyncClaimlock`` in an asynchronous application, a ``Claimlock`` elsewhere. By default one that
-    is made of the environment with the first request, one per process."""
+    """A ``Claimlock`` or ``AsyncClaimlock``. Default: the process-wide client, configured from the environment on the
+    first request."""
     scope: Callable[[R], Any]
     """Returns the id of the authenticated user: a string, integer, UUID or ObjectId. Required unless ``shared``."""
     shared: bool
-    """True: all callers share one set of keys, so that anybody who sends another's key gets the other's response."""
+    """If True, all callers share one key namespace: anyone who sends another user's key receives their response."""
     on_lease_over: LeaseOverPolicy
-    """What becomes of a request whose process fell silent. Must be given."""
+    """The policy for a request whose process stops renewing its claim. Required."""
     required: bool
-    """Whether a request without a key is refused (400). Default True; False passes it on, unprotected."""
+    """Whether to reject a request without a key (400). Default True. If False, it runs unprotected."""
     methods: Collection[str]
-    """Default POST and PATCH. Others are untouched."""
+    """The methods to protect. Default POST and PATCH."""
     header: str
     """Default ``Idempotency-Key``."""
     fingerprint: Callable[[R], Any]
-    """The parts of the request by which it is recognised: bytes, or any JSON. Default: its body."""
+    """Returns the bytes or JSON value to compare when a key is reused. Default: the body."""
     operation: Callable[[R], Any]
-    """What the key is used for, at most 255 bytes. Default: ``METHOD path?query`` as sent."""
+    """Returns the operation name, at most 255 bytes. Default: ``METHOD path?query`` as sent."""
     stored_statuses: Statuses
     """Default: 200 to 499 without 408, 409, 425 and 429. Others are abandoned with effect UNKNOWN. Unless this is
     set, a 401, 429, 307 or 308 frees the key if the handler has not used its claim."""
     response_headers: HeaderFilter
-    """Which headers of the response are stored. Default: all but Set-Cookie, Date and those of the connection."""
+    """Selects the response headers to store. Default: all except Set-Cookie, Date and hop-by-hop headers."""
     retention: Duration
-    """How long a key is remembered. Default 24 h."""
+    """How long a key is kept. Default 24 h."""
     response_retention: Duration
-    """How long a response is kept, where that is less. Default: as long as the key."""
+    """How long a response is kept, if shorter than ``retention``."""
     lease: Duration
-    """How long the claim stands if this process falls silent. Default 30 s."""
+    """How long the claim stays valid without a renewal. Default 30 s."""
     wait: Duration
-    """How long a duplicate waits for the first request before it is answered 409. Default 0; at most 60 s."""
+    """How long a duplicate waits for the first request before receiving a 409. Default 0; at most 60 s."""
     store_as: Callable[[Response, R], Any]
-    """What is stored in place of the response: any JSON, such as the order's number. Goes with ``restore``."""
+    """Returns a JSON value, such as an order id, to store instead of the response. Requires ``restore``."""
     restore: Callable[[Any, R], Any]
-    """Makes the response anew of what ``store_as`` returned."""
+    """Rebuilds the response from the ``store_as`` value."""
     fail_open: bool
-    """True: where the service cannot be asked, requests are passed on unprotected. Default False: 503."""
+    """If True, requests run unprotected while the server is unavailable. Default False: they receive a 503."""
     max_body: int | None
-    """The largest body of a request in bytes; larger ones are answered 413. Default 64 MiB; None: no limit."""
+    """Maximum request body size in bytes; larger bodies receive a 413. Default 64 MiB. None disables the limit."""
     max_response: int
-    """The largest body of a response that is stored, in bytes. Default 1 MiB, the service's own limit."""
+    """Maximum size of a stored response body in bytes. Default 1 MiB, the server's default limit."""
     on_claimed: Hook[R]
     on_replayed: Hook[R]
     on_conflict: Hook[R]
@@ -78,23 +78,23 @@ class MiddlewareSettings(TypedDict, Generic[R], total=False):
     on_lost: Hook[R]
     on_store_error: Hook[R]
     problem_base: str
-    """What the type URIs of problems begin with. Default ``https://claimlock.io/problems/``."""
+    """The prefix of problem type URIs. Default ``https://claimlock.io/problems/``."""
     problem_body: Callable[[ProblemDetails, R], Any]
     """Returns the JSON to send in place of an RFC 9457 problem body."""
 
 
 def stored_by_default(status: int) -> bool:
-    """Whether a response of this status is stored unless the options say otherwise."""
+    """The default for ``stored_statuses``."""
     return 200 <= status < 500 and status not in _NOT_STORED
 
 
 class BadOptions(ValueError):
-    """The settings of the middleware do not fit; the message says which and what to do."""
+    """The middleware options are invalid."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Options(Generic[R]):
-    """The settings as they are used. ``Options.of`` makes them; ``MiddlewareSettings`` explains each."""
+    """Validated options, created by ``Options.of`` and documented in ``MiddlewareSettings``."""
 
     client: Any = None
     scope: Callable[[R], Any] | None = None
@@ -128,7 +128,7 @@ class Options(Generic[R]):
 
     @staticmethod
     def of(settings: MiddlewareSettings[R]) -> Options[R]:
-        """Reads the settings. Raises ``BadOptions`` for what is missing, unknown or out of range."""
+        """Raises ``BadOptions`` if an option is missing, unknown or out of range."""
         given: dict[str, Any] = dict(settings)
         unknown = given.keys() - MiddlewareSettings.__annotations__.keys()
         if unknown:
@@ -136,7 +136,7 @@ class Options(Generic[R]):
         _read_scope(given)
         given["on_lease_over"] = lease_over_policy(given.get("on_lease_over"))
         if (given.get("store_as") is None) != (given.get("restore") is None):
-            raise BadOptions("store_as and restore go together: what is stored must be made a response again")
+            raise BadOptions("store_as and restore must be set together")
         if "methods" in given:
             given["methods"] = _methods(given["methods"])
         if "stored_statuses" in given:
@@ -149,15 +149,15 @@ class Options(Generic[R]):
             if given.get(name) is not None and _seconds(given[name]) <= 0:
                 raise BadOptions(f"{name} must be more than 0 seconds")
         if _seconds(given.get("wait", 0.0)) < 0:
-            raise BadOptions("wait must not be less than 0 seconds")
+            raise BadOptions("wait must not be negative")
         return Options(**given)
 
 
 def _read_scope(given: dict[str, Any]) -> None:
     if given.pop("shared", False) == (given.get("scope") is not None):
         raise BadOptions(
-            "give scope, a function of the request that says whose key it is (the user, the merchant), "
-            "or shared=True where all callers share one set of keys"
+            "set exactly one of scope (a function that returns the authenticated user's id) "
+            "and shared=True (all callers share their keys)"
         )
 
 
@@ -168,13 +168,13 @@ def lease_over_policy(value: Any) -> OnLeaseOver:
     except ValueError:
         raise BadOptions(
             f"on_lease_over is {value!r}; expected 'take_over' (a retry runs a crashed request again) or "
-            "'mark_uncertain' (retries are refused until an operator decides)"
+            "'mark_uncertain' (retries are rejected until an operator resolves the claim)"
         ) from None
 
 
 def _methods(value: Any) -> frozenset[str]:
     if isinstance(value, str):
-        raise BadOptions("methods is a list of names, such as ['POST']")
+        raise BadOptions("methods must be a list of names, such as ['POST']")
     return frozenset(method.upper() for method in value)
 
 

@@ -1,4 +1,4 @@
-"""The answers that the middleware gives by itself: problem details of RFC 9457."""
+"""The middleware's error responses, as RFC 9457 problem details."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class Problem(Enum):
         self.title = title
 
     def response(self, detail: str, *, base: str = PROBLEM_BASE, retry_after: float | None = None) -> Response:
-        """The response that tells of it. ``retry_after`` in seconds; it is rounded up to whole ones, 1 at least."""
+        """Builds the response. ``retry_after`` is rounded up to whole seconds, at least 1."""
         body = {"type": base + self.kind, "title": self.title, "status": self.status, "detail": detail}
         headers = [("Content-Type", b"application/problem+json")]
         if retry_after is not None:

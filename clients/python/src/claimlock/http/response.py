@@ -1,4 +1,4 @@
-"""What of a response is stored, and how one is made whole again."""
+"""Filters response headers for storage and rebuilds responses for replay."""
 
 from __future__ import annotations
 
@@ -10,14 +10,13 @@ from ..request import Response
 
 #: A header's name and value.
 Header: TypeAlias = tuple[str, bytes]
-#: Asked for each header of a response that is about to be stored: its name in lower case, and whether it is stored
-#: unless told otherwise. Says whether it is.
+#: Receives a lowercase header name and the default decision. Returns whether to store the header.
 HeaderFilter: TypeAlias = Callable[[str, bool], bool]
 
 REPLAYED = "Idempotency-Replayed"
 
-# Of one connection (RFC 9110, section 7.6.1), or made anew for each response: never stored, whatever a filter says.
-_OF_THE_CONNECTION = frozenset(
+# Hop-by-hop (RFC 9110, section 7.6.1) or regenerated headers. A filter cannot override this.
+_NEVER_STORED = frozenset(
     {
         "connection",
         "keep-alive",
@@ -32,20 +31,20 @@ _OF_THE_CONNECTION = frozenset(
         REPLAYED.lower(),
     }
 )
-# Right for the first response alone: not stored unless a filter keeps them.
-_OF_THE_MOMENT = frozenset({"set-cookie", "date"})
+# Valid only for the first response, so stored only if a filter keeps them.
+_OMITTED_BY_DEFAULT = frozenset({"set-cookie", "date"})
 
 
 def stored_headers(headers: Iterable[Header], keep: HeaderFilter | None = None) -> list[Header]:
-    """Those headers of a response that are stored, in order."""
+    """Returns the headers to store, in order."""
     headers = list(headers)
-    never = _OF_THE_CONNECTION | _named_by_connection(headers)
+    never = _NEVER_STORED | _named_by_connection(headers)
     stored = []
     for name, value in headers:
         lower = name.lower()
         if lower in never:
             continue
-        wanted = lower not in _OF_THE_MOMENT
+        wanted = lower not in _OMITTED_BY_DEFAULT
         if keep is not None:
             wanted = keep(lower, wanted)
         if wanted:
@@ -63,7 +62,7 @@ def _named_by_connection(headers: Iterable[Header]) -> set[str]:
 
 
 def sized(response: Response) -> Response:
-    """The response with its Content-Length, where one belongs."""
+    """Sets Content-Length if the status allows a body."""
     headers = [header for header in response.headers if header[0].lower() != "content-length"]
     if has_content(response.status):
         headers.append(("Content-Length", b"%d" % len(response.body)))
@@ -71,12 +70,12 @@ def sized(response: Response) -> Response:
 
 
 def replayed(response: Response) -> Response:
-    """A stored response as it is sent again."""
+    """Prepares a stored response for replay."""
     return sized(replace(response, headers=[*response.headers, (REPLAYED, b"true")]))
 
 
 def has_content(status: int) -> bool:
-    """Whether a response of this status has a body at all (RFC 9110, section 6.4.1)."""
+    """Whether this status allows a body (RFC 9110, section 6.4.1)."""
     return not (100 <= status < 200 or status in (204, 304))
 
 

@@ -1,25 +1,29 @@
-"""The body of a response on its way out, held until its claim is completed."""
+"""Buffers a response body until its claim is completed."""
 
 from __future__ import annotations
 
 
 class ResponseWithheld(Exception):
-    """The end of a response whose beginning was sent is withheld, since its claim could not be completed. It is raised
-    into the server, which breaks the connection off, so that the client does not take what it has for the whole."""
+    """The claim of a partly sent response could not be completed.
+
+    The web server receives this exception and aborts the connection, so the client sees an incomplete response.
+    """
 
 
-class Outgoing:
-    """Holds a body back as long as it fits the limit, and its last chunk where it does not: so nobody has the whole
-    response before the service has the claim's completion, in bounded memory."""
+class ResponseBuffer:
+    """Buffers the whole body up to a limit, and only the last chunk beyond it.
+
+    This bounds memory while ensuring that the client never has the full response before the claim is completed.
+    """
 
     def __init__(self, limit: int) -> None:
         self.whole = True
-        """Whether all of the body is still here."""
+        """Whether the entire body is still buffered."""
         self._limit = limit
         self._held = bytearray()
 
     def add(self, chunk: bytes | bytearray | memoryview) -> bytes:
-        """Takes the next chunk. Returns what may be sent now, which may be nothing."""
+        """Adds a chunk. Returns the bytes that can be sent now, if any."""
         if not chunk:
             return b""
         if self.whole and len(self._held) + len(chunk) <= self._limit:
@@ -30,5 +34,5 @@ class Outgoing:
         return free
 
     def rest(self) -> bytes:
-        """What was held back until now: the whole body, or its last chunk."""
+        """The buffered bytes: the whole body, or its last chunk."""
         return bytes(self._held)

@@ -15,9 +15,9 @@ R = TypeVar("R")
 
 
 class PathRule(Generic[R]):
-    """Options of their own for the paths of one pattern: ``Rule("/payments/*", wait=5)``.
+    """Overrides options for the paths that match a pattern: ``Rule("/payments/*", wait=5)``.
 
-    In a pattern ``{name}`` stands for one segment and ``*`` for anything. ``protect=False`` leaves the paths alone.
+    ``{name}`` matches one segment and ``*`` matches anything. ``protect=False`` exempts the paths.
     """
 
     def __init__(self, path: str, *, protect: bool = True, **settings: Unpack[MiddlewareSettings[R]]) -> None:
@@ -27,7 +27,7 @@ class PathRule(Generic[R]):
         self._pattern = re.compile("".join(_regex(part) for part in parts))
 
     def matches(self, path: str) -> bool:
-        """Whether it is for this path."""
+        """Whether the pattern matches the whole path."""
         return self._pattern.fullmatch(path) is not None
 
 

@@ -1,4 +1,4 @@
-"""The body of a request, read before the application is asked and read again by it."""
+"""Buffers a request body, so that the application can read it after fingerprinting."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ _CHUNK = 64 * 1024
 
 
 class Spool:
-    """A body as it came in: in memory, or in a temporary file where it is over 1 MiB."""
+    """A request body in memory, or in a temporary file if it exceeds 1 MiB."""
 
     def __init__(self) -> None:
         self.size = 0
         self.read_to_its_end = False
-        # Closed when the request is over, by whoever runs it.
+        # The owner closes it when the request ends.
         self.file: IO[bytes] = tempfile.SpooledTemporaryFile(max_size=_IN_MEMORY)  # noqa: SIM115
 
     @property
@@ -24,12 +24,12 @@ class Spool:
         return self.size > _IN_MEMORY
 
     def write(self, chunk: bytes) -> None:
-        """Takes the next bytes."""
+        """Appends a chunk."""
         self.size += len(chunk)
         self.file.write(chunk)
 
     def rewind(self) -> None:
-        """Goes back to the first byte, to be read."""
+        """Seeks to the start."""
         self.file.seek(0)
         self.read_to_its_end = False
 
@@ -40,13 +40,13 @@ class Spool:
         return chunk
 
     def whole(self) -> bytes:
-        """All of the body; the place of ``read`` stays where it is."""
-        place = self.file.tell()
+        """Returns the whole body without changing the read position."""
+        position = self.file.tell()
         self.file.seek(0)
         try:
             return self.file.read()
         finally:
-            self.file.seek(place)
+            self.file.seek(position)
 
     def close(self) -> None:
         """Frees the memory or the file."""

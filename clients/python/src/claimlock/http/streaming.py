@@ -11,7 +11,7 @@ from typing import Any
 from ..request import Response
 from .client_adapter import run
 from .guard import Execution
-from .response_buffer import Outgoing, ResponseWithheld
+from .response_buffer import ResponseBuffer, ResponseWithheld
 
 _log = logging.getLogger("claimlock.http")
 
@@ -24,7 +24,7 @@ async def settle_stream(
     In the last case the claim is completed before the final chunk. ``head`` returns the status and headers, which a
     WSGI application may set as late as its first chunk.
     """
-    out = Outgoing(execution.max_response)
+    out = ResponseBuffer(execution.max_response)
     free = b""
     try:
         async for chunk in chunks:
@@ -43,7 +43,7 @@ async def settle_stream(
 
 
 async def _tail(
-    execution: Execution[Any, Any], own: Response, chunks: AsyncIterator[bytes], out: Outgoing, free: bytes
+    execution: Execution[Any, Any], own: Response, chunks: AsyncIterator[bytes], out: ResponseBuffer, free: bytes
 ) -> AsyncIterator[bytes]:
     if free:
         yield free
@@ -98,4 +98,4 @@ class SyncTail(Iterator[bytes]):
             except StopIteration:
                 return
             except Exception:
-                _log.exception("a request whose client is gone failed")
+                _log.exception("request failed after the client disconnected")

@@ -1,4 +1,4 @@
-"""Tasks that go on when nobody awaits them any more."""
+"""Background tasks that outlive their callers."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 _log = logging.getLogger("claimlock.http")
-# The event loop holds no task by itself, and whoever awaited one may be gone.
-_going_on: set[asyncio.Task[Any]] = set()
+# The event loop keeps only weak references to tasks.
+_running: set[asyncio.Task[Any]] = set()
 
 
 def keep(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-    """Starts a task that lives until it ends."""
+    """Starts a task and keeps a reference to it until it finishes."""
     task = asyncio.create_task(work)
-    _going_on.add(task)
-    task.add_done_callback(_going_on.discard)
+    _running.add(task)
+    task.add_done_callback(_running.discard)
     return task
 
 
 def log_failure(task: asyncio.Task[Any]) -> None:
-    """A callback for a task whose result nobody will see."""
+    """Logs the exception of a task that is no longer awaited."""
     if not task.cancelled() and (error := task.exception()) is not None:
-        _log.error("a request whose client is gone failed", exc_info=error)
+        _log.error("request failed after the client disconnected", exc_info=error)

@@ -33,7 +33,7 @@ def _target(environ: Mapping[str, Any]) -> str:
 
 def raw_target(environ: Mapping[str, Any]) -> str | None:
     """``path?query`` as it was sent, if the server provides it."""
-    # Not in the specification of WSGI; gunicorn's name, and that of uWSGI, mod_wsgi and waitress.
+    # Non-standard keys: gunicorn sets RAW_URI; uWSGI, mod_wsgi and waitress set REQUEST_URI.
     sent: str | None = environ.get("RAW_URI") or environ.get("REQUEST_URI")
     if sent is None or sent.startswith("/"):
         return sent

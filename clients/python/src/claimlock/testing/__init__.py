@@ -1,4 +1,4 @@
-"""A test kit: the real service, a network that fails, and tokens that do not change.
+"""Test helpers: a real server, a fault-injecting proxy and deterministic tokens.
 
 >>> with start_claimlock() as service, Claimlock(service.endpoint) as client: ...
 

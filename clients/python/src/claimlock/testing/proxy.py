@@ -1,4 +1,4 @@
-"""A TCP proxy in front of a service, to stand for a network that fails."""
+"""A TCP proxy that injects network faults."""
 
 from __future__ import annotations
 
@@ -21,27 +21,27 @@ class _Mode(enum.Enum):
     CUT = enum.auto()
 
 
-class _Fate(enum.Enum):
-    """What becomes of the bytes of one direction, where they do not go through."""
+class _Fault(enum.Enum):
+    """The fault applied to one direction of a connection."""
 
-    HELD_UP = enum.auto()
-    LOST = enum.auto()
+    STALL = enum.auto()
+    DROP = enum.auto()
 
 
-_REQUESTS = {_Mode.HOLD: _Fate.HELD_UP, _Mode.BLACK_HOLE: _Fate.LOST}
+_REQUESTS = {_Mode.HOLD: _Fault.STALL, _Mode.BLACK_HOLE: _Fault.DROP}
 _REPLIES = {
-    _Mode.HOLD: _Fate.HELD_UP,
-    _Mode.HOLD_REPLIES: _Fate.HELD_UP,
-    _Mode.BLACK_HOLE: _Fate.LOST,
-    _Mode.SWALLOW_REPLIES: _Fate.LOST,
+    _Mode.HOLD: _Fault.STALL,
+    _Mode.HOLD_REPLIES: _Fault.STALL,
+    _Mode.BLACK_HOLE: _Fault.DROP,
+    _Mode.SWALLOW_REPLIES: _Fault.DROP,
 }
 
 
 class Proxy:
-    """Passes bytes on to ``host:port``, until it is told to do something else with them.
+    """Forwards traffic to ``host:port`` and injects faults on demand.
 
-    What it does counts for open connections too, from when the method returns. A connection that lost bytes is closed
-    when bytes pass again, as no network loses bytes from the middle of one.
+    A mode change also applies to open connections by the time the method returns. A connection that dropped bytes is
+    closed when forwarding resumes, because a TCP stream cannot have gaps.
     """
 
     def __init__(self, upstream: str) -> None:
@@ -58,63 +58,62 @@ class Proxy:
 
     @property
     def addr(self) -> str:
-        """Where it listens: ``host:port``."""
+        """The listen address: ``host:port``."""
         return f"{self._address[0]}:{self._address[1]}"
 
     @property
     def endpoint(self) -> str:
-        """As clients take it: ``http://host:port``."""
+        """The endpoint for clients: ``http://host:port``."""
         return f"http://{self.addr}"
 
     @property
     def connections(self) -> int:
-        """How many are open on the side of whoever connected."""
+        """The number of connections that are open on the client side."""
         with self._changed:
             return sum(not link.is_client_gone for link in self._links)
 
     def pass_on(self) -> None:
-        """Bytes go through, those that were held up first."""
+        """Resumes forwarding, starting with any buffered bytes."""
         self._set(_Mode.PASS)
 
     def delay(self, seconds: float) -> None:
-        """Bytes go through that much later, in both directions."""
+        """Adds latency in both directions."""
         self._set(_Mode.PASS, seconds)
 
     def hold(self) -> None:
-        """Bytes are held up, in both directions, until :meth:`pass_on`: a stalled network, whose bytes arrive late."""
+        """Stalls traffic in both directions until :meth:`pass_on`."""
         self._set(_Mode.HOLD)
 
     def hold_replies(self) -> None:
-        """Requests go through, replies are held up until :meth:`pass_on`."""
+        """Forwards requests, but stalls responses until :meth:`pass_on`."""
         self._set(_Mode.HOLD_REPLIES)
 
     def black_hole(self) -> None:
-        """Connections are taken and stay open, what is sent on them is lost, and nothing is answered."""
+        """Accepts connections and keeps them open, but drops all traffic."""
         self._set(_Mode.BLACK_HOLE)
 
     def swallow_replies(self) -> None:
-        """Requests go through, replies are lost."""
+        """Forwards requests, but drops responses."""
         self._set(_Mode.SWALLOW_REPLIES)
 
     def strand(self) -> None:
-        """Connections that are open lose all that is sent on them, and stay open; new ones pass: a path that is
-        gone."""
+        """Drops all traffic on existing connections without closing them. New connections work."""
         with self._changed:
             for link in self._links:
                 link.is_stranded = True
             self._set(_Mode.PASS, closes=False)
 
     def cut(self) -> None:
-        """All connections are closed, and new ones refused."""
+        """Closes all connections and refuses new ones."""
         self._set(_Mode.CUT)
 
     def cut_once(self) -> None:
-        """All connections are closed; new ones pass."""
+        """Closes all connections, but accepts new ones."""
         self.cut()
         self.pass_on()
 
     def close(self) -> None:
-        """Ends it, and its connections."""
+        """Stops the proxy and closes its connections."""
         with self._changed:
             self._is_closed = True
         self.cut()
@@ -127,7 +126,8 @@ class Proxy:
             passes = mode is _Mode.PASS and closes
             closing = [link for link in self._links if is_over or (passes and (link.lost_bytes or link.is_stranded))]
             if mode is _Mode.CUT and was is not _Mode.CUT:
-                # Shutting it down wakes whoever accepts. Bound and not listening, it keeps the port while it refuses.
+                # shutdown wakes the accept thread. A bound socket that does not listen reserves the port and refuses
+                # connections.
                 with contextlib.suppress(OSError):
                     self._listener.shutdown(socket.SHUT_RDWR)
                 self._listener.close()
@@ -164,16 +164,16 @@ class Proxy:
             else:
                 link.start()
 
-    def _fate(self, link: _Link, fates: dict[_Mode, _Fate]) -> _Fate | None:
-        return _Fate.LOST if link.is_stranded else fates.get(self._mode)
+    def _fault(self, link: _Link, faults: dict[_Mode, _Fault]) -> _Fault | None:
+        return _Fault.DROP if link.is_stranded else faults.get(self._mode)
 
-    def _pump(self, link: _Link, source: socket.socket, sink: socket.socket, fates: dict[_Mode, _Fate]) -> None:
+    def _pump(self, link: _Link, source: socket.socket, sink: socket.socket, faults: dict[_Mode, _Fault]) -> None:
         try:
             while data := source.recv(65536):
                 with self._changed:
-                    while self._fate(link, fates) is _Fate.HELD_UP and not link.is_closed:
+                    while self._fault(link, faults) is _Fault.STALL and not link.is_closed:
                         self._changed.wait()
-                    if self._fate(link, fates) is _Fate.LOST:
+                    if self._fault(link, faults) is _Fault.DROP:
                         link.lost_bytes = True
                         continue
                     delay = self._delay
@@ -184,8 +184,8 @@ class Proxy:
         finally:
             with self._changed:
                 link.is_client_gone = link.is_client_gone or source is link.client
-                # Nor does the other side hear of an end where nothing gets through.
-                while not link.is_closed and self._fate(link, fates) is not None:
+                # Do not propagate the close while traffic is blocked.
+                while not link.is_closed and self._fault(link, faults) is not None:
                     self._changed.wait()
                 self._links.discard(link)
             link.close()
@@ -214,11 +214,11 @@ class _Link:
             end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
     def start(self) -> None:
-        for source, sink, fates in (
+        for source, sink, faults in (
             (self.client, self._server, _REQUESTS),
             (self._server, self.client, _REPLIES),
         ):
-            given = (self, source, sink, fates)
+            given = (self, source, sink, faults)
             threading.Thread(target=self._proxy._pump, args=given, name="claimlock-proxy", daemon=True).start()
 
     def close(self) -> None:
@@ -228,7 +228,7 @@ class _Link:
             self.is_closed = True
             self._proxy._changed.notify_all()
         for end in (self.client, self._server):
-            # Shutting it down wakes whoever reads.
+            # shutdown wakes the reader thread.
             with contextlib.suppress(OSError):
                 end.shutdown(socket.SHUT_RDWR)
             end.close()

@@ -1,11 +1,6 @@
-"""Fixtures for pytest, to be named in a ``conftest.py``: ``pytest_plugins = ["claimlock.testing.pytest_plugin"]``.
+"""pytest fixtures. Enable them in ``conftest.py``: ``pytest_plugins = ["claimlock.testing.pytest_plugin"]``.
 
-``claimlock_service``  the real service, one for the session
-``claimlock_client``   a :class:`claimlock.Claimlock` of it, and ``async_claimlock_client`` its twin
-``claimlock_proxy``    a :class:`claimlock.testing.Proxy` in front of it
-``claimlock_tokens``   fixed tokens, for the test
-
-Where there is no program to start, tests that want it are skipped; with ``CI`` set they fail.
+If the server binary is missing, tests that need it are skipped, or fail if ``CI`` is set.
 """
 
 from __future__ import annotations
@@ -29,7 +24,7 @@ __all__ = [
 
 @pytest.fixture(scope="session")
 def claimlock_service() -> Iterator[Service]:
-    """The real service. Tests share it, so let each use names of its own."""
+    """A real server, shared by the session. Use unique keys and lock names in each test."""
     try:
         service = start_claimlock()
     except BinaryMissing as missing:
@@ -42,26 +37,26 @@ def claimlock_service() -> Iterator[Service]:
 
 @pytest.fixture
 def claimlock_client(claimlock_service: Service) -> Iterator[Claimlock]:
-    """A client of the service."""
+    """A client for ``claimlock_service``."""
     with Claimlock(claimlock_service.endpoint) as client:
         yield client
 
 
 @pytest.fixture
 def async_claimlock_client(claimlock_client: Claimlock) -> AsyncClaimlock:
-    """Its asynchronous twin, on the same connection."""
+    """An asynchronous client that shares the connection of ``claimlock_client``."""
     return claimlock_client.as_async()
 
 
 @pytest.fixture
 def claimlock_proxy(claimlock_service: Service) -> Iterator[Proxy]:
-    """A proxy in front of the service, which passes until it is told otherwise."""
+    """A fault-injecting proxy in front of ``claimlock_service``. It initially forwards all traffic."""
     with Proxy(claimlock_service.grpc_addr) as proxy:
         yield proxy
 
 
 @pytest.fixture
 def claimlock_tokens() -> Iterator[list[str]]:
-    """Tokens that the test knows; see :func:`claimlock.testing.fixed_tokens`."""
+    """Deterministic tokens; see :func:`claimlock.testing.fixed_tokens`."""
     with fixed_tokens() as tokens:
         yield tokens

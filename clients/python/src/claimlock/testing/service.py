@@ -1,4 +1,4 @@
-"""The real service, in a folder of its own."""
+"""Runs a real server in a temporary directory."""
 
 from __future__ import annotations
 
@@ -15,32 +15,31 @@ from types import TracebackType
 
 __all__ = ["BinaryMissing", "Service", "find_binary", "start_claimlock"]
 
-_STARTS_WITHIN = 30.0
-_STOPS_WITHIN = 15.0
-# More patience than the service has by itself: on a busy machine a store that is slow for a second is no outage to tell
-# tests of.
+_START_TIMEOUT = 30.0
+_STOP_TIMEOUT = 15.0
+# Longer than the server's default, so that a slow store on a busy machine does not look like an outage.
 _STORE_TIMEOUT = "10s"
 _FIRST_LINE = re.compile(r"gRPC on (\S+) and HTTP on (\S+)")
 
 
 class BinaryMissing(RuntimeError):
-    """There is no program ``claimlock`` to start."""
+    """The ``claimlock`` binary was not found."""
 
 
 def find_binary(binary: str | os.PathLike[str] | None = None) -> str:
-    """The program: the one that is given, else that of ``CLAIMLOCK_BIN``, else the first of ``PATH``.
+    """Locates the binary from the argument, ``CLAIMLOCK_BIN`` or ``PATH``, in that order.
 
     Raises:
-        BinaryMissing: where there is none.
+        BinaryMissing: it is missing or not executable.
     """
     for given in (binary, os.environ.get("CLAIMLOCK_BIN")):
         if given:
             if os.access(given, os.X_OK):
                 return os.path.abspath(given)
-            raise BinaryMissing(f"{os.fspath(given)!r} is no program")
+            raise BinaryMissing(f"{os.fspath(given)!r} does not exist or is not executable")
     found = shutil.which("claimlock")
     if found is None:
-        raise BinaryMissing("there is no claimlock to start: set CLAIMLOCK_BIN, or put it on the PATH")
+        raise BinaryMissing("claimlock binary not found: set CLAIMLOCK_BIN, or put it on the PATH")
     return found
 
 
@@ -50,36 +49,36 @@ def start_claimlock(
     flags: Sequence[str] = (),
     environ: Mapping[str, str] | None = None,
 ) -> Service:
-    """Starts ``claimlock serve`` with its own store, on free ports of 127.0.0.1, in a folder that goes with it.
+    """Starts ``claimlock serve`` on free loopback ports, with an embedded store in a temporary directory.
 
     Args:
-        binary: the program; see :func:`find_binary`.
-        flags: more of its flags, such as ``["--max-retention", "1h"]``. Its ``--store-timeout`` is 10 s unless set, so
-            that a busy machine is no outage.
-        environ: variables that it gets beside those of this process, of which it gets no ``CLAIMLOCK_…``.
+        binary: the executable; see :func:`find_binary`.
+        flags: extra flags, such as ``["--max-retention", "1h"]``. ``--store-timeout`` defaults to 10 s to tolerate busy
+            machines.
+        environ: extra environment variables. The server inherits all others except ``CLAIMLOCK_*``.
 
     Raises:
-        BinaryMissing: where there is no such program.
-        RuntimeError: where it does not start.
+        BinaryMissing: the binary was not found.
+        RuntimeError: the server failed to start.
     """
     return Service(find_binary(binary), flags, environ or {})
 
 
 class Service:
-    """A service that runs until it is closed, or its block ends."""
+    """A test server that runs until it is closed or its ``with`` block exits."""
 
     def __init__(self, binary: str, flags: Sequence[str], environ: Mapping[str, str]) -> None:
         self._binary = binary
         self._flags = list(flags)
         kept = {name: value for name, value in os.environ.items() if not name.startswith("CLAIMLOCK_")}
         self._environ = {**kept, "CLAIMLOCK_STORE_TIMEOUT": _STORE_TIMEOUT, **environ}
-        # Short, as the store listens on a socket in it.
-        self._folder = Path(tempfile.mkdtemp(prefix="claimlock-"))
+        # Keep the path short, because it contains the store's Unix socket.
+        self._directory = Path(tempfile.mkdtemp(prefix="claimlock-"))
         self._process: subprocess.Popen[str] | None = None
         self.grpc_addr = "127.0.0.1:0"
-        """Where it answers gRPC: ``host:port``."""
+        """The gRPC address: ``host:port``."""
         self.http_addr = "127.0.0.1:0"
-        """Where it answers health checks and metrics: ``host:port``."""
+        """The address for health checks and metrics: ``host:port``."""
         try:
             self.start()
         except BaseException:
@@ -88,36 +87,36 @@ class Service:
 
     @property
     def endpoint(self) -> str:
-        """As clients take it: ``http://host:port``."""
+        """The endpoint for clients: ``http://host:port``."""
         return f"http://{self.grpc_addr}"
 
     @property
     def pid(self) -> int | None:
-        """``None`` while it does not run."""
+        """The process id, or ``None`` if the server is stopped."""
         return self._process.pid if self._process else None
 
     @property
     def log(self) -> str:
-        """What it has written to standard error."""
-        path = self._folder / "log"
+        """The server's standard error output."""
+        path = self._directory / "log"
         return path.read_text(errors="replace") if path.exists() else ""
 
     def start(self) -> None:
-        """Starts it, where it was stopped or killed: on the same ports, with what it had stored.
+        """Starts a stopped or killed server with the same ports and data.
 
         Raises:
-            RuntimeError: where it does not start.
+            RuntimeError: the server failed to start.
         """
         if self._process is not None:
             return
-        with open(self._folder / "log", "ab") as log:
+        with open(self._directory / "log", "ab") as log:
             self._process = subprocess.Popen(
                 [
                     self._binary,
                     "serve",
                     *("--grpc-addr", self.grpc_addr),
                     *("--http-addr", self.http_addr),
-                    *("--data-dir", str(self._folder / "data")),
+                    *("--data-dir", str(self._directory / "data")),
                     *self._flags,
                 ],
                 stdin=subprocess.DEVNULL,
@@ -125,51 +124,51 @@ class Service:
                 stderr=log,
                 env=self._environ,
                 text=True,
-                # Signals from the terminal are for the tests, which then end it.
+                # Terminal signals should reach only the tests, which then stop the server.
                 start_new_session=True,
             )
         process = self._process
-        watchdog = threading.Timer(_STARTS_WITHIN, process.kill)
+        watchdog = threading.Timer(_START_TIMEOUT, process.kill)
         watchdog.start()
         try:
-            assert process.stdout is not None, "it is piped"
+            assert process.stdout is not None, "stdout is not piped"
             line = process.stdout.readline()
         finally:
             watchdog.cancel()
         ports = _FIRST_LINE.search(line)
         if ports is None:
             self.kill()
-            raise RuntimeError(f"claimlock did not start within {_STARTS_WITHIN:.0f} s:\n{self.log[-2000:]}")
+            raise RuntimeError(f"claimlock did not start within {_START_TIMEOUT:.0f} s:\n{self.log[-2000:]}")
         self.grpc_addr, self.http_addr = ports.groups()
 
     def stop(self) -> None:
-        """Ends it as an orchestrator does, by SIGTERM: it drains first."""
+        """Shuts the server down gracefully with SIGTERM."""
         self._end(signal.SIGTERM)
 
     def kill(self) -> None:
-        """Ends it as a crash does. What it stored stays."""
+        """Simulates a crash with SIGKILL. The data directory is kept."""
         self._end(signal.SIGKILL)
 
     def pause(self) -> None:
-        """Has it stand still, as a service does whose machine is stuck, until :meth:`resume`."""
+        """Suspends the server with SIGSTOP until :meth:`resume`."""
         if self._process is not None:
             self._process.send_signal(signal.SIGSTOP)
 
     def resume(self) -> None:
-        """Has it go on."""
+        """Resumes a paused server."""
         if self._process is not None:
             self._process.send_signal(signal.SIGCONT)
 
     def restart(self) -> None:
-        """Stops it, and starts it again on the same ports."""
+        """Restarts the server on the same ports."""
         self.stop()
         self.start()
 
     def close(self) -> None:
-        """Ends it, and removes its folder."""
+        """Stops the server and removes its directory."""
         self.resume()
         self.stop()
-        shutil.rmtree(self._folder, ignore_errors=True)
+        shutil.rmtree(self._directory, ignore_errors=True)
 
     def _end(self, how: signal.Signals) -> None:
         process, self._process = self._process, None
@@ -177,7 +176,7 @@ class Service:
             return
         process.send_signal(how)
         try:
-            process.wait(_STOPS_WITHIN)
+            process.wait(_STOP_TIMEOUT)
         except subprocess.TimeoutExpired:
             process.kill()
             process.wait()

@@ -1,4 +1,4 @@
-"""Tokens that a test knows."""
+"""Deterministic tokens for tests."""
 
 from __future__ import annotations
 
@@ -14,10 +14,9 @@ __all__ = ["fixed_tokens"]
 
 @contextlib.contextmanager
 def fixed_tokens(*tokens: str) -> Iterator[list[str]]:
-    """Has claims and locks asked for with these tokens, in turn, then with ``fixed-token-0000000001`` and so on, in
-    place of random ones. Yields those that were given out. For all clients of the process.
+    """Makes all clients in the process use these tokens in order, then ``fixed-token-0000000001`` and so on.
 
-    A token is good for one grant: a test that asks twice with one gets the answer to a repeated call.
+    Yields the list of tokens issued. A token is valid for one grant: the server treats its reuse as a retry.
     """
     given: list[str] = []
     counted = (f"fixed-token-{number:010}" for number in itertools.count(1))
