@@ -1,11 +1,10 @@
-//! Compiles the wire contract without `protoc`: the service's code, its descriptor set for reflection, and the code that
-//! the Rust client has in its repository, for a test to compare. And puts the Lua scripts together, which each start of the program
-//! would take its time for.
+//! Compiles the protobuf files without `protoc` (server code, reflection descriptors and the Rust
+//! client's code), embeds the migrations and preprocesses the Lua scripts to save startup time.
 
 #![allow(
     clippy::disallowed_macros,
     clippy::disallowed_methods,
-    reason = "cargo talks to build scripts by their standard output and environment"
+    reason = "build scripts communicate with Cargo through stdout and environment variables"
 )]
 
 use protox::prost::Message as _;
@@ -22,7 +21,7 @@ const FILES: [&str; 2] = [
     "claimlock/v1/admin.proto",
 ];
 
-/// What stands in front of each script of a family.
+/// The shared prelude of each script family.
 const FAMILIES: [(&str, &[&str]); 2] = [
     (
         "claim",
@@ -43,7 +42,7 @@ const FAMILIES: [(&str, &[&str]); 2] = [
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=proto");
-    // A file that is new is in none of those that the compiler was told of.
+    // Watch the directories, because the compiler's dependency tracking misses new files.
     println!("cargo::rerun-if-changed=migrations");
     println!("cargo::rerun-if-changed=lua");
     println!("cargo::rerun-if-env-changed=CLAIMLOCK_GENERATE");
@@ -55,7 +54,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         descriptors.encode_to_vec(),
     )?;
 
-    // With the variable, as `make generate` sets it, over the client's own; else beside ours, for a test to compare.
+    // `make generate` sets the variable to overwrite the client's committed code. Otherwise the
+    // code goes to OUT_DIR for the drift test.
     let client = match std::env::var_os("CLAIMLOCK_GENERATE") {
         Some(_) => PathBuf::from("clients/rust/src/generated"),
         None => out.join("client"),
@@ -104,7 +104,7 @@ fn list_migrations() -> Result<String, Box<dyn Error>> {
     Ok(format!("&[{}]", entries.into_values().collect::<String>()))
 }
 
-/// Each file behind what either family shares. Which of them it is of is said in src/store/scripts.rs.
+/// Builds every script with each family's prelude. src/store/scripts.rs selects the right one.
 fn build_scripts(out: &Path) -> Result<(), Box<dyn Error>> {
     for (family, shared) in FAMILIES {
         let out = out.join(family);
@@ -120,7 +120,7 @@ fn build_scripts(out: &Path) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// A shebang has to stay the very first line, so the shared parts go behind it.
+/// Inserts the prelude after the shebang, which must remain the first line.
 fn assemble(shared: &[&str], body: &str) -> String {
     let (shebang, body) = match body.split_once('\n') {
         Some((first, rest)) if first.starts_with("#!") => (Some(first), rest),

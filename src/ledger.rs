@@ -1,4 +1,5 @@
-//! PostgreSQL, where it decides: connections, statements and their answers. The only place for SQL.
+//! The PostgreSQL ledger: the source of truth for claims, if configured. Only this module may
+//! contain SQL.
 
 mod admin;
 mod claims;
@@ -39,20 +40,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 
-/// How a ledger is reached and what it remembers.
+/// Connection and retention settings of a [`Ledger`].
 #[derive(Clone)]
 pub struct LedgerSettings {
-    /// Where it is: `postgres://user@host/database`. May hold a password.
+    /// `postgres://user@host/database`. May contain a password.
     pub url: String,
-    /// A password that counts before the one in the URL.
+    /// Overrides the password in the URL.
     pub password: Option<String>,
-    /// How many connections to hold for calls.
+    /// Number of connections for client requests.
     pub connections: u32,
-    /// How long a call may take.
+    /// Request timeout.
     pub timeout: Duration,
-    /// How long spent tokens are remembered.
+    /// Retention of spent tokens.
     pub memory: Millis,
-    /// The longest that a key is remembered.
+    /// Maximum retention of an idempotency key.
     pub max_retention: MaxRetention,
 }
 
@@ -67,29 +68,29 @@ impl fmt::Debug for LedgerSettings {
     }
 }
 
-/// The claims of all services, in one PostgreSQL. Cheap to clone.
+/// A handle to the claims that all instances share in PostgreSQL. Cheap to clone.
 #[derive(Clone)]
 pub struct Ledger(Arc<Inner>);
 
 struct Inner {
     connector: Arc<Connector>,
-    /// For calls.
+    /// Connections for client requests.
     pool: Pool,
-    /// Calls that wait for a connection.
+    /// Requests waiting for a group commit.
     queue: Queue,
-    /// For what the service does for itself, which is not to wait for calls.
+    /// Separate, so that background work does not queue behind client requests.
     background_pool: Pool,
     clock: Arc<Clock>,
-    /// The highest that an answer carried.
+    /// The highest epoch seen in a reply.
     epoch: AtomicI64,
-    /// No look found it away that was the last one.
+    /// Result of the last health check; `true` before the first.
     up: AtomicBool,
     database: Database,
     settings: LedgerSettings,
     encryptor: Encryptor,
     metrics: Metrics,
     key_mutex: KeyMutex,
-    /// Each at its number.
+    /// Indexed by `StatementKind`.
     statement_metrics: Vec<StatementMetrics>,
 }
 
@@ -101,17 +102,17 @@ impl fmt::Debug for Ledger {
     }
 }
 
-/// One for looking, one for sweeping.
+/// One for health checks and one for the sweep.
 const BACKGROUND_CONNECTIONS: u32 = 2;
-/// When it may be worth asking again after the ledger could not be asked.
+/// Retry delay suggested to clients when the ledger is unavailable.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 
 impl Ledger {
-    /// A ledger at a URL. Connects in the background.
+    /// Creates a ledger and connects in the background.
     ///
     /// # Errors
     ///
-    /// Where the URL is none, or names files that cannot be used.
+    /// Fails if the URL is invalid or refers to unusable TLS files.
     pub fn open(
         settings: LedgerSettings,
         encryptor: Encryptor,
@@ -149,53 +150,51 @@ impl Ledger {
         })))
     }
 
-    /// Its schema.
+    /// A handle for checking and migrating the schema.
     pub fn schema(&self) -> Schema {
         Schema::of(self.0.connector.clone(), self.0.settings.timeout)
     }
 
-    /// How long a call may take.
+    /// The request timeout.
     pub fn timeout(&self) -> Duration {
         self.0.settings.timeout
     }
 
-    /// Whether PostgreSQL answered when it was looked at last, if it was.
+    /// Whether the last health check succeeded; `true` before the first.
     pub fn seems_up(&self) -> bool {
         self.0.up.load(Ordering::Relaxed)
     }
 
-    /// The highest epoch seen. Forgetting a key raises it, so a copy that is older may be of what was forgotten.
+    /// The highest epoch seen. Forgetting a key raises the epoch, which invalidates older cache
+    /// entries.
     pub fn epoch(&self) -> i64 {
         self.0.epoch.load(Ordering::Relaxed)
     }
 
-    /// The highest fencing token that a receipt can name. Waits for the first connection, before which nothing is known.
+    /// The highest fencing token a valid receipt can contain. Waits for the first connection,
+    /// because the bound depends on the PostgreSQL clock.
     pub async fn highest_fencing_token(&self, deadline: Instant) -> Result<i64, Failure> {
         self.0.pool.get(deadline).await.map_err(unavailable)?;
         Ok(self.0.clock.highest_possible_fence())
     }
 
-    /// An answer carried this epoch.
     fn observe_epoch(&self, epoch: i64) {
         self.0.epoch.fetch_max(epoch, Ordering::Relaxed);
     }
 
-    /// A grant of this service's carried this fencing token.
+    /// Records a fencing token granted through this instance.
     pub(in crate::ledger) fn saw_fence(&self, fence: i64) {
         self.0.clock.saw_fence(fence);
     }
 
-    /// What seals and opens what is stored.
     pub(in crate::ledger) fn encryptor(&self) -> &Encryptor {
         &self.0.encryptor
     }
 
-    /// Whose turn it is to ask about a key.
     fn key_mutex(&self) -> &KeyMutex {
         &self.0.key_mutex
     }
 
-    /// What this ledger runs with.
     pub(in crate::ledger) fn settings(&self) -> &LedgerSettings {
         &self.0.settings
     }

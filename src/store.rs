@@ -1,4 +1,4 @@
-//! Redis: keys, scripts, replies, pool, clock and the embedded server. The only place for `redis` and `bb8`.
+//! The Redis store and the embedded server. Only this module may use `redis` and `bb8`.
 
 mod arguments;
 mod batch;
@@ -48,42 +48,41 @@ use std::time::{Duration, Instant};
 use wakeups::InstanceId;
 pub use wakeups::WakeUp;
 
-/// How a store is reached and what it remembers.
+/// Connection and retention settings of a [`Store`].
 #[derive(Clone, Debug)]
 pub struct StoreSettings {
-    /// How many multiplexed connections to hold.
+    /// Number of multiplexed connections.
     pub connections: u32,
-    /// How many calls that come at once are run as one.
+    /// Maximum number of concurrent script calls per batch.
     pub calls_at_once: usize,
-    /// How long a call may take.
+    /// Request timeout.
     pub timeout: Duration,
-    /// How long spent tokens, and the last fencing token of a lock, are remembered.
+    /// Retention of spent tokens and of a lock's last fencing token.
     pub memory: Millis,
-    /// The longest that a key is remembered.
+    /// Maximum retention of an idempotency key.
     pub max_retention: MaxRetention,
 }
 
-/// All state, in one Redis. Cheap to clone.
+/// A handle to the claims and locks in one Redis server. Cheap to clone.
 #[derive(Clone)]
 pub struct Store(Arc<StoreInner>);
 
-/// A Redis, and what is known of it.
+/// State shared by the clones of a [`Store`].
 pub struct StoreInner {
     connector: Connector,
     pool: Pool,
-    /// Names this process to scripts, which wake it by it.
+    /// Scripts address wake-ups to this ID.
     instance_id: InstanceId,
     clock: Arc<Clock>,
     database: Database,
     settings: StoreSettings,
     metrics: Metrics,
-    /// Each at its script's number.
+    /// Indexed by `Lua::index`.
     script_metrics: Vec<ScriptMetrics>,
-    /// No look found Redis away that was the last one.
+    /// Result of the last health check; `true` before the first.
     up: AtomicBool,
-    /// What must not lie in Redis for everybody to read.
     encryptor: Encryptor,
-    /// Redis answered, but would not take a call: its memory is full, say.
+    /// Redis is reachable but rejected a call, for example because it is out of memory.
     rejects_writes: AtomicBool,
 }
 
@@ -103,13 +102,13 @@ impl fmt::Debug for Store {
     }
 }
 
-/// Pause before a call that Redis was not ready for is sent again.
+/// Delay before retrying after a transient Redis error.
 const NOT_READY_BACKOFF: Duration = Duration::from_millis(10);
-/// When it may be worth asking again after the store could not be asked.
+/// Retry delay suggested to clients when Redis is unavailable.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 
 impl Store {
-    /// A store that is reached by a URL at least. Connects in the background.
+    /// Creates a store and connects in the background.
     pub fn open(
         options: impl Into<ConnectOptions>,
         settings: StoreSettings,
@@ -136,24 +135,25 @@ impl Store {
         })))
     }
 
-    /// How long a call may take.
+    /// The request timeout.
     pub fn timeout(&self) -> Duration {
         self.settings.timeout
     }
 
-    /// What seals and opens what is stored.
+    /// The encryptor for data at rest.
     pub fn encryptor(&self) -> &Encryptor {
         &self.encryptor
     }
 
-    /// The highest fencing token that a receipt can name. Waits for the first connection, before which nothing is known.
+    /// The highest fencing token a valid receipt can contain. Waits for the first connection,
+    /// because the bound depends on the Redis clock.
     pub async fn highest_fencing_token(&self, deadline: Instant) -> Result<i64, Failure> {
         self.pool.get(deadline).await.map_err(unavailable)?;
         Ok(self.clock.highest_possible_fence())
     }
 
-    /// Runs a script until it answers or the limit has passed. It is sent more than once where a connection broke, unless a
-    /// repeat would get another answer, or where Redis was not ready.
+    /// Runs a script, retrying transient errors until the deadline. After a lost connection, only
+    /// scripts marked `Retry::Safe` are retried.
     async fn run(
         &self,
         script: &'static Lua,
@@ -161,10 +161,11 @@ impl Store {
         deadline: Instant,
         arguments: impl Fn(&mut Arguments),
     ) -> Result<Reply, Failure> {
-        // A refusal's own time says more of Redis's clock than the shared estimate, which other replies move.
+        // After a `late` reply, use that reply's timestamp: it is more reliable than the shared
+        // clock estimate, which other replies also update.
         let mut corrected = None;
         loop {
-            // What the script is given is about now, so it is made once there is a connection.
+            // The arguments depend on the clock estimate, so build them after connecting.
             let conn = self.pool.get(deadline).await.map_err(unavailable)?;
             let mut packed = Arguments::new();
             packed
@@ -174,7 +175,7 @@ impl Store {
             arguments(&mut packed);
 
             let sent = Instant::now();
-            let sending = trace::sending(&self.database, scripts::NAMES[script.index]);
+            let span = trace::db_span(&self.database, scripts::NAMES[script.index]);
             let response = conn.batcher.submit(Call {
                 script,
                 keys: keys.to_vec(),
@@ -184,24 +185,25 @@ impl Store {
             let response = tokio::time::timeout_at(deadline.into(), response).await;
             self.script_metrics[script.index].took(sent.elapsed());
             let Ok(Ok(response)) = response else {
-                sending.failed(None, "timeout");
-                return Err(unavailable("no answer in time"));
+                span.failed(None, "timeout");
+                return Err(unavailable("timed out waiting for a response"));
             };
             match response {
                 Ok(value) => {
-                    drop(sending);
+                    drop(span);
                     let reply = Reply::parse(value)?;
                     let received = Instant::now();
                     self.clock.observe(sent, received, reply.now);
                     if reply.kind != "late" {
                         return Ok(reply);
                     }
-                    // Redis's clock had been set forward, or the call lay about: then the limit ends this.
+                    // The Redis clock jumped forward or the call was delayed. The deadline bounds
+                    // the retries.
                     corrected = Some(clock::after(reply.now, received, deadline));
                 }
                 Err(error) => {
-                    sending.failed(error.code(), "connection_broken");
-                    drop(sending);
+                    span.failed(error.code(), "connection_broken");
+                    drop(span);
                     let cannot_retry = script.retry == Retry::Unsafe;
                     if cannot_retry && matches!(recovery_for(&error), Recovery::Reconnect) {
                         conn.liveness.report(&error);
@@ -213,7 +215,7 @@ impl Store {
         }
     }
 
-    /// Gets ready to send again what failed, or gives up.
+    /// Prepares for a retry, or fails if the error is not retryable.
     async fn recover(&self, error: &RedisError, conn: &Connection) -> Result<(), Failure> {
         match recovery_for(error) {
             Recovery::Reconnect => {
@@ -234,7 +236,7 @@ impl Store {
     }
 }
 
-/// What is told of the server in traces.
+/// Database attributes for trace spans.
 fn database(info: &ConnectionInfo) -> Database {
     Database {
         system: System::Redis,
@@ -243,15 +245,16 @@ fn database(info: &ConnectionInfo) -> Database {
 }
 
 enum Recovery {
-    /// The connection broke, or leads to the wrong server.
+    /// The connection was lost or points to a replica.
     Reconnect,
-    /// Redis is loading, failing over, busy with somebody's script, or forgot ours again just after it was loaded.
+    /// Redis is loading, failing over or running a slow script, or it dropped our script right
+    /// after loading it.
     WaitAndRetry,
-    /// Redis will not take the call: it is out of memory, may not write, or refuses us.
+    /// Redis rejects the call: out of memory, writes disabled or permission denied.
     GiveUp,
-    /// It is not for a service without a ledger to change it.
+    /// The claim belongs to a ledger, so an instance without one must not modify it.
     Refused,
-    /// A script failed, or the key holds what is not ours.
+    /// A script failed, or the key has the wrong type.
     Internal,
 }
 
@@ -277,7 +280,7 @@ fn recovery_for(error: &RedisError) -> Recovery {
     }
 }
 
-/// It became a replica. What it is asked without writing it answers all the same.
+/// Whether the server has become a replica. Reads still succeed on one.
 fn is_read_only(error: &RedisError) -> bool {
     error.kind() == ErrorKind::Server(ServerErrorKind::ReadOnly)
 }

@@ -1,4 +1,4 @@
-//! What operators see and do, and what a new ledger takes in.
+//! Admin operations on claims, and import from Redis.
 
 use super::Ledger;
 use super::claims::millis;
@@ -21,7 +21,7 @@ use tokio_postgres::types::Type;
 const RESOLVE: Statement = Statement {
     kind: StatementKind::Resolve,
     text: "SELECT * FROM claimlock.resolve($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17)",
-    // A second try finds it settled, and would say that there was nothing to do.
+    // A retry would find the claim resolved and report that nothing changed.
     idempotent: false,
     batchable: false,
 };
@@ -40,7 +40,7 @@ const LIST: Statement = Statement {
 };
 
 impl Ledger {
-    /// What an operator sees of a key; `None` where it is not known.
+    /// Returns a claim's details, or `None` if the key is unknown.
     pub async fn get_claim(
         &self,
         id: &ClaimId,
@@ -50,7 +50,7 @@ impl Ledger {
         Ok(self.info(id, &reply))
     }
 
-    /// A page of claims, in the order of their names. It may have few, where it would take long to find more.
+    /// A page of claims ordered by ID. The search is bounded, so a page may be short.
     pub async fn list_claims(
         &self,
         list: &ListClaims,
@@ -89,7 +89,7 @@ impl Ledger {
                 }
                 "more" => {
                     let tenant = name("tenant")?;
-                    // Callers get the position, and are not to learn others' names by it.
+                    // The position goes to the client and must not leak other tenants' keys.
                     let found = match list.whose.has(&tenant) {
                         true => vec![tenant, name("scope")?, name("key")?],
                         false => match list.whose.next_after(&tenant) {
@@ -110,7 +110,7 @@ impl Ledger {
         Ok(page)
     }
 
-    /// Settles a claim whose holder no longer does.
+    /// Applies an operator's resolution to a claim.
     pub async fn resolve_claim(
         &self,
         request: &ResolveClaim,
@@ -146,7 +146,7 @@ impl Ledger {
         let mut rows = rows.into_iter();
         let mut now = rows
             .next()
-            .ok_or_else(|| internal_error("the ledger answered nothing"))?;
+            .ok_or_else(|| internal_error("ledger returned no rows"))?;
         let resolved = match now.kind.as_str() {
             "resolved" => {
                 if let (Some(kept), Some(plain)) = (&mut now.record.response, completed_with) {
@@ -171,8 +171,8 @@ impl Ledger {
         Ok((resolved, now.record))
     }
 
-    /// Takes in what Redis knew of a claim before there was a ledger, or knows of one that was lost here, unless the ledger knows
-    /// what is later. Returns what it knows now.
+    /// Imports a Redis record that the ledger never had or has lost, unless the ledger has a newer
+    /// one. Returns the ledger's current record.
     pub async fn adopt(
         &self,
         id: &ClaimId,
@@ -184,7 +184,7 @@ impl Ledger {
         let ago = |micros: i64| finite(micros).map(|micros| micros + since);
         let kept = record.response.as_ref();
         let envelope = kept.and_then(|kept| kept.envelope.as_deref());
-        // Whoever has the key can still read what cannot be opened here.
+        // If decryption fails, keep the ciphertext for instances that have the key.
         let opened =
             envelope.and_then(|envelope| self.encryptor().open_response(id, envelope).ok());
         let response = match (&opened, envelope) {
@@ -251,16 +251,16 @@ impl Ledger {
         let mut reply = rows
             .into_iter()
             .next()
-            .ok_or_else(|| internal_error("the ledger answered nothing"))?;
+            .ok_or_else(|| internal_error("ledger returned no rows"))?;
         if reply.kind != "adopted" {
             return Err(reply.unexpected_kind());
         }
-        // It is taken in whether or not its response can be read; who asks for that is told.
+        // An unreadable response does not fail the import. The error is reported on replay.
         let _ = reply.open_response(self.encryptor(), id);
         Ok(reply.record)
     }
 
-    /// What an operator sees; none where the key is not known.
+    /// Builds the admin view of a claim, or `None` if the key is unknown.
     fn info(&self, id: &ClaimId, reply: &Reply) -> Option<ClaimInfo> {
         let record = &reply.record;
         let is_live = record.lease_left > 0;
@@ -313,12 +313,11 @@ impl Ledger {
     }
 }
 
-/// Nothing, where there is nothing in it.
 fn non_empty(bytes: &[u8]) -> Option<&[u8]> {
     Some(bytes).filter(|bytes| !bytes.is_empty())
 }
 
-/// The name after which a page starts.
+/// The tenant, scope and key after which the page starts.
 fn after(start: &Position) -> Result<[&str; 3], Failure> {
     if *start == Position::first() {
         return Ok([""; 3]);
@@ -327,14 +326,15 @@ fn after(start: &Position) -> Result<[&str; 3], Failure> {
         (None, [tenant, scope, key]) => Ok([tenant, scope, key]),
         _ => Err(Failure::field(
             "page_token",
-            InvalidValue::invalid("page_token must be one that a listing returned"),
+            InvalidValue::invalid("page_token must be a next_page_token from a previous response"),
         )),
     }
 }
 
 fn id(tenant: String, scope: String, key: String) -> Result<ClaimId, Failure> {
-    let not_ours =
-        |invalid: InvalidValue| internal_error(format!("the ledger has a name: {}", invalid.why));
+    let not_ours = |invalid: InvalidValue| {
+        internal_error(format!("invalid claim ID in the ledger: {}", invalid.why))
+    };
     Ok(ClaimId {
         tenant: Tenant::parse(tenant).map_err(not_ours)?,
         scope: Scope::parse(scope).map_err(not_ours)?,

@@ -1,4 +1,4 @@
-//! The transitions of a claim: what each function of the schema is given, and what its answer means.
+//! Claim operations: encodes the parameters of the schema functions and decodes their results.
 
 use super::Ledger;
 use super::query::{QueryError, into_failure};
@@ -20,7 +20,7 @@ use crate::trace;
 use std::time::{Duration, Instant};
 use tokio_postgres::types::{ToSql, Type};
 
-/// A caller that is told to ask again is told to do so within this time, since work may end before its lease.
+/// Caps the suggested retry delay, because the holder may finish before its lease expires.
 pub(super) const MAX_RETRY_AFTER: Duration = Duration::from_secs(1);
 
 pub(super) const CLAIM: Statement = Statement {
@@ -74,11 +74,11 @@ const KEPT_BY: Statement = Statement {
     batchable: false,
 };
 
-/// By how much a lease is extended, and with what.
+/// The parameters of a renewal.
 struct Extension {
-    /// In milliseconds; none for that of the claim.
+    /// Milliseconds. `None` reuses the claim's lease duration.
     lease: Option<i64>,
-    /// As stored.
+    /// Already encoded for storage.
     checkpoint: Option<Vec<u8>>,
     sequence: i64,
 }
@@ -109,7 +109,7 @@ impl Ledger {
             .await
     }
 
-    /// What a function says to a Claim.
+    /// Decodes the reply of `claimlock.claim`.
     pub(super) async fn claimed(
         &self,
         claim: &Claim,
@@ -121,7 +121,7 @@ impl Ledger {
             "claimed" => match self.granted(claim, &reply) {
                 Ok(claimed) => ClaimOutcome::Claimed(claimed),
                 Err(failure) => {
-                    // A grant that nobody can be told of must not stand in the way.
+                    // Roll back a grant that cannot be delivered, or it would block the key.
                     let undone = self
                         .undo_claim(&claim.id, &claim.token, nonce, deadline)
                         .await;
@@ -194,7 +194,7 @@ impl Ledger {
         Ok((outcome, reply.record))
     }
 
-    /// A fingerprint under a key that is gone says nothing.
+    /// Reports a mismatch, or fails if the stored fingerprint's encryption key was removed.
     pub(super) fn mismatch(&self, reply: &Reply) -> Result<ClaimOutcome, Failure> {
         if !self.encryptor().has_key_for(&reply.record.fingerprint) {
             return Err(Failure::SealingKeyGone);
@@ -212,7 +212,8 @@ impl Ledger {
             .open(id, Part::Checkpoint, &record.checkpoint)
     }
 
-    /// Extends the lease on a claim, for a stream if one asked, and can save a checkpoint.
+    /// Renews a claim's lease and saves the checkpoint, if any. `keeper` is set for renewals from a
+    /// keep-alive stream.
     pub async fn renew_claim(
         &self,
         renewal: &RenewClaim,
@@ -236,8 +237,8 @@ impl Ledger {
             .await
     }
 
-    /// Takes the lease on a claim off the stream that asks, and leaves it standing; says how much of it is left. Its holder was
-    /// heard of, so that its grant is no longer undone.
+    /// Detaches a lease from the stream without ending it and returns the remaining time. This
+    /// proves that the grant was delivered, so it can no longer be rolled back.
     pub async fn detach(
         &self,
         id: &ClaimId,
@@ -285,7 +286,7 @@ impl Ledger {
         Ok((outcome, reply.record))
     }
 
-    /// Stores the result of the work.
+    /// Completes a claim and stores its response.
     pub async fn complete(
         &self,
         completion: &Complete,
@@ -334,13 +335,13 @@ impl Ledger {
             .call_one_serialized(COMPLETE, id, &parameters, deadline)
             .await?;
         let outcome = match reply.kind.as_str() {
-            // The key is another's by now, or nobody's: only the token is remembered.
+            // The key has since been claimed again or freed. Only the spent token remains.
             "completed" if reply.reason.is_some() => CompleteOutcome::Completed {
                 retention_left: Duration::ZERO,
                 by_receipt: false,
             },
             "completed" => {
-                // Redis is to have the response, too, and the function does not send it back.
+                // The cache needs the response, and the function does not return it.
                 if let (Some(kept), Some(plain)) =
                     (&mut reply.record.response, &completion.response)
                 {
@@ -359,7 +360,7 @@ impl Ledger {
                     None if record.token == token => &*record.digest,
                     None => b"",
                 };
-                // One under a key that is gone says nothing of what the token completed.
+                // Digests cannot be compared if the encryption key was removed.
                 if !encryptor.has_key_for(digest) {
                     return Err(Failure::SealingKeyGone);
                 }
@@ -370,7 +371,7 @@ impl Ledger {
         Ok((outcome, reply.record))
     }
 
-    /// Gives a claim up.
+    /// Abandons a claim.
     pub async fn abandon(
         &self,
         abandonment: &Abandon,
@@ -398,7 +399,7 @@ impl Ledger {
         Ok((outcome, reply.record))
     }
 
-    /// Takes back the grant that the call named `nonce` created, unless somebody has heard of it.
+    /// Rolls back the grant created by the request `nonce`, unless a client has received it.
     pub async fn undo_claim(
         &self,
         id: &ClaimId,
@@ -419,7 +420,7 @@ impl Ledger {
         }
     }
 
-    /// Ends the lease on a claim that a stream kept alive, unless it is on another one by now, or on none.
+    /// Ends a claim's lease if it is still attached to `stream`.
     pub async fn end_lease(
         &self,
         id: &ClaimId,
@@ -441,7 +442,7 @@ impl Ledger {
         }
     }
 
-    /// How much of its lease a token has left, or why it does not hold the key.
+    /// Returns the token's remaining lease time, or why it does not hold the claim.
     pub async fn lease_status(
         &self,
         id: &ClaimId,
@@ -458,7 +459,7 @@ impl Ledger {
         Ok((status, reply.record))
     }
 
-    /// Whether a claim is to end with a stream.
+    /// Whether the claim's lease is attached to `stream`.
     pub async fn is_kept_by(
         &self,
         id: &ClaimId,
@@ -478,7 +479,7 @@ impl Ledger {
         Ok(!rows.map_err(into_failure)?.is_empty())
     }
 
-    /// What is known of a key; none where nothing is.
+    /// Returns a claim's record, or `None` if there is none.
     pub async fn get_record(
         &self,
         id: &ClaimId,
@@ -488,7 +489,7 @@ impl Ledger {
         Ok(Some(reply.record).filter(|record| record.version > 0))
     }
 
-    /// What is known of a key, as it was committed. Waits for no lock.
+    /// Reads the last committed state of a claim without waiting for row locks.
     pub(super) async fn read_committed(
         &self,
         id: &ClaimId,
@@ -517,7 +518,7 @@ impl Ledger {
     ) -> Result<Reply, QueryError> {
         let rows = self.call_rows(statement, id, parameters, deadline).await?;
         let reply = rows.into_iter().next();
-        Ok(reply.ok_or_else(|| internal_error("the ledger answered nothing"))?)
+        Ok(reply.ok_or_else(|| internal_error("ledger returned no rows"))?)
     }
 
     pub(super) async fn call_rows(
@@ -537,7 +538,7 @@ impl Ledger {
         Ok(reply.collect::<Result<_, Failure>>()?)
     }
 
-    /// That of whoever has the key.
+    /// The tenant's maximum retention in milliseconds.
     fn max_retention(&self, id: &ClaimId) -> i64 {
         millis(self.settings().max_retention.of(&id.tenant).millis())
     }
@@ -554,7 +555,7 @@ pub(super) fn in_flight(reply: &Reply) -> InFlight {
     }
 }
 
-/// Whatever does not fit was longer than anything is kept.
+/// Saturates, which is safe because `i64::MAX` exceeds every retention.
 pub(super) fn millis(millis: Millis) -> i64 {
     i64::try_from(millis.get()).unwrap_or(i64::MAX)
 }

@@ -1,4 +1,4 @@
-//! Where PostgreSQL is, and how it is spoken to: what a URL says, as libpq means it.
+//! Parses the ledger URL with libpq semantics and opens connections.
 
 use super::LedgerSettings;
 use super::tls::{self, Tls, TlsError};
@@ -13,7 +13,7 @@ use tokio_postgres::config::{Host, SslMode};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{AsyncMessage, Client, Config, Connection, Error, NoTls};
 
-/// A URL that no connection can be made from. Says what is wrong without repeating it.
+/// The ledger URL is invalid. The message omits the URL, which may contain a password.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct BadLedgerUrl(String);
@@ -24,13 +24,13 @@ impl From<TlsError> for BadLedgerUrl {
     }
 }
 
-/// What the parameters of a URL are called that are about TLS.
+/// The TLS parameters of the URL.
 const MODE: &str = "sslmode";
 const ROOTS: &str = "sslrootcert";
 const CERTIFICATE: &str = "sslcert";
 const KEY: &str = "sslkey";
 
-/// A connection on which nothing is heard is probed after this time: a server that vanished is noticed while nobody asks.
+/// Idle time before TCP keepalive probes start, to detect a dead server without traffic.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
 
 /// Minimum TCP connect timeout. Short because a dropped SYN is only retransmitted after a second.
@@ -48,23 +48,22 @@ pub(super) fn attempt_timeout(timeout: Duration, connector: &Connector) -> Durat
     connect_timeout(timeout) * connector.hosts() + HANDSHAKE_TIMEOUT
 }
 
-/// How PostgreSQL is reached.
+/// Opens connections to PostgreSQL.
 #[derive(Clone)]
 pub(super) struct Connector {
     pub(super) config: Config,
     pub(super) tls: Tls,
-    /// Under `sslmode=prefer`, where TLS failed: the same without it.
+    /// The plaintext fallback for `sslmode=prefer`.
     pub(super) without_tls: Option<Box<Config>>,
 }
 
 impl Connector {
-    /// That of these settings.
     pub(super) fn of(settings: &LedgerSettings) -> Result<Self, BadLedgerUrl> {
         let connect_timeout = connect_timeout(settings.timeout);
         Self::parse(&settings.url, settings.password.as_deref(), connect_timeout)
     }
 
-    /// Takes a URL apart; a password beside it counts before the one in it.
+    /// Parses a URL. `password` overrides the one in it.
     fn parse(
         url: &str,
         password: Option<&str>,
@@ -73,12 +72,12 @@ impl Connector {
         let (url, tls_settings) = split_tls_parameters(url)?;
         let mut config: Config = url
             .parse()
-            .map_err(|_| bad("is no PostgreSQL URL, or has parameters that are not known"))?;
+            .map_err(|_| bad("malformed PostgreSQL URL or unknown parameter"))?;
         if config.get_hosts().is_empty() && config.get_hostaddrs().is_empty() {
-            return Err(bad("names no host"));
+            return Err(bad("missing host"));
         }
         if config.get_user().is_none() {
-            return Err(bad("names no user"));
+            return Err(bad("missing user"));
         }
         if let Some(password) = password {
             config.password(password);
@@ -89,7 +88,7 @@ impl Connector {
         config.keepalives_idle(KEEPALIVE_IDLE);
         config.connect_timeout(connect_timeout);
 
-        // There is no TLS on a socket; libpq does not look at the mode there either.
+        // Like libpq, ignore sslmode for Unix sockets.
         let sockets_only = config
             .get_hosts()
             .iter()
@@ -119,7 +118,7 @@ impl Connector {
         })
     }
 
-    /// A new connection. What PostgreSQL remarks on it beside its answers goes to `notice`.
+    /// Opens a connection. Server notices are passed to `notice`.
     pub(super) async fn connect(
         &self,
         notice: impl Fn(String) + Send + 'static,
@@ -131,7 +130,7 @@ impl Connector {
                 with_tls: true,
             }),
             Err(error) => match &self.without_tls {
-                // As libpq does.
+                // Fall back to plaintext, like libpq.
                 Some(plain) if should_retry_without_tls(&error) => {
                     let (client, connection) = plain.connect(NoTls).await?;
                     Ok(Connected {
@@ -145,7 +144,7 @@ impl Connector {
         }
     }
 
-    /// How many servers there are to try.
+    /// The number of hosts to try.
     pub(super) fn hosts(&self) -> u32 {
         let hosts = self.config.get_hosts().len();
         let addresses = self.config.get_hostaddrs().len();
@@ -165,14 +164,14 @@ impl Connector {
 
 impl fmt::Debug for Connector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The driver's own text hides the password.
+        // The driver's `Debug` output redacts the password.
         f.debug_struct("Connector")
             .field("config", &self.config)
             .finish_non_exhaustive()
     }
 }
 
-/// A connection, and what reads and writes for it, which ends when the connection does.
+/// A client and its I/O task, which exits when the connection closes.
 pub(super) struct Connected {
     pub(super) client: Client,
     pub(super) driver: JoinHandle<()>,
@@ -191,9 +190,9 @@ where
     tokio::spawn(async move {
         let messages = stream::poll_fn(move |context| connection.poll_message(context));
         pin_mut!(messages);
-        // What broke it is told to whoever waits for an answer on it.
+        // Pending queries report a connection failure themselves.
         while let Some(Ok(message)) = messages.next().await {
-            // That a schema is there already is what was hoped for.
+            // An existing schema is expected.
             if let AsyncMessage::Notice(received) = message
                 && *received.code() != SqlState::DUPLICATE_SCHEMA
             {
@@ -203,7 +202,7 @@ where
     })
 }
 
-/// The handshake failed, or the server wants no TLS from here.
+/// Whether the handshake failed or the server rejects TLS connections from this client.
 fn should_retry_without_tls(error: &Error) -> bool {
     match error.code() {
         Some(code) => *code == SqlState::INVALID_AUTHORIZATION_SPECIFICATION,
@@ -212,12 +211,10 @@ fn should_retry_without_tls(error: &Error) -> bool {
 }
 
 fn bad(why: &str) -> BadLedgerUrl {
-    BadLedgerUrl(format!(
-        "{why}; write it like postgres://user@host/database"
-    ))
+    BadLedgerUrl(format!("{why}; expected postgres://user@host/database"))
 }
 
-/// The driver knows less of TLS than libpq, so that its parameters are ours.
+/// Extracts the TLS parameters from the URL, because the driver supports fewer than libpq.
 fn split_tls_parameters(url: &str) -> Result<(String, tls::Settings), BadLedgerUrl> {
     let (rest, query) = url.split_once('?').unwrap_or((url, ""));
     let mut settings = tls::Settings::default();
@@ -226,13 +223,13 @@ fn split_tls_parameters(url: &str) -> Result<(String, tls::Settings), BadLedgerU
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
         let value = percent_encoding::percent_decode_str(value)
             .decode_utf8()
-            .map_err(|_| bad("has a parameter that is not UTF-8"))?
+            .map_err(|_| bad("parameter is not valid UTF-8"))?
             .into_owned();
         match name {
             MODE => {
                 settings.mode = tls::Mode::parse(&value).ok_or_else(|| {
                     BadLedgerUrl(
-                        "has an sslmode that is not known: disable, prefer, require, verify-ca and verify-full are"
+                        "unsupported sslmode; expected one of: disable, prefer, require, verify-ca, verify-full"
                             .to_owned(),
                     )
                 })?;

@@ -1,4 +1,4 @@
-//! Rows that another transaction has locked: how long is waited for one, and what a Claim is told meanwhile.
+//! Row lock contention: retries with backoff, and the outcome of a claim while its row is locked.
 
 use super::claims::{CLAIM, MAX_RETRY_AFTER, in_flight, policy_number};
 use super::key_mutex::{KeyGuard, WaitOutcome};
@@ -15,17 +15,18 @@ use crate::domain::record::{Record, RecordState};
 use crate::domain::token::Nonce;
 use std::time::{Duration, Instant};
 
-/// For how long a claim waits for others of this service that ask about its key before it looks what is known. The function itself
-/// waits for less.
+/// How long a claim first waits for the per-key mutex before reading the committed state. Longer
+/// than the SQL function's lock timeout.
 const KEY_WAIT: Duration = Duration::from_millis(50);
-/// The first pause before what found a row locked is tried again. Each is twice the one before, and no connection is kept meanwhile.
+/// Doubles after each attempt on a locked row. No connection is held while waiting.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(10);
 
 impl Ledger {
-    /// Claims a key; `nonce` names the call, for [`Ledger::undo_claim`].
+    /// Claims a key. `nonce` identifies the request for [`Ledger::undo_claim`].
     ///
-    /// Nobody waits for an application's transaction. Whoever else has locked the row is a Claim that is about to be granted, on a
-    /// busy machine not at once: until half of the time is over the others wait to be told of it, and not of whom it follows.
+    /// Never waits for an application's transaction. Any other row lock belongs to a claim about to
+    /// be granted, so this waits up to half the remaining time in order to report the new holder
+    /// and not the previous one.
     pub async fn claim(
         &self,
         claim: &Claim,
@@ -58,7 +59,7 @@ impl Ledger {
         }
     }
 
-    /// The same for the one of this service whose turn it is.
+    /// Claims a key while holding its mutex.
     async fn claim_with_guard(
         &self,
         guard: KeyGuard<'_>,
@@ -70,7 +71,8 @@ impl Ledger {
         let (mut statement, mut backoff) = (CLAIM, INITIAL_BACKOFF);
         loop {
             match self.call_claim(statement, claim, nonce, deadline).await {
-                // An application has it, and may keep it for long.
+                // An application's transaction has locked the row and may stay open for a long
+                // time.
                 Ok(reply) if reply.kind == "open" => break,
                 Ok(reply) if reply.kind == "busy" => {}
                 Ok(reply) => {
@@ -95,11 +97,12 @@ impl Ledger {
         self.claim_from_snapshot(claim, deadline).await
     }
 
-    /// What can be said while another transaction holds the row, which may be an application's that completes the claim.
+    /// Derives the outcome from the last committed state while the row is locked, possibly by an
+    /// application that is completing the claim.
     ///
-    /// A policy that is stricter than the row's cannot be written down then. The claim itself is never granted against it: whoever
-    /// is told to be in flight has to ask again, and it counts from then on. Until then others take the key over as they could
-    /// before this one asked.
+    /// A stricter policy cannot be recorded here. This path never grants the claim, so the caller
+    /// must retry, and its policy applies from then on. Until then, others can still take the key
+    /// over under the stored policy.
     async fn claim_from_snapshot(
         &self,
         claim: &Claim,
@@ -121,7 +124,10 @@ impl Ledger {
         let outcome = match spent {
             Some(spent) => {
                 let reason = LossReason::parse(&spent.reason);
-                ClaimOutcome::Lost(reason.ok_or_else(|| internal_error("no reason for a loss"))?)
+                ClaimOutcome::Lost(
+                    reason
+                        .ok_or_else(|| internal_error("spent token has an unknown loss reason"))?,
+                )
             }
             None => ClaimOutcome::InFlight(InFlight {
                 retry_after: wait(record.lease_left).clamp(KEY_WAIT, MAX_RETRY_AFTER),
@@ -135,7 +141,7 @@ impl Ledger {
         Ok((outcome, reply.record))
     }
 
-    /// Asks about a key when it is this call's turn; where the row is locked, that is a failure.
+    /// Like `call_rows_serialized`, but returns only the first row.
     pub(super) async fn call_one_serialized(
         &self,
         statement: Statement,
@@ -148,10 +154,11 @@ impl Ledger {
             .await?;
         rows.into_iter()
             .next()
-            .ok_or_else(|| internal_error("the ledger answered nothing"))
+            .ok_or_else(|| internal_error("ledger returned no rows"))
     }
 
-    /// The same, with all rows of the answer.
+    /// Calls a function while holding the key's mutex. Fails if the row stays locked until the
+    /// deadline.
     pub(super) async fn call_rows_serialized(
         &self,
         statement: Statement,
@@ -160,7 +167,8 @@ impl Ledger {
         deadline: Instant,
     ) -> Result<Vec<Reply>, Failure> {
         let guard = self.key_mutex().wait(id, deadline).await;
-        let _turn = guard.ok_or_else(|| unavailable("others wait for the same claim"))?;
+        let _turn = guard
+            .ok_or_else(|| unavailable("timed out behind other requests for the same claim"))?;
         let (mut statement, mut backoff) = (statement, INITIAL_BACKOFF);
         loop {
             match self.call_rows(statement, id, parameters, deadline).await {
@@ -175,13 +183,15 @@ impl Ledger {
     }
 }
 
-/// Whether a Claim is told what holds, and not only that somebody else has the row. Who has the key himself is to be told that.
+/// Whether the outcome says more than that the row is locked. `InFlight` does so only if another
+/// token holds the lease: the holder itself must receive its grant.
 fn is_conclusive(claim: &Claim, outcome: &ClaimOutcome, record: &Record) -> bool {
     let is_held_by_another = record.lease_left().is_some() && record.token != claim.token.as_str();
     is_held_by_another || !matches!(outcome, ClaimOutcome::InFlight(_))
 }
 
-/// Whether the claim asks for a stricter policy than is written down, for whoever holds the key or would after an undo.
+/// Whether the requested policy is stricter than the stored one or the one a rollback would
+/// restore.
 fn is_stricter(claim: &Claim, record: &Record) -> bool {
     let policy = i64::from(policy_number(claim.on_lease_over));
     policy > record.policy

@@ -1,7 +1,8 @@
-//! Looks at a PostgreSQL with the eyes of an operator: what it is, what it keeps, and whether it lets us do what we must.
+//! PostgreSQL diagnostics for `claimlock doctor`: version, durability, clock, schema and
+//! privileges.
 //!
-//! Says what was found, in types; what to think of it and what to do is for others to say. Every step is bounded, and
-//! nothing is written.
+//! This module collects facts and the CLI evaluates them. Every step is read-only and has a
+//! timeout.
 
 mod connectivity;
 mod schema;
@@ -17,41 +18,41 @@ pub use server::{Connections, OLDEST_VERSION, Pooling, Server};
 use std::time::{Duration, Instant};
 use tokio_postgres::{Client, Row};
 
-/// What was found at a PostgreSQL that answers.
+/// Diagnostics of a reachable PostgreSQL server.
 #[derive(Debug)]
 pub struct Diagnostics {
-    /// How long it took to answer a question.
+    /// Round-trip time of a trivial query.
     pub round_trip: Duration,
-    /// What it is, and how it was set up.
+    /// Version and settings.
     pub server: Server,
-    /// How many connections it takes.
+    /// Connection limit and usage.
     pub connections: Connections,
-    /// How many of them one service holds.
+    /// Connections needed per instance.
     pub connections_wanted: i64,
-    /// What time it has.
+    /// Clock offset and stability.
     pub clock: ClockSkew,
-    /// The number of the schema, which is what this program needs, or what is wrong with it.
+    /// The schema version, or an error if it is not the expected one.
     pub schema: Result<i32, MigrateError>,
-    /// What is in the schema; none where it is not there, or not what this program knows.
+    /// Schema diagnostics. `None` if the schema is missing or incompatible.
     pub contents: Option<Contents>,
 }
 
-/// What was found in the schema.
+/// Diagnostics of the `claimlock` schema.
 #[derive(Debug)]
 pub struct Contents {
-    /// What its user may do.
+    /// The user's privileges.
     pub rights: Permissions,
-    /// What is in its table; none where the user may not look.
+    /// Table statistics. `None` if privileges are missing.
     pub claims: Option<Claims>,
-    /// Whether applications may complete claims in transactions of their own.
+    /// Whether applications may complete claims in their own transactions.
     pub application: Application,
 }
 
-/// Looks at the PostgreSQL of these settings, with no question taking longer than this.
+/// Runs all diagnostics. `timeout` applies to each query.
 ///
 /// # Errors
 ///
-/// Where it cannot be asked anything, with the reason.
+/// Fails if PostgreSQL is unreachable or a query fails.
 pub async fn examine(
     settings: &LedgerSettings,
     timeout: Duration,
@@ -95,7 +96,7 @@ async fn inspect_clock(probe: &mut Probe) -> Result<ClockSkew, Unreachable> {
     sampler.skew().ok_or(Unreachable::NoAnswer)
 }
 
-/// A connection that is asked one question after the other.
+/// A connection for sequential diagnostic queries.
 struct Probe {
     client: Client,
     timeout: Duration,
@@ -113,11 +114,11 @@ impl Probe {
         }
     }
 
-    /// The first row of an answer.
+    /// Runs a query and returns its first row.
     async fn row(&mut self, sql: &str) -> Result<Row, Unreachable> {
         let rows = self.rows(sql).await?;
         let row = rows.into_iter().next();
-        row.ok_or_else(|| Unreachable::Otherwise("its answer is empty".to_owned()))
+        row.ok_or_else(|| Unreachable::Otherwise("query returned no rows".to_owned()))
     }
 
     async fn rows(&mut self, sql: &str) -> Result<Vec<Row>, Unreachable> {

@@ -24,8 +24,7 @@ pub(super) fn describe(error: &Error) -> String {
     let mut source = error.source();
     while let Some(error) = source {
         if is_name_mismatch(error) {
-            return "the certificate of postgresql is for another name than the one in ledger-url"
-                .to_owned();
+            return "postgresql certificate does not match the host name in ledger-url".to_owned();
         }
         text = format!("{text}: {error}");
         source = error.source();

@@ -1,8 +1,9 @@
-//! Group commit: calls that found no connection free are asked together by the next one that is, in one transaction. So they
-//! share a write to the disk, and what a transaction costs PostgreSQL besides, which is more than what they do in it.
+//! Group commit: the next free connection runs queued requests as a batch in one transaction. They
+//! share the disk flush and the transaction overhead, which cost more than the statements
+//! themselves.
 //!
-//! A group stands or falls as one. Where it fails nothing was done, and each of its calls is asked by itself; only one that
-//! found its row locked knows that already. For that reason only statements that may be repeated are asked in groups.
+//! A batch is atomic. If it fails, each request is retried unbatched, except one that hit a row
+//! lock. Only idempotent statements may therefore be batched.
 
 use super::Ledger;
 use super::error::{describe, is_lock_timeout};
@@ -19,20 +20,20 @@ use tokio::sync::oneshot;
 use tokio_postgres::Row;
 use tokio_postgres::types::{IsNull, ToSql, Type, to_sql_checked};
 
-/// So many at most are asked together: the first is answered no earlier than the last.
+/// Bounds latency, because no request completes before its whole batch does.
 const MAX_BATCH_SIZE: usize = 16;
 
-/// Calls that wait for a connection, in the order in which they came.
+/// A FIFO queue of requests waiting for a connection.
 #[derive(Debug, Default)]
 pub(super) struct Queue {
     state: Mutex<QueueState>,
-    /// A pooler that gives each statement another connection has no transactions of many.
+    /// Set behind a pooler in statement mode, which forbids multi-statement transactions.
     is_closed: AtomicBool,
 }
 
 #[derive(Debug, Default)]
 struct QueueState {
-    /// Their places ascend.
+    /// Sorted by ID.
     pending: VecDeque<PendingCall>,
     last_id: u64,
 }
@@ -45,23 +46,23 @@ struct PendingCall {
     result: oneshot::Sender<BatchResult>,
 }
 
-/// What came of a call in a group.
+/// The result of one request in a batch.
 #[derive(Debug)]
 pub(super) enum BatchResult {
-    /// It was done.
+    /// Committed.
     Done {
-        /// When it was sent.
+        /// When the batch was sent.
         sent: Instant,
-        /// What the function said.
+        /// The statement's result.
         rows: Vec<Row>,
     },
-    /// Nothing was done: another transaction holds the row.
+    /// Not applied, because another transaction has locked the row.
     Locked,
-    /// Nothing was done, or nobody knows: it has to be asked by itself.
+    /// Rolled back, or the outcome is unknown.
     RetryUnbatched,
 }
 
-/// A place in the queue. Who drops it leaves the queue, unless the call is being asked.
+/// A handle to a queued request. Dropping it dequeues the request unless a batch has taken it.
 pub(super) struct Ticket<'a> {
     queue: &'a Queue,
     id: u64,
@@ -69,7 +70,7 @@ pub(super) struct Ticket<'a> {
 }
 
 impl Queue {
-    /// Whether calls are asked in groups at all.
+    /// Whether group commit is enabled.
     pub(super) fn is_open(&self) -> bool {
         !self.is_closed.load(Ordering::Relaxed)
     }
@@ -78,12 +79,12 @@ impl Queue {
         if !self.is_closed.swap(true, Ordering::Relaxed) {
             tracing::info!(
                 reason = describe(error),
-                "postgresql takes no transactions: each call has one of its own"
+                "statement pooling detected; disabling group commit"
             );
         }
     }
 
-    /// Takes a place.
+    /// Queues a request.
     pub(super) fn enter(
         &self,
         statement: Statement,
@@ -114,21 +115,19 @@ impl Queue {
     }
 
     fn state(&self) -> MutexGuard<'_, QueueState> {
-        self.state
-            .lock()
-            .expect("nothing panics while it holds the queue")
+        self.state.lock().expect("mutex poisoned")
     }
 }
 
 impl Ticket<'_> {
-    /// What came of the call, once a group took it along.
+    /// Waits for a batch to run the request.
     pub(super) async fn result(&mut self) -> BatchResult {
         (&mut self.result)
             .await
             .unwrap_or(BatchResult::RetryUnbatched)
     }
 
-    /// Leaves the queue; false where it is too late for that.
+    /// Dequeues the request. Returns `false` if a batch has already taken it.
     pub(super) fn leave(&self) -> bool {
         let pending = &mut self.queue.state().pending;
         let found = pending.binary_search_by_key(&self.id, |pending| pending.id);
@@ -143,7 +142,7 @@ impl Drop for Ticket<'_> {
 }
 
 impl Ledger {
-    /// Has a connection that is no longer needed ask what waits for one, before it goes back to the pool.
+    /// Runs any queued requests on the connection, then returns it to the pool.
     pub(super) fn release_connection(&self, checkout: Checkout) {
         let batch = self.0.queue.next_batch();
         if batch.is_empty() {
@@ -156,7 +155,7 @@ impl Ledger {
     async fn run_batches(&self, mut checkout: Checkout, mut batch: Vec<PendingCall>) {
         while !batch.is_empty() && !checkout.is_broken() {
             batch.retain(|pending| !pending.result.is_closed());
-            // The same order everywhere, so that no two groups wait for each other.
+            // A consistent lock order prevents deadlocks between batches.
             batch.sort_by(|one, other| one.parameters.claim_id().cmp(&other.parameters.claim_id()));
             checkout.start_query();
             match tokio::time::timeout(self.timeout(), self.run_batch(&checkout, batch)).await {
@@ -173,21 +172,21 @@ impl Ledger {
         }
     }
 
-    /// Whether the connection may be asked more: what went wrong, if anything, was a lock.
+    /// Returns whether the connection is reusable: the batch succeeded or only hit a row lock.
     async fn run_batch(&self, checkout: &Checkout, batch: Vec<PendingCall>) -> bool {
         let sent = Instant::now();
         let query = batch.iter().map(|pending| async {
             let parameters = pending.parameters.parameters();
-            // Not once more: that would come after the transaction, and hide that it failed.
+            // No retry: it would run after the transaction and hide its failure.
             let parameters = as_parameters(&parameters);
             checkout.run_once(pending.statement, &parameters).await
         });
-        // All of it is sent at once, as each part is when it is polled first.
+        // Pipelined: each statement is sent when its future is first polled.
         let (results, is_committed) = if batch.len() > 1 {
             let begin = checkout.batch_execute("BEGIN ISOLATION LEVEL READ COMMITTED");
             let (begun, results, committed) =
                 join3(begin, join_all(query), checkout.batch_execute("COMMIT")).await;
-            // As pgbouncer says it; its SQLSTATE is that of other errors as well.
+            // Match PgBouncer's message, because other errors share its SQLSTATE.
             if let Err(error) = &begun
                 && describe(error).contains("statement pooling")
             {
@@ -198,7 +197,7 @@ impl Ledger {
             (join_all(query).await, true)
         };
         let is_done = is_committed && results.iter().all(Result::is_ok);
-        // What came after the failure of one fails for that.
+        // Later errors only report that the transaction was aborted.
         let first_failure = results.iter().find_map(|result| result.as_ref().err());
         let is_reusable = is_committed && first_failure.is_none_or(is_lock_timeout);
         for (pending, result) in batch.into_iter().zip(results) {
@@ -207,7 +206,7 @@ impl Ledger {
                 Err(error) if is_lock_timeout(&error) => BatchResult::Locked,
                 _ => BatchResult::RetryUnbatched,
             };
-            // Whoever asked may have gone away.
+            // The caller may have been cancelled.
             let _ = pending.result.send(result);
         }
         is_reusable
@@ -220,15 +219,15 @@ fn as_parameters<'a>(parameters: &'a [(Raw<'a>, Type)]) -> Vec<Parameter<'a>> {
     parameters.iter().map(as_parameters).collect()
 }
 
-/// Parameters as they are sent, so that they outlive the call that gave them.
+/// Parameters in wire format, owned so that they can outlive the caller.
 #[derive(Debug)]
 struct Encoded {
     bytes: BytesMut,
-    /// Of each parameter: where it ends, whether it is null, and what it is.
+    /// The end offset, null flag and type of each parameter.
     parameters: Vec<(usize, bool, Type)>,
 }
 
-/// Where the tenant, the scope and the key are among the parameters.
+/// Indexes of the tenant, scope and key parameters.
 const CLAIM_ID_POSITIONS: [usize; 3] = [3, 4, 5];
 
 impl Encoded {
@@ -260,7 +259,7 @@ impl Encoded {
     }
 }
 
-/// The bytes of a parameter.
+/// An already encoded parameter.
 #[derive(Debug)]
 struct Raw<'a>(Option<&'a [u8]>);
 

@@ -1,4 +1,4 @@
-//! Looks at PostgreSQL at regular intervals: whether it answers, what time it has, and the epoch.
+//! Periodic PostgreSQL health check. Also refreshes the clock estimate and the epoch.
 
 use super::Ledger;
 use super::query::QueryError;
@@ -11,10 +11,10 @@ use tokio::sync::watch;
 /// Documented for log filters, so it is independent of the module path.
 const LOG_TARGET: &str = "claimlock::ledger::watch";
 
-/// How far apart the looks are. What is true of the ledger's clock and epoch is known by the next one.
+/// The health check interval. Clock and epoch changes are noticed by the next check at the latest.
 pub const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// By way of the schema, so that it is not up before its schema is there. A standby answers, but takes no claim.
+/// Reads a ledger table so that a missing schema is unhealthy. So is a standby, which cannot write.
 const HEALTH_CHECK: Statement = Statement {
     kind: StatementKind::Watch,
     text: "SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint AS now_us, e.epoch, \
@@ -25,8 +25,7 @@ const HEALTH_CHECK: Statement = Statement {
 };
 
 impl Ledger {
-    /// Says whether PostgreSQL answers and can take claims, for as long as anybody listens. It is taken to be down until the
-    /// first answer.
+    /// Runs health checks until all receivers are dropped. The value is `false` until one succeeds.
     pub fn watch(&self) -> watch::Receiver<bool> {
         let (up, receiver) = watch::channel(false);
         let ledger = self.clone();
@@ -38,10 +37,10 @@ impl Ledger {
                 let is_up = result.is_ok();
                 match result {
                     Err(cause) if was_up != Some(false) => {
-                        tracing::warn!(target: LOG_TARGET, cause = cause.for_log(), "the ledger does not answer");
+                        tracing::warn!(target: LOG_TARGET, cause = cause.for_log(), "ledger is unavailable");
                     }
                     Ok(()) if was_up != Some(true) => {
-                        tracing::info!(target: LOG_TARGET, "the ledger answers")
+                        tracing::info!(target: LOG_TARGET, "ledger is available")
                     }
                     Ok(()) | Err(_) => {}
                 }
@@ -77,7 +76,7 @@ impl Ledger {
         self.0.clock.observe(sent, received, now);
         self.observe_epoch(epoch);
         if is_standby {
-            return Err(Cause::new("it is a standby"));
+            return Err(Cause::new("server is a standby"));
         }
         Ok(())
     }

@@ -1,5 +1,5 @@
-//! One call at a time for each key: whoever waits for a row holds a connection, and an application's open transaction shall not
-//! get hold of one for each caller.
+//! Serializes this instance's requests per key. Waiting for a row lock occupies a connection, so
+//! one open application transaction could otherwise tie up a connection for every caller.
 
 use crate::domain::name::ClaimId;
 use std::collections::HashMap;
@@ -7,19 +7,19 @@ use std::sync::{Arc, Mutex as StdMutex, MutexGuard};
 use std::time::Instant;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
-/// Who waits for which key. Holds nothing for a key that nobody asks about.
+/// An async mutex per key. Entries exist only while in use.
 #[derive(Debug, Default)]
 pub(super) struct KeyMutex(StdMutex<HashMap<ClaimId, Key>>);
 
 #[derive(Debug)]
 struct Key {
-    /// When the one whose turn it was last found the row locked, and gave up.
+    /// Guards the time at which a holder last gave up on a locked row.
     mutex: Arc<Mutex<Option<Instant>>>,
-    /// That have the turn, or wait for it.
+    /// The number of holders and waiters.
     callers: usize,
 }
 
-/// A place among those that ask about a key; with the turn, once it has come.
+/// Keeps a key's entry alive, and holds its mutex once acquired.
 #[derive(Debug)]
 pub(super) struct KeyGuard<'a> {
     key_mutex: &'a KeyMutex,
@@ -27,18 +27,17 @@ pub(super) struct KeyGuard<'a> {
     guard: Option<OwnedMutexGuard<Option<Instant>>>,
 }
 
-/// Where whoever waited for the turn is.
 #[derive(Debug)]
 pub(super) enum WaitOutcome<'a> {
     Acquired(KeyGuard<'a>),
-    /// It came, and there is no use in another try.
+    /// An earlier holder found the row locked, so another attempt is pointless.
     RowLocked,
-    /// It has not come yet.
+    /// The mutex was not acquired in time.
     TimedOut,
 }
 
 impl KeyMutex {
-    /// Waits for the turn until `limit`; none where it has not come by then.
+    /// Acquires the key's mutex, or returns `None` at the deadline.
     pub(super) async fn wait<'a>(
         &'a self,
         id: &'a ClaimId,
@@ -50,7 +49,7 @@ impl KeyMutex {
         Some(entry)
     }
 
-    /// The same, unless it turns out that the row is locked by somebody for whom nobody waits, as others found after `since`.
+    /// Like `wait`, but returns `RowLocked` if another request gave up on the row after `since`.
     pub(super) async fn wait_unless_locked<'a>(
         &'a self,
         id: &'a ClaimId,
@@ -82,14 +81,12 @@ impl KeyMutex {
     }
 
     fn keys(&self) -> MutexGuard<'_, HashMap<ClaimId, Key>> {
-        self.0
-            .lock()
-            .expect("nothing panics while it holds the keys")
+        self.0.lock().expect("mutex poisoned")
     }
 }
 
 impl KeyGuard<'_> {
-    /// Lets those that have waited till now know that the row is locked.
+    /// Releases the mutex and signals to the current waiters that the row is locked.
     pub(super) fn mark_row_locked(mut self) {
         if let Some(guard) = &mut self.guard {
             **guard = Some(Instant::now());
@@ -137,7 +134,10 @@ mod tests {
             let (key_mutex, inside, most) = (key_mutex.clone(), inside.clone(), most.clone());
             tokio::spawn(async move {
                 let id = id("k");
-                let _turn = key_mutex.wait(&id, in_a_minute()).await.expect("it comes");
+                let _turn = key_mutex
+                    .wait(&id, in_a_minute())
+                    .await
+                    .expect("mutex acquired");
                 most.fetch_max(inside.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
                 tokio::task::yield_now().await;
                 inside.fetch_sub(1, Ordering::SeqCst);
@@ -167,7 +167,7 @@ mod tests {
             .expect("it is free");
         assert!(key_mutex.wait(&id, Instant::now()).await.is_none());
         {
-            // One that is cancelled.
+            // A cancelled waiter.
             let waiting = key_mutex.wait(&id, in_a_minute());
             assert!(
                 tokio::time::timeout(Duration::from_millis(1), waiting)

@@ -1,5 +1,4 @@
-//! What the ledger knows of the services: their settings, where no service calls it, and that they have told it all that Redis
-//! knew before.
+//! The `claimlock.service` row: limits for direct SQL callers and the state of the Redis import.
 
 use super::Ledger;
 use super::claims::millis;
@@ -38,7 +37,8 @@ const SET_IMPORTED: Statement = Statement {
 };
 
 impl Ledger {
-    /// Writes down what the application's own functions keep to, as every service does when it starts.
+    /// Stores the limits enforced by the SQL functions that applications call. Runs at every
+    /// startup.
     pub async fn configure(&self, limits: &Limits, deadline: Instant) -> Result<(), Failure> {
         let bytes = |bytes: usize| i64::try_from(bytes).unwrap_or(i64::MAX);
         let tenants: Value = limits
@@ -67,7 +67,7 @@ impl Ledger {
         result.map(drop).map_err(into_failure)
     }
 
-    /// Whether it has heard of all that Redis knew before there was a ledger.
+    /// Whether the initial import from Redis has finished.
     pub async fn imported(&self, deadline: Instant) -> Result<bool, Failure> {
         let rows = self
             .query_background(IMPORTED, &[], deadline)
@@ -79,7 +79,8 @@ impl Ledger {
         }
     }
 
-    /// Rows with a lower version may have been lost when the ledger went back in time, and Redis still have copies of them.
+    /// Rows below this version may have been lost when the ledger was rolled back to an earlier
+    /// state. Redis may still have them.
     pub async fn lost_before(&self, deadline: Instant) -> Result<i64, Failure> {
         let rows = self.query_background(LOST_BEFORE, &[], deadline).await;
         match rows.map_err(into_failure)?.first() {
@@ -88,7 +89,7 @@ impl Ledger {
         }
     }
 
-    /// It has.
+    /// Marks the import from Redis as finished.
     pub async fn set_imported(&self, deadline: Instant) -> Result<(), Failure> {
         let result = self.query_background(SET_IMPORTED, &[], deadline).await;
         result.map(drop).map_err(into_failure)

@@ -1,7 +1,7 @@
-//! Brings the schema to what this program was made for, once, however many services start at the same time.
+//! Applies schema migrations exactly once, even if several instances start concurrently.
 //!
-//! The lock is that of the transaction in which all is done: a session's lock would stay with whatever connection a pooler
-//! happened to pick, and one held beside the work could take the last connection that the pooler has for it.
+//! The advisory lock is scoped to the migration's transaction. Behind a pooler, a session lock
+//! would stay on an arbitrary backend, and a lock on a second connection could exhaust the pool.
 
 use super::LedgerSettings;
 use super::connector::{BadLedgerUrl, Connected, Connector, attempt_timeout};
@@ -13,7 +13,7 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Error};
 
-/// A look takes no longer, or the server is as good as away. It may have to wait in a pooler for others that migrate.
+/// Generous, because the query may queue in a pooler behind other instances' migrations.
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(10);
 
 const LOCK: &str = "SELECT pg_advisory_xact_lock(hashtextextended('claimlock.migrate', 0))";
@@ -25,51 +25,51 @@ const CREATE_HISTORY: &str = "CREATE TABLE claimlock.schema_history \
 const INSERT_HISTORY: &str = "INSERT INTO claimlock.schema_history (version, name, applied_on, checksum) \
     VALUES ($1, $2, to_char(now() AT TIME ZONE 'UTC', 'YYYY-MM-DD\"T\"HH24:MI:SS\"Z\"'), $3)";
 
-/// Pause before a PostgreSQL that was away is tried again.
+/// Delay between attempts while PostgreSQL is unavailable.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Why the schema is not what this program needs.
+/// Why checking or migrating the schema failed.
 #[derive(Debug, thiserror::Error)]
 pub enum MigrateError {
-    /// PostgreSQL cannot be reached, or is not ready: another try may do.
-    #[error("the ledger cannot be reached: {0}")]
+    /// PostgreSQL is unreachable or not ready. Retryable.
+    #[error("ledger is unreachable: {0}")]
     Away(String),
-    /// Some service of a newer version was here before.
+    /// The schema was migrated by a newer Claimlock.
     #[error(
-        "the ledger's schema is at version {theirs}, and this claimlock knows none above {ours}: \
-         run the version of claimlock that made it, or a newer one"
+        "ledger schema version {theirs} is newer than the latest supported version {ours}; \
+         upgrade claimlock"
     )]
     Newer {
         /// The schema's version.
         theirs: i32,
-        /// The newest one that this program has.
+        /// The newest version this binary supports.
         ours: i32,
     },
-    /// It is behind, and nobody said that it may be changed.
-    #[error("the ledger's schema lacks {0}: run `claimlock migrate`, or leave out --no-migrate")]
+    /// Migrations are pending and automatic migration is disabled.
+    #[error("ledger schema is missing {0}; run `claimlock migrate` or remove --no-migrate")]
     Behind(String),
     /// The user may not change the schema.
     #[error(
-        "this user may not change the ledger's schema ({0}): run `claimlock migrate` as one who may create \
-         schemas in this database"
+        "insufficient privileges to migrate the ledger schema ({0}); run `claimlock migrate` as a \
+         user who can create schemas in this database"
     )]
     NotAllowed(String),
-    /// The database refuses us: a wrong password, or no such database.
-    #[error("the ledger refuses this user: {0}")]
+    /// Authentication failed, or the database does not exist.
+    #[error("ledger rejected the connection: {0}")]
     Refused(String),
     /// A migration failed, or was changed since it was applied.
-    #[error("the ledger's schema cannot be changed: {0}")]
+    #[error("ledger migration failed: {0}")]
     Failed(String),
 }
 
 impl MigrateError {
-    /// By SQLSTATE (PostgreSQL's documentation, appendix A).
+    /// Classifies an error by its SQLSTATE (PostgreSQL manual, appendix A).
     fn from_driver(error: &Error) -> Self {
         let message = describe(error);
         let Some(state) = error.code() else {
-            // The driver says so itself, and asks no further.
+            // The driver detects a missing password itself, so there is no SQLSTATE.
             return if message.contains("password missing") {
-                Self::Refused("it has to give a password, and none is set".to_owned())
+                Self::Refused("a password is required but none is set".to_owned())
             } else {
                 Self::Away(message)
             };
@@ -85,16 +85,16 @@ impl MigrateError {
     }
 }
 
-/// What a migration came to.
+/// The result of a migration run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Migrated {
-    /// The names of those that were applied now.
+    /// The migrations applied by this run.
     pub applied: Vec<String>,
-    /// What PostgreSQL remarked.
+    /// Notices raised by PostgreSQL.
     pub notices: Vec<String>,
 }
 
-/// The schema in a database, as far as it is a matter of migrations. Holds no connection.
+/// Checks and migrates the ledger's schema. Holds no connection.
 #[derive(Clone, Debug)]
 pub struct Schema {
     connector: Arc<Connector>,
@@ -102,11 +102,11 @@ pub struct Schema {
 }
 
 impl Schema {
-    /// That of a ledger.
+    /// Creates a handle without connecting.
     ///
     /// # Errors
     ///
-    /// Where the URL is none, or names files that cannot be used.
+    /// Fails if the URL is invalid or refers to unusable TLS files.
     pub fn at(settings: &LedgerSettings) -> Result<Self, BadLedgerUrl> {
         let connector = Arc::new(Connector::of(settings)?);
         Ok(Self::of(connector, settings.timeout))
@@ -119,53 +119,49 @@ impl Schema {
         }
     }
 
-    /// Applies what is missing; nothing where nothing is, which needs no right to change anything.
+    /// Applies pending migrations. Needs no DDL privileges if there are none.
     ///
     /// # Errors
     ///
-    /// Where it cannot, or where the schema is newer than this program.
+    /// Fails if they cannot be applied or the schema is newer than this binary.
     pub async fn migrate(&self) -> Result<Migrated, MigrateError> {
         let notices = Arc::new(Mutex::new(Vec::new()));
         let connected = self.connect(notices.clone()).await?;
         if missing(&connected.client).await?.is_empty() {
             return Ok(Migrated::default());
         }
-        // What fails is rolled back with the connection.
+        // On failure, dropping the connection rolls the transaction back.
         let applied = apply_missing(&connected.client).await?;
-        // What is remarked comes before the answer.
-        let notices = std::mem::take(
-            &mut *notices
-                .lock()
-                .expect("nothing panics while it holds a text"),
-        );
+        // Notices precede the response, so all have arrived.
+        let notices = std::mem::take(&mut *notices.lock().expect("mutex poisoned"));
         Ok(Migrated {
             applied: applied.iter().map(ToString::to_string).collect(),
             notices,
         })
     }
 
-    /// Whether the schema is what this program needs.
+    /// Checks that the schema is up to date.
     ///
     /// # Errors
     ///
-    /// Where it is not.
+    /// Fails if it is not, or cannot be read.
     pub async fn is_migrated(&self) -> Result<(), MigrateError> {
         let connected = self.connect(Arc::default()).await?;
         require_up_to_date(&missing(&connected.client).await?).map(drop)
     }
 
-    /// Brings the schema to what is needed, or looks whether it is that.
+    /// Migrates the schema if `may_migrate` is set, and otherwise only checks it.
     ///
     /// # Errors
     ///
-    /// Where it is not, and cannot be made so now.
+    /// See [`Schema::migrate`] and [`Schema::is_migrated`].
     pub async fn prepare(&self, may_migrate: bool) -> Result<(), MigrateError> {
         if !may_migrate {
             return self.is_migrated().await;
         }
         let migrated = self.migrate().await?;
         for name in migrated.applied {
-            tracing::info!(migration = name, "changed the ledger's schema");
+            tracing::info!(migration = name, "applied ledger migration");
         }
         for notice in migrated.notices {
             tracing::warn!("{notice}");
@@ -173,18 +169,18 @@ impl Schema {
         Ok(())
     }
 
-    /// The same, as soon as PostgreSQL can be asked.
+    /// Like [`Schema::prepare`], but retries while PostgreSQL is unavailable.
     ///
     /// # Errors
     ///
-    /// Where waiting does not help.
+    /// Returns the first error that is not retryable.
     pub async fn prepare_with_retry(&self, may_migrate: bool) -> Result<(), MigrateError> {
         let mut message = String::new();
         loop {
             match self.prepare(may_migrate).await {
                 Err(MigrateError::Away(cause)) => {
                     if message != cause {
-                        tracing::warn!(cause, "the ledger cannot be reached: trying again");
+                        tracing::warn!(cause, "ledger is unreachable; retrying");
                         message = cause;
                     }
                     tokio::time::sleep(RETRY_DELAY).await;
@@ -196,19 +192,18 @@ impl Schema {
 
     async fn connect(&self, notices: Arc<Mutex<Vec<String>>>) -> Result<Connected, MigrateError> {
         let connecting = self.connector.connect(move |notice| {
-            notices
-                .lock()
-                .expect("nothing panics while it holds a text")
-                .push(notice);
+            notices.lock().expect("mutex poisoned").push(notice);
         });
         match tokio::time::timeout(self.connect_timeout, connecting).await {
             Ok(connected) => connected.map_err(|error| MigrateError::from_driver(&error)),
-            Err(_) => Err(MigrateError::Away("no answer in time".to_owned())),
+            Err(_) => Err(MigrateError::Away(
+                "timed out waiting for a response".to_owned(),
+            )),
         }
     }
 }
 
-/// The number of the newest, where none is missing.
+/// Returns the schema version if no migrations are pending.
 pub(super) fn require_up_to_date(missing: &[Migration]) -> Result<i32, MigrateError> {
     if missing.is_empty() {
         return Ok(newest(migration::ALL));
@@ -222,11 +217,15 @@ fn newest(migrations: &[Migration]) -> i32 {
     versions.max().unwrap_or(0)
 }
 
-/// Those that have not been applied, in their order.
+/// Validates the migration history and returns the pending migrations in order.
 pub(super) async fn missing(client: &Client) -> Result<Vec<Migration>, MigrateError> {
     let applied = match tokio::time::timeout(HISTORY_TIMEOUT, applied(client)).await {
         Ok(applied) => applied.map_err(|error| MigrateError::from_driver(&error))?,
-        Err(_) => return Err(MigrateError::Away("no answer in time".to_owned())),
+        Err(_) => {
+            return Err(MigrateError::Away(
+                "timed out waiting for a response".to_owned(),
+            ));
+        }
     };
     let mut known = migration::ALL.to_vec();
     let ours = newest(&known);
@@ -242,7 +241,7 @@ pub(super) async fn missing(client: &Client) -> Result<Vec<Migration>, MigrateEr
             migration.name != name || migration.checksum().to_string() != *checksum
         }) {
             return Err(MigrateError::Failed(format!(
-                "V{version}__{name} is not what this claimlock has under that number"
+                "applied migration V{version}__{name} does not match the one in this binary"
             )));
         }
     }
@@ -253,7 +252,7 @@ pub(super) async fn missing(client: &Client) -> Result<Vec<Migration>, MigrateEr
     Ok(known)
 }
 
-/// Number, name and checksum of what has been applied, in order.
+/// The version, name and checksum of each applied migration, in order.
 async fn applied(client: &Client) -> Result<Vec<(i32, String, String)>, Error> {
     let exists = client.query_typed(HISTORY_EXISTS, &[]).await?;
     if exists.is_empty() {
@@ -271,11 +270,11 @@ async fn applied(client: &Client) -> Result<Vec<(i32, String, String)>, Error> {
         .collect()
 }
 
-/// Applies what is missing, all of it or nothing.
+/// Applies the pending migrations in one transaction.
 async fn apply_missing(client: &Client) -> Result<Vec<Migration>, MigrateError> {
     run(client, "BEGIN ISOLATION LEVEL READ COMMITTED").await?;
     run(client, LOCK).await?;
-    // Another service may have been faster.
+    // Another instance may have migrated while we waited for the lock.
     let missing = missing(client).await?;
     if !missing.is_empty() {
         create_history_table(client).await?;
@@ -308,9 +307,9 @@ async fn run(client: &Client, sql: &str) -> Result<(), MigrateError> {
     ran.map_err(|error| MigrateError::from_driver(&error))
 }
 
-/// Where it is kept what was applied, which is in the schema itself.
+/// Creates the schema and its history table if they do not exist.
 async fn create_history_table(client: &Client) -> Result<(), MigrateError> {
-    // Who may not create schemas can still use one that is there.
+    // Check first, so that a user who may not create schemas can use an existing one.
     for (exists, create) in [
         (
             "SELECT 1 FROM pg_catalog.pg_namespace WHERE nspname = 'claimlock'",

@@ -1,8 +1,8 @@
-//! A pool of connections, one statement at a time on each.
+//! The PostgreSQL connection pool. Connections are checked out exclusively.
 //!
-//! Nobody pings: a connection that broke says so itself, and one on which an answer did not come in time is thrown away
-//! once its statement has been cancelled. It keeps its place in the pool until then, so that a server that is slow is not
-//! given more to do by connections nobody counts.
+//! There is no ping on checkout, because the driver reports closed connections. After a timeout,
+//! the statement is cancelled and the connection discarded. It keeps its pool slot until then, so a
+//! slow server never gets more than the configured number of connections.
 
 use super::connector::{Connector, attempt_timeout, connect_timeout};
 use super::error::describe;
@@ -19,17 +19,17 @@ use tokio::task::JoinHandle;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Error, Row};
 
-/// The pool's own patience, which also bounds the pause between two attempts to connect: half of it.
+/// bb8's checkout timeout. Half of it also caps bb8's reconnect backoff.
 const CHECKOUT_TIMEOUT: Duration = Duration::from_millis(400);
 
-/// While so many connections are busy, a call waits a moment for one of them to take it along: a transaction of many calls costs
-/// far less than many transactions at once. Measured by `benches/ledger/run.sh`.
+/// With this many busy connections, requests wait briefly for a group commit, which costs far less
+/// than concurrent transactions. Tuned with `benches/ledger/run.sh`.
 const BATCHING_THRESHOLD: usize = 2;
 
-/// A connection, and the generation that it belongs to.
+/// A pooled connection.
 pub(super) struct Connection {
     client: Client,
-    /// Reads and writes for the client, and ends when the connection does.
+    /// The I/O task, which exits when the connection closes.
     driver: JoinHandle<()>,
     connector: Arc<Connector>,
     with_tls: bool,
@@ -42,7 +42,7 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// Asks a statement, and once more where it was not done for having been prepared.
+    /// Runs a statement, and retries it unprepared after a prepared-statement error.
     pub(super) async fn run(
         &self,
         statement: Statement,
@@ -56,14 +56,15 @@ impl Connection {
         }
     }
 
-    /// Asks a statement. Those that each claim needs are parsed and planned once for a connection, which is over a third of what
-    /// they cost PostgreSQL; unless it turns out that a pooler is between, which gives each transaction another one.
+    /// Runs a statement. Claim and Complete are prepared once per connection, which saves over a
+    /// third of their cost, unless a pooler turns out not to support prepared statements.
     pub(super) async fn run_once(
         &self,
         statement: Statement,
         parameters: &[Parameter<'_>],
     ) -> Result<Vec<Row>, Error> {
-        // No two of them have as many parameters, so that none is taken for another that has its name behind a pooler.
+        // Their parameter counts differ, so a name collision behind a pooler fails instead of
+        // running the wrong statement.
         let cached = match statement.kind {
             StatementKind::Claim => Some(&self.claim),
             StatementKind::Complete => Some(&self.complete),
@@ -77,7 +78,7 @@ impl Connection {
             {
                 tracing::info!(
                     reason = describe(error),
-                    "postgresql is behind a pooler that keeps no prepared statements: going on without"
+                    "connection pooler does not support prepared statements; disabling them"
                 );
             }
             return result;
@@ -106,16 +107,16 @@ impl Connection {
             || self.generation != self.current.load(Ordering::Relaxed)
     }
 
-    /// Has the pool replace this connection.
+    /// Makes the pool replace this connection.
     pub(super) fn discard(&self) {
         self.is_discarded.store(true, Ordering::Relaxed);
     }
 
-    /// The same for all that are as old: what broke this one, a machine that went away say, is likely to have broken those
-    /// that nobody is using as well.
+    /// Discards this connection's whole generation. The cause, such as a host failure, has probably
+    /// broken the idle connections too.
     fn discard_generation(&self) {
         self.discard();
-        // Where it fails somebody reported it before.
+        // Fails if the generation was already discarded.
         let _ = self.current.compare_exchange(
             self.generation,
             self.generation + 1,
@@ -124,8 +125,8 @@ impl Connection {
         );
     }
 
-    /// Has PostgreSQL give up what runs on this connection, and waits a moment for it to do so. Only a server that does not even answer
-    /// that has its other connections replaced: where there is just much to do, connecting would be more of it.
+    /// Cancels the running statement and waits for it to stop. Discards the generation only if this
+    /// also times out, because reconnecting would add load to a server that is merely busy.
     async fn cancel_running_query(&self, cancel_timeout: Duration) {
         let token = self.client.cancel_token();
         let cancelling = async {
@@ -135,12 +136,9 @@ impl Connection {
                 token.cancel_query(tokio_postgres::NoTls).await
             };
             if let Err(error) = cancelled {
-                tracing::debug!(
-                    error = describe(&error),
-                    "a statement could not be cancelled"
-                );
+                tracing::debug!(error = describe(&error), "cannot cancel statement");
             }
-            // Answered after all that was sent before.
+            // Completes after all earlier statements.
             let _ = self.client.simple_query("").await;
         };
         if tokio::time::timeout(cancel_timeout, cancelling)
@@ -153,11 +151,11 @@ impl Connection {
     }
 }
 
-/// Whether a statement failed for having been prepared: then nothing of it was done. Not where a pooler ends the connection, for
-/// which it has one of these states, too.
+/// Whether a statement was rejected, without running, because it was prepared. Excludes FATAL
+/// errors: a pooler uses one of these codes when it closes the connection.
 fn is_prepared_statement_error(error: &Error) -> bool {
-    // invalid_sql_statement_name, duplicate_prepared_statement; protocol_violation, by another one of that name;
-    // feature_not_supported, where the schema was changed since
+    // invalid_sql_statement_name, duplicate_prepared_statement, protocol_violation (name
+    // collision), feature_not_supported (schema changed since preparing)
     let states = ["26000", "42P05", "08P01", "0A000"];
     error
         .as_db_error()
@@ -177,7 +175,7 @@ pub(super) struct Manager {
     clock: Arc<Clock>,
     attempt_timeout: Duration,
     generation: Arc<AtomicU64>,
-    /// Whether a connection is the same one all along.
+    /// Cleared after the first prepared-statement error.
     use_prepared: Arc<AtomicBool>,
 }
 
@@ -186,7 +184,7 @@ impl Manager {
         let generation = self.generation.load(Ordering::Relaxed);
         let connected = self
             .connector
-            .connect(|notice| tracing::debug!(notice, "postgresql remarks"))
+            .connect(|notice| tracing::debug!(notice, "postgresql notice"))
             .await?;
         sample_clock(&connected.client, &self.clock).await?;
         Ok(Connection {
@@ -204,7 +202,7 @@ impl Manager {
     }
 }
 
-/// Reads PostgreSQL's clock.
+/// Updates the estimate of the PostgreSQL clock.
 pub(super) async fn sample_clock(client: &Client, clock: &Clock) -> Result<(), Error> {
     const NOW: &str = "SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint";
 
@@ -239,14 +237,13 @@ impl ManageConnection for Manager {
     }
 }
 
-/// Why there is no connection.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ConnectError {
     #[error("{}", describe(.0))]
     Driver(#[from] Error),
-    #[error("no answer in time")]
+    #[error("timed out waiting for a response")]
     Timeout,
-    #[error("the connection broke")]
+    #[error("connection lost")]
     Broken,
 }
 
@@ -255,7 +252,7 @@ pub(super) struct Pool {
     pool: Connections<Manager>,
     last_error: LastError,
     cancel_timeout: Duration,
-    /// How many are lent out.
+    /// Number of connections checked out.
     busy: Arc<AtomicUsize>,
 }
 
@@ -291,7 +288,7 @@ impl Pool {
         }
     }
 
-    /// A connection of one's own right now, unless so many are busy that the call is better off in their company.
+    /// Returns an idle connection immediately, unless the load is high enough for batching.
     pub(super) fn try_get_if_lightly_loaded(&self) -> Option<Checkout> {
         if self.busy.load(Ordering::Relaxed) >= BATCHING_THRESHOLD {
             return None;
@@ -310,7 +307,7 @@ impl Pool {
         }
     }
 
-    /// A connection of one's own, as soon as there is one; why there is none where there is not until `limit`.
+    /// Waits for a connection. At the deadline, fails with the last connection error.
     pub(super) async fn get(&self, deadline: Instant) -> Result<Checkout, String> {
         while Instant::now() < deadline {
             match tokio::time::timeout_at(deadline.into(), self.pool.get_owned()).await {
@@ -319,11 +316,15 @@ impl Pool {
                 Err(_) => break,
             }
         }
-        Err(format!("no connection in time: {}", self.last_error.text()))
+        Err(format!(
+            "timed out waiting for a connection: {}",
+            self.last_error.text()
+        ))
     }
 }
 
-/// A connection that is lent out. Goes back to the pool with the value, unless a statement was not answered on it.
+/// A checked-out connection. On drop it returns to the pool, or is discarded if a query is in
+/// flight.
 pub(super) struct Checkout {
     conn: Option<PooledConnection<'static, Manager>>,
     busy: Arc<AtomicUsize>,
@@ -332,12 +333,10 @@ pub(super) struct Checkout {
 }
 
 impl Checkout {
-    /// A statement is sent.
     pub(super) fn start_query(&mut self) {
         self.query_in_flight = true;
     }
 
-    /// It was answered.
     pub(super) fn finish_query(&mut self) {
         self.query_in_flight = false;
     }
@@ -347,7 +346,7 @@ impl Deref for Checkout {
     type Target = Connection;
 
     fn deref(&self) -> &Connection {
-        self.conn.as_ref().expect("it is taken out by drop alone")
+        self.conn.as_ref().expect("present until drop")
     }
 }
 
@@ -359,28 +358,28 @@ impl Drop for Checkout {
         };
         conn.discard();
         let cancel_timeout = self.cancel_timeout;
-        // Without a runtime the connection ends with it.
+        // If the runtime has shut down, the connection closes anyway.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(async move { conn.cancel_running_query(cancel_timeout).await });
         }
     }
 }
 
-/// What went wrong with the last connection: the pool itself only says that there is none.
+/// The last connection error. bb8 itself reports only a timeout.
 #[derive(Clone, Debug, Default)]
 struct LastError(Arc<Mutex<Option<String>>>);
 
 impl LastError {
     fn text(&self) -> String {
-        let last = self.0.lock().expect("nothing panics while it holds a text");
-        last.clone().unwrap_or_else(|| "no answer yet".to_owned())
+        let last = self.0.lock().expect("mutex poisoned");
+        last.clone().unwrap_or_else(|| "no response yet".to_owned())
     }
 }
 
 impl ErrorSink<ConnectError> for LastError {
     fn sink(&self, error: ConnectError) {
         tracing::debug!(%error, "postgresql connection failed");
-        *self.0.lock().expect("nothing panics while it holds a text") = Some(error.to_string());
+        *self.0.lock().expect("mutex poisoned") = Some(error.to_string());
     }
 
     fn boxed_clone(&self) -> Box<dyn ErrorSink<ConnectError>> {

@@ -1,4 +1,5 @@
-//! The one way to ask PostgreSQL something: bounded, in one round trip, and again where the connection broke.
+//! Query execution: deadlines, retries and the choice between a direct query and a group commit.
+//! Each attempt takes one round trip.
 
 use super::error::{LOCK_NOT_AVAILABLE, describe};
 use super::group_commit::BatchResult;
@@ -13,12 +14,12 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Error, Row};
 
-/// Why a statement has no answer.
+/// Why a statement failed.
 #[derive(Debug)]
 pub(in crate::ledger) enum QueryError {
-    /// Another transaction holds the row, and did not let go of it in the time that the statement waits for that.
+    /// Timed out waiting for another transaction's row lock.
     Busy,
-    /// All else.
+    /// Any other failure.
     Failure(Failure),
 }
 
@@ -31,17 +32,17 @@ impl From<Failure> for QueryError {
 /// Reports a locked row as unavailable, because a retry may succeed.
 pub(super) fn into_failure(error: QueryError) -> Failure {
     match error {
-        QueryError::Busy => unavailable("another transaction holds the row of the claim"),
+        QueryError::Busy => unavailable("claim row is locked by another transaction"),
         QueryError::Failure(failure) => failure,
     }
 }
 
-/// How long a call waits for a busy connection to take it along, before it asks for one of its own.
+/// How long a request waits to join a batch before it checks out its own connection.
 const BATCH_WAIT: Duration = Duration::from_millis(10);
-/// Pause before a statement that PostgreSQL was not ready for is sent again.
+/// Delay before retrying after a transient PostgreSQL error.
 const NOT_READY_BACKOFF: Duration = Duration::from_millis(10);
 
-/// What the functions of the schema are given first.
+/// The leading parameters of every schema function invoked through `call`.
 struct CommonParameters {
     not_after: i64,
     highest_fence: i64,
@@ -61,25 +62,25 @@ impl CommonParameters {
     }
 }
 
-/// How a wait for a connection ended.
+/// The result of waiting for a batch.
 enum BatchWait {
-    /// A group took the call along.
+    /// The statement ran in a batch.
     Executed { sent: Instant, rows: Vec<Row> },
-    /// One is free.
+    /// The caller must run the statement on this connection.
     Free(Box<Checkout>),
 }
 
 impl Ledger {
-    /// Calls a function of the schema, whose first three parameters are those that all of them have: until when it may be
-    /// done, the highest fencing token seen, and how long spent tokens are remembered. `parameters` are the rest. Each row
-    /// of the answer says what time it was, which kind of answer it is, and the epoch.
+    /// Calls a schema function, prepending the deadline, the highest fencing token seen and the
+    /// spent-token retention to `parameters`. Result rows must have `now_us`, `kind` and `epoch`.
     pub(in crate::ledger) async fn call(
         &self,
         statement: Statement,
         parameters: &[Parameter<'_>],
         deadline: Instant,
     ) -> Result<Vec<Row>, QueryError> {
-        // A refusal's own time says more of PostgreSQL's clock than the shared estimate, which other answers move.
+        // After a `late` reply, use that reply's timestamp: it is more reliable than the shared
+        // clock estimate, which other replies also update.
         let mut corrected = None;
         loop {
             let (sent, rows) = self
@@ -98,14 +99,16 @@ impl Ledger {
                 return Ok(rows);
             }
             if Instant::now() >= deadline {
-                return Err(unavailable("no answer in time").into());
+                return Err(unavailable("timed out waiting for a response").into());
             }
-            // PostgreSQL's clock had been set forward, or the call lay about: then the limit ends this.
+            // The PostgreSQL clock jumped forward or the call was delayed. The deadline bounds the
+            // retries.
             corrected = Some(clock::after(now, received, deadline));
         }
     }
 
-    /// Asks once, by itself while few do, and else in company; says when it was sent as well.
+    /// Runs a statement directly under light load, otherwise in a batch. Also returns the send
+    /// time.
     async fn dispatch(
         &self,
         statement: Statement,
@@ -128,7 +131,7 @@ impl Ledger {
             }
             None => self.0.pool.get(deadline).await.map_err(unavailable)?,
         };
-        // Nothing is known of the clock before there was a connection.
+        // The clock estimate is only available after connecting.
         let common = self.common(corrected, deadline);
         let parameters = common.and(parameters);
         let sent = Instant::now();
@@ -138,21 +141,21 @@ impl Ledger {
         Ok((sent, rows))
     }
 
-    /// Waits for a connection of its own, or for an answer to come by somebody else's.
+    /// Waits until a batch has run the statement or a connection is available.
     async fn wait_for_batch(
         &self,
         statement: Statement,
         parameters: &[Parameter<'_>],
         deadline: Instant,
     ) -> Result<BatchWait, QueryError> {
-        let sending = trace::sending(&self.0.database, statement.kind.name());
+        let span = trace::db_span(&self.0.database, statement.kind.name());
         let mut ticket = self
             .0
             .queue
             .enter(statement, parameters)
             .map_err(|error| Failure::Defect(Cause::new(error)))?;
         let checkout = async {
-            // One that is busy takes the call along, unless what it asks takes long.
+            // A busy connection picks up the request first, unless its current query is slow.
             tokio::time::sleep(BATCH_WAIT).await;
             self.0.pool.get(deadline).await
         };
@@ -165,7 +168,7 @@ impl Ledger {
                 }
                 drop(checkout);
                 let result = tokio::time::timeout_at(deadline.into(), ticket.result()).await;
-                result.map_err(|_| unavailable("no answer in time"))?
+                result.map_err(|_| unavailable("timed out waiting for a response"))?
             }
         };
         match result {
@@ -174,7 +177,7 @@ impl Ledger {
                 Ok(BatchWait::Executed { sent, rows })
             }
             BatchResult::Locked => {
-                sending.failed(Some(LOCK_NOT_AVAILABLE), "connection_broken");
+                span.failed(Some(LOCK_NOT_AVAILABLE), "connection_broken");
                 Err(QueryError::Busy)
             }
             BatchResult::RetryUnbatched => {
@@ -192,7 +195,7 @@ impl Ledger {
         }
     }
 
-    /// Asks a statement for the service itself, on connections apart, until it is answered or the limit has passed.
+    /// Runs a statement on the background pool, retrying until the deadline.
     pub(in crate::ledger) async fn query_background(
         &self,
         statement: Statement,
@@ -215,7 +218,8 @@ impl Ledger {
         Ok(query.await?.0)
     }
 
-    /// Asks on one connection, and on others of the pool where it broke. The one that answered is given back with the answer.
+    /// Runs a statement, retrying on other connections from `pool`. Returns the rows and the
+    /// connection that produced them.
     async fn query_with_retry(
         &self,
         mut checkout: Checkout,
@@ -226,14 +230,14 @@ impl Ledger {
     ) -> Result<(Vec<Row>, Checkout), QueryError> {
         loop {
             let sent = Instant::now();
-            let sending = trace::sending(&self.0.database, statement.kind.name());
+            let span = trace::db_span(&self.0.database, statement.kind.name());
             checkout.start_query();
             let result = checkout.run(statement, parameters);
             let result = tokio::time::timeout_at(deadline.into(), result).await;
             self.0.statement_metrics[statement.kind as usize].took(sent.elapsed());
             let Ok(result) = result else {
-                sending.failed(None, "timeout");
-                return Err(unavailable("no answer in time").into());
+                span.failed(None, "timeout");
+                return Err(unavailable("timed out waiting for a response").into());
             };
             checkout.finish_query();
             let error = match result {
@@ -241,8 +245,8 @@ impl Ledger {
                 Err(error) => error,
             };
             let state = error.code().map(SqlState::code);
-            sending.failed(state, "connection_broken");
-            drop(sending);
+            span.failed(state, "connection_broken");
+            drop(span);
             match recovery_for(&error) {
                 Recovery::Busy => return Err(QueryError::Busy),
                 Recovery::Reconnect => {
@@ -271,7 +275,7 @@ impl Ledger {
     }
 }
 
-/// A column that each answer has.
+/// Reads a required column.
 fn read<'a, T: tokio_postgres::types::FromSql<'a>>(
     row: &'a Row,
     column: &str,
@@ -284,19 +288,19 @@ fn read<'a, T: tokio_postgres::types::FromSql<'a>>(
 enum Recovery {
     /// The row is locked.
     Busy,
-    /// The connection broke, or is about to: what came of the statement is unknown.
+    /// The connection was lost or is closing. The statement's outcome is unknown.
     Reconnect,
-    /// Nothing was done, and the next time may be better.
+    /// A transient error. The statement had no effect.
     WaitAndRetry,
-    /// The same, over another connection: this one leads to a server that may not write.
+    /// Like `WaitAndRetry`, but the connection cannot write and must be replaced.
     WaitAndReconnect,
-    /// PostgreSQL will not take the statement: its disk is full, the schema is not there, or it refuses us.
+    /// Not retryable, for example a full disk, a missing schema or a denied permission.
     GiveUp,
-    /// A function failed, or was called the wrong way.
+    /// A schema function failed or was called incorrectly.
     Internal,
 }
 
-/// By the driver's error, or the SQLSTATE (PostgreSQL's documentation, appendix A).
+/// Classifies an error by its SQLSTATE (PostgreSQL manual, appendix A), if it has one.
 fn recovery_for(error: &Error) -> Recovery {
     match error.code() {
         Some(state) => recovery_for_sqlstate(state.code()),
@@ -315,19 +319,21 @@ fn is_io_error(error: &Error) -> bool {
 fn recovery_for_sqlstate(state: &str) -> Recovery {
     match state {
         LOCK_NOT_AVAILABLE => Recovery::Busy,
-        // serialization_failure, deadlock_detected; query_canceled, by the server's own limit or by a pooler's mistake
+        // serialization_failure, deadlock_detected, query_canceled (a server timeout or a pooler's
+        // misrouted cancel)
         "40001" | "40P01" | "57014" => Recovery::WaitAndRetry,
-        // read_only_sql_transaction: a standby, or a primary that became one; in_failed_sql_transaction, which is none of ours
+        // read_only_sql_transaction (a standby or demoted primary), in_failed_sql_transaction (left
+        // by another client)
         "25006" | "25P02" => Recovery::WaitAndReconnect,
         // admin_shutdown, crash_shutdown, cannot_connect_now, database_dropped, idle_session_timeout
         "57P01" | "57P02" | "57P03" | "57P04" | "57P05" => Recovery::Reconnect,
         // insufficient_privilege, undefined_table, undefined_function, undefined_object, undefined_column
         "42501" | "42P01" | "42883" | "42704" | "42703" => Recovery::GiveUp,
         _ => match &state[..2] {
-            // connection_exception, which is what a pooler's own errors have too
+            // connection_exception, also used by poolers for their own errors
             "08" => Recovery::Reconnect,
-            // invalid authorization, invalid schema, insufficient resources, object not in the state for it, operator's
-            // intervention, system error, internal error
+            // invalid authorization, invalid schema, insufficient resources, object not in
+            // prerequisite state, operator intervention, system error, internal error
             "28" | "3F" | "53" | "55" | "57" | "58" | "XX" => Recovery::GiveUp,
             _ => Recovery::Internal,
         },

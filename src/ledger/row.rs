@@ -1,4 +1,4 @@
-//! What a function of the schema answers, and how values of the domain stand in its columns.
+//! Conversion between domain values and the columns of the schema functions.
 
 use crate::domain::duration::Timestamp;
 use crate::domain::encryption::Encryptor;
@@ -12,28 +12,28 @@ use std::time::{Duration, Instant};
 use tokio_postgres::Row;
 use tokio_postgres::types::FromSql;
 
-/// What stands for no point in time where time left or gone by is told: further away than any that there is.
+/// Represents NULL in a relative time. Larger than any real value.
 const NEVER: i64 = 1 << 53;
-/// Whatever is that far away, in microseconds, was no point in time: over thirty years, while nothing is kept for one.
+/// Larger relative times represent NULL. Over 30 years in microseconds, far beyond any retention.
 const NEVER_THRESHOLD: i64 = 1_000_000_000_000_000;
 
-/// An answer: `claimlock.told`.
+/// A decoded `claimlock.told`, the result type of the schema functions.
 #[derive(Debug)]
 pub(super) struct Reply {
     /// Microseconds on PostgreSQL's clock.
     pub(super) now: i64,
-    /// What came of it.
+    /// The outcome, such as `claimed` or `lost`.
     pub(super) kind: String,
-    /// Why, where the kind leaves that open.
+    /// Why the token no longer holds the claim, if applicable.
     pub(super) reason: Option<LossReason>,
-    /// The claim was held before.
+    /// The token already held the claim.
     pub(super) already_held: bool,
-    /// The row as it is now.
+    /// The current row.
     pub(super) record: Record,
     response: Option<ResponseData>,
 }
 
-/// A response as its columns have it.
+/// A response as read from the database.
 #[derive(Debug)]
 enum ResponseData {
     Plain(StoredResponse),
@@ -41,7 +41,7 @@ enum ResponseData {
 }
 
 impl Reply {
-    /// Reads it from a row in which its first column is at `first`. `as_of` is when it was asked for.
+    /// Decodes a row, starting at column `first`. `as_of` is when the query was issued.
     pub(super) fn read(row: &Row, first: usize, as_of: Instant) -> Result<Self, Failure> {
         let mut row = Columns { row, next: first };
         let now = row.take("now_us")?;
@@ -119,18 +119,18 @@ impl Reply {
         })
     }
 
-    /// A kind that the function does not answer with.
+    /// The error for a kind that the function should never return.
     pub(super) fn unexpected_kind(&self) -> Failure {
-        internal_error(format!("the ledger answered {}", self.kind))
+        internal_error(format!("unexpected ledger reply kind: {}", self.kind))
     }
 
-    /// Why it was lost.
+    /// The reason in a `lost` reply.
     pub(super) fn loss(&self) -> Result<LossReason, Failure> {
         self.reason
-            .ok_or_else(|| internal_error("the ledger does not say why it was lost"))
+            .ok_or_else(|| internal_error("ledger reply has no loss reason"))
     }
 
-    /// Whether the key is known to anybody but tokens that are spent: its state now, by the stored times.
+    /// The effective state. An expired row counts as absent even if it still holds spent tokens.
     pub(super) fn state(&self) -> RecordState {
         if self.record.expires_left > 0 {
             self.record.state
@@ -139,7 +139,7 @@ impl Reply {
         }
     }
 
-    /// The response that goes along, in the clear; it stands in the record as Redis keeps it from then on.
+    /// Takes the response as plaintext and stores its Redis encoding in the record.
     pub(super) fn open_response(
         &mut self,
         encryptor: &Encryptor,
@@ -162,13 +162,13 @@ impl Reply {
         Ok(Some(response))
     }
 
-    /// A moment on PostgreSQL's clock, for people; none where there is none.
+    /// Converts an age to a timestamp for display. Returns `None` for NULL.
     pub(super) fn ago(&self, micros: i64) -> Option<Timestamp> {
         (micros < NEVER_THRESHOLD).then(|| Timestamp(self.now - micros))
     }
 }
 
-/// A response in the columns of a row.
+/// A response encoded as column values.
 #[derive(Debug, Default)]
 pub(super) struct ResponseColumns<'a> {
     pub(super) has_response: bool,
@@ -207,7 +207,7 @@ impl<'a> ResponseColumns<'a> {
         Ok(columns)
     }
 
-    /// The same response as Redis keeps it.
+    /// Converts the response to its Redis encoding.
     pub(super) fn into_envelope(
         self,
         encryptor: &Encryptor,
@@ -221,10 +221,10 @@ impl<'a> ResponseColumns<'a> {
     }
 }
 
-/// Stands before a character that text cannot hold, and before itself.
+/// A Unicode noncharacter that escapes U+0000 and itself.
 const ESCAPE: char = '\u{10ffff}';
 
-/// PostgreSQL's text holds every character but U+0000, which is escaped by one that is assigned to nothing.
+/// Escapes U+0000, which PostgreSQL's `text` type cannot store.
 pub(super) fn to_text(text: &str) -> Cow<'_, str> {
     if !text.contains(['\0', ESCAPE]) {
         return Cow::Borrowed(text);
@@ -256,12 +256,12 @@ fn from_text(text: String) -> String {
     plain
 }
 
-/// Time left or gone by, as the functions take it.
+/// Maps `NEVER` in a relative time back to NULL.
 pub(super) fn finite(micros: i64) -> Option<i64> {
     (micros.abs() < NEVER_THRESHOLD).then_some(micros)
 }
 
-/// A state as the rows name it.
+/// The value of the `state` column.
 pub(super) fn state_name(state: RecordState) -> &'static str {
     match state {
         RecordState::None => "none",
@@ -280,32 +280,32 @@ fn state(name: Option<&str>) -> Result<RecordState, Failure> {
         Some("given_up") => Ok(RecordState::GivenUp),
         Some("abandoned") => Ok(RecordState::Abandoned),
         Some(other) => Err(internal_error(format!(
-            "the ledger told of the state {other}"
+            "unknown record state in ledger reply: {other}"
         ))),
     }
 }
 
 fn loss(word: &str) -> Result<LossReason, Failure> {
     LossReason::parse(word)
-        .ok_or_else(|| internal_error(format!("the ledger lost for the reason {word}")))
+        .ok_or_else(|| internal_error(format!("unknown loss reason in ledger reply: {word}")))
 }
 
-/// Rounded down to a millisecond; zero if it is over.
+/// Rounds down to a millisecond; zero if negative.
 pub(super) fn left(micros: i64) -> Duration {
     Duration::from_millis(u64::try_from(micros).unwrap_or(0) / 1000)
 }
 
-/// Rounded up to a millisecond: for asking again, not before it.
+/// Rounds up to a millisecond so that a retry is never early.
 pub(super) fn wait(micros: i64) -> Duration {
     Duration::from_millis(u64::try_from(micros).unwrap_or(0).div_ceil(1000))
 }
 
-/// An answer that no function of ours gives.
+/// The error for a malformed result.
 pub(super) fn internal_error(what: impl std::fmt::Display) -> Failure {
     Failure::Defect(Cause::new(what))
 }
 
-/// Reads a row from left to right: looking each of forty columns up by its name would take longer than all the rest.
+/// Reads columns by position. Looking up forty columns by name would dominate the decoding time.
 struct Columns<'a> {
     row: &'a Row,
     next: usize,
@@ -316,7 +316,7 @@ impl<'a> Columns<'a> {
         let column = self.row.columns().get(self.next);
         if column.is_none_or(|column| column.name() != name) {
             return Err(internal_error(format!(
-                "the ledger does not tell {name} where it should"
+                "column {name} is missing or out of order in ledger reply"
             )));
         }
         self.next += 1;

@@ -1,11 +1,11 @@
-//! What PostgreSQL is asked.
+//! SQL statement descriptors and bind parameters.
 
 use tokio_postgres::types::{ToSql, Type};
 
 /// A bind parameter and its SQL type.
 pub(in crate::ledger) type Parameter<'a> = (&'a (dyn ToSql + Sync), Type);
 
-/// A kind of statement, under the name that metrics and traces have for it.
+/// Identifies a statement in metrics and traces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::ledger) enum StatementKind {
     Claim,
@@ -24,7 +24,7 @@ pub(in crate::ledger) enum StatementKind {
 }
 
 impl StatementKind {
-    /// All of them, in the order of their numbers.
+    /// All variants, in discriminant order.
     pub(in crate::ledger) const ALL: [Self; 13] = [
         Self::Claim,
         Self::Renew,
@@ -41,7 +41,7 @@ impl StatementKind {
         Self::Watch,
     ];
 
-    /// Its name.
+    /// The label in metrics and traces.
     pub(in crate::ledger) const fn name(self) -> &'static str {
         match self {
             Self::Claim => "claim",
@@ -61,22 +61,21 @@ impl StatementKind {
     }
 }
 
-/// A statement. It can be sent in one message with its parameters, and so works behind a pooler that gives each transaction
-/// another connection.
+/// An SQL statement. It can be sent together with its parameters, so it works with transaction
+/// pooling.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::ledger) struct Statement {
-    /// What it is.
     pub(in crate::ledger) kind: StatementKind,
-    /// Its SQL, with `$1` for the first parameter.
+    /// The SQL, with `$n` placeholders.
     pub(in crate::ledger) text: &'static str,
-    /// Whether it may be sent again where the answer was lost with the connection: a repeat gets the same answer.
+    /// A retry returns the same result, so it is safe after a lost connection.
     pub(in crate::ledger) idempotent: bool,
-    /// Whether it may be asked in one transaction with others: then it is short, wants few locks, and may be repeated.
+    /// Eligible for group commit. The statement must be short, idempotent and take few locks.
     pub(in crate::ledger) batchable: bool,
 }
 
 impl Statement {
-    /// The same, to be asked by itself: what had to wait for a lock once is not to hold up others by doing so again.
+    /// Disables batching, so that a statement that hit a row lock does not stall another batch.
     pub(in crate::ledger) fn unbatched(self) -> Self {
         Self {
             batchable: false,

@@ -1,12 +1,12 @@
-//! Clears away what is over, in small batches, with pauses in which claims have the disk to themselves. Of all services one at a
-//! time does, and all of them pause.
+//! Removes expired data in small batches, with pauses that leave disk bandwidth for requests. One
+//! instance sweeps at a time, and the pauses apply to all instances.
 
 use super::Ledger;
 use super::query::into_failure;
 use super::row::internal_error;
 use super::statement::{Parameter, Statement, StatementKind};
 use crate::domain::failure::Failure;
-use crate::metrics::Swept;
+use crate::metrics::SweepAction;
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
 use tokio_postgres::types::Type;
@@ -25,19 +25,18 @@ const SWEPT_AT: Statement = Statement {
     batchable: false,
 };
 
-/// Rows in a batch.
 const BATCH_SIZE: i32 = 500;
-/// Pause after a batch that was not full, or could not be made.
+/// Delay after a partial, skipped or failed batch.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// After a full one, the multiple of the time that it took.
+/// Delay after a full batch, as a multiple of its duration.
 const PAUSE_FACTOR: u32 = 2;
-/// More than a clock is slewed by between two batches, in microseconds.
+/// Larger than any clock slew between two batches.
 const JUMP_THRESHOLD_US: u64 = 60_000_000;
-/// For so long somebody may set back a clock that was set on.
+/// Time allowed for correcting a forward clock jump before the sweep accepts it.
 const JUMP_GRACE_PERIOD: Duration = Duration::from_secs(3600);
 
-/// PostgreSQL's clock without what it was set on by a moment ago: what is cleared away too early does not come back. Goes on from
-/// the last sweep, whichever service made it. So the time for which nobody swept is doubted as well, for a while.
+/// The PostgreSQL clock with recent forward jumps ignored, because early deletion is irreversible.
+/// Starts from the last sweep by any instance, so downtime is also treated as a jump.
 #[derive(Debug)]
 struct SteadyClock {
     last: Option<(Instant, i64)>,
@@ -53,7 +52,8 @@ impl SteadyClock {
         }
     }
 
-    /// Microseconds; `told` is what the clock says at that moment, 0 where nothing is known of it.
+    /// The time to sweep up to, in microseconds. `reported` is the database time at `at`, or 0 if
+    /// unknown.
     fn now(&mut self, at: Instant, reported: i64) -> i64 {
         if reported == 0 {
             return 0;
@@ -74,13 +74,13 @@ impl SteadyClock {
 }
 
 impl Ledger {
-    /// Does so for ever.
+    /// Runs the sweep loop forever.
     pub async fn sweep(&self) -> Infallible {
         let swept_at = loop {
             match self.swept_at().await {
                 Ok(swept_at) => break swept_at,
                 Err(failure) => {
-                    tracing::debug!(?failure, "could not ask when the ledger was swept last");
+                    tracing::debug!(?failure, "cannot read the time of the last ledger sweep");
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
             }
@@ -97,7 +97,7 @@ impl Ledger {
                 }
                 Ok(None) => POLL_INTERVAL,
                 Err(failure) => {
-                    tracing::debug!(?failure, "could not sweep the ledger");
+                    tracing::debug!(?failure, "ledger sweep failed");
                     POLL_INTERVAL
                 }
             };
@@ -114,7 +114,7 @@ impl Ledger {
         }
     }
 
-    /// Returns how many rows were looked at; none where another service is at it, or all of them rest.
+    /// Returns the number of rows processed, or `None` during another instance's sweep or a pause.
     async fn sweep_batch(&self, now: i64) -> Result<Option<i64>, Failure> {
         let token_retention = i64::try_from(self.settings().memory.get()).unwrap_or(i64::MAX);
         let parameters: [Parameter<'_>; 3] = [
@@ -127,11 +127,15 @@ impl Ledger {
         let rows = rows.map_err(into_failure)?;
         let row = rows
             .first()
-            .ok_or_else(|| internal_error("the sweep says nothing"))?;
+            .ok_or_else(|| internal_error("ledger sweep returned no rows"))?;
         let mut all = None;
-        for (column, what) in [Swept::Deleted, Swept::Erased, Swept::Postponed]
-            .into_iter()
-            .enumerate()
+        for (column, what) in [
+            SweepAction::Deleted,
+            SweepAction::Erased,
+            SweepAction::Postponed,
+        ]
+        .into_iter()
+        .enumerate()
         {
             let rows: Option<i64> = row.try_get(column).map_err(internal_error)?;
             if let Some(rows) = rows {
@@ -160,7 +164,7 @@ mod tests {
             (2, 5 * DAY + SECOND, 5 * DAY + SECOND),
             (3, 6 * DAY, 5 * DAY + 2 * SECOND),
             (4, 6 * DAY + SECOND, 5 * DAY + 3 * SECOND),
-            // It was a mistake, and soon another one is made.
+            // The jump is corrected, and another one follows.
             (5, 5 * DAY + 4 * SECOND, 5 * DAY + 4 * SECOND),
             (6, 7 * DAY, 5 * DAY + 5 * SECOND),
             (3605, 7 * DAY, 5 * DAY + 3604 * SECOND),
@@ -174,7 +178,7 @@ mod tests {
             );
         }
 
-        // The same from the start, where somebody swept before.
+        // A jump since the previous sweep is also ignored at startup.
         let mut clock = SteadyClock::since(start, Some(5 * DAY));
         for (seconds, reported, now) in [
             (0, 0, 0),

@@ -1,4 +1,4 @@
-//! TLS to PostgreSQL, by the modes that libpq has.
+//! TLS for PostgreSQL connections, with libpq's `sslmode` semantics.
 
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-/// What connects by TLS. Cheap to clone.
+/// The TLS connector. Cheap to clone.
 pub(super) type Tls = MakeRustls;
 
 /// `sslmode` of a URL.
@@ -20,14 +20,14 @@ pub(super) type Tls = MakeRustls;
 pub(super) enum Mode {
     /// No TLS.
     Disable,
-    /// TLS where the server has it; nobody is verified.
+    /// Use TLS if the server supports it, without verification.
     #[default]
     Prefer,
-    /// TLS, or no connection. Nobody is verified, unless there is a file of authorities.
+    /// Require TLS. Verify the certificate only if a CA file is set.
     Require,
-    /// The server's certificate comes from an authority that is trusted.
+    /// Verify that a trusted CA signed the server certificate.
     VerifyCa,
-    /// The same, and it is for the host that was named.
+    /// Also verify the host name.
     VerifyFull,
 }
 
@@ -44,19 +44,19 @@ impl Mode {
     }
 }
 
-/// Whom to trust.
+/// The trusted CA certificates (`sslrootcert`).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) enum Roots {
-    /// Nobody was named.
+    /// Not configured.
     #[default]
     None,
-    /// Whom the system trusts.
+    /// The system trust store.
     System,
-    /// The authorities in a file, in PEM.
+    /// A PEM file.
     File(PathBuf),
 }
 
-/// What a URL says about TLS.
+/// The TLS parameters of the URL.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Settings {
     pub(super) mode: Mode,
@@ -66,8 +66,9 @@ pub(super) struct Settings {
 }
 
 impl Settings {
-    /// "require" verifies where there is somebody to trust, and the system's authorities, who vouch for everybody, are no
-    /// use without the name (PostgreSQL's documentation, 34.19.1 and `sslrootcert`).
+    /// `require` with a CA file means `verify-ca`. The system trust store implies `verify-full`,
+    /// because anyone can get a certificate from a public CA (PostgreSQL manual, 34.19.1 and
+    /// `sslrootcert`).
     pub(super) fn with_libpq_semantics(mut self) -> Self {
         if self.roots == Roots::System {
             self.mode = Mode::VerifyFull;
@@ -78,7 +79,7 @@ impl Settings {
     }
 }
 
-/// A file that TLS cannot be set up with.
+/// An invalid TLS configuration.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum TlsError {
     #[error("{parameter}: cannot use {}: {why}", path.display())]
@@ -87,17 +88,17 @@ pub(super) enum TlsError {
         path: PathBuf,
         why: String,
     },
-    #[error("sslmode={0} needs sslrootcert: a file of the authorities to trust, or system")]
+    #[error("sslmode={0} needs sslrootcert; set it to a CA certificate file or `system`")]
     MissingRoots(&'static str),
-    #[error("sslcert and sslkey are only good together")]
+    #[error("sslcert and sslkey must be set together")]
     IncompleteIdentity,
-    #[error("sslrootcert=system: the system trusts nobody: {0}")]
+    #[error("sslrootcert=system: no CA certificates in the system trust store: {0}")]
     NoSystemRoots(String),
-    #[error("TLS cannot be set up: {0}")]
+    #[error("TLS setup failed: {0}")]
     Rustls(#[from] rustls::Error),
 }
 
-/// Connects by TLS as the settings say.
+/// A rustls connector built from `Settings`.
 #[derive(Clone)]
 pub(super) struct MakeRustls(MakeRustlsConnect);
 
@@ -145,11 +146,7 @@ fn certificates(
         .collect();
     let found = found.map_err(|error| file_error(parameter, path, &error))?;
     if found.is_empty() {
-        return Err(file_error(
-            parameter,
-            path,
-            &"there is no certificate in it",
-        ));
+        return Err(file_error(parameter, path, &"no certificate found"));
     }
     Ok(found)
 }
@@ -208,7 +205,8 @@ fn trust(
         })
 }
 
-/// Trusts everybody, or everybody whom an authority vouches for, under whatever name.
+/// Ignores the host name. Verifies the chain if `trust` is set, and otherwise accepts any
+/// certificate.
 #[derive(Debug)]
 struct Verifier {
     trust: Option<Arc<WebPkiServerVerifier>>,
@@ -227,7 +225,7 @@ impl ServerCertVerifier for Verifier {
         let Some(trust) = &self.trust else {
             return Ok(ServerCertVerified::assertion());
         };
-        // The name is looked at last, when all else was found to be good.
+        // rustls checks the name last, so a name error implies a valid chain.
         match trust.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now) {
             Err(rustls::Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },

@@ -1,12 +1,12 @@
-//! What a script is given: packed as one, so that Redis reads one argument for each call however many it has.
+//! Packs the arguments of a script call into a single Redis argument.
 
 use redis::{RedisWrite, ToRedisArgs};
 use std::io;
 
-/// What most calls have room in.
+/// Large enough for most calls.
 const INITIAL_CAPACITY: usize = 512;
 
-/// Strings in MessagePack, one behind the other.
+/// Concatenated MessagePack strings.
 #[derive(Debug)]
 pub(super) struct Arguments(Vec<u8>);
 
@@ -15,7 +15,7 @@ impl Arguments {
         Self(Vec::with_capacity(INITIAL_CAPACITY))
     }
 
-    /// Adds what Redis would be given by itself for it: one argument, or as many as it has parts.
+    /// Appends a value. A slice adds one argument per element, as in a Redis command.
     pub(super) fn arg(&mut self, argument: impl ToRedisArgs) -> &mut Self {
         argument.write_redis_args(self);
         self
@@ -29,7 +29,7 @@ impl Arguments {
 impl RedisWrite for Arguments {
     fn write_arg(&mut self, argument: &[u8]) {
         rmp::encode::write_str_len(&mut self.0, length(argument.len()))
-            .expect("a vector takes whatever is written");
+            .expect("writing to a Vec cannot fail");
         self.0.extend_from_slice(argument);
     }
 
@@ -42,10 +42,10 @@ impl RedisWrite for Arguments {
 }
 
 fn length(bytes: usize) -> u32 {
-    u32::try_from(bytes).expect("no message that is taken is as long")
+    u32::try_from(bytes).expect("the message size limit is below 4 GiB")
 }
 
-/// An argument that is written in parts.
+/// Buffers an argument and appends it on drop.
 struct ArgWriter<'a> {
     arguments: &'a mut Arguments,
     bytes: Vec<u8>,
@@ -79,7 +79,7 @@ mod tests {
         arguments
             .writer_for_next_arg()
             .write_all(b"c")
-            .expect("it takes it");
+            .expect("write succeeds");
         let expected = b"\xa1a\xa3-12\xa0\xa1b\xa1c";
         assert_eq!(arguments.packed(), expected);
     }

@@ -1,8 +1,9 @@
-//! Calls of a script that are made at once go to Redis as one: a bunch. So they share what a call costs beside its script: a command
-//! to be written, read and answered, and the wake-up of whoever waits for that.
+//! Batches concurrent calls of the same script into one `EVALSHA` to share the per-command I/O and
+//! task wake-up cost.
 //!
-//! No call waits for company while none of its script is on its way on its connection. Those that come meanwhile make up the next
-//! bunch, the larger the more there is to do. One that is full does not wait either.
+//! There is no batching timer. A call is sent immediately if its script has no batch in flight on
+//! the connection. Calls that arrive meanwhile form the next batch, so batches grow with load. A
+//! full batch is also sent immediately.
 
 use super::arguments::Arguments;
 use super::liveness::Liveness;
@@ -14,37 +15,37 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 use tokio::sync::oneshot;
 
-/// With so much to say the next call is left to the next bunch.
+/// A batch takes no more calls once its arguments reach this size.
 const MAX_BATCH_BYTES: usize = 64 * 1024;
 
-/// A call of a script.
+/// One script invocation.
 pub(super) struct Call {
     pub(super) script: &'static Lua,
     pub(super) keys: Vec<String>,
     pub(super) arguments: Arguments,
-    /// When it is given up. One that is on its way by then is made all the same, unless Redis is told when it is too late.
+    /// Expired calls are not sent. A call already in flight still runs, unless the script checks
+    /// its deadline argument.
     pub(super) deadline: Instant,
 }
 
-/// What a script returned, or why it did not.
 pub(super) type CallResult = Result<Value, RedisError>;
 
-/// The calls of scripts on a connection. Cheap to clone.
+/// Batches the script calls of one connection. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Batcher {
     connection: MultiplexedConnection,
-    /// Of a bunch. Redis does nothing else while it runs one.
+    /// Maximum batch size. Redis is blocked while it runs a batch.
     max_calls: usize,
-    /// Each at its script's number.
+    /// Indexed by `Lua::index`.
     queues: Arc<[Mutex<Queue>]>,
     liveness: Liveness,
 }
 
-/// The calls of a script that are to be made.
+/// The unsent calls of one script.
 #[derive(Default)]
 struct Queue {
     pending: VecDeque<PendingCall>,
-    /// How many send them, a bunch at a time each.
+    /// Number of sender tasks. Each has at most one batch in flight.
     senders: usize,
 }
 
@@ -54,7 +55,7 @@ struct PendingCall {
 }
 
 impl Batcher {
-    /// With a single call to a bunch none waits for another.
+    /// A `max_calls` of 1 disables batching.
     pub(super) fn new(
         connection: MultiplexedConnection,
         liveness: Liveness,
@@ -68,7 +69,7 @@ impl Batcher {
         }
     }
 
-    /// Makes a call, whether or not anybody still waits for the answer by then.
+    /// Queues a call. Dropping the receiver does not cancel it.
     pub(super) fn submit(&self, call: Call) -> oneshot::Receiver<CallResult> {
         let (sender, response) = oneshot::channel();
         let index = call.script.index;
@@ -84,13 +85,13 @@ impl Batcher {
 
     fn queue(&self, index: usize) -> MutexGuard<'_, Queue> {
         let queue = self.queues[index].lock();
-        queue.expect("nothing panics while it holds the line")
+        queue.expect("mutex poisoned")
     }
 
-    /// Sends one bunch of a script after the other, until nobody waits.
+    /// Sends batches of one script until this task is no longer needed.
     async fn send(mut self, index: usize) {
         loop {
-            // Whoever is about to make a call comes along.
+            // Let other runnable tasks join the batch.
             tokio::task::yield_now().await;
             let Some(batch) = self.queue(index).next_batch(self.max_calls) else {
                 return;
@@ -100,7 +101,8 @@ impl Batcher {
         }
     }
 
-    /// Has a bunch run, and answers its calls. Those that Redis left, since the others had taken it long enough, are returned.
+    /// Runs a batch and delivers the results. Returns the calls that Redis skipped because the
+    /// batch used up its time budget.
     async fn run(&mut self, mut batch: VecDeque<PendingCall>) -> VecDeque<PendingCall> {
         let calls = || batch.iter().map(|pending| &pending.call);
         let (Some(first), Some(deadline)) =
@@ -122,7 +124,7 @@ impl Batcher {
             Ok(Ok(Value::Array(responses))) if !responses.is_empty() => responses,
             Ok(Ok(_)) => return fail_all(batch, &unexpected_reply()),
             Ok(Err(error)) => return fail_all(batch, &error),
-            // Each of those who wait has a limit of its own, and this was the last.
+            // This was the latest deadline in the batch, so every caller has timed out.
             Err(_) => return VecDeque::new(),
         };
         for response in responses {
@@ -138,7 +140,7 @@ impl Batcher {
 }
 
 impl Queue {
-    /// Takes a call. True where one more is to send: nobody does, or a bunch has just become full.
+    /// Queues a call. Returns whether to spawn a sender: there is none, or a batch just filled up.
     fn push(&mut self, pending: PendingCall, max_calls: usize) -> bool {
         self.pending.push_back(pending);
         let needs_sender = self.senders == 0 || self.pending.len().is_multiple_of(max_calls);
@@ -146,7 +148,8 @@ impl Queue {
         needs_sender
     }
 
-    /// What is to be sent next. None where a sender has nothing left to do: what is not a full bunch is for the last of them.
+    /// Returns the next batch, or `None` if the sender should exit. Only the last remaining sender
+    /// takes a partial batch.
     fn next_batch(&mut self, max_calls: usize) -> Option<VecDeque<PendingCall>> {
         let is_last = self.senders == 1;
         if self.pending.is_empty() || !(is_last || self.pending.len() >= max_calls) {
@@ -159,7 +162,7 @@ impl Queue {
             let Some(next) = self.pending.pop_front() else {
                 break;
             };
-            // Whoever waited was told that it failed.
+            // Drop calls that have already timed out.
             if now < next.call.deadline {
                 bytes += next.call.arguments.packed().len();
                 batch.push_back(next);
@@ -168,7 +171,7 @@ impl Queue {
         Some(batch)
     }
 
-    /// Has calls be the first of the next bunch.
+    /// Returns calls to the front of the queue, preserving their order.
     fn requeue(&mut self, rest: VecDeque<PendingCall>) {
         for next in rest.into_iter().rev() {
             self.pending.push_front(next);
@@ -178,12 +181,12 @@ impl Queue {
 
 impl PendingCall {
     fn respond(self, response: CallResult) {
-        // Whoever asked may have gone away.
+        // The caller may have been cancelled.
         let _ = self.response.send(response);
     }
 }
 
-/// Nothing is left of a bunch of which each call came to the same error.
+/// Fails every call with the same error, leaving none to requeue.
 fn fail_all(batch: VecDeque<PendingCall>, error: &RedisError) -> VecDeque<PendingCall> {
     for pending in batch {
         pending.respond(Err(error.clone()));
@@ -191,7 +194,7 @@ fn fail_all(batch: VecDeque<PendingCall>, error: &RedisError) -> VecDeque<Pendin
     VecDeque::new()
 }
 
-/// What Redis would have said of a call that was run by itself.
+/// Parses a per-call error into the error that an unbatched call would have returned.
 fn as_error(text: &str) -> RedisError {
     match redis::parse_redis_value(format!("-{text}\r\n").as_bytes()) {
         Ok(Value::ServerError(error)) => error.into(),
@@ -201,9 +204,9 @@ fn as_error(text: &str) -> RedisError {
 }
 
 fn unexpected_reply() -> RedisError {
-    RedisError::from((ErrorKind::UnexpectedReturnType, "no answer of a script"))
+    RedisError::from((ErrorKind::UnexpectedReturnType, "unexpected script reply"))
 }
 
 fn connection_lost() -> RedisError {
-    RedisError::from((ErrorKind::Io, "the connection broke"))
+    RedisError::from((ErrorKind::Io, "connection lost"))
 }

@@ -1,4 +1,4 @@
-//! Redis beside a ledger: a fast copy of what the ledger decides, and what there is from before there was one.
+//! Redis as a cache in front of the ledger, and export of claims that the ledger lacks.
 
 use super::arguments::Arguments;
 use super::claims::{in_flight, policy_number, replay};
@@ -13,36 +13,35 @@ use crate::domain::record::{Record, RecordState, RecordedResponse, SpentToken};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// What Redis has to say to a Claim.
+/// The result of looking up a claim in the cache.
 #[derive(Debug)]
 pub enum CacheLookup {
-    /// This, and no ledger would say anything else.
+    /// A hit that needs no confirmation from the ledger.
     Final(ClaimOutcome),
-    /// This, unless the ledger has a later version than this one.
+    /// A hit that is valid unless the ledger has a newer version than this.
     UnlessLater(ClaimOutcome, i64),
-    /// Nothing that counts.
+    /// A miss: query the ledger.
     Ask,
-    /// Something that the ledger has to hear first.
+    /// The record exists only in Redis and must be imported into the ledger first.
     Unledgered,
 }
 
-/// Whom a copy concerns beside those that the record names.
+/// Subscribers to register when writing a cache entry.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct CacheSubscribers {
-    /// A call here waits for the claim in flight to end.
+    /// A request on this instance is waiting for the in-flight claim to end.
     pub waits_here: bool,
-    /// The message of a stream that renewed the lease.
+    /// The keep-alive stream request that renewed the lease.
     pub asked: Option<StreamRequest>,
 }
 
-/// The part of the usual time that a call waits for Redis which the ledger can answer as well.
 const CACHE_TIMEOUT_DIVISOR: u32 = 4;
-/// Keys that are looked at in one page while a new ledger takes in what Redis has.
+/// Keys per page during an import into the ledger.
 const PAGE: usize = 200;
 
 impl Store {
-    /// Looks whether Redis can answer a claim where a ledger decides, whose epoch this is. With `told_of_end` this service is
-    /// told when a claim in flight ends that is in the way.
+    /// Tries to serve a claim from the cache, ignoring entries older than the ledger's `epoch`.
+    /// With `notify_on_end`, this instance gets a wake-up when a conflicting in-flight claim ends.
     pub async fn peek_claim(
         &self,
         claim: &Claim,
@@ -81,7 +80,7 @@ impl Store {
         }
     }
 
-    /// Copies what the ledger says of a claim, unless Redis has what is newer.
+    /// Caches a ledger record, unless Redis has a newer version.
     pub async fn mirror_claim(
         &self,
         id: &ClaimId,
@@ -95,7 +94,7 @@ impl Store {
                 call.arg(self.subscriber(subscribers.waits_here))
                     .arg(&owner)
                     .arg(stamp)
-                    // Not later than it was: else a lease would be over here after it is in the ledger.
+                    // Use a lower bound, so that the cached lease never outlasts the ledger's.
                     .arg(self.clock.not_after(record.as_of));
                 add_record(call, record);
             })
@@ -106,7 +105,8 @@ impl Store {
         }
     }
 
-    /// What Redis knows of a claim that was never in a ledger, or that the ledger may have lost: whose version is lower than this.
+    /// Returns a record that was never in the ledger, or that the ledger may have lost because its
+    /// version is below `lost_before`.
     pub async fn export_claim(
         &self,
         id: &ClaimId,
@@ -126,29 +126,30 @@ impl Store {
         }
     }
 
-    /// Some of the claims that Redis has a record of, and where to look on; nowhere after the last.
+    /// Returns a page of the claim IDs in Redis and the position of the next page.
     pub async fn scan_claim_ids(
         &self,
         from: &Position,
         deadline: Instant,
     ) -> Result<(Vec<ClaimId>, Position), Failure> {
-        let everything = Prefix::parse(String::new()).map_err(|_| internal_error("no prefix"))?;
+        let everything = Prefix::parse(String::new())
+            .map_err(|_| internal_error("empty prefix was rejected"))?;
         let pattern = keys::claims_pattern(None, &everything);
         self.scan_ids(&pattern, PAGE, from, deadline, keys::parse_claim)
             .await
     }
 
-    /// How long a call waits for Redis that the ledger can answer as well.
+    /// How long a request waits for Redis before falling back to the ledger.
     pub fn short_timeout(&self) -> Duration {
         self.settings.timeout / CACHE_TIMEOUT_DIVISOR
     }
 
-    /// Whether Redis answered when it was looked at last, if it was.
+    /// Whether the last health check succeeded; `true` before the first.
     pub fn seems_up(&self) -> bool {
         self.up.load(Ordering::Relaxed)
     }
 
-    /// What scripts are to tell of the end of a claim in flight: this service, or nobody.
+    /// The instance to notify when an in-flight claim ends; empty for none.
     pub(super) fn subscriber(&self, notify_on_end: bool) -> &str {
         if notify_on_end {
             self.instance_id.as_str()
@@ -271,7 +272,7 @@ pub(super) fn exported(fields: &mut Fields, as_of: Instant) -> Result<Record, Fa
     })
 }
 
-/// As the scripts number the states.
+/// Indexed by the scripts' state numbers.
 const STATES: [RecordState; 5] = [
     RecordState::None,
     RecordState::InFlight,
@@ -288,7 +289,7 @@ fn state_of(number: i64) -> Result<RecordState, Failure> {
     let state = usize::try_from(number).ok().and_then(|n| STATES.get(n));
     state
         .copied()
-        .ok_or_else(|| internal_error(format!("a script told of the state {number}")))
+        .ok_or_else(|| internal_error(format!("unknown record state in script reply: {number}")))
 }
 
 impl Store {

@@ -1,4 +1,4 @@
-//! The transitions of a claim: what each script is given, and what its reply means.
+//! Claim operations: encodes script arguments and decodes replies.
 
 use super::arguments::Arguments;
 use super::leases::{MAX_RETRY_AFTER, StreamRequest, loss, optional, renewed};
@@ -21,8 +21,8 @@ use crate::trace::{self, Origin};
 use std::time::{Duration, Instant};
 
 impl Store {
-    /// Claims a key; `nonce` names the call, for [`Store::undo_claim`]. With `told_of_end` this service is told when a claim
-    /// in flight ends that is in the way.
+    /// Claims a key. `nonce` identifies the request for [`Store::undo_claim`]. With
+    /// `notify_on_end`, this instance gets a wake-up when a conflicting in-flight claim ends.
     pub async fn claim(
         &self,
         claim: &Claim,
@@ -51,7 +51,7 @@ impl Store {
             "claimed" => match self.claimed(claim, &mut reply) {
                 Ok(claimed) => Ok(ClaimOutcome::Claimed(claimed)),
                 Err(failure) => {
-                    // A grant that nobody can be told of must not stand in the way.
+                    // Roll back a grant that cannot be delivered, or it would block the key.
                     let undone = self
                         .undo_claim(&claim.id, &claim.token, nonce, deadline)
                         .await;
@@ -67,7 +67,7 @@ impl Store {
             "response_lost" => Err(Failure::ResponseLost),
             "mismatch" => {
                 let operation = reply.fields().text()?;
-                // A fingerprint under a key that is gone says nothing.
+                // Fingerprints cannot be compared if the encryption key was removed.
                 if !self.encryptor.has_key_for(&reply.fields().bytes()?) {
                     return Err(Failure::SealingKeyGone);
                 }
@@ -144,13 +144,13 @@ impl Store {
         })
     }
 
-    /// The largest retention of whoever has the key, in milliseconds.
+    /// The tenant's maximum retention in milliseconds.
     pub(super) fn max_retention(&self, id: &ClaimId) -> u64 {
         self.settings.max_retention.of(&id.tenant).millis().get()
     }
 
-    /// Looks whether a claim in flight still is, and has this service told when it ends. Returns when its lease is over at
-    /// the latest, seen from now; none where it has ended.
+    /// Subscribes this instance to the end of an in-flight claim. Returns the remaining lease time,
+    /// rounded up, or `None` if the claim has already ended.
     pub async fn watch_claim(
         &self,
         id: &ClaimId,
@@ -171,7 +171,7 @@ impl Store {
         }
     }
 
-    /// Takes back the grant that the call named `nonce` created, unless somebody has heard of it.
+    /// Rolls back the grant created by the request `nonce`, unless a client has received it.
     pub async fn undo_claim(
         &self,
         id: &ClaimId,
@@ -190,7 +190,8 @@ impl Store {
         }
     }
 
-    /// Extends the lease on a claim, for a stream if one asked, and can save a checkpoint.
+    /// Renews a claim's lease and saves the checkpoint, if any. `stream_request` is set for
+    /// renewals from a keep-alive stream.
     pub async fn renew_claim(
         &self,
         renewal: &RenewClaim,
@@ -223,7 +224,7 @@ impl Store {
         renewed(&mut reply)
     }
 
-    /// Stores the result of the work.
+    /// Completes a claim and stores its response.
     pub async fn complete(
         &self,
         completion: &Complete,
@@ -275,14 +276,14 @@ impl Store {
             "lost" => Ok(CompleteOutcome::Lost(loss(&mut reply)?)),
             "other" => match self.encryptor.has_key_for(&reply.fields().bytes()?) {
                 true => Ok(CompleteOutcome::Lost(LossReason::Completed)),
-                // A digest under a key that is gone says nothing.
+                // Digests cannot be compared if the encryption key was removed.
                 false => Err(Failure::SealingKeyGone),
             },
             _ => Err(reply.unexpected_kind()),
         }
     }
 
-    /// Gives a claim up.
+    /// Abandons a claim.
     pub async fn abandon(
         &self,
         abandonment: &Abandon,
@@ -312,7 +313,7 @@ impl Store {
         }
     }
 
-    /// What an operator sees of a key; `None` where it is not known.
+    /// Returns a claim's details, or `None` if the key is unknown.
     pub async fn get_claim(
         &self,
         id: &ClaimId,
@@ -327,7 +328,7 @@ impl Store {
         }
     }
 
-    /// Settles a claim whose holder no longer does.
+    /// Applies an operator's resolution to a claim.
     pub async fn resolve_claim(
         &self,
         request: &ResolveClaim,
@@ -373,7 +374,7 @@ impl Store {
     }
 }
 
-/// A response as the scripts take it; none where only the fact is remembered.
+/// An encoded response with its status and body size. `None` if no response is stored.
 struct Envelope(Option<(Vec<u8>, i32, usize)>);
 
 impl Envelope {
@@ -439,7 +440,7 @@ pub(super) fn claim_info(id: &ClaimId, reply: &mut Reply) -> Result<Option<Claim
         "ABANDONED" => ClaimState::Abandoned,
         other => {
             return Err(internal_error(format!(
-                "a script described the state {other}"
+                "unknown claim state in script reply: {other}"
             )));
         }
     };

@@ -1,4 +1,4 @@
-//! How a Redis is reached, and by whom.
+//! Redis connection options: address, credentials and TLS.
 
 use redis::{
     Client, ClientTlsConfig, ConnectionAddr, ConnectionInfo, IntoConnectionInfo as _, RedisError,
@@ -11,25 +11,25 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// A URL that no connection can be made from.
+/// The Redis URL is invalid.
 #[derive(Debug, thiserror::Error)]
-#[error("not a Redis URL: use redis://, rediss:// or unix: and no unknown parts")]
+#[error("invalid Redis URL; expected redis://, rediss:// or unix: with supported options only")]
 pub struct BadUrl;
 
-/// Where a Redis is, who asks it, and by what each is known.
+/// The address, credentials and TLS files for connecting to Redis.
 #[derive(Clone, Default)]
 pub struct ConnectOptions {
     /// `redis://`, `rediss://` or `unix:`.
     pub url: String,
-    /// Counts before one in the URL, as does the password.
+    /// User name. Overrides the one in the URL.
     pub user: Option<String>,
-    /// The user's password.
+    /// Password. Overrides the one in the URL.
     pub password: Option<String>,
-    /// The file that holds it.
+    /// File containing the password.
     pub password_file: Option<PathBuf>,
-    /// Who vouches for the server; none means the system's authorities.
+    /// Trusted CA certificates. `None` uses the system trust store.
     pub ca_file: Option<PathBuf>,
-    /// A certificate of our own, and its key.
+    /// Client certificate and private key for mutual TLS.
     pub identity_files: Option<(PathBuf, PathBuf)>,
 }
 
@@ -40,7 +40,6 @@ impl fmt::Debug for ConnectOptions {
 }
 
 impl From<&str> for ConnectOptions {
-    /// With what the URL says alone.
     fn from(url: &str) -> Self {
         Self {
             url: url.to_owned(),
@@ -49,8 +48,8 @@ impl From<&str> for ConnectOptions {
     }
 }
 
-/// Where clients for new connections come from. What is in files is read for each, so that one that was replaced counts from
-/// the next connection on.
+/// Creates Redis clients. Files are reread for every connection, so rotated passwords and
+/// certificates need no restart.
 #[derive(Clone)]
 pub(super) struct Connector {
     options: ConnectOptions,
@@ -59,14 +58,14 @@ pub(super) struct Connector {
 
 impl Connector {
     pub(super) fn new(options: ConnectOptions) -> Result<Self, BadUrl> {
-        // For rediss://. It fails where one is installed already, which will do as well.
+        // Needed for rediss://. Fails harmlessly if a provider is already installed.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let mut info = options
             .url
             .as_str()
             .into_connection_info()
             .map_err(|_| BadUrl)?;
-        // It takes a right of its own, and a round trip for each connection.
+        // CLIENT SETINFO needs an extra permission and a round trip per connection.
         let mut login = info.redis_settings().clone().set_skip_set_lib_name();
         if let Some(user) = &options.user {
             login = login.set_username(user);
@@ -78,7 +77,7 @@ impl Connector {
         Ok(Self { options, info })
     }
 
-    /// The server's address and our user; the password may be another by the next connection.
+    /// The address and user. Does not reflect the password file.
     pub(super) fn info(&self) -> &ConnectionInfo {
         &self.info
     }
@@ -87,7 +86,7 @@ impl Connector {
         let mut info = self.info.clone();
         if let Some(file) = &self.options.password_file {
             let password = String::from_utf8_lossy(&read(file)?).into_owned();
-            // Files of secrets end in a line break more often than not.
+            // Secret files usually end with a newline.
             let password = password.strip_suffix('\n').unwrap_or(&password);
             let password = password.strip_suffix('\r').unwrap_or(password);
             let login = info.redis_settings().clone().set_password(password);
@@ -113,7 +112,7 @@ impl Connector {
 }
 
 impl Connector {
-    /// The reason for a connection that did not come about, in words that say which setting to look at where it is TLS.
+    /// Rewrites a TLS connection error to name the relevant setting. Other errors pass through.
     pub(super) fn explain_tls_error(&self, error: RedisError) -> RedisError {
         let Some(cause) = io_error(&error) else {
             return error;
@@ -121,10 +120,11 @@ impl Connector {
         let is_tls = matches!(self.info.addr(), ConnectionAddr::TcpTls { .. });
         let message = match tls_error(cause) {
             Some(problem) => describe_tls_error(problem),
-            // With TLS 1.3 a server looks at a client's certificate when the client is through already.
+            // In TLS 1.3 the server checks the client certificate after the client has finished its
+            // handshake, so a rejection can look like a closed connection.
             None if is_tls && CLOSED.contains(&cause.kind()) => {
                 format!(
-                    "{CLIENT_CERT_REJECTED}, or closes the connection for another reason: {cause}"
+                    "{CLIENT_CERT_REJECTED}, or closed the connection for another reason: {cause}"
                 )
             }
             None => return error,
@@ -134,7 +134,7 @@ impl Connector {
 }
 
 const CLIENT_CERT_REJECTED: &str =
-    "redis does not take the client certificate (redis-cert-file), or wants one";
+    "redis requires or rejected the client certificate (redis-cert-file)";
 const CLOSED: [io::ErrorKind; 4] = [
     io::ErrorKind::ConnectionReset,
     io::ErrorKind::ConnectionAborted,
@@ -142,7 +142,7 @@ const CLOSED: [io::ErrorKind; 4] = [
     io::ErrorKind::UnexpectedEof,
 ];
 
-/// What went wrong with TLS, without the host that a certificate was not for.
+/// Describes a TLS error without revealing host names.
 pub(super) fn describe_tls_error(error: &rustls::Error) -> String {
     use rustls::{AlertDescription as Alert, CertificateError as Bad, Error};
     match error {
@@ -158,16 +158,16 @@ pub(super) fn describe_tls_error(error: &rustls::Error) -> String {
             | Alert::UnsupportedCertificate),
         ) => format!("{CLIENT_CERT_REJECTED}: {alert:?}"),
         Error::InvalidCertificate(Bad::NotValidForName | Bad::NotValidForNameContext { .. }) => {
-            "the certificate of redis is for another name than the one in redis-url".to_owned()
+            "redis certificate does not match the host name in redis-url".to_owned()
         }
         Error::InvalidCertificate(problem) => {
-            format!("the certificate of redis is not trusted (redis-ca-file): {problem}")
+            format!("redis certificate is not trusted (redis-ca-file): {problem}")
         }
         other => other.to_string(),
     }
 }
 
-/// What the system, or TLS, said of a connection.
+/// The underlying I/O error, which may wrap a TLS error.
 pub(super) fn io_error(error: &RedisError) -> Option<&io::Error> {
     let source = error.source()?;
     let shared = source.downcast_ref::<Arc<dyn Error + Send + Sync>>()?;

@@ -1,7 +1,7 @@
-//! Looks at a Redis with the eyes of an operator: what it is, what it keeps, and whether it lets us do what we must.
+//! Redis diagnostics for `claimlock doctor`: version, persistence, memory, clock and permissions.
 //!
-//! Says what was found, in types; what to think of it and what to do is for others to say. Every step is bounded, and what
-//! is written for it is gone within seconds.
+//! This module collects facts and the CLI evaluates them. Every step has a timeout, and all test
+//! data expires within seconds.
 
 mod clock;
 mod connectivity;
@@ -22,65 +22,65 @@ use super::connector::{ConnectOptions, Connector};
 use super::health::probe_write;
 use crate::domain::clock_skew::ClockSkew;
 
-/// What was found at a Redis that answers.
+/// Diagnostics of a reachable Redis server.
 #[derive(Debug)]
 pub struct Diagnostics {
-    /// How long it took to answer a PING.
+    /// Round-trip time of a PING.
     pub round_trip: Duration,
-    /// What it is.
+    /// Product, version and role.
     pub server: ProbeResult<Server>,
-    /// What it keeps.
+    /// Persistence settings and status.
     pub persistence: ProbeResult<Persistence>,
-    /// How much it may hold, and what it does when it holds that.
+    /// Memory limit and eviction policy.
     pub memory: ProbeResult<Memory>,
-    /// What time it has.
+    /// Clock offset and stability.
     pub clock: ProbeResult<ClockSkew>,
-    /// What its user may do.
+    /// The user's ACL permissions.
     pub rights: Permissions,
-    /// Whether it takes a write.
+    /// Result of a test write.
     pub writes: Writes,
-    /// Whether the scripts do what they should.
+    /// Result of the script smoke test.
     pub scripts: Scripts,
 }
 
-/// What was seen, or why nothing was.
+/// The result of one diagnostic query.
 pub type ProbeResult<T> = Result<T, ProbeError>;
 
-/// Why nothing was seen.
+/// Why a diagnostic query failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProbeError {
-    /// The user may not ask, or the server does not know the question; what it said.
+    /// The command is forbidden or unsupported. Contains the error message.
     Refused(String),
-    /// No answer came in time.
+    /// The query timed out.
     NoAnswer,
 }
 
-/// Whether Redis takes a write.
+/// The result of a test write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Writes {
-    /// It does.
+    /// The write succeeded.
     Taken,
-    /// Its memory is full.
+    /// Redis is out of memory.
     OutOfMemory,
-    /// It cannot persist what it has, and so takes no more.
+    /// Writes are disabled because persistence is failing.
     CannotPersist,
-    /// It is a replica.
+    /// The server is a read-only replica.
     ReadOnly,
-    /// It has fewer replicas than it wants.
+    /// `min-replicas-to-write` is not satisfied.
     TooFewReplicas,
-    /// The user may not write what the service writes; [`Examination::rights`] has more.
+    /// Permission denied. See [`Diagnostics::rights`].
     Forbidden,
-    /// Something else, in Redis's words.
+    /// Any other error, with its message.
     Otherwise(String),
-    /// No answer came in time.
+    /// The write timed out.
     NoAnswer,
 }
 
-/// Looks at a Redis, with no question taking longer than this.
+/// Runs all diagnostics. `timeout` applies to each query.
 ///
 /// # Errors
 ///
-/// Where it cannot be asked anything, with the reason.
+/// Fails if Redis is unreachable or rejects the connection.
 pub async fn examine(
     options: impl Into<ConnectOptions>,
     timeout: Duration,
@@ -128,17 +128,16 @@ async fn inspect_writes(probe: &mut Probe) -> Writes {
 
 const REFUSALS: [&str; 3] = ["NOPERM", "MISCONF", "MASTERDOWN"];
 
-/// A connection that is asked one question after the other.
+/// A connection for sequential diagnostic queries.
 struct Probe {
     connector: Connector,
     connection: MultiplexedConnection,
     timeout: Duration,
     user: String,
-    /// An answer did not come in time: no other is waited for, so that many questions cost no more than one.
+    /// After one timeout, later queries fail immediately so that timeouts do not add up.
     timed_out: bool,
 }
 
-/// Why a question has no answer.
 enum QueryError {
     Error(RedisError),
     NoAnswer,
@@ -186,7 +185,7 @@ impl Probe {
         let sent = Instant::now();
         match self.query::<redis::Value>(&redis::cmd("PING")).await {
             Ok(_) => Ok(sent.elapsed()),
-            // An answer all the same: to a user without the right to ask, or of a server that takes no writes, nor this.
+            // These errors still prove that the server is reachable.
             Err(QueryError::Error(error)) if REFUSALS.contains(&error.code().unwrap_or("")) => {
                 Ok(sent.elapsed())
             }

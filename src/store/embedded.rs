@@ -1,10 +1,8 @@
-//! The store of a service that was given none: a Redis or Valkey server of its own, in a folder of
-//! its own.
+//! The embedded store: a supervised Redis or Valkey process, used when no Redis URL is configured.
 //!
-//! The server outlives a service that was killed, because what it holds must. So a start first
-//! looks for a server that was left running in the folder and takes it over; only where there is
-//! certainly none is a new one started. What makes that certain is a lock that the server itself
-//! holds for as long as it lives (see `folder`).
+//! If Claimlock is killed, the process keeps running to preserve its data, and the next startup
+//! adopts it. A new one is spawned only if the lock file that the process holds throughout its life
+//! is free (see `data_dir`).
 
 mod data_dir;
 pub mod inspect;
@@ -24,102 +22,98 @@ use tokio::time;
 use data_dir::DataDir;
 use server::{Exit, Launcher, Process};
 
-/// How long `start` waits for the server to answer. One that cannot run ends within milliseconds;
-/// one that has much to load takes longer, and the pool waits for it.
+/// How long `start` waits for readiness. A broken server exits within milliseconds. One with a
+/// large dataset may load for longer, and the pool waits for it.
 const STARTUP_WAIT: Duration = Duration::from_secs(2);
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
-/// A server that ran for this long before it ended is not in a loop of failing starts.
+/// Uptime after which the restart backoff is reset.
 const STABLE_UPTIME: Duration = Duration::from_secs(10);
 
-/// What the embedded server needs to know.
+/// Settings of the embedded server.
 #[derive(Debug, Clone)]
 pub struct EmbeddedSettings {
-    /// Where the server keeps its append-only file, its socket and its log. Created with mode 0700
-    /// if absent.
+    /// Directory for the append-only file, socket and log. Created with mode 0700 if absent.
     pub data_dir: PathBuf,
-    /// Sync the append-only file before every answer, instead of once a second. Without, a crash of the
-    /// machine loses the last second or two; so does the server's own death while a slow disk is
-    /// still at the sync before, since the server answers meanwhile what it has not written yet.
+    /// Fsync before every response instead of once a second. Otherwise a host crash loses the last
+    /// second or two of writes. So does a server crash during a slow fsync, because the server
+    /// keeps acknowledging writes that it has only buffered.
     pub fsync_always: bool,
 }
 
-/// Why there is no embedded server.
+/// Why the embedded server could not be started.
 #[derive(Debug, thiserror::Error)]
 pub enum EmbeddedError {
     /// Neither `valkey-server` nor `redis-server` was found.
     #[error(
         "neither valkey-server nor redis-server is on PATH: install one with \
          `apt-get install redis-server` (macOS: `brew install redis`, Fedora: `dnf install valkey`), \
-         or name a running one with --redis-url"
+         or connect to a running server with --redis-url"
     )]
     NoServerProgram,
-    /// The data folder, or a file in it, cannot be made, read or written.
-    #[error("cannot use the data folder {}: {source}", path.display())]
+    /// The data directory or a file in it cannot be created, read or written.
+    #[error("cannot use data directory {}: {source}", path.display())]
     Folder {
-        /// The folder or the file in it.
+        /// The directory or file.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying error.
         source: io::Error,
     },
-    /// Another service holds the folder.
+    /// Another instance has locked the data directory.
     #[error(
-        "the data folder {} is used by another claimlock{}: stop that one, or name another folder \
-         with --data-dir",
+        "data directory {} is in use by another claimlock{}; stop it or set a different --data-dir",
         path.display(),
         pid_suffix(*pid)
     )]
     FolderInUse {
-        /// The folder.
+        /// The data directory.
         path: PathBuf,
-        /// The other service, where it left its process id.
+        /// The other instance's process ID, if recorded.
         pid: Option<i32>,
     },
-    /// The socket's path does not fit into a socket address, and this system has no other way to
-    /// reach it.
+    /// The socket path is too long, and `/proc/self/fd` is not available to shorten it.
     #[error(
-        "the path of the data folder {} is too long for a Unix socket: name a shorter one \
-         with --data-dir",
+        "data directory path {} is too long for a Unix socket; set a shorter --data-dir",
         path.display()
     )]
     PathTooLong {
-        /// The folder.
+        /// The data directory.
         path: PathBuf,
     },
-    /// Something that is not this folder's server answers on its socket.
-    #[error("{} is the socket of a server that does not keep its data there", path.display())]
+    /// An unrelated server is listening on the data directory's socket.
+    #[error("socket {} belongs to a server with a different data directory", path.display())]
     ForeignServer {
         /// The socket.
         path: PathBuf,
     },
-    /// A server was left running in the folder, does not answer, and could not be ended.
+    /// A server from a previous run is unresponsive and could not be stopped.
     #[error(
-        "a server that was left running in {} does not answer: end it{} and start again",
+        "embedded server from a previous run in {} is not responding; stop it{} and try again",
         path.display(),
         pid_suffix(*pid)
     )]
     Unreachable {
-        /// The folder.
+        /// The data directory.
         path: PathBuf,
-        /// The server, where its process id is known.
+        /// The server's process ID, if known.
         pid: Option<i32>,
     },
-    /// The server's program could not be run.
+    /// The server executable could not be run.
     #[error("cannot run {}: {source}", program.display())]
     Spawn {
-        /// The program.
+        /// The executable.
         program: PathBuf,
-        /// What the system said.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The server ended before it answered.
+    /// The server exited during startup.
     #[error(
-        "the embedded server ended at its start{}; the end of {}:\n{log_tail}",
+        "embedded server exited during startup{}; last lines of {}:\n{log_tail}",
         status_suffix(*status),
         log.display()
     )]
     Ended {
-        /// How it ended, where known.
+        /// The exit status, if known.
         status: Option<ExitStatus>,
         /// The server's log.
         log: PathBuf,
@@ -139,10 +133,9 @@ fn status_suffix(status: Option<ExitStatus>) -> String {
         .unwrap_or_default()
 }
 
-/// A running server and the task that keeps it running.
+/// A running server and its supervisor task.
 ///
-/// Dropped without [`Embedded::stop`], it leaves the server running, as a service does that is
-/// killed: the next start on the folder takes it over.
+/// Dropping it without [`Embedded::stop`] leaves the server running for the next startup to adopt.
 #[derive(Debug)]
 pub struct Embedded {
     url: String,
@@ -152,16 +145,16 @@ pub struct Embedded {
 }
 
 impl Embedded {
-    /// Starts a server found on `PATH`, or takes over the one that was left running in the folder,
-    /// and starts it again from then on whenever it dies.
+    /// Starts a server from `PATH` or adopts the one running in the data directory, and restarts it
+    /// whenever it exits.
     ///
-    /// Returns when the server answers, or after two seconds if it is still loading by then. A
-    /// server that ends before is an error that shows what it logged.
+    /// Returns once the server is ready, or after two seconds if it is still loading. If it exits
+    /// before then, the error includes the end of its log.
     pub async fn start(settings: EmbeddedSettings) -> Result<Self, EmbeddedError> {
         Self::start_from(settings, &env::var_os("PATH").unwrap_or_default()).await
     }
 
-    /// [`Embedded::start`] with folders to search in place of `PATH`, written like it.
+    /// Like [`Embedded::start`], but searches `search_path` instead of `PATH`.
     pub async fn start_from(
         settings: EmbeddedSettings,
         search_path: &OsStr,
@@ -179,9 +172,9 @@ impl Embedded {
                 let Exit { status, log_tail } = exit;
                 return Err(EmbeddedError::Ended { status, log: launcher.log_path(), log_tail });
             }
-            answered = time::timeout(STARTUP_WAIT, launcher.wait_ready()) => {
-                if answered.is_err() {
-                    tracing::warn!("the embedded server does not answer yet, or is still loading");
+            ready = time::timeout(STARTUP_WAIT, launcher.wait_ready()) => {
+                if ready.is_err() {
+                    tracing::warn!("embedded server is not ready yet; it may still be loading data");
                 }
             }
         }
@@ -195,26 +188,25 @@ impl Embedded {
         })
     }
 
-    /// The server's address in the form that the Redis driver takes for Unix sockets.
+    /// The server's `unix://` URL.
     pub fn redis_url(&self) -> String {
         self.url.clone()
     }
 
-    /// The server's socket, as this process can connect to it.
+    /// The socket path. May be valid only within this process.
     pub fn socket_path(&self) -> &Path {
         &self.socket
     }
 
-    /// Ends the server in order, so that it syncs its file; kills it if that takes longer than
-    /// `within`.
+    /// Shuts the server down gracefully so that it syncs its data, and kills it after `timeout`.
     ///
-    /// Killing can lose what was answered for while a slow disk was at a sync; see
+    /// Killing it during a slow fsync can lose acknowledged writes; see
     /// [`EmbeddedSettings::fsync_always`].
     pub async fn stop(self, timeout: Duration) {
-        // A watch that is gone has nothing left to stop; joining it tells why.
+        // If the supervisor has already exited, joining it reports why.
         let _ = self.stop.send(timeout);
         if let Err(error) = self.supervisor.await {
-            tracing::error!(%error, "the embedded server's watch failed");
+            tracing::error!(%error, "embedded server supervisor failed");
         }
     }
 }
@@ -227,14 +219,13 @@ async fn shut_down(launcher: &Launcher, process: Process, timeout: Duration) {
             .await;
     } else {
         tracing::error!(
-            "the embedded server cannot write down what it answered, since its disk is full: it is left running, for the next start to \
-             take over once there is room"
+            "embedded server cannot persist acknowledged writes because the disk is full; \
+             it is left running, so free disk space and restart claimlock"
         );
     }
 }
 
-/// Starts the server again whenever it ends, until it is told to stop it. Where the teller is
-/// dropped without a word, the server is left running.
+/// Restarts the server until `stop` fires. Dropping the sender leaves the server running.
 async fn supervise(
     launcher: Launcher,
     mut process: Process,
@@ -258,7 +249,7 @@ async fn supervise(
         tracing::error!(
             status = exit.status.map(tracing::field::display),
             log_tail = exit.log_tail,
-            "the embedded server ended, starting it again"
+            "embedded server exited; restarting"
         );
         process = loop {
             tokio::select! {
@@ -266,8 +257,8 @@ async fn supervise(
                 _ = &mut stop => return,
             }
             backoff = (backoff * 2).min(MAX_BACKOFF);
-            // Spawning is the last thing that bring_up does, so a stop never drops it with a server
-            // just started.
+            // Cancel-safe: `start_or_adopt` does not await after spawning, so it cannot leak a
+            // process.
             tokio::select! {
                 started = launcher.start_or_adopt() => match started {
                     Ok(process) => break process,

@@ -1,4 +1,4 @@
-//! What holds of replies whatever Redis says, for the fuzzers in `fuzz/`.
+//! Reply-parsing invariants for the fuzz targets in `fuzz/`.
 
 use super::reply::{Fields, Reply};
 use super::{cache, claims, keys, leases, locks};
@@ -9,7 +9,7 @@ use std::time::Instant;
 
 type Read = fn(&mut Reply) -> Result<(), Failure>;
 
-/// Everything that replies are read as.
+/// Every reply decoder.
 const READERS: [Read; 10] = [
     |reply| claims::in_flight(reply).map(drop),
     |reply| claims::replay(&Encryptor::off(), &claim_id(), reply).map(drop),
@@ -23,14 +23,14 @@ const READERS: [Read; 10] = [
     |reply| reply.duration().map(drop),
 ];
 
-/// A reply, as it comes over the wire, is read or refused, and so is the name of a key.
+/// Checks that decoding arbitrary replies does not panic and that parsed keys round-trip.
 pub fn reply(data: &[u8]) {
     if let Ok(value) = redis::parse_redis_value(data) {
         for read in READERS {
             if let Ok(mut reply) = Reply::parse(value.clone()) {
                 let _ = read(&mut reply);
             }
-            // The same without what each reply begins with, so that more of it is reached.
+            // Also decode without the `{now, kind}` header, for deeper coverage.
             if let Ok(fields) = Fields::of(value.clone()) {
                 let _ = read(&mut Reply::with(fields));
             }

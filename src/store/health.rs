@@ -1,4 +1,4 @@
-//! Looks at Redis at regular intervals: whether it answers, what time it has, and whether it may forget.
+//! Periodic Redis health check. Also samples the clock and warns about settings that can lose data.
 
 use super::doctor::is_new_enough;
 use super::{Store, is_read_only, keys, pool};
@@ -12,15 +12,15 @@ use tokio::sync::watch;
 /// Documented for log filters, so it is independent of the module path.
 const LOG_TARGET: &str = "claimlock::store::watch";
 
-/// Promise 7 of the README holds from the next look after Redis's clock was set back, so the looks are close together.
+/// Short because, after the Redis clock jumps backward, guarantee 7 (docs/guarantees.md) does not
+/// apply until the next check.
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// For how long it is asked how it is set up.
 const CONFIG_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
-/// `#!lua` and functions of newer scripts came with this version.
+/// The first major version that supports `#!lua` script headers.
 pub(super) const OLDEST_VERSION: u32 = 7;
 
 impl Store {
-    /// Says whether Redis answers, for as long as anybody listens. It is taken to be down until the first answer.
+    /// Runs health checks until all receivers are dropped. The value is `false` until one succeeds.
     pub fn watch(&self) -> watch::Receiver<bool> {
         let (up, receiver) = watch::channel(false);
         let store = self.clone();
@@ -32,7 +32,7 @@ impl Store {
                 if let Err(cause) = result.as_ref()
                     && was_up != is_up
                 {
-                    tracing::warn!(target: LOG_TARGET, cause = cause.for_log(), "redis does not answer");
+                    tracing::warn!(target: LOG_TARGET, cause = cause.for_log(), "redis is unavailable");
                 }
                 store.up.store(is_up == Some(true), Ordering::Relaxed);
                 store.metrics.store_is_up(is_up == Some(true));
@@ -41,7 +41,7 @@ impl Store {
                 });
                 if result.is_ok() && was_up != is_up {
                     store.log_config_warnings().await;
-                    tracing::info!(target: LOG_TARGET, "redis answers");
+                    tracing::info!(target: LOG_TARGET, "redis is available");
                 }
                 was_up = is_up;
                 tokio::time::sleep(HEALTH_CHECK_INTERVAL).await;
@@ -65,11 +65,11 @@ impl Store {
         let result = tokio::select! {
             biased;
             result = check => result,
-            () = liveness.closed() => return Err(Cause::new("the connection broke")),
-            () = tokio::time::sleep_until(deadline.into()) => return Err(Cause::new("no answer in time")),
+            () = liveness.closed() => return Err(Cause::new("connection lost")),
+            () = tokio::time::sleep_until(deadline.into()) => return Err(Cause::new("timed out waiting for a response")),
         };
         result.map_err(|error| {
-            // The address may lead to another server by now.
+            // After a failover, the address may point to another server.
             if error.is_io_error() || is_read_only(&error) {
                 liveness.report(&error);
             } else if !self.rejects_writes.load(Ordering::Relaxed) {
@@ -79,7 +79,7 @@ impl Store {
         })
     }
 
-    /// Says what an operator should know. That takes some questions more, for which no caller waits.
+    /// Logs warnings about the Redis configuration. Does not delay requests.
     async fn log_config_warnings(&self) {
         let check = async {
             let conn = self.pool.get(Instant::now() + self.timeout()).await;
@@ -93,16 +93,16 @@ impl Store {
             Ok(Err(cause)) => tracing::debug!(
                 target: LOG_TARGET,
                 cause = cause.for_log(),
-                "could not look how redis is set up"
+                "cannot read the redis configuration"
             ),
             Err(_) => {
-                tracing::debug!(target: LOG_TARGET, "redis did not say in time how it is set up")
+                tracing::debug!(target: LOG_TARGET, "timed out reading the redis configuration")
             }
         }
     }
 }
 
-/// Writes a key that is gone in a moment: after a refusal only this tells whether calls can be answered again.
+/// Writes a short-lived key. After a rejected call, only a write shows that Redis has recovered.
 pub(super) async fn probe_write(
     connection: &mut MultiplexedConnection,
 ) -> Result<(), redis::RedisError> {
@@ -111,7 +111,7 @@ pub(super) async fn probe_write(
     set.exec_async(connection).await
 }
 
-/// What an operator should know about how this Redis is set up.
+/// Checks the version, eviction policy and persistence settings.
 async fn warnings(
     connection: &mut MultiplexedConnection,
 ) -> Result<Vec<String>, redis::RedisError> {
@@ -121,7 +121,7 @@ async fn warnings(
     let version = of("version");
     if is_new_enough(of("server"), version) != Some(true) {
         warnings.push(format!(
-            "redis has version {version}: claimlock needs Redis {OLDEST_VERSION}.0 or Valkey"
+            "unsupported redis version {version}; use Redis {OLDEST_VERSION}.0 or later, or Valkey"
         ));
     }
 
@@ -134,7 +134,7 @@ async fn warnings(
     let config: Option<HashMap<String, String>> = allowed(config.query_async(connection).await)?;
     let Some(config) = config else {
         warnings.push(
-            "redis does not let CONFIG be read: make sure that maxmemory-policy is noeviction and that it persists"
+            "redis rejected CONFIG GET; verify that maxmemory-policy is noeviction and persistence is enabled"
                 .to_owned(),
         );
         return Ok(warnings);
@@ -143,21 +143,21 @@ async fn warnings(
     let policy = setting("maxmemory-policy");
     if policy != "noeviction" {
         warnings.push(format!(
-            "redis may evict keys (maxmemory-policy {policy}): an evicted claim is done again; set it to noeviction"
+            "redis may evict keys (maxmemory-policy {policy}), which can cause duplicate work; set it to noeviction"
         ));
     }
     if setting("appendonly") != "yes" {
         let save = setting("save");
         warnings.push(if save.is_empty() {
-            "redis persists nothing: a restart forgets every claim and lock; set appendonly to yes".to_owned()
+            "redis persistence is disabled: a restart loses all claims and locks; set appendonly to yes".to_owned()
         } else {
-            format!("redis persists by snapshots alone (save {save}): a crash forgets what came after the last; set appendonly to yes")
+            format!("redis persists only snapshots (save {save}): a crash loses writes since the last one; set appendonly to yes")
         });
     }
     Ok(warnings)
 }
 
-/// What Redis says of itself to every user; INFO is kept from many.
+/// Reads server properties with HELLO, which unlike INFO is open to every user.
 pub(super) async fn hello(
     connection: &mut MultiplexedConnection,
 ) -> Result<HashMap<String, String>, redis::RedisError> {
@@ -170,7 +170,7 @@ pub(super) async fn hello(
         .collect())
 }
 
-/// What Redis answered; none where it would not, to a user without the right to ask say.
+/// Maps server errors, such as a denied permission, to `None`.
 fn allowed<T>(response: Result<T, redis::RedisError>) -> Result<Option<T>, redis::RedisError> {
     match response {
         Ok(response) => Ok(Some(response)),

@@ -1,18 +1,22 @@
-//! The one place that builds Redis keys, and reads them back.
+//! Builds and parses all Redis keys.
 //!
-//! The slot rule: everything that belongs to one claim or to one resource shares the hash tag in braces, so that
-//! all of it lives in one slot of a cluster and one script may touch it. Each part of a name is percent-encoded,
-//! so `/`, `{`, `}` and `%` never stand for themselves and no name can be made to look like another:
+//! The keys of one claim or lock share a hash tag, so they map to one cluster slot and one script
+//! can access them all. Name components are percent-encoded, so `/`, `{`, `}` and `%` cannot cause
+//! collisions.
 //!
 //! ```text
-//! cl:c:{tenant/scope/key}      record of a claim
-//! cl:c:{tenant/scope/key}:r    its response, where that is kept for less time than the record, or is large
-//! cl:probe                     see `PROBE`
-//! cl:l:{tenant/resource}:h     holders of a lock        cl:l:{tenant/resource}:m   their limits
-//! cl:l:{tenant/resource}:e     when each ends           cl:l:{tenant/resource}:s   spent tokens
-//! cl:l:{tenant/resource}:l     those that are live       cl:l:{tenant/resource}:q   those that wait, in turn
-//! cl:l:{tenant/resource}:w     what each waits for       cl:l:{tenant/resource}:d   until when it is spoken for
-//! cl:w:service                 the channel on which scripts wake a service
+//! cl:c:{tenant/scope/key}      claim record
+//! cl:c:{tenant/scope/key}:r    response, if it is large or expires before the record
+//! cl:l:{tenant/resource}:h     lock holders
+//! cl:l:{tenant/resource}:e     end time of each hold
+//! cl:l:{tenant/resource}:m     holder limits
+//! cl:l:{tenant/resource}:s     spent tokens
+//! cl:l:{tenant/resource}:l     live holders
+//! cl:l:{tenant/resource}:q     FIFO queue
+//! cl:l:{tenant/resource}:w     waiter details
+//! cl:l:{tenant/resource}:d     waiter heartbeat deadlines
+//! cl:probe                     test write
+//! cl:w:instance                wake-up channel
 //! ```
 
 use super::wakeups::InstanceId;
@@ -21,19 +25,19 @@ use percent_encoding::{
     AsciiSet, NON_ALPHANUMERIC, PercentEncode, percent_decode_str, utf8_percent_encode,
 };
 
-/// What every key begins with.
+/// The prefix of every key.
 pub(super) const PREFIX: &str = "cl:";
 
-/// Written for a moment, to see whether Redis takes a write.
+/// A short-lived key for test writes.
 pub(super) const PROBE: &str = "cl:probe";
 
 const CLAIM: &str = "cl:c:{";
 const LOCK: &str = "cl:l:{";
 const LOCK_ENDS: &str = "}:e";
-/// What every channel begins with.
+/// The prefix of every channel.
 pub(super) const CHANNEL: &str = "cl:w:";
 
-/// What stands for itself: nothing that has a meaning in a key, in a hash tag or in a MATCH pattern.
+/// Escapes every character that is special in a key, hash tag or MATCH pattern.
 const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
 
 fn encode(part: &str) -> PercentEncode<'_> {
@@ -52,7 +56,7 @@ pub(super) fn claim(id: &ClaimId) -> Vec<String> {
     vec![record, response]
 }
 
-/// What all keys of one thing begin with.
+/// The prefix and hash tag shared by all keys of one claim or lock.
 fn tagged<const PARTS: usize>(start: &str, parts: [&str; PARTS]) -> String {
     let length = start.len() + parts.iter().map(|part| part.len() + 1).sum::<usize>();
     let mut tag = String::with_capacity(length);
@@ -74,24 +78,24 @@ pub(super) fn lock(id: &LockId) -> Vec<String> {
     parts.map(|part| [&tag, part].concat()).into()
 }
 
-/// The channel on which scripts wake a service.
+/// The wake-up channel of an instance.
 pub(super) fn channel(instance_id: &InstanceId) -> String {
     format!("{CHANNEL}{}", instance_id.as_str())
 }
 
-/// The MATCH pattern of the records of claims.
+/// The MATCH pattern for claim records.
 pub(super) fn claims_pattern(tenant: Option<&Tenant>, prefix: &Prefix) -> String {
     let tenant = tenant.map_or("*".to_owned(), |tenant| encode(tenant.as_str()).to_string());
     format!("{CLAIM}{tenant}/*/{}*}}", encode(prefix.as_str()))
 }
 
-/// The MATCH pattern of what exists for every lock that is taken.
+/// The MATCH pattern for the `:e` key, which exists for every held lock.
 pub(super) fn locks_pattern(tenant: Option<&Tenant>, prefix: &Prefix) -> String {
     let tenant = tenant.map_or("*".to_owned(), |tenant| encode(tenant.as_str()).to_string());
     format!("{LOCK}{tenant}/{}*{LOCK_ENDS}", encode(prefix.as_str()))
 }
 
-/// The claim whose record a key is; `None` for any other key.
+/// Parses the key of a claim record. Returns `None` for any other key.
 pub(super) fn parse_claim(key: &str) -> Option<ClaimId> {
     let tag = key.strip_prefix(CLAIM)?.strip_suffix('}')?;
     let mut parts = tag.split('/').map(decode);
@@ -106,7 +110,7 @@ pub(super) fn parse_claim(key: &str) -> Option<ClaimId> {
     })
 }
 
-/// The lock whose ends a key holds; `None` for any other key.
+/// Parses the `:e` key of a lock. Returns `None` for any other key.
 pub(super) fn parse_lock(key: &str) -> Option<LockId> {
     let tag = key.strip_prefix(LOCK)?.strip_suffix(LOCK_ENDS)?;
     let (tenant, resource) = tag.split_once('/')?;

@@ -1,4 +1,4 @@
-//! What the scripts of claims and those of locks are given and answer alike, and the leases that streams keep alive.
+//! Lease operations shared by claims and locks, including those for keep-alive streams.
 
 use super::reply::{Reply, internal_error};
 use super::{Store, keys, scripts};
@@ -7,15 +7,15 @@ use crate::domain::failure::Failure;
 use crate::domain::lease::{KeepAliveOwner, LeaseName, LossReason, RenewOutcome};
 use std::time::{Duration, Instant};
 
-/// A caller that is told to ask again is told to do so within this time, since work may end before its lease.
+/// Caps the suggested retry delay, because the holder may finish before its lease expires.
 pub(super) const MAX_RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// An argument that is empty where the script is to use what it knows.
+/// Encodes `None` as an empty string, which makes the script use the stored value.
 pub(super) fn optional(millis: Option<Millis>) -> String {
     millis.map_or_else(String::new, |millis| millis.get().to_string())
 }
 
-/// What a renewal came to.
+/// Decodes a renewal reply.
 pub(super) fn renewed(reply: &mut Reply) -> Result<RenewOutcome, Failure> {
     match reply.kind.as_str() {
         "renewed" => {
@@ -30,49 +30,49 @@ pub(super) fn renewed(reply: &mut Reply) -> Result<RenewOutcome, Failure> {
     }
 }
 
-/// Why the token does not hold what it names.
+/// Decodes the reason in a `lost` reply.
 pub(super) fn loss(reply: &mut Reply) -> Result<LossReason, Failure> {
     let word = reply.fields().text()?;
     LossReason::parse(&word)
-        .ok_or_else(|| internal_error(format!("a script lost for the reason {word}")))
+        .ok_or_else(|| internal_error(format!("unknown loss reason in script reply: {word}")))
 }
 
-/// A message on a stream of this service's that keeps leases alive.
+/// Identifies a request on one of this instance's keep-alive streams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StreamRequest {
-    /// Which stream.
+    /// The stream number.
     pub stream: u64,
-    /// When it came: microseconds on Redis's clock as estimated here, greater than of all earlier ones on the stream.
+    /// Arrival time in microseconds on the estimated Redis clock. Strictly increasing per stream.
     pub stamp: i64,
 }
 
-/// How a lease stands that a stream kept alive.
+/// The status of a lease relative to a keep-alive stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseStatus {
-    /// It is on the stream.
+    /// The lease is attached to the stream.
     Kept {
-        /// Time left on it.
+        /// Remaining lease time.
         lease_left: Duration,
     },
-    /// It is on another stream by now, or on none.
+    /// The lease was detached or moved to another stream.
     Elsewhere,
-    /// Its token does not hold what it names.
+    /// The token no longer holds the claim or lock.
     Lost(LossReason),
 }
 
 impl Store {
-    /// Waits until something is known of Redis's clock, no longer than until `limit`.
+    /// Waits for the first sample of the Redis clock, at most until `deadline`.
     pub async fn wait_for_clock(&self, deadline: Instant) {
-        // Where nothing is, whatever is asked next fails for the same reason.
+        // On failure, the next request reports the same error.
         let _ = self.pool.get(deadline).await;
     }
 
-    /// A moment on Redis's clock, as far as it is known: not after it, and little before.
+    /// Converts an instant to Redis time. The estimate may be slightly early but is never late.
     pub fn stamp(&self, at: Instant) -> i64 {
         self.clock.not_after(at)
     }
 
-    /// What scripts know a stream of this service's by; nothing where none asked.
+    /// The stream ID and timestamp arguments of a script; empty for a unary request.
     pub(super) fn owner(&self, stream_request: Option<StreamRequest>) -> (String, i64) {
         match stream_request {
             Some(stream_request) => (self.stream(stream_request.stream), stream_request.stamp),
@@ -80,12 +80,12 @@ impl Store {
         }
     }
 
-    /// What all services know a stream of this one's by.
+    /// A stream ID that is unique across instances.
     pub fn stream(&self, number: u64) -> String {
         format!("{}.{number}", self.instance_id.as_str())
     }
 
-    /// Who asked, for a ledger.
+    /// Identifies a stream request to the ledger.
     pub fn keeper(&self, stream_request: StreamRequest) -> KeepAliveOwner {
         KeepAliveOwner {
             stream: self.stream(stream_request.stream),
@@ -94,7 +94,8 @@ impl Store {
         }
     }
 
-    /// Takes a lease off a stream, if it is on it, and leaves it standing; says how much of it is left.
+    /// Detaches a lease from the stream, if attached, without ending it. Returns the remaining
+    /// time.
     pub async fn detach(
         &self,
         stream_request: StreamRequest,
@@ -116,7 +117,7 @@ impl Store {
         renewed(&mut reply)
     }
 
-    /// Looks how a lease stands, and leaves it as it is.
+    /// Returns the status of a lease without modifying it.
     pub async fn lease_status(
         &self,
         stream: u64,
@@ -148,7 +149,7 @@ impl Store {
         }
     }
 
-    /// Ends a lease that a stream kept alive that is no more, unless another stream has it by now.
+    /// Ends the lease of a closed stream, unless it has moved to another stream.
     pub async fn end_lease(
         &self,
         stream: u64,

@@ -1,8 +1,8 @@
-//! Whether a connection still leads to Redis.
+//! Dead connection detection.
 //!
-//! An answer that is late tells nothing: the connection may be dead, or there is much to do. Only the first is mended by a new one. The
-//! second is made worse, as connecting is work too: then calls fail for want of a connection, and their callers ask again. So whoever
-//! waits has the connection asked the simplest question there is, and one that answers stays.
+//! A slow response can mean a dead connection or an overloaded server. Reconnecting fixes the first
+//! but worsens the second: handshakes add load, and requests fail and are retried meanwhile. So
+//! waiting requests trigger a cheap probe, and the connection is kept if the probe gets a response.
 
 use redis::RedisError;
 use redis::aio::MultiplexedConnection;
@@ -12,10 +12,10 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
-/// Where no answer has come for so long, the connection is asked for a sign of life, and so again and again.
+/// Interval between probes while a response is outstanding.
 const PROBE_INTERVAL: Duration = Duration::from_millis(50);
 
-/// What is known of a connection. Cheap to clone.
+/// The liveness state of a connection. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Liveness(Arc<Inner>);
 
@@ -24,10 +24,10 @@ pub(super) struct Inner {
     /// All connections of a generation are replaced together.
     generation: u64,
     current: Arc<AtomicU64>,
-    /// How long a sign of life may take: as long as another connection.
+    /// Equal to the connect timeout.
     probe_timeout: Duration,
     last_probe: Mutex<Instant>,
-    /// No answer will come any more.
+    /// Cancelled once no more responses can arrive.
     dead: CancellationToken,
 }
 
@@ -56,10 +56,10 @@ impl Liveness {
         }))
     }
 
-    /// Has the pool replace the connection, and all that are as old: what broke this one, a restart of Redis say, is likely to
-    /// have broken those that nobody is using as well.
+    /// Makes the pool replace this connection's whole generation. The cause, such as a Redis
+    /// restart, has probably broken the idle connections too.
     pub(super) fn report_broken(&self) {
-        // Where it fails somebody reported it before.
+        // Fails if the generation was already reported.
         let _ = self.current.compare_exchange(
             self.generation,
             self.generation + 1,
@@ -68,8 +68,7 @@ impl Liveness {
         );
     }
 
-    /// The same for an error on it. Where that says that the connection is no more, whoever waits for an answer on it waits
-    /// no longer.
+    /// Like `report_broken`, but an I/O error also fails the requests waiting on the connection.
     pub(super) fn report(&self, error: &RedisError) {
         self.report_broken();
         if error.is_io_error() {
@@ -81,8 +80,8 @@ impl Liveness {
         self.generation != self.current.load(Ordering::Relaxed)
     }
 
-    /// For whoever waits for an answer: ends once none will come. The driver tells most of those that wait on a connection that
-    /// broke, but not whoever sent just then: its call stays in a queue that nobody reads any more. Whoever asks after that is refused.
+    /// Probes until the connection is found dead. The driver misses requests sent just as a
+    /// connection breaks and leaves them queued forever, but it does reject a later probe.
     pub(super) async fn closed(&self) {
         let probes = async {
             loop {
@@ -96,12 +95,12 @@ impl Liveness {
         }
     }
 
-    /// Asks for a sign of life, which whoever doubts need not wait for. Not once for each of them; but again though an answer is still
-    /// missing, as that question may be one that nobody reads.
+    /// Sends a background probe, at most once per interval. Does not wait for the previous probe,
+    /// which may itself be stuck in the driver's queue.
     fn probe(&self) {
         {
             let last_probe = self.last_probe.lock();
-            let mut last_probe = last_probe.expect("nothing panics while it holds a time");
+            let mut last_probe = last_probe.expect("mutex poisoned");
             if last_probe.elapsed() < PROBE_INTERVAL {
                 return;
             }

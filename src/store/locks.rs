@@ -1,4 +1,4 @@
-//! The transitions of a lock: what each script is given, and what its reply means.
+//! Lock operations: encodes script arguments and decodes replies.
 
 use super::leases::{MAX_RETRY_AFTER, StreamRequest, loss, optional, renewed};
 use super::reply::{Fields, Reply, internal_error};
@@ -13,17 +13,17 @@ use crate::domain::name::LockId;
 use crate::domain::token::{LockToken, Nonce};
 use std::time::{Duration, Instant};
 
-/// How many holders an operator is shown at most.
+/// Maximum number of holders returned by `get_lock`.
 const HOLDERS_SHOWN: usize = 1000;
 
-/// What an attempt does that cannot have the lock at once.
+/// What to do if the lock cannot be acquired immediately.
 #[derive(Clone, Copy, Debug)]
 pub enum QueuePolicy {
-    /// It is answered; a place that another call of its token has in the queue stays.
+    /// Return without queueing. Another request with the same token keeps its queue position.
     None,
-    /// It waits in turn, with the ticket that it had, if it had one.
+    /// Join the FIFO queue, reusing the previous ticket, if any.
     Join(Option<i64>),
-    /// It is answered, and its place in the queue is given up.
+    /// Final attempt: leave the queue and return.
     Last,
 }
 
@@ -44,54 +44,54 @@ impl QueuePolicy {
     }
 }
 
-/// What comes of one attempt.
+/// The result of one attempt to acquire a lock.
 #[derive(Clone, Debug)]
 pub enum Attempt {
-    /// The call has its answer.
+    /// The request has a final outcome.
     Ended(AcquireOutcome),
-    /// It waits in turn.
+    /// The request is queued.
     Waits(QueuePosition),
 }
 
-/// A place in the queue.
+/// A position in a lock's FIFO queue.
 #[derive(Clone, Debug)]
 pub struct QueuePosition {
-    /// What places are ordered by.
+    /// The sort key in the queue.
     pub ticket: i64,
-    /// What stood in the way.
+    /// The lock state that prevented the acquisition.
     pub held: Held,
-    /// When to try again: of the first in the queue alone. All others are woken.
+    /// When to retry. Set only for the head of the queue; the others get a wake-up.
     pub try_after: Option<Duration>,
 }
 
-/// One that waits in turn, as its service speaks for it.
+/// A queued request, as listed in its instance's heartbeat.
 #[derive(Clone, Debug)]
 pub struct Waiter {
-    /// Which acquisition.
+    /// Identifies the acquisition.
     pub token: LockToken,
-    /// Which call.
+    /// Identifies the request.
     pub nonce: Nonce,
-    /// Its place.
+    /// The sort key in the queue.
     pub ticket: i64,
-    /// How it wants to share the lock.
+    /// The requested lock mode.
     pub mode: LockMode,
-    /// With how many; 0 for no limit.
+    /// Maximum number of holders; 0 means unlimited.
     pub max_holders: u32,
 }
 
-/// Which waiters of a service's have something to do.
+/// The reply to a queue heartbeat: the local waiters that need to act.
 #[derive(Clone, Debug)]
 pub struct QueueUpdate {
-    /// The first in the queue, if it is this service's, and when it may try.
+    /// The head of the queue and its retry delay, if it waits on this instance.
     pub first: Option<(LockToken, Duration)>,
-    /// Which of those spoken for lost their place to a later call of their token, the first being 0.
+    /// Zero-based indexes of waiters superseded by a later request with the same token.
     pub taken: Vec<usize>,
-    /// Those that wait in vain, since their token is spent.
+    /// Waiters whose tokens are spent.
     pub over: Vec<LockToken>,
 }
 
 impl Store {
-    /// Tries to acquire a lock; `nonce` names the call, for [`Store::undo_lock`].
+    /// Tries to acquire a lock. `nonce` identifies the request for [`Store::undo_lock`].
     pub async fn acquire_lock(
         &self,
         request: &AcquireLock,
@@ -163,14 +163,14 @@ impl Store {
             "other_mode" => Err(Failure::field(
                 "mode",
                 InvalidValue::invalid(
-                    "mode must be the one that this token holds the lock in, or waits for it in",
+                    "mode must match the mode in which this token holds or is waiting for the lock",
                 ),
             )),
             _ => Err(reply.unexpected_kind()),
         }
     }
 
-    /// Speaks for all waiters of this service's for a lock, for a while from now on.
+    /// Sends a heartbeat that keeps this instance's waiters in the lock's queue.
     pub async fn keep_waiting(
         &self,
         id: &LockId,
@@ -204,7 +204,8 @@ impl Store {
         })
     }
 
-    /// Takes back the grant that the call named `nonce` created, unless somebody has heard of it, or its place in the queue.
+    /// Rolls back the queue entry or grant created by the request `nonce`, unless a client has
+    /// received the grant.
     pub async fn undo_lock(
         &self,
         id: &LockId,
@@ -223,7 +224,7 @@ impl Store {
         }
     }
 
-    /// Extends the lease on a lock that is held, for a stream if one asked.
+    /// Renews a lock's lease. `stream_request` is set for renewals from a keep-alive stream.
     pub async fn renew_lock(
         &self,
         renewal: &RenewLock,
@@ -278,7 +279,7 @@ impl Store {
         }
     }
 
-    /// What an operator sees of a lock; `None` where it is free.
+    /// Returns a lock's details, or `None` if it is free.
     pub async fn get_lock(
         &self,
         id: &LockId,
@@ -287,7 +288,7 @@ impl Store {
         self.lock_info(id, HOLDERS_SHOWN, deadline).await
     }
 
-    /// The same with no more than so many holders.
+    /// Like `get_lock`, with at most `holders_shown` holders.
     pub(super) async fn lock_info(
         &self,
         id: &LockId,
@@ -318,7 +319,7 @@ impl Store {
         }
     }
 
-    /// Takes a lock away from its holders, some hundreds at a time.
+    /// Force-releases a lock, a few hundred holders per script call.
     pub async fn force_release_lock(
         &self,
         request: &ForceReleaseLock,
@@ -348,7 +349,7 @@ impl Store {
         }
     }
 
-    /// Counts the holds that a script found to be over, each with how long it lasted.
+    /// Records the durations of ended holds in the metrics.
     fn record_hold_times(&self, mut held: Fields) -> Result<(), Failure> {
         while !held.is_empty() {
             let micros = u64::try_from(held.integer()?).unwrap_or(0);
@@ -358,7 +359,7 @@ impl Store {
     }
 }
 
-/// Counted from 0, where scripts count from 1.
+/// Converts one-based Lua indexes to zero-based ones.
 pub(super) fn numbers(mut fields: Fields) -> Result<Vec<usize>, Failure> {
     let mut numbers = Vec::new();
     while !fields.is_empty() {
@@ -385,7 +386,11 @@ pub(super) fn holders(reply: &mut Reply) -> Result<Vec<HolderInfo>, Failure> {
         let mode = match fields.text()?.as_str() {
             "EXCLUSIVE" => LockMode::Exclusive,
             "SHARED" => LockMode::Shared,
-            other => return Err(internal_error(format!("a script named the mode {other}"))),
+            other => {
+                return Err(internal_error(format!(
+                    "unknown lock mode in script reply: {other}"
+                )));
+            }
         };
         let acquired_at = fields.integer()?;
         let lease_end = fields.integer()?;

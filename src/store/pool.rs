@@ -1,8 +1,8 @@
 //! A small pool of multiplexed connections.
 //!
-//! A call takes a connection, clones it and gives the slot back at once, so that calls in flight share one write
-//! and nobody waits for a slot. Nobody pings before a call either: whoever waits for long has the connection asked whether it is
-//! there, and the pool replaces one that is not, and all that are as old, at the next checkout.
+//! A request clones a connection and returns the slot immediately, so concurrent requests share
+//! writes and never wait for a slot. There is no ping on checkout: `liveness` detects dead
+//! connections, and the pool replaces their generation at the next checkout.
 
 use super::batch::Batcher;
 use super::connector::Connector;
@@ -16,24 +16,23 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// How long an attempt to connect may take, or half the store's time where that is more. Short, since a SYN that went into a
-/// black hole is only sent again after a second.
+/// Minimum connect timeout; half the request timeout is used if longer. Short because a dropped SYN
+/// is only retransmitted after a second.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// How often that is doubled while attempts end by it: one that is given up has Redis begin anew, and where there is much to do it
-/// would never come to the end.
+/// The connect timeout doubles after each timeout. A retry starts over, so a busy server might
+/// otherwise never finish a handshake.
 const MAX_TIMEOUT_DOUBLINGS: u32 = 2;
-/// The pool's own patience, which also bounds the pause between two attempts to connect: half of it.
+/// bb8's checkout timeout. Half of it also caps bb8's reconnect backoff.
 const CHECKOUT_TIMEOUT: Duration = Duration::from_millis(400);
 
-/// What goes to Redis in one write at most, where so many calls are made at once: a bunch of those of a stream.
+/// Limits of one socket write, sized for a burst of requests from a stream.
 const MAX_CALLS_PER_WRITE: usize = 512;
 const MAX_BYTES_PER_WRITE: usize = 128 * 1024;
 
-/// A connection, and what is known of it.
+/// A pooled connection.
 #[derive(Clone)]
 pub(super) struct Connection {
     pub(super) connection: MultiplexedConnection,
-    /// The calls of scripts on it.
     pub(super) batcher: Batcher,
     pub(super) liveness: Liveness,
 }
@@ -43,7 +42,7 @@ pub(super) struct Manager {
     clock: Arc<Clock>,
     max_batch_size: usize,
     connect_timeout: Duration,
-    /// Attempts that ended by their time limit since one did not.
+    /// Consecutive connect timeouts.
     timed_out: AtomicU32,
     generation: Arc<AtomicU64>,
 }
@@ -52,7 +51,7 @@ impl bb8::ManageConnection for Manager {
     type Connection = Connection;
     type Error = RedisError;
 
-    /// Connects, reads the clock and loads the scripts, so that the first call finds all of it there.
+    /// Connects, samples the clock and preloads the scripts.
     async fn connect(&self) -> Result<Connection, RedisError> {
         let generation = self.generation.load(Ordering::Relaxed);
         let doublings = self
@@ -61,7 +60,7 @@ impl bb8::ManageConnection for Manager {
             .min(MAX_TIMEOUT_DOUBLINGS);
         let timeout = self.connect_timeout * 2_u32.pow(doublings);
         let connecting = async {
-            // Calls have time limits of their own.
+            // Requests have their own deadlines.
             let config = AsyncConnectionConfig::new()
                 .set_connection_timeout(None)
                 .set_response_timeout(None)
@@ -72,7 +71,7 @@ impl bb8::ManageConnection for Manager {
                 .client()?
                 .get_multiplexed_async_connection_with_config(&config)
                 .await?;
-            // A refusal for want of a password, say, comes once then, not once for each script.
+            // First, so that an authentication error is reported once and not per script.
             sample_clock(&mut connection, &self.clock).await?;
             scripts::load_all(&mut connection).await?;
             let liveness = Liveness::new(
@@ -108,12 +107,11 @@ impl bb8::ManageConnection for Manager {
     }
 }
 
-/// What is said of an answer that did not come.
 pub(super) fn timeout_error() -> RedisError {
-    RedisError::from((redis::ErrorKind::Io, "no answer in time"))
+    RedisError::from((redis::ErrorKind::Io, "timed out waiting for a response"))
 }
 
-/// Reads Redis's clock.
+/// Updates the estimate of the Redis clock.
 pub(super) async fn sample_clock(
     connection: &mut MultiplexedConnection,
     clock: &Clock,
@@ -153,7 +151,7 @@ impl Pool {
         Self { pool, last_error }
     }
 
-    /// A connection, as soon as there is one; why there is none where there is not until `limit`.
+    /// Waits for a connection. At the deadline, fails with the last connection error.
     pub(super) async fn get(&self, deadline: Instant) -> Result<Connection, String> {
         while Instant::now() < deadline {
             match tokio::time::timeout_at(deadline.into(), self.pool.get()).await {
@@ -162,25 +160,28 @@ impl Pool {
                 Err(_) => break,
             }
         }
-        Err(format!("no connection in time: {}", self.last_error.text()))
+        Err(format!(
+            "timed out waiting for a connection: {}",
+            self.last_error.text()
+        ))
     }
 }
 
-/// What went wrong with the last connection: the pool itself only says that there is none.
+/// The last connection error. bb8 itself reports only a timeout.
 #[derive(Clone, Debug, Default)]
 struct LastError(Arc<Mutex<Option<String>>>);
 
 impl LastError {
     fn text(&self) -> String {
-        let last = self.0.lock().expect("nothing panics while it holds a text");
-        last.clone().unwrap_or_else(|| "no answer yet".to_owned())
+        let last = self.0.lock().expect("mutex poisoned");
+        last.clone().unwrap_or_else(|| "no response yet".to_owned())
     }
 }
 
 impl bb8::ErrorSink<RedisError> for LastError {
     fn sink(&self, error: RedisError) {
         tracing::debug!(%error, "redis connection failed");
-        *self.0.lock().expect("nothing panics while it holds a text") = Some(error.to_string());
+        *self.0.lock().expect("mutex poisoned") = Some(error.to_string());
     }
 
     fn boxed_clone(&self) -> Box<dyn bb8::ErrorSink<RedisError>> {

@@ -1,22 +1,22 @@
-//! What becomes of the text of a script before Redis gets it; build.rs has it done when the program is built.
+//! Build-time preprocessing of the Lua scripts, run by build.rs: optimization and batch wrapping.
 //!
-//! It is made to run for many calls at once. And it is condensed: rid of what costs time each time that it runs. Redis runs a script
-//! from its first line on, so each function in it is made anew for each call, and each constant is bound anew to every function that
-//! uses it: for a claim that was over a third of the time.
+//! Redis runs a script from the top on every call, recreating each closure and rebinding its
+//! upvalues. Unoptimized, that takes over a third of a claim's time. The optimizer inlines
+//! constants, removes unused functions and defines the others just before their first use, so an
+//! early return skips them.
 //!
-//! Constants give way to their values, functions that nobody calls are left out, and each other is made right before the first
-//! statement that needs it: a script that ends early did not make the rest. Lines keep their numbers, by which Redis names errors,
-//! and a function has that of the statement that it was made for. It reads Lua as the files in lua/ are written: constants and
-//! functions that are shared begin at the margin.
+//! Line numbers are preserved for Redis error messages; a moved function takes the line of the
+//! statement that needs it. This is not a full Lua parser: shared constants and functions must be
+//! unindented, as they are in lua/.
 
 use std::collections::{HashMap, HashSet};
 use std::mem::take;
 use std::ops::Range;
 
-/// What stands behind each script.
+/// Appended to every script.
 const BATCH_DRIVER: &str = include_str!("../../lua/shared/bunch.lua");
 
-/// A script that is run for any number of calls, each on its own; see `lua/shared/bunch.lua`.
+/// Wraps a script so that it runs a batch of independent calls. See `lua/shared/bunch.lua`.
 pub fn wrap_for_batching(script: &str) -> String {
     let (shebang, transition) = match script.split_once('\n') {
         Some((first, rest)) if first.starts_with("#!") => ([first, "\n"].concat(), rest),
@@ -33,7 +33,7 @@ pub fn wrap_for_batching(script: &str) -> String {
     .concat()
 }
 
-/// A script that does the same in less time.
+/// Returns an equivalent, faster script.
 pub fn optimize_script(text: &str) -> String {
     let mut constants = HashMap::new();
     let mut lines: Vec<String> = Vec::new();
@@ -57,7 +57,7 @@ pub fn optimize_script(text: &str) -> String {
     lines.join("\n")
 }
 
-/// The names and values in `local A, B = 1, 'b'`; none where the line is something else, or a value has to be computed.
+/// Parses `local A, B = 1, 'b'`. Returns `None` for other lines and for non-literal values.
 fn constants_in(line: &str) -> Option<Vec<(String, String)>> {
     let (names, values) = line.strip_prefix("local ")?.split_once(" = ")?;
     let names: Vec<&str> = names.split(", ").collect();
@@ -75,7 +75,7 @@ fn constants_in(line: &str) -> Option<Vec<(String, String)>> {
     fits.then(|| names.into_iter().zip(values).map(owned).collect())
 }
 
-/// Empties the lines of functions that nothing calls which is called itself.
+/// Blanks out functions that are unreachable from top-level code.
 fn remove_unused_functions(lines: &mut [String]) {
     let functions = functions(lines);
     let names = functions.iter().map(|function| function.name.as_str());
@@ -110,7 +110,7 @@ fn remove_unused_functions(lines: &mut [String]) {
     }
 }
 
-/// Moves each function to the first statement that needs it, into the same line.
+/// Moves each function onto the line of the first statement that needs it.
 fn defer_definitions(lines: &mut [String]) {
     let functions = functions(lines);
     let symbols: Vec<Symbols> = functions
@@ -148,8 +148,8 @@ fn defer_definitions(lines: &mut [String]) {
     }
 }
 
-/// Where those functions begin that a statement needs: it calls them, or one that does, or declares a variable whose name means
-/// another one in them.
+/// Returns the start lines of the functions that must precede a statement: those it calls, directly
+/// or indirectly, and those with a free variable that it shadows.
 fn needed(
     lines: &[String],
     statement: Range<usize>,
@@ -167,7 +167,7 @@ fn needed(
         .flat_map(|line| tokens(line))
         .collect();
     let mut needed = HashSet::new();
-    // Whatever a function calls stands before it.
+    // Callees are defined before their callers, so one reverse pass is enough.
     for (function, symbols) in waiting.iter().rev() {
         let is_called = words.contains(function.name.as_str());
         if is_called || declared.iter().any(|name| symbols.free.contains(*name)) {
@@ -178,10 +178,10 @@ fn needed(
     needed
 }
 
-/// What a function says, read once.
+/// The tokens used in a function.
 struct Symbols {
     words: HashSet<String>,
-    /// The names of variables that are not its own.
+    /// Free variables.
     free: HashSet<String>,
 }
 
@@ -199,7 +199,7 @@ impl Symbols {
                     _ => {}
                 }
                 words.insert(token.to_owned());
-                // What it is first decides.
+                // The first occurrence determines whether a variable is free.
                 let is_first = before != "." && variables.insert(token.to_owned());
                 if is_first && !is_declaring {
                     free.insert(token.to_owned());
@@ -221,11 +221,11 @@ fn begins_statement(line: &str) -> bool {
 struct Function {
     name: String,
     start: usize,
-    /// The line behind it.
+    /// Exclusive.
     end: usize,
 }
 
-/// The functions that begin at the margin, and so end there as well.
+/// Finds the top-level functions, whose first and last lines are unindented.
 fn functions(lines: &[String]) -> Vec<Function> {
     let mut functions = Vec::new();
     for (start, line) in lines.iter().enumerate() {
@@ -240,7 +240,7 @@ fn functions(lines: &[String]) -> Vec<Function> {
             false => lines[start..]
                 .iter()
                 .position(|line| line == "end")
-                .expect("a function at the margin ends there"),
+                .expect("a top-level function has an unindented `end`"),
         };
         functions.push(Function {
             name: name.to_owned(),
@@ -255,7 +255,7 @@ fn is_comment(token: &str) -> bool {
     token.starts_with("--")
 }
 
-/// A line in words, numbers, strings, comments and single characters.
+/// Splits a line into words, numbers, strings, comments and single characters.
 fn tokens(mut line: &str) -> impl Iterator<Item = &str> {
     std::iter::from_fn(move || {
         let first = line.chars().next()?;

@@ -1,15 +1,15 @@
-//! Reads what a script returned: `{now, kind, ...}`.
+//! Decodes script replies of the form `{now, kind, ...}`.
 
 use crate::domain::failure::{Cause, Failure};
 use redis::Value;
 use std::time::Duration;
 
-/// The rest of a script's reply, read from front to back.
+/// A script reply, whose fields are consumed in order.
 #[derive(Debug)]
 pub(super) struct Reply {
     /// Microseconds on Redis's clock.
     pub(super) now: i64,
-    /// The word that says what came of the call.
+    /// The outcome, such as `claimed` or `lost`.
     pub(super) kind: String,
     rest: Fields,
 }
@@ -24,7 +24,7 @@ impl Reply {
         })
     }
 
-    /// One that has nothing but these fields.
+    /// Wraps fields in a dummy header.
     #[cfg(any(fuzzing, test))]
     pub(super) fn with(rest: Fields) -> Self {
         let (now, kind) = (0, "renewed".to_owned());
@@ -36,30 +36,30 @@ impl Reply {
         &mut self.rest
     }
 
-    /// Time from now until a moment on Redis's clock, rounded down to a millisecond; zero if it has passed.
+    /// Time until a Redis timestamp, rounded down to a millisecond; zero if it has passed.
     pub(super) fn left(&self, until: i64) -> Duration {
         Duration::from_millis(micros_left(self.now, until) / 1000)
     }
 
-    /// Time to wait until a moment on Redis's clock, rounded up to a millisecond: for asking again, not before it.
+    /// Like `left`, but rounded up so that a retry is never early.
     pub(super) fn wait(&self, until: i64) -> Duration {
         Duration::from_millis(micros_left(self.now, until).div_ceil(1000))
     }
 
-    /// Time from a moment on Redis's clock until now, rounded down to a millisecond.
+    /// Time since a Redis timestamp, rounded down to a millisecond.
     pub(super) fn since(&self, earlier: i64) -> Duration {
         Duration::from_millis(micros_left(earlier, self.now) / 1000)
     }
 
-    /// A span of time on Redis's clock; none where it is negative, which says that there was none.
+    /// Reads a duration in microseconds. A negative value means `None`.
     pub(super) fn duration(&mut self) -> Result<Option<Duration>, Failure> {
         let micros = self.fields().integer()?;
         Ok(u64::try_from(micros).ok().map(Duration::from_micros))
     }
 
-    /// A kind that the script's header does not name.
+    /// The error for a kind that the script's header does not document.
     pub(super) fn unexpected_kind(&self) -> Failure {
-        internal_error(format!("a script answered {}", self.kind))
+        internal_error(format!("unexpected script reply kind: {}", self.kind))
     }
 }
 
@@ -67,7 +67,7 @@ fn micros_left(now: i64, until: i64) -> u64 {
     u64::try_from(until.saturating_sub(now)).unwrap_or(0)
 }
 
-/// Values in a row.
+/// A cursor over an array reply.
 #[derive(Debug)]
 pub(super) struct Fields(std::vec::IntoIter<Value>);
 
@@ -86,7 +86,7 @@ impl Fields {
     fn next(&mut self) -> Result<Value, Failure> {
         self.0
             .next()
-            .ok_or_else(|| internal_error("a script's reply is too short"))
+            .ok_or_else(|| internal_error("script reply is too short"))
     }
 
     pub(super) fn integer(&mut self) -> Result<i64, Failure> {
@@ -108,8 +108,7 @@ impl Fields {
     }
 
     pub(super) fn text(&mut self) -> Result<String, Failure> {
-        String::from_utf8(self.bytes()?)
-            .map_err(|_| internal_error("a script's reply is not UTF-8"))
+        String::from_utf8(self.bytes()?).map_err(|_| internal_error("script reply is not UTF-8"))
     }
 
     pub(super) fn nested(&mut self) -> Result<Fields, Failure> {
@@ -123,12 +122,14 @@ fn unexpected(wanted: &str, got: &Value) -> Failure {
         Value::Int(_) => "an integer",
         Value::BulkString(_) => "bytes",
         Value::Array(_) => "an array",
-        _ => "something else",
+        _ => "another type",
     };
-    internal_error(format!("a script's reply has {got} for {wanted}"))
+    internal_error(format!(
+        "invalid script reply: expected {wanted}, got {got}"
+    ))
 }
 
-/// A reply that no script of ours gives.
+/// The error for a malformed reply.
 pub(super) fn internal_error(what: impl std::fmt::Display) -> Failure {
     Failure::Defect(Cause::new(what))
 }

@@ -1,4 +1,4 @@
-//! Lists keys in pages, by SCAN: Redis is never asked for more than a bounded step at a time.
+//! Paginated listing with SCAN, which bounds the work per Redis command.
 
 use super::{Store, keys, unavailable};
 use crate::domain::claim::{ClaimInfo, ListClaims};
@@ -10,13 +10,12 @@ use futures_util::future::try_join_all;
 use std::collections::HashSet;
 use std::time::Instant;
 
-/// How many keys Redis looks at in one step, at least and at most.
 const MIN_SCAN_COUNT: usize = 10;
 const MAX_SCAN_COUNT: usize = 1000;
 
-/// How many records are looked at together.
+/// Number of records fetched concurrently.
 const FETCH_CONCURRENCY: usize = 50;
-/// An answer with all holders of many locks would be larger than clients take.
+/// Holders per listed lock. Listing all could exceed the clients' message size limit.
 const HOLDERS_LISTED: usize = 10;
 
 impl Store {
@@ -38,7 +37,7 @@ impl Store {
         Ok(page)
     }
 
-    /// A page of locks that are taken, with a few of the holders of each.
+    /// A page of held locks, with a few holders each.
     pub async fn list_locks(
         &self,
         list: &ListLocks,
@@ -53,12 +52,11 @@ impl Store {
         fetch_page(found, deadline, fetch).await
     }
 
-    /// Names that match, at most `page_size` and each once, and where the next page starts. Stops in time to look at
-    /// what was found.
+    /// Finds up to `page_size` distinct matching IDs, leaving time to fetch their records.
     ///
-    /// SCAN misses nothing that is there throughout as long as each step starts where the one before ended. So what a
-    /// step found and a page has no room for goes along with the position: to take the step again would not do, since
-    /// it may reach elsewhere then.
+    /// SCAN returns every key that exists throughout only if each step resumes from the previous
+    /// cursor, and a repeated step may cover different keys. Keys that do not fit the page are
+    /// therefore carried over in the position.
     async fn scan<T>(
         &self,
         pattern: &str,
@@ -87,13 +85,13 @@ impl Store {
             }
             let remaining = page_size - names.len();
             let Some(cursor) = position.cursor.filter(|_| remaining > 0 && has_time) else {
-                // Callers get the position, and are not to learn others' names by it.
+                // The position goes to the client and must not leak other tenants' keys.
                 position.found.retain(|key| parse(key).is_some());
                 return Ok(ScanResult { names, position });
             };
             let (next, found) = self.scan_step(pattern, cursor, step, deadline).await?;
             if found.len() > remaining && step > remaining {
-                // Again in a smaller step: then what is left over is little enough to go along.
+                // Retry with a smaller COUNT to keep the carry-over small.
                 step = remaining;
                 continue;
             }
@@ -110,7 +108,7 @@ impl Store {
         }
     }
 
-    /// The same without their keys.
+    /// Like `scan`, but omits the Redis keys.
     pub(super) async fn scan_ids<T>(
         &self,
         pattern: &str,
@@ -126,7 +124,7 @@ impl Store {
         Ok((names, found.position))
     }
 
-    /// One step of SCAN: where the next one starts, and the keys that this one found.
+    /// Runs one SCAN and returns the next cursor and the keys.
     async fn scan_step(
         &self,
         pattern: &str,
@@ -144,25 +142,25 @@ impl Store {
             let mut conn = self.pool.get(deadline).await.map_err(unavailable)?;
             let response = scan.query_async::<(u64, Vec<Vec<u8>>)>(&mut conn.connection);
             match tokio::time::timeout_at(deadline.into(), response).await {
-                // A key of ours is ASCII; one that only looks like it may not be.
+                // Our keys are ASCII, but unrelated keys that match the pattern may not be.
                 Ok(Ok((next, keys))) => {
                     let keys = keys.into_iter().map(String::from_utf8);
                     return Ok((next, keys.filter_map(Result::ok).collect()));
                 }
                 Ok(Err(error)) => self.recover(&error, &conn).await?,
-                Err(_) => return Err(unavailable("no answer in time")),
+                Err(_) => return Err(unavailable("timed out waiting for a response")),
             }
         }
     }
 }
 
-/// What a listing found: each name with its key, and where to look on.
+/// Redis keys with their parsed IDs, and the position to resume from.
 struct ScanResult<T> {
     names: Vec<(String, T)>,
     position: Position,
 }
 
-/// Looks at what was found, as far as the time goes; the rest is left to the next page.
+/// Fetches as many records as time allows and defers the rest to the next page.
 async fn fetch_page<T: Clone, I, F>(
     found: ScanResult<T>,
     deadline: Instant,
@@ -193,7 +191,7 @@ where
     })
 }
 
-/// A part of the time that is left.
+/// The instant at which `part / of` of the remaining time has elapsed.
 fn partial_deadline(deadline: Instant, part: u32, of: u32) -> Instant {
     let now = Instant::now();
     now + deadline.saturating_duration_since(now) * part / of

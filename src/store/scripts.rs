@@ -1,4 +1,4 @@
-//! The Lua scripts: one atomic transition per file, put together with what they share.
+//! The registry of Lua scripts. Each file implements one atomic state transition.
 
 use super::batch::Call;
 use redis::aio::MultiplexedConnection;
@@ -7,18 +7,18 @@ use std::sync::LazyLock;
 
 const NO_SCRIPT: ErrorKind = ErrorKind::Server(ServerErrorKind::NoScript);
 
-/// What a call gets that is sent again because its answer was lost.
+/// Whether a call can be retried after its response was lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Retry {
-    /// What the first one got.
+    /// A retry returns the same result.
     Safe,
-    /// Something else, from which nobody can tell what came of the first.
+    /// A retry returns a different result, which hides the outcome of the first attempt.
     Unsafe,
 }
 
-/// A script, with its text to load it by.
+/// A script and its source.
 pub(super) struct Lua {
-    /// Its place among all scripts.
+    /// Index into `NAMES`.
     pub(super) index: usize,
     text: &'static str,
     script: Script,
@@ -35,7 +35,7 @@ impl Lua {
         }
     }
 
-    /// The command that has calls of the script run, by its SHA.
+    /// Builds the EVALSHA command for a batch.
     pub(super) fn command<'a>(&self, calls: impl Iterator<Item = &'a Call> + Clone) -> Cmd {
         let keys = calls.clone().flat_map(|call| &call.keys);
         let mut command = redis::cmd("EVALSHA");
@@ -51,7 +51,7 @@ impl Lua {
         command
     }
 
-    /// Has a command run. Where Redis does not know the script it is loaded, and called again.
+    /// Runs the command. On NOSCRIPT, loads the script and retries once.
     pub(super) async fn run(
         &self,
         command: &Cmd,
@@ -68,7 +68,7 @@ impl Lua {
     }
 }
 
-/// A script with what its family shares, as build.rs put it together.
+/// Includes a script as preprocessed by build.rs.
 macro_rules! text {
     ($family:ident / $file:literal) => {
         include_str!(concat!(
@@ -85,10 +85,10 @@ macro_rules! text {
 macro_rules! scripts {
     ($($name:ident: $family:ident / $file:literal, $retry:ident;)*) => {
         #[derive(Clone, Copy)]
-        #[expect(non_camel_case_types, clippy::upper_case_acronyms, reason = "named as the statics are")]
+        #[expect(non_camel_case_types, clippy::upper_case_acronyms, reason = "variants are named after the statics")]
         enum ScriptId { $($name),* }
 
-        /// The names of all scripts, each at its number.
+        /// Script names, indexed by `Lua::index`.
         pub(super) const NAMES: &[&str] = &[$($file),*];
 
         $(pub(super) static $name: LazyLock<Lua> = LazyLock::new(|| {
@@ -128,12 +128,12 @@ scripts! {
     FORCE_RELEASE_LOCK: lock / "force_release_lock", Unsafe;
 }
 
-/// Hashes every script, which the first connection would wait for.
+/// Hashes the scripts up front so that it does not delay the first connection.
 pub(super) fn prepare() {
     all();
 }
 
-/// Loads every script, in one write.
+/// Loads all scripts in one pipeline.
 pub(super) async fn load_all(connection: &mut MultiplexedConnection) -> Result<(), RedisError> {
     let mut pipeline = redis::pipe();
     for script in all() {
@@ -149,7 +149,7 @@ mod tests {
     #[test]
     fn every_file_in_the_folder_is_a_script_here() {
         let files = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/lua"))
-            .expect("the folder is in the repo")
+            .expect("lua/ exists")
             .filter_map(Result::ok)
             .filter(|entry| entry.path().extension().is_some_and(|e| e == "lua"))
             .count();

@@ -1,7 +1,7 @@
-//! Wake-ups: what scripts tell this service of, on a channel of its own.
+//! Wake-up notifications, published by scripts on a Pub/Sub channel per instance.
 //!
-//! None of them is needed for the truth: one that is lost costs a waiter no more than the time until its service looks by
-//! itself. So whatever cannot be read is skipped.
+//! Delivery is best effort: a lost wake-up only delays a waiter until the next poll. Malformed
+//! messages are ignored.
 
 use super::pool::timeout_error;
 use super::{Store, keys};
@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio_util::task::AbortOnDropHandle;
 use uuid::Uuid;
 
-/// Names this process to scripts.
+/// A random ID that identifies this process to scripts.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct InstanceId(String);
 
@@ -29,53 +29,53 @@ impl InstanceId {
     }
 }
 
-/// What a script told.
+/// A notification for this instance.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WakeUp {
-    /// The service listens, for the first time or again: whatever was told before is lost.
+    /// The subscription was established or restored. Earlier notifications may have been lost.
     Listening,
-    /// A waiter of this service's is the first in the queue of a lock, and is to try for it.
+    /// A local waiter reached the head of a lock's queue and should retry.
     Turn {
-        /// Which lock.
+        /// The lock.
         lock: LockId,
-        /// Which waiter.
+        /// The waiter's token.
         token: LockToken,
-        /// How long from now; nothing changes before.
+        /// The delay before a retry can succeed.
         after: Duration,
     },
-    /// A later call of the same token took the place of a waiter of this service's.
+    /// A local waiter was superseded by a later request with the same token.
     PlaceTaken {
-        /// Which lock.
+        /// The lock.
         lock: LockId,
-        /// Which waiter.
+        /// The waiter's token.
         token: LockToken,
-        /// The bytes of the nonce of the call that waited.
+        /// The nonce of the superseded request.
         nonce: Vec<u8>,
     },
-    /// A claim in flight ended that somebody here waits for.
+    /// An in-flight claim with a local waiter has ended.
     ClaimEnded(ClaimId),
-    /// A token was given up that may wait here for a claim in flight to end.
+    /// A token was abandoned that a local waiter may be using.
     ClaimTokenSpent(ClaimId, ClaimToken),
-    /// A lease that a stream of this service's keeps alive is lost.
+    /// A lease attached to a local keep-alive stream was lost.
     LeaseLost {
-        /// Which stream.
+        /// The stream number.
         stream: u64,
-        /// Which lease.
+        /// The lease.
         lease: LeaseName,
-        /// Why.
+        /// Why it was lost.
         reason: LossReason,
     },
 }
 
-/// A subscription that says nothing for so long is asked whether it is alive.
+/// Idle time after which the subscription is pinged.
 const PING_INTERVAL: Duration = Duration::from_secs(2);
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
-/// How many times as long as for a call an answer about a subscription is waited for at most. Nobody else waits for it, and to begin
-/// anew has all who wait look by themselves: where there is much to do already that is more of it.
+/// Maximum subscription timeout, as a multiple of the request timeout. Generous because no request
+/// blocks on it, and resubscribing makes every waiter poll a possibly overloaded server.
 const MAX_TIMEOUT_FACTOR: u32 = 4;
 
 impl Store {
-    /// Hands every wake-up to `handle`, which must not block, until the answer is dropped.
+    /// Calls `handle`, which must not block, for every wake-up until the returned task is dropped.
     pub fn listen(&self, handle: impl Fn(WakeUp) + Send + Sync + 'static) -> AbortOnDropHandle<()> {
         let store = self.clone();
         AbortOnDropHandle::new(tokio::spawn(async move {
@@ -87,14 +87,14 @@ impl Store {
                         store.dispatch(connection, &handle).await
                     }
                     Ok(Err(error)) => Err(error),
-                    // Where there is much to do another attempt would not come to the end either.
+                    // On a busy server, a retry with the same timeout would fail too.
                     Err(_) => {
                         timeout = (2 * timeout).min(MAX_TIMEOUT_FACTOR * store.timeout());
                         Err(timeout_error())
                     }
                 };
                 if let Err(error) = ended {
-                    tracing::debug!(%error, "there is no subscription to wake-ups");
+                    tracing::debug!(%error, "wake-up subscription failed");
                 }
                 tokio::time::sleep(RECONNECT_DELAY).await;
             }
@@ -109,7 +109,7 @@ impl Store {
         Ok(connection)
     }
 
-    /// Hands on what comes, until the subscription ends.
+    /// Forwards messages until the subscription ends.
     async fn dispatch(
         &self,
         connection: PubSub,
@@ -136,7 +136,7 @@ impl Store {
     }
 }
 
-/// The words of a message, as the scripts put them together.
+/// Parses a space-separated message.
 fn parse(payload: &[u8]) -> Option<WakeUp> {
     let kind_ends = payload.iter().position(|byte| *byte == b' ')?;
     let (kind, rest) = (&payload[..kind_ends], &payload[kind_ends + 1..]);
@@ -219,7 +219,7 @@ mod tests {
         let mut message = format!("taken {key} {TOKEN} ").into_bytes();
         message.extend(b" \xff \0");
         let Some(WakeUp::PlaceTaken { nonce, .. }) = parse(&message) else {
-            panic!("not read");
+            panic!("failed to parse");
         };
         assert_eq!(nonce, b" \xff \0");
     }

@@ -1,4 +1,4 @@
-//! Why a PostgreSQL cannot be asked.
+//! Classifies PostgreSQL connection failures.
 
 use super::super::error::describe;
 use std::error::Error as _;
@@ -6,38 +6,38 @@ use std::io;
 use tokio_postgres::Error;
 use tokio_postgres::error::SqlState;
 
-/// Why a PostgreSQL cannot be asked anything.
+/// Why connecting to PostgreSQL failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Unreachable {
-    /// The URL cannot be used, and why.
+    /// The URL is invalid, with the reason.
     BadUrl(String),
-    /// Nobody listens there.
+    /// Connection refused.
     Refused,
-    /// The socket's file is not there.
+    /// The Unix socket does not exist.
     NoSocket,
-    /// The host's name has no address.
+    /// The host name does not resolve.
     UnknownHost,
-    /// Nothing comes back.
+    /// Timed out.
     NoAnswer,
-    /// The connection was closed before anything was answered.
+    /// The connection closed before the first response.
     Closed,
-    /// TLS failed, in its words.
+    /// A TLS error, with its message.
     Tls(String),
-    /// A password is wanted and none was given.
+    /// A password is required but none is configured.
     PasswordWanted,
-    /// The user's name or password is wrong.
+    /// Wrong user name or password.
     PasswordWrong,
-    /// Its rules let nobody in like that, in its words.
+    /// Authorization failed, for example in `pg_hba.conf`. Contains the server's message.
     NotLetIn(String),
-    /// There is no such database.
+    /// The database does not exist.
     NoDatabase,
-    /// It has no connection left.
+    /// The connection limit is reached.
     TooManyConnections(String),
-    /// It is starting, or ending, in its words.
+    /// The server is starting up or shutting down. Contains its message.
     NotReady(String),
-    /// What answers is no PostgreSQL.
+    /// The peer does not speak the PostgreSQL protocol.
     NotPostgres,
-    /// Something else, in its own or the driver's words.
+    /// Any other error, with its message.
     Otherwise(String),
 }
 
@@ -57,6 +57,7 @@ impl From<Error> for Unreachable {
         if error.is_closed() {
             return Self::Closed;
         }
+        // The driver does not expose its error kinds, so match on the text.
         if message.contains("TLS") {
             return Self::Tls(message);
         }
@@ -77,11 +78,11 @@ impl From<Error> for Unreachable {
                 | io::ErrorKind::BrokenPipe
                 | io::ErrorKind::UnexpectedEof,
             ) => Self::Closed,
-            // The standard library has no kind for it.
+            // DNS failures have no `io::ErrorKind`.
             _ if message.contains("lookup address") => Self::UnknownHost,
-            // What it cannot read is in no message of PostgreSQL's.
+            // The driver could not parse the response.
             Some(io::ErrorKind::InvalidInput | io::ErrorKind::InvalidData) => Self::NotPostgres,
-            // It ended within what would be a message.
+            // The stream ended mid-message.
             _ if message.contains("bytes remaining on stream") => Self::NotPostgres,
             _ => Self::Otherwise(message),
         }

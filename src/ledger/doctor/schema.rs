@@ -1,46 +1,46 @@
-//! What is in the schema, and who may use it.
+//! Checks schema privileges and table statistics.
 
 use super::{Contents, Probe, Unreachable};
 
-/// What a user may do with the schema.
+/// The result of the privilege check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Permissions {
-    /// What is missing, as GRANT has it.
+    /// Missing privileges, in GRANT syntax.
     pub missing: Vec<String>,
-    /// The statements that give a user all that the service needs, for who does not own the schema.
+    /// Statements that grant all required privileges to a user who does not own the schema.
     pub grants: String,
 }
 
-/// What is in the table.
+/// Statistics of the claims table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Claims {
-    /// About how many rows it has.
+    /// Estimated row count.
     pub rows: i64,
-    /// Bytes on the disk, its indexes included.
+    /// Size on disk in bytes, including indexes.
     pub bytes: i64,
-    /// Room is not taken back from this table in particular.
+    /// Autovacuum is disabled for this table.
     pub is_left_by_autovacuum: bool,
     /// Rows that should have been swept by now, up to [`OVERDUE_COUNTED`].
     pub overdue: i64,
-    /// For how many seconds the first of them has been due.
+    /// Seconds since the oldest such row became due.
     pub overdue_for: i64,
 }
 
 /// Whether applications may complete claims themselves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Application {
-    /// Their role may.
+    /// The `claimlock_application` role has the required privileges.
     May,
-    /// There is such a role, and it may not.
+    /// The role exists but lacks privileges.
     MayNot,
-    /// There is no such role.
+    /// The role does not exist.
     Absent,
 }
 
-/// More are not counted.
+/// The count of overdue rows stops at this value.
 pub const OVERDUE_COUNTED: i64 = 100_000;
 
-/// What the service needs where its user does not own the schema.
+/// The grants required by a user who does not own the schema.
 fn grants(user: &str) -> String {
     format!(
         "GRANT USAGE ON SCHEMA claimlock TO {user}; \
@@ -65,7 +65,7 @@ pub(super) async fn inspect(probe: &mut Probe) -> Result<Contents, Unreachable> 
     })
 }
 
-/// By way of the catalogues, which everybody may read: a name in a schema that one may not use cannot even be asked about.
+/// Uses OIDs from the public catalogs, because resolving a name needs USAGE on its schema.
 async fn inspect_permissions(probe: &mut Probe) -> Result<Permissions, Unreachable> {
     const MISSING: &str = "
         WITH schema AS (SELECT n.oid FROM pg_namespace n WHERE n.nspname = 'claimlock'),

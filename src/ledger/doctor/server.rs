@@ -1,39 +1,39 @@
-//! What a PostgreSQL is, and how it was set up to keep what it is given.
+//! Reads the PostgreSQL version, durability settings and connection limits.
 
 use super::super::connector::Connector;
 use super::{Probe, Unreachable};
 
-/// `server_version_num` of the first whose SQL the schema is written in: functions without a quoted body.
+/// Minimum `server_version_num`. The schema uses SQL-standard function bodies.
 pub const OLDEST_VERSION: i32 = 140_000;
 
-/// What a PostgreSQL is.
+/// The version and settings of a PostgreSQL server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Server {
-    /// Its own name for its version.
+    /// `server_version`.
     pub version: String,
-    /// The same as a number that grows.
+    /// `server_version_num`.
     pub version_number: i32,
-    /// It copies another.
+    /// The server is a standby.
     pub is_standby: bool,
-    /// Transactions of this user write nothing unless they ask for it.
+    /// This user's transactions are read-only by default.
     pub is_read_only: bool,
-    /// How the database stores text.
+    /// The database encoding.
     pub encoding: String,
-    /// What is written is forced to the disk.
+    /// Writes are flushed to disk.
     pub fsync: bool,
-    /// A page that was half written when the machine crashed can be mended.
+    /// Torn pages can be recovered after a crash.
     pub full_page_writes: bool,
-    /// A commit of this user is answered when it is on the disk.
+    /// This user's commits are acknowledged only once they are on disk.
     pub synchronous_commit: bool,
-    /// Room is taken back from rows that are over.
+    /// Autovacuum reclaims dead rows.
     pub autovacuum: bool,
-    /// Values that statements of this user are called with can get into its log.
+    /// This user's bind parameters can appear in the server log.
     pub logs_values: bool,
-    /// Who asks, as SQL has it.
+    /// The current user, as an SQL identifier.
     pub user: String,
-    /// The database, as SQL has it.
+    /// The current database, as an SQL identifier.
     pub database: String,
-    /// Whether the user may bring the schema to what is needed.
+    /// Whether the user may run migrations.
     pub may_migrate: bool,
 }
 
@@ -74,25 +74,25 @@ pub(super) async fn inspect(probe: &mut Probe) -> Result<Server, Unreachable> {
     })
 }
 
-/// How many connections there are.
+/// Connection limit and usage.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Connections {
-    /// That this user may have at the same time, where nobody else has any.
+    /// Maximum connections for this user on an otherwise unused server.
     pub limit: i64,
-    /// That anybody has now.
+    /// Connections currently open across all users.
     pub in_use: i64,
-    /// Whether it is PostgreSQL itself that takes them.
+    /// The detected pooling mode.
     pub pooling: Pooling,
 }
 
-/// Who gets which connection of PostgreSQL's.
+/// The mode of a connection pooler such as PgBouncer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pooling {
-    /// Each client one of its own, as far as can be seen.
+    /// No pooling detected.
     None,
-    /// Each transaction.
+    /// Transaction pooling.
     ByTransaction,
-    /// Each statement: there are no transactions of more than one.
+    /// Statement pooling, which forbids multi-statement transactions.
     ByStatement,
 }
 
@@ -117,8 +117,7 @@ pub(super) async fn inspect_connections(
     })
 }
 
-/// Two clients that are served by the same process share a pooler's connections. One that others keep busy gives each
-/// transaction another, so that one client is served by several.
+/// Detects a pooler: two clients share a backend, or (under load) one client sees several backends.
 async fn inspect_pooling(probe: &mut Probe, connector: &Connector) -> Result<Pooling, Unreachable> {
     const SERVED_BY: &str = "SELECT pg_backend_pid()";
     const TIMES: usize = 4;
@@ -132,7 +131,7 @@ async fn inspect_pooling(probe: &mut Probe, connector: &Connector) -> Result<Poo
     if ours.iter().all(|process| *process == ours[0]) && !others.contains(&ours[0]) {
         return Ok(Pooling::None);
     }
-    // A pooler that goes by statements ends the connection on which somebody begins a transaction.
+    // A pooler in statement mode closes the connection on BEGIN.
     let begun = other
         .with_timeout(other.client.batch_execute("BEGIN"))
         .await?;

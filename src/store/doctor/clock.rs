@@ -1,4 +1,4 @@
-//! What time a Redis has, and whether its clock jumps.
+//! Samples the Redis clock to detect skew and jumps.
 
 use super::{Probe, ProbeError, ProbeResult};
 use crate::domain::clock_skew::{ClockSampler, ClockSkew, SAMPLE_COUNT, SAMPLE_INTERVAL};

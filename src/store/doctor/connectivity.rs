@@ -1,37 +1,37 @@
-//! Why a Redis cannot be asked.
+//! Classifies Redis connection failures.
 
 use super::super::connector::{describe_tls_error, io_error, tls_error};
 use redis::{ErrorKind, RedisError, ServerErrorKind};
 use std::io;
 
-/// Why a Redis cannot be asked anything.
+/// Why connecting to Redis failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Unreachable {
-    /// Nobody listens there.
+    /// Connection refused.
     Refused,
-    /// The socket's file is not there.
+    /// The Unix socket does not exist.
     NoSocket,
-    /// This user of the machine may not use the socket.
+    /// Permission denied on the Unix socket.
     SocketForbidden,
-    /// The host's name has no address.
+    /// The host name does not resolve.
     UnknownHost,
-    /// Nothing comes back.
+    /// Timed out.
     NoAnswer,
-    /// The connection was closed before anything was answered.
+    /// The connection closed before the first response.
     Closed,
-    /// TLS failed, in its words.
+    /// A TLS error, with its message.
     Tls(String),
-    /// A password is wanted and none was given.
+    /// A password is required but none is configured.
     PasswordWanted,
-    /// The user's name or password is wrong.
+    /// Wrong user name or password.
     PasswordWrong,
-    /// The user may not choose the database that the URL names.
+    /// The user may not select the database in the URL.
     DatabaseForbidden,
-    /// It is still loading its data.
+    /// Redis is still loading its dataset.
     Loading,
-    /// What answers is no Redis.
+    /// The peer does not speak the Redis protocol.
     NotRedis,
-    /// Something else, in the driver's words.
+    /// Any other error, with the driver's message.
     Otherwise(String),
 }
 
@@ -40,7 +40,7 @@ impl Unreachable {
         match error.kind() {
             ErrorKind::AuthenticationFailed => return Self::PasswordWrong,
             ErrorKind::Server(ServerErrorKind::BusyLoading) => return Self::Loading,
-            // The driver's words for it are for itself, on several lines.
+            // The driver's multi-line parser message is of no use to an operator.
             ErrorKind::Parse => return Self::NotRedis,
             _ => {}
         }
@@ -68,7 +68,7 @@ impl Unreachable {
             | io::ErrorKind::ConnectionAborted
             | io::ErrorKind::BrokenPipe
             | io::ErrorKind::UnexpectedEof => Self::Closed,
-            // The standard library has no kind for it.
+            // DNS failures have no `io::ErrorKind`.
             _ if text.contains("lookup address") => Self::UnknownHost,
             _ => Self::Otherwise(text),
         }

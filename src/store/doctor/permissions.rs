@@ -1,7 +1,7 @@
-//! What a user of Redis may do, found out by doing it.
+//! Checks ACL permissions by running each required command.
 //!
-//! Redis looks at the user's rights before it looks at what a command is given. So what would write a hash or a sorted set
-//! is given nonsense: an error about that is as good an answer as OK, and no key is ever there without an expiry.
+//! Redis checks permissions before it validates arguments. Hash and sorted-set writes are therefore
+//! sent with invalid arguments, which tests the permission without creating a key that has no TTL.
 
 use super::super::connector::{BadUrl, ConnectOptions, Connector};
 use super::super::{keys, wakeups::InstanceId};
@@ -10,31 +10,30 @@ use super::{Probe, QueryError};
 use redis::{Cmd, RedisError};
 use std::collections::BTreeSet;
 
-/// What is written goes after this many milliseconds at the latest.
 const SCRATCH_TTL_MS: u64 = 5_000;
 
-/// What a user may do.
+/// The result of the permission check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Permissions {
-    /// Whose rights they are.
+    /// The Redis user that was checked.
     pub user: String,
-    /// What is missing, each once.
+    /// Missing permissions, without duplicates.
     pub missing: Vec<MissingPermission>,
 }
 
-/// A right that the service needs and does not have.
+/// A required permission that the user lacks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MissingPermission {
-    /// To call a command; with a bar before its subcommand, as ACL rules have it.
+    /// A command, in ACL syntax: `command|subcommand`.
     Command(String),
-    /// To use keys that begin with this.
+    /// Keys with this prefix.
     Keys(&'static str),
-    /// To use channels that begin with this.
+    /// Channels with this prefix.
     Channels(&'static str),
 }
 
-/// The ACL SETUSER line that makes a user of no more rights than the service needs, with PASSWORD where the password goes:
-/// for this one, else for the one of the access, else for one named claimlock.
+/// Returns a least-privilege `ACL SETUSER` command with a `PASSWORD` placeholder. `user` defaults
+/// to the user in `options`, then to `claimlock`.
 pub fn minimal_acl(user: Option<&str>, options: Option<ConnectOptions>) -> Result<String, BadUrl> {
     let connector = options.map(Connector::new).transpose()?;
     let login = connector
@@ -48,12 +47,12 @@ pub fn minimal_acl(user: Option<&str>, options: Option<ConnectOptions>) -> Resul
     let tried = commands(&keys::claim(&scratch_claim()), &keys::lock(&scratch_lock()));
     let mut names: BTreeSet<_> = tried.into_iter().map(|(name, _)| name).collect();
     names.extend(["set", "subscribe", "unlink"]);
-    // Sent with each connection to a database that is not the first.
+    // The driver sends SELECT on connect for any database but 0.
     if login.is_some_and(|login| login.db() != 0) {
         names.insert("select");
     }
     rules.extend(names.into_iter().map(|name| format!("+{name}")));
-    // Whatever it was allowed before. `reset` leaves the channels that new users have, which the server's settings say.
+    // Revoke existing permissions. `reset` would leave the server's default channel permissions.
     let rules = rules.join(" ");
     Ok(format!(
         "ACL SETUSER {user} reset resetchannels on >PASSWORD {rules}"
@@ -61,7 +60,7 @@ pub fn minimal_acl(user: Option<&str>, options: Option<ConnectOptions>) -> Resul
 }
 
 impl MissingPermission {
-    /// The rule that gives it, as ACL SETUSER takes it.
+    /// The `ACL SETUSER` rule that grants this permission.
     pub fn rule(&self) -> String {
         match self {
             Self::Command(command) => format!("+{command}"),
@@ -103,13 +102,13 @@ pub(super) async fn inspect(probe: &mut Probe) -> Permissions {
     }
 }
 
-/// Every command that the service and its scripts use, in a form that leaves nothing.
+/// The commands used by Claimlock and its scripts, with arguments that leave no data behind.
 fn commands(claim: &[String], lock: &[String]) -> Vec<(&'static str, Cmd)> {
     let [record, response] = claim else {
         unreachable!("a claim has two keys")
     };
     let [holders, ends, ..] = lock else {
-        unreachable!("a lock has more keys than that")
+        unreachable!("a lock has at least two keys")
     };
     let command = |parts: &[&str]| {
         let mut command = redis::cmd(parts[0]);
@@ -155,14 +154,14 @@ fn commands(claim: &[String], lock: &[String]) -> Vec<(&'static str, Cmd)> {
         ("ping", command(&["PING"])),
         ("publish", command(&["PUBLISH", &channel, "nothing"])),
         ("zrem", command(&["ZREM", ends, "member"])),
-        // In the past, which removes it.
+        // An expiry time in the past deletes the key.
         ("pexpireat", command(&["PEXPIREAT", holders, "1"])),
         ("pexpireat", command(&["PEXPIREAT", ends, "1"])),
     ]
 }
 
 impl Probe {
-    /// Whether the user may listen to its own channel, which takes a connection for that alone.
+    /// Checks SUBSCRIBE, which needs a dedicated connection.
     async fn may_subscribe(&self) -> Option<MissingPermission> {
         let subscribing = async {
             let mut connection = self.connector.client()?.get_async_pubsub().await?;
@@ -177,10 +176,10 @@ impl Probe {
     }
 }
 
-/// Of `return 1`, which the command before loaded; where it was not, NOSCRIPT says that it may be called.
+/// SHA-1 of `return 1`. If loading it failed, NOSCRIPT still proves that EVALSHA is permitted.
 const NOOP_SCRIPT_SHA: &str = "e0e1f9fabfc9d4800c877a703b823ac0578ff8db";
 
-/// What the user has no right to; nothing where the command is done, or fails for another reason.
+/// Returns `None` if the command succeeds or fails for a reason other than permissions.
 async fn check_permission(
     probe: &mut Probe,
     name: &str,
@@ -192,12 +191,13 @@ async fn check_permission(
     }
 }
 
-/// What right an error says is missing.
+/// Extracts the missing permission from a NOPERM error.
 fn missing_permission(name: &str, error: &RedisError) -> Option<MissingPermission> {
     if error.code() != Some("NOPERM") {
         return None;
     }
-    // "… to access a key", "… one of the keys …", "… one of the channels …"; the other is "… to run the 'get' command".
+    // Redis reports "to run the 'get' command", "one of the channels", "to access a key" or "one of
+    // the keys".
     let detail = error.detail().unwrap_or("");
     Some(if detail.contains("to run the") {
         MissingPermission::Command(name.to_owned())
@@ -217,15 +217,15 @@ mod tests {
     use std::path::Path;
 
     fn called_in(dir: &Path, found: &mut BTreeSet<String>) {
-        for entry in fs::read_dir(dir).expect("the folder is in the repo") {
-            let path = entry.expect("a readable folder").path();
+        for entry in fs::read_dir(dir).expect("lua/ exists") {
+            let path = entry.expect("a readable directory").path();
             if path.is_dir() {
                 called_in(&path, found);
                 continue;
             }
             let script = fs::read_to_string(path).expect("a script");
             for call in script.split("call('").skip(1) {
-                let (name, _) = call.split_once('\'').expect("a name ends");
+                let (name, _) = call.split_once('\'').expect("a closing quote");
                 found.insert(name.to_lowercase());
             }
         }

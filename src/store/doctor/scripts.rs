@@ -1,4 +1,4 @@
-//! Runs a claim and a lock through their lives, on names that nobody else has.
+//! Smoke test of the scripts: runs the claim and lock life cycles on unique scratch keys.
 
 use super::super::{Attempt, ConnectOptions, QueuePolicy, Store, StoreSettings, keys};
 use crate::domain::claim::{
@@ -23,24 +23,24 @@ use crate::metrics::{Metrics, TenantLimit};
 use std::time::{Duration, Instant};
 use uuid::Uuid;
 
-/// Whose names they are: no credential is for this tenant.
+/// A dedicated tenant that no credential uses.
 const TENANT: &str = "claimlock-doctor";
-/// Longer than a server may take that is slow and whole: a lease that ended between two steps would look like a broken script.
+/// Long enough for a slow server. A lease expiring between steps would look like a script failure.
 const LEASE: Duration = Duration::from_secs(10);
 const SECOND: Duration = Duration::from_secs(1);
 
-/// What came of running the scripts.
+/// The result of the script smoke test.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Scripts {
-    /// All loaded, and those that were run did what they should, in this time.
+    /// All scripts loaded and the test passed in this time.
     Work(Duration),
-    /// They were not run: what was found before says why they would fail.
+    /// Skipped because an earlier check failed.
     NotRun,
     /// A step failed.
     Fail {
-        /// Which step.
+        /// The name of the step.
         step: &'static str,
-        /// Why, in Redis's words.
+        /// The error message.
         cause: String,
     },
 }
@@ -48,27 +48,27 @@ pub enum Scripts {
 pub(super) fn scratch_claim() -> ClaimId {
     ClaimId {
         tenant: tenant(),
-        scope: Scope::parse(String::new()).expect("it may be empty"),
-        key: IdempotencyKey::parse(unique()).expect("it is printable"),
+        scope: Scope::parse(String::new()).expect("an empty value is valid"),
+        key: IdempotencyKey::parse(unique()).expect("a UUID is a valid name"),
     }
 }
 
 pub(super) fn scratch_lock() -> LockId {
     LockId {
         tenant: tenant(),
-        resource: Resource::parse(unique()).expect("it is printable"),
+        resource: Resource::parse(unique()).expect("a UUID is a valid name"),
     }
 }
 
 fn tenant() -> Tenant {
-    Tenant::parse(TENANT.to_owned()).expect("it is one")
+    Tenant::parse(TENANT.to_owned()).expect("valid tenant")
 }
 
 fn unique() -> String {
     Uuid::new_v4().to_string()
 }
 
-/// Runs them; what is left is removed, and goes by itself within seconds where it cannot be.
+/// Runs the test and deletes its keys.
 pub(super) async fn run(options: ConnectOptions, timeout: Duration) -> Scripts {
     let settings = StoreSettings {
         connections: 1,
@@ -77,7 +77,7 @@ pub(super) async fn run(options: ConnectOptions, timeout: Duration) -> Scripts {
         memory: Millis::rounded_up(SECOND),
         max_retention: Retention::largest(Millis::rounded_up(SECOND)).into(),
     };
-    // Nobody reads them.
+    // These metrics are never exported.
     let metrics = Metrics::new(env!("CARGO_PKG_VERSION"), TenantLimit::none());
     let store = match Store::open(options, settings, Encryptor::off(), metrics) {
         Ok(store) => store,
@@ -100,7 +100,7 @@ pub(super) async fn run(options: ConnectOptions, timeout: Duration) -> Scripts {
     };
     let mut left = keys::lock(&lock);
     left.extend(claims.iter().flat_map(keys::claim));
-    // Where this fails, what is left goes by itself.
+    // If this fails, the keys expire within seconds.
     let _ = tokio::time::timeout(timeout, remove(&store, &left)).await;
     outcome
 }
@@ -117,7 +117,7 @@ struct StepError {
     cause: String,
 }
 
-/// The outcome of a step, if it is the one to be expected.
+/// Checks that a step had the expected outcome.
 fn expected<T: std::fmt::Debug, R>(
     step: &'static str,
     outcome: Result<T, Failure>,
@@ -136,27 +136,27 @@ fn expected<T: std::fmt::Debug, R>(
     Err(StepError { step, cause })
 }
 
-/// One claim is renewed and completed, the other given up.
+/// Renews and completes one claim and abandons the other.
 async fn exercise_claims(
     store: &Store,
     [completed, abandoned]: &[ClaimId; 2],
     timeout: Duration,
 ) -> Result<(), StepError> {
     let deadline = || Instant::now() + timeout;
-    let token = ClaimToken::or_new(String::new()).expect("a new one is one");
+    let token = ClaimToken::or_new(String::new()).expect("a generated token is valid");
     let nothing = Fingerprint::of(&Operation::unnamed(), Content::None);
-    let nothing = nothing.expect("there is nothing to refuse");
+    let nothing = nothing.expect("empty content is valid");
     for id in [completed, abandoned] {
         let claim = Claim {
             id: id.clone(),
             token: token.clone(),
             operation: Operation::unnamed(),
             fingerprint: nothing.clone(),
-            holder: Holder::parse(TENANT.to_owned()).expect("it is short"),
-            lease: ClaimLease::parse(LEASE).expect("it is within the limits"),
+            holder: Holder::parse(TENANT.to_owned()).expect("valid holder"),
+            lease: ClaimLease::parse(LEASE).expect("valid duration"),
             retention: Retention::largest(Millis::rounded_up(SECOND)),
             on_lease_over: LeaseOverPolicy::TakeOver,
-            wait: ClaimWait::parse(Duration::ZERO).expect("it is within the limits"),
+            wait: ClaimWait::parse(Duration::ZERO).expect("valid duration"),
         };
         let claimed = store.claim(&claim, &Nonce::new(), false, deadline()).await;
         expected("claim", claimed, |outcome| {
@@ -188,7 +188,7 @@ async fn exercise_claims(
         |outcome| matches!(outcome, CompleteOutcome::Completed { .. }).then_some(()),
     )?;
     expected(
-        "look at a claim",
+        "get claim",
         store.get_claim(completed, deadline()).await,
         |_| Some(()),
     )?;
@@ -197,7 +197,7 @@ async fn exercise_claims(
         token,
         effect: AbandonEffect::None,
         keep_checkpoint: false,
-        reason: AbandonReason::parse(String::new()).expect("it may be empty"),
+        reason: AbandonReason::parse(String::new()).expect("an empty value is valid"),
     };
     expected(
         "abandon",
@@ -208,18 +208,18 @@ async fn exercise_claims(
 
 async fn exercise_lock(store: &Store, id: &LockId, timeout: Duration) -> Result<(), StepError> {
     let deadline = || Instant::now() + timeout;
-    let token = LockToken::or_new(String::new()).expect("a new one is one");
+    let token = LockToken::or_new(String::new()).expect("a generated token is valid");
     let none = Duration::ZERO;
     let acquisition = AcquireLock {
         id: id.clone(),
         token: token.clone(),
-        holder: Holder::parse(TENANT.to_owned()).expect("it is short"),
-        lease: LockLease::parse(LEASE).expect("it is within the limits"),
+        holder: Holder::parse(TENANT.to_owned()).expect("valid holder"),
+        lease: LockLease::parse(LEASE).expect("valid duration"),
         mode: LockMode::Exclusive,
         max_holders: 0,
-        hold_at_least: HoldAtLeast::parse(none).expect("it is within the limits"),
-        lock_delay: LockDelay::parse(none).expect("it is within the limits"),
-        wait: LockWait::parse(none).expect("it is within the limits"),
+        hold_at_least: HoldAtLeast::parse(none).expect("valid duration"),
+        lock_delay: LockDelay::parse(none).expect("valid duration"),
+        wait: LockWait::parse(none).expect("valid duration"),
     };
     expected(
         "acquire",
@@ -247,9 +247,7 @@ async fn exercise_lock(store: &Store, id: &LockId, timeout: Duration) -> Result<
         store.release_lock(&release, deadline()).await,
         |outcome| matches!(outcome, ReleaseOutcome::Released { .. }).then_some(()),
     )?;
-    expected(
-        "look at a lock",
-        store.get_lock(id, deadline()).await,
-        |_| Some(()),
-    )
+    expected("get lock", store.get_lock(id, deadline()).await, |_| {
+        Some(())
+    })
 }

@@ -1,44 +1,44 @@
-//! What a Redis is, and how it was set up to keep what it is given.
+//! Reads the Redis version, role, persistence and memory settings.
 
 use super::super::health::{OLDEST_VERSION, hello};
 use super::{Probe, ProbeError, ProbeResult};
 use std::collections::HashMap;
 
-/// What a Redis is.
+/// The identity of a Redis server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Server {
-    /// `redis` or `valkey`, or what else it calls itself.
+    /// The reported product name, usually `redis` or `valkey`.
     pub product: String,
-    /// Its own version.
+    /// The product version.
     pub version: String,
-    /// Its part among others.
+    /// The server's role.
     pub role: Role,
 }
 
-/// The part of a Redis among others.
+/// A server's role in its deployment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// It takes writes.
+    /// A primary.
     Primary,
-    /// It copies another, at this address where it tells.
+    /// A replica, with the primary's address if known.
     Replica(Option<String>),
-    /// One node of a cluster.
+    /// A Redis Cluster node.
     Cluster,
-    /// It watches others, and holds nothing.
+    /// A Sentinel, which stores no data.
     Sentinel,
 }
 
 impl Server {
-    /// Whether the scripts can run on it; none where its version is no number.
+    /// Whether the version is supported, or `None` if it cannot be parsed.
     pub fn is_new_enough(&self) -> Option<bool> {
         is_new_enough(&self.product, &self.version)
     }
 }
 
-/// Whether the scripts can run on this version of `redis` or `valkey`; none where it is no number.
+/// Whether a `redis` or `valkey` version is supported, or `None` if it cannot be parsed.
 pub fn is_new_enough(product: &str, version: &str) -> Option<bool> {
     let major: u32 = version.split('.').next()?.parse().ok()?;
-    // Valkey began as 7.2.
+    // Valkey's first release was 7.2.
     Some(product == "valkey" || major >= OLDEST_VERSION)
 }
 
@@ -75,16 +75,16 @@ fn primary_of(replication: &HashMap<String, String>) -> Option<String> {
     Some(format!("{host}:{}", replication.get("master_port")?))
 }
 
-/// What it keeps.
+/// Persistence settings and status.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Persistence {
-    /// Whether it has an append-only file; none where that cannot be seen.
+    /// Whether the append-only file (AOF) is enabled, if known.
     pub appendonly: Option<bool>,
-    /// When it writes that to the disk: `always`, `everysec` or `no`.
+    /// The AOF fsync policy: `always`, `everysec` or `no`.
     pub appendfsync: Option<String>,
-    /// When it takes snapshots; empty for never.
+    /// The snapshot schedule; empty if snapshots are disabled.
     pub save: Option<String>,
-    /// What failed the last time it was tried: the append-only file, its rewrite, a snapshot.
+    /// Operations whose last attempt failed: AOF write, AOF rewrite or snapshot.
     pub failing: Vec<&'static str>,
 }
 
@@ -119,14 +119,14 @@ pub(super) async fn inspect_persistence(probe: &mut Probe) -> ProbeResult<Persis
     }
 }
 
-/// How much it may hold.
+/// Memory usage and limits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Memory {
     /// `maxmemory-policy`.
     pub policy: Option<String>,
     /// Bytes in use.
     pub used: Option<u64>,
-    /// Bytes that it may use; 0 for no limit of its own.
+    /// `maxmemory` in bytes; 0 means unlimited.
     pub limit: Option<u64>,
 }
 
@@ -152,7 +152,6 @@ pub(super) async fn inspect_memory(probe: &mut Probe) -> ProbeResult<Memory> {
     }
 }
 
-/// Why neither tells anything; none where one does.
 fn error_if_both_failed(
     info: &ProbeResult<HashMap<String, String>>,
     config: &ProbeResult<HashMap<String, String>>,
@@ -180,7 +179,9 @@ async fn config(probe: &mut Probe, names: &[&str]) -> ProbeResult<HashMap<String
     }
     let settings: HashMap<String, String> = probe.query(&config).await?;
     if settings.is_empty() {
-        return Err(ProbeError::Refused("CONFIG GET tells nothing".to_owned()));
+        return Err(ProbeError::Refused(
+            "CONFIG GET returned no values".to_owned(),
+        ));
     }
     Ok(settings)
 }

@@ -1,12 +1,11 @@
-//! The data folder: who may use it, and how the socket in it is reached.
+//! The data directory: lock files and socket path.
 //!
-//! Two locks, both `flock`, which the kernel gives back however their holder ends:
+//! Both locks use `flock`, so the kernel releases them however the holder exits:
 //!
-//! - `claimlock.lock` is held by the service, and refuses a second one. Its file is closed on exec,
-//!   so the server does not keep it when the service dies.
-//! - `server.lock` is held by the server, which is handed it as its standard input. Nothing else
-//!   tells as surely whether a server lives in the folder: a socket file can be removed under a
-//!   running server, a process id be another's by now.
+//! - `claimlock.lock` excludes a second Claimlock instance. It is close-on-exec, so the Redis
+//!   server does not inherit it.
+//! - `server.lock` is held by the Redis server as its standard input. It is the only reliable sign
+//!   that a server is running: sockets can be deleted and process IDs reused.
 
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -25,8 +24,8 @@ const INSTANCE_LOCK: &str = "claimlock.lock";
 const SERVER_LOCK: &str = "server.lock";
 const SOCKET: &str = "redis.sock";
 
-/// The shortest limit of a socket address in use is 104 bytes with the closing zero, and Redis cuts
-/// a longer path off a byte early without a word.
+/// The smallest platform limit is 104 bytes including the NUL, and Redis silently truncates one
+/// byte earlier.
 const MAX_SOCKET_PATH: usize = 100;
 
 const PATH_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC
@@ -36,7 +35,7 @@ const PATH_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'.')
     .remove(b'~');
 
-/// A data folder that is this service's alone for as long as the value lives.
+/// A data directory, exclusively locked until dropped.
 #[derive(Debug)]
 pub(super) struct DataDir {
     path: PathBuf,
@@ -44,23 +43,23 @@ pub(super) struct DataDir {
     _lock: InstanceLock,
 }
 
-/// One socket under the two names by which server and service reach it.
+/// The paths that Redis and Claimlock use for the same socket.
 #[derive(Debug)]
 pub(super) struct Socket {
     to_listen: PathBuf,
     to_connect: PathBuf,
-    /// Keeps the descriptor open that `to_connect` goes through.
+    /// Keeps open the file descriptor that `to_connect` refers to.
     _dir: Option<File>,
 }
 
-/// Unlocks explicitly: a child that is forked at this moment for something else holds a copy of the
-/// descriptor until its exec, and closing ours alone would leave the folder locked for that long.
+/// Unlocks explicitly on drop. Closing is not enough, because a concurrently forked child holds a
+/// copy of the descriptor until it calls exec.
 #[derive(Debug)]
 struct InstanceLock(File);
 
 impl Drop for InstanceLock {
     fn drop(&mut self) {
-        // The kernel does it anyway when the process ends.
+        // On failure, the kernel releases the lock at process exit.
         let _ = self.0.unlock();
     }
 }
@@ -73,11 +72,11 @@ impl DataDir {
             .mode(0o700)
             .create(path)
             .map_err(&failed)?;
-        // The server tells its folder without symbolic links.
+        // Redis reports its directory with symbolic links resolved.
         let path = fs::canonicalize(path).map_err(&failed)?;
         let mode = fs::metadata(&path).map_err(&failed)?.permissions().mode();
         if mode & 0o007 != 0 {
-            tracing::warn!(folder = %path.display(), "other users can read the data folder");
+            tracing::warn!(folder = %path.display(), "other users can read the data directory");
         }
         let lock = lock_for_instance(&path)?;
         let socket = Socket::in_dir(&path)?;
@@ -104,7 +103,7 @@ impl DataDir {
         self.socket.url()
     }
 
-    /// The lock that a new server is to hold, or `None` while a server holds it.
+    /// Acquires the lock for a new server. Returns `None` if it is held.
     pub(super) fn lock_for_server(&self) -> Result<Option<File>, EmbeddedError> {
         let path = self.path.join(SERVER_LOCK);
         try_lock(&path)
@@ -112,10 +111,10 @@ impl DataDir {
             .map_err(failed_at(&path))
     }
 
-    /// The server that holds the lock, where that can be told for sure.
+    /// The process ID of the server holding the lock, if it can be verified.
     ///
-    /// The id in the file alone will not do: the server may be dead, its id another's, and the lock
-    /// be held by a child that was rewriting the append-only file.
+    /// The recorded ID is not enough: the server may have died and its ID been reused while an AOF
+    /// rewrite child still holds the lock.
     pub(super) fn lock_holder(&self) -> Option<Pid> {
         let path = self.path.join(SERVER_LOCK);
         let pid = read_pid(&mut File::open(&path).ok()?)?;
@@ -143,9 +142,8 @@ impl Socket {
                 _dir: None,
             });
         }
-        // The socket stays in the folder, where every later start finds it: the server works in the
-        // folder and needs no more than the file's name, and we go through a descriptor of the
-        // folder.
+        // Keep the socket in the data directory so that later runs find it. Redis uses a path
+        // relative to its working directory, and we connect through a descriptor of that directory.
         let opened = File::open(dir).map_err(failed_at(dir))?;
         let shortcut = PathBuf::from(format!("/proc/self/fd/{}", opened.as_raw_fd()));
         if !shortcut.exists() {
@@ -176,7 +174,7 @@ fn lock_for_instance(dir: &Path) -> Result<InstanceLock, EmbeddedError> {
     Ok(lock)
 }
 
-/// The file itself, and once more as the lock if nobody else has it.
+/// Opens the file and tries to lock it. The second handle is present if that succeeded.
 fn try_lock(path: &Path) -> io::Result<(File, Option<File>)> {
     let file = OpenOptions::new()
         .read(true)
@@ -193,7 +191,7 @@ fn try_lock(path: &Path) -> io::Result<(File, Option<File>)> {
     Ok((file, lock))
 }
 
-/// Writes a process id into a lock file, for the one who is refused.
+/// Records the holder's process ID in a lock file.
 pub(super) fn write_pid(file: &mut File, pid: u32) -> io::Result<()> {
     file.set_len(0)?;
     file.seek(SeekFrom::Start(0))?;

@@ -1,4 +1,4 @@
-//! Looks at a data folder and the server for it, and changes nothing: neither is made, locked or started.
+//! Read-only inspection of the embedded server and its data directory, for `claimlock doctor`.
 
 use super::EmbeddedError;
 use super::data_dir::{Socket, failed_at};
@@ -14,65 +14,65 @@ use tokio::process::Command;
 
 use nix::unistd::{AccessFlags, access};
 
-/// What was found of an embedded server.
+/// The status of the embedded server.
 #[derive(Debug)]
 pub enum ServerStatus {
-    /// One runs, at this URL. Its socket may be reached only for as long as the value lives.
+    /// A server is running. Its URL may become invalid when this value is dropped.
     Running(Running),
-    /// None runs: what one would be started from.
+    /// No server is running.
     NotRunning {
-        /// The program, where one was found.
+        /// The server executable, if found.
         program: Option<Program>,
-        /// Whether its folder can be used.
+        /// Whether the data directory is usable.
         folder: DataDirStatus,
     },
 }
 
-/// A server that takes connections.
+/// A running server.
 #[derive(Debug)]
 pub struct Running {
     socket: Socket,
 }
 
 impl Running {
-    /// Its address, as the driver takes it.
+    /// The server's `unix://` URL.
     pub fn url(&self) -> String {
         self.socket.url()
     }
 }
 
-/// A server's program.
+/// A server executable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Program {
-    /// Where it is.
+    /// The path of the executable.
     pub path: PathBuf,
-    /// `redis` or `valkey`, and its version; or what came of asking it.
+    /// The product (`redis` or `valkey`) and version, or why `--version` failed.
     pub version: Result<(String, String), String>,
 }
 
-/// A data folder that no server runs in.
+/// The status of a data directory with no running server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DataDirStatus {
-    /// It can be used, and only its owner and group can read it.
+    /// Usable, and accessible only to its owner and group.
     Usable,
-    /// It can be used, and other users of the machine can read it.
+    /// Usable, but accessible to other users.
     OpenToOthers,
-    /// It is not there, and can be made.
+    /// Missing, but can be created.
     CanBeMade,
-    /// It is not there, and cannot be made.
+    /// Missing, and cannot be created.
     CannotBeMade,
-    /// This user may not write in it.
+    /// Not writable by the current user.
     NotWritable,
-    /// There is something else in its place.
+    /// The path is not a directory.
     NoFolder,
 }
 
-/// Looks for a server that runs in a folder, and for what one would be started from, on a search path written like
-/// `PATH`. No question to either takes longer than this.
+/// Checks for a server running in `data_dir`, or else for an executable in `search_path` (in `PATH`
+/// format). `timeout` applies to each step.
 ///
 /// # Errors
 ///
-/// Where the folder's socket cannot be reached on this system.
+/// Fails if the socket path cannot be resolved on this system.
 pub async fn inspect(
     data_dir: &Path,
     search_path: &OsStr,
@@ -82,7 +82,7 @@ pub async fn inspect(
         let dir = fs::canonicalize(data_dir).map_err(failed_at(data_dir))?;
         let socket = Socket::in_dir(&dir)?;
         let connecting = UnixStream::connect(socket.to_connect());
-        // One that takes no connection in time is there all the same.
+        // A timeout means that a server exists but is not accepting connections.
         let exists = match tokio::time::timeout(timeout, connecting).await {
             Ok(Ok(_)) | Err(_) => true,
             Ok(Err(error)) => !matches!(
@@ -124,18 +124,18 @@ fn inspect_data_dir(path: &Path) -> DataDirStatus {
     }
 }
 
-/// What a server's program says of itself: `Redis server v=7.0.15 sha=…`.
+/// Runs `--version`, which prints `Redis server v=7.0.15 sha=…`.
 async fn version(program: &Path, timeout: Duration) -> Result<(String, String), String> {
     let mut command = Command::new(program);
     command.arg("--version").kill_on_drop(true);
     let output = match tokio::time::timeout(timeout, command.output()).await {
         Ok(Ok(output)) => String::from_utf8_lossy(&output.stdout).into_owned(),
         Ok(Err(error)) => return Err(error.to_string()),
-        Err(_) => return Err("it does not say its version in time".to_owned()),
+        Err(_) => return Err("--version timed out".to_owned()),
     };
     parse_version(&output).ok_or_else(|| {
         let first = output.lines().next().unwrap_or_default();
-        format!("it does not say its version, but {first:?}")
+        format!("unexpected --version output: {first:?}")
     })
 }
 

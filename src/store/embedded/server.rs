@@ -1,4 +1,4 @@
-//! The server as a process: found, started or taken over, watched and ended.
+//! Finds, spawns, adopts and stops the embedded server process.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File, OpenOptions};
@@ -26,26 +26,25 @@ const MAX_LOG_BYTES: u64 = 1 << 20;
 const LOG_TAIL: u64 = 2 << 10;
 const LOG_TAIL_LINES: usize = 8;
 
-/// Names the program that the server in the folder was last started from.
+/// Records which executable last used the data directory.
 const LAST_PROGRAM_FILE: &str = "server";
-/// Takes up room on the disk that the server may need at its end.
+/// Reserves disk space for the final AOF flush at shutdown.
 const RESERVE_FILE: &str = "reserve";
-/// More than is answered while the disk fills up.
+/// More than the writes acknowledged while the disk fills up.
 const RESERVE_BYTES: usize = 4 << 20;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// How long a server that was left running may take to answer before it is replaced. Loading a
-/// file is answered too.
+/// A server from a previous run is replaced if it does not respond within this time. A server that
+/// is loading data does respond.
 const ADOPT_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long one question to a new server may take.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a server that does not answer may take to end in order.
+/// Grace period for an unresponsive server to shut down.
 const SIGTERM_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long the kernel may take to clear away what was killed.
+/// How long to wait for a killed process to exit.
 const SIGKILL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The first server program on the search path: that from which a server was started last in the folder, since neither reads all that
-/// the other writes, and else any Valkey before any Redis.
+/// Finds the server executable. Prefers the one last used in `dir`, because Redis and Valkey data
+/// files are not fully compatible, then Valkey, then Redis.
 pub(super) fn find_program(search_path: &OsStr, dir: &Path) -> Option<PathBuf> {
     let used_last = fs::read_to_string(dir.join(LAST_PROGRAM_FILE)).ok();
     used_last
@@ -56,7 +55,7 @@ pub(super) fn find_program(search_path: &OsStr, dir: &Path) -> Option<PathBuf> {
         .find_map(|found| found.ok()?.next())
 }
 
-/// Everything that a server is started from, as often as need be.
+/// Starts and restarts the server.
 #[derive(Debug)]
 pub(super) struct Launcher {
     program: PathBuf,
@@ -64,15 +63,14 @@ pub(super) struct Launcher {
     appendfsync: &'static str,
 }
 
-/// A server that lives, or did until a moment ago.
+/// A server process, which may have just exited.
 #[derive(Debug)]
 pub(super) enum Process {
     Started {
         child: Child,
         log: LogSegment,
     },
-    /// Not our child, so nothing but its socket tells of its end: `connection` is never used, only
-    /// seen closed.
+    /// Not our child, so its exit is detected when the otherwise unused `connection` closes.
     Adopted {
         pid: Pid,
         connection: UnixStream,
@@ -81,14 +79,13 @@ pub(super) enum Process {
     },
 }
 
-/// What is known about a server's end.
 #[derive(Debug)]
 pub(super) struct Exit {
     pub(super) status: Option<ExitStatus>,
     pub(super) log_tail: String,
 }
 
-/// What a server that was left running had to say.
+/// Whether an already running server belongs to our data directory.
 enum Ownership {
     Ours,
     Foreign,
@@ -108,8 +105,8 @@ impl Launcher {
         self.dir.path().join(LOG)
     }
 
-    /// Takes over the server that lives in the folder, or starts one. Never leaves two of them on
-    /// one folder, as each would write into the other's file.
+    /// Adopts the running server or spawns one. Never runs two in the same directory, because they
+    /// would corrupt each other's data.
     pub(super) async fn start_or_adopt(&self) -> Result<Process, EmbeddedError> {
         let deadline = Instant::now() + ADOPT_TIMEOUT;
         let socket = self.dir.socket_to_connect();
@@ -123,18 +120,17 @@ impl Launcher {
                         });
                     }
                     Ownership::Unknown(error) => {
-                        tracing::debug!(%error, "the server in the data folder does not answer")
+                        tracing::debug!(%error, "embedded server is not responding")
                     }
                 },
                 Err(error) if is_not_listening(&error) => {
-                    // Held without a socket: by a server that has not got as far as to listen, or
-                    // whose socket was removed, or by its child that has yet to notice that its
-                    // parent was killed.
+                    // The lock may be held without a listener: the server is starting, its socket
+                    // was deleted, or it was killed and its child has not exited yet.
                     if let Some(lock) = self.dir.lock_for_server()? {
                         return self.spawn(lock);
                     }
                 }
-                // A full queue of a server that accepts nobody.
+                // The listen backlog is full.
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 Err(error) => return Err(failed_at(socket)(error)),
             }
@@ -145,7 +141,7 @@ impl Launcher {
         }
     }
 
-    /// Returns when the server has loaded its data and answers.
+    /// Waits until the server has loaded its data and responds.
     pub(super) async fn wait_ready(&self) {
         loop {
             let result: RedisResult<()> = async {
@@ -155,19 +151,19 @@ impl Launcher {
             .await;
             match result {
                 Ok(()) => return,
-                // One that cannot read its file has often said that it is loading it.
+                // LOADING does not count as ready: the file may still turn out to be unreadable.
                 Err(error) if error.code().is_some_and(|code| code != "LOADING") => return,
                 Err(_) => time::sleep(POLL_INTERVAL).await,
             }
         }
     }
 
-    /// Waits until the server has written down all that it answered. Where the disk is full it keeps the last of that in memory, and
-    /// would take it along when it ends: so it gets the room that was reserved for this. False where that was not enough.
+    /// Waits until all acknowledged writes are in the AOF; returns `false` on timeout. On a full
+    /// disk the server buffers them and would lose them at exit, so this frees the reserved space.
     pub(super) async fn wait_for_aof_flush(&self, timeout: Duration) -> bool {
         let deadline = Instant::now() + timeout;
         while self.aof_write_failed(timeout / 2).await {
-            // Nobody else may have taken the room yet.
+            // Best effort: another process may take the freed space first.
             let _ = fs::remove_file(self.dir.path().join(RESERVE_FILE));
             if Instant::now() >= deadline {
                 return false;
@@ -188,12 +184,12 @@ impl Launcher {
         result.is_ok_and(|info| info.contains("aof_last_write_status:err"))
     }
 
-    /// Without it all goes on as it would with it, until the disk is full.
+    /// Failure is not fatal, because the reserve only matters on a full disk.
     fn reserve_disk_space(&self) {
         let path = self.dir.path().join(RESERVE_FILE);
         let exists = fs::metadata(&path).is_ok_and(|file| file.len() == RESERVE_BYTES as u64);
         if !exists && let Err(error) = fs::write(&path, vec![0; RESERVE_BYTES]) {
-            tracing::warn!(%error, "cannot reserve room on the disk for the end of the embedded server");
+            tracing::warn!(%error, "cannot reserve disk space for embedded server shutdown");
             let _ = fs::remove_file(&path);
         }
     }
@@ -207,8 +203,8 @@ impl Launcher {
             .await
     }
 
-    /// Asks the server on the socket whether this folder is its own, and makes it keep its data as
-    /// we were told to: it may have been started with other settings.
+    /// Checks that the server uses our data directory. If so, applies our durability settings,
+    /// which may differ from those it was started with.
     async fn check_ownership(&self, deadline: Instant) -> Ownership {
         let result: RedisResult<bool> = async {
             let left = deadline.saturating_duration_since(Instant::now());
@@ -218,7 +214,7 @@ impl Launcher {
                 ("appendfsync", self.appendfsync),
                 ("maxmemory-policy", "noeviction"),
             ];
-            // In one go, as a server that is loading answers only now and then.
+            // Pipelined, because a loading server responds only intermittently.
             let mut pipeline = redis::pipe();
             for name in iter::once("dir").chain(required.map(|(name, _)| name)) {
                 pipeline.cmd("CONFIG").arg("GET").arg(name);
@@ -231,7 +227,7 @@ impl Launcher {
                 return Ok(false);
             }
             for ((name, value), (_, current)) in required.iter().zip(current) {
-                // While it is loading it refuses some of these even where they change nothing.
+                // A loading server rejects some of these even if the value is unchanged.
                 if current != value.as_bytes() {
                     let mut change = redis::cmd("CONFIG");
                     change
@@ -260,7 +256,7 @@ impl Launcher {
             });
         };
         let dir = self.dir.path().display();
-        tracing::info!(%pid, folder = %dir, "took over the server that was left running");
+        tracing::info!(%pid, folder = %dir, "adopted the embedded server from a previous run");
         Ok(Process::Adopted {
             pid,
             connection,
@@ -269,11 +265,11 @@ impl Launcher {
         })
     }
 
-    /// Ends the server that holds the folder but does not answer, and starts another.
+    /// Stops the unresponsive server that holds the lock and spawns a new one.
     async fn replace(&self) -> Result<Process, EmbeddedError> {
         let holder = self.dir.lock_holder();
         if let Some(pid) = holder {
-            tracing::warn!(%pid, "the server that was left running does not answer, replacing it");
+            tracing::warn!(%pid, "embedded server from a previous run is not responding; replacing it");
             for (signal, bound) in [
                 (Signal::SIGTERM, SIGTERM_TIMEOUT),
                 (Signal::SIGKILL, SIGKILL_TIMEOUT),
@@ -304,8 +300,7 @@ impl Launcher {
             .stdin(Stdio::from(lock))
             .stdout(Stdio::from(output))
             .stderr(Stdio::from(errors))
-            // Ctrl-C in a terminal reaches every process of the group: the service ends the server
-            // when it is through.
+            // Keep Ctrl-C from reaching the server. Claimlock stops it after draining.
             .process_group(0)
             .spawn()
             .map_err(|source| EmbeddedError::Spawn {
@@ -314,13 +309,13 @@ impl Launcher {
             })?;
         self.reserve_disk_space();
         if let Some(name) = self.program.file_name() {
-            // Without it the next start takes the one that it would take for a new folder.
+            // On failure, the next startup uses the default search order.
             let _ = fs::write(self.dir.path().join(LAST_PROGRAM_FILE), name.as_bytes());
         }
         if let Some(pid) = child.id() {
-            // Only the replacement of a server that hangs needs it.
+            // Only needed to replace a hung server.
             if let Err(error) = write_pid(&mut record, pid) {
-                tracing::warn!(%error, "cannot note the embedded server's process id");
+                tracing::warn!(%error, "cannot record the embedded server's process ID");
             }
             tracing::info!(
                 pid,
@@ -332,7 +327,7 @@ impl Launcher {
         Ok(Process::Started { child, log })
     }
 
-    /// All settings go on the command line, so that no configuration file of the machine is read.
+    /// Passes all settings as arguments, so that no system configuration file is read.
     fn arguments(&self) -> Vec<OsString> {
         let dir = self.dir.path();
         let settings: [(&str, &OsStr); 12] = [
@@ -343,8 +338,7 @@ impl Launcher {
             ("--daemonize", "no".as_ref()),
             ("--appendonly", "yes".as_ref()),
             ("--appendfsync", self.appendfsync.as_ref()),
-            // What a killed server wrote half is not worth refusing the start for: it was not
-            // answered for.
+            // A partial write by a killed server was never acknowledged and can be discarded.
             ("--aof-load-truncated", "yes".as_ref()),
             ("--save", "".as_ref()),
             ("--maxmemory-policy", "noeviction".as_ref()),
@@ -359,7 +353,7 @@ impl Launcher {
 }
 
 impl Process {
-    /// Returns when the server is gone. Can be dropped and called again.
+    /// Waits for the server to exit. Cancel-safe.
     pub(super) async fn wait_for_exit(&mut self) -> Exit {
         match self {
             Self::Started { child, log } => {
@@ -377,8 +371,7 @@ impl Process {
             } => {
                 loop {
                     closed(connection).await;
-                    // An operator can close a connection too: what tells is that nobody takes a new
-                    // one.
+                    // An operator may have killed the connection, so reconnect to confirm the exit.
                     match UnixStream::connect(&*socket).await {
                         Ok(again) => {
                             *pid = peer(&again).unwrap_or(*pid);
@@ -396,7 +389,7 @@ impl Process {
         }
     }
 
-    /// Ends the server: in order if it does so within the bound, by force if not.
+    /// Sends SIGTERM, then SIGKILL after `timeout`.
     pub(super) async fn terminate(mut self, timeout: Duration) {
         let Some(pid) = self.pid() else { return };
         send(pid, Signal::SIGTERM);
@@ -414,18 +407,18 @@ impl Process {
         }
     }
 
-    /// `None` once the server's end has been seen.
+    /// `None` once the child has been reaped.
     fn pid(&self) -> Option<Pid> {
         match self {
             Self::Started { child, .. } => child
                 .id()
-                .map(|id| Pid::from_raw(id.try_into().expect("the kernel's ids are positive i32"))),
+                .map(|id| Pid::from_raw(id.try_into().expect("a process ID fits in i32"))),
             Self::Adopted { pid, .. } => Some(*pid),
         }
     }
 }
 
-/// The part of the server's log that one server wrote.
+/// The part of the log file written by one process.
 #[derive(Debug)]
 pub(super) struct LogSegment {
     path: PathBuf,
@@ -433,8 +426,8 @@ pub(super) struct LogSegment {
 }
 
 impl LogSegment {
-    /// Opens the log for a new server. One that grew large is put aside first, as a server that
-    /// fails again and again would fill the disk.
+    /// Opens the log for a new process. Rotates a large log so that a crash loop cannot fill the
+    /// disk.
     fn begin(path: &Path) -> io::Result<(File, Self)> {
         if fs::metadata(path).is_ok_and(|log| log.len() > MAX_LOG_BYTES) {
             fs::rename(path, path.with_extension("log.old"))?;
@@ -477,8 +470,7 @@ fn last_lines(text: &str) -> String {
     lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n")
 }
 
-/// The process at the other end, unless it is one of another namespace: that could be neither
-/// watched nor ended.
+/// The peer's process ID, or `None` if it is in another PID namespace and cannot be managed.
 fn peer(connection: &UnixStream) -> Option<Pid> {
     let pid = connection.peer_cred().ok()?.pid()?;
     (pid > 0).then_some(Pid::from_raw(pid))
@@ -503,8 +495,8 @@ fn is_not_listening(error: &io::Error) -> bool {
 }
 
 fn send(pid: Pid, signal: Signal) {
-    // It may be gone already, which is what the callers look for next.
+    // The process may have exited already; callers check that next.
     if let Err(error) = kill(pid, signal) {
-        tracing::debug!(%pid, %signal, %error, "the embedded server took no signal");
+        tracing::debug!(%pid, %signal, %error, "cannot signal the embedded server");
     }
 }
