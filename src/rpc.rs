@@ -1,4 +1,17 @@
-//! gRPC: conversion, status, layers and thin handlers. The only place for `tonic` and `prost`.
+//! The gRPC server. No other module uses `tonic` or `prost`.
+//!
+//! A request passes through `connection` (TLS, HTTP/2, connection, rate and memory limits), then
+//! `middleware` (authentication, deadlines, metrics, logs), then `handlers` (the services).
+//!
+//! Imports have no cycles. Each module may use only those to its right:
+//!
+//! ```text
+//! server → connection → handlers → middleware → shared modules
+//! ```
+//!
+//! The middleware is generic over the service it wraps, so it does not import the handlers. The
+//! shared modules are `extensions`, `deadline`, `status`, `graceful_shutdown`, `stall_detector` and
+//! [`proto`].
 
 mod connection;
 mod deadline;
@@ -12,15 +25,35 @@ mod server;
 mod stall_detector;
 mod status;
 
-pub use connection::connection_limit::{Place, Places};
+pub use connection::connection_limit::{ConnectionLimiter, ConnectionSlot};
 pub use connection::settings::ServeSettings;
-pub use connection::tls::{Times, Tls, TlsError, look_at_certificate};
-pub use graceful_shutdown::Ending;
+pub use connection::tls::{CertificateValidity, Tls, TlsError, inspect_certificate};
+pub use graceful_shutdown::GracefulShutdown;
 pub use handlers::health::Health;
 pub use server::{Port, serve};
 
-/// The wire contract, generated.
+/// Generated protobuf messages and gRPC stubs.
 #[allow(missing_docs, clippy::all, clippy::pedantic)]
 pub mod proto {
     tonic::include_proto!("claimlock.v1");
 }
+
+#[deprecated(note = "renamed to `GracefulShutdown`")]
+#[doc(hidden)]
+pub type Ending = GracefulShutdown;
+
+#[deprecated(note = "renamed to `ConnectionSlot`")]
+#[doc(hidden)]
+pub type Place = ConnectionSlot;
+
+#[deprecated(note = "renamed to `CertificateValidity`")]
+#[doc(hidden)]
+pub type Times = CertificateValidity;
+
+#[deprecated(note = "renamed to `ConnectionLimiter`")]
+#[doc(hidden)]
+pub use ConnectionLimiter as Places;
+
+#[deprecated(note = "renamed to `inspect_certificate`")]
+#[doc(hidden)]
+pub use inspect_certificate as look_at_certificate;

@@ -1,9 +1,9 @@
-//! Lets callers in, by the credentials in force at that moment.
+//! Authenticates callers, and reloads the credentials file when it changes.
 
-use super::credentials::{Caller, Credentials, Pass};
-use super::credentials_file::{self, Wrong};
-use super::keys::NoKeys;
-use super::{Contents, Presented, Unreadable, WatchedFiles};
+use super::credentials::{Caller, Credentials, Identity};
+use super::credentials_file::{self, ParseError};
+use super::keys::KeySourceError;
+use super::{Contents, PresentedCredentials, ReadError, WatchedFiles};
 use crate::domain::failure::Failure;
 use crate::domain::permit::Permit;
 use arc_swap::ArcSwap;
@@ -16,111 +16,112 @@ use tokio_util::task::AbortOnDropHandle;
 /// Operators filter on this target, so it does not follow the module path.
 const LOG_TARGET: &str = "claimlock::access::gate";
 
-/// Why no credentials could be had from a file.
+/// An error loading the credentials file.
 #[derive(Debug, thiserror::Error)]
-pub enum BadCredentials {
-    /// It cannot be read.
+pub enum CredentialsError {
+    /// The file cannot be read.
     #[error(transparent)]
-    Unreadable(#[from] Unreadable),
-    /// It is not as it has to be.
+    Unreadable(#[from] ReadError),
+    /// The file is invalid.
     #[error("{}, {wrong}", path.display())]
     Wrong {
-        /// Which file.
+        /// The file's path.
         path: PathBuf,
-        /// What is wrong in it.
-        wrong: Wrong,
+        /// The parse error.
+        wrong: ParseError,
     },
-    /// The keys of an issuer that it names cannot be had.
-    #[error("keys of an issuer: {0}")]
-    NoKeys(#[from] NoKeys),
+    /// A JWT issuer's keys cannot be loaded.
+    #[error("cannot load JWKS: {0}")]
+    NoKeys(#[from] KeySourceError),
 }
 
-const LACKING_READ_AGAIN_AFTER: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Holds callers against the credentials in force. Cheap to clone.
+/// Authenticates callers against the active credentials. Cheap to clone.
 #[derive(Clone)]
-pub struct Gate(Arc<Inner>);
+pub struct Authenticator(Arc<Inner>);
 
 struct Inner {
-    /// Of those who need no credential.
-    anybody: Arc<Pass>,
-    /// None where nobody needs one.
-    guard: Option<Guard>,
+    anonymous: Arc<Identity>,
+    /// `None` if authentication is disabled.
+    source: Option<CredentialSource>,
 }
 
-struct Guard {
-    in_force: Arc<ArcSwap<Credentials>>,
-    _reading: AbortOnDropHandle<()>,
+struct CredentialSource {
+    active: Arc<ArcSwap<Credentials>>,
+    _reloader: AbortOnDropHandle<()>,
 }
 
-impl Gate {
-    /// Lets everybody in.
+impl Authenticator {
+    /// Disables authentication: every caller has all permissions.
     pub fn open() -> Self {
         Self(Arc::new(Inner {
-            anybody: Arc::new(Pass::without_credential(Permit::everything())),
-            guard: None,
+            anonymous: Arc::new(Identity::without_credential(Permit::everything())),
+            source: None,
         }))
     }
 
-    /// Lets those in who have a credential of this file, as it is at each time.
+    /// Requires a credential from the file at `path`, which is reloaded when it changes.
     ///
     /// # Errors
     ///
-    /// When it cannot be read, or has a line that is wrong.
-    pub fn guarded(path: PathBuf) -> Result<Self, BadCredentials> {
+    /// Fails if the file is unreadable or invalid.
+    pub fn guarded(path: PathBuf) -> Result<Self, CredentialsError> {
         let (files, contents) = WatchedFiles::open(vec![path.clone()])?;
         let credentials = read(&path, &contents, &Credentials::default())?;
         tracing::info!(
             target: LOG_TARGET,
             credentials = credentials.count(),
-            "callers need a credential"
+            "authentication enabled"
         );
-        let in_force = Arc::new(ArcSwap::from_pointee(credentials));
-        let reading = tokio::spawn(read_again(path, files, in_force.clone()));
+        let active = Arc::new(ArcSwap::from_pointee(credentials));
+        let reloader = tokio::spawn(reload_loop(path, files, active.clone()));
         Ok(Self(Arc::new(Inner {
-            anybody: Arc::new(Pass::without_credential(Permit::nothing())),
-            guard: Some(Guard {
-                in_force,
-                _reading: AbortOnDropHandle::new(reading),
+            anonymous: Arc::new(Identity::without_credential(Permit::nothing())),
+            source: Some(CredentialSource {
+                active,
+                _reloader: AbortOnDropHandle::new(reloader),
             }),
         })))
     }
 
-    /// Who asks. Its credential may have expired, and then allows nothing.
+    /// Identifies the caller. An expired credential may be returned, but fails every permission
+    /// check.
     ///
     /// # Errors
     ///
-    /// When no credential in force is presented.
-    pub fn recognise(&self, presented: Presented<'_>) -> Result<Caller, Failure> {
-        match &self.0.guard {
-            None => Ok(self.passer_by()),
-            Some(guard) => {
-                let known = guard.in_force.load().find(presented);
+    /// Fails if the credential is missing or unknown.
+    pub fn authenticate(&self, presented: PresentedCredentials<'_>) -> Result<Caller, Failure> {
+        match &self.0.source {
+            None => Ok(self.anonymous()),
+            Some(source) => {
+                let known = source.active.load().find(presented);
                 known.ok_or(Failure::CredentialInvalid)
             }
         }
     }
 
-    /// Ready when it is worth to ask once more about somebody who was not recognised.
-    pub fn keys_to_come(
+    /// If authentication failed on an unknown JWT signing key, returns a future that waits for the
+    /// next JWKS refresh, after which a retry may succeed.
+    pub fn pending_key_refresh(
         &self,
-        presented: Presented<'_>,
+        presented: PresentedCredentials<'_>,
     ) -> Option<impl Future<Output = ()> + Send + use<>> {
-        let guard = self.0.guard.as_ref()?;
-        guard.in_force.load().keys_to_come(presented)
+        let source = self.0.source.as_ref()?;
+        source.active.load().pending_key_refresh(presented)
     }
 
-    /// Who asks for what is open to everybody, and is asked for nothing.
-    pub fn passer_by(&self) -> Caller {
-        Caller(self.0.anybody.clone())
+    /// The caller for methods that need no authentication.
+    pub fn anonymous(&self) -> Caller {
+        Caller(self.0.anonymous.clone())
     }
 }
 
-impl fmt::Debug for Gate {
+impl fmt::Debug for Authenticator {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self.0.guard {
-            None => "Gate(open)",
-            Some(_) => "Gate(guarded)",
+        f.write_str(match self.0.source {
+            None => "Authenticator(disabled)",
+            Some(_) => "Authenticator(enabled)",
         })
     }
 }
@@ -129,43 +130,66 @@ fn read(
     path: &Path,
     contents: &Contents,
     before: &Credentials,
-) -> Result<Credentials, BadCredentials> {
-    let read = credentials_file::read(&contents[0]).map_err(|wrong| BadCredentials::Wrong {
+) -> Result<Credentials, CredentialsError> {
+    let read = credentials_file::read(&contents[0]).map_err(|wrong| CredentialsError::Wrong {
         path: path.to_owned(),
         wrong,
     })?;
-    Ok(Credentials::after(before, read)?)
+    Ok(Credentials::rebuild(before, read)?)
 }
 
-/// Puts in force what the file has, each time that it is something else.
-async fn read_again(path: PathBuf, mut files: WatchedFiles, in_force: Arc<ArcSwap<Credentials>>) {
-    // What could not be used for want of another file, which may come a moment later.
-    let mut lacking = None;
+/// Replaces the active credentials whenever the file changes.
+async fn reload_loop(path: PathBuf, mut files: WatchedFiles, active: Arc<ArcSwap<Credentials>>) {
+    // Contents to retry because a file they refer to was unusable; it may appear shortly.
+    let mut to_retry = None;
     loop {
-        let contents = match lacking.take() {
+        let contents = match to_retry.take() {
             None => files.changed().await,
             Some(same) => {
-                let changed = tokio::time::timeout(LACKING_READ_AGAIN_AFTER, files.changed());
+                let changed = tokio::time::timeout(RETRY_INTERVAL, files.changed());
                 changed.await.unwrap_or(same)
             }
         };
-        let before = in_force.load_full();
+        let before = active.load_full();
         match read(&path, &contents, &before) {
             Ok(now) => {
                 let now = Arc::new(now);
-                in_force.store(now.clone());
-                let withdrawn = before.withdraw_what_is_not_in(&now);
+                active.store(now.clone());
+                let revoked = before.revoke_missing_from(&now);
                 tracing::info!(
                     target: LOG_TARGET,
                     credentials = now.count(),
-                    withdrawn = withdrawn.join(" "),
-                    "credentials read again"
+                    withdrawn = revoked.join(" "),
+                    "credentials reloaded"
                 );
             }
             Err(error) => {
-                tracing::error!(target: LOG_TARGET, %error, "credentials stay as they were: the file cannot be used");
-                lacking = matches!(error, BadCredentials::NoKeys(_)).then_some(contents);
+                tracing::error!(target: LOG_TARGET, %error, "credentials reload failed; keeping the previous credentials");
+                to_retry = matches!(error, CredentialsError::NoKeys(_)).then_some(contents);
             }
         }
+    }
+}
+
+impl Authenticator {
+    #[deprecated(note = "renamed to `authenticate`")]
+    #[doc(hidden)]
+    pub fn recognise(&self, presented: PresentedCredentials<'_>) -> Result<Caller, Failure> {
+        self.authenticate(presented)
+    }
+
+    #[deprecated(note = "renamed to `pending_key_refresh`")]
+    #[doc(hidden)]
+    pub fn keys_to_come(
+        &self,
+        presented: PresentedCredentials<'_>,
+    ) -> Option<impl Future<Output = ()> + Send + use<>> {
+        self.pending_key_refresh(presented)
+    }
+
+    #[deprecated(note = "renamed to `anonymous`")]
+    #[doc(hidden)]
+    pub fn passer_by(&self) -> Caller {
+        self.anonymous()
     }
 }

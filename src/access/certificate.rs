@@ -1,5 +1,5 @@
-//! Client certificates, known by the names that an authority has put into them: their subject alternative names (RFC 5280,
-//! section 4.2.1.6). The common name says nothing.
+//! Matches client certificates by subject alternative name (SAN; RFC 5280, section 4.2.1.6). The
+//! common name is ignored.
 
 use crate::domain::permit::Permit;
 use std::time::SystemTime;
@@ -8,12 +8,11 @@ use x509_cert::der::Decode as _;
 use x509_cert::ext::pkix::SubjectAltName;
 use x509_cert::ext::pkix::name::GeneralName;
 
-/// Stands in a pattern for a part of a name that is the tenant.
+/// The placeholder that captures the tenant.
 const TENANT: &str = "{tenant}";
-/// Stands for a part of a name that may be anything.
-const ANYTHING: &str = "*";
+const WILDCARD: &str = "*";
 
-/// A name that an authority vouches for.
+/// A subject alternative name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Name {
     kind: Kind,
@@ -30,7 +29,7 @@ enum Kind {
 impl Name {
     fn new(kind: Kind, text: &str) -> Self {
         let text = match kind {
-            // Capitals make no difference in it.
+            // DNS names are case-insensitive.
             Kind::Dns => text.to_ascii_lowercase(),
             Kind::Uri | Kind::Email => text.to_owned(),
         };
@@ -46,7 +45,7 @@ impl Name {
     }
 }
 
-/// The names of a certificate; none if it cannot be read.
+/// The certificate's SANs; empty if it cannot be parsed.
 fn names(certificate: &[u8]) -> Vec<Name> {
     let read = Certificate::from_der(certificate).ok();
     let names = read.and_then(|read| read.tbs_certificate.get::<SubjectAltName>().ok()?);
@@ -60,18 +59,19 @@ fn names(certificate: &[u8]) -> Vec<Name> {
     names.collect()
 }
 
-/// From when on a certificate is good no longer: its connection may outlast it.
+/// The certificate's expiry time, which a connection can outlive.
 pub(super) fn until(certificate: &[u8]) -> Option<SystemTime> {
     let read = Certificate::from_der(certificate).ok()?;
     Some(read.tbs_certificate.validity.not_after.to_system_time())
 }
 
-/// Names that a rule is for. Between two dots of a DNS name, or two slashes of a URI, there may be one `*` or `{tenant}`.
+/// A SAN pattern. Each DNS label or URI segment may contain one `*` or `{tenant}`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct NamePattern(Name);
 
 impl NamePattern {
-    /// Reads one; None if there is more than one `{tenant}`, or more in a part than can be told apart.
+    /// Returns `None` if the pattern is empty, repeats `{tenant}` or has two placeholders in a
+    /// segment.
     pub(super) fn parse(text: &str) -> Option<Self> {
         let kind = match text {
             _ if text.contains(':') => Kind::Uri,
@@ -79,50 +79,52 @@ impl NamePattern {
             _ => Kind::Dns,
         };
         let pattern = Self(Name::new(kind, text));
-        let holes = |part: &str| part.matches(TENANT).count() + part.matches(ANYTHING).count();
-        let is_clear = !text.is_empty()
+        let placeholders =
+            |part: &str| part.matches(TENANT).count() + part.matches(WILDCARD).count();
+        let is_unambiguous = !text.is_empty()
             && text.matches(TENANT).count() <= 1
-            && pattern.0.parts().all(|part| holes(part) <= 1);
-        is_clear.then_some(pattern)
+            && pattern.0.parts().all(|part| placeholders(part) <= 1);
+        is_unambiguous.then_some(pattern)
     }
 
     fn names_tenant(&self) -> bool {
         self.0.text.contains(TENANT)
     }
 
-    /// What a name has in place of `{tenant}`, or nothing where there is none. None if it is not such a name.
+    /// Returns the captured tenant (empty if the pattern has no `{tenant}`), or `None` on a
+    /// mismatch.
     fn find<'a>(&self, name: &'a Name) -> Option<&'a str> {
         if name.kind != self.0.kind || name.parts().count() != self.0.parts().count() {
             return None;
         }
         let mut tenant = "";
         for (pattern, part) in self.0.parts().zip(name.parts()) {
-            if let Some(hole) = filled(pattern, TENANT, part) {
-                tenant = hole;
-            } else if pattern != part && filled(pattern, ANYTHING, part).is_none() {
+            if let Some(placeholder) = capture(pattern, TENANT, part) {
+                tenant = placeholder;
+            } else if pattern != part && capture(pattern, WILDCARD, part).is_none() {
                 return None;
             }
         }
         Some(tenant)
     }
 
-    /// What a certificate is good for by the rule of this pattern, whose permit bounds it.
+    /// The permissions of a matching certificate, limited to `bounds`.
     pub(super) fn accept(&self, certificate: &[u8], bounds: &Permit) -> Option<Permit> {
         let names = names(certificate);
         let found = names
             .iter()
             .filter_map(|name| Some((name, self.find(name)?)));
         let (found, tenants): (Vec<_>, Vec<_>) = found.unzip();
-        let whom = &found.first()?.text;
-        bounds.narrowed(whom, self.names_tenant().then_some(tenants), None)
+        let subject = &found.first()?.text;
+        bounds.narrowed(subject, self.names_tenant().then_some(tenants), None)
     }
 }
 
-/// What stands in a part in place of the pattern's hole: one character at least.
-fn filled<'a>(pattern: &str, hole: &str, part: &'a str) -> Option<&'a str> {
-    let (before, behind) = pattern.split_once(hole)?;
-    let filling = part.strip_prefix(before)?.strip_suffix(behind)?;
-    (!filling.is_empty()).then_some(filling)
+/// The non-empty text in `part` that matches the placeholder.
+fn capture<'a>(pattern: &str, placeholder: &str, part: &'a str) -> Option<&'a str> {
+    let (before, after) = pattern.split_once(placeholder)?;
+    let captured = part.strip_prefix(before)?.strip_suffix(after)?;
+    (!captured.is_empty()).then_some(captured)
 }
 
 #[cfg(test)]
@@ -151,7 +153,7 @@ mod tests {
         SanType::Rfc822Name(name.try_into().expect("ASCII"))
     }
 
-    /// The tenant of a request that names none, or why there is no such.
+    /// The tenant used for a request that omits it, or why there is none.
     fn tenant(pattern: &str, tenants: &str, names: Vec<SanType>) -> Result<String, &'static str> {
         let pattern = NamePattern::parse(pattern).expect(pattern);
         let tenants = vec![TenantPattern::parse(tenants).expect("a pattern")];

@@ -1,10 +1,10 @@
-//! The credentials in force at one time, and those who were let in with one of them.
+//! The active credentials, and the callers authenticated with them.
 
-use super::Presented;
+use super::PresentedCredentials;
 use super::certificate::NamePattern;
-use super::federated::Vouched;
+use super::federated::FederatedRules;
 use super::jwt::JwtRule;
-use super::keys::NoKeys;
+use super::keys::KeySourceError;
 use super::token::Digest;
 use crate::domain::failure::Failure;
 use crate::domain::permit::{Permit, Role};
@@ -15,56 +15,55 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// What shows that a caller has a credential.
+/// How a caller proves that it holds a credential.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Proof {
-    /// The token of this digest.
+    /// A bearer token with this digest.
     Token(Digest),
-    /// A token that an issuer has signed.
+    /// A JWT that satisfies this rule.
     Jwt(Box<JwtRule>),
-    /// A certificate with such a name.
+    /// A client certificate with a matching SAN.
     Certificate(NamePattern),
 }
 
-/// A credential as the file has it.
+/// One entry of the credentials file.
 #[derive(Debug)]
 pub(super) struct Credential {
     pub(super) proof: Proof,
     pub(super) permit: Permit,
-    /// From when on it is good no longer.
     pub(super) expires: Option<SystemTime>,
 }
 
-/// All that are in force at one time.
+/// A snapshot of the active credentials.
 #[derive(Debug, Default)]
 pub struct Credentials {
     /// By name.
-    all: HashMap<Arc<str>, InForce>,
-    tokens: HashMap<Digest, Arc<Pass>>,
-    vouched: Vouched,
+    all: HashMap<Arc<str>, ActiveCredential>,
+    tokens: HashMap<Digest, Arc<Identity>>,
+    federated: FederatedRules,
 }
 
-/// One of them.
 #[derive(Debug)]
-struct InForce {
+struct ActiveCredential {
     proof: Proof,
-    pass: Arc<Pass>,
-    /// Where it stands in the file.
-    place: usize,
+    identity: Arc<Identity>,
+    /// Index in the file.
+    position: usize,
 }
 
 impl Credentials {
-    /// Those of a file, of which names and proofs differ. Whoever was let in with one that is still the same stays in, unless he
-    /// might be another one's by now: of rules the first counts that is for a caller.
+    /// Builds the set from file entries with unique names and proofs. Callers stay authenticated if
+    /// their credential is unchanged from `before`, unless a different rule might now match them
+    /// first.
     ///
     /// # Errors
     ///
-    /// When an issuer's keys cannot be had, for a reason on this side.
-    pub(super) fn after(before: &Self, file: Vec<Credential>) -> Result<Self, NoKeys> {
+    /// Fails if a local configuration error prevents loading an issuer's keys.
+    pub(super) fn rebuild(before: &Self, file: Vec<Credential>) -> Result<Self, KeySourceError> {
         let mut credentials = Self::default();
         let mut kept = Vec::new();
-        let (mut issuers, mut names) = (Order::default(), Order::default());
-        for (place, credential) in file.into_iter().enumerate() {
+        let (mut issuers, mut names) = (RuleOrder::default(), RuleOrder::default());
+        for (position, credential) in file.into_iter().enumerate() {
             let Credential {
                 proof,
                 permit,
@@ -72,104 +71,114 @@ impl Credentials {
             } = credential;
             let name = permit.name().clone();
             let old = before.all.get(&name);
-            let old = old.filter(|old| old.proof == proof && old.pass.permit == permit);
+            let old = old.filter(|old| old.proof == proof && old.identity.permit == permit);
             let stays = match &proof {
                 Proof::Token(_) => old.is_some(),
-                Proof::Jwt(_) => issuers.next_was_at(old.map(|old| old.place)),
-                Proof::Certificate(_) => names.next_was_at(old.map(|old| old.place)),
+                Proof::Jwt(_) => issuers.visit(old.map(|old| old.position)),
+                Proof::Certificate(_) => names.visit(old.map(|old| old.position)),
             };
-            let pass = match old.filter(|_| stays) {
+            let identity = match old.filter(|_| stays) {
                 Some(old) => {
-                    kept.push((old.pass.clone(), expires));
-                    old.pass.clone()
+                    kept.push((old.identity.clone(), expires));
+                    old.identity.clone()
                 }
-                None => Arc::new(Pass::new(permit, expires)),
+                None => Arc::new(Identity::new(permit, expires)),
             };
             match &proof {
                 Proof::Token(digest) => {
-                    credentials.tokens.insert(*digest, pass.clone());
+                    credentials.tokens.insert(*digest, identity.clone());
                 }
                 Proof::Jwt(rule) => {
-                    let vouched = &mut credentials.vouched;
-                    vouched.add_issuer(rule, pass.clone(), &before.vouched)?;
+                    let federated = &mut credentials.federated;
+                    federated.add_issuer(rule, identity.clone(), &before.federated)?;
                 }
                 Proof::Certificate(names) => {
-                    credentials.vouched.add_names(names.clone(), pass.clone());
+                    credentials
+                        .federated
+                        .add_certificate_rule(names.clone(), identity.clone());
                 }
             }
-            let in_force = InForce { proof, pass, place };
-            credentials.all.insert(name, in_force);
+            let active = ActiveCredential {
+                proof,
+                identity,
+                position,
+            };
+            credentials.all.insert(name, active);
         }
-        // Only now: a file that cannot be used changes nothing.
-        for (pass, expires) in kept {
-            pass.expire_at(expires);
+        // Update expiry times last, so that a failed reload changes nothing.
+        for (identity, expires) in kept {
+            identity.expire_at(expires);
         }
         Ok(credentials)
     }
 
-    /// How many there are.
+    /// The number of credentials.
     pub fn count(&self) -> usize {
         self.all.len()
     }
 
-    /// Ends those that are not in force any more. Returns their names.
-    pub(super) fn withdraw_what_is_not_in(&self, now: &Self) -> Vec<Arc<str>> {
-        let mut withdrawn = Vec::new();
+    /// Revokes the credentials that were not carried over to `now`, and returns their names.
+    pub(super) fn revoke_missing_from(&self, now: &Self) -> Vec<Arc<str>> {
+        let mut revoked = Vec::new();
         for (name, old) in &self.all {
-            let is_kept = |new: &InForce| Arc::ptr_eq(&new.pass, &old.pass);
+            let is_kept = |new: &ActiveCredential| Arc::ptr_eq(&new.identity, &old.identity);
             if !now.all.get(name).is_some_and(is_kept) {
-                old.pass.withdraw();
-                withdrawn.push(name.clone());
+                old.identity.revoke();
+                revoked.push(name.clone());
             }
         }
-        withdrawn.sort();
-        withdrawn
+        revoked.sort();
+        revoked
     }
 
-    /// Whose credential is presented, if it is one of these. It may have expired. A token counts before a certificate.
-    pub(super) fn find(&self, presented: Presented<'_>) -> Option<Caller> {
-        let pass = match presented.authorization {
+    /// Looks up the caller, whose credential may have expired. A token overrides a certificate.
+    pub(super) fn find(&self, presented: PresentedCredentials<'_>) -> Option<Caller> {
+        let identity = match presented.authorization {
             Some(authorization) => {
                 let token = bearer(authorization)?;
                 let digest = Digest::of(token);
                 match self.tokens.get(&digest) {
-                    Some(pass) => pass.clone(),
-                    None => self.vouched.bearer(digest, token)?,
+                    Some(identity) => identity.clone(),
+                    None => self.federated.authenticate_jwt(digest, token)?,
                 }
             }
-            None => self.vouched.holder(presented.certificate?)?,
+            None => self
+                .federated
+                .authenticate_certificate(presented.certificate?)?,
         };
-        Some(Caller(pass))
+        Some(Caller(identity))
     }
 
-    /// Ready when it is worth to ask once more about somebody who is not known: his token may be signed with a key that its
-    /// issuer has not had for long.
-    pub(super) fn keys_to_come(
+    /// Returns a future for the next JWKS refresh if the token is signed with an unknown key, which
+    /// the issuer may have just added.
+    pub(super) fn pending_key_refresh(
         &self,
-        presented: Presented<'_>,
+        presented: PresentedCredentials<'_>,
     ) -> Option<impl Future<Output = ()> + Send + use<>> {
-        self.vouched.keys_to_come(bearer(presented.authorization?)?)
+        self.federated
+            .pending_key_refresh(bearer(presented.authorization?)?)
     }
 }
 
-/// The rules of one kind up to the next one, of which the first counts that is for a caller.
+/// Detects reordering among rules of one kind, where the first match wins.
 #[derive(Debug, Default)]
-struct Order {
-    /// From this place on a rule stood behind all of them before.
-    behind_all: usize,
+struct RuleOrder {
+    /// The lowest old position that comes after all rules visited so far.
+    min_position: usize,
 }
 
-impl Order {
-    /// Whether those before the next rule stood before it then as well, when it was at this place; none for a new one.
-    fn next_was_at(&mut self, place: Option<usize>) -> bool {
-        let stood_behind = place.is_some_and(|place| place >= self.behind_all);
-        let behind_it = place.map_or(usize::MAX, |place| place + 1);
-        self.behind_all = self.behind_all.max(behind_it);
-        stood_behind
+impl RuleOrder {
+    /// Visits the next rule, given its old position (`None` if new). Returns whether all rules that
+    /// precede it now also preceded it before.
+    fn visit(&mut self, position: Option<usize>) -> bool {
+        let is_in_order = position.is_some_and(|position| position >= self.min_position);
+        let next_position = position.map_or(usize::MAX, |position| position + 1);
+        self.min_position = self.min_position.max(next_position);
+        is_in_order
     }
 }
 
-/// The token of a header (RFC 6750, section 2.1), whose scheme may be in capitals or not.
+/// Extracts a bearer token (RFC 6750, section 2.1). The scheme is case-insensitive.
 fn bearer(authorization: &[u8]) -> Option<&[u8]> {
     let (scheme, token) = authorization.split_at_checked("Bearer ".len())?;
     scheme
@@ -177,51 +186,50 @@ fn bearer(authorization: &[u8]) -> Option<&[u8]> {
         .then_some(token.trim_ascii())
 }
 
-/// What somebody is let in with: a permit, for as long as it is good.
+/// A caller's permissions and their validity.
 #[derive(Debug)]
-pub(super) struct Pass {
+pub(super) struct Identity {
     permit: Permit,
-    /// From when on its credential is good no longer, which can change; that of one that was withdrawn is long ago. None where
-    /// it needs no credential.
-    term: Option<Arc<watch::Sender<Option<SystemTime>>>>,
-    /// The same of what was presented, where that says so itself.
+    /// The credential's expiry time, which a reload can change. Revocation sets it to the epoch.
+    /// `None` for anonymous callers.
+    expiry: Option<Arc<watch::Sender<Option<SystemTime>>>>,
+    /// The expiry time of the presented JWT or certificate.
     presented_until: Option<SystemTime>,
-    /// Cancelled when what was presented is good no longer by what it was signed with.
-    disowned: Option<CancellationToken>,
+    /// Cancelled when the JWT's signing key is revoked.
+    key_revoked: Option<CancellationToken>,
 }
 
-impl Pass {
+impl Identity {
     fn new(permit: Permit, expires: Option<SystemTime>) -> Self {
         Self {
             permit,
-            term: Some(Arc::new(watch::Sender::new(expires))),
+            expiry: Some(Arc::new(watch::Sender::new(expires))),
             presented_until: None,
-            disowned: None,
+            key_revoked: None,
         }
     }
 
-    /// That of those who need no credential.
     pub(super) fn without_credential(permit: Permit) -> Self {
         Self {
             permit,
-            term: None,
+            expiry: None,
             presented_until: None,
-            disowned: None,
+            key_revoked: None,
         }
     }
 
-    /// That of one of those whom the credential is for. It is over when theirs is.
+    /// Derives the identity of one caller that matches this rule. Revoking the rule revokes it too.
     pub(super) fn narrowed(
         &self,
         permit: Permit,
         until: Option<SystemTime>,
-        disowned: Option<CancellationToken>,
+        key_revoked: Option<CancellationToken>,
     ) -> Self {
         Self {
             permit,
-            term: self.term.clone(),
+            expiry: self.expiry.clone(),
             presented_until: until,
-            disowned,
+            key_revoked,
         }
     }
 
@@ -229,26 +237,26 @@ impl Pass {
         &self.permit
     }
 
-    pub(super) fn is_over(&self) -> bool {
-        let is_disowned = self
-            .disowned
+    pub(super) fn is_expired(&self) -> bool {
+        let is_key_revoked = self
+            .key_revoked
             .as_ref()
             .is_some_and(CancellationToken::is_cancelled);
-        let credential = self.term.as_ref().and_then(|term| *term.borrow());
-        is_disowned || is_over(self.until(credential))
+        let credential = self.expiry.as_ref().and_then(|expiry| *expiry.borrow());
+        is_key_revoked || is_expired(self.until(credential))
     }
 
     fn expire_at(&self, expires: Option<SystemTime>) {
-        if let Some(term) = &self.term {
-            term.send_if_modified(|now| std::mem::replace(now, expires) != expires);
+        if let Some(expiry) = &self.expiry {
+            expiry.send_if_modified(|now| std::mem::replace(now, expires) != expires);
         }
     }
 
-    fn withdraw(&self) {
+    fn revoke(&self) {
         self.expire_at(Some(UNIX_EPOCH));
     }
 
-    /// From when on it is good no longer, where its credential says this.
+    /// The earlier of the credential's expiry and that of the presented JWT or certificate.
     fn until(&self, credential: Option<SystemTime>) -> Option<SystemTime> {
         credential.into_iter().chain(self.presented_until).min()
     }
@@ -256,95 +264,95 @@ impl Pass {
 
 #[expect(
     clippy::disallowed_methods,
-    reason = "a credential expires by the calendar, and changes nothing of a claim or lock"
+    reason = "credentials expire by wall-clock time, which does not affect claim or lock state"
 )]
 pub(super) fn now() -> SystemTime {
     SystemTime::now()
 }
 
-fn is_over(until: Option<SystemTime>) -> bool {
+fn is_expired(until: Option<SystemTime>) -> bool {
     until.is_some_and(|until| now() >= until)
 }
 
-/// Who asks. Cheap to clone.
+/// The authenticated or anonymous sender of a request. Cheap to clone.
 #[derive(Clone)]
-pub struct Caller(pub(super) Arc<Pass>);
+pub struct Caller(pub(super) Arc<Identity>);
 
 impl Caller {
-    /// What its credential is called; none where it needs none.
+    /// The credential's name, or `None` for an anonymous caller.
     pub fn credential(&self) -> Option<&Arc<str>> {
-        self.0.term.as_ref().map(|_| self.0.permit.name())
+        self.0.expiry.as_ref().map(|_| self.0.permit.name())
     }
 
-    /// Whether it hangs on a credential, which can end before it does.
+    /// Whether the caller has a credential, which may expire or be revoked mid-request.
     pub fn has_credential(&self) -> bool {
-        self.0.term.is_some()
+        self.0.expiry.is_some()
     }
 
-    /// What its credential allows while it is good.
+    /// The caller's permissions while its credential is valid.
     pub fn permit(&self) -> &Permit {
         &self.0.permit
     }
 
-    /// Whether its credential is good still.
+    /// Checks that the credential is still valid.
     ///
     /// # Errors
     ///
-    /// When it was withdrawn, or has expired.
-    pub fn is_good(&self) -> Result<(), Failure> {
-        match self.0.is_over() {
+    /// Fails if it has expired or was revoked.
+    pub fn check_valid(&self) -> Result<(), Failure> {
+        match self.0.is_expired() {
             true => Err(Failure::CredentialInvalid),
             false => Ok(()),
         }
     }
 
-    /// Whether it may do this with a request's tenant, which is filled in where the request names none.
+    /// Checks that the caller has `role` for `tenant`, and fills in `tenant` if it is empty.
     ///
     /// # Errors
     ///
-    /// When it may not, or its credential is good no longer.
+    /// Fails if permission is denied or the credential is no longer valid.
     pub fn admit(&self, role: Role, tenant: &mut String) -> Result<(), Failure> {
-        self.is_good()?;
+        self.check_valid()?;
         self.0.permit.admit(role, tenant)
     }
 
-    /// Whether it may do this for some tenant.
+    /// Checks that the caller has `role`, regardless of tenant.
     ///
     /// # Errors
     ///
-    /// When it may not, or its credential is good no longer.
+    /// Fails if permission is denied or the credential is no longer valid.
     pub fn has(&self, role: Role) -> Result<(), Failure> {
-        self.is_good()?;
+        self.check_valid()?;
         self.0.permit.has(role)
     }
 
-    /// Ready once its credential is good no longer.
+    /// Waits until the credential expires or is revoked.
     pub async fn ended(&self) {
-        let Some(term) = &self.0.term else {
+        let Some(expiry) = &self.0.expiry else {
             return std::future::pending().await;
         };
-        let mut term = term.subscribe();
+        let mut expiry = expiry.subscribe();
         loop {
-            let until = self.0.until(*term.borrow_and_update());
-            if is_over(until) {
+            let until = self.0.until(*expiry.borrow_and_update());
+            if is_expired(until) {
                 return;
             }
-            let comes = async {
+            let expired = async {
                 match until.map(|until| until.duration_since(now())) {
                     Some(left) => tokio::time::sleep(left.unwrap_or_default()).await,
                     None => std::future::pending().await,
                 }
             };
-            let disowned = async {
-                match &self.0.disowned {
-                    Some(disowned) => disowned.cancelled().await,
+            let key_revoked = async {
+                match &self.0.key_revoked {
+                    Some(key_revoked) => key_revoked.cancelled().await,
                     None => std::future::pending().await,
                 }
             };
             tokio::select! {
-                _ = term.changed() => {}
-                () = comes => {}
-                () = disowned => return,
+                _ = expiry.changed() => {}
+                () = expired => {}
+                () = key_revoked => return,
             }
         }
     }
@@ -353,6 +361,14 @@ impl Caller {
 impl fmt::Debug for Caller {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Caller({:?})", self.0.permit.name())
+    }
+}
+
+impl Caller {
+    #[deprecated(note = "renamed to `check_valid`")]
+    #[doc(hidden)]
+    pub fn is_good(&self) -> Result<(), Failure> {
+        self.check_valid()
     }
 }
 
@@ -371,12 +387,12 @@ mod tests {
         }
     }
 
-    fn after(before: &Credentials, file: Vec<Credential>) -> Credentials {
-        Credentials::after(before, file).expect("no keys are needed")
+    fn rebuild(before: &Credentials, file: Vec<Credential>) -> Credentials {
+        Credentials::rebuild(before, file).expect("no keys are needed")
     }
 
     fn find(credentials: &Credentials, authorization: &str) -> Option<Caller> {
-        credentials.find(Presented {
+        credentials.find(PresentedCredentials {
             authorization: Some(authorization.as_bytes()),
             certificate: None,
         })
@@ -385,7 +401,7 @@ mod tests {
     #[test]
     fn a_token_is_known_behind_the_scheme_bearer_alone() {
         let file = vec![credential("a", "token-a", Role::Claim)];
-        let credentials = after(&Credentials::default(), file);
+        let credentials = rebuild(&Credentials::default(), file);
         for good in ["Bearer token-a", "bearer token-a", "BEARER  token-a "] {
             let caller = find(&credentials, good).expect(good);
             assert_eq!(caller.credential().map(AsRef::as_ref), Some("a"));
@@ -401,12 +417,12 @@ mod tests {
         ] {
             assert!(find(&credentials, bad).is_none(), "{bad:?}");
         }
-        assert!(credentials.find(Presented::default()).is_none());
+        assert!(credentials.find(PresentedCredentials::default()).is_none());
     }
 
     #[tokio::test]
     async fn who_was_let_in_stays_in_while_the_credential_is_the_same() {
-        let before = after(
+        let before = rebuild(
             &Credentials::default(),
             vec![
                 credential("same", "1", Role::Claim),
@@ -421,7 +437,7 @@ mod tests {
             caller.expect("it is known")
         });
         let in_an_hour = Some(now() + Duration::from_secs(3600));
-        let now = after(
+        let now = rebuild(
             &before,
             vec![
                 credential("same", "1", Role::Claim),
@@ -433,11 +449,11 @@ mod tests {
                 credential("other token", "6", Role::Claim),
             ],
         );
-        let withdrawn = before.withdraw_what_is_not_in(&now);
-        let withdrawn: Vec<&str> = withdrawn.iter().map(AsRef::as_ref).collect();
-        assert_eq!(withdrawn, ["gone", "other role", "other token"]);
+        let revoked = before.revoke_missing_from(&now);
+        let revoked: Vec<&str> = revoked.iter().map(AsRef::as_ref).collect();
+        assert_eq!(revoked, ["gone", "other role", "other token"]);
         for (caller, stays) in callers.iter().zip([true, true, false, false, false]) {
-            assert_eq!(caller.is_good().is_ok(), stays, "{caller:?}");
+            assert_eq!(caller.check_valid().is_ok(), stays, "{caller:?}");
             if !stays {
                 caller.ended().await;
             }
@@ -465,16 +481,16 @@ mod tests {
             (&["a", "b"], &["b"], &["a"]),
             (&["a", "b", "c"], &["b", "a", "c"], &["a"]),
         ] {
-            let then = after(&Credentials::default(), file(then));
-            let withdrawn = then.withdraw_what_is_not_in(&after(&then, file(now)));
-            let withdrawn: Vec<&str> = withdrawn.iter().map(AsRef::as_ref).collect();
-            assert_eq!(withdrawn, ended, "{now:?}");
+            let then = rebuild(&Credentials::default(), file(then));
+            let revoked = then.revoke_missing_from(&rebuild(&then, file(now)));
+            let revoked: Vec<&str> = revoked.iter().map(AsRef::as_ref).collect();
+            assert_eq!(revoked, ended, "{now:?}");
         }
     }
 
     #[test]
     fn a_file_that_cannot_be_used_changes_no_date() {
-        let before = after(
+        let before = rebuild(
             &Credentials::default(),
             vec![credential("a", "1", Role::Claim)],
         );
@@ -489,22 +505,22 @@ mod tests {
         file.extend(
             super::super::credentials_file::read(lacks_its_keys.as_bytes()).expect("a good file"),
         );
-        Credentials::after(&before, file).expect_err("there are no keys");
-        caller.is_good().expect("it is as it was");
+        Credentials::rebuild(&before, file).expect_err("there are no keys");
+        caller.check_valid().expect("it is as it was");
     }
 
     #[tokio::test]
     async fn a_date_that_is_set_later_ends_those_who_are_in_already() {
-        let pass = Pass::new(Permit::everything(), None);
-        let caller = Caller(Arc::new(pass));
+        let identity = Identity::new(Permit::everything(), None);
+        let caller = Caller(Arc::new(identity));
         let ending = tokio::spawn({
             let caller = caller.clone();
             async move { caller.ended().await }
         });
         tokio::task::yield_now().await;
-        caller.is_good().expect("it is good for ever");
+        caller.check_valid().expect("it is good for ever");
         caller.0.expire_at(Some(now() + Duration::from_millis(20)));
         ending.await.expect("no panic");
-        caller.is_good().expect_err("it has expired");
+        caller.check_valid().expect_err("it has expired");
     }
 }

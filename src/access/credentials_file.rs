@@ -1,4 +1,4 @@
-//! The file of credentials, which people write and review: a table each.
+//! Parses the credentials file, which has one TOML table per credential.
 
 mod certificate;
 mod jwt;
@@ -13,37 +13,38 @@ use std::hash::Hash;
 use std::time::SystemTime;
 use toml::Spanned;
 
-/// What is wrong with a file, and where. It repeats nothing of the file: a token may stand in any place.
+/// An error in the credentials file, with its line number. It avoids quoting values, because a
+/// token could have been pasted anywhere.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {problem}")]
-pub struct Wrong {
+pub struct ParseError {
     line: usize,
     problem: String,
 }
 
-impl Wrong {
-    /// What is wrong, without where.
+impl ParseError {
+    /// The message without the line number.
     pub fn problem(&self) -> &str {
         &self.problem
     }
 }
 
-/// A new `[[credential]]` as it is to stand in the file.
+/// A new `[[credential]]` entry. `Display` formats it as TOML.
 #[derive(Debug)]
-pub struct Table<'a> {
-    /// What it is called.
+pub struct CredentialEntry<'a> {
+    /// The credential's name.
     pub name: &'a str,
-    /// That of its token.
+    /// The token's digest.
     pub digest: Digest,
-    /// Names, or prefixes with `*` behind them.
+    /// Tenant names, or prefixes followed by `*`.
     pub tenants: &'a [String],
-    /// Words of [`Role`].
+    /// [`Role`] names.
     pub roles: &'a [String],
-    /// From when on it is good no longer.
+    /// The expiry time.
     pub expires: Option<toml::value::Datetime>,
 }
 
-impl fmt::Display for Table<'_> {
+impl fmt::Display for CredentialEntry<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let list = |words: &[String]| toml::Value::from(words.to_vec());
         writeln!(f, "[[credential]]")?;
@@ -58,46 +59,45 @@ impl fmt::Display for Table<'_> {
     }
 }
 
-/// Whether a service would take this file.
+/// Validates the contents of a credentials file.
 ///
 /// # Errors
 ///
-/// Says what is wrong with it.
-pub fn check(text: &str) -> Result<(), Wrong> {
+/// Returns the first error found.
+pub fn check(text: &str) -> Result<(), ParseError> {
     read(text.as_bytes()).map(|_| ())
 }
 
-/// What is wrong at a byte of the file.
-struct Problem {
+/// An error at a byte offset in the file.
+struct SpannedError {
     at: usize,
-    what: String,
+    message: String,
 }
 
-impl Problem {
-    fn with<T>(part: &Spanned<T>, what: impl Into<String>) -> Self {
+impl SpannedError {
+    fn with<T>(part: &Spanned<T>, message: impl Into<String>) -> Self {
         Self {
             at: part.span().start,
-            what: what.into(),
+            message: message.into(),
         }
     }
 }
 
-/// The tables that there are.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct File {
     #[serde(default)]
-    credential: Vec<GivenToken>,
+    credential: Vec<TokenEntry>,
     #[serde(default)]
-    jwt: Vec<jwt::Given>,
+    jwt: Vec<jwt::Entry>,
     #[serde(default)]
-    certificate: Vec<certificate::Given>,
+    certificate: Vec<certificate::Entry>,
 }
 
 /// `[[credential]]`: a bearer token.
 #[derive(Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
-struct GivenToken {
+struct TokenEntry {
     name: Spanned<String>,
     sha256: Spanned<String>,
     tenants: Spanned<Vec<Spanned<String>>>,
@@ -105,29 +105,29 @@ struct GivenToken {
     expires: Option<Spanned<toml::value::Datetime>>,
 }
 
-impl GivenToken {
-    fn read(self) -> Result<Credential, Problem> {
+impl TokenEntry {
+    fn read(self) -> Result<Credential, SpannedError> {
         let digest = Digest::parse(self.sha256.get_ref()).ok_or_else(|| {
-            let what = "sha256 must be the 64 hexadecimal digits that claimlock credential new prints, and never the token";
-            Problem::with(&self.sha256, what)
+            let message = "sha256 must be the 64 hexadecimal digits printed by claimlock credential new, not the token itself";
+            SpannedError::with(&self.sha256, message)
         })?;
         Ok(Credential {
             proof: Proof::Token(digest),
             permit: permit(&self.name, &self.tenants, &self.roles)?,
-            expires: self.expires.as_ref().map(moment).transpose()?,
+            expires: self.expires.as_ref().map(parse_expiry).transpose()?,
         })
     }
 }
 
-/// Reads all credentials of a file.
-pub(super) fn read(text: &[u8]) -> Result<Vec<Credential>, Wrong> {
-    let text = std::str::from_utf8(text).map_err(|error| Wrong {
+/// Parses all credentials in a file.
+pub(super) fn read(text: &[u8]) -> Result<Vec<Credential>, ParseError> {
+    let text = std::str::from_utf8(text).map_err(|error| ParseError {
         line: line_at(text, error.valid_up_to()),
-        problem: "is not UTF-8".to_owned(),
+        problem: "invalid UTF-8".to_owned(),
     })?;
-    parse(text).map_err(|problem| Wrong {
+    parse(text).map_err(|problem| ParseError {
         line: line_at(text.as_bytes(), problem.at),
-        problem: problem.what,
+        problem: problem.message,
     })
 }
 
@@ -135,125 +135,128 @@ fn line_at(text: &[u8], at: usize) -> usize {
     1 + text.iter().take(at).filter(|byte| **byte == b'\n').count()
 }
 
-fn parse(text: &str) -> Result<Vec<Credential>, Problem> {
-    // Such as a full disk leaves behind. Nobody is to be locked out by that.
+fn parse(text: &str) -> Result<Vec<Credential>, SpannedError> {
+    // A full disk can leave an empty file, which must not lock everyone out.
     if text.trim().is_empty() {
-        return Err(Problem {
+        return Err(SpannedError {
             at: 0,
-            what: "the file is empty; where nobody is to get in, say so in a # comment".to_owned(),
+            message: "the file is empty; to deny all access, add a # comment line".to_owned(),
         });
     }
-    let file: File = toml::from_str(text).map_err(|error| Problem {
+    let file: File = toml::from_str(text).map_err(|error| SpannedError {
         at: error.span().map_or(0, |span| span.start),
-        what: without_secrets(error.message()),
+        message: redact(error.message()),
     })?;
     let mut names = HashSet::new();
     let mut digests = HashSet::new();
     let mut credentials = Vec::new();
-    for given in file.credential {
-        is_new(&mut names, &given.name, "name")?;
-        let at = given.sha256.span();
-        let credential = given.read()?;
+    for raw in file.credential {
+        ensure_unique(&mut names, &raw.name, "name")?;
+        let at = raw.sha256.span();
+        let credential = raw.read()?;
         if let Proof::Token(digest) = credential.proof {
-            is_new(&mut digests, &Spanned::new(at, digest), "sha256")?;
+            ensure_unique(&mut digests, &Spanned::new(at, digest), "sha256")?;
         }
         credentials.push(credential);
     }
-    for given in file.jwt {
-        is_new(&mut names, &given.name, "name")?;
-        credentials.push(given.read()?);
+    for raw in file.jwt {
+        ensure_unique(&mut names, &raw.name, "name")?;
+        credentials.push(raw.read()?);
     }
-    for given in file.certificate {
-        is_new(&mut names, &given.name, "name")?;
-        credentials.push(given.read()?);
+    for raw in file.certificate {
+        ensure_unique(&mut names, &raw.name, "name")?;
+        credentials.push(raw.read()?);
     }
     Ok(credentials)
 }
 
-/// Refuses what another table has already.
-fn is_new<T: Clone + Eq + Hash>(
+/// Rejects a value that another table already uses.
+fn ensure_unique<T: Clone + Eq + Hash>(
     seen: &mut HashSet<T>,
     part: &Spanned<T>,
-    what: &str,
-) -> Result<(), Problem> {
+    message: &str,
+) -> Result<(), SpannedError> {
     match seen.insert(part.get_ref().clone()) {
         true => Ok(()),
-        false => Err(Problem::with(
+        false => Err(SpannedError::with(
             part,
-            format!("another credential has this {what} already"),
+            format!("duplicate credential {message}"),
         )),
     }
 }
 
-/// Whether it can be the name of a credential: it stands in logs, where no token may.
+/// Whether `text` is a valid credential name. Names are logged, so a token must never qualify.
 pub(super) fn is_name(text: &str) -> bool {
     let allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');
-    (1..=LONGEST_WORD).contains(&text.len()) && text.bytes().all(allowed)
+    (1..=MAX_WORD_LEN).contains(&text.len()) && text.bytes().all(allowed)
 }
 
-/// What every kind of credential allows.
+/// Parses the fields common to all kinds of credential.
 fn permit(
     name: &Spanned<String>,
     tenants: &Spanned<Vec<Spanned<String>>>,
     roles: &Spanned<Vec<Spanned<String>>>,
-) -> Result<Permit, Problem> {
+) -> Result<Permit, SpannedError> {
     if !is_name(name.get_ref()) {
-        let what = format!("name must be 1 to {LONGEST_WORD} of [A-Za-z0-9._-]");
-        return Err(Problem::with(name, what));
+        let message = format!("name must be 1 to {MAX_WORD_LEN} characters from [A-Za-z0-9._-]");
+        return Err(SpannedError::with(name, message));
     }
     Ok(Permit::new(
         name.get_ref().clone(),
-        some(tenants, "tenants must name at least one", |tenant| {
+        parse_list(tenants, "tenants must not be empty", |tenant| {
             TenantPattern::parse(tenant).map_err(|refused| {
-                format!("{}, with * behind it for all that begin so", refused.why)
+                format!(
+                    "{}, optionally followed by * to match a prefix",
+                    refused.why
+                )
             })
         })?,
-        some(roles, "roles must name at least one", |role| {
+        parse_list(roles, "roles must not be empty", |role| {
             let known = || Role::ALL.map(Role::word).join(", ");
-            Role::parse(role).ok_or_else(|| format!("a role must be one of {}", known()))
+            Role::parse(role).ok_or_else(|| format!("unknown role; expected one of: {}", known()))
         })?,
     ))
 }
 
-/// Reads each part of a list that has some.
-fn some<T>(
+/// Parses each item of a list that must not be empty.
+fn parse_list<T>(
     list: &Spanned<Vec<Spanned<String>>>,
-    if_none: &str,
+    if_empty: &str,
     parse: impl Fn(&str) -> Result<T, String>,
-) -> Result<Vec<T>, Problem> {
+) -> Result<Vec<T>, SpannedError> {
     if list.get_ref().is_empty() {
-        return Err(Problem::with(list, if_none));
+        return Err(SpannedError::with(list, if_empty));
     }
     let parts = list.get_ref().iter();
     parts
-        .map(|part| parse(part.get_ref()).map_err(|what| Problem::with(part, what)))
+        .map(|part| parse(part.get_ref()).map_err(|message| SpannedError::with(part, message)))
         .collect()
 }
 
-/// A point in time: a date alone is its first moment in UTC.
-fn moment(given: &Spanned<toml::value::Datetime>) -> Result<SystemTime, Problem> {
-    let text = match given.get_ref() {
-        toml::value::Datetime { time: None, .. } => format!("{}T00:00:00Z", given.get_ref()),
+/// A date without a time means midnight UTC.
+fn parse_expiry(raw: &Spanned<toml::value::Datetime>) -> Result<SystemTime, SpannedError> {
+    let text = match raw.get_ref() {
+        toml::value::Datetime { time: None, .. } => format!("{}T00:00:00Z", raw.get_ref()),
         datetime => datetime.to_string(),
     };
     humantime::parse_rfc3339(&text).map_err(|_| {
-        let what =
+        let message =
             "expires must be a date, like 2030-01-31, or a time in UTC, like 2030-01-31T12:00:00Z";
-        Problem::with(given, what)
+        SpannedError::with(raw, message)
     })
 }
 
-/// No secret is as short as this, and no word that the parser says is longer.
-const LONGEST_WORD: usize = 32;
+/// Shorter than any secret, and at least as long as any word in the TOML parser's own messages.
+const MAX_WORD_LEN: usize = 32;
 
-/// The parser quotes what it did not expect.
-fn without_secrets(message: &str) -> String {
+/// Redacts long words, because the parser quotes unexpected input.
+fn redact(message: &str) -> String {
     let is_word = |char: char| char.is_ascii_alphanumeric() || matches!(char, '_' | '-' | '.');
     let mut text = String::new();
     let mut rest = message;
     while !rest.is_empty() {
         let word = rest.find(|char| !is_word(char)).unwrap_or(rest.len());
-        text.push_str(if word > LONGEST_WORD {
+        text.push_str(if word > MAX_WORD_LEN {
             "***"
         } else {
             &rest[..word]
@@ -280,7 +283,7 @@ mod tests {
 
     #[test]
     fn a_new_table_is_read_as_it_was_meant() {
-        let new = Table {
+        let new = CredentialEntry {
             name: "billing-2027",
             digest: Digest::of(b"a token"),
             tenants: &["billing".to_owned(), "team-*".to_owned()],
@@ -311,7 +314,7 @@ mod tests {
         let with = |from: &str, to: &str| table(&good.replace(from, to));
         let twice = |other: &str| format!("{}\n{}", table(&good), table(other));
         let renamed = good.replace("'a'", "'b'");
-        for (text, line, said) in [
+        for (text, line, expected) in [
             (with("'a'", "''"), 4, "32"),
             (with("'a'", "'a b'"), 4, "name"),
             (with("'a'", &format!("'{TOKEN}'")), 4, "name"),
@@ -352,10 +355,10 @@ mod tests {
             (TOKEN.to_owned(), 1, ""),
             (" \n".to_owned(), 1, "empty"),
         ] {
-            let wrong = read(text.as_bytes()).expect_err(&text);
-            assert_eq!(wrong.line, line, "{wrong}: {text}");
-            assert!(wrong.problem.contains(said), "{wrong}: {text}");
-            let shown = format!("{wrong} {wrong:?}");
+            let error = read(text.as_bytes()).expect_err(&text);
+            assert_eq!(error.line, line, "{error}: {text}");
+            assert!(error.problem.contains(expected), "{error}: {text}");
+            let shown = format!("{error} {error:?}");
             for secret in [DIGEST, TOKEN] {
                 assert!(!shown.contains(&secret[4..24]), "{shown}");
             }

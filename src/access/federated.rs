@@ -1,38 +1,38 @@
-//! Callers whom others vouch for: the issuer of their token, or the authority that signed their certificate.
+//! Authenticates identities asserted by a third party: a JWT issuer or a certificate authority.
 
 use super::certificate::{self, NamePattern};
-use super::credentials::Pass;
-use super::jwt::{JwtRule, Refusal, Unverified};
-use super::keys::{Keys, NoKeys};
+use super::credentials::Identity;
+use super::jwt::{JwtError, JwtRule, Unverified};
+use super::keys::{KeySourceError, Keys};
 use super::token::Digest;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
-/// Whom to believe about whom, in the order of the file. What was believed once is remembered, so that a signature is not
-/// checked for every call.
+/// JWT and certificate rules, in file order. Successful results are cached to avoid verifying a
+/// signature on every request.
 #[derive(Debug, Default)]
-pub(super) struct Vouched {
+pub(super) struct FederatedRules {
     issuers: Vec<Issuer>,
-    names: Vec<(NamePattern, Arc<Pass>)>,
-    bearers: Mutex<Remembered>,
-    holders: Mutex<Remembered>,
+    names: Vec<(NamePattern, Arc<Identity>)>,
+    jwt_cache: Mutex<IdentityCache>,
+    certificate_cache: Mutex<IdentityCache>,
 }
 
 #[derive(Debug)]
 struct Issuer {
     rule: JwtRule,
     keys: Arc<Keys>,
-    pass: Arc<Pass>,
+    identity: Arc<Identity>,
 }
 
-impl Vouched {
-    /// Believes an issuer. Its keys are those that another rule has from the same place, now or before.
+impl FederatedRules {
+    /// Adds a JWT rule. Reuses the keys of any current or previous rule with the same key source.
     pub(super) fn add_issuer(
         &mut self,
         rule: &JwtRule,
-        pass: Arc<Pass>,
+        identity: Arc<Identity>,
         before: &Self,
-    ) -> Result<(), NoKeys> {
+    ) -> Result<(), KeySourceError> {
         let known = self.issuers.iter().chain(&before.issuers);
         let mut known = known.map(|issuer| &issuer.keys);
         let keys = match known.find(|keys| keys.origin == rule.origin) {
@@ -42,49 +42,57 @@ impl Vouched {
         self.issuers.push(Issuer {
             rule: rule.clone(),
             keys,
-            pass,
+            identity,
         });
         Ok(())
     }
 
-    /// Believes the authorities about certificates with such names.
-    pub(super) fn add_names(&mut self, names: NamePattern, pass: Arc<Pass>) {
-        self.names.push((names, pass));
+    pub(super) fn add_certificate_rule(&mut self, names: NamePattern, identity: Arc<Identity>) {
+        self.names.push((names, identity));
     }
 
-    /// The pass of who has this token, if the first rule that is for it lets him in.
-    pub(super) fn bearer(&self, digest: Digest, token: &[u8]) -> Option<Arc<Pass>> {
+    /// Authenticates a JWT with the first rule that accepts it.
+    pub(super) fn authenticate_jwt(&self, digest: Digest, token: &[u8]) -> Option<Arc<Identity>> {
         if self.issuers.is_empty() {
             return None;
         }
-        remembered(&self.bearers, digest, || match self.read(token) {
-            Ok(pass) => Some(pass),
+        cached(&self.jwt_cache, digest, || match self.read(token) {
+            Ok(identity) => Some(identity),
             Err(refusal) => {
-                tracing::debug!(why = %refusal, "a token is refused");
+                tracing::debug!(why = %refusal, "JWT rejected");
                 None
             }
         })
     }
 
-    fn read(&self, token: &[u8]) -> Result<Pass, Refusal> {
+    fn read(&self, token: &[u8]) -> Result<Identity, JwtError> {
         let token = Unverified::read(token)?;
-        let mut refused = Refusal::Issuer;
-        for Issuer { rule, keys, pass } in &self.issuers {
-            match rule.accept(&token, keys, pass.permit()) {
+        let mut refused = JwtError::Issuer;
+        for Issuer {
+            rule,
+            keys,
+            identity,
+        } in &self.issuers
+        {
+            match rule.accept(&token, keys, identity.permit()) {
                 Ok(accepted) => {
-                    let disowned = Some(accepted.key.withdrawn());
-                    return Ok(pass.narrowed(accepted.permit, Some(accepted.until), disowned));
+                    let key_revoked = Some(accepted.key.revoked());
+                    return Ok(identity.narrowed(
+                        accepted.permit,
+                        Some(accepted.until),
+                        key_revoked,
+                    ));
                 }
-                // What a rule for its issuer says of it tells more than that others are not for it.
-                Err(Refusal::Issuer) => {}
+                // Prefer the more specific error from a rule whose issuer matches.
+                Err(JwtError::Issuer) => {}
                 Err(refusal) => refused = refusal,
             }
         }
         Err(refused)
     }
 
-    /// Ready when the keys of a token's issuer have been fetched once more, if its key is not among them and that is being done.
-    pub(super) fn keys_to_come(
+    /// Returns a future for the issuer's next JWKS fetch, if the token's signing key is unknown.
+    pub(super) fn pending_key_refresh(
         &self,
         token: &[u8],
     ) -> Option<impl Future<Output = ()> + Send + use<>> {
@@ -97,69 +105,69 @@ impl Vouched {
         issuer.keys.fetched()
     }
 
-    /// The pass of who has this certificate, if the first rule that is for it lets him in.
-    pub(super) fn holder(&self, certificate: &[u8]) -> Option<Arc<Pass>> {
+    /// Authenticates a certificate with the first rule that accepts it.
+    pub(super) fn authenticate_certificate(&self, certificate: &[u8]) -> Option<Arc<Identity>> {
         if self.names.is_empty() {
             return None;
         }
-        remembered(&self.holders, Digest::of(certificate), || {
-            let mut passes = self.names.iter().filter_map(|(names, pass)| {
-                let permit = names.accept(certificate, pass.permit())?;
-                Some(pass.narrowed(permit, certificate::until(certificate), None))
+        cached(&self.certificate_cache, Digest::of(certificate), || {
+            let mut identities = self.names.iter().filter_map(|(names, identity)| {
+                let permit = names.accept(certificate, identity.permit())?;
+                Some(identity.narrowed(permit, certificate::until(certificate), None))
             });
-            passes.next()
+            identities.next()
         })
     }
 }
 
-/// The pass that was found before, or is found now.
-fn remembered(
-    passes: &Mutex<Remembered>,
+/// Returns the cached identity if it is still valid; otherwise calls `find` and caches the result.
+fn cached(
+    identities: &Mutex<IdentityCache>,
     digest: Digest,
-    find: impl FnOnce() -> Option<Pass>,
-) -> Option<Arc<Pass>> {
-    let lock = || passes.lock().expect("nothing panics while it holds passes");
+    find: impl FnOnce() -> Option<Identity>,
+) -> Option<Arc<Identity>> {
+    let lock = || identities.lock().expect("identity cache mutex poisoned");
     let known = lock().get(digest);
-    if let Some(pass) = known.filter(|pass| !pass.is_over()) {
-        return Some(pass);
+    if let Some(identity) = known.filter(|identity| !identity.is_expired()) {
+        return Some(identity);
     }
-    let pass = Arc::new(find()?);
-    lock().put(digest, pass.clone());
-    Some(pass)
+    let identity = Arc::new(find()?);
+    lock().put(digest, identity.clone());
+    Some(identity)
 }
 
-/// How many passes are remembered at least, of which those that were asked for last stay. As many again may be.
-const REMEMBERED: usize = 10_000;
+/// Entries per cache generation. The cache holds at most twice this many.
+const GENERATION_SIZE: usize = 10_000;
 
-/// Passes by the digest of what was presented: what is only remembered is worth nothing to who reads it.
+/// A two-generation LRU cache. It is keyed by digest, so it contains no usable credentials.
 #[derive(Debug, Default)]
-struct Remembered {
-    recent: HashMap<Digest, Arc<Pass>>,
-    older: HashMap<Digest, Arc<Pass>>,
+struct IdentityCache {
+    recent: HashMap<Digest, Arc<Identity>>,
+    older: HashMap<Digest, Arc<Identity>>,
 }
 
-impl Remembered {
-    fn get(&mut self, digest: Digest) -> Option<Arc<Pass>> {
-        if let Some(pass) = self.recent.get(&digest) {
-            return Some(pass.clone());
+impl IdentityCache {
+    fn get(&mut self, digest: Digest) -> Option<Arc<Identity>> {
+        if let Some(identity) = self.recent.get(&digest) {
+            return Some(identity.clone());
         }
-        let pass = self.older.remove(&digest)?;
-        self.put(digest, pass.clone());
-        Some(pass)
+        let identity = self.older.remove(&digest)?;
+        self.put(digest, identity.clone());
+        Some(identity)
     }
 
-    fn put(&mut self, digest: Digest, pass: Arc<Pass>) {
-        if self.recent.len() >= REMEMBERED {
+    fn put(&mut self, digest: Digest, identity: Arc<Identity>) {
+        if self.recent.len() >= GENERATION_SIZE {
             self.older = std::mem::take(&mut self.recent);
         }
-        self.recent.insert(digest, pass);
+        self.recent.insert(digest, identity);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::super::credentials::{Caller, Credentials};
-    use super::super::{Presented, credentials_file};
+    use super::super::{PresentedCredentials, credentials_file};
     use super::*;
     use crate::access::jwt::issuer::{Issuer, in_seconds, jwks};
     use crate::domain::permit::Role;
@@ -168,8 +176,8 @@ mod tests {
 
     /// Two rules for the tokens of one issuer, and one for certificates.
     fn credentials(issuer: &Issuer) -> (Credentials, tempfile::TempDir) {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("jwks.json");
+        let dir = tempfile::tempdir().expect("a folder");
+        let path = dir.path().join("jwks.json");
         std::fs::write(&path, jwks(&[issuer])).expect("written");
         let rule = |name: &str, more: &str| {
             format!(
@@ -183,12 +191,12 @@ mod tests {
             "[[certificate]]\nname = 'mesh'\nsan = '{tenant}.test'\ntenants = ['*']\nroles = ['lock']\n".to_owned(),
         ];
         let file = credentials_file::read(text.concat().as_bytes()).expect("a good file");
-        let credentials = Credentials::after(&Credentials::default(), file);
-        (credentials.expect("the keys are there"), folder)
+        let credentials = Credentials::rebuild(&Credentials::default(), file);
+        (credentials.expect("the keys are there"), dir)
     }
 
     fn find(credentials: &Credentials, authorization: &[u8]) -> Option<Caller> {
-        credentials.find(Presented {
+        credentials.find(PresentedCredentials {
             authorization: Some(authorization),
             certificate: None,
         })
@@ -197,13 +205,13 @@ mod tests {
     #[tokio::test]
     async fn the_first_rule_that_is_for_a_caller_says_what_he_may_do() {
         let issuer = Issuer::new("a");
-        let (credentials, _folder) = credentials(&issuer);
+        let (credentials, _dir) = credentials(&issuer);
         let caller = |subject: &str, team: &str| {
             let token = issuer.token(&json!({
                 "iss": "https://issuer.test", "aud": "claimlock", "exp": in_seconds(60),
                 "sub": subject, "team": team,
             }));
-            // The second time it is remembered.
+            // The second lookup is served from the cache.
             let both = [(); 2].map(|()| find(&credentials, format!("Bearer {token}").as_bytes()));
             let both = both.map(|caller| caller.map(|caller| caller.permit().clone()));
             assert_eq!(both[0], both[1]);
@@ -220,7 +228,7 @@ mod tests {
         let key = rcgen::KeyPair::generate().expect("a key");
         let params = rcgen::CertificateParams::new(["shop.test".to_owned()]).expect("a name");
         let certificate = params.self_signed(&key).expect("a certificate");
-        let found = credentials.find(Presented {
+        let found = credentials.find(PresentedCredentials {
             authorization: None,
             certificate: Some(certificate.der()),
         });
@@ -233,7 +241,7 @@ mod tests {
     fn whatever_stands_in_the_header_is_no_credential_and_does_no_harm() {
         let runtime = tokio::runtime::Runtime::new().expect("a runtime");
         let _entered = runtime.enter();
-        let (credentials, _folder) = credentials(&Issuer::new("a"));
+        let (credentials, _dir) = credentials(&Issuer::new("a"));
         let part = proptest::string::string_regex("[A-Za-z0-9_-]{0,40}|eyJhbGciOiJFUzI1NiJ9");
         let part = part.expect("a pattern");
         proptest!(|(bytes: Vec<u8>, parts in prop::collection::vec(part, 0..5))| {
@@ -242,23 +250,23 @@ mod tests {
             for header in [&bytes, token.as_bytes(), &any] {
                 prop_assert!(find(&credentials, header).is_none());
             }
-            let certificate = Presented { authorization: None, certificate: Some(&bytes) };
+            let certificate = PresentedCredentials { authorization: None, certificate: Some(&bytes) };
             prop_assert!(credentials.find(certificate).is_none());
         });
     }
 
     #[test]
     fn what_was_asked_for_last_is_remembered_and_no_more_than_twice_as_much() {
-        let mut remembered = Remembered::default();
-        let pass = Arc::new(Pass::without_credential(
+        let mut cached = IdentityCache::default();
+        let identity = Arc::new(Identity::without_credential(
             crate::domain::permit::Permit::nothing(),
         ));
         let digest = |number: usize| Digest::of(&number.to_be_bytes());
-        for number in 0..3 * REMEMBERED {
-            remembered.put(digest(number), pass.clone());
-            assert!(remembered.get(digest(0)).is_some(), "{number}");
+        for number in 0..3 * GENERATION_SIZE {
+            cached.put(digest(number), identity.clone());
+            assert!(cached.get(digest(0)).is_some(), "{number}");
         }
-        assert!(remembered.get(digest(1)).is_none());
-        assert!(remembered.recent.len() + remembered.older.len() <= 2 * REMEMBERED);
+        assert!(cached.get(digest(1)).is_none());
+        assert!(cached.recent.len() + cached.older.len() <= 2 * GENERATION_SIZE);
     }
 }

@@ -1,24 +1,25 @@
-//! Files that are read again when they change, whoever writes them and however.
+//! Watches files for changes by polling their contents.
 
 use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// How often they are looked at. Mounted secrets are swapped by links, of which no notification tells reliably.
-const LOOKS_EVERY: Duration = Duration::from_secs(1);
+/// Mounted secrets are replaced by swapping symlinks, which file notifications do not report
+/// reliably.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What is in files, in their order.
+/// The contents of each watched file, in the order of the paths.
 pub type Contents = Vec<Vec<u8>>;
 
-/// A file that cannot be read.
+/// An error reading a file.
 #[derive(Debug, thiserror::Error)]
 #[error("{} cannot be read: {error}", path.display())]
-pub struct Unreadable {
+pub struct ReadError {
     path: PathBuf,
     error: io::Error,
 }
 
-/// Files that belong together, such as a certificate and its key.
+/// Files that are reloaded together, such as a certificate and its key.
 #[derive(Debug)]
 pub struct WatchedFiles {
     paths: Vec<PathBuf>,
@@ -27,14 +28,14 @@ pub struct WatchedFiles {
 }
 
 impl WatchedFiles {
-    /// Reads them for the first time. Returns what is in them too.
+    /// Reads the files and returns the watcher with their initial contents.
     ///
     /// # Errors
     ///
-    /// When one cannot be read.
-    pub fn open(paths: Vec<PathBuf>) -> Result<(Self, Contents), Unreadable> {
+    /// Fails if a file cannot be read.
+    pub fn open(paths: Vec<PathBuf>) -> Result<(Self, Contents), ReadError> {
         let read = |path: &PathBuf| {
-            std::fs::read(path).map_err(|error| Unreadable {
+            std::fs::read(path).map_err(|error| ReadError {
                 path: path.clone(),
                 error,
             })
@@ -49,14 +50,14 @@ impl WatchedFiles {
         Ok((files, contents))
     }
 
-    /// One that cannot be read is as it was, which is logged once.
-    fn as_read(&mut self, read: Vec<io::Result<Vec<u8>>>) -> Contents {
+    /// Substitutes the previous contents for each unreadable file, and logs the error once.
+    fn merge_with_previous(&mut self, read: Vec<io::Result<Vec<u8>>>) -> Contents {
         let mut unreadable = Vec::new();
         let files = read.into_iter().zip(&self.seen).zip(&self.paths);
         let contents = files.map(|((read, seen), path)| {
             read.unwrap_or_else(|error| {
                 if !self.unreadable.contains(path) {
-                    tracing::warn!(file = %path.display(), %error, "a file cannot be read again: it counts as it was");
+                    tracing::warn!(file = %path.display(), %error, "file reload failed; keeping the previous contents");
                 }
                 unreadable.push(path.clone());
                 seen.clone()
@@ -67,18 +68,18 @@ impl WatchedFiles {
         contents
     }
 
-    /// What is in them once that is something else. One that cannot be read is as it was; and what is being written is waited
-    /// for, until two looks find the same.
+    /// Waits for a change and returns the new contents. Two consecutive polls must agree, to avoid
+    /// partial writes. An unreadable file is treated as unchanged.
     pub async fn changed(&mut self) -> Contents {
         let mut last = None;
         loop {
-            tokio::time::sleep(LOOKS_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             let paths = self.paths.clone();
             let read = move || paths.iter().map(std::fs::read).collect::<Vec<_>>();
             let Ok(read) = tokio::task::spawn_blocking(read).await else {
                 continue;
             };
-            let now = self.as_read(read);
+            let now = self.merge_with_previous(read);
             if now == self.seen {
                 last = None;
             } else if last.as_ref() == Some(&now) {
@@ -98,8 +99,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn what_is_written_over_moved_into_place_or_missing_for_a_while_is_read_once_it_is_whole()
     {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = |name: &str| folder.path().join(name);
+        let dir = tempfile::tempdir().expect("a folder");
+        let path = |name: &str| dir.path().join(name);
         let write = |name: &str, text: &str| std::fs::write(path(name), text).expect("written");
         write("a", "1");
         write("b", "1");
@@ -109,7 +110,7 @@ mod tests {
         assert_eq!(files.changed().await, [b"2", b"1"]);
         std::fs::remove_file(path("b")).expect("removed");
         let later = async {
-            tokio::time::sleep(LOOKS_EVERY * 3).await;
+            tokio::time::sleep(POLL_INTERVAL * 3).await;
             write("new", "3");
             std::fs::rename(path("new"), path("b")).expect("moved");
         };

@@ -1,4 +1,4 @@
-//! JSON Web Tokens (RFC 7519): somebody else issues them, and a rule says whom of his the service lets in, and to what.
+//! Verifies JSON Web Tokens (RFC 7519) from external issuers and maps them to permissions.
 
 mod claims;
 #[cfg(test)]
@@ -10,7 +10,7 @@ mod tests;
 pub(super) use claims::ClaimPath;
 
 use super::credentials::now;
-use super::keys::{Key, Keys, Origin};
+use super::keys::{Key, KeySource, Keys};
 use crate::domain::permit::Permit;
 use jsonwebtoken::errors::{Error, ErrorKind};
 use jsonwebtoken::{Algorithm, AlgorithmFamily, Validation};
@@ -19,92 +19,92 @@ use serde_json::Value;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-/// By how much the issuer's clock and ours may differ.
+/// Allowed clock skew between the issuer and this server.
 const SKEW: Duration = Duration::from_secs(60);
-/// No token of any use is longer, and it is not looked into.
+/// Longer tokens are rejected without parsing.
 const MAX_BYTES: usize = 16 * 1024;
-/// No connection lasts as long. What a token says may be more than a point in time can be.
-const LONGEST: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+/// Caps a token's lifetime so that `exp` cannot overflow `SystemTime`. No connection lasts this
+/// long.
+const MAX_LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
-/// Which tokens count, and where they say what they are for. What they may say is bounded by the rule's permit.
+/// Which tokens to accept, and which claims hold their tenants and roles. A token never gets more
+/// than the rule's own permissions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct JwtRule {
-    /// `iss`, to the letter.
+    /// Must equal `iss` exactly.
     pub(super) issuer: String,
-    /// What `aud` has to be, or to have among others.
+    /// Must equal or be contained in `aud`.
     pub(super) audience: String,
-    /// What `sub` has to be, if that matters.
+    /// If set, must match `sub`.
     pub(super) subject: Option<Subject>,
-    /// Those that a token may be signed by.
+    /// Allowed signature algorithms.
     pub(super) algorithms: Vec<Algorithm>,
-    /// Where the issuer's keys are.
-    pub(super) origin: Origin,
-    /// What names its tenants; without it, a token is for all of the rule.
+    /// The source of the issuer's keys.
+    pub(super) origin: KeySource,
+    /// The claim that lists tenants. If unset, a token gets all of the rule's tenants.
     pub(super) tenant_claim: Option<ClaimPath>,
-    /// What names its roles; without it, a token has all of the rule.
+    /// The claim that lists roles. If unset, a token gets all of the rule's roles.
     pub(super) roles_claim: Option<ClaimPath>,
 }
 
-/// Whom a token is about.
+/// A pattern for the `sub` claim.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Subject {
-    /// The one of this name.
-    One(String),
-    /// All whose names begin with this.
+    Exact(String),
     Prefix(String),
 }
 
 impl Subject {
-    /// Reads a name, or a prefix with `*` behind it.
+    /// Parses an exact name, or a prefix followed by `*`.
     pub(super) fn parse(text: &str) -> Self {
         match text.strip_suffix('*') {
             Some(prefix) => Self::Prefix(prefix.to_owned()),
-            None => Self::One(text.to_owned()),
+            None => Self::Exact(text.to_owned()),
         }
     }
 
     fn matches(&self, subject: &str) -> bool {
         match self {
-            Self::One(one) => one == subject,
+            Self::Exact(one) => one == subject,
             Self::Prefix(prefix) => subject.starts_with(prefix),
         }
     }
 }
 
-/// The algorithm of this name, where whoever can check signatures by it cannot make them.
+/// Parses an asymmetric algorithm. HMAC is excluded because a verifier could forge signatures.
 pub(super) fn algorithm(name: &str) -> Option<Algorithm> {
     let algorithm: Algorithm = name.parse().ok()?;
     (algorithm.family() != AlgorithmFamily::Hmac).then_some(algorithm)
 }
 
-/// Why a token does not count, for the log. It says nothing that is in it.
+/// Why a token was rejected. Safe to log: it contains nothing from the token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Refusal {
-    #[error("it is no JSON Web Token")]
+pub(super) enum JwtError {
+    #[error("malformed JWT")]
     Malformed,
-    #[error("no rule is for its issuer")]
+    #[error("no rule matches the issuer")]
     Issuer,
-    #[error("it is not signed by an algorithm that the rule allows")]
+    #[error("signature algorithm not allowed")]
     Algorithm,
-    #[error("no key of its issuer has its kid, and is for its algorithm")]
+    #[error("no issuer key matches the kid and algorithm")]
     Key,
-    #[error("its signature is wrong")]
+    #[error("invalid signature")]
     Signature,
-    #[error("it has expired")]
+    #[error("token expired")]
     Expired,
-    #[error("it is not good yet")]
+    #[error("token not yet valid")]
     TooEarly,
-    #[error("it is for another audience")]
+    #[error("audience mismatch")]
     Audience,
-    #[error("it lacks exp, iss or aud, or has a claim of the wrong kind")]
+    #[error("exp, iss or aud is missing, or a claim has the wrong type")]
     Claims,
-    #[error("it is about somebody whom the rule is not for")]
+    #[error("subject mismatch")]
     Subject,
-    #[error("it names no tenant that the rule is for")]
+    #[error("token has no tenant that the rule allows")]
     Tenant,
 }
 
-impl From<Error> for Refusal {
+impl From<Error> for JwtError {
     fn from(error: Error) -> Self {
         match error.kind() {
             ErrorKind::InvalidSignature => Self::Signature,
@@ -119,8 +119,8 @@ impl From<Error> for Refusal {
     }
 }
 
-/// A token whose header and issuer were read, and not one word of it believed. Keys, and addresses of keys, that it brings
-/// along count for nothing.
+/// A token whose header and issuer are parsed but not trusted. Embedded keys and key URLs are
+/// ignored.
 pub(super) struct Unverified<'a> {
     token: &'a [u8],
     algorithm: Algorithm,
@@ -129,52 +129,52 @@ pub(super) struct Unverified<'a> {
 }
 
 #[derive(Deserialize)]
-struct Said {
+struct IssuerClaim {
     iss: String,
 }
 
 impl<'a> Unverified<'a> {
-    pub(super) fn read(token: &'a [u8]) -> Result<Self, Refusal> {
+    pub(super) fn read(token: &'a [u8]) -> Result<Self, JwtError> {
         if token.len() > MAX_BYTES {
-            return Err(Refusal::Malformed);
+            return Err(JwtError::Malformed);
         }
-        let header = jsonwebtoken::decode_header(token).map_err(|_| Refusal::Malformed)?;
-        let said: Said = jsonwebtoken::dangerous::insecure_decode_claims(token)
-            .map_err(|_| Refusal::Malformed)?;
+        let header = jsonwebtoken::decode_header(token).map_err(|_| JwtError::Malformed)?;
+        let claim: IssuerClaim = jsonwebtoken::dangerous::insecure_decode_claims(token)
+            .map_err(|_| JwtError::Malformed)?;
         Ok(Self {
             token,
             algorithm: header.alg,
             key: header.kid,
-            issuer: said.iss,
+            issuer: claim.iss,
         })
     }
 }
 
-/// What a token is good for.
+/// The permissions and expiry time of a verified token.
 #[derive(Debug)]
 pub(super) struct Accepted {
     pub(super) permit: Permit,
     pub(super) until: SystemTime,
-    /// What it was signed with.
+    /// The signing key.
     pub(super) key: Arc<Key>,
 }
 
 impl JwtRule {
-    /// What a token is good for by this rule, whose permit bounds it.
+    /// Verifies a token against this rule and returns its permissions, limited to `bounds`.
     pub(super) fn accept(
         &self,
         token: &Unverified<'_>,
         keys: &Keys,
         bounds: &Permit,
-    ) -> Result<Accepted, Refusal> {
+    ) -> Result<Accepted, JwtError> {
         if token.issuer != self.issuer {
-            return Err(Refusal::Issuer);
+            return Err(JwtError::Issuer);
         }
         if !self.algorithms.contains(&token.algorithm) {
-            return Err(Refusal::Algorithm);
+            return Err(JwtError::Algorithm);
         }
         let key = keys.find(token.key.as_deref(), token.algorithm);
-        let key = key.ok_or(Refusal::Key)?;
+        let key = key.ok_or(JwtError::Key)?;
         let claims = self.verify(token, &key)?;
         let subject = claims["sub"].as_str().unwrap_or_default();
         if self
@@ -182,26 +182,26 @@ impl JwtRule {
             .as_ref()
             .is_some_and(|rule| !rule.matches(subject))
         {
-            return Err(Refusal::Subject);
+            return Err(JwtError::Subject);
         }
         Ok(Accepted {
             permit: self
                 .permit(&claims, subject, bounds)
-                .ok_or(Refusal::Tenant)?,
+                .ok_or(JwtError::Tenant)?,
             until: until(&claims)?,
             key,
         })
     }
 
-    /// Whether all that a token lacks, as far as one can tell, is that its key is known.
+    /// Whether the token's issuer and algorithm match but its signing key is unknown.
     pub(super) fn lacks_key(&self, token: &Unverified<'_>, keys: &Keys) -> bool {
         token.issuer == self.issuer
             && self.algorithms.contains(&token.algorithm)
             && keys.find(token.key.as_deref(), token.algorithm).is_none()
     }
 
-    /// The claims of a token that the issuer has signed, that is for us, and good now.
-    fn verify(&self, token: &Unverified<'_>, key: &Key) -> Result<Value, Refusal> {
+    /// Verifies the signature, issuer, audience and validity period, and returns the claims.
+    fn verify(&self, token: &Unverified<'_>, key: &Key) -> Result<Value, JwtError> {
         signature::use_ring();
         let mut validation = Validation::new(token.algorithm);
         validation.set_required_spec_claims(&["exp", "iss", "aud"]);
@@ -220,16 +220,16 @@ impl JwtRule {
     }
 }
 
-/// From when on a token is good no longer, with what the clocks may differ by.
-fn until(claims: &Value) -> Result<SystemTime, Refusal> {
+/// The token's expiry time plus the allowed skew. Rejects tokens issued in the future.
+fn until(claims: &Value) -> Result<SystemTime, JwtError> {
     let seconds = |claim: &str| claims[claim].as_f64();
     let now = now();
     let since_epoch = now.duration_since(SystemTime::UNIX_EPOCH);
     let since_epoch = since_epoch.unwrap_or_default().as_secs_f64();
     if seconds("iat").is_some_and(|issued| issued > since_epoch + SKEW.as_secs_f64()) {
-        return Err(Refusal::TooEarly);
+        return Err(JwtError::TooEarly);
     }
-    let left = seconds("exp").ok_or(Refusal::Claims)? - since_epoch;
-    let left = left.clamp(-SKEW.as_secs_f64(), LONGEST.as_secs_f64());
+    let left = seconds("exp").ok_or(JwtError::Claims)? - since_epoch;
+    let left = left.clamp(-SKEW.as_secs_f64(), MAX_LIFETIME.as_secs_f64());
     Ok(now + Duration::from_secs_f64(left + SKEW.as_secs_f64()))
 }

@@ -1,13 +1,13 @@
-//! The keys that issuers of tokens sign with, as they are at each time: from a file, or from where the issuer publishes them.
+//! Loads and refreshes JWT issuers' public keys (JWKS) from a file or URL.
 
 mod fetch;
 mod set;
 
-pub use fetch::NotFetched;
-pub use set::BadKeys;
+pub use fetch::FetchError;
+pub use set::JwksError;
 pub(super) use set::Key;
 
-use super::{Unreadable, WatchedFiles};
+use super::{ReadError, WatchedFiles};
 use jsonwebtoken::Algorithm;
 use set::KeySet;
 use std::fmt;
@@ -18,32 +18,30 @@ use tokio::sync::{Notify, watch};
 use tokio_util::task::AbortOnDropHandle;
 use url::Url;
 
-/// How long keys are taken to be those that the issuer has. A key that it withdraws is good here for as long.
-const FETCHED_EVERY: Duration = Duration::from_secs(300);
-/// How often at most, however many tokens name a key that is not known, and however often it fails.
-const FETCHED_AGAIN_AFTER: Duration = Duration::from_secs(5);
+/// A key that the issuer revokes is still accepted for up to this long.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(300);
+/// Minimum delay between fetches, even after failures or tokens with unknown keys.
+const MIN_FETCH_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Where an issuer's keys are.
+/// The source of an issuer's keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Origin {
-    /// In a file.
+pub(super) enum KeySource {
     File(PathBuf),
-    /// At a URL.
     Url(Arc<Remote>),
 }
 
-/// Where keys are published, and what it takes to get them.
+/// A JWKS endpoint.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Remote {
-    /// By HTTPS: whoever can change the keys on their way can sign whatever he likes.
+    /// Must be HTTPS: an attacker who can replace the keys in transit can forge any token.
     pub(super) url: Url,
-    /// The authorities to trust, in PEM; without it, those whom the system trusts.
+    /// Trusted CA certificates in PEM. Defaults to the system trust store.
     pub(super) ca_file: Option<PathBuf>,
-    /// A token to show there.
+    /// A bearer token to send to the endpoint.
     pub(super) token_file: Option<PathBuf>,
 }
 
-/// For the log: what stands before the host and behind the path may be a secret.
+/// Omits the user info and query, which may contain secrets, so that the URL can be logged.
 impl fmt::Display for Remote {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let origin = self.url.origin().ascii_serialization();
@@ -51,149 +49,150 @@ impl fmt::Display for Remote {
     }
 }
 
-/// Why an issuer's keys cannot be had, and never could.
+/// A local configuration error that prevents loading an issuer's keys.
 #[derive(Debug, thiserror::Error)]
-pub enum NoKeys {
+pub enum KeySourceError {
     /// The file cannot be read.
     #[error(transparent)]
-    Unreadable(#[from] Unreadable),
-    /// It holds no keys.
+    Unreadable(#[from] ReadError),
+    /// The file is not a usable JWKS.
     #[error("{}: {why}", path.display())]
     Bad {
-        /// Which file.
+        /// The file's path.
         path: PathBuf,
-        /// What is wrong with it.
-        why: BadKeys,
+        /// The parse error.
+        why: JwksError,
     },
-    /// What it takes to fetch them is not there.
+    /// The CA certificates or token needed for fetching cannot be loaded.
     #[error(transparent)]
-    Remote(#[from] NotFetched),
+    Remote(#[from] FetchError),
 }
 
-/// How long a call waits for them: until they may be fetched again, and for as long as that takes at most.
-const LONGEST_WAIT: Duration = FETCHED_AGAIN_AFTER.saturating_add(fetch::WITHIN);
-/// How many calls may wait for them at a time. Whoever makes up a key has to wait too, and is refused at once beyond that.
-const MOST_WAITING: usize = 1000;
+/// How long a request waits for a refresh: the delay before the next fetch plus its timeout.
+const MAX_WAIT: Duration = MIN_FETCH_INTERVAL.saturating_add(fetch::TIMEOUT);
+/// Maximum requests waiting for a refresh, since forged key IDs also wait. Others are rejected.
+const MAX_WAITERS: usize = 1000;
 
-/// The keys of one issuer, which are kept up to date for as long as this is held.
+/// One issuer's keys, refreshed in the background until dropped.
 #[derive(Debug)]
 pub(super) struct Keys {
-    pub(super) origin: Origin,
-    now: Arc<Now>,
-    _reading: AbortOnDropHandle<()>,
+    pub(super) origin: KeySource,
+    cache: Arc<KeyCache>,
+    _reloader: AbortOnDropHandle<()>,
 }
 
 #[derive(Debug, Default)]
-struct Now {
-    /// Sent anew after each try to fetch them, whatever came of it.
+struct KeyCache {
+    /// Published after every fetch attempt, including failed ones.
     keys: watch::Sender<Arc<KeySet>>,
-    /// A token named a key that is not among them.
+    /// Signalled when a token uses an unknown key.
     missed: Notify,
 }
 
 impl Keys {
-    /// Reads a file, or begins to fetch. A URL that does not answer is asked again and again.
+    /// Reads the file or starts fetching. An unreachable URL is retried indefinitely.
     ///
     /// # Errors
     ///
-    /// When there is something wrong on this side.
-    pub(super) fn open(origin: Origin) -> Result<Self, NoKeys> {
-        let now = Arc::new(Now::default());
-        let reading = match &origin {
-            Origin::File(path) => {
+    /// Fails only on local configuration errors.
+    pub(super) fn open(origin: KeySource) -> Result<Self, KeySourceError> {
+        let cache = Arc::new(KeyCache::default());
+        let reloader = match &origin {
+            KeySource::File(path) => {
                 let (files, contents) = WatchedFiles::open(vec![path.clone()])?;
                 let read = KeySet::parse(&contents[0], &KeySet::default());
-                let keys = read.map_err(|why| NoKeys::Bad {
+                let keys = read.map_err(|why| KeySourceError::Bad {
                     path: path.clone(),
                     why,
                 })?;
-                now.keys.send_replace(Arc::new(keys));
-                tokio::spawn(read_again(path.clone(), files, now.clone()))
+                cache.keys.send_replace(Arc::new(keys));
+                tokio::spawn(reload_loop(path.clone(), files, cache.clone()))
             }
-            Origin::Url(remote) => {
-                fetch::Means::read(remote)?;
-                tokio::spawn(fetch_again(remote.clone(), now.clone()))
+            KeySource::Url(remote) => {
+                fetch::FetchConfig::read(remote)?;
+                tokio::spawn(refresh_loop(remote.clone(), cache.clone()))
             }
         };
         Ok(Self {
             origin,
-            now,
-            _reading: AbortOnDropHandle::new(reading),
+            cache,
+            _reloader: AbortOnDropHandle::new(reloader),
         })
     }
 
-    /// The key of this name, if it is there and good for the algorithm. If not, it is soon looked for.
+    /// Finds a key by ID and algorithm. A miss triggers an early fetch.
     pub(super) fn find(&self, id: Option<&str>, algorithm: Algorithm) -> Option<Arc<Key>> {
-        let found = self.now.keys.borrow().find(id, algorithm);
+        let found = self.cache.keys.borrow().find(id, algorithm);
         if found.is_none() {
-            self.now.missed.notify_one();
+            self.cache.missed.notify_one();
         }
         found
     }
 
-    /// Ready when they have been fetched again, which is tried within seconds of a key that is missed; or when that takes long.
+    /// Returns a future that waits for the next fetch attempt, up to [`MAX_WAIT`]. Returns `None`
+    /// if the keys come from a file or too many requests are waiting.
     pub(super) fn fetched(&self) -> Option<impl Future<Output = ()> + Send + use<>> {
-        let is_fetched =
-            matches!(self.origin, Origin::Url(_)) && self.now.keys.receiver_count() < MOST_WAITING;
-        let mut keys = self.now.keys.subscribe();
-        is_fetched.then_some(async move {
-            // An error means that the issuer is trusted no longer.
-            let _ = tokio::time::timeout(LONGEST_WAIT, keys.changed()).await;
+        let can_wait = matches!(self.origin, KeySource::Url(_))
+            && self.cache.keys.receiver_count() < MAX_WAITERS;
+        let mut keys = self.cache.keys.subscribe();
+        can_wait.then_some(async move {
+            // The channel closes if the issuer is removed.
+            let _ = tokio::time::timeout(MAX_WAIT, keys.changed()).await;
         })
     }
 }
 
-async fn read_again(path: PathBuf, mut files: WatchedFiles, now: Arc<Now>) {
+async fn reload_loop(path: PathBuf, mut files: WatchedFiles, cache: Arc<KeyCache>) {
     loop {
         let contents = files.changed().await;
-        let before = now.keys.borrow().clone();
+        let before = cache.keys.borrow().clone();
         match KeySet::parse(&contents[0], &before) {
             Ok(keys) => {
-                tracing::info!(file = %path.display(), keys = keys.len(), "keys of an issuer read again");
-                now.keys.send_replace(Arc::new(keys));
+                tracing::info!(file = %path.display(), keys = keys.len(), "JWKS reloaded");
+                cache.keys.send_replace(Arc::new(keys));
             }
             Err(error) => {
-                tracing::error!(file = %path.display(), %error, "keys of an issuer stay as they were");
+                tracing::error!(file = %path.display(), %error, "JWKS reload failed; keeping the previous keys");
             }
         }
     }
 }
 
-async fn fetch_again(remote: Arc<Remote>, now: Arc<Now>) {
-    let mut works = None;
+async fn refresh_loop(remote: Arc<Remote>, cache: Arc<KeyCache>) {
+    let mut last_succeeded = None;
     loop {
-        let fetched = now.fetch(&remote).await;
+        let fetched = cache.fetch(&remote).await;
         let url = tracing::field::display(&remote);
         match &fetched {
-            Ok(keys) if works != Some(true) => {
-                tracing::info!(url, keys, "keys of an issuer fetched");
+            Ok(keys) if last_succeeded != Some(true) => {
+                tracing::info!(url, keys, "JWKS fetched");
             }
-            Err(error) if works != Some(false) => {
-                let known = now.keys.borrow().len();
+            Err(error) if last_succeeded != Some(false) => {
+                let known = cache.keys.borrow().len();
                 tracing::warn!(
                     url,
                     error,
                     known,
-                    "keys of an issuer cannot be fetched: only tokens by those that are known are good"
+                    "JWKS fetch failed; accepting only tokens signed with cached keys"
                 );
             }
             _ => {}
         }
-        works = Some(fetched.is_ok());
-        tokio::time::sleep(FETCHED_AGAIN_AFTER).await;
+        last_succeeded = Some(fetched.is_ok());
+        tokio::time::sleep(MIN_FETCH_INTERVAL).await;
         let next = match fetched {
-            Ok(_) => FETCHED_EVERY - FETCHED_AGAIN_AFTER,
+            Ok(_) => REFRESH_INTERVAL - MIN_FETCH_INTERVAL,
             Err(_) => Duration::ZERO,
         };
         tokio::select! {
             () = tokio::time::sleep(next) => {}
-            () = now.missed.notified() => {}
+            () = cache.missed.notified() => {}
         }
     }
 }
 
-impl Now {
-    /// Fetches the keys once. They are as before if that fails, with what went wrong.
+impl KeyCache {
+    /// Fetches the keys once and returns their count. Keeps the previous keys on failure.
     async fn fetch(&self, remote: &Arc<Remote>) -> Result<usize, String> {
         let fetched = fetch::fetch(remote).await;
         let before = self.keys.borrow().clone();

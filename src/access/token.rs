@@ -1,4 +1,4 @@
-//! Bearer tokens, of which the service knows the digests alone.
+//! Bearer tokens. The server stores only their digests.
 
 use ring::rand::{SecureRandom as _, SystemRandom};
 use sha2::{Digest as _, Sha256};
@@ -6,21 +6,22 @@ use std::fmt;
 use std::hash::{Hash, Hasher};
 use subtle::ConstantTimeEq as _;
 
-/// Begins every token of ours, for those who look for secrets where none should be.
+/// Lets secret scanners recognize Claimlock tokens.
 const PREFIX: &str = "clk_";
 const RANDOM_BYTES: usize = 32;
 
-/// The SHA-256 of a token. A token is random and long, so that no slower hash would protect it better.
+/// The SHA-256 digest of a token. Tokens are long and random, so a slow hash would add no
+/// protection.
 #[derive(Clone, Copy, Eq)]
 pub struct Digest([u8; 32]);
 
 impl Digest {
-    /// That of a token as it was presented.
+    /// Hashes a token.
     pub fn of(token: &[u8]) -> Self {
         Self(Sha256::digest(token).into())
     }
 
-    /// Reads 64 hexadecimal digits.
+    /// Parses 64 hexadecimal digits.
     pub fn parse(hex: &str) -> Option<Self> {
         let mut bytes = [0; 32];
         if hex.len() != 2 * bytes.len() || !hex.bytes().all(|digit| digit.is_ascii_hexdigit()) {
@@ -33,8 +34,8 @@ impl Digest {
     }
 }
 
-/// In constant time. Where in a map a digest is looked for tells at most something of a digest that whoever asks has made, and
-/// of which he cannot make the token that another one belongs to.
+/// Compares in constant time. Map lookup timing can leak information only about digests, from which
+/// an attacker cannot derive a token.
 impl PartialEq for Digest {
     fn eq(&self, other: &Self) -> bool {
         self.0.ct_eq(&other.0).into()
@@ -47,7 +48,7 @@ impl Hash for Digest {
     }
 }
 
-/// For the file of credentials.
+/// Formats as hexadecimal, for the credentials file.
 impl fmt::Display for Digest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
@@ -60,11 +61,11 @@ impl fmt::Debug for Digest {
     }
 }
 
-/// A token that nobody has yet. It has no `Debug`, so that no log line gets it.
+/// A newly generated token. It does not implement `Debug`, to keep it out of logs.
 pub struct NewToken(String);
 
 impl NewToken {
-    /// Takes 256 bits from the system.
+    /// Generates a token with 256 bits from the system's random number generator.
     pub fn generate() -> Self {
         use base64::Engine as _;
         use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -72,16 +73,16 @@ impl NewToken {
         let mut random = [0; RANDOM_BYTES];
         SystemRandom::new()
             .fill(&mut random)
-            .expect("the system has random bytes, or nothing could be encrypted either");
+            .expect("system random number generator failed");
         Self(format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(random)))
     }
 
-    /// The token itself, for the one who is to have it.
+    /// The secret token, to give to the client.
     pub fn expose(&self) -> &str {
         &self.0
     }
 
-    /// What the service is to know of it.
+    /// The digest to store in the credentials file.
     pub fn digest(&self) -> Digest {
         Digest::of(self.0.as_bytes())
     }

@@ -1,4 +1,4 @@
-//! The time that a call has: its own deadline, or that of the store.
+//! Request time limits, derived from the client's deadline and the store timeout.
 
 use super::status::from_failure;
 use crate::coordinator::CallTime;
@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 use tonic::{Response, Status};
 
-/// When the caller stops listening.
+/// The deadline set by the client.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CallerDeadline(pub(super) Instant);
 
 impl CallerDeadline {
-    /// The deadline that a request's headers state. The format is at most eight digits and a unit
-    /// (gRPC over HTTP/2, "Requests"); what has another one is no deadline.
+    /// Parses the `grpc-timeout` header: at most eight digits and a unit (gRPC over HTTP/2,
+    /// "Requests"). A malformed value is ignored.
     pub(super) fn read(headers: &HeaderMap, now: Instant) -> Option<Self> {
         let text = headers.get("grpc-timeout")?.to_str().ok()?;
         let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
@@ -35,16 +35,16 @@ impl CallerDeadline {
     }
 }
 
-/// How long a call may work: until the store's time is over, or shortly before the caller stops listening.
+/// When a request must stop: at the store timeout or just before the client's deadline, whichever
+/// comes first.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct TimeLimit {
-    /// When to stop.
     pub(super) at: Instant,
     caller_is_first: bool,
 }
 
-/// What it takes to get an answer to a caller: a tenth of the time it has, at most this.
-const LONGEST_MARGIN: Duration = Duration::from_millis(20);
+/// 10% of the client's remaining time, up to this maximum, is reserved for sending the response.
+const MAX_MARGIN: Duration = Duration::from_millis(20);
 
 impl TimeLimit {
     pub(super) fn within(caller: Option<CallerDeadline>, store_timeout: Duration) -> Self {
@@ -52,7 +52,7 @@ impl TimeLimit {
         let store_limit = now + store_timeout;
         let caller_limit = caller.map(|deadline| {
             let left = deadline.0.saturating_duration_since(now);
-            now + left - (left / 10).min(LONGEST_MARGIN)
+            now + left - (left / 10).min(MAX_MARGIN)
         });
         match caller_limit {
             Some(at) if at < store_limit => Self {
@@ -66,8 +66,8 @@ impl TimeLimit {
         }
     }
 
-    /// The same for a call that may wait until it is told to stop.
-    pub(super) fn with(self, drain: CancellationToken) -> CallTime {
+    /// Adds the drain signal, for a request that may wait.
+    pub(super) fn with_drain(self, drain: CancellationToken) -> CallTime {
         CallTime {
             limit: self.at,
             is_callers: self.caller_is_first,
@@ -75,18 +75,18 @@ impl TimeLimit {
         }
     }
 
-    /// The answer to a call that worked within this limit.
-    pub(super) fn answer<T>(self, result: Result<T, Failure>) -> Result<Response<T>, Status> {
-        self.tell(result).map(Response::new)
+    /// Like [`Self::map_failure`], but wraps the value in a response.
+    pub(super) fn respond<T>(self, result: Result<T, Failure>) -> Result<Response<T>, Status> {
+        self.map_failure(result).map(Response::new)
     }
 
-    /// The same without what surrounds it.
-    pub(super) fn tell<T>(self, result: Result<T, Failure>) -> Result<T, Status> {
-        result.map_err(|failure| from_failure(self.explain(failure)))
+    /// Converts the failure of a request that ran under this limit to a status.
+    pub(super) fn map_failure<T>(self, result: Result<T, Failure>) -> Result<T, Status> {
+        result.map_err(|failure| from_failure(self.classify_timeout(failure)))
     }
 
-    /// Whose time was over when the store did not answer.
-    fn explain(self, failure: Failure) -> Failure {
+    /// Reports a store timeout as `DeadlineExceeded` if the client's deadline caused it.
+    fn classify_timeout(self, failure: Failure) -> Failure {
         match failure {
             Failure::StoreUnavailable { .. }
                 if self.caller_is_first && Instant::now() >= self.at =>

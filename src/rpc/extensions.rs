@@ -1,68 +1,62 @@
 //! Request and response extensions: the data that handlers exchange with the layers around them.
 
 use super::deadline::CallerDeadline;
-use super::graceful_shutdown::Ending;
+use super::graceful_shutdown::GracefulShutdown;
 use crate::access::Caller;
-use crate::coordinator::{Count, Grant};
+use crate::coordinator::{Grant, QuotaCounter};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
-/// How a call came in, in its extensions: all in one, since each of them is allocated.
+/// Request extension set by the middleware. It is one struct because each extension allocates.
 #[derive(Clone, Debug)]
-pub(super) struct Arrived {
-    /// The address it came from.
+pub(super) struct RequestContext {
     pub(super) peer: Option<SocketAddr>,
-    /// That of its connection: whatever waits or stays open says so to its caller at the first step.
-    pub(super) ending: Arc<Ending>,
-    /// When its caller stops listening, if it sent `grpc-timeout`.
+    /// The connection's shutdown signals. Waiting requests and streams end when the drain begins.
+    pub(super) shutdown: Arc<GracefulShutdown>,
+    /// From the `grpc-timeout` header.
     pub(super) deadline: Option<CallerDeadline>,
-    /// Who asks.
     pub(super) caller: Caller,
-    /// Those that are open on its connection.
-    pub(super) open_streams: Count,
+    /// Counts the streams open on the connection.
+    pub(super) open_streams: QuotaCounter,
 }
 
-impl Arrived {
-    /// Every request that is served has it.
+impl RequestContext {
     pub(super) fn of<T>(request: &tonic::Request<T>) -> &Self {
-        let arrived = request.extensions().get();
-        arrived.expect("each request passes the layer that says how it arrived")
+        let context = request.extensions().get();
+        context.expect("the middleware adds a context to every request")
     }
 }
 
-/// What has been answered, and its callers have not heard of yet, in a response's extensions.
+/// Response extension: the listener to notify when the response is delivered.
 #[derive(Clone)]
-pub(super) struct Unheard(pub(super) Arc<dyn HandOn>);
+pub(super) struct DeliveryHook(pub(super) Arc<dyn OnDelivery>);
 
-/// Is told when all that was taken of an answer, up to now, has been handed to the transport.
-pub(super) trait HandOn: Send + Sync {
-    fn is_handed_on(&self);
+/// Notified when all response data produced so far has been handed to the transport.
+pub(super) trait OnDelivery: Send + Sync {
+    fn on_delivery(&self);
 }
 
-impl Unheard {
-    /// The grant that an answer tells of. It is taken back with the value, unless it was handed on before.
+impl DeliveryHook {
+    /// Tracks the grant in a response. Dropping the hook before delivery rolls the grant back.
     pub(super) fn grant(grant: Grant) -> Self {
         Self(Arc::new(Mutex::new(Some(grant))))
     }
 }
 
-impl HandOn for Mutex<Option<Grant>> {
-    fn is_handed_on(&self) {
-        let grant = self
-            .lock()
-            .expect("nothing panics while it holds a grant")
-            .take();
+impl OnDelivery for Mutex<Option<Grant>> {
+    fn on_delivery(&self) {
+        let grant = self.lock().expect("grant mutex poisoned").take();
         if let Some(grant) = grant {
-            grant.heard();
+            grant.mark_delivered();
         }
     }
 }
 
-/// In the extensions of a response whose stream ends by itself once its connection drains, and so is left alone until calls
-/// have no more time.
+/// Response extension: the stream handles a drain itself, so the middleware ends it only in the
+/// second shutdown phase.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct EndsItself;
+pub(super) struct HandlesDrain;
 
-/// The bytes of an answer that is large, in the extensions of its response.
+/// Response extension: the encoded size of a large response, to charge to the memory limit.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Large(pub(super) usize);
+pub(super) struct LargeResponse(pub(super) usize);

@@ -1,4 +1,4 @@
-//! What holds of requests whatever bytes they are made of, for the fuzzers in `fuzz/`.
+//! Request parsing invariants, checked by the fuzzers in `fuzz/`.
 
 use super::handlers::convert;
 use super::proto::{
@@ -13,13 +13,14 @@ use crate::domain::permit::Permit;
 use prost::Message;
 use std::sync::Arc;
 
-/// Reads a message, of which every one that is read can be written and read again, and parses it: a refusal names a field.
+/// Decodes and parses a message. Asserts that it round-trips and that every violation names a
+/// field.
 fn parsed<M: Message + Default + Clone + PartialEq, T>(
     bytes: &[u8],
     parse: impl Fn(M) -> Result<T, Failure>,
 ) -> Option<T> {
     let message = M::decode(bytes).ok()?;
-    let again = M::decode(&message.encode_to_vec()[..]).expect("it was written here");
+    let again = M::decode(&message.encode_to_vec()[..]).expect("an encoded message decodes");
     assert_eq!(again.encode_to_vec(), message.encode_to_vec());
     match parse(message) {
         Ok(parsed) => Some(parsed),
@@ -32,12 +33,12 @@ fn parsed<M: Message + Default + Clone + PartialEq, T>(
             );
             None
         }
-        Err(failure) => panic!("a request failed before anybody was asked: {failure:?}"),
+        Err(failure) => panic!("parsing returned a non-validation failure: {failure:?}"),
     }
 }
 
-/// The first byte says which request the others are. Each is read and parsed, or refused by the names of its fields; what is
-/// taken is within the limits, and the same request has the same fingerprint.
+/// Parses `data` as the request type selected by its first byte. Asserts that rejections name their
+/// fields, accepted requests are within the limits, and fingerprints are deterministic.
 pub fn request(data: &[u8]) {
     let Some((which, bytes)) = data.split_first() else {
         return;
@@ -52,7 +53,8 @@ pub fn request(data: &[u8]) {
         0 => {
             let claim = |message| convert::claims::claim(message, limits);
             if let Some(parsed_once) = parsed::<ClaimRequest, _>(bytes, claim) {
-                let again = parsed::<ClaimRequest, _>(bytes, claim).expect("it was taken before");
+                let again =
+                    parsed::<ClaimRequest, _>(bytes, claim).expect("parsing is deterministic");
                 assert_eq!(again.fingerprint, parsed_once.fingerprint);
                 assert!(parsed_once.retention.millis().get() <= 86_400_000);
             }

@@ -1,27 +1,28 @@
-//! The order in which the service, or one of its connections, ends.
+//! Graceful shutdown of the server or of a single connection.
 
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
-/// How much of a grace period is left when calls have no more time, and when what is still open is cut, in twentieths: there
-/// has to be time to tell callers so, and to clean up after those who were not told.
+/// Twentieths of the grace period that remain at the second and third phase. The remainder is
+/// needed to notify clients and to roll back undelivered grants.
 const LEFT_AT_HURRY: u32 = 4;
 const LEFT_AT_CUT: u32 = 3;
 
-/// The three steps of ending in order, each a token that is cancelled.
+/// The three phases of a graceful shutdown. A phase begins when its token is cancelled.
 #[derive(Clone, Debug, Default)]
-pub struct Ending {
-    /// No more connections and calls; those in flight finish, and open streams are told to go elsewhere.
+pub struct GracefulShutdown {
+    /// Stop accepting connections and requests. In-flight requests may finish, and clients with
+    /// open streams are told to reconnect.
     pub drain: CancellationToken,
-    /// Calls that are still in flight are told so too.
+    /// Fail the requests that are still in flight with `DRAINING`.
     pub hurry: CancellationToken,
-    /// What is still open is cut.
+    /// Forcibly close the remaining connections.
     pub cut: CancellationToken,
 }
 
-impl Ending {
-    /// That of a part, which may also end by itself.
-    pub(super) fn of_part(&self) -> Self {
+impl GracefulShutdown {
+    /// Returns a shutdown that follows this one and can also be triggered independently.
+    pub(super) fn child(&self) -> Self {
         Self {
             drain: self.drain.child_token(),
             hurry: self.hurry.child_token(),
@@ -29,7 +30,8 @@ impl Ending {
         }
     }
 
-    /// Takes the three steps, the last one shortly before the grace period ends. `late` is called if it comes to the second.
+    /// Runs all three phases, the last shortly before `grace` elapses. Calls `late` when the second
+    /// phase begins.
     pub async fn within(&self, grace: Duration, late: impl FnOnce()) {
         let end = Instant::now() + grace;
         self.drain.cancel();
@@ -41,18 +43,18 @@ impl Ending {
     }
 }
 
-/// What comes of it within the first of the limits, or the second from the drain on.
-pub(super) async fn in_time<T>(
-    coming: impl Future<Output = T>,
-    [usually, at_drain]: [Duration; 2],
+/// Awaits a future for at most `timeout`, and for at most `drain_timeout` once a drain begins.
+pub(super) async fn drain_aware_timeout<T>(
+    future: impl Future<Output = T>,
+    [timeout, drain_timeout]: [Duration; 2],
     drain: &CancellationToken,
 ) -> Option<T> {
-    let too_late = async {
+    let drain_deadline = async {
         drain.cancelled().await;
-        tokio::time::sleep(at_drain).await;
+        tokio::time::sleep(drain_timeout).await;
     };
     tokio::select! {
-        came = tokio::time::timeout(usually, coming) => came.ok(),
-        () = too_late => None,
+        result = tokio::time::timeout(timeout, future) => result.ok(),
+        () = drain_deadline => None,
     }
 }

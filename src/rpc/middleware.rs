@@ -1,6 +1,6 @@
 //! Processing common to all requests.
 //!
-//! [`service`] wraps the handlers and sees only headers. Handlers call [`authorization`] themselves,
+//! [`service`] wraps the handlers and sees only headers. Handlers call [`authorization`] directly,
 //! because the tenant is in the decoded message.
 
 mod authentication;

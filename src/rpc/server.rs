@@ -1,24 +1,24 @@
-//! Takes connections, and ends them in order.
+//! Assembles the services and runs the accept loop.
 //!
-//! tonic's own server waits for open streams without an end when it shuts down, and answers a passed deadline with
-//! CANCELLED; so connections are accepted here.
+//! tonic's own server is not used because it waits indefinitely for open streams at shutdown, and
+//! reports an expired deadline as `CANCELLED`.
 
-use super::connection::admission::Door;
-use super::connection::lifecycle::connection;
+use super::connection::admission::Admission;
+use super::connection::lifecycle::serve_connection;
 use super::connection::settings::ServeSettings;
 use super::connection::tls::Tls;
-use super::graceful_shutdown::Ending;
+use super::graceful_shutdown::GracefulShutdown;
 use super::handlers::admin::Admin;
 use super::handlers::coordination::Coordination;
 use super::handlers::health::Health;
-use super::handlers::router::Services;
+use super::handlers::router::Router;
 use super::middleware::observability::Observer;
-use super::middleware::service::Calls;
+use super::middleware::service::Middleware;
 use super::proto::admin_service_server::AdminServiceServer;
 use super::proto::coordination_service_server::CoordinationServiceServer;
 use super::stall_detector;
-use crate::access::Gate;
-use crate::coordinator::{Coordinator, Count};
+use crate::access::Authenticator;
+use crate::coordinator::{Coordinator, QuotaCounter};
 use crate::metrics::Metrics;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -28,23 +28,23 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 
-/// Where calls come in.
+/// The gRPC listener and its TLS configuration.
 #[derive(Debug)]
 pub struct Port {
-    /// Takes connections.
+    /// The bound socket.
     pub listener: TcpListener,
-    /// Plain text is spoken without.
+    /// `None` serves plaintext.
     pub tls: Option<Tls>,
 }
 
-/// Pause after a connection could not be accepted, for want of file descriptors say.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+/// Delay after a failed accept, for example when file descriptors run out.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 /// The encoded descriptors of the Claimlock API.
 const DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/claimlock_descriptor.bin"));
-/// What reflection shows.
+/// The services listed by reflection.
 const REFLECTED: [&[u8]; 2] = [DESCRIPTOR_SET, tonic_health::pb::FILE_DESCRIPTOR_SET];
-/// All that is served.
+/// All services, for per-method metrics.
 const DESCRIPTOR_SETS: [&[u8]; 4] = [
     REFLECTED[0],
     REFLECTED[1],
@@ -52,34 +52,34 @@ const DESCRIPTOR_SETS: [&[u8]; 4] = [
     tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET,
 ];
 
-/// Serves until it is told to end. Returns when no connection is left.
+/// Serves gRPC until shutdown. Returns when all connections have closed.
 pub async fn serve(
     port: Port,
     coordinator: Coordinator,
     health: Health,
     metrics: Metrics,
-    gate: Gate,
+    authenticator: Authenticator,
     settings: ServeSettings,
-    ending: Ending,
+    shutdown: GracefulShutdown,
 ) {
-    stall_detector::watch();
-    let calls = Calls {
+    stall_detector::start();
+    let middleware = Middleware {
         observer: Observer::new(&metrics, &DESCRIPTOR_SETS),
-        service: services(coordinator, &health, settings),
-        ending: Arc::new(ending.clone()),
+        service: router(coordinator, &health, settings),
+        shutdown: Arc::new(shutdown.clone()),
         peer: None,
-        want_tls: false,
+        tls_missing: false,
         certificate: None,
-        gate,
-        open_streams: Count::default(),
+        authenticator,
+        open_streams: QuotaCounter::default(),
     };
     let connections = TaskTracker::new();
     let Port { listener, tls } = port;
-    let mut door = Door::new(settings.max_connections, settings.request_memory, metrics);
-    accept_until(&ending.drain, listener, |stream, peer| {
-        if let Some(conduct) = door.admit(peer) {
-            let (tls, calls) = (tls.clone(), calls.clone());
-            connections.spawn(connection(stream, conduct, tls, calls, settings));
+    let mut admission = Admission::new(settings.max_connections, settings.request_memory, metrics);
+    accept_until(&shutdown.drain, listener, |stream, peer| {
+        if let Some(state) = admission.admit(peer) {
+            let (tls, middleware) = (tls.clone(), middleware.clone());
+            connections.spawn(serve_connection(stream, state, tls, middleware, settings));
         }
     })
     .await;
@@ -87,12 +87,12 @@ pub async fn serve(
     connections.wait().await;
 }
 
-/// Takes connections until the drain, and then those that the system has already taken in the service's name: to close the
-/// port would reset them, and their first calls with them.
+/// Accepts connections until the drain begins, then empties the kernel's accept backlog. Closing
+/// the listener would reset those connections and fail their first requests.
 async fn accept_until(
     drain: &CancellationToken,
     listener: TcpListener,
-    mut take: impl FnMut(TcpStream, SocketAddr),
+    mut on_accept: impl FnMut(TcpStream, SocketAddr),
 ) {
     loop {
         let accepted = tokio::select! {
@@ -100,14 +100,14 @@ async fn accept_until(
             () = drain.cancelled() => break,
         };
         match accepted {
-            Ok((stream, peer)) => take(stream, peer),
+            Ok((stream, peer)) => on_accept(stream, peer),
             Err(error) => {
-                tracing::warn!(%error, "a connection could not be accepted");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tracing::warn!(%error, "failed to accept a connection");
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
             }
         }
     }
-    // Asked of the system itself, of which tokio hears later. The standard library's listener is as nonblocking.
+    // Query the kernel directly, because tokio's readiness can lag. The listener stays nonblocking.
     let Ok(listener) = listener.into_std() else {
         return;
     };
@@ -116,12 +116,12 @@ async fn accept_until(
             .set_nonblocking(true)
             .and_then(|()| TcpStream::from_std(stream));
         if let Ok(stream) = stream {
-            take(stream, peer);
+            on_accept(stream, peer);
         }
     }
 }
 
-fn services(coordinator: Coordinator, health: &Health, settings: ServeSettings) -> Services {
+fn router(coordinator: Coordinator, health: &Health, settings: ServeSettings) -> Router {
     let reflection = || {
         REFLECTED.into_iter().fold(
             tonic_reflection::server::Builder::configure(),
@@ -135,10 +135,10 @@ fn services(coordinator: Coordinator, health: &Health, settings: ServeSettings) 
         AdminServiceServer::new(Admin(coordinator)).max_decoding_message_size(settings.max_message),
     )
     .add_service(health.service())
-    .add_service(v1.expect("the descriptor set was made from this contract"))
-    .add_service(v1alpha.expect("the descriptor set was made from this contract"))
+    .add_service(v1.expect("generated descriptor sets are valid"))
+    .add_service(v1alpha.expect("generated descriptor sets are valid"))
     .prepare();
-    Services {
+    Router {
         coordination: CoordinationServiceServer::new(coordination)
             .max_decoding_message_size(settings.max_message),
         others,

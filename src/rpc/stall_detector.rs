@@ -1,5 +1,7 @@
-//! Whether this process stood still for so long that connections were given up for it: the machine was moved, or the process had no
-//! processor. A connection that is cut right after that says nothing of its peer, whose answer to a ping had come and was not read.
+//! Detects process stalls, such as VM migration or CPU starvation, that outlast the ping timeout.
+//!
+//! A connection that closes just after a stall does not imply a dead client: its ping response may
+//! have arrived without being read.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,67 +10,64 @@ use std::time::{Duration, Instant};
 
 /// The HTTP/2 ping timeout, and therefore the shortest stall that can close a connection.
 pub(super) const PING_TIMEOUT: Duration = Duration::from_millis(1500);
-const LOOK_EVERY: Duration = Duration::from_millis(200);
-/// By then all connections that are cut for it have been.
-const LATELY: Duration = Duration::from_secs(3);
+const TICK_INTERVAL: Duration = Duration::from_millis(200);
+/// All connections that time out because of a stall do so within this period.
+const RECENT: Duration = Duration::from_secs(3);
 
-/// Looks at the clock all the time. In milliseconds since it began.
-struct Watch {
+/// Samples the clock periodically. Times are in milliseconds since `began`.
+struct StallDetector {
     began: Instant,
-    last_look: AtomicU64,
-    /// The end of the last standstill; 0 for none.
-    went_on: AtomicU64,
+    last_tick: AtomicU64,
+    /// When the last stall ended, or 0 if there has been none.
+    resumed_at: AtomicU64,
 }
 
-impl Watch {
-    /// The one of this process, which is watched from the first call on.
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "it is the thread's own, which does nothing else"
-    )]
-    fn of_process() -> &'static Self {
-        static WATCH: OnceLock<Watch> = OnceLock::new();
-        static LOOKING: OnceLock<bool> = OnceLock::new();
-        let watch = WATCH.get_or_init(|| Self {
+impl StallDetector {
+    /// Returns the process-wide detector, starting it on first use.
+    #[expect(clippy::disallowed_methods, reason = "sleeps on a dedicated thread")]
+    fn global() -> &'static Self {
+        static DETECTOR: OnceLock<StallDetector> = OnceLock::new();
+        static STARTED: OnceLock<bool> = OnceLock::new();
+        let detector = DETECTOR.get_or_init(|| Self {
             began: Instant::now(),
-            last_look: AtomicU64::new(0),
-            went_on: AtomicU64::new(0),
+            last_tick: AtomicU64::new(0),
+            resumed_at: AtomicU64::new(0),
         });
-        // A thread of its own is late only where all are.
-        LOOKING.get_or_init(|| {
-            let looking = thread::Builder::new().name("standstill".to_owned());
-            let looking = looking.spawn(move || {
+        // Unlike a task, a dedicated thread is late only if the whole process is stalled.
+        STARTED.get_or_init(|| {
+            let ticker = thread::Builder::new().name("standstill".to_owned());
+            let ticker = ticker.spawn(move || {
                 loop {
-                    watch.look();
-                    thread::sleep(LOOK_EVERY);
+                    detector.tick();
+                    thread::sleep(TICK_INTERVAL);
                 }
             });
-            looking.is_ok()
+            ticker.is_ok()
         });
-        watch
+        detector
     }
 
-    fn look(&self) -> u64 {
+    fn tick(&self) -> u64 {
         let now = u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let before = self.last_look.load(Ordering::Acquire);
+        let before = self.last_tick.load(Ordering::Acquire);
         if u128::from(now.saturating_sub(before)) > PING_TIMEOUT.as_millis() {
-            self.went_on.store(now, Ordering::Relaxed);
+            self.resumed_at.store(now, Ordering::Relaxed);
         }
-        // Only now: whoever sees this look is to see as well what it found.
-        self.last_look.fetch_max(now, Ordering::Release);
+        // Publish last, so that a thread that sees this tick also sees the stall it detected.
+        self.last_tick.fetch_max(now, Ordering::Release);
         now
     }
 }
 
-/// Begins to watch.
-pub(super) fn watch() {
-    Watch::of_process();
+/// Starts the detector thread.
+pub(super) fn start() {
+    StallDetector::global();
 }
 
-/// Whether it did a moment ago.
-pub(super) fn was_lately() -> bool {
-    let watch = Watch::of_process();
-    let now = watch.look();
-    let went_on = watch.went_on.load(Ordering::Relaxed);
-    went_on > 0 && u128::from(now.saturating_sub(went_on)) < LATELY.as_millis()
+/// Whether a stall ended within [`RECENT`].
+pub(super) fn stalled_recently() -> bool {
+    let detector = StallDetector::global();
+    let now = detector.tick();
+    let resumed_at = detector.resumed_at.load(Ordering::Relaxed);
+    resumed_at > 0 && u128::from(now.saturating_sub(resumed_at)) < RECENT.as_millis()
 }

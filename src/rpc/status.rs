@@ -1,7 +1,7 @@
-//! The one place where a failure becomes a gRPC status.
+//! Maps failures to gRPC statuses. No other module does this.
 
 use super::proto::CallError;
-use crate::domain::failure::{Failure, FieldViolation, Refused, Tier};
+use crate::domain::failure::{Failure, FieldViolation, InvalidValue, Tier};
 use crate::trace::{self, REFUSALS};
 use http::HeaderMap;
 use http_body::Frame;
@@ -13,7 +13,7 @@ use uuid::Uuid;
 
 const DOMAIN: &str = "claimlock";
 
-/// What a caller is told of a failure; what is for the log goes there.
+/// Returns the status for the client. Internal causes go only to the log.
 pub(super) fn from_failure(failure: Failure) -> Status {
     match failure {
         Failure::Invalid(violations) => invalid(&violations),
@@ -22,34 +22,39 @@ pub(super) fn from_failure(failure: Failure) -> Status {
             retry_after,
             cause,
         } => {
-            let (what, reason) = match tier {
-                Tier::Redis => ("the store", "STORE_UNAVAILABLE"),
-                Tier::Ledger => ("the ledger", "LEDGER_UNAVAILABLE"),
+            let (message, reason) = match tier {
+                Tier::Redis => ("store unavailable", "STORE_UNAVAILABLE"),
+                Tier::Ledger => ("ledger unavailable", "LEDGER_UNAVAILABLE"),
             };
             tracing::warn!(
                 target: REFUSALS,
                 cause = cause.for_log(),
                 subject = trace::current_subject(),
                 trace_id = trace::current_id(),
-                "{what} could not be asked"
+                "{message}"
             );
             trace::note_logged();
-            let text = format!("{what} could not be asked in time");
+            let text = format!("{message} or timed out; retry with the same token");
             status(Code::Unavailable, &text, reason, Some(retry_after))
         }
         Failure::DeadlineExceeded => deadline_exceeded(),
         Failure::Draining => draining(),
-        Failure::Cancelled => status(Code::Cancelled, "the call was cancelled", "CANCELLED", None),
+        Failure::Cancelled => status(
+            Code::Cancelled,
+            "the call was cancelled",
+            "request cancelled",
+            None,
+        ),
         Failure::ResponseLost => {
             tracing::error!(
                 subject = trace::current_subject(),
                 trace_id = trace::current_id(),
-                "a stored response was lost before its time"
+                "stored response lost before its retention ended"
             );
             trace::note_logged();
             status(
                 Code::Unavailable,
-                "the claim is completed, but its stored response was lost before its time",
+                "claim is completed, but its stored response was lost before its retention ended",
                 "RESPONSE_LOST",
                 None,
             )
@@ -58,38 +63,41 @@ pub(super) fn from_failure(failure: Failure) -> Status {
             tracing::error!(
                 subject = trace::current_subject(),
                 trace_id = trace::current_id(),
-                "a claim was sealed with a key that is not in the sealing keys file"
+                "claim is encrypted with a key that is not in the sealing keys file"
             );
             trace::note_logged();
             status(
                 Code::Unavailable,
-                "what is known of the claim was sealed with a key that the service does not have",
+                "claim is encrypted with a key that this server does not have",
                 "SEALING_KEY_GONE",
                 None,
             )
         }
-        // As gRPC has it for what HTTP/2 calls INADEQUATE_SECURITY.
+        // gRPC maps HTTP/2's INADEQUATE_SECURITY to this code.
         Failure::TlsRequired => status(
             Code::PermissionDenied,
-            "this port speaks TLS: write https://",
+            "TLS required: connect with https://",
             "TLS_REQUIRED",
             None,
         ),
         Failure::CredentialInvalid => status(
             Code::Unauthenticated,
-            "the call needs a credential that is known and still good",
+            "authentication failed: credential is missing, invalid, expired or revoked",
             "CREDENTIAL_INVALID",
             None,
         ),
         Failure::TenantForbidden => status(
             Code::PermissionDenied,
-            "the credential is not for this tenant",
+            "permission denied: credential has no access to this tenant",
             "TENANT_FORBIDDEN",
             None,
         ),
         Failure::RoleRequired(role) => status(
             Code::PermissionDenied,
-            &format!("the credential does not have the role {}", role.word()),
+            &format!(
+                "permission denied: credential lacks the role {}",
+                role.word()
+            ),
             "ROLE_REQUIRED",
             None,
         ),
@@ -101,12 +109,12 @@ pub(super) fn from_failure(failure: Failure) -> Status {
                 cause = cause.for_log(),
                 subject = trace::current_subject(),
                 trace_id = trace::current_id(),
-                "a defect"
+                "internal error"
             );
             trace::note_logged();
             status(
                 Code::Internal,
-                &format!("a defect of the service; its log has more under {id}"),
+                &format!("internal error; search the server log for {id}"),
                 "INTERNAL",
                 None,
             )
@@ -117,7 +125,7 @@ pub(super) fn from_failure(failure: Failure) -> Status {
 fn quota_exceeded(quota: &str, retry_after: Duration) -> Status {
     const REASON: &str = "QUOTA_EXCEEDED";
     trace::note_refused(REASON, || quota.to_owned());
-    let text = format!("the tenant is over its quota of {quota}");
+    let text = format!("tenant quota exceeded: {quota}");
     let mut details = ErrorDetails::with_error_info(REASON, DOMAIN, HashMap::new());
     details.set_retry_info(Some(retry_after));
     details.add_quota_failure_violation("tenant", &text);
@@ -159,71 +167,71 @@ fn status(
     Status::with_error_details(code, message, details)
 }
 
-/// The caller's deadline passed.
 pub(super) fn deadline_exceeded() -> Status {
     status(
         Code::DeadlineExceeded,
-        "the deadline of the call passed; repeat it with the same token to learn what came of it",
+        "deadline exceeded; retry with the same token to get the result",
         "DEADLINE_EXCEEDED",
         None,
     )
 }
 
-/// The call's connection ends, and the service perhaps with it.
+/// The connection or the whole server is shutting down.
 pub(super) fn draining() -> Status {
     status(
         Code::Unavailable,
-        "the service ends this connection: call again over another",
+        "connection is draining; reconnect and retry",
         "DRAINING",
         Some(Duration::from_millis(100)),
     )
 }
 
-/// There is no memory for the call, nor for its answer.
+/// The request or its response exceeds the memory limit.
 pub(super) fn overloaded() -> Status {
     status(
         Code::Unavailable,
-        "the service holds as many requests and answers as it has memory for: call again",
+        "server overloaded: request memory limit reached; retry with the same token",
         "OVERLOADED",
         Some(Duration::from_millis(500)),
     )
 }
 
-/// The request did not come to its end.
-pub(super) fn arrives_too_slowly() -> Status {
+/// The request body was not received in time.
+pub(super) fn receive_timeout() -> Status {
     status(
         Code::DeadlineExceeded,
-        "the request did not arrive whole within 30 s, so that nothing came of it",
+        "request not fully received within 30 s; it was not executed",
         "DEADLINE_EXCEEDED",
         None,
     )
 }
 
-/// A failure at the end of an answer that has begun.
+/// Encodes a status as trailers, for a response whose headers have been sent.
 pub(super) fn trailers<T>(status: &Status) -> Frame<T> {
     let mut trailers = HeaderMap::new();
     match status.add_header(&mut trailers) {
         Ok(()) => Frame::trailers(trailers),
-        // The text is ours, and plain ASCII.
+        // Only server-generated ASCII messages reach this function.
         Err(status) => unreachable!("{status}"),
     }
 }
 
-/// What the codec said of bytes that it could not read or would not take, in our words; nothing where the caller went away.
-pub(super) fn of_codec(status: &Status) -> Option<Status> {
+/// Translates a codec error for a malformed or oversized message. Returns `None` for other errors,
+/// such as a client disconnect.
+pub(super) fn from_codec_error(status: &Status) -> Option<Status> {
     match status.code() {
-        // Of a request that was not let in, which are our words already.
+        // A status with details comes from the request body limits and needs no translation.
         _ if !status.details().is_empty() => Some(status.clone()),
         Code::OutOfRange => Some(too_large_message()),
         Code::Internal => {
-            tracing::debug!(?status, "a message could not be read");
+            tracing::debug!(?status, "failed to decode a message");
             Some(malformed_message(status.message()))
         }
         _ => None,
     }
 }
 
-/// A status as it is told of one message on a stream.
+/// Converts a status to the error of a single stream message.
 pub(super) fn call_error(status: &Status) -> CallError {
     let details = status.get_error_details();
     let retry_after = details.retry_info().and_then(|retry| retry.retry_delay);
@@ -238,39 +246,38 @@ pub(super) fn call_error(status: &Status) -> CallError {
     }
 }
 
-/// A message that the codec would not take.
 fn too_large_message() -> Status {
     status(
         Code::InvalidArgument,
-        "the message is larger than the service takes",
+        "message exceeds the server's size limit",
         "TOO_LARGE",
         None,
     )
 }
 
-/// Bytes that are no message of the contract's, for the reason that the codec gave.
+/// The status for an undecodable message. `why` is the codec's error text.
 fn malformed_message(why: &str) -> Status {
-    if let Some(field) = unread_field(why) {
+    if let Some(field) = undecodable_field(why) {
         let what = if why.contains("UTF-8") {
             "must be UTF-8"
         } else {
-            "could not be read: it is not what the contract says"
+            "could not be decoded: invalid protobuf"
         };
-        let refused = Refused::invalid(format!("{field} {what}"));
+        let refused = InvalidValue::invalid(format!("{field} {what}"));
         let field = field.into();
         return invalid(&[FieldViolation { field, refused }]);
     }
     status(
         Code::InvalidArgument,
-        "the message could not be read: it is not what the contract says",
+        "message could not be decoded: invalid protobuf",
         "INVALID_FIELD",
         None,
     )
 }
 
-/// The field that the codec could not read, where it says so. It names the messages and fields on the way, the innermost
-/// first, and nothing of what is in them.
-fn unread_field(why: &str) -> Option<String> {
+/// Extracts the field path from a prost decode error, which lists `Message.field` names innermost
+/// first and contains no field values.
+fn undecodable_field(why: &str) -> Option<String> {
     let mut rest = why.strip_prefix("failed to decode Protobuf message: ")?;
     let mut fields = Vec::new();
     while let Some((step, after)) = rest.split_once(": ")
@@ -286,8 +293,8 @@ fn unread_field(why: &str) -> Option<String> {
 }
 
 fn is_name(text: &str) -> bool {
-    let of_a_name = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
-    !text.is_empty() && text.bytes().all(of_a_name)
+    let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
+    !text.is_empty() && text.bytes().all(is_name_byte)
 }
 
 #[cfg(test)]
@@ -302,9 +309,9 @@ mod tests {
     fn every_failure_has_the_code_and_reason_of_the_table() {
         let violation = |too_large| {
             let why = "lease must be 1 ms to 1 h".to_owned();
-            Failure::field("lease", Refused { why, too_large })
+            Failure::field("lease", InvalidValue { why, too_large })
         };
-        let away = |tier| Failure::StoreUnavailable {
+        let unavailable = |tier| Failure::StoreUnavailable {
             tier,
             retry_after: Duration::from_millis(500),
             cause: Cause::new(SECRET),
@@ -318,13 +325,13 @@ mod tests {
             ),
             (violation(true), Code::InvalidArgument, "TOO_LARGE", false),
             (
-                away(Tier::Redis),
+                unavailable(Tier::Redis),
                 Code::Unavailable,
                 "STORE_UNAVAILABLE",
                 true,
             ),
             (
-                away(Tier::Ledger),
+                unavailable(Tier::Ledger),
                 Code::Unavailable,
                 "LEDGER_UNAVAILABLE",
                 true,
@@ -417,7 +424,8 @@ mod tests {
             (status.code(), reason),
             (Code::Unavailable, Some("DRAINING"))
         );
-        // Long enough for a load balancer to notice, short enough for who waits for a turn and comes back for it.
+        // Long enough for a load balancer to react, short enough for a waiter to keep its queue
+        // position.
         let pause = details.retry_info().and_then(|retry| retry.retry_delay);
         assert_eq!(pause, Some(Duration::from_millis(100)));
     }
@@ -426,7 +434,7 @@ mod tests {
     fn every_bad_field_is_named() {
         let violation = |field: &'static str| FieldViolation {
             field: field.into(),
-            refused: Refused::invalid(format!("{field} is wrong")),
+            refused: InvalidValue::invalid(format!("{field} is wrong")),
         };
         let status = from_failure(Failure::Invalid(vec![violation("key"), violation("lease")]));
         let details = status.get_error_details();

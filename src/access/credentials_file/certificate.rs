@@ -1,6 +1,6 @@
 //! `[[certificate]]`: client certificates.
 
-use super::{Problem, permit};
+use super::{SpannedError, permit};
 use crate::access::certificate::NamePattern;
 use crate::access::credentials::{Credential, Proof};
 use serde::Deserialize;
@@ -8,19 +8,19 @@ use toml::Spanned;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Given {
+pub(super) struct Entry {
     pub(super) name: Spanned<String>,
     san: Spanned<String>,
     tenants: Spanned<Vec<Spanned<String>>>,
     roles: Spanned<Vec<Spanned<String>>>,
 }
 
-impl Given {
-    pub(super) fn read(self) -> Result<Credential, Problem> {
+impl Entry {
+    pub(super) fn read(self) -> Result<Credential, SpannedError> {
         let names = NamePattern::parse(self.san.get_ref()).ok_or_else(|| {
-            let what = "san must be a DNS name, a URI or an e-mail address, with one {tenant} at most, and one * or {tenant} \
-                        at most between two dots or slashes";
-            Problem::with(&self.san, what)
+            let message = "san must be a DNS name, URI or email address with at most one {tenant}, \
+                and at most one * or {tenant} per segment";
+            SpannedError::with(&self.san, message)
         })?;
         Ok(Credential {
             proof: Proof::Certificate(names),

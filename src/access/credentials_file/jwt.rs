@@ -1,9 +1,9 @@
-//! `[[jwt]]`: tokens that an issuer has signed.
+//! `[[jwt]]`: JSON Web Tokens from an external issuer.
 
-use super::{Problem, permit, some};
+use super::{SpannedError, parse_list, permit};
 use crate::access::credentials::{Credential, Proof};
 use crate::access::jwt::{self, ClaimPath, JwtRule, Subject};
-use crate::access::keys::{Origin, Remote};
+use crate::access::keys::{KeySource, Remote};
 use jsonwebtoken::Algorithm;
 use serde::Deserialize;
 use std::path::PathBuf;
@@ -11,12 +11,12 @@ use std::sync::Arc;
 use toml::Spanned;
 use url::Url;
 
-/// What most issuers sign with, Kubernetes among them.
-const USUAL: [Algorithm; 2] = [Algorithm::RS256, Algorithm::ES256];
+/// The algorithms that most issuers use, including Kubernetes.
+const DEFAULT_ALGORITHMS: [Algorithm; 2] = [Algorithm::RS256, Algorithm::ES256];
 
 #[derive(Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
-pub(super) struct Given {
+pub(super) struct Entry {
     pub(super) name: Spanned<String>,
     issuer: Spanned<String>,
     audience: Spanned<String>,
@@ -32,23 +32,23 @@ pub(super) struct Given {
     roles_claim: Option<ClaimPath>,
 }
 
-impl Given {
-    pub(super) fn read(self) -> Result<Credential, Problem> {
+impl Entry {
+    pub(super) fn read(self) -> Result<Credential, SpannedError> {
         let permit = permit(&self.name, &self.tenants, &self.roles)?;
         let origin = self.origin()?;
         let algorithms = match &self.algorithms {
-            None => USUAL.to_vec(),
-            Some(given) => some(given, "algorithms must name at least one", |name| {
-                let what = "an algorithm must be one of RS256, RS384, RS512, PS256, PS384, PS512, ES256, ES384, EdDSA";
-                jwt::algorithm(name).ok_or_else(|| what.to_owned())
+            None => DEFAULT_ALGORITHMS.to_vec(),
+            Some(raw) => parse_list(raw, "algorithms must not be empty", |name| {
+                let message = "unsupported algorithm; expected one of: RS256, RS384, RS512, PS256, PS384, PS512, ES256, ES384, EdDSA";
+                jwt::algorithm(name).ok_or_else(|| message.to_owned())
             })?,
         };
         let rule = JwtRule {
-            issuer: filled(self.issuer, "issuer")?,
-            audience: filled(self.audience, "audience")?,
+            issuer: non_empty(self.issuer, "issuer")?,
+            audience: non_empty(self.audience, "audience")?,
             subject: match self.subject {
                 None => None,
-                Some(subject) => Some(Subject::parse(&filled(subject, "subject")?)),
+                Some(subject) => Some(Subject::parse(&non_empty(subject, "subject")?)),
             },
             algorithms,
             origin,
@@ -62,37 +62,40 @@ impl Given {
         })
     }
 
-    fn origin(&self) -> Result<Origin, Problem> {
+    fn origin(&self) -> Result<KeySource, SpannedError> {
         let path =
             |file: &Option<Spanned<PathBuf>>| file.as_ref().map(|file| file.get_ref().clone());
         let fetching = self.jwks_ca_file.as_ref().or(self.jwks_token_file.as_ref());
         match (&self.jwks_file, &self.jwks_url) {
             (Some(file), None) => match fetching {
-                None => Ok(Origin::File(file.get_ref().clone())),
+                None => Ok(KeySource::File(file.get_ref().clone())),
                 Some(other) => {
-                    let what = "jwks-ca-file and jwks-token-file are only good with jwks-url";
-                    Err(Problem::with(other, what))
+                    let message = "jwks-ca-file and jwks-token-file require jwks-url";
+                    Err(SpannedError::with(other, message))
                 }
             },
-            (None, Some(given)) => match Url::parse(given.get_ref()) {
-                Ok(url) if url.scheme() == "https" => Ok(Origin::Url(Arc::new(Remote {
+            (None, Some(raw)) => match Url::parse(raw.get_ref()) {
+                Ok(url) if url.scheme() == "https" => Ok(KeySource::Url(Arc::new(Remote {
                     url,
                     ca_file: path(&self.jwks_ca_file),
                     token_file: path(&self.jwks_token_file),
                 }))),
-                _ => Err(Problem::with(given, "jwks-url must be a URL with https://")),
+                _ => Err(SpannedError::with(raw, "jwks-url must be an https:// URL")),
             },
             _ => {
-                let what = "the issuer's keys take one of jwks-file and jwks-url";
-                Err(Problem::with(&self.name, what))
+                let message = "exactly one of jwks-file and jwks-url is required";
+                Err(SpannedError::with(&self.name, message))
             }
         }
     }
 }
 
-fn filled(given: Spanned<String>, what: &str) -> Result<String, Problem> {
-    match given.get_ref().is_empty() {
-        true => Err(Problem::with(&given, format!("{what} must not be empty"))),
-        false => Ok(given.into_inner()),
+fn non_empty(raw: Spanned<String>, message: &str) -> Result<String, SpannedError> {
+    match raw.get_ref().is_empty() {
+        true => Err(SpannedError::with(
+            &raw,
+            format!("{message} must not be empty"),
+        )),
+        false => Ok(raw.into_inner()),
     }
 }

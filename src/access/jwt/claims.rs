@@ -1,31 +1,31 @@
-//! What a token says of whom it is for.
+//! Extracts tenants and roles from JWT claims.
 
 use serde::Deserialize;
 use serde_json::Value;
 
-/// Where in a token something stands: a claim's name, or the names that lead to one inside another. A dot in a name is a part
-/// of it, as in that of Kubernetes, `kubernetes.io`.
+/// A claim name, or the path to a nested claim. Dots are not separators, so that names like
+/// `kubernetes.io` work.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(
     untagged,
-    expecting = "expected the name of a claim, or a list of the names that lead to it"
+    expecting = "expected a claim name, or a list of names for a nested claim"
 )]
 pub(in crate::access) enum ClaimPath {
-    /// A claim of the token itself.
+    /// A top-level claim.
     Claim(String),
-    /// One inside others, the outermost first.
-    Inside(Vec<String>),
+    /// A nested claim, outermost name first.
+    Nested(Vec<String>),
 }
 
 impl ClaimPath {
     fn find<'a>(&self, claims: &'a Value) -> &'a Value {
         match self {
             Self::Claim(name) => &claims[name],
-            Self::Inside(names) => names.iter().fold(claims, |value, name| &value[name]),
+            Self::Nested(names) => names.iter().fold(claims, |value, name| &value[name]),
         }
     }
 
-    /// The names there: a text is one, a list has several.
+    /// The claim's values: a single string, or the strings in an array.
     pub(super) fn names<'a>(&self, claims: &'a Value) -> Vec<&'a str> {
         match self.find(claims) {
             Value::Array(names) => names.iter().filter_map(Value::as_str).collect(),
@@ -33,7 +33,7 @@ impl ClaimPath {
         }
     }
 
-    /// The words there: those of a text, as in `scope` (RFC 8693, section 4.2), or of a list.
+    /// The claim's values split on whitespace, as for `scope` (RFC 8693, section 4.2).
     pub(super) fn words<'a>(&self, claims: &'a Value) -> Vec<&'a str> {
         let names = self.names(claims).into_iter();
         names.flat_map(str::split_ascii_whitespace).collect()
@@ -56,7 +56,7 @@ mod tests {
         });
         let claim = |name: &str| ClaimPath::Claim(name.to_owned());
         let inside =
-            |names: &[&str]| ClaimPath::Inside(names.iter().map(ToString::to_string).collect());
+            |names: &[&str]| ClaimPath::Nested(names.iter().map(ToString::to_string).collect());
         for (path, names, words) in [
             (
                 inside(&["kubernetes.io", "namespace"]),

@@ -1,4 +1,4 @@
-//! An issuer of tokens, for tests: those in `tests/it` use it too.
+//! A JWT issuer for tests, also used by `tests/it`.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -14,7 +14,7 @@ pub struct Issuer {
 }
 
 impl Issuer {
-    /// With a new key of this `kid`.
+    /// Generates a key with this `kid`.
     pub fn new(id: &str) -> Self {
         let random = SystemRandom::new();
         let algorithm = &ECDSA_P256_SHA256_FIXED_SIGNING;
@@ -26,7 +26,7 @@ impl Issuer {
         }
     }
 
-    /// The public key, as a set has it.
+    /// The public key as a JWK.
     pub fn jwk(&self) -> Value {
         let (x, y) = self.key.public_key().as_ref()[1..].split_at(32);
         json!({"kty": "EC", "crv": "P-256", "kid": self.id, "x": encode(x), "y": encode(y)})
@@ -37,7 +37,7 @@ impl Issuer {
         self.signed(&json!({"alg": "ES256", "kid": self.id}), claims)
     }
 
-    /// One with another header, which may lie about how it is signed.
+    /// A token with a custom header, which need not match the actual signature.
     pub fn signed(&self, header: &Value, claims: &Value) -> String {
         signed(header, claims, |message| {
             let signature = self.key.sign(&SystemRandom::new(), message);
@@ -46,7 +46,7 @@ impl Issuer {
     }
 }
 
-/// A token with whatever signature.
+/// A token signed by `sign`.
 pub fn signed(header: &Value, claims: &Value, sign: impl FnOnce(&[u8]) -> Vec<u8>) -> String {
     let part = |part: &Value| encode(part.to_string().as_bytes());
     let message = format!("{}.{}", part(header), part(claims));
@@ -54,23 +54,20 @@ pub fn signed(header: &Value, claims: &Value, sign: impl FnOnce(&[u8]) -> Vec<u8
     format!("{message}.{}", encode(&signature))
 }
 
-/// The set of these issuers' keys.
+/// The JWKS document for these issuers.
 pub fn jwks(issuers: &[&Issuer]) -> String {
     let keys: Vec<_> = issuers.iter().map(|issuer| issuer.jwk()).collect();
     json!({"keys": keys}).to_string()
 }
 
-/// So many seconds from now, as claims have it.
+/// The Unix time `seconds` from now.
 pub fn in_seconds(seconds: i64) -> i64 {
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "tokens have the wall clock's time"
-    )]
+    #[expect(clippy::disallowed_methods, reason = "JWTs use wall-clock time")]
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     now.map_or(0, |now: Duration| now.as_secs().cast_signed()) + seconds
 }
 
-/// Base64 as tokens have it.
+/// Encodes as unpadded base64url.
 pub fn encode(bytes: &[u8]) -> String {
     URL_SAFE_NO_PAD.encode(bytes)
 }

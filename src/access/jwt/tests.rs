@@ -1,4 +1,4 @@
-//! Tokens by real keys, held against a rule.
+//! Verifies tokens signed with real keys against a rule.
 
 use super::issuer::{Issuer, encode, in_seconds, jwks, signed};
 use super::*;
@@ -14,20 +14,20 @@ use serde_json::json;
 
 const ISSUER: &str = "https://issuer.test";
 
-/// A rule and the keys that it goes by.
-struct Held {
+/// A rule and its keys.
+struct Fixture {
     rule: JwtRule,
     keys: Keys,
     bounds: Permit,
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
 }
 
-impl Held {
-    fn against(set: &str) -> Self {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("jwks.json");
+impl Fixture {
+    fn with_keys(set: &str) -> Self {
+        let dir = tempfile::tempdir().expect("a folder");
+        let path = dir.path().join("jwks.json");
         std::fs::write(&path, set).expect("written");
-        let origin = Origin::File(path);
+        let origin = KeySource::File(path);
         let everybody = TenantPattern::parse("*").expect("a pattern");
         let all = ["RS256", "PS256", "ES256", "EdDSA"];
         Self {
@@ -42,17 +42,17 @@ impl Held {
                 roles_claim: None,
             },
             bounds: Permit::new("rule".to_owned(), vec![everybody], vec![Role::Claim]),
-            _folder: folder,
+            _dir: dir,
         }
     }
 
-    fn accept(&self, token: &str) -> Result<Accepted, Refusal> {
+    fn accept(&self, token: &str) -> Result<Accepted, JwtError> {
         let token = Unverified::read(token.as_bytes())?;
         self.rule.accept(&token, &self.keys, &self.bounds)
     }
 }
 
-/// The claims of a good token, but for these.
+/// Valid claims, with overrides from `other`.
 fn claims(other: Value) -> Value {
     let mut claims = json!({
         "iss": ISSUER,
@@ -70,12 +70,13 @@ fn claims(other: Value) -> Value {
 #[tokio::test]
 async fn a_token_is_refused_for_each_thing_that_is_wrong_with_it() {
     let (issuer, other) = (Issuer::new("a"), Issuer::new("a"));
-    let held = Held::against(&jwks(&[&issuer]));
+    let fixture = Fixture::with_keys(&jwks(&[&issuer]));
     let with = |other: Value| issuer.token(&claims(other));
     let headed = |header: Value| issuer.signed(&header, &claims(json!({})));
-    held.accept(&with(json!({}))).expect("nothing is wrong");
+    fixture.accept(&with(json!({}))).expect("nothing is wrong");
 
-    // Whoever mistakes the public key for a secret takes what anybody can make.
+    // Algorithm confusion: anyone could forge a token if the public key were used as an HMAC
+    // secret.
     let public = issuer.jwk()["x"].to_string();
     let forged = |header: Value| {
         signed(&header, &claims(json!({})), |message| {
@@ -98,7 +99,7 @@ async fn a_token_is_refused_for_each_thing_that_is_wrong_with_it() {
         elsewhere.rsplit_once('.').expect("three parts").0
     );
 
-    use Refusal::{Audience, Claims, Expired, Malformed, Signature, Tenant, TooEarly};
+    use JwtError::{Audience, Claims, Expired, Malformed, Signature, Tenant, TooEarly};
     for (what, token, refusal) in [
         ("expired", with(json!({"exp": in_seconds(-62)})), Expired),
         ("no expiry", with(json!({"exp": null})), Claims),
@@ -120,7 +121,7 @@ async fn a_token_is_refused_for_each_thing_that_is_wrong_with_it() {
         (
             "another issuer",
             with(json!({"iss": "https://other.test"})),
-            Refusal::Issuer,
+            JwtError::Issuer,
         ),
         ("another audience", with(json!({"aud": "other"})), Audience),
         ("no audience", with(json!({"aud": null})), Claims),
@@ -134,17 +135,17 @@ async fn a_token_is_refused_for_each_thing_that_is_wrong_with_it() {
         (
             "another kid",
             headed(json!({"alg": "ES256", "kid": "b"})),
-            Refusal::Key,
+            JwtError::Key,
         ),
         (
             "another algorithm",
             headed(json!({"alg": "RS256", "kid": "a"})),
-            Refusal::Key,
+            JwtError::Key,
         ),
         (
             "one that is not allowed",
             headed(json!({"alg": "ES384", "kid": "a"})),
-            Refusal::Algorithm,
+            JwtError::Algorithm,
         ),
         ("alg none", unsigned("none"), Malformed),
         ("alg NONE", unsigned("NONE"), Malformed),
@@ -152,7 +153,7 @@ async fn a_token_is_refused_for_each_thing_that_is_wrong_with_it() {
         (
             "the key as a secret",
             forged(json!({"alg": "HS256", "kid": "a"})),
-            Refusal::Algorithm,
+            JwtError::Algorithm,
         ),
         (
             "the same in disguise",
@@ -186,15 +187,15 @@ async fn a_token_is_refused_for_each_thing_that_is_wrong_with_it() {
         ),
         ("no tenant", with(json!({"tenant": null})), Tenant),
     ] {
-        let refused = held.accept(&token).map(|accepted| accepted.permit);
+        let refused = fixture.accept(&token).map(|accepted| accepted.permit);
         assert_eq!(refused, Err(refusal), "{what}");
     }
-    // The clocks may differ by a minute, and no more.
+    // Up to one minute of clock skew is allowed.
     for skewed in [
         json!({"exp": in_seconds(-50)}),
         json!({"nbf": in_seconds(50)}),
     ] {
-        let refused = held.accept(&with(skewed.clone())).err();
+        let refused = fixture.accept(&with(skewed.clone())).err();
         assert_eq!(refused, None, "{skewed}");
     }
 }
@@ -210,7 +211,7 @@ async fn a_token_counts_whichever_kind_of_key_has_signed_it() {
         {"kty": "RSA", "kid": "rsa", "n": encode(&public.n), "e": encode(&public.e)},
         {"kty": "OKP", "crv": "Ed25519", "kid": "ed", "x": encode(edwards.public_key().as_ref())},
     ]});
-    let held = Held::against(&set.to_string());
+    let fixture = Fixture::with_keys(&set.to_string());
     let by_rsa = |encoding: &'static dyn RsaEncoding, message: &[u8]| {
         let mut signature = vec![0; rsa.public().modulus_len()];
         let signed = rsa.sign(encoding, &random, message, &mut signature);
@@ -227,18 +228,18 @@ async fn a_token_counts_whichever_kind_of_key_has_signed_it() {
     let pkcs1 = |message: &[u8]| by_rsa(&RSA_PKCS1_SHA256, message);
     let pss = |message: &[u8]| by_rsa(&RSA_PSS_SHA256, message);
     let ed = |message: &[u8]| edwards.sign(message).as_ref().to_vec();
-    for (token, is_good) in [
+    for (token, is_valid) in [
         (token("RS256", "rsa", &pkcs1), true),
         (token("PS256", "rsa", &pss), true),
         (token("EdDSA", "ed", &ed), true),
         (token("PS256", "rsa", &pkcs1), false),
         (token("RS256", "ed", &ed), false),
     ] {
-        assert_eq!(held.accept(&token).is_ok(), is_good, "{token}");
+        assert_eq!(fixture.accept(&token).is_ok(), is_valid, "{token}");
     }
 }
 
-/// ring signs with such keys, and makes none.
+/// Uses openssl because ring cannot generate RSA keys.
 fn rsa_key() -> RsaKeyPair {
     let made = std::process::Command::new("openssl")
         .args(["genpkey", "-algorithm", "RSA"])
@@ -251,9 +252,9 @@ fn rsa_key() -> RsaKeyPair {
 #[tokio::test]
 async fn one_rule_is_for_the_service_accounts_of_every_namespace() {
     let issuer = Issuer::new("a");
-    let mut held = Held::against(&jwks(&[&issuer]));
+    let mut fixture = Fixture::with_keys(&jwks(&[&issuer]));
     let path = ["kubernetes.io", "namespace"].map(str::to_owned);
-    held.rule.tenant_claim = Some(ClaimPath::Inside(path.to_vec()));
+    fixture.rule.tenant_claim = Some(ClaimPath::Nested(path.to_vec()));
     for team in 1..=40 {
         let namespace = format!("team-{team}");
         let subject = format!("system:serviceaccount:{namespace}:checkout");
@@ -272,7 +273,7 @@ async fn one_rule_is_for_the_service_accounts_of_every_namespace() {
             "nbf": in_seconds(0),
             "sub": subject,
         }));
-        let permit = held.accept(&token).expect("a good token").permit;
+        let permit = fixture.accept(&token).expect("a good token").permit;
         let mut tenant = String::new();
         permit.admit(Role::Claim, &mut tenant).expect("its own");
         assert_eq!(tenant, namespace);
@@ -284,10 +285,10 @@ async fn one_rule_is_for_the_service_accounts_of_every_namespace() {
 #[tokio::test]
 async fn roles_come_from_a_claim_within_what_the_rule_allows_and_a_rule_can_be_for_one_subject() {
     let issuer = Issuer::new("a");
-    let mut held = Held::against(&jwks(&[&issuer]));
-    held.rule.roles_claim = Some(ClaimPath::Claim("scope".to_owned()));
+    let mut fixture = Fixture::with_keys(&jwks(&[&issuer]));
+    fixture.rule.roles_claim = Some(ClaimPath::Claim("scope".to_owned()));
     let token = issuer.token(&claims(json!({"scope": "openid claim admin"})));
-    let permit = held.accept(&token).expect("a good token").permit;
+    let permit = fixture.accept(&token).expect("a good token").permit;
     permit.has(Role::Claim).expect("both say so");
     permit.has(Role::Admin).expect_err("the rule does not");
     permit.has(Role::Lock).expect_err("neither does");
@@ -298,23 +299,23 @@ async fn roles_come_from_a_claim_within_what_the_rule_allows_and_a_rule_can_be_f
         ("check", false),
         ("a*", false),
     ] {
-        held.rule.subject = Some(Subject::parse(subject));
-        let refused = held.accept(&token).err();
-        assert_eq!(refused, (!is_for).then_some(Refusal::Subject), "{subject}");
+        fixture.rule.subject = Some(Subject::parse(subject));
+        let refused = fixture.accept(&token).err();
+        assert_eq!(refused, (!is_for).then_some(JwtError::Subject), "{subject}");
     }
 }
 
 #[tokio::test]
 async fn a_token_with_one_character_changed_is_never_good() {
     let issuer = Issuer::new("a");
-    let held = Held::against(&jwks(&[&issuer]));
+    let fixture = Fixture::with_keys(&jwks(&[&issuer]));
     let good = issuer.token(&claims(json!({})));
-    held.accept(&good).expect("it is good");
+    fixture.accept(&good).expect("it is good");
     for at in 0..good.len() {
         for other in ["A", ".", "=", "\0", "ä", ""] {
             if other != &good[at..=at] {
                 let changed = format!("{}{other}{}", &good[..at], &good[at + 1..]);
-                held.accept(&changed).expect_err(&changed);
+                fixture.accept(&changed).expect_err(&changed);
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Gets the keys of an issuer from where it publishes them.
+//! Fetches a JWKS over HTTPS.
 
 use super::Remote;
 use http::{Request, StatusCode, header};
@@ -16,56 +16,56 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// All of it, from the look-up of the name to the last byte.
-pub(super) const WITHIN: Duration = Duration::from_secs(5);
-/// Sets have some kilobytes.
+/// Covers the whole fetch, from DNS lookup to the last byte.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
+/// A typical JWKS is a few kilobytes.
 const MAX_BYTES: usize = 256 * 1024;
 
-/// Why there are no keys from a URL. For the log: no caller is told.
+/// An error fetching a JWKS. It is logged and never returned to clients.
 #[derive(Debug, thiserror::Error)]
-pub enum NotFetched {
-    /// A file that it takes cannot be used.
-    #[error("{} cannot be used: {why}", path.display())]
+pub enum FetchError {
+    /// The CA file or token file is unreadable or invalid.
+    #[error("cannot load {}: {why}", path.display())]
     File {
-        /// Which one.
+        /// The file's path.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The cause.
         why: String,
     },
-    /// The system trusts nobody.
-    #[error("no certificate authorities: {0}")]
+    /// The system trust store cannot be loaded.
+    #[error("cannot load system CA certificates: {0}")]
     Authorities(std::io::Error),
-    /// What the connection or the server broke off with.
+    /// A connection or protocol error.
     #[error("{0}")]
     Broken(String),
-    /// The server has none for us.
-    #[error("the server answered {0}")]
+    /// The endpoint returned a status other than 200.
+    #[error("endpoint returned HTTP {0}")]
     Answered(StatusCode),
-    /// It took too long.
-    #[error("no answer within {} s", WITHIN.as_secs())]
+    /// The fetch timed out.
+    #[error("timed out after {} s", TIMEOUT.as_secs())]
     TimedOut,
 }
 
-/// What the files of a remote hold at one time.
-pub(super) struct Means {
+/// The connector and bearer token for one fetch.
+pub(super) struct FetchConfig {
     connector: HttpsConnector<HttpConnector>,
     token: Option<header::HeaderValue>,
 }
 
-impl Means {
-    /// Reads the files, which blocks. They are read for each fetch: who writes them replaces them before they expire.
-    pub(super) fn read(remote: &Remote) -> Result<Self, NotFetched> {
+impl FetchConfig {
+    /// Reads the CA and token files (blocking). Called for every fetch, because they are rotated.
+    pub(super) fn read(remote: &Remote) -> Result<Self, FetchError> {
         let provider = rustls::crypto::ring::default_provider();
         let builder = HttpsConnectorBuilder::new();
         let builder = match &remote.ca_file {
             None => builder
                 .with_provider_and_native_roots(provider)
-                .map_err(NotFetched::Authorities)?,
+                .map_err(FetchError::Authorities)?,
             Some(path) => {
                 let config = ClientConfig::builder_with_provider(Arc::new(provider))
                     .with_safe_default_protocol_versions()
-                    .map_err(|error| NotFetched::Broken(error.to_string()))?
-                    .with_root_certificates(authorities(path)?)
+                    .map_err(|error| FetchError::Broken(error.to_string()))?
+                    .with_root_certificates(load_ca_file(path)?)
                     .with_no_client_auth();
                 builder.with_tls_config(config)
             }
@@ -77,14 +77,14 @@ impl Means {
     }
 }
 
-fn file_error(path: &Path, why: impl ToString) -> NotFetched {
-    NotFetched::File {
+fn file_error(path: &Path, why: impl ToString) -> FetchError {
+    FetchError::File {
         path: path.to_owned(),
         why: why.to_string(),
     }
 }
 
-fn authorities(path: &Path) -> Result<RootCertStore, NotFetched> {
+fn load_ca_file(path: &Path) -> Result<RootCertStore, FetchError> {
     let bad = |error| file_error(path, error);
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_file_iter(path).map_err(bad)? {
@@ -92,55 +92,55 @@ fn authorities(path: &Path) -> Result<RootCertStore, NotFetched> {
         added.map_err(|error| file_error(path, error))?;
     }
     match roots.is_empty() {
-        true => Err(file_error(path, "there is no certificate in it")),
+        true => Err(file_error(path, "no PEM certificate found")),
         false => Ok(roots),
     }
 }
 
-fn token(path: &Path) -> Result<header::HeaderValue, NotFetched> {
+fn token(path: &Path) -> Result<header::HeaderValue, FetchError> {
     let token = std::fs::read_to_string(path).map_err(|error| file_error(path, error))?;
     let value = header::HeaderValue::try_from(format!("Bearer {}", token.trim()));
-    let mut value = value.map_err(|_| file_error(path, "it holds no token"))?;
+    let mut value = value.map_err(|_| file_error(path, "invalid bearer token"))?;
     value.set_sensitive(true);
     Ok(value)
 }
 
-/// The document as it is published now.
-pub(super) async fn fetch(remote: &Arc<Remote>) -> Result<Bytes, NotFetched> {
-    let fetched = tokio::time::timeout(WITHIN, get(remote.clone())).await;
-    fetched.unwrap_or(Err(NotFetched::TimedOut))
+/// Fetches the JWKS document.
+pub(super) async fn fetch(remote: &Arc<Remote>) -> Result<Bytes, FetchError> {
+    let fetched = tokio::time::timeout(TIMEOUT, get(remote.clone())).await;
+    fetched.unwrap_or(Err(FetchError::TimedOut))
 }
 
-async fn get(remote: Arc<Remote>) -> Result<Bytes, NotFetched> {
+async fn get(remote: Arc<Remote>) -> Result<Bytes, FetchError> {
     let url = remote.url.as_str().to_owned();
-    let read = tokio::task::spawn_blocking(move || Means::read(&remote));
-    let means = read.await.map_err(|error| broken(&error))??;
+    let read = tokio::task::spawn_blocking(move || FetchConfig::read(&remote));
+    let config = read.await.map_err(|error| transport_error(&error))??;
     let mut request = Request::get(url)
         .header(header::ACCEPT, "application/jwk-set+json, application/json")
         .body(Empty::<Bytes>::new())
-        .map_err(|error| broken(&error))?;
-    if let Some(token) = means.token {
+        .map_err(|error| transport_error(&error))?;
+    if let Some(token) = config.token {
         request.headers_mut().insert(header::AUTHORIZATION, token);
     }
-    let client = Client::builder(TokioExecutor::new()).build(means.connector);
+    let client = Client::builder(TokioExecutor::new()).build(config.connector);
     let response = client.request(request).await;
-    let response = response.map_err(|error| broken(&error))?;
+    let response = response.map_err(|error| transport_error(&error))?;
     if response.status() != StatusCode::OK {
-        return Err(NotFetched::Answered(response.status()));
+        return Err(FetchError::Answered(response.status()));
     }
     let body = Limited::new(response.into_body(), MAX_BYTES)
         .collect()
         .await;
-    Ok(body.map_err(|error| broken(&*error))?.to_bytes())
+    Ok(body.map_err(|error| transport_error(&*error))?.to_bytes())
 }
 
-/// An error with all that it came of: the outermost says the least.
-fn broken(error: &(dyn Error + 'static)) -> NotFetched {
+/// Formats the whole source chain, because the outermost error is the least specific.
+fn transport_error(error: &(dyn Error + 'static)) -> FetchError {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(error) = source {
         text = format!("{text}: {error}");
         source = error.source();
     }
-    NotFetched::Broken(text)
+    FetchError::Broken(text)
 }

@@ -1,4 +1,4 @@
-//! The public keys of one issuer, as a JSON Web Key Set tells them (RFC 7517).
+//! Parses a JSON Web Key Set (RFC 7517).
 
 use jsonwebtoken::jwk::{AlgorithmParameters, EllipticCurve, Jwk, PublicKeyUse};
 use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey};
@@ -6,18 +6,18 @@ use serde::Deserialize;
 use std::sync::Arc;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// A set that cannot be used. The text repeats nothing that is in it.
+/// An invalid JWKS. The message never quotes its contents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum BadKeys {
-    /// It is no set at all.
-    #[error("it is no JSON Web Key Set")]
+pub enum JwksError {
+    /// The document is not a JWKS.
+    #[error("not a JSON Web Key Set")]
     Malformed,
-    /// None of its keys can check a signature.
-    #[error("it has no public key that a signature can be checked with")]
+    /// None of the keys can verify a signature.
+    #[error("no public key usable for signature verification")]
     NoneUsable,
 }
 
-/// Keys that are in force together.
+/// One issuer's active keys.
 #[derive(Debug, Default)]
 pub(crate) struct KeySet(Vec<Arc<Key>>);
 
@@ -26,10 +26,10 @@ pub(crate) struct KeySet(Vec<Arc<Key>>);
 pub(crate) struct Key {
     jwk: Jwk,
     pub(crate) decoding: DecodingKey,
-    /// Those it is good for.
+    /// The algorithms that this key can verify.
     algorithms: Vec<Algorithm>,
-    /// Cancelled when the last set that has the key is gone.
-    withdrawn: DropGuard,
+    /// Cancelled when the last set containing the key is dropped.
+    revoked: DropGuard,
 }
 
 #[derive(Deserialize)]
@@ -38,12 +38,12 @@ struct Document {
 }
 
 impl KeySet {
-    /// Reads a set. A key that was in the one before is the same one still. What is no key for signatures is passed over, as
-    /// RFC 7517 has it (section 5), and so is a secret one: whoever can read the set could sign with it.
-    pub(crate) fn parse(text: &[u8], before: &Self) -> Result<Self, BadKeys> {
-        let document: Document = serde_json::from_slice(text).map_err(|_| BadKeys::Malformed)?;
-        // An issuer may have withdrawn its last key.
-        let is_meant = document.keys.is_empty();
+    /// Parses a set, reusing unchanged keys from `before`. Skips keys that cannot verify signatures
+    /// (RFC 7517, section 5), and symmetric keys, with which any reader of the set could sign.
+    pub(crate) fn parse(text: &[u8], before: &Self) -> Result<Self, JwksError> {
+        let document: Document = serde_json::from_slice(text).map_err(|_| JwksError::Malformed)?;
+        // An empty set is valid: the issuer may have revoked its last key.
+        let is_explicitly_empty = document.keys.is_empty();
         let known = |jwk: Jwk| match before.0.iter().find(|key| key.jwk == jwk) {
             Some(key) => Some(key.clone()),
             None => Key::new(jwk).map(Arc::new),
@@ -53,26 +53,25 @@ impl KeySet {
             .filter_map(|key| serde_json::from_value(key).ok())
             .filter_map(known)
             .collect();
-        match keys.is_empty() && !is_meant {
-            true => Err(BadKeys::NoneUsable),
+        match keys.is_empty() && !is_explicitly_empty {
+            true => Err(JwksError::NoneUsable),
             false => Ok(Self(keys)),
         }
     }
 
-    /// The key of this name, if it is good for the algorithm. A token that names none is for the only one that is.
+    /// Finds a key by ID and algorithm. Without an ID, exactly one key must match the algorithm.
     pub(crate) fn find(&self, id: Option<&str>, algorithm: Algorithm) -> Option<Arc<Key>> {
-        let mut fitting = self.0.iter().filter(|key| {
+        let mut matching = self.0.iter().filter(|key| {
             let named = id.is_none() || key.jwk.common.key_id.as_deref() == id;
             named && key.algorithms.contains(&algorithm)
         });
-        let found = fitting.next()?;
-        match id.is_none() && fitting.next().is_some() {
+        let found = matching.next()?;
+        match id.is_none() && matching.next().is_some() {
             true => None,
             false => Some(found.clone()),
         }
     }
 
-    /// How many there are.
     pub(crate) fn len(&self) -> usize {
         self.0.len()
     }
@@ -92,17 +91,17 @@ impl Key {
             decoding: DecodingKey::from_jwk(&jwk).ok()?,
             jwk,
             algorithms,
-            withdrawn: CancellationToken::new().drop_guard(),
+            revoked: CancellationToken::new().drop_guard(),
         })
     }
 
-    /// Cancelled once the key is in force no longer.
-    pub(crate) fn withdrawn(&self) -> CancellationToken {
-        self.withdrawn.token().clone()
+    /// Returns a token that is cancelled when the key is revoked.
+    pub(crate) fn revoked(&self) -> CancellationToken {
+        self.revoked.token().clone()
     }
 }
 
-/// What a key's kind allows, and of that what it says itself to be for.
+/// The algorithms that the key type supports, restricted by the key's `alg` if present.
 fn algorithms(jwk: &Jwk) -> Vec<Algorithm> {
     let by_kind: &[Algorithm] = match &jwk.algorithm {
         AlgorithmParameters::RSA(_) => AlgorithmFamily::Rsa.algorithms(),
@@ -118,8 +117,8 @@ fn algorithms(jwk: &Jwk) -> Vec<Algorithm> {
         _ => &[],
     };
     let own = jwk.common.key_algorithm;
-    let says_so = |algorithm: &Algorithm| own.is_none_or(|own| own == (*algorithm).into());
-    by_kind.iter().copied().filter(says_so).collect()
+    let is_declared = |algorithm: &Algorithm| own.is_none_or(|own| own == (*algorithm).into());
+    by_kind.iter().copied().filter(is_declared).collect()
 }
 
 #[cfg(test)]
@@ -128,7 +127,7 @@ mod tests {
     use crate::access::jwt::issuer::{Issuer, jwks};
     use serde_json::{Value, json};
 
-    fn set(keys: &[Value]) -> Result<KeySet, BadKeys> {
+    fn set(keys: &[Value]) -> Result<KeySet, JwksError> {
         let text = json!({"keys": keys}).to_string();
         KeySet::parse(text.as_bytes(), &KeySet::default())
     }
@@ -141,7 +140,7 @@ mod tests {
     #[test]
     fn a_set_has_those_keys_that_others_sign_with() {
         let key = Issuer::new("a").jwk();
-        for (key, is_good) in [
+        for (key, is_valid) in [
             (key.clone(), true),
             (with(key.clone(), "alg", "ES256"), true),
             (with(key.clone(), "alg", "ES384"), false),
@@ -158,15 +157,15 @@ mod tests {
             (json!("a key"), false),
         ] {
             let read = set(std::slice::from_ref(&key));
-            let expected = if is_good {
+            let expected = if is_valid {
                 Ok(1)
             } else {
-                Err(BadKeys::NoneUsable)
+                Err(JwksError::NoneUsable)
             };
             assert_eq!(read.map(|set| set.len()), expected, "{key}");
-            // What one cannot use is no reason to do without the others.
+            // An unusable key does not invalidate the others.
             let others = set(&[key, Issuer::new("b").jwk()]).expect("one is good");
-            assert_eq!(others.len(), 1 + usize::from(is_good));
+            assert_eq!(others.len(), 1 + usize::from(is_valid));
         }
         for text in [
             "",
@@ -176,7 +175,11 @@ mod tests {
             "-----BEGIN PUBLIC KEY-----",
         ] {
             let read = KeySet::parse(text.as_bytes(), &KeySet::default());
-            assert_eq!(read.map(|set| set.len()), Err(BadKeys::Malformed), "{text}");
+            assert_eq!(
+                read.map(|set| set.len()),
+                Err(JwksError::Malformed),
+                "{text}"
+            );
         }
     }
 
@@ -200,17 +203,17 @@ mod tests {
     fn a_key_is_withdrawn_with_the_last_set_that_has_it() {
         let (a, b) = (Issuer::new("a"), Issuer::new("b"));
         let first = set(&[a.jwk(), b.jwk()]).expect("good keys");
-        let withdrawn = ["a", "b"].map(|id| {
+        let revoked = ["a", "b"].map(|id| {
             let key = first.find(Some(id), Algorithm::ES256);
-            key.expect("it is there").withdrawn()
+            key.expect("it is there").revoked()
         });
         let second = KeySet::parse(jwks(&[&b]).as_bytes(), &first).expect("good keys");
         drop(first);
         assert_eq!(
-            withdrawn.each_ref().map(CancellationToken::is_cancelled),
+            revoked.each_ref().map(CancellationToken::is_cancelled),
             [true, false]
         );
         drop(second);
-        assert!(withdrawn[1].is_cancelled());
+        assert!(revoked[1].is_cancelled());
     }
 }

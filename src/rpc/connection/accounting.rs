@@ -1,9 +1,9 @@
-//! The calls of a connection: what each holds, and whether anything came of it.
+//! Per-request accounting: reserves memory, and records each request as served or wasted.
 
-use super::memory_limit::{Held, Share};
-use super::request_body::Arriving;
-use super::state::Conduct;
-use crate::rpc::extensions::Large;
+use super::memory_limit::{PoolAccess, Reservation};
+use super::request_body::RequestBody;
+use super::state::ConnectionState;
+use crate::rpc::extensions::LargeResponse;
 use crate::rpc::middleware::observability::code;
 use crate::rpc::status;
 use http::{HeaderMap, Request, Response};
@@ -14,20 +14,21 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use tonic::Code;
 
-/// What a call takes whose request and answer are small, beside its headers.
-const EACH: usize = 8 * 1024;
-/// What of this it still takes once its request has been read: names, for as long as it waits. There may be very many that do.
-const READ: usize = 1024;
-/// The methods whose requests are streams, each of which may be silent for as long as it likes.
-const STREAMS: [&str; 4] = [
+/// Memory reserved for a small request and its response, excluding headers.
+const REQUEST_BYTES: usize = 8 * 1024;
+/// The part that stays reserved after the request has been read. A waiting request keeps only its
+/// identifiers, and there can be very many waiters.
+const RETAINED_BYTES: usize = 1024;
+/// Client-streaming methods, which may be idle indefinitely.
+const STREAMING_METHODS: [&str; 4] = [
     "/claimlock.v1.CoordinationService/KeepAlive",
     "/claimlock.v1.CoordinationService/Pipeline",
     "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
 ];
-/// The methods by which somebody finishes what it was granted. Refused, the work would be done again by somebody else, and on a
-/// stream of calls each of them would have to be.
-const FINISHING: [&str; 7] = [
+/// Methods that renew or finish granted work, and may exceed the memory limit. Rejecting them would
+/// make another client repeat the work; on a stream, that would affect every request.
+const PRIORITY_METHODS: [&str; 7] = [
     "/claimlock.v1.CoordinationService/Complete",
     "/claimlock.v1.CoordinationService/Abandon",
     "/claimlock.v1.CoordinationService/RenewClaim",
@@ -36,126 +37,129 @@ const FINISHING: [&str; 7] = [
     "/claimlock.v1.CoordinationService/KeepAlive",
     "/claimlock.v1.CoordinationService/Pipeline",
 ];
-/// It is open to everybody, so that who asks it has shown nothing.
+/// Health checks are unauthenticated, so they earn no credit.
 const HEALTH: &str = "/grpc.health.v1.Health/";
 
-/// Surrounds the service for one connection.
+/// Wraps the service of one connection with request accounting.
 #[derive(Clone, Debug)]
-pub(in crate::rpc) struct Guarded<S> {
+pub(in crate::rpc) struct Accounting<S> {
     pub(in crate::rpc) service: S,
-    pub(in crate::rpc) conduct: Arc<Conduct>,
+    pub(in crate::rpc) state: Arc<ConnectionState>,
 }
 
-impl<S, B, R> Service<Request<B>> for Guarded<S>
+impl<S, B, R> Service<Request<B>> for Accounting<S>
 where
-    S: Service<Request<Arriving<B>>, Response = Response<R>>,
+    S: Service<Request<RequestBody<B>>, Response = Response<R>>,
     S::Future: Unpin,
     R: Body,
 {
-    type Response = Response<Answer<R>>;
+    type Response = Response<AccountedBody<R>>;
     type Error = S::Error;
-    type Future = Answering<S::Future>;
+    type Future = ResponseFuture<S::Future>;
 
     fn call(&self, request: Request<B>) -> Self::Future {
         let path = request.uri().path();
-        let (is_stream, is_health) = (STREAMS.contains(&path), path.starts_with(HEALTH));
+        let (is_stream, is_health) = (STREAMING_METHODS.contains(&path), path.starts_with(HEALTH));
         let headers = request.headers().iter();
         let headers: usize = headers.map(|(n, v)| n.as_str().len() + v.len()).sum();
-        let share = match is_health && !self.conduct.has_been_of_use() {
-            // Whoever asks for health alone may do so for ever, and has shown nothing.
-            true => Share::Nothing,
-            false if FINISHING.contains(&path) => Share::Whatever,
-            false => Share::WhatIsLeft,
+        let access = match is_health && !self.state.has_credit() {
+            // Anyone can keep health checks open indefinitely, so they get no shared memory.
+            true => PoolAccess::Denied,
+            false if PRIORITY_METHODS.contains(&path) => PoolAccess::Overcommit,
+            false => PoolAccess::WithinLimit,
         };
-        let mut held = Held::nothing(self.conduct.clone(), share);
-        let mut arriving = Held::nothing(self.conduct.clone(), share);
-        let is_full = held.resize(READ).is_err() || arriving.resize(EACH - READ + headers).is_err();
-        let request = request.map(|body| Arriving::new(body, arriving, is_full, is_stream));
-        Answering {
-            answer: self.service.call(request),
+        let mut reserved = Reservation::empty(self.state.clone(), access);
+        let mut for_body = Reservation::empty(self.state.clone(), access);
+        let is_full = reserved.resize(RETAINED_BYTES).is_err()
+            || for_body
+                .resize(REQUEST_BYTES - RETAINED_BYTES + headers)
+                .is_err();
+        let request = request.map(|body| RequestBody::new(body, for_body, is_full, is_stream));
+        ResponseFuture {
+            inner: self.service.call(request),
             call: Some(Call {
-                held,
+                reserved,
                 is_stream,
                 is_health,
-                is_answered: false,
+                is_served: false,
             }),
         }
     }
 }
 
-/// A call in flight.
+/// A request in flight.
 #[derive(Debug)]
 struct Call {
-    held: Held,
+    reserved: Reservation,
     is_stream: bool,
     is_health: bool,
-    /// Nothing is held against its caller.
-    is_answered: bool,
+    /// If still false on drop, the request counts as wasted.
+    is_served: bool,
 }
 
 impl Call {
-    /// It failed, which is all that its caller is told. Whoever has no credential, or asks for what there is not, may only do so
-    /// as often as one who gives up; and to a health check that fails nobody needs an answer.
-    fn failed(&mut self, headers: &HeaderMap) {
+    /// Handles a trailers-only (error) response. Authentication and authorization failures, unknown
+    /// methods and failed health checks count as wasted, like cancellations.
+    fn on_error(&mut self, headers: &HeaderMap) {
         let refused = [
             Code::Unauthenticated,
             Code::PermissionDenied,
             Code::Unimplemented,
         ];
-        let came_to_nothing = |code| self.is_health || refused.contains(&code);
-        self.is_answered = !code(headers).is_some_and(came_to_nothing);
+        let is_wasted = |code| self.is_health || refused.contains(&code);
+        self.is_served = !code(headers).is_some_and(is_wasted);
     }
 
-    /// Its caller is there to be told more than headers: the transport asks for nothing on behalf of one that has gone.
-    fn is_heard(&mut self) {
-        if !std::mem::replace(&mut self.is_answered, true) && !self.is_health {
-            self.held.conduct().was_of_use();
+    /// Records the request as served. hyper polls the body only if the client has not cancelled.
+    fn mark_served(&mut self) {
+        if !std::mem::replace(&mut self.is_served, true) && !self.is_health {
+            self.reserved.state().record_served();
         }
     }
 
-    /// It says something. On a stream each time answers calls, or renews leases, of which its peer may make no others.
-    fn says(&self) {
+    /// Each data frame of a stream earns credit, because the client may send all its requests or
+    /// renewals on that one stream.
+    fn on_data(&self) {
         if self.is_stream {
-            self.held.conduct().was_of_use();
+            self.reserved.state().record_served();
         }
     }
 }
 
 impl Drop for Call {
     fn drop(&mut self) {
-        if !self.is_answered {
-            self.held.conduct().came_to_nothing(1);
+        if !self.is_served {
+            self.reserved.state().record_wasted(1);
         }
     }
 }
 
-/// An answer to come.
 #[derive(Debug)]
-pub(in crate::rpc) struct Answering<F> {
-    answer: F,
+pub(in crate::rpc) struct ResponseFuture<F> {
+    inner: F,
     call: Option<Call>,
 }
 
-impl<F, R, E> Future for Answering<F>
+impl<F, R, E> Future for ResponseFuture<F>
 where
     F: Future<Output = Result<Response<R>, E>> + Unpin,
     R: Body,
 {
-    type Output = Result<Response<Answer<R>>, E>;
+    type Output = Result<Response<AccountedBody<R>>, E>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let mut response = ready!(Pin::new(&mut self.answer).poll(cx))?;
+        let mut response = ready!(Pin::new(&mut self.inner).poll(cx))?;
         let mut call = self.call.take();
         let mut is_full = false;
         if let Some(call) = &mut call {
             if response.body().is_end_stream() {
-                call.failed(response.headers());
+                call.on_error(response.headers());
             }
-            if let Some(Large(bytes)) = response.extensions_mut().remove() {
-                is_full = call.held.resize(EACH + bytes).is_err();
+            if let Some(LargeResponse(bytes)) = response.extensions_mut().remove() {
+                is_full = call.reserved.resize(REQUEST_BYTES + bytes).is_err();
             }
         }
-        Poll::Ready(Ok(response.map(|body| Answer {
+        Poll::Ready(Ok(response.map(|body| AccountedBody {
             body: Some(body).filter(|_| !is_full),
             is_refused: is_full,
             call,
@@ -163,17 +167,17 @@ where
     }
 }
 
-/// An answer's body, with what its call holds until its peer has taken it.
+/// A response body that keeps the request's memory reserved until it has been sent.
 #[derive(Debug)]
-pub(in crate::rpc) struct Answer<R> {
-    /// None where there was no memory for it.
+pub(in crate::rpc) struct AccountedBody<R> {
+    /// `None` if the response exceeded the memory limit.
     body: Option<R>,
-    /// That is still to be told.
+    /// The `OVERLOADED` trailers have yet to be sent.
     is_refused: bool,
     call: Option<Call>,
 }
 
-impl<R: Body + Unpin> Body for Answer<R> {
+impl<R: Body + Unpin> Body for AccountedBody<R> {
     type Data = R::Data;
     type Error = R::Error;
 
@@ -182,7 +186,7 @@ impl<R: Body + Unpin> Body for Answer<R> {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<R::Data>, R::Error>>> {
         if let Some(call) = &mut self.call {
-            call.is_heard();
+            call.mark_served();
         }
         let this = &mut *self;
         if let Some(body) = &mut this.body {
@@ -190,7 +194,7 @@ impl<R: Body + Unpin> Body for Answer<R> {
             if let (Some(Ok(frame)), Some(call)) = (&frame, &this.call)
                 && frame.is_data()
             {
-                call.says();
+                call.on_data();
             }
             return Poll::Ready(frame);
         }
@@ -214,37 +218,38 @@ impl<R: Body + Unpin> Body for Answer<R> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::connection_limit::Places;
-    use super::super::state::{FEW, Guard};
+    use super::super::connection_limit::ConnectionLimiter;
+    use super::super::state::{LOW_CREDIT, SharedLimits};
     use super::*;
     use http_body_util::{BodyExt as _, StreamBody};
     use prost::bytes::Bytes;
     use std::convert::Infallible;
 
-    /// Whether a connection rests with an address that is in debt, after one answer on it of so many messages.
-    async fn rests_after(messages: usize, is_stream: bool) -> bool {
-        let place = Places::new(1).take().expect("there is one");
-        let conduct = Guard::new(0).watch_somebody(place);
-        conduct.came_to_nothing(1000);
-        let said = (0..messages).map(|_| Ok::<_, Infallible>(Frame::data(Bytes::new())));
-        let answer = Answer {
-            body: Some(StreamBody::new(futures_util::stream::iter(said))),
+    /// Whether a connection from a throttled address is still throttled after one response with
+    /// this many messages.
+    async fn is_throttled_after(messages: usize, is_stream: bool) -> bool {
+        let slot = ConnectionLimiter::new(1).take().expect("there is one");
+        let state = SharedLimits::new(0).register_test_peer(slot);
+        state.record_wasted(1000);
+        let frames = (0..messages).map(|_| Ok::<_, Infallible>(Frame::data(Bytes::new())));
+        let inner = AccountedBody {
+            body: Some(StreamBody::new(futures_util::stream::iter(frames))),
             is_refused: false,
             call: Some(Call {
-                held: Held::nothing(conduct.clone(), Share::WhatIsLeft),
+                reserved: Reservation::empty(state.clone(), PoolAccess::WithinLimit),
                 is_stream,
                 is_health: false,
-                is_answered: false,
+                is_served: false,
             }),
         };
-        answer.collect().await.expect("nothing fails");
-        conduct.rests_until().is_some()
+        inner.collect().await.expect("nothing fails");
+        state.throttled_until().is_some()
     }
 
     #[tokio::test]
     async fn a_stream_of_calls_is_not_slowed_down_for_what_others_at_its_address_do() {
-        assert!(rests_after(1, true).await);
-        assert!(!rests_after(FEW, true).await);
-        assert!(rests_after(FEW, false).await);
+        assert!(is_throttled_after(1, true).await);
+        assert!(!is_throttled_after(LOW_CREDIT, true).await);
+        assert!(is_throttled_after(LOW_CREDIT, false).await);
     }
 }

@@ -1,8 +1,8 @@
-//! Lets connections in.
+//! Admits new connections, and reports evictions and rejections.
 
-use super::connection_limit::Places;
-use super::state::{Conduct, Guard};
-use crate::metrics::{Metrics, TurnedAway};
+use super::connection_limit::ConnectionLimiter;
+use super::state::{ConnectionState, SharedLimits};
+use crate::metrics::{ConnectionRejection, Metrics};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,50 +10,53 @@ use std::time::{Duration, Instant};
 /// Operators filter on this target, so it does not follow the module path.
 const LOG_TARGET: &str = "claimlock::rpc::guard::door";
 
-/// Whoever opens many connections is not to fill the log as well.
-const SAID_EVERY: Duration = Duration::from_secs(60);
+/// Keeps a connection flood from flooding the log.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Lets in as many connections as there may be.
+/// Admits connections up to the connection limit.
 #[derive(Debug)]
-pub(in crate::rpc) struct Door {
-    guard: Guard,
-    places: Places,
-    most: usize,
+pub(in crate::rpc) struct Admission {
+    limits: SharedLimits,
+    limiter: ConnectionLimiter,
+    max: usize,
     metrics: Metrics,
-    said: Option<Instant>,
+    last_logged: Option<Instant>,
 }
 
-impl Door {
-    pub(in crate::rpc) fn new(most: usize, request_memory: usize, metrics: Metrics) -> Self {
+impl Admission {
+    pub(in crate::rpc) fn new(max: usize, request_memory: usize, metrics: Metrics) -> Self {
         Self {
-            guard: Guard::new(request_memory),
-            places: Places::new(most),
-            most,
+            limits: SharedLimits::new(request_memory),
+            limiter: ConnectionLimiter::new(max),
+            max,
             metrics,
-            said: None,
+            last_logged: None,
         }
     }
 
-    /// Watches a new connection; none where there is no place for it.
-    pub(in crate::rpc) fn admit(&mut self, peer: SocketAddr) -> Option<Arc<Conduct>> {
-        let place = self.places.take();
-        let turned_away = match &place {
-            None => Some(TurnedAway::Refused),
-            Some(place) if place.was_anothers() => Some(TurnedAway::Displaced),
+    /// Returns the new connection's state, or `None` if it is rejected.
+    pub(in crate::rpc) fn admit(&mut self, peer: SocketAddr) -> Option<Arc<ConnectionState>> {
+        let slot = self.limiter.take();
+        let rejection = match &slot {
+            None => Some(ConnectionRejection::Refused),
+            Some(slot) if slot.caused_eviction() => Some(ConnectionRejection::Displaced),
             Some(_) => None,
         };
-        if let Some(turned_away) = turned_away {
-            self.metrics.turned_away(turned_away);
-            if self.said.is_none_or(|said| said.elapsed() > SAID_EVERY) {
-                self.said = Some(Instant::now());
+        if let Some(rejection) = rejection {
+            self.metrics.connection_rejected(rejection);
+            if self
+                .last_logged
+                .is_none_or(|last_logged| last_logged.elapsed() > LOG_INTERVAL)
+            {
+                self.last_logged = Some(Instant::now());
                 tracing::warn!(
                     target: LOG_TARGET,
                     %peer,
-                    connections = self.most,
-                    "there are as many connections as there may be: those that never called make room"
+                    connections = self.max,
+                    "connection limit reached; evicting unused connections, if any (see --max-connections)"
                 );
             }
         }
-        Some(self.guard.watch(peer, place?, self.metrics.connection()))
+        Some(self.limits.register(peer, slot?, self.metrics.connection()))
     }
 }

@@ -1,21 +1,21 @@
-//! How many connections there are at once.
+//! Limits the number of concurrent connections.
 //!
-//! Where there is no place left, the oldest of those makes room that were of no use yet: so whoever opens many and says nothing,
-//! or nothing that is answered, takes places from nobody but itself, and a new caller or a health check gets in. Only where all are
-//! of use is a new one refused.
+//! At the limit, a new connection evicts the oldest one that has not had a request served. A client
+//! that opens many idle connections therefore cannot lock out new clients or health checks. A new
+//! connection is rejected only if none can be evicted.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use tokio_util::sync::CancellationToken;
 
-/// The places that there are. Cheap to clone.
+/// A fixed number of connection slots. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Places(Arc<Inner>);
+pub struct ConnectionLimiter(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    most: usize,
+    max: usize,
     state: Mutex<State>,
 }
 
@@ -23,35 +23,36 @@ struct Inner {
 struct State {
     taken: usize,
     next: u64,
-    /// Those that were of no use yet, the oldest first.
-    unproven: BTreeMap<u64, CancellationToken>,
+    /// Connections that have not had a request served, oldest first.
+    evictable: BTreeMap<u64, CancellationToken>,
 }
 
-/// The place of one connection, until it is dropped.
+/// One connection's slot, freed on drop.
 #[derive(Debug)]
-pub struct Place {
-    places: Places,
+pub struct ConnectionSlot {
+    limiter: ConnectionLimiter,
     number: u64,
     lost: CancellationToken,
-    is_kept: AtomicBool,
-    was_anothers: bool,
+    is_protected: AtomicBool,
+    caused_eviction: bool,
 }
 
-impl Places {
-    /// So many.
-    pub fn new(most: usize) -> Self {
+impl ConnectionLimiter {
+    /// Creates a limiter with `max` slots.
+    pub fn new(max: usize) -> Self {
         Self(Arc::new(Inner {
-            most,
+            max,
             state: Mutex::default(),
         }))
     }
 
-    /// A place for a new connection; none where all are taken by connections that are of use.
-    pub fn take(&self) -> Option<Place> {
+    /// Takes a slot, evicting another connection if necessary. Returns `None` if all slots are
+    /// protected from eviction.
+    pub fn take(&self) -> Option<ConnectionSlot> {
         let mut state = self.state();
-        let is_full = state.taken >= self.0.most;
+        let is_full = state.taken >= self.0.max;
         if is_full {
-            let (_, oldest) = state.unproven.pop_first()?;
+            let (_, oldest) = state.evictable.pop_first()?;
             oldest.cancel();
             state.taken -= 1;
         }
@@ -59,53 +60,61 @@ impl Places {
         let number = state.next;
         state.next += 1;
         let lost = CancellationToken::new();
-        state.unproven.insert(number, lost.clone());
-        Some(Place {
-            places: self.clone(),
+        state.evictable.insert(number, lost.clone());
+        Some(ConnectionSlot {
+            limiter: self.clone(),
             number,
             lost,
-            is_kept: AtomicBool::new(false),
-            was_anothers: is_full,
+            is_protected: AtomicBool::new(false),
+            caused_eviction: is_full,
         })
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
         let state = self.0.state.lock();
-        state.expect("nothing panics while it counts places")
+        state.expect("connection limiter mutex poisoned")
     }
 }
 
-impl Place {
-    /// Another connection had to make room for it.
-    pub fn was_anothers(&self) -> bool {
-        self.was_anothers
+impl ConnectionSlot {
+    /// Whether another connection was evicted to free this slot.
+    pub fn caused_eviction(&self) -> bool {
+        self.caused_eviction
     }
 
-    /// The connection is of use: nobody else gets its place any more.
+    /// Protects the connection from eviction.
     pub fn keep(&self) {
-        if self.is_kept.load(Ordering::Relaxed) {
+        if self.is_protected.load(Ordering::Relaxed) {
             return;
         }
-        let mut state = self.places.state();
-        // Whoever lost it has lost it.
-        if state.unproven.remove(&self.number).is_some() {
-            self.is_kept.store(true, Ordering::Relaxed);
+        let mut state = self.limiter.state();
+        // An eviction cannot be undone.
+        if state.evictable.remove(&self.number).is_some() {
+            self.is_protected.store(true, Ordering::Relaxed);
         }
     }
 
-    /// Waits until another connection has got the place.
+    /// Waits until the connection is evicted.
     pub async fn lost(&self) {
         self.lost.cancelled().await;
     }
 }
 
-impl Drop for Place {
+impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        let mut state = self.places.state();
-        let was_ours = state.unproven.remove(&self.number).is_some();
-        if was_ours || *self.is_kept.get_mut() {
+        let mut state = self.limiter.state();
+        let was_evictable = state.evictable.remove(&self.number).is_some();
+        if was_evictable || *self.is_protected.get_mut() {
             state.taken -= 1;
         }
+    }
+}
+
+impl ConnectionSlot {
+    #[deprecated(note = "renamed to `caused_eviction`")]
+    #[doc(hidden)]
+    pub fn was_anothers(&self) -> bool {
+        self.caused_eviction()
     }
 }
 
@@ -115,24 +124,24 @@ mod tests {
 
     #[test]
     fn the_oldest_that_was_of_no_use_makes_room_and_those_of_use_stay() {
-        let places = Places::new(3);
-        let taken: Vec<Place> = (0..3).filter_map(|_| places.take()).collect();
+        let limiter = ConnectionLimiter::new(3);
+        let taken: Vec<ConnectionSlot> = (0..3).filter_map(|_| limiter.take()).collect();
         assert_eq!(taken.len(), 3);
         taken[0].keep();
-        let newest = places.take().expect("the second one makes room");
-        let lost = |place: &Place| place.lost.is_cancelled();
+        let newest = limiter.take().expect("the second one makes room");
+        let lost = |slot: &ConnectionSlot| slot.lost.is_cancelled();
         assert_eq!(
             [lost(&taken[0]), lost(&taken[1]), lost(&taken[2])],
             [false, true, false]
         );
-        // Too late.
+        // Already evicted, so this has no effect.
         taken[1].keep();
         taken[2].keep();
         newest.keep();
-        assert!(places.take().is_none());
+        assert!(limiter.take().is_none());
 
         drop(taken);
-        let free: Vec<_> = (0..2).map(|_| places.take()).collect();
+        let free: Vec<_> = (0..2).map(|_| limiter.take()).collect();
         assert!(free.iter().all(Option::is_some));
         assert!(!lost(&newest) && !free.iter().flatten().any(lost));
     }

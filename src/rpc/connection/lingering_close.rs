@@ -1,8 +1,8 @@
-//! A connection that is closed without losing what was said last.
+//! Lingering close, which keeps the last response from being lost.
 //!
-//! A system that closes a connection while bytes of the peer's are unread, or that gets more of them afterwards, resets it,
-//! and the peer may lose what it has not read yet: the end of an answer, say, while its window updates come in. So the
-//! peer's side is read until it closes too.
+//! The kernel resets a closed socket that has unread data or receives more, such as window updates.
+//! The peer may then lose data it has not read yet. To avoid this, the server keeps reading until
+//! the peer closes its side.
 
 use std::io;
 use std::pin::Pin;
@@ -12,54 +12,58 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, Re
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 
-/// A peer that keeps its side open for longer has had the time to read.
-const AT_MOST: Duration = Duration::from_secs(1);
+/// Long enough for the peer to read the remaining data.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The stream of a connection, which is handed back when whoever serves it drops it.
+/// A TCP stream that is sent back through a channel on drop instead of being closed.
 #[derive(Debug)]
-pub(super) struct Lingering {
+pub(super) struct LingeringStream {
     stream: Option<TcpStream>,
-    back: Option<oneshot::Sender<TcpStream>>,
+    sender: Option<oneshot::Sender<TcpStream>>,
 }
 
-impl Lingering {
-    /// And where it is handed back.
+impl LingeringStream {
+    /// Returns the wrapper and the receiver to pass to [`linger`].
     pub(super) fn new(stream: TcpStream) -> (Self, oneshot::Receiver<TcpStream>) {
-        let (back, left) = oneshot::channel();
+        let (sender, released) = oneshot::channel();
         let lingering = Self {
             stream: Some(stream),
-            back: Some(back),
+            sender: Some(sender),
         };
-        (lingering, left)
+        (lingering, released)
     }
 
     fn stream(&mut self) -> Pin<&mut TcpStream> {
-        Pin::new(self.stream.as_mut().expect("it is here until the drop"))
+        Pin::new(
+            self.stream
+                .as_mut()
+                .expect("the stream is taken only on drop"),
+        )
     }
 }
 
-impl Drop for Lingering {
+impl Drop for LingeringStream {
     fn drop(&mut self) {
-        if let (Some(stream), Some(back)) = (self.stream.take(), self.back.take()) {
-            // Nobody has to wait for it.
-            let _ = back.send(stream);
+        if let (Some(stream), Some(sender)) = (self.stream.take(), self.sender.take()) {
+            // The receiver may have been dropped.
+            let _ = sender.send(stream);
         }
     }
 }
 
-/// Closes the own side of a connection, where that was not done, and waits until the peer has closed its side.
-pub(super) async fn linger(left: oneshot::Receiver<TcpStream>) {
+/// Shuts down the write side and discards input until the peer closes or the timeout expires.
+pub(super) async fn linger(released: oneshot::Receiver<TcpStream>) {
     let read_to_the_end = async {
         let mut unread = [0; 4096];
-        if let Ok(mut stream) = left.await {
+        if let Ok(mut stream) = released.await {
             let _ = stream.shutdown().await;
             while let Ok(1..) = stream.read(&mut unread).await {}
         }
     };
-    let _ = tokio::time::timeout(AT_MOST, read_to_the_end).await;
+    let _ = tokio::time::timeout(LINGER_TIMEOUT, read_to_the_end).await;
 }
 
-impl AsyncRead for Lingering {
+impl AsyncRead for LingeringStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -69,7 +73,7 @@ impl AsyncRead for Lingering {
     }
 }
 
-impl AsyncWrite for Lingering {
+impl AsyncWrite for LingeringStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

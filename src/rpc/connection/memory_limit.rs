@@ -1,148 +1,164 @@
-//! The memory that requests hold which have not been answered.
+//! Limits the memory held by in-flight requests and responses.
 //!
-//! Each connection always has some, and what it takes beyond that comes from what all share: so the whole is bounded, and whoever
-//! takes all there is to share keeps nobody else from small calls.
+//! Each connection has its own allowance and takes any excess from a shared pool. This bounds the
+//! total, and a client that exhausts the pool cannot block other clients' small requests.
 
-use super::state::Conduct;
+use super::state::ConnectionState;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// What each connection has for itself.
-pub(super) const OF_EACH: usize = 256 * 1024;
+/// Bytes that each connection may reserve without using the shared pool.
+pub(super) const CONNECTION_ALLOWANCE: usize = 256 * 1024;
 
-/// There is none left.
 #[derive(Debug)]
-pub(super) struct Full;
+pub(super) struct MemoryExhausted;
 
-/// What a call may take of that which all share.
+/// How a request may use the shared pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Share {
-    /// Nothing: it has to do with what its connection has for itself.
-    Nothing,
-    /// What is left.
-    WhatIsLeft,
-    /// What it needs, though it is not there, where its connection has been of use.
-    Whatever,
+pub(super) enum PoolAccess {
+    /// Only the connection's own allowance is available.
+    Denied,
+    /// Up to the pool's limit.
+    WithinLimit,
+    /// Beyond the pool's limit, provided that the connection has credit.
+    Overcommit,
 }
 
-/// What one call holds, until it is dropped.
+/// Memory reserved by one request and released on drop.
 #[derive(Debug)]
-pub(super) struct Held {
-    conduct: Arc<Conduct>,
+pub(super) struct Reservation {
+    state: Arc<ConnectionState>,
     bytes: usize,
-    share: Share,
+    access: PoolAccess,
 }
 
-/// What a connection takes of that which all share.
-fn shared(held: usize) -> usize {
-    held.saturating_sub(OF_EACH)
+/// The part of a connection's total that comes from the shared pool.
+fn shared(reserved: usize) -> usize {
+    reserved.saturating_sub(CONNECTION_ALLOWANCE)
 }
 
-impl Held {
-    pub(super) fn nothing(conduct: Arc<Conduct>, share: Share) -> Self {
+impl Reservation {
+    pub(super) fn empty(state: Arc<ConnectionState>, access: PoolAccess) -> Self {
         Self {
-            conduct,
+            state,
             bytes: 0,
-            share,
+            access,
         }
     }
 
-    pub(super) fn conduct(&self) -> &Conduct {
-        &self.conduct
+    pub(super) fn state(&self) -> &ConnectionState {
+        &self.state
     }
 
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Holds so many bytes from now on.
-    pub(super) fn resize(&mut self, bytes: usize) -> Result<(), Full> {
-        let memory = &self.conduct.guard.memory;
+    /// Sets the reservation to `bytes`. On failure it is unchanged.
+    pub(super) fn resize(&mut self, bytes: usize) -> Result<(), MemoryExhausted> {
+        let memory = &self.state.limits.memory;
         if bytes <= self.bytes {
-            self.give(self.bytes - bytes);
+            self.release(self.bytes - bytes);
             return Ok(());
         }
-        // Each step of a connection's sum is taken from the whole, in whatever order they come, so that both always agree.
+        // Apply each change of the connection's total to the pool as a delta, so that the two
+        // counters agree regardless of how concurrent updates interleave.
         let more = bytes - self.bytes;
-        let before = self.conduct.held.fetch_add(more, Ordering::Relaxed);
+        let before = self.state.reserved.fetch_add(more, Ordering::Relaxed);
         self.bytes = bytes;
         let taken = shared(before + more) - shared(before);
         if taken == 0 {
             return Ok(());
         }
-        let is_there = memory.taken.fetch_add(taken, Ordering::Relaxed) + taken <= memory.most;
-        let may_take_it = match self.share {
-            Share::Nothing => false,
-            Share::WhatIsLeft => is_there,
-            Share::Whatever => is_there || self.conduct.has_been_of_use(),
+        let fits = memory.taken.fetch_add(taken, Ordering::Relaxed) + taken <= memory.max;
+        let is_allowed = match self.access {
+            PoolAccess::Denied => false,
+            PoolAccess::WithinLimit => fits,
+            PoolAccess::Overcommit => fits || self.state.has_credit(),
         };
-        if !may_take_it {
-            self.give(more);
-            return Err(Full);
+        if !is_allowed {
+            self.release(more);
+            return Err(MemoryExhausted);
         }
         Ok(())
     }
 
-    fn give(&mut self, bytes: usize) {
+    fn release(&mut self, bytes: usize) {
         if bytes == 0 {
             return;
         }
         self.bytes -= bytes;
-        let before = self.conduct.held.fetch_sub(bytes, Ordering::Relaxed);
-        let given = shared(before) - shared(before - bytes);
-        if given > 0 {
-            let memory = &self.conduct.guard.memory;
-            memory.taken.fetch_sub(given, Ordering::Relaxed);
+        let before = self.state.reserved.fetch_sub(bytes, Ordering::Relaxed);
+        let released = shared(before) - shared(before - bytes);
+        if released > 0 {
+            let memory = &self.state.limits.memory;
+            memory.taken.fetch_sub(released, Ordering::Relaxed);
         }
     }
 }
 
-impl Drop for Held {
+impl Drop for Reservation {
     fn drop(&mut self) {
-        self.give(self.bytes);
+        self.release(self.bytes);
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::connection_limit::Places;
-    use super::super::state::Guard;
+    use super::super::connection_limit::ConnectionLimiter;
+    use super::super::state::SharedLimits;
     use super::*;
 
     #[test]
     fn each_connection_has_its_own_and_all_share_no_more_than_there_is() {
         const SHARED: usize = 100;
-        let guard = Guard::new(SHARED);
-        let places = Places::new(2);
+        let limits = SharedLimits::new(SHARED);
+        let limiter = ConnectionLimiter::new(2);
         let connection = || {
-            let place = places.take().expect("there is one");
-            guard.watch_somebody(place)
+            let slot = limiter.take().expect("there is one");
+            limits.register_test_peer(slot)
         };
         let (one, other) = (connection(), connection());
-        let held = |conduct: &Arc<Conduct>, share| Held::nothing(conduct.clone(), share);
-        let mut first = held(&one, Share::WhatIsLeft);
-        let mut second = held(&one, Share::WhatIsLeft);
-        first.resize(OF_EACH).expect("its own");
+        let reserved =
+            |state: &Arc<ConnectionState>, access| Reservation::empty(state.clone(), access);
+        let mut first = reserved(&one, PoolAccess::WithinLimit);
+        let mut second = reserved(&one, PoolAccess::WithinLimit);
+        first.resize(CONNECTION_ALLOWANCE).expect("its own");
         second.resize(SHARED).expect("all that is shared");
         second.resize(SHARED + 1).expect_err("there is no more");
-        first.resize(OF_EACH + 1).expect_err("not for another call");
-        let mut third = held(&other, Share::WhatIsLeft);
-        third.resize(OF_EACH).expect("its own");
-        third.resize(OF_EACH + 1).expect_err("there is no more");
-        first.resize(OF_EACH - 1).expect("less is always there");
-        third.resize(OF_EACH + 1).expect("what the other gave");
+        first
+            .resize(CONNECTION_ALLOWANCE + 1)
+            .expect_err("not for another call");
+        let mut third = reserved(&other, PoolAccess::WithinLimit);
+        third.resize(CONNECTION_ALLOWANCE).expect("its own");
+        third
+            .resize(CONNECTION_ALLOWANCE + 1)
+            .expect_err("there is no more");
+        first
+            .resize(CONNECTION_ALLOWANCE - 1)
+            .expect("less is always there");
+        third
+            .resize(CONNECTION_ALLOWANCE + 1)
+            .expect("what the other gave");
 
-        let mut finishes = held(&other, Share::Whatever);
-        finishes.resize(2 * SHARED).expect_err("nobody knows it");
-        other.was_of_use();
-        finishes.resize(2 * SHARED).expect("it is not refused");
+        let mut priority = reserved(&other, PoolAccess::Overcommit);
+        priority.resize(2 * SHARED).expect_err("nobody knows it");
+        other.record_served();
+        priority.resize(2 * SHARED).expect("it is not refused");
         third.resize(0).expect("less is always there");
-        let mut looks = held(&other, Share::Nothing);
-        looks.resize(OF_EACH / 2).expect("its connection's own");
-        looks.resize(OF_EACH).expect_err("not what all share");
+        let mut health_check = reserved(&other, PoolAccess::Denied);
+        health_check
+            .resize(CONNECTION_ALLOWANCE / 2)
+            .expect("its connection's own");
+        health_check
+            .resize(CONNECTION_ALLOWANCE)
+            .expect_err("not what all share");
 
-        drop((first, second, third, finishes, looks));
-        let held = [&one.held, &other.held, &guard.memory.taken];
-        assert_eq!(held.map(|held| held.load(Ordering::Relaxed)), [0; 3]);
+        drop((first, second, third, priority, health_check));
+        let reserved = [&one.reserved, &other.reserved, &limits.memory.taken];
+        assert_eq!(
+            reserved.map(|reserved| reserved.load(Ordering::Relaxed)),
+            [0; 3]
+        );
     }
 }

@@ -1,9 +1,10 @@
-//! How fast those are read from whose calls come to nothing.
+//! Per-address rate limit on wasted requests, such as HTTP/2 reset floods.
 //!
-//! To begin a call and reset it costs its caller a few bytes, and the service all that it had begun: without a limit one connection
-//! keeps it so busy that all others wait. So whatever comes to nothing is charged to the address that it came from, unless its
-//! connection had as many calls answered before, and connections from there that have none to show for themselves are read from only
-//! as fast as the address pays off. Nobody is refused anything: a caller behind the same address waits a moment with its first calls.
+//! Starting and resetting a request is cheap for the client but not for the server, so one
+//! connection could starve all others. Wasted requests beyond a connection's credit fill a leaky
+//! bucket for its address. While the bucket exceeds the burst size, reads from that address's
+//! low-credit connections are delayed. Nothing is rejected: a legitimate client behind the same
+//! address sees only a short delay on its first requests.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -11,26 +12,25 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-/// What an address pays for each call: a hundred of them a second cost it nothing.
-const PRICE: Duration = Duration::from_millis(10);
-/// How deep in debt it may be before its connections have to rest: two hundred calls that are given up at once.
-const PATIENCE: Duration = Duration::from_secs(2);
-/// And the deepest. A connection rests for a second at most, so that it can answer pings.
-const DEEPEST: Duration = Duration::from_secs(3);
-/// Those in debt that are remembered.
-const MOST_ADDRESSES: usize = 10_000;
+/// Allows a sustained 100 wasted requests per second.
+const REQUEST_COST: Duration = Duration::from_millis(10);
+/// Allows a burst of 200 wasted requests before throttling.
+const BURST: Duration = Duration::from_secs(2);
+/// Caps each read delay at one second, so that ping responses are still read in time.
+const MAX_BACKLOG: Duration = Duration::from_secs(3);
+const MAX_ADDRESSES: usize = 10_000;
 
-/// Addresses in debt.
+/// One leaky bucket per address.
 #[derive(Debug, Default)]
-pub(super) struct Pace {
-    /// Each with when it will have paid.
-    debts: Mutex<HashMap<IpAddr, Instant>>,
-    /// There may be some.
-    any: AtomicBool,
+pub(super) struct RateLimiter {
+    /// When each address's bucket will be empty.
+    buckets: Mutex<HashMap<IpAddr, Instant>>,
+    /// Lets readers skip the lock while there are no buckets.
+    has_buckets: AtomicBool,
 }
 
-/// Whoever has an IPv6 address has all others that begin with the same 64 bits.
-pub(super) fn of_whom(address: IpAddr) -> IpAddr {
+/// Groups IPv6 addresses by /64 prefix, because one host typically controls the whole prefix.
+pub(super) fn bucket_key(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => {
             let [a, b, c, d, ..] = address.segments();
@@ -40,41 +40,43 @@ pub(super) fn of_whom(address: IpAddr) -> IpAddr {
     }
 }
 
-impl Pace {
-    /// Calls from an address came to nothing.
+impl RateLimiter {
+    /// Charges wasted requests to an address.
     pub(super) fn charge(&self, address: IpAddr, calls: u32, now: Instant) {
-        let mut debts = self.debts();
-        if debts.len() >= MOST_ADDRESSES && !debts.contains_key(&address) {
-            debts.retain(|_, paid| *paid > now);
-            if debts.len() >= MOST_ADDRESSES {
-                debts.clear();
+        let mut buckets = self.buckets();
+        if buckets.len() >= MAX_ADDRESSES && !buckets.contains_key(&address) {
+            buckets.retain(|_, empty_at| *empty_at > now);
+            if buckets.len() >= MAX_ADDRESSES {
+                buckets.clear();
             }
         }
-        let paid = debts.entry(address).or_insert(now);
-        *paid = ((*paid).max(now) + PRICE.saturating_mul(calls)).min(now + DEEPEST);
-        self.any.store(true, Ordering::Relaxed);
+        let empty_at = buckets.entry(address).or_insert(now);
+        *empty_at =
+            ((*empty_at).max(now) + REQUEST_COST.saturating_mul(calls)).min(now + MAX_BACKLOG);
+        self.has_buckets.store(true, Ordering::Relaxed);
     }
 
-    /// Whether anybody may have to rest.
-    pub(super) fn has_debtors(&self) -> bool {
-        self.any.load(Ordering::Relaxed)
+    /// Whether any address might be throttled.
+    pub(super) fn has_buckets(&self) -> bool {
+        self.has_buckets.load(Ordering::Relaxed)
     }
 
-    /// Until when connections from an address have to rest, if that is not now.
-    pub(super) fn rests_until(&self, address: IpAddr, now: Instant) -> Option<Instant> {
-        let mut debts = self.debts();
-        let paid = *debts.get(&address)?;
-        if paid <= now {
-            debts.remove(&address);
-            self.any.store(!debts.is_empty(), Ordering::Relaxed);
+    /// When reads from the address may resume, or `None` if it is not throttled.
+    pub(super) fn throttled_until(&self, address: IpAddr, now: Instant) -> Option<Instant> {
+        let mut buckets = self.buckets();
+        let empty_at = *buckets.get(&address)?;
+        if empty_at <= now {
+            buckets.remove(&address);
+            self.has_buckets
+                .store(!buckets.is_empty(), Ordering::Relaxed);
             return None;
         }
-        paid.checked_sub(PATIENCE).filter(|until| *until > now)
+        empty_at.checked_sub(BURST).filter(|until| *until > now)
     }
 
-    fn debts(&self) -> MutexGuard<'_, HashMap<IpAddr, Instant>> {
-        let debts = self.debts.lock();
-        debts.expect("nothing panics while it looks at debts")
+    fn buckets(&self) -> MutexGuard<'_, HashMap<IpAddr, Instant>> {
+        let buckets = self.buckets.lock();
+        buckets.expect("rate limiter mutex poisoned")
     }
 }
 
@@ -86,39 +88,45 @@ mod tests {
 
     #[test]
     fn two_hundred_calls_that_come_to_nothing_cost_no_rest_and_more_of_them_do() {
-        let (pace, now) = (Pace::default(), Instant::now());
-        pace.charge(ONE, 200, now);
-        assert_eq!(pace.rests_until(ONE, now), None);
-        pace.charge(ONE, 100, now);
-        let until = pace.rests_until(ONE, now);
-        assert_eq!(until, Some(now + PRICE * 100));
-        assert_eq!(pace.rests_until(ONE, now + PRICE * 100), None);
-        // However many they are.
-        pace.charge(ONE, u32::MAX, now);
-        let until = pace.rests_until(ONE, now);
-        assert_eq!(until, Some(now + DEEPEST - PATIENCE));
+        let (rate_limiter, now) = (RateLimiter::default(), Instant::now());
+        rate_limiter.charge(ONE, 200, now);
+        assert_eq!(rate_limiter.throttled_until(ONE, now), None);
+        rate_limiter.charge(ONE, 100, now);
+        let until = rate_limiter.throttled_until(ONE, now);
+        assert_eq!(until, Some(now + REQUEST_COST * 100));
+        assert_eq!(
+            rate_limiter.throttled_until(ONE, now + REQUEST_COST * 100),
+            None
+        );
+        // The delay is capped.
+        rate_limiter.charge(ONE, u32::MAX, now);
+        let until = rate_limiter.throttled_until(ONE, now);
+        assert_eq!(until, Some(now + MAX_BACKLOG - BURST));
         let other = "192.0.2.2".parse().expect("an address");
-        assert_eq!(pace.rests_until(other, now), None);
+        assert_eq!(rate_limiter.throttled_until(other, now), None);
     }
 
     #[test]
     fn whoever_has_paid_is_forgotten_and_no_number_of_addresses_grows_the_memory() {
-        let (pace, now) = (Pace::default(), Instant::now());
-        pace.charge(ONE, 1000, now);
-        assert_eq!(pace.rests_until(ONE, now + DEEPEST), None);
-        assert!(pace.debts().is_empty() && !pace.has_debtors());
-        for number in 0..3 * MOST_ADDRESSES {
+        let (rate_limiter, now) = (RateLimiter::default(), Instant::now());
+        rate_limiter.charge(ONE, 1000, now);
+        assert_eq!(rate_limiter.throttled_until(ONE, now + MAX_BACKLOG), None);
+        assert!(rate_limiter.buckets().is_empty() && !rate_limiter.has_buckets());
+        for number in 0..3 * MAX_ADDRESSES {
             let number = u32::try_from(number).expect("few");
-            pace.charge(IpAddr::V4(number.into()), 1, now);
+            rate_limiter.charge(IpAddr::V4(number.into()), 1, now);
         }
-        assert!(pace.debts().len() <= MOST_ADDRESSES);
+        assert!(rate_limiter.buckets().len() <= MAX_ADDRESSES);
     }
 
     #[test]
     fn a_host_that_has_many_ipv6_addresses_is_one() {
-        let of_whom = |address: &str| super::of_whom(address.parse().expect("an address"));
-        assert_eq!(of_whom("2001:db8:1:2::3"), of_whom("2001:db8:1:2:4::"));
-        assert_ne!(of_whom("2001:db8:1:2::3"), of_whom("2001:db8:1:3::3"));
-        assert_eq!(of_whom("::ffff:192.0.2.1"), ONE);
+        let bucket_key = |address: &str| super::bucket_key(address.parse().expect("an address"));
+        assert_eq!(
+            bucket_key("2001:db8:1:2::3"),
+            bucket_key("2001:db8:1:2:4::")
+        );
+        assert_ne!(bucket_key("2001:db8:1:2::3"), bucket_key("2001:db8:1:3::3"));
+        assert_eq!(bucket_key("::ffff:192.0.2.1"), ONE);
     }
 }

@@ -1,6 +1,6 @@
-//! A request as it arrives: what it holds meanwhile, and for how long it may.
+//! Enforces the memory limit and a receive timeout on request bodies.
 
-use super::memory_limit::Held;
+use super::memory_limit::Reservation;
 use crate::rpc::status;
 use http_body::{Body, Frame, SizeHint};
 use prost::bytes::Bytes;
@@ -11,59 +11,59 @@ use tokio::time::Sleep;
 use tonic::Status;
 use tonic::codegen::StdError;
 
-/// A message has to be whole after this, and a request that has one message at its end.
-const WITHIN: Duration = Duration::from_secs(30);
-/// What each call is taken to hold anyway.
-const SMALL: usize = 8 * 1024;
+/// Time allowed to receive a whole unary request, or one message of a stream.
+const RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Body bytes covered by a request's initial reservation.
+const INCLUDED_BYTES: usize = 8 * 1024;
 
-/// The body of a request. It is dropped once a request of one message has been read.
+/// A request body with limits. For a unary RPC, it is dropped as soon as the request has been read.
 #[derive(Debug)]
-pub(in crate::rpc) struct Arriving<B> {
+pub(in crate::rpc) struct RequestBody<B> {
     body: B,
-    held: Held,
-    /// What it holds however small it is.
-    least: usize,
-    /// There is no memory for the call.
+    reserved: Reservation,
+    /// The initial reservation, held regardless of the body's size.
+    base_bytes: usize,
+    /// The initial reservation failed.
     is_full: bool,
-    /// It has many messages, and may be silent between them; else all of it is one.
+    /// Streams may be idle between messages.
     is_stream: bool,
     bytes: usize,
-    message: Message,
-    within: Duration,
-    too_late: Option<Pin<Box<Sleep>>>,
+    message: MessageProgress,
+    timeout: Duration,
+    timer: Option<Pin<Box<Sleep>>>,
 }
 
-/// How much has come of a message of a stream.
+/// Tracks how much of the current stream message has been received.
 #[derive(Debug, Default)]
-struct Message {
-    /// Its compression and length, as far as they have come.
+struct MessageProgress {
+    /// The gRPC message prefix: compression flag and length.
     header: [u8; 5],
     header_bytes: usize,
-    /// What has come of the rest, and what has not.
-    came: usize,
-    missing: usize,
+    /// Payload bytes received so far.
+    received: usize,
+    remaining: usize,
 }
 
-impl Message {
-    /// Whether one came to its end.
+impl MessageProgress {
+    /// Consumes bytes and returns whether they completed a message.
     fn take(&mut self, mut bytes: &[u8]) -> bool {
         let mut has_ended = false;
         while !bytes.is_empty() {
             if self.header_bytes < self.header.len() {
-                let came = bytes.len().min(self.header.len() - self.header_bytes);
-                let (header, rest) = bytes.split_at(came);
-                self.header[self.header_bytes..][..came].copy_from_slice(header);
-                self.header_bytes += came;
+                let received = bytes.len().min(self.header.len() - self.header_bytes);
+                let (header, rest) = bytes.split_at(received);
+                self.header[self.header_bytes..][..received].copy_from_slice(header);
+                self.header_bytes += received;
                 bytes = rest;
                 let [_, length @ ..] = self.header;
-                self.missing = u32::from_be_bytes(length) as usize;
+                self.remaining = u32::from_be_bytes(length) as usize;
             } else {
-                let came = bytes.len().min(self.missing);
-                self.came += came;
-                self.missing -= came;
-                bytes = &bytes[came..];
+                let received = bytes.len().min(self.remaining);
+                self.received += received;
+                self.remaining -= received;
+                bytes = &bytes[received..];
             }
-            if self.header_bytes == self.header.len() && self.missing == 0 {
+            if self.header_bytes == self.header.len() && self.remaining == 0 {
                 *self = Self::default();
                 has_ended = true;
             }
@@ -76,39 +76,39 @@ impl Message {
     }
 }
 
-impl<B> Arriving<B> {
-    pub(super) fn new(body: B, held: Held, is_full: bool, is_stream: bool) -> Self {
+impl<B> RequestBody<B> {
+    pub(super) fn new(body: B, reserved: Reservation, is_full: bool, is_stream: bool) -> Self {
         Self {
             body,
-            least: held.bytes(),
-            held,
+            base_bytes: reserved.bytes(),
+            reserved,
             is_full,
             is_stream,
             bytes: 0,
-            message: Message::default(),
-            within: WITHIN,
-            too_late: None,
+            message: MessageProgress::default(),
+            timeout: RECEIVE_TIMEOUT,
+            timer: None,
         }
     }
 
-    fn came(&mut self, data: &[u8]) -> Result<(), Status> {
-        self.held.conduct().took_bytes();
+    fn record_data(&mut self, data: &[u8]) -> Result<(), Status> {
+        self.reserved.state().reset_overhead();
         if self.is_stream {
-            // The next one may have begun with the same bytes, and has all its time yet.
+            // The same frame may start the next message, which gets a new timeout.
             if self.message.take(data) {
-                self.too_late = None;
+                self.timer = None;
             }
-            self.bytes = self.message.came;
+            self.bytes = self.message.received;
         } else {
             self.bytes += data.len();
         }
-        let more = self.bytes.saturating_sub(SMALL);
-        let all = self.least + more;
-        self.held.resize(all).map_err(|_| status::overloaded())
+        let more = self.bytes.saturating_sub(INCLUDED_BYTES);
+        let all = self.base_bytes + more;
+        self.reserved.resize(all).map_err(|_| status::overloaded())
     }
 }
 
-impl<B> Body for Arriving<B>
+impl<B> Body for RequestBody<B>
 where
     B: Body<Data = Bytes> + Unpin,
     B::Error: Into<StdError>,
@@ -129,16 +129,18 @@ where
             Poll::Ready(end) => return Poll::Ready(end.map(|ended| ended.map_err(Into::into))),
             Poll::Pending if this.is_stream && !this.message.has_begun() => return Poll::Pending,
             Poll::Pending => {
-                let within = this.within;
-                let too_late = this
-                    .too_late
-                    .get_or_insert_with(|| Box::pin(tokio::time::sleep(within)));
-                ready!(too_late.as_mut().poll(cx));
-                return Poll::Ready(Some(Err(status::arrives_too_slowly().into())));
+                let timeout = this.timeout;
+                let timer = this
+                    .timer
+                    .get_or_insert_with(|| Box::pin(tokio::time::sleep(timeout)));
+                ready!(timer.as_mut().poll(cx));
+                return Poll::Ready(Some(Err(status::receive_timeout().into())));
             }
         };
-        let came = frame.data_ref().map_or(Ok(()), |data| this.came(data));
-        Poll::Ready(Some(came.map(|()| frame).map_err(Into::into)))
+        let received = frame
+            .data_ref()
+            .map_or(Ok(()), |data| this.record_data(data));
+        Poll::Ready(Some(received.map(|()| frame).map_err(Into::into)))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -152,13 +154,13 @@ where
 
 #[cfg(test)]
 mod tests {
-    use super::super::connection_limit::Places;
-    use super::super::memory_limit::Share;
-    use super::super::state::Guard;
+    use super::super::connection_limit::ConnectionLimiter;
+    use super::super::memory_limit::PoolAccess;
+    use super::super::state::SharedLimits;
     use super::*;
     use std::convert::Infallible;
 
-    /// Bytes, and no end.
+    /// A body that yields its bytes and then stays pending.
     struct Endless(Option<Bytes>);
 
     impl Body for Endless {
@@ -180,45 +182,51 @@ mod tests {
     async fn a_request_or_a_message_that_does_not_come_to_its_end_is_given_up() {
         const SHORT: Duration = Duration::from_millis(100);
         const WHOLE: &[u8] = &[0, 0, 0, 0, 1, 7];
-        for (came, is_stream, is_late) in [
+        for (received, is_stream, is_late) in [
             (&b""[..], false, true),
             (WHOLE, false, true),
             (b"", true, false),
             (WHOLE, true, false),
             (&WHOLE[..5], true, true),
         ] {
-            let place = Places::new(1).take().expect("there is one");
-            let held = Held::nothing(Guard::new(0).watch_somebody(place), Share::WhatIsLeft);
-            let body = Endless(Some(Bytes::from_static(came)));
-            let mut arriving = Arriving::new(body, held, false, is_stream);
-            arriving.within = SHORT;
+            let slot = ConnectionLimiter::new(1).take().expect("there is one");
+            let reserved = Reservation::empty(
+                SharedLimits::new(0).register_test_peer(slot),
+                PoolAccess::WithinLimit,
+            );
+            let body = Endless(Some(Bytes::from_static(received)));
+            let mut request_body = RequestBody::new(body, reserved, false, is_stream);
+            request_body.timeout = SHORT;
             let mut next = async || {
-                let next = std::future::poll_fn(|cx| Pin::new(&mut arriving).poll_frame(cx));
+                let next = std::future::poll_fn(|cx| Pin::new(&mut request_body).poll_frame(cx));
                 tokio::time::timeout(5 * SHORT, next).await
             };
             assert!(matches!(next().await, Ok(Some(Ok(_)))));
             let ended = next().await;
-            assert_eq!(ended.is_ok(), is_late, "{came:?}, {is_stream}");
+            assert_eq!(ended.is_ok(), is_late, "{received:?}, {is_stream}");
             assert!(ended.is_err() || matches!(ended, Ok(Some(Err(_)))));
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_stream_on_which_each_message_begins_with_the_end_of_another_is_not_too_slow() {
-        let place = Places::new(1).take().expect("there is one");
-        let held = Held::nothing(Guard::new(0).watch_somebody(place), Share::WhatIsLeft);
+        let slot = ConnectionLimiter::new(1).take().expect("there is one");
+        let reserved = Reservation::empty(
+            SharedLimits::new(0).register_test_peer(slot),
+            PoolAccess::WithinLimit,
+        );
         let begins = Endless(Some(Bytes::from_static(&[0, 0, 0, 0, 2, 7])));
-        let mut arriving = Arriving::new(begins, held, false, true);
-        let next = async |arriving: &mut Arriving<Endless>| {
-            let next = std::future::poll_fn(|cx| Pin::new(&mut *arriving).poll_frame(cx));
+        let mut request_body = RequestBody::new(begins, reserved, false, true);
+        let next = async |request_body: &mut RequestBody<Endless>| {
+            let next = std::future::poll_fn(|cx| Pin::new(&mut *request_body).poll_frame(cx));
             tokio::time::timeout(Duration::ZERO, next).await
         };
-        assert!(matches!(next(&mut arriving).await, Ok(Some(Ok(_)))));
-        assert!(next(&mut arriving).await.is_err());
-        assert!(arriving.too_late.is_some());
-        arriving.body = Endless(Some(Bytes::from_static(&[7, 0, 0, 0, 0, 2, 7])));
-        assert!(matches!(next(&mut arriving).await, Ok(Some(Ok(_)))));
-        assert!(arriving.message.has_begun() && arriving.too_late.is_none());
+        assert!(matches!(next(&mut request_body).await, Ok(Some(Ok(_)))));
+        assert!(next(&mut request_body).await.is_err());
+        assert!(request_body.timer.is_some());
+        request_body.body = Endless(Some(Bytes::from_static(&[7, 0, 0, 0, 0, 2, 7])));
+        assert!(matches!(next(&mut request_body).await, Ok(Some(Ok(_)))));
+        assert!(request_body.message.has_begun() && request_body.timer.is_none());
     }
 
     #[test]
@@ -233,7 +241,7 @@ mod tests {
         let ends: Vec<usize> = vec![0, 8, 13, 274];
         let stream = stream.concat();
         for size in 1..=stream.len() {
-            let (mut message, mut at) = (Message::default(), 0);
+            let (mut message, mut at) = (MessageProgress::default(), 0);
             for piece in stream.chunks(size) {
                 message.take(piece);
                 at += piece.len();

@@ -2,17 +2,18 @@
 
 use std::time::Duration;
 
-/// How connections are treated.
+/// Limits on connections and messages.
 #[derive(Clone, Copy, Debug)]
 pub struct ServeSettings {
-    /// Connections at once.
+    /// Maximum concurrent connections.
     pub max_connections: usize,
-    /// Bytes of memory for requests and answers, beside what each connection always has.
+    /// Shared memory for requests and responses in bytes, in addition to each connection's
+    /// allowance.
     pub request_memory: usize,
-    /// Bytes of one message.
+    /// Maximum size of a request message in bytes.
     pub max_message: usize,
-    /// About when a connection is ended; none lets it last.
+    /// Maximum connection age, with ±10% jitter. `None` means unlimited.
     pub max_connection_age: Option<Duration>,
-    /// How long it may then still be open.
+    /// Grace period for a connection that has reached its maximum age.
     pub drain_grace: Duration,
 }

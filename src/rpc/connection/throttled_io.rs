@@ -1,6 +1,6 @@
-//! The bytes of a connection: when they have to come, and how fast they are read.
+//! Throttles reads from a connection and enforces the HTTP/2 preface timeout.
 
-use super::state::Conduct;
+use super::state::ConnectionState;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -9,70 +9,71 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
 
-/// What each HTTP/2 connection begins with. From there on its peer has to answer pings.
-const GREETING_BYTES: usize = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".len();
-const GREETING_WITHIN: Duration = Duration::from_secs(10);
-/// What is read at once from a peer of which little good is known, some ten calls. Wherever there is as much, calls have their turn
-/// before more is read: so it is known in time if nothing comes of them.
-const SIP: usize = 2048;
+/// Length of the HTTP/2 client preface. After it, pings detect an unresponsive peer.
+const PREFACE_BYTES: usize = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".len();
+const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum read size for a connection with little credit: about ten requests. After reading this
+/// much, any connection yields to its requests, so that wasted ones are detected early.
+const READ_CHUNK: usize = 2048;
 
-/// Reads as fast as the peer deserves it.
+/// A stream whose reads are throttled according to the connection's credit.
 #[derive(Debug)]
-pub(in crate::rpc) struct Watched<T> {
+pub(in crate::rpc) struct ThrottledIo<T> {
     stream: T,
-    conduct: Arc<Conduct>,
-    greeting: Option<Greeting>,
-    rest: Option<Pin<Box<Sleep>>>,
-    had_a_sip: bool,
+    state: Arc<ConnectionState>,
+    preface: Option<Preface>,
+    delay: Option<Pin<Box<Sleep>>>,
+    should_yield: bool,
 }
 
 #[derive(Debug)]
-struct Greeting {
-    missing: usize,
-    too_late: Pin<Box<Sleep>>,
+struct Preface {
+    remaining: usize,
+    timer: Pin<Box<Sleep>>,
 }
 
-impl<T> Watched<T> {
-    pub(in crate::rpc) fn new(stream: T, conduct: Arc<Conduct>) -> Self {
+impl<T> ThrottledIo<T> {
+    pub(in crate::rpc) fn new(stream: T, state: Arc<ConnectionState>) -> Self {
         Self {
             stream,
-            conduct,
-            greeting: Some(Greeting {
-                missing: GREETING_BYTES,
-                too_late: Box::pin(tokio::time::sleep(GREETING_WITHIN)),
+            state,
+            preface: Some(Preface {
+                remaining: PREFACE_BYTES,
+                timer: Box::pin(tokio::time::sleep(PREFACE_TIMEOUT)),
             }),
-            rest: None,
-            had_a_sip: false,
+            delay: None,
+            should_yield: false,
         }
     }
 
-    /// Ready when there may be read. After each rest there is a sip, however deep in debt the address is by then.
-    fn poll_rest(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.rest.is_none() {
-            let Some(until) = self.conduct.rests_until() else {
+    /// Ready when reading is allowed. One read follows every delay, even if the address is still
+    /// over its limit.
+    fn poll_delay(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.delay.is_none() {
+            let Some(until) = self.state.throttled_until() else {
                 return Poll::Ready(());
             };
-            self.rest = Some(Box::pin(tokio::time::sleep_until(until.into())));
+            self.delay = Some(Box::pin(tokio::time::sleep_until(until.into())));
         }
-        if let Some(rest) = &mut self.rest {
-            ready!(rest.as_mut().poll(cx));
+        if let Some(delay) = &mut self.delay {
+            ready!(delay.as_mut().poll(cx));
         }
-        self.rest = None;
+        self.delay = None;
         Poll::Ready(())
     }
 
-    fn came(&mut self, bytes: usize) {
-        self.conduct.sent(bytes as u64);
-        if let Some(greeting) = &mut self.greeting {
-            greeting.missing = greeting.missing.saturating_sub(bytes);
-            if greeting.missing == 0 {
-                self.greeting = None;
+    fn record_read(&mut self, bytes: usize) {
+        self.state.record_received(bytes as u64);
+        if let Some(preface) = &mut self.preface {
+            preface.remaining = preface.remaining.saturating_sub(bytes);
+            if preface.remaining == 0 {
+                self.preface = None;
             }
         }
     }
 }
 
-impl<T: AsyncRead + Unpin> AsyncRead for Watched<T> {
+impl<T: AsyncRead + Unpin> AsyncRead for ThrottledIo<T> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -80,35 +81,35 @@ impl<T: AsyncRead + Unpin> AsyncRead for Watched<T> {
     ) -> Poll<io::Result<()>> {
         let this = &mut *self;
         let before = buf.filled().len();
-        let is_proven = this.conduct.is_proven();
-        if std::mem::take(&mut this.had_a_sip) {
+        let is_trusted = this.state.is_trusted();
+        if std::mem::take(&mut this.should_yield) {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
-        ready!(this.poll_rest(cx));
-        let read = if is_proven {
+        ready!(this.poll_delay(cx));
+        let read = if is_trusted {
             Pin::new(&mut this.stream).poll_read(cx, buf)
         } else {
-            let mut bytes = [0; SIP];
-            let mut sip = ReadBuf::new(&mut bytes[..buf.remaining().min(SIP)]);
-            let read = Pin::new(&mut this.stream).poll_read(cx, &mut sip);
-            buf.put_slice(sip.filled());
+            let mut bytes = [0; READ_CHUNK];
+            let mut chunk = ReadBuf::new(&mut bytes[..buf.remaining().min(READ_CHUNK)]);
+            let read = Pin::new(&mut this.stream).poll_read(cx, &mut chunk);
+            buf.put_slice(chunk.filled());
             read
         };
         if read.is_pending()
-            && let Some(greeting) = &mut this.greeting
+            && let Some(preface) = &mut this.preface
         {
-            ready!(greeting.too_late.as_mut().poll(cx));
+            ready!(preface.timer.as_mut().poll(cx));
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
-        let came = buf.filled().len() - before;
-        this.had_a_sip = came >= SIP;
-        this.came(came);
+        let received = buf.filled().len() - before;
+        this.should_yield = received >= READ_CHUNK;
+        this.record_read(received);
         read
     }
 }
 
-impl<T: AsyncWrite + Unpin> AsyncWrite for Watched<T> {
+impl<T: AsyncWrite + Unpin> AsyncWrite for ThrottledIo<T> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -140,61 +141,61 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Watched<T> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::connection_limit::Places;
-    use super::super::state::Guard;
+    use super::super::connection_limit::ConnectionLimiter;
+    use super::super::state::SharedLimits;
     use super::*;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     const SHORT: Duration = Duration::from_millis(100);
 
-    fn somebody() -> Arc<Conduct> {
-        let place = Places::new(1).take().expect("there is one");
-        Guard::new(0).watch_somebody(place)
+    fn test_connection() -> Arc<ConnectionState> {
+        let slot = ConnectionLimiter::new(1).take().expect("there is one");
+        SharedLimits::new(0).register_test_peer(slot)
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_greeting_that_does_not_come_to_its_end_ends_the_connection() {
-        for (said, is_late) in [(GREETING_BYTES - 1, true), (GREETING_BYTES, false)] {
+        for (sent, is_late) in [(PREFACE_BYTES - 1, true), (PREFACE_BYTES, false)] {
             let (service, mut peer) = tokio::io::duplex(100);
-            let mut watched = Watched::new(service, somebody());
-            let greeting = watched.greeting.as_mut().expect("it is to come");
-            greeting.too_late = Box::pin(tokio::time::sleep(SHORT));
-            peer.write_all(&vec![b'x'; said]).await.expect("room");
-            let mut read = vec![0; said];
-            watched.read_exact(&mut read).await.expect("it is there");
-            let next = tokio::time::timeout(5 * SHORT, watched.read_u8()).await;
-            assert_eq!(next.is_ok(), is_late, "{said} bytes: {next:?}");
+            let mut throttled = ThrottledIo::new(service, test_connection());
+            let preface = throttled.preface.as_mut().expect("it is to come");
+            preface.timer = Box::pin(tokio::time::sleep(SHORT));
+            peer.write_all(&vec![b'x'; sent]).await.expect("room");
+            let mut read = vec![0; sent];
+            throttled.read_exact(&mut read).await.expect("it is there");
+            let next = tokio::time::timeout(5 * SHORT, throttled.read_u8()).await;
+            assert_eq!(next.is_ok(), is_late, "{sent} bytes: {next:?}");
         }
     }
 
     #[tokio::test]
     async fn a_peer_whose_calls_come_to_nothing_is_read_in_sips_and_one_that_was_answered_is_not() {
-        const SENT: usize = 10 * SIP;
-        for is_of_use in [false, true] {
+        const SENT: usize = 10 * READ_CHUNK;
+        for is_trusted in [false, true] {
             let (service, mut peer) = tokio::io::duplex(SENT);
             peer.write_all(&[b'x'; SENT]).await.expect("room");
-            let conduct = somebody();
-            let mut watched = Watched::new(service, conduct.clone());
-            conduct.came_to_nothing(230);
-            if is_of_use {
-                (0..super::super::state::MANY).for_each(|_| conduct.was_of_use());
+            let state = test_connection();
+            let mut throttled = ThrottledIo::new(service, state.clone());
+            state.record_wasted(230);
+            if is_trusted {
+                (0..super::super::state::TRUSTED_CREDIT).for_each(|_| state.record_served());
             }
             let mut read = vec![0; SENT];
-            let mut reading = std::pin::pin!(watched.read(&mut read));
-            // Whoever need not rest is read from at once, however long that takes.
+            let mut reading = std::pin::pin!(throttled.read(&mut read));
+            // An unthrottled read completes on the first poll, regardless of machine speed.
             let at_once = tokio::time::timeout(Duration::ZERO, &mut reading).await;
-            let rested = at_once.is_err();
+            let was_delayed = at_once.is_err();
             let first = match at_once {
                 Ok(first) => first,
                 Err(_) => reading.await,
             };
             let first = first.expect("it is there");
-            let expected = if is_of_use {
+            let expected = if is_trusted {
                 (SENT, false)
             } else {
-                (SIP, true)
+                (READ_CHUNK, true)
             };
-            assert_eq!((first, rested), expected);
+            assert_eq!((first, was_delayed), expected);
         }
     }
 }

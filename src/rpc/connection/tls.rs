@@ -1,9 +1,9 @@
-//! TLS on the port for gRPC, with certificates that may change while it is served.
+//! TLS for the gRPC port, with certificate reloading.
 
-use crate::access::{Contents, Unreadable, WatchedFiles};
+use crate::access::{Contents, ReadError, WatchedFiles};
 use crate::domain::tls::TlsFiles;
 use crate::metrics::Metrics;
-use crate::rpc::graceful_shutdown::in_time;
+use crate::rpc::graceful_shutdown::drain_aware_timeout;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
@@ -22,35 +22,34 @@ use x509_cert::time::Validity;
 /// Operators filter on this target, so it does not follow the module path.
 const LOG_TARGET: &str = "claimlock::rpc::tls";
 
-/// A handshake takes a round trip or two.
-const HANDSHAKE_WITHIN: Duration = Duration::from_secs(10);
-const HANDSHAKE_AT_DRAIN_WITHIN: Duration = Duration::from_secs(1);
-/// What HTTP/2 without TLS begins with; a handshake begins with 22.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+const HANDSHAKE_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// First byte of the plaintext HTTP/2 preface. A TLS handshake starts with 22.
 pub(super) const PLAIN_TEXT: u8 = b'P';
 
-/// Files that TLS cannot be set up with.
+/// An error loading the TLS configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// One cannot be read.
+    /// A file cannot be read.
     #[error("TLS: {0}")]
-    Unreadable(#[from] Unreadable),
-    /// One does not hold what it should.
+    Unreadable(#[from] ReadError),
+    /// A file has invalid contents.
     #[error("{setting}: {}: {why}", path.display())]
     Useless {
-        /// Which one.
+        /// The setting that names the file.
         setting: &'static str,
-        /// Where it is.
+        /// The file's path.
         path: PathBuf,
-        /// What is wrong.
+        /// Why the file is invalid.
         why: String,
     },
-    /// The library refuses them.
-    #[error("TLS cannot be set up: {0}")]
+    /// rustls rejected the configuration.
+    #[error("invalid TLS configuration: {0}")]
     Rustls(#[from] rustls::Error),
 }
 
 impl TlsError {
-    fn useless(setting: &'static str, path: &Path, why: impl ToString) -> Self {
+    fn invalid_file(setting: &'static str, path: &Path, why: impl ToString) -> Self {
         Self::Useless {
             setting,
             path: path.to_owned(),
@@ -59,18 +58,19 @@ impl TlsError {
     }
 }
 
-/// When a certificate is good.
+/// A certificate's validity period.
 #[derive(Clone, Copy, Debug)]
-pub struct Times {
-    /// How long it is good in all.
+pub struct CertificateValidity {
+    /// Total lifetime.
     pub in_all: Duration,
-    /// How long it still is; none where it has expired.
+    /// Remaining lifetime, or `None` if the certificate has expired.
     pub left: Option<Duration>,
     validity: Validity,
 }
 
-impl Times {
-    /// None where they cannot be read: whether a certificate is any good, callers decide.
+impl CertificateValidity {
+    /// Returns `None` if parsing fails. That is not an error, since clients validate the
+    /// certificate.
     fn of(certificate: &CertificateDer<'_>) -> Option<Self> {
         let certificate = x509_cert::Certificate::from_der(certificate).ok()?;
         let validity = certificate.tbs_certificate.validity;
@@ -83,24 +83,24 @@ impl Times {
         })
     }
 
-    /// When it expires.
+    /// The expiry time.
     pub fn end(&self) -> impl std::fmt::Display + use<> {
         self.validity.not_after
     }
 }
 
-/// Looks at the files as a service would that starts with them.
+/// Validates the TLS files as at startup, and returns the certificate's validity period.
 ///
 /// # Errors
 ///
-/// When it would not start.
-pub fn look_at_certificate(files: &TlsFiles) -> Result<Option<Times>, TlsError> {
+/// Fails if the server would not start with these files.
+pub fn inspect_certificate(files: &TlsFiles) -> Result<Option<CertificateValidity>, TlsError> {
     let (_, contents) = WatchedFiles::open(paths(files))?;
-    Ok(Certificates::of(files, &contents)?.times)
+    Ok(Certificates::of(files, &contents)?.period)
 }
 
-/// The service's own certificate and its key, before the authorities of clients.
-const OWN_FILES: usize = 2;
+/// The server certificate and key, which precede the client CA file in [`paths`].
+const SERVER_FILES: usize = 2;
 
 fn paths(files: &TlsFiles) -> Vec<PathBuf> {
     let clients = files.clients.iter().map(|clients| &clients.authorities);
@@ -108,21 +108,24 @@ fn paths(files: &TlsFiles) -> Vec<PathBuf> {
     own.into_iter().chain(clients).cloned().collect()
 }
 
-/// What the files come to together.
+/// The configuration loaded from the TLS files.
 struct Certificates {
     config: Arc<ServerConfig>,
-    times: Option<Times>,
+    period: Option<CertificateValidity>,
 }
 
 impl Certificates {
     fn of(files: &TlsFiles, contents: &Contents) -> Result<Self, TlsError> {
-        let bad_certificate = |why| TlsError::useless("tls-cert-file", &files.certificate, why);
-        let bad_key = |why| TlsError::useless("tls-key-file", &files.key, why);
+        let bad_certificate =
+            |why| TlsError::invalid_file("tls-cert-file", &files.certificate, why);
+        let bad_key = |why| TlsError::invalid_file("tls-key-file", &files.key, why);
         let chain = certificates(&contents[0]).map_err(bad_certificate)?;
         let key = PrivateKeyDer::from_pem_slice(&contents[1]).map_err(|_| {
-            bad_key("there is no key in PEM in it, or one with a password".to_owned())
+            bad_key(
+                "no PEM private key found (password-protected keys are not supported)".to_owned(),
+            )
         })?;
-        let times = Times::of(&chain[0]);
+        let period = CertificateValidity::of(&chain[0]);
 
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let config = ServerConfig::builder_with_provider(provider.clone())
@@ -130,7 +133,8 @@ impl Certificates {
         let config = match &files.clients {
             None => config.with_no_client_auth(),
             Some(clients) => {
-                let bad = |why| TlsError::useless("tls-client-ca-file", &clients.authorities, why);
+                let bad =
+                    |why| TlsError::invalid_file("tls-client-ca-file", &clients.authorities, why);
                 let mut roots = RootCertStore::empty();
                 for authority in certificates(&contents[2]).map_err(bad)? {
                     roots
@@ -152,29 +156,29 @@ impl Certificates {
                 rustls::Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => {
                     let certificate = files.certificate.display();
                     bad_key(format!(
-                        "it is not the key of the certificate in {certificate}"
+                        "private key does not match the certificate in {certificate}"
                     ))
                 }
                 rustls::Error::InvalidCertificate(why) => bad_certificate(why.to_string()),
                 other => bad_key(other.to_string()),
             })?;
         config.alpn_protocols = vec![b"h2".to_vec()];
-        // A caller's certificate is looked at each time, with the authorities that are trusted then.
+        // Disable session resumption, so that every connection is verified against the current CAs.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
         Ok(Self {
             config: Arc::new(config),
-            times,
+            period,
         })
     }
 
     fn has_expired(&self) -> bool {
-        self.times.is_some_and(|times| times.left.is_none())
+        self.period.is_some_and(|period| period.left.is_none())
     }
 
-    fn in_force(self, metrics: &Metrics) -> Arc<ServerConfig> {
-        if let Some(times) = self.times {
-            metrics.certificate_expires(times.validity.not_after.to_unix_duration());
+    fn activate(self, metrics: &Metrics) -> Arc<ServerConfig> {
+        if let Some(period) = self.period {
+            metrics.certificate_expires(period.validity.not_after.to_unix_duration());
         }
         self.config
     }
@@ -183,38 +187,39 @@ impl Certificates {
 fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     match found {
-        Ok(found) if found.is_empty() => Err("there is no certificate in PEM in it".to_owned()),
+        Ok(found) if found.is_empty() => Err("no PEM certificate found".to_owned()),
         found => found.map_err(|error| error.to_string()),
     }
 }
 
-/// Speaks TLS with whoever connects, by the certificates that are in the files then. Cheap to clone.
+/// A TLS acceptor that uses the most recently loaded certificates. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Tls(watch::Receiver<Arc<ServerConfig>>);
 
 impl Tls {
-    /// Takes the certificates in the files, and those that are there later.
+    /// Loads the certificates and reloads them whenever the files change.
     ///
     /// # Errors
     ///
-    /// When there is something wrong with them, but for an expired certificate: it may be renewed under a service that runs.
+    /// Fails if a file is unreadable or invalid. An expired certificate is only logged, because it
+    /// can be replaced while the server runs.
     pub fn open(files: TlsFiles, metrics: Metrics) -> Result<Self, TlsError> {
         let (watched, contents) = WatchedFiles::open(paths(&files))?;
         let first = Certificates::of(&files, &contents)?;
         let expires = first
-            .times
-            .map(|times| tracing::field::display(times.end()));
+            .period
+            .map(|period| tracing::field::display(period.end()));
         if first.has_expired() {
-            tracing::error!(target: LOG_TARGET, expires, "the certificate has expired: callers refuse it");
+            tracing::error!(target: LOG_TARGET, expires, "TLS certificate has expired; clients will reject it");
         } else {
-            tracing::info!(target: LOG_TARGET, expires, "gRPC is served by TLS");
+            tracing::info!(target: LOG_TARGET, expires, "TLS enabled for gRPC");
         }
-        let (sender, in_force) = watch::channel(first.in_force(&metrics));
-        tokio::spawn(renew(files, watched, contents, sender, metrics));
-        Ok(Self(in_force))
+        let (sender, active) = watch::channel(first.activate(&metrics));
+        tokio::spawn(reload_loop(files, watched, contents, sender, metrics));
+        Ok(Self(active))
     }
 
-    /// Shakes hands with a caller. Gives what to go on with, and its certificate.
+    /// Performs the handshake. Returns the encrypted stream and the client certificate, if any.
     pub(super) async fn accept<S>(
         &self,
         stream: S,
@@ -224,66 +229,68 @@ impl Tls {
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
         let config = self.0.borrow().clone();
-        let shaking_hands = TlsAcceptor::from(config).accept(stream);
-        let limits = [HANDSHAKE_WITHIN, HANDSHAKE_AT_DRAIN_WITHIN];
-        let Some(stream) = in_time(shaking_hands, limits, drain).await else {
+        let handshake = TlsAcceptor::from(config).accept(stream);
+        let limits = [HANDSHAKE_TIMEOUT, HANDSHAKE_DRAIN_TIMEOUT];
+        let Some(stream) = drain_aware_timeout(handshake, limits, drain).await else {
             return Err(io::ErrorKind::TimedOut.into());
         };
         let stream = stream?;
-        let shown = stream.get_ref().1.peer_certificates();
-        let certificate = shown.and_then(|chain| chain.first()).cloned();
+        let peer_chain = stream.get_ref().1.peer_certificates();
+        let certificate = peer_chain.and_then(|chain| chain.first()).cloned();
         Ok((Box::new(stream), certificate))
     }
 }
 
-/// A connection, with TLS or without.
+/// A TLS or plaintext connection.
 pub(super) type Stream = Box<dyn Duplex>;
 
 pub(super) trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Duplex for S {}
 
-/// Puts what changes in the files in force, where it is any good, for those who connect from then on. Whom clients' certificates
-/// have to be from does not wait for a good one of the service's own. Ends with the service.
-async fn renew(
+/// Applies valid file changes to new connections until the server stops. New client CA certificates
+/// are applied even if the new server certificate is invalid.
+async fn reload_loop(
     files: TlsFiles,
     mut watched: WatchedFiles,
-    mut good: Contents,
-    in_force: watch::Sender<Arc<ServerConfig>>,
+    mut last_valid: Contents,
+    active: watch::Sender<Arc<ServerConfig>>,
     metrics: Metrics,
 ) {
     loop {
         let contents = tokio::select! {
             contents = watched.changed() => contents,
-            () = in_force.closed() => return,
+            () = active.closed() => return,
         };
         match Certificates::of(&files, &contents) {
             Ok(new) => {
-                let expires = new.times.map(|times| tracing::field::display(times.end()));
+                let expires = new
+                    .period
+                    .map(|period| tracing::field::display(period.end()));
                 if !new.has_expired() {
-                    tracing::info!(target: LOG_TARGET, expires, "new certificates are in force");
-                    in_force.send_replace(new.in_force(&metrics));
-                    good = contents;
+                    tracing::info!(target: LOG_TARGET, expires, "TLS certificates reloaded");
+                    active.send_replace(new.activate(&metrics));
+                    last_valid = contents;
                     continue;
                 }
                 tracing::error!(
                     target: LOG_TARGET,
                     expires,
-                    "the new certificate has expired: the old one stays in force"
+                    "new TLS certificate has expired; keeping the previous certificate"
                 );
             }
             Err(error) => {
-                tracing::error!(target: LOG_TARGET, %error, "the new certificates are of no use: the old ones stay in force");
+                tracing::error!(target: LOG_TARGET, %error, "TLS certificate reload failed; keeping the previous certificates");
             }
         }
-        if contents[OWN_FILES..] == good[OWN_FILES..] {
+        if contents[SERVER_FILES..] == last_valid[SERVER_FILES..] {
             continue;
         }
-        let with_old = [&good[..OWN_FILES], &contents[OWN_FILES..]].concat();
+        let with_old = [&last_valid[..SERVER_FILES], &contents[SERVER_FILES..]].concat();
         if let Ok(new) = Certificates::of(&files, &with_old) {
-            tracing::info!(target: LOG_TARGET, "the new authorities of clients are in force");
-            in_force.send_replace(new.in_force(&metrics));
-            good = with_old;
+            tracing::info!(target: LOG_TARGET, "client CA certificates reloaded");
+            active.send_replace(new.activate(&metrics));
+            last_valid = with_old;
         }
     }
 }

@@ -1,12 +1,12 @@
-//! AdminService: each handler parses, calls, maps and returns.
+//! `AdminService` handlers.
 
 use super::convert;
 use crate::access::Caller;
-use crate::coordinator::{Begins, Coordinator, Counted, Operator};
+use crate::coordinator::{Coordinator, Operator, QuotaGuard, RequestKind};
 use crate::domain::name::Tenant;
 use crate::rpc::deadline::TimeLimit;
-use crate::rpc::extensions::Arrived;
-use crate::rpc::middleware::authorization::{self, Lists, OfTenant};
+use crate::rpc::extensions::RequestContext;
+use crate::rpc::middleware::authorization::{self, ListRequest, TenantRequest};
 use crate::rpc::proto::admin_service_server::AdminService;
 use crate::rpc::proto::{
     ForceReleaseLockRequest, ForceReleaseLockResponse, GetClaimRequest, GetClaimResponse,
@@ -17,39 +17,39 @@ use crate::rpc::status;
 use std::time::Duration;
 use tonic::{Request, Response, Status};
 
-/// The handlers.
 #[derive(Clone, Debug)]
 pub(in crate::rpc) struct Admin(pub(in crate::rpc) Coordinator);
 
 impl Admin {
-    /// Counts a look at what a tenant has.
-    fn look(&self, tenant: &str) -> Result<Option<Counted>, Status> {
-        let entered = self.0.quotas().enter(tenant, Begins::Look);
+    /// Charges a read to the tenant's quota.
+    fn charge_read(&self, tenant: &str) -> Result<Option<QuotaGuard>, Status> {
+        let entered = self.0.quotas().enter(tenant, RequestKind::Look);
         entered.map_err(status::from_failure)
     }
 
-    /// The same of a list. All tenants are looked at on behalf of the caller's own, or of its credential where that is for several.
-    fn look_at_list(&self, named: &str, caller: &Caller) -> Result<Option<Counted>, Status> {
+    /// Charges a list request to a quota. A cross-tenant list is charged to the caller's own
+    /// tenant, or to its credential if that covers several tenants.
+    fn charge_list(&self, named: &str, caller: &Caller) -> Result<Option<QuotaGuard>, Status> {
         let own = caller.permit().own().map(Tenant::as_str);
         if let Some(tenant) = Some(named).filter(|named| !named.is_empty()).or(own) {
-            return self.look(tenant);
+            return self.charge_read(tenant);
         }
         let credential = caller.credential().map_or("", AsRef::as_ref);
-        let entered = self.0.quotas().look_at_all(credential);
+        let entered = self.0.quotas().enter_cross_tenant_read(credential);
         entered.map_err(status::from_failure)
     }
 }
 
-/// What an audit line has room for.
-const LONGEST_AGENT: usize = 200;
+/// Maximum length of the user agent in an audit line.
+const MAX_USER_AGENT_CHARS: usize = 200;
 
-/// Without a credential the address is all that is known of who asks, and the program that it says it is.
+/// Identifies the caller for the audit log by credential (if any), address and user agent.
 fn operator<T>(request: &Request<T>) -> Operator {
-    let arrived = Arrived::of(request);
-    let mut peer = arrived
+    let context = RequestContext::of(request);
+    let mut peer = context
         .peer
         .map_or_else(|| "unknown address".to_owned(), |peer| peer.to_string());
-    if let Some(credential) = arrived.caller.credential() {
+    if let Some(credential) = context.caller.credential() {
         peer = format!("{credential} at {peer}");
     }
     match request
@@ -58,31 +58,31 @@ fn operator<T>(request: &Request<T>) -> Operator {
         .and_then(|agent| agent.to_str().ok())
     {
         Some(agent) => {
-            let agent: String = agent.chars().take(LONGEST_AGENT).collect();
+            let agent: String = agent.chars().take(MAX_USER_AGENT_CHARS).collect();
             Operator(format!("{peer} ({agent})"))
         }
         None => Operator(peer),
     }
 }
 
-/// A request that its caller may make.
-fn admitted<M: OfTenant>(request: Request<M>) -> Result<M, Status> {
-    let caller = Arrived::of(&request).caller.clone();
+/// Authorizes a request and returns its message.
+fn authorized<M: TenantRequest>(request: Request<M>) -> Result<M, Status> {
+    let caller = RequestContext::of(&request).caller.clone();
     let mut message = request.into_inner();
-    authorization::admit(&caller, &mut message).map_err(status::from_failure)?;
+    authorization::authorize(&caller, &mut message).map_err(status::from_failure)?;
     Ok(message)
 }
 
-/// The same of one for a list, with its caller.
-fn admitted_list<M: Lists>(request: Request<M>) -> Result<(M, Caller), Status> {
-    let caller = Arrived::of(&request).caller.clone();
+/// Authorizes a list request and returns its message and caller.
+fn authorized_list<M: ListRequest>(request: Request<M>) -> Result<(M, Caller), Status> {
+    let caller = RequestContext::of(&request).caller.clone();
     let mut message = request.into_inner();
-    authorization::admit_list(&caller, &mut message).map_err(status::from_failure)?;
+    authorization::authorize_list(&caller, &mut message).map_err(status::from_failure)?;
     Ok((message, caller))
 }
 
 fn time_limit<T>(request: &Request<T>, store_timeout: Duration) -> TimeLimit {
-    TimeLimit::within(Arrived::of(request).deadline, store_timeout)
+    TimeLimit::within(RequestContext::of(request).deadline, store_timeout)
 }
 
 #[tonic::async_trait]
@@ -92,11 +92,11 @@ impl AdminService for Admin {
         request: Request<GetClaimRequest>,
     ) -> Result<Response<GetClaimResponse>, Status> {
         let limit = time_limit(&request, self.0.call_timeout());
-        let request = admitted(request)?;
-        let _counted = self.look(&request.tenant)?;
+        let request = authorized(request)?;
+        let _quota_guard = self.charge_read(&request.tenant)?;
         let id = convert::admin::claim_id(request);
         let result = async { self.0.get_claim(id?, limit.at).await };
-        limit.answer(result.await.map(convert::admin::get_claim_response))
+        limit.respond(result.await.map(convert::admin::get_claim_response))
     }
 
     async fn list_claims(
@@ -104,11 +104,11 @@ impl AdminService for Admin {
         request: Request<ListClaimsRequest>,
     ) -> Result<Response<ListClaimsResponse>, Status> {
         let limit = time_limit(&request, self.0.call_timeout());
-        let (request, caller) = admitted_list(request)?;
-        let _counted = self.look_at_list(&request.tenant, &caller)?;
+        let (request, caller) = authorized_list(request)?;
+        let _quota_guard = self.charge_list(&request.tenant, &caller)?;
         let list = convert::admin::list_claims(request, caller.permit());
         let result = async { self.0.list_claims(list?, limit.at).await };
-        limit.answer(result.await.map(convert::admin::list_claims_response))
+        limit.respond(result.await.map(convert::admin::list_claims_response))
     }
 
     async fn resolve_claim(
@@ -117,9 +117,9 @@ impl AdminService for Admin {
     ) -> Result<Response<ResolveClaimResponse>, Status> {
         let limit = time_limit(&request, self.0.call_timeout());
         let operator = operator(&request);
-        let resolution = convert::admin::resolve_claim(admitted(request)?, self.0.limits());
+        let resolution = convert::admin::resolve_claim(authorized(request)?, self.0.limits());
         let result = async { self.0.resolve_claim(operator, resolution?, limit.at).await };
-        limit.answer(result.await.map(convert::admin::resolve_claim_response))
+        limit.respond(result.await.map(convert::admin::resolve_claim_response))
     }
 
     async fn get_lock(
@@ -127,11 +127,11 @@ impl AdminService for Admin {
         request: Request<GetLockRequest>,
     ) -> Result<Response<GetLockResponse>, Status> {
         let limit = time_limit(&request, self.0.lock_timeout());
-        let request = admitted(request)?;
-        let _counted = self.look(&request.tenant)?;
+        let request = authorized(request)?;
+        let _quota_guard = self.charge_read(&request.tenant)?;
         let id = convert::admin::lock_id(request);
         let result = async { self.0.get_lock(id?, limit.at).await };
-        limit.answer(result.await.map(convert::admin::get_lock_response))
+        limit.respond(result.await.map(convert::admin::get_lock_response))
     }
 
     async fn list_locks(
@@ -139,11 +139,11 @@ impl AdminService for Admin {
         request: Request<ListLocksRequest>,
     ) -> Result<Response<ListLocksResponse>, Status> {
         let limit = time_limit(&request, self.0.lock_timeout());
-        let (request, caller) = admitted_list(request)?;
-        let _counted = self.look_at_list(&request.tenant, &caller)?;
+        let (request, caller) = authorized_list(request)?;
+        let _quota_guard = self.charge_list(&request.tenant, &caller)?;
         let list = convert::admin::list_locks(request, caller.permit());
         let result = async { self.0.list_locks(list?, limit.at).await };
-        limit.answer(result.await.map(convert::admin::list_locks_response))
+        limit.respond(result.await.map(convert::admin::list_locks_response))
     }
 
     async fn force_release_lock(
@@ -152,12 +152,12 @@ impl AdminService for Admin {
     ) -> Result<Response<ForceReleaseLockResponse>, Status> {
         let limit = time_limit(&request, self.0.lock_timeout());
         let operator = operator(&request);
-        let release = convert::admin::force_release_lock(admitted(request)?);
+        let release = convert::admin::force_release_lock(authorized(request)?);
         let result = async {
             self.0
                 .force_release_lock(operator, release?, limit.at)
                 .await
         };
-        limit.answer(result.await.map(convert::admin::force_release_response))
+        limit.respond(result.await.map(convert::admin::force_release_response))
     }
 }

@@ -1,4 +1,4 @@
-//! Between the contract's messages and the domain's types.
+//! Conversions between protobuf messages and domain types.
 
 pub(in crate::rpc) mod admin;
 pub(in crate::rpc) mod claims;
@@ -7,7 +7,7 @@ pub(in crate::rpc) mod locks;
 pub(in crate::rpc) mod pipeline;
 
 use crate::domain::duration::Timestamp;
-use crate::domain::failure::{Refused, Violations};
+use crate::domain::failure::{InvalidValue, Violations};
 use crate::domain::lease::{LossReason, RenewOutcome};
 use crate::domain::limits::Limits;
 use crate::domain::quota::Quota;
@@ -15,10 +15,11 @@ use crate::domain::response::StoredResponse;
 use crate::rpc::proto;
 use std::time::Duration;
 
-/// A duration that is set, as one that is zero or more.
-pub(super) fn duration(duration: prost_types::Duration) -> Result<Duration, Refused> {
-    let refused =
-        || Refused::invalid("a duration must not be negative, and its nanos must be below 10^9");
+/// Parses a non-negative duration.
+pub(super) fn duration(duration: prost_types::Duration) -> Result<Duration, InvalidValue> {
+    let refused = || {
+        InvalidValue::invalid("a duration must not be negative, and its nanos must be below 10^9")
+    };
     let seconds = u64::try_from(duration.seconds).map_err(|_| refused())?;
     match u32::try_from(duration.nanos) {
         Ok(nanos) if nanos < 1_000_000_000 => Ok(Duration::new(seconds, nanos)),
@@ -26,36 +27,35 @@ pub(super) fn duration(duration: prost_types::Duration) -> Result<Duration, Refu
     }
 }
 
-/// A field that may be left unset.
 fn optional<T>(
     field: Option<prost_types::Duration>,
-    parse: impl FnOnce(Duration) -> Result<T, Refused>,
-) -> Result<Option<T>, Refused> {
+    parse: impl FnOnce(Duration) -> Result<T, InvalidValue>,
+) -> Result<Option<T>, InvalidValue> {
     field.map(|set| parse(duration(set)?)).transpose()
 }
 
-/// A field that is zero where it is left unset.
 fn zero_if_unset<T>(
     field: Option<prost_types::Duration>,
-    parse: impl FnOnce(Duration) -> Result<T, Refused>,
-) -> Result<T, Refused> {
+    parse: impl FnOnce(Duration) -> Result<T, InvalidValue>,
+) -> Result<T, InvalidValue> {
     parse(field.map_or(Ok(Duration::ZERO), duration)?)
 }
 
-/// A lease that its tenant may ask for.
-fn within_quota(lease: Duration, quota: &Quota) -> Result<Duration, Refused> {
+/// Checks a lease against the tenant's maximum.
+fn within_quota(lease: Duration, quota: &Quota) -> Result<Duration, InvalidValue> {
     if lease <= quota.max_lease {
         return Ok(lease);
     }
-    Err(Refused::invalid(format!(
+    Err(InvalidValue::invalid(format!(
         "lease must be at most {} s for this tenant",
         quota.max_lease.as_secs()
     )))
 }
 
-/// What an enum's number means; a number that the contract does not know is refused.
-fn known<E: TryFrom<i32>>(number: i32, what: &str) -> Result<E, Refused> {
-    E::try_from(number).map_err(|_| Refused::invalid(format!("{what} has no value {number}")))
+/// Parses an enum field, rejecting unknown values.
+fn parse_enum<E: TryFrom<i32>>(number: i32, what: &str) -> Result<E, InvalidValue> {
+    E::try_from(number)
+        .map_err(|_| InvalidValue::invalid(format!("{what} has unknown value {number}")))
 }
 
 fn to_duration(duration: Duration) -> Option<prost_types::Duration> {
@@ -70,7 +70,7 @@ fn to_timestamp(Timestamp(micros): Timestamp) -> prost_types::Timestamp {
 }
 
 fn stored_response(
-    bad: &mut Violations,
+    violations: &mut Violations,
     field: &str,
     response: proto::StoredResponse,
     limits: &Limits,
@@ -81,7 +81,7 @@ fn stored_response(
         .into_iter()
         .map(|h| (h.name, h.value.to_vec()));
     StoredResponse::parse(
-        bad,
+        violations,
         field,
         response.status,
         headers.collect(),
@@ -109,19 +109,16 @@ fn to_lost(reason: LossReason) -> proto::Lost {
     let (reason, detail) = match reason {
         LossReason::NotFound => (
             Reason::NotFound,
-            "nothing is known under this name and token",
+            "no claim or lock found for this name and token",
         ),
-        LossReason::TakenOver => (
-            Reason::TakenOver,
-            "somebody else holds it, or held it since",
-        ),
+        LossReason::TakenOver => (Reason::TakenOver, "taken over by another holder"),
         LossReason::Released => (
             Reason::Released,
-            "it was released or abandoned with this token",
+            "already released or abandoned with this token",
         ),
-        LossReason::Forced => (Reason::Forced, "an operator took it away"),
+        LossReason::Forced => (Reason::Forced, "revoked by an operator"),
         LossReason::Completed => (Reason::Completed, "the claim is completed"),
-        LossReason::LeaseOver => (Reason::LeaseOver, "the lease on the lock ended"),
+        LossReason::LeaseOver => (Reason::LeaseOver, "the lock's lease expired"),
     };
     proto::Lost {
         reason: reason.into(),
@@ -129,7 +126,7 @@ fn to_lost(reason: LossReason) -> proto::Lost {
     }
 }
 
-/// A renewal's answer, in whichever of the two messages.
+/// Maps a renewal result to the outcome type of a response message.
 fn renewed_or_lost<O>(
     outcome: RenewOutcome,
     renewed: impl FnOnce(proto::Renewed) -> O,

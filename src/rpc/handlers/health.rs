@@ -1,5 +1,5 @@
-//! gRPC health: `""` and both services say whether calls can be answered, `redis` and `ledger` whether that tier answers, and
-//! `liveness` follows the process alone.
+//! gRPC health checks. `""` and both service names report readiness, `redis` and `ledger` report
+//! that tier's availability, and `liveness` reports only that the process is running.
 
 use super::admin::Admin;
 use super::coordination::Coordination;
@@ -13,7 +13,7 @@ use tonic_health::pb::health_server::{self, HealthServer};
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 use tonic_health::server::{HealthReporter, HealthService};
 
-/// What health checks are told.
+/// The state reported to health checks.
 #[derive(Clone)]
 pub struct Health {
     reporter: HealthReporter,
@@ -35,7 +35,7 @@ fn status(is_serving: bool) -> ServingStatus {
 }
 
 impl Health {
-    /// Alive, and not serving yet.
+    /// Starts as live but not ready.
     pub async fn new() -> Self {
         let health = Self {
             reporter: HealthReporter::new(),
@@ -48,7 +48,7 @@ impl Health {
         health
     }
 
-    /// Whether calls can be answered.
+    /// Sets whether the server is ready to serve requests.
     pub async fn set_ready(&self, ready: bool) {
         for service in FOLLOW_READINESS {
             self.reporter
@@ -57,12 +57,11 @@ impl Health {
         }
     }
 
-    /// Whether a tier answers, under a name of its own.
+    /// Sets the availability of the storage tier `name`.
     pub async fn set_tier(&self, name: &str, is_up: bool) {
         self.reporter.set_service_status(name, status(is_up)).await;
     }
 
-    /// The service that health checks ask.
     pub(in crate::rpc) fn service(&self) -> HealthServer<WithVersion> {
         HealthServer::new(WithVersion(HealthService::from_health_reporter(
             self.reporter.clone(),
@@ -70,10 +69,10 @@ impl Health {
     }
 }
 
-/// Which version answers, in the metadata of each answer: the standard message has no room for it.
+/// Response metadata key for the server version, which the standard message has no field for.
 const VERSION_KEY: &str = "claimlock-version";
 
-/// gRPC health that tells the version.
+/// The standard health service, with the server version added to each response.
 #[derive(Debug)]
 pub(in crate::rpc) struct WithVersion(HealthService);
 

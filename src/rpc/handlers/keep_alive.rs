@@ -1,14 +1,14 @@
-//! KeepAlive: messages are taken as they come, each is asked by itself, and its answer is handed on as soon as it is there.
+//! The KeepAlive stream. Messages run independently, and each response is sent when it is ready.
 //!
-//! Where many come they are taken in bunches, so that what they ask of the store goes there in one write, and neither the
-//! stream nor the store's connections are woken for each.
+//! Under load, messages are read in batches, so that their store commands share one write and tasks
+//! are not woken for every message.
 //!
-//! A message is taken only once there is room for its answer. So a client that does not read is not read from either, and no
-//! stream takes more memory than its answers in flight and the leases on it.
+//! A message is read only when there is capacity for its response. This applies backpressure to a
+//! client that does not read, and bounds a stream's memory to its in-flight responses and leases.
 
 use super::convert::leases as convert;
 use crate::access::Caller;
-use crate::coordinator::{Coordinator, Counted, LeaseStream};
+use crate::coordinator::{Coordinator, LeaseStream, QuotaGuard};
 use crate::domain::failure::Failure;
 use crate::domain::lease::{KeepAlive, LeaseName, RenewOutcome, Renewal};
 use crate::rpc::middleware::authorization;
@@ -27,121 +27,122 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
-/// Messages that are asked, and answers that are not yet handed on, of one stream.
-const IN_FLIGHT: usize = 1000;
-/// For which part of the shortest lease on the stream messages gather after a bunch of more than one, and how long at most. A
-/// client that says one thing at a time is never kept waiting; one that keeps many leases does not wait for any single answer.
-const GATHER_FOR_A: u32 = 1000;
-const GATHER_AT_MOST: Duration = Duration::from_millis(30);
+/// Maximum running messages plus unsent responses per stream.
+const MAX_IN_FLIGHT: usize = 1000;
+/// After a batch of several messages, reading pauses for the stream's shortest lease divided by
+/// this, up to [`MAX_BATCH_DELAY`]. A client that sends one message at a time is never delayed, and
+/// one with many leases does not block on any single response.
+const BATCH_DELAY_DIVISOR: u32 = 1000;
+const MAX_BATCH_DELAY: Duration = Duration::from_millis(30);
 const METHOD: &str = "claimlock.v1.CoordinationService/KeepAlive";
 
-type Answer = Result<KeepAliveResponse, Status>;
-type Answers = mpsc::Sender<Answer>;
+type ResponseItem = Result<KeepAliveResponse, Status>;
+type ResponseSender = mpsc::Sender<ResponseItem>;
 type Message = Result<Option<KeepAliveRequest>, Status>;
-/// What is told on a stream.
-pub(in crate::rpc) type Told = ReceiverStream<Answer>;
+pub(in crate::rpc) type ResponseStream = ReceiverStream<ResponseItem>;
 
-/// Serves a stream until its client ends it or goes away, or until it drains. It goes on for a moment after that: what is in
-/// flight has to be heard of before it is known what there is to clean up.
+/// Serves a stream until the client closes it or disconnects, or until a drain. The task then waits
+/// for in-flight messages, because their results determine what to clean up.
 pub(super) fn serve(
     coordinator: &Coordinator,
     messages: Streaming<KeepAliveRequest>,
     caller: Caller,
-    counted: Option<Counted>,
+    quota_guard: Option<QuotaGuard>,
     drain: CancellationToken,
-) -> Told {
-    let (answers, told) = mpsc::channel(IN_FLIGHT);
-    let conversation = Conversation {
+) -> ResponseStream {
+    let (sender, responses) = mpsc::channel(MAX_IN_FLIGHT);
+    let task = StreamTask {
         leases: coordinator.open_stream(),
         timeout: coordinator.call_timeout(),
         lock_timeout: coordinator.lock_timeout(),
         caller,
         call: Call::current(),
-        answers,
+        sender,
         in_flight: FuturesUnordered::new(),
         shortest_lease: None,
-        _counted: counted,
+        _quota_guard: quota_guard,
     };
-    let conversing = trace::carried(conversation.hold(messages, drain));
-    // It has turns of its own, and the runtime's count of what they do would cut bunches into pieces.
-    tokio::spawn(tokio::task::unconstrained(conversing));
-    ReceiverStream::new(told)
+    let future = trace::in_current_call(task.run(messages, drain));
+    // The loop yields by itself; tokio's cooperative budget would split batches.
+    tokio::spawn(tokio::task::unconstrained(future));
+    ReceiverStream::new(responses)
 }
 
-/// How a stream came to its end.
-enum End {
-    /// Its client ended it, or went away.
+/// Why a stream ended.
+enum EndReason {
+    /// The client closed the stream or disconnected.
     Closed,
-    /// A message could not be read.
-    Broken(Status),
-    /// The service, or the connection, is about to end.
+    /// A message could not be decoded.
+    DecodeError(Status),
+    /// The server or connection is draining.
     Drained,
-    /// Its caller's credential is good no longer. Leases stand, for whoever has their tokens and another credential.
-    Withdrawn,
+    /// The credential expired or was revoked. Leases remain valid and can be renewed with their
+    /// tokens and a new credential.
+    CredentialInvalid,
 }
 
-struct Conversation {
+struct StreamTask {
     leases: LeaseStream,
     timeout: Duration,
     lock_timeout: Duration,
     caller: Caller,
     call: Option<Call>,
-    answers: Answers,
-    /// Each ends with the lease that a renewal came to.
+    sender: ResponseSender,
+    /// Each future returns the remaining lease if it was a successful renewal.
     in_flight: FuturesUnordered<Pin<Box<dyn Future<Output = Option<Duration>> + Send>>>,
     shortest_lease: Option<Duration>,
-    /// Among the streams of its connection.
-    _counted: Option<Counted>,
+    /// Counts toward the connection's stream quota.
+    _quota_guard: Option<QuotaGuard>,
 }
 
-impl Conversation {
-    async fn hold(mut self, mut messages: Streaming<KeepAliveRequest>, drain: CancellationToken) {
+impl StreamTask {
+    async fn run(mut self, mut messages: Streaming<KeepAliveRequest>, drain: CancellationToken) {
         tokio::select! {
             () = self.leases.ready(Instant::now() + self.timeout) => {}
             () = drain.cancelled() => {}
         }
-        let end = self.take_messages(&mut messages, &drain).await;
+        let end = self.read_messages(&mut messages, &drain).await;
         while self.in_flight.next().await.is_some() {}
-        let Self {
-            leases, answers, ..
-        } = self;
-        // Whoever is told something here may have gone away.
+        let Self { leases, sender, .. } = self;
+        // Send errors are ignored because the client may have disconnected.
         match end {
-            // Its peer may be there, and count on them.
-            End::Closed | End::Broken(_) if stall_detector::was_lately() => drop(leases),
-            End::Closed => leases.end(),
-            End::Broken(status) => {
+            // After a server stall, the client may still be alive and relying on its leases.
+            EndReason::Closed | EndReason::DecodeError(_) if stall_detector::stalled_recently() => {
+                drop(leases)
+            }
+            EndReason::Closed => leases.end(),
+            EndReason::DecodeError(status) => {
                 leases.end();
-                let _ = answers.send(Err(status)).await;
+                let _ = sender.send(Err(status)).await;
             }
-            End::Drained => {
+            EndReason::Drained => {
                 drop(leases);
-                let _ = answers.send(Ok(convert::draining())).await;
-                let _ = answers.send(Err(status::draining())).await;
+                let _ = sender.send(Ok(convert::draining())).await;
+                let _ = sender.send(Err(status::draining())).await;
             }
-            End::Withdrawn => {
+            EndReason::CredentialInvalid => {
                 drop(leases);
                 let why = status::from_failure(Failure::CredentialInvalid);
-                let _ = answers.send(Err(why)).await;
+                let _ = sender.send(Err(why)).await;
             }
         }
     }
 
-    async fn take_messages(
+    async fn read_messages(
         &mut self,
         messages: &mut Streaming<KeepAliveRequest>,
         drain: &CancellationToken,
-    ) -> End {
+    ) -> EndReason {
         let caller = self.caller.clone();
-        let mut withdrawn = pin!(caller.ended());
-        let mut room = None;
-        let mut gathers_until: Option<Instant> = None;
-        // Since when messages may have been left lying.
-        let mut left_since: Option<Instant> = None;
+        let mut revoked = pin!(caller.ended());
+        let mut slot = None;
+        let mut paused_until: Option<Instant> = None;
+        // When reading paused: the earliest time at which a buffered message may have arrived.
+        let mut paused_at: Option<Instant> = None;
         loop {
-            let has_room = room.is_some();
-            let gathered = async {
-                match gathers_until {
+            let has_slot = slot.is_some();
+            let resumed = async {
+                match paused_until {
                     Some(at) => tokio::time::sleep_until(at.into()).await,
                     None => std::future::pending().await,
                 }
@@ -149,91 +150,96 @@ impl Conversation {
             tokio::select! {
                 biased;
                 () = drain.cancelled() => {
-                    // What has come by now is answered.
-                    let came = left_since.unwrap_or_else(Instant::now);
-                    while let Some((Ok(Some(message)), room)) = self.next_of_bunch(messages) {
-                        self.take(message, came, room);
+                    // Respond to the messages that have already arrived.
+                    let arrived_at = paused_at.unwrap_or_else(Instant::now);
+                    while let Some((Ok(Some(message)), slot)) = self.try_next_message(messages) {
+                        self.dispatch(message, arrived_at, slot);
                     }
-                    return End::Drained;
+                    return EndReason::Drained;
                 }
-                () = &mut withdrawn => return End::Withdrawn,
-                () = self.answers.closed() => return End::Closed,
+                () = &mut revoked => return EndReason::CredentialInvalid,
+                () = self.sender.closed() => return EndReason::Closed,
                 Some(lease) = self.in_flight.next() => {
-                    let mut answered = Some(lease);
-                    while let Some(lease) = answered {
+                    let mut finished = Some(lease);
+                    while let Some(lease) = finished {
                         let leases = self.shortest_lease.into_iter().chain(lease);
                         self.shortest_lease = leases.min();
-                        answered = self.in_flight.next().now_or_never().flatten();
+                        finished = self.in_flight.next().now_or_never().flatten();
                     }
                 }
-                permit = self.answers.clone().reserve_owned(), if !has_room => match permit {
-                    Ok(permit) => room = Some(permit),
-                    Err(_) => return End::Closed,
+                permit = self.sender.clone().reserve_owned(), if !has_slot => match permit {
+                    Ok(permit) => slot = Some(permit),
+                    Err(_) => return EndReason::Closed,
                 },
-                (name, reason) = self.leases.lost(), if has_room => if let Some(room) = room.take() {
-                    room.send(Ok(convert::lost(name, reason)));
+                (name, reason) = self.leases.lost(), if has_slot => if let Some(slot) = slot.take() {
+                    slot.send(Ok(convert::lost(name, reason)));
                 },
-                () = gathered => gathers_until = None,
-                message = messages.message(), if has_room && gathers_until.is_none() => {
-                    let mut next = room.take().map(|room| (message, room));
+                () = resumed => paused_until = None,
+                message = messages.message(), if has_slot && paused_until.is_none() => {
+                    let mut next = slot.take().map(|slot| (message, slot));
                     let mut taken = 0;
                     let now = Instant::now();
-                    let came = left_since.take().unwrap_or(now);
-                    while let Some((message, room)) = next {
+                    let arrived_at = paused_at.take().unwrap_or(now);
+                    while let Some((message, slot)) = next {
                         match message {
-                            Ok(Some(message)) => self.take(message, came, room),
-                            Ok(None) => return End::Closed,
-                            Err(status) => return match status::of_codec(&status) {
-                                Some(status) => End::Broken(status),
-                                None => End::Closed,
+                            Ok(Some(message)) => self.dispatch(message, arrived_at, slot),
+                            Ok(None) => return EndReason::Closed,
+                            Err(status) => return match status::from_codec_error(&status) {
+                                Some(status) => EndReason::DecodeError(status),
+                                None => EndReason::Closed,
                             },
                         }
                         taken += 1;
-                        next = self.next_of_bunch(messages);
+                        next = self.try_next_message(messages);
                     }
-                    // Not where it ended for want of room: more of them have come already.
-                    let is_behind = self.answers.capacity() == 0;
-                    let gather_for = self.shortest_lease.filter(|_| taken > 1 && !is_behind);
-                    left_since = gather_for.map(|_| now);
-                    gathers_until = gather_for
-                        .map(|lease| Instant::now() + (lease / GATHER_FOR_A).min(GATHER_AT_MOST));
+                    // Do not pause if the batch ended at capacity: more messages are waiting.
+                    let is_behind = self.sender.capacity() == 0;
+                    let delay_basis = self.shortest_lease.filter(|_| taken > 1 && !is_behind);
+                    paused_at = delay_basis.map(|_| now);
+                    paused_until = delay_basis
+                        .map(|lease| Instant::now() + (lease / BATCH_DELAY_DIVISOR).min(MAX_BATCH_DELAY));
                 }
             }
         }
     }
 
-    /// The next message, if it has come and there is room for its answer.
-    fn next_of_bunch(
+    /// Returns the next message if it has arrived and there is capacity for its response.
+    fn try_next_message(
         &self,
         messages: &mut Streaming<KeepAliveRequest>,
-    ) -> Option<(Message, OwnedPermit<Answer>)> {
-        let room = self.answers.clone().try_reserve_owned().ok()?;
-        Some((messages.message().now_or_never()?, room))
+    ) -> Option<(Message, OwnedPermit<ResponseItem>)> {
+        let slot = self.sender.clone().try_reserve_owned().ok()?;
+        Some((messages.message().now_or_never()?, slot))
     }
 
-    fn take(&mut self, mut message: KeepAliveRequest, came: Instant, room: OwnedPermit<Answer>) {
+    fn dispatch(
+        &mut self,
+        mut message: KeepAliveRequest,
+        arrived_at: Instant,
+        slot: OwnedPermit<ResponseItem>,
+    ) {
         let request_id = message.request_id;
         let mut names_tenant = true;
-        let admitted = match &mut message.lease_ref {
+        let authorized = match &mut message.lease_ref {
             Some(lease_ref) => {
                 names_tenant = !lease_ref.tenant.is_empty();
-                authorization::admit(&self.caller, lease_ref)
+                authorization::authorize(&self.caller, lease_ref)
             }
             None => Ok(()),
         };
         let (mut lease_ref, parsed) = convert::keep_alive(message);
-        // It is answered as it was asked.
+        // Echo the tenant as sent, not as filled in by authorization.
         if let Some(lease_ref) = lease_ref.as_mut().filter(|_| !names_tenant) {
             lease_ref.tenant.clear();
         }
-        let message = admitted.and(parsed);
-        // Many messages make one call, whose notes they must not be.
+        let message = authorized.and(parsed);
+        // Give each message its own log context, separate from the stream's.
         let part = self.call.as_ref().map(Call::part);
-        let tell = move |part: Option<&Call>, result| {
-            let answer = || answer(request_id, lease_ref, result);
-            room.send(Ok(match part {
-                Some(part) => part.during(answer),
-                None => answer(),
+        let respond = move |part: Option<&Call>, result| {
+            let build = || to_response(request_id, lease_ref, result);
+            slot.send(Ok(match part {
+                Some(part) => part.during(build),
+                None => build(),
             }));
         };
         match message {
@@ -247,35 +253,37 @@ impl Conversation {
                     | KeepAlive::Detach(LeaseName::Lock(..)) => self.lock_timeout,
                     _ => self.timeout,
                 };
-                let asked = self.leases.take(message, came, Instant::now() + timeout);
+                let pending = self
+                    .leases
+                    .take(message, arrived_at, Instant::now() + timeout);
                 self.in_flight.push(Box::pin(async move {
                     let result = match part.clone() {
-                        Some(part) => part.scope(asked).await,
-                        None => asked.await,
+                        Some(part) => part.scope(pending).await,
+                        None => pending.await,
                     };
                     let lease = match &result {
                         Ok(RenewOutcome::Renewed { lease_left, .. }) if renews => Some(*lease_left),
                         _ => None,
                     };
-                    tell(part.as_ref(), result);
+                    respond(part.as_ref(), result);
                     lease
                 }));
             }
-            Err(failure) => tell(part.as_ref(), Err(failure)),
+            Err(failure) => respond(part.as_ref(), Err(failure)),
         }
     }
 }
 
-fn answer(
+fn to_response(
     request_id: i64,
     lease_ref: Option<LeaseRef>,
     result: Result<RenewOutcome, Failure>,
 ) -> KeepAliveResponse {
     let failure = match result {
-        Ok(outcome) => return convert::kept_alive(request_id, lease_ref, outcome),
+        Ok(outcome) => return convert::keep_alive_response(request_id, lease_ref, outcome),
         Err(failure) => failure,
     };
-    let away = match &failure {
+    let retry_after = match &failure {
         Failure::StoreUnavailable { retry_after, .. } => Some(*retry_after),
         _ => None,
     };
@@ -286,7 +294,7 @@ fn answer(
     KeepAliveResponse {
         request_id,
         lease_ref,
-        outcome: Some(match away {
+        outcome: Some(match retry_after {
             Some(retry_after) => convert::unavailable(retry_after),
             None => Outcome::Error(status::call_error(&status)),
         }),

@@ -1,25 +1,25 @@
-//! Pipeline: calls are taken off the stream in bunches, so that what they ask of the store goes there in one write, and are
-//! answered in bunches, in whatever order they end.
+//! The Pipeline stream. Requests are read in batches, so that their store commands share one write.
+//! Responses are sent in batches, in completion order.
 //!
-//! One task runs all calls of a stream. It never stops polling them while it waits for something else: whoever holds a place in
-//! a queue of the store's driver and does not move on would hold up everybody else's calls.
+//! One task runs all requests of a stream and must keep polling them while it waits for anything
+//! else. An unpolled request in one of the store driver's queues would block all other clients.
 
 mod flow_control;
 
 use super::convert;
-use super::unary::{self, Answered, Terms};
+use super::unary::{self, CallContext, UnaryResult};
 use crate::access::Caller;
-use crate::coordinator::{Coordinator, Counted, Grant};
+use crate::coordinator::{Coordinator, Grant, QuotaGuard};
 use crate::domain::failure::Failure;
 use crate::rpc::deadline::CallerDeadline;
-use crate::rpc::extensions::Unheard;
+use crate::rpc::extensions::DeliveryHook;
 use crate::rpc::middleware::observability::log_failure;
 use crate::rpc::proto::pipeline_request::Call;
 use crate::rpc::proto::pipeline_response::Result as Outcome;
 use crate::rpc::proto::{PipelineRequest, PipelineResponse};
 use crate::rpc::status;
 use crate::trace;
-use flow_control::{Answer, Bunch, Room};
+use flow_control::{Batch, FlowControl, PendingResponse};
 use futures_util::future::{AbortHandle, Abortable};
 use futures_util::stream::FuturesUnordered;
 use prost::Message as _;
@@ -33,72 +33,73 @@ use tokio_stream::Stream as _;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::{Code, Status, Streaming};
 
-pub(super) use flow_control::Told;
+pub(super) use flow_control::ResponseStream;
 
 const METHOD: &str = "claimlock.v1.CoordinationService/Pipeline";
-/// How many messages are taken, and how many answers gathered, before other tasks have their turn.
-const BUNCH: usize = 256;
-/// By how much less is expected of the next answer to a claim after one that was small: one part in so many.
-const FORGETS: usize = 16;
-/// However small they were, this part of the largest is expected at least: should all that run have a large one after all, they take
-/// so many times the room that there is, and no more.
-const LARGEST_FOR_LEAST: usize = 4;
+/// Maximum messages read, and responses collected, before yielding to other tasks.
+const BATCH_SIZE: usize = 256;
+/// After a small claim response, the size estimate shrinks by itself divided by this.
+const ESTIMATE_DECAY_DIVISOR: usize = 16;
+/// The estimate never falls below the maximum response size divided by this, so running claims can
+/// exceed the stream's byte limit by at most this factor.
+const MIN_ESTIMATE_DIVISOR: usize = 4;
 
-/// What a call that waits takes of the room at most.
-const WAITING_TAKES: usize = 1024;
+/// Maximum bytes charged for a waiting request.
+const MAX_WAITER_BYTES: usize = 1024;
 
-/// Serves a stream until its client ends it or goes away, or until it drains and all its calls in flight have been answered.
+/// Serves a stream until the client closes it or disconnects, or until a drain has begun and all
+/// in-flight requests have finished.
 pub(super) fn serve(
     coordinator: &Arc<Coordinator>,
     messages: Streaming<PipelineRequest>,
     caller: Caller,
-    counted: Option<Counted>,
+    quota_guard: Option<QuotaGuard>,
     drain: CancellationToken,
-) -> (Told, Unheard) {
+) -> (ResponseStream, DeliveryHook) {
     #[expect(
         clippy::disallowed_methods,
-        reason = "there is no more in it than the stream has room for"
+        reason = "bounded by the stream's flow control"
     )]
-    let (answers, bunches) = mpsc::unbounded_channel();
+    let (sender, batches) = mpsc::unbounded_channel();
     let largest = coordinator.limits().max_response_body;
-    let room = Arc::new(Room::for_answers_up_to(largest));
-    // Of this stream alone, which may have to end before its calls would.
+    let flow = Arc::new(FlowControl::new(largest));
+    // A child token lets this stream end its waiting requests without affecting other streams.
     let drain = drain.child_token();
-    let withdrawn = {
+    let revoked = {
         let caller = caller.clone();
         Box::pin(async move { caller.ended().await })
     };
-    let mut conversation = Conversation {
+    let mut task = StreamTask {
         messages,
         caller,
-        withdrawn,
+        revoked,
         call: trace::Call::current(),
-        answers,
-        room: room.clone(),
+        sender,
+        flow: flow.clone(),
         running: FuturesUnordered::new(),
         cancels: HashMap::new(),
-        bunch: Vec::new(),
+        batch: Vec::new(),
         next: None,
         reserved: 0,
-        lacked_room: false,
+        was_full: false,
         expected: largest,
-        least_expected: largest / LARGEST_FOR_LEAST,
+        min_expected: largest / MIN_ESTIMATE_DIVISOR,
         coordinator: coordinator.clone(),
         drained: Box::pin(drain.clone().cancelled_owned()),
         drain,
         is_draining: false,
         end: None,
     };
-    let conversing = std::future::poll_fn(move |cx| conversation.turn(cx));
-    // It has turns of its own, and the runtime's count of what they do would end them early.
-    tokio::spawn(tokio::task::unconstrained(conversing));
-    let told = Told {
-        bunches,
-        bunch: Vec::new().into_iter(),
-        room: room.clone(),
-        counted,
+    let future = std::future::poll_fn(move |cx| task.poll_batch(cx));
+    // The task yields by itself; tokio's cooperative budget would split batches.
+    tokio::spawn(tokio::task::unconstrained(future));
+    let responses = ResponseStream {
+        batches,
+        batch: Vec::new().into_iter(),
+        flow: flow.clone(),
+        quota_guard,
     };
-    (told, Unheard(room))
+    (responses, DeliveryHook(flow))
 }
 
 fn waits(message: &PipelineRequest) -> bool {
@@ -109,49 +110,49 @@ fn waits(message: &PipelineRequest) -> bool {
     })
 }
 
-struct Conversation {
+struct StreamTask {
     coordinator: Arc<Coordinator>,
     messages: Streaming<PipelineRequest>,
     caller: Caller,
-    /// Ready once the caller's credential is good no longer.
-    withdrawn: Pin<Box<dyn Future<Output = ()> + Send>>,
+    /// Ready when the caller's credential expires or is revoked.
+    revoked: Pin<Box<dyn Future<Output = ()> + Send>>,
     call: Option<trace::Call>,
-    answers: mpsc::UnboundedSender<Bunch>,
-    room: Arc<Room>,
-    running: FuturesUnordered<Running>,
-    /// By request_id, of all that run.
+    sender: mpsc::UnboundedSender<Batch>,
+    flow: Arc<FlowControl>,
+    running: FuturesUnordered<RunningCall>,
+    /// Abort handles of the running requests, by `request_id`.
     cancels: HashMap<i64, AbortHandle>,
-    /// Answers that are not handed on yet.
-    bunch: Vec<Answer>,
-    /// What was read last, where there was no room for it.
+    /// Responses not yet passed to the response stream.
+    batch: Vec<PendingResponse>,
+    /// A message that was read but is waiting for capacity.
     next: Option<PipelineRequest>,
-    /// Room for the answers to the claims that run. A request of some bytes may be answered with a stored response of a
-    /// megabyte, which it would be too late to make room for then.
+    /// Bytes reserved for the responses of running claims. A tiny request can replay a megabyte, so
+    /// capacity must be reserved in advance.
     reserved: usize,
-    /// For each of them: as for the largest lately.
+    /// Bytes to reserve per claim: a decaying maximum of recent response sizes.
     expected: usize,
-    least_expected: usize,
-    /// Messages were left for want of room.
-    lacked_room: bool,
+    min_expected: usize,
+    /// Reading stopped because the stream was full.
+    was_full: bool,
     drain: CancellationToken,
     drained: Pin<Box<WaitForCancellationFutureOwned>>,
     is_draining: bool,
-    /// No more messages come: how the stream ends once the last call is answered.
+    /// Set when reading has ended: the stream's final status, sent after the last response.
     end: Option<Result<(), Status>>,
 }
 
-impl Conversation {
-    /// Does what there is to do. Ready when the stream is over.
-    fn turn(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        self.room.wakes(cx.waker());
-        if self.room.is_left() {
+impl StreamTask {
+    /// Processes one batch. Ready when the stream has ended.
+    fn poll_batch(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        self.flow.register_reader(cx.waker());
+        if self.flow.is_disconnected() {
             return Poll::Ready(());
         }
         if !self.is_draining && self.drained.as_mut().poll(cx).is_ready() {
             self.is_draining = true;
         }
-        if self.end.is_none() && self.withdrawn.as_mut().poll(cx).is_ready() {
-            // Those that wait see it too, and end by themselves.
+        if self.end.is_none() && self.revoked.as_mut().poll(cx).is_ready() {
+            // Waiting requests watch the credential themselves.
             let refuse = || status::from_failure(Failure::CredentialInvalid);
             let why = match &self.call {
                 Some(call) => call.during(refuse),
@@ -159,41 +160,41 @@ impl Conversation {
             };
             self.end = Some(Err(why));
         }
-        let were_more = self.take_messages(cx);
-        let are_more = self.gather_answers(cx);
-        if !self.bunch.is_empty() {
-            // Where nobody takes it, the client has gone away.
-            let _ = self.answers.send(Ok(std::mem::take(&mut self.bunch)));
+        let more_requests = self.read_messages(cx);
+        let more_responses = self.collect_responses(cx);
+        if !self.batch.is_empty() {
+            // Fails only if the client has disconnected.
+            let _ = self.sender.send(Ok(std::mem::take(&mut self.batch)));
         }
         if self.running.is_empty() && (self.is_draining || self.end.is_some()) {
             let end = self.end.take().unwrap_or_else(|| Err(status::draining()));
             if let Err(status) = end {
-                let _ = self.answers.send(Err(status));
+                let _ = self.sender.send(Err(status));
             }
             return Poll::Ready(());
         }
-        // Calls that ended may have made room, of which nobody else tells.
-        let has_room_again =
-            std::mem::take(&mut self.lacked_room) && self.room.is_there(self.reserved);
-        if were_more || are_more || has_room_again {
+        // Finished requests may have freed reserved capacity, which triggers no other wakeup.
+        let capacity_freed =
+            std::mem::take(&mut self.was_full) && self.flow.has_capacity(self.reserved);
+        if more_requests || more_responses || capacity_freed {
             cx.waker().wake_by_ref();
         }
         Poll::Pending
     }
 
-    /// Takes the messages that have come, as far as there is room. Returns whether there may be more.
-    fn take_messages(&mut self, cx: &mut Context<'_>) -> bool {
-        for _ in 0..BUNCH {
-            let has_room = self.room.is_there(self.reserved);
-            self.lacked_room |= !has_room;
+    /// Reads available messages while there is capacity. Returns whether there may be more.
+    fn read_messages(&mut self, cx: &mut Context<'_>) -> bool {
+        for _ in 0..BATCH_SIZE {
+            let has_capacity = self.flow.has_capacity(self.reserved);
+            self.was_full |= !has_capacity;
             let Some(message) = self.next_message(cx) else {
                 return false;
             };
-            if !has_room && !self.goes_first(&message) {
+            if !has_capacity && !self.has_priority(&message) {
                 self.next = Some(message);
                 return false;
             }
-            self.take(message);
+            self.dispatch(message);
         }
         true
     }
@@ -210,20 +211,22 @@ impl Conversation {
             Poll::Ready(Some(Ok(message))) => return Some(message),
             Poll::Ready(None) => self.end = Some(Ok(())),
             Poll::Ready(Some(Err(status))) => {
-                let told = status::of_codec(&status);
-                if told.is_some() {
-                    // Nothing more is read, which clients have to hear of before those that wait are answered.
+                let error = status::from_codec_error(&status);
+                if error.is_some() {
+                    // End waiting requests now, so that the client learns promptly that reading has
+                    // stopped.
                     self.drain.cancel();
                 }
-                // What the codec did not say is said of a client that went away.
-                self.end = Some(told.map_or(Ok(()), Err));
+                // Any error other than a codec error means that the client disconnected.
+                self.end = Some(error.map_or(Ok(()), Err));
             }
         }
         None
     }
 
-    /// Whether a message is taken though there is no room: what those on a full stream wait for is not to wait behind them.
-    fn goes_first(&self, message: &PipelineRequest) -> bool {
+    /// Whether a message is accepted on a full stream. Requests that can unblock waiters must not
+    /// queue behind them.
+    fn has_priority(&self, message: &PipelineRequest) -> bool {
         match &message.call {
             Some(Call::Cancel(_)) => true,
             Some(
@@ -232,16 +235,16 @@ impl Conversation {
                 | Call::ReleaseLock(_)
                 | Call::RenewClaim(_)
                 | Call::RenewLock(_),
-            ) => self.room.has_reserve(),
+            ) => self.flow.has_reserve(),
             Some(Call::Claim(_) | Call::AcquireLock(_)) | None => false,
         }
     }
 
-    fn take(&mut self, message: PipelineRequest) {
+    fn dispatch(&mut self, message: PipelineRequest) {
         let request_id = message.request_id;
         let running = self.cancels.get(&request_id);
         if let Some(Call::Cancel(_)) = message.call {
-            // One that has been answered meanwhile is over.
+            // Cancelling a finished request has no effect.
             if let Some(running) = running {
                 running.abort();
             }
@@ -249,11 +252,12 @@ impl Conversation {
         }
         let waits = waits(&message);
         let bytes = match waits {
-            // Its request is read and gone by then. A stream full of those that wait would leave no room for what they wait for.
-            true => message.encoded_len().min(WAITING_TAKES),
+            // A waiter's request is freed after parsing. Charging its full size could leave no
+            // capacity for the request that would unblock it.
+            true => message.encoded_len().min(MAX_WAITER_BYTES),
             false => message.encoded_len(),
         };
-        self.room.enter(bytes);
+        self.flow.record_request(bytes);
         let part = self.call.as_ref().map(trace::Call::part);
         let parsed = match self.is_draining {
             true => Err(Failure::Draining),
@@ -262,13 +266,13 @@ impl Conversation {
         match parsed {
             Ok((call, timeout)) => {
                 let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
-                let terms = Terms {
+                let context = CallContext {
                     deadline: deadline.map(CallerDeadline),
                     drain: self.drain.clone(),
                     caller: self.caller.clone(),
-                    listener: waits.then(|| self.room.clone() as _),
+                    capacity: waits.then(|| self.flow.clone() as _),
                 };
-                self.start(request_id, bytes, call, terms, part);
+                self.start(request_id, bytes, call, context, part);
             }
             Err(failure) => {
                 let refuse = || failed(&status::from_failure(failure));
@@ -276,7 +280,7 @@ impl Conversation {
                     Some(part) => part.during(refuse),
                     None => refuse(),
                 };
-                self.answer(request_id, bytes, (outcome, None));
+                self.push_response(request_id, bytes, (outcome, None));
             }
         }
     }
@@ -286,62 +290,62 @@ impl Conversation {
         request_id: i64,
         bytes: usize,
         call: Call,
-        terms: Terms,
+        context: CallContext,
         part: Option<trace::Call>,
     ) {
-        // One that waits may do so for long, and is not to keep others from being read: it takes room when it asks.
+        // A long wait must not block reading, so a waiter reserves capacity only for each attempt.
         let reserved = match &call {
             Call::Claim(claim) if !unary::waits(claim.wait) => self.expected,
             _ => 0,
         };
         self.reserved += reserved;
-        let asking = ask(self.coordinator.clone(), call, terms);
-        let asking: Asking = match part {
-            Some(part) => Box::pin(part.scope(asking)),
-            None => Box::pin(asking),
+        let future = execute(self.coordinator.clone(), call, context);
+        let future: CallFuture = match part {
+            Some(part) => Box::pin(part.scope(future)),
+            None => Box::pin(future),
         };
         let (cancel, registration) = AbortHandle::new_pair();
         self.cancels.insert(request_id, cancel);
-        self.running.push(Running {
+        self.running.push(RunningCall {
             request_id,
             bytes,
             reserved,
-            asking: Abortable::new(asking, registration),
+            future: Abortable::new(future, registration),
         });
     }
 
-    /// Gathers answers to calls that have ended. Returns whether there may be more.
-    fn gather_answers(&mut self, cx: &mut Context<'_>) -> bool {
-        for _ in 0..BUNCH {
+    /// Collects the responses of finished requests. Returns whether there may be more.
+    fn collect_responses(&mut self, cx: &mut Context<'_>) -> bool {
+        for _ in 0..BATCH_SIZE {
             let Poll::Ready(Some(ended)) = Pin::new(&mut self.running).poll_next(cx) else {
                 return false;
             };
             self.cancels.remove(&ended.request_id);
             self.reserved -= ended.reserved;
-            let answer = self.answer(ended.request_id, ended.bytes, ended.answer);
+            let size = self.push_response(ended.request_id, ended.bytes, ended.result);
             if ended.reserved > 0 {
-                let forgetting = self.expected - self.expected / FORGETS;
-                self.expected = answer.max(forgetting).max(self.least_expected);
+                let decayed = self.expected - self.expected / ESTIMATE_DECAY_DIVISOR;
+                self.expected = size.max(decayed).max(self.min_expected);
             }
         }
         true
     }
 
-    /// Returns how many bytes the answer has.
-    fn answer(
+    /// Adds a response to the batch and returns its encoded size.
+    fn push_response(
         &mut self,
         request_id: i64,
         request: usize,
-        answer: (Outcome, Option<Grant>),
+        result: (Outcome, Option<Grant>),
     ) -> usize {
-        let (outcome, grant) = answer;
+        let (outcome, grant) = result;
         let response = PipelineResponse {
             request_id,
             result: Some(outcome),
         };
         let bytes = response.encoded_len();
-        self.room.is_answered(request, bytes);
-        self.bunch.push(Answer {
+        self.flow.record_response(request, bytes);
+        self.batch.push(PendingResponse {
             response,
             bytes,
             grant,
@@ -350,70 +354,76 @@ impl Conversation {
     }
 }
 
-type Asking = Pin<Box<dyn Future<Output = (Outcome, Option<Grant>)> + Send>>;
+type CallFuture = Pin<Box<dyn Future<Output = (Outcome, Option<Grant>)> + Send>>;
 
-/// A call that runs.
-struct Running {
+/// A running request.
+struct RunningCall {
     request_id: i64,
     bytes: usize,
     reserved: usize,
-    asking: Abortable<Asking>,
+    future: Abortable<CallFuture>,
 }
 
-struct Ended {
+struct FinishedCall {
     request_id: i64,
     bytes: usize,
     reserved: usize,
-    answer: (Outcome, Option<Grant>),
+    result: (Outcome, Option<Grant>),
 }
 
-impl Future for Running {
-    type Output = Ended;
+impl Future for RunningCall {
+    type Output = FinishedCall;
 
-    /// Dropped once it is ready, it takes back what a call that was cancelled may have got.
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Ended> {
-        let answer = match ready!(Pin::new(&mut self.asking).poll(cx)) {
-            Ok(answer) => answer,
+    /// The future is dropped once ready, which rolls back any grant of a cancelled request.
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<FinishedCall> {
+        let result = match ready!(Pin::new(&mut self.future).poll(cx)) {
+            Ok(result) => result,
             Err(_) => (failed(&status::from_failure(Failure::Cancelled)), None),
         };
-        Poll::Ready(Ended {
+        Poll::Ready(FinishedCall {
             request_id: self.request_id,
             bytes: self.bytes,
             reserved: self.reserved,
-            answer,
+            result,
         })
     }
 }
 
-/// Asks as the unary call would.
-async fn ask(coordinator: Arc<Coordinator>, call: Call, terms: Terms) -> (Outcome, Option<Grant>) {
+/// Executes a request through the same code as its unary RPC.
+async fn execute(
+    coordinator: Arc<Coordinator>,
+    call: Call,
+    context: CallContext,
+) -> (Outcome, Option<Grant>) {
     let on = &*coordinator;
-    let answered = match call {
-        Call::Claim(call) => as_outcome(unary::answer(call, on, terms).await, Outcome::Claim),
+    let result = match call {
+        Call::Claim(call) => as_outcome(unary::handle(call, on, context).await, Outcome::Claim),
         Call::RenewClaim(call) => {
-            as_outcome(unary::answer(call, on, terms).await, Outcome::RenewClaim)
+            as_outcome(unary::handle(call, on, context).await, Outcome::RenewClaim)
         }
-        Call::Complete(call) => as_outcome(unary::answer(call, on, terms).await, Outcome::Complete),
-        Call::Abandon(call) => as_outcome(unary::answer(call, on, terms).await, Outcome::Abandon),
+        Call::Complete(call) => {
+            as_outcome(unary::handle(call, on, context).await, Outcome::Complete)
+        }
+        Call::Abandon(call) => as_outcome(unary::handle(call, on, context).await, Outcome::Abandon),
         Call::AcquireLock(call) => {
-            as_outcome(unary::answer(call, on, terms).await, Outcome::AcquireLock)
+            as_outcome(unary::handle(call, on, context).await, Outcome::AcquireLock)
         }
         Call::RenewLock(call) => {
-            as_outcome(unary::answer(call, on, terms).await, Outcome::RenewLock)
+            as_outcome(unary::handle(call, on, context).await, Outcome::RenewLock)
         }
         Call::ReleaseLock(call) => {
-            as_outcome(unary::answer(call, on, terms).await, Outcome::ReleaseLock)
+            as_outcome(unary::handle(call, on, context).await, Outcome::ReleaseLock)
         }
         Call::Cancel(_) => Err(status::from_failure(Failure::Cancelled)),
     };
-    answered.unwrap_or_else(|status| (failed(&status), None))
+    result.unwrap_or_else(|status| (failed(&status), None))
 }
 
-fn as_outcome<T>(answered: Answered<T>, outcome: fn(T) -> Outcome) -> Answered<Outcome> {
-    answered.map(|(answer, grant)| (outcome(answer), grant))
+fn as_outcome<T>(result: UnaryResult<T>, outcome: fn(T) -> Outcome) -> UnaryResult<Outcome> {
+    result.map(|(result, grant)| (outcome(result), grant))
 }
 
-/// The answer to a call that failed, which has its line in the log, but for one that was cancelled: nobody was refused anything.
+/// Builds an error outcome and logs it, unless the request was cancelled.
 fn failed(status: &Status) -> Outcome {
     if let Some(part) = trace::Call::current()
         && status.code() != Code::Cancelled

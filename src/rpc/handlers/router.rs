@@ -1,4 +1,4 @@
-//! Leads each call to its service.
+//! Routes each request to its gRPC service.
 
 use super::coordination::Coordination;
 use crate::rpc::proto::coordination_service_server::{CoordinationServiceServer, SERVICE_NAME};
@@ -11,14 +11,14 @@ use std::pin::Pin;
 use tonic::codegen::StdError;
 use tonic::service::Routes;
 
-/// All that is served. Nearly every call is one to the first, which is asked without a router.
+/// All services. `CoordinationService` receives nearly all requests, so it bypasses tonic's router.
 #[derive(Clone, Debug)]
-pub(in crate::rpc) struct Services {
+pub(in crate::rpc) struct Router {
     pub(in crate::rpc) coordination: CoordinationServiceServer<Coordination>,
     pub(in crate::rpc) others: Routes,
 }
 
-impl<B> Service<Request<B>> for Services
+impl<B> Service<Request<B>> for Router
 where
     B: Body<Data = Bytes> + Send + 'static,
     B::Error: Into<StdError> + Send + 'static,
@@ -27,9 +27,9 @@ where
     type Error = Infallible;
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Infallible>> + Send>>;
 
-    /// Either is always ready.
+    /// Skips `poll_ready`, because both services are always ready.
     fn call(&self, request: Request<B>) -> Self::Future {
-        if is_of(SERVICE_NAME, request.uri().path()) {
+        if is_method_of(SERVICE_NAME, request.uri().path()) {
             tower::Service::call(&mut self.coordination.clone(), request)
         } else {
             Box::pin(tower::Service::call(&mut self.others.clone(), request))
@@ -37,8 +37,7 @@ where
     }
 }
 
-/// Whether a path is that of a service's method.
-fn is_of(service: &str, path: &str) -> bool {
+fn is_method_of(service: &str, path: &str) -> bool {
     let rest = path
         .strip_prefix('/')
         .and_then(|path| path.strip_prefix(service));

@@ -1,12 +1,12 @@
-//! The calls that have one answer, whichever way they come in: each is parsed, asked and mapped here, and nowhere else.
+//! Claim and lock operations, shared by the unary RPCs and the Pipeline stream.
 
 use super::convert;
 use crate::access::Caller;
-use crate::coordinator::{Begins, Coordinator, Grant, Listener};
+use crate::coordinator::{Coordinator, Grant, RequestKind, ResponseCapacity};
 use crate::domain::failure::Failure;
 use crate::rpc::deadline::{CallerDeadline, TimeLimit};
-use crate::rpc::extensions::Arrived;
-use crate::rpc::middleware::authorization::{OfTenant, admit};
+use crate::rpc::extensions::RequestContext;
+use crate::rpc::middleware::authorization::{TenantRequest, authorize};
 use crate::rpc::proto::{
     AbandonRequest, AbandonResponse, AcquireLockRequest, AcquireLockResponse, ClaimRequest,
     ClaimResponse, CompleteRequest, CompleteResponse, ReleaseLockRequest, ReleaseLockResponse,
@@ -18,58 +18,55 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Status};
 
-/// No call waits for longer.
-const LONGEST_WAIT: Duration = Duration::from_secs(3600);
+const MAX_WAIT: Duration = Duration::from_secs(3600);
 
-/// How a call came in.
+/// Per-request context, independent of whether the request is unary or pipelined.
 #[derive(Clone, Debug)]
-pub(super) struct Terms {
-    /// When its caller stops listening, if it said so.
+pub(super) struct CallContext {
     pub(super) deadline: Option<CallerDeadline>,
-    /// Cancelled when it has to stop waiting because the service, or its connection, is about to end.
+    /// Cancelled when the request must stop waiting because the server or connection is draining.
     pub(super) drain: CancellationToken,
-    /// Who asks.
     pub(super) caller: Caller,
-    /// Who is told of it, where many calls that wait have one.
-    pub(super) listener: Option<Arc<dyn Listener>>,
+    /// The response capacity shared by the waiting requests of a Pipeline stream.
+    pub(super) capacity: Option<Arc<dyn ResponseCapacity>>,
 }
 
-impl Terms {
+impl CallContext {
     pub(super) fn of<T>(request: &Request<T>) -> Self {
-        let arrived = Arrived::of(request);
+        let context = RequestContext::of(request);
         Self {
-            deadline: arrived.deadline,
-            drain: arrived.ending.drain.clone(),
-            caller: arrived.caller.clone(),
-            listener: None,
+            deadline: context.deadline,
+            drain: context.shutdown.drain.clone(),
+            caller: context.caller.clone(),
+            capacity: None,
         }
     }
 
-    /// Asks for what may be waited for. Once its caller's credential is good no longer that ends as at a drain, which leaves the
-    /// place in the queue to whoever comes back with the same token and another credential.
-    async fn ask<T, F>(
+    /// Runs an operation that may wait. If the credential expires or is revoked, the wait ends as
+    /// in a drain, so a retry with the same token and a new credential keeps its queue position.
+    async fn run_cancellable<T, F>(
         self,
         waits: bool,
-        ask: impl FnOnce(CancellationToken) -> F,
+        execute: impl FnOnce(CancellationToken) -> F,
     ) -> Result<T, Failure>
     where
         F: Future<Output = Result<T, Failure>>,
     {
         if !waits || !self.caller.has_credential() {
-            return ask(self.drain).await;
+            return execute(self.drain).await;
         }
         let drain = self.drain.child_token();
-        let mut asked = Box::pin(ask(drain.clone()));
+        let mut pending = Box::pin(execute(drain.clone()));
         let result = tokio::select! {
             biased;
-            result = &mut asked => result,
+            result = &mut pending => result,
             () = self.caller.ended() => {
                 drain.cancel();
-                asked.await
+                pending.await
             }
         };
         match result {
-            Err(Failure::Draining) => self.caller.is_good().and(Err(Failure::Draining)),
+            Err(Failure::Draining) => self.caller.check_valid().and(Err(Failure::Draining)),
             result => result,
         }
     }
@@ -78,162 +75,188 @@ impl Terms {
         TimeLimit::within(self.deadline, timeout)
     }
 
-    /// That of a call that may wait; one that asks for nonsense is refused soon anyway.
+    /// The time limit of a request that may wait. An invalid `wait` is rejected later, in parsing.
     fn limit_with_wait(&self, timeout: Duration, wait: Option<prost_types::Duration>) -> TimeLimit {
         let wait = wait.and_then(|wait| convert::duration(wait).ok());
-        let wait = wait.unwrap_or_default().min(LONGEST_WAIT);
-        // Whoever waited in vain leaves the queue and then tries a last time: each may take as long as a call.
+        let wait = wait.unwrap_or_default().min(MAX_WAIT);
+        // After a wait times out, leaving the queue and the final attempt each get a full timeout.
         let calls = if wait.is_zero() { 1 } else { 2 };
         TimeLimit::within(self.deadline, timeout * calls + wait)
     }
 }
 
-/// An answer, and the grant that stands once its caller has heard of it.
-pub(super) type Answered<T> = Result<(T, Option<Grant>), Status>;
+/// A response and its grant, if any. The grant is rolled back unless the response is delivered.
+pub(super) type UnaryResult<T> = Result<(T, Option<Grant>), Status>;
 
-/// A call that has one answer.
-pub(super) trait Ask: OfTenant + Send + 'static {
-    /// Its answer.
-    type Answer: prost::Message + 'static;
+/// A request with exactly one response.
+pub(super) trait UnaryRequest: TenantRequest + Send + 'static {
+    type Response: prost::Message + 'static;
 
-    /// What it begins, which is what quotas are for. What finishes work that somebody has got begins nothing.
-    fn begins(&self) -> Option<Begins> {
+    /// How the request is charged to quotas. Requests that renew or finish granted work are exempt.
+    fn quota_kind(&self) -> Option<RequestKind> {
         None
     }
 
-    /// Parses, asks and maps.
-    fn ask(
+    /// Parses the request, calls the coordinator and maps the result.
+    fn execute(
         self,
         coordinator: &Coordinator,
-        terms: Terms,
-    ) -> impl Future<Output = Answered<Self::Answer>> + Send;
+        context: CallContext,
+    ) -> impl Future<Output = UnaryResult<Self::Response>> + Send;
 }
 
-/// Asks it if its caller may, and its tenant has room for it.
-pub(super) async fn answer<M: Ask>(
+/// Authorizes the request, checks its tenant's quota and executes it.
+pub(super) async fn handle<M: UnaryRequest>(
     mut message: M,
     coordinator: &Coordinator,
-    terms: Terms,
-) -> Answered<M::Answer> {
-    admit(&terms.caller, &mut message).map_err(status::from_failure)?;
-    let _counted = match message.begins() {
-        Some(begins) => {
-            let (_, tenant) = message.takes();
-            let entered = coordinator.quotas().enter(tenant, begins);
+    context: CallContext,
+) -> UnaryResult<M::Response> {
+    authorize(&context.caller, &mut message).map_err(status::from_failure)?;
+    let _quota_guard = match message.quota_kind() {
+        Some(quota_kind) => {
+            let (_, tenant) = message.role_and_tenant();
+            let entered = coordinator.quotas().enter(tenant, quota_kind);
             entered.map_err(status::from_failure)?
         }
         None => None,
     };
-    message.ask(coordinator, terms).await
+    message.execute(coordinator, context).await
 }
 
-/// Whether a call may wait that has this field.
+/// Whether a request's `wait` field is positive.
 pub(super) fn waits(wait: Option<prost_types::Duration>) -> bool {
     wait.is_some_and(|wait| wait.seconds > 0 || wait.nanos > 0)
 }
 
-/// An answer that grants nothing.
-fn plain<T>(limit: TimeLimit, result: Result<T, Failure>) -> Answered<T> {
-    Ok((limit.tell(result)?, None))
+fn without_grant<T>(limit: TimeLimit, result: Result<T, Failure>) -> UnaryResult<T> {
+    Ok((limit.map_failure(result)?, None))
 }
 
-impl Ask for ClaimRequest {
-    type Answer = ClaimResponse;
+impl UnaryRequest for ClaimRequest {
+    type Response = ClaimResponse;
 
-    fn begins(&self) -> Option<Begins> {
-        Some(Begins::Work {
+    fn quota_kind(&self) -> Option<RequestKind> {
+        Some(RequestKind::Work {
             waits: waits(self.wait),
         })
     }
 
-    async fn ask(self, coordinator: &Coordinator, terms: Terms) -> Answered<ClaimResponse> {
-        let limit = terms.limit_with_wait(coordinator.call_timeout(), self.wait);
+    async fn execute(
+        self,
+        coordinator: &Coordinator,
+        context: CallContext,
+    ) -> UnaryResult<ClaimResponse> {
+        let limit = context.limit_with_wait(coordinator.call_timeout(), self.wait);
         let waits = waits(self.wait);
         let claim = convert::claims::claim(self, coordinator.limits());
-        let listener = terms.listener.clone();
-        let asked = terms.ask(waits, |drain| async move {
-            let time = limit.with(drain);
-            coordinator.claim(claim?, time, listener).await
+        let capacity = context.capacity.clone();
+        let pending = context.run_cancellable(waits, |drain| async move {
+            let time = limit.with_drain(drain);
+            coordinator.claim(claim?, time, capacity).await
         });
-        let (outcome, grant) = limit.tell(asked.await)?;
+        let (outcome, grant) = limit.map_failure(pending.await)?;
         Ok((convert::claims::claim_response(outcome), grant))
     }
 }
 
-impl Ask for RenewClaimRequest {
-    type Answer = RenewClaimResponse;
+impl UnaryRequest for RenewClaimRequest {
+    type Response = RenewClaimResponse;
 
-    async fn ask(self, coordinator: &Coordinator, terms: Terms) -> Answered<RenewClaimResponse> {
-        let limit = terms.limit(coordinator.call_timeout());
+    async fn execute(
+        self,
+        coordinator: &Coordinator,
+        context: CallContext,
+    ) -> UnaryResult<RenewClaimResponse> {
+        let limit = context.limit(coordinator.call_timeout());
         let renewal = convert::claims::renew_claim(self);
         let result = async { coordinator.renew_claim(renewal?, limit.at).await };
-        plain(limit, result.await.map(convert::claims::renew_response))
+        without_grant(limit, result.await.map(convert::claims::renew_response))
     }
 }
 
-impl Ask for CompleteRequest {
-    type Answer = CompleteResponse;
+impl UnaryRequest for CompleteRequest {
+    type Response = CompleteResponse;
 
-    async fn ask(self, coordinator: &Coordinator, terms: Terms) -> Answered<CompleteResponse> {
-        let limit = terms.limit(coordinator.call_timeout());
+    async fn execute(
+        self,
+        coordinator: &Coordinator,
+        context: CallContext,
+    ) -> UnaryResult<CompleteResponse> {
+        let limit = context.limit(coordinator.call_timeout());
         let completion = convert::claims::complete(self, coordinator.limits());
         let result = async { coordinator.complete(completion?, limit.at).await };
-        plain(limit, result.await.map(convert::claims::complete_response))
+        without_grant(limit, result.await.map(convert::claims::complete_response))
     }
 }
 
-impl Ask for AbandonRequest {
-    type Answer = AbandonResponse;
+impl UnaryRequest for AbandonRequest {
+    type Response = AbandonResponse;
 
-    async fn ask(self, coordinator: &Coordinator, terms: Terms) -> Answered<AbandonResponse> {
-        let limit = terms.limit(coordinator.call_timeout());
+    async fn execute(
+        self,
+        coordinator: &Coordinator,
+        context: CallContext,
+    ) -> UnaryResult<AbandonResponse> {
+        let limit = context.limit(coordinator.call_timeout());
         let abandonment = convert::claims::abandon(self);
         let result = async { coordinator.abandon(abandonment?, limit.at).await };
-        plain(limit, result.await.map(convert::claims::abandon_response))
+        without_grant(limit, result.await.map(convert::claims::abandon_response))
     }
 }
 
-impl Ask for AcquireLockRequest {
-    type Answer = AcquireLockResponse;
+impl UnaryRequest for AcquireLockRequest {
+    type Response = AcquireLockResponse;
 
-    fn begins(&self) -> Option<Begins> {
-        Some(Begins::Work {
+    fn quota_kind(&self) -> Option<RequestKind> {
+        Some(RequestKind::Work {
             waits: waits(self.wait),
         })
     }
 
-    async fn ask(self, coordinator: &Coordinator, terms: Terms) -> Answered<AcquireLockResponse> {
-        let limit = terms.limit_with_wait(coordinator.lock_timeout(), self.wait);
+    async fn execute(
+        self,
+        coordinator: &Coordinator,
+        context: CallContext,
+    ) -> UnaryResult<AcquireLockResponse> {
+        let limit = context.limit_with_wait(coordinator.lock_timeout(), self.wait);
         let waits = waits(self.wait);
         let acquisition = convert::locks::acquire(self, coordinator.limits());
-        let asked = terms.ask(waits, |drain| async move {
+        let pending = context.run_cancellable(waits, |drain| async move {
             coordinator
-                .acquire_lock(acquisition?, limit.with(drain))
+                .acquire_lock(acquisition?, limit.with_drain(drain))
                 .await
         });
-        let (outcome, grant) = limit.tell(asked.await)?;
+        let (outcome, grant) = limit.map_failure(pending.await)?;
         Ok((convert::locks::acquire_response(outcome), grant))
     }
 }
 
-impl Ask for RenewLockRequest {
-    type Answer = RenewLockResponse;
+impl UnaryRequest for RenewLockRequest {
+    type Response = RenewLockResponse;
 
-    async fn ask(self, coordinator: &Coordinator, terms: Terms) -> Answered<RenewLockResponse> {
-        let limit = terms.limit(coordinator.lock_timeout());
+    async fn execute(
+        self,
+        coordinator: &Coordinator,
+        context: CallContext,
+    ) -> UnaryResult<RenewLockResponse> {
+        let limit = context.limit(coordinator.lock_timeout());
         let renewal = convert::locks::renew(self);
         let result = async { coordinator.renew_lock(renewal?, limit.at).await };
-        plain(limit, result.await.map(convert::locks::renew_response))
+        without_grant(limit, result.await.map(convert::locks::renew_response))
     }
 }
 
-impl Ask for ReleaseLockRequest {
-    type Answer = ReleaseLockResponse;
+impl UnaryRequest for ReleaseLockRequest {
+    type Response = ReleaseLockResponse;
 
-    async fn ask(self, coordinator: &Coordinator, terms: Terms) -> Answered<ReleaseLockResponse> {
-        let limit = terms.limit(coordinator.lock_timeout());
+    async fn execute(
+        self,
+        coordinator: &Coordinator,
+        context: CallContext,
+    ) -> UnaryResult<ReleaseLockResponse> {
+        let limit = context.limit(coordinator.lock_timeout());
         let release = convert::locks::release(self);
         let result = async { coordinator.release_lock(release?, limit.at).await };
-        plain(limit, result.await.map(convert::locks::release_response))
+        without_grant(limit, result.await.map(convert::locks::release_response))
     }
 }

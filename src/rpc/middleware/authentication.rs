@@ -4,34 +4,37 @@ use crate::access::Caller;
 use crate::domain::failure::Failure;
 use crate::domain::permit::Role;
 
-/// What a method takes before its requests are looked at.
+/// What a method requires before its messages are decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Door {
-    /// Nothing: whoever routes calls to the service has no credential.
-    Open,
-    /// The role to read, and all the while that it is open: what the service offers is told by streams.
-    Reading,
-    /// A credential. Each request says what else.
-    Guarded,
+pub(super) enum AuthRequirement {
+    /// No credential, because load balancers have none for their health checks.
+    Public,
+    /// The `read` role, for as long as the stream is open. Used for reflection.
+    ReadRole,
+    /// A valid credential. Each message is authorized separately.
+    Authenticated,
 }
 
-impl Door {
-    /// That of the method at this path.
-    pub(super) fn at(path: &str) -> Self {
+impl AuthRequirement {
+    /// The requirement of the method at `path`.
+    pub(super) fn for_path(path: &str) -> Self {
         match path.strip_prefix("/grpc.") {
-            Some(path) if path.starts_with("health.v1.Health/") => Self::Open,
-            Some(path) if path.starts_with("reflection.") => Self::Reading,
-            _ => Self::Guarded,
+            Some(path) if path.starts_with("health.v1.Health/") => Self::Public,
+            Some(path) if path.starts_with("reflection.") => Self::ReadRole,
+            _ => Self::Authenticated,
         }
     }
 }
 
 /// Returns the caller if it meets the requirement.
-pub(super) fn let_in(caller: Caller, door: Door) -> Result<Caller, Failure> {
-    match door {
-        Door::Open => {}
-        Door::Reading => caller.has(Role::Read)?,
-        Door::Guarded => caller.is_good()?,
+pub(super) fn check_requirement(
+    caller: Caller,
+    requirement: AuthRequirement,
+) -> Result<Caller, Failure> {
+    match requirement {
+        AuthRequirement::Public => {}
+        AuthRequirement::ReadRole => caller.has(Role::Read)?,
+        AuthRequirement::Authenticated => caller.check_valid()?,
     }
     Ok(caller)
 }

@@ -1,4 +1,4 @@
-//! Which role each call and each request takes, and whose claims or locks it is about.
+//! Authorization: the role that each request requires, and the tenant it applies to.
 
 use crate::access::Caller;
 use crate::domain::failure::Failure;
@@ -10,23 +10,23 @@ use crate::rpc::proto::{
     ReleaseLockRequest, RenewClaimRequest, RenewLockRequest, ResolveClaimRequest,
 };
 
-/// A request about what one tenant has.
-pub(in crate::rpc) trait OfTenant {
-    /// What it takes to ask it, and the tenant that it names.
-    fn takes(&mut self) -> (Role, &mut String);
+/// A request that applies to one tenant.
+pub(in crate::rpc) trait TenantRequest {
+    /// Returns the required role and the request's tenant field.
+    fn role_and_tenant(&mut self) -> (Role, &mut String);
 }
 
-macro_rules! takes {
+macro_rules! role_and_tenant {
     ($($role:ident: $($request:ident),+;)+) => {$($(
-        impl OfTenant for $request {
-            fn takes(&mut self) -> (Role, &mut String) {
+        impl TenantRequest for $request {
+            fn role_and_tenant(&mut self) -> (Role, &mut String) {
                 (Role::$role, &mut self.tenant)
             }
         }
     )+)+};
 }
 
-takes! {
+role_and_tenant! {
     Claim: ClaimRequest, RenewClaimRequest, CompleteRequest, AbandonRequest;
     Lock: AcquireLockRequest, RenewLockRequest, ReleaseLockRequest;
     Read: GetClaimRequest, GetLockRequest;
@@ -34,26 +34,26 @@ takes! {
     Admin: ForceReleaseLockRequest;
 }
 
-/// A request for a list of what one tenant has, or all that its caller may read.
-pub(in crate::rpc) trait Lists {
-    /// The tenant that it names, unless it is for all. It may not be both, which is seen later.
-    fn lists(&mut self) -> Option<&mut String>;
+/// A request that lists one tenant, or all tenants that the caller may read.
+pub(in crate::rpc) trait ListRequest {
+    /// The tenant field, or `None` for all tenants. Parsing later rejects a request that sets both.
+    fn listed_tenant(&mut self) -> Option<&mut String>;
 }
 
-macro_rules! lists {
+macro_rules! listed_tenant {
     ($($request:ident),+) => {$(
-        impl Lists for $request {
-            fn lists(&mut self) -> Option<&mut String> {
+        impl ListRequest for $request {
+            fn listed_tenant(&mut self) -> Option<&mut String> {
                 (!self.all_tenants || !self.tenant.is_empty()).then_some(&mut self.tenant)
             }
         }
     )+};
 }
 
-lists! { ListClaimsRequest, ListLocksRequest }
+listed_tenant! { ListClaimsRequest, ListLocksRequest }
 
-impl OfTenant for LeaseRef {
-    fn takes(&mut self) -> (Role, &mut String) {
+impl TenantRequest for LeaseRef {
+    fn role_and_tenant(&mut self) -> (Role, &mut String) {
         let role = match self.kind {
             Some(Kind::Claim(_)) => Role::Claim,
             Some(Kind::Lock(_)) | None => Role::Lock,
@@ -62,15 +62,21 @@ impl OfTenant for LeaseRef {
     }
 }
 
-/// Lets a request through that its caller may ask, with its tenant filled in.
-pub(in crate::rpc) fn admit(caller: &Caller, request: &mut impl OfTenant) -> Result<(), Failure> {
-    let (role, tenant) = request.takes();
+/// Checks the caller's role and tenant, and fills in the tenant if the request omits it.
+pub(in crate::rpc) fn authorize(
+    caller: &Caller,
+    request: &mut impl TenantRequest,
+) -> Result<(), Failure> {
+    let (role, tenant) = request.role_and_tenant();
     caller.admit(role, tenant)
 }
 
-/// The same of one for a list.
-pub(in crate::rpc) fn admit_list(caller: &Caller, request: &mut impl Lists) -> Result<(), Failure> {
-    match request.lists() {
+/// Like [`authorize`], for list requests.
+pub(in crate::rpc) fn authorize_list(
+    caller: &Caller,
+    request: &mut impl ListRequest,
+) -> Result<(), Failure> {
+    match request.listed_tenant() {
         Some(tenant) => caller.admit(Role::Read, tenant),
         None => caller.has(Role::Read),
     }

@@ -1,10 +1,10 @@
-//! Sees each call to its end, and records how it was answered.
+//! Records metrics, traces and failure logs for each request.
 
-use super::authentication::Door;
-use super::log_rate_limit::{Line, Sparing};
+use super::authentication::AuthRequirement;
+use super::log_rate_limit::{LogPermit, LogRateLimiter};
 use crate::access::Caller;
 use crate::metrics::{CallMetrics, Code, MethodMetrics, MethodName, Metrics};
-use crate::trace::{Arrival, Call, REFUSALS};
+use crate::trace::{Call, REFUSALS, RequestInfo};
 use http::{HeaderMap, Request};
 use prost::Message as _;
 use prost_types::FileDescriptorSet;
@@ -13,48 +13,49 @@ use std::sync::Arc;
 use std::time::Instant;
 use tonic::Code as GrpcCode;
 
-/// Knows every method that is served.
+/// Holds the per-method metrics and the log rate limiters.
 #[derive(Clone, Debug)]
 pub(in crate::rpc) struct Observer {
     calls: CallMetrics,
-    strangers: Arc<Strangers>,
+    log_limits: Arc<LogLimits>,
 }
 
-/// What is said in the log of those who have shown nothing.
+/// Rate limits for log lines caused by unauthenticated clients.
 #[derive(Debug, Default)]
-pub(in crate::rpc) struct Strangers {
-    calls: Sparing,
-    /// Those with whom no TLS came about.
-    pub(in crate::rpc) handshakes: Sparing,
+pub(in crate::rpc) struct LogLimits {
+    calls: LogRateLimiter,
+    /// Failed TLS handshakes.
+    pub(in crate::rpc) handshakes: LogRateLimiter,
 }
 
 impl Observer {
-    /// Of the services that these descriptors describe.
+    /// Registers metrics for every method in the encoded descriptor sets.
     pub(in crate::rpc) fn new(metrics: &Metrics, descriptors: &[&[u8]]) -> Self {
         Self {
             calls: metrics.calls(descriptors.iter().flat_map(|set| methods(set))),
-            strangers: Arc::default(),
+            log_limits: Arc::default(),
         }
     }
 
-    pub(in crate::rpc) fn strangers(&self) -> &Strangers {
-        &self.strangers
+    pub(in crate::rpc) fn log_limits(&self) -> &LogLimits {
+        &self.log_limits
     }
 
-    /// A call begins that came from this address, and of whom if that is known.
+    /// Starts observing a request.
     pub(in crate::rpc) fn begin<B>(
         &self,
         request: &Request<B>,
         peer: Option<SocketAddr>,
         caller: Option<&Caller>,
-    ) -> Observed {
+    ) -> Observation {
         let path = request.uri().path();
         let method = self.calls.at(path).clone();
-        let is_known = caller.is_some_and(|caller| caller.is_good().is_ok());
-        let is_strangers = !is_known || Door::at(path) == Door::Open;
+        let is_known = caller.is_some_and(|caller| caller.check_valid().is_ok());
+        let is_unauthenticated =
+            !is_known || AuthRequirement::for_path(path) == AuthRequirement::Public;
         let header = |name: &str| request.headers().get(name)?.to_str().ok();
         let authority = request.uri().authority();
-        let call = Call::begin(Arrival {
+        let call = Call::begin(RequestInfo {
             method: method.name(),
             traceparent: header("traceparent"),
             tracestate: header("tracestate"),
@@ -62,19 +63,19 @@ impl Observer {
             peer,
             credential: caller.and_then(Caller::credential),
         });
-        Observed {
+        Observation {
             method,
             started: Instant::now(),
             call,
-            strangers: is_strangers.then(|| self.strangers.clone()),
-            is_answered: false,
+            log_limits: is_unauthenticated.then(|| self.log_limits.clone()),
+            is_finished: false,
         }
     }
 }
 
 fn methods(descriptor_set: &[u8]) -> Vec<MethodName> {
-    let set = FileDescriptorSet::decode(descriptor_set)
-        .expect("the build script made it, or that of a library did");
+    let set =
+        FileDescriptorSet::decode(descriptor_set).expect("generated descriptor sets are valid");
     let mut methods = Vec::new();
     for file in &set.file {
         for service in &file.service {
@@ -89,73 +90,73 @@ fn methods(descriptor_set: &[u8]) -> Vec<MethodName> {
     methods
 }
 
-/// A call on its way. Dropped without an answer, its caller went away.
+/// An in-flight request. Dropping it without a status records a cancellation.
 #[derive(Debug)]
-pub(in crate::rpc) struct Observed {
+pub(in crate::rpc) struct Observation {
     method: Arc<MethodMetrics>,
     started: Instant,
     call: Call,
-    /// None where it is known who asks.
-    strangers: Option<Arc<Strangers>>,
-    is_answered: bool,
+    /// `None` for authenticated callers, whose log lines are not rate limited.
+    log_limits: Option<Arc<LogLimits>>,
+    is_finished: bool,
 }
 
-impl Observed {
+impl Observation {
     pub(in crate::rpc) fn call(&self) -> &Call {
         &self.call
     }
 
-    /// It was answered, if these headers or trailers have a status: the first one counts.
-    pub(in crate::rpc) fn saw(&mut self, headers: &HeaderMap) {
+    /// Records the status in these headers or trailers, if any.
+    pub(in crate::rpc) fn record_headers(&mut self, headers: &HeaderMap) {
         if let Some(code) = code(headers) {
-            self.answered(code);
+            self.finish(code);
         }
     }
 
-    /// It was answered with this code.
-    pub(in crate::rpc) fn answered(&mut self, code: GrpcCode) {
-        if std::mem::replace(&mut self.is_answered, true) {
+    /// Records the final status. Only the first call has an effect.
+    pub(in crate::rpc) fn finish(&mut self, code: GrpcCode) {
+        if std::mem::replace(&mut self.is_finished, true) {
             return;
         }
         self.method
             .handled(Code(code.into()), self.started.elapsed());
-        self.call.answered(word(code), is_failure(code));
+        self.call.record_status(code_name(code), is_failure(code));
         match code {
             GrpcCode::Ok => {}
-            // Nobody was refused anything.
+            // A cancellation is not a rejection, so log it only at debug level.
             GrpcCode::Cancelled => {
                 tracing::debug!(
                     target: REFUSALS,
                     method = self.method.name(),
                     trace_id = self.call.trace_id().map(tracing::field::display),
-                    "the caller went away"
+                    "client disconnected"
                 );
             }
             _ => {
-                let strangers = self.strangers.as_ref().map(|strangers| &strangers.calls);
-                log(self.method.name(), &self.call, code, strangers);
+                let log_limits = self.log_limits.as_ref().map(|log_limits| &log_limits.calls);
+                log(self.method.name(), &self.call, code, log_limits);
             }
         }
     }
 }
 
-/// The one line of a message on a stream that failed.
+/// Logs the failure of one stream message, unless it has already been logged.
 pub(in crate::rpc) fn log_failure(method: &str, call: &Call, code: GrpcCode) {
     log(method, call, code, None);
 }
 
-fn log(method: &str, call: &Call, code: GrpcCode, strangers: Option<&Sparing>) {
+fn log(method: &str, call: &Call, code: GrpcCode, log_limits: Option<&LogRateLimiter>) {
     let notes = call.notes();
     if notes.is_logged() {
         return;
     }
-    let Some(line) = strangers.map_or(Some(Line::default()), Sparing::line) else {
+    let Some(line) = log_limits.map_or(Some(LogPermit::default()), LogRateLimiter::line) else {
         return;
     };
     tracing::info!(
         target: REFUSALS,
         method,
-        code = word(code),
+        code = code_name(code),
         reason = notes.reason(),
         fields = notes.bad_fields(),
         subject = notes.subject(),
@@ -166,18 +167,18 @@ fn log(method: &str, call: &Call, code: GrpcCode, strangers: Option<&Sparing>) {
     );
 }
 
-impl Drop for Observed {
+impl Drop for Observation {
     fn drop(&mut self) {
-        self.answered(GrpcCode::Cancelled);
+        self.finish(GrpcCode::Cancelled);
     }
 }
 
-/// The status that ends a call, where headers or trailers have one.
+/// Parses `grpc-status` from headers or trailers.
 pub(in crate::rpc) fn code(headers: &HeaderMap) -> Option<GrpcCode> {
     Some(GrpcCode::from_bytes(headers.get("grpc-status")?.as_bytes()))
 }
 
-/// Those that OpenTelemetry counts as failures of a server: all others are its caller's doing.
+/// Whether OpenTelemetry classifies the code as a server error.
 fn is_failure(code: GrpcCode) -> bool {
     use GrpcCode::{DataLoss, DeadlineExceeded, Internal, Unavailable, Unimplemented, Unknown};
     let failures = [
@@ -191,8 +192,8 @@ fn is_failure(code: GrpcCode) -> bool {
     failures.contains(&code)
 }
 
-/// The name of a code in gRPC's own documents.
-fn word(code: GrpcCode) -> &'static str {
+/// The code's canonical gRPC name.
+fn code_name(code: GrpcCode) -> &'static str {
     match code {
         GrpcCode::Ok => "OK",
         GrpcCode::Cancelled => "CANCELLED",

@@ -1,13 +1,14 @@
-//! What surrounds every call: its deadline, its answer's way out, and codec failures put into words.
+//! The service that wraps every request. It authenticates the caller, enforces the deadline and
+//! shutdown, translates codec errors and tracks response delivery.
 
-use super::authentication::{Door, let_in};
-use super::observability::{Observed, Observer, code};
-use crate::access::{Caller, Gate, Presented};
-use crate::coordinator::Count;
+use super::authentication::{AuthRequirement, check_requirement};
+use super::observability::{Observation, Observer, code};
+use crate::access::{Authenticator, Caller, PresentedCredentials};
+use crate::coordinator::QuotaCounter;
 use crate::domain::failure::Failure;
 use crate::rpc::deadline::CallerDeadline;
-use crate::rpc::extensions::{Arrived, EndsItself, Unheard};
-use crate::rpc::graceful_shutdown::Ending;
+use crate::rpc::extensions::{DeliveryHook, HandlesDrain, RequestContext};
+use crate::rpc::graceful_shutdown::GracefulShutdown;
 use crate::rpc::status;
 use http::{Request, Response};
 use http_body::{Body, Frame, SizeHint};
@@ -21,99 +22,102 @@ use std::task::{Context, Poll};
 use std::time::Instant;
 use tonic::Status;
 
-/// In the extensions of a request that waited for its issuer's keys, which it does once.
+/// Request extension that limits a request to one wait for a JWKS refresh.
 #[derive(Clone, Copy, Debug)]
 struct WaitedForKeys;
 
-/// Surrounds the service with what every call needs.
+/// Wraps the handlers. Each connection has its own clone.
 #[derive(Clone, Debug)]
-pub(in crate::rpc) struct Calls<S> {
+pub(in crate::rpc) struct Middleware<S> {
     pub(in crate::rpc) service: S,
     pub(in crate::rpc) observer: Observer,
-    /// That of the connection: open streams end with the first step, calls in flight have no more time at the second.
-    pub(in crate::rpc) ending: Arc<Ending>,
-    /// Who is at its other end.
+    /// The connection's shutdown signals.
+    pub(in crate::rpc) shutdown: Arc<GracefulShutdown>,
     pub(in crate::rpc) peer: Option<SocketAddr>,
-    /// It speaks plain text where it should not, and is told so by whatever it calls.
-    pub(in crate::rpc) want_tls: bool,
-    /// Its certificate, which an authority of ours has signed.
+    /// The client sent plaintext to a TLS port, so every request fails with `TLS_REQUIRED`.
+    pub(in crate::rpc) tls_missing: bool,
+    /// The client certificate, verified against the trusted CA certificates.
     pub(in crate::rpc) certificate: Option<CertificateDer<'static>>,
-    /// Whom it lets in.
-    pub(in crate::rpc) gate: Gate,
-    /// That of the connection.
-    pub(in crate::rpc) open_streams: Count,
+    pub(in crate::rpc) authenticator: Authenticator,
+    /// Counts the streams open on the connection.
+    pub(in crate::rpc) open_streams: QuotaCounter,
 }
 
-impl<S, B> Service<Request<B>> for Calls<S>
+impl<S, B> Service<Request<B>> for Middleware<S>
 where
     B: Send + 'static,
     S: Service<Request<B>, Response = Response<tonic::body::Body>> + Clone + Send + 'static,
     S::Future: Send + 'static,
     S::Error: Send + 'static,
 {
-    type Response = Response<AnswerBody>;
+    type Response = Response<ResponseBody>;
     type Error = S::Error;
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, S::Error>> + Send>>;
 
     fn call(&self, mut request: Request<B>) -> Self::Future {
-        let door = Door::at(request.uri().path());
-        let caller = match door {
-            Door::Open => Ok(self.gate.passer_by()),
-            Door::Reading | Door::Guarded => self.gate.recognise(self.presented(&request)),
+        let requirement = AuthRequirement::for_path(request.uri().path());
+        let caller = match requirement {
+            AuthRequirement::Public => Ok(self.authenticator.anonymous()),
+            AuthRequirement::ReadRole | AuthRequirement::Authenticated => {
+                self.authenticator.authenticate(self.presented(&request))
+            }
         };
         if caller.is_err()
-            && !self.want_tls
+            && !self.tls_missing
             && request.extensions().get::<WaitedForKeys>().is_none()
-            && let Some(keys) = self.gate.keys_to_come(self.presented(&request))
+            && let Some(keys) = self
+                .authenticator
+                .pending_key_refresh(self.presented(&request))
         {
-            let calls = self.clone();
+            let middleware = self.clone();
             request.extensions_mut().insert(WaitedForKeys);
             return Box::pin(async move {
                 keys.await;
-                calls.call(request).await
+                middleware.call(request).await
             });
         }
-        let observed = self
+        let observation = self
             .observer
             .begin(&request, self.peer, caller.as_ref().ok());
-        if self.want_tls {
-            return self.refuse(Failure::TlsRequired, observed);
+        if self.tls_missing {
+            return self.refuse(Failure::TlsRequired, observation);
         }
         let deadline = CallerDeadline::read(request.headers(), Instant::now());
-        let caller = match caller.and_then(|caller| let_in(caller, door)) {
+        let caller = match caller.and_then(|caller| check_requirement(caller, requirement)) {
             Ok(caller) => caller,
-            Err(failure) => return self.refuse(failure, observed),
+            Err(failure) => return self.refuse(failure, observation),
         };
-        let reader = (door == Door::Reading).then(|| caller.clone());
-        request.extensions_mut().insert(Arrived {
+        let reader = (requirement == AuthRequirement::ReadRole).then(|| caller.clone());
+        request.extensions_mut().insert(RequestContext {
             peer: self.peer,
-            ending: self.ending.clone(),
+            shutdown: self.shutdown.clone(),
             deadline,
             caller,
             open_streams: self.open_streams.clone(),
         });
-        let answer = self.service.call(request);
-        let ending = self.ending.clone();
-        let call = observed.call().clone();
+        let inner = self.service.call(request);
+        let shutdown = self.shutdown.clone();
+        let call = observation.call().clone();
         Box::pin(call.scope(async move {
             let response = tokio::select! {
                 biased;
-                response = answer => response?,
-                // The handler answers before this; a message that does not come to an end has nobody else to stop it.
-                () = passed(deadline) => status::deadline_exceeded().into_http(),
-                () = ending.hurry.cancelled() => status::draining().into_http(),
+                response = inner => response?,
+                // Handlers respond before the deadline; this catches requests whose body never
+                // ends.
+                () = deadline_elapsed(deadline) => status::deadline_exceeded().into_http(),
+                () = shutdown.hurry.cancelled() => status::draining().into_http(),
             };
-            let response = in_our_words(response);
-            Ok(AnswerBody::wrap(response, ending, observed, reader))
+            let response = translate_codec_error(response);
+            Ok(ResponseBody::wrap(response, shutdown, observation, reader))
         }))
     }
 }
 
-impl<S> Calls<S> {
-    /// What a call says of who makes it.
-    fn presented<'a, B>(&'a self, request: &'a Request<B>) -> Presented<'a> {
+impl<S> Middleware<S> {
+    /// Extracts the request's credentials.
+    fn presented<'a, B>(&'a self, request: &'a Request<B>) -> PresentedCredentials<'a> {
         let authorization = request.headers().get(http::header::AUTHORIZATION);
-        Presented {
+        PresentedCredentials {
             authorization: authorization.map(http::HeaderValue::as_bytes),
             certificate: self.certificate.as_deref(),
         }
@@ -122,82 +126,87 @@ impl<S> Calls<S> {
     fn refuse<E: Send + 'static>(
         &self,
         failure: Failure,
-        observed: Observed,
-    ) -> Pin<Box<dyn Future<Output = Result<Response<AnswerBody>, E>> + Send>> {
-        let refused = observed.call().during(|| status::from_failure(failure));
-        let answer = AnswerBody::wrap(refused.into_http(), self.ending.clone(), observed, None);
-        Box::pin(std::future::ready(Ok(answer)))
+        observation: Observation,
+    ) -> Pin<Box<dyn Future<Output = Result<Response<ResponseBody>, E>> + Send>> {
+        let refused = observation.call().during(|| status::from_failure(failure));
+        let inner = ResponseBody::wrap(
+            refused.into_http(),
+            self.shutdown.clone(),
+            observation,
+            None,
+        );
+        Box::pin(std::future::ready(Ok(inner)))
     }
 }
 
-async fn passed(deadline: Option<CallerDeadline>) {
+async fn deadline_elapsed(deadline: Option<CallerDeadline>) {
     match deadline {
         Some(CallerDeadline(at)) => tokio::time::sleep_until(at.into()).await,
         None => std::future::pending().await,
     }
 }
 
-/// Our own failures have details. One without comes from the codec, and is told as the caller's mistake that it is.
-fn in_our_words(response: Response<tonic::body::Body>) -> Response<tonic::body::Body> {
+/// Reports codec errors as client errors. They are recognized by their lack of status details.
+fn translate_codec_error(response: Response<tonic::body::Body>) -> Response<tonic::body::Body> {
     let headers = response.headers();
     if code(headers).is_none() || headers.contains_key("grpc-status-details-bin") {
         return response;
     }
-    match Status::from_header_map(headers).and_then(|status| status::of_codec(&status)) {
+    match Status::from_header_map(headers).and_then(|status| status::from_codec_error(&status)) {
         Some(status) => status.into_http(),
         None => response,
     }
 }
 
-/// An answer's body, which knows when the answer has been handed to the transport, and ends an open stream when its
-/// connection drains, or its reader may read no longer.
-pub(in crate::rpc) struct AnswerBody {
+/// A response body that tracks delivery to the transport. It ends an open stream when the
+/// connection drains or, for reflection, when the caller's credential becomes invalid.
+pub(in crate::rpc) struct ResponseBody {
     body: tonic::body::Body,
-    observed: Observed,
-    unheard: Option<Unheard>,
+    observation: Observation,
+    delivery: Option<DeliveryHook>,
     message_taken: bool,
-    ending: Arc<Ending>,
-    ends_itself: bool,
+    shutdown: Arc<GracefulShutdown>,
+    handles_drain: bool,
     reader: Option<Caller>,
-    /// Made when there is something to wait for: most answers are there at once.
-    to_end: Option<Pin<Box<dyn Future<Output = Failure> + Send>>>,
-    is_over: bool,
+    /// Created lazily, because most responses are ready immediately.
+    end_signal: Option<Pin<Box<dyn Future<Output = Failure> + Send>>>,
+    is_finished: bool,
 }
 
-impl AnswerBody {
+impl ResponseBody {
     fn wrap(
         mut response: Response<tonic::body::Body>,
-        ending: Arc<Ending>,
-        mut observed: Observed,
+        shutdown: Arc<GracefulShutdown>,
+        mut observation: Observation,
         reader: Option<Caller>,
     ) -> Response<Self> {
-        observed.saw(response.headers());
+        observation.record_headers(response.headers());
         let extensions = response.extensions_mut();
-        let unheard = extensions.remove::<Unheard>();
-        let ends_itself = extensions.remove::<EndsItself>().is_some();
+        let delivery = extensions.remove::<DeliveryHook>();
+        let handles_drain = extensions.remove::<HandlesDrain>().is_some();
         response.map(|body| Self {
             body,
-            observed,
-            unheard,
+            observation,
+            delivery,
             message_taken: false,
-            ending,
-            ends_itself,
+            shutdown,
+            handles_drain,
             reader,
-            to_end: None,
-            is_over: false,
+            end_signal: None,
+            is_finished: false,
         })
     }
 
-    /// Ready when a stream that is open has to end, with why.
+    /// Ready with the reason when an open stream must end.
     fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<Failure> {
-        let to_end = self.to_end.get_or_insert_with(|| {
-            let token = match self.ends_itself {
-                true => self.ending.hurry.clone(),
-                false => self.ending.drain.clone(),
+        let end_signal = self.end_signal.get_or_insert_with(|| {
+            let token = match self.handles_drain {
+                true => self.shutdown.hurry.clone(),
+                false => self.shutdown.drain.clone(),
             };
             let reader = self.reader.take();
             Box::pin(async move {
-                let may_read_no_longer = async {
+                let credential_ended = async {
                     match &reader {
                         Some(reader) => reader.ended().await,
                         None => std::future::pending().await,
@@ -205,21 +214,21 @@ impl AnswerBody {
                 };
                 tokio::select! {
                     () = token.cancelled() => Failure::Draining,
-                    () = may_read_no_longer => Failure::CredentialInvalid,
+                    () = credential_ended => Failure::CredentialInvalid,
                 }
             })
         });
-        to_end.as_mut().poll(cx)
+        end_signal.as_mut().poll(cx)
     }
 
-    fn is_heard(&self) {
-        if let Some(Unheard(answered)) = &self.unheard {
-            answered.is_handed_on();
+    fn mark_delivered(&self) {
+        if let Some(DeliveryHook(listener)) = &self.delivery {
+            listener.on_delivery();
         }
     }
 }
 
-impl Body for AnswerBody {
+impl Body for ResponseBody {
     type Data = <tonic::body::Body as Body>::Data;
     type Error = Status;
 
@@ -227,38 +236,38 @@ impl Body for AnswerBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Self::Data>, Status>>> {
-        // hyper takes the message before the caller's window has room for it, and drops it if the caller goes away
-        // meanwhile. It has handed it on when it asks for what comes next.
+        // hyper takes a message before the client's flow-control window can fit it, and drops it if
+        // the client disconnects. Only the next poll shows that it reached the transport.
         if self.message_taken {
-            self.is_heard();
+            self.mark_delivered();
         }
-        if self.is_over {
+        if self.is_finished {
             return Poll::Ready(None);
         }
         let frame = Pin::new(&mut self.body).poll_frame(cx);
-        // A stream that has something to say may do so first.
+        // Send any ready messages before ending the stream.
         if frame.is_pending()
             && let Poll::Ready(why) = self.poll_end(cx)
         {
-            self.is_over = true;
-            let status = self.observed.call().during(|| status::from_failure(why));
-            self.observed.answered(status.code());
+            self.is_finished = true;
+            let status = self.observation.call().during(|| status::from_failure(why));
+            self.observation.finish(status.code());
             return Poll::Ready(Some(Ok(status::trailers(&status))));
         }
         if let Poll::Ready(Some(Ok(frame))) = &frame {
             if let Some(trailers) = frame.trailers_ref() {
-                self.observed.saw(trailers);
+                self.observation.record_headers(trailers);
             }
             self.message_taken = true;
             if self.body.is_end_stream() {
-                self.is_heard();
+                self.mark_delivered();
             }
         }
         frame
     }
 
     fn is_end_stream(&self) -> bool {
-        self.is_over || self.body.is_end_stream()
+        self.is_finished || self.body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
@@ -274,7 +283,7 @@ mod tests {
     use std::convert::Infallible;
     use tonic::Code;
 
-    /// A stream that has nothing to say.
+    /// A stream that never yields a message.
     struct Silent;
 
     impl Body for Silent {
@@ -289,32 +298,32 @@ mod tests {
         }
     }
 
-    /// The codes with which such a stream has ended before the drain, at it, and when calls have no more time.
+    /// The status that ends an idle stream, if any, before shutdown and in its first two phases.
     async fn ended(extensions: http::Extensions) -> [Option<Code>; 3] {
-        let ending = Ending::default();
+        let shutdown = GracefulShutdown::default();
         let service = hyper::service::service_fn(move |_: Request<String>| {
             let mut response = Response::new(tonic::body::Body::new(Silent));
             *response.extensions_mut() = extensions.clone();
             std::future::ready(Ok::<_, Infallible>(response))
         });
-        let calls = Calls {
+        let middleware = Middleware {
             service,
             observer: Observer::new(&Metrics::new("0", TenantLimit(0)), &[]),
-            ending: Arc::new(ending.clone()),
+            shutdown: Arc::new(shutdown.clone()),
             peer: None,
-            want_tls: false,
+            tls_missing: false,
             certificate: None,
-            gate: Gate::open(),
-            open_streams: Count::default(),
+            authenticator: Authenticator::open(),
+            open_streams: QuotaCounter::default(),
         };
-        let Ok(response) = calls.call(Request::new(String::new())).await;
+        let Ok(response) = middleware.call(Request::new(String::new())).await;
         let mut body = response.into_body();
         let mut codes = [None; 3];
         for (step, ended) in codes.iter_mut().enumerate() {
             match step {
                 0 => {}
-                1 => ending.drain.cancel(),
-                _ => ending.hurry.cancel(),
+                1 => shutdown.drain.cancel(),
+                _ => shutdown.hurry.cancel(),
             }
             let frame =
                 std::future::poll_fn(|cx| Poll::Ready(Pin::new(&mut body).poll_frame(cx))).await;
@@ -331,7 +340,7 @@ mod tests {
         let ended_by_us = ended(http::Extensions::new()).await;
         assert_eq!(ended_by_us, [None, unavailable, None]);
         let mut extensions = http::Extensions::new();
-        extensions.insert(EndsItself);
+        extensions.insert(HandlesDrain);
         assert_eq!(ended(extensions).await, [None, None, unavailable]);
     }
 }

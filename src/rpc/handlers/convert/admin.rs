@@ -1,24 +1,24 @@
-//! What operators ask for and see.
+//! `AdminService` messages.
 
 use super::locks::{to_holder, to_i32};
-use super::{claims, known, locks, proto, stored_response, to_duration, to_timestamp};
+use super::{claims, locks, parse_enum, proto, stored_response, to_duration, to_timestamp};
 use crate::domain::claim::{
     ClaimInfo, ClaimState, LeaseOverPolicy, ListClaims, Resolution, ResolveClaim, Resolved,
 };
-use crate::domain::failure::{Failure, Refused, Violations};
+use crate::domain::failure::{Failure, InvalidValue, Violations};
 use crate::domain::limits::Limits;
 use crate::domain::lock::{ForceReleaseLock, ForceReleased, ListLocks, LockInfo};
 use crate::domain::name::{ClaimId, LockId, OperatorReason, Prefix, Tenant};
 use crate::domain::page::{Page, Position};
-use crate::domain::permit::{Permit, Whose};
+use crate::domain::permit::{Permit, TenantFilter};
 
-const DEFAULT_PAGE: usize = 50;
-const LARGEST_PAGE: i32 = 1000;
+const DEFAULT_PAGE_SIZE: usize = 50;
+const MAX_PAGE_SIZE: i32 = 1000;
 
 pub(in crate::rpc) fn claim_id(request: proto::GetClaimRequest) -> Result<ClaimId, Failure> {
-    let mut bad = Violations::default();
-    let id = claims::claim_id(&mut bad, request.tenant, request.scope, request.key);
-    bad.finish(id)
+    let mut violations = Violations::default();
+    let id = claims::claim_id(&mut violations, request.tenant, request.scope, request.key);
+    violations.finish(id)
 }
 
 pub(in crate::rpc) fn get_claim_response(claim: Option<ClaimInfo>) -> proto::GetClaimResponse {
@@ -27,21 +27,27 @@ pub(in crate::rpc) fn get_claim_response(claim: Option<ClaimInfo>) -> proto::Get
     }
 }
 
-/// One tenant, or all that the caller may read.
-fn whose(tenant: String, all_tenants: bool, permit: &Permit) -> Result<Whose, Refused> {
+/// Selects one tenant, or all tenants that the caller may read.
+fn tenant_filter(
+    tenant: String,
+    all_tenants: bool,
+    permit: &Permit,
+) -> Result<TenantFilter, InvalidValue> {
     match (all_tenants, tenant.is_empty()) {
         (true, true) => Ok(permit.tenants()),
-        (true, false) => Err(Refused::invalid("tenant must be empty with all_tenants")),
-        (false, _) => Tenant::or_default(tenant).map(Whose::One),
+        (true, false) => Err(InvalidValue::invalid(
+            "tenant must be empty with all_tenants",
+        )),
+        (false, _) => Tenant::or_default(tenant).map(TenantFilter::One),
     }
 }
 
-fn page_size(number: i32) -> Result<usize, Refused> {
+fn page_size(number: i32) -> Result<usize, InvalidValue> {
     match number {
-        0 => Ok(DEFAULT_PAGE),
-        1..=LARGEST_PAGE => Ok(usize::try_from(number).unwrap_or(DEFAULT_PAGE)),
-        _ => Err(Refused::invalid(format!(
-            "page_size must be 0 to {LARGEST_PAGE}"
+        0 => Ok(DEFAULT_PAGE_SIZE),
+        1..=MAX_PAGE_SIZE => Ok(usize::try_from(number).unwrap_or(DEFAULT_PAGE_SIZE)),
+        _ => Err(InvalidValue::invalid(format!(
+            "page_size must be 0 to {MAX_PAGE_SIZE}"
         ))),
     }
 }
@@ -50,13 +56,13 @@ pub(in crate::rpc) fn list_claims(
     request: proto::ListClaimsRequest,
     permit: &Permit,
 ) -> Result<ListClaims, Failure> {
-    let mut bad = Violations::default();
-    let whose = whose(request.tenant, request.all_tenants, permit);
-    let whose = bad.check("tenant", whose);
-    let prefix = bad.check("key_prefix", Prefix::parse(request.key_prefix));
-    let state = bad.check("state", listed_state(request.state));
-    let page_size = bad.check("page_size", page_size(request.page_size));
-    let start = bad.check("page_token", Position::parse(&request.page_token));
+    let mut violations = Violations::default();
+    let whose = tenant_filter(request.tenant, request.all_tenants, permit);
+    let whose = violations.check("tenant", whose);
+    let prefix = violations.check("key_prefix", Prefix::parse(request.key_prefix));
+    let state = violations.check("state", listed_state(request.state));
+    let page_size = violations.check("page_size", page_size(request.page_size));
+    let start = violations.check("page_token", Position::parse(&request.page_token));
     let parts = || {
         Some(ListClaims {
             whose: whose?,
@@ -66,12 +72,12 @@ pub(in crate::rpc) fn list_claims(
             start: start?,
         })
     };
-    bad.finish(parts())
+    violations.finish(parts())
 }
 
-fn listed_state(number: i32) -> Result<Option<ClaimState>, Refused> {
+fn listed_state(number: i32) -> Result<Option<ClaimState>, InvalidValue> {
     use proto::ClaimState as State;
-    Ok(match known(number, "state")? {
+    Ok(match parse_enum(number, "state")? {
         State::Unspecified => None,
         State::InFlight => Some(ClaimState::InFlight),
         State::LeaseOver => Some(ClaimState::LeaseOver),
@@ -124,12 +130,12 @@ fn to_claim_info(claim: ClaimInfo) -> proto::ClaimInfo {
     }
 }
 
-fn looked_at(fencing_token: i64) -> Result<i64, Refused> {
+fn positive_fencing_token(fencing_token: i64) -> Result<i64, InvalidValue> {
     if fencing_token > 0 {
         return Ok(fencing_token);
     }
-    Err(Refused::invalid(
-        "fencing_token must be that of the grant that was looked at",
+    Err(InvalidValue::invalid(
+        "fencing_token must be the claim's current fencing token",
     ))
 }
 
@@ -137,28 +143,31 @@ pub(in crate::rpc) fn resolve_claim(
     request: proto::ResolveClaimRequest,
     limits: &Limits,
 ) -> Result<ResolveClaim, Failure> {
-    use proto::resolve_claim_request::Resolution as Asked;
-    let mut bad = Violations::default();
-    let id = claims::claim_id(&mut bad, request.tenant, request.scope, request.key);
-    let fencing_token = bad.check("fencing_token", looked_at(request.fencing_token));
-    let reason = bad.check("reason", OperatorReason::parse(request.reason));
+    use proto::resolve_claim_request::Resolution as Requested;
+    let mut violations = Violations::default();
+    let id = claims::claim_id(&mut violations, request.tenant, request.scope, request.key);
+    let fencing_token = violations.check(
+        "fencing_token",
+        positive_fencing_token(request.fencing_token),
+    );
+    let reason = violations.check("reason", OperatorReason::parse(request.reason));
     let resolution = match request.resolution {
-        None => bad.check(
+        None => violations.check(
             "resolution",
-            Err(Refused::invalid(
+            Err(InvalidValue::invalid(
                 "one of complete, forget and erase_response must be set",
             )),
         ),
-        Some(Asked::Complete(response)) => stored_response(
-            &mut bad,
+        Some(Requested::Complete(response)) => stored_response(
+            &mut violations,
             "complete",
             response,
             limits,
             limits.max_response_body,
         )
         .map(Resolution::Complete),
-        Some(Asked::Forget(_)) => Some(Resolution::Forget),
-        Some(Asked::EraseResponse(_)) => Some(Resolution::EraseResponse),
+        Some(Requested::Forget(_)) => Some(Resolution::Forget),
+        Some(Requested::EraseResponse(_)) => Some(Resolution::EraseResponse),
     };
     let parts = || {
         let id = id?;
@@ -170,7 +179,7 @@ pub(in crate::rpc) fn resolve_claim(
             resolution: resolution?,
         })
     };
-    bad.finish(parts())
+    violations.finish(parts())
 }
 
 pub(in crate::rpc) fn resolve_claim_response(resolved: Resolved) -> proto::ResolveClaimResponse {
@@ -181,9 +190,9 @@ pub(in crate::rpc) fn resolve_claim_response(resolved: Resolved) -> proto::Resol
 }
 
 pub(in crate::rpc) fn lock_id(request: proto::GetLockRequest) -> Result<LockId, Failure> {
-    let mut bad = Violations::default();
-    let id = locks::lock_id(&mut bad, request.tenant, request.resource);
-    bad.finish(id)
+    let mut violations = Violations::default();
+    let id = locks::lock_id(&mut violations, request.tenant, request.resource);
+    violations.finish(id)
 }
 
 pub(in crate::rpc) fn get_lock_response(lock: Option<LockInfo>) -> proto::GetLockResponse {
@@ -196,12 +205,12 @@ pub(in crate::rpc) fn list_locks(
     request: proto::ListLocksRequest,
     permit: &Permit,
 ) -> Result<ListLocks, Failure> {
-    let mut bad = Violations::default();
-    let whose = whose(request.tenant, request.all_tenants, permit);
-    let whose = bad.check("tenant", whose);
-    let prefix = bad.check("resource_prefix", Prefix::parse(request.resource_prefix));
-    let page_size = bad.check("page_size", page_size(request.page_size));
-    let start = bad.check("page_token", Position::parse(&request.page_token));
+    let mut violations = Violations::default();
+    let whose = tenant_filter(request.tenant, request.all_tenants, permit);
+    let whose = violations.check("tenant", whose);
+    let prefix = violations.check("resource_prefix", Prefix::parse(request.resource_prefix));
+    let page_size = violations.check("page_size", page_size(request.page_size));
+    let start = violations.check("page_token", Position::parse(&request.page_token));
     let parts = || {
         Some(ListLocks {
             whose: whose?,
@@ -210,7 +219,7 @@ pub(in crate::rpc) fn list_locks(
             start: start?,
         })
     };
-    bad.finish(parts())
+    violations.finish(parts())
 }
 
 pub(in crate::rpc) fn list_locks_response(page: Page<LockInfo>) -> proto::ListLocksResponse {
@@ -234,18 +243,18 @@ fn to_lock_info(lock: LockInfo) -> proto::LockInfo {
 pub(in crate::rpc) fn force_release_lock(
     request: proto::ForceReleaseLockRequest,
 ) -> Result<ForceReleaseLock, Failure> {
-    let mut bad = Violations::default();
-    let id = locks::lock_id(&mut bad, request.tenant, request.resource);
-    let fencing_token = bad.check(
+    let mut violations = Violations::default();
+    let id = locks::lock_id(&mut violations, request.tenant, request.resource);
+    let fencing_token = violations.check(
         "fencing_token",
         match request.fencing_token {
             0.. => Ok(request.fencing_token),
-            _ => Err(Refused::invalid(
-                "fencing_token must be that of a holder, or 0 for all",
+            _ => Err(InvalidValue::invalid(
+                "fencing_token must be a holder's fencing token, or 0 for all holders",
             )),
         },
     );
-    let reason = bad.check("reason", OperatorReason::parse(request.reason));
+    let reason = violations.check("reason", OperatorReason::parse(request.reason));
     let parts = || {
         Some(ForceReleaseLock {
             id: id?,
@@ -253,7 +262,7 @@ pub(in crate::rpc) fn force_release_lock(
             reason: reason?,
         })
     };
-    bad.finish(parts())
+    violations.finish(parts())
 }
 
 pub(in crate::rpc) fn force_release_response(

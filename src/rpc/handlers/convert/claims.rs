@@ -1,7 +1,7 @@
-//! Claims.
+//! Claim messages.
 
 use super::{
-    known, optional, proto, renewed_or_lost, stored_response, to_duration, to_lost,
+    optional, parse_enum, proto, renewed_or_lost, stored_response, to_duration, to_lost,
     to_stored_response, to_timestamp, within_quota, zero_if_unset,
 };
 use crate::domain::claim::{
@@ -9,7 +9,7 @@ use crate::domain::claim::{
     CompleteOutcome, LeaseOverPolicy, RenewClaim,
 };
 use crate::domain::duration::{ClaimLease, ClaimWait, Retention};
-use crate::domain::failure::{Failure, Refused, Violations};
+use crate::domain::failure::{Failure, InvalidValue, Violations};
 use crate::domain::fingerprint::{Content, Fingerprint};
 use crate::domain::lease::RenewOutcome;
 use crate::domain::limits::{Limits, MAX_CHECKPOINT};
@@ -20,14 +20,14 @@ use crate::domain::receipt::Receipt;
 use crate::domain::token::ClaimToken;
 
 pub(super) fn claim_id(
-    bad: &mut Violations,
+    violations: &mut Violations,
     tenant: String,
     scope: String,
     key: String,
 ) -> Option<ClaimId> {
-    let tenant = bad.check("tenant", Tenant::or_default(tenant));
-    let scope = bad.check("scope", Scope::parse(scope));
-    let key = bad.check("key", IdempotencyKey::parse(key));
+    let tenant = violations.check("tenant", Tenant::or_default(tenant));
+    let scope = violations.check("scope", Scope::parse(scope));
+    let key = violations.check("key", IdempotencyKey::parse(key));
     Some(ClaimId {
         tenant: tenant?,
         scope: scope?,
@@ -39,10 +39,10 @@ pub(in crate::rpc) fn claim(
     request: proto::ClaimRequest,
     limits: &Limits,
 ) -> Result<Claim, Failure> {
-    let mut bad = Violations::default();
-    let id = claim_id(&mut bad, request.tenant, request.scope, request.key);
-    let token = bad.check("claim_token", ClaimToken::or_new(request.claim_token));
-    let operation = bad.check("operation", Operation::parse(request.operation));
+    let mut violations = Violations::default();
+    let id = claim_id(&mut violations, request.tenant, request.scope, request.key);
+    let token = violations.check("claim_token", ClaimToken::or_new(request.claim_token));
+    let operation = violations.check("operation", Operation::parse(request.operation));
     let fingerprint = {
         use proto::claim_request::Request;
         let content = match &request.request {
@@ -51,22 +51,22 @@ pub(in crate::rpc) fn claim(
             Some(Request::Body(body)) => Content::Raw(body),
             Some(Request::JsonBody(body)) => Content::Json(body),
         };
-        // Beside a bad operation a bad digest is named as well.
+        // Report an invalid fingerprint even if the operation is also invalid.
         let operation = operation.clone().unwrap_or_else(Operation::unnamed);
-        bad.check("fingerprint", Fingerprint::of(&operation, content))
+        violations.check("fingerprint", Fingerprint::of(&operation, content))
     };
-    let holder = bad.check("holder", Holder::parse(request.holder));
+    let holder = violations.check("holder", Holder::parse(request.holder));
     let quota = limits.quotas.of(id.as_ref().map(|id| &id.tenant));
-    let lease = bad.check(
+    let lease = violations.check(
         "lease",
         optional(request.lease, |lease| {
             ClaimLease::parse(within_quota(lease, quota)?)
         }),
     );
     let max_retention = max_retention(id.as_ref(), limits);
-    let retention = bad.check("retention", retention(request.retention, max_retention));
-    let wait = bad.check("wait", zero_if_unset(request.wait, ClaimWait::parse));
-    let policy = bad.check("on_lease_over", policy(request.on_lease_over));
+    let retention = violations.check("retention", retention(request.retention, max_retention));
+    let wait = violations.check("wait", zero_if_unset(request.wait, ClaimWait::parse));
+    let policy = violations.check("on_lease_over", policy(request.on_lease_over));
     let parts = || {
         Some(Claim {
             id: id?,
@@ -80,10 +80,10 @@ pub(in crate::rpc) fn claim(
             wait: wait?.at_most(quota.max_wait),
         })
     };
-    bad.finish(parts())
+    violations.finish(parts())
 }
 
-/// That of the tenant, where it is known.
+/// The tenant's maximum retention, or the default maximum if the claim ID is invalid.
 fn max_retention(id: Option<&ClaimId>, limits: &Limits) -> Retention {
     match id {
         Some(id) => limits.max_retention.of(&id.tenant),
@@ -94,13 +94,13 @@ fn max_retention(id: Option<&ClaimId>, limits: &Limits) -> Retention {
 fn retention(
     field: Option<prost_types::Duration>,
     largest: Retention,
-) -> Result<Option<Retention>, Refused> {
+) -> Result<Option<Retention>, InvalidValue> {
     optional(field, |duration| Retention::parse(duration, largest))
 }
 
-fn policy(number: i32) -> Result<LeaseOverPolicy, Refused> {
+fn policy(number: i32) -> Result<LeaseOverPolicy, InvalidValue> {
     use proto::LeaseOverPolicy as Policy;
-    Ok(match known(number, "on_lease_over")? {
+    Ok(match parse_enum(number, "on_lease_over")? {
         Policy::Unspecified | Policy::TakeOver => LeaseOverPolicy::TakeOver,
         Policy::MarkUncertain => LeaseOverPolicy::MarkUncertain,
     })
@@ -149,25 +149,25 @@ pub(in crate::rpc) fn claim_response(outcome: ClaimOutcome) -> proto::ClaimRespo
 pub(in crate::rpc) fn renew_claim(
     request: proto::RenewClaimRequest,
 ) -> Result<RenewClaim, Failure> {
-    let mut bad = Violations::default();
-    let id = claim_id(&mut bad, request.tenant, request.scope, request.key);
-    let token = bad.check("claim_token", ClaimToken::parse(request.claim_token));
-    let lease = bad.check("lease", optional(request.lease, ClaimLease::parse));
-    let checkpoint = bad.check(
+    let mut violations = Violations::default();
+    let id = claim_id(&mut violations, request.tenant, request.scope, request.key);
+    let token = violations.check("claim_token", ClaimToken::parse(request.claim_token));
+    let lease = violations.check("lease", optional(request.lease, ClaimLease::parse));
+    let checkpoint = violations.check(
         "checkpoint",
         match request.checkpoint {
-            Some(bytes) if bytes.len() > MAX_CHECKPOINT => Err(Refused::too_large(format!(
+            Some(bytes) if bytes.len() > MAX_CHECKPOINT => Err(InvalidValue::too_large(format!(
                 "checkpoint must be at most {MAX_CHECKPOINT} bytes"
             ))),
             checkpoint => Ok(checkpoint),
         },
     );
-    let sequence = bad.check(
+    let sequence = violations.check(
         "checkpoint_sequence",
         u64::try_from(request.checkpoint_sequence)
             .ok()
             .filter(|sequence| *sequence < 1 << 53)
-            .ok_or_else(|| Refused::invalid("checkpoint_sequence must be 0 to 2^53 - 1")),
+            .ok_or_else(|| InvalidValue::invalid("checkpoint_sequence must be 0 to 2^53 - 1")),
     );
     let parts = || {
         let (checkpoint, sequence) = (checkpoint?, sequence?);
@@ -181,7 +181,7 @@ pub(in crate::rpc) fn renew_claim(
             }),
         })
     };
-    bad.finish(parts())
+    violations.finish(parts())
 }
 
 pub(in crate::rpc) fn renew_response(outcome: RenewOutcome) -> proto::RenewClaimResponse {
@@ -195,35 +195,35 @@ pub(in crate::rpc) fn complete(
     request: proto::CompleteRequest,
     limits: &Limits,
 ) -> Result<Complete, Failure> {
-    let mut bad = Violations::default();
-    let id = claim_id(&mut bad, request.tenant, request.scope, request.key);
-    let token = bad.check("claim_token", ClaimToken::parse(request.claim_token));
+    let mut violations = Violations::default();
+    let id = claim_id(&mut violations, request.tenant, request.scope, request.key);
+    let token = violations.check("claim_token", ClaimToken::parse(request.claim_token));
     let quota = limits.quotas.of(id.as_ref().map(|id| &id.tenant));
     let max_body = quota.max_response_body;
     let max_body = max_body.unwrap_or(limits.max_response_body);
     let response = match request.response {
         Some(response) => {
-            stored_response(&mut bad, "response", response, limits, max_body).map(Some)
+            stored_response(&mut violations, "response", response, limits, max_body).map(Some)
         }
         None => Some(None),
     };
     let max_retention = max_retention(id.as_ref(), limits);
-    let retention = bad.check("retention", retention(request.retention, max_retention));
+    let retention = violations.check("retention", retention(request.retention, max_retention));
     let of_responses = id
         .as_ref()
         .and_then(|id| limits.max_retention.of_responses(&id.tenant));
-    let response_retention = bad.check(
+    let response_retention = violations.check(
         "response_retention",
         optional(request.response_retention, |duration| {
             Retention::parse_of_response(duration, of_responses.unwrap_or(max_retention))
         }),
     );
     let receipt = match (&id, &token) {
-        (Some(id), Some(token)) => bad.check(
+        (Some(id), Some(token)) => violations.check(
             "receipt",
             receipt(&request.receipt, id, token, max_retention),
         ),
-        // It is held against both.
+        // Validating a receipt requires a valid ID and token.
         _ => None,
     };
     let parts = || {
@@ -236,7 +236,7 @@ pub(in crate::rpc) fn complete(
             receipt: receipt?,
         })
     };
-    bad.finish(parts())
+    violations.finish(parts())
 }
 
 fn receipt(
@@ -244,7 +244,7 @@ fn receipt(
     id: &ClaimId,
     token: &ClaimToken,
     largest: Retention,
-) -> Result<Option<Receipt>, Refused> {
+) -> Result<Option<Receipt>, InvalidValue> {
     if bytes.is_empty() {
         return Ok(None);
     }
@@ -266,11 +266,11 @@ pub(in crate::rpc) fn complete_response(outcome: CompleteOutcome) -> proto::Comp
 }
 
 pub(in crate::rpc) fn abandon(request: proto::AbandonRequest) -> Result<Abandon, Failure> {
-    let mut bad = Violations::default();
-    let id = claim_id(&mut bad, request.tenant, request.scope, request.key);
-    let token = bad.check("claim_token", ClaimToken::parse(request.claim_token));
-    let effect = bad.check("effect", effect(request.effect));
-    let reason = bad.check("reason", AbandonReason::parse(request.reason));
+    let mut violations = Violations::default();
+    let id = claim_id(&mut violations, request.tenant, request.scope, request.key);
+    let token = violations.check("claim_token", ClaimToken::parse(request.claim_token));
+    let effect = violations.check("effect", effect(request.effect));
+    let reason = violations.check("reason", AbandonReason::parse(request.reason));
     let parts = || {
         Some(Abandon {
             id: id?,
@@ -280,12 +280,12 @@ pub(in crate::rpc) fn abandon(request: proto::AbandonRequest) -> Result<Abandon,
             reason: reason?,
         })
     };
-    bad.finish(parts())
+    violations.finish(parts())
 }
 
-fn effect(number: i32) -> Result<AbandonEffect, Refused> {
+fn effect(number: i32) -> Result<AbandonEffect, InvalidValue> {
     use proto::AbandonEffect as Effect;
-    Ok(match known(number, "effect")? {
+    Ok(match parse_enum(number, "effect")? {
         Effect::Unspecified | Effect::None => AbandonEffect::None,
         Effect::Unknown => AbandonEffect::Unknown,
     })

@@ -1,10 +1,10 @@
-//! Locks.
+//! Lock messages.
 
 use super::{
-    known, optional, proto, renewed_or_lost, to_duration, to_lost, within_quota, zero_if_unset,
+    optional, parse_enum, proto, renewed_or_lost, to_duration, to_lost, within_quota, zero_if_unset,
 };
 use crate::domain::duration::{HoldAtLeast, LockDelay, LockLease, LockWait};
-use crate::domain::failure::{Failure, Refused, Violations};
+use crate::domain::failure::{Failure, InvalidValue, Violations};
 use crate::domain::lease::RenewOutcome;
 use crate::domain::limits::Limits;
 use crate::domain::lock::{
@@ -13,12 +13,16 @@ use crate::domain::lock::{
 use crate::domain::name::{Holder, LockId, Resource, Tenant};
 use crate::domain::token::LockToken;
 
-/// How many may hold a semaphore at most.
-const MOST_HOLDERS: i32 = 10_000;
+/// Maximum holders of a semaphore.
+const MAX_HOLDERS: i32 = 10_000;
 
-pub(super) fn lock_id(bad: &mut Violations, tenant: String, resource: String) -> Option<LockId> {
-    let tenant = bad.check("tenant", Tenant::or_default(tenant));
-    let resource = bad.check("resource", Resource::parse(resource));
+pub(super) fn lock_id(
+    violations: &mut Violations,
+    tenant: String,
+    resource: String,
+) -> Option<LockId> {
+    let tenant = violations.check("tenant", Tenant::or_default(tenant));
+    let resource = violations.check("resource", Resource::parse(resource));
     Some(LockId {
         tenant: tenant?,
         resource: resource?,
@@ -29,25 +33,25 @@ pub(in crate::rpc) fn acquire(
     request: proto::AcquireLockRequest,
     limits: &Limits,
 ) -> Result<AcquireLock, Failure> {
-    let mut bad = Violations::default();
-    let id = lock_id(&mut bad, request.tenant, request.resource);
-    let token = bad.check("lock_token", LockToken::or_new(request.lock_token));
-    let holder = bad.check("holder", Holder::parse(request.holder));
+    let mut violations = Violations::default();
+    let id = lock_id(&mut violations, request.tenant, request.resource);
+    let token = violations.check("lock_token", LockToken::or_new(request.lock_token));
+    let holder = violations.check("holder", Holder::parse(request.holder));
     let quota = limits.quotas.of(id.as_ref().map(|id| &id.tenant));
-    let lease = bad.check(
+    let lease = violations.check(
         "lease",
         optional(request.lease, |lease| {
             LockLease::parse(within_quota(lease, quota)?)
         }),
     );
-    let wait = bad.check("wait", zero_if_unset(request.wait, LockWait::parse));
-    let mode = bad.check("mode", mode(request.mode));
-    let max_holders = bad.check("max_holders", max_holders(request.max_holders, mode));
-    let hold_at_least = bad.check(
+    let wait = violations.check("wait", zero_if_unset(request.wait, LockWait::parse));
+    let mode = violations.check("mode", mode(request.mode));
+    let max_holders = violations.check("max_holders", max_holders(request.max_holders, mode));
+    let hold_at_least = violations.check(
         "hold_at_least",
         zero_if_unset(request.hold_at_least, HoldAtLeast::parse),
     );
-    let lock_delay = bad.check(
+    let lock_delay = violations.check(
         "lock_delay",
         zero_if_unset(request.lock_delay, LockDelay::parse),
     );
@@ -64,25 +68,25 @@ pub(in crate::rpc) fn acquire(
             wait: wait?.at_most(quota.max_wait),
         })
     };
-    bad.finish(parts())
+    violations.finish(parts())
 }
 
-fn mode(number: i32) -> Result<LockMode, Refused> {
+fn mode(number: i32) -> Result<LockMode, InvalidValue> {
     use proto::LockMode as Mode;
-    Ok(match known(number, "mode")? {
+    Ok(match parse_enum(number, "mode")? {
         Mode::Unspecified | Mode::Exclusive => LockMode::Exclusive,
         Mode::Shared => LockMode::Shared,
     })
 }
 
-fn max_holders(number: i32, mode: Option<LockMode>) -> Result<u32, Refused> {
+fn max_holders(number: i32, mode: Option<LockMode>) -> Result<u32, InvalidValue> {
     match u32::try_from(number) {
-        Ok(1..) if mode == Some(LockMode::Exclusive) => {
-            Err(Refused::invalid("max_holders must be 0 with EXCLUSIVE"))
-        }
-        Ok(most) if number <= MOST_HOLDERS => Ok(most),
-        _ => Err(Refused::invalid(format!(
-            "max_holders must be 0 to {MOST_HOLDERS}"
+        Ok(1..) if mode == Some(LockMode::Exclusive) => Err(InvalidValue::invalid(
+            "max_holders must be 0 with EXCLUSIVE",
+        )),
+        Ok(max) if number <= MAX_HOLDERS => Ok(max),
+        _ => Err(InvalidValue::invalid(format!(
+            "max_holders must be 0 to {MAX_HOLDERS}"
         ))),
     }
 }
@@ -128,10 +132,10 @@ pub(super) fn to_holder(holder: HolderInfo) -> proto::LockHolder {
 }
 
 pub(in crate::rpc) fn renew(request: proto::RenewLockRequest) -> Result<RenewLock, Failure> {
-    let mut bad = Violations::default();
-    let id = lock_id(&mut bad, request.tenant, request.resource);
-    let token = bad.check("lock_token", LockToken::parse(request.lock_token));
-    let lease = bad.check("lease", optional(request.lease, LockLease::parse));
+    let mut violations = Violations::default();
+    let id = lock_id(&mut violations, request.tenant, request.resource);
+    let token = violations.check("lock_token", LockToken::parse(request.lock_token));
+    let lease = violations.check("lease", optional(request.lease, LockLease::parse));
     let parts = || {
         Some(RenewLock {
             id: id?,
@@ -139,7 +143,7 @@ pub(in crate::rpc) fn renew(request: proto::RenewLockRequest) -> Result<RenewLoc
             lease: lease?,
         })
     };
-    bad.finish(parts())
+    violations.finish(parts())
 }
 
 pub(in crate::rpc) fn renew_response(outcome: RenewOutcome) -> proto::RenewLockResponse {
@@ -150,16 +154,16 @@ pub(in crate::rpc) fn renew_response(outcome: RenewOutcome) -> proto::RenewLockR
 }
 
 pub(in crate::rpc) fn release(request: proto::ReleaseLockRequest) -> Result<ReleaseLock, Failure> {
-    let mut bad = Violations::default();
-    let id = lock_id(&mut bad, request.tenant, request.resource);
-    let token = bad.check("lock_token", LockToken::parse(request.lock_token));
+    let mut violations = Violations::default();
+    let id = lock_id(&mut violations, request.tenant, request.resource);
+    let token = violations.check("lock_token", LockToken::parse(request.lock_token));
     let parts = || {
         Some(ReleaseLock {
             id: id?,
             token: token?,
         })
     };
-    bad.finish(parts())
+    violations.finish(parts())
 }
 
 pub(in crate::rpc) fn release_response(outcome: ReleaseOutcome) -> proto::ReleaseLockResponse {

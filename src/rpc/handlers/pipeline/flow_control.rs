@@ -1,7 +1,8 @@
-//! What of a stream is in flight: each call from when it is read until its answer has been handed to the transport.
+//! Flow control for a Pipeline stream. A request is in flight from when it is read until its
+//! response has been handed to the transport.
 
-use crate::coordinator::{Counted, Grant, Listener};
-use crate::rpc::extensions::HandOn;
+use crate::coordinator::{Grant, QuotaGuard, ResponseCapacity};
+use crate::rpc::extensions::OnDelivery;
 use crate::rpc::proto::PipelineResponse;
 use futures_util::future::BoxFuture;
 use futures_util::task::AtomicWaker;
@@ -13,182 +14,182 @@ use tokio::sync::{Notify, Semaphore, SemaphorePermit, mpsc};
 use tokio_stream::Stream;
 use tonic::Status;
 
-/// Calls in flight at most.
-const MOST_CALLS: usize = 10_000;
-/// Further ones, for those by which others can go on.
-const IN_RESERVE: usize = 1_000;
-/// Bytes of them, requests and answers, from which on no more are read.
-const MOST_BYTES: usize = 64 * 1024 * 1024;
+/// Maximum requests in flight.
+const MAX_CALLS: usize = 10_000;
+/// Extra capacity for requests that renew or finish granted work.
+const PRIORITY_CALLS: usize = 1_000;
+/// Reading stops when in-flight requests and responses reach this size.
+const MAX_BYTES: usize = 64 * 1024 * 1024;
 
-/// The room that a stream has, shared by whoever reads from it and whoever writes to it.
+/// A stream's capacity, shared by its reader task and its response stream.
 #[derive(Debug)]
-pub(super) struct Room {
+pub(super) struct FlowControl {
     calls: AtomicUsize,
     bytes: AtomicUsize,
-    /// Somebody waits for room.
+    /// A task is waiting for capacity.
     is_full: AtomicBool,
-    /// The client has gone away.
-    is_left: AtomicBool,
+    is_disconnected: AtomicBool,
     reader: AtomicWaker,
-    /// Claims that wait, and may ask at a time whether they still have to: as many as there is room for where all are told a large
-    /// response.
-    asking: Semaphore,
-    has_room_again: Notify,
-    /// What the encoder took since the transport took its last frame.
-    leaving: Mutex<Leaving>,
+    /// Limits concurrent attempts by waiting claims to the number of maximum-size responses that
+    /// fit.
+    attempts: Semaphore,
+    capacity_freed: Notify,
+    /// Responses passed to the encoder since the transport took its last frame.
+    undelivered: Mutex<Undelivered>,
 }
 
 #[derive(Debug, Default)]
-struct Leaving {
+struct Undelivered {
     calls: usize,
     bytes: usize,
     grants: Vec<Grant>,
 }
 
-impl Room {
-    /// With responses of so many bytes at most.
-    pub(super) fn for_answers_up_to(largest: usize) -> Self {
-        let at_a_time = MOST_BYTES / largest.clamp(MOST_BYTES / MOST_CALLS, MOST_BYTES);
+impl FlowControl {
+    /// `largest` is the maximum response size in bytes.
+    pub(super) fn new(largest: usize) -> Self {
+        let max_attempts = MAX_BYTES / largest.clamp(MAX_BYTES / MAX_CALLS, MAX_BYTES);
         Self {
             calls: AtomicUsize::new(0),
             bytes: AtomicUsize::new(0),
             is_full: AtomicBool::new(false),
-            is_left: AtomicBool::new(false),
+            is_disconnected: AtomicBool::new(false),
             reader: AtomicWaker::new(),
-            asking: Semaphore::new(at_a_time),
-            has_room_again: Notify::new(),
-            leaving: Mutex::default(),
+            attempts: Semaphore::new(max_attempts),
+            capacity_freed: Notify::new(),
+            undelivered: Mutex::default(),
         }
     }
 
-    /// Whom to wake when there is room again, or the client has gone away.
-    pub(super) fn wakes(&self, reader: &Waker) {
+    /// Registers the task to wake when capacity is freed or the client disconnects.
+    pub(super) fn register_reader(&self, reader: &Waker) {
         self.reader.register(reader);
     }
 
-    pub(super) fn is_left(&self) -> bool {
-        self.is_left.load(Ordering::Acquire)
+    pub(super) fn is_disconnected(&self) -> bool {
+        self.is_disconnected.load(Ordering::Acquire)
     }
 
-    /// Whether another call may be read, while those that run are expected to be answered with so many bytes.
-    pub(super) fn is_there(&self, expected: usize) -> bool {
-        self.unless_full(|| self.has_calls(MOST_CALLS) && self.has_bytes(expected))
+    /// Whether another request may be read, given the `expected` bytes of pending responses.
+    pub(super) fn has_capacity(&self, expected: usize) -> bool {
+        self.check_or_mark_full(|| self.has_calls(MAX_CALLS) && self.has_bytes(expected))
     }
 
-    /// Whether there is some for a call by which others can go on, where there is none for another.
+    /// Whether a priority request may be read.
     pub(super) fn has_reserve(&self) -> bool {
-        self.unless_full(|| self.has_calls(MOST_CALLS + IN_RESERVE) && self.has_bytes(0))
+        self.check_or_mark_full(|| self.has_calls(MAX_CALLS + PRIORITY_CALLS) && self.has_bytes(0))
     }
 
-    fn has_calls(&self, most: usize) -> bool {
-        self.calls.load(Ordering::SeqCst) < most
+    fn has_calls(&self, max: usize) -> bool {
+        self.calls.load(Ordering::SeqCst) < max
     }
 
     fn has_bytes(&self, expected: usize) -> bool {
-        self.bytes.load(Ordering::SeqCst) + expected < MOST_BYTES
+        self.bytes.load(Ordering::SeqCst) + expected < MAX_BYTES
     }
 
-    fn unless_full(&self, is_there: impl Fn() -> bool) -> bool {
-        if is_there() {
+    fn check_or_mark_full(&self, has_capacity: impl Fn() -> bool) -> bool {
+        if has_capacity() {
             return true;
         }
-        // Whoever makes room looks at this afterwards, and this looks for room once more: one of them sees the other.
+        // Set the flag, then check again. Delivery frees capacity before it reads the flag, so no
+        // wakeup is lost.
         self.is_full.store(true, Ordering::SeqCst);
-        is_there()
+        has_capacity()
     }
 
-    /// A call was read.
-    pub(super) fn enter(&self, bytes: usize) {
+    /// Charges a request that has been read.
+    pub(super) fn record_request(&self, bytes: usize) {
         self.calls.fetch_add(1, Ordering::Relaxed);
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// It has been answered: the answer takes room in place of the request.
-    pub(super) fn is_answered(&self, request: usize, answer: usize) {
-        self.bytes.fetch_add(answer, Ordering::Relaxed);
+    /// Replaces a request's size with the size of its response.
+    pub(super) fn record_response(&self, request: usize, response: usize) {
+        self.bytes.fetch_add(response, Ordering::Relaxed);
         self.bytes.fetch_sub(request, Ordering::Relaxed);
     }
 
-    fn leaving(&self) -> MutexGuard<'_, Leaving> {
-        self.leaving
+    fn undelivered(&self) -> MutexGuard<'_, Undelivered> {
+        self.undelivered
             .lock()
-            .expect("nothing panics while it holds what is leaving")
+            .expect("flow control mutex poisoned")
     }
 }
 
-impl HandOn for Room {
-    fn is_handed_on(&self) {
-        let gone = std::mem::take(&mut *self.leaving());
-        if gone.calls == 0 {
+impl OnDelivery for FlowControl {
+    fn on_delivery(&self) {
+        let delivered = std::mem::take(&mut *self.undelivered());
+        if delivered.calls == 0 {
             return;
         }
-        gone.grants.into_iter().for_each(Grant::heard);
-        self.calls.fetch_sub(gone.calls, Ordering::SeqCst);
-        self.bytes.fetch_sub(gone.bytes, Ordering::SeqCst);
+        delivered.grants.into_iter().for_each(Grant::mark_delivered);
+        self.calls.fetch_sub(delivered.calls, Ordering::SeqCst);
+        self.bytes.fetch_sub(delivered.bytes, Ordering::SeqCst);
         if self.is_full.swap(false, Ordering::SeqCst) {
             self.reader.wake();
-            self.has_room_again.notify_waiters();
+            self.capacity_freed.notify_waiters();
         }
     }
 }
 
-impl Listener for Room {
+impl ResponseCapacity for FlowControl {
     fn room(&self) -> Option<SemaphorePermit<'_>> {
-        let asks = self.asking.try_acquire().ok()?;
-        self.unless_full(|| self.has_bytes(0)).then_some(asks)
+        let permit = self.attempts.try_acquire().ok()?;
+        self.check_or_mark_full(|| self.has_bytes(0))
+            .then_some(permit)
     }
 
     fn room_to_come(&self) -> BoxFuture<'_, SemaphorePermit<'_>> {
         Box::pin(async {
-            let asks = self.asking.acquire().await;
+            let permit = self.attempts.acquire().await;
             loop {
-                let has_room_again = self.has_room_again.notified();
-                if self.unless_full(|| self.has_bytes(0)) {
-                    return asks.expect("it is never closed");
+                let capacity_freed = self.capacity_freed.notified();
+                if self.check_or_mark_full(|| self.has_bytes(0)) {
+                    return permit.expect("the semaphore is never closed");
                 }
-                has_room_again.await;
+                capacity_freed.await;
             }
         })
     }
 }
 
-/// The answer to a call.
-pub(super) struct Answer {
+pub(super) struct PendingResponse {
     pub(super) response: PipelineResponse,
     pub(super) bytes: usize,
-    /// Stands once its caller has heard of it.
+    /// Rolled back unless the response is delivered.
     pub(super) grant: Option<Grant>,
 }
 
-/// What a stream is told at a time: answers, or how it ends.
-pub(super) type Bunch = Result<Vec<Answer>, Status>;
+/// A batch of responses, or the status that ends the stream.
+pub(super) type Batch = Result<Vec<PendingResponse>, Status>;
 
-/// What is told on a stream. Whatever of it has not been handed on when it is dropped nobody has heard of.
-pub(in crate::rpc) struct Told {
-    pub(super) bunches: mpsc::UnboundedReceiver<Bunch>,
-    pub(super) bunch: std::vec::IntoIter<Answer>,
-    pub(super) room: Arc<Room>,
-    /// Among the streams of its connection, until all is told.
-    pub(super) counted: Option<Counted>,
+/// The stream of responses. Dropping it rolls back all undelivered grants.
+pub(in crate::rpc) struct ResponseStream {
+    pub(super) batches: mpsc::UnboundedReceiver<Batch>,
+    pub(super) batch: std::vec::IntoIter<PendingResponse>,
+    pub(super) flow: Arc<FlowControl>,
+    /// Counts toward the connection's stream quota until the last response is sent.
+    pub(super) quota_guard: Option<QuotaGuard>,
 }
 
-impl Stream for Told {
+impl Stream for ResponseStream {
     type Item = Result<PipelineResponse, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         loop {
-            if let Some(answer) = self.bunch.next() {
-                let mut leaving = self.room.leaving();
-                leaving.calls += 1;
-                leaving.bytes += answer.bytes;
-                leaving.grants.extend(answer.grant);
-                return Poll::Ready(Some(Ok(answer.response)));
+            if let Some(response) = self.batch.next() {
+                let mut undelivered = self.flow.undelivered();
+                undelivered.calls += 1;
+                undelivered.bytes += response.bytes;
+                undelivered.grants.extend(response.grant);
+                return Poll::Ready(Some(Ok(response.response)));
             }
-            match ready!(self.bunches.poll_recv(cx)) {
-                Some(Ok(bunch)) => self.bunch = bunch.into_iter(),
+            match ready!(self.batches.poll_recv(cx)) {
+                Some(Ok(batch)) => self.batch = batch.into_iter(),
                 Some(Err(status)) => return Poll::Ready(Some(Err(status))),
                 None => {
-                    self.counted = None;
+                    self.quota_guard = None;
                     return Poll::Ready(None);
                 }
             }
@@ -196,11 +197,11 @@ impl Stream for Told {
     }
 }
 
-impl Drop for Told {
+impl Drop for ResponseStream {
     fn drop(&mut self) {
-        let unheard = std::mem::take(&mut *self.room.leaving());
-        drop(unheard);
-        self.room.is_left.store(true, Ordering::Release);
-        self.room.reader.wake();
+        let undelivered = std::mem::take(&mut *self.flow.undelivered());
+        drop(undelivered);
+        self.flow.is_disconnected.store(true, Ordering::Release);
+        self.flow.reader.wake();
     }
 }
