@@ -1,5 +1,5 @@
-# Alert rules for Prometheus, over all services that are scraped as the job claimlock. What each means and what to do is in
-# docs/runbook.md. `make rules` checks them, and alerts_test.yaml shows when each fires.
+# Prometheus alert rules for all instances in the `claimlock` job; see docs/runbook.md.
+# `make rules` validates them and runs alerts_test.yaml.
 groups:
   - name: claimlock
     rules:
@@ -9,7 +9,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} is not answering its scrapes"
+          summary: "{{ $labels.instance }} cannot be scraped"
           runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockdown
 
       - alert: ClaimlockStoreDown
@@ -18,7 +18,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} gets no answer from Redis"
+          summary: "Redis is unavailable to {{ $labels.instance }}"
           runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockstoredown
 
       - alert: ClaimlockLedgerDown
@@ -27,7 +27,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} gets no answer from its ledger"
+          summary: "The PostgreSQL ledger is unavailable to {{ $labels.instance }}"
           runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockledgerdown
 
       - alert: ClaimlockCallsFail
@@ -39,7 +39,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $value | humanizePercentage }} of all calls fail"
+          summary: "{{ $value | humanizePercentage }} of unary RPCs are failing"
           runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockcallsfail
 
       - alert: ClaimlockDefect
@@ -48,7 +48,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} answered {{ $labels.grpc_method }} with INTERNAL"
+          summary: "{{ $labels.instance }} returned INTERNAL for {{ $labels.grpc_method }}"
           runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockdefect
 
       - alert: ClaimlockSlow
@@ -58,7 +58,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "one call in a hundred takes over {{ $value | humanizeDuration }}"
+          summary: "RPC p99 latency is {{ $value | humanizeDuration }}"
           runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockslow
 
       - alert: ClaimlockStoreSlow
@@ -68,7 +68,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} waits over {{ $value | humanizeDuration }} for one script in a hundred"
+          summary: "Redis p99 latency is {{ $value | humanizeDuration }} on {{ $labels.instance }}"
           runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockstoreslow
 
       - alert: ClaimlockLedgerSlow
@@ -78,10 +78,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} waits over {{ $value | humanizeDuration }} for one statement in a hundred"
+          summary: "Ledger p99 latency is {{ $value | humanizeDuration }} on {{ $labels.instance }}"
           runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockledgerslow
 
-      # Of all services one at a time sweeps. Where the ledger is away, that is another alert.
+      # One instance sweeps at a time. Ledger outages are covered by ClaimlockLedgerDown.
       - alert: ClaimlockLedgerNotSwept
         expr: |
           max by (job) (claimlock_ledger_up{job="claimlock"}) == 1
@@ -90,7 +90,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "rows that are over stay in the ledger"
+          summary: "The backlog of expired ledger rows is not being cleared"
           runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockledgernotswept
 
       - alert: ClaimlockClaimsUncertain
@@ -98,7 +98,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "work is kept waiting by claims whose holders fell silent"
+          summary: "Uncertain claims are blocking retries and must be resolved"
           runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockclaimsuncertain
 
       - alert: ClaimlockClaimsMismatch
@@ -106,7 +106,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "keys are used again for other requests"
+          summary: "Idempotency keys are being reused for different requests"
           runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockclaimsmismatch
 
       - alert: ClaimlockLeasesLost
@@ -114,17 +114,17 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "holders outlive their leases"
+          summary: "Leases are expiring before their holders finish"
           runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockleaseslost
 
-      # Whatever renews a certificate of 90 days did so weeks before.
+      # A 90-day certificate is normally renewed weeks before this fires.
       - alert: ClaimlockCertificateExpires
         expr: claimlock_tls_certificate_expiry_timestamp_seconds{job="claimlock"} - time() < 7 * 86400
         for: 15m
         labels:
           severity: critical
         annotations:
-          summary: "the certificate of {{ $labels.instance }} was not renewed: callers will refuse it"
+          summary: "The TLS certificate of {{ $labels.instance }} expires within 7 days or has expired"
           runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockcertificateexpires
 
       - alert: ClaimlockVersionsDiffer
@@ -133,5 +133,5 @@ groups:
         labels:
           severity: info
         annotations:
-          summary: "services of different versions run beside each other"
+          summary: "Instances are running different versions"
           runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockversionsdiffer

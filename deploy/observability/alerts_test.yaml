@@ -1,4 +1,4 @@
-# When each alert fires, and when it does not: `make rules`.
+# Unit tests for alerts.yaml; run `make rules`.
 rule_files:
   - alerts.yaml
 
@@ -22,7 +22,7 @@ tests:
               instance: a:7421
               severity: critical
             exp_annotations:
-              summary: "a:7421 is not answering its scrapes"
+              summary: "a:7421 cannot be scraped"
               runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockdown
 
   - name: a redis that is gone
@@ -42,7 +42,7 @@ tests:
               instance: a:7421
               severity: critical
             exp_annotations:
-              summary: "a:7421 gets no answer from Redis"
+              summary: "Redis is unavailable to a:7421"
               runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockstoredown
 
   - name: a redis that is away for a moment
@@ -77,7 +77,7 @@ tests:
               instance: a:7421
               severity: critical
             exp_annotations:
-              summary: "a:7421 gets no answer from its ledger"
+              summary: "The PostgreSQL ledger is unavailable to a:7421"
               runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockledgerdown
 
   - name: one call in fifty fails
@@ -98,7 +98,7 @@ tests:
               job: claimlock
               severity: critical
             exp_annotations:
-              summary: "2% of all calls fail"
+              summary: "2% of unary RPCs are failing"
               runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockcallsfail
 
   - name: streams that are told to come back over another connection are not failures
@@ -145,7 +145,7 @@ tests:
               grpc_method: Claim
               severity: critical
             exp_annotations:
-              summary: "a:7421 answered Claim with INTERNAL"
+              summary: "a:7421 returned INTERNAL for Claim"
               runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockdefect
       - eval_time: 14m
         alertname: ClaimlockDefect
@@ -171,7 +171,7 @@ tests:
               job: claimlock
               severity: warning
             exp_annotations:
-              summary: "one call in a hundred takes over 475ms"
+              summary: "RPC p99 latency is 475ms"
               runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockslow
 
   - name: quick calls
@@ -223,7 +223,7 @@ tests:
               instance: a:7421
               severity: warning
             exp_annotations:
-              summary: "a:7421 waits over 235ms for one script in a hundred"
+              summary: "Redis p99 latency is 235ms on a:7421"
               runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockstoreslow
 
   - name: a slow ledger
@@ -247,7 +247,7 @@ tests:
               instance: a:7421
               severity: warning
             exp_annotations:
-              summary: "a:7421 waits over 475ms for one statement in a hundred"
+              summary: "Ledger p99 latency is 475ms on a:7421"
               runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockledgerslow
 
   - name: a sweep that takes its time holds nobody up
@@ -262,7 +262,7 @@ tests:
         alertname: ClaimlockLedgerSlow
         exp_alerts: []
 
-  # Time begins at 0 here.
+  # The test clock starts at 0.
   - name: a ledger that was swept for ten minutes, and then no more
     interval: 1m
     input_series:
@@ -285,7 +285,7 @@ tests:
               job: claimlock
               severity: warning
             exp_annotations:
-              summary: "rows that are over stay in the ledger"
+              summary: "The backlog of expired ledger rows is not being cleared"
               runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockledgernotswept
 
   - name: a ledger that was never swept
@@ -304,7 +304,7 @@ tests:
               job: claimlock
               severity: warning
             exp_annotations:
-              summary: "rows that are over stay in the ledger"
+              summary: "The backlog of expired ledger rows is not being cleared"
               runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockledgernotswept
 
   - name: a ledger that is swept all the time
@@ -319,7 +319,7 @@ tests:
         alertname: ClaimlockLedgerNotSwept
         exp_alerts: []
 
-  # With a week and an hour left, and renewed in time by one service of two. A test of days would take minutes.
+  # Starts a week and an hour before expiry to keep the test fast. One of two instances renews.
   - name: a certificate that was not renewed
     interval: 1m
     input_series:
@@ -339,7 +339,7 @@ tests:
               instance: a:7421
               severity: critical
             exp_annotations:
-              summary: "the certificate of a:7421 was not renewed: callers will refuse it"
+              summary: "The TLS certificate of a:7421 expires within 7 days or has expired"
               runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockcertificateexpires
 
   - name: an uncertain claim
@@ -358,7 +358,7 @@ tests:
               job: claimlock
               severity: warning
             exp_annotations:
-              summary: "work is kept waiting by claims whose holders fell silent"
+              summary: "Uncertain claims are blocking retries and must be resolved"
               runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockclaimsuncertain
 
   - name: mismatches, and a few of them
@@ -377,7 +377,7 @@ tests:
               job: claimlock
               severity: warning
             exp_annotations:
-              summary: "keys are used again for other requests"
+              summary: "Idempotency keys are being reused for different requests"
               runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockclaimsmismatch
 
   - name: lost leases
@@ -396,7 +396,7 @@ tests:
               job: claimlock
               severity: warning
             exp_annotations:
-              summary: "holders outlive their leases"
+              summary: "Leases are expiring before their holders finish"
               runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockleaseslost
 
   - name: tokens that were released are no lost leases
@@ -429,5 +429,5 @@ tests:
               job: claimlock
               severity: info
             exp_annotations:
-              summary: "services of different versions run beside each other"
+              summary: "Instances are running different versions"
               runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockversionsdiffer
