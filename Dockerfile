@@ -1,20 +1,20 @@
 # syntax=docker/dockerfile:1
 
-# Two images of one static binary:
+# Builds two images from one static binary:
 #
-#   docker build --target slim .    the binary alone; wants CLAIMLOCK_REDIS_URL
-#   docker build .                  with Valkey, for the embedded default; data in /var/lib/claimlock
+#   docker build --target slim .    binary only; requires CLAIMLOCK_REDIS_URL
+#   docker build .                  with embedded Valkey; data in /var/lib/claimlock
 #
-#   docker run -p 7420:7420 -p 7421:7421 -v claimlock:/var/lib/claimlock claimlock
+#   docker run -p 127.0.0.1:7420:7420 -v claimlock:/var/lib/claimlock claimlock
 #
-# Inside it listens on every interface, for a published port to reach it; which interface of the
-# host that is, `-p 127.0.0.1:7420:7420` says. It lets everybody in, for which CLAIMLOCK_NO_CREDENTIALS stands, and gRPC is
-# plain text, for which CLAIMLOCK_INSECURE stands, until it is given credentials and a certificate, which count before that:
+# Both listen on all interfaces so that published ports work, without authentication
+# (CLAIMLOCK_NO_CREDENTIALS) or TLS (CLAIMLOCK_INSECURE). A credentials file and a certificate
+# override these defaults:
 #
 #   docker run -e CLAIMLOCK_CREDENTIALS_FILE=/conf/credentials.toml -e CLAIMLOCK_TLS_CERT_FILE=/conf/tls.crt \
 #     -e CLAIMLOCK_TLS_KEY_FILE=/conf/tls.key -v ./conf:/conf:ro …
 
-# A minor version, so that a build does not change with the day; not below that of Cargo.toml.
+# Pinned to a minor version for repeatable builds; must be at least rust-version in Cargo.toml.
 FROM rust:1.95-bookworm AS build
 RUN apt-get update \
     && apt-get install --yes --no-install-recommends musl-tools \
@@ -22,8 +22,8 @@ RUN apt-get update \
     && rustup target add "$(uname -m)-unknown-linux-musl"
 WORKDIR /build
 COPY . .
-# The caches outlive a build, so that only what changed is compiled again. The binary is copied out
-# of the cache, which is no part of the image. /data is the empty folder that a volume begins as.
+# Cache mounts speed up rebuilds but are not part of the image, so copy the binary out.
+# /out/data is the empty directory that initializes the volume.
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/build/target \
     target="$(uname -m)-unknown-linux-musl" \
@@ -33,9 +33,9 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry \
 
 FROM scratch AS slim
 LABEL org.opencontainers.image.title="claimlock" \
-      org.opencontainers.image.description="Idempotency keys and locks over gRPC, on a Redis of yours" \
+      org.opencontainers.image.description="Idempotency keys and locks over gRPC, using an external Redis" \
       org.opencontainers.image.licenses="Apache-2.0"
-# For rediss://, and a ledger with sslrootcert=system, with a certificate of a public authority.
+# Public CA certificates, for rediss:// and sslrootcert=system.
 COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/ca-certificates.crt
 COPY --from=build /out/claimlock /claimlock
 ENV CLAIMLOCK_GRPC_ADDR=0.0.0.0:7420 \
@@ -44,8 +44,8 @@ ENV CLAIMLOCK_GRPC_ADDR=0.0.0.0:7420 \
     CLAIMLOCK_NO_CREDENTIALS=true
 EXPOSE 7420 7421
 USER 65532:65532
-# Asks on the port of CLAIMLOCK_HTTP_ADDR, which is plain whatever gRPC is: where a flag or a settings file names another,
-# change that variable along with it. An orchestrator asks for /readyz and /healthz there, without a process for each.
+# Uses the HTTP port, which never needs TLS. If a flag or config file changes the port, update
+# CLAIMLOCK_HTTP_ADDR too. Orchestrators should probe /readyz and /healthz directly.
 HEALTHCHECK --interval=10s --timeout=3s --start-period=10s \
     CMD ["/claimlock", "health", "--over-http", "--call-timeout", "2s"]
 ENTRYPOINT ["/claimlock"]
@@ -66,8 +66,8 @@ ENV CLAIMLOCK_GRPC_ADDR=0.0.0.0:7420 \
 EXPOSE 7420 7421
 VOLUME /var/lib/claimlock
 USER 65532:65532
-# Asks on the port of CLAIMLOCK_HTTP_ADDR alone. Where a flag or a settings file names another, change that variable along
-# with it, or bring a check of your own (--health-cmd, or --no-healthcheck).
+# If a flag or config file changes the HTTP port, update CLAIMLOCK_HTTP_ADDR too, or override this
+# check (--health-cmd, --no-healthcheck).
 HEALTHCHECK --interval=10s --timeout=3s --start-period=10s \
     CMD wget -q -O /dev/null "http://127.0.0.1:${CLAIMLOCK_HTTP_ADDR##*:}/readyz"
 ENTRYPOINT ["/claimlock"]
