@@ -24,7 +24,8 @@ pub(super) fn describe(error: &Error) -> String {
     let mut source = error.source();
     while let Some(error) = source {
         if is_name_mismatch(error) {
-            return "postgresql certificate does not match the host name in ledger-url".to_owned();
+            return "postgresql TLS certificate does not match the host name in ledger-url"
+                .to_owned();
         }
         text = format!("{text}: {error}");
         source = error.source();

@@ -217,6 +217,14 @@ async fn a_ledger_behind_tls_is_told_from_one_whose_authority_is_not_trusted() {
             found.says("ledger", "fail", "TLS", "sslrootcert");
         }
     }
+
+    let wrong_name = format!(
+        "{}?hostaddr=127.0.0.1&sslmode=verify-full&sslrootcert={}",
+        url.replace("127.0.0.1", "other.invalid"),
+        certificates.path().join("ca.pem").display()
+    );
+    let found = pair.with_ledger(&wrong_name, &[]).await;
+    found.says("ledger", "fail", "host name", "sslrootcert");
 }
 
 #[tokio::test]
