@@ -210,7 +210,10 @@ fn to_json(is_healthy: bool, checks: &[Check]) -> serde_json::Value {
 fn check_settings(loaded: &LoadedSettings) -> Vec<Check> {
     let warnings = loaded.warnings.iter();
     warnings
-        .map(|warning| Check::warn("settings", warning.about.join(", "), warning.advice))
+        .map(|warning| match warning.is_deprecation() {
+            true => Check::ok("settings", warning.to_string()),
+            false => Check::warn("settings", warning.about.join(", "), warning.advice),
+        })
         .collect()
 }
 

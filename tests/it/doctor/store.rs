@@ -44,6 +44,11 @@ async fn nothing_is_wrong_with_a_healthy_pair_and_nothing_is_left_of_the_look() 
         "{table:?}"
     );
     assert_eq!(table.stdout.lines().count(), 13, "{table:?}");
+
+    let deprecated = [&strict[..], &["--memory=10m"]].concat();
+    let table = pair.shell.run("doctor", &deprecated).await;
+    assert_eq!(table.code, 0, "{table:?}");
+    assert!(table.stdout.contains("token-retention"), "{table:?}");
 }
 
 #[tokio::test]
