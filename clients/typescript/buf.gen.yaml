@@ -1,4 +1,4 @@
-# `npm run generate`: the stubs in src/gen, from the wire contract.
+# `npm run generate` writes src/gen from the protobuf definitions.
 version: v2
 clean: true
 inputs:

@@ -17,14 +17,14 @@ import {
   StoredResponse,
   Uncertain,
 } from "../src/index.js";
-import { claimOf, effectOf, type Json, lockOf, refused, responseOf, told } from "./translation.js";
+import { claimOf, effectOf, type Json, lockOf, refused, responseOf, responseToJson } from "./translation.js";
 
 export type { Json } from "./translation.js";
 
-/** The work of a command threw. */
+/** Thrown by work on a `fail` command. */
 class WorkFailed extends Error {}
 
-/** What is held by a name, and how its work is ended. */
+/** A named claim or lock, with callbacks that end its work. */
 interface Held {
   readonly claim?: Claim;
   readonly lock?: HeldLock;
@@ -32,48 +32,48 @@ interface Held {
   readonly fail?: (error: Error) => void;
 }
 
-/** Where commands come in. */
-export class Desk {
+/** Runs the conformance suite's commands against a client. */
+export class Dispatcher {
   readonly #client: Claimlock;
-  readonly #says: (line: Json) => void;
+  readonly #emit: (line: Json) => void;
   readonly #held = new Map<string, Held>();
-  readonly #running = new Map<unknown, { giveUp: AbortController; done: Promise<void> }>();
+  readonly #running = new Map<unknown, { controller: AbortController; done: Promise<void> }>();
 
-  constructor(client: Claimlock, says: (line: Json) => void) {
+  constructor(client: Claimlock, emit: (line: Json) => void) {
     this.#client = client;
-    this.#says = says;
+    this.#emit = emit;
   }
 
-  /** Answers a command once it is done, while others are taken. */
-  take(command: Json): Promise<void> {
+  /** Runs a command and emits its result. Commands run concurrently. */
+  dispatch(command: Json): Promise<void> {
     const { id } = command;
-    const giveUp = new AbortController();
-    const done = this.#answer(command, giveUp.signal).then(
-      (ok) => this.#says({ id, ok }),
-      (error: unknown) => this.#says({ id, error: giveUp.signal.aborted ? { kind: "CANCELLED" } : errorOf(error) }),
+    const controller = new AbortController();
+    const done = this.#execute(command, controller.signal).then(
+      (ok) => this.#emit({ id, ok }),
+      (error: unknown) => this.#emit({ id, error: controller.signal.aborted ? { kind: "CANCELLED" } : errorOf(error) }),
     );
-    this.#running.set(id, { giveUp, done });
+    this.#running.set(id, { controller, done });
     return done.finally(() => this.#running.delete(id));
   }
 
-  /** Gives back all that is held. */
+  /** Cancels all commands, and releases or abandons everything held. */
   async close(limit: number): Promise<void> {
     const running = [...this.#running.values()];
-    for (const { giveUp } of running) {
-      giveUp.abort();
+    for (const { controller } of running) {
+      controller.abort();
     }
-    const given = [...this.#held.values()].map(async ({ claim, lock }) => {
-      // What is in work is given back with its command.
+    const disposed = [...this.#held.values()].map(async ({ claim, lock }) => {
+      // Handles with running work are cleaned up by their command.
       await Promise.allSettled([claim?.[Symbol.asyncDispose](), lock?.[Symbol.asyncDispose]()]);
     });
     await Promise.race([
-      Promise.all([...given, ...running.map(({ done }) => done)]),
+      Promise.all([...disposed, ...running.map(({ done }) => done)]),
       new Promise((resolve) => setTimeout(resolve, limit).unref()),
     ]);
     await this.#client.close({ timeout: limit });
   }
 
-  async #answer(command: Json, signal: AbortSignal): Promise<Json> {
+  async #execute(command: Json, signal: AbortSignal): Promise<Json> {
     switch (command.do) {
       case "call":
         return this.#call(command, signal);
@@ -113,11 +113,11 @@ export class Desk {
         if (running === undefined) {
           throw invalid("no such command is running");
         }
-        running.giveUp.abort();
+        running.controller.abort();
         return {};
       }
       default:
-        throw Object.assign(new Error(`there is no command ${command.do}`), { kind: "UNSUPPORTED" });
+        throw Object.assign(new Error(`unknown command: ${command.do}`), { kind: "UNSUPPORTED" });
     }
   }
 
@@ -145,7 +145,7 @@ export class Desk {
       case "ReleaseLock":
         return called(proto.ReleaseLockRequestSchema, proto.ReleaseLockResponseSchema, client.releaseLock);
       default:
-        throw invalid(`there is no call ${method}`);
+        throw invalid(`unknown RPC: ${method}`);
     }
   }
 
@@ -170,7 +170,7 @@ export class Desk {
   async #idempotent(command: Json, signal: AbortSignal): Promise<Json> {
     const work = (claim: Claim) => {
       const working = this.#work({ claim }, command);
-      this.#says({
+      this.#emit({
         event: "working",
         of: nameOf(command),
         attempt: claim.attempt,
@@ -182,7 +182,7 @@ export class Desk {
     };
     try {
       const { value, replayed } = await this.#client.idempotent({ ...claimOf(command), signal }, work);
-      return { outcome: "done", replayed, response: told(value ?? new StoredResponse(0)) };
+      return { outcome: "done", replayed, response: responseToJson(value ?? new StoredResponse(0)) };
     } catch (error) {
       if (error instanceof LeaseLost && error.afterWork) {
         return { outcome: "lost_after_work", reason: error.reason };
@@ -200,7 +200,7 @@ export class Desk {
     const options = { ...lockOf(command), signal };
     return unlessLost(async () => {
       try {
-        // What is held is told of in full only by `lock`.
+        // Unlike `tryLock`, `lock` reports the holders.
         const wait = command.do === "lock" ? options.wait : 0;
         const lock = await this.#client.lock(resource, { ...options, wait });
         this.#held.set(nameOf(command), { lock });
@@ -221,7 +221,7 @@ export class Desk {
   async #withLock(command: Json, signal: AbortSignal): Promise<Json> {
     await this.#client.withLock(String(command.resource), { ...lockOf(command), signal }, (lock) => {
       const working = this.#work({ lock }, command);
-      this.#says({ event: "working", of: nameOf(command), fencingToken: String(lock.fencingToken) });
+      this.#emit({ event: "working", of: nameOf(command), fencingToken: String(lock.fencingToken) });
       return orInterrupted(working, lock.signal);
     });
     return { outcome: "done" };
@@ -251,7 +251,7 @@ export class Desk {
   #finish(command: Json): Json {
     const { finish } = this.#heldAs(command);
     if (finish === undefined) {
-      throw invalid("nothing works under that name");
+      throw invalid("no running work with that name");
     }
     finish(responseOf(command) ?? new StoredResponse(0));
     return {};
@@ -260,7 +260,7 @@ export class Desk {
   #fail(command: Json): Json {
     const { fail } = this.#heldAs(command);
     if (fail === undefined) {
-      throw invalid("nothing works under that name");
+      throw invalid("no running work with that name");
     }
     fail(effectOf(command) === "none" ? new NoEffect("the work threw") : new WorkFailed("the work threw"));
     return {};
@@ -271,7 +271,7 @@ export class Desk {
     const { claim, lock } = this.#heldAs(command);
     const lost = claim?.signal ?? lock?.signal;
     if (lost === undefined) {
-      throw invalid("nothing is held under that name");
+      throw invalid("no claim or lock with that name");
     }
     await orInterrupted(fired(lost), signal);
     const { reason } = lost;
@@ -281,7 +281,7 @@ export class Desk {
     };
   }
 
-  /** Work that waits to be told how it ends. */
+  /** Work that runs until a `finish` or `fail` command. */
   #work(held: Held, command: Json): Promise<StoredResponse> {
     return new Promise((finish, fail) => this.#held.set(nameOf(command), { ...held, finish, fail }));
   }
@@ -289,7 +289,7 @@ export class Desk {
   #heldAs({ of }: Json): Held {
     const held = this.#held.get(String(of));
     if (held === undefined) {
-      throw invalid("nothing is known by that name");
+      throw invalid("unknown handle name");
     }
     return held;
   }
@@ -297,7 +297,7 @@ export class Desk {
   #claim(command: Json): Claim {
     const { claim } = this.#heldAs(command);
     if (claim === undefined) {
-      throw invalid("no claim is known by that name");
+      throw invalid("no claim with that name");
     }
     return claim;
   }
@@ -305,7 +305,7 @@ export class Desk {
   #lockOf(command: Json): HeldLock {
     const { lock } = this.#heldAs(command);
     if (lock === undefined) {
-      throw invalid("no lock is known by that name");
+      throw invalid("no lock with that name");
     }
     return lock;
   }
@@ -315,9 +315,9 @@ async function asJson<O extends DescMessage>(output: O, response: Promise<Messag
   return toJson(output, await response) as Json;
 }
 
-async function unlessLost(answer: () => Promise<Json>): Promise<Json> {
+async function unlessLost(action: () => Promise<Json>): Promise<Json> {
   try {
-    return await answer();
+    return await action();
   } catch (error) {
     if (error instanceof LeaseLost) {
       return { outcome: "lost", reason: error.reason };
@@ -326,7 +326,7 @@ async function unlessLost(answer: () => Promise<Json>): Promise<Json> {
   }
 }
 
-/** What `idempotent` threw for what `begin` answers. */
+/** Maps an error from `idempotent` to the equivalent outcome of `begin`. */
 function attemptOf(error: unknown): Exclude<Attempt, { outcome: "claimed" }> | undefined {
   const unused = { attempt: 0, holder: "" };
   if (error instanceof InFlight) {
@@ -345,7 +345,7 @@ function attemptOf(error: unknown): Exclude<Attempt, { outcome: "claimed" }> | u
   return error instanceof LeaseLost ? { outcome: "lost", loss: error } : undefined;
 }
 
-/** Work that heeds its signal, where its caller gave up. A loss is told by other means. */
+/** Rejects on cancellation. A lost lease is reported separately. */
 async function orInterrupted<T>(working: Promise<T>, signal: AbortSignal): Promise<T> {
   let onAbort: (() => void) | undefined;
   const interrupted = new Promise<never>((_, reject) => {

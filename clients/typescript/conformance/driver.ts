@@ -1,10 +1,12 @@
-/** The driver of the suite of calls: takes commands, a line of JSON each, from standard input, and answers them on standard output. */
+/**
+ * Driver for the `calls` conformance suite. Reads JSON commands from stdin and writes results to stdout, one per line.
+ */
 import { createInterface } from "node:readline";
 import { Claimlock } from "../src/index.js";
-import { Desk, type Json } from "./dispatcher.js";
+import { Dispatcher, type Json } from "./dispatcher.js";
 
 const client = Claimlock.fromEnv({ pipeline: Boolean(process.env.CLAIMLOCK_PIPELINE) });
-const desk = new Desk(client, (line) => process.stdout.write(`${JSON.stringify(line)}\n`));
+const dispatcher = new Dispatcher(client, (line) => process.stdout.write(`${JSON.stringify(line)}\n`));
 
 let closing: Json | undefined;
 for await (const line of createInterface({ input: process.stdin })) {
@@ -13,9 +15,9 @@ for await (const line of createInterface({ input: process.stdin })) {
     closing = command;
     break;
   }
-  void desk.take(command);
+  void dispatcher.dispatch(command);
 }
-await desk.close(Number(process.env.CLAIMLOCK_CALL_TIMEOUT ?? 10) * 1000);
+await dispatcher.close(Number(process.env.CLAIMLOCK_CALL_TIMEOUT ?? 10) * 1000);
 if (closing !== undefined) {
   process.stdout.write(`${JSON.stringify({ id: closing.id, ok: {} })}\n`);
 }

@@ -3,8 +3,8 @@ import { Readable } from "node:stream";
 import { pipeline } from "node:stream/promises";
 import type { Request, RequestHandler, Response } from "express";
 import { idempotency, idempotencyErrors } from "../src/express.js";
-import { type IdempotencyOptions, overridden } from "../src/http/options.js";
-import { announce, LARGEST_BODY, OrderService, port } from "./orders.js";
+import { type IdempotencyOptions, mergeOptions } from "../src/http/options.js";
+import { announce, MAX_BODY, OrderService, port } from "./orders.js";
 
 const express: typeof import("express") = createRequire(import.meta.url)(
   process.argv.includes("--express4") ? "express4" : "express",
@@ -22,8 +22,8 @@ app.post("/gates/:name", (req, res) => {
 app.get("/flags/:name", (req, res) => void res.sendStatus(orders.hasFlag(req.params.name) ? 200 : 404));
 
 const parsers = [
-  express.json({ limit: LARGEST_BODY, type: ["application/json", "application/*+json"] }),
-  express.raw({ limit: LARGEST_BODY, type: () => true }),
+  express.json({ limit: MAX_BODY, type: ["application/json", "application/*+json"] }),
+  express.raw({ limit: MAX_BODY, type: () => true }),
 ];
 
 // Express 4 does not handle rejected promises.
@@ -47,7 +47,7 @@ const router = express.Router();
 router.use("/private", (req, res, next) => (req.get("X-User") ? next() : void res.sendStatus(401)));
 router.use("/nested", idempotency(options.orders));
 for (const [path, others] of Object.entries(options.others)) {
-  const own = overridden(options.orders, others) as IdempotencyOptions<Request>;
+  const own = mergeOptions(options.orders, others) as IdempotencyOptions<Request>;
   const method = path === "patch" ? "patch" : "post";
   router[method](`/${path}`, idempotency(own), ...parsers, order);
 }

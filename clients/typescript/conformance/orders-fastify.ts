@@ -1,11 +1,11 @@
 import { Readable } from "node:stream";
 import Fastify, { type FastifyReply, type FastifyRequest, type RouteShorthandOptions } from "fastify";
 import { idempotency } from "../src/fastify.js";
-import { overridden } from "../src/http/options.js";
-import { announce, LARGEST_BODY, OrderService, port } from "./orders.js";
+import { mergeOptions } from "../src/http/options.js";
+import { announce, MAX_BODY, OrderService, port } from "./orders.js";
 
 const orders = new OrderService();
-const app = Fastify({ bodyLimit: LARGEST_BODY, forceCloseConnections: true });
+const app = Fastify({ bodyLimit: MAX_BODY, forceCloseConnections: true });
 
 app.removeAllContentTypeParsers();
 app.addContentTypeParser(/^application\/(.+\+)?json/, { parseAs: "string" }, (_request, body, done) => {
@@ -54,7 +54,7 @@ await app.register(
     scope.post("/", order);
     const { nested, ...routes } = options.others;
     scope.register(async (inner) => {
-      await inner.register(idempotency, overridden<FastifyRequest>(options.orders, nested ?? {}));
+      await inner.register(idempotency, mergeOptions<FastifyRequest>(options.orders, nested ?? {}));
       inner.post("/nested", order);
     });
     for (const [path, others] of Object.entries(routes)) {

@@ -4,7 +4,7 @@ import { type HttpBindings, serve } from "@hono/node-server";
 import { type Context, Hono } from "hono";
 import { honoIdempotency, idempotencyClaim } from "../src/fetch.js";
 import { isJson } from "../src/http/fingerprint.js";
-import { overridden } from "../src/http/options.js";
+import { mergeOptions } from "../src/http/options.js";
 import { announce, OrderService, port } from "./orders.js";
 
 type Env = { Bindings: HttpBindings };
@@ -41,7 +41,7 @@ const byDefault = honoIdempotency(options.orders);
 app.use("/orders/private", async (c, next) => (c.req.header("x-user") ? await next() : c.body(null, 401)));
 app.use("/orders/nested", byDefault);
 for (const [path, others] of Object.entries(options.others)) {
-  const own = honoIdempotency(overridden<Context<Env>>(options.orders, others));
+  const own = honoIdempotency(mergeOptions<Context<Env>>(options.orders, others));
   app.on(path === "patch" ? "PATCH" : "POST", `/orders/${path}`, own, order);
 }
 app.post("/orders", byDefault, order);

@@ -27,7 +27,7 @@ import { idempotency as middleware } from "../src/express.js";
 import { idempotency as plugin } from "../src/fastify.js";
 import type { IdempotencyHandle } from "../src/http/options.js";
 import { ClaimlockModule, IdempotencyClaim, Idempotent, type NestRequest } from "../src/nest.js";
-import { announce, LARGEST_BODY, OrderService, port } from "./orders.js";
+import { announce, MAX_BODY, OrderService, port } from "./orders.js";
 
 const orders = new OrderService();
 const { orders: byDefault, others } = orders.options<NestRequest>();
@@ -258,19 +258,19 @@ class App {}
 const options = { logger: ["error", "warn"] as ("error" | "warn")[], rawBody: true };
 if (isOnFastify) {
   const app = await NestFactory.create<NestFastifyApplication>(App, new FastifyAdapter(), options);
-  app.useBodyParser(/^application\/(.+\+)?json/, { bodyLimit: LARGEST_BODY }, (_request, bytes, done) => {
+  app.useBodyParser(/^application\/(.+\+)?json/, { bodyLimit: MAX_BODY }, (_request, bytes, done) => {
     done(null, bytes.length === 0 ? undefined : JSON.parse(bytes.toString()));
   });
   app.getHttpAdapter().getInstance().removeContentTypeParser("text/plain");
   await app.register(plugin as never, { ...byDefault, global: false });
-  app.useBodyParser("*", { bodyLimit: LARGEST_BODY });
+  app.useBodyParser("*", { bodyLimit: MAX_BODY });
   await app.listen(port(), "127.0.0.1");
   announce(app.getHttpServer());
 } else {
   const app = await NestFactory.create<NestExpressApplication>(App, options);
   app.use("/orders/nested", middleware(byDefault));
-  app.useBodyParser("json", { limit: LARGEST_BODY, type: ["application/json", "application/*+json"] });
-  app.useBodyParser("raw", { limit: LARGEST_BODY, type: () => true });
+  app.useBodyParser("json", { limit: MAX_BODY, type: ["application/json", "application/*+json"] });
+  app.useBodyParser("raw", { limit: MAX_BODY, type: () => true });
   await app.listen(port(), "127.0.0.1");
   announce(app.getHttpServer());
 }

@@ -3,7 +3,7 @@ import type { Server } from "node:http";
 import type { AddressInfo } from "node:net";
 import { setImmediate as turn } from "node:timers/promises";
 import { gzipSync } from "node:zlib";
-import { parseKey, valuesOf } from "../src/http/key.js";
+import { headerValues, parseKey } from "../src/http/key.js";
 import type {
   IdempotencyEvent,
   IdempotencyHandle,
@@ -12,14 +12,13 @@ import type {
 } from "../src/http/options.js";
 import { NoEffect } from "../src/index.js";
 
-/** The largest body of a request that the service takes. */
-export const LARGEST_BODY = 4 * 1024 * 1024;
-const PIECE = 64 * 1024;
+export const MAX_BODY = 4 * 1024 * 1024;
+const CHUNK_SIZE = 64 * 1024;
 const HOOKS = ["claimed", "replayed", "conflict", "mismatch", "lost", "storeError"] as const;
 
 type Headers = Record<string, string | string[]>;
 
-/** A request as the order service needs it, of any framework. */
+/** A framework-independent request. */
 export interface OrderRequest {
   rawHeaders: readonly string[];
   headers: Readonly<Record<string, string | string[] | undefined>>;
@@ -28,12 +27,11 @@ export interface OrderRequest {
   handle: IdempotencyHandle | undefined;
 }
 
-/** A response as the order service wants it, to be written as the framework has it. */
+/** A framework-independent response. */
 export interface OrderResponse {
   order: number;
   status: number;
   headers: Headers;
-  /** Whole, in pieces, or none. */
   body: string | Buffer | AsyncIterable<Buffer | string> | undefined;
   /** To be run once the response has ended. */
   background: (() => Promise<void>) | undefined;
@@ -44,14 +42,14 @@ interface Gate {
   readonly open: () => void;
 }
 
-/** The order service, whatever framework it is served by: all its state, in this process alone. */
+/** The application under test, shared by all frameworks. Its state is in memory. */
 export class OrderService {
   readonly #runs = new Map<string, number>();
   readonly #hooks = new Map(HOOKS.map((hook) => [hook, 0]));
   readonly #gates = new Map<string, Gate>();
   readonly #flags = new Set<string>();
-  /** What was answered to orders, to be restored from their number. */
-  readonly #answers = new Map<number, () => { status: number; headers: Headers; body: string | Buffer }>();
+  /** Responses by order number, for `restore`. */
+  readonly #responses = new Map<number, () => { status: number; headers: Headers; body: string | Buffer }>();
   #orders = 0;
   #reads = 0;
 
@@ -105,7 +103,7 @@ export class OrderService {
       open: { failOpen: true },
       reference: {
         storeAs: ({ headers }) => ({ order: Number(headers.find(([name]) => name.toLowerCase() === "x-order")?.[1]) }),
-        restore: (reference) => this.#answers.get((reference as { order: number }).order)?.(),
+        restore: (reference) => this.#responses.get((reference as { order: number }).order)?.(),
       },
       "keep-errors": { storedStatuses: (status) => status >= 200 },
       "drop-4xx": { storedStatuses: (status) => status >= 200 && status < 300 },
@@ -118,40 +116,40 @@ export class OrderService {
     return { orders, others };
   }
 
-  /** Handles an order. What it throws is for the framework to answer. */
+  /** Handles an order. Errors propagate to the framework. */
   async order(request: OrderRequest): Promise<OrderResponse> {
     const key = bareKey(request.rawHeaders);
     this.#runs.set(key, (this.#runs.get(key) ?? 0) + 1);
-    const asked = doing(request.headers["x-do"]);
-    const gate = asked.get("gate");
+    const directives = parseDirectives(request.headers["x-do"]);
+    const gate = directives.get("gate");
     if (gate !== undefined) {
       await this.#gate(gate).opened;
     }
-    if (asked.has("until-lost") && request.handle !== undefined && !request.handle.signal.aborted) {
+    if (directives.has("until-lost") && request.handle !== undefined && !request.handle.signal.aborted) {
       await once(request.handle.signal, "abort");
     }
-    if (asked.has("checkpoint")) {
+    if (directives.has("checkpoint")) {
       await request.handle?.saveCheckpoint("started");
     }
-    if (asked.has("refuse")) {
+    if (directives.has("refuse")) {
       const headers = { "Content-Type": "text/plain" };
-      return { order: 0, status: Number(asked.get("refuse")), headers, body: "refused", background: undefined };
+      return { order: 0, status: Number(directives.get("refuse")), headers, body: "refused", background: undefined };
     }
-    if (asked.has("throw")) {
+    if (directives.has("throw")) {
       throw new Error("told to throw");
     }
-    if (asked.has("throw-no-effect")) {
+    if (directives.has("throw-no-effect")) {
       throw new NoEffect("told to throw before anything was changed");
     }
     this.#orders += 1;
-    const response = this.#response(this.#orders, request, asked);
+    const response = this.#response(this.#orders, request, directives);
     const { status, headers, order } = response;
     const { "Set-Cookie": _, ...kept } = headers;
-    this.#answers.set(order, () => ({ status, headers: kept, body: whole(asked, response) }));
+    this.#responses.set(order, () => ({ status, headers: kept, body: fullBody(directives, response) }));
     return response;
   }
 
-  #response(order: number, request: OrderRequest, asked: ReadonlyMap<string, string>): OrderResponse {
+  #response(order: number, request: OrderRequest, directives: ReadonlyMap<string, string>): OrderResponse {
     const { handle } = request;
     const common: Headers = { "X-Order": String(order), "Set-Cookie": `session=${order}; Path=/` };
     if (handle !== undefined) {
@@ -159,7 +157,7 @@ export class OrderService {
       common["X-Taken-Over"] = String(handle.takenOver);
       common["X-Downstream"] = handle.downstreamKey("payment");
     }
-    const flag = asked.get("background");
+    const flag = directives.get("background");
     const background =
       flag === undefined
         ? undefined
@@ -174,31 +172,31 @@ export class OrderService {
       body,
       background,
     });
-    const status = asked.get("status");
+    const status = directives.get("status");
     if (status !== undefined) {
       const body = { type: "about:blank", status: Number(status), order };
       return respond(Number(status), { "Content-Type": "application/problem+json" }, JSON.stringify(body));
     }
-    if (asked.has("empty")) {
+    if (directives.has("empty")) {
       return respond(204, {}, undefined);
     }
-    if (asked.has("binary")) {
+    if (directives.has("binary")) {
       const bytes = Buffer.from(Array.from({ length: 256 }, (_, at) => at));
       return respond(201, { "Content-Type": "application/octet-stream" }, bytes);
     }
-    if (asked.has("stream")) {
+    if (directives.has("stream")) {
       return respond(201, { "Content-Type": "text/plain" }, lines(order));
     }
-    const size = asked.get("big");
+    const size = directives.get("big");
     if (size !== undefined) {
-      return respond(201, { "Content-Type": "application/octet-stream" }, pieces(Number(size)));
+      return respond(201, { "Content-Type": "application/octet-stream" }, chunks(Number(size)));
     }
     const headers: Headers = {
       "Content-Type": "application/json",
       Location: `/orders/${order}`,
       "Cache-Control": "no-store",
     };
-    if (asked.has("hop")) {
+    if (directives.has("hop")) {
       Object.assign(headers, {
         Connection: "X-Hop",
         "X-Hop": "1",
@@ -206,11 +204,11 @@ export class OrderService {
         "Proxy-Authenticate": "Basic",
       });
     }
-    if (asked.has("twice")) {
+    if (directives.has("twice")) {
       headers.Link = [`</orders/${order}>; rel="self"`, '</orders>; rel="collection"'];
     }
     const body = { order, ...ordered(request.body), by: userOf(request.headers) };
-    if (asked.has("gzip")) {
+    if (directives.has("gzip")) {
       const encoding = { "Content-Encoding": "gzip", Vary: "Accept-Encoding" };
       return respond(201, { ...headers, ...encoding }, gzipSync(JSON.stringify(body)));
     }
@@ -231,7 +229,7 @@ export class OrderService {
   }
 }
 
-/** Prints the line that says where the service listens. */
+/** Prints the startup line that the suite waits for. */
 export function announce(server: Server): void {
   const { port } = server.address() as AddressInfo;
   process.stdout.write(`listening on http://127.0.0.1:${port}\n`);
@@ -249,13 +247,13 @@ function userOf(headers: OrderRequest["headers"]): string {
 
 function bareKey(rawHeaders: readonly string[]): string {
   try {
-    return parseKey(valuesOf(rawHeaders, "Idempotency-Key")) ?? "";
+    return parseKey(headerValues(rawHeaders, "Idempotency-Key")) ?? "";
   } catch {
     return "";
   }
 }
 
-function doing(header: string | string[] | undefined): Map<string, string> {
+function parseDirectives(header: string | string[] | undefined): Map<string, string> {
   const words = typeof header === "string" && header !== "" ? header.split(";") : [];
   return new Map(
     words.map((word) => {
@@ -284,9 +282,9 @@ function threeLines(order: number): string[] {
   return [`one of ${order},`, `two of ${order},`, `three of ${order}`];
 }
 
-async function* pieces(size: number): AsyncGenerator<Buffer> {
-  for (let at = 0; at < size; at += PIECE) {
-    yield bytes(at, Math.min(PIECE, size - at));
+async function* chunks(size: number): AsyncGenerator<Buffer> {
+  for (let at = 0; at < size; at += CHUNK_SIZE) {
+    yield bytes(at, Math.min(CHUNK_SIZE, size - at));
   }
 }
 
@@ -298,13 +296,12 @@ function bytes(from: number, length: number): Buffer {
   return piece;
 }
 
-/** The body of a response in one piece. */
-function whole(asked: ReadonlyMap<string, string>, { order, body }: OrderResponse): string | Buffer {
+function fullBody(directives: ReadonlyMap<string, string>, { order, body }: OrderResponse): string | Buffer {
   if (body === undefined) {
     return "";
   }
   if (typeof body === "string" || body instanceof Buffer) {
     return body;
   }
-  return asked.has("stream") ? threeLines(order).join("") : bytes(0, Number(asked.get("big")));
+  return directives.has("stream") ? threeLines(order).join("") : bytes(0, Number(directives.get("big")));
 }

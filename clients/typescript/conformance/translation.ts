@@ -7,7 +7,7 @@ import {
   StoredResponse,
 } from "../src/index.js";
 
-/** An object of JSON, as commands and answers are. */
+/** A command or result. */
 export type Json = Record<string, unknown>;
 
 export function claimOf(command: Json): ClaimRequest {
@@ -20,7 +20,7 @@ export function claimOf(command: Json): ClaimRequest {
     fingerprint: bytes(command.fingerprint),
     onLeaseOver: command.onLeaseOver === "MARK_UNCERTAIN" ? "markUncertain" : "takeOver",
     retention: number(command.retentionMs),
-    ...asked(command),
+    ...grantOptions(command),
   };
 }
 
@@ -30,13 +30,13 @@ export function lockOf(command: Json): LockOptions {
     maxHolders: number(command.maxHolders),
     holdAtLeast: number(command.holdAtLeastMs),
     lockDelay: number(command.lockDelayMs),
-    ...asked(command),
-    // A case waits where it says so.
+    ...grantOptions(command),
+    // Cases do not wait by default.
     wait: number(command.waitMs) ?? 0,
   };
 }
 
-function asked(command: Json) {
+function grantOptions(command: Json) {
   return {
     token: text(command.token),
     holder: text(command.holder),
@@ -63,11 +63,11 @@ export function effectOf({ effect }: Json): Effect {
     case "UNKNOWN":
       return "unknown";
     default:
-      throw new ClaimlockError("INVALID", "effect is NONE or UNKNOWN");
+      throw new ClaimlockError("INVALID", "effect must be NONE or UNKNOWN");
   }
 }
 
-/** What begin came to, where nothing was claimed. */
+/** Encodes any outcome of `begin` other than a grant. */
 export function refused(attempt: Exclude<Attempt, { outcome: "claimed" }>): Json {
   switch (attempt.outcome) {
     case "inFlight":
@@ -77,7 +77,7 @@ export function refused(attempt: Exclude<Attempt, { outcome: "claimed" }>): Json
         leaseLeftMs: Math.floor(attempt.leaseLeft),
       };
     case "replay":
-      return { outcome: "replay", response: attempt.response === undefined ? null : told(attempt.response) };
+      return { outcome: "replay", response: attempt.response === undefined ? null : responseToJson(attempt.response) };
     case "mismatch":
       return { outcome: "mismatch", operation: attempt.operation };
     case "uncertain":
@@ -87,7 +87,7 @@ export function refused(attempt: Exclude<Attempt, { outcome: "claimed" }>): Json
   }
 }
 
-export function told({ status, headers, body }: StoredResponse): Json {
+export function responseToJson({ status, headers, body }: StoredResponse): Json {
   return { status, headers, body: Buffer.from(body).toString("base64") };
 }
 

@@ -28,93 +28,96 @@ import {
 import { begin } from "./idempotency/claim.js";
 import { idempotent } from "./idempotency/idempotent.js";
 import { KeepAlive } from "./lease/keep-alive.js";
-import { Background } from "./lease/pending-grant.js";
+import { BackgroundTasks } from "./lease/pending-grant.js";
 import { type AcquiredLock, acquire } from "./lock.js";
-import { checked, type Settings, settingsFromEnv } from "./settings.js";
-import { Caller } from "./transport/rpc-client.js";
+import { resolveSettings, type Settings, settingsFromEnv } from "./settings.js";
+import { RpcClient } from "./transport/rpc-client.js";
 import type {
   Attempt,
   CallOptions,
   Claim,
   ClaimRequest,
-  Done,
   HeldLock,
   IdempotentRequest,
+  IdempotentResult,
   LockOptions,
   Reference,
   TryLockOptions,
 } from "./types.js";
 import { checkWork, generatorError } from "./util/check-work.js";
 import { onAbort } from "./util/signals.js";
-import { within } from "./util/time.js";
+import { withTimeout } from "./util/time.js";
 
 const service = CoordinationService.method;
 
 /**
- * Asks the service. Connects at its first call; a process needs one, for all that it does: see {@link claimlock}.
+ * A Claimlock client. It connects on first use, and one per process is enough: see {@link claimlock}.
  *
- * What every call does: it has a deadline, told to the service too; `UNAVAILABLE`, and a connection that broke, is tried again
- * within that deadline, with the same token, after a jittered pause no shorter than the service asked for; nothing else is tried
- * again.
+ * Every call has a deadline, which is sent to the server. Connection failures, `UNAVAILABLE` and quota errors with a
+ * retry delay are retried until the deadline, with the same token and jittered backoff.
  */
 export class Claimlock implements AsyncDisposable {
   readonly #context: Context;
 
   /**
-   * A client with these settings and the defaults, whatever the environment says.
+   * Creates a client, ignoring environment variables.
    *
-   * @throws ClaimlockError of kind `INVALID` where no connection can be made from them.
+   * @throws ClaimlockError of kind `INVALID` if the settings are invalid.
    */
   constructor(settings: Settings = {}) {
-    const caller = new Caller(checked(settings));
-    this.#context = { caller, keepAlive: new KeepAlive(caller), background: new Background() };
+    const rpc = new RpcClient(resolveSettings(settings));
+    this.#context = { rpc, keepAlive: new KeepAlive(rpc), background: new BackgroundTasks() };
   }
 
   /**
-   * A client with the settings of the environment's `CLAIMLOCK_…` variables; those given here go first.
+   * Creates a client from the `CLAIMLOCK_*` environment variables, overridden by `settings`.
    *
-   * @throws ClaimlockError of kind `INVALID` where no connection can be made from them.
+   * @throws ClaimlockError of kind `INVALID` if the settings are invalid.
    */
   static fromEnv(settings: Settings = {}): Claimlock {
     return new Claimlock(settingsFromEnv(settings));
   }
 
   /**
-   * Asks for a claim. One that is granted is kept alive until it is completed, abandoned or left.
+   * Claims a key. A granted claim is renewed until it is completed, abandoned or left.
    *
-   * @throws ClaimlockError where it could not be asked for. What may have been granted is given back in the background.
+   * @throws ClaimlockError if the request fails. An undelivered grant is rolled back in the background.
    */
   begin(request: ClaimRequest): Promise<Attempt> {
     return begin(this.#context, request);
   }
 
   /**
-   * Does the work unless it has been done, and remembers its result: a {@link StoredResponse}, a fetch `Response`, or JSON, which may
-   * contain Map, Set, bigint, bytes and Error. The first caller also gets a copy made from what is stored, as a replay does. With a
-   * {@link Reference} that is stored in its place, and the value made anew of it.
+   * Runs `work` and stores its result, or replays the result already stored for the key.
    *
-   * A caller that gives up, by its signal, gives the claim up where the work was not started. Work that was started is told by its
-   * claim's signal, and waited for.
+   * The result can be a {@link StoredResponse}, a fetch `Response`, or JSON, which may contain Map, Set, bigint, bytes
+   * and Error. The first caller receives the same decoded copy as a replay. Pass a {@link Reference} to store an ID
+   * instead.
    *
-   * @throws InFlight, Mismatch, Uncertain, ResponseGone where the work was not started here.
-   * @throws LeaseLost where the work was done, but somebody else took it over meanwhile (`afterWork`).
-   * @throws NotStored where the work was done, but its result could not be stored.
-   * @throws ClaimlockError where the claim could not be asked for: the work was not started.
-   * @throws whatever the work throws, after the claim was abandoned: with effect none for {@link NoEffect}, else unknown.
+   * Aborting the request's signal before the work starts abandons the claim. After that, it aborts the claim's signal,
+   * and the call waits for the work.
+   *
+   * @throws InFlight, Mismatch, Uncertain or ResponseGone without starting the work.
+   * @throws LeaseLost with `afterWork` if the work finished after the claim was lost.
+   * @throws NotStored if the work finished but its result could not be stored.
+   * @throws ClaimlockError if the claim request fails. The work is not started.
+   * @throws any error from the work, after abandoning the claim with effect `none` for {@link NoEffect} and `unknown`
+   *   otherwise.
    */
   idempotent<T, S = unknown>(
     request: IdempotentRequest,
     work: (claim: Claim) => Promise<T> | T,
     reference?: Reference<T, S>,
-  ): Promise<Done<T>> {
+  ): Promise<IdempotentResult<T>> {
     return idempotent(this.#context, request, work, reference);
   }
 
   /**
-   * Asks for a lock once: undefined where others hold it. One that is acquired is kept alive until it is released or left.
+   * Acquires a lock without waiting, or returns undefined if it is held. The lock is renewed until it is released or
+   * left.
    *
-   * @throws LeaseLost where the token that was given is spent.
-   * @throws ClaimlockError where it could not be asked for. What may have been granted is given back in the background.
+   * @throws LeaseLost if the supplied token is spent.
+   * @throws ClaimlockError if the request fails. An undelivered grant is rolled back in the background.
    */
   async tryLock(resource: string, options: TryLockOptions = {}): Promise<HeldLock | undefined> {
     const acquired = await acquire(this.#context, resource, { ...options, wait: 0 });
@@ -122,29 +125,28 @@ export class Claimlock implements AsyncDisposable {
   }
 
   /**
-   * Waits for a lock, in turn: for as long as `wait` says, or as it takes. A service that is not heard of for `callTimeout` ends the
-   * wait.
+   * Acquires a lock, waiting in FIFO order for up to `wait` (by default, indefinitely). Fails if the server is
+   * unreachable for `callTimeout`.
    *
-   * @throws LockHeld where others hold it when the wait is over.
-   * @throws LeaseLost where the token that was given is spent.
-   * @throws ClaimlockError where it could not be asked for. What may have been granted is given back in the background.
+   * @throws LockHeld if the wait times out.
+   * @throws LeaseLost if the supplied token is spent.
+   * @throws ClaimlockError if the request fails. An undelivered grant is rolled back in the background.
    */
   lock(resource: string, options: LockOptions = {}): Promise<HeldLock> {
     return this.#acquire(resource, options);
   }
 
   /**
-   * Works under a lock, which is waited for as {@link lock} does, kept alive meanwhile and released afterwards. What the work changes should also check
+   * Acquires a lock like {@link lock}, runs `work`, and releases the lock. The protected resource should check
    * {@link HeldLock.fencingToken}.
    *
-   * A caller that gives up, by its signal, waits no longer for the lock. Work that was started is told by its lock's signal, and
-   * waited for.
+   * Aborting `options.signal` cancels the wait. Once the work has started, it aborts the lock's signal, and the call
+   * waits for the work.
    *
-   * @throws LockHeld where others hold it when the wait is over: the work was not started.
-   * @throws LeaseLost as soon as the lock is lost, though the work may go on until it heeds the signal; or after it, where the loss
-   *   was heard of only then.
-   * @throws ClaimlockError where it could not be asked for: the work was not started.
-   * @throws whatever the work throws.
+   * @throws LockHeld if the wait times out. The work is not started.
+   * @throws LeaseLost as soon as a loss is detected. The work may have finished or may still be running.
+   * @throws ClaimlockError if the request fails. The work is not started.
+   * @throws any error from the work.
    */
   async withLock<T>(resource: string, options: LockOptions, work: (lock: HeldLock) => Promise<T> | T): Promise<T> {
     checkWork(work);
@@ -168,7 +170,7 @@ export class Claimlock implements AsyncDisposable {
       return done;
     } catch (error) {
       if (lock.loss !== undefined) {
-        // Not released: the work may go on, and its lock delay is there for that.
+        // The work may still be running, and a release would skip the lock delay.
         lock.leave();
         throw lock.loss;
       }
@@ -184,12 +186,12 @@ export class Claimlock implements AsyncDisposable {
     }
   }
 
-  /** Claims a key: the bare call. What is granted by it is not kept alive. */
+  /** Raw RPC: claims a key, without automatic renewal. */
   claim(message: MessageInitShape<typeof ClaimRequestSchema>, options?: CallOptions): Promise<ClaimResponse> {
     return this.#call(service.claim, message, options);
   }
 
-  /** Extends the lease on a claim: the bare call. */
+  /** Raw RPC: renews a claim's lease. */
   renewClaim(
     message: MessageInitShape<typeof RenewClaimRequestSchema>,
     options?: CallOptions,
@@ -197,17 +199,17 @@ export class Claimlock implements AsyncDisposable {
     return this.#call(service.renewClaim, message, options);
   }
 
-  /** Stores the result of the work: the bare call. */
+  /** Raw RPC: completes a claim and stores its result. */
   complete(message: MessageInitShape<typeof CompleteRequestSchema>, options?: CallOptions): Promise<CompleteResponse> {
     return this.#call(service.complete, message, options);
   }
 
-  /** Gives a claim up: the bare call. */
+  /** Raw RPC: abandons a claim. */
   abandon(message: MessageInitShape<typeof AbandonRequestSchema>, options?: CallOptions): Promise<AbandonResponse> {
     return this.#call(service.abandon, message, options);
   }
 
-  /** Acquires a lock: the bare call. What is granted by it is not kept alive. */
+  /** Raw RPC: acquires a lock, without automatic renewal. */
   acquireLock(
     message: MessageInitShape<typeof AcquireLockRequestSchema>,
     options?: CallOptions,
@@ -215,7 +217,7 @@ export class Claimlock implements AsyncDisposable {
     return this.#call(service.acquireLock, message, options);
   }
 
-  /** Extends the lease on a lock: the bare call. */
+  /** Raw RPC: renews a lock's lease. */
   renewLock(
     message: MessageInitShape<typeof RenewLockRequestSchema>,
     options?: CallOptions,
@@ -223,7 +225,7 @@ export class Claimlock implements AsyncDisposable {
     return this.#call(service.renewLock, message, options);
   }
 
-  /** Releases a lock: the bare call. */
+  /** Raw RPC: releases a lock. */
   releaseLock(
     message: MessageInitShape<typeof ReleaseLockRequestSchema>,
     options?: CallOptions,
@@ -232,24 +234,23 @@ export class Claimlock implements AsyncDisposable {
   }
 
   /**
-   * Waits for what is given back in the background, and for results that are being stored, or could not be and are tried once more;
-   * then it ends the connection. What is still held is not kept alive any more, and its signal fires. A process that has nothing more
-   * to do ends without it, too.
+   * Waits for pending rollbacks and completions, retries failed completions once, and closes the connection. Claims and
+   * locks still held stop renewing, and their signals abort. An idle process can exit without calling this.
    *
-   * @param options - `timeout`: for how long to wait at most, in milliseconds; as long as it takes unless set.
+   * @param options - `timeout`: the maximum wait in milliseconds. Default: unlimited.
    */
   async close(options: { timeout?: number } = {}): Promise<void> {
-    const { caller, keepAlive, background } = this.#context;
-    if (ofThisProcess === this) {
-      ofThisProcess = undefined;
+    const { rpc, keepAlive, background } = this.#context;
+    if (defaultClient === this) {
+      defaultClient = undefined;
     }
-    // What does not get through in time is bounded by its lease.
-    await within(options.timeout ?? Number.POSITIVE_INFINITY, background.done(), { keepsAlive: false });
+    // After a timeout, the remaining leases are left to expire.
+    await withTimeout(options.timeout ?? Number.POSITIVE_INFINITY, background.drain(), { keepsAlive: false });
     keepAlive.close();
-    caller.close();
+    rpc.close();
   }
 
-  /** Closes it. */
+  /** Closes the client. */
   [Symbol.asyncDispose](): Promise<void> {
     return this.close();
   }
@@ -268,25 +269,25 @@ export class Claimlock implements AsyncDisposable {
     message: MessageInitShape<I>,
     options?: CallOptions,
   ): Promise<MessageShape<O>> {
-    const { caller } = this.#context;
+    const { rpc } = this.#context;
     const complete = create(method.input, message) as MessageShape<I> & { tenant: string };
-    complete.tenant ||= caller.settings.tenant;
-    return caller.call(method, complete, options);
+    complete.tenant ||= rpc.settings.tenant;
+    return rpc.call(method, complete, options);
   }
 }
 
-/** What the work comes to, or the loss of its lock if that is sooner. */
+/** Awaits the work, but rejects as soon as the lock is lost. */
 async function unlessLost<T>(lock: AcquiredLock, working: Promise<T>): Promise<T> {
   const { signal } = lock;
   let unlisten: (() => void) | undefined;
   const lost = new Promise<never>((_, reject) => {
-    const look = () => {
+    const check = () => {
       if (signal.reason instanceof LeaseLost) {
         reject(signal.reason);
       }
     };
-    look();
-    unlisten = onAbort(signal, look);
+    check();
+    unlisten = onAbort(signal, check);
   });
   try {
     return await Promise.race([working, lost]);
@@ -295,13 +296,13 @@ async function unlessLost<T>(lock: AcquiredLock, working: Promise<T>): Promise<T
   }
 }
 
-let ofThisProcess: Claimlock | undefined;
+let defaultClient: Claimlock | undefined;
 
 /**
- * The client of this process, with the settings of the environment, made at the first use, and anew after it
- * was closed.
+ * Returns the process-wide client, configured from the environment. It is created on first use, and again after it is
+ * closed.
  */
 export function claimlock(): Claimlock {
-  ofThisProcess ??= Claimlock.fromEnv();
-  return ofThisProcess;
+  defaultClient ??= Claimlock.fromEnv();
+  return defaultClient;
 }

@@ -1,25 +1,25 @@
-import type { KeepAlive, Member } from "./lease/keep-alive.js";
-import type { Background } from "./lease/pending-grant.js";
-import type { Caller } from "./transport/rpc-client.js";
-import { now, within } from "./util/time.js";
+import type { KeepAlive, ManagedLease } from "./lease/keep-alive.js";
+import type { BackgroundTasks } from "./lease/pending-grant.js";
+import type { RpcClient } from "./transport/rpc-client.js";
+import { now, withTimeout } from "./util/time.js";
 
-/** What a client and all that is held by it share. */
+/** State shared by a client and its claims and locks. */
 export interface Context {
-  readonly caller: Caller;
+  readonly rpc: RpcClient;
   readonly keepAlive: KeepAlive;
-  readonly background: Background;
+  readonly background: BackgroundTasks;
 }
 
-/** Has a lease renewed no more. */
-export function giveUp({ caller, keepAlive, background }: Context, member: Member): void {
-  const detached = keepAlive.giveUp(member);
-  if (member.lease.endOnClose !== undefined) {
-    // One that was to end with the stream may do so still, unless its end is waited for.
-    background.run(() => within(caller.settings.callTimeout, detached, { keepsAlive: true }));
+/** Removes a lease from the keep-alive stream. */
+export function detachLease({ rpc, keepAlive, background }: Context, managed: ManagedLease): void {
+  const detached = keepAlive.detach(managed);
+  if (managed.lease.endOnClose !== undefined) {
+    // Closing the stream before the detach is acknowledged would still end this lease.
+    background.run(() => withTimeout(rpc.settings.callTimeout, detached, { keepsAlive: true }));
   }
 }
 
-/** What is left of a lease's time for a call, which takes some at least. */
+/** The time until `limit` as a call timeout, which must be positive. */
 export function timeLeft(limit: number): number {
   return Math.max(1, limit - now());
 }

@@ -1,21 +1,19 @@
 /**
- * What kind of failure an error is, which says what may be done about it.
+ * The category of an error.
  *
- * - `INVALID`: nothing happened; the request is malformed, or too large (reason `TOO_LARGE`).
- * - `UNAUTHENTICATED`: nothing happened; no valid credential.
- * - `FORBIDDEN`: nothing happened; the credential is not for this tenant or call.
- * - `QUOTA`: nothing happened; a quota is used up.
- * - `UNAVAILABLE`: the service, or its store, could not be asked for as long as the call had time. What became of the call
- *   is unknown.
- * - `RESPONSE_LOST`: the claim is completed, but its response was lost before its time. Trying again does not help.
- * - `SEALING_KEY_GONE`: the service does not have the key with which it sealed what it knows of the claim, so that nothing is
- *   granted. Trying again does not help before the key is back.
- * - `DEADLINE_EXCEEDED`: no answer came in time. What became of the call is unknown.
- * - `UNIMPLEMENTED`: the service does not know the call, or what answers is no Claimlock.
- * - `DEFECT`: a defect in the service or here. What became of the call is unknown.
+ * - `INVALID`: the request is malformed or too large (reason `TOO_LARGE`). It had no effect.
+ * - `UNAUTHENTICATED`: the credential is missing or invalid. The request had no effect.
+ * - `FORBIDDEN`: the credential lacks permission for this tenant or RPC. The request had no effect.
+ * - `QUOTA`: a quota or rate limit was exceeded. The request had no effect.
+ * - `UNAVAILABLE`: the server or its store was unreachable until the deadline. The outcome is unknown.
+ * - `RESPONSE_LOST`: the claim is completed, but the store lost its response. Do not retry.
+ * - `SEALING_KEY_GONE`: the server lacks the claim's encryption key. Nothing is granted until the key is restored.
+ * - `DEADLINE_EXCEEDED`: the request timed out. The outcome is unknown.
+ * - `UNIMPLEMENTED`: the server does not support the RPC, or is not a Claimlock server.
+ * - `DEFECT`: an internal error in the server or client. The outcome is unknown.
  * - `CANCELLED`: the caller's signal was aborted.
- * - `LOST`, `HELD`, `NOT_STORED`, `IN_FLIGHT`, `MISMATCH`, `UNCERTAIN`, `RESPONSE_GONE`, `NO_EFFECT`: the kinds of the classes
- *   below.
+ * - `LOST`, `HELD`, `NOT_STORED`, `IN_FLIGHT`, `MISMATCH`, `UNCERTAIN`, `RESPONSE_GONE`, `NO_EFFECT`: see the
+ *   subclasses of {@link ClaimlockError}.
  */
 export type ErrorKind =
   | "INVALID"
@@ -38,40 +36,40 @@ export type ErrorKind =
   | "RESPONSE_GONE"
   | "NO_EFFECT";
 
-/** A field of a request that the service did not take. */
+/** An invalid request field. */
 export interface FieldViolation {
-  /** Its name in the wire contract, such as `claim_token`. */
+  /** The protobuf field name, such as `claim_token`. */
   readonly field: string;
-  /** What is wrong with it. */
+  /** Why the value was rejected. */
   readonly description: string;
 }
 
-/** What an error is made of, beside its message. */
+/** Optional properties of a {@link ClaimlockError}. */
 export interface ErrorDetails {
   /** `google.rpc.ErrorInfo.reason`, such as `STORE_UNAVAILABLE`. */
   reason?: string | undefined;
-  /** When it may be worth trying again, in milliseconds. */
+  /** The suggested retry delay in milliseconds. */
   retryAfter?: number | undefined;
-  /** The fields that were not taken. */
+  /** The invalid fields. */
   fields?: readonly FieldViolation[] | undefined;
-  /** Whether the call changed nothing for certain. */
+  /** True if the call is known to have had no effect. */
   nothingHappened?: boolean | undefined;
-  /** What it was caused by. */
+  /** The underlying error. */
   cause?: unknown;
 }
 
-/** A call that failed. Its message says what to do about it. */
+/** The base class of the client's errors. */
 export class ClaimlockError extends Error {
   override name = "ClaimlockError";
-  /** What kind it is. */
+  /** The error category. */
   readonly kind: ErrorKind;
-  /** `google.rpc.ErrorInfo.reason`, such as `STORE_UNAVAILABLE`; empty where the service gave none. */
+  /** `google.rpc.ErrorInfo.reason`, such as `STORE_UNAVAILABLE`. May be empty. */
   readonly reason: string;
-  /** When it may be worth trying again, in milliseconds; undefined where trying again does not help, or nobody knows. */
+  /** The suggested retry delay in milliseconds, if any. */
   readonly retryAfter: number | undefined;
-  /** The fields that were not taken, of kind `INVALID`. */
+  /** The invalid fields, for kind `INVALID`. */
   readonly fields: readonly FieldViolation[];
-  /** Whether the call changed nothing for certain. False where that is unknown. */
+  /** True if the call is known to have had no effect. */
   readonly nothingHappened: boolean;
 
   constructor(kind: ErrorKind, message: string, details: ErrorDetails = {}) {
@@ -84,29 +82,31 @@ export class ClaimlockError extends Error {
   }
 }
 
-/** The caller's `AbortSignal` was aborted; `cause` is its reason. What may have been granted is given back in the background. */
+/**
+ * The caller's `AbortSignal` was aborted; `cause` is its reason. An undelivered grant is rolled back in the background.
+ */
 export class Cancelled extends ClaimlockError {
   override name = "AbortError";
-  /** As Node's own errors of this kind have it. */
+  /** Matches Node's `AbortError`. */
   readonly code = "ABORT_ERR";
 
   constructor(reason: unknown, details: Pick<ErrorDetails, "nothingHappened"> = {}) {
-    super("CANCELLED", "the caller gave up: its signal was aborted", { ...details, cause: reason });
+    super("CANCELLED", "request cancelled: the signal was aborted", { ...details, cause: reason });
   }
 }
 
 /**
  * Why a claim or lock is no longer held.
  *
- * - `NOT_FOUND`: nothing is known of it; its lease ended some time ago, or it never was.
- * - `TAKEN_OVER`: somebody else holds it, or held it since.
+ * - `NOT_FOUND`: the server has no record of it. It expired some time ago or never existed.
+ * - `TAKEN_OVER`: it has since been granted to another holder.
  * - `RELEASED`: it was released or abandoned with this token.
- * - `FORCED`: an operator took it away.
+ * - `FORCED`: an operator revoked it.
  * - `COMPLETED`: the claim is completed.
- * - `LEASE_OVER`: the lease ended, by the service's word.
- * - `NOT_RENEWED`: the lease ended on the monotonic clock of this process, as no renewal got through; or the connection broke
- *   with which it was to end. The service was not heard.
- * - `UNKNOWN`: a reason that this client does not know.
+ * - `LEASE_OVER`: the server reported that the lease expired.
+ * - `NOT_RENEWED`: detected locally. No renewal succeeded before the lease expired on the monotonic clock, or an
+ *   `endOnClose` lease lost its connection.
+ * - `UNKNOWN`: a reason that this client version does not recognise.
  */
 export type LossReason =
   | "NOT_FOUND"
@@ -118,14 +118,14 @@ export type LossReason =
   | "NOT_RENEWED"
   | "UNKNOWN";
 
-/** A claim or lock is no longer held: stop the work, as somebody else may be doing it. */
+/** A claim or lock is no longer held. Stop the work: another holder may be running it. */
 export class LeaseLost extends ClaimlockError {
   override name = "LeaseLost";
   /** Why it is no longer held. */
   declare readonly reason: LossReason;
-  /** Set where the work had been done when that was heard of: its result, which was not stored. */
+  /** The result that was not stored, if `afterWork` is true. */
   readonly result: unknown;
-  /** Whether the work had been done when that was heard of: it may have been done twice. */
+  /** True if the loss was detected after the work finished, so the work may have run twice. */
   readonly afterWork: boolean;
 
   constructor(reason: LossReason, message: string, work?: { readonly result: unknown; readonly cause: LeaseLost }) {
@@ -135,33 +135,33 @@ export class LeaseLost extends ClaimlockError {
   }
 }
 
-/** Who holds a lock. */
+/** A current holder of a lock. */
 export interface LockHolder {
-  /** What the holder calls itself. */
+  /** The holder's self-reported name. */
   readonly holder: string;
-  /** Of its acquisition. */
+  /** The fencing token of its grant. */
   readonly fencingToken: bigint;
-  /** How it holds the lock. */
+  /** The mode in which it holds the lock. */
   readonly mode: "exclusive" | "shared";
-  /** Since when, in milliseconds. */
+  /** Time since acquisition, in milliseconds. */
   readonly heldFor: number;
-  /** What is left of its lease, in milliseconds. */
+  /** The remaining lease in milliseconds. */
   readonly leaseLeft: number;
 }
 
-/** Others hold the lock, for longer than was waited. `retryAfter` says when to ask again. */
+/** The lock was still held when the wait timed out. Retry after `retryAfter` milliseconds. */
 export class LockHeld extends ClaimlockError {
   override name = "LockHeld";
-  /** Up to ten of those that hold it; empty while it stays taken with no holder. */
+  /** Up to ten holders. Empty if only `holdAtLeast` or `lockDelay` blocks the lock. */
   readonly holders: readonly LockHolder[];
-  /** How many wait in turn. */
+  /** The number of queued waiters. */
   readonly queueLength: number;
 
   constructor(resource: string, held: { holders: readonly LockHolder[]; queueLength: number; retryAfter: number }) {
     const by = held.holders.find(({ holder }) => holder !== "")?.holder;
     super(
       "HELD",
-      `the lock ${JSON.stringify(resource)} is held${by === undefined ? "" : ` by ${by}`}: try again later, or wait longer`,
+      `the lock ${JSON.stringify(resource)} is held${by === undefined ? "" : ` by ${by}`}; retry later or increase wait`,
       { retryAfter: held.retryAfter, nothingHappened: true },
     );
     this.holders = held.holders;
@@ -170,14 +170,14 @@ export class LockHeld extends ClaimlockError {
 }
 
 /**
- * The work was done, but its result could not be stored; `cause` says why. It must not simply be done again. Where `completed`
- * is false the claim stands until its lease ends, and its policy decides then.
+ * The work finished, but its result could not be stored; see `cause`. Do not rerun it blindly. If `completed` is false,
+ * the claim remains until its lease expires, and then `onLeaseOver` applies.
  */
 export class NotStored extends ClaimlockError {
   override name = "NotStored";
   /** The result of the work. */
   readonly result: unknown;
-  /** Whether it is stored that the work is done, though not with which result: it is never done again. */
+  /** True if the claim was completed without a result, so the work will not run again. */
   readonly completed: boolean;
 
   constructor(
@@ -190,15 +190,15 @@ export class NotStored extends ClaimlockError {
   }
 }
 
-/** Somebody else does this work now: ask again after `retryAfter` milliseconds. HTTP: 409 with Retry-After. */
+/** Another caller holds the claim. Retry after `retryAfter` milliseconds. HTTP: 409 with Retry-After. */
 export class InFlight extends ClaimlockError {
   override name = "InFlight";
   declare readonly retryAfter: number;
-  /** What is left of that holder's lease, in milliseconds. */
+  /** The holder's remaining lease in milliseconds. */
   readonly leaseLeft: number;
 
   constructor(key: string, inFlight: { retryAfter: number; leaseLeft: number }) {
-    super("IN_FLIGHT", `the key ${JSON.stringify(key)} is being worked on by another caller: ask again later`, {
+    super("IN_FLIGHT", `a request with key ${JSON.stringify(key)} is in progress; retry later`, {
       retryAfter: inFlight.retryAfter,
       nothingHappened: true,
     });
@@ -206,50 +206,50 @@ export class InFlight extends ClaimlockError {
   }
 }
 
-/** The key was used for another request: use a new key for a new request. HTTP: 422. */
+/** The key was already used for a different request. HTTP: 422. */
 export class Mismatch extends ClaimlockError {
   override name = "Mismatch";
-  /** What the key was first used for. */
+  /** The operation that first used the key. */
   readonly operation: string;
 
   constructor(key: string, operation: string) {
     super(
       "MISMATCH",
-      `the key ${JSON.stringify(key)} was used for another request${operation === "" ? "" : ` (${operation})`}: use a new key for a new request`,
+      `key ${JSON.stringify(key)} was already used for a different request${operation === "" ? "" : ` (${operation})`}; use a new key`,
       { nothingHappened: true },
     );
     this.operation = operation;
   }
 }
 
-/** A holder fell silent that may have done the work: an operator decides, with `claimlock claims resolve`. HTTP: 409. */
+/** An earlier attempt stopped with an unknown outcome. An operator must run `claimlock claims resolve`. HTTP: 409. */
 export class Uncertain extends ClaimlockError {
   override name = "Uncertain";
-  /** When that holder's lease ended. */
+  /** When that attempt's lease expired. */
   readonly since: Date | undefined;
 
   constructor(key: string, since: Date | undefined) {
     super(
       "UNCERTAIN",
-      `nobody knows whether the work of the key ${JSON.stringify(key)} was done: an operator has to resolve it (claimlock claims resolve)`,
+      `the outcome for key ${JSON.stringify(key)} is uncertain; an operator must resolve it (claimlock claims resolve)`,
       { nothingHappened: true },
     );
     this.since = since;
   }
 }
 
-/** The work is done, but no result of it is kept, or no longer. HTTP: 409. */
+/** The claim is completed, but its result has expired or was never stored. HTTP: 409. */
 export class ResponseGone extends ClaimlockError {
   override name = "ResponseGone";
 
   constructor(key: string) {
-    super("RESPONSE_GONE", `the work of the key ${JSON.stringify(key)} is done, but its result is not kept any more`, {
+    super("RESPONSE_GONE", `key ${JSON.stringify(key)} is completed, but its result has expired or was not stored`, {
       nothingHappened: true,
     });
   }
 }
 
-/** Thrown by work that changed nothing for certain, so that the next attempt may do it. */
+/** Throw this from work that failed without side effects, so that a retry can run it again. */
 export class NoEffect extends ClaimlockError {
   override name = "NoEffect";
 

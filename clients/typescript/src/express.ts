@@ -1,12 +1,12 @@
 /**
- * Middleware for Express 4 and 5: requests with an idempotency key are done once.
+ * Idempotency middleware for Express 4 and 5.
  *
  * @packageDocumentation
  */
 import { isDeepStrictEqual } from "node:util";
 import type { ErrorRequestHandler, Request, RequestHandler } from "express";
 import { Guard } from "./http/guard.js";
-import { answer, handlerFailed, protect } from "./http/node-exchange.js";
+import { handlerFailed, protect, sendResponse } from "./http/node-exchange.js";
 import { type IdempotencyHandle, type IdempotencyOptions, readOptions } from "./http/options.js";
 
 export { BadOptions } from "./http/options.js";
@@ -15,17 +15,17 @@ export type * from "./http/public.js";
 declare global {
   namespace Express {
     interface Request {
-      /** The claim under which the handler works; undefined where the request is not protected. */
+      /** The request's claim, or undefined if the request is not protected. */
       idempotency?: IdempotencyHandle;
     }
   }
 }
 
 /**
- * Middleware for an app, a router or a route. It may stand before or after the body parsers: before, or with `req.rawBody`, the body
- * is compared as it was sent; after, as it was parsed.
+ * Creates middleware for an app, router or route. Mounted before the body parsers, or with `req.rawBody`, it
+ * fingerprints the raw body; otherwise, the parsed body.
  *
- * @throws BadOptions for what is missing, unknown or out of range.
+ * @throws BadOptions for a missing, unknown or out-of-range option.
  */
 export function idempotency<T = unknown>(options: IdempotencyOptions<Request, T>): RequestHandler {
   const guard = new Guard<Request>(readOptions(options));
@@ -38,9 +38,9 @@ export function idempotency<T = unknown>(options: IdempotencyOptions<Request, T>
         case "claimed":
           req.idempotency = protection.handle;
           break;
-        case "answered":
-          return answer(res, protection.response);
-        case "gone":
+        case "respond":
+          return sendResponse(res, protection.response);
+        case "disconnected":
           return;
       }
     } catch (error) {
@@ -58,8 +58,8 @@ function parsedBody(req: Request): unknown {
 }
 
 /**
- * Lets the middleware know what handlers throw: to be mounted after the routes, before error handlers. Without it a handler that throws
- * is known by the status of what the error handler answers.
+ * Reports handler errors to the middleware. Mount it after the routes and before other error handlers. Without it, the
+ * middleware sees only the status of the error response.
  */
 export function idempotencyErrors(): ErrorRequestHandler {
   return (error, req, _res, next) => {

@@ -1,5 +1,5 @@
 /**
- * Plugin for Fastify 5: requests with an idempotency key are done once.
+ * Idempotency plugin for Fastify 5.
  *
  * @packageDocumentation
  */
@@ -13,18 +13,18 @@ import type {
   preParsingAsyncHookHandler,
   RouteHandlerMethod,
 } from "fastify";
-import { BodyCut, BodyTooLarge, peek } from "./http/body.js";
+import { BodyAborted, BodyTooLarge, peek } from "./http/body.js";
 import { forEachRoute, onRequestOutside, type Route } from "./http/fastify-routes.js";
 import type { Content } from "./http/fingerprint.js";
 import { Guard } from "./http/guard.js";
 import { type HeaderLine, lines } from "./http/headers.js";
-import { valuesOf } from "./http/key.js";
-import { answer, callHandler, handlerFailed, protect } from "./http/node-exchange.js";
+import { headerValues } from "./http/key.js";
+import { callHandler, handlerFailed, protect, sendResponse } from "./http/node-exchange.js";
 import {
   type IdempotencyHandle,
   type IdempotencyOptions,
   type IdempotencyOverrides,
-  overridden,
+  mergeOptions,
   readMethods,
   readOptions,
 } from "./http/options.js";
@@ -35,28 +35,28 @@ export type * from "./http/public.js";
 
 declare module "fastify" {
   interface FastifyRequest {
-    /** The claim under which the handler works; undefined where the request is not protected. */
+    /** The request's claim, or undefined if the request is not protected. */
     idempotency: IdempotencyHandle | undefined;
   }
   interface FastifyContextConfig {
-    /** Options of this route, over those of the plugin; true for those of the plugin; false for no protection. */
+    /** Overrides for this route, true to use the plugin's options, or false to disable protection. */
     idempotency?: IdempotencyOverrides<FastifyRequest> | boolean;
   }
 }
 
-/** The options of the plugin: those of all its routes. */
+/** Plugin options, which are the defaults for its routes. */
 export type IdempotencyPluginOptions = IdempotencyOverrides<FastifyRequest> & {
-  /** Whether all routes are protected, or only those that say so in their `config`. True unless set. */
+  /** Protect all routes. If false, routes opt in with `config.idempotency`. Default: true. */
   global?: boolean | undefined;
 };
 
-/** What stands for the body, read before Fastify's parser. */
+/** Each request's content, read before Fastify parses the body. */
 const contents = new WeakMap<FastifyRequest, Content>();
 
 const plugin: FastifyPluginCallback<IdempotencyPluginOptions> = (fastify, { global = true, ...defaults }, done) => {
   try {
     // Routes may supply the scope and the policy. Any other mistake stops the application from starting.
-    readOptions(overridden({ shared: true, onLeaseOver: "takeOver" }, { ...defaults, shared: undefined }));
+    readOptions(mergeOptions({ shared: true, onLeaseOver: "takeOver" }, { ...defaults, shared: undefined }));
   } catch (error) {
     return done(error as Error);
   }
@@ -66,7 +66,7 @@ const plugin: FastifyPluginCallback<IdempotencyPluginOptions> = (fastify, { glob
   forEachRoute(fastify, (route, followsPlugin) => {
     const chosen = route.config?.idempotency ?? (global && followsPlugin);
     if (chosen !== false) {
-      protectRoute(route, overridden(defaults, typeof chosen === "object" ? chosen : {}));
+      protectRoute(route, mergeOptions(defaults, typeof chosen === "object" ? chosen : {}));
     }
   });
   onRequestOutside(fastify, ({ method, routeOptions: { config, url } }) => {
@@ -84,7 +84,7 @@ const plugin: FastifyPluginCallback<IdempotencyPluginOptions> = (fastify, { glob
 
 /** Protects the routes in its scope that are declared after the `register` call, and earlier ones that set `config.idempotency`. */
 export const idempotency: FastifyPluginCallback<IdempotencyPluginOptions> = Object.assign(plugin, {
-  // What fastify-plugin would set: the hooks are for the routes beside the plugin, not for those inside of it.
+  // Equivalent to fastify-plugin: applies the hooks to the parent's encapsulation context.
   [Symbol.for("skip-override")]: true,
   [Symbol.for("fastify.display-name")]: "@claimlock/client",
   [Symbol.for("plugin-meta")]: { name: "@claimlock/client", fastify: "5.x" },
@@ -94,31 +94,31 @@ export default idempotency;
 
 function protectRoute(route: Route, options: IdempotencyOptions<FastifyRequest>): void {
   const guard = new Guard<FastifyRequest>(readOptions(options));
-  if (route.method !== undefined && !listed(route.method).some((method) => guard.covers(method.toUpperCase()))) {
+  if (route.method !== undefined && !toArray(route.method).some((method) => guard.covers(method.toUpperCase()))) {
     return;
   }
-  // The last of the route's own hooks: whatever finds out whose request it is comes before.
-  route.preParsing = [...listed(route.preParsing), readingAhead(guard)];
-  route.preHandler = [...listed(route.preHandler), protecting(guard)];
-  route.handler = watched(route.handler);
+  // Appended last, so that the route's authentication hooks run first.
+  route.preParsing = [...toArray(route.preParsing), readAheadHook(guard)];
+  route.preHandler = [...toArray(route.preHandler), claimHook(guard)];
+  route.handler = wrapHandler(route.handler);
 }
 
-function readingAhead(guard: Guard<FastifyRequest>): preParsingAsyncHookHandler {
+function readAheadHook(guard: Guard<FastifyRequest>): preParsingAsyncHookHandler {
   return async (request, reply, payload) => {
     const { header, fingerprint, maxBody } = guard.options;
-    const isCovered = guard.covers(request.method) && valuesOf(request.raw.rawHeaders, header).length > 0;
+    const isCovered = guard.covers(request.method) && headerValues(request.raw.rawHeaders, header).length > 0;
     if (isCovered && fingerprint === undefined) {
       try {
         const content = await peek(payload, request.headers["content-type"], maxBody);
         contents.set(request, content);
         if ((content.jsonBody ?? content.body)?.length === 0) {
-          // Nothing can be put back into a stream that was empty: it may have told its end before anybody comes to read it.
+          // Peeking may already have made the empty stream emit "end", so give the parser a new one.
           return Readable.from([], { objectMode: false });
         }
       } catch (error) {
         if (error instanceof BodyTooLarge) {
           send(reply, await guard.render(guard.tooLarge(), request));
-        } else if (error instanceof BodyCut) {
+        } else if (error instanceof BodyAborted) {
           reply.hijack();
         } else {
           throw error;
@@ -129,7 +129,7 @@ function readingAhead(guard: Guard<FastifyRequest>): preParsingAsyncHookHandler 
   };
 }
 
-function protecting(guard: Guard<FastifyRequest>): preHandlerAsyncHookHandler {
+function claimHook(guard: Guard<FastifyRequest>): preHandlerAsyncHookHandler {
   return async (request, reply) => {
     const { raw: req } = request;
     const content = contents.get(request);
@@ -140,24 +140,24 @@ function protecting(guard: Guard<FastifyRequest>): preHandlerAsyncHookHandler {
       res: reply.raw,
       target,
       content,
-      baseline: linesSet(reply),
+      baseline: replyHeaders(reply),
     });
     switch (protection.is) {
       case "claimed":
         request.idempotency = protection.handle;
         break;
-      case "answered":
+      case "respond":
         send(reply, protection.response);
         break;
-      case "gone":
+      case "disconnected":
         reply.hijack();
         break;
     }
   };
 }
 
-/** A handler whose errors are heard of before any error handler makes a response of them. */
-function watched(handler: RouteHandlerMethod): RouteHandlerMethod {
+/** Records a handler's errors before an error handler turns them into responses. */
+function wrapHandler(handler: RouteHandlerMethod): RouteHandlerMethod {
   return function (this: FastifyInstance, request, reply) {
     const failed = (error: unknown): never => {
       handlerFailed(request.raw, error);
@@ -165,7 +165,7 @@ function watched(handler: RouteHandlerMethod): RouteHandlerMethod {
     };
     try {
       const result = callHandler(request.raw, () => handler.call(this, request, reply));
-      // A reply can be waited for, too; but to send an error by it is not to throw one, and onError tells of it.
+      // A reply is also thenable, but errors sent through it are reported by onError.
       return result !== reply && isPromise(result) ? result.then((value) => value, failed) : result;
     } catch (error) {
       return failed(error);
@@ -173,21 +173,21 @@ function watched(handler: RouteHandlerMethod): RouteHandlerMethod {
   };
 }
 
-/** Sends a response past Fastify's serialization and onSend hooks: they have had their turn when it was stored. */
+/** Bypasses Fastify's serialization and onSend hooks, which already ran before the response was stored. */
 function send(reply: FastifyReply, response: StoredResponse): void {
-  const headers = linesSet(reply);
+  const headers = replyHeaders(reply);
   reply.hijack();
   for (const [name, value] of headers) {
     reply.raw.appendHeader(name, value);
   }
-  answer(reply.raw, response);
+  sendResponse(reply.raw, response);
 }
 
-function linesSet(reply: FastifyReply): HeaderLine[] {
+function replyHeaders(reply: FastifyReply): HeaderLine[] {
   return Object.entries(reply.getHeaders()).flatMap(([name, value]) => lines(name, value));
 }
 
-function listed<T>(hooks: T | T[] | null | undefined): T[] {
+function toArray<T>(hooks: T | T[] | null | undefined): T[] {
   return hooks == null ? [] : Array.isArray(hooks) ? hooks : [hooks];
 }
 

@@ -1,5 +1,5 @@
 import { create } from "@bufbuild/protobuf";
-import { type Context, giveUp, timeLeft } from "./context.js";
+import { type Context, detachLease, timeLeft } from "./context.js";
 import { LeaseLost, LockHeld } from "./errors.js";
 import {
   CoordinationService,
@@ -11,47 +11,47 @@ import {
   type AcquireLockRequest as WireAcquireLockRequest,
   type LockHeld as WireLockHeld,
 } from "./gen/claimlock/v1/coordination_pb.js";
-import { Member } from "./lease/keep-alive.js";
-import { askOrGiveUp, DEFAULT_LEASE, isStale, sinceGranted, Waiting } from "./lease/pending-grant.js";
+import { ManagedLease } from "./lease/keep-alive.js";
+import { afterGrant, DEFAULT_LEASE, isStale, requestWithRollback, WaitBudget } from "./lease/pending-grant.js";
 import type { Renewal } from "./lease/renewer.js";
 import { newToken } from "./lease/tokens.js";
-import { lossOf, unknownOutcome } from "./transport/failure.js";
+import { toLeaseLost, unknownOutcome } from "./transport/failure.js";
 import { lockHolder, lockRequest } from "./transport/wire.js";
 import type { CallOptions, HeldLock, LockOptions } from "./types.js";
 import { fromWire, now } from "./util/time.js";
 
 const { acquireLock, renewLock, releaseLock } = CoordinationService.method;
 
-/** Asks for a lock: what is held, or by whom it is. */
+/** Acquires a lock, or returns a `LockHeld` that lists its holders. */
 export async function acquire(
   context: Context,
   resource: string,
   options: LockOptions,
 ): Promise<AcquiredLock | LockHeld> {
-  const { caller, background } = context;
+  const { rpc, background } = context;
   const isTokenOurs = !options.token;
-  const message = lockRequest(resource, options, caller.settings.tenant, options.token || newToken());
+  const message = lockRequest(resource, options, rpc.settings.tenant, options.token || newToken());
   const release = create(ReleaseLockRequestSchema, nameOf(message));
-  return askOrGiveUp(
+  return requestWithRollback(
     background,
     isTokenOurs,
-    () => ask(context, options, message),
-    () => caller.call(releaseLock, release),
+    () => requestLock(context, options, message),
+    () => rpc.call(releaseLock, release),
   );
 }
 
-async function ask(
+async function requestLock(
   context: Context,
   options: LockOptions,
   message: WireAcquireLockRequest,
 ): Promise<AcquiredLock | LockHeld> {
   const { timeout, signal, wait, endOnClose = false } = options;
-  const waiting = Waiting.inTurn(wait);
+  const waiting = WaitBudget.forLock(wait);
   let first: LockAcquired | undefined;
   for (;;) {
-    const asking = { ...message, wait: waiting.ofACall() };
+    const withWait = { ...message, wait: waiting.nextWait() };
     const sent = now();
-    const { outcome } = await sinceGranted(first, context.caller.call(acquireLock, asking, { timeout, signal }));
+    const { outcome } = await afterGrant(first, context.rpc.call(acquireLock, withWait, { timeout, signal }));
     switch (outcome.case) {
       case "acquired": {
         const { waited, leaseLeft } = outcome.value;
@@ -63,13 +63,13 @@ async function ask(
         return new AcquiredLock(context, message, endOnClose, granted, sent);
       }
       case "held":
-        if (waiting.isOver) {
+        if (waiting.isExhausted) {
           return held(message.resource, outcome.value);
         }
         await waiting.pause(outcome.value.retryAfter, signal);
         break;
       case "lost":
-        throw lossOf(outcome.value, described(message.resource));
+        throw toLeaseLost(outcome.value, describeLock(message.resource));
       default:
         throw unknownOutcome("AcquireLock");
     }
@@ -84,13 +84,12 @@ function held(resource: string, { holders, queueLength, retryAfter }: WireLockHe
   });
 }
 
-/** A lock that is held. */
 export class AcquiredLock implements HeldLock {
   readonly #context: Context;
   readonly #message: WireAcquireLockRequest;
   readonly #granted: LockAcquired;
-  readonly #member: Member;
-  #isGivenBack = false;
+  readonly #lease: ManagedLease;
+  #isSettled = false;
 
   constructor(
     context: Context,
@@ -105,26 +104,26 @@ export class AcquiredLock implements HeldLock {
     const { resource, lease, lockDelay } = message;
     const name = nameOf(this.#message);
     const { tenant, lockToken } = name;
-    const what = described(resource);
-    this.#member = new Member(
+    const label = describeLock(resource);
+    this.#lease = new ManagedLease(
       context.keepAlive,
       {
-        what,
+        label,
         reference: create(LeaseRefSchema, { tenant, kind: { case: "lock", value: { resource, lockToken } } }),
         lease,
         endOnClose: endOnClose ? { delay: fromWire(lockDelay) } : undefined,
       },
       {
-        what,
+        label,
         lease: lease === undefined ? DEFAULT_LEASE : fromWire(lease),
-        // It was granted when the wait in turn was over, which may be long after the call was sent.
-        until: sent + fromWire(granted.waited) + fromWire(granted.leaseLeft),
-        goesOnAfterItsTime: false,
-        atOnce: endOnClose,
+        // The lease started after the time spent in the queue.
+        expiresAt: sent + fromWire(granted.waited) + fromWire(granted.leaseLeft),
+        renewableAfterExpiry: false,
+        renewImmediately: endOnClose,
       },
       async (limit, signal) => {
         const renewal = create(RenewLockRequestSchema, { ...name, lease });
-        return renewalIn(await context.caller.call(renewLock, renewal, { timeout: timeLeft(limit), signal }), what);
+        return parseRenewal(await context.rpc.call(renewLock, renewal, { timeout: timeLeft(limit), signal }), label);
       },
     );
   }
@@ -146,29 +145,28 @@ export class AcquiredLock implements HeldLock {
   }
 
   get signal(): AbortSignal {
-    return this.#member.kept.signal;
+    return this.#lease.renewer.signal;
   }
 
-  /** The loss, where it has been lost. */
   get loss(): LeaseLost | undefined {
-    return this.#member.kept.loss;
+    return this.#lease.renewer.loss;
   }
 
-  /** Tells the work that its caller gave up. */
+  /** Forwards the caller's cancellation to the work. */
   interrupt(reason: unknown): void {
-    this.#member.kept.interrupt(reason);
+    this.#lease.renewer.interrupt(reason);
   }
 
   async release(options: CallOptions = {}): Promise<{ readonly freeIn: number }> {
     const message = create(ReleaseLockRequestSchema, nameOf(this.#message));
-    this.#member.kept.stop();
+    this.#lease.renewer.stop();
     try {
-      const { outcome } = await this.#context.caller.call(releaseLock, message, options);
+      const { outcome } = await this.#context.rpc.call(releaseLock, message, options);
       switch (outcome.case) {
         case "released":
           return { freeIn: fromWire(outcome.value.freeIn) };
         case "lost":
-          throw lossOf(outcome.value, described(this.resource));
+          throw toLeaseLost(outcome.value, describeLock(this.resource));
         default:
           throw unknownOutcome("ReleaseLock");
       }
@@ -178,19 +176,19 @@ export class AcquiredLock implements HeldLock {
   }
 
   leave(): void {
-    if (!this.#isGivenBack) {
-      this.#isGivenBack = true;
-      this.#member.kept.stop();
-      giveUp(this.#context, this.#member);
+    if (!this.#isSettled) {
+      this.#isSettled = true;
+      this.#lease.renewer.stop();
+      detachLease(this.#context, this.#lease);
     }
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
-    if (this.#isGivenBack) {
+    if (this.#isSettled) {
       return;
     }
     if (this.loss !== undefined) {
-      // Not released: something of the work may go on, and its lock delay is there for that.
+      // The work may still be running, and a release would skip the lock delay.
       this.leave();
       throw this.loss;
     }
@@ -200,12 +198,12 @@ export class AcquiredLock implements HeldLock {
       if (error instanceof LeaseLost) {
         throw error;
       }
-      // As far as anybody knows it was held; its lease bounds it.
+      // The release failed, but no loss is known. The lease will expire.
     }
   }
 }
 
-function described(resource: string): string {
+function describeLock(resource: string): string {
   return `the lock ${JSON.stringify(resource)}`;
 }
 
@@ -213,12 +211,12 @@ function nameOf({ tenant, resource, lockToken }: WireAcquireLockRequest) {
   return { tenant, resource, lockToken };
 }
 
-function renewalIn({ outcome }: RenewLockResponse, what: string): Renewal {
+function parseRenewal({ outcome }: RenewLockResponse, label: string): Renewal {
   switch (outcome.case) {
     case "renewed":
       return { leaseLeft: fromWire(outcome.value.leaseLeft) };
     case "lost":
-      return lossOf(outcome.value, what);
+      return toLeaseLost(outcome.value, label);
     default:
       throw unknownOutcome("RenewLock");
   }

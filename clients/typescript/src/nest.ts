@@ -1,5 +1,5 @@
 /**
- * Module for NestJS 11 and 12, on Express or Fastify: handlers that are done once, and methods that run under a lock.
+ * Idempotent handlers and locked methods for NestJS 11 and 12, on Express or Fastify.
  *
  * @packageDocumentation
  */
@@ -27,11 +27,11 @@ export { IdempotencyClaim, Idempotent } from "./nest/decorators.js";
 export { ClaimlockLocks, currentLock, Locked, type LockedOptions } from "./nest/locked.js";
 export type { ClaimlockModuleOptions, NestRequest } from "./nest/options.js";
 
-/** Options that are made by the application. */
+/** Options for `ClaimlockModule.forRootAsync`. */
 export type ClaimlockModuleAsyncOptions<R = NestRequest> = Pick<ModuleMetadata, "imports"> &
   Pick<FactoryProvider<ClaimlockModuleOptions<R>>, "inject" | "useFactory">;
 
-/** Ends the connection of a client that the module has made. */
+/** Closes a module-owned client on shutdown. */
 @Injectable()
 class ClientCloser implements OnApplicationShutdown {
   readonly #options: ClaimlockModuleOptions;
@@ -49,7 +49,7 @@ class ClientCloser implements OnApplicationShutdown {
   }
 }
 
-/** Makes `@Idempotent()` and `@Locked()` work, and `Claimlock` and `ClaimlockLocks` injectable, in the whole application. */
+/** A global module that enables `@Idempotent()` and `@Locked()`, and provides `Claimlock` and `ClaimlockLocks`. */
 @Module({})
 // biome-ignore lint/complexity/noStaticOnlyClass: NestJS knows modules by their class.
 export class ClaimlockModule {

@@ -2,38 +2,35 @@ import { readFileSync } from "node:fs";
 import { ClaimlockError } from "./errors.js";
 import { Credential } from "./transport/credential.js";
 
-/** How the service is reached. */
+/** Client connection settings. */
 export interface Settings {
-  /** `http://host:port`, or `https://` for TLS; `http://127.0.0.1:7420` unless set. */
+  /** `http://host:port`, or `https://host:port` for TLS. Default: `http://127.0.0.1:7420`. */
   endpoint?: string | undefined;
-  /** Whose names these are; the credential's own, or `default`, unless set. */
+  /** The tenant that owns the keys and locks. Default: the credential's tenant, or `default`. */
   tenant?: string | undefined;
   /** A bearer token. */
   credential?: string | undefined;
-  /** A file that holds it instead, such as a mounted secret. It is read again when it changes. */
+  /** A file containing the bearer token, such as a mounted secret. Reloaded when it changes. */
   credentialFile?: string | undefined;
-  /** A file with certificate authorities in PEM, instead of the ones that Node.js trusts. */
+  /** A PEM file of CA certificates to trust instead of Node's defaults. */
   caFile?: string | undefined;
-  /** A file with the client's certificate in PEM, for mutual TLS. */
+  /** A PEM file with the client certificate, for mutual TLS. */
   clientCertFile?: string | undefined;
-  /** A file with its key in PEM. */
+  /** A PEM file with the client's private key. */
   clientKeyFile?: string | undefined;
-  /** How long a call may take, beside what it waits for, in milliseconds; 10 s unless set. */
+  /** The timeout of each call in milliseconds, in addition to any wait. Default: 10 s. */
   callTimeout?: number | undefined;
-  /**
-   * Sends calls over a stream that they share instead of each by itself: for hundreds of them in flight, at a fraction of the cost.
-   * Off unless set.
-   */
+  /** Multiplex calls over shared streams, which uses far less CPU at high concurrency. Default: false. */
   pipeline?: boolean | undefined;
   /**
-   * W3C `traceparent` sent along with every call, or a function that is asked for it. Not needed where `@opentelemetry/api` is
-   * installed, whose active context is sent.
+   * A W3C `traceparent` to send with every call, or a function that returns one. Default: the active context of
+   * `@opentelemetry/api`, if installed.
    */
   traceparent?: string | (() => string | undefined) | undefined;
 }
 
-/** Settings that were looked at. */
-export interface CheckedSettings {
+/** Validated settings with defaults applied. */
+export interface ResolvedSettings {
   readonly endpoint: URL;
   readonly tenant: string;
   readonly credential: Credential;
@@ -48,37 +45,37 @@ export interface CheckedSettings {
 const ENDPOINT = "http://127.0.0.1:7420";
 const CALL_TIMEOUT = 10_000;
 
-/** Settings from the variables that all of Claimlock's clients read; those given go first. */
-export function settingsFromEnv(given: Settings, env: NodeJS.ProcessEnv = process.env): Settings {
+/** Reads the `CLAIMLOCK_*` variables common to all clients. */
+export function settingsFromEnv(overrides: Settings, env: NodeJS.ProcessEnv = process.env): Settings {
   const variable = (name: string) => env[`CLAIMLOCK_${name}`] || undefined;
-  // The one that is given in code counts, whichever of the two forms the environment has.
-  const isGiven = given.credential !== undefined || given.credentialFile !== undefined;
+  // Either credential option overrides both credential variables.
+  const hasCredential = overrides.credential !== undefined || overrides.credentialFile !== undefined;
   return {
-    endpoint: given.endpoint ?? variable("ENDPOINT"),
-    tenant: given.tenant ?? variable("TENANT"),
-    credential: isGiven ? given.credential : variable("CREDENTIAL"),
-    credentialFile: isGiven ? given.credentialFile : variable("CREDENTIAL_FILE"),
-    caFile: given.caFile ?? variable("CA_FILE"),
-    clientCertFile: given.clientCertFile ?? variable("CLIENT_CERT_FILE"),
-    clientKeyFile: given.clientKeyFile ?? variable("CLIENT_KEY_FILE"),
-    callTimeout: given.callTimeout ?? duration(variable("CALL_TIMEOUT")),
-    pipeline: given.pipeline,
-    traceparent: given.traceparent,
+    endpoint: overrides.endpoint ?? variable("ENDPOINT"),
+    tenant: overrides.tenant ?? variable("TENANT"),
+    credential: hasCredential ? overrides.credential : variable("CREDENTIAL"),
+    credentialFile: hasCredential ? overrides.credentialFile : variable("CREDENTIAL_FILE"),
+    caFile: overrides.caFile ?? variable("CA_FILE"),
+    clientCertFile: overrides.clientCertFile ?? variable("CLIENT_CERT_FILE"),
+    clientKeyFile: overrides.clientKeyFile ?? variable("CLIENT_KEY_FILE"),
+    callTimeout: overrides.callTimeout ?? duration(variable("CALL_TIMEOUT")),
+    pipeline: overrides.pipeline,
+    traceparent: overrides.traceparent,
   };
 }
 
-/** @throws ClaimlockError where no connection can be made from them. */
-export function checked(settings: Settings): CheckedSettings {
+/** @throws ClaimlockError if the settings are invalid. */
+export function resolveSettings(settings: Settings): ResolvedSettings {
   const { callTimeout = CALL_TIMEOUT, traceparent } = settings;
   if (!Number.isFinite(callTimeout) || callTimeout <= 0) {
-    throw unusable(`callTimeout is ${callTimeout}: give it in milliseconds, more than 0`);
+    throw settingsError(`callTimeout must be a positive number of milliseconds, got ${callTimeout}`);
   }
   const [clientCert, clientKey] = [read(settings.clientCertFile), read(settings.clientKeyFile)];
   if ((clientCert === undefined) !== (clientKey === undefined)) {
-    throw unusable("mutual TLS takes both clientCertFile and clientKeyFile: only one of them is set");
+    throw settingsError("mutual TLS requires both clientCertFile and clientKeyFile");
   }
   if (typeof traceparent === "string") {
-    sendable("traceparent", traceparent);
+    checkHeaderValue("traceparent", traceparent);
   }
   return {
     endpoint: endpoint(settings.endpoint ?? ENDPOINT),
@@ -89,22 +86,24 @@ export function checked(settings: Settings): CheckedSettings {
     clientKey,
     callTimeout,
     pipeline: settings.pipeline ?? false,
-    traceparent: typeof traceparent === "function" ? () => sendableFrom(traceparent) : () => traceparent,
+    traceparent: typeof traceparent === "function" ? () => safeTraceparent(traceparent) : () => traceparent,
   };
 }
 
 function credential({ credential, credentialFile }: Settings): Credential {
   if (credential !== undefined && credentialFile !== undefined) {
-    throw unusable("a credential and a file that holds one are both set (CLAIMLOCK_CREDENTIAL_FILE): set one of them");
+    throw settingsError(
+      "set only one of credential (CLAIMLOCK_CREDENTIAL) and credentialFile (CLAIMLOCK_CREDENTIAL_FILE)",
+    );
   }
   const value = credential ?? read(credentialFile)?.toString("utf8").trim();
-  return new Credential(sendable("credential", value), credentialFile);
+  return new Credential(checkHeaderValue("credential", value), credentialFile);
 }
 
-/** What a function gives, if it can be sent: no call is to fail for the sake of its trace. */
-function sendableFrom(traceparent: () => string | undefined): string | undefined {
+/** Ignores errors and invalid values, because tracing must not fail a call. */
+function safeTraceparent(traceparent: () => string | undefined): string | undefined {
   try {
-    return sendable("traceparent", traceparent());
+    return checkHeaderValue("traceparent", traceparent());
   } catch {
     return undefined;
   }
@@ -114,23 +113,23 @@ function endpoint(text: string): URL {
   const url = URL.canParse(text) ? new URL(text) : undefined;
   const isBare = url !== undefined && url.pathname === "/" && url.search === "" && url.hash === "";
   if (url === undefined || !isBare || url.hostname === "" || !["http:", "https:"].includes(url.protocol)) {
-    throw unusable(
-      `${JSON.stringify(text)} is not an endpoint: write it like http://127.0.0.1:7420 or https://host:port`,
+    throw settingsError(
+      `invalid endpoint ${JSON.stringify(text)}; expected a URL such as http://127.0.0.1:7420 or https://host:port`,
     );
   }
   return url;
 }
 
-function sendable(what: string, text: string | undefined): string | undefined {
+function checkHeaderValue(what: string, text: string | undefined): string | undefined {
   if (text !== undefined && !/^[\x20-\x7e]*$/.test(text)) {
-    throw unusable(`the ${what} holds characters that cannot be sent, such as a line break`);
+    throw settingsError(`${what} must be printable ASCII, without line breaks`);
   }
   return text;
 }
 
 const UNITS: Record<string, number> = { ms: 1, s: 1000, m: 60_000 };
 
-/** A duration as the service's own settings have it, or plain seconds. */
+/** Parses plain seconds or a duration with a unit, and returns milliseconds. */
 function duration(text: string | undefined): number | undefined {
   if (text === undefined) {
     return undefined;
@@ -138,8 +137,8 @@ function duration(text: string | undefined): number | undefined {
   const [, value, unit = "s"] = /^(\d+(?:\.\d+)?)(ms|s|m)?$/.exec(text) ?? [];
   const milliseconds = Number(value) * (UNITS[unit] ?? Number.NaN);
   if (!(milliseconds > 0)) {
-    throw unusable(
-      `CLAIMLOCK_CALL_TIMEOUT is ${JSON.stringify(text)}: give it in seconds, such as 2.5, or like 500ms or 10s`,
+    throw settingsError(
+      `invalid CLAIMLOCK_CALL_TIMEOUT ${JSON.stringify(text)}; expected seconds (2.5) or a duration (500ms, 10s)`,
     );
   }
   return milliseconds;
@@ -152,10 +151,10 @@ function read(file: string | undefined): Buffer | undefined {
   try {
     return readFileSync(file);
   } catch (cause) {
-    throw unusable(`${file} cannot be read`, cause);
+    throw settingsError(`cannot read ${file}`, cause);
   }
 }
 
-function unusable(message: string, cause?: unknown): ClaimlockError {
+function settingsError(message: string, cause?: unknown): ClaimlockError {
   return new ClaimlockError("INVALID", message, { reason: "SETTINGS", nothingHappened: true, cause });
 }

@@ -2,10 +2,10 @@ import { inspect } from "node:util";
 import type { LeaseLost } from "./errors.js";
 import { invalid } from "./util/invalid-argument.js";
 
-/** Bytes; text stands for its UTF-8. */
+/** Bytes, or a string to encode as UTF-8. */
 export type Bytes = Uint8Array | string;
 
-/** What becomes of a claim whose holder fell silent: the next one gets the work, or is told that it is uncertain. */
+/** The policy for a claim whose lease expires: the next caller takes it over, or it becomes uncertain. */
 export type OnLeaseOver = "takeOver" | "markUncertain";
 
 /** Any accepted spelling of an {@link OnLeaseOver} policy. */
@@ -27,77 +27,77 @@ export function leaseOverPolicy(value: unknown): OnLeaseOver {
   throw invalid("onLeaseOver", `unknown policy ${inspect(value)}; expected 'takeOver' or 'markUncertain'`);
 }
 
-/** Whether the work of an abandoned claim may have changed anything. */
+/** Whether the work of an abandoned claim may have had side effects. */
 export type Effect = "none" | "unknown";
 
-/** What asking for a claim or a lock has in common. */
-export interface AskOptions {
+/** Options common to claims and locks. */
+export interface GrantOptions {
   /**
-   * The token of this execution, 16 to 64 of `[A-Za-z0-9_-]`; a random one unless it is given. Whoever asks with the same one has
-   * the same grant: it is for one execution alone. What was granted to it unheard is not given back, and is there to be asked
-   * for again.
+   * Identifies one execution: 16 to 64 characters from `[A-Za-z0-9_-]`. Default: random. Requests with the same token
+   * share a grant, so never reuse it for another execution. An undelivered grant to a supplied token is not rolled
+   * back: retry to recover it.
    */
   token?: string | undefined;
-  /** Who is asking, for people to read: a host, a pod. At most 255 bytes. */
+  /** A human-readable name for the holder, such as a host or pod. At most 255 bytes. */
   holder?: string | undefined;
-  /** How long it stands if this process falls silent, in milliseconds; renewed at each third of it. 30 s unless set. */
+  /** The lease in milliseconds, renewed every third of its duration. Default: 30 s. */
   lease?: number | undefined;
-  /** How long to wait for it, in milliseconds; 0 unless set. */
+  /** The maximum wait in milliseconds. Default: 0. */
   wait?: number | undefined;
   /**
-   * Whether the lease ends with the connection to the service, so that others need not wait for its end where this process is
-   * killed. It may also end where the connection breaks under a process that goes on, which is told as a loss. Off unless set.
+   * End the lease when the connection closes, so that others need not wait for expiry after a crash. A network failure
+   * can then also end it, which is reported as a loss. Default: false.
    */
   endOnClose?: boolean | undefined;
-  /** How long each call may take, beside what it waits, in milliseconds; the client's `callTimeout` unless set. */
+  /** The timeout of each call in milliseconds, in addition to `wait`. Default: the client's `callTimeout`. */
   timeout?: number | undefined;
-  /** Gives up asking. What may have been granted meanwhile is given back in the background. */
+  /** Cancels the request. An undelivered grant is rolled back in the background. */
   signal?: AbortSignal | undefined;
 }
 
-/** A request that is to be done once. */
-export interface ClaimRequest extends AskOptions {
+/** A request to claim an idempotency key. */
+export interface ClaimRequest extends GrantOptions {
   /** The idempotency key, 1 to 255 printable ASCII characters. */
   key: string;
-  /** Whose key it is: keys of different scopes never meet. At most 255 printable ASCII characters. */
+  /** The key's namespace, such as a user ID. At most 255 printable ASCII characters. */
   scope?: string | undefined;
-  /** What the key is used for, such as `POST /v1/charges`; the same key on another operation is a mismatch. At most 255 bytes. */
+  /** A name such as `POST /v1/charges`, at most 255 bytes. Reusing a key for another operation is a mismatch. */
   operation?: string | undefined;
   /** The request content: JSON, which may contain Map, Set, bigint, bytes, Blob and FormData. Key order is ignored. */
   json?: unknown;
-  /** The same as JSON text, where that is at hand. */
+  /** The request content as JSON text. */
   jsonBody?: Bytes | undefined;
-  /** What was asked for, as any bytes. */
+  /** The request content as opaque bytes. */
   body?: Bytes | undefined;
-  /** A digest of what was asked for, 1 to 64 bytes. */
+  /** A digest of the request content, 1 to 64 bytes. */
   fingerprint?: Uint8Array | undefined;
-  /** How long the key is remembered, in milliseconds; 24 h unless set. */
+  /** How long the key is retained, in milliseconds. Default: 24 h. */
   retention?: number | undefined;
-  /** What becomes of the claim if its lease ends before it is completed; `takeOver` unless set. */
+  /** The policy if the lease expires before completion. Default: `takeOver`. */
   onLeaseOver?: LeaseOverPolicyName | undefined;
 }
 
-/** The same, with how its result is kept. */
+/** The request passed to `Claimlock.idempotent`. */
 export interface IdempotentRequest extends ClaimRequest {
-  /** How long the result itself is kept, in milliseconds, where that is less than the key. */
+  /** A shorter retention for the result than for the key, in milliseconds. */
   responseRetention?: number | undefined;
 }
 
-/** What is stored in place of a result `T`, so that data which others own, or may not be kept, is not copied. */
+/** Stores a reference instead of the result `T`, for example to avoid copying personal data. */
 export interface Reference<T, S = unknown> {
-  /** What is stored: any value that JSON has a form for, such as the number of an order, or a {@link StoredResponse}. */
+  /** Returns the value to store: JSON, such as an order ID, or a {@link StoredResponse}. */
   storeAs(result: T): Promise<S> | S;
-  /** Makes the result anew of what was stored, where it is replayed. */
+  /** Rebuilds the result on replay. */
   restore(stored: S): Promise<T> | T;
 }
 
-/** A result worth replaying to the letter: an HTTP response, or any bytes with status 0. */
+/** A result that is replayed byte for byte: an HTTP response, or arbitrary bytes with status 0. */
 export class StoredResponse {
   /** An HTTP status, or 0. */
   readonly status: number;
-  /** Name and value, in order; a name may come more than once. Values are as Node has them: a character for each byte. */
+  /** Ordered name-value pairs; names may repeat. Values are Latin-1, as in Node.js. */
   readonly headers: ReadonlyArray<readonly [name: string, value: string]>;
-  /** Any bytes. */
+  /** The raw body. */
   readonly body: Uint8Array;
 
   constructor(status: number, body: Bytes = "", headers: Iterable<readonly [name: string, value: string]> = []) {
@@ -112,191 +112,196 @@ export class StoredResponse {
   }
 }
 
-/** How a claim is completed. */
+/** Options for {@link Claim.complete}. */
 export interface CompleteOptions extends CallOptions {
-  /** How long the key is remembered from now, in milliseconds; the claim's retention unless set. */
+  /** How long the key is retained from now, in milliseconds. Default: the claim's retention. */
   retention?: number | undefined;
-  /** How long the response itself is kept, in milliseconds, where that is less than the key. */
+  /** A shorter retention for the response than for the key, in milliseconds. */
   responseRetention?: number | undefined;
 }
 
-/** How one call is made. */
+/** Per-call options. */
 export interface CallOptions {
-  /** How long it may take, beside what it waits, in milliseconds; the client's `callTimeout` unless set. */
+  /** The timeout in milliseconds, in addition to any wait. Default: the client's `callTimeout`. */
   timeout?: number | undefined;
-  /** Gives the call up. What became of it is unknown then. */
+  /** Cancels the call, leaving its outcome unknown. */
   signal?: AbortSignal | undefined;
 }
 
-/** A claim that is held, and kept alive until it is completed, abandoned or left. */
+/** A held claim. It is renewed until it is completed, abandoned or left. */
 export interface Claim extends AsyncDisposable {
   /** The key that was claimed. */
   readonly key: string;
-  /** The token that holds it. */
+  /** The holder's claim token. */
   readonly token: string;
-  /** Higher than that of every earlier grant of the key. Hand it to what the work changes, which refuses a smaller one. */
+  /** Increases with every grant of the key. The protected resource should reject lower tokens. */
   readonly fencingToken: bigint;
   /** 1 for the first grant of the key. */
   readonly attempt: number;
   /** Whether an earlier holder may have had an effect. */
   readonly takenOver: boolean;
-  /** Whether its token held it already: a call was repeated, or somebody else uses the same token. */
+  /** Whether this token already held the claim, because of a retry or token reuse. */
   readonly alreadyHeld: boolean;
-  /** What an earlier attempt saved; empty if nothing. */
+  /** The checkpoint saved by an earlier attempt, or empty. */
   readonly checkpoint: Uint8Array;
   /**
-   * Fires when the claim is lost, with a {@link LeaseLost} as its reason; in work of `idempotent` also when the caller's signal
-   * does, with that one's reason. After a loss of reason `NOT_RENEWED` the claim may come back, if nobody took it meanwhile;
-   * completing it tells. It fires also when the claim is abandoned, by whomever here, before anybody else can have it: with reason
-   * `RELEASED`, for parts of the work that still go on.
+   * Aborts with a {@link LeaseLost} when the claim is lost. After `NOT_RENEWED`, completing can still succeed if the
+   * claim was not taken over.
+   *
+   * Also aborts with `RELEASED` just before the claim is abandoned and, within `idempotent`, with the reason of the
+   * caller's signal.
    */
   readonly signal: AbortSignal;
   /**
-   * Saves how far the work has come, for the next attempt should this one fall silent. At most 64 KiB.
+   * Saves up to 64 KiB of progress for a later attempt to resume from.
    *
-   * @throws LeaseLost where the claim is no longer held.
-   * @throws ClaimlockError where it could not be saved.
+   * @throws LeaseLost if the claim is no longer held.
+   * @throws ClaimlockError if the request fails.
    */
   saveCheckpoint(checkpoint: Bytes, options?: CallOptions): Promise<void>;
-  /** A key that is the same for all attempts, to hand to a payment provider; one for each name. 64 hexadecimal digits. */
+  /** Derives an idempotency key for the named downstream call: 64 hex digits, the same on every attempt. */
   downstreamKey(name: string): string;
   /**
-   * Stores the result of the work, to be replayed to every later claim of the key; none stores that it is done.
+   * Completes the claim and stores the response, if any, for replay.
    *
-   * @throws LeaseLost where the claim is no longer held: nothing was stored.
-   * @throws ClaimlockError where it could not be stored: the claim is still held and kept alive, and can be completed again,
-   *   abandoned or left. At the end of its block, or of its client, this result is tried once more.
+   * @throws LeaseLost if the claim is no longer held. Nothing is stored.
+   * @throws ClaimlockError if the request fails. The claim is still renewed, and can be completed again, abandoned or
+   *   left. Disposing of it or closing the client retries the completion once.
    */
   complete(response?: StoredResponse, options?: CompleteOptions): Promise<void>;
   /**
-   * Gives the claim up, after its {@link signal} has fired. With `none` the next one may do the work; with `unknown` it is as if the
-   * lease had ended now.
+   * Aborts {@link signal} and abandons the claim. With `none`, the next caller may run the work. With `unknown`, the
+   * lease is treated as expired.
    *
-   * @throws LeaseLost where the claim was not held any more.
-   * @throws ClaimlockError where it could not be given up: its lease bounds it then.
+   * @throws LeaseLost if the claim is no longer held.
+   * @throws ClaimlockError if the request fails. The lease is left to expire.
    */
   abandon(effect: Effect, reason?: string, options?: AbandonOptions): Promise<void>;
-  /** Lets go of the claim without a word: it stands until its lease ends. For work whose result could not be stored. */
+  /** Stops renewing and lets the lease expire. Use this when the result could not be stored. */
   leave(): void;
   /**
-   * Abandons it with an unknown effect, unless it was completed, abandoned or left. Where its result is there, and only could not be
-   * stored, that is tried once more in the background. Does not throw.
+   * Abandons the claim with effect `unknown`, unless it was completed, abandoned or left. After a failed completion,
+   * retries that in the background instead. Never throws.
    */
   [Symbol.asyncDispose](): Promise<void>;
 }
 
-/** How a claim is abandoned. */
+/** Options for {@link Claim.abandon}. */
 export interface AbandonOptions extends CallOptions {
   /** With effect `none`: keeps fingerprint and checkpoint for the next claim. */
   keepCheckpoint?: boolean | undefined;
 }
 
-/** What asking for a claim came to. */
+/** The outcome of `Claimlock.begin`. */
 export type Attempt =
   | {
-      /** It is this caller's to do: do it, then complete or abandon the claim. */
+      /** The claim was granted. Run the work, then complete or abandon the claim. */
       readonly outcome: "claimed";
       readonly claim: Claim;
     }
   | {
-      /** Somebody else does it. HTTP: 409 with Retry-After. */
+      /** Another caller holds the claim. HTTP: 409 with Retry-After. */
       readonly outcome: "inFlight";
-      /** When to ask again, in milliseconds. */
+      /** The suggested retry delay in milliseconds. */
       readonly retryAfter: number;
-      /** What is left of that holder's lease, in milliseconds. */
+      /** The holder's remaining lease in milliseconds. */
       readonly leaseLeft: number;
       readonly attempt: number;
       readonly claimedAt: Date | undefined;
       readonly holder: string;
     }
   | {
-      /** It is done. HTTP: the stored response. */
+      /** The claim is already completed. HTTP: the stored response. */
       readonly outcome: "replay";
-      /** Undefined where none was stored, or where it was kept for less time than the key and is gone. */
+      /** Undefined if the response has expired or was never stored. */
       readonly response: StoredResponse | undefined;
       readonly completedAt: Date | undefined;
-      /** How long the key is still remembered, in milliseconds. */
+      /** The key's remaining retention in milliseconds. */
       readonly retentionLeft: number;
       readonly attempt: number;
     }
   | {
-      /** The key was used for another request. HTTP: 422. */
+      /** The key was already used for a different request. HTTP: 422. */
       readonly outcome: "mismatch";
-      /** What it was first used for. */
+      /** The operation that first used the key. */
       readonly operation: string;
     }
   | {
-      /** Somebody fell silent who may have done it: an operator decides. HTTP: 409. */
+      /** An earlier attempt has an unknown outcome, which an operator must resolve. HTTP: 409. */
       readonly outcome: "uncertain";
-      /** When that holder's lease ended. */
+      /** When that attempt's lease expired. */
       readonly since: Date | undefined;
       readonly attempt: number;
       readonly checkpoint: Uint8Array;
       readonly holder: string;
     }
   | {
-      /** The token that was given is spent. Never with one that is made here. */
+      /** The supplied token is spent. Does not occur with generated tokens. */
       readonly outcome: "lost";
       readonly loss: LeaseLost;
     };
 
-/** Work that is done. */
-export interface Done<T> {
-  /** Its result: the same for whoever did the work and for whoever it is replayed to. */
+/** The result of `Claimlock.idempotent`. */
+export interface IdempotentResult<T> {
+  /** The work's result, identical for the first caller and for replays. */
   readonly value: T;
-  /** Whether an earlier call did it. HTTP: `Idempotency-Replayed: true`. */
+  /** Whether the value was stored by an earlier call. HTTP: `Idempotency-Replayed: true`. */
   readonly replayed: boolean;
 }
 
-/** How a lock is asked for. */
-export interface LockOptions extends AskOptions {
-  /** How long to wait for it in turn, in milliseconds; as long as it takes unless set. */
+/** Options for acquiring a lock. */
+export interface LockOptions extends GrantOptions {
+  /** The maximum wait in the FIFO queue, in milliseconds. Default: unlimited. */
   wait?: number | undefined;
-  /** How it is held: by one `exclusive` holder, or by many `shared` ones; `exclusive` unless set. */
+  /** One `exclusive` holder or many `shared` holders. Default: `exclusive`. */
   mode?: "exclusive" | "shared" | undefined;
-  /** With `shared`: how many may hold it at once, which makes it a semaphore; no limit unless set. */
+  /** Limits the number of `shared` holders, making the lock a semaphore. Default: unlimited. */
   maxHolders?: number | undefined;
-  /** How long it stays taken at least, in milliseconds, even if released sooner. */
+  /** The minimum time that the lock stays taken, even if released sooner, in milliseconds. */
   holdAtLeast?: number | undefined;
-  /** How much longer nobody gets it if its lease ends without a release, in milliseconds. */
+  /** How long the lock stays unavailable after its lease ends without a release, in milliseconds. */
   lockDelay?: number | undefined;
 }
 
-/** How a lock is asked for at once. */
+/** Options for acquiring a lock without waiting. */
 export type TryLockOptions = Omit<LockOptions, "wait">;
 
-/** A lock that is held, and kept alive until it is released or left. */
+/** A held lock. It is renewed until it is released or left. */
 export interface HeldLock extends AsyncDisposable {
-  /** What is locked. */
+  /** The name of the locked resource. */
   readonly resource: string;
-  /** The token that holds it. */
+  /** The holder's lock token. */
   readonly token: string;
-  /**
-   * Higher than that of every earlier acquisition of the resource. Hand it to whatever the lock protects, and have that refuse a
-   * smaller one.
-   */
+  /** Increases with every acquisition. The protected resource should reject lower tokens. */
   readonly fencingToken: bigint;
-  /** Whether its token held it already: a call was repeated, or somebody else uses the same token. */
+  /** Whether this token already held the lock, because of a retry or token reuse. */
   readonly alreadyHeld: boolean;
   /**
-   * Fires when the lock is lost: by the service's word, or when its lease has ended on this process's monotonic clock, counted
-   * from when its last renewal was sent. Its reason is a {@link LeaseLost}. In work of `withLock` it fires also when the caller's
-   * signal does, with that one's reason.
+   * Aborts with a {@link LeaseLost} when the server reports a loss, or when the lease expires on the local monotonic
+   * clock, measured from when the last successful renewal was sent. Within `withLock`, it also aborts with the reason
+   * of the caller's signal.
    */
   readonly signal: AbortSignal;
   /**
-   * Releases it. Says for how many milliseconds it stays taken because of `holdAtLeast`.
+   * Releases the lock. `freeIn` is the remaining `holdAtLeast` time in milliseconds.
    *
-   * @throws LeaseLost where it was not held any more.
-   * @throws ClaimlockError where it could not be released: the lease bounds it then.
+   * @throws LeaseLost if the lock is no longer held.
+   * @throws ClaimlockError if the request fails. The lease is left to expire.
    */
   release(options?: CallOptions): Promise<{ readonly freeIn: number }>;
-  /** Lets go of the lock without a word: it stands until its lease and its lock delay end. */
+  /** Stops renewing without releasing. The lock stays taken until its lease and lock delay expire. */
   leave(): void;
   /**
-   * Releases it, unless it was released, left or lost.
+   * Releases the lock, unless it was released, left or lost.
    *
-   * @throws LeaseLost where it was lost before: the block's work may not have been alone. Its lock delay is left standing.
+   * @throws LeaseLost if the lock was lost, so the block may not have had exclusive access. The lock delay still
+   *   applies.
    */
   [Symbol.asyncDispose](): Promise<void>;
 }
+
+/** @deprecated Renamed to {@link GrantOptions}. */
+export type AskOptions = GrantOptions;
+
+/** @deprecated Renamed to {@link IdempotentResult}. */
+export type Done<T> = IdempotentResult<T>;

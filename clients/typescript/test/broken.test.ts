@@ -1,10 +1,10 @@
 import assert from "node:assert/strict";
 import { after, before, test } from "node:test";
 import { Claimlock, LeaseLost } from "../src/index.js";
-import type { TestService } from "../src/testing.js";
+import type { TestServer } from "../src/testing.js";
 import { stall, service as start } from "./support.js";
 
-let service: TestService;
+let service: TestServer;
 let client: Claimlock;
 
 before(async () => {

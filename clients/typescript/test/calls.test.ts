@@ -5,14 +5,14 @@ import { ClaimlockError } from "../src/errors.js";
 import { ErrorInfoSchema } from "../src/gen/google/rpc/error_details_pb.js";
 import { downstreamKey } from "../src/idempotency/downstream-key.js";
 import { mayEndLeases } from "../src/lease/keep-alive.js";
-import { failureOf } from "../src/transport/failure.js";
-import { Pauses, Tries } from "../src/transport/rpc-client.js";
-import { Alarm, fromWire, now, sleep, toWire } from "../src/util/time.js";
+import { toClaimlockError } from "../src/transport/failure.js";
+import { Backoff, RetryBudget } from "../src/transport/rpc-client.js";
+import { DeadlineTimer, fromWire, now, sleep, toWire } from "../src/util/time.js";
 import { errorOf, stall, until } from "./support.js";
 
 describe("the pauses between tries", () => {
   it("grow up to a bound and are never shorter than asked for", () => {
-    const pauses = new Pauses();
+    const pauses = new Backoff();
     for (let repeat = 0; repeat < 40; repeat += 1) {
       const pause = pauses.next(500, Number.POSITIVE_INFINITY, 2000);
       const longest = Math.min(50 * 2 ** Math.min(repeat, 10), 2000);
@@ -21,7 +21,7 @@ describe("the pauses between tries", () => {
   });
 
   it("go on for as long as a call has time and no longer", () => {
-    const pauses = new Pauses();
+    const pauses = new Backoff();
     let left = 10_000;
     for (let pause = pauses.next(undefined, left, 2000); pause !== undefined; ) {
       assert(pause <= left / 2);
@@ -34,7 +34,7 @@ describe("the pauses between tries", () => {
 
   /** How long a service that is away is tried, where each try lasts so long. */
   const triedFor = (waits: number, lasting: number) => {
-    const tries = new Tries(10_000, waits + 10_000, waits > 0, 0);
+    const tries = new RetryBudget(10_000, waits + 10_000, waits > 0, 0);
     for (let at = 0; ; ) {
       const tried = at;
       at += lasting;
@@ -61,7 +61,7 @@ describe("the pauses between tries", () => {
   });
 
   it("of a waiter are over while its place is kept", () => {
-    const tries = new Tries(1e9, 1e9, true, 0);
+    const tries = new RetryBudget(1e9, 1e9, true, 0);
     for (let repeat = 0; repeat < 40; repeat += 1) {
       const pause = tries.pause(0, 0, 100);
       assert(pause !== undefined && pause <= 600, `${pause}`);
@@ -77,7 +77,7 @@ describe("a failure", () => {
       new ConnectError("over it", Code.ResourceExhausted, heard, details),
       new ConnectError("too many calls", Code.ResourceExhausted, heard),
       new ConnectError("http/2 stream closed with error code ENHANCE_YOUR_CALM (0xb)", Code.ResourceExhausted),
-    ].map((error) => failureOf(error, "http://host:1"));
+    ].map((error) => toClaimlockError(error, "http://host:1"));
     assert.deepEqual(
       told.map(({ kind, nothingHappened }) => [kind, nothingHappened]),
       [
@@ -91,7 +91,7 @@ describe("a failure", () => {
   it("of a stream may end its leases, but not where that is for its credential", () => {
     const broken = new ClaimlockError("UNAVAILABLE", "it broke");
     const refused = new ClaimlockError("UNAUTHENTICATED", "who are you", { reason: "CREDENTIAL_INVALID" });
-    for (const state of ["opening", "opened", "heard"] as const) {
+    for (const state of ["opening", "opened", "active"] as const) {
       assert(mayEndLeases({ by: "failed", failure: broken }, state));
       assert(!mayEndLeases({ by: "failed", failure: refused }, state));
     }
@@ -112,7 +112,7 @@ describe("time", () => {
     await sleep(50.4);
     assert(now() - since >= 50.4);
     let rang = false;
-    const alarm = new Alarm({ keepsAlive: false }, () => {
+    const alarm = new DeadlineTimer({ keepsAlive: false }, () => {
       rang = true;
     });
     alarm.set(now() + 2 ** 40);
@@ -123,8 +123,8 @@ describe("time", () => {
 
   it("is waited for a little longer where this process was held up, if that is asked for", async () => {
     const rang: string[] = [];
-    const strict = new Alarm({ keepsAlive: true }, () => rang.push("strict"));
-    const patient = new Alarm({ keepsAlive: true, isPatient: true }, () => rang.push("patient"));
+    const strict = new DeadlineTimer({ keepsAlive: true }, () => rang.push("strict"));
+    const patient = new DeadlineTimer({ keepsAlive: true, graceAfterStall: true }, () => rang.push("patient"));
     // What is read once this process goes on, as an answer is that came while it was held up.
     setTimeout(() => setImmediate(() => rang.push("what came meanwhile")), 30);
     patient.set(now() + 20);

@@ -15,11 +15,11 @@ import {
   StoredResponse,
   Uncertain,
 } from "../src/index.js";
-import { fixedTokens, type TestService } from "../src/testing.js";
+import { fixedTokens, type TestServer } from "../src/testing.js";
 import { errorOf, fired, service, unique, until } from "./support.js";
 
 describe("claims", () => {
-  let running: TestService;
+  let running: TestServer;
   let client: Claimlock;
 
   before(async () => {

@@ -2,11 +2,11 @@ import assert from "node:assert/strict";
 import { type AddressInfo, connect, createServer, type Server, type Socket } from "node:net";
 import { after, before, describe, it } from "node:test";
 import { Claimlock, ClaimlockError, LeaseLost, StoredResponse } from "../src/index.js";
-import { fixedTokens, TestProxy, type TestService } from "../src/testing.js";
+import { fixedTokens, TestProxy, type TestServer } from "../src/testing.js";
 import { errorOf, fired, pause, service, unique, until } from "./support.js";
 
 describe("work that is done, or was not begun", () => {
-  let running: TestService;
+  let running: TestServer;
   /** By a way that works. */
   let direct: Claimlock;
 

@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { afterEach, beforeEach, describe, it, mock } from "node:test";
 import { ClaimlockError, LeaseLost } from "../src/errors.js";
-import { KeptAlive, type Renew } from "../src/lease/renewer.js";
+import { LeaseRenewer, type Renew } from "../src/lease/renewer.js";
 import { now } from "../src/util/time.js";
 import { fired, pause, until } from "./support.js";
 
@@ -9,12 +9,18 @@ const LEASE = 3000;
 const TICK = 10;
 
 /** A lease that was granted just now. */
-function kept(renew: Renew, { goesOn = false, atOnce = true } = {}): KeptAlive {
-  const terms = { what: "the lock", lease: LEASE, until: now() + LEASE, goesOnAfterItsTime: goesOn, atOnce };
-  return new KeptAlive(terms, renew);
+function kept(renew: Renew, { goesOn = false, renewImmediately = true } = {}): LeaseRenewer {
+  const terms = {
+    label: "the lock",
+    lease: LEASE,
+    expiresAt: now() + LEASE,
+    renewableAfterExpiry: goesOn,
+    renewImmediately,
+  };
+  return new LeaseRenewer(terms, renew);
 }
 
-async function isLostWithin(lease: KeptAlive, milliseconds: number): Promise<boolean> {
+async function isLostWithin(lease: LeaseRenewer, milliseconds: number): Promise<boolean> {
   return await Promise.race([fired(lease.signal).then(() => true), pause(milliseconds).then(() => false)]);
 }
 
@@ -83,7 +89,7 @@ describe("a lease that is kept alive", () => {
           renewals.push(now());
           return lease.signal.aborted ? { leaseLeft: LEASE } : new ClaimlockError("UNAVAILABLE", "away");
         },
-        { goesOn, atOnce: false },
+        { goesOn, renewImmediately: false },
       );
       await fired(lease.signal);
       const before = renewals.length;
@@ -107,13 +113,13 @@ describe("a lease that is kept alive", () => {
         }),
     );
     await until("it is renewed", () => answer !== undefined);
-    lease.sever(500);
+    lease.markDisconnected(500);
     answer?.();
     assert(await isLostWithin(lease, 500 + TICK));
   });
 
   it("tells nothing once it is stopped", async () => {
-    const lease = kept(async () => new LeaseLost("TAKEN_OVER", "gone"), { atOnce: false });
+    const lease = kept(async () => new LeaseLost("TAKEN_OVER", "gone"), { renewImmediately: false });
     lease.stop();
     lease.lose(new LeaseLost("FORCED", "gone"));
     await pause(LEASE + 500);

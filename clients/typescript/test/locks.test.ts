@@ -1,11 +1,11 @@
 import assert from "node:assert/strict";
 import { after, before, describe, it } from "node:test";
 import { Cancelled, Claimlock, LeaseLost, LockHeld } from "../src/index.js";
-import type { TestService } from "../src/testing.js";
+import type { TestServer } from "../src/testing.js";
 import { errorOf, fired, pause, service, stall, unique, until } from "./support.js";
 
 describe("locks", () => {
-  let running: TestService;
+  let running: TestServer;
   let client: Claimlock;
   let other: Claimlock;
 

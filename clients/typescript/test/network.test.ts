@@ -3,13 +3,13 @@ import { syncBuiltinESMExports } from "node:module";
 import net, { type AddressInfo, createServer } from "node:net";
 import { after, afterEach, before, describe, it } from "node:test";
 import { Claimlock, ClaimlockError, NotStored } from "../src/index.js";
-import { checked } from "../src/settings.js";
-import { fixedTokens, TestProxy, type TestService } from "../src/testing.js";
+import { resolveSettings } from "../src/settings.js";
+import { fixedTokens, TestProxy, type TestServer } from "../src/testing.js";
 import { Connection } from "../src/transport/connection.js";
 import { errorOf, pause, service, unique, until } from "./support.js";
 
 describe("a network that fails", () => {
-  let running: TestService;
+  let running: TestServer;
   let proxy: TestProxy;
   /** By a way that works. */
   let direct: Claimlock;
@@ -201,7 +201,7 @@ describe("a network that fails", () => {
 describe("a connection", () => {
   it("that its client closes in the moment in which it is made does not end the process", async (context) => {
     const running = await service();
-    const connection = new Connection(checked({ endpoint: running.endpoint }));
+    const connection = new Connection(resolveSettings({ endpoint: running.endpoint }));
     const { connect } = net;
     let isClosed = false;
     const mock = context.mock.method(net, "connect", (...to: Parameters<typeof connect>) => {

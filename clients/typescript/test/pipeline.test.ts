@@ -8,13 +8,13 @@ import { Code, ConnectError, type ConnectRouter } from "@connectrpc/connect";
 import { connectNodeAdapter } from "@connectrpc/connect-node";
 import { ErrorInfoSchema } from "../src/gen/google/rpc/error_details_pb.js";
 import { Claimlock, ClaimlockError, proto, StoredResponse } from "../src/index.js";
-import { TestProxy, type TestService } from "../src/testing.js";
+import { TestProxy, type TestServer } from "../src/testing.js";
 import { errorOf, service, unique, until } from "./support.js";
 
 type PipelineAnswer = MessageInitShape<typeof proto.PipelineResponseSchema>;
 
 describe("calls over one stream", () => {
-  let running: TestService;
+  let running: TestServer;
   let proxy: TestProxy;
   /** Each call by itself, by a way that works. */
   let direct: Claimlock;

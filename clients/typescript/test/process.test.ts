@@ -1,11 +1,11 @@
 import assert from "node:assert/strict";
 import { after, before, describe, it } from "node:test";
 import { Claimlock } from "../src/index.js";
-import type { TestService } from "../src/testing.js";
+import type { TestServer } from "../src/testing.js";
 import { PACKAGE, runScript, service, unique } from "./support.js";
 
 describe("a process", () => {
-  let running: TestService;
+  let running: TestServer;
 
   before(async () => {
     running = await service();

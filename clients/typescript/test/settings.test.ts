@@ -9,7 +9,7 @@ import { context, propagation, trace } from "@opentelemetry/api";
 import { AsyncLocalStorageContextManager } from "@opentelemetry/context-async-hooks";
 import { W3CTraceContextPropagator } from "@opentelemetry/core";
 import { Claimlock, ClaimlockError, proto, type Settings } from "../src/index.js";
-import { checked, settingsFromEnv } from "../src/settings.js";
+import { resolveSettings, settingsFromEnv } from "../src/settings.js";
 import { errorOf, until } from "./support.js";
 
 const invalid = (message: RegExp) => ({ name: "ClaimlockError", kind: "INVALID", reason: "SETTINGS", message });
@@ -68,25 +68,25 @@ describe("settings", () => {
   it("read a credential from a file, and again once it is renewed there", async () => {
     const file = join(folder, "credential");
     writeFileSync(file, "first\n");
-    const { credential } = checked(settingsFromEnv({}, { CLAIMLOCK_CREDENTIAL_FILE: file }));
+    const { credential } = resolveSettings(settingsFromEnv({}, { CLAIMLOCK_CREDENTIAL_FILE: file }));
     assert.equal(credential.value, "first");
     writeFileSync(file, "");
-    assert.equal(credential.isRenewedSince(0), false, "it is being replaced");
+    assert.equal(credential.hasRotatedSince(0), false, "it is being replaced");
     writeFileSync(file, "second\n");
-    assert.equal(credential.isRenewedSince(0), true);
+    assert.equal(credential.hasRotatedSince(0), true);
     assert.equal(credential.value, "second");
     writeFileSync(file, "third\n");
     await until("the file is looked at again", () => credential.value === "third");
     rmSync(file);
-    assert.equal(credential.isRenewedSince(credential.number), false);
+    assert.equal(credential.hasRotatedSince(credential.generation), false);
     assert.equal(credential.value, "third");
     const both = { CLAIMLOCK_CREDENTIAL_FILE: file, CLAIMLOCK_CREDENTIAL: "other" };
-    assert.throws(() => checked(settingsFromEnv({}, both)), invalid(/CLAIMLOCK_CREDENTIAL_FILE/));
-    assert.equal(checked(settingsFromEnv({ credential: "given" }, both)).credential.value, "given");
+    assert.throws(() => resolveSettings(settingsFromEnv({}, both)), invalid(/CLAIMLOCK_CREDENTIAL_FILE/));
+    assert.equal(resolveSettings(settingsFromEnv({ credential: "given" }, both)).credential.value, "given");
   });
 
   it("that are of no use are told of, with what to do", () => {
-    const of = (settings: Settings) => () => checked(settings);
+    const of = (settings: Settings) => () => resolveSettings(settings);
     assert.throws(of({ endpoint: "127.0.0.1:7420" }), invalid(/127.0.0.1:7420/));
     assert.throws(of({ endpoint: "http://host/path" }), invalid(/host\/path/));
     assert.throws(of({ credential: "two\nlines" }), invalid(/credential/));

@@ -2,14 +2,14 @@ import { spawn } from "node:child_process";
 import { once } from "node:events";
 import { existsSync } from "node:fs";
 import { fileURLToPath } from "node:url";
-import { type ServiceOptions, startClaimlock, type TestService } from "../src/testing.js";
+import { startClaimlock, type TestServer, type TestServerOptions } from "../src/testing.js";
 
 /** The folder of the package. */
 export const PACKAGE = fileURLToPath(new URL("../../", import.meta.url));
 const BUILT = fileURLToPath(new URL("../../../../target/debug/claimlock", import.meta.url));
 
 /** A service of the program that `CLAIMLOCK_BIN` names, or of the one that was built here. */
-export function service(options: ServiceOptions = {}): Promise<TestService> {
+export function service(options: TestServerOptions = {}): Promise<TestServer> {
   const command = process.env.CLAIMLOCK_BIN || (existsSync(BUILT) ? BUILT : undefined);
   return startClaimlock({ command, timeout: 60_000, ...options });
 }
@@ -71,7 +71,7 @@ interface Ended {
 }
 
 /** Runs a script in a child process with the client imported, and waits for it to exit. */
-export async function runScript(running: TestService, script: string, ...flags: string[]): Promise<Ended> {
+export async function runScript(running: TestServer, script: string, ...flags: string[]): Promise<Ended> {
   const prelude = `import { Claimlock, claimlock } from ${JSON.stringify(`${PACKAGE}dist/src/index.js`)};\n`;
   const child = spawn(process.execPath, [...flags, "--input-type=module", "-e", prelude + script], {
     env: { ...process.env, CLAIMLOCK_ENDPOINT: running.endpoint },

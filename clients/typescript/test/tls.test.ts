@@ -5,13 +5,13 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { after, before, describe, it } from "node:test";
 import { Claimlock, ClaimlockError, type Settings } from "../src/index.js";
-import type { TestService } from "../src/testing.js";
+import type { TestServer } from "../src/testing.js";
 import { errorOf, service, unique } from "./support.js";
 
 describe("a service that speaks TLS", () => {
   const folder = mkdtempSync(join(tmpdir(), "claimlock-tls-"));
   const file = (name: string) => join(folder, name);
-  let running: TestService;
+  let running: TestServer;
 
   /** A key, and a certificate of an authority or of its own. */
   const certify = (name: string, authority?: string) => {

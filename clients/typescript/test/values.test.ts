@@ -7,7 +7,7 @@ import { after, before, describe, it } from "node:test";
 import { runInNewContext } from "node:vm";
 import { gzipSync } from "node:zlib";
 import { Claimlock, Mismatch, NotStored, ResponseGone, StoredResponse, Uncertain } from "../src/index.js";
-import type { TestService } from "../src/testing.js";
+import type { TestServer } from "../src/testing.js";
 import { errorOf, service, unique } from "./support.js";
 
 const never = () => assert.fail("the work must not run");
@@ -34,7 +34,7 @@ async function* generateAsync() {
 }
 
 describe("values of idempotent work", () => {
-  let running: TestService;
+  let running: TestServer;
   let client: Claimlock;
   before(async () => {
     running = await service();

@@ -5,13 +5,13 @@ import { MULTIPART } from "./form.js";
 import { mediaType } from "./headers.js";
 import { multerDigest } from "./multer.js";
 
-/** The body is larger than what is held in memory for it. */
+/** The request body exceeds `maxBody`. */
 export class BodyTooLarge extends Error {
   override name = "BodyTooLarge";
 }
 
-/** The client went away before it had sent the whole body. */
-export class BodyCut extends Error {
+/** The client disconnected before sending the whole body. */
+export class BodyAborted extends Error {
   override name = "BodyCut";
 }
 
@@ -42,21 +42,19 @@ export function observe(req: IncomingMessage): void {
   observed.set(req, reader);
 }
 
-/** Where the body of a request may be found. */
+/** The possible sources of a request body. */
 export interface BodySource {
-  /** The request as Node has it. */
   readonly req: IncomingMessage;
-  /** The bytes as they came, where something kept them. */
+  /** The raw bytes, if a parser kept them. */
   readonly rawBody?: unknown;
-  /** What a body parser made of them. */
+  /** The parsed body. */
   readonly body?: unknown;
 }
 
 /**
- * What stands for the body of a request: its bytes, from the stream where nobody has read that yet, or else what a body parser
- * made of it.
+ * The content to fingerprint: the raw bytes if they are available, otherwise the parsed body.
  *
- * @throws BodyTooLarge, BodyCut, BodyConsumed
+ * @throws BodyTooLarge, BodyAborted, BodyConsumed
  */
 export async function contentOf(source: BodySource, limit: number): Promise<Content> {
   const { req, rawBody, body } = source;
@@ -107,21 +105,21 @@ function parsedForm(fingerprint: Uint8Array | undefined, fields: unknown): Conte
 
 function hasBody({ headers, httpVersionMajor }: IncomingMessage): boolean {
   const length = headers["content-length"];
-  // Only HTTP/1 has to announce that there is one.
+  // Only HTTP/1 requires a header to announce a body.
   return (
     headers["transfer-encoding"] !== undefined || (length === undefined ? httpVersionMajor > 1 : Number(length) > 0)
   );
 }
 
-/** Whether the body of a request is still to be read from its stream. */
+/** Whether the request stream still has body data to read. */
 export function isUnread(req: IncomingMessage): boolean {
   return hasBody(req) && !req.readableEnded;
 }
 
 /**
- * Reads a stream to its end, and puts all of it back, so that whoever reads it next finds it untouched.
+ * Reads a whole stream and unshifts the data for the next consumer.
  *
- * @throws BodyTooLarge, BodyCut
+ * @throws BodyTooLarge, BodyAborted
  */
 export function peek(stream: Readable, contentType: string | undefined, limit: number): Promise<Content> {
   const reader = new ContentReader(contentType);
@@ -129,10 +127,10 @@ export function peek(stream: Readable, contentType: string | undefined, limit: n
   let size = 0;
   return new Promise((resolve, reject) => {
     const settle = (end: () => void) => {
-      stream.off("readable", onReadable).off("error", onCut).off("close", onCut);
+      stream.off("readable", onReadable).off("error", onAborted).off("close", onAborted);
       end();
     };
-    const onCut = () => settle(() => reject(new BodyCut("the request was cut off")));
+    const onAborted = () => settle(() => reject(new BodyAborted("request aborted by the client")));
     const onReadable = () => {
       while (stream.readableLength > 0) {
         const chunk: Uint8Array | string | null = stream.read();
@@ -150,7 +148,7 @@ export function peek(stream: Readable, contentType: string | undefined, limit: n
       }
       if (hasAllArrived(stream)) {
         settle(() => {
-          // In this very tick: in the next one the stream tells its end, unless it has something again.
+          // Must happen in this tick: an empty stream emits "end" in the next.
           for (const chunk of chunks.reverse()) {
             stream.unshift(chunk);
           }
@@ -159,16 +157,16 @@ export function peek(stream: Readable, contentType: string | undefined, limit: n
       }
     };
     if (stream.destroyed) {
-      onCut();
+      onAborted();
     } else if (hasAllArrived(stream) && stream.readableLength === 0) {
       resolve(reader.content());
     } else {
-      stream.on("readable", onReadable).on("error", onCut).on("close", onCut);
+      stream.on("readable", onReadable).on("error", onAborted).on("close", onAborted);
     }
   });
 }
 
-/** Whether the stream's source has nothing more, though it may not all have been read. There is no public word for it. */
+/** Whether the source has ended, even if data is still buffered. Node.js has no public API for this. */
 function hasAllArrived(stream: Readable & { _readableState?: { ended?: boolean } }): boolean {
   return stream._readableState?.ended === true;
 }

@@ -1,46 +1,44 @@
 import type { OutgoingHttpHeader, ServerResponse } from "node:http";
 import type { Readable } from "node:stream";
 import type { StoredResponse } from "../types.js";
-import { type HeaderLine, hasContent, lines, linesOf, setLines, setSince } from "./headers.js";
-import { Mask } from "./property-mask.js";
+import { changedHeaders, type HeaderLine, hasContent, lines, linesOf, setLines } from "./headers.js";
+import { PropertyMask } from "./property-mask.js";
 
-/** What a handler has written, by whatever method. */
-export interface Written {
+/** The response that a handler wrote. */
+export interface CapturedResponse {
   readonly status: number;
-  /** Those that were set since the capture began, a line for each value. */
+  /** Headers set since the capture began, one entry per value. */
   readonly headers: readonly HeaderLine[];
-  /** Undefined where it outgrew the limit. */
+  /** Undefined if the body exceeded the limit. */
   readonly body: Buffer | undefined;
 }
 
-/** What becomes of a response that was written: it is sent, or another is in its place. */
+/** Either send the captured response, or send this replacement. */
 export type Verdict = "send" | StoredResponse;
 
-/** Who decides about a response. */
-export interface Judge {
-  /** The handler has written it all. Never rejects. */
-  written(response: Written): Promise<Verdict>;
-  /** No more will be written, though the response is not whole. `isOver` says that the handler is taken to have stopped. */
-  cutOff(isOver: boolean): void;
+export interface CaptureListener {
+  /** Called when the handler ends the response. Never rejects. */
+  onResponse(response: CapturedResponse): Promise<Verdict>;
+  /** Called if the response will never be finished. `handlerStopped` means that the handler is presumed dead. */
+  onAbort(handlerStopped: boolean): void;
 }
 
-/** How a response is captured. */
 export interface CaptureOptions {
-  /** The largest body that is held back, in bytes. */
+  /** The maximum body size to buffer, in bytes. */
   limit: number;
-  /** The headers that others have set before, where they are not on the response yet. */
+  /** Headers from earlier middleware that the framework has not yet set on the response. */
   baseline?: readonly HeaderLine[];
 }
 
-/** Of what is passed on as it is written, so much at most is held back to the end. */
-const HELD_BACK = 1024;
-/** A handler that is not done so long after its client went away, or somebody else answered, is taken to have stopped. */
-export const LONGEST_UNHEARD = 10 * 60_000;
-/** As a response looks whose client is there, and hears nothing yet. */
+/** The maximum tail of a streamed response that is withheld until the verdict. */
+const TAIL_BYTES = 1024;
+/** A handler is presumed dead this long after its client disconnected or other code responded. */
+export const ORPHAN_TIMEOUT = 10 * 60_000;
+/** Makes a response look connected and unsent. */
 const OPEN = { destroyed: false, _closed: false, writableFinished: false };
-/** As it looks once its head is written. `_header` is what Node's own methods go by. */
+/** Makes the headers look sent. Node's own methods check `_header`. */
 const HEAD_WRITTEN = { headersSent: true, _header: "written" };
-/** As it looks once it is ended. */
+/** Makes a response look ended. */
 const ENDED = { finished: true, writableEnded: true };
 
 interface Head {
@@ -54,116 +52,115 @@ type Callback = (error?: Error | null) => void;
 type Chunk = Uint8Array | string;
 
 /**
- * Holds back what is written to a response until it is whole and somebody has decided about it.
+ * Buffers a response until it is complete and the listener has returned a verdict.
  *
- * It stands in for the response's own `writeHead`, `write`, `end`, `flushHeaders`, `destroy` and `emit`, below whatever a framework or
- * a handler calls, and below what middleware that is mounted further in puts in their place. The first byte of a response goes out
- * after the decision; one that outgrows the limit is passed on from then on, but for its end.
+ * Patches `writeHead`, `write`, `end`, `flushHeaders`, `destroy` and `emit`, beneath the framework and any later
+ * middleware. A response that exceeds the limit is streamed instead, with only its tail withheld.
  */
-export class Capture {
+export class ResponseCapture {
   readonly #res: ServerResponse;
-  readonly #judge: Judge;
+  readonly #listener: CaptureListener;
   readonly #limit: number;
-  readonly #before: readonly HeaderLine[];
-  readonly #own: Pick<ServerResponse, "writeHead" | "write" | "end" | "flushHeaders" | "destroy" | "emit">;
-  readonly #masks: Mask[];
-  #phase: "open" | "holding" | "passing" | "deciding" | "over" = "open";
-  #hasPassedOn = false;
-  #isGone = false;
+  readonly #baseline: readonly HeaderLine[];
+  readonly #original: Pick<ServerResponse, "writeHead" | "write" | "end" | "flushHeaders" | "destroy" | "emit">;
+  readonly #masks: PropertyMask[];
+  #phase: "open" | "buffering" | "streaming" | "deciding" | "done" = "open";
+  #isStreaming = false;
+  #isDisconnected = false;
   #isStopped = false;
   #piped: Readable | undefined;
   #head: Head | undefined;
   #chunks: Buffer[] = [];
   #size = 0;
-  #stopped: NodeJS.Timeout | undefined;
+  #orphanTimer: NodeJS.Timeout | undefined;
 
-  constructor(res: ServerResponse, options: CaptureOptions, judge: Judge) {
+  constructor(res: ServerResponse, options: CaptureOptions, listener: CaptureListener) {
     this.#res = res;
-    this.#judge = judge;
+    this.#listener = listener;
     this.#limit = options.limit;
-    this.#before = [...linesOf(res), ...(options.baseline ?? [])];
+    this.#baseline = [...linesOf(res), ...(options.baseline ?? [])];
     const { writeHead, write, end, flushHeaders, destroy, emit } = res;
-    this.#own = { writeHead, write, end, flushHeaders, destroy, emit };
-    this.#masks = [new Mask(res, OPEN)];
-    this.#standIn();
+    this.#original = { writeHead, write, end, flushHeaders, destroy, emit };
+    this.#masks = [new PropertyMask(res, OPEN)];
+    this.#intercept();
   }
 
-  /** The handler failed. Where it has begun to write, nobody can answer in its place: it will write no more. */
+  /** Records a handler error. If the headers were already written, no error response can follow. */
   failed(): void {
     this.#isStopped = this.#head !== undefined;
-    if (this.#isStopped && this.#isGone) {
-      this.#cutOff();
+    if (this.#isStopped && this.#isDisconnected) {
+      this.#abort();
     }
   }
 
-  #standIn(): void {
+  #intercept(): void {
     const res = this.#res;
-    const own = this.#own;
+    const original = this.#original;
     res.writeHead = ((...args: Parameters<ServerResponse["writeHead"]>) => {
-      if (this.#phase === "over") {
-        return own.writeHead.apply(res, args);
+      if (this.#phase === "done") {
+        return original.writeHead.apply(res, args);
       }
       this.#writeHead(...(args as unknown as [number, unknown?, unknown?]));
       return res;
     }) as ServerResponse["writeHead"];
     res.flushHeaders = () => {
-      if (this.#phase === "over") {
-        own.flushHeaders.call(res);
+      if (this.#phase === "done") {
+        original.flushHeaders.call(res);
       } else {
-        this.#needHead();
+        this.#ensureHead();
       }
     };
     res.write = ((...args: unknown[]) => {
-      if (this.#phase === "over") {
-        return Reflect.apply(own.write, res, args);
+      if (this.#phase === "done") {
+        return Reflect.apply(original.write, res, args);
       }
-      const [chunk, encoding, callback] = writing(args);
+      const [chunk, encoding, callback] = parseWriteArgs(args);
       return this.#write(chunk, encoding, callback);
     }) as ServerResponse["write"];
     res.end = ((...args: unknown[]) => {
-      if (this.#phase === "over") {
-        return Reflect.apply(own.end, res, args);
+      if (this.#phase === "done") {
+        return Reflect.apply(original.end, res, args);
       }
-      const [chunk, encoding, callback] = writing(args);
+      const [chunk, encoding, callback] = parseWriteArgs(args);
       this.#end(chunk, encoding, callback);
       return res;
     }) as ServerResponse["end"];
     res.destroy = (error?: Error) => {
-      const isEarly = this.#phase !== "over" && this.#phase !== "deciding";
+      const isEarly = this.#phase !== "done" && this.#phase !== "deciding";
       this.#unmask();
-      own.destroy.call(res, error);
+      original.destroy.call(res, error);
       if (isEarly) {
-        this.#cutOff();
+        this.#abort();
       }
       return res;
     };
     res.emit = ((event: string, ...args: unknown[]) => {
-      if (event === "close" && this.#phase !== "over") {
-        this.#gone();
-        if (!this.#hasPassedOn) {
-          // The handler goes on, and so must whatever it pipes: they hear of it when all is over.
+      if (event === "close" && this.#phase !== "done") {
+        this.#onDisconnect();
+        if (!this.#isStreaming) {
+          // Delay "close" until the capture ends, so that the handler and its pipes keep running.
           return true;
         }
       }
       if (event === "pipe") {
-        this.#isPiped(args[0] as Readable);
+        this.#onPipe(args[0] as Readable);
       }
-      const wasHeard = Reflect.apply(own.emit, res, [event, ...args]);
-      if (event === "unpipe" && this.#isGone && this.#phase === "passing") {
-        // What was piped here stopped as the client went away.
-        this.#cutOff();
+      const hadListeners = Reflect.apply(original.emit, res, [event, ...args]);
+      if (event === "unpipe" && this.#isDisconnected && this.#phase === "streaming") {
+        // The disconnect stopped the piped source.
+        this.#abort();
       }
-      return wasHeard;
+      return hadListeners;
     }) as ServerResponse["emit"];
   }
 
   #writeHead(statusCode: number, ...rest: [unknown?, unknown?]): void {
     if (this.#head !== undefined) {
-      throw failure("ERR_HTTP_HEADERS_SENT", "Cannot write headers after they are sent to the client", Error);
+      throw nodeError("ERR_HTTP_HEADERS_SENT", "Cannot write headers after they are sent to the client", Error);
     }
     const status = statusCode | 0;
     if (status < 100 || status > 999) {
-      throw failure("ERR_HTTP_INVALID_STATUS_CODE", `Invalid status code: ${statusCode}`, RangeError);
+      throw nodeError("ERR_HTTP_INVALID_STATUS_CODE", `Invalid status code: ${statusCode}`, RangeError);
     }
     const [reason, headers] = typeof rest[0] === "string" ? rest : [undefined, rest[1] ?? rest[0]];
     if (reason !== undefined) {
@@ -171,45 +168,45 @@ export class Capture {
     }
     this.#res.statusCode = status;
     setLines(this.#res, headLines(headers));
-    this.#headIsWritten();
+    this.#recordHead();
   }
 
-  #headIsWritten(): Head {
+  #recordHead(): Head {
     const { statusCode: status, statusMessage: message } = this.#res;
-    const headers = setSince(this.#before, linesOf(this.#res));
+    const headers = changedHeaders(this.#baseline, linesOf(this.#res));
     this.#head = { status, message, headers, hasBody: hasContent(status) && this.#res.req.method !== "HEAD" };
     if (this.#phase === "open") {
-      this.#phase = "holding";
+      this.#phase = "buffering";
     }
-    this.#masks.push(new Mask(this.#res, HEAD_WRITTEN));
+    this.#masks.push(new PropertyMask(this.#res, HEAD_WRITTEN));
     return this.#head;
   }
 
-  /** Writes the head, by way of whatever further in wants to have a word before. */
-  #needHead(): Head {
+  /** Goes through `res.writeHead`, so that the patches of later middleware run. */
+  #ensureHead(): Head {
     if (this.#head === undefined) {
       this.#res.writeHead(this.#res.statusCode);
     }
-    return this.#head ?? this.#headIsWritten();
+    return this.#head ?? this.#recordHead();
   }
 
   #write(chunk: Chunk | undefined, encoding: BufferEncoding | undefined, callback: Callback | undefined): boolean {
     const bytes = bytesOf(chunk, encoding);
     if (this.#phase === "deciding") {
-      this.#failWrite(failure("ERR_STREAM_WRITE_AFTER_END", "write after end", Error), callback);
+      this.#failWrite(nodeError("ERR_STREAM_WRITE_AFTER_END", "write after end", Error), callback);
       return false;
     }
-    if (!this.#needHead().hasBody) {
+    if (!this.#ensureHead().hasBody) {
       later(callback);
       return true;
     }
-    if (this.#phase === "holding" && this.#size + bytes.length > this.#limit) {
-      this.#passOn();
+    if (this.#phase === "buffering" && this.#size + bytes.length > this.#limit) {
+      this.#startStreaming();
     }
-    if (this.#phase === "passing") {
+    if (this.#phase === "streaming") {
       return this.#forward(bytes, callback);
     }
-    // A copy, as whoever was called back may use its buffer again.
+    // Copy, because the writer may reuse its buffer after the callback.
     this.#chunks.push(Buffer.from(bytes));
     this.#size += bytes.length;
     later(callback);
@@ -219,7 +216,7 @@ export class Capture {
   #end(chunk: Chunk | undefined, encoding: BufferEncoding | undefined, callback: Callback | undefined): void {
     if (this.#phase === "deciding") {
       if (chunk !== undefined) {
-        this.#failWrite(failure("ERR_STREAM_WRITE_AFTER_END", "write after end", Error), callback);
+        this.#failWrite(nodeError("ERR_STREAM_WRITE_AFTER_END", "write after end", Error), callback);
       } else if (callback !== undefined) {
         this.#res.once("finish", callback);
       }
@@ -228,54 +225,53 @@ export class Capture {
     if (chunk !== undefined) {
       this.#write(chunk, encoding, undefined);
     }
-    const { status, headers } = this.#needHead();
+    const { status, headers } = this.#ensureHead();
     if (callback !== undefined) {
       this.#res.once("finish", callback);
     }
     this.#phase = "deciding";
-    this.#masks.push(new Mask(this.#res, ENDED));
-    clearTimeout(this.#stopped);
-    const body = this.#hasPassedOn ? undefined : Buffer.concat(this.#chunks);
-    this.#judge
-      .written({ status, headers, body })
+    this.#masks.push(new PropertyMask(this.#res, ENDED));
+    clearTimeout(this.#orphanTimer);
+    const body = this.#isStreaming ? undefined : Buffer.concat(this.#chunks);
+    this.#listener
+      .onResponse({ status, headers, body })
       .then((verdict) => this.#release(verdict))
-      // What middleware further out does when the head is written at last may throw.
-      .catch((error: Error) => this.#own.destroy.call(this.#res, error));
+      // The `writeHead` patches of earlier middleware may throw.
+      .catch((error: Error) => this.#original.destroy.call(this.#res, error));
   }
 
-  /** From here on the response goes out as it is written. */
-  #passOn(): void {
-    this.#phase = "passing";
-    this.#hasPassedOn = true;
+  #startStreaming(): void {
+    this.#phase = "streaming";
+    this.#isStreaming = true;
     this.#unmask();
-    this.#keepStatus();
-    Reflect.apply(this.#own.writeHead, this.#res, [this.#res.statusCode]);
+    this.#restoreStatus();
+    Reflect.apply(this.#original.writeHead, this.#res, [this.#res.statusCode]);
     const held = this.#chunks;
     this.#chunks = [];
     for (const chunk of held) {
       this.#forward(chunk, undefined);
     }
-    if (this.#isGone) {
-      Reflect.apply(this.#own.emit, this.#res, ["close"]);
+    if (this.#isDisconnected) {
+      Reflect.apply(this.#original.emit, this.#res, ["close"]);
     }
   }
 
-  /** Writes what was held back, and this but for its end. Says whether more is wanted at once, as `write` does. */
+  /** Writes the previous tail and all but the tail of `bytes`. Returns false on backpressure, like `write`. */
   #forward(bytes: Uint8Array, callback: Callback | undefined): boolean {
-    if (this.#isGone) {
-      // Nobody reads it, and the handler is to come to its end all the same.
+    if (this.#isDisconnected) {
+      // Discard the data, but let the handler finish.
       later(callback);
       return true;
     }
-    const { write } = this.#own;
-    const cut = Math.max(0, bytes.length - HELD_BACK);
+    const { write } = this.#original;
+    const cut = Math.max(0, bytes.length - TAIL_BYTES);
     const ready = [...this.#chunks, bytes.subarray(0, cut)].filter(({ length }) => length > 0);
     this.#chunks = [Buffer.from(bytes.subarray(cut))];
     if (ready.length === 0) {
       later(callback);
       return true;
     }
-    // One call back for all of it: with the last part that is written now, as the rest waits for what comes next.
+    // Attach the callback to the last part written now, because the tail waits for the next write.
     return ready.reduce<boolean>(
       (_, part, at) => Reflect.apply(write, this.#res, [part, at === ready.length - 1 ? callback : undefined]),
       true,
@@ -284,40 +280,40 @@ export class Capture {
 
   #release(verdict: Verdict): void {
     const res = this.#res;
-    const own = this.#own;
-    this.#phase = "over";
+    const original = this.#original;
+    this.#phase = "done";
     this.#unmask();
-    if (this.#hasPassedOn) {
+    if (this.#isStreaming) {
       if (verdict === "send") {
-        Reflect.apply(own.end, res, [Buffer.concat(this.#chunks)]);
+        Reflect.apply(original.end, res, [Buffer.concat(this.#chunks)]);
       } else {
-        // Its head is with the client, which must not take it for whole.
-        own.destroy.call(res);
+        // The headers are already sent. Abort, so that the client does not treat the response as complete.
+        original.destroy.call(res);
       }
     } else {
-      const body = verdict === "send" ? this.#sendable() : substitute(res, verdict, this.#before);
-      Reflect.apply(own.writeHead, res, [res.statusCode]);
-      Reflect.apply(own.end, res, [body]);
-      if (this.#isGone) {
-        Reflect.apply(own.emit, res, ["close"]);
+      const body = verdict === "send" ? this.#finalizeBody() : substitute(res, verdict, this.#baseline);
+      Reflect.apply(original.writeHead, res, [res.statusCode]);
+      Reflect.apply(original.end, res, [body]);
+      if (this.#isDisconnected) {
+        Reflect.apply(original.emit, res, ["close"]);
       }
     }
     this.#chunks = [];
   }
 
-  /** Whoever sets another status after the head was written would find it on its way already. */
-  #keepStatus(): void {
+  /** Undoes status changes made after `writeHead`, which would have no effect without the capture. */
+  #restoreStatus(): void {
     const res = this.#res;
     const { status, message } = this.#head ?? { status: res.statusCode, message: res.statusMessage };
     res.statusCode = status;
-    // Of HTTP/2 it is always empty, and setting it is a warning.
+    // In HTTP/2 the message is always empty, and setting it emits a warning.
     if (res.statusMessage !== message) {
       res.statusMessage = message;
     }
   }
 
-  #sendable(): Buffer {
-    this.#keepStatus();
+  #finalizeBody(): Buffer {
+    this.#restoreStatus();
     const res = this.#res;
     const body = Buffer.concat(this.#chunks);
     const isFramed = ["content-length", "transfer-encoding", "trailer"].some((name) => res.hasHeader(name));
@@ -328,90 +324,91 @@ export class Capture {
     return body;
   }
 
-  #gone(): void {
-    this.#isGone = true;
+  #onDisconnect(): void {
+    this.#isDisconnected = true;
     if (this.#phase === "deciding") {
       return;
     }
     if (this.#isStopped) {
-      // It was broken off here, not there.
-      this.#isGone = false;
-      this.#cutOff();
+      // The application closed the connection, not the client.
+      this.#isDisconnected = false;
+      this.#abort();
       return;
     }
-    if (!this.#hasPassedOn) {
-      // To many, a response whose socket is closed is a finished one, and what is piped to it is to be stopped.
+    if (!this.#isStreaming) {
+      // Hide the closed socket, or libraries would treat the response as finished and stop piping.
       const { req } = this.#res;
-      this.#masks.push(new Mask(this.#res, { socket: null, req: Object.create(req, { socket: { value: null } }) }));
+      this.#masks.push(
+        new PropertyMask(this.#res, { socket: null, req: Object.create(req, { socket: { value: null } }) }),
+      );
     }
     if (hasStopped(this.#piped)) {
-      this.#cutOff();
+      this.#abort();
       return;
     }
-    if (this.#hasPassedOn) {
-      // A handler that waits for the client to read on would wait for ever.
-      process.nextTick(() => Reflect.apply(this.#own.emit, this.#res, ["drain"]));
+    if (this.#isStreaming) {
+      // Unblock a handler that is waiting on backpressure.
+      process.nextTick(() => Reflect.apply(this.#original.emit, this.#res, ["drain"]));
     }
-    this.#stopped = setTimeout(() => this.#cutOff(true), LONGEST_UNHEARD);
-    this.#stopped.unref();
+    this.#orphanTimer = setTimeout(() => this.#abort(true), ORPHAN_TIMEOUT);
+    this.#orphanTimer.unref();
   }
 
-  /** What is piped here is all that will be written. */
-  #isPiped(source: Readable): void {
+  /** Assumes that the piped source supplies the rest of the body. */
+  #onPipe(source: Readable): void {
     this.#piped = source;
     source.once("close", () => {
-      if (this.#isGone && hasStopped(source)) {
-        this.#cutOff();
+      if (this.#isDisconnected && hasStopped(source)) {
+        this.#abort();
       }
     });
   }
 
-  /** No whole response will be written. */
-  #cutOff(isOver = false): void {
-    if (this.#phase === "deciding" || this.#phase === "over") {
+  /** Ends the capture without a complete response. */
+  #abort(handlerStopped = false): void {
+    if (this.#phase === "deciding" || this.#phase === "done") {
       return;
     }
-    clearTimeout(this.#stopped);
-    this.#phase = "over";
+    clearTimeout(this.#orphanTimer);
+    this.#phase = "done";
     this.#unmask();
     this.#chunks = [];
-    if (this.#isGone && (this.#hasPassedOn || this.#piped !== undefined)) {
-      // There was an answer, and nobody left to hear all of it.
+    if (this.#isDisconnected && (this.#isStreaming || this.#piped !== undefined)) {
+      // The handler responded, but the client disconnected before the body ended.
       const { status, headers } = this.#head ?? { status: this.#res.statusCode, headers: linesOf(this.#res) };
-      void this.#judge.written({ status, headers, body: undefined });
+      void this.#listener.onResponse({ status, headers, body: undefined });
     } else {
-      this.#judge.cutOff(isOver);
+      this.#listener.onAbort(handlerStopped);
     }
-    if (this.#isGone && !this.#hasPassedOn) {
-      Reflect.apply(this.#own.emit, this.#res, ["close"]);
+    if (this.#isDisconnected && !this.#isStreaming) {
+      Reflect.apply(this.#original.emit, this.#res, ["close"]);
     }
   }
 
   #failWrite(error: Error, callback: Callback | undefined): void {
     process.nextTick(() => {
       callback?.(error);
-      Reflect.apply(this.#own.emit, this.#res, ["error", error]);
+      Reflect.apply(this.#original.emit, this.#res, ["error", error]);
     });
   }
 
-  /** Shows the response as it is. */
   #unmask(): void {
     for (const mask of this.#masks.splice(0).reverse()) {
-      mask.lift();
+      mask.restore();
     }
   }
 }
 
-/** Puts another response in the place of whatever is set on this one, but for what others had set before. Says its body. */
-export function substitute(res: ServerResponse, response: StoredResponse, before: readonly HeaderLine[]): Buffer {
+/** Replaces the status and all headers except `baseline`. Returns the body to send. */
+export function substitute(res: ServerResponse, response: StoredResponse, baseline: readonly HeaderLine[]): Buffer {
   for (const name of res.getHeaderNames()) {
     res.removeHeader(name);
   }
-  setLines(res, before);
+  setLines(res, baseline);
   return prepare(res, response);
 }
 
-/** Sets status and headers of a response, over what is set already. Says its body. */
+/** Sets the status and merges in the headers. Returns the body to send. */
 export function prepare(res: ServerResponse, { status, headers, body }: StoredResponse): Buffer {
   res.statusCode = status;
   if (res.req.httpVersionMajor === 1) {
@@ -424,7 +421,7 @@ export function prepare(res: ServerResponse, { status, headers, body }: StoredRe
   return Buffer.from(body.buffer, body.byteOffset, body.byteLength);
 }
 
-/** The headers that were given to `writeHead`: an object, names and values in turn, or pairs of them. */
+/** Normalises the headers argument of `writeHead`: an object, a flat array or an array of pairs. */
 function headLines(headers: unknown): HeaderLine[] {
   if (headers === undefined || headers === null) {
     return [];
@@ -436,13 +433,13 @@ function headLines(headers: unknown): HeaderLine[] {
     return (headers as [string, OutgoingHttpHeader][]).flatMap(([name, value]) => lines(name, value));
   }
   if (headers.length % 2 !== 0) {
-    throw failure("ERR_INVALID_ARG_VALUE", "The argument 'headers' is invalid: a name without a value", TypeError);
+    throw nodeError("ERR_INVALID_ARG_VALUE", "The argument 'headers' is invalid: a name without a value", TypeError);
   }
   return headers.flatMap((name, at) => (at % 2 === 0 ? lines(String(name), headers[at + 1]) : []));
 }
 
-/** The arguments of `write` and `end`, each in its place. */
-function writing(args: unknown[]): [Chunk | undefined, BufferEncoding | undefined, Callback | undefined] {
+/** Normalises the optional arguments of `write` and `end`. */
+function parseWriteArgs(args: unknown[]): [Chunk | undefined, BufferEncoding | undefined, Callback | undefined] {
   const callback = args.find((arg) => typeof arg === "function") as Callback | undefined;
   const [chunk, encoding] = args.filter((arg) => typeof arg !== "function");
   return [(chunk ?? undefined) as Chunk | undefined, (encoding ?? undefined) as BufferEncoding | undefined, callback];
@@ -456,21 +453,20 @@ function bytesOf(chunk: unknown, encoding: BufferEncoding | undefined): Uint8Arr
     return chunk;
   }
   if (chunk === undefined) {
-    throw failure("ERR_STREAM_NULL_VALUES", "May not write null values to stream", TypeError);
+    throw nodeError("ERR_STREAM_NULL_VALUES", "May not write null values to stream", TypeError);
   }
-  throw failure(
+  throw nodeError(
     "ERR_INVALID_ARG_TYPE",
     'The "chunk" argument must be of type string or an instance of Buffer or Uint8Array.',
     TypeError,
   );
 }
 
-/** An error as Node itself throws it here. */
-function failure(code: string, message: string, type: ErrorConstructor): Error {
+function nodeError(code: string, message: string, type: ErrorConstructor): Error {
   return Object.assign(new type(message), { code });
 }
 
-/** Whether a stream that is piped somewhere ended before it was through. */
+/** Whether a piped source was destroyed before it ended. */
 function hasStopped(source: Readable | undefined): boolean {
   return source?.destroyed === true && !source.readableEnded;
 }

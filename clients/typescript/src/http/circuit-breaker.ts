@@ -1,7 +1,7 @@
 import type { Claimlock } from "../client.js";
 import { ClaimlockError } from "../errors.js";
 import { newToken } from "../lease/tokens.js";
-import { within } from "../util/time.js";
+import { withTimeout } from "../util/time.js";
 
 /** Requests wait for a probe only until it is this many milliseconds old. */
 const PROBE_WAIT = 250;
@@ -30,7 +30,7 @@ export class CircuitBreaker {
   /** Makes a call and records whether it reached the store. During an outage, `failFast` throws the last failure instead. */
   async call<T>(failFast: boolean, call: () => Promise<T>): Promise<T> {
     if (failFast && this.#failure !== undefined) {
-      this.#probe ??= within(PROBE_WAIT, this.#runProbe(), { keepsAlive: true });
+      this.#probe ??= withTimeout(PROBE_WAIT, this.#runProbe(), { keepsAlive: true });
       await this.#probe;
       if (this.#failure !== undefined) {
         throw this.#failure;

@@ -1,28 +1,28 @@
 import { ClaimlockError, LeaseLost } from "../errors.js";
 import type { Claim, CompleteOptions, StoredResponse } from "../types.js";
 
-const FIRST_PAUSE = 250;
-const LONGEST_PAUSE = 5_000;
-/** So long it is tried: then the claim is left to its lease, and its policy decides. */
-const PATIENCE = 10 * 60_000;
-/** So many bytes of responses at most wait for the service to come back; of more it is remembered only that they were made. */
-const MOST_WAITING = 64 * 1024 * 1024;
+const INITIAL_BACKOFF = 250;
+const MAX_BACKOFF = 5_000;
+/** After this, the lease is left to expire and `onLeaseOver` applies. */
+const RETRY_TIMEOUT = 10 * 60_000;
+/** Memory limit for pending responses. Beyond it, claims are completed without a response. */
+const MAX_PENDING_BYTES = 64 * 1024 * 1024;
 
-let waiting = 0;
+let pendingBytes = 0;
 
-/** Completes a claim whose work is done, in the background, as soon as the service can be asked. The claim is kept alive meanwhile. */
+/** Retries a failed completion with backoff. The claim is renewed in the meantime. */
 export async function completeLater(
   claim: Claim,
   response: StoredResponse | undefined,
   options: CompleteOptions,
 ): Promise<void> {
-  let stored = waiting + (response?.body.length ?? 0) > MOST_WAITING ? undefined : response;
+  let stored = pendingBytes + (response?.body.length ?? 0) > MAX_PENDING_BYTES ? undefined : response;
   const size = stored?.body.length ?? 0;
-  waiting += size;
+  pendingBytes += size;
   try {
-    const until = performance.now() + PATIENCE;
-    for (let pause = FIRST_PAUSE; performance.now() < until; pause = Math.min(pause * 2, LONGEST_PAUSE)) {
-      await rest(pause * (0.5 + Math.random() / 2));
+    const until = performance.now() + RETRY_TIMEOUT;
+    for (let backoff = INITIAL_BACKOFF; performance.now() < until; backoff = Math.min(backoff * 2, MAX_BACKOFF)) {
+      await sleep(backoff * (0.5 + Math.random() / 2));
       try {
         await claim.complete(stored, stored === undefined ? {} : options);
         return;
@@ -35,14 +35,14 @@ export async function completeLater(
         }
       }
     }
-    // Of one that is lost, or whose client was closed, this says nothing more.
+    // Harmless if the claim is lost or the client is closed.
     claim.leave();
   } finally {
-    waiting -= size;
+    pendingBytes -= size;
   }
 }
 
-/** Does not keep the process from ending. */
-function rest(milliseconds: number): Promise<void> {
+/** Does not keep the process alive. */
+function sleep(milliseconds: number): Promise<void> {
   return new Promise((resolve) => setTimeout(resolve, milliseconds).unref());
 }

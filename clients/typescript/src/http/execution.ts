@@ -1,56 +1,55 @@
 import { ClaimlockError, LeaseLost, NoEffect } from "../errors.js";
 import { claimRequest } from "../transport/wire.js";
 import { type Claim, type ClaimRequest, type Effect, StoredResponse } from "../types.js";
-import { LONGEST_UNHEARD, type Verdict, type Written } from "./capture.js";
+import { type CapturedResponse, ORPHAN_TIMEOUT, type Verdict } from "./capture.js";
 import { CircuitBreaker } from "./circuit-breaker.js";
 import { completeLater } from "./completion-retry.js";
 import type { Guard } from "./guard.js";
 import { storedHeaders } from "./headers.js";
-import { REFERENCE, type Subject } from "./keyed-request.js";
-import { type IdempotencyHandle, isStoredByDefault, type Options } from "./options.js";
+import { type KeyedRequest, REFERENCE_STATUS } from "./keyed-request.js";
+import { type IdempotencyHandle, isStoredByDefault, type ResolvedOptions } from "./options.js";
 
-/** So long a response that is not stored waits for its claim to be abandoned, before it is sent all the same. */
-const ABANDONING = 2_000;
+/** How long an unstored response waits for the Abandon call before it is sent anyway. */
+const ABANDON_TIMEOUT = 2_000;
 /** Statuses with which authentication, rate limiters and routers refuse a request before any work is done. */
 const REFUSALS: ReadonlySet<number> = new Set([307, 308, 401, 429]);
 
 /** An execution as an inner layer of the middleware sees it. */
 export type OuterExecution = Pick<Execution<never>, "handle" | "failOpen" | "holds" | "join" | "reject">;
 
-/** What is known of a response, beside what is in it. */
-export interface Origin {
-  /** Whether it may be the answer to a request that was cut off. */
-  readonly isSuspect: boolean;
-  /** Whether the handler wrote it, as far as can be seen. */
-  readonly isOfHandler: boolean;
+export interface ResponseOrigin {
+  /** Whether the response may be an error caused by a truncated request body. */
+  readonly isRequestTruncated: boolean;
+  /** Whether the response was written from the handler's async context. */
+  readonly isFromHandler: boolean;
 }
 
-/** A request whose handler works under a claim: what becomes of the response. */
+/** One run of a handler under a claim. Completes or abandons the claim depending on the response. */
 export class Execution<R> {
   readonly #guard: Guard<R>;
-  readonly #subject: Subject<R>;
+  readonly #keyed: KeyedRequest<R>;
   readonly #claim: Claim;
   readonly #acceptEncoding: readonly string[];
-  #asked: ClaimRequest;
+  #claimRequest: ClaimRequest;
   #failOpen: boolean;
   #hasDefaultStatuses: boolean;
   /** Whether the handler has saved a checkpoint or derived a downstream key, and so may have had an effect. */
   #isUsed = false;
   #isRejected = false;
   #error: { readonly thrown: unknown } | undefined;
-  /** The handler, until it is done, where its framework tells when that is. */
+  /** The running handler's promise, if the framework exposes it. */
   #work: Promise<unknown> | undefined;
 
   constructor(
     guard: Guard<R>,
-    subject: Subject<R>,
-    asked: ClaimRequest,
+    keyed: KeyedRequest<R>,
+    request: ClaimRequest,
     claim: Claim,
     acceptEncoding: readonly string[],
   ) {
     this.#guard = guard;
-    this.#subject = subject;
-    this.#asked = asked;
+    this.#keyed = keyed;
+    this.#claimRequest = request;
     this.#claim = claim;
     this.#acceptEncoding = acceptEncoding;
     this.#failOpen = guard.options.failOpen;
@@ -71,8 +70,8 @@ export class Execution<R> {
     return this.#failOpen;
   }
 
-  holds({ key, scope }: Subject<unknown>): boolean {
-    return key === this.#subject.key && scope === this.#subject.scope;
+  holds({ key, scope }: KeyedRequest<unknown>): boolean {
+    return key === this.#keyed.key && scope === this.#keyed.scope;
   }
 
   /**
@@ -80,16 +79,16 @@ export class Execution<R> {
    *
    * @throws ClaimlockError if the policy could not be changed on the server.
    */
-  async join(inner: Pick<Options<never>, "failOpen" | "hasDefaultStatuses" | "onLeaseOver">): Promise<boolean> {
+  async join(inner: Pick<ResolvedOptions<never>, "failOpen" | "hasDefaultStatuses" | "onLeaseOver">): Promise<boolean> {
     this.#failOpen &&= inner.failOpen;
     this.#hasDefaultStatuses &&= inner.hasDefaultStatuses;
-    if (inner.onLeaseOver === "takeOver" || this.#asked.onLeaseOver === "markUncertain") {
+    if (inner.onLeaseOver === "takeOver" || this.#claimRequest.onLeaseOver === "markUncertain") {
       return true;
     }
-    this.#asked = { ...this.#asked, onLeaseOver: "markUncertain" };
+    this.#claimRequest = { ...this.#claimRequest, onLeaseOver: "markUncertain" };
     // Repeating Claim with the same token stores the policy, so it also applies if this process is killed.
     const { client } = this.#guard;
-    const upgrade = () => client.claim(claimRequest(this.#asked, "", this.#claim.token));
+    const upgrade = () => client.claim(claimRequest(this.#claimRequest, "", this.#claim.token));
     const { outcome } = await CircuitBreaker.of(client).call(this.#failOpen, upgrade);
     return outcome.case === "claimed";
   }
@@ -103,13 +102,13 @@ export class Execution<R> {
     return this.#claim;
   }
 
-  /** The handler threw. Its framework answers in its place. */
+  /** Records a handler error. The framework writes the error response. */
   failed(error: unknown): void {
     this.#error ??= { thrown: error };
   }
 
-  /** The handler works until this is settled. */
-  works(work: Promise<unknown>): void {
+  /** Treats the handler as running until `work` settles. */
+  trackHandler(work: Promise<unknown>): void {
     this.#work = work;
     const done = () => {
       this.#work = undefined;
@@ -117,23 +116,26 @@ export class Execution<R> {
     work.then(done, done);
   }
 
-  /** The handler was not called after all. */
+  /** Abandons the claim of a handler that was never called. */
   async notStarted(reason: string): Promise<void> {
     await this.#abandon("none", reason, { keepCheckpoint: true });
   }
 
-  /** No whole response will come. `isOver` is set where the handler is taken to have stopped. */
-  cutOff(isOver: boolean): void {
-    if (this.#work !== undefined && !isOver) {
+  /** Abandons the claim after an incomplete response, once the handler has stopped. */
+  onAbort(handlerStopped: boolean): void {
+    if (this.#work !== undefined && !handlerStopped) {
       void this.#abandonAfter(this.#work);
     } else {
-      void this.#abandon(this.#effect, "no whole response was written");
+      void this.#abandon(this.#effect, "response was incomplete");
     }
   }
 
-  /** A whole response was written: what is to be sent. Never rejects. */
-  async written(response: Written, { isSuspect, isOfHandler }: Origin): Promise<Verdict> {
-    const isStillRunning = this.#work !== undefined && !isOfHandler;
+  /** Completes or abandons the claim, and decides which response to send. Never rejects. */
+  async onResponse(
+    response: CapturedResponse,
+    { isRequestTruncated, isFromHandler }: ResponseOrigin,
+  ): Promise<Verdict> {
+    const isStillRunning = this.#work !== undefined && !isFromHandler;
     const isRefusal = this.#hasDefaultStatuses && REFUSALS.has(response.status) && !isStillRunning;
     if ((isRefusal || this.#isRejected) && !this.#isUsed) {
       // Without a checkpoint the fingerprint is dropped too, so the key can be used at a redirect's target.
@@ -143,9 +145,9 @@ export class Execution<R> {
       return "send";
     }
     const isFailure = this.#error !== undefined && (response.status >= 500 || this.#effect === "none");
-    if (isFailure || isSuspect || this.#isRejected || !this.#stores(response.status)) {
-      if (this.#work !== undefined && !isOfHandler) {
-        // A time limit, say: that tells nothing of the work, and nobody is to begin it again beside this one.
+    if (isFailure || isRequestTruncated || this.#isRejected || !this.#stores(response.status)) {
+      if (this.#work !== undefined && !isFromHandler) {
+        // Other code, such as a timeout, responded. Keep the claim so that a retry cannot run concurrently.
         void this.#abandonAfter(this.#work);
         return "send";
       }
@@ -162,7 +164,7 @@ export class Execution<R> {
         error instanceof LeaseLost ? await this.#lost(error, record) : this.#notStored(this.#claim, record, error);
       return verdict === "send"
         ? verdict
-        : await this.#guard.render(verdict, this.#subject.request, this.#acceptEncoding);
+        : await this.#guard.render(verdict, this.#keyed.request, this.#acceptEncoding);
     }
   }
 
@@ -170,8 +172,8 @@ export class Execution<R> {
     try {
       return this.#guard.options.stores(status);
     } catch (error) {
-      // The application's own function. The work is done, whatever it throws.
-      this.#guard.storeError(this.#subject, "misconfigured", error);
+      // The `storedStatuses` callback threw, but the work has already run.
+      this.#guard.storeError(this.#keyed, "misconfigured", error);
       return isStoredByDefault(status);
     }
   }
@@ -188,64 +190,64 @@ export class Execution<R> {
       if (!(error instanceof ClaimlockError) || error.kind !== "INVALID" || record === undefined) {
         throw error;
       }
-      // Over the service's own limits. That the work is done must be remembered all the same.
-      this.#guard.storeError(this.#subject, "response-gone", error);
+      // The response exceeds the server's limits. Complete the claim without it.
+      this.#guard.storeError(this.#keyed, "response-gone", error);
       await claim.complete();
     }
   }
 
-  /** What is stored of a response; undefined where that is only that the work is done. */
-  async #record({ status, headers, body }: Written): Promise<StoredResponse | undefined> {
+  /** The record to store, or undefined to complete the claim without a response. */
+  async #record({ status, headers, body }: CapturedResponse): Promise<StoredResponse | undefined> {
     const { storeAs, responseHeaders } = this.#guard.options;
     try {
       if (storeAs !== undefined) {
-        const reference = await storeAs({ status, headers, body }, this.#subject.request);
+        const reference = await storeAs({ status, headers, body }, this.#keyed.request);
         const json = JSON.stringify(reference);
         if (json === undefined) {
-          throw new TypeError("storeAs returned nothing that JSON has a form for");
+          throw new TypeError("storeAs must return a JSON-serializable value");
         }
-        return new StoredResponse(REFERENCE, json);
+        return new StoredResponse(REFERENCE_STATUS, json);
       }
       return body && new StoredResponse(status, body, storedHeaders(headers, responseHeaders));
     } catch (error) {
-      // The application's own functions. The work is done, so its response goes out whatever they throw.
-      this.#guard.storeError(this.#subject, "response-gone", error);
+      // An option callback threw. The work has already run, so still send its response.
+      this.#guard.storeError(this.#keyed, "response-gone", error);
       return undefined;
     }
   }
 
   #notStored(claim: Claim, record: StoredResponse | undefined, error: unknown): Verdict {
     const { options } = this.#guard;
-    this.#guard.storeError(this.#subject, "not-stored", error);
+    this.#guard.storeError(this.#keyed, "not-stored", error);
     void completeLater(claim, record, { responseRetention: options.responseRetention });
     if (this.#failOpen) {
       return "send";
     }
-    const detail = "The request was done, but its result is not stored yet. Try again with the same key.";
+    const detail = "The request was processed, but its result is not stored yet. Retry with the same key.";
     const retryAfter = error instanceof ClaimlockError ? error.retryAfter : undefined;
     return this.#guard.problem("not-stored", detail, retryAfter ?? 1000);
   }
 
-  /** The claim is somebody else's: their response counts, if it is there already. */
+  /** Handles a lost claim by replaying the new holder's response, if there is one. */
   async #lost(loss: LeaseLost, record: StoredResponse | undefined): Promise<Verdict> {
     const guard = this.#guard;
-    guard.claimLost(this.#subject, loss);
+    guard.claimLost(this.#keyed, loss);
     try {
-      const attempt = await guard.client.begin({ ...this.#asked, token: this.#claim.token, wait: 0 });
+      const attempt = await guard.client.begin({ ...this.#claimRequest, token: this.#claim.token, wait: 0 });
       if (attempt.outcome === "replay" && attempt.response !== undefined) {
-        return await guard.replay(this.#subject, attempt.response);
+        return await guard.replay(this.#keyed, attempt.response);
       }
       if (attempt.outcome === "claimed") {
-        // Nothing was known of the key any more, so nobody else did the work: this result counts.
-        return await this.#completeAnew(attempt.claim, record);
+        // The server has no record of the key, so there is no competing result. Store this one.
+        return await this.#completeReclaimed(attempt.claim, record);
       }
     } catch (error) {
-      guard.storeError(this.#subject, "lost", error);
+      guard.storeError(this.#keyed, "lost", error);
     }
     return guard.lost();
   }
 
-  async #completeAnew(claim: Claim, record: StoredResponse | undefined): Promise<Verdict> {
+  async #completeReclaimed(claim: Claim, record: StoredResponse | undefined): Promise<Verdict> {
     try {
       await this.#complete(claim, record);
       return "send";
@@ -257,7 +259,7 @@ export class Execution<R> {
   async #abandonAfter(work: Promise<unknown>): Promise<void> {
     let timer: NodeJS.Timeout | undefined;
     const stopped = new Promise<void>((resolve) => {
-      timer = setTimeout(resolve, LONGEST_UNHEARD).unref();
+      timer = setTimeout(resolve, ORPHAN_TIMEOUT).unref();
     });
     const effect = work.then(
       () => "unknown" as const,
@@ -265,18 +267,18 @@ export class Execution<R> {
     );
     const known = await Promise.race([effect, stopped]);
     clearTimeout(timer);
-    await this.#abandon(known ?? "unknown", "somebody else answered before its handler was done");
+    await this.#abandon(known ?? "unknown", "response ended before the handler finished");
   }
 
   async #abandon(effect: Effect, reason: string, options: { keepCheckpoint?: boolean } = {}): Promise<void> {
     const abandoned = this.#claim.abandon(effect, reason, options).catch((error: unknown) => {
-      // Where it is held no more there is nothing to give up; where it could not be said, the lease ends it.
+      // A lost claim needs no abandoning. After any other failure, the lease expires.
       if (!(error instanceof LeaseLost)) {
-        this.#guard.storeError(this.#subject, "unavailable", error);
+        this.#guard.storeError(this.#keyed, "unavailable", error);
       }
     });
     let timer: NodeJS.Timeout | undefined;
-    await Promise.race([abandoned, new Promise<void>((resolve) => (timer = setTimeout(resolve, ABANDONING)))]);
+    await Promise.race([abandoned, new Promise<void>((resolve) => (timer = setTimeout(resolve, ABANDON_TIMEOUT)))]);
     clearTimeout(timer);
   }
 }

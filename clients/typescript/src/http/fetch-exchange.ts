@@ -1,11 +1,11 @@
 import type { StoredResponse } from "../types.js";
-import { BodyConsumed, BodyCut, BodyTooLarge } from "./body.js";
-import { LONGEST_UNHEARD, type Verdict } from "./capture.js";
+import { BodyAborted, BodyConsumed, BodyTooLarge } from "./body.js";
+import { ORPHAN_TIMEOUT, type Verdict } from "./capture.js";
 import type { Execution, OuterExecution } from "./execution.js";
 import { isResponse, responseHeaders } from "./fetch-response.js";
 import { type Content, ContentReader, operationOf } from "./fingerprint.js";
 import type { Guard } from "./guard.js";
-import { type HeaderLine, hasContent, setSince } from "./headers.js";
+import { changedHeaders, type HeaderLine, hasContent } from "./headers.js";
 import type { IdempotencyHandle } from "./options.js";
 
 /** A request to a fetch-style handler. */
@@ -29,7 +29,7 @@ export const handles = new WeakMap<object, IdempotencyHandle>();
 const executions = new WeakMap<object, OuterExecution>();
 /** Keeps each clone alive as long as its request: some versions of Node.js cancel the original's body when a clone is collected. */
 const clones = new WeakMap<Request, Request[]>();
-const FROM_HANDLER = { isSuspect: false, isOfHandler: true };
+const FROM_HANDLER = { isRequestTruncated: false, isFromHandler: true };
 /** "Client closed request". Only access logs see it. */
 const CLIENT_GONE = 499;
 
@@ -49,9 +49,9 @@ export async function protectFetch<R extends object>(guard: Guard<R>, exchange: 
   switch (admission.is) {
     case "unprotected":
       return await exchange.run(() => {});
-    case "answered":
+    case "respond":
       return toResponse(admission.response, baseline);
-    case "gone":
+    case "disconnected":
       return new Response(null, { status: CLIENT_GONE });
   }
   const { execution } = admission;
@@ -65,7 +65,7 @@ export async function protectFetch<R extends object>(guard: Guard<R>, exchange: 
     return await capture(response, execution, exchange, guard.options.maxResponse);
   } catch (error) {
     execution.failed(error);
-    await execution.written({ status: 500, headers: [], body: undefined }, FROM_HANDLER);
+    await execution.onResponse({ status: 500, headers: [], body: undefined }, FROM_HANDLER);
     throw error;
   } finally {
     executions.delete(request);
@@ -79,7 +79,7 @@ async function readContent({ raw, cachedBody }: FetchExchange<unknown>, limit: n
     throw new BodyConsumed();
   }
   const { chunks, rest } = await readUpTo(source.body, limit).catch((cause: unknown) => {
-    throw raw.signal.aborted ? new BodyCut("the request was cut off", { cause }) : cause;
+    throw raw.signal.aborted ? new BodyAborted("request aborted by the client", { cause }) : cause;
   });
   if (rest !== undefined) {
     throw new BodyTooLarge(`the body is larger than ${limit} bytes`);
@@ -134,11 +134,11 @@ async function capture<R>(
   const headers = responseHeaders(response);
   const init = { status, statusText, headers };
   const store = (body?: Buffer) =>
-    execution.written({ status, headers: setSince(baseline, headers), body }, FROM_HANDLER);
+    execution.onResponse({ status, headers: changedHeaders(baseline, headers), body }, FROM_HANDLER);
   const { chunks, rest } = await readUpTo(response.body, limit);
   const body = Buffer.concat(chunks);
   if (rest !== undefined) {
-    return new Response(passThrough(body, rest, raw.signal, { store, cutOff: () => execution.cutOff(true) }), init);
+    return new Response(passThrough(body, rest, raw.signal, { store, abort: () => execution.onAbort(true) }), init);
   }
   const verdict = await store(body);
   return verdict === "send" ? new Response(body.length === 0 ? null : body, init) : toResponse(verdict, baseline);
@@ -149,7 +149,7 @@ function passThrough(
   start: Buffer,
   rest: Reader,
   disconnected: AbortSignal,
-  claim: { store(): Promise<Verdict>; cutOff(): void },
+  claim: { store(): Promise<Verdict>; abort(): void },
 ): ReadableStream<Uint8Array> {
   let held = start;
   let outcome: Promise<unknown> | undefined;
@@ -160,7 +160,7 @@ function passThrough(
   };
   // The work is done even if nobody reads the response to its end.
   const complete = () => settle(claim.store);
-  const idle = setTimeout(complete, LONGEST_UNHEARD).unref();
+  const idle = setTimeout(complete, ORPHAN_TIMEOUT).unref();
   disconnected.addEventListener("abort", complete);
   if (disconnected.aborted) {
     void complete();
@@ -169,7 +169,7 @@ function passThrough(
     async pull(controller) {
       idle.refresh();
       const chunk = await nextChunk(rest).catch((error: unknown) => {
-        void settle(claim.cutOff);
+        void settle(claim.abort);
         throw error;
       });
       if (chunk !== undefined) {

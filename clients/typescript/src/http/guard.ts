@@ -4,7 +4,7 @@ import { UNKNOWN_OUTCOME, unknownOutcome } from "../transport/failure.js";
 import type { Attempt, ClaimRequest } from "../types.js";
 import { StoredResponse } from "../types.js";
 import { now } from "../util/time.js";
-import { BodyConsumed, BodyCut, BodyTooLarge } from "./body.js";
+import { BodyAborted, BodyConsumed, BodyTooLarge } from "./body.js";
 import { CircuitBreaker } from "./circuit-breaker.js";
 import { negotiate } from "./encoding.js";
 import { Execution, type OuterExecution } from "./execution.js";
@@ -12,27 +12,27 @@ import { isResponse, responseHeaders } from "./fetch-response.js";
 import { type Content, contentOfValue } from "./fingerprint.js";
 import { type HeaderLine, REPLAYED, storedHeaders } from "./headers.js";
 import { MalformedKey, parseKey } from "./key.js";
-import { REFERENCE, type Subject } from "./keyed-request.js";
-import type { Hook, Options, RestoredResponse } from "./options.js";
+import { type KeyedRequest, REFERENCE_STATUS } from "./keyed-request.js";
+import type { Hook, ResolvedOptions, RestoredResponse } from "./options.js";
 import { type ProblemKind, ProblemResponse, problem } from "./problem.js";
 import { scopeText } from "./scope.js";
 
-/** While the service is away each request would be a warning: one in so many milliseconds says enough. */
-const BETWEEN_WARNINGS = 10_000;
+/** Rate limit for warnings, which an outage would otherwise emit for every request. */
+const WARNING_INTERVAL = 10_000;
 
-/** What was decided about a request before its handler is called. */
+/** The decision made before the handler runs. */
 export type Admission<R> =
-  /** The handler works under a claim. */
+  /** Run the handler under a claim. */
   | { readonly is: "claimed"; readonly execution: Execution<R> }
-  /** The handler is not called: this is the response. */
-  | { readonly is: "answered"; readonly response: StoredResponse }
-  /** The handler is called without a claim of this layer. */
+  /** Send this response instead of running the handler. */
+  | { readonly is: "respond"; readonly response: StoredResponse }
+  /** Run the handler without a claim from this layer. */
   | { readonly is: "unprotected" }
-  /** The client went away before anything was begun. */
-  | { readonly is: "gone" };
+  /** The client disconnected before the handler started. */
+  | { readonly is: "disconnected" };
 
 /** What the guard needs from a request, in any framework. */
-export interface Incoming {
+export interface IncomingRequest {
   readonly method: string;
   readonly operation: string;
   /** The values of a request header. */
@@ -47,13 +47,13 @@ export interface Incoming {
   readonly outer: OuterExecution | undefined;
 }
 
-/** The rules of the middleware, once for all frameworks: what is answered without the handler. */
+/** The framework-independent core of the middleware: claims the key, or responds with a replay or a problem. */
 export class Guard<R> {
-  readonly options: Options<R>;
-  /** When each kind of problem was last a warning. */
+  readonly options: ResolvedOptions<R>;
+  /** The time of the last warning for each kind of problem. */
   readonly #warned = new Map<ProblemKind, number>();
 
-  constructor(options: Options<R>) {
+  constructor(options: ResolvedOptions<R>) {
     this.options = options;
   }
 
@@ -61,18 +61,18 @@ export class Guard<R> {
     return this.options.client ?? claimlock();
   }
 
-  /** Whether requests of this method are looked at at all. */
+  /** Whether this HTTP method is protected. */
   covers(method: string | undefined): boolean {
     return this.options.methods.has(method ?? "");
   }
 
-  /** The key that was sent with these values of the header; or the answer to a request without a good one; or neither. */
+  /** Returns the key, a problem response, or undefined if an optional key is absent. */
   #key(values: readonly string[]): string | StoredResponse | undefined {
     const { header, required } = this.options;
     try {
       const key = parseKey(values);
       if (key === undefined && required) {
-        const detail = `Send the header ${header} with a value of your own for each request, such as a UUID, and repeat it when you try again.`;
+        const detail = `The ${header} header is required. Send a unique value, such as a UUID, and reuse it when you retry the request.`;
         return this.problem("key-missing", detail);
       }
       return key;
@@ -84,9 +84,9 @@ export class Guard<R> {
     }
   }
 
-  /** The answer to a request whose body is too large to be looked at. The connection ends with it, as the rest is not read. */
+  /** The 413 response. It closes the connection, because the rest of the body is not read. */
   tooLarge(): StoredResponse {
-    const detail = `The body of a request with an idempotency key may have ${this.options.maxBody} bytes at most.`;
+    const detail = `The body is larger than ${this.options.maxBody} bytes.`;
     return this.problem("body-too-large", detail);
   }
 
@@ -106,74 +106,78 @@ export class Guard<R> {
    *
    * @throws whatever an option function throws.
    */
-  async admit(request: R, incoming: Incoming): Promise<Admission<R>> {
+  async admit(request: R, incoming: IncomingRequest): Promise<Admission<R>> {
     const admission = await this.#admit(request, incoming);
-    if (admission.is !== "answered") {
+    if (admission.is !== "respond") {
       return admission;
     }
     incoming.outer?.reject();
-    return answered(await this.render(admission.response, request, incoming.header("accept-encoding")));
+    return respondWith(await this.render(admission.response, request, incoming.header("accept-encoding")));
   }
 
-  async #admit(request: R, incoming: Incoming): Promise<Admission<R>> {
+  async #admit(request: R, incoming: IncomingRequest): Promise<Admission<R>> {
     const { options } = this;
     const key = this.covers(incoming.method) ? this.#key(incoming.header(options.header)) : undefined;
     if (typeof key !== "string") {
-      return key === undefined ? { is: "unprotected" } : answered(key);
+      return key === undefined ? { is: "unprotected" } : respondWith(key);
     }
-    const subject = { request, key, scope: "", operation: incoming.operation };
+    const keyed = { request, key, scope: "", operation: incoming.operation };
     if (options.scope !== undefined) {
       const user = await options.scope(request, ...(incoming.scopeArgs ?? []));
       try {
-        subject.scope = scopeText(user);
+        keyed.scope = scopeText(user);
       } catch (error) {
-        return answered(this.#misconfigured(subject, error));
+        return respondWith(this.#misconfigured(keyed, error));
       }
     }
     if (incoming.outer !== undefined) {
-      return await this.#join(subject, incoming.outer);
+      return await this.#join(keyed, incoming.outer);
     }
     if (options.operation !== undefined) {
-      subject.operation = await options.operation(request);
+      keyed.operation = await options.operation(request);
     }
     const content =
       options.fingerprint === undefined ? incoming.content() : contentOfValue(await options.fingerprint(request));
     return await Promise.resolve(content).then(
-      (read) => this.#claim(subject, read, incoming),
-      (error: unknown) => this.#unreadable(subject, error),
+      (read) => this.#claim(keyed, read, incoming),
+      (error: unknown) => this.#unreadable(keyed, error),
     );
   }
 
-  #unreadable(subject: Subject<R>, error: unknown): Admission<R> {
-    if (error instanceof BodyCut) {
-      return { is: "gone" };
+  #unreadable(keyed: KeyedRequest<R>, error: unknown): Admission<R> {
+    if (error instanceof BodyAborted) {
+      return { is: "disconnected" };
     }
     if (error instanceof BodyTooLarge) {
-      return answered(this.tooLarge());
+      return respondWith(this.tooLarge());
     }
     if (error instanceof BodyConsumed) {
-      return answered(this.#misconfigured(subject, error));
+      return respondWith(this.#misconfigured(keyed, error));
     }
     throw error;
   }
 
-  async #join(subject: Subject<R>, outer: OuterExecution): Promise<Admission<R>> {
-    if (!outer.holds(subject)) {
+  async #join(keyed: KeyedRequest<R>, outer: OuterExecution): Promise<Admission<R>> {
+    if (!outer.holds(keyed)) {
       // The outer layer replays before this one runs, so it could send one user's response to another.
       const message =
         "nested idempotency middleware found a different scope or key: give both layers the same scope and header, or keep this route out of the outer layer";
-      return answered(this.#misconfigured(subject, new TypeError(message)));
+      return respondWith(this.#misconfigured(keyed, new TypeError(message)));
     }
     try {
-      return (await outer.join(this.options)) ? { is: "unprotected" } : answered(this.lost());
+      return (await outer.join(this.options)) ? { is: "unprotected" } : respondWith(this.lost());
     } catch (error) {
-      return this.#refused(subject, error, outer.failOpen);
+      return this.#onClaimError(keyed, error, outer.failOpen);
     }
   }
 
-  async #claim(subject: Subject<R>, { legacy, ...content }: Content, incoming: Incoming): Promise<Admission<R>> {
+  async #claim(
+    keyed: KeyedRequest<R>,
+    { legacy, ...content }: Content,
+    incoming: IncomingRequest,
+  ): Promise<Admission<R>> {
     const { client, options } = this;
-    const { key, scope, operation } = subject;
+    const { key, scope, operation } = keyed;
     const { lease, retention, wait, onLeaseOver } = options;
     const common = { key, scope, operation, lease, retention, wait, onLeaseOver };
     let claim: ClaimRequest = { ...common, ...content };
@@ -190,70 +194,68 @@ export class Guard<R> {
         attempt = await begin();
       }
     } catch (error) {
-      return this.#refused(subject, error, failOpen);
+      return this.#onClaimError(keyed, error, failOpen);
     }
-    // Not within that: the request may have been done, and what a function among the options throws now must not have it done again.
-    return await this.#decide(subject, claim, attempt, incoming.header("accept-encoding"));
+    // Outside the try block: an error from an option callback must not fail open and rerun a completed request.
+    return await this.#decide(keyed, claim, attempt, incoming.header("accept-encoding"));
   }
 
   async #decide(
-    subject: Subject<R>,
-    asked: ClaimRequest,
+    keyed: KeyedRequest<R>,
+    claimRequest: ClaimRequest,
     attempt: Attempt,
     acceptEncoding: readonly string[],
   ): Promise<Admission<R>> {
     const { options } = this;
     switch (attempt.outcome) {
       case "claimed":
-        this.tell(options.onClaimed, subject, "claimed");
-        return { is: "claimed", execution: new Execution(this, subject, asked, attempt.claim, acceptEncoding) };
+        this.callHook(options.onClaimed, keyed, "claimed");
+        return { is: "claimed", execution: new Execution(this, keyed, claimRequest, attempt.claim, acceptEncoding) };
       case "replay":
-        return answered(await this.replay(subject, attempt.response));
+        return respondWith(await this.replay(keyed, attempt.response));
       case "inFlight": {
-        this.tell(options.onConflict, subject, "in-flight");
-        const detail = "A request with this key is being worked on. Try again with the same key.";
-        return answered(this.problem("in-flight", detail, attempt.retryAfter));
+        this.callHook(options.onConflict, keyed, "in-flight");
+        const detail = "A request with this key is in progress. Retry with the same key.";
+        return respondWith(this.problem("in-flight", detail, attempt.retryAfter));
       }
       case "mismatch": {
-        this.tell(options.onMismatch, subject, "mismatch");
-        const detail = "This key was used for another request. Use a new key for a new request.";
-        return answered(this.problem("mismatch", detail));
+        this.callHook(options.onMismatch, keyed, "mismatch");
+        const detail = "This key was used for a different request. Use a new key for each new request.";
+        return respondWith(this.problem("mismatch", detail));
       }
       case "uncertain": {
-        this.tell(options.onConflict, subject, "uncertain");
+        this.callHook(options.onConflict, keyed, "uncertain");
         const detail =
-          "An earlier request with this key may or may not have been done; it is being looked into. Do not send it with another key.";
-        return answered(this.problem("uncertain", detail));
+          "The outcome of an earlier request with this key is unknown and must be resolved by an operator. Do not retry with a new key.";
+        return respondWith(this.problem("uncertain", detail));
       }
       case "lost":
-        return answered(this.lost());
+        return respondWith(this.lost());
       default:
-        // An outcome of a later client is never a grant.
-        return this.#unavailable(subject, unknownOutcome("Claim"), false);
+        // Never treat an unknown outcome as a grant.
+        return this.#unavailable(keyed, unknownOutcome("Claim"), false);
     }
   }
 
-  /** The answer to a request that was done before. */
-  async replay(subject: Subject<R>, stored: StoredResponse | undefined): Promise<StoredResponse> {
-    const response = stored?.status === REFERENCE ? await this.#restore(subject, stored) : stored;
+  /** The response to a retry of a completed request. */
+  async replay(keyed: KeyedRequest<R>, stored: StoredResponse | undefined): Promise<StoredResponse> {
+    const response = stored?.status === REFERENCE_STATUS ? await this.#restore(keyed, stored) : stored;
     if (response === undefined) {
-      const detail = "The request with this key was done, but its response is no longer kept.";
+      const detail = "The request with this key was processed, but its response is no longer available.";
       return this.problem("response-gone", detail);
     }
-    this.tell(this.options.onReplayed, subject, "replayed");
+    this.callHook(this.options.onReplayed, keyed, "replayed");
     return new StoredResponse(response.status, response.body, [...response.headers, [REPLAYED, "true"]]);
   }
 
-  async #restore(subject: Subject<R>, { body }: StoredResponse): Promise<StoredResponse | undefined> {
+  async #restore(keyed: KeyedRequest<R>, { body }: StoredResponse): Promise<StoredResponse | undefined> {
     const { restore, responseHeaders } = this.options;
     if (restore === undefined) {
-      const error = new BadReference(
-        "what is stored is a reference, and there is no option restore to make a response of it",
-      );
-      this.storeError(subject, "response-gone", error);
+      const error = new BadReference("cannot replay a stored reference: the restore option is not set");
+      this.storeError(keyed, "response-gone", error);
       return undefined;
     }
-    const restored = await restore(JSON.parse(Buffer.from(body).toString()), subject.request);
+    const restored = await restore(JSON.parse(Buffer.from(body).toString()), keyed.request);
     if (restored === undefined) {
       return undefined;
     }
@@ -261,90 +263,89 @@ export class Guard<R> {
     return new StoredResponse(response.status, response.body, storedHeaders(response.headers, responseHeaders));
   }
 
-  /** The answer where the work was done here, but its claim was lost, and nobody has stored a response. */
+  /** The response when the claim was lost and no other attempt has stored a result. */
   lost(): StoredResponse {
-    const detail =
-      "The request was taken over by another try before its result was stored. Try again with the same key.";
+    const detail = "Another attempt took over the request before its result was stored. Retry with the same key.";
     return this.problem("lost", detail, 1000);
   }
 
-  #refused(subject: Subject<R>, error: unknown, failOpen: boolean): Admission<R> {
+  #onClaimError(keyed: KeyedRequest<R>, error: unknown, failOpen: boolean): Admission<R> {
     if (error instanceof Cancelled) {
-      return { is: "gone" };
+      return { is: "disconnected" };
     }
     if (!(error instanceof ClaimlockError)) {
       throw error;
     }
     switch (error.kind) {
       case "RESPONSE_LOST": {
-        const detail = "The request with this key was done, but its response is no longer kept.";
-        return answered(this.problem("response-gone", detail));
+        const detail = "The request with this key was processed, but its response is no longer available.";
+        return respondWith(this.problem("response-gone", detail));
       }
       case "QUOTA": {
-        this.storeError(subject, "quota", error);
-        const detail = "Too many requests with idempotency keys. Try again later with the same key.";
-        return answered(this.problem("quota", detail, error.retryAfter ?? 1000));
+        this.storeError(keyed, "quota", error);
+        const detail = "Too many requests with idempotency keys. Retry later with the same key.";
+        return respondWith(this.problem("quota", detail, error.retryAfter ?? 1000));
       }
       case "INVALID":
-      // It was asked, and knows something of the key: the request may have been done.
+      // The server has a record of the key, so the request may have run. Never fail open.
       case "SEALING_KEY_GONE":
-        return answered(this.#misconfigured(subject, error));
+        return respondWith(this.#misconfigured(keyed, error));
       case "UNAUTHENTICATED":
       case "FORBIDDEN":
       case "UNIMPLEMENTED": {
-        const answer = this.#misconfigured(subject, error);
-        return failOpen ? { is: "unprotected" } : answered(answer);
+        const response = this.#misconfigured(keyed, error);
+        return failOpen ? { is: "unprotected" } : respondWith(response);
       }
       default:
-        return this.#unavailable(subject, error, failOpen);
+        return this.#unavailable(keyed, error, failOpen);
     }
   }
 
-  #unavailable(subject: Subject<R>, error: ClaimlockError, failOpen: boolean): Admission<R> {
-    this.storeError(subject, "unavailable", error);
-    // A service that gave an answer was asked: what it does not grant is not done, whatever the answer means.
+  #unavailable(keyed: KeyedRequest<R>, error: ClaimlockError, failOpen: boolean): Admission<R> {
+    this.storeError(keyed, "unavailable", error);
+    // An unknown outcome is a response without a grant, not an outage, so it does not fail open.
     if (failOpen && error.reason !== UNKNOWN_OUTCOME) {
       return { is: "unprotected" };
     }
-    const detail = "Whether this request was done before cannot be checked now. Try again with the same key.";
-    return answered(this.problem("unavailable", detail, error.retryAfter ?? 1000));
+    const detail = "The idempotency check is temporarily unavailable. Retry with the same key.";
+    return respondWith(this.problem("unavailable", detail, error.retryAfter ?? 1000));
   }
 
-  #misconfigured(subject: Subject<R>, error: unknown): StoredResponse {
-    this.storeError(subject, "misconfigured", error);
-    return this.problem("misconfigured", "The server is not set up to check idempotency keys.");
+  #misconfigured(keyed: KeyedRequest<R>, error: unknown): StoredResponse {
+    this.storeError(keyed, "misconfigured", error);
+    return this.problem("misconfigured", "The server is misconfigured and cannot check idempotency keys.");
   }
 
-  /** Tells of an error that the client is not told in full. */
-  storeError(subject: Subject<R>, outcome: ProblemKind, error: unknown): void {
-    this.#warnUnlessHeard(this.options.onStoreError, outcome, error);
-    this.tell(this.options.onStoreError, subject, outcome, error);
+  /** Reports an error whose details are withheld from the HTTP client. */
+  storeError(keyed: KeyedRequest<R>, outcome: ProblemKind, error: unknown): void {
+    this.#warnIfNoHook(this.options.onStoreError, outcome, error);
+    this.callHook(this.options.onStoreError, keyed, outcome, error);
   }
 
-  /** Tells that the claim of a request that was done is somebody else's. */
-  claimLost(subject: Subject<R>, loss: LeaseLost): void {
-    this.#warnUnlessHeard(this.options.onLost, "lost", loss);
-    this.tell(this.options.onLost, subject, "lost");
+  /** Reports that the handler finished after its claim was lost. */
+  claimLost(keyed: KeyedRequest<R>, loss: LeaseLost): void {
+    this.#warnIfNoHook(this.options.onLost, "lost", loss);
+    this.callHook(this.options.onLost, keyed, "lost");
   }
 
-  /** Whoever runs the server has to find out why requests are refused, also where no hook is set. */
-  #warnUnlessHeard(hook: Hook<R> | undefined, outcome: ProblemKind, error: unknown): void {
+  /** Emits a process warning, so that failures are visible without a hook. */
+  #warnIfNoHook(hook: Hook<R> | undefined, outcome: ProblemKind, error: unknown): void {
     const last = this.#warned.get(outcome) ?? Number.NEGATIVE_INFINITY;
-    if (hook === undefined && now() - last >= BETWEEN_WARNINGS) {
+    if (hook === undefined && now() - last >= WARNING_INTERVAL) {
       this.#warned.set(outcome, now());
       const text = error instanceof Error ? error.message : String(error);
       process.emitWarning(`idempotency middleware: ${outcome}: ${text}`, "ClaimlockWarning");
     }
   }
 
-  /** Calls a hook, and goes on whatever it does. */
-  tell(hook: Hook<R> | undefined, subject: Subject<R>, outcome: string, error?: unknown): void {
+  /** Calls a hook without awaiting it. Its errors become warnings. */
+  callHook(hook: Hook<R> | undefined, keyed: KeyedRequest<R>, outcome: string, error?: unknown): void {
     if (hook === undefined) {
       return;
     }
-    const failed = (reason: unknown) => process.emitWarning(`a hook of the idempotency middleware failed: ${reason}`);
+    const failed = (reason: unknown) => process.emitWarning(`idempotency middleware hook failed: ${reason}`);
     try {
-      const result = hook(error === undefined ? { ...subject, outcome } : { ...subject, outcome, error });
+      const result = hook(error === undefined ? { ...keyed, outcome } : { ...keyed, outcome, error });
       Promise.resolve(result).catch(failed);
     } catch (reason) {
       failed(reason);
@@ -352,16 +353,16 @@ export class Guard<R> {
   }
 }
 
-/** What is stored cannot be made a response again. */
+/** A stored reference cannot be restored. */
 export class BadReference extends Error {
   override name = "BadReference";
 }
 
-function answered(response: StoredResponse): { is: "answered"; response: StoredResponse } {
-  return { is: "answered", response };
+function respondWith(response: StoredResponse): { is: "respond"; response: StoredResponse } {
+  return { is: "respond", response };
 }
 
-/** A response that an application made anew, in the form of one that is stored. */
+/** Normalises the return value of `restore`. */
 async function responseOf(restored: RestoredResponse | StoredResponse | Response): Promise<StoredResponse> {
   if (isResponse(restored)) {
     return new StoredResponse(restored.status, new Uint8Array(await restored.arrayBuffer()), responseHeaders(restored));

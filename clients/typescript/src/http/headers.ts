@@ -3,16 +3,13 @@ import type { OutgoingHttpHeader, ServerResponse } from "node:http";
 /** A header's name and one of its values. */
 export type HeaderLine = readonly [name: string, value: string];
 
-/**
- * Asked for each header of a response that is about to be stored: its name in lower case, and whether it is stored unless told
- * otherwise. Says whether it is.
- */
+/** Returns whether to store a response header, given its lower-case name and the default decision. */
 export type HeaderFilter = (name: string, byDefault: boolean) => boolean;
 
 export const REPLAYED = "Idempotency-Replayed";
 
-/** Of one connection (RFC 9110, section 7.6.1), or made anew for each response: never stored, whatever a filter says. */
-const OF_THE_CONNECTION = new Set([
+/** Hop-by-hop headers (RFC 9110, section 7.6.1) and headers regenerated for each response. */
+const NEVER_STORED = new Set([
   "connection",
   "keep-alive",
   "proxy-authenticate",
@@ -25,10 +22,10 @@ const OF_THE_CONNECTION = new Set([
   "content-length",
   REPLAYED.toLowerCase(),
 ]);
-/** Right for the first response alone: not stored unless a filter keeps them. */
-const OF_THE_MOMENT = new Set(["set-cookie", "date"]);
+/** Valid only for the original response. A filter can opt in to storing them. */
+const OMITTED_BY_DEFAULT = new Set(["set-cookie", "date"]);
 
-/** Those headers of a response that are stored, in order. */
+/** Selects the headers to store, preserving their order. */
 export function storedHeaders(headers: readonly HeaderLine[], filter?: HeaderFilter): HeaderLine[] {
   const named = new Set(
     headers
@@ -38,27 +35,27 @@ export function storedHeaders(headers: readonly HeaderLine[], filter?: HeaderFil
   );
   return headers.filter(([name]) => {
     const lower = name.toLowerCase();
-    if (OF_THE_CONNECTION.has(lower) || named.has(lower)) {
+    if (NEVER_STORED.has(lower) || named.has(lower)) {
       return false;
     }
-    const byDefault = !OF_THE_MOMENT.has(lower);
+    const byDefault = !OMITTED_BY_DEFAULT.has(lower);
     return filter === undefined ? byDefault : filter(lower, byDefault);
   });
 }
 
-/** Whether a response of this status has a body at all (RFC 9110, section 6.4.1). */
+/** Whether this status allows a body (RFC 9110, section 6.4.1). */
 export function hasContent(status: number): boolean {
   return status >= 200 && status !== 204 && status !== 304;
 }
 
-/** The headers that are set on a response, a line for each value. */
+/** A response's current headers, one entry per value. */
 export function linesOf(res: ServerResponse): HeaderLine[] {
-  // A response of HTTP/2 has no raw names, and Node's types know them of requests alone.
+  // HTTP/2 responses lack `getRawHeaderNames`, and Node's types declare it only for requests.
   const names = (res as { getRawHeaderNames?(): string[] }).getRawHeaderNames?.() ?? res.getHeaderNames();
   return names.flatMap((name) => lines(name, res.getHeader(name)));
 }
 
-/** A header as a line for each of its values. */
+/** Expands a header to one entry per value. */
 export function lines(name: string, value: OutgoingHttpHeader | undefined): HeaderLine[] {
   if (value === undefined) {
     return [];
@@ -66,7 +63,7 @@ export function lines(name: string, value: OutgoingHttpHeader | undefined): Head
   return Array.isArray(value) ? value.map((one) => [name, String(one)] as const) : [[name, String(value)]];
 }
 
-/** Sets headers on a response in place of what it has under their names; a name that comes more than once makes a line each. */
+/** Sets headers, replacing existing values. A repeated name produces multiple lines. */
 export function setLines(res: ServerResponse, headers: Iterable<HeaderLine>): void {
   const byName = new Map<string, { name: string; values: string[] }>();
   for (const [name, value] of headers) {
@@ -82,8 +79,8 @@ export function setLines(res: ServerResponse, headers: Iterable<HeaderLine>): vo
   }
 }
 
-/** Those lines that are not there already with the same values: what was set since. */
-export function setSince(before: readonly HeaderLine[], now: readonly HeaderLine[]): HeaderLine[] {
+/** The headers that were added or changed since `before`. */
+export function changedHeaders(before: readonly HeaderLine[], now: readonly HeaderLine[]): HeaderLine[] {
   const values = (headers: readonly HeaderLine[], name: string) =>
     JSON.stringify(headers.filter(([other]) => other.toLowerCase() === name).map(([, value]) => value));
   return now.filter(([name]) => values(before, name.toLowerCase()) !== values(now, name.toLowerCase()));

@@ -1,25 +1,25 @@
 import { parseItem } from "structured-headers";
 
-const LONGEST = 255;
-/** Printable ASCII without space, quote, comma, semicolon and backslash: what can be told from a structured field. */
+const MAX_KEY_LENGTH = 255;
+/** Printable ASCII except the structured-field delimiters: space, quote, comma, semicolon and backslash. */
 const BARE = /^[!#-+\-.-:<-[\]-~]+$/;
 
-/** The header holds no key; the message says why, and is safe to send to the client. */
+/** The key header is invalid. The message is safe to send to the client. */
 export class MalformedKey extends Error {
   override name = "MalformedKey";
 }
 
-/** The values with which a header was sent, one for each time; from `IncomingMessage.rawHeaders`, as `headers` joins them. */
-export function valuesOf(rawHeaders: readonly string[], header: string): string[] {
+/** Every value of a header. Uses `rawHeaders`, because `headers` joins duplicates. */
+export function headerValues(rawHeaders: readonly string[], header: string): string[] {
   const lower = header.toLowerCase();
   return rawHeaders.filter((_, at) => at % 2 === 1 && rawHeaders[at - 1]?.toLowerCase() === lower);
 }
 
 /**
- * The key of a request that sent the header with these values; undefined if it sent none. It is a string of RFC 8941 (`"abc"`, its
- * parameters ignored) or bare (`abc`): both are the same key.
+ * Parses the key header, or returns undefined if it is absent. An RFC 8941 string (`"abc"`, parameters ignored) and a
+ * bare value (`abc`) are the same key.
  *
- * @throws MalformedKey for what is neither, for an empty or overlong key, and for more than one header.
+ * @throws MalformedKey for invalid syntax, an empty or overlong key, or a repeated header.
  */
 export function parseKey(values: readonly string[]): string | undefined {
   const [value, ...others] = values;
@@ -34,8 +34,8 @@ export function parseKey(values: readonly string[]): string | undefined {
   if (key === "") {
     throw new MalformedKey("the key is empty");
   }
-  if (key.length > LONGEST) {
-    throw new MalformedKey(`the key is longer than ${LONGEST} characters`);
+  if (key.length > MAX_KEY_LENGTH) {
+    throw new MalformedKey(`the key is longer than ${MAX_KEY_LENGTH} characters`);
   }
   return key;
 }
@@ -47,15 +47,15 @@ function quoted(value: string): string {
       return key;
     }
   } catch {
-    // The parser's message quotes what it was given; the client is told the rule instead.
+    // The parser's message echoes its input, so it is not passed on.
   }
-  throw new MalformedKey("the key is not a string of RFC 8941");
+  throw new MalformedKey("the key is not a valid RFC 8941 string");
 }
 
 function bare(value: string): string {
   if (value !== "" && !BARE.test(value)) {
     throw new MalformedKey(
-      "a key without quotes is printable ASCII without space, quote, comma, semicolon and backslash",
+      "an unquoted key must be printable ASCII without spaces, quotes, commas, semicolons or backslashes",
     );
   }
   return value;

@@ -1,8 +1,8 @@
-/** Marks a record that holds what `storeAs` made instead of a response: the contract's "any bytes with status 0". */
-export const REFERENCE = 0;
+/** Marks a stored `storeAs` reference. In the API, status 0 means arbitrary bytes. */
+export const REFERENCE_STATUS = 0;
 
-/** What one request is to the service. */
-export interface Subject<R> {
+/** A request with the key, scope and operation of its claim. */
+export interface KeyedRequest<R> {
   readonly request: R;
   readonly key: string;
   readonly scope: string;

@@ -2,98 +2,98 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import type { IncomingMessage, ServerResponse } from "node:http";
 import type { StoredResponse } from "../types.js";
 import { type BodySource, contentOf, isUnread } from "./body.js";
-import { Capture, prepare } from "./capture.js";
+import { prepare, ResponseCapture } from "./capture.js";
 import type { Execution, OuterExecution } from "./execution.js";
 import { type Content, operationOf } from "./fingerprint.js";
 import type { Admission, Guard } from "./guard.js";
 import type { HeaderLine } from "./headers.js";
-import { valuesOf } from "./key.js";
+import { headerValues } from "./key.js";
 import type { IdempotencyHandle } from "./options.js";
 
-/** A request and its response, as Node has them under any framework. */
-export interface Exchange<R> extends BodySource {
-  /** The request as the framework has it. */
+/** The Node.js request and response underlying a framework's request. */
+export interface NodeExchange<R> extends BodySource {
+  /** The framework's request object. */
   readonly request: R;
   readonly res: ServerResponse;
-  /** The path and query as they were sent. */
+  /** The original path and query. */
   readonly target: string;
-  /** What the request is recognised by, where somebody has read its body. */
+  /** Set if the adapter has already read the body. */
   readonly content?: Content | undefined;
-  /** The headers that are set, where the framework keeps them apart from the response until it is sent. */
+  /** Headers that the framework has not yet set on `res`. */
   readonly baseline?: readonly HeaderLine[] | undefined;
 }
 
-/** What is to be done with a request. */
+/** The action that the framework adapter must take. */
 export type Protection =
-  /** The handler is to be called; what it writes is captured. */
+  /** Run the handler. Its response is captured. */
   | { readonly is: "claimed"; readonly handle: IdempotencyHandle }
-  /** The handler is to be called; nothing else is done. */
+  /** Run the handler without capturing. */
   | { readonly is: "unprotected" }
-  /** The handler is not to be called: this is the response. */
-  | { readonly is: "answered"; readonly response: StoredResponse }
-  /** The handler is not to be called: nobody waits for a response. */
-  | { readonly is: "gone" };
+  /** Send this response instead of running the handler. */
+  | { readonly is: "respond"; readonly response: StoredResponse }
+  /** Do nothing: the client disconnected. */
+  | { readonly is: "disconnected" };
 
-interface Running {
-  readonly execution: OuterExecution & Pick<Execution<never>, "failed" | "works">;
-  readonly capture: Capture;
+interface ActiveRequest {
+  readonly execution: OuterExecution & Pick<Execution<never>, "failed" | "trackHandler">;
+  readonly capture: ResponseCapture;
 }
 
-const running = new WeakMap<IncomingMessage, Running>();
-/** The request whose handler is at work, where that was called by {@link callHandler}. */
-const atWork = new AsyncLocalStorage<IncomingMessage>();
+const running = new WeakMap<IncomingMessage, ActiveRequest>();
+/** Set within the async context of {@link callHandler}. */
+const currentRequest = new AsyncLocalStorage<IncomingMessage>();
 
 /**
- * Decides about a request. Where its handler is to be called under a claim, all that it writes from now on is captured.
+ * Decides whether the handler runs, and starts capturing the response if the key is claimed.
  *
- * @throws whatever functions among the options throw.
+ * @throws any error from an option callback.
  */
-export async function protect<R>(guard: Guard<R>, exchange: Exchange<R>): Promise<Protection> {
+export async function protect<R>(guard: Guard<R>, exchange: NodeExchange<R>): Promise<Protection> {
   const { req, res } = exchange;
   const { options } = guard;
   if (!guard.covers(req.method)) {
     return { is: "unprotected" };
   }
-  // Where it is only read ahead, a client that goes away takes it along from whoever comes to read it then.
+  // A disconnect discards a peeked body before the application's parser can read it.
   const isReadAhead = exchange.content === undefined && options.fingerprint === undefined && isUnread(req);
   const admission = await admit(guard, exchange);
   if (admission.is !== "claimed") {
     return admission;
   }
   const { execution } = admission;
-  if (isGone(res)) {
-    await execution.notStarted("its client went away before it was begun");
-    return { is: "gone" };
+  if (isDisconnected(res)) {
+    await execution.notStarted("client disconnected before the handler started");
+    return { is: "disconnected" };
   }
-  const capture = new Capture(
+  const capture = new ResponseCapture(
     res,
     { limit: options.maxResponse, baseline: exchange.baseline ?? [] },
     {
-      written: (response) =>
-        execution.written(response, {
-          isSuspect: isReadAhead && req.destroyed && !req.readableEnded && response.status >= 400,
-          isOfHandler: atWork.getStore() === req,
+      onResponse: (response) =>
+        execution.onResponse(response, {
+          isRequestTruncated: isReadAhead && req.destroyed && !req.readableEnded && response.status >= 400,
+          isFromHandler: currentRequest.getStore() === req,
         }),
-      cutOff: (isOver) => execution.cutOff(isOver),
+      onAbort: (handlerStopped) => execution.onAbort(handlerStopped),
     },
   );
   running.set(req, { execution, capture });
   return { is: "claimed", handle: execution.handle };
 }
 
-async function admit<R>(guard: Guard<R>, exchange: Exchange<R>): Promise<Admission<R>> {
+async function admit<R>(guard: Guard<R>, exchange: NodeExchange<R>): Promise<Admission<R>> {
   const { req, res } = exchange;
-  const left = new AbortController();
-  const onClose = () => left.abort();
+  const disconnected = new AbortController();
+  const onClose = () => disconnected.abort();
   res.once("close", onClose);
   try {
     return await guard.admit(exchange.request, {
       method: req.method ?? "",
-      header: (name) => valuesOf(req.rawHeaders, name),
+      header: (name) => headerValues(req.rawHeaders, name),
       outer: running.get(req)?.execution,
       operation: operationOf(req.method ?? "", exchange.target),
       content: async () => exchange.content ?? (await contentOf(exchange, guard.options.maxBody)),
-      signal: left.signal,
+      signal: disconnected.signal,
     });
   } finally {
     res.off("close", onClose);
@@ -105,36 +105,36 @@ export function isClaimed(req: IncomingMessage): boolean {
   return running.has(req);
 }
 
-/** Calls the handler of a request, of a framework that takes a promise for its end. What it returns is given back. */
+/** Calls a handler and, if it returns a promise, tracks when it finishes. */
 export function callHandler(req: IncomingMessage, handler: () => unknown): unknown {
-  const result = atWork.run(req, handler);
+  const result = currentRequest.run(req, handler);
   if (result instanceof Promise) {
-    running.get(req)?.execution.works(result);
+    running.get(req)?.execution.trackHandler(result);
   }
   return result;
 }
 
-/** The handler of a request threw: its framework is about to answer in its place. */
+/** Records a handler error before the framework writes its error response. */
 export function handlerFailed(req: IncomingMessage, error: unknown): void {
   const run = running.get(req);
   run?.execution.failed(error);
   run?.capture.failed();
 }
 
-/** Sends a response, over the headers that are set already. */
-export function answer(res: ServerResponse, response: StoredResponse): void {
-  if (!isGone(res)) {
+/** Sends a response, merged with the headers already set. */
+export function sendResponse(res: ServerResponse, response: StoredResponse): void {
+  if (!isDisconnected(res)) {
     const body = prepare(res, response);
     res.end(body);
   }
 }
 
-/** Sends a response in place of whatever is written from now on, once that is ended. */
-export function answerInstead(res: ServerResponse, response: StoredResponse, baseline: readonly HeaderLine[]): void {
-  const judge = { written: async () => response, cutOff: () => undefined };
-  new Capture(res, { limit: Number.POSITIVE_INFINITY, baseline }, judge);
+/** Discards what the framework writes, and sends `response` when it ends. */
+export function replaceResponse(res: ServerResponse, response: StoredResponse, baseline: readonly HeaderLine[]): void {
+  const listener = { onResponse: async () => response, onAbort: () => undefined };
+  new ResponseCapture(res, { limit: Number.POSITIVE_INFINITY, baseline }, listener);
 }
 
-function isGone(res: ServerResponse): boolean {
+function isDisconnected(res: ServerResponse): boolean {
   return res.destroyed || res.socket?.destroyed === true;
 }

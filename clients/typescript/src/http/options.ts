@@ -13,107 +13,107 @@ import type { ScopeValue } from "./scope.js";
 /** A value, or a promise of one. */
 export type Awaitable<T> = T | Promise<T>;
 
-/** Something that the middleware did with a request. */
+/** The argument passed to hooks. */
 export interface IdempotencyEvent<R> {
   readonly request: R;
   readonly key: string;
   readonly scope: string;
   readonly operation: string;
-  /** What came of it: `claimed`, `replayed`, or the kind of problem that was found, such as `in-flight`. */
+  /** `claimed`, `replayed`, or a problem kind such as `in-flight`. */
   readonly outcome: string;
-  /** What went wrong, of `onStoreError`. */
+  /** The error, for `onStoreError`. */
   readonly error?: unknown | undefined;
 }
 
-/** Called for its effect, such as counting. It is not waited for; what it throws is a warning of the process and goes no further. */
+/** A callback for metrics or logging. It is not awaited, and its errors become process warnings. */
 export type Hook<R> = (event: IdempotencyEvent<R>) => unknown;
 
-/** What a handler is given of the claim that it works under. The middleware completes or abandons it. */
+/** The handler's view of its claim. The middleware completes or abandons it. */
 export type IdempotencyHandle = Pick<
   Claim,
   "key" | "attempt" | "takenOver" | "checkpoint" | "fencingToken" | "signal" | "saveCheckpoint" | "downstreamKey"
 >;
 
-/** A response as a handler has written it. */
+/** The handler's response, as passed to `storeAs`. */
 export interface HandlerResponse {
   readonly status: number;
-  /** A line for each value. */
+  /** One entry per value. */
   readonly headers: ReadonlyArray<readonly [name: string, value: string]>;
-  /** Undefined where it is larger than `maxResponse`. */
+  /** Undefined if the body exceeds `maxResponse`. */
   readonly body: Uint8Array | undefined;
 }
 
-/** A response that is made anew. */
+/** A response rebuilt by `restore`. */
 export interface RestoredResponse {
-  /** 200 unless set. */
+  /** Default: 200. */
   readonly status?: number | undefined;
-  /** By name, with one value or several; or a line for each value. */
+  /** A record of values by name, or name-value pairs. */
   readonly headers?:
     | Readonly<Record<string, string | readonly string[]>>
     | Iterable<readonly [name: string, value: string]>;
-  /** Bytes or text as they are; anything else as JSON, with its content type unless that is set. */
+  /** Bytes and strings are sent unchanged. Other values are sent as JSON, with a default content type. */
   readonly body?: unknown | undefined;
 }
 
-/** The options that all frameworks have in common. Durations are milliseconds, sizes bytes. */
+/** Options common to all frameworks. Durations are in milliseconds and sizes in bytes. */
 export interface CommonOptions<R> {
-  /** By default `claimlock()`: the client of this process, with the settings of the environment. */
+  /** Default: `claimlock()`, the process-wide client. */
   client?: Claimlock | undefined;
   /**
-   * What becomes of a request whose process fell silent: the next try does it again (`takeOver`), or nobody does until an operator
-   * has decided (`markUncertain`).
+   * The policy for a lease that expires, as after a crash. With `takeOver`, a retry runs the handler again. With
+   * `markUncertain`, retries are rejected until an operator resolves the claim.
    */
   onLeaseOver: LeaseOverPolicyName;
-  /** Whether a request without a key is refused (400). True unless set; with false it goes on unprotected. */
+  /** Reject requests without a key with 400. If false, they run unprotected. Default: true. */
   required?: boolean | undefined;
-  /** POST and PATCH unless set. Others are left alone. */
+  /** The HTTP methods to protect. Default: POST and PATCH. */
   methods?: Iterable<string> | undefined;
-  /** `Idempotency-Key` unless set. */
+  /** The key header. Default: `Idempotency-Key`. */
   header?: string | undefined;
-  /** The parts of the request by which it is recognised: bytes, or any JSON. Its body unless set, which is not looked at then. */
+  /** Returns bytes or JSON to fingerprint instead of the body, which is then not read. */
   fingerprint?: ((request: R) => unknown) | undefined;
-  /** What the key is used for, at most 255 bytes. `METHOD path?query` as sent unless set. */
+  /** Returns the operation name, at most 255 bytes. Default: `METHOD path?query`. */
   operation?: ((request: R) => Awaitable<string>) | undefined;
   /**
    * The statuses to store; any other abandons the claim with an unknown effect. Default: 200 to 499 except 408, 409, 425 and 429.
    * Unless this is set, a 401, 429, 307 or 308 frees the key if the handler has not saved a checkpoint or derived a downstream key.
    */
   storedStatuses?: Iterable<number> | ((status: number) => boolean) | undefined;
-  /** Which headers of a response are stored. All but Set-Cookie, Date and those of the connection unless set. */
+  /** Selects the response headers to store. Default: all except Set-Cookie, Date and hop-by-hop headers. */
   responseHeaders?: HeaderFilter | undefined;
-  /** How long a key is remembered. 24 h unless set. */
+  /** How long a key is retained. Default: 24 h. */
   retention?: number | undefined;
-  /** How long a response is kept, where that is less. As long as the key unless set. */
+  /** A shorter retention for the response. Default: the same as the key. */
   responseRetention?: number | undefined;
-  /** How long a claim stands if this process falls silent. 30 s unless set. */
+  /** How long a claim remains valid without renewal. Default: 30 s. */
   lease?: number | undefined;
-  /** How long a duplicate waits for the first request before it is answered 409. 0 unless set; at most 60 s. */
+  /** How long a duplicate waits for the first request before it receives 409. Default: 0. At most 60 s. */
   wait?: number | undefined;
-  /** Whether requests go on unprotected where the service cannot be asked. False unless set: they are answered 503. */
+  /** Run requests unprotected when the server is unavailable, instead of responding with 503. Default: false. */
   failOpen?: boolean | undefined;
-  /** The largest body of a request that is read before its handler is called; larger ones are answered 413. 8 MiB unless set. */
+  /** The maximum request body to buffer. Larger requests receive 413. Default: 8 MiB. */
   maxBody?: number | undefined;
-  /** The largest body of a response that is held back and stored. 1 MiB unless set, the service's own limit. */
+  /** The maximum response body to buffer and store. Default: 1 MiB, like the server's limit. */
   maxResponse?: number | undefined;
-  /** A claim was granted: the handler is called. */
+  /** Called when a claim is granted, before the handler runs. */
   onClaimed?: Hook<R> | undefined;
-  /** A stored response was sent. */
+  /** Called when a stored response is replayed. */
   onReplayed?: Hook<R> | undefined;
-  /** Another request with the key is worked on, or its outcome is uncertain. */
+  /** Called when the key is in flight or uncertain. */
   onConflict?: Hook<R> | undefined;
-  /** The key was used for another request. */
+  /** Called when the key was already used for a different request. */
   onMismatch?: Hook<R> | undefined;
-  /** The handler was done, but its claim was lost meanwhile. */
+  /** Called when the handler finishes after its claim was lost. */
   onLost?: Hook<R> | undefined;
-  /** The service could not be asked, or refused; or what was to be stored could not be. */
+  /** Called when a Claimlock request fails or a response cannot be stored. */
   onStoreError?: Hook<R> | undefined;
-  /** What the type URIs of problems begin with. `https://claimlock.io/problems/` unless set. */
+  /** The prefix of problem type URIs. Default: `https://claimlock.io/problems/`. */
   problemBase?: string | undefined;
   /** Replaces the body of the middleware's own errors, sent as `application/json`. The status and `Retry-After` are unchanged. */
   problemBody?: ProblemBody<R> | undefined;
 }
 
-/** Whose key it is: one of the two must be said. */
+/** Key ownership. Exactly one of `scope` and `shared` is required. */
 export type ScopeOption<R, A extends unknown[] = []> =
   | {
       /** Returns the ID of the authenticated user or merchant who owns the key. */
@@ -122,35 +122,35 @@ export type ScopeOption<R, A extends unknown[] = []> =
     }
   | {
       scope?: undefined;
-      /** All callers share one set of keys, so that anybody who sends another's key gets the other's response. */
+      /** All callers share one key space, so anyone who knows a key can receive its response. */
       shared: true;
     };
 
-/** What is kept instead of a response: both or neither. */
+/** Stores a reference instead of the response. Set both options or neither. */
 export type ReferenceOption<R, T> =
   | {
-      /** What is stored in place of a response: any JSON, such as the order's number. */
+      /** Returns the JSON value to store, such as an order ID. */
       storeAs: (response: HandlerResponse, request: R) => Awaitable<T>;
-      /** Makes the response anew of what `storeAs` returned; undefined where that is not possible any more. */
+      /** Rebuilds the response from the stored value. Returns undefined if that is no longer possible. */
       restore: (reference: T, request: R) => Awaitable<RestoredResponse | StoredResponse | Response | undefined>;
     }
   | { storeAs?: undefined; restore?: undefined };
 
-/** The options of the middleware. `R` is the framework's request, `T` what `storeAs` stores. */
+/** Middleware options. `R` is the framework's request type, and `T` is the return type of `storeAs`. */
 export type IdempotencyOptions<R, T = unknown> = CommonOptions<R> & ScopeOption<R> & ReferenceOption<R, T>;
 
-/** Options that go over others: each that is set takes the other's place. */
+/** Partial options that override inherited ones. */
 export type IdempotencyOverrides<R, T = unknown> = Partial<CommonOptions<R>> &
   (ScopeOption<R> | { scope?: undefined; shared?: undefined }) &
   ReferenceOption<R, T>;
 
-/** The options of the middleware do not fit; the message says which, and what to do. */
+/** A middleware option is missing, unknown or invalid. */
 export class BadOptions extends TypeError {
   override name = "BadOptions";
 }
 
-/** The options as they are used. */
-export interface Options<R> extends Omit<CommonOptions<R>, "storedStatuses" | "methods"> {
+/** Validated options with defaults applied. */
+export interface ResolvedOptions<R> extends Omit<CommonOptions<R>, "storedStatuses" | "methods"> {
   scope: ((request: R, ...args: unknown[]) => unknown) | undefined;
   onLeaseOver: OnLeaseOver;
   hasDefaultStatuses: boolean;
@@ -168,31 +168,31 @@ export interface Options<R> extends Omit<CommonOptions<R>, "storedStatuses" | "m
     | undefined;
 }
 
-/** Options with others over them. */
-export function overridden<R>(options: object, over: object): IdempotencyOptions<R> {
-  const given = Object.fromEntries(Object.entries(over).filter(([, value]) => value !== undefined));
-  const under: Record<string, unknown> = { ...options };
+/** Applies the overrides that are not undefined. `scope` and `shared` replace each other. */
+export function mergeOptions<R>(options: object, overrides: object): IdempotencyOptions<R> {
+  const given = Object.fromEntries(Object.entries(overrides).filter(([, value]) => value !== undefined));
+  const base: Record<string, unknown> = { ...options };
   if ("scope" in given || "shared" in given) {
-    delete under.scope;
-    delete under.shared;
+    delete base.scope;
+    delete base.shared;
   }
-  return { ...under, ...given } as unknown as IdempotencyOptions<R>;
+  return { ...base, ...given } as unknown as IdempotencyOptions<R>;
 }
 
 /**
- * Reads the options.
+ * Validates options and applies defaults.
  *
- * @throws BadOptions for what is missing, unknown or out of range.
+ * @throws BadOptions for a missing, unknown or out-of-range option.
  */
-export function readOptions<R, T>(given: IdempotencyOptions<R, T>): Options<R> {
+export function readOptions<R, T>(given: IdempotencyOptions<R, T>): ResolvedOptions<R> {
   for (const name of Object.keys(given)) {
     if (!NAMES.has(name)) {
-      throw new BadOptions(`there is no option ${name}`);
+      throw new BadOptions(`unknown option: ${name}`);
     }
   }
   if ((given.shared === true) === (typeof given.scope === "function")) {
     throw new BadOptions(
-      "give scope, a function of the request that says whose key it is (the user, the merchant), or shared: true where all callers share one set of keys",
+      "set exactly one of scope (a function that returns the authenticated user's ID) and shared: true (all callers share one key space)",
     );
   }
   const onLeaseOver = readPolicy(given.onLeaseOver);
@@ -200,16 +200,16 @@ export function readOptions<R, T>(given: IdempotencyOptions<R, T>): Options<R> {
     throw new BadOptions("problemBody must be a function");
   }
   if ((given.storeAs === undefined) !== (given.restore === undefined)) {
-    throw new BadOptions("storeAs and restore go together: what is stored must be made a response again");
+    throw new BadOptions("storeAs and restore must be set together");
   }
   for (const name of ["retention", "responseRetention", "lease", "maxBody", "maxResponse"] as const) {
     positive(name, given[name]);
   }
   if (given.wait !== undefined && !(given.wait >= 0)) {
-    throw new BadOptions("wait must be 0 milliseconds or more");
+    throw new BadOptions("wait must be a non-negative number of milliseconds");
   }
   if (typeof given.methods === "string") {
-    throw new BadOptions("methods is a list of names, such as ['POST']");
+    throw new BadOptions("methods must be a list, such as ['POST']");
   }
   const { storedStatuses, methods, ...options } = given;
   return {
@@ -226,7 +226,7 @@ export function readOptions<R, T>(given: IdempotencyOptions<R, T>): Options<R> {
     maxResponse: given.maxResponse ?? 1024 * 1024,
     problemBase: given.problemBase ?? PROBLEM_BASE,
     storeAs: given.storeAs,
-    restore: given.restore as Options<R>["restore"],
+    restore: given.restore as ResolvedOptions<R>["restore"],
   };
 }
 
@@ -280,7 +280,6 @@ const NAMES: ReadonlySet<string> = new Set(
 
 const NOT_STORED: ReadonlySet<number> = new Set([408, 409, 425, 429]);
 
-/** Whether a response of this status is stored unless the options say otherwise. */
 export function isStoredByDefault(status: number): boolean {
   return status >= 200 && status < 500 && !NOT_STORED.has(status);
 }
@@ -298,6 +297,6 @@ function statuses(given: CommonOptions<never>["storedStatuses"]): (status: numbe
 
 function positive(name: string, value: number | undefined): void {
   if (value !== undefined && !(value > 0)) {
-    throw new BadOptions(`${name} must be more than 0`);
+    throw new BadOptions(`${name} must be greater than 0`);
   }
 }

@@ -2,7 +2,7 @@ import { inspect } from "node:util";
 import { StoredResponse } from "../types.js";
 import type { HeaderLine } from "./headers.js";
 
-/** What the type URIs of problems begin with. */
+/** The default prefix of problem type URIs. */
 export const PROBLEM_BASE = "https://claimlock.io/problems/";
 
 const PROBLEMS = {
@@ -21,7 +21,7 @@ const PROBLEMS = {
   "lock-held": { status: 409, title: "Resource locked" },
 } as const;
 
-/** What kind of problem it is: the last part of its type URI. */
+/** The last segment of a problem's type URI. */
 export type ProblemKind = keyof typeof PROBLEMS;
 
 /** An error that the middleware reports to the HTTP client. */

@@ -1,16 +1,16 @@
-/** Shows other values of an object's properties until it is lifted; what is written to them meanwhile is found then. */
-export class Mask {
+/** Temporarily overrides an object's properties. Writes to them become visible after `restore`. */
+export class PropertyMask {
   readonly #target: object;
-  readonly #behind = new Map<string, PropertyDescriptor | undefined>();
+  readonly #originals = new Map<string, PropertyDescriptor | undefined>();
 
-  constructor(target: object, shown: Readonly<Record<string, unknown>>) {
+  constructor(target: object, overrides: Readonly<Record<string, unknown>>) {
     this.#target = target;
-    for (const [name, value] of Object.entries(shown)) {
+    for (const [name, value] of Object.entries(overrides)) {
       const own = Object.getOwnPropertyDescriptor(target, name);
       if (own === undefined && !(name in target)) {
         continue;
       }
-      this.#behind.set(name, own);
+      this.#originals.set(name, own);
       Object.defineProperty(target, name, {
         configurable: true,
         enumerable: own?.enumerable ?? false,
@@ -24,15 +24,14 @@ export class Mask {
     }
   }
 
-  /** Shows the properties as they are. */
-  lift(): void {
-    for (const [name, own] of this.#behind) {
+  restore(): void {
+    for (const [name, own] of this.#originals) {
       if (own === undefined) {
         delete (this.#target as Record<string, unknown>)[name];
       } else {
         Object.defineProperty(this.#target, name, own);
       }
     }
-    this.#behind.clear();
+    this.#originals.clear();
   }
 }

@@ -1,5 +1,5 @@
 import { create } from "@bufbuild/protobuf";
-import { type Context, giveUp, timeLeft } from "../context.js";
+import { type Context, detachLease, timeLeft } from "../context.js";
 import { ClaimlockError, LeaseLost } from "../errors.js";
 import {
   AbandonEffect,
@@ -15,11 +15,11 @@ import {
   type Claimed as WireClaimed,
   type ClaimRequest as WireClaimRequest,
 } from "../gen/claimlock/v1/coordination_pb.js";
-import { Member } from "../lease/keep-alive.js";
-import { askOrGiveUp, DEFAULT_LEASE, isStale, sinceGranted, Waiting } from "../lease/pending-grant.js";
+import { ManagedLease } from "../lease/keep-alive.js";
+import { afterGrant, DEFAULT_LEASE, isStale, requestWithRollback, WaitBudget } from "../lease/pending-grant.js";
 import type { Renewal } from "../lease/renewer.js";
 import { newToken } from "../lease/tokens.js";
-import { lossOf, unknownOutcome } from "../transport/failure.js";
+import { toLeaseLost, unknownOutcome } from "../transport/failure.js";
 import { bytes, claimRequest, date, storedResponseFromWire, storedResponseToWire } from "../transport/wire.js";
 import type {
   AbandonOptions,
@@ -39,10 +39,10 @@ import { fingerprinted } from "./fingerprint.js";
 const { claim, renewClaim, complete, abandon } = CoordinationService.method;
 const EFFECTS = { none: AbandonEffect.NONE, unknown: AbandonEffect.UNKNOWN } as const;
 
-/** What asking for a claim came to, with the claim as it is inside of here. */
-export type OwnAttempt = Exclude<Attempt, { outcome: "claimed" }> | { outcome: "claimed"; claim: HeldClaim };
+/** An `Attempt` that exposes the claim's implementation. */
+export type InternalAttempt = Exclude<Attempt, { outcome: "claimed" }> | { outcome: "claimed"; claim: HeldClaim };
 
-export async function begin(context: Context, request: ClaimRequest): Promise<OwnAttempt> {
+export async function begin(context: Context, request: ClaimRequest): Promise<InternalAttempt> {
   // A plain request is read before this function first yields, so the caller may reuse its object.
   const prepared = fingerprinted(request);
   const { current, legacy } = "current" in prepared ? prepared : await prepared;
@@ -59,32 +59,36 @@ export async function begin(context: Context, request: ClaimRequest): Promise<Ow
   return claimOnce(context, current);
 }
 
-async function claimOnce(context: Context, request: ClaimRequest): Promise<OwnAttempt> {
-  const { caller, background } = context;
+async function claimOnce(context: Context, request: ClaimRequest): Promise<InternalAttempt> {
+  const { rpc, background } = context;
   const isTokenOurs = !request.token;
-  const message = claimRequest(request, caller.settings.tenant, request.token || newToken());
-  const unheard = create(AbandonRequestSchema, {
+  const message = claimRequest(request, rpc.settings.tenant, request.token || newToken());
+  const rollback = create(AbandonRequestSchema, {
     ...nameOf(message),
     effect: AbandonEffect.NONE,
     keepCheckpoint: true,
-    reason: "its caller gave up before it heard of the claim",
+    reason: "caller cancelled before the grant was delivered",
   });
-  return askOrGiveUp(
+  return requestWithRollback(
     background,
     isTokenOurs,
-    () => ask(context, request, message),
-    () => caller.call(abandon, unheard),
+    () => requestClaim(context, request, message),
+    () => rpc.call(abandon, rollback),
   );
 }
 
-async function ask(context: Context, request: ClaimRequest, message: WireClaimRequest): Promise<OwnAttempt> {
+async function requestClaim(
+  context: Context,
+  request: ClaimRequest,
+  message: WireClaimRequest,
+): Promise<InternalAttempt> {
   const { timeout, signal, wait, endOnClose = false } = request;
-  const waiting = Waiting.forAtMost(wait);
+  const waiting = WaitBudget.forClaim(wait);
   let first: WireClaimed | undefined;
   for (;;) {
-    const asking = { ...message, wait: waiting.ofACall() };
+    const withWait = { ...message, wait: waiting.nextWait() };
     const sent = now();
-    const { outcome } = await sinceGranted(first, context.caller.call(claim, asking, { timeout, signal }));
+    const { outcome } = await afterGrant(first, context.rpc.call(claim, withWait, { timeout, signal }));
     if (outcome.case === "claimed") {
       const { leaseLeft } = outcome.value;
       if (first === undefined && isStale(sent, 0, fromWire(leaseLeft))) {
@@ -94,14 +98,14 @@ async function ask(context: Context, request: ClaimRequest, message: WireClaimRe
       const granted = first === undefined ? outcome.value : { ...first, leaseLeft };
       return { outcome: "claimed", claim: new HeldClaim(context, message, endOnClose, granted, sent) };
     }
-    if (outcome.case !== "inFlight" || waiting.isOver) {
+    if (outcome.case !== "inFlight" || waiting.isExhausted) {
       return refusal(outcome, message.key);
     }
     await waiting.pause(outcome.value.retryAfter, signal);
   }
 }
 
-function refusal(outcome: Exclude<ClaimResponse["outcome"], { case: "claimed" }>, key: string): OwnAttempt {
+function refusal(outcome: Exclude<ClaimResponse["outcome"], { case: "claimed" }>, key: string): InternalAttempt {
   switch (outcome.case) {
     case "inFlight": {
       const { retryAfter, leaseLeft, attempt, claimedAt, holder } = outcome.value;
@@ -131,51 +135,50 @@ function refusal(outcome: Exclude<ClaimResponse["outcome"], { case: "claimed" }>
       return { outcome: "uncertain", since: date(since), attempt: Number(attempt), checkpoint, holder };
     }
     case "lost":
-      return { outcome: "lost", loss: lossOf(outcome.value, described(key)) };
+      return { outcome: "lost", loss: toLeaseLost(outcome.value, describeClaim(key)) };
     default:
       throw unknownOutcome("Claim");
   }
 }
 
-/** A claim that is held. */
 export class HeldClaim implements Claim {
   readonly #context: Context;
   readonly #message: WireClaimRequest;
   readonly #granted: WireClaimed;
-  readonly #member: Member;
+  readonly #lease: ManagedLease;
   #checkpoints: bigint;
   #isSettled = false;
-  /** What is to be stored of the work, once that is done. */
+  /** The pending completion, set once the work has finished. */
   #result: CompleteRequest | undefined;
 
   constructor(context: Context, message: WireClaimRequest, endOnClose: boolean, granted: WireClaimed, sent: number) {
     this.#context = context;
-    // What was asked for may be large, and the claim be held for long.
+    // Drop the request content: it may be large, and the claim long-lived.
     this.#message = { ...message, request: { case: undefined }, claimToken: granted.claimToken };
     this.#granted = granted;
-    // Where its token held it before, checkpoints may have been saved that are not counted here: these come after them.
+    // An earlier handle with this token may have saved checkpoints. Start the sequence above theirs.
     this.#checkpoints = granted.alreadyHeld ? BigInt(Date.now()) : 0n;
     const { scope, key, lease } = message;
     const name = nameOf(this.#message);
     const { tenant, claimToken } = name;
-    this.#member = new Member(
+    this.#lease = new ManagedLease(
       context.keepAlive,
       {
-        what: described(key),
+        label: describeClaim(key),
         reference: create(LeaseRefSchema, { tenant, kind: { case: "claim", value: { scope, key, claimToken } } }),
         lease,
         endOnClose: endOnClose ? { delay: 0 } : undefined,
       },
       {
-        what: described(key),
+        label: describeClaim(key),
         lease: lease === undefined ? DEFAULT_LEASE : fromWire(lease),
-        until: sent + fromWire(granted.leaseLeft),
-        goesOnAfterItsTime: true,
-        atOnce: endOnClose,
+        expiresAt: sent + fromWire(granted.leaseLeft),
+        renewableAfterExpiry: true,
+        renewImmediately: endOnClose,
       },
       async (limit, signal) => {
         const renewal = create(RenewClaimRequestSchema, { ...name, lease });
-        return renewalIn(await context.caller.call(renewClaim, renewal, { timeout: timeLeft(limit), signal }), key);
+        return parseRenewal(await context.rpc.call(renewClaim, renewal, { timeout: timeLeft(limit), signal }), key);
       },
     );
   }
@@ -209,12 +212,12 @@ export class HeldClaim implements Claim {
   }
 
   get signal(): AbortSignal {
-    return this.#member.kept.signal;
+    return this.#lease.renewer.signal;
   }
 
-  /** Tells the work that its caller gave up. */
+  /** Forwards the caller's cancellation to the work. */
   interrupt(reason: unknown): void {
-    this.#member.kept.interrupt(reason);
+    this.#lease.renewer.interrupt(reason);
   }
 
   async saveCheckpoint(checkpoint: Bytes, options: CallOptions = {}): Promise<void> {
@@ -225,7 +228,7 @@ export class HeldClaim implements Claim {
       checkpoint: bytes(checkpoint, "checkpoint"),
       checkpointSequence: this.#checkpoints,
     });
-    const renewal = renewalIn(await this.#context.caller.call(renewClaim, message, options), this.key);
+    const renewal = parseRenewal(await this.#context.rpc.call(renewClaim, message, options), this.key);
     if (!("leaseLeft" in renewal)) {
       throw this.#lost(renewal);
     }
@@ -236,13 +239,13 @@ export class HeldClaim implements Claim {
   }
 
   async complete(response?: StoredResponse, options: CompleteOptions = {}): Promise<void> {
-    const { retention, responseRetention, ...how } = options;
+    const { retention, responseRetention, ...callOptions } = options;
     const { background } = this.#context;
     const done = create(CompleteRequestSchema, { ...nameOf(this.#message), receipt: this.#granted.receipt });
-    // The work is done, whatever becomes of this call, and even if no message can be made of the rest.
+    // Record that the work finished first, in case encoding the response or options throws.
     this.#result = done;
     if (!this.#isSettled) {
-      background.owe(this.#storeAtLast);
+      background.defer(this.#retryCompletion);
     }
     this.#result = {
       ...done,
@@ -250,27 +253,27 @@ export class HeldClaim implements Claim {
       retention: toWire(retention, "retention"),
       responseRetention: toWire(responseRetention, "responseRetention"),
     };
-    const storing = this.#store(this.#result, how);
-    // A client that is closed meanwhile waits for it.
+    const storing = this.#store(this.#result, callOptions);
+    // Makes `close()` wait for the call.
     background.run(() => storing);
     await storing;
   }
 
-  async #store(result: CompleteRequest, how: CallOptions = {}): Promise<void> {
-    const { outcome } = await this.#context.caller.call(complete, result, how);
+  async #store(result: CompleteRequest, callOptions: CallOptions = {}): Promise<void> {
+    const { outcome } = await this.#context.rpc.call(complete, result, callOptions);
     switch (outcome.case) {
       case "completed":
-        this.#settled();
+        this.#settle();
         return;
       case "lost":
-        throw this.#lost(lossOf(outcome.value, described(this.key)));
+        throw this.#lost(toLeaseLost(outcome.value, describeClaim(this.key)));
       default:
         throw unknownOutcome("Complete");
     }
   }
 
-  /** Stores a result that could not be stored when it was there, or at least that there is one, and lets go of the claim. */
-  readonly #storeAtLast = async (): Promise<void> => {
+  /** Retries a failed completion, without the response if that is rejected, then stops renewing. */
+  readonly #retryCompletion = async (): Promise<void> => {
     const result = this.#result;
     try {
       if (result !== undefined) {
@@ -287,36 +290,35 @@ export class HeldClaim implements Claim {
   };
 
   async abandon(effect: Effect, reason = "", options: AbandonOptions = {}): Promise<void> {
-    const { keepCheckpoint = false, ...how } = options;
+    const { keepCheckpoint = false, ...callOptions } = options;
     const message = create(AbandonRequestSchema, {
       ...nameOf(this.#message),
       effect: EFFECTS[effect],
       keepCheckpoint,
       reason,
     });
-    // Whatever becomes of it: this token is not to do the work any more. Whoever still does is told before anybody else can have it.
-    this.#member.kept.lose(
-      new LeaseLost("RELEASED", `${described(this.key)} is lost: it was given up here: stop the work`),
+    // Signal running work before the call, after which another caller may hold the claim.
+    this.#lease.renewer.lose(
+      new LeaseLost("RELEASED", `${describeClaim(this.key)} was abandoned by this process; stop the work`),
     );
-    this.#settled();
-    const { outcome } = await this.#context.caller.call(abandon, message, how);
+    this.#settle();
+    const { outcome } = await this.#context.rpc.call(abandon, message, callOptions);
     switch (outcome.case) {
       case "abandoned":
         return;
       case "lost":
-        throw lossOf(outcome.value, described(this.key));
+        throw toLeaseLost(outcome.value, describeClaim(this.key));
       default:
         throw unknownOutcome("Abandon");
     }
   }
 
-  /** Abandons it without anybody waiting. */
   abandonInBackground(effect: Effect, reason: string, options: AbandonOptions = {}): void {
     this.#context.background.run(() => this.abandon(effect, reason, options));
   }
 
   leave(): void {
-    this.#settled();
+    this.#settle();
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
@@ -324,46 +326,46 @@ export class HeldClaim implements Claim {
       return;
     }
     if (this.#result !== undefined) {
-      // Its work is not to be done again because nobody waited for the service to answer.
-      this.#context.background.settle(this.#storeAtLast);
-      this.#context.background.run(this.#storeAtLast);
+      // The work finished, so abandoning the claim could make it run twice.
+      this.#context.background.cancelDeferred(this.#retryCompletion);
+      this.#context.background.run(this.#retryCompletion);
     } else {
-      // What does not get through is bounded by the lease.
-      await this.abandon("unknown", "its holder gave up in mid-work").catch(() => {});
+      // If this fails, the lease expires.
+      await this.abandon("unknown", "holder stopped before completing the work").catch(() => {});
     }
   }
 
   #lost(loss: LeaseLost): LeaseLost {
-    this.#member.kept.lose(loss);
-    this.#settled();
+    this.#lease.renewer.lose(loss);
+    this.#settle();
     return loss;
   }
 
-  #settled(): void {
+  #settle(): void {
     if (!this.#isSettled) {
       this.#isSettled = true;
       this.#result = undefined;
-      this.#context.background.settle(this.#storeAtLast);
-      this.#member.kept.stop();
-      giveUp(this.#context, this.#member);
+      this.#context.background.cancelDeferred(this.#retryCompletion);
+      this.#lease.renewer.stop();
+      detachLease(this.#context, this.#lease);
     }
   }
 }
 
-function described(key: string): string {
-  return `the claim of the key ${JSON.stringify(key)}`;
+function describeClaim(key: string): string {
+  return `the claim on key ${JSON.stringify(key)}`;
 }
 
 function nameOf({ tenant, scope, key, claimToken }: WireClaimRequest) {
   return { tenant, scope, key, claimToken } satisfies Partial<AbandonRequest>;
 }
 
-function renewalIn({ outcome }: RenewClaimResponse, key: string): Renewal {
+function parseRenewal({ outcome }: RenewClaimResponse, key: string): Renewal {
   switch (outcome.case) {
     case "renewed":
       return { leaseLeft: fromWire(outcome.value.leaseLeft) };
     case "lost":
-      return lossOf(outcome.value, described(key));
+      return toLeaseLost(outcome.value, describeClaim(key));
     default:
       throw unknownOutcome("RenewClaim");
   }

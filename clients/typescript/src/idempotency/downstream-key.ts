@@ -3,8 +3,8 @@ import { createHash } from "node:crypto";
 const VERSION = "claimlock-downstream-1";
 
 /**
- * A key for a service further on, the same in all clients of Claimlock: SHA-256, in hexadecimal digits, over the version, tenant,
- * scope, key and name, each preceded by its length in bytes of UTF-8 as 8 bytes, the highest first.
+ * Derives an idempotency key for a downstream service, identically in every client: the hex SHA-256 of the version,
+ * tenant, scope, key and name, each prefixed with its UTF-8 length as a big-endian 64-bit integer.
  */
 export function downstreamKey(tenant: string, scope: string, key: string, name: string): string {
   const hash = createHash("sha256");

@@ -11,7 +11,7 @@ import {
   Uncertain,
 } from "../errors.js";
 import { bytes } from "../transport/wire.js";
-import { type Claim, type Done, type IdempotentRequest, type Reference, StoredResponse } from "../types.js";
+import { type Claim, type IdempotentRequest, type IdempotentResult, type Reference, StoredResponse } from "../types.js";
 import { checkWork } from "../util/check-work.js";
 import { parse, stringify } from "../util/extended-json.js";
 import { onAbort } from "../util/signals.js";
@@ -21,13 +21,13 @@ const CONTENT_TYPE = "content-type";
 const JSON_TYPE = "application/json";
 const EXTENDED_JSON_TYPE = "application/vnd.claimlock.js+json";
 
-/** Does the work unless it has been done, and remembers its result. */
+/** Implements `Claimlock.idempotent`. */
 export async function idempotent<T, S>(
   context: Context,
   request: IdempotentRequest,
   work: (claim: Claim) => Promise<T> | T,
   reference: Reference<T, S> | undefined,
-): Promise<Done<T>> {
+): Promise<IdempotentResult<T>> {
   checkWork(work);
   const { key, signal } = request;
   const attempt = await begin(context, request);
@@ -50,19 +50,19 @@ export async function idempotent<T, S>(
   }
   const { claim } = attempt;
   if (signal?.aborted) {
-    claim.abandonInBackground("none", "its caller gave up before the work was started", { keepCheckpoint: true });
+    claim.abandonInBackground("none", "caller cancelled before the work started", { keepCheckpoint: true });
     throw new Cancelled(signal.reason, { nothingHappened: true });
   }
-  const result = await done(claim, signal, work);
-  return { value: await stored(claim, request, result, reference), replayed: false };
+  const result = await runWork(claim, signal, work);
+  return { value: await storeResult(claim, request, result, reference), replayed: false };
 }
 
 async function replayed<T, S>(response: StoredResponse, reference: Reference<T, S> | undefined): Promise<T> {
-  return reference === undefined ? restored<T>(response) : reference.restore(restored<S>(response));
+  return reference === undefined ? decodeResult<T>(response) : reference.restore(decodeResult<S>(response));
 }
 
-/** The result of the work. Where it fails, its claim is abandoned. */
-async function done<T>(
+/** Runs the work, and abandons the claim if it throws. */
+async function runWork<T>(
   claim: HeldClaim,
   signal: AbortSignal | undefined,
   work: (claim: Claim) => Promise<T> | T,
@@ -73,9 +73,9 @@ async function done<T>(
   } catch (error) {
     const effect = error instanceof NoEffect ? "none" : "unknown";
     if (signal?.aborted) {
-      claim.abandonInBackground(effect, "its caller gave up in mid-work");
+      claim.abandonInBackground(effect, "caller cancelled during the work");
     } else {
-      // What does not get through is bounded by the lease. What the work says is what counts.
+      // If this fails, the lease expires. The work's own error takes precedence.
       await claim.abandon(effect, "the work failed").catch(() => {});
     }
     throw error;
@@ -84,8 +84,8 @@ async function done<T>(
   }
 }
 
-/** Stores the result, and gives it back as it will be replayed, or as it is where a reference is stored in its place. */
-async function stored<T, S>(
+/** Stores the result. Returns it as a replay would, or unchanged if a reference is stored. */
+async function storeResult<T, S>(
   claim: HeldClaim,
   request: IdempotentRequest,
   result: T,
@@ -95,11 +95,11 @@ async function stored<T, S>(
   let response: StoredResponse;
   let value: T;
   try {
-    response = await toStore(reference === undefined ? result : await reference.storeAs(result));
-    value = reference === undefined ? restored<T>(response) : result;
+    response = await encodeResult(reference === undefined ? result : await reference.storeAs(result));
+    value = reference === undefined ? decodeResult<T>(response) : result;
   } catch (error) {
-    // Whatever it is: a lock that was lost there, or a service that could not be asked, says nothing of this claim.
-    throw await notStored(claim, request, result, error, { canNeverBe: true });
+    // Even a LeaseLost or UNAVAILABLE thrown by `storeAs` is unrelated to this claim.
+    throw await notStored(claim, request, result, error, { isPermanent: true });
   }
   try {
     await claim.complete(response, { timeout, responseRetention });
@@ -108,8 +108,8 @@ async function stored<T, S>(
     if (error instanceof LeaseLost) {
       throw lostAfterWork(error, result);
     }
-    const canNeverBe = !(error instanceof ClaimlockError) || error.kind === "INVALID";
-    throw await notStored(claim, request, result, error, { canNeverBe });
+    const isPermanent = !(error instanceof ClaimlockError) || error.kind === "INVALID";
+    throw await notStored(claim, request, result, error, { isPermanent });
   }
 }
 
@@ -118,12 +118,12 @@ async function notStored(
   { timeout }: IdempotentRequest,
   result: unknown,
   cause: unknown,
-  { canNeverBe }: { canNeverBe: boolean },
+  { isPermanent }: { isPermanent: boolean },
 ): Promise<NotStored | LeaseLost> {
   const why = cause instanceof Error ? cause.message : String(cause);
   let completed = false;
-  if (canNeverBe) {
-    // Such a result is not stored on a second try either: at least nobody is to do the work again.
+  if (isPermanent) {
+    // A retry would fail too. Complete without a result, so that the work does not run again.
     try {
       await claim.complete(undefined, { timeout });
       completed = true;
@@ -136,7 +136,7 @@ async function notStored(
   if (!completed) {
     claim.leave();
   }
-  const what = completed ? "is stored as done, but without its result" : "was done, but its result is not stored";
+  const what = completed ? "was marked completed without its result" : "finished, but its result was not stored";
   return new NotStored(`the work ${what}: ${why}`, {
     result,
     completed,
@@ -146,15 +146,15 @@ async function notStored(
 }
 
 function lostAfterWork(loss: LeaseLost, result: unknown): LeaseLost {
-  const message = `the work was done, but it may have been done twice, and this result is not stored: ${loss.message}`;
+  const message = `the work finished, but may have run twice, and this result was not stored: ${loss.message}`;
   return new LeaseLost(loss.reason, message, { result, cause: loss });
 }
 
 /**
- * A result as it is stored: a response as it is, a value as its JSON with status 0 and `content-type: application/json`, no value
- * as an empty body with status 0. A value that needs extended JSON has its own content type.
+ * Encodes a value as JSON or extended JSON with status 0, and `undefined` as an empty body with status 0. A
+ * `StoredResponse` is stored unchanged.
  */
-async function toStore(result: unknown): Promise<StoredResponse> {
+async function encodeResult(result: unknown): Promise<StoredResponse> {
   if (result instanceof StoredResponse) {
     bytes(result.body, "StoredResponse.body");
     return result;
@@ -166,8 +166,8 @@ async function toStore(result: unknown): Promise<StoredResponse> {
   return new StoredResponse(0, await text, [[CONTENT_TYPE, isPlain ? JSON_TYPE : EXTENDED_JSON_TYPE]]);
 }
 
-/** What was given to {@link toStore}, by its shape. */
-function restored<T>(response: StoredResponse): T {
+/** The inverse of {@link encodeResult}. */
+function decodeResult<T>(response: StoredResponse): T {
   const [header] = response.headers;
   if (response.status !== 0) {
     return response as T;

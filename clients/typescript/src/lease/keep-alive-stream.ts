@@ -5,164 +5,162 @@ import {
   type KeepAliveRequest,
   type KeepAliveResponse,
 } from "../gen/claimlock/v1/coordination_pb.js";
-import { failureOf } from "../transport/failure.js";
-import { Alarm, now } from "../util/time.js";
+import { toClaimlockError } from "../transport/failure.js";
+import { DeadlineTimer, now } from "../util/time.js";
 
-/** A stream counts as broken where something was not answered for so long. Leases do not wait for that. */
-const SILENT_AFTER = 10_000;
-/** A stream that fell silent is left open for so long, as its leases could end with it: meanwhile they go to the next. */
-const LEFT_OPEN_FOR = 3000;
+/** The stream is considered broken if a response takes this long. Renewals fall back to unary RPCs independently. */
+const RESPONSE_TIMEOUT = 10_000;
+/** An unresponsive stream stays open this long, so that its `endOnClose` leases can move to a new one. */
+const CLOSE_DELAY = 3000;
 
-/** How a stream came to its end. */
-export type End =
-  /** The service, or the connection, is about to end. Its leases stand. */
+/** Why a stream ended. */
+export type StreamEnd =
+  /** The server or connection is shutting down gracefully. Leases remain valid. */
   | { readonly by: "draining" }
-  /** By the service, without a word. */
+  /** The server closed the stream without an error. */
   | { readonly by: "closed" }
   | { readonly by: "failed"; readonly failure: ClaimlockError }
-  /** Something was not answered for too long. */
-  | { readonly by: "silent" }
-  /** There is no lease any more. */
+  /** A response timed out. */
+  | { readonly by: "timeout" }
+  /** No leases remain. */
   | { readonly by: "idle" };
 
-/** How far a stream has come: whether the service took it, and whether it has said something on it. */
-export type State = "opening" | "opened" | "heard";
+/** `opened` means that the server accepted the stream, and `active` that it has sent a message. */
+export type StreamState = "opening" | "opened" | "active";
 
-/** Who holds a stream, and is told what comes over it. */
-export interface Listener {
-  opened(): void;
-  heard(message: KeepAliveResponse): void;
-  ended(end: End): void;
+export interface StreamListener {
+  onOpen(): void;
+  onMessage(message: KeepAliveResponse): void;
+  onEnd(end: StreamEnd): void;
 }
 
-/** One KeepAlive stream. */
-export class Stream {
-  state: State = "opening";
-  readonly #outgoing = new Outgoing<KeepAliveRequest>();
-  readonly #ending = new AbortController();
-  /** When what is not answered yet was sent, by its number: the first one has waited longest. */
-  readonly #waiting = new Map<bigint, { sent: number; answered: (answer: KeepAliveResponse | undefined) => void }>();
+export class KeepAliveStream {
+  state: StreamState = "opening";
+  readonly #outgoing = new SendQueue<KeepAliveRequest>();
+  readonly #controller = new AbortController();
+  /** Requests awaiting a response, by request ID, oldest first. */
+  readonly #pending = new Map<bigint, { sent: number; resolve: (response: KeepAliveResponse | undefined) => void }>();
   readonly #openedAt = now();
-  readonly #silence: Alarm;
-  readonly #listener: Listener;
+  readonly #responseTimer: DeadlineTimer;
+  readonly #listener: StreamListener;
   readonly #endpoint: string;
-  #isOver = false;
+  #isEnded = false;
 
-  constructor(transport: Transport, headers: Headers, endpoint: string, listener: Listener) {
+  constructor(transport: Transport, headers: Headers, endpoint: string, listener: StreamListener) {
     this.#listener = listener;
     this.#endpoint = endpoint;
-    this.#silence = new Alarm({ keepsAlive: false, isPatient: true }, () => this.#lookForSilence());
-    this.#lookForSilence();
+    this.#responseTimer = new DeadlineTimer({ keepsAlive: false, graceAfterStall: true }, () => this.#checkTimeout());
+    this.#checkTimeout();
     void this.#run(transport, headers);
   }
 
-  /** Sends a message. Undefined where the stream ended before it was answered. */
-  ask(message: KeepAliveRequest): Promise<KeepAliveResponse | undefined> {
-    if (this.#isOver) {
+  /** Sends a request. Resolves to undefined if the stream ends before the response. */
+  send(message: KeepAliveRequest): Promise<KeepAliveResponse | undefined> {
+    if (this.#isEnded) {
       return Promise.resolve(undefined);
     }
     this.#outgoing.push(message);
-    return new Promise((answered) => {
-      this.#waiting.set(message.requestId, { sent: now(), answered });
-      if (this.#waiting.size === 1) {
-        this.#lookForSilence();
+    return new Promise((resolve) => {
+      this.#pending.set(message.requestId, { sent: now(), resolve });
+      if (this.#pending.size === 1) {
+        this.#checkTimeout();
       }
     });
   }
 
-  /** Ends it. Whoever waits for an answer is told that there will be none. */
-  end(end: End): void {
-    if (this.#isOver) {
+  /** Ends the stream and resolves pending requests to undefined. */
+  end(end: StreamEnd): void {
+    if (this.#isEnded) {
       return;
     }
-    this.#isOver = true;
-    this.#silence.clear();
-    if (end.by === "silent") {
-      setTimeout(() => this.#drop(), LEFT_OPEN_FOR).unref();
+    this.#isEnded = true;
+    this.#responseTimer.clear();
+    if (end.by === "timeout") {
+      setTimeout(() => this.#drop(), CLOSE_DELAY).unref();
     } else {
       this.#drop();
     }
-    for (const { answered } of this.#waiting.values()) {
-      answered(undefined);
+    for (const { resolve } of this.#pending.values()) {
+      resolve(undefined);
     }
-    this.#waiting.clear();
-    this.#listener.ended(end);
+    this.#pending.clear();
+    this.#listener.onEnd(end);
   }
 
   #drop(): void {
     this.#outgoing.end();
-    this.#ending.abort();
+    this.#controller.abort();
   }
 
   async #run(transport: Transport, headers: Headers): Promise<void> {
     try {
       const { keepAlive } = CoordinationService.method;
-      const signal = this.#ending.signal;
-      const opened = await transport.stream(keepAlive, signal, undefined, headers, this.#outgoing);
-      if (this.#isOver) {
+      const signal = this.#controller.signal;
+      const response = await transport.stream(keepAlive, signal, undefined, headers, this.#outgoing);
+      if (this.#isEnded) {
         return;
       }
       this.state = "opened";
-      this.#listener.opened();
-      for await (const message of opened.message) {
-        if (this.#isOver) {
+      this.#listener.onOpen();
+      for await (const message of response.message) {
+        if (this.#isEnded) {
           return;
         }
-        this.#hear(message);
+        this.#onMessage(message);
       }
       this.end({ by: "closed" });
     } catch (error) {
-      this.end({ by: "failed", failure: failureOf(error, this.#endpoint) });
+      this.end({ by: "failed", failure: toClaimlockError(error, this.#endpoint) });
     }
   }
 
-  #hear(message: KeepAliveResponse): void {
+  #onMessage(message: KeepAliveResponse): void {
     if (message.outcome.case === "draining") {
       this.end({ by: "draining" });
       return;
     }
-    this.state = "heard";
-    const waiting = this.#waiting.get(message.requestId);
-    this.#waiting.delete(message.requestId);
-    this.#lookForSilence();
-    this.#listener.heard(message);
-    waiting?.answered(message);
+    this.state = "active";
+    const pending = this.#pending.get(message.requestId);
+    this.#pending.delete(message.requestId);
+    this.#checkTimeout();
+    this.#listener.onMessage(message);
+    pending?.resolve(message);
   }
 
-  #lookForSilence(): void {
-    const [first] = this.#waiting.values();
+  #checkTimeout(): void {
+    const [first] = this.#pending.values();
     const since = first?.sent ?? (this.state === "opening" ? this.#openedAt : undefined);
     if (since === undefined) {
-      this.#silence.clear();
-    } else if (now() >= since + SILENT_AFTER) {
-      this.end({ by: "silent" });
+      this.#responseTimer.clear();
+    } else if (now() >= since + RESPONSE_TIMEOUT) {
+      this.end({ by: "timeout" });
     } else {
-      this.#silence.set(since + SILENT_AFTER);
+      this.#responseTimer.set(since + RESPONSE_TIMEOUT);
     }
   }
 }
 
-/** What is sent, in order, as whoever sends takes it. */
-class Outgoing<T> implements AsyncIterable<T>, AsyncIterator<T, undefined> {
+/** A FIFO queue that Connect consumes as the request stream. */
+class SendQueue<T> implements AsyncIterable<T>, AsyncIterator<T, undefined> {
   #queue: T[] = [];
-  #taker: ((result: IteratorResult<T, undefined>) => void) | undefined;
-  #isOver = false;
+  #consumer: ((result: IteratorResult<T, undefined>) => void) | undefined;
+  #isEnded = false;
 
   push(message: T): void {
-    const taker = this.#taker;
-    this.#taker = undefined;
-    if (taker === undefined) {
+    const consumer = this.#consumer;
+    this.#consumer = undefined;
+    if (consumer === undefined) {
       this.#queue.push(message);
     } else {
-      taker({ value: message, done: false });
+      consumer({ value: message, done: false });
     }
   }
 
   end(): void {
-    this.#isOver = true;
+    this.#isEnded = true;
     this.#queue = [];
-    this.#taker?.({ value: undefined, done: true });
-    this.#taker = undefined;
+    this.#consumer?.({ value: undefined, done: true });
+    this.#consumer = undefined;
   }
 
   [Symbol.asyncIterator](): this {
@@ -170,7 +168,7 @@ class Outgoing<T> implements AsyncIterable<T>, AsyncIterator<T, undefined> {
   }
 
   next(): Promise<IteratorResult<T, undefined>> {
-    if (this.#isOver) {
+    if (this.#isEnded) {
       return Promise.resolve({ value: undefined, done: true });
     }
     const [message] = this.#queue;
@@ -178,8 +176,8 @@ class Outgoing<T> implements AsyncIterable<T>, AsyncIterator<T, undefined> {
       this.#queue.shift();
       return Promise.resolve({ value: message, done: false });
     }
-    return new Promise((taker) => {
-      this.#taker = taker;
+    return new Promise((consumer) => {
+      this.#consumer = consumer;
     });
   }
 
@@ -188,7 +186,7 @@ class Outgoing<T> implements AsyncIterable<T>, AsyncIterator<T, undefined> {
     return Promise.resolve({ value: undefined, done: true });
   }
 
-  /** As Connect wants it, which says so that the stream broke. */
+  /** Required by Connect, which calls it when the stream fails. */
   throw(): Promise<IteratorResult<T, undefined>> {
     return this.return();
   }

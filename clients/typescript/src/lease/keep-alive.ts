@@ -7,167 +7,161 @@ import {
   type KeepAliveResponse,
   type LeaseRef,
 } from "../gen/claimlock/v1/coordination_pb.js";
-import { CREDENTIAL_INVALID, failureOfAnswer, lossOf, unknownOutcome } from "../transport/failure.js";
-import { type Caller, LONGEST_PAUSE, Pauses } from "../transport/rpc-client.js";
-import { Alarm, fromWire, now, within } from "../util/time.js";
-import { type End, type State, Stream } from "./keep-alive-stream.js";
-import { KeptAlive, type Renewal, type Terms } from "./renewer.js";
+import { CREDENTIAL_INVALID, fromCallError, toLeaseLost, unknownOutcome } from "../transport/failure.js";
+import { Backoff, MAX_BACKOFF, type RpcClient } from "../transport/rpc-client.js";
+import { DeadlineTimer, fromWire, now, withTimeout } from "../util/time.js";
+import { KeepAliveStream, type StreamEnd, type StreamState } from "./keep-alive-stream.js";
+import { LeaseRenewer, type LeaseTerms, type Renewal } from "./renewer.js";
 
-/** A stream that has had no lease for so long is closed. */
-const CLOSED_AFTER = 30_000;
-/**
- * Where a stream cannot be had, as from a service that is older than this client, it is asked for again after this. So long, too,
- * is the longest pause after streams that were opened and on which nothing was heard.
- */
-const ASKED_FOR_AGAIN_AFTER = 60_000;
-/** A service and its client may find out seconds apart that the path between them is gone, as each does by pings. */
-const FOUND_OUT_APART = 3000;
-/** A lease that could not be moved to another stream in that time hardly will be. */
-const MOVED_WITHIN = 2000;
+/** A stream without leases is closed after this long. */
+const IDLE_TIMEOUT = 30_000;
+/** The maximum delay before reopening a stream that was rejected, as by an older server, or that never responded. */
+const MAX_REOPEN_DELAY = 60_000;
+/** Client and server ping independently, so they may detect a broken connection this far apart. */
+const DETECTION_SKEW = 3000;
+/** A lease that has not moved to a new stream by then is unlikely to. */
+const REATTACH_TIMEOUT = 2000;
 
-/** The lease itself keeps the process alive meanwhile. */
-const UNWAITED = { keepsAlive: false };
+/** The lease's own timer keeps the process alive. */
+const UNREF = { keepsAlive: false };
 
-/** A lease as the stream has it. */
+/** The parameters for renewing a lease on the stream. */
 export interface StreamLease {
-  /** For people to read, such as `the lock "nightly"`. */
-  readonly what: string;
+  /** Used in messages, such as `the lock "nightly"`. */
+  readonly label: string;
   readonly reference: LeaseRef;
-  /** The new lease of each renewal. */
+  /** The duration requested by each renewal. */
   readonly lease: Duration | undefined;
-  /** For a lease that is to end with the stream: for how long nobody else gets what it stands for after that. */
+  /** Set if the lease ends with the stream. `delay` is the lock delay that follows. */
   readonly endOnClose: { readonly delay: number } | undefined;
 }
 
-/** A lease that is renewed over the stream, or by calls where that is down. */
-export class Member {
+/** A lease registered for automatic renewal. */
+export class ManagedLease {
   readonly lease: StreamLease;
-  /** By what it is of and by its token. */
+  /** Identifies the key or resource, and the token. */
   readonly name: string;
-  readonly kept: KeptAlive;
-  /** The number of the stream that it was sent on last. */
-  on: number | undefined;
-  /** Its stream broke, it was to end with that, and no stream has renewed it since. */
-  isSevered = false;
-  /** It is not to be renewed any more. */
-  isGivenUp = false;
+  readonly renewer: LeaseRenewer;
+  /** The stream on which it was last sent. */
+  streamId: number | undefined;
+  /** Set for an `endOnClose` lease from when its stream breaks until another stream renews it. */
+  isDisconnected = false;
+  isDetached = false;
 
-  constructor(keepAlive: KeepAlive, lease: StreamLease, terms: Terms, byCall: RenewByCall) {
+  constructor(keepAlive: KeepAlive, lease: StreamLease, terms: LeaseTerms, unary: UnaryRenew) {
     this.lease = lease;
     this.name = nameOf(lease.reference);
     keepAlive.add(this);
-    this.kept = new KeptAlive(terms, (limit, stopped) => keepAlive.renew(this, limit, byCall, stopped));
+    this.renewer = new LeaseRenewer(terms, (limit, stopped) => keepAlive.renew(this, limit, unary, stopped));
   }
 }
 
-/** Renews by a call whose answer is of use until the limit. */
-export type RenewByCall = (limit: number, stopped: AbortSignal) => Promise<Renewal>;
+/** Renews a lease with a unary RPC, with `limit` as the deadline. */
+export type UnaryRenew = (limit: number, stopped: AbortSignal) => Promise<Renewal>;
 
-/** The one stream over which a client renews all its leases. Where it is down or silent, a renewal is a call of its own. */
+/** Renews all of a client's leases over one stream. Falls back to unary RPCs if the stream is down or unresponsive. */
 export class KeepAlive {
-  readonly #caller: Caller;
-  /** All that is kept alive. */
-  readonly #members = new Set<Member>();
-  /** Of one name there may be several, where a token was asked for twice. */
-  readonly #byName = new Map<string, Set<Member>>();
-  #stream: Stream | undefined;
-  /** How many streams there have been. */
-  #number = 0;
-  /** How many of them since one on which something was heard. */
-  #unheard = 0;
-  #pauses = new Pauses();
+  readonly #rpc: RpcClient;
+  readonly #leases = new Set<ManagedLease>();
+  /** Several handles share a name if a token was reused. */
+  readonly #byName = new Map<string, Set<ManagedLease>>();
+  #stream: KeepAliveStream | undefined;
+  /** Incremented for each new stream. */
+  #streamId = 0;
+  /** Streams opened since the last response. */
+  #streamsWithoutResponse = 0;
+  #backoff = new Backoff();
   #lastRequestId = 0n;
-  /** While there is no stream, until it is asked for again. */
-  readonly #reopening: Alarm;
-  #isAway = false;
-  readonly #idle: Alarm;
+  readonly #reopenTimer: DeadlineTimer;
+  #isBackingOff = false;
+  readonly #idle: DeadlineTimer;
 
-  constructor(caller: Caller) {
-    this.#caller = caller;
-    this.#reopening = new Alarm({ keepsAlive: false }, () => {
-      this.#isAway = false;
-      if (this.#members.size > 0) {
+  constructor(rpc: RpcClient) {
+    this.#rpc = rpc;
+    this.#reopenTimer = new DeadlineTimer({ keepsAlive: false }, () => {
+      this.#isBackingOff = false;
+      if (this.#leases.size > 0) {
         this.#open();
       }
     });
-    this.#idle = new Alarm({ keepsAlive: false }, () => this.#stream?.end({ by: "idle" }));
+    this.#idle = new DeadlineTimer({ keepsAlive: false }, () => this.#stream?.end({ by: "idle" }));
   }
 
   /**
-   * Renews a lease, over the stream or `byCall`; the answer is of use until `limit`. Where the stream says nothing, half of that
-   * time is left to the call.
+   * Renews a lease before `limit`. The stream gets at most half of the time, leaving the rest for the unary fallback.
    */
   async renew(
-    member: Member,
+    managed: ManagedLease,
     limit: number,
-    byCall: RenewByCall,
+    unary: UnaryRenew,
     stopped: AbortSignal,
   ): Promise<Renewal | ClaimlockError> {
-    const pauses = new Pauses();
+    const backoff = new Backoff();
     for (;;) {
-      const patience = Math.min((limit - now()) / 2, this.#caller.settings.callTimeout);
-      const answer = await within(patience, this.#ask(member), UNWAITED);
-      if (answer instanceof ClaimlockError && answer.kind === "UNAVAILABLE") {
-        const pause = pauses.next(answer.retryAfter, limit - now(), LONGEST_PAUSE);
+      const streamTimeout = Math.min((limit - now()) / 2, this.#rpc.settings.callTimeout);
+      const response = await withTimeout(streamTimeout, this.#renewOnStream(managed), UNREF);
+      if (response instanceof ClaimlockError && response.kind === "UNAVAILABLE") {
+        const pause = backoff.next(response.retryAfter, limit - now(), MAX_BACKOFF);
         if (pause === undefined || stopped.aborted) {
-          return answer;
+          return response;
         }
-        await within(pause, new Promise(() => {}), UNWAITED);
-      } else if (answer !== undefined) {
-        return answer;
-      } else if (member.isSevered || stopped.aborted) {
-        // A call would not keep the service from ending the lease with the stream that broke.
-        return new ClaimlockError("UNAVAILABLE", "the stream that keeps leases alive is down");
+        await withTimeout(pause, new Promise(() => {}), UNREF);
+      } else if (response !== undefined) {
+        return response;
+      } else if (managed.isDisconnected || stopped.aborted) {
+        // A unary renewal would not stop the server from ending the lease along with the broken stream.
+        return new ClaimlockError("UNAVAILABLE", "the keep-alive stream is down");
       } else {
-        return await byCall(limit, stopped).catch((error: unknown) => error as ClaimlockError);
+        return await unary(limit, stopped).catch((error: unknown) => error as ClaimlockError);
       }
     }
   }
 
-  /** Takes note of a lease, which is put on the stream by its first renewal. */
-  add(member: Member): void {
-    this.#members.add(member);
-    const same = this.#byName.get(member.name) ?? new Set();
-    this.#byName.set(member.name, same.add(member));
-    this.#watchForIdleness();
+  /** Registers a lease. Its first renewal attaches it to the stream. */
+  add(managed: ManagedLease): void {
+    this.#leases.add(managed);
+    const same = this.#byName.get(managed.name) ?? new Set();
+    this.#byName.set(managed.name, same.add(managed));
+    this.#updateIdleTimer();
   }
 
-  /** Takes a lease off the stream, on which it is renewed no more. Resolved when the service need not be told any more. */
-  async giveUp(member: Member): Promise<void> {
-    this.#remove(member);
-    const isLast = !this.#byName.has(member.name);
-    if (isLast && this.#stream !== undefined && member.on === this.#number) {
-      await this.#stream.ask(this.#message(member.lease, { detach: true }));
+  /** Unregisters a lease. Resolves when the server acknowledges the detach, if one is needed. */
+  async detach(managed: ManagedLease): Promise<void> {
+    this.#remove(managed);
+    const isLast = !this.#byName.has(managed.name);
+    if (isLast && this.#stream !== undefined && managed.streamId === this.#streamId) {
+      await this.#stream.send(this.#message(managed.lease, { detach: true }));
     }
   }
 
-  /** Ends the stream. What is kept alive is told as lost. */
+  /** Closes the stream and reports all leases as lost. */
   close(): void {
-    for (const member of [...this.#members]) {
-      this.#remove(member);
-      const { what } = member.lease;
-      member.kept.lose(new LeaseLost("NOT_RENEWED", `${what} is not kept alive any more: its client was closed`));
+    for (const managed of [...this.#leases]) {
+      this.#remove(managed);
+      const { label } = managed.lease;
+      managed.renewer.lose(new LeaseLost("NOT_RENEWED", `${label} is no longer renewed: the client was closed`));
     }
     this.#stream?.end({ by: "idle" });
-    this.#reopening.clear();
+    this.#reopenTimer.clear();
     this.#idle.clear();
   }
 
-  async #ask(member: Member): Promise<Renewal | ClaimlockError | undefined> {
-    if (member.isGivenUp) {
+  async #renewOnStream(managed: ManagedLease): Promise<Renewal | ClaimlockError | undefined> {
+    if (managed.isDetached) {
       return undefined;
     }
-    if (this.#stream === undefined && !this.#isAway) {
+    if (this.#stream === undefined && !this.#isBackingOff) {
       this.#open();
     }
     const stream = this.#stream;
-    // Some services take a stream when something is sent on it. Where none was taken, nobody waits for it.
-    if (stream === undefined || (stream.state === "opening" && this.#unheard > 1)) {
+    // Some servers accept a stream only after its first message. Do not wait for that if the last stream got no
+    // response.
+    if (stream === undefined || (stream.state === "opening" && this.#streamsWithoutResponse > 1)) {
       return undefined;
     }
-    member.on = this.#number;
-    const answer = await stream.ask(this.#message(member.lease, { detach: false }));
-    return answer === undefined ? undefined : this.#renewalIn(answer, member);
+    managed.streamId = this.#streamId;
+    const response = await stream.send(this.#message(managed.lease, { detach: false }));
+    return response === undefined ? undefined : this.#parseRenewal(response, managed);
   }
 
   #message(lease: StreamLease, { detach }: { detach: boolean }): KeepAliveRequest {
@@ -182,132 +176,131 @@ export class KeepAlive {
   }
 
   #open(): void {
-    this.#number += 1;
-    this.#unheard += 1;
-    const { transport, endpoint } = this.#caller;
-    const stream: Stream = new Stream(transport, this.#caller.headers(), endpoint, {
-      opened: () => this.#moveTo(this.#number),
-      heard: (message) => this.#hear(message),
-      ended: (end) => this.#ended(end, stream.state),
+    this.#streamId += 1;
+    this.#streamsWithoutResponse += 1;
+    const { transport, endpoint } = this.#rpc;
+    const stream: KeepAliveStream = new KeepAliveStream(transport, this.#rpc.headers(), endpoint, {
+      onOpen: () => this.#reattach(this.#streamId),
+      onMessage: (message) => this.#onMessage(message),
+      onEnd: (end) => this.#onEnd(end, stream.state),
     });
     this.#stream = stream;
-    this.#watchForIdleness();
+    this.#updateIdleTimer();
   }
 
-  /** Has those renewed that are not on this stream. */
-  #moveTo(number: number): void {
-    for (const { on, kept } of [...this.#members]) {
-      if (on !== number) {
-        kept.renewNow();
+  /** Renews the leases that are not yet attached to this stream. */
+  #reattach(id: number): void {
+    for (const { streamId, renewer } of [...this.#leases]) {
+      if (streamId !== id) {
+        renewer.renewNow();
       }
     }
   }
 
-  #hear({ leaseRef, outcome }: KeepAliveResponse): void {
-    this.#pauses = new Pauses();
-    this.#unheard = 0;
+  #onMessage({ leaseRef, outcome }: KeepAliveResponse): void {
+    this.#backoff = new Backoff();
+    this.#streamsWithoutResponse = 0;
     if (outcome.case === "lost" && leaseRef !== undefined) {
-      for (const member of [...(this.#byName.get(nameOf(leaseRef)) ?? [])]) {
-        this.#remove(member);
-        member.kept.lose(lossOf(outcome.value, member.lease.what));
+      for (const managed of [...(this.#byName.get(nameOf(leaseRef)) ?? [])]) {
+        this.#remove(managed);
+        managed.renewer.lose(toLeaseLost(outcome.value, managed.lease.label));
       }
     }
   }
 
-  #renewalIn({ outcome }: KeepAliveResponse, member: Member): Renewal | ClaimlockError {
+  #parseRenewal({ outcome }: KeepAliveResponse, managed: ManagedLease): Renewal | ClaimlockError {
     switch (outcome.case) {
       case "renewed":
-        member.isSevered = false;
+        managed.isDisconnected = false;
         return { leaseLeft: fromWire(outcome.value.leaseLeft) };
       case "lost":
-        return lossOf(outcome.value, member.lease.what);
+        return toLeaseLost(outcome.value, managed.lease.label);
       case "unavailable":
-        return new ClaimlockError("UNAVAILABLE", "the store could not be asked", {
+        return new ClaimlockError("UNAVAILABLE", "store unavailable", {
           retryAfter: fromWire(outcome.value.retryAfter),
         });
       case "error":
-        return failureOfAnswer(outcome.value);
+        return fromCallError(outcome.value);
       default:
         return unknownOutcome("KeepAlive");
     }
   }
 
-  #ended(end: End, state: State): void {
-    const number = this.#number;
+  #onEnd(end: StreamEnd, state: StreamState): void {
+    const id = this.#streamId;
     this.#stream = undefined;
     this.#idle.clear();
-    const pause = this.#pauseAfter(end, state);
-    this.#isAway = pause > 0;
-    if (this.#isAway) {
-      this.#reopening.set(now() + pause);
+    const pause = this.#reopenDelay(end, state);
+    this.#isBackingOff = pause > 0;
+    if (this.#isBackingOff) {
+      this.#reopenTimer.set(now() + pause);
     }
     if (mayEndLeases(end, state)) {
-      this.#sever(number);
+      this.#markDisconnected(id);
     }
   }
 
-  /** Tells those that were to end with a stream that it broke. */
-  #sever(number: number): void {
-    for (const member of [...this.#members]) {
-      if (member.lease.endOnClose !== undefined && member.on === number) {
-        member.isSevered = true;
-        // No longer than it is certain that nobody else has it. What is left of the delay is for ending the work.
-        const isSafe = Math.max(0, member.lease.endOnClose.delay - FOUND_OUT_APART);
-        member.kept.sever(Math.min(isSafe, MOVED_WITHIN));
+  /** Shortens the `endOnClose` leases of a broken stream. */
+  #markDisconnected(id: number): void {
+    for (const managed of [...this.#leases]) {
+      if (managed.lease.endOnClose !== undefined && managed.streamId === id) {
+        managed.isDisconnected = true;
+        // The lease is safe only while the lock delay excludes other holders. The rest of the delay is for stopping the
+        // work.
+        const safeFor = Math.max(0, managed.lease.endOnClose.delay - DETECTION_SKEW);
+        managed.renewer.markDisconnected(Math.min(safeFor, REATTACH_TIMEOUT));
       }
     }
   }
 
-  /** How long to do without a stream. */
-  #pauseAfter(end: End, state: State): number {
+  #reopenDelay(end: StreamEnd, state: StreamState): number {
     if (end.by === "idle") {
       return 0;
     }
-    // Where its credential is good no longer, the next one is opened with that which is in its file then.
-    const isSoon = isOfCredential(end);
-    const isOfNoUse = end.by === "silent" || (end.by === "failed" && end.failure.kind !== "UNAVAILABLE");
-    if (isOfNoUse && !isSoon && state !== "heard") {
-      this.#unheard = 0;
-      return ASKED_FOR_AGAIN_AFTER * (0.5 + Math.random() / 2);
+    // The credential file may have been rotated by the next attempt.
+    const retrySoon = isCredentialError(end);
+    const isUnusable = end.by === "timeout" || (end.by === "failed" && end.failure.kind !== "UNAVAILABLE");
+    if (isUnusable && !retrySoon && state !== "active") {
+      this.#streamsWithoutResponse = 0;
+      return MAX_REOPEN_DELAY * (0.5 + Math.random() / 2);
     }
-    const longest = state === "opened" && !isSoon ? ASKED_FOR_AGAIN_AFTER : LONGEST_PAUSE;
-    return this.#pauses.next(undefined, Infinity, longest) ?? 0;
+    const longest = state === "opened" && !retrySoon ? MAX_REOPEN_DELAY : MAX_BACKOFF;
+    return this.#backoff.next(undefined, Infinity, longest) ?? 0;
   }
 
-  #remove(member: Member): void {
-    member.isGivenUp = true;
-    this.#members.delete(member);
-    const same = this.#byName.get(member.name);
-    same?.delete(member);
+  #remove(managed: ManagedLease): void {
+    managed.isDetached = true;
+    this.#leases.delete(managed);
+    const same = this.#byName.get(managed.name);
+    same?.delete(managed);
     if (same?.size === 0) {
-      this.#byName.delete(member.name);
+      this.#byName.delete(managed.name);
     }
-    this.#watchForIdleness();
+    this.#updateIdleTimer();
   }
 
-  #watchForIdleness(): void {
-    if (this.#members.size > 0 || this.#stream === undefined) {
+  #updateIdleTimer(): void {
+    if (this.#leases.size > 0 || this.#stream === undefined) {
       this.#idle.clear();
     } else {
-      this.#idle.set(now() + CLOSED_AFTER);
+      this.#idle.set(now() + IDLE_TIMEOUT);
     }
   }
 }
 
-/** Whether leases that are to end with the stream may have done so. */
-export function mayEndLeases(end: End, state: State): boolean {
-  // It was refused. Where the connection broke nobody knows whether it was taken.
+/** Whether the server may have ended the stream's `endOnClose` leases. */
+export function mayEndLeases(end: StreamEnd, state: StreamState): boolean {
+  // UNAVAILABLE is not a refusal: the server may have accepted the stream before the connection broke.
   const wasRefused = end.by === "failed" && state === "opening" && end.failure.kind !== "UNAVAILABLE";
-  // With their credential they do not: they stand, for whoever has their tokens and another one.
-  return end.by !== "draining" && !wasRefused && !isOfCredential(end);
+  // Leases outlive an invalidated credential, and can be renewed with a new one.
+  return end.by !== "draining" && !wasRefused && !isCredentialError(end);
 }
 
-/** Whether the credential that a stream was opened with is good no longer. */
-function isOfCredential(end: End): boolean {
+function isCredentialError(end: StreamEnd): boolean {
   return end.by === "failed" && end.failure.reason === CREDENTIAL_INVALID;
 }
 
-/** Without the tenant, which the service names and this client need not know. */
+/** Omits the tenant, which the server fills in and the client may not know. */
 function nameOf({ kind }: LeaseRef): string {
   switch (kind.case) {
     case "lock":

@@ -1,77 +1,74 @@
 import type { Duration } from "@bufbuild/protobuf/wkt";
 import { ClaimlockError } from "../errors.js";
-import { copied } from "../transport/rpc-client.js";
+import { copyError } from "../transport/rpc-client.js";
 import { fromWire, now, sleep, toWire } from "../util/time.js";
 
-/** The service's own default, in milliseconds. */
+/** The server's default lease, in milliseconds. */
 export const DEFAULT_LEASE = 30_000;
 /**
- * The longest that one call waits, by the service's rules; a longer wait is made of several. Between two that wait for a lock its
- * place is lost.
+ * The server's limits on the wait of one call. A longer wait takes several calls, and a lock waiter loses its queue
+ * position between them.
  */
-const LONGEST_WAIT = 60_000;
-const LONGEST_WAIT_IN_TURN = 3_600_000;
-/** The pause between two questions, at least; with less time than this left nothing is asked again. */
-const SHORTEST_PAUSE = 10;
+const MAX_CLAIM_WAIT = 60_000;
+const MAX_LOCK_WAIT = 3_600_000;
+/** Polling also stops when less than this is left of the wait. */
+const MIN_POLL_INTERVAL = 10;
 
-/** How long is still waited. */
-export class Waiting {
+/** Spreads the caller's total wait over successive calls. */
+export class WaitBudget {
   readonly #deadline: number;
-  readonly #longestOfACall: number;
-  /** When the last call was made, and how long it was to wait. */
+  readonly #maxPerCall: number;
+  /** The send time and wait of the previous call. */
   #last: { sent: number; wait: number } | undefined;
 
-  private constructor(wait: number, longestOfACall: number) {
+  private constructor(wait: number, maxPerCall: number) {
     if (wait !== Number.POSITIVE_INFINITY) {
       toWire(wait, "wait");
     }
     this.#deadline = now() + wait;
-    this.#longestOfACall = longestOfACall;
+    this.#maxPerCall = maxPerCall;
   }
 
-  /** For a claim in flight to end. */
-  static forAtMost(wait = 0): Waiting {
-    return new Waiting(wait, LONGEST_WAIT);
+  static forClaim(wait = 0): WaitBudget {
+    return new WaitBudget(wait, MAX_CLAIM_WAIT);
   }
 
-  /** For a lock. */
-  static inTurn(wait = 0): Waiting {
-    return new Waiting(wait, LONGEST_WAIT_IN_TURN);
+  static forLock(wait = 0): WaitBudget {
+    return new WaitBudget(wait, MAX_LOCK_WAIT);
   }
 
   get #left(): number {
     return Math.max(0, this.#deadline - now());
   }
 
-  get isOver(): boolean {
-    return this.#left < SHORTEST_PAUSE;
+  get isExhausted(): boolean {
+    return this.#left < MIN_POLL_INTERVAL;
   }
 
-  /** What the next call, which is made now, is to wait. The first does not, so that what is waited for is known at once. */
-  ofACall(): Duration | undefined {
-    const wait = this.#last === undefined ? 0 : Math.min(this.#left, this.#longestOfACall);
+  /**
+   * The wait for the call about to be sent. The first call does not wait, so it reports the current state immediately.
+   */
+  nextWait(): Duration | undefined {
+    const wait = this.#last === undefined ? 0 : Math.min(this.#left, this.#maxPerCall);
     this.#last = { sent: now(), wait };
     return wait === 0 ? undefined : toWire(wait, "wait");
   }
 
-  /**
-   * The pause before the next call, as the answer to the last one asks for it: none after a call that waited, or after one that
-   * was not to.
-   */
+  /** Sleeps for `retryAfter`, but only if the previous call returned before half of its wait had elapsed. */
   async pause(retryAfter: Duration | undefined, signal: AbortSignal | undefined): Promise<void> {
     const waited = this.#last !== undefined && now() - this.#last.sent >= this.#last.wait / 2;
     if (!waited) {
-      await sleep(Math.min(Math.max(fromWire(retryAfter), SHORTEST_PAUSE), this.#left), signal);
+      await sleep(Math.min(Math.max(fromWire(retryAfter), MIN_POLL_INTERVAL), this.#left), signal);
     }
   }
 }
 
-/** What is given back for callers that went away, and stored of work that is done. */
-export class Background {
+/** Tracks the rollbacks and completions that `close()` waits for. */
+export class BackgroundTasks {
   readonly #running = new Set<Promise<void>>();
-  readonly #owed = new Set<() => Promise<unknown>>();
+  readonly #deferred = new Set<() => Promise<unknown>>();
 
-  /** Does it without anybody waiting. What does not get through is bounded by a lease. */
+  /** Starts a task and ignores its errors: if it fails, the lease eventually expires. */
   run(work: () => Promise<unknown>): void {
     const running = work().then(
       () => {},
@@ -81,23 +78,22 @@ export class Background {
     void running.then(() => this.#running.delete(running));
   }
 
-  /** Has it done before the client ends, unless it is settled until then. */
-  owe(work: () => Promise<unknown>): void {
-    this.#owed.add(work);
+  /** Schedules a task to run when the client closes. */
+  defer(work: () => Promise<unknown>): void {
+    this.#deferred.add(work);
   }
 
-  /** It need not be done any more. */
-  settle(work: () => Promise<unknown>): void {
-    this.#owed.delete(work);
+  cancelDeferred(work: () => Promise<unknown>): void {
+    this.#deferred.delete(work);
   }
 
-  /** Does what is owed, and waits for all of it. */
-  async done(): Promise<void> {
-    while (this.#running.size + this.#owed.size > 0) {
-      // Some of what is owed may be settled by what is running.
+  /** Runs the deferred tasks and waits for all tasks to finish. */
+  async drain(): Promise<void> {
+    while (this.#running.size + this.#deferred.size > 0) {
+      // Running tasks may cancel deferred ones.
       await Promise.all(this.#running);
-      for (const work of this.#owed) {
-        this.#owed.delete(work);
+      for (const work of this.#deferred) {
+        this.#deferred.delete(work);
         this.run(work);
       }
     }
@@ -105,42 +101,39 @@ export class Background {
 }
 
 /**
- * Whether so much of a lease may be over when its grant is heard of, after a wait or over a slow network, that what is left of it is
- * to be asked for: by the same call with the same token, which is answered at once.
+ * Whether over a third of the lease may have elapsed before the grant arrived. If so, the request is resent with the
+ * same token, which returns the remaining lease immediately.
  */
 export function isStale(sent: number, waited: number, leaseLeft: number): boolean {
   return now() - sent - waited > leaseLeft / 3;
 }
 
-/**
- * What a call comes to that is made again once a grant was heard of. Whatever it fails with, and though it may never have been sent:
- * something was granted.
- */
-export async function sinceGranted<T>(grant: object | undefined, call: Promise<T>): Promise<T> {
+/** Awaits a call. If an earlier call returned a grant, clears `nothingHappened` on any error. */
+export async function afterGrant<T>(grant: object | undefined, call: Promise<T>): Promise<T> {
   try {
     return await call;
   } catch (error) {
     const isWrong = grant !== undefined && error instanceof ClaimlockError && error.nothingHappened;
-    throw isWrong ? copied(error, { nothingHappened: false }) : error;
+    throw isWrong ? copyError(error, { nothingHappened: false }) : error;
   }
 }
 
 /**
- * Asks, and where no answer came has given back what may have been granted. Not where the token is the caller's own: it may be
- * that of work which is going on, and was only asked for again.
+ * Requests a grant, and rolls it back in the background if the outcome is unknown. A caller-supplied token is never
+ * rolled back, because it may belong to work that is still running.
  */
-export async function askOrGiveUp<T>(
-  background: Background,
+export async function requestWithRollback<T>(
+  background: BackgroundTasks,
   isTokenOurs: boolean,
-  ask: () => Promise<T>,
-  giveUp: () => Promise<unknown>,
+  request: () => Promise<T>,
+  rollBack: () => Promise<unknown>,
 ): Promise<T> {
   try {
-    return await ask();
+    return await request();
   } catch (error) {
     const nothingHappened = error instanceof ClaimlockError && error.nothingHappened;
     if (isTokenOurs && !nothingHappened) {
-      background.run(giveUp);
+      background.run(rollBack);
     }
     throw error;
   }

@@ -1,84 +1,78 @@
 import { type ClaimlockError, LeaseLost } from "../errors.js";
-import { Alarm, now } from "../util/time.js";
+import { DeadlineTimer, now } from "../util/time.js";
 
-/** The shortest pause between two renewals, where the lease itself is short. */
-const SHORTEST_PAUSE = 5;
-/** When a lease is renewed first at the latest. What is held for longer is then on the stream, over which its loss is told at once. */
+const MIN_RENEWAL_INTERVAL = 5;
+/** The latest time for the first renewal. It attaches the lease to the stream, which reports a loss immediately. */
 const FIRST_RENEWAL = 1000;
 
-/** What a renewal came to: what is left of the lease, or that it is lost. */
+/** The result of a renewal. */
 export type Renewal = { readonly leaseLeft: number } | LeaseLost;
 
-/** A lease as it was granted. */
-export interface Terms {
-  /** For people to read, such as `the lock "nightly"`. */
-  readonly what: string;
+export interface LeaseTerms {
+  /** Used in messages, such as `the lock "nightly"`. */
+  readonly label: string;
   readonly lease: number;
-  /** Until when it stands at least. */
-  readonly until: number;
-  /** When its time has passed and no renewal got through: a lock is never renewed again, a claim goes on where nobody took it. */
-  readonly goesOnAfterItsTime: boolean;
-  /** Whether its end depends on being known to the service's stream, so that it is renewed there at once. */
-  readonly atOnce: boolean;
+  /** The earliest possible expiry, on the monotonic clock. */
+  readonly expiresAt: number;
+  /** True for a claim, which can be renewed after expiry unless it was taken over. False for a lock. */
+  readonly renewableAfterExpiry: boolean;
+  /** Set for `endOnClose`, which takes effect only once the lease is attached to the stream. */
+  readonly renewImmediately: boolean;
 }
 
-/** Asks for a renewal whose answer is of use until the limit. */
+/** Sends one renewal, with `limit` as the deadline. */
 export type Renew = (limit: number, stopped: AbortSignal) => Promise<Renewal | ClaimlockError>;
 
-/** Renews a lease until it is stopped, at each third of it, and tells when it is lost. */
-export class KeptAlive {
-  readonly #terms: Terms;
+/** Renews a lease every third of its duration until stopped, and signals its loss. */
+export class LeaseRenewer {
+  readonly #terms: LeaseTerms;
   readonly #renew: Renew;
   readonly #lost = new AbortController();
-  readonly #alarm: Alarm;
-  #until: number;
+  readonly #timer: DeadlineTimer;
+  #expiresAt: number;
   #next: number;
   #renewing: AbortController | undefined;
   #isStopped = false;
-  /** Set where it counts as lost now. A claim may come back. */
+  /** Set while the lease is considered lost. A claim can recover. */
   #loss: LeaseLost | undefined;
-  /** When its stream broke with which it was to end, until it is renewed after that. */
-  #severed: number | undefined;
+  /** When the stream of an `endOnClose` lease broke. Cleared by a later renewal. */
+  #disconnectedAt: number | undefined;
 
-  constructor(terms: Terms, renew: Renew) {
+  constructor(terms: LeaseTerms, renew: Renew) {
     this.#terms = terms;
     this.#renew = renew;
-    this.#until = terms.until;
-    this.#next = now() + (terms.atOnce ? 0 : Math.min(this.#pause(), FIRST_RENEWAL));
-    looking(this.#lost.signal, () => this.lookAtTheTime());
-    // While something is held, the process is not to end for want of anything to do.
-    this.#alarm = new Alarm({ keepsAlive: true }, () => this.#look());
-    this.#look();
+    this.#expiresAt = terms.expiresAt;
+    this.#next = now() + (terms.renewImmediately ? 0 : Math.min(this.#interval(), FIRST_RENEWAL));
+    checkOnRead(this.#lost.signal, () => this.checkExpiry());
+    // A held lease keeps the process alive.
+    this.#timer = new DeadlineTimer({ keepsAlive: true }, () => this.#tick());
+    this.#tick();
   }
 
-  /**
-   * Fires when the lease is lost. Whoever asks it has the clock looked at too: where this process was held up, no timer may have
-   * fired since the lease ended.
-   */
+  /** Aborts when the lease is lost. Reading it checks for expiry, because a blocked event loop delays timers. */
   get signal(): AbortSignal {
-    this.lookAtTheTime();
+    this.checkExpiry();
     return this.#lost.signal;
   }
 
-  /** The loss, if the lease counts as lost now. */
+  /** Set while the lease is considered lost. */
   get loss(): LeaseLost | undefined {
-    this.lookAtTheTime();
+    this.checkExpiry();
     return this.#loss;
   }
 
-  /** Fires the signal for another reason than a loss, and goes on renewing. */
+  /** Aborts the signal but keeps renewing. */
   interrupt(reason: unknown): void {
     this.#lost.abort(reason);
   }
 
-  /** No renewals any more, and no news. */
+  /** Stops renewals and loss notifications. */
   stop(): void {
     this.#isStopped = true;
-    this.#alarm.clear();
+    this.#timer.clear();
     this.#renewing?.abort();
   }
 
-  /** It is lost. */
   lose(loss: LeaseLost): void {
     if (!this.#isStopped) {
       this.#loss = loss;
@@ -87,27 +81,26 @@ export class KeptAlive {
     }
   }
 
-  /** It is to be renewed now. */
   renewNow(): void {
     this.#next = now();
-    this.#look();
+    this.#tick();
   }
 
-  /** It may have ended with its stream. Nobody else can have it for so long. */
-  sever(standsFor: number): void {
-    this.#severed = now();
-    this.#until = Math.min(this.#until, this.#severed + standsFor);
-    this.#look();
+  /** Limits the lease to `validFor` more milliseconds, because it may have ended with its stream. */
+  markDisconnected(validFor: number): void {
+    this.#disconnectedAt = now();
+    this.#expiresAt = Math.min(this.#expiresAt, this.#disconnectedAt + validFor);
+    this.#tick();
   }
 
-  lookAtTheTime(): void {
-    if (this.#isStopped || this.#loss !== undefined || now() < this.#until) {
+  checkExpiry(): void {
+    if (this.#isStopped || this.#loss !== undefined || now() < this.#expiresAt) {
       return;
     }
-    const { what } = this.#terms;
-    const why = this.#severed === undefined ? "its lease ran out, as no renewal got through" : "its connection broke";
-    this.#loss = new LeaseLost("NOT_RENEWED", `${what} is lost: ${why}: stop the work, or see that it is fenced`);
-    if (this.#terms.goesOnAfterItsTime) {
+    const { label } = this.#terms;
+    const why = this.#disconnectedAt === undefined ? "lease expired because no renewal succeeded" : "connection broken";
+    this.#loss = new LeaseLost("NOT_RENEWED", `${label} was lost: ${why}; stop the work or use the fencing token`);
+    if (this.#terms.renewableAfterExpiry) {
       this.#next = now();
     } else {
       this.stop();
@@ -115,75 +108,78 @@ export class KeptAlive {
     this.#lost.abort(this.#loss);
   }
 
-  #pause(): number {
-    return Math.max(this.#terms.lease / 3, SHORTEST_PAUSE);
+  #interval(): number {
+    return Math.max(this.#terms.lease / 3, MIN_RENEWAL_INTERVAL);
   }
 
-  #look(): void {
-    this.lookAtTheTime();
+  #tick(): void {
+    this.checkExpiry();
     if (this.#isStopped) {
       return;
     }
     if (this.#renewing === undefined && now() >= this.#next) {
-      void this.#renewed();
+      void this.#runRenewal();
     }
-    this.#alarm.set(
-      Math.min(this.#renewing === undefined ? this.#next : Infinity, this.#loss === undefined ? this.#until : Infinity),
+    this.#timer.set(
+      Math.min(
+        this.#renewing === undefined ? this.#next : Infinity,
+        this.#loss === undefined ? this.#expiresAt : Infinity,
+      ),
     );
   }
 
-  async #renewed(): Promise<void> {
+  async #runRenewal(): Promise<void> {
     const sent = now();
-    // What is heard after the lease's end comes too late for a lock, and is as good as before for a claim.
-    const limit = this.#until > sent ? this.#until : sent + this.#terms.lease;
-    this.#next = sent + this.#pause();
+    // Only a claim is renewed after expiry. It gets a full lease as its timeout.
+    const limit = this.#expiresAt > sent ? this.#expiresAt : sent + this.#terms.lease;
+    this.#next = sent + this.#interval();
     this.#renewing = new AbortController();
-    const answer = await this.#renew(limit, this.#renewing.signal).catch((error: ClaimlockError) => error);
+    const result = await this.#renew(limit, this.#renewing.signal).catch((error: ClaimlockError) => error);
     this.#renewing = undefined;
     if (this.#isStopped) {
       return;
     }
-    if (answer instanceof LeaseLost) {
-      this.lose(answer);
-    } else if ("leaseLeft" in answer) {
-      this.#extend(sent, answer.leaseLeft);
+    if (result instanceof LeaseLost) {
+      this.lose(result);
+    } else if ("leaseLeft" in result) {
+      this.#extend(sent, result.leaseLeft);
     }
-    this.#look();
+    this.#tick();
   }
 
   #extend(sent: number, leaseLeft: number): void {
-    // What was sent before its stream broke says nothing of what that did to it.
-    if (this.#severed !== undefined && sent <= this.#severed) {
+    // A renewal sent before the disconnect does not prove that the lease survived it.
+    if (this.#disconnectedAt !== undefined && sent <= this.#disconnectedAt) {
       return;
     }
-    this.#severed = undefined;
-    // A lock whose time had passed meanwhile is lost, whatever is heard now.
-    this.lookAtTheTime();
-    this.#until = Math.max(this.#until, sent + leaseLeft);
-    if (this.#terms.goesOnAfterItsTime && now() < this.#until) {
+    this.#disconnectedAt = undefined;
+    // A late response must not revive an expired lock.
+    this.checkExpiry();
+    this.#expiresAt = Math.max(this.#expiresAt, sent + leaseLeft);
+    if (this.#terms.renewableAfterExpiry && now() < this.#expiresAt) {
       this.#loss = undefined;
     }
   }
 }
 
-/** Has something looked at before a signal is asked whether it fired, by whoever kept it. */
-function looking(signal: AbortSignal, look: () => void): void {
-  const asked = Object.getPrototypeOf(signal) as AbortSignal;
-  const asks = (name: "aborted" | "reason") => ({
+/** Runs `check` before each read of the signal's state, even through a saved reference. */
+function checkOnRead(signal: AbortSignal, check: () => void): void {
+  const prototype = Object.getPrototypeOf(signal) as AbortSignal;
+  const accessor = (name: "aborted" | "reason") => ({
     configurable: true,
     get: () => {
-      look();
-      return Reflect.get(asked, name, signal);
+      check();
+      return Reflect.get(prototype, name, signal);
     },
   });
   Object.defineProperties(signal, {
-    aborted: asks("aborted"),
-    reason: asks("reason"),
+    aborted: accessor("aborted"),
+    reason: accessor("reason"),
     throwIfAborted: {
       configurable: true,
       value: () => {
-        look();
-        asked.throwIfAborted.call(signal);
+        check();
+        prototype.throwIfAborted.call(signal);
       },
     },
   });

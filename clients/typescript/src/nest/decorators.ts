@@ -5,14 +5,14 @@ import type { NestRequest } from "./options.js";
 export const IDEMPOTENT = "claimlock:idempotent";
 
 /**
- * Requests to this handler, or to all handlers of this controller, are done once for each idempotency key. Options go over those of the
- * module; those of a handler over those of its controller.
+ * Runs a handler, or each handler of a controller, once per idempotency key. Handler options override controller
+ * options, which override module options.
  */
 export function Idempotent<R = NestRequest, T = unknown>(options: IdempotencyOverrides<R, T> = {}): CustomDecorator {
   return SetMetadata(IDEMPOTENT, options);
 }
 
-/** The claim under which the handler works, an `IdempotencyHandle`; undefined where the request is not protected. */
+/** Injects the request's `IdempotencyHandle`, or undefined if the request is not protected. */
 export const IdempotencyClaim: () => ParameterDecorator = createParamDecorator(
   (_: unknown, context: ExecutionContext): IdempotencyHandle | undefined =>
     context.switchToHttp().getRequest<{ idempotency?: IdempotencyHandle }>().idempotency,

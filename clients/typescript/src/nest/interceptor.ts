@@ -12,18 +12,18 @@ import { catchError, map, type Observable, of } from "rxjs";
 import { NoEffect } from "../errors.js";
 import { isResponse, responseHeaders } from "../http/fetch-response.js";
 import { type HeaderLine, lines, setLines } from "../http/headers.js";
-import { answerInstead, handlerFailed, isClaimed, protect } from "../http/node-exchange.js";
+import { handlerFailed, isClaimed, protect, replaceResponse } from "../http/node-exchange.js";
 import type { IdempotencyHandle } from "../http/options.js";
 import { deferDisconnect } from "./disconnect.js";
 import { problemBodies, wasLockedOut } from "./locked.js";
 import type { NestRequest } from "./options.js";
 import { type Handler, IdempotentRoutes } from "./routes.js";
 
-/** A request and a reply of either platform. */
+/** An Express or Fastify request. */
 type PlatformRequest = NestRequest & { raw?: IncomingMessage; rawBody?: unknown; idempotency?: IdempotencyHandle };
 type PlatformReply = { raw?: ServerResponse; getHeaders?(): OutgoingHttpHeaders };
 
-/** Protects the handlers that say so. */
+/** Protects handlers marked with `@Idempotent()`. */
 @Injectable()
 export class IdempotencyInterceptor implements NestInterceptor {
   readonly #routes: IdempotentRoutes;
@@ -44,8 +44,8 @@ export class IdempotencyInterceptor implements NestInterceptor {
     const reply = context.switchToHttp().getResponse<PlatformReply>();
     const req = request.raw ?? (request as unknown as IncomingMessage);
     const res = reply.raw ?? (reply as unknown as ServerResponse);
-    // On Fastify what is set is kept apart until it is sent.
-    const baseline = reply.raw === undefined ? [] : linesSet(reply.getHeaders?.() ?? {});
+    // Fastify keeps headers on the reply until it is sent.
+    const baseline = reply.raw === undefined ? [] : toHeaderLines(reply.getHeaders?.() ?? {});
     const { originalUrl: target, rawBody, body } = request;
     const protection = await protect(guard, { request, req, res, target, rawBody, body, baseline });
     if (isClaimed(req)) {
@@ -69,14 +69,14 @@ export class IdempotencyInterceptor implements NestInterceptor {
         );
       case "unprotected":
         return handle();
-      case "answered":
-        // NestJS goes on to answer by itself, with the status of the handler and with what is returned here. That is what is replaced.
-        answerInstead(res, protection.response, baseline);
-        if (isAnsweredByHandler(context)) {
+      case "respond":
+        // NestJS always writes its own response with the handler's status, so that response must be replaced.
+        replaceResponse(res, protection.response, baseline);
+        if (handlerSendsResponse(context)) {
           res.end();
         }
         return of(undefined);
-      case "gone":
+      case "disconnected":
         return of(undefined);
     }
   }
@@ -92,12 +92,12 @@ function unwrap(response: Response, res: ServerResponse): StreamableFile | undef
   return new StreamableFile(Readable.fromWeb(response.body)).setErrorHandler((error) => res.destroy(error));
 }
 
-function linesSet(headers: OutgoingHttpHeaders): HeaderLine[] {
+function toHeaderLines(headers: OutgoingHttpHeaders): HeaderLine[] {
   return Object.entries(headers).flatMap(([name, value]) => lines(name, value));
 }
 
-/** Whether NestJS leaves it to the handler to answer, as it takes the response (`@Res()`) or `next` without `passthrough`. */
-function isAnsweredByHandler(context: ExecutionContext): boolean {
+/** Whether the handler injects `@Res()` or `@Next()` without `passthrough`, in which case NestJS sends nothing. */
+function handlerSendsResponse(context: ExecutionContext): boolean {
   const [type, method] = [context.getClass(), context.getHandler().name];
   const args: object = Reflect.getMetadata("__routeArguments__", type, method) ?? {};
   const takesResponse = Object.keys(args).some((key) => key.startsWith("1:") || key.startsWith("2:"));

@@ -8,7 +8,7 @@ import { PROBLEM_BASE, type ProblemBody, problem } from "../http/problem.js";
 import type { HeldLock, LockOptions, TryLockOptions } from "../types.js";
 import { CLAIMLOCK_OPTIONS, type ClaimlockModuleOptions, type NestRequest } from "./options.js";
 
-/** Locks, injectable. */
+/** An injectable lock API. */
 @Injectable()
 export class ClaimlockLocks {
   readonly #client: Claimlock;
@@ -17,25 +17,25 @@ export class ClaimlockLocks {
     this.#client = client;
   }
 
-  /** Asks for a lock once: undefined where others hold it. */
+  /** Acquires a lock without waiting, or returns undefined if it is held. */
   tryLock(resource: string, options?: TryLockOptions): Promise<HeldLock | undefined> {
     return this.#client.tryLock(resource, options);
   }
 
   /**
-   * Waits for a lock, in turn.
+   * Acquires a lock, waiting in FIFO order.
    *
-   * @throws LockHeld where others hold it when the wait is over.
+   * @throws LockHeld if the wait times out.
    */
   lock(resource: string, options?: LockOptions): Promise<HeldLock> {
     return this.#client.lock(resource, options);
   }
 
   /**
-   * Works under a lock.
+   * Runs `work` while holding a lock.
    *
-   * @throws LockHeld where others hold it when the wait is over: the work was not started.
-   * @throws LeaseLost as soon as the lock is lost, though the work may go on.
+   * @throws LockHeld if the wait times out. The work is not started.
+   * @throws LeaseLost as soon as the lock is lost. The work may still be running.
    */
   withLock<T>(resource: string, options: LockOptions, work: (lock: HeldLock) => Promise<T> | T): Promise<T> {
     return this.#client.withLock(resource, options, (lock) => held.run(lock, () => work(lock)));
@@ -43,29 +43,29 @@ export class ClaimlockLocks {
 }
 
 const held = new AsyncLocalStorage<HeldLock>();
-/** What was thrown as a lock was held, by the method that therefore was not called. */
+/** Maps a `LockHeld` error to the method that it prevented from running. */
 const lockedOut = new WeakMap<object, unknown>();
 
-/** The lock under which the caller works: the innermost of `@Locked()` and `ClaimlockLocks.withLock`. */
+/** The lock of the innermost enclosing `@Locked()` method or `ClaimlockLocks.withLock` call. */
 export function currentLock(): HeldLock | undefined {
   return held.getStore();
 }
 
-/** How the lock of a method is asked for. `wait` is 0 unless set: whoever calls is told at once that others hold it. */
+/** Options for `@Locked()`. `wait` defaults to 0, so a call fails immediately if the lock is held. */
 export type LockedOptions = LockOptions;
 
 type AnyMethod = (this: object, ...args: never[]) => unknown;
 
-/** Where NestJS puts what `Locked` needs, on whatever has a method of that kind. */
+/** The property into which NestJS injects `ClaimlockLocks`. */
 const LOCKS = "__claimlockLocks";
 
 /**
- * The method runs under a lock, one call at a time of all processes. It gets the lock as an argument after its own, and from
- * {@link currentLock}. Whatever it returns, its callers get a promise: of the last value, where that is an Observable, which is
- * subscribed to at once and keeps the lock until it completes.
+ * Runs a method under a distributed lock, which is passed as an extra last argument and available from
+ * {@link currentLock}. The decorated method always returns a promise. An Observable is subscribed to immediately and
+ * holds the lock until it completes; the promise resolves to its last value.
  *
- * @param resource What is locked: a function of the arguments, or a text in which `{0}` stands for the first argument, `{0.id}` for
- *   its `id`, and `{id}` for the `id` of the first argument that has one.
+ * @param resource A function of the arguments, or a template: `{0}` is the first argument, `{0.id}` is its `id`, and
+ *   `{id}` is the `id` of the first argument that has one.
  */
 export function Locked<A extends unknown[]>(
   resource: string | ((...args: A) => string),
@@ -78,16 +78,16 @@ export function Locked<A extends unknown[]>(
       const locks = this[LOCKS];
       if (locks === undefined) {
         throw new Error(
-          `${String(name)} is @Locked(), but ClaimlockModule is not imported, or NestJS did not make its object`,
+          `@Locked() on ${String(name)} requires ClaimlockModule to be imported and the instance to be created by NestJS`,
         );
       }
-      const resourceName = typeof resource === "string" ? filled(resource, args) : resource(...args);
+      const resourceName = typeof resource === "string" ? expandTemplate(resource, args) : resource(...args);
       let isStarted = false;
       try {
         return await locks.withLock(resourceName, { ...options, wait: options.wait ?? 0 }, (lock) => {
           isStarted = true;
-          const result = method.apply(this, withLast(args, method.length, lock) as never[]);
-          // Its work is done as it is subscribed to.
+          const result = method.apply(this, appendLock(args, method.length, lock) as never[]);
+          // An Observable does its work only when subscribed to.
           return isObservable(result) ? lastValueFrom(result, { defaultValue: undefined }) : result;
         });
       } catch (error) {
@@ -98,7 +98,7 @@ export function Locked<A extends unknown[]>(
       }
     };
     Object.defineProperty(locked, "name", { value: method.name });
-    // What other decorators have said of the method is said of what takes its place.
+    // Preserve the metadata of other decorators.
     for (const key of Reflect.getMetadataKeys(method)) {
       Reflect.defineMetadata(key, Reflect.getMetadata(key, method), locked);
     }
@@ -106,7 +106,7 @@ export function Locked<A extends unknown[]>(
   };
 }
 
-/** Whether this was thrown as the lock of this very method was held: nothing of it has run. */
+/** Whether `error` means that `method` never started because its own lock was held. */
 export function wasLockedOut(error: unknown, method: unknown): boolean {
   return typeof error === "object" && error !== null && lockedOut.get(error) === method;
 }
@@ -114,7 +114,7 @@ export function wasLockedOut(error: unknown, method: unknown): boolean {
 /** The error format of a request's `@Idempotent()` handler, which overrides the module's. */
 export const problemBodies = new WeakMap<NestRequest, ProblemBody<NestRequest> | undefined>();
 
-/** Answers requests whose lock is held: 409, with when to try again. */
+/** Maps `LockHeld` to a 409 response with Retry-After. */
 @Catch(LockHeld)
 export class LockHeldFilter implements ExceptionFilter<LockHeld> {
   readonly #host: HttpAdapterHost;
@@ -138,7 +138,7 @@ export class LockHeldFilter implements ExceptionFilter<LockHeld> {
   }
 
   async #respond(error: LockHeld, host: ArgumentsHost): Promise<void> {
-    const detail = "What this request works on is being worked on by another one. Try again later.";
+    const detail = "The resource is locked by another request. Retry later.";
     const locked = problem("lock-held", detail, this.#problemBase, error.retryAfter ?? 1000);
     const request = host.switchToHttp().getRequest<NestRequest>();
     const { status, headers, body } = await locked.format(problemBodies.get(request) ?? this.#problemBody, request);
@@ -151,14 +151,14 @@ export class LockHeldFilter implements ExceptionFilter<LockHeld> {
   }
 }
 
-/** The lock comes after the arguments that were given, or in the place of the method's last parameter if that is further on. */
-function withLast(args: unknown[], parameters: number, lock: HeldLock): unknown[] {
+/** Passes the lock after the arguments, or as the last declared parameter if that is later. */
+function appendLock(args: unknown[], parameters: number, lock: HeldLock): unknown[] {
   const all = [...args];
   all[Math.max(args.length, parameters - 1)] = lock;
   return all;
 }
 
-function filled(template: string, args: readonly unknown[]): string {
+function expandTemplate(template: string, args: readonly unknown[]): string {
   return template.replace(/\{([^{}]+)\}/g, (_, path: string) => {
     const [first = "", ...rest] = path.split(".");
     const from = /^\d+$/.test(first)
@@ -169,7 +169,7 @@ function filled(template: string, args: readonly unknown[]): string {
         );
     const value = rest.reduce(member, from);
     if (!["string", "number", "bigint"].includes(typeof value) || value === "") {
-      throw new TypeError(`the arguments have nothing for {${path}} in the name of the lock "${template}"`);
+      throw new TypeError(`no argument provides a value for {${path}} in lock name "${template}"`);
     }
     return String(value);
   });

@@ -3,7 +3,7 @@ import type { Claimlock } from "../client.js";
 import type { IdempotencyOverrides } from "../http/options.js";
 import type { Settings } from "../settings.js";
 
-/** A request of Express or of Fastify, as far as they are alike. */
+/** The properties common to Express and Fastify requests. */
 export interface NestRequest {
   readonly headers: IncomingHttpHeaders;
   readonly method: string;
@@ -11,17 +11,19 @@ export interface NestRequest {
   readonly params: unknown;
   readonly query: unknown;
   readonly body: unknown;
-  /** What a guard has found out about the caller. */
+  /** The authenticated user, as set by a guard. */
   readonly user?: unknown;
 }
 
-/** The options of the module. `R` is the request of the platform. */
+/** Module options. `R` is the platform's request type. */
 export interface ClaimlockModuleOptions<R = NestRequest> {
-  /** The client; by default one that is made of `settings`, or else `claimlock()`. It is not closed with the application. */
+  /**
+   * An existing client, which is not closed on shutdown. Default: one created from `settings`, or else `claimlock()`.
+   */
   client?: Claimlock | undefined;
-  /** Settings of a client that is made for this application and closed with it, over those of the environment. */
+  /** Settings for a module-owned client, which is closed on shutdown. They override the environment. */
   settings?: Settings | undefined;
-  /** Options of all `@Idempotent()` handlers, under those that are given there. */
+  /** Default options for `@Idempotent()` handlers. */
   idempotency?: IdempotencyOverrides<R> | undefined;
 }
 

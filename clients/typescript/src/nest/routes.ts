@@ -6,14 +6,14 @@ import { observe } from "../http/body.js";
 import { MULTIPART } from "../http/form.js";
 import { Guard } from "../http/guard.js";
 import { mediaType } from "../http/headers.js";
-import { type IdempotencyOverrides, overridden, readOptions } from "../http/options.js";
+import { type IdempotencyOverrides, mergeOptions, readOptions } from "../http/options.js";
 import { IDEMPOTENT } from "./decorators.js";
 import { CLAIMLOCK_OPTIONS, type ClaimlockModuleOptions, type NestRequest } from "./options.js";
 
 export type Handler = (...args: never[]) => unknown;
-type Given = IdempotencyOverrides<NestRequest> | undefined;
+type Overrides = IdempotencyOverrides<NestRequest> | undefined;
 
-/** Which handlers are protected, and how. Options that do not fit are found when the application starts. */
+/** Resolves the options of each protected handler, and validates them at startup. */
 @Injectable()
 export class IdempotentRoutes implements OnModuleInit {
   readonly #guards = new WeakMap<Type, WeakMap<Handler, Guard<NestRequest> | undefined>>();
@@ -68,26 +68,28 @@ export class IdempotentRoutes implements OnModuleInit {
     });
   }
 
-  /** The guard of a handler of a controller; undefined where it is not protected. */
+  /** A handler's guard, or undefined if it is not protected. */
   guard(controller: Type, handler: Handler): Guard<NestRequest> | undefined {
-    let ofController = this.#guards.get(controller);
-    if (ofController === undefined) {
-      ofController = new WeakMap();
-      this.#guards.set(controller, ofController);
+    let forController = this.#guards.get(controller);
+    if (forController === undefined) {
+      forController = new WeakMap();
+      this.#guards.set(controller, forController);
     }
-    if (!ofController.has(handler)) {
-      ofController.set(handler, this.#make(controller, handler));
+    if (!forController.has(handler)) {
+      forController.set(handler, this.#createGuard(controller, handler));
     }
-    return ofController.get(handler);
+    return forController.get(handler);
   }
 
-  #make(controller: Type, handler: Handler): Guard<NestRequest> | undefined {
-    const ofHandler: Given = this.#reflector.get(IDEMPOTENT, handler);
-    const ofController: Given = this.#reflector.get(IDEMPOTENT, controller);
-    if (ofHandler === undefined && ofController === undefined) {
+  #createGuard(controller: Type, handler: Handler): Guard<NestRequest> | undefined {
+    const forHandler: Overrides = this.#reflector.get(IDEMPOTENT, handler);
+    const forController: Overrides = this.#reflector.get(IDEMPOTENT, controller);
+    if (forHandler === undefined && forController === undefined) {
       return undefined;
     }
-    const ofModule = overridden({ client: this.#client }, this.#options.idempotency ?? {});
-    return new Guard(readOptions(overridden<NestRequest>(overridden(ofModule, ofController ?? {}), ofHandler ?? {})));
+    const forModule = mergeOptions({ client: this.#client }, this.#options.idempotency ?? {});
+    return new Guard(
+      readOptions(mergeOptions<NestRequest>(mergeOptions(forModule, forController ?? {}), forHandler ?? {})),
+    );
   }
 }

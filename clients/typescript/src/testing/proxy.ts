@@ -4,18 +4,18 @@ import * as net from "node:net";
 type Mode = "pass" | "hold" | "blackHole" | "swallowReplies" | "cut";
 type Direction = "requests" | "replies";
 
-/** What becomes of the bytes of a direction. */
-const FATES: Record<Mode, Record<Direction, "through" | "heldUp" | "lost">> = {
-  pass: { requests: "through", replies: "through" },
-  hold: { requests: "heldUp", replies: "heldUp" },
-  blackHole: { requests: "lost", replies: "lost" },
-  swallowReplies: { requests: "through", replies: "lost" },
-  cut: { requests: "lost", replies: "lost" },
+/** How each mode treats traffic in each direction. */
+const ACTIONS: Record<Mode, Record<Direction, "forward" | "buffer" | "drop">> = {
+  pass: { requests: "forward", replies: "forward" },
+  hold: { requests: "buffer", replies: "buffer" },
+  blackHole: { requests: "drop", replies: "drop" },
+  swallowReplies: { requests: "forward", replies: "drop" },
+  cut: { requests: "drop", replies: "drop" },
 };
 
 /**
- * A TCP proxy in front of a service, to stand for a network that fails. A connection that lost bytes is closed by the next
- * {@link TestProxy.pass}, as no network loses bytes from the middle of one.
+ * A TCP proxy that injects network faults. {@link TestProxy.pass} resets any connection that dropped bytes, because a
+ * TCP stream cannot have gaps.
  */
 export class TestProxy implements AsyncDisposable {
   readonly #server: net.Server;
@@ -30,7 +30,7 @@ export class TestProxy implements AsyncDisposable {
     this.#server = net.createServer({ allowHalfOpen: true, noDelay: true }, (client) => this.#accept(client));
   }
 
-  /** Starts one in front of an endpoint, such as that of `startClaimlock`. */
+  /** Starts a proxy for an endpoint, such as one from `startClaimlock`. */
   static async start(upstream: string): Promise<TestProxy> {
     const proxy = new TestProxy(new URL(upstream));
     proxy.#server.listen(0, "127.0.0.1");
@@ -39,15 +39,15 @@ export class TestProxy implements AsyncDisposable {
     return proxy;
   }
 
-  /** Where it is reached. */
+  /** The URL for clients to connect to. */
   get endpoint(): string {
     return `http://127.0.0.1:${this.#port}`;
   }
 
-  /** Lets bytes through, and those that were held up. */
+  /** Resumes normal forwarding and flushes buffered data. */
   pass(): void {
     this.#delay = 0;
-    this.#become("pass");
+    this.#setMode("pass");
     for (const connection of this.#connections) {
       if (connection.hasLostBytes) {
         connection.reset();
@@ -57,40 +57,40 @@ export class TestProxy implements AsyncDisposable {
 
   /** Resets all connections, and each new one, until {@link TestProxy.pass}. */
   cut(): void {
-    this.#become("cut");
+    this.#setMode("cut");
     for (const connection of this.#connections) {
       connection.reset();
     }
   }
 
-  /** Resets the connections that are open; new ones pass. */
+  /** Resets open connections, but accepts new ones. */
   cutOnce(): void {
     this.cut();
     this.pass();
   }
 
-  /** Lets bytes through, each so many milliseconds later, in both directions. */
+  /** Adds latency in both directions. */
   delay(milliseconds: number): void {
     this.#delay = milliseconds;
-    this.#become("pass");
+    this.#setMode("pass");
   }
 
-  /** Connections are taken and stay open, what is sent on them is lost, nothing is answered. */
+  /** Accepts connections and keeps them open, but drops all data. */
   blackHole(): void {
-    this.#become("blackHole");
+    this.#setMode("blackHole");
   }
 
-  /** Requests go through, the replies are lost. */
+  /** Forwards requests and drops responses. */
   swallowReplies(): void {
-    this.#become("swallowReplies");
+    this.#setMode("swallowReplies");
   }
 
-  /** Bytes are held up in both directions, until {@link TestProxy.pass}: a stalled network. */
+  /** Buffers data in both directions until {@link TestProxy.pass}, like a stalled network. */
   hold(): void {
-    this.#become("hold");
+    this.#setMode("hold");
   }
 
-  /** Ends it, and its connections. */
+  /** Stops the proxy and resets its connections. */
   async close(): Promise<void> {
     for (const connection of this.#connections) {
       connection.reset();
@@ -105,10 +105,10 @@ export class TestProxy implements AsyncDisposable {
     return this.close();
   }
 
-  #become(mode: Mode): void {
+  #setMode(mode: Mode): void {
     this.#mode = mode;
     for (const connection of this.#connections) {
-      connection.look();
+      connection.flush();
     }
   }
 
@@ -142,9 +142,9 @@ class Connection {
     };
     this.#pipes = [new Pipe("requests", client, server, state, lose), new Pipe("replies", server, client, state, lose)];
     for (const socket of [client, server]) {
-      // A black hole tells neither side of the other's end.
+      // While responses are dropped, disconnects are hidden too.
       socket.on("error", () => {
-        if (FATES[state().mode].replies !== "lost") {
+        if (ACTIONS[state().mode].replies !== "drop") {
           this.reset();
         }
       });
@@ -152,9 +152,9 @@ class Connection {
     client.once("close", () => server.destroy());
   }
 
-  look(): void {
+  flush(): void {
     for (const pipe of this.#pipes) {
-      pipe.look();
+      pipe.flush();
     }
   }
 
@@ -164,17 +164,17 @@ class Connection {
   }
 }
 
-/** Closes a socket so that its peer hears of no good end. */
+/** Closes a socket with a TCP reset if possible. */
 function reset(socket: net.Socket): void {
   if (socket.writableEnded) {
-    // libuv takes no reset of what is being shut down, and Node.js would then wait for its close for ever as it exits.
+    // libuv cannot reset a socket that is shutting down, and Node.js would then hang on exit.
     socket.destroy();
   } else {
     socket.resetAndDestroy();
   }
 }
 
-/** One direction of a connection: chunks in the order in which they came, and the end. */
+/** One direction of a connection: a FIFO queue of chunks, in which undefined marks the end. */
 class Pipe {
   readonly #queue: { at: number; chunk: Buffer | undefined }[] = [];
   readonly #direction: Direction;
@@ -194,27 +194,27 @@ class Pipe {
     this.#to = to;
     this.#state = state;
     this.#lose = lose;
-    from.on("data", (chunk) => this.#take(chunk));
-    from.on("end", () => this.#take(undefined));
+    from.on("data", (chunk) => this.#enqueue(chunk));
+    from.on("end", () => this.#enqueue(undefined));
     from.on("close", () => clearTimeout(this.#timer));
   }
 
-  /** Passes on what may go now. */
-  look(): void {
+  /** Forwards the chunks that are due. */
+  flush(): void {
     clearTimeout(this.#timer);
     for (let [first] = this.#queue; first !== undefined; [first] = this.#queue) {
       const { mode } = this.#state();
-      const fate = FATES[mode][this.#direction];
+      const action = ACTIONS[mode][this.#direction];
       const left = first.at - performance.now();
-      if (fate === "heldUp") {
+      if (action === "buffer") {
         return;
       }
-      if (fate === "through" && left > 0) {
-        this.#timer = setTimeout(() => this.look(), Math.ceil(left));
+      if (action === "forward" && left > 0) {
+        this.#timer = setTimeout(() => this.flush(), Math.ceil(left));
         return;
       }
       this.#queue.shift();
-      if (fate === "lost") {
+      if (action === "drop") {
         this.#lose();
       } else if (first.chunk === undefined) {
         this.#to.end();
@@ -224,8 +224,8 @@ class Pipe {
     }
   }
 
-  #take(chunk: Buffer | undefined): void {
+  #enqueue(chunk: Buffer | undefined): void {
     this.#queue.push({ at: performance.now() + this.#state().delay, chunk });
-    this.look();
+    this.flush();
   }
 }

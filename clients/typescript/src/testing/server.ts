@@ -7,72 +7,72 @@ import { join } from "node:path";
 import { createInterface } from "node:readline";
 import { setTimeout } from "node:timers/promises";
 
-/** How a service is started. */
-export interface ServiceOptions {
-  /** The program; `CLAIMLOCK_BIN`, or `claimlock` of the `PATH`, unless set. */
+/** Options for {@link startClaimlock}. */
+export interface TestServerOptions {
+  /** The server binary. Default: `CLAIMLOCK_BIN`, or `claimlock` on the `PATH`. */
   command?: string | undefined;
   /**
-   * More flags of `claimlock serve`, such as `["--max-response-body", "64KiB"]`. Its `--store-timeout` is 10 s unless set, so that
-   * a busy machine is no outage.
+   * Extra flags for `claimlock serve`, such as `["--max-response-body", "64KiB"]`. `--store-timeout` defaults to 10 s
+   * to tolerate busy machines.
    */
   args?: readonly string[] | undefined;
-  /** For how long to wait until it serves, in milliseconds; 30 s unless set. */
+  /** The startup timeout in milliseconds. Default: 30 s. */
   timeout?: number | undefined;
 }
 
-/** A service that runs for a test, on free ports and with a store of its own. */
-export interface TestService extends AsyncDisposable {
-  /** Where it answers calls, such as `http://127.0.0.1:40123`. */
+/** A test server with its own ports and store. */
+export interface TestServer extends AsyncDisposable {
+  /** The gRPC endpoint, such as `http://127.0.0.1:40123`. */
   readonly endpoint: string;
-  /** Where it answers health checks and metrics over HTTP. */
+  /** The HTTP endpoint for health checks and metrics. */
   readonly httpEndpoint: string;
-  /** What it logged so far. */
+  /** The log output so far. */
   readonly log: string;
-  /** Kills it, as a crash would. What it stored is kept. */
+  /** Kills the server to simulate a crash. Keeps its data. */
   kill(): Promise<void>;
-  /** Ends it as a shutdown would, letting its callers know. What it stored is kept. */
+  /** Shuts the server down gracefully. Keeps its data. */
   shutDown(): Promise<void>;
-  /** Starts it again at the same place, with what it stored. */
+  /** Starts a stopped server with the same ports and data. */
   startAgain(): Promise<void>;
-  /** Ends it, and removes what it stored. */
+  /** Stops the server and deletes its data. */
   stop(): Promise<void>;
 }
 
 const TIMEOUT = 30_000;
-const BETWEEN_LOOKS = 20;
-/** More patience than the service has by itself: on a busy machine a store that is slow for a second is no outage to tell tests of. */
+const POLL_INTERVAL = 20;
+/** Longer than the server's default, so that a busy machine does not look like a store outage. */
 const STORE_TIMEOUT = "10s";
-const SERVES = /gRPC on (\S+) and HTTP on (\S+)/;
+const STARTUP_LINE = /gRPC on (\S+) and HTTP on (\S+)/;
 
 /**
- * Starts the real `claimlock serve` on its embedded store, in a temporary folder and on free ports of 127.0.0.1.
+ * Starts `claimlock serve` with an embedded store, in a temporary directory and on free loopback ports.
  *
- * @throws Error where the program cannot be started; its log is in the message.
+ * @throws Error if the server fails to start. The message includes its log.
  */
-export async function startClaimlock(options: ServiceOptions = {}): Promise<TestService> {
-  const folder = await mkdtemp(join(tmpdir(), "claimlock-"));
-  const service = new Service(options, folder);
+export async function startClaimlock(options: TestServerOptions = {}): Promise<TestServer> {
+  const directory = await mkdtemp(join(tmpdir(), "claimlock-"));
+  const server = new ServerProcess(options, directory);
   try {
-    await service.startAgain();
-    return service;
+    await server.startAgain();
+    return server;
   } catch (error) {
-    await service.stop();
+    await server.stop();
     throw error;
   }
 }
 
-class Service implements TestService {
-  readonly #options: ServiceOptions;
-  readonly #folder: string;
+class ServerProcess implements TestServer {
+  readonly #options: TestServerOptions;
+  readonly #directory: string;
   #running: { child: ChildProcess; closed: Promise<string> } | undefined;
   #wasKilled = false;
   #grpc = "127.0.0.1:0";
   #http = "127.0.0.1:0";
   #log = "";
 
-  constructor(options: ServiceOptions, folder: string) {
+  constructor(options: TestServerOptions, directory: string) {
     this.#options = options;
-    this.#folder = folder;
+    this.#directory = directory;
   }
 
   get endpoint(): string {
@@ -88,34 +88,41 @@ class Service implements TestService {
   }
 
   async startAgain(): Promise<void> {
-    const giveUp = performance.now() + (this.#options.timeout ?? TIMEOUT);
+    const deadline = performance.now() + (this.#options.timeout ?? TIMEOUT);
     for (;;) {
       try {
-        await this.#start(giveUp);
+        await this.#start(deadline);
         return;
       } catch (error) {
-        // The port that it had may be in use for a moment, by a connection of somebody else.
-        if (this.#grpc.endsWith(":0") || performance.now() > giveUp) {
+        // Another connection may briefly be using the previous port.
+        if (this.#grpc.endsWith(":0") || performance.now() > deadline) {
           throw error;
         }
-        await setTimeout(BETWEEN_LOOKS);
+        await setTimeout(POLL_INTERVAL);
       }
     }
   }
 
-  async #start(giveUp: number): Promise<void> {
+  async #start(deadline: number): Promise<void> {
     const { command = process.env.CLAIMLOCK_BIN || "claimlock", args = [] } = this.#options;
-    const addresses = ["--grpc-addr", this.#grpc, "--http-addr", this.#http, "--data-dir", join(this.#folder, "data")];
+    const addresses = [
+      "--grpc-addr",
+      this.#grpc,
+      "--http-addr",
+      this.#http,
+      "--data-dir",
+      join(this.#directory, "data"),
+    ];
     const child = spawn(command, ["serve", ...addresses, ...args], {
       stdio: ["ignore", "pipe", "pipe"],
       env: { ...withoutSettings(process.env), CLAIMLOCK_STORE_TIMEOUT: STORE_TIMEOUT },
     });
-    // It is not to outlive a test that forgets it.
+    // Clean up even if the test never stops the server.
     const atExit = () => child.kill();
     process.once("exit", atExit);
     const closed = once(child, "close").then(
-      ([code]) => `ended with ${code}`,
-      (error: Error) => `cannot be run: install claimlock, or set CLAIMLOCK_BIN to its path (${error.message})`,
+      ([code]) => `exited with code ${code}`,
+      (error: Error) => `failed to start: install claimlock, or set CLAIMLOCK_BIN to its path (${error.message})`,
     );
     void closed.finally(() => process.off("exit", atExit));
     this.#running = { child, closed };
@@ -123,32 +130,32 @@ class Service implements TestService {
     child.stderr.on("data", (text: Buffer) => {
       this.#log += text.toString("utf8");
     });
-    const serves = new Promise<RegExpExecArray>((resolve) => {
+    const listening = new Promise<RegExpExecArray>((resolve) => {
       createInterface({ input: child.stdout }).on("line", (line) => {
-        const addresses = SERVES.exec(line);
+        const addresses = STARTUP_LINE.exec(line);
         if (addresses !== null) {
           resolve(addresses);
         }
       });
     });
     const tooLate = new AbortController();
-    const late = setTimeout(giveUp - performance.now(), "did not serve in time", { signal: tooLate.signal }).catch(
+    const late = setTimeout(deadline - performance.now(), "timed out during startup", { signal: tooLate.signal }).catch(
       () => "",
     );
-    const started = await Promise.race([serves, closed, late]);
+    const started = await Promise.race([listening, closed, late]);
     tooLate.abort();
     if (typeof started === "string") {
       await this.#end("SIGKILL");
       throw new Error(`${command} serve ${started}\n${this.#log}`);
     }
-    // From now on at the same place.
+    // Restarts reuse these addresses.
     this.#grpc = started[1] ?? this.#grpc;
     this.#http = started[2] ?? this.#http;
     while (!(await isReady(this.#http))) {
-      if (performance.now() > giveUp) {
-        throw new Error(`${command} serve does not become ready\n${this.#log}`);
+      if (performance.now() > deadline) {
+        throw new Error(`${command} serve did not become ready\n${this.#log}`);
       }
-      await setTimeout(BETWEEN_LOOKS);
+      await setTimeout(POLL_INTERVAL);
     }
   }
 
@@ -163,11 +170,11 @@ class Service implements TestService {
 
   async stop(): Promise<void> {
     if (this.#wasKilled && this.#running === undefined) {
-      // Its store lives on, as that of a service that was killed does, and ends with the next one.
+      // The embedded store outlives a killed server. A new server adopts it and shuts it down.
       await this.startAgain();
     }
     await this.shutDown();
-    await rm(this.#folder, { recursive: true, force: true, maxRetries: 10, retryDelay: 100 });
+    await rm(this.#directory, { recursive: true, force: true, maxRetries: 10, retryDelay: 100 });
   }
 
   [Symbol.asyncDispose](): Promise<void> {
@@ -182,19 +189,24 @@ class Service implements TestService {
   }
 }
 
-/** Whether it says that it can answer calls. */
 function isReady(address: string): Promise<boolean> {
   return new Promise((resolve) => {
-    const asking = http.get(`http://${address}/readyz`, { agent: false, timeout: 1000 }, (response) => {
+    const request = http.get(`http://${address}/readyz`, { agent: false, timeout: 1000 }, (response) => {
       response.resume();
       resolve(response.statusCode === 200);
     });
-    asking.on("error", () => resolve(false));
-    asking.on("timeout", () => asking.destroy());
+    request.on("error", () => resolve(false));
+    request.on("timeout", () => request.destroy());
   });
 }
 
-/** The settings of whoever runs the tests are not those of the service that they start. */
+/** Keeps the developer's `CLAIMLOCK_*` variables from configuring the test server. */
 function withoutSettings(env: NodeJS.ProcessEnv): NodeJS.ProcessEnv {
   return Object.fromEntries(Object.entries(env).filter(([name]) => !name.startsWith("CLAIMLOCK_")));
 }
+
+/** @deprecated Renamed to {@link TestServerOptions}. */
+export type ServiceOptions = TestServerOptions;
+
+/** @deprecated Renamed to {@link TestServer}. */
+export type TestService = TestServer;

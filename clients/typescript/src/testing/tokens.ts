@@ -1,15 +1,16 @@
 import { setTokenSource } from "../lease/tokens.js";
 
-/** Tokens that are known beforehand, until it is disposed of. */
+/** A deterministic token generator. Dispose of it to restore random tokens. */
 export interface TokenSource extends Disposable {
-  /** Those that were made so far, in order. */
+  /** The tokens generated so far, in order. */
   readonly made: readonly string[];
 }
 
 /**
- * Makes the tokens of this process predictable: `PREFIX-0000000000000001` and so on, for those that no caller gives.
+ * Makes this process generate sequential tokens, starting at `PREFIX-0000000000000001`.
  *
- * @param prefix - 1 to 47 of `[A-Za-z0-9_-]`. Tokens are not to be used twice on one service, so give each test its own.
+ * @param prefix - 1 to 47 characters from `[A-Za-z0-9_-]`. Use one per test, because tokens must not be reused on a
+ *   server.
  */
 export function fixedTokens(prefix = "token"): TokenSource {
   const made: string[] = [];

@@ -1,44 +1,42 @@
 import * as http2 from "node:http2";
 import * as net from "node:net";
 import * as tls from "node:tls";
-import type { CheckedSettings } from "../settings.js";
-import { Alarm, now } from "../util/time.js";
+import type { ResolvedSettings } from "../settings.js";
+import { DeadlineTimer, now } from "../util/time.js";
 
-/** Together they find a service that is gone within five seconds. */
-const PING_EVERY = 3000;
+/** With `PING_TIMEOUT`, detects a dead server within 5 s. */
+const PING_INTERVAL = 3000;
 const PING_TIMEOUT = 1500;
 const CONNECT_TIMEOUT = 3000;
-/** A connection over which nothing was asked for so long is closed. */
 const IDLE_TIMEOUT = 300_000;
 const STREAM_WINDOW = 1 << 20;
 const CONNECTION_WINDOW = 16 << 20;
-/** A service takes so many calls at once on one connection; those over it would wait until others, which may wait for them, end. */
-const MOST_STREAMS = 1000;
-/** In MiB. Beyond Node's own limit of 10 calls in flight would be refused. */
+/** The server's concurrent stream limit. Queueing beyond it could deadlock a release behind its waiters. */
+const MAX_STREAMS = 1000;
+/** In MiB. Node's default of 10 would reject calls under load. */
 const SESSION_MEMORY = 1024;
 
 /**
- * The HTTP/2 connection of a client: made at the first call, and anew where it ended or is about to, or has as many calls on it as
- * it takes.
+ * Manages a client's HTTP/2 sessions. Opens one on first use, and another when it is closed, draining or full.
  *
- * Connect's own manager has no limit for connecting, waits for ever where a connection ends while it looks whether that still
- * lives, and keeps the process alive for as long as a stream is open. Here the connection never does: whoever waits for an
- * answer has a timer that does.
+ * Connect's session manager has no connect timeout, hangs if a connection closes during a liveness check, and keeps the
+ * process alive while any stream is open. Here sockets are unreferenced, and each pending call's timer keeps the
+ * process alive.
  */
 export class Connection {
   readonly authority: string;
-  readonly #settings: CheckedSettings;
+  readonly #settings: ResolvedSettings;
   #current: Promise<Session> | undefined;
   readonly #open = new Set<Session>();
   #requests = 0;
   #isClosed = false;
 
-  constructor(settings: CheckedSettings) {
+  constructor(settings: ResolvedSettings) {
     this.authority = settings.endpoint.origin;
     this.#settings = settings;
   }
 
-  /** How many requests have been sent. As long as it stays the same, none of whoever asks was. */
+  /** The number of requests sent. If it has not changed during a call, that call was never sent. */
   get requests(): number {
     return this.#requests;
   }
@@ -56,11 +54,11 @@ export class Connection {
 
   notifyResponseByteRead(stream: http2.ClientHttp2Stream): void {
     for (const session of this.#open) {
-      session.heardOf(stream);
+      session.recordActivity(stream);
     }
   }
 
-  /** Ends it for good, with all that goes over it. */
+  /** Closes all sessions and their streams permanently. */
   close(): void {
     this.#isClosed = true;
     for (const session of this.#open) {
@@ -71,7 +69,7 @@ export class Connection {
   async #ready(): Promise<Session> {
     const current = this.#current;
     const session = await current;
-    if (session?.takesRequests) {
+    if (session?.acceptsRequests) {
       return session;
     }
     if (this.#current === current) {
@@ -82,7 +80,7 @@ export class Connection {
 
   async #connect(): Promise<Session> {
     if (this.#isClosed) {
-      throw new NotConnected(brokenConnection("ECONNABORTED", "the client was closed"));
+      throw new NotConnected(connectionError("ECONNABORTED", "the client was closed"));
     }
     const session = new Session(this.#settings);
     this.#open.add(session);
@@ -97,9 +95,9 @@ export class Connection {
   }
 }
 
-/** No connection could be made, so nothing was sent. */
+/** Connecting failed, so nothing was sent. */
 export class NotConnected extends Error {
-  /** As Node's own errors of connections have it. */
+  /** A Node.js error code, such as `ECONNREFUSED`. */
   readonly code: string;
 
   constructor(cause: unknown) {
@@ -113,62 +111,62 @@ class Session {
   readonly #session: http2.ClientHttp2Session;
   #streams = 0;
   #isDraining = false;
-  #heard = now();
+  #lastActivity = now();
   #isPinging = false;
-  readonly #pinging: Alarm;
-  readonly #idle: Alarm;
+  readonly #pingTimer: DeadlineTimer;
+  readonly #idle: DeadlineTimer;
 
-  constructor(settings: CheckedSettings) {
+  constructor(settings: ResolvedSettings) {
     this.#session = http2.connect(settings.endpoint.origin, {
       createConnection: () => connect(settings),
       settings: { enablePush: false, initialWindowSize: STREAM_WINDOW },
       maxSessionMemory: SESSION_MEMORY,
     });
-    this.#pinging = new Alarm({ keepsAlive: false, isPatient: true }, () => this.#lookWhetherItLives());
-    this.#idle = new Alarm({ keepsAlive: false }, () => this.#session.close());
+    this.#pingTimer = new DeadlineTimer({ keepsAlive: false, graceAfterStall: true }, () => this.#checkLiveness());
+    this.#idle = new DeadlineTimer({ keepsAlive: false }, () => this.#session.close());
     this.connected = this.#connected();
     this.#session.on("goaway", () => {
       this.#isDraining = true;
     });
     this.onClose(() => {
-      this.#pinging.clear();
+      this.#pingTimer.clear();
       this.#idle.clear();
     });
   }
 
-  get takesRequests(): boolean {
+  get acceptsRequests(): boolean {
     return !(this.#isDraining || this.#isFull || this.#session.closed || this.#session.destroyed);
   }
 
   get #isFull(): boolean {
-    return this.#streams >= Math.min(this.#session.remoteSettings?.maxConcurrentStreams ?? MOST_STREAMS, MOST_STREAMS);
+    return this.#streams >= Math.min(this.#session.remoteSettings?.maxConcurrentStreams ?? MAX_STREAMS, MAX_STREAMS);
   }
 
   onClose(closed: () => void): void {
     this.#session.once("close", closed);
   }
 
-  /** Undefined where the connection ended meanwhile, or others who came at the same time have filled it. */
+  /** Opens a stream. Returns undefined if the session has closed or filled up in the meantime. */
   request(headers: http2.OutgoingHttpHeaders): http2.ClientHttp2Stream | undefined {
-    if (!this.takesRequests) {
+    if (!this.acceptsRequests) {
       return undefined;
     }
     let stream: http2.ClientHttp2Stream;
     try {
       stream = this.#session.request(headers);
     } catch (error) {
-      if (!this.takesRequests) {
+      if (!this.acceptsRequests) {
         return undefined;
       }
       throw error;
     }
-    this.#took(stream);
+    this.#track(stream);
     return stream;
   }
 
-  heardOf(stream: http2.ClientHttp2Stream): void {
+  recordActivity(stream: http2.ClientHttp2Stream): void {
     if (stream.session === this.#session) {
-      this.#heard = now();
+      this.#lastActivity = now();
     }
   }
 
@@ -178,82 +176,82 @@ class Session {
 
   #connected(): Promise<void> {
     return new Promise((resolve, reject) => {
-      const limit = new Alarm({ keepsAlive: false, isPatient: true }, () =>
-        this.#session.destroy(brokenConnection("ETIMEDOUT", `no connection within ${CONNECT_TIMEOUT / 1000} s`)),
+      const limit = new DeadlineTimer({ keepsAlive: false, graceAfterStall: true }, () =>
+        this.#session.destroy(connectionError("ETIMEDOUT", `connect timed out after ${CONNECT_TIMEOUT / 1000} s`)),
       );
       limit.set(now() + CONNECT_TIMEOUT);
       this.#session.once("connect", () => {
         limit.clear();
         if (this.#session.destroyed) {
-          // In the moment between its making and this word of it. What is asked of it would throw where nobody can catch it.
+          // Destroyed just before this event. Using the session would throw an uncaught exception.
           return;
         }
         this.#session.setLocalWindowSize(CONNECTION_WINDOW);
-        this.#heard = now();
+        this.#lastActivity = now();
         this.#idle.set(now() + IDLE_TIMEOUT);
         resolve();
       });
-      // Listened to for as long as it lives: an error that nobody listens to ends the process.
+      // Never removed: an unhandled "error" event crashes the process.
       this.#session.on("error", reject);
       this.#session.once("close", () => {
         limit.clear();
-        reject(brokenConnection("ECONNRESET", "the connection was closed"));
+        reject(connectionError("ECONNRESET", "the connection was closed"));
       });
     });
   }
 
-  #took(stream: http2.ClientHttp2Stream): void {
+  #track(stream: http2.ClientHttp2Stream): void {
     this.#streams += 1;
     if (this.#streams === 1) {
       this.#idle.clear();
-      // Where nothing was heard for long it is looked at once whether it still lives.
-      this.#pinging.set(Math.max(this.#heard + PING_EVERY, now()));
+      // After a long idle period, this pings immediately.
+      this.#pingTimer.set(Math.max(this.#lastActivity + PING_INTERVAL, now()));
     }
-    let isAnswered = false;
+    let hasResponse = false;
     stream.once("response", () => {
-      isAnswered = true;
-      this.#heard = now();
+      hasResponse = true;
+      this.#lastActivity = now();
     });
     stream.once("close", () => {
       this.#streams -= 1;
       if (this.#streams === 0) {
-        this.#pinging.clear();
+        this.#pingTimer.clear();
         this.#isPinging = false;
         this.#idle.set(now() + IDLE_TIMEOUT);
       }
-      // Connect hears of no end where it comes without an answer and without an error.
-      if (!isAnswered && stream.rstCode === http2.constants.NGHTTP2_NO_ERROR) {
-        stream.emit("error", brokenConnection("ECONNRESET", "the connection was closed before an answer came"));
+      // Connect does not notice a stream that closes with neither a response nor an error.
+      if (!hasResponse && stream.rstCode === http2.constants.NGHTTP2_NO_ERROR) {
+        stream.emit("error", connectionError("ECONNRESET", "connection closed before a response arrived"));
       }
     });
   }
 
-  #lookWhetherItLives(): void {
+  #checkLiveness(): void {
     if (this.#session.destroyed) {
       return;
     }
     if (this.#isPinging) {
-      this.#session.destroy(brokenConnection("ETIMEDOUT", "the connection is dead: a ping was not answered"));
+      this.#session.destroy(connectionError("ETIMEDOUT", "connection lost: ping timed out"));
       return;
     }
-    const silentAt = this.#heard + PING_EVERY;
-    if (now() < silentAt) {
-      this.#pinging.set(silentAt);
+    const pingAt = this.#lastActivity + PING_INTERVAL;
+    if (now() < pingAt) {
+      this.#pingTimer.set(pingAt);
       return;
     }
     this.#isPinging = true;
-    this.#pinging.set(now() + PING_TIMEOUT);
+    this.#pingTimer.set(now() + PING_TIMEOUT);
     this.#session.ping((error) => {
       if (error === null && this.#isPinging) {
         this.#isPinging = false;
-        this.#heard = now();
-        this.#pinging.set(this.#heard + PING_EVERY);
+        this.#lastActivity = now();
+        this.#pingTimer.set(this.#lastActivity + PING_INTERVAL);
       }
     });
   }
 }
 
-function connect(settings: CheckedSettings): net.Socket {
+function connect(settings: ResolvedSettings): net.Socket {
   const { endpoint, ca, clientCert: cert, clientKey: key } = settings;
   const isTls = endpoint.protocol === "https:";
   const host = endpoint.hostname.replace(/^\[|\]$/g, "");
@@ -264,7 +262,6 @@ function connect(settings: CheckedSettings): net.Socket {
   return socket.setNoDelay(true).unref();
 }
 
-/** As Node's own errors of connections. */
-function brokenConnection(code: string, message: string): NodeJS.ErrnoException {
+function connectionError(code: string, message: string): NodeJS.ErrnoException {
   return Object.assign(new Error(message), { code });
 }

@@ -1,39 +1,38 @@
 import { readFileSync } from "node:fs";
 import { now } from "../util/time.js";
 
-/** How often a file is looked at. It is small and on this machine, as a mounted secret is. */
-const LOOKS_EVERY = 1000;
+/** Reads are synchronous: the file is assumed to be small and local, like a mounted secret. */
+const RELOAD_INTERVAL = 1000;
 
-/** The credential that goes with each call, which may be in a file that somebody renews. */
+/** A bearer token, optionally reloaded from a file. */
 export class Credential {
   readonly #file: string | undefined;
   #value: string | undefined;
-  #looked = now();
-  /** How many there have been before it. */
-  number = 0;
+  #loadedAt = now();
+  /** Incremented each time the value changes. */
+  generation = 0;
 
   constructor(value: string | undefined, file: string | undefined) {
     this.#value = value;
     this.#file = file;
   }
 
-  /** The one that a call or stream goes with that begins now. */
   get value(): string | undefined {
-    if (now() - this.#looked >= LOOKS_EVERY) {
-      this.#look();
+    if (now() - this.#loadedAt >= RELOAD_INTERVAL) {
+      this.#reload();
     }
     return this.#value;
   }
 
-  /** Whether there is another one than that of this number, which the service refused. */
-  isRenewedSince(number: number): boolean {
-    this.#look();
-    return this.number > number;
+  /** Reloads the file and returns whether the credential is newer than `generation`. */
+  hasRotatedSince(generation: number): boolean {
+    this.#reload();
+    return this.generation > generation;
   }
 
-  /** While a file is being replaced it may be away, or empty: then the last credential stands. */
-  #look(): void {
-    this.#looked = now();
+  /** Keeps the previous value if the file is missing or empty, as it can be during rotation. */
+  #reload(): void {
+    this.#loadedAt = now();
     if (this.#file === undefined) {
       return;
     }
@@ -45,7 +44,7 @@ export class Credential {
     }
     if (/^[\x20-\x7e]+$/.test(value) && value !== this.#value) {
       this.#value = value;
-      this.number += 1;
+      this.generation += 1;
     }
   }
 }

@@ -6,33 +6,34 @@ import { BadRequestSchema, ErrorInfoSchema, RetryInfoSchema } from "../gen/googl
 import { fromWire } from "../util/time.js";
 import { NotConnected } from "./connection.js";
 
-/** What to do about a failure, where the service's own text does not say. */
-const ADVICE: Partial<Record<ErrorKind, string>> = {
+/** Suggested fixes, appended to the server's message. */
+const HINTS: Partial<Record<ErrorKind, string>> = {
   UNAUTHENTICATED: "set CLAIMLOCK_CREDENTIAL or CLAIMLOCK_CREDENTIAL_FILE to a valid credential",
-  FORBIDDEN: "use a credential of this tenant that may make this call",
-  QUOTA: "call less often, or have the quota raised",
-  UNAVAILABLE: "try again later, and see what `claimlock doctor` finds",
-  SEALING_KEY_GONE: "trying again does not help before the file of its sealing keys has that key again",
-  RESPONSE_LOST: "trying again does not help; an operator resolves the claim",
-  UNIMPLEMENTED: "the service is older than this client, or CLAIMLOCK_ENDPOINT is not that of its gRPC port",
-  DEFECT: "what became of the call is unknown; repeat it with the same token, or report the defect",
+  FORBIDDEN: "use a credential with permission for this tenant and RPC",
+  QUOTA: "reduce the request rate or raise the quota",
+  UNAVAILABLE: "retry later, or diagnose with `claimlock doctor`",
+  SEALING_KEY_GONE: "restore the encryption key to the server's sealing keys file before retrying",
+  RESPONSE_LOST: "do not retry; an operator must resolve the claim",
+  UNIMPLEMENTED: "upgrade the server, or check that CLAIMLOCK_ENDPOINT points to its gRPC port",
+  DEFECT: "outcome unknown; retry with the same token, or report a bug",
 };
 
-const UNREACHABLE = "see that it runs (claimlock health) and that CLAIMLOCK_ENDPOINT is that of its gRPC port";
+const UNREACHABLE_HINT =
+  "check that the server is running (claimlock health) and that CLAIMLOCK_ENDPOINT points to its gRPC port";
 
-/** The error that a call failed with, in the service's own terms. */
-export function failureOf(error: unknown, endpoint: string): ClaimlockError {
+/** Converts a gRPC or transport error. */
+export function toClaimlockError(error: unknown, endpoint: string): ClaimlockError {
   if (error instanceof ClaimlockError) {
     return error;
   }
   const status = ConnectError.from(error, Code.Internal);
-  if (!isOfService(status)) {
-    return isOfTransport(status) ? unreachable(status, endpoint) : localFailure(status, endpoint);
+  if (!hasGrpcStatus(status)) {
+    return isTransportError(status) ? unreachable(status, endpoint) : localFailure(status, endpoint);
   }
   const info = detail(status, ErrorInfoSchema);
   const retry = detail(status, RetryInfoSchema);
   const fields = detail(status, BadRequestSchema)?.fieldViolations ?? [];
-  return told(status.code, status.rawMessage, {
+  return statusError(status.code, status.rawMessage, {
     reason: info?.reason ?? "",
     retryAfter: retry?.retryDelay === undefined ? undefined : fromWire(retry.retryDelay),
     fields: fields.map(({ field, description }) => ({ field, description })),
@@ -40,63 +41,62 @@ export function failureOf(error: unknown, endpoint: string): ClaimlockError {
   });
 }
 
-/** The same of an error that came as an answer over a stream. */
-export function failureOfAnswer({ code, message, reason, retryAfter }: CallError): ClaimlockError {
-  return told(code, message, { reason, retryAfter: retryAfter === undefined ? undefined : fromWire(retryAfter) });
+/** Converts a per-request error received on a stream. */
+export function fromCallError({ code, message, reason, retryAfter }: CallError): ClaimlockError {
+  return statusError(code, message, {
+    reason,
+    retryAfter: retryAfter === undefined ? undefined : fromWire(retryAfter),
+  });
 }
 
 /** The reason of {@link unknownOutcome}. */
 export const UNKNOWN_OUTCOME = "UNKNOWN_OUTCOME";
 
-/** An answer that this client does not understand, which is never a grant. */
+/** The error for an unrecognised outcome, which must never be treated as a grant. */
 export function unknownOutcome(call: string): ClaimlockError {
-  return new ClaimlockError(
-    "DEFECT",
-    `the service answered ${call} with an outcome that this client does not know: use a newer client`,
-    { reason: UNKNOWN_OUTCOME },
-  );
+  return new ClaimlockError("DEFECT", `unknown outcome in ${call} response; upgrade this client`, {
+    reason: UNKNOWN_OUTCOME,
+  });
 }
 
-/** The reason where the caller's credential is good no longer, or never was. */
+/** The reason for an invalid, expired or revoked credential. */
 export const CREDENTIAL_INVALID = "CREDENTIAL_INVALID";
 
-/** What no message can carry. */
 export function tooLarge(size: number): ClaimlockError {
-  return new ClaimlockError("INVALID", `a message of ${size} bytes is too large for a call: make it smaller`, {
+  return new ClaimlockError("INVALID", `request of ${size} bytes exceeds the maximum message size`, {
     reason: "TOO_LARGE",
     nothingHappened: true,
   });
 }
 
-/** No answer came in time. */
 export function deadlineExceeded(endpoint: string): ClaimlockError {
   return new ClaimlockError(
     "DEADLINE_EXCEEDED",
-    `${endpoint}: no answer came in time, so what became of the call is unknown: repeat it with the same token`,
-    { reason: TIME_IS_UP },
+    `${endpoint}: deadline exceeded, outcome unknown; retry with the same token`,
+    { reason: DEADLINE_EXCEEDED },
   );
 }
 
-/** There was no connection in time. */
+/** The deadline passed before the request could be sent. */
 export function neverSent(endpoint: string): ClaimlockError {
-  return new ClaimlockError("UNAVAILABLE", `${endpoint}: no connection in time: ${UNREACHABLE}`, {
-    reason: TIME_IS_UP,
+  return new ClaimlockError("UNAVAILABLE", `${endpoint}: connect timed out: ${UNREACHABLE_HINT}`, {
+    reason: DEADLINE_EXCEEDED,
     nothingHappened: true,
   });
 }
 
-/** The reason where a call's time was up. */
-export const TIME_IS_UP = "DEADLINE_EXCEEDED";
+/** The reason for a client-side timeout. */
+export const DEADLINE_EXCEEDED = "DEADLINE_EXCEEDED";
 
-/** A claim or lock is no longer held, by the service's word. */
-export function lossOf(lost: Lost, what: string): LeaseLost {
+/** Converts a loss reported by the server. */
+export function toLeaseLost(lost: Lost, label: string): LeaseLost {
   const reason = (WireReason[lost.reason] ?? "UNSPECIFIED") as keyof typeof WireReason;
   const known: LossReason = reason === "UNSPECIFIED" ? "UNKNOWN" : reason;
   const detail = lost.detail === "" ? known : lost.detail;
-  return new LeaseLost(known, `${what} is lost: ${detail}`);
+  return new LeaseLost(known, `${label} was lost: ${detail}`);
 }
 
-function told(
+function statusError(
   code: number,
   message: string,
   details: {
@@ -107,10 +107,10 @@ function told(
   },
 ): ClaimlockError {
   const kind = kindOf(code, details.reason);
-  const unsaid = (details.fields ?? []).filter(({ field }) => !message.includes(field));
-  const named = unsaid.map(({ field, description }) => `${field}: ${description}`);
-  const parts = [message, ...named, ...(ADVICE[kind] === undefined ? [] : [ADVICE[kind]])];
-  // Others speak of quotas too, and only the service knows.
+  const unmentioned = (details.fields ?? []).filter(({ field }) => !message.includes(field));
+  const named = unmentioned.map(({ field, description }) => `${field}: ${description}`);
+  const parts = [message, ...named, ...(HINTS[kind] === undefined ? [] : [HINTS[kind]])];
+  // Proxies also return RESOURCE_EXHAUSTED. Only the server's own reason guarantees no effect.
   const isUnsure = kind === "QUOTA" && details.reason !== "QUOTA_EXCEEDED";
   return new ClaimlockError(kind, parts.filter((part) => part !== "").join(": "), {
     ...details,
@@ -148,47 +148,49 @@ function kindOf(code: number, reason: string): ErrorKind {
 }
 
 function unreachable(status: ConnectError, endpoint: string): ClaimlockError {
-  return new ClaimlockError("UNAVAILABLE", `${endpoint}: ${withCauses(status)}: ${UNREACHABLE}`, {
+  return new ClaimlockError("UNAVAILABLE", `${endpoint}: ${withCauses(status)}: ${UNREACHABLE_HINT}`, {
     cause: status,
     nothingHappened: causes(status).some((cause) => cause instanceof NotConnected),
   });
 }
 
-/** What Connect made itself, and not of a connection that broke. */
+/** Converts an error raised by Connect itself, other than a connection failure. */
 function localFailure(status: ConnectError, endpoint: string): ClaimlockError {
   const code = status.rawMessage.startsWith("HTTP ") ? status.code : Code.Internal;
-  const isNoGrpc = code !== Code.Internal || status.rawMessage.startsWith("unsupported content type");
-  if (!isNoGrpc) {
-    return told(code, status.rawMessage, { reason: "", retryAfter: undefined, cause: status });
+  const isNotGrpc = code !== Code.Internal || status.rawMessage.startsWith("unsupported content type");
+  if (!isNotGrpc) {
+    return statusError(code, status.rawMessage, { reason: "", retryAfter: undefined, cause: status });
   }
   const kind = kindOf(code, "");
-  const answer = `${endpoint}: what answers is no gRPC service (${status.rawMessage})`;
-  return new ClaimlockError(kind === "DEFECT" ? "UNIMPLEMENTED" : kind, `${answer}: ${UNREACHABLE}`, {
+  const message = `${endpoint}: not a gRPC server (${status.rawMessage})`;
+  return new ClaimlockError(kind === "DEFECT" ? "UNIMPLEMENTED" : kind, `${message}: ${UNREACHABLE_HINT}`, {
     cause: status,
     nothingHappened: NOTHING_HAPPENED.has(kind),
   });
 }
 
-/** Whether the service, or a proxy that speaks gRPC, said it: only then it has a status of gRPC. */
-function isOfService(status: ConnectError): boolean {
+/** Whether the error came from the server or a gRPC-aware proxy. */
+function hasGrpcStatus(status: ConnectError): boolean {
   return status.metadata.has("grpc-status");
 }
 
 /**
- * Whether it is certain that the connection could not be made, or broke under the call. Connect has no word of its own for that:
- * it tells a reset as `Aborted`, `Canceled` or `Internal`, and an answer that broke off as a fault in the protocol.
+ * Whether connecting failed or the connection broke. Connect has no code for this: it reports a reset as `Aborted`,
+ * `Canceled` or `Internal`, and a truncated response as a protocol error.
  */
-function isOfTransport(status: ConnectError): boolean {
+function isTransportError(status: ConnectError): boolean {
   return (
-    causes(status).some((cause) => "code" in cause && typeof cause.code === "string" && isOfConnections(cause.code)) ||
+    causes(status).some(
+      (cause) => "code" in cause && typeof cause.code === "string" && isNetworkErrorCode(cause.code),
+    ) ||
     /^http\/2 stream closed with error code /.test(status.rawMessage) ||
     (/^protocol error: (missing|incomplete|promised)/.test(status.rawMessage) && status.code !== Code.Unimplemented) ||
     /^HTTP (429|502|503|504)$/.test(status.rawMessage)
   );
 }
 
-/** Of Node's error codes, those of sockets, of DNS, of TLS and of HTTP/2. */
-function isOfConnections(code: string): boolean {
+/** Matches Node's socket, DNS, TLS and HTTP/2 error codes. */
+function isNetworkErrorCode(code: string): boolean {
   return !/^ERR_(?!HTTP2_|STREAM_|TLS_|SSL_|SOCKET_)/.test(code);
 }
 
@@ -203,7 +205,7 @@ function causes(error: Error): Error[] {
   return found;
 }
 
-/** The text of an error alone may be empty: "connection refused" is somewhere in its causes. */
+/** Joins the messages of the cause chain, because the top-level message may be empty. */
 function withCauses(status: ConnectError): string {
   const texts = [
     status.rawMessage,

@@ -3,61 +3,60 @@ import { Code, ConnectError } from "@connectrpc/connect";
 import { requestHeader, validateResponse, validateTrailer } from "@connectrpc/connect/protocol-grpc";
 import type { Connection } from "./connection.js";
 
-/** A message may be as large as the largest response that a service can be set to keep. */
+/** Fits the largest response that a server can be configured to store. */
 export const MAX_MESSAGE = 80 * 1024 * 1024;
-/** Before each message: whether it is compressed, and its length in four bytes. */
+/** The gRPC frame header: a compression flag and a four-byte length. */
 const PREFIX = 5;
-/** From so many bytes on that Node.js holds, as the service does not take them, others wait here: they can be taken back. */
-const MANY = 1024 * 1024;
+/** Once Node.js has buffered this many bytes, messages stay queued here, where they can still be cancelled. */
+const HIGH_WATER_MARK = 1024 * 1024;
 
-/** Who is told what comes over a stream. */
-export interface Hearer {
-  /** The service took it. */
-  opened(): void;
-  heard(message: Uint8Array): void;
-  /** With what Connect would throw; with nothing where the service closed it in good order. Told once, and nothing after it. */
-  ended(error: unknown): void;
+export interface GrpcStreamListener {
+  /** The server accepted the stream. */
+  onOpen(): void;
+  onMessage(message: Uint8Array): void;
+  /** Called once, last. `error` is what Connect would throw, or undefined after a clean close. */
+  onEnd(error: unknown): void;
 }
 
 /**
- * A stream of gRPC, whose messages are bytes. Connect's own hands them on one by one, each through a dozen promises and by a write of
- * its own, which costs more than all else that is done for a small call.
+ * A bidirectional gRPC stream of raw messages with batched writes. Connect's streams use a write and a dozen promises
+ * per message, which dominates the cost of a small call.
  */
 export class GrpcStream {
   readonly #connection: Connection;
-  readonly #hearer: Hearer;
+  readonly #listener: GrpcStreamListener;
   #stream: http2.ClientHttp2Stream | undefined;
-  /** By numbers of their sender's. */
+  /** Keyed by request ID. */
   readonly #unsent = new Map<bigint, Uint8Array>();
-  /** What has come of a message, and how much is needed to go on. */
+  /** Chunks of an incomplete message. */
   #read: Buffer[] = [];
   #bytesRead = 0;
   #bytesNeeded = PREFIX;
   #header = new Headers();
   #trailer = new Headers();
   #isClosing = false;
-  #isOver = false;
+  #isEnded = false;
 
-  constructor(connection: Connection, path: string, headers: Headers, hearer: Hearer) {
+  constructor(connection: Connection, path: string, headers: Headers, listener: GrpcStreamListener) {
     this.#connection = connection;
-    this.#hearer = hearer;
+    this.#listener = listener;
     void this.#open(path, headers);
   }
 
-  /** Sends a message, together with all others of this turn of the event loop, as soon as the service takes them. */
-  send(number: bigint, message: Uint8Array): void {
-    // Those that wait for the stream to be opened, or for the service, go out when it is time.
-    if (this.#unsent.set(number, message).size === 1 && this.#stream !== undefined) {
+  /** Queues a message. Messages queued in the same tick are written as one batch. */
+  send(id: bigint, message: Uint8Array): void {
+    // Otherwise a flush is already scheduled, or follows when the stream opens or drains.
+    if (this.#unsent.set(id, message).size === 1 && this.#stream !== undefined) {
       process.nextTick(() => this.#flush());
     }
   }
 
-  /** Takes back what was not sent yet. Returns whether that was so. */
-  takeBack(number: bigint): boolean {
-    return this.#unsent.delete(number);
+  /** Removes a queued message. Returns false if it was already sent. */
+  cancelUnsent(id: bigint): boolean {
+    return this.#unsent.delete(id);
   }
 
-  /** Sends no more. The service ends the stream then. */
+  /** Half-closes the stream, after which the server ends it. */
   close(): void {
     this.#isClosing = true;
     this.#flush();
@@ -67,15 +66,15 @@ export class GrpcStream {
     try {
       const sent = Object.fromEntries(requestHeader(true, undefined, headers));
       const stream = await this.#connection.request("POST", path, sent);
-      stream.on("response", (header) => this.#guarded(() => this.#responded(header)));
+      stream.on("response", (header) => this.#guarded(() => this.#onResponse(header)));
       stream.on("data", (chunk: Buffer) => {
         this.#connection.notifyResponseByteRead(stream);
-        this.#guarded(() => this.#hear(chunk));
+        this.#guarded(() => this.#onData(chunk));
       });
       stream.on("trailers", (trailer) => {
         this.#trailer = webHeaders(trailer);
       });
-      // Listened to for as long as it lives: an error that nobody listens to ends the process.
+      // Never removed: an unhandled "error" event crashes the process.
       stream.on("error", (error) => this.#end(error));
       stream.on("end", () => this.#ended());
       stream.on("close", () => this.#ended());
@@ -89,44 +88,43 @@ export class GrpcStream {
 
   #flush(): void {
     const stream = this.#stream;
-    if (stream === undefined || this.#isOver) {
+    if (stream === undefined || this.#isEnded) {
       return;
     }
-    while (this.#unsent.size > 0 && stream.writableLength < MANY) {
-      stream.write(framed(this.#next()));
+    while (this.#unsent.size > 0 && stream.writableLength < HIGH_WATER_MARK) {
+      stream.write(framed(this.#nextBatch()));
     }
     if (this.#isClosing && this.#unsent.size === 0) {
       stream.end();
     }
   }
 
-  /** What is sent at once. */
-  #next(): Uint8Array[] {
+  #nextBatch(): Uint8Array[] {
     const messages: Uint8Array[] = [];
     let length = 0;
-    for (const [number, message] of this.#unsent) {
+    for (const [id, message] of this.#unsent) {
       messages.push(message);
-      this.#unsent.delete(number);
+      this.#unsent.delete(id);
       length += message.length;
-      if (length >= MANY) {
+      if (length >= HIGH_WATER_MARK) {
         break;
       }
     }
     return messages;
   }
 
-  #responded(header: http2.IncomingHttpHeaders & http2.IncomingHttpStatusHeader): void {
+  #onResponse(header: http2.IncomingHttpHeaders & http2.IncomingHttpStatusHeader): void {
     this.#header = webHeaders(header);
     const { foundStatus, headerError } = validateResponse(header[":status"] ?? 0, this.#header);
     if (headerError !== undefined) {
       throw headerError;
     }
     if (!foundStatus) {
-      this.#hearer.opened();
+      this.#listener.onOpen();
     }
   }
 
-  #hear(chunk: Buffer): void {
+  #onData(chunk: Buffer): void {
     this.#read.push(chunk);
     this.#bytesRead += chunk.length;
     if (this.#bytesRead < this.#bytesNeeded) {
@@ -135,22 +133,22 @@ export class GrpcStream {
     const bytes = this.#read.length === 1 ? chunk : Buffer.concat(this.#read, this.#bytesRead);
     let at = 0;
     for (;;) {
-      this.#bytesNeeded = bytes.length - at < PREFIX ? PREFIX : PREFIX + this.#lengthIn(bytes, at);
+      this.#bytesNeeded = bytes.length - at < PREFIX ? PREFIX : PREFIX + this.#readLength(bytes, at);
       const end = at + this.#bytesNeeded;
       if (end > bytes.length) {
         break;
       }
-      this.#hearer.heard(bytes.subarray(at + PREFIX, end));
+      this.#listener.onMessage(bytes.subarray(at + PREFIX, end));
       at = end;
     }
     this.#bytesRead = bytes.length - at;
     this.#read = this.#bytesRead > 0 ? [bytes.subarray(at)] : [];
   }
 
-  #lengthIn(bytes: Buffer, at: number): number {
+  #readLength(bytes: Buffer, at: number): number {
     const length = bytes.readUInt32BE(at + 1);
     if (bytes[at] !== 0 || length > MAX_MESSAGE) {
-      throw new ConnectError(`a message of ${length} bytes cannot be read`, Code.Internal);
+      throw new ConnectError(`cannot read a compressed or oversized message (${length} bytes)`, Code.Internal);
     }
     return length;
   }
@@ -162,30 +160,30 @@ export class GrpcStream {
     });
   }
 
-  /** What cannot be understood ends the stream. */
-  #guarded(hear: () => void): void {
-    if (this.#isOver) {
+  /** Ends the stream if `action` throws. */
+  #guarded(action: () => void): void {
+    if (this.#isEnded) {
       return;
     }
     try {
-      hear();
+      action();
     } catch (error) {
       this.#end(error);
     }
   }
 
   #end(error: unknown): void {
-    if (!this.#isOver) {
-      this.#isOver = true;
+    if (!this.#isEnded) {
+      this.#isEnded = true;
       this.#unsent.clear();
       this.#read = [];
       this.#stream?.close(http2.constants.NGHTTP2_CANCEL);
-      this.#hearer.ended(error);
+      this.#listener.onEnd(error);
     }
   }
 }
 
-/** Messages as they are sent, copied once. */
+/** Frames messages into one buffer, copying each once. */
 function framed(messages: readonly Uint8Array[]): Buffer {
   const length = messages.reduce((sum, message) => sum + PREFIX + message.length, 0);
   const bytes = Buffer.allocUnsafe(length);

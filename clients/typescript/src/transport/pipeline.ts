@@ -16,149 +16,153 @@ import {
   PipelineResponseSchema,
 } from "../gen/claimlock/v1/coordination_pb.js";
 import { onAbort } from "../util/signals.js";
-import { Alarm, now, toWire } from "../util/time.js";
+import { DeadlineTimer, now, toWire } from "../util/time.js";
 import type { Connection } from "./connection.js";
 import {
   CREDENTIAL_INVALID,
   deadlineExceeded,
-  failureOf,
-  failureOfAnswer,
+  fromCallError,
+  toClaimlockError,
   tooLarge,
   unknownOutcome,
 } from "./failure.js";
-import { GrpcStream, type Hearer, MAX_MESSAGE } from "./grpc-stream.js";
-import type { Caller } from "./rpc-client.js";
+import { GrpcStream, type GrpcStreamListener, MAX_MESSAGE } from "./grpc-stream.js";
+import type { RpcClient } from "./rpc-client.js";
 
 const PATH = `/${CoordinationService.typeName}/${CoordinationService.method.pipeline.name}`;
-/** Where the service has no such streams, being older than this client say, it is asked for one again after this. */
-const ASKED_FOR_AGAIN_AFTER = 60_000;
-/** A stream is closed once it has had no call for so long, or for up to twice that. */
-const CLOSED_AFTER = 30_000;
-/** Calls that wait on one stream, at most: fewer than a service reads before it has answered some. */
-const MOST_WAITING = 9_000;
-/** The longest time that a call is given, as one by itself. */
-const LONGEST_TIMEOUT = 99_999_999;
-/** The reason of a call's error where the service is about to end. */
+/** How long to use unary RPCs after finding that the server does not implement Pipeline. */
+const UNARY_FALLBACK_PERIOD = 60_000;
+/** An idle stream is closed after one to two of these periods. */
+const IDLE_TIMEOUT = 30_000;
+/** Below the server's limit on in-flight requests per stream. */
+const MAX_WAITERS_PER_STREAM = 9_000;
+/** The same limit as for a unary RPC. */
+const MAX_TIMEOUT = 99_999_999;
+/** The error reason during a server's graceful shutdown. */
 const DRAINING = "DRAINING";
 
-/** What a call is told: its answer, why there is none, or nothing where it is to go by itself. */
-type Told = PipelineResponse["result"] | ClaimlockError | undefined;
+/** A response, an error, or undefined to fall back to a unary RPC. */
+type CallResult = PipelineResponse["result"] | ClaimlockError | undefined;
 
 /**
- * Calls over streams, where the settings ask for that. All that are answered at once share one. Those that may wait have others, on
- * which they can fill all the room that there is without being in the way of what they wait for. Each stream is opened by the first
- * call for it, and by the next one after it broke or began to drain. Whatever waits for an answer on one that breaks fails as a call
- * does whose connection broke, and is tried again like that.
+ * Multiplexes calls over Pipeline streams. Calls that do not wait share one stream. Waiting calls use others, so that
+ * they cannot block the release they are waiting for.
+ *
+ * Streams open on demand, and are replaced when they break or drain. Calls on a broken stream are retried like any
+ * other connection failure.
  */
 export class Pipeline {
-  readonly #caller: Caller;
+  readonly #rpc: RpcClient;
   readonly #connection: Connection;
   #stream: CallStream | undefined;
-  #ofThoseThatWait: CallStream[] = [];
+  #waiterStreams: CallStream[] = [];
   #lastRequestId = 0n;
-  /** Until then all calls go by themselves. */
-  #aloneUntil = 0;
+  #unaryUntil = 0;
 
-  constructor(caller: Caller, connection: Connection) {
-    this.#caller = caller;
+  constructor(rpc: RpcClient, connection: Connection) {
+    this.#rpc = rpc;
     this.#connection = connection;
   }
 
-  /** What comes of a call over the stream. Nothing where it is to go by itself. */
-  async ask<I extends DescMessage, O extends DescMessage>(
+  /** Sends a call. Returns undefined if it must be sent as a unary RPC instead. */
+  async send<I extends DescMessage, O extends DescMessage>(
     method: DescMethodUnary<I, O>,
     message: MessageShape<I>,
-    limit: number,
+    deadline: number,
     signal: AbortSignal | undefined,
   ): Promise<MessageShape<O> | ClaimlockError | undefined> {
-    if (now() < this.#aloneUntil) {
+    if (now() < this.#unaryUntil) {
       return undefined;
     }
     this.#lastRequestId += 1n;
     const call = { case: method.localName, value: message } as unknown as PipelineRequest["call"];
-    const stream = waits(message) ? this.#streamToWaitOn() : this.#streamOfOthers();
-    const told = await stream.ask(this.#lastRequestId, call, limit, signal);
-    if (told === undefined || told instanceof ClaimlockError) {
-      return told;
+    const stream = waits(message) ? this.#waiterStream() : this.#mainStream();
+    const result = await stream.send(this.#lastRequestId, call, deadline, signal);
+    if (result === undefined || result instanceof ClaimlockError) {
+      return result;
     }
-    if (told.case === "error") {
-      return failureOfAnswer(told.value);
+    if (result.case === "error") {
+      return fromCallError(result.value);
     }
-    return told.case === method.localName ? (told.value as unknown as MessageShape<O>) : unknownOutcome(method.name);
+    return result.case === method.localName
+      ? (result.value as unknown as MessageShape<O>)
+      : unknownOutcome(method.name);
   }
 
-  #streamOfOthers(): CallStream {
-    if (!this.#stream?.takesMore) {
+  #mainStream(): CallStream {
+    if (!this.#stream?.acceptsCalls) {
       this.#stream = this.#open();
     }
     return this.#stream;
   }
 
-  /** One with room for another call that waits. */
-  #streamToWaitOn(): CallStream {
-    this.#ofThoseThatWait = this.#ofThoseThatWait.filter((stream) => stream.takesMore);
-    let withRoom = this.#ofThoseThatWait.find((stream) => stream.inFlight < MOST_WAITING);
-    if (withRoom === undefined) {
-      withRoom = this.#open();
-      this.#ofThoseThatWait.push(withRoom);
+  #waiterStream(): CallStream {
+    this.#waiterStreams = this.#waiterStreams.filter((stream) => stream.acceptsCalls);
+    let available = this.#waiterStreams.find((stream) => stream.inFlight < MAX_WAITERS_PER_STREAM);
+    if (available === undefined) {
+      available = this.#open();
+      this.#waiterStreams.push(available);
     }
-    return withRoom;
+    return available;
   }
 
   #open(): CallStream {
-    return new CallStream(this.#caller, this.#connection, () => {
-      this.#aloneUntil = now() + ASKED_FOR_AGAIN_AFTER;
+    return new CallStream(this.#rpc, this.#connection, () => {
+      this.#unaryUntil = now() + UNARY_FALLBACK_PERIOD;
     });
   }
 }
 
-/** Whether a call may be answered late, because of others. */
+/** Whether the request may block on the server. */
 function waits(message: object): boolean {
   const wait = "wait" in message ? (message.wait as Duration | undefined) : undefined;
   return wait !== undefined && (wait.seconds > 0n || wait.nanos > 0);
 }
 
-/** A call that waits for its answer. */
-interface Asked {
-  readonly limit: number;
-  readonly tell: (told: Told) => void;
+interface PendingCall {
+  readonly deadline: number;
+  readonly settle: (result: CallResult) => void;
 }
 
 /** One stream, and the calls in flight on it. */
-class CallStream implements Hearer {
-  takesMore = true;
+class CallStream implements GrpcStreamListener {
+  acceptsCalls = true;
   readonly #endpoint: string;
   readonly #stream: GrpcStream;
-  readonly #asked = new Map<bigint, Asked>();
-  /** One for all calls, set for the first of them to be late: a timer for each would cost more than all else here. */
-  readonly #late: Alarm;
-  #lateAt = Number.POSITIVE_INFINITY;
-  readonly #idle: Alarm;
+  readonly #pending = new Map<bigint, PendingCall>();
+  /** One timer for the earliest deadline. A timer per call would dominate the cost. */
+  readonly #deadlineTimer: DeadlineTimer;
+  #nextDeadline = Number.POSITIVE_INFINITY;
+  readonly #idle: DeadlineTimer;
   #wasUsed = false;
   #isOpened = false;
-  #isHeard = false;
-  readonly #isUnknown: () => void;
+  #hasResponse = false;
+  readonly #onUnimplemented: () => void;
 
-  /** Opens it. `isUnknown` is called where the service has no such streams. */
-  constructor(caller: Caller, connection: Connection, isUnknown: () => void) {
-    this.#endpoint = caller.endpoint;
-    this.#isUnknown = isUnknown;
-    // Whoever waits for an answer keeps the process from ending, and the stream does not.
-    this.#late = new Alarm({ keepsAlive: true, isPatient: true }, () => this.#tellTheLate());
-    this.#idle = new Alarm({ keepsAlive: false }, () => this.#lookWhetherItIsUsed());
-    this.#idle.set(now() + CLOSED_AFTER);
-    this.#stream = new GrpcStream(connection, PATH, caller.headers(), this);
+  constructor(rpc: RpcClient, connection: Connection, onUnimplemented: () => void) {
+    this.#endpoint = rpc.endpoint;
+    this.#onUnimplemented = onUnimplemented;
+    // Pending calls keep the process alive; an idle stream does not.
+    this.#deadlineTimer = new DeadlineTimer({ keepsAlive: true, graceAfterStall: true }, () => this.#expireCalls());
+    this.#idle = new DeadlineTimer({ keepsAlive: false }, () => this.#closeIfIdle());
+    this.#idle.set(now() + IDLE_TIMEOUT);
+    this.#stream = new GrpcStream(connection, PATH, rpc.headers(), this);
   }
 
-  ask(requestId: bigint, call: PipelineRequest["call"], limit: number, signal?: AbortSignal): Promise<Told> | Told {
-    const left = limit - now();
+  send(
+    requestId: bigint,
+    call: PipelineRequest["call"],
+    deadline: number,
+    signal?: AbortSignal,
+  ): Promise<CallResult> | CallResult {
+    const left = deadline - now();
     if (signal?.aborted) {
       return new Cancelled(signal.reason);
     }
     if (left <= 0) {
       return deadlineExceeded(this.#endpoint);
     }
-    const timeout = toWire(Math.min(Math.max(1, left), LONGEST_TIMEOUT), "timeout");
+    const timeout = toWire(Math.min(Math.max(1, left), MAX_TIMEOUT), "timeout");
     let message: Uint8Array;
     try {
       message = toBinary(PipelineRequestSchema, {
@@ -168,7 +172,7 @@ class CallStream implements Hearer {
         call,
       });
     } catch (error) {
-      return failureOf(error, this.#endpoint);
+      return toClaimlockError(error, this.#endpoint);
     }
     if (message.byteLength > MAX_MESSAGE) {
       return tooLarge(message.byteLength);
@@ -176,126 +180,126 @@ class CallStream implements Hearer {
     this.#wasUsed = true;
     this.#stream.send(requestId, message);
     return new Promise((resolve) => {
-      const unlisten = onAbort(signal, () => this.#giveUp(requestId, new Cancelled(signal?.reason)));
-      const tell = (told: Told) => {
+      const unlisten = onAbort(signal, () => this.#cancel(requestId, new Cancelled(signal?.reason)));
+      const settle = (result: CallResult) => {
         unlisten();
-        resolve(told);
+        resolve(result);
       };
-      this.#asked.set(requestId, { limit, tell });
-      if (limit < this.#lateAt) {
-        this.#lateAt = limit;
-        this.#late.set(limit);
+      this.#pending.set(requestId, { deadline, settle });
+      if (deadline < this.#nextDeadline) {
+        this.#nextDeadline = deadline;
+        this.#deadlineTimer.set(deadline);
       }
     });
   }
 
   get inFlight(): number {
-    return this.#asked.size;
+    return this.#pending.size;
   }
 
-  opened(): void {
+  onOpen(): void {
     this.#isOpened = true;
   }
 
-  heard(message: Uint8Array): void {
-    this.#isHeard = true;
+  onMessage(message: Uint8Array): void {
+    this.#hasResponse = true;
     const { requestId, result } = fromBinary(PipelineResponseSchema, message);
     const reason = result.case === "error" ? result.value.reason : "";
-    // The client may have another credential by now, and nothing was done for this one.
-    const isOfCredential = reason === CREDENTIAL_INVALID;
-    if (isOfCredential || reason === DRAINING) {
-      // The others on it finish; whoever comes from now on finds a new one, perhaps with a new credential.
-      this.takesMore = false;
+    // The call had no effect, and the credential may have been rotated since the stream opened.
+    const isCredentialError = reason === CREDENTIAL_INVALID;
+    if (isCredentialError || reason === DRAINING) {
+      // In-flight calls finish here. New calls open a new stream with the current credential.
+      this.acceptsCalls = false;
     }
-    this.#tell(requestId, isOfCredential ? undefined : result);
+    this.#settle(requestId, isCredentialError ? undefined : result);
   }
 
-  ended(error: unknown): void {
-    this.takesMore = false;
+  onEnd(error: unknown): void {
+    this.acceptsCalls = false;
     this.#idle.clear();
-    const told = this.#whatIsToldOf(error);
-    for (const requestId of [...this.#asked.keys()]) {
-      this.#tell(requestId, told);
+    const result = this.#resultAfterEnd(error);
+    for (const requestId of [...this.#pending.keys()]) {
+      this.#settle(requestId, result);
     }
   }
 
-  /** What its end means for those that wait on it. */
-  #whatIsToldOf(error: unknown): Told {
+  /** The result for calls still pending when the stream ends. */
+  #resultAfterEnd(error: unknown): CallResult {
     if (error === undefined) {
-      return this.#broken("the service closed it");
+      return this.#broken("closed by the server");
     }
-    const failure = failureOf(error, this.#endpoint);
+    const failure = toClaimlockError(error, this.#endpoint);
     if (failure.kind === "UNIMPLEMENTED") {
-      this.#isUnknown();
+      this.#onUnimplemented();
       return undefined;
     }
-    const wasRefused = !this.#isOpened || (failure.nothingHappened && !this.#isHeard);
+    const wasRefused = !this.#isOpened || (failure.nothingHappened && !this.#hasResponse);
     if (wasRefused && (failure.kind === "QUOTA" || failure.kind === "UNAUTHENTICATED")) {
-      // That is of the stream, or of the credential that it was opened with, and not of any call.
+      // The error concerns the stream or its credential, not an individual call.
       return undefined;
     }
     if (!this.#isOpened) {
-      // Nothing was taken: each call fails as it would have by itself.
+      // No call was accepted, so each fails as a unary RPC would have.
       return failure;
     }
     switch (failure.kind) {
       case "UNAVAILABLE":
         return failure;
       case "INVALID":
-        // Something on it could not be read, and nobody knows which call that was.
+        // The server could not decode a message, and it is unknown which one.
         return undefined;
       default:
-        // One that was refused as a whole took no call. Any other end says nothing of what became of each.
+        // A refused stream ran no calls. Otherwise their outcomes are unknown.
         return wasRefused ? failure : this.#broken(failure.message);
     }
   }
 
   #broken(why: string): ClaimlockError {
-    return new ClaimlockError("UNAVAILABLE", `${this.#endpoint}: the stream that carries calls broke: ${why}`);
+    return new ClaimlockError("UNAVAILABLE", `${this.#endpoint}: pipeline stream failed: ${why}`);
   }
 
-  #tell(requestId: bigint, told: Told): void {
-    // Whoever gave up does not wait any more.
-    const asked = this.#asked.get(requestId);
-    this.#asked.delete(requestId);
-    if (this.#asked.size === 0) {
-      this.#late.clear();
-      this.#lateAt = Number.POSITIVE_INFINITY;
+  #settle(requestId: bigint, result: CallResult): void {
+    // A cancelled call has already been removed.
+    const pending = this.#pending.get(requestId);
+    this.#pending.delete(requestId);
+    if (this.#pending.size === 0) {
+      this.#deadlineTimer.clear();
+      this.#nextDeadline = Number.POSITIVE_INFINITY;
     }
-    asked?.tell(told);
+    pending?.settle(result);
   }
 
-  /** Takes a call back, or has the service do so that was sent it, and tells whoever made it. */
-  #giveUp(requestId: bigint, why: ClaimlockError): void {
-    if (!this.#stream.takeBack(requestId)) {
+  /** Fails a call, and either dequeues it or cancels it on the server. */
+  #cancel(requestId: bigint, why: ClaimlockError): void {
+    if (!this.#stream.cancelUnsent(requestId)) {
       const cancel = create(PipelineRequestSchema, { requestId, call: { case: "cancel", value: {} } });
       this.#stream.send(requestId, toBinary(PipelineRequestSchema, cancel));
     }
-    this.#tell(requestId, why);
+    this.#settle(requestId, why);
   }
 
-  #tellTheLate(): void {
+  #expireCalls(): void {
     const time = now();
     let next = Number.POSITIVE_INFINITY;
-    for (const [requestId, { limit }] of this.#asked) {
-      if (limit <= time) {
-        this.#giveUp(requestId, deadlineExceeded(this.#endpoint));
+    for (const [requestId, { deadline }] of this.#pending) {
+      if (deadline <= time) {
+        this.#cancel(requestId, deadlineExceeded(this.#endpoint));
       } else {
-        next = Math.min(next, limit);
+        next = Math.min(next, deadline);
       }
     }
-    if (this.#asked.size > 0) {
-      this.#lateAt = next;
-      this.#late.set(next);
+    if (this.#pending.size > 0) {
+      this.#nextDeadline = next;
+      this.#deadlineTimer.set(next);
     }
   }
 
-  #lookWhetherItIsUsed(): void {
-    if (this.#wasUsed || this.#asked.size > 0) {
+  #closeIfIdle(): void {
+    if (this.#wasUsed || this.#pending.size > 0) {
       this.#wasUsed = false;
-      this.#idle.set(now() + CLOSED_AFTER);
+      this.#idle.set(now() + IDLE_TIMEOUT);
     } else {
-      this.takesMore = false;
+      this.acceptsCalls = false;
       this.#stream.close();
     }
   }

@@ -3,40 +3,39 @@ import type { Duration } from "@bufbuild/protobuf/wkt";
 import type { Transport } from "@connectrpc/connect";
 import { createGrpcTransport } from "@connectrpc/connect-node";
 import { Cancelled, ClaimlockError } from "../errors.js";
-import type { CheckedSettings } from "../settings.js";
+import type { ResolvedSettings } from "../settings.js";
 import type { CallOptions } from "../types.js";
 import { onAbort } from "../util/signals.js";
-import { Alarm, fromWire, now, sleep, throwIfAborted, toWire } from "../util/time.js";
+import { DeadlineTimer, fromWire, now, sleep, throwIfAborted, toWire } from "../util/time.js";
 import { Connection } from "./connection.js";
-import { deadlineExceeded, failureOf, neverSent, TIME_IS_UP, tooLarge } from "./failure.js";
+import { DEADLINE_EXCEEDED, deadlineExceeded, neverSent, toClaimlockError, tooLarge } from "./failure.js";
 import { MAX_MESSAGE } from "./grpc-stream.js";
 import { Pipeline } from "./pipeline.js";
 import { activeContext, prepareTraces } from "./trace.js";
 
-/** The pause before the first repeat at most, which doubles with each, up to the last. */
-const FIRST_PAUSE = 50;
-export const LONGEST_PAUSE = 2000;
-/** The same for a call that waits: a place in a queue is kept for three seconds for the same token to come back to. */
-const LONGEST_PAUSE_OF_A_WAITER = 500;
-/** A try that lasted for longer was on a connection over which the service answered pings. */
-const IS_FOUND_DEAD_WITHIN = 6000;
-/** With less time than this a call is not tried again. */
-const SHORTEST_TRY = 20;
-/** Below this, a message is not measured before it is sent. */
-const SURELY_SMALL = 16 * 1024 * 1024;
-/** The longest timeout that a gRPC header has room for in milliseconds. */
-const LONGEST_TIMEOUT = 99_999_999;
+/** The backoff ceiling starts here and doubles with each retry. */
+const INITIAL_BACKOFF = 50;
+export const MAX_BACKOFF = 2000;
+/** Lower for waiting calls, because the server keeps a queue position for only 3 s. */
+const MAX_WAITER_BACKOFF = 500;
+/** If an attempt lasted longer than this, the server was responding to pings. */
+const DEAD_CONNECTION_TIMEOUT = 6000;
+/** A call is not retried with less time left than this. */
+const MIN_ATTEMPT_TIME = 20;
+/** Smaller messages skip the exact size check. */
+const SIZE_CHECK_THRESHOLD = 16 * 1024 * 1024;
+/** The largest `grpc-timeout` that can be expressed in milliseconds. */
+const MAX_TIMEOUT = 99_999_999;
 
-/** Makes calls: each with a deadline, and repeated with the same token where the service is away. */
-export class Caller {
-  readonly settings: CheckedSettings;
+/** Sends unary RPCs with deadlines and retries. */
+export class RpcClient {
+  readonly settings: ResolvedSettings;
   readonly #connection: Connection;
   readonly transport: Transport;
-  /** Only where calls go over it. */
   readonly #pipeline: Pipeline | undefined;
   #isClosed = false;
 
-  constructor(settings: CheckedSettings) {
+  constructor(settings: ResolvedSettings) {
     this.settings = settings;
     this.#connection = new Connection(settings);
     this.transport = createGrpcTransport({
@@ -59,7 +58,7 @@ export class Caller {
     this.#connection.close();
   }
 
-  /** The headers that say who asks. */
+  /** Request metadata: user agent, credential and trace context. */
   headers(): Headers {
     const headers = new Headers({ "user-agent": "claimlock-typescript" });
     const credential = this.settings.credential.value;
@@ -74,8 +73,8 @@ export class Caller {
   }
 
   /**
-   * Calls until an answer comes, or the service has not been heard of, or its tenant over a quota, for as long as a call may
-   * take. A call that waits waits that much longer, and a repeat of it for as long as is left.
+   * Sends a request, retrying UNAVAILABLE and quota errors with the same token for up to `timeout`. A request's `wait`
+   * extends the deadline, and each retry carries the remaining wait.
    */
   async call<I extends DescMessage, O extends DescMessage>(
     method: DescMethodUnary<I, O>,
@@ -87,60 +86,59 @@ export class Caller {
     const waits = fromWire(waiting.wait);
     const waitsUntil = now() + waits;
     const limit = waitsUntil + timeout;
-    const tries = new Tries(timeout, limit, waits > 0);
+    const retries = new RetryBudget(timeout, limit, waits > 0);
     let earlier: ClaimlockError | undefined;
-    const waitLess = () => {
+    const updateWait = () => {
       if (waits > 0) {
         const left = waitsUntil - now();
-        // A new message each time: the one before may still be on its way.
+        // Copy the message: the previous attempt may still be sending it.
         message = { ...message, wait: left > 0 ? toWire(left, "wait") : undefined };
       }
     };
     for (;;) {
       const tried = now();
-      const credential = this.settings.credential.number;
-      let answer = await this.#pipeline?.ask(method, message, limit, signal);
-      if (answer === undefined) {
+      const credential = this.settings.credential.generation;
+      let result = await this.#pipeline?.send(method, message, limit, signal);
+      if (result === undefined) {
         if (this.#pipeline !== undefined) {
-          // It may have waited on the stream.
-          waitLess();
+          // Part of the wait may have been spent on the stream.
+          updateWait();
         }
-        answer = await this.#try(method, message, limit, signal);
+        result = await this.#attempt(method, message, limit, signal);
       }
-      if (!(answer instanceof ClaimlockError)) {
-        return answer;
+      if (!(result instanceof ClaimlockError)) {
+        return result;
       }
-      if (answer.kind === "UNAUTHENTICATED" && this.settings.credential.isRenewedSince(credential)) {
-        // Nothing was done for it, and the next try goes with the new one.
-        waitLess();
+      if (result.kind === "UNAUTHENTICATED" && this.settings.credential.hasRotatedSince(credential)) {
+        // The request had no effect. Retry with the rotated credential.
+        updateWait();
         continue;
       }
-      const failure = afterOthers(answer, earlier);
-      // Over a quota the service says when there is room again.
-      const isOverQuota = answer.kind === "QUOTA" && answer.retryAfter !== undefined;
-      const isWorthIt = (answer.kind === "UNAVAILABLE" || isOverQuota) && !this.#isClosed;
-      const pause = isWorthIt ? tries.pause(tried, now(), answer.retryAfter) : undefined;
+      const failure = mergeFailures(result, earlier);
+      const isOverQuota = result.kind === "QUOTA" && result.retryAfter !== undefined;
+      const isRetryable = (result.kind === "UNAVAILABLE" || isOverQuota) && !this.#isClosed;
+      const pause = isRetryable ? retries.pause(tried, now(), result.retryAfter) : undefined;
       if (pause === undefined) {
         throw failure;
       }
-      // And nothing happened.
+      // A quota rejection has no effect, so keep the earlier failure.
       earlier = isOverQuota ? earlier : failure;
       await sleep(pause, signal);
-      waitLess();
+      updateWait();
     }
   }
 
   #check(schema: DescMessage, message: MessageShape<DescMessage>, timeout: number, signal?: AbortSignal): void {
     if (this.#isClosed) {
-      throw refused("CLOSED", "this client was closed: make a new one");
+      throw invalidCall("CLOSED", "client is closed; create a new one");
     }
     if (!Number.isFinite(timeout) || timeout <= 0) {
-      throw refused("INVALID_FIELD", `timeout is ${timeout}: give it in milliseconds, more than 0`);
+      throw invalidCall("INVALID_FIELD", `timeout must be a positive number of milliseconds, got ${timeout}`);
     }
     if (signal?.aborted) {
       throw new Cancelled(signal.reason, { nothingHappened: true });
     }
-    if (bytesIn(message) > SURELY_SMALL) {
+    if (bytesIn(message) > SIZE_CHECK_THRESHOLD) {
       const size = toBinary(schema, message).byteLength;
       if (size > MAX_MESSAGE) {
         throw tooLarge(size);
@@ -148,19 +146,19 @@ export class Caller {
     }
   }
 
-  async #try<I extends DescMessage, O extends DescMessage>(
+  async #attempt<I extends DescMessage, O extends DescMessage>(
     method: DescMethodUnary<I, O>,
     message: MessageShape<I>,
     limit: number,
     signal: AbortSignal | undefined,
   ): Promise<MessageShape<O> | ClaimlockError> {
-    const ending = new AbortController();
+    const controller = new AbortController();
     let isLate = false;
-    const deadline = new Alarm({ keepsAlive: true, isPatient: true }, () => {
+    const deadline = new DeadlineTimer({ keepsAlive: true, graceAfterStall: true }, () => {
       isLate = true;
-      ending.abort();
+      controller.abort();
     });
-    const unlisten = onAbort(signal, () => ending.abort());
+    const unlisten = onAbort(signal, () => controller.abort());
     deadline.set(limit);
     const requests = this.#connection.requests;
     const late = () => (this.#connection.requests > requests ? deadlineExceeded : neverSent)(this.endpoint);
@@ -176,16 +174,16 @@ export class Caller {
       if (left <= 0) {
         return neverSent(this.endpoint);
       }
-      headers.set("grpc-timeout", `${Math.min(Math.max(1, Math.floor(left)), LONGEST_TIMEOUT)}m`);
+      headers.set("grpc-timeout", `${Math.min(Math.max(1, Math.floor(left)), MAX_TIMEOUT)}m`);
       const init = message as Parameters<typeof this.transport.unary<I, O>>[4];
-      const response = await this.transport.unary(method, ending.signal, undefined, headers, init);
+      const response = await this.transport.unary(method, controller.signal, undefined, headers, init);
       return response.message;
     } catch (error) {
       if (signal?.aborted) {
         return new Cancelled(signal.reason);
       }
-      const failure = isLate ? late() : failureOf(error, this.endpoint);
-      // The service ends a call on its own where it was cut off by the time that it was given.
+      const failure = isLate ? late() : toClaimlockError(error, this.endpoint);
+      // The server also cancels the call when its deadline passes.
       return failure.kind === "DEFECT" && now() >= limit ? late() : failure;
     } finally {
       deadline.clear();
@@ -194,19 +192,18 @@ export class Caller {
   }
 }
 
-/** A failure of a call that was tried before. */
-function afterOthers(failure: ClaimlockError, earlier: ClaimlockError | undefined): ClaimlockError {
-  if (earlier !== undefined && failure.reason === TIME_IS_UP) {
-    // Why the tries before failed says more than that the time is up.
-    return copied(earlier, { nothingHappened: earlier.nothingHappened && failure.nothingHappened });
+/** Combines the latest failure with that of an earlier attempt. */
+function mergeFailures(failure: ClaimlockError, earlier: ClaimlockError | undefined): ClaimlockError {
+  if (earlier !== undefined && failure.reason === DEADLINE_EXCEEDED) {
+    // The earlier failure is more informative than a timeout.
+    return copyError(earlier, { nothingHappened: earlier.nothingHappened && failure.nothingHappened });
   }
-  // What became of an earlier try is unknown, whatever this one was told.
+  // An earlier attempt may have taken effect even if this one did not.
   const isUnknown = earlier !== undefined && !earlier.nothingHappened;
-  return isUnknown && failure.nothingHappened ? copied(failure, { nothingHappened: false }) : failure;
+  return isUnknown && failure.nothingHappened ? copyError(failure, { nothingHappened: false }) : failure;
 }
 
-/** The same failure, with what is known of its effect. */
-export function copied(failure: ClaimlockError, { nothingHappened }: { nothingHappened: boolean }): ClaimlockError {
+export function copyError(failure: ClaimlockError, { nothingHappened }: { nothingHappened: boolean }): ClaimlockError {
   if (failure instanceof Cancelled) {
     return new Cancelled(failure.cause, { nothingHappened });
   }
@@ -214,11 +211,11 @@ export function copied(failure: ClaimlockError, { nothingHappened }: { nothingHa
   return new ClaimlockError(kind, message, { reason, retryAfter, fields, cause, nothingHappened });
 }
 
-function refused(reason: string, message: string): ClaimlockError {
+function invalidCall(reason: string, message: string): ClaimlockError {
   return new ClaimlockError("INVALID", message, { reason, nothingHappened: true });
 }
 
-/** The bytes that a message holds in fields of bytes, wherever they are. */
+/** The total size of a message's bytes fields, at any depth. */
 function bytesIn(value: unknown): number {
   if (value instanceof Uint8Array) {
     return value.byteLength;
@@ -228,49 +225,49 @@ function bytesIn(value: unknown): number {
     : 0;
 }
 
-/** How long a call is tried. */
-export class Tries {
+/** Decides whether and when a call is retried. */
+export class RetryBudget {
   readonly #callTimeout: number;
   readonly #limit: number;
   readonly #waits: boolean;
-  #heard: number;
-  #pauses = new Pauses();
+  #lastContact: number;
+  #backoff = new Backoff();
 
-  /** The service may not be unheard of for longer than the call timeout; whatever is heard, it ends at the limit. */
+  /** Retries stop after `callTimeout` without contact with the server, or at `limit` if that is sooner. */
   constructor(callTimeout: number, limit: number, waits: boolean, started = now()) {
     this.#callTimeout = callTimeout;
     this.#limit = limit;
     this.#waits = waits;
-    this.#heard = started;
+    this.#lastContact = started;
   }
 
-  /** The pause after a try that failed, if there is to be another. */
-  pause(tried: number, at: number, askedFor: number | undefined): number | undefined {
-    if (this.#waits && at - tried > IS_FOUND_DEAD_WITHIN) {
-      this.#heard = at;
-      this.#pauses = new Pauses();
+  /** The delay before the next attempt, or undefined to stop retrying. */
+  pause(tried: number, at: number, retryAfter: number | undefined): number | undefined {
+    if (this.#waits && at - tried > DEAD_CONNECTION_TIMEOUT) {
+      this.#lastContact = at;
+      this.#backoff = new Backoff();
     }
-    const giveUp = Math.min(this.#heard + this.#callTimeout, this.#limit);
-    return this.#pauses.next(askedFor, giveUp - at, this.#waits ? LONGEST_PAUSE_OF_A_WAITER : LONGEST_PAUSE);
+    const deadline = Math.min(this.#lastContact + this.#callTimeout, this.#limit);
+    return this.#backoff.next(retryAfter, deadline - at, this.#waits ? MAX_WAITER_BACKOFF : MAX_BACKOFF);
   }
 }
 
-/** The pauses between repeats: random, so that callers who failed together do not come back together. */
-export class Pauses {
-  #repeats = 0;
+/** Exponential backoff with full jitter. */
+export class Backoff {
+  #retries = 0;
 
   /**
-   * No shorter than what the service asked for. None where no time is left for another try; before that, what is left is halved
-   * at most, as it is worth trying to its end.
+   * Returns `retryAfter` plus jitter, or undefined if no time is left for another attempt. Jitter uses at most half of
+   * the remaining time, so that retries continue until the deadline.
    */
-  next(askedFor: number | undefined, left: number, longest: number): number | undefined {
-    const least = askedFor ?? 0;
-    const room = left - least;
-    if (room < SHORTEST_TRY) {
+  next(retryAfter: number | undefined, left: number, longest: number): number | undefined {
+    const least = retryAfter ?? 0;
+    const slack = left - least;
+    if (slack < MIN_ATTEMPT_TIME) {
       return undefined;
     }
-    const most = Math.min(FIRST_PAUSE * 2 ** Math.min(this.#repeats, 16), longest, room / 2);
-    this.#repeats += 1;
+    const most = Math.min(INITIAL_BACKOFF * 2 ** Math.min(this.#retries, 16), longest, slack / 2);
+    this.#retries += 1;
     return least + most * Math.random();
   }
 }

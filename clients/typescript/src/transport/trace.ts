@@ -1,16 +1,16 @@
-/** What goes along with a call for the sake of traces: header names and values. */
+/** Trace propagation headers. */
 export type TraceContext = Record<string, string>;
 
 type Inject = (into: TraceContext) => void;
 
 let injecting: Promise<Inject> | undefined;
 
-/** Looks for `@opentelemetry/api`, so that no call waits for that. */
+/** Preloads `@opentelemetry/api`, so that the first call does not wait for the import. */
 export function prepareTraces(): void {
   injecting ??= load();
 }
 
-/** The active context, as the propagators that the application set up have it; nothing without `@opentelemetry/api`. */
+/** Headers for the active context, from the application's propagators. Empty without `@opentelemetry/api`. */
 export async function activeContext(): Promise<TraceContext> {
   injecting ??= load();
   const carrier: TraceContext = {};
@@ -23,7 +23,7 @@ async function load(): Promise<Inject> {
     const { context, propagation } = await import("@opentelemetry/api");
     return (carrier) => propagation.inject(context.active(), carrier);
   } catch {
-    // It is not installed.
+    // The optional dependency is not installed.
     return () => {};
   }
 }

@@ -21,7 +21,7 @@ import { fromWire, toWire } from "../util/time.js";
 const POLICIES = { takeOver: LeaseOverPolicy.TAKE_OVER, markUncertain: LeaseOverPolicy.MARK_UNCERTAIN } as const;
 const MODES = { exclusive: LockMode.EXCLUSIVE, shared: LockMode.SHARED } as const;
 
-/** A request as the contract has it, but for its wait. */
+/** Builds the protobuf request, except for `wait`. */
 export function claimRequest(request: ClaimRequest, tenant: string, token: string): WireClaimRequest {
   return create(WireClaimRequestSchema, {
     tenant,
@@ -37,7 +37,7 @@ export function claimRequest(request: ClaimRequest, tenant: string, token: strin
   });
 }
 
-/** What asks for a lock, but for its wait. */
+/** Builds the protobuf request, except for `wait`. */
 export function lockRequest(
   resource: string,
   options: LockOptions,
@@ -110,7 +110,7 @@ function content({ jsonBody, body, fingerprint }: ClaimRequest): WireClaimReques
 function oneOf<Names extends Record<string, number>>(names: Names, name: keyof Names & string, field: string): number {
   const number = names[name];
   if (number === undefined) {
-    throw invalid(field, `${JSON.stringify(name)} is none of ${Object.keys(names).join(", ")}`);
+    throw invalid(field, `unknown value ${JSON.stringify(name)}; expected one of: ${Object.keys(names).join(", ")}`);
   }
   return number;
 }

@@ -1,8 +1,8 @@
 import { setMaxListeners } from "node:events";
 
 /**
- * Listens to a signal until what is returned is called. One signal may be that of any number of calls, as that of a process which
- * shuts down is; Node takes more than ten for a leak.
+ * Adds an abort listener and returns a function that removes it. Disables Node's listener leak warning, because many
+ * calls may share one signal, such as a shutdown signal.
  */
 export function onAbort(signal: AbortSignal | undefined, aborted: () => void): () => void {
   if (signal === undefined) {

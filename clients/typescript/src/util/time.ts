@@ -7,13 +7,13 @@ export function now(): number {
   return performance.now();
 }
 
-/** A duration as the messages have it; nothing for nothing. */
+/** Converts milliseconds to a protobuf duration. */
 export function toWire(milliseconds: number | undefined, name: string): Duration | undefined {
   if (milliseconds === undefined) {
     return undefined;
   }
   if (!Number.isFinite(milliseconds) || milliseconds < 0) {
-    throw new ClaimlockError("INVALID", `${name} is ${milliseconds}: give it in milliseconds, 0 or more`, {
+    throw new ClaimlockError("INVALID", `${name} must be a non-negative number of milliseconds, got ${milliseconds}`, {
       reason: "INVALID_FIELD",
       fields: [{ field: name, description: "not a number of milliseconds" }],
       nothingHappened: true,
@@ -24,45 +24,44 @@ export function toWire(milliseconds: number | undefined, name: string): Duration
   return { $typeName: "google.protobuf.Duration", seconds: BigInt(seconds), nanos };
 }
 
-/** What is told as time left, in milliseconds; nothing told, or less than nothing, is none. */
+/** Converts a protobuf duration to milliseconds. A missing or negative duration becomes 0. */
 export function fromWire(duration: Duration | undefined): number {
   return duration === undefined ? 0 : Math.max(0, Number(duration.seconds) * 1000 + duration.nanos / 1e6);
 }
 
-/** Node's timers take no longer time: they fire at once. */
-const LONGEST_TIMER = 0x7fff_ffff;
-/** What fires this much later than it should was held up by this process itself. */
-const HELD_UP = 250;
-/** How long it then takes at most until what had come meanwhile is read. */
-const CATCHING_UP = 500;
+/** Node.js fires longer timers immediately. */
+const MAX_TIMER_DELAY = 0x7fff_ffff;
+/** A timer this late indicates that the event loop was blocked. */
+const STALL_THRESHOLD = 250;
+/** Time to process the I/O that arrived during a stall. */
+const STALL_GRACE = 500;
 
-/** What an alarm does beside ringing. */
-export interface AlarmOptions {
-  /** Whether it keeps the process from ending. */
+export interface TimerOptions {
+  /** Whether the timer keeps the process alive. */
   keepsAlive: boolean;
-  /** Whether it rings later where the process was held up, so that what came in time is read before. */
-  isPatient?: boolean;
+  /** Postpone once after an event loop stall, so that responses that arrived in time are read first. */
+  graceAfterStall?: boolean;
 }
 
 /**
- * Rings once the monotonic clock has come to a moment. Node's timers alone fire early by fractions, at once where they are far
- * away, and late where the process was held up.
+ * Fires at a deadline on the monotonic clock. Plain Node.js timers can fire slightly early, overflow on long delays,
+ * and fire late after a stall.
  */
-export class Alarm {
+export class DeadlineTimer {
   #timer: NodeJS.Timeout | undefined;
   #extended = false;
-  readonly #ring: () => void;
-  readonly #options: AlarmOptions;
+  readonly #callback: () => void;
+  readonly #options: TimerOptions;
 
-  constructor(options: AlarmOptions, ring: () => void) {
+  constructor(options: TimerOptions, callback: () => void) {
     this.#options = options;
-    this.#ring = ring;
+    this.#callback = callback;
   }
 
-  /** To ring at this moment, and no other. */
-  set(moment: number): void {
+  /** Replaces any previous deadline. */
+  set(deadline: number): void {
     this.#extended = false;
-    this.#wait(moment);
+    this.#wait(deadline);
   }
 
   clear(): void {
@@ -70,66 +69,66 @@ export class Alarm {
     this.#timer = undefined;
   }
 
-  #wait(moment: number): void {
+  #wait(deadline: number): void {
     clearTimeout(this.#timer);
-    const left = Math.max(0, Math.ceil(moment - now()));
-    this.#timer = setTimeout(() => this.#fired(moment), Math.min(left, LONGEST_TIMER));
+    const left = Math.max(0, Math.ceil(deadline - now()));
+    this.#timer = setTimeout(() => this.#fired(deadline), Math.min(left, MAX_TIMER_DELAY));
     if (!this.#options.keepsAlive) {
       this.#timer.unref();
     }
   }
 
-  #fired(moment: number): void {
-    const late = now() - moment;
+  #fired(deadline: number): void {
+    const late = now() - deadline;
     if (late < 0) {
-      this.#wait(moment);
-    } else if (this.#options.isPatient && late > HELD_UP && !this.#extended) {
+      this.#wait(deadline);
+    } else if (this.#options.graceAfterStall && late > STALL_THRESHOLD && !this.#extended) {
       this.#extended = true;
-      this.#wait(now() + CATCHING_UP);
+      this.#wait(now() + STALL_GRACE);
     } else {
       this.#timer = undefined;
-      this.#ring();
+      this.#callback();
     }
   }
 }
 
-/** Waits for so many milliseconds, or until the signal is aborted. */
+/** Sleeps, or rejects with `Cancelled` when the signal aborts. */
 export async function sleep(milliseconds: number, signal?: AbortSignal): Promise<void> {
   throwIfAborted(signal);
   const until = now() + milliseconds;
   await new Promise<void>((resolve, reject) => {
     const end = (settle: () => void) => {
-      alarm.clear();
+      timer.clear();
       unlisten();
       settle();
     };
     const unlisten = onAbort(signal, () => end(() => reject(new Cancelled(signal?.reason))));
-    const alarm = new Alarm({ keepsAlive: true }, () => end(resolve));
-    alarm.set(until);
+    const timer = new DeadlineTimer({ keepsAlive: true }, () => end(resolve));
+    timer.set(until);
   });
 }
 
-/** @throws Cancelled where the caller has given up. */
+/** @throws Cancelled if the signal is aborted. */
 export function throwIfAborted(signal: AbortSignal | undefined): void {
   if (signal?.aborted) {
     throw new Cancelled(signal.reason);
   }
 }
 
-/** What comes of it in time; nothing where that is too late. */
-export async function within<T>(
+/** Awaits a promise, or resolves to undefined on timeout. */
+export async function withTimeout<T>(
   milliseconds: number,
   promise: Promise<T>,
   options: { keepsAlive: boolean },
 ): Promise<T | undefined> {
-  let alarm: Alarm | undefined;
+  let timer: DeadlineTimer | undefined;
   const late = new Promise<undefined>((resolve) => {
-    alarm = new Alarm({ ...options, isPatient: true }, () => resolve(undefined));
-    alarm.set(now() + milliseconds);
+    timer = new DeadlineTimer({ ...options, graceAfterStall: true }, () => resolve(undefined));
+    timer.set(now() + milliseconds);
   });
   try {
     return await Promise.race([promise, late]);
   } finally {
-    alarm?.clear();
+    timer?.clear();
   }
 }

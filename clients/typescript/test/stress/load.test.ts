@@ -2,11 +2,11 @@ import assert from "node:assert/strict";
 import { setMaxListeners } from "node:events";
 import { afterEach, beforeEach, describe, it } from "node:test";
 import { Claimlock } from "../../src/index.js";
-import type { TestService } from "../../src/testing.js";
+import type { TestServer } from "../../src/testing.js";
 import { errorOf, pause, runScript, service, unique, until } from "../support.js";
 
 describe("a client under load", () => {
-  let running: TestService;
+  let running: TestServer;
   beforeEach(async () => {
     running = await service();
   });

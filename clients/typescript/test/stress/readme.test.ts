@@ -53,7 +53,7 @@ describe("the package", () => {
     const first = await output("A first claim");
     assert.match(first, /^\{\s+receipt: 1,.* false\n$/s);
     assert.equal(await output("A first claim"), first.replace("false", "true"));
-    assert.match(await output("A first lock"), /^nobody else is at it \d+n\n$/);
+    assert.match(await output("A first lock"), /^lock acquired \d+n\n$/);
   });
 
   async function checkTypes(source: string): Promise<void> {

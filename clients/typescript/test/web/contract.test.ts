@@ -8,7 +8,7 @@ import { Hono } from "hono";
 import { idempotency } from "../../src/express.js";
 import { BadOptions, idempotency as plugin } from "../../src/fastify.js";
 import { honoIdempotency, type IdempotencyOverrides, withIdempotency } from "../../src/fetch.js";
-import { overridden } from "../../src/http/options.js";
+import { mergeOptions } from "../../src/http/options.js";
 import { Claimlock, LockHeld } from "../../src/index.js";
 import { TestProxy } from "../../src/testing.js";
 import { adapters, fastifyListener, type Handler, listen, type Options } from "./adapters.js";
@@ -16,7 +16,7 @@ import { begin, eventually, gate, kindOf, send, serve, world } from "./support.j
 
 const here = world();
 const options = (overrides: IdempotencyOverrides<unknown> = {}): Options =>
-  overridden({ client: here.client, scope: () => 42, onLeaseOver: "take_over", onStoreError() {} }, overrides);
+  mergeOptions({ client: here.client, scope: () => 42, onLeaseOver: "take_over", onStoreError() {} }, overrides);
 const created = async () => new Response(randomUUID(), { status: 201, headers: { "X-Order": "1" } });
 const keyed = (key: string) =>
   new Request("http://localhost/", { method: "POST", headers: { "Idempotency-Key": key } });

@@ -1,6 +1,6 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { MalformedKey, parseKey, valuesOf } from "../../src/http/key.js";
+import { headerValues, MalformedKey, parseKey } from "../../src/http/key.js";
 
 test("a quoted key and the bare one are the same key", () => {
   assert.equal(parseKey(['"abc-1"']), "abc-1");
@@ -75,7 +75,7 @@ test("two headers are malformed, even where they agree", () => {
 
 test("each time that a header was sent counts, in whatever case its name was written", () => {
   const raw = ["Idempotency-Key", "a", "Host", "b", "idempotency-KEY", "c"];
-  assert.deepEqual(valuesOf(raw, "idempotency-key"), ["a", "c"]);
+  assert.deepEqual(headerValues(raw, "idempotency-key"), ["a", "c"]);
   // A value is not taken for a name.
-  assert.deepEqual(valuesOf(["Host", "Idempotency-Key", "X", "a"], "Idempotency-Key"), []);
+  assert.deepEqual(headerValues(["Host", "Idempotency-Key", "X", "a"], "Idempotency-Key"), []);
 });

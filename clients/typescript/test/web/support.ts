@@ -6,7 +6,7 @@ import type { AddressInfo } from "node:net";
 import { after, before } from "node:test";
 import { setTimeout as rest } from "node:timers/promises";
 import { Claimlock } from "../../src/index.js";
-import type { TestService } from "../../src/testing.js";
+import type { TestServer } from "../../src/testing.js";
 import { service as start } from "../support.js";
 
 /** What came back. */
@@ -32,8 +32,8 @@ export interface Sending {
 }
 
 /** A service for all tests of a file, and a client of it. */
-export function world(): { readonly client: Claimlock; readonly service: TestService } {
-  let service: TestService;
+export function world(): { readonly client: Claimlock; readonly service: TestServer } {
+  let service: TestServer;
   let client: Claimlock;
   before(async () => {
     service = await start();
