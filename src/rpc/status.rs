@@ -39,12 +39,7 @@ pub(super) fn from_failure(failure: Failure) -> Status {
         }
         Failure::DeadlineExceeded => deadline_exceeded(),
         Failure::Draining => draining(),
-        Failure::Cancelled => status(
-            Code::Cancelled,
-            "the call was cancelled",
-            "request cancelled",
-            None,
-        ),
+        Failure::Cancelled => status(Code::Cancelled, "request cancelled", "CANCELLED", None),
         Failure::ResponseLost => {
             tracing::error!(
                 subject = trace::current_subject(),
@@ -393,6 +388,7 @@ mod tests {
                 "INTERNAL",
                 false,
             ),
+            (Failure::Cancelled, Code::Cancelled, "CANCELLED", false),
         ];
         for (failure, code, reason, retries) in cases {
             let status = from_failure(failure);
