@@ -26,8 +26,8 @@ if _version_not_supported:
 
 
 class AdminServiceStub:
-    """AdminService lets an operator, or a program that reconciles, see what is claimed and locked and
-    mend what is stuck. Every change takes a reason and is written to the audit log.
+    """AdminService lets operators and reconciliation jobs inspect claims and locks and fix stuck ones.
+    Every change requires a reason and is written to the audit log.
     """
 
     def __init__(self, channel):
@@ -69,8 +69,8 @@ class AdminServiceStub:
 
 
 class AdminServiceServicer:
-    """AdminService lets an operator, or a program that reconciles, see what is claimed and locked and
-    mend what is stuck. Every change takes a reason and is written to the audit log.
+    """AdminService lets operators and reconciliation jobs inspect claims and locks and fix stuck ones.
+    Every change requires a reason and is written to the audit log.
     """
 
     def GetClaim(self, request, context):
@@ -86,8 +86,8 @@ class AdminServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ResolveClaim(self, request, context):
-        """Settles a claim whose holder no longer does: one that is uncertain, whose lease is over, or
-        that was completed with the wrong response. One with a live lease is left alone.
+        """Resolves a claim that is uncertain, has an expired lease, or was completed with the wrong
+        response. A claim with a live lease is not changed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -106,7 +106,7 @@ class AdminServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ForceReleaseLock(self, request, context):
-        """Takes a lock away from its holders. The next fencing token is higher than theirs.
+        """Revokes a lock from its holders. The next fencing token is higher than theirs.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -154,8 +154,8 @@ def add_AdminServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class AdminService:
-    """AdminService lets an operator, or a program that reconciles, see what is claimed and locked and
-    mend what is stuck. Every change takes a reason and is written to the audit log.
+    """AdminService lets operators and reconciliation jobs inspect claims and locks and fix stuck ones.
+    Every change requires a reason and is written to the audit log.
     """
 
     @staticmethod

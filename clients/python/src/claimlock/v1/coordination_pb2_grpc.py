@@ -26,27 +26,27 @@ if _version_not_supported:
 
 
 class CoordinationServiceStub:
-    """CoordinationService answers two questions for services that retry and race:
-    "has this request been done already?" (claims) and "may I work on this alone?" (locks).
+    """CoordinationService provides idempotency keys (claims) and distributed locks.
 
-    Rules that hold for every call:
+    These rules apply to every RPC:
 
-    * An expected result is an outcome in the response. No outcome, or one that the caller does not
-    know, is never a grant.
-    * INVALID_ARGUMENT, UNAUTHENTICATED, PERMISSION_DENIED and RESOURCE_EXHAUSTED mean that nothing
-    happened. After any other error the result is unknown: repeat the call with the same token,
-    or give up with Abandon or ReleaseLock and the same token.
-    * The caller makes a token, a UUID say, before its first try, one for each execution, and repeats
-    it on every retry of the call; so a reply that was lost can be asked for again. It is never
-    stored or derived from the key: a worker that starts again makes a new one. A token is good
-    for one grant. Once released, abandoned or taken over it is spent: it gets lost, or replay,
-    for ten minutes, or for the next 100 grants of a resource (16 of a key).
-    * A lease never gets shorter: a late or repeated call leaves the longer one standing.
-    * Time left is a duration on the server's clock. Count it from the moment the request was sent.
-    * A duration that is set must be greater than zero, except where zero is given a meaning. An
-    unknown enum value in a request is INVALID_ARGUMENT.
-    * No field that narrows what a call asks for is ever added to a request: an old server would
-    ignore it and grant too much. Such a thing comes as a new call.
+    * Expected results are outcomes in the response, not errors. Never treat a missing or unknown
+    outcome as a grant.
+    * INVALID_ARGUMENT, UNAUTHENTICATED, PERMISSION_DENIED and RESOURCE_EXHAUSTED mean that the
+    request had no effect. After any other error the result is unknown: retry with the same token,
+    or call Abandon or ReleaseLock with it.
+    * Generate one token, such as a UUID, per execution and send it with every retry, so that a lost
+    response can be recovered. Do not persist it or derive it from the key: a restarted worker
+    needs a new one.
+    * A token is valid for one grant, and is spent once that is released, abandoned or taken over. A
+    spent token gets the outcome lost or replay for the server's token retention (default 10
+    minutes), or until 100 more grants of the resource or 16 of the key.
+    * A delayed or retried request never shortens a lease.
+    * Remaining times are durations on the server's clock. Count them from when the request was sent.
+    * A duration that is set must be positive, unless zero is documented. An unknown enum value in a
+    request is INVALID_ARGUMENT.
+    * Future restrictions on a grant will be added as new RPCs, never as request fields, because an
+    older server would ignore the field and grant too much.
     """
 
     def __init__(self, channel):
@@ -103,38 +103,38 @@ class CoordinationServiceStub:
 
 
 class CoordinationServiceServicer:
-    """CoordinationService answers two questions for services that retry and race:
-    "has this request been done already?" (claims) and "may I work on this alone?" (locks).
+    """CoordinationService provides idempotency keys (claims) and distributed locks.
 
-    Rules that hold for every call:
+    These rules apply to every RPC:
 
-    * An expected result is an outcome in the response. No outcome, or one that the caller does not
-    know, is never a grant.
-    * INVALID_ARGUMENT, UNAUTHENTICATED, PERMISSION_DENIED and RESOURCE_EXHAUSTED mean that nothing
-    happened. After any other error the result is unknown: repeat the call with the same token,
-    or give up with Abandon or ReleaseLock and the same token.
-    * The caller makes a token, a UUID say, before its first try, one for each execution, and repeats
-    it on every retry of the call; so a reply that was lost can be asked for again. It is never
-    stored or derived from the key: a worker that starts again makes a new one. A token is good
-    for one grant. Once released, abandoned or taken over it is spent: it gets lost, or replay,
-    for ten minutes, or for the next 100 grants of a resource (16 of a key).
-    * A lease never gets shorter: a late or repeated call leaves the longer one standing.
-    * Time left is a duration on the server's clock. Count it from the moment the request was sent.
-    * A duration that is set must be greater than zero, except where zero is given a meaning. An
-    unknown enum value in a request is INVALID_ARGUMENT.
-    * No field that narrows what a call asks for is ever added to a request: an old server would
-    ignore it and grant too much. Such a thing comes as a new call.
+    * Expected results are outcomes in the response, not errors. Never treat a missing or unknown
+    outcome as a grant.
+    * INVALID_ARGUMENT, UNAUTHENTICATED, PERMISSION_DENIED and RESOURCE_EXHAUSTED mean that the
+    request had no effect. After any other error the result is unknown: retry with the same token,
+    or call Abandon or ReleaseLock with it.
+    * Generate one token, such as a UUID, per execution and send it with every retry, so that a lost
+    response can be recovered. Do not persist it or derive it from the key: a restarted worker
+    needs a new one.
+    * A token is valid for one grant, and is spent once that is released, abandoned or taken over. A
+    spent token gets the outcome lost or replay for the server's token retention (default 10
+    minutes), or until 100 more grants of the resource or 16 of the key.
+    * A delayed or retried request never shortens a lease.
+    * Remaining times are durations on the server's clock. Count them from when the request was sent.
+    * A duration that is set must be positive, unless zero is documented. An unknown enum value in a
+    request is INVALID_ARGUMENT.
+    * Future restrictions on a grant will be added as new RPCs, never as request fields, because an
+    older server would ignore the field and grant too much.
     """
 
     def Claim(self, request, context):
-        """Claims an idempotency key before the work it stands for is done.
+        """Claims an idempotency key. Call this before doing the work.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RenewClaim(self, request, context):
-        """Extends the lease on a claim whose work is still going on, and can save a checkpoint.
+        """Extends the lease on a claim and optionally saves a checkpoint.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -148,46 +148,44 @@ class CoordinationServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Abandon(self, request, context):
-        """Gives a claim up, saying whether the work may have had an effect.
+        """Abandons a claim, stating whether the work may have had side effects.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AcquireLock(self, request, context):
-        """Acquires a lock, at once or after waiting in turn.
+        """Acquires a lock, optionally waiting in a FIFO queue.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RenewLock(self, request, context):
-        """Extends the lease on a lock that is held.
+        """Extends the lease on a held lock.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReleaseLock(self, request, context):
-        """Releases a lock that is held with this token; never anybody else's.
+        """Releases a lock held with this token. Other holders are never affected.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def KeepAlive(self, request_iterator, context):
-        """Keeps any number of leases alive over one stream per process, and tells the process when one
-        is lost. Leases outlive the stream: a client reconnects and goes on, unless it asked for
-        end_on_close.
+        """Renews many leases over one stream per process, and notifies the client when one is lost.
+        Unless end_on_close is set, leases outlive the stream, so the client can reconnect and resume.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Pipeline(self, request_iterator, context):
-        """Carries any of the unary calls above, many at a time, over one stream: for callers with
-        hundreds of calls in flight, at a fraction of the cost of a call each. Answers come as they are
-        ready, in any order.
+        """Multiplexes the unary RPCs above over one stream, which is much cheaper for clients with
+        hundreds of requests in flight. Responses can arrive in any order.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -250,27 +248,27 @@ def add_CoordinationServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class CoordinationService:
-    """CoordinationService answers two questions for services that retry and race:
-    "has this request been done already?" (claims) and "may I work on this alone?" (locks).
+    """CoordinationService provides idempotency keys (claims) and distributed locks.
 
-    Rules that hold for every call:
+    These rules apply to every RPC:
 
-    * An expected result is an outcome in the response. No outcome, or one that the caller does not
-    know, is never a grant.
-    * INVALID_ARGUMENT, UNAUTHENTICATED, PERMISSION_DENIED and RESOURCE_EXHAUSTED mean that nothing
-    happened. After any other error the result is unknown: repeat the call with the same token,
-    or give up with Abandon or ReleaseLock and the same token.
-    * The caller makes a token, a UUID say, before its first try, one for each execution, and repeats
-    it on every retry of the call; so a reply that was lost can be asked for again. It is never
-    stored or derived from the key: a worker that starts again makes a new one. A token is good
-    for one grant. Once released, abandoned or taken over it is spent: it gets lost, or replay,
-    for ten minutes, or for the next 100 grants of a resource (16 of a key).
-    * A lease never gets shorter: a late or repeated call leaves the longer one standing.
-    * Time left is a duration on the server's clock. Count it from the moment the request was sent.
-    * A duration that is set must be greater than zero, except where zero is given a meaning. An
-    unknown enum value in a request is INVALID_ARGUMENT.
-    * No field that narrows what a call asks for is ever added to a request: an old server would
-    ignore it and grant too much. Such a thing comes as a new call.
+    * Expected results are outcomes in the response, not errors. Never treat a missing or unknown
+    outcome as a grant.
+    * INVALID_ARGUMENT, UNAUTHENTICATED, PERMISSION_DENIED and RESOURCE_EXHAUSTED mean that the
+    request had no effect. After any other error the result is unknown: retry with the same token,
+    or call Abandon or ReleaseLock with it.
+    * Generate one token, such as a UUID, per execution and send it with every retry, so that a lost
+    response can be recovered. Do not persist it or derive it from the key: a restarted worker
+    needs a new one.
+    * A token is valid for one grant, and is spent once that is released, abandoned or taken over. A
+    spent token gets the outcome lost or replay for the server's token retention (default 10
+    minutes), or until 100 more grants of the resource or 16 of the key.
+    * A delayed or retried request never shortens a lease.
+    * Remaining times are durations on the server's clock. Count them from when the request was sent.
+    * A duration that is set must be positive, unless zero is documented. An unknown enum value in a
+    request is INVALID_ARGUMENT.
+    * Future restrictions on a grant will be added as new RPCs, never as request fields, because an
+    older server would ignore the field and grant too much.
     """
 
     @staticmethod

@@ -116,7 +116,7 @@ export type ClaimInfo = Message<"claimlock.v1.ClaimInfo"> & {
   abandonReason: string;
 
   /**
-   * W3C trace id of the call that made the claim; empty if it was not traced.
+   * The W3C trace ID of the Claim request; empty if it was not traced.
    *
    * @generated from field: string trace_id = 20;
    */
@@ -162,7 +162,7 @@ export const GetClaimRequestSchema: GenMessage<GetClaimRequest> = /*@__PURE__*/
  */
 export type GetClaimResponse = Message<"claimlock.v1.GetClaimResponse"> & {
   /**
-   * Unset where the key is not known.
+   * Unset if the key is unknown.
    *
    * @generated from field: optional claimlock.v1.ClaimInfo claim = 1;
    */
@@ -186,7 +186,7 @@ export type ListClaimsRequest = Message<"claimlock.v1.ListClaimsRequest"> & {
   tenant: string;
 
   /**
-   * Instead of one tenant: every tenant that the credential may read.
+   * Lists every tenant that the credential may read, instead of one tenant.
    *
    * @generated from field: bool all_tenants = 2;
    */
@@ -198,14 +198,14 @@ export type ListClaimsRequest = Message<"claimlock.v1.ListClaimsRequest"> & {
   keyPrefix: string;
 
   /**
-   * Unspecified: all.
+   * Filters by state. UNSPECIFIED matches all states.
    *
    * @generated from field: claimlock.v1.ClaimState state = 4;
    */
   state: ClaimState;
 
   /**
-   * Default 50, at most 1000. A page may hold fewer, even none, while a next one follows.
+   * Default 50; at most 1000. A page can be short or empty even if more pages follow.
    *
    * @generated from field: int32 page_size = 5;
    */
@@ -268,7 +268,7 @@ export type ResolveClaimRequest = Message<"claimlock.v1.ResolveClaimRequest"> & 
   key: string;
 
   /**
-   * The grant that was looked at: a claim that has moved on is left alone.
+   * The fencing token of the grant that was inspected. If it no longer matches, nothing is changed.
    *
    * @generated from field: int64 fencing_token = 4;
    */
@@ -284,7 +284,7 @@ export type ResolveClaimRequest = Message<"claimlock.v1.ResolveClaimRequest"> & 
    */
   resolution: {
     /**
-     * The work was done: every later claim replays this.
+     * The work was done. Later claims replay this response.
      *
      * @generated from field: claimlock.v1.StoredResponse complete = 6;
      */
@@ -292,7 +292,7 @@ export type ResolveClaimRequest = Message<"claimlock.v1.ResolveClaimRequest"> & 
     case: "complete";
   } | {
     /**
-     * The work was not done: the next claim may do it, with any request.
+     * The work was not done. The key can be claimed again, with any request.
      *
      * @generated from field: claimlock.v1.Forget forget = 7;
      */
@@ -347,7 +347,8 @@ export const EraseResponseSchema: GenMessage<EraseResponse> = /*@__PURE__*/
  */
 export type ResolveClaimResponse = Message<"claimlock.v1.ResolveClaimResponse"> & {
   /**
-   * False where the claim had moved on or its lease is live.
+   * False if nothing changed: the key is unknown, the fencing token does not match, the lease is
+   * live, or erase_response was requested for a claim that is not completed.
    *
    * @generated from field: bool resolved = 1;
    */
@@ -391,14 +392,14 @@ export type LockInfo = Message<"claimlock.v1.LockInfo"> & {
   queueLength: number;
 
   /**
-   * The highest fencing token given out so far.
+   * The highest fencing token issued so far.
    *
    * @generated from field: int64 fencing_token = 5;
    */
   fencingToken: bigint;
 
   /**
-   * Time during which it stays taken with no holder.
+   * How much longer the lock stays unavailable without a holder (hold_at_least, lock_delay).
    *
    * @generated from field: google.protobuf.Duration free_in = 6;
    */
@@ -439,7 +440,7 @@ export const GetLockRequestSchema: GenMessage<GetLockRequest> = /*@__PURE__*/
  */
 export type GetLockResponse = Message<"claimlock.v1.GetLockResponse"> & {
   /**
-   * Unset where nobody holds the lock or waits for it, and it is free.
+   * Unset if the lock is free and has no waiters.
    *
    * @generated from field: optional claimlock.v1.LockInfo lock = 1;
    */
@@ -473,7 +474,7 @@ export type ListLocksRequest = Message<"claimlock.v1.ListLocksRequest"> & {
   resourcePrefix: string;
 
   /**
-   * Default 50, at most 1000. A page may hold fewer, even none, while a next one follows.
+   * Default 50; at most 1000. A page can be short or empty even if more pages follow.
    *
    * @generated from field: int32 page_size = 4;
    */
@@ -529,7 +530,7 @@ export type ForceReleaseLockRequest = Message<"claimlock.v1.ForceReleaseLockRequ
   resource: string;
 
   /**
-   * Only this holder's; 0 for all.
+   * Releases only the holder with this fencing token. 0 releases all holders.
    *
    * @generated from field: int64 fencing_token = 3;
    */
@@ -580,14 +581,14 @@ export enum ClaimState {
   IN_FLIGHT = 1,
 
   /**
-   * The lease ended; the next claim takes over. Its holder may still complete it.
+   * The lease expired, and the next Claim takes over. Until then, the holder can still complete it.
    *
    * @generated from enum value: CLAIM_STATE_LEASE_OVER = 2;
    */
   LEASE_OVER = 2,
 
   /**
-   * The lease ended under LEASE_OVER_POLICY_MARK_UNCERTAIN. Its holder may still complete it.
+   * The lease expired under LEASE_OVER_POLICY_MARK_UNCERTAIN. The holder can still complete it.
    *
    * @generated from enum value: CLAIM_STATE_UNCERTAIN = 3;
    */
@@ -611,8 +612,8 @@ export const ClaimStateSchema: GenEnum<ClaimState> = /*@__PURE__*/
   enumDesc(file_claimlock_v1_admin, 0);
 
 /**
- * AdminService lets an operator, or a program that reconciles, see what is claimed and locked and
- * mend what is stuck. Every change takes a reason and is written to the audit log.
+ * AdminService lets operators and reconciliation jobs inspect claims and locks and fix stuck ones.
+ * Every change requires a reason and is written to the audit log.
  *
  * @generated from service claimlock.v1.AdminService
  */
@@ -634,8 +635,8 @@ export const AdminService: GenService<{
     output: typeof ListClaimsResponseSchema;
   },
   /**
-   * Settles a claim whose holder no longer does: one that is uncertain, whose lease is over, or
-   * that was completed with the wrong response. One with a live lease is left alone.
+   * Resolves a claim that is uncertain, has an expired lease, or was completed with the wrong
+   * response. A claim with a live lease is not changed.
    *
    * @generated from rpc claimlock.v1.AdminService.ResolveClaim
    */
@@ -661,7 +662,7 @@ export const AdminService: GenService<{
     output: typeof ListLocksResponseSchema;
   },
   /**
-   * Takes a lock away from its holders. The next fencing token is higher than theirs.
+   * Revokes a lock from its holders. The next fencing token is higher than theirs.
    *
    * @generated from rpc claimlock.v1.AdminService.ForceReleaseLock
    */

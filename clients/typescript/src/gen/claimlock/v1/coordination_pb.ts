@@ -19,45 +19,45 @@ export const file_claimlock_v1_coordination: GenFile = /*@__PURE__*/
  */
 export type ClaimRequest = Message<"claimlock.v1.ClaimRequest"> & {
   /**
-   * Who runs the service that claims: the boundary of credentials and quotas. 1 to 64 of
-   * [A-Za-z0-9._-]. Empty: the tenant of the caller's credential, or "default" without one.
+   * The unit of isolation for credentials and quotas: 1 to 64 characters from [A-Za-z0-9._-]. If
+   * empty, the credential's tenant is used, or "default" without a credential.
    *
    * @generated from field: string tenant = 1;
    */
   tenant: string;
 
   /**
-   * Whose key it is: the end user, merchant or account that sent it. Keys of different scopes never
-   * meet. At most 255 printable ASCII characters; empty where all callers share one set of keys.
+   * The key's namespace, typically the end user, merchant or account that sent it. At most 255
+   * printable ASCII characters. Leave it empty if all callers share one namespace.
    *
    * @generated from field: string scope = 2;
    */
   scope: string;
 
   /**
-   * The idempotency key, 1 to 255 printable ASCII characters, as the end client sent it.
+   * The idempotency key as sent by the end client: 1 to 255 printable ASCII characters.
    *
    * @generated from field: string key = 3;
    */
   key: string;
 
   /**
-   * What the key is used for, such as "POST /v1/charges"; at most 255 bytes of UTF-8. Part of the
-   * fingerprint: the same key on another operation is a mismatch.
+   * The operation, such as "POST /v1/charges"; at most 255 bytes of UTF-8. It is part of the
+   * fingerprint, so reusing the key with a different operation is a mismatch.
    *
    * @generated from field: string operation = 4;
    */
   operation: string;
 
   /**
-   * What was asked for, so that a key reused for something else is caught. None set: only the
+   * The request content, used to detect reuse of a key with a different request. If unset, only the
    * operation is compared.
    *
    * @generated from oneof claimlock.v1.ClaimRequest.request
    */
   request: {
     /**
-     * A digest that the caller computed, 1 to 64 bytes, compared as it is.
+     * A digest computed by the caller, 1 to 64 bytes.
      *
      * @generated from field: bytes fingerprint = 5;
      */
@@ -73,8 +73,8 @@ export type ClaimRequest = Message<"claimlock.v1.ClaimRequest"> & {
     case: "body";
   } | {
     /**
-     * A JSON request; the server brings it into canonical form (RFC 8785) before hashing, so that
-     * key order and white space do not matter. What is not I-JSON is hashed raw.
+     * A JSON request. It is canonicalized (RFC 8785) before hashing, so key order and whitespace do
+     * not matter. Input that is not I-JSON is hashed as raw bytes.
      *
      * @generated from field: bytes json_body = 7;
      */
@@ -83,46 +83,46 @@ export type ClaimRequest = Message<"claimlock.v1.ClaimRequest"> & {
   } | { case: undefined; value?: undefined };
 
   /**
-   * 16 to 64 of [A-Za-z0-9_-]. Empty: the server makes one, and a lost reply cannot be asked for
-   * again.
+   * 16 to 64 characters from [A-Za-z0-9_-]. If empty, the server generates a token, and a lost
+   * response cannot be recovered by retrying.
    *
    * @generated from field: string claim_token = 8;
    */
   claimToken: string;
 
   /**
-   * Who is asking, for people to read: a host, a pod. At most 255 bytes.
+   * A human-readable name for the caller, such as a host or pod. At most 255 bytes.
    *
    * @generated from field: string holder = 9;
    */
   holder: string;
 
   /**
-   * How long the claim stands without RenewClaim or KeepAlive. Default 30 s; 1 ms to 1 h.
+   * How long the claim is held without RenewClaim or KeepAlive. Default 30 s; 1 ms to 1 h.
    *
    * @generated from field: google.protobuf.Duration lease = 10;
    */
   lease?: Duration | undefined;
 
   /**
-   * How long the key is remembered after its lease or its completion. Default 24 h; 1 s to the
-   * server's limit (30 days unless set otherwise).
+   * How long the key is retained after completion or lease expiry: 1 s to the server's limit (30
+   * days unless configured). Default 24 h, or the limit if that is lower.
    *
    * @generated from field: google.protobuf.Duration retention = 11;
    */
   retention?: Duration | undefined;
 
   /**
-   * How long to wait for a claim in flight to end before answering in_flight. Default 0; at most
-   * 60 s. Cut to what the call's deadline leaves, so that an answer comes.
+   * How long to wait for an in-flight claim to finish before returning in_flight. Default 0; at
+   * most 60 s. Shortened if necessary to respond before the RPC deadline.
    *
    * @generated from field: google.protobuf.Duration wait = 12;
    */
   wait?: Duration | undefined;
 
   /**
-   * What becomes of the claim if its lease ends before it is completed. Where claims of a key
-   * differ, the stricter counts.
+   * What happens if the lease expires before the claim is completed. If requests for the same key
+   * disagree, the stricter policy (MARK_UNCERTAIN) applies.
    *
    * @generated from field: claimlock.v1.LeaseOverPolicy on_lease_over = 13;
    */
@@ -153,7 +153,7 @@ export type ClaimResponse = Message<"claimlock.v1.ClaimResponse"> & {
     case: "claimed";
   } | {
     /**
-     * Somebody else holds it. HTTP: 409 with Retry-After.
+     * Another caller holds the claim. HTTP: 409 with Retry-After.
      *
      * @generated from field: claimlock.v1.InFlight in_flight = 2;
      */
@@ -169,7 +169,7 @@ export type ClaimResponse = Message<"claimlock.v1.ClaimResponse"> & {
     case: "replay";
   } | {
     /**
-     * The key was used for another request. HTTP: 422.
+     * The key was used with a different request. HTTP: 422.
      *
      * @generated from field: claimlock.v1.Mismatch mismatch = 4;
      */
@@ -177,7 +177,7 @@ export type ClaimResponse = Message<"claimlock.v1.ClaimResponse"> & {
     case: "mismatch";
   } | {
     /**
-     * A holder fell silent, and the claim waits for someone to resolve it. HTTP: 409.
+     * A previous holder may have done the work, and the claim must be resolved. HTTP: 409.
      *
      * @generated from field: claimlock.v1.Uncertain uncertain = 5;
      */
@@ -185,7 +185,7 @@ export type ClaimResponse = Message<"claimlock.v1.ClaimResponse"> & {
     case: "uncertain";
   } | {
     /**
-     * The token is spent: an earlier call with it ended this claim.
+     * The token is spent: its grant has already ended.
      *
      * @generated from field: claimlock.v1.Lost lost = 6;
      */
@@ -206,22 +206,22 @@ export const ClaimResponseSchema: GenMessage<ClaimResponse> = /*@__PURE__*/
  */
 export type Claimed = Message<"claimlock.v1.Claimed"> & {
   /**
-   * The token to give to RenewClaim, Complete and Abandon.
+   * The token to pass to RenewClaim, Complete and Abandon.
    *
    * @generated from field: string claim_token = 1;
    */
   claimToken: string;
 
   /**
-   * Higher than that of every earlier grant of this key. Hand it to whatever the work changes, and
-   * have that refuse a smaller one. Below 2^53.
+   * Higher than that of every earlier grant of this key, and below 2^53. Pass it to the systems
+   * that the work modifies, which should reject tokens lower than the highest they have seen.
    *
    * @generated from field: int64 fencing_token = 2;
    */
   fencingToken: bigint;
 
   /**
-   * 1 for the first grant of the key, for people to read.
+   * The attempt number, starting at 1. Informational only.
    *
    * @generated from field: int64 attempt = 3;
    */
@@ -233,30 +233,30 @@ export type Claimed = Message<"claimlock.v1.Claimed"> & {
   leaseLeft?: Duration | undefined;
 
   /**
-   * True where this token held the claim already: the answer to a repeated call.
+   * True if this token already held the claim, as on a retry.
    *
    * @generated from field: bool already_held = 5;
    */
   alreadyHeld: boolean;
 
   /**
-   * True where an earlier holder may have had an effect: it fell silent or abandoned with effect
-   * UNKNOWN. Stays true for later attempts until the key is completed.
+   * True if an earlier holder may have had side effects: its lease expired, or it abandoned with
+   * effect UNKNOWN. Stays true for later attempts until the key is completed.
    *
    * @generated from field: bool taken_over = 6;
    */
   takenOver: boolean;
 
   /**
-   * What an earlier attempt saved; empty if nothing.
+   * The checkpoint saved by an earlier attempt; empty if there is none.
    *
    * @generated from field: bytes checkpoint = 7;
    */
   checkpoint: Uint8Array;
 
   /**
-   * Opaque, at most 256 bytes. Handed back with Complete it lets the result be stored even where
-   * the record was lost meanwhile.
+   * Opaque, at most 256 bytes. Pass it to Complete, so that the result can be stored even if the
+   * store has lost the claim's record.
    *
    * @generated from field: bytes receipt = 8;
    */
@@ -275,7 +275,7 @@ export const ClaimedSchema: GenMessage<Claimed> = /*@__PURE__*/
  */
 export type InFlight = Message<"claimlock.v1.InFlight"> & {
   /**
-   * When to ask again.
+   * The suggested retry delay.
    *
    * @generated from field: google.protobuf.Duration retry_after = 1;
    */
@@ -314,7 +314,7 @@ export const InFlightSchema: GenMessage<InFlight> = /*@__PURE__*/
  */
 export type Replay = Message<"claimlock.v1.Replay"> & {
   /**
-   * Unset where none was stored, or where it was kept for less time than the key and is gone.
+   * Unset if no response was stored, or if it has expired or been erased.
    *
    * @generated from field: optional claimlock.v1.StoredResponse response = 1;
    */
@@ -348,7 +348,7 @@ export const ReplaySchema: GenMessage<Replay> = /*@__PURE__*/
  */
 export type Mismatch = Message<"claimlock.v1.Mismatch"> & {
   /**
-   * What the key was first used for.
+   * The operation that the key was first used with.
    *
    * @generated from field: string operation = 1;
    */
@@ -397,8 +397,8 @@ export const UncertainSchema: GenMessage<Uncertain> = /*@__PURE__*/
   messageDesc(file_claimlock_v1_coordination, 6);
 
 /**
- * A result worth replaying to the letter: an HTTP response, or any bytes with status 0. At most
- * 1 MiB of body and 32 KiB of headers unless the server is set otherwise.
+ * A result that is replayed byte for byte: an HTTP response, or arbitrary bytes with status 0. The
+ * default limits are 1 MiB of body and 32 KiB of headers.
  *
  * @generated from message claimlock.v1.StoredResponse
  */
@@ -409,7 +409,7 @@ export type StoredResponse = Message<"claimlock.v1.StoredResponse"> & {
   status: number;
 
   /**
-   * In order; a name may come more than once.
+   * Ordered; names may repeat.
    *
    * @generated from field: repeated claimlock.v1.Header headers = 2;
    */
@@ -475,22 +475,22 @@ export type RenewClaimRequest = Message<"claimlock.v1.RenewClaimRequest"> & {
   claimToken: string;
 
   /**
-   * The new lease, from now. Default: the one that the claim was made with.
+   * The new lease, from now; 1 ms to 1 h. Defaults to the claim's original lease.
    *
    * @generated from field: google.protobuf.Duration lease = 5;
    */
   lease?: Duration | undefined;
 
   /**
-   * Replaces the checkpoint where set; at most 64 KiB.
+   * If set, replaces the checkpoint. At most 64 KiB.
    *
    * @generated from field: optional bytes checkpoint = 6;
    */
   checkpoint?: Uint8Array | undefined;
 
   /**
-   * Grows with every checkpoint of a grant, so that a late call cannot bring an older one back. 0
-   * always replaces.
+   * Increase this with every checkpoint of a grant, so that a delayed request cannot overwrite a
+   * newer checkpoint. 0 always overwrites.
    *
    * @generated from field: int64 checkpoint_sequence = 7;
    */
@@ -558,22 +558,22 @@ export type CompleteRequest = Message<"claimlock.v1.CompleteRequest"> & {
   claimToken: string;
 
   /**
-   * Unset: that the work is done is all that is remembered.
+   * If unset, the key is marked completed without a response.
    *
    * @generated from field: claimlock.v1.StoredResponse response = 5;
    */
   response?: StoredResponse | undefined;
 
   /**
-   * How long the key is remembered from now. Default: the claim's retention.
+   * How long the key is retained from now. Defaults to the claim's retention.
    *
    * @generated from field: google.protobuf.Duration retention = 6;
    */
   retention?: Duration | undefined;
 
   /**
-   * How long the response itself is kept, where that is less than the key: for responses that hold
-   * personal data. Default: as long as the key.
+   * A shorter retention for the response, for example if it contains personal data. Defaults to the
+   * key's retention, subject to the tenant's limit.
    *
    * @generated from field: google.protobuf.Duration response_retention = 7;
    */
@@ -601,7 +601,7 @@ export type CompleteResponse = Message<"claimlock.v1.CompleteResponse"> & {
    */
   outcome: {
     /**
-     * Also the answer to a repeat of the same call, which changes nothing more.
+     * Also returned for a retry, which changes nothing.
      *
      * @generated from field: claimlock.v1.Completed completed = 1;
      */
@@ -672,15 +672,16 @@ export type AbandonRequest = Message<"claimlock.v1.AbandonRequest"> & {
   effect: AbandonEffect;
 
   /**
-   * With effect NONE: keeps fingerprint and checkpoint for the next claim. False: the next claim
-   * may bring another request. Taken as true where an earlier holder may have had an effect.
+   * With effect NONE, keeps the fingerprint and checkpoint for the next claim. If false, the key
+   * can be reused with a different request. Treated as true if an earlier holder may have had side
+   * effects.
    *
    * @generated from field: bool keep_checkpoint = 6;
    */
   keepCheckpoint: boolean;
 
   /**
-   * For the logs, the trace and the operator; at most 1 KiB.
+   * A human-readable explanation for operators. At most 1 KiB.
    *
    * @generated from field: string reason = 7;
    */
@@ -703,7 +704,7 @@ export type AbandonResponse = Message<"claimlock.v1.AbandonResponse"> & {
    */
   outcome: {
     /**
-     * Also the answer to a repeat of the same call, and where the key is not known.
+     * Also returned for a retry, and if the key is unknown.
      *
      * @generated from field: claimlock.v1.Abandoned abandoned = 1;
      */
@@ -748,36 +749,37 @@ export type AcquireLockRequest = Message<"claimlock.v1.AcquireLockRequest"> & {
   tenant: string;
 
   /**
-   * What is locked, 1 to 255 printable ASCII characters.
+   * The name of the lock: 1 to 255 printable ASCII characters.
    *
    * @generated from field: string resource = 2;
    */
   resource: string;
 
   /**
-   * 16 to 64 of [A-Za-z0-9_-], one per acquisition. Empty: the server makes one.
+   * 16 to 64 characters from [A-Za-z0-9_-], unique per acquisition. If empty, the server generates
+   * a token.
    *
    * @generated from field: string lock_token = 3;
    */
   lockToken: string;
 
   /**
-   * Who is asking, for people to read: a host, a pod, a job. At most 255 bytes.
+   * A human-readable name for the caller, such as a host, pod or job. At most 255 bytes.
    *
    * @generated from field: string holder = 4;
    */
   holder: string;
 
   /**
-   * How long the lock stands without RenewLock or KeepAlive. Default 30 s; 1 ms to 24 h.
+   * How long the lock is held without RenewLock or KeepAlive. Default 30 s; 1 ms to 24 h.
    *
    * @generated from field: google.protobuf.Duration lease = 5;
    */
   lease?: Duration | undefined;
 
   /**
-   * How long to wait in turn. Default 0: answer at once; at most 1 h. Cut to what the call's
-   * deadline leaves, so that an answer comes.
+   * How long to wait in the FIFO queue. Default 0 (do not wait); at most 1 h. Shortened if
+   * necessary to respond before the RPC deadline.
    *
    * @generated from field: google.protobuf.Duration wait = 6;
    */
@@ -789,25 +791,25 @@ export type AcquireLockRequest = Message<"claimlock.v1.AcquireLockRequest"> & {
   mode: LockMode;
 
   /**
-   * With SHARED: how many may hold the lock at once, which makes it a semaphore. 0: no limit. The
-   * smallest that a present holder or the caller names counts. At most 10,000; 0 with EXCLUSIVE.
+   * With SHARED, limits the number of holders, making the lock a semaphore. 0 means no limit; at
+   * most 10,000. The lowest limit among the current holders and the caller applies. Must be 0 with
+   * EXCLUSIVE.
    *
    * @generated from field: int32 max_holders = 8;
    */
   maxHolders: number;
 
   /**
-   * The lock stays taken at least this long after it was acquired, even if released sooner, so
-   * that a job that ends quickly does not run again on a node whose clock is behind. Default 0; at
-   * most 24 h.
+   * The minimum hold time, which applies even if the lock is released sooner. It keeps a short job
+   * from running again on a node whose clock is behind. Default 0; at most 24 h.
    *
    * @generated from field: google.protobuf.Duration hold_at_least = 9;
    */
   holdAtLeast?: Duration | undefined;
 
   /**
-   * If the lease ends without a release, nobody gets the lock for this much longer, so that work
-   * in progress can drain. Default 0; at most 60 s.
+   * How long the lock stays unavailable if the lease expires without a release, so that in-flight
+   * work can finish. Default 0; at most 60 s.
    *
    * @generated from field: google.protobuf.Duration lock_delay = 10;
    */
@@ -842,7 +844,7 @@ export type AcquireLockResponse = Message<"claimlock.v1.AcquireLockResponse"> & 
     case: "held";
   } | {
     /**
-     * The token is spent: an earlier call with it released this lock, or its lease ended.
+     * The token is spent: its lock was released or its lease expired.
      *
      * @generated from field: claimlock.v1.Lost lost = 3;
      */
@@ -868,8 +870,9 @@ export type LockAcquired = Message<"claimlock.v1.LockAcquired"> & {
   lockToken: string;
 
   /**
-   * Higher than that of every earlier acquisition of this resource. With EXCLUSIVE, hand it to
-   * whatever the lock protects, and have that refuse a smaller one. Below 2^53.
+   * Higher than that of every earlier acquisition of this resource, and below 2^53. With EXCLUSIVE,
+   * pass it to the protected resource, which should reject tokens lower than the highest it has
+   * seen.
    *
    * @generated from field: int64 fencing_token = 2;
    */
@@ -881,14 +884,14 @@ export type LockAcquired = Message<"claimlock.v1.LockAcquired"> & {
   leaseLeft?: Duration | undefined;
 
   /**
-   * How long the call waited in turn.
+   * The time spent in the queue.
    *
    * @generated from field: google.protobuf.Duration waited = 4;
    */
   waited?: Duration | undefined;
 
   /**
-   * True where this token held the lock already: the answer to a repeated call.
+   * True if this token already held the lock, as on a retry.
    *
    * @generated from field: bool already_held = 5;
    */
@@ -907,22 +910,22 @@ export const LockAcquiredSchema: GenMessage<LockAcquired> = /*@__PURE__*/
  */
 export type LockHeld = Message<"claimlock.v1.LockHeld"> & {
   /**
-   * Up to ten of those that hold it; empty while it stays taken with no holder (hold_at_least,
-   * lock_delay).
+   * Up to ten current holders. Empty if the lock is unavailable only because of hold_at_least or
+   * lock_delay.
    *
    * @generated from field: repeated claimlock.v1.LockHolder holders = 1;
    */
   holders: LockHolder[];
 
   /**
-   * How many wait in turn.
+   * The number of waiters.
    *
    * @generated from field: int32 queue_length = 2;
    */
   queueLength: number;
 
   /**
-   * When to ask again.
+   * The suggested retry delay.
    *
    * @generated from field: google.protobuf.Duration retry_after = 3;
    */
@@ -993,7 +996,7 @@ export type RenewLockRequest = Message<"claimlock.v1.RenewLockRequest"> & {
   lockToken: string;
 
   /**
-   * The new lease, from now. Default: the one that the lock was acquired with.
+   * The new lease, from now; 1 ms to 24 h. Defaults to the lock's original lease.
    *
    * @generated from field: google.protobuf.Duration lease = 4;
    */
@@ -1072,7 +1075,7 @@ export type ReleaseLockResponse = Message<"claimlock.v1.ReleaseLockResponse"> & 
    */
   outcome: {
     /**
-     * Also the answer to a repeat of the same call.
+     * Also returned for a retry.
      *
      * @generated from field: claimlock.v1.Released released = 1;
      */
@@ -1080,7 +1083,7 @@ export type ReleaseLockResponse = Message<"claimlock.v1.ReleaseLockResponse"> & 
     case: "released";
   } | {
     /**
-     * This token did not hold the lock: its lease ended before. Whoever holds it now keeps it.
+     * This token no longer holds the lock. The current holder is not affected.
      *
      * @generated from field: claimlock.v1.Lost lost = 2;
      */
@@ -1101,7 +1104,7 @@ export const ReleaseLockResponseSchema: GenMessage<ReleaseLockResponse> = /*@__P
  */
 export type Released = Message<"claimlock.v1.Released"> & {
   /**
-   * Time during which the lock stays taken because of hold_at_least; zero if free now.
+   * The remaining hold_at_least time; zero if there is none.
    *
    * @generated from field: google.protobuf.Duration free_in = 1;
    */
@@ -1147,7 +1150,7 @@ export type Lost = Message<"claimlock.v1.Lost"> & {
   reason: LossReason;
 
   /**
-   * For people to read.
+   * A human-readable description.
    *
    * @generated from field: string detail = 2;
    */
@@ -1166,7 +1169,7 @@ export const LostSchema: GenMessage<Lost> = /*@__PURE__*/
  */
 export type KeepAliveRequest = Message<"claimlock.v1.KeepAliveRequest"> & {
   /**
-   * Chosen by the client, greater than zero, and echoed in the answer.
+   * A positive ID chosen by the client and echoed in the response.
    *
    * @generated from field: int64 request_id = 1;
    */
@@ -1178,24 +1181,26 @@ export type KeepAliveRequest = Message<"claimlock.v1.KeepAliveRequest"> & {
   leaseRef?: LeaseRef | undefined;
 
   /**
-   * The new lease, from now. Default: the one it was made with.
+   * The new lease, from now: at most 1 h for a claim and 24 h for a lock. Defaults to the original
+   * lease.
    *
    * @generated from field: google.protobuf.Duration lease = 3;
    */
   lease?: Duration | undefined;
 
   /**
-   * When this stream ends, for whatever reason but a draining server, the lease ends with it: the
-   * lock passes on after its lock_delay, the claim as on_lease_over says. Said once, it holds until
-   * the lease is detached, or renewed by another stream: a lease belongs to the last that did.
+   * Ends the lease when this stream ends, unless the server is draining or the stream's credential
+   * became invalid. A lock is then freed after its lock_delay, and a claim follows on_lease_over.
+   * Once set, it applies until the lease is detached or renewed on another stream. A lease belongs
+   * to the stream that renewed it last.
    *
    * @generated from field: bool end_on_close = 4;
    */
   endOnClose: boolean;
 
   /**
-   * Takes the lease off this stream and leaves it standing; the answer tells what is left of it.
-   * Not together with end_on_close.
+   * Removes the lease from this stream without ending it. The response has its remaining time.
+   * Cannot be combined with end_on_close.
    *
    * @generated from field: bool detach = 5;
    */
@@ -1297,15 +1302,14 @@ export const ClaimRefSchema: GenMessage<ClaimRef> = /*@__PURE__*/
  */
 export type KeepAliveResponse = Message<"claimlock.v1.KeepAliveResponse"> & {
   /**
-   * That of the request answered; 0 where the server speaks of its own accord.
+   * The request_id of the corresponding request, or 0 for a server-initiated notification.
    *
    * @generated from field: int64 request_id = 1;
    */
   requestId: bigint;
 
   /**
-   * As in the request, unless that was malformed. Where the server speaks of its own accord the
-   * tenant is always named.
+   * Echoed from the request, unless that was malformed. Notifications always include the tenant.
    *
    * @generated from field: claimlock.v1.LeaseRef lease_ref = 2;
    */
@@ -1322,7 +1326,7 @@ export type KeepAliveResponse = Message<"claimlock.v1.KeepAliveResponse"> & {
     case: "renewed";
   } | {
     /**
-     * Final, whatever comes later of renewals that were sent before.
+     * Final. Ignore any later responses to renewals that were already in flight.
      *
      * @generated from field: claimlock.v1.Lost lost = 4;
      */
@@ -1330,8 +1334,8 @@ export type KeepAliveResponse = Message<"claimlock.v1.KeepAliveResponse"> & {
     case: "lost";
   } | {
     /**
-     * The store could not be asked. The lease may still stand: ask again, and stop the work when
-     * its own time runs out.
+     * The store is unavailable. The lease may still be valid: retry, and stop the work if the lease
+     * expires on the local clock.
      *
      * @generated from field: claimlock.v1.Unavailable unavailable = 5;
      */
@@ -1339,7 +1343,7 @@ export type KeepAliveResponse = Message<"claimlock.v1.KeepAliveResponse"> & {
     case: "unavailable";
   } | {
     /**
-     * The server is shutting down: reconnect elsewhere and go on. Leases stand.
+     * The server is draining. Reconnect and resume renewing; leases remain valid.
      *
      * @generated from field: claimlock.v1.Draining draining = 6;
      */
@@ -1347,7 +1351,7 @@ export type KeepAliveResponse = Message<"claimlock.v1.KeepAliveResponse"> & {
     case: "draining";
   } | {
     /**
-     * The request was malformed or not allowed; the stream goes on.
+     * The request was malformed or not permitted. The stream stays open.
      *
      * @generated from field: claimlock.v1.CallError error = 7;
      */
@@ -1398,15 +1402,15 @@ export const DrainingSchema: GenMessage<Draining> = /*@__PURE__*/
  */
 export type PipelineRequest = Message<"claimlock.v1.PipelineRequest"> & {
   /**
-   * Chosen by the client, greater than zero, unique among its calls in flight, and echoed in the
-   * answer.
+   * A positive ID chosen by the client, unique among its in-flight calls and echoed in the
+   * response.
    *
    * @generated from field: int64 request_id = 1;
    */
   requestId: bigint;
 
   /**
-   * The call's own deadline, from its arrival. Default: its wait and the time that the store gets.
+   * The call's timeout, from its arrival. Defaults to its wait plus the server's store timeout.
    *
    * @generated from field: google.protobuf.Duration timeout = 2;
    */
@@ -1459,8 +1463,8 @@ export type PipelineRequest = Message<"claimlock.v1.PipelineRequest"> & {
     case: "releaseLock";
   } | {
     /**
-     * Cancels the call in flight that has this request_id, as ending a unary call would. It is
-     * answered as that call, with CANCELLED or with what it came to.
+     * Cancels the in-flight call with this request_id, like cancelling a unary RPC. There is no
+     * separate response: that call returns CANCELLED, or its result if it had finished.
      *
      * @generated from field: claimlock.v1.CancelCall cancel = 10;
      */
@@ -1503,7 +1507,7 @@ export type PipelineResponse = Message<"claimlock.v1.PipelineResponse"> & {
    */
   result: {
     /**
-     * What the unary call would have ended with, had it failed. The stream goes on.
+     * The error that the unary RPC would have returned. The stream stays open.
      *
      * @generated from field: claimlock.v1.CallError error = 2;
      */
@@ -1585,7 +1589,7 @@ export type CallError = Message<"claimlock.v1.CallError"> & {
   reason: string;
 
   /**
-   * Unset where trying again does not help.
+   * The suggested retry delay. Unset if the error is not retryable.
    *
    * @generated from field: optional google.protobuf.Duration retry_after = 4;
    */
@@ -1600,7 +1604,7 @@ export const CallErrorSchema: GenMessage<CallError> = /*@__PURE__*/
   messageDesc(file_claimlock_v1_coordination, 39);
 
 /**
- * What becomes of a claim whose holder fell silent. Its work may or may not have taken effect.
+ * What happens to a claim whose lease expires. Its work may or may not have taken effect.
  *
  * @generated from enum claimlock.v1.LeaseOverPolicy
  */
@@ -1613,15 +1617,15 @@ export enum LeaseOverPolicy {
   UNSPECIFIED = 0,
 
   /**
-   * The next claim gets the work, told that it was taken over, with the last checkpoint.
+   * The next caller is granted the claim, with taken_over set and the last checkpoint.
    *
    * @generated from enum value: LEASE_OVER_POLICY_TAKE_OVER = 1;
    */
   TAKE_OVER = 1,
 
   /**
-   * The next claim gets the outcome uncertain until someone resolves it: for work, such as moving
-   * money, that must never be repeated on a guess.
+   * Later callers get the outcome uncertain until the claim is resolved. Use this for work that is
+   * unsafe to repeat, such as moving money.
    *
    * @generated from enum value: LEASE_OVER_POLICY_MARK_UNCERTAIN = 2;
    */
@@ -1635,7 +1639,7 @@ export const LeaseOverPolicySchema: GenEnum<LeaseOverPolicy> = /*@__PURE__*/
   enumDesc(file_claimlock_v1_coordination, 0);
 
 /**
- * Whether the work of an abandoned claim may have changed anything.
+ * Whether the work of an abandoned claim may have had side effects.
  *
  * @generated from enum claimlock.v1.AbandonEffect
  */
@@ -1648,14 +1652,14 @@ export enum AbandonEffect {
   UNSPECIFIED = 0,
 
   /**
-   * It changed nothing: the next claim may do it.
+   * No side effects, so the next caller may do the work.
    *
    * @generated from enum value: ABANDON_EFFECT_NONE = 1;
    */
   NONE = 1,
 
   /**
-   * Nobody knows: as if the lease had ended now, so on_lease_over decides.
+   * Possible side effects. Treated like an expired lease, so on_lease_over applies.
    *
    * @generated from enum value: ABANDON_EFFECT_UNKNOWN = 2;
    */
@@ -1680,14 +1684,14 @@ export enum LockMode {
   UNSPECIFIED = 0,
 
   /**
-   * One holder, and no shared ones.
+   * A single holder.
    *
    * @generated from enum value: LOCK_MODE_EXCLUSIVE = 1;
    */
   EXCLUSIVE = 1,
 
   /**
-   * Many shared holders, and no exclusive one.
+   * Multiple shared holders, but no exclusive holder.
    *
    * @generated from enum value: LOCK_MODE_SHARED = 2;
    */
@@ -1710,14 +1714,14 @@ export enum LossReason {
   UNSPECIFIED = 0,
 
   /**
-   * Nothing is known under this name and token: the lease ended some time ago, or it never was.
+   * There is no record of this name and token. The lease expired some time ago or never existed.
    *
    * @generated from enum value: LOSS_REASON_NOT_FOUND = 1;
    */
   NOT_FOUND = 1,
 
   /**
-   * Somebody else holds it, or held it since.
+   * It has since been granted to another caller.
    *
    * @generated from enum value: LOSS_REASON_TAKEN_OVER = 2;
    */
@@ -1731,21 +1735,21 @@ export enum LossReason {
   RELEASED = 3,
 
   /**
-   * An operator took it away.
+   * An operator revoked it.
    *
    * @generated from enum value: LOSS_REASON_FORCED = 4;
    */
   FORCED = 4,
 
   /**
-   * The claim is completed: by another token, or by this one with another response.
+   * The claim was completed with another token, or with this token and a different response.
    *
    * @generated from enum value: LOSS_REASON_COMPLETED = 5;
    */
   COMPLETED = 5,
 
   /**
-   * The lease on the lock ended. It is not renewed even if nobody has taken it yet.
+   * The lock's lease expired. It cannot be renewed, even if the lock is still free.
    *
    * @generated from enum value: LOSS_REASON_LEASE_OVER = 6;
    */
@@ -1759,33 +1763,33 @@ export const LossReasonSchema: GenEnum<LossReason> = /*@__PURE__*/
   enumDesc(file_claimlock_v1_coordination, 3);
 
 /**
- * CoordinationService answers two questions for services that retry and race:
- * "has this request been done already?" (claims) and "may I work on this alone?" (locks).
+ * CoordinationService provides idempotency keys (claims) and distributed locks.
  *
- * Rules that hold for every call:
+ * These rules apply to every RPC:
  *
- *   * An expected result is an outcome in the response. No outcome, or one that the caller does not
- *     know, is never a grant.
- *   * INVALID_ARGUMENT, UNAUTHENTICATED, PERMISSION_DENIED and RESOURCE_EXHAUSTED mean that nothing
- *     happened. After any other error the result is unknown: repeat the call with the same token,
- *     or give up with Abandon or ReleaseLock and the same token.
- *   * The caller makes a token, a UUID say, before its first try, one for each execution, and repeats
- *     it on every retry of the call; so a reply that was lost can be asked for again. It is never
- *     stored or derived from the key: a worker that starts again makes a new one. A token is good
- *     for one grant. Once released, abandoned or taken over it is spent: it gets lost, or replay,
- *     for ten minutes, or for the next 100 grants of a resource (16 of a key).
- *   * A lease never gets shorter: a late or repeated call leaves the longer one standing.
- *   * Time left is a duration on the server's clock. Count it from the moment the request was sent.
- *   * A duration that is set must be greater than zero, except where zero is given a meaning. An
- *     unknown enum value in a request is INVALID_ARGUMENT.
- *   * No field that narrows what a call asks for is ever added to a request: an old server would
- *     ignore it and grant too much. Such a thing comes as a new call.
+ * * Expected results are outcomes in the response, not errors. Never treat a missing or unknown
+ *   outcome as a grant.
+ * * INVALID_ARGUMENT, UNAUTHENTICATED, PERMISSION_DENIED and RESOURCE_EXHAUSTED mean that the
+ *   request had no effect. After any other error the result is unknown: retry with the same token,
+ *   or call Abandon or ReleaseLock with it.
+ * * Generate one token, such as a UUID, per execution and send it with every retry, so that a lost
+ *   response can be recovered. Do not persist it or derive it from the key: a restarted worker
+ *   needs a new one.
+ * * A token is valid for one grant, and is spent once that is released, abandoned or taken over. A
+ *   spent token gets the outcome lost or replay for the server's token retention (default 10
+ *   minutes), or until 100 more grants of the resource or 16 of the key.
+ * * A delayed or retried request never shortens a lease.
+ * * Remaining times are durations on the server's clock. Count them from when the request was sent.
+ * * A duration that is set must be positive, unless zero is documented. An unknown enum value in a
+ *   request is INVALID_ARGUMENT.
+ * * Future restrictions on a grant will be added as new RPCs, never as request fields, because an
+ *   older server would ignore the field and grant too much.
  *
  * @generated from service claimlock.v1.CoordinationService
  */
 export const CoordinationService: GenService<{
   /**
-   * Claims an idempotency key before the work it stands for is done.
+   * Claims an idempotency key. Call this before doing the work.
    *
    * @generated from rpc claimlock.v1.CoordinationService.Claim
    */
@@ -1795,7 +1799,7 @@ export const CoordinationService: GenService<{
     output: typeof ClaimResponseSchema;
   },
   /**
-   * Extends the lease on a claim whose work is still going on, and can save a checkpoint.
+   * Extends the lease on a claim and optionally saves a checkpoint.
    *
    * @generated from rpc claimlock.v1.CoordinationService.RenewClaim
    */
@@ -1815,7 +1819,7 @@ export const CoordinationService: GenService<{
     output: typeof CompleteResponseSchema;
   },
   /**
-   * Gives a claim up, saying whether the work may have had an effect.
+   * Abandons a claim, stating whether the work may have had side effects.
    *
    * @generated from rpc claimlock.v1.CoordinationService.Abandon
    */
@@ -1825,7 +1829,7 @@ export const CoordinationService: GenService<{
     output: typeof AbandonResponseSchema;
   },
   /**
-   * Acquires a lock, at once or after waiting in turn.
+   * Acquires a lock, optionally waiting in a FIFO queue.
    *
    * @generated from rpc claimlock.v1.CoordinationService.AcquireLock
    */
@@ -1835,7 +1839,7 @@ export const CoordinationService: GenService<{
     output: typeof AcquireLockResponseSchema;
   },
   /**
-   * Extends the lease on a lock that is held.
+   * Extends the lease on a held lock.
    *
    * @generated from rpc claimlock.v1.CoordinationService.RenewLock
    */
@@ -1845,7 +1849,7 @@ export const CoordinationService: GenService<{
     output: typeof RenewLockResponseSchema;
   },
   /**
-   * Releases a lock that is held with this token; never anybody else's.
+   * Releases a lock held with this token. Other holders are never affected.
    *
    * @generated from rpc claimlock.v1.CoordinationService.ReleaseLock
    */
@@ -1855,9 +1859,8 @@ export const CoordinationService: GenService<{
     output: typeof ReleaseLockResponseSchema;
   },
   /**
-   * Keeps any number of leases alive over one stream per process, and tells the process when one
-   * is lost. Leases outlive the stream: a client reconnects and goes on, unless it asked for
-   * end_on_close.
+   * Renews many leases over one stream per process, and notifies the client when one is lost.
+   * Unless end_on_close is set, leases outlive the stream, so the client can reconnect and resume.
    *
    * @generated from rpc claimlock.v1.CoordinationService.KeepAlive
    */
@@ -1867,9 +1870,8 @@ export const CoordinationService: GenService<{
     output: typeof KeepAliveResponseSchema;
   },
   /**
-   * Carries any of the unary calls above, many at a time, over one stream: for callers with
-   * hundreds of calls in flight, at a fraction of the cost of a call each. Answers come as they are
-   * ready, in any order.
+   * Multiplexes the unary RPCs above over one stream, which is much cheaper for clients with
+   * hundreds of requests in flight. Responses can arrive in any order.
    *
    * @generated from rpc claimlock.v1.CoordinationService.Pipeline
    */
