@@ -162,9 +162,9 @@ fuzz: ## Run each fuzzer for SECONDS; FUZZER selects one.
 	@$(needs) build c++ cargo-fuzz
 	scripts/fuzz.sh $(SECONDS) $(FUZZER)
 
-generate: ## Regenerate the clients' stubs and the root package.json.
+generate: ## Regenerate the clients' stubs, the root package.json and the reference pages.
 	@$(needs) build node python
-	CLAIMLOCK_GENERATE=1 cargo build --locked
+	CLAIMLOCK_GENERATE=1 cargo test $(workspace) --lib cli::reference
 	@scripts/typescript-needs.sh
 	@scripts/generate-clients.sh typescript
 	@scripts/python-needs.sh

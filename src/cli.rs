@@ -27,6 +27,8 @@ mod migrate;
 mod once;
 mod output;
 mod progress;
+#[cfg(test)]
+mod reference;
 mod release;
 mod renew;
 mod serve;

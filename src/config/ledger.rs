@@ -51,7 +51,7 @@ const PASSWORD_FILE: Setting = Setting::new(
 const CONNECTIONS: Setting = Setting::new(
     "ledger-connections",
     "COUNT",
-    "PostgreSQL connection pool size. When all are busy, up to 16 requests share one \
+    "PostgreSQL connection pool size. Under load, up to 16 requests share one connection and \
      transaction",
 )
 .default("16")

@@ -76,7 +76,7 @@ pub(super) const CONNECTIONS: Topic = Topic {
 pub(super) const MAX_CONNECTIONS: Setting = Setting::new(
     "max-connections",
     "COUNT",
-    "Maximum open connections. At the limit, the oldest connection that was never used is \
+    "Maximum open connections. At the limit, the oldest one that has served no request is \
      evicted",
 )
 .default("10000")
