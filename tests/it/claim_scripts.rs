@@ -12,7 +12,7 @@ mod waiting;
 use crate::support::redis::RedisServer;
 use crate::support::scripts::{Reply, Scripts, assemble};
 use crate::support::service::Service;
-use claimlock::store::in_bunches;
+use claimlock::store::wrap_for_batching;
 
 const CLAIM_SCRIPTS: [&str; 14] = [
     "claim",
@@ -175,7 +175,7 @@ async fn the_scripts_under_test_are_those_that_the_service_loads() {
     let redis = RedisServer::start().await;
     let _service = Service::start(&redis).await;
     for script in CLAIM_SCRIPTS {
-        let text = in_bunches(&assemble("claim", script));
+        let text = wrap_for_batching(&assemble("claim", script));
         let known: Vec<bool> = redis::cmd("SCRIPT")
             .arg("EXISTS")
             .arg(redis::Script::new(&text).get_hash())

@@ -141,6 +141,44 @@ fn each_alert_has_a_section_in_the_runbook_that_ends_with_commands() {
     assert_eq!(sections, alerts.len(), "a section without an alert");
 }
 
+/// The Rust source under `path`, without comment lines and inline test modules.
+fn source_code(path: &Path) -> String {
+    if path.is_dir() {
+        return std::fs::read_dir(path)
+            .expect("a readable directory")
+            .map(|entry| source_code(&entry.expect("a directory entry").path()))
+            .collect();
+    }
+    if path.extension().is_none_or(|extension| extension != "rs") {
+        return String::new();
+    }
+    std::fs::read_to_string(path)
+        .expect("a readable source file")
+        .split_inclusive('\n')
+        .take_while(|line| !line.starts_with("mod tests {"))
+        .filter(|line| !line.trim_start().starts_with("//"))
+        .collect()
+}
+
+#[test]
+fn every_runbook_grep_pattern_occurs_in_the_source() {
+    let source = source_code(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"));
+    let runbook = file("docs/runbook.md");
+    let patterns: Vec<_> = runbook
+        .split("--grep ")
+        .skip(1)
+        .filter_map(|rest| match rest.strip_prefix('\'') {
+            Some(quoted) => quoted.split('\'').next(),
+            None => rest.split_whitespace().next(),
+        })
+        .flat_map(|pattern| pattern.split('|'))
+        .collect();
+    assert!(patterns.len() >= 7, "{patterns:?}");
+    for pattern in patterns {
+        assert!(source.contains(pattern), "{pattern:?} is not in src/");
+    }
+}
+
 #[test]
 fn each_command_of_ours_in_the_runbook_is_one_that_the_program_understands() {
     let runbook = file("docs/runbook.md");

@@ -11,9 +11,9 @@ use crate::support::requests::{claim, complete, millis, response, token};
 use crate::support::service::{Coordination, Service};
 use crate::support::{BOUND, eventually};
 use claimlock::config::Settings;
+use claimlock::domain::encryption::Encryptor;
 use claimlock::domain::fingerprint::{Content, Fingerprint};
 use claimlock::domain::name::Operation;
-use claimlock::domain::sealing::Sealer;
 use claimlock::rpc::proto::{
     ClaimRequest, CompleteRequest, Header, LossReason, RenewClaimRequest, StoredResponse,
 };
@@ -28,10 +28,10 @@ const NEW: &str = "new AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 const HOUR: Duration = Duration::from_secs(3600);
 
 /// Seals with the first of these keys; with none, nothing.
-fn sealer(keys: &[&str]) -> Sealer {
+fn sealer(keys: &[&str]) -> Encryptor {
     match keys {
-        [] => Sealer::off(),
-        keys => Sealer::with_keys(&keys.join("\n")).expect("a file of keys"),
+        [] => Encryptor::off(),
+        keys => Encryptor::with_keys(&keys.join("\n")).expect("a file of keys"),
     }
 }
 

@@ -15,9 +15,10 @@ from claimlock import Claimlock, functions
 from claimlock.testing import Service
 
 _README = (Path(__file__).parents[1] / "README.md").read_text()
+_PROJECT_README = (Path(__file__).parents[3] / "README.md").read_text()
 _BLOCKS = {
     section.partition("\n")[0]: "".join(re.findall(r"```python\n(.*?)```", section, re.DOTALL))
-    for section in _README.split("\n## ")
+    for section in (_PROJECT_README + _README).split("\n## ")
 }
 
 
@@ -93,3 +94,13 @@ def test_the_test_kit(claimlock_service: Service, name: str) -> None:
 @pytest.mark.parametrize("section", ["A first claim", "A first lock"])
 def test_a_first_of_each_takes_ten_lines_at_most(section: str) -> None:
     assert 5 <= len([line for line in _BLOCKS[section].splitlines() if line]) <= 10
+
+
+def test_the_examples_of_the_project_readme_run(
+    claimlock_service: Service, name: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    for section in ("Run a request once", "Run a request once", "Hold a lock"):
+        run(section, claimlock_service, name)
+    *claims, lock = capsys.readouterr().out.splitlines()
+    assert claims == ["charging the card", "{'receipt': 1} False", "{'receipt': 1} True"]
+    assert int(lock.split()[-1]) > 0

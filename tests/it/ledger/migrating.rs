@@ -123,7 +123,7 @@ async fn a_server_that_is_away_is_waited_for() {
     let mut server = Postgres::start().await;
     let schema = schema(&server.url("postgres"));
     server.stop();
-    let preparing = tokio::spawn(async move { schema.prepare_at_last(true).await });
+    let preparing = tokio::spawn(async move { schema.prepare_with_retry(true).await });
     server.start_again().await;
     let prepared = preparing.await.expect("it does not panic");
     prepared.expect("it came back");

@@ -15,7 +15,7 @@ use tokio_postgres::Client;
 fn documented_statements() -> &'static str {
     let text = include_str!("../../../docs/ledger.md");
     let (_, section) = text
-        .split_once("## When PostgreSQL was restored from a backup")
+        .split_once("## Restore from a backup")
         .expect("there is a section on it");
     let (_, statements) = section.split_once("```sql\n").expect("it has statements");
     statements.split_once("```").expect("they end").0

@@ -1,6 +1,6 @@
 //! Credentials of tests: a file of them, and calls that show one.
 
-use claimlock::access::{Digest, Table};
+use claimlock::access::{CredentialEntry, Digest};
 use claimlock::config::Settings;
 use std::path::PathBuf;
 use tempfile::TempDir;
@@ -29,7 +29,7 @@ pub fn credential(name: &str, tenants: &[&str], roles: &[&str]) -> String {
 /// The same of one that is good until a date.
 pub fn until(name: &str, tenants: &[&str], roles: &[&str], expires: Option<&str>) -> String {
     let owned = |words: &[&str]| -> Vec<String> { words.iter().map(ToString::to_string).collect() };
-    let table = Table {
+    let table = CredentialEntry {
         name,
         digest: Digest::of(token_of(name).as_bytes()),
         tenants: &owned(tenants),

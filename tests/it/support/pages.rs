@@ -26,13 +26,19 @@ pub fn page(name: &str) -> String {
     fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-/// The README, its neighbours, and all pages of `docs/`.
+/// The Markdown pages of the repository root, `docs/`, the clients and the examples.
 pub fn all() -> Vec<PathBuf> {
-    let folder = fs::read_dir(repository().join("docs")).expect("there is a folder of pages");
-    let mut pages: Vec<_> = folder
-        .map(|entry| entry.expect("it can be read").path())
+    let entries = |directory: PathBuf| {
+        let entries = fs::read_dir(directory).into_iter().flatten();
+        entries.map(|entry| entry.expect("the directory is readable").path())
+    };
+    let root = repository();
+    let mut pages: Vec<_> = entries(root.join("clients"))
+        .chain(entries(root.join("examples")))
+        .chain([root.join("examples"), root.to_owned()])
+        .flat_map(|directory| [directory.join("docs"), directory])
+        .flat_map(entries)
         .filter(|path| path.extension().is_some_and(|extension| extension == "md"))
-        .chain(["README.md", "CONTRIBUTING.md", "CHANGELOG.md"].map(|name| repository().join(name)))
         .collect();
     pages.sort();
     pages

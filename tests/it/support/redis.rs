@@ -369,7 +369,7 @@ impl Drop for RedisServer {
 pub fn least_rules() -> &'static [String] {
     static RULES: OnceLock<Vec<String>> = OnceLock::new();
     RULES.get_or_init(|| {
-        let line = claimlock::store::doctor::least_acl(None, None).expect("no URL to reject");
+        let line = claimlock::store::doctor::minimal_acl(None, None).expect("no URL to reject");
         let rules = line
             .trim_end()
             .strip_prefix("ACL SETUSER claimlock ")

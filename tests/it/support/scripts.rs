@@ -1,7 +1,7 @@
 //! The Lua scripts, called without the service, and held to what their headers document.
 
 use super::timed::TimedRedis;
-use claimlock::store::condense;
+use claimlock::store::optimize_script;
 use redis::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -17,7 +17,7 @@ pub fn assemble(family: &str, name: &str) -> String {
     let mut assembled = ASSEMBLED.lock().expect("nothing panics while it holds it");
     let script = assembled.entry((family.to_owned(), name.to_owned()));
     script
-        .or_insert_with(|| condense(&whole(family, name)))
+        .or_insert_with(|| optimize_script(&whole(family, name)))
         .clone()
 }
 
