@@ -1,6 +1,6 @@
 //! Claimlock: idempotency keys and locks over gRPC, for services in any language.
 //!
-//! The map of the modules. Each may use those to its right, and none to its left:
+//! Each module may depend only on those to its right:
 //!
 //! ```text
 //! main → cli → app → rpc → coordinator → store, ledger → domain
@@ -10,19 +10,18 @@
 //! rpc, coordinator, store, ledger → metrics, trace → domain
 //! ```
 //!
-//! - [`domain`]: names and rules without I/O
-//! - [`store`]: Redis, where all state is and changes; the only place for its driver. What a transition means is said
-//!   once, in the scripts of the folder `lua/`
-//! - [`ledger`]: PostgreSQL, where it decides over claims; the only place for its driver, and for SQL. The schema and its
-//!   functions are in the folder `migrations/`
-//! - [`coordinator`]: what a call does, whatever it came in by
-//! - [`rpc`]: gRPC; the only place for its library
-//! - [`access`]: who may ask, and for which tenants
-//! - [`app`]: puts it together: wire, health, serve, drain
-//! - [`metrics`]: what is counted and measured
-//! - [`trace`]: what goes with a call beside its arguments: its trace, and notes for the log
-//! - [`config`], [`telemetry`]: typed settings; logs
-//! - [`cli`]: one file a subcommand; those that ask a service stand on the Rust client in `clients/rust`
+//! - [`domain`]: validated types and rules, without I/O
+//! - [`store`]: Redis access; the state transitions are the scripts in `lua/`
+//! - [`ledger`]: PostgreSQL access; the schema and claim transitions are in `migrations/`
+//! - [`coordinator`]: transport-independent request logic: waiting, leases, quotas and rollback
+//! - [`rpc`]: gRPC connections, middleware and handlers
+//! - [`access`]: credentials and authentication
+//! - [`app`]: startup, readiness and shutdown
+//! - [`metrics`]: Prometheus metrics
+//! - [`trace`]: per-request context and OpenTelemetry spans
+//! - [`config`]: settings from flags, variables and the configuration file
+//! - [`telemetry`]: log and trace initialization
+//! - [`cli`]: one file per subcommand; client commands use `clients/rust`
 
 pub mod access;
 pub mod app;

@@ -87,11 +87,7 @@ impl Termination {
                     without_errno(error)
                 )
             }
-            Self::Unknown(error) => format!(
-                "the command's exit status is unknown: {}",
-                without_errno(error)
-            ),
-            Self::Exited(_) => self.reason(),
+            Self::Unknown(_) | Self::Exited(_) => self.reason(),
         }
     }
 
@@ -107,7 +103,7 @@ impl Termination {
             }
             Self::Unknown(error) => {
                 format!(
-                    "how the command ended cannot be found out: {}",
+                    "the command's exit status is unknown: {}",
                     without_errno(error)
                 )
             }

@@ -147,7 +147,7 @@ impl Permit {
     pub fn everything() -> Self {
         let own = Tenant::or_default(String::new());
         Self {
-            name: "nobody in particular".into(),
+            name: "anonymous".into(),
             tenants: vec![TenantPattern::Prefix(String::new())],
             roles: vec![Role::Admin],
             own: own.ok(),

@@ -35,7 +35,7 @@ impl StallDetector {
         });
         // Unlike a task, a dedicated thread is late only if the whole process is stalled.
         STARTED.get_or_init(|| {
-            let ticker = thread::Builder::new().name("standstill".to_owned());
+            let ticker = thread::Builder::new().name("stall-detector".to_owned());
             let ticker = ticker.spawn(move || {
                 loop {
                     detector.tick();

@@ -129,7 +129,7 @@ fn rollback_request(claim: &proto::ClaimRequest) -> proto::AbandonRequest {
         key: claim.key.clone(),
         claim_token: claim.claim_token.clone(),
         keep_checkpoint: true,
-        reason: "its caller gave up before it heard of the claim".to_owned(),
+        reason: "caller cancelled before the grant was delivered".to_owned(),
         ..Default::default()
     };
     message.set_effect(AbandonEffect::None);
@@ -527,7 +527,9 @@ impl Drop for Claim {
         let message = match self.final_request.take() {
             Some(FinalRequest::Complete(message)) => return self.complete_in_background(message),
             Some(FinalRequest::Abandon(message)) => message,
-            None => self.abandon_request(Effect::Unknown, "its holder gave up in mid-work"),
+            None => {
+                self.abandon_request(Effect::Unknown, "holder stopped before completing the work")
+            }
         };
         let abandoning = abandon(self.client.clone(), message);
         self.client.in_background(abandoning);

@@ -89,8 +89,8 @@ fn unrecognized_program(finding: String) -> Check {
     )
 }
 
-fn check_data_dir(folder: DataDirStatus, shown: &str) -> Check {
-    match folder {
+fn check_data_dir(status: DataDirStatus, shown: &str) -> Check {
+    match status {
         DataDirStatus::Usable => Check::ok(DATA_DIR, format!("{shown} is usable")),
         DataDirStatus::CanBeMade => Check::ok(
             DATA_DIR,

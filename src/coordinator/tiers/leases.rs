@@ -25,15 +25,19 @@ impl Tiers {
     /// Renews a lease and makes the stream its owner.
     pub(in crate::coordinator) async fn renew_for(
         &self,
-        asked: StreamRequest,
+        stream_request: StreamRequest,
         renewal: &Renewal,
         limit: Instant,
     ) -> Result<RenewOutcome, Failure> {
         match renewal {
-            Renewal::Lock(renewal) => self.store.renew_lock(renewal, Some(asked), limit).await,
+            Renewal::Lock(renewal) => {
+                self.store
+                    .renew_lock(renewal, Some(stream_request), limit)
+                    .await
+            }
             // Boxed to keep the future small for lock renewals.
             Renewal::Claim(renewal) => {
-                Box::pin(self.renew_claim(renewal, Some(asked), limit)).await
+                Box::pin(self.renew_claim(renewal, Some(stream_request), limit)).await
             }
         }
     }
@@ -41,21 +45,21 @@ impl Tiers {
     /// Detaches a lease from the stream, if attached, without ending it. Returns the time left.
     pub(in crate::coordinator) async fn detach(
         &self,
-        asked: StreamRequest,
+        stream_request: StreamRequest,
         lease: &LeaseName,
         limit: Instant,
     ) -> Result<RenewOutcome, Failure> {
         let (Some(ledger), LeaseName::Claim(id, token)) = (&self.ledger, lease) else {
-            return self.store.detach(asked, lease, limit).await;
+            return self.store.detach(stream_request, lease, limit).await;
         };
         self.ensure_imported(ledger, id, limit).await?;
-        let keeper = self.store.keeper(asked);
+        let keeper = self.store.keeper(stream_request);
         let (outcome, record) = ledger.detach(id, token, &keeper, limit).await?;
         self.mirror(id, &record, CacheSubscribers::default()).await;
         if self.store.seems_up()
             && let Err(failure) = self
                 .store
-                .detach(asked, lease, self.redis_deadline(limit))
+                .detach(stream_request, lease, self.redis_deadline(limit))
                 .await
         {
             tracing::debug!(?failure, "failed to detach a lease from its stream");

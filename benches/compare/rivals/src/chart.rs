@@ -12,31 +12,31 @@ const PANELS: [(&str, &str, &[Bar]); 3] = [
         "Idempotency keys claimed per second",
         "ioredis",
         &[
-            ("pipeline", "Claimlock, by Pipeline", true),
-            ("unary", "Claimlock, a call each", true),
+            ("pipeline", "Claimlock, pipelined", true),
+            ("unary", "Claimlock, unary", true),
             (
                 "redis-benchmark",
-                "its script alone, by redis-benchmark",
+                "same script, redis-benchmark",
                 false,
             ),
-            ("ioredis", "a short script of one’s own, by ioredis", false),
+            ("ioredis", "minimal custom script, ioredis", false),
         ],
     ),
     (
-        "Locks acquired and released per second, by 128 callers with one each",
+        "Locks acquired and released per second, 128 clients, uncontended",
         "etcd",
         &[
-            ("locks-pipeline", "Claimlock, by Pipeline", true),
-            ("locks", "Claimlock, a call each", true),
+            ("locks-pipeline", "Claimlock, pipelined", true),
+            ("locks", "Claimlock, unary", true),
             ("etcd", "etcd", false),
         ],
     ),
     (
-        "Grants per second of one lock that 16 callers want",
+        "Grants per second, 16 clients contending for one lock",
         "etcd-contended",
         &[
-            ("contended", "Claimlock, in the order of asking", true),
-            ("etcd-contended", "etcd, in the order of asking", false),
+            ("contended", "Claimlock, FIFO", true),
+            ("etcd-contended", "etcd, FIFO", false),
             ("redlock", "node-redlock, mostly to the last holder", false),
         ],
     ),
@@ -91,7 +91,7 @@ pub(crate) fn draw(run: &Value) -> String {
     let text = |name: &str| run[name].as_str().unwrap_or_default().to_owned();
     let _ = write!(
         drawn,
-        r#"<text x="0" y="{}">Medians of one run on {} cores, which the load had to share: {}.</text>"#,
+        r#"<text x="0" y="{}">Medians of one run on {} cores shared with the load generator: {}.</text>"#,
         y + LINE,
         run["cores"],
         text("versions"),
@@ -99,7 +99,7 @@ pub(crate) fn draw(run: &Value) -> String {
     let height = y + LINE * 1.5;
     format!(
         r#"<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" width="{WIDTH}" height="{height}" role="img">
-<title>What Claimlock does beside others</title>
+<title>Claimlock throughput compared with alternatives</title>
 <style>
 {STYLE}
 </style>

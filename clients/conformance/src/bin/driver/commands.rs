@@ -316,7 +316,7 @@ async fn hold_claim(mut claim: Claim, mut orders: Orders) {
                 keep_checkpoint,
             } => {
                 let abandoned = match keep_checkpoint {
-                    true => claim.hand_on(&reason).await,
+                    true => claim.hand_off(&reason).await,
                     false => claim.abandon(effect, &reason).await,
                 };
                 let _ = answer.send(settled("abandoned", abandoned));

@@ -295,7 +295,7 @@ class ClaimCore(Held):
             self._connection.complete_on_close(completion_retry.store_on_close(self))
             return
         if was_delivered:
-            message = self._abandonment(Effect.UNKNOWN, "its holder gave up in mid-work", False)
+            message = self._abandonment(Effect.UNKNOWN, "holder stopped before completing the work", False)
         elif self._is_token_generated:
             message = rollback_request(self._message)
         else:
@@ -346,7 +346,7 @@ def rollback_request(claim: pb.ClaimRequest) -> pb.AbandonRequest:
         claim_token=claim.claim_token,
         effect=pb.ABANDON_EFFECT_NONE,
         keep_checkpoint=True,
-        reason="its caller gave up before it heard of the claim",
+        reason="caller cancelled before the grant was delivered",
     )
 
 
