@@ -221,7 +221,7 @@ pub enum Error {
     #[error("cannot install signal handlers: {0}")]
     Signals(#[source] io::Error),
     /// An RPC failed.
-    #[error("{0}")]
+    #[error("{}{}", .0, connection::hint(.0))]
     Service(#[source] Box<Failure>),
     /// An unsuccessful outcome with its own exit code, such as a lock conflict.
     #[error("{text}")]

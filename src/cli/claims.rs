@@ -96,7 +96,10 @@ impl ClaimRef {
             .await?;
         response.claim.ok_or_else(|| Error::Outcome {
             code: exit::NO_RECORD,
-            text: format!("key {:?} not found", self.key),
+            text: format!(
+                "key {:?} not found in scope {:?}; check --scope and --tenant",
+                self.key, self.scope
+            ),
         })
     }
 }

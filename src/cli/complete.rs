@@ -22,7 +22,7 @@ Examples:
 
   Also store a response for later claims to replay:
     claimlock complete \"$KEY\" --token \"$token\" --status 201 \\
-      --header 'content-type: application/json' --body answer.json
+      --header 'content-type: application/json' --body response.json
 
 Prints the CompleteResponse message. Safe to retry.
 

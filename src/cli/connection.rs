@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use claimlock_client::{Client, Settings};
+use claimlock_client::{Client, Failure, FailureKind, Settings};
 use clap::{ArgMatches, Args};
 
 use super::Error;
@@ -74,4 +74,15 @@ pub(super) async fn finish(client: &Client) {
 pub(super) fn default_holder() -> String {
     let host = nix::unistd::gethostname().unwrap_or_default();
     format!("{} pid {}", host.to_string_lossy(), std::process::id())
+}
+
+/// Names the flag that fixes a failed request, as a suffix for its message.
+pub(super) fn hint(failure: &Failure) -> &'static str {
+    let message = &failure.message;
+    match failure.kind {
+        FailureKind::Unauthenticated => "; set --credential-file or CLAIMLOCK_CREDENTIAL_FILE",
+        FailureKind::Invalid if message.starts_with("tenant is required") => "; set --tenant",
+        _ if message.contains("invalid peer certificate") => " (--ca-file)",
+        _ => "",
+    }
 }

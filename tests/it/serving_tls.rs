@@ -63,7 +63,7 @@ async fn callers_reach_a_service_by_tls_and_are_told_where_they_speak_otherwise_
     assert_eq!(reached.code, 0, "{reached:?}");
     is_refused(
         &health("https", secure, strange.path(), &[]).await,
-        "certificate",
+        "certificates (--ca-file)",
     );
     is_refused(&health("http", secure, ours.path(), &[]).await, "https://");
     let plain = Service::start(&redis).await;

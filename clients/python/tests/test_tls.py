@@ -74,6 +74,6 @@ def test_a_service_that_nobody_vouches_for_is_told_so(certificates: Path, endpoi
     for ca in (None, str(certificates / "other.pem")):
         with (
             Claimlock(url, ca_file=ca, call_timeout=1.5) as client,
-            pytest.raises(Unavailable, match=r"(?i)certificate|ssl"),
+            pytest.raises(Unavailable, match=r"(?is)(certificate|ssl).*CLAIMLOCK_CA_FILE"),
         ):
             client.claim(pb.ClaimRequest(key="k"))

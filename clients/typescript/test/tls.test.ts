@@ -55,7 +55,7 @@ describe("a service that speaks TLS", () => {
     for (const settings of [{ caFile: file("ca.pem") }, { caFile: file("other.pem"), ...identity }]) {
       const error = await errorOf(claim(settings));
       assert(error instanceof ClaimlockError, String(error));
-      assert.match(error.message, /certificate/i);
+      assert.match(error.message, /certificate.*CLAIMLOCK_CA_FILE/is);
     }
   });
 });

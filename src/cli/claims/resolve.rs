@@ -22,7 +22,8 @@ const HELP: &str = concat!(
 Examples:
   The card was charged, so store a response for later claims to replay:
     claimlock claims resolve order-1001 --complete --status 201 \\
-      --body answer.json --reason 'charged, see bank ref 88'
+      --header 'content-type: application/json' --body response.json \\
+      --reason 'charged, see bank ref 88'
 
   The card was not charged, so allow a retry:
     claimlock claims resolve order-1001 --forget \\

@@ -52,6 +52,9 @@ async fn a_token_is_printed_once_and_opens_the_service_that_has_its_table() {
     );
     assert!(!table.contains(other), "{table}");
 
+    let operator = "credential new --name ops --tenant * --role admin --file c.toml";
+    let operator = run(&home, &operator.split(' ').collect::<Vec<_>>(), None).await;
+
     let path = home.path().join("c.toml");
     let file = std::fs::read_to_string(&path).expect("it is there");
     assert!(!file.contains(token), "{file}");
@@ -61,9 +64,19 @@ async fn a_token_is_printed_once_and_opens_the_service_that_has_its_table() {
     service.is_ready().await;
     let endpoint = format!("http://{}", service.grpc);
     let acquire = ["acquire", "report", "--endpoint", &endpoint];
+    let ambiguous = run(&home, &acquire, Some(text(&operator.stdout).trim_end())).await;
+    assert!(
+        text(&ambiguous.stderr).contains("--tenant"),
+        "{ambiguous:?}"
+    );
     for (token, code) in [(Some(token), 0), (Some(other), 77), (None, 77)] {
         let ran = run(&home, &acquire, token).await;
         assert_eq!(ran.status.code(), Some(code), "{ran:?}");
+        assert_eq!(
+            text(&ran.stderr).contains("--credential-file"),
+            code != 0,
+            "{ran:?}"
+        );
     }
 }
 

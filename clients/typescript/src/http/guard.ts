@@ -251,7 +251,9 @@ export class Guard<R> {
   async #restore(keyed: KeyedRequest<R>, { body }: StoredResponse): Promise<StoredResponse | undefined> {
     const { restore, responseHeaders } = this.options;
     if (restore === undefined) {
-      const error = new BadReference("cannot replay a stored reference: the restore option is not set");
+      const error = new BadReference(
+        "stored result has no HTTP status; set the restore option, or resolve with --status",
+      );
       this.storeError(keyed, "response-gone", error);
       return undefined;
     }

@@ -21,6 +21,8 @@ const HINTS: Partial<Record<ErrorKind, string>> = {
 const UNREACHABLE_HINT =
   "check that the server is running (claimlock health) and that CLAIMLOCK_ENDPOINT points to its gRPC port";
 
+const TLS_HINT = "check the host name and the TLS settings (CLAIMLOCK_CA_FILE, CLAIMLOCK_CLIENT_CERT_FILE)";
+
 /** Converts a gRPC or transport error. */
 export function toClaimlockError(error: unknown, endpoint: string): ClaimlockError {
   if (error instanceof ClaimlockError) {
@@ -148,7 +150,9 @@ function kindOf(code: number, reason: string): ErrorKind {
 }
 
 function unreachable(status: ConnectError, endpoint: string): ClaimlockError {
-  return new ClaimlockError("UNAVAILABLE", `${endpoint}: ${withCauses(status)}: ${UNREACHABLE_HINT}`, {
+  const message = withCauses(status);
+  const hint = /certificate/i.test(message) ? TLS_HINT : UNREACHABLE_HINT;
+  return new ClaimlockError("UNAVAILABLE", `${endpoint}: ${message}: ${hint}`, {
     cause: status,
     nothingHappened: causes(status).some((cause) => cause instanceof NotConnected),
   });

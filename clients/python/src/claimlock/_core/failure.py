@@ -91,7 +91,7 @@ def failure(code: str, text: str, details: Details, endpoint: str) -> CallFailed
     # RESOURCE_EXHAUSTED proves that the call had no effect only if it came from the server.
     nothing_happened = kind in _NOTHING_HAPPENED and not (lacks_reason and kind is ErrorKind.QUOTA)
     error = _CLASSES[kind](
-        f"{text}{_advice(kind, details)}",
+        f"{text}{_advice(kind, details, text)}",
         kind=kind,
         code=code,
         reason=details.reason,
@@ -185,8 +185,10 @@ def of_call_error(error: pb.CallError, endpoint: str) -> CallFailed:
     return failure(code, error.message, Details(error.reason, retry_after), endpoint)
 
 
-def _advice(kind: ErrorKind, details: Details) -> str:
+def _advice(kind: ErrorKind, details: Details, text: str) -> str:
     if kind is ErrorKind.UNAVAILABLE and not details.reason:
+        if "certificate" in text.lower():
+            return ". Check the host name and the TLS settings (CLAIMLOCK_CA_FILE, CLAIMLOCK_CLIENT_CERT_FILE)"
         return ". Is the server running, and is this its gRPC address (endpoint=, CLAIMLOCK_ENDPOINT)?"
     if kind is ErrorKind.UNAVAILABLE:
         return ". Retry later, or run `claimlock doctor` to diagnose"

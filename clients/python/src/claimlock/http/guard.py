@@ -249,7 +249,7 @@ class Guard(Generic[R, C]):
 
     async def _restore(self, subject: Subject[R], stored: Response) -> Response | None:
         if self.options.restore is None:
-            error = LookupError("the stored result is a reference, but the restore option is not set")
+            error = LookupError("stored result has no HTTP status; set the restore option, or resolve with --status")
             await self.store_error(subject, Problem.RESPONSE_GONE, error)
             return None
         restored = await _maybe_await(self.options.restore(json.loads(stored.body), subject.request))
