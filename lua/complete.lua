@@ -1,3 +1,4 @@
+#!lua flags=allow-oom
 -- Stores the result of the work. One script, because the token must still hold the claim in the moment in
 -- which the result is stored.
 --   KEYS[1] record, KEYS[2] response

@@ -16,6 +16,7 @@
 --   ARGV[37] its status  ARGV[38] the bytes of its body
 --   ARGV[39] the ledger's clock when it said so, microseconds
 --   ARGV[40...] of each spent token: token, reason, left, class, digest
+--   then, optionally: 'brief' if Redis is short of memory, so that the entry expires within seconds
 -- Returns after {now,
 --   'mirrored'}
 --   'older'}: Redis has what is newer, or says as much; the stream has the lease all the same, and the service is told of the end
@@ -49,6 +50,12 @@ local function entry_of(record, token)
   end
 end
 
+-- A brief entry still orders concurrent writes and carries subscriptions. Its expiry is handled like an eviction.
+local function shorten_if_brief()
+  if (#ARGV - 39) % 5 == 0 then return end
+  for i = 1, 2 do redis.call('PEXPIREAT', KEYS[i], math.ceil((now + IN_FLIGHT_FOR) / 1000), 'LT') end
+end
+
 -- A holder is not notified of a loss that it caused.
 local function notify_loss(stream, token, reason)
   if reason == 'TAKEN_OVER' or reason == 'FORCED' then tell_lost(stream, KEYS[1], token, reason) end
@@ -72,13 +79,14 @@ if old and (old[VERSION] > version or (old[VERSION] == version and says_as_much(
     if entry then notify_loss(owner, ARGV[11], entry[2]) end
   end
   save(old)
+  if old[VERSION] == version then shorten_if_brief() end
   return {now, 'older'}
 end
 
 -- A service without the ledger had this completed, and the ledger has yet to hear of it. Only an operator's Forget takes it away.
 if old and old[VERSION] == 0 and old[STATE] == COMPLETED and now < old[EXPIRES_AT] and tonumber(ARGV[10]) ~= COMPLETED then
   local is_forgotten = false
-  for i = 40, #ARGV, 5 do is_forgotten = is_forgotten or ARGV[i] == FORGET_MARK end
+  for i = 40, #ARGV - 4, 5 do is_forgotten = is_forgotten or ARGV[i] == FORGET_MARK end
   if not is_forgotten then return {now, 'older'} end
 end
 
@@ -96,7 +104,7 @@ r[CHECKPOINT], r[SEQUENCE] = ARGV[28], tonumber(ARGV[29])
 r[BEFORE] = ARGV[30] == '1' and 'laxer' or ''
 r[ABANDON_REASON], r[ORIGIN], r[DIGEST] = ARGV[31], ARGV[32], ARGV[33]
 r[AHEAD], r[SAID_AT] = ARGV[39] - said_at, said_at
-for i = 40, #ARGV, 5 do
+for i = 40, #ARGV - 4, 5 do
   r[SPENT][#r[SPENT] + 1] = {ARGV[i], ARGV[i + 1], left(ARGV[i + 2]), tonumber(ARGV[i + 3]), ARGV[i + 4]}
 end
 
@@ -133,4 +141,5 @@ end
 if r[STATE] ~= IN_FLIGHT or now >= r[LEASE_END] then tell_of_end(r) end
 watched(r)
 if now < keep_until(r) then save(r) else redis.call('UNLINK', KEYS[1], KEYS[2]) end
+shorten_if_brief()
 return {now, 'mirrored'}

@@ -1,3 +1,4 @@
+#!lua flags=allow-oom
 -- Extends the lease on a claim, and can save a checkpoint. One script, so that a late renewal cannot revive
 -- a claim that was just taken over.
 --   KEYS[1] record, KEYS[2] response

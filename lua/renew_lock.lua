@@ -1,3 +1,4 @@
+#!lua flags=allow-oom
 -- Extends the lease on a lock that is held. One script, because a lease that ended must never be revived.
 --   KEYS[1] holders, KEYS[2] ends, KEYS[3] limits, KEYS[4] spent, KEYS[5] live, KEYS[6] queue, KEYS[7] waiters, KEYS[8] deadlines
 --   ARGV[4] token   ARGV[5] lease, ms; '' for that of the acquisition

@@ -1,3 +1,4 @@
+#!lua flags=allow-oom
 -- Settles a claim whose holder no longer does, for an operator. One script, because the claim must be the one
 -- that was looked at, and its lease must not be live.
 --   KEYS[1] record, KEYS[2] response

@@ -2,6 +2,7 @@
 //!
 //! Values are validated once, at construction. Nothing here depends on gRPC, Redis or SQL.
 
+pub(crate) mod admission;
 pub mod audit;
 pub mod claim;
 pub mod clock;

@@ -5,10 +5,12 @@
 //! Callers hold handles to their series to avoid a label lookup per request.
 
 mod calls;
+mod capacity;
 mod outcomes;
 mod replication;
 
 pub use calls::{CallMetrics, Code, MethodMetrics, MethodName};
+pub(crate) use capacity::MemorySample;
 pub use outcomes::TenantLimit;
 
 use crate::domain::claim::ClaimOutcome;
@@ -16,6 +18,7 @@ use crate::domain::lease::{LeaseName, LossReason};
 use crate::domain::lock::AcquireOutcome;
 use crate::domain::name::Tenant;
 use crate::domain::quota::QuotaKind;
+use capacity::CapacityMetrics;
 use outcomes::Outcomes;
 use prometheus_client::encoding::prometheus_text;
 use prometheus_client::metrics::counter::Counter;
@@ -65,6 +68,7 @@ struct Inner {
     store_duration: Histograms,
     store_up: Gauge,
     replication: ReplicationMetrics,
+    capacity: CapacityMetrics,
     ledger_duration: Histograms,
     /// A family, so that the series only exists if a ledger is configured.
     ledger_up: Family<Labels, Gauge>,
@@ -154,6 +158,7 @@ impl Metrics {
             store_up.clone(),
         );
         let replication = ReplicationMetrics::register(&mut registry);
+        let capacity = CapacityMetrics::register(&mut registry);
         let ledger_duration = histograms(latency_histogram);
         registry.register_with_unit(
             "claimlock_ledger_duration",
@@ -238,6 +243,7 @@ impl Metrics {
             store_duration,
             store_up,
             replication,
+            capacity,
             ledger_duration,
             ledger_up,
             ledger_clean,
@@ -357,6 +363,10 @@ impl Metrics {
 
     pub(crate) fn replication(&self) -> &ReplicationMetrics {
         &self.0.replication
+    }
+
+    pub(crate) fn capacity(&self) -> &CapacityMetrics {
+        &self.0.capacity
     }
 
     /// Counts ledger rows processed by the sweeper.

@@ -15,6 +15,7 @@ mod keys;
 mod leases;
 mod liveness;
 mod locks;
+mod memory;
 mod pool;
 mod preprocess;
 mod replication;
@@ -28,7 +29,7 @@ mod warnings;
 
 use crate::domain::duration::Millis;
 use crate::domain::encryption::Encryptor;
-use crate::domain::failure::{Cause, Failure, Tier};
+use crate::domain::failure::{Cause, CauseKind, Failure, Tier};
 use crate::domain::limits::MaxRetention;
 use crate::metrics::{Metrics, ScriptMetrics};
 use crate::trace::{Database, System};
@@ -83,6 +84,8 @@ pub struct StoreInner {
     script_metrics: Vec<ScriptMetrics>,
     /// Whether the last health check found Redis usable as a cache; `true` before the first.
     up: AtomicBool,
+    /// Whether a primary that may evict keys is unhealthy and grants nothing.
+    is_strict: AtomicBool,
     /// When Redis last deferred a call, for example because its slot was migrating.
     last_deferral: Mutex<Option<Instant>>,
     encryptor: Encryptor,
@@ -131,9 +134,15 @@ impl Store {
             script_metrics: metrics.scripts(scripts::NAMES.iter().copied()),
             metrics,
             up: AtomicBool::new(true),
+            is_strict: AtomicBool::new(false),
             last_deferral: Mutex::default(),
             encryptor,
         })))
+    }
+
+    /// Refuses to grant claims and locks on a primary that may evict keys.
+    pub(crate) fn require_noeviction(&self) {
+        self.is_strict.store(true, Ordering::Relaxed);
     }
 
     /// The request timeout.
@@ -169,10 +178,14 @@ fn database(info: &ConnectionInfo) -> Database {
 }
 
 fn unavailable(cause: impl fmt::Display) -> Failure {
+    unavailable_because(CauseKind::Other, cause)
+}
+
+fn unavailable_because(kind: CauseKind, cause: impl fmt::Display) -> Failure {
     Failure::StoreUnavailable {
         tier: Tier::Redis,
         retry_after: RETRY_AFTER,
-        cause: Cause::new(cause),
+        cause: Cause::of_kind(kind, cause),
     }
 }
 

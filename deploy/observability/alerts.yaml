@@ -47,6 +47,49 @@ groups:
           summary: "Too few Redis replicas acknowledged writes"
           runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockwritesnotreplicated
 
+      - alert: ClaimlockStoreFull
+        expr: max by (job, primary) (claimlock_store_full{job="claimlock"}) == 1
+        labels:
+          severity: critical
+        annotations:
+          summary: "Redis {{ $labels.primary }} is full and refuses new grants"
+          runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockstorefull
+
+      - alert: ClaimlockStoreAlmostFull
+        expr: |
+          max by (job, primary) (claimlock_store_memory_used_bytes{job="claimlock"} / (claimlock_store_memory_limit_bytes{job="claimlock"} > 0)) > 0.9
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Redis {{ $labels.primary }} uses {{ $value | humanizePercentage }} of maxmemory"
+          runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockstorealmostfull
+
+      - alert: ClaimlockStoreMayEvict
+        expr: max by (job, primary) (claimlock_store_may_evict{job="claimlock"}) == 1
+        labels:
+          severity: warning
+        annotations:
+          summary: "Redis {{ $labels.primary }} evicts keys when it is full"
+          runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockstoremayevict
+
+      - alert: ClaimlockKeysEvicted
+        expr: max by (job) (increase(claimlock_store_evicted_keys_total{job="claimlock"}[10m])) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "Redis evicted keys; claims and locks may have been granted twice"
+          runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockkeysevicted
+
+      - alert: ClaimlockOverloaded
+        expr: sum by (job) (rate(claimlock_shed_requests_total{job="claimlock"}[1m])) > 0
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "New requests are being shed because of overload"
+          runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockoverloaded
+
       - alert: ClaimlockLedgerDown
         expr: claimlock_ledger_up{job="claimlock"} == 0
         for: 15s

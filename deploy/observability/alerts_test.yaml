@@ -502,3 +502,87 @@ tests:
       - eval_time: 10m
         alertname: ClaimlockWritesNotReplicated
         exp_alerts: []
+
+  - name: a redis that fills up, one that evicts, and an overload
+    interval: 15s
+    input_series:
+      - series: 'claimlock_store_memory_used_bytes{job="claimlock", instance="a:7421", primary="r:6379"}'
+        values: '50x8 95x40'
+      - series: 'claimlock_store_memory_limit_bytes{job="claimlock", instance="a:7421", primary="r:6379"}'
+        values: '100x49'
+      - series: 'claimlock_store_memory_used_bytes{job="claimlock", instance="a:7421", primary="unlimited:6379"}'
+        values: '50x49'
+      - series: 'claimlock_store_memory_limit_bytes{job="claimlock", instance="a:7421", primary="unlimited:6379"}'
+        values: '0x49'
+      - series: 'claimlock_store_full{job="claimlock", instance="a:7421", primary="r:6379"}'
+        values: '0x8 1x40'
+      - series: 'claimlock_store_may_evict{job="claimlock", instance="a:7421", primary="r:6379"}'
+        values: '0x8 1x40'
+      - series: 'claimlock_store_evicted_keys_total{job="claimlock", instance="a:7421"}'
+        values: '0x8 1+1x40'
+      - series: 'claimlock_shed_requests_total{job="claimlock", instance="a:7421"}'
+        values: '0x8 1+1x40'
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: ClaimlockStoreFull
+        exp_alerts: []
+      - eval_time: 8m
+        alertname: ClaimlockStoreFull
+        exp_alerts:
+          - exp_labels:
+              job: claimlock
+              primary: r:6379
+              severity: critical
+            exp_annotations:
+              summary: "Redis r:6379 is full and refuses new grants"
+              runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockstorefull
+      - eval_time: 2m
+        alertname: ClaimlockStoreAlmostFull
+        exp_alerts: []
+      - eval_time: 8m
+        alertname: ClaimlockStoreAlmostFull
+        exp_alerts:
+          - exp_labels:
+              job: claimlock
+              primary: r:6379
+              severity: warning
+            exp_annotations:
+              summary: "Redis r:6379 uses 95% of maxmemory"
+              runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockstorealmostfull
+      - eval_time: 2m
+        alertname: ClaimlockStoreMayEvict
+        exp_alerts: []
+      - eval_time: 8m
+        alertname: ClaimlockStoreMayEvict
+        exp_alerts:
+          - exp_labels:
+              job: claimlock
+              primary: r:6379
+              severity: warning
+            exp_annotations:
+              summary: "Redis r:6379 evicts keys when it is full"
+              runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockstoremayevict
+      - eval_time: 2m
+        alertname: ClaimlockKeysEvicted
+        exp_alerts: []
+      - eval_time: 8m
+        alertname: ClaimlockKeysEvicted
+        exp_alerts:
+          - exp_labels:
+              job: claimlock
+              severity: critical
+            exp_annotations:
+              summary: "Redis evicted keys; claims and locks may have been granted twice"
+              runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockkeysevicted
+      - eval_time: 2m
+        alertname: ClaimlockOverloaded
+        exp_alerts: []
+      - eval_time: 8m
+        alertname: ClaimlockOverloaded
+        exp_alerts:
+          - exp_labels:
+              job: claimlock
+              severity: warning
+            exp_annotations:
+              summary: "New requests are being shed because of overload"
+              runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockoverloaded

@@ -349,6 +349,11 @@ impl WaitHandle {
             .with(&self.id, |key| key.store_unavailable(self.number));
     }
 
+    /// Schedules an immediate retry.
+    pub(super) fn wake(&self) {
+        self.waiter.wake();
+    }
+
     /// Waits until the request should retry.
     pub(super) async fn woken(&self) {
         loop {

@@ -247,6 +247,8 @@ impl ClaimTask {
                 Err(Failure::StoreUnavailable { .. }) if waiting.was_refused() => {
                     waiting.store_unavailable()
                 }
+                // Retry at once: the admission queue provides the backoff.
+                Err(failure) if failure.is_overload() => waiting.wake(),
                 result => {
                     waiting.finish(&result);
                     return Some(result);
@@ -257,8 +259,8 @@ impl ClaimTask {
                 biased;
                 () = cancel.cancelled() => return Some(Err(Failure::Cancelled)),
                 () = self.time.drain.cancelled() => return Some(Err(Failure::Draining)),
-                () = waiting.woken() => {}
                 () = tokio::time::sleep_until(wait_until.into()) => return None,
+                () = waiting.woken() => {}
             }
         }
     }

@@ -56,7 +56,7 @@ impl Drop for Grant {
     }
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Undo {
     pub(super) target: UndoTarget,
     /// Identifies the request that created the grant.
@@ -67,7 +67,7 @@ pub(super) struct Undo {
     pub(super) until: Instant,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) enum UndoTarget {
     Claim(ClaimId, ClaimToken),
     /// Includes a waiter's heartbeat lock, because an in-flight heartbeat could requeue it.
@@ -175,7 +175,8 @@ impl Cleanups {
         }
     }
 
-    fn start(&self, undo: Undo) {
+    /// Rolls back in the background.
+    pub(super) fn start(&self, undo: Undo) {
         // There is no runtime during process exit; the grant then expires with its lease.
         if tokio::runtime::Handle::try_current().is_err() {
             return;

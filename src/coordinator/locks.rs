@@ -1,6 +1,6 @@
 //! Lock operations: acquire (with optional waiting), renew and release.
 
-use super::cleanup::{Grant, Undo, UndoTarget};
+use super::cleanup::{Cleanups, Grant, Undo, UndoTarget};
 use super::queue::{WaitHandle, WakeReason};
 use super::report::{Report, Subject};
 use super::{CallTime, Coordinator};
@@ -61,7 +61,7 @@ impl Coordinator {
         // Separate futures keep each one small, which matters with thousands of waiters.
         let result = match waiting {
             Some(waiting) => {
-                let call = acquisition.wait_in_queue(waiting);
+                let call = acquisition.wait_in_queue(waiting, cleanups.clone(), undo.clone());
                 cleanups.run_with_rollback(undo, call, is_new_grant).await
             }
             None => {
@@ -145,11 +145,17 @@ impl Acquisition {
         (Instant::now() + self.store.timeout()).min(self.time.limit)
     }
 
-    async fn wait_in_queue(self, waiting: WaitHandle) -> Result<AcquireOutcome, Failure> {
+    async fn wait_in_queue(
+        self,
+        waiting: WaitHandle,
+        cleanups: Cleanups,
+        undo: Undo,
+    ) -> Result<AcquireOutcome, Failure> {
         let started = Instant::now();
         let wait = Duration::from_millis(self.request.wait.millis().get());
         let wait_until = self.time.wait_until(started, wait);
         let mut position: Option<QueuePosition> = None;
+        let mut has_waited = false;
         loop {
             // The client may already have retried, and the retry now owns the queue position.
             if self.cancel.is_cancelled() {
@@ -159,18 +165,22 @@ impl Acquisition {
             let waited = started.elapsed();
             match self.attempt(join, self.attempt_deadline()).await {
                 Ok(Attempt::Ended(outcome)) => {
-                    return Ok(with_wait_time(outcome, waited, position));
+                    return Ok(with_wait_time(outcome, has_waited.then_some(waited)));
                 }
                 Ok(Attempt::Waits(new)) => {
                     waiting.set_queued(new.ticket, new.try_after);
                     position = Some(new);
                 }
-                // A request that is already queued keeps waiting through an outage.
-                Err(Failure::StoreUnavailable { .. }) if position.is_some() => {
+                // Every request keeps waiting through an overload, and one that is already queued
+                // also through an outage.
+                Err(failure @ Failure::StoreUnavailable { .. })
+                    if position.is_some() || failure.is_overload() =>
+                {
                     waiting.try_after(UNAVAILABLE_RETRY_DELAY);
                 }
                 Err(failure) => return Err(failure),
             }
+            has_waited = true;
             let held = || position.as_ref().map(|position| position.held.clone());
             tokio::select! {
                 biased;
@@ -191,25 +201,31 @@ impl Acquisition {
         let left = self.time.limit.saturating_duration_since(Instant::now());
         waiting.depart(Instant::now() + left / 2).await;
         let waited = started.elapsed();
-        match self.attempt(QueuePolicy::Last, self.time.limit).await? {
-            Attempt::Ended(outcome) => Ok(with_wait_time(outcome, waited, position)),
-            Attempt::Waits(position) => Ok(AcquireOutcome::Held(position.held)),
+        match (
+            self.attempt(QueuePolicy::Last, self.time.limit).await,
+            position,
+        ) {
+            (Ok(Attempt::Ended(outcome)), _) => Ok(with_wait_time(outcome, Some(waited))),
+            (Ok(Attempt::Waits(position)), _) => Ok(AcquireOutcome::Held(position.held)),
+            // The wait ended without the lock. The rollback removes the queue entry, and any grant
+            // whose reply did not arrive.
+            (Err(failure), Some(position)) if failure.is_overload() => {
+                cleanups.start(undo);
+                Ok(AcquireOutcome::Held(position.held))
+            }
+            (Err(failure), _) => Err(failure),
         }
     }
 }
 
-/// Sets the wait time if the request was queued. It is measured up to the start of the successful
+/// Sets the wait time if the request waited. It is measured up to the start of the successful
 /// attempt, because the client counts the lease from then.
-fn with_wait_time(
-    outcome: AcquireOutcome,
-    waited: Duration,
-    position: Option<QueuePosition>,
-) -> AcquireOutcome {
-    match outcome {
-        AcquireOutcome::Acquired(mut acquired) if position.is_some() => {
+fn with_wait_time(outcome: AcquireOutcome, waited: Option<Duration>) -> AcquireOutcome {
+    match (outcome, waited) {
+        (AcquireOutcome::Acquired(mut acquired), Some(waited)) => {
             acquired.waited = waited;
             AcquireOutcome::Acquired(acquired)
         }
-        other => other,
+        (other, _) => other,
     }
 }

@@ -162,6 +162,9 @@ impl<'a> Report<'a> {
 
     /// Records the result. The RPC layer logs failures; this only attaches their subject.
     pub(super) fn end<O: Outcome>(self, result: Result<&O, &Failure>) {
+        if result.is_err_and(Failure::is_overload) {
+            self.metrics.capacity().shed();
+        }
         match result {
             Ok(outcome) => {
                 outcome.count(self.metrics, self.subject.tenant(), self.started);

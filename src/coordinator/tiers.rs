@@ -8,12 +8,13 @@
 mod import;
 mod leases;
 
+use crate::domain::admission::Admission;
 use crate::domain::claim::{
     Abandon, AbandonOutcome, Claim, ClaimInfo, ClaimOutcome, ClaimState, Complete, CompleteOutcome,
     ListClaims, RenewClaim, Resolution, ResolveClaim, Resolved,
 };
 use crate::domain::encryption::Encryptor;
-use crate::domain::failure::Failure;
+use crate::domain::failure::{Failure, Tier};
 use crate::domain::lease::RenewOutcome;
 use crate::domain::name::ClaimId;
 use crate::domain::page::Page;
@@ -31,6 +32,9 @@ use tokio::sync::{OnceCell, watch};
 /// Above every real epoch, so no cache entry is trusted, and still exact in Lua.
 const MAX_EPOCH: i64 = (1 << 53) - 1;
 
+/// Enough to fill the group commits, and few enough that a renewal soon gets a connection.
+const MAX_CONCURRENT_LEDGER_CLAIMS: usize = 256;
+
 /// Redis and the optional ledger. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(super) struct Tiers(Arc<Inner>);
@@ -39,6 +43,7 @@ pub(super) struct Tiers(Arc<Inner>);
 pub(super) struct Inner {
     store: Store,
     ledger: Option<Ledger>,
+    ledger_claims: Admission,
     /// Whether the ledger has imported all claims from Redis that predate it or that it lost.
     is_imported: watch::Sender<bool>,
     /// Cache entries below this version may hold rows that the ledger lost.
@@ -67,6 +72,7 @@ impl Tiers {
         Self(Arc::new(Inner {
             store,
             ledger,
+            ledger_claims: Admission::new(Tier::Ledger, MAX_CONCURRENT_LEDGER_CLAIMS),
             is_imported: watch::Sender::new(false),
             lost_before: OnceCell::new(),
         }))
@@ -118,7 +124,8 @@ impl Tiers {
             return Ok(outcome);
         }
         faults::point("claim.before-ledger").await;
-        let (outcome, record) = ledger.claim(claim, nonce, limit).await?;
+        let run = || ledger.claim(claim, nonce, limit);
+        let (outcome, record) = self.ledger_claims.run(limit, run).await?;
         let subscribers = CacheSubscribers {
             waits_here: subscribe,
             asked: None,

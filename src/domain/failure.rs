@@ -46,28 +46,34 @@ pub struct FieldViolation {
 /// Does not implement `Display`, so it cannot leak into a client-facing message by accident.
 pub struct Cause {
     text: String,
-    is_not_replicated: bool,
+    kind: CauseKind,
+}
+
+/// The causes of an unavailable store that are reported to clients.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CauseKind {
+    /// The request ran on the Redis primary, but too few replicas acknowledged it.
+    NotReplicated,
+    /// Redis has reached its memory limit.
+    Full,
+    /// The store works, but more requests arrive than it can serve.
+    Overloaded,
+    Other,
 }
 
 impl Cause {
     /// Keeps an error's text for the log.
     pub fn new(error: impl fmt::Display) -> Self {
-        Self {
-            text: error.to_string(),
-            is_not_replicated: false,
-        }
+        Self::of_kind(CauseKind::Other, error)
     }
 
-    /// The request ran on the Redis primary, but too few replicas acknowledged it.
-    pub(crate) fn not_replicated(error: impl fmt::Display) -> Self {
-        Self {
-            is_not_replicated: true,
-            ..Self::new(error)
-        }
+    pub(crate) fn of_kind(kind: CauseKind, error: impl fmt::Display) -> Self {
+        let text = error.to_string();
+        Self { text, kind }
     }
 
-    pub(crate) fn is_not_replicated(&self) -> bool {
-        self.is_not_replicated
+    pub(crate) fn kind(&self) -> CauseKind {
+        self.kind
     }
 
     /// The text, for a log line.
@@ -140,6 +146,10 @@ impl Failure {
     pub fn field(field: impl Into<Cow<'static, str>>, refused: InvalidValue) -> Self {
         let field = field.into();
         Self::Invalid(vec![FieldViolation { field, refused }])
+    }
+
+    pub(crate) fn is_overload(&self) -> bool {
+        matches!(self, Self::StoreUnavailable { cause, .. } if cause.kind == CauseKind::Overloaded)
     }
 }
 

@@ -5,6 +5,6 @@
 
 mod authentication;
 pub(super) mod authorization;
-mod log_rate_limit;
+pub(super) mod log_rate_limit;
 pub(super) mod observability;
 pub(super) mod service;

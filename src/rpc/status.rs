@@ -1,7 +1,8 @@
 //! Maps failures to gRPC statuses. No other module does this.
 
+use super::middleware::log_rate_limit::LogRateLimiter;
 use super::proto::CallError;
-use crate::domain::failure::{Failure, FieldViolation, InvalidValue, Tier};
+use crate::domain::failure::{Cause, CauseKind, Failure, FieldViolation, InvalidValue, Tier};
 use crate::trace::{self, REFUSALS};
 use http::HeaderMap;
 use http_body::Frame;
@@ -21,25 +22,7 @@ pub(super) fn from_failure(failure: Failure) -> Status {
             tier,
             retry_after,
             cause,
-        } => {
-            let (message, reason) = match tier {
-                Tier::Redis if cause.is_not_replicated() => {
-                    ("replication failed", "NOT_REPLICATED")
-                }
-                Tier::Redis => ("store unavailable", "STORE_UNAVAILABLE"),
-                Tier::Ledger => ("ledger unavailable", "LEDGER_UNAVAILABLE"),
-            };
-            tracing::warn!(
-                target: REFUSALS,
-                cause = cause.for_log(),
-                subject = trace::current_subject(),
-                trace_id = trace::current_id(),
-                "{message}"
-            );
-            trace::note_logged();
-            let text = format!("{message} or timed out; retry with the same token");
-            status(Code::Unavailable, &text, reason, Some(retry_after))
-        }
+        } => store_unavailable(tier, retry_after, &cause),
         Failure::DeadlineExceeded => deadline_exceeded(),
         Failure::Draining => draining(),
         Failure::Cancelled => status(Code::Cancelled, "request cancelled", "CANCELLED", None),
@@ -118,6 +101,44 @@ pub(super) fn from_failure(failure: Failure) -> Status {
             )
         }
     }
+}
+
+fn store_unavailable(tier: Tier, retry_after: Duration, cause: &Cause) -> Status {
+    static LOG_LIMIT: LogRateLimiter = LogRateLimiter::new();
+    const TIMEOUT: &str = " or timed out";
+    let (message, detail, reason) = match (cause.kind(), tier) {
+        (CauseKind::NotReplicated, _) => ("replication failed", TIMEOUT, "NOT_REPLICATED"),
+        (CauseKind::Full, _) => (
+            "store is full",
+            ": Redis has reached maxmemory",
+            "STORE_UNAVAILABLE",
+        ),
+        (CauseKind::Overloaded, Tier::Redis) => (
+            "server overloaded",
+            ": too many requests for the store",
+            "OVERLOADED",
+        ),
+        (CauseKind::Overloaded, Tier::Ledger) => (
+            "server overloaded",
+            ": too many requests for the ledger",
+            "OVERLOADED",
+        ),
+        (CauseKind::Other, Tier::Redis) => ("store unavailable", TIMEOUT, "STORE_UNAVAILABLE"),
+        (CauseKind::Other, Tier::Ledger) => ("ledger unavailable", TIMEOUT, "LEDGER_UNAVAILABLE"),
+    };
+    if let Some(line) = LOG_LIMIT.line() {
+        tracing::warn!(
+            target: REFUSALS,
+            cause = cause.for_log(),
+            subject = trace::current_subject(),
+            trace_id = trace::current_id(),
+            left_out = line.left_out,
+            "{message}"
+        );
+    }
+    trace::note_logged();
+    let text = format!("{message}{detail}; retry with the same token");
+    status(Code::Unavailable, &text, reason, Some(retry_after))
 }
 
 fn quota_exceeded(quota: &str, retry_after: Duration) -> Status {
@@ -298,7 +319,6 @@ fn is_name(text: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::domain::failure::Cause;
     use crate::domain::permit::Role;
 
     const SECRET: &str = "redis://user:secret@db.internal:6379 SELECT 1";

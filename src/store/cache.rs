@@ -36,6 +36,8 @@ pub struct CacheSubscribers {
 }
 
 const CACHE_TIMEOUT_DIVISOR: u32 = 4;
+/// The approximate size of a cache entry without its response and checkpoint.
+const ENTRY_BYTES: usize = 512;
 /// Keys per page during an import into the ledger.
 const PAGE: usize = 200;
 
@@ -80,7 +82,8 @@ impl Store {
         }
     }
 
-    /// Caches a ledger record, unless Redis has a newer version.
+    /// Caches a ledger record, unless Redis has a newer version. If the cache is full, the entry has
+    /// no response and expires within seconds.
     pub async fn mirror_claim(
         &self,
         id: &ClaimId,
@@ -88,19 +91,22 @@ impl Store {
         subscribers: CacheSubscribers,
         deadline: Instant,
     ) -> Result<(), Failure> {
+        let keys = keys::claim(id);
+        let envelope = record.response.as_ref().and_then(|r| r.envelope.as_ref());
+        let bytes = ENTRY_BYTES + record.checkpoint.len() + envelope.map_or(0, Vec::len);
+        let node = self.topology.layout().node_for(&keys[0]).cloned();
+        let fits = node.is_none_or(|node| node.memory.reserve_cache(bytes));
         let reply = self
-            .run_with_clock(
-                &scripts::MIRROR_CLAIM,
-                &keys::claim(id),
-                deadline,
-                |call, clock| {
-                    call.arg(self.subscriber(subscribers.waits_here))
-                        .arg(self.owner(subscribers.asked, clock))
-                        // Use a lower bound, so that the cached lease never outlasts the ledger's.
-                        .arg(clock.not_after(record.as_of));
-                    add_record(call, record);
-                },
-            )
+            .run_with_clock(&scripts::MIRROR_CLAIM, &keys, deadline, |call, clock| {
+                call.arg(self.subscriber(subscribers.waits_here))
+                    .arg(self.owner(subscribers.asked, clock))
+                    // Use a lower bound, so that the cached lease never outlasts the ledger's.
+                    .arg(clock.not_after(record.as_of));
+                add_record(call, record, fits);
+                if !fits {
+                    call.arg("brief");
+                }
+            })
             .await?;
         match reply.kind.as_str() {
             "mirrored" | "older" => Ok(()),
@@ -163,7 +169,7 @@ impl Store {
     }
 }
 
-fn add_record(call: &mut Arguments, record: &Record) {
+fn add_record(call: &mut Arguments, record: &Record, with_response: bool) {
     call.arg(record.version)
         .arg(record.epoch)
         .arg(state_number(record.state))
@@ -201,7 +207,7 @@ fn add_record(call: &mut Arguments, record: &Record) {
     match response {
         None => call.arg(0).arg("").arg(0).arg(0).arg(0),
         Some(response) => {
-            let envelope = response.envelope.as_deref();
+            let envelope = response.envelope.as_deref().filter(|_| with_response);
             call.arg(if envelope.is_some() { 1 } else { 2 })
                 .arg(envelope.unwrap_or_default())
                 .arg(response.left)

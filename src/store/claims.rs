@@ -31,8 +31,9 @@ impl Store {
         deadline: Instant,
     ) -> Result<ClaimOutcome, Failure> {
         let fingerprints = self.encryptor.fingerprints(&claim.id, &claim.fingerprint);
-        let mut reply = self
-            .run(&scripts::CLAIM, &keys::claim(&claim.id), deadline, |call| {
+        let keys = keys::claim(&claim.id);
+        let run = || {
+            self.run(&scripts::CLAIM, &keys, deadline, |call| {
                 call.arg(claim.token.as_str())
                     .arg(nonce.as_bytes())
                     .arg(fingerprints[0].as_slice())
@@ -46,6 +47,9 @@ impl Store {
                     .arg(self.subscriber(notify_on_end))
                     .arg(&fingerprints[1..]);
             })
+        };
+        let mut reply = self
+            .admit(&keys[0], |node| Some(&node.grants), deadline, run)
             .await?;
         match reply.kind.as_str() {
             "claimed" => match self.claimed(claim, &mut reply) {
@@ -179,10 +183,14 @@ impl Store {
         nonce: &Nonce,
         deadline: Instant,
     ) -> Result<(), Failure> {
-        let reply = self
-            .run(&scripts::UNDO_CLAIM, &keys::claim(id), deadline, |call| {
+        let keys = keys::claim(id);
+        let run = || {
+            self.run(&scripts::UNDO_CLAIM, &keys, deadline, |call| {
                 call.arg(token.as_str()).arg(nonce.as_bytes());
             })
+        };
+        let reply = self
+            .admit(&keys[0], |node| Some(&node.rollbacks), deadline, run)
             .await?;
         match reply.kind.as_str() {
             "undone" | "kept" => Ok(()),

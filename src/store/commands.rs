@@ -109,6 +109,10 @@ pub(super) fn is_redirect(error: &RedisError) -> bool {
     matches!(error.code(), Some("MOVED" | "ASK" | "TRYAGAIN"))
 }
 
+pub(super) fn is_out_of_memory(error: &RedisError) -> bool {
+    error.code() == Some("OOM")
+}
+
 pub(super) fn unexpected_reply() -> RedisError {
     RedisError::from((ErrorKind::UnexpectedReturnType, "unexpected script reply"))
 }

@@ -3,7 +3,8 @@
 //! The store is available while any primary is healthy. Each is checked by its own task, so that a
 //! frozen shard does not delay the checks of the others.
 
-use super::commands::{self, Hello, is_redirect, query_each};
+use super::commands::{self, Hello, is_out_of_memory, is_redirect, query_each};
+use super::memory::MemoryMonitor;
 use super::pool::Connection;
 use super::replication::NOT_REPLICATED;
 use super::topology::node::{Node, State};
@@ -123,6 +124,7 @@ impl Store {
 
     async fn monitor(self, node: Arc<Node>, results: mpsc::Sender<(Arc<Node>, Health)>) {
         let mut was_up = false;
+        let mut memory = MemoryMonitor::new(self.metrics.clone(), node.address().to_string());
         loop {
             let deadline = Instant::now() + self.timeout();
             // A test write may end with WAIT, which must not block cache traffic.
@@ -135,8 +137,13 @@ impl Store {
                 Ok(None) => return,
                 Err(cause) => Err(commands::error(cause)),
             };
+            let eviction = match &result {
+                Ok(conn) => self.check_memory(&node, conn, &mut memory).await,
+                Err(_) => Ok(()),
+            };
             // Only errors from the server have a code.
             node.set_state(match result.as_ref().map_err(RedisError::code) {
+                Ok(_) if eviction.is_err() => State::Failing,
                 Ok(_) => State::Healthy,
                 Err(Some(NOT_REPLICATED)) => State::Unreplicated,
                 Err(Some(_)) => State::Failing,
@@ -146,7 +153,7 @@ impl Store {
                 warnings::log(&mut conn.connection.clone(), shard_name(&node).as_deref()).await;
             }
             was_up = result.is_ok();
-            let health = result.map(drop).map_err(|error| error.to_string());
+            let health = result.map_err(|error| error.to_string()).and(eviction);
             if results.send((node.clone(), health)).await.is_err() {
                 return;
             }
@@ -190,6 +197,27 @@ impl Store {
         })
     }
 
+    /// Fails only in strict mode. If Redis does not respond, the last result still applies.
+    async fn check_memory(
+        &self,
+        node: &Node,
+        conn: &Connection,
+        monitor: &mut MemoryMonitor,
+    ) -> Health {
+        let probe_key = self.topology.layout().probe_key(node);
+        if let Some(key) = probe_key {
+            let mut connection = conn.connection.clone();
+            let check = monitor.check(&mut connection, &key, &node.memory);
+            if let Err(cause) = commands::within(self.short_timeout(), check).await {
+                tracing::debug!(target: WATCH_LOG_TARGET, %cause, "cannot read the redis memory usage");
+            }
+        }
+        if !self.is_strict.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        node.memory.require_noeviction(Instant::now()).await
+    }
+
     async fn check_keyspace(
         &self,
         node: &Node,
@@ -200,7 +228,17 @@ impl Store {
             return Ok(());
         };
         if write {
-            probe_write(connection, &key).await?;
+            match probe_write(connection, &key).await {
+                // A full Redis still serves holders, and accepts this write unless it has another
+                // problem.
+                Err(error) if is_out_of_memory(&error) => {
+                    redis::cmd("UNLINK")
+                        .arg(&key)
+                        .exec_async(connection)
+                        .await?;
+                }
+                result => result?,
+            }
             if let Some(acks) = node.acks {
                 acks.confirm(connection, &key).await?;
             }

@@ -2,7 +2,9 @@
 
 use super::leases::{MAX_RETRY_AFTER, StreamRequest, loss, optional, renewed};
 use super::reply::{Fields, Reply, internal_error};
+use super::topology::node::Node;
 use super::{Store, keys, scripts};
+use crate::domain::admission::Admission;
 use crate::domain::failure::{Failure, InvalidValue};
 use crate::domain::lease::RenewOutcome;
 use crate::domain::lock::{
@@ -99,27 +101,29 @@ impl Store {
         policy: QueuePolicy,
         deadline: Instant,
     ) -> Result<Attempt, Failure> {
-        let mut reply = self
-            .run_with_clock(
-                &scripts::ACQUIRE_LOCK,
-                &keys::lock(&request.id),
-                deadline,
-                |call, clock| {
-                    call.arg(request.token.as_str())
-                        .arg(nonce.as_bytes())
-                        .arg(request.holder.as_str())
-                        .arg(request.lease.millis().get())
-                        .arg(request.mode.name())
-                        .arg(request.max_holders)
-                        .arg(request.hold_at_least.millis().get())
-                        .arg(request.lock_delay.millis().get())
-                        .arg(policy.name())
-                        .arg(self.instance_id.as_str())
-                        .arg(policy.ticket())
-                        .arg(u8::from(self.may_have_missed_heartbeats(clock)));
-                },
-            )
-            .await?;
+        let keys = keys::lock(&request.id);
+        let run = || {
+            self.run_with_clock(&scripts::ACQUIRE_LOCK, &keys, deadline, |call, clock| {
+                call.arg(request.token.as_str())
+                    .arg(nonce.as_bytes())
+                    .arg(request.holder.as_str())
+                    .arg(request.lease.millis().get())
+                    .arg(request.mode.name())
+                    .arg(request.max_holders)
+                    .arg(request.hold_at_least.millis().get())
+                    .arg(request.lock_delay.millis().get())
+                    .arg(policy.name())
+                    .arg(self.instance_id.as_str())
+                    .arg(policy.ticket())
+                    .arg(u8::from(self.may_have_missed_heartbeats(clock)));
+            })
+        };
+        let queue: fn(&Node) -> Option<&Admission> = match policy {
+            // It is this waiter's turn, and the lock is idle until it acquires it.
+            QueuePolicy::Join(Some(_)) => |_| None,
+            _ => |node| Some(&node.grants),
+        };
+        let mut reply = self.admit(&keys[0], queue, deadline, run).await?;
         match reply.kind.as_str() {
             "acquired" => {
                 let already_held = reply.fields().flag()?;
@@ -218,10 +222,14 @@ impl Store {
         nonce: &Nonce,
         deadline: Instant,
     ) -> Result<(), Failure> {
-        let reply = self
-            .run(&scripts::UNDO_LOCK, &keys::lock(id), deadline, |call| {
+        let keys = keys::lock(id);
+        let run = || {
+            self.run(&scripts::UNDO_LOCK, &keys, deadline, |call| {
                 call.arg(token.as_str()).arg(nonce.as_bytes());
             })
+        };
+        let reply = self
+            .admit(&keys[0], |node| Some(&node.rollbacks), deadline, run)
             .await?;
         match reply.kind.as_str() {
             "undone" | "kept" => Ok(()),

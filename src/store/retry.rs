@@ -2,14 +2,16 @@
 
 use super::arguments::Arguments;
 use super::batch::Call;
+use super::commands::is_out_of_memory;
 use super::pool::Connection;
 use super::replication::NOT_REPLICATED;
 use super::reply::Reply;
 use super::scripts::{self, Lua, Retry};
 use super::topology::node::Node;
-use super::{RETRY_AFTER, Store, unavailable};
+use super::{Store, unavailable, unavailable_because};
+use crate::domain::admission::Admission;
 use crate::domain::clock::{self, Clock, RECOVERY_GRACE};
-use crate::domain::failure::{Cause, Failure, Tier};
+use crate::domain::failure::{Cause, CauseKind, Failure};
 use crate::trace;
 use redis::{ErrorKind, RedisError, ServerErrorKind};
 use std::sync::Arc;
@@ -32,6 +34,21 @@ impl Store {
         self.run_with_clock(script, keys, deadline, move |call, _| arguments(call))
     }
 
+    /// Runs `call` through one of the admission queues of the primary of `key`.
+    pub(super) async fn admit<F: Future<Output = Result<Reply, Failure>>>(
+        &self,
+        key: &str,
+        queue: fn(&Node) -> Option<&Admission>,
+        deadline: Instant,
+        call: impl FnOnce() -> F,
+    ) -> Result<Reply, Failure> {
+        let node = self.topology.layout().node_for(key).cloned();
+        match node.as_deref().and_then(queue) {
+            Some(admission) => admission.run(deadline, call).await,
+            None => call().await,
+        }
+    }
+
     /// Like `run`, for arguments that depend on the clock of the server that receives them.
     pub(super) async fn run_with_clock(
         &self,
@@ -48,6 +65,10 @@ impl Store {
                 .topology
                 .connection(&keys[0], script.needs_acks(), deadline);
             let (node, conn) = route.await.map_err(unavailable)?;
+            if script.grants() && self.is_strict.load(Ordering::Relaxed) {
+                let keeps_keys = Box::pin(node.memory.require_noeviction(deadline));
+                keeps_keys.await.map_err(unavailable)?;
+            }
             let clock = &conn.server().clock;
             let not_after = match &corrected {
                 Some((server, time)) if Arc::ptr_eq(server, &conn.liveness.server) => *time,
@@ -148,11 +169,12 @@ impl Store {
             Recovery::NotReplicated => {
                 check_writes();
                 self.metrics.replication().not_replicated();
-                return Err(Failure::StoreUnavailable {
-                    tier: Tier::Redis,
-                    retry_after: RETRY_AFTER,
-                    cause: Cause::not_replicated(error.detail().unwrap_or_default()),
-                });
+                let detail = error.detail().unwrap_or_default();
+                return Err(unavailable_because(CauseKind::NotReplicated, detail));
+            }
+            Recovery::Full => {
+                node.memory.report_full();
+                return Err(unavailable_because(CauseKind::Full, error));
             }
             Recovery::GiveUp => {
                 check_writes();
@@ -185,7 +207,9 @@ enum Recovery {
     WaitAndRetry,
     /// The call ran, but too few replicas acknowledged it.
     NotReplicated,
-    /// Redis rejects the call: out of memory, writes disabled or permission denied.
+    /// Redis has reached `maxmemory`. It stays healthy, because holders' scripts still run.
+    Full,
+    /// Redis rejects the call: writes are disabled or permission is denied.
     GiveUp,
     /// The claim belongs to a ledger, so an instance without one must not modify it.
     Refused,
@@ -207,6 +231,7 @@ fn recovery_for(error: &RedisError) -> Recovery {
         ) => Recovery::WaitAndRetry,
         ErrorKind::Server(ServerErrorKind::ReadOnly) => Recovery::Reconnect,
         ErrorKind::Server(ServerErrorKind::ResponseError) => Recovery::Internal,
+        _ if is_out_of_memory(error) => Recovery::Full,
         _ if error.is_unrecoverable_error() => Recovery::Reconnect,
         _ => match error.code() {
             Some("BUSY") => Recovery::WaitAndRetry,

@@ -40,6 +40,11 @@ impl Lua {
         let exempt = [PEEK_CLAIM, MIRROR_CLAIM, EXPORT_CLAIM, WATCH_CLAIM];
         exempt.iter().all(|id| *id as usize != self.index)
     }
+
+    /// Whether the script can create a grant.
+    pub(super) fn grants(&self) -> bool {
+        [ScriptId::CLAIM as usize, ScriptId::ACQUIRE_LOCK as usize].contains(&self.index)
+    }
 }
 
 /// Includes a script as preprocessed by build.rs.

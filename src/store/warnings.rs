@@ -25,7 +25,7 @@ pub(super) async fn log(connection: &mut MultiplexedConnection, primary: Option<
     }
 }
 
-/// Checks the version, eviction policy and persistence settings.
+/// Checks the version and the persistence settings.
 async fn warnings(
     connection: &mut MultiplexedConnection,
 ) -> Result<Vec<String>, redis::RedisError> {
@@ -40,26 +40,13 @@ async fn warnings(
     }
 
     let mut config = redis::cmd("CONFIG");
-    config
-        .arg("GET")
-        .arg("maxmemory-policy")
-        .arg("save")
-        .arg("appendonly");
+    config.arg("GET").arg("save").arg("appendonly");
     let config: Option<HashMap<String, String>> = allowed(config.query_async(connection).await)?;
     let Some(config) = config else {
-        warnings.push(
-            "redis rejected CONFIG GET; verify that maxmemory-policy is noeviction and persistence is enabled"
-                .to_owned(),
-        );
+        warnings.push("redis rejected CONFIG GET; verify that persistence is enabled".to_owned());
         return Ok(warnings);
     };
     let setting = |name: &str| config.get(name).map_or("", String::as_str);
-    let policy = setting("maxmemory-policy");
-    if policy != "noeviction" {
-        warnings.push(format!(
-            "redis may evict keys (maxmemory-policy {policy}), which can cause duplicate work; set it to noeviction"
-        ));
-    }
     if setting("appendonly") != "yes" {
         let save = setting("save");
         warnings.push(if save.is_empty() {

@@ -35,6 +35,7 @@ mod metrics;
 mod model;
 mod names;
 mod observability;
+mod overload;
 mod pipeline;
 mod process;
 mod property;

@@ -1,10 +1,19 @@
-//! A Redis that is out of memory: what was refused meanwhile was not done, and what was given up meanwhile is.
+//! A Redis at its memory limit: it refuses new grants or evicts keys, depending on its policy.
 
-use crate::support::answers::{abandoned, assert_store_unavailable, claimed, completed, in_flight};
+use crate::support::answers::{
+    abandoned, acquired, assert_store_unavailable, claim_renewed, claimed, completed, in_flight,
+    replay,
+};
 use crate::support::eventually;
 use crate::support::locks::{Answer, Locks};
 use crate::support::metrics::Scrape;
-use crate::support::requests::{abandon, acquire, claim, complete, millis, release, renew_lock};
+use crate::support::postgres::Database;
+use crate::support::program::Program;
+use crate::support::redis::RedisServer;
+use crate::support::requests::{
+    abandon, acquire, claim, complete, millis, release, renew_claim, renew_lock,
+};
+use crate::support::service::http_status;
 use claimlock::rpc::proto::{AbandonEffect, ClaimRequest, LossReason};
 use tonic::Code;
 
@@ -34,13 +43,12 @@ async fn a_lock_released_while_memory_is_full_is_free_and_none_is_granted_until_
     let before = locks.redis.dump().await;
     let acquisition = locks.acquire(acquire("new", "b")).await;
     assert!(is_unavailable(&acquisition), "{acquisition:?}");
-    let renewal = locks.renew(renew_lock("kept", "a")).await;
-    assert!(is_unavailable(&renewal), "{renewal:?}");
     // What writes nothing is answered.
     locks.acquire(acquire("kept", "b")).await.held();
     assert_eq!(locks.holders("kept").await, ["holder a"]);
     assert_eq!(locks.redis.dump().await, before);
 
+    locks.renew(renew_lock("kept", "a")).await.renewed();
     for _ in 0..2 {
         locks.release(release("released", "a")).await.released();
     }
@@ -70,9 +78,9 @@ async fn a_claim_abandoned_while_memory_is_full_is_the_next_ones_and_none_is_gra
     let before = locks.redis.dump().await;
     let refused = calls.claim(claim("new", "a")).await;
     assert_store_unavailable(&refused.expect_err("no memory"));
-    let refused = calls.complete(complete("kept", "a", b"paid")).await;
-    assert_store_unavailable(&refused.expect_err("no memory"));
     assert_eq!(locks.redis.dump().await, before);
+    claim_renewed(calls.renew_claim(renew_claim("kept", "a")).await);
+    completed(calls.complete(complete("kept", "a", b"paid")).await);
     for _ in 0..2 {
         abandoned(
             calls
@@ -82,7 +90,6 @@ async fn a_claim_abandoned_while_memory_is_full_is_the_next_ones_and_none_is_gra
     }
 
     set_memory_limit(&locks, 0).await;
-    completed(calls.complete(complete("kept", "a", b"paid")).await);
     let next = claimed(calls.claim(claim("abandoned", "b")).await);
     assert_eq!((next.attempt, next.already_held), (2, false));
     locks.finish().await;
@@ -115,4 +122,160 @@ async fn a_claim_in_flight_is_waited_for_while_memory_is_full() {
     );
     claimed(answer.await.expect("no panic"));
     locks.finish().await;
+}
+
+const RESPONSE: [u8; 20_000] = [b'x'; 20_000];
+
+async fn used_memory(redis: &RedisServer) -> u64 {
+    redis.counted("memory", "used_memory:").await
+}
+
+/// Sets `maxmemory` to this many bytes above the current usage, and returns it.
+async fn leave_free(redis: &RedisServer, bytes: u64) -> u64 {
+    let limit = used_memory(redis).await + bytes;
+    redis.run(&format!("CONFIG SET maxmemory {limit}")).await;
+    limit
+}
+
+/// Waits until the only series of a metric has a value that satisfies `is_expected`.
+async fn metric(program: &Program, name: &str, is_expected: impl Fn(f64) -> bool) {
+    eventually(name, async || {
+        let scrape = Scrape::at(program.http).await;
+        let names = scrape.names();
+        let series = names.iter().find(|series| series.starts_with(name))?;
+        is_expected(scrape.value(series)).then_some(())
+    })
+    .await;
+}
+
+async fn logs(program: &Program, text: &str) {
+    eventually(text, async || program.log().contains(text).then_some(())).await;
+}
+
+#[tokio::test]
+async fn every_claim_that_a_filling_redis_grants_can_be_completed() {
+    let redis = RedisServer::start().await;
+    let program = Program::serve(&redis.url(), &[]).await;
+    program.is_ready().await;
+    leave_free(&redis, 1_000_000).await;
+    let mut calls = program.coordination().await;
+    let (mut granted, mut refused) = (Vec::new(), 0);
+    for key in (0..200).map(|number| format!("key-{number}")) {
+        match calls.claim(claim(&key, "a")).await {
+            Ok(response) => {
+                claimed(Ok(response));
+                completed(calls.complete(complete(&key, "a", &RESPONSE)).await);
+                granted.push(key);
+            }
+            Err(status) => {
+                assert_store_unavailable(&status);
+                assert!(status.message().contains("store is full"), "{status:?}");
+                refused += 1;
+            }
+        }
+    }
+    assert!(granted.len() > 10 && refused > 30, "{refused} were refused");
+    redis.run("CONFIG SET maxmemory 1").await;
+    metric(&program, "claimlock_store_full", |full| full == 1.0).await;
+    logs(&program, "redis is full: it refuses new grants").await;
+    assert_eq!(http_status(program.http, "/readyz").await, Some(200));
+    for key in granted {
+        replay(calls.claim(claim(&key, "b")).await);
+    }
+
+    redis.run("CONFIG SET maxmemory 0").await;
+    metric(&program, "claimlock_store_full", |full| full == 0.0).await;
+    assert!(
+        !program.log().contains("redis is unavailable"),
+        "{}",
+        program.log()
+    );
+}
+
+#[tokio::test]
+async fn a_server_that_needs_a_test_write_becomes_ready_on_a_full_redis() {
+    let redis = RedisServer::start().await;
+    let program = Program::serve(&redis.url(), &[]).await;
+    program.is_ready().await;
+    redis.run("CONFIG SET min-replicas-to-write 1").await;
+    let refused = program.coordination().await.claim(claim("key", "a")).await;
+    assert_store_unavailable(&refused.expect_err("writes are disabled"));
+    program.redis_outage("NOREPLICAS").await;
+    redis
+        .run("CONFIG SET maxmemory 1 min-replicas-to-write 0")
+        .await;
+    logs(&program, "redis is full").await;
+    program.is_ready().await;
+}
+
+#[tokio::test]
+async fn the_ledgers_cache_leaves_memory_for_locks() {
+    let (redis, ledger) = (RedisServer::start().await, Database::create().await);
+    let flags = ["--ledger-url", &ledger.url(), "--ledger-timeout", "30s"];
+    let program = Program::serve(&redis.url(), &flags).await;
+    program.is_ready().await;
+    let limit = leave_free(&redis, 3_000_000).await;
+    metric(&program, "claimlock_store_memory_limit", |bytes| {
+        bytes > 0.0
+    })
+    .await;
+    let mut calls = program.coordination().await;
+    let keys: Vec<_> = (0..250).map(|number| format!("key-{number}")).collect();
+    for key in &keys {
+        claimed(calls.claim(claim(key, "a")).await);
+        completed(calls.complete(complete(key, "a", &RESPONSE)).await);
+    }
+    for key in &keys {
+        let response = replay(calls.claim(claim(key, "b")).await).response;
+        assert_eq!(response.expect("it is stored").body, RESPONSE[..]);
+    }
+    assert!(used_memory(&redis).await < limit);
+    acquired(calls.acquire_lock(acquire("lock", "a")).await);
+
+    // Entries that do not fit expire, so that they do not fill Redis either.
+    redis.run("CONFIG SET maxmemory 1").await;
+    metric(&program, "claimlock_store_full", |full| full == 1.0).await;
+    claimed(calls.claim(claim("brief", "a")).await);
+    completed(calls.complete(complete("brief", "a", b"paid")).await);
+    eventually("the entry to expire", async || {
+        redis.list("KEYS *brief*").await.is_empty().then_some(())
+    })
+    .await;
+    replay(calls.claim(claim("brief", "b")).await);
+}
+
+#[tokio::test]
+async fn without_permission_for_info_a_full_redis_is_still_detected() {
+    let redis = RedisServer::start().await;
+    redis.run("ACL SETUSER claimlock -info").await;
+    let program = Program::serve(&redis.url(), &[]).await;
+    logs(&program, "cannot read maxmemory-policy").await;
+    redis.run("CONFIG SET maxmemory 1").await;
+    metric(&program, "claimlock_store_full", |full| full == 1.0).await;
+}
+
+#[tokio::test]
+async fn evictions_are_reported_without_permission_for_config() {
+    let redis = RedisServer::start().await;
+    let program = Program::serve(&redis.url(), &[]).await;
+    metric(&program, "claimlock_store_may_evict", |may| may == 0.0).await;
+    redis.run("CONFIG SET maxmemory-policy volatile-lru").await;
+    leave_free(&redis, 1_000_000).await;
+    logs(
+        &program,
+        "redis may evict keys (maxmemory-policy volatile-lru)",
+    )
+    .await;
+    metric(&program, "claimlock_store_may_evict", |may| may == 1.0).await;
+
+    let mut calls = program.coordination().await;
+    for key in ["one", "two", "three"] {
+        claimed(calls.claim(claim(key, "a")).await);
+    }
+    redis.run("CONFIG SET maxmemory 1").await;
+    metric(&program, "claimlock_store_evicted_keys_total", |keys| {
+        keys == 3.0
+    })
+    .await;
+    logs(&program, "redis evicted keys").await;
 }

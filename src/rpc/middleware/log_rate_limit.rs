@@ -1,5 +1,4 @@
-//! Rate limits log lines that unauthenticated clients can trigger, so that they cannot flood the
-//! log.
+//! Rate limits the log lines of outages, overload and unauthenticated clients.
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -28,6 +27,14 @@ pub(in crate::rpc) struct LogPermit {
 }
 
 impl LogRateLimiter {
+    pub(in crate::rpc) const fn new() -> Self {
+        Self(Mutex::new(State {
+            since: None,
+            written: 0,
+            left_out: 0,
+        }))
+    }
+
     /// Returns `None` if the line must be suppressed.
     pub(in crate::rpc) fn line(&self) -> Option<LogPermit> {
         self.line_at(Instant::now())

@@ -96,7 +96,7 @@ pub(in crate::rpc) struct Observation {
     method: Arc<MethodMetrics>,
     started: Instant,
     call: Call,
-    /// `None` for authenticated callers, whose log lines are not rate limited.
+    /// `None` for authenticated callers.
     log_limits: Option<Arc<LogLimits>>,
     is_finished: bool,
 }
@@ -146,6 +146,13 @@ pub(in crate::rpc) fn log_failure(method: &str, call: &Call, code: GrpcCode) {
 }
 
 fn log(method: &str, call: &Call, code: GrpcCode, log_limits: Option<&LogRateLimiter>) {
+    // These failures come in floods, from authenticated callers too.
+    static OVERLOAD: LogRateLimiter = LogRateLimiter::new();
+    let is_overload = matches!(
+        code,
+        GrpcCode::Unavailable | GrpcCode::DeadlineExceeded | GrpcCode::ResourceExhausted
+    );
+    let log_limits = log_limits.or(is_overload.then_some(&OVERLOAD));
     let notes = call.notes();
     if notes.is_logged() {
         return;

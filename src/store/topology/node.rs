@@ -1,7 +1,10 @@
 //! The connections and health of one primary.
 
 use super::dialer::Dialer;
+use crate::domain::admission::Admission;
+use crate::domain::failure::Tier;
 use crate::store::StoreSettings;
+use crate::store::memory::MemoryState;
 use crate::store::pool::{Connection, Pool};
 use crate::store::replication::Acks;
 use redis::ConnectionAddr;
@@ -9,15 +12,23 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+/// Enough to keep Redis busy across a network, and few enough to delay a renewal only briefly.
+const MAX_CONCURRENT_GRANTS: usize = 512;
+/// A client that disconnects can cause thousands of rollbacks at once.
+const MAX_CONCURRENT_ROLLBACKS: usize = 256;
+
 pub(in crate::store) struct Node {
     pub(in crate::store) dialer: Arc<Dialer>,
     pub(in crate::store) acks: Option<Acks>,
     pool: Pool,
     /// Separate, because WAIT blocks its connection.
     acknowledged_pool: Option<Pool>,
-    /// The node is unhealthy until a test write succeeds, for example after it ran out of memory.
+    /// The node is unhealthy until a test write succeeds, for example after a disk error.
     pub(in crate::store) needs_write_check: AtomicBool,
     state: Mutex<State>,
+    pub(in crate::store) memory: MemoryState,
+    pub(in crate::store) grants: Admission,
+    pub(in crate::store) rollbacks: Admission,
 }
 
 /// The result of a node's last health check, from best to worst.
@@ -41,6 +52,9 @@ impl Node {
             acknowledged_pool: acks.map(|acks| Pool::new(dialer.clone(), Some(acks), settings)),
             needs_write_check: AtomicBool::new(acks.is_some()),
             state: Mutex::new(State::Healthy),
+            memory: MemoryState::default(),
+            grants: Admission::new(Tier::Redis, MAX_CONCURRENT_GRANTS),
+            rollbacks: Admission::new(Tier::Redis, MAX_CONCURRENT_ROLLBACKS),
             dialer,
             acks,
         }

@@ -1,12 +1,12 @@
 //! What goes wrong in the store.
 
 use crate::support::blackhole::{Mode, Proxy, Upstream};
-use crate::support::calls::{Clients, KEY, RESOURCE, each_call, force_release, get_claim};
+use crate::support::calls::{Clients, KEY, RESOURCE, each_call};
 use crate::support::eventually;
 use crate::support::failures::{Told, told};
 use crate::support::logs::Logs;
 use crate::support::redis::{RedisOptions, RedisServer};
-use crate::support::requests::{abandon, acquire, claim, complete, millis, release, response};
+use crate::support::requests::{claim, complete, millis, response};
 use crate::support::service::{Service, patient, store_timeout};
 use claimlock::config::Settings;
 use claimlock::rpc::proto::*;
@@ -123,71 +123,6 @@ async fn configure(redis: &RedisServer, name: &str, value: &str) {
         .exec_async(&mut redis.connect().await)
         .await
         .expect("the setting is taken");
-}
-
-#[tokio::test]
-async fn a_redis_without_memory_grants_nothing_and_still_takes_what_frees_some() {
-    let redis = RedisServer::start().await;
-    let service = Service::start(&redis).await;
-    let mut clients = Clients::of(&service).await;
-    let client = &mut clients.coordination;
-    for name in ["one", "two"] {
-        client
-            .claim(claim(name, "a"))
-            .await
-            .expect("memory is left");
-        client
-            .acquire_lock(acquire(name, "a"))
-            .await
-            .expect("memory is left");
-    }
-    configure(&redis, "maxmemory", "1").await;
-    let before = redis.dump().await;
-    let refused = [
-        client
-            .claim(claim("three", "a"))
-            .await
-            .expect_err("no memory"),
-        client
-            .acquire_lock(acquire("three", "a"))
-            .await
-            .expect_err("no memory"),
-        client
-            .complete(complete("one", "a", b"x"))
-            .await
-            .expect_err("no memory"),
-    ];
-    for status in refused {
-        assert_unavailable("without memory", &status);
-    }
-    assert_eq!(redis.dump().await, before);
-
-    let found = clients
-        .admin
-        .get_claim(get_claim("one"))
-        .await
-        .expect("a look costs nothing");
-    assert!(found.into_inner().claim.is_some());
-    let answer = client
-        .abandon(abandon("one", "a", AbandonEffect::None))
-        .await;
-    let outcome = answer.expect("it frees some").into_inner().outcome;
-    assert_eq!(
-        outcome,
-        Some(abandon_response::Outcome::Abandoned(Abandoned {}))
-    );
-    let answer = client.release_lock(release("one", "a")).await;
-    let outcome = answer.expect("it frees some").into_inner().outcome;
-    assert!(
-        matches!(outcome, Some(release_lock_response::Outcome::Released(_))),
-        "{outcome:?}"
-    );
-    let answer = clients.admin.force_release_lock(force_release("two")).await;
-    assert_eq!(
-        answer.expect("it frees some").into_inner().released_holders,
-        1
-    );
-    assert!(redis.keys_without_expiry().await.is_empty());
 }
 
 #[tokio::test]

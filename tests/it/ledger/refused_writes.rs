@@ -10,7 +10,7 @@ use crate::support::service::{Service, health};
 use claimlock::config::Settings;
 use claimlock::rpc::proto::ClaimRequest;
 use std::time::{Duration, Instant};
-use tonic_health::pb::health_check_response::ServingStatus::NotServing;
+use tonic_health::pb::health_check_response::ServingStatus::{self, NotServing, Serving};
 
 /// Less than a call waits for Redis where the ledger can answer as well.
 const AT_ONCE: Duration = Duration::from_millis(200);
@@ -25,7 +25,7 @@ async fn tell(redis: &RedisServer, command: &[&str]) {
 }
 
 /// Claims go on while Redis takes no writes, and what was completed meanwhile is replayed once it does.
-async fn claims_go_on(refuse: &[&str], take_again: &[&str]) {
+async fn claims_go_on(refuse: &[&str], take_again: &[&str], expected: ServingStatus) {
     let redis = RedisServer::start().await;
     let ledger = Database::create().await;
     let settings = Settings {
@@ -53,8 +53,8 @@ async fn claims_go_on(refuse: &[&str], take_again: &[&str]) {
     let lock = client.clone().acquire_lock(acquire("lock", "a")).await;
     assert!(lock.is_err(), "{lock:?}");
     let channel = service.channel().await;
-    eventually("Redis to be marked unavailable", async || {
-        (health(&channel, "redis").await == NotServing).then_some(())
+    eventually("the health of Redis", async || {
+        (health(&channel, "redis").await == expected).then_some(())
     })
     .await;
     let began = Instant::now();
@@ -82,6 +82,7 @@ async fn realtime_claims_go_on_beside_a_redis_whose_memory_is_full() {
     claims_go_on(
         &["CONFIG", "SET", "maxmemory", "1"],
         &["CONFIG", "SET", "maxmemory", "0"],
+        Serving,
     )
     .await;
 }
@@ -92,6 +93,7 @@ async fn realtime_claims_go_on_beside_a_redis_that_became_a_replica() {
     claims_go_on(
         &["REPLICAOF", "127.0.0.1", "1"],
         &["REPLICAOF", "NO", "ONE"],
+        NotServing,
     )
     .await;
 }

@@ -1,0 +1,138 @@
+//! Admission control for new work.
+//!
+//! Only a limited number of calls that start work run on a store at once; the others queue here.
+//! Calls that renew or finish work bypass the queue, so little is ever ahead of them in the store.
+
+use super::failure::{Cause, CauseKind, Failure, Tier};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+const RETRY_AFTER: Duration = Duration::from_millis(500);
+/// A queued call is shed unless it has this multiple of the average latency left. Without the
+/// margin, a full FIFO queue admits only calls that are about to time out.
+const LATENCY_MARGIN: u32 = 2;
+/// The weight of a new sample in the average latency is one divided by this.
+const SMOOTHING: u64 = 32;
+
+/// A concurrency limit with a FIFO queue.
+#[derive(Debug)]
+pub(crate) struct Admission {
+    tier: Tier,
+    slots: Semaphore,
+    /// The number of calls that the store has responded to.
+    responses: AtomicU64,
+    /// Their moving average latency. Concurrent updates may lose samples.
+    latency_micros: AtomicU64,
+}
+
+impl Admission {
+    pub(crate) fn new(tier: Tier, limit: usize) -> Self {
+        Self {
+            tier,
+            slots: Semaphore::new(limit),
+            responses: AtomicU64::new(0),
+            latency_micros: AtomicU64::new(0),
+        }
+    }
+
+    /// Runs a call once there is capacity. If it runs out of time at the limit, the failure is an
+    /// overload, provided that the store responded to other calls meanwhile.
+    pub(crate) async fn run<T, F: Future<Output = Result<T, Failure>>>(
+        &self,
+        deadline: Instant,
+        call: impl FnOnce() -> F,
+    ) -> Result<T, Failure> {
+        let before = self.responses.load(Ordering::Relaxed);
+        let is_responding = || self.responses.load(Ordering::Relaxed) != before;
+        let (_slot, was_queued) = match self.slots.try_acquire() {
+            Ok(slot) => (slot, false),
+            Err(_) => match Box::pin(self.wait(deadline)).await {
+                Some(slot) => (slot, true),
+                None if is_responding() => return Err(self.timed_out(CauseKind::Overloaded)),
+                None => return Err(self.timed_out(CauseKind::Other)),
+            },
+        };
+        let started = Instant::now();
+        let result = call().await;
+        if !matches!(result, Err(Failure::StoreUnavailable { .. })) {
+            self.record(started.elapsed());
+        } else if (was_queued || self.slots.available_permits() == 0)
+            && Instant::now() >= deadline
+            && is_responding()
+        {
+            return Err(self.timed_out(CauseKind::Overloaded));
+        }
+        result
+    }
+
+    /// Returns `None` if no slot is free while enough time is left.
+    async fn wait(&self, deadline: Instant) -> Option<SemaphorePermit<'_>> {
+        let slot = tokio::time::timeout_at(deadline.into(), self.slots.acquire());
+        let slot = slot.await.ok()?.ok()?;
+        let latency = Duration::from_micros(self.latency_micros.load(Ordering::Relaxed));
+        (Instant::now() + latency * LATENCY_MARGIN < deadline).then_some(slot)
+    }
+
+    fn record(&self, latency: Duration) {
+        self.responses.fetch_add(1, Ordering::Relaxed);
+        let sample = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
+        let average = self.latency_micros.load(Ordering::Relaxed);
+        let average = average - average / SMOOTHING + sample / SMOOTHING;
+        self.latency_micros.store(average, Ordering::Relaxed);
+    }
+
+    fn timed_out(&self, kind: CauseKind) -> Failure {
+        Failure::StoreUnavailable {
+            tier: self.tier,
+            retry_after: RETRY_AFTER,
+            cause: Cause::of_kind(kind, "timed out behind earlier requests"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures_util::FutureExt as _;
+    use std::future::{pending, ready};
+    use std::pin::pin;
+
+    const HOUR: Duration = Duration::from_secs(3600);
+
+    fn succeed() -> impl Future<Output = Result<(), Failure>> {
+        ready(Ok(()))
+    }
+
+    #[tokio::test]
+    async fn a_timeout_in_the_queue_is_an_overload_only_if_the_store_responds() {
+        for is_responding in [true, false] {
+            let admission = Admission::new(Tier::Redis, 1);
+            let later = Instant::now() + HOUR;
+            let mut running = pin!(admission.run(later, pending::<Result<(), Failure>>));
+            assert!((&mut running).now_or_never().is_none());
+            let soon = Instant::now() + Duration::from_millis(500);
+            let mut queued = pin!(admission.run(soon, succeed));
+            assert!((&mut queued).now_or_never().is_none());
+            if is_responding {
+                admission.record(Duration::ZERO);
+            }
+            let failure = queued.await.expect_err("no slot is free");
+            assert_eq!(failure.is_overload(), is_responding);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_queued_call_runs_only_if_it_has_time_to_finish() {
+        let admission = Admission::new(Tier::Redis, 1);
+        let slot = admission.slots.try_acquire().expect("it is free");
+        let mut short = pin!(admission.run(Instant::now() + HOUR, succeed));
+        let mut long = pin!(admission.run(Instant::now() + HOUR * 3, succeed));
+        assert!((&mut short).now_or_never().is_none());
+        assert!((&mut long).now_or_never().is_none());
+        (0..1000).for_each(|_| admission.record(HOUR));
+        drop(slot);
+        assert!(short.await.expect_err("it is shed").is_overload());
+        long.await.expect("it runs");
+    }
+}
