@@ -11,12 +11,12 @@
 --   'in_flight', lease_end, attempt, claimed_at, holder}: another token does
 --   'replay', has_response, response, completed_at, expires_at, attempt, origin}: the work is done
 --   'response_lost'}: it is done, and its response is gone before its time
---   'mismatch', operation, fingerprint}: the key was used for another request
+--   'mismatch', operation, fingerprint, origin}: the key was used for another request
 --   'uncertain', since, attempt, checkpoint, holder}: a holder fell silent under MARK_UNCERTAIN
 --   'lost', reason}: the token is spent: RELEASED, TAKEN_OVER, FORCED, COMPLETED
 --   'late'}
 -- An origin is the call that made a grant: the sixteen bytes of its trace id and the eight of its span id, as far as it has
--- them.
+-- them, then one byte that marks the fingerprint as current (src/domain/fingerprint.rs).
 
 local token, nonce, fingerprint, operation, holder = ARGV[4], ARGV[5], ARGV[6], ARGV[7], ARGV[8]
 local lease, retention, policy = ARGV[9] * 1000, ARGV[10] * 1000, tonumber(ARGV[11])
@@ -76,7 +76,7 @@ local function make_stricter_before()
 end
 
 if state ~= NONE and r[FINGERPRINT] ~= '' and r[FINGERPRINT] ~= fingerprint and not is_one_of(r[FINGERPRINT], 15) then
-  return {now, 'mismatch', r[OPERATION], r[FINGERPRINT]}
+  return {now, 'mismatch', r[OPERATION], r[FINGERPRINT], r[ORIGIN]}
 end
 
 local reason = spent(r, token)

@@ -43,6 +43,17 @@ pub struct Claim {
     pub wait: ClaimWait,
 }
 
+impl Claim {
+    /// The claim to retry with after a mismatch, if version 0.1.0 wrote the record with this
+    /// `origin` and fingerprints this request differently.
+    pub(crate) fn for_legacy_record(&self, origin: &[u8]) -> Option<Box<Self>> {
+        Some(Box::new(Self {
+            fingerprint: self.fingerprint.for_legacy_record(origin)?,
+            ..self.clone()
+        }))
+    }
+}
+
 /// Renews a claim.
 #[derive(Clone, Debug)]
 pub struct RenewClaim {

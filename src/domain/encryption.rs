@@ -192,7 +192,11 @@ impl Encryptor {
 
     /// All possible stored forms of a fingerprint, starting with the one to write.
     pub fn fingerprints(&self, id: &ClaimId, fingerprint: &Fingerprint) -> Vec<Vec<u8>> {
-        self.hashes(id, b"fingerprint", fingerprint.as_bytes())
+        let mut hashes = self.hashes(id, b"fingerprint", fingerprint.as_bytes());
+        if let Some(legacy) = fingerprint.accepted_legacy() {
+            hashes.extend(self.fingerprints(id, legacy));
+        }
+        hashes
     }
 
     /// All possible stored digests of an optional response, starting with the one to write.

@@ -2,7 +2,8 @@
 
 use super::duration::{Millis, Retention};
 use super::encryption::{Encryptor, Part};
-use super::fingerprint::{canonical, has_inexact_integer};
+use super::fingerprint::canonical::{Canonical, LongNumbers};
+use super::fingerprint::reference;
 use super::name::{ClaimId, IdempotencyKey, Scope, Tenant};
 use super::page::Position;
 use super::receipt::{self, Receipt};
@@ -19,22 +20,32 @@ pub fn claim_id() -> ClaimId {
     }
 }
 
-/// Checks that equivalent JSON has one canonical form and that canonicalization is idempotent.
+/// The canonical form, if any, and whether the text has a long number.
+pub(super) fn canonical(text: &[u8], long_numbers: LongNumbers) -> (Option<Vec<u8>>, bool) {
+    let (canonical, has_long_number) = Canonical::parse(text, long_numbers);
+    let form = canonical.map(|canonical| {
+        let (len, mut form) = (canonical.len(), Vec::new());
+        canonical.write(|bytes| form.extend_from_slice(bytes));
+        assert_eq!(form.len() as u64, len);
+        form
+    });
+    (form, has_long_number)
+}
+
+/// Checks that the canonical form differs from that of version 0.1.0 only for long numbers, and
+/// that equivalent JSON has one canonical form.
 pub fn fingerprint(data: &[u8]) {
-    let Some(form) = canonical(data) else {
+    let released = reference::canonical(data);
+    assert_eq!(canonical(data, LongNumbers::Legacy).0, released);
+    let (form, false) = canonical(data, LongNumbers::Exact) else {
         return;
     };
-    let text = std::str::from_utf8(&form).expect("the canonical form is text");
-    let value: Value = serde_json::from_str(text).expect("the canonical form is JSON");
-    let reformatted = reformat(&value);
-    assert_eq!(
-        canonical(reformatted.as_bytes()).as_deref(),
-        Some(&form[..]),
-        "{reformatted} is {text}"
-    );
-    // A whole float of 16 or more digits is written as an integer, which may not be I-JSON.
-    if !has_inexact_integer(text) {
-        assert_eq!(canonical(&form).as_deref(), Some(&form[..]), "{text}");
+    assert_eq!(form, released);
+    if let Some(form) = form {
+        let value = serde_json::from_slice(&form).expect("the canonical form is JSON");
+        let reformatted = reformat(&value);
+        let again = canonical(reformatted.as_bytes(), LongNumbers::Exact);
+        assert_eq!(again, (Some(form), false), "{reformatted}");
     }
 }
 

@@ -11,6 +11,7 @@ use crate::domain::claim::{
 use crate::domain::duration::{Millis, Retention, Timestamp};
 use crate::domain::encryption::Part;
 use crate::domain::failure::Failure;
+use crate::domain::fingerprint::mark_origin;
 use crate::domain::lease::{KeepAliveOwner, LossReason, RenewOutcome};
 use crate::domain::name::ClaimId;
 use crate::domain::receipt::Receipt;
@@ -92,7 +93,7 @@ impl Ledger {
         deadline: Instant,
     ) -> Result<Reply, QueryError> {
         let fingerprints = self.encryptor().fingerprints(&claim.id, &claim.fingerprint);
-        let origin = trace::current_origin();
+        let origin = mark_origin(trace::current_origin().as_bytes());
         let parameters: [Parameter<'_>; 10] = [
             (&claim.token.as_str(), Type::TEXT),
             (&nonce.as_bytes(), Type::BYTEA),
@@ -103,7 +104,7 @@ impl Ledger {
             (&millis(claim.retention.millis()), Type::INT8),
             (&policy_number(claim.on_lease_over), Type::INT2),
             (&self.max_retention(&claim.id), Type::INT8),
-            (&origin.as_bytes(), Type::BYTEA),
+            (&origin, Type::BYTEA),
         ];
         self.call_one(statement, &claim.id, &parameters, deadline)
             .await

@@ -33,6 +33,22 @@ impl Ledger {
         nonce: &Nonce,
         deadline: Instant,
     ) -> Result<(ClaimOutcome, Record), Failure> {
+        let (outcome, record) = self.claim_in_order(claim, nonce, deadline).await?;
+        if matches!(outcome, ClaimOutcome::Mismatch { .. })
+            && let Some(claim) = claim.for_legacy_record(&record.origin)
+        {
+            return Box::pin(self.claim_in_order(&claim, nonce, deadline)).await;
+        }
+        Ok((outcome, record))
+    }
+
+    /// Claims a key once its mutex is free, or from the committed state if that takes too long.
+    async fn claim_in_order(
+        &self,
+        claim: &Claim,
+        nonce: &Nonce,
+        deadline: Instant,
+    ) -> Result<(ClaimOutcome, Record), Failure> {
         let since = Instant::now();
         let wait_until = since + deadline.saturating_duration_since(since) / 2;
         let mut poll_interval = KEY_WAIT;

@@ -4,6 +4,7 @@ use super::deadline::CallerDeadline;
 use super::graceful_shutdown::GracefulShutdown;
 use crate::access::Caller;
 use crate::coordinator::{Grant, QuotaCounter};
+use std::fmt::Debug;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
@@ -25,6 +26,14 @@ impl RequestContext {
         let context = request.extensions().get();
         context.expect("the middleware adds a context to every request")
     }
+}
+
+/// Request extension: charges the memory limit for data that is kept after it has been read.
+pub(super) type RequestMemory = Arc<dyn ReserveMemory>;
+
+pub(super) trait ReserveMemory: Debug + Send + Sync {
+    /// Reserves `bytes` until the result is dropped. Returns `None` if the limit is reached.
+    fn reserve(self: Arc<Self>, bytes: usize) -> Option<Box<dyn Send>>;
 }
 
 /// Response extension: the listener to notify when the response is delivered.

@@ -5,6 +5,7 @@ pub(super) mod convert;
 pub(super) mod coordination;
 pub(super) mod health;
 mod keep_alive;
+mod large_claims;
 mod pipeline;
 pub(super) mod router;
 mod unary;

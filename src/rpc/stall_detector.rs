@@ -64,10 +64,15 @@ pub(super) fn start() {
     StallDetector::global();
 }
 
-/// Whether a stall ended within [`RECENT`].
-pub(super) fn stalled_recently() -> bool {
+/// Identifies a stall by when it ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Stall(u64);
+
+/// The last stall, if it ended within [`RECENT`].
+pub(super) fn recent_stall() -> Option<Stall> {
     let detector = StallDetector::global();
     let now = detector.tick();
     let resumed_at = detector.resumed_at.load(Ordering::Relaxed);
-    resumed_at > 0 && u128::from(now.saturating_sub(resumed_at)) < RECENT.as_millis()
+    let is_recent = u128::from(now.saturating_sub(resumed_at)) < RECENT.as_millis();
+    (resumed_at > 0 && is_recent).then_some(Stall(resumed_at))
 }

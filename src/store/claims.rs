@@ -12,6 +12,7 @@ use crate::domain::claim::{
 use crate::domain::duration::{Millis, Retention, Timestamp};
 use crate::domain::encryption::{self, Encryptor, Part};
 use crate::domain::failure::Failure;
+use crate::domain::fingerprint::mark_origin;
 use crate::domain::lease::{LossReason, RenewOutcome};
 use crate::domain::name::ClaimId;
 use crate::domain::receipt::Receipt;
@@ -43,7 +44,7 @@ impl Store {
                     .arg(claim.retention.millis().get())
                     .arg(policy_number(claim.on_lease_over))
                     .arg(self.max_retention(&claim.id))
-                    .arg(trace::current_origin().as_bytes())
+                    .arg(mark_origin(trace::current_origin().as_bytes()))
                     .arg(self.subscriber(notify_on_end))
                     .arg(&fingerprints[1..]);
             })
@@ -75,7 +76,12 @@ impl Store {
                 if !self.encryptor.has_key_for(&reply.fields().bytes()?) {
                     return Err(Failure::SealingKeyGone);
                 }
-                Ok(ClaimOutcome::Mismatch { operation })
+                match claim.for_legacy_record(&reply.fields().bytes()?) {
+                    Some(claim) => {
+                        Box::pin(self.claim(&claim, nonce, notify_on_end, deadline)).await
+                    }
+                    None => Ok(ClaimOutcome::Mismatch { operation }),
+                }
             }
             "uncertain" => {
                 let uncertain = self.uncertain(&claim.id, reply.fields())?;

@@ -171,6 +171,15 @@ describe("values of idempotent work", () => {
     });
   }
 
+  it("fingerprints a raw JSON number exactly", { skip: !("rawJSON" in JSON) }, async () => {
+    const { rawJSON } = JSON as unknown as { rawJSON(text: string): unknown };
+    const key = unique("key");
+    const request = (amount: string) => ({ key, json: new Map([["amount", rawJSON(amount)]]) });
+    await client.idempotent(request("1.000000000000000001"), () => 1);
+    assert.equal((await client.idempotent(request("1.000000000000000001"), never)).value, 1);
+    await assert.rejects(client.idempotent(request("1.000000000000000099"), never), Mismatch);
+  });
+
   it("replays a key that version 0.1.0 stored for a Map", async () => {
     const key = unique("key");
     await client.idempotent({ key, jsonBody: '{"items":{}}' }, () => 1);

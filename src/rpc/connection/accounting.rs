@@ -3,7 +3,7 @@
 use super::memory_limit::{PoolAccess, Reservation};
 use super::request_body::RequestBody;
 use super::state::ConnectionState;
-use crate::rpc::extensions::LargeResponse;
+use crate::rpc::extensions::{LargeResponse, RequestMemory};
 use crate::rpc::middleware::observability::code;
 use crate::rpc::status;
 use http::{HeaderMap, Request, Response};
@@ -74,7 +74,9 @@ where
             || for_body
                 .resize(REQUEST_BYTES - RETAINED_BYTES + headers)
                 .is_err();
-        let request = request.map(|body| RequestBody::new(body, for_body, is_full, is_stream));
+        let mut request = request.map(|body| RequestBody::new(body, for_body, is_full, is_stream));
+        let memory: RequestMemory = self.state.clone();
+        request.extensions_mut().insert(memory);
         ResponseFuture {
             inner: self.service.call(request),
             call: Some(Call {

@@ -4,6 +4,7 @@
 //! total, and a client that exhausts the pool cannot block other clients' small requests.
 
 use super::state::ConnectionState;
+use crate::rpc::extensions::ReserveMemory;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -103,6 +104,14 @@ impl Drop for Reservation {
     }
 }
 
+impl ReserveMemory for ConnectionState {
+    fn reserve(self: Arc<Self>, bytes: usize) -> Option<Box<dyn Send>> {
+        let mut reservation = Reservation::empty(self, PoolAccess::WithinLimit);
+        reservation.resize(bytes).ok()?;
+        Some(Box::new(reservation))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::super::connection_limit::ConnectionLimiter;
@@ -160,5 +169,16 @@ mod tests {
             reserved.map(|reserved| reserved.load(Ordering::Relaxed)),
             [0; 3]
         );
+    }
+
+    #[test]
+    fn memory_reserved_by_a_handler_counts_until_it_is_dropped() {
+        let slot = ConnectionLimiter::new(1).take().expect("a free slot");
+        let state = SharedLimits::new(100).register_test_peer(slot);
+        state.record_served();
+        let all = state.clone().reserve(CONNECTION_ALLOWANCE + 100);
+        assert!(all.is_some() && state.clone().reserve(1).is_none());
+        drop(all);
+        assert!(state.reserve(1).is_some());
     }
 }

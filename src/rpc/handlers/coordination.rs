@@ -127,9 +127,9 @@ impl CoordinationService for Coordination {
         request: Request<Streaming<PipelineRequest>>,
     ) -> Result<Response<Self::PipelineStream>, Status> {
         let quota_guard = self.open_stream(&request)?;
-        let CallContext { drain, caller, .. } = CallContext::of(&request);
+        let context = CallContext::of(&request);
         let (responses, delivery) =
-            pipeline::serve(&self.0, request.into_inner(), caller, quota_guard, drain);
+            pipeline::serve(&self.0, request.into_inner(), context, quota_guard);
         let mut response = Response::new(responses);
         response.extensions_mut().insert(HandlesDrain);
         response.extensions_mut().insert(delivery);

@@ -15,7 +15,7 @@ use crate::rpc::middleware::authorization;
 use crate::rpc::middleware::observability::log_failure;
 use crate::rpc::proto::keep_alive_response::Outcome;
 use crate::rpc::proto::{KeepAliveRequest, KeepAliveResponse, LeaseRef};
-use crate::rpc::stall_detector;
+use crate::rpc::stall_detector::{Stall, recent_stall};
 use crate::rpc::status;
 use crate::trace::{self, Call};
 use futures_util::stream::FuturesUnordered;
@@ -60,6 +60,7 @@ pub(super) fn serve(
         sender,
         in_flight: FuturesUnordered::new(),
         shortest_lease: None,
+        stall_before_open: recent_stall(),
         _quota_guard: quota_guard,
     };
     let future = trace::in_current_call(task.run(messages, drain));
@@ -90,7 +91,9 @@ struct StreamTask {
     sender: ResponseSender,
     /// Each future returns the remaining lease if it was a successful renewal.
     in_flight: FuturesUnordered<Pin<Box<dyn Future<Output = Option<Duration>> + Send>>>,
+    /// Set once a renewal has succeeded while the stream was open.
     shortest_lease: Option<Duration>,
+    stall_before_open: Option<Stall>,
     /// Counts toward the connection's stream quota.
     _quota_guard: Option<QuotaGuard>,
 }
@@ -102,30 +105,34 @@ impl StreamTask {
             () = drain.cancelled() => {}
         }
         let end = self.read_messages(&mut messages, &drain).await;
+        // After a server stall, the client may still be alive and relying on its leases.
+        let client_is_gone = matches!(end, EndReason::Closed | EndReason::DecodeError(_))
+            && !self.may_have_closed_because_of_stall();
         while self.in_flight.next().await.is_some() {}
         let Self { leases, sender, .. } = self;
-        // Send errors are ignored because the client may have disconnected.
-        match end {
-            // After a server stall, the client may still be alive and relying on its leases.
-            EndReason::Closed | EndReason::DecodeError(_) if stall_detector::stalled_recently() => {
-                drop(leases)
-            }
-            EndReason::Closed => leases.end(),
-            EndReason::DecodeError(status) => {
-                leases.end();
-                let _ = sender.send(Err(status)).await;
-            }
-            EndReason::Drained => {
-                drop(leases);
-                let _ = sender.send(Ok(convert::draining())).await;
-                let _ = sender.send(Err(status::draining())).await;
-            }
-            EndReason::CredentialInvalid => {
-                drop(leases);
-                let why = status::from_failure(Failure::CredentialInvalid);
-                let _ = sender.send(Err(why)).await;
-            }
+        match client_is_gone {
+            true => leases.end(),
+            false => drop(leases),
         }
+        // Send errors are ignored because the client may have disconnected.
+        let status = match end {
+            EndReason::Closed => return,
+            EndReason::DecodeError(status) => status,
+            EndReason::Drained => {
+                let _ = sender.send(Ok(convert::draining())).await;
+                status::draining()
+            }
+            EndReason::CredentialInvalid => status::from_failure(Failure::CredentialInvalid),
+        };
+        let _ = sender.send(Err(status)).await;
+    }
+
+    /// A stream that was accepted after the stall must also have been served: a client may open a
+    /// stream during a stall and give up on it, and the server then reads all of that at once.
+    fn may_have_closed_because_of_stall(&self) -> bool {
+        recent_stall().is_some_and(|stall| {
+            self.stall_before_open != Some(stall) || self.shortest_lease.is_none()
+        })
     }
 
     async fn read_messages(

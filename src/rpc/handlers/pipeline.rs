@@ -12,7 +12,7 @@ use crate::access::Caller;
 use crate::coordinator::{Coordinator, Grant, QuotaGuard};
 use crate::domain::failure::Failure;
 use crate::rpc::deadline::CallerDeadline;
-use crate::rpc::extensions::DeliveryHook;
+use crate::rpc::extensions::{DeliveryHook, RequestMemory};
 use crate::rpc::middleware::observability::log_failure;
 use crate::rpc::proto::pipeline_request::Call;
 use crate::rpc::proto::pipeline_response::Result as Outcome;
@@ -52,10 +52,15 @@ const MAX_WAITER_BYTES: usize = 1024;
 pub(super) fn serve(
     coordinator: &Arc<Coordinator>,
     messages: Streaming<PipelineRequest>,
-    caller: Caller,
+    context: CallContext,
     quota_guard: Option<QuotaGuard>,
-    drain: CancellationToken,
 ) -> (ResponseStream, DeliveryHook) {
+    let CallContext {
+        caller,
+        drain,
+        memory,
+        ..
+    } = context;
     #[expect(
         clippy::disallowed_methods,
         reason = "bounded by the stream's flow control"
@@ -72,6 +77,7 @@ pub(super) fn serve(
     let mut task = StreamTask {
         messages,
         caller,
+        memory,
         revoked,
         call: trace::Call::current(),
         sender,
@@ -114,6 +120,7 @@ struct StreamTask {
     coordinator: Arc<Coordinator>,
     messages: Streaming<PipelineRequest>,
     caller: Caller,
+    memory: RequestMemory,
     /// Ready when the caller's credential expires or is revoked.
     revoked: Pin<Box<dyn Future<Output = ()> + Send>>,
     call: Option<trace::Call>,
@@ -270,6 +277,7 @@ impl StreamTask {
                     deadline: deadline.map(CallerDeadline),
                     drain: self.drain.clone(),
                     caller: self.caller.clone(),
+                    memory: self.memory.clone(),
                     capacity: waits.then(|| self.flow.clone() as _),
                 };
                 self.start(request_id, bytes, call, context, part);

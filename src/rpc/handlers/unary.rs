@@ -1,11 +1,11 @@
 //! Claim and lock operations, shared by the unary RPCs and the Pipeline stream.
 
-use super::convert;
+use super::{convert, large_claims};
 use crate::access::Caller;
 use crate::coordinator::{Coordinator, Grant, RequestKind, ResponseCapacity};
 use crate::domain::failure::Failure;
 use crate::rpc::deadline::{CallerDeadline, TimeLimit};
-use crate::rpc::extensions::RequestContext;
+use crate::rpc::extensions::{RequestContext, RequestMemory};
 use crate::rpc::middleware::authorization::{TenantRequest, authorize};
 use crate::rpc::proto::{
     AbandonRequest, AbandonResponse, AcquireLockRequest, AcquireLockResponse, ClaimRequest,
@@ -27,6 +27,7 @@ pub(super) struct CallContext {
     /// Cancelled when the request must stop waiting because the server or connection is draining.
     pub(super) drain: CancellationToken,
     pub(super) caller: Caller,
+    pub(super) memory: RequestMemory,
     /// The response capacity shared by the waiting requests of a Pipeline stream.
     pub(super) capacity: Option<Arc<dyn ResponseCapacity>>,
 }
@@ -34,7 +35,9 @@ pub(super) struct CallContext {
 impl CallContext {
     pub(super) fn of<T>(request: &Request<T>) -> Self {
         let context = RequestContext::of(request);
+        let memory = request.extensions().get::<RequestMemory>().cloned();
         Self {
+            memory: memory.expect("accounting adds its memory limit to every request"),
             deadline: context.deadline,
             drain: context.shutdown.drain.clone(),
             caller: context.caller.clone(),
@@ -146,9 +149,18 @@ impl UnaryRequest for ClaimRequest {
         coordinator: &Coordinator,
         context: CallContext,
     ) -> UnaryResult<ClaimResponse> {
-        let limit = context.limit_with_wait(coordinator.call_timeout(), self.wait);
-        let waits = waits(self.wait);
-        let claim = convert::claims::claim(self, coordinator.limits());
+        let (wait, limits) = (self.wait, coordinator.limits());
+        let claim = match large_claims::large_body_bytes(&self) {
+            Some(bytes) => {
+                let memory = context.memory.clone().reserve(bytes);
+                let memory = memory.ok_or_else(status::overloaded)?;
+                Box::pin(large_claims::parse(self, limits, memory, context.deadline)).await
+            }
+            None => convert::claims::claim(self, limits),
+        };
+        // The store timeout starts after parsing, which may have had to wait for a thread.
+        let limit = context.limit_with_wait(coordinator.call_timeout(), wait);
+        let waits = waits(wait);
         let capacity = context.capacity.clone();
         let pending = context.run_cancellable(waits, |drain| async move {
             let time = limit.with_drain(drain);

@@ -66,7 +66,7 @@ async fn claim_returns_all_that_its_header_documents() {
     let mismatch = scripts
         .run("claim", "k", &another_request.arguments())
         .await;
-    assert_eq!(mismatch.row(), ["mismatch", "operation", "print"]);
+    assert_eq!(mismatch.row(), ["mismatch", "operation", "print", "trace"]);
 
     // Taken over; then uncertain, since the stricter policy counts.
     scripts.redis.pass(Duration::from_secs(60));

@@ -103,6 +103,6 @@ async fn complete_rebuilds_a_lost_record_from_a_receipt() {
     let mismatch = scripts
         .run("claim", "k", &another_request.arguments())
         .await;
-    assert_eq!(mismatch.row(), ["mismatch", "", "print"]);
+    assert_eq!(mismatch.row(), ["mismatch", "", "print", ""]);
     assert!(scripts.redis.server.keys_without_expiry().await.is_empty());
 }

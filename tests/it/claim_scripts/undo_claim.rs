@@ -240,7 +240,7 @@ async fn after_an_undone_takeover_the_next_one_finds_what_the_first_would_have_f
             .run("claim", "k", &another_request.arguments())
             .await
             .row(),
-        ["mismatch", "operation", "print"]
+        ["mismatch", "operation", "print", "trace"]
     );
 
     // The undone token may take over as well as any other.

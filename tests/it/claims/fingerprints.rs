@@ -1,6 +1,10 @@
 //! A key used for another request is told so before anything else is looked at, wherever the first request is known.
 
+use crate::support::answers::{acquired, claimed};
 use crate::support::claims::*;
+use crate::support::pipeline::Pipeline;
+use crate::support::program::Program;
+use crate::support::redis::RedisServer;
 use crate::support::requests::*;
 use claimlock::rpc::proto::{
     AbandonEffect, AbandonRequest, ClaimRequest, CompleteRequest, LeaseOverPolicy, LossReason,
@@ -200,4 +204,62 @@ async fn each_way_to_say_what_was_asked_for_is_another_request() {
         world.ask(with("b", other)).await.expect_mismatch(OPERATION);
     }
     world.end().await;
+}
+
+fn json_claim(key: &str, name: &str, body: String) -> ClaimRequest {
+    ClaimRequest {
+        request: Some(claim_request::Request::JsonBody(body.into())),
+        ..claim(key, name)
+    }
+}
+
+#[tokio::test]
+async fn long_numbers_compare_exactly_and_member_order_is_ignored() {
+    let world = World::start().await;
+    // The padded bodies are parsed on a blocking thread.
+    for padding in [String::new(), " ".repeat(20_000)] {
+        for (first, other) in [
+            ("1.000000000000000001", "1.000000000000000099"),
+            ("1", "1.000000000000000001"),
+            ("1.000000000000000099", "1"),
+            ("1234567890123456789", "1234567890123456788"),
+        ] {
+            let key = &format!("{first}/{}", padding.len());
+            let request = json_claim(key, "a", format!(r#"{{"n":{first},"x":2}}"#));
+            world.ask(request).await.expect_grant(FIRST);
+            let retry = |n| json_claim(key, "b", format!(r#"{{"x":2,{padding}"n":{n}}}"#));
+            world.ask(retry(other)).await.expect_mismatch(OPERATION);
+            let completion = complete(key, "a", b"done");
+            world.ask(completion).await.expect_completed(RETENTION);
+            world.ask(retry(other)).await.expect_mismatch(OPERATION);
+            let replayed = world.ask(retry(first)).await;
+            replayed.expect_replay(Some(&response(b"done")), 1, RETENTION);
+        }
+    }
+    world.end().await;
+}
+
+#[tokio::test]
+async fn a_large_json_body_neither_exhausts_memory_nor_blocks_other_requests() {
+    const MAX_GROWTH_KIB: usize = 64 * 1024;
+    let redis = RedisServer::start().await;
+    let program = Program::serve(&redis.url(), &["--store-timeout", "60s"]).await;
+    program.is_ready().await;
+    let peak_kib = || -> usize {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", program.pid())).unwrap();
+        let (_, peak) = status.split_once("VmHWM:").unwrap();
+        peak.split_whitespace().next().unwrap().parse().unwrap()
+    };
+    let stream = Pipeline::open(&program.coordination().await).await;
+    claimed(stream.ask(claim("small", "a")).await);
+    let before = peak_kib();
+
+    let body = format!("[{}]", [r#"{"x":1}"#].repeat(500_000).join(","));
+    let large = stream.send(json_claim("large", "a", body));
+    let overtaking = acquired(stream.ask(acquire("r", "a")).await);
+    let large = claimed(large.comes().await);
+    // Fencing tokens come from the Redis clock, so they show which was granted first.
+    assert!(overtaking.fencing_token < large.fencing_token);
+    let growth = peak_kib() - before;
+    assert!(growth < MAX_GROWTH_KIB, "{growth} KiB");
 }

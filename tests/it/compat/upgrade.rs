@@ -34,6 +34,39 @@ async fn each_version_reads_what_the_other_writes() {
 
 #[tokio::test]
 #[ignore = "needs the released binary: make test-upgrade"]
+async fn released_fingerprints_of_long_numbers_still_match() {
+    use crate::support::answers::{claimed, completed, in_flight, mismatch, replay};
+    use crate::support::requests::{claim, complete};
+    use claimlock::rpc::proto::{ClaimRequest, claim_request::Request::JsonBody};
+    let with = |key, name, number| ClaimRequest {
+        request: Some(JsonBody(format!(r#"{{"n":{number}}}"#).into())),
+        ..claim(key, name)
+    };
+    side_by_side(async |[old, new]| {
+        let (mut old, mut new) = (old.coordination().await, new.coordination().await);
+        for n in ["1.000000000000000001", "1234567890123456789", "1.5"] {
+            claimed(old.claim(with(n, "a", n)).await);
+            in_flight(new.claim(with(n, "b", n)).await);
+            assert!(claimed(new.claim(with(n, "a", n)).await).already_held);
+            completed(new.complete(complete(n, "a", b"done")).await);
+            replay(new.claim(with(n, "b", n)).await);
+            replay(old.claim(with(n, "b", n)).await);
+            mismatch(new.claim(with(n, "b", "2.000000000000000001")).await);
+        }
+        // The released server keeps the mark on a new record.
+        claimed(new.claim(with("short", "a", "1")).await);
+        completed(old.complete(complete("short", "a", b"done")).await);
+        replay(old.claim(with("short", "b", "1")).await);
+        mismatch(new.claim(with("short", "b", "1.000000000000000001")).await);
+        // It cannot compare an exact fingerprint, and refuses instead of running the work again.
+        claimed(new.claim(with("long", "a", "1234567890123456789")).await);
+        mismatch(old.claim(with("long", "b", "1234567890123456789")).await);
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "needs the released binary: make test-upgrade"]
 async fn concurrent_claims_on_both_versions_run_the_work_once() {
     side_by_side(async |servers| {
         let clients = servers.map(client);

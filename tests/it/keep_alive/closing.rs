@@ -410,25 +410,9 @@ async fn a_lease_that_is_renewed_with_a_longer_one_ends_with_its_stream_as_well(
     world.finish().await;
 }
 
-/// Then its connections are cut as well whose peers were there all the time.
-#[tokio::test]
-async fn a_lock_is_not_free_because_the_service_stood_still() {
-    let redis = RedisServer::start().await;
-    let program = Program::serve(&redis.url(), &["--store-timeout", "30s"]).await;
-    program.is_ready().await;
-    let client = program.coordination().await;
-    let long = AcquireLockRequest {
-        lease: millis(60_000),
-        ..acquire("r", "a")
-    };
-    acquired(client.clone().acquire_lock(long).await);
-    let mut stream = Stream::open(&program.coordination().await).await;
-    stream
-        .ask(keep_until_close(&lock_ref("r", "a")))
-        .await
-        .renewed();
+async fn pause(program: &Program) {
     program.signal(Signal::SIGSTOP);
-    // What comes before all of its threads have stopped is read at once.
+    // Until all threads have stopped, the server can still read.
     let threads = format!("/proc/{}/task", program.pid());
     eventually("all threads to stop", async || {
         let mut threads = fs::read_dir(&threads).expect("it is there");
@@ -442,14 +426,55 @@ async fn a_lock_is_not_free_because_the_service_stood_still() {
             .then_some(())
     })
     .await;
-    drop(stream);
-    tokio::time::sleep(Duration::from_secs(2)).await;
-    program.signal(Signal::SIGCONT);
-    eventually("the stream to end", async || {
+}
+
+#[tokio::test]
+async fn after_a_stall_end_on_close_applies_only_to_streams_opened_since() {
+    let redis = RedisServer::start().await;
+    let program = Program::serve(&redis.url(), &["--store-timeout", "30s"]).await;
+    program.is_ready().await;
+    let mut client = program.coordination().await;
+    for resource in ["before", "during", "after"] {
+        let long = AcquireLockRequest {
+            lease: millis(600_000),
+            ..acquire(resource, "a")
+        };
+        acquired(client.acquire_lock(long).await);
+    }
+    let keep = |resource| keep_until_close(&lock_ref(resource, "a"));
+    let mut before = Stream::open(&program.coordination().await).await;
+    before.ask(keep("before")).await.renewed();
+
+    pause(&program).await;
+    drop(before);
+    // This stream opens, renews and closes while the server is paused.
+    let mut connection = program.coordination().await;
+    let during = async {
+        let opened = connection.keep_alive(tokio_stream::iter([keep("during")]));
+        let mut responses = opened.await.expect("a stream").into_inner();
+        while responses.message().await.expect("no error").is_some() {}
+    };
+    tokio::join!(during, async {
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        program.signal(Signal::SIGCONT);
+    });
+
+    let mut after = Stream::open(&program.coordination().await).await;
+    after.ask(keep("after")).await.renewed();
+    drop(after);
+    eventually("all streams to end", async || {
         let leases = "claimlock_leases{kind=\"lock\"}";
         let leases = Scrape::at(program.http).await.value(leases);
         (leases == 0.0).then_some(())
     })
     .await;
-    held(client.clone().acquire_lock(acquire("r", "b")).await);
+    let mut client = program.coordination().await;
+    let waiting = AcquireLockRequest {
+        wait: millis(10_000),
+        ..acquire("after", "b")
+    };
+    acquired(client.acquire_lock(waiting).await);
+    for resource in ["before", "during"] {
+        held(client.acquire_lock(acquire(resource, "b")).await);
+    }
 }
