@@ -42,6 +42,7 @@ const FAMILIES: [(&str, &[&str]); 2] = [
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=proto");
+    println!("cargo::rerun-if-changed=src/rpc/handlers/health.proto");
     // Watch the directories, because the compiler's dependency tracking misses new files.
     println!("cargo::rerun-if-changed=migrations");
     println!("cargo::rerun-if-changed=lua");
@@ -75,8 +76,23 @@ fn main() -> Result<(), Box<dyn Error>> {
         .bytes(".")
         .build_transport(false)
         .compile_fds(descriptors)?;
+    compile_health(&out)?;
     fs::write(out.join("migrations.rs"), list_migrations()?)?;
     build_scripts(&out.join("lua"))
+}
+
+/// The standard health service. It is not in `proto/`, from which the clients are generated.
+fn compile_health(out: &Path) -> Result<(), Box<dyn Error>> {
+    let descriptors = protox::compile(["health.proto"], ["src/rpc/handlers"])?;
+    fs::write(
+        out.join("health_descriptor.bin"),
+        descriptors.encode_to_vec(),
+    )?;
+    tonic_prost_build::configure()
+        .build_client(false)
+        .build_transport(false)
+        .compile_fds(descriptors)?;
+    Ok(())
 }
 
 /// The files of `migrations/` as a Rust slice, for src/ledger/migration.rs.

@@ -15,6 +15,7 @@ mod keys;
 mod token;
 
 pub use authentication::{Authenticator, CredentialsError};
+pub(crate) use credentials::Rejection;
 pub use credentials::{Caller, Credentials};
 pub use credentials_file::{CredentialEntry, ParseError, check};
 pub use file_watcher::{Contents, ReadError, WatchedFiles};

@@ -309,6 +309,7 @@ async fn serve(
         redis: redis_up,
         ledger: ledger_up,
         without_redis: coordinator.can_do_without_redis(),
+        jwks: authenticator.watch_ready(),
     };
 
     announce(&listeners);

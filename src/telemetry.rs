@@ -48,6 +48,8 @@ impl Telemetry {
 ///
 /// Fails if logging is already initialized or the trace exporter cannot be set up.
 pub fn start(settings: &LogSettings, traces: Option<&Traces>) -> Result<Telemetry, Error> {
+    let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
+    let ansi = io::stderr().is_terminal() && !no_color;
     let exporter = traces.map(|traces| {
         let collector = Collector {
             protocol: if traces.grpc {
@@ -59,11 +61,12 @@ pub fn start(settings: &LogSettings, traces: Option<&Traces>) -> Result<Telemetr
             timeout: traces.timeout,
             kept: traces.kept,
         };
-        TraceExporter::start(&collector, env!("CARGO_PKG_VERSION"))
+        // The global logger needs the exporter, so its startup warnings go to a temporary one.
+        tracing::subscriber::with_default(subscriber(settings, None, ansi, io::stderr), || {
+            TraceExporter::start(&collector, env!("CARGO_PKG_VERSION"))
+        })
     });
     let exporter = exporter.transpose()?;
-    let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-    let ansi = io::stderr().is_terminal() && !no_color;
     subscriber(settings, exporter.as_ref(), ansi, io::stderr)
         .try_init()
         .map_err(Error::StartedBefore)?;

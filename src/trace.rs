@@ -4,6 +4,7 @@
 mod context;
 mod export;
 mod span;
+mod tls;
 
 pub use context::{Origin, TraceId};
 pub use export::{Collector, ExportError, Protocol, TraceExporter};

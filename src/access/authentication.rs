@@ -1,6 +1,6 @@
 //! Authenticates callers, and reloads the credentials file when it changes.
 
-use super::credentials::{Caller, Credentials, Identity};
+use super::credentials::{Caller, Credentials, Identity, Rejection};
 use super::credentials_file::{self, ParseError};
 use super::keys::KeySourceError;
 use super::{Contents, PresentedCredentials, ReadError, WatchedFiles};
@@ -11,6 +11,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
 /// Operators filter on this target, so it does not follow the module path.
@@ -50,6 +51,8 @@ struct Inner {
 struct CredentialSource {
     active: Arc<ArcSwap<Credentials>>,
     _reloader: AbortOnDropHandle<()>,
+    is_ready: watch::Receiver<bool>,
+    _startup: AbortOnDropHandle<()>,
 }
 
 impl Authenticator {
@@ -74,13 +77,17 @@ impl Authenticator {
             credentials = credentials.count(),
             "authentication enabled"
         );
+        let (ready, is_ready) = watch::channel(credentials.unloaded_keys().is_none());
         let active = Arc::new(ArcSwap::from_pointee(credentials));
         let reloader = tokio::spawn(reload_loop(path, files, active.clone()));
+        let startup = tokio::spawn(wait_for_keys(active.clone(), ready));
         Ok(Self(Arc::new(Inner {
             anonymous: Arc::new(Identity::without_credential(Permit::nothing())),
             source: Some(CredentialSource {
                 active,
                 _reloader: AbortOnDropHandle::new(reloader),
+                is_ready,
+                _startup: AbortOnDropHandle::new(startup),
             }),
         })))
     }
@@ -92,12 +99,27 @@ impl Authenticator {
     ///
     /// Fails if the credential is missing or unknown.
     pub fn authenticate(&self, presented: PresentedCredentials<'_>) -> Result<Caller, Failure> {
+        self.identify(presented)
+            .map_err(|_| Failure::CredentialInvalid)
+    }
+
+    /// Like [`Self::authenticate`], but distinguishes failures that a JWKS refresh may resolve.
+    pub(crate) fn identify(
+        &self,
+        presented: PresentedCredentials<'_>,
+    ) -> Result<Caller, Rejection> {
         match &self.0.source {
             None => Ok(self.anonymous()),
-            Some(source) => {
-                let known = source.active.load().find(presented);
-                known.ok_or(Failure::CredentialInvalid)
-            }
+            Some(source) => source.active.load().find(presented),
+        }
+    }
+
+    /// Becomes true once every JWKS URL has been fetched, and stays true: an issuer's outage or a
+    /// mistake in a reloaded file would otherwise take all replicas out of service at once.
+    pub(crate) fn watch_ready(&self) -> watch::Receiver<bool> {
+        match &self.0.source {
+            None => watch::channel(true).1,
+            Some(source) => source.is_ready.clone(),
         }
     }
 
@@ -107,8 +129,10 @@ impl Authenticator {
         &self,
         presented: PresentedCredentials<'_>,
     ) -> Option<impl Future<Output = ()> + Send + use<>> {
-        let source = self.0.source.as_ref()?;
-        source.active.load().pending_key_refresh(presented)
+        match self.identify(presented) {
+            Err(Rejection::UnknownKey(refresh)) => refresh.try_wait(),
+            Ok(_) | Err(Rejection::Invalid) => None,
+        }
     }
 
     /// The caller for methods that need no authentication.
@@ -136,6 +160,15 @@ fn read(
         wrong,
     })?;
     Ok(Credentials::rebuild(before, read)?)
+}
+
+/// Signals `ready` once all keys are loaded. Removing an unreachable issuer also ends the wait.
+async fn wait_for_keys(active: Arc<ArcSwap<Credentials>>, ready: watch::Sender<bool>) {
+    let unloaded = || active.load().unloaded_keys();
+    while let Some(refresh) = unloaded() {
+        refresh.wait().await;
+    }
+    ready.send_replace(true);
 }
 
 /// Replaces the active credentials whenever the file changes.

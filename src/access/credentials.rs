@@ -4,7 +4,7 @@ use super::PresentedCredentials;
 use super::certificate::NamePattern;
 use super::federated::FederatedRules;
 use super::jwt::JwtRule;
-use super::keys::KeySourceError;
+use super::keys::{KeyRefresh, KeySourceError};
 use super::token::Digest;
 use crate::domain::failure::Failure;
 use crate::domain::permit::{Permit, Role};
@@ -32,6 +32,15 @@ pub(super) struct Credential {
     pub(super) proof: Proof,
     pub(super) permit: Permit,
     pub(super) expires: Option<SystemTime>,
+}
+
+/// Why a caller was not identified.
+#[derive(Debug)]
+pub(crate) enum Rejection {
+    /// The credential is missing or invalid.
+    Invalid,
+    /// The JWT's signing key is not among those fetched so far. The issuer may have just added it.
+    UnknownKey(KeyRefresh),
 }
 
 /// A snapshot of the active credentials.
@@ -132,31 +141,27 @@ impl Credentials {
     }
 
     /// Looks up the caller, whose credential may have expired. A token overrides a certificate.
-    pub(super) fn find(&self, presented: PresentedCredentials<'_>) -> Option<Caller> {
+    pub(super) fn find(&self, presented: PresentedCredentials<'_>) -> Result<Caller, Rejection> {
         let identity = match presented.authorization {
             Some(authorization) => {
-                let token = bearer(authorization)?;
+                let token = bearer(authorization).ok_or(Rejection::Invalid)?;
                 let digest = Digest::of(token);
                 match self.tokens.get(&digest) {
                     Some(identity) => identity.clone(),
                     None => self.federated.authenticate_jwt(digest, token)?,
                 }
             }
-            None => self
-                .federated
-                .authenticate_certificate(presented.certificate?)?,
+            None => presented
+                .certificate
+                .and_then(|certificate| self.federated.authenticate_certificate(certificate))
+                .ok_or(Rejection::Invalid)?,
         };
-        Some(Caller(identity))
+        Ok(Caller(identity))
     }
 
-    /// Returns a future for the next JWKS refresh if the token is signed with an unknown key, which
-    /// the issuer may have just added.
-    pub(super) fn pending_key_refresh(
-        &self,
-        presented: PresentedCredentials<'_>,
-    ) -> Option<impl Future<Output = ()> + Send + use<>> {
-        self.federated
-            .pending_key_refresh(bearer(presented.authorization?)?)
+    /// The next fetch of a JWKS that has never been loaded, if there is one.
+    pub(super) fn unloaded_keys(&self) -> Option<KeyRefresh> {
+        self.federated.unloaded_keys()
     }
 }
 
@@ -392,10 +397,12 @@ mod tests {
     }
 
     fn find(credentials: &Credentials, authorization: &str) -> Option<Caller> {
-        credentials.find(PresentedCredentials {
-            authorization: Some(authorization.as_bytes()),
-            certificate: None,
-        })
+        credentials
+            .find(PresentedCredentials {
+                authorization: Some(authorization.as_bytes()),
+                certificate: None,
+            })
+            .ok()
     }
 
     #[test]
@@ -417,7 +424,7 @@ mod tests {
         ] {
             assert!(find(&credentials, bad).is_none(), "{bad:?}");
         }
-        assert!(credentials.find(PresentedCredentials::default()).is_none());
+        assert!(credentials.find(PresentedCredentials::default()).is_err());
     }
 
     #[tokio::test]

@@ -1,9 +1,9 @@
 //! Authenticates identities asserted by a third party: a JWT issuer or a certificate authority.
 
 use super::certificate::{self, NamePattern};
-use super::credentials::Identity;
+use super::credentials::{Identity, Rejection};
 use super::jwt::{JwtError, JwtRule, Unverified};
-use super::keys::{KeySourceError, Keys};
+use super::keys::{KeyRefresh, KeySourceError, Keys};
 use super::token::Digest;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -52,20 +52,25 @@ impl FederatedRules {
     }
 
     /// Authenticates a JWT with the first rule that accepts it.
-    pub(super) fn authenticate_jwt(&self, digest: Digest, token: &[u8]) -> Option<Arc<Identity>> {
+    pub(super) fn authenticate_jwt(
+        &self,
+        digest: Digest,
+        token: &[u8],
+    ) -> Result<Arc<Identity>, Rejection> {
         if self.issuers.is_empty() {
-            return None;
+            return Err(Rejection::Invalid);
         }
-        cached(&self.jwt_cache, digest, || match self.read(token) {
-            Ok(identity) => Some(identity),
-            Err(refusal) => {
-                tracing::debug!(why = %refusal, "JWT rejected");
-                None
-            }
-        })
+        let mut rejection = Rejection::Invalid;
+        let identity = cached(&self.jwt_cache, digest, || {
+            self.read(token, &mut rejection)
+                .inspect_err(|refusal| tracing::debug!(why = %refusal, "JWT rejected"))
+                .ok()
+        });
+        identity.ok_or(rejection)
     }
 
-    fn read(&self, token: &[u8]) -> Result<Identity, JwtError> {
+    /// Updates `rejection` if the token's key is missing from a JWKS URL.
+    fn read(&self, token: &[u8], rejection: &mut Rejection) -> Result<Identity, JwtError> {
         let token = Unverified::read(token)?;
         let mut refused = JwtError::Issuer;
         for Issuer {
@@ -74,6 +79,7 @@ impl FederatedRules {
             identity,
         } in &self.issuers
         {
+            let refresh = keys.subscribe();
             match rule.accept(&token, keys, identity.permit()) {
                 Ok(accepted) => {
                     let key_revoked = Some(accepted.key.revoked());
@@ -85,24 +91,24 @@ impl FederatedRules {
                 }
                 // Prefer the more specific error from a rule whose issuer matches.
                 Err(JwtError::Issuer) => {}
-                Err(refusal) => refused = refusal,
+                Err(refusal) => {
+                    refused = refusal;
+                    // Among several URLs, report one that is failing.
+                    if let (JwtError::Key, Some(refresh)) = (refusal, refresh)
+                        && (matches!(rejection, Rejection::Invalid) || !refresh.was_current())
+                    {
+                        *rejection = Rejection::UnknownKey(refresh);
+                    }
+                }
             }
         }
         Err(refused)
     }
 
-    /// Returns a future for the issuer's next JWKS fetch, if the token's signing key is unknown.
-    pub(super) fn pending_key_refresh(
-        &self,
-        token: &[u8],
-    ) -> Option<impl Future<Output = ()> + Send + use<>> {
-        if self.issuers.is_empty() {
-            return None;
-        }
-        let token = Unverified::read(token).ok()?;
+    /// The next fetch of a JWKS that has never been loaded, if there is one.
+    pub(super) fn unloaded_keys(&self) -> Option<KeyRefresh> {
         let mut issuers = self.issuers.iter();
-        let issuer = issuers.find(|issuer| issuer.rule.lacks_key(&token, &issuer.keys))?;
-        issuer.keys.fetched()
+        issuers.find_map(|issuer| issuer.keys.subscribe().filter(|_| !issuer.keys.is_loaded()))
     }
 
     /// Authenticates a certificate with the first rule that accepts it.
@@ -170,7 +176,7 @@ mod tests {
     use super::super::{PresentedCredentials, credentials_file};
     use super::*;
     use crate::access::jwt::issuer::{Issuer, in_seconds, jwks};
-    use crate::domain::permit::Role;
+    use crate::domain::permit::{Permit, Role, TenantPattern};
     use proptest::prelude::*;
     use serde_json::json;
 
@@ -196,10 +202,12 @@ mod tests {
     }
 
     fn find(credentials: &Credentials, authorization: &[u8]) -> Option<Caller> {
-        credentials.find(PresentedCredentials {
-            authorization: Some(authorization),
-            certificate: None,
-        })
+        credentials
+            .find(PresentedCredentials {
+                authorization: Some(authorization),
+                certificate: None,
+            })
+            .ok()
     }
 
     #[tokio::test]
@@ -237,6 +245,108 @@ mod tests {
         assert!(found.permit().is_for("shop") && !found.permit().is_for("bank"));
     }
 
+    /// Loads one rule for the tenants `shop`, `bank` and `team-*` with these extra fields.
+    fn load(issuer: &Issuer, fields: &str) -> Result<Credentials, String> {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        std::fs::write(file.path(), jwks(&[issuer])).expect("written");
+        let text = format!(
+            "[[jwt]]\nname = 'sso'\nissuer = 'i'\naudience = 'a'\njwks-file = '{}'\n\
+             tenants = ['shop', 'bank', 'team-*']\nroles = ['claim', 'lock', 'read']\n{fields}\n",
+            file.path().display()
+        );
+        let rules = credentials_file::read(text.as_bytes()).map_err(|error| error.to_string())?;
+        Ok(Credentials::rebuild(&Credentials::default(), rules).expect("the keys are there"))
+    }
+
+    #[tokio::test]
+    async fn provider_roles_and_groups_are_mapped_within_the_rule() {
+        let keycloak = "tenant-claim = 'groups'\nroles-claim = ['realm_access', 'roles']\n\
+            tenant-map = { '/*' = '*', '/shop/*' = 'shop' }\nroles-map = { 'claimlock:*' = '*' }";
+        let entra = "tenant-claim = 'groups'\nroles-claim = 'roles'\n\
+            [jwt.tenant-map]\n5f1c-77 = ['shop', 'bank']\n\
+            [jwt.roles-map]\n'Claims.Write' = ['claim', 'lock']\nAdmins = 'read'";
+        let auth0 = "tenant-claim = 'https://app.test/org'\nroles-claim = 'scope'\n\
+            roles-map = { 'write:claims' = 'claim', 'read:claims' = 'read' }";
+        let realm = |groups: &[&str], roles: &[&str]| json!({"groups": groups, "realm_access": {"roles": roles}});
+        let issuer = Issuer::new("a");
+        for (fields, mut claims, expected) in [
+            (
+                keycloak,
+                realm(
+                    &["/shop", "/shop/eu", "bank", "/other"],
+                    &["claimlock:claim", "lock"],
+                ),
+                Some(("shop", "claim")),
+            ),
+            (
+                keycloak,
+                realm(&["/team-7"], &["claimlock:admin", "claimlock:*"]),
+                Some(("team-7", "")),
+            ),
+            (keycloak, realm(&["/*", "/team-*", "/", "shop"], &[]), None),
+            (
+                entra,
+                json!({"groups": ["5f1c-77"], "roles": ["Claims.Write", "Former Admins"]}),
+                Some(("bank shop", "claim lock")),
+            ),
+            (entra, json!({"groups": ["5f1c-778"]}), None),
+            (
+                auth0,
+                json!({"https://app.test/org": "bank", "scope": "openid read:claims write:claims"}),
+                Some(("bank", "claim read")),
+            ),
+        ] {
+            (claims["iss"], claims["aud"]) = ("i".into(), "a".into());
+            (claims["sub"], claims["exp"]) = ("app".into(), in_seconds(600).into());
+            let credentials = load(&issuer, fields).expect("a valid rule");
+            let caller = find(
+                &credentials,
+                format!("Bearer {}", issuer.token(&claims)).as_bytes(),
+            );
+            let expected = expected.map(|(tenants, roles)| {
+                let tenant = |name| TenantPattern::parse(name).expect(name);
+                let tenants = tenants.split(' ').map(tenant).collect();
+                let roles = roles.split(' ').filter_map(Role::parse).collect();
+                Permit::new("sso/app".to_owned(), tenants, roles)
+            });
+            assert_eq!(
+                caller.as_ref().map(Caller::permit),
+                expected.as_ref(),
+                "{claims}"
+            );
+        }
+    }
+
+    #[tokio::test]
+    async fn an_invalid_map_is_rejected_with_its_cause() {
+        let issuer = Issuer::new("a");
+        for (map, problem) in [
+            (
+                "tenant-map = { a = 'shop' }",
+                "line 2: tenant-map requires tenant-claim",
+            ),
+            ("roles-map = {}", "line 2: roles-map must not be empty"),
+            (
+                "roles-map = { a = 'admin' }",
+                "line 9: roles-map has a value that",
+            ),
+            (
+                "roles-map = { a = 'claims' }",
+                "line 9: roles-map has a value that",
+            ),
+            ("roles-map = { a = '*' }", "only for a key that ends in *"),
+            ("roles-map = { '*:app' = '*' }", "only at the end of a key"),
+            ("roles-map = { Claims.Write = 'claim' }", "quote a key"),
+            (
+                "tenant-claim = 'g'\ntenant-map = { a = 'team-*' }",
+                "tenant-map has a value that",
+            ),
+        ] {
+            let error = load(&issuer, &format!("roles-claim = 'r'\n{map}")).expect_err(map);
+            assert!(error.contains(problem), "{map}: {error}");
+        }
+    }
+
     #[test]
     fn whatever_stands_in_the_header_is_no_credential_and_does_no_harm() {
         let runtime = tokio::runtime::Runtime::new().expect("a runtime");
@@ -251,7 +361,7 @@ mod tests {
                 prop_assert!(find(&credentials, header).is_none());
             }
             let certificate = PresentedCredentials { authorization: None, certificate: Some(&bytes) };
-            prop_assert!(credentials.find(certificate).is_none());
+            prop_assert!(credentials.find(certificate).is_err());
         });
     }
 

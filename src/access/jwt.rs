@@ -7,7 +7,7 @@ mod signature;
 #[cfg(test)]
 mod tests;
 
-pub(super) use claims::ClaimPath;
+pub(super) use claims::{ClaimMap, ClaimPath};
 
 use super::credentials::now;
 use super::keys::{Key, KeySource, Keys};
@@ -45,6 +45,10 @@ pub(super) struct JwtRule {
     pub(super) tenant_claim: Option<ClaimPath>,
     /// The claim that lists roles. If unset, a token gets all of the rule's roles.
     pub(super) roles_claim: Option<ClaimPath>,
+    /// Translates the values of `tenant_claim`. If unset, they are tenant names.
+    pub(super) tenant_map: Option<ClaimMap>,
+    /// Translates the values of `roles_claim`. If unset, they are role names.
+    pub(super) roles_map: Option<ClaimMap>,
 }
 
 /// A pattern for the `sub` claim.
@@ -193,13 +197,6 @@ impl JwtRule {
         })
     }
 
-    /// Whether the token's issuer and algorithm match but its signing key is unknown.
-    pub(super) fn lacks_key(&self, token: &Unverified<'_>, keys: &Keys) -> bool {
-        token.issuer == self.issuer
-            && self.algorithms.contains(&token.algorithm)
-            && keys.find(token.key.as_deref(), token.algorithm).is_none()
-    }
-
     /// Verifies the signature, issuer, audience and validity period, and returns the claims.
     fn verify(&self, token: &Unverified<'_>, key: &Key) -> Result<Value, JwtError> {
         signature::use_ring();
@@ -214,8 +211,19 @@ impl JwtRule {
     }
 
     fn permit(&self, claims: &Value, subject: &str, bounds: &Permit) -> Option<Permit> {
-        let tenants = self.tenant_claim.as_ref().map(|path| path.names(claims));
-        let roles = self.roles_claim.as_ref().map(|path| path.words(claims));
+        let tenants = self.tenant_claim.as_ref().map(|path| {
+            let names = path.names(claims);
+            match &self.tenant_map {
+                Some(map) => map.translate(&names),
+                None => names,
+            }
+        });
+        let roles = self.roles_claim.as_ref().map(|path| match &self.roles_map {
+            // A group named "Former Admins" must not match the key "Admins".
+            Some(map) if path.is_list(claims) => map.translate(&path.names(claims)),
+            Some(map) => map.translate(&path.words(claims)),
+            None => path.words(claims),
+        });
         bounds.narrowed(subject, tenants, roles)
     }
 }

@@ -70,7 +70,7 @@ pub enum KeySourceError {
 
 /// How long a request waits for a refresh: the delay before the next fetch plus its timeout.
 const MAX_WAIT: Duration = MIN_FETCH_INTERVAL.saturating_add(fetch::TIMEOUT);
-/// Maximum requests waiting for a refresh, since forged key IDs also wait. Others are rejected.
+/// Maximum requests waiting for a refresh, since forged key IDs also wait. Others must retry.
 const MAX_WAITERS: usize = 1000;
 
 /// One issuer's keys, refreshed in the background until dropped.
@@ -84,9 +84,43 @@ pub(super) struct Keys {
 #[derive(Debug, Default)]
 struct KeyCache {
     /// Published after every fetch attempt, including failed ones.
-    keys: watch::Sender<Arc<KeySet>>,
+    state: watch::Sender<KeyState>,
     /// Signalled when a token uses an unknown key.
     missed: Notify,
+}
+
+#[derive(Debug, Default)]
+struct KeyState {
+    /// `None` until the first successful load.
+    keys: Option<Arc<KeySet>>,
+    /// Whether the latest fetch succeeded.
+    is_current: bool,
+}
+
+/// The fetch status of a JWKS URL at one moment, and a subscription to the next fetch.
+#[derive(Debug)]
+pub(crate) struct KeyRefresh {
+    next: watch::Receiver<KeyState>,
+    was_current: bool,
+    can_wait: bool,
+}
+
+impl KeyRefresh {
+    /// Whether the latest fetch succeeded. If not, an unknown key may well be valid.
+    pub(crate) fn was_current(&self) -> bool {
+        self.was_current
+    }
+
+    /// Returns a future that waits for the next fetch attempt, up to [`MAX_WAIT`], or `None` if too
+    /// many requests are waiting.
+    pub(crate) fn try_wait(self) -> Option<impl Future<Output = ()> + Send + use<>> {
+        self.can_wait.then(|| self.wait())
+    }
+
+    pub(super) async fn wait(mut self) {
+        // The channel closes if the issuer is removed.
+        let _ = tokio::time::timeout(MAX_WAIT, self.next.changed()).await;
+    }
 }
 
 impl Keys {
@@ -105,7 +139,7 @@ impl Keys {
                     path: path.clone(),
                     why,
                 })?;
-                cache.keys.send_replace(Arc::new(keys));
+                cache.publish(Some(keys));
                 tokio::spawn(reload_loop(path.clone(), files, cache.clone()))
             }
             KeySource::Url(remote) => {
@@ -122,22 +156,29 @@ impl Keys {
 
     /// Finds a key by ID and algorithm. A miss triggers an early fetch.
     pub(super) fn find(&self, id: Option<&str>, algorithm: Algorithm) -> Option<Arc<Key>> {
-        let found = self.cache.keys.borrow().find(id, algorithm);
+        let found = self.cache.keys().find(id, algorithm);
         if found.is_none() {
             self.cache.missed.notify_one();
         }
         found
     }
 
-    /// Returns a future that waits for the next fetch attempt, up to [`MAX_WAIT`]. Returns `None`
-    /// if the keys come from a file or too many requests are waiting.
-    pub(super) fn fetched(&self) -> Option<impl Future<Output = ()> + Send + use<>> {
-        let can_wait = matches!(self.origin, KeySource::Url(_))
-            && self.cache.keys.receiver_count() < MAX_WAITERS;
-        let mut keys = self.cache.keys.subscribe();
-        can_wait.then_some(async move {
-            // The channel closes if the issuer is removed.
-            let _ = tokio::time::timeout(MAX_WAIT, keys.changed()).await;
+    /// Whether the keys have ever been loaded.
+    pub(super) fn is_loaded(&self) -> bool {
+        self.cache.state.borrow().keys.is_some()
+    }
+
+    /// Subscribes to the next fetch. Call it before inspecting the keys, so that a fetch in between
+    /// is not missed. Returns `None` if the keys come from a file.
+    pub(super) fn subscribe(&self) -> Option<KeyRefresh> {
+        matches!(self.origin, KeySource::Url(_)).then(|| {
+            let mut next = self.cache.state.subscribe();
+            let was_current = next.borrow_and_update().is_current;
+            KeyRefresh {
+                next,
+                was_current,
+                can_wait: self.cache.state.receiver_count() <= MAX_WAITERS,
+            }
         })
     }
 }
@@ -145,11 +186,10 @@ impl Keys {
 async fn reload_loop(path: PathBuf, mut files: WatchedFiles, cache: Arc<KeyCache>) {
     loop {
         let contents = files.changed().await;
-        let before = cache.keys.borrow().clone();
-        match KeySet::parse(&contents[0], &before) {
+        match KeySet::parse(&contents[0], &cache.keys()) {
             Ok(keys) => {
                 tracing::info!(file = %path.display(), keys = keys.len(), "JWKS reloaded");
-                cache.keys.send_replace(Arc::new(keys));
+                cache.publish(Some(keys));
             }
             Err(error) => {
                 tracing::error!(file = %path.display(), %error, "JWKS reload failed; keeping the previous keys");
@@ -168,7 +208,7 @@ async fn refresh_loop(remote: Arc<Remote>, cache: Arc<KeyCache>) {
                 tracing::info!(url, keys, "JWKS fetched");
             }
             Err(error) if last_succeeded != Some(false) => {
-                let known = cache.keys.borrow().len();
+                let known = cache.keys().len();
                 tracing::warn!(
                     url,
                     error,
@@ -192,15 +232,27 @@ async fn refresh_loop(remote: Arc<Remote>, cache: Arc<KeyCache>) {
 }
 
 impl KeyCache {
+    fn keys(&self) -> Arc<KeySet> {
+        self.state.borrow().keys.clone().unwrap_or_default()
+    }
+
+    /// Records a load attempt. `None` is a failure, which keeps the previous keys.
+    fn publish(&self, loaded: Option<KeySet>) {
+        self.state.send_modify(|state| {
+            state.is_current = loaded.is_some();
+            state.keys = loaded.map(Arc::new).or(state.keys.take());
+        });
+    }
+
     /// Fetches the keys once and returns their count. Keeps the previous keys on failure.
     async fn fetch(&self, remote: &Arc<Remote>) -> Result<usize, String> {
         let fetched = fetch::fetch(remote).await;
-        let before = self.keys.borrow().clone();
+        let before = self.keys();
         let read = fetched
             .map_err(|error| error.to_string())
             .and_then(|text| KeySet::parse(&text, &before).map_err(|error| error.to_string()));
         let known = read.as_ref().map(KeySet::len).map_err(Clone::clone);
-        self.keys.send_replace(read.map_or(before, Arc::new));
+        self.publish(read.ok());
         known
     }
 }

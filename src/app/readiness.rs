@@ -1,4 +1,4 @@
-//! Derives readiness from the health of Redis and PostgreSQL.
+//! Derives readiness from the health of Redis and PostgreSQL, and from the first JWKS fetch.
 
 use crate::rpc::Health;
 use std::future::pending;
@@ -13,6 +13,8 @@ pub(super) enum Readiness {
     /// Redis is unavailable, and there is no ledger or its backfill is incomplete.
     RedisUnavailable,
     LedgerUnavailable,
+    /// A JWT issuer's keys have not been fetched since startup.
+    JwksUnavailable,
     ShuttingDown,
 }
 
@@ -24,6 +26,8 @@ pub(super) struct BackendHealth {
     pub(super) ledger: Option<watch::Receiver<bool>>,
     /// Whether claims can be served while Redis is unavailable.
     pub(super) without_redis: watch::Receiver<bool>,
+    /// Whether the keys of all JWT issuers have been loaded.
+    pub(super) jwks: watch::Receiver<bool>,
 }
 
 impl BackendHealth {
@@ -33,6 +37,7 @@ impl BackendHealth {
             let redis = *self.redis.borrow_and_update();
             let ledger = self.ledger.as_mut().map(|up| *up.borrow_and_update());
             let without_redis = *self.without_redis.borrow_and_update();
+            let jwks = *self.jwks.borrow_and_update();
             health.set_tier("redis", redis).await;
             if let Some(ledger) = ledger {
                 health.set_tier("ledger", ledger).await;
@@ -40,6 +45,7 @@ impl BackendHealth {
             let state = match (redis, ledger) {
                 (_, Some(false)) => Readiness::LedgerUnavailable,
                 (false, _) if !without_redis => Readiness::RedisUnavailable,
+                _ if !jwks => Readiness::JwksUnavailable,
                 (false, _) => Readiness::ClaimsOnly,
                 (true, _) => Readiness::Ready,
             };
@@ -48,6 +54,7 @@ impl BackendHealth {
                 () = change(Some(&mut self.redis)) => {}
                 () = change(self.ledger.as_mut()) => {}
                 () = change(Some(&mut self.without_redis)) => {}
+                () = change(Some(&mut self.jwks)) => {}
             }
         }
     }

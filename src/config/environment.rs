@@ -1,5 +1,6 @@
 //! Reads the OpenTelemetry variables, and warns about unknown `CLAIMLOCK_` variables.
 
+use crate::domain::otel::TraceSettings;
 use std::ffi::OsString;
 use std::fmt;
 use std::time::Duration;
@@ -53,68 +54,20 @@ pub struct Traces {
     pub kept: Option<f64>,
 }
 
-const PROTOCOLS: &str = "expected grpc or http/protobuf; using http/protobuf";
-const EXPORTERS: &str = "expected otlp or none; trace export is disabled";
-
-/// Reads the trace export settings. An empty variable is treated as unset. The OpenTelemetry SDK
-/// reads the remaining variables itself.
+/// Reads the trace export settings, and warns about invalid ones.
 pub(super) fn traces(variable: impl Fn(&str) -> Option<String>) -> (Option<Traces>, Vec<Warning>) {
-    let variable = |name: &str| variable(name).filter(|value| !value.is_empty());
-    let otlp_variable = |name: &str| {
-        [
-            format!("OTEL_EXPORTER_OTLP_TRACES_{name}"),
-            format!("OTEL_EXPORTER_OTLP_{name}"),
-        ]
-        .into_iter()
-        .find_map(|name| variable(&name).map(|value| (name, value)))
-    };
-    let warning = |name: &str, advice| Warning {
-        about: vec![name.to_owned()],
+    let settings = TraceSettings::read(&variable);
+    let traces = settings.is_enabled.then(|| Traces {
+        grpc: settings.grpc,
+        tls: settings.uses_tls(),
+        timeout: settings.timeout,
+        kept: settings.parent_based.then_some(settings.ratio),
+    });
+    let warnings = settings.warnings.into_iter().map(|(name, advice)| Warning {
+        about: vec![name],
         advice,
-    };
-
-    let Some((_, endpoint)) = otlp_variable("ENDPOINT") else {
-        return (None, vec![]);
-    };
-    if variable("OTEL_SDK_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true")) {
-        return (None, vec![]);
-    }
-    match variable("OTEL_TRACES_EXPORTER").as_deref() {
-        None | Some("otlp") => {}
-        Some("none") => return (None, vec![]),
-        Some(_) => return (None, vec![warning("OTEL_TRACES_EXPORTER", EXPORTERS)]),
-    }
-    let mut warnings = Vec::new();
-    let grpc = match otlp_variable("PROTOCOL") {
-        None => false,
-        Some((name, protocol)) => {
-            if !["grpc", "http/protobuf"].contains(&protocol.as_str()) {
-                warnings.push(warning(&name, PROTOCOLS));
-            }
-            protocol == "grpc"
-        }
-    };
-    let timeout = otlp_variable("TIMEOUT").and_then(|(_, millis)| millis.parse().ok());
-    let traces = Traces {
-        grpc,
-        tls: endpoint.to_ascii_lowercase().starts_with("https://"),
-        timeout: Duration::from_millis(timeout.unwrap_or(10_000)),
-        kept: match variable("OTEL_TRACES_SAMPLER").as_deref() {
-            None | Some("parentbased_always_on") => Some(1.0),
-            Some("parentbased_always_off") => Some(0.0),
-            Some("parentbased_traceidratio") => {
-                let share =
-                    variable("OTEL_TRACES_SAMPLER_ARG").and_then(|share| share.parse().ok());
-                Some(
-                    share
-                        .filter(|share| (0.0..=1.0).contains(share))
-                        .unwrap_or(1.0),
-                )
-            }
-            Some(_) => None,
-        },
-    };
-    (Some(traces), warnings)
+    });
+    (traces, warnings.collect())
 }
 
 const UNKNOWN: &str =
@@ -176,82 +129,6 @@ fn is_injected_by_kubernetes(name: &str, value: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn traces_of(variables: &[(&str, &str)]) -> (Option<Traces>, Vec<Warning>) {
-        traces(|wanted| {
-            let found = variables.iter().find(|(name, _)| *name == wanted);
-            found.map(|(_, value)| (*value).to_owned())
-        })
-    }
-
-    const ENDPOINT: (&str, &str) = ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://localhost:4318");
-
-    #[test]
-    fn traces_are_off_unless_there_is_an_endpoint() {
-        for off in [
-            &[][..],
-            &[("OTEL_TRACES_EXPORTER", "otlp"), ("OTEL_SERVICE_NAME", "x")],
-            &[("OTEL_EXPORTER_OTLP_ENDPOINT", "")],
-            &[ENDPOINT, ("OTEL_SDK_DISABLED", "True")],
-            &[ENDPOINT, ("OTEL_TRACES_EXPORTER", "none")],
-        ] {
-            assert_eq!(traces_of(off), (None, vec![]), "{off:?}");
-        }
-        let on = |grpc, tls, seconds| Traces {
-            grpc,
-            tls,
-            timeout: Duration::from_secs(seconds),
-            kept: Some(1.0),
-        };
-        assert_eq!(traces_of(&[ENDPOINT]), (Some(on(false, false, 10)), vec![]));
-        let trace_specific = [
-            (
-                "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT",
-                "HTTPS://collector:4317",
-            ),
-            ("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "grpc"),
-            ("OTEL_EXPORTER_OTLP_PROTOCOL", "http/protobuf"),
-            ("OTEL_EXPORTER_OTLP_TIMEOUT", "2000"),
-            ("OTEL_SDK_DISABLED", "false"),
-            ENDPOINT,
-        ];
-        assert_eq!(
-            traces_of(&trace_specific),
-            (Some(on(true, true, 2)), vec![])
-        );
-    }
-
-    #[test]
-    fn a_share_of_the_traces_is_ours_to_keep_with_a_sampler_that_follows_the_caller() {
-        for (sampler, share, kept) in [
-            ("", "0.5", Some(1.0)),
-            ("parentbased_always_on", "0.5", Some(1.0)),
-            ("parentbased_always_off", "0.5", Some(0.0)),
-            ("parentbased_traceidratio", "0.01", Some(0.01)),
-            ("parentbased_traceidratio", "", Some(1.0)),
-            ("parentbased_traceidratio", "7", Some(1.0)),
-            ("always_on", "", None),
-            ("traceidratio", "0.01", None),
-        ] {
-            let sampling = [
-                ENDPOINT,
-                ("OTEL_TRACES_SAMPLER", sampler),
-                ("OTEL_TRACES_SAMPLER_ARG", share),
-            ];
-            let (traces, _) = traces_of(&sampling);
-            assert_eq!(traces.expect("they are on").kept, kept, "{sampler} {share}");
-        }
-    }
-
-    #[test]
-    fn a_protocol_or_exporter_that_there_is_not_is_told() {
-        let (traces, warnings) =
-            traces_of(&[ENDPOINT, ("OTEL_EXPORTER_OTLP_PROTOCOL", "http/json")]);
-        assert_eq!(traces.map(|traces| traces.grpc), Some(false));
-        assert_eq!(warnings[0].about, ["OTEL_EXPORTER_OTLP_PROTOCOL"]);
-        let (traces, warnings) = traces_of(&[ENDPOINT, ("OTEL_TRACES_EXPORTER", "zipkin")]);
-        assert_eq!((traces, warnings.len()), (None, 1));
-    }
 
     fn warnings(variables: &[(&str, &str)]) -> Vec<Warning> {
         let environment = variables

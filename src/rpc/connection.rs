@@ -6,13 +6,14 @@
 //! 1. [`lingering_close`] and [`tls`]
 //! 2. [`throttled_io`], which enforces the per-address [`rate_limit`]
 //! 3. HTTP/2 (hyper)
-//! 4. [`accounting`] and [`request_body`], which enforce the [`memory_limit`]
+//! 4. [`accounting`] and [`request_body`], which enforce the [`memory_limit`] and decode [`gzip`]
 //!
 //! Per-tenant rate limits are quotas, which [`crate::coordinator`] enforces.
 
 mod accounting;
 pub(super) mod admission;
 pub(super) mod connection_limit;
+mod gzip;
 pub(super) mod lifecycle;
 mod lingering_close;
 mod memory_limit;

@@ -20,6 +20,8 @@ use super::stall_detector;
 use crate::access::Authenticator;
 use crate::coordinator::{Coordinator, QuotaCounter};
 use crate::metrics::Metrics;
+use prost::Message as _;
+use prost_types::FileDescriptorSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,8 +44,10 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 /// The encoded descriptors of the Claimlock API.
 const DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/claimlock_descriptor.bin"));
+const HEALTH_DESCRIPTOR_SET: &[u8] =
+    include_bytes!(concat!(env!("OUT_DIR"), "/health_descriptor.bin"));
 /// The services listed by reflection.
-const REFLECTED: [&[u8]; 2] = [DESCRIPTOR_SET, tonic_health::pb::FILE_DESCRIPTOR_SET];
+const REFLECTED: [&[u8]; 2] = [DESCRIPTOR_SET, HEALTH_DESCRIPTOR_SET];
 /// All services, for per-method metrics.
 const DESCRIPTOR_SETS: [&[u8]; 4] = [
     REFLECTED[0],
@@ -121,10 +125,23 @@ async fn accept_until(
     }
 }
 
+/// The `google.rpc` types, which tools need to display error details, under their usual file names.
+fn error_detail_descriptors() -> FileDescriptorSet {
+    let set = FileDescriptorSet::decode(tonic_types::pb::FILE_DESCRIPTOR_SET);
+    let mut set = set.expect("generated descriptor sets are valid");
+    for file in &mut set.file {
+        if !file.name().contains('/') {
+            file.name = Some(format!("google/rpc/{}", file.name()));
+        }
+    }
+    set
+}
+
 fn router(coordinator: Coordinator, health: &Health, settings: ServeSettings) -> Router {
     let reflection = || {
         REFLECTED.into_iter().fold(
-            tonic_reflection::server::Builder::configure(),
+            tonic_reflection::server::Builder::configure()
+                .register_file_descriptor_set(error_detail_descriptors()),
             tonic_reflection::server::Builder::register_encoded_file_descriptor_set,
         )
     };

@@ -13,6 +13,7 @@ use tonic_types::{ErrorDetails, StatusExt};
 use uuid::Uuid;
 
 const DOMAIN: &str = "claimlock";
+const PUSHBACK: &str = "grpc-retry-pushback-ms";
 
 /// Returns the status for the client. Internal causes go only to the log.
 pub(super) fn from_failure(failure: Failure) -> Status {
@@ -148,7 +149,7 @@ fn quota_exceeded(quota: &str, retry_after: Duration) -> Status {
     let mut details = ErrorDetails::with_error_info(REASON, DOMAIN, HashMap::new());
     details.set_retry_info(Some(retry_after));
     details.add_quota_failure_violation("tenant", &text);
-    Status::with_error_details(Code::ResourceExhausted, text, details)
+    with_pushback(Code::ResourceExhausted, &text, details)
 }
 
 fn invalid(violations: &[FieldViolation]) -> Status {
@@ -183,7 +184,23 @@ fn status(
     if let Some(retry_after) = retry_after {
         details.set_retry_info(Some(retry_after));
     }
-    Status::with_error_details(code, message, details)
+    with_pushback(code, message, details)
+}
+
+/// Builds a status that repeats its retry delay for gRPC's built-in retries (gRFC A6), which do not
+/// read `RetryInfo`. `UNAVAILABLE` without a delay is permanent, and a negative value says so.
+fn with_pushback(code: Code, message: &str, details: ErrorDetails) -> Status {
+    let millis = match details.retry_info().and_then(|retry| retry.retry_delay) {
+        Some(delay) => {
+            Some(i32::try_from(delay.as_nanos().div_ceil(1_000_000)).unwrap_or(i32::MAX))
+        }
+        None => (code == Code::Unavailable).then_some(-1),
+    };
+    let mut status = Status::with_error_details(code, message, details);
+    if let Some(millis) = millis {
+        status.metadata_mut().insert(PUSHBACK, millis.into());
+    }
+    status
 }
 
 pub(super) fn deadline_exceeded() -> Status {
@@ -212,6 +229,16 @@ pub(super) fn overloaded() -> Status {
         "server overloaded: request memory limit reached; retry with the same token",
         "OVERLOADED",
         Some(Duration::from_millis(500)),
+    )
+}
+
+/// The token's signing key is unknown and the issuer's keys could not be refreshed.
+pub(super) fn jwks_unavailable() -> Status {
+    status(
+        Code::Unavailable,
+        "cannot verify the token: the issuer's signing keys are unavailable; retry later",
+        "JWKS_UNAVAILABLE",
+        Some(Duration::from_secs(1)),
     )
 }
 
@@ -265,7 +292,16 @@ pub(super) fn call_error(status: &Status) -> CallError {
     }
 }
 
-fn too_large_message() -> Status {
+pub(super) fn invalid_gzip() -> Status {
+    status(
+        Code::InvalidArgument,
+        "message could not be decompressed: invalid gzip",
+        "INVALID_FIELD",
+        None,
+    )
+}
+
+pub(super) fn too_large_message() -> Status {
     status(
         Code::InvalidArgument,
         "message exceeds the server's size limit",
@@ -447,6 +483,26 @@ mod tests {
         // position.
         let pause = details.retry_info().and_then(|retry| retry.retry_delay);
         assert_eq!(pause, Some(Duration::from_millis(100)));
+    }
+
+    #[test]
+    fn pushback_repeats_the_retry_delay_or_forbids_a_retry() {
+        for (status, expected) in [
+            (draining(), Some("100")),
+            (overloaded(), Some("500")),
+            (quota_exceeded("q", Duration::from_micros(1001)), Some("2")),
+            (
+                quota_exceeded("q", Duration::from_secs(1 << 32)),
+                Some("2147483647"),
+            ),
+            (from_failure(Failure::ResponseLost), Some("-1")),
+            (from_failure(Failure::SealingKeyGone), Some("-1")),
+            (deadline_exceeded(), None),
+        ] {
+            let trailers = trailers::<()>(&status).into_trailers().expect("trailers");
+            let pushback = trailers.get(PUSHBACK).and_then(|value| value.to_str().ok());
+            assert_eq!(pushback, expected, "{status:?}");
+        }
     }
 
     #[test]

@@ -1,19 +1,22 @@
 //! Exports spans to a collector over OTLP.
-//!
-//! The OpenTelemetry libraries read the standard `OTEL_*` variables themselves: endpoint, headers,
-//! timeout, batching, resource, and samplers that are not parent-based.
 
 use super::span::SPANS;
+use super::tls::CollectorTls;
+use crate::domain::otel::TraceSettings;
+use opentelemetry::KeyValue;
 use opentelemetry::trace::TracerProvider as _;
-use opentelemetry::{Key, KeyValue};
 use opentelemetry_http::hyper::HyperClient;
-use opentelemetry_otlp::tonic_types::transport::ClientTlsConfig;
+use opentelemetry_otlp::tonic_types::metadata::MetadataMap;
 use opentelemetry_otlp::{
-    ExporterBuildError, SpanExporter, WithHttpConfig as _, WithTonicConfig as _,
+    Compression, ExporterBuildError, SpanExporter, WithExportConfig as _, WithHttpConfig as _,
+    WithTonicConfig as _,
 };
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::{OTelSdkError, OTelSdkResult};
-use opentelemetry_sdk::trace::{BatchSpanProcessor, Sampler, SdkTracerProvider, SpanData};
+use opentelemetry_sdk::resource::TelemetryResourceDetector;
+use opentelemetry_sdk::trace::{
+    BatchConfigBuilder, BatchSpanProcessor, Sampler, SdkTracerProvider, SpanData,
+};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -67,49 +70,35 @@ pub struct TraceExporter {
 }
 
 impl TraceExporter {
-    /// Starts the exporter. Must be called within a Tokio runtime.
+    /// Starts the exporter. Settings that `collector` lacks come from the `OTEL_*` variables. Must
+    /// be called within a Tokio runtime.
     pub fn start(collector: &Collector, version: &'static str) -> Result<Self, ExportError> {
-        let builder = SpanExporter::builder();
+        let settings = TraceSettings::read(&|name| std::env::var_os(name)?.into_string().ok());
         let exporter = match collector.protocol {
-            Protocol::Grpc => {
-                let builder = builder.with_tonic();
-                if collector.tls {
-                    let tls = ClientTlsConfig::new().with_enabled_roots();
-                    builder.with_tls_config(tls).build()?
-                } else {
-                    builder.build()?
-                }
-            }
-            Protocol::Http => {
-                let builder = builder.with_http();
-                if collector.tls {
-                    let provider = rustls::crypto::ring::default_provider();
-                    let connector = hyper_rustls::HttpsConnectorBuilder::new()
-                        .with_provider_and_native_roots(provider)
-                        .map_err(ExportError::Authorities)?
-                        .https_only()
-                        .enable_http1()
-                        .build();
-                    let client = HyperClient::new(connector, collector.timeout, None);
-                    builder.with_http_client(client).build()?
-                } else {
-                    let client = HyperClient::with_default_connector(collector.timeout, None);
-                    builder.with_http_client(client).build()?
-                }
-            }
+            Protocol::Grpc => grpc_exporter(collector, &settings)?,
+            Protocol::Http => http_exporter(collector, &settings)?,
         };
         let on_runtime = RuntimeExporter {
             exporter: Arc::new(exporter),
             runtime: Handle::current(),
             healthy: AtomicBool::new(true),
         };
-        let mut provider = SdkTracerProvider::builder()
-            .with_resource(resource(version))
-            .with_span_processor(BatchSpanProcessor::builder(on_runtime).build());
-        if collector.kept.is_some() {
+        let batching = BatchConfigBuilder::default()
+            .with_scheduled_delay(settings.schedule_delay)
+            .with_max_queue_size(settings.max_queue_size)
+            .with_max_export_batch_size(settings.max_batch_size);
+        let processor = BatchSpanProcessor::builder(on_runtime).with_batch_config(batching.build());
+        let sampler = match collector.kept {
             // `SpanFilter` has already made the sampling decision.
-            provider = provider.with_sampler(Sampler::ParentBased(Box::new(Sampler::AlwaysOn)));
-        }
+            Some(_) => Sampler::ParentBased(Box::new(Sampler::AlwaysOn)),
+            None => Sampler::TraceIdRatioBased(settings.ratio),
+        };
+        let provider = SdkTracerProvider::builder()
+            .with_span_processor(processor.build())
+            .with_sampler(sampler)
+            .with_max_attributes_per_span(settings.max_attributes)
+            .with_max_links_per_span(settings.max_links)
+            .with_resource(resource(settings.resource, version));
         Ok(Self {
             provider: provider.build(),
             filter: SpanFilter {
@@ -156,6 +145,58 @@ impl TraceExporter {
     }
 }
 
+fn grpc_exporter(
+    collector: &Collector,
+    settings: &TraceSettings,
+) -> Result<SpanExporter, ExportError> {
+    let headers = settings.headers.iter().cloned().collect();
+    let mut builder = SpanExporter::builder()
+        .with_tonic()
+        .with_endpoint(settings.endpoint.clone().unwrap_or_default())
+        .with_timeout(collector.timeout)
+        .with_metadata(MetadataMap::from_headers(headers));
+    if settings.gzip {
+        builder = builder.with_compression(Compression::Gzip);
+    }
+    if collector.tls {
+        builder = builder.with_tls_config(CollectorTls::load(settings).for_grpc());
+    }
+    Ok(builder.build()?)
+}
+
+fn http_exporter(
+    collector: &Collector,
+    settings: &TraceSettings,
+) -> Result<SpanExporter, ExportError> {
+    // The builder percent-decodes the values.
+    let headers = settings.headers.iter().map(|(name, value)| {
+        let value = String::from_utf8_lossy(value.as_bytes());
+        (name.to_string(), value.replace('%', "%25"))
+    });
+    let mut builder = SpanExporter::builder()
+        .with_http()
+        .with_protocol(opentelemetry_otlp::Protocol::HttpBinary)
+        .with_endpoint(settings.endpoint.clone().unwrap_or_default())
+        .with_timeout(collector.timeout)
+        .with_headers(headers.collect());
+    if settings.gzip {
+        builder = builder.with_compression(Compression::Gzip);
+    }
+    if collector.tls {
+        let tls = CollectorTls::load(settings).for_http();
+        let connector = hyper_rustls::HttpsConnectorBuilder::new()
+            .with_tls_config(tls.map_err(ExportError::Authorities)?)
+            .https_only()
+            .enable_http1()
+            .build();
+        builder = builder.with_http_client(HyperClient::new(connector, collector.timeout, None));
+    } else {
+        builder =
+            builder.with_http_client(HyperClient::with_default_connector(collector.timeout, None));
+    }
+    Ok(builder.build()?)
+}
+
 /// Enables only RPC and database spans of sampled traces. Sampling happens here because most of a
 /// span's cost is incurred before the SDK's sampler runs.
 #[derive(Clone, Copy, Debug)]
@@ -193,22 +234,15 @@ impl<S> Filter<S> for SpanFilter {
     }
 }
 
-/// Builds the resource from the environment, with defaults for the service name and version.
-fn resource(version: &'static str) -> Resource {
-    let detected = Resource::builder().build();
-    let name = detected.get(&Key::from_static_str("service.name"));
-    let is_named = name.is_some_and(|name| !name.as_str().starts_with("unknown_service"));
-    let mut resource = Resource::builder();
-    if detected
-        .get(&Key::from_static_str("service.version"))
-        .is_none()
-    {
-        resource = resource.with_attribute(KeyValue::new("service.version", version));
-    }
-    if !is_named {
-        resource = resource.with_service_name("claimlock");
-    }
-    resource.build()
+/// Builds the resource, with defaults for the service name and version.
+fn resource(attributes: Vec<(String, String)>, version: &'static str) -> Resource {
+    let attributes = attributes.into_iter();
+    Resource::builder_empty()
+        .with_detector(Box::new(TelemetryResourceDetector))
+        .with_service_name("claimlock")
+        .with_attribute(KeyValue::new("service.version", version))
+        .with_attributes(attributes.map(|(name, value)| KeyValue::new(name, value)))
+        .build()
 }
 
 /// Runs exports on the server's Tokio runtime, because the OTLP clients need one and the batch

@@ -51,10 +51,11 @@ pub(super) fn server_span(
         otel.kind = "server",
         rpc.system.name = "grpc",
         rpc.method = request.method,
-        server.address = request.server.map(|(host, _)| host),
-        server.port = request.server.and_then(|(_, port)| port),
+        server.address = request.server.map(|(host, _)| host.trim_matches(['[', ']'])),
+        // Unsigned numbers would be exported as strings.
+        server.port = request.server.and_then(|(_, port)| port.map(i64::from)),
         network.peer.address = request.peer.map(|peer| tracing::field::display(peer.ip())),
-        network.peer.port = request.peer.map(|peer| peer.port()),
+        network.peer.port = request.peer.map(|peer| i64::from(peer.port())),
     );
     if span.is_disabled() {
         return (span, None);

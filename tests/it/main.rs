@@ -8,6 +8,7 @@ mod claims;
 mod clock;
 mod command_line;
 mod compat;
+mod compression;
 mod cron;
 mod doctor;
 mod documentation;

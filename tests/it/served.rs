@@ -9,7 +9,7 @@ use crate::support::{BOUND, eventually};
 use claimlock::config::Settings;
 use prost::Message as _;
 use prost_types::FileDescriptorProto;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio_stream::StreamExt as _;
 use tonic::{Code, Streaming};
@@ -94,9 +94,17 @@ async fn reflection_lists_every_service_in_both_versions() {
 #[tokio::test]
 async fn reflection_has_every_file_that_the_services_need() {
     let (_redis, service) = world().await;
-    let mut needed: Vec<MessageRequest> = [COORDINATION, ADMIN, HEALTH]
-        .map(|name| MessageRequest::FileContainingSymbol(name.to_owned()))
-        .to_vec();
+    let mut needed: Vec<MessageRequest> = [
+        COORDINATION,
+        ADMIN,
+        HEALTH,
+        "grpc.health.v1.Health.List",
+        "google.rpc.Status",
+        "google.rpc.ErrorInfo",
+        "google.rpc.RetryInfo",
+    ]
+    .map(|name| MessageRequest::FileContainingSymbol(name.to_owned()))
+    .to_vec();
     let mut files = BTreeSet::new();
     while let Some(question) = needed.pop() {
         let what = format!("{question:?}");
@@ -118,6 +126,8 @@ async fn reflection_has_every_file_that_the_services_need() {
     for name in [
         "google/protobuf/duration.proto",
         "google/protobuf/timestamp.proto",
+        "google/rpc/error_details.proto",
+        "google/rpc/status.proto",
     ] {
         assert!(files.contains(name), "{name} in {files:?}");
     }
@@ -230,9 +240,45 @@ async fn the_health_of_an_unknown_service_is_not_found() {
         "*",
     ] {
         assert_eq!(health.check(name).await, Err(Code::NotFound), "{name}");
-        let watched = health.watch(name).await.map(|_| ());
-        assert_eq!(watched, Err(Code::NotFound), "{name}");
     }
+}
+
+#[tokio::test]
+async fn a_watch_of_an_unknown_service_reports_that_and_stays_open() {
+    let (_redis, service) = world().await;
+    let mut health = Health::of(&service).await;
+    let mut stream = health.watch("other").await.expect("a stream");
+    assert_eq!(next(&mut stream).await, ServingStatus::ServiceUnknown);
+    service.stop().await.expect("a clean shutdown");
+    let ended = stream.message().await.expect_err("only the drain ends it");
+    assert_eq!(told(&ended).reason, "DRAINING");
+}
+
+/// `HealthListResponse`, which tonic-health lacks.
+#[derive(prost::Message)]
+struct HealthList {
+    #[prost(btree_map = "string, message", tag = "1")]
+    statuses: BTreeMap<String, HealthCheckResponse>,
+}
+
+#[tokio::test]
+async fn health_lists_every_service() {
+    let (_redis, service) = world().await;
+    let mut client = tonic::client::Grpc::new(service.channel().await);
+    client.ready().await.expect("a connection");
+    let path = "/grpc.health.v1.Health/List".parse().expect("a path");
+    let codec = tonic_prost::ProstCodec::<(), HealthList>::default();
+    let listed = client.unary(tonic::Request::new(()), path, codec).await;
+    let mut statuses = listed.expect("a list").into_inner().statuses;
+    // Present only in test runs with a ledger.
+    statuses.remove("ledger");
+    let names: Vec<_> = statuses.keys().collect();
+    assert_eq!(names, ["", ADMIN, COORDINATION, "liveness", "redis"]);
+    assert!(
+        statuses
+            .values()
+            .all(|one| one.status() == ServingStatus::Serving)
+    );
 }
 
 #[tokio::test]

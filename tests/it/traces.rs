@@ -11,6 +11,7 @@ use crate::support::service::Service;
 use crate::support::unmistakable::{self, calls_of_each_kind};
 use crate::support::{BOUND, eventually};
 use nix::sys::signal::Signal;
+use opentelemetry_proto::tonic::common::v1::any_value::Value;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
@@ -81,6 +82,13 @@ async fn a_call_is_a_span_in_its_callers_trace_with_its_script_as_a_child() {
         );
         assert_eq!(call.span.trace_state, "vendor=of-a-test");
         assert_eq!(call.status(), 0);
+        for attribute in &call.span.attributes {
+            match attribute.value.clone().and_then(|value| value.value) {
+                Some(Value::IntValue(_)) if attribute.key.ends_with(".port") => {}
+                Some(Value::StringValue(_)) if !attribute.key.ends_with(".port") => {}
+                _ => panic!("wrong type: {attribute:?}"),
+            }
+        }
         let mut found = call.attributes.clone();
         let peer_port = found
             .remove("network.peer.port")
@@ -166,6 +174,99 @@ async fn a_collector_behind_tls_is_trusted_by_its_authority_alone() {
             .await;
             assert_eq!(collector.spans().len(), 0);
         }
+    }
+}
+
+/// Starts a server with the collector's variables and these, and makes one claim.
+async fn claim_once(
+    redis: &RedisServer,
+    collector: &Collector,
+    more: &[(&'static str, &str)],
+) -> Program {
+    let mut variables = collector.variables();
+    variables.extend(
+        more.iter()
+            .map(|(name, value)| (*name, (*value).to_owned())),
+    );
+    let program = Program::serve_with(&variables, &redis.url(), &["--store-timeout=10s"]).await;
+    program.is_ready().await;
+    let mut client = program.coordination().await;
+    client.claim(claim("k", "a")).await.expect("an answer");
+    program
+}
+
+#[tokio::test]
+async fn the_certificate_variables_enable_mutual_tls() {
+    let redis = RedisServer::start().await;
+    let certificates = certificates();
+    let file = |name: &str| certificates.path().join(name).display().to_string();
+    for protocol in PROTOCOLS {
+        let collector = Collector::start(protocol).await;
+        let door = TlsDoor::mutual(certificates.path(), collector.address).await;
+        // A gRPC endpoint without a scheme uses TLS.
+        let scheme = if protocol == "grpc" { "" } else { "https://" };
+        let endpoint = format!("{scheme}{}", door.address);
+        for key in ["server.key", "client.key"] {
+            let variables = [
+                ("OTEL_EXPORTER_OTLP_ENDPOINT", &*endpoint),
+                ("OTEL_EXPORTER_OTLP_CERTIFICATE", &file("missing.pem")),
+                ("OTEL_EXPORTER_OTLP_TRACES_CERTIFICATE", &file("ca.pem")),
+                ("OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE", &file("client.pem")),
+                ("OTEL_EXPORTER_OTLP_CLIENT_KEY", &file(key)),
+            ];
+            let program = claim_once(&redis, &collector, &variables).await;
+            if key == "client.key" {
+                collector
+                    .trace("the claim", |call| call.span.name == CLAIM)
+                    .await;
+                continue;
+            }
+            eventually("the export to fail", async || {
+                program.log().contains("span export failed").then_some(())
+            })
+            .await;
+            let log = program.log();
+            assert!(
+                log.contains("CLIENT_CERTIFICATE is ignored") && log.contains(key),
+                "{log}"
+            );
+            assert_eq!(collector.spans().len(), 0);
+        }
+    }
+}
+
+#[tokio::test]
+async fn variables_are_read_as_the_specification_describes() {
+    let redis = RedisServer::start().await;
+    for protocol in PROTOCOLS {
+        let collector = Collector::start(protocol).await;
+        let variables = [
+            ("OTEL_EXPORTER_OTLP_PROTOCOL", &*protocol.to_uppercase()),
+            ("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "thrift"),
+            ("OTEL_EXPORTER_OTLP_COMPRESSION", "GZIP"),
+            ("OTEL_EXPORTER_OTLP_HEADERS", "x-of-a-test=a%20b%2541"),
+            ("OTEL_EXPORTER_OTLP_TRACES_HEADERS", ""),
+            ("OTEL_EXPORTER_OTLP_TIMEOUT", "0"),
+            ("OTEL_BSP_MAX_QUEUE_SIZE", "0"),
+            ("OTEL_TRACES_EXPORTER", "OTLP"),
+            ("OTEL_TRACES_SAMPLER", "ALWAYS_ON"),
+            ("OTEL_SERVICE_NAME", "preferred"),
+            ("OTEL_RESOURCE_ATTRIBUTES", "service.name=other,team=a%2Cb"),
+        ];
+        let program = claim_once(&redis, &collector, &variables).await;
+        let trace = collector
+            .trace("the claim", |call| call.span.name == CLAIM)
+            .await;
+        assert_eq!(trace[0].resource["service.name"], "preferred");
+        assert_eq!(trace[0].resource["team"], "a,b");
+        assert_eq!(collector.headers()[0], "a b%41");
+        assert!(collector.is_gzip());
+        let log = program.log();
+        assert_eq!(log.matches("OTEL_").count(), 2, "{log}");
+        assert!(
+            log.contains("_TRACES_PROTOCOL") && log.contains("_QUEUE_SIZE"),
+            "{log}"
+        );
     }
 }
 

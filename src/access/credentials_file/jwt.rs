@@ -2,10 +2,13 @@
 
 use super::{SpannedError, parse_list, permit};
 use crate::access::credentials::{Credential, Proof};
-use crate::access::jwt::{self, ClaimPath, JwtRule, Subject};
+use crate::access::jwt::{self, ClaimMap, ClaimPath, JwtRule, Subject};
 use crate::access::keys::{KeySource, Remote};
+use crate::domain::name::Tenant;
+use crate::domain::permit::Role;
 use jsonwebtoken::Algorithm;
 use serde::Deserialize;
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use toml::Spanned;
@@ -30,6 +33,20 @@ pub(super) struct Entry {
     tenant_claim: Option<ClaimPath>,
     roles: Spanned<Vec<Spanned<String>>>,
     roles_claim: Option<ClaimPath>,
+    tenant_map: Option<RawMap>,
+    roles_map: Option<RawMap>,
+}
+
+type RawMap = BTreeMap<Spanned<String>, Names>;
+
+#[derive(Deserialize)]
+#[serde(
+    untagged,
+    expecting = "expected a name or a list of names; quote a key that contains a dot"
+)]
+enum Names {
+    One(String),
+    Many(Vec<String>),
 }
 
 impl Entry {
@@ -43,6 +60,12 @@ impl Entry {
                 jwt::algorithm(name).ok_or_else(|| message.to_owned())
             })?,
         };
+        let tenant_map = self.map("tenant", &self.tenant_map, &self.tenant_claim, |name| {
+            Tenant::parse(name.to_owned()).is_ok() && permit.is_for(name)
+        })?;
+        let roles_map = self.map("roles", &self.roles_map, &self.roles_claim, |name| {
+            Role::parse(name).is_some_and(|role| permit.has(role).is_ok())
+        })?;
         let rule = JwtRule {
             issuer: non_empty(self.issuer, "issuer")?,
             audience: non_empty(self.audience, "audience")?,
@@ -54,12 +77,58 @@ impl Entry {
             origin,
             tenant_claim: self.tenant_claim,
             roles_claim: self.roles_claim,
+            tenant_map,
+            roles_map,
         };
         Ok(Credential {
             proof: Proof::Jwt(Box::new(rule)),
             permit,
             expires: None,
         })
+    }
+
+    /// Validates `{field}-map`. `is_allowed` checks a name against the rule's permissions.
+    fn map(
+        &self,
+        field: &str,
+        map: &Option<RawMap>,
+        claim: &Option<ClaimPath>,
+        is_allowed: impl Fn(&str) -> bool,
+    ) -> Result<Option<ClaimMap>, SpannedError> {
+        let Some(map) = map else { return Ok(None) };
+        let error = |at, problem: &str| SpannedError::with(at, format!("{field}-map {problem}"));
+        // Without the claim, every token would get all of the rule's permissions.
+        if claim.is_none() {
+            return Err(error(&self.name, &format!("requires {field}-claim")));
+        }
+        let mut pairs = Vec::new();
+        for (key, names) in map {
+            let value = key.get_ref();
+            let prefix = value.strip_suffix('*');
+            if prefix.unwrap_or(value).contains('*') {
+                return Err(error(key, "allows * only at the end of a key"));
+            }
+            let names = match names {
+                Names::One(name) => std::slice::from_ref(name),
+                Names::Many(names) => names.as_slice(),
+            };
+            for name in names {
+                if name == "*" && prefix.is_none() {
+                    return Err(error(
+                        key,
+                        "allows the value * only for a key that ends in *",
+                    ));
+                }
+                if name != "*" && !is_allowed(name) {
+                    return Err(error(key, "has a value that the rule does not grant"));
+                }
+                pairs.push((value.clone(), name.clone()));
+            }
+        }
+        match pairs.is_empty() {
+            true => Err(error(&self.name, "must not be empty")),
+            false => Ok(Some(ClaimMap(pairs))),
+        }
     }
 
     fn origin(&self) -> Result<KeySource, SpannedError> {

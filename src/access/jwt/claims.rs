@@ -25,6 +25,10 @@ impl ClaimPath {
         }
     }
 
+    pub(super) fn is_list(&self, claims: &Value) -> bool {
+        self.find(claims).is_array()
+    }
+
     /// The claim's values: a single string, or the strings in an array.
     pub(super) fn names<'a>(&self, claims: &'a Value) -> Vec<&'a str> {
         match self.find(claims) {
@@ -37,6 +41,30 @@ impl ClaimPath {
     pub(super) fn words<'a>(&self, claims: &'a Value) -> Vec<&'a str> {
         let names = self.names(claims).into_iter();
         names.flat_map(str::split_ascii_whitespace).collect()
+    }
+}
+
+/// Translates an issuer's claim values to tenant or role names, as `(value, name)` pairs. A value
+/// that ends in `*` matches a prefix, and the name `*` stands for the text after that prefix.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(in crate::access) struct ClaimMap(pub(in crate::access) Vec<(String, String)>);
+
+impl ClaimMap {
+    /// The distinct names of all matching pairs. Values without a match are dropped.
+    pub(super) fn translate<'a>(&'a self, values: &[&'a str]) -> Vec<&'a str> {
+        let mut names = Vec::new();
+        for (pattern, name) in &self.0 {
+            names.extend(values.iter().filter_map(|value| {
+                let rest = match pattern.strip_suffix('*') {
+                    Some(prefix) => value.strip_prefix(prefix),
+                    None => (pattern == value).then_some(""),
+                }?;
+                Some(if name == "*" { rest } else { name.as_str() })
+            }));
+        }
+        names.sort_unstable();
+        names.dedup();
+        names
     }
 }
 

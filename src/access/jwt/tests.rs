@@ -40,6 +40,8 @@ impl Fixture {
                 origin,
                 tenant_claim: Some(ClaimPath::Claim("tenant".to_owned())),
                 roles_claim: None,
+                tenant_map: None,
+                roles_map: None,
             },
             bounds: Permit::new("rule".to_owned(), vec![everybody], vec![Role::Claim]),
             _dir: dir,

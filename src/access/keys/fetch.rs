@@ -20,6 +20,8 @@ use std::time::Duration;
 pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
 /// A typical JWKS is a few kilobytes.
 const MAX_BYTES: usize = 256 * 1024;
+/// Web application firewalls commonly reject requests without one.
+const USER_AGENT: &str = concat!("claimlock/", env!("CARGO_PKG_VERSION"));
 
 /// An error fetching a JWKS. It is logged and never returned to clients.
 #[derive(Debug, thiserror::Error)]
@@ -117,6 +119,7 @@ async fn get(remote: Arc<Remote>) -> Result<Bytes, FetchError> {
     let config = read.await.map_err(|error| transport_error(&error))??;
     let mut request = Request::get(url)
         .header(header::ACCEPT, "application/jwk-set+json, application/json")
+        .header(header::USER_AGENT, USER_AGENT)
         .body(Empty::<Bytes>::new())
         .map_err(|error| transport_error(&error))?;
     if let Some(token) = config.token {

@@ -1,5 +1,6 @@
 //! Per-request accounting: reserves memory, and records each request as served or wasted.
 
+use super::gzip::{self, Decompressor};
 use super::memory_limit::{PoolAccess, Reservation};
 use super::request_body::RequestBody;
 use super::state::ConnectionState;
@@ -45,6 +46,8 @@ const HEALTH: &str = "/grpc.health.v1.Health/";
 pub(in crate::rpc) struct Accounting<S> {
     pub(in crate::rpc) service: S,
     pub(in crate::rpc) state: Arc<ConnectionState>,
+    /// Limits the decompressed size of a message.
+    pub(in crate::rpc) max_message: usize,
 }
 
 impl<S, B, R> Service<Request<B>> for Accounting<S>
@@ -57,7 +60,7 @@ where
     type Error = S::Error;
     type Future = ResponseFuture<S::Future>;
 
-    fn call(&self, request: Request<B>) -> Self::Future {
+    fn call(&self, mut request: Request<B>) -> Self::Future {
         let path = request.uri().path();
         let (is_stream, is_health) = (STREAMING_METHODS.contains(&path), path.starts_with(HEALTH));
         let headers = request.headers().iter();
@@ -74,11 +77,16 @@ where
             || for_body
                 .resize(REQUEST_BYTES - RETAINED_BYTES + headers)
                 .is_err();
-        let mut request = request.map(|body| RequestBody::new(body, for_body, is_full, is_stream));
+        let has_encoding = gzip::has_encoding(request.headers());
+        let decompressor = Decompressor::for_request(request.headers_mut(), self.max_message);
+        let mut request = request.map(|body| {
+            RequestBody::new(body, for_body, is_full, is_stream).with_decompressor(decompressor)
+        });
         let memory: RequestMemory = self.state.clone();
         request.extensions_mut().insert(memory);
         ResponseFuture {
             inner: self.service.call(request),
+            has_encoding,
             call: Some(Call {
                 reserved,
                 is_stream,
@@ -139,6 +147,7 @@ impl Drop for Call {
 #[derive(Debug)]
 pub(in crate::rpc) struct ResponseFuture<F> {
     inner: F,
+    has_encoding: bool,
     call: Option<Call>,
 }
 
@@ -151,6 +160,9 @@ where
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let mut response = ready!(Pin::new(&mut self.inner).poll(cx))?;
+        if self.has_encoding {
+            gzip::advertise(response.headers_mut());
+        }
         let mut call = self.call.take();
         let mut is_full = false;
         if let Some(call) = &mut call {

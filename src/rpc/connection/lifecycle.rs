@@ -56,7 +56,7 @@ pub(in crate::rpc) async fn serve_connection(
         ..middleware
     };
     tokio::select! {
-        () = serve_http2(stream, state.clone(), tls, middleware) => {}
+        () = serve_http2(stream, state.clone(), tls, middleware, settings.max_message) => {}
         () = state.slot().lost() => tracing::debug!(%peer, "connection evicted"),
         () = shutdown.cut.cancelled() => tracing::debug!(%peer, "connection forcibly closed"),
         () = close_at_max_age(peer, settings, shutdown.clone()) => {}
@@ -88,6 +88,7 @@ async fn serve_http2(
     state: Arc<ConnectionState>,
     tls: Option<Tls>,
     mut middleware: Middleware<Router>,
+    max_message: usize,
 ) {
     let peer = state.peer();
     let drain = middleware.shutdown.drain.clone();
@@ -122,6 +123,7 @@ async fn serve_http2(
     let middleware = Accounting {
         service: middleware,
         state,
+        max_message,
     };
     let connection = http2::Builder::new(TokioExecutor::new())
         .timer(TokioTimer::new())

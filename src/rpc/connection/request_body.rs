@@ -1,5 +1,6 @@
-//! Enforces the memory limit and a receive timeout on request bodies.
+//! Enforces the memory limit and a receive timeout on request bodies, and decompresses them.
 
+use super::gzip::{Decompressor, Step};
 use super::memory_limit::Reservation;
 use crate::rpc::status;
 use http_body::{Body, Frame, SizeHint};
@@ -27,7 +28,9 @@ pub(in crate::rpc) struct RequestBody<B> {
     is_full: bool,
     /// Streams may be idle between messages.
     is_stream: bool,
+    /// The bytes that the decoder holds.
     bytes: usize,
+    decompressor: Option<Box<Decompressor>>,
     message: MessageProgress,
     timeout: Duration,
     timer: Option<Pin<Box<Sleep>>>,
@@ -85,26 +88,56 @@ impl<B> RequestBody<B> {
             is_full,
             is_stream,
             bytes: 0,
+            decompressor: None,
             message: MessageProgress::default(),
             timeout: RECEIVE_TIMEOUT,
             timer: None,
         }
     }
 
+    pub(super) fn with_decompressor(mut self, decompressor: Option<Box<Decompressor>>) -> Self {
+        self.decompressor = decompressor;
+        self
+    }
+
     fn record_data(&mut self, data: &[u8]) -> Result<(), Status> {
         self.reserved.state().reset_overhead();
-        if self.is_stream {
-            // The same frame may start the next message, which gets a new timeout.
-            if self.message.take(data) {
-                self.timer = None;
-            }
-            self.bytes = self.message.received;
-        } else {
-            self.bytes += data.len();
+        // The same frame may start the next message, which gets a new timeout.
+        if self.is_stream && self.message.take(data) {
+            self.timer = None;
         }
-        let more = self.bytes.saturating_sub(INCLUDED_BYTES);
-        let all = self.base_bytes + more;
+        match &mut self.decompressor {
+            Some(decompressor) => decompressor.push(data),
+            None if self.is_stream => self.bytes = self.message.received,
+            None => self.bytes += data.len(),
+        }
+        self.reserve()
+    }
+
+    /// Advances the decompressor, and reserves memory for what it holds and returns.
+    fn decompress(&mut self) -> Result<Step, Status> {
+        let Some(decompressor) = &mut self.decompressor else {
+            return Ok(Step::NeedsInput);
+        };
+        let step = decompressor.step()?;
+        if self.is_stream {
+            // The previous message has been consumed.
+            self.bytes = 0;
+        }
+        if let Step::Message(message) = &step {
+            self.bytes += message.len();
+        }
+        self.reserve().map(|()| step)
+    }
+
+    fn reserve(&mut self) -> Result<(), Status> {
+        let held = self.bytes + self.decompressor_bytes();
+        let all = self.base_bytes + held.saturating_sub(INCLUDED_BYTES);
         self.reserved.resize(all).map_err(|_| status::overloaded())
+    }
+
+    fn decompressor_bytes(&self) -> usize {
+        self.decompressor.as_deref().map_or(0, Decompressor::memory)
     }
 }
 
@@ -124,31 +157,54 @@ where
         if this.is_full {
             return Poll::Ready(Some(Err(status::overloaded().into())));
         }
-        let frame = match Pin::new(&mut this.body).poll_frame(cx) {
-            Poll::Ready(Some(Ok(frame))) => frame,
-            Poll::Ready(end) => return Poll::Ready(end.map(|ended| ended.map_err(Into::into))),
-            Poll::Pending if this.is_stream && !this.message.has_begun() => return Poll::Pending,
-            Poll::Pending => {
-                let timeout = this.timeout;
-                let timer = this
-                    .timer
-                    .get_or_insert_with(|| Box::pin(tokio::time::sleep(timeout)));
-                ready!(timer.as_mut().poll(cx));
-                return Poll::Ready(Some(Err(status::receive_timeout().into())));
+        loop {
+            match this.decompress() {
+                Ok(Step::Message(message)) => return Poll::Ready(Some(Ok(Frame::data(message)))),
+                Ok(Step::Unfinished) => {
+                    // Let other requests run between steps.
+                    cx.waker().wake_by_ref();
+                    return Poll::Pending;
+                }
+                Ok(Step::NeedsInput) => {}
+                Err(status) => return Poll::Ready(Some(Err(status.into()))),
             }
-        };
-        let received = frame
-            .data_ref()
-            .map_or(Ok(()), |data| this.record_data(data));
-        Poll::Ready(Some(received.map(|()| frame).map_err(Into::into)))
+            let frame = match Pin::new(&mut this.body).poll_frame(cx) {
+                Poll::Ready(Some(Ok(frame))) => frame,
+                Poll::Ready(None) if this.decompressor_bytes() > 0 => {
+                    // The last message is truncated.
+                    return Poll::Ready(Some(Err(status::invalid_gzip().into())));
+                }
+                Poll::Ready(end) => return Poll::Ready(end.map(|ended| ended.map_err(Into::into))),
+                Poll::Pending if this.is_stream && !this.message.has_begun() => {
+                    return Poll::Pending;
+                }
+                Poll::Pending => {
+                    let timeout = this.timeout;
+                    let timer = this
+                        .timer
+                        .get_or_insert_with(|| Box::pin(tokio::time::sleep(timeout)));
+                    ready!(timer.as_mut().poll(cx));
+                    return Poll::Ready(Some(Err(status::receive_timeout().into())));
+                }
+            };
+            if let Some(Err(status)) = frame.data_ref().map(|data| this.record_data(data)) {
+                return Poll::Ready(Some(Err(status.into())));
+            }
+            if this.decompressor.is_none() || !frame.is_data() {
+                return Poll::Ready(Some(Ok(frame)));
+            }
+        }
     }
 
     fn is_end_stream(&self) -> bool {
-        !self.is_full && self.body.is_end_stream()
+        !self.is_full && self.decompressor_bytes() == 0 && self.body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
+        match self.decompressor {
+            Some(_) => SizeHint::new(),
+            None => self.body.size_hint(),
+        }
     }
 }
 

@@ -3,7 +3,7 @@
 
 use super::authentication::{AuthRequirement, check_requirement};
 use super::observability::{Observation, Observer, code};
-use crate::access::{Authenticator, Caller, PresentedCredentials};
+use crate::access::{Authenticator, Caller, PresentedCredentials, Rejection};
 use crate::coordinator::QuotaCounter;
 use crate::domain::failure::Failure;
 use crate::rpc::deadline::CallerDeadline;
@@ -59,33 +59,44 @@ where
         let caller = match requirement {
             AuthRequirement::Public => Ok(self.authenticator.anonymous()),
             AuthRequirement::ReadRole | AuthRequirement::Authenticated => {
-                self.authenticator.authenticate(self.presented(&request))
+                self.authenticator.identify(self.presented(&request))
             }
         };
-        if caller.is_err()
-            && !self.tls_missing
-            && request.extensions().get::<WaitedForKeys>().is_none()
-            && let Some(keys) = self
-                .authenticator
-                .pending_key_refresh(self.presented(&request))
-        {
-            let middleware = self.clone();
-            request.extensions_mut().insert(WaitedForKeys);
-            return Box::pin(async move {
-                keys.await;
-                middleware.call(request).await
-            });
-        }
+        let has_waited = || request.extensions().get::<WaitedForKeys>().is_some();
+        let invalid: fn() -> Status = || status::from_failure(Failure::CredentialInvalid);
+        // An unknown key is rejected for good only after a successful fetch has not found it.
+        let caller = match caller {
+            Ok(caller) => Ok(caller),
+            Err(Rejection::Invalid) => Err(invalid),
+            Err(Rejection::UnknownKey(refresh)) if has_waited() && refresh.was_current() => {
+                Err(invalid)
+            }
+            Err(Rejection::UnknownKey(refresh)) => {
+                if !has_waited()
+                    && !self.tls_missing
+                    && let Some(keys) = refresh.try_wait()
+                {
+                    let middleware = self.clone();
+                    request.extensions_mut().insert(WaitedForKeys);
+                    return Box::pin(async move {
+                        keys.await;
+                        middleware.call(request).await
+                    });
+                }
+                Err(status::jwks_unavailable as fn() -> Status)
+            }
+        };
         let observation = self
             .observer
             .begin(&request, self.peer, caller.as_ref().ok());
         if self.tls_missing {
-            return self.refuse(Failure::TlsRequired, observation);
+            return self.refuse(|| status::from_failure(Failure::TlsRequired), observation);
         }
         let deadline = CallerDeadline::read(request.headers(), Instant::now());
-        let caller = match caller.and_then(|caller| check_requirement(caller, requirement)) {
-            Ok(caller) => caller,
-            Err(failure) => return self.refuse(failure, observation),
+        let caller = match caller.map(|caller| check_requirement(caller, requirement)) {
+            Ok(Ok(caller)) => caller,
+            Ok(Err(failure)) => return self.refuse(|| status::from_failure(failure), observation),
+            Err(status) => return self.refuse(status, observation),
         };
         let reader = (requirement == AuthRequirement::ReadRole).then(|| caller.clone());
         request.extensions_mut().insert(RequestContext {
@@ -125,10 +136,10 @@ impl<S> Middleware<S> {
 
     fn refuse<E: Send + 'static>(
         &self,
-        failure: Failure,
+        status: impl FnOnce() -> Status,
         observation: Observation,
     ) -> Pin<Box<dyn Future<Output = Result<Response<ResponseBody>, E>> + Send>> {
-        let refused = observation.call().during(|| status::from_failure(failure));
+        let refused = observation.call().during(status);
         let inner = ResponseBody::wrap(
             refused.into_http(),
             self.shutdown.clone(),

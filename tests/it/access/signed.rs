@@ -8,10 +8,11 @@ use crate::support::issuer::{Issuer, in_seconds, jwks};
 use crate::support::logs::Logs;
 use crate::support::redis::RedisServer;
 use crate::support::requests::{acquire, claim};
-use crate::support::service::{Coordination, Service};
+use crate::support::service::{Coordination, Service, health, http_get, http_status};
 use crate::support::stream::{Expect as _, Stream, keep, lock_ref};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::routing::get;
+use claimlock::config::Settings;
 use claimlock::rpc::proto::LeaseRef;
 use serde_json::json;
 use std::net::Ipv4Addr;
@@ -21,6 +22,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tonic::{Code, Status};
+use tonic_health::pb::health_check_response::ServingStatus;
 
 const ISSUER: &str = "https://issuer.test";
 
@@ -150,6 +152,10 @@ impl Publisher {
                 if token.is_none_or(|token| token != "Bearer pod") {
                     return Err(StatusCode::UNAUTHORIZED);
                 }
+                let agent = headers.get(header::USER_AGENT);
+                if agent.is_none_or(|agent| !agent.as_bytes().starts_with(b"claimlock/")) {
+                    return Err(StatusCode::FORBIDDEN);
+                }
                 let keys = published.lock().expect("nothing panics with it");
                 keys.clone().ok_or(StatusCode::SERVICE_UNAVAILABLE)
             }
@@ -184,30 +190,88 @@ impl Publisher {
     }
 }
 
+/// Starts a server and waits until only its keys are missing.
+async fn without_keys(redis: &RedisServer, settings: Settings) -> Service {
+    let service = Service::at(&redis.url(), redis.with_ledger(settings).await).await;
+    eventually("/readyz to report the missing keys", async || {
+        let response = http_get(service.http, "/readyz").await?;
+        (response.starts_with("HTTP/1.1 503") && response.contains("JWKS")).then_some(())
+    })
+    .await;
+    service
+}
+
+#[track_caller]
+fn is_retryable(result: Result<(), Status>) {
+    let told = told(&result.expect_err("the key is unknown"));
+    assert_eq!(
+        (told.code, told.reason.as_str(), told.retry_after),
+        (
+            Code::Unavailable,
+            "JWKS_UNAVAILABLE",
+            Some(Duration::from_secs(1))
+        )
+    );
+}
+
 #[tokio::test]
-async fn a_service_starts_without_the_keys_of_an_issuer_and_gets_them_and_new_ones_later() {
-    let logs = Logs::capture();
+async fn an_issuer_outage_after_startup_keeps_the_server_ready_and_new_keys_retryable() {
     let publisher = Publisher::start().await;
+    publisher.publish(&[&SIGNS]);
     let file = CredentialsFile::new(&[publisher.rule()]);
     let redis = RedisServer::start().await;
     let service = Service::with(&redis, file.settings()).await;
     let client = service.coordination().await;
+    *publisher.keys.lock().expect("nothing panics with it") = None;
+    is_retryable(claims_with(&client, &token(&Issuer::new("new"), 600), "k").await);
+    let known = claims_with(&client, &token(&SIGNS, 600), "k").await;
+    known.expect("its key is cached");
+    assert_eq!(http_status(service.http, "/readyz").await, Some(200));
+}
+
+#[tokio::test]
+async fn removing_an_unreachable_issuer_makes_the_server_ready() {
+    let publisher = Publisher::start().await;
+    let file = CredentialsFile::new(&[publisher.rule()]);
+    let redis = RedisServer::start().await;
+    let service = without_keys(&redis, file.settings()).await;
+    file.write("# no credentials\n");
+    service.is_ready().await;
+    assert_eq!(
+        health(&service.channel().await, "").await,
+        ServingStatus::Serving
+    );
+}
+
+#[tokio::test]
+async fn a_server_without_keys_is_not_ready_and_fetches_them_and_new_ones_later() {
+    let logs = Logs::capture();
+    let publisher = Publisher::start().await;
+    let file = CredentialsFile::new(&[publisher.rule()]);
+    let redis = RedisServer::start().await;
+    let service = without_keys(&redis, file.settings()).await;
+    assert_eq!(
+        health(&service.channel().await, "").await,
+        ServingStatus::NotServing
+    );
+    let client = service.coordination().await;
     let (old, new) = (Issuer::new("old"), Issuer::new("new"));
     let (old_token, new_token) = (token(&old, 600), token(&new, 600));
+    is_retryable(claims_with(&client, &old_token, "k").await);
     is_refused(
-        &claims_with(&client, &old_token, "k")
+        &claims_with(&client, &unsigned(), "k")
             .await
-            .expect_err("no key is there"),
+            .expect_err("no key could help"),
     );
     let said = logs.of("claimlock::access::keys");
     let error = said[0]["error"].as_str().expect("it says why");
     assert!(error.contains("503"), "{said:#?}");
 
     publisher.publish(&[&old]);
-    eventually("the keys to be fetched", async || {
-        claims_with(&client, &old_token, "k").await.ok()
-    })
-    .await;
+    service.is_ready().await;
+    claims_with(&client, &old_token, "k")
+        .await
+        .expect("its key is fetched");
     publisher.publish(&[&old, &new]);
     eventually(
         "the new key to be fetched, since a token names it",
@@ -248,7 +312,7 @@ async fn a_call_waits_for_keys_that_are_being_fetched() {
     let file = CredentialsFile::new(&[publisher.rule()]);
     let redis = RedisServer::start().await;
     let holds = publisher.answers.write().await;
-    let service = Service::with(&redis, file.settings()).await;
+    let service = without_keys(&redis, file.settings()).await;
     let client = service.coordination().await;
     let token = token(&SIGNS, 600);
     let mut claiming = Box::pin(claims_with(&client, &token, "k"));

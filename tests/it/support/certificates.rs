@@ -4,9 +4,11 @@ use super::service::Coordination;
 use claimlock::config::Settings;
 use claimlock::domain::tls::{ClientCertificates, TlsFiles};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, date_time_ymd};
-use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::WebPkiClientVerifier;
+use rustls::server::danger::ClientCertVerifier;
+use rustls::{RootCertStore, ServerConfig};
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -101,7 +103,30 @@ pub struct TlsDoor {
 impl TlsDoor {
     /// With these certificates.
     pub async fn open(certificates: &Path, upstream: SocketAddr) -> Self {
-        let acceptor = TlsAcceptor::from(Arc::new(server_config(certificates)));
+        Self::with(
+            certificates,
+            upstream,
+            WebPkiClientVerifier::no_client_auth(),
+        )
+        .await
+    }
+
+    /// Also requires a client certificate from the same CA.
+    pub async fn mutual(certificates: &Path, upstream: SocketAddr) -> Self {
+        let mut roots = RootCertStore::empty();
+        let ca = CertificateDer::from_pem_file(certificates.join("ca.pem"));
+        roots.add(ca.expect("a certificate")).expect("a CA");
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let clients = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
+        Self::with(certificates, upstream, clients.build().expect("a CA")).await
+    }
+
+    async fn with(
+        certificates: &Path,
+        upstream: SocketAddr,
+        clients: Arc<dyn ClientCertVerifier>,
+    ) -> Self {
+        let acceptor = TlsAcceptor::from(Arc::new(server_config(certificates, clients)));
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
             .await
             .expect("a free port");
@@ -131,7 +156,7 @@ impl Drop for TlsDoor {
     }
 }
 
-fn server_config(certificates: &Path) -> ServerConfig {
+fn server_config(certificates: &Path, clients: Arc<dyn ClientCertVerifier>) -> ServerConfig {
     let file = |name: &str| certificates.join(name);
     let certificate = CertificateDer::from_pem_file(file("server.pem")).expect("a certificate");
     let key = PrivateKeyDer::from_pem_file(file("server.key")).expect("a key");
@@ -139,7 +164,7 @@ fn server_config(certificates: &Path) -> ServerConfig {
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .expect("the provider has them")
-        .with_no_client_auth()
+        .with_client_cert_verifier(clients)
         .with_single_cert(vec![certificate], key)
         .expect("they belong together");
     config.alpn_protocols = vec![b"h2".to_vec()];

@@ -16,10 +16,12 @@ use opentelemetry_proto::tonic::common::v1::{AnyValue, KeyValue};
 use opentelemetry_proto::tonic::trace::v1::Span;
 use prost::Message as _;
 use std::collections::BTreeMap;
+use std::io::Read as _;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
+use tonic::codec::CompressionEncoding;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status};
 
@@ -43,6 +45,8 @@ struct Kept {
     spans: Vec<Seen>,
     /// The value of the header `x-of-a-test`, of each request.
     headers: Vec<String>,
+    /// Whether the latest request was compressed.
+    is_gzip: bool,
 }
 
 /// A span with its attributes as text.
@@ -94,9 +98,12 @@ fn by_name(attributes: &[KeyValue]) -> BTreeMap<String, String> {
 }
 
 impl Received {
-    fn take(&self, header: Option<&str>, request: ExportTraceServiceRequest) {
+    fn take(&self, headers: &HeaderMap, request: ExportTraceServiceRequest) {
+        let header = |name| headers.get(name).and_then(|value| value.to_str().ok());
         let mut kept = self.0.lock().expect("nothing panics while it holds spans");
-        kept.headers.push(header.unwrap_or("").to_owned());
+        kept.headers
+            .push(header("x-of-a-test").unwrap_or("").to_owned());
+        kept.is_gzip = header("grpc-encoding").or(header("content-encoding")) == Some("gzip");
         for resource_spans in request.resource_spans {
             let resource = resource_spans.resource.unwrap_or_default();
             let resource = by_name(&resource.attributes);
@@ -117,17 +124,22 @@ impl TraceService for Received {
         &self,
         request: Request<ExportTraceServiceRequest>,
     ) -> Result<Response<ExportTraceServiceResponse>, Status> {
-        let header = request.metadata().get("x-of-a-test").cloned();
-        let header = header.as_ref().and_then(|value| value.to_str().ok());
-        self.take(header, request.into_inner());
+        let (metadata, _, request) = request.into_parts();
+        self.take(&metadata.into_headers(), request);
         Ok(Response::new(ExportTraceServiceResponse::default()))
     }
 }
 
 async fn over_http(State(received): State<Received>, headers: HeaderMap, body: Bytes) -> Vec<u8> {
-    let request = ExportTraceServiceRequest::decode(body).expect("it is protobuf");
-    let header = headers.get("x-of-a-test");
-    received.take(header.and_then(|value| value.to_str().ok()), request);
+    let mut plain = Vec::new();
+    if headers.contains_key("content-encoding") {
+        let read = flate2::read::GzDecoder::new(&body[..]).read_to_end(&mut plain);
+        read.expect("it is gzip");
+    } else {
+        plain = body.into();
+    }
+    let request = ExportTraceServiceRequest::decode(&plain[..]).expect("it is protobuf");
+    received.take(&headers, request);
     ExportTraceServiceResponse::default().encode_to_vec()
 }
 
@@ -140,7 +152,9 @@ impl Collector {
         let running = tokio::spawn(async move {
             if protocol == "grpc" {
                 let served = tonic::transport::Server::builder()
-                    .add_service(TraceServiceServer::new(kept))
+                    .add_service(
+                        TraceServiceServer::new(kept).accept_compressed(CompressionEncoding::Gzip),
+                    )
                     .serve_with_incoming(TcpIncoming::from(listener));
                 served.await.expect("the collector serves");
             } else {
@@ -185,6 +199,11 @@ impl Collector {
         kept.expect("nothing panics while it holds spans")
             .headers
             .clone()
+    }
+
+    pub fn is_gzip(&self) -> bool {
+        let kept = self.received.0.lock();
+        kept.expect("nothing panics while it holds spans").is_gzip
     }
 
     /// The spans of the first trace whose call's span is like that, once its call has ended.

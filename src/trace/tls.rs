@@ -1,0 +1,110 @@
+//! Loads the certificates for the connection to the collector.
+
+use crate::domain::otel::TraceSettings;
+use opentelemetry_otlp::tonic_types::transport::{Certificate, ClientTlsConfig, Identity};
+use rustls::crypto::ring::default_provider;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{ClientConfig, RootCertStore};
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+/// The trusted CAs and the client identity, as PEM for gRPC and parsed for HTTP.
+pub(super) struct CollectorTls {
+    /// `None` trusts the system's CAs.
+    ca: Option<(Certificate, RootCertStore)>,
+    identity: Option<(Identity, CertifiedKey)>,
+}
+
+impl CollectorTls {
+    /// Reads the files. Like any invalid `OTEL_*` value, an unusable one is logged and ignored.
+    pub(super) fn load(settings: &TraceSettings) -> Self {
+        let ca = settings.ca_file.as_deref().map(load_ca);
+        let identity = settings.identity_files.as_ref();
+        let identity = identity.map(|(certificate, key)| load_identity(certificate, key));
+        Self {
+            ca: ca.and_then(|ca| or_warn("OTEL_EXPORTER_OTLP_CERTIFICATE", ca)),
+            identity: identity
+                .and_then(|identity| or_warn("OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE", identity)),
+        }
+    }
+
+    pub(super) fn for_grpc(self) -> ClientTlsConfig {
+        let config = match self.ca {
+            Some((pem, _)) => ClientTlsConfig::new().ca_certificate(pem),
+            None => ClientTlsConfig::new().with_enabled_roots(),
+        };
+        match self.identity {
+            Some((pem, _)) => config.identity(pem),
+            None => config,
+        }
+    }
+
+    /// Fails if the system's CA certificates are needed and cannot be loaded.
+    pub(super) fn for_http(self) -> io::Result<ClientConfig> {
+        use hyper_rustls::ConfigBuilderExt as _;
+        let config = ClientConfig::builder_with_provider(Arc::new(default_provider()))
+            .with_safe_default_protocol_versions()
+            .map_err(io::Error::other)?;
+        let config = match self.ca {
+            Some((_, roots)) => config.with_root_certificates(roots),
+            None => config.with_native_roots()?,
+        };
+        Ok(match self.identity {
+            Some((_, key)) => {
+                config.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(key)))
+            }
+            None => config.with_no_client_auth(),
+        })
+    }
+}
+
+fn or_warn<T>(variable: &str, loaded: Result<T, String>) -> Option<T> {
+    loaded
+        .inspect_err(|error| tracing::warn!(error, "{variable} is ignored"))
+        .ok()
+}
+
+fn problem(path: &Path, why: impl std::fmt::Display) -> String {
+    format!("{}: {why}", path.display())
+}
+
+fn read(path: &Path) -> Result<Vec<u8>, String> {
+    let pem = std::fs::read(path).map_err(|error| problem(path, error))?;
+    Ok(pem
+        .strip_prefix("\u{feff}".as_bytes())
+        .unwrap_or(&pem)
+        .to_vec())
+}
+
+fn read_certificates(path: &Path) -> Result<(Vec<u8>, Vec<CertificateDer<'static>>), String> {
+    let pem = read(path)?;
+    let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem).collect();
+    match parsed {
+        Ok(certificates) if !certificates.is_empty() => Ok((pem, certificates)),
+        _ => Err(problem(path, "no valid PEM certificate found")),
+    }
+}
+
+fn load_ca(path: &Path) -> Result<(Certificate, RootCertStore), String> {
+    let (pem, certificates) = read_certificates(path)?;
+    let mut roots = RootCertStore::empty();
+    for certificate in certificates {
+        roots
+            .add(certificate)
+            .map_err(|error| problem(path, error))?;
+    }
+    Ok((Certificate::from_pem(pem), roots))
+}
+
+fn load_identity(certificate: &Path, key: &Path) -> Result<(Identity, CertifiedKey), String> {
+    let (chain_pem, chain) = read_certificates(certificate)?;
+    let key_pem = read(key)?;
+    let parsed = PrivateKeyDer::from_pem_slice(&key_pem);
+    let parsed = parsed.map_err(|_| problem(key, "no unencrypted PEM private key found"))?;
+    let certified = CertifiedKey::from_der(chain, parsed, &default_provider());
+    let certified = certified.map_err(|error| problem(key, error))?;
+    Ok((Identity::from_pem(chain_pem, key_pem), certified))
+}
