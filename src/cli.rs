@@ -300,7 +300,7 @@ mod tests {
     }
 
     /// Per-invocation flags, which have no environment variable.
-    const NON_SETTING_FLAGS: [&str; 5] = ["acl", "help", "output", "over-http", "strict"];
+    const NON_SETTING_FLAGS: [&str; 4] = ["acl", "help", "output", "over-http"];
 
     #[test]
     fn every_setting_has_the_variable_that_its_flag_says() {

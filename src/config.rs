@@ -21,6 +21,7 @@ mod schema;
 mod setting;
 mod sources;
 mod store;
+mod strict;
 mod tenants;
 mod tls;
 mod values;
@@ -53,6 +54,8 @@ pub use values::{Fsync, LogFormat, LogLevel, any_duration, any_size};
 /// The server's settings. `docs/configuration.md` lists their defaults and ranges.
 #[derive(Debug, Clone)]
 pub struct Settings {
+    /// Whether to refuse to serve with an unsafe configuration, instead of warning.
+    pub strict: bool,
     /// The gRPC listen address.
     pub grpc_addr: SocketAddr,
     /// The HTTP listen address for health checks and metrics.
@@ -152,6 +155,11 @@ impl SettingsError {
     pub(crate) fn new(text: impl AsRef<str>) -> Self {
         // A path may contain a line break.
         Self(hide_passwords(&text.as_ref().replace(['\n', '\r'], " ")))
+    }
+
+    /// Appends text that quotes no input. Redaction would mistake its examples for passwords.
+    fn with_hint(self, hint: &str) -> Self {
+        Self(self.0 + hint)
     }
 }
 
@@ -289,10 +297,17 @@ impl AllSettingsArgs {
         _matches: &ArgMatches,
     ) -> Result<(LoadedSettings, ClientSettings), SettingsError> {
         let file = ConfigFile::read(&self.flags.0)?;
-        Ok((
-            resolve::load(&self.flags.0, &file)?,
-            client::read(Sources::new(&self.flags.0, &file.client))?,
-        ))
+        let mut server = resolve::load(&self.flags.0, &file)?;
+        let warnings = &mut server.warnings;
+        warnings.retain(|warning| !warning.is_about_client_variable());
+        let client = client::read(Sources::new(&self.flags.0, &file.client))?;
+        Ok((server, client))
+    }
+
+    /// Whether `--strict` is on the command line, rather than in the environment or the file.
+    pub(crate) fn has_strict_flag(&self) -> bool {
+        let strict = self.flags.0.get(strict::STRICT.name);
+        strict.is_some_and(|value| value.origin == Origin::Flag)
     }
 }
 

@@ -21,6 +21,7 @@
 //! - [`trace`]: per-request context and OpenTelemetry spans
 //! - [`config`]: settings from flags, variables and the configuration file
 //! - [`telemetry`]: log and trace initialization
+//! - `text_file`: reads files of settings, keys and secrets, for any layer but `domain`
 //! - [`cli`]: one file per subcommand; client commands use `clients/rust`
 
 pub mod access;
@@ -35,4 +36,5 @@ pub mod metrics;
 pub mod rpc;
 pub mod store;
 pub mod telemetry;
+mod text_file;
 pub mod trace;

@@ -1,5 +1,6 @@
 //! Watches files for changes by polling their contents.
 
+use crate::text_file;
 use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,7 +9,7 @@ use std::time::Duration;
 /// reliably.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The contents of each watched file, in the order of the paths.
+/// The contents of each watched file, in the order of the paths, without byte order marks.
 pub type Contents = Vec<Vec<u8>>;
 
 /// An error reading a file.
@@ -35,7 +36,7 @@ impl WatchedFiles {
     /// Fails if a file cannot be read.
     pub fn open(paths: Vec<PathBuf>) -> Result<(Self, Contents), ReadError> {
         let read = |path: &PathBuf| {
-            std::fs::read(path).map_err(|error| ReadError {
+            text_file::read(path).map_err(|error| ReadError {
                 path: path.clone(),
                 error,
             })
@@ -75,7 +76,7 @@ impl WatchedFiles {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             let paths = self.paths.clone();
-            let read = move || paths.iter().map(std::fs::read).collect::<Vec<_>>();
+            let read = move || paths.iter().map(text_file::read).collect::<Vec<_>>();
             let Ok(read) = tokio::task::spawn_blocking(read).await else {
                 continue;
             };

@@ -16,8 +16,8 @@ Examples:
   Show the effective value and source of each setting:
     CLAIMLOCK_STORE_TIMEOUT=500ms claimlock config
 
-  Validate a file (exit code 2 if a setting is invalid):
-    claimlock config --config claimlock.toml > /dev/null";
+  Validate a file (exit code 2 if a setting is invalid or unsafe):
+    claimlock config --strict --config claimlock.toml > /dev/null";
 
 /// Print the effective server configuration as TOML, with passwords redacted
 #[derive(Args)]
@@ -30,6 +30,7 @@ pub(super) struct Config {
 impl Config {
     pub(super) fn run(self, matches: &ArgMatches) -> Result<ExitCode, Error> {
         let loaded = self.settings.load(matches)?;
+        loaded.enforce_strict()?;
         for warning in &loaded.warnings {
             output::note(format_args!("warning: {warning}"));
         }

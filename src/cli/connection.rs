@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use claimlock_client::internal::tls::CHECK_CA;
 use claimlock_client::{Client, Failure, FailureKind, Settings};
 use clap::{ArgMatches, Args};
 
@@ -82,7 +83,7 @@ pub(super) fn hint(failure: &Failure) -> &'static str {
     match failure.kind {
         FailureKind::Unauthenticated => "; set --credential-file or CLAIMLOCK_CREDENTIAL_FILE",
         FailureKind::Invalid if message.starts_with("tenant is required") => "; set --tenant",
-        _ if message.contains("invalid peer certificate") => " (--ca-file)",
+        _ if message.ends_with(CHECK_CA) => " (--ca-file)",
         _ => "",
     }
 }

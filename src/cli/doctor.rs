@@ -19,7 +19,7 @@ use super::output::{self, Format, TableOutput};
 use super::progress::Progress;
 use super::{Error, connection, exit};
 use crate::app::{self, redis_access};
-use crate::config::{AllSettingsArgs, LoadedSettings, Settings};
+use crate::config::{AllSettingsArgs, LoadedSettings, Settings, SettingsError};
 use crate::store::doctor::{examine_deployment, minimal_acl, sentinel_acl};
 
 const HELP: &str = concat!(
@@ -57,19 +57,19 @@ Exit codes:
    2  invalid flag, setting or value"
 );
 
+/// The flag does more here than the server setting of the same name.
+const STRICT_HELP: &str = "Treat warnings as failures. As a variable or file key, it fails only \
+    the settings that the server would refuse";
+
 /// Lower bound for store and ledger timeouts, so that a tight setting causes no false failures.
 const MIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Diagnose problems with the store, ledger and server
 #[derive(Args)]
-#[command(after_help = HELP)]
+#[command(after_help = HELP, mut_arg("strict", |arg| arg.help(STRICT_HELP).help_heading(None)))]
 pub(super) struct Doctor {
-    /// Treat warnings as failures
-    #[arg(long)]
-    strict: bool,
-
     /// Print the ACL SETUSER command for a least-privilege Redis user instead of running checks
-    #[arg(long, conflicts_with = "strict")]
+    #[arg(long)]
     acl: bool,
 
     #[command(flatten)]
@@ -147,7 +147,11 @@ impl Check {
 impl Doctor {
     pub(super) async fn run(self, matches: &ArgMatches) -> Result<ExitCode, Error> {
         let (loaded, client_settings) = self.settings.load(matches)?;
+        let fails_on_warnings = loaded.settings.strict && self.settings.has_strict_flag();
         if self.acl {
+            if fails_on_warnings {
+                return Err(SettingsError::new("--acl cannot be used with --strict").into());
+            }
             let settings = &loaded.settings;
             let user = settings.redis_access.user.as_deref();
             let line = minimal_acl(user, redis_access(settings)).map_err(app::Error::from)?;
@@ -176,7 +180,7 @@ impl Doctor {
             )
         };
         let (store_checks, ledger_checks, server_checks) = checking.await;
-        let checks: Vec<_> = check_settings(&loaded)
+        let checks: Vec<_> = check_settings(&loaded, fails_on_warnings)
             .into_iter()
             .chain(store_checks)
             .chain(ledger_checks)
@@ -184,7 +188,11 @@ impl Doctor {
             .chain(server_checks)
             .collect();
         let worst = checks.iter().map(|check| check.level).max();
-        let tolerated = if self.strict { Level::Ok } else { Level::Warn };
+        let tolerated = if fails_on_warnings {
+            Level::Ok
+        } else {
+            Level::Warn
+        };
         let is_healthy = worst.is_none_or(|worst| worst <= tolerated);
         match self.output.format {
             Format::Json => output::line(&to_json(is_healthy, &checks).to_string())?,
@@ -216,11 +224,15 @@ fn to_json(is_healthy: bool, checks: &[Check]) -> serde_json::Value {
     json!({"healthy": is_healthy, "checks": checks})
 }
 
-fn check_settings(loaded: &LoadedSettings) -> Vec<Check> {
+fn check_settings(loaded: &LoadedSettings, fails_on_warnings: bool) -> Vec<Check> {
+    let fails_if_unsafe = loaded.settings.strict && !fails_on_warnings;
     let warnings = loaded.warnings.iter();
     warnings
         .map(|warning| match warning.is_deprecation() {
             true => Check::ok("settings", warning.to_string()),
+            false if fails_if_unsafe && warning.is_unsafe() => {
+                Check::fail("settings", warning.about.join(", "), warning.advice)
+            }
             false => Check::warn("settings", warning.about.join(", "), warning.advice),
         })
         .collect()

@@ -16,8 +16,8 @@ Examples:
   With the embedded store, in the user's data directory:
     claimlock serve
 
-  With an external Redis, TLS and authentication, on all interfaces:
-    claimlock serve --redis-url redis://redis.example.com:6379 \\
+  In production, with an external Redis, TLS and authentication:
+    claimlock serve --strict --redis-url redis://redis.example.com:6379 \\
         --grpc-addr 0.0.0.0:7420 --http-addr 0.0.0.0:7421 \\
         --tls-cert-file tls.crt --tls-key-file tls.key \\
         --credentials-file credentials.toml
@@ -49,6 +49,7 @@ pub(super) struct Serve {
 impl Serve {
     pub(super) async fn run(self, matches: &ArgMatches) -> Result<ExitCode, Error> {
         let loaded = self.settings.load(matches)?;
+        loaded.enforce_strict()?;
         let settings = &loaded.settings;
         if let Some(url) = settings.redis_url.as_ref().filter(|url| url.is_redacted()) {
             return Err(redacted_url_error("redis-url", url));

@@ -107,18 +107,24 @@ pub(super) fn read(mut sources: Sources) -> Result<ClientSettings, SettingsError
         Some(secret) if secret.path.is_some() => (None, secret.path.map(PathBuf::from)),
         secret => (secret.map(|secret| secret.text), None),
     };
-    let certificate = sources.optional(&CERT_FILE, values::file_contents)?;
-    let key = sources.optional(&KEY_FILE, values::file_contents)?;
+    let endpoint = sources.get(&ENDPOINT, values::string)?;
+    // A plaintext connection does not use the TLS files, so they may be placeholders.
+    let [certificate_pem, key_pem]: [fn(&str) -> _; 2] = match endpoint.starts_with("https:") {
+        true => [values::certificate_pem, values::key_pem],
+        false => [values::file_contents; 2],
+    };
+    let certificate = sources.optional(&CERT_FILE, certificate_pem)?;
+    let key = sources.optional(&KEY_FILE, key_pem)?;
     sources.require(&CERT_FILE, &KEY_FILE)?;
     sources.require(&KEY_FILE, &CERT_FILE)?;
     Ok(ClientSettings {
-        endpoint: sources.get(&ENDPOINT, values::string)?,
+        endpoint,
         tenant: sources
             .optional(&TENANT, values::string)?
             .unwrap_or_default(),
         credential,
         credential_file,
-        ca_pem: sources.optional(&CA_FILE, values::file_contents)?,
+        ca_pem: sources.optional(&CA_FILE, certificate_pem)?,
         identity_pem: certificate.zip(key),
         call_timeout: sources.duration(&CALL_TIMEOUT)?,
         // Set in traced builds and jobs. An invalid header value is dropped, not an error.

@@ -6,6 +6,7 @@ use super::setting::{Setting, Topic};
 use super::sources::Sources;
 use super::{SettingsError, Warning};
 use crate::domain::encryption::Encryptor;
+use crate::text_file;
 
 pub(super) const TOPIC: Topic = Topic {
     heading: "Encryption at rest",
@@ -24,7 +25,7 @@ const KEYS_FILE: Setting = Setting::new(
 const WORLD_READABLE: u32 = 0o004;
 
 pub(super) fn read(sources: &mut Sources) -> Result<Encryptor, SettingsError> {
-    let keys = sources.optional(&KEYS_FILE, |path| match std::fs::read_to_string(path) {
+    let keys = sources.optional(&KEYS_FILE, |path| match text_file::read_to_string(path) {
         Ok(text) => Encryptor::with_keys(&text).map_err(|problem| format!("{path}: {problem}")),
         Err(error) => Err(format!("cannot read {path}: {error}")),
     })?;

@@ -70,7 +70,7 @@ pub(super) fn traces(variable: impl Fn(&str) -> Option<String>) -> (Option<Trace
     (traces, warnings.collect())
 }
 
-const UNKNOWN: &str =
+pub(super) const UNKNOWN: &str =
     "unknown environment variables are ignored; claimlock serve --help lists the known ones";
 const KUBERNETES: &str = "Kubernetes service link variables are ignored; \
                           set enableServiceLinks: false in the pod spec to remove them";

@@ -8,6 +8,7 @@ use toml::de::{DeTable, DeValue};
 use super::setting::Topic;
 use super::sources::{RawValue, RawValues, invalid};
 use super::{Origin, SettingsError, schema, tenants};
+use crate::text_file;
 
 #[derive(Default)]
 pub(super) struct ConfigFile {
@@ -24,10 +25,11 @@ impl ConfigFile {
     /// Reads the file that `--config` names. Without one, the result is empty.
     pub(super) fn read(flags: &RawValues) -> Result<Self, SettingsError> {
         let name = schema::CONFIG.name;
-        let Some(RawValue { text: path, origin }) = flags.get(name) else {
+        let Some(RawValue { text, origin }) = flags.get(name) else {
             return Ok(Self::default());
         };
-        let text = std::fs::read_to_string(path)
+        let path = schema::CONFIG.trim(text);
+        let text = text_file::read_to_string(path)
             .map_err(|error| invalid(name, origin, &format!("cannot read {path:?}: {error}")))?;
         Self::parse(path, &text).map_err(|(offset, message)| {
             let before = text.bytes().take(offset);

@@ -24,6 +24,11 @@ impl RedisUrl {
         if text.contains(|c: char| c.is_whitespace() || c.is_control()) {
             return Err("contains a space or a line break; encode it as %20 or %0A".into());
         }
+        if !text.contains("://") && !text.to_ascii_lowercase().starts_with("unix:") {
+            return Err(
+                "has no scheme; use the form redis://host:6379, or rediss:// for TLS".into(),
+            );
+        }
         let url = url::Url::parse(&Endpoint::parse(text)?.node_url).map_err(|error| {
             format!(
                 "is not a URL ({error}); use the form redis://user:password@host:6379, \
@@ -219,9 +224,10 @@ mod tests {
     #[test]
     fn what_is_wrong_is_said_without_the_url() {
         for (text, said) in [
-            ("localhost:6379", "localhost"),
+            ("localhost:6379", "no scheme"),
+            ("127.0.0.1:6379", "no scheme"),
             ("user:secret@localhost", "rediss://"),
-            ("secret", "%40"),
+            ("secret", "no scheme"),
             ("redis://", "redis://host"),
             ("redis:secret@localhost", "redis://host"),
             ("redis://:sec/ret@localhost", "%40"),

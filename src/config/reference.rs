@@ -8,12 +8,20 @@ const INTRODUCTION: &str = r#"# Configuration reference
 Each setting has three forms. In order of precedence:
 
 1. A flag: `--store-timeout 2s`.
-2. An environment variable: `CLAIMLOCK_STORE_TIMEOUT=2s`. An empty variable is treated as unset.
+2. An environment variable: `CLAIMLOCK_STORE_TIMEOUT=2s`. An empty variable is treated as unset, but
+   [`--strict`](operating.md#strict-mode) refuses one if that is unsafe.
 3. A key in the TOML file named by `--config` or `CLAIMLOCK_CONFIG`: `store-timeout = "2s"`.
 
 `claimlock config` prints the effective values and their sources. Durations need a unit (`500ms`, `5m`, `30d`), sizes
 are bytes or have a unit (`512KiB`), and paths are relative to the working directory. Do not pass secrets as flags,
 which other users can read. [Tracing](observability.md#traces) uses the standard OpenTelemetry variables.
+
+Booleans are `true`, `yes`, `on` or `1` and their opposites, in any case. In a listen address, `localhost` means
+`127.0.0.1`. Whitespace around a value is ignored, except in a password or an existing path.
+
+Files of settings, keys, certificates and secrets can be UTF-8, with or without a byte order mark, or UTF-16 with one.
+They can have CRLF line endings and trailing blank lines. If a Redis password has a byte order mark or extra line breaks,
+it is tried with them first, then without. Request and response bodies are never converted.
 "#;
 
 pub(crate) fn markdown() -> String {

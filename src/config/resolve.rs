@@ -7,7 +7,7 @@ use super::setting::variable;
 use super::sources::{RawValues, Sources};
 use super::{
     LoadedSettings, Settings, SettingsError, encryption, environment, ledger, limits, listeners,
-    observability, quotas, schema, store, tenants, tls, values,
+    observability, quotas, schema, store, strict, tenants, tls, values,
 };
 use crate::domain::quota::Quotas;
 
@@ -25,6 +25,7 @@ pub(super) fn load(flags: &RawValues, file: &ConfigFile) -> Result<LoadedSetting
     let (traces, trace_warnings) =
         environment::traces(|name| std::env::var_os(name)?.into_string().ok());
     warnings.extend(trace_warnings);
+    warnings.extend(strict::warnings(flags, &sources, &settings));
     warnings.extend(encryption::warning(&sources));
     warnings.extend(limits::deprecation_warning(&sources));
     Ok(LoadedSettings {
@@ -41,8 +42,10 @@ pub(super) fn defaults() -> Settings {
 
 /// `claimlock config` prints the settings in the order in which they are read here.
 fn read(sources: &mut Sources) -> Result<Settings, SettingsError> {
+    let strict = sources.switch(&strict::STRICT)?;
     let grpc_addr = sources.get(&listeners::GRPC_ADDR, values::address)?;
     let settings = Settings {
+        strict,
         grpc_addr,
         http_addr: sources.get(&listeners::HTTP_ADDR, values::address)?,
         tls: tls::read(sources)?,

@@ -1,7 +1,9 @@
 //! Every setting, by topic, in the order of the help.
 
 use super::setting::{Setting, Topic};
-use super::{client, encryption, ledger, limits, listeners, observability, quotas, store, tls};
+use super::{
+    client, encryption, ledger, limits, listeners, observability, quotas, store, strict, tls,
+};
 
 pub(super) const CONFIG: Setting = Setting::new(
     "config",
@@ -16,6 +18,7 @@ pub(super) const FILE: Topic = Topic {
 };
 
 pub(super) const SERVER: &[Topic] = &[
+    strict::TOPIC,
     listeners::ADDRESSES,
     tls::TOPIC,
     listeners::AUTHENTICATION,

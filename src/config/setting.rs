@@ -1,6 +1,7 @@
 //! The definition of a setting. Its flag, variable, file key, help and reference entry all derive
 //! from it.
 
+use std::path::Path;
 use std::time::Duration;
 
 use super::{PREFIX, values};
@@ -75,6 +76,16 @@ impl Setting {
     pub(super) const fn security_critical(mut self) -> Self {
         self.security_critical = true;
         self
+    }
+
+    /// Removes surrounding whitespace, such as the carriage return from a CRLF environment file,
+    /// unless it may be part of the value.
+    pub(super) fn trim<'a>(&self, text: &'a str) -> &'a str {
+        match self.value_name {
+            "PASSWORD" => text,
+            "PATH" if Path::new(text).exists() => text,
+            _ => text.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}'),
+        }
     }
 
     /// The help text, followed by the range.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use super::setting::Setting;
 use super::{EffectiveSetting, Origin, SettingsError, values};
+use crate::text_file;
 
 /// An unparsed value. It has no `Debug` because it may be a secret.
 #[derive(Clone)]
@@ -51,11 +52,10 @@ impl Sources {
     }
 
     fn text(&self, setting: &Setting) -> Result<Option<String>, SettingsError> {
-        match self.values.get(setting.name) {
-            Some(value) if value.text.is_empty() => {
-                Err(self.invalid(setting, "is empty; omit the setting to use its default"))
-            }
-            Some(value) => Ok(Some(value.text.clone())),
+        let value = self.values.get(setting.name);
+        match value.map(|value| setting.trim(&value.text)) {
+            Some("") => Err(self.invalid(setting, "is empty; omit the setting to use its default")),
+            Some(text) => Ok(Some(text.to_owned())),
             None => Ok(setting.default.map(str::to_owned)),
         }
     }
@@ -118,7 +118,8 @@ impl Sources {
         Ok(secret)
     }
 
-    /// Reads a URL that is set inline or in a file. `T`'s `Display` must redact the password.
+    /// Reads a URL that is set inline or in a file. `T`'s `Display` must redact the password,
+    /// and the errors of `parse` must not quote it.
     pub(super) fn url<T: fmt::Display>(
         &mut self,
         inline: &Setting,
@@ -131,8 +132,9 @@ impl Sources {
                 None
             }
             Some(secret) => {
-                let url = parse(&secret.text)
-                    .map_err(|problem| invalid_at(inline.name, &secret.location, &problem))?;
+                let url = parse(&secret.text).map_err(|problem| {
+                    invalid_at(inline.name, &secret.location, "").with_hint(&problem)
+                })?;
                 let shown = match secret.path {
                     None => Ok(url.to_string()),
                     Some(_) => Err(format!("{url}, read from {}", file.name)),
@@ -166,7 +168,7 @@ impl Sources {
                 origin: self.origin(inline),
             })),
             (None, Some(path)) => Ok(Some(Secret {
-                text: read_secret(&path).map_err(|problem| self.invalid(file, &problem))?,
+                text: read_secret(inline, &path).map_err(|problem| self.invalid(file, &problem))?,
                 location: format!("file {path}, named by {}", location(file)),
                 path: Some(path),
                 origin: self.origin(file),
@@ -235,14 +237,12 @@ fn invalid_at(name: &str, location: &str, problem: &str) -> SettingsError {
     SettingsError::new(format!("{name} (from {location}): {problem}"))
 }
 
-/// Reads a secret file, without its trailing newline.
-fn read_secret(path: &str) -> Result<String, String> {
+/// Reads the value of `setting` from a file.
+fn read_secret(setting: &Setting, path: &str) -> Result<String, String> {
     let text =
-        std::fs::read_to_string(path).map_err(|error| format!("cannot read {path}: {error}"))?;
-    let line = text.strip_suffix('\n').unwrap_or(&text);
-    let secret = line.strip_suffix('\r').unwrap_or(line);
-    if secret.is_empty() {
-        return Err(format!("{path} is empty"));
+        text_file::read_to_string(path).map_err(|error| format!("cannot read {path}: {error}"))?;
+    match setting.trim(text.trim_end_matches(['\r', '\n'])) {
+        "" => Err(format!("{path} is empty")),
+        secret => Ok(secret.to_owned()),
     }
-    Ok(secret.to_owned())
 }

@@ -3,9 +3,6 @@
 use std::fmt;
 use std::path::PathBuf;
 
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-
 use super::setting::{Setting, Topic};
 use super::sources::Sources;
 use super::{Origin, RedisUrl, Settings, SettingsError, values};
@@ -270,17 +267,9 @@ pub(super) fn default_data_dir() -> Option<PathBuf> {
 }
 
 fn certificate_file(path: &str) -> Result<PathBuf, String> {
-    let pem = values::file_contents(path)?;
-    let mut certificates = CertificateDer::pem_slice_iter(&pem).peekable();
-    if certificates.peek().is_none() || certificates.any(|certificate| certificate.is_err()) {
-        return Err(format!("{path} contains no certificate in PEM format"));
-    }
-    Ok(path.into())
+    values::certificate_pem(path).map(|_| path.into())
 }
 
 fn key_file(path: &str) -> Result<PathBuf, String> {
-    match PrivateKeyDer::from_pem_slice(&values::file_contents(path)?) {
-        Ok(_) => Ok(path.into()),
-        Err(_) => Err(format!("{path} contains no private key in PEM format")),
-    }
+    values::key_pem(path).map(|_| path.into())
 }

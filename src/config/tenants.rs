@@ -132,8 +132,10 @@ impl TenantTable<'_> {
             true => format!("tenants.\"{}\".{}", self.name, setting.name),
             false => format!("tenants.{}.{}", self.name, setting.name),
         };
+        let text = setting.trim(text);
         let value = parse(text).map_err(|problem| invalid(&key, origin, &problem))?;
-        self.sources.record(key, Ok(text.clone()), origin.clone());
+        self.sources
+            .record(key, Ok(text.to_owned()), origin.clone());
         Ok(Some(value))
     }
 }

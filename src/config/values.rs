@@ -4,8 +4,11 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use claimlock_client::internal::pem;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
+
+use crate::text_file;
 
 /// The fsync policy of the embedded store's append-only file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -93,11 +96,28 @@ pub(super) fn path(text: &str) -> Result<PathBuf, String> {
 }
 
 pub(super) fn file_contents(path: &str) -> Result<Vec<u8>, String> {
-    std::fs::read(path).map_err(|error| format!("cannot read {path}: {error}"))
+    text_file::read(path).map_err(|error| format!("cannot read {path}: {error}"))
 }
 
+pub(super) fn certificate_pem(path: &str) -> Result<Vec<u8>, String> {
+    let text = file_contents(path)?;
+    pem::certificates(&text).map_err(|problem| format!("{path}: {problem}"))?;
+    Ok(text)
+}
+
+pub(super) fn key_pem(path: &str) -> Result<Vec<u8>, String> {
+    let text = file_contents(path)?;
+    pem::private_key(&text).map_err(|problem| format!("{path}: {problem}"))?;
+    Ok(text)
+}
+
+/// `localhost` is the only host name, because any other could resolve to several addresses.
 pub(super) fn address(text: &str) -> Result<SocketAddr, String> {
-    text.parse().map_err(|_| {
+    let numeric = match text.split_once(':') {
+        Some((host, port)) if host.eq_ignore_ascii_case("localhost") => format!("127.0.0.1:{port}"),
+        _ => text.to_owned(),
+    };
+    numeric.parse().map_err(|_| {
         format!("{text:?} is not IP:PORT; use the form 127.0.0.1:7420, 0.0.0.0:7420 or [::]:7420")
     })
 }
@@ -110,7 +130,11 @@ pub(super) fn fsync(text: &str) -> Result<Fsync, String> {
 }
 
 pub(super) fn boolean(text: &str) -> Result<bool, String> {
-    one_of(text, &[("true", true), ("false", false)])
+    match text.to_ascii_lowercase().as_str() {
+        "true" | "yes" | "on" | "1" => Ok(true),
+        "false" | "no" | "off" | "0" => Ok(false),
+        _ => Err(format!("{text:?} is not one of true, false")),
+    }
 }
 
 /// Whether clients need a certificate.
@@ -126,7 +150,10 @@ pub(super) fn log_format(text: &str) -> Result<LogFormat, String> {
 }
 
 fn one_of<T: Copy>(text: &str, choices: &[(&str, T)]) -> Result<T, String> {
-    match choices.iter().find(|(word, _)| *word == text) {
+    match choices
+        .iter()
+        .find(|(word, _)| word.eq_ignore_ascii_case(text))
+    {
         Some((_, value)) => Ok(*value),
         None => {
             let words: Vec<_> = choices.iter().map(|(word, _)| *word).collect();
@@ -273,8 +300,9 @@ mod tests {
     #[test]
     fn an_address_is_an_ip_address_and_a_port() {
         assert!(address("[::]:0").is_ok());
+        assert_eq!(address("localhost:7420"), address("127.0.0.1:7420"));
         for text in [
-            "localhost:7420",
+            "example.com:7420",
             "7420",
             ":7420",
             "127.0.0.1",
@@ -290,7 +318,7 @@ mod tests {
         assert_eq!(fsync("always"), Ok(Fsync::Always));
         assert_error_names(fsync("no"), &["everysec", "always"]);
         assert_eq!(log_format("json"), Ok(LogFormat::Json));
-        assert!(log_format("JSON").is_err());
+        assert_eq!(log_format("JSON"), Ok(LogFormat::Json));
     }
 
     #[test]

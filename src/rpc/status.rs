@@ -111,7 +111,7 @@ fn store_unavailable(tier: Tier, retry_after: Duration, cause: &Cause) -> Status
         (CauseKind::NotReplicated, _) => ("replication failed", TIMEOUT, "NOT_REPLICATED"),
         (CauseKind::Full, _) => (
             "store is full",
-            ": Redis has reached maxmemory",
+            ": it has reached maxmemory",
             "STORE_UNAVAILABLE",
         ),
         (CauseKind::Overloaded, Tier::Redis) => (

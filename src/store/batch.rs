@@ -15,7 +15,7 @@ use super::keys;
 use super::liveness::Liveness;
 use super::replication::{Acks, not_replicated};
 use super::scripts::{Lua, NAMES, Retry};
-use redis::aio::MultiplexedConnection;
+use crate::store::connector::MultiplexedConnection;
 use redis::{Pipeline, RedisError, RedisResult, Value};
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};

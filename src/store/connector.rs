@@ -1,17 +1,23 @@
 //! Redis connection options: address, credentials and TLS.
 
+mod connection;
+mod tls;
+
 use crate::domain::redis_endpoint::Endpoint;
-use redis::aio::MultiplexedConnection;
+use crate::text_file;
+use claimlock_client::internal::tls::explain;
+pub(super) use connection::MultiplexedConnection;
+use redis::aio::PubSub;
 use redis::{
-    AsyncConnectionConfig, Client, ClientTlsConfig, ConnectionAddr, ConnectionInfo,
-    IntoConnectionInfo as _, RedisConnectionInfo, RedisError, RedisResult, TlsCertificates,
+    AsyncConnectionConfig, Client, ConnectionAddr, ConnectionInfo, ErrorKind,
+    IntoConnectionInfo as _, RedisConnectionInfo, RedisError, RedisResult,
 };
 use std::error::Error;
 use std::fmt;
-use std::fs;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
+use tokio_util::task::AbortOnDropHandle;
 
 /// Limits of one socket write, sized for a burst of requests from a stream.
 const MAX_CALLS_PER_WRITE: usize = 512;
@@ -54,7 +60,7 @@ impl From<&str> for ConnectOptions {
     }
 }
 
-/// Creates Redis clients. Files are reread for every connection, so rotated passwords and
+/// Opens Redis connections. Files are reread for every connection, so rotated passwords and
 /// certificates need no restart.
 #[derive(Clone)]
 pub(super) struct Connector {
@@ -65,7 +71,7 @@ pub(super) struct Connector {
 
 impl Connector {
     pub(super) fn new(options: ConnectOptions) -> Result<Self, BadUrl> {
-        // Needed for rediss://. Fails harmlessly if a provider is already installed.
+        // For dependencies that use the default. Fails harmlessly if one is already installed.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let endpoint = Arc::new(Endpoint::parse(&options.url).map_err(|_| BadUrl)?);
         let mut info = endpoint
@@ -142,14 +148,67 @@ impl Connector {
 
     /// Opens a connection without timeouts, because requests have their own deadlines.
     pub(super) async fn connect(&self) -> RedisResult<MultiplexedConnection> {
+        self.log_in(|info| self.open(info)).await
+    }
+
+    /// Opens a connection for subscriptions.
+    pub(super) async fn pubsub(&self) -> RedisResult<PubSub> {
+        self.log_in(|info| self.open_pubsub(info)).await
+    }
+
+    /// Calls `open` with each form of the password until one is not rejected.
+    async fn log_in<T, F>(&self, open: impl Fn(ConnectionInfo) -> F) -> RedisResult<T>
+    where
+        F: Future<Output = RedisResult<T>>,
+    {
+        let login = self.info.redis_settings();
+        let passwords = match (&self.options.password_file, login.password()) {
+            (Some(file), _) => text_file::passwords(file).map_err(|e| tls::unreadable(file, e))?,
+            (None, Some(password)) => text_file::password_forms(password),
+            (None, None) => Vec::new(),
+        };
+        let mut rejected = None;
+        for password in passwords {
+            let login = login.clone().set_password(password);
+            match open(self.info.clone().set_redis_settings(login)).await {
+                Err(error) if is_wrong_password(&error) => rejected = Some(error),
+                opened => return opened,
+            }
+        }
+        match rejected {
+            Some(error) => Err(error),
+            None => open(self.info.clone()).await,
+        }
+    }
+
+    async fn open(&self, info: ConnectionInfo) -> RedisResult<MultiplexedConnection> {
         let config = AsyncConnectionConfig::new()
             .set_connection_timeout(None)
             .set_response_timeout(None)
             .set_pipeline_buffer_size(MAX_CALLS_PER_WRITE)
             .set_write_backpressure_boundary(MAX_BYTES_PER_WRITE);
-        self.client()?
-            .get_multiplexed_async_connection_with_config(&config)
-            .await
+        let ConnectionAddr::TcpTls { host, port, .. } = info.addr() else {
+            let inner = Client::open(info)?
+                .get_multiplexed_async_connection_with_config(&config)
+                .await?;
+            return Ok(MultiplexedConnection { inner, _task: None });
+        };
+        let stream = tls::connect(&self.options, host, *port).await?;
+        let login = info.redis_settings();
+        let (inner, driver) =
+            redis::aio::MultiplexedConnection::new_with_config(login, stream, config).await?;
+        Ok(MultiplexedConnection {
+            inner,
+            _task: Some(Arc::new(AbortOnDropHandle::new(tokio::spawn(driver)))),
+        })
+    }
+
+    async fn open_pubsub(&self, info: ConnectionInfo) -> RedisResult<PubSub> {
+        let ConnectionAddr::TcpTls { host, port, .. } = info.addr() else {
+            return Client::open(info)?.get_async_pubsub().await;
+        };
+        let stream = tls::connect(&self.options, host, *port).await?;
+        PubSub::new(info.redis_settings(), stream).await
     }
 
     /// Returns `open`, or else a new connection.
@@ -168,36 +227,6 @@ impl Connector {
         &self.info
     }
 
-    pub(super) fn client(&self) -> RedisResult<Client> {
-        let mut info = self.info.clone();
-        if let Some(file) = &self.options.password_file {
-            let password = String::from_utf8_lossy(&read(file)?).into_owned();
-            // Secret files usually end with a newline.
-            let password = password.strip_suffix('\n').unwrap_or(&password);
-            let password = password.strip_suffix('\r').unwrap_or(password);
-            let login = info.redis_settings().clone().set_password(password);
-            info = info.set_redis_settings(login);
-        }
-        let root_cert = self.options.ca_file.as_deref().map(read).transpose()?;
-        let client_tls = match &self.options.identity_files {
-            Some((certificate, key)) => Some(ClientTlsConfig {
-                client_cert: read(certificate)?,
-                client_key: read(key)?,
-            }),
-            None => None,
-        };
-        if root_cert.is_none() && client_tls.is_none() {
-            return Client::open(info);
-        }
-        let certificates = TlsCertificates {
-            client_tls,
-            root_cert,
-        };
-        Client::build_with_tls(info, certificates)
-    }
-}
-
-impl Connector {
     /// Rewrites a TLS connection error to name the relevant setting. Other errors pass through.
     pub(super) fn explain_tls_error(&self, error: RedisError) -> RedisError {
         let Some(cause) = io_error(&error) else {
@@ -244,11 +273,12 @@ pub(super) fn describe_tls_error(error: &rustls::Error) -> String {
             | Alert::UnsupportedCertificate),
         ) => format!("{CLIENT_CERT_REJECTED}: {alert:?}"),
         Error::InvalidCertificate(Bad::NotValidForName | Bad::NotValidForNameContext { .. }) => {
-            "redis certificate does not match the host name in redis-url, or the one that the node announces".to_owned()
+            "redis certificate does not match the host name in redis-url, or the one that the node announces; check its subjectAltName".to_owned()
         }
         Error::InvalidCertificate(problem) => {
-            format!("redis certificate is not trusted (redis-ca-file): {problem}")
+            format!("redis certificate is not trusted (redis-ca-file): {}", explain(problem))
         }
+        Error::InvalidMessage(_) => format!("{error}: the port does not use TLS; use redis://"),
         other => other.to_string(),
     }
 }
@@ -264,9 +294,7 @@ pub(super) fn tls_error(error: &io::Error) -> Option<&rustls::Error> {
     error.get_ref()?.downcast_ref()
 }
 
-fn read(path: &Path) -> RedisResult<Vec<u8>> {
-    fs::read(path).map_err(|error| {
-        let problem = format!("cannot read {}: {error}", path.display());
-        RedisError::from(io::Error::other(problem))
-    })
+/// RESP2 and RESP3 logins report it differently.
+fn is_wrong_password(error: &RedisError) -> bool {
+    error.kind() == ErrorKind::AuthenticationFailed || error.code() == Some("WRONGPASS")
 }

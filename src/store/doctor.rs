@@ -11,9 +11,9 @@ mod replication;
 mod scripts;
 mod server;
 
+use crate::store::connector::MultiplexedConnection;
 use futures_util::{StreamExt as _, stream};
-use redis::aio::MultiplexedConnection;
-use redis::{AsyncConnectionConfig, FromRedisValue, RedisError};
+use redis::{FromRedisValue, RedisError};
 use std::time::{Duration, Instant};
 
 pub use connectivity::Unreachable;
@@ -246,14 +246,7 @@ impl Probe {
     async fn connect(connector: Connector, timeout: Duration) -> Result<Self, Unreachable> {
         let user = connector.info().redis_settings().username();
         let user = user.unwrap_or("default").to_owned();
-        let config = AsyncConnectionConfig::new()
-            .set_connection_timeout(Some(timeout))
-            .set_response_timeout(None);
-        let client = connector
-            .client()
-            .map_err(|error| Unreachable::of(&error))?;
-        let connecting = client.get_multiplexed_async_connection_with_config(&config);
-        match tokio::time::timeout(timeout, connecting).await {
+        match tokio::time::timeout(timeout, connector.connect()).await {
             Ok(connected) => Ok(Self {
                 connection: connected.map_err(|error| Unreachable::of(&error))?,
                 connector,

@@ -4,12 +4,14 @@
 //! adopts it. A new one is spawned only if the lock file that the process holds throughout its life
 //! is free (see `data_dir`).
 
+mod aof;
 mod data_dir;
 pub mod inspect;
 mod server;
 
 use std::env;
 use std::ffi::OsStr;
+use std::future::pending;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
@@ -20,7 +22,7 @@ use tokio::task::JoinHandle;
 use tokio::time;
 
 use data_dir::DataDir;
-use server::{Exit, Launcher, Process};
+use server::{Launcher, Process};
 
 /// How long `start` waits for readiness. A broken server exits within milliseconds. One with a
 /// large dataset may load for longer, and the pool waits for it.
@@ -51,7 +53,8 @@ pub enum EmbeddedError {
          or connect to a running server with --redis-url"
     )]
     NoServerProgram,
-    /// The data directory or a file in it cannot be created, read or written.
+    /// The data directory or a file in it cannot be created, read or written, or the data is in a
+    /// format that the server does not support.
     #[error("cannot use data directory {}: {source}", path.display())]
     Folder {
         /// The directory or file.
@@ -167,12 +170,10 @@ impl Embedded {
         let launcher = Launcher::new(program, dir, settings.fsync_always);
 
         let mut process = launcher.start_or_adopt().await?;
+        let is_spawned = process.is_spawned();
         tokio::select! {
-            exit = process.wait_for_exit() => {
-                let Exit { status, log_tail } = exit;
-                return Err(EmbeddedError::Ended { status, log: launcher.log_path(), log_tail });
-            }
-            ready = time::timeout(STARTUP_WAIT, launcher.wait_ready()) => {
+            exit = process.wait_for_exit() => return Err(launcher.startup_error(exit)),
+            ready = time::timeout(STARTUP_WAIT, launcher.wait_ready(is_spawned)) => {
                 if ready.is_err() {
                     tracing::warn!("embedded server is not ready yet; it may still be loading data");
                 }
@@ -234,7 +235,14 @@ async fn supervise(
     let mut backoff = INITIAL_BACKOFF;
     loop {
         let since = Instant::now();
+        // The server may still be loading, or may replace an adopted one.
+        let is_spawned = process.is_spawned();
+        let record_program = async {
+            launcher.wait_ready(is_spawned).await;
+            pending().await
+        };
         let exit = tokio::select! {
+            exit = record_program => exit,
             exit = process.wait_for_exit() => exit,
             timeout = &mut stop => {
                 if let Ok(timeout) = timeout {

@@ -5,7 +5,7 @@
 //! waiting requests trigger a cheap probe, and the connection is kept if the probe gets a response.
 
 use super::topology::dialer::Server;
-use redis::aio::MultiplexedConnection;
+use crate::store::connector::MultiplexedConnection;
 use redis::{ErrorKind, RedisError, RedisResult};
 use std::ops::Deref;
 use std::sync::atomic::Ordering;

@@ -6,7 +6,7 @@ use super::commands::{self, info_field, query_each};
 use crate::domain::health_log::Health;
 use crate::metrics::{MemorySample, Metrics};
 use redis::RedisResult;
-use redis::aio::MultiplexedConnection;
+use super::connector::MultiplexedConnection;
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::{Duration, Instant};

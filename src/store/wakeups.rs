@@ -126,7 +126,7 @@ impl Store {
         let deadline = Instant::now() + MAX_TIMEOUT_FACTOR * self.timeout();
         let node = self.topology.wait_for(select, deadline).await;
         let node = node.map_err(commands::error)?;
-        let mut connection = node.dialer.connector.client()?.get_async_pubsub().await?;
+        let mut connection = node.dialer.connector.pubsub().await?;
         let channel = keys::channel(&self.instance_id);
         connection.subscribe(&channel).await?;
 

@@ -534,6 +534,52 @@ async fn a_server_that_cannot_load_its_file_says_why() {
 }
 
 #[tokio::test]
+async fn zeros_at_the_end_of_the_file_are_removed_and_a_copy_is_kept() {
+    let folder = DataFolder::new();
+    let embedded = folder.start().await;
+    set(&embedded, "key").await;
+    embedded.stop(BOUND).await;
+    let file = folder.append_only_file();
+    let intact = fs::read(&file).expect("it is readable");
+    for (partial_write, zeros) in [
+        ("", 20_000),
+        ("*", 1),
+        ("*2\r\n$3\r\nDEL\r\n$3\r\nkey", 4096),
+        ("*1\r\n$5\r\nMULTI\r\n*2\r\n$3\r\nDEL\r\n$3\r\nkey\r\n", 512),
+    ] {
+        let damaged = [&intact, partial_write.as_bytes(), &vec![0; zeros]].concat();
+        fs::write(&file, &damaged).expect("it is writable");
+
+        let embedded = folder.start().await;
+
+        comes_back_with(&embedded, "key").await;
+        embedded.stop(BOUND).await;
+        let mut files = fs::read_dir(&folder.path).expect("it exists").flatten();
+        assert!(files.any(|copy| fs::read(copy.path()).is_ok_and(|copy| copy == damaged)));
+    }
+}
+
+#[tokio::test]
+async fn data_of_another_server_is_named_and_the_marker_is_kept() {
+    let folder = DataFolder::new();
+    folder.start().await.stop(BOUND).await;
+    let marker = folder.path.join("server");
+    fs::write(&marker, "uninstalled-server").expect("it is writable");
+    let base = folder.path.join("appendonlydir/appendonly.aof.1.base.rdb");
+    for (header, writer) in [
+        (&b"REDIS0999\xfa\x09redis-ver\x0699.1.0"[..], "Redis 99.1.0"),
+        (b"VALKEY999\xfa\x0avalkey-ver\x0699.2.0", "Valkey 99.2.0"),
+    ] {
+        fs::write(&base, header).expect("it is writable");
+
+        let error = folder.fails_to_start().await.to_string();
+
+        assert!(error.contains(&format!("written by {writer}")), "{error}");
+        assert_eq!(fs::read(&marker).expect("it exists"), b"uninstalled-server");
+    }
+}
+
+#[tokio::test]
 async fn a_stop_does_not_wait_for_a_server_that_cannot_be_started_again() {
     let folder = DataFolder::new();
     let embedded = folder.start().await;

@@ -6,8 +6,9 @@ use crate::support::program::{Program, claimlock, path};
 use crate::support::requests::{claim, complete, response};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use std::process::Output;
+use std::process::{Output, Stdio};
 use tempfile::TempDir;
+use tokio::io::{AsyncBufReadExt as _, BufReader};
 
 async fn start(folder: &DataFolder) -> Program {
     let program = Program::serve_embedded(&folder.path).await;
@@ -115,6 +116,30 @@ async fn a_start_that_fails_prints_no_address() {
         assert_eq!(output.status.code(), Some(1));
         assert_eq!(String::from_utf8_lossy(&output.stdout), "");
     }
+}
+
+#[tokio::test]
+async fn the_server_starts_with_a_locale_that_is_not_installed() {
+    let (folder, home) = (
+        DataFolder::new(),
+        TempDir::new().expect("a temporary folder"),
+    );
+    let mut serve = claimlock(&home)
+        .env("LANG", "xx_XX.UTF-8")
+        .args([
+            "serve",
+            "--grpc-addr=localhost:0",
+            "--http-addr=localhost:0",
+            "--data-dir",
+        ])
+        .arg(&folder.path)
+        .stdout(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()
+        .expect("the program runs");
+    let stdout = BufReader::new(serve.stdout.take().expect("it is piped"));
+    let line = stdout.lines().next_line().await.expect("it is readable");
+    assert!(line.is_some_and(|line| line.contains("gRPC on 127.0.0.1:")));
 }
 
 async fn serve_to_its_end(folder: &DataFolder, path: &str) -> Output {

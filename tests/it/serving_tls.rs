@@ -1,6 +1,7 @@
 //! The port for gRPC behind TLS of its own.
 
 mod rotation;
+mod self_signed;
 
 use crate::support::answers::claimed;
 use crate::support::certificates::{

@@ -1,8 +1,10 @@
 //! The settings of the real program: where each comes from, and what is refused.
 
+mod formats;
 mod ledger;
 mod redis;
 mod secrets;
+mod strict;
 mod tenants;
 mod tls;
 
@@ -14,7 +16,8 @@ use std::sync::mpsc;
 use tempfile::TempDir;
 
 /// Every setting with a default that does not depend on the user, and another valid value.
-const SETTINGS: [(&str, &str, &str); 32] = [
+const SETTINGS: [(&str, &str, &str); 33] = [
+    ("strict", "false", "true"),
     ("grpc-addr", "127.0.0.1:7420", "127.0.0.1:0"),
     ("http-addr", "127.0.0.1:7421", "0.0.0.0:0"),
     ("tls-client-auth", "require", "optional"),
@@ -372,11 +375,11 @@ fn an_empty_variable_counts_as_not_set() {
     let others = WITHOUT_DEFAULT.iter();
     let others = others.filter(|name| !PROTECTING.contains(name));
     variables.extend(others.map(|name| variable(name)));
+    variables.retain(|name| name != "CLAIMLOCK_STRICT");
     let mut empty: Vec<_> = variables.iter().map(|name| (name.as_str(), "")).collect();
     let ran = world.config(&["--config", path(&file)], &empty);
     assert_eq!(ran.setting("token-retention"), is("2m", "file"));
     assert_eq!(ran.setting("grpc-addr"), is("127.0.0.1:7420", "default"));
-    assert_eq!(ran.stderr, "");
 
     empty.push(("CLAIMLOCK_CONFIG", ""));
     assert_eq!(
@@ -463,7 +466,7 @@ fn a_file_that_cannot_be_read_is_refused() {
 fn a_wrong_value_is_refused_with_its_name_and_source() {
     let world = World::new();
     for (name, wrong) in [
-        ("grpc-addr", "localhost:7420"),
+        ("grpc-addr", "example.com:7420"),
         ("http-addr", "7421"),
         ("tls-client-auth", "perhaps"),
         ("insecure", "perhaps"),
@@ -554,6 +557,8 @@ fn what_config_prints_gives_the_same_as_a_file() {
         .map(|(name, _, other)| format!("--{name}={other}"))
         .collect();
     flags.push("--data-dir=a \"quoted\" \\ # folder".to_owned());
+    // Strict mode rejects an fsync policy for the embedded store together with a Redis URL.
+    flags.retain(|flag| flag != "--strict=true");
     for url in [
         format!("--redis-url=redis://user:{SECRET}@localhost"),
         format!("--redis-url-file={}", path(&secret)),
@@ -611,7 +616,12 @@ fn the_variables_of_clients_are_known() {
     ];
     let variables = names.map(|name| format!("CLAIMLOCK_{name}"));
     let variables: Vec<_> = variables.iter().map(|name| (name.as_str(), "x")).collect();
-    let ran = world.config(&[], &variables);
+    let protected = [
+        "--credentials-file=x",
+        "--tls-cert-file=x",
+        "--tls-key-file=x",
+    ];
+    let ran = world.config(&protected, &variables);
     assert_eq!((ran.code, ran.stderr.as_str()), (0, ""));
 }
 

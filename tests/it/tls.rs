@@ -14,6 +14,21 @@ pub async fn redis_with_tls(certificates: &TempDir) -> RedisServer {
     redis_that_asks(certificates, "no").await
 }
 
+/// The output of `openssl req -x509`, as `server.pem`, `server.key` and `ca.pem`.
+pub fn self_signed(arguments: &str) -> TempDir {
+    let dir = TempDir::new().expect("a temporary directory");
+    let line = format!(
+        "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout server.key \
+         -out server.pem {arguments}"
+    );
+    let mut openssl = std::process::Command::new("openssl");
+    let output = openssl.args(line.split(' ')).current_dir(&dir).output();
+    let output = output.expect("openssl is on PATH");
+    assert!(output.status.success(), "{output:?}");
+    fs::copy(dir.path().join("server.pem"), dir.path().join("ca.pem")).expect("it is writable");
+    dir
+}
+
 /// The same with what it does about certificates of clients.
 async fn redis_that_asks(certificates: &TempDir, clients: &str) -> RedisServer {
     let file = |name: &str| certificates.path().join(name).display().to_string();
@@ -96,6 +111,24 @@ async fn a_redis_with_an_authority_of_its_own_that_asks_for_certificates_is_serv
         (channels.len() == 1).then_some(())
     })
     .await;
+}
+
+#[tokio::test]
+async fn a_self_signed_redis_certificate_is_its_own_ca_for_its_own_host() {
+    let (ours, other) = (
+        self_signed("-subj /CN=127.0.0.1"),
+        self_signed("-subj /CN=other"),
+    );
+    let redis = redis_with_tls(&ours).await;
+    let program = serve(&redis.tls_url(), &authority(ours.path())).await;
+    program.is_ready().await;
+    claimed(program.coordination().await.claim(claim("k", "a")).await);
+
+    let program = serve(&redis.tls_url(), &authority(other.path())).await;
+    assert_unavailable_because(&program, "self-signed and trusted").await;
+    let redis = redis_with_tls(&other).await;
+    let program = serve(&redis.tls_url(), &authority(other.path())).await;
+    assert_unavailable_because(&program, "host name").await;
 }
 
 #[tokio::test]

@@ -59,6 +59,13 @@ def test_a_credential_that_is_renewed_in_its_file_goes_with_the_calls_from_then_
     assert credential.metadata == _bearer("third")
 
 
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
+def test_a_credential_file_can_have_a_byte_order_mark(tmp_path: Path, encoding: str) -> None:
+    path = tmp_path / "credential"
+    path.write_bytes("\ufefftoken\r\n\r\n".encode(encoding))
+    assert ChannelConfig(Settings(credential_file=str(path))).credential.metadata == _bearer("token")
+
+
 def _bearer(credential: str) -> tuple[tuple[str, str], ...]:
     return (("authorization", f"Bearer {credential}"),)
 

@@ -2,8 +2,11 @@
 
 use crate::channels::Channels;
 use crate::credential::CallMetadata;
+use crate::internal::tls::{ServerVerifier, explain};
+use crate::internal::{pem, text_file};
 use crate::keep_alive::KeepAlive;
 use crate::pipeline::Pipeline;
+use std::error::Error as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +34,8 @@ pub struct Settings {
     /// A file containing the bearer token, such as a mounted secret. Reloaded when it changes.
     /// Mutually exclusive with `credential`.
     pub credential_file: Option<PathBuf>,
-    /// PEM-encoded CA certificates to trust instead of the system's.
+    /// PEM-encoded CA certificates to trust instead of the system's. A server's self-signed
+    /// certificate can be its own CA.
     pub ca_pem: Option<Vec<u8>>,
     /// The client's certificate and its key in PEM, for mutual TLS.
     pub identity_pem: Option<(Vec<u8>, Vec<u8>)>,
@@ -70,7 +74,7 @@ pub enum BadSettings {
     )]
     Endpoint(String),
     /// A certificate, private key or CA certificate could not be loaded.
-    #[error("invalid TLS certificate or key: {0}")]
+    #[error("invalid TLS certificate or key: {}", explain(.0.source().unwrap_or(.0)))]
     Tls(#[source] tonic::transport::Error),
     /// The named setting contains characters, such as line breaks, that a header cannot carry.
     #[error("the {0} contains characters that are not allowed in a header")]
@@ -210,14 +214,20 @@ fn endpoint(settings: &Settings) -> Result<Endpoint, BadSettings> {
     if !is_tls {
         return Ok(endpoint);
     }
-    let mut tls = match &settings.ca_pem {
-        Some(pem) => ClientTlsConfig::new().ca_certificate(Certificate::from_pem(pem)),
-        None => ClientTlsConfig::new().with_native_roots(),
-    };
+    let mut tls = ClientTlsConfig::new();
     if let Some((certificate, key)) = &settings.identity_pem {
+        let [certificate, key] = [certificate, key].map(|pem| text_file::decode(pem));
         tls = tls.identity(Identity::from_pem(certificate, key));
     }
-    endpoint.tls_config(tls).map_err(BadSettings::Tls)
+    let endpoint = match settings.ca_pem.as_deref().map(text_file::decode) {
+        None => endpoint.tls_config(tls.with_native_roots()),
+        Some(ca) => match pem::certificates(&ca).and_then(ServerVerifier::new) {
+            Ok(verifier) => endpoint.tls_config_with_verifier(tls, verifier),
+            // Only tonic can construct the error. Without one, it trusts no server.
+            Err(_) => endpoint.tls_config(tls.ca_certificate(Certificate::from_pem(ca))),
+        },
+    };
+    endpoint.map_err(BadSettings::Tls)
 }
 
 pub(crate) fn metadata_value(

@@ -1,6 +1,7 @@
 //! Per-request metadata: the bearer token, optionally reloaded from a file, and `traceparent`.
 
 use crate::client::{BadSettings, metadata_value};
+use crate::internal::text_file;
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
@@ -108,7 +109,7 @@ impl CachedToken {
 }
 
 fn read(path: &PathBuf) -> Result<Value, BadSettings> {
-    let text = std::fs::read_to_string(path)
+    let text = text_file::read_to_string(path)
         .map_err(|error| BadSettings::CredentialFile(path.clone(), error))?;
     match text.trim() {
         "" => Err(BadSettings::CredentialFile(
@@ -152,7 +153,7 @@ mod tests {
         assert!(!source.is_rotated_since(used));
         write("");
         assert!(!source.is_rotated_since(used), "it is being replaced");
-        write("second\n");
+        write("\u{feff}second\r\n\r\n");
         assert!(source.is_rotated_since(used));
         assert_eq!(sent(&source), "Bearer second");
         write("third\n");

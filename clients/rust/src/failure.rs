@@ -253,10 +253,7 @@ fn with_causes(status: &Status) -> String {
     if text.contains("InvalidContentType") {
         text.push_str(": endpoint does not use TLS; use http://");
     }
-    if text.contains("invalid peer certificate") {
-        text.push_str("; check the host name and the trusted CA certificates");
-    }
-    text
+    crate::internal::tls::explain(text)
 }
 
 #[cfg(test)]

@@ -56,6 +56,8 @@ mod connection;
 mod credential;
 mod failure;
 mod idempotent;
+#[doc(hidden)]
+pub mod internal;
 #[cfg(feature = "json")]
 pub mod json;
 mod keep_alive;

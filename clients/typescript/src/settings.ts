@@ -1,6 +1,6 @@
-import { readFileSync } from "node:fs";
 import { ClaimlockError } from "./errors.js";
 import { Credential } from "./transport/credential.js";
+import { readTextFile } from "./util/text-file.js";
 
 /** Client connection settings. */
 export interface Settings {
@@ -149,7 +149,7 @@ function read(file: string | undefined): Buffer | undefined {
     return undefined;
   }
   try {
-    return readFileSync(file);
+    return Buffer.from(readTextFile(file));
   } catch (cause) {
     throw settingsError(`cannot read ${file}`, cause);
   }

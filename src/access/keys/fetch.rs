@@ -1,6 +1,8 @@
 //! Fetches a JWKS over HTTPS.
 
 use super::Remote;
+use crate::text_file;
+use claimlock_client::internal::{pem, tls::ServerVerifier};
 use http::{Request, StatusCode, header};
 use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper::body::Bytes;
@@ -8,9 +10,7 @@ use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::{ClientConfig, RootCertStore};
+use rustls::ClientConfig;
 use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -67,7 +67,8 @@ impl FetchConfig {
                 let config = ClientConfig::builder_with_provider(Arc::new(provider))
                     .with_safe_default_protocol_versions()
                     .map_err(|error| FetchError::Broken(error.to_string()))?
-                    .with_root_certificates(load_ca_file(path)?)
+                    .dangerous()
+                    .with_custom_certificate_verifier(load_ca_file(path)?)
                     .with_no_client_auth();
                 builder.with_tls_config(config)
             }
@@ -86,21 +87,14 @@ fn file_error(path: &Path, why: impl ToString) -> FetchError {
     }
 }
 
-fn load_ca_file(path: &Path) -> Result<RootCertStore, FetchError> {
-    let bad = |error| file_error(path, error);
-    let mut roots = RootCertStore::empty();
-    for certificate in CertificateDer::pem_file_iter(path).map_err(bad)? {
-        let added = roots.add(certificate.map_err(bad)?);
-        added.map_err(|error| file_error(path, error))?;
-    }
-    match roots.is_empty() {
-        true => Err(file_error(path, "no PEM certificate found")),
-        false => Ok(roots),
-    }
+fn load_ca_file(path: &Path) -> Result<Arc<ServerVerifier>, FetchError> {
+    let text = text_file::read(path).map_err(|error| file_error(path, error))?;
+    let verifier = pem::certificates(&text).and_then(ServerVerifier::new);
+    verifier.map_err(|problem| file_error(path, problem))
 }
 
 fn token(path: &Path) -> Result<header::HeaderValue, FetchError> {
-    let token = std::fs::read_to_string(path).map_err(|error| file_error(path, error))?;
+    let token = text_file::read_to_string(path).map_err(|error| file_error(path, error))?;
     let value = header::HeaderValue::try_from(format!("Bearer {}", token.trim()));
     let mut value = value.map_err(|_| file_error(path, "invalid bearer token"))?;
     value.set_sensitive(true);

@@ -1,13 +1,17 @@
 //! TLS for the gRPC port, with certificate reloading.
 
+mod client_verifier;
+
 use crate::access::{Contents, ReadError, WatchedFiles};
 use crate::domain::tls::TlsFiles;
 use crate::metrics::Metrics;
 use crate::rpc::graceful_shutdown::drain_aware_timeout;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
-use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
-use rustls::{InconsistentKeys, RootCertStore, ServerConfig};
+use claimlock_client::internal::pem;
+use claimlock_client::internal::tls::explain;
+use client_verifier::ClientVerifier;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::server::NoServerSessionStorage;
+use rustls::{InconsistentKeys, ServerConfig};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -119,12 +123,8 @@ impl Certificates {
         let bad_certificate =
             |why| TlsError::invalid_file("tls-cert-file", &files.certificate, why);
         let bad_key = |why| TlsError::invalid_file("tls-key-file", &files.key, why);
-        let chain = certificates(&contents[0]).map_err(bad_certificate)?;
-        let key = PrivateKeyDer::from_pem_slice(&contents[1]).map_err(|_| {
-            bad_key(
-                "no PEM private key found (password-protected keys are not supported)".to_owned(),
-            )
-        })?;
+        let chain = pem::certificates(&contents[0]).map_err(bad_certificate)?;
+        let key = pem::private_key(&contents[1]).map_err(bad_key)?;
         let period = CertificateValidity::of(&chain[0]);
 
         let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -135,19 +135,9 @@ impl Certificates {
             Some(clients) => {
                 let bad =
                     |why| TlsError::invalid_file("tls-client-ca-file", &clients.authorities, why);
-                let mut roots = RootCertStore::empty();
-                for authority in certificates(&contents[2]).map_err(bad)? {
-                    roots
-                        .add(authority)
-                        .map_err(|error| bad(error.to_string()))?;
-                }
-                let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), provider);
-                let verifier = match clients.required {
-                    true => verifier,
-                    false => verifier.allow_unauthenticated(),
-                };
-                let verifier = verifier.build().map_err(|error| bad(error.to_string()))?;
-                config.with_client_cert_verifier(verifier)
+                let verifier = pem::certificates(&contents[2])
+                    .and_then(|trusted| ClientVerifier::new(trusted, clients.required, provider));
+                config.with_client_cert_verifier(Arc::new(verifier.map_err(bad)?))
             }
         };
         let mut config = config
@@ -159,7 +149,7 @@ impl Certificates {
                         "private key does not match the certificate in {certificate}"
                     ))
                 }
-                rustls::Error::InvalidCertificate(why) => bad_certificate(why.to_string()),
+                rustls::Error::InvalidCertificate(why) => bad_certificate(explain(why)),
                 other => bad_key(other.to_string()),
             })?;
         config.alpn_protocols = vec![b"h2".to_vec()];
@@ -181,14 +171,6 @@ impl Certificates {
             metrics.certificate_expires(period.validity.not_after.to_unix_duration());
         }
         self.config
-    }
-}
-
-fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-    match found {
-        Ok(found) if found.is_empty() => Err("no PEM certificate found".to_owned()),
-        found => found.map_err(|error| error.to_string()),
     }
 }
 
@@ -234,7 +216,7 @@ impl Tls {
         let Some(stream) = drain_aware_timeout(handshake, limits, drain).await else {
             return Err(io::ErrorKind::TimedOut.into());
         };
-        let stream = stream?;
+        let stream = stream.map_err(|error| io::Error::new(error.kind(), explain(&error)))?;
         let peer_chain = stream.get_ref().1.peer_certificates();
         let certificate = peer_chain.and_then(|chain| chain.first()).cloned();
         Ok((Box::new(stream), certificate))

@@ -4,10 +4,10 @@ use super::{Probe, QueryError, Unreachable};
 use crate::domain::redis_endpoint::Discovery;
 use crate::store::commands::Hello;
 use crate::store::connector::Connector;
+use crate::store::connector::MultiplexedConnection;
 use crate::store::topology::slots::{self, SlotRange, slot_of};
 use crate::store::topology::{cluster, sentinel};
 use futures_util::future::join_all;
-use redis::aio::MultiplexedConnection;
 use redis::{ConnectionAddr, RedisResult};
 use std::time::Duration;
 

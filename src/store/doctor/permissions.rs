@@ -193,7 +193,7 @@ impl Probe {
     /// Checks SUBSCRIBE, which needs a dedicated connection.
     async fn may_subscribe(&self) -> Option<MissingPermission> {
         let subscribing = async {
-            let mut connection = self.connector.client()?.get_async_pubsub().await?;
+            let mut connection = self.connector.pubsub().await?;
             connection
                 .subscribe(keys::channel(&InstanceId::new()))
                 .await

@@ -18,15 +18,16 @@ use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 use tokio::time::{self, Instant};
 
-use super::EmbeddedError;
 use super::data_dir::{DataDir, failed_at, write_pid};
+use super::{EmbeddedError, aof};
+use crate::text_file;
 
 const LOG: &str = "redis.log";
 const MAX_LOG_BYTES: u64 = 1 << 20;
 const LOG_TAIL: u64 = 2 << 10;
 const LOG_TAIL_LINES: usize = 8;
 
-/// Records which executable last used the data directory.
+/// Records which executable last loaded the data.
 const LAST_PROGRAM_FILE: &str = "server";
 /// Reserves disk space for the final AOF flush at shutdown.
 const RESERVE_FILE: &str = "reserve";
@@ -46,9 +47,10 @@ const SIGKILL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Finds the server executable. Prefers the one last used in `dir`, because Redis and Valkey data
 /// files are not fully compatible, then Valkey, then Redis.
 pub(super) fn find_program(search_path: &OsStr, dir: &Path) -> Option<PathBuf> {
-    let used_last = fs::read_to_string(dir.join(LAST_PROGRAM_FILE)).ok();
+    let used_last = text_file::read_to_string(dir.join(LAST_PROGRAM_FILE)).ok();
     used_last
         .as_deref()
+        .map(str::trim)
         .into_iter()
         .chain(["valkey-server", "redis-server"])
         .map(|name| which::which_in_global(name, Some(search_path)))
@@ -101,7 +103,7 @@ impl Launcher {
         }
     }
 
-    pub(super) fn log_path(&self) -> PathBuf {
+    fn log_path(&self) -> PathBuf {
         self.dir.path().join(LOG)
     }
 
@@ -141,8 +143,9 @@ impl Launcher {
         }
     }
 
-    /// Waits until the server has loaded its data and responds.
-    pub(super) async fn wait_ready(&self) {
+    /// Waits until the server has loaded its data and responds. Then records the executable, unless
+    /// the server was adopted and may be a different one.
+    pub(super) async fn wait_ready(&self, is_spawned: bool) {
         loop {
             let result: RedisResult<()> = async {
                 let mut connection = self.connect(PING_TIMEOUT).await?;
@@ -150,12 +153,40 @@ impl Launcher {
             }
             .await;
             match result {
-                Ok(()) => return,
+                Ok(()) => break,
                 // LOADING does not count as ready: the file may still turn out to be unreadable.
-                Err(error) if error.code().is_some_and(|code| code != "LOADING") => return,
+                Err(error) if error.code().is_some_and(|code| code != "LOADING") => break,
                 Err(_) => time::sleep(POLL_INTERVAL).await,
             }
         }
+        let marker = self.dir.path().join(LAST_PROGRAM_FILE);
+        let name = self.program.file_name().unwrap_or_default().as_bytes();
+        if is_spawned && !fs::read(&marker).is_ok_and(|recorded| recorded == name) {
+            // On failure, the next startup uses the default search order.
+            let _ = fs::write(marker, name);
+        }
+    }
+
+    /// The error for a server that exited before it was ready.
+    pub(super) fn startup_error(&self, Exit { status, log_tail }: Exit) -> EmbeddedError {
+        let dir = self.dir.path();
+        let Some(writer) = aof::incompatible_writer(dir, &log_tail) else {
+            return EmbeddedError::Ended {
+                status,
+                log: self.log_path(),
+                log_tail,
+            };
+        };
+        failed_at(dir)(io::Error::new(
+            io::ErrorKind::InvalidData,
+            format!(
+                "its data was written by {writer}, in a format that {} cannot read; put {writer} \
+                 or later on PATH. If both Redis and Valkey are installed, write the name of the \
+                 executable to {}",
+                self.program.display(),
+                dir.join(LAST_PROGRAM_FILE).display(),
+            ),
+        ))
     }
 
     /// Waits until all acknowledged writes are in the AOF; returns `false` on timeout. On a full
@@ -291,12 +322,15 @@ impl Launcher {
     }
 
     fn spawn(&self, lock: File) -> Result<Process, EmbeddedError> {
+        aof::remove_trailing_zeros(self.dir.path()).map_err(failed_at(self.dir.path()))?;
         let log_path = self.log_path();
         let (output, log) = LogSegment::begin(&log_path).map_err(failed_at(&log_path))?;
         let mut record = lock.try_clone().map_err(failed_at(self.dir.path()))?;
         let errors = output.try_clone().map_err(failed_at(&log_path))?;
         let child = Command::new(&self.program)
             .args(self.arguments())
+            // Redis 8 exits if the environment names a locale that is not installed.
+            .env("LC_ALL", "C")
             .stdin(Stdio::from(lock))
             .stdout(Stdio::from(output))
             .stderr(Stdio::from(errors))
@@ -308,10 +342,6 @@ impl Launcher {
                 source,
             })?;
         self.reserve_disk_space();
-        if let Some(name) = self.program.file_name() {
-            // On failure, the next startup uses the default search order.
-            let _ = fs::write(self.dir.path().join(LAST_PROGRAM_FILE), name.as_bytes());
-        }
         if let Some(pid) = child.id() {
             // Only needed to replace a hung server.
             if let Err(error) = write_pid(&mut record, pid) {
@@ -353,6 +383,10 @@ impl Launcher {
 }
 
 impl Process {
+    pub(super) fn is_spawned(&self) -> bool {
+        matches!(self, Self::Started { .. })
+    }
+
     /// Waits for the server to exit. Cancel-safe.
     pub(super) async fn wait_for_exit(&mut self) -> Exit {
         match self {

@@ -4,7 +4,7 @@ use super::signals::Signals;
 use crate::domain::clock::Clock;
 use crate::store::commands::{self, Hello, info_field, query_all};
 use crate::store::connector::Connector;
-use redis::aio::MultiplexedConnection;
+use crate::store::connector::MultiplexedConnection;
 use redis::{ConnectionAddr, RedisResult, Script, Value};
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};

@@ -104,8 +104,8 @@ fn a_wrong_url_in_a_file_is_refused_without_its_text() {
     let world = World::new();
     for (text, said) in [
         (format!("http://user:{SECRET}@localhost"), "http"),
-        (format!("redis://user:{SECRET}@localhost\n\n"), "%0A"),
-        (SECRET.to_owned(), "%40"),
+        (format!("redis://user:{SECRET}@localhost\nx"), "%0A"),
+        (SECRET.to_owned(), "no scheme"),
         ("\n".to_owned(), "empty"),
     ] {
         let file = world.write("url", &text);
@@ -117,6 +117,21 @@ fn a_wrong_url_in_a_file_is_refused_without_its_text() {
         );
         assert!(refusal.contains("CLAIMLOCK_REDIS_URL_FILE"), "{refusal}");
         ran.shows_no_secret();
+    }
+}
+
+#[test]
+fn redaction_leaves_the_example_in_an_error_intact() {
+    let world = World::new();
+    for (url, example) in [
+        ("127.0.0.1:6379", "redis://host:6379, or rediss://"),
+        (
+            "redis://host:port",
+            "redis://user:password@host:6379, with / ? # @ %",
+        ),
+    ] {
+        let ran = world.config(&[], &[("CLAIMLOCK_REDIS_URL", url)]);
+        ran.refusal_names(&["CLAIMLOCK_REDIS_URL", example]);
     }
 }
 

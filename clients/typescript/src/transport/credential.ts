@@ -1,4 +1,4 @@
-import { readFileSync } from "node:fs";
+import { readTextFile } from "../util/text-file.js";
 import { now } from "../util/time.js";
 
 /** Reads are synchronous: the file is assumed to be small and local, like a mounted secret. */
@@ -38,7 +38,7 @@ export class Credential {
     }
     let value: string;
     try {
-      value = readFileSync(this.#file, "utf8").trim();
+      value = readTextFile(this.#file).trim();
     } catch {
       return;
     }

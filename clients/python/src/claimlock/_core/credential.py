@@ -8,6 +8,7 @@ from pathlib import Path
 
 from ..errors import BadSettings
 from ..settings import Settings
+from . import text_file
 
 # In seconds. A blocking read is acceptable because the file is small and local, such as a mounted secret.
 _RELOAD_INTERVAL = 1.0
@@ -53,7 +54,7 @@ class Credential:
 
 def _read(path: Path) -> str:
     try:
-        text = path.read_bytes().decode("ascii", "replace").strip()
+        text = text_file.read(path).strip()
     except OSError as error:
         raise BadSettings(f"cannot read credential_file {str(path)!r}: {error.strerror}") from error
     return check_header("credential", text) or ""

@@ -21,7 +21,7 @@ from google.protobuf.message import Message
 from ..errors import BadSettings
 from ..settings import Settings
 from ..v1 import coordination_pb2 as pb
-from . import failure, stream, trace
+from . import failure, stream, text_file, trace
 from .credential import Credential, check_header
 from .forks import grpc
 from .stream import Stream, post
@@ -118,7 +118,7 @@ def _read(what: str, path: str | None) -> bytes | None:
     if path is None:
         return None
     try:
-        return Path(path).read_bytes()
+        return text_file.read(path).encode()
     except OSError as error:
         raise BadSettings(f"cannot read {what} {path!r}: {error.strerror}") from error
 

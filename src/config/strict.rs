@@ -1,0 +1,128 @@
+//! Finds configurations that start, but probably without a store or protection that was intended.
+//! They cause a warning, or an error with `--strict`.
+
+use super::setting::{Setting, Topic, variable};
+use super::sources::{RawValues, Sources};
+use super::{Fsync, LoadedSettings, Origin, Settings, SettingsError, Warning, environment, schema};
+
+pub(super) const TOPIC: Topic = Topic {
+    heading: "Safety",
+    settings: &[STRICT],
+};
+
+pub(super) const STRICT: Setting = Setting::switch(
+    "strict",
+    "Refuse to serve with an unsafe configuration, such as an empty CLAIMLOCK_REDIS_URL or a Redis \
+     that can evict keys, instead of warning. Recommended for production",
+)
+.security_critical();
+
+const EMPTY_REDIS_URL: &str = "is empty, so this instance uses its own embedded store, and \
+    several instances would grant the same lock; set or remove the variable";
+const EMPTY_LEDGER_URL: &str =
+    "is empty, so claims are not stored in a ledger; set or remove the variable";
+const EMPTY: &str = "is empty, so a less safe default applies; set or remove the variable";
+const NO_REDIS: &str = "is ignored without redis-url, so this instance uses its own embedded store";
+const NO_LEDGER: &str = "is ignored without ledger-url, so claims are not stored in a ledger";
+const NOT_EMBEDDED: &str = "is ignored with redis-url; set appendfsync on that Redis instead";
+const NO_AUTHENTICATION: &str = "is a client setting, and this server has no authentication; \
+    set CLAIMLOCK_CREDENTIALS_FILE or remove the variable";
+const NO_TLS: &str = "is a client setting, and this server has no TLS; \
+    set CLAIMLOCK_TLS_CERT_FILE or remove the variable";
+
+const UNSAFE: [&str; 9] = [
+    EMPTY_REDIS_URL,
+    EMPTY_LEDGER_URL,
+    EMPTY,
+    NO_REDIS,
+    NO_LEDGER,
+    NOT_EMBEDDED,
+    NO_AUTHENTICATION,
+    NO_TLS,
+    // A misspelt variable has the same effect as an empty one.
+    environment::UNKNOWN,
+];
+
+pub(super) fn warnings(flags: &RawValues, sources: &Sources, settings: &Settings) -> Vec<Warning> {
+    let is_set = |name: &str| {
+        let mut all = schema::settings(schema::SERVER);
+        flags.contains_key(name)
+            || all.any(|setting| setting.name == name && sources.origin(setting) != Origin::Default)
+    };
+    let value = |name: &str| std::env::var_os(variable(name));
+    let set = |names: &[&str]| -> Vec<String> {
+        let names = names.iter().filter(|name| is_set(name));
+        names.map(|name| (*name).to_owned()).collect()
+    };
+    let empty = |names: &[&str]| -> Vec<String> {
+        let is_empty = |name| !is_set(name) && value(name).is_some_and(|text| text.is_empty());
+        let names = names.iter().filter(|name| is_empty(name));
+        names.map(|name| variable(name)).collect()
+    };
+    let exported = |names: &[&str]| -> Vec<String> {
+        let has_value = |name| value(name).is_some_and(|text| !text.is_empty());
+        let names = names.iter().filter(|name| has_value(name));
+        names.map(|name| variable(name)).collect()
+    };
+
+    let mut warnings = Vec::new();
+    let mut warn = |about: Vec<String>, advice| {
+        if !about.is_empty() {
+            warnings.push(Warning { about, advice });
+        }
+    };
+    warn(empty(&["config"]), EMPTY);
+    if let Some(url) = &settings.redis_url {
+        if url.endpoint().replica_acks == 0 {
+            warn(empty(&["redis-replica-acks"]), EMPTY);
+        }
+        if settings.embedded_fsync == Fsync::Always {
+            warn(set(&["embedded-fsync"]), NOT_EMBEDDED);
+        }
+    } else {
+        warn(empty(&["redis-url", "redis-url-file"]), EMPTY_REDIS_URL);
+        warn(empty(&["data-dir", "embedded-fsync"]), EMPTY);
+        let login = ["redis-user", "redis-password", "redis-password-file"];
+        warn(set(&login), NO_REDIS);
+    }
+    if settings.ledger.url.is_none() {
+        warn(empty(&["ledger-url", "ledger-url-file"]), EMPTY_LEDGER_URL);
+        warn(set(&["ledger-password", "ledger-password-file"]), NO_LEDGER);
+    }
+    if settings.credentials_file.is_none() {
+        let credentials = ["credential", "credential-file"];
+        warn(exported(&credentials), NO_AUTHENTICATION);
+    }
+    if settings.tls.is_none() {
+        let files = ["ca-file", "client-cert-file", "client-key-file"];
+        warn(exported(&files), NO_TLS);
+    }
+    warnings
+}
+
+impl Warning {
+    /// Whether `--strict` makes it an error.
+    pub(crate) fn is_unsafe(&self) -> bool {
+        UNSAFE.contains(&self.advice)
+    }
+
+    /// Whether it reports a client variable, which a command that is also a client does use.
+    pub(super) fn is_about_client_variable(&self) -> bool {
+        [NO_AUTHENTICATION, NO_TLS].contains(&self.advice)
+    }
+}
+
+impl LoadedSettings {
+    /// Fails if `--strict` is set and the configuration is unsafe.
+    pub(crate) fn enforce_strict(&self) -> Result<(), SettingsError> {
+        let problems = self.warnings.iter().filter(|warning| warning.is_unsafe());
+        let problems: Vec<_> = problems.map(Warning::to_string).collect();
+        if !self.settings.strict || problems.is_empty() {
+            return Ok(());
+        }
+        Err(SettingsError::new(format!(
+            "unsafe configuration refused by --strict: {}",
+            problems.join(". ")
+        )))
+    }
+}

@@ -1,0 +1,67 @@
+//! Opens TLS streams to Redis. The driver's own TLS does not accept a custom certificate verifier.
+
+use super::ConnectOptions;
+use crate::text_file;
+use claimlock_client::internal::pem;
+use claimlock_client::internal::tls::ServerVerifier;
+use futures_util::future::select_ok;
+use rustls::ClientConfig;
+use rustls::pki_types::ServerName;
+use std::fmt::Display;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use tokio::net::{TcpStream, lookup_host};
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+
+/// Tries all addresses of `host` concurrently, as the driver does.
+pub(super) async fn connect(
+    options: &ConnectOptions,
+    host: &str,
+    port: u16,
+) -> io::Result<TlsStream<TcpStream>> {
+    let connector = TlsConnector::from(Arc::new(config(options)?));
+    let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+    let mut attempts = Vec::new();
+    for address in lookup_host((host, port)).await? {
+        attempts.push(Box::pin(TcpStream::connect(address)));
+    }
+    if attempts.is_empty() {
+        return Err(io::Error::other("failed to lookup address: none found"));
+    }
+    let (stream, _) = select_ok(attempts).await?;
+    connector.connect(name, stream).await
+}
+
+fn config(options: &ConnectOptions) -> io::Result<ClientConfig> {
+    let verifier = match &options.ca_file {
+        Some(path) => load(path, |text| ServerVerifier::new(pem::certificates(text)?))?,
+        None => ServerVerifier::new(rustls_native_certs::load_native_certs().certs)
+            .map_err(|_| io::Error::other("the system trust store is empty; set redis-ca-file"))?,
+    };
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let config = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .map_err(io::Error::other)?
+        .dangerous()
+        .with_custom_certificate_verifier(verifier);
+    let Some((certificate, key)) = &options.identity_files else {
+        return Ok(config.with_no_client_auth());
+    };
+    let chain = load(certificate, pem::certificates)?;
+    let config = config.with_client_auth_cert(chain, load(key, pem::private_key)?);
+    config.map_err(|error| {
+        let cause = claimlock_client::internal::tls::explain(error);
+        io::Error::other(format!("redis-cert-file and redis-key-file: {cause}"))
+    })
+}
+
+fn load<T>(path: &Path, parse: impl Fn(&[u8]) -> Result<T, String>) -> io::Result<T> {
+    let text = text_file::read(path).map_err(|error| unreadable(path, error))?;
+    parse(&text).map_err(|problem| unreadable(path, problem))
+}
+
+pub(super) fn unreadable(path: &Path, cause: impl Display) -> io::Error {
+    io::Error::other(format!("cannot read {}: {cause}", path.display()))
+}

@@ -1,0 +1,90 @@
+//! A self-signed certificate that is given as its own CA.
+
+use super::{file, health, is_refused, is_refused_for_its_certificate};
+use crate::support::certificates::speaking_tls;
+use crate::support::redis::RedisServer;
+use crate::support::service::Service;
+use crate::tls::self_signed;
+use claimlock::domain::tls::ClientCertificates;
+use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair, date_time_ymd};
+use std::fs;
+use tempfile::TempDir;
+
+const ADDRESS: &str = "-subj /CN=test -addext subjectAltName=IP:127.0.0.1";
+
+/// Like [`self_signed`], for any validity period.
+fn valid_between(first_year: i32, last_year: i32) -> TempDir {
+    let mut params = CertificateParams::new(["127.0.0.1".to_owned()]).expect("a name");
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.not_before = date_time_ymd(first_year, 1, 1);
+    params.not_after = date_time_ymd(last_year, 1, 1);
+    let key = KeyPair::generate().expect("a key");
+    let certificate = params.self_signed(&key).expect("a certificate").pem();
+    let dir = TempDir::new().expect("a temporary directory");
+    for (name, pem) in [
+        ("ca.pem", &certificate),
+        ("server.pem", &certificate),
+        ("server.key", &key.serialize_pem()),
+    ] {
+        fs::write(dir.path().join(name), pem).expect("it is writable");
+    }
+    dir
+}
+
+#[tokio::test]
+async fn the_cli_accepts_it_only_if_it_is_trusted_valid_and_names_the_host() {
+    let redis = RedisServer::start().await;
+    let other = self_signed(ADDRESS);
+    let other_name = "-subj /CN=127.0.0.1 -addext subjectAltName=DNS:other.example";
+    let client_only = format!("{ADDRESS} -addext extendedKeyUsage=clientAuth");
+    for (files, problem) in [
+        (self_signed(ADDRESS), None),
+        (self_signed("-subj /CN=127.0.0.1"), None),
+        (self_signed("-subj /CN=other"), Some("no subjectAltName")),
+        (self_signed(other_name), Some("not valid for name")),
+        (self_signed(&client_only), Some("InvalidPurpose")),
+        (valid_between(2019, 2020), Some("expired")),
+        (valid_between(2200, 2201), Some("not valid yet")),
+    ] {
+        let service = Service::with(&redis, speaking_tls(files.path(), None)).await;
+        let ran = health("https", service.grpc, files.path(), &[]).await;
+        if let Some(problem) = problem {
+            is_refused(&ran, problem);
+            continue;
+        }
+        assert_eq!(ran.code, 0, "{ran:?}");
+        let untrusted = health("https", service.grpc, other.path(), &[]).await;
+        is_refused(&untrusted, "self-signed and trusted");
+    }
+}
+
+#[tokio::test]
+async fn the_server_accepts_it_from_a_client_only_if_it_is_trusted_and_valid() {
+    let redis = RedisServer::start().await;
+    let (server, worker) = (self_signed(ADDRESS), self_signed("-subj /CN=worker"));
+    let (untrusted, expired) = (self_signed("-subj /CN=worker"), valid_between(2019, 2020));
+    let authorities = server.path().join("clients.pem");
+    let trusted = [&worker, &expired].map(|dir| fs::read(dir.path().join("ca.pem")).unwrap());
+    fs::write(&authorities, trusted.concat()).expect("it is writable");
+    let clients = ClientCertificates {
+        authorities,
+        required: true,
+    };
+    let service = Service::with(&redis, speaking_tls(server.path(), Some(clients))).await;
+    let connect = async |certificate: &TempDir, key: &TempDir| {
+        let flags = [
+            "--client-cert-file",
+            &file(certificate.path(), "server.pem"),
+            "--client-key-file",
+            &file(key.path(), "server.key"),
+        ];
+        health("https", service.grpc, server.path(), &flags).await
+    };
+    let accepted = connect(&worker, &worker).await;
+    assert_eq!(accepted.code, 0, "{accepted:?}");
+    is_refused_for_its_certificate(&connect(&untrusted, &untrusted).await);
+    is_refused_for_its_certificate(&connect(&expired, &expired).await);
+    let mismatched = connect(&worker, &untrusted).await;
+    assert_eq!(mismatched.code, 2);
+    assert!(mismatched.stderr.contains("not match"), "{mismatched:?}");
+}
