@@ -7,6 +7,7 @@ pub mod audit;
 pub mod claim;
 pub mod clock;
 pub mod clock_skew;
+pub(crate) mod connection_string;
 pub mod duration;
 pub mod encryption;
 pub mod failure;

@@ -152,7 +152,7 @@ impl Ledger {
 
     /// A handle for checking and migrating the schema.
     pub fn schema(&self) -> Schema {
-        Schema::of(self.0.connector.clone(), self.0.settings.timeout)
+        Schema::of(self.0.connector.clone())
     }
 
     /// The request timeout.

@@ -15,7 +15,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 pub(super) fn settings(settings: &Settings, limits: &Limits) -> Option<LedgerSettings> {
     let access = &settings.ledger;
     Some(LedgerSettings {
-        url: access.url.as_ref()?.expose().to_owned(),
+        url: access.url.as_ref()?.expose_with_defaults(),
         password: access.password.clone(),
         connections: access.connections,
         timeout: access.timeout,

@@ -1,12 +1,15 @@
 //! Settings of the PostgreSQL ledger.
 
+mod defaults;
+
 use std::fmt;
 use std::time::Duration;
 
-use super::SettingsError;
-use super::redis_url::{HIDDEN, hide_passwords};
+use super::redis_url::HIDDEN;
 use super::setting::{Setting, Topic};
 use super::sources::Sources;
+use super::{Origin, SettingsError, Warning};
+use crate::domain::connection_string::{self, ConnectionString};
 
 pub(super) const TOPIC: Topic = Topic {
     heading: "Ledger",
@@ -24,8 +27,8 @@ pub(super) const TOPIC: Topic = Topic {
 const URL: Setting = Setting::new(
     "ledger-url",
     "URL",
-    "PostgreSQL database that is the source of truth for claims: postgres://USER@HOST/DATABASE, \
-     with libpq parameters such as sslmode. Its password is redacted in all output",
+    "PostgreSQL database that is the source of truth for claims: postgres://USER@HOST/DATABASE \
+     or key=value pairs, as for psql. PG* variables supply omitted parameters. Its password is redacted in all output",
 )
 .if_unset("no ledger");
 
@@ -45,7 +48,8 @@ const PASSWORD: Setting = Setting::new(
 const PASSWORD_FILE: Setting = Setting::new(
     "ledger-password-file",
     "PATH",
-    "File that contains the PostgreSQL password, instead of CLAIMLOCK_LEDGER_PASSWORD",
+    "File that contains the PostgreSQL password, instead of CLAIMLOCK_LEDGER_PASSWORD. Re-read \
+     for each connection",
 );
 
 const CONNECTIONS: Setting = Setting::new(
@@ -72,15 +76,63 @@ const NO_MIGRATE: Setting = Setting::switch(
 );
 
 pub(super) fn read(sources: &mut Sources) -> Result<LedgerAccess, SettingsError> {
+    let mut url = sources.url(&URL, &URL_FILE, LedgerUrl::parse)?;
+    let password = sources.secret(&PASSWORD, &PASSWORD_FILE)?;
+    if let Some(url) = &mut url {
+        let variable = |name: &str| std::env::var_os(name)?.into_string().ok();
+        url.variables = defaults::apply(&mut url.parameters, variable)
+            .map_err(|problem| SettingsError::new(format!("{}: {problem}", URL.name)))?;
+        if !url.variables.is_empty() {
+            let names = Err(url.variables.join(", "));
+            sources.record(
+                "variables that complete ledger-url",
+                names,
+                Origin::Environment,
+            );
+        }
+        if let Some(path) = password.as_ref().and_then(|secret| secret.path.as_deref()) {
+            url.parameters.set(connection_string::PASSWORD_FILE, path);
+        }
+    }
     Ok(LedgerAccess {
-        url: sources.url(&URL, &URL_FILE, LedgerUrl::parse)?,
-        password: sources
-            .secret(&PASSWORD, &PASSWORD_FILE)?
-            .map(|secret| secret.text),
+        url,
+        password: password.map(|secret| secret.text),
         connections: sources.count(&CONNECTIONS)?,
         timeout: sources.duration(&TIMEOUT)?,
         may_migrate: !sources.switch(&NO_MIGRATE)?,
     })
+}
+
+/// Warns if variables redirect a connection string that names its host. They may be meant for
+/// another program, and another database has none of the claims.
+pub(super) fn warning(access: &LedgerAccess) -> Option<Warning> {
+    let url = access.url.as_ref()?;
+    let about: Vec<String> = ["PGSERVICE", "PGHOSTADDR", "PGPORT", "PGDATABASE"]
+        .into_iter()
+        .filter(|name| url.variables.contains(name))
+        .map(str::to_owned)
+        .collect();
+    (url.names_host && !about.is_empty()).then_some(Warning {
+        about,
+        advice: "affects which database is the ledger; set the value in ledger-url, or unset the \
+                 variable",
+    })
+}
+
+/// Redacts the rest of a line from the password of a `key=value` connection string. Quoting and
+/// escaping make the end of the value unreliable in arbitrary text.
+pub(super) fn hide_key_value_password(line: &str) -> String {
+    for (at, name) in line.match_indices("password") {
+        let (before, after) = (&line[..at], &line[at + name.len()..]);
+        let before = before.strip_suffix("ssl").unwrap_or(before);
+        if (before.is_empty() || before.ends_with([' ', '\t', '\'', '"']))
+            && after.trim_start().starts_with('=')
+        {
+            let end = &line[line.trim_end_matches('\n').len()..];
+            return format!("{}{name}={HIDDEN}{end}", &line[..at]);
+        }
+    }
+    line.to_owned()
 }
 
 /// Connection settings of the ledger.
@@ -109,49 +161,57 @@ impl fmt::Debug for LedgerAccess {
     }
 }
 
-/// A PostgreSQL URL: `postgres://user@host/database`, with optional libpq parameters.
+/// A PostgreSQL connection string: `postgres://user@host/database`, or libpq's `key=value` pairs.
 ///
 /// `Debug` and `Display` hide the password; only [`LedgerUrl::expose`] shows it.
 #[derive(Clone, PartialEq, Eq)]
-pub struct LedgerUrl(String);
+pub struct LedgerUrl {
+    text: String,
+    /// Includes the defaults from the environment.
+    parameters: ConnectionString,
+    /// The `PG*` variables that supplied a default.
+    variables: Vec<&'static str>,
+    /// Whether `text` has a host.
+    names_host: bool,
+}
 
 impl LedgerUrl {
-    /// Checks the scheme and rejects whitespace. The driver validates the rest.
+    /// Checks the syntax and the parameter names. The ledger validates the values.
     ///
     /// # Errors
     ///
-    /// If the URL is invalid. The error omits it, since its password cannot be redacted reliably.
+    /// If the text is invalid. The error omits it, since its password cannot be redacted reliably.
     pub fn parse(text: &str) -> Result<Self, String> {
-        if text.contains(|c: char| c.is_whitespace() || c.is_control()) {
-            return Err("contains a space or a line break; encode it as %20 or %0A".into());
-        }
-        if !["postgres://", "postgresql://"]
-            .iter()
-            .any(|scheme| text.starts_with(scheme))
-        {
-            return Err(
-                "does not start with postgres://; expected postgres://user@host/database".into(),
-            );
-        }
-        Ok(Self(text.to_owned()))
+        let parameters = ConnectionString::parse(text)?;
+        Ok(Self {
+            text: text.to_owned(),
+            names_host: parameters.get("host").is_some(),
+            parameters,
+            variables: Vec::new(),
+        })
     }
 
-    /// The URL with its password. Pass it only to the driver.
+    /// The connection string as written, with its password.
     #[must_use]
     pub fn expose(&self) -> &str {
-        &self.0
+        &self.text
+    }
+
+    /// A URL with the password and the defaults from the environment. Pass it only to the ledger.
+    pub(crate) fn expose_with_defaults(&self) -> String {
+        self.parameters.to_url()
     }
 
     /// Whether the password is the `***` that `claimlock config` prints in place of one.
     #[must_use]
     pub fn is_redacted(&self) -> bool {
-        self.0.contains(&format!(":{HIDDEN}@")) || self.0.contains(&format!("password={HIDDEN}"))
+        self.parameters.is("password", HIDDEN) && self.text.contains(HIDDEN)
     }
 }
 
 impl fmt::Display for LedgerUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&hide_passwords(&self.0))
+        f.write_str(&self.parameters.redact(&self.text, HIDDEN))
     }
 }
 
@@ -181,6 +241,20 @@ mod tests {
                 "postgres://u@h/d?password=***",
             ),
             ("postgres://u:se@cret@h/d", "postgres://u:***@h/d"),
+            ("postgres://u:se?c/ret@h/d", "postgres://u:***@h/d"),
+            ("postgres://h:1/d?user=a@b", "postgres://h:1/d?user=a@b"),
+            (
+                "postgres://h?pass%77ord=se'c@ret&port=1",
+                "postgres://h?pass%77ord=***&port=1",
+            ),
+            (
+                r"host=h password = 'se \' cret' port=1",
+                "host=h password = *** port=1",
+            ),
+            (
+                "password=se&cret\nsslpassword=secret",
+                "password=*** sslpassword=***",
+            ),
         ] {
             let url = LedgerUrl::parse(text).expect("it is one");
             assert_eq!(url.expose(), text);
@@ -189,21 +263,8 @@ mod tests {
                 format!("{shown} LedgerUrl({shown})")
             );
             let printed = LedgerUrl::parse(shown).expect("what is printed is a URL");
-            assert_eq!(printed.is_redacted(), text.contains("se"), "{text}");
+            assert_eq!(printed.is_redacted(), text != shown, "{text}");
             assert!(!url.is_redacted());
-        }
-    }
-
-    #[test]
-    fn what_is_no_url_is_refused_without_being_repeated() {
-        for text in [
-            "secret",
-            "user:secret@host/db",
-            "redis://h",
-            "postgres://u:sec ret@h",
-        ] {
-            let error = LedgerUrl::parse(text).expect_err(text);
-            assert!(!error.contains("sec"), "{error}");
         }
     }
 }

@@ -152,7 +152,7 @@ impl fmt::Debug for RedisUrl {
 #[must_use]
 pub fn hide_passwords(text: &str) -> String {
     text.split_inclusive('\n')
-        .map(|line| hide_user_info(&hide_query(line)))
+        .map(|line| hide_user_info(&hide_query(&super::ledger::hide_key_value_password(line))))
         .collect()
 }
 

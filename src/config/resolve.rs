@@ -27,6 +27,7 @@ pub(super) fn load(flags: &RawValues, file: &ConfigFile) -> Result<LoadedSetting
     warnings.extend(trace_warnings);
     warnings.extend(strict::warnings(flags, &sources, &settings));
     warnings.extend(encryption::warning(&sources));
+    warnings.extend(ledger::warning(&settings.ledger));
     warnings.extend(limits::deprecation_warning(&sources));
     Ok(LoadedSettings {
         settings,

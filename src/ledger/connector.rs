@@ -1,182 +1,331 @@
-//! Parses the ledger URL with libpq semantics and opens connections.
+//! Opens connections to the first suitable host of the ledger's connection string.
+//!
+//! The driver can iterate over hosts too, but its timeout covers only the TCP handshake, which the
+//! kernel completes even for a frozen server.
+
+mod credentials;
+mod error;
+mod options;
 
 use super::LedgerSettings;
-use super::tls::{self, Tls, TlsError};
+use super::tls::{self, Mode, Tls};
+use crate::domain::connection_string::ConnectionString;
+use credentials::{CredentialSource, Credentials};
+pub use error::BadLedgerUrl;
+pub(super) use error::ConnectError;
 use futures_util::stream;
 use futures_util::{StreamExt as _, pin_mut};
+use options::Host;
+use rand::seq::SliceRandom as _;
+use rustls::pki_types::ServerName;
+use std::collections::HashMap;
 use std::fmt;
-use std::path::PathBuf;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, Once};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::JoinHandle;
-use tokio_postgres::config::{Host, SslMode};
+use tokio::time::{Instant, timeout, timeout_at};
+use tokio_postgres::config::{SslMode, SslNegotiation};
 use tokio_postgres::error::SqlState;
-use tokio_postgres::{AsyncMessage, Client, Config, Connection, Error, NoTls};
-
-/// The ledger URL is invalid. The message omits the URL, which may contain a password.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct BadLedgerUrl(String);
-
-impl From<TlsError> for BadLedgerUrl {
-    fn from(error: TlsError) -> Self {
-        Self(error.to_string())
-    }
-}
-
-/// The TLS parameters of the URL.
-const MODE: &str = "sslmode";
-const ROOTS: &str = "sslrootcert";
-const CERTIFICATE: &str = "sslcert";
-const KEY: &str = "sslkey";
-
-/// Idle time before TCP keepalive probes start, to detect a dead server without traffic.
-const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
+use tokio_postgres::{AsyncMessage, Client, Config, Connection};
 
 /// Minimum TCP connect timeout. Short because a dropped SYN is only retransmitted after a second.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time allowed for the handshake. Generous because a retry starts over, so a busy server might
 /// never finish one.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The TCP connect timeout per host, given the request timeout.
+/// How long an address that timed out is tried last, so that not every connection waits for it.
+const DEMOTION: Duration = Duration::from_secs(60);
+
+/// The default TCP connect timeout, given the request timeout.
 pub(super) fn connect_timeout(timeout: Duration) -> Duration {
     CONNECT_TIMEOUT.max(timeout / 2)
 }
 
-/// The timeout of one connection attempt across all hosts.
-pub(super) fn attempt_timeout(timeout: Duration, connector: &Connector) -> Duration {
-    connect_timeout(timeout) * connector.hosts() + HANDSHAKE_TIMEOUT
+/// The `target_session_attrs` parameter.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Target {
+    Any,
+    Primary,
+    ReadWrite,
+}
+
+/// One address of a host.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct Address {
+    /// An index into `Connector::hosts`.
+    host: usize,
+    /// `None` for a Unix socket.
+    ip: Option<IpAddr>,
 }
 
 /// Opens connections to PostgreSQL.
-#[derive(Clone)]
 pub(super) struct Connector {
-    pub(super) config: Config,
-    pub(super) tls: Tls,
-    /// The plaintext fallback for `sslmode=prefer`.
-    pub(super) without_tls: Option<Box<Config>>,
-}
-
-impl Connector {
-    pub(super) fn of(settings: &LedgerSettings) -> Result<Self, BadLedgerUrl> {
-        let connect_timeout = connect_timeout(settings.timeout);
-        Self::parse(&settings.url, settings.password.as_deref(), connect_timeout)
-    }
-
-    /// Parses a URL. `password` overrides the one in it.
-    fn parse(
-        url: &str,
-        password: Option<&str>,
-        connect_timeout: Duration,
-    ) -> Result<Self, BadLedgerUrl> {
-        let (url, tls_settings) = split_tls_parameters(url)?;
-        let mut config: Config = url
-            .parse()
-            .map_err(|_| bad("malformed PostgreSQL URL or unknown parameter"))?;
-        if config.get_hosts().is_empty() && config.get_hostaddrs().is_empty() {
-            return Err(bad("missing host"));
-        }
-        if config.get_user().is_none() {
-            return Err(bad("missing user"));
-        }
-        if let Some(password) = password {
-            config.password(password);
-        }
-        if config.get_application_name().is_none() {
-            config.application_name("claimlock");
-        }
-        config.keepalives_idle(KEEPALIVE_IDLE);
-        config.connect_timeout(connect_timeout);
-
-        // Like libpq, ignore sslmode for Unix sockets.
-        let sockets_only = config
-            .get_hosts()
-            .iter()
-            .all(|host| matches!(host, Host::Unix(_)));
-        let mode = if sockets_only && config.get_hostaddrs().is_empty() {
-            tls::Mode::Disable
-        } else {
-            tls_settings.mode
-        };
-        config.ssl_mode(match mode {
-            tls::Mode::Disable => SslMode::Disable,
-            tls::Mode::Prefer => SslMode::Prefer,
-            tls::Mode::Require | tls::Mode::VerifyCa | tls::Mode::VerifyFull => SslMode::Require,
-        });
-        let without_tls = (mode == tls::Mode::Prefer).then(|| {
-            let mut plain = config.clone();
-            plain.ssl_mode(SslMode::Disable);
-            Box::new(plain)
-        });
-        Ok(Self {
-            tls: Tls::new(&tls::Settings {
-                mode,
-                ..tls_settings
-            })?,
-            config,
-            without_tls,
-        })
-    }
-
-    /// Opens a connection. Server notices are passed to `notice`.
-    pub(super) async fn connect(
-        &self,
-        notice: impl Fn(String) + Send + 'static,
-    ) -> Result<Connected, Error> {
-        match self.config.connect(self.tls.connector()).await {
-            Ok((client, connection)) => Ok(Connected {
-                client,
-                driver: drive(connection, notice),
-                with_tls: true,
-            }),
-            Err(error) => match &self.without_tls {
-                // Fall back to plaintext, like libpq.
-                Some(plain) if should_retry_without_tls(&error) => {
-                    let (client, connection) = plain.connect(NoTls).await?;
-                    Ok(Connected {
-                        client,
-                        driver: drive(connection, notice),
-                        with_tls: false,
-                    })
-                }
-                _ => Err(error),
-            },
-        }
-    }
-
-    /// The number of hosts to try.
-    pub(super) fn hosts(&self) -> u32 {
-        let hosts = self.config.get_hosts().len();
-        let addresses = self.config.get_hostaddrs().len();
-        u32::try_from(hosts.max(addresses)).unwrap_or(u32::MAX)
-    }
-
-    /// The name of the database.
-    pub(super) fn database(&self) -> String {
-        let named = self
-            .config
-            .get_dbname()
-            .or_else(|| self.config.get_user())
-            .unwrap_or_default();
-        named.to_owned()
-    }
-}
-
-impl fmt::Debug for Connector {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The driver's `Debug` output redacts the password.
-        f.debug_struct("Connector")
-            .field("config", &self.config)
-            .finish_non_exhaustive()
-    }
+    /// Without host, password and TLS mode.
+    config: Config,
+    hosts: Vec<Host>,
+    shuffles: bool,
+    target: Target,
+    tls_mode: Mode,
+    credentials: Arc<CredentialSource>,
+    /// The time allowed for each address.
+    timeout: Duration,
+    /// Addresses that are tried last, and until when.
+    demoted: Mutex<HashMap<Address, Instant>>,
+    plaintext_warning: Once,
 }
 
 /// A client and its I/O task, which exits when the connection closes.
 pub(super) struct Connected {
     pub(super) client: Client,
     pub(super) driver: JoinHandle<()>,
-    /// Whether TLS was tried.
-    pub(super) with_tls: bool,
+    /// For cancel requests. The driver ignores it if the connection is in plaintext.
+    pub(super) tls: Tls,
+}
+
+impl Connector {
+    pub(super) fn of(settings: &LedgerSettings) -> Result<Self, BadLedgerUrl> {
+        let parameters = ConnectionString::parse(&settings.url).map_err(BadLedgerUrl)?;
+        parameters.check().map_err(BadLedgerUrl)?;
+        if parameters.get("service").is_some() {
+            let problem = "service is supported only in the ledger-url setting";
+            return Err(BadLedgerUrl(problem.to_owned()));
+        }
+        let hosts = options::hosts(&parameters).map_err(BadLedgerUrl)?;
+        let tls = tls::Settings::of(&parameters, !hosts.iter().all(Host::is_socket))?;
+
+        let mut config = options::driver_config(&parameters).map_err(BadLedgerUrl)?;
+        let timeout = options::seconds(&parameters, "connect_timeout");
+        let tcp_timeout = connect_timeout(settings.timeout);
+        config.connect_timeout(timeout.unwrap_or(tcp_timeout));
+        if tls.is_direct {
+            config.ssl_negotiation(SslNegotiation::Direct);
+        }
+
+        let target = parameters.get("target_session_attrs");
+        let target = match target.map(str::to_ascii_lowercase).as_deref() {
+            Some("primary") => Target::Primary,
+            Some("read-write") => Target::ReadWrite,
+            // Otherwise a pause of the primary would fill the pool with connections to a standby.
+            None if hosts.len() > 1 => Target::ReadWrite,
+            _ => Target::Any,
+        };
+        let password = settings.password.as_deref();
+        Ok(Self {
+            config,
+            hosts,
+            shuffles: parameters.is("load_balance_hosts", "random"),
+            target,
+            tls_mode: tls.mode,
+            credentials: Arc::new(CredentialSource::new(&parameters, password, tls)?),
+            timeout: timeout.unwrap_or(tcp_timeout + HANDSHAKE_TIMEOUT),
+            demoted: Mutex::default(),
+            plaintext_warning: Once::new(),
+        })
+    }
+
+    /// The time allowed for connecting to one address.
+    pub(super) fn timeout(&self) -> Duration {
+        self.timeout
+    }
+
+    /// The name of the database.
+    pub(super) fn database(&self) -> String {
+        self.config.get_dbname().unwrap_or_default().to_owned()
+    }
+
+    /// Opens a connection. Server notices are passed to `notice`.
+    pub(super) async fn connect(
+        &self,
+        notice: impl Fn(String) + Clone + Send + Sync + 'static,
+    ) -> Result<Connected, ConnectError> {
+        self.connect_within(self.timeout, notice).await
+    }
+
+    /// Like [`Self::connect`], with `limit` as the time allowed for each address.
+    pub(super) async fn connect_within(
+        &self,
+        limit: Duration,
+        notice: impl Fn(String) + Clone + Send + Sync + 'static,
+    ) -> Result<Connected, ConnectError> {
+        let credentials = self.credentials.load().await;
+        let mut errors = Vec::new();
+        let mut demoted = Vec::new();
+        for host in self.in_order((0..self.hosts.len()).collect()) {
+            let resolved = timeout(limit, self.resolve(host)).await;
+            let addresses = (resolved.unwrap_or(Err(ConnectError::Timeout)))
+                .map_err(|error| errors.push(error))
+                .unwrap_or_default();
+            for address in addresses {
+                if self.is_demoted(address) {
+                    demoted.push(address);
+                    continue;
+                }
+                match self.attempt(address, &credentials, limit, &notice).await {
+                    Ok(connected) => return Ok(connected),
+                    Err(error) => errors.push(error),
+                }
+            }
+        }
+        for address in demoted {
+            match self.attempt(address, &credentials, limit, &notice).await {
+                Ok(connected) => return Ok(connected),
+                Err(error) => errors.push(error),
+            }
+        }
+        let error = errors.into_iter().max_by_key(ConnectError::is_rejection);
+        Err(error.unwrap_or_else(|| ConnectError::Lookup(std::io::ErrorKind::NotFound.into())))
+    }
+
+    fn in_order<T>(&self, mut candidates: Vec<T>) -> Vec<T> {
+        if self.shuffles {
+            candidates.shuffle(&mut rand::rng());
+        }
+        candidates
+    }
+
+    async fn resolve(&self, index: usize) -> Result<Vec<Address>, ConnectError> {
+        let host = &self.hosts[index];
+        let address = |ip| Address { host: index, ip };
+        if host.is_socket() || host.address.is_some() {
+            return Ok(vec![address(host.address)]);
+        }
+        let found = tokio::net::lookup_host((host.name.as_str(), host.port)).await;
+        let found = found.map_err(ConnectError::Lookup)?;
+        Ok(self.in_order(found.map(|found| address(Some(found.ip()))).collect()))
+    }
+
+    fn is_demoted(&self, address: Address) -> bool {
+        let mut demoted = self.demoted.lock().expect("mutex poisoned");
+        demoted.retain(|_, until| *until > Instant::now());
+        demoted.contains_key(&address)
+    }
+
+    /// Connects to one address and checks that the server is suitable.
+    async fn attempt(
+        &self,
+        address: Address,
+        credentials: &Credentials,
+        limit: Duration,
+        notice: &(impl Fn(String) + Clone + Send + Sync + 'static),
+    ) -> Result<Connected, ConnectError> {
+        let deadline = Instant::now() + limit;
+        let connecting = async {
+            let logging_in = timeout_at(deadline, self.log_in(address, credentials, notice));
+            let connected = logging_in.await.unwrap_or(Err(ConnectError::Timeout))?;
+            let checking = timeout_at(deadline, self.check_target(&connected.client));
+            let checked = checking.await.unwrap_or(Err(ConnectError::Timeout));
+            checked.inspect_err(|_| connected.driver.abort())?;
+            Ok(connected)
+        };
+        let result: Result<_, ConnectError> = connecting.await;
+        let mut demoted = self.demoted.lock().expect("mutex poisoned");
+        if result.as_ref().is_err_and(ConnectError::is_timeout) {
+            demoted.insert(address, Instant::now() + DEMOTION);
+        } else {
+            demoted.remove(&address);
+        }
+        result
+    }
+
+    /// Connects with or without TLS. Like libpq, `allow` and `prefer` then try the other way.
+    async fn log_in(
+        &self,
+        address: Address,
+        credentials: &Credentials,
+        notice: &(impl Fn(String) + Clone + Send + Sync + 'static),
+    ) -> Result<Connected, ConnectError> {
+        let config = self.config_for(address, credentials);
+        let open = |mode| {
+            let mut config = config.clone();
+            config.ssl_mode(mode);
+            async move {
+                let (client, connection) = config.connect(credentials.tls.clone()).await?;
+                Ok::<_, ConnectError>(Connected {
+                    client,
+                    driver: drive(connection, notice.clone()),
+                    tls: credentials.tls.clone(),
+                })
+            }
+        };
+        let (first, second) = match self.tls_mode {
+            _ if address.ip.is_none() => (SslMode::Disable, None),
+            Mode::Disable => (SslMode::Disable, None),
+            Mode::Allow => (SslMode::Disable, Some(SslMode::Prefer)),
+            Mode::Prefer => (SslMode::Prefer, Some(SslMode::Disable)),
+            Mode::Require | Mode::VerifyCa | Mode::VerifyFull => (SslMode::Require, None),
+        };
+        match (open(first).await, second) {
+            (Err(ConnectError::Tls(cause)), Some(second)) => {
+                self.plaintext_warning.call_once(|| {
+                    tracing::warn!(
+                        cause,
+                        "ledger TLS failed; trying plaintext (sslmode=prefer)"
+                    );
+                });
+                open(second).await
+            }
+            (Err(ConnectError::Driver(error)), Some(second))
+                if error.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION) =>
+            {
+                open(second).await
+            }
+            (result, _) => result,
+        }
+    }
+
+    fn config_for(&self, address: Address, credentials: &Credentials) -> Config {
+        let host = &self.hosts[address.host];
+        let mut config = self.config.clone();
+        match address.ip {
+            None => config.host_path(&host.name),
+            // The driver cannot start TLS without a valid server name.
+            Some(ip) if ServerName::try_from(host.name.as_str()).is_err() => {
+                config.host(ip.to_string()).hostaddr(ip)
+            }
+            Some(ip) => config.host(&host.name).hostaddr(ip),
+        };
+        config.port(host.port);
+        // libpq's password file calls the default socket `localhost`.
+        let is_local = host.is_socket() && host.name == options::default_socket_directory();
+        if let Some(password) = credentials.password([
+            if is_local { "localhost" } else { &host.name },
+            &host.port.to_string(),
+            self.config.get_dbname().unwrap_or_default(),
+            self.config.get_user().unwrap_or_default(),
+        ]) {
+            config.password(password);
+        }
+        config
+    }
+
+    async fn check_target(&self, client: &Client) -> Result<(), ConnectError> {
+        const ROLE: &str = "SELECT pg_catalog.pg_is_in_recovery(), \
+                            pg_catalog.current_setting('transaction_read_only') = 'on'";
+
+        if self.target == Target::Any {
+            return Ok(());
+        }
+        for row in client.query_typed(ROLE, &[]).await? {
+            if row.try_get(0)? {
+                return Err(ConnectError::Unsuitable("a standby"));
+            }
+            if self.target == Target::ReadWrite && row.try_get(1)? {
+                return Err(ConnectError::Unsuitable("read-only"));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Debug for Connector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Connector")
+            .field("config", &self.config)
+            .field("hosts", &self.hosts)
+            .finish_non_exhaustive()
+    }
 }
 
 fn drive<S, T>(
@@ -200,51 +349,4 @@ where
             }
         }
     })
-}
-
-/// Whether the handshake failed or the server rejects TLS connections from this client.
-fn should_retry_without_tls(error: &Error) -> bool {
-    match error.code() {
-        Some(code) => *code == SqlState::INVALID_AUTHORIZATION_SPECIFICATION,
-        None => error.to_string().contains("TLS"),
-    }
-}
-
-fn bad(why: &str) -> BadLedgerUrl {
-    BadLedgerUrl(format!("{why}; expected postgres://user@host/database"))
-}
-
-/// Extracts the TLS parameters from the URL, because the driver supports fewer than libpq.
-fn split_tls_parameters(url: &str) -> Result<(String, tls::Settings), BadLedgerUrl> {
-    let (rest, query) = url.split_once('?').unwrap_or((url, ""));
-    let mut settings = tls::Settings::default();
-    let mut others = Vec::new();
-    for pair in query.split('&').filter(|pair| !pair.is_empty()) {
-        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-        let value = percent_encoding::percent_decode_str(value)
-            .decode_utf8()
-            .map_err(|_| bad("parameter is not valid UTF-8"))?
-            .into_owned();
-        match name {
-            MODE => {
-                settings.mode = tls::Mode::parse(&value).ok_or_else(|| {
-                    BadLedgerUrl(
-                        "unsupported sslmode; expected one of: disable, prefer, require, verify-ca, verify-full"
-                            .to_owned(),
-                    )
-                })?;
-            }
-            ROOTS if value == "system" => settings.roots = tls::Roots::System,
-            ROOTS => settings.roots = tls::Roots::File(PathBuf::from(value)),
-            CERTIFICATE => settings.certificate = Some(PathBuf::from(value)),
-            KEY => settings.key = Some(PathBuf::from(value)),
-            _ => others.push(pair),
-        }
-    }
-    let url = if others.is_empty() {
-        rest.to_owned()
-    } else {
-        format!("{rest}?{}", others.join("&"))
-    };
-    Ok((url, settings.with_libpq_semantics()))
 }

@@ -104,14 +104,8 @@ struct Probe {
 
 impl Probe {
     async fn connect(connector: &Connector, timeout: Duration) -> Result<Self, Unreachable> {
-        let connecting = connector.connect(|_| ());
-        match tokio::time::timeout(timeout * connector.hosts(), connecting).await {
-            Ok(connected) => Ok(Self {
-                client: connected?.client,
-                timeout,
-            }),
-            Err(_) => Err(Unreachable::NoAnswer),
-        }
+        let client = connector.connect_within(timeout, |_| ()).await?.client;
+        Ok(Self { client, timeout })
     }
 
     /// Runs a query and returns its first row.

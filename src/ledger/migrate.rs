@@ -4,7 +4,7 @@
 //! would stay on an arbitrary backend, and a lock on a second connection could exhaust the pool.
 
 use super::LedgerSettings;
-use super::connector::{BadLedgerUrl, Connected, Connector, attempt_timeout};
+use super::connector::{BadLedgerUrl, ConnectError, Connected, Connector};
 use super::error::describe;
 use super::migration::{self, Migration};
 use std::sync::{Arc, Mutex};
@@ -98,7 +98,6 @@ pub struct Migrated {
 #[derive(Clone, Debug)]
 pub struct Schema {
     connector: Arc<Connector>,
-    connect_timeout: Duration,
 }
 
 impl Schema {
@@ -109,14 +108,11 @@ impl Schema {
     /// Fails if the URL is invalid or refers to unusable TLS files.
     pub fn at(settings: &LedgerSettings) -> Result<Self, BadLedgerUrl> {
         let connector = Arc::new(Connector::of(settings)?);
-        Ok(Self::of(connector, settings.timeout))
+        Ok(Self::of(connector))
     }
 
-    pub(super) fn of(connector: Arc<Connector>, timeout: Duration) -> Self {
-        Self {
-            connect_timeout: attempt_timeout(timeout, &connector),
-            connector,
-        }
+    pub(super) fn of(connector: Arc<Connector>) -> Self {
+        Self { connector }
     }
 
     /// Applies pending migrations. Needs no DDL privileges if there are none.
@@ -194,12 +190,10 @@ impl Schema {
         let connecting = self.connector.connect(move |notice| {
             notices.lock().expect("mutex poisoned").push(notice);
         });
-        match tokio::time::timeout(self.connect_timeout, connecting).await {
-            Ok(connected) => connected.map_err(|error| MigrateError::from_driver(&error)),
-            Err(_) => Err(MigrateError::Away(
-                "timed out waiting for a response".to_owned(),
-            )),
-        }
+        connecting.await.map_err(|error| match error {
+            ConnectError::Driver(error) => MigrateError::from_driver(&error),
+            other => MigrateError::Away(other.to_string()),
+        })
     }
 }
 

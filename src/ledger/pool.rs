@@ -4,9 +4,10 @@
 //! the statement is cancelled and the connection discarded. It keeps its pool slot until then, so a
 //! slow server never gets more than the configured number of connections.
 
-use super::connector::{Connector, attempt_timeout, connect_timeout};
+use super::connector::{ConnectError, Connector, connect_timeout};
 use super::error::describe;
 use super::statement::{Parameter, Statement, StatementKind};
+use super::tls::Tls;
 use crate::domain::clock::Clock;
 use bb8_postgres::bb8::{ErrorSink, ManageConnection, Pool as Connections, PooledConnection};
 use futures_util::FutureExt;
@@ -31,8 +32,7 @@ pub(super) struct Connection {
     client: Client,
     /// The I/O task, which exits when the connection closes.
     driver: JoinHandle<()>,
-    connector: Arc<Connector>,
-    with_tls: bool,
+    tls: Tls,
     generation: u64,
     current: Arc<AtomicU64>,
     is_discarded: AtomicBool,
@@ -130,12 +130,7 @@ impl Connection {
     async fn cancel_running_query(&self, cancel_timeout: Duration) {
         let token = self.client.cancel_token();
         let cancelling = async {
-            let cancelled = if self.with_tls {
-                token.cancel_query(self.connector.tls.connector()).await
-            } else {
-                token.cancel_query(tokio_postgres::NoTls).await
-            };
-            if let Err(error) = cancelled {
+            if let Err(error) = token.cancel_query(self.tls.clone()).await {
                 tracing::debug!(error = describe(&error), "cannot cancel statement");
             }
             // Completes after all earlier statements.
@@ -173,7 +168,6 @@ impl Deref for Connection {
 pub(super) struct Manager {
     connector: Arc<Connector>,
     clock: Arc<Clock>,
-    attempt_timeout: Duration,
     generation: Arc<AtomicU64>,
     /// Cleared after the first prepared-statement error.
     use_prepared: Arc<AtomicBool>,
@@ -186,12 +180,16 @@ impl Manager {
             .connector
             .connect(|notice| tracing::debug!(notice, "postgresql notice"))
             .await?;
-        sample_clock(&connected.client, &self.clock).await?;
+        let sampling = sample_clock(&connected.client, &self.clock);
+        let Ok(sampled) = tokio::time::timeout(self.connector.timeout(), sampling).await else {
+            connected.driver.abort();
+            return Err(ConnectError::Timeout);
+        };
+        sampled?;
         Ok(Connection {
             client: connected.client,
             driver: connected.driver,
-            with_tls: connected.with_tls,
-            connector: self.connector.clone(),
+            tls: connected.tls,
             generation,
             current: self.generation.clone(),
             is_discarded: AtomicBool::new(false),
@@ -219,9 +217,7 @@ impl ManageConnection for Manager {
     type Error = ConnectError;
 
     async fn connect(&self) -> Result<Connection, ConnectError> {
-        tokio::time::timeout(self.attempt_timeout, self.open())
-            .await
-            .unwrap_or_else(|_| Err(ConnectError::Timeout))
+        self.open().await
     }
 
     async fn is_valid(&self, conn: &mut Connection) -> Result<(), ConnectError> {
@@ -235,16 +231,6 @@ impl ManageConnection for Manager {
     fn has_broken(&self, conn: &mut Connection) -> bool {
         conn.is_broken()
     }
-}
-
-#[derive(Debug, thiserror::Error)]
-pub(super) enum ConnectError {
-    #[error("{}", describe(.0))]
-    Driver(#[from] Error),
-    #[error("timed out waiting for a response")]
-    Timeout,
-    #[error("connection lost")]
-    Broken,
 }
 
 #[derive(Clone)]
@@ -264,7 +250,6 @@ impl Pool {
         timeout: Duration,
     ) -> Self {
         let last_error = LastError::default();
-        let attempt_timeout = attempt_timeout(timeout, &connector);
         let pool = Connections::builder()
             .max_size(connections)
             .min_idle(connections)
@@ -276,7 +261,6 @@ impl Pool {
             .build_unchecked(Manager {
                 connector,
                 clock,
-                attempt_timeout,
                 generation: Arc::default(),
                 use_prepared: Arc::new(AtomicBool::new(true)),
             });

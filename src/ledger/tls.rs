@@ -1,29 +1,32 @@
 //! TLS for PostgreSQL connections, with libpq's `sslmode` semantics.
 
-use rustls::client::WebPkiServerVerifier;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
-};
+mod verifier;
+
+use crate::domain::connection_string::ConnectionString;
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::pem::{self, PemObject as _};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::version::{TLS12, TLS13};
+use rustls::{AlertDescription, CertificateError, ClientConfig, SupportedProtocolVersion};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio_postgres_rustls::MakeRustlsConnect;
+use verifier::{Trust, Verifier};
 
 /// The TLS connector. Cheap to clone.
-pub(super) type Tls = MakeRustls;
+pub(super) type Tls = MakeRustlsConnect;
 
-/// `sslmode` of a URL.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// The `sslmode` parameter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Mode {
     /// No TLS.
     Disable,
+    /// Use TLS only if the server rejects plaintext.
+    Allow,
     /// Use TLS if the server supports it, without verification.
-    #[default]
     Prefer,
-    /// Require TLS. Verify the certificate only if a CA file is set.
+    /// Require TLS, without verification.
     Require,
     /// Verify that a trusted CA signed the server certificate.
     VerifyCa,
@@ -31,52 +34,27 @@ pub(super) enum Mode {
     VerifyFull,
 }
 
-impl Mode {
-    pub(super) fn parse(text: &str) -> Option<Self> {
-        Some(match text {
-            "disable" => Self::Disable,
-            "prefer" => Self::Prefer,
-            "require" => Self::Require,
-            "verify-ca" => Self::VerifyCa,
-            "verify-full" => Self::VerifyFull,
-            _ => return None,
-        })
-    }
-}
-
 /// The trusted CA certificates (`sslrootcert`).
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) enum Roots {
-    /// Not configured.
-    #[default]
-    None,
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Roots {
     /// The system trust store.
     System,
     /// A PEM file.
     File(PathBuf),
 }
 
-/// The TLS parameters of the URL.
-#[derive(Clone, Debug, Default)]
+/// The TLS parameters of a connection string.
+#[derive(Clone, Debug)]
 pub(super) struct Settings {
     pub(super) mode: Mode,
-    pub(super) roots: Roots,
-    pub(super) certificate: Option<PathBuf>,
-    pub(super) key: Option<PathBuf>,
-}
-
-impl Settings {
-    /// `require` with a CA file means `verify-ca`. The system trust store implies `verify-full`,
-    /// because anyone can get a certificate from a public CA (PostgreSQL manual, 34.19.1 and
-    /// `sslrootcert`).
-    pub(super) fn with_libpq_semantics(mut self) -> Self {
-        if self.roots == Roots::System {
-            self.mode = Mode::VerifyFull;
-        } else if self.mode == Mode::Require && self.roots != Roots::None {
-            self.mode = Mode::VerifyCa;
-        }
-        self
-    }
+    /// Whether the handshake starts without PostgreSQL's own negotiation.
+    pub(super) is_direct: bool,
+    /// `None` if the mode does not verify.
+    roots: Option<Roots>,
+    /// The client's certificate and key files.
+    identity: Option<(PathBuf, PathBuf)>,
+    versions: Vec<&'static SupportedProtocolVersion>,
+    sends_server_name: bool,
 }
 
 /// An invalid TLS configuration.
@@ -94,39 +72,126 @@ pub(super) enum TlsError {
     IncompleteIdentity,
     #[error("sslrootcert=system: no CA certificates in the system trust store: {0}")]
     NoSystemRoots(String),
+    #[error("ssl_min_protocol_version is higher than ssl_max_protocol_version")]
+    NoVersions,
+    #[error("sslnegotiation=direct needs sslmode=require, verify-ca or verify-full")]
+    DirectWithFallback,
     #[error("TLS setup failed: {0}")]
     Rustls(#[from] rustls::Error),
 }
 
-/// A rustls connector built from `Settings`.
-#[derive(Clone)]
-pub(super) struct MakeRustls(MakeRustlsConnect);
-
-impl MakeRustls {
-    pub(super) fn new(settings: &Settings) -> Result<Self, TlsError> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let config = ClientConfig::builder_with_provider(provider.clone())
-            .with_safe_default_protocol_versions()?
-            .dangerous()
-            .with_custom_certificate_verifier(verifier(settings, provider)?);
-        let config = match (&settings.certificate, &settings.key) {
-            (None, None) => config.with_no_client_auth(),
-            (Some(certificate), Some(key)) => {
-                let chain = certificates("sslcert", certificate)?;
-                let private = PrivateKeyDer::from_pem_file(key)
-                    .map_err(|error| file_error("sslkey", key, &error))?;
-                config
-                    .with_client_auth_cert(chain, private)
-                    .map_err(|error| file_error("sslkey", key, &error))?
-            }
+impl Settings {
+    /// Reads checked parameters. Like libpq, it ignores them unless a host `uses_tcp`.
+    pub(super) fn of(parameters: &ConnectionString, uses_tcp: bool) -> Result<Self, TlsError> {
+        let roots = parameters.get("sslrootcert").map(|roots| match roots {
+            "system" => Roots::System,
+            path => Roots::File(path.into()),
+        });
+        let written = parameters.get("sslmode").map(str::to_ascii_lowercase);
+        let mode = match (written.as_deref(), &roots) {
+            _ if !uses_tcp => Mode::Disable,
+            // Anyone can get a certificate from a public CA.
+            (_, Some(Roots::System)) => Mode::VerifyFull,
+            (Some("disable"), _) => Mode::Disable,
+            (Some("allow"), _) => Mode::Allow,
+            (Some("prefer") | None, _) => Mode::Prefer,
+            (Some("require"), None) => Mode::Require,
+            (Some("require" | "verify-ca"), Some(_)) => Mode::VerifyCa,
+            (Some("verify-ca"), None) => return Err(TlsError::MissingRoots("verify-ca")),
+            (Some(_), Some(_)) => Mode::VerifyFull,
+            (Some(_), None) => return Err(TlsError::MissingRoots("verify-full")),
+        };
+        let identity = match (parameters.get("sslcert"), parameters.get("sslkey")) {
+            _ if mode == Mode::Disable || parameters.is("sslcertmode", "disable") => None,
+            (None, None) => None,
+            (Some(certificate), Some(key)) => Some((certificate.into(), key.into())),
             _ => return Err(TlsError::IncompleteIdentity),
         };
-        Ok(Self(MakeRustlsConnect::new(config)))
+        let versions = match (
+            parameters.is("ssl_min_protocol_version", "TLSv1.3"),
+            parameters.is("ssl_max_protocol_version", "TLSv1.2"),
+        ) {
+            (false, false) => vec![&TLS13, &TLS12],
+            (true, false) => vec![&TLS13],
+            (false, true) => vec![&TLS12],
+            (true, true) => return Err(TlsError::NoVersions),
+        };
+        let is_direct = parameters.is("sslnegotiation", "direct");
+        if is_direct && matches!(mode, Mode::Allow | Mode::Prefer) {
+            return Err(TlsError::DirectWithFallback);
+        }
+        Ok(Self {
+            mode,
+            is_direct,
+            roots: roots.filter(|_| matches!(mode, Mode::VerifyCa | Mode::VerifyFull)),
+            identity,
+            versions,
+            sends_server_name: !parameters.is("sslsni", "0"),
+        })
     }
 
-    pub(super) fn connector(&self) -> MakeRustlsConnect {
-        self.0.clone()
+    /// Whether the connection string names files that can be rotated.
+    pub(super) fn has_files(&self) -> bool {
+        self.identity.is_some() || matches!(self.roots, Some(Roots::File(_)))
     }
+
+    /// Reads the certificates and builds a connector.
+    pub(super) fn load(&self) -> Result<Tls, TlsError> {
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let verifier = Verifier {
+            trust: self.roots.as_ref().map(trust).transpose()?,
+            checks_name: self.mode == Mode::VerifyFull,
+            algorithms: provider.signature_verification_algorithms,
+        };
+        let builder = ClientConfig::builder_with_provider(provider.clone())
+            .with_protocol_versions(&self.versions)?
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(verifier));
+        let mut config = match &self.identity {
+            None => builder.with_no_client_auth(),
+            Some((certificate, key)) => {
+                let identity = identity(certificate, key, &provider)?;
+                builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity)))
+            }
+        };
+        config.enable_sni = self.sends_server_name;
+        if self.is_direct {
+            config.alpn_protocols = vec![b"postgresql".to_vec()];
+        }
+        Ok(Tls::new(config))
+    }
+}
+
+/// Explains the TLS errors whose own text is only an identifier.
+pub(super) fn explain(error: &rustls::Error) -> Option<&'static str> {
+    use AlertDescription as Alert;
+    use rustls::Error::{AlertReceived, InvalidCertificate, PeerIncompatible};
+
+    Some(match error {
+        InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
+            "the server certificate is not signed by a CA in sslrootcert"
+        }
+        InvalidCertificate(
+            CertificateError::UnsupportedSignatureAlgorithmContext { .. }
+            | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. },
+        ) => "the server certificate uses an unsupported algorithm, such as SHA-1 or P-521",
+        AlertReceived(
+            Alert::UnknownCA
+            | Alert::BadCertificate
+            | Alert::UnsupportedCertificate
+            | Alert::CertificateExpired
+            | Alert::CertificateRevoked
+            | Alert::CertificateUnknown
+            | Alert::DecryptError,
+        ) => "the server rejected the client certificate in sslcert",
+        AlertReceived(Alert::CertificateRequired) => {
+            "the server requires a client certificate; set sslcert and sslkey"
+        }
+        AlertReceived(Alert::ProtocolVersion | Alert::HandshakeFailure) | PeerIncompatible(_) => {
+            "no TLS version, cipher or key type in common with the server"
+        }
+        _ => return None,
+    })
 }
 
 fn file_error(parameter: &'static str, path: &Path, error: &dyn std::fmt::Display) -> TlsError {
@@ -137,13 +202,18 @@ fn file_error(parameter: &'static str, path: &Path, error: &dyn std::fmt::Displa
     }
 }
 
+fn read(parameter: &'static str, path: &Path) -> Result<Vec<u8>, TlsError> {
+    let bytes = std::fs::read(path).map_err(|error| file_error(parameter, path, &error))?;
+    let text = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes);
+    Ok(text.to_vec())
+}
+
 fn certificates(
     parameter: &'static str,
     path: &Path,
 ) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let found: Result<Vec<_>, _> = CertificateDer::pem_file_iter(path)
-        .map_err(|error| file_error(parameter, path, &error))?
-        .collect();
+    let found: Result<Vec<_>, _> =
+        CertificateDer::pem_slice_iter(&read(parameter, path)?).collect();
     let found = found.map_err(|error| file_error(parameter, path, &error))?;
     if found.is_empty() {
         return Err(file_error(parameter, path, &"no certificate found"));
@@ -151,112 +221,44 @@ fn certificates(
     Ok(found)
 }
 
-fn verifier(
-    settings: &Settings,
-    provider: Arc<CryptoProvider>,
-) -> Result<Arc<dyn ServerCertVerifier>, TlsError> {
-    let trust = || trust(settings, provider.clone());
-    Ok(match settings.mode {
-        Mode::Disable | Mode::Prefer | Mode::Require => Arc::new(Verifier {
-            trust: None,
-            provider,
-        }),
-        Mode::VerifyCa => Arc::new(Verifier {
-            trust: Some(trust()?),
-            provider,
-        }),
-        Mode::VerifyFull => trust()?,
-    })
+/// Loads the client certificate and key. rustls's own check that they match rejects X.509 v1.
+fn identity(
+    certificate: &Path,
+    key: &Path,
+    provider: &CryptoProvider,
+) -> Result<CertifiedKey, TlsError> {
+    let invalid = |error: &dyn std::fmt::Display| file_error("sslkey", key, error);
+    let chain = certificates("sslcert", certificate)?;
+    let private = match PrivateKeyDer::from_pem_slice(&read("sslkey", key)?) {
+        Ok(private) => private,
+        Err(pem::Error::NoItemsFound) => {
+            return Err(invalid(
+                &"no unencrypted PEM key found; sslpassword is not supported",
+            ));
+        }
+        Err(error) => return Err(invalid(&error)),
+    };
+    let private = provider.key_provider.load_private_key(private);
+    let private = private.map_err(|error| invalid(&error))?;
+    if let (Some(of_key), Ok(certified)) = (private.public_key(), verifier::public_key(&chain[0]))
+        && of_key != certified
+    {
+        return Err(invalid(&"the key does not match sslcert"));
+    }
+    Ok(CertifiedKey::new(chain, private))
 }
 
-fn trust(
-    settings: &Settings,
-    provider: Arc<CryptoProvider>,
-) -> Result<Arc<WebPkiServerVerifier>, TlsError> {
-    let mut roots = RootCertStore::empty();
-    let path = match &settings.roots {
-        Roots::None if settings.mode == Mode::VerifyCa => {
-            return Err(TlsError::MissingRoots("verify-ca"));
-        }
-        Roots::None => return Err(TlsError::MissingRoots("verify-full")),
+fn trust(roots: &Roots) -> Result<Trust, TlsError> {
+    match roots {
         Roots::System => {
             let found = rustls_native_certs::load_native_certs();
             if found.certs.is_empty() {
                 let why = found.errors.first().map(ToString::to_string);
                 return Err(TlsError::NoSystemRoots(why.unwrap_or_default()));
             }
-            roots.add_parsable_certificates(found.certs);
-            None
+            Ok(Trust::public(found.certs))
         }
-        Roots::File(path) => {
-            for certificate in certificates("sslrootcert", path)? {
-                roots
-                    .add(certificate)
-                    .map_err(|error| file_error("sslrootcert", path, &error))?;
-            }
-            Some(path)
-        }
-    };
-    WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider)
-        .build()
-        .map_err(|error| match path {
-            Some(path) => file_error("sslrootcert", path, &error),
-            None => TlsError::NoSystemRoots(error.to_string()),
-        })
-}
-
-/// Ignores the host name. Verifies the chain if `trust` is set, and otherwise accepts any
-/// certificate.
-#[derive(Debug)]
-struct Verifier {
-    trust: Option<Arc<WebPkiServerVerifier>>,
-    provider: Arc<CryptoProvider>,
-}
-
-impl ServerCertVerifier for Verifier {
-    fn verify_server_cert(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        server_name: &ServerName<'_>,
-        ocsp_response: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        let Some(trust) = &self.trust else {
-            return Ok(ServerCertVerified::assertion());
-        };
-        // rustls checks the name last, so a name error implies a valid chain.
-        match trust.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now) {
-            Err(rustls::Error::InvalidCertificate(
-                CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
-            )) => Ok(ServerCertVerified::assertion()),
-            verified => verified,
-        }
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let known = &self.provider.signature_verification_algorithms;
-        verify_tls12_signature(message, certificate, signature, known)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        let known = &self.provider.signature_verification_algorithms;
-        verify_tls13_signature(message, certificate, signature, known)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.provider
-            .signature_verification_algorithms
-            .supported_schemes()
+        Roots::File(path) => Trust::private(certificates("sslrootcert", path)?)
+            .map_err(|error| file_error("sslrootcert", path, &error)),
     }
 }

@@ -1,5 +1,6 @@
 //! Classifies PostgreSQL connection failures.
 
+use super::super::connector::ConnectError;
 use super::super::error::describe;
 use std::error::Error as _;
 use std::io;
@@ -41,6 +42,19 @@ pub enum Unreachable {
     Otherwise(String),
 }
 
+impl From<ConnectError> for Unreachable {
+    fn from(error: ConnectError) -> Self {
+        match error {
+            ConnectError::Driver(error) => error.into(),
+            ConnectError::Tls(message) => Self::Tls(message),
+            ConnectError::Lookup(_) => Self::UnknownHost,
+            ConnectError::Unsuitable(_) => Self::Otherwise(error.to_string()),
+            ConnectError::Timeout => Self::NoAnswer,
+            ConnectError::Broken => Self::Closed,
+        }
+    }
+}
+
 impl From<Error> for Unreachable {
     fn from(error: Error) -> Self {
         let message = describe(&error);
@@ -58,9 +72,6 @@ impl From<Error> for Unreachable {
             return Self::Closed;
         }
         // The driver does not expose its error kinds, so match on the text.
-        if message.contains("TLS") {
-            return Self::Tls(message);
-        }
         if message.contains("password missing") {
             return Self::PasswordWanted;
         }
@@ -78,8 +89,6 @@ impl From<Error> for Unreachable {
                 | io::ErrorKind::BrokenPipe
                 | io::ErrorKind::UnexpectedEof,
             ) => Self::Closed,
-            // DNS failures have no `io::ErrorKind`.
-            _ if message.contains("lookup address") => Self::UnknownHost,
             // The driver could not parse the response.
             Some(io::ErrorKind::InvalidInput | io::ErrorKind::InvalidData) => Self::NotPostgres,
             // The stream ended mid-message.

@@ -1,5 +1,8 @@
 //! How the ledger is reached: with and without TLS, by which certificates and passwords.
 
+mod like_psql;
+mod reconnecting;
+
 use crate::support::certificates::certificates;
 use crate::support::postgres::{Database, Postgres, PostgresOptions, ledger_settings};
 use crate::support::program::claimlock;
@@ -95,20 +98,20 @@ async fn each_sslmode_means_what_it_means_to_libpq() {
         (
             "tls_only",
             "sslmode=require&sslrootcert=STRANGE/ca.pem",
-            "invalid peer certificate",
+            "not signed by a CA in sslrootcert",
         ),
         ("tls_only", "sslmode=verify-ca&sslrootcert=OWN/ca.pem", ""),
         (
             "tls_only",
             "sslmode=verify-ca&sslrootcert=STRANGE/ca.pem",
-            "invalid peer certificate",
+            "not signed by a CA in sslrootcert",
         ),
         ("tls_only", "sslmode=verify-ca", "sslrootcert"),
         ("tls_only", "sslmode=verify-full&sslrootcert=OWN/ca.pem", ""),
         (
             "tls_only",
             "sslmode=verify-full&sslrootcert=STRANGE/ca.pem",
-            "invalid peer certificate",
+            "not signed by a CA in sslrootcert",
         ),
         ("tls_only", "sslmode=verify-full", "sslrootcert"),
         (
@@ -133,7 +136,7 @@ async fn each_sslmode_means_what_it_means_to_libpq() {
         (
             "certified",
             "sslmode=require&sslcert=STRANGE/client.pem&sslkey=STRANGE/client.key",
-            "fatal alert",
+            "rejected the client certificate",
         ),
         (
             "certified",

@@ -12,6 +12,10 @@ fn the_password_of_the_ledger_is_not_printed_wherever_it_comes_from() {
     for (url, shown) in [
         (query, format!("{URL}?password=***")),
         (info, URL.replace("user@", "user:***@")),
+        (
+            format!("host=h password = a&{SECRET} user=u"),
+            "host=h password = *** user=u".to_owned(),
+        ),
     ] {
         let ran = world.config(&["--ledger-url", &url], &[]);
         assert_eq!(ran.setting("ledger-url"), is(&shown, "flag"));
@@ -94,6 +98,8 @@ fn a_url_of_the_ledgers_that_is_wrong_is_refused_without_its_text() {
         format!("mysql://user:{SECRET}@localhost/claims"),
         format!("user:{SECRET}@localhost/claims"),
         format!("postgres://user:{SECRET} @localhost/claims"),
+        format!("host=h password=a {SECRET}"),
+        format!("host=h user= password={SECRET}"),
         SECRET.to_owned(),
     ] {
         let file = world.write("url", &wrong);
@@ -139,4 +145,49 @@ fn the_help_of_migrate_lists_what_counts_there_alone() {
         let is_listed = ran.stdout.contains(&format!("\n      {name}"));
         assert_eq!(is_listed, counts, "{name} {}", ran.stdout);
     }
+}
+
+#[test]
+fn a_misplaced_key_value_string_is_reported_without_its_password() {
+    let world = World::new();
+    let text = format!("host=h password='a {SECRET}'");
+    for ran in [
+        world.config(&[&text], &[]),
+        world.config(&["--ledger-timeout", &text], &[]),
+        world.config_of_file(&format!("ledger-url = {text}")),
+    ] {
+        assert_eq!(ran.code, 2, "{}", ran.stdout);
+        ran.shows_no_secret();
+    }
+}
+
+#[test]
+fn pg_variables_complete_a_ledger_url_but_do_not_enable_the_ledger() {
+    let world = World::new();
+    let variables = [
+        ("PGHOST", "h"),
+        ("PGPORT", "1"),
+        ("PGPASSWORD", SECRET),
+        ("PGSSLMODE", ""),
+    ];
+    let unsupported = [("PGREQUIREAUTH", "md5")];
+
+    let without = world.config(&[], &[&variables[..], &unsupported].concat());
+    assert!(without.comment("ledger-url").contains("no ledger"));
+    assert_eq!((without.code, without.stderr.as_str()), (0, ""));
+
+    for (url, used, warns) in [
+        (URL, "PGPORT, PGPASSWORD ", true),
+        ("host=h port=2", "PGPASSWORD ", false),
+        ("postgres://", "PGHOST, PGPORT, PGPASSWORD ", false),
+    ] {
+        let ran = world.config(&["--ledger-url", url], &variables);
+        let comment = ran.comment("variables that complete ledger-url");
+        assert!(comment.starts_with(used), "{url}: {comment}");
+        assert_eq!(ran.stderr.contains("PGPORT"), warns, "{}", ran.stderr);
+        ran.shows_no_secret();
+    }
+
+    let refused = world.config(&["--ledger-url", URL], &unsupported);
+    refused.refusal_names(&["PGREQUIREAUTH", "require_auth"]);
 }
