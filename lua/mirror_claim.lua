@@ -15,11 +15,13 @@
 --   ARGV[34] 0 without a response, 1 with it, 2 with one that is not at hand   ARGV[35] response   ARGV[36] left of it
 --   ARGV[37] its status  ARGV[38] the bytes of its body
 --   ARGV[39] the ledger's clock when it said so, microseconds
---   ARGV[40...] of each spent token: token, reason, left, class, digest
+--   ARGV[40] the ledger's ID, 0 if it is not known
+--   ARGV[41...] of each spent token: token, reason, left, class, digest
 --   then, optionally: 'brief' if Redis is short of memory, so that the entry expires within seconds
 -- Returns after {now,
 --   'mirrored'}
 --   'older'}: Redis has what is newer, or says as much; the stream has the lease all the same, and the service is told of the end
+--   'foreign'}: the entry was another ledger's; it was replaced unless its version is higher
 --   'late'}
 
 local service, owner, owned_at = ARGV[4], ARGV[5], tonumber(ARGV[6])
@@ -37,6 +39,14 @@ local is_ours, old = pcall(function()
 end)
 if not is_ours then old = nil end
 
+local ledger, old_ledger = tonumber(ARGV[40]), old and old[LEDGER] or 0
+local is_foreign = ledger ~= 0 and old_ledger ~= 0 and old_ledger ~= ledger
+if is_foreign then
+  -- A restored ledger has a new ID and may still have to import this entry.
+  if old[VERSION] > version then return {now, 'foreign'} end
+  old = nil
+end
+
 local function watched(r)
   if r[STATE] ~= IN_FLIGHT then return end
   -- An expired lease also has an owner, who is notified of a takeover.
@@ -52,7 +62,7 @@ end
 
 -- A brief entry still orders concurrent writes and carries subscriptions. Its expiry is handled like an eviction.
 local function shorten_if_brief()
-  if (#ARGV - 39) % 5 == 0 then return end
+  if (#ARGV - 40) % 5 == 0 then return end
   for i = 1, 2 do redis.call('PEXPIREAT', KEYS[i], math.ceil((now + IN_FLIGHT_FOR) / 1000), 'LT') end
 end
 
@@ -67,7 +77,7 @@ local function says_as_much()
   local is_over = (now >= old[LEASE_END] and now < left(ARGV[18])) or (now >= old[EXPIRES_AT] and now < left(ARGV[22]))
   local is_stale = old[STATE] == IN_FLIGHT and now < old[LEASE_END] and may_have_ended(old)
   local is_bare = ARGV[34] == '1' and old[RESPONSE_KIND] == APART and not redis.call('GET', KEYS[2])
-  return old[EPOCH] >= epoch and not (is_over or is_stale or is_bare or is_to_come(old))
+  return old_ledger == ledger and old[EPOCH] >= epoch and not (is_over or is_stale or is_bare or is_to_come(old))
 end
 
 if old and (old[VERSION] > version or (old[VERSION] == version and says_as_much())) then
@@ -86,7 +96,7 @@ end
 -- A service without the ledger had this completed, and the ledger has yet to hear of it. Only an operator's Forget takes it away.
 if old and old[VERSION] == 0 and old[STATE] == COMPLETED and now < old[EXPIRES_AT] and tonumber(ARGV[10]) ~= COMPLETED then
   local is_forgotten = false
-  for i = 40, #ARGV - 4, 5 do is_forgotten = is_forgotten or ARGV[i] == FORGET_MARK end
+  for i = 41, #ARGV - 4, 5 do is_forgotten = is_forgotten or ARGV[i] == FORGET_MARK end
   if not is_forgotten then return {now, 'older'} end
 end
 
@@ -103,8 +113,8 @@ r[CHECKPOINT], r[SEQUENCE] = ARGV[28], tonumber(ARGV[29])
 -- The ledger alone can undo a grant; all that has to be known here is that.
 r[BEFORE] = ARGV[30] == '1' and 'laxer' or ''
 r[ABANDON_REASON], r[ORIGIN], r[DIGEST] = ARGV[31], ARGV[32], ARGV[33]
-r[AHEAD], r[SAID_AT] = ARGV[39] - said_at, said_at
-for i = 40, #ARGV - 4, 5 do
+r[AHEAD], r[SAID_AT], r[LEDGER] = ARGV[39] - said_at, said_at, ledger
+for i = 41, #ARGV - 4, 5 do
   r[SPENT][#r[SPENT] + 1] = {ARGV[i], ARGV[i + 1], left(ARGV[i + 2]), tonumber(ARGV[i + 3]), ARGV[i + 4]}
 end
 
@@ -142,4 +152,4 @@ if r[STATE] ~= IN_FLIGHT or now >= r[LEASE_END] then tell_of_end(r) end
 watched(r)
 if now < keep_until(r) then save(r) else redis.call('UNLINK', KEYS[1], KEYS[2]) end
 shorten_if_brief()
-return {now, 'mirrored'}
+return {now, is_foreign and 'foreign' or 'mirrored'}

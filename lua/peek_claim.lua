@@ -3,7 +3,8 @@
 --   KEYS[1] record, KEYS[2] response
 --   ARGV[4] token    ARGV[5] policy (1 TAKE_OVER, 2 MARK_UNCERTAIN)
 --   ARGV[6] the service in which the call waits for a claim in flight to end, which is told then; '' where it does not wait
---   ARGV[7] the ledger's epoch as far as the service knows it    ARGV[8...] fingerprint, and what else it may be stored as
+--   ARGV[7] the ledger's epoch as far as the service knows it    ARGV[8] the ledger's ID
+--   ARGV[9...] fingerprint, and what else it may be stored as
 -- Returns after {now,
 --   'in_flight', lease_end, attempt, claimed_at, holder, version}: another token holds the key. Where version is not 0 that was
 --     said a while ago, and is no longer so if the ledger has a later one
@@ -18,12 +19,13 @@ local token, policy, service, epoch = ARGV[4], tonumber(ARGV[5]), ARGV[6], tonum
 local r, state = load()
 if not r then return {now, 'ask'} end
 if r[VERSION] == 0 then return {now, 'unledgered'} end
+if (r[LEDGER] or 0) ~= tonumber(ARGV[8]) then return {now, 'ask'} end
 -- A key was forgotten since this was copied: perhaps this one, if what Redis has is of an old snapshot.
 if r[EPOCH] < epoch then return {now, 'ask'} end
 
 if is_to_come(r) then return {now, 'ask'} end
 
-if not is_one_of(r[FINGERPRINT], 8) then return {now, 'ask'} end
+if not is_one_of(r[FINGERPRINT], 9) then return {now, 'ask'} end
 
 if state == COMPLETED then
   local response = r[RESPONSE_KIND] == INLINE and r[RESPONSE] or nil

@@ -293,6 +293,9 @@ async fn serve(
         encryptor.clone(),
         metrics.clone(),
     )?;
+    if settings.strict {
+        store.require_noeviction();
+    }
     let ledger = ledger::settings(settings, &limits)
         .map(|settings| Ledger::open(settings, encryptor, metrics.clone()))
         .transpose()?;

@@ -2,6 +2,7 @@
 //! contain SQL.
 
 mod admin;
+mod cancel;
 mod claims;
 mod connector;
 mod contention;
@@ -15,6 +16,7 @@ mod migrate;
 mod migration;
 mod pool;
 mod query;
+mod replication;
 mod row;
 mod statement;
 mod sweep;
@@ -34,6 +36,7 @@ pub use health::HEALTH_CHECK_INTERVAL;
 use key_mutex::KeyMutex;
 pub use migrate::{MigrateError, Migrated, Schema};
 use pool::Pool;
+use replication::Replication;
 use statement::StatementKind;
 use std::fmt;
 use std::sync::Arc;
@@ -85,6 +88,11 @@ struct Inner {
     epoch: AtomicI64,
     /// Result of the last health check; `true` before the first.
     up: AtomicBool,
+    /// See [`Ledger::id`]. 0 before the first health check.
+    id: AtomicI64,
+    /// Whether a connection was read-only since the last health check began.
+    saw_read_only: AtomicBool,
+    replication: Replication,
     database: Database,
     settings: LedgerSettings,
     encryptor: Encryptor,
@@ -141,6 +149,9 @@ impl Ledger {
             clock,
             epoch: AtomicI64::new(0),
             up: AtomicBool::new(true),
+            id: AtomicI64::new(0),
+            saw_read_only: AtomicBool::new(false),
+            replication: Replication::default(),
             database,
             encryptor,
             key_mutex: KeyMutex::default(),
@@ -169,6 +180,12 @@ impl Ledger {
     /// entries.
     pub fn epoch(&self) -> i64 {
         self.0.epoch.load(Ordering::Relaxed)
+    }
+
+    /// Distinguishes this ledger's cache entries from those of other ledgers. `None` until a health
+    /// check has read it.
+    pub(crate) fn id(&self) -> Option<i64> {
+        Some(self.0.id.load(Ordering::Relaxed)).filter(|id| *id != 0)
     }
 
     /// The highest fencing token a valid receipt can contain. Waits for the first connection,

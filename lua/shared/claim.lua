@@ -20,6 +20,7 @@ local WAITERS = 34                   -- {service, until}: where calls wait for t
 local VERSION, EPOCH = 35, 36
 local AHEAD = 37                     -- by how much the ledger's clock is: people are told its time
 local SAID_AT = 38                   -- when the ledger said all this
+local LEDGER = 39                    -- the ledger's ID; 0 or absent if it is not known
 
 -- NONE has only memory; GIVEN_UP was abandoned with effect UNKNOWN, ABANDONED with effect NONE.
 local NONE, IN_FLIGHT, COMPLETED, GIVEN_UP, ABANDONED = 0, 1, 2, 3, 4

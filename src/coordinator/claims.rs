@@ -6,7 +6,8 @@ use super::report::{Report, Subject};
 use super::tiers::Tiers;
 use super::{CallTime, Coordinator};
 use crate::domain::claim::{
-    Abandon, AbandonOutcome, Claim, ClaimOutcome, Complete, CompleteOutcome, RenewClaim,
+    Abandon, AbandonOutcome, Claim, ClaimOutcome, Complete, CompleteOutcome, LeaseOverPolicy,
+    RenewClaim,
 };
 use crate::domain::failure::Failure;
 use crate::domain::lease::RenewOutcome;
@@ -42,12 +43,15 @@ impl Coordinator {
         capacity: Option<Arc<dyn ResponseCapacity>>,
     ) -> Result<(ClaimOutcome, Option<Grant>), Failure> {
         let nonce = Nonce::new();
-        let lease = Duration::from_millis(claim.lease.millis().get());
+        let mut blocks_for = Duration::from_millis(claim.lease.millis().get());
+        if self.tiers.has_ledger() && claim.on_lease_over == LeaseOverPolicy::MarkUncertain {
+            blocks_for += Duration::from_millis(claim.retention.millis().get());
+        }
         let undo = Undo {
             target: UndoTarget::Claim(claim.id.clone(), claim.token.clone()),
             nonce: nonce.clone(),
             client_deadline: time.client_deadline(),
-            until: time.limit + lease,
+            until: time.limit + blocks_for,
         };
         let claim = Arc::new(claim);
         let report = Report::begin(

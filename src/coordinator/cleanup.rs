@@ -63,7 +63,7 @@ pub(super) struct Undo {
     pub(super) nonce: Nonce,
     /// The client's deadline, if it set one.
     pub(super) client_deadline: Option<Instant>,
-    /// After this the lease has expired and no rollback is needed.
+    /// No rollback is attempted after this.
     pub(super) until: Instant,
 }
 
@@ -144,9 +144,9 @@ impl Cleanups {
                 (Ok(outcome), grant) => Ok((outcome, grant)),
                 (Err(failure), grant) => {
                     // The result is unknown. Keep the grant for the client's retry, unless it
-                    // cancelled or ran out of time.
+                    // cancelled or ran out of time. A commit in doubt can outlast all retries.
                     let will_retry = !matches!(failure, Failure::Cancelled) && !deadline_passed();
-                    if let Some(grant) = grant.filter(|_| will_retry) {
+                    if let Some(grant) = grant.filter(|_| will_retry && !failure.is_in_doubt()) {
                         grant.mark_delivered();
                     }
                     Err(failure)

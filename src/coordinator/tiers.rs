@@ -3,7 +3,8 @@
 //! With a ledger, Redis serves a claim request only if the cached result cannot be stale.
 //! Everything else runs in the ledger and is then mirrored to Redis. A failed cache write does not
 //! fail the request: the ledger is the source of truth, and readers fall through to it at the
-//! latest when the cached lease expires.
+//! latest when the cached lease expires. Entries carry their ledger's ID, so deployments that share
+//! a Redis database by mistake never serve each other's claims.
 
 mod import;
 mod leases;
@@ -25,12 +26,13 @@ use crate::ledger::{self, Ledger};
 use crate::store::{CacheLookup, CacheSubscribers, Store, StreamRequest};
 use std::ops::Deref;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::{OnceCell, watch};
 
 /// Above every real epoch, so no cache entry is trusted, and still exact in Lua.
 const MAX_EPOCH: i64 = (1 << 53) - 1;
+const FOREIGN_ENTRY_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Enough to fill the group commits, and few enough that a renewal soon gets a connection.
 const MAX_CONCURRENT_LEDGER_CLAIMS: usize = 256;
@@ -48,6 +50,8 @@ pub(super) struct Inner {
     is_imported: watch::Sender<bool>,
     /// Cache entries below this version may hold rows that the ledger lost.
     lost_before: OnceCell<i64>,
+    /// When another ledger's cache entry was last logged.
+    foreign_entry_logged: Mutex<Option<Instant>>,
 }
 
 impl Deref for Tiers {
@@ -75,6 +79,7 @@ impl Tiers {
             ledger_claims: Admission::new(Tier::Ledger, MAX_CONCURRENT_LEDGER_CLAIMS),
             is_imported: watch::Sender::new(false),
             lost_before: OnceCell::new(),
+            foreign_entry_logged: Mutex::default(),
         }))
     }
 
@@ -125,7 +130,13 @@ impl Tiers {
         }
         faults::point("claim.before-ledger").await;
         let run = || ledger.claim(claim, nonce, limit);
-        let (outcome, record) = self.ledger_claims.run(limit, run).await?;
+        let result = self.ledger_claims.run(limit, run).await;
+        // This is a waiter's last attempt. An earlier one may have committed although it failed.
+        let has_waited = claim.wait.millis().get() > 0 && !subscribe;
+        let (outcome, record) = match result {
+            Err(failure) if has_waited => return Err(failure.in_doubt()),
+            result => result?,
+        };
         let subscribers = CacheSubscribers {
             waits_here: subscribe,
             asked: None,
@@ -148,12 +159,12 @@ impl Tiers {
             return Ok(None);
         }
         let redis_deadline = self.redis_deadline(limit);
-        // Until the ledger's epoch is known, any cached key may have been forgotten.
-        let epoch = Some(ledger.epoch()).filter(|epoch| *epoch > 0);
-        let epoch = epoch.unwrap_or(MAX_EPOCH);
+        // Until the first health check, any entry may be another ledger's or have been forgotten.
+        let ledger_id = ledger.id();
+        let epoch = ledger_id.map_or(MAX_EPOCH, |_| ledger.epoch());
         let peeked = self
             .store
-            .peek_claim(claim, subscribe, epoch, redis_deadline);
+            .peek_claim_of(ledger_id, claim, subscribe, epoch, redis_deadline);
         match peeked.await {
             Ok(CacheLookup::Final(outcome)) => Ok(Some(outcome)),
             Ok(CacheLookup::UnlessLater(outcome, version)) => {
@@ -398,10 +409,39 @@ impl Tiers {
         record: &Record,
         limit: Instant,
     ) -> Result<(), Failure> {
-        let subscribers = CacheSubscribers::default();
-        self.store
-            .mirror_claim(id, record, subscribers, limit)
+        self.try_mirror(id, record, CacheSubscribers::default(), limit)
             .await
+    }
+
+    async fn try_mirror(
+        &self,
+        id: &ClaimId,
+        record: &Record,
+        subscribers: CacheSubscribers,
+        limit: Instant,
+    ) -> Result<(), Failure> {
+        let ledger_id = self.ledger.as_ref().and_then(Ledger::id);
+        let was_foreign = self
+            .store
+            .mirror_claim_of(ledger_id, id, record, subscribers, limit)
+            .await?;
+        // A restored ledger has a new ID, and its import replaces the entries with the old one.
+        if was_foreign && self.is_imported() {
+            self.log_foreign_entry();
+        }
+        Ok(())
+    }
+
+    fn log_foreign_entry(&self) {
+        let mut logged = self.foreign_entry_logged.lock().expect("mutex poisoned");
+        if logged.is_none_or(|at| at.elapsed() >= FOREIGN_ENTRY_LOG_INTERVAL) {
+            *logged = Some(Instant::now());
+            tracing::error!(
+                "redis holds claims of another ledger: give each deployment its own redis \
+                 database, or, if this ledger was restored or moved, follow \"Restore from a \
+                 backup\" in docs/ledger.md"
+            );
+        }
     }
 
     /// Best-effort write of a ledger record to Redis. Returns whether it succeeded.
@@ -411,11 +451,7 @@ impl Tiers {
         }
         if self.store.seems_up() {
             let limit = Instant::now() + self.store.short_timeout();
-            match self
-                .store
-                .mirror_claim(id, record, subscribers, limit)
-                .await
-            {
+            match self.try_mirror(id, record, subscribers, limit).await {
                 Ok(()) => return true,
                 Err(failure) => {
                     tracing::debug!(?failure, "failed to mirror a ledger record to redis");

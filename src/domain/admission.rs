@@ -3,7 +3,7 @@
 //! Only a limited number of calls that start work run on a store at once; the others queue here.
 //! Calls that renew or finish work bypass the queue, so little is ever ahead of them in the store.
 
-use super::failure::{Cause, CauseKind, Failure, Tier};
+use super::failure::{Cause, Failure, Tier};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -49,8 +49,8 @@ impl Admission {
             Ok(slot) => (slot, false),
             Err(_) => match Box::pin(self.wait(deadline)).await {
                 Some(slot) => (slot, true),
-                None if is_responding() => return Err(self.timed_out(CauseKind::Overloaded)),
-                None => return Err(self.timed_out(CauseKind::Other)),
+                None if is_responding() => return Err(self.timed_out().overloaded()),
+                None => return Err(self.timed_out()),
             },
         };
         let started = Instant::now();
@@ -61,7 +61,7 @@ impl Admission {
             && Instant::now() >= deadline
             && is_responding()
         {
-            return Err(self.timed_out(CauseKind::Overloaded));
+            return result.map_err(Failure::overloaded);
         }
         result
     }
@@ -82,11 +82,11 @@ impl Admission {
         self.latency_micros.store(average, Ordering::Relaxed);
     }
 
-    fn timed_out(&self, kind: CauseKind) -> Failure {
+    fn timed_out(&self) -> Failure {
         Failure::StoreUnavailable {
             tier: self.tier,
             retry_after: RETRY_AFTER,
-            cause: Cause::of_kind(kind, "timed out behind earlier requests"),
+            cause: Cause::new("timed out behind earlier requests"),
         }
     }
 }

@@ -46,6 +46,7 @@ pub struct FieldViolation {
 /// Does not implement `Display`, so it cannot leak into a client-facing message by accident.
 pub struct Cause {
     text: String,
+    is_in_doubt: bool,
     kind: CauseKind,
 }
 
@@ -69,7 +70,11 @@ impl Cause {
 
     pub(crate) fn of_kind(kind: CauseKind, error: impl fmt::Display) -> Self {
         let text = error.to_string();
-        Self { text, kind }
+        Self {
+            text,
+            is_in_doubt: false,
+            kind,
+        }
     }
 
     pub(crate) fn kind(&self) -> CauseKind {
@@ -148,8 +153,28 @@ impl Failure {
         Self::Invalid(vec![FieldViolation { field, refused }])
     }
 
+    /// Marks an outage as an overload, and keeps its other details.
+    pub(crate) fn overloaded(mut self) -> Self {
+        if let Self::StoreUnavailable { cause, .. } = &mut self {
+            cause.kind = CauseKind::Overloaded;
+        }
+        self
+    }
+
     pub(crate) fn is_overload(&self) -> bool {
         matches!(self, Self::StoreUnavailable { cause, .. } if cause.kind == CauseKind::Overloaded)
+    }
+
+    /// Marks an outage after which the ledger may still commit the request.
+    pub(crate) fn in_doubt(mut self) -> Self {
+        if let Self::StoreUnavailable { cause, .. } = &mut self {
+            cause.is_in_doubt = true;
+        }
+        self
+    }
+
+    pub(crate) fn is_in_doubt(&self) -> bool {
+        matches!(self, Self::StoreUnavailable { cause, .. } if cause.is_in_doubt)
     }
 }
 

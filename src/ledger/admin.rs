@@ -3,6 +3,7 @@
 use super::Ledger;
 use super::claims::millis;
 use super::query::into_failure;
+use super::replication::select;
 use super::row::{Reply, ResponseColumns, finite, internal_error, left, state_name, to_text};
 use super::statement::{Parameter, Statement, StatementKind};
 use crate::domain::claim::{
@@ -20,21 +21,30 @@ use tokio_postgres::types::Type;
 
 const RESOLVE: Statement = Statement {
     kind: StatementKind::Resolve,
-    text: "SELECT * FROM claimlock.resolve($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17)",
+    text: select!(
+        "*",
+        "claimlock.resolve($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17)"
+    ),
     // A retry would find the claim resolved and report that nothing changed.
     idempotent: false,
     batchable: false,
 };
 const ADOPT: Statement = Statement {
     kind: StatementKind::Adopt,
-    text: "SELECT * FROM claimlock.adopt($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, $18, $19, \
-           $20, $21, $22, $23, $24, $25, $26, $27, $28, $29, $30, $31, $32, $33, $34, $35, $36, $37, $38, $39, $40, $41, $42)",
+    text: select!(
+        "*",
+        "claimlock.adopt($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, $18, $19, \
+           $20, $21, $22, $23, $24, $25, $26, $27, $28, $29, $30, $31, $32, $33, $34, $35, $36, $37, $38, $39, $40, $41, $42)"
+    ),
     idempotent: true,
     batchable: false,
 };
 const LIST: Statement = Statement {
     kind: StatementKind::List,
-    text: "SELECT (l.told).*, l.tenant, l.scope, l.key FROM claimlock.list($1, $2, $3, $4, $5, $6, $7, $8, $9) l",
+    text: select!(
+        "(l.told).*, l.tenant, l.scope, l.key",
+        "claimlock.list($1, $2, $3, $4, $5, $6, $7, $8, $9) l"
+    ),
     idempotent: true,
     batchable: false,
 };

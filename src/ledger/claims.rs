@@ -2,6 +2,7 @@
 
 use super::Ledger;
 use super::query::{QueryError, into_failure};
+use super::replication::select;
 use super::row::{Reply, ResponseColumns, internal_error, left, to_text, wait};
 use super::statement::{Parameter, Statement, StatementKind};
 use crate::domain::claim::{
@@ -26,44 +27,59 @@ pub(super) const MAX_RETRY_AFTER: Duration = Duration::from_secs(1);
 
 pub(super) const CLAIM: Statement = Statement {
     kind: StatementKind::Claim,
-    text: "SELECT * FROM claimlock.claim($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16)",
+    text: select!(
+        "*",
+        "claimlock.claim($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16)"
+    ),
     idempotent: true,
     batchable: true,
 };
 const RENEW: Statement = Statement {
     kind: StatementKind::Renew,
-    text: "SELECT * FROM claimlock.renew($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14)",
+    text: select!(
+        "*",
+        "claimlock.renew($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14)"
+    ),
     idempotent: true,
     batchable: false,
 };
 const COMPLETE: Statement = Statement {
     kind: StatementKind::Complete,
-    text: "SELECT * FROM claimlock.complete_claim($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, \
-           $18, $19, $20, $21, $22)",
+    text: select!(
+        "*",
+        "claimlock.complete_claim($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, \
+           $18, $19, $20, $21, $22)"
+    ),
     idempotent: true,
     batchable: true,
 };
 const ABANDON: Statement = Statement {
     kind: StatementKind::Abandon,
-    text: "SELECT * FROM claimlock.abandon_claim($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)",
+    text: select!(
+        "*",
+        "claimlock.abandon_claim($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)"
+    ),
     idempotent: true,
     batchable: false,
 };
 const UNDO: Statement = Statement {
     kind: StatementKind::Undo,
-    text: "SELECT * FROM claimlock.undo($1, $2, $3, $4, $5, $6, $7, $8)",
+    text: select!("*", "claimlock.undo($1, $2, $3, $4, $5, $6, $7, $8)"),
     idempotent: true,
     batchable: false,
 };
 const END_LEASE: Statement = Statement {
     kind: StatementKind::EndLease,
-    text: "SELECT * FROM claimlock.end_lease($1, $2, $3, $4, $5, $6, $7, $8, $9)",
+    text: select!(
+        "*",
+        "claimlock.end_lease($1, $2, $3, $4, $5, $6, $7, $8, $9)"
+    ),
     idempotent: true,
     batchable: false,
 };
 const LOOK: Statement = Statement {
     kind: StatementKind::Look,
-    text: "SELECT * FROM claimlock.look($1, $2, $3, $4, $5, $6, $7, $8)",
+    text: select!("*", "claimlock.look($1, $2, $3, $4, $5, $6, $7, $8)"),
     idempotent: true,
     batchable: false,
 };

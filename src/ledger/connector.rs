@@ -8,7 +8,8 @@ mod error;
 mod options;
 
 use super::LedgerSettings;
-use super::tls::{self, Mode, Tls};
+use super::cancel::Canceller;
+use super::tls::{self, Mode};
 use crate::domain::connection_string::ConnectionString;
 use credentials::{CredentialSource, Credentials};
 pub use error::BadLedgerUrl;
@@ -80,8 +81,7 @@ pub(super) struct Connector {
 pub(super) struct Connected {
     pub(super) client: Client,
     pub(super) driver: JoinHandle<()>,
-    /// For cancel requests. The driver ignores it if the connection is in plaintext.
-    pub(super) tls: Tls,
+    pub(super) canceller: Canceller,
 }
 
 impl Connector {
@@ -229,14 +229,32 @@ impl Connector {
         result
     }
 
-    /// Connects with or without TLS. Like libpq, `allow` and `prefer` then try the other way.
+    /// Tries the password as written and, if the server rejects it, its cleaned form.
     async fn log_in(
         &self,
         address: Address,
         credentials: &Credentials,
         notice: &(impl Fn(String) + Clone + Send + Sync + 'static),
     ) -> Result<Connected, ConnectError> {
-        let config = self.config_for(address, credentials);
+        let mut config = self.config_for(address, credentials);
+        let result = self.negotiate(address, &config, credentials, notice).await;
+        match (result, &credentials.cleaned_password) {
+            (Err(ConnectError::Driver(error)), Some(cleaned)) if error.code().is_some() => {
+                config.password(cleaned);
+                self.negotiate(address, &config, credentials, notice).await
+            }
+            (result, _) => result,
+        }
+    }
+
+    /// Connects with or without TLS. Like libpq, `allow` and `prefer` then try the other way.
+    async fn negotiate(
+        &self,
+        address: Address,
+        config: &Config,
+        credentials: &Credentials,
+        notice: &(impl Fn(String) + Clone + Send + Sync + 'static),
+    ) -> Result<Connected, ConnectError> {
         let open = |mode| {
             let mut config = config.clone();
             config.ssl_mode(mode);
@@ -245,7 +263,10 @@ impl Connector {
                 Ok::<_, ConnectError>(Connected {
                     client,
                     driver: drive(connection, notice.clone()),
-                    tls: credentials.tls.clone(),
+                    canceller: Canceller {
+                        config: Arc::new(config),
+                        tls: credentials.tls.clone(),
+                    },
                 })
             }
         };

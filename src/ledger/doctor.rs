@@ -10,7 +10,7 @@ mod server;
 
 use super::connector::Connector;
 use super::migrate::{self, MigrateError};
-use super::{BACKGROUND_CONNECTIONS, LedgerSettings};
+use super::{BACKGROUND_CONNECTIONS, LedgerSettings, migration};
 use crate::domain::clock_skew::{ClockSampler, ClockSkew, SAMPLE_COUNT, SAMPLE_INTERVAL};
 pub use connectivity::Unreachable;
 pub use schema::{Application, Claims, OVERDUE_COUNTED, Permissions};
@@ -65,7 +65,8 @@ pub async fn examine(
     let server = server::inspect(&mut probe).await?;
     let connections = server::inspect_connections(&mut probe, &connector).await?;
     let clock = inspect_clock(&mut probe).await?;
-    let schema = probe.with_timeout(migrate::missing(&probe.client)).await?;
+    let missing = migrate::missing(&probe.client, migration::ALL);
+    let schema = probe.with_timeout(missing).await?;
     let schema = schema.and_then(|missing| migrate::require_up_to_date(&missing));
     let contents = match &schema {
         Ok(_) | Err(MigrateError::NotAllowed(_)) => Some(schema::inspect(&mut probe).await?),

@@ -1,9 +1,10 @@
-//! Periodic PostgreSQL health check. Also refreshes the clock estimate and the epoch.
+//! Periodic PostgreSQL health check. Also refreshes the clock estimate, the epoch and the ledger ID.
 
-use super::Ledger;
-use super::query::QueryError;
+use super::query::{QueryError, read};
+use super::replication::is_synchronous;
 use super::statement::{Statement, StatementKind};
-use crate::domain::failure::{Cause, Failure};
+use super::{Ledger, unavailable};
+use crate::domain::failure::Failure;
 use crate::domain::health_log::HealthLog;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -15,12 +16,28 @@ const LOG_TARGET: &str = "claimlock::ledger::watch";
 /// The health check interval. Clock and epoch changes are noticed by the next check at the latest.
 pub const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Reads a ledger table so that a missing schema is unhealthy. So is a standby, which cannot write.
+/// Reads ledger tables so that a missing schema is unhealthy.
+///
+/// The ID hashes the schema's creation time, the database and the last restore, so it survives a
+/// failover but differs for a copy. It is nonzero and fits a Lua number.
 const HEALTH_CHECK: Statement = Statement {
     kind: StatementKind::Watch,
-    text: "SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint AS now_us, e.epoch, \
-           pg_is_in_recovery() AS is_standby \
-           FROM claimlock.epoch e WHERE e.is_only",
+    text: concat!(
+        "SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint AS now_us, e.epoch, \
+         (hashtextextended(concat_ws(' ', h.applied_on, d.oid, s.lost_before), 0) \
+           & 9007199254740991) | 1 AS id, \
+         CASE WHEN pg_is_in_recovery() THEN 'server is a standby' \
+           WHEN current_setting('transaction_read_only') = 'on' \
+             THEN 'server is read-only (default_transaction_read_only)' \
+           WHEN NOT has_table_privilege('claimlock.claims', 'INSERT') \
+             OR NOT has_table_privilege('claimlock.claims', 'UPDATE') \
+             THEN 'user lacks INSERT or UPDATE on claimlock.claims' \
+         END AS cannot_write, ",
+        is_synchronous!(),
+        " AS is_synchronous \
+         FROM claimlock.epoch e, claimlock.service s, claimlock.schema_history h, pg_database d \
+         WHERE e.is_only AND s.is_only AND h.version = 1 AND d.datname = current_database()"
+    ),
     idempotent: true,
     batchable: false,
 };
@@ -34,8 +51,12 @@ impl Ledger {
         tokio::spawn(async move {
             let mut log = HealthLog::default();
             while !up.is_closed() {
-                let result = ledger.check_health().await;
-                let health = result.map_err(|cause| cause.for_log().to_owned());
+                let health = ledger.check_health().await.map_err(|error| match error {
+                    QueryError::Failure(
+                        Failure::StoreUnavailable { cause, .. } | Failure::Defect(cause),
+                    ) => cause.for_log().to_owned(),
+                    QueryError::Busy | QueryError::Failure(_) => "the schema is locked".to_owned(),
+                });
                 let is_up = health.is_ok();
                 if log.admit(&health, Instant::now()) {
                     match health {
@@ -54,30 +75,29 @@ impl Ledger {
         receiver
     }
 
-    async fn check_health(&self) -> Result<(), Cause> {
+    async fn check_health(&self) -> Result<(), QueryError> {
         let sent = Instant::now();
-        let result = self
-            .query_background(HEALTH_CHECK, &[], sent + self.timeout())
-            .await;
+        let (rows, connection) = self
+            .query_background_keeping_connection(HEALTH_CHECK, &[], sent + self.timeout())
+            .await?;
         let received = Instant::now();
-        let rows = result.map_err(|error| match error {
-            QueryError::Failure(
-                Failure::StoreUnavailable { cause, .. } | Failure::Defect(cause),
-            ) => cause,
-            QueryError::Busy | QueryError::Failure(_) => Cause::new("the schema is locked"),
-        })?;
         let row = rows
             .first()
-            .ok_or_else(|| Cause::new("the schema has no epoch"))?;
-        let read = || -> Result<(i64, i64, bool), tokio_postgres::Error> {
-            Ok((row.try_get(0)?, row.try_get(1)?, row.try_get(2)?))
-        };
-        let (now, epoch, is_standby) = read().map_err(Cause::new)?;
-        self.0.clock.observe(sent, received, now);
-        self.observe_epoch(epoch);
-        if is_standby {
-            return Err(Cause::new("server is a standby"));
+            .ok_or_else(|| unavailable("the schema is incomplete"))?;
+        self.0.clock.observe(sent, received, read(row, "now_us")?);
+        self.observe_epoch(read(row, "epoch")?);
+        self.0.id.store(read(row, "id")?, Ordering::Relaxed);
+
+        // Only a new session sees changed role or database settings, or a new primary.
+        let cannot_write: Option<&str> = read(row, "cannot_write")?;
+        let is_read_only = cannot_write.is_some();
+        if self.0.saw_read_only.swap(is_read_only, Ordering::Relaxed) || is_read_only {
+            connection.discard();
         }
-        Ok(())
+        drop(connection);
+        if let Some(cause) = cannot_write {
+            return Err(unavailable(cause).into());
+        }
+        Ok(self.check_standby(read(row, "is_synchronous")?).await?)
     }
 }

@@ -6,7 +6,7 @@
 use super::LedgerSettings;
 use super::connector::{BadLedgerUrl, ConnectError, Connected, Connector};
 use super::error::describe;
-use super::migration::{self, Migration};
+use super::migration::{self, ADDITIONS, HISTORY, Migration};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio_postgres::error::SqlState;
@@ -17,13 +17,14 @@ use tokio_postgres::{Client, Error};
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(10);
 
 const LOCK: &str = "SELECT pg_advisory_xact_lock(hashtextextended('claimlock.migrate', 0))";
-const HISTORY_EXISTS: &str = "SELECT 1 FROM pg_catalog.pg_class c \
+const SCHEMA_EXISTS: &str = "SELECT 1 FROM pg_catalog.pg_namespace WHERE nspname = 'claimlock'";
+const TABLE_EXISTS: &str = "SELECT 1 FROM pg_catalog.pg_class c \
     JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace \
-    WHERE n.nspname = 'claimlock' AND c.relname = 'schema_history'";
-const CREATE_HISTORY: &str = "CREATE TABLE claimlock.schema_history \
-    (version int PRIMARY KEY, name text NOT NULL, applied_on text NOT NULL, checksum text NOT NULL)";
-const INSERT_HISTORY: &str = "INSERT INTO claimlock.schema_history (version, name, applied_on, checksum) \
-    VALUES ($1, $2, to_char(now() AT TIME ZONE 'UTC', 'YYYY-MM-DD\"T\"HH24:MI:SS\"Z\"'), $3)";
+    WHERE n.nspname = 'claimlock' AND c.relname = $1";
+const COLUMNS: &str =
+    "version int PRIMARY KEY, name text NOT NULL, applied_on text NOT NULL, checksum text NOT NULL";
+/// Includes microseconds, because the time of the first migration is part of the ledger ID.
+const APPLIED_ON: &str = "to_char(now() AT TIME ZONE 'UTC', 'YYYY-MM-DD\"T\"HH24:MI:SS.US\"Z\"')";
 
 /// Delay between attempts while PostgreSQL is unavailable.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -34,7 +35,7 @@ pub enum MigrateError {
     /// PostgreSQL is unreachable or not ready. Retryable.
     #[error("ledger is unreachable: {0}")]
     Away(String),
-    /// The schema was migrated by a newer Claimlock.
+    /// A newer Claimlock made an incompatible change to the schema.
     #[error(
         "ledger schema version {theirs} is newer than the latest supported version {ours}; \
          upgrade claimlock"
@@ -98,6 +99,7 @@ pub struct Migrated {
 #[derive(Clone, Debug)]
 pub struct Schema {
     connector: Arc<Connector>,
+    migrations: Vec<Migration>,
 }
 
 impl Schema {
@@ -112,22 +114,38 @@ impl Schema {
     }
 
     pub(super) fn of(connector: Arc<Connector>) -> Self {
-        Self { connector }
+        Self {
+            connector,
+            migrations: migration::ALL.to_vec(),
+        }
+    }
+
+    /// Adds a migration, so that a test can act as a later release.
+    #[cfg(feature = "faults")]
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_migration(mut self, name: &'static str, sql: &'static str) -> Self {
+        let version = newest(&self.migrations) + 1;
+        self.migrations.push(Migration { version, name, sql });
+        self
     }
 
     /// Applies pending migrations. Needs no DDL privileges if there are none.
     ///
     /// # Errors
     ///
-    /// Fails if they cannot be applied or the schema is newer than this binary.
+    /// Fails if they cannot be applied or the schema is too new for this binary.
     pub async fn migrate(&self) -> Result<Migrated, MigrateError> {
         let notices = Arc::new(Mutex::new(Vec::new()));
         let connected = self.connect(notices.clone()).await?;
-        if missing(&connected.client).await?.is_empty() {
+        if missing(&connected.client, &self.migrations)
+            .await?
+            .is_empty()
+        {
             return Ok(Migrated::default());
         }
         // On failure, dropping the connection rolls the transaction back.
-        let applied = apply_missing(&connected.client).await?;
+        let applied = apply_missing(&connected.client, &self.migrations).await?;
         // Notices precede the response, so all have arrived.
         let notices = std::mem::take(&mut *notices.lock().expect("mutex poisoned"));
         Ok(Migrated {
@@ -143,7 +161,7 @@ impl Schema {
     /// Fails if it is not, or cannot be read.
     pub async fn is_migrated(&self) -> Result<(), MigrateError> {
         let connected = self.connect(Arc::default()).await?;
-        require_up_to_date(&missing(&connected.client).await?).map(drop)
+        require_up_to_date(&missing(&connected.client, &self.migrations).await?).map(drop)
     }
 
     /// Migrates the schema if `may_migrate` is set, and otherwise only checks it.
@@ -212,23 +230,28 @@ fn newest(migrations: &[Migration]) -> i32 {
 }
 
 /// Validates the migration history and returns the pending migrations in order.
-pub(super) async fn missing(client: &Client) -> Result<Vec<Migration>, MigrateError> {
-    let applied = match tokio::time::timeout(HISTORY_TIMEOUT, applied(client)).await {
-        Ok(applied) => applied.map_err(|error| MigrateError::from_driver(&error))?,
-        Err(_) => {
-            return Err(MigrateError::Away(
-                "timed out waiting for a response".to_owned(),
-            ));
-        }
+/// Compatible migrations of later releases are ignored.
+pub(super) async fn missing(
+    client: &Client,
+    known: &[Migration],
+) -> Result<Vec<Migration>, MigrateError> {
+    let both = async {
+        let history = applied(client, HISTORY).await?;
+        Ok::<_, Error>((history, applied(client, ADDITIONS).await?))
     };
-    let mut known = migration::ALL.to_vec();
-    let ours = newest(&known);
+    let (mut applied, additions) = tokio::time::timeout(HISTORY_TIMEOUT, both)
+        .await
+        .map_err(|_| MigrateError::Away("timed out waiting for a response".to_owned()))?
+        .map_err(|error| MigrateError::from_driver(&error))?;
+    let ours = newest(known);
     if let Some((theirs, _, _)) = applied.last().filter(|(theirs, _, _)| *theirs > ours) {
         return Err(MigrateError::Newer {
             theirs: *theirs,
             ours,
         });
     }
+    let additions = additions.into_iter();
+    applied.extend(additions.filter(|(version, _, _)| *version <= ours));
     for (version, name, checksum) in &applied {
         let same = known.iter().find(|migration| migration.version == *version);
         if same.is_none_or(|migration| {
@@ -239,41 +262,45 @@ pub(super) async fn missing(client: &Client) -> Result<Vec<Migration>, MigrateEr
             )));
         }
     }
-    known.retain(|migration| {
+    let mut missing = known.to_vec();
+    missing.retain(|migration| {
         let version = migration.version;
         !applied.iter().any(|(applied, _, _)| *applied == version)
     });
-    Ok(known)
+    Ok(missing)
 }
 
-/// The version, name and checksum of each applied migration, in order.
-async fn applied(client: &Client) -> Result<Vec<(i32, String, String)>, Error> {
-    let exists = client.query_typed(HISTORY_EXISTS, &[]).await?;
-    if exists.is_empty() {
+/// The version, name and checksum of each migration recorded in `table`, in order.
+async fn applied(client: &Client, table: &str) -> Result<Vec<(i32, String, String)>, Error> {
+    if !has_table(client, table).await? {
         return Ok(vec![]);
     }
-    let history = client
-        .query_typed(
-            "SELECT version, name, checksum FROM claimlock.schema_history ORDER BY version",
-            &[],
-        )
-        .await?;
+    let select = format!("SELECT version, name, checksum FROM claimlock.{table} ORDER BY version");
+    let history = client.query_typed(&select, &[]).await?;
     history
         .iter()
         .map(|row| Ok((row.try_get(0)?, row.try_get(1)?, row.try_get(2)?)))
         .collect()
 }
 
+async fn has_table(client: &Client, table: &str) -> Result<bool, Error> {
+    let name: [(&(dyn ToSql + Sync), Type); 1] = [(&table, Type::TEXT)];
+    Ok(!client.query_typed(TABLE_EXISTS, &name).await?.is_empty())
+}
+
 /// Applies the pending migrations in one transaction.
-async fn apply_missing(client: &Client) -> Result<Vec<Migration>, MigrateError> {
+async fn apply_missing(
+    client: &Client,
+    known: &[Migration],
+) -> Result<Vec<Migration>, MigrateError> {
     run(client, "BEGIN ISOLATION LEVEL READ COMMITTED").await?;
     run(client, LOCK).await?;
     // Another instance may have migrated while we waited for the lock.
-    let missing = missing(client).await?;
-    if !missing.is_empty() {
-        create_history_table(client).await?;
-    }
+    let missing = missing(client, known).await?;
     for migration in &missing {
+        let table = migration.table();
+        let created = create_table(client, table).await;
+        created.map_err(|error| MigrateError::from_driver(&error))?;
         run(client, migration.sql)
             .await
             .map_err(|error| match error {
@@ -289,7 +316,8 @@ async fn apply_missing(client: &Client) -> Result<Vec<Migration>, MigrateError> 
             (&name, Type::TEXT),
             (&checksum, Type::TEXT),
         ];
-        let inserted = client.query_typed(INSERT_HISTORY, &row).await;
+        let insert = format!("INSERT INTO claimlock.{table} VALUES ($1, $2, {APPLIED_ON}, $3)");
+        let inserted = client.query_typed(&insert, &row).await;
         inserted.map_err(|error| MigrateError::from_driver(&error))?;
     }
     run(client, "COMMIT").await?;
@@ -301,23 +329,21 @@ async fn run(client: &Client, sql: &str) -> Result<(), MigrateError> {
     ran.map_err(|error| MigrateError::from_driver(&error))
 }
 
-/// Creates the schema and its history table if they do not exist.
-async fn create_history_table(client: &Client) -> Result<(), MigrateError> {
+/// Creates the schema and one of its history tables if they do not exist.
+async fn create_table(client: &Client, table: &str) -> Result<(), Error> {
     // Check first, so that a user who may not create schemas can use an existing one.
-    for (exists, create) in [
-        (
-            "SELECT 1 FROM pg_catalog.pg_namespace WHERE nspname = 'claimlock'",
-            "CREATE SCHEMA claimlock",
-        ),
-        (HISTORY_EXISTS, CREATE_HISTORY),
-    ] {
-        let found = client.query_typed(exists, &[]).await;
-        let found = found.map_err(|error| MigrateError::from_driver(&error))?;
-        if found.is_empty() {
-            run(client, create).await?;
-        }
+    if client.query_typed(SCHEMA_EXISTS, &[]).await?.is_empty() {
+        client.batch_execute("CREATE SCHEMA claimlock").await?;
     }
-    Ok(())
+    if has_table(client, table).await? {
+        return Ok(());
+    }
+    let mut create = format!("CREATE TABLE claimlock.{table} ({COLUMNS});");
+    if table == ADDITIONS {
+        // Servers must be able to restart with the grants that they already have.
+        create += &format!("GRANT SELECT ON claimlock.{table} TO PUBLIC");
+    }
+    client.batch_execute(&create).await
 }
 
 impl Schema {

@@ -1,4 +1,7 @@
 //! The files of `migrations/`, embedded by the build script.
+//!
+//! A migration whose first line is `-- compatible` must leave every earlier binary working, with
+//! the grants that it already has. Any other migration makes earlier binaries refuse to start.
 
 use siphasher::sip::SipHasher13;
 use std::fmt;
@@ -14,7 +17,21 @@ pub(super) struct Migration {
     pub(super) sql: &'static str,
 }
 
+/// Records the migrations that a binary must know in order to start.
+pub(super) const HISTORY: &str = "schema_history";
+/// Records compatible migrations. Separate, because some binaries reject any unknown row in
+/// [`HISTORY`].
+pub(super) const ADDITIONS: &str = "schema_additions";
+
 impl Migration {
+    /// The table that records this migration.
+    pub(super) fn table(&self) -> &'static str {
+        match self.sql.lines().next() {
+            Some("-- compatible") => ADDITIONS,
+            _ => HISTORY,
+        }
+    }
+
     /// Ledgers store this value, so the algorithm must never change.
     pub(super) fn checksum(&self) -> u64 {
         let (name, sql) = (self.name.as_bytes(), self.sql.as_bytes());

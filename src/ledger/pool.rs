@@ -4,10 +4,10 @@
 //! the statement is cancelled and the connection discarded. It keeps its pool slot until then, so a
 //! slow server never gets more than the configured number of connections.
 
+use super::cancel::Canceller;
 use super::connector::{ConnectError, Connector, connect_timeout};
 use super::error::describe;
 use super::statement::{Parameter, Statement, StatementKind};
-use super::tls::Tls;
 use crate::domain::clock::Clock;
 use bb8_postgres::bb8::{ErrorSink, ManageConnection, Pool as Connections, PooledConnection};
 use futures_util::FutureExt;
@@ -32,7 +32,7 @@ pub(super) struct Connection {
     client: Client,
     /// The I/O task, which exits when the connection closes.
     driver: JoinHandle<()>,
-    tls: Tls,
+    canceller: Canceller,
     generation: u64,
     current: Arc<AtomicU64>,
     is_discarded: AtomicBool,
@@ -129,13 +129,9 @@ impl Connection {
     /// also times out, because reconnecting would add load to a server that is merely busy.
     async fn cancel_running_query(&self, cancel_timeout: Duration) {
         let token = self.client.cancel_token();
-        let cancelling = async {
-            if let Err(error) = token.cancel_query(self.tls.clone()).await {
-                tracing::debug!(error = describe(&error), "cannot cancel statement");
-            }
-            // Completes after all earlier statements.
-            let _ = self.client.simple_query("").await;
-        };
+        self.canceller.spawn(token);
+        // Completes after all earlier statements.
+        let cancelling = self.client.simple_query("");
         if tokio::time::timeout(cancel_timeout, cancelling)
             .await
             .is_err()
@@ -178,7 +174,7 @@ impl Manager {
         let generation = self.generation.load(Ordering::Relaxed);
         let connected = self
             .connector
-            .connect(|notice| tracing::debug!(notice, "postgresql notice"))
+            .connect(super::replication::on_notice)
             .await?;
         let sampling = sample_clock(&connected.client, &self.clock);
         let Ok(sampled) = tokio::time::timeout(self.connector.timeout(), sampling).await else {
@@ -189,7 +185,7 @@ impl Manager {
         Ok(Connection {
             client: connected.client,
             driver: connected.driver,
-            tls: connected.tls,
+            canceller: connected.canceller,
             generation,
             current: self.generation.clone(),
             is_discarded: AtomicBool::new(false),

@@ -4,11 +4,13 @@
 use super::error::{LOCK_NOT_AVAILABLE, describe};
 use super::group_commit::BatchResult;
 use super::pool::{Checkout, Pool};
-use super::statement::{Parameter, Statement};
+use super::replication::cancelled_waits;
+use super::statement::{Parameter, Statement, StatementKind};
 use super::{Ledger, unavailable};
 use crate::domain::clock;
 use crate::domain::failure::{Cause, Failure};
 use crate::trace;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{ToSql, Type};
@@ -35,6 +37,11 @@ pub(super) fn into_failure(error: QueryError) -> Failure {
         QueryError::Busy => unavailable("claim row is locked by another transaction"),
         QueryError::Failure(failure) => failure,
     }
+}
+
+/// The statement was sent and may still commit.
+fn no_response() -> Failure {
+    unavailable("timed out waiting for a response").in_doubt()
 }
 
 /// How long a request waits to join a batch before it checks out its own connection.
@@ -72,13 +79,19 @@ enum BatchWait {
 
 impl Ledger {
     /// Calls a schema function, prepending the deadline, the highest fencing token seen and the
-    /// spent-token retention to `parameters`. Result rows must have `now_us`, `kind` and `epoch`.
+    /// spent-token retention to `parameters`. The statement must be built with `select!`, and its
+    /// rows must have `now_us`, `kind` and `epoch`. Returns only replicated state.
     pub(in crate::ledger) async fn call(
         &self,
         statement: Statement,
         parameters: &[Parameter<'_>],
         deadline: Instant,
     ) -> Result<Vec<Row>, QueryError> {
+        // A rollback must reach the primary before a duplicate can see the grant.
+        if statement.kind != StatementKind::Undo {
+            self.require_standby()?;
+        }
+        let cancelled = cancelled_waits();
         // After a `late` reply, use that reply's timestamp: it is more reliable than the shared
         // clock estimate, which other replies also update.
         let mut corrected = None;
@@ -96,6 +109,9 @@ impl Ledger {
                 self.observe_epoch(epoch);
             }
             if read::<&str>(row, "kind")? != "late" {
+                if read(row, "needs_barrier")? || cancelled != cancelled_waits() {
+                    self.barrier(deadline).await.map_err(Failure::in_doubt)?;
+                }
                 return Ok(rows);
             }
             if Instant::now() >= deadline {
@@ -168,7 +184,7 @@ impl Ledger {
                 }
                 drop(checkout);
                 let result = tokio::time::timeout_at(deadline.into(), ticket.result()).await;
-                result.map_err(|_| unavailable("timed out waiting for a response"))?
+                result.map_err(|_| no_response())?
             }
         };
         match result {
@@ -182,7 +198,8 @@ impl Ledger {
             }
             BatchResult::RetryUnbatched => {
                 let checkout = self.0.pool.get(deadline).await;
-                Ok(BatchWait::Free(Box::new(checkout.map_err(unavailable)?)))
+                let checkout = checkout.map_err(|cause| unavailable(cause).in_doubt())?;
+                Ok(BatchWait::Free(Box::new(checkout)))
             }
         }
     }
@@ -202,6 +219,17 @@ impl Ledger {
         parameters: &[Parameter<'_>],
         deadline: Instant,
     ) -> Result<Vec<Row>, QueryError> {
+        let query = self.query_background_keeping_connection(statement, parameters, deadline);
+        Ok(query.await?.0)
+    }
+
+    /// Like `query_background`, but also returns the connection that produced the rows.
+    pub(super) async fn query_background_keeping_connection(
+        &self,
+        statement: Statement,
+        parameters: &[Parameter<'_>],
+        deadline: Instant,
+    ) -> Result<(Vec<Row>, Checkout), QueryError> {
         let checkout = self
             .0
             .background_pool
@@ -215,7 +243,7 @@ impl Ledger {
             parameters,
             deadline,
         );
-        Ok(query.await?.0)
+        query.await
     }
 
     /// Runs a statement, retrying on other connections from `pool`. Returns the rows and the
@@ -228,6 +256,11 @@ impl Ledger {
         parameters: &[Parameter<'_>],
         deadline: Instant,
     ) -> Result<(Vec<Row>, Checkout), QueryError> {
+        let mut may_have_committed = false;
+        let failed = |cause: String, may_have_committed| match may_have_committed {
+            true => unavailable(cause).in_doubt(),
+            false => unavailable(cause),
+        };
         loop {
             let sent = Instant::now();
             let span = trace::db_span(&self.0.database, statement.kind.name());
@@ -237,7 +270,7 @@ impl Ledger {
             self.0.statement_metrics[statement.kind as usize].took(sent.elapsed());
             let Ok(result) = result else {
                 span.failed(None, "timeout");
-                return Err(unavailable("timed out waiting for a response").into());
+                return Err(no_response().into());
             };
             checkout.finish_query();
             let error = match result {
@@ -251,32 +284,33 @@ impl Ledger {
                 Recovery::Busy => return Err(QueryError::Busy),
                 Recovery::Reconnect => {
                     checkout.discard();
+                    may_have_committed = true;
                     if !statement.idempotent {
                         return Err(unavailable(describe(&error)).into());
                     }
                 }
                 Recovery::WaitAndRetry => tokio::time::sleep(NOT_READY_BACKOFF).await,
                 Recovery::WaitAndReconnect => {
+                    self.0.saw_read_only.store(true, Ordering::Relaxed);
                     checkout.discard();
                     tokio::time::sleep(NOT_READY_BACKOFF).await;
                 }
-                Recovery::GiveUp => return Err(unavailable(describe(&error)).into()),
+                Recovery::GiveUp => return Err(failed(describe(&error), may_have_committed).into()),
                 Recovery::Internal => {
                     let cause = format!("{}: {}", statement.kind.name(), describe(&error));
                     return Err(Failure::Defect(Cause::new(cause)).into());
                 }
             }
             drop(checkout);
-            checkout = pool
-                .get(deadline)
-                .await
-                .map_err(|cause| unavailable(format!("{}; {cause}", describe(&error))))?;
+            checkout = pool.get(deadline).await.map_err(|cause| {
+                failed(format!("{}; {cause}", describe(&error)), may_have_committed)
+            })?;
         }
     }
 }
 
 /// Reads a required column.
-fn read<'a, T: tokio_postgres::types::FromSql<'a>>(
+pub(super) fn read<'a, T: tokio_postgres::types::FromSql<'a>>(
     row: &'a Row,
     column: &str,
 ) -> Result<T, Failure> {

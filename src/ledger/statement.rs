@@ -21,11 +21,12 @@ pub(in crate::ledger) enum StatementKind {
     Service,
     Sweep,
     Watch,
+    Barrier,
 }
 
 impl StatementKind {
     /// All variants, in discriminant order.
-    pub(in crate::ledger) const ALL: [Self; 13] = [
+    pub(in crate::ledger) const ALL: [Self; 14] = [
         Self::Claim,
         Self::Renew,
         Self::Complete,
@@ -39,6 +40,7 @@ impl StatementKind {
         Self::Service,
         Self::Sweep,
         Self::Watch,
+        Self::Barrier,
     ];
 
     /// The label in metrics and traces.
@@ -57,6 +59,7 @@ impl StatementKind {
             Self::Service => "service",
             Self::Sweep => "sweep",
             Self::Watch => "watch",
+            Self::Barrier => "barrier",
         }
     }
 }

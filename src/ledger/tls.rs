@@ -203,7 +203,8 @@ fn file_error(parameter: &'static str, path: &Path, error: &dyn std::fmt::Displa
 }
 
 fn read(parameter: &'static str, path: &Path) -> Result<Vec<u8>, TlsError> {
-    let bytes = std::fs::read(path).map_err(|error| file_error(parameter, path, &error))?;
+    let bytes =
+        crate::text_file::read(path).map_err(|error| file_error(parameter, path, &error))?;
     let text = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes);
     Ok(text.to_vec())
 }

@@ -35,6 +35,8 @@ pub struct CacheSubscribers {
     pub asked: Option<StreamRequest>,
 }
 
+/// The ledger ID of entries whose ledger is not known.
+const UNKNOWN_LEDGER: i64 = 0;
 const CACHE_TIMEOUT_DIVISOR: u32 = 4;
 /// The approximate size of a cache entry without its response and checkpoint.
 const ENTRY_BYTES: usize = 512;
@@ -51,13 +53,27 @@ impl Store {
         epoch: i64,
         deadline: Instant,
     ) -> Result<CacheLookup, Failure> {
+        self.peek_claim_of(None, claim, notify_on_end, epoch, deadline)
+            .await
+    }
+
+    /// Like [`Store::peek_claim`], for the entries of the ledger with this ID.
+    pub(crate) async fn peek_claim_of(
+        &self,
+        ledger: Option<i64>,
+        claim: &Claim,
+        notify_on_end: bool,
+        epoch: i64,
+        deadline: Instant,
+    ) -> Result<CacheLookup, Failure> {
         let keys = keys::claim(&claim.id);
         let mut reply = self
             .run(&scripts::PEEK_CLAIM, &keys, deadline, |call| {
                 call.arg(claim.token.as_str())
                     .arg(policy_number(claim.on_lease_over))
                     .arg(self.subscriber(notify_on_end))
-                    .arg(epoch);
+                    .arg(epoch)
+                    .arg(ledger.unwrap_or(UNKNOWN_LEDGER));
                 for fingerprint in self.encryptor.fingerprints(&claim.id, &claim.fingerprint) {
                     call.arg(fingerprint);
                 }
@@ -91,6 +107,20 @@ impl Store {
         subscribers: CacheSubscribers,
         deadline: Instant,
     ) -> Result<(), Failure> {
+        let mirrored = self.mirror_claim_of(None, id, record, subscribers, deadline);
+        mirrored.await.map(drop)
+    }
+
+    /// Like [`Store::mirror_claim`], for the ledger with this ID. Returns whether Redis held another
+    /// ledger's entry for the key.
+    pub(crate) async fn mirror_claim_of(
+        &self,
+        ledger: Option<i64>,
+        id: &ClaimId,
+        record: &Record,
+        subscribers: CacheSubscribers,
+        deadline: Instant,
+    ) -> Result<bool, Failure> {
         let keys = keys::claim(id);
         let envelope = record.response.as_ref().and_then(|r| r.envelope.as_ref());
         let bytes = ENTRY_BYTES + record.checkpoint.len() + envelope.map_or(0, Vec::len);
@@ -102,14 +132,15 @@ impl Store {
                     .arg(self.owner(subscribers.asked, clock))
                     // Use a lower bound, so that the cached lease never outlasts the ledger's.
                     .arg(clock.not_after(record.as_of));
-                add_record(call, record, fits);
+                add_record(call, record, ledger.unwrap_or(UNKNOWN_LEDGER), fits);
                 if !fits {
                     call.arg("brief");
                 }
             })
             .await?;
         match reply.kind.as_str() {
-            "mirrored" | "older" => Ok(()),
+            "mirrored" | "older" => Ok(false),
+            "foreign" => Ok(true),
             _ => Err(reply.unexpected_kind()),
         }
     }
@@ -169,7 +200,7 @@ impl Store {
     }
 }
 
-fn add_record(call: &mut Arguments, record: &Record, with_response: bool) {
+fn add_record(call: &mut Arguments, record: &Record, ledger: i64, with_response: bool) {
     call.arg(record.version)
         .arg(record.epoch)
         .arg(state_number(record.state))
@@ -215,7 +246,7 @@ fn add_record(call: &mut Arguments, record: &Record, with_response: bool) {
                 .arg(response.body_bytes)
         }
     };
-    call.arg(record.now);
+    call.arg(record.now).arg(ledger);
     for spent in &record.spent {
         call.arg(&spent.token)
             .arg(&spent.reason)

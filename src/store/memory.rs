@@ -3,10 +3,10 @@
 
 use super::WATCH_LOG_TARGET;
 use super::commands::{self, info_field, query_each};
+use super::connector::MultiplexedConnection;
 use crate::domain::health_log::Health;
 use crate::metrics::{MemorySample, Metrics};
 use redis::RedisResult;
-use super::connector::MultiplexedConnection;
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::{Duration, Instant};

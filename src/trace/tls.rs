@@ -72,7 +72,7 @@ fn problem(path: &Path, why: impl std::fmt::Display) -> String {
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, String> {
-    let pem = std::fs::read(path).map_err(|error| problem(path, error))?;
+    let pem = crate::text_file::read(path).map_err(|error| problem(path, error))?;
     Ok(pem
         .strip_prefix("\u{feff}".as_bytes())
         .unwrap_or(&pem)

@@ -279,3 +279,25 @@ async fn evictions_are_reported_without_permission_for_config() {
     .await;
     logs(&program, "redis evicted keys").await;
 }
+
+#[tokio::test]
+async fn strict_mode_grants_nothing_while_redis_may_evict_keys() {
+    let redis = RedisServer::start().await;
+    redis
+        .run("CONFIG SET maxmemory 100mb maxmemory-policy volatile-lru")
+        .await;
+    let program = Program::serve(&redis.url(), &["--strict"]).await;
+    let mut calls = program.coordination().await;
+    let refused = calls.claim(claim("key", "a")).await;
+    assert_store_unavailable(&refused.expect_err("redis may evict keys"));
+    let refused = calls.acquire_lock(acquire("lock", "a")).await;
+    assert_store_unavailable(&refused.expect_err("redis may evict keys"));
+    program
+        .redis_outage("--strict requires maxmemory-policy noeviction")
+        .await;
+    assert_eq!(http_status(program.http, "/readyz").await, Some(503));
+
+    redis.run("CONFIG SET maxmemory-policy noeviction").await;
+    program.is_ready().await;
+    claimed(calls.claim(claim("key", "a")).await);
+}

@@ -78,7 +78,7 @@ fn apply_service(
 ) -> Result<(), String> {
     let heading = format!("[{service}]");
     for path in files {
-        let text = match std::fs::read_to_string(path) {
+        let text = match crate::text_file::read_to_string(path) {
             Ok(text) => text,
             Err(error) if error.kind() == ErrorKind::NotFound => continue,
             Err(error) => return Err(format!("cannot read service file {path}: {error}")),

@@ -3,6 +3,8 @@
 
 use super::super::tls::{self, Tls, TlsError};
 use crate::domain::connection_string::{ConnectionString, PASSWORD_FILE};
+use crate::text_file;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
@@ -11,6 +13,8 @@ use std::sync::{Arc, Mutex};
 pub(super) struct Credentials {
     pub(super) tls: Tls,
     password: Option<Vec<u8>>,
+    /// Set if the password file has a byte order mark or trailing blank lines.
+    pub(super) cleaned_password: Option<String>,
     /// The content of libpq's password file.
     passfile: String,
 }
@@ -43,6 +47,7 @@ impl CredentialSource {
             last: Mutex::new(Credentials {
                 tls: tls.load()?,
                 password: password.map(Vec::from),
+                cleaned_password: None,
                 passfile: String::new(),
             }),
             tls,
@@ -62,14 +67,18 @@ impl CredentialSource {
     }
 
     fn reload(&self) {
-        let password = self.password_file.as_deref().and_then(read);
-        let passfile = self.passfile.as_deref().and_then(read);
+        let password = self.password_file.as_deref();
+        let passwords = password.and_then(|path| read(path, text_file::passwords));
+        let mut passwords = passwords.into_iter().flatten().filter(|p| !p.is_empty());
+        let passfile = self.passfile.as_deref();
+        let passfile = passfile.and_then(|path| read(path, text_file::read_to_string));
         let tls = self.tls.has_files().then(|| self.tls.load());
         let mut last = self.last.lock().expect("mutex poisoned");
-        if let Some(password) = password {
+        if let Some(password) = passwords.next() {
             last.password = Some(password.into_bytes());
+            last.cleaned_password = passwords.next();
         }
-        if let Some(passfile) = passfile {
+        if let Some(passfile) = passfile.filter(|text| !text.is_empty()) {
             last.passfile = passfile;
         }
         match tls {
@@ -80,24 +89,21 @@ impl CredentialSource {
     }
 }
 
-/// Reads a text file without its final line break. `None` if it is empty or unreadable.
-fn read(path: &Path) -> Option<String> {
+/// Returns `None` if the file is unreadable.
+fn read<'a, T>(path: &'a Path, reader: impl FnOnce(&'a Path) -> io::Result<T>) -> Option<T> {
     // A pipe can be read only once, and opening it again would block.
     if path.exists() && !path.is_file() {
         return None;
     }
-    let text = std::fs::read_to_string(path)
+    reader(path)
         .inspect_err(|error| tracing::debug!(?path, %error, "cannot read ledger password file"))
-        .ok()?;
-    let text = text.strip_suffix('\n').unwrap_or(&text);
-    let text = text.strip_suffix('\r').unwrap_or(text);
-    (!text.is_empty()).then(|| text.to_owned())
+        .ok()
 }
 
 /// The password of the first matching `host:port:database:user:password` line.
 fn find_password(passfile: &str, key: [&str; 4]) -> Option<String> {
-    let lines = passfile.trim_start_matches('\u{feff}').lines();
-    lines
+    passfile
+        .lines()
         .filter(|line| !line.starts_with('#'))
         .find_map(|line| {
             let mut rest = line;

@@ -7,6 +7,7 @@ use std::time::Duration;
 /// What the ledger says of a key: in flight for a minute by token "a", in version 7.
 #[derive(Clone, Debug)]
 struct Row {
+    ledger: i64,
     said_ago: i64,
     version: i64,
     epoch: i64,
@@ -33,6 +34,7 @@ struct Row {
 const MINUTE: i64 = 60_000_000;
 /// On a clock that is far from Redis's.
 const LEDGERS_NOW: i64 = 1_000_000_000_000;
+const LEDGER: i64 = (1 << 53) - 1;
 const IN_FLIGHT: i64 = 1;
 const COMPLETED: i64 = 2;
 const ABANDONED: i64 = 4;
@@ -40,6 +42,7 @@ const ABANDONED: i64 = 4;
 impl Row {
     fn in_flight(version: i64) -> Self {
         Self {
+            ledger: LEDGER,
             said_ago: 0,
             version,
             epoch: 3,
@@ -109,7 +112,13 @@ impl Row {
         all.extend(texts(&["", "trace", self.digest]));
         all.extend(numbers(&[self.has_response]));
         all.extend(texts(&[self.response]));
-        all.extend(numbers(&[self.response_left, 201, 6, LEDGERS_NOW]));
+        all.extend(numbers(&[
+            self.response_left,
+            201,
+            6,
+            LEDGERS_NOW,
+            self.ledger,
+        ]));
         for (token, reason, class) in self.spent {
             let (left, class) = (MINUTE.to_string(), class.to_string());
             all.extend(texts(&[token, reason, &left, &class, ""]));
@@ -127,7 +136,7 @@ async fn mirrored(scripts: &mut Scripts, row: &Row) -> String {
 /// By a token, with a policy and the fingerprints that it may be stored as, as of an epoch.
 fn peek(token: &str, policy: i64, epoch: i64, fingerprints: &[&str]) -> Vec<String> {
     let (policy, epoch) = (policy.to_string(), epoch.to_string());
-    let mut all = arguments([token, &policy, "", &epoch]);
+    let mut all = arguments([token, &policy, "", &epoch, &LEDGER.to_string()]);
     all.extend(fingerprints.iter().map(ToString::to_string));
     all
 }
@@ -294,6 +303,12 @@ async fn mirror_claim_returns_all_that_its_header_documents_and_older_copies_cha
         .run_late("mirror_claim", "k", &Row::in_flight(9).arguments(0))
         .await;
     assert_eq!(late.row(), ["late"]);
+    let foreign = Row {
+        ledger: 1,
+        ..Row::in_flight(7)
+    };
+    assert_eq!(mirrored(&mut scripts, &foreign).await, "foreign");
+    assert_eq!(scripts.redis.server.dump().await, before);
     scripts.assert_header_was_seen("mirror_claim");
 
     // The same row, read after a key was forgotten, counts again.
@@ -503,5 +518,24 @@ async fn a_service_without_the_ledger_leaves_its_copies_alone() {
         let error = scripts.error_of(script, "k", &arguments).await;
         assert!(error.contains("LEDGERED"), "{script}: {error}");
         assert_eq!(scripts.redis.server.dump().await, before, "{script}");
+    }
+}
+
+#[tokio::test]
+async fn an_entry_of_another_or_an_unknown_ledger_is_replaced_and_never_served() {
+    for (ledger, reply) in [(0, "mirrored"), (LEDGER - 2, "foreign")] {
+        let mut scripts = claim_scripts().await;
+        let theirs = Row {
+            ledger,
+            ..Row::completed(8, "theirs")
+        };
+        mirrored(&mut scripts, &theirs).await;
+        assert_eq!(peeked(&mut scripts, "b").await, ["ask"]);
+        let ours = Row::completed(8, "ours");
+        assert_eq!(mirrored(&mut scripts, &ours).await, reply);
+        assert_eq!(
+            peeked(&mut scripts, "b").await[..3],
+            ["replay", "1", "ours"]
+        );
     }
 }

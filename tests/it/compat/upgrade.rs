@@ -32,6 +32,22 @@ async fn each_version_reads_what_the_other_writes() {
     side_by_side(async |[old, new]| read(old, ALL, &write(new).await).await).await;
 }
 
+#[cfg(feature = "faults")]
+#[tokio::test]
+#[ignore = "needs the released binary: make test-upgrade"]
+async fn the_released_binary_starts_after_a_compatible_migration() {
+    let (redis, database) = (RedisServer::start().await, Database::create().await);
+    let settings = crate::support::postgres::ledger_settings(&database.url());
+    let schema = claimlock::ledger::Schema::at(&settings).unwrap();
+    let addition = "-- compatible\nALTER TABLE claimlock.claims ADD COLUMN later int;";
+    let later = schema.with_migration("added", addition);
+    later.migrate().await.unwrap();
+    let flags = ["--redis-url", &redis.url(), "--ledger-url", &database.url()];
+    let old = Program::serve_binary(&released_binary(), &flags).await;
+    old.is_ready().await;
+    read(&old, ALL, &write(&old).await).await;
+}
+
 #[tokio::test]
 #[ignore = "needs the released binary: make test-upgrade"]
 async fn released_fingerprints_of_long_numbers_still_match() {

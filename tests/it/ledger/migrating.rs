@@ -73,6 +73,43 @@ async fn a_schema_that_is_newer_than_the_program_is_refused() {
     }
 }
 
+#[cfg(feature = "faults")]
+#[tokio::test]
+async fn only_an_incompatible_migration_stops_earlier_binaries() {
+    let database = Database::create().await;
+    let (sql, released) = (database.connect().await, history(&database).await);
+    let user = format!("worker_{}", database.name());
+    super::world::create_worker(&sql, &user).await;
+    let worker = schema(&database.url().replace("postgres@", &format!("{user}@")));
+    let addition = "-- compatible\nALTER TABLE claimlock.claims ADD COLUMN later int;";
+
+    let next = schema(&database.url()).with_migration("added", addition);
+    let behind = next.prepare(false).await;
+    assert!(matches!(behind, Err(MigrateError::Behind(_))), "{behind:?}");
+    for applied in [1, 0] {
+        assert_eq!(next.migrate().await.unwrap().applied.len(), applied);
+    }
+    assert_eq!(history(&database).await, released);
+    for may_migrate in [true, false] {
+        worker.prepare(may_migrate).await.unwrap();
+    }
+    let edited = schema(&database.url()).with_migration("added", "-- compatible\n");
+    let edited = edited.prepare(false).await;
+    assert!(matches!(edited, Err(MigrateError::Failed(_))), "{edited:?}");
+
+    let removal = "ALTER TABLE claimlock.claims DROP COLUMN later;";
+    let last = next.clone().with_migration("removed", removal);
+    last.migrate().await.unwrap();
+    last.prepare(false).await.unwrap();
+    for earlier in [worker, next] {
+        let result = earlier.prepare(false).await;
+        assert!(
+            matches!(result, Err(MigrateError::Newer { .. })),
+            "{result:?}"
+        );
+    }
+}
+
 #[tokio::test]
 async fn a_migration_that_was_changed_since_it_was_applied_is_refused() {
     let database = Database::create().await;

@@ -5,7 +5,7 @@ use crate::support::ledger::{TimedLedger, access};
 use crate::support::postgres::connect;
 use crate::support::redis::{RedisOptions, RedisServer};
 use crate::support::requests::claim;
-use crate::support::service::{Admin, Coordination, Service};
+use crate::support::service::{Admin, Coordination, Service, http_status};
 use crate::support::{BOUND, eventually};
 use claimlock::config::Settings;
 use claimlock::rpc::proto::resolve_claim_request::Resolution;
@@ -58,6 +58,27 @@ pub fn patient(key: &str, name: &str) -> ClaimRequest {
         wait: lasting(MINUTE),
         ..claim(key, name)
     }
+}
+
+/// Waits until `/readyz` reports that the server is not ready.
+pub async fn not_ready(service: &Service) {
+    eventually("the server not to be ready", async || {
+        (http_status(service.http, "/readyz").await? == 503).then_some(())
+    })
+    .await;
+}
+
+/// Waits until a query returns a row.
+pub async fn wait_for_row(sql: &Client, query: &str) {
+    eventually(query, async || sql.query(query, &[]).await.unwrap().pop()).await;
+}
+
+/// Creates a role with the grants that docs/ledger.md lists.
+pub async fn create_worker(sql: &Client, name: &str) {
+    let page = include_str!("../../../docs/ledger.md").lines();
+    let grants: String = page.filter(|line| line.starts_with("GRANT ")).collect();
+    let create = format!("CREATE ROLE worker LOGIN; {grants}").replace("worker", name);
+    sql.batch_execute(&create).await.unwrap();
 }
 
 /// Redis loses everything.

@@ -74,6 +74,37 @@ impl Postgres {
 
     /// The same with options, ready to answer.
     pub async fn with(options: PostgresOptions) -> Self {
+        Self::created_by(options, Self::create).await
+    }
+
+    /// Starts a standby, and makes this server's commits wait for it.
+    pub async fn synchronous_standby(&self) -> Self {
+        let primary = self.connect("postgres").await;
+        let set = async |setting| {
+            let alter = format!("ALTER SYSTEM SET {setting}");
+            primary.batch_execute(&alter).await.unwrap();
+        };
+        set("wal_keep_size = '256MB'").await;
+        set("synchronous_commit = on").await;
+        let standby = Self::created_by(self.options.clone(), |standby| {
+            run(program("pg_basebackup")
+                .args(["--dbname", &self.url("postgres"), "--pgdata"])
+                .arg(standby.data())
+                .args(["--write-recovery-conf", "--checkpoint=fast", "--no-sync"]));
+        })
+        .await;
+        set("synchronous_standby_names = '*'").await;
+        let reload = primary.batch_execute("SELECT pg_reload_conf()").await;
+        reload.unwrap();
+        eventually("the standby to be synchronous", async || {
+            let synchronous = "SELECT FROM pg_stat_replication WHERE sync_state = 'sync'";
+            primary.query_opt(synchronous, &[]).await.unwrap()
+        })
+        .await;
+        standby
+    }
+
+    async fn created_by(options: PostgresOptions, create: impl FnOnce(&Self)) -> Self {
         let folder = tempfile::Builder::new()
             .prefix("postgres-")
             .tempdir()
@@ -89,7 +120,7 @@ impl Postgres {
             warden: Some(warden),
             pool_lock: None,
         };
-        server.create();
+        create(&server);
         // The port is free when it is asked for, but nothing keeps it for us until the server has it.
         for _ in 0..10 {
             server.port = free_port();
@@ -136,7 +167,6 @@ impl Postgres {
         let on = |is_on| if is_on { "on" } else { "off" };
         let mut conf = format!(
             "listen_addresses = '127.0.0.1'\n\
-             unix_socket_directories = '{}'\n\
              max_connections = 300\n\
              shared_buffers = 64MB\n\
              max_wal_size = 64MB\n\
@@ -144,7 +174,6 @@ impl Postgres {
              fsync = {fsync}\n\
              full_page_writes = {fsync}\n\
              synchronous_commit = {fsync}\n",
-            self.folder.display(),
             fsync = on(self.options.fsync),
         );
         if let Some(certificates) = &self.options.tls {
@@ -187,7 +216,8 @@ impl Postgres {
         command
             .arg("-D")
             .arg(self.data())
-            .args(["-p", &self.port.to_string()])
+            .args(["-p", &self.port.to_string(), "-k"])
+            .arg(&self.folder)
             .stdin(Stdio::null())
             .stdout(log.try_clone().expect("a log file"))
             .stderr(log)
