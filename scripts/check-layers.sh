@@ -34,6 +34,8 @@ BEGIN {
     may["faults"]      = ""
     may["config"]      = "domain"
     may["telemetry"]   = "config trace domain"
+    for (layer in may) if (layer != "domain") may[layer] = may[layer] " text_file"
+    may["text_file"]   = ""
     for (layer in may) known[layer] = 1
 
     # crate: the only layer that may name it, or the only ones.
@@ -49,8 +51,9 @@ BEGIN {
     home["hyper_rustls"] = "trace|access"
     home["jsonwebtoken"] = "access"
     home["postgres"] = home["postgres_types"] = home["tokio_postgres"] = home["sqlx"] = "ledger"
-    home["tokio_rustls"] = "rpc"
-    home["tokio_postgres_rustls"] = home["rustls_native_certs"] = "ledger"
+    home["tokio_rustls"] = "rpc|store"
+    home["tokio_postgres_rustls"] = "ledger"
+    home["rustls_native_certs"] = "ledger|store"
     home["deadpool"] = home["deadpool_postgres"] = home["bb8_postgres"] = home["diesel"] = "ledger"
 
     # A statement on one line, the first line of a longer SELECT, or a file of statements.
@@ -184,6 +187,8 @@ function check_path(path, line, imported,    seg, count, i, target, up) {
         if (up >= depth && i <= count && seg[i] in known) check_arrow(seg[i], line, path)
         return
     }
+    # The client and the server share the code that reads files and verifies certificates.
+    if (seg[1] == "claimlock_client" && seg[2] == "internal" && layer != "domain") return
     if ((seg[1] in home) && !index("|" home[seg[1]] "|", "|" layer "|") && (imported || count > 1))
         report(line, seg[1] " outside src/" home[seg[1]] "/")
 }

@@ -21,8 +21,9 @@ dir=$(mktemp -d)
 redis='' server='' throttle=''
 stop() {
   for pid in $throttle $server $redis; do
-    kill -CONT "$pid" 2>/dev/null && kill -TERM "$pid" && wait "$pid" || :
+    kill -TERM "$pid" 2>/dev/null || :
     kill -CONT "$redis" 2>/dev/null || :
+    wait "$pid" || :
   done
   rm -rf "$dir"
 }

@@ -226,6 +226,7 @@ impl ClaimTask {
         let enter = || self.waits.enter(&self.claim.id, &self.claim.token);
         // Register first: a wake-up can arrive before the in-flight reply.
         let mut waiting = enter();
+        let mut is_in_doubt = false;
         loop {
             let mut permit = None;
             if let Some(capacity) = &self.capacity {
@@ -242,7 +243,9 @@ impl ClaimTask {
                 }
             }
             let limit = (Instant::now() + self.tiers.timeout()).min(self.time.limit);
-            match self.attempt(true, limit).await {
+            let result = self.attempt(true, limit).await;
+            is_in_doubt |= result.as_ref().is_err_and(Failure::is_in_doubt);
+            match result {
                 // The lease may have expired while an application's transaction is still open.
                 Ok(ClaimOutcome::InFlight(in_flight)) => {
                     waiting.refused(in_flight.lease_left.max(in_flight.retry_after));
@@ -253,7 +256,10 @@ impl ClaimTask {
                 }
                 // Retry at once: the admission queue provides the backoff.
                 Err(failure) if failure.is_overload() => waiting.wake(),
-                result => {
+                mut result => {
+                    if is_in_doubt {
+                        result = result.map_err(Failure::in_doubt);
+                    }
                     waiting.finish(&result);
                     return Some(result);
                 }

@@ -155,7 +155,7 @@ impl Acquisition {
         let wait = Duration::from_millis(self.request.wait.millis().get());
         let wait_until = self.time.wait_until(started, wait);
         let mut position: Option<QueuePosition> = None;
-        let mut has_waited = false;
+        let mut last_failure = None;
         loop {
             // The client may already have retried, and the retry now owns the queue position.
             if self.cancel.is_cancelled() {
@@ -163,6 +163,7 @@ impl Acquisition {
             }
             let join = QueuePolicy::Join(waiting.ticket());
             let waited = started.elapsed();
+            let has_waited = position.is_some() || last_failure.is_some();
             match self.attempt(join, self.attempt_deadline()).await {
                 Ok(Attempt::Ended(outcome)) => {
                     return Ok(with_wait_time(outcome, has_waited.then_some(waited)));
@@ -177,23 +178,23 @@ impl Acquisition {
                     if position.is_some() || failure.is_overload() =>
                 {
                     waiting.try_after(UNAVAILABLE_RETRY_DELAY);
+                    last_failure = Some(failure);
                 }
                 Err(failure) => return Err(failure),
             }
-            has_waited = true;
-            let held = || position.as_ref().map(|position| position.held.clone());
             tokio::select! {
                 biased;
                 () = self.cancel.cancelled() => return Err(Failure::Cancelled),
                 // The position is kept until it expires, so that the token can resume it.
                 () = self.time.drain.cancelled() => return Err(Failure::Draining),
-                woken = waiting.woken() => if let (WakeReason::Superseded, Some(held)) = (woken, held()) {
+                woken = waiting.woken() => if woken == WakeReason::Superseded {
                     waiting.depart(self.time.limit).await;
                     // An in-flight heartbeat may have requeued this request if the newer one has
                     // since left.
                     let (id, token) = (&self.request.id, &self.request.token);
                     let _ = self.store.undo_lock(id, token, &self.nonce, self.attempt_deadline()).await;
-                    return Ok(AcquireOutcome::Held(held));
+                    let held = position.map(|position| AcquireOutcome::Held(position.held));
+                    return held.ok_or_else(|| last_failure.unwrap_or(Failure::Cancelled));
                 },
                 () = tokio::time::sleep_until(wait_until.into()) => break,
             }

@@ -36,6 +36,7 @@ const FOREIGN_ENTRY_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Enough to fill the group commits, and few enough that a renewal soon gets a connection.
 const MAX_CONCURRENT_LEDGER_CLAIMS: usize = 256;
+const MAX_CONCURRENT_LEDGER_ROLLBACKS: usize = 64;
 
 /// Redis and the optional ledger. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -46,6 +47,7 @@ pub(super) struct Inner {
     store: Store,
     ledger: Option<Ledger>,
     ledger_claims: Admission,
+    ledger_rollbacks: Admission,
     /// Whether the ledger has imported all claims from Redis that predate it or that it lost.
     is_imported: watch::Sender<bool>,
     /// Cache entries below this version may hold rows that the ledger lost.
@@ -77,6 +79,7 @@ impl Tiers {
             store,
             ledger,
             ledger_claims: Admission::new(Tier::Ledger, MAX_CONCURRENT_LEDGER_CLAIMS),
+            ledger_rollbacks: Admission::new(Tier::Ledger, MAX_CONCURRENT_LEDGER_ROLLBACKS),
             is_imported: watch::Sender::new(false),
             lost_before: OnceCell::new(),
             foreign_entry_logged: Mutex::default(),
@@ -325,7 +328,8 @@ impl Tiers {
             return self.store.undo_claim(id, token, nonce, limit).await;
         };
         faults::point("undo.before-ledger").await;
-        let record = ledger.undo_claim(id, token, nonce, limit).await?;
+        let run = || ledger.undo_claim(id, token, nonce, limit);
+        let record = self.ledger_rollbacks.run(limit, run).await?;
         faults::point("undo.before-mirror").await;
         self.mirror(id, &record, CacheSubscribers::default()).await;
         faults::point("undo.after-mirror").await;

@@ -6,7 +6,7 @@
 use super::failure::{Cause, Failure, Tier};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::Semaphore;
 
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// A queued call is shed unless it has this multiple of the average latency left. Without the
@@ -47,11 +47,14 @@ impl Admission {
         let is_responding = || self.responses.load(Ordering::Relaxed) != before;
         let (_slot, was_queued) = match self.slots.try_acquire() {
             Ok(slot) => (slot, false),
-            Err(_) => match Box::pin(self.wait(deadline)).await {
-                Some(slot) => (slot, true),
-                None if is_responding() => return Err(self.timed_out().overloaded()),
-                None => return Err(self.timed_out()),
-            },
+            Err(_) => {
+                let slot = tokio::time::timeout_at(deadline.into(), self.slots.acquire());
+                match Box::pin(slot).await {
+                    Ok(Ok(slot)) if self.can_finish_by(deadline) => (slot, true),
+                    Err(_) if !is_responding() => return Err(self.timed_out()),
+                    _ => return Err(self.timed_out().overloaded()),
+                }
+            }
         };
         let started = Instant::now();
         let result = call().await;
@@ -66,12 +69,9 @@ impl Admission {
         result
     }
 
-    /// Returns `None` if no slot is free while enough time is left.
-    async fn wait(&self, deadline: Instant) -> Option<SemaphorePermit<'_>> {
-        let slot = tokio::time::timeout_at(deadline.into(), self.slots.acquire());
-        let slot = slot.await.ok()?.ok()?;
+    fn can_finish_by(&self, deadline: Instant) -> bool {
         let latency = Duration::from_micros(self.latency_micros.load(Ordering::Relaxed));
-        (Instant::now() + latency * LATENCY_MARGIN < deadline).then_some(slot)
+        Instant::now() + latency * LATENCY_MARGIN < deadline
     }
 
     fn record(&self, latency: Duration) {

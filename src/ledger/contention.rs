@@ -4,7 +4,7 @@ use super::claims::{CLAIM, MAX_RETRY_AFTER, in_flight, policy_number};
 use super::key_mutex::{KeyGuard, WaitOutcome};
 use super::query::{QueryError, into_failure};
 use super::row::{Reply, internal_error, wait};
-use super::statement::{Parameter, Statement};
+use super::statement::{Parameter, Statement, StatementKind};
 use super::{Ledger, unavailable};
 use crate::domain::claim::{Claim, ClaimOutcome, InFlight, LeaseOverPolicy};
 use crate::domain::duration::Timestamp;
@@ -183,9 +183,18 @@ impl Ledger {
         deadline: Instant,
     ) -> Result<Vec<Reply>, Failure> {
         let guard = self.key_mutex().wait(id, deadline).await;
-        let _turn = guard
+        let guard = guard
             .ok_or_else(|| unavailable("timed out behind other requests for the same claim"))?;
         let (mut statement, mut backoff) = (statement, INITIAL_BACKOFF);
+        // A rollback that delayed the client's retry could make that time out too, which starts
+        // another rollback.
+        let _turn = if statement.kind == StatementKind::Undo {
+            statement = statement.unbatched();
+            drop(guard);
+            None
+        } else {
+            Some(guard)
+        };
         loop {
             match self.call_rows(statement, id, parameters, deadline).await {
                 Err(QueryError::Busy) if Instant::now() + backoff < deadline => {

@@ -87,8 +87,10 @@ impl Ledger {
         parameters: &[Parameter<'_>],
         deadline: Instant,
     ) -> Result<Vec<Row>, QueryError> {
-        // A rollback must reach the primary before a duplicate can see the grant.
-        if statement.kind != StatementKind::Undo {
+        // A rollback must reach the primary before a duplicate can see the grant. Holders try
+        // too, because a slow standby can fail the health check and still acknowledge in time.
+        use StatementKind::{Abandon, Complete, Renew, Undo};
+        if !matches!(statement.kind, Undo | Renew | Complete | Abandon) {
             self.require_standby()?;
         }
         let cancelled = cancelled_waits();

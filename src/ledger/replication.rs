@@ -43,7 +43,8 @@ pub(super) use {is_synchronous, select};
 const BARRIER: Statement = Statement {
     kind: StatementKind::Barrier,
     text: "SELECT pg_logical_emit_message(true, 'claimlock', '')",
-    idempotent: true,
+    // A retry could reach a promoted standby, which proves nothing about the old primary.
+    idempotent: false,
     batchable: false,
 };
 

@@ -60,8 +60,8 @@ impl CapacityMetrics {
         metrics
     }
 
-    pub(crate) fn set_memory(&self, primary: &str, sample: &MemorySample) {
-        let labels = vec![("primary", primary.to_owned())];
+    pub(crate) fn set_memory(&self, primary: Option<&str>, sample: &MemorySample) {
+        let labels = labels(primary);
         let flags = [sample.is_full, sample.may_evict].map(|flag| Some(i64::from(flag)));
         let values = [sample.used, sample.limit].into_iter().chain(flags);
         for (gauge, value) in self.gauges.iter().zip(values) {
@@ -73,8 +73,8 @@ impl CapacityMetrics {
         }
     }
 
-    pub(crate) fn remove_primary(&self, primary: &str) {
-        let labels = vec![("primary", primary.to_owned())];
+    pub(crate) fn remove_primary(&self, primary: Option<&str>) {
+        let labels = labels(primary);
         for gauge in &self.gauges {
             gauge.remove(&labels);
         }
@@ -87,4 +87,8 @@ impl CapacityMetrics {
     pub(crate) fn shed(&self) {
         self.shed.inc();
     }
+}
+
+fn labels(primary: Option<&str>) -> Labels {
+    Labels::from_iter(primary.map(|primary| ("primary", primary.to_owned())))
 }

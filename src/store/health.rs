@@ -124,7 +124,7 @@ impl Store {
 
     async fn monitor(self, node: Arc<Node>, results: mpsc::Sender<(Arc<Node>, Health)>) {
         let mut was_up = false;
-        let mut memory = MemoryMonitor::new(self.metrics.clone(), node.address().to_string());
+        let mut memory = MemoryMonitor::new(self.metrics.clone(), shard_name(&node));
         loop {
             let deadline = Instant::now() + self.timeout();
             // A test write may end with WAIT, which must not block cache traffic.

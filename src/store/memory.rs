@@ -130,7 +130,8 @@ impl Usage {
 /// Checks one primary, and logs and exports the changes. Dropping it removes the series.
 pub(super) struct MemoryMonitor {
     metrics: Metrics,
-    primary: String,
+    /// Set only on a cluster.
+    primary: Option<String>,
     last: Option<(Usage, Instant)>,
     full_until: Option<Instant>,
     /// Evictions that have not been logged yet.
@@ -139,7 +140,7 @@ pub(super) struct MemoryMonitor {
 }
 
 impl MemoryMonitor {
-    pub(super) fn new(metrics: Metrics, primary: String) -> Self {
+    pub(super) fn new(metrics: Metrics, primary: Option<String>) -> Self {
         Self {
             metrics,
             primary,
@@ -184,13 +185,15 @@ impl MemoryMonitor {
             is_full,
             may_evict: usage.may_evict(),
         };
-        self.metrics.capacity().set_memory(&self.primary, &sample);
+        self.metrics
+            .capacity()
+            .set_memory(self.primary.as_deref(), &sample);
         self.last = Some((usage, read_at));
         Ok(())
     }
 
     fn track_full(&mut self, is_full_now: bool) -> bool {
-        let (primary, now) = (self.primary.as_str(), Instant::now());
+        let (primary, now) = (self.primary.as_deref(), Instant::now());
         if is_full_now {
             if self.full_until.replace(now + FULL_FOR).is_none() {
                 tracing::warn!(target: WATCH_LOG_TARGET, primary, "redis is full: it refuses new grants until memory is freed or maxmemory is raised");
@@ -202,7 +205,7 @@ impl MemoryMonitor {
     }
 
     fn track_eviction(&mut self, usage: &Usage) {
-        let primary = self.primary.as_str();
+        let primary = self.primary.as_deref();
         let last = self.last.as_ref().map(|(last, _)| last);
         if last.is_none_or(|last| last.policy != usage.policy) {
             if let Some(policy) = usage.evicting_policy() {
@@ -228,7 +231,9 @@ impl MemoryMonitor {
 
 impl Drop for MemoryMonitor {
     fn drop(&mut self) {
-        self.metrics.capacity().remove_primary(&self.primary);
+        self.metrics
+            .capacity()
+            .remove_primary(self.primary.as_deref());
     }
 }
 

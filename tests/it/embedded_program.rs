@@ -126,6 +126,7 @@ async fn the_server_starts_with_a_locale_that_is_not_installed() {
     );
     let mut serve = claimlock(&home)
         .env("LANG", "xx_XX.UTF-8")
+        .env("PATH", path())
         .args([
             "serve",
             "--grpc-addr=localhost:0",

@@ -124,7 +124,7 @@ async fn a_claim_in_flight_is_waited_for_while_memory_is_full() {
     locks.finish().await;
 }
 
-const RESPONSE: [u8; 20_000] = [b'x'; 20_000];
+static RESPONSE: [u8; 20_000] = [b'x'; 20_000];
 
 async fn used_memory(redis: &RedisServer) -> u64 {
     redis.counted("memory", "used_memory:").await

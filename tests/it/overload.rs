@@ -11,24 +11,24 @@ use futures_util::future::join_all;
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
-const CONNECTIONS: usize = 4;
-const CALLERS: usize = 3600;
+const CONNECTIONS: usize = 6;
+const CALLERS: usize = 5400;
 const HOUR_MILLIS: u64 = 3_600_000;
 
-/// Limits Redis to two round trips per second without using CPU time.
+/// Makes Redis the bottleneck without using CPU time.
 async fn slow_down(redis: &RedisServer) -> ! {
     loop {
         redis.stop_process();
-        tokio::time::sleep(Duration::from_millis(500)).await;
+        tokio::time::sleep(Duration::from_millis(900)).await;
         redis.resume_process();
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
 #[tokio::test]
 async fn realtime_an_overload_sheds_only_new_requests_that_cannot_wait() {
     let redis = RedisServer::start().await;
-    let program = Program::serve(&redis.url(), &["--store-timeout", "3s"]).await;
+    let program = Program::serve(&redis.url(), &["--store-timeout", "5s"]).await;
     program.is_ready().await;
     let mut holder = program.coordination().await;
     let lock = AcquireLockRequest {
@@ -42,7 +42,7 @@ async fn realtime_an_overload_sheds_only_new_requests_that_cannot_wait() {
 
     let caller = async |number: usize| {
         let mut client = clients[number % CONNECTIONS].clone();
-        let wait = (number % 7 == 0).then(|| millis(60_000)).flatten();
+        let wait = number.is_multiple_of(7).then(|| millis(60_000)).flatten();
         for round in (0..).take_while(|_| !is_over.get()) {
             let name = format!("{number}-{round}");
             let result = if round % 2 == number % 2 {

@@ -31,6 +31,10 @@ pub(super) fn remove_trailing_zeros(dir: &Path) -> io::Result<()> {
     // The server rejects a partial line, such as a lone `*`.
     let kept = end_of_last(&file, data_end, |byte| byte == b'\n')?;
 
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the time only names the backup file"
+    )]
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     let copy = dir.join(format!("damaged-{}.aof", now.as_millis()));
     if let Err(error) = copy_durably(&path, &copy, dir) {

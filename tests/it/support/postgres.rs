@@ -91,6 +91,10 @@ impl Postgres {
                 .args(["--dbname", &self.url("postgres"), "--pgdata"])
                 .arg(standby.data())
                 .args(["--write-recovery-conf", "--checkpoint=fast", "--no-sync"]));
+            // Another test could take a TCP port while the standby is stopped.
+            let path = standby.data().join("postgresql.auto.conf");
+            let settings = fs::read_to_string(&path).unwrap() + "listen_addresses = ''\n";
+            fs::write(path, settings).unwrap();
         })
         .await;
         set("synchronous_standby_names = '*'").await;
