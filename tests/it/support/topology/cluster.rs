@@ -63,6 +63,13 @@ async fn gossip(nodes: &[RedisServer], replicas: usize) {
     }
 }
 
+async fn epoch(node: &RedisServer, kind: &str) -> u64 {
+    let info: String = node.query("CLUSTER INFO").await;
+    let field = format!("cluster_{kind}_epoch:");
+    let value = info.lines().find_map(|line| line.strip_prefix(&field));
+    value.expect("an epoch").parse().expect("a number")
+}
+
 pub async fn id(node: &RedisServer) -> String {
     node.query("CLUSTER MYID").await
 }
@@ -117,6 +124,14 @@ impl<'a> Migration<'a> {
         for key in self.remaining().await {
             self.move_key(&key).await;
         }
+        // The target must claim the slot with a higher epoch than the source's. Otherwise gossip can
+        // take the slot back, and each node then redirects to the other.
+        eventually("the target to know the source's epoch", async || {
+            let source = epoch(self.source, "my").await;
+            let is_known = epoch(self.target, "current").await >= source;
+            (is_known && epoch(self.target, "my").await != source).then_some(())
+        })
+        .await;
         self.set_slot(self.target, "NODE", self.target).await;
         self.set_slot(self.source, "NODE", self.target).await;
     }
