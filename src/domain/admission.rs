@@ -20,6 +20,8 @@ const SMOOTHING: u64 = 32;
 pub(crate) struct Admission {
     tier: Tier,
     slots: Semaphore,
+    /// The number of calls that found no free slot.
+    queued: AtomicU64,
     /// The number of calls that the store has responded to.
     responses: AtomicU64,
     /// Their moving average latency. Concurrent updates may lose samples.
@@ -31,13 +33,14 @@ impl Admission {
         Self {
             tier,
             slots: Semaphore::new(limit),
+            queued: AtomicU64::new(0),
             responses: AtomicU64::new(0),
             latency_micros: AtomicU64::new(0),
         }
     }
 
-    /// Runs a call once there is capacity. If it runs out of time at the limit, the failure is an
-    /// overload, provided that the store responded to other calls meanwhile.
+    /// Runs a call once there is capacity. A timeout is an overload if, meanwhile, the limit was
+    /// reached and the store responded to other calls.
     pub(crate) async fn run<T, F: Future<Output = Result<T, Failure>>>(
         &self,
         deadline: Instant,
@@ -45,12 +48,14 @@ impl Admission {
     ) -> Result<T, Failure> {
         let before = self.responses.load(Ordering::Relaxed);
         let is_responding = || self.responses.load(Ordering::Relaxed) != before;
-        let (_slot, was_queued) = match self.slots.try_acquire() {
-            Ok(slot) => (slot, false),
+        let queued_before = self.queued.load(Ordering::Relaxed);
+        let _slot = match self.slots.try_acquire() {
+            Ok(slot) => slot,
             Err(_) => {
+                self.queued.fetch_add(1, Ordering::Relaxed);
                 let slot = tokio::time::timeout_at(deadline.into(), self.slots.acquire());
                 match Box::pin(slot).await {
-                    Ok(Ok(slot)) if self.can_finish_by(deadline) => (slot, true),
+                    Ok(Ok(slot)) if self.can_finish_by(deadline) => slot,
                     Err(_) if !is_responding() => return Err(self.timed_out()),
                     _ => return Err(self.timed_out().overloaded()),
                 }
@@ -60,7 +65,7 @@ impl Admission {
         let result = call().await;
         if !matches!(result, Err(Failure::StoreUnavailable { .. })) {
             self.record(started.elapsed());
-        } else if (was_queued || self.slots.available_permits() == 0)
+        } else if self.queued.load(Ordering::Relaxed) != queued_before
             && Instant::now() >= deadline
             && is_responding()
         {
