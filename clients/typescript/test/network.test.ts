@@ -55,7 +55,7 @@ describe("a network that fails", () => {
     proxy.swallowReplies();
     using tokens = fixedTokens(unique("lost"));
     const asked = client.begin({ key });
-    await until("the claim is granted unheard", () => isClaimed(key, tokens.made[0]));
+    await until("the server grants the claim", () => isClaimed(key, tokens.made[0]));
     proxy.pass();
     const attempt = await asked;
     assert(attempt.outcome === "claimed");
@@ -66,7 +66,7 @@ describe("a network that fails", () => {
 
     proxy.swallowReplies();
     const completing = attempt.claim.complete();
-    await until("it is completed unheard", async () => (await direct.begin({ key })).outcome === "replay");
+    await until("the server completes it", async () => (await direct.begin({ key })).outcome === "replay");
     proxy.pass();
     await completing;
   });
@@ -137,8 +137,8 @@ describe("a network that fails", () => {
 
     proxy.blackHole();
     // A waiting call has no per-attempt timeout.
-    const unheard = client.acquireLock({ resource: unique("resource"), wait: { seconds: 1n } }, { timeout: 5500 });
-    const error = await errorOf(unheard);
+    const unanswered = client.acquireLock({ resource: unique("resource"), wait: { seconds: 1n } }, { timeout: 5500 });
+    const error = await errorOf(unanswered);
     assert(error instanceof ClaimlockError);
     // Without dead-connection detection this would be DEADLINE_EXCEEDED.
     assert.equal(error.kind, "UNAVAILABLE");
@@ -162,7 +162,7 @@ describe("a network that fails", () => {
     await client.tryLock(unique("resource"));
     proxy.delay(300);
     const giveUp = new AbortController();
-    using tokens = fixedTokens(unique("unheard"));
+    using tokens = fixedTokens(unique("undelivered"));
     const claiming = errorOf(client.begin({ key, signal: giveUp.signal }));
     const locking = errorOf(client.lock(resource, { signal: giveUp.signal }));
     await until("they are granted", async () => {

@@ -129,7 +129,7 @@ describe("calls over one stream", () => {
       }));
       const asked = claims.map((claim) => client.claim(claim));
       await using look = new Claimlock({ endpoint: own.endpoint });
-      await until("the last is granted unheard", async () => {
+      await until("the server grants the last claim", async () => {
         const { outcome } = await look.renewClaim(claims.at(-1) ?? {});
         return outcome.case === "renewed";
       });
