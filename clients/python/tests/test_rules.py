@@ -15,7 +15,7 @@ import pytest
 from claimlock import Loss, LossReason, Unavailable
 from claimlock._core import failure, wire
 from claimlock._core.call import Backoff, RetryBudget, attempt_deadline
-from claimlock._core.lease import LeaseEvents, LeaseTerms, OnExpiry, Renewal, Renewed, Renewer
+from claimlock._core.lease import LeaseEvents, LeaseTerms, OnExpiry, Renewal, Renewed, Renewer, first_renewal
 from claimlock._core.loss import LossState
 
 LEASE = 0.15
@@ -70,7 +70,7 @@ class Kept:
             return await renew(limit)
 
         self.granted = loop.time()
-        terms = LeaseTerms(lease, self.granted + lease, after, renew_immediately=False)
+        terms = LeaseTerms(lease, self.granted + lease, after, first_renewal(lease, end_on_close=False))
         self.keeping = asyncio.ensure_future(Renewer(terms, self.loss, self.events, counted).run())
 
     async def lost(self, within: float = 20) -> Loss:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import hashlib
 import logging
 import os
@@ -16,7 +17,7 @@ from ..request import Duration, Effect, Response
 from ..v1 import coordination_pb2 as pb
 from . import completion_retry, failure, wire
 from .keep_alive import Lease, StreamRenewal
-from .lease import DEFAULT_LEASE, LeaseTerms, OnExpiry, Renewal, Renewed, Renewer
+from .lease import DEFAULT_LEASE, LeaseTerms, OnExpiry, Renewal, Renewed, Renewer, first_renewal
 from .loss import LossState, lease_lost
 
 if TYPE_CHECKING:
@@ -49,21 +50,31 @@ class Held:
 
     what: str
     """Identifies the claim or lock in messages."""
+    _on_expiry: OnExpiry
 
-    def __init__(
-        self, connection: Connection, ref: pb.LeaseRef, message: Any, terms: LeaseTerms, delay: float | None
-    ) -> None:
+    def __init__(self, connection: Connection, message: Any, until: float, delay: float | None) -> None:
+        """``until`` is the lease's earliest expiry. ``delay`` is its lock delay if it is ``end_on_close``."""
         self._connection = connection
         self.loss = LossState()
-        self._lease = Lease(ref, message.lease if message.HasField("lease") else None, delay)
-        self._stream_renewal = StreamRenewal(connection.keep_alive, self._lease, connection.timeout)
+        self.loss.valid_until(until)
         self.is_settled = False
-        renewer = Renewer(terms, self.loss, self._lease.events, self._renew)
-        self._renewer = asyncio.ensure_future(renewer.run())
+        self._lease: Lease | None = None
+        lease = wire.from_wire(message.lease) if message.HasField("lease") else DEFAULT_LEASE
+        terms = LeaseTerms(lease, until, self._on_expiry, first_renewal(lease, end_on_close=delay is not None))
+        # Most grants end before their first renewal, so until then there is only a timer.
+        self._renewer: asyncio.TimerHandle | asyncio.Task[None] = connection.runtime.loop.call_at(
+            min(terms.first_renewal, until), self._start_renewing, message, terms, delay
+        )
         connection.held.add(self)
 
-    async def _renew(self, deadline: float) -> Renewal:
-        return await self._stream_renewal.renew(deadline, self._renew_by_call)
+    def _start_renewing(self, message: Any, terms: LeaseTerms, delay: float | None) -> None:
+        self._lease = Lease(self._lease_ref(), message.lease if message.HasField("lease") else None, delay)
+        stream = StreamRenewal(self._connection.keep_alive, self._lease, self._connection.timeout)
+        renew = functools.partial(stream.renew, by_call=self._renew_by_call)
+        self._renewer = asyncio.create_task(Renewer(terms, self.loss, self._lease.events, renew).run())
+
+    def _lease_ref(self) -> pb.LeaseRef:
+        raise NotImplementedError
 
     async def _renew_by_call(self, deadline: float) -> Renewal:
         raise NotImplementedError
@@ -73,6 +84,8 @@ class Held:
         if self in self._connection.held:
             self._connection.held.discard(self)
             self._renewer.cancel()
+            if self._lease is None:
+                return
             detached = self._connection.keep_alive.detach(self._lease)
             # Until the detach is acknowledged, closing the stream could still end an end_on_close lease.
             if detached is not None and self._lease.end_on_close is not None:
@@ -118,6 +131,8 @@ class Held:
 class ClaimCore(Held):
     """A held claim."""
 
+    _on_expiry = OnExpiry.KEEP_RENEWING
+
     def __init__(
         self,
         connection: Connection,
@@ -151,17 +166,11 @@ class ClaimCore(Held):
             "key": message.key,
             "claim_token": granted.claim_token,
         }
-        ref = pb.LeaseRef(
-            tenant=message.tenant,
-            claim=pb.ClaimRef(scope=message.scope, key=message.key, claim_token=granted.claim_token),
-        )
-        terms = LeaseTerms(
-            lease=wire.from_wire(message.lease) if message.HasField("lease") else DEFAULT_LEASE,
-            until=sent + wire.from_wire(granted.lease_left),
-            on_expiry=OnExpiry.KEEP_RENEWING,
-            renew_immediately=end_on_close,
-        )
-        super().__init__(connection, ref, message, terms, 0.0 if end_on_close else None)
+        super().__init__(connection, message, sent + wire.from_wire(granted.lease_left), 0.0 if end_on_close else None)
+
+    def _lease_ref(self) -> pb.LeaseRef:
+        claim = pb.ClaimRef(scope=self._message.scope, key=self.key, claim_token=self.token)
+        return pb.LeaseRef(tenant=self._message.tenant, claim=claim)
 
     def _renewal(self) -> pb.RenewClaimRequest:
         message = pb.RenewClaimRequest(**self._names)
@@ -305,7 +314,7 @@ class ClaimCore(Held):
     def dropped(self, was_delivered: bool) -> None:
         if self._result is None:
             super().dropped(was_delivered)
-        elif self.is_owner_process():
+        elif not self.is_settled and self.is_owner_process():
             self._connection.runtime.post(self._store_in_background)
 
     def cleanup(self, error: BaseException | None) -> Callable[[], Coroutine[Any, Any, None]] | None:
@@ -353,6 +362,8 @@ def rollback_request(claim: pb.ClaimRequest) -> pb.AbandonRequest:
 class LockCore(Held):
     """A held lock."""
 
+    _on_expiry = OnExpiry.STOP
+
     def __init__(
         self,
         connection: Connection,
@@ -368,18 +379,13 @@ class LockCore(Held):
         self.fencing_token = granted.fencing_token
         self._message = message
         self._is_token_generated = is_generated
-        ref = pb.LeaseRef(
-            tenant=message.tenant, lock=pb.LockRef(resource=message.resource, lock_token=message.lock_token)
-        )
-        terms = LeaseTerms(
-            lease=wire.from_wire(message.lease) if message.HasField("lease") else DEFAULT_LEASE,
-            # The lease starts after the time spent in the queue.
-            until=sent + wire.from_wire(granted.waited) + wire.from_wire(granted.lease_left),
-            on_expiry=OnExpiry.STOP,
-            renew_immediately=end_on_close,
-        )
-        delay = wire.from_wire(message.lock_delay) if end_on_close else None
-        super().__init__(connection, ref, message, terms, delay)
+        # The lease starts after the time spent in the queue.
+        until = sent + wire.from_wire(granted.waited) + wire.from_wire(granted.lease_left)
+        super().__init__(connection, message, until, wire.from_wire(message.lock_delay) if end_on_close else None)
+
+    def _lease_ref(self) -> pb.LeaseRef:
+        lock = pb.LockRef(resource=self.resource, lock_token=self._message.lock_token)
+        return pb.LeaseRef(tenant=self._message.tenant, lock=lock)
 
     async def _renew_by_call(self, deadline: float) -> Renewal:
         message = pb.RenewLockRequest(

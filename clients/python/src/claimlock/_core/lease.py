@@ -47,8 +47,16 @@ class LeaseTerms:
     until: float
     """The earliest time at which it can expire."""
     on_expiry: OnExpiry
-    renew_immediately: bool
-    """Set for ``end_on_close``, which takes effect only once the lease is attached to the stream."""
+    first_renewal: float
+
+
+def first_renewal(lease: float, end_on_close: bool) -> float:
+    """When to renew a new lease. ``end_on_close`` takes effect only once the lease is attached to the stream."""
+    return asyncio.get_running_loop().time() + (0.0 if end_on_close else min(_interval(lease), _FIRST_RENEWAL))
+
+
+def _interval(lease: float) -> float:
+    return max(lease / 3, _MIN_INTERVAL)
 
 
 class LeaseEvents:
@@ -96,13 +104,9 @@ class Renewer:
         self._renew = renew
         self._until = terms.until
         loss.valid_until(terms.until)
-        now = asyncio.get_running_loop().time()
-        self._next = now if terms.renew_immediately else now + min(self._interval(), _FIRST_RENEWAL)
+        self._next = terms.first_renewal
         # When the stream broke. Cleared by a later renewal.
         self._disconnected_at: float | None = None
-
-    def _interval(self) -> float:
-        return max(self._terms.lease / 3, _MIN_INTERVAL)
 
     async def run(self) -> None:
         while await self._wait_until_due() and await self._renew_once():
@@ -123,7 +127,7 @@ class Renewer:
         sent = loop.time()
         # A renewal must finish before expiry. An already expired claim gets one more lease duration.
         deadline = self._until if self._until > sent else sent + self._terms.lease
-        self._next = sent + self._interval()
+        self._next = sent + _interval(self._terms.lease)
         renewing = asyncio.ensure_future(self._renew(deadline))
         renewing.add_done_callback(lambda _: self._events.wake())
         try:
