@@ -22,6 +22,7 @@ from google.protobuf import json_format
 
 import claimlock
 from claimlock import Claimlock, NoEffect, Request, Response, outcome
+from claimlock._core.job import Job
 from claimlock.v1 import coordination_pb2 as pb
 
 Answer = dict[str, Any]
@@ -431,7 +432,7 @@ class Running:
 
     def __init__(self) -> None:
         self.lock = threading.Lock()
-        self.future: concurrent.futures.Future[Any] | None = None
+        self.job: Job[Any] | None = None
         self.ordered: OrderedWork | None = None
         self.is_cancelled = False
 
@@ -440,15 +441,15 @@ class Running:
             self.is_cancelled = True
             if self.ordered is not None:
                 self.ordered.give(_cancels)
-            elif self.future is not None:
-                self.future.cancel()
+            elif self.job is not None:
+                self.job.cancel()
 
-    def waits_for(self, future: concurrent.futures.Future[Any]) -> None:
+    def waits_for(self, job: Job[Any]) -> None:
         with self.lock:
-            self.future = future
+            self.job = job
             if self.is_cancelled and self.ordered is None:
                 # Do not interrupt the cleanup of a cancelled block.
-                future.cancel()
+                job.cancel()
 
     def works(self, ordered: OrderedWork) -> None:
         with self.lock:
@@ -488,7 +489,7 @@ class SyncDriver(Driver):
         self.watch()
 
     def watch(self) -> None:
-        """Tracks the future that each thread waits for, so that its command can be cancelled."""
+        """Tracks the job that each thread waits for, so that its command can be cancelled."""
         core = self.client._core
         run = core.run
 
@@ -496,12 +497,12 @@ class SyncDriver(Driver):
             runtime = core.connection().runtime
             submit = runtime.submit
 
-            def submitted(make: Any) -> Any:
-                future = submit(make)
+            def submitted(make: Any, on_done: Any) -> Any:
+                job = submit(make, on_done)
                 running = getattr(self.here, "running", None)
                 if running is not None:
-                    running.waits_for(future)
-                return future
+                    running.waits_for(job)
+                return job
 
             if "submit" not in vars(runtime):
                 runtime.submit = submitted

@@ -4,8 +4,10 @@ It runs on an asyncio loop in a background thread. Modules, lowest layer first:
 
 ``wire``, ``failure``         conversion of protobuf messages and gRPC statuses
 ``endpoints``, ``tls``        server addresses and certificates
+``poller``                    reuse of grpc's polling thread
 ``channel``, ``stream``       gRPC channels and streams
 ``transport``                 channel selection and failover
+``job``                       coroutines that run for other threads
 ``runtime``, ``forks``        the background thread, fork safety and cleanup at exit
 ``call``, ``pipeline``        deadlines, retries and multiplexing
 ``loss``, ``lease``           lease renewal and loss notification

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import logging
 import random
 from typing import Any, Protocol
@@ -42,7 +43,7 @@ class Sender(Protocol):
 async def call(transport: Transport, sender: Sender, name: str, message: Any, timeout: float) -> Any:
     """Calls the server, retrying for ``timeout`` seconds while it is unreachable or the tenant is over quota.
 
-    The message's ``wait`` extends the deadline. Each retry overwrites that field with the remaining wait.
+    The message's ``wait`` extends the deadline. Each retry requests only the remaining wait.
 
     Raises:
         CallFailed: the call timed out or was rejected.
@@ -52,6 +53,8 @@ async def call(transport: Transport, sender: Sender, name: str, message: Any, ti
         raise failure.too_large(size)
     loop = asyncio.get_running_loop()
     waits = wait_of(message)
+    if waits > 0:
+        message = copy.deepcopy(message)
     began = loop.time()
     waits_until = began + min(waits, FOREVER)
     deadline = waits_until + min(timeout, FOREVER)
@@ -154,11 +157,3 @@ class Backoff:
         longest = min(_INITIAL_BACKOFF * 2 ** min(self._retries, 16), longest, slack / 2)
         self._retries += 1
         return retry_after + longest * random.random()
-
-
-def with_tenant(message: Message, tenant: str) -> Any:
-    """Copies the message, using the client's tenant if it has none."""
-    copy: Any = type(message)()
-    copy.CopyFrom(message)
-    copy.tenant = copy.tenant or tenant
-    return copy

@@ -19,7 +19,8 @@ from ..v1 import coordination_pb2 as pb
 from . import failure, stream
 from .endpoints import Endpoint
 from .forks import grpc
-from .stream import Stream, post
+from .poller import Poller
+from .stream import Stream, post, wake
 
 MAX_MESSAGE = 80 * 1024 * 1024
 """Fits the largest response that a server can be configured to store."""
@@ -59,6 +60,7 @@ _OPTIONS = (
     ("grpc.max_send_message_length", MAX_MESSAGE),
     ("grpc.max_receive_message_length", MAX_MESSAGE),
 )
+_READY = grpc.ChannelConnectivity.READY.value[0]
 _serialized = operator.methodcaller("SerializeToString")
 # Durations are in seconds. If grpc does not enforce its deadline, the call is cancelled this much later.
 _GRACE = 1.0
@@ -94,6 +96,7 @@ class Channel:
         self._is_closed = False
         self._has_responded = False
         self._users = 0
+        self._poller = Poller()
         self._loop = asyncio.get_running_loop()
         self._created_at = self._loop.time()
         # The authority is also the name that TLS sends and verifies, whichever address the target has.
@@ -112,7 +115,7 @@ class Channel:
         """Whether the connection has ended or received GOAWAY. grpc would reconnect to the same address."""
         # The public API for this polls on a thread. The private one is inaccessible if the application wraps channels.
         check = getattr(getattr(self._channel, "_channel", None), "check_connectivity_state", None)
-        return self._has_responded and check is not None and check(False) != grpc.ChannelConnectivity.READY.value[0]
+        return self._has_responded and check is not None and check(False) != _READY
 
     async def call(self, name: str, message: Message, metadata: Metadata, deadline: float) -> Any:
         """Makes one attempt. ``deadline`` is on the loop's clock.
@@ -121,11 +124,16 @@ class Channel:
             CallFailed: the attempt failed.
         """
         loop = self._loop
-        left = deadline - loop.time()
         ended = loop.create_future()
-        rpc = self._calls[name].future(message, timeout=left, metadata=metadata)
-        backstop = loop.call_later(left + _GRACE, _wake, ended)
-        rpc.add_done_callback(lambda _: post(loop, _wake, ended))
+        rpc = self._calls[name].future(message, timeout=deadline - loop.time(), metadata=metadata)
+        backstop = loop.call_at(deadline + _GRACE, wake, ended)
+
+        def on_done(_: object) -> None:
+            post(loop, wake, ended)
+            self._poller.release()
+
+        self._poller.acquire()
+        rpc.add_done_callback(on_done)
         self._users += 1
         try:
             await ended
@@ -138,14 +146,11 @@ class Channel:
         if not rpc.done():
             rpc.cancel()
             raise self.timed_out()
-        if rpc.code() is grpc.StatusCode.OK:
+        code = rpc.code()
+        if code is grpc.StatusCode.OK:
             self._has_responded = True
             return rpc.result()
-        if (
-            rpc.code() is grpc.StatusCode.CANCELLED
-            and loop.time() >= deadline - _DEADLINE_MARGIN
-            and not self._is_closed
-        ):
+        if code is grpc.StatusCode.CANCELLED and loop.time() >= deadline - _DEADLINE_MARGIN and not self._is_closed:
             raise self.timed_out()
         raise self._failure(rpc)
 
@@ -166,13 +171,16 @@ class Channel:
             on_open()
 
         def ended(error: Exception | None) -> None:
+            self._poller.release()
             self._release()
             on_end(error)
 
         self._users += 1
-        return Stream(
+        opening = Stream[Any, Any](
             self._loop, lambda sent: start(sent, metadata=metadata), self._failure, opened, on_message, ended, is_needed
         )
+        self._poller.acquire()
+        return opening
 
     def record(self, error: CallFailed) -> CallFailed:
         """Updates the channel's health from the error of one of its requests, and returns that error."""
@@ -210,9 +218,6 @@ class Channel:
         """Cancels the channel's calls and streams."""
         if not self._is_closed:
             self._is_closed = True
+            # Closing waits for the polling thread.
+            self._poller.acquire()
             self._channel.close()
-
-
-def _wake(waiter: asyncio.Future[None]) -> None:
-    if not waiter.done():
-        waiter.set_result(None)

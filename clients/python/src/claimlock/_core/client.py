@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
+import copy
 import os
-from collections.abc import Callable, Coroutine, Iterator
-from concurrent.futures import Future
+from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
 from google.protobuf.message import Message
@@ -18,7 +17,6 @@ from ..settings import Settings
 from ..v1 import coordination_pb2 as pb
 from . import acquisition, failure, runtime, wire
 from .acquisition import MAX_CLAIM_WAIT, MAX_LOCK_WAIT, WaitBudget
-from .call import with_tenant
 from .connection import Connection
 from .handles import ClaimCore, HandleRef, LockCore, release_of, rollback_request
 from .loss import lease_lost
@@ -60,27 +58,11 @@ class Core:
 
     def run(self, make: CoroutineFactory[T]) -> T:
         """Runs a coroutine on the core's loop and blocks. An exception such as KeyboardInterrupt cancels it."""
-        future = self.connection().runtime.submit(make)
-        try:
-            return future.result()
-        except BaseException:
-            future.cancel()
-            raise
-        finally:
-            # A traceback must not keep an undelivered grant alive, or it would not be released.
-            del future
+        return self.connection().runtime.run(make)
 
     async def wait(self, make: CoroutineFactory[T]) -> T:
         """Runs a coroutine on the core's loop and awaits it. Cancellation propagates to it."""
-        future = self.connection().runtime.submit(make)
-        try:
-            await _ended(future)
-            return future.result()
-        except asyncio.CancelledError:
-            future.cancel()
-            raise
-        finally:
-            del future
+        return await self.connection().runtime.wait(make)
 
     def run_cleanup(self, make: CoroutineFactory[None] | None) -> LeaseLost | None:
         """Runs the cleanup of a ``with`` block, shielded from cancellation. Returns the lease loss, if any."""
@@ -103,29 +85,27 @@ class Core:
         return await asyncio.shield(self.connection().in_background(end()))
 
     def close(self, timeout: Duration | None) -> None:
-        future = self._closing(timeout)
-        if future is not None:
-            future.result()
+        if (close := self._closing(timeout)) is not None:
+            runtime.current().run(close, cancel=False)
 
     async def close_async(self, timeout: Duration | None) -> None:
-        future = self._closing(timeout)
-        if future is not None:
-            await _ended(future)
-            future.result()
+        if (close := self._closing(timeout)) is not None:
+            await runtime.current().wait(close, cancel=False)
 
-    def _closing(self, timeout: Duration | None) -> Future[None] | None:
+    def _closing(self, timeout: Duration | None) -> CoroutineFactory[None] | None:
         connection = self._connection
         if connection is None or connection.pid != os.getpid():
             return None
         self._connection = None
         deadline = None if timeout is None else wire.seconds(timeout)
-        return connection.runtime.submit(lambda: connection.close(deadline))
+        return lambda: connection.close(deadline)
 
     # -- on the core's loop --------------------------------------------------------------------------------------------
 
     async def call(self, name: str, message: Any, response: type[A], timeout: Duration | None) -> A:
         """Makes a raw call with a deadline and retries."""
-        named = with_tenant(message, self.settings.tenant)
+        named = copy.deepcopy(message)
+        named.tenant = named.tenant or self.settings.tenant
         limited = None if timeout is None else wire.seconds(timeout)
         result = await self.connection().call(name, named, timeout=limited)
         assert isinstance(result, response), "unexpected response type"
@@ -134,12 +114,13 @@ class Core:
     async def begin(self, request: Request) -> outcome.Attempt[HandleRef[ClaimCore]]:
         """Requests a claim."""
         connection = self.connection()
-        message = with_tenant(wire.claim_request(request), self.settings.tenant)
+        message = wire.claim_request(request)
+        message.tenant = request.tenant or self.settings.tenant
         is_generated = request.token is None
         message.claim_token = request.token or acquisition.new_token()
         wait = WaitBudget(request.wait, MAX_CLAIM_WAIT)
         first: pb.Claimed | None = None
-        with _rollback_on_failure(connection, "Abandon", rollback_request(message), is_generated) as pending:
+        with _PendingGrant(connection, "Abandon", lambda: rollback_request(message), is_generated) as pending:
             while True:
                 sent = connection.runtime.loop.time()
                 _set_wait(message, wait)
@@ -174,12 +155,13 @@ class Core:
             LeaseLost: the supplied token is spent.
         """
         connection = self.connection()
-        message = with_tenant(wire.lock_request(lock), self.settings.tenant)
+        message = wire.lock_request(lock)
+        message.tenant = lock.tenant or self.settings.tenant
         is_generated = lock.token is None
         message.lock_token = lock.token or acquisition.new_token()
         waiting = WaitBudget(wait, MAX_LOCK_WAIT)
         first: pb.LockAcquired | None = None
-        with _rollback_on_failure(connection, "ReleaseLock", release_of(message), is_generated) as pending:
+        with _PendingGrant(connection, "ReleaseLock", lambda: release_of(message), is_generated) as pending:
             while True:
                 sent = connection.runtime.loop.time()
                 _set_wait(message, waiting)
@@ -209,32 +191,29 @@ class Core:
 
 
 class _PendingGrant:
-    """The state of an acquisition that has not returned to its caller yet."""
-
-    was_granted = False
-    """Whether an earlier call was granted, and the current call only fetches the remaining lease."""
-
-
-@contextlib.contextmanager
-def _rollback_on_failure(
-    connection: Connection, name: str, message: Any, is_generated: bool
-) -> Iterator[_PendingGrant]:
-    """On failure, rolls back a possible undelivered grant in the background.
+    """Wraps an acquisition. If that fails, rolls back a possible undelivered grant in the background.
 
     A caller-supplied token is not rolled back, because it may belong to work that is still running.
     """
-    pending = _PendingGrant()
-    try:
-        yield pending
-    except CallFailed as failed:
-        failed.nothing_happened = failed.nothing_happened and not pending.was_granted
-        if is_generated and not failed.nothing_happened:
-            connection.call_in_background(name, message)
-        raise
-    except BaseException:
-        if is_generated:
-            connection.call_in_background(name, message)
-        raise
+
+    def __init__(self, connection: Connection, name: str, rollback: Callable[[], Message], is_generated: bool) -> None:
+        self.was_granted = False
+        """Whether an earlier call was granted, and the current call only fetches the remaining lease."""
+        self._connection = connection
+        self._name = name
+        self._rollback = rollback
+        self._is_generated = is_generated
+
+    def __enter__(self) -> _PendingGrant:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if isinstance(error, CallFailed):
+            error.nothing_happened = error.nothing_happened and not self.was_granted
+            if error.nothing_happened:
+                return
+        if error is not None and self._is_generated:
+            self._connection.call_in_background(self._name, self._rollback())
 
 
 def _set_wait(message: Any, waiting: WaitBudget) -> None:
@@ -266,21 +245,3 @@ def _held(resource: str, held: pb.LockHeld) -> LockHeld:
         queue_length=held.queue_length,
         retry_after=wire.from_wire(held.retry_after),
     )
-
-
-async def _ended(future: Future[Any]) -> None:
-    """Awaits a concurrent future on the running loop."""
-    loop = asyncio.get_running_loop()
-    ended: asyncio.Future[None] = loop.create_future()
-
-    def wake() -> None:
-        if not ended.done():
-            ended.set_result(None)
-
-    def notify(_: Future[Any]) -> None:
-        # A closed loop has no waiters.
-        with contextlib.suppress(RuntimeError):
-            loop.call_soon_threadsafe(wake)
-
-    future.add_done_callback(notify)
-    await ended

@@ -59,16 +59,14 @@ class Connection:
     async def call(
         self, name: str, message: Any, *, timeout: float | None = None, deadline: float | None = None
     ) -> Any:
-        """Sends a copy of the message, retrying for ``timeout`` seconds or until ``deadline`` on the loop's clock.
+        """Sends the message, retrying for ``timeout`` seconds or until ``deadline`` on the loop's clock.
 
         Raises:
             CallFailed: the call timed out or was rejected.
         """
         if deadline is not None:
             timeout = max(deadline - self.runtime.loop.time(), 0.0)
-        copy = type(message)()
-        copy.CopyFrom(message)
-        return await call.call(self.transport, self.sender, name, copy, self.timeout if timeout is None else timeout)
+        return await call.call(self.transport, self.sender, name, message, self.timeout if timeout is None else timeout)
 
     def call_in_background(self, name: str, message: Any) -> None:
         """Sends a best-effort release or abandon call."""

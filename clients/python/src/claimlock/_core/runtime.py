@@ -9,17 +9,18 @@ from __future__ import annotations
 import asyncio
 import atexit
 import contextlib
+import functools
 import logging
 import os
 import sys
 import threading
 import weakref
 from collections.abc import Callable, Coroutine
-from concurrent.futures import Future
 from typing import Any, Protocol, TypeVar
 
 from . import stream
 from .forks import can_fork
+from .job import Job
 
 T = TypeVar("T")
 log = logging.getLogger("claimlock")
@@ -56,11 +57,44 @@ class Runtime:
         asyncio.set_event_loop(self.loop)
         self.loop.run_forever()
 
-    def submit(self, make: Callable[[], Coroutine[Any, Any, T]]) -> Future[T]:
-        """Runs a coroutine on the loop, in the caller's context. Cancelling the future cancels it."""
+    def submit(self, make: Callable[[], Coroutine[Any, Any, T]], on_done: Callable[[], object]) -> Job[T]:
+        """Starts a coroutine on the loop, in the caller's context."""
         if threading.current_thread() is self.thread:
             raise RuntimeError("calling the client from its background thread would deadlock")
-        return asyncio.run_coroutine_threadsafe(make(), self.loop)
+        return Job(self.loop, make(), on_done)
+
+    def run(self, make: Callable[[], Coroutine[Any, Any, T]], *, cancel: bool = True) -> T:
+        """Runs a coroutine on the loop and blocks. With ``cancel``, an exception such as KeyboardInterrupt stops it."""
+        pending = threading.Lock()
+        pending.acquire()
+        job = self.submit(make, pending.release)
+        try:
+            pending.acquire()
+        except BaseException:
+            if cancel:
+                job.cancel()
+            raise
+        else:
+            return job.result()
+        finally:
+            # A traceback must not keep an undelivered grant alive, or it would not be released.
+            del job
+
+    async def wait(self, make: Callable[[], Coroutine[Any, Any, T]], *, cancel: bool = True) -> T:
+        """Runs a coroutine on the loop and awaits it. With ``cancel``, cancellation propagates to it."""
+        loop = asyncio.get_running_loop()
+        ended: asyncio.Future[None] = loop.create_future()
+        job = self.submit(make, functools.partial(stream.post, loop, stream.wake, ended))
+        try:
+            await ended
+        except asyncio.CancelledError:
+            if cancel:
+                job.cancel()
+            raise
+        else:
+            return job.result()
+        finally:
+            del job
 
     def post(self, work: Callable[[], object]) -> None:
         """Schedules a callback on the loop. Safe to call from any thread and from finalizers."""
@@ -150,8 +184,10 @@ def at_exit() -> None:
         await asyncio.gather(*(closable.close() for closable in closables), return_exceptions=True)
 
     if closables:
+        closed = threading.Event()
         with contextlib.suppress(Exception):
-            running.submit(close).result(COMPLETION_TIMEOUT + 0.5)
+            running.submit(close, closed.set)
+            closed.wait(COMPLETION_TIMEOUT + 0.5)
 
 
 def _register_worker_finalizer() -> None:

@@ -21,7 +21,7 @@ from typing import Any, Generic, TypeVar
 
 from google.protobuf.message import Message
 
-from . import failure
+from . import failure, poller
 from .forks import grpc
 
 Sent = TypeVar("Sent", bound=Message)
@@ -61,6 +61,7 @@ def register_fork_hooks() -> None:
 def _pause() -> None:
     _forking.acquire()
     _resumed.clear()
+    poller.set_forking(True)
     with _lock:
         send_queues = list(_send_queues)
     for outgoing in send_queues:
@@ -68,6 +69,7 @@ def _pause() -> None:
 
 
 def _resume() -> None:
+    poller.set_forking(False)
     _resumed.set()
     # Not locked if the fork began before these hooks were registered.
     if _forking.locked():
@@ -103,6 +105,7 @@ def reset_after_fork() -> None:
     _lock, _forking = threading.Lock(), threading.Lock()
     _resumed, _send_queues = threading.Event(), weakref.WeakSet()
     _resumed.set()
+    poller.set_forking(False)
 
 
 class QueuedMessage(Generic[Sent]):
@@ -238,3 +241,9 @@ def post(loop: asyncio.AbstractEventLoop, work: Callable[..., object], *args: ob
     # The loop may be closed at process exit.
     with contextlib.suppress(RuntimeError):
         loop.call_soon_threadsafe(work, *args)
+
+
+def wake(waiter: asyncio.Future[None]) -> None:
+    """Resolves a future unless it is done. Call on its loop."""
+    if not waiter.done():
+        waiter.set_result(None)
