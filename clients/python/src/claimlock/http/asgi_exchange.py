@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable, MutableMapping
-from contextlib import ExitStack
 from typing import Any, TypeAlias
 
 from ..request import Response
@@ -18,7 +17,7 @@ from .incoming import CUT_OFF, Fingerprints, Incoming, Unreadable, too_large
 from .options import MiddlewareSettings, Options
 from .response_buffer import ResponseBuffer, ResponseWithheld
 from .spool import Spool
-from .tasks import keep, log_failure
+from .tasks import shielded
 
 Message: TypeAlias = MutableMapping[str, Any]
 Receive: TypeAlias = Callable[[], Awaitable[Message]]
@@ -74,6 +73,8 @@ async def answer(send: Send, response: Response) -> None:
 class Exchange:
     """Runs the application in a task that survives disconnects, and buffers its response until it is stored."""
 
+    _outcome: asyncio.Future[None]
+
     def __init__(self, guard: Guard[Request, Any], scope: Scope, receive: Receive, send: Send) -> None:
         self.answer_due = False
         """Set by a deferred application once the caller may receive the ``Answer`` that ``admit`` returned."""
@@ -90,9 +91,8 @@ class Exchange:
         self._start: Message | None = None
         self._forwarding = False
         self._client_gone = False
-        self._ending: asyncio.Task[None] | None = None
+        self._is_ending = False
         self._finished = asyncio.Event()
-        self._withheld: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def _header(self, name: str) -> list[bytes]:
         wanted = name.lower().encode("latin-1")
@@ -103,11 +103,12 @@ class Exchange:
         scope, incoming = self._scope, self._incoming
         if deferred:
             scope[EXCHANGE] = self
-        with ExitStack() as cleanup:
-            cleanup.callback(self._body.close)
+        owns_body = True
+        try:
             has_key = self._guard.has_key(incoming)
             if has_key:
-                content = Content(incoming.request.headers.get("content-type", ""))
+                content_types = self._header("content-type")
+                content = Content(content_types[0].decode("latin-1") if content_types else "")
                 # The outer layer has applied its own limit.
                 limit = None if EXECUTION in scope else self._guard.options.max_body
                 incoming.content = await read_body(self._receive_next, self._body, content, limit)
@@ -120,10 +121,13 @@ class Exchange:
                 await answer(self._send_on, self._admitted.response)
             elif has_key and (deferred or self._admitted is not None):
                 # The work outlives a cancelled request, and closes the body itself.
-                cleanup.pop_all()
+                owns_body = False
                 await self._run(app, scope)
             else:
                 await app(scope, self._receive if has_key else self._receive_next, self._send_on)
+        finally:
+            if owns_body:
+                self._body.close()
 
     async def admit(self) -> Execution[Request, Any] | Answer | None:
         """Claims the key. Later calls return the same result."""
@@ -137,38 +141,32 @@ class Exchange:
 
     async def _run(self, app: ASGIApp, scope: Scope) -> None:
         """Runs the application to completion, including background tasks, and propagates its exceptions."""
-        offered = scope.get("extensions")
-        if offered:
-            scope["extensions"] = {name: value for name, value in offered.items() if name not in _HIDDEN_EXTENSIONS}
-        work = keep(self._work(app, scope))
+        self._outcome = shielded(self._work(app, scope))
         try:
-            await asyncio.wait({work, self._withheld}, return_when=asyncio.FIRST_COMPLETED)
-            if self._withheld.done():
-                raise ResponseWithheld("the response's claim could not be completed")
-            work.result()
+            await self._outcome
         except asyncio.CancelledError:
             # The ASGI server cancelled the request. The work continues, and its response is stored.
             self._client_gone = True
             raise
-        finally:
-            if not work.done():
-                work.add_done_callback(log_failure)
-            elif offered:
-                scope["extensions"] = offered
 
     async def _work(self, app: ASGIApp, scope: Scope) -> None:
+        offered = scope.get("extensions")
+        if offered:
+            scope["extensions"] = {name: value for name, value in offered.items() if name not in _HIDDEN_EXTENSIONS}
         try:
             await app(scope, self._receive, self._send)
         except (Exception, asyncio.CancelledError) as error:
-            if self._ending is None and isinstance(self._admitted, Execution):
+            if not self._is_ending and isinstance(self._admitted, Execution):
                 await self._admitted.fail(error, _status_of(error))
             raise
         else:
-            if self._ending is None and isinstance(self._admitted, Execution):
+            if not self._is_ending and isinstance(self._admitted, Execution):
                 await self._admitted.fail(RuntimeError("the application did not send a complete response"))
         finally:
             self._finished.set()
             self._body.close()
+            if offered:
+                scope["extensions"] = offered
 
     async def _receive(self) -> Message:
         if not self._finished.is_set() and (message := await _next_of(self._body)) is not None:
@@ -197,7 +195,7 @@ class Exchange:
             raise RuntimeError(f"unsupported ASGI message {kind}: not listed in scope['extensions']")
 
     async def _add(self, execution: Execution[Request, Any], chunk: bytes, *, more: bool) -> None:
-        if self._start is None or self._ending is not None:
+        if self._start is None or self._is_ending:
             raise RuntimeError("http.response.body before http.response.start, or after the final chunk")
         if free := self._out.add(chunk):
             if not self._forwarding:
@@ -206,8 +204,8 @@ class Exchange:
             await self._forward({"type": "http.response.body", "body": free, "more_body": True})
         if not more:
             # Shielded, so that completion finishes even if the application cancels its send.
-            self._ending = keep(self._end(execution, self._start))
-            await asyncio.shield(self._ending)
+            self._is_ending = True
+            await shielded(self._end(execution, self._start))
 
     async def _end(self, execution: Execution[Request, Any], start: Message) -> None:
         try:
@@ -223,8 +221,8 @@ class Exchange:
                 await self._forward({"type": "http.response.body", "body": self._out.rest(), "more_body": False})
             elif not self._forwarding:
                 await answer(self._forward, response)
-            else:
-                self._withheld.set_result(None)
+            elif not self._outcome.done():
+                self._outcome.set_exception(ResponseWithheld("the response's claim could not be completed"))
         finally:
             self._finished.set()
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Awaitable
+from typing import TypeVar
 from weakref import WeakKeyDictionary
 
 from .._core import failure
@@ -14,6 +15,8 @@ from .._core.connection import Connection
 from ..errors import CallFailed, ErrorKind
 from ..request import Request
 from ..v1 import coordination_pb2 as pb
+
+T = TypeVar("T")
 
 # Requests wait for a probe until it is this many seconds old.
 _PROBE_WAIT = 0.25
@@ -28,16 +31,16 @@ class Breaker:
         self._probe: asyncio.Task[None] | None = None
         self._wait_until = 0.0
 
-    @contextlib.contextmanager
-    def observe(self) -> Iterator[None]:
-        """Records whether the call in the block reached the server."""
+    async def observe(self, call: Awaitable[T]) -> T:
+        """Awaits a call, and records whether it reached the server."""
         try:
-            yield
+            result = await call
         except CallFailed as error:
             # A copy has no traceback, which would keep the request alive.
             self.outage = failure.clone(error) if error.kind in _UNREACHABLE else None
             raise
         self.outage = None
+        return result
 
     async def check(self, core: Core, request: Request) -> None:
         """Raises the last failure unless a probe finds the server reachable. Runs on the client's loop."""
@@ -55,8 +58,9 @@ class Breaker:
             tenant=core.settings.tenant, scope=request.scope, key=request.key, claim_token=new_token()
         )
         connection = core.connection()
-        with contextlib.suppress(CallFailed), self.observe():
-            await connection.transport.call("RenewClaim", message, connection.runtime.loop.time() + connection.timeout)
+        deadline = connection.runtime.loop.time() + connection.timeout
+        with contextlib.suppress(CallFailed):
+            await self.observe(connection.transport.call("RenewClaim", message, deadline))
 
 
 _breakers: WeakKeyDictionary[Connection, Breaker] = WeakKeyDictionary()
@@ -64,4 +68,5 @@ _breakers: WeakKeyDictionary[Connection, Breaker] = WeakKeyDictionary()
 
 def breaker_of(core: Core) -> Breaker:
     """The client's breaker. A forked process gets its own."""
-    return _breakers.setdefault(core.connection(), Breaker())
+    connection = core.connection()
+    return _breakers.get(connection) or _breakers.setdefault(connection, Breaker())

@@ -164,8 +164,7 @@ class Guard(Generic[R, C]):
         breaker = breaker_of(core)
         if fail_open and breaker.outage is not None:
             await self._adapter.wait(core, lambda: breaker.check(core, asked))
-        with breaker.observe():
-            return await self._adapter.begin(asked)
+        return await breaker.observe(self._adapter.begin(asked))
 
     async def _join(self, incoming: Incoming[R], outer: Execution[Any, Any]) -> Answer | None:
         """Applies this layer's stricter settings to the claim of an outer layer."""
@@ -388,7 +387,7 @@ class Execution(Generic[R, C]):
                 return Response(_REFERENCE, [], json.dumps(reference).encode())
             if not whole:
                 return None
-            return replace(response, headers=stored_headers(response.headers, options.response_headers))
+            return Response(response.status, stored_headers(response.headers, options.response_headers), response.body)
         except Exception as error:
             # An application callback failed. The work ran, so its response is still sent.
             _log.exception("the response cannot be stored")

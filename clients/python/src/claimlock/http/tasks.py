@@ -7,6 +7,8 @@ import logging
 from collections.abc import Coroutine
 from typing import Any, TypeVar
 
+from .._core.stream import wake
+
 T = TypeVar("T")
 
 _log = logging.getLogger("claimlock.http")
@@ -20,6 +22,29 @@ def keep(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
     _running.add(task)
     task.add_done_callback(_running.discard)
     return task
+
+
+def shielded(work: Coroutine[Any, Any, None]) -> asyncio.Future[None]:
+    """Starts a task and returns a future for its outcome. If that future ends first, the task continues."""
+    outcome: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+    async def run() -> None:
+        await work
+        # A callback, as in asyncio.shield, would take one more iteration of the loop.
+        wake(outcome)
+
+    def report(task: asyncio.Task[None]) -> None:
+        # The task may have been cancelled before it started.
+        work.close()
+        if outcome.done():
+            log_failure(task)
+        elif task.cancelled():
+            outcome.cancel()
+        elif (error := task.exception()) is not None:
+            outcome.set_exception(error)
+
+    keep(run()).add_done_callback(report)
+    return outcome
 
 
 def log_failure(task: asyncio.Task[Any]) -> None:
