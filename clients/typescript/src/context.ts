@@ -13,7 +13,7 @@ export interface Context {
 /** Removes a lease from the keep-alive stream. */
 export function detachLease({ rpc, keepAlive, background }: Context, managed: ManagedLease): void {
   const detached = keepAlive.detach(managed);
-  if (managed.lease.endOnClose !== undefined) {
+  if (detached !== undefined && managed.lease.endOnClose !== undefined) {
     // Closing the stream before the detach is acknowledged would still end this lease.
     background.run(() => withTimeout(rpc.settings.callTimeout, detached, { keepsAlive: true }));
   }

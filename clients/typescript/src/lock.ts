@@ -3,7 +3,6 @@ import { type Context, detachLease, timeLeft } from "./context.js";
 import { LeaseLost, LockHeld } from "./errors.js";
 import {
   CoordinationService,
-  LeaseRefSchema,
   type LockAcquired,
   ReleaseLockRequestSchema,
   RenewLockRequestSchema,
@@ -31,12 +30,11 @@ export async function acquire(
   const { rpc, background } = context;
   const isTokenOurs = !options.token;
   const message = lockRequest(resource, options, rpc.settings.tenant, options.token || newToken());
-  const release = create(ReleaseLockRequestSchema, nameOf(message));
   return requestWithRollback(
     background,
     isTokenOurs,
     () => requestLock(context, options, message),
-    () => rpc.call(releaseLock, release),
+    () => rpc.call(releaseLock, create(ReleaseLockRequestSchema, nameOf(message))),
   );
 }
 
@@ -109,7 +107,7 @@ export class AcquiredLock implements HeldLock {
       context.keepAlive,
       {
         label,
-        reference: create(LeaseRefSchema, { tenant, kind: { case: "lock", value: { resource, lockToken } } }),
+        reference: { tenant, kind: { case: "lock", value: { resource, lockToken } } },
         lease,
         endOnClose: endOnClose ? { delay: fromWire(lockDelay) } : undefined,
       },

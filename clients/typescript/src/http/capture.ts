@@ -78,10 +78,12 @@ export class ResponseCapture {
     this.#res = res;
     this.#listener = listener;
     this.#limit = options.limit;
-    this.#baseline = [...linesOf(res), ...(options.baseline ?? [])];
+    // First, because it turns `res` into a V8 dictionary. Until then, Express gives each response a unique hidden class,
+    // which makes every property access miss the inline cache.
+    this.#masks = [new PropertyMask(res, OPEN)];
+    this.#baseline = linesOf(res).concat(options.baseline ?? []);
     const { writeHead, write, end, flushHeaders, destroy, emit } = res;
     this.#original = { writeHead, write, end, flushHeaders, destroy, emit };
-    this.#masks = [new PropertyMask(res, OPEN)];
     this.#intercept();
   }
 
@@ -167,7 +169,9 @@ export class ResponseCapture {
       this.#res.statusMessage = reason as string;
     }
     this.#res.statusCode = status;
-    setLines(this.#res, headLines(headers));
+    if (headers !== undefined && headers !== null) {
+      setLines(this.#res, headLines(headers));
+    }
     this.#recordHead();
   }
 
@@ -315,7 +319,7 @@ export class ResponseCapture {
   #finalizeBody(): Buffer {
     this.#restoreStatus();
     const res = this.#res;
-    const body = Buffer.concat(this.#chunks);
+    const body = this.#chunks.length === 1 ? (this.#chunks[0] as Buffer) : Buffer.concat(this.#chunks);
     const isFramed = ["content-length", "transfer-encoding", "trailer"].some((name) => res.hasHeader(name));
     const { _trailer: trailers } = res as { _trailer?: string };
     if (this.#head?.hasBody && !isFramed && !trailers) {
@@ -423,9 +427,6 @@ export function prepare(res: ServerResponse, { status, headers, body }: StoredRe
 
 /** Normalises the headers argument of `writeHead`: an object, a flat array or an array of pairs. */
 function headLines(headers: unknown): HeaderLine[] {
-  if (headers === undefined || headers === null) {
-    return [];
-  }
   if (!Array.isArray(headers)) {
     return Object.entries(headers as Record<string, OutgoingHttpHeader>).flatMap(([name, value]) => lines(name, value));
   }

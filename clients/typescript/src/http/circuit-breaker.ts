@@ -22,8 +22,11 @@ export class CircuitBreaker {
 
   /** The breaker shared by all routes that use this client. */
   static of(client: Claimlock): CircuitBreaker {
-    const breaker = breakers.get(client) ?? new CircuitBreaker(client);
-    breakers.set(client, breaker);
+    let breaker = breakers.get(client);
+    if (breaker === undefined) {
+      breaker = new CircuitBreaker(client);
+      breakers.set(client, breaker);
+    }
     return breaker;
   }
 

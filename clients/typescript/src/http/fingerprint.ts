@@ -1,4 +1,4 @@
-import { createHash } from "node:crypto";
+import { createHash, type Hash } from "node:crypto";
 import type { ClaimRequest } from "../types.js";
 import { FormHasher } from "./form.js";
 import { mediaType } from "./headers.js";
@@ -31,9 +31,10 @@ export function isJson(contentType: string | undefined): boolean {
 /** Fingerprints a body incrementally, in bounded memory. */
 export class ContentReader {
   readonly #isJson: boolean;
-  readonly #digest = createHash("sha256");
   readonly #form: FormHasher | undefined;
-  #chunks: Uint8Array[] | undefined = [];
+  #chunks: Uint8Array[] = [];
+  /** Replaces the chunks once the body is too large to send. */
+  #digest: Hash | undefined;
   #size = 0;
 
   constructor(contentType: string | undefined) {
@@ -43,13 +44,16 @@ export class ContentReader {
 
   /** Adds a chunk, which must not be modified afterwards. */
   feed(chunk: Uint8Array): void {
-    this.#digest.update(chunk);
     this.#form?.feed(chunk);
+    this.#chunks.push(chunk);
     this.#size += chunk.length;
     if (this.#size > MAX_INLINE_BYTES) {
-      this.#chunks = undefined;
+      this.#digest ??= createHash("sha256");
+      for (const held of this.#chunks) {
+        this.#digest.update(held);
+      }
+      this.#chunks = [];
     }
-    this.#chunks?.push(chunk);
   }
 
   content(): Content {
@@ -58,7 +62,7 @@ export class ContentReader {
   }
 
   #bytes(): Content {
-    if (this.#chunks === undefined) {
+    if (this.#digest !== undefined) {
       return { fingerprint: this.#digest.digest() };
     }
     const bytes = Buffer.concat(this.#chunks);
@@ -74,7 +78,9 @@ export function contentOfBytes(bytes: Uint8Array | string, contentType?: string)
 
 /** Uses bytes unchanged, and serialises any other value as JSON. */
 export function contentOfValue(value: unknown): Content {
-  return value instanceof Uint8Array
-    ? contentOfBytes(value)
-    : contentOfBytes(JSON.stringify(value) ?? "null", "application/json");
+  if (value instanceof Uint8Array) {
+    return contentOfBytes(value);
+  }
+  const jsonBody = Buffer.from(JSON.stringify(value) ?? "null");
+  return jsonBody.length > MAX_INLINE_BYTES ? contentOfBytes(jsonBody) : { jsonBody };
 }

@@ -27,15 +27,13 @@ const OMITTED_BY_DEFAULT = new Set(["set-cookie", "date"]);
 
 /** Selects the headers to store, preserving their order. */
 export function storedHeaders(headers: readonly HeaderLine[], filter?: HeaderFilter): HeaderLine[] {
-  const named = new Set(
-    headers
-      .filter(([name]) => name.toLowerCase() === "connection")
-      .flatMap(([, value]) => value.split(","))
-      .map((name) => name.trim().toLowerCase()),
-  );
+  const named = valuesOf(headers, "connection")
+    .join()
+    .split(",")
+    .map((name) => name.trim().toLowerCase());
   return headers.filter(([name]) => {
     const lower = name.toLowerCase();
-    if (NEVER_STORED.has(lower) || named.has(lower)) {
+    if (NEVER_STORED.has(lower) || named.includes(lower)) {
       return false;
     }
     const byDefault = !OMITTED_BY_DEFAULT.has(lower);
@@ -52,7 +50,11 @@ export function hasContent(status: number): boolean {
 export function linesOf(res: ServerResponse): HeaderLine[] {
   // HTTP/2 responses lack `getRawHeaderNames`, and Node's types declare it only for requests.
   const names = (res as { getRawHeaderNames?(): string[] }).getRawHeaderNames?.() ?? res.getHeaderNames();
-  return names.flatMap((name) => lines(name, res.getHeader(name)));
+  const all: HeaderLine[] = [];
+  for (const name of names) {
+    all.push(...lines(name, res.getHeader(name)));
+  }
+  return all;
 }
 
 /** Expands a header to one entry per value. */
@@ -81,9 +83,16 @@ export function setLines(res: ServerResponse, headers: Iterable<HeaderLine>): vo
 
 /** The headers that were added or changed since `before`. */
 export function changedHeaders(before: readonly HeaderLine[], now: readonly HeaderLine[]): HeaderLine[] {
-  const values = (headers: readonly HeaderLine[], name: string) =>
-    JSON.stringify(headers.filter(([other]) => other.toLowerCase() === name).map(([, value]) => value));
-  return now.filter(([name]) => values(before, name.toLowerCase()) !== values(now, name.toLowerCase()));
+  return now.filter(([name]) => {
+    const lower = name.toLowerCase();
+    const old = valuesOf(before, lower);
+    const current = old.length === 0 ? undefined : valuesOf(now, lower);
+    return current?.length !== old.length || current.some((value, at) => value !== old[at]);
+  });
+}
+
+function valuesOf(headers: readonly HeaderLine[], lowerCaseName: string): string[] {
+  return headers.filter(([name]) => name.toLowerCase() === lowerCaseName).map(([, value]) => value);
 }
 
 /** The media type of a Content-Type value, in lower case and without parameters. */

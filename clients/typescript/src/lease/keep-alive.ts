@@ -1,11 +1,11 @@
-import { create } from "@bufbuild/protobuf";
+import { create, type MessageInitShape } from "@bufbuild/protobuf";
 import type { Duration } from "@bufbuild/protobuf/wkt";
 import { ClaimlockError, LeaseLost } from "../errors.js";
 import {
   type KeepAliveRequest,
   KeepAliveRequestSchema,
   type KeepAliveResponse,
-  type LeaseRef,
+  type LeaseRefSchema,
 } from "../gen/claimlock/v1/coordination_pb.js";
 import { CREDENTIAL_INVALID, fromCallError, toLeaseLost, unknownOutcome } from "../transport/failure.js";
 import { Backoff, MAX_BACKOFF, type RpcClient } from "../transport/rpc-client.js";
@@ -24,6 +24,9 @@ const REATTACH_TIMEOUT = 2000;
 
 /** The lease's own timer keeps the process alive. */
 const UNREF = { keepsAlive: false };
+
+/** Converted to a message only if the lease is ever renewed. */
+type LeaseRef = MessageInitShape<typeof LeaseRefSchema>;
 
 /** The parameters for renewing a lease on the stream. */
 export interface StreamLease {
@@ -125,13 +128,12 @@ export class KeepAlive {
     this.#updateIdleTimer();
   }
 
-  /** Unregisters a lease. Resolves when the server acknowledges the detach, if one is needed. */
-  async detach(managed: ManagedLease): Promise<void> {
+  /** Unregisters a lease. If the server must be notified, returns a promise of its acknowledgement. */
+  detach(managed: ManagedLease): Promise<unknown> | undefined {
     this.#remove(managed);
     const isLast = !this.#byName.has(managed.name);
-    if (isLast && this.#stream !== undefined && managed.streamId === this.#streamId) {
-      await this.#stream.send(this.#message(managed.lease, { detach: true }));
-    }
+    const isAttached = isLast && managed.streamId === this.#streamId;
+    return isAttached ? this.#stream?.send(this.#message(managed.lease, { detach: true })) : undefined;
   }
 
   /** Closes the stream and reports all leases as lost. */
@@ -313,7 +315,7 @@ function isCredentialError(end: StreamEnd): boolean {
 
 /** Omits the tenant, which the server fills in and the client may not know. */
 function nameOf({ kind }: LeaseRef): string {
-  switch (kind.case) {
+  switch (kind?.case) {
     case "lock":
       return JSON.stringify([kind.value.resource, kind.value.lockToken]);
     case "claim":

@@ -27,7 +27,7 @@ export type Renew = (limit: number, stopped: AbortSignal) => Promise<Renewal | C
 export class LeaseRenewer {
   readonly #terms: LeaseTerms;
   readonly #renew: Renew;
-  readonly #lost = new AbortController();
+  #controller: AbortController | undefined;
   readonly #timer: DeadlineTimer;
   #expiresAt: number;
   #next: number;
@@ -43,10 +43,18 @@ export class LeaseRenewer {
     this.#renew = renew;
     this.#expiresAt = terms.expiresAt;
     this.#next = now() + (terms.renewImmediately ? 0 : Math.min(this.#interval(), FIRST_RENEWAL));
-    checkOnRead(this.#lost.signal, () => this.checkExpiry());
     // A held lease keeps the process alive.
     this.#timer = new DeadlineTimer({ keepsAlive: true }, () => this.#tick());
     this.#tick();
+  }
+
+  /** Created on first use, because most short leases never need it. */
+  get #lost(): AbortController {
+    if (this.#controller === undefined) {
+      this.#controller = new AbortController();
+      checkOnRead(this.#controller.signal, () => this.checkExpiry());
+    }
+    return this.#controller;
   }
 
   /** Aborts when the lease is lost. Reading it checks for expiry, because a blocked event loop delays timers. */

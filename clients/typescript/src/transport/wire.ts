@@ -8,10 +8,8 @@ import {
   type AcquireLockRequest as WireAcquireLockRequest,
   AcquireLockRequestSchema as WireAcquireLockRequestSchema,
   type ClaimRequest as WireClaimRequest,
-  ClaimRequestSchema as WireClaimRequestSchema,
   type LockHolder as WireLockHolder,
   type StoredResponse as WireResponse,
-  StoredResponseSchema as WireResponseSchema,
 } from "../gen/claimlock/v1/coordination_pb.js";
 import { type Bytes, type ClaimRequest, type LockOptions, leaseOverPolicy, StoredResponse } from "../types.js";
 import { typeName } from "../util/extended-json.js";
@@ -21,20 +19,23 @@ import { fromWire, toWire } from "../util/time.js";
 const POLICIES = { takeOver: LeaseOverPolicy.TAKE_OVER, markUncertain: LeaseOverPolicy.MARK_UNCERTAIN } as const;
 const MODES = { exclusive: LockMode.EXCLUSIVE, shared: LockMode.SHARED } as const;
 
-/** Builds the protobuf request, except for `wait`. */
+/** Builds the protobuf request, except for `wait`. The messages of a short claim are literals: `create` is slow. */
 export function claimRequest(request: ClaimRequest, tenant: string, token: string): WireClaimRequest {
-  return create(WireClaimRequestSchema, {
+  return {
+    $typeName: "claimlock.v1.ClaimRequest",
     tenant,
     scope: request.scope ?? "",
-    key: request.key,
+    key: request.key ?? "",
     operation: request.operation ?? "",
     request: content(request),
     claimToken: token,
     holder: request.holder ?? "",
     lease: toWire(request.lease, "lease"),
     retention: toWire(request.retention, "retention"),
-    onLeaseOver: request.onLeaseOver == null ? undefined : POLICIES[leaseOverPolicy(request.onLeaseOver)],
-  });
+    wait: undefined,
+    onLeaseOver:
+      request.onLeaseOver == null ? LeaseOverPolicy.UNSPECIFIED : POLICIES[leaseOverPolicy(request.onLeaseOver)],
+  };
 }
 
 /** Builds the protobuf request, except for `wait`. */
@@ -58,11 +59,16 @@ export function lockRequest(
 }
 
 export function storedResponseToWire({ status, headers, body }: StoredResponse): WireResponse {
-  return create(WireResponseSchema, {
-    status,
-    headers: headers.map(([name, value]) => ({ name, value: Buffer.from(value, "latin1") })),
-    body,
-  });
+  return {
+    $typeName: "claimlock.v1.StoredResponse",
+    status: status ?? 0,
+    headers: headers.map(([name, value]) => ({
+      $typeName: "claimlock.v1.Header",
+      name,
+      value: Buffer.from(value, "latin1"),
+    })),
+    body: body ?? new Uint8Array(),
+  };
 }
 
 export function storedResponseFromWire({ status, headers, body }: WireResponse): StoredResponse {
