@@ -1,8 +1,10 @@
 import { type Claimlock, claimlock } from "../client.js";
 import { Cancelled, ClaimlockError, type LeaseLost } from "../errors.js";
+import type { InternalClaimRequest } from "../idempotency/claim.js";
 import { UNKNOWN_OUTCOME, unknownOutcome } from "../transport/failure.js";
 import type { Attempt, ClaimRequest } from "../types.js";
 import { StoredResponse } from "../types.js";
+import type { Signal } from "../util/signals.js";
 import { now } from "../util/time.js";
 import { BodyAborted, BodyConsumed, BodyTooLarge } from "./body.js";
 import { CircuitBreaker } from "./circuit-breaker.js";
@@ -13,7 +15,7 @@ import { type Content, contentOfValue } from "./fingerprint.js";
 import { type HeaderLine, REPLAYED, storedHeaders } from "./headers.js";
 import { MalformedKey, parseKey } from "./key.js";
 import { type KeyedRequest, REFERENCE_STATUS } from "./keyed-request.js";
-import type { Hook, ResolvedOptions, RestoredResponse } from "./options.js";
+import type { Awaitable, Hook, ResolvedOptions, RestoredResponse } from "./options.js";
 import { type ProblemKind, ProblemResponse, problem } from "./problem.js";
 import { scopeText } from "./scope.js";
 
@@ -38,9 +40,9 @@ export interface IncomingRequest {
   /** The values of a request header. */
   header(name: string): readonly string[];
   /** Reads the body. Not called if the `fingerprint` option is set. */
-  content(): Promise<Content>;
+  content(): Awaitable<Content>;
   /** Aborted when the client disconnects. */
-  readonly signal: AbortSignal;
+  readonly signal: Signal;
   /** Passed to `scope` after the request. */
   readonly scopeArgs?: readonly unknown[] | undefined;
   /** Set if an outer layer of the middleware has claimed this request. */
@@ -136,12 +138,13 @@ export class Guard<R> {
     if (options.operation !== undefined) {
       keyed.operation = await options.operation(request);
     }
-    const content =
-      options.fingerprint === undefined ? incoming.content() : contentOfValue(await options.fingerprint(request));
-    return await Promise.resolve(content).then(
-      (read) => this.#claim(keyed, read, incoming),
-      (error: unknown) => this.#unreadable(keyed, error),
-    );
+    let content = options.fingerprint === undefined ? undefined : contentOfValue(await options.fingerprint(request));
+    try {
+      content ??= await incoming.content();
+    } catch (error) {
+      return this.#unreadable(keyed, error);
+    }
+    return await this.#claim(keyed, content, incoming);
   }
 
   #unreadable(keyed: KeyedRequest<R>, error: unknown): Admission<R> {
@@ -171,24 +174,16 @@ export class Guard<R> {
     }
   }
 
-  async #claim(
-    keyed: KeyedRequest<R>,
-    { legacy, ...content }: Content,
-    incoming: IncomingRequest,
-  ): Promise<Admission<R>> {
+  async #claim(keyed: KeyedRequest<R>, content: Content, incoming: IncomingRequest): Promise<Admission<R>> {
     const { client, options } = this;
-    const { key, scope, operation } = keyed;
-    const { lease, retention, wait, onLeaseOver } = options;
-    const common = { key, scope, operation, lease, retention, wait, onLeaseOver };
-    let claim: ClaimRequest = { ...common, ...content };
+    let claim = this.#claimRequest(keyed, content, incoming.signal);
     let { failOpen } = options;
     let attempt: Attempt;
-    const begin = () =>
-      CircuitBreaker.of(client).call(failOpen, () => client.begin({ ...claim, signal: incoming.signal }));
+    const begin = () => CircuitBreaker.of(client).call(failOpen, () => client.begin(claim));
     try {
       attempt = await begin();
-      if (attempt.outcome === "mismatch" && legacy !== undefined) {
-        claim = { ...common, ...legacy };
+      if (attempt.outcome === "mismatch" && content.legacy !== undefined) {
+        claim = this.#claimRequest(keyed, content.legacy, incoming.signal);
         // The key is known to be in use, so the handler must not run unprotected.
         failOpen = false;
         attempt = await begin();
@@ -196,8 +191,20 @@ export class Guard<R> {
     } catch (error) {
       return this.#onClaimError(keyed, error, failOpen);
     }
+    // From here on, a disconnect must not cancel calls that repeat this request.
+    claim.rpc = undefined;
     // Outside the try block: an error from an option callback must not fail open and rerun a completed request.
     return await this.#decide(keyed, claim, attempt, incoming.header("accept-encoding"));
+  }
+
+  #claimRequest(
+    { key, scope, operation }: KeyedRequest<R>,
+    { jsonBody, body, fingerprint }: Content,
+    signal: Signal,
+  ): InternalClaimRequest {
+    const { lease, retention, wait, onLeaseOver } = this.options;
+    const rpc = { signal, prefersPipeline: true };
+    return { key, scope, operation, lease, retention, wait, onLeaseOver, jsonBody, body, fingerprint, rpc };
   }
 
   async #decide(

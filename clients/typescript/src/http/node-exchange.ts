@@ -1,6 +1,7 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 import type { IncomingMessage, ServerResponse } from "node:http";
 import type { StoredResponse } from "../types.js";
+import { Cancellation } from "../util/signals.js";
 import { type BodySource, contentOf, isUnread } from "./body.js";
 import { prepare, ResponseCapture } from "./capture.js";
 import type { Execution, OuterExecution } from "./execution.js";
@@ -83,17 +84,17 @@ export async function protect<R>(guard: Guard<R>, exchange: NodeExchange<R>): Pr
 
 async function admit<R>(guard: Guard<R>, exchange: NodeExchange<R>): Promise<Admission<R>> {
   const { req, res } = exchange;
-  const disconnected = new AbortController();
+  const disconnected = new Cancellation();
   const onClose = () => disconnected.abort();
-  res.once("close", onClose);
+  res.on("close", onClose);
   try {
     return await guard.admit(exchange.request, {
       method: req.method ?? "",
       header: (name) => headerValues(req.rawHeaders, name),
       outer: running.get(req)?.execution,
       operation: operationOf(req.method ?? "", exchange.target),
-      content: async () => exchange.content ?? (await contentOf(exchange, guard.options.maxBody)),
-      signal: disconnected.signal,
+      content: () => exchange.content ?? contentOf(exchange, guard.options.maxBody),
+      signal: disconnected,
     });
   } finally {
     res.off("close", onClose);

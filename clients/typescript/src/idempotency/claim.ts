@@ -7,9 +7,7 @@ import {
   AbandonRequestSchema,
   type ClaimResponse,
   type CompleteRequest,
-  CompleteRequestSchema,
   CoordinationService,
-  LeaseRefSchema,
   RenewClaimRequestSchema,
   type RenewClaimResponse,
   type Claimed as WireClaimed,
@@ -20,6 +18,7 @@ import { afterGrant, DEFAULT_LEASE, isStale, requestWithRollback, WaitBudget } f
 import type { Renewal } from "../lease/renewer.js";
 import { newToken } from "../lease/tokens.js";
 import { toLeaseLost, unknownOutcome } from "../transport/failure.js";
+import type { RpcOptions } from "../transport/rpc-client.js";
 import { bytes, claimRequest, date, storedResponseFromWire, storedResponseToWire } from "../transport/wire.js";
 import type {
   AbandonOptions,
@@ -42,6 +41,12 @@ const EFFECTS = { none: AbandonEffect.NONE, unknown: AbandonEffect.UNKNOWN } as 
 /** An `Attempt` that exposes the claim's implementation. */
 export type InternalAttempt = Exclude<Attempt, { outcome: "claimed" }> | { outcome: "claimed"; claim: HeldClaim };
 
+/** A request from the web middleware. */
+export interface InternalClaimRequest extends ClaimRequest {
+  /** Replaces `signal`. `prefersPipeline` also applies to Complete and Abandon. */
+  rpc?: Pick<RpcOptions, "signal" | "prefersPipeline"> | undefined;
+}
+
 export async function begin(context: Context, request: ClaimRequest): Promise<InternalAttempt> {
   // A plain request is read before this function first yields, so the caller may reuse its object.
   const prepared = fingerprinted(request);
@@ -59,36 +64,32 @@ export async function begin(context: Context, request: ClaimRequest): Promise<In
   return claimOnce(context, current);
 }
 
-async function claimOnce(context: Context, request: ClaimRequest): Promise<InternalAttempt> {
+function claimOnce(context: Context, request: InternalClaimRequest): Promise<InternalAttempt> {
   const { rpc, background } = context;
   const isTokenOurs = !request.token;
   const message = claimRequest(request, rpc.settings.tenant, request.token || newToken());
-  const rollback = create(AbandonRequestSchema, {
-    ...nameOf(message),
-    effect: AbandonEffect.NONE,
-    keepCheckpoint: true,
-    reason: "caller cancelled before the grant was delivered",
-  });
-  return requestWithRollback(
-    background,
-    isTokenOurs,
-    () => requestClaim(context, request, message),
-    () => rpc.call(abandon, rollback),
-  );
+  const rollBack = () => {
+    const reason = "caller cancelled before the grant was delivered";
+    const rollback = { ...nameOf(message), effect: AbandonEffect.NONE, keepCheckpoint: true, reason };
+    return rpc.call(abandon, create(AbandonRequestSchema, rollback), { prefersPipeline: request.rpc?.prefersPipeline });
+  };
+  return requestWithRollback(background, isTokenOurs, () => requestClaim(context, request, message), rollBack);
 }
 
 async function requestClaim(
   context: Context,
-  request: ClaimRequest,
+  request: InternalClaimRequest,
   message: WireClaimRequest,
 ): Promise<InternalAttempt> {
-  const { timeout, signal, wait, endOnClose = false } = request;
+  const { timeout, wait, endOnClose = false } = request;
+  const signal = request.rpc?.signal ?? request.signal;
+  const prefersPipeline = request.rpc?.prefersPipeline ?? false;
   const waiting = WaitBudget.forClaim(wait);
   let first: WireClaimed | undefined;
   for (;;) {
-    const withWait = { ...message, wait: waiting.nextWait() };
+    message.wait = waiting.nextWait();
     const sent = now();
-    const { outcome } = await afterGrant(first, context.rpc.call(claim, withWait, { timeout, signal }));
+    const { outcome } = await afterGrant(first, context.rpc.call(claim, message, { timeout, signal, prefersPipeline }));
     if (outcome.case === "claimed") {
       const { leaseLeft } = outcome.value;
       if (first === undefined && isStale(sent, 0, fromWire(leaseLeft))) {
@@ -96,7 +97,10 @@ async function requestClaim(
         continue;
       }
       const granted = first === undefined ? outcome.value : { ...first, leaseLeft };
-      return { outcome: "claimed", claim: new HeldClaim(context, message, endOnClose, granted, sent) };
+      return {
+        outcome: "claimed",
+        claim: new HeldClaim(context, message, { endOnClose, prefersPipeline }, granted, sent),
+      };
     }
     if (outcome.case !== "inFlight" || waiting.isExhausted) {
       return refusal(outcome, message.key);
@@ -143,7 +147,8 @@ function refusal(outcome: Exclude<ClaimResponse["outcome"], { case: "claimed" }>
 
 export class HeldClaim implements Claim {
   readonly #context: Context;
-  readonly #message: WireClaimRequest;
+  readonly #name: ClaimName;
+  readonly #prefersPipeline: boolean;
   readonly #granted: WireClaimed;
   readonly #lease: ManagedLease;
   #checkpoints: bigint;
@@ -151,40 +156,46 @@ export class HeldClaim implements Claim {
   /** The pending completion, set once the work has finished. */
   #result: CompleteRequest | undefined;
 
-  constructor(context: Context, message: WireClaimRequest, endOnClose: boolean, granted: WireClaimed, sent: number) {
+  constructor(
+    context: Context,
+    // The request's content is not retained: it may be large, and the claim long-lived.
+    { tenant, scope, key, lease }: WireClaimRequest,
+    { endOnClose, prefersPipeline }: { endOnClose: boolean; prefersPipeline: boolean },
+    granted: WireClaimed,
+    sent: number,
+  ) {
+    const { claimToken } = granted;
+    const label = describeClaim(key);
     this.#context = context;
-    // Drop the request content: it may be large, and the claim long-lived.
-    this.#message = { ...message, request: { case: undefined }, claimToken: granted.claimToken };
+    this.#name = { tenant, scope, key, claimToken };
+    this.#prefersPipeline = prefersPipeline;
     this.#granted = granted;
     // An earlier handle with this token may have saved checkpoints. Start the sequence above theirs.
     this.#checkpoints = granted.alreadyHeld ? BigInt(Date.now()) : 0n;
-    const { scope, key, lease } = message;
-    const name = nameOf(this.#message);
-    const { tenant, claimToken } = name;
     this.#lease = new ManagedLease(
       context.keepAlive,
       {
-        label: describeClaim(key),
-        reference: create(LeaseRefSchema, { tenant, kind: { case: "claim", value: { scope, key, claimToken } } }),
+        label,
+        reference: { tenant, kind: { case: "claim", value: { scope, key, claimToken } } },
         lease,
         endOnClose: endOnClose ? { delay: 0 } : undefined,
       },
       {
-        label: describeClaim(key),
+        label,
         lease: lease === undefined ? DEFAULT_LEASE : fromWire(lease),
         expiresAt: sent + fromWire(granted.leaseLeft),
         renewableAfterExpiry: true,
         renewImmediately: endOnClose,
       },
       async (limit, signal) => {
-        const renewal = create(RenewClaimRequestSchema, { ...name, lease });
+        const renewal = create(RenewClaimRequestSchema, { ...this.#name, lease });
         return parseRenewal(await context.rpc.call(renewClaim, renewal, { timeout: timeLeft(limit), signal }), key);
       },
     );
   }
 
   get key(): string {
-    return this.#message.key;
+    return this.#name.key;
   }
 
   get token(): string {
@@ -223,8 +234,8 @@ export class HeldClaim implements Claim {
   async saveCheckpoint(checkpoint: Bytes, options: CallOptions = {}): Promise<void> {
     this.#checkpoints += 1n;
     const message = create(RenewClaimRequestSchema, {
-      ...nameOf(this.#message),
-      lease: this.#message.lease,
+      ...this.#name,
+      lease: this.#lease.lease.lease,
       checkpoint: bytes(checkpoint, "checkpoint"),
       checkpointSequence: this.#checkpoints,
     });
@@ -235,32 +246,40 @@ export class HeldClaim implements Claim {
   }
 
   downstreamKey(name: string): string {
-    return downstreamKey(this.#message.tenant, this.#message.scope, this.key, name);
+    return downstreamKey(this.#name.tenant, this.#name.scope, this.key, name);
   }
 
   async complete(response?: StoredResponse, options: CompleteOptions = {}): Promise<void> {
-    const { retention, responseRetention, ...callOptions } = options;
     const { background } = this.#context;
-    const done = create(CompleteRequestSchema, { ...nameOf(this.#message), receipt: this.#granted.receipt });
     // Record that the work finished first, in case encoding the response or options throws.
-    this.#result = done;
+    this.#result = this.#completion();
     if (!this.#isSettled) {
       background.defer(this.#retryCompletion);
     }
-    this.#result = {
-      ...done,
-      response: response && storedResponseToWire(response),
-      retention: toWire(retention, "retention"),
-      responseRetention: toWire(responseRetention, "responseRetention"),
-    };
-    const storing = this.#store(this.#result, callOptions);
+    this.#result = this.#completion(response, options);
+    const storing = this.#store(this.#result, options);
     // Makes `close()` wait for the call.
     background.run(() => storing);
     await storing;
   }
 
-  async #store(result: CompleteRequest, callOptions: CallOptions = {}): Promise<void> {
-    const { outcome } = await this.#context.rpc.call(complete, result, callOptions);
+  #completion(response?: StoredResponse, options?: CompleteOptions): CompleteRequest {
+    const { tenant, scope, key, claimToken } = this.#name;
+    return {
+      $typeName: "claimlock.v1.CompleteRequest",
+      tenant,
+      scope,
+      key,
+      claimToken,
+      receipt: this.#granted.receipt,
+      response: response ? storedResponseToWire(response) : undefined,
+      retention: toWire(options?.retention, "retention"),
+      responseRetention: toWire(options?.responseRetention, "responseRetention"),
+    };
+  }
+
+  async #store(result: CompleteRequest, options: CallOptions = {}): Promise<void> {
+    const { outcome } = await this.#context.rpc.call(complete, result, this.#rpcOptions(options));
     switch (outcome.case) {
       case "completed":
         this.#settle();
@@ -281,7 +300,7 @@ export class HeldClaim implements Claim {
           if (!(error instanceof ClaimlockError) || error.kind !== "INVALID") {
             throw error;
           }
-          return this.#store({ ...result, response: undefined, retention: undefined, responseRetention: undefined });
+          return this.#store(this.#completion());
         });
       }
     } finally {
@@ -290,9 +309,9 @@ export class HeldClaim implements Claim {
   };
 
   async abandon(effect: Effect, reason = "", options: AbandonOptions = {}): Promise<void> {
-    const { keepCheckpoint = false, ...callOptions } = options;
+    const { keepCheckpoint = false } = options;
     const message = create(AbandonRequestSchema, {
-      ...nameOf(this.#message),
+      ...this.#name,
       effect: EFFECTS[effect],
       keepCheckpoint,
       reason,
@@ -302,7 +321,7 @@ export class HeldClaim implements Claim {
       new LeaseLost("RELEASED", `${describeClaim(this.key)} was abandoned by this process; stop the work`),
     );
     this.#settle();
-    const { outcome } = await this.#context.rpc.call(abandon, message, callOptions);
+    const { outcome } = await this.#context.rpc.call(abandon, message, this.#rpcOptions(options));
     switch (outcome.case) {
       case "abandoned":
         return;
@@ -335,6 +354,10 @@ export class HeldClaim implements Claim {
     }
   }
 
+  #rpcOptions({ timeout, signal }: CallOptions): RpcOptions {
+    return { timeout, signal, prefersPipeline: this.#prefersPipeline };
+  }
+
   #lost(loss: LeaseLost): LeaseLost {
     this.#lease.renewer.lose(loss);
     this.#settle();
@@ -356,8 +379,10 @@ function describeClaim(key: string): string {
   return `the claim on key ${JSON.stringify(key)}`;
 }
 
-function nameOf({ tenant, scope, key, claimToken }: WireClaimRequest) {
-  return { tenant, scope, key, claimToken } satisfies Partial<AbandonRequest>;
+type ClaimName = Pick<AbandonRequest, "tenant" | "scope" | "key" | "claimToken">;
+
+function nameOf({ tenant, scope, key, claimToken }: WireClaimRequest): ClaimName {
+  return { tenant, scope, key, claimToken };
 }
 
 function parseRenewal({ outcome }: RenewClaimResponse, key: string): Renewal {

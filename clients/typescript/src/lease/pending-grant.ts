@@ -1,6 +1,7 @@
 import type { Duration } from "@bufbuild/protobuf/wkt";
 import { ClaimlockError } from "../errors.js";
 import { copyError } from "../transport/rpc-client.js";
+import type { Signal } from "../util/signals.js";
 import { fromWire, now, sleep, toWire } from "../util/time.js";
 
 /** The server's default lease, in milliseconds. */
@@ -55,7 +56,7 @@ export class WaitBudget {
   }
 
   /** Sleeps for `retryAfter`, but only if the previous call returned before half of its wait had elapsed. */
-  async pause(retryAfter: Duration | undefined, signal: AbortSignal | undefined): Promise<void> {
+  async pause(retryAfter: Duration | undefined, signal: Signal | undefined): Promise<void> {
     const waited = this.#last !== undefined && now() - this.#last.sent >= this.#last.wait / 2;
     if (!waited) {
       await sleep(Math.min(Math.max(fromWire(retryAfter), MIN_POLL_INTERVAL), this.#left), signal);
@@ -70,12 +71,9 @@ export class BackgroundTasks {
 
   /** Starts a task and ignores its errors: if it fails, the lease eventually expires. */
   run(work: () => Promise<unknown>): void {
-    const running = work().then(
-      () => {},
-      () => {},
-    );
+    const done = () => void this.#running.delete(running);
+    const running: Promise<void> = work().then(done, done);
     this.#running.add(running);
-    void running.then(() => this.#running.delete(running));
   }
 
   /** Schedules a task to run when the client closes. */
@@ -109,13 +107,14 @@ export function isStale(sent: number, waited: number, leaseLeft: number): boolea
 }
 
 /** Awaits a call. If an earlier call returned a grant, clears `nothingHappened` on any error. */
-export async function afterGrant<T>(grant: object | undefined, call: Promise<T>): Promise<T> {
-  try {
-    return await call;
-  } catch (error) {
-    const isWrong = grant !== undefined && error instanceof ClaimlockError && error.nothingHappened;
-    throw isWrong ? copyError(error, { nothingHappened: false }) : error;
+export function afterGrant<T>(grant: object | undefined, call: Promise<T>): Promise<T> {
+  if (grant === undefined) {
+    return call;
   }
+  return call.catch((error: unknown) => {
+    const isWrong = error instanceof ClaimlockError && error.nothingHappened;
+    throw isWrong ? copyError(error, { nothingHappened: false }) : error;
+  });
 }
 
 /**

@@ -1,6 +1,6 @@
 import { type DescMessage, type DescMethodUnary, fromBinary, type MessageShape, toBinary } from "@bufbuild/protobuf";
 import { Cancelled, type ClaimlockError } from "../errors.js";
-import { onAbort } from "../util/signals.js";
+import { onAbort, type Signal } from "../util/signals.js";
 import { DeadlineTimer, now } from "../util/time.js";
 import type { Connection } from "./connection.js";
 import { deadlineExceeded, neverSent, toClaimlockError } from "./failure.js";
@@ -13,7 +13,7 @@ export function sendUnary<I extends DescMessage, O extends DescMessage>(
   message: MessageShape<I>,
   headers: Record<string, string>,
   deadline: number,
-  signal: AbortSignal | undefined,
+  signal: Signal | undefined,
 ): Promise<MessageShape<O> | ClaimlockError> | ClaimlockError {
   const { label } = connection;
   const left = Math.ceil(deadline - now());

@@ -1,6 +1,6 @@
 import type { Duration } from "@bufbuild/protobuf/wkt";
 import { Cancelled, ClaimlockError } from "../errors.js";
-import { onAbort } from "./signals.js";
+import { onAbort, type Signal } from "./signals.js";
 
 /** Milliseconds on the monotonic clock of this process. */
 export function now(): number {
@@ -51,11 +51,23 @@ export class DeadlineTimer {
   #timer: NodeJS.Timeout | undefined;
   #extended = false;
   readonly #callback: () => void;
-  readonly #options: TimerOptions;
+  readonly #graceAfterStall: boolean;
+  #keepsAlive: boolean;
 
-  constructor(options: TimerOptions, callback: () => void) {
-    this.#options = options;
+  constructor({ keepsAlive, graceAfterStall = false }: TimerOptions, callback: () => void) {
+    this.#keepsAlive = keepsAlive;
+    this.#graceAfterStall = graceAfterStall;
     this.#callback = callback;
+  }
+
+  /** Changes whether the timer keeps the process alive. */
+  keepAlive(keepsAlive: boolean): void {
+    this.#keepsAlive = keepsAlive;
+    if (keepsAlive) {
+      this.#timer?.ref();
+    } else {
+      this.#timer?.unref();
+    }
   }
 
   /** Replaces any previous deadline. */
@@ -73,7 +85,7 @@ export class DeadlineTimer {
     clearTimeout(this.#timer);
     const left = Math.max(0, Math.ceil(deadline - now()));
     this.#timer = setTimeout(() => this.#fired(deadline), Math.min(left, MAX_TIMER_DELAY));
-    if (!this.#options.keepsAlive) {
+    if (!this.#keepsAlive) {
       this.#timer.unref();
     }
   }
@@ -82,7 +94,7 @@ export class DeadlineTimer {
     const late = now() - deadline;
     if (late < 0) {
       this.#wait(deadline);
-    } else if (this.#options.graceAfterStall && late > STALL_THRESHOLD && !this.#extended) {
+    } else if (this.#graceAfterStall && late > STALL_THRESHOLD && !this.#extended) {
       this.#extended = true;
       this.#wait(now() + STALL_GRACE);
     } else {
@@ -93,7 +105,7 @@ export class DeadlineTimer {
 }
 
 /** Sleeps, or rejects with `Cancelled` when the signal aborts. */
-export async function sleep(milliseconds: number, signal?: AbortSignal): Promise<void> {
+export async function sleep(milliseconds: number, signal?: Signal): Promise<void> {
   throwIfAborted(signal);
   const until = now() + milliseconds;
   await new Promise<void>((resolve, reject) => {
@@ -109,7 +121,7 @@ export async function sleep(milliseconds: number, signal?: AbortSignal): Promise
 }
 
 /** @throws Cancelled if the signal is aborted. */
-export function throwIfAborted(signal: AbortSignal | undefined): void {
+export function throwIfAborted(signal: Signal | undefined): void {
   if (signal?.aborted) {
     throw new Cancelled(signal.reason);
   }
