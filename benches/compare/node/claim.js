@@ -1,11 +1,13 @@
-// What applications do today: they hash the request, and have a script of their own look whether it was there before. No service.
-// Prints how many requests a second got through.
-import { createHash, randomUUID } from 'node:crypto';
+// Claims keys directly in Redis: hashes the request and calls a minimal script. Prints claims per second.
+//
+//   node claim.js REDIS_SOCKET_PATH SECONDS IN_FLIGHT
+import { createHash } from 'node:crypto';
 import { Redis } from 'ioredis';
+import { printRate, requestBody } from './measure.js';
 
-const [path, seconds, inFlight] = [process.argv[2], Number(process.argv[3]), Number(process.argv[4])];
+const [path, seconds, inFlight] = process.argv.slice(2);
 
-// As short as it can be for one who wants to know of requests that differ and of work that is going on.
+// The shortest script that detects mismatched and in-flight requests.
 const CLAIM = `
 local seen = redis.call('HMGET', KEYS[1], 'fingerprint', 'response')
 if seen[1] then
@@ -16,26 +18,13 @@ redis.call('HSET', KEYS[1], 'fingerprint', ARGV[1], 'token', ARGV[2])
 redis.call('PEXPIRE', KEYS[1], ARGV[3])
 return 'claimed'`;
 
-// With `enableAutoPipelining` it is slower.
+// `enableAutoPipelining` makes it slower.
 const redis = new Redis({ path });
 redis.defineCommand('claim', { lua: CLAIM, numberOfKeys: 1 });
 
-let done = 0;
-const until = performance.now() + seconds * 1000;
-const run = randomUUID().slice(0, 8);
-
-async function caller(number) {
-  for (let round = 0; performance.now() < until; round++) {
-    const key = `bench-${run}-${number}-${round}`;
-    const request = JSON.stringify({ operation: 'POST /v1/charges', amount: 1200, currency: 'EUR', customer: key });
-    const fingerprint = createHash('sha256').update(request).digest();
-    const answer = await redis.claim(`idempotency:${key}`, fingerprint, key, 600_000);
-    if (answer !== 'claimed') throw new Error(`${key} is new, and the answer was ${answer}`);
-    done++;
-  }
-}
-
-const began = performance.now();
-await Promise.all(Array.from({ length: inFlight }, (_, number) => caller(number)));
-process.stdout.write(`${((done * 1000) / (performance.now() - began)).toFixed(1)}\n`);
+await printRate(Number(seconds), Number(inFlight), async (key) => {
+  const fingerprint = createHash('sha256').update(requestBody(key)).digest();
+  const outcome = await redis.claim(`idempotency:${key}`, fingerprint, key, 600_000);
+  if (outcome !== 'claimed') throw new Error(`new key ${key} was not claimed: ${outcome}`);
+});
 redis.disconnect();
