@@ -39,7 +39,8 @@ BEGIN {
     for (layer in may) known[layer] = 1
 
     # crate: the only layer that may name it, or the only ones.
-    home["tonic"] = home["tonic_health"] = home["tonic_prost"] = home["tonic_reflection"] = "rpc"
+    home["tonic"] = "rpc|trace"
+    home["tonic_health"] = home["tonic_prost"] = home["tonic_reflection"] = "rpc"
     home["tonic_types"] = home["prost"] = home["prost_types"] = "rpc"
     # The service asks itself nothing: only the subcommands that act as a client do.
     home["claimlock_client"] = "cli"
@@ -287,9 +288,9 @@ self_test() {
 
     # A driver outside its folder: however it is written.
     plant src/coordinator/a.rs <<<'use tonic::Status;'
-    catches src/coordinator/a.rs:1 "tonic outside src/rpc/"
+    catches src/coordinator/a.rs:1 "tonic outside src/rpc|trace/"
     plant src/app.rs <<<'fn a() -> Result<(), tonic::transport::Error> { Ok(()) }'
-    catches src/app.rs:1 "tonic outside src/rpc/"
+    catches src/app.rs:1 "tonic outside src/rpc|trace/"
     plant src/app.rs <<<'use tonic_health::server::health_reporter;'
     catches src/app.rs:1 "tonic_health outside src/rpc/"
     plant src/domain/a.rs <<<'#[derive(prost::Message)] struct A;'

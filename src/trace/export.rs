@@ -159,7 +159,10 @@ fn grpc_exporter(
         builder = builder.with_compression(Compression::Gzip);
     }
     if collector.tls {
-        builder = builder.with_tls_config(CollectorTls::load(settings).for_grpc());
+        let url = settings.endpoint.clone().unwrap_or_default();
+        let channel = CollectorTls::load(settings).for_grpc(url, collector.timeout);
+        let failed = |error| ExporterBuildError::InternalFailure(format!("{error:?}"));
+        builder = builder.with_channel(channel.map_err(failed)?);
     }
     Ok(builder.build()?)
 }

@@ -1,20 +1,22 @@
 //! Loads the certificates for the connection to the collector.
 
 use crate::domain::otel::TraceSettings;
-use opentelemetry_otlp::tonic_types::transport::{Certificate, ClientTlsConfig, Identity};
+use claimlock_client::internal::tls::ServerVerifier;
+use rustls::ClientConfig;
 use rustls::crypto::ring::default_provider;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{ClientConfig, RootCertStore};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
+use tonic::transport::{self, Channel, ClientTlsConfig, Endpoint, Identity};
 
-/// The trusted CAs and the client identity, as PEM for gRPC and parsed for HTTP.
+/// The trusted CAs, and the client identity as PEM for gRPC and parsed for HTTP.
 pub(super) struct CollectorTls {
     /// `None` trusts the system's CAs.
-    ca: Option<(Certificate, RootCertStore)>,
+    ca: Option<Arc<ServerVerifier>>,
     identity: Option<(Identity, CertifiedKey)>,
 }
 
@@ -31,15 +33,21 @@ impl CollectorTls {
         }
     }
 
-    pub(super) fn for_grpc(self) -> ClientTlsConfig {
-        let config = match self.ca {
-            Some((pem, _)) => ClientTlsConfig::new().ca_certificate(pem),
-            None => ClientTlsConfig::new().with_enabled_roots(),
+    pub(super) fn for_grpc(
+        self,
+        url: String,
+        timeout: Duration,
+    ) -> Result<Channel, transport::Error> {
+        let config = match self.identity {
+            Some((pem, _)) => ClientTlsConfig::new().identity(pem),
+            None => ClientTlsConfig::new(),
         };
-        match self.identity {
-            Some((pem, _)) => config.identity(pem),
-            None => config,
-        }
+        let endpoint = Endpoint::from_shared(url)?.timeout(timeout);
+        let endpoint = match self.ca {
+            Some(verifier) => endpoint.tls_config_with_verifier(config, verifier)?,
+            None => endpoint.tls_config(config.with_enabled_roots())?,
+        };
+        Ok(endpoint.connect_lazy())
     }
 
     /// Fails if the system's CA certificates are needed and cannot be loaded.
@@ -49,7 +57,9 @@ impl CollectorTls {
             .with_safe_default_protocol_versions()
             .map_err(io::Error::other)?;
         let config = match self.ca {
-            Some((_, roots)) => config.with_root_certificates(roots),
+            Some(verifier) => config
+                .dangerous()
+                .with_custom_certificate_verifier(verifier),
             None => config.with_native_roots()?,
         };
         Ok(match self.identity {
@@ -88,15 +98,9 @@ fn read_certificates(path: &Path) -> Result<(Vec<u8>, Vec<CertificateDer<'static
     }
 }
 
-fn load_ca(path: &Path) -> Result<(Certificate, RootCertStore), String> {
-    let (pem, certificates) = read_certificates(path)?;
-    let mut roots = RootCertStore::empty();
-    for certificate in certificates {
-        roots
-            .add(certificate)
-            .map_err(|error| problem(path, error))?;
-    }
-    Ok((Certificate::from_pem(pem), roots))
+fn load_ca(path: &Path) -> Result<Arc<ServerVerifier>, String> {
+    let (_, certificates) = read_certificates(path)?;
+    ServerVerifier::new(certificates).map_err(|error| problem(path, error))
 }
 
 fn load_identity(certificate: &Path, key: &Path) -> Result<(Identity, CertifiedKey), String> {

@@ -236,6 +236,35 @@ async fn the_certificate_variables_enable_mutual_tls() {
 }
 
 #[tokio::test]
+async fn a_self_signed_collector_is_accepted_only_if_it_is_trusted() {
+    let redis = RedisServer::start().await;
+    let [own, other] = [(); 2].map(|()| crate::tls::self_signed("-subj /CN=127.0.0.1"));
+    for protocol in PROTOCOLS {
+        let collector = Collector::start(protocol).await;
+        let door = TlsDoor::open(own.path(), collector.address).await;
+        let endpoint = format!("https://{}", door.address);
+        let export = async |trusted: &std::path::Path| {
+            let ca_file = trusted.join("ca.pem").display().to_string();
+            let variables = [
+                ("OTEL_EXPORTER_OTLP_ENDPOINT", &*endpoint),
+                ("OTEL_EXPORTER_OTLP_CERTIFICATE", &ca_file),
+            ];
+            claim_once(&redis, &collector, &variables).await
+        };
+        let program = export(other.path()).await;
+        eventually("the export to fail", async || {
+            program.log().contains("span export failed").then_some(())
+        })
+        .await;
+        assert_eq!(collector.spans().len(), 0);
+        let _program = export(own.path()).await;
+        collector
+            .trace("the claim", |call| call.span.name == CLAIM)
+            .await;
+    }
+}
+
+#[tokio::test]
 async fn variables_are_read_as_the_specification_describes() {
     let redis = RedisServer::start().await;
     for protocol in PROTOCOLS {
