@@ -1,5 +1,5 @@
 //! Compiles the protobuf files without `protoc` (server code, reflection descriptors and the Rust
-//! client's code), embeds the migrations and preprocesses the Lua scripts to save startup time.
+//! client's code) and embeds the migrations.
 
 #![allow(
     clippy::disallowed_macros,
@@ -13,39 +13,16 @@ use std::error::Error;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-#[path = "src/store/preprocess.rs"]
-mod preprocess;
-
 const FILES: [&str; 2] = [
     "claimlock/v1/coordination.proto",
     "claimlock/v1/admin.proto",
 ];
 
-/// The shared prelude of each script family.
-const FAMILIES: [(&str, &[&str]); 2] = [
-    (
-        "claim",
-        &[
-            include_str!("lua/shared/base.lua"),
-            include_str!("lua/shared/claim.lua"),
-        ],
-    ),
-    (
-        "lock",
-        &[
-            include_str!("lua/shared/base.lua"),
-            include_str!("lua/shared/lock.lua"),
-            include_str!("lua/shared/queue.lua"),
-        ],
-    ),
-];
-
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=proto");
     println!("cargo::rerun-if-changed=src/rpc/handlers/health.proto");
-    // Watch the directories, because the compiler's dependency tracking misses new files.
+    // Watch the directory, because the compiler's dependency tracking misses new files.
     println!("cargo::rerun-if-changed=migrations");
-    println!("cargo::rerun-if-changed=lua");
     println!("cargo::rerun-if-env-changed=CLAIMLOCK_GENERATE");
 
     let descriptors = protox::compile(FILES, ["proto"])?;
@@ -78,7 +55,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .compile_fds(descriptors)?;
     compile_health(&out)?;
     fs::write(out.join("migrations.rs"), list_migrations()?)?;
-    build_scripts(&out.join("lua"))
+    Ok(())
 }
 
 /// The standard health service. It is not in `proto/`, from which the clients are generated.
@@ -118,34 +95,4 @@ fn list_migrations() -> Result<String, Box<dyn Error>> {
         }
     }
     Ok(format!("&[{}]", entries.into_values().collect::<String>()))
-}
-
-/// Builds every script with each family's prelude. src/store/scripts.rs selects the right one.
-fn build_scripts(out: &Path) -> Result<(), Box<dyn Error>> {
-    for (family, shared) in FAMILIES {
-        let out = out.join(family);
-        fs::create_dir_all(&out)?;
-        for script in fs::read_dir("lua")? {
-            let script = script?.path();
-            if let Some(name) = script.file_name().filter(|_| script.is_file()) {
-                let text = assemble(shared, &fs::read_to_string(&script)?);
-                fs::write(out.join(name), text)?;
-            }
-        }
-    }
-    Ok(())
-}
-
-/// Inserts the prelude after the shebang, which must remain the first line.
-fn assemble(shared: &[&str], body: &str) -> String {
-    let (shebang, body) = match body.split_once('\n') {
-        Some((first, rest)) if first.starts_with("#!") => (Some(first), rest),
-        _ => (None, body),
-    };
-    let parts: Vec<&str> = shebang
-        .into_iter()
-        .chain(shared.iter().copied())
-        .chain([body])
-        .collect();
-    preprocess::wrap_for_batching(&preprocess::optimize_script(&parts.join("\n")))
 }

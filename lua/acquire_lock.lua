@@ -18,25 +18,15 @@
 
 local token, nonce, lease, mode, max_holders = ARGV[4], ARGV[5], ARGV[7] * 1000, ARGV[8], tonumber(ARGV[9])
 local how, service = ARGV[12], ARGV[13]
-local UNKNOWN = 1000000
 
 local function acquired(h, already_held, held) return {now, 'acquired', already_held, h[FENCE], h[LEASE_END], held} end
 
 local function grant()
   local last = redis.call('HMGET', SPENT, LAST_FENCE, LAST_GRANT)
-  -- Each has a time of its own, by which its undo knows it, though the clock stands still for calls that are run as one.
-  local before = tonumber(last[2] or 0)
-  local acquired_at = before >= now and before < now + 1000 and before + 1 or now
-  -- None is no time at all, not now: a clock that is set back must not make one of it.
-  local hold_at_least = ARGV[10] * 1000
-  local h = {
-    mint(tonumber(last[1] or 0)), mode, now + lease, lease, acquired_at,
-    hold_at_least > 0 and now + hold_at_least or 0, ARGV[11] * 1000, max_holders, 0, nonce, ARGV[6],
-    before, '', 0,
-  }
+  local h = new_holder(last, ARGV[2], nonce, ARGV[6], ARGV[7], mode, max_holders, ARGV[10], ARGV[11])
   put(token, h)
   if max_holders > 0 then redis.call('ZADD', LIMITS, max_holders, token) end
-  redis.call('HSET', SPENT, LAST_FENCE, h[FENCE], LAST_GRANT, acquired_at)
+  redis.call('HSET', SPENT, LAST_FENCE, text(h[FENCE]), LAST_GRANT, text(h[ACQUIRED_AT]))
   return h
 end
 
@@ -93,7 +83,7 @@ if lost_its_place or not (is_in_turn and is_free_for(mode, max_holders)) then
     changes = changes_at(mode)
   elseif not is_first then
     -- It is on its way to the first in the queue, and nobody knows how long that will hold it.
-    changes = now + UNKNOWN
+    changes = now + HANDOVER_RETRY
   end
   if changed then keep() end
   tell_ended()

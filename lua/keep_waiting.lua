@@ -12,13 +12,14 @@
 --   'late'}
 
 local service = ARGV[4]
+local deadline = text(now + SPOKEN_FOR)
 local spoken_for, places, taken, over = {}, {}, {}, {}
 for i = 6, #ARGV, 5 do
   local token, nonce = ARGV[i], ARGV[i + 1]
   local number = (i - 6) / 5 + 1
   local w = waiter_of(token)
   if w and w[CALL] == nonce then
-    spoken_for[#spoken_for + 1] = now + SPOKEN_FOR
+    spoken_for[#spoken_for + 1] = deadline
     spoken_for[#spoken_for + 1] = token
     places[#places + 1] = ARGV[i + 2]
     places[#places + 1] = token

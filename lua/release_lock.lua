@@ -24,9 +24,8 @@ if letter == 'U' then return {now, 'lost', 'NOT_FOUND'} end
 local delay_running = h and h[RELEASED] == 0 and now < h[LEASE_END] + h[DELAY]
 if reason and not delay_running then return {now, 'lost', reason} end
 
-local released
 if delay_running or is_live(h) then
-  released = {now, 'released', math.max(now, h[HOLD_UNTIL]), held_for(h)}
+  local released = {now, 'released', math.max(now, h[HOLD_UNTIL]), held_for(h)}
   spend(token, 'R', now + memory)
   if now < h[HOLD_UNTIL] then
     h[RELEASED], h[NONCE] = 1, ''
@@ -35,10 +34,6 @@ if delay_running or is_live(h) then
     remove(token, h)
   end
   keep()
-  -- Mostly nobody waits. What follows is a statement of its own, so that its functions are not made for nobody.
-  if not first_waiter() then return released end
-end
-if released then
   wake_next()
   return released
 end

@@ -1,6 +1,7 @@
 //! The Redis store and the embedded server. Only this module may use `redis` and `bb8`.
 
 mod arguments;
+mod assembly;
 mod batch;
 mod cache;
 mod claims;
@@ -17,7 +18,6 @@ mod liveness;
 mod locks;
 mod memory;
 mod pool;
-mod preprocess;
 mod replication;
 mod reply;
 mod retry;
@@ -38,7 +38,6 @@ use connector::Connector;
 pub use connector::{BadUrl, ConnectOptions};
 pub use leases::{LeaseStatus, StreamRequest};
 pub use locks::{Attempt, QueuePolicy, QueuePosition, QueueUpdate, Waiter};
-pub use preprocess::{optimize_script, wrap_for_batching};
 use redis::ConnectionInfo;
 use std::fmt;
 use std::ops::Deref;
@@ -225,13 +224,17 @@ pub use QueuePolicy as Patience;
 #[doc(hidden)]
 pub use CacheLookup as Peek;
 
-#[deprecated(note = "renamed to `optimize_script`")]
+#[deprecated(note = "scripts are no longer rewritten; this returns its argument")]
 #[doc(hidden)]
-pub use optimize_script as condense;
+pub fn condense(text: &str) -> String {
+    text.to_owned()
+}
 
-#[deprecated(note = "renamed to `wrap_for_batching`")]
+#[deprecated(note = "the store batches its own scripts")]
 #[doc(hidden)]
-pub use wrap_for_batching as in_bunches;
+pub fn in_bunches(script: &str) -> String {
+    assembly::batched(script)
+}
 
 impl Store {
     #[deprecated(note = "renamed to `encryptor`")]

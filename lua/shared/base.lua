@@ -1,4 +1,4 @@
--- Put in front of every script. Every script takes
+-- Helpers for the general path of every script. Every script takes
 --   ARGV[1] not_after     microseconds on Redis's clock past which the call does nothing
 --   ARGV[2] highest_seen  the highest fencing token that the calling service has seen
 --   ARGV[3] memory        milliseconds for which tokens are remembered after their grant ended
@@ -7,16 +7,15 @@
 -- holds exactly up to 2^53, the year 2255. Redis writes numbers that it is called with out in full; elsewhere they turn
 -- into text only through `text`, since tostring() would round them.
 
-local function text(number) return string.format('%.0f', number) end
+-- The helpers are built once per batch, so `begin` must reset everything that belongs to one call.
+local KEYS, ARGV, memory
 
-local time = redis.call('TIME')
-local now = time[1] * 1000000 + time[2]
-
--- A command that lay in a stopped server or in a full socket must grant nothing when it is read at last:
--- its caller was told that the store could not be asked.
-if now > tonumber(ARGV[1]) then return {now, 'late'} end
-
-local memory = tonumber(ARGV[3]) * 1000
+-- Starts a call. Returns false if its deadline has passed: a command that was delayed by a paused server or a full socket must
+-- grant nothing, because its caller has already received an error.
+local function begin(keys, arguments)
+  KEYS, ARGV, memory = keys, arguments, arguments[3] * 1000
+  return now <= tonumber(arguments[1])
+end
 
 -- The next fencing token. Redis's clock keeps it growing where the record of the last one is gone, and
 -- what the service has seen keeps it growing where that clock was set back.
@@ -25,10 +24,8 @@ local function mint(last)
 end
 
 local function expire_at(key, microseconds)
-  redis.call('PEXPIREAT', key, math.ceil(microseconds / 1000))
+  redis.call('PEXPIREAT', key, text(math.ceil(microseconds / 1000)))
 end
-
-local CHANNEL = 'cl:w:'
 
 -- Tells a service something, as words divided by spaces. What a script did must not depend on whether it may.
 local function tell_service(service, ...)

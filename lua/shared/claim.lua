@@ -1,34 +1,5 @@
--- The record of one idempotency key, shared by all claim scripts.
---   KEYS[1] record    one packed string: a MessagePack array
---   KEYS[2] response  the stored response, only where it must be gone before the record is, or is large
--- Every field is always there (0 or '' where it means nothing), so that the array has no holes. Times and durations are
--- in microseconds. New fields go to the end.
+-- Helpers for the general path of the claim scripts. claim_record.lua has the stored format.
 
-local STATE, TOKEN, FENCE, ATTEMPT, POLICY = 1, 2, 3, 4, 5
-local RETENTION, LEASE, LEASE_END, CLAIMED_AT, RENEWED_AT = 6, 7, 8, 9, 10
-local ENDED_AT, EXPIRES_AT = 11, 12  -- completed or abandoned; from when on the key is absent
-local FINGERPRINT, OPERATION, HOLDER, TAKEN_OVER, CHECKPOINT, SEQUENCE = 13, 14, 15, 16, 17, 18
-local NONCE, BEFORE = 19, 20         -- for the undo of a grant nobody heard of: its call, and the record before
-local RESPONSE_KIND, RESPONSE, RESPONSE_UNTIL, RESPONSE_STATUS, RESPONSE_BYTES, DIGEST = 21, 22, 23, 24, 25, 26
-local ABANDON_REASON, ORIGIN = 27, 28
-local SPENT = 29                     -- {token, reason, until, class, digest}, oldest first
-local RECEIPTS_UNTIL = 30            -- no receipt of the key's is good for longer
-local LAST_FENCE = 31                -- the highest token given out, which an undone grant leaves above FENCE
-local OWNER, OWNED_AT = 32, 33       -- the stream that keeps the lease alive, and when that asked to
-local WAITERS = 34                   -- {service, until}: where calls wait for the claim in flight to end
--- Of the ledger's row that this is a copy of, where a ledger decides: 0 for what never was in one.
-local VERSION, EPOCH = 35, 36
-local AHEAD = 37                     -- by how much the ledger's clock is: people are told its time
-local SAID_AT = 38                   -- when the ledger said all this
-local LEDGER = 39                    -- the ledger's ID; 0 or absent if it is not known
-
--- NONE has only memory; GIVEN_UP was abandoned with effect UNKNOWN, ABANDONED with effect NONE.
-local NONE, IN_FLIGHT, COMPLETED, GIVEN_UP, ABANDONED = 0, 1, 2, 3, 4
--- The stricter policy is the greater number.
-local MARK_UNCERTAIN = 2
-local NO_RESPONSE, INLINE, APART = 0, 1, 2
--- A larger response is a key of its own, so that not every look at the record carries it along.
-local LARGEST_INLINE = 4096
 local SPENT_KEPT = 16
 -- Spent tokens are counted by class, so that no number of tokens that never were granted pushes out a real one. The
 -- third class has one entry under a name that no token can have: an operator's Forget, which no receipt outlives.
@@ -36,24 +7,6 @@ local UNSEEN, GRANTED, FORGOTTEN = 0, 1, 2
 local FORGET_MARK = '!forgotten'
 -- For how long a service is told of the end after it asked to be, and how much of that is left when it is asked for anew.
 local TOLD_FOR, TOLD_ANEW = 8000000, 4000000
-
-local function blank()
-  return {
-    NONE, '', 0, 0, 1,
-    0, 0, 0, 0, 0,
-    0, 0,
-    '', '', '', 0, '', 0,
-    '', '',
-    NO_RESPONSE, '', 0, 0, 0, '',
-    '', '',
-    {},
-    0, 0,
-    '', 0,
-    {},
-    0, 0,
-    0, 0,
-  }
-end
 
 local function unpacked(packed)
   local r = cmsgpack.unpack(packed)

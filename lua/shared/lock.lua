@@ -1,30 +1,11 @@
--- The holders of one resource, shared by all lock scripts.
---   KEYS[1] holders  hash: token -> one packed string, a MessagePack array
---   KEYS[2] ends     sorted set: token by the time from which it no longer counts
---   KEYS[3] limits   sorted set: token by its max_holders, only of those that named one
---   KEYS[4] spent    hash: token -> reason and times, and the two fields below, for `memory` after the last use
---   KEYS[5] live     sorted set: token by the end of its lease, only of those that were not released
--- A holder is live until its lease ends or it is released. It counts against others until lock_delay and
--- hold_at_least are over as well. The sorted sets keep every call's script logarithmic
--- in the number of holders.
+-- Helpers for the general path of the lock scripts. lock_record.lua has the stored format.
 
-local HOLDERS, ENDS, LIMITS, SPENT, LIVE = KEYS[1], KEYS[2], KEYS[3], KEYS[4], KEYS[5]
--- A token cannot contain '!'.
-local LAST_FENCE, LAST_GRANT = '!fence', '!granted'
-
--- A holder. Times and durations are in microseconds; `released` is 1 while only hold_at_least runs. New fields go to
--- the end.
-local FENCE, MODE, LEASE_END, LEASE, ACQUIRED_AT = 1, 2, 3, 4, 5
-local HOLD_UNTIL, DELAY, LIMIT, RELEASED, NONCE, HOLDER = 6, 7, 8, 9, 10, 11
-local GRANTED_BEFORE = 12            -- when the resource was acquired last before this, for the undo
-local OWNER, OWNED_AT = 13, 14       -- the stream that keeps it alive, and when that asked to
-local EXCLUSIVE = 'EXCLUSIVE'
+local HOLDERS, ENDS, LIMITS, SPENT, LIVE, QUEUE, WAITERS, DEADLINES
 
 -- How many expired holders one script clears away, so that none takes long.
 local CLEARED_AT_ONCE = 100
--- A hash of up to 128 fields stays in Redis's compact form; tokens that never were granted are counted apart, so
--- that no number of them pushes out a real one.
-local SPENT_MOST, SPENT_GRANTED, SPENT_UNSEEN = 126, 100, 16
+-- How many spent tokens a trim keeps. Tokens that were never granted are counted separately, so that they cannot evict real ones.
+local SPENT_GRANTED, SPENT_UNSEEN = 100, 16
 
 local function is_live(h) return h ~= nil and h[RELEASED] == 0 and now < h[LEASE_END] end
 
@@ -38,7 +19,7 @@ end
 local sole
 
 -- Whether a script wrote down a holder, or somebody who waits.
-local has_put, has_queued = false, false
+local has_put, has_queued
 
 local function is_sole(h) return h[MODE] == EXCLUSIVE and now < counts_until(h) end
 
@@ -53,11 +34,11 @@ end
 
 local function put(token, h)
   redis.call('HSET', HOLDERS, token, cmsgpack.pack(h))
-  redis.call('ZADD', ENDS, counts_until(h), token)
+  redis.call('ZADD', ENDS, text(counts_until(h)), token)
   if h[RELEASED] == 1 then
     redis.call('ZREM', LIVE, token)
   else
-    redis.call('ZADD', LIVE, h[LEASE_END], token)
+    redis.call('ZADD', LIVE, text(h[LEASE_END]), token)
   end
   sole = is_sole(h) and h or nil
   has_put = true
@@ -78,23 +59,28 @@ local REASONS = {R = 'RELEASED', F = 'FORCED', U = 'RELEASED'}
 
 local function drop_oldest_spent()
   local all = redis.call('HGETALL', SPENT)
-  local granted, unseen = {}, {}
+  local granted, unseen, until_of, is_ordered = {}, {}, {}, true
   for i = 1, #all, 2 do
     local letter, until_time = string.match(all[i + 1], '^(%u) (%d+)')
     if letter then
-      local class = letter == 'U' and unseen or granted
-      class[#class + 1] = {all[i], tonumber(until_time)}
+      local token, class = all[i], letter == 'U' and unseen or granted
+      local previous = class[#class]
+      class[#class + 1], until_of[token] = token, tonumber(until_time)
+      if previous and until_of[token] < until_of[previous] then is_ordered = false end
     end
   end
+  local dropped = {}
   local function keep_newest(class, most)
-    table.sort(class, function(a, b) return a[2] > b[2] end)
-    for i = #class, 1, -1 do
-      if i <= most and now < class[i][2] then break end
-      redis.call('HDEL', SPENT, class[i][1])
+    -- A compact hash lists its fields in insertion order, which is normally the order of expiry.
+    if not is_ordered then table.sort(class, function(a, b) return until_of[a] < until_of[b] end) end
+    for i, token in ipairs(class) do
+      if #class - i < most and now < until_of[token] then break end
+      dropped[#dropped + 1] = token
     end
   end
   keep_newest(granted, SPENT_GRANTED)
   keep_newest(unseen, SPENT_UNSEEN)
+  if dropped[1] then redis.call('HDEL', SPENT, unpack(dropped)) end
 end
 
 local function spend(token, letter, until_time, lease_end)
@@ -111,6 +97,8 @@ end
 
 -- Why a token can no longer hold the lock, with the letter of its entry; nil for one that does or may.
 local function spent(token, h)
+  -- Its token may have an expired entry, which a clock that jumps backward would revive.
+  if is_live(h) then return nil end
   -- However many were spent since, a holder that was released is one for as long as hold_at_least runs.
   if h and h[RELEASED] == 1 and now < h[HOLD_UNTIL] then return 'RELEASED', 'R' end
   local entry = redis.call('HGET', SPENT, token)
@@ -137,7 +125,7 @@ local function holding(token)
 end
 
 -- Those whose lease ended and whose streams are to be told so, once it is known whether somebody acquired the lock since.
-local to_be_told = {}
+local to_be_told
 
 local function tell_later(token, h)
   if h[OWNER] ~= '' then to_be_told[#to_be_told + 1] = {h[OWNER], token, h[LEASE_END]} end
@@ -156,7 +144,7 @@ local function held_for(h) return math.max(0, math.min(now, h[LEASE_END]) - h[AC
 -- long those held the lock.
 local function clear_ended()
   local held = {}
-  local ended = redis.call('ZRANGEBYSCORE', ENDS, '-inf', now, 'LIMIT', 0, CLEARED_AT_ONCE)
+  local ended = redis.call('ZRANGEBYSCORE', ENDS, '-inf', text(now), 'LIMIT', '0', CLEARED_AT_ONCE)
   for _, token in ipairs(ended) do
     local h = holder_of(token)
     remove(token, h)
@@ -171,7 +159,7 @@ end
 
 -- Finds those whose lease ended and who count on. Each is looked at once, since no cost may grow with their number.
 local function find_ended()
-  for _, token in ipairs(redis.call('ZRANGEBYSCORE', LIVE, '-inf', now, 'LIMIT', 0, CLEARED_AT_ONCE)) do
+  for _, token in ipairs(redis.call('ZRANGEBYSCORE', LIVE, '-inf', text(now), 'LIMIT', '0', CLEARED_AT_ONCE)) do
     redis.call('ZREM', LIVE, token)
     local h = holder_of(token)
     if h and h[OWNER] ~= '' then
@@ -185,7 +173,7 @@ end
 -- How many count now, and whether one of them is exclusive: then it is the only one.
 local function counting()
   if sole ~= nil then return sole and 1 or 0, sole ~= false end
-  local last = redis.call('ZREVRANGE', ENDS, 0, 0, 'WITHSCORES')
+  local last = redis.call('ZREVRANGE', ENDS, '0', '0', 'WITHSCORES')
   if not last[1] or tonumber(last[2]) <= now then return 0, false end
   local h = holder_of(last[1])
   if h and h[MODE] == EXCLUSIVE then return 1, true end
@@ -218,12 +206,12 @@ end
 -- When the last of those that count ends, or has ended; 0 where there is none.
 local function last_end()
   if sole ~= nil then return sole and counts_until(sole) or 0 end
-  local last = redis.call('ZREVRANGE', ENDS, 0, 0, 'WITHSCORES')
+  local last = redis.call('ZREVRANGE', ENDS, '0', '0', 'WITHSCORES')
   return last[2] and tonumber(last[2]) or 0
 end
 
 -- Whether a look at those that count found nobody.
-local nobody_counts = false
+local nobody_counts
 
 -- Whether nobody who counts stands in the way of a request.
 local function is_free_for(mode, max_holders)
@@ -242,9 +230,6 @@ local function changes_at(mode)
   if mode == EXCLUSIVE or sole then return last_end() end
   return tonumber(redis.call('ZRANGEBYSCORE', ENDS, '(' .. text(now), '+inf', 'WITHSCORES', 'LIMIT', 0, 1)[2])
 end
-
--- However short `memory` is, those who wait are known for longer than their services are silent.
-local QUEUE_AT_LEAST = 10000000
 
 -- Every key goes `memory` after its last use, those of holders after the last of them counts no more. Where nobody was put there
 -- they stay for as long as they were to.
@@ -280,4 +265,11 @@ local function live_holders(most)
     if h then tell(found, h) end
   end
   return found
+end
+
+local begin_call = begin
+local function begin(keys, arguments)
+  HOLDERS, ENDS, LIMITS, SPENT, LIVE, QUEUE, WAITERS, DEADLINES = unpack(keys)
+  sole, has_put, has_queued, to_be_told, nobody_counts = nil, false, false, {}, false
+  return begin_call(keys, arguments)
 end

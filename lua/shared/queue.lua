@@ -1,22 +1,10 @@
 -- Those that wait in turn for one resource, shared by all lock scripts: first come, first served, whatever service they
 -- asked and whatever mode they asked for.
---   KEYS[6] queue      sorted set: token by its ticket
---   KEYS[7] waiters    hash: token -> one packed string, a MessagePack array
---   KEYS[8] deadlines  sorted set: token by the time until which its service has spoken for it, and GRACE_MARK
 -- Only the first in the queue is ever woken, by a message to its service, which then tries again. So nobody is handed the
 -- lock who may be gone.
 
-local QUEUE, WAITERS, DEADLINES = KEYS[6], KEYS[7], KEYS[8]
-
--- A waiter. New fields go to the end.
-local CALL, SERVICE, WANTED_MODE, WANTED_LIMIT = 1, 2, 3, 4
-
--- For how long a service speaks for its waiters at once; it does so again every 0.75 s.
-local SPOKEN_FOR = 3000000
 -- Where Redis itself was away, so that nobody could speak for anybody, all have this long to be heard again, in their order.
 local GRACE = 1500000
--- A token cannot contain '!'.
-local GRACE_MARK = '!grace'
 -- For the stack of Lua's; and how often, so that no script takes long.
 local DROPPED_AT_ONCE, DROPPED_TIMES = 1000, 10
 
@@ -25,12 +13,12 @@ local function waiter_of(token)
   return packed and cmsgpack.unpack(packed) or nil
 end
 
-local function first_waiter() return redis.call('ZRANGE', QUEUE, 0, 0)[1] end
+local function first_waiter() return redis.call('ZRANGE', QUEUE, '0', '0')[1] end
 
 local function stand_in_queue(token, ticket, w)
   redis.call('HSET', WAITERS, token, cmsgpack.pack(w))
-  redis.call('ZADD', QUEUE, ticket, token)
-  redis.call('ZADD', DEADLINES, now + SPOKEN_FOR, token)
+  redis.call('ZADD', QUEUE, text(ticket), token)
+  redis.call('ZADD', DEADLINES, text(now + SPOKEN_FOR), token)
   has_queued = true
 end
 
@@ -44,7 +32,7 @@ end
 -- The ticket of somebody new. As with fencing tokens, Redis's clock and what the service has seen keep them growing where
 -- the queue was lost.
 local function new_ticket()
-  local last = redis.call('ZREVRANGE', QUEUE, 0, 0, 'WITHSCORES')
+  local last = redis.call('ZREVRANGE', QUEUE, '0', '0', 'WITHSCORES')
   return mint(last[2] and tonumber(last[2]) or 0)
 end
 
@@ -102,7 +90,7 @@ end
 -- Drops those that nobody has spoken for in time. Only the calling service can tell whether Redis was away, by the answers
 -- that it did not get.
 local function drop_silent(redis_was_away)
-  local next_due = redis.call('ZRANGE', DEADLINES, 0, 0, 'WITHSCORES')[2]
+  local next_due = redis.call('ZRANGE', DEADLINES, '0', '0', 'WITHSCORES')[2]
   if not next_due then return end
   count_from_now()
   if now < tonumber(next_due) then return end

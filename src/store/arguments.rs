@@ -6,7 +6,7 @@ use std::io;
 /// Large enough for most calls.
 const INITIAL_CAPACITY: usize = 512;
 
-/// Concatenated MessagePack strings.
+/// Concatenated MessagePack values.
 #[derive(Debug)]
 pub(super) struct Arguments(Vec<u8>);
 
@@ -18,6 +18,13 @@ impl Arguments {
     /// Appends a value. A slice adds one argument per element, as in a Redis command.
     pub(super) fn arg(&mut self, argument: impl ToRedisArgs) -> &mut Self {
         argument.write_redis_args(self);
+        self
+    }
+
+    /// Appends a MessagePack integer, which a script need not parse. It is not equal to its text.
+    pub(super) fn number(&mut self, number: impl TryInto<i64>) -> &mut Self {
+        let number = number.try_into().unwrap_or(i64::MAX);
+        rmp::encode::write_sint(&mut self.0, number).expect("writing to a Vec cannot fail");
         self
     }
 

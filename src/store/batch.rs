@@ -55,6 +55,8 @@ pub(super) struct Batcher {
 /// Unsent calls.
 struct Queue {
     pending: VecDeque<PendingCall>,
+    /// The size of the pending calls' arguments.
+    bytes: usize,
     /// Number of sender tasks. Each has at most one batch in flight.
     senders: usize,
     max_senders: usize,
@@ -65,6 +67,12 @@ struct Queue {
 struct PendingCall {
     call: Call,
     response: oneshot::Sender<CallResult>,
+}
+
+impl PendingCall {
+    fn bytes(&self) -> usize {
+        self.call.arguments.packed().len()
+    }
 }
 
 impl Batcher {
@@ -83,6 +91,7 @@ impl Batcher {
         };
         let queue = || Queue {
             pending: VecDeque::new(),
+            bytes: 0,
             senders: 0,
             max_senders: acks.map_or(usize::MAX, |_| 1),
             max_calls: acks.map_or(max_calls, |_| MAX_ACKNOWLEDGED_CALLS),
@@ -254,18 +263,24 @@ fn append_evalsha(pipeline: &mut Pipeline, calls: &[PendingCall]) {
 impl Queue {
     /// Queues a call. Returns whether to spawn a sender: there is none, or a batch just filled up.
     fn push(&mut self, pending: PendingCall) -> bool {
+        let full_batches = self.full_batches();
+        self.bytes += pending.bytes();
         self.pending.push_back(pending);
-        let filled_batch = self.pending.len().is_multiple_of(self.max_calls);
+        let filled_batch = self.full_batches() > full_batches;
         let needs_sender = self.senders == 0 || (filled_batch && self.senders < self.max_senders);
         self.senders += usize::from(needs_sender);
         needs_sender
+    }
+
+    fn full_batches(&self) -> usize {
+        (self.pending.len() / self.max_calls).max(self.bytes / MAX_BATCH_BYTES)
     }
 
     /// Returns the next batch, or `None` if the sender should exit. Only the last remaining sender
     /// takes a partial batch.
     fn next_batch(&mut self) -> Option<Vec<PendingCall>> {
         let (is_last, max_calls) = (self.senders == 1, self.max_calls);
-        if self.pending.is_empty() || !(is_last || self.pending.len() >= max_calls) {
+        if self.pending.is_empty() || !(is_last || self.full_batches() > 0) {
             self.senders -= 1;
             return None;
         }
@@ -275,9 +290,10 @@ impl Queue {
             let Some(next) = self.pending.pop_front() else {
                 break;
             };
+            self.bytes -= next.bytes();
             // Drop calls that have already timed out.
             if now < next.call.deadline {
-                bytes += next.call.arguments.packed().len();
+                bytes += next.bytes();
                 batch.push(next);
             }
         }
@@ -287,6 +303,7 @@ impl Queue {
     /// Returns calls to the front of the queue, preserving their order.
     fn requeue(&mut self, rest: Vec<PendingCall>) {
         for next in rest.into_iter().rev() {
+            self.bytes += next.bytes();
             self.pending.push_front(next);
         }
     }

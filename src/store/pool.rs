@@ -3,6 +3,8 @@
 //! A request clones a connection and returns the slot immediately, so concurrent requests share
 //! writes and never wait for a slot. There is no ping on checkout: `liveness` detects dead
 //! connections, and the pool replaces their generation at the next checkout.
+//!
+//! Script calls that arrive together share one checkout, which makes their batch larger.
 
 use super::batch::Batcher;
 use super::commands::{Hello, timeout_error};
@@ -14,7 +16,7 @@ use crate::store::connector::MultiplexedConnection;
 use bb8_redis::bb8;
 use redis::{Cmd, FromRedisValue, RedisError, RedisResult};
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 /// Minimum connect timeout; half the request timeout is used if longer. Short because a dropped SYN
@@ -25,6 +27,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const MAX_TIMEOUT_DOUBLINGS: u32 = 2;
 /// bb8's checkout timeout. Half of it also caps bb8's reconnect backoff.
 const CHECKOUT_TIMEOUT: Duration = Duration::from_millis(400);
+/// How long script calls share a checkout. Much longer, and on a distant Redis they would wait for
+/// the batch in flight while other connections are idle.
+const SHARED_CHECKOUT: Duration = Duration::from_millis(2);
 
 pub(super) fn connect_timeout(settings: &StoreSettings) -> Duration {
     CONNECT_TIMEOUT.max(settings.timeout / 2)
@@ -35,7 +40,6 @@ pub(super) fn max_connect_timeout(settings: &StoreSettings) -> Duration {
 }
 
 /// A pooled connection.
-#[derive(Clone)]
 pub(super) struct Connection {
     pub(super) connection: MultiplexedConnection,
     pub(super) batcher: Batcher,
@@ -72,18 +76,18 @@ pub(super) struct Manager {
 }
 
 impl bb8::ManageConnection for Manager {
-    type Connection = Connection;
+    type Connection = Arc<Connection>;
     type Error = RedisError;
 
     /// Connects and preloads the scripts.
-    async fn connect(&self) -> Result<Connection, RedisError> {
+    async fn connect(&self) -> Result<Arc<Connection>, RedisError> {
         let dialer = &self.dialer;
         let doublings = dialer.timeouts.load(Ordering::Relaxed);
         let timeout = self.connect_timeout * 2_u32.pow(doublings.min(MAX_TIMEOUT_DOUBLINGS));
         let connecting = async {
             let (mut connection, server) = dialer.connect().await?;
             let liveness = Liveness::new(connection.clone(), server, self.connect_timeout);
-            scripts::load_all(&mut connection, self.acks.is_some()).await?;
+            scripts::preload(&mut connection, &liveness.server.scripts_loaded).await?;
             let batcher = Batcher::new(
                 connection.clone(),
                 liveness.clone(),
@@ -91,11 +95,11 @@ impl bb8::ManageConnection for Manager {
                 dialer.is_cluster,
                 self.acks,
             );
-            Ok(Connection {
+            Ok(Arc::new(Connection {
                 connection,
                 batcher,
                 liveness,
-            })
+            }))
         };
         if let Ok(connected) = tokio::time::timeout(timeout, connecting).await {
             dialer.timeouts.store(0, Ordering::Relaxed);
@@ -105,7 +109,7 @@ impl bb8::ManageConnection for Manager {
         Err(timeout_error())
     }
 
-    async fn is_valid(&self, conn: &mut Connection) -> Result<(), RedisError> {
+    async fn is_valid(&self, conn: &mut Arc<Connection>) -> Result<(), RedisError> {
         if conn.liveness.is_broken() {
             Err(timeout_error())
         } else {
@@ -113,13 +117,15 @@ impl bb8::ManageConnection for Manager {
         }
     }
 
-    fn has_broken(&self, conn: &mut Connection) -> bool {
+    fn has_broken(&self, conn: &mut Arc<Connection>) -> bool {
         conn.liveness.is_broken()
     }
 }
 
 pub(super) struct Pool {
     pool: bb8::Pool<Manager>,
+    /// The last shared checkout, and when it ends.
+    shared: Mutex<Option<(Weak<Connection>, Instant)>>,
     last_error: LastError,
 }
 
@@ -140,11 +146,27 @@ impl Pool {
                 max_batch_size: settings.calls_at_once,
                 connect_timeout: connect_timeout(settings),
             });
-        Self { pool, last_error }
+        Self {
+            pool,
+            shared: Mutex::default(),
+            last_error,
+        }
+    }
+
+    /// The connection of a recent script call, if it is still usable.
+    pub(super) fn shared(&self) -> Option<Arc<Connection>> {
+        let shared = self.shared.lock().expect("mutex poisoned");
+        let (conn, _) = shared.as_ref().filter(|(_, end)| Instant::now() < *end)?;
+        conn.upgrade().filter(|conn| !conn.liveness.is_broken())
+    }
+
+    pub(super) fn share(&self, conn: &Arc<Connection>) {
+        let checkout = (Arc::downgrade(conn), Instant::now() + SHARED_CHECKOUT);
+        *self.shared.lock().expect("mutex poisoned") = Some(checkout);
     }
 
     /// Waits for a connection. At the deadline, fails with the last connection error.
-    pub(super) async fn get(&self, deadline: Instant) -> Result<Connection, String> {
+    pub(super) async fn get(&self, deadline: Instant) -> Result<Arc<Connection>, String> {
         while Instant::now() < deadline {
             match tokio::time::timeout_at(deadline.into(), self.pool.get()).await {
                 Ok(Ok(conn)) => return Ok(conn.clone()),

@@ -76,9 +76,9 @@ impl Store {
             };
             let mut packed = Arguments::new();
             packed
-                .arg(not_after)
-                .arg(self.highest_fence.load(Ordering::Relaxed))
-                .arg(self.settings.memory.get());
+                .number(not_after)
+                .number(self.highest_fence.load(Ordering::Relaxed))
+                .number(self.settings.memory.get());
             arguments(&mut packed, clock);
 
             let sent = Instant::now();

@@ -1,9 +1,11 @@
 //! The registry of Lua scripts. Each file implements one atomic state transition.
 
+use super::assembly::{CLAIMS, LOCKS};
 use super::replication::BARRIER_SOURCE;
 use redis::aio::MultiplexedConnection;
 use redis::{RedisError, Script};
 use std::sync::LazyLock;
+use tokio::sync::OnceCell;
 
 /// Whether a call can be retried after its response was lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,17 +20,17 @@ pub(super) enum Retry {
 pub(super) struct Lua {
     /// Index into `NAMES`.
     pub(super) index: usize,
-    text: &'static str,
+    text: String,
     pub(super) script: Script,
     pub(super) retry: Retry,
 }
 
 impl Lua {
-    fn new(id: ScriptId, text: &'static str, retry: Retry) -> Self {
+    fn new(id: ScriptId, text: String, retry: Retry) -> Self {
         Self {
             index: id as usize,
+            script: Script::new(&text),
             text,
-            script: Script::new(text),
             retry,
         }
     }
@@ -47,22 +49,15 @@ impl Lua {
     }
 }
 
-/// Includes a script as preprocessed by build.rs.
-macro_rules! text {
-    ($family:ident / $file:literal) => {
-        include_str!(concat!(
-            env!("OUT_DIR"),
-            "/lua/",
-            stringify!($family),
-            "/",
-            $file,
-            ".lua"
-        ))
+/// The contents of a file in `lua/`.
+macro_rules! source {
+    ($($path:expr),*) => {
+        include_str!(concat!("../../lua/", $($path,)* ".lua"))
     };
 }
 
 macro_rules! scripts {
-    ($($name:ident: $family:ident / $file:literal, $retry:ident;)*) => {
+    ($($name:ident: $family:ident / $file:literal $(+ $fast:ident)?, $retry:ident;)*) => {
         #[derive(Clone, Copy)]
         #[expect(non_camel_case_types, clippy::upper_case_acronyms, reason = "variants are named after the statics")]
         enum ScriptId { $($name),* }
@@ -71,7 +66,8 @@ macro_rules! scripts {
         pub(super) const NAMES: &[&str] = &[$($file),*];
 
         $(pub(super) static $name: LazyLock<Lua> = LazyLock::new(|| {
-            Lua::new(ScriptId::$name, text!($family / $file), Retry::$retry)
+            let fast = concat!("" $(, source!(stringify!($fast), "/", $file))?);
+            Lua::new(ScriptId::$name, $family.assemble(source!($file), fast), Retry::$retry)
         });)*
 
         fn all() -> Vec<&'static Lua> {
@@ -81,30 +77,30 @@ macro_rules! scripts {
 }
 
 scripts! {
-    CLAIM: claim / "claim", Safe;
-    WATCH_CLAIM: claim / "watch_claim", Safe;
-    RENEW_CLAIM: claim / "renew_claim", Safe;
-    DETACH_CLAIM: claim / "detach_claim", Safe;
-    END_CLAIM: claim / "end_claim", Safe;
-    LOOK_AT_CLAIM: claim / "look_at_claim", Safe;
-    COMPLETE: claim / "complete", Safe;
-    ABANDON: claim / "abandon", Safe;
-    UNDO_CLAIM: claim / "undo_claim", Safe;
-    GET_CLAIM: claim / "get_claim", Safe;
-    RESOLVE_CLAIM: claim / "resolve_claim", Unsafe;
-    PEEK_CLAIM: claim / "peek_claim", Safe;
-    MIRROR_CLAIM: claim / "mirror_claim", Safe;
-    EXPORT_CLAIM: claim / "export_claim", Safe;
-    ACQUIRE_LOCK: lock / "acquire_lock", Safe;
-    KEEP_WAITING: lock / "keep_waiting", Safe;
-    RENEW_LOCK: lock / "renew_lock", Safe;
-    DETACH_LOCK: lock / "detach_lock", Safe;
-    END_LOCK: lock / "end_lock", Safe;
-    LOOK_AT_LOCK: lock / "look_at_lock", Safe;
-    RELEASE_LOCK: lock / "release_lock", Safe;
-    UNDO_LOCK: lock / "undo_lock", Safe;
-    GET_LOCK: lock / "get_lock", Safe;
-    FORCE_RELEASE_LOCK: lock / "force_release_lock", Unsafe;
+    CLAIM: CLAIMS / "claim" + fast, Safe;
+    WATCH_CLAIM: CLAIMS / "watch_claim", Safe;
+    RENEW_CLAIM: CLAIMS / "renew_claim", Safe;
+    DETACH_CLAIM: CLAIMS / "detach_claim", Safe;
+    END_CLAIM: CLAIMS / "end_claim", Safe;
+    LOOK_AT_CLAIM: CLAIMS / "look_at_claim", Safe;
+    COMPLETE: CLAIMS / "complete" + fast, Safe;
+    ABANDON: CLAIMS / "abandon", Safe;
+    UNDO_CLAIM: CLAIMS / "undo_claim", Safe;
+    GET_CLAIM: CLAIMS / "get_claim", Safe;
+    RESOLVE_CLAIM: CLAIMS / "resolve_claim", Unsafe;
+    PEEK_CLAIM: CLAIMS / "peek_claim", Safe;
+    MIRROR_CLAIM: CLAIMS / "mirror_claim", Safe;
+    EXPORT_CLAIM: CLAIMS / "export_claim", Safe;
+    ACQUIRE_LOCK: LOCKS / "acquire_lock" + fast, Safe;
+    KEEP_WAITING: LOCKS / "keep_waiting", Safe;
+    RENEW_LOCK: LOCKS / "renew_lock" + fast, Safe;
+    DETACH_LOCK: LOCKS / "detach_lock", Safe;
+    END_LOCK: LOCKS / "end_lock", Safe;
+    LOOK_AT_LOCK: LOCKS / "look_at_lock", Safe;
+    RELEASE_LOCK: LOCKS / "release_lock" + fast, Safe;
+    UNDO_LOCK: LOCKS / "undo_lock", Safe;
+    GET_LOCK: LOCKS / "get_lock", Safe;
+    FORCE_RELEASE_LOCK: LOCKS / "force_release_lock", Unsafe;
 }
 
 /// Hashes the scripts up front so that it does not delay the first connection.
@@ -112,17 +108,27 @@ pub(super) fn prepare() {
     all();
 }
 
-/// Loads all scripts in one pipeline.
-pub(super) async fn load_all(
+/// Loads the scripts for a new connection. They are large, so only one connection to a server
+/// sends them all; a call reloads any that Redis has since lost.
+pub(super) async fn preload(
     connection: &mut MultiplexedConnection,
-    with_barrier: bool,
+    loaded: &OnceCell<()>,
 ) -> Result<(), RedisError> {
-    let mut pipeline = redis::pipe();
-    let texts = all().into_iter().map(|script| script.text);
-    for text in texts.chain(with_barrier.then_some(BARRIER_SOURCE)) {
-        pipeline.cmd("SCRIPT").arg("LOAD").arg(text).ignore();
-    }
-    pipeline.query_async(connection).await
+    let load_all = async {
+        let mut pipeline = redis::pipe();
+        for script in all() {
+            pipeline
+                .cmd("SCRIPT")
+                .arg("LOAD")
+                .arg(&script.text)
+                .ignore();
+        }
+        pipeline.exec_async(&mut *connection).await
+    };
+    loaded.get_or_try_init(|| load_all).await?;
+    let mut load_barrier = redis::cmd("SCRIPT");
+    load_barrier.arg("LOAD").arg(BARRIER_SOURCE);
+    load_barrier.exec_async(connection).await
 }
 
 #[cfg(test)]

@@ -126,7 +126,7 @@ impl Topology {
         key: &str,
         with_acks: bool,
         deadline: Instant,
-    ) -> Result<(Arc<Node>, Connection), String> {
+    ) -> Result<(Arc<Node>, Arc<Connection>), String> {
         loop {
             let layout = self.layout();
             let Some(node) = layout.node_for(key) else {
@@ -137,7 +137,15 @@ impl Topology {
             if layout.nodes.len() > 1 && node.is_unreachable() {
                 return Err(format!("shard {} is unreachable", node.address()));
             }
-            if let Some(connection) = node.connection(with_acks, deadline).await? {
+            let pool = node.pool(with_acks);
+            if let Some(connection) = pool.shared() {
+                return Ok((node.clone(), connection));
+            }
+            if let Some(connection) = Box::pin(node.connection(with_acks, deadline)).await? {
+                // WAIT blocks its connection, so the next call is better off on another.
+                if !with_acks || node.acks.is_none() {
+                    pool.share(&connection);
+                }
                 return Ok((node.clone(), connection));
             }
         }

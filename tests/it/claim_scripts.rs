@@ -9,27 +9,7 @@ mod streams;
 mod undo_claim;
 mod waiting;
 
-use crate::support::redis::RedisServer;
-use crate::support::scripts::{Reply, Scripts, assemble};
-use crate::support::service::Service;
-use claimlock::store::wrap_for_batching;
-
-const CLAIM_SCRIPTS: [&str; 14] = [
-    "claim",
-    "watch_claim",
-    "renew_claim",
-    "detach_claim",
-    "end_claim",
-    "look_at_claim",
-    "complete",
-    "abandon",
-    "undo_claim",
-    "get_claim",
-    "resolve_claim",
-    "peek_claim",
-    "mirror_claim",
-    "export_claim",
-];
+use crate::support::scripts::{Reply, Scripts};
 
 /// Thirty days, in milliseconds.
 const LARGEST_RETENTION: i64 = 30 * 24 * 3600 * 1000;
@@ -168,22 +148,6 @@ async fn granted(scripts: &mut Scripts, name: &str, claim: Claim) -> i64 {
     let reply = scripts.run("claim", name, &claim.arguments()).await;
     assert_eq!(reply.row()[..2], ["claimed", "0"], "{reply:?}");
     number(&reply, 1)
-}
-
-#[tokio::test]
-async fn the_scripts_under_test_are_those_that_the_service_loads() {
-    let redis = RedisServer::start().await;
-    let _service = Service::start(&redis).await;
-    for script in CLAIM_SCRIPTS {
-        let text = wrap_for_batching(&assemble("claim", script));
-        let known: Vec<bool> = redis::cmd("SCRIPT")
-            .arg("EXISTS")
-            .arg(redis::Script::new(&text).get_hash())
-            .query_async(&mut redis.connect().await)
-            .await
-            .expect("SCRIPT EXISTS is answered");
-        assert_eq!(known, [true], "{script}");
-    }
 }
 
 #[tokio::test]

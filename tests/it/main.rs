@@ -46,6 +46,7 @@ mod readable;
 mod responses;
 mod rotation;
 mod rust_client;
+mod script_equivalence;
 mod sealing;
 mod served;
 mod serving_tls;

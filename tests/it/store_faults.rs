@@ -254,7 +254,7 @@ async fn realtime_a_redis_that_is_late_is_asked_over_the_connections_that_there_
     let redis = RedisServer::start().await;
     let timeout = Duration::from_millis(200);
     let asked = Asked::at(&redis.url(), timeout).await;
-    // Each new connection begins by loading them.
+    // Each new connection loads at least one script.
     let before = redis.calls("script|load").await;
     let since = Instant::now();
     redis.stop_process();

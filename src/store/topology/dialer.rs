@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
+use tokio::sync::OnceCell;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
@@ -68,6 +69,8 @@ pub(in crate::store) struct Server {
     pub(in crate::store) generation: AtomicU64,
     /// Cancelled when another server replaces this one.
     pub(in crate::store) replaced: CancellationToken,
+    /// Set once a connection has loaded the scripts.
+    pub(in crate::store) scripts_loaded: OnceCell<()>,
     /// When the connection attempt that found it began.
     dialed: Instant,
     /// The server that it replaced at this address.
@@ -249,6 +252,7 @@ impl Dialer {
             clock,
             generation: AtomicU64::new(0),
             replaced: self.retired.child_token(),
+            scripts_loaded: OnceCell::new(),
             dialed,
             predecessor: current.as_ref().map(|server| server.id.clone()),
             lineage,

@@ -76,17 +76,21 @@ impl Node {
         *self.state.lock().expect("mutex poisoned") = state;
     }
 
+    pub(super) fn pool(&self, with_acks: bool) -> &Pool {
+        let pool = self.acknowledged_pool.as_ref().filter(|_| with_acks);
+        pool.unwrap_or(&self.pool)
+    }
+
     /// Waits for a connection. With `with_acks`, its script calls wait for the configured number of
     /// replicas. Returns `None` if the node leaves the layout meanwhile.
     pub(in crate::store) async fn connection(
         &self,
         with_acks: bool,
         deadline: Instant,
-    ) -> Result<Option<Connection>, String> {
-        let pool = self.acknowledged_pool.as_ref().filter(|_| with_acks);
+    ) -> Result<Option<Arc<Connection>>, String> {
         tokio::select! {
             biased;
-            connection = pool.unwrap_or(&self.pool).get(deadline) => connection.map(Some),
+            connection = self.pool(with_acks).get(deadline) => connection.map(Some),
             () = self.dialer.retired.cancelled() => Ok(None),
         }
     }

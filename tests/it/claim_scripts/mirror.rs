@@ -519,6 +519,10 @@ async fn a_service_without_the_ledger_leaves_its_copies_alone() {
         assert!(error.contains("LEDGERED"), "{script}: {error}");
         assert_eq!(scripts.redis.server.dump().await, before, "{script}");
     }
+    mirrored(&mut scripts, &Row::completed(8, "result")).await;
+    let replay = Claim::by("b").arguments();
+    let error = scripts.error_of("claim", "k", &replay).await;
+    assert!(error.contains("LEDGERED"), "{error}");
 }
 
 #[tokio::test]

@@ -155,3 +155,38 @@ async fn an_embedded_data_directory_is_carried_over_after_a_shutdown_or_a_crash(
         assert!(new.ends().await.success());
     }
 }
+
+/// A released script, with the deliberate changes since then.
+#[expect(deprecated, reason = "it batches a self-contained script")]
+fn released_script(family: &str, name: &str) -> String {
+    let read = |file: &str| {
+        let mut git = std::process::Command::new("git");
+        git.current_dir(env!("CARGO_MANIFEST_DIR"));
+        let output = git.args(["show", &format!("00f1899:lua/{file}.lua")]);
+        let output = output.output().expect("git runs");
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).expect("a script is UTF-8")
+    };
+    let mut script = read("shared/base") + &read(&format!("shared/{family}"));
+    if family == "lock" {
+        script += &read("shared/queue");
+    }
+    script += &read(name).replace("#!lua", "--");
+    for (released, addition) in [
+        // A mismatch also returns the origin.
+        ("'mismatch', r[OPERATION], r[FINGERPRINT]", ", r[ORIGIN]"),
+        // A live holder's token is never spent, even after the clock jumps backward.
+        ("function spent(token, h)", " if is_live(h) then return end"),
+    ] {
+        script = script.replace(released, &[released, addition].concat());
+    }
+    claimlock::store::in_bunches(&script)
+}
+
+#[tokio::test]
+#[ignore = "needs the git history: make test-upgrade"]
+async fn the_scripts_write_and_return_what_the_released_ones_do() {
+    for family in ["claim", "lock"] {
+        crate::script_equivalence::assert_equivalent(family, released_script, 12).await;
+    }
+}

@@ -5,7 +5,7 @@ use super::{
     ACQUIRE, Ask, FORCE, GET, RELEASE, RENEW, UNDO, ask, keys, lock_scripts, shared,
     still_lock_scripts, texts,
 };
-use crate::support::scripts::{Common, Reply, Scripts, assemble};
+use crate::support::scripts::{Common, Reply, Scripts, assemble, pack};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -75,17 +75,14 @@ impl Scripts {
                     .arg(&sha)
                     .arg(keys("r").len())
                     .arg(keys("r"))
-                    .arg(common.not_after)
-                    .arg(common.highest_seen)
-                    .arg(common.memory.as_secs() * 1000)
-                    .arg(ask.arguments());
+                    .arg(pack(common, &ask.arguments()));
             }
-            let replies: Vec<Vec<redis::Value>> = pipeline
+            let replies: Vec<Vec<Vec<redis::Value>>> = pipeline
                 .query_async(&mut connection)
                 .await
                 .expect("no error");
             let expected = redis::Value::BulkString(answer.as_bytes().to_vec());
-            for (ask, reply) in chunk.iter_mut().zip(replies) {
+            for (ask, reply) in chunk.iter_mut().zip(replies.concat()) {
                 assert_eq!(reply[1], expected);
                 if let Some(redis::Value::Int(ticket)) = reply.get(6) {
                     ask.ticket = *ticket;

@@ -1,49 +1,52 @@
 //! The Lua scripts, called without the service, and held to what their headers document.
 
 use super::timed::TimedRedis;
-use claimlock::store::optimize_script;
 use redis::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::path::Path;
-use std::sync::Mutex;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// A script's whole text, put together as the service does it, but for a single call: a shebang stays first, the shared parts
-/// follow it.
+#[path = "../../../src/store/assembly.rs"]
+#[expect(dead_code, reason = "`batched` is tested through its public name")]
+mod assembly;
+
+/// A script as the server loads it.
 pub fn assemble(family: &str, name: &str) -> String {
-    // The service does it once; a test would for each call.
-    static ASSEMBLED: Mutex<BTreeMap<(String, String), String>> = Mutex::new(BTreeMap::new());
-    let mut assembled = ASSEMBLED.lock().expect("nothing panics while it holds it");
-    let script = assembled.entry((family.to_owned(), name.to_owned()));
-    script
-        .or_insert_with(|| optimize_script(&whole(family, name)))
-        .clone()
+    let fast = format!("fast/{name}.lua");
+    let has_fast_path = lua_path(&fast).exists();
+    let fast = has_fast_path.then(|| read_lua(&fast));
+    let general = read_lua(&format!("{name}.lua"));
+    assemble_from(family, &general, &fast.unwrap_or_default())
 }
 
-fn whole(family: &str, name: &str) -> String {
-    let body = read_lua(&format!("{name}.lua"));
-    let shared = shared(family);
-    match body.split_once('\n') {
-        Some((shebang, rest)) if shebang.starts_with("#!") => [shebang, &shared, rest].join("\n"),
-        _ => [shared, body].join("\n"),
+/// Joins a general path and a fast path with the shared files of `family`.
+pub fn assemble_from(family: &str, general: &str, fast: &str) -> String {
+    match family {
+        "lock" => assembly::LOCKS.assemble(general, fast),
+        _ => assembly::CLAIMS.assemble(general, fast),
     }
 }
 
-/// What stands in front of each script of a family.
-fn shared(family: &str) -> String {
-    let mut shared = vec![
-        read_lua("shared/base.lua"),
-        read_lua(&format!("shared/{family}.lua")),
-    ];
-    if family == "lock" {
-        shared.push(read_lua("shared/queue.lua"));
+/// Packs the arguments of one call of a batch.
+pub fn pack(common: Common, arguments: &[String]) -> Vec<u8> {
+    let memory = i64::try_from(common.memory.as_millis()).expect("a test's memory is short");
+    let mut packed = Vec::new();
+    for number in [common.not_after, common.highest_seen, memory] {
+        rmp::encode::write_sint(&mut packed, number).expect("writing to a Vec cannot fail");
     }
-    shared.join("\n")
+    for argument in arguments {
+        rmp::encode::write_str(&mut packed, argument).expect("writing to a Vec cannot fail");
+    }
+    packed
 }
 
-fn read_lua(file: &str) -> String {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("lua").join(file);
+fn lua_path(file: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("lua").join(file)
+}
+
+pub fn read_lua(file: &str) -> String {
+    let path = lua_path(file);
     fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
@@ -150,7 +153,7 @@ impl Scripts {
             kind: as_text(kind),
             fields: fields.iter().map(as_text).collect(),
         };
-        let documented = returns_in_header(&whole(self.family, script));
+        let documented = returns_in_header(&read_lua(&format!("{script}.lua")));
         let Some(entry) = documented
             .iter()
             .find(|entry| entry.describes(&reply.kind, fields))
@@ -168,7 +171,7 @@ impl Scripts {
     pub async fn error_of(&self, script: &str, name: &str, arguments: &[String]) -> String {
         let text = assemble(self.family, script);
         let result = self.eval(Common::default(), &text, name, arguments).await;
-        result.expect_err("the script fails").to_string()
+        result.expect_err("the script fails")
     }
 
     async fn eval(
@@ -177,21 +180,24 @@ impl Scripts {
         text: &str,
         name: &str,
         arguments: &[String],
-    ) -> redis::RedisResult<Value> {
+    ) -> Result<Value, String> {
         let keys = (self.keys)(name);
         let mut command = redis::cmd("EVAL");
         let text = self.redis.pin_time(text).await;
         command.arg(text).arg(keys.len()).arg(keys);
-        command.arg(common.not_after).arg(common.highest_seen);
-        let memory = u64::try_from(common.memory.as_millis()).expect("a test's memory is short");
-        command.arg(memory).arg(arguments);
-        command.query_async(&mut self.redis.connection()).await
+        command.arg(pack(common, arguments));
+        let replies = command.query_async(&mut self.redis.connection()).await;
+        let [reply]: [Value; 1] = replies.map_err(|error| error.to_string())?;
+        match reply {
+            Value::SimpleString(error) => Err(error),
+            reply => Ok(reply),
+        }
     }
 
     /// Runs a script of the test's own behind the shared parts. Returns the time and, of each value that it returned, the
     /// texts: one of a scalar, any number of a list.
     pub async fn look(&mut self, name: &str, body: &str) -> (i64, Vec<Vec<String>>) {
-        let text = [&shared(self.family), body].join("\n");
+        let text = assemble_from(self.family, body, "");
         let value = self
             .eval(Common::default(), &text, name, &[])
             .await
@@ -207,7 +213,7 @@ impl Scripts {
 
     /// Everything that the script's header documents has been returned.
     pub fn assert_header_was_seen(&self, script: &str) {
-        let documented = returns_in_header(&whole(self.family, script));
+        let documented = returns_in_header(&read_lua(&format!("{script}.lua")));
         let documented: BTreeSet<String> = documented.iter().flat_map(Return::labels).collect();
         assert_eq!(
             self.seen.get(script),
@@ -224,7 +230,7 @@ fn as_texts(value: &Value) -> Vec<String> {
     }
 }
 
-fn as_text(value: &Value) -> String {
+pub fn as_text(value: &Value) -> String {
     match value {
         Value::Int(integer) => integer.to_string(),
         Value::BulkString(bytes) => String::from_utf8_lossy(bytes).into_owned(),

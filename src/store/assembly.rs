@@ -1,0 +1,69 @@
+//! Joins the files of `lua/` into the scripts that Redis runs. Their text is not changed.
+//!
+//! Redis runs a script from the top on every command and creates each function again, which costs
+//! more than a common call does. So a script first tries its fast path, and builds the general
+//! helpers only when a call of the batch needs them.
+
+const PRELUDE: &str = include_str!("../../lua/shared/prelude.lua");
+const BASE: &str = include_str!("../../lua/shared/base.lua");
+const BATCH: &str = include_str!("../../lua/shared/batch.lua");
+
+/// The files that the claim scripts or the lock scripts share.
+pub(crate) struct Family {
+    record: &'static str,
+    helpers: &'static str,
+}
+
+pub(crate) const CLAIMS: Family = Family {
+    record: include_str!("../../lua/shared/claim_record.lua"),
+    helpers: include_str!("../../lua/shared/claim.lua"),
+};
+
+pub(crate) const LOCKS: Family = Family {
+    record: include_str!("../../lua/shared/lock_record.lua"),
+    helpers: concat!(
+        include_str!("../../lua/shared/lock.lua"),
+        include_str!("../../lua/shared/queue.lua")
+    ),
+};
+
+impl Family {
+    /// Builds a script from its general path and its fast path, which may be empty.
+    pub(crate) fn assemble(&self, general: &str, fast: &str) -> String {
+        let Self { record, helpers } = self;
+        let (shebang, general) = split_shebang(general);
+        // `record` is inside each function, because capturing its constants is slow. Lua lets a
+        // general path capture at most 60 constants and helpers, and `mirror_claim` is close.
+        let fast = match fast {
+            "" => "nil".to_owned(),
+            fast => format!("function(...)\n{record}{fast}end"),
+        };
+        format!(
+            "{shebang}{PRELUDE}local fast = {fast}
+local function prepare()
+{record}{BASE}{helpers}
+return function(KEYS, ARGV)
+if not begin(KEYS, ARGV) then return {{now, 'late'}} end
+{general}
+end
+end
+{BATCH}"
+        )
+    }
+}
+
+/// Wraps a self-contained script so that it runs a batch of independent calls.
+pub(crate) fn batched(script: &str) -> String {
+    let (shebang, script) = split_shebang(script);
+    format!(
+        "{shebang}local now, fast local function prepare() return function(KEYS, ARGV) {script}
+end end
+{BATCH}"
+    )
+}
+
+/// Redis requires the shebang to be the first line.
+fn split_shebang(script: &str) -> (&str, &str) {
+    let end = script.find('\n').filter(|_| script.starts_with("#!"));
+    script.split_at(end.map_or(0, |end| end + 1))
+}

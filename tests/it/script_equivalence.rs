@@ -1,0 +1,232 @@
+//! Seeded random calls must produce the same replies, records, expiries and notifications from the
+//! batched scripts as from a reference that runs one call at a time.
+
+mod calls;
+
+use crate::support::redis::RedisServer;
+use crate::support::scripts::{Common, as_text, assemble, assemble_from, pack, read_lua};
+use crate::support::service::Service;
+use bytes::Bytes;
+use calls::{Call, Generator};
+use redis::aio::MultiplexedConnection;
+use redis::{Script, Value};
+use std::collections::{BTreeMap, BTreeSet};
+
+const STEPS: usize = 700;
+/// Far in the future, so that only `ADVANCE` expires keys.
+const START: i64 = 4_000_000_000_000_000;
+
+/// Sets the scripts' clock to `ARGV[1]`, expires keys by it, and evicts the key `ARGV[2]`.
+const ADVANCE: &str = "
+    redis.call('HSET', 'clock', 'seconds', ARGV[1]:sub(1, -7), 'micros', ARGV[1]:sub(-6))
+    for _, key in ipairs(redis.call('KEYS', 'cl:*')) do
+      local expiry = redis.call('PEXPIRETIME', key)
+      if key == ARGV[2] or key:find('^cl:w:') or (expiry > 0 and expiry * 1000 < tonumber(ARGV[1])) then redis.call('DEL', key) end
+    end";
+
+/// Lists every key with its expiry and contents.
+const DUMP: &str = "
+    local dump = {}
+    for _, key in ipairs(redis.call('KEYS', 'cl:*')) do
+      local kind = redis.call('TYPE', key).ok
+      local values = kind == 'string' and {redis.call('GET', key)}
+        or kind == 'list' and redis.call('LRANGE', key, 0, -1)
+        or kind == 'zset' and redis.call('ZRANGE', key, 0, -1, 'WITHSCORES')
+        or redis.call('HKEYS', key)
+      if kind == 'hash' then
+        table.sort(values)
+        for i, field in ipairs(values) do values[i] = field .. '=' .. redis.call('HGET', key, field) end
+      end
+      dump[#dump + 1] = key
+      dump[#dump + 1] = string.format('%.0f ', redis.call('PEXPIRETIME', key)) .. table.concat(values, ' ')
+    end
+    return dump";
+
+/// Returns a script's text by family and name.
+pub type Source = fn(&str, &str) -> String;
+
+/// One version of the scripts, on its own database.
+struct Side {
+    connection: MultiplexedConnection,
+    source: Source,
+    scripts: BTreeMap<&'static str, Script>,
+}
+
+impl Side {
+    async fn open(redis: &RedisServer, database: u8, source: Source) -> Self {
+        let mut connection = redis.connect().await;
+        let mut reset = redis::pipe();
+        reset.cmd("SELECT").arg(database).cmd("FLUSHDB");
+        let reset = reset.exec_async(&mut connection).await;
+        reset.expect("the database is emptied");
+        Self {
+            connection,
+            source,
+            scripts: BTreeMap::new(),
+        }
+    }
+
+    async fn eval<T: redis::FromRedisValue>(&mut self, script: &str, arguments: &[&str]) -> T {
+        let mut command = redis::cmd("EVAL");
+        command.arg(script).arg(0).arg(arguments);
+        let reply = command.query_async(&mut self.connection).await;
+        reply.expect("the test's script runs")
+    }
+
+    async fn dump(&mut self) -> BTreeMap<String, Bytes> {
+        let dump: BTreeMap<String, Vec<u8>> = self.eval(DUMP, &[]).await;
+        // `Bytes` prints as text.
+        let readable = |(key, value): (_, Vec<u8>)| (key, value.into());
+        dump.into_iter().map(readable).collect()
+    }
+
+    /// Runs calls of one script as a batch.
+    async fn run(&mut self, family: &str, calls: &[Call]) -> Vec<Vec<String>> {
+        let name = calls[0].script;
+        let script = self.scripts.entry(name).or_insert_with(|| {
+            let clock = "redis.call('HMGET', 'clock', 'seconds', 'micros')";
+            let text = (self.source)(family, name).replace("redis.call('TIME')", clock);
+            Script::new(&text.replace("'PUBLISH'", "'RPUSH'"))
+        });
+        let mut invocation = script.prepare_invoke();
+        for call in calls {
+            invocation
+                .key(&call.keys)
+                .arg(pack(call.common, &call.arguments));
+        }
+        let replies = invocation.invoke_async(&mut self.connection).await;
+        let replies: Vec<Value> = replies.expect("the batch runs");
+        let fields = |reply| match reply {
+            Value::Array(fields) => fields.iter().map(as_text).collect(),
+            error => panic!("{name} failed: {error:?}"),
+        };
+        replies.into_iter().map(fields).collect()
+    }
+}
+
+/// Compares the server's scripts with `reference`, with one history per seed.
+pub async fn assert_equivalent(family: &'static str, reference: Source, seeds: u64) {
+    let redis = RedisServer::start().await;
+    let mut outcomes = BTreeSet::new();
+    for seed in 0..seeds {
+        let mut actual = Side::open(&redis, 1, assemble).await;
+        let mut expected = Side::open(&redis, 2, reference).await;
+        let mut generator = Generator::new(family, seed, START);
+        for step in 0..STEPS {
+            let (now, evicted) = generator.advance();
+            let batch = generator.batch();
+            for side in [&mut actual, &mut expected] {
+                let () = side.eval(ADVANCE, &[&now.to_string(), &evicted]).await;
+            }
+            let mut replies = Vec::new();
+            for call in batch.chunks(1) {
+                replies.extend(expected.run(family, call).await);
+            }
+            let context = || format!("seed {seed}, step {step}: {batch:?}");
+            assert_eq!(actual.run(family, &batch).await, replies, "{}", context());
+            assert_eq!(actual.dump().await, expected.dump().await, "{}", context());
+            for (call, reply) in batch.iter().zip(replies) {
+                generator.observe(call, &reply[1]);
+                outcomes.insert(reply[1].clone());
+            }
+        }
+    }
+    let required = match family {
+        "lock" => "acquired held queued renewed released undone waiting other_mode lost late",
+        _ => "claimed in_flight replay mismatch uncertain completed other abandoned lost late",
+    };
+    for outcome in required.split(' ') {
+        assert!(outcomes.contains(outcome), "no call returned {outcome}");
+    }
+}
+
+fn family_of(script: &str) -> &'static str {
+    match script.ends_with("_lock") || script == "keep_waiting" {
+        true => "lock",
+        false => "claim",
+    }
+}
+
+fn general_path(family: &str, name: &str) -> String {
+    assemble_from(family, &read_lua(&format!("{name}.lua")), "")
+}
+
+#[tokio::test]
+async fn batched_claim_calls_match_single_calls_on_the_general_path() {
+    assert_equivalent("claim", general_path, 3).await;
+}
+
+#[tokio::test]
+async fn batched_lock_calls_match_single_calls_on_the_general_path() {
+    assert_equivalent("lock", general_path, 4).await;
+}
+
+#[tokio::test]
+async fn common_calls_never_build_the_general_helpers() {
+    let fast_path: Source = |family, name| {
+        let fast = read_lua(&format!("fast/{name}.lua"));
+        assemble_from(family, "return {now, 'general path'}", &fast)
+    };
+    let redis = RedisServer::start().await;
+    let mut side = Side::open(&redis, 1, fast_path).await;
+    let () = side.eval(ADVANCE, &[&START.to_string(), ""]).await;
+    let claim = |token| format!("{token},n,print,op,h,1000,900000,1,900000,origin,");
+    let acquire = |token| format!("{token},n,h,1000,EXCLUSIVE,0,0,0,join,here,0,0");
+    for (script, arguments, outcome) in [
+        ("claim", claim("a"), "claimed"),
+        ("complete", "a,d,1,body,200,4,,,0".to_owned(), "completed"),
+        ("claim", claim("b"), "replay"),
+        ("acquire_lock", acquire("a"), "acquired"),
+        ("renew_lock", "a,,here.1,1".to_owned(), "renewed"),
+        ("acquire_lock", acquire("b"), "queued"),
+        ("release_lock", "a".to_owned(), "released"),
+        ("acquire_lock", acquire("c"), "queued"),
+        ("acquire_lock", acquire("b"), "acquired"),
+        ("release_lock", "b".to_owned(), "released"),
+        ("acquire_lock", acquire("c"), "acquired"),
+        ("release_lock", "c".to_owned(), "released"),
+    ] {
+        let family = family_of(script);
+        let call = Call::new(
+            script,
+            calls::keys(family, 0),
+            Common::default(),
+            &arguments,
+        );
+        assert_eq!(
+            side.run(family, &[call]).await[0][1],
+            outcome,
+            "{arguments}"
+        );
+    }
+}
+
+#[tokio::test]
+#[expect(deprecated, reason = "programs written against 0.1.0 use these")]
+async fn a_script_runs_as_written() {
+    let source: Source = |_, _| {
+        let script = "local N = -1\n--[[\nN = 5\n]]\nreturn {0, 10-N}";
+        claimlock::store::in_bunches(&claimlock::store::condense(script))
+    };
+    let redis = RedisServer::start().await;
+    let mut side = Side::open(&redis, 1, source).await;
+    let () = side.eval(ADVANCE, &[&START.to_string(), ""]).await;
+    let call = Call::new("own", Vec::new(), Common::default(), "");
+    assert_eq!(side.run("", &[call]).await, [["0", "11"]]);
+}
+
+#[tokio::test]
+async fn the_scripts_under_test_are_those_that_the_server_loads() {
+    let redis = RedisServer::start().await;
+    let _service = Service::start(&redis).await;
+    let files = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/lua"));
+    for file in files.expect("lua/ exists") {
+        let file = file.expect("an entry").file_name();
+        let Some(name) = file.to_str().and_then(|file| file.strip_suffix(".lua")) else {
+            continue;
+        };
+        let script = Script::new(&assemble(family_of(name), name));
+        let command = format!("SCRIPT EXISTS {}", script.get_hash());
+        assert_eq!(redis.query::<Vec<bool>>(&command).await, [true], "{name}");
+    }
+}

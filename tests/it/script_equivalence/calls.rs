@@ -1,0 +1,187 @@
+//! Generates random script calls that often meet an interesting state.
+
+use crate::support::scripts::Common;
+use rand::rngs::SmallRng;
+use rand::{RngExt, SeedableRng};
+use std::time::Duration;
+
+const SECOND: i64 = 1_000_000;
+
+#[derive(Debug)]
+pub struct Call {
+    pub script: &'static str,
+    pub keys: Vec<String>,
+    pub common: Common,
+    pub arguments: Vec<String>,
+}
+
+impl Call {
+    /// `arguments` are separated by commas.
+    pub fn new(script: &'static str, keys: Vec<String>, common: Common, arguments: &str) -> Self {
+        Self {
+            script,
+            keys,
+            common,
+            arguments: arguments.split(',').map(str::to_owned).collect(),
+        }
+    }
+}
+
+pub fn keys(family: &str, number: usize) -> Vec<String> {
+    let suffixes = match family {
+        "lock" => &[":h", ":e", ":m", ":s", ":l", ":q", ":w", ":d"][..],
+        _ => &["", ":r"],
+    };
+    let key = |suffix| format!("cl:{{{number}}}{suffix}");
+    suffixes.iter().map(key).collect()
+}
+
+/// Each script, its relative frequency, and the choices for each argument after the token. The
+/// first choice is the most likely.
+type Table = &'static [(&'static str, u32, &'static str)];
+
+#[rustfmt::skip]
+const CLAIM_CALLS: Table = &[
+    ("claim", 10, "n|m,print|other,op,holder,500|50|3000,4000|100|900000,1|2,9000,origin,|here|there"),
+    ("complete", 6, "digest|other,1|0,body|LARGE,200,4,|100|900000,|50|900000,0|1,9000000000000000,NOW,1,4000,print"),
+    ("renew_claim", 2, "|2000,0|1,checkpoint,0|1|2,9000,|here.1,NOW"),
+    ("abandon", 1, "NONE|UNKNOWN,0|1,reason,9000"),
+    ("undo_claim", 1, "n|m"),
+    ("end_claim", 1, "here.1,9000"),
+];
+
+#[rustfmt::skip]
+const LOCK_CALLS: Table = &[
+    ("acquire_lock", 24, "n|m,holder,900|50|3000,EXCLUSIVE|SHARED,0|2,0|300,0|200,join|no|last,here|there,0|NOW,0|1"),
+    ("release_lock", 12, ""),
+    ("renew_lock", 4, "|2000,here.1||there.2,NOW|5"),
+    ("undo_lock", 1, "n|m"),
+    ("end_lock", 1, "here.1"),
+    ("detach_lock", 1, "here.1,NOW"),
+    ("keep_waiting", 1, "n|m,NOW,EXCLUSIVE|SHARED,0"),
+];
+
+pub struct Generator {
+    family: &'static str,
+    random: SmallRng,
+    now: i64,
+    memory: Duration,
+    /// Single calls on one long-lived resource, so that spent tokens pile up and are trimmed. In a
+    /// batch they would expire together, and then a trim may keep either.
+    fills_spent_tokens: bool,
+    /// The resource that most calls use.
+    resource: usize,
+    tokens: usize,
+    holder: String,
+    queue: Vec<String>,
+}
+
+impl Generator {
+    pub fn new(family: &'static str, seed: u64, now: i64) -> Self {
+        Self {
+            family,
+            random: SmallRng::seed_from_u64(seed),
+            now,
+            memory: Duration::from_secs(if seed.is_multiple_of(2) { 2 } else { 600 }),
+            fills_spent_tokens: seed % 4 == 3,
+            resource: 0,
+            tokens: 0,
+            holder: "t0".to_owned(),
+            queue: Vec::new(),
+        }
+    }
+
+    /// Moves the clock, sometimes backward. Returns the time, and a key to evict or "".
+    pub fn advance(&mut self) -> (i64, String) {
+        self.now += match self.random.random_range(0..100) {
+            0 => -self.random.random_range(0..4 * SECOND),
+            1..4 => self.random.random_range(0..4 * SECOND),
+            _ => self.random.random_range(1..SECOND / 20),
+        };
+        let steps_per_resource = if self.family == "lock" { 60 } else { 8 };
+        if !self.fills_spent_tokens && self.random.random_ratio(1, steps_per_resource) {
+            self.resource = self.random.random_range(0..12);
+            self.queue.clear();
+        }
+        let mut keys = keys(self.family, self.resource);
+        let key = keys.swap_remove(self.random.random_range(0..keys.len()));
+        let evicts = !self.fills_spent_tokens && self.random.random_ratio(1, 20);
+        (self.now, if evicts { key } else { String::new() })
+    }
+
+    /// Returns calls of one script.
+    pub fn batch(&mut self) -> Vec<Call> {
+        let table = match self.family {
+            "lock" => LOCK_CALLS,
+            _ => CLAIM_CALLS,
+        };
+        let weighted: Vec<_> = (table.iter())
+            .flat_map(|row| (0..row.1).map(move |_| row))
+            .collect();
+        let (script, _, choices) = weighted[self.random.random_range(0..weighted.len())];
+        let is_single = self.fills_spent_tokens || self.random.random_ratio(3, 4);
+        let size = if is_single { 1 } else { 3 };
+        (0..size).map(|_| self.call(script, choices)).collect()
+    }
+
+    /// Tracks the holder and the queue, roughly.
+    pub fn observe(&mut self, call: &Call, outcome: &str) {
+        let token = &call.arguments[0];
+        if outcome != "queued" {
+            self.queue.retain(|waiter| waiter != token);
+        } else if !self.queue.contains(token) {
+            self.queue.push(token.clone());
+        }
+        if matches!(outcome, "acquired" | "claimed") {
+            self.holder.clone_from(token);
+        }
+    }
+
+    fn call(&mut self, script: &'static str, choices: &str) -> Call {
+        let mut arguments = match script {
+            "keep_waiting" => vec![self.choose("here|there"), self.choose("0|1")],
+            _ => Vec::new(),
+        };
+        arguments.push(self.token(script));
+        for choices in choices.split_terminator(',') {
+            arguments.push(self.choose(choices));
+        }
+        let is_late = self.random.random_ratio(1, 50);
+        let is_ahead = self.random.random_ratio(1, 10);
+        let common = Common {
+            not_after: self.now - i64::from(is_late),
+            highest_seen: if is_ahead { self.now + SECOND } else { 0 },
+            memory: self.memory,
+        };
+        let is_other = !self.fills_spent_tokens && self.random.random_ratio(1, 8);
+        let keys = keys(self.family, self.resource + usize::from(is_other));
+        Call::new(script, keys, common, &arguments.join(","))
+    }
+
+    fn token(&mut self, script: &str) -> String {
+        let grants = matches!(script, "claim" | "acquire_lock");
+        match (self.random.random_range(0..10), self.queue.first()) {
+            (0..2, _) => {
+                let age = self.random.random_range(0..5);
+                format!("t{}", self.tokens.saturating_sub(age))
+            }
+            (2..7, Some(first)) if grants || script == "keep_waiting" => first.clone(),
+            (2..9, _) if !grants => self.holder.clone(),
+            _ => {
+                self.tokens += 1;
+                format!("t{}", self.tokens)
+            }
+        }
+    }
+
+    fn choose(&mut self, choices: &str) -> String {
+        let choices: Vec<_> = choices.split('|').collect();
+        let any = self.random.random_range(0..choices.len());
+        let is_usual = self.random.random_ratio(3, 4);
+        match choices[if is_usual { 0 } else { any }] {
+            "NOW" => self.now.to_string(),
+            "LARGE" => "x".repeat(4097),
+            choice => choice.to_owned(),
+        }
+    }
+}
