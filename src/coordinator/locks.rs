@@ -48,20 +48,20 @@ impl Coordinator {
             "acquire_lock",
             Subject::Lock(&id),
         );
-        let cancel = CancellationToken::new();
-        let _cancel_on_drop = cancel.clone().drop_guard();
         let acquisition = Acquisition {
             store: self.store.clone(),
             request,
             nonce,
             time,
-            cancel,
         };
         let cleanups = &self.cleanups;
         // Separate futures keep each one small, which matters with thousands of waiters.
         let result = match waiting {
             Some(waiting) => {
-                let call = acquisition.wait_in_queue(waiting, cleanups.clone(), undo.clone());
+                let cancel = CancellationToken::new();
+                let _cancel_on_drop = cancel.clone().drop_guard();
+                let call =
+                    acquisition.wait_in_queue(waiting, cancel, cleanups.clone(), undo.clone());
                 cleanups.run_with_rollback(undo, call, is_new_grant).await
             }
             None => {
@@ -119,8 +119,6 @@ struct Acquisition {
     request: AcquireLock,
     nonce: Nonce,
     time: CallTime,
-    /// Cancelled when the client disconnects.
-    cancel: CancellationToken,
 }
 
 /// Delay before a waiter retries if the store is unavailable.
@@ -145,9 +143,11 @@ impl Acquisition {
         (Instant::now() + self.store.timeout()).min(self.time.limit)
     }
 
+    /// `cancel` is cancelled when the client disconnects.
     async fn wait_in_queue(
         self,
         waiting: WaitHandle,
+        cancel: CancellationToken,
         cleanups: Cleanups,
         undo: Undo,
     ) -> Result<AcquireOutcome, Failure> {
@@ -158,7 +158,7 @@ impl Acquisition {
         let mut last_failure = None;
         loop {
             // The client may already have retried, and the retry now owns the queue position.
-            if self.cancel.is_cancelled() {
+            if cancel.is_cancelled() {
                 return Err(Failure::Cancelled);
             }
             let join = QueuePolicy::Join(waiting.ticket());
@@ -184,7 +184,7 @@ impl Acquisition {
             }
             tokio::select! {
                 biased;
-                () = self.cancel.cancelled() => return Err(Failure::Cancelled),
+                () = cancel.cancelled() => return Err(Failure::Cancelled),
                 // The position is kept until it expires, so that the token can resume it.
                 () = self.time.drain.cancelled() => return Err(Failure::Draining),
                 woken = waiting.woken() => if woken == WakeReason::Superseded {
