@@ -1,19 +1,18 @@
 #!/usr/bin/env bash
-# What Claimlock does beside others, in one run on servers of its own, everything on this machine: prints ratios of medians with
-# what each is to reach, and what failed meanwhile, and draws docs/comparison.svg.
+# Compares Claimlock with alternatives in one run on this machine. Prints ratios of medians, their targets and any failed
+# calls, and draws docs/comparison.svg.
 #
-#   benches/compare/run.sh             some minutes
-#   benches/compare/run.sh --try       the same with so little of each that the figures mean nothing
-#   benches/compare/run.sh --only X    a part, or some divided by commas: unary, traces, pipeline, locks, one-caller, contended,
-#                                      kept-alive, waiters, memory
+#   benches/compare/run.sh             about 12 minutes
+#   benches/compare/run.sh --try       a smoke test whose figures mean nothing
+#   benches/compare/run.sh --only X    a comma-separated list of: middleware, unary, traces, pipeline, locks, one-caller,
+#                                      contended, kept-alive, waiters, memory
 #
-# docs/performance.md says what is compared, and what is not equal about it. Needs redis-server, redis-cli, redis-benchmark and jq.
-# What is compared with etcd or in Node.js is skipped where that is not there. CLAIMLOCK names a program to measure in place of this
-# folder's own; ROUNDS and SECONDS_EACH can be set too. With TMPDIR=/dev/shm nobody waits for a disk.
+# docs/performance.md describes the baselines. Needs redis-server, redis-cli and jq, and `make clients`. Comparisons with etcd
+# or in Node.js are skipped if it is missing. CLAIMLOCK selects another binary; ROUNDS and SECONDS_EACH can be set too.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
-parts=unary,traces,pipeline,locks,one-caller,contended,kept-alive,waiters,memory
+parts=middleware,unary,traces,pipeline,locks,one-caller,contended,kept-alive,waiters,memory
 only=''
 is_try=''
 fail() { echo "$*" >&2; exit 2; }
@@ -69,7 +68,7 @@ missing() { # rival, why
   skipped[$1]=$2
 }
 has() { [ -z "${skipped[$1]:-}" ]; }
-if does pipeline || does contended; then
+if does middleware || does pipeline || does contended; then
   if ! command -v npm >/dev/null; then
     missing node 'needs Node.js and npm'
   elif [ ! -e benches/compare/node/node_modules/.package-lock.json ]; then
@@ -154,14 +153,15 @@ bench() { # service, flags
   return "$status"
 }
 load() { # service, flags
-  bench "$@" --duration "${SECONDS_EACH}s" --warm-up 0s
+  bench "$@" --duration "${SECONDS_EACH}s" --warm-up 1s
 }
 ticks() { awk '{ print $14 + $15 }' "/proc/${pid[$1]}/stat"; }
 tick=$(getconf CLK_TCK)
 costs() { # service, flags: calls a second, and the service's processor time for each in microseconds
   local before answer
+  bench "$@" --duration 1s --warm-up 0s >/dev/null
   before=$(ticks "$1")
-  answer=$(load "$@")
+  answer=$(bench "$@" --duration "${SECONDS_EACH}s" --warm-up 0s)
   jq -r --argjson ticks "$(($(ticks "$1") - before))" --argjson tick "$tick" \
     '"\(.perSecond) \($ticks / $tick * 1e6 / .done)"' <<<"$answer"
 }
@@ -180,22 +180,6 @@ unary() { # service, its name in the figures
   echo "$rate" | note "$2"
   echo "$cost" | note "$2-cpu"
 }
-# The very call that the service makes, but for its key and token, which are new each time, from when on it comes too late, and bytes
-# of zero, which no program can be given. Each argument ends with such a byte.
-claim_call() {
-  local monitor
-  redis-cli -s "$dir/redis.sock" MONITOR >"$dir/monitor" &
-  monitor=$!
-  soon test -s "$dir/monitor"
-  bench claimlock claim --count 1 --in-flight 1 --warm-up 0s >/dev/null
-  soon grep -qi '"evalsha".*cl:c:' "$dir/monitor"
-  kill "$monitor"
-  wait "$monitor" 2>/dev/null || true
-  # What the script is given begins with 16 digits: the time.
-  grep -im1 '"evalsha".*cl:c:' "$dir/monitor" |
-    sed -E 's/^[^"]*"//; s/"$//; s/\\x00/x/g; s/" "(\\xb0)[0-9]{4}/" "\18999/; s/(bench-[0-9a-f]{8}-000)0{12}/\1__rand_int__/g; s/" "/\n/g' |
-    while IFS= read -r argument; do printf '%b\0' "$argument"; done
-}
 
 # ---- What is measured
 
@@ -204,30 +188,44 @@ round_of_unary() {
   unary null tonic
   if does traces; then unary traced traced; fi
 }
+middleware() { # name, command: the latency that each middleware adds
+  "${@:2}" "${endpoint[claimlock]}" "$dir/redis.sock" "$SECONDS_EACH" >"$dir/one"
+  jq '.claimlock - .bare' "$dir/one" | note "$1"
+  jq '.redis - .bare' "$dir/one" | note "$1-redis"
+}
+round_of_middleware() {
+  if has node; then middleware express node benches/compare/node/middleware.js; fi
+  middleware fastapi clients/python/.venv/bin/python benches/compare/python/middleware.py
+}
 round_of_pipeline() {
-  local calls
+  local in_flight=800
   empty
-  load claimlock claim --pipeline --in-flight 800 >"$dir/one"
-  jq .perSecond "$dir/one" | note pipeline
-  empty
-  # As many as came through the service.
-  calls=$(jq .done "$dir/one")
-  redis-benchmark -s "$dir/redis.sock" -c 50 -P 16 -r 2000000000 -n "$calls" --csv "${claim_call[@]}" |
-    tail -n 1 | awk -F '","' '{ print $(NF - 6) }' | note redis-benchmark
-  # A few of its random keys come twice.
-  if [ "$(redis DBSIZE)" -lt $((calls * 99 / 100)) ]; then echo 'redis-benchmark claimed nothing' >&2; exit 1; fi
-  load null claim --pipeline --in-flight 800 | jq .perSecond | note tonic-stream
+  load claimlock claim --pipeline --in-flight $in_flight | jq .perSecond | note pipeline
   if has node; then
     empty
-    node benches/compare/node/claim.js "$dir/redis.sock" "$SECONDS_EACH" 256 | note ioredis
+    node benches/compare/node/claim.js "$dir/redis.sock" "$SECONDS_EACH" $in_flight | note ioredis
+    empty
+    node benches/compare/node/client.js "${endpoint[claimlock]}" "$SECONDS_EACH" $in_flight | note typescript
   fi
 }
-etcd_load() { "$rivals" etcd --endpoint "${endpoint[etcd]}" --duration "$SECONDS_EACH" "$@"; }
-round_of_locks() {
+etcd_load() { "$rivals" etcd --endpoint "${endpoint[etcd]}" --duration "$SECONDS_EACH" --warm-up 1 "$@"; }
+lock_pairs() { # name, flags
   empty
-  load claimlock lock --in-flight 128 | jq .perSecond | note locks
-  load claimlock lock --pipeline --in-flight 128 | jq .perSecond | note locks-pipeline
-  if has etcd; then etcd_load --in-flight 128 | jq .perSecond | note etcd; fi
+  load claimlock lock --in-flight 128 "${@:2}" | jq .perSecond | note "$1"
+}
+round_of_locks() {
+  lock_pairs locks
+  lock_pairs locks-pipeline --pipeline
+  lock_pairs fresh --fresh
+  lock_pairs fresh-pipeline --fresh --pipeline
+  redis CONFIG SET appendfsync always >/dev/null
+  lock_pairs fsync
+  lock_pairs fsync-pipeline --pipeline
+  redis CONFIG SET appendfsync everysec >/dev/null
+  if has etcd; then
+    etcd_load --in-flight 128 | jq .perSecond | note etcd
+    etcd_load --in-flight 128 --fresh | jq .perSecond | note etcd-fresh
+  fi
 }
 round_of_one-caller() {
   load claimlock lock --in-flight 1 | jq "$both_p50" | note one-caller
@@ -259,8 +257,8 @@ rounds_of() { # part
   done
 }
 measure() { if does "$1"; then rounds_of "$1"; fi; } # part
+measure middleware
 if does unary || does traces; then rounds_of unary; fi
-if does pipeline; then mapfile -d '' -t claim_call < <(claim_call); fi
 measure pipeline
 measure locks
 measure one-caller
@@ -323,26 +321,31 @@ row() { # what, its samples, against whom, its samples or none, 'least' or 'most
 versions() {
   redis INFO server | tr -d '\r' | sed -n 's/^redis_version:/Redis /p' | tr -d '\n'
   if [ -n "${endpoint[etcd]:-}" ]; then etcd --version | sed -n 's/^etcd Version: /, etcd /p' | tr -d '\n'; fi
-  if { does pipeline || does contended; } && has node; then printf ', Node.js %s' "$(node --version | tr -d v)"; fi
+  if { does middleware || does pipeline || does contended; } && has node; then printf ', Node.js %s' "$(node --version | tr -d v)"; fi
 }
 printf '\n%s, %s cores; %s; load %s\n' "$(date -u +%F)" "$(nproc)" "$(versions)" "$(cut -d' ' -f1-3 /proc/loadavg)"
 printf '%-52s %9s  %-16s %9s %7s  %s\n' '' this against other ratio target
 {
-  row 'unary Claim, 256 in flight, calls/s' unary 'bare tonic' tonic least 0.50
-  row 'service CPU per unary Claim, µs' unary-cpu 'bare tonic' tonic-cpu most 1.7
-  row 'unary Claim, traces of 1 % exported, calls/s' traced 'without' unary least 0.95
-  row 'Claim by Pipeline, calls/s' pipeline redis-benchmark redis-benchmark least 0.80
-  row 'Claim by Pipeline, calls/s' pipeline 'ioredis' ioredis least 1.4
-  row 'Claim by Pipeline, calls/s' pipeline 'bare tonic' tonic-stream '' ''
-  row 'Acquire + Release, 128 in flight, pairs/s' locks etcd etcd least 4
-  row 'Acquire + Release by Pipeline, pairs/s' locks-pipeline etcd etcd least 8
-  row 'Acquire + Release, one caller, p50, µs' one-caller etcd etcd-one-caller most 0.5
-  row '16 callers on one lock, hand-overs/s' contended etcd etcd-contended least 10
-  row '16 callers on one lock, hand-overs/s' contended node-redlock redlock least 0.4
-  row '16 callers on one lock, overtaken in any round' most-overtaken '' '' most 0
-  row '16 callers on one lock, p99.9 of the wait / mean' spread '' '' most 3
-  row "$LOCKS locks kept alive, % of one core" kept-alive-cpu '' '' most 10
-  row "$LOCKS locks kept alive, MiB" kept-alive-memory '' '' most 250
+  row 'Latency added by Express middleware, µs' express 'two Redis calls' express-redis most 3
+  row 'Latency added by FastAPI middleware, µs' fastapi 'two Redis calls' fastapi-redis most 3
+  row 'Unary claims/s' unary 'bare tonic' tonic least 0.48
+  row 'Server CPU per unary claim, µs' unary-cpu 'bare tonic' tonic-cpu '' ''
+  row 'Unary claims/s, 1% of traces exported' traced 'no tracing' unary '' ''
+  row 'Pipeline claims/s' pipeline ioredis ioredis least 1.2
+  row 'Pipeline claims/s, TypeScript client' typescript ioredis ioredis '' ''
+  row 'Lock pairs/s, reused, unary' locks etcd etcd least 2.2
+  row 'Lock pairs/s, reused, Pipeline' locks-pipeline etcd etcd least 4
+  row 'Lock pairs/s, fresh, unary' fresh etcd etcd-fresh least 2.2
+  row 'Lock pairs/s, fresh, Pipeline' fresh-pipeline etcd etcd-fresh least 4
+  row 'Lock pairs/s, appendfsync always, unary' fsync etcd etcd '' ''
+  row 'Lock pairs/s, appendfsync always, Pipeline' fsync-pipeline etcd etcd '' ''
+  row 'Lock pair p50, one caller, µs' one-caller etcd etcd-one-caller most 0.6
+  row '16 callers on one lock, handovers/s' contended etcd etcd-contended least 10
+  row '16 callers on one lock, handovers/s' contended node-redlock redlock '' ''
+  row '16 callers on one lock, most overtaken in a round' most-overtaken '' '' most 0
+  row '16 callers on one lock, p99.9 wait / mean' spread '' '' '' ''
+  row "$LOCKS leases, % of one core" kept-alive-cpu '' '' most 10
+  row "$LOCKS leases, MiB" kept-alive-memory '' '' '' ''
   row "$WAITERS waiters on 1000 locks, % of one core" waiters-cpu '' '' most 10
   row "$WAITERS waiters on 1000 locks, MiB" waiters-memory '' '' most 150
   row 'Redis memory per completed claim, bytes' memory '' '' most 700

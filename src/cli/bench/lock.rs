@@ -33,6 +33,10 @@ pub(super) struct LockBench {
     #[arg(long, value_name = "N", conflicts_with_all = ["in_flight", "rate"], value_parser = clap::value_parser!(u32).range(2..=10_000))]
     contended: Option<u32>,
 
+    /// Use a new lock in every round instead of one lock per caller
+    #[arg(long, conflicts_with = "contended")]
+    fresh: bool,
+
     #[command(flatten)]
     load: LoadArgs,
 
@@ -42,6 +46,7 @@ pub(super) struct LockBench {
 
 struct Locks {
     name: String,
+    is_fresh: bool,
     acquire: AcquireLockRequest,
     release: ReleaseLockRequest,
     /// Recorded only with `--contended`.
@@ -57,6 +62,7 @@ impl LockBench {
         let mut bench = Bench::start(&self.common, matches, load.connections).await?;
         let workload = Arc::new(Locks {
             name: bench.name.clone(),
+            is_fresh: self.fresh,
             acquire: AcquireLockRequest {
                 tenant: bench.tenant.clone(),
                 wait: self.contended.map(|_| wire(MAX_WAIT)),
@@ -95,6 +101,7 @@ impl Locks {
     fn resource(&self, round: &Round) -> String {
         match self.grants {
             Some(_) => self.name.clone(),
+            None if self.is_fresh => numbered(&self.name, round.number),
             None => numbered(&self.name, round.caller.into()),
         }
     }

@@ -14,11 +14,7 @@ const PANELS: [(&str, &str, &[Bar]); 3] = [
         &[
             ("pipeline", "Claimlock, pipelined", true),
             ("unary", "Claimlock, unary", true),
-            (
-                "redis-benchmark",
-                "same script, redis-benchmark",
-                false,
-            ),
+            ("typescript", "Claimlock, TypeScript client", true),
             ("ioredis", "minimal custom script, ioredis", false),
         ],
     ),
@@ -28,6 +24,8 @@ const PANELS: [(&str, &str, &[Bar]); 3] = [
         &[
             ("locks-pipeline", "Claimlock, pipelined", true),
             ("locks", "Claimlock, unary", true),
+            ("fsync-pipeline", "Claimlock, pipelined, fsync always", true),
+            ("fsync", "Claimlock, unary, fsync always", true),
             ("etcd", "etcd", false),
         ],
     ),

@@ -10,10 +10,10 @@ use clap::Args;
 use hdrhistogram::Histogram;
 use serde_json::json;
 use std::error::Error;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 use tonic::Status;
-use tonic::codegen::Bytes;
 use tonic::transport::{Channel, Endpoint};
 
 /// Seconds; longer than any run, so that none has to be renewed.
@@ -35,6 +35,14 @@ pub(crate) struct Etcd {
     /// All want the same lock; else each has one of its own
     #[arg(long)]
     contended: bool,
+
+    /// Use a new lock in every round
+    #[arg(long, conflicts_with = "contended")]
+    fresh: bool,
+
+    /// Time before measuring
+    #[arg(long, value_name = "SECONDS", default_value_t = 0.0)]
+    warm_up: f64,
 
     /// For how long it is measured
     #[arg(long, value_name = "SECONDS", default_value_t = 10.0)]
@@ -64,7 +72,7 @@ impl Etcd {
             let granted = LeaseClient::new(channel.clone()).lease_grant(asked).await?;
             leases.push((channel.clone(), granted.into_inner().id));
         }
-        let began = Instant::now();
+        let began = Instant::now() + Duration::from_secs_f64(self.warm_up);
         let until = began + Duration::from_secs_f64(self.duration);
         let mut callers = JoinSet::new();
         for (channel, lease) in leases {
@@ -73,7 +81,7 @@ impl Etcd {
             } else {
                 lease.to_string()
             };
-            callers.spawn(go_round(channel, name.into(), lease, until));
+            callers.spawn(go_round(channel, name, self.fresh, lease, began..until));
         }
         let mut all = Times::new();
         while let Some(ended) = callers.join_next().await {
@@ -101,9 +109,10 @@ impl Etcd {
 
 async fn go_round(
     channel: Channel,
-    name: Bytes,
+    name: String,
+    is_fresh: bool,
     lease: i64,
-    until: Instant,
+    measured: Range<Instant>,
 ) -> Result<Times, Status> {
     let mut etcd = LockClient::new(channel);
     let mut times = Times::new();
@@ -111,12 +120,16 @@ async fn go_round(
     let mut took = |call: usize| {
         let now = Instant::now();
         let micros = u64::try_from((now - last).as_micros()).unwrap_or(u64::MAX);
-        times.0[call].record(micros).expect("it grows as it has to");
+        if now >= measured.start {
+            times.0[call].record(micros).expect("it grows as it has to");
+        }
         last = now;
         now
     };
+    let mut round = 0;
     loop {
-        let name = name.clone();
+        round += u64::from(is_fresh);
+        let name = format!("{name}-{round}").into();
         let key = etcd
             .lock(LockRequest { name, lease })
             .await?
@@ -124,7 +137,7 @@ async fn go_round(
             .key;
         took(0);
         etcd.unlock(UnlockRequest { key }).await?;
-        if took(1) >= until {
+        if took(1) >= measured.end {
             return Ok(times);
         }
     }

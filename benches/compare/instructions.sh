@@ -1,0 +1,60 @@
+#!/usr/bin/env bash
+# Counts the instructions that Redis executes per operation for two claimlock binaries, and prints their ratio.
+#
+#   benches/compare/instructions.sh BINARY BASELINE_BINARY
+#
+# Needs valgrind, redis-server and jq. The counts do not depend on the machine's speed, its load or the build profile.
+set -euo pipefail
+
+dir=$(mktemp -d)
+redis='' server=''
+stop() { # process ID, or nothing
+    [[ -z $1 ]] || { kill "$1" && wait "$1"; } 2>/dev/null || true
+}
+trap 'stop "$server"; stop "$redis"; rm -rf "$dir"' EXIT
+soon() { # command
+    for _ in $(seq 600); do if "$@" >/dev/null 2>&1; then return; fi; sleep 0.1; done
+    echo "timed out waiting for: $*" >&2
+    exit 1
+}
+
+valgrind --quiet --tool=callgrind --callgrind-out-file="$dir/counts" \
+    redis-server --port 0 --unixsocket "$dir/redis.sock" --save '' --appendonly yes --dir "$dir" --logfile "$dir/log" &
+redis=$!
+soon redis-cli -s "$dir/redis.sock" PING
+
+# Name and arguments of `claimlock bench`. A round with a key per caller reuses its lock, so spent tokens are trimmed.
+workloads=(
+    'claim|claim --in-flight 1 --count 1000'
+    'claim, batched|claim --in-flight 64 --count 2000'
+    'claim + complete|claim --complete --in-flight 1 --count 500'
+    'lock pair|lock --in-flight 1 --count 500'
+    'lock pair, batched|lock --in-flight 32 --count 1000'
+    'handover|lock --contended 16 --count 500'
+)
+declare -A instructions
+for binary in "$1" "$2"; do
+    "$binary" serve --redis-url "unix://$dir/redis.sock" --store-timeout 10s --grpc-addr 127.0.0.1:0 --http-addr 127.0.0.1:0 \
+        >"$dir/address" 2>"$dir/server.log" &
+    server=$!
+    soon grep -q ' and HTTP on ' "$dir/address"
+    endpoint=$(sed -n 's/.* gRPC on \([^ ]*\) and HTTP.*/http:\/\/\1/p' "$dir/address")
+    soon "$1" health --endpoint "$endpoint"
+    "$1" bench lock --in-flight 8 --count 200 --duration 10m --endpoint "$endpoint" >/dev/null
+    for workload in "${workloads[@]}"; do
+        read -ra arguments <<<"${workload#*|}"
+        redis-cli -s "$dir/redis.sock" FLUSHALL >/dev/null
+        callgrind_control --zero "$redis" >/dev/null 2>&1
+        rounds=$("$1" bench "${arguments[@]}" --warm-up 0s --duration 10m --endpoint "$endpoint" -o json | jq .done)
+        callgrind_control --dump "$redis" >/dev/null 2>&1
+        instructions[$binary$workload]=$(($(sed -n 's/^totals: //p' "$dir"/counts.*) / rounds))
+        rm "$dir"/counts.*
+    done
+    stop "$server"
+done
+
+printf '%-24s %10s %10s %6s\n' 'Redis instructions per' this baseline ratio
+for workload in "${workloads[@]}"; do
+    awk -v name="${workload%%|*}" -v this="${instructions[$1$workload]}" -v baseline="${instructions[$2$workload]}" \
+        'BEGIN { printf "%-24s %10d %10d %6.2f\n", name, this, baseline, this / baseline }'
+done
