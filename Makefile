@@ -30,7 +30,7 @@ full := --cargo-profile $(PROFILE)
 buf := clients/typescript/node_modules/.bin/buf
 pytest := clients/python/.venv/bin/python -m pytest
 pytest-on-binary := CI=true CLAIMLOCK_BIN=$(CURDIR)/target/$(PROFILE:dev=debug)/claimlock $(pytest)
-python-tests := $(addprefix ../../,$(wildcard tests/install tests/proxies tests/deploy))
+python-tests := $(addprefix ../../,$(wildcard tests/install tests/proxies tests/deploy benches/compare/python))
 go := CGO_ENABLED=0 go -C tests/robustness
 stores := test-redis-7 test-redis-8 test-valkey
 # Where install-needs.sh puts the tools that do not come from apt-get.

@@ -194,7 +194,10 @@ middleware() { # name, command: the latency that each middleware adds
   jq '.redis - .bare' "$dir/one" | note "$1-redis"
 }
 round_of_middleware() {
-  if has node; then middleware express node benches/compare/node/middleware.js; fi
+  if has node; then
+    middleware express node benches/compare/node/middleware.js
+    jq '.pipelined - .bare' "$dir/one" | note express-pipeline
+  fi
   middleware fastapi clients/python/.venv/bin/python benches/compare/python/middleware.py
 }
 round_of_pipeline() {
@@ -327,6 +330,7 @@ printf '\n%s, %s cores; %s; load %s\n' "$(date -u +%F)" "$(nproc)" "$(versions)"
 printf '%-52s %9s  %-16s %9s %7s  %s\n' '' this against other ratio target
 {
   row 'Latency added by Express middleware, µs' express 'two Redis calls' express-redis most 3
+  row 'The same with pipeline: true, µs' express-pipeline 'two Redis calls' express-redis most 3
   row 'Latency added by FastAPI middleware, µs' fastapi 'two Redis calls' fastapi-redis most 3
   row 'Unary claims/s' unary 'bare tonic' tonic least 0.48
   row 'Server CPU per unary claim, µs' unary-cpu 'bare tonic' tonic-cpu '' ''

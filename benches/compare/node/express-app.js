@@ -3,6 +3,7 @@ import { createHash } from 'node:crypto';
 import express from 'express';
 import { Redis } from 'ioredis';
 import { idempotency } from '../../../clients/typescript/dist/src/express.js';
+import { Claimlock } from '../../../clients/typescript/dist/src/index.js';
 
 const [name, path] = process.argv.slice(2);
 
@@ -34,6 +35,7 @@ const middleware = {
   bare: () => [],
   redis: () => [redisIdempotency(new Redis({ path }))],
   claimlock: () => [idempotency({ scope: () => 'user-1', onLeaseOver: 'takeOver' })],
+  pipelined: () => [idempotency({ client: new Claimlock({ pipeline: true }), scope: () => 'user-1', onLeaseOver: 'takeOver' })],
 };
 
 const server = express()

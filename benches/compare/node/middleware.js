@@ -1,5 +1,5 @@
-// Measures one Express handler with no middleware, a two-call Redis middleware and Claimlock's, each in its own process.
-// Sends one request at a time and prints each app's p50 latency in microseconds, as JSON.
+// Measures one Express handler with no middleware, a two-call Redis middleware and Claimlock's, unary and pipelined.
+// Each app has its own process. Sends one request at a time and prints each app's p50 latency in microseconds, as JSON.
 // Build the client first: `npm ci` in clients/typescript.
 //
 //   node middleware.js CLAIMLOCK_ENDPOINT REDIS_SOCKET_PATH SECONDS
@@ -56,7 +56,7 @@ async function round() {
   }
 }
 
-const apps = await Promise.all(['bare', 'redis', 'claimlock'].map(start));
+const apps = await Promise.all(['bare', 'redis', 'claimlock', 'pipelined'].map(start));
 const [, redis, claimlock] = apps;
 
 // Check that both middlewares detect a duplicate.

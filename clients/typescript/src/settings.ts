@@ -24,10 +24,7 @@ export interface Settings {
   clientKeyFile?: string | undefined;
   /** The timeout of each call in milliseconds, in addition to any wait. Default: 10 s. */
   callTimeout?: number | undefined;
-  /**
-   * Multiplex calls over shared streams, which uses far less CPU. By default, only the web middleware does, for small
-   * calls outside a trace, and only while streams work.
-   */
+  /** Multiplex calls over shared streams, which uses far less CPU at high concurrency. Default: false. */
   pipeline?: boolean | undefined;
   /**
    * A W3C `traceparent` to send with every call, or a function that returns one. Default: the active context of
@@ -44,7 +41,7 @@ export interface ResolvedSettings {
   /** Set if the endpoints use TLS. */
   readonly tls: TlsFiles | undefined;
   readonly callTimeout: number;
-  readonly pipeline: boolean | undefined;
+  readonly pipeline: boolean;
   readonly traceparent: () => string | undefined;
 }
 
@@ -91,7 +88,7 @@ export function resolveSettings(settings: Settings): ResolvedSettings {
     credential: credential(settings),
     tls: endpoints[0]?.protocol === "https:" ? tls : undefined,
     callTimeout,
-    pipeline: settings.pipeline ?? undefined,
+    pipeline: settings.pipeline ?? false,
     traceparent: typeof traceparent === "function" ? () => safeTraceparent(traceparent) : () => traceparent,
   };
 }

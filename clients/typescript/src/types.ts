@@ -102,7 +102,7 @@ export class StoredResponse {
 
   constructor(status: number, body: Bytes = "", headers: Iterable<readonly [name: string, value: string]> = []) {
     this.status = status;
-    this.headers = [...headers].map(([name, value]) => [name, value] as const);
+    this.headers = Array.from(headers, ([name, value]) => [name, value] as const);
     this.body = typeof body === "string" ? new TextEncoder().encode(body) : body;
   }
 

@@ -1,4 +1,6 @@
 import assert from "node:assert/strict";
+import { once } from "node:events";
+import http2 from "node:http2";
 import { syncBuiltinESMExports } from "node:module";
 import net, { type AddressInfo, createServer } from "node:net";
 import { after, afterEach, before, describe, it } from "node:test";
@@ -69,6 +71,18 @@ describe("a network that fails", () => {
     await until("the server completes it", async () => (await direct.begin({ key })).outcome === "replay");
     proxy.pass();
     await completing;
+  });
+
+  it("reports a stream reset with ENHANCE_YOUR_CALM as unavailable, with an unknown effect", async (t) => {
+    const stub = http2.createServer().on("stream", (stream) => {
+      stream.on("error", () => {}).close(http2.constants.NGHTTP2_ENHANCE_YOUR_CALM);
+    });
+    await once(stub.listen(0, "127.0.0.1"), "listening");
+    t.after(() => void stub.close());
+    await using client = new Claimlock({ endpoint: `http://127.0.0.1:${(stub.address() as AddressInfo).port}` });
+    const error = await errorOf(client.renewLock({ resource: "r", lockToken: unique("token") }, { timeout: 2000 }));
+    assert(error instanceof ClaimlockError);
+    assert.deepEqual([error.kind, error.nothingHappened], ["UNAVAILABLE", false]);
   });
 
   it("takes connections that are cut for an unavailable service, and asks again", async () => {

@@ -192,7 +192,7 @@ export class Guard<R> {
       return this.#onClaimError(keyed, error, failOpen);
     }
     // From here on, a disconnect must not cancel calls that repeat this request.
-    claim.rpc = undefined;
+    claim.disconnected = undefined;
     // Outside the try block: an error from an option callback must not fail open and rerun a completed request.
     return await this.#decide(keyed, claim, attempt, incoming.header("accept-encoding"));
   }
@@ -200,11 +200,10 @@ export class Guard<R> {
   #claimRequest(
     { key, scope, operation }: KeyedRequest<R>,
     { jsonBody, body, fingerprint }: Content,
-    signal: Signal,
+    disconnected: Signal,
   ): InternalClaimRequest {
     const { lease, retention, wait, onLeaseOver } = this.options;
-    const rpc = { signal, prefersPipeline: true };
-    return { key, scope, operation, lease, retention, wait, onLeaseOver, jsonBody, body, fingerprint, rpc };
+    return { key, scope, operation, lease, retention, wait, onLeaseOver, jsonBody, body, fingerprint, disconnected };
   }
 
   async #decide(

@@ -18,7 +18,6 @@ import { afterGrant, DEFAULT_LEASE, isStale, requestWithRollback, WaitBudget } f
 import type { Renewal } from "../lease/renewer.js";
 import { newToken } from "../lease/tokens.js";
 import { toLeaseLost, unknownOutcome } from "../transport/failure.js";
-import type { RpcOptions } from "../transport/rpc-client.js";
 import { bytes, claimRequest, date, storedResponseFromWire, storedResponseToWire } from "../transport/wire.js";
 import type {
   AbandonOptions,
@@ -31,6 +30,7 @@ import type {
   Effect,
   StoredResponse,
 } from "../types.js";
+import type { Signal } from "../util/signals.js";
 import { fromWire, now, toWire } from "../util/time.js";
 import { downstreamKey } from "./downstream-key.js";
 import { fingerprinted } from "./fingerprint.js";
@@ -43,8 +43,8 @@ export type InternalAttempt = Exclude<Attempt, { outcome: "claimed" }> | { outco
 
 /** A request from the web middleware. */
 export interface InternalClaimRequest extends ClaimRequest {
-  /** Replaces `signal`. `prefersPipeline` also applies to Complete and Abandon. */
-  rpc?: Pick<RpcOptions, "signal" | "prefersPipeline"> | undefined;
+  /** A cheaper replacement for `signal`. */
+  disconnected?: Signal | undefined;
 }
 
 export async function begin(context: Context, request: ClaimRequest): Promise<InternalAttempt> {
@@ -71,7 +71,7 @@ function claimOnce(context: Context, request: InternalClaimRequest): Promise<Int
   const rollBack = () => {
     const reason = "caller cancelled before the grant was delivered";
     const rollback = { ...nameOf(message), effect: AbandonEffect.NONE, keepCheckpoint: true, reason };
-    return rpc.call(abandon, create(AbandonRequestSchema, rollback), { prefersPipeline: request.rpc?.prefersPipeline });
+    return rpc.call(abandon, create(AbandonRequestSchema, rollback));
   };
   return requestWithRollback(background, isTokenOurs, () => requestClaim(context, request, message), rollBack);
 }
@@ -82,14 +82,13 @@ async function requestClaim(
   message: WireClaimRequest,
 ): Promise<InternalAttempt> {
   const { timeout, wait, endOnClose = false } = request;
-  const signal = request.rpc?.signal ?? request.signal;
-  const prefersPipeline = request.rpc?.prefersPipeline ?? false;
+  const signal = request.disconnected ?? request.signal;
   const waiting = WaitBudget.forClaim(wait);
   let first: WireClaimed | undefined;
   for (;;) {
     message.wait = waiting.nextWait();
     const sent = now();
-    const { outcome } = await afterGrant(first, context.rpc.call(claim, message, { timeout, signal, prefersPipeline }));
+    const { outcome } = await afterGrant(first, context.rpc.call(claim, message, { timeout, signal }));
     if (outcome.case === "claimed") {
       const { leaseLeft } = outcome.value;
       if (first === undefined && isStale(sent, 0, fromWire(leaseLeft))) {
@@ -97,10 +96,7 @@ async function requestClaim(
         continue;
       }
       const granted = first === undefined ? outcome.value : { ...first, leaseLeft };
-      return {
-        outcome: "claimed",
-        claim: new HeldClaim(context, message, { endOnClose, prefersPipeline }, granted, sent),
-      };
+      return { outcome: "claimed", claim: new HeldClaim(context, message, endOnClose, granted, sent) };
     }
     if (outcome.case !== "inFlight" || waiting.isExhausted) {
       return refusal(outcome, message.key);
@@ -148,7 +144,6 @@ function refusal(outcome: Exclude<ClaimResponse["outcome"], { case: "claimed" }>
 export class HeldClaim implements Claim {
   readonly #context: Context;
   readonly #name: ClaimName;
-  readonly #prefersPipeline: boolean;
   readonly #granted: WireClaimed;
   readonly #lease: ManagedLease;
   #checkpoints: bigint;
@@ -160,7 +155,7 @@ export class HeldClaim implements Claim {
     context: Context,
     // The request's content is not retained: it may be large, and the claim long-lived.
     { tenant, scope, key, lease }: WireClaimRequest,
-    { endOnClose, prefersPipeline }: { endOnClose: boolean; prefersPipeline: boolean },
+    endOnClose: boolean,
     granted: WireClaimed,
     sent: number,
   ) {
@@ -168,7 +163,6 @@ export class HeldClaim implements Claim {
     const label = describeClaim(key);
     this.#context = context;
     this.#name = { tenant, scope, key, claimToken };
-    this.#prefersPipeline = prefersPipeline;
     this.#granted = granted;
     // An earlier handle with this token may have saved checkpoints. Start the sequence above theirs.
     this.#checkpoints = granted.alreadyHeld ? BigInt(Date.now()) : 0n;
@@ -279,7 +273,7 @@ export class HeldClaim implements Claim {
   }
 
   async #store(result: CompleteRequest, options: CallOptions = {}): Promise<void> {
-    const { outcome } = await this.#context.rpc.call(complete, result, this.#rpcOptions(options));
+    const { outcome } = await this.#context.rpc.call(complete, result, options);
     switch (outcome.case) {
       case "completed":
         this.#settle();
@@ -321,7 +315,7 @@ export class HeldClaim implements Claim {
       new LeaseLost("RELEASED", `${describeClaim(this.key)} was abandoned by this process; stop the work`),
     );
     this.#settle();
-    const { outcome } = await this.#context.rpc.call(abandon, message, this.#rpcOptions(options));
+    const { outcome } = await this.#context.rpc.call(abandon, message, options);
     switch (outcome.case) {
       case "abandoned":
         return;
@@ -352,10 +346,6 @@ export class HeldClaim implements Claim {
       // If this fails, the lease expires.
       await this.abandon("unknown", "holder stopped before completing the work").catch(() => {});
     }
-  }
-
-  #rpcOptions({ timeout, signal }: CallOptions): RpcOptions {
-    return { timeout, signal, prefersPipeline: this.#prefersPipeline };
   }
 
   #lost(loss: LeaseLost): LeaseLost {

@@ -29,14 +29,12 @@ import {
 import { GrpcStream, type GrpcStreamListener, MAX_MESSAGE, MAX_TIMEOUT } from "./grpc-stream.js";
 import type { RpcClient } from "./rpc-client.js";
 
-/** How long to use unary RPCs after a stream has turned out to be unusable. */
+/** How long to use unary RPCs after finding that the server does not implement Pipeline. */
 const UNARY_FALLBACK_PERIOD = 60_000;
 /** An idle stream is closed after one to two of these periods. */
 const IDLE_TIMEOUT = 30_000;
 /** Below the server's limit on in-flight requests per stream. */
 const MAX_WAITERS_PER_STREAM = 9_000;
-/** Unless `pipeline` is set, a stream is replaced after this many bytes. nginx cuts a request at 1 MiB by default. */
-const MAX_STREAM_BYTES = 512 * 1024;
 
 /** A response, an error, or undefined to fall back to a unary RPC. */
 type CallResult = PipelineResponse["result"] | ClaimlockError | undefined;
@@ -47,9 +45,6 @@ type CallResult = PipelineResponse["result"] | ClaimlockError | undefined;
  *
  * Streams open on demand, and are replaced when they break or drain, or their session is retired. Calls on a broken
  * stream are retried like any other connection failure.
- *
- * Without the `pipeline` setting, nobody has checked that the proxies on the way support streams. Calls then use a
- * stream only after the server has accepted one, and any failure of a stream causes a fallback to unary RPCs.
  */
 export class Pipeline {
   readonly #rpc: RpcClient;
@@ -57,21 +52,9 @@ export class Pipeline {
   #waiterStreams: CallStream[] = [];
   #lastRequestId = 0n;
   #unaryUntil = 0;
-  /** Whether the server has accepted a stream since the last fallback. */
-  #isVerified = false;
-  readonly #isRequired: boolean;
 
   constructor(rpc: RpcClient) {
     this.#rpc = rpc;
-    this.#isRequired = Boolean(rpc.settings.pipeline);
-  }
-
-  /** Returns whether streams are known to work. If not, opens one to find out. */
-  probe(): boolean {
-    if (!this.#isVerified && now() >= this.#unaryUntil) {
-      this.#mainStream();
-    }
-    return this.#isVerified;
   }
 
   /** Sends one attempt of a call. Returns undefined if it must be sent as a unary RPC instead. */
@@ -100,8 +83,7 @@ export class Pipeline {
   }
 
   #mainStream(): CallStream {
-    if (!this.#stream?.acceptsCalls || (!this.#isRequired && this.#stream.bytesSent >= MAX_STREAM_BYTES)) {
-      this.#stream?.retire();
+    if (!this.#stream?.acceptsCalls) {
       this.#stream = this.#open();
     }
     return this.#stream;
@@ -118,16 +100,8 @@ export class Pipeline {
   }
 
   #open(): CallStream {
-    return new CallStream(this.#rpc, {
-      onOpen: () => {
-        this.#isVerified = now() >= this.#unaryUntil;
-      },
-      onFailure: (failure) => {
-        if (failure?.kind === "UNIMPLEMENTED" || !this.#isRequired) {
-          this.#isVerified = false;
-          this.#unaryUntil = now() + UNARY_FALLBACK_PERIOD;
-        }
-      },
+    return new CallStream(this.#rpc, () => {
+      this.#unaryUntil = now() + UNARY_FALLBACK_PERIOD;
     });
   }
 }
@@ -143,36 +117,26 @@ interface PendingCall {
   readonly settle: (result: CallResult) => void;
 }
 
-interface CallStreamListener {
-  onOpen(): void;
-  /** The stream was refused, broke or did not respond in time. Draining is not a failure. */
-  onFailure(failure?: ClaimlockError): void;
-}
-
 /** One stream, and the calls in flight on it. */
 class CallStream implements GrpcStreamListener {
-  bytesSent = 0;
   #isRetired = false;
-  readonly #rpc: RpcClient;
-  readonly #credential: string | undefined;
   readonly #endpoint: string;
   readonly #stream: GrpcStream;
   readonly #pending = new Map<bigint, PendingCall>();
-  /** One timer for the earliest deadline. It outlives its call, because a timer per call would dominate the cost. */
+  /** One timer for the earliest deadline. A timer per call would dominate the cost. */
   readonly #deadlineTimer: DeadlineTimer;
   #nextDeadline = Number.POSITIVE_INFINITY;
   readonly #idle: DeadlineTimer;
   #wasUsed = false;
   #isOpened = false;
   #hasResponse = false;
-  readonly #listener: CallStreamListener;
+  readonly #onUnimplemented: () => void;
 
-  constructor(rpc: RpcClient, listener: CallStreamListener) {
-    this.#rpc = rpc;
-    this.#credential = rpc.settings.credential.value;
+  constructor(rpc: RpcClient, onUnimplemented: () => void) {
     this.#endpoint = rpc.connection.label;
-    this.#listener = listener;
-    this.#deadlineTimer = new DeadlineTimer({ keepsAlive: false, graceAfterStall: true }, () => this.#expireCalls());
+    this.#onUnimplemented = onUnimplemented;
+    // Pending calls keep the process alive; an idle stream does not.
+    this.#deadlineTimer = new DeadlineTimer({ keepsAlive: true, graceAfterStall: true }, () => this.#expireCalls());
     this.#idle = new DeadlineTimer({ keepsAlive: false }, () => this.#closeIfIdle());
     this.#idle.set(now() + IDLE_TIMEOUT);
     this.#stream = new GrpcStream(rpc.connection, CoordinationService.method.pipeline, rpc.headers(), this);
@@ -184,8 +148,7 @@ class CallStream implements GrpcStreamListener {
     deadline: number,
     signal?: Signal,
   ): Promise<CallResult> | CallResult {
-    const time = now();
-    const left = deadline - time;
+    const left = deadline - now();
     if (signal?.aborted) {
       return new Cancelled(signal.reason);
     }
@@ -208,7 +171,6 @@ class CallStream implements GrpcStreamListener {
       return tooLarge(message.byteLength);
     }
     this.#wasUsed = true;
-    this.bytesSent += message.byteLength;
     this.#stream.send(requestId, message);
     return new Promise((resolve) => {
       const unlisten = onAbort(signal, () => this.#cancel(requestId, new Cancelled(signal?.reason)));
@@ -217,13 +179,7 @@ class CallStream implements GrpcStreamListener {
         resolve(result);
       };
       this.#pending.set(requestId, { deadline, settle });
-      const isFirst = this.#pending.size === 1;
-      if (isFirst) {
-        // Pending calls keep the process alive; an idle stream does not.
-        this.#deadlineTimer.keepAlive(true);
-      }
-      // A timer left over from an earlier call may be overdue, and would then be postponed.
-      if (deadline < this.#nextDeadline || (isFirst && this.#nextDeadline <= time)) {
+      if (deadline < this.#nextDeadline) {
         this.#nextDeadline = deadline;
         this.#deadlineTimer.set(deadline);
       }
@@ -231,16 +187,7 @@ class CallStream implements GrpcStreamListener {
   }
 
   get acceptsCalls(): boolean {
-    const hasCurrentCredential = this.#credential === this.#rpc.settings.credential.value;
-    return hasCurrentCredential && !(this.#isRetired || this.#stream.session?.isRetired);
-  }
-
-  /** Accepts no more calls, and closes once those in flight have finished. */
-  retire(): void {
-    this.#isRetired = true;
-    if (this.#pending.size === 0) {
-      this.#stream.close();
-    }
+    return !(this.#isRetired || this.#stream.session?.isRetired);
   }
 
   get inFlight(): number {
@@ -249,15 +196,12 @@ class CallStream implements GrpcStreamListener {
 
   onOpen(): void {
     this.#isOpened = true;
-    // A proxy that buffers requests lets a stream through only once it is closed.
-    if (!this.#isRetired) {
-      this.#listener.onOpen();
-    }
   }
 
   onMessage(message: Uint8Array): void {
     this.#hasResponse = true;
-    const { requestId, result } = fromBinary(PipelineResponseSchema, message);
+    // Copied, because decoded bytes fields would otherwise share a buffer with other calls' responses.
+    const { requestId, result } = fromBinary(PipelineResponseSchema, new Uint8Array(message));
     const reason = result.case === "error" ? result.value.reason : "";
     // The call had no effect, and the credential may have been rotated since the stream opened.
     const isCredentialError = reason === CREDENTIAL_INVALID;
@@ -270,13 +214,8 @@ class CallStream implements GrpcStreamListener {
   }
 
   onEnd(failure: ClaimlockError | undefined): void {
-    const isExpected = failure === undefined ? this.#isRetired : failure.reason === DRAINING;
     this.#isRetired = true;
     this.#idle.clear();
-    this.#deadlineTimer.clear();
-    if (!isExpected) {
-      this.#listener.onFailure(failure);
-    }
     const result = this.#resultAfterEnd(failure);
     for (const requestId of [...this.#pending.keys()]) {
       this.#settle(requestId, result);
@@ -289,6 +228,7 @@ class CallStream implements GrpcStreamListener {
       return this.#broken("closed by the server");
     }
     if (failure.kind === "UNIMPLEMENTED") {
+      this.#onUnimplemented();
       return undefined;
     }
     const wasRefused = !this.#isOpened || (failure.nothingHappened && !this.#hasResponse);
@@ -321,10 +261,8 @@ class CallStream implements GrpcStreamListener {
     const pending = this.#pending.get(requestId);
     this.#pending.delete(requestId);
     if (this.#pending.size === 0) {
-      this.#deadlineTimer.keepAlive(false);
-      if (this.#isRetired) {
-        this.#stream.close();
-      }
+      this.#deadlineTimer.clear();
+      this.#nextDeadline = Number.POSITIVE_INFINITY;
     }
     pending?.settle(result);
   }
@@ -344,14 +282,13 @@ class CallStream implements GrpcStreamListener {
     for (const [requestId, { deadline }] of this.#pending) {
       if (deadline <= time) {
         this.#stream.session?.retire();
-        this.#listener.onFailure();
         this.#cancel(requestId, deadlineExceeded(this.#endpoint));
       } else {
         next = Math.min(next, deadline);
       }
     }
-    this.#nextDeadline = next;
     if (this.#pending.size > 0) {
+      this.#nextDeadline = next;
       this.#deadlineTimer.set(next);
     }
   }
@@ -361,7 +298,8 @@ class CallStream implements GrpcStreamListener {
       this.#wasUsed = false;
       this.#idle.set(now() + IDLE_TIMEOUT);
     } else {
-      this.retire();
+      this.#isRetired = true;
+      this.#stream.close();
     }
   }
 }

@@ -8,7 +8,7 @@ import { Connection } from "./connection.js";
 import { DEADLINE_EXCEEDED, tooLarge } from "./failure.js";
 import { MAX_MESSAGE } from "./grpc-stream.js";
 import { Pipeline } from "./pipeline.js";
-import { activeContext, isUntraced, prepareTraces } from "./trace.js";
+import { activeContext, prepareTraces } from "./trace.js";
 import { sendUnary } from "./unary.js";
 
 /** The backoff ceiling starts here and doubles with each retry. */
@@ -26,28 +26,19 @@ const MIN_BYTES_PER_MILLISECOND = (512 * 1024) / 1000;
 const MIN_ATTEMPT_TIME = 20;
 /** Smaller messages skip the exact size check. */
 const SIZE_CHECK_THRESHOLD = 16 * 1024 * 1024;
-/** Unless `pipeline` is set, larger requests stay off the shared stream, where they would delay the others. */
-const MAX_PIPELINED_BYTES = 64 * 1024;
-
-export interface RpcOptions {
-  timeout?: number | undefined;
-  signal?: Signal | undefined;
-  /** If the `pipeline` setting is unset, use the shared stream when that is as safe as a unary RPC. */
-  prefersPipeline?: boolean | undefined;
-}
 
 /** Sends unary RPCs with deadlines and retries. */
 export class RpcClient {
   readonly settings: ResolvedSettings;
   readonly connection: Connection;
-  readonly #pipeline: Pipeline;
+  readonly #pipeline: Pipeline | undefined;
   #isClosed = false;
 
   constructor(settings: ResolvedSettings) {
     this.settings = settings;
     this.connection = new Connection(settings);
-    this.#pipeline = new Pipeline(this);
-    void prepareTraces();
+    this.#pipeline = settings.pipeline ? new Pipeline(this) : undefined;
+    prepareTraces();
   }
 
   close(): void {
@@ -77,17 +68,16 @@ export class RpcClient {
   async call<I extends DescMessage, O extends DescMessage>(
     method: DescMethodUnary<I, O>,
     message: MessageShape<I>,
-    { timeout = this.settings.callTimeout, signal, prefersPipeline = false }: RpcOptions = {},
+    { timeout = this.settings.callTimeout, signal }: { timeout?: number | undefined; signal?: Signal | undefined } = {},
   ): Promise<MessageShape<O>> {
-    const bytes = bytesIn(message);
-    this.#check(method.input, message, bytes, timeout, signal);
+    this.#check(method.input, message, timeout, signal);
     const waiting = message as { wait?: Duration };
     const waits = fromWire(waiting.wait);
+    const bytes = bytesIn(message);
     const started = now();
     const waitsUntil = started + waits;
     const limit = waitsUntil + timeout;
-    let retries: RetryBudget | undefined;
-    let mayPipeline = prefersPipeline && waits === 0 && bytes <= MAX_PIPELINED_BYTES;
+    const retries = new RetryBudget(timeout, limit, waits > 0);
     let earlier: ClaimlockError | undefined;
     const updateWait = () => {
       if (waits > 0) {
@@ -101,12 +91,9 @@ export class RpcClient {
       const credential = this.settings.credential.generation;
       const tls = this.connection.tlsGeneration;
       const deadline = waits > 0 ? limit : attemptDeadline(started, tried, limit, bytes);
-      const isPipelined = this.settings.pipeline ?? (mayPipeline && this.#isUntraced() && this.#pipeline.probe());
-      // Retries are unary RPCs, in case the stream caused the failure.
-      mayPipeline = false;
-      let result = isPipelined ? await this.#pipeline.send(method, message, deadline, signal) : undefined;
+      let result = await this.#pipeline?.send(method, message, deadline, signal);
       if (result === undefined) {
-        if (isPipelined) {
+        if (this.#pipeline !== undefined) {
           // Part of the wait may have been spent on the stream.
           updateWait();
         }
@@ -128,7 +115,6 @@ export class RpcClient {
       const failure = mergeFailures(result, earlier);
       const isOverQuota = result.kind === "QUOTA" && result.retryAfter !== undefined;
       const isRetryable = isTimeout(result) ? deadline < limit : result.kind === "UNAVAILABLE" || isOverQuota;
-      retries ??= new RetryBudget(timeout, limit, waits > 0, started);
       const pause = isRetryable && !this.#isClosed ? retries.pause(tried, now(), result) : undefined;
       if (pause === undefined) {
         throw failure;
@@ -140,18 +126,7 @@ export class RpcClient {
     }
   }
 
-  /** A stream cannot carry the trace context of each call. */
-  #isUntraced(): boolean {
-    return this.settings.traceparent() === undefined && isUntraced();
-  }
-
-  #check(
-    schema: DescMessage,
-    message: MessageShape<DescMessage>,
-    bytes: number,
-    timeout: number,
-    signal?: Signal,
-  ): void {
+  #check(schema: DescMessage, message: MessageShape<DescMessage>, timeout: number, signal?: Signal): void {
     if (this.#isClosed) {
       throw invalidCall("CLOSED", "client is closed; create a new one");
     }
@@ -161,7 +136,7 @@ export class RpcClient {
     if (signal?.aborted) {
       throw new Cancelled(signal.reason, { nothingHappened: true });
     }
-    if (bytes > SIZE_CHECK_THRESHOLD) {
+    if (bytesIn(message) > SIZE_CHECK_THRESHOLD) {
       const size = toBinary(schema, message).byteLength;
       if (size > MAX_MESSAGE) {
         throw tooLarge(size);
@@ -205,14 +180,13 @@ function invalidCall(reason: string, message: string): ClaimlockError {
 }
 
 /** The total size of a message's bytes fields, at any depth. */
-function bytesIn(message: object): number {
-  let bytes = 0;
-  for (const value of Object.values(message)) {
-    if (typeof value === "object" && value !== null) {
-      bytes += value instanceof Uint8Array ? value.byteLength : bytesIn(value);
-    }
+function bytesIn(value: unknown): number {
+  if (value instanceof Uint8Array) {
+    return value.byteLength;
   }
-  return bytes;
+  return typeof value === "object" && value !== null
+    ? Object.values(value).reduce<number>((sum, inner) => sum + bytesIn(inner), 0)
+    : 0;
 }
 
 /** Decides whether and when a call is retried. */

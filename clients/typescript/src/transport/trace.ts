@@ -4,27 +4,17 @@ export type TraceContext = Record<string, string>;
 type Inject = (into: TraceContext) => void;
 
 let injecting: Promise<Inject> | undefined;
-let inject: Inject | undefined;
 
 /** Preloads `@opentelemetry/api`, so that the first call does not wait for the import. */
-export function prepareTraces(): Promise<Inject> {
-  injecting ??= load().then((loaded) => (inject = loaded));
-  return injecting;
+export function prepareTraces(): void {
+  injecting ??= load();
 }
 
 /** Headers for the active context, from the application's propagators. Empty without `@opentelemetry/api`. */
 export async function activeContext(): Promise<TraceContext> {
-  return carrierOf(inject ?? (await prepareTraces()));
-}
-
-/** Whether {@link activeContext} is known to be empty. */
-export function isUntraced(): boolean {
-  return inject !== undefined && Object.keys(carrierOf(inject)).length === 0;
-}
-
-function carrierOf(injectInto: Inject): TraceContext {
+  injecting ??= load();
   const carrier: TraceContext = {};
-  injectInto(carrier);
+  (await injecting)(carrier);
   return carrier;
 }
 

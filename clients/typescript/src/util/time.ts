@@ -51,23 +51,11 @@ export class DeadlineTimer {
   #timer: NodeJS.Timeout | undefined;
   #extended = false;
   readonly #callback: () => void;
-  readonly #graceAfterStall: boolean;
-  #keepsAlive: boolean;
+  readonly #options: TimerOptions;
 
-  constructor({ keepsAlive, graceAfterStall = false }: TimerOptions, callback: () => void) {
-    this.#keepsAlive = keepsAlive;
-    this.#graceAfterStall = graceAfterStall;
+  constructor(options: TimerOptions, callback: () => void) {
+    this.#options = options;
     this.#callback = callback;
-  }
-
-  /** Changes whether the timer keeps the process alive. */
-  keepAlive(keepsAlive: boolean): void {
-    this.#keepsAlive = keepsAlive;
-    if (keepsAlive) {
-      this.#timer?.ref();
-    } else {
-      this.#timer?.unref();
-    }
   }
 
   /** Replaces any previous deadline. */
@@ -85,7 +73,7 @@ export class DeadlineTimer {
     clearTimeout(this.#timer);
     const left = Math.max(0, Math.ceil(deadline - now()));
     this.#timer = setTimeout(() => this.#fired(deadline), Math.min(left, MAX_TIMER_DELAY));
-    if (!this.#keepsAlive) {
+    if (!this.#options.keepsAlive) {
       this.#timer.unref();
     }
   }
@@ -94,7 +82,7 @@ export class DeadlineTimer {
     const late = now() - deadline;
     if (late < 0) {
       this.#wait(deadline);
-    } else if (this.#graceAfterStall && late > STALL_THRESHOLD && !this.#extended) {
+    } else if (this.#options.graceAfterStall && late > STALL_THRESHOLD && !this.#extended) {
       this.#extended = true;
       this.#wait(now() + STALL_GRACE);
     } else {

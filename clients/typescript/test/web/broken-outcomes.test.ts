@@ -71,12 +71,8 @@ test("a restore that asks the service in vain does not have the request done aga
 
 test("an outcome that the client does not know is no grant, also where it fails open", async (t) => {
   const service = http2.createServer();
-  service.on("stream", (stream, headers) => {
+  service.on("stream", (stream) => {
     stream.on("error", () => {});
-    if (headers[":path"]?.endsWith("/Pipeline")) {
-      stream.respond({ ":status": 404 }, { endStream: true });
-      return;
-    }
     stream.resume();
     stream.on("end", () => {
       stream.respond({ ":status": 200, "content-type": "application/grpc+proto" }, { waitForTrailers: true });
