@@ -52,6 +52,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     tonic_prost_build::configure()
         .bytes(".")
         .build_transport(false)
+        .codec_path("crate::rpc::codec::SmallBufferCodec")
         .compile_fds(descriptors)?;
     compile_health(&out)?;
     fs::write(out.join("migrations.rs"), list_migrations()?)?;

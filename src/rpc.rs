@@ -13,6 +13,7 @@
 //! shared modules are `extensions`, `deadline`, `status`, `graceful_shutdown`, `rotation`,
 //! `stall_detector`, `store_health` and [`proto`].
 
+mod codec;
 mod connection;
 mod deadline;
 mod extensions;
