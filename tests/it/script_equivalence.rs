@@ -12,7 +12,7 @@ use redis::aio::MultiplexedConnection;
 use redis::{Script, Value};
 use std::collections::{BTreeMap, BTreeSet};
 
-const STEPS: usize = 700;
+const STEPS: usize = 900;
 /// Far in the future, so that only `ADVANCE` expires keys.
 const START: i64 = 4_000_000_000_000_000;
 
@@ -153,12 +153,12 @@ fn general_path(family: &str, name: &str) -> String {
 
 #[tokio::test]
 async fn batched_claim_calls_match_single_calls_on_the_general_path() {
-    assert_equivalent("claim", general_path, 3).await;
+    assert_equivalent("claim", general_path, 8).await;
 }
 
 #[tokio::test]
 async fn batched_lock_calls_match_single_calls_on_the_general_path() {
-    assert_equivalent("lock", general_path, 4).await;
+    assert_equivalent("lock", general_path, 12).await;
 }
 
 #[tokio::test]

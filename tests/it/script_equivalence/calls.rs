@@ -42,7 +42,7 @@ type Table = &'static [(&'static str, u32, &'static str)];
 
 #[rustfmt::skip]
 const CLAIM_CALLS: Table = &[
-    ("claim", 10, "n|m,print|other,op,holder,500|50|3000,4000|100|900000,1|2,9000,origin,|here|there"),
+    ("claim", 10, "n|m,print|other,op,holder,50|500|3000,4000|1|100|900000,1|2,9000,origin,|here|there"),
     ("complete", 6, "digest|other,1|0,body|LARGE,200,4,|100|900000,|50|900000,0|1,9000000000000000,NOW,1,4000,print"),
     ("renew_claim", 2, "|2000,0|1,checkpoint,0|1|2,9000,|here.1,NOW"),
     ("abandon", 1, "NONE|UNKNOWN,0|1,reason,9000"),
@@ -61,6 +61,13 @@ const LOCK_CALLS: Table = &[
     ("keep_waiting", 1, "n|m,NOW,EXCLUSIVE|SHARED,0"),
 ];
 
+/// Lock pairs without waiting, which spend a token each.
+#[rustfmt::skip]
+const SPENDING_CALLS: Table = &[
+    ("acquire_lock", 1, "n,holder,200,EXCLUSIVE|SHARED,0,0,0,no,here,0,0"),
+    ("release_lock", 1, ""),
+];
+
 pub struct Generator {
     family: &'static str,
     random: SmallRng,
@@ -69,6 +76,7 @@ pub struct Generator {
     /// Single calls on one long-lived resource, so that spent tokens pile up and are trimmed. In a
     /// batch they would expire together, and then a trim may keep either.
     fills_spent_tokens: bool,
+    steps_per_eviction: u32,
     /// The resource that most calls use.
     resource: usize,
     tokens: usize,
@@ -83,7 +91,8 @@ impl Generator {
             random: SmallRng::seed_from_u64(seed),
             now,
             memory: Duration::from_secs(if seed.is_multiple_of(2) { 2 } else { 600 }),
-            fills_spent_tokens: seed % 4 == 3,
+            fills_spent_tokens: family == "lock" && seed % 4 == 3,
+            steps_per_eviction: if seed % 4 == 1 { 3 } else { 20 },
             resource: 0,
             tokens: 0,
             holder: "t0".to_owned(),
@@ -105,13 +114,15 @@ impl Generator {
         }
         let mut keys = keys(self.family, self.resource);
         let key = keys.swap_remove(self.random.random_range(0..keys.len()));
-        let evicts = !self.fills_spent_tokens && self.random.random_ratio(1, 20);
+        let evicts =
+            !self.fills_spent_tokens && self.random.random_ratio(1, self.steps_per_eviction);
         (self.now, if evicts { key } else { String::new() })
     }
 
     /// Returns calls of one script.
     pub fn batch(&mut self) -> Vec<Call> {
         let table = match self.family {
+            "lock" if self.fills_spent_tokens => SPENDING_CALLS,
             "lock" => LOCK_CALLS,
             _ => CLAIM_CALLS,
         };
