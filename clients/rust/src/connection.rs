@@ -2,6 +2,7 @@
 
 use crate::call::MAX_MESSAGE;
 use crate::client::Shared;
+use crate::credential::RESUMABLE;
 use crate::failure::Failure;
 use crate::proto;
 use crate::proto::coordination_service_client::CoordinationServiceClient;
@@ -146,6 +147,8 @@ impl Connection {
     fn request<M>(&self, message: M) -> Request<M> {
         let mut request = Request::new(message);
         self.shared.metadata.apply(request.metadata_mut());
+        // Nothing here retries, so the server must not rotate these waits and streams.
+        request.metadata_mut().remove(RESUMABLE);
         request
     }
 }

@@ -8,6 +8,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 
+/// Makes the server drain waits and streams before a proxy can time them out.
+pub(crate) const RESUMABLE: &str = "claimlock-resumable";
+
 /// How often the token file is reread. The read blocks, so the file should be small and local.
 pub(crate) const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -71,8 +74,7 @@ impl CallMetadata {
         if let Some(authorization) = authorization {
             metadata.insert("authorization", authorization);
         }
-        // The server then drains waits and streams before a proxy can time them out.
-        metadata.insert("claimlock-resumable", Value::from_static("true"));
+        metadata.insert(RESUMABLE, Value::from_static("true"));
         if let Some(traceparent) = &self.traceparent {
             metadata.insert("traceparent", traceparent.clone());
         }

@@ -7,6 +7,7 @@ use crate::support::redis::RedisServer;
 use crate::support::service::{Admin, Coordination, Service, channel, patient};
 use crate::support::shell::{Desk, Shell};
 use crate::support::terminal::Terminal;
+use claimlock::config::Settings;
 use claimlock::rpc::proto::{ClaimRequest, ListClaimsRequest, claim_response};
 use nix::sys::signal::Signal;
 use serde_json::json;
@@ -21,7 +22,12 @@ const WAYS: [&str; 2] = ["", "--pipeline"];
 /// Has time for the store: a call that fails is counted, and not made again.
 async fn desk() -> Desk {
     let redis = RedisServer::start().await;
-    let service = Service::with(&redis, patient()).await;
+    let settings = Settings {
+        // A benchmark cannot resume a call, so it must outlast this.
+        max_stream_duration: Some(std::time::Duration::from_secs(1)),
+        ..patient()
+    };
+    let service = Service::with(&redis, settings).await;
     Desk {
         shell: Shell::new(service.grpc),
         redis,
