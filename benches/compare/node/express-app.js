@@ -35,7 +35,7 @@ const middleware = {
   bare: () => [],
   redis: () => [redisIdempotency(new Redis({ path }))],
   claimlock: () => [idempotency({ scope: () => 'user-1', onLeaseOver: 'takeOver' })],
-  pipelined: () => [idempotency({ client: new Claimlock({ pipeline: true }), scope: () => 'user-1', onLeaseOver: 'takeOver' })],
+  pipelined: () => [idempotency({ client: new Claimlock({ endpoint: process.env.CLAIMLOCK_ENDPOINT, pipeline: true }), scope: () => 'user-1', onLeaseOver: 'takeOver' })],
 };
 
 const server = express()
