@@ -3,7 +3,7 @@
 #
 #   benches/compare/instructions.sh BINARY BASELINE_BINARY
 #
-# Needs valgrind, redis-server and jq. The counts do not depend on the machine's speed, its load or the build profile.
+# Needs valgrind, redis-server and jq. The counts depend only slightly on the machine's load, through the batch sizes.
 set -euo pipefail
 
 dir=$(mktemp -d)
