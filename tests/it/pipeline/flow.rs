@@ -246,15 +246,17 @@ async fn stress_claims_are_asked_no_more_at_a_time_than_there_is_room_for_large_
         });
         streams.push((stream, claims));
     }
-    to_redis.set(Mode::HoldReplies).await;
     for (stream, claims) in &streams {
+        to_redis.set(Mode::HoldReplies).await;
         let before = settled(&redis, 0).await;
         let sent = (SMALL..SMALL + CALLS).map(|number| stream.send(claims(number)));
         let sent: Vec<_> = sent.collect();
         let asked = settled(&redis, before + 50).await - before;
         eprintln!("{asked} of {CALLS} were asked at a time");
         assert!(asked < 300, "{asked}");
-        drop(sent);
+        // Otherwise these calls would fill the admission limit, which all streams share.
+        to_redis.set(Mode::Pass).await;
+        join_all(sent.into_iter().map(|sent| sent.comes())).await;
     }
 }
 

@@ -95,6 +95,7 @@ async fn a_redis_that_restarts_while_fifty_wait_keeps_their_order() {
     let mut world = World::on(RedisServer::durable().await).await;
     acquired(world.client(0).acquire_lock(waits(LOCK, "holder")).await);
     let line = world.line_up(0..WAITERS).await;
+    await_heartbeat(&world.redis, WAITERS - 1).await;
     world.redis.restart().await;
     let freed_at = released_at_last(&world, "holder").await;
     let turns = served(line).await;
