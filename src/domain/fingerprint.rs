@@ -5,9 +5,9 @@
 //!
 //! # Records from version 0.1.0
 //!
-//! JSON with a long number (see [`LongNumbers`]) also has a legacy fingerprint, which 0.1.0 stored.
+//! JSON with a long number (see `LongNumbers`) also has a legacy fingerprint, which 0.1.0 stored.
 //! It must not match newer records, because the legacy fingerprint of `1.000000000000000001` is
-//! also the current fingerprint of `1`. New records are therefore marked ([`mark_origin`]), and a
+//! also the current fingerprint of `1`. New records are therefore marked (`mark_origin`), and a
 //! claim that mismatches an unmarked record is retried with its legacy fingerprint.
 
 pub(super) mod canonical;
