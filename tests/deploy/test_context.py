@@ -23,9 +23,9 @@ def is_admitted(path: Path, patterns: list[str]) -> bool:
 
 
 def newest(pattern: str, containing: str) -> str:
-    """The text of the newest matching file, because Cargo keeps those of earlier builds."""
+    """The text of the newest matching file, because Cargo keeps those of earlier builds and of Clippy."""
     for file in sorted(TARGET.glob(pattern), key=lambda file: -file.stat().st_mtime):
-        if containing in (text := file.read_text()):
+        if containing in (text := file.read_text()) and "clippy.toml" not in text:
             return text
     raise AssertionError(f"no {pattern} in {TARGET}; run `cargo build` first")
 
