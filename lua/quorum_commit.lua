@@ -12,7 +12,7 @@
 
 local nonce, attempt, is_confirmed, fence = ARGV[10], ARGV[11], ARGV[12] == 1, ARGV[13]
 local reason = spent()
-local may_revive = is_confirmed and reason == 'LEASE_OVER' and not grant[IS_SEALED]
+local may_revive = is_confirmed and reason == 'LEASE_OVER' and grant[IS_SEALED] == 0
 if reason and not may_revive then return vote(reason) end
 
 local is_repeat = is_own(grant)
@@ -31,15 +31,15 @@ else
   local state = grant and grant[STATE]
   if state == HELD then
     -- A copy can replace an unexpired grant. That one never reached a majority, or a majority has spent its token already.
-    if now >= grant[ENDS_AT] then spend(SPENT, grant[TOKEN], 'TAKEN_OVER') end
+    if now >= grant[ENDS_AT] then spend(grant[TOKEN], 'TAKEN_OVER') end
     tell_lost(grant[OWNER], LOCK, grant[TOKEN], 'TAKEN_OVER')
   elseif state and state ~= UNDONE then
-    spend(SPENT, grant[TOKEN], state)
+    spend(grant[TOKEN], state)
   end
   grant = {
     token, nonce, attempt, now + ARGV[16], fence, HELD, ARGV[14],
     -- 0 rather than now, which would be in the future after the clock jumps backward.
-    ARGV[15], now - ARGV[17], ARGV[18] > 0 and now + ARGV[18] or 0, ARGV[19], '', 0,
+    ARGV[15], now - ARGV[17], ARGV[18] > 0 and now + ARGV[18] or 0, ARGV[19], '', 0, 0,
   }
 end
 own(grant, OWNER, ARGV[7], tonumber(ARGV[8]))

@@ -19,18 +19,18 @@ if may_release or (state == 'FORCED' and is_own(grant) and now < blocks_until())
   return vote('freed', math.max(0, math.min(now, grant[ENDS_AT]) - grant[ACQUIRED_AT]))
 end
 if reason == 'LEASE_OVER' then
-  grant[IS_SEALED] = true
+  grant[IS_SEALED] = 1
   save()
 end
 if not is_unseen then return reason == state and vote('freed', -1) or vote(reason) end
 
-if not reason then spend(UNSEEN, token, state) end
+if not reason then spend(token, state, true) end
 local waiter = waiter_of(token)
 if waiter then notify(waiter[INSTANCE], 'turn', token, '0') end
 dequeue(token)
 if is_own(reservation) then
   reservation = nil
   wake_next()
-  save()
 end
+save()
 return vote(reason == 'FORCED' and reason or 'NOT_FOUND')

@@ -1,88 +1,63 @@
 -- Helpers for the scripts that a member of a lock quorum runs. docs/quorum-locks.md describes the protocol.
---   KEYS[1] lock     hash: 'grant', the latest committed grant even if it has ended, and 'reservation'
---   KEYS[2] spent    sorted set: earlier tokens by the time when they were replaced
---   KEYS[3] unseen   sorted set: the same for tokens that were released without a grant here
---   KEYS[4] queue    sorted set: token by its ticket
---   KEYS[5] waiters  hash: token -> waiter
+--   KEYS[1] the lock (quorum_record.lua). Two more keys start with its name:
+--     ':o' queue    sorted set: token by its ticket
+--     ':i' waiters  hash: token -> waiter
 --   ARGV[4] run_id   ARGV[5] settings, which must both match the marker (quorum_member.lua)
 --   ARGV[6] instance   ARGV[7] keep-alive stream, or ''   ARGV[8] the time of its request   ARGV[9] token
--- Every script returns a vote: {now, kind, voting, value, queue_length}, followed by the latest grant, if there is one:
--- token, state, fence, holder, lease, lease_end (0 unless HELD), acquired_at, hold_until, delay, blocks_until.
--- `voting` is 0 during quarantine. A kind in upper case is the reason why the token does not hold the lock.
--- Times and durations are in microseconds.
+-- Every script returns a vote: a kind, a value, the length of the queue and the latest grant. A kind in upper case is the reason
+-- why the token does not hold the lock.
 
--- Not in KEYS, because a member is never a cluster node.
-local MARKER = 'cl:q'
+-- The fields of a grant, in the order of pack_grant. A reservation ends after ENDS_AT.
+local TOKEN, NONCE, ATTEMPT, ENDS_AT, FENCE, STATE = 1, 2, 3, 4, 5, 6
+local LEASE, ACQUIRED_AT, HOLD_UNTIL, DELAY, OWNER, IS_SEALED = 8, 9, 10, 11, 12, 14
 
--- Grants and reservations are MessagePack arrays; a reservation ends after ENDS_AT. Append new fields.
--- NONCE and ATTEMPT identify who may roll it back. NONCE is '' once another request has seen the grant.
-local TOKEN, NONCE, ATTEMPT, ENDS_AT, FENCE, STATE, HOLDER = 1, 2, 3, 4, 5, 6, 7
-local LEASE, ACQUIRED_AT, HOLD_UNTIL, DELAY, OWNER = 8, 9, 10, 11, 12
--- Set if the token was released after its lease had expired here. A copy must then not revive it.
-local IS_SEALED = 14
--- STATE is one of these, 'RELEASED' or 'FORCED'.
-local HELD, UNDONE = 'HELD', 'UNDONE'
-
--- A waiter is a MessagePack array too.
+-- A waiter is a MessagePack array.
 local INSTANCE, WAITER_NONCE, HEARTBEAT_DEADLINE, TICKET = 1, 2, 3, 4
 
--- A spent token's score modulo 4 is the index of its reason.
-local REASONS = {'RELEASED', 'FORCED', 'TAKEN_OVER', RELEASED = 1, FORCED = 2, TAKEN_OVER = 3}
-local MAX_SPENT, MAX_UNSEEN = 100, 16
+local REASONS = {RELEASED, 'FORCED', 'TAKEN_OVER', RELEASED = RELEASED_INDEX, FORCED = 2, TAKEN_OVER = 3}
+local UNSEEN, SPENT_KEPT = 4, 100
 -- How long a free lock is reserved for the waiter that was woken, so that newcomers cannot starve it.
 local HANDOVER = 100000
--- Instances send a heartbeat every 0.75 s.
-local HEARTBEAT_TTL = 3000000
 local MAX_DEAD_WAITERS = 100
 
-local LOCK, SPENT, UNSEEN, QUEUE, WAITERS
-local token, grant, reservation, is_voting, mark, max_lease
+local LOCK, QUEUE, WAITERS
+local token, grant, packed_grant, reservation, expires_at, spent_count, has_queue
 
 local begin_call = begin
 local function begin(keys, arguments)
   if not begin_call(keys, arguments) then return false end
-  LOCK, SPENT, UNSEEN, QUEUE, WAITERS = unpack(keys)
-  local marker = call('HMGET', MARKER, 'run_id', 'settings', 'voting', 'mark', 'max_lease')
-  if marker[1] ~= ARGV[4] or marker[2] ~= ARGV[5] then
+  if run_id ~= ARGV[4] or settings ~= ARGV[5] then
     error('NOTMEMBER the server has restarted or has other lock quorum settings', 0)
   end
-  token, is_voting, mark, max_lease = ARGV[9], marker[3] == '1', tonumber(marker[4]), tonumber(marker[5])
-  local lock = call('HMGET', LOCK, 'grant', 'reservation')
-  grant, reservation = lock[1] and cmsgpack.unpack(lock[1]), lock[2] and cmsgpack.unpack(lock[2])
-  if reservation and now >= reservation[ENDS_AT] then reservation = nil end
+  token, LOCK, QUEUE, WAITERS = ARGV[9], keys[1], keys[1] .. ':o', keys[1] .. ':i'
+  local lock = call('HMGET', LOCK, '!grant', '!status')
+  packed_grant, grant = lock[1], lock[1] and {select(2, struct.unpack(GRANT, lock[1]))}
+  local status = lock[2] and {struct.unpack(STATUS, lock[2])} or {'', '', 0, 0, 0, 0, 0}
+  reservation, expires_at, spent_count, has_queue = now < status[ENDS_AT] and status, unpack(status, 5, 7)
   return true
 end
 
-local function blocks_until()
-  if not grant then return 0 end
-  if grant[STATE] == HELD then return math.max(grant[ENDS_AT] + grant[DELAY], grant[HOLD_UNTIL]) end
-  return grant[STATE] == 'RELEASED' and grant[HOLD_UNTIL] or 0
-end
+local function blocks_until() return grant and end_of_blocking(grant[STATE], grant[ENDS_AT], grant[HOLD_UNTIL], grant[DELAY]) or 0 end
 
 local function propose() return mint(mark) end
-
-local function raise_mark(fence)
-  if fence > mark then call('HSET', MARKER, 'mark', text(fence)) end
-end
 
 local function is_own(record) return record and record[TOKEN] == token end
 
 local function is_holder() return is_own(grant) and grant[STATE] == HELD and now < grant[ENDS_AT] end
 
-local function vote(kind, value, queue_length)
-  local voting = is_voting and 1 or 0
-  if not grant then return {now, kind, voting, value or 0, queue_length or 0} end
-  return {
-    now, kind, voting, value or 0, queue_length or 0,
-    grant[TOKEN], grant[STATE], grant[FENCE], grant[HOLDER], grant[LEASE], grant[STATE] == HELD and grant[ENDS_AT] or 0,
-    grant[ACQUIRED_AT], grant[HOLD_UNTIL], grant[DELAY], blocks_until(),
-  }
-end
+local function vote(kind, value, queue_length) return pack_vote(kind, value or 0, queue_length or 0, packed_grant) end
 
--- The record outlives any commit that was sent before it ended, and that it has to refuse.
 local function save()
-  call('HSET', LOCK, 'grant', cmsgpack.pack(grant or false), 'reservation', cmsgpack.pack(reservation or false))
-  expire_at(LOCK, math.max(now, blocks_until()) + math.max(memory, max_lease))
+  local expiry = next_expiry(expires_at, blocks_until(), ARGV[3])
+  local reserved_by, nonce, attempt, ends_at = unpack(reservation or {'', '', 0, 0})
+  local status = struct.pack(STATUS, reserved_by, #nonce, nonce, attempt, ends_at, expiry, spent_count, has_queue)
+  if grant then
+    packed_grant = pack_grant(unpack(grant))
+    call('HSET', LOCK, '!status', status, '!grant', packed_grant)
+  else
+    call('HSET', LOCK, '!status', status)
+  end
+  if expiry ~= expires_at then expire_at(LOCK, expiry) end
 end
 
 -- Why the token can no longer hold the lock, and whether it was never granted here. Nil if it does or may.
@@ -91,17 +66,35 @@ local function spent()
     if is_holder() then return nil end
     return grant[STATE] == HELD and 'LEASE_OVER' or grant[STATE]
   end
-  local score = grant and call('ZSCORE', SPENT, token)
-  if score then return REASONS[score % 4] end
-  score = call('ZSCORE', UNSEEN, token)
-  return score and REASONS[score % 4] or nil, true
+  local entry = call('HGET', LOCK, token)
+  if not entry then return nil, true end
+  return REASONS[entry % UNSEEN], entry % 8 >= UNSEEN
 end
 
-local function spend(key, spent_token, reason)
-  call('ZADD', key, text(now - now % 4 + REASONS[reason]), spent_token)
-  local oldest = call('ZRANGE', key, 0, -1 - (key == SPENT and MAX_SPENT or MAX_UNSEEN))
-  if oldest[1] then call('ZREM', key, unpack(oldest)) end
-  expire_at(key, now + math.max(memory, max_lease))
+-- Keeps the latest granted and the latest unseen tokens separately, so that releases of unknown tokens displace no others.
+local function trim_spent()
+  local fields, tokens, entries = call('HGETALL', LOCK), {}, {}
+  for i = 1, #fields, 2 do
+    if fields[i] ~= '!grant' and fields[i] ~= '!status' then
+      local entry = tonumber(fields[i + 1])
+      tokens[entry], entries[#entries + 1] = fields[i], entry
+    end
+  end
+  table.sort(entries)
+  local counts, oldest = {[true] = 0, [false] = 0}, {}
+  for i = #entries, 1, -1 do
+    local is_unseen = entries[i] % 8 >= UNSEEN
+    counts[is_unseen] = counts[is_unseen] + 1
+    if counts[is_unseen] > SPENT_KEPT then oldest[#oldest + 1] = tokens[entries[i]] end
+  end
+  if oldest[1] then call('HDEL', LOCK, unpack(oldest)) end
+end
+
+-- The caller must save.
+local function spend(spent_token, reason, is_unseen)
+  spent_count = spent_count + 1
+  call('HSET', LOCK, spent_token, text(spent_count * 8 + REASONS[reason] + (is_unseen and UNSEEN or 0)))
+  if spent_count % SPENT_PER_TRIM == 0 then trim_spent() end
 end
 
 -- Records that a request relies on the grant. Only that request's latest attempt may then roll it back.
@@ -122,6 +115,8 @@ end
 local function keep_queue()
   expire_at(QUEUE, now + HEARTBEAT_TTL)
   expire_at(WAITERS, now + HEARTBEAT_TTL)
+  has_queue = 1
+  save()
 end
 
 local function dequeue(waiter_token)
@@ -145,7 +140,10 @@ end
 local function first_waiter()
   for _ = 1, MAX_DEAD_WAITERS do
     local first = call('ZRANGE', QUEUE, 0, 0)[1]
-    if not first then return nil end
+    if not first then
+      has_queue = 0
+      return nil
+    end
     local waiter = waiter_of(first)
     if waiter and now < waiter[HEARTBEAT_DEADLINE] then return first, waiter end
     dequeue(first)

@@ -10,16 +10,20 @@ const BATCH: &str = include_str!("../../lua/shared/batch.lua");
 
 /// The files that a group of scripts shares.
 pub(crate) struct Family {
+    /// Runs once per batch, before both paths.
+    header: &'static str,
     record: &'static str,
     helpers: &'static str,
 }
 
 pub(crate) const CLAIMS: Family = Family {
+    header: "",
     record: include_str!("../../lua/shared/claim_record.lua"),
     helpers: include_str!("../../lua/shared/claim.lua"),
 };
 
 pub(crate) const LOCKS: Family = Family {
+    header: "",
     record: include_str!("../../lua/shared/lock_record.lua"),
     helpers: concat!(
         include_str!("../../lua/shared/lock.lua"),
@@ -28,12 +32,14 @@ pub(crate) const LOCKS: Family = Family {
 };
 
 pub(crate) const QUORUM: Family = Family {
+    header: include_str!("../../lua/shared/quorum_record.lua"),
     record: "",
     helpers: include_str!("../../lua/shared/quorum.lua"),
 };
 
 /// A script that needs only the base helpers.
 pub(crate) const PLAIN: Family = Family {
+    header: "",
     record: "",
     helpers: "",
 };
@@ -41,7 +47,11 @@ pub(crate) const PLAIN: Family = Family {
 impl Family {
     /// Builds a script from its general path and its fast path, which may be empty.
     pub(crate) fn assemble(&self, general: &str, fast: &str) -> String {
-        let Self { record, helpers } = self;
+        let Self {
+            header,
+            record,
+            helpers,
+        } = self;
         let (shebang, general) = split_shebang(general);
         // `record` is inside each function, because capturing its constants is slow. Lua lets a
         // general path capture at most 60 constants and helpers, and `mirror_claim` is close.
@@ -50,7 +60,7 @@ impl Family {
             fast => format!("function(...)\n{record}{fast}end"),
         };
         format!(
-            "{shebang}{PRELUDE}local fast = {fast}
+            "{shebang}{PRELUDE}{header}local fast = {fast}
 local function prepare()
 {record}{BASE}{helpers}
 return function(KEYS, ARGV)

@@ -15,9 +15,9 @@
 //! cl:l:{tenant/resource}:q     FIFO queue
 //! cl:l:{tenant/resource}:w     waiter details
 //! cl:l:{tenant/resource}:d     waiter heartbeat deadlines
-//! cl:l:{tenant/resource}:g     on a quorum member: latest grant and reservation
-//! cl:l:{tenant/resource}:t, :u   spent tokens, granted and unseen
-//! cl:l:{tenant/resource}:o, :i   queue order and waiter details
+//! cl:l:{tenant/resource}:g     on a quorum member: latest grant, reservation and spent tokens
+//! cl:l:{tenant/resource}:g:o   its queue order
+//! cl:l:{tenant/resource}:g:i   its waiter details
 //! cl:q                         a quorum member's marker
 //! cl:probe, cl:probe{number}   test write
 //! any prefix and tag + :b      replication barrier; exists only within that script
@@ -136,10 +136,10 @@ pub(super) fn lock(id: &LockId) -> Keys {
     }
 }
 
-/// KEYS of the quorum's lock scripts: lock, spent, unseen, queue, waiters.
+/// The key of the quorum's lock scripts.
 pub(super) fn quorum_lock(id: &LockId) -> Keys {
     Keys {
-        suffixes: &[":g", ":t", ":u", ":o", ":i"],
+        suffixes: &[":g"],
         ..lock(id)
     }
 }

@@ -101,12 +101,12 @@ scripts! {
     UNDO_LOCK: LOCKS / "undo_lock", Safe;
     GET_LOCK: LOCKS / "get_lock", Safe;
     FORCE_RELEASE_LOCK: LOCKS / "force_release_lock", Unsafe;
-    QUORUM_RESERVE: QUORUM / "quorum_reserve", Safe;
-    QUORUM_COMMIT: QUORUM / "quorum_commit", Safe;
+    QUORUM_RESERVE: QUORUM / "quorum_reserve" + fast, Safe;
+    QUORUM_COMMIT: QUORUM / "quorum_commit" + fast, Safe;
     QUORUM_UNDO: QUORUM / "quorum_undo", Safe;
     QUORUM_WAIT: QUORUM / "quorum_wait", Safe;
     QUORUM_LEASE: QUORUM / "quorum_lease", Safe;
-    QUORUM_RELEASE: QUORUM / "quorum_release", Safe;
+    QUORUM_RELEASE: QUORUM / "quorum_release" + fast, Safe;
     QUORUM_MEMBER: PLAIN / "quorum_member", Safe;
 }
 

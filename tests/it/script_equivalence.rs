@@ -57,6 +57,8 @@ impl Side {
         let mut connection = redis.connect().await;
         let mut reset = redis::pipe();
         reset.cmd("SELECT").arg(database).cmd("FLUSHDB");
+        let marker = "cl:q run_id run settings same voting 1 mark 0 max_lease 3000000";
+        reset.cmd("HSET").arg(Vec::from_iter(marker.split(' ')));
         let reset = reset.exec_async(&mut connection).await;
         reset.expect("the database is emptied");
         Self {
@@ -96,8 +98,12 @@ impl Side {
         }
         let replies = invocation.invoke_async(&mut self.connection).await;
         let replies: Vec<Value> = replies.expect("the batch runs");
+        let lossless = |field: &Value| match field {
+            Value::BulkString(bytes) => bytes.escape_ascii().to_string(),
+            other => as_text(other),
+        };
         let fields = |reply| match reply {
-            Value::Array(fields) => fields.iter().map(as_text).collect(),
+            Value::Array(fields) => fields.iter().map(lossless).collect(),
             error => panic!("{name} failed: {error:?}"),
         };
         replies.into_iter().map(fields).collect()
@@ -133,6 +139,7 @@ pub async fn assert_equivalent(family: &'static str, reference: Source, seeds: u
     }
     let required = match family {
         "lock" => "acquired held queued renewed released undone waiting other_mode lost late",
+        "quorum" => "accepted holding blocked contended freed RELEASED FORCED TAKEN_OVER late",
         _ => "claimed in_flight replay mismatch uncertain completed other abandoned lost late",
     };
     for outcome in required.split(' ') {
@@ -164,6 +171,11 @@ async fn batched_lock_calls_match_single_calls_on_the_general_path() {
 }
 
 #[tokio::test]
+async fn batched_quorum_calls_match_single_calls_on_the_general_path() {
+    assert_equivalent("quorum", general_path, 8).await;
+}
+
+#[tokio::test]
 async fn common_calls_never_build_the_general_helpers() {
     let fast_path: Source = |family, name| {
         let fast = read_lua(&format!("fast/{name}.lua"));
@@ -174,7 +186,17 @@ async fn common_calls_never_build_the_general_helpers() {
     let () = side.eval(ADVANCE, &[&START.to_string(), ""]).await;
     let claim = |token| format!("{token},n,print,op,h,1000,900000,1,900000,origin,");
     let acquire = |token| format!("{token},n,h,1000,EXCLUSIVE,0,0,0,join,here,0,0");
+    let member = |token, rest| format!("run,same,here,,0,{token},{rest}");
+    let commit = |token, fence| {
+        let rest = format!("n,#1,#0,#{fence},h,#1000,#1000,#0,#0,#0,#0");
+        format!("run,same,here,,0,{token},{rest}")
+    };
     for (script, arguments, outcome) in [
+        ("quorum_reserve", member("a", "n,#1,no,#1,#0"), "accepted"),
+        ("quorum_commit", commit("a", 1), "holding"),
+        ("quorum_release", member("a", "RELEASED"), "freed"),
+        ("quorum_reserve", member("b", "n,#1,join,#1,#1"), "accepted"),
+        ("quorum_commit", commit("b", 2), "holding"),
         ("claim", claim("a"), "claimed"),
         ("complete", "a,d,1,body,200,4,,,0".to_owned(), "completed"),
         ("claim", claim("b"), "replay"),
@@ -200,6 +222,38 @@ async fn common_calls_never_build_the_general_helpers() {
             outcome,
             "{arguments}"
         );
+    }
+}
+
+#[tokio::test]
+async fn a_member_keeps_the_latest_spent_tokens_of_each_kind() {
+    let redis = RedisServer::start().await;
+    let mut side = Side::open(&redis, 1, assemble).await;
+    let () = side.eval(ADVANCE, &[&START.to_string(), ""]).await;
+    let mut run = async |script, token: &str, rest: &str| {
+        let arguments = format!("run,same,here,,0,{token},{rest}");
+        let keys = calls::keys("quorum", 0);
+        let call = Call::new(script, keys, Common::default(), &arguments);
+        side.run("quorum", &[call]).await.remove(0).remove(1)
+    };
+    for number in 0..300 {
+        let token = format!("granted-{number}");
+        run("quorum_reserve", &token, "n,#1,no,#1,#0").await;
+        let grant = format!("n,#1,#0,#{number},h,#1000,#1000,#0,#0,#0,#0");
+        assert_eq!(run("quorum_commit", &token, &grant).await, "holding");
+        run("quorum_release", &token, "RELEASED").await;
+    }
+    for number in 0..300 {
+        run("quorum_release", &format!("unseen-{number}"), "FORCED").await;
+    }
+    for (token, expected) in [
+        ("granted-135", "NOT_FOUND"),
+        ("granted-199", "RELEASED"),
+        ("unseen-135", "NOT_FOUND"),
+        ("unseen-200", "FORCED"),
+    ] {
+        let kind = run("quorum_lease", token, "read,#0").await;
+        assert_eq!(kind, expected, "{token}");
     }
 }
 

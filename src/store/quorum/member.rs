@@ -12,6 +12,10 @@ use crate::store::{
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+/// The version of `lua/shared/quorum_record.lua`. Instances with different versions would not see
+/// each other's locks, so it is part of the settings.
+const FORMAT: u8 = 2;
+
 pub(super) struct Member {
     pub(super) store: Store,
     /// The address, without credentials.
@@ -81,6 +85,11 @@ impl Member {
         let mut named = named.collect::<Result<Vec<_>, BadUrl>>()?;
         named.sort_by(|(a, _), (b, _)| a.cmp(b));
         let all = Vec::from_iter(named.iter().map(|(name, _)| name.as_str())).join(",");
+        // Lock calls are small, so more connections would only split their batches.
+        let settings = StoreSettings {
+            connections: 1,
+            ..settings.clone()
+        };
         let open = |(name, options): (String, ConnectOptions)| {
             // The metrics of the main store must not count a member's restarts.
             let unexported = Metrics::new("", TenantLimit::none());
@@ -93,7 +102,10 @@ impl Member {
             )?;
             Ok(Self {
                 store,
-                settings: format!("{name} of {all}, max lease {} ms", max_lease.as_millis()),
+                settings: format!(
+                    "{name} of {all}, max lease {} ms, format {FORMAT}",
+                    max_lease.as_millis()
+                ),
                 name,
                 max_lease,
                 state: Mutex::new(MemberState::Unused),

@@ -11,10 +11,10 @@ use crate::store::arguments::Arguments;
 use crate::store::keys::{self, Keys};
 use crate::store::scripts::{self, Lua};
 use crate::store::{StreamRequest, unavailable};
-use futures_util::StreamExt as _;
-use futures_util::future::BoxFuture;
-use futures_util::stream::FuturesUnordered;
+use futures_util::future::{BoxFuture, join_all};
+use std::future::poll_fn;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Instant;
 
 /// Once a majority has voted, [`Round::collect_briefly`] waits for this fraction of the timeout.
@@ -88,7 +88,7 @@ type Response = (usize, Result<Vote, Failure>);
 
 pub(super) struct Round {
     quorum: Quorum,
-    pending: FuturesUnordered<BoxFuture<'static, Response>>,
+    pending: Vec<BoxFuture<'static, Response>>,
     /// The votes that count, in the order of their arrival.
     pub(super) votes: Vec<Vote>,
     /// Failures, and the votes of members in quarantine.
@@ -136,6 +136,23 @@ impl Quorum {
 }
 
 impl Round {
+    /// The next response. With so few calls, polling all is cheaper than a `FuturesUnordered`.
+    async fn next(&mut self) -> Option<Response> {
+        poll_fn(|context| {
+            for index in 0..self.pending.len() {
+                if let Poll::Ready(response) = self.pending[index].as_mut().poll(context) {
+                    drop(self.pending.swap_remove(index));
+                    return Poll::Ready(Some(response));
+                }
+            }
+            match self.pending.is_empty() {
+                true => Poll::Ready(None),
+                false => Poll::Pending,
+            }
+        })
+        .await
+    }
+
     /// Collects votes until `is_decided`, or until all calls have ended. Fails unless a majority
     /// has voted.
     pub(super) async fn collect(
@@ -144,7 +161,7 @@ impl Round {
     ) -> Result<(), Failure> {
         let majority = self.quorum.majority();
         while self.votes.len() < majority || !is_decided(&self.votes) {
-            match self.pending.next().await {
+            match self.next().await {
                 Some((_, Ok(vote))) if vote.counts => self.votes.push(vote),
                 Some(other) => self.others.push(other),
                 None if self.votes.len() < majority => return Err(self.no_majority()),
@@ -191,20 +208,26 @@ impl Round {
         call: Call,
         needs_it: impl Fn(Option<&Vote>) -> bool + Send + Sync + 'static,
     ) {
-        let votes = self.votes.drain(..).map(|vote| (vote.member, Ok(vote)));
-        let ended = Vec::from_iter(votes.chain(self.others.drain(..)));
-        let responses = futures_util::stream::iter(ended).chain(std::mem::take(&mut self.pending));
         let (quorum, call) = (self.quorum.clone(), Arc::new(call));
-        tokio::spawn(responses.for_each_concurrent(None, move |(index, vote)| {
-            let deadline = Instant::now() + quorum.timeout();
-            let is_needed = needs_it(vote.as_ref().ok());
-            let sending = is_needed.then(|| quorum.send(index, call.clone(), deadline));
-            async move {
-                if let Some(sending) = sending {
-                    drop(sending.await);
-                }
+        let send_if_needed = move |index, vote: Option<&Vote>| {
+            if needs_it(vote) {
+                let deadline = Instant::now() + quorum.timeout();
+                tokio::spawn(quorum.send(index, call.clone(), deadline));
             }
-        }));
+        };
+        for vote in &self.votes {
+            send_if_needed(vote.member, Some(vote));
+        }
+        for (index, vote) in &self.others {
+            send_if_needed(*index, vote.as_ref().ok());
+        }
+        if !self.pending.is_empty() {
+            tokio::spawn(async move {
+                while let Some((index, vote)) = self.next().await {
+                    send_if_needed(index, vote.as_ref().ok());
+                }
+            });
+        }
     }
 
     /// Copies a grant that a majority has confirmed to the members that responded without it.
@@ -219,7 +242,7 @@ impl Drop for Round {
     fn drop(&mut self) {
         // There is no runtime during process exit.
         if !self.pending.is_empty() && tokio::runtime::Handle::try_current().is_ok() {
-            tokio::spawn(std::mem::take(&mut self.pending).count());
+            tokio::spawn(join_all(std::mem::take(&mut self.pending)));
         }
     }
 }

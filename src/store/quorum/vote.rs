@@ -1,9 +1,10 @@
-//! A member's reply to a lock script, as `lua/shared/quorum.lua` documents it.
+//! A member's reply to a lock script, as `lua/shared/quorum_record.lua` packs it.
 
 use crate::domain::failure::Failure;
 use crate::domain::lease::LossReason;
 use crate::domain::lock::{HolderInfo, LockMode};
 use crate::store::reply::{Reply, internal_error};
+use std::ffi::CStr;
 use std::time::Duration;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,17 +59,22 @@ impl Vote {
             "too_long" => Kind::TooLong,
             word => Kind::Denied(LossReason::parse(word).ok_or_else(|| reply.unexpected_kind())?),
         };
-        Ok(Self {
-            member,
-            kind,
-            counts: reply.fields().flag()?,
-            value: reply.fields().integer()?,
-            queue_length: u32::try_from(reply.fields().integer()?).map_err(internal_error)?,
-            grant: match reply.fields().is_empty() {
-                true => None,
-                false => Some(Grant::parse(&mut reply)?),
-            },
-        })
+        let bytes = reply.fields().bytes()?;
+        let mut packed = Packed(&bytes);
+        let mut unpack = || {
+            Some(Self {
+                member,
+                kind,
+                counts: packed.number()? == 1,
+                value: packed.number()?,
+                queue_length: packed.number()?.try_into().ok()?,
+                grant: match packed.0 {
+                    [] => None,
+                    _ => Some(Grant::parse(&reply, &mut packed)?),
+                },
+            })
+        };
+        unpack().ok_or_else(|| internal_error("a member returned an invalid vote"))
     }
 
     /// The member's latest fencing token for the lock, or 0.
@@ -87,22 +93,21 @@ impl Vote {
 }
 
 impl Grant {
-    fn parse(reply: &mut Reply) -> Result<Self, Failure> {
-        let time = |reply: &mut Reply, convert: fn(&Reply, i64) -> Duration| {
-            let time = reply.fields().integer()?;
-            Ok::<_, Failure>(convert(reply, time))
-        };
-        Ok(Self {
-            token: reply.fields().text()?,
-            end: LossReason::parse(&reply.fields().text()?),
-            fence: reply.fields().integer()?,
-            holder: reply.fields().text()?,
-            lease: reply.duration()?.unwrap_or_default(),
-            lease_left: time(reply, Reply::left)?,
-            held_for: time(reply, Reply::since)?,
-            hold_left: time(reply, Reply::left)?,
-            delay: reply.duration()?.unwrap_or_default(),
-            blocks_for: time(reply, Reply::wait)?,
+    fn parse(reply: &Reply, packed: &mut Packed<'_>) -> Option<Self> {
+        let (blocks_until, token) = (packed.number()?, packed.terminated()?);
+        let (_nonce, _attempt) = (packed.prefixed()?, packed.number()?);
+        let (ends_at, fence, state) = (packed.number()?, packed.number()?, packed.terminated()?);
+        Some(Self {
+            token: token.to_owned(),
+            end: LossReason::parse(state),
+            fence,
+            holder: str::from_utf8(packed.prefixed()?).ok()?.to_owned(),
+            lease: packed.duration()?,
+            lease_left: reply.left(if state == "HELD" { ends_at } else { 0 }),
+            held_for: reply.since(packed.number()?),
+            hold_left: reply.left(packed.number()?),
+            delay: packed.duration()?,
+            blocks_for: reply.wait(blocks_until),
         })
     }
 
@@ -119,6 +124,37 @@ impl Grant {
     /// The holder, unless its lease has ended.
     pub(super) fn holders(&self) -> Vec<HolderInfo> {
         Vec::from_iter((!self.lease_left.is_zero()).then(|| self.info()))
+    }
+}
+
+/// A cursor over values that Lua's `struct.pack` wrote. Each method reads the format that it names.
+struct Packed<'a>(&'a [u8]);
+
+impl<'a> Packed<'a> {
+    /// `d`
+    #[expect(
+        clippy::cast_possible_truncation,
+        reason = "all are whole and below 2^53"
+    )]
+    fn number(&mut self) -> Option<i64> {
+        Some(f64::from_le_bytes(self.0.split_off(..8)?.try_into().ok()?) as i64)
+    }
+
+    fn duration(&mut self) -> Option<Duration> {
+        Some(Duration::from_micros(self.number()?.try_into().ok()?))
+    }
+
+    /// `s`
+    fn terminated(&mut self) -> Option<&'a str> {
+        let text = CStr::from_bytes_until_nul(self.0).ok()?.to_str().ok()?;
+        self.0 = &self.0[text.len() + 1..];
+        Some(text)
+    }
+
+    /// `Bc0`
+    fn prefixed(&mut self) -> Option<&'a [u8]> {
+        let length = *self.0.split_off_first()?;
+        self.0.split_off(..usize::from(length))
     }
 }
 

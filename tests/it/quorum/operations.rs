@@ -79,6 +79,24 @@ async fn outcomes_are_those_of_one_redis_with_or_without_a_member() {
 }
 
 #[tokio::test]
+async fn any_holder_name_is_stored_whole() {
+    let quorum = Quorum::start().await;
+    for (r, holder) in ["a\0b".to_owned(), "€".repeat(85), "7".to_owned()]
+        .iter()
+        .enumerate()
+    {
+        let r = &r.to_string();
+        let request = AcquireLockRequest {
+            holder: holder.clone(),
+            ..long(r, "a")
+        };
+        quorum.locks.acquire(request).await.acquired();
+        quorum.locks.renew(renew_lock(r, "a")).await.renewed();
+        assert_eq!(quorum.locks.holders(r).await, [holder.as_str()]);
+    }
+}
+
+#[tokio::test]
 async fn lock_delay_and_hold_at_least_keep_the_lock_taken() {
     let quorum = Quorum::start().await;
     let locks = &quorum.locks;
@@ -297,7 +315,7 @@ async fn a_retry_takes_over_the_queue_position_of_its_token() {
 async fn missed_by<T>(member: &RedisServer, expected: &str, request: impl Future<Output = T>) -> T {
     let state = async |text: &str| {
         eventually(text, async || {
-            let grant: Option<Vec<u8>> = member.query("HGET cl:l:{default/r}:g grant").await;
+            let grant: Option<Vec<u8>> = member.query("HGET cl:l:{default/r}:g !grant").await;
             String::from_utf8_lossy(&grant?)
                 .contains(text)
                 .then_some(())
@@ -335,10 +353,7 @@ async fn a_grant_that_one_member_remembers_does_not_keep_its_fencing_token() {
     });
     let later = later.await.fencing_token;
     quorum.kill(1).await;
-    // The records expire on the member that knew better.
-    for member in [0, 2] {
-        quorum.members[member].run("DEL cl:l:{default/r}:t").await;
-    }
+    // The record expires on the member that knew better.
     quorum.members[2].run("DEL cl:l:{default/r}:g").await;
     let retried = quorum.locks.acquire(long("r", "a")).await.acquired();
     assert!(retried.fencing_token > later);

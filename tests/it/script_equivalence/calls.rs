@@ -30,6 +30,7 @@ impl Call {
 pub fn keys(family: &str, number: usize) -> Vec<String> {
     let suffixes = match family {
         "lock" => &[":h", ":e", ":m", ":s", ":l", ":q", ":w", ":d"][..],
+        "quorum" => &[":g"],
         _ => &["", ":r"],
     };
     let key = |suffix| format!("cl:{{{number}}}{suffix}");
@@ -67,6 +68,19 @@ const SPENDING_CALLS: Table = &[
     ("acquire_lock", 1, "n,holder,200,EXCLUSIVE|SHARED,0,0,0,no,here,0,0"),
     ("release_lock", 1, ""),
 ];
+
+#[rustfmt::skip]
+const QUORUM_CALLS: Table = &[
+    ("quorum_reserve", 12, "n|m,#1|#2,no|join|last,#NOW,#0|#1"),
+    ("quorum_commit", 12, "n|m|,#1|#2,#0|#1,#NOW|#5,holder|,#900000,#900000|#50000|#3000000,#0|#7,#0|#300000,#0|#200000,#0|#NOW"),
+    ("quorum_release", 12, "RELEASED|FORCED"),
+    ("quorum_lease", 3, "renew|read|detach|end,#0|#3000000"),
+    ("quorum_undo", 1, "n|m,#1|#0"),
+    ("quorum_wait", 1, "t1|t9,n,#NOW"),
+];
+
+/// The arguments of a quorum script before the token.
+const QUORUM_PREFIX: [&str; 5] = ["run", "same", "here|there", "|here.1", "NOW"];
 
 pub struct Generator {
     family: &'static str,
@@ -107,15 +121,17 @@ impl Generator {
             1..4 => self.random.random_range(0..4 * SECOND),
             _ => self.random.random_range(1..SECOND / 20),
         };
-        let steps_per_resource = if self.family == "lock" { 60 } else { 8 };
+        let steps_per_resource = if self.family == "claim" { 8 } else { 60 };
         if !self.fills_spent_tokens && self.random.random_ratio(1, steps_per_resource) {
             self.resource = self.random.random_range(0..12);
             self.queue.clear();
         }
         let mut keys = keys(self.family, self.resource);
         let key = keys.swap_remove(self.random.random_range(0..keys.len()));
-        let evicts =
-            !self.fills_spent_tokens && self.random.random_ratio(1, self.steps_per_eviction);
+        // A quorum member must not evict.
+        let evicts = !self.fills_spent_tokens
+            && self.family != "quorum"
+            && self.random.random_ratio(1, self.steps_per_eviction);
         (self.now, if evicts { key } else { String::new() })
     }
 
@@ -124,6 +140,7 @@ impl Generator {
         let table = match self.family {
             "lock" if self.fills_spent_tokens => SPENDING_CALLS,
             "lock" => LOCK_CALLS,
+            "quorum" => QUORUM_CALLS,
             _ => CLAIM_CALLS,
         };
         let weighted: Vec<_> = (table.iter())
@@ -137,13 +154,14 @@ impl Generator {
 
     /// Tracks the holder and the queue, roughly.
     pub fn observe(&mut self, call: &Call, outcome: &str) {
-        let token = &call.arguments[0];
+        let is_quorum = self.family == "quorum";
+        let token = &call.arguments[if is_quorum { QUORUM_PREFIX.len() } else { 0 }];
         if outcome != "queued" {
             self.queue.retain(|waiter| waiter != token);
         } else if !self.queue.contains(token) {
             self.queue.push(token.clone());
         }
-        if matches!(outcome, "acquired" | "claimed") {
+        if matches!(outcome, "acquired" | "claimed" | "accepted") {
             self.holder.clone_from(token);
         }
     }
@@ -151,6 +169,7 @@ impl Generator {
     fn call(&mut self, script: &'static str, choices: &str) -> Call {
         let mut arguments = match script {
             "keep_waiting" => vec![self.choose("here|there"), self.choose("0|1")],
+            _ if self.family == "quorum" => QUORUM_PREFIX.map(|c| self.choose(c)).to_vec(),
             _ => Vec::new(),
         };
         arguments.push(self.token(script));
@@ -159,8 +178,14 @@ impl Generator {
         }
         let is_late = self.random.random_ratio(1, 50);
         let is_ahead = self.random.random_ratio(1, 10);
+        // A reservation lasts until its call's deadline.
+        let timeout = if script == "quorum_reserve" {
+            SECOND / 10
+        } else {
+            0
+        };
         let common = Common {
-            not_after: self.now - i64::from(is_late),
+            not_after: self.now + if is_late { -1 } else { timeout },
             highest_seen: if is_ahead { self.now + SECOND } else { 0 },
             memory: self.memory,
         };
@@ -170,7 +195,7 @@ impl Generator {
     }
 
     fn token(&mut self, script: &str) -> String {
-        let grants = matches!(script, "claim" | "acquire_lock");
+        let grants = matches!(script, "claim" | "acquire_lock" | "quorum_reserve");
         match (self.random.random_range(0..10), self.queue.first()) {
             (0..2, _) => {
                 let age = self.random.random_range(0..5);
@@ -191,6 +216,7 @@ impl Generator {
         let is_usual = self.random.random_ratio(3, 4);
         match choices[if is_usual { 0 } else { any }] {
             "NOW" => self.now.to_string(),
+            "#NOW" => format!("#{}", self.now),
             "LARGE" => "x".repeat(4097),
             choice => choice.to_owned(),
         }

@@ -30,7 +30,7 @@ pub fn assemble_from(family: &str, general: &str, fast: &str) -> String {
     }
 }
 
-/// Packs the arguments of one call of a batch.
+/// Packs the arguments of one call of a batch. `#5` is the integer 5.
 pub fn pack(common: Common, arguments: &[String]) -> Vec<u8> {
     let memory = i64::try_from(common.memory.as_millis()).expect("a test's memory is short");
     let mut packed = Vec::new();
@@ -38,7 +38,11 @@ pub fn pack(common: Common, arguments: &[String]) -> Vec<u8> {
         rmp::encode::write_sint(&mut packed, number).expect("writing to a Vec cannot fail");
     }
     for argument in arguments {
-        rmp::encode::write_str(&mut packed, argument).expect("writing to a Vec cannot fail");
+        match argument.strip_prefix('#').and_then(|n| n.parse().ok()) {
+            Some(number) => rmp::encode::write_sint(&mut packed, number).map(drop),
+            None => rmp::encode::write_str(&mut packed, argument),
+        }
+        .expect("writing to a Vec cannot fail");
     }
     packed
 }
