@@ -75,10 +75,8 @@ end
 local function trim_spent()
   local fields, tokens, entries = call('HGETALL', LOCK), {}, {}
   for i = 1, #fields, 2 do
-    if fields[i] ~= '!grant' and fields[i] ~= '!status' then
-      local entry = tonumber(fields[i + 1])
-      tokens[entry], entries[#entries + 1] = fields[i], entry
-    end
+    local entry = fields[i] ~= '!grant' and fields[i] ~= '!status' and tonumber(fields[i + 1])
+    if entry then tokens[entry], entries[#entries + 1] = fields[i], entry end
   end
   table.sort(entries)
   local counts, oldest = {[true] = 0, [false] = 0}, {}

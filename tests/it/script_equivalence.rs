@@ -230,6 +230,8 @@ async fn a_member_keeps_the_latest_spent_tokens_of_each_kind() {
     let redis = RedisServer::start().await;
     let mut side = Side::open(&redis, 1, assemble).await;
     let () = side.eval(ADVANCE, &[&START.to_string(), ""]).await;
+    let unknown_field = "redis.call('HSET', 'cl:{0}:g', 'grant', 'of another format')";
+    let () = side.eval(unknown_field, &[]).await;
     let mut run = async |script, token: &str, rest: &str| {
         let arguments = format!("run,same,here,,0,{token},{rest}");
         let keys = calls::keys("quorum", 0);
