@@ -139,15 +139,16 @@ impl Quorum {
 
     fn validate(&self, request: &AcquireLock) -> Result<(), Failure> {
         let mut violations = Violations::default();
-        let lease = duration(request.lease.millis()) + duration(request.lock_delay.millis());
-        let hold = duration(request.hold_at_least.millis());
-        for (field, what, duration) in [
-            ("lease", "lease plus lock_delay", lease),
-            ("hold_at_least", "hold_at_least", hold),
-        ] {
-            if duration > self.max_lease {
-                violations.check::<()>(field, Err(self.too_long(what)));
-            }
+        let lease = duration(request.lease.millis());
+        let delay = duration(request.lock_delay.millis());
+        if lease + delay > self.max_lease {
+            // Either may be a default that the caller does not know.
+            let [lease, delay] = [lease, delay].map(humantime::format_duration);
+            let sum = format!("lease ({lease}) plus lock_delay ({delay})");
+            violations.check::<()>("lease", Err(self.too_long(&sum)));
+        }
+        if duration(request.hold_at_least.millis()) > self.max_lease {
+            violations.check::<()>("hold_at_least", Err(self.too_long("hold_at_least")));
         }
         if request.mode == LockMode::Shared {
             let why = "mode must be EXCLUSIVE on a lock quorum, which has no shared locks";

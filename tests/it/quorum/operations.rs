@@ -290,6 +290,9 @@ async fn the_lock_command_runs_a_program() {
     assert_eq!(ran.code, 0, "{ran:?}");
     let next = quorum.locks.acquire(long("report", "a")).await.acquired();
     assert!(next.fencing_token > ran.stdout.trim().parse().unwrap());
+    let ran = shell.run("lock other --lease 10m -- true", &[]).await;
+    let cause = "lease (10m) plus lock_delay (5s) must be at most 10m";
+    assert!(ran.stderr.contains(cause), "{ran:?}");
 }
 
 #[tokio::test]
