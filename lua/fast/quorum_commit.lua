@@ -1,8 +1,8 @@
 -- The fast path of quorum_commit.lua: the request has reserved a lock that is new or was released, and has no waiters.
 
-local offset, not_after, _, memory, own_run_id, own_settings, _, stream, _, token,
+local offset, not_after, _, memory, own_run_id, own_digest, _, stream, _, token,
   nonce, attempt, _, fence, holder, lease, lease_left, held_for, hold_left, delay = ...
-if now > not_after or own_run_id ~= run_id or own_settings ~= settings or stream ~= '' then return end
+if now > not_after or own_run_id ~= run_id or own_digest ~= digest or stream ~= '' then return end
 local key = KEYS[offset + 1]
 local last, status, is_spent = unpack(call('HMGET', key, '!grant', '!status', token))
 if is_spent or not status then return end

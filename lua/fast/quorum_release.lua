@@ -1,7 +1,7 @@
 -- The fast path of quorum_release.lua: the holder releases a lock that has no waiters.
 
-local offset, not_after, _, memory, own_run_id, own_settings, _, _, _, token, new_state = ...
-if now > not_after or own_run_id ~= run_id or own_settings ~= settings or new_state ~= RELEASED then return end
+local offset, not_after, _, memory, own_run_id, own_digest, _, _, _, token, new_state = ...
+if now > not_after or own_run_id ~= run_id or own_digest ~= digest or new_state ~= RELEASED then return end
 local key = KEYS[offset + 1]
 local packed, status = unpack(call('HMGET', key, '!grant', '!status'))
 if not packed then return end

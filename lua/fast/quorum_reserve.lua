@@ -1,7 +1,7 @@
 -- The fast path of quorum_reserve.lua: a new token reserves a free lock that has no waiters.
 
-local offset, not_after, highest_seen, memory, own_run_id, own_settings, _, _, _, token, nonce, attempt = ...
-if now > not_after or own_run_id ~= run_id or own_settings ~= settings then return end
+local offset, not_after, highest_seen, memory, own_run_id, own_digest, _, _, _, token, nonce, attempt = ...
+if now > not_after or own_run_id ~= run_id or own_digest ~= digest then return end
 local key = KEYS[offset + 1]
 local packed, status, is_spent = unpack(call('HMGET', key, '!grant', '!status', token))
 if is_spent then return end

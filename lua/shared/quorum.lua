@@ -2,7 +2,7 @@
 --   KEYS[1] the lock (quorum_record.lua). Two more keys start with its name:
 --     ':o' queue    sorted set: token by its ticket
 --     ':i' waiters  hash: token -> waiter
---   ARGV[4] run_id   ARGV[5] settings, which must both match the marker (quorum_member.lua)
+--   ARGV[4] run_id   ARGV[5] the digest of the settings, which must both match the marker (quorum_member.lua)
 --   ARGV[6] instance   ARGV[7] keep-alive stream, or ''   ARGV[8] the time of its request   ARGV[9] token
 -- Every script returns a vote: a kind, a value, the length of the queue and the latest grant. A kind in upper case is the reason
 -- why the token does not hold the lock.
@@ -26,7 +26,7 @@ local token, grant, packed_grant, reservation, expires_at, spent_count, has_queu
 local begin_call = begin
 local function begin(keys, arguments)
   if not begin_call(keys, arguments) then return false end
-  if run_id ~= ARGV[4] or settings ~= ARGV[5] then
+  if run_id ~= ARGV[4] or digest ~= ARGV[5] then
     error('NOTMEMBER the server has restarted or has other lock quorum settings', 0)
   end
   token, LOCK, QUEUE, WAITERS = ARGV[9], keys[1], keys[1] .. ':o', keys[1] .. ':i'

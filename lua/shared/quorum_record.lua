@@ -11,6 +11,7 @@
 local MARKER = 'cl:q'
 local run_id, settings, voting, mark, max_lease = unpack(call('HMGET', MARKER, 'run_id', 'settings', 'voting', 'mark', 'max_lease'))
 voting, mark, max_lease = tonumber(voting), tonumber(mark), tonumber(max_lease)
+local digest = settings and string.sub(redis.sha1hex(settings), 1, 16)
 
 local GRANT, STATUS = '<dsBc0dddsBc0ddddsdd', '<sBc0ddddd'
 -- The start of GRANT: blocks_until, token, nonce, attempt, ends_at, fence, state.

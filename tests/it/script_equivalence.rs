@@ -7,7 +7,7 @@ use crate::support::redis::RedisServer;
 use crate::support::scripts::{Common, as_text, assemble, assemble_from, pack, read_lua};
 use crate::support::service::Service;
 use bytes::Bytes;
-use calls::{Call, Generator};
+use calls::{Call, DIGEST, Generator};
 use redis::aio::MultiplexedConnection;
 use redis::{Script, Value};
 use std::collections::{BTreeMap, BTreeSet};
@@ -186,10 +186,10 @@ async fn common_calls_never_build_the_general_helpers() {
     let () = side.eval(ADVANCE, &[&START.to_string(), ""]).await;
     let claim = |token| format!("{token},n,print,op,h,1000,900000,1,900000,origin,");
     let acquire = |token| format!("{token},n,h,1000,EXCLUSIVE,0,0,0,join,here,0,0");
-    let member = |token, rest| format!("run,same,here,,0,{token},{rest}");
+    let member = |token, rest| format!("run,{DIGEST},here,,0,{token},{rest}");
     let commit = |token, fence| {
         let rest = format!("n,#1,#0,#{fence},h,#1000,#1000,#0,#0,#0,#0");
-        format!("run,same,here,,0,{token},{rest}")
+        format!("run,{DIGEST},here,,0,{token},{rest}")
     };
     for (script, arguments, outcome) in [
         ("quorum_reserve", member("a", "n,#1,no,#1,#0"), "accepted"),
@@ -233,7 +233,7 @@ async fn a_member_keeps_the_latest_spent_tokens_of_each_kind() {
     let unknown_field = "redis.call('HSET', 'cl:{0}:g', 'grant', 'of another format')";
     let () = side.eval(unknown_field, &[]).await;
     let mut run = async |script, token: &str, rest: &str| {
-        let arguments = format!("run,same,here,,0,{token},{rest}");
+        let arguments = format!("run,{DIGEST},here,,0,{token},{rest}");
         let keys = calls::keys("quorum", 0);
         let call = Call::new(script, keys, Common::default(), &arguments);
         side.run("quorum", &[call]).await.remove(0).remove(1)

@@ -9,6 +9,7 @@ use crate::store::retry::until;
 use crate::store::{
     BadUrl, ConnectOptions, Store, StoreSettings, keys, memory, scripts, unavailable,
 };
+use redis::Script;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
@@ -22,7 +23,9 @@ pub(super) struct Member {
     pub(super) name: String,
     /// What all instances must agree on. It includes the member's own name, so that one server
     /// cannot vote under two.
-    pub(super) settings: String,
+    settings: String,
+    /// The start of the SHA-1 of `settings`. Lock calls send this, because addresses can be long.
+    pub(super) settings_digest: String,
     max_lease: Duration,
     pub(super) state: Mutex<MemberState>,
 }
@@ -100,12 +103,14 @@ impl Member {
                 unexported,
                 metrics,
             )?;
+            let settings = format!(
+                "{name} of {all}, max lease {} ms, format {FORMAT}",
+                max_lease.as_millis()
+            );
             Ok(Self {
                 store,
-                settings: format!(
-                    "{name} of {all}, max lease {} ms, format {FORMAT}",
-                    max_lease.as_millis()
-                ),
+                settings_digest: Script::new(&settings).get_hash()[..16].to_owned(),
+                settings,
                 name,
                 max_lease,
                 state: Mutex::new(MemberState::Unused),

@@ -125,7 +125,7 @@ impl Quorum {
             let reply = store.run_on_server(call.script, keys, deadline, |packed, server| {
                 packed
                     .arg(server.run_id().unwrap_or_default())
-                    .arg(&member.settings)
+                    .arg(&member.settings_digest)
                     .arg(store.instance_id.as_str())
                     .arg(store.owner_stamped_by(&quorum.main, call.stream, &server.clock))
                     .extend(&call.arguments);

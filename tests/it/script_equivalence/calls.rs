@@ -79,8 +79,11 @@ const QUORUM_CALLS: Table = &[
     ("quorum_wait", 1, "t1|t9,n,#NOW"),
 ];
 
+/// The digest of the quorum settings "same".
+pub const DIGEST: &str = "ff3390557335ba88";
+
 /// The arguments of a quorum script before the token.
-const QUORUM_PREFIX: [&str; 5] = ["run", "same", "here|there", "|here.1", "NOW"];
+const QUORUM_PREFIX: [&str; 5] = ["run", DIGEST, "here|there", "|here.1", "NOW"];
 
 pub struct Generator {
     family: &'static str,
