@@ -49,14 +49,28 @@ fn main() -> Result<(), Box<dyn Error>> {
         .build_transport(false)
         .out_dir(client)
         .compile_fds(descriptors.clone())?;
-    tonic_prost_build::configure()
-        .bytes(".")
-        .build_transport(false)
-        .codec_path("crate::rpc::codec::SmallBufferCodec")
+    prost_build::Config::new()
+        .bytes(["."])
+        .service_generator(Box::new(Services))
         .compile_fds(descriptors)?;
     compile_health(&out)?;
     fs::write(out.join("migrations.rs"), list_migrations()?)?;
     Ok(())
+}
+
+/// Generates the server's services. AdminService has default methods, so that adding an RPC does
+/// not break other implementations of its public trait. They would change the type of a stream.
+struct Services;
+
+impl prost_build::ServiceGenerator for Services {
+    fn generate(&mut self, service: prost_build::Service, code: &mut String) {
+        tonic_prost_build::configure()
+            .build_transport(false)
+            .codec_path("crate::rpc::codec::SmallBufferCodec")
+            .generate_default_stubs(service.name == "AdminService")
+            .service_generator()
+            .generate(service, code);
+    }
 }
 
 /// The standard health service. It is not in `proto/`, from which the clients are generated.

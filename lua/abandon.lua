@@ -35,6 +35,7 @@ if state == COMPLETED then return {now, 'lost', 'COMPLETED'} end
 if state == GIVEN_UP then return {now, 'abandoned'} end
 
 heard(r)
+note_late_call(r)
 tell_of_end(r)
 r[ENDED_AT], r[ABANDON_REASON] = now, ARGV[7]
 if effect == 'UNKNOWN' then

@@ -109,6 +109,8 @@ if state == IN_FLIGHT or state == GIVEN_UP then
     answer = {now, 'in_flight', r[LEASE_END], r[ATTEMPT], r[CLAIMED_AT], r[HOLDER]}
   elseif r[POLICY] == MARK_UNCERTAIN then
     answer = {now, 'uncertain', r[LEASE_END], r[ATTEMPT], r[CHECKPOINT], r[HOLDER]}
+    -- An older server may have granted it.
+    update_index(r)
   end
   if answer then
     if changed then

@@ -24,5 +24,6 @@ for _, entry in ipairs(r[SPENT]) do
 end
 if restored[STATE] == NONE then restored[LEASE_END] = now else restored[CHECKPOINT] = r[CHECKPOINT] end
 tell_of_end(restored)
+update_index(r, true)
 save(restored)
 return {now, 'undone'}

@@ -2,6 +2,7 @@
 //! cancelled requests.
 
 mod admin;
+mod backlog;
 mod claim_waits;
 mod claims;
 mod cleanup;
@@ -121,6 +122,7 @@ impl Coordinator {
         };
         let mut background = locks.listen(wake.clone());
         background.extend([heartbeat, polling, store.listen(wake), importing]);
+        background.extend(backlog::monitor(&tiers, &metrics));
         Self {
             queue,
             streams,

@@ -27,8 +27,10 @@ pub mod receipt;
 pub mod record;
 pub(crate) mod redis_endpoint;
 pub mod response;
+pub(crate) mod text;
 pub mod tls;
 pub mod token;
+pub(crate) mod uncertain;
 
 #[deprecated(note = "renamed to `clock_skew`")]
 #[doc(hidden)]

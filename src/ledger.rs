@@ -21,6 +21,7 @@ mod row;
 mod statement;
 mod sweep;
 mod tls;
+mod uncertain;
 
 use crate::domain::clock::Clock;
 use crate::domain::duration::Millis;

@@ -10,6 +10,7 @@ mod gateway;
 mod outcomes;
 mod quorum;
 mod replication;
+mod uncertain;
 
 pub use calls::{CallMetrics, Code, MethodMetrics, MethodName};
 pub(crate) use capacity::MemorySample;
@@ -34,6 +35,7 @@ use quorum::QuorumMetrics;
 use replication::ReplicationMetrics;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
+use uncertain::UncertainMetrics;
 
 /// The labels of one series.
 type Labels = Vec<(&'static str, String)>;
@@ -65,6 +67,7 @@ struct Inner {
     handled: Counters,
     handling: Histograms,
     outcomes: Outcomes,
+    uncertain: UncertainMetrics,
     lock_wait: Histogram,
     lock_held: Histogram,
     lost: [Counter; LossReason::ALL.len()],
@@ -115,6 +118,7 @@ impl Metrics {
             handling.clone(),
         );
         let outcomes = Outcomes::register(&mut registry, tenants);
+        let uncertain = UncertainMetrics::register(&mut registry);
         let lock_wait = lock_histogram();
         registry.register_with_unit(
             "claimlock_lock_wait",
@@ -242,6 +246,7 @@ impl Metrics {
             handled,
             handling,
             outcomes,
+            uncertain,
             lock_wait,
             lock_held,
             lost,
@@ -317,6 +322,10 @@ impl Metrics {
             AcquireOutcome::Lost(reason) => self.lost(*reason),
             AcquireOutcome::Acquired(_) | AcquireOutcome::Held(_) => {}
         }
+    }
+
+    pub(crate) fn uncertain(&self) -> &UncertainMetrics {
+        &self.0.uncertain
     }
 
     /// Counts a lost lease reported to a client.

@@ -26,6 +26,7 @@ mod retry;
 mod scan;
 mod scripts;
 mod topology;
+mod uncertain;
 mod wakeups;
 mod warnings;
 

@@ -24,4 +24,5 @@ if has_response == '1' then
   end
 end
 call('SET', key, cmsgpack.pack(r), 'PXAT', text(math.ceil(keep_until / 1000)))
+if r[POLICY] == MARK_UNCERTAIN then redis.pcall('ZREM', #ARGV == 1 and KEYS[3] or 'cl:u', key .. text(r[FENCE])) end
 return {now, 'completed', expires_at}

@@ -49,6 +49,23 @@ local function load_to_decide()
   return r, state
 end
 
+-- Whether the grant is uncertain, or will be if its holder stops.
+local function is_open(r)
+  return r[POLICY] == MARK_UNCERTAIN and r[VERSION] == 0 and (r[STATE] == IN_FLIGHT or r[STATE] == GIVEN_UP)
+end
+
+-- Adds an open grant to the index, or removes one that has ended. No transition may fail because of the index.
+local function update_index(r, has_ended)
+  if r[POLICY] ~= MARK_UNCERTAIN or r[VERSION] > 0 then return end
+  local index, entry = KEYS[3] or 'cl:u', KEYS[1] .. text(r[FENCE])
+  if has_ended or not is_open(r) then
+    redis.pcall('ZREM', index, entry)
+  elseif now < r[EXPIRES_AT] then
+    redis.pcall('ZADD', index, text(r[EXPIRES_AT]), entry)
+    redis.pcall('PEXPIREAT', index, text(math.ceil(r[EXPIRES_AT] / 1000) + INDEX_MARGIN_MS), 'NX')
+  end
+end
+
 local function save(r)
   local latest = keep_until(r)
   if r[RESPONSE_KIND] == INLINE and (r[RESPONSE_UNTIL] < latest or #r[RESPONSE] > LARGEST_INLINE) then
@@ -57,6 +74,7 @@ local function save(r)
     r[RESPONSE_KIND], r[RESPONSE] = APART, ''
   end
   redis.call('SET', KEYS[1], cmsgpack.pack(r), 'PXAT', text(math.ceil(latest / 1000)))
+  update_index(r)
 end
 
 -- Why a token can hold the key no more, and what it completed; nil for one that may. The last holder of a
@@ -136,7 +154,13 @@ local function heard(r)
   r[NONCE], r[BEFORE] = '', ''
 end
 
+-- An operator may have inspected the grant since its lease ended, and the fencing token does not reveal this call.
+local function note_late_call(r)
+  if r[LEASE_END] > 0 and now >= r[LEASE_END] then r[LEDGER], r[LATE_CALL] = r[LEDGER] or 0, 1 end
+end
+
 local function extend(r, lease, max_retention)
+  note_late_call(r)
   r[LEASE_END] = math.max(r[LEASE_END], now + lease)
   r[RENEWED_AT] = now
   r[EXPIRES_AT] = expiry(r, max_retention)
@@ -204,4 +228,10 @@ local function describe(r, state)
     -- What it was sealed with takes room, too, which its first byte says.
     string.byte(r[CHECKPOINT]) or 0,
   }
+end
+
+-- Identifies what an operator inspected. `name` is the state as `describe` reports it.
+local function etag(r, name)
+  local fields = {KEYS[1], name, r[FENCE], r[LEASE_END], r[RENEWED_AT], r[ENDED_AT], r[RESPONSE_UNTIL], r[DIGEST], r[CHECKPOINT]}
+  return string.sub(redis.sha1hex(cmsgpack.pack(fields)), 1, 16)
 end

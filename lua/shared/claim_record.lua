@@ -1,6 +1,7 @@
 -- The stored format of an idempotency key.
 --   KEYS[1] record    a MessagePack array
 --   KEYS[2] response  the stored response, if it is large or expires before the record
+--   KEYS[3] index     of open claims (read_index.lua); only if every slot has its own, otherwise it is 'cl:u'
 -- Unused fields are 0 or '', so that the array has no holes. Times and durations are in microseconds. Append new fields.
 
 local STATE, TOKEN, FENCE, ATTEMPT, POLICY = 1, 2, 3, 4, 5
@@ -19,6 +20,7 @@ local VERSION, EPOCH = 35, 36        -- of the cached ledger row; 0 without a le
 local AHEAD = 37                     -- how far the ledger's clock is ahead; clients receive the ledger's time
 local SAID_AT = 38                   -- when the ledger row was read
 local LEDGER = 39                    -- the ledger's ID; 0 or absent if it is not known
+local LATE_CALL = 40                 -- 1 if the holder renewed or abandoned after its lease had ended; otherwise absent
 
 -- NONE only remembers tokens. GIVEN_UP was abandoned with effect UNKNOWN, ABANDONED with effect NONE.
 local NONE, IN_FLIGHT, COMPLETED, GIVEN_UP, ABANDONED = 0, 1, 2, 3, 4
@@ -27,6 +29,8 @@ local MARK_UNCERTAIN = 2
 local NO_RESPONSE, INLINE, APART = 0, 1, 2
 -- A larger response has its own key, so that reading the record stays cheap.
 local LARGEST_INLINE = 4096
+-- The index outlives its claims by 30 days, so that their expiry is reported even if no server was running at the time.
+local INDEX_MARGIN_MS = 2592000000
 
 local function blank()
   return {

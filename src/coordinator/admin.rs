@@ -10,6 +10,7 @@ use crate::domain::failure::Failure;
 use crate::domain::lock::{ForceReleaseLock, ForceReleased, ListLocks, LockInfo};
 use crate::domain::name::{ClaimId, LockId};
 use crate::domain::page::Page;
+use crate::domain::uncertain::{Action, Change, Condition, Inspected};
 use crate::store::LockStore;
 use crate::trace;
 use std::time::Instant;
@@ -37,11 +38,59 @@ impl Coordinator {
         self.tiers.list_claims(&list, limit).await
     }
 
+    /// Returns the claim with its etag. Its checkpoint is returned only to a named `reader`.
+    pub(crate) async fn inspect_claim(
+        &self,
+        id: ClaimId,
+        reader: Option<Operator>,
+        limit: Instant,
+    ) -> Result<Option<Inspected>, Failure> {
+        let claim = self
+            .tiers
+            .inspect_claim(&id, reader.is_some(), limit)
+            .await?;
+        if let Some((reader, claim)) = reader.zip(claim.as_ref())
+            && !claim.checkpoint.is_empty()
+        {
+            tracing::info!(
+                target: audit::TARGET,
+                who = reader.0,
+                what = "read_checkpoint",
+                tenant = id.tenant.as_str(),
+                scope = id.scope.as_str(),
+                key = id.key.as_str(),
+                fencing_token = claim.info.fencing_token,
+                trace_id = trace::current_id(),
+                "an operator read a checkpoint"
+            );
+        }
+        Ok(claim)
+    }
+
+    /// Returns a page of uncertain claims. With `scan`, the index is not used.
+    pub(crate) async fn list_uncertain_claims(
+        &self,
+        list: ListClaims,
+        scan: bool,
+        limit: Instant,
+    ) -> Result<Page<Inspected>, Failure> {
+        self.tiers.list_uncertain(&list, scan, limit).await
+    }
+
     /// Applies an operator's resolution to a claim.
     pub async fn resolve_claim(
         &self,
         operator: Operator,
         request: ResolveClaim,
+        limit: Instant,
+    ) -> Result<Resolved, Failure> {
+        self.change_claim(operator, request.into(), limit).await
+    }
+
+    pub(crate) async fn change_claim(
+        &self,
+        operator: Operator,
+        request: Change,
         limit: Instant,
     ) -> Result<Resolved, Failure> {
         let (tiers, cleanups) = (self.tiers.clone(), self.cleanups.clone());
@@ -79,7 +128,7 @@ async fn resolve_claim(
     tiers: Tiers,
     cleanups: Cleanups,
     operator: Operator,
-    request: ResolveClaim,
+    request: Change,
     limit: Instant,
 ) -> Result<Resolved, Failure> {
     let result = tiers.resolve_claim(&request, limit).await;
@@ -90,6 +139,9 @@ async fn resolve_claim(
         resolved
     });
     let (done, message) = match &result {
+        Ok(Resolved { resolved: true, .. }) if matches!(request.action, Action::Extend(_)) => {
+            ("yes", "an operator extended an uncertain claim")
+        }
         Ok(Resolved { resolved: true, .. }) => ("yes", "an operator settled a claim"),
         Ok(_) => (
             "no",
@@ -101,15 +153,27 @@ async fn resolve_claim(
         ),
     };
     let outcome = result.as_ref().ok();
+    let (fencing_token, etag) = match &request.condition {
+        Condition::FencingToken(token) => (Some(*token), None),
+        Condition::Etag(etag) => {
+            let before = outcome.and_then(|resolved| resolved.before.as_ref());
+            (before.map(|claim| claim.fencing_token), Some(etag))
+        }
+    };
+    let extension = request
+        .retention()
+        .filter(|_| matches!(request.action, Action::Extend(_)));
     tracing::info!(
         target: audit::TARGET,
         who = operator.0,
         what = "resolve_claim",
-        resolution = request.resolution.name(),
+        resolution = request.name(),
+        extend_seconds = extension.map(|retention| retention.millis().get() / 1000),
         tenant = request.id.tenant.as_str(),
         scope = request.id.scope.as_str(),
         key = request.id.key.as_str(),
-        fencing_token = request.fencing_token,
+        fencing_token,
+        etag,
         why = request.reason.as_str(),
         done,
         before = outcome.map(|resolved| audit::claim(resolved.before.as_ref())),

@@ -8,11 +8,12 @@
 
 mod import;
 mod leases;
+mod uncertain;
 
 use crate::domain::admission::Admission;
 use crate::domain::claim::{
     Abandon, AbandonOutcome, Claim, ClaimInfo, ClaimOutcome, ClaimState, Complete, CompleteOutcome,
-    ListClaims, RenewClaim, Resolution, ResolveClaim, Resolved,
+    ListClaims, RenewClaim, Resolution, Resolved,
 };
 use crate::domain::encryption::Encryptor;
 use crate::domain::failure::{Failure, Tier};
@@ -21,6 +22,7 @@ use crate::domain::name::ClaimId;
 use crate::domain::page::Page;
 use crate::domain::record::Record;
 use crate::domain::token::{ClaimToken, Nonce};
+use crate::domain::uncertain::{Action, Change};
 use crate::faults;
 use crate::ledger::{self, Ledger};
 use crate::store::{CacheLookup, CacheSubscribers, LockStore, Store, StreamRequest};
@@ -392,19 +394,19 @@ impl Tiers {
     /// mirror later.
     pub(super) async fn resolve_claim(
         &self,
-        request: &ResolveClaim,
+        request: &Change,
         limit: Instant,
     ) -> Result<(Resolved, Option<Record>), Failure> {
         let Some(ledger) = &self.ledger else {
-            return Ok((self.store.resolve_claim(request, limit).await?, None));
+            return Ok((self.store.change_claim(request, limit).await?, None));
         };
         self.ensure_imported(ledger, &request.id, limit).await?;
-        let (resolved, record) = ledger.resolve_claim(request, limit).await?;
+        let (resolved, record) = ledger.change_claim(request, limit).await?;
         let is_mirrored = self
             .mirror(&request.id, &record, CacheSubscribers::default())
             .await;
         let was_completed = |claim: &ClaimInfo| claim.state == ClaimState::Completed;
-        let removes_data = !matches!(request.resolution, Resolution::Complete(_))
+        let removes_data = matches!(request.action, Action::Resolve(Resolution::Forget))
             || resolved.before.as_ref().is_some_and(was_completed);
         if resolved.resolved && removes_data && !is_mirrored {
             // Give all instances time to see the new epoch and distrust the stale entry.

@@ -2,6 +2,7 @@
 
 use super::claim::{ClaimInfo, ClaimState};
 use super::lock::{HolderInfo, LockMode};
+use super::text::needs_escape;
 use std::time::Duration;
 
 /// The audit log target. No setting disables it, so that admin actions are always attributable.
@@ -75,7 +76,7 @@ fn quoted(value: &str) -> String {
     for char in value.chars() {
         match char {
             '\'' | '\\' => text.extend(['\\', char]),
-            _ if char.is_control() => text.extend(char.escape_default()),
+            _ if needs_escape(char) => text.extend(char.escape_default()),
             _ => text.push(char),
         }
     }

@@ -7,13 +7,14 @@ use super::replication::select;
 use super::row::{Reply, ResponseColumns, finite, internal_error, left, state_name, to_text};
 use super::statement::{Parameter, Statement, StatementKind};
 use crate::domain::claim::{
-    ClaimInfo, ClaimState, LeaseOverPolicy, ListClaims, Resolution, ResolveClaim, Resolved,
+    ClaimInfo, ClaimState, LeaseOverPolicy, ListClaims, ResolveClaim, Resolved,
 };
 use crate::domain::encryption;
 use crate::domain::failure::{Failure, InvalidValue};
 use crate::domain::name::{ClaimId, IdempotencyKey, Scope, Tenant};
 use crate::domain::page::{Page, Position};
 use crate::domain::record::{Record, RecordState};
+use crate::domain::uncertain::{Change, Condition};
 use crate::trace::Origin;
 use std::borrow::Cow;
 use std::time::Instant;
@@ -28,6 +29,13 @@ const RESOLVE: Statement = Statement {
     // A retry would find the claim resolved and report that nothing changed.
     idempotent: false,
     batchable: false,
+};
+const RESOLVE_INSPECTED: Statement = Statement {
+    text: select!(
+        "*",
+        "claimlock.resolve_inspected($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17)"
+    ),
+    ..RESOLVE
 };
 const ADOPT: Statement = Statement {
     kind: StatementKind::Adopt,
@@ -126,20 +134,27 @@ impl Ledger {
         request: &ResolveClaim,
         deadline: Instant,
     ) -> Result<(Resolved, Record), Failure> {
+        self.change_claim(&request.clone().into(), deadline).await
+    }
+
+    pub(crate) async fn change_claim(
+        &self,
+        request: &Change,
+        deadline: Instant,
+    ) -> Result<(Resolved, Record), Failure> {
         let (id, encryptor) = (&request.id, self.encryptor());
-        let completed_with = match &request.resolution {
-            Resolution::Complete(response) => Some(response),
-            Resolution::Forget | Resolution::EraseResponse => None,
-        };
+        let completed_with = request.response();
         let response = ResponseColumns::of(encryptor, id, completed_with)?;
         let digests = encryptor.digests(id, completed_with);
         let body: &[u8] = &response.body;
-        let response_retention = request
-            .response_retention
-            .map(|retention| millis(retention.millis()));
+        let retention = request.retention().map(|kept| millis(kept.millis()));
+        let (statement, condition): (_, Parameter<'_>) = match &request.condition {
+            Condition::FencingToken(token) => (RESOLVE, (token, Type::INT8)),
+            Condition::Etag(etag) => (RESOLVE_INSPECTED, (etag, Type::TEXT)),
+        };
         let parameters: [Parameter<'_>; 11] = [
-            (&request.fencing_token, Type::INT8),
-            (&request.resolution.name(), Type::TEXT),
+            condition,
+            (&request.name(), Type::TEXT),
             (&digests, Type::BYTEA_ARRAY),
             (&response.has_response, Type::BOOL),
             (&response.status, Type::INT4),
@@ -148,10 +163,10 @@ impl Ledger {
             (&body, Type::BYTEA),
             (&response.body_bytes, Type::INT8),
             (&response.is_encrypted, Type::BOOL),
-            (&response_retention, Type::INT8),
+            (&retention, Type::INT8),
         ];
         let rows = self
-            .call_rows_serialized(RESOLVE, id, &parameters, deadline)
+            .call_rows_serialized(statement, id, &parameters, deadline)
             .await?;
         let mut rows = rows.into_iter();
         let mut now = rows
@@ -271,7 +286,7 @@ impl Ledger {
     }
 
     /// Builds the admin view of a claim, or `None` if the key is unknown.
-    fn info(&self, id: &ClaimId, reply: &Reply) -> Option<ClaimInfo> {
+    pub(super) fn info(&self, id: &ClaimId, reply: &Reply) -> Option<ClaimInfo> {
         let record = &reply.record;
         let is_live = record.lease_left > 0;
         let state = match reply.state() {
@@ -341,7 +356,7 @@ fn after(start: &Position) -> Result<[&str; 3], Failure> {
     }
 }
 
-fn id(tenant: String, scope: String, key: String) -> Result<ClaimId, Failure> {
+pub(super) fn id(tenant: String, scope: String, key: String) -> Result<ClaimId, Failure> {
     let not_ours = |invalid: InvalidValue| {
         internal_error(format!("invalid claim ID in the ledger: {}", invalid.why))
     };

@@ -214,6 +214,20 @@ impl Ledger {
         }
     }
 
+    /// Runs a statement whose result need not be replicated, retrying until the deadline.
+    pub(super) async fn query(
+        &self,
+        statement: Statement,
+        parameters: &[Parameter<'_>],
+        deadline: Instant,
+    ) -> Result<Vec<Row>, Failure> {
+        let checkout = self.0.pool.get(deadline).await.map_err(unavailable)?;
+        let query = self.query_with_retry(checkout, &self.0.pool, statement, parameters, deadline);
+        let (rows, checkout) = query.await.map_err(into_failure)?;
+        self.release_connection(checkout);
+        Ok(rows)
+    }
+
     /// Runs a statement on the background pool, retrying until the deadline.
     pub(in crate::ledger) async fn query_background(
         &self,

@@ -15,6 +15,7 @@ use super::keys::{self, Keys};
 use super::liveness::Liveness;
 use super::replication::{Acks, not_replicated};
 use super::scripts::{Lua, NAMES, Retry};
+use super::topology::slots::slot_of;
 use crate::store::connector::MultiplexedConnection;
 use redis::{Cmd, Pipeline, RedisError, RedisResult, Value};
 use std::collections::VecDeque;
@@ -183,7 +184,7 @@ impl Batcher {
         }
         let mut pipeline = Pipeline::new();
         for calls in &commands {
-            pipeline.add_command(evalsha(calls, self.is_cluster));
+            pipeline.add_command(self.evalsha(calls));
         }
         if let Some(acks) = self.acks {
             acks.append(&mut pipeline, batch[0].call.keys.tag());
@@ -249,32 +250,36 @@ impl Batcher {
             }));
         }
     }
-}
 
-/// One command that runs `calls`, which all have the same script. On a cluster there is one call.
-fn evalsha(calls: &[PendingCall], is_cluster: bool) -> Cmd {
-    let first = &calls[0].call;
-    // In a migrating slot, Redis starts a script if all its keys exist, but aborts it halfway if it
-    // deletes one and uses it again. A missing key prevents the start.
-    let missing_key = is_cluster.then(|| keys::unused(first.keys.tag()));
-    let keys = calls.len() * first.keys.count() + usize::from(is_cluster);
-    let bytes = calls
-        .iter()
-        .map(|next| next.bytes() + next.call.keys.bytes());
-    let mut command = Cmd::with_capacity(
-        HEADER_ARGUMENTS + keys + calls.len(),
-        HEADER_BYTES + bytes.sum::<usize>(),
-    );
-    let hash = first.script.script.get_hash();
-    command.arg("EVALSHA").arg(hash).arg(keys);
-    for pending in calls {
-        command.arg(&pending.call.keys);
+    /// One command that runs `calls`, which all have the same script. On a cluster there is one.
+    fn evalsha(&self, calls: &[PendingCall]) -> Cmd {
+        let first = &calls[0].call;
+        let index_key = (self.calls_per_command == 1 && first.script.updates_index())
+            .then(|| keys::slot_index(slot_of(first.keys.tag())));
+        // In a migrating slot, Redis starts a script if all its keys exist, but aborts it halfway if
+        // it deletes one and uses it again. A missing key prevents the start.
+        let missing_key = self.is_cluster.then(|| keys::unused(first.keys.tag()));
+        let keys = calls.len() * first.keys.count()
+            + usize::from(index_key.is_some())
+            + usize::from(self.is_cluster);
+        let bytes = calls
+            .iter()
+            .map(|next| next.bytes() + next.call.keys.bytes());
+        let mut command = Cmd::with_capacity(
+            HEADER_ARGUMENTS + keys + calls.len(),
+            HEADER_BYTES + bytes.sum::<usize>(),
+        );
+        let hash = first.script.script.get_hash();
+        command.arg("EVALSHA").arg(hash).arg(keys);
+        for pending in calls {
+            command.arg(&pending.call.keys);
+        }
+        command.arg(index_key).arg(missing_key);
+        for pending in calls {
+            command.arg(pending.call.arguments.packed());
+        }
+        command
     }
-    command.arg(missing_key);
-    for pending in calls {
-        command.arg(pending.call.arguments.packed());
-    }
-    command
 }
 
 impl Queue {

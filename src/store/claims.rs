@@ -6,8 +6,8 @@ use super::reply::{Fields, Reply, internal_error};
 use super::{Store, keys, scripts};
 use crate::domain::claim::{
     Abandon, AbandonEffect, AbandonOutcome, Claim, ClaimInfo, ClaimOutcome, ClaimState, Claimed,
-    Complete, CompleteOutcome, InFlight, LeaseOverPolicy, RenewClaim, Replay, Resolution,
-    ResolveClaim, Resolved, Uncertain,
+    Complete, CompleteOutcome, InFlight, LeaseOverPolicy, RenewClaim, Replay, ResolveClaim,
+    Resolved, Uncertain,
 };
 use crate::domain::duration::{Millis, Retention, Timestamp};
 use crate::domain::encryption::{self, Encryptor, Part};
@@ -18,6 +18,7 @@ use crate::domain::name::ClaimId;
 use crate::domain::receipt::Receipt;
 use crate::domain::response::StoredResponse;
 use crate::domain::token::{ClaimToken, Nonce};
+use crate::domain::uncertain::{Change, Condition, Inspected};
 use crate::trace::{self, Origin};
 use std::time::{Duration, Instant};
 
@@ -339,30 +340,70 @@ impl Store {
         }
     }
 
+    pub(crate) async fn inspect_claim(
+        &self,
+        id: &ClaimId,
+        with_checkpoint: bool,
+        deadline: Instant,
+    ) -> Result<Option<Inspected>, Failure> {
+        let mut reply = self
+            .run(
+                &scripts::INSPECT_CLAIM,
+                &keys::claim(id),
+                deadline,
+                |call| {
+                    call.arg(u8::from(with_checkpoint));
+                },
+            )
+            .await?;
+        let Some(info) = claim_info(id, &mut reply)? else {
+            return Ok(None);
+        };
+        let etag = reply.fields().text()?;
+        let lease_end = reply.fields().integer()?;
+        Ok(Some(Inspected {
+            info,
+            etag,
+            lease_end: Timestamp(lease_end),
+            lease_ended_ago: reply.since(lease_end),
+            has_token: reply.fields().flag()?,
+            is_late: reply.fields().flag()?,
+            checkpoint: self.checkpoint(id, reply.fields())?,
+        }))
+    }
+
     /// Applies an operator's resolution to a claim.
     pub async fn resolve_claim(
         &self,
         request: &ResolveClaim,
         deadline: Instant,
     ) -> Result<Resolved, Failure> {
-        let response = match &request.resolution {
-            Resolution::Complete(response) => Some(response),
-            Resolution::Forget | Resolution::EraseResponse => None,
+        self.change_claim(&request.clone().into(), deadline).await
+    }
+
+    pub(crate) async fn change_claim(
+        &self,
+        request: &Change,
+        deadline: Instant,
+    ) -> Result<Resolved, Failure> {
+        let digests = self.encryptor.digests(&request.id, request.response());
+        let response = self.envelope(&request.id, request.response())?;
+        let (fencing_token, etag) = match &request.condition {
+            Condition::FencingToken(token) => (token.to_string(), ""),
+            Condition::Etag(etag) => (String::new(), etag.as_str()),
         };
-        let digests = self.encryptor.digests(&request.id, response);
-        let response = self.envelope(&request.id, response)?;
         let mut reply = self
             .run(
                 &scripts::RESOLVE_CLAIM,
                 &keys::claim(&request.id),
                 deadline,
                 |call| {
-                    call.arg(request.fencing_token)
-                        .arg(request.resolution.name())
+                    call.arg(&fencing_token)
+                        .arg(request.name())
                         .arg(digests[0].as_slice());
                     response.add_to(call);
-                    let kept = request.response_retention.map(Retention::millis);
-                    call.arg(optional(kept));
+                    call.arg(optional(request.retention().map(Retention::millis)))
+                        .arg(etag);
                 },
             )
             .await?;

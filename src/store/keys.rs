@@ -7,6 +7,8 @@
 //! ```text
 //! cl:c:{tenant/scope/key}      claim record
 //! cl:c:{tenant/scope/key}:r    response, if it is large or expires before the record
+//! cl:u, cl:u{number}           index of open claims: one in all, or one per slot
+//! the first index + :s, :t     progress of the scan that completes the index, and its turn
 //! cl:l:{tenant/resource}:h     lock holders
 //! cl:l:{tenant/resource}:e     end time of each hold
 //! cl:l:{tenant/resource}:m     holder limits
@@ -24,6 +26,7 @@
 //! cl:w:instance                wake-up channel
 //! ```
 
+use super::topology::slots;
 use super::wakeups::InstanceId;
 use crate::domain::name::{ClaimId, IdempotencyKey, LockId, Prefix, Resource, Scope, Tenant};
 use percent_encoding::{
@@ -141,6 +144,22 @@ pub(super) fn quorum_lock(id: &LockId) -> Keys {
     Keys {
         suffixes: &[":g"],
         ..lock(id)
+    }
+}
+
+/// The index of open claims, if there is only one. The claim scripts also know this name.
+pub(super) fn index() -> Keys {
+    Keys {
+        tag: "cl:u".to_owned(),
+        suffixes: &[""],
+    }
+}
+
+/// The index of the open claims in one cluster slot.
+pub(super) fn slot_index(slot: u16) -> Keys {
+    Keys {
+        tag: format!("cl:u{{{}}}", slots::tag_for(slot)),
+        suffixes: &[""],
     }
 }
 

@@ -35,12 +35,24 @@ impl Lua {
         }
     }
 
-    /// Whether the reply waits for replica acknowledgements. The ledger's cache does not need them,
-    /// and `watch_claim` only decides when a waiter retries.
+    /// Whether the reply waits for replica acknowledgements. The ledger's cache and the index of open
+    /// claims do not need them, and `watch_claim` only decides when a waiter retries.
     pub(super) fn needs_acks(&self) -> bool {
-        use ScriptId::{EXPORT_CLAIM, MIRROR_CLAIM, PEEK_CLAIM, WATCH_CLAIM};
-        let exempt = [PEEK_CLAIM, MIRROR_CLAIM, EXPORT_CLAIM, WATCH_CLAIM];
+        use ScriptId::*;
+        let exempt = [
+            PEEK_CLAIM,
+            MIRROR_CLAIM,
+            EXPORT_CLAIM,
+            WATCH_CLAIM,
+            INDEX_CLAIM,
+            READ_INDEX,
+        ];
         exempt.iter().all(|id| *id as usize != self.index)
+    }
+
+    /// Whether the script can update the index of open claims.
+    pub(super) fn updates_index(&self) -> bool {
+        self.index <= ScriptId::INDEX_CLAIM as usize
     }
 
     /// Whether the script can create a grant.
@@ -76,6 +88,7 @@ macro_rules! scripts {
     };
 }
 
+// The order matters to `Lua::updates_index`.
 scripts! {
     CLAIM: CLAIMS / "claim" + fast, Safe;
     WATCH_CLAIM: CLAIMS / "watch_claim", Safe;
@@ -88,6 +101,9 @@ scripts! {
     UNDO_CLAIM: CLAIMS / "undo_claim", Safe;
     GET_CLAIM: CLAIMS / "get_claim", Safe;
     RESOLVE_CLAIM: CLAIMS / "resolve_claim", Unsafe;
+    INSPECT_CLAIM: CLAIMS / "inspect_claim", Safe;
+    INDEX_CLAIM: CLAIMS / "index_claim" + fast, Safe;
+    READ_INDEX: CLAIMS / "read_index", Safe;
     PEEK_CLAIM: CLAIMS / "peek_claim", Safe;
     MIRROR_CLAIM: CLAIMS / "mirror_claim", Safe;
     EXPORT_CLAIM: CLAIMS / "export_claim", Safe;

@@ -41,7 +41,7 @@ pub(super) struct Layout {
 }
 
 impl Layout {
-    fn owner(&self, slot: u16) -> Option<&Arc<Node>> {
+    pub(super) fn owner(&self, slot: u16) -> Option<&Arc<Node>> {
         let index = self.ranges.partition_point(|(r, _)| *r.end() < slot);
         let (range, node) = self.ranges.get(index)?;
         range.contains(&slot).then(|| &self.nodes[*node])

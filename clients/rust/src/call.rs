@@ -98,6 +98,12 @@ calls! {
     list_claims(ListClaimsRequest) -> ListClaimsResponse at AdminServiceClient;
     /// Resolves a claim that has no active holder (admin API).
     resolve_claim(ResolveClaimRequest) -> ResolveClaimResponse at AdminServiceClient;
+    /// Returns a claim with its etag (admin API).
+    inspect_claim(InspectClaimRequest) -> InspectClaimResponse at AdminServiceClient;
+    /// Lists one page of uncertain claims with their etags (admin API).
+    list_uncertain_claims(ListUncertainClaimsRequest) -> ListUncertainClaimsResponse at AdminServiceClient;
+    /// Resolves or extends a claim if its etag still matches (admin API).
+    resolve_inspected_claim(ResolveInspectedClaimRequest) -> ResolveInspectedClaimResponse at AdminServiceClient;
     /// Inspects a lock (admin API).
     get_lock(GetLockRequest) -> GetLockResponse at AdminServiceClient;
     /// Lists one page of locks (admin API).

@@ -83,7 +83,8 @@ async fn inspect_permissions(probe: &mut Probe) -> Result<Permissions, Unreachab
           WHERE CASE WHEN r.relname = 'version' THEN NOT has_sequence_privilege(r.oid, 'USAGE') END
         UNION ALL
         SELECT 'EXECUTE ON FUNCTION claimlock.' || p.proname FROM pg_proc p, schema s
-          WHERE p.pronamespace = s.oid AND NOT p.prosecdef AND NOT has_function_privilege(p.oid, 'EXECUTE')";
+          WHERE p.pronamespace = s.oid AND p.proname NOT IN ('complete', 'abandon')
+            AND NOT has_function_privilege(p.oid, 'EXECUTE')";
 
     let missing = probe.rows(MISSING).await?;
     let missing: Result<_, _> = missing.iter().map(|row| row.try_get(0)).collect();
@@ -119,7 +120,8 @@ async fn inspect_application(probe: &mut Probe) -> Result<Application, Unreachab
     const MAY: &str = "
         SELECT bool_and(has_schema_privilege(r.oid, n.oid, 'USAGE') AND has_function_privilege(r.oid, p.oid, 'EXECUTE'))
           FROM pg_roles r, pg_namespace n, pg_proc p
-          WHERE r.rolname = 'claimlock_application' AND n.nspname = 'claimlock' AND p.pronamespace = n.oid AND p.prosecdef";
+          WHERE r.rolname = 'claimlock_application' AND n.nspname = 'claimlock' AND p.pronamespace = n.oid
+            AND p.proname IN ('complete', 'abandon')";
 
     Ok(match probe.row(MAY).await?.try_get(0)? {
         Some(true) => Application::May,

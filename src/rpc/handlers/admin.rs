@@ -10,8 +10,10 @@ use crate::rpc::middleware::authorization::{self, ListRequest, TenantRequest};
 use crate::rpc::proto::admin_service_server::AdminService;
 use crate::rpc::proto::{
     ForceReleaseLockRequest, ForceReleaseLockResponse, GetClaimRequest, GetClaimResponse,
-    GetLockRequest, GetLockResponse, ListClaimsRequest, ListClaimsResponse, ListLocksRequest,
-    ListLocksResponse, ResolveClaimRequest, ResolveClaimResponse,
+    GetLockRequest, GetLockResponse, InspectClaimRequest, InspectClaimResponse, ListClaimsRequest,
+    ListClaimsResponse, ListLocksRequest, ListLocksResponse, ListUncertainClaimsRequest,
+    ListUncertainClaimsResponse, ResolveClaimRequest, ResolveClaimResponse,
+    ResolveInspectedClaimRequest, ResolveInspectedClaimResponse,
 };
 use crate::rpc::status;
 use std::time::Duration;
@@ -120,6 +122,46 @@ impl AdminService for Admin {
         let resolution = convert::admin::resolve_claim(authorized(request)?, self.0.limits());
         let result = async { self.0.resolve_claim(operator, resolution?, limit.at).await };
         limit.respond(result.await.map(convert::admin::resolve_claim_response))
+    }
+
+    async fn inspect_claim(
+        &self,
+        request: Request<InspectClaimRequest>,
+    ) -> Result<Response<InspectClaimResponse>, Status> {
+        let limit = time_limit(&request, self.0.call_timeout());
+        let reader = request
+            .get_ref()
+            .with_checkpoint
+            .then(|| operator(&request));
+        let request = authorized(request)?;
+        let _quota_guard = self.charge_read(&request.tenant)?;
+        let id = convert::inspected::claim_id(request);
+        let result = async { self.0.inspect_claim(id?, reader, limit.at).await };
+        limit.respond(result.await.map(convert::inspected::inspect_response))
+    }
+
+    async fn list_uncertain_claims(
+        &self,
+        request: Request<ListUncertainClaimsRequest>,
+    ) -> Result<Response<ListUncertainClaimsResponse>, Status> {
+        let limit = time_limit(&request, self.0.call_timeout());
+        let (request, caller) = authorized_list(request)?;
+        let _quota_guard = self.charge_list(&request.tenant, &caller)?;
+        let scan = request.scan;
+        let list = convert::inspected::list(request, caller.permit());
+        let result = async { self.0.list_uncertain_claims(list?, scan, limit.at).await };
+        limit.respond(result.await.map(convert::inspected::list_response))
+    }
+
+    async fn resolve_inspected_claim(
+        &self,
+        request: Request<ResolveInspectedClaimRequest>,
+    ) -> Result<Response<ResolveInspectedClaimResponse>, Status> {
+        let limit = time_limit(&request, self.0.call_timeout());
+        let operator = operator(&request);
+        let change = convert::inspected::change(authorized(request)?, self.0.limits());
+        let result = async { self.0.change_claim(operator, change?, limit.at).await };
+        limit.respond(result.await.map(convert::inspected::change_response))
     }
 
     async fn get_lock(

@@ -6,8 +6,9 @@ use crate::domain::permit::Role;
 use crate::rpc::proto::lease_ref::Kind;
 use crate::rpc::proto::{
     AbandonRequest, AcquireLockRequest, ClaimRequest, CompleteRequest, ForceReleaseLockRequest,
-    GetClaimRequest, GetLockRequest, LeaseRef, ListClaimsRequest, ListLocksRequest,
-    ReleaseLockRequest, RenewClaimRequest, RenewLockRequest, ResolveClaimRequest,
+    GetClaimRequest, GetLockRequest, InspectClaimRequest, LeaseRef, ListClaimsRequest,
+    ListLocksRequest, ListUncertainClaimsRequest, ReleaseLockRequest, RenewClaimRequest,
+    RenewLockRequest, ResolveClaimRequest, ResolveInspectedClaimRequest,
 };
 
 /// A request that applies to one tenant.
@@ -30,7 +31,7 @@ role_and_tenant! {
     Claim: ClaimRequest, RenewClaimRequest, CompleteRequest, AbandonRequest;
     Lock: AcquireLockRequest, RenewLockRequest, ReleaseLockRequest;
     Read: GetClaimRequest, GetLockRequest;
-    Resolve: ResolveClaimRequest;
+    Resolve: ResolveClaimRequest, ResolveInspectedClaimRequest;
     Admin: ForceReleaseLockRequest;
 }
 
@@ -50,7 +51,18 @@ macro_rules! listed_tenant {
     )+};
 }
 
-listed_tenant! { ListClaimsRequest, ListLocksRequest }
+listed_tenant! { ListClaimsRequest, ListLocksRequest, ListUncertainClaimsRequest }
+
+impl TenantRequest for InspectClaimRequest {
+    fn role_and_tenant(&mut self) -> (Role, &mut String) {
+        let role = if self.with_checkpoint {
+            Role::Resolve
+        } else {
+            Role::Read
+        };
+        (role, &mut self.tenant)
+    }
+}
 
 impl TenantRequest for LeaseRef {
     fn role_and_tenant(&mut self) -> (Role, &mut String) {

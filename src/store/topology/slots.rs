@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
+use std::sync::LazyLock;
 
 pub(in crate::store) type SlotRange = RangeInclusive<u16>;
 
@@ -15,6 +16,20 @@ pub(in crate::store) fn slot_of(key: &str) -> u16 {
         .and_then(|(_, rest)| Some(rest.split_once('}')?.0))
         .filter(|tag| !tag.is_empty());
     crc16::State::<crc16::XMODEM>::calculate(tag.unwrap_or(key).as_bytes()) % COUNT
+}
+
+/// The lowest number that, as a hash tag, selects this slot.
+pub(in crate::store) fn tag_for(slot: u16) -> u32 {
+    /// The numbers below this cover every slot.
+    const LIMIT: u32 = 110_000;
+    static TAGS: LazyLock<Vec<u32>> = LazyLock::new(|| {
+        let mut tags = vec![0; COUNT.into()];
+        for tag in (0..LIMIT).rev() {
+            tags[usize::from(slot_of(&tag.to_string()))] = tag;
+        }
+        tags
+    });
+    TAGS[usize::from(slot)]
 }
 
 /// A set of slots, as sorted ranges to keep page tokens small.
@@ -56,5 +71,12 @@ mod tests {
         assert_eq!(slot_of("123456789"), 0x31C3);
         assert_eq!(slot_of("a{123456789}{b}"), 0x31C3);
         assert_ne!(slot_of("a{}{123456789}"), 0x31C3);
+    }
+
+    #[test]
+    fn every_slot_has_a_tag() {
+        for slot in ALL {
+            assert_eq!(slot_of(&format!("a{{{}}}", tag_for(slot))), slot);
+        }
     }
 }

@@ -1263,6 +1263,109 @@ pub struct ResolveClaimResponse {
     #[prost(message, optional, tag = "2")]
     pub claim: ::core::option::Option<ClaimInfo>,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct InspectedClaim {
+    #[prost(message, optional, tag = "1")]
+    pub claim: ::core::option::Option<ClaimInfo>,
+    /// Opaque. Changes with the state, and with every renewal, completion, abandon and resolution.
+    /// Extending a claim does not change it.
+    #[prost(string, tag = "2")]
+    pub etag: ::prost::alloc::string::String,
+    /// Set if the state is UNCERTAIN or LEASE_OVER.
+    #[prost(message, optional, tag = "3")]
+    pub lease_ended_at: ::core::option::Option<::prost_types::Timestamp>,
+    /// The time since lease_ended_at, on the store's clock.
+    #[prost(message, optional, tag = "4")]
+    pub lease_ended_ago: ::core::option::Option<::prost_types::Duration>,
+    #[prost(enumeration = "LateChange", tag = "5")]
+    pub late_change: i32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct InspectClaimRequest {
+    #[prost(string, tag = "1")]
+    pub tenant: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub scope: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub key: ::prost::alloc::string::String,
+    /// Also returns the checkpoint. Needs the resolve role, and is written to the audit log.
+    #[prost(bool, tag = "4")]
+    pub with_checkpoint: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct InspectClaimResponse {
+    /// Unset if the key is unknown.
+    #[prost(message, optional, tag = "1")]
+    pub claim: ::core::option::Option<InspectedClaim>,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub checkpoint: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListUncertainClaimsRequest {
+    #[prost(string, tag = "1")]
+    pub tenant: ::prost::alloc::string::String,
+    /// Lists every tenant that the credential may read, instead of one tenant.
+    #[prost(bool, tag = "2")]
+    pub all_tenants: bool,
+    #[prost(string, tag = "3")]
+    pub key_prefix: ::prost::alloc::string::String,
+    /// Reads every key instead of the index, which is late for claims that older servers grant in Redis.
+    #[prost(bool, tag = "4")]
+    pub scan: bool,
+    #[prost(string, tag = "5")]
+    pub page_token: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListUncertainClaimsResponse {
+    /// At most a few hundred. A page can be empty even if more pages follow.
+    #[prost(message, repeated, tag = "1")]
+    pub claims: ::prost::alloc::vec::Vec<InspectedClaim>,
+    /// Empty on the last page.
+    #[prost(string, tag = "2")]
+    pub next_page_token: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ResolveInspectedClaimRequest {
+    #[prost(string, tag = "1")]
+    pub tenant: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub scope: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub key: ::prost::alloc::string::String,
+    /// The etag of the inspected claim. If it no longer matches, nothing is changed.
+    #[prost(string, tag = "4")]
+    pub etag: ::prost::alloc::string::String,
+    #[prost(string, tag = "5")]
+    pub reason: ::prost::alloc::string::String,
+    /// The first three are those of ResolveClaimRequest.
+    #[prost(oneof = "resolve_inspected_claim_request::Resolution", tags = "6, 7, 8, 9")]
+    pub resolution: ::core::option::Option<resolve_inspected_claim_request::Resolution>,
+}
+/// Nested message and enum types in `ResolveInspectedClaimRequest`.
+pub mod resolve_inspected_claim_request {
+    /// The first three are those of ResolveClaimRequest.
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Resolution {
+        #[prost(message, tag = "6")]
+        Complete(super::StoredResponse),
+        #[prost(message, tag = "7")]
+        Forget(super::Forget),
+        #[prost(message, tag = "8")]
+        EraseResponse(super::EraseResponse),
+        /// Keeps an uncertain claim for at least this long from now; 1 s to the maximum retention.
+        #[prost(message, tag = "9")]
+        Extend(::prost_types::Duration),
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ResolveInspectedClaimResponse {
+    /// False if nothing changed: the key is unknown, the etag does not match, the lease is live, or
+    /// the resolution does not apply to the claim's state.
+    #[prost(bool, tag = "1")]
+    pub resolved: bool,
+    #[prost(message, optional, tag = "2")]
+    pub claim: ::core::option::Option<ClaimInfo>,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LockInfo {
     #[prost(string, tag = "1")]
@@ -1367,6 +1470,39 @@ impl ClaimState {
             "CLAIM_STATE_UNCERTAIN" => Some(Self::Uncertain),
             "CLAIM_STATE_COMPLETED" => Some(Self::Completed),
             "CLAIM_STATE_ABANDONED" => Some(Self::Abandoned),
+            _ => None,
+        }
+    }
+}
+/// What happened to a grant after an operator could have seen it with an expired lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum LateChange {
+    /// Nothing.
+    Unspecified = 0,
+    /// The holder renewed, completed or abandoned the claim after its lease had ended.
+    ByHolder = 1,
+    /// An operator completed the claim.
+    ByOperator = 2,
+}
+impl LateChange {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "LATE_CHANGE_UNSPECIFIED",
+            Self::ByHolder => "LATE_CHANGE_BY_HOLDER",
+            Self::ByOperator => "LATE_CHANGE_BY_OPERATOR",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "LATE_CHANGE_UNSPECIFIED" => Some(Self::Unspecified),
+            "LATE_CHANGE_BY_HOLDER" => Some(Self::ByHolder),
+            "LATE_CHANGE_BY_OPERATOR" => Some(Self::ByOperator),
             _ => None,
         }
     }
@@ -1502,7 +1638,8 @@ pub mod admin_service_client {
             self.inner.unary(req, path, codec).await
         }
         /// Resolves a claim that is uncertain, has an expired lease, or was completed with the wrong
-        /// response. A claim with a live lease is not changed.
+        /// response. A claim with a live lease is not changed. It compares only the fencing token, which
+        /// stays the same when a slow holder completes the claim, so prefer ResolveInspectedClaim.
         pub async fn resolve_claim(
             &mut self,
             request: impl tonic::IntoRequest<super::ResolveClaimRequest>,
@@ -1525,6 +1662,85 @@ pub mod admin_service_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("claimlock.v1.AdminService", "ResolveClaim"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Like GetClaim, with the etag that ResolveInspectedClaim needs.
+        pub async fn inspect_claim(
+            &mut self,
+            request: impl tonic::IntoRequest<super::InspectClaimRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::InspectClaimResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/claimlock.v1.AdminService/InspectClaim",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("claimlock.v1.AdminService", "InspectClaim"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lists uncertain claims from an index, without reading the other keys.
+        pub async fn list_uncertain_claims(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListUncertainClaimsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListUncertainClaimsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/claimlock.v1.AdminService/ListUncertainClaims",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("claimlock.v1.AdminService", "ListUncertainClaims"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
+        /// Resolves or extends a claim, only if it has not changed since it was inspected.
+        pub async fn resolve_inspected_claim(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ResolveInspectedClaimRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ResolveInspectedClaimResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/claimlock.v1.AdminService/ResolveInspectedClaim",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("claimlock.v1.AdminService", "ResolveInspectedClaim"),
+                );
             self.inner.unary(req, path, codec).await
         }
         pub async fn get_lock(

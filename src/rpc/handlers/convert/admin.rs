@@ -94,7 +94,7 @@ pub(in crate::rpc) fn list_claims_response(page: Page<ClaimInfo>) -> proto::List
     }
 }
 
-fn to_claim_info(claim: ClaimInfo) -> proto::ClaimInfo {
+pub(super) fn to_claim_info(claim: ClaimInfo) -> proto::ClaimInfo {
     let state = match claim.state {
         ClaimState::InFlight => proto::ClaimState::InFlight,
         ClaimState::LeaseOver => proto::ClaimState::LeaseOver,

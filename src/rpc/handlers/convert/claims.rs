@@ -84,7 +84,7 @@ pub(in crate::rpc) fn claim(
 }
 
 /// The tenant's maximum retention, or the default maximum if the claim ID is invalid.
-fn max_retention(id: Option<&ClaimId>, limits: &Limits) -> Retention {
+pub(super) fn max_retention(id: Option<&ClaimId>, limits: &Limits) -> Retention {
     match id {
         Some(id) => limits.max_retention.of(&id.tenant),
         None => limits.max_retention.of_all(),

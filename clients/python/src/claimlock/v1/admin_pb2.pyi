@@ -20,12 +20,21 @@ class ClaimState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     CLAIM_STATE_UNCERTAIN: _ClassVar[ClaimState]
     CLAIM_STATE_COMPLETED: _ClassVar[ClaimState]
     CLAIM_STATE_ABANDONED: _ClassVar[ClaimState]
+
+class LateChange(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    LATE_CHANGE_UNSPECIFIED: _ClassVar[LateChange]
+    LATE_CHANGE_BY_HOLDER: _ClassVar[LateChange]
+    LATE_CHANGE_BY_OPERATOR: _ClassVar[LateChange]
 CLAIM_STATE_UNSPECIFIED: ClaimState
 CLAIM_STATE_IN_FLIGHT: ClaimState
 CLAIM_STATE_LEASE_OVER: ClaimState
 CLAIM_STATE_UNCERTAIN: ClaimState
 CLAIM_STATE_COMPLETED: ClaimState
 CLAIM_STATE_ABANDONED: ClaimState
+LATE_CHANGE_UNSPECIFIED: LateChange
+LATE_CHANGE_BY_HOLDER: LateChange
+LATE_CHANGE_BY_OPERATOR: LateChange
 
 class ClaimInfo(_message.Message):
     __slots__ = ("tenant", "scope", "key", "operation", "state", "attempt", "fencing_token", "holder", "on_lease_over", "claimed_at", "renewed_at", "completed_at", "lease_left", "retention_left", "response_status", "response_bytes", "checkpoint_bytes", "taken_over", "abandon_reason", "trace_id")
@@ -140,6 +149,92 @@ class EraseResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class ResolveClaimResponse(_message.Message):
+    __slots__ = ("resolved", "claim")
+    RESOLVED_FIELD_NUMBER: _ClassVar[int]
+    CLAIM_FIELD_NUMBER: _ClassVar[int]
+    resolved: bool
+    claim: ClaimInfo
+    def __init__(self, resolved: _Optional[bool] = ..., claim: _Optional[_Union[ClaimInfo, _Mapping]] = ...) -> None: ...
+
+class InspectedClaim(_message.Message):
+    __slots__ = ("claim", "etag", "lease_ended_at", "lease_ended_ago", "late_change")
+    CLAIM_FIELD_NUMBER: _ClassVar[int]
+    ETAG_FIELD_NUMBER: _ClassVar[int]
+    LEASE_ENDED_AT_FIELD_NUMBER: _ClassVar[int]
+    LEASE_ENDED_AGO_FIELD_NUMBER: _ClassVar[int]
+    LATE_CHANGE_FIELD_NUMBER: _ClassVar[int]
+    claim: ClaimInfo
+    etag: str
+    lease_ended_at: _timestamp_pb2.Timestamp
+    lease_ended_ago: _duration_pb2.Duration
+    late_change: LateChange
+    def __init__(self, claim: _Optional[_Union[ClaimInfo, _Mapping]] = ..., etag: _Optional[str] = ..., lease_ended_at: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., lease_ended_ago: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., late_change: _Optional[_Union[LateChange, str]] = ...) -> None: ...
+
+class InspectClaimRequest(_message.Message):
+    __slots__ = ("tenant", "scope", "key", "with_checkpoint")
+    TENANT_FIELD_NUMBER: _ClassVar[int]
+    SCOPE_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    WITH_CHECKPOINT_FIELD_NUMBER: _ClassVar[int]
+    tenant: str
+    scope: str
+    key: str
+    with_checkpoint: bool
+    def __init__(self, tenant: _Optional[str] = ..., scope: _Optional[str] = ..., key: _Optional[str] = ..., with_checkpoint: _Optional[bool] = ...) -> None: ...
+
+class InspectClaimResponse(_message.Message):
+    __slots__ = ("claim", "checkpoint")
+    CLAIM_FIELD_NUMBER: _ClassVar[int]
+    CHECKPOINT_FIELD_NUMBER: _ClassVar[int]
+    claim: InspectedClaim
+    checkpoint: bytes
+    def __init__(self, claim: _Optional[_Union[InspectedClaim, _Mapping]] = ..., checkpoint: _Optional[bytes] = ...) -> None: ...
+
+class ListUncertainClaimsRequest(_message.Message):
+    __slots__ = ("tenant", "all_tenants", "key_prefix", "scan", "page_token")
+    TENANT_FIELD_NUMBER: _ClassVar[int]
+    ALL_TENANTS_FIELD_NUMBER: _ClassVar[int]
+    KEY_PREFIX_FIELD_NUMBER: _ClassVar[int]
+    SCAN_FIELD_NUMBER: _ClassVar[int]
+    PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    tenant: str
+    all_tenants: bool
+    key_prefix: str
+    scan: bool
+    page_token: str
+    def __init__(self, tenant: _Optional[str] = ..., all_tenants: _Optional[bool] = ..., key_prefix: _Optional[str] = ..., scan: _Optional[bool] = ..., page_token: _Optional[str] = ...) -> None: ...
+
+class ListUncertainClaimsResponse(_message.Message):
+    __slots__ = ("claims", "next_page_token")
+    CLAIMS_FIELD_NUMBER: _ClassVar[int]
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    claims: _containers.RepeatedCompositeFieldContainer[InspectedClaim]
+    next_page_token: str
+    def __init__(self, claims: _Optional[_Iterable[_Union[InspectedClaim, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
+
+class ResolveInspectedClaimRequest(_message.Message):
+    __slots__ = ("tenant", "scope", "key", "etag", "reason", "complete", "forget", "erase_response", "extend")
+    TENANT_FIELD_NUMBER: _ClassVar[int]
+    SCOPE_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    ETAG_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    COMPLETE_FIELD_NUMBER: _ClassVar[int]
+    FORGET_FIELD_NUMBER: _ClassVar[int]
+    ERASE_RESPONSE_FIELD_NUMBER: _ClassVar[int]
+    EXTEND_FIELD_NUMBER: _ClassVar[int]
+    tenant: str
+    scope: str
+    key: str
+    etag: str
+    reason: str
+    complete: _coordination_pb2.StoredResponse
+    forget: Forget
+    erase_response: EraseResponse
+    extend: _duration_pb2.Duration
+    def __init__(self, tenant: _Optional[str] = ..., scope: _Optional[str] = ..., key: _Optional[str] = ..., etag: _Optional[str] = ..., reason: _Optional[str] = ..., complete: _Optional[_Union[_coordination_pb2.StoredResponse, _Mapping]] = ..., forget: _Optional[_Union[Forget, _Mapping]] = ..., erase_response: _Optional[_Union[EraseResponse, _Mapping]] = ..., extend: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+
+class ResolveInspectedClaimResponse(_message.Message):
     __slots__ = ("resolved", "claim")
     RESOLVED_FIELD_NUMBER: _ClassVar[int]
     CLAIM_FIELD_NUMBER: _ClassVar[int]

@@ -51,6 +51,21 @@ class AdminServiceStub:
                 request_serializer=claimlock_dot_v1_dot_admin__pb2.ResolveClaimRequest.SerializeToString,
                 response_deserializer=claimlock_dot_v1_dot_admin__pb2.ResolveClaimResponse.FromString,
                 _registered_method=True)
+        self.InspectClaim = channel.unary_unary(
+                '/claimlock.v1.AdminService/InspectClaim',
+                request_serializer=claimlock_dot_v1_dot_admin__pb2.InspectClaimRequest.SerializeToString,
+                response_deserializer=claimlock_dot_v1_dot_admin__pb2.InspectClaimResponse.FromString,
+                _registered_method=True)
+        self.ListUncertainClaims = channel.unary_unary(
+                '/claimlock.v1.AdminService/ListUncertainClaims',
+                request_serializer=claimlock_dot_v1_dot_admin__pb2.ListUncertainClaimsRequest.SerializeToString,
+                response_deserializer=claimlock_dot_v1_dot_admin__pb2.ListUncertainClaimsResponse.FromString,
+                _registered_method=True)
+        self.ResolveInspectedClaim = channel.unary_unary(
+                '/claimlock.v1.AdminService/ResolveInspectedClaim',
+                request_serializer=claimlock_dot_v1_dot_admin__pb2.ResolveInspectedClaimRequest.SerializeToString,
+                response_deserializer=claimlock_dot_v1_dot_admin__pb2.ResolveInspectedClaimResponse.FromString,
+                _registered_method=True)
         self.GetLock = channel.unary_unary(
                 '/claimlock.v1.AdminService/GetLock',
                 request_serializer=claimlock_dot_v1_dot_admin__pb2.GetLockRequest.SerializeToString,
@@ -87,7 +102,29 @@ class AdminServiceServicer:
 
     def ResolveClaim(self, request, context):
         """Resolves a claim that is uncertain, has an expired lease, or was completed with the wrong
-        response. A claim with a live lease is not changed.
+        response. A claim with a live lease is not changed. It compares only the fencing token, which
+        stays the same when a slow holder completes the claim, so prefer ResolveInspectedClaim.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def InspectClaim(self, request, context):
+        """Like GetClaim, with the etag that ResolveInspectedClaim needs.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListUncertainClaims(self, request, context):
+        """Lists uncertain claims from an index, without reading the other keys.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ResolveInspectedClaim(self, request, context):
+        """Resolves or extends a claim, only if it has not changed since it was inspected.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -129,6 +166,21 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.ResolveClaim,
                     request_deserializer=claimlock_dot_v1_dot_admin__pb2.ResolveClaimRequest.FromString,
                     response_serializer=claimlock_dot_v1_dot_admin__pb2.ResolveClaimResponse.SerializeToString,
+            ),
+            'InspectClaim': grpc.unary_unary_rpc_method_handler(
+                    servicer.InspectClaim,
+                    request_deserializer=claimlock_dot_v1_dot_admin__pb2.InspectClaimRequest.FromString,
+                    response_serializer=claimlock_dot_v1_dot_admin__pb2.InspectClaimResponse.SerializeToString,
+            ),
+            'ListUncertainClaims': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListUncertainClaims,
+                    request_deserializer=claimlock_dot_v1_dot_admin__pb2.ListUncertainClaimsRequest.FromString,
+                    response_serializer=claimlock_dot_v1_dot_admin__pb2.ListUncertainClaimsResponse.SerializeToString,
+            ),
+            'ResolveInspectedClaim': grpc.unary_unary_rpc_method_handler(
+                    servicer.ResolveInspectedClaim,
+                    request_deserializer=claimlock_dot_v1_dot_admin__pb2.ResolveInspectedClaimRequest.FromString,
+                    response_serializer=claimlock_dot_v1_dot_admin__pb2.ResolveInspectedClaimResponse.SerializeToString,
             ),
             'GetLock': grpc.unary_unary_rpc_method_handler(
                     servicer.GetLock,
@@ -229,6 +281,87 @@ class AdminService:
             '/claimlock.v1.AdminService/ResolveClaim',
             claimlock_dot_v1_dot_admin__pb2.ResolveClaimRequest.SerializeToString,
             claimlock_dot_v1_dot_admin__pb2.ResolveClaimResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def InspectClaim(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/claimlock.v1.AdminService/InspectClaim',
+            claimlock_dot_v1_dot_admin__pb2.InspectClaimRequest.SerializeToString,
+            claimlock_dot_v1_dot_admin__pb2.InspectClaimResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListUncertainClaims(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/claimlock.v1.AdminService/ListUncertainClaims',
+            claimlock_dot_v1_dot_admin__pb2.ListUncertainClaimsRequest.SerializeToString,
+            claimlock_dot_v1_dot_admin__pb2.ListUncertainClaimsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ResolveInspectedClaim(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/claimlock.v1.AdminService/ResolveInspectedClaim',
+            claimlock_dot_v1_dot_admin__pb2.ResolveInspectedClaimRequest.SerializeToString,
+            claimlock_dot_v1_dot_admin__pb2.ResolveInspectedClaimResponse.FromString,
             options,
             channel_credentials,
             insecure,

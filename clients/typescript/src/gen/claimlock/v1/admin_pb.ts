@@ -14,7 +14,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file claimlock/v1/admin.proto.
  */
 export const file_claimlock_v1_admin: GenFile = /*@__PURE__*/
-  fileDesc("ChhjbGFpbWxvY2svdjEvYWRtaW4ucHJvdG8SDGNsYWltbG9jay52MSLeBAoJQ2xhaW1JbmZvEg4KBnRlbmFudBgBIAEoCRINCgVzY29wZRgCIAEoCRILCgNrZXkYAyABKAkSEQoJb3BlcmF0aW9uGAQgASgJEicKBXN0YXRlGAUgASgOMhguY2xhaW1sb2NrLnYxLkNsYWltU3RhdGUSDwoHYXR0ZW1wdBgGIAEoAxIVCg1mZW5jaW5nX3Rva2VuGAcgASgDEg4KBmhvbGRlchgIIAEoCRI0Cg1vbl9sZWFzZV9vdmVyGAkgASgOMh0uY2xhaW1sb2NrLnYxLkxlYXNlT3ZlclBvbGljeRIuCgpjbGFpbWVkX2F0GAogASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIuCgpyZW5ld2VkX2F0GAsgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIwCgxjb21wbGV0ZWRfYXQYDCABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEi0KCmxlYXNlX2xlZnQYDSABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SMQoOcmV0ZW50aW9uX2xlZnQYDiABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SFwoPcmVzcG9uc2Vfc3RhdHVzGA8gASgFEhYKDnJlc3BvbnNlX2J5dGVzGBAgASgDEhgKEGNoZWNrcG9pbnRfYnl0ZXMYESABKAMSEgoKdGFrZW5fb3ZlchgSIAEoCBIWCg5hYmFuZG9uX3JlYXNvbhgTIAEoCRIQCgh0cmFjZV9pZBgUIAEoCSI9Cg9HZXRDbGFpbVJlcXVlc3QSDgoGdGVuYW50GAEgASgJEg0KBXNjb3BlGAIgASgJEgsKA2tleRgDIAEoCSJJChBHZXRDbGFpbVJlc3BvbnNlEisKBWNsYWltGAEgASgLMhcuY2xhaW1sb2NrLnYxLkNsYWltSW5mb0gAiAEBQggKBl9jbGFpbSKcAQoRTGlzdENsYWltc1JlcXVlc3QSDgoGdGVuYW50GAEgASgJEhMKC2FsbF90ZW5hbnRzGAIgASgIEhIKCmtleV9wcmVmaXgYAyABKAkSJwoFc3RhdGUYBCABKA4yGC5jbGFpbWxvY2sudjEuQ2xhaW1TdGF0ZRIRCglwYWdlX3NpemUYBSABKAUSEgoKcGFnZV90b2tlbhgGIAEoCSJWChJMaXN0Q2xhaW1zUmVzcG9uc2USJwoGY2xhaW1zGAEgAygLMhcuY2xhaW1sb2NrLnYxLkNsYWltSW5mbxIXCg9uZXh0X3BhZ2VfdG9rZW4YAiABKAkihwIKE1Jlc29sdmVDbGFpbVJlcXVlc3QSDgoGdGVuYW50GAEgASgJEg0KBXNjb3BlGAIgASgJEgsKA2tleRgDIAEoCRIVCg1mZW5jaW5nX3Rva2VuGAQgASgDEg4KBnJlYXNvbhgFIAEoCRIwCghjb21wbGV0ZRgGIAEoCzIcLmNsYWltbG9jay52MS5TdG9yZWRSZXNwb25zZUgAEiYKBmZvcmdldBgHIAEoCzIULmNsYWltbG9jay52MS5Gb3JnZXRIABI1Cg5lcmFzZV9yZXNwb25zZRgIIAEoCzIbLmNsYWltbG9jay52MS5FcmFzZVJlc3BvbnNlSABCDAoKcmVzb2x1dGlvbiIICgZGb3JnZXQiDwoNRXJhc2VSZXNwb25zZSJfChRSZXNvbHZlQ2xhaW1SZXNwb25zZRIQCghyZXNvbHZlZBgBIAEoCBIrCgVjbGFpbRgCIAEoCzIXLmNsYWltbG9jay52MS5DbGFpbUluZm9IAIgBAUIICgZfY2xhaW0isAEKCExvY2tJbmZvEg4KBnRlbmFudBgBIAEoCRIQCghyZXNvdXJjZRgCIAEoCRIpCgdob2xkZXJzGAMgAygLMhguY2xhaW1sb2NrLnYxLkxvY2tIb2xkZXISFAoMcXVldWVfbGVuZ3RoGAQgASgFEhUKDWZlbmNpbmdfdG9rZW4YBSABKAMSKgoHZnJlZV9pbhgGIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiIyCg5HZXRMb2NrUmVxdWVzdBIOCgZ0ZW5hbnQYASABKAkSEAoIcmVzb3VyY2UYAiABKAkiRQoPR2V0TG9ja1Jlc3BvbnNlEikKBGxvY2sYASABKAsyFi5jbGFpbWxvY2sudjEuTG9ja0luZm9IAIgBAUIHCgVfbG9jayJ3ChBMaXN0TG9ja3NSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRITCgthbGxfdGVuYW50cxgCIAEoCBIXCg9yZXNvdXJjZV9wcmVmaXgYAyABKAkSEQoJcGFnZV9zaXplGAQgASgFEhIKCnBhZ2VfdG9rZW4YBSABKAkiUwoRTGlzdExvY2tzUmVzcG9uc2USJQoFbG9ja3MYASADKAsyFi5jbGFpbWxvY2sudjEuTG9ja0luZm8SFwoPbmV4dF9wYWdlX3Rva2VuGAIgASgJImIKF0ZvcmNlUmVsZWFzZUxvY2tSZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRIQCghyZXNvdXJjZRgCIAEoCRIVCg1mZW5jaW5nX3Rva2VuGAMgASgDEg4KBnJlYXNvbhgEIAEoCSI0ChhGb3JjZVJlbGVhc2VMb2NrUmVzcG9uc2USGAoQcmVsZWFzZWRfaG9sZGVycxgBIAEoBSqxAQoKQ2xhaW1TdGF0ZRIbChdDTEFJTV9TVEFURV9VTlNQRUNJRklFRBAAEhkKFUNMQUlNX1NUQVRFX0lOX0ZMSUdIVBABEhoKFkNMQUlNX1NUQVRFX0xFQVNFX09WRVIQAhIZChVDTEFJTV9TVEFURV9VTkNFUlRBSU4QAxIZChVDTEFJTV9TVEFURV9DT01QTEVURUQQBBIZChVDTEFJTV9TVEFURV9BQkFORE9ORUQQBTL6AwoMQWRtaW5TZXJ2aWNlEkkKCEdldENsYWltEh0uY2xhaW1sb2NrLnYxLkdldENsYWltUmVxdWVzdBoeLmNsYWltbG9jay52MS5HZXRDbGFpbVJlc3BvbnNlEk8KCkxpc3RDbGFpbXMSHy5jbGFpbWxvY2sudjEuTGlzdENsYWltc1JlcXVlc3QaIC5jbGFpbWxvY2sudjEuTGlzdENsYWltc1Jlc3BvbnNlElUKDFJlc29sdmVDbGFpbRIhLmNsYWltbG9jay52MS5SZXNvbHZlQ2xhaW1SZXF1ZXN0GiIuY2xhaW1sb2NrLnYxLlJlc29sdmVDbGFpbVJlc3BvbnNlEkYKB0dldExvY2sSHC5jbGFpbWxvY2sudjEuR2V0TG9ja1JlcXVlc3QaHS5jbGFpbWxvY2sudjEuR2V0TG9ja1Jlc3BvbnNlEkwKCUxpc3RMb2NrcxIeLmNsYWltbG9jay52MS5MaXN0TG9ja3NSZXF1ZXN0Gh8uY2xhaW1sb2NrLnYxLkxpc3RMb2Nrc1Jlc3BvbnNlEmEKEEZvcmNlUmVsZWFzZUxvY2sSJS5jbGFpbWxvY2sudjEuRm9yY2VSZWxlYXNlTG9ja1JlcXVlc3QaJi5jbGFpbWxvY2sudjEuRm9yY2VSZWxlYXNlTG9ja1Jlc3BvbnNlQmYKD2lvLmNsYWltbG9jay52MVABWkJnaXRodWIuY29tL2NsYWltbG9jay9jbGFpbWxvY2svY2xpZW50cy9nby9jbGFpbWxvY2svdjE7Y2xhaW1sb2NrdjGqAgxDbGFpbWxvY2suVjFiBnByb3RvMw", [file_claimlock_v1_coordination, file_google_protobuf_duration, file_google_protobuf_timestamp]);
+  fileDesc("ChhjbGFpbWxvY2svdjEvYWRtaW4ucHJvdG8SDGNsYWltbG9jay52MSLeBAoJQ2xhaW1JbmZvEg4KBnRlbmFudBgBIAEoCRINCgVzY29wZRgCIAEoCRILCgNrZXkYAyABKAkSEQoJb3BlcmF0aW9uGAQgASgJEicKBXN0YXRlGAUgASgOMhguY2xhaW1sb2NrLnYxLkNsYWltU3RhdGUSDwoHYXR0ZW1wdBgGIAEoAxIVCg1mZW5jaW5nX3Rva2VuGAcgASgDEg4KBmhvbGRlchgIIAEoCRI0Cg1vbl9sZWFzZV9vdmVyGAkgASgOMh0uY2xhaW1sb2NrLnYxLkxlYXNlT3ZlclBvbGljeRIuCgpjbGFpbWVkX2F0GAogASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIuCgpyZW5ld2VkX2F0GAsgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIwCgxjb21wbGV0ZWRfYXQYDCABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEi0KCmxlYXNlX2xlZnQYDSABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SMQoOcmV0ZW50aW9uX2xlZnQYDiABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SFwoPcmVzcG9uc2Vfc3RhdHVzGA8gASgFEhYKDnJlc3BvbnNlX2J5dGVzGBAgASgDEhgKEGNoZWNrcG9pbnRfYnl0ZXMYESABKAMSEgoKdGFrZW5fb3ZlchgSIAEoCBIWCg5hYmFuZG9uX3JlYXNvbhgTIAEoCRIQCgh0cmFjZV9pZBgUIAEoCSI9Cg9HZXRDbGFpbVJlcXVlc3QSDgoGdGVuYW50GAEgASgJEg0KBXNjb3BlGAIgASgJEgsKA2tleRgDIAEoCSJJChBHZXRDbGFpbVJlc3BvbnNlEisKBWNsYWltGAEgASgLMhcuY2xhaW1sb2NrLnYxLkNsYWltSW5mb0gAiAEBQggKBl9jbGFpbSKcAQoRTGlzdENsYWltc1JlcXVlc3QSDgoGdGVuYW50GAEgASgJEhMKC2FsbF90ZW5hbnRzGAIgASgIEhIKCmtleV9wcmVmaXgYAyABKAkSJwoFc3RhdGUYBCABKA4yGC5jbGFpbWxvY2sudjEuQ2xhaW1TdGF0ZRIRCglwYWdlX3NpemUYBSABKAUSEgoKcGFnZV90b2tlbhgGIAEoCSJWChJMaXN0Q2xhaW1zUmVzcG9uc2USJwoGY2xhaW1zGAEgAygLMhcuY2xhaW1sb2NrLnYxLkNsYWltSW5mbxIXCg9uZXh0X3BhZ2VfdG9rZW4YAiABKAkihwIKE1Jlc29sdmVDbGFpbVJlcXVlc3QSDgoGdGVuYW50GAEgASgJEg0KBXNjb3BlGAIgASgJEgsKA2tleRgDIAEoCRIVCg1mZW5jaW5nX3Rva2VuGAQgASgDEg4KBnJlYXNvbhgFIAEoCRIwCghjb21wbGV0ZRgGIAEoCzIcLmNsYWltbG9jay52MS5TdG9yZWRSZXNwb25zZUgAEiYKBmZvcmdldBgHIAEoCzIULmNsYWltbG9jay52MS5Gb3JnZXRIABI1Cg5lcmFzZV9yZXNwb25zZRgIIAEoCzIbLmNsYWltbG9jay52MS5FcmFzZVJlc3BvbnNlSABCDAoKcmVzb2x1dGlvbiIICgZGb3JnZXQiDwoNRXJhc2VSZXNwb25zZSJfChRSZXNvbHZlQ2xhaW1SZXNwb25zZRIQCghyZXNvbHZlZBgBIAEoCBIrCgVjbGFpbRgCIAEoCzIXLmNsYWltbG9jay52MS5DbGFpbUluZm9IAIgBAUIICgZfY2xhaW0i3QEKDkluc3BlY3RlZENsYWltEiYKBWNsYWltGAEgASgLMhcuY2xhaW1sb2NrLnYxLkNsYWltSW5mbxIMCgRldGFnGAIgASgJEjIKDmxlYXNlX2VuZGVkX2F0GAMgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIyCg9sZWFzZV9lbmRlZF9hZ28YBCABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SLQoLbGF0ZV9jaGFuZ2UYBSABKA4yGC5jbGFpbWxvY2sudjEuTGF0ZUNoYW5nZSJaChNJbnNwZWN0Q2xhaW1SZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRINCgVzY29wZRgCIAEoCRILCgNrZXkYAyABKAkSFwoPd2l0aF9jaGVja3BvaW50GAQgASgIImYKFEluc3BlY3RDbGFpbVJlc3BvbnNlEjAKBWNsYWltGAEgASgLMhwuY2xhaW1sb2NrLnYxLkluc3BlY3RlZENsYWltSACIAQESEgoKY2hlY2twb2ludBgCIAEoDEIICgZfY2xhaW0idwoaTGlzdFVuY2VydGFpbkNsYWltc1JlcXVlc3QSDgoGdGVuYW50GAEgASgJEhMKC2FsbF90ZW5hbnRzGAIgASgIEhIKCmtleV9wcmVmaXgYAyABKAkSDAoEc2NhbhgEIAEoCBISCgpwYWdlX3Rva2VuGAUgASgJImQKG0xpc3RVbmNlcnRhaW5DbGFpbXNSZXNwb25zZRIsCgZjbGFpbXMYASADKAsyHC5jbGFpbWxvY2sudjEuSW5zcGVjdGVkQ2xhaW0SFwoPbmV4dF9wYWdlX3Rva2VuGAIgASgJIrQCChxSZXNvbHZlSW5zcGVjdGVkQ2xhaW1SZXF1ZXN0Eg4KBnRlbmFudBgBIAEoCRINCgVzY29wZRgCIAEoCRILCgNrZXkYAyABKAkSDAoEZXRhZxgEIAEoCRIOCgZyZWFzb24YBSABKAkSMAoIY29tcGxldGUYBiABKAsyHC5jbGFpbWxvY2sudjEuU3RvcmVkUmVzcG9uc2VIABImCgZmb3JnZXQYByABKAsyFC5jbGFpbWxvY2sudjEuRm9yZ2V0SAASNQoOZXJhc2VfcmVzcG9uc2UYCCABKAsyGy5jbGFpbWxvY2sudjEuRXJhc2VSZXNwb25zZUgAEisKBmV4dGVuZBgJIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbkgAQgwKCnJlc29sdXRpb24iaAodUmVzb2x2ZUluc3BlY3RlZENsYWltUmVzcG9uc2USEAoIcmVzb2x2ZWQYASABKAgSKwoFY2xhaW0YAiABKAsyFy5jbGFpbWxvY2sudjEuQ2xhaW1JbmZvSACIAQFCCAoGX2NsYWltIrABCghMb2NrSW5mbxIOCgZ0ZW5hbnQYASABKAkSEAoIcmVzb3VyY2UYAiABKAkSKQoHaG9sZGVycxgDIAMoCzIYLmNsYWltbG9jay52MS5Mb2NrSG9sZGVyEhQKDHF1ZXVlX2xlbmd0aBgEIAEoBRIVCg1mZW5jaW5nX3Rva2VuGAUgASgDEioKB2ZyZWVfaW4YBiABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24iMgoOR2V0TG9ja1JlcXVlc3QSDgoGdGVuYW50GAEgASgJEhAKCHJlc291cmNlGAIgASgJIkUKD0dldExvY2tSZXNwb25zZRIpCgRsb2NrGAEgASgLMhYuY2xhaW1sb2NrLnYxLkxvY2tJbmZvSACIAQFCBwoFX2xvY2sidwoQTGlzdExvY2tzUmVxdWVzdBIOCgZ0ZW5hbnQYASABKAkSEwoLYWxsX3RlbmFudHMYAiABKAgSFwoPcmVzb3VyY2VfcHJlZml4GAMgASgJEhEKCXBhZ2Vfc2l6ZRgEIAEoBRISCgpwYWdlX3Rva2VuGAUgASgJIlMKEUxpc3RMb2Nrc1Jlc3BvbnNlEiUKBWxvY2tzGAEgAygLMhYuY2xhaW1sb2NrLnYxLkxvY2tJbmZvEhcKD25leHRfcGFnZV90b2tlbhgCIAEoCSJiChdGb3JjZVJlbGVhc2VMb2NrUmVxdWVzdBIOCgZ0ZW5hbnQYASABKAkSEAoIcmVzb3VyY2UYAiABKAkSFQoNZmVuY2luZ190b2tlbhgDIAEoAxIOCgZyZWFzb24YBCABKAkiNAoYRm9yY2VSZWxlYXNlTG9ja1Jlc3BvbnNlEhgKEHJlbGVhc2VkX2hvbGRlcnMYASABKAUqsQEKCkNsYWltU3RhdGUSGwoXQ0xBSU1fU1RBVEVfVU5TUEVDSUZJRUQQABIZChVDTEFJTV9TVEFURV9JTl9GTElHSFQQARIaChZDTEFJTV9TVEFURV9MRUFTRV9PVkVSEAISGQoVQ0xBSU1fU1RBVEVfVU5DRVJUQUlOEAMSGQoVQ0xBSU1fU1RBVEVfQ09NUExFVEVEEAQSGQoVQ0xBSU1fU1RBVEVfQUJBTkRPTkVEEAUqYQoKTGF0ZUNoYW5nZRIbChdMQVRFX0NIQU5HRV9VTlNQRUNJRklFRBAAEhkKFUxBVEVfQ0hBTkdFX0JZX0hPTERFUhABEhsKF0xBVEVfQ0hBTkdFX0JZX09QRVJBVE9SEAIyrwYKDEFkbWluU2VydmljZRJJCghHZXRDbGFpbRIdLmNsYWltbG9jay52MS5HZXRDbGFpbVJlcXVlc3QaHi5jbGFpbWxvY2sudjEuR2V0Q2xhaW1SZXNwb25zZRJPCgpMaXN0Q2xhaW1zEh8uY2xhaW1sb2NrLnYxLkxpc3RDbGFpbXNSZXF1ZXN0GiAuY2xhaW1sb2NrLnYxLkxpc3RDbGFpbXNSZXNwb25zZRJVCgxSZXNvbHZlQ2xhaW0SIS5jbGFpbWxvY2sudjEuUmVzb2x2ZUNsYWltUmVxdWVzdBoiLmNsYWltbG9jay52MS5SZXNvbHZlQ2xhaW1SZXNwb25zZRJVCgxJbnNwZWN0Q2xhaW0SIS5jbGFpbWxvY2sudjEuSW5zcGVjdENsYWltUmVxdWVzdBoiLmNsYWltbG9jay52MS5JbnNwZWN0Q2xhaW1SZXNwb25zZRJqChNMaXN0VW5jZXJ0YWluQ2xhaW1zEiguY2xhaW1sb2NrLnYxLkxpc3RVbmNlcnRhaW5DbGFpbXNSZXF1ZXN0GikuY2xhaW1sb2NrLnYxLkxpc3RVbmNlcnRhaW5DbGFpbXNSZXNwb25zZRJwChVSZXNvbHZlSW5zcGVjdGVkQ2xhaW0SKi5jbGFpbWxvY2sudjEuUmVzb2x2ZUluc3BlY3RlZENsYWltUmVxdWVzdBorLmNsYWltbG9jay52MS5SZXNvbHZlSW5zcGVjdGVkQ2xhaW1SZXNwb25zZRJGCgdHZXRMb2NrEhwuY2xhaW1sb2NrLnYxLkdldExvY2tSZXF1ZXN0Gh0uY2xhaW1sb2NrLnYxLkdldExvY2tSZXNwb25zZRJMCglMaXN0TG9ja3MSHi5jbGFpbWxvY2sudjEuTGlzdExvY2tzUmVxdWVzdBofLmNsYWltbG9jay52MS5MaXN0TG9ja3NSZXNwb25zZRJhChBGb3JjZVJlbGVhc2VMb2NrEiUuY2xhaW1sb2NrLnYxLkZvcmNlUmVsZWFzZUxvY2tSZXF1ZXN0GiYuY2xhaW1sb2NrLnYxLkZvcmNlUmVsZWFzZUxvY2tSZXNwb25zZUJmCg9pby5jbGFpbWxvY2sudjFQAVpCZ2l0aHViLmNvbS9jbGFpbWxvY2svY2xhaW1sb2NrL2NsaWVudHMvZ28vY2xhaW1sb2NrL3YxO2NsYWltbG9ja3YxqgIMQ2xhaW1sb2NrLlYxYgZwcm90bzM", [file_claimlock_v1_coordination, file_google_protobuf_duration, file_google_protobuf_timestamp]);
 
 /**
  * @generated from message claimlock.v1.ClaimInfo
@@ -368,6 +368,272 @@ export const ResolveClaimResponseSchema: GenMessage<ResolveClaimResponse> = /*@_
   messageDesc(file_claimlock_v1_admin, 8);
 
 /**
+ * @generated from message claimlock.v1.InspectedClaim
+ */
+export type InspectedClaim = Message<"claimlock.v1.InspectedClaim"> & {
+  /**
+   * @generated from field: claimlock.v1.ClaimInfo claim = 1;
+   */
+  claim?: ClaimInfo | undefined;
+
+  /**
+   * Opaque. Changes with the state, and with every renewal, completion, abandon and resolution.
+   * Extending a claim does not change it.
+   *
+   * @generated from field: string etag = 2;
+   */
+  etag: string;
+
+  /**
+   * Set if the state is UNCERTAIN or LEASE_OVER.
+   *
+   * @generated from field: google.protobuf.Timestamp lease_ended_at = 3;
+   */
+  leaseEndedAt?: Timestamp | undefined;
+
+  /**
+   * The time since lease_ended_at, on the store's clock.
+   *
+   * @generated from field: google.protobuf.Duration lease_ended_ago = 4;
+   */
+  leaseEndedAgo?: Duration | undefined;
+
+  /**
+   * @generated from field: claimlock.v1.LateChange late_change = 5;
+   */
+  lateChange: LateChange;
+};
+
+/**
+ * Describes the message claimlock.v1.InspectedClaim.
+ * Use `create(InspectedClaimSchema)` to create a new message.
+ */
+export const InspectedClaimSchema: GenMessage<InspectedClaim> = /*@__PURE__*/
+  messageDesc(file_claimlock_v1_admin, 9);
+
+/**
+ * @generated from message claimlock.v1.InspectClaimRequest
+ */
+export type InspectClaimRequest = Message<"claimlock.v1.InspectClaimRequest"> & {
+  /**
+   * @generated from field: string tenant = 1;
+   */
+  tenant: string;
+
+  /**
+   * @generated from field: string scope = 2;
+   */
+  scope: string;
+
+  /**
+   * @generated from field: string key = 3;
+   */
+  key: string;
+
+  /**
+   * Also returns the checkpoint. Needs the resolve role, and is written to the audit log.
+   *
+   * @generated from field: bool with_checkpoint = 4;
+   */
+  withCheckpoint: boolean;
+};
+
+/**
+ * Describes the message claimlock.v1.InspectClaimRequest.
+ * Use `create(InspectClaimRequestSchema)` to create a new message.
+ */
+export const InspectClaimRequestSchema: GenMessage<InspectClaimRequest> = /*@__PURE__*/
+  messageDesc(file_claimlock_v1_admin, 10);
+
+/**
+ * @generated from message claimlock.v1.InspectClaimResponse
+ */
+export type InspectClaimResponse = Message<"claimlock.v1.InspectClaimResponse"> & {
+  /**
+   * Unset if the key is unknown.
+   *
+   * @generated from field: optional claimlock.v1.InspectedClaim claim = 1;
+   */
+  claim?: InspectedClaim | undefined;
+
+  /**
+   * @generated from field: bytes checkpoint = 2;
+   */
+  checkpoint: Uint8Array;
+};
+
+/**
+ * Describes the message claimlock.v1.InspectClaimResponse.
+ * Use `create(InspectClaimResponseSchema)` to create a new message.
+ */
+export const InspectClaimResponseSchema: GenMessage<InspectClaimResponse> = /*@__PURE__*/
+  messageDesc(file_claimlock_v1_admin, 11);
+
+/**
+ * @generated from message claimlock.v1.ListUncertainClaimsRequest
+ */
+export type ListUncertainClaimsRequest = Message<"claimlock.v1.ListUncertainClaimsRequest"> & {
+  /**
+   * @generated from field: string tenant = 1;
+   */
+  tenant: string;
+
+  /**
+   * Lists every tenant that the credential may read, instead of one tenant.
+   *
+   * @generated from field: bool all_tenants = 2;
+   */
+  allTenants: boolean;
+
+  /**
+   * @generated from field: string key_prefix = 3;
+   */
+  keyPrefix: string;
+
+  /**
+   * Reads every key instead of the index, which is late for claims that older servers grant in Redis.
+   *
+   * @generated from field: bool scan = 4;
+   */
+  scan: boolean;
+
+  /**
+   * @generated from field: string page_token = 5;
+   */
+  pageToken: string;
+};
+
+/**
+ * Describes the message claimlock.v1.ListUncertainClaimsRequest.
+ * Use `create(ListUncertainClaimsRequestSchema)` to create a new message.
+ */
+export const ListUncertainClaimsRequestSchema: GenMessage<ListUncertainClaimsRequest> = /*@__PURE__*/
+  messageDesc(file_claimlock_v1_admin, 12);
+
+/**
+ * @generated from message claimlock.v1.ListUncertainClaimsResponse
+ */
+export type ListUncertainClaimsResponse = Message<"claimlock.v1.ListUncertainClaimsResponse"> & {
+  /**
+   * At most a few hundred. A page can be empty even if more pages follow.
+   *
+   * @generated from field: repeated claimlock.v1.InspectedClaim claims = 1;
+   */
+  claims: InspectedClaim[];
+
+  /**
+   * Empty on the last page.
+   *
+   * @generated from field: string next_page_token = 2;
+   */
+  nextPageToken: string;
+};
+
+/**
+ * Describes the message claimlock.v1.ListUncertainClaimsResponse.
+ * Use `create(ListUncertainClaimsResponseSchema)` to create a new message.
+ */
+export const ListUncertainClaimsResponseSchema: GenMessage<ListUncertainClaimsResponse> = /*@__PURE__*/
+  messageDesc(file_claimlock_v1_admin, 13);
+
+/**
+ * @generated from message claimlock.v1.ResolveInspectedClaimRequest
+ */
+export type ResolveInspectedClaimRequest = Message<"claimlock.v1.ResolveInspectedClaimRequest"> & {
+  /**
+   * @generated from field: string tenant = 1;
+   */
+  tenant: string;
+
+  /**
+   * @generated from field: string scope = 2;
+   */
+  scope: string;
+
+  /**
+   * @generated from field: string key = 3;
+   */
+  key: string;
+
+  /**
+   * The etag of the inspected claim. If it no longer matches, nothing is changed.
+   *
+   * @generated from field: string etag = 4;
+   */
+  etag: string;
+
+  /**
+   * @generated from field: string reason = 5;
+   */
+  reason: string;
+
+  /**
+   * The first three are those of ResolveClaimRequest.
+   *
+   * @generated from oneof claimlock.v1.ResolveInspectedClaimRequest.resolution
+   */
+  resolution: {
+    /**
+     * @generated from field: claimlock.v1.StoredResponse complete = 6;
+     */
+    value: StoredResponse;
+    case: "complete";
+  } | {
+    /**
+     * @generated from field: claimlock.v1.Forget forget = 7;
+     */
+    value: Forget;
+    case: "forget";
+  } | {
+    /**
+     * @generated from field: claimlock.v1.EraseResponse erase_response = 8;
+     */
+    value: EraseResponse;
+    case: "eraseResponse";
+  } | {
+    /**
+     * Keeps an uncertain claim for at least this long from now; 1 s to the maximum retention.
+     *
+     * @generated from field: google.protobuf.Duration extend = 9;
+     */
+    value: Duration;
+    case: "extend";
+  } | { case: undefined; value?: undefined };
+};
+
+/**
+ * Describes the message claimlock.v1.ResolveInspectedClaimRequest.
+ * Use `create(ResolveInspectedClaimRequestSchema)` to create a new message.
+ */
+export const ResolveInspectedClaimRequestSchema: GenMessage<ResolveInspectedClaimRequest> = /*@__PURE__*/
+  messageDesc(file_claimlock_v1_admin, 14);
+
+/**
+ * @generated from message claimlock.v1.ResolveInspectedClaimResponse
+ */
+export type ResolveInspectedClaimResponse = Message<"claimlock.v1.ResolveInspectedClaimResponse"> & {
+  /**
+   * False if nothing changed: the key is unknown, the etag does not match, the lease is live, or
+   * the resolution does not apply to the claim's state.
+   *
+   * @generated from field: bool resolved = 1;
+   */
+  resolved: boolean;
+
+  /**
+   * @generated from field: optional claimlock.v1.ClaimInfo claim = 2;
+   */
+  claim?: ClaimInfo | undefined;
+};
+
+/**
+ * Describes the message claimlock.v1.ResolveInspectedClaimResponse.
+ * Use `create(ResolveInspectedClaimResponseSchema)` to create a new message.
+ */
+export const ResolveInspectedClaimResponseSchema: GenMessage<ResolveInspectedClaimResponse> = /*@__PURE__*/
+  messageDesc(file_claimlock_v1_admin, 15);
+
+/**
  * @generated from message claimlock.v1.LockInfo
  */
 export type LockInfo = Message<"claimlock.v1.LockInfo"> & {
@@ -411,7 +677,7 @@ export type LockInfo = Message<"claimlock.v1.LockInfo"> & {
  * Use `create(LockInfoSchema)` to create a new message.
  */
 export const LockInfoSchema: GenMessage<LockInfo> = /*@__PURE__*/
-  messageDesc(file_claimlock_v1_admin, 9);
+  messageDesc(file_claimlock_v1_admin, 16);
 
 /**
  * @generated from message claimlock.v1.GetLockRequest
@@ -433,7 +699,7 @@ export type GetLockRequest = Message<"claimlock.v1.GetLockRequest"> & {
  * Use `create(GetLockRequestSchema)` to create a new message.
  */
 export const GetLockRequestSchema: GenMessage<GetLockRequest> = /*@__PURE__*/
-  messageDesc(file_claimlock_v1_admin, 10);
+  messageDesc(file_claimlock_v1_admin, 17);
 
 /**
  * @generated from message claimlock.v1.GetLockResponse
@@ -452,7 +718,7 @@ export type GetLockResponse = Message<"claimlock.v1.GetLockResponse"> & {
  * Use `create(GetLockResponseSchema)` to create a new message.
  */
 export const GetLockResponseSchema: GenMessage<GetLockResponse> = /*@__PURE__*/
-  messageDesc(file_claimlock_v1_admin, 11);
+  messageDesc(file_claimlock_v1_admin, 18);
 
 /**
  * @generated from message claimlock.v1.ListLocksRequest
@@ -491,7 +757,7 @@ export type ListLocksRequest = Message<"claimlock.v1.ListLocksRequest"> & {
  * Use `create(ListLocksRequestSchema)` to create a new message.
  */
 export const ListLocksRequestSchema: GenMessage<ListLocksRequest> = /*@__PURE__*/
-  messageDesc(file_claimlock_v1_admin, 12);
+  messageDesc(file_claimlock_v1_admin, 19);
 
 /**
  * @generated from message claimlock.v1.ListLocksResponse
@@ -513,7 +779,7 @@ export type ListLocksResponse = Message<"claimlock.v1.ListLocksResponse"> & {
  * Use `create(ListLocksResponseSchema)` to create a new message.
  */
 export const ListLocksResponseSchema: GenMessage<ListLocksResponse> = /*@__PURE__*/
-  messageDesc(file_claimlock_v1_admin, 13);
+  messageDesc(file_claimlock_v1_admin, 20);
 
 /**
  * @generated from message claimlock.v1.ForceReleaseLockRequest
@@ -547,7 +813,7 @@ export type ForceReleaseLockRequest = Message<"claimlock.v1.ForceReleaseLockRequ
  * Use `create(ForceReleaseLockRequestSchema)` to create a new message.
  */
 export const ForceReleaseLockRequestSchema: GenMessage<ForceReleaseLockRequest> = /*@__PURE__*/
-  messageDesc(file_claimlock_v1_admin, 14);
+  messageDesc(file_claimlock_v1_admin, 21);
 
 /**
  * @generated from message claimlock.v1.ForceReleaseLockResponse
@@ -564,7 +830,7 @@ export type ForceReleaseLockResponse = Message<"claimlock.v1.ForceReleaseLockRes
  * Use `create(ForceReleaseLockResponseSchema)` to create a new message.
  */
 export const ForceReleaseLockResponseSchema: GenMessage<ForceReleaseLockResponse> = /*@__PURE__*/
-  messageDesc(file_claimlock_v1_admin, 15);
+  messageDesc(file_claimlock_v1_admin, 22);
 
 /**
  * @generated from enum claimlock.v1.ClaimState
@@ -612,6 +878,40 @@ export const ClaimStateSchema: GenEnum<ClaimState> = /*@__PURE__*/
   enumDesc(file_claimlock_v1_admin, 0);
 
 /**
+ * What happened to a grant after an operator could have seen it with an expired lease.
+ *
+ * @generated from enum claimlock.v1.LateChange
+ */
+export enum LateChange {
+  /**
+   * Nothing.
+   *
+   * @generated from enum value: LATE_CHANGE_UNSPECIFIED = 0;
+   */
+  UNSPECIFIED = 0,
+
+  /**
+   * The holder renewed, completed or abandoned the claim after its lease had ended.
+   *
+   * @generated from enum value: LATE_CHANGE_BY_HOLDER = 1;
+   */
+  BY_HOLDER = 1,
+
+  /**
+   * An operator completed the claim.
+   *
+   * @generated from enum value: LATE_CHANGE_BY_OPERATOR = 2;
+   */
+  BY_OPERATOR = 2,
+}
+
+/**
+ * Describes the enum claimlock.v1.LateChange.
+ */
+export const LateChangeSchema: GenEnum<LateChange> = /*@__PURE__*/
+  enumDesc(file_claimlock_v1_admin, 1);
+
+/**
  * AdminService lets operators and reconciliation jobs inspect claims and locks and fix stuck ones.
  * Every change requires a reason and is written to the audit log.
  *
@@ -636,7 +936,8 @@ export const AdminService: GenService<{
   },
   /**
    * Resolves a claim that is uncertain, has an expired lease, or was completed with the wrong
-   * response. A claim with a live lease is not changed.
+   * response. A claim with a live lease is not changed. It compares only the fencing token, which
+   * stays the same when a slow holder completes the claim, so prefer ResolveInspectedClaim.
    *
    * @generated from rpc claimlock.v1.AdminService.ResolveClaim
    */
@@ -644,6 +945,36 @@ export const AdminService: GenService<{
     methodKind: "unary";
     input: typeof ResolveClaimRequestSchema;
     output: typeof ResolveClaimResponseSchema;
+  },
+  /**
+   * Like GetClaim, with the etag that ResolveInspectedClaim needs.
+   *
+   * @generated from rpc claimlock.v1.AdminService.InspectClaim
+   */
+  inspectClaim: {
+    methodKind: "unary";
+    input: typeof InspectClaimRequestSchema;
+    output: typeof InspectClaimResponseSchema;
+  },
+  /**
+   * Lists uncertain claims from an index, without reading the other keys.
+   *
+   * @generated from rpc claimlock.v1.AdminService.ListUncertainClaims
+   */
+  listUncertainClaims: {
+    methodKind: "unary";
+    input: typeof ListUncertainClaimsRequestSchema;
+    output: typeof ListUncertainClaimsResponseSchema;
+  },
+  /**
+   * Resolves or extends a claim, only if it has not changed since it was inspected.
+   *
+   * @generated from rpc claimlock.v1.AdminService.ResolveInspectedClaim
+   */
+  resolveInspectedClaim: {
+    methodKind: "unary";
+    input: typeof ResolveInspectedClaimRequestSchema;
+    output: typeof ResolveInspectedClaimResponseSchema;
   },
   /**
    * @generated from rpc claimlock.v1.AdminService.GetLock

@@ -1,0 +1,139 @@
+//! Finding uncertain claims, and changing a claim only if it is still as it was inspected.
+
+use super::claim::{ClaimInfo, ClaimState, Resolution, ResolveClaim};
+use super::duration::{Retention, Timestamp};
+use super::name::{ClaimId, OperatorReason};
+use super::response::StoredResponse;
+use std::time::Duration;
+
+/// Index entries per read. Short enough not to delay requests.
+pub(crate) const INDEX_PAGE_SIZE: usize = 200;
+
+/// A claim with the details that a safe resolution needs.
+#[derive(Clone, Debug)]
+pub(crate) struct Inspected {
+    pub(crate) info: ClaimInfo,
+    pub(crate) etag: String,
+    pub(crate) lease_end: Timestamp,
+    /// Zero while the lease is live.
+    pub(crate) lease_ended_ago: Duration,
+    /// Whether the record still has its holder's token. A resolution removes it.
+    pub(crate) has_token: bool,
+    /// Whether the claim was renewed, completed or abandoned after its lease had ended.
+    pub(crate) is_late: bool,
+    /// Empty unless it was requested.
+    pub(crate) checkpoint: Vec<u8>,
+}
+
+impl Inspected {
+    pub(crate) fn is_completed_by_operator(&self) -> bool {
+        self.info.state == ClaimState::Completed && !self.has_token
+    }
+}
+
+/// An operator's change to a claim.
+#[derive(Clone, Debug)]
+pub(crate) struct Change {
+    pub(crate) id: ClaimId,
+    pub(crate) condition: Condition,
+    pub(crate) action: Action,
+    pub(crate) reason: OperatorReason,
+    /// The retention of a stored response; `None` keeps it as long as the key.
+    pub(crate) response_retention: Option<Retention>,
+}
+
+/// What the claim must match for a [`Change`] to apply.
+#[derive(Clone, Debug)]
+pub(crate) enum Condition {
+    FencingToken(i64),
+    Etag(String),
+}
+
+#[derive(Clone, Debug)]
+pub(crate) enum Action {
+    Resolve(Resolution),
+    /// Keeps an uncertain claim for at least this long from now.
+    Extend(Retention),
+}
+
+impl Change {
+    /// The action's name in the scripts, the SQL functions and the audit log.
+    pub(crate) fn name(&self) -> &'static str {
+        match &self.action {
+            Action::Resolve(resolution) => resolution.name(),
+            Action::Extend(_) => "extend",
+        }
+    }
+
+    /// The response to store, if the change completes the claim.
+    pub(crate) fn response(&self) -> Option<&StoredResponse> {
+        match &self.action {
+            Action::Resolve(Resolution::Complete(response)) => Some(response),
+            _ => None,
+        }
+    }
+
+    /// The retention of an extended claim, or else of the response.
+    pub(crate) fn retention(&self) -> Option<Retention> {
+        match self.action {
+            Action::Extend(retention) => Some(retention),
+            Action::Resolve(_) => self.response_retention,
+        }
+    }
+}
+
+impl From<ResolveClaim> for Change {
+    fn from(request: ResolveClaim) -> Self {
+        Self {
+            id: request.id,
+            condition: Condition::FencingToken(request.fencing_token),
+            action: Action::Resolve(request.resolution),
+            reason: request.reason,
+            response_retention: request.response_retention,
+        }
+    }
+}
+
+/// Where a page of the index of open claims starts.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct IndexPosition {
+    /// The index's number, if every hash slot has one.
+    pub(crate) slot: u16,
+    /// The lowest sort key.
+    pub(crate) from: i64,
+}
+
+/// The uncertain claims on one page of the index.
+#[derive(Debug, Default)]
+pub(crate) struct IndexPage {
+    pub(crate) uncertain: Vec<IndexEntry>,
+    pub(crate) next: Option<IndexPosition>,
+}
+
+#[derive(Debug)]
+pub(crate) struct IndexEntry {
+    pub(crate) id: ClaimId,
+    /// The time since the lease ended.
+    pub(crate) age: Duration,
+    pub(crate) expires_in: Duration,
+}
+
+/// Receives the ID and fencing token of each claim that expired unresolved, once across all
+/// instances. A read with this callback also removes obsolete entries.
+pub(crate) type OnExpiry<'a> = &'a (dyn Fn(&ClaimId, i64) + Sync);
+
+/// A summary of all uncertain claims.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Backlog {
+    pub(crate) count: u32,
+    pub(crate) oldest: Duration,
+    pub(crate) next_expiry: Option<Duration>,
+}
+
+impl Backlog {
+    pub(crate) fn add(&mut self, age: Duration, expires_in: Duration) {
+        self.count += 1;
+        self.oldest = self.oldest.max(age);
+        self.next_expiry = Some(self.next_expiry.map_or(expires_in, |e| e.min(expires_in)));
+    }
+}
