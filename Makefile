@@ -30,7 +30,7 @@ full := --cargo-profile $(PROFILE)
 buf := clients/typescript/node_modules/.bin/buf
 pytest := clients/python/.venv/bin/python -m pytest
 pytest-on-binary := CI=true CLAIMLOCK_BIN=$(CURDIR)/target/$(PROFILE:dev=debug)/claimlock $(pytest)
-python-tests := $(addprefix ../../,$(wildcard tests/install tests/proxies tests/deploy benches/compare/python))
+python-tests := $(addprefix ../../,$(wildcard tests/install tests/proxies tests/deploy benches/compare/python examples/reconcile))
 go := CGO_ENABLED=0 go -C tests/robustness
 go-modules := tests/robustness clients/go clients/go/gocron benches/compare/go
 # Maven's runs are too short to benefit from the optimising compiler.
@@ -232,6 +232,7 @@ client-lint: clients ## Lint the TypeScript and Python clients, and check their 
 	scripts/generate-clients.sh python --check
 	cd clients/typescript && npm run --silent lint
 	cd clients/python && .venv/bin/ruff check . $(python-tests) && .venv/bin/ruff format --check . $(python-tests) && .venv/bin/mypy
+	clients/python/.venv/bin/mypy --strict --cache-dir target/mypy examples/reconcile
 
 go-lint: go-stubs ## Lint the Go code, and check the Go client's stubs.
 	CGO_ENABLED=0 scripts/generate-clients.sh go --check

@@ -24,11 +24,12 @@ declare -A commands=(
     [storm]="$python storm/demo.py"
     [gateway-php]="$python gateway-php/demo.py"
     [own-transaction]="$python own-transaction/demo.py"
+    [reconcile]="reconcile/demo.sh"
 )
 names=("$@")
 if [[ ${#names[@]} -eq 0 ]]; then
     names=(moving-page hand-written payments-express claims-fastapi webhook-receiver queue-consumer nightly-job storm gateway-php
-        own-transaction)
+        own-transaction reconcile)
 fi
 
 folder=$(mktemp -d)

@@ -1,18 +1,24 @@
 //! `claimlock claims`: administrative commands for claims.
 
+mod batch;
+mod bulk;
 mod get;
 mod ls;
+mod reconcile;
 mod resolve;
 
 use std::process::ExitCode;
 
-use claimlock_client::proto::{ClaimInfo, ClaimState, GetClaimRequest, LeaseOverPolicy};
-use claimlock_client::{Client, json};
+use bytes::Bytes;
+use claimlock_client::proto::{
+    ClaimInfo, ClaimState, GetClaimRequest, InspectClaimRequest, InspectedClaim, LeaseOverPolicy,
+};
+use claimlock_client::{Client, Failure, FailureKind, json};
 use clap::{ArgMatches, Args, Subcommand, ValueEnum};
 use serde_json::Value;
 
 use super::humanize::{duration, text, timestamp};
-use super::{Error, exit};
+use super::{Error, exit, table};
 
 const HELP: &str = "\
 Examples:
@@ -20,7 +26,10 @@ Examples:
     claimlock claims ls --state uncertain
     claimlock claims get order-1001
     claimlock claims resolve order-1001 --forget \\
-      --reason 'not charged, see bank ref 88'";
+      --reason 'not charged, see bank ref 88'
+
+  Let your own program decide about every uncertain claim:
+    claimlock claims reconcile -- ./check-payment";
 
 /// List, inspect and resolve claims
 #[derive(Args)]
@@ -35,6 +44,7 @@ enum Command {
     Ls(ls::Ls),
     Get(get::Get),
     Resolve(Box<resolve::Resolve>),
+    Reconcile(reconcile::Reconcile),
 }
 
 impl ClaimsCommand {
@@ -43,6 +53,7 @@ impl ClaimsCommand {
             Command::Ls(ls) => ls.run(matches).await,
             Command::Get(get) => get.run(matches).await,
             Command::Resolve(resolve) => resolve.run(matches).await,
+            Command::Reconcile(reconcile) => reconcile.run(matches).await,
         }
     }
 }
@@ -74,34 +85,95 @@ impl From<StateArg> for ClaimState {
     }
 }
 
-/// Identifies a claim.
-#[derive(Args)]
-struct ClaimRef {
-    /// The idempotency key
-    key: String,
-
-    /// Namespace of the key
-    #[arg(long, value_name = "NAME", default_value = "")]
-    scope: String,
+/// A claim as it was inspected.
+#[derive(Clone, Default)]
+struct Claim {
+    info: ClaimInfo,
+    /// Empty if the claim was read without its etag. Its own `claim` field is unset.
+    details: InspectedClaim,
 }
 
-impl ClaimRef {
-    async fn fetch(&self, client: &Client) -> Result<ClaimInfo, Error> {
-        let response = client
-            .get_claim(GetClaimRequest {
-                scope: self.scope.clone(),
-                key: self.key.clone(),
-                ..Default::default()
-            })
-            .await?;
-        response.claim.ok_or_else(|| Error::Outcome {
+impl From<InspectedClaim> for Claim {
+    fn from(mut details: InspectedClaim) -> Self {
+        let info = details.claim.take().unwrap_or_default();
+        Self { info, details }
+    }
+}
+
+impl From<ClaimInfo> for Claim {
+    fn from(info: ClaimInfo) -> Self {
+        let details = InspectedClaim::default();
+        Self { info, details }
+    }
+}
+
+impl Claim {
+    /// Reads a claim of the client's tenant. An older server returns no etag.
+    async fn fetch(client: &Client, scope: &str, key: &str) -> Result<Self, Error> {
+        let name = ClaimInfo {
+            scope: scope.to_owned(),
+            key: key.to_owned(),
+            ..Default::default()
+        };
+        let claim = match Self::inspect(client, &name, false).await {
+            Err(failure) if failure.kind == FailureKind::Unimplemented => {
+                let ClaimInfo {
+                    tenant, scope, key, ..
+                } = name;
+                let response = client.get_claim(GetClaimRequest { tenant, scope, key });
+                response.await?.claim.map(Self::from)
+            }
+            inspected => inspected?.map(|(claim, _)| claim),
+        };
+        claim.ok_or_else(|| Error::Outcome {
             code: exit::NO_RECORD,
-            text: format!(
-                "key {:?} not found in scope {:?}; check --scope and --tenant",
-                self.key, self.scope
-            ),
+            text: format!("key {key:?} not found in scope {scope:?}; check --scope and --tenant"),
         })
     }
+
+    /// Reads the current state of the claim `name`, and optionally its checkpoint.
+    async fn inspect(
+        client: &Client,
+        name: &ClaimInfo,
+        with_checkpoint: bool,
+    ) -> Result<Option<(Self, Bytes)>, Failure> {
+        let request = InspectClaimRequest {
+            tenant: name.tenant.clone(),
+            scope: name.scope.clone(),
+            key: name.key.clone(),
+            with_checkpoint,
+        };
+        let response = client.inspect_claim(request).await?;
+        Ok(response
+            .claim
+            .map(|claim| (claim.into(), response.checkpoint)))
+    }
+
+    /// The fields of ClaimInfo and InspectedClaim in one object.
+    fn to_json(&self) -> Value {
+        let mut object = to_json(&self.info);
+        if let Value::Object(details) = json::to_value("InspectedClaim", &self.details) {
+            details
+                .into_iter()
+                .for_each(|(name, value)| object[name] = value);
+        }
+        object
+    }
+
+    /// All fields in human-readable form.
+    fn describe(&self) -> String {
+        let mut fields = fields(&self.info);
+        if let Some(end) = self.details.lease_ended_at {
+            let lease = fields.iter_mut().filter(|(name, _)| *name == "lease left");
+            lease.for_each(|(_, left)| *left = format!("0s, ended {}", timestamp(Some(end))));
+        }
+        table::pairs(&fields)
+    }
+}
+
+/// Whether the holder stopped without a result.
+fn is_unresolved(claim: &ClaimInfo) -> bool {
+    matches!(claim.state(), ClaimState::Uncertain | ClaimState::LeaseOver)
 }
 
 /// The state as `--state` spells it.

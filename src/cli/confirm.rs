@@ -12,7 +12,7 @@ use crate::config::SettingsError;
 pub(super) struct Confirm {
     /// Skip the confirmation prompt; without a terminal, this or --fencing-token is required
     #[arg(short, long)]
-    yes: bool,
+    pub(super) yes: bool,
 }
 
 impl Confirm {

@@ -9,6 +9,7 @@ mod replication;
 mod server;
 mod store;
 mod topology;
+mod uncertain;
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -20,7 +21,7 @@ use super::output::{self, Format, TableOutput};
 use super::progress::Progress;
 use super::{Error, connection, exit};
 use crate::app::{self, redis_access};
-use crate::config::{AllSettingsArgs, LoadedSettings, Settings, SettingsError};
+use crate::config::{AllSettingsArgs, ClientSettings, LoadedSettings, Settings, SettingsError};
 use crate::store::doctor::{examine_deployment, minimal_acl, sentinel_acl};
 
 const HELP: &str = concat!(
@@ -44,7 +45,7 @@ Examples:
       jq -r '.checks[] | select(.level != \"ok\") | .finding'
 
 Checks the store, lock quorum, ledger and TLS certificate that claimlock serve would use with the same \
-settings, and the server at --endpoint. Each check reports ok, warn or FAIL, with a suggested fix. \
+settings, and the server at --endpoint with its uncertain claims. Each check reports ok, warn or FAIL, with a suggested fix. \
 To test permissions, it writes Redis keys that are removed within seconds; it never writes to the \
 ledger. Each step is limited by --store-timeout or --ledger-timeout (at least 1s), or by \
 --call-timeout.
@@ -170,7 +171,18 @@ impl Doctor {
             return Ok(ExitCode::SUCCESS);
         }
         let endpoint = client_settings.endpoint.clone();
-        let client = connection::client(client_settings)?;
+        let call_timeout = client_settings.call_timeout;
+        let client = connection::client(ClientSettings {
+            tenant: String::new(),
+            ..client_settings
+        })?;
+        let check_server = async {
+            let mut checks = server::run(&client, &endpoint).await;
+            if checks.iter().all(|check| check.level != Level::Fail) {
+                checks.push(uncertain::run(&client, call_timeout).await);
+            }
+            checks
+        };
         let checking = async {
             let progress = Progress::new();
             progress.waiting_for("running checks".to_owned());
@@ -178,7 +190,7 @@ impl Doctor {
                 check_store(&loaded.settings),
                 quorum::run(&loaded.settings, MIN_TIMEOUT),
                 ledger::run(&loaded.settings, MIN_TIMEOUT),
-                server::run(&client, &endpoint),
+                check_server,
             )
         };
         let (store_checks, quorum_checks, ledger_checks, server_checks) = checking.await;

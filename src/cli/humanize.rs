@@ -35,17 +35,20 @@ pub(super) fn duration(duration: Option<impl TryInto<Duration>>) -> String {
         .map_or_else(|| NONE.to_owned(), short)
 }
 
-/// Formats the time elapsed on the local clock. Timestamps come from the store's clock, so the
+/// Formats the time elapsed on the local clock.
+pub(super) fn age(time: Option<impl TryInto<SystemTime>>) -> String {
+    elapsed(time).map_or_else(|| NONE.to_owned(), short)
+}
+
+/// The time elapsed on the local clock. Timestamps come from the store's clock, so the
 /// result includes any skew. A future timestamp has age zero.
 #[expect(
     clippy::disallowed_methods,
-    reason = "display only; the API returns timestamps, not ages"
+    reason = "display and filters only; the API returns timestamps, not ages"
 )]
-pub(super) fn age(time: Option<impl TryInto<SystemTime>>) -> String {
-    let Some(time) = time.and_then(|time| time.try_into().ok()) else {
-        return NONE.to_owned();
-    };
-    short(SystemTime::now().duration_since(time).unwrap_or_default())
+pub(super) fn elapsed(time: Option<impl TryInto<SystemTime>>) -> Option<Duration> {
+    let time = time?.try_into().ok()?;
+    Some(SystemTime::now().duration_since(time).unwrap_or_default())
 }
 
 /// Formats a timestamp and its age.

@@ -6,6 +6,7 @@ use clap::{Args, ValueEnum};
 use serde_json::Value;
 
 use super::Error;
+use crate::domain::text::needs_escape;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Format {
@@ -115,11 +116,11 @@ pub(super) fn text(value: &Value) -> String {
     }
 }
 
-/// Escapes control characters in untrusted text before it reaches the terminal.
+/// Escapes control and bidirectional characters in untrusted text before it reaches the terminal.
 pub(super) fn printable(text: &str) -> String {
     text.chars()
         .flat_map(|c| match c {
-            c if c.is_control() => c.escape_default().collect::<Vec<_>>(),
+            c if needs_escape(c) => c.escape_default().collect::<Vec<_>>(),
             c => vec![c],
         })
         .collect()
@@ -156,5 +157,9 @@ mod tests {
     #[test]
     fn a_name_cannot_write_on_the_terminal() {
         assert_eq!(text(&json!("a\u{1b}[31m\nb")), "a\\u{1b}[31m\\nb");
+        assert_eq!(
+            printable("a\u{202e}b\u{2066}\u{61c}ü"),
+            "a\\u{202e}b\\u{2066}\\u{61c}ü"
+        );
     }
 }

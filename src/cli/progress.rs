@@ -36,6 +36,11 @@ impl Progress {
         self.0.tick();
     }
 
+    /// Hides the spinner while `print` writes to the terminal.
+    pub(super) fn suspend<T>(&self, print: impl FnOnce() -> T) -> T {
+        self.0.suspend(print)
+    }
+
     /// Sets the message and keeps the spinner turning.
     pub(super) fn waiting_for(&self, message: String) {
         self.0.set_message(message);

@@ -58,6 +58,7 @@ mod tenants;
 mod tls;
 mod topology;
 mod traces;
+mod uncertain;
 mod undo;
 mod waiting;
 mod warnings;

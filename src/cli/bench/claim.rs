@@ -8,7 +8,7 @@ use claimlock_client::proto::claim_response::Outcome;
 use claimlock_client::proto::pipeline_request::Call;
 use claimlock_client::proto::pipeline_response::Result as Response;
 use claimlock_client::proto::{
-    ClaimRequest, CompleteRequest, Header, StoredResponse, complete_response,
+    ClaimRequest, CompleteRequest, Header, LeaseOverPolicy, StoredResponse, complete_response,
 };
 use claimlock_client::wire;
 use clap::{ArgMatches, Args};
@@ -34,6 +34,10 @@ pub(super) struct ClaimBench {
     /// Complete a set of keys first, then measure replays
     #[arg(long)]
     replay: bool,
+
+    /// Use the MARK_UNCERTAIN policy; without --complete, this leaves uncertain claims
+    #[arg(long)]
+    uncertain: bool,
 
     /// Response body size in bytes
     #[arg(long, value_name = "BYTES", default_value_t = 200)]
@@ -101,6 +105,10 @@ impl ClaimBench {
                     scope: SCOPE.to_owned(),
                     operation: "POST /v1/charges".to_owned(),
                     retention: Some(wire(self.retention)),
+                    on_lease_over: match self.uncertain {
+                        true => LeaseOverPolicy::MarkUncertain.into(),
+                        false => LeaseOverPolicy::Unspecified.into(),
+                    },
                     ..Default::default()
                 },
                 complete: CompleteRequest {

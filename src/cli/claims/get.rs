@@ -6,8 +6,8 @@ use clap::{ArgMatches, Args};
 
 use super::super::connection::ConnectionArgs;
 use super::super::output::{self, Format, TableOutput};
-use super::super::{Error, exit, table};
-use super::{ClaimRef, fields, to_json};
+use super::super::{Error, exit};
+use super::Claim;
 
 const HELP: &str = concat!(
     "\
@@ -19,7 +19,8 @@ Examples:
     claimlock claims get order-1001 -o json |
       jq -e '.state == \"CLAIM_STATE_COMPLETED\"'
 
-Request, response and checkpoint contents are never shown. JSON output is the ClaimInfo message.
+Request, response and checkpoint contents are never shown. JSON output is the ClaimInfo message \
+with the other fields of InspectedClaim, such as the etag.
 
 ",
     exit::codes!(
@@ -34,8 +35,12 @@ Request, response and checkpoint contents are never shown. JSON output is the Cl
 #[derive(Args)]
 #[command(after_help = HELP)]
 pub(super) struct Get {
-    #[command(flatten)]
-    claim: ClaimRef,
+    /// The idempotency key
+    key: String,
+
+    /// Namespace of the key
+    #[arg(long, value_name = "NAME", default_value = "")]
+    scope: String,
 
     #[command(flatten)]
     output: TableOutput,
@@ -47,10 +52,10 @@ pub(super) struct Get {
 impl Get {
     pub(super) async fn run(self, matches: &ArgMatches) -> Result<ExitCode, Error> {
         let client = self.connection.client(matches)?;
-        let claim = self.claim.fetch(&client).await?;
+        let claim = Claim::fetch(&client, &self.scope, &self.key).await?;
         match self.output.format {
-            Format::Json => output::line(&to_json(&claim).to_string())?,
-            Format::Table => output::write(table::pairs(&fields(&claim)).as_bytes())?,
+            Format::Json => output::line(&claim.to_json().to_string())?,
+            Format::Table => output::write(claim.describe().as_bytes())?,
         }
         Ok(ExitCode::SUCCESS)
     }

@@ -1,9 +1,14 @@
 //! `claimlock claims resolve`.
 
 use std::process::ExitCode;
+use std::time::Duration;
 
-use claimlock_client::proto::resolve_claim_request::Resolution;
-use claimlock_client::proto::{ClaimInfo, ClaimState, EraseResponse, Forget, ResolveClaimRequest};
+use claimlock_client::proto::resolve_inspected_claim_request::Resolution;
+use claimlock_client::proto::{
+    ClaimInfo, ClaimState, EraseResponse, Forget, LateChange, ResolveClaimRequest,
+    resolve_claim_request,
+};
+use claimlock_client::{Client, FailureKind};
 use clap::{ArgMatches, Args};
 use serde_json::json;
 
@@ -12,10 +17,12 @@ use super::super::confirm::{Confirm, not_applied};
 use super::super::connection::ConnectionArgs;
 use super::super::humanize::duration;
 use super::super::input::Input;
-use super::super::output::{self, Format, TableOutput};
-use super::super::table::{self, Table};
+use super::super::output::{self, Format, TableOutput, note};
+use super::super::table::Table;
 use super::super::{Error, exit};
-use super::{ClaimRef, fields, state, to_json};
+use super::batch::{Change, describe_change};
+use super::{Claim, bulk, fields, state, to_json};
+use crate::config::any_duration;
 
 const HELP: &str = concat!(
     "\
@@ -29,36 +36,60 @@ Examples:
     claimlock claims resolve order-1001 --forget \\
       --reason 'not charged, see bank ref 88'
 
-  Resolve a specific grant without a prompt:
-    token=$(claimlock claims get order-1001 -o json | jq -r .fencingToken)
-    claimlock claims resolve order-1001 --fencing-token \"$token\" --forget \\
+  Resolve what a script has inspected, without a prompt:
+    etag=$(claimlock claims get order-1001 -o json | jq -r .etag)
+    claimlock claims resolve order-1001 --etag \"$etag\" --forget \\
       --reason 'not charged, see bank ref 88'
 
+  Resolve the claims in a file from claims ls -o json:
+    claimlock claims resolve --from unpaid.jsonl --forget --reason 'outage 7'
+
 Prints the claim before and after the change, and records the reason in the server's audit log. \
-The claim is not modified if its lease is active or its fencing token has changed.
+The claim is not modified if its lease is active or it has changed since it was inspected.
+
+--fencing-token and --yes do not say what was inspected. They refuse to complete or forget a claim \
+that changed after its lease had ended, unless --overwrite is given.
+
+With --from and --complete, each claim gets the StoredResponse in the \"response\" field of its \
+line, or else only --status.
 
 ",
     exit::codes!(
         "
    0  resolved
   66  key not found
-  82  not resolved: the claim changed, its lease is active, the action does not
+  82  not resolved: a claim changed, its lease is active, the action does not
       apply, or confirmation was declined
 "
     )
 );
 
 /// `requires = "complete"` would not work: clap waives it when a conflicting flag is present.
-const OTHER_THAN_COMPLETE: [&str; 2] = ["forget", "erase_response"];
+const OTHER_THAN_COMPLETE: [&str; 3] = ["forget", "erase_response", "extend"];
+/// Matches no claim. A refused resolution is sent with it, so that the audit log has the attempt.
+const REFUSED_ETAG: &str = "refused";
 
-/// Resolve a claim manually
+/// Resolve claims manually
 ///
 /// Applies to claims that are uncertain, abandoned or completed, or whose lease has expired.
 #[derive(Args)]
 #[command(after_help = HELP)]
 pub(super) struct Resolve {
-    #[command(flatten)]
-    claim: ClaimRef,
+    /// The idempotency key
+    #[arg(required_unless_present = "from")]
+    key: Option<String>,
+
+    /// Namespace of the key
+    #[arg(long, value_name = "NAME", default_value = "")]
+    scope: String,
+
+    /// Resolve the claims in this output of claims ls -o json; - for standard input
+    #[arg(long, value_name = "PATH", conflicts_with_all = ["key", "scope", "etag", "fencing_token", "overwrite", "erase_response"])]
+    from: Option<Input>,
+
+    /// With --from: report what would happen, and change nothing
+    #[arg(long, conflicts_with = "key")]
+    dry_run: bool,
 
     #[command(flatten)]
     action: Action,
@@ -67,10 +98,18 @@ pub(super) struct Resolve {
     #[arg(long, value_name = "TEXT")]
     reason: String,
 
+    /// Resolve only if the claim still has this etag, as shown by claims get -o json
+    #[arg(long, value_name = "TEXT", conflicts_with = "fencing_token")]
+    etag: Option<String>,
+
     /// Resolve only the grant with this fencing token, as shown by claims get [default: the current
     /// grant, after confirmation]
     #[arg(long, value_name = "NUMBER")]
     fencing_token: Option<i64>,
+
+    /// With --fencing-token or --yes: also resolve a claim that changed after its lease had ended
+    #[arg(long)]
+    overwrite: bool,
 
     /// With --complete: response status, such as an HTTP status code
     #[arg(long, value_name = "NUMBER", conflicts_with_all = OTHER_THAN_COMPLETE)]
@@ -108,6 +147,10 @@ struct Action {
     /// Keep the key completed, and remove its response
     #[arg(long)]
     erase_response: bool,
+
+    /// Keep the claim uncertain for at least this long from now, up to the maximum retention
+    #[arg(long, value_name = "DURATION", value_parser = any_duration)]
+    extend: Option<Duration>,
 }
 
 impl Action {
@@ -115,6 +158,9 @@ impl Action {
         match self {
             Self { complete: true, .. } => "Complete this claim?",
             Self { forget: true, .. } => "Forget this claim and allow the work to run again?",
+            Self {
+                extend: Some(_), ..
+            } => "Extend this claim?",
             Self { .. } => "Erase the stored response?",
         }
     }
@@ -122,91 +168,196 @@ impl Action {
 
 impl Resolve {
     pub(super) async fn run(self, matches: &ArgMatches) -> Result<ExitCode, Error> {
-        if self.fencing_token.is_none() {
+        if let Some(input) = &self.from {
+            if self.body.is_some() || !self.headers.is_empty() {
+                return Err(bulk::usage(
+                    "--body and --header would replay one response to many users; with --from, \
+                     give each line its own \"response\", or pass only --status",
+                ));
+            }
+            let changes = bulk::read(input, &self.resolution()?, &self.reason)?;
+            let client = self.connection.client(matches)?;
+            let confirm = (!self.dry_run).then_some(&self.confirm);
+            return bulk::run(&client, &changes, confirm, self.output.format).await;
+        }
+        let is_pinned = self.fencing_token.is_some() || self.etag.is_some();
+        if !is_pinned {
             self.confirm.ensure_available()?;
         }
         let client = self.connection.client(matches)?;
-        let resolution = match &self.action {
-            Action { complete: true, .. } => Resolution::Complete(
-                response(self.status, self.headers, self.body.as_ref())?.unwrap_or_default(),
-            ),
-            Action { forget: true, .. } => Resolution::Forget(Forget {}),
-            Action { .. } => Resolution::EraseResponse(EraseResponse {}),
-        };
-        let before = self.claim.fetch(&client).await?;
-        let fencing_token = match self.fencing_token {
-            Some(token) => token,
-            None => {
-                if let Some(why) =
-                    rejection_reason(Some(&before), before.fencing_token, &self.action)
-                {
-                    return Err(not_applied(why));
-                }
-                let details = table::pairs(&fields(&before));
-                self.confirm.prompt(&details, self.action.question())?;
-                before.fencing_token
+        let resolution = self.resolution()?;
+        let before = Claim::fetch(&client, &self.scope, self.key.as_deref().unwrap_or("")).await?;
+        let refusal = self.refusal(&before);
+        if !is_pinned {
+            if let Some(why) = refusal {
+                return Err(not_applied(format!("claim not resolved: {why}")));
             }
+            let warning = late_change(&before).map(|why| format!("Warning: {why}.\n"));
+            let details = before.describe() + &warning.unwrap_or_default();
+            self.confirm.prompt(&details, self.action.question())?;
+        }
+        let mut change = Change {
+            claim: before.clone(),
+            resolution,
+            reason: self.reason.clone(),
         };
-        let result = client
-            .resolve_claim(ResolveClaimRequest {
-                scope: self.claim.scope,
-                key: self.claim.key,
-                fencing_token,
-                reason: self.reason,
-                resolution: Some(resolution),
-                ..Default::default()
-            })
-            .await?;
-        let after = result.claim.as_ref();
+        if let Some(etag) = refusal
+            .as_ref()
+            .map(|_| REFUSED_ETAG)
+            .or(self.etag.as_deref())
+        {
+            etag.clone_into(&mut change.claim.details.etag);
+        }
+        let result = match change.claim.details.etag.is_empty() {
+            true => None,
+            false => Some(change.send(&client).await),
+        };
+        let (resolved, after) = match result {
+            Some(Ok(result)) => result,
+            Some(Err(failure)) if failure.kind != FailureKind::Unimplemented => {
+                return Err(failure.into());
+            }
+            _ if refusal.is_some() => (false, Some(before.info.clone())),
+            _ => self.send_to_old_server(&client, change).await?,
+        };
         match self.output.format {
             Format::Json => {
-                let after = after.map(to_json);
-                let result = json!({"resolved": result.resolved, "before": to_json(&before), "after": after});
+                let (before, after) = (to_json(&before.info), after.as_ref().map(to_json));
+                let result = json!({"resolved": resolved, "before": before, "after": after});
                 output::line(&result.to_string())?;
             }
-            Format::Table if result.resolved => {
-                output::write(changes(&before, after).as_bytes())?;
+            Format::Table if resolved => {
+                output::write(changes(&before.info, after.as_ref()).as_bytes())?;
             }
             Format::Table => {}
         }
-        if result.resolved {
+        if resolved {
             return Ok(ExitCode::SUCCESS);
         }
-        let why = rejection_reason(after, fencing_token, &self.action);
-        Err(not_applied(
-            why.unwrap_or_else(|| "claim not resolved".to_owned()),
+        let why = refusal.unwrap_or_else(|| describe_change(after.as_ref()));
+        Err(not_applied(format!("claim not resolved: {why}")))
+    }
+
+    fn resolution(&self) -> Result<Resolution, Error> {
+        Ok(match &self.action {
+            Action { complete: true, .. } => {
+                let response = response(self.status, self.headers.clone(), self.body.as_ref())?;
+                Resolution::Complete(response.unwrap_or_default())
+            }
+            Action { forget: true, .. } => Resolution::Forget(Forget {}),
+            Action {
+                extend: Some(time), ..
+            } => {
+                let time = (*time).try_into();
+                Resolution::Extend(time.map_err(|_| bulk::usage("--extend is too long"))?)
+            }
+            Action { .. } => Resolution::EraseResponse(EraseResponse {}),
+        })
+    }
+
+    /// Why the resolution must not be applied to the claim as it is now.
+    fn refusal(&self, now: &Claim) -> Option<String> {
+        let (claim, action) = (&now.info, &self.action);
+        if self
+            .fencing_token
+            .is_some_and(|token| token != claim.fencing_token)
+        {
+            return Some(describe_change(Some(claim)));
+        }
+        if claim.state() == ClaimState::InFlight {
+            return Some(format!(
+                "its lease is active for another {}; only the holder can complete or abandon it",
+                duration(claim.lease_left)
+            ));
+        }
+        if action.erase_response && claim.state() != ClaimState::Completed {
+            return Some(format!(
+                "it is {}, so there is no response to erase",
+                state(claim)
+            ));
+        }
+        if action.extend.is_some() && claim.state() != ClaimState::Uncertain {
+            return Some(format!(
+                "it is {}; only an uncertain claim can be extended",
+                state(claim)
+            ));
+        }
+        let is_blind = self.etag.is_none() && (self.fencing_token.is_some() || self.confirm.yes);
+        // Completing again is how a script corrects the response that it has stored.
+        let is_correction = action.complete
+            && self.fencing_token.is_none()
+            && claim.state() == ClaimState::Completed
+            && now.details.late_change() != LateChange::ByHolder;
+        let is_risky = (action.complete || action.forget) && is_blind && !is_correction;
+        let why = late_change(now).filter(|_| is_risky && !self.overwrite)?;
+        Some(format!(
+            "{why}; inspect it again, then use the prompt, --etag or --overwrite"
         ))
+    }
+
+    /// An older server compares only the fencing token, so this compares the rest just before.
+    async fn send_to_old_server(
+        &self,
+        client: &Client,
+        change: Change,
+    ) -> Result<(bool, Option<ClaimInfo>), Error> {
+        use resolve_claim_request::Resolution as Old;
+        let resolution = match (change.resolution, &self.etag) {
+            (Resolution::Complete(response), None) => Old::Complete(response),
+            (Resolution::Forget(forget), None) => Old::Forget(forget),
+            (Resolution::EraseResponse(erase), None) => Old::EraseResponse(erase),
+            _ => {
+                let text = "the server is too old for --etag and --extend; upgrade it".to_owned();
+                return Err(Error::Outcome {
+                    code: exit::INTERNAL,
+                    text,
+                });
+            }
+        };
+        let before = change.claim.info;
+        let now = Claim::fetch(client, &before.scope, &before.key).await?.info;
+        let identity = |c: &ClaimInfo| {
+            (
+                c.state,
+                c.fencing_token,
+                c.renewed_at,
+                c.completed_at,
+                c.lease_left,
+            )
+        };
+        if identity(&now) != identity(&before) {
+            return Ok((false, Some(now)));
+        }
+        note("the server is too old to check atomically that the claim is unchanged");
+        let request = ResolveClaimRequest {
+            tenant: before.tenant,
+            scope: before.scope,
+            key: before.key,
+            fencing_token: before.fencing_token,
+            reason: change.reason,
+            resolution: Some(resolution),
+        };
+        let response = client.resolve_claim(request).await?;
+        Ok((response.resolved, response.claim))
     }
 }
 
-/// Explains why the server would reject the resolution, if it would.
-fn rejection_reason(
-    claim: Option<&ClaimInfo>,
-    fencing_token: i64,
-    action: &Action,
-) -> Option<String> {
-    let Some(claim) = claim else {
-        return Some(
-            "claim not resolved: key not found; it was forgotten or has expired".to_owned(),
-        );
-    };
-    let why = if claim.fencing_token != fencing_token {
-        format!(
-            "it has changed and is now {} with fencing token {}",
-            state(claim),
-            claim.fencing_token
-        )
-    } else if claim.state() == ClaimState::InFlight {
-        format!(
-            "its lease is active for another {}; only the holder can complete or abandon it",
-            duration(claim.lease_left)
-        )
-    } else if action.erase_response && claim.state() != ClaimState::Completed {
-        format!("it is {}, so there is no response to erase", state(claim))
-    } else {
-        return None;
-    };
-    Some(format!("claim not resolved: {why}"))
+/// How the claim may have changed since an operator saw it with an expired lease.
+fn late_change(claim: &Claim) -> Option<String> {
+    let state = state(&claim.info);
+    match claim.details.late_change() {
+        LateChange::ByOperator => Some("an operator has already completed it".to_owned()),
+        LateChange::ByHolder => Some(format!(
+            "its holder was active after the lease had ended, and it is now {state}"
+        )),
+        LateChange::Unspecified => {
+            let is_unknown =
+                claim.details.etag.is_empty() && claim.info.state() == ClaimState::Completed;
+            is_unknown.then(|| {
+                "it is completed, and the server is too old to say whether in time".to_owned()
+            })
+        }
+    }
 }
 
 /// Formats the state and every field that changed.

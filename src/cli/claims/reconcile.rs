@@ -1,0 +1,267 @@
+//! `claimlock claims reconcile`.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroUsize;
+use std::process::{ExitCode, Stdio};
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use claimlock_client::proto::resolve_inspected_claim_request::Resolution;
+use claimlock_client::proto::{Forget, ListUncertainClaimsRequest};
+use claimlock_client::{Client, Failure, json};
+use clap::{ArgMatches, Args};
+use nix::sys::signal::{Signal, killpg};
+use nix::unistd::Pid;
+use serde::Deserialize;
+use serde_json::Value;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::process::Command;
+
+use super::super::command::{CommandLine, Termination};
+use super::super::connection::ConnectionArgs;
+use super::super::humanize::short;
+use super::super::output::TableOutput;
+use super::super::{Error, exit};
+use super::Claim;
+use super::batch::{self, Change, Outcome, describe_change};
+use super::ls::{Filter, age_of};
+use crate::config::any_duration;
+use crate::text_file;
+
+const HELP: &str = concat!(
+    r#"Examples:
+  Show what the program would decide, then apply its verdicts:
+    claimlock claims reconcile --operation charge --dry-run -- ./check-payment
+    claimlock claims reconcile --operation charge -- ./check-payment
+
+The command runs once per uncertain claim. Its standard input is the JSON of claims get, with the checkpoint in base64. It must exit with 0 and print one verdict:
+    {"resolution": "complete", "reason": "charge ch_42",
+     "response": {"status": 201, "body": "e30="}}
+    {"resolution": "forget", "reason": "no charge"}
+    {"resolution": "skip", "reason": "still pending"}
+
+A failure, a timeout or any other output changes nothing. Nor does a verdict on a claim that has changed meanwhile, so concurrent runs are safe.
+
+"#,
+    exit::codes!(
+        "
+   0  no uncertain claim that matches the filters remains
+  79  some remain, including those younger than --min-age
+ 126  the command is not executable
+ 127  the command was not found
+"
+    )
+);
+
+/// Room for the largest response that a server can store, in base64.
+const MAX_VERDICT_BYTES: u64 = 96 * 1024 * 1024;
+
+/// Resolve uncertain claims with your own program
+#[derive(Args)]
+#[command(after_help = HELP)]
+pub(super) struct Reconcile {
+    /// Reconcile all tenants
+    #[arg(long)]
+    all_tenants: bool,
+
+    /// Only keys with this prefix
+    #[arg(long, value_name = "TEXT", default_value = "")]
+    prefix: String,
+
+    /// Skip claims whose lease ended more recently; must exceed the worker's timeout plus the
+    /// provider's reporting delay
+    #[arg(long, value_name = "DURATION", default_value = "15m", value_parser = any_duration)]
+    min_age: Duration,
+
+    #[command(flatten)]
+    filter: Filter,
+
+    /// Run the command and report its verdicts, but change nothing
+    #[arg(long)]
+    dry_run: bool,
+
+    /// Time limit for each run of the command
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = any_duration)]
+    timeout: Duration,
+
+    /// Number of commands to run at a time
+    #[arg(long, value_name = "COUNT", default_value = "1")]
+    jobs: NonZeroUsize,
+
+    #[command(flatten)]
+    output: TableOutput,
+
+    #[command(flatten)]
+    connection: ConnectionArgs,
+
+    #[command(flatten)]
+    command: CommandLine,
+}
+
+/// The command's output.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Verdict {
+    resolution: String,
+    reason: Option<String>,
+    response: Option<Value>,
+}
+
+impl Reconcile {
+    pub(super) async fn run(self, matches: &ArgMatches) -> Result<ExitCode, Error> {
+        if let Some(ended) = self.command.not_runnable() {
+            let (code, text) = (ended.exit_code(), ended.describe(&self.command));
+            return Err(Error::Outcome { code, text });
+        }
+        let client = match self.all_tenants {
+            true => self.connection.client_without_tenant(matches)?,
+            false => self.connection.client(matches)?,
+        };
+        let claims = self.list(&client).await?;
+        let reconcile = async |claim: &Claim| self.reconcile(&client, claim).await;
+        let (jobs, format) = (self.jobs.get(), self.output.format);
+        let applied = batch::process(&claims, |c| &c.info, jobs, format, reconcile).await?;
+        let (remaining, verb) = match self.dry_run {
+            true => (claims.len() - applied, "would remain"),
+            false => (self.list(&client).await?.len(), "remain"),
+        };
+        match remaining {
+            0 => Ok(ExitCode::SUCCESS),
+            _ => Err(Error::Outcome {
+                code: exit::UNCERTAIN,
+                text: format!("{remaining} uncertain claims {verb}"),
+            }),
+        }
+    }
+
+    /// The uncertain claims that match the filters, of any age below `--max-age`.
+    async fn list(&self, client: &Client) -> Result<Vec<Claim>, Failure> {
+        let mut request = ListUncertainClaimsRequest {
+            all_tenants: self.all_tenants,
+            key_prefix: self.prefix.clone(),
+            scan: self.filter.scan,
+            ..Default::default()
+        };
+        // A listing can repeat a claim.
+        let mut claims = BTreeMap::new();
+        loop {
+            let page = client.list_uncertain_claims(request.clone()).await?;
+            for claim in page.claims.into_iter().map(Claim::from) {
+                let name =
+                    [&claim.info.tenant, &claim.info.scope, &claim.info.key].map(Clone::clone);
+                claims.insert(name, claim);
+            }
+            if page.next_page_token.is_empty() {
+                return Ok(claims
+                    .into_values()
+                    .filter(|c| self.filter.matches(c))
+                    .collect());
+            }
+            request.page_token = page.next_page_token;
+        }
+    }
+
+    async fn reconcile(&self, client: &Client, listed: &Claim) -> Result<Outcome, Failure> {
+        if age_of(listed) < self.min_age {
+            let why = format!("younger than --min-age {}", short(self.min_age));
+            return Ok(Outcome::Skipped(why));
+        }
+        let (claim, checkpoint) = match Claim::inspect(client, &listed.info, true).await? {
+            Some(now) if now.0.details.etag == listed.details.etag => now,
+            now => {
+                let now = now.map(|(now, _)| now.info);
+                return Ok(Outcome::Changed(describe_change(now.as_ref())));
+            }
+        };
+        let mut input = claim.to_json();
+        input["checkpoint"] = STANDARD.encode(checkpoint).into();
+        let output = self.run_command(format!("{input}\n")).await;
+        match output.and_then(|output| self.parse_verdict(&output)) {
+            Ok((resolution, reason)) => {
+                let change = Change {
+                    claim,
+                    resolution,
+                    reason,
+                };
+                change.apply(client, self.dry_run).await
+            }
+            Err(why) => Ok(Outcome::Skipped(why)),
+        }
+    }
+
+    /// Returns the command's output if it succeeds in time.
+    async fn run_command(&self, input: String) -> Result<Vec<u8>, String> {
+        let mut command = Command::new(&self.command.argv[0]);
+        command.args(&self.command.argv[1..]);
+        command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .process_group(0)
+            .kill_on_drop(true);
+        let mut child = command
+            .spawn()
+            .map_err(|error| Termination::NotStarted(error).reason())?;
+        let group = child
+            .id()
+            .and_then(|id| id.try_into().ok())
+            .map(Pid::from_raw);
+        let mut stdin = child.stdin.take().expect("standard input is piped");
+        let mut stdout = child
+            .stdout
+            .take()
+            .expect("standard output is piped")
+            .take(MAX_VERDICT_BYTES);
+        let mut output = Vec::new();
+        let finished = async {
+            // The command need not read its input.
+            let write = async move { stdin.write_all(input.as_bytes()).await };
+            tokio::join!(write, stdout.read_to_end(&mut output)).1?;
+            child.wait().await
+        };
+        match tokio::time::timeout(self.timeout, finished).await {
+            Ok(Ok(status)) if status.success() => Ok(output),
+            Ok(Ok(status)) => Err(Termination::Exited(status).reason()),
+            Ok(Err(error)) => Err(Termination::Unknown(error).reason()),
+            Err(_) => {
+                // Fails only if every process has already exited.
+                let _ = group.map(|group| killpg(group, Signal::SIGKILL));
+                Err(format!(
+                    "the command timed out after {}",
+                    short(self.timeout)
+                ))
+            }
+        }
+    }
+
+    /// Returns the resolution and its reason, or why the claim is skipped.
+    fn parse_verdict(&self, output: &[u8]) -> Result<(Resolution, String), String> {
+        let invalid = |why: &dyn std::fmt::Display| format!("invalid verdict: {why}");
+        let output = text_file::decode(output);
+        if !output.trim_ascii_start().starts_with(b"{") {
+            return Err(invalid(&"expected one JSON object on standard output"));
+        }
+        let verdict: Verdict = serde_json::from_slice(&output).map_err(|error| invalid(&error))?;
+        let reason = verdict
+            .reason
+            .unwrap_or_else(|| format!("verdict of {}", self.command.name()));
+        let resolution = match (verdict.resolution.as_str(), verdict.response) {
+            ("complete", Some(response)) => {
+                let response = json::from_value("StoredResponse", &response);
+                Resolution::Complete(
+                    response.map_err(|e| invalid(&format!("{e} (bytes are base64)")))?,
+                )
+            }
+            ("complete", None) => {
+                return Err(invalid(
+                    &r#"complete needs a "response", such as {"status": 204}"#,
+                ));
+            }
+            ("forget", None) => Resolution::Forget(Forget {}),
+            ("forget", Some(_)) => return Err(invalid(&r#"forget cannot have a "response""#)),
+            ("skip", _) => return Err(reason),
+            _ => return Err(invalid(&r#""resolution" must be complete, forget or skip"#)),
+        };
+        Ok((resolution, reason))
+    }
+}
