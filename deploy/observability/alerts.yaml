@@ -205,6 +205,47 @@ groups:
           summary: "Uncertain claims are blocking retries and must be resolved"
           runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockclaimsuncertain
 
+      - alert: ClaimlockUncertainBacklog
+        expr: max by (job) (claimlock_uncertain_claims{job="claimlock"}) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value }} uncertain claims block their keys until they are resolved"
+          runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockuncertainbacklog
+
+      # Lower the threshold if --max-retention is not well above it.
+      - alert: ClaimlockUncertainExpiring
+        expr: min by (job) (claimlock_uncertain_next_expiry_seconds{job="claimlock"} and claimlock_uncertain_claims{job="claimlock"} > 0) < 3 * 86400
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "An uncertain claim expires within 3 days; a retry would then run its work again"
+          runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockuncertainexpiring
+
+      # The second half covers a new instance that reports expiries before its first scrape.
+      - alert: ClaimlockUncertainExpired
+        expr: |
+          sum by (job) (increase(claimlock_uncertain_expired_total{job="claimlock"}[1h])) > 0
+            or sum by (job) (
+              claimlock_uncertain_expired_total{job="claimlock"} unless claimlock_uncertain_expired_total{job="claimlock"} offset 1h
+            ) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "Uncertain claims expired unresolved; their work may run twice"
+          runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockuncertainexpired
+
+      - alert: ClaimlockUncertainUnchecked
+        expr: max by (job) (claimlock_uncertain_check_ok{job="claimlock"}) == 0
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: "No instance can count all uncertain claims"
+          runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockuncertainunchecked
+
       - alert: ClaimlockClaimsMismatch
         expr: sum by (job) (increase(claimlock_claims_total{job="claimlock", outcome="mismatch"}[10m])) > 10
         labels:

@@ -384,6 +384,82 @@ tests:
               summary: "Uncertain claims are blocking retries and must be resolved"
               runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockclaimsuncertain
 
+  - name: a backlog of uncertain claims that nears its expiry and then expires
+    interval: 1m
+    input_series:
+      - series: 'claimlock_uncertain_claims{job="claimlock", instance="a:7421"}'
+        values: '0x9 5x89 0x100'
+      - series: 'claimlock_uncertain_next_expiry_seconds{job="claimlock", instance="a:7421"}'
+        values: '0x9 300000x39 200000x49 0x100'
+      - series: 'claimlock_uncertain_expired_total{job="claimlock", instance="a:7421"}'
+        values: '0x99 5x100'
+      - series: 'claimlock_uncertain_check_ok{job="claimlock", instance="a:7421"}'
+        values: '1x120 0x80'
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: ClaimlockUncertainExpiring
+        exp_alerts: []
+      - eval_time: 30m
+        alertname: ClaimlockUncertainExpiring
+        exp_alerts: []
+      - eval_time: 60m
+        alertname: ClaimlockUncertainExpiring
+        exp_alerts:
+          - exp_labels: {job: claimlock, severity: critical}
+            exp_annotations:
+              summary: "An uncertain claim expires within 3 days; a retry would then run its work again"
+              runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockuncertainexpiring
+      - eval_time: 90m
+        alertname: ClaimlockUncertainBacklog
+        exp_alerts:
+          - exp_labels: {job: claimlock, severity: warning}
+            exp_annotations:
+              summary: "5 uncertain claims block their keys until they are resolved"
+              runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockuncertainbacklog
+      - eval_time: 90m
+        alertname: ClaimlockUncertainExpired
+        exp_alerts: []
+      - eval_time: 105m
+        alertname: ClaimlockUncertainBacklog
+        exp_alerts: []
+      - eval_time: 105m
+        alertname: ClaimlockUncertainExpired
+        exp_alerts:
+          - exp_labels: {job: claimlock, severity: critical}
+            exp_annotations:
+              summary: "Uncertain claims expired unresolved; their work may run twice"
+              runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockuncertainexpired
+      - eval_time: 140m
+        alertname: ClaimlockUncertainUnchecked
+        exp_alerts: []
+      - eval_time: 190m
+        alertname: ClaimlockUncertainUnchecked
+        exp_alerts:
+          - exp_labels: {job: claimlock, severity: warning}
+            exp_annotations:
+              summary: "No instance can count all uncertain claims"
+              runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockuncertainunchecked
+      - eval_time: 190m
+        alertname: ClaimlockUncertainExpired
+        exp_alerts: []
+
+  - name: expiries that a new instance reports before its first scrape
+    interval: 1m
+    input_series:
+      - series: 'claimlock_uncertain_expired_total{job="claimlock", instance="a:7421"}'
+        values: '_x9 5x100'
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: ClaimlockUncertainExpired
+        exp_alerts:
+          - exp_labels: {job: claimlock, severity: critical}
+            exp_annotations:
+              summary: "Uncertain claims expired unresolved; their work may run twice"
+              runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockuncertainexpired
+      - eval_time: 100m
+        alertname: ClaimlockUncertainExpired
+        exp_alerts: []
+
   - name: mismatches, and a few of them
     interval: 15s
     input_series:
