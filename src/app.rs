@@ -242,7 +242,8 @@ async fn run_announced(
         })
         .await?;
         let redis = embedded.redis_url().as_str().into();
-        let served = serve(&settings, redis, listeners, shutdown, announce).await;
+        let lost = embedded.has_lost_data();
+        let served = serve(&settings, redis, lost, listeners, shutdown, announce).await;
         let end = match &served {
             Ok(end) => *end,
             // There is no shutdown deadline, so allow a full grace period.
@@ -253,7 +254,7 @@ async fn run_announced(
             .await;
         return served.map(drop);
     };
-    serve(&settings, redis, listeners, shutdown, announce).await?;
+    serve(&settings, redis, false, listeners, shutdown, announce).await?;
     Ok(())
 }
 
@@ -272,6 +273,7 @@ fn authenticator(settings: &Settings) -> Result<Authenticator, CredentialsError>
 async fn serve(
     settings: &Settings,
     redis: ConnectOptions,
+    has_lost_data: bool,
     listeners: Listeners,
     shutdown: CancellationToken,
     announce: impl FnOnce(&Listeners),
@@ -308,17 +310,25 @@ async fn serve(
     if settings.strict {
         store.require_noeviction();
     }
+    if has_lost_data {
+        store.report_data_loss(None);
+    }
     let ledger = ledger::settings(settings, &limits)
         .map(|settings| Ledger::open(settings, encryptor, metrics.clone()))
         .transpose()?;
     let mut ledger_task = match &ledger {
         Some(ledger) => {
+            let variables = settings.ledger.redirecting_variables();
+            if settings.strict || !variables.is_empty() {
+                ledger.require_confirmation(variables);
+            }
             let may_migrate = settings.ledger.may_migrate;
             ledger::prepare(ledger.clone(), may_migrate, limits.clone()).await?
         }
         None => tokio::spawn(pending()),
     };
     let (redis_up, ledger_up) = (store.watch(), ledger.as_ref().map(Ledger::watch));
+    let ledger_gate = ledger.as_ref().map(Ledger::watch_gate);
     let (locks, quorum_up) = match &settings.lock_quorum {
         Some(config) => {
             let quorum = Quorum::open(quorum_access(settings), config.max_lease, store.clone())?;
@@ -330,6 +340,7 @@ async fn serve(
     let backends = BackendHealth {
         redis: redis_up,
         ledger: ledger_up,
+        ledger_gate,
         quorum: quorum_up,
         without_redis: coordinator.can_do_without_redis(),
         jwks: authenticator.watch_ready(),

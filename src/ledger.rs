@@ -8,6 +8,7 @@ mod connector;
 mod contention;
 pub mod doctor;
 mod error;
+mod gate;
 mod group_commit;
 mod health;
 mod key_mutex;
@@ -32,6 +33,7 @@ use crate::metrics::{Metrics, StatementMetrics};
 use crate::trace::{Database, System};
 pub use connector::BadLedgerUrl;
 use connector::Connector;
+pub(crate) use gate::Gate;
 use group_commit::Queue;
 pub use health::HEALTH_CHECK_INTERVAL;
 use key_mutex::KeyMutex;
@@ -40,9 +42,10 @@ use pool::Pool;
 use replication::Replication;
 use statement::StatementKind;
 use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
+use tokio::sync::watch;
 
 /// Connection and retention settings of a [`Ledger`].
 #[derive(Clone)]
@@ -93,6 +96,9 @@ struct Inner {
     id: AtomicI64,
     /// Whether a connection was read-only since the last health check began.
     saw_read_only: AtomicBool,
+    gate: watch::Sender<Gate>,
+    /// Set by [`Ledger::require_confirmation`].
+    selected_by: OnceLock<Vec<&'static str>>,
     replication: Replication,
     database: Database,
     settings: LedgerSettings,
@@ -152,6 +158,8 @@ impl Ledger {
             up: AtomicBool::new(true),
             id: AtomicI64::new(0),
             saw_read_only: AtomicBool::new(false),
+            gate: watch::Sender::new(Gate::Open),
+            selected_by: OnceLock::new(),
             replication: Replication::default(),
             database,
             encryptor,

@@ -17,6 +17,7 @@ mod leases;
 mod liveness;
 mod lock_store;
 mod locks;
+mod marker;
 mod memory;
 mod pool;
 mod quorum;
@@ -92,6 +93,7 @@ pub struct StoreInner {
     is_strict: AtomicBool,
     /// When Redis last deferred a call, for example because its slot was migrating.
     last_deferral: Mutex<Option<Instant>>,
+    markers: marker::Markers,
     encryptor: Encryptor,
 }
 
@@ -156,6 +158,7 @@ impl Store {
             up: AtomicBool::new(true),
             is_strict: AtomicBool::new(false),
             last_deferral: Mutex::default(),
+            markers: marker::Markers::default(),
             encryptor,
         })))
     }

@@ -83,6 +83,22 @@ groups:
           summary: "Redis {{ $labels.primary }} evicts keys when it is full"
           runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockstoremayevict
 
+      # The second condition covers a loss reported before the instance's first scrape.
+      - alert: ClaimlockDataLost
+        expr: |
+          max by (job) (
+            increase(claimlock_store_data_losses_total{job="claimlock"}[10m]) > 0
+              or (
+                claimlock_store_data_losses_total{job="claimlock"} > 0
+                  unless last_over_time(claimlock_store_data_losses_total{job="claimlock"}[1h] offset 10m)
+              )
+          )
+        labels:
+          severity: critical
+        annotations:
+          summary: "Redis lost its data; claims and locks may be granted twice"
+          runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockdatalost
+
       - alert: ClaimlockKeysEvicted
         expr: max by (job) (increase(claimlock_store_evicted_keys_total{job="claimlock"}[10m])) > 0
         labels:

@@ -580,6 +580,36 @@ tests:
         alertname: ClaimlockPrimaryChanged
         exp_alerts: []
 
+  - name: a first data loss, and later one that an instance reports at startup
+    interval: 1m
+    input_series:
+      - series: 'claimlock_store_data_losses_total{job="claimlock", instance="a:7421"}'
+        values: '0x19 1x60'
+      - series: 'claimlock_store_data_losses_total{job="claimlock", instance="b:7421"}'
+        values: '_x40 1x40'
+    alert_rule_test:
+      - eval_time: 19m
+        alertname: ClaimlockDataLost
+        exp_alerts: []
+      - eval_time: 20m
+        alertname: ClaimlockDataLost
+        exp_alerts: &data_lost
+          - exp_labels:
+              job: claimlock
+              severity: critical
+            exp_annotations:
+              summary: "Redis lost its data; claims and locks may be granted twice"
+              runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockdatalost
+      - eval_time: 39m
+        alertname: ClaimlockDataLost
+        exp_alerts: []
+      - eval_time: 40m
+        alertname: ClaimlockDataLost
+        exp_alerts: *data_lost
+      - eval_time: 55m
+        alertname: ClaimlockDataLost
+        exp_alerts: []
+
   - name: a burst of unreplicated writes
     interval: 15s
     input_series:

@@ -110,6 +110,11 @@ async fn readyz(State(state): State<HttpState>) -> (StatusCode, &'static str) {
         ),
         Readiness::RedisUnavailable => (NOT_READY, "not ready: redis is unavailable\n"),
         Readiness::LedgerUnavailable => (NOT_READY, "not ready: the ledger is unavailable\n"),
+        Readiness::LedgerUnchecked => (NOT_READY, "not ready: checking the ledger\n"),
+        Readiness::LedgerUnconfirmed => (
+            NOT_READY,
+            "not ready: an empty ledger has replaced another; see the log\n",
+        ),
         Readiness::JwksUnavailable => (NOT_READY, "not ready: JWKS has not been fetched yet\n"),
         Readiness::ShuttingDown => (NOT_READY, "not ready: the server is shutting down\n"),
     }

@@ -1,6 +1,7 @@
 //! Derives readiness from the health of Redis, the lock quorum and PostgreSQL, and from the first
 //! JWKS fetch.
 
+use crate::ledger::Gate;
 use crate::rpc::Health;
 use std::future::pending;
 use tokio::sync::watch;
@@ -18,6 +19,10 @@ pub(super) enum Readiness {
     /// Redis is unavailable, and there is no ledger or its backfill is incomplete.
     RedisUnavailable,
     LedgerUnavailable,
+    /// The server is checking whether the ledger has replaced another.
+    LedgerUnchecked,
+    /// It has, and no operator has confirmed that.
+    LedgerUnconfirmed,
     /// A JWT issuer's keys have not been fetched since startup.
     JwksUnavailable,
     ShuttingDown,
@@ -29,6 +34,7 @@ pub(super) struct BackendHealth {
     pub(super) redis: watch::Receiver<bool>,
     /// `None` if no ledger is configured.
     pub(super) ledger: Option<watch::Receiver<bool>>,
+    pub(super) ledger_gate: Option<watch::Receiver<Gate>>,
     /// `None` if no lock quorum is configured.
     pub(super) quorum: Option<watch::Receiver<bool>>,
     /// Whether claims can be served while Redis is unavailable.
@@ -43,6 +49,7 @@ impl BackendHealth {
         loop {
             let redis = *self.redis.borrow_and_update();
             let ledger = self.ledger.as_mut().map(|up| *up.borrow_and_update());
+            let gate = self.ledger_gate.as_mut().map(|g| *g.borrow_and_update());
             let quorum = self.quorum.as_mut().map(|up| *up.borrow_and_update());
             let without_redis = *self.without_redis.borrow_and_update();
             let jwks = *self.jwks.borrow_and_update();
@@ -55,8 +62,10 @@ impl BackendHealth {
             }
             let (claims, locks) = (redis || without_redis, quorum.unwrap_or(redis));
             let state = match (claims, locks) {
+                _ if gate == Some(Gate::Refused) => Readiness::LedgerUnconfirmed,
                 _ if ledger == Some(false) => Readiness::LedgerUnavailable,
                 (false, false) => Readiness::RedisUnavailable,
+                _ if gate == Some(Gate::Checking) => Readiness::LedgerUnchecked,
                 _ if !jwks => Readiness::JwksUnavailable,
                 (false, true) => Readiness::LocksOnly,
                 (true, false) if quorum.is_some() => Readiness::NoQuorum,
@@ -67,6 +76,7 @@ impl BackendHealth {
             tokio::select! {
                 () = change(Some(&mut self.redis)) => {}
                 () = change(self.ledger.as_mut()) => {}
+                () = change(self.ledger_gate.as_mut()) => {}
                 () = change(self.quorum.as_mut()) => {}
                 () = change(Some(&mut self.without_redis)) => {}
                 () = change(Some(&mut self.jwks)) => {}
@@ -84,7 +94,7 @@ pub(super) async fn set(health: &Health, readiness: &watch::Sender<Readiness>, s
 }
 
 /// Waits for a change. Stays pending if the channel is absent or closed.
-async fn change(watched: Option<&mut watch::Receiver<bool>>) {
+async fn change<T>(watched: Option<&mut watch::Receiver<T>>) {
     if let Some(watched) = watched
         && watched.changed().await.is_ok()
     {

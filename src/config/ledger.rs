@@ -103,11 +103,14 @@ pub(super) fn read(sources: &mut Sources) -> Result<LedgerAccess, SettingsError>
     })
 }
 
+/// The variables that can select another database although the connection string names its host.
+const REDIRECTING: [&str; 4] = ["PGSERVICE", "PGHOSTADDR", "PGPORT", "PGDATABASE"];
+
 /// Warns if variables redirect a connection string that names its host. They may be meant for
 /// another program, and another database has none of the claims.
 pub(super) fn warning(access: &LedgerAccess) -> Option<Warning> {
     let url = access.url.as_ref()?;
-    let about: Vec<String> = ["PGSERVICE", "PGHOSTADDR", "PGPORT", "PGDATABASE"]
+    let about: Vec<String> = REDIRECTING
         .into_iter()
         .filter(|name| url.variables.contains(name))
         .map(str::to_owned)
@@ -148,6 +151,24 @@ pub struct LedgerAccess {
     pub timeout: Duration,
     /// Whether the server migrates the schema at startup.
     pub may_migrate: bool,
+}
+
+impl LedgerAccess {
+    /// The `PG*` variables that help select the database of a URL that names its server. Release
+    /// 0.1.0 ignored them, so they may be meant for another program.
+    pub(crate) fn redirecting_variables(&self) -> Vec<&'static str> {
+        let Some(url) = &self.url else {
+            return Vec::new();
+        };
+        let written = ConnectionString::parse(&url.text);
+        let names_server = url.names_host || written.is_ok_and(|w| w.get("hostaddr").is_some());
+        // The database defaults to the user's name.
+        let user_selects = url.parameters.get("dbname").is_none();
+        let redirects =
+            |name: &&str| REDIRECTING.contains(name) || (*name == "PGUSER" && user_selects);
+        let variables = url.variables.iter().copied().filter(redirects);
+        variables.filter(|_| names_server).collect()
+    }
 }
 
 impl fmt::Debug for LedgerAccess {

@@ -6,6 +6,7 @@
 //! latest when the cached lease expires. Entries carry their ledger's ID, so deployments that share
 //! a Redis database by mistake never serve each other's claims.
 
+mod guard;
 mod import;
 mod leases;
 mod uncertain;
@@ -30,7 +31,7 @@ use std::ops::Deref;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
-use tokio::sync::{OnceCell, watch};
+use tokio::sync::watch;
 
 /// Above every real epoch, so no cache entry is trusted, and still exact in Lua.
 const MAX_EPOCH: i64 = (1 << 53) - 1;
@@ -55,7 +56,7 @@ pub(super) struct Inner {
     /// Whether the ledger has imported all claims from Redis that predate it or that it lost.
     is_imported: watch::Sender<bool>,
     /// Cache entries below this version may hold rows that the ledger lost.
-    lost_before: OnceCell<i64>,
+    lost_before: tokio::sync::Mutex<Option<i64>>,
     /// When another ledger's cache entry was last logged.
     foreign_entry_logged: Mutex<Option<Instant>>,
 }
@@ -91,7 +92,7 @@ impl Tiers {
                 timeout,
             ),
             is_imported: watch::Sender::new(false),
-            lost_before: OnceCell::new(),
+            lost_before: tokio::sync::Mutex::default(),
             foreign_entry_logged: Mutex::default(),
         }))
     }
@@ -489,10 +490,12 @@ impl Tiers {
     }
 
     async fn adopt(&self, ledger: &Ledger, id: &ClaimId, limit: Instant) -> Result<(), Failure> {
-        let lost_before = self
-            .lost_before
-            .get_or_try_init(|| ledger.lost_before(limit));
-        let lost_before = *lost_before.await?;
+        // First, because a confirmation changes `lost_before`.
+        ledger.pass_gate(limit).await?;
+        let lost_before = match &mut *self.lost_before.lock().await {
+            Some(version) => *version,
+            unknown => *unknown.insert(ledger.lost_before(limit).await?),
+        };
         // Check twice: an instance without a ledger may have completed the claim meanwhile.
         for _ in 0..2 {
             let Some(known) = self.store.export_claim(id, lost_before, limit).await? else {

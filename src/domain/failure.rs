@@ -59,6 +59,8 @@ pub(crate) enum CauseKind {
     Full,
     /// The store works, but more requests arrive than it can serve.
     Overloaded,
+    /// The ledger has replaced another, and no operator has confirmed that.
+    Unconfirmed,
     Other,
 }
 

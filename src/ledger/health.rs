@@ -3,7 +3,7 @@
 use super::query::{QueryError, read};
 use super::replication::is_synchronous;
 use super::statement::{Statement, StatementKind};
-use super::{Ledger, unavailable};
+use super::{Gate, Ledger, unavailable};
 use crate::domain::failure::Failure;
 use crate::domain::health_log::HealthLog;
 use std::sync::atomic::Ordering;
@@ -97,6 +97,9 @@ impl Ledger {
         drop(connection);
         if let Some(cause) = cannot_write {
             return Err(unavailable(cause).into());
+        }
+        if *self.0.gate.borrow() == Gate::Refused {
+            return Err(self.refusal().into());
         }
         Ok(self.check_standby(read(row, "is_synchronous")?).await?)
     }

@@ -87,6 +87,7 @@ impl Ledger {
         parameters: &[Parameter<'_>],
         deadline: Instant,
     ) -> Result<Vec<Row>, QueryError> {
+        self.pass_gate(deadline).await?;
         // A rollback must reach the primary before a duplicate can see the grant. Holders try
         // too, because a slow standby can fail the health check and still acknowledge in time.
         use StatementKind::{Abandon, Complete, Renew, Undo};

@@ -9,6 +9,7 @@ use prometheus_client::registry::Registry;
 #[derive(Debug, Default)]
 pub(crate) struct ReplicationMetrics {
     primary_changes: Counter,
+    data_losses: Counter,
     not_replicated: Counter,
     shard_up: Family<Labels, Gauge>,
 }
@@ -20,6 +21,11 @@ impl ReplicationMetrics {
             "claimlock_store_primary_changes",
             "Failovers and restarts of a Redis primary",
             metrics.primary_changes.clone(),
+        );
+        registry.register(
+            "claimlock_store_data_losses",
+            "Times that a Redis primary was found flushed, restarted empty or replaced",
+            metrics.data_losses.clone(),
         );
         registry.register(
             "claimlock_store_not_replicated",
@@ -36,6 +42,10 @@ impl ReplicationMetrics {
 
     pub(crate) fn primary_changed(&self) {
         self.primary_changes.inc();
+    }
+
+    pub(crate) fn data_lost(&self) {
+        self.data_losses.inc();
     }
 
     pub(crate) fn not_replicated(&self) {

@@ -125,6 +125,11 @@ fn store_unavailable(tier: Tier, retry_after: Duration, cause: &Cause) -> Status
             ": too many requests for the ledger",
             "OVERLOADED",
         ),
+        (CauseKind::Unconfirmed, _) => (
+            "ledger unavailable",
+            ": it has replaced another, which an operator must confirm",
+            "LEDGER_UNAVAILABLE",
+        ),
         (CauseKind::Other, Tier::Redis) => ("store unavailable", TIMEOUT, "STORE_UNAVAILABLE"),
         (CauseKind::Other, Tier::Ledger) => ("ledger unavailable", TIMEOUT, "LEDGER_UNAVAILABLE"),
     };

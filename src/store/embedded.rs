@@ -7,6 +7,7 @@
 mod aof;
 mod data_dir;
 pub mod inspect;
+mod restore;
 mod server;
 
 use std::env;
@@ -21,7 +22,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time;
 
-use data_dir::DataDir;
+use data_dir::{DataDir, failed_at};
 use server::{Launcher, Process};
 
 /// How long `start` waits for readiness. A broken server exits within milliseconds. One with a
@@ -143,6 +144,7 @@ fn status_suffix(status: Option<ExitStatus>) -> String {
 pub struct Embedded {
     url: String,
     socket: PathBuf,
+    has_lost_data: bool,
     stop: oneshot::Sender<Duration>,
     supervisor: JoinHandle<()>,
 }
@@ -165,6 +167,14 @@ impl Embedded {
         let program = server::find_program(search_path, &settings.data_dir)
             .ok_or(EmbeddedError::NoServerProgram)?;
         let dir = DataDir::open(&settings.data_dir)?;
+        let mut has_lost_data = false;
+        if let Some(lock) = dir.lock_for_server()? {
+            let path = dir.path();
+            let was_used = path.join(server::LAST_PROGRAM_FILE).exists();
+            has_lost_data = was_used && !restore::has_data(path);
+            let prepared = restore::prepare(path);
+            lock.unlock().and(prepared).map_err(failed_at(path))?;
+        }
         let url = dir.socket_url();
         let socket = dir.socket_to_connect().to_owned();
         let launcher = Launcher::new(program, dir, settings.fsync_always);
@@ -184,6 +194,7 @@ impl Embedded {
         Ok(Self {
             url,
             socket,
+            has_lost_data,
             stop,
             supervisor,
         })
@@ -192,6 +203,11 @@ impl Embedded {
     /// The server's `unix://` URL.
     pub fn redis_url(&self) -> String {
         self.url.clone()
+    }
+
+    /// Whether the data of an earlier run was missing from the data directory at startup.
+    pub(crate) fn has_lost_data(&self) -> bool {
+        self.has_lost_data
     }
 
     /// The socket path. May be valid only within this process.

@@ -177,6 +177,14 @@ impl Store {
             check_role_and_clock(conn)
                 .await
                 .inspect_err(|_| conn.liveness.report_broken())?;
+            // Before the test write, so that a wait for replicas also covers a new marker.
+            match self.check_markers(node, &mut conn.connection.clone()).await {
+                Err(error) if error.is_io_error() => return Err(error),
+                Err(cause) => {
+                    tracing::debug!(target: WATCH_LOG_TARGET, %cause, "cannot write the data loss marker");
+                }
+                Ok(()) => {}
+            }
             match self
                 .check_keyspace(node, &mut conn.connection.clone(), write)
                 .await

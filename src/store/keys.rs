@@ -20,6 +20,8 @@
 //! cl:l:{tenant/resource}:g     on a quorum member: latest grant, reservation and spent tokens
 //! cl:l:{tenant/resource}:g:o   its queue order
 //! cl:l:{tenant/resource}:g:i   its waiter details
+//! cl:m{number}                 data loss marker of a primary
+//! cl:m:id                      exists if the ledger with this ID was set up on this Redis
 //! cl:q                         a quorum member's marker
 //! cl:probe, cl:probe{number}   test write
 //! any prefix and tag + :b      replication barrier; exists only within that script
@@ -44,7 +46,7 @@ pub(super) const PROBE: &str = "cl:probe";
 /// The scripts of a quorum member also know this name.
 pub(super) const MARKER: &str = "cl:q";
 
-const CLAIM: &str = "cl:c:{";
+pub(super) const CLAIM: &str = "cl:c:{";
 const LOCK: &str = "cl:l:{";
 const LOCK_ENDS: &str = "}:e";
 const QUORUM_GRANT: &str = "}:g";
@@ -173,6 +175,16 @@ pub(super) fn marker() -> Keys {
 /// A key for test writes whose cluster slot depends on `number`.
 pub(super) fn probe(number: u32) -> String {
     format!("{PROBE}{{{number}}}")
+}
+
+/// A data loss marker whose cluster slot depends on `number`.
+pub(super) fn data_marker(number: u32) -> String {
+    format!("cl:m{{{number}}}")
+}
+
+/// Shows that the ledger with this ID was set up on this Redis.
+pub(super) fn ledger_marker(id: i64) -> String {
+    format!("cl:m:{id}")
 }
 
 /// A key in the same cluster slot as `key` that never holds data.

@@ -64,6 +64,18 @@ impl Layout {
         std::iter::repeat_with(|| keys::probe(rand::random()))
             .find(|key| self.node_for(key).is_some_and(|n| Arc::ptr_eq(n, node)))
     }
+
+    /// A key for the data loss marker of `node`. Instances with the same layout agree on it.
+    pub(super) fn marker_key(&self, node: &Node) -> Option<String> {
+        self.node_at(node.address())?;
+        let mut candidates = (0..=u32::MAX).map(keys::data_marker);
+        candidates.find(|key| self.is_on(node, key))
+    }
+
+    pub(super) fn is_on(&self, node: &Node, key: &str) -> bool {
+        self.node_for(key)
+            .is_some_and(|n| n.address() == node.address())
+    }
 }
 
 pub(super) struct Topology {

@@ -15,6 +15,7 @@ mod own_transaction_page;
 mod pooler;
 mod read_only;
 mod refused_writes;
+mod replaced;
 mod restored;
 mod rows;
 mod server;

@@ -2,6 +2,7 @@
 
 mod access;
 mod admin;
+mod backup;
 mod bad_input;
 mod claim_scripts;
 mod claims;
@@ -10,6 +11,7 @@ mod command_line;
 mod compat;
 mod compression;
 mod cron;
+mod data_loss;
 mod doctor;
 mod documentation;
 mod draining;

@@ -273,8 +273,9 @@ async fn evictions_are_reported_without_permission_for_config() {
         claimed(calls.claim(claim(key, "a")).await);
     }
     redis.run("CONFIG SET maxmemory 1").await;
+    // The three claims and the data loss marker.
     metric(&program, "claimlock_store_evicted_keys_total", |keys| {
-        keys == 3.0
+        keys == 4.0
     })
     .await;
     logs(&program, "redis evicted keys").await;

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use tokio_util::task::AbortOnDropHandle;
 
 /// Retry delay if a tier is unavailable.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Kept low to leave most ledger connections free for requests.
 const CONCURRENCY: usize = 4;
 
@@ -25,12 +25,23 @@ impl Tiers {
             let Some(ledger) = &tiers.ledger else {
                 return;
             };
-            while let Err(failure) = tiers.import_all(ledger).await {
-                tracing::debug!(?failure, "ledger import from redis failed; retrying");
-                tokio::time::sleep(RETRY_DELAY).await;
+            if ledger.requires_confirmation() {
+                tiers.guard(ledger).await;
+            } else {
+                tokio::join!(
+                    tiers.report_replacement(ledger),
+                    tiers.import_with_retry(ledger)
+                );
             }
-            tiers.is_imported.send_replace(true);
         }))
+    }
+
+    pub(super) async fn import_with_retry(&self, ledger: &Ledger) {
+        while let Err(failure) = self.import_all(ledger).await {
+            tracing::debug!(?failure, "ledger import from redis failed; retrying");
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        self.is_imported.send_replace(true);
     }
 
     async fn import_all(&self, ledger: &Ledger) -> Result<(), Failure> {
@@ -78,7 +89,7 @@ impl Tiers {
         }
     }
 
-    fn step_deadline(&self) -> Instant {
+    pub(super) fn step_deadline(&self) -> Instant {
         Instant::now() + self.timeout()
     }
 }

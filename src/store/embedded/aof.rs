@@ -6,8 +6,8 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-const AOF_DIR: &str = "appendonlydir";
-const MANIFEST: &str = "appendonly.aof.manifest";
+pub(super) const AOF_DIR: &str = "appendonlydir";
+pub(super) const MANIFEST: &str = "appendonly.aof.manifest";
 /// File types in the manifest.
 const BASE: &str = "b";
 const INCREMENTAL: &str = "i";
@@ -54,7 +54,7 @@ pub(super) fn remove_trailing_zeros(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn copy_durably(from: &Path, to: &Path, dir: &Path) -> io::Result<()> {
+pub(super) fn copy_durably(from: &Path, to: &Path, dir: &Path) -> io::Result<()> {
     fs::copy(from, to)?;
     File::open(to)?.sync_all()?;
     File::open(dir)?.sync_all()

@@ -28,7 +28,7 @@ const LOG_TAIL: u64 = 2 << 10;
 const LOG_TAIL_LINES: usize = 8;
 
 /// Records which executable last loaded the data.
-const LAST_PROGRAM_FILE: &str = "server";
+pub(super) const LAST_PROGRAM_FILE: &str = "server";
 /// Reserves disk space for the final AOF flush at shutdown.
 const RESERVE_FILE: &str = "reserve";
 /// More than the writes acknowledged while the disk fills up.

@@ -1,0 +1,184 @@
+//! Runs the commands of docs/backup.md, and starts the embedded store on other backups.
+
+use crate::support::answers::{acquired, claimed, completed, held, replay};
+use crate::support::claims::{HOUR, lasting};
+use crate::support::data_folder::DataFolder;
+use crate::support::metrics::Scrape;
+use crate::support::program::Program;
+use crate::support::redis::{ADMIN, PASSWORD, RedisOptions, RedisServer, as_admin};
+use crate::support::requests::{acquire, claim, complete, response};
+use crate::support::topology::{Layout, Topology};
+use nix::sys::signal::Signal;
+use std::fs;
+use std::path::Path;
+use tempfile::TempDir;
+use tokio::process::Command;
+
+/// Too large to share a Redis key with its claim.
+const BODY: &[u8] = &[b'x'; 5000];
+/// Enough for every shard of a cluster.
+const KEYS: [&str; 6] = ["a", "b", "c", "d", "it's \"quoted\"", "{e} f"];
+
+async fn sh(dir: &Path, script: &str, variables: &[(&str, &str)]) {
+    let mut shell = Command::new("sh");
+    shell.args(["-euc", script]).current_dir(dir);
+    shell.envs([("ADMIN", ADMIN), ("PASSWORD", PASSWORD)]);
+    let output = shell
+        .envs(variables.iter().copied())
+        .output()
+        .await
+        .unwrap();
+    assert!(output.status.success(), "{script}: {output:?}");
+}
+
+/// The commands in the page that contain `text`.
+fn documented(text: &str) -> &'static str {
+    let blocks = include_str!("../../docs/backup.md")
+        .split("```sh\n")
+        .skip(1);
+    let mut blocks = blocks.filter_map(|rest| rest.split("```").next());
+    blocks.find(|block| block.contains(text)).expect(text)
+}
+
+fn data_dir(folder: &DataFolder) -> (&'static str, &str) {
+    ("DATA_DIR", folder.path.to_str().unwrap())
+}
+
+async fn fill(server: Program) -> Program {
+    server.is_ready().await;
+    let mut client = server.coordination().await;
+    for key in KEYS {
+        claimed(client.claim(claim(key, "a")).await);
+        completed(client.complete(complete(key, "a", BODY)).await);
+    }
+    let mut lock = acquire("lock", "a");
+    lock.lease = lasting(HOUR);
+    acquired(client.acquire_lock(lock).await);
+    server
+}
+
+async fn assert_filled(server: Program) {
+    server.is_ready().await;
+    let mut client = server.coordination().await;
+    for key in KEYS {
+        let replayed = replay(client.claim(claim(key, "b")).await);
+        assert_eq!(replayed.response, Some(response(BODY)));
+    }
+    held(client.acquire_lock(acquire("lock", "b")).await);
+    assert_eq!(stop(server).await, 0.0);
+}
+
+/// Returns the number of data losses that the server reported.
+async fn stop(mut server: Program) -> f64 {
+    server.is_ready().await;
+    let scrape = Scrape::at(server.http).await;
+    server.signal(Signal::SIGTERM);
+    assert!(server.ends().await.success());
+    scrape.value("claimlock_store_data_losses_total")
+}
+
+async fn external() -> RedisServer {
+    let options = RedisOptions {
+        appendonly: true,
+        tcp: true,
+        ..RedisOptions::default()
+    };
+    RedisServer::single(options).await
+}
+
+#[tokio::test]
+async fn an_embedded_backup_is_loaded_or_refused() {
+    let (work, original) = (TempDir::new().unwrap(), DataFolder::new());
+    let server = fill(Program::serve_embedded(&original.path).await).await;
+    let back_up = documented("redis.sock\" --rdb");
+    sh(work.path(), back_up, &[data_dir(&original)]).await;
+    stop(server).await;
+    let take_files = "mv $DATA_DIR/appendonlydir .";
+    sh(work.path(), take_files, &[data_dir(&original)]).await;
+    let emptied = Program::serve_embedded(&original.path).await;
+    assert_eq!(stop(emptied).await, 1.0);
+
+    let copy = |files: &str| format!("mkdir $DATA_DIR; cp -R {files}");
+    for restore in [
+        documented("mkdir").to_owned(),
+        copy("appendonlydir $DATA_DIR"),
+        copy("appendonlydir/*.incr.aof $DATA_DIR/appendonly.aof"),
+    ] {
+        let folder = DataFolder::new();
+        sh(work.path(), &restore, &[data_dir(&folder)]).await;
+        let server = Program::serve_embedded(&folder.path).await;
+        server.is_ready().await;
+        let mut client = server.coordination().await;
+        claimed(client.claim(claim("later", "a")).await);
+        completed(client.complete(complete("later", "a", b"")).await);
+        assert_filled(server).await;
+
+        // A restart does not load the backup again.
+        let server = Program::serve_embedded(&folder.path).await;
+        server.is_ready().await;
+        replay(server.coordination().await.claim(claim("later", "b")).await);
+        assert_filled(server).await;
+    }
+
+    let after_a_start = format!("{}/. dump.rdb $DATA_DIR", original.path.display());
+    for (files, named) in [
+        ("dump.rdb $DATA_DIR/monday.rdb", "monday.rdb"),
+        ("/dev/null $DATA_DIR/dump.rdb", "dump.rdb"),
+        ("appendonlydir/* $DATA_DIR", "appendonly.aof."),
+        ("appendonlydir $DATA_DIR; rm $DATA_DIR/*/*.manifest", "incr"),
+        (&after_a_start, "dump.rdb"),
+    ] {
+        let folder = DataFolder::new();
+        sh(work.path(), &copy(files), &[data_dir(&folder)]).await;
+        for _restart in 0..2 {
+            let error = folder.fails_to_start().await.to_string();
+            let is_helpful = error.contains(named) && error.contains("new data directory");
+            assert!(is_helpful, "{files}: {error}");
+        }
+    }
+
+    let (folder, snapshot) = (DataFolder::new(), work.path().join("dump.rdb"));
+    let bytes = fs::read(&snapshot).unwrap();
+    fs::write(snapshot, &bytes[..bytes.len() / 2]).unwrap();
+    sh(work.path(), documented("mkdir"), &[data_dir(&folder)]).await;
+    for _restart in 0..2 {
+        folder.fails_to_start().await;
+    }
+}
+
+#[tokio::test]
+async fn an_external_backup_is_restored() {
+    let (work, mut redis) = (TempDir::new().unwrap(), external().await);
+    stop(fill(Program::serve(&redis.url(), &[]).await).await).await;
+    let url = as_admin(&format!("redis://{}", redis.host()));
+    sh(work.path(), documented("ADMIN_URL"), &[("ADMIN_URL", &url)]).await;
+    redis.run("FLUSHALL").await;
+    redis.kill();
+
+    let socket = redis.socket_path();
+    let dir = ("REDIS_DIR", socket.parent().unwrap().to_str().unwrap());
+    sh(work.path(), documented("REDIS_DIR"), &[dir]).await;
+    redis.restart().await;
+    assert_filled(Program::serve(&redis.url(), &[]).await).await;
+}
+
+#[tokio::test]
+async fn data_moves_from_embedded_to_external_to_cluster() {
+    let (folder, redis) = (DataFolder::new(), external().await);
+    let server = fill(Program::serve_embedded(&folder.path).await).await;
+    let port = redis.port().to_string();
+    let variables = [data_dir(&folder), ("HOST", "127.0.0.1"), ("PORT", &port)];
+    sh(&folder.path, documented("MIGRATE"), &variables).await;
+    assert_filled(server).await;
+    assert_filled(Program::serve(&redis.url(), &[]).await).await;
+
+    let cluster = Topology::start(Layout::Cluster(2), 0).await;
+    let (source, port) = (redis.host(), cluster.nodes[0].port().to_string());
+    let variables = [("SOURCE", &*source), ("HOST", "127.0.0.1"), ("PORT", &port)];
+    sh(&folder.path, documented("--cluster import"), &variables).await;
+    assert_filled(Program::serve(&cluster.url(), &[]).await).await;
+    for shard in &cluster.nodes {
+        assert!(!shard.list("KEYS cl:c:*").await.is_empty());
+        assert_eq!(shard.keys_without_expiry().await, [""; 0]);
+    }
+}
