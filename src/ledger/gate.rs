@@ -8,13 +8,16 @@ use crate::domain::failure::{Cause, CauseKind, Failure, Tier};
 use std::time::Instant;
 use tokio::sync::watch;
 
-/// Every stored row takes a number from the sequence, and so does `restored()`.
+/// Every stored row takes a number from the sequence, and so does `restored()`. A ledger that was
+/// in service before migration V9 belongs to an existing deployment, even if that has no claims.
 const HISTORY: Statement = Statement {
     kind: StatementKind::Service,
     text: "SELECT imported_at IS NULL AND lost_before = 0 AS is_new, \
            NOT EXISTS (SELECT FROM claimlock.claims) AND NOT EXISTS ( \
              SELECT FROM pg_sequences \
              WHERE schemaname = 'claimlock' AND sequencename = 'version' AND last_value IS NOT NULL \
+           ) AND NOT EXISTS ( \
+             SELECT FROM claimlock.schema_additions WHERE version = 9 AND applied_on::timestamptz > imported_at \
            ) AS is_unused \
            FROM claimlock.service WHERE is_only",
     idempotent: true,
@@ -35,7 +38,7 @@ pub(crate) enum Gate {
 pub(crate) struct History {
     /// No import has finished, and no operator has run `restored()`.
     pub(crate) is_new: bool,
-    /// It has never stored a claim, and no operator has run `restored()`.
+    /// It has never stored a claim or served an older release, and no operator has run `restored()`.
     pub(crate) is_unused: bool,
 }
 

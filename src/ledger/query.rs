@@ -222,6 +222,7 @@ impl Ledger {
         parameters: &[Parameter<'_>],
         deadline: Instant,
     ) -> Result<Vec<Row>, Failure> {
+        self.pass_gate(deadline).await?;
         let checkout = self.0.pool.get(deadline).await.map_err(unavailable)?;
         let query = self.query_with_retry(checkout, &self.0.pool, statement, parameters, deadline);
         let (rows, checkout) = query.await.map_err(into_failure)?;

@@ -170,6 +170,9 @@ fields_of! {
     a_look_at_a_claim_names_its_bad_fields: hold(admin::get_claim);
     a_listing_of_claims_names_its_bad_fields: hold(admin::list_claims);
     a_resolution_names_its_bad_fields_and_changes_nothing: hold_of_a_change(admin::resolve_claim);
+    an_inspection_names_its_bad_fields: hold(admin::inspect_claim);
+    a_listing_of_uncertain_claims_names_its_bad_fields: hold(admin::list_uncertain_claims);
+    a_resolution_by_etag_names_its_bad_fields: hold(admin::resolve_inspected_claim);
     a_look_at_a_lock_names_its_bad_fields: hold(admin::get_lock);
     a_listing_of_locks_names_its_bad_fields: hold(admin::list_locks);
     a_forced_release_names_its_bad_fields_and_changes_nothing: hold_of_a_change(admin::force_release_lock);

@@ -28,4 +28,4 @@ mod sweep;
 mod taken_in;
 mod uncertain;
 mod undone;
-mod world;
+pub mod world;

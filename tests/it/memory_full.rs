@@ -272,10 +272,14 @@ async fn evictions_are_reported_without_permission_for_config() {
     for key in ["one", "two", "three"] {
         claimed(calls.claim(claim(key, "a")).await);
     }
+    // The three claims, the data loss marker, and the two keys of the scan for uncertain claims.
+    eventually("six keys", async || {
+        (redis.query::<u32>("DBSIZE").await == 6).then_some(())
+    })
+    .await;
     redis.run("CONFIG SET maxmemory 1").await;
-    // The three claims and the data loss marker.
     metric(&program, "claimlock_store_evicted_keys_total", |keys| {
-        keys == 4.0
+        keys == 6.0
     })
     .await;
     logs(&program, "redis evicted keys").await;

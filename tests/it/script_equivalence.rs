@@ -111,11 +111,15 @@ impl Side {
 }
 
 /// Compares the server's scripts with `reference`, with one history per seed.
-pub async fn assert_equivalent(family: &'static str, reference: Source, seeds: u64) {
+async fn assert_equivalent(family: &'static str, reference: Source, seeds: u64) {
+    compare(family, assemble, reference, seeds).await;
+}
+
+pub async fn compare(family: &'static str, source: Source, reference: Source, seeds: u64) {
     let redis = RedisServer::start().await;
     let mut outcomes = BTreeSet::new();
     for seed in 0..seeds {
-        let mut actual = Side::open(&redis, 1, assemble).await;
+        let mut actual = Side::open(&redis, 1, source).await;
         let mut expected = Side::open(&redis, 2, reference).await;
         let mut generator = Generator::new(family, seed, START);
         for step in 0..STEPS {

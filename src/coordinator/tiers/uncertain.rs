@@ -77,7 +77,7 @@ impl Tiers {
 
     pub(in crate::coordinator) async fn is_indexed(&self, limit: Instant) -> Result<bool, Failure> {
         match &self.ledger {
-            Some(ledger) => ledger.is_indexed(limit).await,
+            Some(ledger) => Ok(ledger.is_indexed(limit).await? && self.is_imported()),
             None => self.store.is_indexed(limit).await,
         }
     }

@@ -1,7 +1,10 @@
 //! Every call and every message on a stream, shown each credential that it must not be answered to.
 
 use super::signed;
-use crate::support::calls::{Call, Clients, force_release, get_claim, get_lock, resolve_claim};
+use crate::support::calls::{
+    Call, Clients, force_release, get_claim, get_lock, inspect_claim, resolve_claim,
+    resolve_inspected,
+};
 use crate::support::certificates::{caller, certificates, channel, speaking_tls};
 use crate::support::credentials::{CredentialsFile, bearing, credential, token_of, until};
 use crate::support::failures::told;
@@ -106,6 +109,10 @@ fn all_that_can_be_asked() -> Vec<Asked> {
         alone("read", ListClaimsRequest::default()),
         alone("read", ListLocksRequest::default()),
         alone("resolve", resolve_claim(KEY, 1)),
+        alone("read", inspect_claim(KEY, false)),
+        alone("read", ListUncertainClaimsRequest::default()),
+        alone("resolve", inspect_claim(KEY, true)),
+        alone("resolve", resolve_inspected(KEY)),
         alone("admin", force_release(RESOURCE)),
         piped("claim", of_tenant!(claim("another", "a"))),
         piped("claim", of_tenant!(renew_claim(KEY, "holder"))),

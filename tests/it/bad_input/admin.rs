@@ -26,24 +26,26 @@ macro_rules! is_a_listing {
                 r.all_tenants = true;
                 r.tenant = "acme".to_owned();
             })
-            .number(
-                "page_size",
-                |r| &mut r.page_size,
-                &[-1, 1001, i32::MIN, i32::MAX],
-                &[0, 1, 1000],
-            )
             .text("page_token", |r| &mut r.page_token, Texts::page_tokens())
+    };
+    ($table:expr, page_size) => {
+        is_a_listing!($table).number(
+            "page_size",
+            |r| &mut r.page_size,
+            &[-1, 1001, i32::MIN, i32::MAX],
+            &[0, 1, 1000],
+        )
     };
 }
 
 pub(super) fn list_claims(_: &Seeds) -> Table<ListClaimsRequest> {
-    is_a_listing!(Table::of(ListClaimsRequest::default()))
+    is_a_listing!(Table::of(ListClaimsRequest::default()), page_size)
         .text("key_prefix", |r| &mut r.key_prefix, Texts::printable(0))
         .known("state", |r| &mut r.state, 5)
 }
 
 pub(super) fn list_locks(_: &Seeds) -> Table<ListLocksRequest> {
-    is_a_listing!(Table::of(ListLocksRequest::default())).text(
+    is_a_listing!(Table::of(ListLocksRequest::default()), page_size).text(
         "resource_prefix",
         |r| &mut r.resource_prefix,
         Texts::printable(0),
@@ -69,6 +71,42 @@ pub(super) fn resolve_claim(seeds: &Seeds) -> Table<ResolveClaimRequest> {
         .takes("erase_response", "set", |r| {
             r.resolution = Some(Resolution::EraseResponse(EraseResponse {}));
         });
+    response(table, "complete", "complete.headers.value", |r| {
+        if !matches!(r.resolution, Some(Resolution::Complete(_))) {
+            r.resolution = Some(Resolution::Complete(StoredResponse::default()));
+        }
+        match &mut r.resolution {
+            Some(Resolution::Complete(response)) => response,
+            _ => unreachable!("it was just set"),
+        }
+    })
+}
+
+pub(super) fn inspect_claim(_: &Seeds) -> Table<InspectClaimRequest> {
+    names_a_key!(Table::of(calls::inspect_claim(COMPLETED, true)))
+        .takes_anything("with_checkpoint", "it is a flag")
+}
+
+pub(super) fn list_uncertain_claims(_: &Seeds) -> Table<ListUncertainClaimsRequest> {
+    is_a_listing!(Table::of(ListUncertainClaimsRequest::default()))
+        .text("key_prefix", |r| &mut r.key_prefix, Texts::printable(0))
+        .takes_anything("scan", "it is a flag")
+}
+
+pub(super) fn resolve_inspected_claim(_: &Seeds) -> Table<ResolveInspectedClaimRequest> {
+    use resolve_inspected_claim_request::Resolution;
+    let mut table = names_a_key!(Table::of(calls::resolve_inspected(COMPLETED)))
+        .refuses("etag", "empty", |r| r.etag.clear())
+        .refuses("etag", "with U+0000", |r| r.etag = "a\0".to_owned())
+        .text("reason", |r| &mut r.reason, Texts::operators_reasons())
+        .refuses_alone("resolution", "unset", |r| r.resolution = None)
+        .takes_anything("forget", "it has no fields")
+        .takes_anything("erase_response", "it has no fields");
+    for seconds in [-1, 0, 31 * 86_400] {
+        let extend = Resolution::Extend(prost_types::Duration { seconds, nanos: 0 });
+        let set = move |r: &mut ResolveInspectedClaimRequest| r.resolution = Some(extend.clone());
+        table = table.refuses_alone("extend", &format!("{seconds} s"), set);
+    }
     response(table, "complete", "complete.headers.value", |r| {
         if !matches!(r.resolution, Some(Resolution::Complete(_))) {
             r.resolution = Some(Resolution::Complete(StoredResponse::default()));

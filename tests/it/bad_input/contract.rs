@@ -90,6 +90,9 @@ async fn every_field_of_the_contract_has_a_case() {
     add(fields(admin::get_claim, &world.seeds));
     add(fields(admin::list_claims, &world.seeds));
     add(fields(admin::resolve_claim, &world.seeds));
+    add(fields(admin::inspect_claim, &world.seeds));
+    add(fields(admin::list_uncertain_claims, &world.seeds));
+    add(fields(admin::resolve_inspected_claim, &world.seeds));
     add(fields(admin::get_lock, &world.seeds));
     add(fields(admin::list_locks, &world.seeds));
     add(fields(admin::force_release_lock, &world.seeds));
@@ -115,7 +118,7 @@ async fn every_field_of_the_contract_has_a_case() {
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
     assert!(covered.is_empty(), "no such methods: {:?}", covered.keys());
-    assert_eq!(methods.len(), 15, "{methods:?}");
+    assert_eq!(methods.len(), 18, "{methods:?}");
 }
 
 fn fields<R: Call>(

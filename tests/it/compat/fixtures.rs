@@ -88,6 +88,53 @@ async fn record() {
 }
 
 #[tokio::test]
+async fn released_grants_suffice_to_find_and_resolve_released_uncertain_claims() {
+    use crate::support::{metrics::Scrape, shell::Shell};
+    let (redis, postgres) = (RedisServer::start().await, restore_ledger("ledger").await);
+    let snapshot: Snapshot =
+        serde_json::from_slice(&fs::read(path("ledger", "json")).unwrap()).unwrap();
+    postgres.set_clock_offset(snapshot.taken_at - now());
+    crate::ledger::world::create_worker(&postgres.connect("postgres").await, "worker").await;
+    let url = postgres.url("postgres");
+    let settings = crate::support::postgres::ledger_settings(&url);
+    claimlock::ledger::Schema::at(&settings)
+        .unwrap()
+        .migrate()
+        .await
+        .unwrap();
+    let flags = [
+        "--no-migrate",
+        "--ledger-timeout=10s",
+        "--ledger-url",
+        &url.replace("postgres@", "worker@"),
+    ];
+    let server = Program::serve(&redis.url(), &flags).await;
+    let count = crate::support::eventually("a complete check", async || {
+        let scrape = Scrape::at(server.http).await;
+        let is_complete = scrape.value("claimlock_uncertain_check_ok") == 1.0;
+        is_complete.then(|| scrape.value("claimlock_uncertain_claims"))
+    })
+    .await;
+    let shell = Shell::new(server.grpc);
+    let list = "claims ls --state uncertain --all-tenants -o json";
+    let scanned = shell.run(&format!("{list} --scan"), &[]).await.stdout;
+    assert!(
+        count > 0.0 && count == scanned.lines().count() as f64,
+        "{count}: {scanned}"
+    );
+    fs::write(shell.path("all"), scanned).unwrap();
+    for action in ["--extend 1h", "--forget"] {
+        let ran = shell
+            .run(
+                &format!("claims resolve --from all {action} --yes --reason r"),
+                &[],
+            )
+            .await;
+        assert_eq!(ran.code, 0, "{ran:?}");
+    }
+}
+
+#[tokio::test]
 async fn every_released_record_and_row_is_read_correctly() {
     restore_and_read(true).await;
 }

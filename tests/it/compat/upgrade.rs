@@ -183,10 +183,61 @@ fn released_script(family: &str, name: &str) -> String {
     claimlock::store::in_bunches(&script)
 }
 
+/// A current script, without the index of open claims and the record's mark for a late call.
+fn without_additions(family: &str, name: &str) -> String {
+    let script = crate::support::scripts::assemble(family, name);
+    let script = script.replace("redis.pcall('ZADD', index", "select(1, index");
+    script.replace("r[LEDGER], r[LATE_CALL] =", "local _ =")
+}
+
+#[tokio::test]
+#[ignore = "needs the released binary: make test-upgrade"]
+async fn uncertain_claims_of_the_released_server_are_found_and_resolved_safely() {
+    use crate::support::answers::{claimed, completed, replay};
+    use crate::support::metrics::Scrape;
+    use crate::support::requests::{claim, complete, millis};
+    use crate::support::{claims::strict_claim, eventually, shell::Shell};
+    side_by_side(async |[old, new]| {
+        let mut client = old.coordination().await;
+        let mut tokens = Vec::new();
+        for key in ["late", "open"] {
+            let mut request = strict_claim(key, "a");
+            request.lease = millis(1);
+            tokens.push(claimed(client.claim(request).await).fencing_token);
+        }
+        completed(client.complete(complete("late", "a", b"done")).await);
+        eventually("the gauge", async || {
+            let count = Scrape::at(new.http)
+                .await
+                .value("claimlock_uncertain_claims");
+            (count == 1.0).then_some(())
+        })
+        .await;
+        let forget = |key, token| {
+            format!("claims resolve {key} --forget --reason r --fencing-token {token}")
+        };
+        for server in [old, new] {
+            let shell = Shell::new(server.grpc);
+            assert_eq!(shell.run(&forget("late", tokens[0]), &[]).await.code, 82);
+            let listed = shell.run("claims ls --state uncertain -o json", &[]).await;
+            assert_eq!(listed.json()["key"], "open");
+        }
+        replay(client.claim(claim("late", "b")).await);
+        assert_eq!(
+            Shell::new(old.grpc)
+                .run(&forget("open", tokens[1]), &[])
+                .await
+                .code,
+            0
+        );
+    })
+    .await;
+}
+
 #[tokio::test]
 #[ignore = "needs the git history: make test-upgrade"]
 async fn the_scripts_write_and_return_what_the_released_ones_do() {
     for family in ["claim", "lock"] {
-        crate::script_equivalence::assert_equivalent(family, released_script, 12).await;
+        crate::script_equivalence::compare(family, without_additions, released_script, 12).await;
     }
 }

@@ -31,7 +31,8 @@ async fn nothing_is_wrong_with_a_healthy_pair_and_nothing_is_left_of_the_look() 
             "scripts",
             "service",
             "health",
-            "service version"
+            "service version",
+            "uncertain claims"
         ]
     );
     assert_eq!(pair.redis.dump().await, before);
@@ -43,7 +44,7 @@ async fn nothing_is_wrong_with_a_healthy_pair_and_nothing_is_left_of_the_look() 
         table.stdout.lines().all(|line| line.starts_with("ok    ")),
         "{table:?}"
     );
-    assert_eq!(table.stdout.lines().count(), 13, "{table:?}");
+    assert_eq!(table.stdout.lines().count(), 14, "{table:?}");
 
     let deprecated = [&strict[..], &["--memory=10m"]].concat();
     let table = pair.shell.run("doctor", &deprecated).await;

@@ -34,7 +34,8 @@ async fn of_many_services_that_start_at_once_one_migrates_and_all_go_on() {
         .collect();
     assert_eq!(applied.len(), 1, "{applied:?}");
     assert_eq!(applied[0][0], "V1__claims");
-    assert_eq!(history(&database).await.len(), applied[0].len());
+    assert_eq!(history(&database).await, [1, 2, 3, 4, 5, 6, 7, 8]);
+    assert_eq!(applied[0][8..], ["V9__uncertain"]);
     // Nothing is left to do, and nothing holds the lock.
     let again = schema.migrate().await.expect("it is answered");
     assert_eq!(again.applied, [""; 0]);

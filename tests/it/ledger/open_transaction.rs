@@ -2,10 +2,12 @@
 
 use super::application::{World, on, unhurried};
 use super::world::patient;
+use crate::support::answers::claimed;
 use crate::support::claims::{Answer, FIRST, HOUR, RETENTION, lasting, strict_claim};
 use crate::support::eventually;
 use crate::support::metrics::Scrape;
 use crate::support::requests::{abandon, claim, complete, millis, renew_claim};
+use crate::support::shell::Shell;
 use claimlock::config::Settings;
 use claimlock::rpc::proto::{AbandonEffect, ClaimRequest};
 use futures_util::future::{join, join_all};
@@ -35,6 +37,31 @@ fn tell(what: &str, mut took: Vec<Duration>) -> Duration {
     let (p50, p99, slowest) = (at(50), at(99), at(100));
     eprintln!("{what}: p50 {p50:?}, p99 {p99:?}, slowest {slowest:?}");
     p50
+}
+
+#[tokio::test]
+async fn a_completion_that_commits_after_the_lease_is_not_forgotten() {
+    let world = World::start().await;
+    let (application, shell) = (world.application().await, Shell::new(world.service.grpc));
+    let request = ClaimRequest {
+        lease: millis(3000),
+        ..strict_claim("k", "a")
+    };
+    let token = claimed(world.coordination.clone().claim(request).await).fencing_token;
+    application.run("BEGIN").await;
+    application.complete(&on("k", "a")).await.unwrap();
+    eventually("the claim to look uncertain", async || {
+        shell
+            .run("claims get k", &[])
+            .await
+            .stdout
+            .contains("ended")
+            .then_some(())
+    })
+    .await;
+    application.run("COMMIT").await;
+    let forget = format!("claims resolve k --forget --reason r --fencing-token {token}");
+    assert_eq!(shell.run(&forget, &[]).await.code, 82);
 }
 
 /// Claims one key, whose holder's transaction stays open, and others meanwhile.

@@ -528,10 +528,11 @@ async fn the_role_of_applications_may_call_these_two_and_see_nothing_else() {
     let functions: Vec<String> = rows.iter().map(|row| row.get(0)).collect();
     assert_eq!(functions, ["abandon", "complete"]);
 
+    // The names of compatible migrations are public, so that servers can start with their old grants.
     let rows = client
         .query(
             "SELECT c.relname::text, c.relkind::text FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
-             WHERE n.nspname = 'claimlock' AND c.relkind IN ('r', 'S')",
+             WHERE n.nspname = 'claimlock' AND c.relkind IN ('r', 'S') AND c.relname <> 'schema_additions'",
             &[],
         )
         .await

@@ -183,6 +183,17 @@ async fn imports_and_shared_redis_need_no_confirmation() {
     flush(&redis).await;
     drop(charge(&redis, strict(&first.url()), "third").await);
     drop(charge(&redis, strict(&idle.url()), "fourth").await);
+
+    // An earlier release has served from it, but only locks.
+    let locks_only = Database::create().await;
+    let served = "UPDATE claimlock.service SET imported_at = now() - interval '1 day'";
+    locks_only
+        .connect()
+        .await
+        .batch_execute(served)
+        .await
+        .unwrap();
+    drop(charge(&redis, strict(&locks_only.url()), "fifth").await);
 }
 
 #[tokio::test]

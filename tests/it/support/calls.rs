@@ -90,6 +90,9 @@ calls! {
     GetClaimRequest: admin.get_claim, "GetClaim";
     ListClaimsRequest: admin.list_claims, "ListClaims";
     ResolveClaimRequest: admin.resolve_claim, "ResolveClaim";
+    InspectClaimRequest: admin.inspect_claim, "InspectClaim";
+    ListUncertainClaimsRequest: admin.list_uncertain_claims, "ListUncertainClaims";
+    ResolveInspectedClaimRequest: admin.resolve_inspected_claim, "ResolveInspectedClaim";
     GetLockRequest: admin.get_lock, "GetLock";
     ListLocksRequest: admin.list_locks, "ListLocks";
     ForceReleaseLockRequest: admin.force_release_lock, "ForceReleaseLock";
@@ -147,6 +150,27 @@ pub fn get_claim(key: &str) -> GetClaimRequest {
     GetClaimRequest {
         key: key.to_owned(),
         ..GetClaimRequest::default()
+    }
+}
+
+pub fn inspect_claim(key: &str, with_checkpoint: bool) -> InspectClaimRequest {
+    InspectClaimRequest {
+        key: key.to_owned(),
+        with_checkpoint,
+        ..Default::default()
+    }
+}
+
+/// A valid request whose etag matches no claim.
+pub fn resolve_inspected(key: &str) -> ResolveInspectedClaimRequest {
+    ResolveInspectedClaimRequest {
+        key: key.to_owned(),
+        etag: "0".to_owned(),
+        reason: "test".to_owned(),
+        resolution: Some(resolve_inspected_claim_request::Resolution::Forget(
+            Forget {},
+        )),
+        ..Default::default()
     }
 }
 

@@ -633,8 +633,8 @@ async fn all_keys(connection: &mut MultiplexedConnection) -> Vec<Vec<u8>> {
     // SCAN may repeat a key.
     keys.sort_unstable();
     keys.dedup();
-    // Servers write their data loss markers in the background.
-    keys.retain(|key| !key.starts_with(b"cl:m"));
+    // Servers maintain their data loss markers and the index of open claims in the background.
+    keys.retain(|key| !key.starts_with(b"cl:m") && !key.starts_with(b"cl:u"));
     keys
 }
 

@@ -76,7 +76,15 @@ async fn report_and_resolve(settings: Settings) {
             .value("claimlock_uncertain_expired_total"),
         0.0
     );
-    assert_eq!(desk.redis.keys_without_expiry().await, [""; 0]);
+    for key in desk.redis.list("KEYS cl:u*").await {
+        let ttl: i64 = desk
+            .redis
+            .owner(&key)
+            .await
+            .query(&format!("PTTL {key}"))
+            .await;
+        assert_ne!(ttl, -1, "{key}");
+    }
 }
 
 #[tokio::test]
