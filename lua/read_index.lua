@@ -13,7 +13,7 @@ local index, from, prunes = KEYS[1], ARGV[4], ARGV[6] == '1'
 local last = redis.call('ZRANGEBYSCORE', index, from, '+inf', 'WITHSCORES', 'LIMIT', ARGV[5] - 1, 1)[2]
 local entries = redis.call('ZRANGEBYSCORE', index, from, last or '+inf', 'WITHSCORES')
 
-local function read(key) return unpacked(redis.call('GET', key)) end
+local function read(key) return unpacked(key and redis.call('GET', key)) end
 
 local uncertain, expired, latest = {}, {}, 0
 for i = 1, #entries, 2 do
@@ -29,7 +29,9 @@ for i = 1, #entries, 2 do
     end
   elseif prunes then
     redis.call('ZREM', index, entries[i])
-    if now >= expires_at and (not r or is_open(r)) then expired[#expired + 1], expired[#expired + 2] = key, tonumber(fence) end
+    if key and now >= expires_at and (not r or is_open(r)) then
+      expired[#expired + 1], expired[#expired + 2] = key, tonumber(fence)
+    end
   end
 end
 if prunes and latest > 0 then redis.call('PEXPIREAT', index, text(math.ceil(latest / 1000) + INDEX_MARGIN_MS), 'GT') end

@@ -22,8 +22,11 @@ r[ATTEMPT], r[POLICY], r[RETENTION], r[LEASE] = 1, policy, retention, lease
 r[CLAIMED_AT], r[RENEWED_AT], r[LEASE_END], r[EXPIRES_AT], r[RECEIPTS_UNTIL] = now, now, lease_end, expires_at, expires_at
 call('SET', key, cmsgpack.pack(r), 'PXAT', text(math.ceil(math.max(lease_end + memory * 1000, expires_at) / 1000)))
 if policy == MARK_UNCERTAIN then
-  local index = #ARGV == 1 and KEYS[3] or 'cl:u'
-  redis.pcall('ZADD', index, text(expires_at), key .. text(fence))
-  redis.pcall('PEXPIREAT', index, text(math.ceil(expires_at / 1000) + INDEX_MARGIN_MS), 'NX')
+  -- As in update_index.
+  local index, score, entry = #ARGV == 1 and KEYS[3], text(expires_at), key .. text(fence)
+  if index then redis.pcall('ZADD', index, score, entry) end
+  if index or redis.pcall('ZADD', 'cl:u', score, entry, '0', '') == 2 then
+    redis.pcall('PEXPIREAT', index or 'cl:u', text(math.ceil(expires_at / 1000) + INDEX_MARGIN_MS), 'NX')
+  end
 end
 return {now, 'claimed', 0, fence, 1, lease_end, 0, '', expires_at, retention}

@@ -61,7 +61,13 @@ local function update_index(r, has_ended)
   if has_ended or not is_open(r) then
     redis.pcall('ZREM', index, entry)
   elseif now < r[EXPIRES_AT] then
-    redis.pcall('ZADD', index, text(r[EXPIRES_AT]), entry)
+    -- An empty entry keeps the single index from being deleted with its last claim, until read_index removes it. While it is
+    -- there, the index already has a TTL.
+    if KEYS[3] then
+      redis.pcall('ZADD', index, text(r[EXPIRES_AT]), entry)
+    elseif redis.pcall('ZADD', index, text(r[EXPIRES_AT]), entry, '0', '') ~= 2 then
+      return
+    end
     redis.pcall('PEXPIREAT', index, text(math.ceil(r[EXPIRES_AT] / 1000) + INDEX_MARGIN_MS), 'NX')
   end
 end

@@ -64,11 +64,13 @@ impl Ledger {
             return Ok(None);
         };
         let record = &reply.record;
+        // A holder that abandons late may have acted until then.
+        let ended_ago = (-record.lease_left).min(record.ended_ago.unwrap_or(i64::MAX));
         Ok(Some(Inspected {
             info,
             etag: read(&row, "etag")?,
-            lease_end: Timestamp(reply.now + record.lease_left),
-            lease_ended_ago: left(-record.lease_left),
+            lease_end: Timestamp(reply.now - ended_ago),
+            lease_ended_ago: left(ended_ago),
             has_token: !record.token.is_empty(),
             is_late: read(&row, "is_late")?,
             checkpoint: match with_checkpoint {

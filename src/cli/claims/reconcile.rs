@@ -17,6 +17,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::Command;
+use tokio::signal::unix::{SignalKind, signal};
 
 use super::super::command::{CommandLine, Termination};
 use super::super::connection::ConnectionArgs;
@@ -108,6 +109,18 @@ struct Verdict {
     response: Option<Value>,
 }
 
+/// Kills a command's process group after a timeout or a signal.
+struct KillOnDrop(Option<i32>);
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        if let Some(group) = self.0 {
+            // Fails only if every process has already exited.
+            let _ = killpg(Pid::from_raw(group), Signal::SIGKILL);
+        }
+    }
+}
+
 impl Reconcile {
     pub(super) async fn run(self, matches: &ArgMatches) -> Result<ExitCode, Error> {
         if let Some(ended) = self.command.not_runnable() {
@@ -121,7 +134,13 @@ impl Reconcile {
         let claims = self.list(&client).await?;
         let reconcile = async |claim: &Claim| self.reconcile(&client, claim).await;
         let (jobs, format) = (self.jobs.get(), self.output.format);
-        let applied = batch::process(&claims, |c| &c.info, jobs, format, reconcile).await?;
+        let mut interrupt = signal(SignalKind::interrupt()).map_err(Error::Signals)?;
+        let mut terminate = signal(SignalKind::terminate()).map_err(Error::Signals)?;
+        let applied = tokio::select! {
+            applied = batch::process(&claims, |c| &c.info, jobs, format, reconcile) => applied?,
+            _ = interrupt.recv() => return Ok(exit::from_signal(Signal::SIGINT as i32)),
+            _ = terminate.recv() => return Ok(exit::from_signal(Signal::SIGTERM as i32)),
+        };
         let (remaining, verb) = match self.dry_run {
             true => (claims.len() - applied, "would remain"),
             false => (self.list(&client).await?.len(), "remain"),
@@ -202,10 +221,7 @@ impl Reconcile {
         let mut child = command
             .spawn()
             .map_err(|error| Termination::NotStarted(error).reason())?;
-        let group = child
-            .id()
-            .and_then(|id| id.try_into().ok())
-            .map(Pid::from_raw);
+        let mut group = KillOnDrop(child.id().and_then(|id| id.try_into().ok()));
         let mut stdin = child.stdin.take().expect("standard input is piped");
         let mut stdout = child
             .stdout
@@ -219,18 +235,15 @@ impl Reconcile {
             tokio::join!(write, stdout.read_to_end(&mut output)).1?;
             child.wait().await
         };
-        match tokio::time::timeout(self.timeout, finished).await {
-            Ok(Ok(status)) if status.success() => Ok(output),
-            Ok(Ok(status)) => Err(Termination::Exited(status).reason()),
-            Ok(Err(error)) => Err(Termination::Unknown(error).reason()),
-            Err(_) => {
-                // Fails only if every process has already exited.
-                let _ = group.map(|group| killpg(group, Signal::SIGKILL));
-                Err(format!(
-                    "the command timed out after {}",
-                    short(self.timeout)
-                ))
-            }
+        let status = tokio::time::timeout(self.timeout, finished).await;
+        let status =
+            status.map_err(|_| format!("the command timed out after {}", short(self.timeout)))?;
+        let status = status.map_err(|error| Termination::Unknown(error).reason())?;
+        // The process has been reaped, so its ID can be reused.
+        group.0.take();
+        match status.success() {
+            true => Ok(output),
+            false => Err(Termination::Exited(status).reason()),
         }
     }
 

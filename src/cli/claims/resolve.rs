@@ -9,6 +9,7 @@ use claimlock_client::proto::{
     resolve_claim_request,
 };
 use claimlock_client::{Client, FailureKind};
+use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgMatches, Args};
 use serde_json::json;
 
@@ -99,7 +100,7 @@ pub(super) struct Resolve {
     reason: String,
 
     /// Resolve only if the claim still has this etag, as shown by claims get -o json
-    #[arg(long, value_name = "TEXT", conflicts_with = "fencing_token")]
+    #[arg(long, value_name = "TEXT", conflicts_with = "fencing_token", value_parser = NonEmptyStringValueParser::new())]
     etag: Option<String>,
 
     /// Resolve only the grant with this fencing token, as shown by claims get [default: the current

@@ -186,7 +186,7 @@ fn released_script(family: &str, name: &str) -> String {
 /// A current script, without the index of open claims and the record's mark for a late call.
 fn without_additions(family: &str, name: &str) -> String {
     let script = crate::support::scripts::assemble(family, name);
-    let script = script.replace("redis.pcall('ZADD', index", "select(1, index");
+    let script = script.replace("redis.pcall('ZADD',", "select(1,");
     script.replace("r[LEDGER], r[LATE_CALL] =", "local _ =")
 }
 

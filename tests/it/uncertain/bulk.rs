@@ -169,6 +169,20 @@ async fn only_a_clear_verdict_on_an_unchanged_claim_is_applied() {
 }
 
 #[tokio::test]
+async fn an_interrupt_stops_the_command() {
+    let desk = start(settings()).await;
+    make_uncertain(&desk, "k").await;
+    let script = "echo $$ > pid; sleep 100";
+    let running = desk
+        .shell
+        .start("claims reconcile --min-age 0s -- sh -c", &[script]);
+    desk.shell.written("pid").await;
+    running.signal(nix::sys::signal::Signal::SIGINT);
+    // A surviving command would keep standard error open.
+    assert_eq!(running.ends().await.code, 130);
+}
+
+#[tokio::test]
 async fn the_reconciliation_example_works() {
     let desk = start(settings()).await;
     let demo = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/reconcile/demo.sh");

@@ -54,6 +54,13 @@ async fn a_changed_claim_is_left_alone() {
         let read = make_uncertain(&desk, key).await;
         std::fs::write(desk.shell.path("read.json"), read.to_string()).unwrap();
         change(&desk, key, key).await;
+        if key == "fails" {
+            let ended = |claim: &Value| {
+                let time = claim["leaseEndedAt"].as_str().unwrap();
+                humantime::parse_rfc3339(time).unwrap()
+            };
+            assert!(ended(&read_ended(&desk, key).await) > ended(&read));
+        }
         let field = |name: &str| read[name].as_str().unwrap();
         for action in ["--forget", "--complete --status 500"] {
             for target in [
