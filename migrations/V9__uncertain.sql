@@ -211,8 +211,8 @@ $$;
 -- p_retention_ms from now; for 'complete', that is the retention of the response.
 CREATE FUNCTION claimlock.resolve_inspected(
   p_not_after bigint, p_highest bigint, p_memory_ms bigint, p_tenant text, p_scope text, p_key text,
-  p_etag text, p_resolution text, p_digests bytea [], p_has_response boolean, p_status int, p_header_names text [],
-  p_header_values bytea [], p_body bytea, p_body_bytes bigint, p_sealed boolean, p_retention_ms bigint
+  p_etag text, p_resolution text, p_digests bytea[], p_has_response boolean, p_status int, p_header_names text[],
+  p_header_values bytea[], p_body bytea, p_body_bytes bigint, p_sealed boolean, p_retention_ms bigint
 ) RETURNS SETOF claimlock.told
 LANGUAGE plpgsql VOLATILE
 SET search_path = pg_catalog, pg_temp SET lock_timeout = '50ms' SET enable_seqscan = off

@@ -126,7 +126,8 @@ pub(super) async fn run(
     format: Format,
 ) -> Result<ExitCode, Error> {
     if let Some((confirm, first)) = confirm.zip(changes.first()) {
-        if !confirm.yes && !(io::stdin().is_terminal() && io::stderr().is_terminal()) {
+        let is_terminal = io::stdin().is_terminal() && io::stderr().is_terminal();
+        if !confirm.yes && !is_terminal {
             return Err(usage(
                 "confirmation requires a terminal: pass --yes, or --dry-run",
             ));
