@@ -23,6 +23,7 @@ mod locks_rows;
 pub mod ops;
 pub mod queue;
 mod queue_rows;
+mod random;
 mod self_check;
 mod spent;
 

@@ -3,6 +3,7 @@
 mod crowd;
 mod ends;
 mod fake;
+mod generated;
 mod given_up;
 mod holding;
 mod in_turn;

@@ -29,6 +29,7 @@ pub mod redis;
 pub mod reflection;
 pub mod requests;
 pub mod scripts;
+mod self_test;
 pub mod service;
 pub mod shell;
 pub mod stream;

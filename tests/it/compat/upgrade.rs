@@ -238,6 +238,6 @@ async fn uncertain_claims_of_the_released_server_are_found_and_resolved_safely()
 #[ignore = "needs the git history: make test-upgrade"]
 async fn the_scripts_write_and_return_what_the_released_ones_do() {
     for family in ["claim", "lock"] {
-        crate::script_equivalence::compare(family, without_additions, released_script, 12).await;
+        crate::lua::equivalence::compare(family, without_additions, released_script, 12).await;
     }
 }

@@ -1,6 +1,7 @@
 //! Services that end, or stand still, between two steps that belong together.
 
 use super::world::{ask, faults, flush, on_ledger, patient};
+use crate::faults::rollback::has_noticed;
 use crate::support::answers::{acquired, claimed};
 use crate::support::calls::force_release;
 use crate::support::claims::{
@@ -14,7 +15,6 @@ use crate::support::redis::RedisServer;
 use crate::support::requests::{abandon, acquire, claim, complete, response};
 use crate::support::service::{Coordination, Service};
 use crate::support::stream::{Expect as _, Stream, claim_ref, keep, keep_until_close, lock_ref};
-use crate::undo::has_noticed;
 use claimlock::rpc::proto::{AbandonEffect, ClaimRequest, LossReason};
 use futures_util::future::join_all;
 use std::fs;

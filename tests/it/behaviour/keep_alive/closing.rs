@@ -107,7 +107,7 @@ async fn a_lock_is_free_at_once_when_the_process_that_kept_it_is_killed() {
 }
 
 async fn a_process_that_keeps(world: &World, resource: &str) -> Child {
-    let test = "keep_alive::closing::is_a_client_that_keeps_a_lock";
+    let test = "behaviour::keep_alive::closing::is_a_client_that_keeps_a_lock";
     let mut process = Command::new(std::env::current_exe().expect("the test's own file"))
         .args(["--ignored", "--exact", test, "--nocapture"])
         .stdin(Stdio::piped())

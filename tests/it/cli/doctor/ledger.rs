@@ -433,7 +433,7 @@ async fn a_schema_that_is_not_what_the_program_needs_is_told_with_who_has_to_cha
 
 /// The statements that the documentation gives for a user who does not own the schema.
 fn documented_grants() -> String {
-    let text = include_str!("../../../docs/ledger.md");
+    let text = include_str!("../../../../docs/ledger.md");
     let (_, grants) = text
         .split_once("```sql\nGRANT USAGE ON SCHEMA claimlock TO worker;")
         .expect("they are in the documentation");

@@ -1,6 +1,6 @@
 //! How the server moves clients on: at `--max-stream-duration`, and when it loses a store.
 
-use crate::draining::counted;
+use crate::behaviour::drain::counted;
 use crate::support::answers::{acquired, released};
 use crate::support::blackhole::{Mode, Proxy, Upstream};
 use crate::support::failures::told;

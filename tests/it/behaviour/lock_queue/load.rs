@@ -169,7 +169,7 @@ async fn is_a_process_of_clients_that_add() {
 }
 
 async fn process_of_clients(name: &str, address: &str, counter: &RedisServer) -> Child {
-    let test = "waiting::load::is_a_process_of_clients_that_add";
+    let test = "behaviour::lock_queue::load::is_a_process_of_clients_that_add";
     let mut process = Command::new(std::env::current_exe().expect("the test's own file"))
         .args(["--ignored", "--exact", test])
         .stdin(Stdio::piped())

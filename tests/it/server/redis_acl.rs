@@ -125,7 +125,7 @@ async fn the_service_uses_each_right_that_the_doctor_prints_and_is_refused_nothi
 
 #[test]
 fn the_documentation_has_the_line_that_the_doctor_prints() {
-    let text = include_str!("../../docs/deployment.md");
+    let text = include_str!("../../../docs/deployment.md");
     let (_, line) = text
         .split_once("\nACL SETUSER claimlock ")
         .expect("it is there");

@@ -33,7 +33,7 @@ async fn sh(dir: &Path, script: &str, variables: &[(&str, &str)]) {
 
 /// The commands in the page that contain `text`.
 fn documented(text: &str) -> &'static str {
-    let blocks = include_str!("../../docs/backup.md")
+    let blocks = include_str!("../../../docs/backup.md")
         .split("```sh\n")
         .skip(1);
     let mut blocks = blocks.filter_map(|rest| rest.split("```").next());

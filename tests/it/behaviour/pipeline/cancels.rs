@@ -1,12 +1,12 @@
 //! Calls that are taken back, and those whose stream is cut.
 
 use super::*;
+use crate::faults::rollback::has_noticed;
 use crate::support::blackhole::{Mode, Proxy, Upstream};
 use crate::support::metrics::Scrape;
 use crate::support::pipeline::Sent;
 use crate::support::program::Program;
 use crate::support::service::{channel, coordination, one_by_one};
-use crate::undo::has_noticed;
 use claimlock::rpc::proto::{ClaimState, ListClaimsRequest, ListLocksRequest};
 use futures_util::future::select_all;
 use tonic::Code;

@@ -11,11 +11,11 @@ fn is_current(kept: &[u8], generated: &[u8]) {
 #[test]
 fn the_rust_clients_code_is_what_the_contract_generates() {
     is_current(
-        include_bytes!("../../clients/rust/src/generated/claimlock.v1.rs"),
+        include_bytes!("../../../clients/rust/src/generated/claimlock.v1.rs"),
         include_bytes!(concat!(env!("OUT_DIR"), "/client/claimlock.v1.rs")),
     );
     is_current(
-        include_bytes!("../../clients/rust/src/generated/claimlock_descriptor.bin"),
+        include_bytes!("../../../clients/rust/src/generated/claimlock_descriptor.bin"),
         include_bytes!(concat!(env!("OUT_DIR"), "/client/claimlock_descriptor.bin")),
     );
 }

@@ -131,7 +131,7 @@ async fn the_printed_sentinel_acl_is_sufficient_and_documented() {
     let table = pair.shell.run("doctor --acl --redis-url", &[&url]).await;
     assert_eq!(json["acl"], table.stdout.trim_end());
     assert!(table.stderr.contains(acl), "{table:?}");
-    let page = include_str!("../../../docs/high-availability.md");
+    let page = include_str!("../../../../docs/high-availability.md");
     assert!(page.contains(&acl.replace(sentinel::USER, "claimlock")));
 
     monitor.run("ACL SETUSER discovery -@all").await;

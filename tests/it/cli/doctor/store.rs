@@ -1,11 +1,11 @@
 //! Faults of the store.
 
 use super::{Healthy, diagnose, diagnose_with, redis_with};
+use crate::server::redis_tls::redis_with_tls;
 use crate::support::certificates::certificates;
 use crate::support::eventually;
 use crate::support::redis::{RedisOptions, RedisServer, as_admin};
 use crate::support::shell::run;
-use crate::tls::redis_with_tls;
 use std::time::{Duration, Instant};
 
 #[tokio::test]

@@ -1,0 +1,5 @@
+//! The `claimlock` subcommands and settings, run as processes.
+
+mod commands;
+mod doctor;
+mod settings;

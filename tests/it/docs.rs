@@ -1,0 +1,8 @@
+//! Runs the documentation, and compares it with the server.
+
+mod backup;
+mod cron;
+mod first_five_minutes;
+mod links;
+mod observability;
+mod personal_data;

@@ -1,0 +1,11 @@
+//! Outages, failovers, overload and disconnected callers.
+
+mod clock;
+mod data_loss;
+mod malicious_clients;
+mod memory_full;
+mod overload;
+mod quorum;
+mod redis_outages;
+pub mod rollback;
+mod topology;

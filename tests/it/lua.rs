@@ -1,0 +1,5 @@
+//! The Lua scripts, called without the server.
+
+mod claims;
+pub mod equivalence;
+mod locks;
