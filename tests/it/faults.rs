@@ -7,5 +7,5 @@ mod memory_full;
 mod overload;
 mod quorum;
 mod redis_outages;
-pub mod rollback;
+mod rollback;
 mod topology;

@@ -11,7 +11,7 @@ mod metrics;
 mod process;
 mod rebalancing;
 mod redis_acl;
-pub mod redis_tls;
+mod redis_tls;
 mod redis_warnings;
 mod tls;
 mod traces;

@@ -1,4 +1,4 @@
-//! Servers that a test starts for itself, and ways to hurt them.
+//! Servers that a test starts, clients for them, and fault injection.
 
 pub mod answers;
 pub mod calls;
@@ -11,6 +11,7 @@ pub mod data_folder;
 pub mod failures;
 pub mod faketime;
 pub mod filling;
+pub mod fixture;
 pub mod hostile;
 #[path = "../../src/access/jwt/issuer.rs"]
 pub mod issuer;
@@ -18,6 +19,7 @@ pub mod ledger;
 pub mod locks;
 pub mod logs;
 pub mod metrics;
+pub mod outcome;
 pub mod pages;
 pub mod pgbouncer;
 pub mod pipeline;
@@ -32,21 +34,25 @@ pub mod scripts;
 mod self_test;
 pub mod service;
 pub mod shell;
+pub mod stores;
 pub mod stream;
 pub mod terminal;
-pub mod timed;
 pub mod topology;
 pub mod unmistakable;
 
 pub use claimlock_conformance::proxy as blackhole;
+pub use claimlock_test_macros::behaviour;
+pub use fixture::Fixture;
+pub use outcome::Outcome;
+pub use stores::{Backend, Stores};
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::time::{Duration, Instant};
 
-/// How long a condition that is bound to come may take on a loaded machine.
+/// The time limit for something that must happen, on a loaded machine.
 pub const BOUND: Duration = Duration::from_secs(45);
 
-/// Waits until `check` gives a value; panics with `what` after [`BOUND`].
+/// Waits until `check` returns a value; panics with `what` after [`BOUND`].
 pub async fn eventually<T>(what: &str, mut check: impl AsyncFnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + BOUND;
     let mut pause = Duration::from_millis(4);
@@ -54,13 +60,13 @@ pub async fn eventually<T>(what: &str, mut check: impl AsyncFnMut() -> Option<T>
         if let Some(value) = check().await {
             return value;
         }
-        assert!(Instant::now() < deadline, "in vain waited for: {what}");
+        assert!(Instant::now() < deadline, "timed out waiting for: {what}");
         tokio::time::sleep(pause).await;
         pause = (pause * 5 / 4).min(Duration::from_millis(40));
     }
 }
 
-/// A port of 127.0.0.1 that nobody has now.
+/// A port on 127.0.0.1 that is currently unused.
 pub fn free_port() -> u16 {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a free port");
     listener.local_addr().expect("a bound address").port()

@@ -59,10 +59,10 @@ async fn a_tenant_cannot_have_anything_kept_for_longer_than_is_set_for_it() {
     completed.expect_completed(HOUR);
     let replay = world.ask(claim("k", "b")).await;
     replay.expect_replay(Some(&response(b"x")), 1, HOUR);
-    world.pass(MINUTE);
+    world.advance(MINUTE);
     let replay = world.ask(claim("k", "b")).await;
     replay.expect_replay(None, 1, HOUR - MINUTE);
-    world.pass(HOUR - MINUTE);
+    world.advance(HOUR - MINUTE);
     world.ask(claim("k", "c")).await.expect_grant(FIRST);
     world.end().await;
 }
@@ -72,13 +72,13 @@ async fn an_uncertain_claim_is_remembered_for_the_longest_that_its_tenant_may() 
     let mut world = World::with(settings()).await;
     let uncertain = async |world: &mut World, key: &str| {
         let claimed = world.ask(strict_claim(key, "a")).await.expect_grant(FIRST);
-        world.pass(LEASE);
+        world.advance(LEASE);
         let found = world.ask(claim(key, "b")).await;
         found.expect_uncertain(1, "holder a", b"");
         claimed.fencing_token
     };
     uncertain(&mut world, "left").await;
-    world.pass(HOUR);
+    world.advance(HOUR);
     world.ask(claim("left", "b")).await.expect_grant(FIRST);
 
     let fence = uncertain(&mut world, "resolved").await;
@@ -86,7 +86,7 @@ async fn an_uncertain_claim_is_remembered_for_the_longest_that_its_tenant_may() 
     assert!(world.resolve("resolved", fence, resolution).await.resolved);
     let replay = world.ask(claim("resolved", "b")).await;
     replay.expect_replay(Some(&response(b"mended")), 1, HOUR);
-    world.pass(MINUTE);
+    world.advance(MINUTE);
     let replay = world.ask(claim("resolved", "b")).await;
     replay.expect_replay(None, 1, HOUR - MINUTE);
     world.end().await;

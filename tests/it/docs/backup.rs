@@ -83,7 +83,7 @@ async fn external() -> RedisServer {
         tcp: true,
         ..RedisOptions::default()
     };
-    RedisServer::single(options).await
+    RedisServer::with(options).await
 }
 
 #[tokio::test]

@@ -29,7 +29,7 @@ async fn assert_losses(service: &Service, primary: &RedisServer, losses: u32) {
 #[tokio::test]
 async fn every_instance_reports_each_loss_once() {
     let logs = Logs::capture();
-    let mut redis = RedisServer::single(RedisOptions::default()).await;
+    let mut redis = RedisServer::with(RedisOptions::default()).await;
     // The first marker is written to a full Redis, with the ACL of release 0.1.0.
     redis.run("CONFIG SET maxmemory 1").await;
     redis.run("ACL SETUSER claimlock -info").await;

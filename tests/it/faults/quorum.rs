@@ -5,9 +5,9 @@ mod operations;
 
 use crate::support::eventually;
 use crate::support::locks::Locks;
-use crate::support::metrics::Scrape;
 use crate::support::redis::{RedisOptions, RedisServer};
 use crate::support::service::{STORE_TIMEOUT, Service, http_get, store_timeout};
+use crate::support::stores::{member_series as series, skip_quarantine, wait_for_vote};
 use claimlock::config::{LockQuorum, RedisUrl, Settings};
 use futures_util::future::join_all;
 use std::time::Duration;
@@ -20,7 +20,7 @@ struct Quorum {
 }
 
 async fn start_members() -> Vec<RedisServer> {
-    join_all((0..3).map(|_| RedisServer::single(RedisOptions::default()))).await
+    join_all((0..3).map(|_| RedisServer::with(RedisOptions::default()))).await
 }
 
 fn settings(members: &[RedisServer], max_lease: Duration) -> Settings {
@@ -32,32 +32,12 @@ fn settings(members: &[RedisServer], max_lease: Duration) -> Settings {
     }
 }
 
-/// The series of a member's metric.
-fn series(metric: &str, member: &RedisServer) -> String {
-    let name = member.socket_path().display().to_string();
-    format!("claimlock_lock_quorum_member_{metric}{{member=\"{name}\"}}")
-}
-
-async fn wait_for_vote(service: &Service, member: &RedisServer, is_voting: bool) {
-    Scrape::wait_for(service, &series("voting", member), u32::from(is_voting)).await;
-}
-
 async fn wait_for_readiness(service: &Service, text: &str) {
     eventually(text, async || {
         let response = http_get(service.http, "/readyz").await?;
         (response.starts_with("HTTP/1.1 200") && response.ends_with(text)).then_some(())
     })
     .await;
-}
-
-/// Waits until a member's quarantine has started, and ends it early.
-async fn skip_quarantine(member: &RedisServer) {
-    eventually("a quarantine", async || {
-        let voting: Option<String> = member.query("HGET cl:q voting").await;
-        voting.filter(|voting| voting == "0")
-    })
-    .await;
-    member.run("HSET cl:q quarantine_end 0").await;
 }
 
 impl Quorum {

@@ -13,8 +13,9 @@ use crate::support::requests::{
     abandon, acquire, claim, complete, millis, proto_duration, release, renew_claim, renew_lock,
     response, told_millis,
 };
+use crate::support::service::settle;
 use crate::support::service::{
-    Coordination, Service, channel, coordination, health, one_by_one, store_timeout,
+    Coordination, Service, channel, coordination, one_by_one, store_timeout,
 };
 use crate::support::{BOUND, eventually};
 use claimlock::config::Settings;
@@ -24,7 +25,6 @@ use claimlock::rpc::proto::{
 };
 use std::time::Duration;
 use tokio::task::JoinHandle;
-use tonic::transport::Channel;
 
 /// Longer than any test waits: whatever ends before was taken back.
 const LEASE: Duration = Duration::from_secs(60);
@@ -151,7 +151,7 @@ impl World {
         }
         let _ = call.await;
         self.to_service.set(Mode::Pass).await;
-        has_noticed(&channel(self.to_service.addr()).await).await;
+        settle(&channel(self.to_service.addr()).await).await;
     }
 
     async fn claim_info(&mut self, key: &str) -> Option<ClaimInfo> {
@@ -178,14 +178,6 @@ impl World {
 
     async fn ends(self) {
         assert_eq!(self.redis.keys_without_expiry().await, [""; 0]);
-    }
-}
-
-/// Gives the service time to notice what its callers did before: all of them share one thread with the network between
-/// them, which comes round to each many times during these calls.
-pub async fn has_noticed(channel: &Channel) {
-    for _ in 0..10 {
-        health(channel, "liveness").await;
     }
 }
 

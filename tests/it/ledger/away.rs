@@ -27,7 +27,7 @@ async fn a_stream_keeps_a_claim_alive_while_redis_is_away_and_ends_it_when_it_cl
     stream.ask(keep_until_close(&lease)).await.renewed();
     world.redis.kill();
     for _ in 0..2 {
-        world.pass(LEASE * 2 / 3);
+        world.advance(LEASE * 2 / 3);
         let renewed = stream.ask(keep(&lease)).await.renewed();
         assert!(told_millis(renewed.lease_left) > 20_000, "{renewed:?}");
         let other = world.ask(claim("k", "b")).await;
@@ -58,7 +58,7 @@ async fn a_stream_is_told_of_a_takeover_that_redis_did_not_hear_of() {
     let elsewhere = world.another().await;
     let other = elsewhere.coordination().await;
     world.redis.kill();
-    world.pass(MINUTE);
+    world.advance(MINUTE);
     ask(&other, claim("k", "b")).await.expect_grant(TAKEN_OVER);
     drop(elsewhere);
     world.redis.restart().await;

@@ -25,10 +25,10 @@ fn complete_for(key: &str, name: &str, retention: Duration) -> CompleteRequest {
 /// A claim from its lease to the end of its retention.
 async fn goes_as_ever(world: &mut World) {
     world.ask(claim("k", "a")).await.expect_grant(FIRST);
-    world.pass(LEASE / 2);
+    world.advance(LEASE / 2);
     let renewed = world.ask(renew_claim("k", "a")).await;
     assert!(matches!(renewed, Answer::Renewed(_)), "{renewed:?}");
-    world.pass(LEASE * 2 / 3);
+    world.advance(LEASE * 2 / 3);
     for is_emptied in [false, true] {
         if is_emptied {
             flush(&world.redis).await;
@@ -36,12 +36,12 @@ async fn goes_as_ever(world: &mut World) {
         let other = world.ask(claim("k", "b")).await;
         other.expect_in_flight(1, "holder a", LEASE / 3);
     }
-    world.pass(LEASE / 2);
+    world.advance(LEASE / 2);
     world.ask(claim("k", "b")).await.expect_grant(TAKEN_OVER);
 
     let completed = world.ask(complete_for("k", "b", HOUR)).await;
     completed.expect_completed(HOUR);
-    world.pass(HOUR - MINUTE);
+    world.advance(HOUR - MINUTE);
     for is_emptied in [false, true] {
         if is_emptied {
             flush(&world.redis).await;
@@ -49,7 +49,7 @@ async fn goes_as_ever(world: &mut World) {
         let replay = world.ask(claim("k", "c")).await;
         replay.expect_replay(Some(&response(b"done")), 2, MINUTE);
     }
-    world.pass(MINUTE + SECOND);
+    world.advance(MINUTE + SECOND);
     world.ask(claim("k", "d")).await.expect_grant(FIRST);
 }
 
@@ -85,13 +85,13 @@ async fn leases_and_retentions_last_as_long_where_the_clock_of_redis_is_set_an_h
         let told = if jump > 0.0 { HOUR } else { 2 * HOUR };
         replay.expect_replay(Some(&response(b"done")), 1, told);
 
-        world.pass(MINUTE);
+        world.advance(MINUTE);
         let silent = world.ask(claim("silent", "b")).await;
         silent.expect_grant(TAKEN_OVER);
-        world.pass(2 * HOUR - 2 * MINUTE);
+        world.advance(2 * HOUR - 2 * MINUTE);
         let replay = world.ask(claim("completed", "b")).await;
         replay.expect_replay(Some(&response(b"done")), 1, MINUTE);
-        world.pass(MINUTE + SECOND);
+        world.advance(MINUTE + SECOND);
         world.ask(claim("completed", "b")).await.expect_grant(FIRST);
     }
 }

@@ -1,7 +1,6 @@
 //! Services that end, or stand still, between two steps that belong together.
 
 use super::world::{ask, faults, flush, on_ledger, patient};
-use crate::faults::rollback::has_noticed;
 use crate::support::answers::{acquired, claimed};
 use crate::support::calls::force_release;
 use crate::support::claims::{
@@ -13,6 +12,7 @@ use crate::support::postgres::{Postgres, connect};
 use crate::support::program::Program;
 use crate::support::redis::RedisServer;
 use crate::support::requests::{abandon, acquire, claim, complete, response};
+use crate::support::service::settle;
 use crate::support::service::{Coordination, Service};
 use crate::support::stream::{Expect as _, Stream, claim_ref, keep, keep_until_close, lock_ref};
 use claimlock::rpc::proto::{AbandonEffect, ClaimRequest, LossReason};
@@ -317,7 +317,7 @@ async fn a_service_that_ends_while_it_takes_back_a_grant_leaves_the_key_to_whoev
             answer = caller.claim(unheard) => panic!("it goes away unheard: {answer:?}"),
             () = gate.is_reached() => {}
         }
-        has_noticed(&program.channel().await).await;
+        settle(&program.channel().await).await;
         gate.opens();
         program.ends().await;
         let next = steps.ask(patient(place, "b")).await;

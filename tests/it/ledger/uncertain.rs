@@ -8,7 +8,7 @@ use crate::support::requests::{claim, complete, response, token};
 async fn ends_as_the_ledger_says(world: &mut World, key: &str, is_done: bool) {
     let early = world.ask(strict_claim(key, "early")).await;
     assert!(!matches!(early, Answer::Claimed(_)), "{early:?}");
-    world.pass(MINUTE);
+    world.advance(MINUTE);
     // The laxer policy of a later claim changes nothing.
     for call in [strict_claim(key, "late"), claim(key, "lax")] {
         let answer = world.ask(call).await;

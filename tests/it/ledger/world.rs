@@ -155,7 +155,7 @@ impl World {
     }
 
     /// Lets time pass on both clocks.
-    pub fn pass(&mut self, time: Duration) {
+    pub fn advance(&mut self, time: Duration) {
         self.jump([time.as_secs_f64(); 2]);
     }
 

@@ -155,8 +155,8 @@ async fn a_command_that_arrives_after_its_deadline_changes_nothing() {
     let mut scripts = claim_scripts().await;
     let fence = granted(&mut scripts, "k", Claim::by("a")).await;
     // After the lease, both the holder and an operator could change the claim.
-    scripts.redis.pass(std::time::Duration::from_secs(60));
-    let before = scripts.redis.server.dump().await;
+    scripts.redis.advance(std::time::Duration::from_secs(60));
+    let before = scripts.redis.redis.dump().await;
     for (script, arguments) in [
         ("abandon", abandonment("a", "NONE")),
         ("renew_claim", checkpoint("a", "late")),
@@ -165,6 +165,6 @@ async fn a_command_that_arrives_after_its_deadline_changes_nothing() {
     ] {
         let reply = scripts.run_late(script, "k", &arguments).await;
         assert_eq!(reply.row(), ["late"], "{script}");
-        assert_eq!(scripts.redis.server.dump().await, before, "{script}");
+        assert_eq!(scripts.redis.redis.dump().await, before, "{script}");
     }
 }

@@ -103,7 +103,7 @@ async fn lock_scripts() -> Scripts {
 /// On a clock that only the test moves.
 async fn still_lock_scripts() -> Scripts {
     let mut scripts = lock_scripts().await;
-    scripts.redis.stand_still();
+    scripts.redis.freeze();
     scripts
 }
 
@@ -151,22 +151,22 @@ impl Scripts {
             ..ask.clone()
         };
         let reply = self.granted(&short).await;
-        self.redis.pass(Duration::from_secs(1));
+        self.redis.advance(Duration::from_secs(1));
         reply
     }
 
     /// Asserts that a script does nothing once its time has passed.
     async fn assert_late(&mut self, script: &str, own: &[&str]) {
-        let before = self.redis.server.dump().await;
+        let before = self.redis.redis.dump().await;
         let reply = self.run_late(script, "r", &texts(own)).await;
         assert_eq!(reply.answer(), "late", "{script}");
-        assert_eq!(self.redis.server.dump().await, before, "{script}");
+        assert_eq!(self.redis.redis.dump().await, before, "{script}");
     }
 
     /// What holds after the test of a script.
     async fn finish(self, script: &str) {
         self.assert_header_was_seen(script);
-        assert_eq!(self.redis.server.keys_without_expiry().await, [""; 0]);
+        assert_eq!(self.redis.redis.keys_without_expiry().await, [""; 0]);
     }
 }
 

@@ -6,9 +6,9 @@ use crate::model::check::{self, Subject, World};
 use crate::model::coverage::Coverage;
 use crate::model::ops::{self, Op};
 use crate::support::pipeline::Pipeline;
+use crate::support::postgres;
 use crate::support::redis::RedisServer;
 use crate::support::service::{Admin, Coordination, Service};
-use crate::support::{ledger, postgres};
 use claimlock::config::Settings;
 use claimlock::rpc::proto;
 use futures_util::StreamExt;
@@ -45,7 +45,6 @@ async fn agrees_with_the_oracle(what: &str, sequences: impl Strategy<Value = Vec
         store_timeout: Duration::from_secs(20),
         ..Settings::default()
     };
-    let settings = redis.with_ledger(settings).await;
     let ledger = match &settings.ledger.url {
         Some(url) => Some(postgres::connect(url.expose()).await.expect("it answers")),
         None => None,
@@ -136,7 +135,7 @@ fn world(prefix: &str) -> World {
             max_retention_us: micros(MAX_RETENTION),
         },
         // A copy of what a ledger says is older by its way to Redis, and so told as having less time left.
-        tolerance_us: if ledger::is_wanted() { 250_000 } else { 0 },
+        tolerance_us: 0,
     }
 }
 

@@ -1,55 +1,15 @@
 //! A Redis behind TLS, by `rediss://`.
 
 use crate::support::answers::{assert_store_unavailable, claimed, in_flight};
-use crate::support::certificates::certificates;
+use crate::support::certificates::{
+    certificates, redis_with_client_auth, redis_with_tls, self_signed,
+};
 use crate::support::eventually;
 use crate::support::program::Program;
-use crate::support::redis::{RedisOptions, RedisServer, as_user};
+use crate::support::redis::{RedisServer, as_user};
 use crate::support::requests::claim;
 use std::fs;
 use std::path::Path;
-use tempfile::TempDir;
-
-pub async fn redis_with_tls(certificates: &TempDir) -> RedisServer {
-    redis_that_asks(certificates, "no").await
-}
-
-/// The output of `openssl req -x509`, as `server.pem`, `server.key` and `ca.pem`.
-pub fn self_signed(arguments: &str) -> TempDir {
-    let dir = TempDir::new().expect("a temporary directory");
-    let line = format!(
-        "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout server.key \
-         -out server.pem {arguments}"
-    );
-    let mut openssl = std::process::Command::new("openssl");
-    let output = openssl.args(line.split(' ')).current_dir(&dir).output();
-    let output = output.expect("openssl is on PATH");
-    assert!(output.status.success(), "{output:?}");
-    fs::copy(dir.path().join("server.pem"), dir.path().join("ca.pem")).expect("it is writable");
-    dir
-}
-
-/// The same with what it does about certificates of clients.
-async fn redis_that_asks(certificates: &TempDir, clients: &str) -> RedisServer {
-    let file = |name: &str| certificates.path().join(name).display().to_string();
-    let args = [
-        "--tls-cert-file",
-        &file("server.pem"),
-        "--tls-key-file",
-        &file("server.key"),
-        "--tls-ca-cert-file",
-        &file("ca.pem"),
-        "--tls-auth-clients",
-        clients,
-    ];
-    let args = args.map(str::to_owned).to_vec();
-    RedisServer::with(RedisOptions {
-        tls: true,
-        args,
-        ..RedisOptions::default()
-    })
-    .await
-}
 
 fn authority(certificates: &Path) -> Vec<String> {
     let file = certificates.join("ca.pem");
@@ -98,7 +58,7 @@ async fn claims_are_served_from_a_redis_behind_tls() {
 #[tokio::test]
 async fn a_redis_with_an_authority_of_its_own_that_asks_for_certificates_is_served_from() {
     let certificates = certificates();
-    let redis = redis_that_asks(&certificates, "yes").await;
+    let redis = redis_with_client_auth(&certificates, "yes").await;
     let flags = authority_and_identity(certificates.path());
     let program = serve(&redis.tls_url(), &flags).await;
     program.is_ready().await;
@@ -134,7 +94,7 @@ async fn a_self_signed_redis_certificate_is_its_own_ca_for_its_own_host() {
 #[tokio::test]
 async fn the_log_says_which_side_is_not_trusted_and_callers_are_not_told() {
     let (theirs, others) = (certificates(), certificates());
-    let redis = redis_that_asks(&theirs, "yes").await;
+    let redis = redis_with_client_auth(&theirs, "yes").await;
     let mixed = [
         authority(theirs.path()),
         authority_and_identity(others.path())[1..].to_vec(),
@@ -152,7 +112,7 @@ async fn the_log_says_which_side_is_not_trusted_and_callers_are_not_told() {
 #[tokio::test]
 async fn certificates_and_a_password_that_were_replaced_count_from_the_next_connection_on() {
     let (first, next) = (certificates(), certificates());
-    let mut redis = redis_that_asks(&first, "yes").await;
+    let mut redis = redis_with_client_auth(&first, "yes").await;
     let password = first.path().join("password");
     fs::write(&password, "first\n").expect("a new file");
     let mut flags = authority_and_identity(first.path());

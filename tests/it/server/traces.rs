@@ -239,7 +239,7 @@ async fn the_certificate_variables_enable_mutual_tls() {
 async fn a_self_signed_collector_is_accepted_only_if_it_is_trusted() {
     let redis = RedisServer::start().await;
     let [own, other] =
-        [(); 2].map(|()| crate::server::redis_tls::self_signed("-subj /CN=127.0.0.1"));
+        [(); 2].map(|()| crate::support::certificates::self_signed("-subj /CN=127.0.0.1"));
     for protocol in PROTOCOLS {
         let collector = Collector::start(protocol).await;
         let door = TlsDoor::open(own.path(), collector.address).await;

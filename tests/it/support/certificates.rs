@@ -1,5 +1,6 @@
 //! Certificates of a test's own, and a door that speaks TLS.
 
+use super::redis::{RedisOptions, RedisServer};
 use super::service::Coordination;
 use claimlock::config::Settings;
 use claimlock::domain::tls::{ClientCertificates, TlsFiles};
@@ -169,4 +170,45 @@ fn server_config(certificates: &Path, clients: Arc<dyn ClientCertVerifier>) -> S
         .expect("they belong together");
     config.alpn_protocols = vec![b"h2".to_vec()];
     config
+}
+
+pub async fn redis_with_tls(certificates: &TempDir) -> RedisServer {
+    redis_with_client_auth(certificates, "no").await
+}
+
+/// The output of `openssl req -x509`, as `server.pem`, `server.key` and `ca.pem`.
+pub fn self_signed(arguments: &str) -> TempDir {
+    let dir = TempDir::new().expect("a temporary directory");
+    let line = format!(
+        "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout server.key \
+         -out server.pem {arguments}"
+    );
+    let mut openssl = std::process::Command::new("openssl");
+    let output = openssl.args(line.split(' ')).current_dir(&dir).output();
+    let output = output.expect("openssl is on PATH");
+    assert!(output.status.success(), "{output:?}");
+    fs::copy(dir.path().join("server.pem"), dir.path().join("ca.pem")).expect("it is writable");
+    dir
+}
+
+/// A Redis with TLS and this value of `tls-auth-clients`.
+pub async fn redis_with_client_auth(certificates: &TempDir, clients: &str) -> RedisServer {
+    let file = |name: &str| certificates.path().join(name).display().to_string();
+    let args = [
+        "--tls-cert-file",
+        &file("server.pem"),
+        "--tls-key-file",
+        &file("server.key"),
+        "--tls-ca-cert-file",
+        &file("ca.pem"),
+        "--tls-auth-clients",
+        clients,
+    ];
+    let args = args.map(str::to_owned).to_vec();
+    RedisServer::with(RedisOptions {
+        tls: true,
+        args,
+        ..RedisOptions::default()
+    })
+    .await
 }

@@ -1,14 +1,8 @@
-//! The ledger under the tests of claims: where the variable `WITH_LEDGER` is set they run on a PostgreSQL that decides, beside
-//! their Redis, and every answer has to be the same.
+//! A ledger for a test.
 
 use super::postgres::{Postgres, connect};
 use claimlock::config::{LedgerAccess, LedgerUrl, Settings};
 use std::time::Duration;
-
-/// Whether this run has one.
-pub fn is_wanted() -> bool {
-    std::env::var_os("WITH_LEDGER").is_some_and(|value| !value.is_empty())
-}
 
 /// What the service is told of a ledger at a URL.
 pub fn access(url: &str) -> LedgerAccess {
@@ -24,7 +18,7 @@ pub fn access(url: &str) -> LedgerAccess {
 #[derive(Debug)]
 pub struct TimedLedger {
     server: Postgres,
-    url: String,
+    pub url: String,
 }
 
 impl TimedLedger {
@@ -49,7 +43,7 @@ impl TimedLedger {
     }
 
     /// Loses everything but what keeps versions and epochs growing.
-    pub async fn lose_everything(&self) {
+    pub async fn lose_data(&self) {
         let client = connect(&self.url).await.expect("the server answers");
         client
             .batch_execute("TRUNCATE claimlock.claims")

@@ -17,12 +17,8 @@ use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, FromRedisValue, RedisResult};
 use tempfile::TempDir;
 
-use super::ledger;
-use super::postgres::Postgres;
 use super::topology::cluster;
-use claimlock::config::{LedgerAccess, Settings};
 use futures_util::future::join_all;
-use tokio::sync::OnceCell;
 
 use super::faketime::{clean_up_after, clock_environment, offset, standing, write_clock};
 use super::{eventually, free_port};
@@ -73,10 +69,10 @@ pub struct RedisServer {
     bus_port: u16,
     folder: TempDir,
     child: Child,
-    /// The other shards in the `cluster` profile. Faults, clocks and counters apply to all shards.
+    /// The other shards of a cluster. Faults, clocks and counters apply to all shards.
     peers: Vec<RedisServer>,
-    /// The ledger of all services on it, where this run has one.
-    ledger: OnceCell<LedgerAccess>,
+    /// Whether it caches a ledger; see [`RedisServer::dump`].
+    pub is_cache: bool,
 }
 
 /// Everything in a server: per key what DUMP gives, and when it expires (PEXPIRETIME, −1 for
@@ -99,26 +95,23 @@ impl RedisServer {
         .await
     }
 
-    /// A server with options, ready to answer.
-    pub async fn with(options: RedisOptions) -> Self {
-        if !cluster::is_wanted() {
-            return Self::single(options).await;
-        }
+    /// A Redis Cluster of three shards.
+    pub async fn cluster(options: RedisOptions) -> Self {
         let options = RedisOptions {
             tcp: true,
             mode: ServerMode::Cluster,
             acl_url: Some("redis+cluster://127.0.0.1".to_owned()),
             ..options
         };
-        let mut shards = join_all((0..3).map(|_| Self::single(options.clone()))).await;
+        let mut shards = join_all((0..3).map(|_| Self::with(options.clone()))).await;
         cluster::form(&shards, 3).await;
         let mut first = shards.remove(0);
         first.peers = shards;
         first
     }
 
-    /// Starts exactly one process, in any profile.
-    pub async fn single(options: RedisOptions) -> Self {
+    /// Starts one process and waits until it responds.
+    pub async fn with(options: RedisOptions) -> Self {
         // The port is free when it is asked for, but nothing keeps it for us until the server has
         // it.
         for _ in 0..10 {
@@ -139,7 +132,7 @@ impl RedisServer {
                 folder,
                 child,
                 peers: Vec::new(),
-                ledger: OnceCell::new(),
+                is_cache: false,
             };
             if server.answers_at_last().await {
                 return server;
@@ -184,21 +177,6 @@ impl RedisServer {
     /// The socket, for nobody yet.
     pub fn address(&self) -> String {
         format!("unix://{}", self.socket_path().display())
-    }
-
-    /// The same settings, with the ledger that all services on this server have, where this run has one.
-    pub async fn with_ledger(&self, settings: Settings) -> Settings {
-        if !ledger::is_wanted() || settings.ledger.url.is_some() {
-            return settings;
-        }
-        let ledger = self.ledger.get_or_init(async || {
-            let url = Postgres::shared().await.new_url().await;
-            ledger::access(&url)
-        });
-        Settings {
-            ledger: ledger.await.clone(),
-            ..settings
-        }
     }
 
     /// The TCP port, for the service's user.
@@ -377,7 +355,7 @@ impl RedisServer {
         keys.map(String::from).collect()
     }
 
-    /// Everything in the server, to find out whether anything changed. With `WITH_LEDGER`, a cached
+    /// Everything in the server, to find out whether anything changed. With a ledger, a cached
     /// claim is represented by its version, because any call may refresh the times in an old entry.
     pub async fn dump(&self) -> Dump {
         let values = self.for_all_keys::<Option<Vec<u8>>>("DUMP").await;
@@ -387,7 +365,7 @@ impl RedisServer {
             // A key that expired since the SCAN is not there.
             .filter_map(|(key, value)| Some((key.clone(), (value?, *expiries.get(&key)?))))
             .collect();
-        if ledger::is_wanted() {
+        if self.is_cache {
             let mut connection = self.connect().await;
             for (key, entry) in &mut dump {
                 if let Some(version) = cached_version(&mut connection, key).await {

@@ -1,6 +1,6 @@
 //! The Lua scripts, called without the service, and held to what their headers document.
 
-use super::timed::TimedRedis;
+use super::{Backend, Stores};
 use redis::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -75,7 +75,7 @@ impl Reply {
 /// A server, and what its scripts returned so far.
 #[derive(Debug)]
 pub struct Scripts {
-    pub redis: TimedRedis,
+    pub redis: Stores,
     /// For how long tokens are remembered.
     pub memory: Duration,
     /// What services say of it to the scripts that ask.
@@ -108,7 +108,7 @@ impl Scripts {
     /// The scripts of one family, each given the KEYS that `keys` makes of a name.
     pub async fn start(family: &'static str, keys: fn(&str) -> Vec<String>) -> Self {
         Self {
-            redis: TimedRedis::start().await,
+            redis: Stores::start(Backend::Redis).await,
             memory: Common::default().memory,
             redis_was_away: false,
             family,

@@ -48,7 +48,6 @@ impl Service {
 
     /// The same with other settings.
     pub async fn with(redis: &RedisServer, settings: Settings) -> Self {
-        let settings = redis.with_ledger(settings).await;
         let service = Self::at(&redis.url(), settings).await;
         service.is_ready().await;
         service
@@ -56,7 +55,6 @@ impl Service {
 
     /// On an address that another service has left.
     pub async fn on(grpc: SocketAddr, redis: &RedisServer, settings: Settings) -> Self {
-        let settings = redis.with_ledger(settings).await;
         let service = Self::listening(grpc, &redis.url(), settings).await;
         service.is_ready().await;
         service
@@ -242,4 +240,11 @@ pub async fn http_get(address: SocketAddr, path: &str) -> Option<String> {
     let mut answer = String::new();
     stream.read_to_string(&mut answer).await.ok()?;
     Some(answer)
+}
+
+/// Lets an in-process server handle what its callers have already done. They share one thread, so a few round trips suffice.
+pub async fn settle(channel: &Channel) {
+    for _ in 0..10 {
+        health(channel, "liveness").await;
+    }
 }

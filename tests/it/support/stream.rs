@@ -252,7 +252,7 @@ impl Heard {
     pub async fn by(service: &'static str, scripts: &Scripts) -> Self {
         Self {
             service,
-            channel: Channel::listen(&scripts.redis.server).await,
+            channel: Channel::listen(&scripts.redis.redis).await,
             connection: scripts.redis.connection(),
         }
     }

@@ -84,7 +84,7 @@ impl Topology {
         };
         let shards = layout.shards();
         let nodes = 0..shards * (1 + options.replicas);
-        this.nodes = join_all(nodes.map(|_| RedisServer::single(this.node_options()))).await;
+        this.nodes = join_all(nodes.map(|_| RedisServer::with(this.node_options()))).await;
         if let Layout::Cluster(_) = layout {
             cluster::form(&this.nodes, shards).await;
         } else {

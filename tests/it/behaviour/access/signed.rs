@@ -192,7 +192,7 @@ impl Publisher {
 
 /// Starts a server and waits until only its keys are missing.
 async fn without_keys(redis: &RedisServer, settings: Settings) -> Service {
-    let service = Service::at(&redis.url(), redis.with_ledger(settings).await).await;
+    let service = Service::at(&redis.url(), settings).await;
     eventually("/readyz to report the missing keys", async || {
         let response = http_get(service.http, "/readyz").await?;
         (response.starts_with("HTTP/1.1 503") && response.contains("JWKS")).then_some(())

@@ -257,7 +257,6 @@ async fn a_credential_that_expires_ends_what_is_open() {
     const GOOD_FOR: Duration = Duration::from_secs(6);
     let redis = RedisServer::start().await;
     // Creates the ledger, if any, before the credential's time starts.
-    redis.with_ledger(Default::default()).await;
     #[expect(
         clippy::disallowed_methods,
         reason = "a credential expires by the calendar"

@@ -122,7 +122,7 @@ async fn a_give_up_of_a_completed_key_is_spent_but_gets_the_replay() {
         .ask(claim("k", "b"))
         .await
         .expect_replay(Some(&response(b"done")), 1, MINUTE);
-    world.pass(MINUTE);
+    world.advance(MINUTE);
     for call in [
         world.ask(claim("k", "b")).await,
         world.ask(renew_claim("k", "b")).await,

@@ -30,9 +30,9 @@ fn short(request: ClaimRequest) -> ClaimRequest {
 async fn assert_known_for(world: &mut World, key: &str, left: Duration) {
     let known = world.look(key).await.expect("a claim");
     is_about(told_millis(known.retention_left), left);
-    world.pass(left - MINUTE);
+    world.advance(left - MINUTE);
     assert!(world.look(key).await.is_some(), "{key} is known");
-    world.pass(MINUTE);
+    world.advance(MINUTE);
     assert_eq!(world.look(key).await, None, "{key}");
     world
         .ask(claim_with_body(key, "later", b"another"))
@@ -57,12 +57,12 @@ async fn each_renewal_and_each_repeat_moves_the_expiry_on() {
         .expect_grant(FIRST)
         .fencing_token;
     for _ in 0..3 {
-        world.pass(KEPT - MINUTE);
+        world.advance(KEPT - MINUTE);
         world
             .ask(renew_claim("k", "a"))
             .await
             .expect_renewed(fence, LEASE);
-        world.pass(KEPT - MINUTE);
+        world.advance(KEPT - MINUTE);
         world.ask(claim("k", "a")).await.expect_grant(Grant {
             already_held: true,
             ..FIRST
@@ -76,7 +76,7 @@ async fn each_renewal_and_each_repeat_moves_the_expiry_on() {
 async fn a_completed_claim_is_known_for_its_retention_from_then() {
     let mut world = World::start().await;
     world.ask(kept(claim("k", "a"))).await.expect_grant(FIRST);
-    world.pass(HOUR);
+    world.advance(HOUR);
     world
         .ask(complete("k", "a", b"done"))
         .await
@@ -136,7 +136,7 @@ async fn an_uncertain_claim_is_known_for_the_servers_largest_retention_after_the
             .await,
         Answer::Abandoned
     );
-    world.pass(LARGEST_RETENTION - HOUR);
+    world.advance(LARGEST_RETENTION - HOUR);
     world
         .ask(claim("given up", "b"))
         .await
@@ -188,7 +188,7 @@ async fn a_strict_claim_that_was_settled_is_known_for_its_own_retention() {
 async fn an_abandoned_strict_claim_stays_known_where_an_earlier_effect_is_unknown() {
     let mut world = World::start().await;
     world.ask(kept(claim("k", "a"))).await.expect_grant(FIRST);
-    world.pass(LEASE);
+    world.advance(LEASE);
     let taken = Grant {
         attempt: 2,
         taken_over: true,
@@ -221,7 +221,7 @@ async fn the_last_holder_of_an_expired_claim_in_flight_is_as_unknown_as_anybody(
                 .fencing_token,
         );
     }
-    world.pass(LEASE + SHORT);
+    world.advance(LEASE + SHORT);
     // It is judged by its times: Redis has not removed it.
     assert_eq!(world.redis.strings().await.len(), keys.len());
     let again = world.ask(claim("claim", "a")).await.expect_grant(FIRST);
@@ -266,7 +266,7 @@ async fn an_expired_record_leaves_nothing_to_the_next_claim() {
         ..FIRST
     });
     world.ask(save("k", "b", b"half", 5)).await;
-    world.pass(LEASE);
+    world.advance(LEASE);
     let taken = Grant {
         attempt: 3,
         taken_over: true,
@@ -274,7 +274,7 @@ async fn an_expired_record_leaves_nothing_to_the_next_claim() {
         ..FIRST
     };
     world.ask(short(claim("k", "c"))).await.expect_grant(taken);
-    world.pass(LEASE + SHORT);
+    world.advance(LEASE + SHORT);
 
     let next = ClaimRequest {
         retention: lasting(SECOND),
@@ -321,7 +321,7 @@ async fn whoever_completed_an_expired_record_is_still_told_so_and_others_find_no
         .ask(claim("k", "b"))
         .await
         .expect_replay(Some(&stored), 2, SHORT);
-    world.pass(SHORT);
+    world.advance(SHORT);
 
     let after = world
         .ask(claim("k", "b"))
@@ -370,7 +370,7 @@ async fn whoever_gave_up_an_expired_record_is_still_told_so() {
             world.ask(abandon(key, "a", effect)).await,
             Answer::Abandoned
         );
-        world.pass(SHORT);
+        world.advance(SHORT);
         assert_eq!(world.look(key).await, None);
         let lost = Answer::Lost(LossReason::Released);
         // Before and after somebody claimed it anew.
@@ -412,13 +412,13 @@ async fn ten_minutes_after_the_end_of_an_expired_record_nothing_of_it_is_left() 
             .await,
         Answer::Abandoned
     );
-    world.pass(LEASE + MEMORY - MINUTE);
+    world.advance(LEASE + MEMORY - MINUTE);
     assert_eq!(world.redis.strings().await.len(), 4);
     assert_eq!(
         world.ask(complete("completed", "a", b"done")).await,
         Answer::Completed(0)
     );
-    world.pass(MINUTE);
+    world.advance(MINUTE);
     assert!(world.redis.strings().await.is_empty());
     for key in ["in flight", "completed", "given up", "abandoned"] {
         world.ask(claim(key, "a")).await.expect_grant(FIRST);
@@ -453,7 +453,7 @@ async fn memory_and_largest_retention_are_settings() {
         world.ask(claim("k", "a")).await,
         Answer::Lost(LossReason::Released)
     );
-    world.pass(MINUTE);
+    world.advance(MINUTE);
     world.ask(claim("k", "a")).await.expect_grant(FIRST);
     world.end().await;
 }
@@ -473,7 +473,7 @@ async fn an_operator_sees_the_state_that_the_times_say() {
     for key in ["plain", "strict"] {
         assert_eq!(state(&world, key).await, ClaimState::InFlight);
     }
-    world.pass(LEASE);
+    world.advance(LEASE);
     assert_eq!(state(&world, "plain").await, ClaimState::LeaseOver);
     assert_eq!(state(&world, "strict").await, ClaimState::Uncertain);
     for key in ["plain", "strict"] {
@@ -504,7 +504,7 @@ async fn an_operator_sees_the_state_that_the_times_say() {
         Answer::Abandoned
     );
     assert_eq!(state(&world, "plain").await, ClaimState::Abandoned);
-    world.pass(KEPT);
+    world.advance(KEPT);
     assert_eq!(world.look("plain").await, None);
     assert_eq!(world.look("strict").await, None);
     world.end().await;

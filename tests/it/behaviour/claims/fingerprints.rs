@@ -16,7 +16,7 @@ const OPERATION: &str = "POST /v1/charges";
 /// The same key for another body, by a holder, by a spent token and by a new one. It is stricter, too, which must not
 /// count.
 async fn assert_mismatch(world: &World, key: &str, names: &[&str]) {
-    let before = world.redis.server.dump().await;
+    let before = world.redis.redis.dump().await;
     for name in names {
         let request = ClaimRequest {
             on_lease_over: LeaseOverPolicy::MarkUncertain.into(),
@@ -30,7 +30,7 @@ async fn assert_mismatch(world: &World, key: &str, names: &[&str]) {
         world.ask(request).await.expect_mismatch(OPERATION);
     }
     assert_eq!(
-        world.redis.server.dump().await,
+        world.redis.redis.dump().await,
         before,
         "a mismatch changes nothing"
     );
@@ -59,7 +59,7 @@ async fn another_request_is_a_mismatch_while_the_claim_is_in_flight_and_after_it
         );
         world.ask(request).await.expect_grant(FIRST);
         assert_mismatch(&world, key, &["a", "spent", "new"]).await;
-        world.pass(LEASE);
+        world.advance(LEASE);
         assert_mismatch(&world, key, &["a", "spent", "new"]).await;
         assert_eq!(
             world.ask(first(key, "spent")).await,
@@ -109,7 +109,7 @@ async fn an_abandoned_key_is_held_to_its_request_only_with_its_checkpoint_or_aft
         world.ask(abandon("plain", "a", AbandonEffect::None)).await,
         Answer::Abandoned
     );
-    world.pass(LEASE);
+    world.advance(LEASE);
     world
         .ask(first("taken-over", "b"))
         .await
@@ -164,7 +164,7 @@ async fn a_key_whose_record_expired_is_held_to_no_request() {
             .await,
         Answer::Abandoned
     );
-    world.pass(LEASE + SECOND);
+    world.advance(LEASE + SECOND);
     for key in ["completed", "in flight", "given up"] {
         world
             .ask(claim_with_body(key, "b", b"another"))

@@ -33,7 +33,7 @@ async fn an_attempt_is_counted_for_as_long_as_the_record_lives() {
         attempt: 3,
         ..taken_over
     });
-    world.pass(LEASE);
+    world.advance(LEASE);
     world.ask(claim("k", "d")).await.expect_grant(Grant {
         attempt: 4,
         ..taken_over
@@ -52,7 +52,7 @@ async fn an_attempt_is_counted_for_as_long_as_the_record_lives() {
         .expect_replay(Some(&response(b"done")), 4, RETENTION);
 
     // The next record begins anew: neither attempts nor an earlier effect are told of.
-    world.pass(RETENTION);
+    world.advance(RETENTION);
     world.ask(claim("k", "f")).await.expect_grant(FIRST);
     world.end().await;
 }
@@ -79,21 +79,21 @@ async fn fencing_tokens_grow_over_every_kind_of_grant_and_through_the_loss_of_ev
         .ask(abandon("k", "after-an-abandon", AbandonEffect::Unknown))
         .await;
     grant(&world, claim("k", "after-a-give-up")).await;
-    world.pass(LEASE);
+    world.advance(LEASE);
     let last = grant(&world, claim("k", "after-a-takeover")).await;
-    world.pass(LEASE);
+    world.advance(LEASE);
     world
         .resolve("k", last, Resolution::Forget(Forget {}))
         .await;
     grant(&world, short("forgotten")).await;
-    world.pass(LEASE + SECOND);
+    world.advance(LEASE + SECOND);
     grant(&world, short("expired")).await;
     world.ask(complete("k", "expired", b"done")).await;
-    world.pass(RETENTION + MEMORY);
+    world.advance(RETENTION + MEMORY);
     grant(&world, claim("k", "long-gone")).await;
-    world.redis.lose_everything().await;
+    world.redis.lose_data().await;
     grant(&world, claim("k", "after-the-loss")).await;
-    world.redis.lose_everything().await;
+    world.redis.lose_data().await;
     grant(&world, claim("k", "after-another-loss")).await;
 
     assert_eq!(fences.len(), 9);

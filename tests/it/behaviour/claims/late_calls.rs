@@ -26,7 +26,7 @@ async fn duplicates(world: &World, name: &str) -> [Answer; 5] {
 async fn a_late_holder_changes_nothing_after_a_takeover() {
     let mut world = World::start().await;
     let first = world.ask(claim("k", "a")).await.expect_grant(FIRST);
-    world.pass(LEASE);
+    world.advance(LEASE);
     let taken = Grant {
         attempt: 2,
         taken_over: true,
@@ -42,14 +42,14 @@ async fn a_late_holder_changes_nothing_after_a_takeover() {
         ..complete("k", "a", b"late")
     };
 
-    let before = world.redis.server.dump().await;
+    let before = world.redis.redis.dump().await;
     let lost = Answer::Lost(LossReason::TakenOver);
     for answer in duplicates(&world, "a").await {
         assert_eq!(answer, lost);
     }
     assert_eq!(world.ask(complete("k", "a", b"late")).await, lost);
     assert_eq!(world.ask(with_receipt.clone()).await, lost);
-    assert_eq!(world.redis.server.dump().await, before);
+    assert_eq!(world.redis.redis.dump().await, before);
 
     // Whoever took over goes on undisturbed.
     let again = Grant {
@@ -64,7 +64,7 @@ async fn a_late_holder_changes_nothing_after_a_takeover() {
         .await
         .expect_completed(RETENTION);
 
-    let before = world.redis.server.dump().await;
+    let before = world.redis.redis.dump().await;
     let lost = Answer::Lost(LossReason::Completed);
     let [claimed, rest @ ..] = duplicates(&world, "a").await;
     claimed.expect_replay(Some(&response(b"done")), 2, RETENTION);
@@ -73,7 +73,7 @@ async fn a_late_holder_changes_nothing_after_a_takeover() {
     }
     assert_eq!(world.ask(complete("k", "a", b"late")).await, lost);
     assert_eq!(world.ask(with_receipt).await, lost);
-    assert_eq!(world.redis.server.dump().await, before);
+    assert_eq!(world.redis.redis.dump().await, before);
     world.end().await;
 }
 
@@ -113,7 +113,7 @@ async fn duplicates_after_an_abandon_change_nothing() {
         }
         // While nobody holds it, and while somebody else does.
         for held in [false, true] {
-            let before = world.redis.server.dump().await;
+            let before = world.redis.redis.dump().await;
             let released = Answer::Lost(LossReason::Released);
             let [claimed, renewed, saved, kept, unknown] = duplicates(&world, "a").await;
             assert_eq!(
@@ -123,7 +123,7 @@ async fn duplicates_after_an_abandon_change_nothing() {
             assert_eq!([kept, unknown], [Answer::Abandoned, Answer::Abandoned]);
             assert_eq!(world.ask(complete("k", "a", b"late")).await, released);
             assert_eq!(world.ask(with_receipt.clone()).await, released);
-            assert_eq!(world.redis.server.dump().await, before);
+            assert_eq!(world.redis.redis.dump().await, before);
             if !held {
                 let next = if holder.is_none() { "b" } else { "c" };
                 world.ask(claim("k", next)).await.expect_grant(answer);
@@ -150,14 +150,14 @@ async fn duplicates_after_giving_up_with_effect_unknown_change_nothing() {
                 Answer::Abandoned
             );
         }
-        let before = world.redis.server.dump().await;
+        let before = world.redis.redis.dump().await;
         let [claimed, renewed, saved, kept, unknown] = duplicates(&world, "a").await;
         assert_eq!(
             [claimed, renewed, saved],
             [const { Answer::Lost(LossReason::Released) }; 3]
         );
         assert_eq!([kept, unknown], [Answer::Abandoned, Answer::Abandoned]);
-        assert_eq!(world.redis.server.dump().await, before);
+        assert_eq!(world.redis.redis.dump().await, before);
     }
     // Only a Complete would still have been its holder's to make, before somebody took over.
     assert_eq!(
@@ -180,7 +180,7 @@ async fn duplicates_after_completion_change_nothing() {
         ..complete("k", "a", b"done")
     };
 
-    let before = world.redis.server.dump().await;
+    let before = world.redis.redis.dump().await;
     let [claimed, rest @ ..] = duplicates(&world, "a").await;
     claimed.expect_replay(Some(&response(b"done")), 1, RETENTION);
     for answer in rest {
@@ -191,7 +191,7 @@ async fn duplicates_after_completion_change_nothing() {
         .await
         .expect_completed(RETENTION);
     world.ask(with_receipt).await.expect_completed(RETENTION);
-    assert_eq!(world.redis.server.dump().await, before);
+    assert_eq!(world.redis.redis.dump().await, before);
     world.end().await;
 }
 
@@ -199,7 +199,7 @@ async fn duplicates_after_completion_change_nothing() {
 async fn a_late_renewal_or_claim_with_a_longer_lease_cannot_prolong_what_has_ended() {
     let mut world = World::start().await;
     world.ask(claim("k", "a")).await.expect_grant(FIRST);
-    world.pass(LEASE);
+    world.advance(LEASE);
     let taken = Grant {
         attempt: 2,
         taken_over: true,
@@ -224,7 +224,7 @@ async fn a_late_renewal_or_claim_with_a_longer_lease_cannot_prolong_what_has_end
         .ask(claim("k", "c"))
         .await
         .expect_in_flight(2, "holder b", LEASE);
-    world.pass(LEASE);
+    world.advance(LEASE);
     world.ask(claim("k", "c")).await.expect_grant(Grant {
         attempt: 3,
         ..taken

@@ -47,7 +47,7 @@ async fn a_repeat_or_a_renewal_with_a_shorter_lease_leaves_the_longer_one_standi
         .ask(claim("k", "b"))
         .await
         .expect_in_flight(1, "holder a", HOUR);
-    world.pass(HOUR - MINUTE);
+    world.advance(HOUR - MINUTE);
     world
         .ask(renew_for(SECOND, "k", "a"))
         .await
@@ -72,14 +72,14 @@ async fn a_repeat_or_a_renewal_extends_the_lease_from_now() {
         ..FIRST
     };
     let most = LEASE - 11 * SECOND;
-    world.pass(most);
+    world.advance(most);
     world.ask(claim("k", "a")).await.expect_grant(held);
-    world.pass(most);
+    world.advance(most);
     world
         .ask(renew_claim("k", "a"))
         .await
         .expect_renewed(fence, LEASE);
-    world.pass(most);
+    world.advance(most);
     world
         .ask(renew_for(HOUR, "k", "a"))
         .await
@@ -114,14 +114,14 @@ async fn a_renewal_that_names_no_lease_takes_that_of_the_claim_which_created_the
         .ask(renew_for(HOUR, "k", "a"))
         .await
         .expect_renewed(fence, HOUR);
-    world.pass(HOUR);
+    world.advance(HOUR);
     world
         .ask(renew_claim("k", "a"))
         .await
         .expect_renewed(fence, lease);
 
     // A takeover brings its own.
-    world.pass(lease);
+    world.advance(lease);
     let taken = Grant {
         attempt: 2,
         taken_over: true,
@@ -133,7 +133,7 @@ async fn a_renewal_that_names_no_lease_takes_that_of_the_claim_which_created_the
         .await
         .expect_grant(taken)
         .fencing_token;
-    world.pass(4 * MINUTE);
+    world.advance(4 * MINUTE);
     world
         .ask(renew_claim("k", "b"))
         .await
@@ -152,7 +152,7 @@ async fn a_lease_of_a_millisecond_is_over_at_once_and_told_as_what_is_left() {
         .ask(claim_for(grant.lease, "k", "a"))
         .await
         .expect_grant(grant);
-    world.pass(grant.lease);
+    world.advance(grant.lease);
     world.ask(claim("k", "b")).await.expect_grant(Grant {
         attempt: 2,
         taken_over: true,
@@ -177,7 +177,7 @@ async fn realtime_in_flight_tells_when_to_ask_again() {
         .expect_in_flight(1, "holder a", HOUR);
     assert_eq!(told_millis(in_flight.retry_after), 1000);
     // Not past the end of the lease: up to a millisecond later, for it is rounded up where the lease is rounded down.
-    world.pass(HOUR - SECOND / 2);
+    world.advance(HOUR - SECOND / 2);
     let answer = world.ask(claim("k", "b")).await;
     let Answer::InFlight(in_flight) = &answer else {
         panic!("{answer:?}")
@@ -259,12 +259,12 @@ async fn a_renewal_counts_although_its_checkpoint_is_ignored() {
         .ask(save("k", "a", b"two", 2))
         .await
         .expect_renewed(fence, LEASE);
-    world.pass(LEASE - SECOND);
+    world.advance(LEASE - SECOND);
     world
         .ask(save("k", "a", b"one", 1))
         .await
         .expect_renewed(fence, LEASE);
-    world.pass(LEASE - 11 * SECOND);
+    world.advance(LEASE - 11 * SECOND);
     world
         .ask(claim("k", "b"))
         .await
@@ -278,7 +278,7 @@ async fn sequences_begin_anew_with_each_grant() {
     let mut world = World::start().await;
     world.ask(claim("k", "a")).await.expect_grant(FIRST);
     world.ask(save("k", "a", b"by a", 9)).await;
-    world.pass(LEASE);
+    world.advance(LEASE);
     let taken = Grant {
         attempt: 2,
         taken_over: true,

@@ -109,7 +109,7 @@ async fn the_holders_repeat_is_told_what_its_grant_was_told() {
     let mut world = World::start().await;
     world.ask(claim("k", "a")).await.expect_grant(FIRST);
     world.ask(save("k", "a", b"half", 1)).await;
-    world.pass(LEASE);
+    world.advance(LEASE);
     let grant = Grant {
         attempt: 2,
         taken_over: true,
@@ -144,7 +144,7 @@ async fn nobody_took_it_so_the_holder_goes_on_after_its_lease() {
                     .fencing_token,
             );
         }
-        world.pass(LEASE);
+        world.advance(LEASE);
 
         let again = world.ask(claim(&key("claim"), "a")).await;
         let again = again.expect_grant(Grant {
@@ -191,7 +191,7 @@ async fn after_the_lease_every_other_token_still_loses_what_only_a_holder_may_do
         .ask(strict_claim("MARK_UNCERTAIN", "a"))
         .await
         .expect_grant(FIRST);
-    world.pass(LEASE);
+    world.advance(LEASE);
     for key in ["TAKE_OVER", "MARK_UNCERTAIN"] {
         let lost = Answer::Lost(LossReason::TakenOver);
         assert_eq!(world.ask(renew_claim(key, "b")).await, lost, "{key}");
@@ -216,7 +216,7 @@ async fn under_take_over_the_next_claim_after_the_lease_gets_the_work_and_the_ch
         .ask(save("k", "a", b"half", 1))
         .await
         .expect_renewed(first.fencing_token, LEASE);
-    world.pass(LEASE);
+    world.advance(LEASE);
     let second = world.ask(claim("k", "b")).await.expect_grant(Grant {
         attempt: 2,
         taken_over: true,
@@ -241,7 +241,7 @@ async fn under_mark_uncertain_the_next_claim_after_the_lease_is_told_since_when_
         .await
         .expect_renewed(first.fencing_token, LEASE);
     let after = world.redis.now().await;
-    world.pass(LEASE);
+    world.advance(LEASE);
     for name in ["b", "b", "c"] {
         let uncertain = world
             .ask(strict_claim("k", name))

@@ -34,7 +34,7 @@ async fn a_stricter_claim_makes_the_one_in_flight_strict() {
         .await
         .expect_in_flight(1, "holder a", LEASE);
     assert_eq!(policy(&world, "k").await, LeaseOverPolicy::MarkUncertain);
-    world.pass(LEASE);
+    world.advance(LEASE);
     world
         .ask(claim("k", "c"))
         .await
@@ -56,7 +56,7 @@ async fn the_holders_own_repeat_makes_it_strict_and_no_repeat_makes_it_lax() {
         .ask(claim("k", "b"))
         .await
         .expect_in_flight(1, "holder a", LEASE);
-    world.pass(LEASE);
+    world.advance(LEASE);
     world
         .ask(claim("k", "b"))
         .await
@@ -70,7 +70,7 @@ async fn a_stricter_claim_that_finds_the_lease_over_does_not_take_over() {
     for key in ["lease over", "given up"] {
         world.ask(claim(key, "a")).await.expect_grant(FIRST);
     }
-    world.pass(LEASE);
+    world.advance(LEASE);
     assert_eq!(
         world
             .ask(abandon("given up", "a", AbandonEffect::Unknown))
@@ -112,7 +112,7 @@ async fn a_takeover_keeps_what_was_stricter() {
     let mut world = World::start().await;
     // Taken over while lax, and strict from then on.
     world.ask(claim("k", "a")).await.expect_grant(FIRST);
-    world.pass(LEASE);
+    world.advance(LEASE);
     world.ask(claim("k", "b")).await.expect_grant(TAKEN);
     world
         .ask(strict_claim("k", "c"))
@@ -128,7 +128,7 @@ async fn a_takeover_keeps_what_was_stricter() {
         ..TAKEN
     });
     assert_eq!(policy(&world, "k").await, LeaseOverPolicy::MarkUncertain);
-    world.pass(LEASE);
+    world.advance(LEASE);
     world
         .ask(claim("k", "d"))
         .await
@@ -140,7 +140,7 @@ async fn a_takeover_keeps_what_was_stricter() {
 async fn a_strict_claim_of_an_abandoned_key_makes_it_strict_after_a_takeover() {
     let mut world = World::start().await;
     world.ask(claim("k", "a")).await.expect_grant(FIRST);
-    world.pass(LEASE);
+    world.advance(LEASE);
     world.ask(claim("k", "b")).await.expect_grant(TAKEN);
     assert_eq!(
         world.ask(abandon("k", "b", AbandonEffect::None)).await,
@@ -150,7 +150,7 @@ async fn a_strict_claim_of_an_abandoned_key_makes_it_strict_after_a_takeover() {
         attempt: 3,
         ..TAKEN
     });
-    world.pass(LEASE);
+    world.advance(LEASE);
     world
         .ask(claim("k", "d"))
         .await
@@ -175,7 +175,7 @@ async fn a_key_abandoned_without_any_effect_takes_policy_and_retention_of_the_ne
         });
         assert_eq!(policy(&world, key).await, LeaseOverPolicy::TakeOver);
     }
-    world.pass(LEASE);
+    world.advance(LEASE);
     world.ask(claim("plain", "c")).await.expect_grant(Grant {
         attempt: 3,
         ..TAKEN
@@ -197,7 +197,7 @@ async fn after_a_takeover_the_longer_retention_counts() {
             .await
             .expect_grant(FIRST);
     }
-    world.pass(LEASE);
+    world.advance(LEASE);
     for (key, _, second) in cases {
         world
             .ask(keep_for(second, claim(key, "b")))

@@ -26,7 +26,7 @@ async fn a_receipt_completes_a_claim_whose_record_was_lost() {
         .ask(claim_with_body("k", "a", b"body"))
         .await
         .expect_grant(FIRST);
-    world.pass(LEASE);
+    world.advance(LEASE);
     let request = ClaimRequest {
         retention: lasting(2 * RETENTION),
         ..claim_with_body("k", "b", b"body")
@@ -36,7 +36,7 @@ async fn a_receipt_completes_a_claim_whose_record_was_lost() {
         taken_over: true,
         ..FIRST
     });
-    world.redis.lose_everything().await;
+    world.redis.lose_data().await;
 
     assert_eq!(
         world.ask(complete("k", "b", b"done")).await,
@@ -86,7 +86,7 @@ async fn a_receipt_completes_a_claim_whose_record_was_lost() {
 async fn a_completion_by_receipt_takes_its_own_retentions() {
     let mut world = World::start().await;
     let claimed = world.ask(claim("k", "a")).await.expect_grant(FIRST);
-    world.redis.lose_everything().await;
+    world.redis.lose_data().await;
     let completion = CompleteRequest {
         retention: lasting(2 * HOUR),
         response_retention: lasting(HOUR),
@@ -97,7 +97,7 @@ async fn a_completion_by_receipt_takes_its_own_retentions() {
         .ask(claim("k", "b"))
         .await
         .expect_replay(Some(&response(b"done")), 1, 2 * HOUR);
-    world.pass(HOUR);
+    world.advance(HOUR);
     world
         .ask(claim("k", "b"))
         .await
@@ -137,9 +137,9 @@ async fn a_receipt_of_something_else_is_refused_with_or_without_a_record() {
 
     for lost in [false, true] {
         if lost {
-            world.redis.lose_everything().await;
+            world.redis.lose_data().await;
         }
-        let before = world.redis.server.dump().await;
+        let before = world.redis.redis.dump().await;
         for (name, receipt) in &foreign {
             let completion = complete_with(receipt, "k", name, b"done");
             assert_eq!(
@@ -147,7 +147,7 @@ async fn a_receipt_of_something_else_is_refused_with_or_without_a_record() {
                 invalid("INVALID_FIELD", &["receipt"])
             );
         }
-        assert_eq!(world.redis.server.dump().await, before);
+        assert_eq!(world.redis.redis.dump().await, before);
     }
     world
         .ask(complete_with(&own, "k", "a", b"done"))
@@ -172,7 +172,7 @@ async fn made_up_receipts_of_one_tenant_do_not_raise_the_fencing_tokens_of_anoth
         };
         let completion = with_made_up_receipt(completion, highest + AHEAD);
         world.ask(completion).await.expect_completed(SECOND);
-        world.pass(SECOND);
+        world.advance(SECOND);
         let next = ClaimRequest {
             tenant: "loud".to_owned(),
             ..claim(&key, "b")
@@ -196,13 +196,13 @@ async fn a_receipt_is_good_until_its_record_would_have_expired() {
         };
         receipts.push(world.ask(request).await.expect_grant(FIRST).receipt);
     }
-    world.redis.lose_everything().await;
-    world.pass(LEASE + HOUR - MINUTE);
+    world.redis.lose_data().await;
+    world.advance(LEASE + HOUR - MINUTE);
     world
         .ask(complete_with(&receipts[0], "in time", "a", b"done"))
         .await
         .expect_completed(HOUR);
-    world.pass(MINUTE);
+    world.advance(MINUTE);
     let late = complete_with(&receipts[1], "too late", "a", b"done");
     assert_eq!(world.ask(late).await, Answer::Lost(LossReason::NotFound));
     assert_eq!(world.look("too late").await, None);
@@ -227,8 +227,8 @@ async fn the_receipt_of_a_repeat_is_good_for_the_longer_lease() {
         ..FIRST
     };
     let second = world.ask(longer).await.expect_grant(held).receipt;
-    world.redis.lose_everything().await;
-    world.pass(HOUR);
+    world.redis.lose_data().await;
+    world.advance(HOUR);
     let outdated = complete_with(&first, "k", "a", b"done");
     assert_eq!(
         world.ask(outdated).await,
@@ -246,7 +246,7 @@ async fn a_receipt_counts_only_while_nothing_is_known_of_the_key() {
     let world = World::start().await;
     for key in ["claimed", "completed", "given up first"] {
         let receipt = world.ask(claim(key, "a")).await.expect_grant(FIRST).receipt;
-        world.redis.lose_everything().await;
+        world.redis.lose_data().await;
         let reason = match key {
             "claimed" => {
                 world.ask(claim(key, "b")).await.expect_grant(FIRST);
@@ -269,13 +269,13 @@ async fn a_receipt_counts_only_while_nothing_is_known_of_the_key() {
                 LossReason::Released
             }
         };
-        let before = world.redis.server.dump().await;
+        let before = world.redis.redis.dump().await;
         assert_eq!(
             world.ask(complete_with(&receipt, key, "a", b"done")).await,
             Answer::Lost(reason),
             "{key}"
         );
-        assert_eq!(world.redis.server.dump().await, before);
+        assert_eq!(world.redis.redis.dump().await, before);
     }
     world.end().await;
 }
@@ -310,7 +310,7 @@ async fn with_its_record_there_a_receipt_makes_no_difference() {
         Answer::Lost(LossReason::Released)
     );
     // Once the token is forgotten the record still says that somebody gave it up.
-    world.pass(MEMORY);
+    world.advance(MEMORY);
     assert_eq!(
         world.ask(completion).await,
         Answer::Lost(LossReason::NotFound)
@@ -326,7 +326,7 @@ async fn an_operators_forget_beats_a_receipt_for_as_long_as_it_is_good() {
         ..claim("k", "a")
     };
     let claimed = world.ask(request).await.expect_grant(FIRST);
-    world.pass(LEASE);
+    world.advance(LEASE);
     let resolved = world
         .resolve("k", claimed.fencing_token, Resolution::Forget(Forget {}))
         .await;
@@ -337,12 +337,12 @@ async fn an_operators_forget_beats_a_receipt_for_as_long_as_it_is_good() {
         Answer::Lost(LossReason::Forced)
     );
     // Longer than tokens are remembered otherwise.
-    world.pass(2 * HOUR - MINUTE);
+    world.advance(2 * HOUR - MINUTE);
     assert_eq!(
         world.ask(completion.clone()).await,
         Answer::Lost(LossReason::Forced)
     );
-    world.pass(MINUTE);
+    world.advance(MINUTE);
     assert_eq!(
         world.ask(completion).await,
         Answer::Lost(LossReason::NotFound)
@@ -359,7 +359,7 @@ async fn an_operators_forget_beats_the_receipt_of_a_claim_that_was_completed_for
     };
     let first = world.ask(request.clone()).await.expect_grant(FIRST);
     // A takeover's receipts are good until later, but the first holder's count as well.
-    world.pass(LEASE);
+    world.advance(LEASE);
     let taken = Grant {
         attempt: 2,
         taken_over: true,
@@ -379,7 +379,7 @@ async fn an_operators_forget_beats_the_receipt_of_a_claim_that_was_completed_for
     let resolved = world.resolve("k", second.fencing_token, forget).await;
     assert!(resolved.resolved);
 
-    world.pass(2 * HOUR - MINUTE);
+    world.advance(2 * HOUR - MINUTE);
     for (name, receipt) in [("a", &first.receipt), ("b", &second.receipt)] {
         let completion = complete_with(receipt, "k", name, b"late");
         let lost = Answer::Lost(LossReason::NotFound);

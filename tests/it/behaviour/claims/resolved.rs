@@ -37,7 +37,7 @@ async fn unsettled(world: &mut World) -> Vec<(&'static str, i64)> {
                 .fencing_token,
         ));
     }
-    world.pass(LEASE);
+    world.advance(LEASE);
     assert_eq!(
         world
             .ask(abandon("abandoned", "a", AbandonEffect::None))
@@ -200,7 +200,7 @@ async fn a_holder_whose_claim_was_settled_is_told_so_for_ten_minutes_whatever_th
         };
         fences.push(world.ask(request).await.expect_grant(FIRST).fencing_token);
     }
-    world.pass(LEASE);
+    world.advance(LEASE);
     assert!(
         world
             .resolve("complete", fences[0], done_by_hand())
@@ -208,7 +208,7 @@ async fn a_holder_whose_claim_was_settled_is_told_so_for_ten_minutes_whatever_th
             .resolved
     );
     assert!(world.resolve("forget", fences[1], FORGET).await.resolved);
-    world.pass(MEMORY - MINUTE);
+    world.advance(MEMORY - MINUTE);
     for key in ["complete", "forget"] {
         assert_eq!(world.look(key).await, None, "{key}");
         let forced = Answer::Lost(LossReason::Forced);
@@ -219,7 +219,7 @@ async fn a_holder_whose_claim_was_settled_is_told_so_for_ten_minutes_whatever_th
             "{key}"
         );
     }
-    world.pass(MINUTE);
+    world.advance(MINUTE);
     for key in ["complete", "forget"] {
         world.ask(claim(key, "a")).await.expect_grant(FIRST);
     }
@@ -271,7 +271,7 @@ async fn a_claim_with_a_live_lease_is_left_alone() {
         .await
         .expect_grant(FIRST)
         .fencing_token;
-    let before = world.redis.server.dump().await;
+    let before = world.redis.redis.dump().await;
     for resolution in [done_by_hand(), FORGET, ERASE] {
         let left = world.resolve("k", fence, resolution).await;
         assert!(!left.resolved);
@@ -283,7 +283,7 @@ async fn a_claim_with_a_live_lease_is_left_alone() {
         assert_eq!(seen.holder, "holder a");
         is_about(told_millis(seen.lease_left), LEASE);
     }
-    assert_eq!(world.redis.server.dump().await, before);
+    assert_eq!(world.redis.redis.dump().await, before);
     world
         .ask(complete("k", "a", b"done"))
         .await
@@ -299,7 +299,7 @@ async fn a_claim_that_has_moved_on_is_left_alone() {
         .await
         .expect_grant(FIRST)
         .fencing_token;
-    world.pass(LEASE);
+    world.advance(LEASE);
     let taken = Grant {
         attempt: 2,
         taken_over: true,
@@ -310,8 +310,8 @@ async fn a_claim_that_has_moved_on_is_left_alone() {
         .await
         .expect_grant(taken)
         .fencing_token;
-    world.pass(LEASE);
-    let before = world.redis.server.dump().await;
+    world.advance(LEASE);
+    let before = world.redis.redis.dump().await;
     for resolution in [done_by_hand(), FORGET] {
         for fence in [first, second + 1] {
             let left = world.resolve("k", fence, resolution.clone()).await;
@@ -325,7 +325,7 @@ async fn a_claim_that_has_moved_on_is_left_alone() {
     }
     // There is no response to erase.
     assert!(!world.resolve("k", second, ERASE).await.resolved);
-    assert_eq!(world.redis.server.dump().await, before);
+    assert_eq!(world.redis.redis.dump().await, before);
     assert!(world.resolve("k", second, FORGET).await.resolved);
 
     // Forgotten, never known, or expired: nothing to settle.
@@ -338,7 +338,7 @@ async fn a_claim_that_has_moved_on_is_left_alone() {
         .await
         .expect_grant(FIRST)
         .fencing_token;
-    world.pass(LEASE + RETENTION);
+    world.advance(LEASE + RETENTION);
     let expired = world.resolve("k", third, done_by_hand()).await;
     assert_eq!((expired.resolved, expired.claim), (false, None));
     world.end().await;

@@ -52,7 +52,7 @@ async fn a_response_is_gone_after_its_own_retention_while_the_key_is_known() {
     assert_eq!(*apart, format!("{record}:r"));
     assert_eq!(world.redis.keys_with(BODY).await, [apart.as_str()]);
 
-    world.pass(HOUR);
+    world.advance(HOUR);
     assert!(world.redis.keys_with(BODY).await.is_empty());
     world
         .ask(claim("k", "b"))
@@ -73,7 +73,7 @@ async fn a_response_is_gone_after_its_own_retention_while_the_key_is_known() {
 async fn a_response_that_is_kept_as_long_as_its_key_lies_in_the_record() {
     let world = World::start().await;
     for response_retention in [None, lasting(RETENTION), lasting(2 * RETENTION)] {
-        world.redis.lose_everything().await;
+        world.redis.lose_data().await;
         world.ask(claim("k", "a")).await.expect_grant(FIRST);
         let completion = CompleteRequest {
             response_retention,
@@ -127,7 +127,7 @@ async fn a_response_is_kept_no_longer_than_its_key_whatever_is_remembered_of_tha
             .expect_replay(Some(&response(BODY)), 1, MINUTE);
     }
     assert_eq!(world.redis.keys_with(BODY).await.len(), 3);
-    world.pass(MINUTE);
+    world.advance(MINUTE);
     assert!(world.redis.keys_with(BODY).await.is_empty());
     assert_eq!(world.redis.strings().await.len(), 3);
     world.end().await;
@@ -143,7 +143,7 @@ async fn a_response_does_not_stay_because_a_token_was_spent_after_completion() {
         ..complete("k", "a", BODY)
     };
     world.ask(completion).await.expect_completed(retention);
-    world.pass(retention - MINUTE);
+    world.advance(retention - MINUTE);
     let lost = Answer::Lost(LossReason::Completed);
     assert_eq!(
         world.ask(abandon("k", "b", AbandonEffect::None)).await,
@@ -153,7 +153,7 @@ async fn a_response_does_not_stay_because_a_token_was_spent_after_completion() {
         .ask(claim("k", "c"))
         .await
         .expect_replay(Some(&response(BODY)), 1, MINUTE);
-    world.pass(MINUTE);
+    world.advance(MINUTE);
     assert_eq!(world.ask(claim("k", "b")).await, lost);
     assert!(world.redis.keys_with(BODY).await.is_empty());
     world.end().await;
@@ -170,7 +170,7 @@ async fn a_response_that_was_evicted_is_lost_until_its_time_and_not_taken_for_on
         .expect_completed(2 * HOUR);
     let keys = world.redis.keys_with(BODY).await;
     assert!(world.redis.evict(&keys[0]).await);
-    if world.redis.ledger.is_some() {
+    if world.redis.ledger_url.is_some() {
         // Which has it still.
         let kept = response(BODY);
         for name in ["a", "b"] {
@@ -201,7 +201,7 @@ async fn a_response_that_was_evicted_is_lost_until_its_time_and_not_taken_for_on
         .await
         .expect_mismatch("POST /v1/charges");
 
-    world.pass(HOUR);
+    world.advance(HOUR);
     world
         .ask(claim("k", "b"))
         .await
@@ -291,7 +291,7 @@ async fn only_an_equal_response_is_a_repeat() {
         .ask(with(stored.clone()))
         .await
         .expect_completed(RETENTION);
-    let before = world.redis.server.dump().await;
+    let before = world.redis.redis.dump().await;
     world
         .ask(with(stored.clone()))
         .await
@@ -309,7 +309,7 @@ async fn only_an_equal_response_is_a_repeat() {
             "{other:?}"
         );
     }
-    assert_eq!(world.redis.server.dump().await, before);
+    assert_eq!(world.redis.redis.dump().await, before);
     world
         .ask(claim("k", "b"))
         .await
@@ -325,8 +325,8 @@ async fn a_repeat_of_complete_never_extends_a_retention() {
         .ask(complete_keeping(4 * HOUR, 2 * HOUR, "k"))
         .await
         .expect_completed(4 * HOUR);
-    world.pass(HOUR);
-    let before = world.redis.server.dump().await;
+    world.advance(HOUR);
+    let before = world.redis.redis.dump().await;
     world
         .ask(complete_keeping(8 * HOUR, 8 * HOUR, "k"))
         .await
@@ -335,12 +335,12 @@ async fn a_repeat_of_complete_never_extends_a_retention() {
         .ask(complete_keeping(MINUTE, MINUTE, "k"))
         .await
         .expect_completed(3 * HOUR);
-    assert_eq!(world.redis.server.dump().await, before);
+    assert_eq!(world.redis.redis.dump().await, before);
     world
         .ask(claim("k", "b"))
         .await
         .expect_replay(Some(&response(BODY)), 1, 3 * HOUR);
-    world.pass(HOUR);
+    world.advance(HOUR);
     world
         .ask(claim("k", "b"))
         .await

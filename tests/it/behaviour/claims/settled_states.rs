@@ -162,7 +162,7 @@ async fn giving_up_after_the_lease_does_not_move_the_moment_since_which_it_is_un
     let before = world.redis.now().await;
     world.ask(strict_claim("k", "a")).await.expect_grant(FIRST);
     let after = world.redis.now().await;
-    world.pass(HOUR);
+    world.advance(HOUR);
     assert_eq!(
         world.ask(abandon("k", "a", AbandonEffect::Unknown)).await,
         Answer::Abandoned
@@ -254,7 +254,7 @@ async fn a_claim_abandoned_without_effect_keeps_its_checkpoint_where_asked_to() 
 async fn an_abandon_after_a_takeover_does_not_hide_that_the_first_holder_may_have_had_an_effect() {
     let mut world = World::start().await;
     world.ask(claim("k", "a")).await.expect_grant(FIRST);
-    world.pass(LEASE);
+    world.advance(LEASE);
     let mut grant = Grant {
         attempt: 2,
         taken_over: true,

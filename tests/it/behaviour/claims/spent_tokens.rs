@@ -28,7 +28,7 @@ async fn spend_tokens(world: &mut World, key: &str) {
             attempt: 2,
             ..FIRST
         });
-    world.pass(LEASE);
+    world.advance(LEASE);
     let taken_over = Grant {
         taken_over: true,
         ..FIRST
@@ -47,7 +47,7 @@ async fn spend_tokens(world: &mut World, key: &str) {
         attempt: 4,
         ..taken_over
     });
-    world.pass(LEASE);
+    world.advance(LEASE);
     let resolved = world
         .resolve(key, last.fencing_token, Resolution::Forget(Forget {}))
         .await;
@@ -56,7 +56,7 @@ async fn spend_tokens(world: &mut World, key: &str) {
 
 /// Every spent token is told why it is spent, by every call, and changes nothing.
 async fn assert_spent(world: &World, key: &str, state: &str) {
-    let before = world.redis.server.dump().await;
+    let before = world.redis.redis.dump().await;
     for (name, reason) in SPENT {
         let lost = Answer::Lost(reason);
         assert_eq!(
@@ -86,7 +86,7 @@ async fn assert_spent(world: &World, key: &str, state: &str) {
             );
         }
     }
-    assert_eq!(world.redis.server.dump().await, before, "{state}");
+    assert_eq!(world.redis.redis.dump().await, before, "{state}");
 }
 
 #[tokio::test]
@@ -102,7 +102,7 @@ async fn a_spent_token_is_told_why_in_every_state_and_changes_nothing() {
 
         world.ask(claim("a")).await.expect_grant(FIRST);
         assert_spent(&world, key, "in flight").await;
-        world.pass(LEASE);
+        world.advance(LEASE);
         assert_spent(&world, key, "lease over").await;
         assert_eq!(
             world.ask(abandon(key, "a", AbandonEffect::Unknown)).await,
@@ -136,7 +136,7 @@ async fn a_spent_token_gets_the_replay_once_the_key_is_completed() {
         .ask(complete("k", "a", b"done"))
         .await
         .expect_completed(RETENTION);
-    let before = world.redis.server.dump().await;
+    let before = world.redis.redis.dump().await;
     for (name, reason) in SPENT {
         world
             .ask(claim("k", name))
@@ -160,7 +160,7 @@ async fn a_spent_token_gets_the_replay_once_the_key_is_completed() {
             "{name}"
         );
     }
-    assert_eq!(world.redis.server.dump().await, before);
+    assert_eq!(world.redis.redis.dump().await, before);
     world.end().await;
 }
 
@@ -172,12 +172,12 @@ async fn a_token_is_forgotten_ten_minutes_after_its_grant_ended() {
         world.ask(abandon("k", "a", AbandonEffect::None)).await,
         Answer::Abandoned
     );
-    world.pass(MEMORY - MINUTE);
+    world.advance(MEMORY - MINUTE);
     assert_eq!(
         world.ask(claim("k", "a")).await,
         Answer::Lost(LossReason::Released)
     );
-    world.pass(MINUTE);
+    world.advance(MINUTE);
     assert_eq!(
         world.ask(renew_claim("k", "a")).await,
         Answer::Lost(LossReason::NotFound)
@@ -192,7 +192,7 @@ async fn a_token_is_forgotten_ten_minutes_after_its_grant_ended() {
     });
 
     // Taken over: it counts from the takeover, however long before that the lease ended.
-    world.pass(HOUR);
+    world.advance(HOUR);
     let grant = Grant {
         attempt: 3,
         taken_over: true,
@@ -204,12 +204,12 @@ async fn a_token_is_forgotten_ten_minutes_after_its_grant_ended() {
         ..claim("k", "b")
     };
     world.ask(next).await.expect_grant(Grant { lease, ..grant });
-    world.pass(MEMORY - MINUTE);
+    world.advance(MEMORY - MINUTE);
     assert_eq!(
         world.ask(claim("k", "a")).await,
         Answer::Lost(LossReason::TakenOver)
     );
-    world.pass(MINUTE);
+    world.advance(MINUTE);
     world
         .ask(claim("k", "a"))
         .await
@@ -293,7 +293,7 @@ async fn no_give_up_pushes_out_the_last_holder_of_an_earlier_record() {
             .await,
         Answer::Abandoned
     );
-    world.pass(LEASE + SECOND);
+    world.advance(LEASE + SECOND);
     let forget = Resolution::Forget(Forget {});
     let resolved = world.resolve("forced", forced.fencing_token, forget).await;
     assert!(resolved.resolved, "{resolved:?}");
@@ -319,7 +319,7 @@ async fn a_record_does_not_grow_with_its_takeovers() {
     for i in 10..70 {
         world.ask(claim("k", &format!("holder-{i}"))).await;
         sizes.extend(world.redis.strings().await.values().map(Vec::len));
-        world.pass(LEASE);
+        world.advance(LEASE);
     }
     // It is full with the tokens that are remembered; after that numbers alone may take another byte.
     assert!(sizes[59] <= sizes[20] + 16, "{sizes:?}");
@@ -335,7 +335,7 @@ async fn a_token_that_completed_an_earlier_record_is_told_so_after_the_key_was_c
         ..complete("k", "a", b"done")
     };
     world.ask(completion.clone()).await.expect_completed(SECOND);
-    world.pass(SECOND);
+    world.advance(SECOND);
     world.ask(claim("k", "b")).await.expect_grant(FIRST);
 
     let lost = Answer::Lost(LossReason::Completed);

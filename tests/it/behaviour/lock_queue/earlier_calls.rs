@@ -1,6 +1,6 @@
 //! A token whose caller lost its first service and asks another: what the first notices late takes nothing away.
 
-use super::hurt::{Hurt, Moment, UNTIL_GRANTED, Way, has_noticed};
+use super::hurt::{Hurt, Moment, UNTIL_GRANTED, Way, settle};
 use super::{LOCK, LONG, SOON, World, leased, queue_is_gone, queue_length, served, waits};
 use crate::support::answers::{acquired, held, lock_renewed, released};
 use crate::support::blackhole::{Mode, Proxy, Upstream};
@@ -85,7 +85,7 @@ async fn what_a_service_notices_late_of_a_dead_connection_takes_nothing_from_the
 
 async fn notices(network: &Proxy, service: &Service) {
     network.set(Mode::Cut).await;
-    has_noticed(&service.channel().await).await;
+    settle(&service.channel().await).await;
 }
 
 #[tokio::test]
@@ -108,7 +108,7 @@ async fn an_undo_of_an_earlier_call_leaves_what_the_token_got_at_another_service
                     (scrape.value("claimlock_waiters") == 1.0).then_some(())
                 })
                 .await;
-                has_noticed(&world.other.channel().await).await;
+                settle(&world.other.channel().await).await;
             }
             let grant = if moment == Moment::Granted {
                 let grant = acquired(later.await.expect("no panic"));

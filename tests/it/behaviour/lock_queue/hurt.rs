@@ -96,7 +96,7 @@ impl Hurt {
             Moment::InQueue => stand(&mut self.admin, LOCK, 1).await,
             Moment::Granted => {
                 stand(&mut self.admin, LOCK, 1).await;
-                has_noticed(&self.service.channel().await).await;
+                settle(&self.service.channel().await).await;
                 self.to_redis.set(Mode::HoldReplies).await;
                 // It tries when the lease of the holder ends.
                 eventually("it to be granted the lock", async || {
@@ -111,7 +111,7 @@ impl Hurt {
         }
         let _ = call.await;
         self.to_service.set(Mode::Pass).await;
-        has_noticed(&channel(self.to_service.addr()).await).await;
+        settle(&channel(self.to_service.addr()).await).await;
     }
 
     /// Lets its service go on; returns when that has cleaned up.
@@ -131,7 +131,7 @@ impl Hurt {
 }
 
 /// Gives a service time to notice what its callers did before: they share one thread with the network between them.
-pub async fn has_noticed(channel: &Channel) {
+pub async fn settle(channel: &Channel) {
     for _ in 0..10 {
         health(channel, "liveness").await;
     }

@@ -1,11 +1,11 @@
 //! Calls that are taken back, and those whose stream is cut.
 
 use super::*;
-use crate::faults::rollback::has_noticed;
 use crate::support::blackhole::{Mode, Proxy, Upstream};
 use crate::support::metrics::Scrape;
 use crate::support::pipeline::Sent;
 use crate::support::program::Program;
+use crate::support::service::settle;
 use crate::support::service::{channel, coordination, one_by_one};
 use claimlock::rpc::proto::{ClaimState, ListClaimsRequest, ListLocksRequest};
 use futures_util::future::select_all;
@@ -137,7 +137,7 @@ async fn a_stream_that_is_cut_leaves_no_grant_that_nobody_heard_of() {
         drop((claims, locks));
         to_service.set(Mode::Pass).await;
         // An answer that comes before that is handed on, and stands.
-        has_noticed(&channel(to_service.addr()).await).await;
+        settle(&channel(to_service.addr()).await).await;
         to_redis.set(Mode::Pass).await;
         nothing_is_held(&elsewhere).await;
     }

@@ -189,7 +189,7 @@ async fn claims_that_predate_the_index_are_found() {
     for key in desk.redis.list("KEYS cl:u*").await {
         desk.redis.delete(&key).await;
     }
-    if let Some(url) = desk.redis.with_ledger(settings()).await.ledger.url {
+    if let Some(url) = settings().ledger.url {
         let reset = "TRUNCATE claimlock.open_claims; UPDATE claimlock.open_claims_scan SET finished_for = NULL";
         connect(url.expose())
             .await

@@ -1,8 +1,8 @@
 //! Faults of the store.
 
 use super::{Healthy, diagnose, diagnose_with, redis_with};
-use crate::server::redis_tls::redis_with_tls;
 use crate::support::certificates::certificates;
+use crate::support::certificates::redis_with_tls;
 use crate::support::eventually;
 use crate::support::redis::{RedisOptions, RedisServer, as_admin};
 use crate::support::shell::run;

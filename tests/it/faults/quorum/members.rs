@@ -170,7 +170,7 @@ async fn doctor_names_unsuitable_members() {
     assert_eq!(fresh[0].list("KEYS cl:q").await, [""; 0]);
 
     let start = |mode| {
-        RedisServer::single(RedisOptions {
+        RedisServer::with(RedisOptions {
             tcp: true,
             mode,
             ..RedisOptions::default()

@@ -1,6 +1,6 @@
 //! Cancellations at any moment, of calls that grant and of calls that do not.
 
-use super::{LEASE, MOMENTS, Moment, WAYS, Way, World, has_noticed, long_acquire, long_claim};
+use super::{LEASE, MOMENTS, Moment, WAYS, Way, World, long_acquire, long_claim, settle};
 use crate::support::answers::{
     abandoned, acquired, claim_renewed, claimed, completed, held, in_flight, lock_renewed,
     released, replay,
@@ -53,7 +53,7 @@ async fn of_two_hundred_calls_cancelled_before_their_reply_none_holds_anything()
     join_all(calls).await;
     // An answer that is on its way is heard, so each cancellation has to be there before the first.
     for channel in &channels {
-        has_noticed(channel).await;
+        settle(channel).await;
     }
     let granted = world.redis.calls("evalsha").await - world.scripts;
     eprintln!("{granted} of {CALLS} calls had come to redis when they were cancelled");
@@ -185,7 +185,7 @@ async fn an_answer_that_its_caller_takes_no_byte_of_is_not_heard() {
         tokio::spawn(async move { lock_client.acquire_lock(long_acquire("lock", "gone")).await });
     world.runs(2, "the calls").await;
     // Its answer to both is ready by then, all but the sending.
-    has_noticed(&world.service.channel().await).await;
+    settle(&world.service.channel().await).await;
     claiming.abort();
     acquiring.abort();
     let _ = tokio::join!(claiming, acquiring);

@@ -199,7 +199,7 @@ async fn a_standalone_redis_at_the_address_of_a_dead_shard_is_refused() {
     let service = redis.serve_with(store_timeout(2 * SECOND)).await;
     hold(&service, &["n"]).await;
     redis.nodes[0].kill();
-    let unrelated = RedisServer::single(RedisOptions {
+    let unrelated = RedisServer::with(RedisOptions {
         args: vec!["--port".to_owned(), redis.nodes[0].port().to_string()],
         ..RedisOptions::default()
     })

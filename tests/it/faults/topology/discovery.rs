@@ -120,7 +120,7 @@ async fn an_unusable_topology_is_never_ready_and_the_log_says_why() {
         Topology::with(Replicated, acks),
     );
     no_wait.change_acl("-wait").await;
-    let no_slots = RedisServer::single(RedisOptions {
+    let no_slots = RedisServer::with(RedisOptions {
         tcp: true,
         mode: ServerMode::Cluster,
         acl_url: Some(cluster.url()),

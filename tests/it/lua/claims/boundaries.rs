@@ -11,7 +11,7 @@ const MEMORY: Duration = Duration::from_secs(7);
 /// At second 0: granted to "a" for a second and kept for three more; tokens are remembered for seven.
 async fn stopped() -> Scripts {
     let mut scripts = claim_scripts().await;
-    scripts.redis.stop_at(0);
+    scripts.redis.freeze_at(0);
     let claim = Claim {
         lease: LEASE,
         retention: RETENTION,
@@ -38,7 +38,7 @@ async fn state(scripts: &mut Scripts) -> String {
 #[tokio::test]
 async fn a_call_is_late_only_after_its_last_moment() {
     let mut scripts = claim_scripts().await;
-    scripts.redis.stop_at(0);
+    scripts.redis.freeze_at(0);
     let not_after = scripts.redis.now().await;
     for (not_after, kind) in [(not_after - 1, "late"), (not_after, "claimed")] {
         let common = Common {
@@ -50,7 +50,7 @@ async fn a_call_is_late_only_after_its_last_moment() {
             .await;
         assert_eq!(reply.kind, kind);
     }
-    assert!(scripts.redis.server.keys_without_expiry().await.is_empty());
+    assert!(scripts.redis.redis.keys_without_expiry().await.is_empty());
 }
 
 #[tokio::test]
@@ -61,7 +61,7 @@ async fn a_lease_is_over_at_its_end() {
     assert_eq!(state(&mut scripts).await, "IN_FLIGHT");
     let fence = scripts.redis.now().await;
 
-    scripts.redis.stop_at(1);
+    scripts.redis.freeze_at(1);
     assert_eq!(state(&mut scripts).await, "LEASE_OVER");
     let strict = Claim {
         policy: 2,
@@ -77,7 +77,7 @@ async fn a_lease_is_over_at_its_end() {
     )
     .await;
     assert_eq!(resolved.kind, "resolved");
-    assert!(scripts.redis.server.keys_without_expiry().await.is_empty());
+    assert!(scripts.redis.redis.keys_without_expiry().await.is_empty());
 }
 
 #[tokio::test]
@@ -86,7 +86,7 @@ async fn a_record_is_gone_at_its_expiry_and_what_is_remembered_of_it_at_the_end_
     let completed = run(&mut scripts, "complete", &completion("a", "done")).await;
     let expires_at = completed.now + RETENTION * 1000;
     assert_eq!(completed.row(), ["completed", &expires_at.to_string()]);
-    scripts.redis.stop_at(3);
+    scripts.redis.freeze_at(3);
     assert_eq!(state(&mut scripts).await, "");
     let replay = run(&mut scripts, "claim", &Claim::by("a").arguments()).await;
     assert_eq!(replay.row()[..3], ["replay", "0", ""]);
@@ -100,7 +100,7 @@ async fn a_record_is_gone_at_its_expiry_and_what_is_remembered_of_it_at_the_end_
     );
 
     // "b" was spent at second 3, so the record is there; but "a" is forgotten.
-    scripts.redis.stop_at(7);
+    scripts.redis.freeze_at(7);
     let late = run(&mut scripts, "complete", &completion("a", "done")).await;
     assert_eq!(late.row(), ["lost", "NOT_FOUND"]);
     assert_eq!(
@@ -109,37 +109,37 @@ async fn a_record_is_gone_at_its_expiry_and_what_is_remembered_of_it_at_the_end_
             .row(),
         ["lost", "RELEASED"]
     );
-    scripts.redis.stop_at(10);
+    scripts.redis.freeze_at(10);
     let late = run(&mut scripts, "renew_claim", &renewal("b")).await;
     assert_eq!(late.row(), ["lost", "NOT_FOUND"]);
-    assert!(scripts.redis.server.keys_without_expiry().await.is_empty());
+    assert!(scripts.redis.redis.keys_without_expiry().await.is_empty());
 }
 
 #[tokio::test]
 async fn a_claim_in_flight_is_gone_at_the_end_of_lease_and_retention() {
     let mut scripts = stopped().await;
-    scripts.redis.stop_at(3);
+    scripts.redis.freeze_at(3);
     assert_eq!(state(&mut scripts).await, "LEASE_OVER");
-    scripts.redis.stop_at(4);
+    scripts.redis.freeze_at(4);
     assert_eq!(state(&mut scripts).await, "");
     let anew = run(&mut scripts, "claim", &Claim::by("b").arguments()).await;
     assert_eq!((anew.row()[3], anew.row()[5]), ("1", "0"));
     // The last holder is remembered until seven seconds after its lease.
-    scripts.redis.stop_at(7);
+    scripts.redis.freeze_at(7);
     assert_eq!(
         run(&mut scripts, "claim", &Claim::by("a").arguments())
             .await
             .row(),
         ["lost", "TAKEN_OVER"]
     );
-    scripts.redis.stop_at(8);
+    scripts.redis.freeze_at(8);
     assert_eq!(
         run(&mut scripts, "claim", &Claim::by("a").arguments())
             .await
             .kind,
         "in_flight"
     );
-    assert!(scripts.redis.server.keys_without_expiry().await.is_empty());
+    assert!(scripts.redis.redis.keys_without_expiry().await.is_empty());
 }
 
 #[tokio::test]
@@ -148,7 +148,7 @@ async fn a_response_has_run_out_at_its_time_and_is_not_lost() {
     let mut completion = completion("a", "done");
     completion[7] = "2000".to_owned();
     run(&mut scripts, "complete", &completion).await;
-    scripts.redis.stop_at(1);
+    scripts.redis.freeze_at(1);
     assert_eq!(
         run(&mut scripts, "claim", &Claim::by("b").arguments())
             .await
@@ -164,7 +164,7 @@ async fn a_response_has_run_out_at_its_time_and_is_not_lost() {
     );
     let seen = run(&mut scripts, "get_claim", &[]).await;
     assert!(seen.fields[0].contains(", 201, 4, "), "{seen:?}");
-    scripts.redis.stop_at(2);
+    scripts.redis.freeze_at(2);
     let seen = run(&mut scripts, "get_claim", &[]).await;
     assert!(seen.fields[0].contains(", 201, 0, "), "{seen:?}");
     assert_eq!(
@@ -173,7 +173,7 @@ async fn a_response_has_run_out_at_its_time_and_is_not_lost() {
             .row()[..3],
         ["replay", "0", ""]
     );
-    assert!(scripts.redis.server.keys_without_expiry().await.is_empty());
+    assert!(scripts.redis.redis.keys_without_expiry().await.is_empty());
 }
 
 fn with_receipt(expiry: i64) -> Vec<String> {
@@ -192,30 +192,30 @@ fn with_receipt(expiry: i64) -> Vec<String> {
 #[tokio::test]
 async fn nothing_is_known_of_a_key_at_the_end_of_its_memory_and_a_receipt_counts_again() {
     let mut scripts = claim_scripts().await;
-    scripts.redis.stop_at(0);
+    scripts.redis.freeze_at(0);
     run(&mut scripts, "abandon", &abandonment("b", "NONE")).await;
     let completion = with_receipt(scripts.redis.now().await + 3_600_000_000);
-    scripts.redis.stop_at(6);
+    scripts.redis.freeze_at(6);
     let early = run(&mut scripts, "complete", &completion).await;
     assert_eq!(early.row(), ["lost", "NOT_FOUND"]);
     // Redis itself removes a key a moment after its time.
-    scripts.redis.stop_at(7);
+    scripts.redis.freeze_at(7);
     assert_eq!(scripts.redis.strings().await.len(), 1);
     assert_eq!(
         run(&mut scripts, "complete", &completion).await.kind,
         "recorded"
     );
-    assert!(scripts.redis.server.keys_without_expiry().await.is_empty());
+    assert!(scripts.redis.redis.keys_without_expiry().await.is_empty());
 }
 
 #[tokio::test]
 async fn a_receipt_is_good_before_its_expiry_and_not_at_it() {
     let mut scripts = claim_scripts().await;
-    scripts.redis.stop_at(0);
+    scripts.redis.freeze_at(0);
     let now = scripts.redis.now().await;
     for (expiry, kind) in [(now, "lost"), (now + 1, "recorded")] {
         let completion = with_receipt(expiry);
         assert_eq!(run(&mut scripts, "complete", &completion).await.kind, kind);
     }
-    assert!(scripts.redis.server.keys_without_expiry().await.is_empty());
+    assert!(scripts.redis.redis.keys_without_expiry().await.is_empty());
 }

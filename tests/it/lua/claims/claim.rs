@@ -69,7 +69,7 @@ async fn claim_returns_all_that_its_header_documents() {
     assert_eq!(mismatch.row(), ["mismatch", "operation", "print", "trace"]);
 
     // Taken over; then uncertain, since the stricter policy counts.
-    scripts.redis.pass(Duration::from_secs(60));
+    scripts.redis.advance(Duration::from_secs(60));
     let taken = scripts.run("claim", "k", &Claim::by("b").arguments()).await;
     assert_eq!(taken.row()[..2], ["claimed", "0"]);
     assert!(number(&taken, 1) > number(&first, 1));
@@ -84,7 +84,7 @@ async fn claim_returns_all_that_its_header_documents() {
             .row(),
         ["lost", "TAKEN_OVER"]
     );
-    scripts.redis.pass(Duration::from_secs(60));
+    scripts.redis.advance(Duration::from_secs(60));
     let strict = Claim {
         policy: 2,
         ..Claim::by("c")
@@ -148,13 +148,13 @@ async fn claim_returns_all_that_its_header_documents() {
     assert!(scripts.redis.evict("{k}:r").await);
     let lost = scripts.run("claim", "k", &Claim::by("e").arguments()).await;
     assert_eq!(lost.row(), ["response_lost"]);
-    scripts.redis.pass(Duration::from_secs(30));
+    scripts.redis.advance(Duration::from_secs(30));
     let replay = scripts.run("claim", "k", &Claim::by("e").arguments()).await;
     assert_eq!(
         replay.row(),
         ["replay", "0", "", &completed_at, &expires_at, "1", "trace"]
     );
-    scripts.redis.pass(Duration::from_secs(30));
+    scripts.redis.advance(Duration::from_secs(30));
     granted(&mut scripts, "k", Claim::by("f")).await;
     assert_eq!(
         scripts
@@ -165,7 +165,7 @@ async fn claim_returns_all_that_its_header_documents() {
     );
 
     scripts.assert_header_was_seen("claim");
-    assert!(scripts.redis.server.keys_without_expiry().await.is_empty());
+    assert!(scripts.redis.redis.keys_without_expiry().await.is_empty());
 }
 
 #[tokio::test]
@@ -200,7 +200,7 @@ async fn a_call_that_the_service_sent_again_is_answered_as_the_first() {
             .row()[1],
         "1"
     );
-    assert!(scripts.redis.server.keys_without_expiry().await.is_empty());
+    assert!(scripts.redis.redis.keys_without_expiry().await.is_empty());
 }
 
 #[tokio::test]
@@ -237,5 +237,5 @@ async fn a_fencing_token_is_greater_than_the_last_the_clock_and_what_the_service
     assert_eq!(number(&last, 1), (1 << 53) - 2);
     let again = scripts.run("renew_claim", "other", &renewal("a")).await;
     assert_eq!(number(&again, 1), (1 << 53) - 2);
-    assert!(scripts.redis.server.keys_without_expiry().await.is_empty());
+    assert!(scripts.redis.redis.keys_without_expiry().await.is_empty());
 }

@@ -10,21 +10,21 @@ async fn complete_returns_all_that_its_header_documents() {
     assert_eq!(not_found.row(), ["lost", "NOT_FOUND"]);
     granted(&mut scripts, "k", Claim::by("a")).await;
 
-    let before = scripts.redis.server.dump().await;
+    let before = scripts.redis.redis.dump().await;
     let reply = scripts
         .run_late("complete", "k", &completion("a", "late"))
         .await;
     assert_eq!(reply.row(), ["late"]);
-    assert_eq!(scripts.redis.server.dump().await, before);
+    assert_eq!(scripts.redis.redis.dump().await, before);
 
-    scripts.redis.pass(Duration::from_secs(60));
+    scripts.redis.advance(Duration::from_secs(60));
     let fence = granted(&mut scripts, "k", Claim::by("b")).await;
     let late = scripts.run("complete", "k", &completion("a", "done")).await;
     assert_eq!(late.row(), ["lost", "TAKEN_OVER"]);
     scripts
         .run("abandon", "k", &abandonment("early", "NONE"))
         .await;
-    scripts.redis.pass(Duration::from_secs(60));
+    scripts.redis.advance(Duration::from_secs(60));
     assert_eq!(
         scripts
             .run("resolve_claim", "k", &resolution(fence, "forget"))
@@ -59,7 +59,7 @@ async fn complete_returns_all_that_its_header_documents() {
     assert_eq!(recorded.row()[0], "recorded");
 
     scripts.assert_header_was_seen("complete");
-    assert!(scripts.redis.server.keys_without_expiry().await.is_empty());
+    assert!(scripts.redis.redis.keys_without_expiry().await.is_empty());
 }
 
 /// With a receipt that is good until then, of a grant with this fencing token.
@@ -104,5 +104,5 @@ async fn complete_rebuilds_a_lost_record_from_a_receipt() {
         .run("claim", "k", &another_request.arguments())
         .await;
     assert_eq!(mismatch.row(), ["mismatch", "", "print", ""]);
-    assert!(scripts.redis.server.keys_without_expiry().await.is_empty());
+    assert!(scripts.redis.redis.keys_without_expiry().await.is_empty());
 }

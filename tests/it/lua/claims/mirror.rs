@@ -168,7 +168,7 @@ async fn peek_claim_returns_all_that_its_header_documents() {
         .run_late("peek_claim", "k", &peek("b", 1, 3, &["print"]))
         .await;
     assert_eq!(late.row(), ["late"]);
-    scripts.redis.lose_everything().await;
+    scripts.redis.lose_data().await;
     granted(&mut scripts, "k", Claim::by("a")).await;
     assert_eq!(peeked(&mut scripts, "b").await, ["unledgered"]);
     scripts.assert_header_was_seen("peek_claim");
@@ -198,7 +198,7 @@ async fn whatever_may_have_changed_in_the_ledger_is_asked_there() {
         .await;
     assert_eq!(either.kind, "in_flight");
 
-    scripts.redis.pass(Duration::from_secs(61));
+    scripts.redis.advance(Duration::from_secs(61));
     assert_eq!(
         peeked(&mut scripts, "b").await,
         ["ask"],
@@ -232,7 +232,7 @@ async fn whatever_may_have_changed_in_the_ledger_is_asked_there() {
         .run("peek_claim", "k", &peek("b", 1, 3, &["other"]))
         .await;
     assert_eq!(other.row(), ["ask"], "a mismatch");
-    scripts.redis.pass(Duration::from_secs(3601));
+    scripts.redis.advance(Duration::from_secs(3601));
     assert_eq!(peeked(&mut scripts, "b").await, ["ask"], "it has expired");
 }
 
@@ -251,7 +251,7 @@ async fn a_response_that_redis_lost_or_never_had_is_asked_for() {
     );
     assert!(scripts.redis.evict("{k}:r").await);
     assert_eq!(peeked(&mut scripts, "b").await, ["ask"]);
-    scripts.redis.pass(Duration::from_secs(61));
+    scripts.redis.advance(Duration::from_secs(61));
     assert_eq!(
         peeked(&mut scripts, "b").await[..3],
         ["replay", "0", ""],
@@ -289,7 +289,7 @@ async fn a_response_that_redis_lost_or_never_had_is_asked_for() {
 async fn mirror_claim_returns_all_that_its_header_documents_and_older_copies_change_nothing() {
     let mut scripts = claim_scripts().await;
     mirrored(&mut scripts, &Row::completed(8, "result")).await;
-    let before = scripts.redis.server.dump().await;
+    let before = scripts.redis.redis.dump().await;
     for version in [1, 7, 8] {
         let row = Row::in_flight(version);
         assert_eq!(
@@ -297,7 +297,7 @@ async fn mirror_claim_returns_all_that_its_header_documents_and_older_copies_cha
             "older",
             "version {version}"
         );
-        assert_eq!(scripts.redis.server.dump().await, before);
+        assert_eq!(scripts.redis.redis.dump().await, before);
     }
     let late = scripts
         .run_late("mirror_claim", "k", &Row::in_flight(9).arguments(0))
@@ -308,7 +308,7 @@ async fn mirror_claim_returns_all_that_its_header_documents_and_older_copies_cha
         ..Row::in_flight(7)
     };
     assert_eq!(mirrored(&mut scripts, &foreign).await, "foreign");
-    assert_eq!(scripts.redis.server.dump().await, before);
+    assert_eq!(scripts.redis.redis.dump().await, before);
     scripts.assert_header_was_seen("mirror_claim");
 
     // The same row, read after a key was forgotten, counts again.
@@ -325,7 +325,7 @@ async fn mirror_claim_returns_all_that_its_header_documents_and_older_copies_cha
     );
 
     // What never was in the ledger gives way.
-    scripts.redis.lose_everything().await;
+    scripts.redis.lose_data().await;
     granted(&mut scripts, "k", Claim::by("z")).await;
     assert_eq!(mirrored(&mut scripts, &Row::in_flight(1)).await, "mirrored");
 }
@@ -351,7 +351,7 @@ async fn work_that_is_done_gives_way_to_nothing_before_the_ledger_has_heard_of_i
 #[tokio::test]
 async fn a_copy_that_was_long_on_its_way_says_no_more_than_it_did_then() {
     let mut scripts = claim_scripts().await;
-    scripts.redis.stand_still();
+    scripts.redis.freeze();
     let slow = Row {
         said_ago: 61_000_000,
         ..Row::in_flight(7)
@@ -501,7 +501,7 @@ async fn export_claim_returns_all_that_its_header_documents() {
 async fn a_service_without_the_ledger_leaves_its_copies_alone() {
     let mut scripts = claim_scripts().await;
     mirrored(&mut scripts, &Row::in_flight(7)).await;
-    let before = scripts.redis.server.dump().await;
+    let before = scripts.redis.redis.dump().await;
     let calls = [
         ("claim", Claim::by("b").arguments()),
         ("renew_claim", renewal("a")),
@@ -517,7 +517,7 @@ async fn a_service_without_the_ledger_leaves_its_copies_alone() {
     for (script, arguments) in calls {
         let error = scripts.error_of(script, "k", &arguments).await;
         assert!(error.contains("LEDGERED"), "{script}: {error}");
-        assert_eq!(scripts.redis.server.dump().await, before, "{script}");
+        assert_eq!(scripts.redis.redis.dump().await, before, "{script}");
     }
     mirrored(&mut scripts, &Row::completed(8, "result")).await;
     let replay = Claim::by("b").arguments();

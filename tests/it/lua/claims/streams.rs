@@ -26,11 +26,11 @@ async fn ended(scripts: &mut Scripts, stream: &str, token: &str) -> String {
 
 /// Kind, and the reason of a loss.
 async fn looked_at(scripts: &mut Scripts, stream: &str, token: &str) -> Vec<String> {
-    let before = scripts.redis.server.dump().await;
+    let before = scripts.redis.redis.dump().await;
     let arguments = arguments([token, stream]);
     let reply = scripts.run("look_at_claim", "k", &arguments).await;
     assert_eq!(
-        scripts.redis.server.dump().await,
+        scripts.redis.redis.dump().await,
         before,
         "it is only looked at"
     );
@@ -47,7 +47,7 @@ async fn look_at_claim_returns_all_that_its_header_documents() {
     renewed_by(&mut scripts, "s.1", 1, "a").await;
     assert_eq!(looked_at(&mut scripts, "s.2", "a").await, ["elsewhere"]);
     // A renewal beside the stream leaves it there, also of a lease that was over for long.
-    scripts.redis.pass(Duration::from_secs(600));
+    scripts.redis.advance(Duration::from_secs(600));
     assert_eq!(looked_at(&mut scripts, "s.1", "a").await[0], "kept");
     let beside = scripts.run("renew_claim", "k", &renewal("a")).await;
     let lease_end = number(&beside, 0).to_string();
@@ -57,10 +57,10 @@ async fn look_at_claim_returns_all_that_its_header_documents() {
     let late = scripts.run_late("look_at_claim", "k", &late).await;
     assert_eq!(late.row(), ["late"]);
 
-    scripts.redis.pass(Duration::from_secs(61));
+    scripts.redis.advance(Duration::from_secs(61));
     let fence = granted(&mut scripts, "k", Claim::by("b")).await;
     renewed_by(&mut scripts, "s.1", 1, "b").await;
-    scripts.redis.pass(Duration::from_secs(61));
+    scripts.redis.advance(Duration::from_secs(61));
     scripts
         .run("resolve_claim", "k", &resolution(fence, "complete"))
         .await;
@@ -99,13 +99,13 @@ async fn detach_claim_returns_all_that_its_header_documents() {
     let (fence, lease_end) = (number(&grant, 1).to_string(), number(&grant, 3).to_string());
     let left = detached(&mut scripts, "s.1", 1, "a").await;
     assert_eq!(left.row(), ["renewed", &lease_end, &fence]);
-    let before = scripts.redis.server.dump().await;
+    let before = scripts.redis.redis.dump().await;
     let late = arguments(["a", "s.1", "9"]);
     let late = scripts.run_late("detach_claim", "k", &late).await;
     assert_eq!(late.row(), ["late"]);
-    assert_eq!(scripts.redis.server.dump().await, before);
+    assert_eq!(scripts.redis.redis.dump().await, before);
 
-    scripts.redis.pass(Duration::from_secs(61));
+    scripts.redis.advance(Duration::from_secs(61));
     let over = detached(&mut scripts, "s.1", 2, "a").await;
     assert_eq!(
         over.row(),
@@ -128,7 +128,7 @@ async fn detach_claim_returns_all_that_its_header_documents() {
     let completed = detached(&mut scripts, "s.1", 3, "c").await;
     assert_eq!(completed.row(), ["lost", "COMPLETED"]);
     scripts.assert_header_was_seen("detach_claim");
-    assert!(scripts.redis.server.keys_without_expiry().await.is_empty());
+    assert!(scripts.redis.redis.keys_without_expiry().await.is_empty());
 }
 
 #[tokio::test]
@@ -141,11 +141,11 @@ async fn end_claim_returns_all_that_its_header_documents() {
     for (stream, token) in [("s.2", "a"), ("s.1", "b")] {
         assert_eq!(ended(&mut scripts, stream, token).await, "kept");
     }
-    let before = scripts.redis.server.dump().await;
+    let before = scripts.redis.redis.dump().await;
     let late = ending("s.1", "a");
     let late = scripts.run_late("end_claim", "k", &late).await;
     assert_eq!(late.row(), ["late"]);
-    assert_eq!(scripts.redis.server.dump().await, before);
+    assert_eq!(scripts.redis.redis.dump().await, before);
     assert_eq!(ended(&mut scripts, "s.1", "a").await, "ended");
     assert_eq!(ended(&mut scripts, "s.1", "a").await, "kept", "a repeat");
 
@@ -154,13 +154,13 @@ async fn end_claim_returns_all_that_its_header_documents() {
     assert_eq!(ended(&mut scripts, "s.1", "a").await, "ended");
     granted(&mut scripts, "k", Claim::by("b")).await;
     renewed_by(&mut scripts, "s.1", 1, "b").await;
-    scripts.redis.pass(Duration::from_secs(61));
+    scripts.redis.advance(Duration::from_secs(61));
     assert_eq!(ended(&mut scripts, "s.1", "b").await, "ended", "or over");
     renewed_by(&mut scripts, "s.1", 2, "b").await;
     scripts.run("complete", "k", &completion("b", "done")).await;
     assert_eq!(ended(&mut scripts, "s.1", "b").await, "kept");
     scripts.assert_header_was_seen("end_claim");
-    assert!(scripts.redis.server.keys_without_expiry().await.is_empty());
+    assert!(scripts.redis.redis.keys_without_expiry().await.is_empty());
 }
 
 #[tokio::test]
@@ -219,18 +219,18 @@ async fn the_stream_of_a_claim_is_told_when_it_is_taken_over_or_resolved() {
     };
     granted(&mut scripts, "k", brief("a")).await;
     renewed_by(&mut scripts, "s.7", 1, "a").await;
-    scripts.redis.pass(Duration::from_secs(60));
+    scripts.redis.advance(Duration::from_secs(60));
     granted(&mut scripts, "k", brief("b")).await;
     assert_eq!(heard.so_far().await, lost(7, "a", "TAKEN_OVER"));
 
     renewed_by(&mut scripts, "s.8", 1, "b").await;
     // Past its retention the key is absent, but its holder is to be told.
-    scripts.redis.pass(Duration::from_secs(66));
+    scripts.redis.advance(Duration::from_secs(66));
     let fence = granted(&mut scripts, "k", Claim::by("c")).await;
     assert_eq!(heard.so_far().await, lost(8, "b", "TAKEN_OVER"));
 
     renewed_by(&mut scripts, "s.9", 1, "c").await;
-    scripts.redis.pass(Duration::from_secs(61));
+    scripts.redis.advance(Duration::from_secs(61));
     let resolution = resolution(fence, "complete");
     scripts.run("resolve_claim", "k", &resolution).await;
     assert_eq!(heard.so_far().await, lost(9, "c", "FORCED"));
@@ -257,7 +257,7 @@ async fn nobody_is_told_of_what_the_holder_of_a_claim_does_itself() {
     granted(&mut scripts, "k", Claim::by("d")).await;
     renewed_by(&mut scripts, "s.1", 1, "d").await;
     detached(&mut scripts, "s.1", 2, "d").await;
-    scripts.redis.pass(Duration::from_secs(61));
+    scripts.redis.advance(Duration::from_secs(61));
     granted(&mut scripts, "k", Claim::by("e")).await;
     assert_eq!(heard.so_far().await, [""; 0]);
 }

@@ -19,7 +19,7 @@ async fn assert_undone(scripts: &mut Scripts, name: &str, token: &str, nonce: &s
 }
 
 async fn assert_kept(scripts: &mut Scripts, name: &str, token: &str, nonce: &str) {
-    let before = scripts.redis.server.dump().await;
+    let before = scripts.redis.redis.dump().await;
     assert_eq!(
         scripts
             .run("undo_claim", name, &undo(token, nonce))
@@ -27,7 +27,7 @@ async fn assert_kept(scripts: &mut Scripts, name: &str, token: &str, nonce: &str
             .row(),
         ["kept"]
     );
-    assert_eq!(scripts.redis.server.dump().await, before);
+    assert_eq!(scripts.redis.redis.dump().await, before);
 }
 
 /// What can be seen of a key, but for the fencing token of its last grant.
@@ -55,7 +55,7 @@ async fn undo_claim_returns_all_that_its_header_documents() {
     let mut scripts = claim_scripts().await;
     assert_kept(&mut scripts, "k", "a", "nonce").await;
     granted(&mut scripts, "k", Claim::by("a")).await;
-    let before = scripts.redis.server.dump().await;
+    let before = scripts.redis.redis.dump().await;
     assert_eq!(
         scripts
             .run_late("undo_claim", "k", &undo("a", "nonce"))
@@ -63,12 +63,12 @@ async fn undo_claim_returns_all_that_its_header_documents() {
             .row(),
         ["late"]
     );
-    assert_eq!(scripts.redis.server.dump().await, before);
+    assert_eq!(scripts.redis.redis.dump().await, before);
     assert_undone(&mut scripts, "k", "a", "nonce").await;
     assert_eq!(seen(&mut scripts, "k").await, ["[]"]);
 
     scripts.assert_header_was_seen("undo_claim");
-    assert!(scripts.redis.server.keys_without_expiry().await.is_empty());
+    assert!(scripts.redis.redis.keys_without_expiry().await.is_empty());
 }
 
 #[tokio::test]
@@ -93,7 +93,7 @@ async fn only_the_call_that_created_a_grant_can_undo_it() {
     )
     .await;
     assert_kept(&mut scripts, "k", "a", "nonce").await;
-    assert!(scripts.redis.server.keys_without_expiry().await.is_empty());
+    assert!(scripts.redis.redis.keys_without_expiry().await.is_empty());
 }
 
 #[tokio::test]
@@ -138,7 +138,7 @@ async fn a_grant_that_somebody_has_heard_of_stands() {
     granted(&mut scripts, "looked at", Claim::by("a")).await;
     assert_undone(&mut scripts, "looked at", "a", "nonce").await;
     granted(&mut scripts, "looked at", Claim::by("b")).await;
-    assert!(scripts.redis.server.keys_without_expiry().await.is_empty());
+    assert!(scripts.redis.redis.keys_without_expiry().await.is_empty());
 }
 
 #[tokio::test]
@@ -159,7 +159,7 @@ async fn undoing_the_first_grant_leaves_the_key_absent_and_the_token_unspent() {
         .await;
     assert_eq!((again.row()[1], again.row()[3]), ("0", "1"));
     assert!(number(&again, 1) > first, "its fencing token stays used");
-    assert!(scripts.redis.server.keys_without_expiry().await.is_empty());
+    assert!(scripts.redis.redis.keys_without_expiry().await.is_empty());
 }
 
 #[tokio::test]
@@ -171,7 +171,7 @@ async fn undoing_a_takeover_gives_the_claim_back_to_its_holder_as_it_was() {
             .run("renew_claim", name, &checkpoint("a", "half"))
             .await;
     }
-    scripts.redis.pass(Duration::from_secs(60));
+    scripts.redis.advance(Duration::from_secs(60));
     scripts
         .run("abandon", "given up", &abandonment("a", "UNKNOWN"))
         .await;
@@ -218,7 +218,7 @@ async fn undoing_a_takeover_gives_the_claim_back_to_its_holder_as_it_was() {
             "{name}"
         );
     }
-    assert!(scripts.redis.server.keys_without_expiry().await.is_empty());
+    assert!(scripts.redis.redis.keys_without_expiry().await.is_empty());
 }
 
 #[tokio::test]
@@ -228,7 +228,7 @@ async fn after_an_undone_takeover_the_next_one_finds_what_the_first_would_have_f
     scripts
         .run("renew_claim", "k", &checkpoint("a", "half"))
         .await;
-    scripts.redis.pass(Duration::from_secs(60));
+    scripts.redis.advance(Duration::from_secs(60));
     let undone = granted(&mut scripts, "k", Claim::by("b")).await;
     assert_undone(&mut scripts, "k", "b", "nonce").await;
     let another_request = Claim {
@@ -258,7 +258,7 @@ async fn after_an_undone_takeover_the_next_one_finds_what_the_first_would_have_f
             .row(),
         ["lost", "TAKEN_OVER"]
     );
-    assert!(scripts.redis.server.keys_without_expiry().await.is_empty());
+    assert!(scripts.redis.redis.keys_without_expiry().await.is_empty());
 }
 
 #[tokio::test]
@@ -289,7 +289,7 @@ async fn undoing_a_grant_of_an_abandoned_key_leaves_it_abandoned_as_it_was() {
     scripts
         .run("renew_claim", "taken over", &checkpoint("a", "half"))
         .await;
-    scripts.redis.pass(Duration::from_secs(60));
+    scripts.redis.advance(Duration::from_secs(60));
     granted(&mut scripts, "taken over", Claim::by("b")).await;
     scripts
         .run("abandon", "taken over", &abandonment("b", "NONE"))
@@ -327,7 +327,7 @@ async fn undoing_a_grant_of_an_abandoned_key_leaves_it_abandoned_as_it_was() {
             "{name}"
         );
     }
-    assert!(scripts.redis.server.keys_without_expiry().await.is_empty());
+    assert!(scripts.redis.redis.keys_without_expiry().await.is_empty());
 }
 
 #[tokio::test]
@@ -339,7 +339,7 @@ async fn undoing_a_claim_anew_leaves_what_was_remembered_of_the_expired_record()
     };
     granted(&mut scripts, "k", short).await;
     let completed = scripts.run("complete", "k", &completion("a", "done")).await;
-    scripts.redis.pass(Duration::from_secs(60));
+    scripts.redis.advance(Duration::from_secs(60));
     granted(&mut scripts, "k", Claim::by("b")).await;
     assert_eq!(
         scripts
@@ -368,7 +368,7 @@ async fn undoing_a_claim_anew_leaves_what_was_remembered_of_the_expired_record()
         scripts.run("renew_claim", "k", &renewal("b")).await.row(),
         ["lost", "NOT_FOUND"]
     );
-    assert!(scripts.redis.server.keys_without_expiry().await.is_empty());
+    assert!(scripts.redis.redis.keys_without_expiry().await.is_empty());
 }
 
 #[tokio::test]
@@ -387,7 +387,7 @@ async fn the_fencing_token_of_an_undone_grant_stays_used_even_ahead_of_the_clock
         granted(&mut scripts, "k", Claim::by("b")).await,
         highest_seen + 2
     );
-    assert!(scripts.redis.server.keys_without_expiry().await.is_empty());
+    assert!(scripts.redis.redis.keys_without_expiry().await.is_empty());
 }
 
 #[tokio::test]
@@ -398,7 +398,7 @@ async fn undoing_a_claim_anew_does_not_spend_the_last_holder_of_the_expired_reco
         ..Claim::by("a")
     };
     granted(&mut scripts, "k", short).await;
-    scripts.redis.pass(Duration::from_secs(61));
+    scripts.redis.advance(Duration::from_secs(61));
     granted(&mut scripts, "k", Claim::by("b")).await;
     assert_undone(&mut scripts, "k", "b", "nonce").await;
     for token in ["a", "b"] {
@@ -406,7 +406,7 @@ async fn undoing_a_claim_anew_does_not_spend_the_last_holder_of_the_expired_reco
         assert_eq!(reply.row(), ["lost", "NOT_FOUND"]);
     }
     granted(&mut scripts, "k", Claim::by("a")).await;
-    assert!(scripts.redis.server.keys_without_expiry().await.is_empty());
+    assert!(scripts.redis.redis.keys_without_expiry().await.is_empty());
 }
 
 #[tokio::test]
@@ -430,7 +430,7 @@ async fn tokens_spent_while_a_grant_stood_stay_spent_after_its_undo() {
             ["lost", reason]
         );
     }
-    assert!(scripts.redis.server.keys_without_expiry().await.is_empty());
+    assert!(scripts.redis.redis.keys_without_expiry().await.is_empty());
 }
 
 #[tokio::test]
@@ -441,7 +441,7 @@ async fn a_give_up_after_the_record_expired_stays_spent_through_an_undone_claim_
         ..Claim::by("a")
     };
     granted(&mut scripts, "k", short).await;
-    scripts.redis.pass(Duration::from_secs(61));
+    scripts.redis.advance(Duration::from_secs(61));
     assert_eq!(
         scripts
             .run("abandon", "k", &abandonment("a", "NONE"))
@@ -458,7 +458,7 @@ async fn a_give_up_after_the_record_expired_stays_spent_through_an_undone_claim_
             .row(),
         ["lost", "RELEASED"]
     );
-    assert!(scripts.redis.server.keys_without_expiry().await.is_empty());
+    assert!(scripts.redis.redis.keys_without_expiry().await.is_empty());
 }
 
 #[tokio::test]
@@ -478,7 +478,7 @@ async fn a_stricter_policy_that_another_asked_for_survives_the_undo_of_a_takeove
     for (name, ..) in cases {
         granted(&mut scripts, name, Claim::by("a")).await;
     }
-    scripts.redis.pass(Duration::from_secs(60));
+    scripts.redis.advance(Duration::from_secs(60));
     let unknown = abandonment("a", "UNKNOWN");
     scripts.run("abandon", "given up", &unknown).await;
     granted(&mut scripts, "abandoned", Claim::by("a2")).await;
@@ -508,7 +508,7 @@ async fn a_stricter_policy_that_another_asked_for_survives_the_undo_of_a_takeove
         assert_eq!(next.kind, expected, "{name}");
         assert_eq!(seen(&mut scripts, name).await[POLICY], STRICT.to_string());
     }
-    assert!(scripts.redis.server.keys_without_expiry().await.is_empty());
+    assert!(scripts.redis.redis.keys_without_expiry().await.is_empty());
 }
 
 #[tokio::test]
@@ -519,7 +519,7 @@ async fn a_stricter_policy_does_not_bring_back_a_record_that_had_expired() {
         ..Claim::by("a")
     };
     granted(&mut scripts, "k", short).await;
-    scripts.redis.pass(Duration::from_secs(61));
+    scripts.redis.advance(Duration::from_secs(61));
     granted(&mut scripts, "k", Claim::by("b")).await;
     let strict = Claim {
         policy: 2,

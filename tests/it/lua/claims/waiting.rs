@@ -45,14 +45,14 @@ async fn watch_claim_returns_all_that_its_header_documents() {
     assert!(scripts.redis.strings().await.is_empty());
 
     let granted = scripts.run("claim", "k", &Claim::by("a").arguments()).await;
-    let before = scripts.redis.server.dump().await;
+    let before = scripts.redis.redis.dump().await;
     let late = scripts.run_late("watch_claim", "k", &service).await;
     assert_eq!(late.row(), ["late"]);
-    assert_eq!(scripts.redis.server.dump().await, before);
+    assert_eq!(scripts.redis.redis.dump().await, before);
     let watched = scripts.run("watch_claim", "k", &service).await;
     assert_eq!(watched.row(), ["in_flight", granted.row()[4]]);
 
-    scripts.redis.pass(Duration::from_secs(60));
+    scripts.redis.advance(Duration::from_secs(60));
     let over = scripts.run("watch_claim", "k", &service).await;
     assert_eq!(over.row(), ["ended"]);
     scripts.run("complete", "k", &completion("a", "done")).await;
@@ -60,15 +60,15 @@ async fn watch_claim_returns_all_that_its_header_documents() {
     assert_eq!(completed.row(), ["ended"]);
 
     scripts.assert_header_was_seen("watch_claim");
-    assert!(scripts.redis.server.keys_without_expiry().await.is_empty());
+    assert!(scripts.redis.redis.keys_without_expiry().await.is_empty());
 }
 
 #[tokio::test]
 async fn whatever_ends_a_claim_in_flight_tells_each_service_where_somebody_waits_and_does_so_once()
 {
     let mut scripts = claim_scripts().await;
-    scripts.redis.stand_still();
-    let mut channel = Channel::listen(&scripts.redis.server).await;
+    scripts.redis.freeze();
+    let mut channel = Channel::listen(&scripts.redis.redis).await;
     let undo = arguments(["a", "nonce"]);
     let with_its_stream = arguments(["a", "s.1", &LARGEST_RETENTION.to_string()]);
     let ends: [(&str, &str, Vec<String>); 5] = [
@@ -100,9 +100,9 @@ async fn whatever_ends_a_claim_in_flight_tells_each_service_where_somebody_waits
     }
     for how in ["complete", "forget"] {
         let fence = granted(&mut scripts, how, Claim::by("a")).await;
-        scripts.redis.pass(Duration::from_secs(59));
+        scripts.redis.advance(Duration::from_secs(59));
         waits(&mut scripts, how, "b", SERVICE).await;
-        scripts.redis.pass(Duration::from_secs(1));
+        scripts.redis.advance(Duration::from_secs(1));
         for _ in 0..2 {
             let resolution = resolution(fence, how);
             scripts.run("resolve_claim", how, &resolution).await;
@@ -110,19 +110,19 @@ async fn whatever_ends_a_claim_in_flight_tells_each_service_where_somebody_waits
         let of_its_end = format!("{SERVICE}: ended {{{how}}}");
         assert_eq!(told(&mut channel, &scripts).await, [of_its_end]);
     }
-    assert!(scripts.redis.server.keys_without_expiry().await.is_empty());
+    assert!(scripts.redis.redis.keys_without_expiry().await.is_empty());
 }
 
 #[tokio::test]
 async fn who_waits_is_known_through_takeovers_and_their_undo() {
     let mut scripts = claim_scripts().await;
-    scripts.redis.stand_still();
-    let mut channel = Channel::listen(&scripts.redis.server).await;
+    scripts.redis.freeze();
+    let mut channel = Channel::listen(&scripts.redis.redis).await;
     let of_its_end = [format!("{SERVICE}: ended {{k}}")];
     granted(&mut scripts, "k", Claim::by("a")).await;
-    scripts.redis.pass(Duration::from_secs(59));
+    scripts.redis.advance(Duration::from_secs(59));
     waits(&mut scripts, "k", "b", SERVICE).await;
-    scripts.redis.pass(Duration::from_secs(1));
+    scripts.redis.advance(Duration::from_secs(1));
     granted(&mut scripts, "k", Claim::by("c")).await;
     scripts.run("abandon", "k", &abandonment("c", "NONE")).await;
     assert_eq!(told(&mut channel, &scripts).await, of_its_end);
@@ -148,7 +148,7 @@ async fn who_waits_is_known_through_takeovers_and_their_undo() {
 #[tokio::test]
 async fn a_token_that_is_given_up_while_it_waits_is_told_to_where_it_may_wait() {
     let mut scripts = claim_scripts().await;
-    let mut channel = Channel::listen(&scripts.redis.server).await;
+    let mut channel = Channel::listen(&scripts.redis.redis).await;
     granted(&mut scripts, "k", Claim::by("a")).await;
     waits(&mut scripts, "k", "b", SERVICE).await;
     scripts.run("abandon", "k", &abandonment("b", "NONE")).await;
@@ -167,27 +167,27 @@ async fn a_token_that_is_given_up_while_it_waits_is_told_to_where_it_may_wait() 
 #[tokio::test]
 async fn those_that_wait_write_the_record_only_now_and_then() {
     let mut scripts = claim_scripts().await;
-    scripts.redis.stand_still();
+    scripts.redis.freeze();
     granted(&mut scripts, "k", Claim::by("a")).await;
     waits(&mut scripts, "k", "b", SERVICE).await;
-    let before = scripts.redis.server.dump().await;
+    let before = scripts.redis.redis.dump().await;
     for _ in 0..10 {
         waits(&mut scripts, "k", "b", SERVICE).await;
         is_watched(&mut scripts, "k", SERVICE).await;
     }
-    assert_eq!(scripts.redis.server.dump().await, before);
-    scripts.redis.pass(TOLD_FOR / 2);
+    assert_eq!(scripts.redis.redis.dump().await, before);
+    scripts.redis.advance(TOLD_FOR / 2);
     is_watched(&mut scripts, "k", SERVICE).await;
-    assert_ne!(scripts.redis.server.dump().await, before);
+    assert_ne!(scripts.redis.redis.dump().await, before);
 }
 
 #[tokio::test]
 async fn a_service_that_says_no_more_that_somebody_waits_is_forgotten() {
     let mut scripts = claim_scripts().await;
-    let mut channel = Channel::listen(&scripts.redis.server).await;
+    let mut channel = Channel::listen(&scripts.redis.redis).await;
     granted(&mut scripts, "k", Claim::by("a")).await;
     waits(&mut scripts, "k", "b", SERVICE).await;
-    scripts.redis.pass(TOLD_FOR);
+    scripts.redis.advance(TOLD_FOR);
     waits(&mut scripts, "k", "c", ANOTHER).await;
     scripts.run("complete", "k", &completion("a", "done")).await;
     assert_eq!(
@@ -218,7 +218,7 @@ const FIELDS_BEFORE: usize = 31;
 #[tokio::test]
 async fn a_record_from_before_anybody_could_wait_is_waited_for_and_completed() {
     let mut scripts = claim_scripts().await;
-    let mut channel = Channel::listen(&scripts.redis.server).await;
+    let mut channel = Channel::listen(&scripts.redis.redis).await;
     granted(&mut scripts, "k", Claim::by("a")).await;
     let cut = format!(
         "local r = cmsgpack.unpack(redis.call('GET', KEYS[1])) \

@@ -228,11 +228,11 @@ async fn commands_with_waiters(others: usize) -> Vec<(&'static str, Commands)> {
 
     // Half of those of the other service fall silent.
     let alive: Vec<Ask> = crowd.into_iter().step_by(2).collect();
-    scripts.redis.pass(Duration::from_secs(2));
+    scripts.redis.advance(Duration::from_secs(2));
     for some in alive.chunks(500) {
         scripts.run(KEEP, "r", &kept("there", some)).await;
     }
-    scripts.redis.pass(Duration::from_secs(1));
+    scripts.redis.advance(Duration::from_secs(1));
     scripts.forget_commands().await;
     scripts.queued(&newcomer).await;
     counted.push(("dropped silent ones", scripts.commands().await));
@@ -312,7 +312,7 @@ async fn stress_ten_thousand_leases_that_end_at_once_are_cleared_away_in_bounded
         ..limited.clone()
     };
     assert_eq!(scripts.acquire(&full).await.answer(), "held");
-    scripts.redis.pass(Duration::from_secs(1100));
+    scripts.redis.advance(Duration::from_secs(1100));
     assert_eq!(scripts.call(GET, &["10"]).await.answer(), "free");
     let told = scripts.call(RENEW, &["gone-9999", "", "", "0"]).await;
     assert_eq!(told.answer(), "lost LEASE_OVER");
@@ -362,7 +362,7 @@ async fn stress_ten_thousand_leases_that_end_at_once_are_cleared_away_in_bounded
     assert_eq!(scripts.count("ZCARD", &live).await, granted);
     let taken_away = scripts.call(FORCE, &["0", "0", "0"]).await;
     assert_eq!(taken_away.number(2), 3);
-    assert_eq!(scripts.redis.server.keys_without_expiry().await, [""; 0]);
+    assert_eq!(scripts.redis.redis.keys_without_expiry().await, [""; 0]);
 }
 
 #[tokio::test]
@@ -422,7 +422,7 @@ async fn stress_ten_thousand_holders_are_taken_away_in_bounded_steps() {
         told_why += usize::from(renewed.answer() == "lost FORCED");
     }
     assert!((100..=126).contains(&told_why), "{told_why}");
-    assert_eq!(scripts.redis.server.keys_without_expiry().await, [""; 0]);
+    assert_eq!(scripts.redis.redis.keys_without_expiry().await, [""; 0]);
 }
 
 /// The token that is cleared away next.

@@ -13,7 +13,7 @@ async fn a_queue_that_redis_lost_is_put_back_with_its_old_tickets() {
         let waiter = waiting(&format!("t{number}")).at(service);
         waiters.push(scripts.queued(&waiter).await);
     }
-    scripts.redis.lose_everything().await;
+    scripts.redis.lose_data().await;
     // It came when nothing of the queue was known.
     scripts.granted(&ask("x")).await;
     let kept = scripts.keep("there", &[&waiters[3], &waiters[1]]).await;
@@ -43,7 +43,7 @@ async fn a_newcomer_after_a_loss_stands_behind_those_who_are_put_back() {
         ticket: a.ticket + 1_000_000_000,
         ..waiting("ahead")
     };
-    scripts.redis.lose_everything().await;
+    scripts.redis.lose_data().await;
     scripts.granted(&ask("other holder")).await;
     scripts.keep("here", &[&ahead]).await;
     let newcomer = scripts.queued(&waiting("new")).await;
@@ -71,7 +71,7 @@ async fn nobody_is_put_back_who_holds_the_lock_or_is_spent() {
     }
     scripts.call(RENEW, &["renewed", "", "", "0"]).await;
     scripts.release("released").await;
-    scripts.redis.pass(Duration::from_millis(1100));
+    scripts.redis.advance(Duration::from_millis(1100));
 
     let everybody: Vec<&Ask> = waiters.iter().collect();
     let kept = scripts.keep("here", &everybody).await;
@@ -119,10 +119,10 @@ async fn key_is_deleted(place: usize, key: &str, mode: &'static str, is_held: bo
     scripts.keep("here", &here).await;
     let kept = scripts.keep("there", &there).await;
     assert_eq!(kept.row()[1], "a", "{what}");
-    assert_eq!(scripts.redis.server.keys_without_expiry().await, [""; 0]);
+    assert_eq!(scripts.redis.redis.keys_without_expiry().await, [""; 0]);
     if is_held && scripts.release("holder").await != "released" {
         // Nobody knows the holder any more, and its lease has to end.
-        scripts.redis.pass(Duration::from_secs(100));
+        scripts.redis.advance(Duration::from_secs(100));
         scripts.keep("here", &here).await;
         scripts.keep("there", &there).await;
     }
@@ -139,7 +139,7 @@ async fn key_is_deleted(place: usize, key: &str, mode: &'static str, is_held: bo
         assert_eq!(answer, "acquired", "{what}");
     }
     scripts.assert_no_queue().await;
-    assert_eq!(scripts.redis.server.keys_without_expiry().await, [""; 0]);
+    assert_eq!(scripts.redis.redis.keys_without_expiry().await, [""; 0]);
 }
 
 #[tokio::test]
@@ -155,16 +155,16 @@ async fn whichever_key_is_deleted_dead_waiters_hold_nobody_up() {
         let mut asked = 0;
         while scripts.answer(&ask("x")).await != "acquired" {
             assert_eq!(
-                scripts.redis.server.keys_without_expiry().await,
+                scripts.redis.redis.keys_without_expiry().await,
                 [""; 0],
                 "{key}"
             );
             asked += 1;
             assert!(asked < 10, "{key}: held up for five seconds");
-            scripts.redis.pass(Duration::from_millis(500));
+            scripts.redis.advance(Duration::from_millis(500));
         }
         for _ in 0..3 {
-            scripts.redis.pass(Duration::from_secs(2));
+            scripts.redis.advance(Duration::from_secs(2));
             assert_eq!(scripts.answer(&ask("y")).await, "held", "{key}");
         }
         let told = scripts.call(GET, &["10"]).await;
@@ -182,14 +182,14 @@ async fn a_refusal_after_the_record_of_spent_tokens_was_deleted_leaves_no_key_fo
     };
     scripts.granted(&short).await;
     let waiter = scripts.queued(&waiting("a")).await;
-    scripts.redis.pass(Duration::from_millis(1100));
+    scripts.redis.advance(Duration::from_millis(1100));
     scripts.redis.evict(&keys("r")[3]).await;
     let other_mode = Ask {
         mode: "SHARED",
         ..waiter.comes_back()
     };
     assert_eq!(scripts.answer(&other_mode).await, "other_mode");
-    assert_eq!(scripts.redis.server.keys_without_expiry().await, [""; 0]);
+    assert_eq!(scripts.redis.redis.keys_without_expiry().await, [""; 0]);
 }
 
 #[tokio::test]

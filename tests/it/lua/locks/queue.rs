@@ -107,7 +107,7 @@ impl Scripts {
     pub async fn assert_no_queue(&mut self) {
         let left: Vec<String> = self.keys_of_the_queue().await;
         assert_eq!(left, [""; 0]);
-        assert_eq!(self.redis.server.keys_without_expiry().await, [""; 0]);
+        assert_eq!(self.redis.redis.keys_without_expiry().await, [""; 0]);
     }
 
     pub async fn keys_of_the_queue(&mut self) -> Vec<String> {
@@ -201,13 +201,13 @@ async fn a_call_that_does_not_wait_goes_past_nobody_who_does() {
     scripts.release("holder").await;
 
     for barging in [ask("x"), shared("x")] {
-        let before = scripts.redis.server.dump().await;
+        let before = scripts.redis.redis.dump().await;
         let held = scripts.acquire(&barging).await;
         assert_eq!(held.answer(), "held");
         assert_eq!(held.number(0), 2, "so many wait");
         assert_eq!(held.number(1), held.now + 1_000_000, "nobody knows when");
         assert_eq!(held.holders(2), []);
-        assert_eq!(scripts.redis.server.dump().await, before);
+        assert_eq!(scripts.redis.redis.dump().await, before);
     }
     let told = scripts.call(GET, &["10"]).await;
     assert_eq!(told.answer(), "lock", "it is not to be had");
@@ -318,13 +318,13 @@ async fn a_token_that_asks_again_keeps_its_place_and_its_mode() {
     assert_eq!(told.number(1), 2, "each once");
 
     for how in ["no", "join", "last"] {
-        let before = scripts.redis.server.dump().await;
+        let before = scripts.redis.redis.dump().await;
         let other_mode = Ask {
             how,
             ..shared("b").repeated()
         };
         assert_eq!(scripts.answer(&other_mode).await, "other_mode");
-        assert_eq!(scripts.redis.server.dump().await, before);
+        assert_eq!(scripts.redis.redis.dump().await, before);
     }
     scripts.release("holder").await;
     scripts.granted(&elsewhere).await;
@@ -342,7 +342,7 @@ async fn a_call_whose_token_waits_in_a_later_one_gets_nothing_and_disturbs_nobod
         if lock_is_free {
             scripts.release("holder").await;
         }
-        let before = scripts.redis.server.dump().await;
+        let before = scripts.redis.redis.dump().await;
         for attempt in [earlier.clone(), earlier.at_last()] {
             let held = scripts.acquire(&attempt).await;
             assert_eq!(held.answer(), "held", "{attempt:?}");
@@ -350,7 +350,7 @@ async fn a_call_whose_token_waits_in_a_later_one_gets_nothing_and_disturbs_nobod
         }
         let undone = scripts.call(UNDO, &["a", &earlier.nonce]).await;
         assert_eq!(undone.answer(), "kept");
-        assert_eq!(scripts.redis.server.dump().await, before);
+        assert_eq!(scripts.redis.redis.dump().await, before);
     }
     let grant = scripts.granted(&later).await;
     assert_eq!(grant.number(0), 0, "a new one, that its call can take back");
@@ -367,13 +367,13 @@ async fn a_call_that_does_not_wait_leaves_the_place_of_its_token_alone() {
     let first = scripts.queued(&waiting("a")).await;
     let second = scripts.queued(&waiting("b")).await;
     for token in [&first, &second] {
-        let before = scripts.redis.server.dump().await;
+        let before = scripts.redis.redis.dump().await;
         assert_eq!(
             scripts.answer(&token.at_once().repeated()).await,
             "held",
             "held by another"
         );
-        assert_eq!(scripts.redis.server.dump().await, before);
+        assert_eq!(scripts.redis.redis.dump().await, before);
     }
     scripts.release("holder").await;
     assert_eq!(

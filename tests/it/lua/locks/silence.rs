@@ -17,12 +17,12 @@ async fn a_waiter_that_nobody_speaks_for_is_dropped_after_three_seconds() {
     let dead = scripts.queued(&waiting("dead").at("there")).await;
     let alive = scripts.queued(&waiting("alive")).await;
     scripts.release("holder").await;
-    scripts.redis.pass(seconds(2.0));
+    scripts.redis.advance(seconds(2.0));
     let kept = scripts.keep("here", &[&alive]).await;
     assert_eq!(kept.row()[1], "", "the other one is the first");
     assert_eq!(scripts.answer(&alive).await, "queued");
 
-    scripts.redis.pass(seconds(1.1));
+    scripts.redis.advance(seconds(1.1));
     let told = scripts.call(GET, &["10"]).await;
     assert_eq!(told.number(1), 1, "one of them is spoken for");
     let kept = scripts.keep("here", &[&alive]).await;
@@ -48,7 +48,7 @@ async fn a_service_speaks_for_its_waiters_for_as_long_as_it_wants_to() {
     let c = scripts.queued(&waiting("c").at("there")).await;
     // Longer than any token is remembered.
     for _ in 0..400 {
-        scripts.redis.pass(seconds(2.0));
+        scripts.redis.advance(seconds(2.0));
         scripts.keep("here", &[&a, &b]).await;
         scripts.keep("there", &[&c]).await;
     }
@@ -78,7 +78,7 @@ async fn after_redis_was_away_all_have_time_to_be_heard_again_in_their_order() {
         let b = scripts.queued(&waiting("b")).await;
         let c = scripts.queued(&waiting("c").at("there")).await;
         scripts.release("holder").await;
-        scripts.redis.pass(seconds(8.0));
+        scripts.redis.advance(seconds(8.0));
         scripts.redis_was_away = true;
         match first {
             "a call that waits" => {
@@ -92,7 +92,7 @@ async fn after_redis_was_away_all_have_time_to_be_heard_again_in_their_order() {
             _ => {}
         }
         assert_eq!(scripts.answer(&b).await, "queued", "{first}");
-        scripts.redis.pass(SECOND);
+        scripts.redis.advance(SECOND);
         let kept = scripts.keep("there", &[&a, &c]).await;
         assert_eq!(kept.row()[1..3], ["a", "0"], "{first}");
         let told = scripts.call(GET, &["10"]).await;
@@ -103,7 +103,7 @@ async fn after_redis_was_away_all_have_time_to_be_heard_again_in_their_order() {
             "{first}: those that wait, and nothing else"
         );
         // Long after it nothing reminds of it.
-        scripts.redis.pass(SECOND);
+        scripts.redis.advance(SECOND);
         scripts.redis_was_away = false;
         scripts.keep("here", &[&b]).await;
         assert_eq!(scripts.call(GET, &["10"]).await.number(1), all, "{first}");
@@ -125,14 +125,14 @@ async fn those_who_are_silent_after_redis_was_away_hold_nobody_up_for_longer() {
     let dead = scripts.queued(&waiting("dead").at("there")).await;
     let alive = scripts.queued(&waiting("alive")).await;
     scripts.release("holder").await;
-    scripts.redis.pass(seconds(8.0));
+    scripts.redis.advance(seconds(8.0));
     scripts.redis_was_away = true;
     for _ in 0..2 {
         scripts.keep("here", &[&alive]).await;
         assert_eq!(scripts.answer(&alive).await, "queued");
-        scripts.redis.pass(seconds(0.7));
+        scripts.redis.advance(seconds(0.7));
     }
-    scripts.redis.pass(seconds(0.2));
+    scripts.redis.advance(seconds(0.2));
     let kept = scripts.keep("here", &[&alive]).await;
     assert_eq!(kept.row()[1..3], ["alive", "0"]);
     scripts.granted(&alive).await;
@@ -145,7 +145,7 @@ async fn those_who_are_silent_after_redis_was_away_hold_nobody_up_for_longer() {
 async fn a_clock_that_is_set_back_has_those_whose_service_is_gone_hold_nobody_up_for_longer() {
     const HOUR: u32 = 3600;
     let mut scripts = lock_scripts().await;
-    scripts.redis.stop_at(2 * HOUR);
+    scripts.redis.freeze_at(2 * HOUR);
     let long = super::Ask {
         lease: 1_000_000_000,
         ..ask("holder")
@@ -154,18 +154,18 @@ async fn a_clock_that_is_set_back_has_those_whose_service_is_gone_hold_nobody_up
     scripts.queued(&waiting("dead").at("there")).await;
     let alive = scripts.queued(&waiting("alive")).await;
     // Nobody was heard for a while, so that all have time to be, also until later than it is then.
-    scripts.redis.pass(seconds(8.0));
+    scripts.redis.advance(seconds(8.0));
     scripts.redis_was_away = true;
     scripts.keep("here", &[&alive]).await;
     scripts.redis_was_away = false;
-    scripts.redis.stop_at(HOUR);
+    scripts.redis.freeze_at(HOUR);
     scripts.release("holder").await;
     for _ in 0..4 {
         scripts.keep("here", &[&alive]).await;
         assert_eq!(scripts.answer(&alive).await, "queued");
-        scripts.redis.pass(seconds(0.7));
+        scripts.redis.advance(seconds(0.7));
     }
-    scripts.redis.pass(seconds(0.3));
+    scripts.redis.advance(seconds(0.3));
     let kept = scripts.keep("here", &[&alive]).await;
     assert_eq!(kept.row()[1..3], ["alive", "0"]);
     scripts.granted(&alive).await;
@@ -182,10 +182,10 @@ async fn a_call_that_does_not_wait_gets_the_lock_as_soon_as_all_that_waited_are_
             scripts.queued(&waiting(name)).await;
         }
         scripts.release("holder").await;
-        scripts.redis.pass(seconds(2.5));
+        scripts.redis.advance(seconds(2.5));
         let held = scripts.acquire(&ask("x")).await;
         assert_eq!((held.answer().as_str(), held.number(0)), ("held", 3));
-        scripts.redis.pass(seconds(0.6 + long));
+        scripts.redis.advance(seconds(0.6 + long));
         scripts.granted(&ask("x")).await;
         scripts.assert_no_queue().await;
     }
@@ -201,7 +201,7 @@ async fn stress_three_thousand_silent_waiters_hold_nobody_up_either() {
     assert_eq!((again.number(0), again.number(1)), (3_001, grant.number(2)));
     scripts.release("holder").await;
     for _ in 0..4 {
-        scripts.redis.pass(seconds(0.8));
+        scripts.redis.advance(seconds(0.8));
         scripts.keep("here", &[&alive]).await;
     }
     assert_eq!(scripts.in_queue().await, ["alive"]);
@@ -222,7 +222,7 @@ async fn waiters_outlast_a_memory_that_is_shorter_than_the_silence_of_their_serv
     scripts.granted(&short).await;
     let a = scripts.queued(&waiting("a")).await;
     let b = scripts.queued(&waiting("b").at("there")).await;
-    scripts.redis.pass(seconds(8.0));
+    scripts.redis.advance(seconds(8.0));
     scripts.redis_was_away = true;
     let kept = scripts.keep("there", &[&b]).await;
     assert_eq!(kept.row()[1], "", "the other one is the first");

@@ -28,9 +28,9 @@ impl Scripts {
     }
 
     async fn look_by(&mut self, stream: &str, token: &str) -> Reply {
-        let before = self.redis.server.dump().await;
+        let before = self.redis.redis.dump().await;
         let looked = self.call(LOOK, &[token, stream]).await;
-        assert_eq!(self.redis.server.dump().await, before, "it only looks");
+        assert_eq!(self.redis.redis.dump().await, before, "it only looks");
         looked
     }
 }
@@ -56,7 +56,7 @@ async fn detach_lock_answers_as_its_header_says() {
         let released = scripts.detach(stream, 3, "a").await;
         assert_eq!(released.answer(), "lost RELEASED");
         if stream == "s.1" {
-            scripts.redis.pass(Duration::from_secs(700));
+            scripts.redis.advance(Duration::from_secs(700));
             let again = scripts.granted(&ask("a")).await;
             assert!(again.number(1) > grant.number(1));
             break;
@@ -98,7 +98,7 @@ async fn end_lock_answers_as_its_header_says() {
     scripts.call(RELEASE, &["b"]).await;
     scripts.granted(&ask("c")).await;
     scripts.renew_by("s.1", 1, "c").await;
-    scripts.redis.pass(Duration::from_secs(101));
+    scripts.redis.advance(Duration::from_secs(101));
     assert_eq!(scripts.end("s.1", "c").await, "kept");
     scripts.finish(END).await;
 }
@@ -112,9 +112,9 @@ async fn look_at_lock_answers_as_its_header_says() {
     scripts.renew_by("s.1", 1, "a").await;
     assert_eq!(scripts.look_by("s.2", "a").await.answer(), "elsewhere");
     // A renewal beside the stream leaves it there, for longer.
-    scripts.redis.pass(Duration::from_secs(60));
+    scripts.redis.advance(Duration::from_secs(60));
     let renewed = scripts.call(RENEW, &["a", "500000", "", "0"]).await;
-    scripts.redis.pass(Duration::from_secs(400));
+    scripts.redis.advance(Duration::from_secs(400));
     let kept = scripts.look_by("s.1", "a").await;
     assert_eq!(kept.answer(), "kept");
     assert_eq!(kept.number(0), renewed.number(0));
@@ -124,7 +124,7 @@ async fn look_at_lock_answers_as_its_header_says() {
 
     scripts.granted(&ask("b")).await;
     scripts.renew_by("s.1", 1, "b").await;
-    scripts.redis.pass(Duration::from_secs(101));
+    scripts.redis.advance(Duration::from_secs(101));
     let over = scripts.look_by("s.1", "b").await;
     assert_eq!(over.answer(), "lost LEASE_OVER");
     scripts.granted(&ask("c")).await;
@@ -156,10 +156,10 @@ async fn a_lease_belongs_to_the_stream_that_asked_last_not_to_the_one_that_was_h
 #[tokio::test]
 async fn a_lease_belongs_to_the_stream_that_asked_since_the_clock_was_set_back() {
     let mut scripts = lock_scripts().await;
-    scripts.redis.stop_at(7200);
+    scripts.redis.freeze_at(7200);
     let then = scripts.granted(&ask("a")).await.now;
     scripts.renew_by("s.1", then, "a").await;
-    scripts.redis.stop_at(3600);
+    scripts.redis.freeze_at(3600);
     let now = then - 3600 * 1000 * MILLISECOND;
     // A call that is no stream's still leaves it where it is.
     scripts.renew_by("", 0, "a").await;
@@ -169,10 +169,10 @@ async fn a_lease_belongs_to_the_stream_that_asked_since_the_clock_was_set_back()
     assert_eq!(scripts.end("s.1", "a").await, "kept", "it asked before");
     assert_eq!(scripts.end("t.1", "a").await, "ended");
 
-    scripts.redis.stop_at(7200);
+    scripts.redis.freeze_at(7200);
     scripts.granted(&ask("b")).await;
     scripts.renew_by("s.1", then, "b").await;
-    scripts.redis.stop_at(3600);
+    scripts.redis.freeze_at(3600);
     scripts.detach("s.1", now, "b").await;
     assert_eq!(scripts.end("s.1", "b").await, "kept", "it was taken off");
 }
@@ -189,7 +189,7 @@ async fn a_detached_lock_leaves_no_key_without_an_expiry_where_a_hand_deleted_so
             .await;
         let left = scripts.detach("s.1", 2, "a").await;
         assert_eq!(left.answer(), "renewed");
-        assert_eq!(scripts.redis.server.keys_without_expiry().await, [""; 0]);
+        assert_eq!(scripts.redis.redis.keys_without_expiry().await, [""; 0]);
     }
 }
 
@@ -227,7 +227,7 @@ async fn an_ended_lease_leaves_its_lock_delay_and_hold_at_least_behind() {
     assert_eq!(held.answer(), "held");
     assert_eq!(held.number(1), ended.now + 30_000 * MILLISECOND);
     assert_eq!(held.holders(2), []);
-    scripts.redis.pass(Duration::from_secs(30));
+    scripts.redis.advance(Duration::from_secs(30));
     scripts.granted(&ask("b")).await;
     scripts.call(RELEASE, &["b"]).await;
 
@@ -241,7 +241,7 @@ async fn an_ended_lease_leaves_its_lock_delay_and_hold_at_least_behind() {
     let held = scripts.acquire(&ask("d")).await;
     assert_eq!(held.answer(), "held");
     assert_eq!(held.number(1), grant.now + 60_000 * MILLISECOND);
-    scripts.redis.pass(Duration::from_secs(60));
+    scripts.redis.advance(Duration::from_secs(60));
     scripts.granted(&ask("d")).await;
 }
 
@@ -272,7 +272,7 @@ async fn the_stream_of_a_lease_is_told_once_when_it_is_taken_over_or_taken_away(
     assert_eq!(heard.so_far().await, [""; 0]);
 
     scripts.renew_by("s.7", 1, "a").await;
-    scripts.redis.pass(Duration::from_secs(101));
+    scripts.redis.advance(Duration::from_secs(101));
     assert_eq!(heard.so_far().await, [""; 0], "nobody took it yet");
     scripts.granted(&ask("b")).await;
     assert_eq!(heard.so_far().await, [lost(7, "a", "TAKEN_OVER")]);
@@ -310,13 +310,13 @@ async fn a_stream_is_told_of_a_lease_that_ended_while_others_share_the_lock() {
     for token in ["long", "a", "b"] {
         scripts.renew_by("s.1", 1, token).await;
     }
-    scripts.redis.pass(Duration::from_secs(101));
+    scripts.redis.advance(Duration::from_secs(101));
     // The lease of the one is over for good, that of the other counts on; nobody was granted the lock.
     assert_eq!(scripts.acquire(&ask("x")).await.answer(), "held");
     assert_eq!(heard.so_far().await, [lost(1, "a", "LEASE_OVER")]);
     scripts.granted(&shared("y")).await;
     assert_eq!(heard.so_far().await, [lost(1, "b", "TAKEN_OVER")]);
-    scripts.redis.pass(Duration::from_secs(51));
+    scripts.redis.advance(Duration::from_secs(51));
     scripts.granted(&shared("z")).await;
     assert_eq!(heard.so_far().await, [""; 0], "each is told once");
 }

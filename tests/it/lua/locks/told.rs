@@ -15,7 +15,7 @@ pub struct Heard {
 impl Heard {
     pub async fn start() -> Self {
         let scripts = still_lock_scripts().await;
-        let channel = Channel::listen(&scripts.redis.server).await;
+        let channel = Channel::listen(&scripts.redis.redis).await;
         Self { scripts, channel }
     }
 
@@ -261,10 +261,10 @@ async fn whoever_drops_a_silent_first_wakes_the_next() {
         let third = heard.scripts.queued(&waiting("b")).await;
         heard.scripts.release("holder").await;
         heard.tells(&["dead: turn dead 0"]).await;
-        heard.scripts.redis.pass(Duration::from_secs(2));
+        heard.scripts.redis.advance(Duration::from_secs(2));
         heard.scripts.keep("there", &[&next]).await;
         heard.scripts.keep("here", &[&third]).await;
-        heard.scripts.redis.pass(Duration::from_millis(1200));
+        heard.scripts.redis.advance(Duration::from_millis(1200));
         heard.tells(&[]).await;
         match dropped_by {
             "its own service" => {

@@ -68,10 +68,10 @@ async fn a_grant_that_somebody_has_heard_of_is_kept() {
             _ => scripts.call(RELEASE, &[&token]).await,
         };
         for nonce in [&holding.nonce, &holding.repeated().nonce] {
-            let before = scripts.redis.server.dump().await;
+            let before = scripts.redis.redis.dump().await;
             let undone = scripts.call(UNDO, &[&token, nonce]).await;
             assert_eq!(undone.answer(), "kept", "{heard}");
-            assert_eq!(scripts.redis.server.dump().await, before, "{heard}");
+            assert_eq!(scripts.redis.redis.dump().await, before, "{heard}");
         }
     }
 }
@@ -108,7 +108,7 @@ async fn whose_lease_ended_was_not_taken_over_by_an_acquisition_that_was_undone(
 async fn an_undone_acquisition_is_not_taken_for_another_at_the_same_moment() {
     let mut scripts = lock_scripts().await;
     // As it may for calls that Redis runs as one.
-    scripts.redis.stand_still();
+    scripts.redis.freeze();
     scripts.left_behind(&shared("a")).await;
     for acquired in ["b", "c", "d"] {
         scripts.granted(&shared(acquired)).await;

@@ -197,7 +197,10 @@ impl Walk {
     async fn time_passes(&mut self, millis: i64) {
         self.log.push(format!("{millis} ms pass"));
         let millis = u64::try_from(millis).expect("time passes");
-        self.heard.scripts.redis.pass(Duration::from_millis(millis));
+        self.heard
+            .scripts
+            .redis
+            .advance(Duration::from_millis(millis));
         self.look(None, None).await;
     }
 

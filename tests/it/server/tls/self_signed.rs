@@ -1,7 +1,7 @@
 //! A self-signed certificate that is given as its own CA.
 
 use super::{file, health, is_refused, is_refused_for_its_certificate};
-use crate::server::redis_tls::self_signed;
+use crate::support::certificates::self_signed;
 use crate::support::certificates::speaking_tls;
 use crate::support::redis::RedisServer;
 use crate::support::service::Service;

@@ -5,11 +5,6 @@ use crate::support::redis::{ADMIN, PASSWORD, RedisServer};
 
 const SLOTS: usize = 16384;
 
-/// Whether `WITH_CLUSTER` is set, which makes each [`RedisServer::with`] a three-shard cluster.
-pub fn is_wanted() -> bool {
-    std::env::var_os("WITH_CLUSTER").is_some_and(|value| !value.is_empty())
-}
-
 /// Joins empty nodes. The first `shards` share the slots evenly, and the rest replicate them.
 pub async fn form(nodes: &[RedisServer], shards: usize) {
     let (primaries, replicas) = nodes.split_at(shards);

@@ -29,7 +29,7 @@ pub(super) async fn start(nodes: &[RedisServer], options: RedisOptions) -> Vec<R
         mode: ServerMode::Sentinel(config),
         ..options
     };
-    let sentinels = join_all((0..3).map(|_| RedisServer::single(options.clone()))).await;
+    let sentinels = join_all((0..3).map(|_| RedisServer::with(options.clone()))).await;
     for sentinel in &sentinels {
         // Speeds up discovery. A stall must not trigger TILT, which suspends failovers for 30 s.
         let timers = "SENTINEL DEBUG publish-period 50 tilt-trigger 3600000";

@@ -1,0 +1,119 @@
+//! A server instance on a backend, with clients.
+
+use super::calls::{force_release, get_claim, get_lock, resolve_claim};
+use super::failures::{Told, told};
+use super::outcome::Request;
+use super::service::{Admin, Coordination, Service, patient};
+use super::{Backend, Outcome, Stores};
+use claimlock::config::Settings;
+use claimlock::rpc::proto::resolve_claim_request::Resolution;
+use claimlock::rpc::proto::*;
+use std::ops::{Deref, DerefMut};
+
+/// Dereferences to its [`Stores`], which move the clock and start more instances.
+#[derive(Debug)]
+pub struct Fixture {
+    pub service: Service,
+    pub stores: Stores,
+    client: Coordination,
+    admin: Admin,
+}
+
+impl Fixture {
+    pub async fn start(backend: Backend) -> Self {
+        Self::with(backend, patient()).await
+    }
+
+    pub async fn with(backend: Backend, settings: Settings) -> Self {
+        Self::on(Stores::start(backend).await, settings).await
+    }
+
+    pub async fn on(stores: Stores, settings: Settings) -> Self {
+        let service = stores.serve(settings).await;
+        Self {
+            client: service.coordination().await,
+            admin: service.admin().await,
+            service,
+            stores,
+        }
+    }
+
+    pub fn client(&self) -> Coordination {
+        self.client.clone()
+    }
+
+    pub fn admin(&self) -> Admin {
+        self.admin.clone()
+    }
+
+    /// Makes a call that must not fail.
+    pub async fn call(&self, request: impl Request) -> Outcome {
+        request.send(self.client()).await.unwrap()
+    }
+
+    /// Makes a call that must fail.
+    pub async fn error(&self, request: impl Request) -> Told {
+        told(&request.send(self.client()).await.unwrap_err())
+    }
+
+    pub async fn get_claim(&self, key: &str) -> Option<ClaimInfo> {
+        let response = self.admin().get_claim(get_claim(key)).await;
+        response.unwrap().into_inner().claim
+    }
+
+    pub async fn resolve(
+        &self,
+        key: &str,
+        fencing_token: i64,
+        resolution: Resolution,
+    ) -> ResolveClaimResponse {
+        let request = ResolveClaimRequest {
+            resolution: Some(resolution),
+            ..resolve_claim(key, fencing_token)
+        };
+        let response = self.admin().resolve_claim(request).await;
+        response.unwrap().into_inner()
+    }
+
+    pub async fn get_lock(&self, resource: &str) -> Option<LockInfo> {
+        let response = self.admin().get_lock(get_lock(resource)).await;
+        response.unwrap().into_inner().lock
+    }
+
+    /// The sorted names of a lock's holders.
+    pub async fn holders(&self, resource: &str) -> Vec<String> {
+        let lock = self.get_lock(resource).await.unwrap_or_default();
+        let mut names: Vec<_> = lock.holders.into_iter().map(|info| info.holder).collect();
+        names.sort_unstable();
+        names
+    }
+
+    /// Releases the holder with this fencing token, or all holders for 0, and returns their number.
+    pub async fn force_release(&self, resource: &str, fencing_token: i64) -> i32 {
+        let request = ForceReleaseLockRequest {
+            fencing_token,
+            ..force_release(resource)
+        };
+        let response = self.admin().force_release_lock(request).await;
+        response.unwrap().into_inner().released_holders
+    }
+
+    /// Asserts that every key in Redis expires.
+    pub async fn finish(self) {
+        assert_eq!(self.redis.keys_without_expiry().await, [""; 0]);
+    }
+}
+
+impl Deref for Fixture {
+    type Target = Stores;
+
+    fn deref(&self) -> &Stores {
+        &self.stores
+    }
+}
+
+impl DerefMut for Fixture {
+    fn deref_mut(&mut self) -> &mut Stores {
+        &mut self.stores
+    }
+}

@@ -1,0 +1,255 @@
+//! The backend under test: its Redis, ledger and quorum members.
+
+use super::eventually;
+use super::ledger::{self, TimedLedger};
+use super::metrics::Scrape;
+use super::postgres::Postgres;
+use super::redis::{RedisOptions, RedisServer, is_valkey};
+use super::service::Service;
+use claimlock::config::{LockQuorum, RedisUrl, Settings};
+use futures_util::future::join_all;
+use redis::aio::MultiplexedConnection;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::sync::OnceCell;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Backend {
+    Redis,
+    /// Claims in PostgreSQL, with Redis as their cache.
+    Ledger,
+    /// Three shards.
+    Cluster,
+    /// Locks on three members.
+    Quorum,
+}
+
+#[derive(Debug)]
+pub struct Stores {
+    pub backend: Backend,
+    /// The server, or the cluster, at `--redis-url`.
+    pub redis: RedisServer,
+    pub ledger_url: Option<String>,
+    pub members: Vec<RedisServer>,
+    timed_ledger: Option<TimedLedger>,
+    first_quarantine: OnceCell<()>,
+    connection: MultiplexedConnection,
+    ahead: Duration,
+    stands_at: Option<Duration>,
+}
+
+impl Stores {
+    /// Starts stores on a clock that the test can move, so that it need not wait for a lease to expire.
+    pub async fn start(backend: Backend) -> Self {
+        let options = RedisOptions {
+            movable_clock: true,
+            ..RedisOptions::default()
+        };
+        Self::with(backend, options).await
+    }
+
+    /// The options apply to every Redis process.
+    pub async fn with(backend: Backend, options: RedisOptions) -> Self {
+        let mut redis = match backend {
+            Backend::Cluster => RedisServer::cluster(options.clone()).await,
+            _ => RedisServer::with(options.clone()).await,
+        };
+        redis.is_cache = backend == Backend::Ledger;
+        let (ledger_url, timed_ledger) = match backend {
+            Backend::Ledger if options.movable_clock => {
+                let ledger = TimedLedger::start().await;
+                (Some(ledger.url.clone()), Some(ledger))
+            }
+            Backend::Ledger => (Some(Postgres::shared().await.new_url().await), None),
+            _ => (None, None),
+        };
+        let members = 0..if backend == Backend::Quorum { 3 } else { 0 };
+        Self {
+            backend,
+            connection: redis.connect().await,
+            redis,
+            ledger_url,
+            members: join_all(members.map(|_| RedisServer::with(options.clone()))).await,
+            timed_ledger,
+            first_quarantine: OnceCell::new(),
+            ahead: Duration::ZERO,
+            stands_at: None,
+        }
+    }
+
+    /// Adds the ledger or the quorum to these settings.
+    pub fn configure(&self, mut settings: Settings) -> Settings {
+        if let Some(url) = &self.ledger_url {
+            settings.ledger = ledger::access(url);
+        }
+        if self.backend == Backend::Quorum {
+            let url = |member: &RedisServer| RedisUrl::parse(&member.url()).unwrap();
+            settings.lock_quorum.get_or_insert_with(|| LockQuorum {
+                members: self.members.iter().map(url).collect(),
+                max_lease: Duration::from_secs(24 * 3600),
+            });
+        }
+        settings
+    }
+
+    /// Starts a server instance, and waits until it serves claims and locks.
+    pub async fn serve(&self, settings: Settings) -> Service {
+        self.serve_at(&self.redis.url(), settings).await
+    }
+
+    /// Like [`Self::serve`], with another route to Redis, such as a proxy.
+    pub async fn serve_at(&self, redis_url: &str, settings: Settings) -> Service {
+        let service = Service::at(redis_url, self.configure(settings)).await;
+        service.is_ready().await;
+        self.first_quarantine
+            .get_or_init(async || drop(join_all(self.members.iter().map(skip_quarantine)).await))
+            .await;
+        for member in &self.members {
+            wait_for_vote(&service, member, true).await;
+        }
+        service
+    }
+
+    /// The servers that store locks.
+    pub fn lock_servers(&self) -> &[RedisServer] {
+        match self.backend {
+            Backend::Quorum => &self.members,
+            _ => std::slice::from_ref(&self.redis),
+        }
+    }
+
+    fn servers(&self) -> impl Iterator<Item = &RedisServer> {
+        std::iter::once(&self.redis).chain(&self.members)
+    }
+
+    /// A connection beside the service's.
+    pub fn connection(&self) -> MultiplexedConnection {
+        self.connection.clone()
+    }
+
+    /// Lets time pass on the server's clock.
+    pub fn advance(&mut self, time: Duration) {
+        if let Some(stands_at) = self.stands_at {
+            self.stop(stands_at + time);
+            return;
+        }
+        self.ahead += time;
+        let ahead = self.ahead.as_secs_f64();
+        self.servers()
+            .for_each(|server| server.set_clock_offset(ahead));
+        if let Some(ledger) = &self.timed_ledger {
+            ledger.set_clock_offset(ahead);
+        }
+    }
+
+    /// Stops the clock at this second of a day to come, to look at the very moment at which something ends.
+    pub fn freeze_at(&mut self, second: u32) {
+        self.stop(Duration::from_secs(second.into()));
+    }
+
+    /// Has no time pass but what the test lets pass from now on, however long it takes.
+    pub fn freeze(&mut self) {
+        self.stop(Duration::ZERO);
+    }
+
+    fn stop(&mut self, at: Duration) {
+        self.servers().for_each(|server| server.stop_clock(at));
+        if let Some(ledger) = &self.timed_ledger {
+            ledger.stop_clock(at);
+        }
+        self.stands_at = Some(at);
+    }
+
+    /// Microseconds since 1970 on the server's clock.
+    pub async fn now(&self) -> i64 {
+        let (seconds, micros): (i64, i64) = redis::cmd("TIME")
+            .query_async(&mut self.connection())
+            .await
+            .expect("TIME is answered");
+        let now = seconds * 1_000_000 + micros;
+        match self.stands_at {
+            // Rounds to the nearest instant with the frozen fraction of a second; see `pin_time`.
+            Some(frozen) if is_valkey() => {
+                let fraction = i64::from(frozen.subsec_micros());
+                (now - fraction + 500_000) / 1_000_000 * 1_000_000 + fraction
+            }
+            _ => now,
+        }
+    }
+
+    /// Makes a script see the frozen time exactly. Valkey's TIME runs up to 1 ms ahead of a clock that libfaketime has frozen.
+    pub async fn pin_time(&self, script: &str) -> String {
+        const TIME: &str = "redis.call('TIME')";
+        if self.stands_at.is_none() || !is_valkey() {
+            return script.to_owned();
+        }
+        assert!(
+            script.contains(TIME),
+            "the script reads the clock another way"
+        );
+        let now = self.now().await;
+        script.replace(
+            TIME,
+            &format!("{{{}, {}}}", now / 1_000_000, now % 1_000_000),
+        )
+    }
+
+    /// Loses everything, as a server without persistence does.
+    pub async fn lose_data(&self) {
+        self.redis.run("FLUSHALL").await;
+        if let Some(ledger) = &self.timed_ledger {
+            ledger.lose_data().await;
+        }
+    }
+
+    /// Removes a key, as eviction does; false if there was none.
+    pub async fn evict(&self, key: &str) -> bool {
+        self.redis.delete(key).await
+    }
+
+    /// Every key with its value; panics over one that is no string, which no claim makes.
+    pub async fn strings(&self) -> BTreeMap<String, Vec<u8>> {
+        let values = self.redis.for_all_keys::<Option<Vec<u8>>>("GET").await;
+        values
+            .into_iter()
+            // A key may have expired since it was listed.
+            .filter_map(|(key, value)| Some((String::from_utf8(key).expect("UTF-8"), value?)))
+            .collect()
+    }
+
+    /// The keys in whose value these bytes lie.
+    pub async fn keys_with(&self, bytes: &[u8]) -> Vec<String> {
+        let holds = |value: &[u8]| value.windows(bytes.len()).any(|window| window == bytes);
+        let strings = self.strings().await;
+        strings
+            .into_iter()
+            .filter(|(_, value)| holds(value))
+            .map(|(key, _)| key)
+            .collect()
+    }
+}
+
+/// The series of a quorum member's metric.
+pub fn member_series(metric: &str, member: &RedisServer) -> String {
+    let name = member.socket_path().display().to_string();
+    format!("claimlock_lock_quorum_member_{metric}{{member=\"{name}\"}}")
+}
+
+pub async fn wait_for_vote(service: &Service, member: &RedisServer, is_voting: bool) {
+    Scrape::wait_for(
+        service,
+        &member_series("voting", member),
+        u32::from(is_voting),
+    )
+    .await;
+}
+
+/// Waits until a member's quarantine has started, and ends it early.
+pub async fn skip_quarantine(member: &RedisServer) {
+    eventually("a quarantine", async || {
+        let voting: Option<String> = member.query("HGET cl:q voting").await;
+        voting.filter(|voting| voting == "0")
+    })
+    .await;
+    member.run("HSET cl:q quarantine_end 0").await;
+}
