@@ -1,9 +1,9 @@
 //! Who gets in, and who does not.
 
 mod command;
+mod denied;
+mod jwt;
 mod listing;
-mod named;
-mod refused;
-mod signed;
-mod unheard;
-mod withdrawn;
+mod logging;
+mod revocation;
+mod secrets;

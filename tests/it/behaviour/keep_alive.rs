@@ -1,13 +1,13 @@
 //! KeepAlive: leases that live as long as a stream asks for them, are told to be lost, and end with it where they shall.
 
+mod backpressure;
 mod closing;
 mod drain;
 mod messages;
+mod observability;
 mod pushes;
 mod renewals;
-mod seen;
 mod shutdown;
-mod strange;
 
 use crate::support::answers::{acquired, claimed};
 use crate::support::blackhole::{Proxy, Upstream};

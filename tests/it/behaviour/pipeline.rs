@@ -1,11 +1,11 @@
 //! Pipeline: many calls over one stream, each answered as it would be by itself.
 
-mod alike;
-mod cancels;
+mod backpressure;
+mod cancellation;
 mod drain;
-mod flow;
-mod hurt;
-mod strange;
+mod malformed;
+mod parity;
+mod store_faults;
 
 use crate::support::answers::{acquired, claimed, held, replay};
 use crate::support::eventually;

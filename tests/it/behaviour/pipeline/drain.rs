@@ -78,8 +78,8 @@ async fn stress_a_program_with_full_streams_ends_within_its_grace() {
     let mut program = Program::serve(&redis.url(), &flags).await;
     program.is_ready().await;
     // The service does not read this one any more.
-    let full = flow::full_of_replays(&redis, &program).await;
-    let unread = flow::unread_claims(program.grpc, UNREAD).await;
+    let full = backpressure::full_of_replays(&redis, &program).await;
+    let unread = backpressure::unread_claims(program.grpc, UNREAD).await;
     let stream = Pipeline::open(&program.coordination().await).await;
     for lock in 0..LOCKS {
         acquired(stream.ask(waits_for(&format!("l{lock}"), "a")).await);

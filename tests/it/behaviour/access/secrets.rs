@@ -1,6 +1,6 @@
 //! What a whole run prints, whoever reads it, has no secret in it, and says of no store where it is.
 
-use super::signed::{SIGNS, rule_with_file, token as signed_token};
+use super::jwt::{SIGNS, rule_with_file, token as signed_token};
 use crate::support::calls::{Clients, force_release, get_claim, get_lock, resolve_claim};
 use crate::support::certificates::{caller, certificates, channel};
 use crate::support::collector::{Collector, PROTOCOLS};

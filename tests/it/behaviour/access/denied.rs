@@ -1,6 +1,6 @@
 //! Every call and every message on a stream, shown each credential that it must not be answered to.
 
-use super::signed;
+use super::jwt;
 use crate::support::calls::{
     Call, Clients, force_release, get_claim, get_lock, inspect_claim, resolve_claim,
     resolve_inspected,
@@ -148,8 +148,8 @@ fn file() -> CredentialsFile {
     }
     let file = CredentialsFile::new(&[]);
     let keys = file.path().with_file_name("jwks.json");
-    std::fs::write(&keys, jwks(&[&signed::SIGNS])).expect("it can be written");
-    let signed = signed::rule_with_file(&keys);
+    std::fs::write(&keys, jwks(&[&jwt::SIGNS])).expect("it can be written");
+    let signed = jwt::rule_with_file(&keys);
     for role in ROLES {
         let name = format!("all-but-{role}");
         let of_one = format!("name = 'signed-{name}'\nsubject = '{name}'");
@@ -171,12 +171,12 @@ async fn nobody_gets_in_where_they_do_not_belong_and_nothing_changes() {
         ("an expired one", |_| Some(token_of("expired")), invalid),
         (
             "a signed one that has expired",
-            |_| Some(signed::token(&signed::SIGNS, -62)),
+            |_| Some(jwt::token(&jwt::SIGNS, -62)),
             invalid,
         ),
         (
             "one that nobody has signed",
-            |_| Some(signed::unsigned()),
+            |_| Some(jwt::unsigned()),
             invalid,
         ),
         (
@@ -191,14 +191,14 @@ async fn nobody_gets_in_where_they_do_not_belong_and_nothing_changes() {
         ),
         (
             "a signed one for another tenant",
-            |_| Some(signed::token_of("all-but-admin", "bank")),
+            |_| Some(jwt::token_of("all-but-admin", "bank")),
             (Code::PermissionDenied, "TENANT_FORBIDDEN"),
         ),
         (
             "a signed one without the role",
             |asked| {
                 let subject = format!("all-but-{}", asked.role);
-                Some(signed::token_of(&subject, TENANT))
+                Some(jwt::token_of(&subject, TENANT))
             },
             (Code::PermissionDenied, "ROLE_REQUIRED"),
         ),
@@ -325,16 +325,10 @@ async fn health_is_told_to_everybody_and_what_is_served_to_those_who_may_read() 
         (None, "CREDENTIAL_INVALID"),
         (Some(token_of("nobody")), "CREDENTIAL_INVALID"),
         (Some(token_of("expired")), "CREDENTIAL_INVALID"),
-        (
-            Some(signed::token(&signed::SIGNS, -62)),
-            "CREDENTIAL_INVALID",
-        ),
-        (Some(signed::unsigned()), "CREDENTIAL_INVALID"),
+        (Some(jwt::token(&jwt::SIGNS, -62)), "CREDENTIAL_INVALID"),
+        (Some(jwt::unsigned()), "CREDENTIAL_INVALID"),
         (Some(token_of("all-but-read")), "ROLE_REQUIRED"),
-        (
-            Some(signed::token_of("all-but-read", TENANT)),
-            "ROLE_REQUIRED",
-        ),
+        (Some(jwt::token_of("all-but-read", TENANT)), "ROLE_REQUIRED"),
     ] {
         let refused = ask(token.clone()).await.expect_err(expected);
         assert_eq!(told(&refused).reason, expected, "{token:?}");

@@ -148,7 +148,7 @@ async fn a_stream_that_is_cut_leaves_no_grant_that_nobody_heard_of() {
 async fn answers_that_a_client_never_read_grant_nothing_once_it_is_gone() {
     const CALLS: usize = 2_000;
     let world = World::with(one_by_one(patient())).await;
-    let unread = flow::unread_claims(world.service.grpc, CALLS).await;
+    let unread = backpressure::unread_claims(world.service.grpc, CALLS).await;
     eventually("all to be granted", async || {
         (world.redis.calls("evalsha").await >= CALLS as u64).then_some(())
     })
