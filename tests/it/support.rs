@@ -12,10 +12,10 @@ pub mod failures;
 pub mod faketime;
 pub mod filling;
 pub mod fixture;
-pub mod hostile;
 #[path = "../../src/access/jwt/issuer.rs"]
 pub mod issuer;
 pub mod ledger;
+pub mod lock_options;
 pub mod locks;
 pub mod logs;
 pub mod metrics;

@@ -1,7 +1,8 @@
 //! Peers that take too much, or mean harm, and what others notice of it.
 
+mod peers;
+
 use crate::support::answers::{acquired, assert_unavailable, claimed, completed, replay};
-use crate::support::hostile::{flood_of_resets, half_open};
 use crate::support::logs::Logs;
 use crate::support::metrics::{Scrape, handled};
 use crate::support::pipeline::Pipeline;
@@ -14,6 +15,7 @@ use claimlock::config::Settings;
 use claimlock::rpc::proto::AcquireLockRequest;
 use futures_util::future::join_all;
 use hyper_util::rt::TokioIo;
+use peers::{flood_of_resets, half_open};
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;

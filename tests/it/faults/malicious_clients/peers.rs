@@ -1,7 +1,7 @@
 //! Peers that only mean harm, each on a connection of its own until the value is dropped. What the service closes is opened again.
 
-use super::raw::{claim_headers, frame, framed_message, greeting};
-use super::requests::claim;
+use crate::support::raw::{claim_headers, frame, framed_message, greeting};
+use crate::support::requests::claim;
 use std::io;
 use std::net::SocketAddr;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
