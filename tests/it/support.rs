@@ -2,6 +2,7 @@
 
 pub mod answers;
 pub mod calls;
+pub mod canaries;
 pub mod certificates;
 pub mod channel;
 pub mod claims;
@@ -38,7 +39,6 @@ pub mod stores;
 pub mod stream;
 pub mod terminal;
 pub mod topology;
-pub mod unmistakable;
 
 pub use claimlock_conformance::proxy as blackhole;
 pub use claimlock_test_macros::behaviour;

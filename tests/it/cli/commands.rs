@@ -1,16 +1,16 @@
 //! The subcommands that ask a service, as processes.
 
 mod bench;
+mod claims;
+mod connection;
+mod environment;
 mod lock;
 mod lock_lost;
+mod locks;
 mod once;
-mod once_ends;
+mod once_faults;
 mod once_output;
-mod operators_claims;
-mod operators_locks;
-mod raw_verbs;
-mod reaching;
+mod scripting;
 mod signals;
-mod started;
 mod supervision;
 mod terminal;

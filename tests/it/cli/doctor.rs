@@ -1,9 +1,9 @@
 //! `claimlock doctor` on real servers, with a fault in each.
 
+mod acl;
 mod embedded;
 mod ledger;
-mod rights;
-mod service;
+mod server;
 mod store;
 mod topology;
 

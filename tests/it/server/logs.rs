@@ -1,6 +1,7 @@
 //! What is logged of calls: one line for each that did not get what it asked for, and nothing that its caller named.
 
 use crate::support::calls::{Clients, force_release, resolve_claim};
+use crate::support::canaries::{self, calls_of_each_kind};
 use crate::support::eventually;
 use crate::support::logs::Logs;
 use crate::support::metrics::Scrape;
@@ -11,7 +12,6 @@ use crate::support::requests::{
     abandon, acquire, claim, complete, millis, release, renew_claim, renew_lock, token,
 };
 use crate::support::service::{Service, store_timeout};
-use crate::support::unmistakable::{self, calls_of_each_kind};
 use claimlock::rpc::proto::*;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -344,9 +344,9 @@ async fn nothing_that_a_caller_named_is_in_a_log_line_or_a_metric() {
     calls_of_each_kind(&mut clients).await;
     redis.stop_process();
     let request = ClaimRequest {
-        scope: unmistakable::SCOPE.to_owned(),
-        claim_token: token(unmistakable::TOKEN),
-        ..claim(unmistakable::KEY, "")
+        scope: canaries::SCOPE.to_owned(),
+        claim_token: token(canaries::TOKEN),
+        ..claim(canaries::KEY, "")
     };
     clients
         .coordination
@@ -366,10 +366,10 @@ async fn nothing_that_a_caller_named_is_in_a_log_line_or_a_metric() {
     assert!(ours.len() >= 10, "{ours:?}");
     let scrape = Scrape::of(&service).await;
     for text in ours.iter().chain([&scrape.text]) {
-        assert!(!text.contains(unmistakable::MARK), "{text}");
+        assert!(!text.contains(canaries::MARK), "{text}");
     }
     let audit = logs.of("claimlock::audit");
-    assert!(audit.iter().any(|line| line["key"] == unmistakable::KEY));
+    assert!(audit.iter().any(|line| line["key"] == canaries::KEY));
 }
 
 #[tokio::test]

@@ -1,6 +1,7 @@
 //! The traces that the program exports, looked at where they arrive.
 
 use crate::support::calls::{Clients, get_claim};
+use crate::support::canaries::{self, calls_of_each_kind};
 use crate::support::certificates::{TlsDoor, certificates};
 use crate::support::collector::{Collector, PROTOCOLS, Seen};
 use crate::support::program::Program;
@@ -8,7 +9,6 @@ use crate::support::raw::{Raw, Sent};
 use crate::support::redis::{RedisOptions, RedisServer};
 use crate::support::requests::{acquire, claim, complete};
 use crate::support::service::Service;
-use crate::support::unmistakable::{self, calls_of_each_kind};
 use crate::support::{BOUND, eventually};
 use nix::sys::signal::Signal;
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
@@ -645,7 +645,7 @@ async fn nothing_that_a_caller_named_is_in_a_span() {
     let mut clients = Clients::at(program.grpc).await;
     calls_of_each_kind(&mut clients).await;
     let raw = Raw::at(program.grpc).await;
-    raw.call(unmistakable::KEY, &[], Sent::nothing()).await;
+    raw.call(canaries::KEY, &[], Sent::nothing()).await;
     let spans = eventually("the last call", async || {
         let spans = collector.spans();
         let is_last = |seen: &Seen| seen.span.name == "_OTHER";
@@ -655,6 +655,6 @@ async fn nothing_that_a_caller_named_is_in_a_span() {
     assert!(spans.len() > 20, "{}", spans.len());
     for seen in spans {
         let text = format!("{seen:?}");
-        assert!(!text.contains(unmistakable::MARK), "{text}");
+        assert!(!text.contains(canaries::MARK), "{text}");
     }
 }
