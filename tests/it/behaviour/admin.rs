@@ -1,9 +1,9 @@
 //! What operators see and do.
 
 mod audit;
+mod get_claim;
 mod listing;
-mod looking;
-mod resolving;
+mod resolve_claim;
 
 use crate::support::calls::{Clients, get_claim};
 use crate::support::redis::RedisServer;

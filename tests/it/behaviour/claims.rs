@@ -11,7 +11,7 @@ mod open_states;
 mod policies;
 mod receipts;
 mod resolved;
-mod responses;
+mod response_retention;
 mod settled_states;
 mod spent_tokens;
 mod waiting;
