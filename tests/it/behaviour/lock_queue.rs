@@ -2,8 +2,8 @@
 //! went away.
 
 mod cancelled;
-mod earlier_calls;
-mod hurt;
+mod retries;
+mod rollback;
 mod load;
 mod order;
 mod outages;

@@ -3,9 +3,9 @@
 mod cost;
 mod lost_queue;
 mod queue;
-mod silence;
+mod heartbeats;
 mod streams;
-mod told;
+mod wake_ups;
 mod undo;
 mod walk;
 

@@ -1,6 +1,6 @@
 //! Waits that are given up, at whatever moment: nothing is left of them, and the next has the lock.
 
-use super::hurt::{Hurt, Moment, UNTIL_GRANTED, Way};
+use super::rollback::{Hurt, Moment, UNTIL_GRANTED, Way};
 use super::sharing::shares;
 use super::{
     AT_ONCE, LOCK, LONG, SOON, World, leased, median, queue_is_gone, queue_length, stand, waits,

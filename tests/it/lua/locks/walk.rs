@@ -1,7 +1,7 @@
 //! Any sequence of calls, deaths and pauses: what holds of a queue after each step, whatever came before.
 
 use super::queue::{sharing, waiting};
-use super::told::Heard;
+use super::wake_ups::Heard;
 use super::{ACQUIRE, Ask, FORCE, RELEASE, RENEW, UNDO, texts};
 use crate::support::scripts::Reply;
 use rand::rngs::SmallRng;

@@ -1,6 +1,6 @@
 //! A token whose caller lost its first service and asks another: what the first notices late takes nothing away.
 
-use super::hurt::{Hurt, Moment, UNTIL_GRANTED, Way, settle};
+use super::rollback::{Hurt, Moment, UNTIL_GRANTED, Way, settle};
 use super::{LOCK, LONG, SOON, World, leased, queue_is_gone, queue_length, served, waits};
 use crate::support::answers::{acquired, held, lock_renewed, released};
 use crate::support::blackhole::{Mode, Proxy, Upstream};
