@@ -1,54 +1,53 @@
-//! What scripts tell services, heard on a connection of a test's own.
+//! Captures the notifications that scripts publish to server instances.
 
 use super::BOUND;
 use super::redis::RedisServer;
 use futures_util::StreamExt;
 use redis::aio::{MultiplexedConnection, PubSubStream};
 
-const START: &str = "cl:w:";
-/// No script names a service like this.
-const END: &str = "end of what a test looks at";
+const PREFIX: &str = "cl:w:";
+/// A sentinel, which is never the name of an instance.
+const END: &str = "end of notifications";
 
-/// Hears what is told to any service from its start on.
+/// A subscription to the channels of all instances.
 pub struct Channel(PubSubStream);
 
-/// A message: for which service, and its bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Told {
+pub struct Notification {
     pub service: String,
     pub message: Vec<u8>,
 }
 
 impl Channel {
     pub async fn listen(server: &RedisServer) -> Self {
-        let client = redis::Client::open(server.admin_url()).expect("a test's own URL");
-        let mut connection = client.get_async_pubsub().await.expect("it is taken");
-        let subscribed = connection.psubscribe(format!("{START}*")).await;
-        subscribed.expect("anybody may listen");
+        let client = redis::Client::open(server.admin_url()).unwrap();
+        let mut connection = client.get_async_pubsub().await.unwrap();
+        let subscribed = connection.psubscribe(format!("{PREFIX}*")).await;
+        subscribed.unwrap();
         Self(connection.into_on_message())
     }
 
-    /// What scripts on this connection told since they were asked for last.
-    pub async fn told(&mut self, mut connection: MultiplexedConnection) -> Vec<Told> {
+    /// The notifications that scripts on this connection have published since the last call.
+    pub async fn told(&mut self, mut connection: MultiplexedConnection) -> Vec<Notification> {
         let () = redis::cmd("PUBLISH")
-            .arg(format!("{START}{END}"))
+            .arg(format!("{PREFIX}{END}"))
             .arg("")
             .query_async(&mut connection)
             .await
-            .expect("anybody may publish");
-        let mut told = Vec::new();
+            .unwrap();
+        let mut received = Vec::new();
         loop {
             let message = tokio::time::timeout(BOUND, self.0.next())
                 .await
-                .expect("the end is told")
-                .expect("the connection stays open");
-            let service = message.get_channel_name().strip_prefix(START);
-            let service = service.expect("nothing else was subscribed to").to_owned();
+                .unwrap()
+                .unwrap();
+            let service = message.get_channel_name().strip_prefix(PREFIX);
+            let service = service.unwrap().to_owned();
             if service == END {
-                return told;
+                return received;
             }
             let message = message.get_payload_bytes().to_vec();
-            told.push(Told { service, message });
+            received.push(Notification { service, message });
         }
     }
 }

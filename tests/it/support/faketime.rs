@@ -1,67 +1,55 @@
-//! A clock of a server's own, by libfaketime, that a test moves.
+//! A per-process clock that a test can move, using libfaketime.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// What the environment of a server has to say for its clock to be the one in a folder.
-pub fn clock_environment(folder: &Path) -> [(&'static str, String); 5] {
-    // Redis brings jemalloc, which asks for the time before libfaketime is ready for it, and dies
-    // of the answer. With the C library right behind libfaketime, malloc is the C library's again.
+/// The environment that makes a process read its clock from a file in this directory.
+pub fn clock_environment(directory: &Path) -> [(&'static str, String); 5] {
+    // Redis's jemalloc reads the time before libfaketime is initialised, and crashes. Preloading
+    // libc right after libfaketime restores the libc allocator.
     let preload = format!("{} libc.so.6", libfaketime().display());
+    let file = directory.join("clock").display().to_string();
     [
         ("LD_PRELOAD", preload),
-        (
-            "FAKETIME_TIMESTAMP_FILE",
-            clock_file(folder).display().to_string(),
-        ),
+        ("FAKETIME_TIMESTAMP_FILE", file),
         ("FAKETIME_NO_CACHE", "1".to_owned()),
-        // Timers must go on when the clock is set back. The name differs between versions.
+        // Timers must keep running after a backward jump. The name differs between versions.
         ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned()),
         ("DONT_FAKE_MONOTONIC", "1".to_owned()),
     ]
 }
 
-/// The variant for programs with threads, which Redis is: the other one reads the clock's file
-/// unguarded.
+/// The thread-safe variant, because Redis is multi-threaded.
 fn libfaketime() -> PathBuf {
     let fixed = ["/usr/lib", "/usr/lib64", "/usr/local/lib"].map(PathBuf::from);
-    let by_architecture = fs::read_dir("/usr/lib")
-        .into_iter()
-        .flatten()
-        .flatten()
-        .map(|entry| entry.path());
+    let entries = fs::read_dir("/usr/lib").into_iter().flatten().flatten();
     fixed
         .into_iter()
-        .chain(by_architecture)
-        .map(|folder| folder.join("faketime/libfaketimeMT.so.1"))
+        .chain(entries.map(|entry| entry.path()))
+        .map(|directory| directory.join("faketime/libfaketimeMT.so.1"))
         .find(|library| library.exists())
-        .expect("libfaketime is installed (apt-get install libfaketime)")
+        .expect("libfaketime is missing; run apt-get install libfaketime")
 }
 
-fn clock_file(folder: &Path) -> PathBuf {
-    folder.join("clock")
-}
-
-/// A clock that is off by so many seconds. A number without a sign would end the process.
+/// A running clock with this offset. libfaketime exits if the sign is missing.
 pub fn offset(seconds: f64) -> String {
     format!("{seconds:+.3}")
 }
 
-/// A clock that stands so long into a day to come.
-pub fn standing(into_the_day: Duration) -> String {
-    let seconds = into_the_day.as_secs();
-    let (hour, minute, second) = (seconds / 3600, seconds / 60 % 60, seconds % 60);
-    let micros = into_the_day.subsec_micros();
-    format!("2100-01-01 {hour:02}:{minute:02}:{second:02}.{micros:06}")
+/// A clock frozen this long after the start of 2100, within January.
+pub fn standing(time: Duration) -> String {
+    let (seconds, micros) = (time.as_secs(), time.subsec_micros());
+    let (day, hour) = (1 + seconds / 86_400, seconds / 3600 % 24);
+    let (minute, second) = (seconds / 60 % 60, seconds % 60);
+    format!("2100-01-{day:02} {hour:02}:{minute:02}:{second:02}.{micros:06}")
 }
 
-/// Sets the clock in a folder, at once.
-pub fn write_clock(folder: &Path, time: &str) {
-    // libfaketime ends the process over a half-written file.
-    let next = folder.join("clock.next");
-    fs::write(&next, format!("{time}\n")).expect("the clock's file can be written");
-    fs::rename(&next, clock_file(folder)).expect("the clock's file can be replaced");
+/// Replaces the clock file atomically, because libfaketime exits on a partial one.
+pub fn write_clock(directory: &Path, time: &str) {
+    let next = directory.join("clock.next");
+    fs::write(&next, format!("{time}\n")).unwrap();
+    fs::rename(&next, directory.join("clock")).unwrap();
 }
 
 /// Removes the shared memory that libfaketime leaves behind when a process is killed.

@@ -9,6 +9,7 @@ use claimlock::config::Settings;
 use claimlock::rpc::proto::resolve_claim_request::Resolution;
 use claimlock::rpc::proto::*;
 use std::ops::{Deref, DerefMut};
+use std::time::Duration;
 
 /// Dereferences to its [`Stores`], which move the clock and start more instances.
 #[derive(Debug)]
@@ -98,9 +99,27 @@ impl Fixture {
         response.unwrap().into_inner().released_holders
     }
 
-    /// Asserts that every key in Redis expires.
+    /// Waits until every quorum member has run this instance's earlier calls. A call returns once a
+    /// majority has replied, but GetLock waits for all members.
+    pub async fn sync_members(&self) {
+        if self.backend == Backend::Quorum {
+            self.get_lock("sync").await;
+        }
+    }
+
+    /// Like [`Stores::advance`], but no quorum member runs a call on the wrong side of the jump.
+    pub async fn elapse(&mut self, time: Duration) {
+        self.sync_members().await;
+        self.advance(time);
+        self.sync_members().await;
+    }
+
+    /// Asserts that every key expires, except the markers of quorum members.
     pub async fn finish(self) {
         assert_eq!(self.redis.keys_without_expiry().await, [""; 0]);
+        for member in &self.members {
+            assert_eq!(member.keys_without_expiry().await, ["cl:q"]);
+        }
     }
 }
 

@@ -4,7 +4,7 @@ use super::eventually;
 use super::ledger::{self, TimedLedger};
 use super::metrics::Scrape;
 use super::postgres::Postgres;
-use super::redis::{RedisOptions, RedisServer, is_valkey};
+use super::redis::{Dump, RedisOptions, RedisServer, is_valkey};
 use super::service::Service;
 use claimlock::config::{LockQuorum, RedisUrl, Settings};
 use futures_util::future::join_all;
@@ -34,8 +34,8 @@ pub struct Stores {
     timed_ledger: Option<TimedLedger>,
     first_quarantine: OnceCell<()>,
     connection: MultiplexedConnection,
-    ahead: Duration,
-    stands_at: Option<Duration>,
+    offset: Duration,
+    frozen_at: Option<Duration>,
 }
 
 impl Stores {
@@ -72,8 +72,8 @@ impl Stores {
             members: join_all(members.map(|_| RedisServer::with(options.clone()))).await,
             timed_ledger,
             first_quarantine: OnceCell::new(),
-            ahead: Duration::ZERO,
-            stands_at: None,
+            offset: Duration::ZERO,
+            frozen_at: None,
         }
     }
 
@@ -118,56 +118,65 @@ impl Stores {
         }
     }
 
+    /// The lock keys of each lock server.
+    pub async fn dump_locks(&self) -> Vec<Dump> {
+        let mut dumps = join_all(self.lock_servers().iter().map(RedisServer::dump)).await;
+        for dump in &mut dumps {
+            dump.retain(|key, _| key.starts_with(b"cl:l:"));
+        }
+        dumps
+    }
+
     fn servers(&self) -> impl Iterator<Item = &RedisServer> {
         std::iter::once(&self.redis).chain(&self.members)
     }
 
-    /// A connection beside the service's.
+    /// An admin connection to Redis.
     pub fn connection(&self) -> MultiplexedConnection {
         self.connection.clone()
     }
 
-    /// Lets time pass on the server's clock.
+    /// Moves the clocks of all stores forward. With locks on a quorum, prefer `Fixture::elapse`.
     pub fn advance(&mut self, time: Duration) {
-        if let Some(stands_at) = self.stands_at {
-            self.stop(stands_at + time);
+        if let Some(frozen_at) = self.frozen_at {
+            self.stop_clocks(frozen_at + time);
             return;
         }
-        self.ahead += time;
-        let ahead = self.ahead.as_secs_f64();
+        self.offset += time;
+        let offset = self.offset.as_secs_f64();
         self.servers()
-            .for_each(|server| server.set_clock_offset(ahead));
+            .for_each(|server| server.set_clock_offset(offset));
         if let Some(ledger) = &self.timed_ledger {
-            ledger.set_clock_offset(ahead);
+            ledger.set_clock_offset(offset);
         }
     }
 
-    /// Stops the clock at this second of a day to come, to look at the very moment at which something ends.
+    /// Freezes the clocks at this second of a future day, to test the exact instant of an expiry.
     pub fn freeze_at(&mut self, second: u32) {
-        self.stop(Duration::from_secs(second.into()));
+        self.stop_clocks(Duration::from_secs(second.into()));
     }
 
-    /// Has no time pass but what the test lets pass from now on, however long it takes.
+    /// Freezes the clocks, so that only [`Self::advance`] moves them.
     pub fn freeze(&mut self) {
-        self.stop(Duration::ZERO);
+        self.stop_clocks(Duration::ZERO);
     }
 
-    fn stop(&mut self, at: Duration) {
+    fn stop_clocks(&mut self, at: Duration) {
         self.servers().for_each(|server| server.stop_clock(at));
         if let Some(ledger) = &self.timed_ledger {
             ledger.stop_clock(at);
         }
-        self.stands_at = Some(at);
+        self.frozen_at = Some(at);
     }
 
-    /// Microseconds since 1970 on the server's clock.
+    /// The Redis clock, in microseconds since the Unix epoch.
     pub async fn now(&self) -> i64 {
         let (seconds, micros): (i64, i64) = redis::cmd("TIME")
             .query_async(&mut self.connection())
             .await
-            .expect("TIME is answered");
+            .unwrap();
         let now = seconds * 1_000_000 + micros;
-        match self.stands_at {
+        match self.frozen_at {
             // Rounds to the nearest instant with the frozen fraction of a second; see `pin_time`.
             Some(frozen) if is_valkey() => {
                 let fraction = i64::from(frozen.subsec_micros());
@@ -177,16 +186,13 @@ impl Stores {
         }
     }
 
-    /// Makes a script see the frozen time exactly. Valkey's TIME runs up to 1 ms ahead of a clock that libfaketime has frozen.
+    /// Makes a script see the frozen time exactly. Valkey's TIME runs up to 1 ms offset of a clock that libfaketime has frozen.
     pub async fn pin_time(&self, script: &str) -> String {
         const TIME: &str = "redis.call('TIME')";
-        if self.stands_at.is_none() || !is_valkey() {
+        if self.frozen_at.is_none() || !is_valkey() {
             return script.to_owned();
         }
-        assert!(
-            script.contains(TIME),
-            "the script reads the clock another way"
-        );
+        assert!(script.contains(TIME), "the script does not call TIME");
         let now = self.now().await;
         script.replace(
             TIME,
@@ -194,36 +200,44 @@ impl Stores {
         )
     }
 
-    /// Loses everything, as a server without persistence does.
+    /// Deletes all data. Quorum members end up as they would after their quarantine.
     pub async fn lose_data(&self) {
         self.redis.run("FLUSHALL").await;
+        for member in &self.members {
+            for key in member.list("KEYS cl:l:*").await {
+                let mut delete = redis::cmd("DEL");
+                let mut connection = member.connect().await;
+                delete.arg(key).exec_async(&mut connection).await.unwrap();
+            }
+            member.run("HSET cl:q mark 0").await;
+        }
         if let Some(ledger) = &self.timed_ledger {
             ledger.lose_data().await;
         }
     }
 
-    /// Removes a key, as eviction does; false if there was none.
+    /// Deletes a key, and returns whether it existed.
     pub async fn evict(&self, key: &str) -> bool {
         self.redis.delete(key).await
     }
 
-    /// Every key with its value; panics over one that is no string, which no claim makes.
+    /// Every key with its value. Panics if one is not a string; claims store only strings.
     pub async fn strings(&self) -> BTreeMap<String, Vec<u8>> {
         let values = self.redis.for_all_keys::<Option<Vec<u8>>>("GET").await;
         values
             .into_iter()
             // A key may have expired since it was listed.
-            .filter_map(|(key, value)| Some((String::from_utf8(key).expect("UTF-8"), value?)))
+            .filter_map(|(key, value)| Some((String::from_utf8(key).unwrap(), value?)))
             .collect()
     }
 
-    /// The keys in whose value these bytes lie.
+    /// The keys whose value contains these bytes.
     pub async fn keys_with(&self, bytes: &[u8]) -> Vec<String> {
-        let holds = |value: &[u8]| value.windows(bytes.len()).any(|window| window == bytes);
+        let contains = |value: &[u8]| value.windows(bytes.len()).any(|window| window == bytes);
         let strings = self.strings().await;
         strings
             .into_iter()
-            .filter(|(_, value)| holds(value))
+            .filter(|(_, value)| contains(value))
             .map(|(key, _)| key)
             .collect()
     }
