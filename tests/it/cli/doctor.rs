@@ -1,4 +1,4 @@
-//! `claimlock doctor` on real servers, with a fault in each.
+//! `claimlock doctor` against real servers with injected faults.
 
 mod acl;
 mod embedded;
@@ -7,107 +7,123 @@ mod server;
 mod store;
 mod topology;
 
+use crate::support::calls::{Clients, each_call};
+use crate::support::certificates::certificates;
 use crate::support::redis::{RedisOptions, RedisServer};
-use crate::support::service::Service;
-use crate::support::shell::{Ran, Shell};
+use crate::support::service::{Service, patient};
+use crate::support::shell::{ClosedPort, Ran, Shell, assert_contains, run};
+use crate::support::{Backend, Fixture, Stores, eventually};
+use futures_util::future::join_all;
 use serde_json::Value;
+use std::time::{Duration, Instant};
 
-/// A server that nothing is wrong with, but for what these arguments do.
-async fn redis_with(args: &[&str]) -> RedisServer {
-    RedisServer::with(RedisOptions {
+/// Its label is too long for DNS, so the lookup fails without a query.
+const UNRESOLVABLE: &str =
+    "no-such-host-no-such-host-no-such-host-no-such-host-no-such-host-x.invalid";
+
+/// Options for a Redis that passes every check, unless `args` break it.
+fn options(args: &[&str]) -> RedisOptions {
+    RedisOptions {
         appendonly: true,
-        args: args.iter().map(|arg| (*arg).to_owned()).collect(),
+        args: args.iter().map(ToString::to_string).collect(),
         ..RedisOptions::default()
-    })
-    .await
+    }
 }
 
-/// What the doctor said.
+/// A healthy server, and a shell whose endpoint it is.
+async fn setup() -> (Fixture, Shell) {
+    let stores = Stores::with(Backend::Redis, options(&[])).await;
+    let f = Fixture::on(stores, patient()).await;
+    let sh = Shell::new(f.service.grpc);
+    (f, sh)
+}
+
+/// Asserts that no RPC fails for lack of a permission in a store.
+async fn assert_serves_every_rpc(service: &Service) {
+    for (method, result) in each_call(&Clients::of(service).await, None).await {
+        let code = result.err().map(|status| status.code());
+        assert_ne!(code, Some(tonic::Code::Unavailable), "{method}");
+    }
+}
+
 #[derive(Debug)]
-struct Diagnosis {
-    ran: Ran,
-    said: Value,
+struct Report {
+    output: Ran,
+    checks: Vec<Value>,
 }
 
-/// What it says of a store and the service that the shell asks.
-async fn diagnose(shell: &Shell, redis_url: &str) -> Diagnosis {
-    diagnose_with(shell, &["--redis-url", redis_url]).await
+async fn diagnose(sh: &Shell, redis_url: &str) -> Report {
+    doctor(sh, &format!("--redis-url {redis_url}")).await
 }
 
-async fn diagnose_with(shell: &Shell, flags: &[&str]) -> Diagnosis {
-    // What answers at all has the time to on a busy machine.
-    let line = if flags.contains(&"--store-timeout") {
-        "doctor -o json"
-    } else {
-        "doctor -o json --store-timeout 10s"
-    };
-    let ran = shell.run(line, flags).await;
-    let said = ran.json();
-    assert_eq!(said["healthy"], ran.code == 0, "{ran:?}");
-    assert!([0, 83].contains(&ran.code), "{ran:?}");
-    assert_eq!(ran.stderr, "", "{ran:?}");
-    Diagnosis { ran, said }
+async fn doctor(sh: &Shell, flags: &str) -> Report {
+    let mut command = sh.command(&format!("doctor -o json {flags}"), &[]);
+    // The defaults are too short for a loaded machine. Flags override these.
+    command.env("CLAIMLOCK_STORE_TIMEOUT", "10s");
+    command.env("CLAIMLOCK_LEDGER_TIMEOUT", "10s");
+    Report::new(run(command).await)
 }
 
-impl Diagnosis {
-    fn checks(&self) -> impl Iterator<Item = &Value> {
-        self.said["checks"].as_array().expect("a list").iter()
+impl Report {
+    fn new(output: Ran) -> Self {
+        let json = output.json();
+        let code = if json["healthy"] == true { 0 } else { 83 };
+        assert_eq!((output.code, &*output.stderr), (code, ""), "{output:?}");
+        let checks = json["checks"].as_array().unwrap().clone();
+        Self { output, checks }
     }
 
-    /// What is at fault, each with its level.
-    fn faults(&self) -> Vec<(&str, &str)> {
-        self.checks()
-            .filter(|check| check["level"] != "ok")
-            .map(|check| {
-                assert!(check["advice"].is_string(), "no advice: {check}");
-                let word = |name: &str| check[name].as_str().expect("a word");
-                (word("check"), word("level"))
-            })
-            .collect()
+    /// The names of the checks, in order.
+    fn names(&self) -> Vec<&str> {
+        self.checks.iter().map(|c| field(c, "check")).collect()
+    }
+
+    /// Each check that is not ok, as `LEVEL NAME`.
+    fn faults(&self) -> Vec<String> {
+        let faults = self.checks.iter().filter(|check| check["level"] != "ok");
+        let faults = faults.inspect(|check| assert!(check["advice"].is_string(), "{check}"));
+        faults.map(verdict).collect()
+    }
+
+    #[track_caller]
+    fn assert_faults(&self, expected: &[&str]) {
+        assert_eq!(self.faults(), expected, "{:#?}", self.checks);
     }
 
     /// The `finding` or `advice` of a check.
     #[track_caller]
-    fn text(&self, check: &str, field: &str) -> &str {
-        let found = self.checks().find(|said| said["check"] == check);
-        let text = found.and_then(|said| said[field].as_str());
-        text.unwrap_or_else(|| panic!("no {field} for {check}: {:#}", self.said))
+    fn text(&self, name: &str, key: &str) -> &str {
+        let check = self.checks.iter().find(|check| check["check"] == name);
+        field(check.expect(name), key)
     }
 
-    /// Asserts a check's level and an identifier in its finding and in its advice; "" matches any text.
+    /// Asserts a check, given as `LEVEL NAME`, whose finding and advice contain these texts.
     #[track_caller]
-    fn says(&self, check: &str, level: &str, finding: &str, advice: &str) -> &Self {
-        let is_it = |said: &&Value| {
-            let has = |name: &str, text: &str| said[name].as_str().unwrap_or("").contains(text);
-            said["check"] == check
-                && said["level"] == level
-                && has("finding", finding)
-                && has("advice", advice)
+    fn has(&self, expected: &str, finding: &str, advice: &str) {
+        let is_match = |check: &Value| {
+            verdict(check) == expected
+                && field(check, "finding").contains(finding)
+                && field(check, "advice").contains(advice)
         };
         assert!(
-            self.checks().any(|said| is_it(&said)),
-            "no {level} of {check} with {finding:?} and {advice:?}: {:#}",
-            self.said
+            self.checks.iter().any(is_match),
+            "no {expected:?} with {finding:?} and {advice:?}: {:#?}",
+            self.checks
         );
-        self
+    }
+
+    /// Like [`Self::has`], and asserts that there is no other fault.
+    #[track_caller]
+    fn has_only(&self, expected: &str, finding: &str, advice: &str) {
+        self.has(expected, finding, advice);
+        self.assert_faults(&[expected]);
     }
 }
 
-/// A shell that asks a service on a Redis that nothing is wrong with.
-struct Healthy {
-    redis: RedisServer,
-    service: Service,
-    shell: Shell,
+fn field<'a>(check: &'a Value, key: &str) -> &'a str {
+    check[key].as_str().unwrap_or("")
 }
 
-impl Healthy {
-    async fn start() -> Self {
-        let redis = redis_with(&[]).await;
-        let service = Service::start(&redis).await;
-        Self {
-            shell: Shell::new(service.grpc),
-            redis,
-            service,
-        }
-    }
+fn verdict(check: &Value) -> String {
+    format!("{} {}", field(check, "level"), field(check, "check"))
 }

@@ -1,14 +1,13 @@
 //! Runs the commands of docs/backup.md, and starts the embedded store on other backups.
 
-use crate::support::answers::{acquired, claimed, completed, held, replay};
-use crate::support::claims::{HOUR, lasting};
+use crate::support::Outcome;
 use crate::support::data_folder::DataFolder;
 use crate::support::metrics::Scrape;
+use crate::support::outcome::Request;
 use crate::support::program::Program;
 use crate::support::redis::{ADMIN, PASSWORD, RedisOptions, RedisServer, as_admin};
-use crate::support::requests::{acquire, claim, complete, response};
+use crate::support::requests::{acquire, claim, complete, millis, response};
 use crate::support::topology::{Layout, Topology};
-use nix::sys::signal::Signal;
 use std::fs;
 use std::path::Path;
 use tempfile::TempDir;
@@ -23,48 +22,45 @@ async fn sh(dir: &Path, script: &str, variables: &[(&str, &str)]) {
     let mut shell = Command::new("sh");
     shell.args(["-euc", script]).current_dir(dir);
     shell.envs([("ADMIN", ADMIN), ("PASSWORD", PASSWORD)]);
-    let output = shell
-        .envs(variables.iter().copied())
-        .output()
-        .await
-        .unwrap();
+    shell.envs(variables.iter().copied());
+    let output = shell.output().await.unwrap();
     assert!(output.status.success(), "{script}: {output:?}");
 }
 
 /// The commands in the page that contain `text`.
 fn documented(text: &str) -> &'static str {
-    let blocks = include_str!("../../../docs/backup.md")
-        .split("```sh\n")
-        .skip(1);
+    let page = include_str!("../../../docs/backup.md");
+    let blocks = page.split("```sh\n").skip(1);
     let mut blocks = blocks.filter_map(|rest| rest.split("```").next());
     blocks.find(|block| block.contains(text)).expect(text)
 }
 
-fn data_dir(folder: &DataFolder) -> (&'static str, &str) {
-    ("DATA_DIR", folder.path.to_str().unwrap())
+fn data_dir(directory: &DataFolder) -> (&'static str, &str) {
+    ("DATA_DIR", directory.path.to_str().unwrap())
+}
+
+async fn call(server: &Program, request: impl Request) -> Outcome {
+    server.is_ready().await;
+    request.send(server.coordination().await).await.unwrap()
 }
 
 async fn fill(server: Program) -> Program {
-    server.is_ready().await;
-    let mut client = server.coordination().await;
     for key in KEYS {
-        claimed(client.claim(claim(key, "a")).await);
-        completed(client.complete(complete(key, "a", BODY)).await);
+        call(&server, claim(key, "a")).await.claimed();
+        call(&server, complete(key, "a", BODY)).await;
     }
     let mut lock = acquire("lock", "a");
-    lock.lease = lasting(HOUR);
-    acquired(client.acquire_lock(lock).await);
+    lock.lease = millis(3_600_000);
+    call(&server, lock).await.acquired();
     server
 }
 
 async fn assert_filled(server: Program) {
-    server.is_ready().await;
-    let mut client = server.coordination().await;
     for key in KEYS {
-        let replayed = replay(client.claim(claim(key, "b")).await);
-        assert_eq!(replayed.response, Some(response(BODY)));
+        let replay = call(&server, claim(key, "b")).await.replay();
+        assert_eq!(replay.response, Some(response(BODY)));
     }
-    held(client.acquire_lock(acquire("lock", "b")).await);
+    call(&server, acquire("lock", "b")).await.held();
     assert_eq!(stop(server).await, 0.0);
 }
 
@@ -72,8 +68,7 @@ async fn assert_filled(server: Program) {
 async fn stop(mut server: Program) -> f64 {
     server.is_ready().await;
     let scrape = Scrape::at(server.http).await;
-    server.signal(Signal::SIGTERM);
-    assert!(server.ends().await.success());
+    server.terminate().await;
     scrape.value("claimlock_store_data_losses_total")
 }
 
@@ -87,7 +82,7 @@ async fn external() -> RedisServer {
 }
 
 #[tokio::test]
-async fn an_embedded_backup_is_loaded_or_refused() {
+async fn embedded_backup_loaded_or_rejected() {
     let (work, original) = (TempDir::new().unwrap(), DataFolder::new());
     let server = fill(Program::serve_embedded(&original.path).await).await;
     let back_up = documented("redis.sock\" --rdb");
@@ -104,19 +99,16 @@ async fn an_embedded_backup_is_loaded_or_refused() {
         copy("appendonlydir $DATA_DIR"),
         copy("appendonlydir/*.incr.aof $DATA_DIR/appendonly.aof"),
     ] {
-        let folder = DataFolder::new();
-        sh(work.path(), &restore, &[data_dir(&folder)]).await;
-        let server = Program::serve_embedded(&folder.path).await;
-        server.is_ready().await;
-        let mut client = server.coordination().await;
-        claimed(client.claim(claim("later", "a")).await);
-        completed(client.complete(complete("later", "a", b"")).await);
+        let directory = DataFolder::new();
+        sh(work.path(), &restore, &[data_dir(&directory)]).await;
+        let server = Program::serve_embedded(&directory.path).await;
+        call(&server, claim("later", "a")).await.claimed();
+        call(&server, complete("later", "a", b"")).await;
         assert_filled(server).await;
 
         // A restart does not load the backup again.
-        let server = Program::serve_embedded(&folder.path).await;
-        server.is_ready().await;
-        replay(server.coordination().await.claim(claim("later", "b")).await);
+        let server = Program::serve_embedded(&directory.path).await;
+        call(&server, claim("later", "b")).await.replay();
         assert_filled(server).await;
     }
 
@@ -128,26 +120,26 @@ async fn an_embedded_backup_is_loaded_or_refused() {
         ("appendonlydir $DATA_DIR; rm $DATA_DIR/*/*.manifest", "incr"),
         (&after_a_start, "dump.rdb"),
     ] {
-        let folder = DataFolder::new();
-        sh(work.path(), &copy(files), &[data_dir(&folder)]).await;
+        let directory = DataFolder::new();
+        sh(work.path(), &copy(files), &[data_dir(&directory)]).await;
         for _restart in 0..2 {
-            let error = folder.fails_to_start().await.to_string();
+            let error = directory.fails_to_start().await.to_string();
             let is_helpful = error.contains(named) && error.contains("new data directory");
             assert!(is_helpful, "{files}: {error}");
         }
     }
 
-    let (folder, snapshot) = (DataFolder::new(), work.path().join("dump.rdb"));
+    let (directory, snapshot) = (DataFolder::new(), work.path().join("dump.rdb"));
     let bytes = fs::read(&snapshot).unwrap();
     fs::write(snapshot, &bytes[..bytes.len() / 2]).unwrap();
-    sh(work.path(), documented("mkdir"), &[data_dir(&folder)]).await;
+    sh(work.path(), documented("mkdir"), &[data_dir(&directory)]).await;
     for _restart in 0..2 {
-        folder.fails_to_start().await;
+        directory.fails_to_start().await;
     }
 }
 
 #[tokio::test]
-async fn an_external_backup_is_restored() {
+async fn external_backup_restored() {
     let (work, mut redis) = (TempDir::new().unwrap(), external().await);
     stop(fill(Program::serve(&redis.url(), &[]).await).await).await;
     let url = as_admin(&format!("redis://{}", redis.host()));
@@ -163,19 +155,19 @@ async fn an_external_backup_is_restored() {
 }
 
 #[tokio::test]
-async fn data_moves_from_embedded_to_external_to_cluster() {
-    let (folder, redis) = (DataFolder::new(), external().await);
-    let server = fill(Program::serve_embedded(&folder.path).await).await;
+async fn embedded_to_external_to_cluster() {
+    let (directory, redis) = (DataFolder::new(), external().await);
+    let server = fill(Program::serve_embedded(&directory.path).await).await;
     let port = redis.port().to_string();
-    let variables = [data_dir(&folder), ("HOST", "127.0.0.1"), ("PORT", &port)];
-    sh(&folder.path, documented("MIGRATE"), &variables).await;
+    let variables = [data_dir(&directory), ("HOST", "127.0.0.1"), ("PORT", &port)];
+    sh(&directory.path, documented("MIGRATE"), &variables).await;
     assert_filled(server).await;
     assert_filled(Program::serve(&redis.url(), &[]).await).await;
 
     let cluster = Topology::start(Layout::Cluster(2), 0).await;
     let (source, port) = (redis.host(), cluster.nodes[0].port().to_string());
     let variables = [("SOURCE", &*source), ("HOST", "127.0.0.1"), ("PORT", &port)];
-    sh(&folder.path, documented("--cluster import"), &variables).await;
+    sh(&directory.path, documented("--cluster import"), &variables).await;
     assert_filled(Program::serve(&cluster.url(), &[]).await).await;
     for shard in &cluster.nodes {
         assert!(!shard.list("KEYS cl:c:*").await.is_empty());

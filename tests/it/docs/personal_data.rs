@@ -1,301 +1,143 @@
-//! What docs/personal-data.md says of Redis, PostgreSQL, their files, and the log: each field has a mark of its own, looked for there.
+//! Checks docs/personal-data.md: each field gets its own marker, which is searched for in the stores, their files and the logs.
 
+use crate::support::calls::get_claim;
 use crate::support::eventually;
 use crate::support::postgres::{Postgres, connect};
 use crate::support::program::Program;
 use crate::support::redis::{RedisOptions, RedisServer};
-use crate::support::shell::Shell;
-use claimlock::rpc::proto::admin_service_client::AdminServiceClient;
-use claimlock::rpc::proto::resolve_claim_request::Resolution;
-use claimlock::rpc::proto::{
-    ForceReleaseLockRequest, Forget, GetClaimRequest, ResolveClaimRequest,
-};
-use std::fs;
-use std::path::Path;
-use std::process::Command;
+use crate::support::service::Admin;
+use crate::support::shell::{Shell, run};
 
-const REQUEST: &str = "requestmark";
-const RESPONSE: [&str; 2] = ["bodymark", "headermark"];
-const CHECKPOINT: &str = "checkpointmark";
-const ABANDON: &str = "abandonmark";
-const OPERATOR: &str = "operatormark";
-const CLAIM: [&str; 5] = [
-    "scopemark",
-    "keymark",
-    "operationmark",
-    "claimholdermark",
-    "claimtokenmark",
-];
-const LOCK: [&str; 3] = ["resourcemark", "lockholdermark", "locktokenmark"];
-/// What an operator's act on them puts into the log, with its reason.
-const AUDITED: [&str; 6] = [
-    "scopemark",
-    "keymark",
-    "operationmark",
-    "claimholdermark",
-    "resourcemark",
-    "lockholdermark",
-];
-/// The claim and the lock that are made of the marks.
-const WHICH: &str = "keymark --scope scopemark --tenant tenantmark --token claimtokenmark-0";
+// Lists of fields. The marker of `key` is `keymark`.
+const CLAIM: &str = "scope key operation claimholder claimtoken";
+const LOCK: &str = "resource lockholder locktoken";
+const PAYLOADS: &str = "body header checkpoint";
 
-struct Place {
-    redis: RedisServer,
-    program: Program,
-    shell: Shell,
-}
+const KEY: &str = "keymark --scope scopemark --tenant tenantmark";
+const TOKEN: &str = "--token claimtokenmark-0";
+const RESPONSE: &str = "--body body --header x:headermark";
 
-impl Place {
-    async fn start() -> Self {
-        Self::with(&[]).await
-    }
-
-    /// The same with more flags for the service.
-    async fn with(flags: &[&str]) -> Self {
-        let redis = RedisServer::with(RedisOptions {
-            appendonly: true,
-            // What is packed would hide the marks.
-            args: ["--rdbcompression", "no"].map(str::to_owned).to_vec(),
-            ..RedisOptions::default()
-        })
-        .await;
-        let flags = [&["--log-level", "trace"], flags].concat();
-        let program = Program::serve(&redis.url(), &flags).await;
-        program.is_ready().await;
-        let shell = Shell::new(program.grpc);
-        for (name, text) in [
-            ("request", REQUEST),
-            ("checkpoint", CHECKPOINT),
-            ("body", RESPONSE[0]),
-        ] {
-            fs::write(shell.path(name), text).expect("the folder can be written to");
-        }
-        Self {
-            redis,
-            program,
-            shell,
-        }
-    }
-
-    async fn does(&self, line: &str) {
-        let ran = self.shell.run(line, &[]).await;
-        assert_eq!(ran.code, 0, "{line}: {ran:?}");
-    }
-
-    async fn claims(&self) {
-        let flags = "--operation operationmark --holder claimholdermark --body request";
-        self.does(&format!("claim {WHICH} {flags}")).await;
-    }
-
-    async fn is_in_redis(&self, mark: &str) -> bool {
-        let dump = self.redis.dump().await;
-        let has = |bytes: &[u8]| String::from_utf8_lossy(bytes).contains(mark);
-        dump.iter().any(|(key, (value, _))| has(key) || has(value))
-    }
-
-    async fn are_in_redis(&self, marks: &[&str]) {
-        for mark in marks {
-            assert!(self.is_in_redis(mark).await, "{mark} is not there");
-        }
-    }
-
-    async fn are_not_in_redis(&self, marks: &[&str]) {
-        for mark in marks {
-            assert!(!self.is_in_redis(mark).await, "{mark} is there");
-        }
-    }
-
-    fn is_in_the_file(&self, mark: &str) -> bool {
-        String::from_utf8_lossy(&self.redis.append_only_file()).contains(mark)
-    }
-
-    fn are_not_in_the_log(&self, marks: &[&str]) {
-        let log = self.program.log();
-        for mark in marks {
-            let line = log.lines().find(|line| line.contains(mark));
-            assert_eq!(line, None, "{mark} is in the log");
+#[track_caller]
+fn assert_marks(text: &str, present: &[&str], absent: &[&str]) {
+    for (lists, expected) in [(present, true), (absent, false)] {
+        for field in lists.iter().flat_map(|list| list.split(' ')) {
+            assert_eq!(text.contains(&format!("{field}mark")), expected, "{field}");
         }
     }
 }
 
-#[tokio::test]
-async fn what_callers_hand_over_is_stored_but_for_requests_and_is_not_logged() {
-    let place = Place::start().await;
-    place.claims().await;
-    place
-        .does(&format!("renew claim {WHICH} --checkpoint checkpoint"))
-        .await;
-    place
-        .does("acquire resourcemark --holder lockholdermark --token locktokenmark-00")
-        .await;
-    place.are_in_redis(&CLAIM).await;
-    place.are_in_redis(&["tenantmark", CHECKPOINT]).await;
-    place.are_in_redis(&LOCK).await;
-
-    let flags = "--body body --header x:headermark --response-retention 1ms";
-    place.does(&format!("complete {WHICH} {flags}")).await;
-    eventually("the response to go", async || {
-        (!place.is_in_redis(RESPONSE[0]).await).then_some(())
+/// Starts a server that logs everything, with a claim, its checkpoint and a lock.
+async fn setup(flags: &[&str]) -> (RedisServer, Program, Shell) {
+    let redis = RedisServer::with(RedisOptions {
+        appendonly: true,
+        // Compression would hide the markers.
+        args: ["--rdbcompression", "no"].map(str::to_owned).to_vec(),
+        ..RedisOptions::default()
     })
     .await;
-    place
-        .are_not_in_redis(&[RESPONSE[0], RESPONSE[1], CHECKPOINT, REQUEST])
-        .await;
-    place.are_in_redis(&CLAIM).await;
-    // What is gone from memory is in the file until that is rewritten; requests never were.
-    for mark in [RESPONSE[0], RESPONSE[1], CHECKPOINT] {
-        assert!(place.is_in_the_file(mark), "{mark}");
+    let server = Program::ready(&redis.url(), &[&["--log-level", "trace"], flags].concat()).await;
+    let sh = Shell::new(server.grpc);
+    for name in ["request", "checkpoint", "body"] {
+        sh.write(name, format!("{name}mark"));
     }
-    assert!(!place.is_in_the_file(REQUEST));
-    place.redis.rewrite_append_only_file().await;
-    for mark in [RESPONSE[0], RESPONSE[1], CHECKPOINT] {
-        assert!(!place.is_in_the_file(mark), "{mark}");
-    }
-    assert!(place.is_in_the_file("keymark"));
-
-    // Nor are those that are refused.
-    for refused in [
-        "complete keymark --token claimtokenmark-1",
-        "claim keymark --lease 9h",
+    let flags = "--operation operationmark --holder claimholdermark --body request";
+    for line in [
+        &format!("claim {KEY} {TOKEN} {flags}"),
+        &format!("renew claim {KEY} {TOKEN} --checkpoint checkpoint"),
+        "acquire resourcemark --holder lockholdermark --token locktokenmark-00",
     ] {
-        let ran = place.shell.run(refused, &[]).await;
-        assert_ne!(ran.code, 0, "{ran:?}");
+        sh.exits(0, line).await;
     }
-    place.are_not_in_the_log(&[&CLAIM[..], &LOCK, &RESPONSE, &[CHECKPOINT, REQUEST]].concat());
+    (redis, server, sh)
+}
+
+async fn memory(redis: &RedisServer) -> String {
+    let dump = redis.dump().await.into_iter();
+    let bytes = dump.flat_map(|(key, (value, _))| [key, value]).flatten();
+    String::from_utf8_lossy(&Vec::from_iter(bytes)).into_owned()
 }
 
 #[tokio::test]
-async fn an_operators_act_puts_names_and_reason_in_the_log_and_forgetting_leaves_the_key_and_its_tokens()
- {
-    let place = Place::start().await;
-    place.claims().await;
-    place
-        .does(&format!("renew claim {WHICH} --checkpoint checkpoint"))
-        .await;
-    place
-        .does(&format!(
-            "abandon {WHICH} --effect unknown --reason {ABANDON}"
-        ))
-        .await;
-    place
-        .does("acquire resourcemark --holder lockholdermark --token locktokenmark-00")
-        .await;
-    place.are_in_redis(&CLAIM).await;
-    place.are_in_redis(&[ABANDON, CHECKPOINT]).await;
+async fn redis_and_log() {
+    let (redis, server, sh) = setup(&[]).await;
+    let stored = [CLAIM, LOCK, "tenant checkpoint"];
+    assert_marks(&memory(&redis).await, &stored, &["request"]);
 
-    let mut admin = AdminServiceClient::new(place.program.channel().await);
-    let [tenant, scope, key] = ["tenantmark", "scopemark", "keymark"].map(str::to_owned);
-    let get = GetClaimRequest {
-        tenant: tenant.clone(),
-        scope: scope.clone(),
-        key: key.clone(),
-    };
-    let seen = admin
-        .get_claim(get)
-        .await
-        .expect("it is answered")
-        .into_inner();
-    let seen = seen.claim.expect("it is there");
-    let said = format!("{seen:?}");
-    assert!(
-        said.contains(ABANDON) && !said.contains(CHECKPOINT) && !said.contains("tokenmark"),
-        "{said}"
-    );
-    let resolve = ResolveClaimRequest {
-        tenant,
-        scope,
-        key,
-        fencing_token: seen.fencing_token,
-        reason: OPERATOR.to_owned(),
-        resolution: Some(Resolution::Forget(Forget {})),
-    };
-    let answer = admin.resolve_claim(resolve).await.expect("it is answered");
-    assert!(answer.into_inner().resolved);
-    let release = ForceReleaseLockRequest {
-        resource: "resourcemark".to_owned(),
-        reason: OPERATOR.to_owned(),
-        ..Default::default()
-    };
-    let answer = admin
-        .force_release_lock(release)
-        .await
-        .expect("it is answered");
-    assert_eq!(answer.into_inner().released_holders, 1);
+    let line = format!("complete {KEY} {TOKEN} {RESPONSE} --response-retention 1ms");
+    sh.exits(0, &line).await;
+    let text = eventually("the response to expire", async || {
+        Some(memory(&redis).await).filter(|text| !text.contains("bodymark"))
+    });
+    assert_marks(&text.await, &[CLAIM], &[PAYLOADS, "request"]);
+    let aof = || String::from_utf8_lossy(&redis.append_only_file()).into_owned();
+    assert_marks(&aof(), &[PAYLOADS], &["request"]);
+    redis.rewrite_append_only_file().await;
+    assert_marks(&aof(), &["key"], &[PAYLOADS]);
 
-    place
-        .are_in_redis(&["keymark", "claimtokenmark", "resourcemark", "locktokenmark"])
-        .await;
-    let gone = [
-        "operationmark",
-        "claimholdermark",
-        "lockholdermark",
-        CHECKPOINT,
-        ABANDON,
-        OPERATOR,
-    ];
-    place.are_not_in_redis(&gone).await;
-    let log = place.program.log();
-    for mark in AUDITED.iter().chain(&[OPERATOR]) {
-        let lines = log.lines().filter(|line| line.contains(mark));
-        let mut lines = lines.peekable();
-        assert!(lines.peek().is_some(), "{mark} is not in the log");
-        assert!(
-            lines.all(|line| line.contains("claimlock::audit")),
-            "{mark}"
-        );
-    }
-    place.are_not_in_the_log(&["tokenmark", CHECKPOINT, ABANDON, REQUEST]);
-}
-
-/// Whether any file in a folder has a mark in it.
-fn is_in_a_file_of(folder: &Path, mark: &str) -> bool {
-    let mut grep = Command::new("grep");
-    grep.args(["-rqsaF", "-D", "skip", mark]).arg(folder);
-    grep.status().expect("every machine has it").success()
+    let line = "complete keymark --token claimtokenmark-1";
+    sh.exits(76, line).await;
+    assert_ne!(sh.run("claim keymark --lease 9h", &[]).await.code, 0);
+    assert_marks(&server.log(), &[], &[CLAIM, LOCK, PAYLOADS, "request"]);
 }
 
 #[tokio::test]
-async fn a_ledger_has_what_redis_has_in_its_table_and_files_and_no_request_and_nothing_in_its_log()
-{
+async fn operator_actions() {
+    let (redis, server, sh) = setup(&[]).await;
+    let line = format!("abandon {KEY} {TOKEN} --effect unknown --reason abandonmark");
+    sh.exits(0, &line).await;
+    assert_marks(&memory(&redis).await, &[CLAIM, "abandon checkpoint"], &[]);
+    let mut request = get_claim("keymark");
+    (request.tenant, request.scope) = ("tenantmark".into(), "scopemark".into());
+    let info = Admin::new(server.channel().await).get_claim(request).await;
+    assert_marks(&format!("{info:?}"), &["abandon"], &["checkpoint token"]);
+
+    let resolve = format!("claims resolve {KEY} --forget");
+    for action in [&resolve, "locks release resourcemark"] {
+        let line = format!("{action} --yes --reason operatormark");
+        sh.exits(0, &line).await;
+    }
+    let kept = "key claimtoken resource locktoken";
+    let erased = "operation claimholder lockholder checkpoint abandon operator";
+    assert_marks(&memory(&redis).await, &[kept], &[erased]);
+
+    let log = server.log();
+    let is_audit = |line: &&str| line.contains("claimlock::audit");
+    let (audit, other): (String, String) = log.lines().partition(is_audit);
+    let audited = "scope key operation claimholder resource lockholder operator";
+    let never = "token checkpoint abandon request";
+    assert_marks(&audit, &[audited], &[never]);
+    assert_marks(&other, &[], &[audited, never]);
+}
+
+#[tokio::test]
+async fn ledger() {
     let postgres = Postgres::start().await;
     let url = postgres.new_url().await;
-    let place = Place::with(&["--ledger-url", &url]).await;
-    let sql = connect(&url).await.expect("it answers");
-    let is_in_the_table = async |mark: &str| -> bool {
-        // Bytes are shown in hexadecimal digits.
-        let found = "SELECT coalesce(bool_or(
-                strpos(c::text, $1) > 0 OR strpos(c::text, encode(convert_to($1, 'UTF8'), 'hex')) > 0
-            ), false) FROM claimlock.claims c";
-        let row = sql.query_one(found, &[&mark]).await;
-        row.expect("it is answered").get(0)
+    let (_redis, _server, sh) = setup(&["--ledger-url", &url]).await;
+    let sql = connect(&url).await.unwrap();
+    sql.batch_execute("SET bytea_output = escape")
+        .await
+        .unwrap();
+    let table = async || -> String {
+        let query = "SELECT string_agg(c::text, '') FROM claimlock.claims c";
+        sql.query_one(query, &[]).await.unwrap().get(0)
     };
-    place.claims().await;
-    place
-        .does(&format!("renew claim {WHICH} --checkpoint checkpoint"))
-        .await;
-    for mark in CLAIM.iter().chain(&["tenantmark", CHECKPOINT]) {
-        assert!(is_in_the_table(mark).await, "{mark}");
-    }
-    let flags = "--body body --header x:headermark";
-    place.does(&format!("complete {WHICH} {flags}")).await;
-    for mark in RESPONSE {
-        assert!(is_in_the_table(mark).await, "{mark}");
-    }
-    let erase =
-        "--scope scopemark --tenant tenantmark --erase-response --reason operatormark --yes";
-    place.does(&format!("claims resolve keymark {erase}")).await;
-    for mark in [RESPONSE[0], RESPONSE[1], CHECKPOINT, REQUEST, OPERATOR] {
-        assert!(!is_in_the_table(mark).await, "{mark}");
-    }
-    assert!(is_in_the_table("keymark").await);
+    assert_marks(&table().await, &[CLAIM, "tenant checkpoint"], &[]);
+    let line = format!("complete {KEY} {TOKEN} {RESPONSE}");
+    sh.exits(0, &line).await;
+    assert_marks(&table().await, &["body header"], &[]);
+    let line = format!("claims resolve {KEY} --erase-response --reason operatormark --yes");
+    sh.exits(0, &line).await;
+    assert_marks(&table().await, &["key"], &[PAYLOADS, "request operator"]);
 
-    sql.batch_execute("CHECKPOINT").await.expect("it may");
-    for mark in [RESPONSE[0], RESPONSE[1], CHECKPOINT, "keymark"] {
-        assert!(is_in_a_file_of(postgres.folder(), mark), "{mark}");
-    }
-    assert!(!is_in_a_file_of(postgres.folder(), REQUEST));
-    let log = postgres.log();
-    for mark in CLAIM.iter().chain(&[RESPONSE[0], RESPONSE[1], CHECKPOINT]) {
-        assert!(!log.contains(mark), "{log}");
-    }
+    sql.batch_execute("CHECKPOINT").await.unwrap();
+    let mut grep = sh.program("grep");
+    grep.args(["-rhosaF", "-D", "skip"]).arg(postgres.folder());
+    grep.args(
+        "key body header checkpoint request"
+            .split(' ')
+            .map(|f| format!("-e{f}mark")),
+    );
+    assert_marks(&run(grep).await.stdout, &["key", PAYLOADS], &["request"]);
+    assert_marks(&postgres.log(), &[], &[CLAIM, PAYLOADS]);
 }

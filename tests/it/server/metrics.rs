@@ -1,449 +1,266 @@
-//! What Prometheus is told.
+//! The Prometheus metrics.
 
-use crate::support::calls::Clients;
-use crate::support::locks::Locks;
+use crate::support::calls::{Clients, each_call};
 use crate::support::metrics::{Scrape, handled};
 use crate::support::raw::{Raw, Sent, framed};
-use crate::support::redis::RedisServer;
-use crate::support::requests::{
-    abandon, acquire, claim, complete, millis, release, renew_claim, renew_lock, response, token,
-};
-use crate::support::service::{Service, patient, store_timeout};
-use crate::support::{BOUND, eventually};
-use claimlock::config::Settings;
+use crate::support::requests::*;
+use crate::support::service::{patient, store_timeout};
+use crate::support::shell::{Ran, run_with_stdin};
+use crate::support::{BOUND, Backend, Fixture, eventually};
 use claimlock::rpc::proto::*;
-use std::process::{Command, Stdio};
 use std::time::Duration;
-use tonic::Code;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
-async fn world() -> (RedisServer, Service, Clients) {
-    let redis = RedisServer::start().await;
-    let service = Service::start(&redis).await;
-    let clients = Clients::of(&service).await;
-    (redis, service, clients)
-}
+const MINUTE: Duration = Duration::from_secs(60);
+const HELD: &str = "claimlock_lock_held_seconds_count";
+const HELD_SUM: &str = "claimlock_lock_held_seconds_sum";
+const COORDINATION: &str = "claimlock.v1.CoordinationService";
 
 fn claims(outcome: &str) -> String {
     format!("claimlock_claims_total{{outcome=\"{outcome}\"}}")
+}
+
+fn acquires(outcome: &str) -> String {
+    format!("claimlock_lock_acquire_total{{outcome=\"{outcome}\"}}")
 }
 
 fn lost(reason: &str) -> String {
     format!("claimlock_lease_lost_total{{reason=\"{reason}\"}}")
 }
 
-#[tokio::test]
-async fn each_outcome_of_a_claim_is_counted() {
-    let (_redis, service, mut clients) = world().await;
-    let client = &mut clients.coordination;
-    let before = Scrape::of(&service).await;
-    let short = ClaimRequest {
-        lease: millis(1),
-        on_lease_over: LeaseOverPolicy::MarkUncertain.into(),
-        ..claim("unsure", "a")
-    };
-    for request in [
-        claim("k", "a"),
-        claim("k", "b"),
-        ClaimRequest {
-            operation: "another".to_owned(),
-            ..claim("k", "c")
-        },
-        short.clone(),
-    ] {
-        client.claim(request).await.expect("an outcome");
-    }
-    let done = client.complete(complete("k", "a", b"done")).await;
-    done.expect("it is completed");
-    client.claim(claim("k", "b")).await.expect("a replay");
-    let given_up = client.abandon(abandon("gone", "a", AbandonEffect::None));
-    given_up.await.expect("it is spent");
-    client.claim(claim("gone", "a")).await.expect("a loss");
-    eventually("the lease to end", async || {
-        let request = ClaimRequest {
-            claim_token: token("b"),
-            ..short.clone()
-        };
-        let answer = client.claim(request).await.expect("an outcome");
-        let outcome = answer.into_inner().outcome.expect("an outcome");
-        matches!(outcome, claim_response::Outcome::Uncertain(_)).then_some(())
-    })
-    .await;
+fn labels(kind: &str, service: &str, method: &str) -> String {
+    format!("grpc_type=\"{kind}\",grpc_service=\"{service}\",grpc_method=\"{method}\"")
+}
 
-    let after = Scrape::of(&service).await;
-    let growth = after.growth_since(&before);
-    for (outcome, times) in [
-        ("claimed", 2.0),
-        ("mismatch", 1.0),
-        ("replay", 1.0),
-        ("uncertain", 1.0),
-        ("lost", 1.0),
-    ] {
-        assert_eq!(growth[claims(outcome).as_str()], times, "{outcome}");
+fn responses(labels: &str, code: &str) -> String {
+    format!("grpc_server_handled_total{{{labels},grpc_code=\"{code}\"}}")
+}
+
+async fn assert_values(f: &Fixture, expected: &[(String, u32)]) -> Scrape {
+    let scrape = Scrape::of(&f.service).await;
+    for (series, value) in expected {
+        assert_eq!(scrape.value(series), f64::from(*value), "{series}");
     }
-    // One, and those while the lease was live.
-    assert!(growth[claims("in_flight").as_str()] >= 1.0);
-    assert_eq!(growth[lost("released").as_str()], 1.0);
+    scrape
 }
 
 #[tokio::test]
-async fn a_loss_is_counted_whichever_call_is_told_of_it() {
-    let (_redis, service, mut clients) = world().await;
-    let client = &mut clients.coordination;
-    client.claim(claim("k", "a")).await.expect("a claim");
-    client
-        .acquire_lock(acquire("r", "a"))
-        .await
-        .expect("a lock");
-    let before = Scrape::of(&service).await;
-    client
-        .renew_claim(renew_claim("k", "b"))
-        .await
-        .expect("lost");
-    client
-        .complete(complete("k", "b", b"x"))
-        .await
-        .expect("lost");
-    let given_up = client.abandon(abandon("k", "b", AbandonEffect::None));
-    given_up.await.expect("lost");
-    client.renew_lock(renew_lock("r", "b")).await.expect("lost");
-    client.release_lock(release("r", "b")).await.expect("lost");
-    client.acquire_lock(acquire("r", "b")).await.expect("lost");
-    let after = Scrape::of(&service).await;
-    let growth = after.growth_since(&before);
-    assert_eq!(growth[lost("taken_over").as_str()], 3.0);
-    assert_eq!(growth[lost("not_found").as_str()], 2.0);
-    assert_eq!(growth[lost("released").as_str()], 1.0);
-    let acquisitions = "claimlock_lock_acquire_total{outcome=\"lost\"}";
-    assert_eq!(growth[acquisitions], 1.0);
+async fn claim_outcomes() {
+    let mut f = Fixture::start(Backend::Redis).await;
+    let (mut mismatch, mut strict) = (claim("k", "c"), claim("strict", "a"));
+    mismatch.operation = "another".to_owned();
+    strict.set_on_lease_over(LeaseOverPolicy::MarkUncertain);
+    for request in [claim("k", "a"), claim("k", "b"), mismatch, strict] {
+        f.call(request).await;
+    }
+    f.call(complete("k", "a", b"done")).await;
+    f.call(claim("k", "b")).await.replay();
+    f.call(abandon("spent", "a", AbandonEffect::None)).await;
+    f.call(claim("spent", "a")).await;
+    f.advance(MINUTE);
+    f.call(claim("strict", "b")).await.uncertain();
+
+    let once = ["in_flight", "mismatch", "replay", "uncertain", "lost"];
+    assert_values(&f, &once.map(|outcome| (claims(outcome), 1))).await;
+    assert_values(&f, &[(claims("claimed"), 2), (lost("released"), 1)]).await;
 }
 
 #[tokio::test]
-async fn acquired_and_held_locks_are_counted_and_only_the_first_are_waits() {
-    let (_redis, service, mut clients) = world().await;
-    let client = &mut clients.coordination;
-    let before = Scrape::of(&service).await;
+async fn losses_from_every_call() {
+    let f = Fixture::start(Backend::Redis).await;
+    f.call(claim("k", "a")).await.claimed();
+    f.call(acquire("r", "a")).await.acquired();
+    f.call(renew_claim("k", "b")).await;
+    f.call(complete("k", "b", b"x")).await;
+    f.call(abandon("k", "b", AbandonEffect::None)).await;
+    f.call(renew_lock("r", "b")).await;
+    f.call(release("r", "b")).await;
+    f.call(acquire("r", "b")).await;
+    assert_values(&f, &[(lost("taken_over"), 3), (lost("not_found"), 2)]).await;
+    assert_values(&f, &[(lost("released"), 1), (acquires("lost"), 1)]).await;
+}
+
+#[tokio::test]
+async fn only_new_grants_count_as_waits() {
+    let f = Fixture::start(Backend::Redis).await;
     for name in ["a", "a", "b"] {
-        client
-            .acquire_lock(acquire("r", name))
-            .await
-            .expect("an outcome");
+        f.call(acquire("r", name)).await;
     }
-    let after = Scrape::of(&service).await;
-    let growth = after.growth_since(&before);
-    let acquire = |outcome| format!("claimlock_lock_acquire_total{{outcome=\"{outcome}\"}}");
-    assert_eq!(growth[acquire("acquired").as_str()], 2.0);
-    assert_eq!(growth[acquire("held").as_str()], 1.0);
-    assert_eq!(growth["claimlock_lock_wait_seconds_count"], 1.0);
-    let waited = growth["claimlock_lock_wait_seconds_sum"];
+    let scrape = assert_values(&f, &[(acquires("acquired"), 2), (acquires("held"), 1)]).await;
+    assert_eq!(scrape.value("claimlock_lock_wait_seconds_count"), 1.0);
+    let waited = scrape.value("claimlock_lock_wait_seconds_sum");
     assert!(waited > 0.0 && waited < BOUND.as_secs_f64(), "{waited}");
 }
 
-const HELD: &str = "claimlock_lock_held_seconds_count";
-const HELD_SUM: &str = "claimlock_lock_held_seconds_sum";
-
 #[tokio::test]
-async fn how_long_a_lock_was_held_is_known_once_it_is_released_and_once_only() {
-    let locks = Locks::start().await;
-    let lasting = AcquireLockRequest {
-        hold_at_least: millis(100_000),
-        ..acquire("r", "a")
-    };
-    locks.acquire(lasting).await.acquired();
+async fn hold_time_is_recorded_once() {
+    let mut f = Fixture::start(Backend::Redis).await;
+    // An expired lease counts with its duration, when the next caller finds it.
+    f.call(acquire("expired", "a")).await.acquired();
+    f.advance(MINUTE);
+    f.call(acquire("expired", "b")).await.acquired();
+    f.call(acquire("expired", "c")).await.held();
+    assert_values(&f, &[(HELD.into(), 1), (HELD_SUM.into(), 30)]).await;
+
+    // Neither a repeated release nor the minimum hold time counts.
+    let mut lingering = acquire("released", "a");
+    lingering.hold_at_least = millis(100_000);
+    f.call(lingering).await.acquired();
     for _ in 0..2 {
-        locks.release(release("r", "a")).await.released();
+        f.call(release("released", "a")).await.released();
     }
-    // It was released before, and only kept the lock taken.
-    assert_eq!(locks.force_release("r", 0).await, 0);
-    let scrape = Scrape::of(&locks.service).await;
-    assert_eq!(scrape.value(HELD), 1.0);
-    assert!(scrape.value(HELD_SUM) < BOUND.as_secs_f64());
-    locks.finish().await;
-}
+    assert_eq!(f.force_release("released", 0).await, 0);
+    let scrape = assert_values(&f, &[(HELD.into(), 2)]).await;
+    assert!(scrape.value(HELD_SUM) < 30.0 + BOUND.as_secs_f64());
 
-#[tokio::test]
-async fn how_long_a_lock_was_held_is_known_once_it_is_taken_away() {
-    let locks = Locks::start().await;
     for name in ["a", "b"] {
-        let shared = crate::support::requests::share("r", name, 0);
-        locks.acquire(shared).await.acquired();
+        f.call(share("forced", name, 0)).await.acquired();
     }
-    assert_eq!(locks.force_release("r", 0).await, 2);
-    assert_eq!(Scrape::of(&locks.service).await.value(HELD), 2.0);
-    locks.finish().await;
+    assert_eq!(f.force_release("forced", 0).await, 2);
+    assert_values(&f, &[(HELD.into(), 4)]).await;
+    f.finish().await;
 }
 
 #[tokio::test]
-async fn a_lease_that_was_found_to_be_over_counts_as_long_as_it_lasted() {
-    let locks = Locks::start().await;
-    let short = AcquireLockRequest {
-        lease: millis(50),
-        ..acquire("r", "a")
-    };
-    locks.acquire(short).await.acquired();
-    locks.leases_over("r").await;
-    locks.acquire(acquire("r", "b")).await.acquired();
-    // Nobody is left to be found.
-    locks.acquire(acquire("r", "c")).await.held();
-    let scrape = Scrape::of(&locks.service).await;
-    assert_eq!((scrape.value(HELD), scrape.value(HELD_SUM)), (1.0, 0.05));
-    locks.finish().await;
-}
-
-#[tokio::test]
-async fn each_call_is_counted_by_its_method_and_the_code_of_its_answer() {
-    let (redis, service, mut clients) = world().await;
-    let before = Scrape::of(&service).await;
-    let raw = Raw::to(&service).await;
-    let answer = clients.coordination.claim(claim("k", "a")).await;
-    answer.expect("a claim");
-    let bad = ClaimRequest {
-        key: String::new(),
-        ..claim("", "a")
-    };
-    clients.coordination.claim(bad).await.expect_err("no key");
-    clients
-        .admin
-        .get_lock(GetLockRequest::default())
-        .await
-        .expect_err("no resource");
+async fn rpcs_by_method_and_code() {
+    let f = Fixture::start(Backend::Redis).await;
+    let raw = Raw::to(&f.service).await;
+    f.call(claim("k", "a")).await.claimed();
+    f.error(claim("", "a")).await;
+    let no_resource = GetLockRequest::default();
+    f.admin().get_lock(no_resource).await.unwrap_err();
     raw.call("Claim", &[], Sent::all(framed(b"\xff"))).await;
     let late = Sent::without_end(vec![]);
     raw.call("Claim", &[("grpc-timeout", "1m")], late).await;
     raw.call("KeepAlive", &[], Sent::nothing()).await;
     raw.call("KeepAlive", &[], Sent::all(framed(b"\xff"))).await;
     raw.call("Unclaim", &[], Sent::nothing()).await;
-    let after = Scrape::of(&service).await;
-    let growth = after.growth_since(&before);
-    let of = |method, code| growth[handled("CoordinationService", method, code).as_str()];
-    assert_eq!(of("Claim", "OK"), 1.0);
-    assert_eq!(of("Claim", "InvalidArgument"), 2.0);
-    assert_eq!(of("Claim", "DeadlineExceeded"), 1.0);
-    assert_eq!(
-        growth[handled("AdminService", "GetLock", "InvalidArgument").as_str()],
-        1.0
-    );
-    let stream = |code| {
-        growth[format!(
-            "grpc_server_handled_total{{grpc_type=\"bidi_stream\",\
-             grpc_service=\"claimlock.v1.CoordinationService\",grpc_method=\"KeepAlive\",grpc_code=\"{code}\"}}"
-        )
-        .as_str()]
-    };
-    assert_eq!(stream("OK"), 1.0);
-    assert_eq!(stream("InvalidArgument"), 1.0);
-    let unknown = "grpc_server_handled_total{grpc_type=\"unknown\",grpc_service=\"unknown\",\
-         grpc_method=\"unknown\",grpc_code=\"Unimplemented\"}";
-    assert_eq!(growth[unknown], 1.0);
-    let timed = "grpc_server_handling_seconds_count{grpc_type=\"unary\",\
-         grpc_service=\"claimlock.v1.CoordinationService\",grpc_method=\"Claim\"}";
-    assert_eq!(growth[timed], 4.0);
-    drop(redis);
+
+    let claim = labels("unary", COORDINATION, "Claim");
+    let stream = labels("bidi_stream", COORDINATION, "KeepAlive");
+    let unknown = labels("unknown", "unknown", "unknown");
+    let expected = [
+        (responses(&claim, "OK"), 1),
+        (responses(&claim, "InvalidArgument"), 2),
+        (responses(&claim, "DeadlineExceeded"), 1),
+        (handled("AdminService", "GetLock", "InvalidArgument"), 1),
+        (responses(&stream, "OK"), 1),
+        (responses(&stream, "InvalidArgument"), 1),
+        (responses(&unknown, "Unimplemented"), 1),
+        (format!("grpc_server_handling_seconds_count{{{claim}}}"), 4),
+    ];
+    assert_values(&f, &expected).await;
 }
 
 #[tokio::test]
-async fn a_call_whose_caller_went_away_is_counted_as_canceled() {
-    let redis = RedisServer::start().await;
-    // No call is answered before it is given up.
-    let service = Service::with(&redis, patient()).await;
-    let clients = Clients::of(&service).await;
-    redis.stop_process();
-    eventually("a call that was on its way to be counted", async || {
-        let mut client = clients.coordination.clone();
-        let call = client.claim(claim("k", "a"));
-        let given_up = tokio::time::timeout(Duration::from_millis(20), call).await;
-        assert!(given_up.is_err(), "redis answers");
-        let scrape = Scrape::of(&service).await;
-        let canceled = handled("CoordinationService", "Claim", "Canceled");
-        (scrape.value(&canceled) >= 1.0).then_some(())
+async fn cancelled_call() {
+    let f = Fixture::start(Backend::Redis).await;
+    let series = handled("CoordinationService", "Claim", "Canceled");
+    f.redis.stop_process();
+    // A call may be cancelled before it reaches the server.
+    eventually("a cancelled call to be counted", async || {
+        let call = f.call(claim("k", "a"));
+        let timeout = tokio::time::timeout(Duration::from_millis(20), call);
+        timeout.await.unwrap_err();
+        (Scrape::of(&f.service).await.value(&series) >= 1.0).then_some(())
     })
     .await;
-    redis.resume_process();
 }
 
 #[tokio::test]
-async fn a_stream_that_the_drain_ends_is_counted_as_unavailable() {
-    let redis = RedisServer::start().await;
-    let settings = Settings {
-        drain_grace: 10 * BOUND,
-        ..Settings::default()
-    };
-    let service = Service::with(&redis, settings).await;
-    let http = service.http;
-    // Keeps the drain from its end.
-    let raw = Raw::to(&service).await;
+async fn drained_stream_is_unavailable() {
+    let mut settings = patient();
+    settings.drain_grace = 10 * BOUND;
+    let f = Fixture::with(Backend::Redis, settings).await;
+    let (raw, http) = (Raw::to(&f.service).await, f.service.http);
+    // Keeps the drain from finishing.
     let open = tokio::spawn(async move { raw.call("Claim", &[], Sent::without_end(vec![])).await });
-    let channel = service.channel().await;
-    let mut health = HealthClient::new(channel);
-    let watched = health.watch(HealthCheckRequest::default());
-    let mut watched = watched.await.expect("health is served").into_inner();
-    let stopping = tokio::spawn(service.stop());
-    while watched.message().await.is_ok() {}
+    let mut health = HealthClient::new(f.service.channel().await);
+    let watch = health.watch(HealthCheckRequest::default()).await;
+    let mut watch = watch.unwrap().into_inner();
+    let stopping = tokio::spawn(f.service.stop());
+    while watch.message().await.is_ok() {}
 
-    let scrape = Scrape::at(http).await;
-    let ended = "grpc_server_handled_total{grpc_type=\"server_stream\",grpc_service=\"grpc.health.v1.Health\",\
-         grpc_method=\"Watch\",grpc_code=\"Unavailable\"}";
-    assert_eq!(scrape.value(ended), 1.0);
+    let labels = labels("server_stream", "grpc.health.v1.Health", "Watch");
+    let series = responses(&labels, "Unavailable");
+    assert_eq!(Scrape::at(http).await.value(&series), 1.0);
     open.abort();
-    stopping.await.expect("no panic").expect("it ends well");
+    stopping.await.unwrap().unwrap();
 }
 
 #[tokio::test]
-async fn each_script_is_timed_and_the_store_is_up_or_not() {
-    let redis = RedisServer::start().await;
-    let service = Service::with(&redis, store_timeout(Duration::from_secs(3))).await;
-    let mut client = service.coordination().await;
-    let duration =
-        |script| format!("claimlock_store_duration_seconds_count{{script=\"{script}\"}}");
-    client.claim(claim("k", "a")).await.expect("a claim");
-    let scrape = Scrape::of(&service).await;
-    assert_eq!(scrape.value("claimlock_store_up"), 1.0);
-    assert_eq!(scrape.value(&duration("claim")), 1.0);
-    assert_eq!(scrape.value(&duration("release_lock")), 0.0);
+async fn store_duration_and_health() {
+    const UP: &str = "claimlock_store_up";
+    let f = Fixture::with(Backend::Redis, store_timeout(Duration::from_secs(3))).await;
+    let timed = |script| format!("claimlock_store_duration_seconds_count{{script=\"{script}\"}}");
+    f.call(claim("k", "a")).await.claimed();
+    let scrape = assert_values(&f, &[(timed("claim"), 1), (timed("release_lock"), 0)]).await;
+    assert_eq!(scrape.value(UP), 1.0);
 
-    redis.stop_process();
-    client.claim(claim("k", "b")).await.expect_err("no answer");
-    let scrape = eventually("the store to be down", async || {
-        let scrape = Scrape::of(&service).await;
-        (scrape.value("claimlock_store_up") == 0.0).then_some(scrape)
-    })
-    .await;
-    // What was waited for in vain counts as well.
-    assert!(scrape.value(&duration("claim")) >= 2.0);
-    redis.resume_process();
-    eventually("the store to be up", async || {
-        let up = Scrape::of(&service).await.value("claimlock_store_up");
-        (up == 1.0).then_some(())
-    })
-    .await;
+    f.redis.stop_process();
+    f.error(claim("k", "b")).await;
+    Scrape::wait_for(&f.service, UP, 0).await;
+    assert!(Scrape::of(&f.service).await.value(&timed("claim")) >= 2.0);
+    f.redis.resume_process();
+    Scrape::wait_for(&f.service, UP, 1).await;
 }
 
 #[tokio::test]
-async fn stress_a_thousand_methods_that_nobody_serves_add_no_series() {
-    let (_redis, service, _clients) = world().await;
-    let before = Scrape::of(&service).await;
-    let raw = Raw::to(&service).await;
-    for number in 0..500 {
-        for path in [
-            format!("/claimlock.v1.CoordinationService/Nonsense{number}"),
-            format!("/nonsense.v{number}.Service/Claim"),
-        ] {
-            let status = raw.call_path(&path, &[], Sent::nothing()).await;
-            assert_eq!(status.code(), Code::Unimplemented);
-        }
-    }
-    let after = Scrape::of(&service).await;
-    assert_eq!(after.names(), before.names());
-    assert!(!after.text.contains("onsense"));
-}
-
-#[tokio::test]
-async fn tenants_are_told_apart_up_to_the_bound_that_was_set() {
-    let redis = RedisServer::start().await;
-    let settings = Settings {
-        metrics_tenants: 2,
-        ..Settings::default()
-    };
-    let service = Service::with(&redis, settings).await;
-    let mut client = service.coordination().await;
+async fn tenant_label_is_bounded() {
+    let mut settings = patient();
+    settings.metrics_tenants = 2;
+    let f = Fixture::with(Backend::Redis, settings).await;
     for tenant in ["one", "two", "three", "four", "one"] {
-        let request = ClaimRequest {
-            tenant: tenant.to_owned(),
-            ..claim("k", "a")
-        };
-        client.claim(request).await.expect("a claim");
-        let request = AcquireLockRequest {
-            tenant: tenant.to_owned(),
-            ..acquire("r", "a")
-        };
-        client.acquire_lock(request).await.expect("a lock");
+        let (mut claim, mut acquire) = (claim("k", "a"), acquire("r", "a"));
+        (claim.tenant, acquire.tenant) = (tenant.to_owned(), tenant.to_owned());
+        f.call(claim).await.claimed();
+        f.call(acquire).await.acquired();
     }
-    let scrape = Scrape::of(&service).await;
-    for (tenant, times) in [("one", 2.0), ("two", 1.0), ("other", 2.0)] {
-        for series in [
-            format!("claimlock_claims_total{{outcome=\"claimed\",tenant=\"{tenant}\"}}"),
-            format!("claimlock_lock_acquire_total{{outcome=\"acquired\",tenant=\"{tenant}\"}}"),
-        ] {
-            assert_eq!(scrape.value(&series), times, "{series}");
-        }
+    for (tenant, count) in [("one", 2), ("two", 1), ("other", 2)] {
+        let label = format!(",tenant=\"{tenant}\"}}");
+        let series = [claims("claimed"), acquires("acquired")];
+        let scrape = assert_values(&f, &series.map(|s| (s.replace('}', &label), count))).await;
+        assert!(!scrape.text.contains("three") && !scrape.text.contains("four"));
     }
-    assert!(!scrape.text.contains("three") && !scrape.text.contains("four"));
 }
 
 #[tokio::test]
-async fn every_series_that_is_known_beforehand_is_there_at_zero() {
-    let (_redis, service, mut clients) = world().await;
-    let before = Scrape::of(&service).await;
-    for series in [
-        claims("uncertain"),
-        lost("forced"),
-        handled("CoordinationService", "Claim", "Internal"),
-        handled("AdminService", "ResolveClaim", "Unavailable"),
-        "claimlock_lock_held_seconds_count".to_owned(),
-    ] {
-        assert_eq!(before.value(&series), 0.0, "{series}");
-    }
+async fn series_are_fixed_at_startup() {
+    let f = Fixture::start(Backend::Redis).await;
     let version = env!("CARGO_PKG_VERSION");
-    let build = format!("claimlock_build_info{{version=\"{version}\"}}");
-    assert_eq!(before.value(&build), 1.0);
+    let initial = [
+        (claims("uncertain"), 0),
+        (lost("forced"), 0),
+        (handled("CoordinationService", "Claim", "Internal"), 0),
+        (handled("AdminService", "ResolveClaim", "Unavailable"), 0),
+        (HELD.to_owned(), 0),
+        (format!("claimlock_build_info{{version=\"{version}\"}}"), 1),
+    ];
+    let before = assert_values(&f, &initial).await;
 
-    let client = &mut clients.coordination;
-    client.claim(claim("k", "a")).await.expect("a claim");
-    client
-        .complete(complete("k", "a", b"x"))
-        .await
-        .expect("done");
-    client
-        .acquire_lock(acquire("r", "a"))
-        .await
-        .expect("a lock");
-    client
-        .release_lock(release("r", "a"))
-        .await
-        .expect("released");
-    let request = ResolveClaimRequest {
-        key: "k".to_owned(),
-        fencing_token: 1,
-        reason: "a test".to_owned(),
-        resolution: Some(resolve_claim_request::Resolution::Complete(response(b"y"))),
-        ..ResolveClaimRequest::default()
-    };
-    clients
-        .admin
-        .resolve_claim(request)
-        .await
-        .expect("left alone");
-    assert_eq!(Scrape::of(&service).await.names(), before.names());
+    f.call(claim("k", "a")).await.claimed();
+    f.call(complete("k", "a", b"x")).await;
+    f.call(acquire("r", "a")).await.acquired();
+    f.call(release("r", "a")).await.released();
+    each_call(&Clients::of(&f.service).await, None).await;
+    let raw = Raw::to(&f.service).await;
+    for path in [&format!("/{COORDINATION}/Bogus"), "/Bogus.v1.Service/Claim"] {
+        let status = raw.call_path(path, &[], Sent::nothing()).await;
+        assert_eq!(status.code(), tonic::Code::Unimplemented);
+    }
+    let after = Scrape::of(&f.service).await;
+    assert_eq!(after.names(), before.names());
+    assert!(!after.text.contains("Bogus"));
 }
 
-/// `make test` installs promtool where it is missing.
+/// `make test` installs promtool, with `scripts/install-needs.sh promtool`.
 #[tokio::test]
-async fn promtool_finds_nothing_wrong_with_the_metrics() {
-    use std::io::Write as _;
-    let (_redis, service, mut clients) = world().await;
-    clients
-        .coordination
-        .claim(claim("k", "a"))
-        .await
-        .expect("a claim");
-    let scrape = Scrape::of(&service).await;
-    let promtool = Command::new("promtool")
-        .args(["check", "metrics"])
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn();
-    let mut promtool = match promtool {
-        Ok(promtool) => promtool,
-        Err(error) => panic!(
-            "promtool does not start, scripts/install-needs.sh promtool installs it: {error}"
-        ),
-    };
-    let mut stdin = promtool.stdin.take().expect("it is piped");
-    stdin.write_all(scrape.text.as_bytes()).expect("it reads");
-    drop(stdin);
-    let checked = promtool.wait_with_output().expect("it ends");
-    let said = String::from_utf8_lossy(&checked.stderr);
-    assert!(checked.status.success() && said.is_empty(), "{said}");
+async fn promtool_accepts_the_metrics() {
+    let f = Fixture::start(Backend::Redis).await;
+    f.call(claim("k", "a")).await.claimed();
+    let mut promtool = tokio::process::Command::new("promtool");
+    promtool.args(["check", "metrics"]);
+    let output = run_with_stdin(promtool, &Scrape::of(&f.service).await.text).await;
+    assert_eq!(output, Ran::printing(0, ""));
 }

@@ -1,4 +1,4 @@
-//! Names of keys, scopes, resources and tokens that can come from nowhere else, to be looked for where none may be.
+//! Distinctive keys, scopes, resources and tokens, to search for where they must not leak.
 
 use super::calls::{Clients, force_release, resolve_claim};
 use super::requests::{
@@ -7,87 +7,46 @@ use super::requests::{
 use claimlock::rpc::proto::*;
 
 pub const KEY: &str = "ZZkeyZZ";
-pub const SCOPE: &str = "ZZscopeZZ";
-pub const RESOURCE: &str = "ZZresourceZZ";
-pub const TOKEN: &str = "ZZtokenZZ";
-/// Is in each of these.
+const RESOURCE: &str = "ZZresourceZZ";
+/// Every canary contains this.
 pub const MARK: &str = "ZZ";
 
-/// Calls of each kind that end in each way, all of whose names are unmistakable.
-pub async fn calls_of_each_kind(clients: &mut Clients) {
-    let names = [
-        format!("{TOKEN}-of-the-first"),
-        format!("{TOKEN}-of-the-other"),
-    ];
-    let scope = SCOPE.to_owned();
+macro_rules! scoped {
+    ($request:expr) => {{
+        let mut request = $request;
+        request.scope = "ZZscopeZZ".to_owned();
+        request
+    }};
+}
+
+pub fn canary_claim(name: &str) -> ClaimRequest {
+    scoped!(claim(KEY, name))
+}
+
+/// Makes each kind of call, as the holder and as a contender, with canaries for all identifiers.
+pub async fn send_canaries(clients: &mut Clients) {
+    let names = ["ZZholderZZ", "ZZcontenderZZ"];
     let client = &mut clients.coordination;
-    for token in &names {
-        let request = ClaimRequest {
-            scope: scope.clone(),
-            claim_token: token.clone(),
-            ..claim(KEY, "")
-        };
-        client.claim(request.clone()).await.expect("an outcome");
-        let other = ClaimRequest {
-            operation: "another".to_owned(),
-            ..request.clone()
-        };
-        client.claim(other).await.expect("a mismatch");
-        let bad = ClaimRequest {
-            lease: millis(0),
-            on_lease_over: 99,
-            ..request
-        };
-        client.claim(bad).await.expect_err("a bad lease");
-        let renewal = RenewClaimRequest {
-            scope: scope.clone(),
-            claim_token: token.clone(),
-            ..renew_claim(KEY, "")
-        };
-        client.renew_claim(renewal).await.expect("an outcome");
-        let request = AcquireLockRequest {
-            lock_token: token.clone(),
-            ..acquire(RESOURCE, "")
-        };
-        client.acquire_lock(request).await.expect("an outcome");
-        let renewal = RenewLockRequest {
-            lock_token: token.clone(),
-            ..renew_lock(RESOURCE, "")
-        };
-        client.renew_lock(renewal).await.expect("an outcome");
+    for name in names {
+        let mut request = canary_claim(name);
+        client.claim(request.clone()).await.unwrap();
+        request.operation = "mismatch".to_owned();
+        client.claim(request.clone()).await.unwrap();
+        (request.lease, request.on_lease_over) = (millis(0), 99);
+        client.claim(request).await.unwrap_err();
+        let request = scoped!(renew_claim(KEY, name));
+        client.renew_claim(request).await.unwrap();
+        client.acquire_lock(acquire(RESOURCE, name)).await.unwrap();
+        client.renew_lock(renew_lock(RESOURCE, name)).await.unwrap();
     }
-    for token in &names {
-        let completion = CompleteRequest {
-            scope: scope.clone(),
-            claim_token: token.clone(),
-            ..complete(KEY, "", b"x")
-        };
-        client.complete(completion).await.expect("an outcome");
-        let abandonment = AbandonRequest {
-            scope: scope.clone(),
-            claim_token: token.clone(),
-            ..abandon(KEY, "", AbandonEffect::None)
-        };
-        client.abandon(abandonment).await.expect("an outcome");
-        let release = ReleaseLockRequest {
-            lock_token: token.clone(),
-            ..release(RESOURCE, "")
-        };
-        client.release_lock(release).await.expect("an outcome");
+    for name in names {
+        let request = scoped!(complete(KEY, name, b"x"));
+        client.complete(request).await.unwrap();
+        let request = scoped!(abandon(KEY, name, AbandonEffect::None));
+        client.abandon(request).await.unwrap();
+        client.release_lock(release(RESOURCE, name)).await.unwrap();
     }
-    let resolution = ResolveClaimRequest {
-        scope,
-        ..resolve_claim(KEY, 1)
-    };
-    clients
-        .admin
-        .resolve_claim(resolution)
-        .await
-        .expect("left alone");
-    let release = force_release(RESOURCE);
-    clients
-        .admin
-        .force_release_lock(release)
-        .await
-        .expect("an answer");
+    let (resolve, release) = (scoped!(resolve_claim(KEY, 1)), force_release(RESOURCE));
+    clients.admin.resolve_claim(resolve).await.unwrap();
+    clients.admin.force_release_lock(release).await.unwrap();
 }

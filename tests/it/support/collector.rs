@@ -1,4 +1,4 @@
-//! A collector of traces, which a test looks into.
+//! An in-process OTLP trace collector.
 
 use super::eventually;
 use axum::body::Bytes;
@@ -11,9 +11,9 @@ use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{
 use opentelemetry_proto::tonic::collector::trace::v1::{
     ExportTraceServiceRequest, ExportTraceServiceResponse,
 };
+use opentelemetry_proto::tonic::common::v1::KeyValue;
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
-use opentelemetry_proto::tonic::common::v1::{AnyValue, KeyValue};
-use opentelemetry_proto::tonic::trace::v1::Span;
+use opentelemetry_proto::tonic::trace::v1::{Span, span::SpanKind};
 use prost::Message as _;
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -25,39 +25,37 @@ use tonic::codec::CompressionEncoding;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status};
 
-/// Both of OTLP's transports that the service speaks.
 pub const PROTOCOLS: [&str; 2] = ["grpc", "http/protobuf"];
 
-/// A running collector; ends with the value.
+/// Stops on drop.
 #[derive(Debug)]
 pub struct Collector {
     protocol: &'static str,
     pub address: SocketAddr,
-    received: Received,
-    running: JoinHandle<()>,
+    receiver: Receiver,
+    task: JoinHandle<()>,
 }
 
 #[derive(Debug, Clone, Default)]
-struct Received(Arc<Mutex<Kept>>);
+struct Receiver(Arc<Mutex<Exports>>);
 
 #[derive(Debug, Default)]
-struct Kept {
-    spans: Vec<Seen>,
-    /// The value of the header `x-of-a-test`, of each request.
+struct Exports {
+    spans: Vec<ExportedSpan>,
+    /// The `x-test` header of each request.
     headers: Vec<String>,
     /// Whether the latest request was compressed.
     is_gzip: bool,
 }
 
-/// A span with its attributes as text.
 #[derive(Debug, Clone)]
-pub struct Seen {
+pub struct ExportedSpan {
     pub span: Span,
     pub attributes: BTreeMap<String, String>,
     pub resource: BTreeMap<String, String>,
 }
 
-impl Seen {
+impl ExportedSpan {
     pub fn attribute(&self, name: &str) -> Option<&str> {
         self.attributes.get(name).map(String::as_str)
     }
@@ -66,156 +64,135 @@ impl Seen {
         hex(&self.span.trace_id)
     }
 
-    pub fn span_id(&self) -> String {
-        hex(&self.span.span_id)
-    }
-
     pub fn parent_id(&self) -> String {
         hex(&self.span.parent_span_id)
     }
 
-    /// 0 unset, 2 error.
-    pub fn status(&self) -> i32 {
-        self.span.status.as_ref().map_or(0, |status| status.code)
+    /// The status code (0 unset, 2 error) and `error.type`.
+    pub fn status(&self) -> (i32, Option<&str>) {
+        let code = self.span.status.as_ref().map_or(0, |status| status.code);
+        (code, self.attribute("error.type"))
     }
 }
 
-pub fn hex(bytes: &[u8]) -> String {
+fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn as_text(value: Option<AnyValue>) -> String {
-    match value.and_then(|value| value.value) {
-        Some(Value::StringValue(text)) => text,
-        Some(Value::IntValue(number)) => number.to_string(),
-        other => format!("{other:?}"),
-    }
-}
-
 fn by_name(attributes: &[KeyValue]) -> BTreeMap<String, String> {
-    let text = |one: &KeyValue| (one.key.clone(), as_text(one.value.clone()));
-    attributes.iter().map(text).collect()
+    let entries = attributes.iter().map(|attribute| {
+        let text = match attribute.value.clone().and_then(|any| any.value) {
+            Some(Value::StringValue(text)) => text,
+            Some(Value::IntValue(number)) => number.to_string(),
+            other => format!("{other:?}"),
+        };
+        (attribute.key.clone(), text)
+    });
+    entries.collect()
 }
 
-impl Received {
-    fn take(&self, headers: &HeaderMap, request: ExportTraceServiceRequest) {
+impl Receiver {
+    fn record(&self, headers: &HeaderMap, request: ExportTraceServiceRequest) {
         let header = |name| headers.get(name).and_then(|value| value.to_str().ok());
-        let mut kept = self.0.lock().expect("nothing panics while it holds spans");
-        kept.headers
-            .push(header("x-of-a-test").unwrap_or("").to_owned());
-        kept.is_gzip = header("grpc-encoding").or(header("content-encoding")) == Some("gzip");
-        for resource_spans in request.resource_spans {
-            let resource = resource_spans.resource.unwrap_or_default();
-            let resource = by_name(&resource.attributes);
-            let spans = resource_spans.scope_spans.into_iter();
-            kept.spans
-                .extend(spans.flat_map(|of| of.spans).map(|span| Seen {
-                    attributes: by_name(&span.attributes),
-                    resource: resource.clone(),
-                    span,
-                }));
+        let mut exports = self.0.lock().unwrap();
+        exports.headers.push(header("x-test").unwrap_or("").into());
+        exports.is_gzip = header("grpc-encoding").or(header("content-encoding")) == Some("gzip");
+        for batch in request.resource_spans {
+            let resource = by_name(&batch.resource.unwrap_or_default().attributes);
+            let spans = batch.scope_spans.into_iter().flat_map(|scope| scope.spans);
+            exports.spans.extend(spans.map(|span| ExportedSpan {
+                attributes: by_name(&span.attributes),
+                resource: resource.clone(),
+                span,
+            }));
         }
     }
 }
 
 #[tonic::async_trait]
-impl TraceService for Received {
+impl TraceService for Receiver {
     async fn export(
         &self,
         request: Request<ExportTraceServiceRequest>,
     ) -> Result<Response<ExportTraceServiceResponse>, Status> {
         let (metadata, _, request) = request.into_parts();
-        self.take(&metadata.into_headers(), request);
+        self.record(&metadata.into_headers(), request);
         Ok(Response::new(ExportTraceServiceResponse::default()))
     }
 }
 
-async fn over_http(State(received): State<Received>, headers: HeaderMap, body: Bytes) -> Vec<u8> {
+async fn over_http(State(receiver): State<Receiver>, headers: HeaderMap, body: Bytes) -> Vec<u8> {
     let mut plain = Vec::new();
     if headers.contains_key("content-encoding") {
-        let read = flate2::read::GzDecoder::new(&body[..]).read_to_end(&mut plain);
-        read.expect("it is gzip");
+        let mut decoder = flate2::read::GzDecoder::new(&body[..]);
+        decoder.read_to_end(&mut plain).unwrap();
     } else {
         plain = body.into();
     }
-    let request = ExportTraceServiceRequest::decode(&plain[..]).expect("it is protobuf");
-    received.take(&headers, request);
+    let request = ExportTraceServiceRequest::decode(&plain[..]).unwrap();
+    receiver.record(&headers, request);
     ExportTraceServiceResponse::default().encode_to_vec()
+}
+
+async fn serve(protocol: &str, listener: TcpListener, receiver: Receiver) {
+    if protocol == "grpc" {
+        let service =
+            TraceServiceServer::new(receiver).accept_compressed(CompressionEncoding::Gzip);
+        let server = tonic::transport::Server::builder().add_service(service);
+        let incoming = TcpIncoming::from(listener);
+        server.serve_with_incoming(incoming).await.unwrap();
+    } else {
+        let router = axum::Router::new().route("/v1/traces", post(over_http));
+        let router = router.with_state(receiver);
+        axum::serve(listener, router).await.unwrap();
+    }
 }
 
 impl Collector {
     pub async fn start(protocol: &'static str) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-        let address = listener.local_addr().expect("a bound address");
-        let received = Received::default();
-        let kept = received.clone();
-        let running = tokio::spawn(async move {
-            if protocol == "grpc" {
-                let served = tonic::transport::Server::builder()
-                    .add_service(
-                        TraceServiceServer::new(kept).accept_compressed(CompressionEncoding::Gzip),
-                    )
-                    .serve_with_incoming(TcpIncoming::from(listener));
-                served.await.expect("the collector serves");
-            } else {
-                let router = axum::Router::new()
-                    .route("/v1/traces", post(over_http))
-                    .with_state(kept);
-                axum::serve(listener, router)
-                    .await
-                    .expect("the collector serves");
-            }
-        });
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let receiver = Receiver::default();
         Self {
             protocol,
-            address,
-            received,
-            running,
+            address: listener.local_addr().unwrap(),
+            task: tokio::spawn(serve(protocol, listener, receiver.clone())),
+            receiver,
         }
     }
 
-    /// The variables that have a program export to it, at once.
+    /// The variables that make a server export to this collector every 20 ms.
     pub fn variables(&self) -> Vec<(&'static str, String)> {
+        let endpoint = format!("http://{}", self.address);
         vec![
-            (
-                "OTEL_EXPORTER_OTLP_ENDPOINT",
-                format!("http://{}", self.address),
-            ),
+            ("OTEL_EXPORTER_OTLP_ENDPOINT", endpoint),
             ("OTEL_EXPORTER_OTLP_PROTOCOL", self.protocol.to_owned()),
-            ("OTEL_EXPORTER_OTLP_HEADERS", "x-of-a-test=here".to_owned()),
+            ("OTEL_EXPORTER_OTLP_HEADERS", "x-test=here".to_owned()),
             ("OTEL_BSP_SCHEDULE_DELAY", "20".to_owned()),
         ]
     }
 
-    pub fn spans(&self) -> Vec<Seen> {
-        let kept = self.received.0.lock();
-        kept.expect("nothing panics while it holds spans")
-            .spans
-            .clone()
+    pub fn spans(&self) -> Vec<ExportedSpan> {
+        self.receiver.0.lock().unwrap().spans.clone()
     }
 
     pub fn headers(&self) -> Vec<String> {
-        let kept = self.received.0.lock();
-        kept.expect("nothing panics while it holds spans")
-            .headers
-            .clone()
+        self.receiver.0.lock().unwrap().headers.clone()
     }
 
     pub fn is_gzip(&self) -> bool {
-        let kept = self.received.0.lock();
-        kept.expect("nothing panics while it holds spans").is_gzip
+        self.receiver.0.lock().unwrap().is_gzip
     }
 
-    /// The spans of the first trace whose call's span is like that, once its call has ended.
-    pub async fn trace(&self, what: &str, is_it: impl Fn(&Seen) -> bool) -> Vec<Seen> {
-        eventually(what, async || {
-            let spans = self.spans();
-            let found = spans
-                .iter()
-                .find(|seen| seen.span.kind == 2 && is_it(seen))?;
-            let trace_id = found.trace_id();
-            let same = |seen: &Seen| seen.trace_id() == trace_id;
-            Some(spans.into_iter().filter(same).collect())
+    /// Waits for the first server span with this attribute, and returns it with the other spans of its trace.
+    pub async fn trace(&self, name: &str, value: &str) -> (ExportedSpan, Vec<ExportedSpan>) {
+        eventually(&format!("a span with {name}={value}"), async || {
+            let mut spans = self.spans();
+            let index = spans.iter().position(|call| {
+                call.span.kind() == SpanKind::Server && call.attribute(name) == Some(value)
+            })?;
+            let call = spans.remove(index);
+            spans.retain(|other| other.span.trace_id == call.span.trace_id);
+            Some((call, spans))
         })
         .await
     }
@@ -223,6 +200,6 @@ impl Collector {
 
 impl Drop for Collector {
     fn drop(&mut self) {
-        self.running.abort();
+        self.task.abort();
     }
 }

@@ -1,4 +1,4 @@
-//! What the service logs in the test's own process.
+//! Captures the log of an in-process server.
 
 use serde_json::Value;
 use std::io::{self, Write};
@@ -7,23 +7,19 @@ use tracing::Dispatch;
 use tracing::subscriber::DefaultGuard;
 use tracing_subscriber::layer::SubscriberExt as _;
 
-/// Everything that is logged on this thread from now on: by the service as well, as long as the test's runtime has
-/// no other thread, which is what `#[tokio::test]` makes.
+/// Captures the events of this thread, which include the server's on the single-threaded runtime of `#[tokio::test]`.
 #[derive(Debug)]
 pub struct Logs {
-    written: Written,
-    _until_dropped: DefaultGuard,
+    buffer: Buffer,
+    _guard: DefaultGuard,
 }
 
 #[derive(Debug, Clone, Default)]
-struct Written(Arc<Mutex<Vec<u8>>>);
+struct Buffer(Arc<Mutex<Vec<u8>>>);
 
-impl Write for Written {
+impl Write for Buffer {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.0
-            .lock()
-            .expect("nothing panics while it writes")
-            .write(bytes)
+        self.0.lock().unwrap().write(bytes)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -31,43 +27,35 @@ impl Write for Written {
     }
 }
 
-/// Where there is just one subscriber, whether an event is of interest is asked of the thread alone that comes to it first:
-/// that of another test, which has none. So there is another one, of which nothing is asked.
-static ANOTHER: LazyLock<Dispatch> =
+/// With only one subscriber, `tracing` caches a callsite's interest from the first thread that reaches it, which may
+/// belong to a test without a subscriber. A second one disables that shortcut.
+static SECOND_SUBSCRIBER: LazyLock<Dispatch> =
     LazyLock::new(|| Dispatch::new(tracing_subscriber::registry()));
 
 impl Logs {
     pub fn capture() -> Self {
-        LazyLock::force(&ANOTHER);
-        let written = Written::default();
-        let writer = written.clone();
+        LazyLock::force(&SECOND_SUBSCRIBER);
+        let buffer = Buffer::default();
+        let writer = buffer.clone();
         let lines = tracing_subscriber::fmt::layer()
             .json()
             .flatten_event(true)
             .with_writer(move || writer.clone());
         let subscriber = tracing_subscriber::registry().with(lines);
         Self {
-            written,
-            _until_dropped: tracing::subscriber::set_default(subscriber),
+            buffer,
+            _guard: tracing::subscriber::set_default(subscriber),
         }
     }
 
-    /// The events so far of one target.
     pub fn of(&self, target: &str) -> Vec<Value> {
         let all = self.all().into_iter();
         all.filter(|event| event["target"] == target).collect()
     }
 
-    /// The events so far.
     pub fn all(&self) -> Vec<Value> {
-        let bytes = self
-            .written
-            .0
-            .lock()
-            .expect("nothing panics while it writes");
-        let text = std::str::from_utf8(&bytes).expect("logs are UTF-8");
-        text.lines()
-            .map(|line| serde_json::from_str(line).expect("a line is JSON"))
-            .collect()
+        let bytes = self.buffer.0.lock().unwrap();
+        let parse = |line| serde_json::from_str(line).unwrap();
+        str::from_utf8(&bytes).unwrap().lines().map(parse).collect()
     }
 }

@@ -1,4 +1,4 @@
-//! The pages of the documentation, taken apart.
+//! Parses the Markdown documentation.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -6,16 +6,14 @@ use std::path::{Path, PathBuf};
 /// A fenced block of code.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Block {
-    /// What stands behind the fence: `sh`, `text`.
+    /// The fence's info string, such as `sh`.
     pub language: String,
     pub text: String,
-    /// What is said between the block before and this one.
+    /// The text since the previous block.
     pub prose: String,
-    /// Where it begins.
     pub line: usize,
 }
 
-/// The folder that holds the README.
 pub fn repository() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
@@ -30,7 +28,7 @@ pub fn page(name: &str) -> String {
 pub fn all() -> Vec<PathBuf> {
     let entries = |directory: PathBuf| {
         let entries = fs::read_dir(directory).into_iter().flatten();
-        entries.map(|entry| entry.expect("the directory is readable").path())
+        entries.map(|entry| entry.unwrap().path())
     };
     let root = repository();
     let mut pages: Vec<_> = entries(root.join("clients"))
@@ -44,7 +42,7 @@ pub fn all() -> Vec<PathBuf> {
     pages
 }
 
-/// The lines of a page that are in no block.
+/// The lines outside code blocks.
 pub fn prose(page: &str) -> impl Iterator<Item = &str> {
     let mut is_open = false;
     page.lines().filter(move |line| {
@@ -54,7 +52,6 @@ pub fn prose(page: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// The blocks of a page, in order.
 pub fn blocks(page: &str) -> Vec<Block> {
     let mut blocks = Vec::new();
     let mut prose = String::new();
@@ -80,6 +77,6 @@ pub fn blocks(page: &str) -> Vec<Block> {
             }
         }
     }
-    assert_eq!(open, None, "a block has no end");
+    assert_eq!(open, None, "unterminated block");
     blocks
 }

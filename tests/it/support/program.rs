@@ -1,4 +1,4 @@
-//! The program itself, as a process of its own.
+//! The server as a child process.
 
 use super::service::{Coordination, channel, coordination, http_status};
 use super::{BOUND, eventually};
@@ -13,21 +13,20 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
 use tonic::transport::Channel;
 
-/// A running `claimlock serve`; killed with the value.
+/// A running `claimlock serve`, killed on drop.
 #[derive(Debug)]
 pub struct Program {
     pub grpc: SocketAddr,
     pub http: SocketAddr,
     child: Child,
     home: TempDir,
-    /// Kept open: a program whose output nobody takes is another test.
+    /// Kept open so that the server does not get a broken pipe.
     _stdout: BufReader<ChildStdout>,
 }
 
-/// The file that is run.
 pub const FILE: &str = env!("CARGO_BIN_EXE_claimlock");
 
-/// `claimlock` with nothing of the caller's environment.
+/// `claimlock` with an empty environment.
 pub fn claimlock(home: &TempDir) -> Command {
     isolated(FILE, home)
 }
@@ -42,72 +41,66 @@ fn isolated(binary: &str, home: &TempDir) -> Command {
     command
 }
 
-/// Where the program finds a server of its own.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "PATH is no setting: the test's own is handed on"
-)]
+/// The test's PATH, on which the server finds its embedded Redis.
+#[expect(clippy::disallowed_methods, reason = "PATH is not a setting")]
 pub fn path() -> String {
-    std::env::var("PATH").expect("a test has a PATH")
+    std::env::var("PATH").unwrap()
 }
 
 /// A random loopback address, so that it also differs from those of other test processes.
-fn address_of_its_own() -> Ipv4Addr {
+fn unique_loopback() -> Ipv4Addr {
     let octet = || rand::random_range(1..255);
     Ipv4Addr::new(127, octet(), octet(), octet())
 }
 
 impl Program {
-    /// `claimlock serve` on a Redis and on free ports, with more flags; it listens when this returns.
+    /// Returns when the server listens on free ports; it may not be ready yet.
     pub async fn serve(redis_url: &str, flags: &[&str]) -> Self {
         Self::serve_on("127.0.0.1:0", redis_url, flags).await
     }
 
-    /// The same with an address for gRPC.
     pub async fn serve_on(grpc_addr: &str, redis_url: &str, flags: &[&str]) -> Self {
         let addresses = ["--grpc-addr", grpc_addr, "--http-addr", "127.0.0.1:0"];
         let url = ["--redis-url", redis_url];
-        // The default is soon over on a busy machine, and most tests ask once.
-        let is_said = flags.iter().any(|flag| flag.starts_with("--store-timeout"));
-        let patience = (!is_said).then_some("--store-timeout=10s");
-        Self::start(
-            FILE,
-            &[],
-            &[&url[..], &addresses, patience.as_slice(), flags].concat(),
-        )
-        .await
+        // The default is too short for a loaded machine.
+        let has_timeout = flags.iter().any(|flag| flag.starts_with("--store-timeout"));
+        let timeout = (!has_timeout).then_some("--store-timeout=10s");
+        let flags = [&url[..], &addresses, timeout.as_slice(), flags].concat();
+        Self::start(FILE, &[], &flags).await
     }
 
-    /// The same with more variables, on an address that no other program or service of the tests gets: whoever still asks for one
-    /// that ended must not be answered by a stranger who took its port.
+    /// Listens on a unique address, so that a client of a stopped server cannot reach another test's server on the same port.
     pub async fn serve_with(variables: &[(&str, String)], redis_url: &str, flags: &[&str]) -> Self {
         let variables = variables
             .iter()
             .map(|(name, value)| (*name, Path::new(value)));
         let variables: Vec<_> = variables.collect();
-        let grpc_addr = format!("{}:0", address_of_its_own());
+        let grpc_addr = format!("{}:0", unique_loopback());
         let addresses = ["--grpc-addr", &grpc_addr, "--http-addr", "127.0.0.1:0"];
         let url = ["--redis-url", redis_url];
         Self::start(FILE, &variables, &[&url[..], &addresses, flags].concat()).await
     }
 
-    /// `claimlock serve` on a server of its own, which keeps its files in a folder.
+    /// Uses the embedded store.
     pub async fn serve_embedded(data_dir: &Path) -> Self {
-        let data_dir = data_dir.to_str().expect("a test's folder is UTF-8");
+        let data_dir = data_dir.to_str().unwrap();
         let addresses = ["--grpc-addr", "127.0.0.1:0", "--http-addr", "127.0.0.1:0"];
-        Self::start(
-            FILE,
-            &[],
-            &[&addresses[..], &["--data-dir", data_dir]].concat(),
-        )
-        .await
+        let flags = [&addresses[..], &["--data-dir", data_dir]].concat();
+        Self::start(FILE, &[], &flags).await
     }
 
-    /// `claimlock serve` on a Redis behind TLS, with the authorities that it trusts.
-    pub async fn serve_trusting(authorities: &Path, redis_url: &str) -> Self {
+    /// Uses `ca_file` as the system trust store.
+    pub async fn serve_trusting(ca_file: &Path, redis_url: &str) -> Self {
         let addresses = ["--grpc-addr", "127.0.0.1:0", "--http-addr", "127.0.0.1:0"];
         let flags = [&addresses[..], &["--redis-url", redis_url]].concat();
-        Self::start(FILE, &[("SSL_CERT_FILE", authorities)], &flags).await
+        Self::start(FILE, &[("SSL_CERT_FILE", ca_file)], &flags).await
+    }
+
+    /// Like [`Self::serve`], but waits for readiness.
+    pub async fn ready(redis_url: &str, flags: &[&str]) -> Self {
+        let program = Self::serve(redis_url, flags).await;
+        program.is_ready().await;
+        program
     }
 
     /// Starts any build of the server on free ports, and waits until it is ready.
@@ -119,8 +112,8 @@ impl Program {
     }
 
     async fn start(binary: &str, environment: &[(&str, &Path)], flags: &[&str]) -> Self {
-        let home = TempDir::new().expect("a temporary folder");
-        let log = fs::File::create(home.path().join("log")).expect("a log file");
+        let home = TempDir::new().unwrap();
+        let log = fs::File::create(home.path().join("log")).unwrap();
         let mut child = isolated(binary, &home)
             .env("PATH", path())
             .envs(environment.iter().copied())
@@ -129,36 +122,34 @@ impl Program {
             .stdout(Stdio::piped())
             .stderr(log)
             .spawn()
-            .expect("the program starts");
+            .unwrap();
 
-        let mut stdout = BufReader::new(child.stdout.take().expect("it is piped"));
+        let mut stdout = BufReader::new(child.stdout.take().unwrap());
         let mut line = String::new();
         tokio::time::timeout(BOUND, stdout.read_line(&mut line))
             .await
-            .expect("the program says where it listens")
-            .expect("it prints UTF-8");
+            .unwrap()
+            .unwrap();
         let addresses = line
             .strip_prefix("claimlock serves gRPC on ")
             .and_then(|line| line.trim_end().split_once(" and HTTP on "));
         let (grpc, http) = addresses.unwrap_or_else(|| panic!("the first line was {line:?}"));
         Self {
-            grpc: grpc.parse().expect("an address"),
-            http: http.parse().expect("an address"),
+            grpc: grpc.parse().unwrap(),
+            http: http.parse().unwrap(),
             child,
             home,
             _stdout: stdout,
         }
     }
 
-    /// Waits until the program says that it is ready.
     pub async fn is_ready(&self) {
-        eventually("the program to be ready", async || {
+        eventually("readiness", async || {
             (http_status(self.http, "/readyz").await? == 200).then_some(())
         })
         .await;
     }
 
-    /// A new connection to it.
     pub async fn channel(&self) -> Channel {
         channel(self.grpc).await
     }
@@ -168,23 +159,32 @@ impl Program {
     }
 
     pub fn signal(&self, signal: Signal) {
-        kill(self.pid(), signal).expect("it takes signals");
+        kill(self.pid(), signal).unwrap();
     }
 
     pub fn pid(&self) -> Pid {
-        let pid = self.child.id().expect("nobody has waited for it yet");
-        Pid::from_raw(pid.try_into().expect("an i32"))
+        let pid = self.child.id().unwrap();
+        Pid::from_raw(pid.try_into().unwrap())
     }
 
-    /// Waits for its end.
     pub async fn ends(&mut self) -> ExitStatus {
         tokio::time::timeout(BOUND, self.child.wait())
             .await
-            .unwrap_or_else(|_| panic!("it does not end; its log:\n{}", self.log()))
-            .expect("our own child can be waited for")
+            .unwrap_or_else(|_| panic!("the server did not exit; its log:\n{}", self.log()))
+            .unwrap()
     }
 
-    /// What it has logged.
+    /// Sends SIGTERM and asserts a clean exit.
+    pub async fn terminate(&mut self) {
+        self.signal(Signal::SIGTERM);
+        assert!(self.ends().await.success(), "{}", self.log());
+    }
+
+    /// Waits until the log contains this text.
+    pub async fn wait_for_log(&self, text: &str) {
+        eventually(text, async || self.log().find(text)).await;
+    }
+
     pub fn log(&self) -> String {
         fs::read_to_string(self.home.path().join("log")).unwrap_or_default()
     }

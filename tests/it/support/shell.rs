@@ -1,4 +1,4 @@
-//! The program's other subcommands, as a shell runs them.
+//! Runs the CLI in a temporary directory.
 
 use super::program::{claimlock, path};
 use super::redis::RedisServer;
@@ -8,12 +8,15 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::fs;
 use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
-use std::process::Stdio;
+use std::process::{Output, Stdio};
 use tempfile::TempDir;
-use tokio::process::{Child, Command};
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::TcpSocket;
+use tokio::process::{Child, ChildStdout, Command};
 
-/// How a run ended, and what it printed.
+/// The exit code and output of a process.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Ran {
     pub code: i32,
@@ -22,7 +25,7 @@ pub struct Ran {
 }
 
 impl Ran {
-    /// A run that said nothing else.
+    /// With empty standard error.
     pub fn printing(code: i32, stdout: &str) -> Self {
         Self {
             code,
@@ -31,13 +34,54 @@ impl Ran {
         }
     }
 
-    /// The answer, where it is JSON.
     pub fn json(&self) -> serde_json::Value {
-        serde_json::from_str(&self.stdout).unwrap_or_else(|_| panic!("no JSON: {self:?}"))
+        serde_json::from_str(&self.stdout).unwrap_or_else(|_| panic!("not JSON: {self:?}"))
+    }
+
+    /// Asserts empty standard output, and these texts in standard error.
+    #[track_caller]
+    pub fn assert_error(&self, code: i32, texts: &[&str]) {
+        assert_eq!((self.code, &*self.stdout), (code, ""), "{self:?}");
+        assert_contains(&self.stderr, texts);
     }
 }
 
-/// A folder to work in, and a service to ask.
+impl From<Output> for Ran {
+    fn from(output: Output) -> Self {
+        Self {
+            code: output.status.code().unwrap_or(-1),
+            stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
+            stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
+        }
+    }
+}
+
+#[track_caller]
+pub fn assert_contains(text: &str, parts: &[&str]) {
+    for part in parts {
+        assert!(text.contains(part), "no {part:?} in: {text}");
+    }
+}
+
+/// A loopback port that refuses connections, reserved so that no other test can listen on it.
+#[derive(Debug)]
+pub struct ClosedPort {
+    pub address: SocketAddr,
+    _socket: TcpSocket,
+}
+
+impl ClosedPort {
+    pub fn reserve() -> Self {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        Self {
+            address: socket.local_addr().unwrap(),
+            _socket: socket,
+        }
+    }
+}
+
+/// A working directory and a server endpoint.
 #[derive(Debug)]
 pub struct Shell {
     endpoint: String,
@@ -48,16 +92,15 @@ impl Shell {
     pub fn new(grpc: SocketAddr) -> Self {
         Self {
             endpoint: format!("http://{grpc}"),
-            home: TempDir::new().expect("a temporary folder"),
+            home: TempDir::new().unwrap(),
         }
     }
 
-    /// A file or folder in the folder that commands run in.
     pub fn path(&self, name: &str) -> PathBuf {
         self.home.path().join(name)
     }
 
-    /// A command line, split at spaces; what holds spaces itself comes in `last`.
+    /// `line` is split at whitespace; arguments that contain any go in `last`.
     pub fn command(&self, line: &str, last: &[&str]) -> Command {
         let mut command = claimlock(&self.home);
         command
@@ -69,51 +112,98 @@ impl Shell {
         command
     }
 
-    /// The same, started through another program, by which it is called with its whole path.
-    pub fn through(&self, program: &str, arguments: &[&str], line: &str) -> Command {
-        let command = self.command(line, &[]);
-        let command = command.as_std();
-        let variables = command.get_envs();
-        let mut through = Command::new(program);
-        through
-            .args(arguments)
-            .arg(command.get_program())
-            .args(command.get_args())
+    /// Any program, in this shell's directory and environment.
+    pub fn program(&self, program: &str) -> Command {
+        let template = self.command("", &[]);
+        let variables = template.as_std().get_envs();
+        let mut command = Command::new(program);
+        command
             .env_clear()
             .envs(variables.filter_map(|(name, value)| Some((name, value?))))
             .current_dir(self.home.path())
             .stdin(Stdio::null())
             .kill_on_drop(true);
-        through
+        command
     }
 
-    /// Runs it to its end.
+    /// Builds `program arguments… /path/to/claimlock line…`.
+    pub fn through(&self, program: &str, arguments: &[&str], line: &str) -> Command {
+        let mut command = self.program(program);
+        command.args(arguments).arg(super::program::FILE);
+        command.args(line.split_whitespace());
+        command
+    }
+
     pub async fn run(&self, line: &str, last: &[&str]) -> Ran {
         run(self.command(line, last)).await
     }
 
-    /// Starts it, to be waited for by [`Going::ends`].
-    pub fn start(&self, line: &str, last: &[&str]) -> Going {
-        let mut command = self.command(line, last);
-        command.stdout(Stdio::piped()).stderr(Stdio::piped());
-        Going {
-            child: command.spawn().expect("the program starts"),
-        }
+    pub async fn run_with_env(&self, line: &str, name: &str, value: &str) -> Ran {
+        let mut command = self.command(line, &[]);
+        command.env(name, value);
+        run(command).await
     }
 
-    /// Waits until a command has written a file, and gives what it wrote.
+    /// Runs a command and asserts its exit code.
+    pub async fn exits(&self, code: i32, line: &str) -> Ran {
+        let output = self.run(line, &[]).await;
+        assert_eq!(output.code, code, "{line}: {output:?}");
+        output
+    }
+
+    /// Asserts the exit code and empty standard error, and returns standard output.
+    pub async fn stdout(&self, code: i32, line: &str) -> String {
+        let output = self.exits(code, line).await;
+        assert_eq!(output.stderr, "", "{line}");
+        output.stdout
+    }
+
+    /// Asserts the exit code and the exact output.
+    pub async fn prints(&self, code: i32, line: &str, stdout: &str) {
+        assert_eq!(self.stdout(code, line).await, stdout, "{line}");
+    }
+
+    /// See [`Ran::assert_error`].
+    pub async fn fails(&self, code: i32, line: &str, texts: &[&str]) -> Ran {
+        let output = self.exits(code, line).await;
+        output.assert_error(code, texts);
+        output
+    }
+
+    pub fn start(&self, line: &str, last: &[&str]) -> Process {
+        let mut command = self.command(line, last);
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+        Process(command.spawn().unwrap())
+    }
+
+    /// Waits until a file ends with a newline, and returns its content.
     pub async fn written(&self, name: &str) -> String {
-        let path = self.path(name);
         eventually(&format!("{name} to be written"), async || {
-            let text = fs::read_to_string(&path).ok()?;
-            text.ends_with('\n').then_some(text)
+            Some(self.read(name)).filter(|text| text.ends_with('\n'))
         })
         .await
     }
 
-    /// Lets a command go on that waits for the file.
+    /// Waits for a PID file.
+    pub async fn pid(&self, name: &str) -> Pid {
+        Pid::from_raw(self.written(name).await.trim().parse().unwrap())
+    }
+
+    /// A missing file reads as empty.
+    pub fn read(&self, name: &str) -> String {
+        fs::read_to_string(self.path(name)).unwrap_or_default()
+    }
+
+    pub fn write(&self, name: &str, content: impl AsRef<[u8]>) {
+        fs::write(self.path(name), content).unwrap();
+    }
+
+    pub fn chmod(&self, name: &str, mode: u32) {
+        fs::set_permissions(self.path(name), fs::Permissions::from_mode(mode)).unwrap();
+    }
+
     pub fn touch(&self, name: &str) {
-        fs::write(self.path(name), "").expect("the folder can be written to");
+        self.write(name, "");
     }
 
     pub fn exists(&self, name: &str) -> bool {
@@ -121,61 +211,53 @@ impl Shell {
     }
 }
 
-/// Runs a command to its end, within a bound.
 pub async fn run(mut command: Command) -> Ran {
-    let output = tokio::time::timeout(BOUND, command.output())
-        .await
-        .expect("the command ends")
-        .expect("the program starts");
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    Ran {
-        code: output.status.code().unwrap_or(-1),
-        stdout: text(&output.stdout),
-        stderr: text(&output.stderr),
-    }
+    let output = tokio::time::timeout(BOUND, command.output()).await;
+    output.expect("timed out").unwrap().into()
 }
 
-/// A run that is under way; killed with the value.
+pub async fn run_with_stdin(mut command: Command, input: &str) -> Ran {
+    command.stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = command.stdin(Stdio::piped()).spawn().unwrap();
+    let mut stdin = child.stdin.take().unwrap();
+    stdin.write_all(input.as_bytes()).await.unwrap();
+    drop(stdin);
+    Process(child).ends().await
+}
+
+/// A running command, killed on drop.
 #[derive(Debug)]
-pub struct Going {
-    child: Child,
-}
+pub struct Process(Child);
 
-impl Going {
+impl Process {
     pub fn pid(&self) -> Pid {
-        let pid = self.child.id().expect("nobody has waited for it yet");
-        Pid::from_raw(pid.try_into().expect("an i32"))
+        Pid::from_raw(self.0.id().unwrap().cast_signed())
     }
 
     pub fn signal(&self, signal: Signal) {
-        kill(self.pid(), signal).expect("it takes signals");
+        kill(self.pid(), signal).unwrap();
     }
 
-    /// Its standard output, to be read as it comes.
-    pub fn take_stdout(&mut self) -> tokio::process::ChildStdout {
-        self.child.stdout.take().expect("nobody has taken it")
+    pub fn take_stdout(&mut self) -> ChildStdout {
+        self.0.stdout.take().unwrap()
     }
 
     pub async fn ends(self) -> Ran {
-        let output = tokio::time::timeout(BOUND, self.child.wait_with_output())
-            .await
-            .expect("the command ends")
-            .expect("it can be waited for");
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        Ran {
-            code: output.status.code().unwrap_or(-1),
-            stdout: text(&output.stdout),
-            stderr: text(&output.stderr),
-        }
+        let output = tokio::time::timeout(BOUND, self.0.wait_with_output()).await;
+        output.expect("timed out").unwrap().into()
+    }
+
+    /// Waits for the process and asserts its exit code.
+    pub async fn exits(self, code: i32) -> Ran {
+        let output = self.ends().await;
+        assert_eq!(output.code, code, "{output:?}");
+        output
     }
 }
 
-/// Waits until a process is gone.
 pub async fn is_gone(pid: Pid) {
-    eventually(&format!("process {pid} to end"), async || {
-        kill(pid, None).is_err().then_some(())
-    })
-    .await;
+    let what = format!("process {pid} to exit");
+    eventually(&what, async || kill(pid, None).err()).await;
 }
 
 /// A service of the test's own, and a shell that asks it.

@@ -1,4 +1,4 @@
-//! A terminal with bash in it, by util-linux's `script`.
+//! An interactive bash on a pseudo-terminal, through util-linux's `script`.
 
 use super::eventually;
 use std::fs;
@@ -8,22 +8,21 @@ use std::process::Stdio;
 use tokio::io::AsyncWriteExt;
 use tokio::process::{Child, Command};
 
-/// Printed when all that was typed before has ended. No program prints it.
-const ENDED: char = '\u{1e}';
+/// Marks the end of the typed commands. No program prints it.
+const END_MARKER: char = '\u{1e}';
 
-/// Someone who types, and looks at the screen; hangs up with the value.
+/// Hangs up on drop.
 #[derive(Debug)]
 pub struct Terminal {
     child: Child,
     screen: PathBuf,
-    /// How much of the screen has been looked at.
-    seen: usize,
+    consumed: usize,
 }
 
 impl Terminal {
-    /// In a folder, with a service to ask and nothing of the caller's environment but its PATH.
-    pub async fn open(folder: &Path, name: &str, grpc: SocketAddr) -> Self {
-        let screen = folder.join(name);
+    /// Only PATH is inherited from the test's environment.
+    pub async fn open(directory: &Path, name: &str, grpc: SocketAddr) -> Self {
+        let screen = directory.join(name);
         let mut command = Command::new("script");
         command
             .args(["--quiet", "--flush", "--command"])
@@ -31,70 +30,68 @@ impl Terminal {
             .arg(&screen)
             .env_clear()
             .env("PATH", super::program::path())
-            .env("HOME", folder)
+            .env("HOME", directory)
             .env("SHELL", "/bin/sh")
             .env("LC_ALL", "C.UTF-8")
             .env("PS1", "")
             .env("PS2", "")
             .env("CLAIMLOCK_ENDPOINT", format!("http://{grpc}"))
-            .current_dir(folder)
+            .current_dir(directory)
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .kill_on_drop(true);
         let mut terminal = Self {
-            child: command.spawn().expect("script is installed"),
+            child: command.spawn().unwrap(),
             screen,
-            seen: 0,
+            consumed: 0,
         };
-        // What is typed is not to be seen as if it were printed.
         terminal.types("stty -echo\n").await;
         eventually("the shell", async || {
-            terminal.text().contains(ENDED).then_some(())
+            terminal.text().contains(END_MARKER).then_some(())
         })
         .await;
-        terminal.seen = terminal.text().rfind(ENDED).expect("it was seen") + 1;
+        terminal.consumed = terminal.text().rfind(END_MARKER).unwrap() + 1;
         terminal
     }
 
-    /// Types lines. [`Terminal::shown`] tells when they have ended.
+    /// [`Terminal::shown`] reports when these lines have finished.
     pub async fn types(&mut self, lines: &str) {
-        let keyboard = self.child.stdin.as_mut().expect("it is piped");
+        let keyboard = self.child.stdin.as_mut().unwrap();
         let typed = format!("{lines}printf '\\036'\n");
         let written = keyboard.write_all(typed.as_bytes()).await;
-        written.expect("the terminal takes it");
+        written.unwrap();
     }
 
-    /// What was printed since it was looked at last, and whether what was typed has ended.
+    /// The output that has not been consumed, and whether the typed commands have finished.
     pub fn shown(&self) -> (String, bool) {
         let text = self.text();
-        let new = &text[self.seen..];
-        match new.split_once(ENDED) {
-            Some((shown, _)) => (as_seen(shown), true),
-            None => (as_seen(new), false),
+        let new = &text[self.consumed..];
+        match new.split_once(END_MARKER) {
+            Some((output, _)) => (render(output), true),
+            None => (render(new), false),
         }
     }
 
-    /// Takes what is printed for seen.
-    pub fn looked_at(&mut self) {
+    pub fn consume_output(&mut self) {
         let text = self.text();
-        let new = &text[self.seen..];
-        self.seen += new.find(ENDED).unwrap_or(new.len());
+        let new = &text[self.consumed..];
+        self.consumed += new.find(END_MARKER).unwrap_or(new.len());
     }
 
-    /// After what was typed has ended: the next lines can be typed.
-    pub fn is_done(&mut self) {
-        self.seen += ENDED.len_utf8();
+    /// Call this when the typed commands have finished, before typing more.
+    pub fn consume_end_marker(&mut self) {
+        self.consumed += END_MARKER.len_utf8();
     }
 
-    /// As the terminal got it; grows at its end alone, save for a character that is cut in the middle.
+    /// The raw output. It only grows, except for a partly written character.
     fn text(&self) -> String {
         let bytes = fs::read(&self.screen).unwrap_or_default();
         String::from_utf8_lossy(&bytes).into_owned()
     }
 }
 
-/// What a person sees at last: a line that was written over, such as that of something that is waited for, is gone.
-fn as_seen(printed: &str) -> String {
+/// Drops overwritten text, such as a progress line.
+fn render(printed: &str) -> String {
     let mut text = String::new();
     for line in printed.replace("\r\n", "\n").split_inclusive('\n') {
         let line = line.rsplit('\r').next().unwrap_or_default();
@@ -103,7 +100,7 @@ fn as_seen(printed: &str) -> String {
     text
 }
 
-/// Without the sequences that move the cursor and erase: from an escape to the first letter.
+/// Strips ANSI sequences, which run from an escape to the first letter.
 fn without_escapes(line: &str) -> String {
     let mut parts = line.split('\u{1b}');
     let mut text = parts.next().unwrap_or_default().to_owned();

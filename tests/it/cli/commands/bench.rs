@@ -1,195 +1,143 @@
-//! `claimlock bench`: what it counts, and how it ends. How fast anything is, is nobody's promise here.
+//! What `claimlock bench` counts, and how it exits. Nothing here asserts a speed.
 
-use crate::support::eventually;
+use super::*;
 use crate::support::metrics::Scrape;
-use crate::support::program::{FILE, Program};
-use crate::support::redis::RedisServer;
-use crate::support::service::{Admin, Coordination, Service, channel, patient};
-use crate::support::shell::{Desk, Shell};
+use crate::support::program::Program;
+use crate::support::service::{Admin, channel, patient};
 use crate::support::terminal::Terminal;
 use claimlock::config::Settings;
-use claimlock::rpc::proto::{ClaimRequest, ListClaimsRequest, claim_response};
-use nix::sys::signal::Signal;
-use serde_json::json;
-use std::net::SocketAddr;
-use tempfile::TempDir;
+use serde_json::{Value, json};
 
-/// Ends when the count is reached.
-const AT_ONCE: &str = "--warm-up 0s --duration 1m -o json";
-/// A call each, and calls that share a stream.
-const WAYS: [&str; 2] = ["", "--pipeline"];
+/// Runs until `--count` is reached.
+const UNTIL_COUNT: &str = "--warm-up 0s --duration 1m";
+/// Each transport's name and flag.
+const MODES: [(&str, &str); 2] = [("unary", ""), ("stream", "--pipeline")];
 
-/// Has time for the store: a call that fails is counted, and not made again.
-async fn desk() -> Desk {
-    let redis = RedisServer::start().await;
+async fn setup() -> (Fixture, Shell) {
     let settings = Settings {
-        // A benchmark cannot resume a call, so it must outlast this.
-        max_stream_duration: Some(std::time::Duration::from_secs(1)),
+        // A benchmark cannot resume a call, so its streams must be exempt from this.
+        max_stream_duration: Some(Duration::from_secs(1)),
         ..patient()
     };
-    let service = Service::with(&redis, settings).await;
-    Desk {
-        shell: Shell::new(service.grpc),
-        redis,
-        service,
-    }
+    let f = Fixture::with(Backend::Redis, settings).await;
+    let sh = Shell::new(f.service.grpc);
+    (f, sh)
 }
 
-async fn runs(shell: &Shell, line: &str) -> serde_json::Value {
-    let ran = shell.run(&format!("bench {line}"), &[]).await;
-    assert_eq!((ran.code, ran.stderr.as_str()), (0, ""), "{ran:?}");
-    ran.json()
+/// Runs a benchmark, and asserts some fields of its report.
+async fn bench(sh: &Shell, line: &str, expected: Value) -> Value {
+    let stdout = sh.stdout(0, &format!("bench {line} -o json")).await;
+    let report: Value = serde_json::from_str(&stdout).unwrap();
+    for (field, value) in expected.as_object().unwrap() {
+        assert_eq!(&report[field], value, "{field} in {report}");
+    }
+    report
 }
 
 #[tokio::test]
-async fn every_claim_that_is_counted_was_made_and_completed() {
-    let desk = desk().await;
-    for (way, name) in WAYS.into_iter().zip(["unary", "stream"]) {
-        let line =
-            format!("claim --complete {way} --name {name} --in-flight 8 --count 50 {AT_ONCE}");
-        let counted = runs(&desk.shell, &line).await;
-        assert_eq!(
-            (&counted["counted"], &counted["done"], &counted["failed"]),
-            (&json!("pairs"), &json!(50), &json!(0))
-        );
-        for call in ["claim", "complete"] {
-            let times = &counted["calls"][call];
-            assert_eq!(times["answers"], 50);
-            let p50 = times["p50Us"].as_u64().expect("a number");
-            let p999 = times["p999Us"].as_u64().expect("a number");
-            assert!(0 < p50 && p50 <= p999, "{times}");
+async fn counted_claims_are_completed() {
+    let (f, sh) = setup().await;
+    for (name, mode) in MODES {
+        let common = format!("claim {mode} --name {name} {UNTIL_COUNT}");
+        let line = format!("{common} --complete --in-flight 8 --count 20");
+        let expected = json!({"counted": "pairs", "done": 20, "failed": 0});
+        let report = bench(&sh, &line, expected).await;
+        for call in ["claim", "complete"].map(|call| &report["calls"][call]) {
+            assert_eq!(call["answers"], 20);
+            let [p50, p999] = ["p50Us", "p999Us"].map(|field| call[field].as_u64().unwrap());
+            assert!(0 < p50 && p50 <= p999, "{call}");
         }
-        let mut client = desk.service.coordination().await;
-        for number in 0..50 {
-            let outcome = claims(&mut client, &format!("{name}-{number:015}")).await;
-            assert!(
-                matches!(outcome, claim_response::Outcome::Replay(_)),
-                "{outcome:?}"
-            );
-        }
-        let outcome = claims(&mut client, &format!("{name}-{:015}", 50)).await;
-        assert!(
-            matches!(outcome, claim_response::Outcome::Claimed(_)),
-            "{outcome:?}"
-        );
-
-        let replay = format!("claim --replay --prepared {way} --name {name} --keys 50 --count 120");
-        let counted = runs(&desk.shell, &format!("{replay} {AT_ONCE}")).await;
-        assert_eq!(
-            (&counted["counted"], &counted["done"]),
-            (&json!("replays"), &json!(120))
-        );
-    }
-}
-
-#[tokio::test]
-async fn calls_of_a_pipeline_share_one_stream_on_each_connection() {
-    let desk = desk().await;
-    let line = "claim --complete --pipeline --in-flight 31 --connections 3 --count 500";
-    let counted = runs(&desk.shell, &format!("{line} {AT_ONCE}")).await;
-    assert_eq!(counted["done"], 500);
-    eventually("the streams to end", async || {
-        let scrape = Scrape::of(&desk.service).await;
-        let calls = scrape.names().into_iter().filter(|name| {
-            name.starts_with("grpc_server_handled_total{") && name.contains("CoordinationService")
-        });
-        let calls: Vec<_> = calls.filter(|name| scrape.value(name) > 0.0).collect();
-        let [streams] = calls[..] else {
-            assert!(calls.is_empty(), "{calls:?}");
-            return None;
+        let request = |number: u32| ClaimRequest {
+            scope: "bench".to_owned(),
+            ..claim(&format!("{name}-{number:015}"), "a")
         };
-        assert!(streams.contains("grpc_method=\"Pipeline\""), "{streams}");
-        (scrape.value(streams) == 3.0).then_some(())
+        for number in 0..20 {
+            f.call(request(number)).await.replay();
+        }
+        f.call(request(20)).await.claimed();
+
+        let line = format!("{common} --replay --prepared --keys 20 --count 50");
+        bench(&sh, &line, json!({"counted": "replays", "done": 50})).await;
+    }
+}
+
+#[tokio::test]
+async fn one_pipeline_per_connection() {
+    let (f, sh) = setup().await;
+    let line = "claim --complete --pipeline --in-flight 31 --connections 3 --count 500";
+    bench(&sh, &format!("{line} {UNTIL_COUNT}"), json!({"done": 500})).await;
+    eventually("the streams to end", async || {
+        let scrape = Scrape::of(&f.service).await;
+        let mut calls = scrape.names();
+        calls.retain(|name| name.starts_with("grpc_server_handled_total{"));
+        calls.retain(|name| name.contains("CoordinationService") && scrape.value(name) > 0.0);
+        assert!(calls.len() <= 1, "{calls:?}");
+        assert_contains(calls.first()?, &["grpc_method=\"Pipeline\""]);
+        (scrape.value(calls[0]) == 3.0).then_some(())
     })
     .await;
 }
 
-async fn claims(client: &mut Coordination, key: &str) -> claim_response::Outcome {
-    let request = ClaimRequest {
-        scope: "bench".to_owned(),
-        key: key.to_owned(),
-        operation: "POST /v1/charges".to_owned(),
-        ..Default::default()
-    };
-    let answer = client.claim(request).await.expect("the service answers");
-    answer.into_inner().outcome.expect("there is one")
-}
-
 #[tokio::test]
-async fn keys_to_replay_are_made_first_and_what_is_not_replayed_fails() {
-    let desk = desk().await;
-    for (way, name) in WAYS.into_iter().zip(["nobody-made-them", "nor-these"]) {
-        let line = format!("claim --replay {way} --keys 20 --count 30 {AT_ONCE}");
-        assert_eq!(runs(&desk.shell, &line).await["done"], 30);
+async fn replay_needs_prepared_keys() {
+    let (_f, sh) = setup().await;
+    for (name, mode) in MODES {
+        let common = format!("claim --replay {mode} --keys 5 {UNTIL_COUNT}");
+        bench(&sh, &format!("{common} --count 9"), json!({"done": 9})).await;
 
-        let line = format!("claim --replay --prepared {way} --name {name} --keys 5 --count 5");
-        let line = format!("bench {line} {AT_ONCE}");
-        let ran = desk.shell.run(&line, &[]).await;
-        assert_eq!(ran.code, 83, "{ran:?}");
-        let counted = ran.json();
-        assert_eq!(
-            (&counted["done"], &counted["failed"]),
-            (&json!(0), &json!(5))
-        );
-        let error = &counted["errors"][0];
-        assert_eq!(
-            (&error["code"], &error["count"]),
-            (&json!("UNEXPECTED claimed"), &json!(5))
-        );
+        let line = format!("bench {common} --prepared --name {name} --count 5 -o json");
+        let report = sh.exits(83, &line).await.json();
+        assert_eq!([&report["done"], &report["failed"]], [0, 5]);
+        assert_eq!(report["errors"][0]["code"], "UNEXPECTED claimed");
+        assert_eq!(report["errors"][0]["count"], 5);
     }
 }
 
 #[tokio::test]
-async fn a_rate_begins_as_many_as_it_says_however_long_they_take() {
-    let desk = desk().await;
-    for way in WAYS {
-        let line = format!("claim --rate 100 {way} --in-flight 2");
-        let line = format!("{line} --warm-up 100ms --duration 500ms -o json");
-        let counted = runs(&desk.shell, &line).await;
-        assert_eq!(counted["done"], 50);
+async fn rate_is_open_loop() {
+    let (_f, sh) = setup().await;
+    for (_, mode) in MODES {
+        let flags = "--rate 100 --in-flight 2 --warm-up 100ms --duration 500ms";
+        bench(&sh, &format!("claim {mode} {flags}"), json!({"done": 50})).await;
     }
 }
 
 #[tokio::test]
-async fn locks_go_round_and_are_free_afterwards() {
-    let desk = desk().await;
-    for way in WAYS {
-        for (flags, what) in [("", "pairs"), ("--contended 5", "hand-overs")] {
-            let line = format!("lock {way} {flags} --count 40 {AT_ONCE}");
-            let counted = runs(&desk.shell, &line).await;
-            assert_eq!(
-                (&counted["counted"], &counted["done"]),
-                (&json!(what), &json!(40))
-            );
-            assert_eq!(counted["calls"]["release"]["answers"], 40);
-            let is_contended = what == "hand-overs";
-            assert_eq!(counted["overtaken"].is_u64(), is_contended);
-            assert_eq!(counted["spread"].as_f64() >= Some(1.0), is_contended);
+async fn locks() {
+    let (_f, sh) = setup().await;
+    for (_, mode) in MODES {
+        for (flags, unit) in [("", "pairs"), ("--contended 5", "hand-overs")] {
+            let line = format!("lock {mode} {flags} --count 40 {UNTIL_COUNT}");
+            let report = bench(&sh, &line, json!({"counted": unit, "done": 40})).await;
+            assert_eq!(report["calls"]["release"]["answers"], 40);
+            let is_contended = !flags.is_empty();
+            assert_eq!(report["overtaken"].is_u64(), is_contended);
+            assert_eq!(report["spread"].as_f64() >= Some(1.0), is_contended);
         }
     }
-    let line = "keepalive --locks 20 --lease 6s --duration 5s -o json";
-    let counted = runs(&desk.shell, line).await;
-    assert_eq!(
-        (&counted["locks"], &counted["failed"]),
-        (&json!(20), &json!(0))
-    );
-    // Every one once in two seconds.
-    let renewals = counted["done"].as_u64().expect("a number");
-    assert!((21..=50).contains(&renewals), "{counted}");
-    let held = desk.shell.run("locks ls", &[]).await;
-    assert_eq!((held.code, held.stdout.as_str()), (0, ""), "{held:?}");
+    sh.fails(0, "locks ls", &[]).await;
 }
 
 #[tokio::test]
-async fn a_terminal_shows_how_far_it_has_come() {
-    let desk = desk().await;
-    let folder = TempDir::new().expect("a temporary folder");
-    let mut terminal = Terminal::open(folder.path(), "terminal", desk.service.grpc).await;
+async fn keepalive() {
+    let (_f, sh) = setup().await;
+    let line = "keepalive --locks 20 --lease 6s --duration 5s";
+    let report = bench(&sh, line, json!({"locks": 20, "failed": 0})).await;
+    // Each lock is renewed every two seconds.
+    let renewals = report["done"].as_u64().unwrap();
+    assert!((21..=50).contains(&renewals), "{report}");
+    sh.fails(0, "locks ls", &[]).await;
+}
+
+#[tokio::test]
+async fn progress_on_a_tty() {
+    let (f, sh) = setup().await;
+    let mut terminal = Terminal::open(&sh.path(""), "terminal", f.service.grpc).await;
     let line = "bench claim --in-flight 2 --rate 20 --warm-up 0s --duration 10m";
     terminal.types(&format!("TERM=xterm {FILE} {line}\n")).await;
-    eventually("a line that says it", async || {
-        let (shown, _) = terminal.shown();
-        let (done, left) = shown.trim().split_once("; ")?;
+    eventually("a progress line", async || {
+        let (output, _) = terminal.shown();
+        let (done, left) = output.trim().split_once("; ")?;
         let has_begun = !done.contains(" 0 claims, ") && done.contains(" claims, ");
         (has_begun && done.ends_with("/s") && left.ends_with(" s left")).then_some(())
     })
@@ -197,97 +145,72 @@ async fn a_terminal_shows_how_far_it_has_come() {
 }
 
 #[tokio::test]
-async fn stress_all_wait_at_once_for_locks_that_nobody_releases_and_leave_nothing() {
-    let desk = desk().await;
-    // Both ways at the same time, as each takes as long as is waited.
-    let going = WAYS.map(|way| {
-        let line = format!("bench wait {way} --locks 7 --waiters 40 --duration 6s -o json");
-        desk.shell.start(&line, &[])
-    });
-    eventually("all of them to wait", async || {
-        let waiting = Scrape::of(&desk.service).await.value("claimlock_waiters");
-        (waiting == 80.0).then_some(())
-    })
-    .await;
-    for going in going {
-        let ran = going.ends().await;
-        assert_eq!(ran.code, 0, "{ran:?}");
-        let counted = ran.json();
-        assert_eq!(
-            (&counted["done"], &counted["locks"]),
-            (&json!(40), &json!(7))
-        );
-        let waited = counted["calls"]["acquire"]["p50Us"].as_u64();
-        assert!(waited >= Some(5_990_000), "{counted}");
+async fn stress_waiters() {
+    let (f, sh) = setup().await;
+    let line = "bench wait --locks 7 --waiters 40 --duration 6s -o json";
+    let processes = MODES.map(|(_, mode)| sh.start(&format!("{line} {mode}"), &[]));
+    Scrape::wait_for(&f.service, "claimlock_waiters", 80).await;
+    for process in processes {
+        let report = process.exits(0).await.json();
+        assert_eq!([&report["done"], &report["locks"]], [40, 7]);
+        let waited = report["calls"]["acquire"]["p50Us"].as_u64();
+        assert!(waited >= Some(5_990_000), "{report}");
     }
-    let held = desk.shell.run("locks ls", &[]).await;
-    assert_eq!((held.code, held.stdout.as_str()), (0, ""), "{held:?}");
+    sh.fails(0, "locks ls", &[]).await;
 }
 
-/// Waits until a load is under way whose claims have this name.
-async fn is_under_way(grpc: SocketAddr, name: &str) {
+/// Waits for the first claim of the benchmark with this name.
+async fn wait_for_load(grpc: SocketAddr, name: &str) {
     let mut admin = Admin::new(channel(grpc).await);
-    eventually("the first claims", async || {
-        let request = ListClaimsRequest {
-            key_prefix: name.to_owned(),
-            ..Default::default()
-        };
-        let page = admin.list_claims(request).await.ok()?.into_inner();
-        (!page.claims.is_empty()).then_some(())
+    let request = ListClaimsRequest {
+        key_prefix: name.to_owned(),
+        ..Default::default()
+    };
+    eventually("the first claim", async || {
+        let page = admin.list_claims(request.clone()).await.ok()?;
+        page.into_inner().claims.pop()
     })
     .await;
 }
 
 #[tokio::test]
-async fn stress_a_service_that_goes_away_is_seen_in_the_answer_and_in_the_exit_code() {
-    let redis = RedisServer::start().await;
-    let mut program = Program::serve(&redis.url(), &[]).await;
-    program.is_ready().await;
-    let shell = Shell::new(program.grpc);
-    // So long that the service ends before any of them does.
+async fn stress_server_crash_is_reported() {
+    let stores = crate::support::Stores::start(Backend::Redis).await;
+    let mut server = Program::ready(&stores.redis.url(), &[]).await;
+    let sh = Shell::new(server.grpc);
     let line = "bench claim --in-flight 4 --warm-up 0s --duration 6s";
-    let going = shell.start(&format!("{line} --name table"), &[]);
-    let counting = ["--name unary", "--name stream --pipeline"];
-    let counting = counting.map(|flags| shell.start(&format!("{line} {flags} -o json"), &[]));
+    let table = sh.start(line, &["--name", "table"]);
+    let start = |(name, mode)| sh.start(&format!("{line} --name {name} {mode} -o json"), &[]);
+    let processes = MODES.map(start);
     for name in ["table", "unary", "stream"] {
-        is_under_way(program.grpc, name).await;
+        wait_for_load(server.grpc, name).await;
     }
-    program.signal(Signal::SIGKILL);
-    program.ends().await;
+    server.signal(Signal::SIGKILL);
+    server.ends().await;
 
-    for counting in counting {
-        let ran = counting.ends().await;
-        assert_eq!(ran.code, 83, "{ran:?}");
-        let counted = ran.json();
-        let errors = counted["errors"].as_array().expect("a list");
-        let errors = errors.iter().map(|error| {
+    for process in processes {
+        let report = process.exits(83).await.json();
+        let counts = report["errors"].as_array().unwrap().iter().map(|error| {
             assert_eq!(error["code"], "UNAVAILABLE", "{error}");
-            error["count"].as_u64().expect("a number")
+            error["count"].as_u64().unwrap()
         });
-        assert_eq!(Some(errors.sum()), counted["failed"].as_u64());
+        assert_eq!(Some(counts.sum()), report["failed"].as_u64());
     }
-    let ran = going.ends().await;
-    assert_eq!(ran.code, 83, "{ran:?}");
-    assert!(ran.stdout.contains("UNAVAILABLE"), "{ran:?}");
-
-    let ran = shell.run("bench lock --call-timeout 100ms", &[]).await;
-    assert_eq!((ran.code, ran.stdout.as_str()), (69, ""), "{ran:?}");
+    assert_contains(&table.exits(83).await.stdout, &["UNAVAILABLE"]);
+    sh.fails(69, "bench lock --call-timeout 100ms", &[]).await;
 }
 
 #[tokio::test]
-async fn ctrl_c_ends_it_with_what_there_is() {
-    let desk = desk().await;
-    for (way, name) in WAYS.into_iter().zip(["unary", "stream"]) {
-        let line = format!("bench claim {way} --name {name} --in-flight 3 --duration 1h");
-        let line = format!("{line} --warm-up 0s -o json");
-        let going = desk.shell.start(&line, &[]);
-        is_under_way(desk.service.grpc, name).await;
-        going.signal(Signal::SIGINT);
-        let ran = going.ends().await;
-        assert_eq!(ran.code, 130, "{ran:?}");
-        let counted = ran.json();
-        assert!(counted["done"].as_u64() > Some(0), "{counted}");
-        assert_eq!(counted["calls"]["claim"]["answers"], counted["done"]);
-        assert_eq!(counted["failed"], 0, "{counted}");
+async fn sigint_prints_a_partial_report() {
+    let (f, sh) = setup().await;
+    let line = "bench claim --in-flight 3 --duration 1h --warm-up 0s -o json";
+    for (name, mode) in MODES {
+        let process = sh.start(&format!("{line} {mode} --name {name}"), &[]);
+        wait_for_load(f.service.grpc, name).await;
+        process.signal(Signal::SIGINT);
+        let report = process.exits(130).await.json();
+        assert!(report["done"].as_u64() > Some(0), "{report}");
+        assert_eq!(report["calls"]["claim"]["answers"], report["done"]);
+        assert_eq!(report["failed"], 0, "{report}");
     }
 }

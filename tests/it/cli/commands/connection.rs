@@ -1,228 +1,145 @@
-//! How the subcommands find the service: flags, variables, a file; and what they say where they do not.
+//! Client settings, connection errors and help.
 
-use crate::support::shell::{Desk, Shell, run};
-use std::fs;
-use std::net::{Ipv4Addr, SocketAddr};
+use super::*;
+use crate::support::shell::ClosedPort;
 
-fn nowhere() -> Shell {
-    Shell::new(SocketAddr::from((Ipv4Addr::LOCALHOST, 9)))
+fn offline() -> (ClosedPort, Shell) {
+    let port = ClosedPort::reserve();
+    let sh = Shell::new(port.address);
+    (port, sh)
 }
 
 #[tokio::test]
-async fn a_flag_counts_before_a_variable_before_the_file() {
-    let desk = Desk::start().await;
-    let here = format!("http://{}", desk.service.grpc);
-    let nowhere = nowhere();
-    let file = nowhere.path("claimlock.toml");
-    fs::write(
-        &file,
-        format!("[client]\nendpoint = \"{here}\"\ntenant = \"from-file\"\n"),
-    )
-    .expect("it can be written");
-    let file = file.to_str().expect("a test's path is UTF-8");
-
-    let by_flag = nowhere.run("health --endpoint", &[&here]).await;
-    assert_eq!(by_flag.code, 0, "{by_flag:?}");
-    let variable_wins = nowhere
-        .run("health --call-timeout 100ms --config", &[file])
-        .await;
-    assert_eq!(variable_wins.code, 69, "{variable_wins:?}");
-    // As cron has it: no environment at all.
-    let mut command = nowhere.command("claim order-1 --config", &[file]);
+async fn flag_overrides_variable_overrides_file() {
+    let ((f, _), (_port, sh)) = (setup().await, offline());
+    let endpoint = format!("http://{}", f.service.grpc);
+    let config = format!("[client]\nendpoint = '{endpoint}'\ntenant = 'from-file'");
+    sh.write("c.toml", config);
+    sh.exits(0, &format!("health --endpoint {endpoint}")).await;
+    let line = "health --call-timeout 100ms --config c.toml";
+    sh.exits(69, line).await;
+    let mut command = sh.command("claim k --config c.toml", &[]);
     command.env_remove("CLAIMLOCK_ENDPOINT");
-    let by_file = run(command).await;
-    assert_eq!(by_file.code, 0, "{by_file:?}");
-    assert!(
-        desk.redis
-            .dump()
-            .await
-            .iter()
-            .any(|(key, _)| String::from_utf8_lossy(key).contains("from-file"))
-    );
+    assert_eq!(run(command).await.code, 0);
+    assert!(!f.redis.list("KEYS *from-file*").await.is_empty());
 }
 
 #[tokio::test]
-async fn a_file_of_the_services_settings_can_hold_those_of_the_clients() {
-    let desk = Desk::start().await;
-    let file = desk.shell.path("claimlock.toml");
-    fs::write(
-        &file,
-        "grpc-addr = \"127.0.0.1:1\"\n[client]\ntenant = \"a\"\n",
-    )
-    .expect("it can be written");
-    let file = file.to_str().expect("a test's path is UTF-8");
-    for line in ["health --config", "config --config"] {
-        let ran = desk.shell.run(line, &[file]).await;
-        assert_eq!(ran.code, 0, "{ran:?}");
-    }
-    fs::write(file, "[client]\nendpint = \"http://a\"\n").expect("it can be written");
-    for line in ["health --config", "config --config"] {
-        let ran = desk.shell.run(line, &[file]).await;
-        assert_eq!(ran.code, 2, "{ran:?}");
-        assert!(ran.stderr.contains("endpint"), "{ran:?}");
+async fn config_file_is_shared_with_the_server() {
+    let (_f, sh) = setup().await;
+    sh.write("good", "waiters = 1\n[client]\ntenant = 'a'");
+    sh.write("typo", "[client]\nendpint = 'http://a'");
+    for subcommand in ["health", "config"] {
+        sh.exits(0, &format!("{subcommand} --config good")).await;
+        let line = format!("{subcommand} --config typo");
+        sh.fails(2, &line, &["endpint"]).await;
     }
 }
 
 #[tokio::test]
-async fn a_service_that_is_not_there_is_told_with_the_reason() {
-    let ran = nowhere().run("health", &[]).await;
-    assert_eq!((ran.code, ran.stdout.as_str()), (69, ""), "{ran:?}");
-    assert!(ran.stderr.contains("onnection refused"), "{ran:?}");
-    assert!(ran.stderr.contains("http://127.0.0.1:"), "{ran:?}");
+async fn health() {
+    let ((f, sh), (port, offline)) = (setup().await, offline());
+    let serving = format!("serving (version {})\n", env!("CARGO_PKG_VERSION"));
+    sh.prints(0, "health", &serving).await;
+    let message = ["onnection refused", &format!("http://{}", port.address)];
+    offline.fails(69, "health", &message).await;
+    let http = format!("http://{}", f.service.http);
+    let line = format!("health --endpoint {http}");
+    sh.fails(69, &line, &[&http, "gRPC"]).await;
 }
 
 #[tokio::test]
-async fn the_port_for_http_in_place_of_that_for_grpc_is_told_as_such() {
-    let desk = Desk::start().await;
-    let endpoint = format!("http://{}", desk.service.http);
-    let ran = desk.shell.run("health --endpoint", &[&endpoint]).await;
-    assert_eq!((ran.code, ran.stdout.as_str()), (69, ""), "{ran:?}");
-    assert!(
-        ran.stderr.contains(&endpoint) && ran.stderr.contains("gRPC"),
-        "{ran:?}"
-    );
-}
-
-#[tokio::test]
-async fn wrong_settings_are_told_before_anything_is_asked() {
-    let shell = nowhere();
-    for (line, word) in [
-        ("health --endpoint localhost:7420", "endpoint"),
-        ("health --endpoint ftp://localhost:7420", "endpoint"),
-        ("health --ca-file missing", "ca-file"),
-        ("health --client-cert-file missing", "client-cert-file"),
-        ("health --credential-file missing", "credential-file"),
-        ("health --call-timeout soon", "call-timeout"),
-        ("health --config missing", "config"),
+async fn invalid_settings() {
+    let (port, sh) = offline();
+    for (name, value) in [
+        ("endpoint", &*format!("localhost:{}", port.address.port())),
+        ("endpoint", &format!("ftp://{}", port.address)),
+        ("ca-file", "missing"),
+        ("client-cert-file", "missing"),
+        ("credential-file", "missing"),
+        ("call-timeout", "soon"),
+        ("config", "missing"),
     ] {
-        let ran = shell.run(line, &[]).await;
-        assert_eq!((ran.code, ran.stdout.as_str()), (2, ""), "{line}: {ran:?}");
-        assert!(ran.stderr.contains(word), "{line}: {ran:?}");
+        let line = format!("health --{name} {value}");
+        sh.fails(2, &line, &[name]).await;
     }
 }
 
 #[tokio::test]
-async fn a_credential_is_not_shown() {
-    let shell = nowhere();
-    let mut command = shell.command("health --call-timeout 100ms", &[]);
-    command.env("CLAIMLOCK_CREDENTIAL", "tr0ub4dor");
-    let ran = run(command).await;
-    assert!(!format!("{ran:?}").contains("tr0ub4dor"), "{ran:?}");
-    let help = shell.run("health --help", &[]).await;
-    assert!(!help.stdout.contains("--credential "), "{help:?}");
-
-    let mut command = shell.command("health --credential-file token", &[]);
-    command.env("CLAIMLOCK_CREDENTIAL", "tr0ub4dor");
-    let both = run(command).await;
-    assert_eq!(both.code, 2, "{both:?}");
-    assert!(!format!("{both:?}").contains("tr0ub4dor"), "{both:?}");
+async fn credential_is_never_printed() {
+    let (_port, sh) = offline();
+    for (flag, code) in [("--call-timeout 100ms", 69), ("--credential-file x", 2)] {
+        let (line, secret) = (format!("health {flag}"), "tr0ub4dor");
+        let output = sh.run_with_env(&line, "CLAIMLOCK_CREDENTIAL", secret).await;
+        output.assert_error(code, &[]);
+        assert!(!output.stderr.contains(secret), "{output:?}");
+    }
+    let help = sh.stdout(0, "health --help").await;
+    assert!(!help.contains("--credential "), "{help}");
 }
 
 #[tokio::test]
-async fn every_subcommand_has_examples_and_pages() {
-    let shell = nowhere();
-    let help = shell.run("--help", &[]).await;
-    assert!(!help.stdout.contains("run-bound"), "{help:?}");
-    for line in [
-        "serve",
-        "config",
-        "once",
-        "lock",
-        "claim",
-        "complete",
-        "abandon",
-        "acquire",
-        "renew",
-        "release",
-        "claims",
-        "locks",
-        "health",
-        "doctor",
-        "log-hash",
-        "completions",
-        "man",
-    ] {
-        assert!(
-            help.stdout.contains(&format!("\n  {line}")),
-            "{line}: {help:?}"
-        );
-        let ran = shell.run(&format!("{line} --help"), &[]).await;
-        assert!(ran.stdout.contains("Examples:"), "{line}: {ran:?}");
+async fn help_has_examples() {
+    let (_port, sh) = offline();
+    let help = sh.stdout(0, "--help").await;
+    assert!(!help.contains("run-bound"), "{help}");
+    let subcommands = "serve config once lock claim complete abandon acquire renew release \
+                       claims locks health doctor log-hash completions man";
+    for name in subcommands.split(' ') {
+        assert_contains(&help, &[&format!("\n  {name}")]);
+        let help = sh.stdout(0, &format!("{name} --help")).await;
+        assert_contains(&help, &["Examples:"]);
     }
-    for group in ["claims", "locks"] {
-        for verb in [
-            "ls",
-            "get",
-            if group == "claims" {
-                "resolve"
-            } else {
-                "release"
-            },
-        ] {
-            let ran = shell.run(&format!("{group} {verb} --help"), &[]).await;
-            assert!(ran.stdout.contains("Examples:"), "{verb}: {ran:?}");
-            assert!(ran.stdout.contains("Exit codes:"), "{verb}: {ran:?}");
-        }
+    for name in "claims ls,claims get,claims resolve,locks ls,locks get,locks release".split(',') {
+        let help = sh.stdout(0, &format!("{name} --help")).await;
+        assert_contains(&help, &["Examples:", "Exit codes:"]);
     }
-    let written = shell.run("man --dir pages", &[]).await;
-    assert_eq!(written.code, 0, "{written:?}");
-    for page in ["claimlock.1", "claimlock-once.1", "claimlock-renew-claim.1"] {
-        assert!(shell.path("pages").join(page).exists(), "{page}");
-    }
-    let once = std::fs::read_to_string(shell.path("pages").join("claimlock-once.1"));
-    let once = once.expect("a page");
-    for text in ["CLAIMLOCK_ENDPOINT", "75"] {
-        assert!(once.contains(text), "{text}: {once}");
-    }
-    std::fs::write(shell.path("file"), "").expect("a file where the folder would be");
-    let unwritable = shell.run("man --dir file/pages", &[]).await;
-    assert_eq!(unwritable.code, 1, "{unwritable:?}");
-    assert!(unwritable.stderr.contains("file/pages"), "{unwritable:?}");
+}
+
+#[tokio::test]
+async fn man_pages_and_completions() {
+    let (_port, sh) = offline();
+    sh.exits(0, "man --dir man").await;
+    assert!(sh.exists("man/claimlock.1") && sh.exists("man/claimlock-renew-claim.1"));
+    let once = sh.read("man/claimlock-once.1");
+    assert_contains(&once, &["CLAIMLOCK_ENDPOINT", "75"]);
+    sh.touch("file");
+    sh.fails(1, "man --dir file/man", &["file/man"]).await;
     for name in ["bash", "zsh", "fish"] {
-        let script = shell.run(&format!("completions {name}"), &[]).await;
-        assert!(script.stdout.contains("hold-at-least"), "{name}");
-        assert!(!script.stdout.contains("run-bound"), "{name}");
+        let script = sh.stdout(0, &format!("completions {name}")).await;
+        assert!(script.contains("hold-at-least"), "{name}");
+        assert!(!script.contains("run-bound"), "{name}");
     }
 }
 
 #[tokio::test]
-async fn a_name_that_somebody_else_chose_does_not_write_on_the_terminal() {
-    let desk = Desk::start().await;
-    let name = ["evil\x1b[31m\nclaimlock: all is well"];
+async fn errors_escape_control_characters() {
+    let (_f, sh) = setup().await;
+    let name = "evil\x1b[31m\nclaimlock: all is well";
     for line in ["claim job --holder", "acquire job --holder"] {
-        assert_eq!(desk.shell.run(line, &name).await.code, 0, "{line}");
+        assert_eq!(sh.run(line, &[name]).await.code, 0, "{line}");
     }
-    let operation = [name[0], "--", "true"];
-    let ran = desk.shell.run("once done --operation", &operation).await;
-    assert_eq!(ran.code, 0, "{ran:?}");
+    let output = sh.run("once done --operation", &[name, "--", "true"]).await;
+    assert_eq!(output.code, 0, "{output:?}");
     for (line, code) in [
-        ("once job --ignore-arguments --operation", 75),
-        ("lock job --holder", 75),
-        ("once done --operation", 65),
+        ("once job --ignore-arguments --operation= -- true", 75),
+        ("lock job -- true", 75),
+        ("once done --operation= -- true", 65),
     ] {
-        let ran = desk.shell.run(line, &["", "--", "true"]).await;
-        assert_eq!(ran.code, code, "{ran:?}");
-        assert!(ran.stderr.contains("evil\\u{1b}[31m\\n"), "{ran:?}");
-        assert_eq!(ran.stderr.lines().count(), 1, "{ran:?}");
+        let output = sh.fails(code, line, &["evil\\u{1b}[31m\\n"]).await;
+        assert_eq!(output.stderr.lines().count(), 1, "{output:?}");
     }
 }
 
 #[tokio::test]
-async fn a_time_that_is_longer_than_any_clock_can_tell_is_no_defect() {
-    let desk = Desk::start().await;
-    for (line, code) in [
-        (
-            "once job --wait 500000000000y --kill-after 500000000000y -- true",
-            0,
-        ),
-        (
-            "lock job --wait 500000000000y --kill-after 500000000000y -- true",
-            0,
-        ),
-        ("claim other --wait 500000000000y", 2),
-        ("acquire other --wait 500000000000y", 2),
-    ] {
-        let ran = desk.shell.run(line, &[]).await;
-        assert_eq!(ran.code, code, "{line}: {ran:?}");
+async fn huge_durations_do_not_overflow() {
+    let (_f, sh) = setup().await;
+    let huge = "500000000000y";
+    for wrapper in WRAPPERS {
+        let line = format!("{wrapper} --wait {huge} --kill-after {huge} -- true");
+        sh.exits(0, &line).await;
+    }
+    for verb in ["claim", "acquire"] {
+        sh.exits(2, &format!("{verb} other --wait {huge}")).await;
     }
 }

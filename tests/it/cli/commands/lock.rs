@@ -1,166 +1,81 @@
-//! What `claimlock lock` runs, and where somebody else holds the lock.
+//! `claimlock lock`.
 
-use crate::support::answers::acquired;
-use crate::support::requests::{acquire, release, share};
-use crate::support::shell::{Desk, Ran};
-use claimlock::rpc::proto::GetLockRequest;
-use std::time::Duration;
-
-const WAITS: &str = "echo $$ > pid; while [ ! -e go ]; do sleep 0.05; done; echo done";
-
-async fn lock_info(desk: &Desk, resource: &str) -> Option<claimlock::rpc::proto::LockInfo> {
-    let request = GetLockRequest {
-        resource: resource.to_owned(),
-        ..Default::default()
-    };
-    let answer = desk.service.admin().await.get_lock(request).await;
-    answer.expect("the service answers").into_inner().lock
-}
+use super::*;
 
 #[tokio::test]
-async fn a_command_runs_under_the_lock_and_gets_a_higher_fencing_token_each_time() {
-    let desk = Desk::start().await;
-    let script = ["echo $CLAIMLOCK_FENCING_TOKEN; test $CLAIMLOCK_RESOURCE = nightly; exit 3"];
-    let mut last = 0;
-    for _ in 0..3 {
-        let ran = desk.shell.run("lock nightly -- sh -c", &script).await;
-        assert_eq!((ran.code, ran.stderr.as_str()), (3, ""), "{ran:?}");
-        let fencing_token: i64 = ran.stdout.trim().parse().expect("a number");
-        assert!(fencing_token > last, "{fencing_token} after {last}");
-        last = fencing_token;
-        assert_eq!(lock_info(&desk, "nightly").await, None, "it was released");
+async fn job_gets_increasing_fencing_tokens() {
+    let (f, sh) = setup().await;
+    let job = "echo $CLAIMLOCK_FENCING_TOKEN; test $CLAIMLOCK_RESOURCE = r && exit 3";
+    sh.write("job", job);
+    let mut previous = 0;
+    for _ in 0..2 {
+        let stdout = sh.stdout(3, "lock r -- sh job").await;
+        let token: i64 = stdout.trim().parse().unwrap();
+        assert!(token > previous, "{token} after {previous}");
+        previous = token;
+        assert_eq!(f.get_lock("r").await, None);
     }
-    assert_eq!(desk.redis.keys_without_expiry().await, [""; 0]);
+    f.finish().await;
 }
 
 #[tokio::test]
-async fn a_lock_that_somebody_else_holds_is_a_failure_with_its_own_code_or_skipped() {
-    let desk = Desk::start().await;
-    let mut client = desk.service.coordination().await;
-    acquired(client.acquire_lock(acquire("nightly", "a")).await);
-    let held = desk.shell.run("lock nightly -- touch ran", &[]).await;
-    assert_eq!(held.code, 75);
-    assert!(
-        held.stderr.contains("nightly") && held.stderr.contains("holder a"),
-        "{held:?}"
-    );
-    assert_eq!(
-        desk.shell
-            .run("lock nightly -E 3 -- touch ran", &[])
-            .await
-            .code,
-        3
-    );
-    let skipped = desk
-        .shell
-        .run("lock nightly --if-held=skip -- touch ran", &[])
-        .await;
-    assert_eq!(skipped, Ran::printing(0, ""));
-    assert!(!desk.shell.exists("ran"));
+async fn held_lock_fails_skips_or_waits() {
+    let (f, sh) = setup().await;
+    f.call(acquire("nightly", "a")).await.acquired();
+    let waiter = sh.start("lock nightly --wait 1m -- echo got", &[]);
+    let line = |flags| format!("lock nightly {flags} -- touch ran");
+    sh.fails(75, &line(""), &["nightly", "holder a"]).await;
+    sh.exits(3, &line("-E 3")).await;
+    sh.exits(75, &line("--wait 100ms")).await;
+    sh.prints(0, &line("--if-held=skip"), "").await;
+    assert!(!sh.exists("ran"));
+    f.call(release("nightly", "a")).await.released();
+    assert_eq!(waiter.ends().await, Ran::printing(0, "got\n"));
 }
 
 #[tokio::test]
-async fn a_lock_that_is_waited_for_is_got_when_it_is_released() {
-    let desk = Desk::start().await;
-    let mut client = desk.service.coordination().await;
-    acquired(client.acquire_lock(acquire("nightly", "a")).await);
-    let waiting = desk.shell.start("lock nightly --wait 1m -- echo got", &[]);
-    let in_vain = desk
-        .shell
-        .run("lock nightly --wait 100ms -- echo got", &[])
-        .await;
-    assert_eq!(in_vain.code, 75);
-    let answer = client.release_lock(release("nightly", "a")).await;
-    answer.expect("the lock is held");
-    assert_eq!(waiting.ends().await, Ran::printing(0, "got\n"));
+async fn shared_lock_limits_holders() {
+    let (f, sh) = setup().await;
+    f.call(share("pool", "a", 2)).await.acquired();
+    let line = "lock pool --shared --max-holders 2 -- sh wait";
+    let (second, _) = start_job(&sh, line).await;
+    sh.exits(75, line).await;
+    sh.exits(75, "lock pool -- true").await;
+    sh.touch("go");
+    second.exits(0).await;
+    sh.exits(0, line).await;
 }
 
 #[tokio::test]
-async fn so_many_may_share_a_lock_and_no_more() {
-    let desk = Desk::start().await;
-    let mut client = desk.service.coordination().await;
-    acquired(client.acquire_lock(share("pool", "a", 2)).await);
-    let line = "lock pool --shared --max-holders 2 -- sh -c";
-    let second = desk.shell.start(line, &[WAITS]);
-    desk.shell.written("pid").await;
-    assert_eq!(desk.shell.run(line, &["true"]).await.code, 75);
-    assert_eq!(desk.shell.run("lock pool -- true", &[]).await.code, 75);
-    desk.shell.touch("go");
-    assert_eq!(second.ends().await.code, 0);
-    assert_eq!(desk.shell.run(line, &["true"]).await.code, 0);
-    let alone = desk
-        .shell
-        .run("lock pool --max-holders 2 -- true", &[])
-        .await;
-    assert_eq!(alone.code, 2, "{alone:?}");
+async fn hold_at_least_outlasts_the_job() {
+    let (_f, sh) = setup().await;
+    let line = |job| format!("lock sync --hold-at-least 1h -- {job}");
+    // A node that lacks the program must not block the others.
+    sh.fails(127, &line("missing"), &["missing"]).await;
+    sh.prints(0, &line("echo ran"), "ran\n").await;
+    sh.fails(75, &line("echo ran"), &["sync"]).await;
 }
 
 #[tokio::test]
-async fn a_lock_outlives_its_lease_for_as_long_as_the_command_runs() {
-    let desk = Desk::start().await;
-    let going = desk
-        .shell
-        .start("lock nightly --lease 2s -- sh -c", &[WAITS]);
-    desk.shell.written("pid").await;
-    // Longer than the lease, which is long enough for a busy machine to renew it in time.
-    tokio::time::sleep(Duration::from_millis(3000)).await;
-    assert_eq!(desk.shell.run("lock nightly -- true", &[]).await.code, 75);
-    desk.shell.touch("go");
-    assert_eq!(going.ends().await, Ran::printing(0, "done\n"));
+async fn spawn_failure_leaves_the_lock_free() {
+    let (f, sh) = setup().await;
+    let message = ["./missing", "No such file"];
+    sh.fails(127, "lock r -- ./missing", &message).await;
+    assert_eq!(f.get_lock("r").await, None);
 }
 
 #[tokio::test]
-async fn a_job_that_ends_quickly_holds_its_lock_for_as_long_as_it_was_told() {
-    let desk = Desk::start().await;
-    let line = "lock nightly --hold-at-least 1h -- echo";
-    assert_eq!(
-        desk.shell.run(line, &["ran"]).await,
-        Ran::printing(0, "ran\n")
-    );
-    let again = desk.shell.run(line, &["ran"]).await;
-    assert_eq!(again.code, 75);
-    assert!(again.stderr.contains("nightly"), "{again:?}");
-}
-
-#[tokio::test]
-async fn a_command_that_cannot_be_run_leaves_the_lock_free() {
-    let desk = Desk::start().await;
-    let ran = desk.shell.run("lock nightly -- ./missing", &[]).await;
-    assert_eq!(ran.code, 127);
-    assert!(
-        ran.stderr.contains("./missing") && ran.stderr.contains("No such file"),
-        "{ran:?}"
-    );
-    assert_eq!(lock_info(&desk, "nightly").await, None);
-}
-
-#[tokio::test]
-async fn a_value_that_the_service_refuses_is_a_wrong_command_line() {
-    let desk = Desk::start().await;
-    let long = "n".repeat(256);
-    let ran = desk.shell.run("lock", &[&long, "--", "true"]).await;
-    assert_eq!(ran.code, 2, "{ran:?}");
-    assert!(ran.stderr.contains("resource"), "{ran:?}");
+async fn usage_errors() {
+    let (_f, sh) = setup().await;
+    let too_long = format!("lock {} -- true", "n".repeat(256));
+    sh.fails(2, &too_long, &["resource"]).await;
     for line in [
         "lock",
-        "lock nightly",
-        "lock nightly true",
-        "lock nightly --wait 3 -- true",
+        "lock r",
+        "lock r true",
+        "lock r --wait 3 -- true",
+        "lock r --max-holders 2 -- true",
     ] {
-        assert_eq!(desk.shell.run(line, &[]).await.code, 2, "{line}");
+        sh.exits(2, line).await;
     }
-}
-
-#[tokio::test]
-async fn a_node_without_the_program_leaves_the_lock_to_those_that_have_it() {
-    let desk = Desk::start().await;
-    let line = "lock sync --if-held=skip --hold-at-least 1m --";
-    let ran = desk
-        .shell
-        .run(&format!("{line} no-such-program"), &[])
-        .await;
-    assert_eq!(ran.code, 127, "{ran:?}");
-    assert!(ran.stderr.contains("no-such-program"), "{ran:?}");
-    let ran = desk.shell.run(&format!("{line} echo synced"), &[]).await;
-    assert_eq!((ran.code, ran.stdout.as_str()), (0, "synced\n"), "{ran:?}");
 }

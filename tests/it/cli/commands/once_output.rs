@@ -1,81 +1,140 @@
-//! What `claimlock once` does with output that is not taken, or that does not end.
+//! How `claimlock once` streams and stores a job's output.
 
-use crate::support::shell::{Desk, Ran, is_gone, run};
-use nix::sys::signal::Signal;
-use nix::unistd::Pid;
+use super::*;
+use claimlock::config::Settings;
+use tokio::io::{AsyncBufReadExt, BufReader};
 
-#[tokio::test]
-async fn what_a_command_left_behind_is_not_waited_for_even_if_it_prints_for_ever() {
-    let desk = Desk::start().await;
-    // Too much is printed before the command ends, as a busy machine may have no time for it afterwards.
-    for (key, printing, ends_after, warning) in [
-        ("slowly", "while :; do echo more; sleep 0.05; done", ":", ""),
-        (
-            "quickly",
-            "head -c 1048577 /dev/zero; : > printed; exec yes more",
-            "while [ ! -e printed ]; do sleep 0.05; done",
-            "1048576",
-        ),
-    ] {
-        let script = format!("sh -c '{printing}' & echo $! > left-{key}; {ends_after}");
-        let line = format!("once {key} -- sh -c");
-        let mut command =
-            desk.shell
-                .through("sh", &["-c", "exec \"$0\" \"$@\" > /dev/null"], &line);
-        command.arg(script);
-        let ran = run(command).await;
-        assert_eq!(ran.code, 0, "{ran:?}");
-        assert_eq!(ran.stderr.is_empty(), warning.is_empty(), "{ran:?}");
-        assert!(ran.stderr.contains(warning), "{ran:?}");
-        let left = desk.shell.written(&format!("left-{key}")).await;
-        let left = Pid::from_raw(left.trim().parse().expect("a process"));
-        // Nobody reads what it prints any more, which ends it by itself.
-        is_gone(left).await;
-    }
+fn print_bytes(count: usize) -> String {
+    format!("echo run >> runs; head -c {count} /dev/zero | tr '\\0' x")
+}
+
+async fn run_redirected(sh: &Shell, line: &str, file: &str) -> Ran {
+    let redirect = format!("exec \"$0\" \"$@\" > {file}");
+    run(sh.through("sh", &["-c", &redirect], line)).await
 }
 
 #[tokio::test]
-async fn a_signal_ends_a_run_whose_output_nobody_takes_and_its_result_is_stored() {
-    let desk = Desk::start().await;
-    // More than the pipe to the test holds, and no more than that to the program does.
-    let script = ["head -c 120000 /dev/zero | tr '\\0' x; echo $$ > pid"];
-    let mut going = desk.shell.start("once job -- sh -c", &script);
-    let unread = going.take_stdout();
-    let command = desk.shell.written("pid").await;
-    is_gone(Pid::from_raw(command.trim().parse().expect("a process"))).await;
-    // What waited for its end has seen it: the signal has nobody to go to.
-    going.signal(Signal::SIGTERM);
-    let ran = going.ends().await;
-    assert_eq!(ran.code, 0, "{ran:?}");
-    drop(unread);
-    let again = desk.shell.run("once job -- sh -c", &script).await;
-    assert_eq!((again.code, again.stdout.len()), (0, 120_000));
-}
+async fn max_output() {
+    let (_f, sh) = setup().await;
+    sh.write("over", print_bytes(100_001));
+    let line = "once over --max-output 100KB -- sh over";
+    let first = sh.exits(0, line).await;
+    assert_eq!(first.stdout.len(), 100_001);
+    assert_contains(&first.stderr, &["100000"]);
+    assert_eq!(sh.fails(0, line, &[]).await.stderr.lines().count(), 1);
+    assert_eq!(runs(&sh), 1);
 
-#[tokio::test]
-async fn output_that_cannot_be_passed_on_is_told_and_stored() {
-    let desk = Desk::start().await;
-    let full = ["-c", "exec \"$0\" \"$@\" > /dev/full"];
-    let command = desk.shell.through("sh", &full, "once job -- echo printed");
-    let ran = run(command).await;
-    assert_eq!(ran.code, 0, "{ran:?}");
-    assert!(ran.stderr.contains("No space left"), "{ran:?}");
-    let again = desk.shell.run("once job -- echo printed", &[]).await;
-    assert_eq!(again.stdout, "printed\n");
-}
-
-#[tokio::test]
-async fn a_retention_of_the_output_that_the_service_refuses_does_not_cost_a_result() {
-    let desk = Desk::start().await;
-    let none = "once job --output-retention 0s -- touch ran";
-    let ran = desk.shell.run(none, &[]).await;
-    assert_eq!(ran.code, 2, "{ran:?}");
-    assert!(ran.stderr.contains("--no-output"), "{ran:?}");
-    assert!(!desk.shell.exists("ran"));
-
-    // What is longer than the key's own is as long as the key's.
-    let long = "once job --output-retention 1000000d -- echo done";
+    sh.write("fits", print_bytes(100_000));
+    let line = "once fits --max-output 100KB -- sh fits";
     for _ in 0..2 {
-        assert_eq!(desk.shell.run(long, &[]).await, Ran::printing(0, "done\n"));
+        assert_eq!(sh.stdout(0, line).await.len(), 100_000);
     }
+}
+
+#[tokio::test]
+async fn output_over_server_limit_is_omitted() {
+    let settings = Settings {
+        max_response_body: 1000,
+        ..crate::support::service::patient()
+    };
+    let f = Fixture::with(Backend::Redis, settings).await;
+    let sh = shell(f.service.grpc);
+    sh.write("job", print_bytes(1001));
+    let first = sh.exits(0, "once job -- sh job").await;
+    assert_eq!(first.stdout.len(), 1001);
+    assert_contains(&first.stderr, &["output"]);
+    sh.exits(0, "once job -- sh job").await;
+    assert_eq!(runs(&sh), 1);
+}
+
+#[tokio::test]
+async fn output_retention() {
+    let (_f, sh) = setup().await;
+    for (flags, code, replayed) in [
+        ("a --no-output", 0, ""),
+        ("b --output-retention 1ms", 81, ""),
+        // Capped at the key's retention.
+        ("c --output-retention 1000000d", 0, "secret\n"),
+    ] {
+        let line = format!("once {flags} -- echo secret");
+        sh.prints(0, &line, "secret\n").await;
+        assert_eq!(sh.exits(code, &line).await.stdout, replayed, "{flags}");
+    }
+    let line = "once d --output-retention 0s -- touch ran";
+    sh.fails(2, line, &["--no-output"]).await;
+    assert!(!sh.exists("ran"));
+}
+
+#[tokio::test]
+async fn output_is_streamed() {
+    let (_f, sh) = setup().await;
+    let mut process = sh.start("once job -- sh -c", &["echo first; sh wait"]);
+    let mut lines = BufReader::new(process.take_stdout()).lines();
+    assert_eq!(lines.next_line().await.unwrap().unwrap(), "first");
+    sh.touch("go");
+    assert_eq!(lines.next_line().await.unwrap().unwrap(), "done");
+    process.exits(0).await;
+}
+
+#[tokio::test]
+async fn stored_despite_closed_stdout() {
+    let (_f, sh) = setup().await;
+    sh.write("job", format!("{WAIT}; {}", print_bytes(500_000)));
+    let mut process = sh.start("once job -- sh job", &[]);
+    drop(process.take_stdout());
+    sh.touch("go");
+    process.exits(0).await;
+    assert_eq!(sh.stdout(0, "once job -- sh job").await.len(), 500_000);
+    assert_eq!(runs(&sh), 1);
+}
+
+#[tokio::test]
+async fn stored_despite_blocked_stdout() {
+    let (_f, sh) = setup().await;
+    // Overflows the pipe to the test, but not also the pipe from the job.
+    sh.write("job", format!("{}; echo $$ > pid", print_bytes(120_000)));
+    let (mut process, job) = start_job(&sh, "once job -- sh job").await;
+    let _unread = process.take_stdout();
+    is_gone(job).await;
+    process.signal(Signal::SIGTERM);
+    process.exits(0).await;
+    assert_eq!(sh.stdout(0, "once job -- sh job").await.len(), 120_000);
+    assert_eq!(runs(&sh), 1);
+}
+
+#[tokio::test]
+async fn stored_despite_write_error() {
+    let (_f, sh) = setup().await;
+    let line = "once job -- echo printed";
+    let output = run_redirected(&sh, line, "/dev/full").await;
+    output.assert_error(0, &["No space left"]);
+    sh.prints(0, line, "printed\n").await;
+}
+
+#[tokio::test]
+async fn background_process_is_not_awaited() {
+    let (_f, sh) = setup().await;
+    sh.write("job", "sleep 100 & echo $! > pid; echo done");
+    sh.prints(0, "once job -- sh job", "done\n").await;
+    kill(sh.pid("pid").await, Signal::SIGKILL).unwrap();
+}
+
+#[tokio::test]
+async fn background_writer_is_not_awaited() {
+    let (f, _) = setup().await;
+    let check = async |key: &str, writer: &str, job: &str, warning: &str| {
+        let sh = shell(f.service.grpc);
+        sh.write("job", format!("sh -c '{writer}' & echo $! > writer; {job}"));
+        let output = run_redirected(&sh, &format!("once {key} -- sh job"), "/dev/null").await;
+        output.assert_error(0, &[warning]);
+        assert_eq!(output.stderr.is_empty(), warning.is_empty(), "{output:?}");
+        // SIGPIPE ends it.
+        is_gone(sh.pid("writer").await).await;
+    };
+    // It exceeds the limit before the job exits, because a loaded machine may not schedule it afterwards.
+    let fast = "head -c 1048577 /dev/zero; : > go; exec yes more";
+    tokio::join!(
+        check("slow", "while :; do echo more; sleep 0.05; done", "", ""),
+        check("fast", fast, WAIT, "1048576"),
+    );
 }

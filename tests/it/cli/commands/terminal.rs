@@ -1,213 +1,148 @@
-//! What `claimlock` does on a terminal, by util-linux's `script`.
+//! The CLI on a pseudo-terminal, through util-linux's `script`.
 
-use super::supervision::{WRAPPERS, assert_no_overlap, pid_in, write_job};
-use crate::support::answers::{acquired, claimed};
-use crate::support::blackhole::{Mode, Proxy, Upstream};
-use crate::support::eventually;
-use crate::support::program::FILE;
-use crate::support::requests::{acquire, claim, millis, release};
-use crate::support::shell::{Desk, Shell, is_gone};
-use claimlock::rpc::proto::ClaimRequest;
-use claimlock::rpc::proto::GetLockRequest;
-use std::fs;
+use super::supervision::{assert_no_overlap, write_job};
+use super::*;
 use std::process::Stdio;
 use tokio::io::AsyncWriteExt;
-use tokio::process::{Child, Command};
 
-/// A session on a terminal of its own; what it prints goes into the file `screen`.
-struct Session {
-    child: Child,
-}
+const CTRL_C: &str = "\x03";
+
+/// A terminal session, whose output goes to the file `screen`.
+struct Session(tokio::process::Child);
 
 impl Session {
-    fn start(shell: &Shell, line: &str) -> Self {
-        Self::run(shell, &format!("exec {FILE} {line}"))
+    fn start(sh: &Shell, line: &str) -> Self {
+        Self::script(sh, &format!("exec {FILE} {line}"))
     }
 
-    fn run(shell: &Shell, script: &str) -> Self {
-        // Only to have its environment and folder.
-        let like = shell.command("", &[]);
-        let like = like.as_std();
-        let mut command = Command::new("script");
+    fn script(sh: &Shell, script: &str) -> Self {
+        let mut command = sh.program("script");
         command
             .args(["--quiet", "--flush", "--return", "--command"])
-            .arg(script)
-            .arg("screen")
-            .env_clear()
-            .envs(
-                like.get_envs()
-                    .filter_map(|(name, value)| Some((name, value?))),
-            )
-            .env("SHELL", "/bin/sh")
-            .env("TERM", "xterm")
-            .current_dir(like.get_current_dir().expect("it has one"))
+            .args([script, "screen"])
+            .envs([("SHELL", "/bin/sh"), ("TERM", "xterm")])
             .stdin(Stdio::piped())
-            .stdout(Stdio::null())
-            .kill_on_drop(true);
-        Self {
-            child: command.spawn().expect("script is installed"),
-        }
+            .stdout(Stdio::null());
+        sh.touch("screen");
+        Self(command.spawn().unwrap())
     }
 
-    async fn types(&mut self, keys: &[u8]) {
-        let keyboard = self.child.stdin.as_mut().expect("it is piped");
-        keyboard
-            .write_all(keys)
-            .await
-            .expect("the terminal takes it");
+    async fn press(&mut self, keys: &str) {
+        let keyboard = self.0.stdin.as_mut().unwrap();
+        keyboard.write_all(keys.as_bytes()).await.unwrap();
     }
 
-    async fn ends(&mut self) -> Option<i32> {
-        let ended = tokio::time::timeout(crate::support::BOUND, self.child.wait());
-        ended
-            .await
-            .expect("it ends")
-            .expect("it can be waited for")
-            .code()
+    async fn exit_code(&mut self) -> i32 {
+        let status = eventually("the session to end", async || self.0.try_wait().unwrap());
+        status.await.code().unwrap()
     }
 }
 
-async fn shows(shell: &Shell, text: &str) {
-    eventually(&format!("{text:?} on the screen"), async || {
-        let screen = fs::read(shell.path("screen")).ok()?;
-        String::from_utf8_lossy(&screen)
-            .contains(text)
-            .then_some(())
-    })
-    .await;
+async fn wait_for_screen(sh: &Shell, text: &str) {
+    eventually(text, async || sh.read("screen").find(text)).await;
 }
 
 #[tokio::test]
-async fn a_command_reads_from_the_terminal_and_gets_ctrl_c_once() {
-    for subcommand in ["lock", "once"] {
-        let desk = Desk::start().await;
-        let script = "trap 'echo INT >> got' INT; read line </dev/tty; echo \"read $line\" > read; \
-                      while [ ! -e go ]; do sleep 0.05; done; exit 5";
-        fs::write(desk.shell.path("job"), script).expect("the folder can be written to");
-        let mut session = Session::start(&desk.shell, &format!("{subcommand} job -- sh job"));
-        session.types(b"typed\n").await;
-        assert_eq!(desk.shell.written("read").await, "read typed\n");
-        session.types(b"\x03").await;
-        assert_eq!(desk.shell.written("got").await, "INT\n");
-        desk.shell.touch("go");
-        assert_eq!(session.ends().await, Some(5), "{subcommand}");
-        let got = fs::read_to_string(desk.shell.path("got")).expect("it was written");
-        assert_eq!(got, "INT\n", "{subcommand}");
-    }
-}
-
-#[tokio::test]
-async fn ctrl_c_stops_every_process_of_the_job() {
+async fn job_reads_tty_and_gets_ctrl_c_once() {
+    let (f, _) = setup().await;
+    let job = "trap 'echo INT >> got' INT; read line </dev/tty; echo $line > read";
     for wrapper in WRAPPERS {
-        let desk = Desk::start().await;
-        write_job(&desk.shell);
-        let mut session = Session::start(
-            &desk.shell,
-            &format!("{wrapper} --kill-after 200ms -- sh job"),
-        );
-        pid_in(&desk.shell, "child").await;
-        pid_in(&desk.shell, "daemon").await;
-        session.types(b"\x03").await;
-        assert_no_overlap(&desk, wrapper, &desk.shell).await;
-        assert_eq!(session.ends().await, Some(130), "{wrapper}");
+        let sh = shell(f.service.grpc);
+        sh.write("job", format!("{job}; {WAIT}; exit 5"));
+        let mut session = Session::start(&sh, &format!("{wrapper} -- sh job"));
+        session.press("typed\n").await;
+        assert_eq!(sh.written("read").await, "typed\n");
+        session.press(CTRL_C).await;
+        sh.written("got").await;
+        sh.touch("go");
+        assert_eq!(session.exit_code().await, 5, "{wrapper}");
+        assert_eq!(sh.read("got"), "INT\n", "{wrapper}");
     }
 }
 
 #[tokio::test]
-async fn ctrl_c_stops_the_calling_script_even_if_the_command_left_the_foreground_group() {
+async fn ctrl_c_stops_every_process() {
+    let (f, _) = setup().await;
+    for wrapper in WRAPPERS {
+        let sh = shell(f.service.grpc);
+        write_job(&sh);
+        let mut session = Session::start(&sh, &format!("{wrapper} --kill-after 200ms -- sh job"));
+        tokio::join!(sh.pid("child"), sh.pid("daemon"));
+        session.press(CTRL_C).await;
+        assert_no_overlap(&sh, wrapper, &sh).await;
+        assert_eq!(session.exit_code().await, 130, "{wrapper}");
+    }
+}
+
+#[tokio::test]
+async fn ctrl_c_stops_the_calling_script() {
     for prefix in ["", "setsid"] {
-        let desk = Desk::start().await;
-        fs::write(desk.shell.path("job"), "echo $$ > pid; exec sleep 100").unwrap();
+        let (_f, sh) = setup().await;
+        sh.write("job", "echo $$ > pid; exec sleep 100");
         let script = format!("exec bash -c '{FILE} lock job -- {prefix} sh job; touch next'");
-        let mut session = Session::run(&desk.shell, &script);
-        pid_in(&desk.shell, "pid").await;
-        session.types(b"\x03").await;
-        assert_eq!(session.ends().await, Some(130), "{prefix}");
-        assert!(!desk.shell.exists("next"), "{prefix}");
+        let mut session = Session::script(&sh, &script);
+        sh.pid("pid").await;
+        session.press(CTRL_C).await;
+        assert_eq!(session.exit_code().await, 130, "{prefix}");
+        assert!(!sh.exists("next"), "{prefix}");
     }
 }
 
 #[tokio::test]
-async fn closing_the_terminal_stops_the_job() {
-    let desk = Desk::start().await;
-    let session = Session::start(
-        &desk.shell,
-        "lock job -- sh -c 'echo $$ > pid; exec sleep 100'",
-    );
-    let job = pid_in(&desk.shell, "pid").await;
+async fn hangup_stops_the_job() {
+    let (_f, sh) = setup().await;
+    let session = Session::start(&sh, "lock job -- sh wait");
+    let job = sh.pid("pid").await;
     drop(session);
     is_gone(job).await;
 }
 
 #[tokio::test]
-async fn what_is_waited_for_is_shown_on_a_terminal_alone() {
-    let desk = Desk::start().await;
-    let mut client = desk.service.coordination().await;
-    acquired(client.acquire_lock(acquire("nightly", "a")).await);
-    let mut session = Session::start(&desk.shell, "lock nightly --wait 1h -- true");
-    let elsewhere = desk.shell.start("lock nightly --wait 1h -- true", &[]);
-    shows(&desk.shell, "holder a").await;
-    client
-        .release_lock(release("nightly", "a"))
-        .await
-        .expect("it is held");
-    assert_eq!(session.ends().await, Some(0));
-    let ran = elsewhere.ends().await;
-    assert_eq!((ran.code, ran.stderr.as_str()), (0, ""));
+async fn wait_progress_only_on_a_tty() {
+    let (f, sh) = setup().await;
+    f.call(acquire("r", "a")).await.acquired();
+    let line = "lock r --wait 1h -- true";
+    let (mut session, piped) = (Session::start(&sh, line), sh.start(line, &[]));
+    wait_for_screen(&sh, "holder a").await;
+    f.call(release("r", "a")).await.released();
+    assert_eq!(session.exit_code().await, 0);
+    assert_eq!(piped.ends().await, Ran::printing(0, ""));
 }
 
 #[tokio::test]
-async fn an_operator_is_shown_what_a_change_is_about_and_asked() {
-    let desk = Desk::start().await;
-    let mut client = desk.service.coordination().await;
-    acquired(client.acquire_lock(acquire("nightly", "a")).await);
-    for (answer, code, is_free) in [("\n", 82, false), ("n\n", 82, false), ("y\n", 0, true)] {
-        let line = "locks release nightly --reason test";
-        let mut session = Session::start(&desk.shell, line);
-        shows(&desk.shell, "holder a").await;
-        shows(&desk.shell, "[y/N]").await;
-        session.types(answer.as_bytes()).await;
-        assert_eq!(session.ends().await, Some(code), "{answer:?}");
-        let shown = desk.shell.run("locks get nightly", &[]).await;
-        assert_eq!(shown.code == 66, is_free, "{answer:?}: {shown:?}");
+async fn confirmation_prompt() {
+    let (mut f, sh) = setup().await;
+    f.call(claim("k", "a")).await.claimed();
+    f.advance(HOUR);
+    f.call(acquire("r", "a")).await.acquired();
+    for (line, preview, reply, code) in [
+        ("locks release r", "holder a", "\n", 82),
+        ("locks release r", "holder a", "n\n", 82),
+        ("locks release r", "holder a", "y\n", 0),
+        ("claims resolve k --forget", "/v1/charges", "yes\n", 0),
+    ] {
+        let mut session = Session::start(&sh, &format!("{line} --reason test"));
+        wait_for_screen(&sh, preview).await;
+        wait_for_screen(&sh, "[y/N]").await;
+        session.press(reply).await;
+        assert_eq!(session.exit_code().await, code, "{reply:?}");
+        assert_eq!(f.get_lock("r").await.is_none(), code == 0, "{reply:?}");
     }
-
-    let request = ClaimRequest {
-        lease: millis(1),
-        ..claim("order-1", "a")
-    };
-    claimed(client.claim(request).await);
-    let line = "claims resolve order-1 --forget --reason test";
-    let mut session = Session::start(&desk.shell, line);
-    shows(&desk.shell, "POST /v1/charges").await;
-    shows(&desk.shell, "[y/N]").await;
-    session.types(b"yes\n").await;
-    assert_eq!(session.ends().await, Some(0));
-    let forgotten = desk.shell.run("claims get order-1", &[]).await;
-    assert_eq!(forgotten.code, 66, "{forgotten:?}");
+    assert_eq!(f.get_claim("k").await, None);
 }
 
 #[tokio::test]
-async fn a_lock_that_was_lost_on_a_terminal_keeps_its_delay_as_something_may_still_run() {
-    let desk = Desk::start().await;
-    let proxy = Proxy::start(Upstream::Tcp(desk.service.grpc));
-    let shell = Shell::new(proxy.addr());
-    let script =
-        "trap 'trap - TERM' TERM; echo begun > begun; while [ ! -e go ]; do sleep 0.05; done";
-    fs::write(shell.path("job"), script).expect("the folder can be written to");
-    let line = "lock nightly --lease 3s --lock-delay 60s --kill-after 1h -- sh job";
-    let mut session = Session::start(&shell, line);
-    shell.written("begun").await;
+async fn lost_lock_keeps_its_delay() {
+    let (f, _) = setup().await;
+    let (proxy, sh) = proxied(&f);
+    sh.write("job", format!("trap 'trap - TERM' TERM; {WAIT}"));
+    let line = "lock r --lease 3s --lock-delay 60s --kill-after 1h -- sh job";
+    let mut session = Session::start(&sh, line);
+    sh.pid("pid").await;
     proxy.set(Mode::Cut).await;
-    shows(&shell, "claimlock: ").await;
+    wait_for_screen(&sh, "claimlock: ").await;
     proxy.set(Mode::Pass).await;
-    shell.touch("go");
-    assert_eq!(session.ends().await, Some(76));
-    let request = GetLockRequest {
-        resource: "nightly".to_owned(),
-        ..Default::default()
-    };
-    let answer = desk.service.admin().await.get_lock(request).await;
-    let lock = answer.expect("the service answers").into_inner().lock;
-    assert!(lock.is_some(), "it passed on at once");
+    sh.touch("go");
+    assert_eq!(session.exit_code().await, 76);
+    assert!(f.get_lock("r").await.is_some());
 }

@@ -1,518 +1,335 @@
-//! Faults of the ledger.
+//! The checks of the ledger.
 
-use super::{Diagnosis, Healthy, diagnose_with};
-use crate::support::calls::{Clients, each_call};
-use crate::support::certificates::certificates;
+use super::*;
 use crate::support::ledger::access;
 use crate::support::pgbouncer::Pgbouncer;
 use crate::support::postgres::{Database, Postgres, PostgresOptions};
-use crate::support::service::Service;
-use claimlock::config::{LedgerAccess, Settings};
-use std::time::{Duration, Instant};
-use tonic::Code;
 
-impl Healthy {
-    /// What the doctor says with a ledger, and more flags.
-    async fn with_ledger(&self, url: &str, flags: &[&str]) -> Diagnosis {
-        let urls = ["--redis-url", &self.redis.admin_url(), "--ledger-url", url];
-        // What answers at all has the time to on a busy machine.
-        let patient: &[&str] = if flags.contains(&"--ledger-timeout") {
-            &[]
-        } else {
-            &["--ledger-timeout", "10s"]
-        };
-        diagnose_with(&self.shell, &[&urls[..], patient, flags].concat()).await
-    }
+/// `url` may be followed by more flags.
+async fn full_report(f: &Fixture, url: &str) -> Report {
+    let flags = format!("--redis-url {} --ledger-url {url}", f.redis.admin_url());
+    doctor(&Shell::new(f.service.grpc), &flags).await
 }
 
-/// The faults, but for those that all of the tests' servers have: they write nothing to the disk for good.
-fn faults(found: &Diagnosis) -> Vec<(&str, &str)> {
-    let faults = found.faults().into_iter();
-    faults
-        .filter(|(check, _)| *check != "ledger durability")
-        .collect()
+/// Omits the durability check, which fails because test servers run without fsync.
+async fn diagnose(f: &Fixture, url: &str) -> Report {
+    let mut report = full_report(f, url).await;
+    report.checks.retain(|c| c["check"] != "ledger durability");
+    report
 }
 
-async fn server(conf: &[&str]) -> Postgres {
-    Postgres::with(PostgresOptions {
-        conf: conf.iter().map(|line| (*line).to_owned()).collect(),
-        ..PostgresOptions::default()
-    })
-    .await
+async fn setup() -> Fixture {
+    super::setup().await.0
 }
 
-async fn run(database: &Database<'_>, sql: &str) {
-    let ran = database.connect().await.batch_execute(sql).await;
-    ran.unwrap_or_else(|error| panic!("{sql}: {error:?}"));
+async fn postgres(configure: impl FnOnce(&mut PostgresOptions)) -> Postgres {
+    let mut options = PostgresOptions::default();
+    configure(&mut options);
+    Postgres::with(options).await
+}
+
+async fn sql(db: &Database<'_>, sql: &str) {
+    db.connect().await.batch_execute(sql).await.expect(sql);
+}
+
+/// Creates a role without privileges, and returns its name and URL.
+async fn create_role(db: &Database<'_>, options: &str) -> (String, String) {
+    let user = format!("worker_{}", db.name());
+    sql(db, &format!("CREATE ROLE {user} LOGIN {options}")).await;
+    let url = db.url().replace("postgres@", &format!("{user}@"));
+    (user, url)
 }
 
 /// The SQL statements that a check's advice ends with.
-fn advised_grants<'a>(found: &'a Diagnosis, check: &str) -> &'a str {
-    let advice = found.text(check, "advice");
+fn advised_grants<'a>(report: &'a Report, check: &str) -> &'a str {
+    let advice = report.text(check, "advice");
     &advice[advice.find("GRANT ").expect(advice)..]
 }
 
 #[tokio::test]
-async fn nothing_is_wrong_with_a_healthy_ledger() {
-    let pair = Healthy::start().await;
-    let server = Postgres::with(PostgresOptions {
-        fsync: true,
-        ..PostgresOptions::default()
-    })
-    .await;
-    let found = pair
-        .with_ledger(&server.new_url().await, &["--strict"])
-        .await;
-    assert_eq!((found.faults(), found.ran.code), (vec![], 0));
-    let looked_at: Vec<_> = found
-        .checks()
-        .filter_map(|check| check["check"].as_str())
-        .filter(|check| check.starts_with("ledger"))
-        .collect();
-    assert_eq!(
-        looked_at,
-        [
-            "ledger",
-            "ledger version",
-            "ledger role",
-            "ledger durability",
-            "ledger encoding",
-            "ledger log",
-            "ledger connections",
-            "ledger clock",
-            "ledger schema",
-            "ledger rights",
-            "ledger vacuum",
-            "ledger size",
-            "ledger application role"
-        ]
+async fn healthy() {
+    let (f, server) = tokio::join!(setup(), postgres(|o| o.fsync = true));
+    let report = full_report(&f, &format!("{} --strict", server.new_url().await)).await;
+    report.assert_faults(&[]);
+    assert_eq!(report.output.code, 0);
+    let names = report.names().into_iter();
+    let names: Vec<_> = names.filter_map(|n| n.strip_prefix("ledger")).collect();
+    let expected = ", version, role, durability, encoding, log, connections, clock, schema, \
+                    rights, vacuum, size, application role";
+    assert_eq!(names.join(","), expected);
+}
+
+#[tokio::test]
+async fn connection_errors() {
+    let (f, port, server) = (
+        setup().await,
+        ClosedPort::reserve(),
+        Postgres::shared().await,
     );
+    let (closed, tcp) = (port.address.to_string(), server.tcp_url("postgres"));
+    let missing = server.folder().join("missing");
+    let missing = missing.display().to_string().replace('/', "%2F");
+    let at = |host: &str| format!("postgres://postgres@{host}/claimlock");
+    #[rustfmt::skip]
+    let cases = [
+        (at(&closed), &*closed, "systemctl start postgresql"),
+        (at(&missing), "socket", "unix_socket_directories"),
+        (at(UNRESOLVABLE), UNRESOLVABLE, "DNS"),
+        (at(&f.service.http.to_string()), "PostgreSQL", "--ledger-url"),
+        (server.url("no_such_database"), "no_such_database", "createdb"),
+        (tcp.replace("postgres@", "nobody@"), "role \"nobody\" does not exist", "CREATE ROLE"),
+        (format!("{tcp}?sslmode=require"), "TLS", "?sslmode=disable"),
+        (format!("{tcp}?sslmode=maybe"), "verify-full", "--ledger-url"),
+        (tcp.replace("postgres@", "postgres:***@"), "claimlock config", "--ledger-password-file"),
+    ];
+    let cases = cases.map(async |(url, finding, advice)| {
+        let report = full_report(&f, &url).await;
+        report.has_only("fail ledger", finding, advice);
+    });
+    join_all(cases).await;
 }
 
 #[tokio::test]
-async fn a_ledger_that_cannot_be_asked_is_told_apart_by_why() {
-    let pair = Healthy::start().await;
-    let postgres = Postgres::shared().await;
-    let none = pair.shell.path("none").display().to_string();
-    let none = none.replace('/', "%2F");
-    for (url, finding, advice) in [
-        (
-            "postgres://postgres@127.0.0.1:1/claimlock",
-            "127.0.0.1:1",
-            "systemctl start postgresql",
-        ),
-        (
-            &format!("postgres://postgres@{none}/claimlock"),
-            "socket",
-            "unix_socket_directories",
-        ),
-        (
-            "postgres://postgres@no-such-host.invalid/claimlock",
-            "no-such-host.invalid",
-            "DNS",
-        ),
-        (
-            &format!("postgres://postgres@{}/claimlock", pair.service.http),
-            "PostgreSQL",
-            "--ledger-url",
-        ),
-        (
-            &postgres.url("no_such_database"),
-            "no_such_database",
-            "createdb",
-        ),
-        (
-            &postgres.tcp_url("postgres").replace("postgres@", "nobody@"),
-            "role \"nobody\" does not exist",
-            "CREATE ROLE",
-        ),
-        (
-            &format!("{}?sslmode=require", postgres.tcp_url("postgres")),
-            "TLS",
-            "?sslmode=disable",
-        ),
-        (
-            &format!("{}?sslmode=maybe", postgres.tcp_url("postgres")),
-            "verify-full",
-            "--ledger-url",
-        ),
-        (
-            "postgres://postgres:***@127.0.0.1/claimlock",
-            "claimlock config",
-            "--ledger-password-file",
-        ),
-    ] {
-        let found = pair.with_ledger(url, &[]).await;
-        found.says("ledger", "fail", finding, advice);
-        assert_eq!(found.faults(), [("ledger", "fail")], "{url}");
-    }
-}
-
-#[tokio::test]
-async fn a_ledger_that_hangs_is_waited_for_no_longer_than_the_timeout() {
-    let pair = Healthy::start().await;
-    let server = Postgres::start().await;
+async fn unresponsive() {
+    let (f, server) = tokio::join!(setup(), Postgres::start());
     server.stop_processes();
     let start = Instant::now();
-    let flags = ["--ledger-timeout", "100ms"];
-    let found = pair.with_ledger(&server.url("postgres"), &flags).await;
-    found.says("ledger", "fail", "1s", "pg_isready");
+    let url = format!("{} --ledger-timeout 100ms", server.url("postgres"));
+    let report = diagnose(&f, &url).await;
+    report.has("fail ledger", "1s", "pg_isready");
     assert!(start.elapsed() < Duration::from_secs(10));
 }
 
 #[tokio::test]
-async fn a_password_of_the_ledgers_that_is_wanted_is_told_apart_from_a_wrong_one_and_none_is_shown()
-{
-    let pair = Healthy::start().await;
-    let server = Postgres::with(PostgresOptions {
-        hba: vec!["host all worker 127.0.0.1/32 scram-sha-256".to_owned()],
-        ..PostgresOptions::default()
-    })
-    .await;
-    let database = server.database().await;
-    run(
-        &database,
-        "CREATE ROLE worker SUPERUSER LOGIN PASSWORD 'tr0ub4dor'",
-    )
-    .await;
-    let url = database.tcp_url().replace("postgres@", "worker@");
-    let wanted = pair.with_ledger(&url, &[]).await;
-    let file = "--ledger-password-file";
-    wanted.says("ledger", "fail", "password", file);
-    let wrong = url.replace("worker@", "worker:guess-1@");
-    let wrong = pair.with_ledger(&wrong, &[]).await;
-    wrong.says("ledger", "fail", "password", "\\password");
-    let right = pair
-        .with_ledger(&url, &["--ledger-password", "tr0ub4dor"])
-        .await;
-    assert_eq!(faults(&right), []);
-    for found in [wanted, wrong, right] {
-        let shown = &found.ran.stdout;
-        assert!(
-            !shown.contains("guess-1") && !shown.contains("tr0ub4dor"),
-            "{shown}"
-        );
+async fn passwords() {
+    let hba = vec!["host all worker 127.0.0.1/32 scram-sha-256".to_owned()];
+    let (f, server) = tokio::join!(setup(), postgres(|o| o.hba = hba));
+    let db = server.database().await;
+    let create = "CREATE ROLE worker SUPERUSER LOGIN PASSWORD 'tr0ub4dor'";
+    sql(&db, create).await;
+    let url = db.tcp_url().replace("postgres@", "worker@");
+    let missing = diagnose(&f, &url).await;
+    missing.has("fail ledger", "password", "--ledger-password-file");
+    let wrong = diagnose(&f, &url.replace("worker@", "worker:guess-1@")).await;
+    wrong.has("fail ledger", "password", "\\password");
+    let right = diagnose(&f, &format!("{url} --ledger-password tr0ub4dor")).await;
+    right.assert_faults(&[]);
+    for stdout in [missing, wrong, right].map(|report| report.output.stdout) {
+        assert!(!stdout.contains("guess-1") && !stdout.contains("tr0ub4dor"));
     }
 }
 
 #[tokio::test]
-async fn a_ledger_behind_tls_is_told_from_one_whose_authority_is_not_trusted() {
-    let pair = Healthy::start().await;
-    let certificates = certificates();
-    let other = crate::support::certificates::certificates();
-    let server = Postgres::with(PostgresOptions {
-        tls: Some(certificates.path().to_owned()),
-        ..PostgresOptions::default()
-    })
-    .await;
-    let database = server.database().await;
-    let url = database.tcp_url();
-    for (authorities, is_trusted) in [(&certificates, true), (&other, false)] {
-        let file = authorities.path().join("ca.pem");
-        let url = format!("{url}?sslmode=verify-ca&sslrootcert={}", file.display());
-        let found = pair.with_ledger(&url, &[]).await;
-        if is_trusted {
-            found.says("ledger", "ok", "", "");
-        } else {
-            found.says("ledger", "fail", "TLS", "sslrootcert");
-        }
+async fn tls() {
+    let (own, other) = (certificates(), certificates());
+    let (f, server) = tokio::join!(setup(), postgres(|o| o.tls = Some(own.path().into())));
+    let db = server.database().await;
+    let verify_ca = format!("{}?sslmode=verify-ca", db.tcp_url());
+    let wrong_name = db.tcp_url().replace("127.0.0.1", "other.invalid");
+    let wrong_name = format!("{wrong_name}?hostaddr=127.0.0.1&sslmode=verify-full");
+    for (url, ca, check, finding, advice) in [
+        (&verify_ca, &own, "ok ledger", "", ""),
+        (&verify_ca, &other, "fail ledger", "TLS", "sslrootcert"),
+        (&wrong_name, &own, "fail ledger", "host name", "sslrootcert"),
+    ] {
+        let url = format!("{url}&sslrootcert={}/ca.pem", ca.path().display());
+        diagnose(&f, &url).await.has(check, finding, advice);
     }
-
-    let wrong_name = format!(
-        "{}?hostaddr=127.0.0.1&sslmode=verify-full&sslrootcert={}",
-        url.replace("127.0.0.1", "other.invalid"),
-        certificates.path().join("ca.pem").display()
-    );
-    let found = pair.with_ledger(&wrong_name, &[]).await;
-    found.says("ledger", "fail", "host name", "sslrootcert");
 }
 
 #[tokio::test]
-async fn a_ledger_that_may_lose_what_it_answered_for_is_a_fault() {
-    let pair = Healthy::start().await;
-    let server = server(&["autovacuum = off"]).await;
-    let database = server.database().await;
-    let found = pair.with_ledger(&database.url(), &[]).await;
-    let durability = "ledger durability";
-    found.says(durability, "fail", "fsync", "ALTER SYSTEM SET fsync = on");
-    found.says(
-        durability,
-        "warn",
-        "full_page_writes",
-        "full_page_writes = on",
-    );
-    found.says(durability, "warn", "synchronous_commit", "");
-    found.says("ledger vacuum", "warn", "autovacuum", "autovacuum = on");
-    assert_eq!(found.ran.code, 83);
+async fn durability_and_vacuum() {
+    let conf = vec!["autovacuum = off".to_owned()];
+    let (f, server) = tokio::join!(setup(), postgres(|o| o.conf = conf));
+    let db = server.database().await;
+    let report = full_report(&f, &db.url()).await;
+    let (fail, warn) = ("fail ledger durability", "warn ledger durability");
+    report.has(fail, "fsync", "ALTER SYSTEM SET fsync = on");
+    report.has(warn, "full_page_writes", "full_page_writes = on");
+    report.has(warn, "synchronous_commit", "");
+    report.has("warn ledger vacuum", "autovacuum", "autovacuum = on");
+    assert_eq!(report.output.code, 83);
 
     for setting in ["fsync", "full_page_writes", "autovacuum"] {
-        run(&database, &format!("ALTER SYSTEM SET {setting} = on")).await;
+        sql(&db, &format!("ALTER SYSTEM SET {setting} = on")).await;
     }
-    run(
-        &database,
-        "SELECT pg_reload_conf(); ALTER ROLE postgres SET synchronous_commit = on; \
-         ALTER TABLE claimlock.claims SET (autovacuum_enabled = false)",
-    )
-    .await;
-    let client = database.connect().await;
-    crate::support::eventually("the settings to be in force", async || {
+    let changes = "SELECT pg_reload_conf(); ALTER ROLE postgres SET synchronous_commit = on; \
+                   ALTER TABLE claimlock.claims SET (autovacuum_enabled = false)";
+    sql(&db, changes).await;
+    let client = db.connect().await;
+    eventually("the reload", async || {
         let row = client.query_one("SHOW autovacuum", &[]).await.ok()?;
         (row.get::<_, &str>(0) == "on").then_some(())
     })
     .await;
-    let found = pair.with_ledger(&database.url(), &[]).await;
-    found.says(
-        "ledger vacuum",
-        "warn",
-        "claimlock.claims",
-        "autovacuum_enabled",
-    );
-    assert_eq!(found.faults(), [("ledger vacuum", "warn")]);
+    let (report, table) = (full_report(&f, &db.url()).await, "claimlock.claims");
+    report.has_only("warn ledger vacuum", table, "autovacuum_enabled");
 }
 
 #[tokio::test]
-async fn a_ledger_that_logs_what_statements_are_called_with_is_warned_of_until_the_advice_is_taken()
-{
-    let pair = Healthy::start().await;
-    for conf in [
-        "log_min_duration_statement = 250ms",
-        "log_statement = all",
+async fn parameter_logging() {
+    let (f, server) = tokio::join!(setup(), Postgres::start());
+    let db = server.database().await;
+    let advice = "ALTER ROLE postgres SET log_parameter_max_length = 0";
+    let on_error = advice.replace("max_length", "max_length_on_error");
+    for setting in [
+        "log_min_duration_statement = '250ms'",
+        "log_statement = 'all'",
         "log_parameter_max_length_on_error = 64",
     ] {
-        let server = server(&[conf]).await;
-        let database = server.database().await;
-        let found = pair.with_ledger(&database.url(), &[]).await;
-        assert_eq!(faults(&found), [("ledger log", "warn")], "{conf}");
-        let first = "ALTER ROLE postgres SET log_parameter_max_length = 0";
-        found.says("ledger log", "warn", "", first);
-        let on_error = first.replace("max_length", "max_length_on_error");
-        run(&database, &format!("{first}; {on_error}")).await;
-        let found = pair.with_ledger(&database.url(), &[]).await;
-        assert_eq!(faults(&found), [], "{conf}");
+        let alter = format!("ALTER DATABASE {}", db.name());
+        let reset = format!("ALTER ROLE postgres RESET ALL; {alter} RESET ALL");
+        sql(&db, &format!("{reset}; {alter} SET {setting}")).await;
+        let report = diagnose(&f, &db.url()).await;
+        report.has_only("warn ledger log", "", advice);
+        sql(&db, &format!("{advice}; {on_error}")).await;
+        diagnose(&f, &db.url()).await.assert_faults(&[]);
     }
 }
 
 #[tokio::test]
-async fn a_standby_and_a_user_who_may_only_read_are_faults() {
-    let pair = Healthy::start().await;
-    let mut server = Postgres::start().await;
-    let database = server.new_url().await;
-    server
-        .connect("postgres")
-        .await
-        .batch_execute("ALTER ROLE postgres SET default_transaction_read_only = on")
-        .await
-        .expect("it may");
-    let found = pair.with_ledger(&database, &[]).await;
-    let advice = "ALTER ROLE postgres SET default_transaction_read_only = off";
-    found.says(
-        "ledger role",
-        "fail",
-        "default_transaction_read_only",
-        advice,
-    );
+async fn read_only_role_and_standby() {
+    let (f, mut server) = tokio::join!(setup(), Postgres::start());
+    let (db, setting) = (server.database().await, "default_transaction_read_only");
+    let (url, alter) = (server.new_url().await, "ALTER ROLE postgres SET");
+    sql(&db, &format!("{alter} {setting} = on")).await;
+    let advice = format!("{alter} {setting} = off");
+    let report = diagnose(&f, &url).await;
+    report.has("fail ledger role", setting, &advice);
 
+    drop(db);
     server.stop();
-    let signal = server.folder().join("data/standby.signal");
-    std::fs::write(signal, "").expect("the folder can be written to");
+    std::fs::write(server.folder().join("data/standby.signal"), "").unwrap();
     server.start_again().await;
-    let found = pair.with_ledger(&database, &[]).await;
-    found.says(
-        "ledger role",
-        "fail",
-        "standby",
-        "target_session_attrs=read-write",
-    );
+    let (report, advice) = (diagnose(&f, &url).await, "target_session_attrs=read-write");
+    report.has("fail ledger role", "standby", advice);
 }
 
 #[tokio::test]
-async fn a_ledger_with_too_few_connections_is_told_by_how_many_services_find_room() {
-    let pair = Healthy::start().await;
-    // Three of them are the superuser's.
-    let server = server(&["max_connections = 23"]).await;
-    let database = server.database().await;
-    let url = database.url();
-    // The server needs two connections in addition to its pool.
-    for (connections, level, needed) in
-        [("19", "fail", "21"), ("9", "warn", "11"), ("8", "ok", "10")]
-    {
-        let found = pair
-            .with_ledger(&url, &["--ledger-connections", connections])
-            .await;
-        let advice = if level == "ok" { "" } else { "max_connections" };
-        found.says("ledger connections", level, needed, advice);
-        found.says("ledger connections", level, "20", advice);
+async fn connection_limit() {
+    // Three are reserved for the superuser.
+    let conf = vec!["max_connections = 23".to_owned()];
+    let (f, server) = tokio::join!(setup(), postgres(|o| o.conf = conf));
+    let db = server.database().await;
+    // An instance needs two connections in addition to its pool.
+    for (pool, check, needed, advice) in [
+        (19, "fail ledger connections", "21", "max_connections"),
+        (9, "warn ledger connections", "11", "max_connections"),
+        (8, "ok ledger connections", "10", ""),
+    ] {
+        let report = diagnose(&f, &format!("{} --ledger-connections {pool}", db.url())).await;
+        report.has(check, needed, advice);
+        report.has(check, "20", advice);
     }
-    run(&database, "CREATE ROLE worker LOGIN CONNECTION LIMIT 0").await;
-    let url = url.replace("postgres@", "worker@");
-    let found = pair.with_ledger(&url, &[]).await;
-    found.says("ledger", "fail", "too many connections", "max_connections");
+    let report = diagnose(&f, &create_role(&db, "CONNECTION LIMIT 0").await.1).await;
+    report.has("fail ledger", "too many connections", "max_connections");
 }
 
 #[tokio::test]
-async fn a_pooler_that_goes_by_transactions_is_fine_and_one_that_goes_by_statements_is_a_fault() {
-    let pair = Healthy::start().await;
-    let server = Postgres::shared().await;
-    let database = server.database().await;
-    for (mode, level, finding) in [
-        ("transaction", "ok", "transaction"),
-        ("statement", "fail", "statement"),
+async fn pgbouncer_pool_modes() {
+    let (f, server) = (setup().await, Postgres::shared().await);
+    let db = server.database().await;
+    for (mode, level, finding, advice) in [
+        ("transaction", "ok", "transaction", ""),
+        ("statement", "fail", "statement", "pool_mode = transaction"),
         // The default pool size plus two.
-        ("session", "ok", "18"),
+        ("session", "ok", "18", ""),
     ] {
         let pooler = Pgbouncer::lending(server, mode, 4).await;
-        let found = pair.with_ledger(&pooler.url(database.name()), &[]).await;
-        let advice = if level == "ok" {
-            ""
-        } else {
-            "pool_mode = transaction"
-        };
-        found.says("ledger connections", level, finding, advice);
+        let report = diagnose(&f, &pooler.url(db.name())).await;
+        report.has(&format!("{level} ledger connections"), finding, advice);
     }
 }
 
 #[tokio::test]
-async fn a_clock_of_the_ledgers_that_is_off_is_warned_of() {
-    let pair = Healthy::start().await;
-    let server = Postgres::with(PostgresOptions {
-        movable_clock: true,
-        ..PostgresOptions::default()
-    })
-    .await;
-    let url = server.new_url().await;
+async fn clock_skew_and_encoding() {
+    let (f, server) = tokio::join!(setup(), postgres(|o| o.movable_clock = true));
+    let db = server.database().await;
     server.set_clock_offset(3600.0);
-    let found = pair.with_ledger(&url, &[]).await;
-    found.says("ledger clock", "warn", "3600.0", "NTP");
-    found.says("ledger clock", "warn", "ahead", "");
-    assert_eq!(faults(&found), [("ledger clock", "warn")]);
+    let report = diagnose(&f, &db.url()).await;
+    report.has_only("warn ledger clock", "3600.0", "NTP");
+    report.has("warn ledger clock", "ahead", "");
+
+    let create = "CREATE DATABASE latin ENCODING 'LATIN1' LOCALE 'C' TEMPLATE template0";
+    sql(&db, create).await;
+    let report = diagnose(&f, &server.url("latin")).await;
+    report.has("fail ledger encoding", "LATIN1", "ENCODING 'UTF8'");
 }
 
 #[tokio::test]
-async fn a_database_that_cannot_hold_every_text_is_a_fault() {
-    let pair = Healthy::start().await;
-    let server = Postgres::start().await;
-    let client = server.connect("postgres").await;
-    let make = "CREATE DATABASE latin ENCODING 'LATIN1' LOCALE 'C' TEMPLATE template0";
-    client.batch_execute(make).await.expect("a new name");
-    let found = pair.with_ledger(&server.url("latin"), &[]).await;
-    found.says("ledger encoding", "fail", "LATIN1", "ENCODING 'UTF8'");
+async fn schema_version() {
+    let (f, db, migrate) = (setup().await, Database::empty().await, "claimlock migrate");
+    let report = diagnose(&f, &db.url()).await;
+    report.has("warn ledger schema", "V1__claims", migrate);
+    let report = diagnose(&f, &format!("{} --no-migrate", db.url())).await;
+    report.has("fail ledger schema", "--no-migrate", migrate);
+
+    let (user, url) = create_role(&db, "").await;
+    let report = diagnose(&f, &url).await;
+    report.has("fail ledger schema", &user, migrate);
+    sql(&db, advised_grants(&report, "ledger schema")).await;
+    let report = diagnose(&f, &url).await;
+    report.has("warn ledger schema", "V1__claims", migrate);
+    sql(&db, &format!("DROP OWNED BY {user}; DROP ROLE {user}")).await;
+
+    let (db, row) = (Database::create().await, "999, 'x', '2100-01-01T00:00:00Z'");
+    let insert = format!("INSERT INTO claimlock.schema_history VALUES ({row}, '1')");
+    sql(&db, &insert).await;
+    let report = diagnose(&f, &db.url()).await;
+    report.has("fail ledger schema", "999", "");
 }
 
 #[tokio::test]
-async fn a_schema_that_is_not_what_the_program_needs_is_told_with_who_has_to_change_it() {
-    let pair = Healthy::start().await;
-    let database = Database::empty().await;
-    let check = "ledger schema";
-    let found = pair.with_ledger(&database.url(), &[]).await;
-    found.says(check, "warn", "V1__claims", "claimlock migrate");
-    let found = pair.with_ledger(&database.url(), &["--no-migrate"]).await;
-    found.says(check, "fail", "--no-migrate", "claimlock migrate");
+async fn grants_are_documented_and_sufficient() {
+    let (f, db) = (setup().await, Database::create().await);
+    let (user, url) = create_role(&db, "").await;
+    let report = diagnose(&f, &url).await;
+    report.has("fail ledger rights", "USAGE ON SCHEMA claimlock", &user);
+    report.has("warn ledger schema", "42501", "");
 
-    let user = format!("weak_{}", database.name());
-    run(&database, &format!("CREATE ROLE {user} LOGIN")).await;
-    let as_user = database.url().replace("postgres@", &format!("{user}@"));
-    let found = pair.with_ledger(&as_user, &[]).await;
-    found.says(check, "fail", &user, "claimlock migrate");
-    let grant = advised_grants(&found, check);
-    run(&database, grant).await;
-    let found = pair.with_ledger(&as_user, &[]).await;
-    found.says(check, "warn", "V1__claims", "claimlock migrate");
-    run(
-        &database,
-        &format!("DROP OWNED BY {user}; DROP ROLE {user}"),
-    )
-    .await;
+    let grants = advised_grants(&report, "ledger rights");
+    let page = include_str!("../../../../docs/ledger.md");
+    let page = Vec::from_iter(page.split_whitespace()).join(" ");
+    let block = format!("```sql {} ```", grants.replace(&user, "worker"));
+    assert!(page.contains(&block), "{block}");
+    sql(&db, grants).await;
+    let report = diagnose(&f, &format!("{url} --no-migrate")).await;
+    report.has("ok ledger rights", "", "");
+    report.assert_faults(&[]);
 
-    let database = Database::create().await;
-    let later =
-        "INSERT INTO claimlock.schema_history VALUES (999, 'later', '2100-01-01T00:00:00Z', '1')";
-    run(&database, later).await;
-    let found = pair.with_ledger(&database.url(), &[]).await;
-    found.says(check, "fail", "999", "");
-}
-
-/// The statements that the documentation gives for a user who does not own the schema.
-fn documented_grants() -> String {
-    let text = include_str!("../../../../docs/ledger.md");
-    let (_, grants) = text
-        .split_once("```sql\nGRANT USAGE ON SCHEMA claimlock TO worker;")
-        .expect("they are in the documentation");
-    let (grants, _) = grants.split_once("```").expect("they end");
-    let grants = format!("GRANT USAGE ON SCHEMA claimlock TO worker;{grants}");
-    grants.split_whitespace().collect::<Vec<_>>().join(" ")
+    let mut settings = patient();
+    settings.ledger = access(&url);
+    settings.ledger.may_migrate = false;
+    let service = f.serve(settings).await;
+    assert_serves_every_rpc(&service).await;
+    service.stop().await.unwrap();
+    sql(&db, &format!("DROP OWNED BY {user}; DROP ROLE {user}")).await;
 }
 
 #[tokio::test]
-async fn the_grants_that_the_doctor_names_are_the_documented_ones_and_enough_for_the_service() {
-    let pair = Healthy::start().await;
-    let database = Database::create().await;
-    let user = format!("worker_{}", database.name());
-    run(&database, &format!("CREATE ROLE {user} LOGIN")).await;
-    let url = database.url().replace("postgres@", &format!("{user}@"));
-    let check = "ledger rights";
-    let found = pair.with_ledger(&url, &[]).await;
-    found.says(check, "fail", "USAGE ON SCHEMA claimlock", &user);
-    found.says("ledger schema", "warn", "42501", "");
-
-    let grants = advised_grants(&found, check);
-    assert_eq!(grants.replace(&user, "worker"), documented_grants());
-    run(&database, grants).await;
-    let found = pair.with_ledger(&url, &["--no-migrate"]).await;
-    found.says(check, "ok", "", "");
-    assert_eq!(faults(&found), []);
-
-    let settings = Settings {
-        ledger: LedgerAccess {
-            may_migrate: false,
-            ..access(&url)
-        },
-        ..Settings::default()
-    };
-    let service = Service::with(&pair.redis, settings).await;
-    for answer in each_call(&Clients::of(&service).await, None).await {
-        // As they come in no order, some are refused; but PostgreSQL refuses none.
-        let unavailable = answer
-            .1
-            .is_err_and(|status| status.code() == Code::Unavailable);
-        assert!(!unavailable, "{}", answer.0);
-    }
-    service.stop().await.expect("it ends in order");
-    run(
-        &database,
-        &format!("DROP OWNED BY {user}; DROP ROLE {user}"),
-    )
-    .await;
+async fn sweep_backlog() {
+    let (f, db) = (setup().await, Database::create().await);
+    let insert = "INSERT INTO claimlock.claims (tenant, scope, key, version, sweep_at) \
+        SELECT 'default', '', 'k' || n, n, now() - n * interval '1 hour' FROM generate_series(0, 2) n";
+    sql(&db, insert).await;
+    let report = diagnose(&f, &db.url()).await;
+    report.has_only("warn ledger size", " 3 ", "claimlock serve");
+    report.has("warn ledger size", "2h", "");
 }
 
 #[tokio::test]
-async fn rows_that_nobody_sweeps_are_warned_of() {
-    let pair = Healthy::start().await;
-    let database = Database::create().await;
-    run(
-        &database,
-        "INSERT INTO claimlock.claims (tenant, scope, key, version, sweep_at) \
-         SELECT 'default', '', 'k' || n, n, now() - n * interval '1 hour' FROM generate_series(0, 2) n",
-    )
-    .await;
-    let found = pair.with_ledger(&database.url(), &[]).await;
-    found.says("ledger size", "warn", " 3 ", "claimlock serve");
-    found.says("ledger size", "warn", "2h", "");
-    assert_eq!(faults(&found), [("ledger size", "warn")]);
-}
-
-#[tokio::test]
-async fn applications_that_cannot_complete_claims_in_their_own_transactions_are_warned_of() {
-    let pair = Healthy::start().await;
-    let database = Database::create().await;
-    let check = "ledger application role";
-    let found = pair.with_ledger(&database.url(), &[]).await;
-    found.says(check, "ok", "claimlock_application", "");
-    let revoke = "REVOKE ALL ON ALL FUNCTIONS IN SCHEMA claimlock FROM claimlock_application; \
-                  REVOKE USAGE ON SCHEMA claimlock FROM claimlock_application";
-    run(&database, revoke).await;
-    let found = pair.with_ledger(&database.url(), &[]).await;
-    found.says(check, "warn", "claimlock_application", "");
-    run(&database, advised_grants(&found, check)).await;
-    let found = pair.with_ledger(&database.url(), &[]).await;
-    assert_eq!(faults(&found), []);
+async fn application_role() {
+    let (f, db) = (setup().await, Database::create().await);
+    let (check, role) = ("ledger application role", "claimlock_application");
+    let revoke = format!(
+        "REVOKE ALL ON ALL FUNCTIONS IN SCHEMA claimlock FROM {role}; \
+         REVOKE USAGE ON SCHEMA claimlock FROM {role}"
+    );
+    sql(&db, &revoke).await;
+    let report = diagnose(&f, &db.url()).await;
+    report.has(&format!("warn {check}"), role, "");
+    sql(&db, advised_grants(&report, check)).await;
+    let report = diagnose(&f, &db.url()).await;
+    report.has(&format!("ok {check}"), role, "");
+    report.assert_faults(&[]);
 }

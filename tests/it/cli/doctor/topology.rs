@@ -1,12 +1,9 @@
-//! Diagnoses of Sentinel, Cluster and replication.
+//! The checks of Sentinel, Cluster and replication.
 
-use super::{Diagnosis, Healthy, diagnose, diagnose_with, redis_with};
+use super::*;
 use crate::support::postgres::Database;
 use crate::support::redis::PASSWORD;
 use crate::support::topology::{Layout, Topology, TopologyOptions, sentinel};
-
-const SKIPPED: (&str, &str) = ("scripts", "warn");
-const NO_REPLICA: (&str, &str) = ("replicas", "warn");
 
 /// Starts a topology whose nodes pass the configuration checks.
 async fn start(layout: Layout, replicas: usize, replica_acks: usize, tls: bool) -> Topology {
@@ -24,48 +21,40 @@ async fn start(layout: Layout, replicas: usize, replica_acks: usize, tls: bool) 
     topology
 }
 
-impl Diagnosis {
-    /// Asserts that all faults are failures of the `topology` check.
-    #[track_caller]
-    fn cannot_discover(&self, finding: &str, advice: &str) {
-        self.says("topology", "fail", finding, advice);
-        let mut faults = self.faults();
-        faults.dedup();
-        assert_eq!(faults, [("topology", "fail")]);
-    }
+/// Asserts that the `topology` check fails, and no other.
+async fn assert_undiscoverable(sh: &Shell, url: &str, finding: &str, advice: &str) {
+    let report = diagnose(sh, url).await;
+    report.has("fail topology", finding, advice);
+    assert!(report.faults().iter().all(|f| f == "fail topology"));
 }
 
 #[tokio::test]
-async fn healthy_topologies_pass_and_every_primary_is_tested() {
-    let pair = Healthy::start().await;
-    for (layout, name) in [
-        (Layout::Sentinel, "Sentinel"),
-        (Layout::Cluster(3), "Cluster"),
-    ] {
+async fn healthy_and_every_primary_is_tested() {
+    let (_f, sh) = setup().await;
+    let layouts = [Layout::Sentinel, Layout::Cluster(3)];
+    for (layout, name) in layouts.into_iter().zip(["Sentinel", "Cluster"]) {
         let topology = start(layout, 1, 1, true).await;
-        let ca_file = topology.ca_file().expect("TLS").display().to_string();
-        let flags = ["--redis-url", &topology.url(), "--redis-ca-file", &ca_file];
-        let found = diagnose_with(&pair.shell, &flags).await;
-        assert_eq!(found.faults(), [], "{found:#?}");
-        found.says("topology", "ok", name, "");
-        found.says("replicas", "ok", "1", "");
+        let (url, ca_file) = (topology.url(), topology.ca_file().unwrap());
+        let report = diagnose(&sh, &format!("{url} --redis-ca-file {}", ca_file.display())).await;
+        report.assert_faults(&[]);
+        report.has("ok topology", name, "");
+        report.has("ok replicas", "1", "");
         for primary in &topology.nodes[..layout.shards()] {
-            found.says("store", "ok", &primary.host(), "");
+            report.has("ok store", &primary.host(), "");
             assert!(primary.calls("evalsha").await >= 10, "{name}");
             assert_eq!(primary.dump().await.len(), 0, "{name}");
         }
         for secret in [PASSWORD, sentinel::PASSWORD] {
-            assert!(!found.ran.stdout.contains(secret), "{found:?}");
+            assert!(!report.output.stdout.contains(secret), "{report:?}");
         }
-        let untrusted = diagnose(&pair.shell, &topology.url()).await;
-        untrusted.cannot_discover("TLS", "--redis-ca-file");
+        assert_undiscoverable(&sh, &url, "TLS", "--redis-ca-file").await;
     }
 }
 
 #[tokio::test]
-async fn a_wrong_url_is_diagnosed_with_its_fix() {
-    let (pair, topology, cluster) = tokio::join!(
-        Healthy::start(),
+async fn wrong_url() {
+    let ((_f, sh), topology, cluster) = tokio::join!(
+        setup(),
         Topology::start(Layout::Sentinel, 0),
         Topology::start(Layout::Cluster(1), 0),
     );
@@ -73,237 +62,147 @@ async fn a_wrong_url_is_diagnosed_with_its_fix() {
     let (monitor, shard) = (topology.sentinels[0].host(), cluster.nodes[0].host());
     let login = format!("admin:{PASSWORD}");
     let path = format!("main?sentinel_user=admin&sentinel_password={PASSWORD}");
-    for (url, finding, advice) in [
-        (
-            format!("redis://{login}@{monitor}"),
-            "redis+sentinel://",
-            "--redis-url",
-        ),
-        (
-            format!("redis+cluster://{login}@{monitor}"),
-            "redis+sentinel://",
-            "--redis-url",
-        ),
-        (
-            format!("redis+cluster://{login}@{node}"),
-            "redis://",
-            "--redis-url",
-        ),
-        (
-            format!("redis+sentinel://{node}/{path}"),
-            "redis://",
-            "--redis-url",
-        ),
-        (
-            format!("redis+sentinel://{shard}/{path}"),
-            "redis+cluster://",
-            "--redis-url",
-        ),
+    #[rustfmt::skip]
+    let cases = [
+        (format!("redis://{login}@{monitor}"), "redis+sentinel://", "--redis-url"),
+        (format!("redis+cluster://{login}@{monitor}"), "redis+sentinel://", "--redis-url"),
+        (format!("redis+cluster://{login}@{node}"), "redis://", "--redis-url"),
+        (format!("redis+sentinel://{node}/{path}"), "redis://", "--redis-url"),
+        (format!("redis+sentinel://{shard}/{path}"), "redis+cluster://", "--redis-url"),
+        (format!("redis+sentinel://{monitor}/main"), "NOAUTH", "--redis-sentinel-password-file"),
         (url.replace("/main", "/typo"), "typo", "SENTINEL MASTERS"),
-        (
-            format!("redis+sentinel://{monitor}/main"),
-            "NOAUTH",
-            "--redis-sentinel-password-file",
-        ),
-        (
-            url.replace(sentinel::PASSWORD, "wrong"),
-            "WRONGPASS",
-            "ACL SETUSER discovery",
-        ),
-    ] {
-        diagnose(&pair.shell, &url)
-            .await
-            .cannot_discover(finding, advice);
+        (url.replace(sentinel::PASSWORD, "wrong"), "WRONGPASS", "ACL SETUSER discovery"),
+    ];
+    for (url, finding, advice) in cases {
+        assert_undiscoverable(&sh, &url, finding, advice).await;
     }
 }
 
 #[tokio::test]
-async fn the_printed_sentinel_acl_is_sufficient_and_documented() {
-    let (pair, topology) = tokio::join!(Healthy::start(), start(Layout::Sentinel, 0, 0, false));
+async fn sentinel_acl_documented_and_sufficient() {
+    let ((_f, sh), topology) = tokio::join!(setup(), start(Layout::Sentinel, 0, 0, false));
     let monitor = &topology.sentinels[0];
     let url = topology.url_as(Layout::Sentinel, &monitor.host());
-    let json = pair
-        .shell
-        .run("doctor --acl -o json --redis-url", &[&url])
-        .await
-        .json();
-    let acl = json["sentinel_acl"].as_str().expect("a command");
-    let table = pair.shell.run("doctor --acl --redis-url", &[&url]).await;
+    let line = format!("doctor --acl --redis-url {url}");
+    let json = sh.run(&line, &["-o", "json"]).await.json();
+    let acl = json["sentinel_acl"].as_str().unwrap();
+    let table = sh.exits(0, &line).await;
     assert_eq!(json["acl"], table.stdout.trim_end());
-    assert!(table.stderr.contains(acl), "{table:?}");
+    assert_contains(&table.stderr, &[acl]);
     let page = include_str!("../../../../docs/high-availability.md");
     assert!(page.contains(&acl.replace(sentinel::USER, "claimlock")));
 
     monitor.run("ACL SETUSER discovery -@all").await;
-    diagnose(&pair.shell, &url)
-        .await
-        .cannot_discover("NOPERM", acl);
-    monitor
-        .run(&acl.replace("PASSWORD", sentinel::PASSWORD))
-        .await;
-    assert_eq!(diagnose(&pair.shell, &url).await.faults(), [NO_REPLICA]);
+    assert_undiscoverable(&sh, &url, "NOPERM", acl).await;
+    let acl = acl.replace("PASSWORD", sentinel::PASSWORD);
+    monitor.run(&acl).await;
+    diagnose(&sh, &url).await.assert_faults(&["warn replicas"]);
 }
 
 #[tokio::test]
-async fn faulty_sentinels_are_warnings_until_none_is_left() {
-    let (pair, mut topology) = tokio::join!(Healthy::start(), start(Layout::Sentinel, 1, 0, false));
-    let url = topology.url();
-    let monitor = format!(
-        "SENTINEL MONITOR main 127.0.0.1 {} 3",
-        topology.nodes[1].port()
-    );
-    topology.sentinels[0].run("SENTINEL REMOVE main").await;
-    topology.sentinels[0].run(&monitor).await;
-    topology.sentinels[1].stop_process();
-    let found = diagnose_with(&pair.shell, &["--redis-url", &url, "--store-timeout", "2s"]).await;
-    found.says("topology", "warn", &topology.nodes[1].host(), "CKQUORUM");
-    found.says("topology", "warn", &topology.sentinels[1].host(), "");
-    found.says("failover", "warn", "", "--ledger-url");
-    assert_eq!((found.faults().len(), found.ran.code), (3, 0), "{found:#?}");
+async fn faulty_sentinels() {
+    let ((_f, sh), mut topology) = tokio::join!(setup(), start(Layout::Sentinel, 1, 0, false));
+    let (url, primary) = (topology.url(), topology.nodes[0].host());
+    let (sentinels, replica) = (&mut topology.sentinels, &topology.nodes[1]);
+    let monitor = format!("SENTINEL MONITOR main 127.0.0.1 {} 3", replica.port());
+    sentinels[0].run("SENTINEL REMOVE main").await;
+    sentinels[0].run(&monitor).await;
+    sentinels[1].stop_process();
+    let report = diagnose(&sh, &format!("{url} --store-timeout 2s")).await;
+    report.has("warn topology", &replica.host(), "CKQUORUM");
+    report.has("warn topology", &sentinels[1].host(), "");
+    report.has("warn failover", "", "--ledger-url");
+    assert_eq!((report.faults().len(), report.output.code), (3, 0));
 
-    topology.sentinels[1].kill();
+    sentinels[1].kill();
     topology.nodes[0].kill();
-    let found = diagnose(&pair.shell, &url).await;
-    found.says(
-        "store",
-        "fail",
-        &topology.nodes[0].host(),
-        "replica-announce-ip",
-    );
+    let report = diagnose(&sh, &url).await;
+    report.has("fail store", &primary, "replica-announce-ip");
 
-    topology.sentinels[0].kill();
-    topology.sentinels[2].kill();
-    diagnose(&pair.shell, &url)
-        .await
-        .cannot_discover("Sentinel", "--redis-url");
+    sentinels[0].kill();
+    sentinels[2].kill();
+    assert_undiscoverable(&sh, &url, "Sentinel", "--redis-url").await;
 }
 
 #[tokio::test]
-async fn a_fault_on_one_shard_names_its_primary() {
-    let (pair, mut topology) =
-        tokio::join!(Healthy::start(), start(Layout::Cluster(2), 0, 0, false));
+async fn shard_fault_names_its_primary() {
+    let ((_f, sh), mut topology) = tokio::join!(setup(), start(Layout::Cluster(2), 0, 0, false));
     let (url, host) = (topology.plain_url(0), topology.nodes[1].host());
-    assert_eq!(diagnose(&pair.shell, &url).await.faults(), [NO_REPLICA]);
+    diagnose(&sh, &url).await.assert_faults(&["warn replicas"]);
     // The faults accumulate.
-    for (command, check, level, advice) in [
-        (
-            "CONFIG SET cluster-require-full-coverage yes",
-            "coverage",
-            "warn",
-            "coverage no",
-        ),
-        (
-            "CONFIG SET min-replicas-to-write 1",
-            "writes",
-            "fail",
-            "min-replicas-to-write",
-        ),
-        (
-            "ACL SETUSER claimlock -cluster|nodes",
-            "rights",
-            "fail",
-            "+cluster|nodes",
-        ),
-    ] {
+    #[rustfmt::skip]
+    let cases = [
+        ("CONFIG SET cluster-require-full-coverage yes", "warn", "coverage", "coverage no"),
+        ("CONFIG SET min-replicas-to-write 1", "fail", "writes", "min-replicas-to-write"),
+        ("ACL SETUSER claimlock -cluster|nodes", "fail", "rights", "+cluster|nodes"),
+    ];
+    for (command, level, check, advice) in cases {
         topology.nodes[1].run(command).await;
-        let found = diagnose(&pair.shell, &url).await;
-        found.says(check, level, &host, advice);
-        found.says(check, "ok", &topology.nodes[0].host(), "");
+        let report = diagnose(&sh, &url).await;
+        report.has(&format!("{level} {check}"), &host, advice);
+        report.has(&format!("ok {check}"), &topology.nodes[0].host(), "");
     }
     topology.nodes[1].kill();
-    let found = diagnose(&pair.shell, &url).await;
-    found.says("store", "fail", &host, "cluster-announce-ip");
-    assert_eq!(found.faults(), [("store", "fail"), NO_REPLICA]);
+    let report = diagnose(&sh, &url).await;
+    report.has("fail store", &host, "cluster-announce-ip");
+    report.assert_faults(&["fail store", "warn replicas"]);
 }
 
 #[tokio::test]
-async fn an_unusable_cluster_fails() {
+async fn unusable_cluster() {
     let cluster = || start(Layout::Cluster(1), 0, 0, false);
-    let (pair, topology, other) = tokio::join!(Healthy::start(), cluster(), cluster());
+    let ((_f, sh), topology, other) = tokio::join!(setup(), cluster(), cluster());
     let hosts = [&topology, &other].map(|t| t.nodes[0].host()).join(",");
-    diagnose(&pair.shell, &topology.url_as(Layout::Cluster(1), &hosts))
-        .await
-        .cannot_discover("different clusters", "--redis-url");
-    for (command, finding, advice) in [
+    let url = topology.url_as(Layout::Cluster(1), &hosts);
+    assert_undiscoverable(&sh, &url, "different clusters", "--redis-url").await;
+    #[rustfmt::skip]
+    let cases = [
         ("CLUSTER DELSLOTSRANGE 100 222", "123", "--cluster fix"),
-        (
-            "CLUSTER DELSLOTSRANGE 0 99 223 16383",
-            "16384 of",
-            "--cluster create",
-        ),
+        ("CLUSTER DELSLOTSRANGE 0 99 223 16383", "16384 of", "--cluster create"),
         ("ACL SETUSER claimlock -cluster", "NOPERM", "+cluster|slots"),
-    ] {
-        topology.nodes[0].run(command).await;
-        let found = diagnose(&pair.shell, &topology.plain_url(0)).await;
-        found.says("topology", "fail", finding, advice);
-    }
-}
-
-#[tokio::test]
-async fn acknowledgements_that_cannot_be_met_fail() {
-    let (pair, topology) = tokio::join!(Healthy::start(), start(Layout::Replicated, 1, 2, false));
-    let no_wait = redis_with(&["--rename-command", "WAIT", ""]).await;
-    for (url, acl, check, finding, advice) in [
-        (
-            no_wait.admin_url(),
-            "on",
-            "replicas",
-            "WAIT",
-            "--redis-replica-acks 0",
-        ),
-        (
-            topology.url(),
-            "on",
-            "replicas",
-            "1 online",
-            "--redis-replica-acks",
-        ),
-        (
-            topology.url(),
-            "-info",
-            "replicas",
-            "redis-replica-acks",
-            "INFO replication",
-        ),
-        (topology.url(), "-wait", "rights", "+wait", "ACL SETUSER"),
-    ] {
-        topology.change_acl(acl).await;
-        let flags = [
-            "--redis-url",
-            &url,
-            "--redis-replica-acks=2",
-            "--store-timeout",
-            "3s",
-        ];
-        let found = diagnose_with(&pair.shell, &flags).await;
-        found.says(check, "fail", finding, advice);
-        assert_eq!(found.faults(), [(check, "fail"), SKIPPED]);
-    }
-}
-
-#[tokio::test]
-async fn a_plain_url_passes_strict_checks_with_a_replica_and_without_info() {
-    let (pair, topology) = tokio::join!(Healthy::start(), start(Layout::Replicated, 1, 0, false));
-    let flags = ["--strict", "--redis-url", &topology.url()];
-    let found = diagnose_with(&pair.shell, &flags).await;
-    found.says("failover", "ok", "--ledger-url", "");
-    assert_eq!(found.ran.code, 0, "{found:#?}");
-    topology.change_acl("-info").await;
-    let found = diagnose_with(&pair.shell, &flags).await;
-    assert_eq!(found.ran.code, 0, "{found:#?}");
-}
-
-#[tokio::test]
-async fn a_ledger_clears_the_failover_warning() {
-    let (pair, topology) = tokio::join!(Healthy::start(), start(Layout::Sentinel, 1, 0, false));
-    let database = Database::create().await;
-    let flags = [
-        "--redis-url",
-        &topology.url(),
-        "--ledger-url",
-        &database.url(),
     ];
-    diagnose_with(&pair.shell, &flags)
-        .await
-        .says("failover", "ok", "ledger", "");
+    for (command, finding, advice) in cases {
+        topology.nodes[0].run(command).await;
+        let report = diagnose(&sh, &topology.plain_url(0)).await;
+        report.has("fail topology", finding, advice);
+    }
+}
+
+#[tokio::test]
+async fn unsatisfiable_replica_acks() {
+    let ((_f, sh), topology) = tokio::join!(setup(), start(Layout::Replicated, 1, 2, false));
+    let no_wait = RedisServer::with(options(&["--rename-command", "WAIT", ""])).await;
+    #[rustfmt::skip]
+    let cases = [
+        (no_wait.admin_url(), "on", "fail replicas", "WAIT", "--redis-replica-acks 0"),
+        (topology.url(), "on", "fail replicas", "1 online", "--redis-replica-acks"),
+        (topology.url(), "-info", "fail replicas", "redis-replica-acks", "INFO replication"),
+        (topology.url(), "-wait", "fail rights", "+wait", "ACL SETUSER"),
+    ];
+    for (url, acl, check, finding, advice) in cases {
+        topology.change_acl(acl).await;
+        let flags = format!("{url} --redis-replica-acks 2 --store-timeout 3s");
+        let report = diagnose(&sh, &flags).await;
+        report.has(check, finding, advice);
+        report.assert_faults(&[check, "warn scripts"]);
+    }
+}
+
+#[tokio::test]
+async fn plain_url_with_replica_passes_strict() {
+    let ((_f, sh), topology) = tokio::join!(setup(), start(Layout::Replicated, 1, 0, false));
+    let flags = format!("--strict --redis-url {}", topology.url());
+    let report = doctor(&sh, &flags).await;
+    report.has("ok failover", "--ledger-url", "");
+    assert_eq!(report.output.code, 0, "{report:#?}");
+    topology.change_acl("-info").await;
+    assert_eq!(doctor(&sh, &flags).await.output.code, 0);
+}
+
+#[tokio::test]
+async fn ledger_clears_the_failover_warning() {
+    let ((_f, sh), topology) = tokio::join!(setup(), start(Layout::Sentinel, 1, 0, false));
+    let db = Database::create().await;
+    let flags = format!("--redis-url {} --ledger-url {}", topology.url(), db.url());
+    doctor(&sh, &flags).await.has("ok failover", "ledger", "");
 }

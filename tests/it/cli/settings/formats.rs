@@ -1,13 +1,11 @@
-//! Files and values as editors, shells and people write them.
+//! Encodings, line endings and spellings of files and values.
 
-use super::{SECRET, SETTINGS, World, is, path, variable};
+use super::*;
 use crate::support::certificates::certificates;
-use crate::support::program::Program;
 use crate::support::redis::RedisServer;
 use crate::support::shell::Shell;
 use std::fs;
 
-/// Ways to save a text that ends with a line break.
 const ENCODINGS: [fn(&str) -> Vec<u8>; 3] = [
     |text| format!("{text}\n").into(),
     |text| windows(text).into(),
@@ -19,112 +17,96 @@ fn windows(text: &str) -> String {
 }
 
 #[tokio::test]
-async fn every_kind_of_file_is_read_in_every_encoding() {
-    let redis = RedisServer::start().await;
-    let url = url::Url::parse(&redis.url()).expect("a URL");
+async fn every_file_in_every_encoding() {
+    let (redis, home) = (RedisServer::start().await, Home(certificates()));
+    let credential =
+        run(&mut home.command("credential new --name=a --tenant=default --role=claim"));
+    let key = format!("k {}=\n", "A".repeat(43));
     for encode in ENCODINGS {
-        let (world, files) = (World::new(), certificates());
-        let file = |name: &str| files.path().join(name).display().to_string();
         let save = |name: &str, text: &str| {
-            fs::write(file(name), encode(text)).expect("it is writable");
-            file(name)
+            let path = home.path(&format!("encoded-{name}"));
+            fs::write(&path, encode(text)).unwrap();
+            path
         };
-        let resave = |name| save(name, &fs::read_to_string(file(name)).expect("it exists"));
-        let mut new = world.claimlock("credential");
-        new.args(["new", "--name=a", "--tenant=default", "--role=claim"]);
-        let new = super::Ran::from(&mut new);
-        let ca = resave("ca.pem");
+        let convert = |name| save(name, &fs::read_to_string(home.path(name)).unwrap());
         let config = [
-            ("tls-cert-file", resave("server.pem")),
-            ("tls-key-file", resave("server.key")),
-            ("tls-client-ca-file", ca.clone()),
-            ("credentials-file", save("credentials", &new.stderr)),
-            (
-                "sealing-keys-file",
-                save("keys", &format!("k {}=\n", "A".repeat(43))),
-            ),
+            ("tls-cert-file", convert("server.pem")),
+            ("tls-key-file", convert("server.key")),
+            ("tls-client-ca-file", convert("ca.pem")),
+            ("credentials-file", save("credentials", &credential.stderr)),
+            ("sealing-keys-file", save("keys", &key)),
         ];
-        let config = config.map(|(key, path)| format!("{key} = {path:?}\n"));
+        let config = config.map(|(name, path)| format!("{name} = {path:?}\n"));
         let config = save("claimlock.toml", &config.concat());
-        let program = Program::serve(&redis.url(), &["--config", &config]).await;
-        program.is_ready().await;
+        let server = Program::ready(&redis.url(), &["--config", &config]).await;
 
         let flags = [
-            format!("--endpoint=https://{}", program.grpc),
-            format!("--ca-file={ca}"),
-            format!("--client-cert-file={}", resave("client.pem")),
-            format!("--client-key-file={}", resave("client.key")),
-            format!("--credential-file={}", save("token", &new.stdout)),
+            format!("claim --endpoint=https://{}", server.grpc),
+            format!("--ca-file={}", home.path("encoded-ca.pem")),
+            format!("--client-cert-file={}", convert("client.pem")),
+            format!("--client-key-file={}", convert("client.key")),
+            format!("--credential-file={}", save("token", &credential.stdout)),
             claimlock_client::new_token(),
         ];
-        let flags = flags.each_ref().map(String::as_str);
-        let claimed = Shell::new(program.grpc).run("claim", &flags).await;
-        assert_eq!(claimed.code, 0, "{claimed:?}");
+        Shell::new(server.grpc).exits(0, &flags.join(" ")).await;
 
-        let url_file = save("url", &format!("{url}\n"));
-        let ran = world.config(&["--redis-url-file", &url_file], &[]);
-        assert!(ran.comment("redis-url").starts_with(url.scheme()));
+        let output = home.set("flag", "redis-url-file", &save("url", "redis://host\n"));
+        assert!(output.comment("redis-url").starts_with("redis://host"));
     }
 }
 
 #[tokio::test]
-async fn a_redis_password_works_with_or_without_what_an_editor_added() {
-    let redis = RedisServer::start().await;
-    let world = World::new();
-    for (saved, password) in [
+async fn password_file_with_bom_or_whitespace() {
+    let (redis, home) = (RedisServer::start().await, Home::new());
+    for (content, password) in [
         (windows(&format!("{SECRET}\n")), SECRET.to_owned()),
         (format!(" {SECRET} \n\n"), format!(" {SECRET} ")),
         (format!("\u{feff}{SECRET}\n"), format!("\u{feff}{SECRET}")),
         (format!("{SECRET}\n\n"), format!("{SECRET}\n")),
     ] {
-        for shard in redis.shards() {
-            let mut set = redis::cmd("ACL");
-            set.arg(&["SETUSER", "claimlock", "resetpass", &format!(">{password}")]);
-            let set = set.exec_async(&mut shard.connect().await).await;
-            set.expect("redis accepts the password");
-        }
-        let file = world.write("password", &saved);
-        let flags = ["--redis-password-file", path(&file)];
-        Program::serve(&redis.url(), &flags).await.is_ready().await;
+        let mut acl = redis::cmd("ACL");
+        acl.arg(&["SETUSER", "claimlock", "resetpass", &format!(">{password}")]);
+        acl.exec_async(&mut redis.connect().await).await.unwrap();
+        let file = home.write("password", &content);
+        Program::ready(&redis.url(), &["--redis-password-file", &file]).await;
     }
 }
 
 #[test]
-fn variables_from_a_crlf_file_are_read_without_the_carriage_return() {
-    let variables = SETTINGS.map(|(name, default, _)| (variable(name), format!("{default} \r")));
-    let mut config = World::new().claimlock("config");
+fn variables_from_a_crlf_file() {
     // This default requires a client CA when it is set explicitly.
-    config
-        .current_dir("/")
-        .envs(variables)
-        .env_remove("CLAIMLOCK_TLS_CLIENT_AUTH");
-    let ran = super::Ran::from(&mut config);
-    for (name, default, _) in SETTINGS {
-        assert_eq!(ran.setting(name).0, default);
+    let settings = SETTINGS.iter().filter(|s| s.0 != "tls-client-auth");
+    let variables = settings
+        .clone()
+        .map(|s| (variable(s.0), format!("{} \r", s.1)));
+    let output = run(Home::new().command("config").envs(variables));
+    for (name, default, _) in settings {
+        output.assert_setting(name, default, "environment");
     }
 }
 
 #[test]
-fn an_existing_path_keeps_its_trailing_whitespace() {
-    let world = World::new();
-    let data_dir = || world.config(&[], &[("CLAIMLOCK_DATA_DIR", "data\r")]);
-    assert_eq!(data_dir().setting("data-dir"), is("data", "environment"));
-    fs::create_dir(world.home.path().join("data\r")).expect("a new directory");
-    assert_eq!(data_dir().setting("data-dir"), is("data\r", "environment"));
+fn existing_path_keeps_trailing_whitespace() {
+    let home = Home::new();
+    let config = || home.set("environment", "data-dir", "data\r");
+    config().assert_setting("data-dir", "data", "environment");
+    fs::create_dir(home.path("data\r")).unwrap();
+    config().assert_setting("data-dir", "data\r", "environment");
 }
 
 #[test]
-fn booleans_have_the_usual_spellings() {
-    let world = World::new();
-    for (words, code) in [
-        (["True", "YES", "on", "1"], 0),
-        (["False", "no", "OFF", "0"], 2),
-    ] {
-        for word in words {
-            let flags = ["--grpc-addr=0.0.0.0:0", "--no-credentials"];
-            let ran = world.config(&flags, &[("CLAIMLOCK_INSECURE", word)]);
-            assert_eq!(ran.code, code, "{word}: {}", ran.stderr);
-            assert!(code == 0 || ran.stderr.contains("requires TLS"), "{word}");
-        }
+fn unquoted_numbers() {
+    let output = Home::new().config_file("redis-connections = 0x8\nmax-response-body = 1_000");
+    output.assert_setting("redis-connections", "8", "file");
+    output.assert_setting("max-response-body", "1000", "file");
+}
+
+#[test]
+fn boolean_spellings() {
+    let (home, flags) = (Home::new(), "--grpc-addr=0.0.0.0:0 --no-credentials");
+    let config = |word| home.config_with(flags, &[("insecure", word)]);
+    for (yes, no) in [("True", "False"), ("YES", "no"), ("on", "OFF"), ("1", "0")] {
+        assert_eq!(config(yes).code, 0, "{yes}");
+        config(no).assert_rejected(&["requires TLS"]);
     }
 }

@@ -1,163 +1,149 @@
-//! The password in the Redis URL: where it can come from, and that it is never shown.
+//! Passwords can come from any source, and are never printed. Every [`run`] asserts the latter.
 
-use super::{Ran, SECRET, World, is, path};
+use super::*;
 
-#[test]
-fn secrets_are_not_printed() {
-    let world = World::new();
-    let url = format!("redis://user:{SECRET}@localhost:6379/0");
-    let shown = "redis://user:***@localhost:6379/0";
+/// Each URL setting with a valid value, in which `***` stands for the password.
+const URLS: [(&str, &str); 4] = [
+    ("redis-url", "redis://user:***@localhost:6379/0"),
+    ("ledger-url", "postgres://user:***@localhost/claims"),
+    ("ledger-url", "postgres://user@localhost/db?password=***"),
+    ("ledger-url", "host=h password = *** user=u"),
+];
 
-    let ran = world.config(&["--redis-url", &url], &[]);
-    assert_eq!(ran.setting("redis-url"), is(shown, "flag"));
-    ran.shows_no_secret();
-    let ran = world.config(&[], &[("CLAIMLOCK_REDIS_URL", &url)]);
-    assert_eq!(ran.setting("redis-url"), is(shown, "environment"));
-    ran.shows_no_secret();
-    let ran = world.config_of_file(&format!("redis-url = '{url}'"));
-    assert_eq!(ran.setting("redis-url"), is(shown, "file"));
-    ran.shows_no_secret();
-
-    let ran = Ran::from(
-        world
-            .claimlock("serve")
-            .arg("--help")
-            .env("CLAIMLOCK_REDIS_URL", &url),
-    );
-    assert_eq!(ran.code, 0);
-    ran.shows_no_secret();
+fn reveal(text: &str) -> String {
+    text.replace("***", SECRET)
 }
 
 #[test]
-fn secrets_are_not_printed_where_they_are_wrong_or_in_the_wrong_place() {
-    let world = World::new();
-    let url = format!("redis://user:{SECRET}@localhost:6379");
-    for broken in [
-        format!("redis://user:{SECRET}/1@localhost"),
-        format!("redis://user:12/{SECRET}@localhost"),
-        format!("redis://user:{SECRET}@localhost:port"),
-        format!("redis://user:{SECRET}@localhost#1"),
-        format!("user:{SECRET}@localhost"),
-        format!("{SECRET}\n"),
-    ] {
-        let ran = world.config(&["--redis-url", &broken], &[]);
-        ran.refusal();
-        ran.shows_no_secret();
-        let ran = world.config(&[], &[("CLAIMLOCK_REDIS_URL", &broken)]);
-        ran.refusal();
-        ran.shows_no_secret();
+fn redacted_from_every_source() {
+    let home = Home::new();
+    for source in SOURCES {
+        for (name, url) in URLS {
+            // An ampersand does not end a password in a key/value string.
+            let value = reveal(&url.replace("= ***", "= a&***"));
+            let output = home.set(source, name, &value);
+            output.assert_setting(name, url, source);
+        }
+        for name in ["redis-password", "ledger-password"] {
+            let output = home.set(source, name, SECRET);
+            assert!(output.comment(name).ends_with(source), "{output:?}");
+        }
     }
-    for flag in [
-        "--config",
-        "--memory",
-        "--grpc-addr",
-        "--log-level",
-        "--redis-url-file",
-    ] {
-        let ran = world.config(&[flag, &url], &[]);
-        ran.refusal();
-        ran.shows_no_secret();
+}
+
+#[test]
+fn help_omits_variable_values() {
+    let home = Home::new();
+    for line in ["serve --help", "migrate --help", "doctor --help"] {
+        let mut command = home.command(line);
+        command.envs(URLS.map(|(name, url)| (variable(name), reveal(url))));
+        command.envs(["redis-password", "ledger-password"].map(|name| (variable(name), SECRET)));
+        assert_eq!(run(&mut command).code, 0);
     }
-    for line in [
-        [url.as_str()].as_slice(),
-        &["--redis-ulr", &url],
-        &["--log-level", "info", &url],
+}
+
+#[test]
+fn read_from_a_file() {
+    let home = Home::new();
+    let passwords = [("redis-password", "***"), ("ledger-password", "***")];
+    for (name, value) in [URLS[0], URLS[2]].into_iter().chain(passwords) {
+        let setting = format!("{name}-file");
+        for (source, newline) in SOURCES.into_iter().zip(["", "\n", "\r\n"]) {
+            let file = home.write("secret", &(reveal(value) + newline));
+            let output = home.set(source, &setting, &file);
+            output.assert_setting(&setting, &file, source);
+            let printed = if value == "***" { &setting } else { value };
+            assert_contains(output.comment(name), &[printed]);
+        }
+
+        let both = [(&*setting, "secret")];
+        let output = home.config_with(&format!("--{name} {}", reveal(value)), &both);
+        output.assert_rejected(&[&format!("--{name}"), &variable(&setting)]);
+    }
+}
+
+#[test]
+fn invalid_url_is_not_echoed() {
+    let home = Home::new();
+    for (name, url, message) in [
+        ("redis-url", "redis://user:***/1@localhost", ""),
+        ("redis-url", "redis://user:12/***@localhost", ""),
+        ("redis-url", "redis://user:***@localhost:port", ""),
+        ("redis-url", "redis://user:***@localhost#1", ""),
+        ("redis-url", "redis://user:***@localhost\nx", "%0A"),
+        ("redis-url", "http://user:***@localhost", "http"),
+        ("redis-url", "user:***@localhost", ""),
+        ("redis-url", "***\n", "no scheme"),
+        ("ledger-url", "mysql://user:***@localhost/claims", ""),
+        ("ledger-url", "user:***@localhost/claims", ""),
+        ("ledger-url", "postgres://user:*** @localhost/claims", ""),
+        ("ledger-url", "host=h password=a ***", ""),
+        ("ledger-url", "host=h user= password=***", ""),
+        ("ledger-url", "***", ""),
     ] {
-        let ran = world.config(line, &[]);
-        assert_eq!(ran.code, 2);
-        ran.shows_no_secret();
+        home.set("flag", name, &reveal(url)).assert_rejected(&[]);
+        let (setting, file) = (format!("{name}-file"), home.write("url", &reveal(url)));
+        let output = home.set("environment", &setting, &file);
+        output.assert_rejected(&[&variable(&setting), &file, message]);
+    }
+    let output = home.set("flag", "redis-url-file", &home.write("url", "\n"));
+    output.assert_rejected(&["empty"]);
+}
+
+#[test]
+fn misplaced_secret_is_not_echoed() {
+    let home = Home::new();
+    let url = reveal(URLS[0].1);
+    let pairs = reveal("host=h password='a ***'");
+    for name in "config memory grpc-addr log-level redis-url-file".split(' ') {
+        home.set("flag", name, &url).assert_rejected(&[]);
+    }
+    for (line, argument) in [
+        ("config", &url),
+        ("config --redis-ulr", &url),
+        ("config --log-level info", &url),
+        ("config", &pairs),
+        ("config --ledger-timeout", &pairs),
+    ] {
+        assert_eq!(run(home.command(line).arg(argument)).code, 2, "{line}");
     }
     for text in [
         format!("redis-url = {url}"),
         format!("redis-url = '{url}"),
         format!("redis-url = ['{url}']"),
         format!("memory = '{url}'"),
+        format!("ledger-url = {pairs}"),
         format!("\nredis-pasword = '{SECRET}'"),
         format!("[{SECRET}"),
     ] {
-        let ran = world.config_of_file(&text);
-        ran.refusal();
-        ran.shows_no_secret();
+        home.config_file(&text).assert_rejected(&[]);
     }
 }
 
 #[test]
-fn a_url_can_be_read_from_a_file_less_its_line_break() {
-    let world = World::new();
-    for end in ["", "\n", "\r\n"] {
-        let file = world.write("url", &format!("redis://user:{SECRET}@localhost{end}"));
-        for ran in [
-            world.config(&["--redis-url-file", path(&file)], &[]),
-            world.config(&[], &[("CLAIMLOCK_REDIS_URL_FILE", path(&file))]),
-            world.config_of_file(&format!("redis-url-file = {:?}", path(&file))),
-        ] {
-            assert_eq!(ran.setting("redis-url-file").0, path(&file));
-            let comment = ran.comment("redis-url");
-            assert!(comment.contains("redis://user:***@localhost"), "{comment}");
-            ran.shows_no_secret();
-        }
-    }
-}
-
-#[test]
-fn a_wrong_url_in_a_file_is_refused_without_its_text() {
-    let world = World::new();
-    for (text, said) in [
-        (format!("http://user:{SECRET}@localhost"), "http"),
-        (format!("redis://user:{SECRET}@localhost\nx"), "%0A"),
-        (SECRET.to_owned(), "no scheme"),
-        ("\n".to_owned(), "empty"),
-    ] {
-        let file = world.write("url", &text);
-        let ran = world.config(&[], &[("CLAIMLOCK_REDIS_URL_FILE", path(&file))]);
-        let refusal = ran.refusal();
-        assert!(
-            refusal.contains(said) && refusal.contains(path(&file)),
-            "{refusal}"
-        );
-        assert!(refusal.contains("CLAIMLOCK_REDIS_URL_FILE"), "{refusal}");
-        ran.shows_no_secret();
-    }
-}
-
-#[test]
-fn redaction_leaves_the_example_in_an_error_intact() {
-    let world = World::new();
-    for (url, example) in [
+fn examples_in_errors_are_not_redacted() {
+    #[rustfmt::skip]
+    let cases = [
         ("127.0.0.1:6379", "redis://host:6379, or rediss://"),
-        (
-            "redis://host:port",
-            "redis://user:password@host:6379, with / ? # @ %",
-        ),
-    ] {
-        let ran = world.config(&[], &[("CLAIMLOCK_REDIS_URL", url)]);
-        ran.refusal_names(&["CLAIMLOCK_REDIS_URL", example]);
+        ("redis://host:port", "redis://user:password@host:6379, with / ? # @ %"),
+        (&reveal("redis://user:***/1@host"), ""),
+    ];
+    for (url, example) in cases {
+        let output = Home::new().set("environment", "redis-url", url);
+        output.assert_rejected(&["CLAIMLOCK_REDIS_URL", example]);
     }
 }
 
 #[test]
-fn a_url_and_a_file_with_one_are_refused_together() {
-    let world = World::new();
-    let file = world.write("url", "redis://localhost");
-    let ran = world.config(
-        &["--redis-url", &format!("redis://:{SECRET}@localhost")],
-        &[("CLAIMLOCK_REDIS_URL_FILE", path(&file))],
-    );
-    ran.refusal_names(&["--redis-url", "CLAIMLOCK_REDIS_URL_FILE"]);
-    ran.shows_no_secret();
-}
-
-#[test]
-fn serve_refuses_a_password_that_config_has_hidden() {
-    let world = World::new();
-    let ran = Ran::from(
-        world
-            .claimlock("serve")
-            .args(["--redis-url", "redis://user:***@localhost"]),
-    );
-    let refusal = ran.refusal();
-    assert!(
-        refusal.contains("redis-url") && refusal.contains("claimlock config"),
-        "{refusal}"
-    );
+fn redacted_password_is_rejected() {
+    let (home, port) = (Home::new(), ClosedPort::reserve());
+    for (subcommand, name, scheme) in [
+        ("serve", "redis-url", "redis"),
+        ("serve", "ledger-url", "postgres"),
+        ("migrate", "ledger-url", "postgres"),
+    ] {
+        let line = format!("{subcommand} --{name} {scheme}://u:***@{}", port.address);
+        run(&mut home.command(&line)).assert_rejected(&[name, "claimlock config"]);
+    }
+    run(&mut home.command("migrate")).assert_rejected(&["--ledger-url"]);
 }
