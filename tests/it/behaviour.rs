@@ -3,7 +3,7 @@
 mod access;
 mod admin;
 mod claims;
-pub mod drain;
+mod drain;
 mod keep_alive;
 mod lock_queue;
 mod locks;

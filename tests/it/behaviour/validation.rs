@@ -1,210 +1,210 @@
-//! Bad input of every field of every request is INVALID_ARGUMENT, names the field, and changes nothing.
+//! An invalid field of a unary request gets INVALID_ARGUMENT, is named in the error, and changes nothing.
+//!
+//! The RPCs come from `support::calls::rpcs`, and the values of each field from [`fields::cases`].
 
-mod admin;
-mod claims;
-mod contract;
-mod locks;
-mod table;
+mod fields;
 
-use crate::support::calls::{Call, Clients};
-use crate::support::failures::{Told, invalid, told};
-use crate::support::redis::RedisServer;
-use crate::support::requests::{acquire, claim, complete};
-use crate::support::service::{Service, patient};
+use crate::support::calls::{Clients, Rpc, resolve_claim, resolve_inspected, rpcs};
+use crate::support::failures::{invalid, told};
+use crate::support::leases::{hold_claim, hold_lock, long_claim};
+use crate::support::reflection::{Value, message, methods};
+use crate::support::requests::{complete, millis, share};
+use crate::support::{Backend, Fixture, behaviour};
 use claimlock::rpc::proto::*;
 use std::collections::BTreeSet;
-use table::{Expected, Table};
 
-/// A claim in flight, a completed one and a lock, for requests to act on.
-struct World {
-    redis: RedisServer,
-    service: Service,
-    clients: Clients,
-    seeds: Seeds,
+/// A value of one field, to be appended to an otherwise valid request.
+struct Case {
+    /// The path of the field, as a BadRequest names it.
+    field: String,
+    value: Value,
+    encoded: Vec<u8>,
+    /// The reason of the expected error, if any.
+    error: Option<&'static str>,
+    combinable: bool,
 }
 
-/// What the seeded claims and locks are called.
-const IN_FLIGHT: &str = "in-flight";
-const COMPLETED: &str = "completed";
-const HELD: &str = "held";
-const HOLDER: &str = "seed";
-
-/// What requests have to know of the seeds.
-#[derive(Clone)]
-struct Seeds {
-    /// Of the claim in flight.
-    receipt: Vec<u8>,
-    /// Of the completed claim.
-    fencing_token: i64,
+impl Case {
+    fn label(&self, rpc: &Rpc) -> String {
+        let value = match &self.value {
+            Value::Bytes(bytes) => {
+                let start = bytes[..bytes.len().min(40)].escape_ascii();
+                format!("\"{start}\" ({} bytes)", bytes.len())
+            }
+            Value::Varint(number) => number.to_string(),
+            Value::Repeated(values) => format!("{} values", values.len()),
+        };
+        format!("{}.{} = {value}", rpc.method, self.field)
+    }
 }
 
-impl World {
-    async fn start() -> Self {
-        let redis = RedisServer::start().await;
-        let service = Service::with(&redis, patient()).await;
-        let mut clients = Clients::of(&service).await;
-        let in_flight = claimed(&mut clients, IN_FLIGHT).await;
-        let completed = claimed(&mut clients, COMPLETED).await;
-        clients
-            .coordination
-            .complete(complete(COMPLETED, HOLDER, b"done"))
-            .await
-            .expect("the seed is completed");
-        clients
-            .coordination
-            .acquire_lock(acquire(HELD, HOLDER))
-            .await
-            .expect("the seed is acquired");
-        Self {
-            redis,
-            service,
-            clients,
-            seeds: Seeds {
-                receipt: in_flight.receipt.to_vec(),
-                fencing_token: completed.fencing_token,
-            },
+/// The cases of every field of a message, including nested ones.
+fn cases(name: &str, receipt: &[u8]) -> Vec<Case> {
+    let (descriptor, mut all) = (message(name).unwrap(), Vec::new());
+    for field in &descriptor.field {
+        for one in fields::cases(descriptor.name(), field.name(), receipt) {
+            let other = one
+                .with
+                .as_ref()
+                .map(|(other, value)| value.encode(name, other));
+            all.push(Case {
+                field: one.reported_as.unwrap_or(field.name()).to_owned(),
+                // One of these is a second member of a oneof, and the other depends on valid fields.
+                combinable: other.is_none() && !["extend", "receipt"].contains(&field.name()),
+                encoded: [
+                    one.value.encode(name, field.name()),
+                    other.unwrap_or_default(),
+                ]
+                .concat(),
+                value: one.value,
+                error: one.error,
+            });
+        }
+        if message(field.type_name()).is_some() {
+            all.extend(
+                cases(field.type_name(), receipt)
+                    .into_iter()
+                    .map(|inner| Case {
+                        field: format!("{}.{}", field.name(), inner.field),
+                        encoded: Value::Bytes(inner.encoded).encode(name, field.name()),
+                        ..inner
+                    }),
+            );
         }
     }
+    all
 }
 
-async fn claimed(clients: &mut Clients, key: &str) -> Claimed {
-    let answer = clients.coordination.claim(claim(key, HOLDER)).await;
-    match answer.expect("an answer").into_inner().outcome {
-        Some(claim_response::Outcome::Claimed(claimed)) => claimed,
-        other => panic!("a fresh key is claimed, not {other:?}"),
-    }
+fn set(rpc: &Rpc, field: &str, value: impl Into<Value>) -> Rpc {
+    rpc.with(
+        &value
+            .into()
+            .encode(&format!("{}Request", rpc.method), field),
+    )
 }
 
-/// Sends every case of a table, and holds each against what is expected of it.
-async fn hold<R: Call>(table: fn(&Seeds) -> Table<R>) {
-    let mut world = World::start().await;
-    let table = table(&world.seeds);
-    let before = world.redis.dump().await;
-    let mut wrong = Vec::new();
-
-    for case in table.bad() {
-        let mut request = table.request.clone();
-        (case.set)(&mut request);
-        let Expected::Refused { reason } = case.expected else {
-            unreachable!("a bad case is refused");
-        };
-        let what = format!("{} with {} {}", R::METHOD, case.field, case.what);
-        match request.call(&mut world.clients, None).await {
-            Ok(()) => wrong.push(format!("{what} is taken")),
-            Err(status) => {
-                let (is, expected) = (told(&status), invalid(reason, &[&case.field]));
-                if is != expected {
-                    wrong.push(format!("{what} is told {is:?}: {}", status.message()));
-                }
-                let repeated = case.value.as_ref().filter(|value| value.len() > 2);
-                if repeated.is_some_and(|value| format!("{status:?}").contains(value)) {
-                    wrong.push(format!("{what} repeats the value: {}", status.message()));
-                }
+/// Points the sample request at a new claim or lock with this name, in a state that it would change.
+/// Also returns the claim's receipt.
+async fn prepare(f: &Fixture, rpc: &Rpc, name: &str) -> (Rpc, Vec<u8>) {
+    let fields = &message(&format!("{}Request", rpc.method)).unwrap().field;
+    let has = |field: &str| fields.iter().any(|one| one.name() == field);
+    let (mut rpc, mut receipt) = (rpc.clone(), Vec::new());
+    if has("resource") {
+        rpc = set(&rpc, "resource", name);
+        if rpc.method != "AcquireLock" {
+            hold_lock(f, name).await;
+        }
+    } else if has("key") {
+        rpc = set(&rpc, "key", name);
+        if rpc.method != "Claim" {
+            let grant = f.call(long_claim(name, "a")).await.claimed();
+            receipt = grant.receipt.to_vec();
+            if rpc.method == "ResolveClaim" {
+                f.call(complete(name, "a", b"done")).await;
+                rpc = set(&rpc, "fencing_token", grant.fencing_token);
             }
         }
-        if world.redis.dump().await != before {
-            panic!("{what} changed Redis; before that: {wrong:#?}");
+    }
+    if has("checkpoint") {
+        rpc = set(&rpc, "checkpoint", "half");
+    }
+    (rpc, receipt)
+}
+
+#[test]
+fn every_rpc_has_a_sample() {
+    let samples = rpcs().into_iter().map(|rpc| rpc.method);
+    // `keep_alive::messages` and `pipeline::malformed` cover the streams.
+    let covered: BTreeSet<_> = samples.chain(["KeepAlive", "Pipeline"]).collect();
+    assert_eq!(covered, methods().map(|method| method.name()).collect());
+}
+
+#[behaviour(claims)]
+async fn invalid_values(f: &mut Fixture) {
+    let clients = Clients::of(&f.service).await;
+    for rpc in rpcs() {
+        let (rpc, receipt) = prepare(f, &rpc, rpc.method).await;
+        let before = f.redis.dump().await;
+        let (mut combined, mut combined_fields) = (rpc.clone(), BTreeSet::new());
+        for case in cases(&format!("{}Request", rpc.method), &receipt) {
+            let Some(reason) = case.error else { continue };
+            let (request, label) = (rpc.with(&case.encoded), case.label(&rpc));
+            let status = request.send(&clients).await.expect_err(&label);
+            assert_eq!(told(&status), invalid(reason, &[&case.field]), "{label}");
+            if let Value::Bytes(bytes) = &case.value
+                && let Ok(text) = str::from_utf8(bytes)
+            {
+                let is_echoed = text.len() > 2 && format!("{status:?}").contains(text);
+                assert!(!is_echoed, "{label}: {status:?}");
+            }
+            let is_element = case.field.contains('[');
+            if case.combinable && !is_element && combined_fields.insert(case.field) {
+                combined = combined.with(&case.encoded);
+            }
+        }
+        let error = told(&combined.send(&clients).await.unwrap_err());
+        assert_eq!(BTreeSet::from_iter(error.fields), combined_fields);
+        assert_eq!(f.redis.dump().await, before, "{}", rpc.method);
+
+        // The valid request does change something. ResolveInspectedClaim's etag matches no claim.
+        rpc.send(&clients).await.unwrap();
+        if rpc.role != "read" && rpc.method != "ResolveInspectedClaim" {
+            assert_ne!(f.redis.dump().await, before, "{}", rpc.method);
         }
     }
+}
 
-    let (all, fields) = table.all_bad_at_once();
-    let status = all
-        .call(&mut world.clients, None)
-        .await
-        .expect_err("it is bad");
-    let named: BTreeSet<String> = told(&status).fields.into_iter().collect();
-    if named != fields {
-        wrong.push(format!("{} names {named:?} of {fields:?}", R::METHOD));
-    }
-    assert_eq!(world.redis.dump().await, before);
-
-    for (n, case) in table.good().enumerate() {
-        let mut request = table.request.clone();
-        (table.vary)(&mut request, n);
-        (case.set)(&mut request);
-        if let Err(status) = request.call(&mut world.clients, None).await {
-            let what = format!("{} with {} {}", R::METHOD, case.field, case.what);
-            wrong.push(format!("{what} is refused: {status:?}"));
+#[behaviour(claims)]
+async fn boundary_values(f: &mut Fixture) {
+    let clients = Clients::of(&f.service).await;
+    for sample in rpcs() {
+        let (mut rpc, receipt) = prepare(f, &sample, sample.method).await;
+        let cases = cases(&format!("{}Request", rpc.method), &receipt);
+        for (n, case) in cases.iter().filter(|case| case.error.is_none()).enumerate() {
+            if ["Claim", "AcquireLock"].contains(&rpc.method) {
+                rpc = prepare(f, &sample, &format!("new-{n}")).await.0;
+            }
+            let result = rpc.with(&case.encoded).send(&clients).await;
+            assert!(result.is_ok(), "{}: {result:?}", case.label(&rpc));
         }
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
-    assert!(world.redis.keys_without_expiry().await.is_empty());
-    world
-        .service
-        .stop()
-        .await
-        .expect("a service that ends well");
-}
-
-/// That the table's request would have changed something, had it not been for its bad field.
-async fn hold_of_a_change<R: Call>(table: fn(&Seeds) -> Table<R>) {
-    let mut world = World::start().await;
-    let before = world.redis.dump().await;
-    let request = table(&world.seeds).request;
-    request
-        .call(&mut world.clients, None)
-        .await
-        .expect("it is good");
-    assert_ne!(world.redis.dump().await, before);
-    drop(world);
-    hold(table).await;
-}
-
-macro_rules! fields_of {
-    ($($test:ident: $hold:ident($table:path);)*) => {
-        $(#[tokio::test]
-        async fn $test() {
-            $hold($table).await;
-        })*
-    };
-}
-
-fields_of! {
-    a_claim_names_its_bad_fields_and_changes_nothing: hold_of_a_change(claims::claim);
-    a_renewal_of_a_claim_names_its_bad_fields_and_changes_nothing: hold_of_a_change(claims::renew_claim);
-    a_completion_names_its_bad_fields_and_changes_nothing: hold_of_a_change(claims::complete);
-    an_abandonment_names_its_bad_fields_and_changes_nothing: hold_of_a_change(claims::abandon);
-    an_acquisition_names_its_bad_fields_and_changes_nothing: hold_of_a_change(locks::acquire_lock);
-    a_renewal_of_a_lock_names_its_bad_fields_and_changes_nothing: hold_of_a_change(locks::renew_lock);
-    a_release_names_its_bad_fields_and_changes_nothing: hold_of_a_change(locks::release_lock);
-    a_look_at_a_claim_names_its_bad_fields: hold(admin::get_claim);
-    a_listing_of_claims_names_its_bad_fields: hold(admin::list_claims);
-    a_resolution_names_its_bad_fields_and_changes_nothing: hold_of_a_change(admin::resolve_claim);
-    an_inspection_names_its_bad_fields: hold(admin::inspect_claim);
-    a_listing_of_uncertain_claims_names_its_bad_fields: hold(admin::list_uncertain_claims);
-    a_resolution_by_etag_names_its_bad_fields: hold(admin::resolve_inspected_claim);
-    a_look_at_a_lock_names_its_bad_fields: hold(admin::get_lock);
-    a_listing_of_locks_names_its_bad_fields: hold(admin::list_locks);
-    a_forced_release_names_its_bad_fields_and_changes_nothing: hold_of_a_change(admin::force_release_lock);
-}
-
-/// A receipt is held against key and token, so it is named beside any other field than these.
-#[tokio::test]
-async fn a_bad_receipt_is_named_beside_another_bad_field() {
-    let mut world = World::start().await;
-    let mut request = claims::complete(&world.seeds).request;
-    request.receipt = b"never issued".as_slice().into();
-    request.retention = Some(prost_types::Duration::default());
-    let status = request
-        .call(&mut world.clients, None)
-        .await
-        .expect_err("it is bad");
-    let told: Told = told(&status);
-    assert_eq!(told, invalid("INVALID_FIELD", &["retention", "receipt"]));
 }
 
 #[tokio::test]
-async fn a_repeat_in_another_mode_names_the_mode_and_changes_nothing() {
-    let mut world = World::start().await;
-    let before = world.redis.dump().await;
-    let request = AcquireLockRequest {
-        mode: LockMode::Shared.into(),
-        ..acquire(HELD, HOLDER)
-    };
-    let status = request
-        .call(&mut world.clients, None)
-        .await
-        .expect_err("it is bad");
-    assert_eq!(told(&status), invalid("INVALID_FIELD", &["mode"]));
-    assert_eq!(world.redis.dump().await, before);
+async fn unset_fields() {
+    let f = Fixture::start(Backend::Redis).await;
+    let clients = Clients::of(&f.service).await;
+    let (mut by_token, mut by_etag) = (resolve_claim("k", 1), resolve_inspected("k"));
+    (by_token.resolution, by_etag.resolution) = (None, None);
+    for result in [clients.call(by_token).await, clients.call(by_etag).await] {
+        assert_eq!(
+            told(&result.unwrap_err()),
+            invalid("INVALID_FIELD", &["resolution"])
+        );
+    }
+    hold_claim(&f, "k").await;
+    f.call(CompleteRequest {
+        response: None,
+        ..complete("k", "a", b"")
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn invalid_receipt_with_another_invalid_field() {
+    let f = Fixture::start(Backend::Redis).await;
+    let mut request = complete("k", "a", b"done");
+    (request.receipt, request.retention) = (b"never issued"[..].into(), millis(0));
+    let expected = invalid("INVALID_FIELD", &["retention", "receipt"]);
+    assert_eq!(f.error(request).await, expected);
+}
+
+#[behaviour(locks)]
+async fn retry_in_another_mode(f: &mut Fixture) {
+    hold_lock(f, "r").await;
+    f.sync_members().await;
+    let before = f.dump_locks().await;
+    let error = f.error(share("r", "a", 0)).await;
+    assert_eq!(error, invalid("INVALID_FIELD", &["mode"]));
+    assert_eq!(f.dump_locks().await, before);
 }

@@ -1,337 +1,267 @@
-//! Peers that take too much, or mean harm, and what others notice of it.
+//! Clients that hog connections or memory, and their effect on other clients.
 
 mod peers;
 
-use crate::support::answers::{acquired, assert_unavailable, claimed, completed, replay};
+use crate::support::answers::assert_unavailable;
+use crate::support::leases::{hold_lock, wait_for_waiters, waiting_lock};
 use crate::support::logs::Logs;
 use crate::support::metrics::{Scrape, handled};
+use crate::support::outcome::Request as _;
 use crate::support::pipeline::Pipeline;
 use crate::support::raw::{Raw, Sent, claim_headers, frame, greeting};
-use crate::support::redis::RedisServer;
-use crate::support::requests::{acquire, claim, complete, proto_duration};
-use crate::support::service::{Coordination, Service, health, http_status, patient};
-use crate::support::{BOUND, eventually};
-use claimlock::config::Settings;
-use claimlock::rpc::proto::AcquireLockRequest;
+use crate::support::requests::{claim, complete};
+use crate::support::service::*;
+use crate::support::{BOUND, Backend, Fixture, Outcome, Stores, eventually};
 use futures_util::future::join_all;
-use hyper_util::rt::TokioIo;
 use peers::{flood_of_resets, half_open};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tonic::Code;
-use tonic::transport::Endpoint;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use tonic::{Code, Status};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
-/// A service for so many connections.
-async fn with_connections(redis: &RedisServer, connections: u32) -> Service {
-    let settings = Settings {
-        max_connections: connections,
-        ..patient()
-    };
-    Service::with(redis, settings).await
+const MAX_CONNECTIONS: usize = 10;
+const LARGE: usize = 200 * 1024;
+
+/// A server without the fixture's own connections.
+async fn with_connection_limit() -> (Stores, Service) {
+    let (stores, mut settings) = (Stores::start(Backend::Redis).await, patient());
+    settings.max_connections = MAX_CONNECTIONS as u32;
+    let server = stores.serve(settings).await;
+    (stores, server)
 }
 
-/// Waits until the service has closed a connection.
+async fn with_request_memory(bytes: usize) -> Fixture {
+    let mut settings = patient();
+    settings.request_memory = bytes;
+    Fixture::with(Backend::Redis, settings).await
+}
+
+async fn assert_served(client: &Coordination, key: &str) {
+    claim(key, "a")
+        .send(client.clone())
+        .await
+        .unwrap()
+        .claimed();
+}
+
+/// Waits until the server closes or resets the connection.
 async fn closed(mut stream: TcpStream) {
-    eventually("the connection to be closed", async || {
-        let mut heard = [0; 1024];
-        let read = tokio::time::timeout(Duration::from_millis(100), stream.read(&mut heard));
-        // Closed or reset.
-        matches!(read.await, Ok(Ok(0) | Err(_))).then_some(())
-    })
-    .await;
+    let _ = timeout(BOUND, stream.read_to_end(&mut vec![]))
+        .await
+        .unwrap();
+}
+
+async fn turned_away(server: &Service, how: &str) -> usize {
+    let series = format!("claimlock_connections_turned_away_total{{how=\"{how}\"}}");
+    Scrape::of(server).await.value(&series) as usize
 }
 
 #[tokio::test]
-async fn connections_that_never_called_make_room_for_callers_and_health_checks() {
-    const MOST: u32 = 20;
-    let redis = RedisServer::start().await;
-    let service = with_connections(&redis, MOST).await;
-    let mut caller = service.coordination().await;
-    claimed(caller.claim(claim("before", "a")).await);
-
-    let silent = half_open(service.grpc, 3 * MOST as usize).await;
-    claimed(caller.claim(claim("beside", "a")).await);
-    let mut newcomer = service.coordination().await;
-    claimed(newcomer.claim(claim("new", "a")).await);
-    let channel = service.channel().await;
+async fn unused_connections_are_evicted() {
+    let (_stores, server) = with_connection_limit().await;
+    let client = server.coordination().await;
+    assert_served(&client, "before").await;
+    let silent = half_open(server.grpc, 3 * MAX_CONNECTIONS).await;
+    assert_served(&client, "during").await;
+    let newcomer = server.coordination().await;
+    assert_served(&newcomer, "new").await;
+    let channel = server.channel().await;
     assert_eq!(health(&channel, "").await, ServingStatus::Serving);
 
-    join_all(silent.into_iter().take(MOST as usize).map(closed)).await;
-    let scrape = Scrape::of(&service).await;
-    let displaced = "claimlock_connections_turned_away_total{how=\"displaced\"}";
-    assert!(scrape.value(displaced) >= f64::from(2 * MOST), "{scrape:?}");
-    assert!(scrape.value("claimlock_connections") <= f64::from(MOST));
+    join_all(silent.into_iter().take(MAX_CONNECTIONS).map(closed)).await;
+    assert!(turned_away(&server, "displaced").await >= 2 * MAX_CONNECTIONS);
+    let open = Scrape::of(&server).await.value("claimlock_connections");
+    assert!(open <= MAX_CONNECTIONS as f64, "{open}");
 }
 
 #[tokio::test]
-async fn where_all_connections_are_of_use_a_new_one_is_refused_and_they_go_on() {
-    const MOST: u32 = 10;
-    let redis = RedisServer::start().await;
-    let service = with_connections(&redis, MOST).await;
-    let mut callers = Vec::new();
-    for number in 0..MOST {
-        let mut caller = service.coordination().await;
-        claimed(caller.claim(claim(&format!("k{number}"), "a")).await);
-        callers.push(caller);
+async fn used_connections_are_not_evicted() {
+    let (_stores, server) = with_connection_limit().await;
+    let mut clients = Vec::new();
+    for n in 0..MAX_CONNECTIONS {
+        clients.push(server.coordination().await);
+        assert_served(&clients[n], "k").await;
     }
-    closed(TcpStream::connect(service.grpc).await.expect("it listens")).await;
-    let refused = "claimlock_connections_turned_away_total{how=\"refused\"}";
-    assert_eq!(Scrape::of(&service).await.value(refused), 1.0);
-
-    let mut last = callers.pop().expect("there are some");
-    claimed(last.claim(claim("more", "a")).await);
-    drop((last, callers.pop()));
-    eventually("a place that was left", async || {
-        let stream = TcpStream::connect(service.grpc).await.ok()?;
-        let io = TokioIo::new(stream);
-        let mut io = Some(io);
-        let connector = tower::service_fn(move |_| {
-            let io = io.take().ok_or(std::io::ErrorKind::NotConnected);
-            async move { io.map_err(std::io::Error::from) }
-        });
-        let endpoint = Endpoint::from_static("http://test");
-        let channel = endpoint.connect_with_connector(connector).await.ok()?;
-        Coordination::new(channel)
-            .claim(claim("left", "a"))
-            .await
-            .ok()
+    closed(TcpStream::connect(server.grpc).await.unwrap()).await;
+    assert_eq!(turned_away(&server, "refused").await, 1);
+    assert_served(&clients.pop().unwrap(), "k").await;
+    eventually("a free slot", async || {
+        let client = counting_client(server.grpc, &Arc::default()).await?;
+        claim("k", "a").send(client).await.ok()
     })
     .await;
 }
 
 #[tokio::test]
-async fn the_http_port_answers_a_probe_whatever_others_hold_open() {
-    let redis = RedisServer::start().await;
-    let service = Service::start(&redis).await;
-    let mut open = half_open(service.http, 600).await;
-    assert_eq!(http_status(service.http, "/healthz").await, Some(200));
-    closed(open.swap_remove(0)).await;
+async fn http_probe_despite_idle_connections() {
+    let f = Fixture::start(Backend::Redis).await;
+    let mut idle = half_open(f.service.http, 600).await;
+    assert_eq!(http_status(f.service.http, "/healthz").await, Some(200));
+    closed(idle.swap_remove(0)).await;
 }
 
-/// With this much for requests and answers beside what each connection has.
-async fn with_memory(redis: &RedisServer, bytes: usize) -> Service {
-    let settings = Settings {
-        request_memory: bytes,
-        ..patient()
-    };
-    Service::with(redis, settings).await
+/// Starts 30 calls that each pin [`LARGE`] bytes, and asserts that at most 12 are admitted.
+async fn exhaust_memory<F>(call: impl Fn() -> F) -> JoinSet<Status>
+where
+    F: Future<Output = Status> + Send + 'static,
+{
+    let mut calls: JoinSet<_> = (0..30).map(|_| call()).collect();
+    while calls.len() > 12 {
+        let refused = timeout(BOUND, calls.join_next()).await.unwrap();
+        assert_unavailable(&refused.unwrap().unwrap(), "OVERLOADED");
+    }
+    calls
 }
 
 #[tokio::test]
-async fn requests_that_never_end_take_no_more_memory_than_there_is_and_small_calls_get_through() {
-    const CALLS: usize = 30;
-    const EACH: usize = 200 * 1024;
-    let redis = RedisServer::start().await;
-    let service = with_memory(&redis, 10 * EACH).await;
-    let raw = Raw::to(&service).await;
-    let unfinished = [&[0, 0, 16, 0, 0][..], &[b'x'; EACH]].concat();
-    let mut calls = tokio::task::JoinSet::new();
-    for _ in 0..CALLS {
-        let (raw, sent) = (raw.clone(), Sent::without_end(unfinished.clone()));
-        calls.spawn(async move { raw.call("Complete", &[], sent).await });
-    }
-    // What is left are those for which there is room.
-    for _ in 0..CALLS - 12 {
-        let refused = tokio::time::timeout(crate::support::BOUND, calls.join_next()).await;
-        let refused = refused.expect("it is answered").expect("there are more");
-        assert_unavailable(&refused.expect("no panic"), "OVERLOADED");
-    }
-    let mut other = service.coordination().await;
-    claimed(other.claim(claim("k", "a")).await);
+async fn unfinished_requests_are_bounded() {
+    let f = with_request_memory(10 * LARGE).await;
+    let raw = Raw::to(&f.service).await;
+    let calls = exhaust_memory(|| {
+        let body = Sent::without_end([&[0, 0, 16, 0, 0][..], &[b'x'; LARGE]].concat());
+        let raw = raw.clone();
+        async move { raw.call("Complete", &[], body).await }
+    })
+    .await;
+    f.call(claim("k", "a")).await.claimed();
     drop((raw, calls));
-    let whole = vec![b'x'; 3 * EACH];
-    eventually("the memory to be given back", async || {
-        other.complete(complete("k", "a", &whole)).await.ok()
+    let large = complete("k", "a", &vec![b'x'; 3 * LARGE]);
+    eventually("free memory", async || {
+        large.clone().send(f.client()).await.ok()
     })
     .await;
 }
 
 #[tokio::test]
-async fn calls_that_wait_leave_the_memory_for_requests_to_others() {
-    const WAIT: usize = 600;
-    let redis = RedisServer::start().await;
-    let service = with_memory(&redis, 1024 * 1024).await;
-    let mut other = service.coordination().await;
-    let held = AcquireLockRequest {
-        lease: proto_duration(BOUND * 10),
-        ..acquire("busy", "holder")
-    };
-    acquired(other.acquire_lock(held).await);
-    let waits = service.coordination().await;
-    let mut calls = tokio::task::JoinSet::new();
-    for number in 0..WAIT {
-        let request = AcquireLockRequest {
-            wait: proto_duration(BOUND * 10),
-            ..acquire("busy", &format!("waits-{number}"))
-        };
-        let mut waits = waits.clone();
-        calls.spawn(async move { waits.acquire_lock(request).await });
-        if (number + 1) % 50 == 0 {
-            eventually("all to wait", async || {
-                let refused = calls.try_join_next();
-                assert!(refused.is_none(), "one is refused: {refused:?}");
-                let waiters = Scrape::of(&service).await.value("claimlock_waiters");
-                (waiters >= (number + 1) as f64).then_some(())
-            })
-            .await;
+async fn unread_responses_are_bounded() {
+    let f = with_request_memory(10 * LARGE).await;
+    f.call(claim("k", "a")).await.claimed();
+    f.call(complete("k", "a", &vec![b'x'; LARGE])).await;
+    let blocked = client_with_window(f.service.grpc, 0).await;
+    let calls = exhaust_memory(|| {
+        let replay = claim("k", "b").send(blocked.clone());
+        async move { replay.await.unwrap_err() }
+    })
+    .await;
+    drop((blocked, calls));
+    let replay = async || claim("k", "c").send(f.client()).await.ok();
+    eventually("free memory", replay).await.replay();
+}
+
+#[tokio::test]
+async fn waiters_hold_no_request_memory() {
+    let f = with_request_memory(1024 * 1024).await;
+    hold_lock(&f, "r").await;
+    let (client, mut waiters) = (f.service.coordination().await, JoinSet::new());
+    for n in 1..=600 {
+        waiters.spawn(waiting_lock("r", &n.to_string()).send(client.clone()));
+        if n % 50 == 0 {
+            wait_for_waiters(f.service.http, n).await;
         }
     }
-    claimed(other.claim(claim("k", "a")).await);
-    let large = vec![b'x'; 600 * 1024];
-    completed(other.complete(complete("k", "a", &large)).await);
-}
-
-/// Whoever asks for health has shown nothing.
-#[tokio::test]
-async fn stress_health_checks_of_what_there_is_not_are_slowed_down_and_fill_no_log() {
-    let logs = Logs::capture();
-    let redis = RedisServer::start().await;
-    let service = Service::start(&redis).await;
-    let channel = service.channel().await;
-    let began = Instant::now();
-    let mut asked = 0;
-    while began.elapsed() < Duration::from_secs(3) {
-        let mut client = HealthClient::new(channel.clone());
-        let check = HealthCheckRequest {
-            service: "nothing".to_owned(),
-        };
-        let status = client.check(check).await.expect_err("it is not there");
-        assert_eq!(status.code(), Code::NotFound);
-        asked += 1;
-    }
-    let seconds = began.elapsed().as_secs_f64();
-    let lines = logs.of("claimlock::refusals").len();
-    eprintln!("{asked} checks in {seconds} s, {lines} lines");
-    // What an address has to give, and what its connection may have sent before that is known.
-    assert!(f64::from(asked) <= 200.0 + 100.0 * seconds + 100.0);
-    assert!(
-        lines as f64 <= 20.0 * (seconds / 10.0 + 1.0),
-        "{lines} lines"
-    );
+    f.call(claim("k", "a")).await.claimed();
+    let outcome = f.call(complete("k", "a", &vec![b'x'; 3 * LARGE])).await;
+    assert!(matches!(outcome, Outcome::Completed(_)), "{outcome:?}");
 }
 
 #[tokio::test]
-async fn a_large_response_is_stored_over_a_stream_of_calls_though_there_is_no_memory_left() {
-    let redis = RedisServer::start().await;
-    let service = with_memory(&redis, 0).await;
-    let stream = Pipeline::open(&service.coordination().await).await;
-    claimed(stream.ask(claim("k", "a")).await);
-    let large = vec![b'x'; 1 << 20];
-    completed(stream.ask(complete("k", "a", &large)).await);
-    // By itself it is refused to whom nobody knows.
-    let mut newcomer = service.coordination().await;
-    let refused = newcomer.complete(complete("k", "a", &large)).await;
-    assert_unavailable(&refused.expect_err("there is none"), "OVERLOADED");
-    stream.finish().await.expect("it ends well");
+async fn pipeline_completes_without_request_memory() {
+    let f = with_request_memory(0).await;
+    let pipe = Pipeline::open(&f.service.coordination().await).await;
+    pipe.call(claim("k", "a")).await.claimed();
+    let large = complete("k", "a", &vec![b'x'; 1 << 20]);
+    assert!(matches!(
+        pipe.call(large.clone()).await,
+        Outcome::Completed(_)
+    ));
+    // The same request on a connection that has not been served yet.
+    assert_unavailable(&large.send(f.client()).await.unwrap_err(), "OVERLOADED");
+    pipe.finish().await.unwrap();
 }
 
 #[tokio::test]
-async fn answers_that_nobody_reads_take_no_more_memory_than_there_is() {
-    const CALLS: usize = 30;
-    const EACH: usize = 200 * 1024;
-    let redis = RedisServer::start().await;
-    let service = with_memory(&redis, 10 * EACH).await;
-    let mut caller = service.coordination().await;
-    claimed(caller.claim(claim("k", "a")).await);
-    completed(caller.complete(complete("k", "a", &vec![b'x'; EACH])).await);
-
-    // No byte of an answer's messages may be sent to it.
-    let greedy = Endpoint::from_shared(format!("http://{}", service.grpc)).expect("an address");
-    let greedy = greedy.initial_stream_window_size(0).connect().await;
-    let greedy = Coordination::new(greedy.expect("it listens"));
-    let mut calls = tokio::task::JoinSet::new();
-    for number in 0..CALLS {
-        let mut greedy = greedy.clone();
-        calls.spawn(async move { greedy.claim(claim("k", &format!("b{number}"))).await });
-    }
-    for _ in 0..CALLS - 12 {
-        let refused = tokio::time::timeout(crate::support::BOUND, calls.join_next()).await;
-        let refused = refused.expect("it is answered").expect("there are more");
-        let refused = refused.expect("no panic").expect_err("it reads nothing");
-        assert_unavailable(&refused, "OVERLOADED");
-    }
-    drop((greedy, calls));
-    eventually("the memory to be given back", async || {
-        let answer = caller.claim(claim("k", "c")).await.ok()?;
-        Some(replay(Ok(answer)))
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn headers_that_go_on_and_on_end_their_connection() {
+async fn continuation_flood() {
     const CONTINUATION: u8 = 0x9;
-    let redis = RedisServer::start().await;
-    let service = Service::start(&redis).await;
-    let mut stream = TcpStream::connect(service.grpc).await.expect("it listens");
+    let f = Fixture::start(Backend::Redis).await;
+    let mut stream = TcpStream::connect(f.service.grpc).await.unwrap();
     let mut headers = claim_headers(1);
-    // Without the flag that says that they end.
+    // Clears END_HEADERS.
     headers[4] = 0;
-    let more = frame(
-        CONTINUATION,
-        0,
-        1,
-        &[&[0, 1, b'a', 100][..], &[b'x'; 100]].concat(),
-    );
-    let flood = [greeting(), headers, more.repeat(1000)].concat();
-    // It may be cut before it has said all.
-    let _ = stream.write_all(&flood).await;
+    let header = [&[0, 1, b'a', 100][..], &[b'x'; 100]].concat();
+    let flood = frame(CONTINUATION, 0, 1, &header).repeat(1000);
+    // The server may close the connection during the write.
+    let _ = stream
+        .write_all(&[greeting(), headers, flood].concat())
+        .await;
     closed(stream).await;
 }
 
-/// The p99 latency of sequential calls.
-async fn p99(caller: &mut Coordination, name: &str) -> Duration {
-    let mut took = Vec::new();
-    for number in 0..300 {
-        let began = Instant::now();
-        claimed(caller.claim(claim(&format!("{name}-{number}"), "a")).await);
-        took.push(began.elapsed());
+/// Health checks need no credential.
+#[tokio::test]
+async fn stress_failing_health_checks_are_throttled() {
+    let logs = Logs::capture();
+    let f = Fixture::start(Backend::Redis).await;
+    let mut client = HealthClient::new(f.service.channel().await);
+    let (started, mut checks) = (Instant::now(), 0.0);
+    while started.elapsed() < Duration::from_secs(3) {
+        let service = "unknown".to_owned();
+        let result = client.check(HealthCheckRequest { service }).await;
+        assert_eq!(result.unwrap_err().code(), Code::NotFound);
+        checks += 1.0;
     }
-    took.sort();
-    took[took.len() * 99 / 100]
+    let seconds = started.elapsed().as_secs_f64();
+    // The address's burst and rate, plus what the connection sends before it is throttled.
+    assert!(checks <= 200.0 + 100.0 * seconds + 100.0, "{checks} checks");
+    let lines = logs.of("claimlock::refusals").len() as f64;
+    assert!(lines <= 20.0 * (seconds / 10.0 + 1.0), "{lines} lines");
 }
 
-/// `benches/hostile/run.sh` says how much exactly.
+/// The p99 latency of sequential calls.
+async fn p99(f: &Fixture, prefix: &str) -> Duration {
+    let mut latencies = Vec::new();
+    for n in 0..300 {
+        let started = Instant::now();
+        f.call(claim(&format!("{prefix}{n}"), "a")).await.claimed();
+        latencies.push(started.elapsed());
+    }
+    latencies.sort();
+    latencies[latencies.len() * 99 / 100]
+}
+
+/// `benches/hostile/run.sh` measures this precisely.
 #[tokio::test]
-async fn stress_others_are_answered_beside_a_thousand_half_open_connections() {
-    let redis = RedisServer::start().await;
-    let service = Service::with(&redis, patient()).await;
-    let mut caller = service.coordination().await;
-    let alone = p99(&mut caller, "alone").await;
-    let open = half_open(service.grpc, 1000).await;
-    let beside = p99(&mut caller, "beside").await;
-    drop(open);
-    eprintln!("p99 alone {alone:?}, beside them {beside:?}");
-    assert!(beside < alone * 10 + Duration::from_millis(50));
+async fn stress_latency_with_half_open_connections() {
+    let f = Fixture::start(Backend::Redis).await;
+    let before = p99(&f, "before").await;
+    let _idle = half_open(f.service.grpc, 1000).await;
+    let during = p99(&f, "during").await;
+    let limit = before * 10 + Duration::from_millis(50);
+    assert!(during < limit, "{before:?} before, {during:?} during");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stress_a_flood_of_resets_is_slowed_down_and_others_are_answered() {
+async fn stress_rapid_reset_is_throttled() {
     const PEERS: usize = 8;
-    let redis = RedisServer::start().await;
-    let service = Service::with(&redis, patient()).await;
-    let mut caller = service.coordination().await;
-    for number in 0..10 {
-        claimed(caller.claim(claim(&format!("first{number}"), "a")).await);
+    let f = Fixture::start(Backend::Redis).await;
+    for _ in 0..10 {
+        f.call(claim("k", "a")).await.claimed();
     }
-    let began = Instant::now();
-    let flood = flood_of_resets(service.grpc, PEERS);
-    let mut number = 0;
-    while began.elapsed() < Duration::from_secs(4) {
-        claimed(caller.claim(claim(&format!("k{number}"), "a")).await);
-        number += 1;
+    let (started, mut served) = (Instant::now(), 0);
+    let _flood = flood_of_resets(f.service.grpc, PEERS);
+    while started.elapsed() < Duration::from_secs(4) {
+        f.call(claim(&format!("k{served}"), "a")).await.claimed();
+        served += 1;
     }
-    let given_up = handled("CoordinationService", "Claim", "Canceled");
-    let given_up = Scrape::of(&service).await.value(&given_up);
-    let seconds = began.elapsed().as_secs_f64();
-    drop(flood);
-    eprintln!("{given_up} calls were given up in {seconds} s, and {number} others answered");
-    assert!(number > 10, "{number}");
-    // What an address has to give, and what each connection may have under way before that is known. Without a pause it is a multiple.
-    let most = 200.0 + 100.0 * seconds + 1000.0 * PEERS as f64;
-    assert!(given_up <= most, "{given_up} were, and not {most} at most");
+    assert!(served > 10, "{served}");
+    let series = handled("CoordinationService", "Claim", "Canceled");
+    let reset = Scrape::of(&f.service).await.value(&series);
+    // The address's burst and rate, plus the streams that each peer opens before it is throttled.
+    let limit = 200.0 + 100.0 * started.elapsed().as_secs_f64() + 1000.0 * PEERS as f64;
+    assert!(reset <= limit, "{reset} resets, limit {limit}");
 }

@@ -1,19 +1,20 @@
 //! More requests than Redis can serve.
 
-use crate::support::answers::{acquired, assert_unavailable, claimed, completed, lock_renewed};
+use crate::support::answers::assert_unavailable;
+use crate::support::leases::{long_claim, long_lock};
 use crate::support::metrics::Scrape;
+use crate::support::outcome::Request as _;
 use crate::support::program::Program;
 use crate::support::redis::RedisServer;
 use crate::support::requests::{acquire, claim, complete, millis, renew_lock};
-use crate::support::{BOUND, eventually};
-use claimlock::rpc::proto::{AcquireLockRequest, ClaimRequest};
+use crate::support::{BOUND, Outcome, eventually};
 use futures_util::future::join_all;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 const CONNECTIONS: usize = 6;
 const CALLERS: usize = 5400;
-const HOUR_MILLIS: u64 = 3_600_000;
 
 /// Makes Redis the bottleneck without using CPU time.
 async fn slow_down(redis: &RedisServer) -> ! {
@@ -26,48 +27,33 @@ async fn slow_down(redis: &RedisServer) -> ! {
 }
 
 #[tokio::test]
-async fn realtime_an_overload_sheds_only_new_requests_that_cannot_wait() {
+async fn realtime_sheds_only_new_requests_without_wait() {
     let redis = RedisServer::start().await;
     let program = Program::serve(&redis.url(), &["--store-timeout", "5s"]).await;
     program.is_ready().await;
-    let mut holder = program.coordination().await;
-    let lock = AcquireLockRequest {
-        lease: millis(HOUR_MILLIS),
-        ..acquire("held", "a")
-    };
-    acquired(holder.acquire_lock(lock).await);
-    claimed(holder.claim(claim("held", "a")).await);
+    let holder = program.coordination().await;
+    long_lock("r", "a").send(holder.clone()).await.unwrap();
+    long_claim("k", "a").send(holder.clone()).await.unwrap();
     let clients = join_all((0..CONNECTIONS).map(|_| program.coordination())).await;
-    let (shed, is_over) = (Cell::new(0_u32), Cell::new(false));
+    let (shed, is_done) = (Cell::new(0_u32), Cell::new(false));
 
-    let caller = async |number: usize| {
-        let mut client = clients[number % CONNECTIONS].clone();
-        let wait = number.is_multiple_of(7).then(|| millis(60_000)).flatten();
-        for round in (0..).take_while(|_| !is_over.get()) {
-            let name = format!("{number}-{round}");
-            let result = if round % 2 == number % 2 {
-                let request = ClaimRequest {
-                    wait,
-                    ..claim(&name, "b")
-                };
-                client
-                    .claim(request)
-                    .await
-                    .map(|response| drop(claimed(Ok(response))))
-            } else {
-                let request = AcquireLockRequest {
-                    wait,
-                    ..acquire(&name, "b")
-                };
-                client
-                    .acquire_lock(request)
-                    .await
-                    .map(|response| drop(acquired(Ok(response))))
+    let caller = async |n: usize| {
+        let wait = millis(60_000).filter(|_| n.is_multiple_of(7));
+        for round in (0..).take_while(|_| !is_done.get()) {
+            let (client, name) = (clients[n % CONNECTIONS].clone(), format!("{n}-{round}"));
+            let (mut key, mut lock) = (claim(&name, "b"), acquire(&name, "b"));
+            (key.wait, lock.wait) = (wait, wait);
+            let result = match (n + round) % 2 {
+                0 => key.send(client).await,
+                _ => lock.send(client).await,
             };
-            if let Err(status) = result {
-                assert_eq!(wait, None, "a request that may wait failed: {status:?}");
-                assert_unavailable(&status, "OVERLOADED");
-                shed.set(shed.get() + 1);
+            match result {
+                Ok(Outcome::Claimed(_) | Outcome::Acquired(_)) => {}
+                Err(status) if wait.is_none() => {
+                    assert_unavailable(&status, "OVERLOADED");
+                    shed.set(shed.get() + 1);
+                }
+                other => panic!("with wait {wait:?}: {other:?}"),
             }
         }
     };
@@ -75,23 +61,26 @@ async fn realtime_an_overload_sheds_only_new_requests_that_cannot_wait() {
         let deadline = Instant::now() + BOUND;
         while shed.get() < 500 {
             assert!(Instant::now() < deadline, "{} were shed", shed.get());
-            lock_renewed(holder.renew_lock(renew_lock("held", "a")).await);
+            let renewal = renew_lock("r", "a").send(holder.clone()).await;
+            renewal.unwrap().renewed();
         }
-        completed(holder.complete(complete("held", "a", b"paid")).await);
-        is_over.set(true);
+        let completion = complete("k", "a", b"paid").send(holder.clone()).await;
+        assert!(matches!(completion, Ok(Outcome::Completed(_))));
+        is_done.set(true);
     };
-    let callers: futures_util::stream::FuturesUnordered<_> = (0..CALLERS).map(caller).collect();
-    let callers = futures_util::StreamExt::count(callers);
-    tokio::select! {
-        _ = slow_down(&redis) => {}
-        _ = async { tokio::join!(callers, holding) } => {}
-    }
-    redis.resume_process();
+    let callers = FuturesUnordered::from_iter((0..CALLERS).map(caller)).count();
+    tokio::join!(callers, async {
+        tokio::select! {
+            _ = slow_down(&redis) => {}
+            () = holding => redis.resume_process(),
+        }
+    });
 
-    let counted = Scrape::at(program.http)
-        .await
-        .value("claimlock_shed_requests_total");
-    assert_eq!(counted, f64::from(shed.get()));
+    let metrics = Scrape::at(program.http).await;
+    assert_eq!(
+        metrics.value("claimlock_shed_requests_total"),
+        f64::from(shed.get())
+    );
     let lines = eventually("the overload to be logged", async || {
         Some(program.log().matches("server overloaded").count()).filter(|lines| *lines > 0)
     });

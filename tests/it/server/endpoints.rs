@@ -1,40 +1,90 @@
-//! What is served beside the calls themselves, and what is not.
+//! gRPC health, reflection and unknown methods.
 
-use crate::support::failures::told;
 use crate::support::raw::{Raw, Sent, framed_message};
-use crate::support::redis::RedisServer;
-use crate::support::reflection::reflected;
-use crate::support::service::{Service, store_timeout};
-use crate::support::{BOUND, eventually};
-use claimlock::config::Settings;
+use crate::support::requests::claim;
+use crate::support::service::{Service, channel, health, patient, store_timeout};
+use crate::support::stream::assert_draining;
+use crate::support::{BOUND, Backend, Fixture, eventually};
 use prost::Message as _;
 use prost_types::FileDescriptorProto;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use tokio_stream::StreamExt as _;
+use tokio::time::timeout;
+use tonic::transport::Channel;
 use tonic::{Code, Streaming};
-use tonic_health::pb::health_check_response::ServingStatus;
+use tonic_health::pb::health_check_response::ServingStatus::{self, NotServing, Serving};
 use tonic_health::pb::health_client::HealthClient;
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
 use tonic_reflection::pb::v1::server_reflection_response::MessageResponse;
-use tonic_reflection::pb::v1alpha;
+use tonic_reflection::pb::v1::{ServerReflectionRequest, ServerReflectionResponse};
 
 const COORDINATION: &str = "claimlock.v1.CoordinationService";
 const ADMIN: &str = "claimlock.v1.AdminService";
 const HEALTH: &str = "grpc.health.v1.Health";
+/// The health services that depend on the store.
+const READINESS: [&str; 3] = ["", COORDINATION, ADMIN];
 
-async fn world() -> (RedisServer, Service) {
-    let redis = RedisServer::start().await;
-    let service = Service::start(&redis).await;
-    (redis, service)
+async fn start() -> (Fixture, Channel) {
+    let f = Fixture::start(Backend::Redis).await;
+    let channel = f.service.channel().await;
+    (f, channel)
+}
+
+/// Calls a method without a generated client, with one message each way.
+async fn call<R>(channel: &Channel, path: &str, request: impl prost::Message + 'static) -> R
+where
+    R: prost::Message + Default + 'static,
+{
+    let mut client = tonic::client::Grpc::new(channel.clone());
+    client.ready().await.unwrap();
+    let (request, codec) = (
+        tonic::Request::new(request),
+        tonic_prost::ProstCodec::default(),
+    );
+    let response = client.unary(request, path.parse().unwrap(), codec).await;
+    response.unwrap().into_inner()
+}
+
+/// Both versions have the same wire format.
+async fn reflect(channel: &Channel, version: &str, request: MessageRequest) -> MessageResponse {
+    let path = format!("/grpc.reflection.{version}.ServerReflection/ServerReflectionInfo");
+    let request = ServerReflectionRequest {
+        host: String::new(),
+        message_request: Some(request),
+    };
+    let response: ServerReflectionResponse = call(channel, &path, request).await;
+    response.message_response.unwrap()
+}
+
+fn request(service: &str) -> HealthCheckRequest {
+    let service = service.to_owned();
+    HealthCheckRequest { service }
+}
+
+/// Opens a watch, and checks its first status.
+async fn watch(
+    channel: &Channel,
+    name: &str,
+    first: ServingStatus,
+) -> Streaming<HealthCheckResponse> {
+    let response = HealthClient::new(channel.clone())
+        .watch(request(name))
+        .await;
+    let mut stream = response.unwrap().into_inner();
+    assert_eq!(next(&mut stream).await, first, "{name}");
+    stream
+}
+
+async fn next(watch: &mut Streaming<HealthCheckResponse>) -> ServingStatus {
+    let message = timeout(BOUND, watch.message()).await.unwrap();
+    message.unwrap().unwrap().status()
 }
 
 #[tokio::test]
-async fn unknown_methods_and_services_are_unimplemented() {
-    let (_redis, service) = world().await;
-    let raw = Raw::to(&service).await;
-    let claim = crate::support::requests::claim("k", "a");
+async fn unknown_methods_are_unimplemented() {
+    let f = Fixture::start(Backend::Redis).await;
+    let raw = Raw::to(&f.service).await;
     for path in [
         "/claimlock.v1.CoordinationService/Unclaim",
         "/claimlock.v1.CoordinationService/claim",
@@ -46,76 +96,50 @@ async fn unknown_methods_and_services_are_unimplemented() {
         "/CoordinationService/Claim",
         "/",
     ] {
-        let status = raw
-            .call_path(path, &[], Sent::all(framed_message(&claim)))
-            .await;
+        let body = Sent::all(framed_message(&claim("k", "a")));
+        let status = raw.call_path(path, &[], body).await;
         assert_eq!(status.code(), Code::Unimplemented, "{path}: {status:?}");
     }
 }
 
 #[tokio::test]
-async fn reflection_lists_every_service_in_both_versions() {
-    let (_redis, service) = world().await;
-    let question = MessageRequest::ListServices(String::new());
-    let MessageResponse::ListServicesResponse(listed) = reflected(&service, question).await else {
-        panic!("services are listed");
-    };
-    let v1: BTreeSet<String> = listed.service.into_iter().map(|s| s.name).collect();
-
-    use v1alpha::server_reflection_request::MessageRequest as Asked;
-    use v1alpha::server_reflection_response::MessageResponse as Answered;
-    let request = v1alpha::ServerReflectionRequest {
-        host: String::new(),
-        message_request: Some(Asked::ListServices(String::new())),
-    };
-    let channel = service.channel().await;
-    let answer = v1alpha::server_reflection_client::ServerReflectionClient::new(channel)
-        .server_reflection_info(tokio_stream::once(request))
-        .await
-        .expect("reflection is served");
-    let answer = answer
-        .into_inner()
-        .next()
-        .await
-        .expect("an answer")
-        .expect("an answer");
-    let Some(Answered::ListServicesResponse(listed)) = answer.message_response else {
-        panic!("services are listed");
-    };
-    let v1alpha: BTreeSet<String> = listed.service.into_iter().map(|s| s.name).collect();
-
-    for name in [COORDINATION, ADMIN, HEALTH] {
-        assert!(v1.contains(name), "{name} in {v1:?}");
-        assert!(v1alpha.contains(name), "{name} in {v1alpha:?}");
+async fn reflection_lists_services() {
+    let (_f, channel) = start().await;
+    for version in ["v1", "v1alpha"] {
+        let response = reflect(
+            &channel,
+            version,
+            MessageRequest::ListServices(String::new()),
+        )
+        .await;
+        let MessageResponse::ListServicesResponse(list) = response else {
+            panic!("{version}: {response:?}");
+        };
+        for name in [COORDINATION, ADMIN, HEALTH] {
+            assert!(list.service.iter().any(|one| one.name == name), "{list:?}");
+        }
     }
 }
 
-/// What grpcurl does before it can describe or call anything.
+/// grpcurl resolves all imports before it describes or calls anything.
 #[tokio::test]
-async fn reflection_has_every_file_that_the_services_need() {
-    let (_redis, service) = world().await;
-    let mut needed: Vec<MessageRequest> = [
-        COORDINATION,
-        ADMIN,
-        HEALTH,
-        "grpc.health.v1.Health.List",
-        "google.rpc.Status",
-        "google.rpc.ErrorInfo",
-        "google.rpc.RetryInfo",
-    ]
-    .map(|name| MessageRequest::FileContainingSymbol(name.to_owned()))
-    .to_vec();
+async fn reflection_resolves_imports() {
+    let (_f, channel) = start().await;
+    let symbols = format!(
+        "{COORDINATION} {ADMIN} {HEALTH} {HEALTH}.List google.rpc.Status google.rpc.ErrorInfo google.rpc.RetryInfo"
+    );
+    let symbols = symbols.split(' ').map(str::to_owned);
+    let mut pending: Vec<_> = symbols.map(MessageRequest::FileContainingSymbol).collect();
     let mut files = BTreeSet::new();
-    while let Some(question) = needed.pop() {
-        let what = format!("{question:?}");
-        let MessageResponse::FileDescriptorResponse(answer) = reflected(&service, question).await
-        else {
-            panic!("{what} is not reflected");
+    while let Some(request) = pending.pop() {
+        let response = reflect(&channel, "v1", request.clone()).await;
+        let MessageResponse::FileDescriptorResponse(response) = response else {
+            panic!("{request:?}: {response:?}");
         };
-        for bytes in answer.file_descriptor_proto {
-            let file = FileDescriptorProto::decode(bytes.as_slice()).expect("a descriptor");
+        for bytes in response.file_descriptor_proto {
+            let file = FileDescriptorProto::decode(&bytes[..]).unwrap();
             if files.insert(file.name().to_owned()) {
-                needed.extend(
+                pending.extend(
                     file.dependency
                         .into_iter()
                         .map(MessageRequest::FileByFilename),
@@ -124,134 +148,77 @@ async fn reflection_has_every_file_that_the_services_need() {
         }
     }
     for name in [
-        "google/protobuf/duration.proto",
-        "google/protobuf/timestamp.proto",
-        "google/rpc/error_details.proto",
-        "google/rpc/status.proto",
+        "protobuf/duration",
+        "protobuf/timestamp",
+        "rpc/error_details",
+        "rpc/status",
     ] {
-        assert!(files.contains(name), "{name} in {files:?}");
+        assert!(files.contains(&format!("google/{name}.proto")), "{files:?}");
     }
 }
 
-struct Health(HealthClient<tonic::transport::Channel>);
-
-impl Health {
-    async fn of(service: &Service) -> Self {
-        Self(HealthClient::new(service.channel().await))
+#[tokio::test]
+async fn readiness_follows_redis() {
+    // Long enough that a slow Redis does not count as unavailable.
+    let f = Fixture::with(Backend::Redis, store_timeout(Duration::from_secs(3))).await;
+    let channel = f.service.channel().await;
+    let mut liveness = watch(&channel, "liveness", Serving).await;
+    let mut watches = Vec::new();
+    for name in READINESS {
+        watches.push((name, watch(&channel, name, Serving).await));
     }
-
-    async fn check(&mut self, name: &str) -> Result<ServingStatus, Code> {
-        let service = name.to_owned();
-        match self.0.check(HealthCheckRequest { service }).await {
-            Ok(answer) => Ok(answer.into_inner().status()),
-            Err(status) => Err(status.code()),
+    for expected in [NotServing, Serving] {
+        match expected {
+            Serving => f.redis.resume_process(),
+            _ => f.redis.stop_process(),
         }
-    }
-
-    async fn watch(&mut self, name: &str) -> Result<Streaming<HealthCheckResponse>, Code> {
-        let service = name.to_owned();
-        match self.0.watch(HealthCheckRequest { service }).await {
-            Ok(answer) => Ok(answer.into_inner()),
-            Err(status) => Err(status.code()),
+        for (name, watch) in &mut watches {
+            assert_eq!(next(watch).await, expected, "{name}");
+            assert_eq!(health(&channel, name).await, expected, "{name}");
         }
+        assert_eq!(health(&channel, "liveness").await, Serving);
     }
-}
-
-const FOLLOW_THE_STORE: [&str; 3] = ["", COORDINATION, ADMIN];
-
-async fn next(watched: &mut Streaming<HealthCheckResponse>) -> ServingStatus {
-    let next = tokio::time::timeout(crate::support::BOUND, watched.next());
-    let answer = next
-        .await
-        .expect("a change is told")
-        .expect("the stream goes on");
-    answer.expect("no failure").status()
+    let change = timeout(Duration::ZERO, liveness.message()).await;
+    assert!(change.is_err(), "{change:?}");
 }
 
 #[tokio::test]
-async fn health_follows_the_store_and_liveness_the_process() {
-    let redis = RedisServer::start().await;
-    // A Redis that is slow for a moment is not to be taken for one that is away.
-    let service = Service::with(&redis, store_timeout(Duration::from_secs(3))).await;
-    let mut health = Health::of(&service).await;
-    let mut watched = Vec::new();
-    for name in FOLLOW_THE_STORE {
-        assert_eq!(
-            health.check(name).await,
-            Ok(ServingStatus::Serving),
-            "{name}"
-        );
-        let mut stream = health.watch(name).await.expect("a known service");
-        assert_eq!(next(&mut stream).await, ServingStatus::Serving, "{name}");
-        watched.push((name, stream));
+async fn live_but_unready_without_redis() {
+    let dir = tempfile::tempdir().unwrap();
+    let url = format!("unix://{}/none.sock", dir.path().display());
+    let server = Service::at(&url, patient()).await;
+    let channel = server.channel().await;
+    for name in READINESS {
+        assert_eq!(health(&channel, name).await, NotServing, "{name}");
     }
-    let mut liveness = health.watch("liveness").await.expect("a known service");
-    assert_eq!(next(&mut liveness).await, ServingStatus::Serving);
-
-    redis.stop_process();
-    for (name, stream) in &mut watched {
-        assert_eq!(next(stream).await, ServingStatus::NotServing, "{name}");
-        assert_eq!(
-            health.check(name).await,
-            Ok(ServingStatus::NotServing),
-            "{name}"
-        );
-    }
-    assert_eq!(health.check("liveness").await, Ok(ServingStatus::Serving));
-
-    redis.resume_process();
-    for (name, stream) in &mut watched {
-        assert_eq!(next(stream).await, ServingStatus::Serving, "{name}");
-        assert_eq!(
-            health.check(name).await,
-            Ok(ServingStatus::Serving),
-            "{name}"
-        );
-    }
-    // All the while nothing was told of it.
-    let told = tokio::time::timeout(Duration::ZERO, liveness.next()).await;
-    assert!(told.is_err(), "{told:?}");
+    assert_eq!(health(&channel, "liveness").await, Serving);
 }
 
 #[tokio::test]
-async fn a_service_that_never_reached_its_store_is_alive_and_does_not_serve() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let url = format!("unix://{}", folder.path().join("none.sock").display());
-    let service = Service::at(&url, claimlock::config::Settings::default()).await;
-    let mut health = Health::of(&service).await;
-    for name in FOLLOW_THE_STORE {
-        assert_eq!(
-            health.check(name).await,
-            Ok(ServingStatus::NotServing),
-            "{name}"
-        );
-    }
-    assert_eq!(health.check("liveness").await, Ok(ServingStatus::Serving));
+async fn grpc_health_on_the_http_port() {
+    let mut f = Fixture::with(Backend::Redis, store_timeout(Duration::from_secs(3))).await;
+    let probe = channel(f.service.http).await;
+    assert_eq!(health(&probe, "").await, Serving);
+    f.redis.kill();
+    let unready = async || (health(&probe, "").await == NotServing).then_some(());
+    eventually("a failed probe", unready).await;
+    assert_eq!(health(&probe, "liveness").await, Serving);
 }
 
 #[tokio::test]
-async fn the_health_of_an_unknown_service_is_not_found() {
-    let (_redis, service) = world().await;
-    let mut health = Health::of(&service).await;
+async fn check_of_an_unknown_service() {
+    let (_f, channel) = start().await;
     for name in [
         "CoordinationService",
         "claimlock.v2.CoordinationService",
         "Liveness",
         "*",
     ] {
-        assert_eq!(health.check(name).await, Err(Code::NotFound), "{name}");
+        let result = HealthClient::new(channel.clone())
+            .check(request(name))
+            .await;
+        assert_eq!(result.unwrap_err().code(), Code::NotFound, "{name}");
     }
-}
-
-#[tokio::test]
-async fn a_watch_of_an_unknown_service_reports_that_and_stays_open() {
-    let (_redis, service) = world().await;
-    let mut health = Health::of(&service).await;
-    let mut stream = health.watch("other").await.expect("a stream");
-    assert_eq!(next(&mut stream).await, ServingStatus::ServiceUnknown);
-    service.stop().await.expect("a clean shutdown");
-    let ended = stream.message().await.expect_err("only the drain ends it");
-    assert_eq!(told(&ended).reason, "DRAINING");
 }
 
 /// `HealthListResponse`, which tonic-health lacks.
@@ -262,48 +229,24 @@ struct HealthList {
 }
 
 #[tokio::test]
-async fn health_lists_every_service() {
-    let (_redis, service) = world().await;
-    let mut client = tonic::client::Grpc::new(service.channel().await);
-    client.ready().await.expect("a connection");
-    let path = "/grpc.health.v1.Health/List".parse().expect("a path");
-    let codec = tonic_prost::ProstCodec::<(), HealthList>::default();
-    let listed = client.unary(tonic::Request::new(()), path, codec).await;
-    let mut statuses = listed.expect("a list").into_inner().statuses;
-    // Present only in test runs with a ledger.
-    statuses.remove("ledger");
+async fn health_list() {
+    let (_f, channel) = start().await;
+    let HealthList { statuses } = call(&channel, "/grpc.health.v1.Health/List", ()).await;
     let names: Vec<_> = statuses.keys().collect();
     assert_eq!(names, ["", ADMIN, COORDINATION, "liveness", "redis"]);
-    assert!(
-        statuses
-            .values()
-            .all(|one| one.status() == ServingStatus::Serving)
-    );
+    assert!(statuses.values().all(|one| one.status() == Serving));
 }
 
 #[tokio::test]
-async fn a_drain_ends_an_open_watch_of_health_and_does_not_wait_for_it() {
-    let redis = RedisServer::start().await;
-    let patient = Settings {
-        drain_grace: 10 * BOUND,
-        ..Settings::default()
-    };
-    let service = Service::with(&redis, patient).await;
-    let mut health = Health::of(&service).await;
-    let mut stream = health.watch("").await.expect("a known service");
-    assert_eq!(next(&mut stream).await, ServingStatus::Serving);
-    let stopping = tokio::spawn(service.stop());
-    assert_eq!(next(&mut stream).await, ServingStatus::NotServing);
-
-    let ended = stream.message().await.expect_err("the stream ends");
-    assert_eq!(told(&ended).reason, "DRAINING");
-    assert_eq!(ended.code(), Code::Unavailable);
-    eventually("the service to end", async || {
-        stopping.is_finished().then_some(())
-    })
-    .await;
-    stopping
-        .await
-        .expect("no panic")
-        .expect("a service that ends well");
+async fn shutdown_ends_watches() {
+    let mut settings = patient();
+    settings.drain_grace = 10 * BOUND;
+    let f = Fixture::with(Backend::Redis, settings).await;
+    let channel = f.service.channel().await;
+    let mut known = watch(&channel, "", Serving).await;
+    let mut unknown = watch(&channel, "other", ServingStatus::ServiceUnknown).await;
+    timeout(BOUND, f.service.stop()).await.unwrap().unwrap();
+    assert_eq!(next(&mut known).await, NotServing);
+    assert_draining(known.message().await);
+    assert_draining(unknown.message().await);
 }

@@ -1,26 +1,25 @@
-//! Every call that is served, to be made one by one or all at once.
+//! Every unary RPC, with the role that it requires and a valid request.
 
 use super::credentials::bearing;
-use super::requests::{
-    abandon, acquire, claim, complete, release, renew_claim, renew_lock, response,
-};
+use super::requests::*;
 use super::service::{Admin, Coordination, Service, channel, coordination};
 use claimlock::rpc::proto::resolve_claim_request::Resolution;
 use claimlock::rpc::proto::*;
+use futures_util::future::{BoxFuture, join_all};
+use prost::Message;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
-use tokio::task::JoinSet;
 use tonic::Status;
 
-/// Clients of both services, on connections of their own.
+/// Clients of both gRPC services, each on its own connection.
 #[derive(Debug, Clone)]
 pub struct Clients {
     pub coordination: Coordination,
     pub admin: Admin,
-    /// What each call shows.
+    /// The bearer token of each call.
     pub token: Option<String>,
-    /// The tenant that each call names; none leaves that to the request.
+    /// Overrides the tenant of each request.
     pub tenant: Option<&'static str>,
 }
 
@@ -38,17 +37,26 @@ impl Clients {
         }
     }
 
-    /// Makes a call.
-    pub async fn ask<R: Call>(&mut self, request: R) -> Result<(), Status> {
-        request.call(self, None).await
+    pub fn with_token(&self, token: impl Into<Option<String>>) -> Self {
+        Self {
+            token: token.into(),
+            ..self.clone()
+        }
+    }
+
+    pub async fn call(&self, request: impl Call) -> Result<(), Status> {
+        request.call(&mut self.clone(), None).await
+    }
+
+    pub async fn ask(&mut self, request: impl Call) -> Result<(), Status> {
+        self.call(request).await
     }
 }
 
-/// A request of the contract, with the call that takes it.
-pub trait Call: Clone + Send + 'static {
+/// The request of a unary RPC.
+pub trait Call: Message + Default + Clone + 'static {
     const METHOD: &'static str;
 
-    /// Makes the call, with a deadline if one is given.
     fn call(
         self,
         clients: &mut Clients,
@@ -56,16 +64,49 @@ pub trait Call: Clone + Send + 'static {
     ) -> impl Future<Output = Result<(), Status>> + Send;
 }
 
-macro_rules! calls {
-    ($($request:ident: $client:ident.$method:ident, $name:literal;)*) => {
+type Sender = fn(Clients, &[u8], Option<Duration>) -> BoxFuture<'static, Result<(), Status>>;
+
+/// A unary RPC with an encoded request.
+#[derive(Debug, Clone)]
+pub struct Rpc {
+    pub method: &'static str,
+    pub role: &'static str,
+    pub request: Vec<u8>,
+    sender: Sender,
+}
+
+impl Rpc {
+    pub fn new<R: Call>(role: &'static str, request: R) -> Self {
+        Self {
+            method: R::METHOD,
+            role,
+            request: request.encode_to_vec(),
+            sender: |mut clients, bytes, timeout| {
+                let request = R::decode(bytes).unwrap();
+                Box::pin(async move { request.call(&mut clients, timeout).await })
+            },
+        }
+    }
+
+    /// Overrides fields of the request: in protobuf, the last occurrence of a field wins.
+    pub fn with(&self, encoded_fields: &[u8]) -> Self {
+        Self {
+            request: [&self.request, encoded_fields].concat(),
+            ..*self
+        }
+    }
+
+    pub async fn send(&self, clients: &Clients) -> Result<(), Status> {
+        (self.sender)(clients.clone(), &self.request, None).await
+    }
+}
+
+macro_rules! rpcs {
+    ($($name:literal, $role:literal, $client:ident.$method:ident($request:ident = $sample:expr);)*) => {
         $(impl Call for $request {
             const METHOD: &'static str = $name;
 
-            async fn call(
-                self,
-                clients: &mut Clients,
-                timeout: Option<Duration>,
-            ) -> Result<(), Status> {
+            async fn call(self, clients: &mut Clients, timeout: Option<Duration>) -> Result<(), Status> {
                 let mut request = bearing(clients.token.as_deref(), self);
                 if let Some(tenant) = clients.tenant {
                     request.get_mut().tenant = tenant.to_owned();
@@ -73,77 +114,54 @@ macro_rules! calls {
                 if let Some(timeout) = timeout {
                     request.set_timeout(timeout);
                 }
-                clients.$client.$method(request).await.map(|_| ())
+                clients.$client.$method(request).await.map(drop)
             }
         })*
+
+        pub fn rpcs() -> Vec<Rpc> {
+            vec![$(Rpc::new::<$request>($role, $sample)),*]
+        }
     };
 }
 
-calls! {
-    ClaimRequest: coordination.claim, "Claim";
-    RenewClaimRequest: coordination.renew_claim, "RenewClaim";
-    CompleteRequest: coordination.complete, "Complete";
-    AbandonRequest: coordination.abandon, "Abandon";
-    AcquireLockRequest: coordination.acquire_lock, "AcquireLock";
-    RenewLockRequest: coordination.renew_lock, "RenewLock";
-    ReleaseLockRequest: coordination.release_lock, "ReleaseLock";
-    GetClaimRequest: admin.get_claim, "GetClaim";
-    ListClaimsRequest: admin.list_claims, "ListClaims";
-    ResolveClaimRequest: admin.resolve_claim, "ResolveClaim";
-    InspectClaimRequest: admin.inspect_claim, "InspectClaim";
-    ListUncertainClaimsRequest: admin.list_uncertain_claims, "ListUncertainClaims";
-    ResolveInspectedClaimRequest: admin.resolve_inspected_claim, "ResolveInspectedClaim";
-    GetLockRequest: admin.get_lock, "GetLock";
-    ListLocksRequest: admin.list_locks, "ListLocks";
-    ForceReleaseLockRequest: admin.force_release_lock, "ForceReleaseLock";
-}
-
-/// What [`each_call`] claims and acquires.
+/// The key and resource of the sample requests.
 pub const KEY: &str = "key-of-a-test";
 pub const RESOURCE: &str = "resource-of-a-test";
 
-/// Makes one good call of each kind, all at once, on one key and one resource.
-pub async fn each_call(
-    clients: &Clients,
-    timeout: Option<Duration>,
-) -> BTreeMap<&'static str, Result<(), Status>> {
-    let mut calls = JoinSet::new();
-    let add = &mut calls;
-    start(add, clients, timeout, claim(KEY, "a"));
-    start(add, clients, timeout, renew_claim(KEY, "a"));
-    start(add, clients, timeout, complete(KEY, "a", b"done"));
-    start(
-        add,
-        clients,
-        timeout,
-        abandon(KEY, "a", AbandonEffect::None),
-    );
-    start(add, clients, timeout, acquire(RESOURCE, "a"));
-    start(add, clients, timeout, renew_lock(RESOURCE, "a"));
-    start(add, clients, timeout, release(RESOURCE, "a"));
-    start(add, clients, timeout, get_claim(KEY));
-    start(add, clients, timeout, ListClaimsRequest::default());
-    start(add, clients, timeout, resolve_claim(KEY, 1));
-    start(add, clients, timeout, get_lock(RESOURCE));
-    start(add, clients, timeout, ListLocksRequest::default());
-    start(add, clients, timeout, force_release(RESOURCE));
-    let mut answers = BTreeMap::new();
-    while let Some(answer) = calls.join_next().await {
-        let (method, answer) = answer.expect("no call panics");
-        answers.insert(method, answer);
-    }
-    assert_eq!(answers.len(), 13);
-    answers
+// The validation, access and error tests run every row. `validation::every_rpc_has_a_sample` fails if one is missing.
+rpcs! {
+    "Claim", "claim", coordination.claim(ClaimRequest = claim(KEY, "a"));
+    "RenewClaim", "claim", coordination.renew_claim(RenewClaimRequest = renew_claim(KEY, "a"));
+    "Complete", "claim", coordination.complete(CompleteRequest = complete(KEY, "a", b"done"));
+    "Abandon", "claim", coordination.abandon(AbandonRequest = abandon(KEY, "a", AbandonEffect::None));
+    "AcquireLock", "lock", coordination.acquire_lock(AcquireLockRequest = acquire(RESOURCE, "a"));
+    "RenewLock", "lock", coordination.renew_lock(RenewLockRequest = renew_lock(RESOURCE, "a"));
+    "ReleaseLock", "lock", coordination.release_lock(ReleaseLockRequest = release(RESOURCE, "a"));
+    "GetClaim", "read", admin.get_claim(GetClaimRequest = get_claim(KEY));
+    "ListClaims", "read", admin.list_claims(ListClaimsRequest = Default::default());
+    "ResolveClaim", "resolve", admin.resolve_claim(ResolveClaimRequest = resolve_claim(KEY, 1));
+    "InspectClaim", "read", admin.inspect_claim(InspectClaimRequest = inspect_claim(KEY, false));
+    "ListUncertainClaims", "read", admin.list_uncertain_claims(ListUncertainClaimsRequest = Default::default());
+    "ResolveInspectedClaim", "resolve", admin.resolve_inspected_claim(ResolveInspectedClaimRequest = resolve_inspected(KEY));
+    "GetLock", "read", admin.get_lock(GetLockRequest = get_lock(RESOURCE));
+    "ListLocks", "read", admin.list_locks(ListLocksRequest = Default::default());
+    "ForceReleaseLock", "admin", admin.force_release_lock(ForceReleaseLockRequest = force_release(RESOURCE));
 }
 
-fn start<R: Call>(
-    calls: &mut JoinSet<(&'static str, Result<(), Status>)>,
-    clients: &Clients,
-    timeout: Option<Duration>,
-    request: R,
-) {
-    let mut clients = clients.clone();
-    calls.spawn(async move { (R::METHOD, request.call(&mut clients, timeout).await) });
+pub type Results = BTreeMap<&'static str, Result<(), Status>>;
+
+/// Sends these requests concurrently, and returns the results by method.
+pub async fn call_all(clients: &Clients, rpcs: Vec<Rpc>, timeout: Option<Duration>) -> Results {
+    let send = |rpc: &Rpc| (rpc.sender)(clients.clone(), &rpc.request, timeout);
+    let results = join_all(rpcs.iter().map(send)).await;
+    rpcs.iter().map(|rpc| rpc.method).zip(results).collect()
+}
+
+/// [`call_all`] without the RPCs for inspecting uncertain claims.
+pub async fn each_call(clients: &Clients, timeout: Option<Duration>) -> Results {
+    let mut rpcs = rpcs();
+    rpcs.retain(|rpc| !rpc.method.contains("Inspect") && rpc.method != "ListUncertainClaims");
+    call_all(clients, rpcs, timeout).await
 }
 
 pub fn get_claim(key: &str) -> GetClaimRequest {
@@ -181,7 +199,6 @@ pub fn get_lock(resource: &str) -> GetLockRequest {
     }
 }
 
-/// Completes a claim in an operator's name.
 pub fn resolve_claim(key: &str, fencing_token: i64) -> ResolveClaimRequest {
     ResolveClaimRequest {
         key: key.to_owned(),
@@ -192,7 +209,7 @@ pub fn resolve_claim(key: &str, fencing_token: i64) -> ResolveClaimRequest {
     }
 }
 
-/// Takes a lock away from all that hold it.
+/// Releases all holders.
 pub fn force_release(resource: &str) -> ForceReleaseLockRequest {
     ForceReleaseLockRequest {
         resource: resource.to_owned(),

@@ -1,4 +1,4 @@
-//! Credentials of tests: a file of them, and calls that show one.
+//! Credentials files and bearer tokens.
 
 use claimlock::access::{CredentialEntry, Digest};
 use claimlock::config::Settings;
@@ -6,46 +6,45 @@ use std::path::PathBuf;
 use tempfile::TempDir;
 use tonic::Request;
 
-/// The token of the credential that is called so.
+/// The token of the credential with this name.
 pub fn token_of(name: &str) -> String {
     format!("clk_{name}-of-a-test")
 }
 
-/// A call that shows a token, if there is one.
+/// A request with an optional bearer token.
 pub fn bearing<T>(token: Option<&str>, message: T) -> Request<T> {
     let mut request = Request::new(message);
     if let Some(token) = token {
-        let header = format!("Bearer {token}").parse().expect("plain text");
+        let header = format!("Bearer {token}").parse().unwrap();
         request.metadata_mut().insert("authorization", header);
     }
     request
 }
 
-/// A table of the file.
+/// A `[[credential]]` table.
 pub fn credential(name: &str, tenants: &[&str], roles: &[&str]) -> String {
-    until(name, tenants, roles, None)
+    expiring(name, tenants, roles, None)
 }
 
-/// The same of one that is good until a date.
-pub fn until(name: &str, tenants: &[&str], roles: &[&str], expires: Option<&str>) -> String {
+pub fn expiring(name: &str, tenants: &[&str], roles: &[&str], expires: Option<&str>) -> String {
     let owned = |words: &[&str]| -> Vec<String> { words.iter().map(ToString::to_string).collect() };
     let table = CredentialEntry {
         name,
         digest: Digest::of(token_of(name).as_bytes()),
         tenants: &owned(tenants),
         roles: &owned(roles),
-        expires: expires.map(|date| date.parse().expect("a date")),
+        expires: expires.map(|date| date.parse().unwrap()),
     };
     table.to_string()
 }
 
-/// A file of credentials; gone with the value.
+/// A credentials file; deleted on drop.
 #[derive(Debug)]
 pub struct CredentialsFile(TempDir);
 
 impl CredentialsFile {
     pub fn new(tables: &[String]) -> Self {
-        let file = Self(TempDir::new().expect("a temporary folder"));
+        let file = Self(TempDir::new().unwrap());
         file.write(&tables.join("\n"));
         file
     }
@@ -54,14 +53,13 @@ impl CredentialsFile {
         self.0.path().join("credentials.toml")
     }
 
-    /// Puts another text in its place.
+    /// Replaces the file atomically.
     pub fn write(&self, text: &str) {
         let new = self.0.path().join("new");
-        std::fs::write(&new, text).expect("it can be written");
-        std::fs::rename(new, self.path()).expect("it can be moved");
+        std::fs::write(&new, text).unwrap();
+        std::fs::rename(new, self.path()).unwrap();
     }
 
-    /// Settings that name it.
     pub fn settings(&self) -> Settings {
         Settings {
             credentials_file: Some(self.path()),

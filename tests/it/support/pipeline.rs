@@ -1,11 +1,11 @@
-//! A Pipeline stream as a client has it, with any number of calls in flight.
+//! A Pipeline client with any number of calls in flight.
 
-use super::BOUND;
-use super::answers::Answer;
 use super::credentials::bearing;
+use super::requests::proto_duration;
 use super::service::Coordination;
+use super::{BOUND, Outcome};
 use claimlock::rpc::proto::pipeline_request::Call;
-use claimlock::rpc::proto::pipeline_response::Result as Outcome;
+use claimlock::rpc::proto::pipeline_response::Result as CallResult;
 use claimlock::rpc::proto::*;
 use std::collections::HashMap;
 use std::marker::PhantomData;
@@ -14,42 +14,43 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
+use tokio::time::timeout;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Code, Response, Status, Streaming};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
-/// A call that may be made by itself, or on a stream.
+/// A request that can be sent on a Pipeline.
 pub trait OnStream: Clone + Send + 'static {
-    type Answer: prost::Message;
-    /// That of its answer in the contract.
-    const ANSWER: &'static str;
+    type Answer: Into<Outcome>;
 
-    fn call(self) -> Call;
-    fn answer(outcome: Outcome) -> Option<Self::Answer>;
-    fn alone(self, client: Coordination) -> impl Future<Output = Answer<Self::Answer>> + Send;
+    fn into_call(self) -> Call;
+    fn response(result: CallResult) -> Self::Answer;
 }
 
 macro_rules! calls {
     ($($request:ident: $method:ident, $variant:ident => $response:ident;)*) => {
         $(impl OnStream for $request {
             type Answer = $response;
-            const ANSWER: &'static str = stringify!($response);
 
-            fn call(self) -> Call {
+            fn into_call(self) -> Call {
                 Call::$variant(self)
             }
 
-            fn answer(outcome: Outcome) -> Option<$response> {
-                match outcome {
-                    Outcome::$variant(answer) => Some(answer),
-                    _ => None,
+            fn response(result: CallResult) -> $response {
+                match result {
+                    CallResult::$variant(response) => response,
+                    other => panic!("expected {}, got {other:?}", stringify!($response)),
                 }
             }
-
-            async fn alone(self, mut client: Coordination) -> Answer<$response> {
-                client.$method(self).await
-            }
         })*
+
+        /// Makes a Pipeline call as a unary RPC.
+        pub async fn unary(mut client: Coordination, call: Call) -> Result<CallResult, Status> {
+            Ok(match call {
+                $(Call::$variant(request) => CallResult::$variant(client.$method(request).await?.into_inner()),)*
+                Call::Cancel(_) => panic!("Cancel is not an RPC"),
+            })
+        }
     };
 }
 
@@ -63,168 +64,161 @@ calls! {
     ReleaseLockRequest: release_lock, ReleaseLock => ReleaseLockResponse;
 }
 
-/// Those that wait for an answer, by request_id: where one is in use twice, the last asked comes first.
-type Asked = Arc<Mutex<HashMap<i64, Vec<oneshot::Sender<Outcome>>>>>;
+pub fn pipeline_request(request_id: i64, call: Call) -> PipelineRequest {
+    PipelineRequest {
+        request_id,
+        timeout: None,
+        call: Some(call),
+    }
+}
 
-/// An open stream; its client goes away with the value.
+/// Pending calls by request ID. If an ID is in use twice, the later call gets the first response.
+type Pending = Arc<Mutex<HashMap<i64, Vec<oneshot::Sender<CallResult>>>>>;
+
+/// An open stream. A response that matches no pending call fails the test.
 #[derive(Debug)]
 pub struct Pipeline {
     requests: mpsc::UnboundedSender<PipelineRequest>,
-    asked: Asked,
+    pending: Pending,
     last_id: AtomicI64,
-    hearing: JoinHandle<Result<(), Status>>,
+    reader: JoinHandle<Result<(), Status>>,
 }
 
-/// A call that was sent.
+/// A call in flight.
 #[derive(Debug)]
 pub struct Sent<C> {
     pub request_id: i64,
-    outcome: oneshot::Receiver<Outcome>,
+    result: oneshot::Receiver<CallResult>,
     call: PhantomData<C>,
 }
 
 impl Pipeline {
     pub async fn open(client: &Coordination) -> Self {
-        Self::open_with(client, None).await.expect("a stream")
+        Self::open_with(client, None).await.unwrap()
     }
 
-    /// The same with a token to show.
     pub async fn open_with(client: &Coordination, token: Option<&str>) -> Result<Self, Status> {
-        #[expect(
-            clippy::disallowed_methods,
-            reason = "a test sends no more than it wants to"
-        )]
-        let (requests, sent) = mpsc::unbounded_channel();
-        let request = bearing(token, UnboundedReceiverStream::new(sent));
-        let answers = client.clone().pipeline(request).await?.into_inner();
-        let asked = Asked::default();
+        #[expect(clippy::disallowed_methods, reason = "the test bounds the queue")]
+        let (requests, receiver) = mpsc::unbounded_channel();
+        let request = bearing(token, UnboundedReceiverStream::new(receiver));
+        let responses = client.clone().pipeline(request).await?.into_inner();
+        let pending = Pending::default();
         Ok(Self {
             requests,
-            hearing: tokio::spawn(hear(answers, asked.clone())),
-            asked,
+            reader: tokio::spawn(dispatch(responses, pending.clone())),
+            pending,
             last_id: AtomicI64::new(0),
         })
     }
 
-    /// Sends a call under the next number.
     pub fn send<C: OnStream>(&self, call: C) -> Sent<C> {
         self.send_within(call, None)
     }
 
-    /// The same with a deadline.
     pub fn send_within<C: OnStream>(&self, call: C, timeout: Option<Duration>) -> Sent<C> {
         let request_id = self.last_id.fetch_add(1, Ordering::Relaxed) + 1;
-        let timeout = timeout.and_then(super::requests::proto_duration);
-        let outcome = self.send_as_it_is(PipelineRequest {
-            request_id,
-            timeout,
-            call: Some(call.call()),
-        });
+        let mut request = pipeline_request(request_id, call.into_call());
+        request.timeout = timeout.and_then(proto_duration);
         Sent {
             request_id,
-            outcome,
+            result: self.enqueue(request),
             call: PhantomData,
         }
     }
 
-    pub fn send_as_it_is(&self, request: PipelineRequest) -> oneshot::Receiver<Outcome> {
-        let (tell, outcome) = oneshot::channel();
-        let mut asked = self.asked.lock().expect("no panic");
-        asked.entry(request.request_id).or_default().push(tell);
-        drop(asked);
-        // Where the stream is over, the answer says so.
+    fn enqueue(&self, request: PipelineRequest) -> oneshot::Receiver<CallResult> {
+        let (sender, result) = oneshot::channel();
+        let mut pending = self.pending.lock().unwrap();
+        pending.entry(request.request_id).or_default().push(sender);
+        // If the stream has ended, waiting for the result fails.
         let _ = self.requests.send(request);
-        outcome
+        result
     }
 
-    /// What a call comes to.
-    pub async fn ask<C: OnStream>(&self, call: C) -> Answer<C::Answer> {
+    /// Makes a call that must not fail.
+    pub async fn call(&self, call: impl OnStream) -> Outcome {
+        self.try_call(call).await.unwrap()
+    }
+
+    pub async fn try_call(&self, call: impl OnStream) -> Result<Outcome, Status> {
+        self.send(call).result().await
+    }
+
+    pub async fn call_raw(&self, request: PipelineRequest) -> Result<CallResult, Status> {
+        receive(self.enqueue(request)).await
+    }
+
+    pub async fn ask<C: OnStream>(&self, call: C) -> Result<Response<C::Answer>, Status> {
         self.send(call).comes().await
     }
 
     pub fn cancel(&self, request_id: i64) {
-        let cancel = PipelineRequest {
-            request_id,
-            call: Some(Call::Cancel(CancelCall {})),
-            ..PipelineRequest::default()
-        };
-        self.requests.send(cancel).expect("the stream goes on");
+        let cancel = pipeline_request(request_id, Call::Cancel(CancelCall {}));
+        self.requests.send(cancel).unwrap();
     }
 
-    /// Sends no more, and hears the stream out: how it ends.
+    /// Half-closes the stream, and returns its final status.
     pub async fn finish(self) -> Result<(), Status> {
-        let Self {
-            requests, hearing, ..
-        } = self;
-        drop(requests);
-        ended(hearing).await
+        drop(self.requests);
+        timeout(BOUND, self.reader).await.unwrap().unwrap()
     }
 
-    /// The same where it is the service that ends it.
-    pub async fn ends(self) -> Result<(), Status> {
-        ended(self.hearing).await
+    /// Waits for the server to end the stream.
+    pub async fn closed(self) -> Result<(), Status> {
+        timeout(BOUND, self.reader).await.unwrap().unwrap()
     }
 
-    /// Its client hangs up.
-    pub fn hang_up(self) {
-        self.hearing.abort();
+    /// Cancels the stream.
+    pub fn abort(self) {
+        self.reader.abort();
     }
 }
 
-async fn ended(hearing: JoinHandle<Result<(), Status>>) -> Result<(), Status> {
-    let ended = tokio::time::timeout(BOUND, hearing).await;
-    ended.expect("the stream ends").expect("no panic")
+async fn dispatch(mut stream: Streaming<PipelineResponse>, pending: Pending) -> Result<(), Status> {
+    loop {
+        let next = stream.message().await;
+        let mut pending = pending.lock().unwrap();
+        let Ok(Some(response)) = next else {
+            pending.clear();
+            return next.map(drop);
+        };
+        let caller = pending.get_mut(&response.request_id).and_then(Vec::pop);
+        let caller = caller.unwrap_or_else(|| panic!("unsolicited {response:?}"));
+        let _ = caller.send(response.result.unwrap());
+    }
 }
 
-async fn hear(mut answers: Streaming<PipelineResponse>, asked: Asked) -> Result<(), Status> {
-    let heard = async {
-        while let Some(answer) = answers.message().await? {
-            let mut asked = asked.lock().expect("no panic");
-            let waiting = asked.get_mut(&answer.request_id).and_then(Vec::pop);
-            let waiting = waiting.unwrap_or_else(|| panic!("nobody asked for {answer:?}"));
-            // Whoever asked may not want to know.
-            let _ = waiting.send(answer.result.expect("a result"));
-        }
-        Ok(())
-    };
-    let end = heard.await;
-    // Nothing comes any more.
-    asked.lock().expect("no panic").clear();
-    end
+async fn receive(result: oneshot::Receiver<CallResult>) -> Result<CallResult, Status> {
+    let result = timeout(BOUND, result).await.unwrap();
+    match result.expect("the stream ended without a response") {
+        CallResult::Error(error) => Err(as_status(error)),
+        result => Ok(result),
+    }
 }
 
 impl<C: OnStream> Sent<C> {
-    /// The answer, as the call would have had it by itself; panics where the stream ends without one.
-    pub async fn comes(self) -> Answer<C::Answer> {
-        self.comes_if_ever().await.expect("the stream goes on")
+    pub async fn result(self) -> Result<Outcome, Status> {
+        Ok(C::response(receive(self.result).await?).into())
     }
 
-    /// The same; nothing where the stream ended before.
-    pub async fn comes_if_ever(self) -> Option<Answer<C::Answer>> {
-        let outcome = tokio::time::timeout(BOUND, self.outcome).await;
-        Some(match outcome.expect("an answer in time").ok()? {
-            Outcome::Error(error) => Err(as_status(error)),
-            outcome => {
-                let unlike = format!("no {} but {outcome:?}", C::ANSWER);
-                Ok(Response::new(C::answer(outcome).expect(&unlike)))
-            }
-        })
+    pub async fn outcome(self) -> Outcome {
+        self.result().await.unwrap()
     }
 
-    /// Whether the answer is not there yet.
-    pub fn waits(&mut self) -> bool {
-        matches!(
-            self.outcome.try_recv(),
-            Err(oneshot::error::TryRecvError::Empty)
-        )
+    pub async fn comes(self) -> Result<Response<C::Answer>, Status> {
+        Ok(Response::new(C::response(receive(self.result).await?)))
+    }
+
+    pub fn is_pending(&self) -> bool {
+        self.result.is_empty()
     }
 }
 
-/// An error as a unary call has it, but for the fields that are to blame.
+/// The status of the equivalent unary RPC, without its field violations.
 pub fn as_status(error: CallError) -> Status {
     let mut details = ErrorDetails::with_error_info(error.reason, "claimlock", []);
-    if let Some(after) = error.retry_after {
-        details.set_retry_info(Some(after.try_into().expect("no negative duration")));
+    if let Some(delay) = error.retry_after {
+        details.set_retry_info(Some(delay.try_into().unwrap()));
     }
     Status::with_error_details(Code::from_i32(error.code), error.message, details)
 }

@@ -1,4 +1,4 @@
-//! Calls as bytes, for what no client library sends. No timer of the client's ends them.
+//! A raw HTTP/2 client, for requests that no gRPC library sends. It does not enforce deadlines.
 
 use super::service::Service;
 use http::{Request, StatusCode};
@@ -22,7 +22,7 @@ use tonic::Status;
 #[derive(Debug, Clone)]
 pub struct Raw(SendRequest<Sent>);
 
-/// What comes after the headers of a call.
+/// A request body.
 #[derive(Debug)]
 pub struct Sent {
     chunks: VecDeque<Vec<u8>>,
@@ -30,15 +30,11 @@ pub struct Sent {
 }
 
 impl Sent {
-    /// These bytes, and the end of the stream.
     pub fn all(bytes: Vec<u8>) -> Self {
-        Self {
-            chunks: VecDeque::from([bytes]),
-            ends: true,
-        }
+        Self::in_frames([bytes])
     }
 
-    /// The same in a frame for each of these.
+    /// One DATA frame per chunk.
     pub fn in_frames(chunks: impl IntoIterator<Item = Vec<u8>>) -> Self {
         Self {
             chunks: chunks.into_iter().collect(),
@@ -46,15 +42,11 @@ impl Sent {
         }
     }
 
-    /// Nothing but the end of the stream.
     pub fn nothing() -> Self {
-        Self {
-            chunks: VecDeque::new(),
-            ends: true,
-        }
+        Self::in_frames([])
     }
 
-    /// These bytes, and no end of the stream.
+    /// Leaves the stream open after these bytes.
     pub fn without_end(bytes: Vec<u8>) -> Self {
         Self {
             ends: false,
@@ -79,13 +71,12 @@ impl Body for Sent {
     }
 }
 
-/// A message as it goes over the wire: uncompressed, its length, its bytes.
+/// Adds the gRPC length prefix of an uncompressed message.
 pub fn framed(message: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(message.len()).expect("no test sends 4 GiB");
+    let length = u32::try_from(message.len()).unwrap();
     [&[0], &length.to_be_bytes()[..], message].concat()
 }
 
-/// The same of a message of the contract's.
 pub fn framed_message(message: &impl Message) -> Vec<u8> {
     framed(&message.encode_to_vec())
 }
@@ -96,27 +87,20 @@ impl Raw {
     }
 
     pub async fn at(address: SocketAddr) -> Self {
-        let stream = TcpStream::connect(address)
-            .await
-            .expect("the service takes connections");
+        let stream = TcpStream::connect(address).await.unwrap();
         let (sender, connection) = handshake(TokioExecutor::new(), TokioIo::new(stream))
             .await
-            .expect("the service speaks HTTP/2");
+            .unwrap();
         tokio::spawn(connection);
         Self(sender)
     }
 
-    /// Calls a method of the CoordinationService; its status in the end, with the code OK if it succeeded.
+    /// Calls a CoordinationService method, and returns the final status, which may be OK.
     pub async fn call(&self, method: &str, headers: &[(&str, &str)], sent: Sent) -> Status {
-        self.call_path(
-            &format!("/claimlock.v1.CoordinationService/{method}"),
-            headers,
-            sent,
-        )
-        .await
+        let path = format!("/claimlock.v1.CoordinationService/{method}");
+        self.call_path(&path, headers, sent).await
     }
 
-    /// The same with a whole path.
     pub async fn call_path(&self, path: &str, headers: &[(&str, &str)], sent: Sent) -> Status {
         let mut request = Request::post(format!("http://test{path}"))
             .header("content-type", "application/grpc")
@@ -124,10 +108,10 @@ impl Raw {
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
-        let request = request.body(sent).expect("a request");
+        let request = request.body(sent).unwrap();
         let mut sender = self.0.clone();
-        sender.ready().await.expect("the connection stands");
-        let response = sender.send_request(request).await.expect("an answer");
+        sender.ready().await.unwrap();
+        let response = sender.send_request(request).await.unwrap();
         assert_eq!(response.status(), StatusCode::OK);
         match Status::from_header_map(response.headers()) {
             Some(status) => status,
@@ -140,21 +124,21 @@ async fn status_in_trailers(mut body: Incoming) -> Status {
     loop {
         let frame = std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx))
             .await
-            .expect("an answer ends with trailers")
-            .expect("an answer arrives");
+            .unwrap()
+            .unwrap();
         if let Some(trailers) = frame.trailers_ref() {
-            return Status::from_header_map(trailers).expect("trailers have a status");
+            return Status::from_header_map(trailers).unwrap();
         }
     }
 }
 
-/// A frame of HTTP/2.
+/// An HTTP/2 frame.
 pub fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(payload.len()).expect("short").to_be_bytes();
+    let length = u32::try_from(payload.len()).unwrap().to_be_bytes();
     [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
 }
 
-/// What a client says first.
+/// The client's connection preface.
 pub fn greeting() -> Vec<u8> {
     [
         b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(),
@@ -163,7 +147,7 @@ pub fn greeting() -> Vec<u8> {
     .concat()
 }
 
-/// Reads frames, and answers pings, until the service has closed its side.
+/// Acknowledges pings until the server closes the connection.
 pub async fn answer_pings(stream: &mut TcpStream) -> io::Result<()> {
     const PING: u8 = 0x6;
     loop {
@@ -182,14 +166,14 @@ pub async fn answer_pings(stream: &mut TcpStream) -> io::Result<()> {
     }
 }
 
-/// What begins a request to Claim on a stream: its headers, and no end of it.
+/// The HEADERS frame of a Claim request.
 pub fn claim_headers(stream: u32) -> Vec<u8> {
     // HPACK (RFC 7541): indexed fields, then literal ones that are not indexed.
     let path = b"/claimlock.v1.CoordinationService/Claim";
     let mut headers = vec![0x83, 0x86];
     headers.extend([0x01, 9]);
     headers.extend(b"localhost");
-    headers.extend([0x04, u8::try_from(path.len()).expect("short")]);
+    headers.extend([0x04, u8::try_from(path.len()).unwrap()]);
     headers.extend(path);
     headers.extend([0x0f, 0x10, 16]);
     headers.extend(b"application/grpc");
@@ -200,7 +184,7 @@ pub fn claim_headers(stream: u32) -> Vec<u8> {
     frame(0x1, 0x4, stream, &headers)
 }
 
-/// A request to Claim whose message never comes to its end, up to the first byte of it.
+/// The preface and a Claim request that stops after the first byte of its message.
 pub fn half_a_request() -> Vec<u8> {
     [greeting(), claim_headers(1), frame(0x0, 0, 1, &[0])].concat()
 }

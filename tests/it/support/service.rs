@@ -1,15 +1,19 @@
-//! The service itself, in the test's own process, over real TCP.
+//! A server instance in the test's process, reached over TCP.
 
+use super::calls::{get_claim, get_lock};
 use super::eventually;
 use super::redis::RedisServer;
 use claimlock::app::{self, Listeners};
 use claimlock::config::{RedisUrl, Settings};
 use claimlock::rpc::proto::admin_service_client::AdminServiceClient;
 use claimlock::rpc::proto::coordination_service_client::CoordinationServiceClient;
-use claimlock::rpc::proto::{GetClaimRequest, GetLockRequest};
 use futures_util::future::join_all;
+use hyper_util::rt::TokioIo;
 use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
+use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Endpoint};
@@ -20,10 +24,10 @@ use tonic_health::pb::health_client::HealthClient;
 pub type Coordination = CoordinationServiceClient<Channel>;
 pub type Admin = AdminServiceClient<Channel>;
 
-/// What a store may take where a test does not say. The default is soon over on a busy machine, and most tests ask once.
+/// The default store timeout is too short for a loaded machine, and most tests do not retry.
 pub const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Settings for large messages, which take their time on a busy machine.
+/// Settings with a store timeout that never expires in a passing test.
 pub fn patient() -> Settings {
     Settings {
         store_timeout: super::BOUND,
@@ -31,7 +35,7 @@ pub fn patient() -> Settings {
     }
 }
 
-/// A running service; stopped with the value.
+/// A running instance; aborted on drop.
 #[derive(Debug)]
 pub struct Service {
     pub grpc: SocketAddr,
@@ -41,26 +45,25 @@ pub struct Service {
 }
 
 impl Service {
-    /// On a server of the test's, ready to answer.
+    /// Starts an instance, and waits until it is ready.
     pub async fn start(redis: &RedisServer) -> Self {
         Self::with(redis, store_timeout(STORE_TIMEOUT)).await
     }
 
-    /// The same with other settings.
     pub async fn with(redis: &RedisServer, settings: Settings) -> Self {
         let service = Self::at(&redis.url(), settings).await;
         service.is_ready().await;
         service
     }
 
-    /// On an address that another service has left.
+    /// Reuses the gRPC address of a stopped instance.
     pub async fn on(grpc: SocketAddr, redis: &RedisServer, settings: Settings) -> Self {
         let service = Self::listening(grpc, &redis.url(), settings).await;
         service.is_ready().await;
         service
     }
 
-    /// At any URL, whether or not a server answers there.
+    /// Does not wait for readiness, so Redis may be unreachable.
     pub async fn at(redis_url: &str, settings: Settings) -> Self {
         let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
         Self::listening(any_port, redis_url, settings).await
@@ -70,12 +73,11 @@ impl Service {
         let settings = Settings {
             grpc_addr: grpc,
             http_addr: SocketAddr::from(([127, 0, 0, 1], 0)),
-            redis_url: Some(RedisUrl::parse(redis_url).expect("a test's own URL")),
+            redis_url: Some(RedisUrl::parse(redis_url).unwrap()),
             ..settings
         };
-        let listeners = Listeners::bind(&settings).await.expect("free ports");
-        let address =
-            |listener: &tokio::net::TcpListener| listener.local_addr().expect("a bound address");
+        let listeners = Listeners::bind(&settings).await.unwrap();
+        let address = |listener: &tokio::net::TcpListener| listener.local_addr().unwrap();
         let (grpc, http) = (address(&listeners.grpc), address(&listeners.http));
         let shutdown = CancellationToken::new();
         let running = tokio::spawn(app::run(settings, listeners, shutdown.clone()));
@@ -87,15 +89,14 @@ impl Service {
         }
     }
 
-    /// Waits until the service says that it is ready.
     pub async fn is_ready(&self) {
-        eventually("the service to be ready", async || {
+        eventually("the server to be ready", async || {
             (http_status(self.http, "/readyz").await? == 200).then_some(())
         })
         .await;
     }
 
-    /// A new connection to it.
+    /// Opens a new connection.
     pub async fn channel(&self) -> Channel {
         channel(self.grpc).await
     }
@@ -108,12 +109,10 @@ impl Service {
         AdminServiceClient::new(self.channel().await)
     }
 
-    /// Drains it and returns how it ended.
+    /// Shuts down gracefully.
     pub async fn stop(mut self) -> Result<(), app::Error> {
         self.shutdown.cancel();
-        (&mut self.running)
-            .await
-            .expect("the service does not panic")
+        (&mut self.running).await.unwrap()
     }
 }
 
@@ -156,13 +155,13 @@ impl Fleet {
     }
 }
 
-/// A new connection to a service.
+/// Opens a new connection.
 pub async fn channel(address: SocketAddr) -> Channel {
     Endpoint::from_shared(format!("http://{address}"))
-        .expect("an address")
+        .unwrap()
         .connect()
         .await
-        .expect("the service takes connections")
+        .unwrap()
 }
 
 pub async fn coordination(address: SocketAddr) -> Coordination {
@@ -170,40 +169,48 @@ pub async fn coordination(address: SocketAddr) -> Coordination {
         .max_decoding_message_size(16 * 1024 * 1024)
 }
 
-/// What gRPC health says of a service by its name.
+/// A client that counts its connection attempts.
+pub async fn counting_client(
+    address: SocketAddr,
+    count: &Arc<AtomicUsize>,
+) -> Option<Coordination> {
+    let count = count.clone();
+    let connector = tower::service_fn(move |_| {
+        count.fetch_add(1, Ordering::Relaxed);
+        async move { TcpStream::connect(address).await.map(TokioIo::new) }
+    });
+    let endpoint = Endpoint::from_static("http://test");
+    let channel = endpoint.connect_with_connector(connector).await.ok()?;
+    Some(Coordination::new(channel))
+}
+
+/// A client whose streams buffer at most this many unread bytes each.
+pub async fn client_with_window(address: SocketAddr, bytes: u32) -> Coordination {
+    let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
+    let channel = endpoint.initial_stream_window_size(bytes).connect().await;
+    Coordination::new(channel.unwrap())
+}
+
 pub async fn health(channel: &Channel, service: &str) -> ServingStatus {
     let request = HealthCheckRequest {
         service: service.to_owned(),
     };
-    HealthClient::new(channel.clone())
-        .check(request)
-        .await
-        .expect("health is told whatever else happens")
-        .into_inner()
-        .status()
+    let response = HealthClient::new(channel.clone()).check(request).await;
+    response.unwrap().into_inner().status()
 }
 
-/// No claim and no lock has this name. Asked until it is answered, as a store may have little time for it.
+/// Asserts that no claim or lock has this name. Retries errors, because the store timeout may be short.
 pub async fn nobody_has(admin: &mut Admin, name: &str) {
-    let claim = GetClaimRequest {
-        key: name.to_owned(),
-        ..Default::default()
-    };
-    let found = eventually("an answer", async || {
-        admin.get_claim(claim.clone()).await.ok()
+    let found = eventually("a response", async || {
+        admin.get_claim(get_claim(name)).await.ok()
     });
     assert_eq!(found.await.into_inner().claim, None);
-    let lock = GetLockRequest {
-        resource: name.to_owned(),
-        ..Default::default()
-    };
-    let found = eventually("an answer", async || {
-        admin.get_lock(lock.clone()).await.ok()
+    let found = eventually("a response", async || {
+        admin.get_lock(get_lock(name)).await.ok()
     });
     assert_eq!(found.await.into_inner().lock, None);
 }
 
-/// The defaults, with another time for the store.
 pub fn store_timeout(timeout: Duration) -> Settings {
     Settings {
         store_timeout: timeout,
@@ -211,7 +218,7 @@ pub fn store_timeout(timeout: Duration) -> Settings {
     }
 }
 
-/// Has Redis run each call by itself, so that the scripts that it ran are as many as the calls.
+/// Disables batching, so that each call runs one script.
 pub fn one_by_one(settings: Settings) -> Settings {
     Settings {
         redis_calls_at_once: 1,
@@ -225,21 +232,21 @@ impl Drop for Service {
     }
 }
 
-/// The status that a path of the HTTP port answers with; `None` where nobody answers.
+/// The status of a GET request, or `None` if the connection fails.
 pub async fn http_status(address: SocketAddr, path: &str) -> Option<u16> {
-    let answer = http_get(address, path).await?;
-    answer.split(' ').nth(1)?.parse().ok()
+    let response = http_get(address, path).await?;
+    response.split(' ').nth(1)?.parse().ok()
 }
 
-/// The whole answer of a path of the HTTP port, with its headers.
+/// The response to a GET request, including its headers.
 pub async fn http_get(address: SocketAddr, path: &str) -> Option<String> {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    let mut stream = tokio::net::TcpStream::connect(address).await.ok()?;
+    let mut stream = TcpStream::connect(address).await.ok()?;
     let request = format!("GET {path} HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.ok()?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.ok()?;
-    Some(answer)
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.ok()?;
+    Some(response)
 }
 
 /// Lets an in-process server handle what its callers have already done. They share one thread, so a few round trips suffice.

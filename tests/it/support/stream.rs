@@ -1,199 +1,164 @@
-//! A KeepAlive stream as a client has it.
+//! A KeepAlive client.
 
 use super::BOUND;
 use super::channel::Channel;
 use super::credentials::bearing;
 use super::failures::told;
+use super::outcome::reason;
 use super::requests::token;
 use super::scripts::Scripts;
 use super::service::Coordination;
 use claimlock::rpc::proto::keep_alive_response::Outcome;
 use claimlock::rpc::proto::lease_ref::Kind;
-use claimlock::rpc::proto::{
-    CallError, ClaimRef, KeepAliveRequest, KeepAliveResponse, LeaseRef, LockRef, LossReason,
-    Renewed,
-};
+use claimlock::rpc::proto::*;
 use redis::aio::MultiplexedConnection;
+use std::time::Duration;
 use tokio::sync::mpsc;
-use tokio_stream::StreamExt as _;
+use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Status, Streaming};
+use tonic::{Code, Request, Status, Streaming};
 
-/// What a client may have under way.
-const SENT_AT_ONCE: usize = 16;
-
-/// An open stream; its client goes away with the value.
+/// An open stream; cancelled on drop.
 #[derive(Debug)]
 pub struct Stream {
     requests: mpsc::Sender<KeepAliveRequest>,
-    answers: Streaming<KeepAliveResponse>,
+    responses: Streaming<KeepAliveResponse>,
     last_id: i64,
 }
 
 impl Stream {
     pub async fn open(client: &Coordination) -> Self {
-        Self::open_with(client, None).await.expect("a stream")
+        Self::open_with(client, None).await.unwrap()
     }
 
-    /// The same with a token to show.
     pub async fn open_with(client: &Coordination, token: Option<&str>) -> Result<Self, Status> {
-        let (requests, sent) = mpsc::channel(SENT_AT_ONCE);
-        let request = bearing(token, ReceiverStream::new(sent));
+        Self::with_metadata(client, bearing(token, ())).await
+    }
+
+    pub async fn with_metadata(client: &Coordination, head: Request<()>) -> Result<Self, Status> {
+        let (requests, receiver) = mpsc::channel(16);
+        let request = head.map(|()| ReceiverStream::new(receiver));
         Ok(Self {
             requests,
-            answers: client.clone().keep_alive(request).await?.into_inner(),
+            responses: client.clone().keep_alive(request).await?.into_inner(),
             last_id: 0,
         })
     }
 
-    /// Sends a request under the next number, which is returned.
-    pub async fn send(&mut self, request: KeepAliveRequest) -> i64 {
+    /// Sends a request with the next ID, and returns that ID.
+    pub async fn send(&mut self, mut request: KeepAliveRequest) -> i64 {
         self.last_id += 1;
-        let request_id = self.last_id;
-        self.send_as_it_is(KeepAliveRequest {
-            request_id,
-            ..request
-        })
-        .await;
-        request_id
+        request.request_id = self.last_id;
+        self.send_raw(request).await;
+        self.last_id
     }
 
-    pub async fn send_as_it_is(&self, request: KeepAliveRequest) {
-        let sent = self.requests.send(request).await;
-        sent.expect("the service reads");
+    pub async fn send_raw(&self, request: KeepAliveRequest) {
+        self.requests.send(request).await.unwrap();
     }
 
-    /// What is told next; nothing where the stream ended well.
-    pub async fn hear(&mut self) -> Result<Option<KeepAliveResponse>, Status> {
-        tokio::time::timeout(BOUND, self.answers.message())
-            .await
-            .expect("the service says something")
+    pub async fn try_next(&mut self) -> Result<Option<KeepAliveResponse>, Status> {
+        timeout(BOUND, self.responses.message()).await.unwrap()
     }
 
     pub async fn next(&mut self) -> KeepAliveResponse {
-        let heard = self.hear().await.expect("the stream goes on");
-        heard.expect("the stream goes on")
+        self.try_next().await.unwrap().unwrap()
     }
 
-    /// What a request is answered, which has to be what is told next.
+    /// Sends a request whose response must be the next message.
+    pub async fn call(&mut self, request: KeepAliveRequest) -> Outcome {
+        let lease = request.lease_ref.clone();
+        let id = self.send(request).await;
+        let next = self.next().await;
+        assert_eq!((next.request_id, &next.lease_ref), (id, &lease), "{next:?}");
+        next.outcome.unwrap()
+    }
+
     pub async fn ask(&mut self, request: KeepAliveRequest) -> Outcome {
-        let lease_ref = request.lease_ref.clone();
-        let request_id = self.send(request).await;
-        let answer = self.next().await;
-        assert_eq!(
-            (answer.request_id, &answer.lease_ref),
-            (request_id, &lease_ref),
-            "{answer:?}"
-        );
-        answer.outcome.expect("an outcome")
+        self.call(request).await
     }
 
-    /// The loss that is told next, unasked.
+    pub async fn renew(&mut self, lease: &LeaseRef) -> Renewed {
+        self.call(keep(lease)).await.renewed()
+    }
+
+    pub async fn renew_until_close(&mut self, lease: &LeaseRef) {
+        self.call(keep_until_close(lease)).await.renewed();
+    }
+
+    /// The next message, which must be a loss notification.
     pub async fn next_lost(&mut self) -> (LeaseRef, LossReason) {
-        let told = self.next().await;
-        assert_eq!(told.request_id, 0, "{told:?}");
-        let reason = told.outcome.expect("an outcome").lost();
-        (told.lease_ref.expect("a lease"), reason)
+        let next = self.next().await;
+        assert_eq!(next.request_id, 0, "{next:?}");
+        (next.lease_ref.unwrap(), next.outcome.unwrap().lost())
     }
 
-    /// Sends no more. What is told up to the end, and how that came.
-    pub async fn finish(self) -> (Vec<KeepAliveResponse>, Result<(), Status>) {
-        let Self {
-            requests,
-            mut answers,
-            ..
-        } = self;
-        drop(requests);
-        hear_out(&mut answers).await
+    /// Half-closes the stream, and returns the remaining messages and the final status.
+    pub async fn finish(mut self) -> (Vec<KeepAliveResponse>, Result<(), Status>) {
+        self.requests = mpsc::channel(1).0;
+        self.read_to_end().await
     }
 
-    /// Sends no more either, but does not say so: it is the service that ends the stream, and says `draining` before. What it
-    /// answered up to then.
+    /// Waits for the server to drain the stream, and returns the messages before `draining`.
     pub async fn drained(mut self) -> Vec<KeepAliveResponse> {
-        let (mut heard, end) = hear_out(&mut self.answers).await;
-        let last = heard.pop().expect("something is told");
-        assert_eq!((last.request_id, &last.lease_ref), (0, &None));
-        last.outcome.expect("an outcome").draining();
-        let told = told(&end.expect_err("it does not end well"));
-        assert_eq!(
-            (told.code, told.reason.as_str()),
-            (Code::Unavailable, "DRAINING")
-        );
-        assert!(told.retry_after.is_some(), "{told:?}");
-        heard
+        let (mut messages, end) = self.read_to_end().await;
+        let last = messages.pop().unwrap();
+        assert_eq!((last.request_id, last.lease_ref), (0, None));
+        last.outcome.unwrap().draining();
+        assert_draining(end);
+        messages
+    }
+
+    async fn read_to_end(&mut self) -> (Vec<KeepAliveResponse>, Result<(), Status>) {
+        let mut messages = Vec::new();
+        loop {
+            match self.try_next().await {
+                Ok(Some(message)) => messages.push(message),
+                end => return (messages, end.map(drop)),
+            }
+        }
     }
 }
 
-async fn hear_out(
-    answers: &mut Streaming<KeepAliveResponse>,
-) -> (Vec<KeepAliveResponse>, Result<(), Status>) {
-    let mut heard = Vec::new();
-    let rest = async {
-        while let Some(answer) = answers.message().await? {
-            heard.push(answer);
-        }
-        Ok(())
-    };
-    let end = tokio::time::timeout(BOUND, rest).await;
-    (heard, end.expect("the stream ends"))
+#[track_caller]
+pub fn assert_draining<T: std::fmt::Debug>(result: Result<T, Status>) {
+    let error = told(&result.unwrap_err());
+    assert_eq!(
+        (error.code, &*error.reason),
+        (Code::Unavailable, "DRAINING")
+    );
+    let delays = Duration::from_millis(100)..=Duration::from_millis(250);
+    assert!(delays.contains(&error.retry_after.unwrap()), "{error:?}");
 }
 
-/// Sends that many renewals of a lease, and reads no answer for as long as the value is kept.
-pub async fn never_reads(
-    client: &Coordination,
-    lease: &LeaseRef,
-    renewals: i64,
-) -> Streaming<KeepAliveResponse> {
-    let messages = tokio_stream::iter(1..=renewals).map({
-        let lease = lease.clone();
-        move |request_id| KeepAliveRequest {
-            request_id,
-            ..keep_until_close(&lease)
-        }
-    });
-    let unread = client.clone().keep_alive(messages).await;
-    unread.expect("a stream").into_inner()
-}
-
-/// What an outcome has to be.
+/// Accessors that panic on any other outcome.
 pub trait Expect {
     fn renewed(self) -> Renewed;
     fn lost(self) -> LossReason;
     fn error(self) -> CallError;
+    fn unavailable(self) -> Unavailable;
     fn draining(self);
 }
 
-impl Expect for Outcome {
-    #[track_caller]
-    fn renewed(self) -> Renewed {
-        match self {
-            Self::Renewed(renewed) => renewed,
-            other => panic!("not renewed: {other:?}"),
-        }
-    }
-
-    #[track_caller]
-    fn lost(self) -> LossReason {
-        match self {
-            Self::Lost(lost) => {
-                assert!(!lost.detail.is_empty(), "{lost:?}");
-                lost.reason()
+macro_rules! accessors {
+    ($($name:ident -> $fields:ty: $pattern:pat => $value:expr,)*) => {$(
+        #[track_caller]
+        fn $name(self) -> $fields {
+            match self {
+                $pattern => $value,
+                other => panic!("expected {}, got {other:?}", stringify!($name)),
             }
-            other => panic!("not lost: {other:?}"),
         }
-    }
+    )*};
+}
 
-    #[track_caller]
-    fn error(self) -> CallError {
-        match self {
-            Self::Error(error) => error,
-            other => panic!("no error: {other:?}"),
-        }
-    }
-
-    #[track_caller]
-    fn draining(self) {
-        assert!(matches!(self, Self::Draining(_)), "{self:?}");
+impl Expect for Outcome {
+    accessors! {
+        renewed -> Renewed: Self::Renewed(renewed) => renewed,
+        lost -> LossReason: Self::Lost(lost) => reason(&lost),
+        error -> CallError: Self::Error(error) => error,
+        unavailable -> Unavailable: Self::Unavailable(unavailable) => unavailable,
+        draining -> (): Self::Draining(_) => (),
     }
 }
 
@@ -218,15 +183,20 @@ pub fn claim_ref(key: &str, name: &str) -> LeaseRef {
     }
 }
 
-/// Renews a lease for as long as it was made with.
+pub fn in_tenant(tenant: &str, lease: LeaseRef) -> LeaseRef {
+    let tenant = tenant.to_owned();
+    LeaseRef { tenant, ..lease }
+}
+
+/// Renews a lease by its original duration.
 pub fn keep(lease: &LeaseRef) -> KeepAliveRequest {
     KeepAliveRequest {
+        request_id: 1,
         lease_ref: Some(lease.clone()),
         ..KeepAliveRequest::default()
     }
 }
 
-/// The same of one that is to end with the stream.
 pub fn keep_until_close(lease: &LeaseRef) -> KeepAliveRequest {
     KeepAliveRequest {
         end_on_close: true,
@@ -241,7 +211,7 @@ pub fn detach(lease: &LeaseRef) -> KeepAliveRequest {
     }
 }
 
-/// What scripts tell one service.
+/// The notifications that scripts publish to one server instance.
 pub struct Heard {
     service: &'static str,
     channel: Channel,
@@ -257,11 +227,11 @@ impl Heard {
         }
     }
 
-    /// Since the last look.
+    /// Those published since the last call.
     pub async fn so_far(&mut self) -> Vec<String> {
-        let told = self.channel.told(self.connection.clone()).await;
-        let told = told.into_iter().filter(|told| told.service == self.service);
-        told.map(|told| String::from_utf8(told.message).expect("words"))
+        let all = self.channel.told(self.connection.clone()).await;
+        let own = all.into_iter().filter(|one| one.service == self.service);
+        own.map(|one| String::from_utf8(one.message).unwrap())
             .collect()
     }
 }

@@ -1,85 +1,55 @@
-//! A listing of all tenants has those that its caller may read, and tells nothing of others.
+//! `all_tenants` lists the tenants that the credential may read, and reveals no other.
 
-use crate::support::calls::Clients;
-use crate::support::credentials::{CredentialsFile, bearing, credential, token_of};
-use crate::support::redis::RedisServer;
-use crate::support::requests::{acquire, claim};
-use crate::support::service::Service;
+use super::*;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use claimlock::rpc::proto::*;
-use std::collections::BTreeSet;
 
-const TENANTS: [&str; 6] = ["bank", "secret-a", "shop", "team-a", "team-b", "zoo"];
-const EACH: usize = 7;
+const EACH: usize = 3;
 
-/// All that a page token holds can be read by who gets it.
-fn tells_of_nobody_else(page_token: &str) {
-    let bytes = URL_SAFE_NO_PAD.decode(page_token).expect("it is base64");
-    let text = String::from_utf8_lossy(&bytes);
-    for other in ["secret-a", "zoo"] {
-        assert!(!text.contains(other), "{text}");
-    }
-}
-
-macro_rules! all_pages {
-    ($clients:ident.$method:ident, $request:ident, $items:ident, $token:expr) => {{
-        let mut request = $request {
-            all_tenants: true,
-            page_size: 2,
-            ..$request::default()
-        };
-        let mut listed = Vec::new();
+/// The sorted tenants of the items on all pages.
+macro_rules! list_tenants {
+    ($f:ident.$method:ident($request:ident).$items:ident, $token:expr) => {{
+        let mut request = $request::default();
+        (request.all_tenants, request.page_size) = (true, 2);
+        let mut tenants = Vec::new();
         loop {
-            let asked = bearing(Some(&$token), request.clone());
-            let page = $clients
-                .admin
-                .$method(asked)
-                .await
-                .expect("a page")
-                .into_inner();
-            listed.extend(page.$items.into_iter().map(|item| item.tenant));
-            request.page_token = page.next_page_token;
-            if request.page_token.is_empty() {
-                break listed;
+            let next = bearing(Some($token), request.clone());
+            let page = $f.admin().$method(next).await.unwrap().into_inner();
+            tenants.extend(page.$items.into_iter().map(|item| item.tenant));
+            let cursor = URL_SAFE_NO_PAD.decode(&page.next_page_token).unwrap();
+            let cursor = String::from_utf8_lossy(&cursor);
+            assert!(!cursor.contains("secret"), "{cursor}");
+            if cursor.is_empty() {
+                tenants.sort_unstable();
+                break tenants;
             }
-            tells_of_nobody_else(&request.page_token);
+            request.page_token = page.next_page_token;
         }
     }};
 }
 
-#[tokio::test]
-async fn all_tenants_are_those_that_the_credential_may_read() {
+#[behaviour(claims, locks)]
+async fn only_readable_tenants(backend: Backend) {
     let file = CredentialsFile::new(&[
-        credential("everybody", &["*"], &["admin"]),
+        credential("admin", &["*"], &["admin"]),
         credential("some", &["team-*", "shop", "bank"], &["read"]),
         credential("one", &["shop"], &["read"]),
     ]);
-    let redis = RedisServer::start().await;
-    let service = Service::with(&redis, file.settings()).await;
-    let mut clients = Clients::of(&service).await;
-    clients.token = Some(token_of("everybody"));
-    for tenant in TENANTS {
-        clients.tenant = Some(tenant);
-        for number in 0..EACH {
-            let name = format!("{tenant}-{number}");
-            let claimed = clients.ask(claim(&name, "a")).await;
-            claimed.expect("a claim");
-            let acquired = clients.ask(acquire(&name, "a")).await;
-            acquired.expect("a lock");
+    let (f, clients) = start(backend, &file).await;
+    let mut admin = clients.with_token(token_of("admin"));
+    for tenant in ["bank", "secret", "shop", "team-a", "team-b", "z-secret"] {
+        admin.tenant = Some(tenant);
+        for name in (0..EACH).map(|n| format!("{tenant}-{n}")) {
+            admin.call(claim(&name, "a")).await.unwrap();
+            admin.call(acquire(&name, "a")).await.unwrap();
         }
     }
-    for (name, expected) in [
-        ("some", &["bank", "shop", "team-a", "team-b"][..]),
-        ("one", &["shop"]),
-    ] {
+    for (name, tenants) in [("some", "bank shop team-a team-b"), ("one", "shop")] {
+        let expected: Vec<_> = tenants.split(' ').flat_map(|one| [one; EACH]).collect();
         let token = token_of(name);
-        let claims = all_pages!(clients.list_claims, ListClaimsRequest, claims, token);
-        let locks = all_pages!(clients.list_locks, ListLocksRequest, locks, token);
-        for listed in [claims, locks] {
-            assert_eq!(listed.len(), EACH * expected.len(), "{name}: {listed:?}");
-            let tenants: BTreeSet<&str> = listed.iter().map(String::as_str).collect();
-            assert_eq!(tenants, BTreeSet::from_iter(expected.iter().copied()));
-        }
+        let claims = list_tenants!(f.list_claims(ListClaimsRequest).claims, &token);
+        assert_eq!(claims, expected);
+        let locks = list_tenants!(f.list_locks(ListLocksRequest).locks, &token);
+        assert_eq!(locks, expected);
     }
 }

@@ -1,70 +1,57 @@
-//! Logs name the credential, and never the token.
+//! Logs name the credential, never its token.
 
-use crate::support::calls::{Clients, force_release};
-use crate::support::credentials::{CredentialsFile, credential, token_of, until};
-use crate::support::logs::Logs;
-use crate::support::pipeline::Pipeline;
-use crate::support::redis::RedisServer;
-use crate::support::requests::{acquire, claim};
-use crate::support::service::Service;
-use claimlock::config::Settings;
+use super::*;
+use crate::support::calls::force_release;
 
 #[tokio::test]
-async fn refusals_and_operators_acts_are_logged_with_the_name_of_the_credential() {
+async fn refusals_and_audit_name_the_credential() {
     let logs = Logs::capture();
     let file = CredentialsFile::new(&[
-        credential("locker", &["shop"], &["lock"]),
-        credential("operator-7", &["shop"], &["admin"]),
-        until("left-long-ago", &["shop"], &["lock"], Some("2020-01-01")),
+        credential("locker", &[TENANT], &["lock"]),
+        credential("operator", &[TENANT], &["admin"]),
+        expiring("expired", &[TENANT], &["lock"], EXPIRED),
     ]);
-    let redis = RedisServer::start().await;
-    let service = Service::with(&redis, file.settings()).await;
-    let mut clients = Clients::of(&service).await;
-    let mut refused = Vec::new();
-    for name in ["locker", "left-long-ago"] {
-        clients.token = Some(token_of(name));
-        clients
-            .ask(claim("k", "a"))
-            .await
-            .expect_err("it is refused");
-        refused.push(name);
-    }
-    let token = token_of("locker");
-    let stream = Pipeline::open_with(&clients.coordination, Some(&token)).await;
-    stream
-        .expect("a stream")
-        .ask(claim("k", "a"))
-        .await
-        .expect_err("it is refused");
-    refused.push("locker");
+    let (f, clients) = start(Backend::Redis, &file).await;
+    let [locker, expired, operator] =
+        ["locker", "expired", "operator"].map(|name| clients.with_token(token_of(name)));
+    locker.call(claim("k", "a")).await.unwrap_err();
+    expired.call(claim("k", "a")).await.unwrap_err();
+    let pipe = open_pipeline(&locker).await.unwrap();
+    pipe.try_call(claim("k", "a")).await.unwrap_err();
     let lines = logs.of("claimlock::refusals");
-    let named: Vec<&str> = lines
-        .iter()
-        .filter_map(|line| line["credential"].as_str())
-        .collect();
-    assert_eq!(named, refused, "{lines:#?}");
+    let names = lines.iter().filter_map(|line| line["credential"].as_str());
+    assert_eq!(Vec::from_iter(names), ["locker", "expired", "locker"]);
 
-    clients.token = Some(token_of("operator-7"));
-    clients.ask(acquire("r", "a")).await.expect("a lock");
-    clients.ask(force_release("r")).await.expect("an end to it");
-    let audit = logs.of("claimlock::audit");
-    let who = audit[0]["who"].as_str().expect("it says who");
-    assert!(who.starts_with("operator-7 at 127.0.0.1:"), "{who}");
+    operator.call(acquire("r", "a")).await.unwrap();
+    operator.call(force_release("r")).await.unwrap();
+    let who = logs.of("claimlock::audit")[0]["who"].to_string();
+    assert!(who.starts_with("\"operator at 127.0.0.1:"), "{who}");
 
-    service.stop().await.expect("a service that ends well");
+    f.service.stop().await.unwrap();
     for line in logs.all() {
         assert!(!line.to_string().contains("clk_"), "{line}");
     }
 }
 
 #[tokio::test]
-async fn a_service_that_lets_everybody_in_says_so_once() {
+async fn disabled_authentication_is_logged_once() {
     let logs = Logs::capture();
-    let redis = RedisServer::start().await;
-    let _service = Service::with(&redis, Settings::default()).await;
-    let all = logs.all();
-    let said = all
-        .iter()
-        .filter(|line| line.to_string().contains("credentials-file"));
-    assert_eq!(said.count(), 1, "{all:#?}");
+    let _f = Fixture::start(Backend::Redis).await;
+    let mut lines = logs.all();
+    lines.retain(|line| line.to_string().contains("credentials-file"));
+    assert_eq!(lines.len(), 1, "{lines:#?}");
+}
+
+#[tokio::test]
+async fn expired_credential_cannot_flood_the_log() {
+    let logs = Logs::capture();
+    let file = CredentialsFile::new(&[expiring("a", &[TENANT], &["claim"], EXPIRED)]);
+    let (_f, clients) = start(Backend::Redis, &file).await;
+    let (clients, started) = (clients.with_token(token_of("a")), std::time::Instant::now());
+    for _ in 0..60 {
+        assert_unauthenticated(clients.call(claim("k", "a")).await);
+    }
+    let lines = logs.of("claimlock::refusals").len() as u64;
+    let limit = 20 * (1 + started.elapsed().as_secs() / 10);
+    assert!((1..=limit).contains(&lines), "{lines} lines");
 }

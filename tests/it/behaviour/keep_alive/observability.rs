@@ -1,138 +1,103 @@
-//! What is seen of a stream from outside: its lines in the log. Metrics stand with what they count.
+//! The logs and metrics of streams.
 
 use super::*;
-use crate::support::answers::released;
-use crate::support::calls::force_release;
 use crate::support::logs::Logs;
-use crate::support::metrics::Scrape;
-use crate::support::requests::release;
-use crate::support::service::store_timeout;
-use crate::support::stream::{detach, keep};
-use claimlock::rpc::proto::keep_alive_response::Outcome;
-use claimlock::rpc::proto::{KeepAliveRequest, LossReason};
 use serde_json::{Value, json};
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::Request;
 
-const REFUSALS: &str = "claimlock::refusals";
 const TRACE: &str = "0af7651916cd43dd8448eb211c80319c";
 /// printf '%s\0%s' default r | sha256sum | cut -c 1-16
 const HASH_OF_R: &str = "f888de8844ee5274";
-const METHOD: &str = "claimlock.v1.CoordinationService/KeepAlive";
 
-fn lines(logs: &Logs) -> Vec<Value> {
-    let strip = |mut event: Value| {
-        let fields = event.as_object_mut().expect("an event is an object");
-        fields.remove("timestamp");
-        fields.remove("target");
-        fields.remove("message");
-        fields.remove("cause");
-        event
-    };
-    logs.of(REFUSALS).into_iter().map(strip).collect()
-}
-
-fn lost(reason: &str) -> Value {
-    json!({
-        "level": "INFO", "call": "keep_alive", "outcome": "lost", "reason": reason,
-        "tenant": "default", "subject": HASH_OF_R, "trace_id": TRACE,
-    })
-}
-
-fn failed(code: &str, reason: &str, fields: &str) -> Value {
-    json!({
-        "level": "INFO", "method": METHOD, "code": code, "reason": reason, "fields": fields,
-        "trace_id": TRACE,
-    })
+fn refusals(logs: &Logs) -> Vec<Value> {
+    let mut events = logs.of("claimlock::refusals");
+    for event in &mut events {
+        for field in ["timestamp", "target", "message", "cause"] {
+            event.as_object_mut().unwrap().remove(field);
+        }
+    }
+    events
 }
 
 #[tokio::test]
-async fn each_loss_and_each_error_is_a_line_of_its_own_and_a_renewal_is_none() {
-    let world = World::with(store_timeout(Duration::from_secs(2))).await;
-    let lease = world.hold_lock("r", "a").await;
-    let client = coordination(world.service.grpc).await;
-    let (requests, sent) = mpsc::channel(1);
-    let mut request = Request::new(ReceiverStream::new(sent));
-    let traceparent = format!("00-{TRACE}-b7ad6b7169203331-01");
-    let value = traceparent.parse().expect("it is ASCII");
-    request.metadata_mut().insert("traceparent", value);
-    let answers = client.clone().keep_alive(request).await;
-    let mut answers = answers.expect("a stream").into_inner();
-    let mut ask = async |request: KeepAliveRequest| {
-        requests.send(request).await.expect("the service reads");
-        let answer = answers.message().await.expect("the stream goes on");
-        answer.expect("an answer").outcome.expect("an outcome")
-    };
-    let good = KeepAliveRequest {
-        request_id: 1,
-        ..keep(&lease)
-    };
+async fn one_log_line_per_loss_or_error() {
+    let f = Fixture::start(Backend::Redis).await;
+    let server = f.serve(store_timeout(Duration::from_millis(500))).await;
+    let lease = hold_lock(&f, "r").await;
+    let mut head = tonic::Request::new(());
+    let parent = format!("00-{TRACE}-b7ad6b7169203331-01").parse().unwrap();
+    head.metadata_mut().insert("traceparent", parent);
+    let client = server.coordination().await;
+    let mut stream = Stream::with_metadata(&client, head).await.unwrap();
 
     let logs = Logs::capture();
-    ask(good.clone()).await.renewed();
-    assert_eq!(lines(&logs), [] as [Value; 0]);
+    stream.send_raw(KeepAliveRequest::default()).await;
+    stream.next().await.outcome.unwrap().error();
+    stream.call(KeepAliveRequest::default()).await.error();
+    f.redis.stop_process();
+    stream.call(keep(&lease)).await.unavailable();
+    f.redis.resume_process();
+    renew_with_retry(&mut stream, keep(&lease)).await;
+    f.force_release("r", 0).await;
+    stream.next_lost().await;
+    stream.finish().await.1.unwrap();
 
-    // Each with notes of its own, however many there are.
-    let bad = KeepAliveRequest::default();
-    ask(bad.clone()).await.error();
-    let worse = KeepAliveRequest {
-        request_id: 1,
-        ..bad
+    let invalid = |fields| {
+        json!({
+            "level": "INFO", "method": "claimlock.v1.CoordinationService/KeepAlive",
+            "code": "INVALID_ARGUMENT", "reason": "INVALID_FIELD", "fields": fields, "trace_id": TRACE,
+        })
     };
-    ask(worse).await.error();
-    world.redis.stop_process();
-    let away = ask(good.clone()).await;
-    assert!(matches!(away, Outcome::Unavailable(_)), "{away:?}");
-    world.redis.resume_process();
-    eventually("the lease to be renewed", async || {
-        matches!(ask(good.clone()).await, Outcome::Renewed(_)).then_some(())
-    })
-    .await;
-    let mut admin = world.admin.clone();
-    admin
-        .force_release_lock(force_release("r"))
-        .await
-        .expect("an answer");
-    let told = answers.message().await.expect("the stream goes on");
-    told.expect("a loss").outcome.expect("an outcome").lost();
-    drop(requests);
-    assert_eq!(answers.message().await.expect("it ends well"), None);
-
-    let mut lines = lines(&logs);
-    let away: Vec<Value> = lines
-        .extract_if(.., |line| line["level"] == "WARN")
-        .collect();
-    assert!(!away.is_empty(), "{lines:?}");
-    for line in away {
-        let expected = json!({
-            "level": "WARN", "subject": HASH_OF_R, "trace_id": TRACE,
-        });
-        assert_eq!(line, expected);
-    }
+    let outage = json!({"level": "WARN", "subject": HASH_OF_R, "trace_id": TRACE});
+    let lost = json!({
+        "level": "INFO", "call": "keep_alive", "outcome": "lost", "reason": "forced",
+        "tenant": "default", "subject": HASH_OF_R, "trace_id": TRACE,
+    });
+    let mut lines = refusals(&logs);
+    // Each retry may time out as well.
+    lines.dedup_by(|line, previous| line == previous && *line == outage);
     let expected = [
-        failed("INVALID_ARGUMENT", "INVALID_FIELD", "request_id lease_ref"),
-        failed("INVALID_ARGUMENT", "INVALID_FIELD", "lease_ref"),
-        lost("forced"),
+        invalid("request_id lease_ref"),
+        invalid("lease_ref"),
+        outage,
+        lost,
     ];
     assert_eq!(lines, expected);
-    world.finish().await;
 }
 
-/// Clients release and then take off the stream: each lock that was held without any trouble would be a loss.
-#[tokio::test]
-async fn a_lease_that_is_taken_off_after_its_release_is_no_loss_in_log_and_metrics() {
-    let world = World::start().await;
-    let lease = world.hold_lock("r", "a").await;
-    let mut stream = world.stream().await;
+/// Clients detach every lock after releasing it.
+#[behaviour(locks)]
+async fn detach_after_release_is_no_loss(f: &mut Fixture) {
+    let lease = hold_lock(f, "r").await;
+    let mut stream = open(&f.service).await;
     let logs = Logs::capture();
-    stream.ask(keep(&lease)).await.renewed();
-    let mut client = coordination(world.service.grpc).await;
-    released(client.release_lock(release("r", "a")).await);
-    let told = stream.ask(detach(&lease)).await.lost();
-    assert_eq!(told, LossReason::Released);
-    assert_eq!(lines(&logs), [] as [Value; 0]);
-    let scrape = Scrape::of(&world.service).await;
-    let lost = scrape.value("claimlock_lease_lost_total{reason=\"released\"}");
-    assert_eq!(lost, 0.0);
+    stream.renew(&lease).await;
+    f.call(release("r", "a")).await.released();
+    assert_eq!(
+        stream.call(detach(&lease)).await.lost(),
+        LossReason::Released
+    );
+    assert_eq!(refusals(&logs), [Value::Null; 0]);
+    let series = "claimlock_lease_lost_total{reason=\"released\"}";
+    assert_eq!(Scrape::of(&f.service).await.value(series), 0.0);
+}
+
+#[tokio::test]
+async fn lease_gauge() {
+    let f = Fixture::start(Backend::Redis).await;
+    let (lock, key) = (hold_lock(&f, "r").await, hold_claim(&f, "k").await);
+    let (mut first, mut second) = (open(&f.service).await, open(&f.service).await);
+    on_streams(&f.service, 0, 0).await;
+    for lease in [&lock, &key, &lock] {
+        first.renew(lease).await;
+    }
+    first.call(keep(&lock_ref("r", "unknown"))).await.lost();
+    on_streams(&f.service, 1, 1).await;
+    second.renew(&key).await;
+    on_streams(&f.service, 1, 2).await;
+    first.call(detach(&lock)).await.renewed();
+    on_streams(&f.service, 0, 2).await;
+    drop(second);
+    on_streams(&f.service, 0, 1).await;
+    first.finish().await.1.unwrap();
+    on_streams(&f.service, 0, 0).await;
 }

@@ -1,119 +1,57 @@
-//! What a stream is told when the service shuts down.
+//! Streams during a graceful shutdown.
 
+use super::backpressure::{Unread, claims, replays};
 use super::*;
-use crate::support::failures::told;
-use crate::support::program::Program;
+use crate::support::stream::assert_draining;
 use nix::sys::signal::Signal;
-use std::time::Instant;
-use tonic::{Code, Status};
 
-fn is_draining(status: &Status) -> bool {
-    let told = told(status);
-    told.code == Code::Unavailable && told.reason == "DRAINING" && told.retry_after.is_some()
-}
+#[behaviour(locks)]
+async fn only_calls_in_flight_finish(f: &mut Fixture) {
+    let server = f.serve(patient()).await;
+    let pipe = Pipeline::open(&server.coordination().await).await;
+    let idle = Pipeline::open(&server.coordination().await).await;
+    hold_lock(f, "r").await;
+    let waiter = pipe.send(waiting_lock("r", "b"));
+    wait_for_queue(f, "r", 1).await;
+    pause_redis(f);
+    let in_flight: Vec<_> = (0..300).map(|_| pipe.send(renew_lock("r", "a"))).collect();
+    // Its error needs no store, and shows that the earlier calls were read.
+    pipe.try_call(claim("", "")).await.unwrap_err();
 
-#[tokio::test]
-async fn calls_in_flight_finish_at_a_drain_and_those_that_wait_or_are_new_are_told() {
-    const CALLS: usize = 1_000;
-    let World {
-        redis,
-        service,
-        stream,
-        ..
-    } = World::start().await;
-    acquired(stream.ask(waits_for("lock", "a")).await);
-    let waiter = stream.send(waits_for("lock", "b"));
-    let idle = Pipeline::open(&service.coordination().await).await;
-    acquired(idle.ask(acquire("another", "a")).await);
-    redis.stop_process();
-    let in_flight: Vec<_> = (0..CALLS)
-        .map(|number| {
-            stream.send(crate::support::requests::renew_lock(
-                "lock",
-                &number.to_string(),
-            ))
-        })
-        .collect();
-    // Answered without the store, and so after all of them were taken.
-    stream
-        .ask(claim("", ""))
-        .await
-        .expect_err("it is malformed");
-    let stopping = tokio::spawn(service.stop());
-    let end = idle.ends().await.expect_err("it does not end well");
-    assert!(is_draining(&end), "{end:?}");
-    let status = waiter.comes().await.expect_err("it waits no longer");
-    assert!(is_draining(&status), "{status:?}");
-    let new = stream.ask(claim("new", "a")).await;
-    let status = new.expect_err("it comes too late");
-    assert!(is_draining(&status), "{status:?}");
-    redis.resume_process();
+    let stopping = tokio::spawn(server.stop());
+    assert_draining(idle.closed().await);
+    assert_draining(waiter.result().await);
+    assert_draining(pipe.try_call(claim("new", "a")).await);
+    resume_redis(f);
     for sent in in_flight {
-        sent.comes().await.expect("an outcome");
+        sent.outcome().await.renewed();
     }
-    let end = stream.ends().await.expect_err("it does not end well");
-    assert!(is_draining(&end), "{end:?}");
-    stopping
-        .await
-        .expect("no panic")
-        .expect("the service drains");
+    assert_draining(pipe.closed().await);
+    stopping.await.unwrap().unwrap();
 }
 
 #[tokio::test]
-async fn stress_a_program_with_full_streams_ends_within_its_grace() {
-    const GRACE: Duration = Duration::from_secs(4);
-    /// The client never takes what they were answered.
-    const UNREAD: usize = 3_000;
-    const LOCKS: usize = 20;
-    const WAITERS: usize = 1_000;
-    let redis = RedisServer::start().await;
-    let flags = [
-        "--drain-grace",
-        "4s",
-        "--redis-calls-at-once",
-        "1",
-        "--store-timeout",
-        "60s",
-    ];
-    let mut program = Program::serve(&redis.url(), &flags).await;
-    program.is_ready().await;
-    // The service does not read this one any more.
-    let full = backpressure::full_of_replays(&redis, &program).await;
-    let unread = backpressure::unread_claims(program.grpc, UNREAD).await;
-    let stream = Pipeline::open(&program.coordination().await).await;
-    for lock in 0..LOCKS {
-        acquired(stream.ask(waits_for(&format!("l{lock}"), "a")).await);
+async fn stress_full_streams_do_not_delay_exit() {
+    const UNREAD: usize = 3000;
+    const WAITERS: usize = 1000;
+    let f = Fixture::start(Backend::Redis).await;
+    let mut program = start_program(&f, &["--drain-grace=4s", "--redis-calls-at-once=1"]).await;
+    store_large(&f).await;
+    let _full = Unread::open(program.grpc, replays(1000, claim)).await;
+    let _unread = Unread::open(program.grpc, claims(UNREAD)).await;
+    let pipe = Pipeline::open(&program.coordination().await).await;
+    for n in 0..20 {
+        hold_lock(&f, &n.to_string()).await;
     }
-    let waiting: Vec<_> = (0..WAITERS)
-        .map(|number| {
-            let lock = format!("l{}", number % LOCKS);
-            stream.send(waits_for(&lock, &number.to_string()))
-        })
-        .collect();
-    eventually(
-        "all of them to wait, and the other stream to have been asked",
-        async || {
-            let asked = redis.calls("evalsha").await;
-            (asked >= (UNREAD + LOCKS + WAITERS) as u64).then_some(())
-        },
-    )
-    .await;
-    let started = Instant::now();
+    let wait = |n: usize| pipe.send(waiting_lock(&(n % 20).to_string(), &n.to_string()));
+    let waiters: Vec<_> = (0..WAITERS).map(wait).collect();
+    let all_ran = async || (scripts_run(&f).await >= UNREAD + WAITERS + 80).then_some(());
+    eventually("all calls to run", all_ran).await;
+
     program.signal(Signal::SIGTERM);
-    let mut told_so = 0;
-    for waiter in waiting {
-        if let Some(answer) = waiter.comes_if_ever().await {
-            assert!(is_draining(&answer.expect_err("it waits no longer")));
-            told_so += 1;
-        }
+    let exit = timeout(Duration::from_secs(4 + 10), program.ends());
+    for waiter in waiters {
+        assert_draining(waiter.result().await);
     }
-    assert_eq!(told_so, WAITERS);
-    let status = program.ends().await;
-    eprintln!(
-        "{told_so} waiters were told, and it ended after {:?}",
-        started.elapsed()
-    );
-    assert!(status.success(), "{status:?}");
-    assert!(started.elapsed() < GRACE + Duration::from_secs(10));
-    drop((full, unread));
+    assert!(exit.await.unwrap().success());
 }

@@ -1,117 +1,69 @@
-//! Messages that are no calls: each is answered with an error, and the stream goes on.
+//! An invalid request gets an error response. An undecodable one ends only its own stream.
 
 use super::*;
-use crate::support::failures::told;
-use crate::support::pipeline::as_status;
-use crate::support::raw::{Raw, Sent, framed, framed_message};
-use claimlock::rpc::proto::PipelineRequest;
-use claimlock::rpc::proto::pipeline_request::Call;
-use claimlock::rpc::proto::pipeline_response::Result as Outcome;
-use tonic::Code;
+use crate::support::failures::invalid;
+use crate::support::raw::{self, Raw, framed, framed_message};
 
 fn with_id(request_id: i64) -> PipelineRequest {
-    PipelineRequest {
-        request_id,
-        timeout: None,
-        call: Some(Call::Claim(claim("key", "a"))),
-    }
+    pipeline_request(request_id, claim("k", "a").into_call())
 }
 
-async fn is_refused(world: &World, request: PipelineRequest, field: &str) {
-    let what = format!("{request:?}");
-    let outcome = world.stream.send_as_it_is(request).await;
-    let Ok(Outcome::Error(error)) = outcome else {
-        panic!("{what}: {outcome:?}");
-    };
-    assert!(error.message.contains(field), "{what}: {error:?}");
-    let told = told(&as_status(error));
-    assert_eq!(
-        (told.code, told.reason.as_str(), told.retry_after),
-        (Code::InvalidArgument, "INVALID_FIELD", None),
-        "{what}"
-    );
+async fn assert_rejected(pipe: &Pipeline, request: PipelineRequest, field: &str) {
+    let status = pipe.call_raw(request).await.unwrap_err();
+    assert!(status.message().contains(field), "{field}: {status:?}");
+    assert_eq!(told(&status), invalid("INVALID_FIELD", &[]), "{field}");
 }
 
 #[tokio::test]
-async fn a_malformed_call_is_answered_with_an_error_and_the_stream_goes_on() {
-    let world = World::start().await;
-    let before = world.redis.dump().await;
-    let timeout = |seconds, nanos| PipelineRequest {
+async fn invalid_fields() {
+    let f = Fixture::start(Backend::Redis).await;
+    let pipe = open(&f).await;
+    let before = f.redis.dump().await;
+    let with_timeout = |seconds, nanos| PipelineRequest {
         timeout: Some(prost_types::Duration { seconds, nanos }),
         ..with_id(1)
     };
+    let with_call = |call| PipelineRequest { call, ..with_id(1) };
     for (request, field) in [
         (with_id(0), "request_id"),
         (with_id(-1), "request_id"),
-        (timeout(0, 0), "timeout"),
-        (timeout(-1, 0), "duration"),
-        (timeout(1, -1), "duration"),
-        (
-            PipelineRequest {
-                call: None,
-                ..with_id(1)
-            },
-            "call",
-        ),
-        (
-            PipelineRequest {
-                call: Some(Call::Claim(ClaimRequest::default())),
-                ..with_id(1)
-            },
-            "key",
-        ),
+        (with_timeout(0, 0), "timeout"),
+        (with_timeout(-1, 0), "duration"),
+        (with_timeout(1, -1), "duration"),
+        (with_call(None), "call"),
+        (with_call(Some(claim("", "a").into_call())), "key"),
     ] {
-        is_refused(&world, request, field).await;
+        assert_rejected(&pipe, request, field).await;
     }
-    assert_eq!(world.redis.dump().await, before);
-    claimed(world.stream.ask(claim("key", "a")).await);
-    world.finish().await;
+    assert_eq!(f.redis.dump().await, before);
+    pipe.call(claim("k", "a")).await.claimed();
+    pipe.finish().await.unwrap();
 }
 
 #[tokio::test]
-async fn a_request_id_can_be_used_again_once_its_call_is_answered_and_not_before() {
-    let world = World::start().await;
-    acquired(world.stream.ask(acquire("lock", "a")).await);
-    let waiter = world.stream.send(waits_for("lock", "b"));
-    let in_use = with_id(waiter.request_id);
-    is_refused(&world, in_use.clone(), "request_id").await;
-    world
-        .stream
-        .ask(release("lock", "a"))
-        .await
-        .expect("it is released");
-    acquired(waiter.comes().await);
-    let outcome = world.stream.send_as_it_is(in_use).await;
-    assert!(matches!(outcome, Ok(Outcome::Claim(_))), "{outcome:?}");
-    world.finish().await;
+async fn request_id_in_use() {
+    let f = Fixture::start(Backend::Redis).await;
+    let pipe = open(&f).await;
+    hold_lock(&f, "r").await;
+    let waiter = pipe.send(waiting_lock("r", "b"));
+    let duplicate = with_id(waiter.request_id);
+    assert_rejected(&pipe, duplicate.clone(), "request_id").await;
+    pipe.call(release("r", "a")).await.released();
+    waiter.outcome().await.acquired();
+    pipe.call_raw(duplicate).await.unwrap();
 }
 
 #[tokio::test]
-async fn bytes_that_are_no_message_end_their_stream_and_no_other() {
-    let world = World::start().await;
-    let raw = Raw::to(&world.service).await;
-    for bytes in [framed(b"\xff"), framed(&[0x1a, 0x03, 0x0a, 0x01, 0xff])] {
-        let sent = Sent::all([framed_message(&with_id(1)), bytes].concat());
-        let status = raw.call("Pipeline", &[], sent).await;
-        assert_eq!(told(&status).reason, "INVALID_FIELD", "{status:?}");
-        claimed(world.stream.ask(claim("key", "a")).await);
+async fn undecodable_message() {
+    let f = Fixture::start(Backend::Redis).await;
+    let (pipe, raw) = (open(&f).await, Raw::to(&f.service).await);
+    hold_lock(&f, "r").await;
+    // A call that is waiting must not keep the stream open.
+    let waiter = pipeline_request(1, waiting_lock("r", "b").into_call());
+    for bytes in [framed(b"\xff"), framed(b"\x1a\x03\x0a\x01\xff")] {
+        let body = raw::Sent::all([framed_message(&waiter), bytes].concat());
+        let status = timeout(BOUND, raw.call("Pipeline", &[], body)).await;
+        assert_eq!(told(&status.unwrap()).reason, "INVALID_FIELD");
+        pipe.call(claim("k", "a")).await.claimed();
     }
-    world.finish().await;
-}
-
-#[tokio::test]
-async fn a_stream_that_reads_no_more_ends_at_once_though_a_call_on_it_waits() {
-    let world = World::start().await;
-    acquired(world.stream.ask(acquire("lock", "a")).await);
-    let waits = PipelineRequest {
-        call: Some(Call::AcquireLock(waits_for("lock", "b"))),
-        ..with_id(1)
-    };
-    let sent = Sent::all([framed_message(&waits), framed(b"\xff")].concat());
-    let raw = Raw::to(&world.service).await;
-    // Much sooner than the wait is over.
-    let ended = tokio::time::timeout(Duration::from_secs(30), raw.call("Pipeline", &[], sent));
-    let status = ended.await.expect("it ends");
-    assert_eq!(told(&status).reason, "INVALID_FIELD", "{status:?}");
-    world.finish().await;
 }

@@ -1,261 +1,169 @@
-//! Each call of a stream, and its twin by itself.
+//! Each call has the same result on a Pipeline as in a unary RPC.
 
 use super::*;
-use crate::support::answers::Answer;
-use crate::support::failures::{Told, told};
-use crate::support::pipeline::OnStream;
-use crate::support::requests::{abandon, complete, renew_claim, renew_lock, share};
-use claimlock::rpc::proto::{AbandonEffect, CompleteRequest, RenewClaimRequest};
-use claimlock_client::json::to_value;
+use crate::support::claims::save;
+use crate::support::failures::Told;
+use crate::support::pipeline::unary;
+use AbandonEffect::{None as NoEffect, Unknown};
 use serde_json::Value;
+use tonic::Status;
 
-/// What no two grants have in common.
-const OF_ITS_OWN: [&str; 11] = [
-    "fencingToken",
-    "leaseLeft",
-    "retentionLeft",
-    "claimedAt",
-    "completedAt",
-    "receipt",
-    "retryAfter",
-    "since",
-    "waited",
-    "heldFor",
-    "freeIn",
-];
+/// Fields whose values differ between any two grants.
+const VOLATILE: &str = "fencingToken leaseLeft retentionLeft claimedAt completedAt receipt retryAfter since waited heldFor freeIn";
 
-fn without_its_own(mut value: Value) -> Value {
-    match &mut value {
-        Value::Object(fields) => {
-            for (name, field) in fields {
-                *field = match OF_ITS_OWN.contains(&name.as_str()) {
-                    true => Value::from("there"),
-                    false => without_its_own(field.take()),
-                };
+fn mask(value: &mut Value) {
+    match value {
+        Value::Object(fields) => fields.iter_mut().for_each(|(name, field)| {
+            match VOLATILE.split(' ').any(|volatile| volatile == name) {
+                true => *field = Value::Null,
+                false => mask(field),
             }
-        }
-        Value::Array(items) => {
-            for item in items {
-                *item = without_its_own(item.take());
-            }
-        }
+        }),
+        Value::Array(items) => items.iter_mut().for_each(mask),
         _ => {}
     }
-    value
 }
 
-fn seen<C: OnStream>(answer: Answer<C::Answer>) -> Result<Value, (Told, String)> {
-    match answer {
-        Ok(answer) => Ok(without_its_own(to_value(C::ANSWER, answer.get_ref()))),
+fn describe(result: Result<CallResult, Status>) -> String {
+    match result {
+        Ok(result) => {
+            let (request_id, result) = (0, Some(result));
+            let response = PipelineResponse { request_id, result };
+            let mut value = claimlock_client::json::to_value("PipelineResponse", &response);
+            mask(&mut value);
+            value.to_string()
+        }
         Err(status) => {
-            // A stream names them in its text alone.
+            // A stream names the invalid fields only in the message.
             let fields = Vec::new();
-            let told = Told {
+            let error = Told {
                 fields,
                 ..told(&status)
             };
-            Err((told, status.message().to_owned()))
+            format!("{error:?} {}", status.message())
         }
     }
 }
 
-impl World {
-    /// The same call about two names, one each way. What it came to, which has this in it.
-    async fn alike<C: OnStream>(&self, about: &str, call: impl Fn(&str) -> C, has: &str) {
-        let alone = call(&format!("alone-{about}")).alone(self.client.clone());
-        let alone = seen::<C>(alone.await);
-        let on_stream = self.stream.ask(call(&format!("stream-{about}"))).await;
-        assert_eq!(seen::<C>(on_stream), alone);
-        let came = format!("{alone:?}");
-        assert!(came.contains(has), "{came} has no {has}");
+/// A call on a given key or resource, and text that its result must contain.
+type Step = (fn(&str) -> Call, &'static str);
+
+/// Runs the steps on one name with unary RPCs, and on another with a Pipeline.
+async fn compare(f: &Fixture, name: &str, steps: &[Step]) {
+    let pipe = open(f).await;
+    for (n, (call, expected)) in steps.iter().enumerate() {
+        let (unary, piped) = tokio::join!(
+            unary(f.client(), call(&format!("unary-{name}"))),
+            pipe.call_raw(pipeline_request(1, call(&format!("piped-{name}")))),
+        );
+        let unary = describe(unary);
+        assert_eq!(describe(piped), unary, "{name}, step {n}");
+        assert!(unary.contains(expected), "{name}, step {n}: {unary}");
     }
+    pipe.finish().await.unwrap();
 }
 
-#[tokio::test]
-async fn every_call_on_a_claim_is_answered_as_its_unary_twin() {
-    let world = World::start().await;
-    let other_request = |key: &str| ClaimRequest {
-        operation: "another".to_owned(),
-        ..claim(key, "b")
-    };
-    let renewal = |key: &str| RenewClaimRequest {
-        checkpoint: Some(b"half"[..].into()),
-        ..renew_claim(key, "a")
-    };
-    world
-        .alike("k", |key| long_claim(key, "a"), "claimed")
-        .await;
-    world
-        .alike("k", |key| long_claim(key, "a"), "alreadyHeld")
-        .await;
-    world.alike("k", |key| claim(key, "b"), "inFlight").await;
-    world.alike("k", other_request, "mismatch").await;
-    world.alike("k", renewal, "renewed").await;
-    world
-        .alike("k", |key| renew_claim(key, "b"), "TAKEN_OVER")
-        .await;
-    world
-        .alike("k", |key| complete(key, "b", b"x"), "TAKEN_OVER")
-        .await;
-    world
-        .alike("k", |key| complete(key, "a", b"x"), "completed")
-        .await;
-    world
-        .alike("k", |key| complete(key, "a", b"x"), "completed")
-        .await;
-    world
-        .alike("k", |key| complete(key, "a", b"y"), "COMPLETED")
-        .await;
-    world.alike("k", |key| claim(key, "b"), "replay").await;
-    let abandoning = |name: &'static str, effect| move |key: &str| abandon(key, name, effect);
-    let none = AbandonEffect::None;
-    world.alike("k", abandoning("a", none), "COMPLETED").await;
-    world
-        .alike("given-up", |key| claim(key, "a"), "claimed")
-        .await;
-    world
-        .alike("given-up", abandoning("a", none), "abandoned")
-        .await;
-    world
-        .alike("given-up", |key| claim(key, "a"), "RELEASED")
-        .await;
-    world
-        .alike("given-up", |key| claim(key, "b"), "attempt")
-        .await;
-    let unknown = AbandonEffect::Unknown;
-    world
-        .alike("given-up", abandoning("b", unknown), "abandoned")
-        .await;
-    world
-        .alike("given-up", |key| claim(key, "c"), "takenOver")
-        .await;
-    world.finish().await;
+#[behaviour(claims)]
+async fn claims(f: &mut Fixture) {
+    #[rustfmt::skip]
+    let completed: &[Step] = &[
+        (|k| long_claim(k, "a").into_call(), "claimed"),
+        (|k| long_claim(k, "a").into_call(), "alreadyHeld"),
+        (|k| claim(k, "b").into_call(), "inFlight"),
+        (|k| ClaimRequest { operation: "other".into(), ..claim(k, "b") }.into_call(), "mismatch"),
+        (|k| save(k, "a", b"half", 0).into_call(), "renewed"),
+        (|k| renew_claim(k, "b").into_call(), "TAKEN_OVER"),
+        (|k| complete(k, "b", b"x").into_call(), "TAKEN_OVER"),
+        (|k| complete(k, "a", b"x").into_call(), "completed"),
+        (|k| complete(k, "a", b"x").into_call(), "completed"),
+        (|k| complete(k, "a", b"y").into_call(), "COMPLETED"),
+        (|k| claim(k, "b").into_call(), "replay"),
+        (|k| abandon(k, "a", NoEffect).into_call(), "COMPLETED"),
+    ];
+    compare(f, "completed", completed).await;
+    let abandoned: &[Step] = &[
+        (|k| claim(k, "a").into_call(), "claimed"),
+        (|k| abandon(k, "a", NoEffect).into_call(), "abandoned"),
+        (|k| claim(k, "a").into_call(), "RELEASED"),
+        (|k| claim(k, "b").into_call(), "attempt"),
+        (|k| abandon(k, "b", Unknown).into_call(), "abandoned"),
+        (|k| claim(k, "c").into_call(), "takenOver"),
+    ];
+    compare(f, "abandoned", abandoned).await;
 }
 
-#[tokio::test]
-async fn every_call_on_a_lock_is_answered_as_its_unary_twin() {
-    let world = World::start().await;
-    let waits_a_little = |resource: &str| AcquireLockRequest {
-        wait: proto_duration(Duration::from_millis(20)),
-        ..acquire(resource, "b")
-    };
-    world
-        .alike("l", |name| acquire(name, "a"), "acquired")
-        .await;
-    world
-        .alike("l", |name| acquire(name, "a"), "alreadyHeld")
-        .await;
-    world.alike("l", |name| acquire(name, "b"), "held").await;
-    world.alike("l", waits_a_little, "held").await;
-    world
-        .alike("l", |name| share(name, "a", 3), "INVALID_FIELD")
-        .await;
-    world
-        .alike("l", |name| renew_lock(name, "a"), "renewed")
-        .await;
-    world.alike("l", |name| renew_lock(name, "b"), "lost").await;
-    world.alike("l", |name| release(name, "b"), "lost").await;
-    world
-        .alike("l", |name| release(name, "a"), "released")
-        .await;
-    world
-        .alike("l", |name| release(name, "a"), "released")
-        .await;
-    world
-        .alike("l", |name| renew_lock(name, "a"), "RELEASED")
-        .await;
-    world
-        .alike("l", |name| acquire(name, "a"), "RELEASED")
-        .await;
-    world
-        .alike("l", |name| share(name, "c", 2), "acquired")
-        .await;
-    world
-        .alike("l", |name| share(name, "d", 2), "acquired")
-        .await;
-    world.alike("l", |name| share(name, "f", 2), "held").await;
-    world.finish().await;
+#[behaviour(locks)]
+async fn exclusive_locks(f: &mut Fixture) {
+    #[rustfmt::skip]
+    let steps: &[Step] = &[
+        (|r| acquire(r, "a").into_call(), "acquired"),
+        (|r| acquire(r, "a").into_call(), "alreadyHeld"),
+        (|r| acquire(r, "b").into_call(), "held"),
+        (|r| AcquireLockRequest { wait: millis(20), ..acquire(r, "b") }.into_call(), "held"),
+        (|r| share(r, "a", 3).into_call(), "INVALID_FIELD"),
+        (|r| renew_lock(r, "a").into_call(), "renewed"),
+        (|r| renew_lock(r, "b").into_call(), "lost"),
+        (|r| release(r, "b").into_call(), "lost"),
+        (|r| release(r, "a").into_call(), "released"),
+        (|r| release(r, "a").into_call(), "released"),
+        (|r| renew_lock(r, "a").into_call(), "RELEASED"),
+        (|r| acquire(r, "a").into_call(), "RELEASED"),
+    ];
+    compare(f, "exclusive", steps).await;
 }
 
-#[tokio::test]
-async fn every_call_fails_as_its_unary_twin() {
-    let settings = Settings {
-        max_response_body: 1000,
-        store_timeout: Duration::from_millis(300),
-        ..Settings::default()
-    };
-    let world = World::with(settings).await;
-    let too_large = |key: &str| complete(key, "a", &[0; 2000]);
-    let two_fields = |key: &str| CompleteRequest {
-        claim_token: "short".to_owned(),
-        retention: proto_duration(Duration::from_millis(1)),
-        ..complete(key, "a", b"")
-    };
-    world.alike("k", too_large, "TOO_LARGE").await;
-    world.alike("k", two_fields, "INVALID_FIELD").await;
-    world.alike("k", |_| claim("", "a"), "INVALID_FIELD").await;
-    world
-        .alike("k", |_| renew_claim("", "a"), "INVALID_FIELD")
-        .await;
-    let no_key = |_: &str| abandon("", "a", AbandonEffect::None);
-    world.alike("k", no_key, "INVALID_FIELD").await;
-    world
-        .alike("l", |_| acquire("", "a"), "INVALID_FIELD")
-        .await;
-    world
-        .alike("l", |_| renew_lock("", "a"), "INVALID_FIELD")
-        .await;
-    world
-        .alike("l", |_| release("", "a"), "INVALID_FIELD")
-        .await;
-    world.redis.stop_process();
-    world
-        .alike("k", |key| claim(key, "a"), "STORE_UNAVAILABLE")
-        .await;
-    world
-        .alike("l", |name| acquire(name, "a"), "STORE_UNAVAILABLE")
-        .await;
-    world
-        .alike("l", |name| release(name, "a"), "STORE_UNAVAILABLE")
-        .await;
-    world.redis.resume_process();
+#[behaviour(locks, shared)]
+async fn shared_locks(f: &mut Fixture) {
+    let steps: &[Step] = &[
+        (|r| share(r, "a", 2).into_call(), "acquired"),
+        (|r| share(r, "b", 2).into_call(), "acquired"),
+        (|r| share(r, "c", 2).into_call(), "held"),
+    ];
+    compare(f, "shared", steps).await;
 }
 
-#[tokio::test]
-async fn realtime_a_deadline_is_that_of_one_call() {
-    let world = World::start().await;
-    world.redis.stop_process();
-    let soon = Duration::from_millis(100);
-    let hasty = world.stream.send_within(claim("hasty", "a"), Some(soon));
-    let patient = world.stream.send_within(claim("patient", "a"), Some(LONG));
-    let unhurried = world.stream.send(claim("unhurried", "a"));
-    let failed = told(&hasty.comes().await.expect_err("its time is over"));
-    assert_eq!(failed.reason, "DEADLINE_EXCEEDED");
-    world.redis.resume_process();
-    claimed(patient.comes().await);
-    claimed(unhurried.comes().await);
-    // Whoever gave up so soon is not thought to hold anything.
-    eventually("the key to be free", async || {
-        let request = claim("hasty", "b");
-        let answer = world
-            .client
-            .clone()
-            .claim(request)
-            .await
-            .expect("an answer");
-        let outcome = answer.into_inner().outcome.expect("an outcome");
-        matches!(
-            outcome,
-            claimlock::rpc::proto::claim_response::Outcome::Claimed(_)
-        )
-        .then_some(())
-    })
-    .await;
+#[behaviour(claims, locks, redis_claims)]
+async fn errors(backend: Backend) {
+    let mut settings = store_timeout(Duration::from_millis(200));
+    settings.max_response_body = 1000;
+    let f = Fixture::with(backend, settings).await;
+    let invalid: &[Step] = &[
+        (|k| complete(k, "a", &[0; 2000]).into_call(), "TOO_LARGE"),
+        (|_| complete("", "!", b"").into_call(), "claim_token"),
+        (|_| claim("", "a").into_call(), "INVALID_FIELD"),
+        (|_| renew_claim("", "a").into_call(), "INVALID_FIELD"),
+        (|_| abandon("", "a", NoEffect).into_call(), "INVALID_FIELD"),
+        (|_| acquire("", "a").into_call(), "INVALID_FIELD"),
+        (|_| renew_lock("", "a").into_call(), "INVALID_FIELD"),
+        (|_| release("", "a").into_call(), "INVALID_FIELD"),
+    ];
+    compare(&f, "invalid", invalid).await;
+    pause_redis(&f);
+    let unavailable: &[Step] = &[
+        (|k| claim(k, "a").into_call(), "STORE_UNAVAILABLE"),
+        (|r| acquire(r, "a").into_call(), "STORE_UNAVAILABLE"),
+        (|r| release(r, "a").into_call(), "STORE_UNAVAILABLE"),
+    ];
+    compare(&f, "unavailable", unavailable).await;
+}
 
-    // A wait is cut to what the deadline leaves.
-    acquired(world.stream.ask(waits_for("lock", "a")).await);
-    let a_while = Some(Duration::from_secs(1));
-    let waiter = world.stream.send_within(waits_for("lock", "b"), a_while);
-    held(waiter.comes().await);
-    world.finish().await;
+#[behaviour(locks)]
+async fn realtime_timeout_is_per_call(f: &mut Fixture) {
+    let pipe = open(f).await;
+    f.redis.stop_process();
+    let short = pipe.send_within(long_claim("short", "a"), Some(Duration::from_millis(100)));
+    let long = pipe.send_within(claim("long", "a"), Some(LONG));
+    let none = pipe.send(claim("none", "a"));
+    assert_eq!(
+        told(&short.result().await.unwrap_err()).reason,
+        "DEADLINE_EXCEEDED"
+    );
+    f.redis.resume_process();
+    assert_new_grants(vec![long, none]).await;
+    when_free(f, claim("short", "b")).await.claimed();
+
+    // The timeout shortens a wait.
+    hold_lock(f, "r").await;
+    let waiter = pipe.send_within(waiting_lock("r", "b"), Some(Duration::from_millis(500)));
+    waiter.outcome().await.held();
 }

@@ -1,58 +1,54 @@
-//! A store that forgets its scripts, or does not answer, under a stream's calls.
+//! Redis faults while a stream has calls in flight.
 
 use super::*;
-use crate::support::failures::told;
+use crate::support::redis::name_of_claim;
 
-#[tokio::test]
-async fn scripts_that_redis_forgets_in_the_middle_of_a_bunch_are_loaded_for_each_call() {
-    const CALLS: usize = 2_000;
-    let world = World::start().await;
-    let mut connection = world.redis.connect().await;
-    let preloaded = world.redis.calls("script|load").await;
-    world.redis.stop_process();
-    let bunch = |of: &str| -> Vec<_> {
-        let send = |n: usize| world.stream.send(claim(&format!("{of}-{n}"), "a"));
-        (0..CALLS).map(send).collect()
-    };
-    // Redis finds these before the order to forget, and some of the others after it.
-    let before = bunch("before");
-    let forgetting = tokio::spawn(async move {
-        let mut flush = redis::cmd("SCRIPT");
-        flush.arg("FLUSH").exec_async(&mut connection).await
-    });
-    tokio::time::sleep(Duration::from_millis(50)).await;
-    let after = bunch("after");
-    world.redis.resume_process();
-    forgetting.await.expect("no panic").expect("it is done");
-    for sent in before.into_iter().chain(after) {
-        assert!(!claimed(sent.comes().await).already_held);
-    }
-    assert!(
-        world.redis.calls("script|load").await > preloaded,
-        "none was missing"
-    );
-    world.finish().await;
+#[behaviour(claims, redis_claims, single_node)]
+async fn error_spares_the_rest_of_its_batch(f: &mut Fixture) {
+    let pipe = open(f).await;
+    let key = name_of_claim("k150");
+    f.redis.run(&format!("LPUSH {key} wrong-type")).await;
+    let mut sent = send_claims(&pipe, "k", 300);
+    let status = sent.remove(150).result().await.unwrap_err();
+    assert_eq!(status.code(), Code::Internal, "{status}");
+    assert_new_grants(sent).await;
+    assert!(scripts_run(f).await < 150, "calls were not batched");
+    f.evict(&key).await;
 }
 
-#[tokio::test]
-async fn while_the_store_is_away_every_call_is_told_in_its_time_and_the_stream_goes_on() {
-    const CALLS: usize = 2_000;
-    let settings = crate::support::service::store_timeout(Duration::from_millis(500));
-    let world = World::with(settings).await;
-    let answers = async || world.stream.ask(claim("key", "a")).await.ok();
-    eventually("the store to answer in time", answers).await;
-    world.redis.stop_process();
-    let sent: Vec<_> = (0..CALLS)
-        .map(|number| world.stream.send(claim(&format!("k{number}"), "a")))
-        .collect();
-    for sent in sent {
-        let status = sent.comes().await.expect_err("it cannot be asked");
-        assert_eq!(told(&status).reason, "STORE_UNAVAILABLE");
+#[behaviour(claims, redis_claims)]
+async fn script_flush_between_calls(f: &mut Fixture) {
+    let pipe = open(f).await;
+    let (mut connection, loads) = (f.connection(), f.redis.calls("script|load").await);
+    f.redis.stop_process();
+    let before = send_claims(&pipe, "before", 300);
+    let mut flush = redis::cmd("SCRIPT");
+    let flush = tokio::spawn(async move { flush.arg("FLUSH").exec_async(&mut connection).await });
+    sleep(Duration::from_millis(50)).await;
+    let after = send_claims(&pipe, "after", 300);
+    f.redis.resume_process();
+    flush.await.unwrap().unwrap();
+    assert_new_grants(before).await;
+    assert_new_grants(after).await;
+    assert!(f.redis.calls("script|load").await > loads);
+}
+
+#[behaviour(claims, redis_claims)]
+async fn stream_survives_an_outage(backend: Backend) {
+    let f = Fixture::with(backend, store_timeout(Duration::from_millis(300))).await;
+    let pipe = open(&f).await;
+    f.redis.stop_process();
+    for sent in send_claims(&pipe, "k", 300) {
+        assert_eq!(
+            told(&sent.result().await.unwrap_err()).reason,
+            "STORE_UNAVAILABLE"
+        );
     }
-    world.redis.resume_process();
-    eventually("the store to be back", async || {
-        world.stream.ask(claim("key", "a")).await.ok()
+    f.redis.resume_process();
+    eventually("a claim", async || {
+        pipe.try_call(claim("k", "a")).await.ok()
     })
     .await;
-    world.finish().await;
+    pipe.finish().await.unwrap();
+    f.finish().await;
 }

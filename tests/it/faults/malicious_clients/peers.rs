@@ -1,4 +1,4 @@
-//! Peers that only mean harm, each on a connection of its own until the value is dropped. What the service closes is opened again.
+//! Malicious peers, one connection each. They run until the returned value is dropped.
 
 use crate::support::raw::{claim_headers, frame, framed_message, greeting};
 use crate::support::requests::claim;
@@ -12,34 +12,32 @@ const DATA: u8 = 0x0;
 const RESET: u8 = 0x3;
 const END_STREAM: u8 = 0x1;
 const CANCEL: [u8; 4] = [0, 0, 0, 8];
-/// Calls that are written at once.
-const AT_A_TIME: u32 = 100;
+const CALLS_PER_WRITE: u32 = 100;
 
-/// Begins claims and resets each at once.
+/// The HTTP/2 rapid reset attack. A peer reconnects when the server closes its connection.
 pub fn flood_of_resets(address: SocketAddr, peers: usize) -> JoinSet<()> {
     let mut flood = JoinSet::new();
     for number in 0..peers {
         flood.spawn(async move {
             loop {
-                // Cut, or slow to be answered: it comes again.
-                let _ = reset_until_cut(address, number).await;
+                let _ = reset_until_closed(address, number).await;
             }
         });
     }
     flood
 }
 
-async fn reset_until_cut(address: SocketAddr, number: usize) -> io::Result<()> {
-    // What nobody reads it would write in vain, and take processor time for it that is everybody's here.
+async fn reset_until_closed(address: SocketAddr, number: usize) -> io::Result<()> {
+    // A large send buffer would only waste CPU time, which the test shares with the server.
     let socket = TcpSocket::new_v4()?;
     socket.set_send_buffer_size(16 * 1024)?;
     let mut stream = socket.connect(address).await?;
     stream.write_all(&greeting()).await?;
-    let (mut said, mut stream) = stream.split();
+    let (mut reader, mut stream) = stream.split();
     let flood = async {
         let mut first = 1;
         loop {
-            let streams = (0..AT_A_TIME).map(|call| first + 2 * call);
+            let streams = (0..CALLS_PER_WRITE).map(|call| first + 2 * call);
             let calls = streams.flat_map(|stream| {
                 let key = format!("hostile-{number}-{stream}");
                 let message = framed_message(&claim(&key, "hostile"));
@@ -51,28 +49,28 @@ async fn reset_until_cut(address: SocketAddr, number: usize) -> io::Result<()> {
                 .concat()
             });
             stream.write_all(&calls.collect::<Vec<u8>>()).await?;
-            first += 2 * AT_A_TIME;
+            first += 2 * CALLS_PER_WRITE;
         }
     };
-    let listen = async {
-        let mut heard = vec![0; 65536];
-        while said.read(&mut heard).await? > 0 {}
+    let discard = async {
+        let mut buffer = vec![0; 65536];
+        while reader.read(&mut buffer).await? > 0 {}
         Ok(())
     };
     tokio::select! {
         ended = flood => ended,
-        ended = listen => ended,
+        ended = discard => ended,
     }
 }
 
-/// Connects, and says nothing, or no more than a part of a greeting.
+/// Connections that send nothing, or only part of the preface.
 pub async fn half_open(address: SocketAddr, peers: usize) -> Vec<TcpStream> {
     let mut open = Vec::new();
     for number in 0..peers {
-        let mut stream = TcpStream::connect(address).await.expect("it listens");
-        let said = &greeting()[..10 * (number % 2)];
-        // It may have had to make room already.
-        let _ = stream.write_all(said).await;
+        let mut stream = TcpStream::connect(address).await.unwrap();
+        let partial = &greeting()[..10 * (number % 2)];
+        // The server may already have evicted it.
+        let _ = stream.write_all(partial).await;
         open.push(stream);
     }
     open
