@@ -1,21 +1,28 @@
 //! Servers that a test starts, clients for them, and fault injection.
 
 pub mod answers;
+pub mod builders;
 pub mod calls;
 pub mod canaries;
+pub mod cases;
 pub mod certificates;
 pub mod channel;
+pub mod claim_states;
 pub mod claims;
+pub mod client_ext;
 pub mod collector;
 pub mod credentials;
 pub mod data_folder;
+pub mod expect;
 pub mod failures;
 pub mod faketime;
 pub mod filling;
 pub mod fixture;
 #[path = "../../src/access/jwt/issuer.rs"]
 pub mod issuer;
+pub mod leases;
 pub mod ledger;
+pub mod listings;
 pub mod lock_options;
 pub mod locks;
 pub mod logs;

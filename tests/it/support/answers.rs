@@ -1,25 +1,18 @@
-//! Answers as tests expect them: the fields of the outcome that was to come, or a failure that shows what came.
+//! Extracts the expected outcome from the result of a raw gRPC call.
 
-use claimlock::rpc::proto::{
-    AbandonResponse, Abandoned, AcquireLockResponse, ClaimResponse, Claimed, CompleteResponse,
-    Completed, InFlight, LockAcquired, LockHeld, Mismatch, ReleaseLockResponse, Released,
-    RenewClaimResponse, RenewLockResponse, Renewed, Replay, abandon_response,
-    acquire_lock_response, claim_response, complete_response, release_lock_response,
-    renew_claim_response, renew_lock_response,
-};
+use claimlock::rpc::proto::*;
 use tonic::{Code, Response, Status};
 use tonic_types::StatusExt;
 
-/// What a call comes to.
 pub type Answer<T> = Result<Response<T>, Status>;
 
 macro_rules! expected {
     ($($name:ident: $response:ty, $outcome:path => $fields:ty;)*) => {$(
         #[track_caller]
-        pub fn $name(answer: Answer<$response>) -> $fields {
-            match answer.map(|answer| answer.into_inner().outcome) {
+        pub fn $name(result: Answer<$response>) -> $fields {
+            match result.map(|response| response.into_inner().outcome) {
                 Ok(Some($outcome(fields))) => fields,
-                other => panic!("not {} but {other:?}", stringify!($name)),
+                other => panic!("expected {}, got {other:?}", stringify!($name)),
             }
         }
     )*};
@@ -39,13 +32,13 @@ expected! {
     released: ReleaseLockResponse, release_lock_response::Outcome::Released => Released;
 }
 
-/// Fails unless this is what callers get while the store cannot be asked.
+/// Asserts the status that callers get while Redis is unavailable.
 #[track_caller]
 pub fn assert_store_unavailable(status: &Status) {
     assert_unavailable(status, "STORE_UNAVAILABLE");
 }
 
-/// The same for either tier, by its reason.
+/// Asserts UNAVAILABLE with this reason and a retry delay.
 #[track_caller]
 pub fn assert_unavailable(status: &Status, reason: &str) {
     assert_eq!(status.code(), Code::Unavailable, "{status:?}");

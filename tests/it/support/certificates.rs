@@ -1,4 +1,4 @@
-//! Certificates of a test's own, and a door that speaks TLS.
+//! Test certificates, and a TLS-terminating proxy.
 
 use super::redis::{RedisOptions, RedisServer};
 use super::service::Coordination;
@@ -20,46 +20,44 @@ use tokio::task::JoinHandle;
 use tokio_rustls::TlsAcceptor;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
 
-/// An authority, and certificates of it for 127.0.0.1 and for a client, as files.
+/// A directory with a CA, and its certificates for 127.0.0.1 and for a client.
 pub fn certificates() -> TempDir {
-    certificates_that(|_| {})
+    generate(|_| {})
 }
 
-/// The same that expired before any test was written.
+/// Like [`certificates`], but expired.
 pub fn expired_certificates() -> TempDir {
-    certificates_that(|params| params.not_after = date_time_ymd(2020, 1, 1))
+    generate(|params| params.not_after = date_time_ymd(2020, 1, 1))
 }
 
-fn certificates_that(are: impl Fn(&mut CertificateParams)) -> TempDir {
-    let folder = TempDir::new().expect("a temporary folder");
-    let mut authority = CertificateParams::new([]).expect("no names");
+fn generate(customize: impl Fn(&mut CertificateParams)) -> TempDir {
+    let dir = TempDir::new().unwrap();
+    let mut authority = CertificateParams::new([]).unwrap();
     authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let authority_key = KeyPair::generate().expect("a key");
-    let certificate = authority
-        .self_signed(&authority_key)
-        .expect("a certificate");
+    let authority_key = KeyPair::generate().unwrap();
+    let certificate = authority.self_signed(&authority_key).unwrap();
     let write = |name: &str, pem: String| {
-        fs::write(folder.path().join(name), pem).expect("a new file");
+        fs::write(dir.path().join(name), pem).unwrap();
     };
     write("ca.pem", certificate.pem());
 
     let issuer = Issuer::new(authority, authority_key);
-    for (name, whose) in [("server", "127.0.0.1"), ("client", "worker.example.com")] {
-        let key = KeyPair::generate().expect("a key");
-        let mut params = CertificateParams::new([whose.to_owned()]).expect("a name");
-        // One that has its issuer's name is self-signed to OpenSSL.
+    for (name, subject) in [("server", "127.0.0.1"), ("client", "worker.example.com")] {
+        let key = KeyPair::generate().unwrap();
+        let mut params = CertificateParams::new([subject.to_owned()]).unwrap();
+        // OpenSSL treats a certificate with its issuer's name as self-signed.
         params
             .distinguished_name
-            .push(DnType::CommonName, whose.to_owned());
-        are(&mut params);
-        let certificate = params.signed_by(&key, &issuer).expect("a certificate");
+            .push(DnType::CommonName, subject.to_owned());
+        customize(&mut params);
+        let certificate = params.signed_by(&key, &issuer).unwrap();
         write(&format!("{name}.pem"), certificate.pem());
         write(&format!("{name}.key"), key.serialize_pem());
     }
-    folder
+    dir
 }
 
-/// Has a service speak TLS with the certificates in a folder.
+/// Server settings for TLS with the certificates in a directory.
 pub fn speaking_tls(certificates: &Path, clients: Option<ClientCertificates>) -> Settings {
     Settings {
         tls: Some(TlsFiles {
@@ -71,30 +69,29 @@ pub fn speaking_tls(certificates: &Path, clients: Option<ClientCertificates>) ->
     }
 }
 
-/// How a caller speaks TLS who trusts the authorities in a file, and shows the client's certificate of a folder.
-pub fn caller(trusts: &Path, shows: Option<&Path>) -> ClientTlsConfig {
-    let read = |path: &Path| fs::read(path).expect("a file");
-    let tls = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(read(trusts)));
-    let Some(folder) = shows else {
+/// Client TLS with a CA file and, optionally, a directory's client certificate.
+pub fn caller(ca: &Path, identity: Option<&Path>) -> ClientTlsConfig {
+    let read = |path: &Path| fs::read(path).unwrap();
+    let tls = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(read(ca)));
+    let Some(dir) = identity else {
         return tls;
     };
-    let (certificate, key) = (folder.join("client.pem"), folder.join("client.key"));
+    let (certificate, key) = (dir.join("client.pem"), dir.join("client.key"));
     tls.identity(Identity::from_pem(read(&certificate), read(&key)))
 }
 
-/// A connection of such a caller; whether it is let in, its first call says.
+/// A lazy connection: a refusal appears at the first call.
 pub fn connection(address: SocketAddr, tls: ClientTlsConfig) -> Coordination {
     Coordination::new(channel(address, tls))
 }
 
-/// The same for any client.
 pub fn channel(address: SocketAddr, tls: ClientTlsConfig) -> Channel {
-    let endpoint = Endpoint::from_shared(format!("https://{address}")).expect("an address");
-    let endpoint = endpoint.tls_config(tls).expect("good certificates");
+    let endpoint = Endpoint::from_shared(format!("https://{address}")).unwrap();
+    let endpoint = endpoint.tls_config(tls).unwrap();
     endpoint.connect_lazy()
 }
 
-/// TLS in front of a server that speaks none; closed with the value.
+/// Terminates TLS in front of a plaintext server until it is dropped.
 #[derive(Debug)]
 pub struct TlsDoor {
     pub address: SocketAddr,
@@ -102,7 +99,6 @@ pub struct TlsDoor {
 }
 
 impl TlsDoor {
-    /// With these certificates.
     pub async fn open(certificates: &Path, upstream: SocketAddr) -> Self {
         Self::with(
             certificates,
@@ -116,10 +112,10 @@ impl TlsDoor {
     pub async fn mutual(certificates: &Path, upstream: SocketAddr) -> Self {
         let mut roots = RootCertStore::empty();
         let ca = CertificateDer::from_pem_file(certificates.join("ca.pem"));
-        roots.add(ca.expect("a certificate")).expect("a CA");
+        roots.add(ca.unwrap()).unwrap();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let clients = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
-        Self::with(certificates, upstream, clients.build().expect("a CA")).await
+        Self::with(certificates, upstream, clients.build().unwrap()).await
     }
 
     async fn with(
@@ -128,10 +124,8 @@ impl TlsDoor {
         clients: Arc<dyn ClientCertVerifier>,
     ) -> Self {
         let acceptor = TlsAcceptor::from(Arc::new(server_config(certificates, clients)));
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))
-            .await
-            .expect("a free port");
-        let address = listener.local_addr().expect("a bound address");
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let address = listener.local_addr().unwrap();
         let serving = tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let acceptor = acceptor.clone();
@@ -142,7 +136,6 @@ impl TlsDoor {
                     let Ok(mut upstream) = TcpStream::connect(upstream).await else {
                         return;
                     };
-                    // However it ends, both are closed then.
                     let _ = tokio::io::copy_bidirectional(&mut stream, &mut upstream).await;
                 });
             }
@@ -159,15 +152,15 @@ impl Drop for TlsDoor {
 
 fn server_config(certificates: &Path, clients: Arc<dyn ClientCertVerifier>) -> ServerConfig {
     let file = |name: &str| certificates.join(name);
-    let certificate = CertificateDer::from_pem_file(file("server.pem")).expect("a certificate");
-    let key = PrivateKeyDer::from_pem_file(file("server.key")).expect("a key");
+    let certificate = CertificateDer::from_pem_file(file("server.pem")).unwrap();
+    let key = PrivateKeyDer::from_pem_file(file("server.key")).unwrap();
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
-        .expect("the provider has them")
+        .unwrap()
         .with_client_cert_verifier(clients)
         .with_single_cert(vec![certificate], key)
-        .expect("they belong together");
+        .unwrap();
     config.alpn_protocols = vec![b"h2".to_vec()];
     config
 }
@@ -178,16 +171,16 @@ pub async fn redis_with_tls(certificates: &TempDir) -> RedisServer {
 
 /// The output of `openssl req -x509`, as `server.pem`, `server.key` and `ca.pem`.
 pub fn self_signed(arguments: &str) -> TempDir {
-    let dir = TempDir::new().expect("a temporary directory");
+    let dir = TempDir::new().unwrap();
     let line = format!(
         "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout server.key \
          -out server.pem {arguments}"
     );
     let mut openssl = std::process::Command::new("openssl");
     let output = openssl.args(line.split(' ')).current_dir(&dir).output();
-    let output = output.expect("openssl is on PATH");
+    let output = output.unwrap();
     assert!(output.status.success(), "{output:?}");
-    fs::copy(dir.path().join("server.pem"), dir.path().join("ca.pem")).expect("it is writable");
+    fs::copy(dir.path().join("server.pem"), dir.path().join("ca.pem")).unwrap();
     dir
 }
 

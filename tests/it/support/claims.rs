@@ -1,27 +1,27 @@
-//! A world to claim keys in, and answers that a test compares whole.
+//! The server's default durations, and variants of claim requests.
 
-use super::BOUND;
 use super::calls::{get_claim, resolve_claim};
 use super::failures::{Told, told};
 pub use super::outcome::{
     FIRST, Grant, Outcome as Answer, Request as ClaimCall, is_about, micros, reason,
 };
+use super::redis::RedisOptions;
 use super::requests::{claim, proto_duration, renew_claim};
 use super::service::{Admin, Coordination, Service};
-use super::stores::Stores;
+use super::{BOUND, Backend, Fixture, Stores};
 use claimlock::config::Settings;
 use claimlock::rpc::proto::resolve_claim_request::Resolution;
 use claimlock::rpc::proto::*;
 use std::time::Duration;
 
-/// The lease of a claim that names none.
+/// The default lease.
 pub const LEASE: Duration = Duration::from_secs(30);
-/// The retention of a claim that names none.
+/// The default retention.
 pub const RETENTION: Duration = Duration::from_secs(24 * 3600);
-/// How long tokens are remembered.
-pub const MEMORY: Duration = Duration::from_secs(600);
-/// The server's largest retention.
-pub const LARGEST_RETENTION: Duration = Duration::from_secs(30 * 24 * 3600);
+pub const TOKEN_RETENTION: Duration = Duration::from_secs(600);
+pub const MAX_RETENTION: Duration = Duration::from_secs(30 * 24 * 3600);
+pub const MEMORY: Duration = TOKEN_RETENTION;
+pub const LARGEST_RETENTION: Duration = MAX_RETENTION;
 pub const SECOND: Duration = Duration::from_secs(1);
 pub const MINUTE: Duration = Duration::from_secs(60);
 pub const HOUR: Duration = Duration::from_secs(3600);
@@ -30,7 +30,7 @@ pub fn lasting(duration: Duration) -> Option<prost_types::Duration> {
     proto_duration(duration)
 }
 
-/// A claim of something else: the same key with another request.
+/// A claim whose fingerprint differs from that of [`claim`].
 pub fn claim_with_body(key: &str, name: &str, body: &'static [u8]) -> ClaimRequest {
     ClaimRequest {
         request: Some(claim_request::Request::Body(body.into())),
@@ -53,6 +53,12 @@ pub fn save(key: &str, name: &str, checkpoint: &'static [u8], sequence: i64) -> 
     }
 }
 
+/// A fixture for load or for crashes. The movable clock would slow Redis down.
+pub async fn on_real_clock(backend: Backend, settings: Settings) -> Fixture {
+    let stores = Stores::with(backend, RedisOptions::default()).await;
+    Fixture::on(stores, settings).await
+}
+
 /// A server on a clock of the test's, and a service on it.
 #[derive(Debug)]
 pub struct World {
@@ -68,7 +74,7 @@ impl World {
     }
 
     pub async fn with(settings: Settings) -> Self {
-        let redis = Stores::start(super::Backend::Redis).await;
+        let redis = Stores::start(Backend::Redis).await;
         let service = redis
             .serve(Settings {
                 store_timeout: BOUND,

@@ -1,11 +1,11 @@
-//! What a failure tells its caller, as a client library reads it.
+//! The details of a failed call, as a client library reads them.
 
 use std::time::Duration;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
-/// What a client's text can only have from within.
-const INNER: [&str; 11] = [
+/// Substrings that indicate a leak of internals into an error message.
+const INTERNAL: [&str; 11] = [
     "of-a-test",
     "redis",
     "127.0.0.1",
@@ -19,19 +19,19 @@ const INNER: [&str; 11] = [
     "panicked",
 ];
 
-/// Code and details of a failed call; its message is for people.
+/// The machine-readable parts of a status.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Told {
     pub code: Code,
-    /// Of its ErrorInfo.
+    /// From its ErrorInfo.
     pub reason: String,
-    /// Of its BadRequest.
+    /// From its BadRequest.
     pub fields: Vec<String>,
-    /// Of its RetryInfo.
+    /// From its RetryInfo.
     pub retry_after: Option<Duration>,
 }
 
-/// Reads a failure that must have an ErrorInfo, and must not tell what only the log may know.
+/// Parses a status, which must have an ErrorInfo and must not leak internals.
 pub fn told(status: &Status) -> Told {
     let details = status.get_error_details();
     let info = details
@@ -47,8 +47,8 @@ pub fn told(status: &Status) -> Told {
     let mut texts = vec![status.message()];
     texts.extend(violations.iter().map(|v| v.description.as_str()));
     for text in texts {
-        for inner in INNER {
-            assert!(!text.contains(inner), "{inner:?} is told: {text}");
+        for internal in INTERNAL {
+            assert!(!text.contains(internal), "{internal:?} leaks: {text}");
         }
     }
     Told {
@@ -59,7 +59,7 @@ pub fn told(status: &Status) -> Told {
     }
 }
 
-/// What a call is told that has these bad fields.
+/// The details of a request with these invalid fields.
 pub fn invalid(reason: &str, fields: &[&str]) -> Told {
     Told {
         code: Code::InvalidArgument,

@@ -1,14 +1,15 @@
-//! A ledger for a test.
+//! Ledgers for tests.
 
+use super::eventually;
 use super::postgres::{Postgres, connect};
 use claimlock::config::{LedgerAccess, LedgerUrl, Settings};
 use std::time::Duration;
+use tokio_postgres::Client;
 
-/// What the service is told of a ledger at a URL.
+/// Ledger settings with a timeout that suits a loaded machine.
 pub fn access(url: &str) -> LedgerAccess {
     LedgerAccess {
-        url: Some(LedgerUrl::parse(url).expect("a test's own URL")),
-        // Where it answers at all a busy machine is given time.
+        url: Some(LedgerUrl::parse(url).unwrap()),
         timeout: super::BOUND / 2,
         ..Settings::default().ledger
     }
@@ -38,16 +39,28 @@ impl TimedLedger {
         self.server.set_clock_offset(seconds);
     }
 
-    pub fn stop_clock(&self, into_the_day: Duration) {
-        self.server.stop_clock(into_the_day);
+    pub fn stop_clock(&self, time_of_day: Duration) {
+        self.server.stop_clock(time_of_day);
     }
 
-    /// Loses everything but what keeps versions and epochs growing.
+    /// Deletes all claims, but keeps versions and epochs increasing.
     pub async fn lose_data(&self) {
-        let client = connect(&self.url).await.expect("the server answers");
+        let client = connect(&self.url).await.unwrap();
         client
             .batch_execute("TRUNCATE claimlock.claims")
             .await
-            .expect("there is such a table");
+            .unwrap();
     }
+}
+
+/// Returns a row once the ledger has imported the claims in Redis.
+pub const IMPORTED: &str = "SELECT FROM claimlock.service WHERE imported_at IS NOT NULL";
+
+/// The series that counts the runs of a ledger statement.
+pub fn statement_count(statement: &str) -> String {
+    format!("claimlock_ledger_duration_seconds_count{{statement=\"{statement}\"}}")
+}
+
+pub async fn wait_for_row(sql: &Client, query: &str) {
+    eventually(query, async || sql.query(query, &[]).await.unwrap().pop()).await;
 }

@@ -30,7 +30,7 @@ pub enum Outcome {
     Lost(LossReason),
 }
 
-/// What a test says of a grant.
+/// The expected fields of a grant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Grant<'a> {
     pub attempt: i64,
@@ -75,9 +75,7 @@ impl Outcome {
 
     #[track_caller]
     pub fn expect_grant(self, expected: Grant<'_>) -> Claimed {
-        let Self::Claimed(claimed) = self else {
-            panic!("not a grant: {self:?}");
-        };
+        let claimed = self.claimed();
         let got = Grant {
             attempt: claimed.attempt,
             already_held: claimed.already_held,
@@ -94,13 +92,9 @@ impl Outcome {
 
     #[track_caller]
     pub fn expect_in_flight(self, attempt: i64, holder: &str, lease: Duration) -> InFlight {
-        let Self::InFlight(in_flight) = self else {
-            panic!("not in flight: {self:?}");
-        };
-        assert_eq!(
-            (in_flight.attempt, in_flight.holder.as_str()),
-            (attempt, holder)
-        );
+        let in_flight = self.in_flight();
+        assert_eq!(in_flight.attempt, attempt);
+        assert_eq!(in_flight.holder, holder);
         is_about(told_millis(in_flight.lease_left), lease);
         let retry_after = told_millis(in_flight.retry_after);
         assert!((1..=1000).contains(&retry_after), "{in_flight:?}");
@@ -115,13 +109,9 @@ impl Outcome {
         attempt: i64,
         retention: Duration,
     ) -> Replay {
-        let Self::Replay(replay) = self else {
-            panic!("not a replay: {self:?}");
-        };
-        assert_eq!(
-            (replay.response.as_ref(), replay.attempt),
-            (response, attempt)
-        );
+        let replay = self.replay();
+        assert_eq!(replay.response.as_ref(), response);
+        assert_eq!(replay.attempt, attempt);
         is_about(told_millis(replay.retention_left), retention);
         assert!(replay.completed_at.is_some(), "{replay:?}");
         replay
@@ -129,26 +119,17 @@ impl Outcome {
 
     #[track_caller]
     pub fn expect_uncertain(self, attempt: i64, holder: &str, checkpoint: &[u8]) -> Uncertain {
-        let Self::Uncertain(uncertain) = self else {
-            panic!("not uncertain: {self:?}");
-        };
-        assert_eq!(
-            (
-                uncertain.attempt,
-                uncertain.holder.as_str(),
-                &uncertain.checkpoint[..]
-            ),
-            (attempt, holder, checkpoint)
-        );
+        let uncertain = self.uncertain();
+        assert_eq!(uncertain.attempt, attempt);
+        assert_eq!(uncertain.holder, holder);
+        assert_eq!(uncertain.checkpoint, checkpoint);
         assert!(uncertain.since.is_some(), "{uncertain:?}");
         uncertain
     }
 
     #[track_caller]
     pub fn expect_renewed(self, fencing_token: i64, lease: Duration) {
-        let Self::Renewed(renewed) = self else {
-            panic!("not renewed: {self:?}");
-        };
+        let renewed = self.renewed();
         assert_eq!(renewed.fencing_token, fencing_token);
         is_about(told_millis(renewed.lease_left), lease);
     }
@@ -156,7 +137,7 @@ impl Outcome {
     #[track_caller]
     pub fn expect_completed(self, retention: Duration) {
         let Self::Completed(left) = self else {
-            panic!("not completed: {self:?}");
+            panic!("expected Completed, got {self:?}");
         };
         is_about(left, retention);
     }
@@ -168,24 +149,24 @@ impl Outcome {
     }
 }
 
-/// Whether a time left, told in milliseconds, is what began a moment ago as `expected`: never more.
+/// Asserts that a remaining time is at most `expected`, and at most [`SLACK`] less.
 #[track_caller]
-pub fn is_about(told_millis: u64, expected: Duration) {
-    let told = Duration::from_millis(told_millis);
+pub fn is_about(millis: u64, expected: Duration) {
+    let left = Duration::from_millis(millis);
     let least = expected.saturating_sub(SLACK);
     assert!(
-        (least..=expected).contains(&told),
-        "{told:?} is not about {expected:?}"
+        (least..=expected).contains(&left),
+        "{left:?} is not about {expected:?}"
     );
 }
 
-/// Microseconds since 1970 in a told time.
+/// Microseconds since the Unix epoch.
 pub fn micros(timestamp: Option<prost_types::Timestamp>) -> i64 {
-    let timestamp = timestamp.expect("the answer tells a time");
+    let timestamp = timestamp.unwrap();
     timestamp.seconds * 1_000_000 + i64::from(timestamp.nanos) / 1000
 }
 
-/// Why a token lost; what people read is there too.
+/// The reason of a loss, which must also have a human-readable detail.
 pub fn reason(lost: &Lost) -> LossReason {
     assert!(!lost.detail.is_empty(), "{lost:?}");
     lost.reason()

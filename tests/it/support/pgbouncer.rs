@@ -1,56 +1,56 @@
-//! A real pgbouncer in front of a test's PostgreSQL: each transaction gets another of few connections.
+//! A real PgBouncer in front of a test's PostgreSQL.
 
-use super::postgres::{Postgres, as_its_user, connect, give_away};
+use super::postgres::{Postgres, chown_to_postgres, connect, unprivileged};
 use super::{eventually, free_port};
 use std::fs;
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::process::{Child, Stdio};
 
-/// Ends it and removes its folder once nobody holds the other end of its standard input.
-const WARDEN: &str = r#"
+/// Kills the pooler and removes its directory when standard input closes.
+const WATCHDOG: &str = r#"
 trap '' INT TERM HUP
 cat >/dev/null
 kill -KILL "$(cat "$1/pid" 2>/dev/null)" 2>/dev/null
 rm -rf "$1"
 "#;
 
-/// A pooler of this process's own; ended with the value, or with the process.
+/// Killed on drop, or when this process exits.
 #[derive(Debug)]
 pub struct Pgbouncer {
-    folder: PathBuf,
+    directory: PathBuf,
     port: u16,
     child: Option<Child>,
-    warden: Child,
+    watchdog: Child,
 }
 
 impl Pgbouncer {
-    /// In transaction mode, with so many connections to each database of the server.
+    /// In transaction mode, with this many server connections per database.
     pub async fn start(server: &Postgres, connections: u32) -> Self {
         Self::lending(server, "transaction", connections).await
     }
 
-    /// The same for each `transaction`, `statement` or `session`.
+    /// `mode` is `transaction`, `statement` or `session`.
     pub async fn lending(server: &Postgres, mode: &str, connections: u32) -> Self {
-        let folder = tempfile::Builder::new()
+        let directory = tempfile::Builder::new()
             .prefix("pgbouncer-")
             .tempdir()
-            .expect("a temporary folder")
+            .unwrap()
             .keep();
-        let warden = as_its_user("sh")
-            .args(["-c", WARDEN, "warden"])
-            .arg(&folder)
+        let watchdog = unprivileged("sh")
+            .args(["-c", WATCHDOG, "watchdog"])
+            .arg(&directory)
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .process_group(0)
             .spawn()
-            .expect("sh can be run");
+            .unwrap();
         let mut pooler = Self {
-            folder,
+            directory,
             port: free_port(),
             child: None,
-            warden,
+            watchdog,
         };
         pooler.configure(server, mode, connections);
         pooler.start_again().await;
@@ -58,7 +58,7 @@ impl Pgbouncer {
     }
 
     fn configure(&self, server: &Postgres, mode: &str, connections: u32) {
-        let folder = self.folder.display();
+        let directory = self.directory.display();
         let conf = format!(
             "[databases]\n\
              * = host={server} port={server_port}\n\
@@ -67,8 +67,8 @@ impl Pgbouncer {
              listen_port = {port}\n\
              unix_socket_dir =\n\
              auth_type = trust\n\
-             auth_file = {folder}/users\n\
-             pidfile = {folder}/pid\n\
+             auth_file = {directory}/users\n\
+             pidfile = {directory}/pid\n\
              pool_mode = {mode}\n\
              default_pool_size = {connections}\n\
              max_client_conn = 500\n",
@@ -77,16 +77,16 @@ impl Pgbouncer {
             port = self.port,
         );
         for (name, text) in [("conf", conf.as_str()), ("users", "\"postgres\" \"\"\n")] {
-            let path = self.folder.join(name);
-            fs::write(&path, text).expect("a new file");
-            give_away(&path);
+            let path = self.directory.join(name);
+            fs::write(&path, text).unwrap();
+            chown_to_postgres(&path);
         }
-        give_away(&self.folder);
+        chown_to_postgres(&self.directory);
     }
 
-    /// Starts it again where it was, after it was killed.
+    /// Starts a killed pooler on the same port.
     pub async fn start_again(&mut self) {
-        // Debian has it off the path of most users.
+        // On Debian, it is not on most users' PATH.
         let program = ["/usr/sbin/pgbouncer", "/usr/bin/pgbouncer"];
         let program = program
             .into_iter()
@@ -94,32 +94,30 @@ impl Pgbouncer {
         let log = fs::File::options()
             .append(true)
             .create(true)
-            .open(self.folder.join("log"))
-            .expect("a log file");
-        let child = as_its_user(program.unwrap_or("pgbouncer"))
-            .arg(self.folder.join("conf"))
+            .open(self.directory.join("log"))
+            .unwrap();
+        let child = unprivileged(program.unwrap_or("pgbouncer"))
+            .arg(self.directory.join("conf"))
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(log)
             .process_group(0)
             .spawn();
-        self.child = Some(child.expect("it is installed: scripts/install-needs.sh pgbouncer"));
-        eventually("the pooler's first answer", async || {
+        self.child = Some(child.expect("PgBouncer is missing: scripts/install-needs.sh pgbouncer"));
+        eventually("the pooler to respond", async || {
             connect(&self.url("postgres")).await.ok().map(|_| ())
         })
         .await;
     }
 
-    /// Ends it without a goodbye, and all connections with it.
     pub fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
-            child.kill().expect("our own child can be killed");
-            child.wait().expect("our own child can be waited for");
+            child.kill().unwrap();
+            child.wait().unwrap();
         }
-        let _ = fs::remove_file(self.folder.join("pid"));
+        let _ = fs::remove_file(self.directory.join("pid"));
     }
 
-    /// The address of a database through it.
     pub fn url(&self, database: &str) -> String {
         format!("postgres://postgres@127.0.0.1:{}/{database}", self.port)
     }
@@ -128,7 +126,7 @@ impl Pgbouncer {
 impl Drop for Pgbouncer {
     fn drop(&mut self) {
         self.kill();
-        drop(self.warden.stdin.take());
-        let _ = self.warden.wait();
+        drop(self.watchdog.stdin.take());
+        let _ = self.watchdog.wait();
     }
 }

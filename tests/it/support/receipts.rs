@@ -1,4 +1,4 @@
-//! Receipts that no service has issued. All that it takes to write one is known to everybody.
+//! Forged receipts. Receipts are not signed, so any client can construct one.
 
 use claimlock::domain::duration::{Millis, Retention};
 use claimlock::domain::fingerprint::{Content, Fingerprint};
@@ -7,21 +7,21 @@ use claimlock::domain::receipt::Receipt;
 use claimlock::domain::token::ClaimToken;
 use claimlock::rpc::proto::CompleteRequest;
 
-/// The completion with the receipt of a grant that never was, under this fencing token.
+/// Adds a receipt for a grant that was never made.
 pub fn with_made_up_receipt(completion: CompleteRequest, fencing_token: i64) -> CompleteRequest {
-    let operation = Operation::parse("op".to_owned()).expect("an operation");
+    let operation = Operation::parse("op".to_owned()).unwrap();
     let claim = ClaimId {
-        tenant: Tenant::or_default(completion.tenant.clone()).expect("a tenant"),
-        scope: Scope::parse(completion.scope.clone()).expect("a scope"),
-        key: IdempotencyKey::parse(completion.key.clone()).expect("a key"),
+        tenant: Tenant::or_default(completion.tenant.clone()).unwrap(),
+        scope: Scope::parse(completion.scope.clone()).unwrap(),
+        key: IdempotencyKey::parse(completion.key.clone()).unwrap(),
     };
-    let token = ClaimToken::parse(completion.claim_token.clone()).expect("a token");
+    let token = ClaimToken::parse(completion.claim_token.clone()).unwrap();
     let receipt = Receipt {
         expires_at: (1 << 53) - 1,
         fencing_token,
         attempt: 1,
         retention: Retention::largest(Millis::new(3_600_000)),
-        fingerprint: Fingerprint::of(&operation, Content::None).expect("a fingerprint"),
+        fingerprint: Fingerprint::of(&operation, Content::None).unwrap(),
     };
     CompleteRequest {
         receipt: receipt.issue(&claim, &token).into(),

@@ -1,29 +1,25 @@
-//! Requests as tests write them: what matters to the test, and defaults for the rest.
+//! Requests with defaults for everything but the key and the caller's name.
 
-use claimlock::rpc::proto::{
-    AbandonEffect, AbandonRequest, AcquireLockRequest, ClaimRequest, CompleteRequest, LockMode,
-    ReleaseLockRequest, RenewClaimRequest, RenewLockRequest, StoredResponse,
-};
+use claimlock::rpc::proto::*;
 use std::time::Duration;
 
-/// A token that is told apart by its name: `token("a")` is sixteen letters and more.
+/// A valid token (at least 16 characters) for a short name.
 pub fn token(name: &str) -> String {
     format!("token-of-a-test-{name}")
 }
 
 pub fn proto_duration(duration: Duration) -> Option<prost_types::Duration> {
-    Some(prost_types::Duration::try_from(duration).expect("a test's duration fits"))
+    Some(prost_types::Duration::try_from(duration).unwrap())
 }
 
 pub fn millis(millis: u64) -> Option<prost_types::Duration> {
     proto_duration(Duration::from_millis(millis))
 }
 
-/// A duration that an answer carries, in milliseconds.
+/// A duration field of a response, in milliseconds.
 pub fn told_millis(duration: Option<prost_types::Duration>) -> u64 {
-    let duration = duration.expect("the answer tells a duration");
-    let duration = Duration::try_from(duration).expect("no told duration is negative");
-    u64::try_from(duration.as_millis()).expect("no told duration is that long")
+    let duration = Duration::try_from(duration.unwrap()).unwrap();
+    u64::try_from(duration.as_millis()).unwrap()
 }
 
 pub fn claim(key: &str, name: &str) -> ClaimRequest {

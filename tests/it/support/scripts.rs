@@ -1,18 +1,26 @@
-//! The Lua scripts, called without the service, and held to what their headers document.
+//! Runs the Lua scripts without the server, and validates their replies against their headers.
 
 use super::{Backend, Stores};
 use redis::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 use std::time::Duration;
 
 #[path = "../../../src/store/assembly.rs"]
 #[expect(dead_code, reason = "`batched` is tested through its public name")]
 mod assembly;
 
-/// A script as the server loads it.
+/// A script as the server loads it. Cached, because assembly is slow in a debug build.
 pub fn assemble(family: &str, name: &str) -> String {
+    static CACHE: Mutex<BTreeMap<String, String>> = Mutex::new(BTreeMap::new());
+    let mut cache = CACHE.lock().unwrap();
+    let script = cache.entry(format!("{family} {name}"));
+    script.or_insert_with(|| read_script(family, name)).clone()
+}
+
+fn read_script(family: &str, name: &str) -> String {
     let fast = format!("fast/{name}.lua");
     let has_fast_path = lua_path(&fast).exists();
     let fast = has_fast_path.then(|| read_lua(&fast));
@@ -32,17 +40,17 @@ pub fn assemble_from(family: &str, general: &str, fast: &str) -> String {
 
 /// Packs the arguments of one call of a batch. `#5` is the integer 5.
 pub fn pack(common: Common, arguments: &[String]) -> Vec<u8> {
-    let memory = i64::try_from(common.memory.as_millis()).expect("a test's memory is short");
+    let memory = i64::try_from(common.memory.as_millis()).unwrap();
     let mut packed = Vec::new();
     for number in [common.not_after, common.highest_seen, memory] {
-        rmp::encode::write_sint(&mut packed, number).expect("writing to a Vec cannot fail");
+        rmp::encode::write_sint(&mut packed, number).unwrap();
     }
     for argument in arguments {
         match argument.strip_prefix('#').and_then(|n| n.parse().ok()) {
             Some(number) => rmp::encode::write_sint(&mut packed, number).map(drop),
             None => rmp::encode::write_str(&mut packed, argument),
         }
-        .expect("writing to a Vec cannot fail");
+        .unwrap();
     }
     packed
 }
@@ -56,7 +64,7 @@ pub fn read_lua(file: &str) -> String {
     fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-/// What a script returned after `now`: numbers as text, arrays as `[a, b]`.
+/// A script's reply. Its fields are text, with arrays as `[a, b]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reply {
     pub now: i64,
@@ -65,28 +73,26 @@ pub struct Reply {
 }
 
 impl Reply {
-    /// Kind and fields in one row, as a test writes them.
+    /// The kind, followed by the fields.
     pub fn row(&self) -> Vec<&str> {
         let kind = [self.kind.as_str()].into_iter();
         kind.chain(self.fields.iter().map(String::as_str)).collect()
     }
 }
 
-/// A server, and what its scripts returned so far.
+/// A Redis server to run one family of scripts on.
 #[derive(Debug)]
 pub struct Scripts {
     pub redis: Stores,
-    /// For how long tokens are remembered.
+    /// The spent-token retention.
     pub memory: Duration,
-    /// What services say of it to the scripts that ask.
-    pub redis_was_away: bool,
     family: &'static str,
     keys: fn(&str) -> Vec<String>,
-    /// Per script, what of its header has been seen.
+    /// Per script, the documented replies that it has returned.
     seen: BTreeMap<String, BTreeSet<String>>,
 }
 
-/// What all scripts take first.
+/// The first arguments of every script.
 #[derive(Clone, Copy, Debug)]
 pub struct Common {
     pub not_after: i64,
@@ -105,12 +111,11 @@ impl Default for Common {
 }
 
 impl Scripts {
-    /// The scripts of one family, each given the KEYS that `keys` makes of a name.
+    /// `keys` maps a name to the KEYS of a call.
     pub async fn start(family: &'static str, keys: fn(&str) -> Vec<String>) -> Self {
         Self {
             redis: Stores::start(Backend::Redis).await,
             memory: Common::default().memory,
-            redis_was_away: false,
             family,
             keys,
             seen: BTreeMap::new(),
@@ -125,7 +130,7 @@ impl Scripts {
         self.run_with(common, script, name, arguments).await
     }
 
-    /// Too late: what the call was to do is of no interest, since it does nothing.
+    /// Runs a script with a deadline that has passed.
     pub async fn run_late(&mut self, script: &str, name: &str, arguments: &[String]) -> Reply {
         let common = Common {
             not_after: self.redis.now().await - 1,
@@ -134,7 +139,7 @@ impl Scripts {
         self.run_with(common, script, name, arguments).await
     }
 
-    /// Panics where the script returns what its header does not document.
+    /// Panics on a reply that the script's header does not document.
     pub async fn run_with(
         &mut self,
         common: Common,
@@ -173,11 +178,11 @@ impl Scripts {
         reply
     }
 
-    /// What Redis says of a script that fails.
+    /// The error of a call that must fail.
     pub async fn error_of(&self, script: &str, name: &str, arguments: &[String]) -> String {
         let text = assemble(self.family, script);
         let result = self.eval(Common::default(), &text, name, arguments).await;
-        result.expect_err("the script fails")
+        result.unwrap_err()
     }
 
     async fn eval(
@@ -200,31 +205,23 @@ impl Scripts {
         }
     }
 
-    /// Runs a script of the test's own behind the shared parts. Returns the time and, of each value that it returned, the
-    /// texts: one of a scalar, any number of a list.
-    pub async fn look(&mut self, name: &str, body: &str) -> (i64, Vec<Vec<String>>) {
-        let text = assemble_from(self.family, body, "");
-        let value = self
-            .eval(Common::default(), &text, name, &[])
-            .await
-            .expect("a test's own script runs");
-        match value {
-            Value::Array(values) => match &values[..] {
-                [Value::Int(now), _, values @ ..] => (*now, values.iter().map(as_texts).collect()),
-                other => panic!("it returned {other:?}"),
-            },
-            other => panic!("it returned {other:?}"),
+    /// Runs a script from [`assemble_from`]. Returns the time, and each field as a list.
+    pub async fn inspect(&self, name: &str, script: &str) -> (i64, Vec<Vec<String>>) {
+        let reply = self.eval(Common::default(), script, name, &[]).await;
+        match &reply.unwrap().into_sequence().unwrap()[..] {
+            [Value::Int(now), _, values @ ..] => (*now, values.iter().map(as_texts).collect()),
+            other => panic!("unexpected reply {other:?}"),
         }
     }
 
-    /// Everything that the script's header documents has been returned.
+    /// Asserts that the script has returned every reply that its header documents.
     pub fn assert_header_was_seen(&self, script: &str) {
         let documented = returns_in_header(&read_lua(&format!("{script}.lua")));
         let documented: BTreeSet<String> = documented.iter().flat_map(Return::labels).collect();
         assert_eq!(
             self.seen.get(script),
             Some(&documented),
-            "returns of {script}: left was seen, right is documented"
+            "replies of {script}: seen (left) and documented (right)"
         );
     }
 }
@@ -244,7 +241,7 @@ pub fn as_text(value: &Value) -> String {
             let values: Vec<String> = values.iter().map(as_text).collect();
             format!("[{}]", values.join(", "))
         }
-        other => panic!("no script returns {other:?}"),
+        other => panic!("unexpected value {other:?}"),
     }
 }
 
@@ -262,7 +259,7 @@ impl Return {
     fn parse(text: &str) -> Self {
         let end = closing_brace(text).unwrap_or_else(|| panic!("no closing brace in {text:?}"));
         let mut parts = split_at_commas(&text[..end]).into_iter();
-        let kind = parts.next().expect("a split text has a first part");
+        let kind = parts.next().unwrap();
         let fields: Vec<String> = parts.collect();
         let reasons = match fields.as_slice() {
             [only] if only == "reason" => capitals(&text[end..]),
@@ -275,9 +272,9 @@ impl Return {
         }
     }
 
-    /// An array that the header spells out has as many elements; one that it only names may have any.
+    /// An array must have the documented length, unless the header uses `...`.
     fn describes(&self, kind: &str, fields: &[Value]) -> bool {
-        let alike = |(documented, value): (&String, &Value)| match documented.strip_prefix('{') {
+        let matches = |(documented, value): (&String, &Value)| match documented.strip_prefix('{') {
             None => true,
             Some(inner) if inner.contains("...") => matches!(value, Value::Array(_)),
             Some(inner) => {
@@ -287,7 +284,7 @@ impl Return {
         };
         self.kind == kind
             && self.fields.len() == fields.len()
-            && self.fields.iter().zip(fields).all(alike)
+            && self.fields.iter().zip(fields).all(matches)
     }
 
     fn label(&self, fields: &[String]) -> String {
@@ -308,7 +305,7 @@ impl Return {
     }
 }
 
-/// The part of a header that begins with "Returns after {now," and goes on as long as lines are indented.
+/// Parses the indented lines after "Returns after {now,".
 fn returns_in_header(text: &str) -> Vec<Return> {
     let lines = text
         .lines()
@@ -356,7 +353,7 @@ fn split_at_commas(text: &str) -> Vec<String> {
     parts.iter().map(|part| part.trim().to_owned()).collect()
 }
 
-/// The words in capitals, underscores included.
+/// The upper-case words, such as `LEASE_OVER`.
 fn capitals(text: &str) -> Vec<String> {
     let is_part = |c: char| c.is_ascii_uppercase() || c == '_';
     text.split(|c: char| !is_part(c))

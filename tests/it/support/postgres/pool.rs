@@ -17,17 +17,17 @@ impl Postgres {
         let (run, runner) = current_run();
         let (path, lock) = lock_a_slot(&format!("postgres-{run}-{movable_clock}"));
         let entry = serde_json::from_slice::<(PathBuf, u16)>(&fs::read(&path).unwrap());
-        let (folder, port) = match entry {
+        let (directory, port) = match entry {
             Ok(address) => address,
             _ => Self::start_for(runner, options.clone()).await,
         };
-        fs::write(path, serde_json::to_vec(&(&folder, port)).unwrap()).unwrap();
+        fs::write(path, serde_json::to_vec(&(&directory, port)).unwrap()).unwrap();
         let server = Self {
             options,
-            folder,
+            directory,
             port,
             child: None,
-            warden: None,
+            watchdog: None,
             pool_lock: Some(lock),
         };
         server.reset().await;
@@ -40,10 +40,10 @@ impl Postgres {
         let mut server = Self::with(options).await;
         server.create_database(TEMPLATE, "template0").await;
         migrate(&server.url(TEMPLATE)).await;
-        let warden = server.warden.take().unwrap();
-        writeln!(warden.stdin.unwrap(), "{runner}").unwrap();
+        let watchdog = server.watchdog.take().unwrap();
+        writeln!(watchdog.stdin.unwrap(), "{runner}").unwrap();
         server.child = None;
-        (server.folder.clone(), server.port)
+        (server.directory.clone(), server.port)
     }
 
     /// Removes what the last test left behind.

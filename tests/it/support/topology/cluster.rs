@@ -23,6 +23,7 @@ pub async fn form(nodes: &[RedisServer], shards: usize) {
         replica.run(&command).await;
     }
     gossip(nodes, replicas.len()).await;
+    nodes.iter().for_each(RedisServer::skip_startup_delay);
     for node in nodes {
         wait_until_up(node).await;
     }

@@ -1,0 +1,38 @@
+//! Chainable setters for requests: `claim("k", "a").lease(HOUR).tenant("acme")`.
+
+use super::requests::proto_duration;
+use claimlock::rpc::proto::*;
+use prost::bytes::Bytes;
+use std::convert::identity;
+use std::time::Duration;
+
+macro_rules! setters {
+    ($($name:ident: $field:ident($value:ty) = $convert:expr, $($request:ty),+;)*) => {$(
+        pub trait $name {
+            fn $field(self, value: $value) -> Self;
+        }
+
+        $(impl $name for $request {
+            fn $field(mut self, value: $value) -> Self {
+                self.$field = $convert(value);
+                self
+            }
+        })+
+    )*};
+}
+
+setters! {
+    SetLease: lease(Duration) = proto_duration, ClaimRequest, RenewClaimRequest, AcquireLockRequest;
+    SetWait: wait(Duration) = proto_duration, ClaimRequest;
+    SetRetention: retention(Duration) = proto_duration, ClaimRequest, CompleteRequest;
+    SetResponseRetention: response_retention(Duration) = proto_duration, CompleteRequest;
+    SetResponse: response(Option<StoredResponse>) = identity, CompleteRequest;
+    SetReceipt: receipt(&Bytes) = Bytes::clone, CompleteRequest;
+    SetOperation: operation(&str) = str::to_owned, ClaimRequest;
+    SetKeepCheckpoint: keep_checkpoint(bool) = identity, AbandonRequest;
+    SetReason: reason(&str) = str::to_owned, AbandonRequest, ResolveClaimRequest, ForceReleaseLockRequest;
+    SetTenant: tenant(&str) = str::to_owned, ClaimRequest, CompleteRequest, AcquireLockRequest, GetClaimRequest,
+        GetLockRequest, ResolveClaimRequest, ListClaimsRequest, ListLocksRequest;
+    SetScope: scope(&str) = str::to_owned, ClaimRequest, CompleteRequest, GetClaimRequest, ResolveClaimRequest;
+    SetAllTenants: all_tenants(bool) = identity, ListClaimsRequest, ListLocksRequest;
+}
