@@ -1,62 +1,241 @@
-//! An oracle for claims and locks: what the service must answer, written from the tables that
-//! describe it and from nothing that implements it.
+//! Random calls, compared with in-memory models that were written from the documented state tables.
 //!
-//! * [`claims`] and [`locks`] hold one key and one resource in memory, and answer plain calls.
-//! * [`queue`] puts those who wait in turn in front of a resource, where time stands still.
-//! * [`clock`] lets them do so without knowing the exact time.
-//! * [`ops`] makes random sequences of calls, [`coverage`] counts which cells of the tables they hit.
-//! * [`check`] sends a sequence to a service and compares.
-//! * [`fake`] is a service that answers from the oracle itself, to try the comparison on: it must
-//!   accept the faithful one however slow it is, and notice every fault that is built into it.
+//! The models count time in ticks. Every duration in a request is a whole number of ticks. The stores' clocks are frozen and
+//! advance only between rounds of calls, so a slow machine cannot change an outcome.
 
-pub mod check;
-pub mod claims;
-mod claims_desk;
-mod claims_remedies;
-mod claims_rows;
-mod claims_rules;
-pub mod clock;
-pub mod coverage;
-mod fake;
-pub mod locks;
-mod locks_rows;
-pub mod ops;
-pub mod queue;
-mod queue_rows;
-mod random;
-mod self_check;
-mod spent;
+mod claims;
+mod locks;
+mod queue;
 
-/// Which of a handful of tokens. A holder's name and an abandon's reason follow from it.
-pub type Token = u8;
+use crate::support::outcome::{Request, micros};
+use crate::support::pipeline::{OnStream, Pipeline};
+use crate::support::service::patient;
+use crate::support::{Backend, Fixture, Outcome, Stores};
+use claimlock::config::Settings;
+use claimlock::rpc::proto::LockHolder;
+use futures_util::future::join_all;
+use prost_types::Timestamp;
+use rand::rngs::SmallRng;
+use rand::{RngExt, SeedableRng};
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::fmt::Debug;
+use std::time::Duration;
+use tonic::{Code, Response, Status};
 
-/// What the service under test was started with.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Settings {
-    /// How long a spent token and the last fencing token are remembered.
-    pub memory_us: i64,
-    /// The longest retention that a client may ask for.
-    pub max_retention_us: i64,
+type Tick = i64;
+type ProtoDuration = Option<prost_types::Duration>;
+/// An outcome, or the name of the invalid field.
+type Reply = Result<Outcome, String>;
+
+/// The longest lock delay.
+const TICK_SECONDS: i64 = 60;
+const SPENT_TOKEN_RETENTION: Tick = 7;
+const MAX_RETENTION: Tick = 8;
+/// The keys or resources that are tested concurrently.
+const NAMES: usize = 16;
+
+/// No duration is negative.
+fn duration(ticks: Tick) -> ProtoDuration {
+    let seconds = ticks.max(0) * TICK_SECONDS;
+    Some(prost_types::Duration { seconds, nanos: 0 })
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Reason {
-    NotFound,
-    TakenOver,
-    Released,
-    Forced,
-    Completed,
-    LeaseOver,
+fn std_duration(ticks: Tick) -> Duration {
+    duration(ticks).unwrap().try_into().unwrap()
 }
 
-/// The number itself cannot be foretold, only how it relates to the others.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fencing {
-    /// Higher than all before it, and than the clock was when the call was sent.
-    New,
-    Same(i64),
+/// Rounds up.
+fn ticks(duration: ProtoDuration) -> Tick {
+    let duration = Duration::try_from(duration.unwrap_or_default()).unwrap();
+    assert_eq!(duration.subsec_nanos() % 1_000_000, 0, "not whole ms");
+    duration.div_duration_f64(std_duration(1)).ceil() as Tick
 }
 
-pub fn us(ms: i64) -> i64 {
-    ms * 1000
+fn timestamp(seconds: Tick) -> Option<Timestamp> {
+    Some(Timestamp { seconds, nanos: 0 })
+}
+
+fn round_up(time_left: &mut ProtoDuration) {
+    *time_left = duration(ticks(*time_left));
+}
+
+fn round_holders(holders: &mut [LockHolder]) {
+    holders.sort_by_key(|holder| holder.fencing_token);
+    for holder in holders {
+        round_up(&mut holder.lease_left);
+        holder.held_for = duration(holder.held_for.unwrap().seconds / TICK_SECONDS);
+    }
+}
+
+fn to_reply(result: Result<Outcome, Status>) -> Reply {
+    result.map_err(|status| {
+        assert_eq!(status.code(), Code::InvalidArgument, "{status:?}");
+        status.message().split(' ').next().unwrap().to_owned()
+    })
+}
+
+/// Random calls on one key or resource.
+trait Workload {
+    fn new(name: String) -> Self;
+    async fn step(&mut self, run: &Run, random: &mut SmallRng, history: &mut History);
+}
+
+struct Run {
+    fixture: Fixture,
+    pipeline: Pipeline,
+    /// The stores' time at tick 0, in microseconds.
+    start: i64,
+    now: Tick,
+    /// The kinds of outcome so far.
+    covered: RefCell<BTreeSet<String>>,
+}
+
+impl Run {
+    /// Sends a unary or a Pipeline request, and converts the outcome's times to ticks.
+    async fn call<R>(&self, request: R, random: &mut SmallRng) -> Reply
+    where
+        R: Request + OnStream<Answer: Into<Outcome>>,
+    {
+        let result = if random.random() {
+            Request::send(request, self.fixture.client()).await
+        } else {
+            let response = self.pipeline.ask(request).await;
+            response.map(Response::into_inner).map(Into::into)
+        };
+        let mut outcome = to_reply(result)?;
+        self.round(&mut outcome);
+        self.covered.borrow_mut().insert(kind(&outcome));
+        Ok(outcome)
+    }
+
+    fn round(&self, outcome: &mut Outcome) {
+        let check_retry_after = |delay: &mut ProtoDuration| {
+            let delay = Duration::try_from(delay.take().unwrap()).unwrap();
+            assert!((1..=1000).contains(&delay.as_millis()), "{delay:?}");
+        };
+        match outcome {
+            Outcome::Claimed(claimed) => round_up(&mut claimed.lease_left),
+            Outcome::InFlight(in_flight) => {
+                check_retry_after(&mut in_flight.retry_after);
+                round_up(&mut in_flight.lease_left);
+                self.round_down(&mut in_flight.claimed_at);
+            }
+            Outcome::Replay(replay) => {
+                round_up(&mut replay.retention_left);
+                self.round_down(&mut replay.completed_at);
+            }
+            Outcome::Uncertain(uncertain) => self.round_down(&mut uncertain.since),
+            Outcome::Renewed(renewed) => round_up(&mut renewed.lease_left),
+            Outcome::Completed(left) => *left = left.div_ceil(1000 * TICK_SECONDS as u64),
+            Outcome::Acquired(acquired) => {
+                round_up(&mut acquired.lease_left);
+                assert_eq!(ticks(acquired.waited.take()), 0);
+            }
+            Outcome::Held(held) => {
+                check_retry_after(&mut held.retry_after);
+                round_holders(&mut held.holders);
+            }
+            Outcome::Released(released) => round_up(&mut released.free_in),
+            Outcome::Mismatch { .. } | Outcome::Abandoned | Outcome::Lost(_) => {}
+        }
+    }
+
+    fn round_down(&self, time: &mut Option<Timestamp>) {
+        if time.is_some() {
+            *time = timestamp((micros(*time) - self.start) / 1_000_000 / TICK_SECONDS);
+        }
+    }
+}
+
+/// An outcome's name, with the reason of a loss.
+fn kind(outcome: &Outcome) -> String {
+    let text = format!("{outcome:?}");
+    match outcome {
+        Outcome::Lost(_) => text,
+        _ => text.split(['(', ' ']).next().unwrap().to_owned(),
+    }
+}
+
+/// The calls on one name, for the failure message.
+#[derive(Default)]
+struct History(Vec<String>);
+
+impl History {
+    fn record(&mut self, now: Tick, call: &impl Debug) {
+        self.0.push(format!("tick {now}: {call:?}"));
+    }
+
+    #[track_caller]
+    fn check<T: PartialEq + Debug>(&mut self, actual: &T, expected: &T) {
+        let calls = || self.0[self.0.len().saturating_sub(60)..].join("\n");
+        assert_eq!(actual, expected, "server and model differ:\n{}", calls());
+        self.0.push(format!("  -> {actual:?}"));
+    }
+}
+
+/// Random unless `SEED` is set.
+fn seeded() -> SmallRng {
+    let seed = std::env::var_os("SEED").filter(|seed| !seed.is_empty());
+    let seed = seed.map_or_else(rand::random, |seed| seed.to_str().unwrap().parse().unwrap());
+    eprintln!("SEED={seed}");
+    SmallRng::seed_from_u64(seed)
+}
+
+/// Runs for this many ticks, and asserts that each of these kinds of outcome occurred.
+async fn run<W: Workload>(backend: Backend, length: Tick, kinds: &[&str]) {
+    let settings = Settings {
+        memory: std_duration(SPENT_TOKEN_RETENTION),
+        max_retention: std_duration(MAX_RETENTION),
+        ..patient()
+    };
+    let mut stores = Stores::start(backend).await;
+    stores.freeze();
+    let fixture = Fixture::on(stores, settings).await;
+    let mut run = Run {
+        pipeline: Pipeline::open(&fixture.client()).await,
+        start: fixture.now().await - 1_000_000,
+        now: 0,
+        covered: RefCell::default(),
+        fixture,
+    };
+    let mut random = seeded();
+    let start = |name| {
+        let workload = W::new(format!("name-{name}"));
+        let random = SmallRng::from_rng(&mut random);
+        (workload, random, History::default(), 0)
+    };
+    let mut workloads: Vec<_> = (0..NAMES).map(start).collect();
+    while run.now < length {
+        let due = workloads.iter_mut().filter(|(.., next)| *next <= run.now);
+        join_all(due.map(async |(workload, random, history, next)| {
+            for _ in 0..random.random_range(1..=5) {
+                workload.step(&run, random, history).await;
+            }
+            // The long pauses let records and spent tokens expire.
+            let longest = if random.random_ratio(1, 4) { 12 } else { 1 };
+            *next = run.now + random.random_range(1..=longest);
+        }))
+        .await;
+        // The margin exceeds the jitter of a frozen Valkey clock.
+        let margin = Duration::from_millis(10);
+        run.fixture.advance(std_duration(1) + margin);
+        run.now += 1;
+    }
+    for kind in kinds {
+        assert!(run.covered.borrow().contains(*kind), "no {kind} occurred");
+    }
+    run.fixture.finish().await;
+}
+
+/// One of four tokens; often the latest holder's, which chance alone would rarely choose.
+fn some_token(random: &mut SmallRng, latest: &str) -> String {
+    if !latest.is_empty() && random.random() {
+        return latest.to_owned();
+    }
+    random.random_range(0..4).to_string()
+}
+
+fn sometimes<T>(random: &mut SmallRng, value: impl FnOnce(&mut SmallRng) -> T) -> Option<T> {
+    random.random_ratio(2, 5).then(|| value(random))
 }

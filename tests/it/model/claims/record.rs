@@ -1,252 +1,184 @@
-//! The record of a key, and how the calls of its holder and of an operator change it.
+//! The model's record of one claim.
 
-use super::{
-    ClaimAnswer, ClaimOp, ClaimView, CompleteOp, Policy, RenewClaimOp, Request, Row, ViewState,
-};
-use crate::model::clock::{Clock, Moment};
-use crate::model::{Settings, Token, us};
+use crate::model::{MAX_RETENTION, Tick, duration, ticks, timestamp};
+use bytes::Bytes;
+use claimlock::rpc::proto::*;
 
-#[derive(Clone, Debug, PartialEq)]
-pub(super) enum State {
+/// The operation and the request.
+pub type Fingerprint = (String, Option<claim_request::Request>);
+
+pub fn fingerprint(request: &ClaimRequest) -> Fingerprint {
+    let body = match &request.request {
+        // The workload's JSON bodies differ only in spelling.
+        Some(claim_request::Request::JsonBody(_)) => {
+            Some(claim_request::Request::JsonBody(Bytes::new()))
+        }
+        other => other.clone(),
+    };
+    (request.operation.clone(), body)
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub enum State {
+    #[default]
     InFlight,
     /// Abandoned with effect UNKNOWN.
-    GivenUp {
-        at: Moment,
-    },
+    GivenUp,
     /// Abandoned with effect NONE.
-    Abandoned {
-        at: Moment,
-    },
-    Completed {
-        at: Moment,
-        response: Option<u8>,
-        response_until: Moment,
-        erased: bool,
-    },
+    Abandoned,
+    Completed,
 }
 
-#[derive(Clone, Debug, PartialEq)]
-pub(super) struct Record {
+#[derive(Clone, Debug, Default)]
+pub struct Record {
     pub state: State,
-    /// The token that may still act: none once the claim is abandoned, or completed by an operator.
-    pub holder: Option<Token>,
-    pub holder_name: Option<u8>,
-    /// None once it was abandoned without keeping it.
-    pub request: Option<Request>,
-    pub operation: Option<u8>,
-    pub policy: Policy,
-    /// What RenewClaim defaults to: the lease of the claim that made the grant.
-    pub lease_us: i64,
-    pub lease_end: Moment,
-    pub retention_us: i64,
-    pub claimed_at: Option<Moment>,
-    pub fencing: i64,
+    /// The end of the lease, or the time of the last change of state.
+    pub end: Tick,
+    /// The token that may still act.
+    pub token: Option<String>,
+    pub holder: String,
+    pub fingerprint: Option<Fingerprint>,
+    pub operation: String,
+    /// Whether the policy is MARK_UNCERTAIN.
+    pub strict: bool,
+    pub lease: Tick,
+    pub lease_end: Tick,
+    pub retention: Tick,
+    pub claimed_at: Tick,
+    pub fence: i64,
     pub attempt: i64,
     pub taken_over: bool,
-    pub checkpoint: u8,
-    pub last_sequence: i64,
-    pub abandoned_by: Option<Token>,
-}
-
-#[derive(Clone, Debug, PartialEq)]
-pub(super) struct IssuedReceipt {
-    pub token: Token,
-    pub request: Option<Request>,
-    pub attempt: i64,
-    pub retention_us: i64,
-    pub fencing: i64,
-    pub expires_at: Moment,
+    pub checkpoint: Bytes,
+    pub sequence: i64,
+    pub abandon_reason: Option<String>,
+    pub response: Option<StoredResponse>,
+    pub response_until: Tick,
 }
 
 impl Record {
-    /// A new grant that owes nothing to earlier ones. Its fencing token is fed back later.
-    pub fn begun(op: &ClaimOp, now: Moment, attempt: i64) -> Self {
+    pub fn new(request: &ClaimRequest, now: Tick, fence: i64) -> Self {
+        let lease = ticks(request.lease);
         Self {
-            state: State::InFlight,
-            holder: Some(op.token),
-            holder_name: Some(op.holder),
-            request: Some(op.request),
-            operation: Some(op.request.operation),
-            policy: op.policy,
-            lease_us: us(op.lease_ms),
-            lease_end: now.plus(us(op.lease_ms)),
-            retention_us: us(op.retention_ms),
-            claimed_at: Some(now),
-            fencing: 0,
-            attempt,
-            taken_over: false,
-            checkpoint: 0,
-            last_sequence: 0,
-            abandoned_by: None,
+            end: now + lease,
+            token: Some(request.claim_token.clone()),
+            holder: request.holder.clone(),
+            fingerprint: Some(fingerprint(request)),
+            operation: request.operation.clone(),
+            strict: request.on_lease_over() == LeaseOverPolicy::MarkUncertain,
+            lease,
+            lease_end: now + lease,
+            retention: ticks(request.retention),
+            claimed_at: now,
+            fence,
+            attempt: 1,
+            ..Self::default()
         }
     }
 
-    /// What a receipt still knows of a record that is gone.
-    pub fn restored(receipt: &IssuedReceipt, now: Moment) -> Self {
-        Self {
-            state: State::InFlight,
-            holder: Some(receipt.token),
-            holder_name: None,
-            request: receipt.request,
-            operation: None,
-            policy: Policy::TakeOver,
-            lease_us: 0,
-            lease_end: now,
-            retention_us: receipt.retention_us,
-            claimed_at: None,
-            fencing: receipt.fencing,
-            attempt: receipt.attempt,
-            taken_over: false,
-            checkpoint: 0,
-            last_sequence: 0,
-            abandoned_by: None,
+    /// A claim that may be uncertain is kept for the maximum retention.
+    pub fn expires_at(&self) -> Tick {
+        let longest = MAX_RETENTION;
+        match self.state {
+            State::Abandoned if self.strict && self.taken_over => self.end + longest,
+            State::Completed | State::Abandoned => self.end + self.retention,
+            _ if self.strict => self.lease_end + longest,
+            _ => self.lease_end + self.retention,
         }
     }
 
-    pub fn receipt(&self, settings: Settings) -> IssuedReceipt {
-        IssuedReceipt {
-            token: self.holder.expect("only a holder gets a receipt"),
-            request: self.request,
+    pub fn is_live(&self, now: Tick) -> bool {
+        self.state == State::InFlight && now < self.lease_end
+    }
+
+    /// A lease is never shortened.
+    pub fn extend(&mut self, lease_end: Tick) {
+        self.lease_end = self.lease_end.max(lease_end);
+        self.end = self.lease_end;
+    }
+
+    pub fn renew(&mut self, request: &RenewClaimRequest, now: Tick) {
+        self.extend(now + request.lease.map_or(self.lease, |lease| ticks(Some(lease))));
+        let sequence = request.checkpoint_sequence;
+        if let Some(checkpoint) = &request.checkpoint
+            && (sequence == 0 || sequence > self.sequence)
+        {
+            self.checkpoint = checkpoint.clone();
+            self.sequence = self.sequence.max(sequence);
+        }
+    }
+
+    pub fn complete(&mut self, request: &CompleteRequest, now: Tick) {
+        if request.retention.is_some() {
+            self.retention = ticks(request.retention);
+        }
+        let response_retention = request.response_retention.or(duration(self.retention));
+        (self.state, self.end) = (State::Completed, now);
+        self.checkpoint.clear();
+        self.response = request.response.clone();
+        self.response_until = now + ticks(response_retention).min(self.retention);
+    }
+
+    pub fn abandon(&mut self, request: &AbandonRequest, now: Tick) {
+        self.abandon_reason = Some(request.reason.clone());
+        self.end = now;
+        self.lease_end = self.lease_end.min(now);
+        if request.effect() == AbandonEffect::Unknown {
+            self.state = State::GivenUp;
+            return;
+        }
+        (self.state, self.token) = (State::Abandoned, None);
+        // After a takeover, an earlier holder may have had an effect.
+        if !request.keep_checkpoint && !self.taken_over {
+            self.fingerprint = None;
+            self.operation.clear();
+            self.checkpoint.clear();
+        }
+    }
+
+    pub fn replay(&self, now: Tick) -> Replay {
+        Replay {
+            response: self.response.clone().filter(|_| now < self.response_until),
+            completed_at: timestamp(self.end),
+            retention_left: duration(self.expires_at() - now),
             attempt: self.attempt,
-            retention_us: self.retention_us,
-            fencing: self.fencing,
-            expires_at: self.expires_at(settings),
         }
     }
 
-    /// When the record is gone for other tokens. One that is uncertain stays as long as the server
-    /// keeps anything, so that nobody repeats the work because everybody looked away.
-    pub fn expires_at(&self, settings: Settings) -> Moment {
-        let uncertain = self.policy == Policy::MarkUncertain;
-        let longest = self.retention_us.max(settings.max_retention_us);
-        match self.state {
-            State::Completed { at, .. } => at.plus(self.retention_us),
-            State::Abandoned { at } if uncertain && self.taken_over => at.plus(longest),
-            State::Abandoned { at } => at.plus(self.retention_us),
-            State::InFlight | State::GivenUp { .. } if uncertain => self.lease_end.plus(longest),
-            State::InFlight | State::GivenUp { .. } => self.lease_end.plus(self.retention_us),
+    /// `info` with the fields that the contract specifies in this state.
+    pub fn info(&self, mut info: ClaimInfo, now: Tick) -> ClaimInfo {
+        info.set_state(match self.state {
+            State::Completed => ClaimState::Completed,
+            State::Abandoned => ClaimState::Abandoned,
+            _ if self.is_live(now) => ClaimState::InFlight,
+            _ if self.strict => ClaimState::Uncertain,
+            _ => ClaimState::LeaseOver,
+        });
+        if matches!(self.state, State::InFlight | State::GivenUp) {
+            info.holder.clone_from(&self.holder);
+            info.claimed_at = timestamp(self.claimed_at);
+            info.set_on_lease_over(match self.strict {
+                true => LeaseOverPolicy::MarkUncertain,
+                false => LeaseOverPolicy::TakeOver,
+            });
         }
-    }
-
-    /// From when on the holder is only remembered.
-    pub fn grant_end(&self) -> Moment {
-        match self.state {
-            State::InFlight => self.lease_end,
-            State::GivenUp { at } | State::Abandoned { at } | State::Completed { at, .. } => at,
+        if self.state == State::Completed {
+            info.completed_at = timestamp(self.end);
+        } else {
+            info.taken_over = self.taken_over;
+            info.abandon_reason = self.abandon_reason.clone().unwrap_or(info.abandon_reason);
         }
-    }
-
-    pub fn renew(&mut self, op: &RenewClaimOp, now: Moment) -> ClaimAnswer {
-        let lease_us = op.lease_ms.map_or(self.lease_us, us);
-        self.lease_end = self.lease_end.later_of(now.plus(lease_us));
-        if let Some(checkpoint) = op.checkpoint {
-            self.save(checkpoint, op.sequence);
+        match self.replay(now).response {
+            Some(response) => info.response_status = response.status,
+            None => info.response_bytes = 0,
         }
-        ClaimAnswer::Renewed {
-            lease_end: self.lease_end,
-            fencing: self.fencing,
-        }
-    }
-
-    fn save(&mut self, checkpoint: u8, sequence: i64) {
-        if sequence == 0 {
-            self.checkpoint = checkpoint;
-        } else if sequence > self.last_sequence {
-            self.checkpoint = checkpoint;
-            self.last_sequence = sequence;
-        }
-    }
-
-    pub fn complete(&mut self, op: &CompleteOp, now: Moment) {
-        if let Some(retention_ms) = op.retention_ms {
-            self.retention_us = us(retention_ms);
-        }
-        let kept_us = op.response_retention_ms.map_or(self.retention_us, us);
-        self.become_completed(op.response, kept_us.min(self.retention_us), now);
-    }
-
-    /// An operator's word: nobody holds the claim from then on.
-    pub fn resolve_completed(&mut self, response: u8, now: Moment) {
-        self.holder = None;
-        self.holder_name = None;
-        self.become_completed(Some(response), self.retention_us, now);
-    }
-
-    fn become_completed(&mut self, response: Option<u8>, kept_us: i64, now: Moment) {
-        self.checkpoint = 0;
-        self.state = State::Completed {
-            at: now,
-            response,
-            response_until: now.plus(kept_us),
-            erased: false,
-        };
-    }
-
-    /// False where there is no completed claim to erase anything of.
-    pub fn erase_response(&mut self) -> bool {
-        match &mut self.state {
-            State::Completed { erased, .. } => {
-                *erased = true;
-                true
-            }
-            _ => false,
-        }
-    }
-
-    pub fn completed_with(&self, other: Option<u8>) -> bool {
-        matches!(self.state, State::Completed { response, .. } if response == other)
-    }
-
-    pub fn response_kept(&self, clock: &mut Clock) -> Option<u8> {
-        match self.state {
-            State::Completed {
-                response: Some(response),
-                response_until,
-                erased: false,
-                ..
-            } if !clock.reached(response_until) => Some(response),
-            _ => None,
-        }
-    }
-
-    /// Where an earlier holder may have had an effect, fingerprint and checkpoint stay whatever
-    /// the last one says.
-    pub fn abandon(&mut self, now: Moment, keep_checkpoint: bool) {
-        self.state = State::Abandoned { at: now };
-        self.holder = None;
-        self.lease_end = now;
-        if !keep_checkpoint && !self.taken_over {
-            self.request = None;
-            self.operation = None;
-            self.checkpoint = 0;
-        }
-    }
-
-    pub fn view(&self, row: Row, settings: Settings, clock: &mut Clock) -> ClaimView {
-        let state = match row {
-            Row::Live => ViewState::InFlight,
-            Row::OverTakeOver | Row::GivenUpTakeOver => ViewState::LeaseOver,
-            Row::OverUncertain | Row::GivenUpUncertain => ViewState::Uncertain,
-            Row::Completed => ViewState::Completed,
-            _ => ViewState::Abandoned,
-        };
-        let pending = !matches!(state, ViewState::Completed | ViewState::Abandoned);
-        let completed = state == ViewState::Completed;
-        ClaimView {
-            state,
-            operation: self.operation,
+        ClaimInfo {
+            operation: self.operation.clone(),
             attempt: self.attempt,
-            fencing: self.fencing,
-            holder: self.holder_name.filter(|_| pending),
-            policy: pending.then_some(self.policy),
-            claimed_at: self.claimed_at.filter(|_| pending),
-            completed_at: completed.then(|| self.grant_end()),
-            lease_end: (state == ViewState::InFlight).then_some(self.lease_end),
-            retention_end: self.expires_at(settings),
-            response: self.response_kept(clock),
-            checkpoint: self.checkpoint,
-            taken_over: (!completed).then_some(self.taken_over),
-            abandoned_by: self.abandoned_by.filter(|_| !completed),
+            fencing_token: self.fence,
+            lease_left: duration(Tick::from(self.is_live(now)) * (self.lease_end - now)),
+            retention_left: duration(self.expires_at() - now),
+            checkpoint_bytes: self.checkpoint.len() as i64,
+            ..info
         }
     }
 }
