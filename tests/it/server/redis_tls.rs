@@ -1,4 +1,4 @@
-//! A Redis behind TLS, by `rediss://`.
+//! Redis over TLS (`rediss://`).
 
 use crate::support::answers::{assert_store_unavailable, claimed, in_flight};
 use crate::support::certificates::{
@@ -38,13 +38,13 @@ async fn serve(redis_url: &str, flags: &[String]) -> Program {
 async fn assert_unavailable_because(program: &Program, cause: &str) {
     program.redis_outage(cause).await;
     let refused = program.coordination().await.claim(claim("k", "a")).await;
-    let status = refused.expect_err("redis cannot be asked");
+    let status = refused.unwrap_err();
     assert_store_unavailable(&status);
     assert!(!format!("{status:?}").contains("127.0.0.1"), "{status:?}");
 }
 
 #[tokio::test]
-async fn claims_are_served_from_a_redis_behind_tls() {
+async fn system_trust_store() {
     let certificates = certificates();
     let redis = redis_with_tls(&certificates).await;
     let authorities = certificates.path().join("ca.pem");
@@ -56,7 +56,7 @@ async fn claims_are_served_from_a_redis_behind_tls() {
 }
 
 #[tokio::test]
-async fn a_redis_with_an_authority_of_its_own_that_asks_for_certificates_is_served_from() {
+async fn mutual_tls() {
     let certificates = certificates();
     let redis = redis_with_client_auth(&certificates, "yes").await;
     let flags = authority_and_identity(certificates.path());
@@ -64,17 +64,17 @@ async fn a_redis_with_an_authority_of_its_own_that_asks_for_certificates_is_serv
     program.is_ready().await;
     claimed(program.coordination().await.claim(claim("k", "a")).await);
     let mut connection = redis.connect().await;
-    eventually("wake-ups to be listened for", async || {
-        let mut ask = redis::cmd("PUBSUB");
-        let ask = ask.arg("CHANNELS").arg("cl:w:*");
-        let channels: Vec<String> = ask.query_async(&mut connection).await.ok()?;
+    eventually("the subscription", async || {
+        let mut command = redis::cmd("PUBSUB");
+        let command = command.arg("CHANNELS").arg("cl:w:*");
+        let channels: Vec<String> = command.query_async(&mut connection).await.ok()?;
         (channels.len() == 1).then_some(())
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_self_signed_redis_certificate_is_its_own_ca_for_its_own_host() {
+async fn self_signed_certificate() {
     let (ours, other) = (
         self_signed("-subj /CN=127.0.0.1"),
         self_signed("-subj /CN=other"),
@@ -92,29 +92,29 @@ async fn a_self_signed_redis_certificate_is_its_own_ca_for_its_own_host() {
 }
 
 #[tokio::test]
-async fn the_log_says_which_side_is_not_trusted_and_callers_are_not_told() {
+async fn log_names_the_untrusted_side() {
     let (theirs, others) = (certificates(), certificates());
     let redis = redis_with_client_auth(&theirs, "yes").await;
     let mixed = [
         authority(theirs.path()),
         authority_and_identity(others.path())[1..].to_vec(),
     ];
-    for (flags, why) in [
+    for (flags, cause) in [
         (authority_and_identity(others.path()), "redis-ca-file"),
         (authority(theirs.path()), "redis-cert-file"),
         (mixed.concat(), "redis-cert-file"),
     ] {
         let program = serve(&redis.tls_url(), &flags).await;
-        assert_unavailable_because(&program, why).await;
+        assert_unavailable_because(&program, cause).await;
     }
 }
 
 #[tokio::test]
-async fn certificates_and_a_password_that_were_replaced_count_from_the_next_connection_on() {
+async fn rotated_files_apply_on_reconnect() {
     let (first, next) = (certificates(), certificates());
     let mut redis = redis_with_client_auth(&first, "yes").await;
     let password = first.path().join("password");
-    fs::write(&password, "first\n").expect("a new file");
+    fs::write(&password, "first\n").unwrap();
     let mut flags = authority_and_identity(first.path());
     flags.push(format!("--redis-password-file={}", password.display()));
     flags.push("--redis-user=claimlock".to_owned());
@@ -123,30 +123,27 @@ async fn certificates_and_a_password_that_were_replaced_count_from_the_next_conn
         set.arg("SETUSER").arg("claimlock").arg("resetpass");
         let set = set.arg(format!(">{password}"));
         let set = set.exec_async(&mut redis.connect().await).await;
-        set.expect("redis takes the password");
+        set.unwrap();
     };
     set_password(&redis, "first").await;
-    // What the settings say counts before what the URL says.
+    // The flags override the credentials in the URL.
     let url = redis.tls_url();
     let program = serve(&url, &flags).await;
     program.is_ready().await;
 
-    for file in fs::read_dir(next.path())
-        .expect("it can be listed")
-        .flatten()
-    {
+    for file in fs::read_dir(next.path()).unwrap().flatten() {
         let old = first.path().join(file.file_name());
-        fs::copy(file.path(), old).expect("it can be replaced");
+        fs::copy(file.path(), old).unwrap();
     }
-    fs::write(&password, "next").expect("it can be replaced");
+    fs::write(&password, "next").unwrap();
     redis.restart().await;
     set_password(&redis, "next").await;
     let mut caller = program.coordination().await;
-    eventually("the service to get in again", async || {
+    eventually("a reconnection", async || {
         caller.claim(claim("k", "a")).await.ok()
     })
     .await;
     let old = as_user(&redis.address(), "claimlock", "first");
     let refused = crate::support::redis::connect(&old).await;
-    refused.expect_err("the password is another one");
+    refused.unwrap_err();
 }

@@ -1,4 +1,4 @@
-//! The port for gRPC behind TLS of its own.
+//! TLS on the gRPC port.
 
 mod rotation;
 mod self_signed;
@@ -23,60 +23,60 @@ use std::time::Duration;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 
-/// What begins a handshake that goes on with more than a byte.
-const HALF_A_GREETING: [u8; 6] = [22, 3, 1, 1, 0, 1];
+/// The start of a longer ClientHello.
+const PARTIAL_HELLO: [u8; 6] = [22, 3, 1, 1, 0, 1];
 
-fn file(folder: &Path, name: &str) -> String {
-    folder.join(name).display().to_string()
+fn file(dir: &Path, name: &str) -> String {
+    dir.join(name).display().to_string()
 }
 
-/// `claimlock health`, by a caller that trusts the authority of a folder.
-async fn health(scheme: &str, address: SocketAddr, trusts: &Path, flags: &[&str]) -> Ran {
+/// Runs `claimlock health` with the CA in a directory.
+async fn health(scheme: &str, address: SocketAddr, ca: &Path, flags: &[&str]) -> Ran {
     let endpoint = format!("{scheme}://{address}");
-    let authority = file(trusts, "ca.pem");
+    let authority = file(ca, "ca.pem");
     let flags = [&[&authority, "--endpoint", &endpoint], flags].concat();
     let line = "health --call-timeout 5s --ca-file";
     Shell::new(address).run(line, &flags).await
 }
 
 #[track_caller]
-fn is_refused(ran: &Ran, why: &str) {
-    // Whoever speaks no TLS where it is wanted is not allowed to.
-    assert!([69, 77].contains(&ran.code), "{ran:?}");
-    assert_eq!(ran.stdout, "");
-    assert!(ran.stderr.contains(why), "{why}: {ran:?}");
+fn assert_refused(output: &Ran, cause: &str) {
+    // UNAVAILABLE, or PERMISSION_DENIED for plaintext on a TLS port.
+    assert!([69, 77].contains(&output.code), "{output:?}");
+    assert_eq!(output.stdout, "");
+    assert!(output.stderr.contains(cause), "{cause}: {output:?}");
 }
 
-/// The reason itself may not come through.
+/// The connection may close before the alert arrives.
 #[track_caller]
-fn is_refused_for_its_certificate(ran: &Ran) {
-    let alert = ran.stderr.contains("received fatal alert");
-    is_refused(ran, if alert { "alert" } else { "certificate" });
+fn assert_certificate_refused(output: &Ran) {
+    let alert = output.stderr.contains("received fatal alert");
+    assert_refused(output, if alert { "alert" } else { "certificate" });
 }
 
 #[tokio::test]
-async fn callers_reach_a_service_by_tls_and_are_told_where_they_speak_otherwise_than_it_does() {
-    let (ours, strange) = (certificates(), certificates());
+async fn scheme_and_ca_errors() {
+    let (ours, foreign) = (certificates(), certificates());
     let redis = RedisServer::start().await;
     let service = Service::with(&redis, speaking_tls(ours.path(), None)).await;
     let secure = service.grpc;
     let reached = health("https", secure, ours.path(), &[]).await;
     assert_eq!(reached.code, 0, "{reached:?}");
-    is_refused(
-        &health("https", secure, strange.path(), &[]).await,
+    assert_refused(
+        &health("https", secure, foreign.path(), &[]).await,
         "certificates (--ca-file)",
     );
-    is_refused(&health("http", secure, ours.path(), &[]).await, "https://");
+    assert_refused(&health("http", secure, ours.path(), &[]).await, "https://");
     let plain = Service::start(&redis).await;
-    is_refused(
+    assert_refused(
         &health("https", plain.grpc, ours.path(), &[]).await,
         "http://",
     );
 }
 
 #[tokio::test]
-async fn clients_show_certificates_of_an_authority_that_was_named_or_may_show_none_where_so_set() {
-    let (ours, strange) = (certificates(), certificates());
+async fn client_certificates() {
+    let (ours, foreign) = (certificates(), certificates());
     let redis = RedisServer::start().await;
     for required in [true, false] {
         let clients = ClientCertificates {
@@ -85,8 +85,8 @@ async fn clients_show_certificates_of_an_authority_that_was_named_or_may_show_no
         };
         let settings = speaking_tls(ours.path(), Some(clients));
         let service = Service::with(&redis, settings).await;
-        let showing = async |folder: &Path| {
-            let (certificate, key) = (file(folder, "client.pem"), file(folder, "client.key"));
+        let present = async |dir: &Path| {
+            let (certificate, key) = (file(dir, "client.pem"), file(dir, "client.key"));
             let flags = [
                 "--client-cert-file",
                 &certificate,
@@ -95,15 +95,15 @@ async fn clients_show_certificates_of_an_authority_that_was_named_or_may_show_no
             ];
             health("https", service.grpc, ours.path(), &flags).await
         };
-        let right = showing(ours.path()).await;
+        let right = present(ours.path()).await;
         assert_eq!(right.code, 0, "{right:?}");
-        is_refused_for_its_certificate(&showing(strange.path()).await);
+        assert_certificate_refused(&present(foreign.path()).await);
         let without_key = ["--client-cert-file", &file(ours.path(), "client.pem")];
         let half = health("https", service.grpc, ours.path(), &without_key).await;
         assert_eq!(half.code, 2, "{half:?}");
         let none = health("https", service.grpc, ours.path(), &[]).await;
         if required {
-            is_refused_for_its_certificate(&none);
+            assert_certificate_refused(&none);
         } else {
             assert_eq!(none.code, 0, "{none:?}");
         }
@@ -111,7 +111,7 @@ async fn clients_show_certificates_of_an_authority_that_was_named_or_may_show_no
 }
 
 #[tokio::test]
-async fn a_clients_certificate_is_a_credential() {
+async fn certificate_as_credential() {
     let certificates = certificates();
     let authorities = certificates.path().join("ca.pem");
     let rules = CredentialsFile::new(&["[[certificate]]\n\
@@ -130,17 +130,17 @@ async fn a_clients_certificate_is_a_credential() {
     };
     let redis = RedisServer::start().await;
     let service = Service::with(&redis, settings).await;
-    let calling = |shows| connection(service.grpc, caller(&authorities, shows));
-    let mut worker = calling(Some(certificates.path()));
+    let connect = |identity| connection(service.grpc, caller(&authorities, identity));
+    let mut worker = connect(Some(certificates.path()));
     claimed(worker.claim(claim("k", "a")).await);
-    let beyond = worker.acquire_lock(acquire("r", "a")).await;
-    assert_eq!(told(&beyond.unwrap_err()).reason, "ROLE_REQUIRED");
-    let nobody = calling(None).claim(claim("k", "b")).await;
-    assert_eq!(told(&nobody.unwrap_err()).reason, "CREDENTIAL_INVALID");
+    let forbidden = worker.acquire_lock(acquire("r", "a")).await;
+    assert_eq!(told(&forbidden.unwrap_err()).reason, "ROLE_REQUIRED");
+    let anonymous = connect(None).claim(claim("k", "b")).await;
+    assert_eq!(told(&anonymous.unwrap_err()).reason, "CREDENTIAL_INVALID");
 }
 
 #[tokio::test]
-async fn half_finished_handshakes_hold_up_neither_callers_nor_the_drain() {
+async fn unfinished_handshakes_block_nothing() {
     let certificates = certificates();
     let redis = RedisServer::start().await;
     let settings = Settings {
@@ -151,19 +151,19 @@ async fn half_finished_handshakes_hold_up_neither_callers_nor_the_drain() {
     let mut half_open = Vec::new();
     for _ in 0..100 {
         let stream = TcpStream::connect(service.grpc).await;
-        let mut stream = stream.expect("the service takes connections");
-        let begun = stream.write_all(&HALF_A_GREETING).await;
-        begun.expect("the service reads");
+        let mut stream = stream.unwrap();
+        let written = stream.write_all(&PARTIAL_HELLO).await;
+        written.unwrap();
         half_open.push(stream);
     }
     let tls = caller(&certificates.path().join("ca.pem"), None);
     claimed(connection(service.grpc, tls).claim(claim("k", "a")).await);
     let stopped = tokio::time::timeout(Duration::from_secs(60), service.stop()).await;
-    stopped.expect("nobody is waited for").expect("it drains");
+    stopped.unwrap().unwrap();
 }
 
 #[tokio::test]
-async fn a_service_does_not_start_with_files_that_do_not_make_a_certificate() {
+async fn invalid_files_stop_startup() {
     let (ours, others) = (certificates(), certificates());
     let (ours, others) = (ours.path(), others.path());
     let shell = Shell::new(SocketAddr::from(([127, 0, 0, 1], 9)));
@@ -192,16 +192,16 @@ async fn a_service_does_not_start_with_files_that_do_not_make_a_certificate() {
         ];
         let line =
             "serve --grpc-addr 127.0.0.1:0 --http-addr 127.0.0.1:0 --redis-url redis://127.0.0.1:1";
-        let ran = shell.run(line, &flags).await;
-        assert_eq!((ran.code, ran.stdout.as_str()), (2, ""), "{ran:?}");
+        let output = shell.run(line, &flags).await;
+        assert_eq!((output.code, output.stdout.as_str()), (2, ""), "{output:?}");
         for name in names {
-            assert!(ran.stderr.contains(name), "{name}: {ran:?}");
+            assert!(output.stderr.contains(name), "{name}: {output:?}");
         }
     }
 }
 
 #[tokio::test]
-async fn a_container_finds_out_about_its_health_whatever_callers_have_to_show() {
+async fn health_over_http() {
     let certificates = certificates();
     let redis = RedisServer::start().await;
     let clients = ClientCertificates {
@@ -210,41 +210,44 @@ async fn a_container_finds_out_about_its_health_whatever_callers_have_to_show() 
     };
     let settings = speaking_tls(certificates.path(), Some(clients));
     let service = Service::with(&redis, settings).await;
-    let away = Service::at("redis://127.0.0.1:1", Settings::default()).await;
+    let unready = Service::at("redis://127.0.0.1:1", Settings::default()).await;
     let shell = Shell::new(service.grpc);
     let health = async |address: SocketAddr| {
-        // As the image has it: all addresses of the machine.
+        // The image listens on all addresses.
         let address = format!("0.0.0.0:{}", address.port());
         let mut command = shell.command("health --over-http --call-timeout 5s", &[]);
         command.env("CLAIMLOCK_HTTP_ADDR", address);
         run(command).await
     };
     assert_eq!(health(service.http).await, Ran::printing(0, "serving\n"));
-    assert_eq!(health(away.http).await, Ran::printing(69, "not serving\n"));
-    is_refused(&health(service.grpc).await, "http-addr");
+    assert_eq!(
+        health(unready.http).await,
+        Ran::printing(69, "not serving\n")
+    );
+    assert_refused(&health(service.grpc).await, "http-addr");
 }
 
-/// Does what docs/tls.md says to try.
+/// Runs "Try it" in docs/tls.md.
 #[tokio::test]
-async fn the_certificates_of_the_documentation_are_good_for_both_sides() {
+async fn documented_example() {
     let page = page("tls.md");
-    let (_, trial) = page.split_once("\n## Try it\n").expect("the section");
-    let [making, serving, asking] = &blocks(trial)[..3] else {
-        panic!("other blocks than were thought of");
+    let (_, trial) = page.split_once("\n## Try it\n").unwrap();
+    let [generate, serving, check] = &blocks(trial)[..3] else {
+        panic!("expected three code blocks");
     };
     let redis = RedisServer::start().await;
     let shell = Shell::new(SocketAddr::from(([127, 0, 0, 1], 9)));
     let sh = async |text: &str| {
         let script = shell.path("script");
-        std::fs::write(&script, text).expect("a new file");
+        std::fs::write(&script, text).unwrap();
         let script = script.display().to_string();
         run(shell.through("sh", &["-e", &script], "")).await
     };
-    let made = sh(&making.text).await;
-    assert_eq!(made.code, 0, "{made:?}");
+    let generated = sh(&generate.text).await;
+    assert_eq!(generated.code, 0, "{generated:?}");
 
     let flags = serving.text.trim().strip_prefix("claimlock serve ");
-    let flags = flags.expect("a service is started").split(' ').map(|word| {
+    let flags = flags.unwrap().split(' ').map(|word| {
         let is_file = word.ends_with(".crt") || word.ends_with(".key");
         if is_file {
             shell.path(word).display().to_string()
@@ -256,25 +259,25 @@ async fn the_certificates_of_the_documentation_are_good_for_both_sides() {
     let flags: Vec<_> = flags.iter().map(String::as_str).collect();
     let program = Program::serve(&redis.url(), &flags).await;
     program.is_ready().await;
-    // The program is the script's first argument.
+    // The binary is the script's first argument.
     let here = format!("localhost:{}", program.grpc.port());
-    let asking = asking.text.replace("localhost:7420", &here);
-    let asked = sh(&asking.replace("claimlock health", "\"$1\" health")).await;
+    let check = check.text.replace("localhost:7420", &here);
+    let checked = sh(&check.replace("claimlock health", "\"$1\" health")).await;
     let serving = format!("serving (version {})\n", env!("CARGO_PKG_VERSION"));
-    assert_eq!(asked, Ran::printing(0, &serving));
+    assert_eq!(checked, Ran::printing(0, &serving));
 }
 
 #[tokio::test]
-async fn the_doctor_looks_at_the_certificate() {
+async fn doctor_checks_the_certificate() {
     let redis = RedisServer::start().await;
     for (certificates, level, finding) in [
         (certificates(), "ok", "server.pem"),
         (expired_certificates(), "fail", "2020-01-01"),
     ] {
-        let folder = certificates.path();
-        let service = Service::with(&redis, speaking_tls(folder, None)).await;
+        let dir = certificates.path();
+        let service = Service::with(&redis, speaking_tls(dir, None)).await;
         let endpoint = format!("https://{}", service.grpc);
-        let files = ["server.pem", "server.key", "ca.pem"].map(|name| file(folder, name));
+        let files = ["server.pem", "server.key", "ca.pem"].map(|name| file(dir, name));
         let flags = [
             "--redis-url",
             &redis.url(),
@@ -287,13 +290,13 @@ async fn the_doctor_looks_at_the_certificate() {
             "--ca-file",
             &files[2],
         ];
-        let ran = Shell::new(service.grpc).run("doctor -o json", &flags).await;
-        let said = ran.json();
-        let checks = said["checks"].as_array().expect("a list").iter();
+        let output = Shell::new(service.grpc).run("doctor -o json", &flags).await;
+        let report = output.json();
+        let checks = report["checks"].as_array().unwrap().iter();
         let mut checks = checks.filter(|check| check["check"] == "certificate");
-        let check = checks.next().unwrap_or_else(|| panic!("{ran:?}"));
+        let check = checks.next().unwrap_or_else(|| panic!("{output:?}"));
         assert_eq!(check["level"], level, "{check}");
-        let found = check["finding"].as_str().expect("a text");
+        let found = check["finding"].as_str().unwrap();
         assert!(found.contains(finding), "{check}");
     }
 }

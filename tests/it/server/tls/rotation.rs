@@ -1,4 +1,4 @@
-//! Certificates that change under a service.
+//! Certificates that change while the server runs.
 
 use crate::support::answers::claimed;
 use crate::support::certificates::{
@@ -25,56 +25,57 @@ use tokio::task::JoinHandle;
 
 const CALLERS: usize = 4;
 
-/// The files that a service has, put there one after the other as people do.
+/// The server's files, which are replaced one at a time.
 struct Mounted(TempDir);
 
 impl Mounted {
     fn new() -> Self {
-        Self(TempDir::new().expect("a temporary folder"))
+        Self(TempDir::new().unwrap())
     }
 
     fn path(&self, name: &str) -> PathBuf {
         self.0.path().join(name)
     }
 
-    fn certificate_of(&self, folder: &Path) {
+    fn install(&self, dir: &Path) {
         for name in ["server.pem", "server.key"] {
-            fs::copy(folder.join(name), self.path(name)).expect("a file");
+            fs::copy(dir.join(name), self.path(name)).unwrap();
         }
     }
 
-    /// Those that a file of authorities names.
-    fn authorities(&self, name: &str, folders: &[&Path]) -> PathBuf {
-        let pem = folders.iter().map(|folder| fs::read(folder.join("ca.pem")));
+    /// Writes a bundle of these directories' CAs.
+    fn authorities(&self, name: &str, dirs: &[&Path]) -> PathBuf {
+        let pem = dirs.iter().map(|dir| fs::read(dir.join("ca.pem")));
         let pem: Result<Vec<_>, _> = pem.collect();
-        fs::write(self.path(name), pem.expect("files").concat()).expect("a new file");
+        fs::write(self.path(name), pem.unwrap().concat()).unwrap();
         self.path(name)
     }
 }
 
-/// Callers that claim one key after another, each over one connection or over a new one each time.
+/// Callers that claim keys in a loop. Half of them reconnect for each call.
 struct Load {
     calls: Arc<[AtomicUsize; 2 * CALLERS]>,
-    over: Arc<AtomicBool>,
+    stopped: Arc<AtomicBool>,
     callers: Vec<JoinHandle<()>>,
 }
 
 impl Load {
-    fn start(address: SocketAddr, trusts: &Path, shows: &Arc<Mutex<PathBuf>>) -> Self {
-        let (calls, over) = (
+    fn start(address: SocketAddr, ca: &Path, identity: &Arc<Mutex<PathBuf>>) -> Self {
+        let (calls, stopped) = (
             Arc::new(Default::default()),
             Arc::new(AtomicBool::new(false)),
         );
         let caller = |number: usize| {
-            let (trusts, shows) = (trusts.to_owned(), shows.clone());
-            let (calls, over): (Arc<[AtomicUsize; _]>, _) = (Arc::clone(&calls), over.clone());
+            let (ca, identity) = (ca.to_owned(), identity.clone());
+            let (calls, stopped): (Arc<[AtomicUsize; _]>, _) =
+                (Arc::clone(&calls), stopped.clone());
             tokio::spawn(async move {
                 let connect = || {
-                    let shows = shows.lock().expect("no panic").clone();
-                    connection(address, caller(&trusts, Some(&shows)))
+                    let identity = identity.lock().unwrap().clone();
+                    connection(address, caller(&ca, Some(&identity)))
                 };
                 let mut client = connect();
-                while !over.load(Ordering::Relaxed) {
+                while !stopped.load(Ordering::Relaxed) {
                     let made = calls[number].load(Ordering::Relaxed);
                     claimed(client.claim(claim(&format!("{number}-{made}"), "a")).await);
                     calls[number].store(made + 1, Ordering::Relaxed);
@@ -87,54 +88,51 @@ impl Load {
         Self {
             callers: (0..2 * CALLERS).map(caller).collect(),
             calls,
-            over,
+            stopped,
         }
     }
 
-    /// Waits until each caller has made two more calls, of which one began after this did.
-    async fn goes_on(&self) {
+    /// Waits until each caller has finished a call that started after now.
+    async fn progress(&self) {
         let made = || {
             self.calls
                 .each_ref()
                 .map(|calls| calls.load(Ordering::Relaxed))
         };
         let before = made();
-        eventually("each caller to go on", async || {
+        eventually("each caller to progress", async || {
             let mut callers = before.iter().zip(made());
             callers.all(|(before, now)| now >= before + 2).then_some(())
         })
         .await;
     }
 
-    /// Ends it; panics where a call had failed.
+    /// Panics if any call failed.
     async fn finish(self) {
-        self.over.store(true, Ordering::Relaxed);
+        self.stopped.store(true, Ordering::Relaxed);
         for caller in self.callers {
-            caller.await.expect("no call fails");
+            caller.await.unwrap();
         }
     }
 }
 
-/// Waits until such a caller is let in, or is not.
-async fn lets_in(address: SocketAddr, trusts: &Path, shows: &Path, wanted: bool) {
-    eventually(
-        "new connections to be taken by other certificates",
-        async || {
-            static NEXT: AtomicUsize = AtomicUsize::new(0);
-            let key = format!("probe-{}", NEXT.fetch_add(1, Ordering::Relaxed));
-            let mut client = connection(address, caller(trusts, Some(shows)));
-            (client.claim(claim(&key, "a")).await.is_ok() == wanted).then_some(())
-        },
-    )
+/// Waits until new connections with this identity are accepted, or refused.
+async fn wait_for_acceptance(address: SocketAddr, ca: &Path, identity: &Path, is_accepted: bool) {
+    eventually("the new certificates to apply", async || {
+        static NEXT: AtomicUsize = AtomicUsize::new(0);
+        let key = format!("probe-{}", NEXT.fetch_add(1, Ordering::Relaxed));
+        let mut client = connection(address, caller(ca, Some(identity)));
+        (client.claim(claim(&key, "a")).await.is_ok() == is_accepted).then_some(())
+    })
     .await;
 }
 
 #[tokio::test]
-async fn stress_certificate_key_and_authority_are_rotated_under_load_without_a_failed_call() {
+async fn stress_rotation_under_load() {
     let (old, new) = (certificates(), certificates());
     let (old, new) = (old.path(), new.path());
     let mounted = Mounted::new();
-    mounted.certificate_of(old);
+    mounted.install(old);
     let clients = ClientCertificates {
         authorities: mounted.authorities("clients.pem", &[old]),
         required: true,
@@ -148,52 +146,52 @@ async fn stress_certificate_key_and_authority_are_rotated_under_load_without_a_f
     let address = service.grpc;
 
     let both = mounted.authorities("trusted.pem", &[old, new]);
-    let shows = Arc::new(Mutex::new(old.to_owned()));
-    let load = Load::start(address, &both, &shows);
+    let identity = Arc::new(Mutex::new(old.to_owned()));
+    let load = Load::start(address, &both, &identity);
     let mut holder: Coordination = connection(address, caller(&both, Some(old)));
     let lock = AcquireLockRequest {
         lease: proto_duration(10 * BOUND),
         ..acquire("lock", "a")
     };
     let held = holder.acquire_lock(lock).await;
-    held.expect("a lock that nobody has");
-    let mut kept = Stream::open(&holder).await;
+    held.unwrap();
+    let mut keep_alive = Stream::open(&holder).await;
     let pipeline = Pipeline::open(&holder).await;
-    let streams_go_on = async |kept: &mut Stream, key: &str| {
-        kept.ask(keep(&lock_ref("lock", "a"))).await.renewed();
+    let use_streams = async |keep_alive: &mut Stream, key: &str| {
+        keep_alive.ask(keep(&lock_ref("lock", "a"))).await.renewed();
         claimed(pipeline.ask(claim(key, "a")).await);
     };
-    streams_go_on(&mut kept, "before").await;
-    load.goes_on().await;
+    use_streams(&mut keep_alive, "before").await;
+    load.progress().await;
 
-    // Clients of both authorities are let in for as long as there are such.
+    // Both CAs are trusted during the rotation.
     mounted.authorities("clients.pem", &[old, new]);
-    mounted.certificate_of(new);
-    lets_in(address, &new.join("ca.pem"), new, true).await;
-    new.clone_into(&mut shows.lock().expect("no panic"));
-    load.goes_on().await;
-    streams_go_on(&mut kept, "between").await;
+    mounted.install(new);
+    wait_for_acceptance(address, &new.join("ca.pem"), new, true).await;
+    new.clone_into(&mut identity.lock().unwrap());
+    load.progress().await;
+    use_streams(&mut keep_alive, "between").await;
 
     mounted.authorities("clients.pem", &[new]);
-    lets_in(address, &both, old, false).await;
-    load.goes_on().await;
-    streams_go_on(&mut kept, "after").await;
+    wait_for_acceptance(address, &both, old, false).await;
+    load.progress().await;
+    use_streams(&mut keep_alive, "after").await;
     load.finish().await;
-    pipeline.finish().await.expect("the stream ends well");
+    pipeline.finish().await.unwrap();
 }
 
 #[tokio::test]
-async fn certificates_that_are_of_no_use_leave_the_old_ones_in_force() {
+async fn invalid_update_is_ignored() {
     const EXPIRES: &str = "claimlock_tls_certificate_expiry_timestamp_seconds";
     let (old, new, expired) = (certificates(), certificates(), expired_certificates());
     let mounted = Mounted::new();
-    mounted.certificate_of(old.path());
+    mounted.install(old.path());
     let [certificate, key] = ["server.pem", "server.key"].map(|name| mounted.path(name));
     let flags = [
         "--tls-cert-file",
-        certificate.to_str().expect("UTF-8"),
+        certificate.to_str().unwrap(),
         "--tls-key-file",
-        key.to_str().expect("UTF-8"),
+        key.to_str().unwrap(),
     ];
     let redis = RedisServer::start().await;
     let program = Program::serve(&redis.url(), &flags).await;
@@ -208,24 +206,23 @@ async fn certificates_that_are_of_no_use_leave_the_old_ones_in_force() {
         .await;
     };
 
-    fs::copy(new.path().join("server.pem"), &certificate).expect("a file");
+    fs::copy(new.path().join("server.pem"), &certificate).unwrap();
     logs("ERROR", "error=").await;
-    mounted.certificate_of(expired.path());
+    mounted.install(expired.path());
     logs("ERROR", "expires=").await;
-    lets_in(program.grpc, &old.path().join("ca.pem"), old.path(), true).await;
+    wait_for_acceptance(program.grpc, &old.path().join("ca.pem"), old.path(), true).await;
     assert_eq!(Scrape::at(program.http).await.value(EXPIRES), until);
-    mounted.certificate_of(new.path());
+    mounted.install(new.path());
     logs("INFO", "expires=").await;
-    lets_in(program.grpc, &new.path().join("ca.pem"), old.path(), true).await;
+    wait_for_acceptance(program.grpc, &new.path().join("ca.pem"), old.path(), true).await;
 }
 
 #[tokio::test]
-async fn an_authority_of_clients_that_is_withdrawn_counts_no_longer_though_the_services_own_certificate_has_expired()
- {
+async fn ca_is_revoked_despite_expired_certificate() {
     let (old, new, expired) = (certificates(), certificates(), expired_certificates());
     let (old, new) = (old.path(), new.path());
     let mounted = Mounted::new();
-    mounted.certificate_of(old);
+    mounted.install(old);
     let clients = ClientCertificates {
         authorities: mounted.authorities("clients.pem", &[old]),
         required: true,
@@ -233,29 +230,29 @@ async fn an_authority_of_clients_that_is_withdrawn_counts_no_longer_though_the_s
     let redis = RedisServer::start().await;
     let settings = speaking_tls(mounted.0.path(), Some(clients));
     let service = Service::with(&redis, settings).await;
-    let trusts = old.join("ca.pem");
-    lets_in(service.grpc, &trusts, old, true).await;
-    mounted.certificate_of(expired.path());
+    let ca = old.join("ca.pem");
+    wait_for_acceptance(service.grpc, &ca, old, true).await;
+    mounted.install(expired.path());
     mounted.authorities("clients.pem", &[new]);
-    lets_in(service.grpc, &trusts, old, false).await;
-    lets_in(service.grpc, &trusts, new, true).await;
+    wait_for_acceptance(service.grpc, &ca, old, false).await;
+    wait_for_acceptance(service.grpc, &ca, new, true).await;
 }
 
 #[tokio::test]
-async fn an_expired_certificate_can_be_renewed_under_the_service_that_started_with_it() {
+async fn expired_certificate_is_renewed() {
     let (expired, new) = (expired_certificates(), certificates());
     let mounted = Mounted::new();
-    mounted.certificate_of(expired.path());
+    mounted.install(expired.path());
     let redis = RedisServer::start().await;
     let settings = speaking_tls(mounted.0.path(), None);
     let service = Service::with(&redis, settings).await;
-    lets_in(
+    wait_for_acceptance(
         service.grpc,
         &expired.path().join("ca.pem"),
         new.path(),
         false,
     )
     .await;
-    mounted.certificate_of(new.path());
-    lets_in(service.grpc, &new.path().join("ca.pem"), new.path(), true).await;
+    mounted.install(new.path());
+    wait_for_acceptance(service.grpc, &new.path().join("ca.pem"), new.path(), true).await;
 }

@@ -1,6 +1,6 @@
 //! A self-signed certificate that is given as its own CA.
 
-use super::{file, health, is_refused, is_refused_for_its_certificate};
+use super::{assert_certificate_refused, assert_refused, file, health};
 use crate::support::certificates::self_signed;
 use crate::support::certificates::speaking_tls;
 use crate::support::redis::RedisServer;
@@ -14,25 +14,25 @@ const ADDRESS: &str = "-subj /CN=test -addext subjectAltName=IP:127.0.0.1";
 
 /// Like [`self_signed`], for any validity period.
 fn valid_between(first_year: i32, last_year: i32) -> TempDir {
-    let mut params = CertificateParams::new(["127.0.0.1".to_owned()]).expect("a name");
+    let mut params = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.not_before = date_time_ymd(first_year, 1, 1);
     params.not_after = date_time_ymd(last_year, 1, 1);
-    let key = KeyPair::generate().expect("a key");
-    let certificate = params.self_signed(&key).expect("a certificate").pem();
-    let dir = TempDir::new().expect("a temporary directory");
+    let key = KeyPair::generate().unwrap();
+    let certificate = params.self_signed(&key).unwrap().pem();
+    let dir = TempDir::new().unwrap();
     for (name, pem) in [
         ("ca.pem", &certificate),
         ("server.pem", &certificate),
         ("server.key", &key.serialize_pem()),
     ] {
-        fs::write(dir.path().join(name), pem).expect("it is writable");
+        fs::write(dir.path().join(name), pem).unwrap();
     }
     dir
 }
 
 #[tokio::test]
-async fn the_cli_accepts_it_only_if_it_is_trusted_valid_and_names_the_host() {
+async fn server_certificate() {
     let redis = RedisServer::start().await;
     let other = self_signed(ADDRESS);
     let other_name = "-subj /CN=127.0.0.1 -addext subjectAltName=DNS:other.example";
@@ -47,25 +47,25 @@ async fn the_cli_accepts_it_only_if_it_is_trusted_valid_and_names_the_host() {
         (valid_between(2200, 2201), Some("not valid yet")),
     ] {
         let service = Service::with(&redis, speaking_tls(files.path(), None)).await;
-        let ran = health("https", service.grpc, files.path(), &[]).await;
+        let output = health("https", service.grpc, files.path(), &[]).await;
         if let Some(problem) = problem {
-            is_refused(&ran, problem);
+            assert_refused(&output, problem);
             continue;
         }
-        assert_eq!(ran.code, 0, "{ran:?}");
+        assert_eq!(output.code, 0, "{output:?}");
         let untrusted = health("https", service.grpc, other.path(), &[]).await;
-        is_refused(&untrusted, "self-signed and trusted");
+        assert_refused(&untrusted, "self-signed and trusted");
     }
 }
 
 #[tokio::test]
-async fn the_server_accepts_it_from_a_client_only_if_it_is_trusted_and_valid() {
+async fn client_certificate() {
     let redis = RedisServer::start().await;
     let (server, worker) = (self_signed(ADDRESS), self_signed("-subj /CN=worker"));
     let (untrusted, expired) = (self_signed("-subj /CN=worker"), valid_between(2019, 2020));
     let authorities = server.path().join("clients.pem");
     let trusted = [&worker, &expired].map(|dir| fs::read(dir.path().join("ca.pem")).unwrap());
-    fs::write(&authorities, trusted.concat()).expect("it is writable");
+    fs::write(&authorities, trusted.concat()).unwrap();
     let clients = ClientCertificates {
         authorities,
         required: true,
@@ -82,8 +82,8 @@ async fn the_server_accepts_it_from_a_client_only_if_it_is_trusted_and_valid() {
     };
     let accepted = connect(&worker, &worker).await;
     assert_eq!(accepted.code, 0, "{accepted:?}");
-    is_refused_for_its_certificate(&connect(&untrusted, &untrusted).await);
-    is_refused_for_its_certificate(&connect(&expired, &expired).await);
+    assert_certificate_refused(&connect(&untrusted, &untrusted).await);
+    assert_certificate_refused(&connect(&expired, &expired).await);
     let mismatched = connect(&worker, &untrusted).await;
     assert_eq!(mismatched.code, 2);
     assert!(mismatched.stderr.contains("not match"), "{mismatched:?}");
