@@ -1,17 +1,24 @@
-//! Claims over gRPC, on a real Redis whose clock the tests move: the table of what each call comes to in each state, and
-//! the rules that go with it.
+//! Claims: the state table, and the rules that go with it.
 
-mod abandon;
 mod expiry;
 mod fingerprints;
 mod grants;
-mod late_calls;
 mod leases;
-mod open_states;
 mod policies;
 mod receipts;
-mod resolved;
 mod response_retention;
-mod settled_states;
 mod spent_tokens;
+mod transitions;
 mod waiting;
+
+use crate::support::builders::*;
+use crate::support::claim_states::*;
+use crate::support::claims::*;
+use crate::support::expect::*;
+use crate::support::outcome::{FIRST, is_about, micros};
+use crate::support::requests::*;
+use crate::support::service::patient;
+use crate::support::{Backend, Fixture, Outcome, behaviour};
+use claimlock::config::Settings;
+use claimlock::rpc::proto::*;
+use std::time::Duration;

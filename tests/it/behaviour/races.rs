@@ -1,479 +1,316 @@
-//! Callers that race for the same key or lock, also while Redis goes away and comes back.
+//! Callers at two instances race for one key or lock.
 
-use crate::support::answers::{
-    abandoned, acquired, claimed, completed, held, in_flight, released, replay,
-};
 use crate::support::blackhole::{Mode, Proxy, Upstream};
-use crate::support::redis::RedisServer;
-use crate::support::requests::{
-    abandon, acquire, claim, complete, millis, proto_duration, release, response, token,
-};
-use crate::support::service::{Fleet, Service, one_by_one, store_timeout};
-use crate::support::{BOUND, eventually};
-use claimlock::rpc::proto::acquire_lock_response::Outcome as LockOutcome;
-use claimlock::rpc::proto::claim_response::Outcome as ClaimOutcome;
-use claimlock::rpc::proto::{
-    AbandonEffect, ClaimResponse, Claimed, LockMode, LossReason, complete_response,
-};
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
-use tonic::{Response, Status};
+use crate::support::builders::*;
+use crate::support::claim_states::NONE;
+use crate::support::claims::*;
+use crate::support::expect::*;
+use crate::support::outcome::Request;
+use crate::support::redis::RedisOptions;
+use crate::support::requests::*;
+use crate::support::service::{Coordination, Service, one_by_one, patient};
+use crate::support::{Backend, Fixture, Outcome, Stores, behaviour, eventually};
+use claimlock::rpc::proto::{Claimed, LockMode};
+use futures_util::future::join_all;
+use std::cell::{Cell, RefCell};
+use std::time::Duration;
+use tokio::time::sleep;
 
-const CALLERS: usize = 200;
+/// Four connections to each of two instances.
+struct Racers {
+    clients: Vec<Coordination>,
+    _second: Service,
+}
 
-/// The one grant among answers to claims of one new key; all others were told of its holder.
-#[track_caller]
-fn the_one_grant(answers: Vec<Result<Response<ClaimResponse>, Status>>) -> Claimed {
-    let mut grants = Vec::new();
-    let mut told = Vec::new();
-    for answer in answers {
-        match answer.expect("an outcome").into_inner().outcome {
-            Some(ClaimOutcome::Claimed(grant)) => grants.push(grant),
-            Some(ClaimOutcome::InFlight(other)) => told.push(other),
-            other => panic!("neither granted nor in flight: {other:?}"),
+impl Racers {
+    async fn connect(f: &Fixture) -> Self {
+        let second = f.serve(patient()).await;
+        let services = [&f.service, &second].repeat(4);
+        Self {
+            clients: join_all(services.iter().map(|service| service.coordination())).await,
+            _second: second,
         }
     }
-    let [grant] = grants.try_into().expect("one grant");
-    assert!(!grant.already_held && !grant.taken_over, "{grant:?}");
-    assert_eq!((grant.attempt, grant.checkpoint.len()), (1, 0));
-    for other in told {
-        assert_eq!(
-            token(other.holder.strip_prefix("holder ").expect("a holder")),
-            grant.claim_token
-        );
-        assert_eq!(other.attempt, 1);
+
+    async fn call(&self, racer: usize, request: impl Request) -> Outcome {
+        let client = self.clients[racer % self.clients.len()].clone();
+        request.send(client).await.unwrap()
     }
-    grant
-}
 
-/// The name that a grant's token was made of.
-fn name_of(grant: &Claimed) -> String {
-    let name = grant.claim_token.strip_prefix(&token(""));
-    name.expect("a token of these tests").to_owned()
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_two_hundred_claims_of_one_key_at_once_one_is_granted() {
-    let redis = RedisServer::start().await;
-    let fleet = Fleet::start(&redis, store_timeout(BOUND)).await;
-    for round in 0..5 {
-        let key = format!("key-{round}");
-        let answers = fleet
-            .at_once(CALLERS, async |mut client, number| {
-                client.claim(claim(&key, &number.to_string())).await
-            })
-            .await;
-        assert_eq!(answers.len(), CALLERS);
-        the_one_grant(answers);
+    /// Sends concurrent claims of a new key, and asserts that one is granted. Returns its name and grant.
+    async fn claim(&self, count: usize, key: &str) -> (String, Claimed) {
+        let calls = (0..count).map(|n| self.call(n, claim(key, &n.to_string())));
+        let mut outcomes = join_all(calls).await;
+        let winner = outcomes
+            .iter()
+            .position(|o| matches!(o, Outcome::Claimed(_)));
+        let granted = outcomes.swap_remove(winner.unwrap()).expect_grant(FIRST);
+        let name = winner.unwrap().to_string();
+        for other in outcomes {
+            let other = other.in_flight();
+            assert_eq!((other.attempt, other.holder), (1, format!("holder {name}")));
+        }
+        (name, granted)
     }
-    assert_eq!(redis.keys_without_expiry().await, [""; 0]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_two_hundred_claims_at_once_one_is_granted_though_redis_is_killed_meanwhile() {
-    let mut redis = RedisServer::durable().await;
-    let fleet = Fleet::start(&redis, store_timeout(Duration::from_secs(15))).await;
-    // Killed before the first of them, among them, and after the last.
-    for round in 0..8 {
-        let key = format!("key-{round}");
-        let claims = fleet.at_once(CALLERS, async |mut client, number| {
-            client.claim(claim(&key, &number.to_string())).await
-        });
-        let restart = async {
-            tokio::time::sleep(Duration::from_millis(round * 8)).await;
-            redis.kill();
-            redis.restart().await;
+async fn start(backend: Backend) -> (Fixture, Racers) {
+    let f = on_real_clock(backend, patient()).await;
+    let racers = Racers::connect(&f).await;
+    (f, racers)
+}
+
+#[behaviour(claims, multi_thread)]
+async fn one_claim_is_granted(backend: Backend) {
+    let (f, racers) = start(backend).await;
+    for key in ["first", "second"] {
+        racers.claim(200, key).await;
+    }
+    f.finish().await;
+}
+
+#[behaviour(claims, single_node, multi_thread)]
+async fn one_claim_despite_redis_crash(backend: Backend) {
+    crash_during_claims(backend, 100, [0, 15, 50]).await;
+}
+
+#[behaviour(claims, single_node, multi_thread)]
+async fn stress_redis_crashes(backend: Backend) {
+    crash_during_claims(backend, 200, (0..8).map(|round| round * 8)).await;
+}
+
+async fn crash_during_claims(
+    backend: Backend,
+    count: usize,
+    delays: impl IntoIterator<Item = u64>,
+) {
+    let options = RedisOptions {
+        appendonly: true,
+        args: vec!["--appendfsync".to_owned(), "always".to_owned()],
+        ..RedisOptions::default()
+    };
+    let mut f = Fixture::on(Stores::with(backend, options).await, patient()).await;
+    let racers = Racers::connect(&f).await;
+    for millis in delays {
+        let key = &format!("key-{millis}");
+        let crash = async {
+            sleep(Duration::from_millis(millis)).await;
+            f.redis.restart().await;
         };
-        let (answers, ()) = tokio::join!(claims, restart);
-        let grant = the_one_grant(answers);
-
-        let name = name_of(&grant);
-        let mut client = fleet.client(0);
-        let repeat = claimed(client.claim(claim(&key, &name)).await);
-        assert!(repeat.already_held);
-        assert_eq!(
-            (repeat.fencing_token, repeat.attempt),
-            (grant.fencing_token, 1)
-        );
-        completed(client.complete(complete(&key, &name, b"done")).await);
-        let told = replay(fleet.client(1).claim(claim(&key, "late")).await);
-        assert_eq!(told.response, Some(response(b"done")));
+        let ((name, granted), ()) = tokio::join!(racers.claim(count, key), crash);
+        let retry = check(&f, claim(key, &name), FIRST.held()).await.claimed();
+        assert_eq!(retry.fencing_token, granted.fencing_token);
+        check(&f, complete(key, &name, b"done"), completed(RETENTION)).await;
+        replay(b"done", 1, RETENTION).verify(racers.call(1, claim(key, "late")).await);
     }
-    assert_eq!(redis.keys_without_expiry().await, [""; 0]);
+    f.finish().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_call_whose_reply_was_lost_with_its_connection_is_answered_as_the_new_grant_it_was() {
-    let redis = RedisServer::start().await;
-    let proxy = Proxy::start(Upstream::Unix(redis.socket_path()));
-    let service = Service::at(&proxy.redis_url(), one_by_one(store_timeout(BOUND))).await;
-    service.is_ready().await;
-    let mut client = service.coordination().await;
-    let mut other = client.clone();
-
+/// The server resends a command whose reply was lost. The caller must not see `already_held`.
+#[behaviour(claims, locks, redis_locks, single_node, multi_thread)]
+async fn resent_command_is_a_new_grant(f: &mut Fixture) {
+    let proxy = Proxy::start(Upstream::Unix(f.redis.socket_path()));
+    let service = f.serve_at(&proxy.redis_url(), one_by_one(patient())).await;
+    let client = service.coordination().await;
     proxy.set(Mode::HoldReplies).await;
-    let ran = redis.calls("evalsha").await + 2;
     let cut = async {
-        eventually("both calls to be run", async || {
-            (redis.calls("evalsha").await == ran).then_some(())
-        })
-        .await;
+        eventually("the lock", async || f.holders("r").await.pop()).await;
+        eventually("the claim", async || f.get_claim("k").await).await;
         proxy.set(Mode::Cut).await;
         proxy.set(Mode::Pass).await;
     };
-    let (grant, lock, ()) = tokio::join!(
-        client.claim(claim("key", "a")),
-        other.acquire_lock(acquire("lock", "a")),
-        cut
-    );
-
-    let grant = claimed(grant);
-    assert!(!grant.already_held);
-    assert_eq!(grant.attempt, 1);
-    assert!(!acquired(lock).already_held);
-    assert_eq!(redis.keys_without_expiry().await, [""; 0]);
+    let claim = claim("k", "a").send(client.clone());
+    let (claim, lock, ()) = tokio::join!(claim, acquire("r", "a").send(client), cut);
+    claim.unwrap().expect_grant(FIRST);
+    assert!(!lock.unwrap().acquired().already_held);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_caller_notices_that_redis_forgets_the_scripts() {
-    let redis = RedisServer::start().await;
-    let fleet = Fleet::start(&redis, store_timeout(BOUND)).await;
-    let done = AtomicBool::new(false);
-    let mut flusher = redis.connect().await;
-    let flushing = async {
-        let mut flushed = 0;
-        while !done.load(Ordering::Relaxed) {
-            redis::cmd("SCRIPT")
+#[behaviour(claims, locks, redis_locks, multi_thread)]
+async fn script_flush_is_transparent(backend: Backend) {
+    let (f, racers) = start(backend).await;
+    let (is_done, mut connection) = (Cell::new(false), f.connection());
+    let flush = async {
+        while !is_done.get() {
+            let mut command = redis::cmd("SCRIPT");
+            command
                 .arg("FLUSH")
-                .exec_async(&mut flusher)
+                .exec_async(&mut connection)
                 .await
-                .expect("SCRIPT FLUSH is answered");
-            flushed += 1;
+                .unwrap();
         }
-        flushed
     };
-    let calling = async {
-        for round in 0..3 {
-            let key = format!("key-{round}");
-            let answers = fleet
-                .at_once(CALLERS, async |mut client, number| {
-                    client.claim(claim(&key, &number.to_string())).await
-                })
-                .await;
-            let name = name_of(&the_one_grant(answers));
-            completed(
-                fleet
-                    .client(0)
-                    .complete(complete(&key, &name, b"done"))
-                    .await,
-            );
-            replay(fleet.client(1).claim(claim(&key, "late")).await);
-            let locked = fleet
-                .at_once(CALLERS, async |mut client, number| {
-                    let lock = format!("lock-{round}-{number}");
-                    acquired(client.acquire_lock(acquire(&lock, "a")).await);
-                    released(client.release_lock(release(&lock, "a")).await);
-                })
-                .await;
-            assert_eq!(locked.len(), CALLERS);
-        }
-        done.store(true, Ordering::Relaxed);
-    };
-    let (flushed, ()) = tokio::join!(flushing, calling);
-    assert!(flushed > 0);
-    assert_eq!(redis.keys_without_expiry().await, [""; 0]);
-}
-
-/// How one of the racers ended.
-enum Raced {
-    Replayed(Vec<u8>),
-    TookOver(Claimed, Vec<u8>),
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn once_a_completion_was_answered_every_later_claim_is_a_replay() {
-    const RACERS: usize = 100;
-    let redis = RedisServer::start().await;
-    let fleet = Fleet::start(&redis, store_timeout(BOUND)).await;
-    let mut in_time = 0;
-    // Moved to where both outcomes come about, wherever that is on this machine.
-    let mut pause = Duration::from_millis(80);
-    for round in 0..20 {
-        let key = format!("key-{round}");
-        let mut first = claim(&key, "first");
-        first.lease = millis(100);
-        let granted = claimed(fleet.client(0).claim(first).await);
-
-        let answered = Mutex::new(None);
-        let finish = async {
-            tokio::time::sleep(pause).await;
-            let answer = fleet
-                .client(1)
-                .complete(complete(&key, "first", b"first"))
-                .await;
-            *answered.lock().expect("no panic") = Some(Instant::now());
-            answer.expect("an outcome").into_inner().outcome
-        };
-        let race = fleet.at_once(RACERS, async |mut client, number| {
-            loop {
-                let asked = Instant::now();
-                let answer = client.claim(claim(&key, &number.to_string())).await;
-                let after_completion = answered
-                    .lock()
-                    .expect("no panic")
-                    .is_some_and(|at| at < asked);
-                match answer.expect("an outcome").into_inner().outcome {
-                    Some(ClaimOutcome::Replay(told)) => {
-                        return (
-                            after_completion,
-                            Raced::Replayed(told.response.expect("the response").body.into()),
-                        );
-                    }
-                    Some(ClaimOutcome::Claimed(grant)) => {
-                        let body = format!("racer {number}").into_bytes();
-                        let done = complete(&key, &number.to_string(), &body);
-                        completed(client.complete(done).await);
-                        return (after_completion, Raced::TookOver(grant, body));
-                    }
-                    Some(ClaimOutcome::InFlight(_)) => {}
-                    other => panic!("no such outcome can come: {other:?}"),
-                }
-            }
-        });
-        let (finished, raced) = tokio::join!(finish, race);
-
-        let mut takeovers = Vec::new();
-        let mut replayed = Vec::new();
-        for (after_completion, raced) in raced {
-            match raced {
-                Raced::Replayed(body) => replayed.push(body),
-                Raced::TookOver(grant, body) => takeovers.push((after_completion, grant, body)),
-            }
-        }
-        let the_body = match finished {
-            Some(complete_response::Outcome::Completed(_)) => {
-                in_time += 1;
-                pause += Duration::from_millis(5);
-                assert!(
-                    takeovers.is_empty(),
-                    "granted beside a completion: {takeovers:?}"
-                );
-                b"first".to_vec()
-            }
-            Some(complete_response::Outcome::Lost(lost)) => {
-                let [(_, grant, body)] = takeovers.try_into().expect("one took over");
-                assert!([LossReason::TakenOver, LossReason::Completed].contains(&lost.reason()));
-                assert!(grant.taken_over && !grant.already_held);
-                assert_eq!(grant.attempt, 2);
-                assert!(grant.fencing_token > granted.fencing_token);
-                pause = pause.saturating_sub(Duration::from_millis(5));
-                body
-            }
-            other => panic!("no such outcome can come: {other:?}"),
-        };
-        assert!(replayed.iter().all(|body| *body == the_body));
-    }
-    eprintln!("of 20 completions at the end of the lease {in_time} were in time");
-    assert_eq!(redis.keys_without_expiry().await, [""; 0]);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_two_hundred_acquisitions_of_a_lock_at_once_one_is_granted() {
-    let redis = RedisServer::start().await;
-    let fleet = Fleet::start(&redis, store_timeout(BOUND)).await;
-    for round in 0..5 {
-        let lock = format!("lock-{round}");
-        let answers = fleet
-            .at_once(CALLERS, async |mut client, number| {
-                client
-                    .acquire_lock(acquire(&lock, &number.to_string()))
-                    .await
-            })
-            .await;
-        let mut grants = Vec::new();
-        let mut refusals = Vec::new();
-        for answer in answers {
-            match answer.expect("an outcome").into_inner().outcome {
-                Some(LockOutcome::Acquired(grant)) => grants.push(grant),
-                Some(LockOutcome::Held(held)) => refusals.push(held),
-                other => panic!("neither acquired nor held: {other:?}"),
-            }
-        }
-        let [grant] = grants.try_into().expect("one grant");
-        assert!(!grant.already_held);
-        for refusal in refusals {
-            let [holder] = &refusal.holders[..] else {
-                panic!("one holder: {refusal:?}")
+    let calls = async {
+        for key in ["first", "second"] {
+            let (name, _) = racers.claim(50, key).await;
+            check(&f, complete(key, &name, b"done"), completed(RETENTION)).await;
+            racers.call(1, claim(key, "late")).await.replay();
+            let lock_and_release = async |n: usize| {
+                let resource = format!("{key}-{n}");
+                racers.call(n, acquire(&resource, "a")).await.acquired();
+                racers.call(n, release(&resource, "a")).await.released();
             };
-            let name = holder.holder.strip_prefix("holder ").expect("a holder");
-            assert_eq!(
-                (token(name), holder.fencing_token),
-                (grant.lock_token.clone(), grant.fencing_token)
-            );
+            join_all((0..50).map(lock_and_release)).await;
+        }
+        is_done.set(true);
+    };
+    tokio::join!(flush, calls);
+    f.finish().await;
+}
+
+#[behaviour(claims, multi_thread)]
+async fn completion_races_takeover(backend: Backend) {
+    race_at_lease_end(backend, 10, 10).await;
+}
+
+#[behaviour(claims, multi_thread)]
+async fn stress_completion_races_takeover(backend: Backend) {
+    race_at_lease_end(backend, 100, 20).await;
+}
+
+/// Either the holder completes in time or exactly one racer takes over, and everyone gets the winner's response.
+async fn race_at_lease_end(backend: Backend, count: usize, rounds: usize) {
+    const LEASE: Duration = Duration::from_millis(60);
+    let (f, racers) = start(backend).await;
+    // Converges on the delay at which both results occur.
+    let (mut delay, step) = (LEASE * 4 / 5, LEASE / 12);
+    for round in 0..rounds {
+        let key = &format!("key-{round}");
+        let first = grant(&f, claim(key, "first").lease(LEASE)).await;
+        let takeovers = RefCell::new(Vec::new());
+        let racer = async |n: usize| loop {
+            let name = n.to_string();
+            match racers.call(n, claim(key, &name)).await {
+                Outcome::InFlight(_) => {}
+                Outcome::Claimed(granted) => {
+                    takeovers.borrow_mut().push((name.clone(), granted));
+                    let completion = complete(key, &name, name.as_bytes());
+                    completed(RETENTION).verify(racers.call(n, completion).await);
+                }
+                other => return other.replay().response.unwrap().body,
+            }
+        };
+        let holder = async {
+            sleep(delay).await;
+            racers.call(1, complete(key, "first", b"first")).await
+        };
+        let (outcome, bodies) = tokio::join!(holder, join_all((0..count).map(racer)));
+
+        let winner = match (&outcome, &takeovers.borrow()[..]) {
+            (Outcome::Completed(_), []) => {
+                delay += step;
+                "first".to_owned()
+            }
+            (lost, [(name, granted)]) if [LOST_TAKEN_OVER, LOST_COMPLETED].contains(lost) => {
+                TAKEOVER.verify(Outcome::Claimed(granted.clone()));
+                assert!(granted.fencing_token > first.fencing_token);
+                delay = delay.saturating_sub(step);
+                name.clone()
+            }
+            other => panic!("{other:?}"),
+        };
+        assert!(bodies.iter().all(|body| *body == winner), "{bodies:?}");
+    }
+    f.finish().await;
+}
+
+#[behaviour(locks, redis_locks, multi_thread)]
+async fn one_lock_is_granted(backend: Backend) {
+    let (f, racers) = start(backend).await;
+    for resource in ["first", "second"] {
+        let calls = (0..200).map(|n| racers.call(n, acquire(resource, &n.to_string())));
+        let mut outcomes = join_all(calls).await;
+        let winner = outcomes
+            .iter()
+            .position(|o| matches!(o, Outcome::Acquired(_)));
+        let granted = outcomes.swap_remove(winner.unwrap()).acquired();
+        assert!(!granted.already_held);
+        for other in outcomes {
+            let [holder] = other.held().holders.try_into().unwrap();
+            assert_eq!(holder.holder, format!("holder {}", winner.unwrap()));
+            assert_eq!(holder.fencing_token, granted.fencing_token);
             assert_eq!(holder.mode(), LockMode::Exclusive);
         }
     }
-    assert_eq!(redis.keys_without_expiry().await, [""; 0]);
+    f.finish().await;
 }
 
-/// Those that hold a lock for certain: from after their acquisition was answered until before they release.
-#[derive(Default)]
-struct Holding(Mutex<Vec<(LockMode, i32)>>);
-
-impl Holding {
-    fn enter(&self, mode: LockMode, limit: i32) {
-        let mut all = self.0.lock().expect("no panic");
-        all.push((mode, limit));
-        let exclusive = all.iter().any(|(mode, _)| *mode == LockMode::Exclusive);
-        assert!(
-            !exclusive || all.len() == 1,
-            "an exclusive holder is alone: {all:?}"
-        );
-        let smallest = all
-            .iter()
-            .map(|(_, limit)| *limit)
-            .filter(|limit| *limit > 0)
-            .min();
-        let count = i32::try_from(all.len()).expect("few");
-        assert!(
-            smallest.is_none_or(|limit| count <= limit),
-            "over the limit: {all:?}"
-        );
-    }
-
-    fn leave(&self, mode: LockMode, limit: i32) {
-        let mut all = self.0.lock().expect("no panic");
-        let at = all.iter().position(|holder| *holder == (mode, limit));
-        all.swap_remove(at.expect("it entered"));
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lock_never_has_more_holders_than_the_smallest_limit_among_them() {
-    const TURNS: usize = 15;
-    type Limited = (LockMode, i32);
-    let redis = RedisServer::start().await;
-    let fleet = Fleet::start(&redis, store_timeout(BOUND)).await;
-    // One limit for all; a limit each; exclusive, unlimited and limited holders among one another, the first in the
-    // majority and all of them few, or the shared ones keep the lock for ever.
-    let exclusive = (LockMode::Exclusive, 0);
-    let kinds: [(&str, usize, &[Limited]); 3] = [
-        ("same", 50, &[(LockMode::Shared, 5)]),
-        (
-            "own",
-            50,
-            &[
-                (LockMode::Shared, 2),
-                (LockMode::Shared, 4),
-                (LockMode::Shared, 9),
-            ],
-        ),
-        (
-            "mixed",
-            8,
-            &[
-                exclusive,
-                exclusive,
-                exclusive,
-                exclusive,
-                (LockMode::Shared, 0),
-                (LockMode::Shared, 3),
-            ],
-        ),
-    ];
-    for (lock, tasks, kinds) in kinds {
-        let holding = Holding::default();
-        let granted = fleet
-            .at_once(tasks, async |mut client, number| {
-                let mut granted = Vec::new();
-                for turn in 0..TURNS * 50 / tasks {
-                    let name = format!("{number}-{turn}");
-                    let (mode, limit) = kinds[rand::random_range(0..kinds.len())];
-                    let mut request = acquire(lock, &name);
-                    request.set_mode(mode);
-                    request.max_holders = limit;
-                    let answer = client.acquire_lock(request).await;
-                    match answer.expect("an outcome").into_inner().outcome {
-                        Some(LockOutcome::Acquired(_)) => {
-                            holding.enter(mode, limit);
-                            granted.push(mode);
-                            let pause = Duration::from_millis(rand::random_range(0..4));
-                            tokio::time::sleep(pause).await;
-                            holding.leave(mode, limit);
-                            released(client.release_lock(release(lock, &name)).await);
-                        }
-                        Some(LockOutcome::Held(_)) => tokio::task::yield_now().await,
-                        other => panic!("neither acquired nor held: {other:?}"),
-                    }
+#[behaviour(locks, shared, multi_thread)]
+async fn smallest_holder_limit_applies(backend: Backend) {
+    let (f, racers) = start(backend).await;
+    // A limit is `max_holders` in SHARED mode, or `None` for EXCLUSIVE. Shared holders starve exclusive ones unless they are few.
+    let mixed = [None, None, None, None, Some(0), Some(3)];
+    for (resource, count, limits) in [
+        ("same", 20, &[Some(5)][..]),
+        ("own", 20, &[Some(2), Some(4), Some(9)]),
+        ("mixed", 6, &mixed),
+    ] {
+        // Between the response to Acquire and the call to Release, a racer certainly holds the lock.
+        let holders = RefCell::new(Vec::new());
+        let granted = RefCell::new(Vec::new());
+        let racer = async |n: usize| {
+            // Each racer has at least eight turns, and they go on until both modes were granted.
+            for turn in 0.. {
+                let has = |shared| granted.borrow().contains(&shared);
+                if turn >= 8 && limits.iter().all(|limit| has(limit.is_some())) {
+                    break;
                 }
-                granted
-            })
-            .await;
-        let granted = granted.concat();
-        let exclusive = granted
-            .iter()
-            .filter(|mode| **mode == LockMode::Exclusive)
-            .count();
-        let shared = granted.len() - exclusive;
-        eprintln!("{lock}: {exclusive} exclusive and {shared} shared acquisitions");
-        assert!(shared > 0);
-        assert_eq!(exclusive > 0, lock == "mixed");
-        acquired(fleet.client(0).acquire_lock(acquire(lock, "last")).await);
+                let name = &format!("{n}-{turn}");
+                let limit = limits[rand::random_range(0..limits.len())];
+                let request =
+                    limit.map_or(acquire(resource, name), |max| share(resource, name, max));
+                match racers.call(n, request).await {
+                    Outcome::Held(_) => continue,
+                    other => other.acquired(),
+                };
+                granted.borrow_mut().push(limit.is_some());
+                holders.borrow_mut().push((n, limit.unwrap_or(1) as usize));
+                let all = holders.borrow().clone();
+                assert!(
+                    all.iter().all(|&(_, max)| max == 0 || all.len() <= max),
+                    "{all:?}"
+                );
+                sleep(Duration::from_millis(rand::random_range(0..4))).await;
+                holders.borrow_mut().retain(|&(holder, _)| holder != n);
+                racers.call(n, release(resource, name)).await.released();
+            }
+        };
+        join_all((0..count).map(racer)).await;
+        f.call(acquire(resource, "last")).await.acquired();
     }
-    assert_eq!(redis.keys_without_expiry().await, [""; 0]);
+    f.finish().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn fencing_tokens_grow_in_the_order_of_the_grants() {
-    const TASKS: usize = 20;
-    let redis = RedisServer::start().await;
-    let fleet = Fleet::start(&redis, store_timeout(BOUND)).await;
-    // Whoever holds the lock, or the key, is alone with the list.
-    let (of_lock, of_key) = (Mutex::new(Vec::new()), Mutex::new(Vec::new()));
-    fleet
-        .at_once(TASKS, async |mut client, number| {
-            for turn in 0..30 {
-                let name = format!("{number}-{turn}");
-                let answer = client.acquire_lock(acquire("lock", &name)).await;
-                match answer.expect("an outcome").into_inner().outcome {
-                    Some(LockOutcome::Acquired(grant)) => {
-                        of_lock.lock().expect("no panic").push(grant.fencing_token);
-                        released(client.release_lock(release("lock", &name)).await);
-                    }
-                    Some(LockOutcome::Held(_)) => {}
-                    other => panic!("neither acquired nor held: {other:?}"),
-                }
-                let answer = client.claim(claim("key", &name)).await;
-                match answer.expect("an outcome").into_inner().outcome {
-                    Some(ClaimOutcome::Claimed(grant)) => {
-                        of_key.lock().expect("no panic").push(grant.fencing_token);
-                        let give_up = abandon("key", &name, AbandonEffect::None);
-                        abandoned(client.abandon(give_up).await);
-                    }
-                    Some(ClaimOutcome::InFlight(_)) => {}
-                    other => panic!("neither claimed nor in flight: {other:?}"),
+#[behaviour(claims, locks, multi_thread)]
+async fn fencing_tokens_follow_grant_order(backend: Backend) {
+    let (f, racers) = start(backend).await;
+    // Only the current holder appends.
+    let (of_lock, of_key) = (RefCell::new(Vec::new()), RefCell::new(Vec::new()));
+    let racer = async |n: usize| {
+        for turn in 0.. {
+            if of_lock.borrow().len().min(of_key.borrow().len()) > 15 {
+                break;
+            }
+            let name = &format!("{n}-{turn}");
+            match racers.call(n, acquire("r", name)).await {
+                Outcome::Held(_) => {}
+                other => {
+                    of_lock.borrow_mut().push(other.acquired().fencing_token);
+                    racers.call(n, release("r", name)).await.released();
                 }
             }
-        })
-        .await;
-    for tokens in [of_lock, of_key] {
-        let tokens = tokens.into_inner().expect("no panic");
-        eprintln!("{} grants", tokens.len());
-        assert!(tokens.len() > 10);
+            match racers.call(n, claim("k", name)).await {
+                Outcome::InFlight(_) => {}
+                other => {
+                    of_key.borrow_mut().push(other.claimed().fencing_token);
+                    assert_eq!(racers.call(n, abandon("k", name, NONE)).await, ABANDONED);
+                }
+            }
+        }
+    };
+    join_all((0..8).map(racer)).await;
+    for tokens in [of_lock.take(), of_key.take()] {
         assert!(tokens.is_sorted_by(|a, b| a < b), "{tokens:?}");
         assert!(tokens.iter().all(|token| *token < 1 << 53));
     }
-    // A repeat is the same grant, so it has the same token.
-    let first = acquired(fleet.client(0).acquire_lock(acquire("lock", "a")).await);
-    let again = acquired(fleet.client(1).acquire_lock(acquire("lock", "a")).await);
-    assert_eq!(first.fencing_token, again.fencing_token);
-    held(fleet.client(2).acquire_lock(acquire("lock", "b")).await);
-    let mut long = claim("key", "a");
-    long.lease = proto_duration(Duration::from_secs(60));
-    let first = claimed(fleet.client(0).claim(long).await);
-    let again = claimed(fleet.client(1).claim(claim("key", "a")).await);
-    assert_eq!(first.fencing_token, again.fencing_token);
-    in_flight(fleet.client(2).claim(claim("key", "b")).await);
-    assert_eq!(redis.keys_without_expiry().await, [""; 0]);
+    f.finish().await;
 }

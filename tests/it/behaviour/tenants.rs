@@ -1,134 +1,94 @@
-//! What is set for single tenants: how long their keys and responses are kept at most.
+//! Per-tenant limits on the retention of keys and responses.
 
-use crate::support::claims::{
-    Answer, FIRST, HOUR, LEASE, MINUTE, SECOND, World, lasting, strict_claim,
-};
-use crate::support::eventually;
+use crate::support::builders::*;
+use crate::support::claim_states::{complete_manually, resolve};
+use crate::support::claims::*;
+use crate::support::expect::*;
 use crate::support::failures::invalid;
-use crate::support::ledger::access;
-use crate::support::postgres::{Postgres, connect};
-use crate::support::redis::RedisServer;
-use crate::support::requests::{claim, complete, response, token};
-use crate::support::service::Service;
+use crate::support::postgres::connect;
+use crate::support::requests::{claim, complete, token};
+use crate::support::service::patient;
+use crate::support::{Backend, Fixture, behaviour, eventually};
 use claimlock::config::Settings;
 use claimlock::domain::duration::{Millis, Retention};
 use claimlock::domain::limits::TenantRetention;
 use claimlock::domain::name::Tenant;
-use claimlock::rpc::proto::resolve_claim_request::Resolution;
-use claimlock::rpc::proto::{ClaimRequest, CompleteRequest};
-use std::collections::HashMap;
-use std::time::Duration;
 
-/// Those who name no tenant have their keys remembered for an hour, and their responses for a minute.
-fn settings() -> Settings {
-    let tenant = Tenant::parse("default".to_owned()).expect("a tenant");
-    let most = |time: Duration| Some(Retention::largest(Millis::rounded_up(time)));
-    let retention = TenantRetention {
-        key: most(HOUR),
-        response: most(MINUTE),
-    };
-    Settings {
-        tenants: HashMap::from([(tenant, retention)]),
-        ..Settings::default()
-    }
-}
-
-#[tokio::test]
-async fn a_tenant_cannot_have_anything_kept_for_longer_than_is_set_for_it() {
-    let mut world = World::with(settings()).await;
-    let for_long = ClaimRequest {
-        retention: lasting(HOUR + SECOND),
-        ..claim("k", "a")
-    };
-    let of_another = ClaimRequest {
-        tenant: "another".to_owned(),
-        ..for_long.clone()
-    };
-    let refused = invalid("INVALID_FIELD", &["retention"]);
-    assert_eq!(world.failure(for_long).await, refused);
-    world.ask(of_another).await.expect_grant(FIRST);
-
-    world.ask(claim("k", "a")).await.expect_grant(FIRST);
-    let for_long = CompleteRequest {
-        response_retention: lasting(MINUTE + SECOND),
-        ..complete("k", "a", b"x")
-    };
-    let refused = invalid("INVALID_FIELD", &["response_retention"]);
-    assert_eq!(world.failure(for_long).await, refused);
-    let completed = world.ask(complete("k", "a", b"x")).await;
-    completed.expect_completed(HOUR);
-    let replay = world.ask(claim("k", "b")).await;
-    replay.expect_replay(Some(&response(b"x")), 1, HOUR);
-    world.advance(MINUTE);
-    let replay = world.ask(claim("k", "b")).await;
-    replay.expect_replay(None, 1, HOUR - MINUTE);
-    world.advance(HOUR - MINUTE);
-    world.ask(claim("k", "c")).await.expect_grant(FIRST);
-    world.end().await;
-}
-
-#[tokio::test]
-async fn an_uncertain_claim_is_remembered_for_the_longest_that_its_tenant_may() {
-    let mut world = World::with(settings()).await;
-    let uncertain = async |world: &mut World, key: &str| {
-        let claimed = world.ask(strict_claim(key, "a")).await.expect_grant(FIRST);
-        world.advance(LEASE);
-        let found = world.ask(claim(key, "b")).await;
-        found.expect_uncertain(1, "holder a", b"");
-        claimed.fencing_token
-    };
-    uncertain(&mut world, "left").await;
-    world.advance(HOUR);
-    world.ask(claim("left", "b")).await.expect_grant(FIRST);
-
-    let fence = uncertain(&mut world, "resolved").await;
-    let resolution = Resolution::Complete(response(b"mended"));
-    assert!(world.resolve("resolved", fence, resolution).await.resolved);
-    let replay = world.ask(claim("resolved", "b")).await;
-    replay.expect_replay(Some(&response(b"mended")), 1, HOUR);
-    world.advance(MINUTE);
-    let replay = world.ask(claim("resolved", "b")).await;
-    replay.expect_replay(None, 1, HOUR - MINUTE);
-    world.end().await;
-}
-
-#[tokio::test]
-async fn an_applications_own_transaction_keeps_nothing_for_longer_either() {
-    let redis = RedisServer::start().await;
-    let url = Postgres::shared().await.new_url().await;
+/// The default tenant may retain keys for an hour and responses for a minute.
+async fn start(backend: Backend) -> Fixture {
+    let tenant = Tenant::parse("default".to_owned()).unwrap();
+    let limit = |time| Some(Retention::largest(Millis::rounded_up(time)));
+    let (key, response) = (limit(HOUR), limit(MINUTE));
     let settings = Settings {
-        ledger: access(&url),
-        ..settings()
+        tenants: [(tenant, TenantRetention { key, response })].into(),
+        ..patient()
     };
-    let service = Service::with(&redis, settings).await;
-    let mut coordination = service.coordination().await;
-    let client = connect(&url).await.expect("the server answers");
-    let number = async |query: &str| {
-        let row = client.query_one(query, &[]).await;
-        row.expect("it is answered").get::<_, Option<f64>>(0)
-    };
-    eventually("the ledger to know of the tenant", async || {
-        let known = "SELECT count(*)::float8 FROM claimlock.service WHERE tenants <> '{}'";
-        (number(known).await == Some(1.0)).then_some(())
+    Fixture::with(backend, settings).await
+}
+
+#[behaviour(claims)]
+async fn limits_cap_requests_and_defaults(backend: Backend) {
+    let mut f = start(backend).await;
+    let too_long = claim("k", "a").retention(HOUR + SECOND);
+    let error = f.error(too_long.clone()).await;
+    assert_eq!(error, invalid("INVALID_FIELD", &["retention"]));
+    grant(&f, too_long.tenant("other")).await;
+
+    grant(&f, claim("k", "a")).await;
+    let too_long = complete("k", "a", b"x").response_retention(MINUTE + SECOND);
+    let error = f.error(too_long).await;
+    assert_eq!(error, invalid("INVALID_FIELD", &["response_retention"]));
+    check(&f, complete("k", "a", b"x"), completed(HOUR)).await;
+    check(&f, claim("k", "b"), replay(b"x", 1, HOUR)).await;
+    f.advance(MINUTE);
+    check(&f, claim("k", "b"), bare_replay(1, HOUR - MINUTE)).await;
+    f.advance(HOUR - MINUTE);
+    grant(&f, claim("k", "c")).await;
+    f.finish().await;
+}
+
+#[behaviour(claims)]
+async fn limits_cap_uncertain_claims(backend: Backend) {
+    let mut f = start(backend).await;
+    grant(&f, strict_claim("ignored", "a")).await;
+    let first = grant(&f, strict_claim("resolved", "a")).await;
+    f.advance(LEASE);
+    resolve(&f, "resolved", &first, complete_manually()).await;
+    check(&f, claim("resolved", "b"), replay(b"manual", 1, HOUR)).await;
+    f.advance(MINUTE);
+    check(&f, claim("resolved", "b"), bare_replay(1, HOUR - MINUTE)).await;
+    check(&f, claim("ignored", "b"), uncertain(1, "a", b"")).await;
+    f.advance(HOUR - MINUTE);
+    grant(&f, claim("ignored", "b")).await;
+    f.finish().await;
+}
+
+#[tokio::test]
+async fn limits_cap_sql_functions() {
+    let f = start(Backend::Ledger).await;
+    let ledger = connect(f.ledger_url.as_ref().unwrap()).await.unwrap();
+    let number = async |query: &str| ledger.query_one(query, &[]).await.unwrap().get::<_, f64>(0);
+    eventually("the ledger to store the limits", async || {
+        let stored = "SELECT count(*)::float8 FROM claimlock.service WHERE tenants <> '{}'";
+        (number(stored).await == 1.0).then_some(())
     })
     .await;
 
-    for key in ["completed", "given up"] {
-        let claimed = coordination.claim(strict_claim(key, "a")).await;
-        let claimed: Answer = claimed.expect("it is answered").into_inner().into();
-        claimed.expect_grant(FIRST);
-    }
+    grant(&f, strict_claim("completed", "a")).await;
+    grant(&f, strict_claim("failed", "a")).await;
     let token = token("a");
     let calls = format!(
         "SELECT claimlock.complete('default', '', 'completed', '{token}', 201, '{{}}', 'x'); \
-         SELECT claimlock.abandon('default', '', 'given up', '{token}');"
+         SELECT claimlock.abandon('default', '', 'failed', '{token}');"
     );
-    client
-        .batch_execute(&calls)
-        .await
-        .expect("the token holds both");
-    let kept = "SELECT date_part('epoch', response_until - ended) FROM claimlock.claims WHERE key = 'completed'";
-    assert_eq!(number(kept).await, Some(MINUTE.as_secs_f64()));
-    let kept = "SELECT date_part('epoch', expires - lease_end) FROM claimlock.claims WHERE key = 'given up'";
-    assert_eq!(number(kept).await, Some(HOUR.as_secs_f64()));
+    ledger.batch_execute(&calls).await.unwrap();
+    for (key, interval, limit) in [
+        ("completed", "response_until - ended", MINUTE),
+        ("failed", "expires - lease_end", HOUR),
+    ] {
+        let query = format!(
+            "SELECT date_part('epoch', {interval}) FROM claimlock.claims WHERE key = '{key}'"
+        );
+        assert_eq!(number(&query).await, limit.as_secs_f64());
+    }
 }

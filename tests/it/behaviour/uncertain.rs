@@ -1,117 +1,93 @@
-//! Finding and resolving uncertain claims, as an operator does.
+//! Finding and resolving uncertain claims with the CLI.
 
 mod backlog;
 mod bulk;
 mod resolve;
 
-use crate::support::answers::{claim_renewed, claimed, completed};
-use crate::support::claims::HOUR;
-use crate::support::requests::{claim, complete, millis, proto_duration, renew_claim};
-use crate::support::service::{STORE_TIMEOUT, Service, store_timeout};
-use crate::support::shell::{Desk, Ran, Shell};
-use crate::support::{eventually, redis::RedisServer};
-use claimlock::config::Settings;
-use claimlock::rpc::proto::claim_response::Outcome;
-use claimlock::rpc::proto::{ClaimRequest, LeaseOverPolicy, RenewClaimRequest};
+use crate::support::builders::*;
+use crate::support::claims::*;
+use crate::support::expect::*;
+use crate::support::program::FILE;
+use crate::support::requests::*;
+use crate::support::service::{Service, patient};
+use crate::support::shell::{Ran, Shell};
+use crate::support::{Backend, Fixture, Outcome, behaviour, eventually};
+use claimlock::rpc::proto::{ClaimRequest, ClaimState};
 use serde_json::Value;
+use std::time::Duration;
 
-/// The holder's name.
-const HOLDER: &str = "a";
+const BRIEF: Duration = Duration::from_millis(1);
 
-fn settings() -> Settings {
-    store_timeout(STORE_TIMEOUT)
-}
-
-async fn start(settings: Settings) -> Desk {
-    let redis = RedisServer::start().await;
-    let service = Service::with(&redis, settings).await;
-    let shell = Shell::new(service.grpc);
-    Desk {
-        redis,
-        service,
-        shell,
-    }
-}
-
-/// A MARK_UNCERTAIN claim whose lease ends at once.
+/// A claim that becomes uncertain immediately.
 fn doomed(key: &str) -> ClaimRequest {
-    ClaimRequest {
-        lease: millis(1),
-        on_lease_over: LeaseOverPolicy::MarkUncertain.into(),
-        ..claim(key, HOLDER)
-    }
+    strict_claim(key, "a").lease(BRIEF)
 }
 
-/// Runs `claimlock claims`, and asserts its exit code.
-async fn claims(desk: &Desk, code: i32, line: &str) -> Ran {
-    let ran = desk.shell.run(&format!("claims {line}"), &[]).await;
-    assert_eq!(ran.code, code, "{line}: {ran:?}");
-    ran
+async fn make_uncertain(f: &Fixture, key: &str) {
+    f.call(doomed(key)).await.claimed();
+    wait_until_uncertain(f, key).await;
 }
 
-/// Waits for a claim's lease to end, and returns what an operator reads.
-async fn read_ended(desk: &Desk, key: &str) -> Value {
-    eventually("the lease to end", async || {
-        let claim = claims(desk, 0, &format!("get {key} -o json")).await.json();
-        claim.get("leaseEndedAt").is_some().then_some(claim)
+async fn wait_until_uncertain(f: &Fixture, key: &str) {
+    eventually("the lease to expire", async || {
+        (f.get_claim(key).await?.state() == ClaimState::Uncertain).then_some(())
     })
-    .await
+    .await;
 }
 
-async fn make_uncertain(desk: &Desk, key: &str) -> Value {
-    claimed(desk.service.coordination().await.claim(doomed(key)).await);
-    read_ended(desk, key).await
-}
-
-async fn holder_renews(desk: &Desk, key: &str, is_brief: bool) {
-    let lease = if is_brief {
-        millis(1)
-    } else {
-        proto_duration(HOUR)
-    };
-    let request = RenewClaimRequest {
-        lease,
-        ..renew_claim(key, HOLDER)
-    };
-    claim_renewed(desk.service.coordination().await.renew_claim(request).await);
-}
-
-async fn holder_completes(desk: &Desk, key: &str) {
-    let request = complete(key, HOLDER, b"charged");
-    completed(desk.service.coordination().await.complete(request).await);
+async fn holder_completes(f: &Fixture, key: &str) {
+    check(f, complete(key, "a", b"charged"), completed(RETENTION)).await;
 }
 
 /// What a retry gets: `claimed`, `uncertain`, or the status and body of a replay.
-async fn retry(desk: &Desk, key: &str) -> String {
-    let response = desk
-        .service
-        .coordination()
-        .await
-        .claim(claim(key, "retry"))
-        .await;
-    match response.unwrap().into_inner().outcome.unwrap() {
+async fn retry(f: &Fixture, key: &str) -> String {
+    match f.call(claim(key, "retry")).await {
         Outcome::Claimed(_) => "claimed".to_owned(),
         Outcome::Uncertain(_) => "uncertain".to_owned(),
-        Outcome::Replay(replay) => {
-            let response = replay.response.unwrap_or_default();
-            format!(
-                "{} {}",
-                response.status,
-                String::from_utf8_lossy(&response.body)
-            )
+        other => {
+            let response = other.replay().response.unwrap_or_default();
+            let body = String::from_utf8_lossy(&response.body);
+            format!("{} {body}", response.status)
         }
-        other => panic!("{other:?}"),
+    }
+}
+
+/// `claimlock claims`.
+struct Cli(Shell);
+
+impl Cli {
+    fn of(service: &Service) -> Self {
+        Self(Shell::new(service.grpc))
+    }
+
+    /// Runs a subcommand and asserts its exit code.
+    async fn run(&self, code: i32, line: &str) -> Ran {
+        let ran = self.0.run(&format!("claims {line}"), &[]).await;
+        assert_eq!(ran.code, code, "{line}: {ran:?}");
+        ran
+    }
+
+    async fn resolve(&self, code: i32, line: &str) -> Ran {
+        self.run(code, &format!("resolve {line} --reason r")).await
+    }
+
+    async fn list(&self, flags: &str) -> Ran {
+        self.run(0, &format!("ls -o json {flags}")).await
+    }
+
+    async fn get(&self, key: &str) -> Value {
+        self.run(0, &format!("get {key} -o json")).await.json()
+    }
+
+    fn write(&self, file: &str, content: impl ToString) {
+        std::fs::write(self.0.path(file), content.to_string()).unwrap();
     }
 }
 
 /// One field of every JSON line, sorted.
 fn column(ran: &Ran, field: &str) -> Vec<String> {
-    let value = |line| {
-        serde_json::from_str::<Value>(line).unwrap()[field]
-            .as_str()
-            .unwrap()
-            .to_owned()
-    };
+    let parse = |line| serde_json::from_str::<Value>(line).unwrap();
+    let value = |line| parse(line)[field].as_str().unwrap().to_owned();
     let mut values = Vec::from_iter(ran.stdout.lines().map(value));
     values.sort();
     values

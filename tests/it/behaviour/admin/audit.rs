@@ -1,397 +1,203 @@
-//! Every change that an operator makes leaves one line: who, what, why, before and after.
+//! Every operator action writes one audit line: who, what, why, before and after.
 
-use super::World;
+use super::*;
 use crate::support::blackhole::{Mode, Proxy, Upstream};
-use crate::support::calls::{Clients, force_release, resolve_claim};
 use crate::support::eventually;
+use crate::support::listings::*;
 use crate::support::logs::Logs;
-use crate::support::redis::{RedisOptions, RedisServer};
-use crate::support::requests::{abandon, acquire, claim, complete};
-use crate::support::service::{Admin, Service, channel, store_timeout};
-use claimlock::rpc::proto::resolve_claim_request::Resolution;
-use claimlock::rpc::proto::*;
-use serde_json::Value;
-use std::time::Duration;
-use tokio::io::{AsyncBufReadExt, BufReader};
+use crate::support::program::Program;
+use crate::support::redis::RedisServer;
+use crate::support::service::{Admin, store_timeout};
+use resolve_claim_request::Resolution;
+use serde_json::{Value, json};
 
 const AUDIT: &str = "claimlock::audit";
-const WHY: &str = "ticket 42:\n\"stuck\" since noon";
+const REASON: &str = "ticket 42:\n\"stuck\" since noon";
 
-/// The one line that was written since the last look.
-fn new_line(logs: &Logs, seen: &mut usize) -> Value {
-    let lines = logs.of(AUDIT);
-    assert_eq!(lines.len(), *seen + 1, "{lines:#?}");
-    *seen += 1;
-    let line = lines[lines.len() - 1].clone();
+/// Asserts that there are `count` lines and that the last has these fields. Returns that line.
+#[track_caller]
+fn last_line(logs: &Logs, count: usize, fields: Value) -> Value {
+    let mut lines = logs.of(AUDIT);
+    assert_eq!(lines.len(), count, "{lines:#?}");
+    let line = lines.pop().unwrap();
     assert_eq!(line["level"], "INFO");
-    let who = line["who"].as_str().expect("it says who");
-    assert!(
-        who.starts_with("127.0.0.1:") && who.contains("tonic"),
-        "{who}"
-    );
-    assert_eq!(line["why"], WHY);
+    assert_eq!(line["why"], REASON);
+    assert_contains(&line["who"], &["127.0.0.1:", "tonic"]);
+    for (field, value) in fields.as_object().unwrap() {
+        assert_eq!(&line[field], value, "{field} in {line}");
+    }
     line
 }
 
-fn says(line: &Value, field: &str, parts: &[&str]) {
-    let text = line[field]
-        .as_str()
-        .unwrap_or_else(|| panic!("no {field}: {line}"));
+#[track_caller]
+fn assert_contains(field: &Value, parts: &[&str]) {
     for part in parts {
-        assert!(text.contains(part), "{part} in {text}");
+        assert!(field.as_str().unwrap().contains(part), "{part} in {field}");
     }
 }
 
-fn request(key: &str, fencing_token: i64, resolution: Resolution) -> ResolveClaimRequest {
-    ResolveClaimRequest {
-        tenant: "acme".to_owned(),
-        scope: "merchant 7".to_owned(),
-        reason: WHY.to_owned(),
-        resolution: Some(resolution),
-        ..resolve_claim(key, fencing_token)
-    }
+fn resolution(key: &str, fencing_token: i64, how: Resolution) -> ResolveClaimRequest {
+    let mut request = calls::resolve_claim(key, fencing_token).reason(REASON);
+    request.resolution = Some(how);
+    request
 }
 
-#[tokio::test]
-async fn every_resolution_leaves_one_line() {
-    let mut world = World::start().await;
-    let fence = world
-        .claim(ClaimRequest {
-            tenant: "acme".to_owned(),
-            scope: "merchant 7".to_owned(),
-            ..claim("k", "a")
-        })
-        .await
-        .fencing_token;
+#[behaviour(claims)]
+async fn resolutions(f: &mut Fixture) {
     let logs = Logs::capture();
-    let mut seen = 0;
-    let mended = || Resolution::Complete(crate::support::requests::response(b"mended"));
+    let request = claim("k", "a").tenant("acme").scope("shop 7");
+    let fence = grant(f, request).await.fencing_token;
+    let resolve = async |fence, how| {
+        let request = resolution("k", fence, how).tenant("acme").scope("shop 7");
+        let response = f.admin().resolve_claim(request).await;
+        response.ok().map(|response| response.into_inner().resolved)
+    };
 
-    // Refused: the lease is live.
-    assert!(!world.resolve(request("k", fence, mended())).await.resolved);
-    let line = new_line(&logs, &mut seen);
-    assert_eq!(
-        (&line["what"], &line["done"]),
-        (&"resolve_claim".into(), &"no".into())
-    );
-    let as_it_is = format!(
+    assert_eq!(resolve(fence, FORGET).await, Some(false));
+    let live = format!(
         "state=in_flight attempt=1 fencing_token={fence} holder='holder a' \
          operation='POST /v1/charges' response=none taken_over=no"
     );
-    assert_eq!(line["before"], as_it_is);
-    assert_eq!(line["after"], as_it_is);
+    let fields = json!({"what": "resolve_claim", "done": "no", "before": live, "after": live});
+    last_line(&logs, 1, fields);
 
-    let completion = CompleteRequest {
-        tenant: "acme".to_owned(),
-        scope: "merchant 7".to_owned(),
-        ..complete("k", "a", b"first")
-    };
-    world
-        .clients
-        .coordination
-        .complete(completion)
-        .await
-        .expect("completed");
-    let steps = [
+    let completion = complete("k", "a", b"first");
+    f.call(completion.tenant("acme").scope("shop 7")).await;
+    let mut before = "response_status=201 response_bytes=5";
+    for (count, how, name, after) in [
         (
-            mended(),
+            2,
+            complete_manually(),
             "complete",
-            "response_status=201 response_bytes=5",
             "response_status=201 response_bytes=6",
         ),
-        (
-            Resolution::EraseResponse(EraseResponse {}),
-            "erase_response",
-            "response_status=201 response_bytes=6",
-            "response=none",
-        ),
-        (
-            Resolution::Forget(Forget {}),
-            "forget",
-            "response=none",
-            "state=absent",
-        ),
-    ];
-    for (resolution, name, before, after) in steps {
-        assert!(
-            world
-                .resolve(request("k", fence, resolution))
-                .await
-                .resolved
-        );
-        let line = new_line(&logs, &mut seen);
-        assert_eq!(
-            (&line["what"], &line["done"]),
-            (&"resolve_claim".into(), &"yes".into())
-        );
-        assert_eq!(line["resolution"], name);
-        let id = (
-            &line["tenant"],
-            &line["scope"],
-            &line["key"],
-            &line["fencing_token"],
-        );
-        assert_eq!(
-            id,
-            (
-                &"acme".into(),
-                &"merchant 7".into(),
-                &"k".into(),
-                &fence.into()
-            )
-        );
-        let id = format!("fencing_token={fence}");
-        let parts = [before, "state=completed", "operation='POST", &id];
-        says(&line, "before", &parts);
-        says(&line, "after", &[after]);
+        (3, ERASE, "erase_response", "response=none"),
+        (4, FORGET, "forget", "state=absent"),
+    ] {
+        assert_eq!(resolve(fence, how).await, Some(true));
+        let fields = json!({
+            "what": "resolve_claim", "done": "yes", "resolution": name,
+            "tenant": "acme", "scope": "shop 7", "key": "k", "fencing_token": fence,
+        });
+        let line = last_line(&logs, count, fields);
+        let fence = format!("fencing_token={fence}");
+        let parts = [before, "state=completed", "operation='POST", &fence];
+        assert_contains(&line["before"], &parts);
+        assert_contains(&line["after"], &[after]);
+        before = after;
     }
 
-    // There is nothing left to resolve.
-    assert!(!world.resolve(request("k", fence, mended())).await.resolved);
-    let line = new_line(&logs, &mut seen);
-    assert_eq!(
-        (&line["done"], &line["before"]),
-        (&"no".into(), &"state=absent".into())
-    );
-
-    // Nothing happened, so there is nothing to write down.
-    let bad = request("k", 0, mended());
-    world
-        .clients
-        .admin
-        .resolve_claim(bad)
-        .await
-        .expect_err("it is bad");
-    assert_eq!(logs.of(AUDIT).len(), seen);
-    world.ends_well().await;
+    assert_eq!(resolve(fence, FORGET).await, Some(false));
+    // An invalid request writes no line.
+    assert_eq!(resolve(0, FORGET).await, None);
+    last_line(&logs, 5, json!({"done": "no", "before": "state=absent"}));
 }
 
-/// Not as the code calls them, so that one word finds them in the contract, in the documents and here.
-#[tokio::test]
-async fn the_states_of_a_claim_are_written_in_the_contracts_words() {
-    use AbandonEffect::{None, Unknown};
-    use LeaseOverPolicy::{MarkUncertain, TakeOver};
-    let mut world = World::start().await;
+#[behaviour(claims)]
+async fn states_have_their_api_names(f: &mut Fixture) {
     let logs = Logs::capture();
-    let mut seen = 0;
-    for (state, policy, effect) in [
-        ("uncertain", MarkUncertain, Unknown),
-        ("lease_over", TakeOver, Unknown),
-        ("abandoned", TakeOver, None),
+    for (count, state, name) in [
+        (1, State::FailedStrict, "uncertain"),
+        (2, State::Failed, "lease_over"),
+        (3, State::Abandoned, "abandoned"),
     ] {
-        let granted = world
-            .claim(ClaimRequest {
-                on_lease_over: policy.into(),
-                ..claim(state, "a")
-            })
-            .await;
-        let giving_up = abandon(state, "a", effect);
-        let answer = world.clients.coordination.abandon(giving_up).await;
-        answer.expect("given up");
-        let forget = ResolveClaimRequest {
-            reason: WHY.to_owned(),
-            resolution: Some(Resolution::Forget(Forget {})),
-            ..resolve_claim(state, granted.fencing_token)
-        };
-        assert!(world.resolve(forget).await.resolved);
-        let line = new_line(&logs, &mut seen);
-        says(&line, "before", &[&format!("state={state} ")]);
+        let fence = prepare(f, name, state).await.fencing_token;
+        let request = resolution(name, fence, FORGET);
+        f.admin().resolve_claim(request).await.unwrap();
+        let line = last_line(&logs, count, json!({"done": "yes"}));
+        assert_contains(&line["before"], &[&format!("state={name} ")]);
     }
-    world.ends_well().await;
 }
 
-#[tokio::test]
-async fn every_forced_release_leaves_one_line() {
-    let mut world = World::start().await;
+fn force_release(resource: &str) -> ForceReleaseLockRequest {
+    calls::force_release(resource).reason(REASON)
+}
+
+#[behaviour(locks, shared)]
+async fn forced_releases(f: &mut Fixture) {
     let logs = Logs::capture();
-    let mut seen = 0;
-    let mut fences = vec![];
-    for name in ["a", "b"] {
-        let request = AcquireLockRequest {
-            mode: LockMode::Shared.into(),
-            ..acquire("r", name)
-        };
-        let answer = world
-            .clients
-            .coordination
-            .acquire_lock(request)
-            .await
-            .expect("an answer");
-        let Some(acquire_lock_response::Outcome::Acquired(acquired)) = answer.into_inner().outcome
-        else {
-            panic!("a free lock is acquired");
-        };
-        fences.push(acquired.fencing_token);
-    }
-    for (fencing_token, released, holder, done) in [
-        (fences[0], 1, "holder='holder a'", "yes"),
-        (fences[0], 0, "holders=none", "no"),
-        (0, 1, "holder='holder b'", "yes"),
-        (0, 0, "holders=none", "no"),
+    let first = f.call(share("r", "a", 0)).await.acquired().fencing_token;
+    f.call(share("r", "b", 0)).await.acquired();
+    for (count, fence, released, holder, done) in [
+        (1, first, 1, "holder='holder a'", "yes"),
+        (2, first, 0, "holders=none", "no"),
+        (3, 0, 1, "holder='holder b'", "yes"),
+        (4, 0, 0, "holders=none", "no"),
     ] {
-        let request = ForceReleaseLockRequest {
-            fencing_token,
-            reason: WHY.to_owned(),
-            ..force_release("r")
-        };
-        let answer = world
-            .clients
-            .admin
-            .force_release_lock(request)
-            .await
-            .expect("an answer");
-        assert_eq!(answer.into_inner().released_holders, released);
-        let line = new_line(&logs, &mut seen);
-        assert_eq!(
-            (&line["what"], &line["done"]),
-            (&"force_release_lock".into(), &done.into())
-        );
-        let id = (&line["tenant"], &line["resource"], &line["fencing_token"]);
-        assert_eq!(id, (&"default".into(), &"r".into(), &fencing_token.into()));
-        says(&line, "before", &[holder]);
-        if done == "yes" {
-            says(&line, "before", &[" mode=shared held_for="]);
+        let mut request = force_release("r");
+        request.fencing_token = fence;
+        let response = f.admin().force_release_lock(request).await.unwrap();
+        assert_eq!(response.into_inner().released_holders, released);
+        let fields = json!({
+            "what": "force_release_lock", "done": done, "after": format!("released_holders={released}"),
+            "tenant": "default", "resource": "r", "fencing_token": fence,
+        });
+        let line = last_line(&logs, count, fields);
+        assert_contains(&line["before"], &[holder]);
+        if released > 0 {
+            assert_contains(&line["before"], &[" mode=shared held_for="]);
         }
-        assert_eq!(line["after"], format!("released_holders={released}"));
     }
-    let bad = ForceReleaseLockRequest {
-        reason: String::new(),
-        ..force_release("r")
-    };
-    world
-        .clients
-        .admin
-        .force_release_lock(bad)
-        .await
-        .expect_err("it is bad");
-    assert_eq!(logs.of(AUDIT).len(), seen);
-    world.ends_well().await;
+    let invalid = force_release("r").reason("");
+    f.admin().force_release_lock(invalid).await.unwrap_err();
+    assert_eq!(logs.of(AUDIT).len(), 4);
 }
 
-#[tokio::test]
-async fn looking_and_listing_leave_no_line() {
-    let mut world = World::start().await;
-    world.claim(claim("k", "a")).await;
+#[behaviour(claims)]
+async fn reads_are_not_audited(f: &mut Fixture) {
     let logs = Logs::capture();
-    world.look("k").await.expect("it is known");
-    let admin = &mut world.clients.admin;
-    admin
-        .list_claims(ListClaimsRequest::default())
-        .await
-        .expect("a page");
-    admin
-        .list_locks(ListLocksRequest::default())
-        .await
-        .expect("a page");
-    admin
-        .get_lock(crate::support::calls::get_lock("r"))
-        .await
-        .expect("an answer");
+    grant(f, claim("k", "a")).await;
+    f.get_claim("k").await.unwrap();
+    f.get_lock("r").await;
+    list_claims(f, claims_page(0, "")).await;
+    list_locks(f, locks_page(0, "")).await;
     assert!(logs.of(AUDIT).is_empty());
 }
 
-/// Replies of Redis are lost, so nobody but Redis knows that the change was made.
-async fn is_written_down_when_its_caller_goes_away(goes_by_deadline: bool) {
-    let redis = RedisServer::with(RedisOptions {
-        tcp: true,
-        ..RedisOptions::default()
-    })
-    .await;
-    let proxy = Proxy::start(Upstream::Tcp(redis.tcp_addr()));
-    // It is written down when the store has had its time, as its answer never comes.
-    let settings = store_timeout(Duration::from_secs(5));
-    let service = Service::at(&proxy.redis_url(), settings).await;
-    service.is_ready().await;
-    let mut clients = Clients::of(&service).await;
-    let answer = clients.coordination.acquire_lock(acquire("r", "a")).await;
-    answer.expect("acquired");
-    let before = redis.dump().await;
+/// The replies are lost, so the line is written after the store timeout, when both callers have gone.
+#[behaviour(locks, redis_locks, single_node)]
+async fn written_after_cancel_or_deadline(f: &mut Fixture) {
     let logs = Logs::capture();
+    let proxy = Proxy::start(Upstream::Unix(f.redis.socket_path()));
+    let settings = store_timeout(4 * SECOND);
+    let service = f.serve_at(&proxy.redis_url(), settings).await;
+    for resource in ["cancelled", "expired"] {
+        f.call(acquire(resource, "a")).await.acquired();
+    }
+    let (mut admin, mut second) = (service.admin().await, service.admin().await);
     proxy.set(Mode::SwallowReplies).await;
+    let released = async |resource| {
+        let is_free = async || f.holders(resource).await.is_empty().then_some(());
+        eventually("the release", is_free).await;
+    };
 
-    let mut request = tonic::Request::new(ForceReleaseLockRequest {
-        reason: WHY.to_owned(),
-        ..force_release("r")
-    });
-    if goes_by_deadline {
-        // The change is made before that on a busy machine, too.
-        request.set_timeout(Duration::from_secs(3));
-    }
-    let call = tokio::spawn(async move { clients.admin.force_release_lock(request).await });
-    eventually("the change to be made", async || {
-        (redis.dump().await != before).then_some(())
-    })
-    .await;
-    if goes_by_deadline {
-        call.await.expect("no panic").expect_err("it does not know");
-    } else {
-        assert!(!call.is_finished(), "it waits for the reply");
-        call.abort();
-    }
-    eventually("the line about it", async || {
-        (!logs.of(AUDIT).is_empty()).then_some(())
-    })
-    .await;
-    let line = new_line(&logs, &mut 0);
-    assert_eq!(line["done"], "unknown");
-    assert_eq!(
-        (&line["before"], &line["after"]),
-        (&Value::Null, &Value::Null)
-    );
+    let cancel = async {
+        tokio::select! {
+            result = admin.force_release_lock(force_release("cancelled")) => panic!("{result:?}"),
+            () = released("cancelled") => {}
+        }
+    };
+    let mut request = tonic::Request::new(force_release("expired"));
+    request.set_timeout(3 * SECOND);
+    let ((), result) = tokio::join!(cancel, second.force_release_lock(request));
+    result.unwrap_err();
+    released("expired").await;
+
+    let written = async || (logs.of(AUDIT).len() >= 2).then_some(());
+    eventually("both audit lines", written).await;
+    let unknown = json!({"done": "unknown", "before": null, "after": null});
+    last_line(&logs, 2, unknown);
+    assert_eq!(logs.of(AUDIT)[0]["done"], "unknown");
 }
 
 #[tokio::test]
-async fn a_change_whose_caller_went_away_is_written_down() {
-    is_written_down_when_its_caller_goes_away(false).await;
-}
-
-#[tokio::test]
-async fn a_change_whose_callers_deadline_passed_is_written_down() {
-    is_written_down_when_its_caller_goes_away(true).await;
-}
-
-/// The program itself, told to log nothing.
-#[tokio::test]
-async fn no_level_silences_the_audit_of_the_program() {
+async fn written_with_logging_off() {
     let redis = RedisServer::start().await;
-    let home = tempfile::tempdir().expect("a temporary folder");
-    let mut program = tokio::process::Command::new(env!("CARGO_BIN_EXE_claimlock"))
-        .env_clear()
-        .env("HOME", home.path())
-        .args(["serve", "--redis-url", &redis.url()])
-        .args(["--grpc-addr=127.0.0.1:0", "--http-addr=127.0.0.1:0"])
-        .args(["--log-level=off", "--log-format=json"])
-        .stdout(std::process::Stdio::piped())
-        .stderr(std::process::Stdio::piped())
-        .kill_on_drop(true)
-        .spawn()
-        .expect("the program starts");
-    let mut first = String::new();
-    let mut stdout = BufReader::new(program.stdout.take().expect("it is piped"));
-    stdout
-        .read_line(&mut first)
-        .await
-        .expect("it says where it listens");
-    let address = first.split(' ').nth(4).expect("an address");
-    let channel = channel(address.parse().expect("an address")).await;
-    let mut admin = Admin::new(channel);
-    let request = ForceReleaseLockRequest {
-        reason: WHY.to_owned(),
-        ..force_release("r")
-    };
-    admin.force_release_lock(request).await.expect("an answer");
-    program.start_kill().expect("it can be killed");
-    let output = program.wait_with_output().await.expect("its output");
-    let text = String::from_utf8(output.stderr).expect("logs are UTF-8");
-    let lines: Vec<Value> = text
-        .lines()
-        .map(|line| serde_json::from_str(line).expect("a line is JSON"))
-        .collect();
-    let [line] = lines.as_slice() else {
-        panic!("one line, and nothing else: {text}");
-    };
-    assert_eq!(
-        (&line["target"], &line["why"]),
-        (&AUDIT.into(), &WHY.into())
-    );
+    let program = Program::serve(&redis.url(), &["--log-level=off", "--log-format=json"]).await;
+    let mut admin = Admin::new(program.channel().await);
+    admin.force_release_lock(force_release("r")).await.unwrap();
+    // Parsing fails unless the log is this one line.
+    let line: Value = serde_json::from_str(&program.log()).unwrap();
+    assert_eq!(line["target"], AUDIT);
+    assert_eq!(line["why"], REASON);
 }

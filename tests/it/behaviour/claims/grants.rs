@@ -1,134 +1,118 @@
-//! Grants: how they are counted, and that their fencing tokens grow whatever happens to the key.
+//! The fields of a grant, and what carries over to the next one.
 
-use crate::support::claims::*;
-use crate::support::requests::*;
-use claimlock::rpc::proto::resolve_claim_request::Resolution;
-use claimlock::rpc::proto::{AbandonEffect, ClaimRequest, Forget};
+use super::*;
 
-#[tokio::test]
-async fn an_attempt_is_counted_for_as_long_as_the_record_lives() {
-    let mut world = World::start().await;
-    let taken_over = Grant {
-        taken_over: true,
-        ..FIRST
-    };
-    world.ask(claim("k", "a")).await.expect_grant(FIRST);
-    world.ask(claim("k", "a")).await.expect_grant(Grant {
-        already_held: true,
-        ..FIRST
-    });
-    assert_eq!(
-        world.ask(abandon("k", "a", AbandonEffect::None)).await,
-        Answer::Abandoned
-    );
-    world.ask(claim("k", "b")).await.expect_grant(Grant {
-        attempt: 2,
-        ..FIRST
-    });
-    assert_eq!(
-        world.ask(abandon("k", "b", AbandonEffect::Unknown)).await,
-        Answer::Abandoned
-    );
-    world.ask(claim("k", "c")).await.expect_grant(Grant {
-        attempt: 3,
-        ..taken_over
-    });
-    world.advance(LEASE);
-    world.ask(claim("k", "d")).await.expect_grant(Grant {
-        attempt: 4,
-        ..taken_over
-    });
-    world
-        .ask(claim("k", "e"))
-        .await
-        .expect_in_flight(4, "holder d", LEASE);
-    world
-        .ask(complete("k", "d", b"done"))
-        .await
-        .expect_completed(RETENTION);
-    world
-        .ask(claim("k", "e"))
-        .await
-        .expect_replay(Some(&response(b"done")), 4, RETENTION);
-
-    // The next record begins anew: neither attempts nor an earlier effect are told of.
-    world.advance(RETENTION);
-    world.ask(claim("k", "f")).await.expect_grant(FIRST);
-    world.end().await;
+#[behaviour(claims)]
+async fn attempts_count_per_record(f: &mut Fixture) {
+    grant(f, claim("k", "a")).await;
+    check(f, claim("k", "a"), FIRST.held()).await;
+    check(f, abandon("k", "a", NONE), ABANDONED).await;
+    check(f, claim("k", "b"), FIRST.attempt(2)).await;
+    check(f, abandon("k", "b", UNKNOWN), ABANDONED).await;
+    check(f, claim("k", "c"), TAKEOVER.attempt(3)).await;
+    f.advance(LEASE);
+    check(f, claim("k", "d"), TAKEOVER.attempt(4)).await;
+    check(f, claim("k", "e"), in_flight(4, "d", LEASE)).await;
+    check(f, complete("k", "d", b"done"), completed(RETENTION)).await;
+    check(f, claim("k", "e"), replay(b"done", 4, RETENTION)).await;
+    f.advance(RETENTION);
+    grant(f, claim("k", "f")).await;
 }
 
-#[tokio::test]
-async fn fencing_tokens_grow_over_every_kind_of_grant_and_through_the_loss_of_everything() {
-    let mut world = World::start().await;
-    let short = |name: &str| ClaimRequest {
-        retention: lasting(SECOND),
-        ..claim("k", name)
+#[behaviour(claims)]
+async fn fencing_tokens_always_increase(f: &mut Fixture) {
+    let mut last = 0;
+    let mut next = async |f: &Fixture, request: ClaimRequest| {
+        let granted = f.call(request).await.claimed();
+        assert!(granted.fencing_token > last, "{granted:?} after {last}");
+        last = granted.fencing_token;
+        granted
     };
-    let mut fences = vec![];
-    let mut grant = async |world: &World, request: ClaimRequest| {
-        let Answer::Claimed(claimed) = world.ask(request).await else {
-            panic!("the key is free");
-        };
-        fences.push(claimed.fencing_token);
-        claimed.fencing_token
-    };
-    grant(&world, claim("k", "first")).await;
-    world.ask(abandon("k", "first", AbandonEffect::None)).await;
-    grant(&world, claim("k", "after-an-abandon")).await;
-    world
-        .ask(abandon("k", "after-an-abandon", AbandonEffect::Unknown))
-        .await;
-    grant(&world, claim("k", "after-a-give-up")).await;
-    world.advance(LEASE);
-    let last = grant(&world, claim("k", "after-a-takeover")).await;
-    world.advance(LEASE);
-    world
-        .resolve("k", last, Resolution::Forget(Forget {}))
-        .await;
-    grant(&world, short("forgotten")).await;
-    world.advance(LEASE + SECOND);
-    grant(&world, short("expired")).await;
-    world.ask(complete("k", "expired", b"done")).await;
-    world.advance(RETENTION + MEMORY);
-    grant(&world, claim("k", "long-gone")).await;
-    world.redis.lose_data().await;
-    grant(&world, claim("k", "after-the-loss")).await;
-    world.redis.lose_data().await;
-    grant(&world, claim("k", "after-another-loss")).await;
-
-    assert_eq!(fences.len(), 9);
-    assert!(
-        fences.windows(2).all(|pair| pair[0] < pair[1]),
-        "{fences:?}"
-    );
-    world.end().await;
-}
-
-#[tokio::test]
-async fn keys_of_other_tenants_and_scopes_are_other_keys() {
-    let world = World::start().await;
-    let ids = [
-        ("", "", "k"),
-        ("other", "", "k"),
-        ("", "other", "k"),
-        ("", "", "other"),
-    ];
-    for (tenant, scope, key) in ids {
-        let request = ClaimRequest {
-            tenant: tenant.to_owned(),
-            scope: scope.to_owned(),
-            ..claim(key, "a")
-        };
-        world.ask(request).await.expect_grant(FIRST);
+    for (name, effect) in [("a", NONE), ("b", UNKNOWN)] {
+        next(f, claim("k", name)).await;
+        f.call(abandon("k", name, effect)).await;
     }
-    // And the default tenant has a name.
-    let named = ClaimRequest {
-        tenant: "default".to_owned(),
-        ..claim("k", "b")
-    };
-    world
-        .ask(named)
-        .await
-        .expect_in_flight(1, "holder a", LEASE);
-    world.end().await;
+    next(f, claim("k", "c")).await;
+    f.advance(LEASE);
+    let takeover = next(f, claim("k", "d")).await;
+    f.advance(LEASE);
+    resolve(f, "k", &takeover, FORGET).await;
+    next(f, claim("k", "e").retention(SECOND)).await;
+    f.advance(LEASE + SECOND);
+    next(f, claim("k", "f").retention(SECOND)).await;
+    f.call(complete("k", "f", b"done")).await;
+    f.advance(RETENTION + TOKEN_RETENTION);
+    for name in ["g", "h", "i"] {
+        next(f, claim("k", name)).await;
+        f.lose_data().await;
+    }
+}
+
+#[behaviour(claims)]
+async fn server_generates_missing_token(f: &mut Fixture) {
+    let mut request = claim("k", "a");
+    request.claim_token.clear();
+    let granted = grant(f, request).await;
+    assert!((16..=64).contains(&granted.claim_token.len()));
+    let mut completion = complete("k", "a", b"done");
+    check(f, completion.clone(), LOST_TAKEN_OVER).await;
+    completion.claim_token = granted.claim_token;
+    check(f, completion, completed(RETENTION)).await;
+}
+
+#[behaviour(claims)]
+async fn abandon_can_keep_checkpoint(f: &mut Fixture) {
+    prepare(f, "dropped", State::Abandoned).await;
+    let info = f.get_claim("dropped").await.unwrap();
+    assert_eq!((info.operation.as_str(), info.checkpoint_bytes), ("", 0));
+
+    prepare(f, "k", State::InFlight).await;
+    check(f, abandon("k", "a", NONE).keep_checkpoint(true), ABANDONED).await;
+    check(f, claim("k", "b"), FIRST.attempt(2).checkpoint(b"half")).await;
+}
+
+#[behaviour(claims)]
+async fn abandon_cannot_hide_takeover(f: &mut Fixture) {
+    prepare(f, "k", State::LeaseOver).await;
+    let takeover = TAKEOVER.checkpoint(b"half");
+    let first = check(f, claim("k", "b"), takeover).await.claimed();
+    let retry = check(f, claim("k", "b"), takeover.held()).await.claimed();
+    assert_eq!(retry.fencing_token, first.fencing_token);
+    for (holder, next, attempt) in [("b", "c", 3), ("c", "d", 4)] {
+        check(f, abandon("k", holder, NONE), ABANDONED).await;
+        check(f, claim_with_body("k", next, b"other"), mismatch()).await;
+        check(f, claim("k", next), takeover.attempt(attempt)).await;
+    }
+    check(f, complete("k", "d", b"done"), completed(RETENTION)).await;
+    assert!(!f.get_claim("k").await.unwrap().taken_over);
+}
+
+#[behaviour(claims)]
+async fn outcomes_carry_store_timestamps(f: &mut Fixture) {
+    let start = f.now().await;
+    grant(f, strict_claim("k", "a")).await;
+    let claimed = start..=f.now().await;
+    let other = f.call(claim("k", "b")).await.in_flight();
+    assert!(claimed.contains(&micros(other.claimed_at)));
+
+    // A late Abandon does not move `since` from the end of the lease.
+    f.advance(HOUR);
+    let since = f.call(claim("k", "b")).await.uncertain().since;
+    assert!(claimed.contains(&(micros(since) - LEASE.as_micros() as i64)));
+    check(f, abandon("k", "a", UNKNOWN), ABANDONED).await;
+    assert_eq!(f.call(claim("k", "b")).await.uncertain().since, since);
+
+    let start = f.now().await;
+    f.call(complete("k", "a", b"done").retention(MINUTE)).await;
+    let completed_at = f.call(claim("k", "b")).await.replay().completed_at;
+    assert!((start..=f.now().await).contains(&micros(completed_at)));
+    f.advance(MINUTE);
+    let expired = f.call(claim("k", "a")).await.replay();
+    assert_eq!(expired.completed_at, completed_at);
+
+    grant(f, strict_claim("early", "a")).await;
+    let start = f.now().await;
+    check(f, abandon("early", "a", UNKNOWN), ABANDONED).await;
+    let since = f.call(claim("early", "b")).await.uncertain().since;
+    assert!((start..=f.now().await).contains(&micros(since)));
 }

@@ -1,217 +1,67 @@
-//! Leases, which never get shorter, and the checkpoints that a renewal saves.
+//! Leases, and the checkpoints that a renewal saves.
 
-use crate::support::claims::*;
-use crate::support::requests::*;
-use claimlock::rpc::proto::{AbandonEffect, ClaimRequest, LossReason, RenewClaimRequest};
-use std::time::Duration;
+use super::*;
 
-fn claim_for(lease: Duration, key: &str, name: &str) -> ClaimRequest {
-    ClaimRequest {
-        lease: lasting(lease),
-        ..claim(key, name)
-    }
-}
-
-fn renew_for(lease: Duration, key: &str, name: &str) -> RenewClaimRequest {
-    RenewClaimRequest {
-        lease: lasting(lease),
-        ..renew_claim(key, name)
-    }
-}
-
-#[tokio::test]
-async fn a_repeat_or_a_renewal_with_a_shorter_lease_leaves_the_longer_one_standing() {
-    let mut world = World::start().await;
-    let long = Grant {
-        lease: HOUR,
-        ..FIRST
-    };
-    let held = Grant {
-        already_held: true,
-        ..long
-    };
-    let fence = world
-        .ask(claim_for(HOUR, "k", "a"))
-        .await
-        .expect_grant(long)
-        .fencing_token;
-    world
-        .ask(claim_for(SECOND, "k", "a"))
-        .await
-        .expect_grant(held);
-    world
-        .ask(renew_for(SECOND, "k", "a"))
-        .await
-        .expect_renewed(fence, HOUR);
-    world
-        .ask(claim("k", "b"))
-        .await
-        .expect_in_flight(1, "holder a", HOUR);
-    world.advance(HOUR - MINUTE);
-    world
-        .ask(renew_for(SECOND, "k", "a"))
-        .await
-        .expect_renewed(fence, MINUTE);
-    world
-        .ask(claim("k", "b"))
-        .await
-        .expect_in_flight(1, "holder a", MINUTE);
-    world.end().await;
-}
-
-#[tokio::test]
-async fn a_repeat_or_a_renewal_extends_the_lease_from_now() {
-    let mut world = World::start().await;
-    let fence = world
-        .ask(claim("k", "a"))
-        .await
-        .expect_grant(FIRST)
-        .fencing_token;
-    let held = Grant {
-        already_held: true,
-        ..FIRST
-    };
+#[behaviour(claims)]
+async fn extended_but_never_shortened(f: &mut Fixture) {
+    let first = grant(f, claim("k", "a")).await;
+    let renew = |lease| renew_claim("k", "a").lease(lease);
     let most = LEASE - 11 * SECOND;
-    world.advance(most);
-    world.ask(claim("k", "a")).await.expect_grant(held);
-    world.advance(most);
-    world
-        .ask(renew_claim("k", "a"))
-        .await
-        .expect_renewed(fence, LEASE);
-    world.advance(most);
-    world
-        .ask(renew_for(HOUR, "k", "a"))
-        .await
-        .expect_renewed(fence, HOUR);
-    world
-        .ask(claim("k", "b"))
-        .await
-        .expect_in_flight(1, "holder a", HOUR);
-    world.end().await;
+    f.advance(most);
+    check(f, claim("k", "a"), FIRST.held()).await;
+    f.advance(most);
+    check(f, renew_claim("k", "a"), renewed(&first, LEASE)).await;
+    f.advance(most);
+    check(f, renew(HOUR), renewed(&first, HOUR)).await;
+
+    check(f, claim("k", "a").lease(SECOND), FIRST.held().lease(HOUR)).await;
+    check(f, renew(SECOND), renewed(&first, HOUR)).await;
+    check(f, claim("k", "b"), in_flight(1, "a", HOUR)).await;
+    f.advance(HOUR - MINUTE);
+    check(f, renew(SECOND), renewed(&first, MINUTE)).await;
+    check(f, claim("k", "b"), in_flight(1, "a", MINUTE)).await;
 }
 
-#[tokio::test]
-async fn a_renewal_that_names_no_lease_takes_that_of_the_claim_which_created_the_grant() {
-    let mut world = World::start().await;
-    let lease = 2 * MINUTE;
-    let fence = world
-        .ask(claim_for(lease, "k", "a"))
-        .await
-        .expect_grant(Grant { lease, ..FIRST })
-        .fencing_token;
-    // Neither a repeat nor a renewal changes it.
-    let held = Grant {
-        already_held: true,
-        lease: HOUR,
-        ..FIRST
-    };
-    world
-        .ask(claim_for(HOUR, "k", "a"))
-        .await
-        .expect_grant(held);
-    world
-        .ask(renew_for(HOUR, "k", "a"))
-        .await
-        .expect_renewed(fence, HOUR);
-    world.advance(HOUR);
-    world
-        .ask(renew_claim("k", "a"))
-        .await
-        .expect_renewed(fence, lease);
+#[behaviour(claims)]
+async fn renewal_defaults_to_granted_lease(f: &mut Fixture) {
+    let first = grant(f, claim("k", "a").lease(2 * MINUTE)).await;
+    check(f, claim("k", "a").lease(HOUR), FIRST.held().lease(HOUR)).await;
+    check(f, renew_claim("k", "a").lease(HOUR), renewed(&first, HOUR)).await;
+    f.advance(HOUR);
+    check(f, renew_claim("k", "a"), renewed(&first, 2 * MINUTE)).await;
 
-    // A takeover brings its own.
-    world.advance(lease);
-    let taken = Grant {
-        attempt: 2,
-        taken_over: true,
-        lease: 5 * MINUTE,
-        ..FIRST
-    };
-    let fence = world
-        .ask(claim_for(5 * MINUTE, "k", "b"))
-        .await
-        .expect_grant(taken)
-        .fencing_token;
-    world.advance(4 * MINUTE);
-    world
-        .ask(renew_claim("k", "b"))
-        .await
-        .expect_renewed(fence, 5 * MINUTE);
-    world.end().await;
+    f.advance(2 * MINUTE);
+    let lease = 5 * MINUTE;
+    let second = check(f, claim("k", "b").lease(lease), TAKEOVER.lease(lease)).await;
+    f.advance(4 * MINUTE);
+    check(f, renew_claim("k", "b"), renewed(&second.claimed(), lease)).await;
 }
 
-#[tokio::test]
-async fn a_lease_of_a_millisecond_is_over_at_once_and_told_as_what_is_left() {
-    let mut world = World::start().await;
-    let grant = Grant {
-        lease: Duration::from_millis(1),
-        ..FIRST
-    };
-    world
-        .ask(claim_for(grant.lease, "k", "a"))
-        .await
-        .expect_grant(grant);
-    world.advance(grant.lease);
-    world.ask(claim("k", "b")).await.expect_grant(Grant {
-        attempt: 2,
-        taken_over: true,
-        ..FIRST
-    });
-    world.end().await;
+#[behaviour(claims)]
+async fn one_millisecond_lease(f: &mut Fixture) {
+    grant(f, claim("k", "a").lease(SECOND / 1000)).await;
+    f.advance(SECOND / 1000);
+    check(f, claim("k", "b"), TAKEOVER).await;
 }
 
-#[tokio::test]
-async fn realtime_in_flight_tells_when_to_ask_again() {
-    let mut world = World::start().await;
-    world
-        .ask(claim_for(HOUR, "k", "a"))
-        .await
-        .expect_grant(Grant {
-            lease: HOUR,
-            ..FIRST
-        });
-    let in_flight = world
-        .ask(claim("k", "b"))
-        .await
-        .expect_in_flight(1, "holder a", HOUR);
-    assert_eq!(told_millis(in_flight.retry_after), 1000);
-    // Not past the end of the lease: up to a millisecond later, for it is rounded up where the lease is rounded down.
-    world.advance(HOUR - SECOND / 2);
-    let answer = world.ask(claim("k", "b")).await;
-    let Answer::InFlight(in_flight) = &answer else {
-        panic!("{answer:?}")
-    };
-    let (retry_after, lease_left) = (
-        told_millis(in_flight.retry_after),
-        told_millis(in_flight.lease_left),
-    );
-    assert!(
-        (lease_left..=lease_left + 1).contains(&retry_after),
-        "{in_flight:?}"
-    );
-    assert!(lease_left <= 500, "{in_flight:?}");
-    world.end().await;
+#[behaviour(claims)]
+async fn retry_after_is_capped_by_lease(f: &mut Fixture) {
+    f.freeze();
+    grant(f, claim("k", "a")).await;
+    let early = f.call(claim("k", "b")).await.in_flight();
+    assert_eq!(told_millis(early.retry_after), 1000);
+    f.advance(LEASE - SECOND / 2);
+    let late = f.call(claim("k", "b")).await.in_flight();
+    // One is rounded up and the other down.
+    let (retry_after, left) = (told_millis(late.retry_after), told_millis(late.lease_left));
+    assert!((left..=left + 1).contains(&retry_after), "{late:?}");
+    assert!(left <= 501, "{late:?}");
 }
 
-/// What the claim has saved, as its holder's repeat is told.
-async fn assert_checkpoint(world: &World, expected: &[u8]) {
-    let held = Grant {
-        already_held: true,
-        checkpoint: expected,
-        ..FIRST
-    };
-    world.ask(claim("k", "a")).await.expect_grant(held);
-}
-
-#[tokio::test]
-async fn a_checkpoint_is_replaced_only_by_one_of_a_greater_sequence_or_of_none() {
-    let world = World::start().await;
-    let fence = world
-        .ask(claim("k", "a"))
-        .await
-        .expect_grant(FIRST)
-        .fencing_token;
+#[behaviour(claims)]
+async fn checkpoint_sequence(f: &mut Fixture) {
+    const BINARY: &[u8] = &[0, 255, 128, 10];
+    let first = grant(f, claim("k", "a")).await;
     for (checkpoint, sequence, expected) in [
         (&b"one"[..], 1, &b"one"[..]),
         (b"again", 1, b"one"),
@@ -219,124 +69,54 @@ async fn a_checkpoint_is_replaced_only_by_one_of_a_greater_sequence_or_of_none()
         (b"late", 4, b"five"),
         (b"again", 5, b"five"),
         (b"six", 6, b"six"),
-        // 0 replaces, and leaves the sequence where it was.
-        (b"none", 0, b"none"),
-        (b"late", 6, b"none"),
+        // 0 replaces the checkpoint and leaves the sequence number.
+        (b"zero", 0, b"zero"),
+        (b"late", 6, b"zero"),
         (b"seven", 7, b"seven"),
         (b"", 8, b""),
-        (b"none again", 0, b"none again"),
+        (b"zero again", 0, b"zero again"),
         (b"", 0, b""),
-        (&[0, 255, 128, 10], 9, &[0, 255, 128, 10]),
+        (BINARY, 9, BINARY),
     ] {
-        world
-            .ask(save("k", "a", checkpoint, sequence))
-            .await
-            .expect_renewed(fence, LEASE);
-        assert_checkpoint(&world, expected).await;
+        let renewal = save("k", "a", checkpoint, sequence);
+        check(f, renewal, renewed(&first, LEASE)).await;
+        check(f, claim("k", "a"), FIRST.held().checkpoint(expected)).await;
     }
-    // A renewal without a checkpoint leaves it, whatever sequence it names.
+
+    // Without a checkpoint, the sequence number is ignored.
     let mut renewal = renew_claim("k", "a");
     renewal.checkpoint_sequence = 100;
-    world.ask(renewal).await.expect_renewed(fence, LEASE);
-    assert_checkpoint(&world, &[0, 255, 128, 10]).await;
-    world
-        .ask(save("k", "a", b"ten", 10))
-        .await
-        .expect_renewed(fence, LEASE);
-    assert_checkpoint(&world, b"ten").await;
-    world.end().await;
+    check(f, renewal, renewed(&first, LEASE)).await;
+    check(f, claim("k", "a"), FIRST.held().checkpoint(BINARY)).await;
+    check(f, save("k", "a", b"ten", 10), renewed(&first, LEASE)).await;
+
+    // A stale checkpoint still renews the lease.
+    f.advance(LEASE - SECOND);
+    check(f, save("k", "a", b"stale", 1), renewed(&first, LEASE)).await;
+    f.advance(LEASE - 11 * SECOND);
+    check(f, claim("k", "b"), in_flight(1, "a", 11 * SECOND)).await;
+    check(f, claim("k", "a"), FIRST.held().checkpoint(b"ten")).await;
 }
 
-#[tokio::test]
-async fn a_renewal_counts_although_its_checkpoint_is_ignored() {
-    let mut world = World::start().await;
-    let fence = world
-        .ask(claim("k", "a"))
-        .await
-        .expect_grant(FIRST)
-        .fencing_token;
-    world
-        .ask(save("k", "a", b"two", 2))
-        .await
-        .expect_renewed(fence, LEASE);
-    world.advance(LEASE - SECOND);
-    world
-        .ask(save("k", "a", b"one", 1))
-        .await
-        .expect_renewed(fence, LEASE);
-    world.advance(LEASE - 11 * SECOND);
-    world
-        .ask(claim("k", "b"))
-        .await
-        .expect_in_flight(1, "holder a", 11 * SECOND);
-    assert_checkpoint(&world, b"two").await;
-    world.end().await;
+#[behaviour(claims)]
+async fn sequence_restarts_with_each_grant(f: &mut Fixture) {
+    grant(f, claim("k", "a")).await;
+    f.call(save("k", "a", b"by a", 9)).await.renewed();
+    f.advance(LEASE);
+    check(f, claim("k", "b"), TAKEOVER.checkpoint(b"by a")).await;
+    f.call(save("k", "b", b"by b", 1)).await.renewed();
+    check(f, save("k", "a", b"late", 10), LOST_TAKEN_OVER).await;
+    check(f, abandon("k", "b", NONE), ABANDONED).await;
+    let third = TAKEOVER.attempt(3);
+    check(f, claim("k", "c"), third.checkpoint(b"by b")).await;
+    f.call(save("k", "c", b"by c", 1)).await.renewed();
+    check(f, claim("k", "c"), third.held().checkpoint(b"by c")).await;
 }
 
-#[tokio::test]
-async fn sequences_begin_anew_with_each_grant() {
-    let mut world = World::start().await;
-    world.ask(claim("k", "a")).await.expect_grant(FIRST);
-    world.ask(save("k", "a", b"by a", 9)).await;
-    world.advance(LEASE);
-    let taken = Grant {
-        attempt: 2,
-        taken_over: true,
-        checkpoint: b"by a",
-        ..FIRST
-    };
-    let fence = world
-        .ask(claim("k", "b"))
-        .await
-        .expect_grant(taken)
-        .fencing_token;
-    world
-        .ask(save("k", "b", b"by b", 1))
-        .await
-        .expect_renewed(fence, LEASE);
-    assert_eq!(
-        world.ask(save("k", "a", b"late", 10)).await,
-        Answer::Lost(LossReason::TakenOver)
-    );
-    assert_eq!(
-        world.ask(abandon("k", "b", AbandonEffect::None)).await,
-        Answer::Abandoned
-    );
-    let grant = Grant {
-        attempt: 3,
-        checkpoint: b"by b",
-        ..taken
-    };
-    let fence = world
-        .ask(claim("k", "c"))
-        .await
-        .expect_grant(grant)
-        .fencing_token;
-    world
-        .ask(save("k", "c", b"by c", 1))
-        .await
-        .expect_renewed(fence, LEASE);
-    let held = Grant {
-        already_held: true,
-        checkpoint: b"by c",
-        ..grant
-    };
-    world.ask(claim("k", "c")).await.expect_grant(held);
-    world.end().await;
-}
-
-#[tokio::test]
-async fn a_checkpoint_is_gone_once_the_claim_is_completed() {
-    let world = World::start().await;
-    world.ask(claim("k", "a")).await.expect_grant(FIRST);
-    world.ask(save("k", "a", b"half way there", 1)).await;
-    assert_eq!(world.redis.keys_with(b"half way there").await.len(), 1);
-    let seen = world.look("k").await.expect("a claim");
-    assert_eq!(seen.checkpoint_bytes, 14);
-    world
-        .ask(complete("k", "a", b"done"))
-        .await
-        .expect_completed(RETENTION);
-    assert_eq!(world.redis.keys_with(b"half way there").await.len(), 0);
-    world.end().await;
+#[behaviour(claims)]
+async fn completion_deletes_checkpoint(f: &mut Fixture) {
+    prepare(f, "k", State::InFlight).await;
+    assert_eq!(f.keys_with(b"half").await.len(), 1);
+    check(f, complete("k", "a", b"done"), completed(KEPT)).await;
+    assert_eq!(f.keys_with(b"half").await, [""; 0]);
 }

@@ -1,390 +1,195 @@
-//! Receipts: a result can be stored although the record of its claim was lost, for as long as that record would have
-//! been known, and unless something else became of the key.
+//! A receipt lets a holder complete a claim whose record was lost.
 
-use crate::support::claims::*;
+use super::*;
 use crate::support::failures::invalid;
 use crate::support::receipts::with_made_up_receipt;
-use crate::support::requests::*;
-use claimlock::rpc::proto::resolve_claim_request::Resolution;
-use claimlock::rpc::proto::{
-    AbandonEffect, ClaimInfo, ClaimRequest, ClaimState, CompleteRequest, Forget, LeaseOverPolicy,
-    LossReason,
-};
 use prost::bytes::Bytes;
 
-fn complete_with(receipt: &Bytes, key: &str, name: &str, body: &[u8]) -> CompleteRequest {
-    CompleteRequest {
-        receipt: receipt.clone(),
-        ..complete(key, name, body)
-    }
+fn complete_with(grant: &Claimed, key: &str, name: &str) -> CompleteRequest {
+    complete(key, name, b"done").receipt(&grant.receipt)
 }
 
-#[tokio::test]
-async fn a_receipt_completes_a_claim_whose_record_was_lost() {
-    let mut world = World::start().await;
-    world
-        .ask(claim_with_body("k", "a", b"body"))
-        .await
-        .expect_grant(FIRST);
-    world.advance(LEASE);
-    let request = ClaimRequest {
-        retention: lasting(2 * RETENTION),
-        ..claim_with_body("k", "b", b"body")
-    };
-    let claimed = world.ask(request).await.expect_grant(Grant {
-        attempt: 2,
-        taken_over: true,
-        ..FIRST
-    });
-    world.redis.lose_data().await;
+#[behaviour(claims)]
+async fn rebuilds_lost_record(f: &mut Fixture) {
+    let retention = 2 * RETENTION;
+    prepare(f, "k", State::LeaseOver).await;
+    let second = f.call(claim("k", "b").retention(retention)).await.claimed();
+    f.lose_data().await;
+    check(f, complete("k", "b", b"done"), LOST_NOT_FOUND).await;
+    check(f, complete_with(&second, "k", "b"), completed(retention)).await;
 
-    assert_eq!(
-        world.ask(complete("k", "b", b"done")).await,
-        Answer::Lost(LossReason::NotFound)
-    );
-    let completion = complete_with(&claimed.receipt, "k", "b", b"done");
-    world
-        .ask(completion.clone())
-        .await
-        .expect_completed(2 * RETENTION);
-
-    // It is the record of that grant, and the rules of a completed one hold for it.
-    let seen = world.look("k").await.expect("a completed claim");
-    assert!(seen.completed_at.is_some(), "{seen:?}");
-    is_about(told_millis(seen.retention_left), 2 * RETENTION);
-    // A receipt says nothing of operation and holder, and nobody knows when it was claimed.
+    let info = f.get_claim("k").await.unwrap();
+    assert!(info.completed_at.is_some(), "{info:?}");
+    is_about(told_millis(info.retention_left), retention);
+    // A receipt has no operation, holder or claim time.
     let expected = ClaimInfo {
         tenant: "default".to_owned(),
         key: "k".to_owned(),
         state: ClaimState::Completed.into(),
         attempt: 2,
-        fencing_token: claimed.fencing_token,
+        fencing_token: second.fencing_token,
         on_lease_over: LeaseOverPolicy::TakeOver.into(),
-        completed_at: seen.completed_at,
-        retention_left: seen.retention_left,
+        completed_at: info.completed_at,
+        retention_left: info.retention_left,
         response_status: 201,
         response_bytes: 4,
         ..ClaimInfo::default()
     };
-    assert_eq!(seen, expected);
-    let request = claim_with_body("k", "c", b"body");
-    world
-        .ask(request)
-        .await
-        .expect_replay(Some(&response(b"done")), 2, 2 * RETENTION);
-    world
-        .ask(claim_with_body("k", "c", b"another"))
-        .await
-        .expect_mismatch("");
-    world.ask(completion).await.expect_completed(2 * RETENTION);
-    let other = complete_with(&claimed.receipt, "k", "b", b"other");
-    assert_eq!(world.ask(other).await, Answer::Lost(LossReason::Completed));
-    world.end().await;
+    assert_eq!(info, expected);
+    check(f, claim("k", "c"), replay(b"done", 2, retention)).await;
+    let other = f.call(claim_with_body("k", "c", b"other")).await;
+    other.expect_mismatch("");
+    check(f, complete_with(&second, "k", "b"), completed(retention)).await;
+    let other = complete("k", "b", b"other").receipt(&second.receipt);
+    check(f, other, LOST_COMPLETED).await;
 }
 
-#[tokio::test]
-async fn a_completion_by_receipt_takes_its_own_retentions() {
-    let mut world = World::start().await;
-    let claimed = world.ask(claim("k", "a")).await.expect_grant(FIRST);
-    world.redis.lose_data().await;
-    let completion = CompleteRequest {
-        retention: lasting(2 * HOUR),
-        response_retention: lasting(HOUR),
-        ..complete_with(&claimed.receipt, "k", "a", b"done")
-    };
-    world.ask(completion).await.expect_completed(2 * HOUR);
-    world
-        .ask(claim("k", "b"))
-        .await
-        .expect_replay(Some(&response(b"done")), 1, 2 * HOUR);
-    world.advance(HOUR);
-    world
-        .ask(claim("k", "b"))
-        .await
-        .expect_replay(None, 1, HOUR);
-    world.end().await;
+#[behaviour(claims)]
+async fn completion_sets_own_retentions(f: &mut Fixture) {
+    let first = grant(f, claim("k", "a")).await;
+    f.lose_data().await;
+    let completion = complete_with(&first, "k", "a").retention(2 * HOUR);
+    check(f, completion.response_retention(HOUR), completed(2 * HOUR)).await;
+    check(f, claim("k", "b"), replay(b"done", 1, 2 * HOUR)).await;
+    f.advance(HOUR);
+    check(f, claim("k", "b"), bare_replay(1, HOUR)).await;
 }
 
-#[tokio::test]
-async fn a_receipt_of_something_else_is_refused_with_or_without_a_record() {
-    let world = World::start().await;
-    let ids = [
-        ("", "", "k"),
-        ("other", "", "k"),
-        ("", "other", "k"),
-        ("", "", "other"),
+#[behaviour(claims)]
+async fn foreign_or_corrupt_is_rejected(f: &mut Fixture) {
+    let own = grant(f, claim("k", "a")).await.receipt;
+    let mut bad = vec![
+        ("b", own.clone()),
+        ("a", grant(f, claim("k", "a").tenant("x")).await.receipt),
+        ("a", grant(f, claim("k", "a").scope("x")).await.receipt),
+        ("a", grant(f, claim("x", "a")).await.receipt),
+        ("a", own.slice(..own.len() - 1)),
+        ("a", Bytes::from("not a receipt")),
     ];
-    let mut receipts = vec![];
-    for (tenant, scope, key) in ids {
-        let request = ClaimRequest {
-            tenant: tenant.to_owned(),
-            scope: scope.to_owned(),
-            ..claim(key, "a")
-        };
-        receipts.push(world.ask(request).await.expect_grant(FIRST).receipt);
-    }
-    let own = receipts.remove(0);
-    let mut foreign: Vec<(&str, Bytes)> =
-        receipts.into_iter().map(|receipt| ("a", receipt)).collect();
-    foreign.push(("another-token", own.clone()));
     for i in [0, 1, own.len() / 2, own.len() - 1] {
-        let mut changed = own.to_vec();
-        changed[i] ^= 1;
-        foreign.push(("a", changed.into()));
+        let mut flipped = own.to_vec();
+        flipped[i] ^= 1;
+        bad.push(("a", flipped.into()));
     }
-    foreign.push(("a", own.slice(..own.len() - 1)));
-    foreign.push(("a", Bytes::from_static(b"not a receipt")));
-
-    for lost in [false, true] {
-        if lost {
-            world.redis.lose_data().await;
+    // With the record, then without.
+    for _ in 0..2 {
+        let before = records(f).await;
+        for (name, receipt) in &bad {
+            let error = f.error(complete("k", name, b"x").receipt(receipt)).await;
+            assert_eq!(error, invalid("INVALID_FIELD", &["receipt"]));
         }
-        let before = world.redis.redis.dump().await;
-        for (name, receipt) in &foreign {
-            let completion = complete_with(receipt, "k", name, b"done");
-            assert_eq!(
-                world.failure(completion).await,
-                invalid("INVALID_FIELD", &["receipt"])
-            );
-        }
-        assert_eq!(world.redis.redis.dump().await, before);
+        assert_eq!(records(f).await, before);
+        f.lose_data().await;
     }
-    world
-        .ask(complete_with(&own, "k", "a", b"done"))
-        .await
-        .expect_completed(RETENTION);
-    world.end().await;
+    let completion = complete("k", "a", b"done").receipt(&own);
+    check(f, completion, completed(RETENTION)).await;
 }
 
-#[tokio::test]
-async fn made_up_receipts_of_one_tenant_do_not_raise_the_fencing_tokens_of_another() {
+#[behaviour(claims)]
+async fn at_most_256_bytes(f: &mut Fixture) {
+    let longest = ClaimRequest {
+        holder: "h".repeat(255),
+        claim_token: "_".repeat(64),
+        request: Some(claim_request::Request::Fingerprint(vec![0xff; 64].into())),
+        ..strict_claim(&"%".repeat(255), "a")
+            .tenant(&"t".repeat(64))
+            .scope(&"~".repeat(255))
+            .operation(&"\u{1f600}".repeat(63))
+            .retention(MAX_RETENTION)
+            .lease(HOUR)
+    };
+    let shortest = ClaimRequest {
+        key: "k".to_owned(),
+        ..ClaimRequest::default()
+    };
+    for (request, retention) in [(longest, MAX_RETENTION), (shortest, RETENTION)] {
+        let granted = grant(f, request.clone()).await;
+        assert!((1..=256).contains(&granted.receipt.len()));
+        let mut completion = complete_with(&granted, &request.key, "a");
+        (completion.tenant, completion.scope) = (request.tenant, request.scope);
+        completion.claim_token = granted.claim_token;
+        check(f, completion, completed(retention)).await;
+    }
+}
+
+#[behaviour(claims)]
+async fn forged_fence_stays_in_its_tenant(f: &mut Fixture) {
     const AHEAD: i64 = 23 * 3600 * 1_000_000;
-    let mut world = World::start().await;
-    let fence = |answer: Answer| answer.expect_grant(FIRST).fencing_token;
-    let first = fence(world.ask(claim("k", "a")).await);
+    let first = grant(f, claim("k", "a")).await.fencing_token;
     let mut highest = first;
-    for round in 0..3 {
-        let key = format!("made-up-{round}");
-        let completion = CompleteRequest {
-            tenant: "loud".to_owned(),
-            retention: lasting(SECOND),
-            ..complete(&key, "a", b"done")
-        };
-        let completion = with_made_up_receipt(completion, highest + AHEAD);
-        world.ask(completion).await.expect_completed(SECOND);
-        world.advance(SECOND);
-        let next = ClaimRequest {
-            tenant: "loud".to_owned(),
-            ..claim(&key, "b")
-        };
-        highest = fence(world.ask(next).await);
+    for key in ["x", "y", "z"] {
+        let completion = complete(key, "a", b"done").tenant("evil").retention(SECOND);
+        let forged = with_made_up_receipt(completion, highest + AHEAD);
+        check(f, forged, completed(SECOND)).await;
+        f.advance(SECOND);
+        highest = grant(f, claim(key, "b").tenant("evil")).await.fencing_token;
     }
-    let of_another = fence(world.ask(claim("another", "a")).await);
-    assert!(first < of_another, "{of_another} after {first}");
-    assert!(of_another < first + AHEAD, "{of_another} after {first}");
-    world.end().await;
+    let next = grant(f, claim("next", "a")).await.fencing_token;
+    assert!(first < next && next < first + AHEAD, "{next} after {first}");
 }
 
-#[tokio::test]
-async fn a_receipt_is_good_until_its_record_would_have_expired() {
-    let mut world = World::start().await;
-    let mut receipts = vec![];
-    for key in ["in time", "too late"] {
-        let request = ClaimRequest {
-            retention: lasting(HOUR),
-            ..claim(key, "a")
-        };
-        receipts.push(world.ask(request).await.expect_grant(FIRST).receipt);
+#[behaviour(claims)]
+async fn expires_with_its_record(f: &mut Fixture) {
+    let early = grant(f, claim("early", "a").retention(HOUR)).await;
+    let late = grant(f, claim("late", "a").retention(HOUR)).await;
+    let retry = f.call(claim("late", "a").lease(HOUR)).await.claimed();
+    f.lose_data().await;
+    f.advance(LEASE + HOUR - MINUTE);
+    check(f, complete_with(&early, "early", "a"), completed(HOUR)).await;
+    f.advance(MINUTE);
+    check(f, complete_with(&late, "late", "a"), LOST_NOT_FOUND).await;
+    assert_eq!(f.get_claim("late").await, None);
+    // The retry extended the lease, and so its own receipt.
+    check(f, complete_with(&retry, "late", "a"), completed(HOUR)).await;
+}
+
+#[behaviour(claims)]
+async fn ignored_if_key_is_known(f: &mut Fixture) {
+    for lost in [LOST_TAKEN_OVER, LOST_COMPLETED, LOST_RELEASED] {
+        let first = grant(f, claim("k", "a")).await;
+        f.lose_data().await;
+        if lost == LOST_RELEASED {
+            check(f, abandon("k", "a", NONE), ABANDONED).await;
+        } else {
+            grant(f, claim("k", "b")).await;
+        }
+        if lost == LOST_COMPLETED {
+            check(f, complete("k", "b", b"done"), completed(RETENTION)).await;
+        }
+        let before = records(f).await;
+        check(f, complete_with(&first, "k", "a"), lost).await;
+        assert_eq!(records(f).await, before);
+        f.lose_data().await;
     }
-    world.redis.lose_data().await;
-    world.advance(LEASE + HOUR - MINUTE);
-    world
-        .ask(complete_with(&receipts[0], "in time", "a", b"done"))
-        .await
-        .expect_completed(HOUR);
-    world.advance(MINUTE);
-    let late = complete_with(&receipts[1], "too late", "a", b"done");
-    assert_eq!(world.ask(late).await, Answer::Lost(LossReason::NotFound));
-    assert_eq!(world.look("too late").await, None);
-    world.end().await;
+
+    // The abandoned record outlives its spent token.
+    let first = grant(f, claim("k", "a")).await;
+    check(f, abandon("k", "a", NONE), ABANDONED).await;
+    f.advance(TOKEN_RETENTION);
+    check(f, complete_with(&first, "k", "a"), LOST_NOT_FOUND).await;
 }
 
-#[tokio::test]
-async fn the_receipt_of_a_repeat_is_good_for_the_longer_lease() {
-    let mut world = World::start().await;
-    let request = ClaimRequest {
-        retention: lasting(MINUTE),
-        ..claim("k", "a")
-    };
-    let first = world.ask(request.clone()).await.expect_grant(FIRST).receipt;
-    let longer = ClaimRequest {
-        lease: lasting(HOUR),
-        ..request
-    };
-    let held = Grant {
-        already_held: true,
-        lease: HOUR,
-        ..FIRST
-    };
-    let second = world.ask(longer).await.expect_grant(held).receipt;
-    world.redis.lose_data().await;
-    world.advance(HOUR);
-    let outdated = complete_with(&first, "k", "a", b"done");
-    assert_eq!(
-        world.ask(outdated).await,
-        Answer::Lost(LossReason::NotFound)
-    );
-    world
-        .ask(complete_with(&second, "k", "a", b"done"))
-        .await
-        .expect_completed(MINUTE);
-    world.end().await;
+#[behaviour(claims)]
+async fn forget_outlasts_receipt(f: &mut Fixture) {
+    let first = grant(f, claim("k", "a").retention(2 * HOUR)).await;
+    f.advance(LEASE);
+    resolve(f, "k", &first, FORGET).await;
+    f.advance(2 * HOUR - MINUTE);
+    check(f, complete_with(&first, "k", "a"), LOST_FORCED).await;
+    f.advance(MINUTE);
+    check(f, complete_with(&first, "k", "a"), LOST_NOT_FOUND).await;
 }
 
-#[tokio::test]
-async fn a_receipt_counts_only_while_nothing_is_known_of_the_key() {
-    let world = World::start().await;
-    for key in ["claimed", "completed", "given up first"] {
-        let receipt = world.ask(claim(key, "a")).await.expect_grant(FIRST).receipt;
-        world.redis.lose_data().await;
-        let reason = match key {
-            "claimed" => {
-                world.ask(claim(key, "b")).await.expect_grant(FIRST);
-                LossReason::TakenOver
-            }
-            "completed" => {
-                world.ask(claim(key, "b")).await.expect_grant(FIRST);
-                world
-                    .ask(complete(key, "b", b"done"))
-                    .await
-                    .expect_completed(RETENTION);
-                LossReason::Completed
-            }
-            _ => {
-                // With a token not seen yet, as far as the store knows now.
-                assert_eq!(
-                    world.ask(abandon(key, "a", AbandonEffect::None)).await,
-                    Answer::Abandoned
-                );
-                LossReason::Released
-            }
-        };
-        let before = world.redis.redis.dump().await;
-        assert_eq!(
-            world.ask(complete_with(&receipt, key, "a", b"done")).await,
-            Answer::Lost(reason),
-            "{key}"
-        );
-        assert_eq!(world.redis.redis.dump().await, before);
-    }
-    world.end().await;
-}
-
-#[tokio::test]
-async fn with_its_record_there_a_receipt_makes_no_difference() {
-    let mut world = World::start().await;
-    let receipt = world.ask(claim("k", "a")).await.expect_grant(FIRST).receipt;
-    world
-        .ask(complete_with(&receipt, "k", "a", b"done"))
-        .await
-        .expect_completed(RETENTION);
-    world
-        .ask(claim("k", "b"))
-        .await
-        .expect_replay(Some(&response(b"done")), 1, RETENTION);
-
-    let receipt = world
-        .ask(claim("given up", "a"))
-        .await
-        .expect_grant(FIRST)
-        .receipt;
-    assert_eq!(
-        world
-            .ask(abandon("given up", "a", AbandonEffect::None))
-            .await,
-        Answer::Abandoned
-    );
-    let completion = complete_with(&receipt, "given up", "a", b"done");
-    assert_eq!(
-        world.ask(completion.clone()).await,
-        Answer::Lost(LossReason::Released)
-    );
-    // Once the token is forgotten the record still says that somebody gave it up.
-    world.advance(MEMORY);
-    assert_eq!(
-        world.ask(completion).await,
-        Answer::Lost(LossReason::NotFound)
-    );
-    world.end().await;
-}
-
-#[tokio::test]
-async fn an_operators_forget_beats_a_receipt_for_as_long_as_it_is_good() {
-    let mut world = World::start().await;
-    let request = ClaimRequest {
-        retention: lasting(2 * HOUR),
-        ..claim("k", "a")
-    };
-    let claimed = world.ask(request).await.expect_grant(FIRST);
-    world.advance(LEASE);
-    let resolved = world
-        .resolve("k", claimed.fencing_token, Resolution::Forget(Forget {}))
-        .await;
-    assert!(resolved.resolved);
-    let completion = complete_with(&claimed.receipt, "k", "a", b"done");
-    assert_eq!(
-        world.ask(completion.clone()).await,
-        Answer::Lost(LossReason::Forced)
-    );
-    // Longer than tokens are remembered otherwise.
-    world.advance(2 * HOUR - MINUTE);
-    assert_eq!(
-        world.ask(completion.clone()).await,
-        Answer::Lost(LossReason::Forced)
-    );
-    world.advance(MINUTE);
-    assert_eq!(
-        world.ask(completion).await,
-        Answer::Lost(LossReason::NotFound)
-    );
-    world.end().await;
-}
-
-#[tokio::test]
-async fn an_operators_forget_beats_the_receipt_of_a_claim_that_was_completed_for_less_time() {
-    let mut world = World::start().await;
-    let request = ClaimRequest {
-        retention: lasting(2 * HOUR),
-        ..claim("k", "a")
-    };
-    let first = world.ask(request.clone()).await.expect_grant(FIRST);
-    // A takeover's receipts are good until later, but the first holder's count as well.
-    world.advance(LEASE);
-    let taken = Grant {
-        attempt: 2,
-        taken_over: true,
-        ..FIRST
-    };
-    let second = ClaimRequest {
-        claim_token: token("b"),
-        ..request
-    };
-    let second = world.ask(second).await.expect_grant(taken);
-    let completion = CompleteRequest {
-        retention: lasting(MINUTE),
-        ..complete("k", "b", b"wrong")
-    };
-    world.ask(completion).await.expect_completed(MINUTE);
-    let forget = Resolution::Forget(Forget {});
-    let resolved = world.resolve("k", second.fencing_token, forget).await;
-    assert!(resolved.resolved);
-
-    world.advance(2 * HOUR - MINUTE);
-    for (name, receipt) in [("a", &first.receipt), ("b", &second.receipt)] {
-        let completion = complete_with(receipt, "k", name, b"late");
-        let lost = Answer::Lost(LossReason::NotFound);
-        assert_eq!(world.ask(completion).await, lost, "{name}");
-    }
-    assert_eq!(world.look("k").await, None);
-    world.end().await;
+#[behaviour(claims)]
+async fn forget_outlasts_shorter_retention(f: &mut Fixture) {
+    let first = grant(f, claim("k", "a").retention(2 * HOUR)).await;
+    f.advance(LEASE);
+    let second = f.call(claim("k", "b").retention(2 * HOUR)).await.claimed();
+    let completion = complete("k", "b", b"wrong").retention(MINUTE);
+    check(f, completion, completed(MINUTE)).await;
+    resolve(f, "k", &second, FORGET).await;
+    f.advance(2 * HOUR - MINUTE);
+    check(f, complete_with(&first, "k", "a"), LOST_NOT_FOUND).await;
+    check(f, complete_with(&second, "k", "b"), LOST_NOT_FOUND).await;
+    assert_eq!(f.get_claim("k").await, None);
 }

@@ -1,362 +1,233 @@
-//! Tokens that are spent: what each call with one is told, whatever became of the key, and how many are remembered.
+//! Spent tokens: late calls with them change nothing, and a record retains a bounded number of them.
 
-use crate::support::claims::*;
-use crate::support::requests::*;
-use claimlock::rpc::proto::resolve_claim_request::Resolution;
-use claimlock::rpc::proto::{AbandonEffect, ClaimRequest, CompleteRequest, Forget, LossReason};
+use super::*;
+use futures_util::future::join_all;
 
-const SPENT: [(&str, LossReason); 4] = [
-    ("abandoned", LossReason::Released),
-    ("taken-over", LossReason::TakenOver),
-    ("given-up", LossReason::Released),
-    ("forced", LossReason::Forced),
+const SPENT: [(&str, Outcome); 4] = [
+    ("abandoned", LOST_RELEASED),
+    ("taken-over", LOST_TAKEN_OVER),
+    ("failed", LOST_RELEASED),
+    ("forced", LOST_FORCED),
 ];
 
-/// A key that nobody holds, with the four tokens of [`SPENT`].
-async fn spend_tokens(world: &mut World, key: &str) {
-    world.ask(claim(key, "abandoned")).await.expect_grant(FIRST);
-    assert_eq!(
-        world
-            .ask(abandon(key, "abandoned", AbandonEffect::None))
-            .await,
-        Answer::Abandoned
-    );
-    world
-        .ask(claim(key, "taken-over"))
-        .await
-        .expect_grant(Grant {
-            attempt: 2,
-            ..FIRST
-        });
-    world.advance(LEASE);
-    let taken_over = Grant {
-        taken_over: true,
-        ..FIRST
-    };
-    world.ask(claim(key, "given-up")).await.expect_grant(Grant {
-        attempt: 3,
-        ..taken_over
-    });
-    assert_eq!(
-        world
-            .ask(abandon(key, "given-up", AbandonEffect::Unknown))
-            .await,
-        Answer::Abandoned
-    );
-    let last = world.ask(claim(key, "forced")).await.expect_grant(Grant {
-        attempt: 4,
-        ..taken_over
-    });
-    world.advance(LEASE);
-    let resolved = world
-        .resolve(key, last.fencing_token, Resolution::Forget(Forget {}))
-        .await;
-    assert!(resolved.resolved, "{resolved:?}");
-}
-
-/// Every spent token is told why it is spent, by every call, and changes nothing.
-async fn assert_spent(world: &World, key: &str, state: &str) {
-    let before = world.redis.redis.dump().await;
-    for (name, reason) in SPENT {
-        let lost = Answer::Lost(reason);
-        assert_eq!(
-            world.ask(claim(key, name)).await,
-            lost,
-            "Claim, {name}, {state}"
-        );
-        assert_eq!(
-            world.ask(renew_claim(key, name)).await,
-            lost,
-            "RenewClaim, {name}, {state}"
-        );
-        assert_eq!(
-            world.ask(complete(key, name, b"late")).await,
-            lost,
-            "Complete, {name}, {state}"
-        );
-        let abandoned = match reason {
-            LossReason::Released => Answer::Abandoned,
-            _ => lost,
-        };
-        for effect in [AbandonEffect::None, AbandonEffect::Unknown] {
-            assert_eq!(
-                world.ask(abandon(key, name, effect)).await,
-                abandoned,
-                "Abandon, {name}, {state}"
-            );
+/// Spends the tokens of [`SPENT`] and leaves the key absent. Returns their grants.
+async fn spend_tokens(f: &mut Fixture, key: &str) -> Vec<Claimed> {
+    let mut grants = Vec::new();
+    for (name, _) in SPENT {
+        grants.push(f.call(claim(key, name)).await.claimed());
+        match name {
+            "abandoned" => drop(f.call(abandon(key, name, NONE)).await),
+            "failed" => drop(f.call(abandon(key, name, UNKNOWN)).await),
+            _ => f.advance(LEASE),
         }
     }
-    assert_eq!(world.redis.redis.dump().await, before, "{state}");
+    resolve(f, key, &grants[3], FORGET).await;
+    grants
 }
 
-#[tokio::test]
-async fn a_spent_token_is_told_why_in_every_state_and_changes_nothing() {
-    let mut world = World::start().await;
-    for key in ["plain", "strict"] {
-        spend_tokens(&mut world, key).await;
-        assert_spent(&world, key, "absent").await;
-        let claim = |name: &str| match key {
-            "plain" => claim(key, name),
-            _ => strict_claim(key, name),
-        };
+/// Asserts that every call with this token is lost, except a retry of the Abandon that spent it.
+async fn assert_spent(f: &Fixture, key: &str, name: &str, lost: Outcome) {
+    check(f, claim(key, name).lease(HOUR), lost.clone()).await;
+    check(f, save(key, name, b"late", 0).lease(HOUR), lost.clone()).await;
+    check(f, complete(key, name, b"late"), lost.clone()).await;
+    let abandoned = if lost == LOST_RELEASED {
+        ABANDONED
+    } else {
+        lost
+    };
+    for effect in [NONE, UNKNOWN] {
+        let request = abandon(key, name, effect).keep_checkpoint(true);
+        check(f, request, abandoned.clone()).await;
+    }
+}
 
-        world.ask(claim("a")).await.expect_grant(FIRST);
-        assert_spent(&world, key, "in flight").await;
-        world.advance(LEASE);
-        assert_spent(&world, key, "lease over").await;
-        assert_eq!(
-            world.ask(abandon(key, "a", AbandonEffect::Unknown)).await,
-            Answer::Abandoned
-        );
-        assert_spent(&world, key, "given up").await;
-        if key == "strict" {
-            continue;
+#[behaviour(claims)]
+async fn lost_in_every_open_state(f: &mut Fixture) {
+    for (key, request) in [("k", claim("k", "a")), ("s", strict_claim("s", "a"))] {
+        let grants = spend_tokens(f, key).await;
+        let all_are_spent = async |f: &Fixture| {
+            let before = records(f).await;
+            let tokens = SPENT.into_iter().zip(&grants);
+            join_all(tokens.map(async |((name, lost), old)| {
+                let late = complete(key, name, b"late").receipt(&old.receipt);
+                check(f, late, lost.clone()).await;
+                assert_spent(f, key, name, lost).await;
+            }))
+            .await;
+            assert_eq!(records(f).await, before);
+        };
+        all_are_spent(f).await;
+        grant(f, request).await;
+        all_are_spent(f).await;
+        f.advance(LEASE);
+        all_are_spent(f).await;
+        check(f, abandon(key, "a", UNKNOWN), ABANDONED).await;
+        all_are_spent(f).await;
+        if key == "k" {
+            check(f, claim(key, "b"), TAKEOVER).await;
+            check(f, abandon(key, "b", NONE), ABANDONED).await;
+            all_are_spent(f).await;
         }
-        let grant = Grant {
-            attempt: 2,
-            taken_over: true,
-            ..FIRST
-        };
-        world.ask(claim("b")).await.expect_grant(grant);
-        assert_eq!(
-            world.ask(abandon(key, "b", AbandonEffect::None)).await,
-            Answer::Abandoned
-        );
-        assert_spent(&world, key, "abandoned").await;
     }
-    world.end().await;
 }
 
-#[tokio::test]
-async fn a_spent_token_gets_the_replay_once_the_key_is_completed() {
-    let mut world = World::start().await;
-    spend_tokens(&mut world, "k").await;
-    world.ask(claim("k", "a")).await.expect_grant(FIRST);
-    world
-        .ask(complete("k", "a", b"done"))
-        .await
-        .expect_completed(RETENTION);
-    let before = world.redis.redis.dump().await;
-    for (name, reason) in SPENT {
-        world
-            .ask(claim("k", name))
-            .await
-            .expect_replay(Some(&response(b"done")), 1, RETENTION);
-        let lost = Answer::Lost(LossReason::Completed);
-        assert_eq!(world.ask(renew_claim("k", name)).await, lost, "{name}");
-        // Not even with the same response: it was not this token that completed the key.
-        assert_eq!(
-            world.ask(complete("k", name, b"done")).await,
-            lost,
-            "{name}"
-        );
-        let abandoned = match reason {
-            LossReason::Released => Answer::Abandoned,
-            _ => lost,
+#[behaviour(claims)]
+async fn replay_once_completed(f: &mut Fixture) {
+    let grants = spend_tokens(f, "k").await;
+    grant(f, claim("k", "a")).await;
+    check(f, complete("k", "a", b"done"), completed(RETENTION)).await;
+    let before = records(f).await;
+    for ((name, lost), old) in SPENT.into_iter().zip(grants) {
+        check(f, claim("k", name), replay(b"done", 1, RETENTION)).await;
+        check(f, renew_claim("k", name), LOST_COMPLETED).await;
+        // The response is equal, but another token stored it.
+        let late = complete("k", name, b"done");
+        check(f, late.clone(), LOST_COMPLETED).await;
+        check(f, late.receipt(&old.receipt), LOST_COMPLETED).await;
+        let abandoned = if lost == LOST_RELEASED {
+            ABANDONED
+        } else {
+            LOST_COMPLETED
         };
-        assert_eq!(
-            world.ask(abandon("k", name, AbandonEffect::None)).await,
-            abandoned,
-            "{name}"
-        );
+        check(f, abandon("k", name, NONE), abandoned).await;
     }
-    assert_eq!(world.redis.redis.dump().await, before);
-    world.end().await;
+    assert_eq!(records(f).await, before);
 }
 
-#[tokio::test]
-async fn a_token_is_forgotten_ten_minutes_after_its_grant_ended() {
-    let mut world = World::start().await;
-    world.ask(claim("k", "a")).await.expect_grant(FIRST);
-    assert_eq!(
-        world.ask(abandon("k", "a", AbandonEffect::None)).await,
-        Answer::Abandoned
-    );
-    world.advance(MEMORY - MINUTE);
-    assert_eq!(
-        world.ask(claim("k", "a")).await,
-        Answer::Lost(LossReason::Released)
-    );
-    world.advance(MINUTE);
-    assert_eq!(
-        world.ask(renew_claim("k", "a")).await,
-        Answer::Lost(LossReason::NotFound)
-    );
-    assert_eq!(
-        world.ask(complete("k", "a", b"done")).await,
-        Answer::Lost(LossReason::NotFound)
-    );
-    world.ask(claim("k", "a")).await.expect_grant(Grant {
-        attempt: 2,
-        ..FIRST
-    });
+/// An Abandon can overtake its own Claim, which must then not be granted.
+#[behaviour(claims)]
+async fn abandon_spends_unknown_token(f: &mut Fixture) {
+    for (state, lost, next) in [
+        (State::Absent, LOST_RELEASED, Some(FIRST)),
+        (State::Abandoned, LOST_RELEASED, Some(FIRST.attempt(2))),
+        (State::ExpiredInFlight, LOST_RELEASED, Some(FIRST)),
+        (State::InFlight, LOST_TAKEN_OVER, None),
+        (
+            State::Failed,
+            LOST_TAKEN_OVER,
+            Some(TAKEOVER.checkpoint(b"half")),
+        ),
+    ] {
+        let key = &format!("{state:?}");
+        prepare(f, key, state).await;
+        for effect in [NONE, UNKNOWN] {
+            let name = effect.as_str_name();
+            f.call(abandon(key, name, effect)).await;
+            assert_spent(f, key, name, lost.clone()).await;
+        }
+        match next {
+            Some(next) => check(f, claim(key, "b"), next).await,
+            None => check(f, abandon(key, "a", NONE), ABANDONED).await,
+        };
+        assert_spent(f, key, NONE.as_str_name(), lost).await;
+    }
 
-    // Taken over: it counts from the takeover, however long before that the lease ended.
-    world.advance(HOUR);
-    let grant = Grant {
-        attempt: 3,
-        taken_over: true,
-        ..FIRST
-    };
-    let lease = HOUR;
-    let next = ClaimRequest {
-        lease: lasting(lease),
-        ..claim("k", "b")
-    };
-    world.ask(next).await.expect_grant(Grant { lease, ..grant });
-    world.advance(MEMORY - MINUTE);
-    assert_eq!(
-        world.ask(claim("k", "a")).await,
-        Answer::Lost(LossReason::TakenOver)
-    );
-    world.advance(MINUTE);
-    world
-        .ask(claim("k", "a"))
-        .await
-        .expect_in_flight(3, "holder b", lease - MEMORY);
-    world.end().await;
+    prepare(f, "k", State::Completed).await;
+    check(f, abandon("k", "b", NONE), LOST_COMPLETED).await;
+    check(f, claim("k", "b"), replay(b"done", 1, KEPT)).await;
+    f.advance(KEPT);
+    assert_spent(f, "k", "b", LOST_COMPLETED).await;
+    grant(f, claim("k", "c")).await;
 }
 
-#[tokio::test]
-async fn the_last_sixteen_tokens_that_held_a_key_are_remembered_and_no_give_up_pushes_one_out() {
-    let world = World::start().await;
-    let name = |i: usize| format!("holder-{i}");
+#[behaviour(claims)]
+async fn holder_of_expired_record(f: &mut Fixture) {
+    for (state, lost) in [
+        (State::ExpiredInFlight, LOST_TAKEN_OVER),
+        (State::ExpiredFailed, LOST_RELEASED),
+        (State::ExpiredAbandoned, LOST_RELEASED),
+        (State::Forgotten, LOST_FORCED),
+        (State::ExpiredCompleted, LOST_COMPLETED),
+    ] {
+        let key = &format!("{state:?}");
+        prepare(f, key, state).await;
+        grant(f, claim(key, "b")).await;
+        // Unknown tokens are counted separately, so they do not evict it.
+        let unknown = (0..16).map(|i| abandon(key, &format!("new-{i}"), NONE));
+        join_all(unknown.map(|request| check(f, request, LOST_TAKEN_OVER))).await;
+        assert_spent(f, key, "a", lost).await;
+    }
+
+    // Until the next grant, its own Abandon spends it like any unknown token.
+    prepare(f, "k", State::ExpiredInFlight).await;
+    check(f, abandon("k", "a", UNKNOWN), ABANDONED).await;
+    check(f, claim("k", "a"), LOST_RELEASED).await;
+}
+
+#[behaviour(claims)]
+async fn complete_retry_outlives_record(f: &mut Fixture) {
+    prepare(f, "k", State::ExpiredCompleted).await;
+    let retry = complete("k", "a", b"done");
+    check(f, complete("k", "a", b"other"), LOST_COMPLETED).await;
+    grant(f, claim("k", "b")).await;
+    check(f, retry.clone(), Outcome::Completed(0)).await;
+    check(f, complete("k", "b", b"again"), completed(RETENTION)).await;
+    check(f, claim("k", "a"), replay(b"again", 1, RETENTION)).await;
+    check(f, retry, Outcome::Completed(0)).await;
+    check(f, complete("k", "a", b"again"), LOST_COMPLETED).await;
+}
+
+#[behaviour(claims)]
+async fn forgotten_after_token_retention(f: &mut Fixture) {
+    grant(f, claim("k", "a")).await;
+    check(f, abandon("k", "a", NONE), ABANDONED).await;
+    f.advance(TOKEN_RETENTION - MINUTE);
+    check(f, claim("k", "a"), LOST_RELEASED).await;
+    f.advance(MINUTE);
+    check(f, renew_claim("k", "a"), LOST_NOT_FOUND).await;
+    check(f, complete("k", "a", b"done"), LOST_NOT_FOUND).await;
+    check(f, claim("k", "a"), FIRST.attempt(2)).await;
+
+    // It counts from the takeover, not from the end of the lease.
+    f.advance(HOUR);
+    let takeover = TAKEOVER.attempt(3).lease(HOUR);
+    check(f, claim("k", "b").lease(HOUR), takeover).await;
+    f.advance(TOKEN_RETENTION - MINUTE);
+    check(f, claim("k", "a"), LOST_TAKEN_OVER).await;
+    f.advance(MINUTE);
+    let left = HOUR - TOKEN_RETENTION;
+    check(f, claim("k", "a"), in_flight(3, "b", left)).await;
+}
+
+#[behaviour(claims)]
+async fn forced_token_outlives_record(f: &mut Fixture) {
+    for state in [State::Resolved, State::Forgotten] {
+        let key = &format!("{state:?}");
+        prepare(f, key, state).await;
+        f.advance(TOKEN_RETENTION - MINUTE);
+        assert_eq!(f.get_claim(key).await, None);
+        assert_spent(f, key, "a", LOST_FORCED).await;
+        f.advance(MINUTE);
+        grant(f, claim(key, "a")).await;
+    }
+}
+
+#[behaviour(claims)]
+async fn sixteen_of_each_kind_retained(f: &mut Fixture) {
+    let (held, new) = (|i| format!("held-{i}"), |i| format!("new-{i}"));
     for i in 0..17 {
-        let attempt = i64::try_from(i).expect("a small number") + 1;
-        world
-            .ask(claim("k", &name(i)))
-            .await
-            .expect_grant(Grant { attempt, ..FIRST });
-        assert_eq!(
-            world.ask(abandon("k", &name(i), AbandonEffect::None)).await,
-            Answer::Abandoned
-        );
+        check(f, claim("k", &held(i)), FIRST.attempt(i + 1)).await;
+        check(f, abandon("k", &held(i), NONE), ABANDONED).await;
     }
-    for i in 0..40 {
-        let unseen = format!("unseen-{i}");
-        assert_eq!(
-            world.ask(abandon("k", &unseen, AbandonEffect::None)).await,
-            Answer::Abandoned
-        );
+    for i in 0..17 {
+        check(f, abandon("k", &new(i), NONE), ABANDONED).await;
     }
     for i in 1..17 {
-        assert_eq!(
-            world.ask(claim("k", &name(i))).await,
-            Answer::Lost(LossReason::Released),
-            "{i}"
-        );
+        check(f, claim("k", &held(i)), LOST_RELEASED).await;
+        check(f, claim("k", &new(i)), LOST_RELEASED).await;
     }
-    // Of those that never held it, the newest sixteen are remembered too.
-    for i in 24..40 {
-        let unseen = format!("unseen-{i}");
-        assert_eq!(
-            world.ask(claim("k", &unseen)).await,
-            Answer::Lost(LossReason::Released),
-            "{i}"
-        );
-    }
-    world.ask(claim("k", &name(0))).await.expect_grant(Grant {
-        attempt: 18,
-        ..FIRST
-    });
-    world
-        .ask(claim("k", "unseen-23"))
-        .await
-        .expect_in_flight(18, "holder holder-0", LEASE);
-    world.end().await;
+    check(f, claim("k", &held(0)), FIRST.attempt(18)).await;
+    check(f, claim("k", &new(0)), in_flight(18, "held-0", LEASE)).await;
 }
 
-#[tokio::test]
-async fn no_give_up_pushes_out_the_last_holder_of_an_earlier_record() {
-    let mut world = World::start().await;
-    let forced = world.ask(claim("forced", "a")).await.expect_grant(FIRST);
-    let keys = [
-        ("forced", LossReason::Forced),
-        ("in flight", LossReason::TakenOver),
-        ("completed", LossReason::Completed),
-        ("given up", LossReason::Released),
-    ];
-    for (key, _) in &keys[1..] {
-        let request = ClaimRequest {
-            retention: lasting(SECOND),
-            ..claim(key, "a")
-        };
-        world.ask(request).await.expect_grant(FIRST);
-    }
-    world
-        .ask(complete("completed", "a", b"done"))
-        .await
-        .expect_completed(SECOND);
-    assert_eq!(
-        world
-            .ask(abandon("given up", "a", AbandonEffect::Unknown))
-            .await,
-        Answer::Abandoned
-    );
-    world.advance(LEASE + SECOND);
-    let forget = Resolution::Forget(Forget {});
-    let resolved = world.resolve("forced", forced.fencing_token, forget).await;
-    assert!(resolved.resolved, "{resolved:?}");
-    for (key, reason) in keys {
-        world.ask(claim(key, "b")).await.expect_grant(FIRST);
-        for i in 0..16 {
-            let unseen = format!("unseen-{i}");
-            let lost = Answer::Lost(LossReason::TakenOver);
-            assert_eq!(
-                world.ask(abandon(key, &unseen, AbandonEffect::None)).await,
-                lost
-            );
-        }
-        assert_eq!(world.ask(claim(key, "a")).await, Answer::Lost(reason));
-    }
-    world.end().await;
-}
-
-#[tokio::test]
-async fn a_record_does_not_grow_with_its_takeovers() {
-    let mut world = World::start().await;
+#[behaviour(claims)]
+async fn takeovers_do_not_grow_record(f: &mut Fixture) {
     let mut sizes = vec![];
-    for i in 10..70 {
-        world.ask(claim("k", &format!("holder-{i}"))).await;
-        sizes.extend(world.redis.strings().await.values().map(Vec::len));
-        world.advance(LEASE);
+    for i in 10..50 {
+        f.call(claim("k", &format!("holder-{i}"))).await.claimed();
+        sizes.extend(f.strings().await.values().map(Vec::len));
+        f.advance(LEASE);
     }
-    // It is full with the tokens that are remembered; after that numbers alone may take another byte.
-    assert!(sizes[59] <= sizes[20] + 16, "{sizes:?}");
-    world.end().await;
-}
-
-#[tokio::test]
-async fn a_token_that_completed_an_earlier_record_is_told_so_after_the_key_was_claimed_anew() {
-    let mut world = World::start().await;
-    world.ask(claim("k", "a")).await.expect_grant(FIRST);
-    let completion = CompleteRequest {
-        retention: lasting(SECOND),
-        ..complete("k", "a", b"done")
-    };
-    world.ask(completion.clone()).await.expect_completed(SECOND);
-    world.advance(SECOND);
-    world.ask(claim("k", "b")).await.expect_grant(FIRST);
-
-    let lost = Answer::Lost(LossReason::Completed);
-    assert_eq!(world.ask(claim("k", "a")).await, lost);
-    assert_eq!(world.ask(renew_claim("k", "a")).await, lost);
-    assert_eq!(
-        world.ask(abandon("k", "a", AbandonEffect::Unknown)).await,
-        lost
-    );
-    assert_eq!(world.ask(complete("k", "a", b"other")).await, lost);
-    assert_eq!(world.ask(completion.clone()).await, Answer::Completed(0));
-
-    world
-        .ask(complete("k", "b", b"again"))
-        .await
-        .expect_completed(RETENTION);
-    world
-        .ask(claim("k", "a"))
-        .await
-        .expect_replay(Some(&response(b"again")), 1, RETENTION);
-    assert_eq!(world.ask(completion).await, Answer::Completed(0));
-    assert_eq!(world.ask(complete("k", "a", b"again")).await, lost);
-    world.end().await;
+    // Once the token list is full, only integers may take another byte.
+    assert!(sizes[39] <= sizes[20] + 16, "{sizes:?}");
 }

@@ -1,397 +1,210 @@
-//! Claims that wait for the one in flight to end, on a clock that nobody moves: what they come to, and how soon.
+//! Claims that wait for an in-flight claim to end.
 
 mod faults;
 mod many;
 
-use crate::support::answers::{
-    Answer, abandoned, claim_renewed, claimed, completed, in_flight, mismatch, replay,
-};
+use super::*;
 use crate::support::blackhole::{Mode, Proxy, Upstream};
-use crate::support::eventually;
 use crate::support::failures::told;
 use crate::support::metrics::Scrape;
-use crate::support::redis::RedisServer;
-use crate::support::requests::{
-    abandon, claim, complete, millis, proto_duration, renew_claim, response, told_millis,
-};
-use crate::support::service::{Coordination, Service, coordination, patient, store_timeout};
-use claimlock::config::Settings;
-use claimlock::rpc::proto::claim_response::Outcome;
-use claimlock::rpc::proto::{AbandonEffect, ClaimRequest, ClaimResponse, LeaseOverPolicy};
-use std::time::{Duration, Instant};
+use crate::support::outcome::Request;
+use crate::support::service::{Coordination, Service, settle};
+use crate::support::{BOUND, eventually};
+use std::time::Instant;
 use tokio::task::JoinHandle;
-use tonic::{Code, Request};
+use tokio::time::{sleep, timeout};
+use tonic::{Code, Status};
 
-/// Longer than any test takes.
-const LONG: Duration = Duration::from_secs(60);
-/// Upper bound for a waiting call to return, even if its wake-up is lost.
-const SOON: Duration = Duration::from_secs(3);
-/// And mostly within this when it is woken: far more than it takes, and less than the time between two looks of its service's.
-const AT_ONCE: Duration = Duration::from_millis(500);
+/// Longer than [`BOUND`], so a waiter that is never woken fails its test.
+const WAIT: Duration = MINUTE;
+/// The shortest interval at which an instance polls a key that has waiters.
+const POLL_INTERVAL: Duration = Duration::from_millis(800);
 
-/// Two services on one Redis, with a connection to each.
-struct Desk {
-    redis: RedisServer,
-    services: [Service; 2],
-    one: Coordination,
-    other: Coordination,
+fn waiting(key: &str, name: &str) -> ClaimRequest {
+    claim(key, name).wait(WAIT)
 }
 
-type Waiting = JoinHandle<(Answer<ClaimResponse>, Instant)>;
+/// Holds a key with a lease that does not expire during the test.
+async fn hold(f: &Fixture, key: &str) -> Claimed {
+    grant(f, claim(key, "a").lease(HOUR)).await
+}
 
-impl Desk {
-    async fn start() -> Self {
-        Self::on(RedisServer::start().await).await
+/// A Claim call in the background.
+struct Waiter(JoinHandle<Result<Outcome, Status>>);
+
+impl Waiter {
+    fn start(client: Coordination, request: ClaimRequest) -> Self {
+        Self(tokio::spawn(request.send(client)))
     }
 
-    async fn on(redis: RedisServer) -> Self {
-        Self::with(redis, patient()).await
+    /// Returns once the call waits. No other call may be leaving the instance's waiters.
+    async fn at(service: &Service, request: ClaimRequest) -> Self {
+        let before = Scrape::of(service).await.value("claimlock_waiters");
+        let waiter = Self::start(service.coordination().await, request);
+        wait_for_waiters(service, before as u32 + 1).await;
+        waiter
     }
 
-    /// The same where calls fail in time while Redis does not answer.
-    async fn in_time() -> Self {
-        Self::with(RedisServer::start().await, Settings::default()).await
+    async fn result(self) -> Result<Outcome, Status> {
+        timeout(BOUND, self.0).await.expect("never woken").unwrap()
     }
 
-    async fn with(redis: RedisServer, settings: Settings) -> Self {
-        let services = [
-            Service::with(&redis, settings.clone()).await,
-            Service::with(&redis, settings).await,
-        ];
-        Self {
-            one: services[0].coordination().await,
-            other: services[1].coordination().await,
-            redis,
-            services,
+    async fn outcome(self) -> Outcome {
+        self.result().await.unwrap()
+    }
+}
+
+async fn wait_for_waiters(service: &Service, count: u32) {
+    Scrape::wait_for(service, "claimlock_waiters", count).await;
+}
+
+/// A response before the first poll can only come from a notification or from the lease timer.
+#[behaviour(claims)]
+async fn realtime_woken_before_first_poll(f: &mut Fixture) {
+    let other = f.serve(patient()).await;
+    hold(f, "k").await;
+    let start = Instant::now();
+    let remote = Waiter::at(&other, waiting("k", "b")).await;
+    let local = Waiter::at(&f.service, waiting("k", "c")).await;
+    check(f, complete("k", "a", b"done"), completed(RETENTION)).await;
+    for waiter in [remote, local] {
+        replay(b"done", 1, RETENTION).verify(waiter.outcome().await);
+    }
+    assert!(start.elapsed() < POLL_INTERVAL, "{:?}", start.elapsed());
+
+    let (start, lease) = (Instant::now(), SECOND / 5);
+    grant(f, claim("lax", "a").lease(lease)).await;
+    grant(f, strict_claim("strict", "a").lease(lease)).await;
+    let strict = Waiter::start(other.coordination().await, waiting("strict", "b"));
+    check(f, waiting("lax", "b"), TAKEOVER).await;
+    assert!(start.elapsed() >= lease);
+    uncertain(1, "a", b"").verify(strict.outcome().await);
+    assert!(start.elapsed() < POLL_INTERVAL, "{:?}", start.elapsed());
+}
+
+#[behaviour(claims)]
+async fn woken_by_abandon(f: &mut Fixture) {
+    let other = f.serve(patient()).await;
+    for (request, effect, expected) in [
+        (claim("1", "a"), NONE, Some(FIRST.attempt(2))),
+        (strict_claim("2", "a"), NONE, Some(FIRST.attempt(2))),
+        (claim("3", "a"), UNKNOWN, Some(TAKEOVER)),
+        (strict_claim("4", "a"), UNKNOWN, None),
+    ] {
+        let key = &request.key.clone();
+        grant(f, request.lease(HOUR)).await;
+        let waiter = Waiter::at(&other, waiting(key, "b")).await;
+        check(f, abandon(key, "a", effect), ABANDONED).await;
+        match expected {
+            Some(granted) => granted.verify(waiter.outcome().await),
+            None => uncertain(1, "a", b"").verify(waiter.outcome().await),
         }
     }
-
-    /// Returns when so many calls wait at both services together.
-    async fn waits(&self, number: usize) {
-        eventually("all to wait", async || {
-            let mut waiting = 0.0;
-            for service in &self.services {
-                waiting += Scrape::of(service).await.value("claimlock_waiters");
-            }
-            (waiting == number as f64).then_some(())
-        })
-        .await;
-    }
-
-    /// How often a script was called by both services together.
-    async fn calls(&self, script: &str) -> usize {
-        let series = format!("claimlock_store_duration_seconds_count{{script=\"{script}\"}}");
-        let mut calls = 0.0;
-        for service in &self.services {
-            calls += Scrape::of(service).await.value(&series);
-        }
-        calls as usize
-    }
-
-    /// One that waits at the other service, and does so already.
-    async fn one_waits(&self, request: ClaimRequest) -> Waiting {
-        let waiting = start(&self.other, request);
-        self.waits(1).await;
-        waiting
-    }
-
-    async fn ends(self) {
-        self.waits(0).await;
-        assert_eq!(self.redis.keys_without_expiry().await, [""; 0]);
-    }
+    wait_for_waiters(&other, 0).await;
 }
 
-fn waiting_claim(key: &str, name: &str) -> ClaimRequest {
-    ClaimRequest {
-        wait: proto_duration(LONG),
-        ..claim(key, name)
-    }
+#[behaviour(claims)]
+async fn renewal_prolongs_wait(f: &mut Fixture) {
+    // The waiter's timer fires after 300 ms, but the lease cannot expire while the clock is frozen.
+    f.freeze();
+    grant(f, claim("k", "a").lease(SECOND * 3 / 10)).await;
+    let waiter = Waiter::at(&f.service, waiting("k", "b")).await;
+    f.call(renew_claim("k", "a").lease(SECOND)).await.renewed();
+    f.advance(SECOND / 2);
+    sleep(SECOND / 2).await;
+    assert!(!waiter.0.is_finished());
+    f.advance(SECOND);
+    TAKEOVER.verify(waiter.outcome().await);
 }
 
-/// Makes the call, and says when it was answered.
-fn start(client: &Coordination, request: ClaimRequest) -> Waiting {
-    let mut client = client.clone();
-    tokio::spawn(async move {
-        let answer = client.claim(request).await;
-        (answer, Instant::now())
-    })
+#[behaviour(claims, redis_claims, single_node)]
+async fn woken_by_undelivered_grant(f: &mut Fixture) {
+    let proxy = Proxy::start(Upstream::Unix(f.redis.socket_path()));
+    let delayed = f.serve_at(&proxy.redis_url(), patient()).await;
+    proxy.set(Mode::HoldReplies).await;
+    let request = claim("k", "a").lease(HOUR);
+    let cancelled = Waiter::start(delayed.coordination().await, request);
+    eventually("the grant", async || f.get_claim("k").await).await;
+    let waiter = Waiter::at(&f.service, waiting("k", "b")).await;
+    cancelled.0.abort();
+    settle(&delayed.channel().await).await;
+    proxy.set(Mode::Pass).await;
+    FIRST.verify(waiter.outcome().await);
 }
 
-async fn ended(waiting: Waiting) -> (Answer<ClaimResponse>, Instant) {
-    waiting.await.expect("no panic")
+#[behaviour(claims)]
+async fn only_in_flight_waits(f: &mut Fixture) {
+    hold(f, "k").await;
+    check(f, abandon("k", "spent", NONE), LOST_TAKEN_OVER).await;
+    let start = Instant::now();
+    check(f, waiting("k", "b").operation("other"), mismatch()).await;
+    check(f, waiting("k", "a"), FIRST.held().lease(HOUR)).await;
+    check(f, waiting("k", "spent"), LOST_TAKEN_OVER).await;
+    grant(f, waiting("free", "a")).await;
+    assert!(start.elapsed() < WAIT / 4);
 }
 
-/// What it came to, and how long that took from `since`.
-async fn timed(waiting: Waiting, since: Instant) -> (Answer<ClaimResponse>, Duration) {
-    let (answer, at) = ended(waiting).await;
-    let took = at.saturating_duration_since(since);
-    assert!(took < SOON, "answered after {took:?}: {answer:?}");
-    (answer, took)
+/// Polling cannot detect this, because the claim stays in flight.
+#[behaviour(claims)]
+async fn woken_when_own_token_is_spent(f: &mut Fixture) {
+    let other = f.serve(patient()).await;
+    hold(f, "k").await;
+    let spent = Waiter::at(&other, waiting("k", "b")).await;
+    let remaining = Waiter::at(&other, waiting("k", "c")).await;
+    check(f, abandon("k", "b", NONE), LOST_TAKEN_OVER).await;
+    assert_eq!(spent.outcome().await, LOST_TAKEN_OVER);
+    wait_for_waiters(&other, 1).await;
+    check(f, complete("k", "a", b"done"), completed(RETENTION)).await;
+    remaining.outcome().await.replay();
+    wait_for_waiters(&other, 0).await;
 }
 
-async fn soon(waiting: Waiting, since: Instant) -> Answer<ClaimResponse> {
-    timed(waiting, since).await.0
-}
-
-#[tokio::test]
-async fn a_call_that_waits_gets_the_result_as_soon_as_there_is_one() {
-    let mut desk = Desk::start().await;
-    let mut times = Vec::new();
-    for number in 0..8 {
-        let key = number.to_string();
-        claimed(desk.one.claim(claim(&key, "a")).await);
-        let there = desk.one_waits(waiting_claim(&key, "b")).await;
-        let here = start(&desk.one, waiting_claim(&key, "c"));
-        desk.waits(2).await;
-        completed(desk.one.complete(complete(&key, "a", key.as_bytes())).await);
-        let since = Instant::now();
-        for waiting in [there, here] {
-            let (answer, took) = timed(waiting, since).await;
-            assert_eq!(replay(answer).response, Some(response(key.as_bytes())));
-            times.push(took);
-        }
-    }
-    // Were they woken by looks alone, about half of them would take longer.
-    times.sort_unstable();
-    eprintln!("answered after {times:?}");
-    assert!(times[12] < AT_ONCE, "{times:?}");
-    desk.ends().await;
-}
-
-#[tokio::test]
-async fn a_call_that_waits_gets_the_claim_as_soon_as_it_is_abandoned() {
-    let mut desk = Desk::start().await;
-    let policies = [LeaseOverPolicy::TakeOver, LeaseOverPolicy::MarkUncertain];
-    for (effect, policy) in [AbandonEffect::None, AbandonEffect::Unknown]
-        .into_iter()
-        .flat_map(|effect| policies.map(|policy| (effect, policy)))
-    {
-        let key = format!("{effect:?}-{policy:?}");
-        let first = ClaimRequest {
-            on_lease_over: policy.into(),
-            ..claim(&key, "a")
-        };
-        claimed(desk.one.claim(first).await);
-        let waiting = desk.one_waits(waiting_claim(&key, "b")).await;
-        abandoned(desk.one.abandon(abandon(&key, "a", effect)).await);
-        let answer = soon(waiting, Instant::now()).await;
-        let may_be_done = effect == AbandonEffect::Unknown;
-        if may_be_done && policy == LeaseOverPolicy::MarkUncertain {
-            let outcome = answer.expect("an answer").into_inner().outcome;
-            assert!(
-                matches!(outcome, Some(Outcome::Uncertain(_))),
-                "{outcome:?}"
-            );
-        } else {
-            let grant = claimed(answer);
-            assert_eq!((grant.attempt, grant.taken_over), (2, may_be_done), "{key}");
-        }
-    }
-    desk.ends().await;
-}
-
-#[tokio::test]
-async fn a_call_that_waits_is_answered_when_the_lease_is_over() {
-    let mut desk = Desk::start().await;
-    // Its service looks a moment before that, and would be far too late the next time.
-    let lease = Duration::from_millis(1050);
-    let policies = [LeaseOverPolicy::TakeOver, LeaseOverPolicy::MarkUncertain];
-    for (number, policy) in policies.into_iter().enumerate() {
-        let key = number.to_string();
-        let sent = Instant::now();
-        let first = ClaimRequest {
-            lease: proto_duration(lease),
-            on_lease_over: policy.into(),
-            ..claim(&key, "a")
-        };
-        claimed(desk.one.claim(first).await);
-        let granted = Instant::now();
-        let waiting = start(&desk.other, waiting_claim(&key, "b"));
-        let (answer, at) = ended(waiting).await;
-        assert!(at >= sent + lease, "before the lease was over: {answer:?}");
-        let late = at.saturating_duration_since(granted + lease);
-        assert!(late < AT_ONCE, "{late:?} after the end of the lease");
-        match answer.expect("an answer").into_inner().outcome {
-            Some(Outcome::Claimed(grant)) if policy == LeaseOverPolicy::TakeOver => {
-                assert_eq!((grant.attempt, grant.taken_over), (2, true));
-            }
-            Some(Outcome::Uncertain(_)) if policy == LeaseOverPolicy::MarkUncertain => {}
-            other => panic!("{policy:?}: {other:?}"),
-        }
-    }
-    desk.ends().await;
-}
-
-#[tokio::test]
-async fn a_lease_that_is_renewed_is_waited_for_to_its_new_end() {
-    // Much longer than the time between two renewals, which a busy machine makes longer.
-    let lease = Duration::from_secs(2);
-    let mut desk = Desk::start().await;
-    let first = ClaimRequest {
-        lease: proto_duration(lease),
-        ..claim("key", "a")
-    };
-    claimed(desk.one.claim(first).await);
-    let waiting = desk.one_waits(waiting_claim("key", "b")).await;
-    let mut last = Instant::now();
-    for _ in 0..6 {
-        tokio::time::sleep(Duration::from_millis(250)).await;
-        last = Instant::now();
-        claim_renewed(desk.one.renew_claim(renew_claim("key", "a")).await);
-    }
-    let (answer, at) = ended(waiting).await;
-    assert!(at >= last + lease);
-    assert!(claimed(answer).taken_over);
-    desk.ends().await;
-}
-
-#[tokio::test]
-async fn a_call_that_waits_gets_a_grant_that_its_caller_did_not_live_to_hear_of() {
-    let redis = RedisServer::start().await;
-    let to_redis = Proxy::start(Upstream::Unix(redis.socket_path()));
-    let hurt = Service::at(&to_redis.redis_url(), store_timeout(LONG)).await;
-    hurt.is_ready().await;
-    let desk = Desk::on(redis).await;
-    to_redis.set(Mode::HoldReplies).await;
-    let calls = desk.redis.calls("evalsha").await;
-    let gone = start(&hurt.coordination().await, claim("key", "gone"));
-    eventually("the key to be granted", async || {
-        (desk.redis.calls("evalsha").await > calls).then_some(())
-    })
+#[behaviour(claims)]
+async fn timeout_returns_current_lease(f: &mut Fixture) {
+    hold(f, "k").await;
+    let (start, wait) = (Instant::now(), SECOND);
+    check(
+        f,
+        claim("k", "b").wait(wait),
+        in_flight(1, "a", HOUR - wait),
+    )
     .await;
-    let waiting = desk.one_waits(waiting_claim("key", "b")).await;
-    gone.abort();
-    to_redis.set(Mode::Pass).await;
-    let grant = claimed(soon(waiting, Instant::now()).await);
-    assert_eq!((grant.attempt, grant.taken_over), (1, false));
-    desk.ends().await;
+    assert!(start.elapsed() >= wait);
+    wait_for_waiters(&f.service, 0).await;
 }
 
-#[tokio::test]
-async fn what_is_answered_otherwise_than_in_flight_does_not_wait() {
-    let mut desk = Desk::start().await;
-    claimed(desk.one.claim(claim("key", "a")).await);
-    let since = Instant::now();
-    let another_request = ClaimRequest {
-        operation: "DELETE /v1/charges".to_owned(),
-        ..waiting_claim("key", "b")
+#[behaviour(claims)]
+async fn realtime_returns_before_deadline(f: &mut Fixture) {
+    hold(f, "k").await;
+    let call = async |deadline: Duration| {
+        let mut request = tonic::Request::new(waiting("k", "b"));
+        request.set_timeout(deadline);
+        let start = Instant::now();
+        let response = f.client().claim(request).await.unwrap();
+        Outcome::from(response.into_inner()).in_flight();
+        assert!(start.elapsed() >= deadline / 2, "{:?}", start.elapsed());
     };
-    let told = mismatch(desk.other.claim(another_request).await);
-    assert_eq!(told.operation, "POST /v1/charges");
-    let again = claimed(desk.other.claim(waiting_claim("key", "a")).await);
-    assert!(again.already_held);
-    claimed(desk.other.claim(waiting_claim("free", "a")).await);
-    desk.one
-        .abandon(abandon("key", "spent", AbandonEffect::None))
-        .await
-        .expect("an outcome");
-    let lost = desk.other.claim(waiting_claim("key", "spent")).await;
-    let lost = lost.expect("an answer").into_inner().outcome;
-    assert!(matches!(lost, Some(Outcome::Lost(_))), "{lost:?}");
-    assert!(since.elapsed() < LONG / 4, "it waited for something");
-    desk.ends().await;
+    tokio::join!(call(SECOND), call(SECOND * 3 / 10));
 }
 
-#[tokio::test]
-async fn a_token_that_is_given_up_while_it_waits_is_lost_at_once() {
-    let mut desk = Desk::start().await;
-    claimed(desk.one.claim(claim("key", "a")).await);
-    let waiting = desk.one_waits(waiting_claim("key", "b")).await;
-    let others = start(&desk.other, waiting_claim("key", "c"));
-    desk.waits(2).await;
-    desk.one
-        .abandon(abandon("key", "b", AbandonEffect::None))
-        .await
-        .expect("an outcome");
-    let lost = soon(waiting, Instant::now()).await;
-    let lost = lost.expect("an answer").into_inner().outcome;
-    assert!(matches!(lost, Some(Outcome::Lost(_))), "{lost:?}");
-    desk.waits(1).await;
-    completed(desk.one.complete(complete("key", "a", b"done")).await);
-    replay(soon(others, Instant::now()).await);
-    desk.ends().await;
-}
-
-#[tokio::test]
-async fn a_wait_that_is_over_is_answered_in_flight_with_what_is_so_then() {
-    let mut desk = Desk::start().await;
-    let first = ClaimRequest {
-        lease: millis(20_000),
-        ..claim("key", "a")
-    };
-    claimed(desk.one.claim(first).await);
-    let since = Instant::now();
-    let patient = ClaimRequest {
-        wait: millis(1500),
-        ..claim("key", "b")
-    };
-    let told = in_flight(desk.other.claim(patient).await);
-    let took = since.elapsed();
-    assert!(took >= Duration::from_millis(1500), "{took:?}");
-    assert_eq!((told.attempt, told.holder.as_str()), (1, "holder a"));
-    assert!(
-        (1..=1000).contains(&told_millis(told.retry_after)),
-        "{told:?}"
-    );
-    let left = told_millis(told.lease_left);
-    assert!(
-        left <= 20_000 - 1500,
-        "{left} ms: as it was when the call came"
-    );
-    desk.ends().await;
-}
-
-#[tokio::test]
-async fn realtime_a_deadline_that_is_shorter_than_the_wait_gets_its_answer_in_time() {
-    let mut desk = Desk::start().await;
-    let first = ClaimRequest {
-        lease: proto_duration(2 * LONG),
-        ..claim("key", "a")
-    };
-    claimed(desk.one.claim(first).await);
-    for timeout in [1500, 300] {
-        let mut request = Request::new(waiting_claim("key", "b"));
-        request.set_timeout(Duration::from_millis(timeout));
-        let since = Instant::now();
-        in_flight(desk.other.claim(request).await);
-        let took = since.elapsed();
-        assert!(
-            took >= Duration::from_millis(timeout / 2),
-            "{took:?}: it hardly waited"
-        );
-    }
-    desk.ends().await;
-}
-
-#[tokio::test]
-async fn a_draining_service_sends_those_that_wait_elsewhere_and_they_go_on_there() {
-    const GRACE: Duration = LONG;
+#[behaviour(claims)]
+async fn drain_redirects_waiters(f: &mut Fixture) {
     let settings = Settings {
-        drain_grace: GRACE,
+        drain_grace: WAIT,
         ..patient()
     };
-    let desk = Desk::with(RedisServer::start().await, settings).await;
-    let mut one = desk.one.clone();
-    claimed(one.claim(claim("key", "a")).await);
-    let waiting = desk.one_waits(waiting_claim("key", "b")).await;
-    let Desk {
-        redis,
-        services: [_staying, leaving],
-        ..
-    } = desk;
-    let since = Instant::now();
-    leaving.stop().await.expect("it ends well");
-    assert!(since.elapsed() < SOON);
-    let (answer, _) = ended(waiting).await;
-    let told = told(&answer.expect_err("it drains"));
+    let draining = f.serve(settings).await;
+    hold(f, "k").await;
+    let waiter = Waiter::at(&draining, waiting("k", "b")).await;
+    timeout(WAIT / 4, draining.stop()).await.unwrap().unwrap();
+    let error = told(&waiter.result().await.unwrap_err());
     assert_eq!(
-        (told.code, told.reason.as_str()),
+        (error.code, &*error.reason),
         (Code::Unavailable, "DRAINING")
     );
-    assert!(told.retry_after.is_some());
+    assert!(error.retry_after.is_some());
 
-    let again = start(&one, waiting_claim("key", "b"));
-    completed(one.complete(complete("key", "a", b"done")).await);
-    replay(ended(again).await.0);
-    assert_eq!(redis.keys_without_expiry().await, [""; 0]);
+    let retry = Waiter::at(&f.service, waiting("k", "b")).await;
+    check(f, complete("k", "a", b"done"), completed(RETENTION)).await;
+    retry.outcome().await.replay();
 }

@@ -1,532 +1,234 @@
-//! `undo_claim.lua`: a grant that nobody heard of is taken back, as if it had not been made.
+//! `undo_claim.lua` rolls back a grant that was never delivered.
 
 use super::*;
-use crate::support::scripts::Common;
-use std::time::Duration;
 
-fn undo(token: &str, nonce: &str) -> Vec<String> {
-    arguments([token, nonce])
-}
-
-async fn assert_undone(scripts: &mut Scripts, name: &str, token: &str, nonce: &str) {
-    assert_eq!(
-        scripts
-            .run("undo_claim", name, &undo(token, nonce))
-            .await
-            .row(),
-        ["undone"]
-    );
-}
-
-async fn assert_kept(scripts: &mut Scripts, name: &str, token: &str, nonce: &str) {
-    let before = scripts.redis.redis.dump().await;
-    assert_eq!(
-        scripts
-            .run("undo_claim", name, &undo(token, nonce))
-            .await
-            .row(),
-        ["kept"]
-    );
-    assert_eq!(scripts.redis.redis.dump().await, before);
-}
-
-/// What can be seen of a key, but for the fencing token of its last grant.
-async fn seen(scripts: &mut Scripts, name: &str) -> Vec<String> {
-    let reply = scripts.run("get_claim", name, &[]).await;
-    let mut fields: Vec<String> = reply.fields[0].split(", ").map(str::to_owned).collect();
-    if fields.len() > 3 {
-        fields.remove(3);
+/// What an operator sees, except the fencing token, which an undo does not restore.
+async fn visible(s: &mut Runner) -> Vec<String> {
+    let mut info = s.info().await;
+    if let Some(fence) = info.get_mut(FENCE) {
+        fence.clear();
     }
-    fields
+    info
 }
 
-/// Where [`seen`] has them.
-const STATE: usize = 0;
-const POLICY: usize = 4;
-const EXPIRES_AT: usize = 9;
-
-#[track_caller]
-fn number_of(seen: &[String], place: usize) -> i64 {
-    seen[place].parse().expect("a number")
-}
-
-#[tokio::test]
-async fn undo_claim_returns_all_that_its_header_documents() {
-    let mut scripts = claim_scripts().await;
-    assert_kept(&mut scripts, "k", "a", "nonce").await;
-    granted(&mut scripts, "k", Claim::by("a")).await;
-    let before = scripts.redis.redis.dump().await;
-    assert_eq!(
-        scripts
-            .run_late("undo_claim", "k", &undo("a", "nonce"))
-            .await
-            .row(),
-        ["late"]
-    );
-    assert_eq!(scripts.redis.redis.dump().await, before);
-    assert_undone(&mut scripts, "k", "a", "nonce").await;
-    assert_eq!(seen(&mut scripts, "k").await, ["[]"]);
-
-    scripts.assert_header_was_seen("undo_claim");
-    assert!(scripts.redis.redis.keys_without_expiry().await.is_empty());
+/// Grants the key, rolls the grant back, and asserts that the claim is as before.
+async fn grant_and_undo(s: &mut Runner, claim: Call) -> i64 {
+    let (before, token) = (visible(s).await, claim.arguments[0].clone());
+    let fence = s.grant(claim).await;
+    s.check(undo(&token), "undone").await;
+    assert_eq!(visible(s).await, before, "{}", s.key);
+    fence
 }
 
 #[tokio::test]
-async fn only_the_call_that_created_a_grant_can_undo_it() {
-    let mut scripts = claim_scripts().await;
-    granted(&mut scripts, "k", Claim::by("a")).await;
-    assert_kept(&mut scripts, "k", "a", "another call").await;
-    assert_kept(&mut scripts, "k", "a", "").await;
-    assert_kept(&mut scripts, "k", "b", "nonce").await;
-    assert_undone(&mut scripts, "k", "a", "nonce").await;
-    // An undo that was sent twice finds nothing more to undo.
-    assert_kept(&mut scripts, "k", "a", "nonce").await;
-
-    // The same token got the key again by another call, whose grant it is.
-    granted(
-        &mut scripts,
-        "k",
-        Claim {
-            nonce: "later",
-            ..Claim::by("a")
-        },
-    )
-    .await;
-    assert_kept(&mut scripts, "k", "a", "nonce").await;
-    assert!(scripts.redis.redis.keys_without_expiry().await.is_empty());
+async fn only_granting_call_can_undo() {
+    let mut s = Runner::start().await;
+    s.check_read_only(undo("a"), "kept").await;
+    s.grant(claim("a")).await;
+    s.check_late(undo("a")).await;
+    for other in [undo("a").nonce("other"), undo("a").nonce(""), undo("b")] {
+        s.check_read_only(other, "kept").await;
+    }
+    s.check(undo("a"), "undone").await;
+    s.check_read_only(undo("a"), "kept").await;
+    s.grant(claim("a").nonce("later")).await;
+    s.check_read_only(undo("a"), "kept").await;
+    s.scripts.assert_header_was_seen("undo_claim");
+    s.finish().await;
 }
 
 #[tokio::test]
-async fn a_grant_that_somebody_has_heard_of_stands() {
-    let mut scripts = claim_scripts().await;
-    for (name, script, arguments) in [
-        (
-            "repeated",
-            "claim",
-            Claim {
-                nonce: "another call",
-                ..Claim::by("a")
-            }
-            .arguments(),
-        ),
-        ("renewed", "renew_claim", renewal("a")),
-        ("given up", "abandon", abandonment("a", "UNKNOWN")),
-        ("abandoned", "abandon", abandonment("a", "NONE")),
-        ("completed", "complete", completion("a", "done")),
+async fn delivered_grant_is_kept() {
+    let mut s = Runner::start().await;
+    for (key, holders_call) in [
+        ("retried", claim("a").nonce("other")),
+        ("renewed", renew("a")),
+        ("failed", abandon("a", "UNKNOWN")),
+        ("abandoned", abandon("a", "NONE")),
+        ("completed", complete("a", "done")),
     ] {
-        granted(&mut scripts, name, Claim::by("a")).await;
-        scripts.run(script, name, &arguments).await;
-        assert_kept(&mut scripts, name, "a", "nonce").await;
+        s.key = key;
+        s.grant(claim("a")).await;
+        s.run(holders_call).await;
+        s.check_read_only(undo("a"), "kept").await;
     }
-    // What others were answered in between is no reason to keep it.
-    granted(&mut scripts, "looked at", Claim::by("a")).await;
-    assert_eq!(
-        scripts
-            .run("claim", "looked at", &Claim::by("b").arguments())
-            .await
-            .kind,
-        "in_flight"
-    );
-    assert_eq!(
-        scripts
-            .run("renew_claim", "looked at", &renewal("b"))
-            .await
-            .row(),
-        ["lost", "TAKEN_OVER"]
-    );
-    // Nor is the same call sent again by the service.
-    granted(&mut scripts, "looked at", Claim::by("a")).await;
-    assert_undone(&mut scripts, "looked at", "a", "nonce").await;
-    granted(&mut scripts, "looked at", Claim::by("b")).await;
-    assert!(scripts.redis.redis.keys_without_expiry().await.is_empty());
+
+    // Neither other callers nor a resent command show that the holder has the grant.
+    s.key = "k";
+    s.grant(claim("a")).await;
+    s.check(claim("b"), "in_flight ..").await;
+    s.check(renew("b"), "lost TAKEN_OVER").await;
+    s.grant(claim("a")).await;
+    s.check(undo("a"), "undone").await;
+    s.grant(claim("b")).await;
+    s.finish().await;
 }
 
 #[tokio::test]
-async fn undoing_the_first_grant_leaves_the_key_absent_and_the_token_unspent() {
-    let mut scripts = claim_scripts().await;
-    let first = granted(&mut scripts, "k", Claim::by("a")).await;
-    assert_undone(&mut scripts, "k", "a", "nonce").await;
-    assert_eq!(
-        scripts.run("renew_claim", "k", &renewal("a")).await.row(),
-        ["lost", "NOT_FOUND"]
-    );
-    let another_request = Claim {
-        fingerprint: "other",
-        ..Claim::by("a")
-    };
-    let again = scripts
-        .run("claim", "k", &another_request.arguments())
-        .await;
-    assert_eq!((again.row()[1], again.row()[3]), ("0", "1"));
-    assert!(number(&again, 1) > first, "its fencing token stays used");
-    assert!(scripts.redis.redis.keys_without_expiry().await.is_empty());
+async fn first_grant() {
+    let mut s = Runner::start().await;
+    s.common.highest_seen = s.now().await + HOUR_US;
+    let undone = grant_and_undo(&mut s, claim("a")).await;
+    s.common.highest_seen = 0;
+    s.check(renew("a"), "lost NOT_FOUND").await;
+    // The claim token is not spent, but the fencing token is, even ahead of the clock.
+    let next = format!("claimed 0 {} 1 ..", undone + 1);
+    s.check(claim("a").other_request(), &next).await;
+    s.finish().await;
 }
 
 #[tokio::test]
-async fn undoing_a_takeover_gives_the_claim_back_to_its_holder_as_it_was() {
-    let mut scripts = claim_scripts().await;
-    for name in ["lease over", "given up"] {
-        granted(&mut scripts, name, Claim::by("a")).await;
-        scripts
-            .run("renew_claim", name, &checkpoint("a", "half"))
-            .await;
+async fn takeover_returns_to_holder() {
+    let mut s = Runner::start().await;
+    for (key, retry) in [("lease over", "claimed 1 .."), ("failed", "lost RELEASED")] {
+        s.key = key;
+        s.grant(claim("a")).await;
+        s.run(checkpoint("a", "half")).await;
+        s.advance(60);
+        if key == "failed" {
+            s.run(abandon("a", "UNKNOWN")).await;
+        }
+        let before = visible(&mut s).await;
+        let takeover = claim("b").lease(HOUR_MS).retention(2 * HOUR_MS);
+        s.grant(takeover.argv(8, "other holder")).await;
+        s.check(renew("a"), "lost _").await;
+        s.check(undo("b"), "undone").await;
+        assert_eq!(visible(&mut s).await, before, "{key}");
+
+        s.check(claim("a").nonce("retry"), retry).await;
+        let completed = s.check(complete("a", "done"), "completed _").await;
+        assert_eq!(number(&completed, 0), completed.now + HOUR_US);
     }
-    scripts.redis.advance(Duration::from_secs(60));
-    scripts
-        .run("abandon", "given up", &abandonment("a", "UNKNOWN"))
-        .await;
-    for name in ["lease over", "given up"] {
-        let before = seen(&mut scripts, name).await;
-        let takeover = Claim {
-            holder: "another holder",
-            lease: HOUR,
-            retention: 2 * HOUR,
-            ..Claim::by("b")
-        };
-        granted(&mut scripts, name, takeover).await;
-        assert_eq!(
-            scripts.run("renew_claim", name, &renewal("a")).await.kind,
-            "lost"
-        );
-        assert_undone(&mut scripts, name, "b", "nonce").await;
-        assert_eq!(seen(&mut scripts, name).await, before, "{name}");
+    s.finish().await;
+}
 
-        // Whoever it was can go on, and keeps its retention.
-        let expected = if name == "given up" {
-            ["lost", "RELEASED"]
-        } else {
-            ["claimed", "1"]
-        };
-        let holder = scripts
-            .run(
-                "claim",
-                name,
-                &Claim {
-                    nonce: "again",
-                    ..Claim::by("a")
-                }
-                .arguments(),
-            )
-            .await;
-        assert_eq!(holder.row()[..2], expected, "{name}");
-        let completed = scripts
-            .run("complete", name, &completion("a", "done"))
-            .await;
-        assert_eq!(
-            completed.row(),
-            ["completed", &(completed.now + HOUR * 1000).to_string()],
-            "{name}"
-        );
+#[tokio::test]
+async fn takeover_can_be_repeated() {
+    let mut s = Runner::start().await;
+    s.grant(claim("a")).await;
+    s.run(checkpoint("a", "half")).await;
+    s.advance(60);
+    let undone = grant_and_undo(&mut s, claim("b")).await;
+    let mismatch = "mismatch operation print trace";
+    s.check(claim("c").other_request(), mismatch).await;
+    let takeover = s.check(claim("b"), "claimed 0 _ 2 _ 1 half ..").await;
+    assert!(number(&takeover, 1) > undone);
+    s.check(claim("a"), "lost TAKEN_OVER").await;
+    s.finish().await;
+}
+
+#[tokio::test]
+async fn grant_of_abandoned_key() {
+    let mut s = Runner::start().await;
+    for (key, first, next, reply) in [
+        ("plain", claim("a").strict(), claim("c"), "0 ''"),
+        ("kept", claim("a").strict(), claim("c"), "0 half"),
+        ("taken over", claim("a"), claim("c").strict(), "1 half"),
+    ] {
+        s.key = key;
+        if key == "taken over" {
+            s.grant(claim("earlier")).await;
+            s.advance(60);
+        }
+        s.grant(first).await;
+        s.run(checkpoint("a", "half")).await;
+        let keep = u8::from(key == "kept");
+        s.run(abandon("a", "NONE").argv(6, keep)).await;
+
+        let next = next.argv(8, "other holder");
+        grant_and_undo(&mut s, next.clone()).await;
+        s.check(claim("a"), "lost RELEASED").await;
+        s.check(next, &format!("claimed 0 _ _ _ {reply} ..")).await;
     }
-    assert!(scripts.redis.redis.keys_without_expiry().await.is_empty());
+    s.finish().await;
 }
 
 #[tokio::test]
-async fn after_an_undone_takeover_the_next_one_finds_what_the_first_would_have_found() {
-    let mut scripts = claim_scripts().await;
-    granted(&mut scripts, "k", Claim::by("a")).await;
-    scripts
-        .run("renew_claim", "k", &checkpoint("a", "half"))
-        .await;
-    scripts.redis.advance(Duration::from_secs(60));
-    let undone = granted(&mut scripts, "k", Claim::by("b")).await;
-    assert_undone(&mut scripts, "k", "b", "nonce").await;
-    let another_request = Claim {
-        fingerprint: "other",
-        ..Claim::by("c")
-    };
-    assert_eq!(
-        scripts
-            .run("claim", "k", &another_request.arguments())
-            .await
-            .row(),
-        ["mismatch", "operation", "print", "trace"]
-    );
+async fn grant_of_expired_completed_record() {
+    let mut s = Runner::start().await;
+    s.grant(claim("a").retention(60_000)).await;
+    let now = s.run(complete("a", "done")).await.now;
+    s.advance(60);
+    s.grant(claim("b")).await;
+    s.check(claim("a"), "lost COMPLETED").await;
+    s.check(undo("b"), "undone").await;
 
-    // The undone token may take over as well as any other.
-    let taken = scripts.run("claim", "k", &Claim::by("b").arguments()).await;
-    let row = taken.row();
-    assert_eq!(
-        (&row[..2], row[3], &row[5..7]),
-        (&["claimed", "0"][..], "2", &["1", "half"][..])
-    );
-    assert!(number(&taken, 1) > undone);
-    assert_eq!(
-        scripts
-            .run("claim", "k", &Claim::by("a").arguments())
-            .await
-            .row(),
-        ["lost", "TAKEN_OVER"]
-    );
-    assert!(scripts.redis.redis.keys_without_expiry().await.is_empty());
+    assert_eq!(s.info().await, [""]);
+    let replay = format!("replay 0 '' {now} {} 1 trace", now + MINUTE_US);
+    s.check(claim("a"), &replay).await;
+    s.check(complete("a", "done"), "completed _").await;
+    s.check(renew("b"), "lost NOT_FOUND").await;
+    s.finish().await;
 }
 
 #[tokio::test]
-async fn undoing_a_grant_of_an_abandoned_key_leaves_it_abandoned_as_it_was() {
-    let mut scripts = claim_scripts().await;
-    for name in ["plain", "kept"] {
-        granted(
-            &mut scripts,
-            name,
-            Claim {
-                policy: 2,
-                ..Claim::by("a")
-            },
-        )
-        .await;
-        scripts
-            .run("renew_claim", name, &checkpoint("a", "half"))
-            .await;
-    }
-    scripts
-        .run("abandon", "plain", &abandonment("a", "NONE"))
-        .await;
-    let mut keep = abandonment("a", "NONE");
-    keep[2] = "1".to_owned();
-    scripts.run("abandon", "kept", &keep).await;
+async fn grant_of_expired_in_flight_record() {
+    let mut s = Runner::start().await;
+    s.grant(claim("a").retention(1000)).await;
+    s.advance(61);
+    // A stricter policy must not revive the record, and its holder is not spent.
+    s.grant(claim("b")).await;
+    s.check(claim("c").strict(), "in_flight ..").await;
+    s.check(undo("b"), "undone").await;
+    assert_eq!(s.info().await, [""]);
+    s.check(renew("a"), "lost NOT_FOUND").await;
+    s.check(renew("b"), "lost NOT_FOUND").await;
+    s.grant(claim("a").retention(1000)).await;
 
-    granted(&mut scripts, "taken over", Claim::by("a")).await;
-    scripts
-        .run("renew_claim", "taken over", &checkpoint("a", "half"))
-        .await;
-    scripts.redis.advance(Duration::from_secs(60));
-    granted(&mut scripts, "taken over", Claim::by("b")).await;
-    scripts
-        .run("abandon", "taken over", &abandonment("b", "NONE"))
-        .await;
-
-    let keys = [
-        ("plain", "", "0"),
-        ("kept", "half", "0"),
-        ("taken over", "half", "1"),
-    ];
-    for (name, checkpoint, taken_over) in keys {
-        let before = seen(&mut scripts, name).await;
-        let next = Claim {
-            holder: "another holder",
-            policy: 3 - before[4].parse::<i64>().expect("a policy"),
-            ..Claim::by("c")
-        };
-        granted(&mut scripts, name, next).await;
-        assert_undone(&mut scripts, name, "c", "nonce").await;
-        assert_eq!(seen(&mut scripts, name).await, before, "{name}");
-        assert_eq!(
-            scripts
-                .run("claim", name, &Claim::by("a").arguments())
-                .await
-                .kind,
-            "lost",
-            "{name}"
-        );
-
-        let again = scripts.run("claim", name, &next.arguments()).await;
-        let row = again.row();
-        assert_eq!(
-            (row[1], row[5], row[6]),
-            ("0", taken_over, checkpoint),
-            "{name}"
-        );
-    }
-    assert!(scripts.redis.redis.keys_without_expiry().await.is_empty());
+    // A holder that abandoned the expired record stays spent.
+    s.advance(61);
+    s.check(abandon("a", "NONE"), "abandoned").await;
+    grant_and_undo(&mut s, claim("b")).await;
+    s.check(claim("a"), "lost RELEASED").await;
+    s.finish().await;
 }
 
 #[tokio::test]
-async fn undoing_a_claim_anew_leaves_what_was_remembered_of_the_expired_record() {
-    let mut scripts = claim_scripts().await;
-    let short = Claim {
-        retention: 60_000,
-        ..Claim::by("a")
-    };
-    granted(&mut scripts, "k", short).await;
-    let completed = scripts.run("complete", "k", &completion("a", "done")).await;
-    scripts.redis.advance(Duration::from_secs(60));
-    granted(&mut scripts, "k", Claim::by("b")).await;
-    assert_eq!(
-        scripts
-            .run("claim", "k", &Claim::by("a").arguments())
-            .await
-            .row(),
-        ["lost", "COMPLETED"]
-    );
-    assert_undone(&mut scripts, "k", "b", "nonce").await;
-
-    assert_eq!(seen(&mut scripts, "k").await, ["[]"]);
-    let replay = scripts.run("claim", "k", &Claim::by("a").arguments()).await;
-    let (completed_at, expires_at) = (completed.now.to_string(), completed.row()[1]);
-    assert_eq!(
-        replay.row(),
-        ["replay", "0", "", &completed_at, expires_at, "1", "trace"]
-    );
-    assert_eq!(
-        scripts
-            .run("complete", "k", &completion("a", "done"))
-            .await
-            .kind,
-        "completed"
-    );
-    assert_eq!(
-        scripts.run("renew_claim", "k", &renewal("b")).await.row(),
-        ["lost", "NOT_FOUND"]
-    );
-    assert!(scripts.redis.redis.keys_without_expiry().await.is_empty());
+async fn spent_tokens_survive() {
+    let mut s = Runner::start().await;
+    s.run(abandon("before", "NONE")).await;
+    s.grant(claim("a")).await;
+    s.check(abandon("during", "NONE"), "lost TAKEN_OVER").await;
+    s.check(undo("a"), "undone").await;
+    s.check(claim("before"), "lost RELEASED").await;
+    s.check(claim("during"), "lost TAKEN_OVER").await;
+    s.finish().await;
 }
 
 #[tokio::test]
-async fn the_fencing_token_of_an_undone_grant_stays_used_even_ahead_of_the_clock() {
-    let mut scripts = claim_scripts().await;
-    let highest_seen = scripts.redis.now().await + 3_600_000_000;
-    let seen = Common {
-        highest_seen,
-        ..Common::default()
-    };
-    let arguments = Claim::by("a").arguments();
-    let undone = scripts.run_with(seen, "claim", "k", &arguments).await;
-    assert_eq!(number(&undone, 1), highest_seen + 1);
-    assert_undone(&mut scripts, "k", "a", "nonce").await;
-    assert_eq!(
-        granted(&mut scripts, "k", Claim::by("b")).await,
-        highest_seen + 2
-    );
-    assert!(scripts.redis.redis.keys_without_expiry().await.is_empty());
-}
-
-#[tokio::test]
-async fn undoing_a_claim_anew_does_not_spend_the_last_holder_of_the_expired_record() {
-    let mut scripts = claim_scripts().await;
-    let short = Claim {
-        retention: 1000,
-        ..Claim::by("a")
-    };
-    granted(&mut scripts, "k", short).await;
-    scripts.redis.advance(Duration::from_secs(61));
-    granted(&mut scripts, "k", Claim::by("b")).await;
-    assert_undone(&mut scripts, "k", "b", "nonce").await;
-    for token in ["a", "b"] {
-        let reply = scripts.run("renew_claim", "k", &renewal(token)).await;
-        assert_eq!(reply.row(), ["lost", "NOT_FOUND"]);
-    }
-    granted(&mut scripts, "k", Claim::by("a")).await;
-    assert!(scripts.redis.redis.keys_without_expiry().await.is_empty());
-}
-
-#[tokio::test]
-async fn tokens_spent_while_a_grant_stood_stay_spent_after_its_undo() {
-    let mut scripts = claim_scripts().await;
-    scripts
-        .run("abandon", "k", &abandonment("before", "NONE"))
-        .await;
-    granted(&mut scripts, "k", Claim::by("a")).await;
-    let other = scripts
-        .run("abandon", "k", &abandonment("meanwhile", "NONE"))
-        .await;
-    assert_eq!(other.row(), ["lost", "TAKEN_OVER"]);
-    assert_undone(&mut scripts, "k", "a", "nonce").await;
-    for (token, reason) in [("before", "RELEASED"), ("meanwhile", "TAKEN_OVER")] {
-        assert_eq!(
-            scripts
-                .run("claim", "k", &Claim::by(token).arguments())
-                .await
-                .row(),
-            ["lost", reason]
-        );
-    }
-    assert!(scripts.redis.redis.keys_without_expiry().await.is_empty());
-}
-
-#[tokio::test]
-async fn a_give_up_after_the_record_expired_stays_spent_through_an_undone_claim_of_another() {
-    let mut scripts = claim_scripts().await;
-    let short = Claim {
-        retention: 1000,
-        ..Claim::by("a")
-    };
-    granted(&mut scripts, "k", short).await;
-    scripts.redis.advance(Duration::from_secs(61));
-    assert_eq!(
-        scripts
-            .run("abandon", "k", &abandonment("a", "NONE"))
-            .await
-            .row(),
-        ["abandoned"]
-    );
-    granted(&mut scripts, "k", Claim::by("b")).await;
-    assert_undone(&mut scripts, "k", "b", "nonce").await;
-    assert_eq!(
-        scripts
-            .run("claim", "k", &Claim::by("a").arguments())
-            .await
-            .row(),
-        ["lost", "RELEASED"]
-    );
-    assert!(scripts.redis.redis.keys_without_expiry().await.is_empty());
-}
-
-#[tokio::test]
-async fn a_stricter_policy_that_another_asked_for_survives_the_undo_of_a_takeover() {
-    const STRICT: i64 = 2;
-    let mut scripts = claim_scripts().await;
-    let of = |token, policy| Claim {
-        policy,
-        ..Claim::by(token)
-    };
-    // What a key was, what the undone grant itself asked for, and what the next one gets.
-    let cases = [
-        ("lease over", 1, "uncertain"),
-        ("given up", 1, "uncertain"),
-        ("abandoned", STRICT, "claimed"),
-    ];
-    for (name, ..) in cases {
-        granted(&mut scripts, name, Claim::by("a")).await;
-    }
-    scripts.redis.advance(Duration::from_secs(60));
-    let unknown = abandonment("a", "UNKNOWN");
-    scripts.run("abandon", "given up", &unknown).await;
-    granted(&mut scripts, "abandoned", Claim::by("a2")).await;
-    let none = abandonment("a2", "NONE");
-    scripts.run("abandon", "abandoned", &none).await;
-
-    for (name, own, expected) in cases {
-        let before = seen(&mut scripts, name).await;
-        granted(&mut scripts, name, of("b", own)).await;
+async fn stricter_policy_survives() {
+    let mut s = Runner::start().await;
+    for (key, undone, next) in [
+        ("lease over", claim("b"), "uncertain .."),
+        ("failed", claim("b"), "uncertain .."),
+        ("abandoned", claim("b").strict(), "claimed .."),
+    ] {
+        s.key = key;
+        s.grant(claim("a")).await;
+        s.advance(60);
+        if key == "failed" {
+            s.run(abandon("a", "UNKNOWN")).await;
+        } else if key == "abandoned" {
+            s.grant(claim("a2")).await;
+            s.run(abandon("a2", "NONE")).await;
+        }
+        let before = visible(&mut s).await;
+        s.grant(undone).await;
         for _ in 0..2 {
-            let other = of("c", STRICT).arguments();
-            let told = scripts.run("claim", name, &other).await;
-            assert_eq!(told.kind, "in_flight", "{name}");
+            s.check(claim("c").strict(), "in_flight ..").await;
         }
-        assert_undone(&mut scripts, name, "b", "nonce").await;
+        s.check(undo("b"), "undone").await;
 
-        let mut after = seen(&mut scripts, name).await;
-        let kept_longer = number_of(&after, EXPIRES_AT) > number_of(&before, EXPIRES_AT);
-        assert!(kept_longer, "{name}: as the stricter policy has it");
-        assert_eq!(after[POLICY], STRICT.to_string(), "{name}");
-        for place in [STATE, POLICY, EXPIRES_AT] {
-            after[place].clone_from(&before[place]);
+        let mut after = visible(&mut s).await;
+        let expiry = |info: &[String]| info[EXPIRES_AT].parse::<i64>().unwrap();
+        assert!(expiry(&after) > expiry(&before), "{key}");
+        assert_eq!(after[POLICY], "2", "{key}");
+        for changed in [STATE, POLICY, EXPIRES_AT] {
+            after[changed].clone_from(&before[changed]);
         }
-        assert_eq!(after, before, "{name}: and nothing else");
-
-        let next = scripts.run("claim", name, &of("d", 1).arguments()).await;
-        assert_eq!(next.kind, expected, "{name}");
-        assert_eq!(seen(&mut scripts, name).await[POLICY], STRICT.to_string());
+        assert_eq!(after, before, "{key}");
+        s.check(claim("d"), next).await;
+        assert_eq!(s.info().await[POLICY], "2", "{key}");
     }
-    assert!(scripts.redis.redis.keys_without_expiry().await.is_empty());
-}
-
-#[tokio::test]
-async fn a_stricter_policy_does_not_bring_back_a_record_that_had_expired() {
-    let mut scripts = claim_scripts().await;
-    let short = Claim {
-        retention: 1000,
-        ..Claim::by("a")
-    };
-    granted(&mut scripts, "k", short).await;
-    scripts.redis.advance(Duration::from_secs(61));
-    granted(&mut scripts, "k", Claim::by("b")).await;
-    let strict = Claim {
-        policy: 2,
-        ..Claim::by("c")
-    };
-    let told = scripts.run("claim", "k", &strict.arguments()).await;
-    assert_eq!(told.kind, "in_flight");
-    assert_undone(&mut scripts, "k", "b", "nonce").await;
-    assert_eq!(seen(&mut scripts, "k").await, ["[]"]);
+    s.finish().await;
 }

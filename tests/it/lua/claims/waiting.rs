@@ -1,244 +1,164 @@
-//! `watch_claim.lua`, and what the other scripts tell the services where somebody waits for a claim in flight to end.
+//! `watch_claim.lua`, and the notifications for instances that have waiters.
 
 use super::*;
-use crate::support::channel::Channel;
-use std::time::Duration;
+use crate::support::stream::Heard;
 
-const SERVICE: &str = "service1";
-const ANOTHER: &str = "service2";
+const ENDED: [&str; 1] = ["ended {k}"];
+const NOTHING: [&str; 0] = [];
+/// How long an instance stays subscribed to a claim, in seconds.
+const SUBSCRIPTION: u64 = 8;
 
-/// For how long a service is told.
-const TOLD_FOR: Duration = Duration::from_secs(8);
-
-/// What services were told since this was asked last, as `service: words`.
-async fn told(channel: &mut Channel, scripts: &Scripts) -> Vec<String> {
-    let told = channel.told(scripts.redis.connection()).await;
-    let words = told.into_iter().map(|told| {
-        let words = String::from_utf8(told.message).expect("text");
-        format!("{}: {words}", told.service)
-    });
-    words.collect()
+/// Also returns the notifications for the instance `one`.
+async fn start() -> (Runner, Heard) {
+    let mut s = Runner::start().await;
+    s.freeze();
+    let notices = Heard::by("one", &s.scripts).await;
+    (s, notices)
 }
 
-async fn waits(scripts: &mut Scripts, name: &str, token: &'static str, service: &'static str) {
-    let claim = Claim {
-        service,
-        ..Claim::by(token)
-    };
-    let reply = scripts.run("claim", name, &claim.arguments()).await;
-    assert_eq!(reply.kind, "in_flight");
+async fn wait_at(s: &mut Runner, instance: &str, token: &str) {
+    let claim = claim(token).argv(14, instance);
+    s.check(claim, "in_flight ..").await;
 }
 
-async fn is_watched(scripts: &mut Scripts, name: &str, service: &str) {
-    let reply = scripts
-        .run("watch_claim", name, &arguments([service]))
-        .await;
-    assert_eq!(reply.kind, "in_flight");
+fn watch(instance: &str) -> Call {
+    call!("watch_claim", instance)
 }
 
 #[tokio::test]
-async fn watch_claim_returns_all_that_its_header_documents() {
-    let mut scripts = claim_scripts().await;
-    let service = arguments([SERVICE]);
-    let never = scripts.run("watch_claim", "k", &service).await;
-    assert_eq!(never.row(), ["ended"]);
-    assert!(scripts.redis.strings().await.is_empty());
-
-    let granted = scripts.run("claim", "k", &Claim::by("a").arguments()).await;
-    let before = scripts.redis.redis.dump().await;
-    let late = scripts.run_late("watch_claim", "k", &service).await;
-    assert_eq!(late.row(), ["late"]);
-    assert_eq!(scripts.redis.redis.dump().await, before);
-    let watched = scripts.run("watch_claim", "k", &service).await;
-    assert_eq!(watched.row(), ["in_flight", granted.row()[4]]);
-
-    scripts.redis.advance(Duration::from_secs(60));
-    let over = scripts.run("watch_claim", "k", &service).await;
-    assert_eq!(over.row(), ["ended"]);
-    scripts.run("complete", "k", &completion("a", "done")).await;
-    let completed = scripts.run("watch_claim", "k", &service).await;
-    assert_eq!(completed.row(), ["ended"]);
-
-    scripts.assert_header_was_seen("watch_claim");
-    assert!(scripts.redis.redis.keys_without_expiry().await.is_empty());
+async fn watch_replies() {
+    let mut s = Runner::start().await;
+    s.check_read_only(watch("one"), "ended").await;
+    let in_flight = format!("in_flight {}", number(&s.run(claim("a")).await, 3));
+    s.check_late(watch("one")).await;
+    s.check(watch("one"), &in_flight).await;
+    s.advance(60);
+    s.check(watch("one"), "ended").await;
+    s.run(complete("a", "done")).await;
+    s.check(watch("one"), "ended").await;
+    s.scripts.assert_header_was_seen("watch_claim");
+    s.finish().await;
 }
 
 #[tokio::test]
-async fn whatever_ends_a_claim_in_flight_tells_each_service_where_somebody_waits_and_does_so_once()
-{
-    let mut scripts = claim_scripts().await;
-    scripts.redis.freeze();
-    let mut channel = Channel::listen(&scripts.redis.redis).await;
-    let undo = arguments(["a", "nonce"]);
-    let with_its_stream = arguments(["a", "s.1", &LARGEST_RETENTION.to_string()]);
-    let ends: [(&str, &str, Vec<String>); 5] = [
-        ("completed", "complete", completion("a", "done")),
-        ("abandoned", "abandon", abandonment("a", "NONE")),
-        ("given-up", "abandon", abandonment("a", "UNKNOWN")),
-        ("undone", "undo_claim", undo),
-        ("ended-with-its-stream", "end_claim", with_its_stream),
-    ];
-    for (name, script, arguments) in &ends {
-        granted(&mut scripts, name, Claim::by("a")).await;
-        if *script == "end_claim" {
-            let renewal = renewal_by("s.1", 1, "a");
-            scripts.run("renew_claim", name, &renewal).await;
+async fn every_ending_notifies_once() {
+    let (mut s, mut one) = start().await;
+    let mut two = Heard::by("two", &s.scripts).await;
+    for key in [
+        "complete", "NONE", "UNKNOWN", "undo", "end", "resolve", "forget",
+    ] {
+        s.key = key;
+        let fence = s.grant(claim("a")).await;
+        let ending = match key {
+            "complete" => complete("a", "done"),
+            "NONE" | "UNKNOWN" => abandon("a", key),
+            "undo" => undo("a"),
+            "end" => {
+                s.run(renew_on("s.1", 1, "a")).await;
+                end("s.1", "a")
+            }
+            "resolve" => resolve(fence, "complete"),
+            _ => resolve(fence, key),
+        };
+        s.advance(59);
+        wait_at(&mut s, "one", "b").await;
+        wait_at(&mut s, "one", "c").await;
+        s.check(watch("two"), "in_flight _").await;
+        assert_eq!(one.so_far().await, NOTHING, "{key}");
+        if ending.script == "resolve_claim" {
+            s.advance(1);
         }
-        waits(&mut scripts, name, "b", SERVICE).await;
-        waits(&mut scripts, name, "c", SERVICE).await;
-        is_watched(&mut scripts, name, ANOTHER).await;
-        assert_eq!(
-            told(&mut channel, &scripts).await,
-            [""; 0],
-            "{name}: nothing yet"
-        );
-        for _ in 0..2 {
-            scripts.run(script, name, arguments).await;
+        s.run(ending.clone()).await;
+        s.run(ending).await;
+        for notices in [&mut one, &mut two] {
+            assert_eq!(notices.so_far().await, [format!("ended {{{key}}}")]);
         }
-        let of_both = [SERVICE, ANOTHER].map(|service| format!("{service}: ended {{{name}}}"));
-        assert_eq!(told(&mut channel, &scripts).await, of_both, "{name}");
     }
-    for how in ["complete", "forget"] {
-        let fence = granted(&mut scripts, how, Claim::by("a")).await;
-        scripts.redis.advance(Duration::from_secs(59));
-        waits(&mut scripts, how, "b", SERVICE).await;
-        scripts.redis.advance(Duration::from_secs(1));
-        for _ in 0..2 {
-            let resolution = resolution(fence, how);
-            scripts.run("resolve_claim", how, &resolution).await;
+    s.finish().await;
+}
+
+#[tokio::test]
+async fn subscription_survives_takeover() {
+    let (mut s, mut notices) = start().await;
+    s.grant(claim("a")).await;
+    s.advance(59);
+    wait_at(&mut s, "one", "b").await;
+    s.advance(1);
+    s.grant(claim("c")).await;
+    s.run(abandon("c", "NONE")).await;
+    assert_eq!(notices.so_far().await, ENDED);
+
+    // An undo notifies the waiters, and does not restore them with the old record.
+    s.grant(claim("d")).await;
+    wait_at(&mut s, "one", "b").await;
+    s.check(undo("d"), "undone").await;
+    assert_eq!(notices.so_far().await, ENDED);
+    s.grant(claim("e")).await;
+    s.run(abandon("e", "NONE")).await;
+    assert_eq!(notices.so_far().await, NOTHING);
+}
+
+#[tokio::test]
+async fn spent_token_is_announced() {
+    let (mut s, mut notices) = start().await;
+    s.grant(claim("a")).await;
+    wait_at(&mut s, "one", "b").await;
+    s.run(abandon("b", "NONE")).await;
+    assert_eq!(notices.so_far().await, ["spent {k} b"]);
+    s.run(complete("a", "done")).await;
+    assert_eq!(notices.so_far().await, ENDED);
+}
+
+#[tokio::test]
+async fn subscription_is_rarely_rewritten() {
+    let (mut s, _) = start().await;
+    s.grant(claim("a")).await;
+    wait_at(&mut s, "one", "b").await;
+    let before = s.redis.dump().await;
+    wait_at(&mut s, "one", "b").await;
+    s.check(watch("one"), "in_flight _").await;
+    assert_eq!(s.redis.dump().await, before);
+    s.advance(SUBSCRIPTION / 2);
+    s.check(watch("one"), "in_flight _").await;
+    assert_ne!(s.redis.dump().await, before);
+}
+
+#[tokio::test]
+async fn subscription_expires() {
+    let (mut s, mut one) = start().await;
+    let mut two = Heard::by("two", &s.scripts).await;
+    s.grant(claim("a")).await;
+    wait_at(&mut s, "one", "b").await;
+    s.advance(SUBSCRIPTION);
+    wait_at(&mut s, "two", "c").await;
+    s.run(complete("a", "done")).await;
+    assert_eq!(one.so_far().await, NOTHING);
+    assert_eq!(two.so_far().await, ENDED);
+}
+
+#[tokio::test]
+async fn completion_drops_subscriptions() {
+    let (mut s, _) = start().await;
+    for key in ["plain", "watched"] {
+        s.key = key;
+        s.grant(claim("a")).await;
+        if key == "watched" {
+            wait_at(&mut s, "one", "b").await;
         }
-        let of_its_end = format!("{SERVICE}: ended {{{how}}}");
-        assert_eq!(told(&mut channel, &scripts).await, [of_its_end]);
+        s.run(complete("a", "done")).await;
     }
-    assert!(scripts.redis.redis.keys_without_expiry().await.is_empty());
+    let records = s.strings().await;
+    assert_eq!(records["{plain}"].len(), records["{watched}"].len());
 }
 
 #[tokio::test]
-async fn who_waits_is_known_through_takeovers_and_their_undo() {
-    let mut scripts = claim_scripts().await;
-    scripts.redis.freeze();
-    let mut channel = Channel::listen(&scripts.redis.redis).await;
-    let of_its_end = [format!("{SERVICE}: ended {{k}}")];
-    granted(&mut scripts, "k", Claim::by("a")).await;
-    scripts.redis.advance(Duration::from_secs(59));
-    waits(&mut scripts, "k", "b", SERVICE).await;
-    scripts.redis.advance(Duration::from_secs(1));
-    granted(&mut scripts, "k", Claim::by("c")).await;
-    scripts.run("abandon", "k", &abandonment("c", "NONE")).await;
-    assert_eq!(told(&mut channel, &scripts).await, of_its_end);
-
-    let taken_over = Claim {
-        nonce: "undone",
-        ..Claim::by("d")
-    };
-    granted(&mut scripts, "k", taken_over).await;
-    waits(&mut scripts, "k", "b", SERVICE).await;
-    let undo = arguments(["d", "undone"]);
-    assert_eq!(
-        scripts.run("undo_claim", "k", &undo).await.row(),
-        ["undone"]
-    );
-    assert_eq!(told(&mut channel, &scripts).await, of_its_end);
-    // It is told, not brought back with the record.
-    granted(&mut scripts, "k", Claim::by("e")).await;
-    scripts.run("abandon", "k", &abandonment("e", "NONE")).await;
-    assert_eq!(told(&mut channel, &scripts).await, [""; 0]);
-}
-
-#[tokio::test]
-async fn a_token_that_is_given_up_while_it_waits_is_told_to_where_it_may_wait() {
-    let mut scripts = claim_scripts().await;
-    let mut channel = Channel::listen(&scripts.redis.redis).await;
-    granted(&mut scripts, "k", Claim::by("a")).await;
-    waits(&mut scripts, "k", "b", SERVICE).await;
-    scripts.run("abandon", "k", &abandonment("b", "NONE")).await;
-    assert_eq!(
-        told(&mut channel, &scripts).await,
-        [format!("{SERVICE}: spent {{k}} b")]
-    );
-    // Somebody else may wait there.
-    scripts.run("complete", "k", &completion("a", "done")).await;
-    assert_eq!(
-        told(&mut channel, &scripts).await,
-        [format!("{SERVICE}: ended {{k}}")]
-    );
-}
-
-#[tokio::test]
-async fn those_that_wait_write_the_record_only_now_and_then() {
-    let mut scripts = claim_scripts().await;
-    scripts.redis.freeze();
-    granted(&mut scripts, "k", Claim::by("a")).await;
-    waits(&mut scripts, "k", "b", SERVICE).await;
-    let before = scripts.redis.redis.dump().await;
-    for _ in 0..10 {
-        waits(&mut scripts, "k", "b", SERVICE).await;
-        is_watched(&mut scripts, "k", SERVICE).await;
-    }
-    assert_eq!(scripts.redis.redis.dump().await, before);
-    scripts.redis.advance(TOLD_FOR / 2);
-    is_watched(&mut scripts, "k", SERVICE).await;
-    assert_ne!(scripts.redis.redis.dump().await, before);
-}
-
-#[tokio::test]
-async fn a_service_that_says_no_more_that_somebody_waits_is_forgotten() {
-    let mut scripts = claim_scripts().await;
-    let mut channel = Channel::listen(&scripts.redis.redis).await;
-    granted(&mut scripts, "k", Claim::by("a")).await;
-    waits(&mut scripts, "k", "b", SERVICE).await;
-    scripts.redis.advance(TOLD_FOR);
-    waits(&mut scripts, "k", "c", ANOTHER).await;
-    scripts.run("complete", "k", &completion("a", "done")).await;
-    assert_eq!(
-        told(&mut channel, &scripts).await,
-        [format!("{ANOTHER}: ended {{k}}")]
-    );
-}
-
-#[tokio::test]
-async fn a_completed_claim_that_somebody_waited_for_takes_no_more_room() {
-    let mut scripts = claim_scripts().await;
-    for name in ["k", "waited-for"] {
-        granted(&mut scripts, name, Claim::by("a")).await;
-    }
-    waits(&mut scripts, "waited-for", "b", SERVICE).await;
-    for name in ["k", "waited-for"] {
-        scripts
-            .run("complete", name, &completion("a", "done"))
-            .await;
-    }
-    let strings = scripts.redis.strings().await;
-    assert_eq!(strings["{k}"].len(), strings["{waited-for}"].len());
-}
-
-/// As many fields as records had before there were services in them.
-const FIELDS_BEFORE: usize = 31;
-
-#[tokio::test]
-async fn a_record_from_before_anybody_could_wait_is_waited_for_and_completed() {
-    let mut scripts = claim_scripts().await;
-    let mut channel = Channel::listen(&scripts.redis.redis).await;
-    granted(&mut scripts, "k", Claim::by("a")).await;
-    let cut = format!(
-        "local r = cmsgpack.unpack(redis.call('GET', KEYS[1])) \
-         local cut = {{}} \
-         for i = 1, {FIELDS_BEFORE} do cut[i] = r[i] end \
-         redis.call('SET', KEYS[1], cmsgpack.pack(cut), 'KEEPTTL')"
-    );
-    let mut eval = redis::cmd("EVAL");
-    eval.arg(cut).arg(1).arg("{k}");
-    let done = eval.exec_async(&mut scripts.redis.connection()).await;
-    done.expect("it is cut");
-
-    waits(&mut scripts, "k", "b", SERVICE).await;
-    let renewed = scripts.run("renew_claim", "k", &renewal("a")).await;
-    assert_eq!(renewed.kind, "renewed");
-    scripts.run("complete", "k", &completion("a", "done")).await;
-    assert_eq!(
-        told(&mut channel, &scripts).await,
-        [format!("{SERVICE}: ended {{k}}")]
-    );
-    let replay = scripts.run("claim", "k", &Claim::by("b").arguments()).await;
-    assert_eq!(replay.row()[..3], ["replay", "1", "done"]);
+async fn old_record_format() {
+    let (mut s, mut notices) = start().await;
+    s.grant(claim("a")).await;
+    s.downgrade_record().await;
+    wait_at(&mut s, "one", "b").await;
+    s.check(renew("a"), "renewed ..").await;
+    s.run(complete("a", "done")).await;
+    assert_eq!(notices.so_far().await, ENDED);
+    s.check(claim("b"), "replay 1 done ..").await;
 }

@@ -1,220 +1,135 @@
-//! What goes wrong while somebody waits: wake-ups that are lost, a Redis that is away, callers that go away.
+//! Waiting through lost notifications, Redis outages and disconnected callers.
 
 use super::*;
+use crate::support::Stores;
 use crate::support::redis::{RedisOptions, name_of_claim};
+use crate::support::service::coordination;
 
-/// Has Redis forget which instances wait for a claim.
-async fn forget_who_waits(redis: &RedisServer, key: &str) {
-    let script = "local r = cmsgpack.unpack(redis.call('GET', KEYS[1])) \
-                  r[34] = {} \
-                  redis.call('SET', KEYS[1], cmsgpack.pack(r), 'KEEPTTL')";
-    let key = name_of_claim(key);
-    let mut connection = redis.owner(&key).await.connect().await;
-    let done = redis::cmd("EVAL")
-        .arg((script, 1, key))
-        .exec_async(&mut connection)
-        .await;
-    done.expect("the script runs");
+/// A poll interval, with a margin for a loaded machine.
+const NEXT_POLL: Duration = Duration::from_secs(3);
+
+async fn after_next_poll(waiter: Waiter) -> Outcome {
+    timeout(NEXT_POLL, waiter.outcome()).await.unwrap()
 }
 
-#[tokio::test]
-async fn a_wake_up_that_is_lost_costs_about_a_second() {
-    let mut desk = Desk::start().await;
-    for number in 0..3 {
-        let key = number.to_string();
-        claimed(desk.one.claim(claim(&key, "a")).await);
-        let waiting = desk.one_waits(waiting_claim(&key, "b")).await;
-        desk.redis.run("CLIENT KILL TYPE pubsub").await;
-        completed(desk.one.complete(complete(&key, "a", b"done")).await);
-        replay(soon(waiting, Instant::now()).await);
+async fn complete_eventually(f: &Fixture, key: &str) {
+    let attempt = async || complete(key, "a", b"done").send(f.client()).await.ok();
+    eventually("Redis to be available", attempt).await;
+}
+
+#[behaviour(claims, redis_claims)]
+async fn poll_replaces_lost_notification(f: &mut Fixture) {
+    hold(f, "unsubscribed").await;
+    let waiter = Waiter::at(&f.service, waiting("unsubscribed", "b")).await;
+    f.redis.run("CLIENT KILL TYPE pubsub").await;
+    f.call(complete("unsubscribed", "a", b"done")).await;
+    after_next_poll(waiter).await.replay();
+
+    hold(f, "k").await;
+    let waiter = Waiter::at(&f.service, waiting("k", "b")).await;
+    let clear_waiters = "local r = cmsgpack.unpack(redis.call('GET', KEYS[1])) \
+        r[34] = {} \
+        redis.call('SET', KEYS[1], cmsgpack.pack(r), 'KEEPTTL')";
+    let key = name_of_claim("k");
+    let mut connection = f.redis.owner(&key).await.connect().await;
+    let mut eval = redis::cmd("EVAL");
+    eval.arg((clear_waiters, 1, key));
+    eval.exec_async(&mut connection).await.unwrap();
+    check(f, abandon("k", "a", NONE), ABANDONED).await;
+    FIRST.attempt(2).verify(after_next_poll(waiter).await);
+
+    let waiter = Waiter::at(&f.service, waiting("k", "c")).await;
+    f.lose_data().await;
+    FIRST.verify(after_next_poll(waiter).await);
+}
+
+#[behaviour(claims, redis_claims)]
+async fn redis_paused(backend: Backend) {
+    let f = on_real_clock(backend, patient()).await;
+    // Only this instance has the default store timeout, so only its calls fail during the pause.
+    let other = f.serve(Settings::default()).await;
+    hold(&f, "k").await;
+    let completed = Waiter::at(&other, waiting("k", "b")).await;
+    grant(&f, claim("short", "a").lease(3 * SECOND)).await;
+    let expired = Waiter::at(&other, waiting("short", "b")).await;
+    let impatient = Waiter::at(&other, claim("k", "c").wait(2 * SECOND)).await;
+
+    f.redis.stop_process();
+    let start = Instant::now();
+    let newcomer = Waiter::start(other.coordination().await, waiting("k", "d"));
+    for waiter in [newcomer, impatient] {
+        let error = told(&waiter.result().await.unwrap_err());
+        assert_eq!(error.code, Code::Unavailable);
+        assert_eq!(error.reason, "STORE_UNAVAILABLE");
     }
-    desk.ends().await;
+    assert!(start.elapsed() < WAIT / 4);
+    sleep((SECOND * 7 / 2).saturating_sub(start.elapsed())).await;
+    assert!(!completed.0.is_finished() && !expired.0.is_finished());
+
+    f.redis.resume_process();
+    TAKEOVER.verify(expired.outcome().await);
+    complete_eventually(&f, "k").await;
+    completed.outcome().await.replay();
+    wait_for_waiters(&other, 0).await;
+    f.finish().await;
 }
 
-#[tokio::test]
-async fn a_service_that_redis_does_not_know_to_wait_finds_out_by_itself() {
-    let mut desk = Desk::start().await;
-    claimed(desk.one.claim(claim("key", "a")).await);
-    let waiting = desk.one_waits(waiting_claim("key", "b")).await;
-    forget_who_waits(&desk.redis, "key").await;
-    abandoned(
-        desk.one
-            .abandon(abandon("key", "a", AbandonEffect::None))
-            .await,
-    );
-    claimed(soon(waiting, Instant::now()).await);
-    desk.ends().await;
-}
-
-#[tokio::test]
-async fn a_key_that_is_deleted_by_hand_is_the_one_s_who_waits() {
-    let mut desk = Desk::start().await;
-    claimed(desk.one.claim(claim("key", "a")).await);
-    let waiting = desk.one_waits(waiting_claim("key", "b")).await;
-    desk.redis.run("FLUSHALL").await;
-    let grant = claimed(soon(waiting, Instant::now()).await);
-    assert_eq!(grant.attempt, 1);
-    desk.ends().await;
-}
-
-#[tokio::test]
-async fn those_that_wait_go_on_waiting_while_redis_is_stopped_and_those_that_come_do_not() {
-    let mut desk = Desk::in_time().await;
-    claimed(desk.one.claim(claim("key", "a")).await);
-    let waiting = desk.one_waits(waiting_claim("key", "b")).await;
-    desk.redis.stop_process();
-    let since = Instant::now();
-    let refused = desk.other.claim(waiting_claim("key", "c")).await;
-    let refused = told(&refused.expect_err("nobody answers"));
-    assert_eq!(
-        (refused.code, refused.reason.as_str()),
-        (Code::Unavailable, "STORE_UNAVAILABLE")
-    );
-    assert!(since.elapsed() < LONG / 4, "it waited for nothing known");
-    tokio::time::sleep(Duration::from_secs(3).saturating_sub(since.elapsed())).await;
-    assert!(!waiting.is_finished());
-    desk.redis.resume_process();
-
-    eventually("the claim to be completed", async || {
-        let answer = desk.one.complete(complete("key", "a", b"done")).await;
-        answer.ok()
-    })
-    .await;
-    replay(soon(waiting, Instant::now()).await);
-    desk.ends().await;
-}
-
-#[tokio::test]
-async fn a_lease_that_ends_while_redis_is_stopped_is_taken_over_when_it_is_back() {
-    // Somebody has to be seen waiting for it before it ends.
-    let lease = Duration::from_secs(2);
-    let mut desk = Desk::in_time().await;
-    let first = ClaimRequest {
-        lease: proto_duration(lease),
-        ..claim("key", "a")
-    };
-    claimed(desk.one.claim(first).await);
-    let waiting = desk.one_waits(waiting_claim("key", "b")).await;
-    desk.redis.stop_process();
-    tokio::time::sleep(lease + Duration::from_millis(500)).await;
-    assert!(!waiting.is_finished());
-    desk.redis.resume_process();
-    let grant = claimed(soon(waiting, Instant::now()).await);
-    assert_eq!((grant.attempt, grant.taken_over), (2, true));
-    desk.ends().await;
-}
-
-#[tokio::test]
-async fn a_wait_that_is_over_while_redis_is_away_fails_as_any_call_does() {
-    let mut desk = Desk::in_time().await;
-    claimed(desk.one.claim(claim("key", "a")).await);
-    let patient = ClaimRequest {
-        // Long enough to be seen waiting.
-        wait: millis(2000),
-        ..claim("key", "b")
-    };
-    let waiting = desk.one_waits(patient).await;
-    desk.redis.stop_process();
-    let (answer, _) = ended(waiting).await;
-    let failed = told(&answer.expect_err("nobody answers"));
-    assert_eq!(failed.reason, "STORE_UNAVAILABLE");
-    desk.redis.resume_process();
-    desk.ends().await;
-}
-
-#[tokio::test]
-async fn a_restart_of_redis_with_its_data_or_without_is_waited_through() {
+#[behaviour(claims, redis_claims)]
+async fn redis_restarted(backend: Backend) {
     for appendonly in [true, false] {
         let options = RedisOptions {
             appendonly,
             ..RedisOptions::default()
         };
-        let mut desk = Desk::on(RedisServer::with(options).await).await;
-        claimed(desk.one.claim(claim("key", "a")).await);
-        let waiting = desk.one_waits(waiting_claim("key", "b")).await;
-        desk.redis.restart().await;
+        let mut f = Fixture::on(Stores::with(backend, options).await, patient()).await;
+        hold(&f, "k").await;
+        let waiter = Waiter::at(&f.service, waiting("k", "b")).await;
+        f.redis.restart().await;
         if appendonly {
-            eventually("the claim to be completed", async || {
-                let answer = desk.one.complete(complete("key", "a", b"done")).await;
-                answer.ok()
-            })
-            .await;
-            replay(soon(waiting, Instant::now()).await);
+            complete_eventually(&f, "k").await;
+            waiter.outcome().await.replay();
         } else {
-            // Nobody holds it that Redis knows of.
-            claimed(soon(waiting, Instant::now()).await);
+            waiter.outcome().await.claimed();
         }
-        desk.ends().await;
+        f.finish().await;
     }
 }
 
-#[tokio::test]
-async fn a_call_that_waits_and_is_cancelled_leaves_the_claim_to_the_next() {
-    let mut desk = Desk::start().await;
-    claimed(desk.one.claim(claim("key", "a")).await);
-    let gone = desk.one_waits(waiting_claim("key", "b")).await;
-    let next = start(&desk.other, waiting_claim("key", "c"));
-    desk.waits(2).await;
-    gone.abort();
-    desk.waits(1).await;
-    abandoned(
-        desk.one
-            .abandon(abandon("key", "a", AbandonEffect::None))
-            .await,
-    );
-    let grant = claimed(soon(next, Instant::now()).await);
-    assert_eq!((grant.attempt, grant.taken_over), (2, false));
-    desk.ends().await;
+#[behaviour(claims)]
+async fn cancelled_waiter_is_skipped(f: &mut Fixture) {
+    hold(f, "k").await;
+    let cancelled = Waiter::at(&f.service, waiting("k", "b")).await;
+    let next = Waiter::at(&f.service, waiting("k", "c")).await;
+    cancelled.0.abort();
+    wait_for_waiters(&f.service, 1).await;
+    check(f, abandon("k", "a", NONE), ABANDONED).await;
+    FIRST.attempt(2).verify(next.outcome().await);
 }
 
-#[tokio::test]
-async fn what_a_token_got_elsewhere_stands_when_its_broken_connection_is_noticed() {
-    let redis = RedisServer::start().await;
-    let to_redis = Proxy::start(Upstream::Unix(redis.socket_path()));
-    let hurt = Service::at(&to_redis.redis_url(), Settings::default()).await;
-    hurt.is_ready().await;
-    let to_service = Proxy::start(Upstream::Tcp(hurt.grpc));
-    let mut desk = Desk::on(redis).await;
-    let waits_there = async || {
-        eventually("it to wait there", async || {
-            let waiting = Scrape::of(&hurt).await.value("claimlock_waiters");
-            (waiting == 1.0).then_some(())
-        })
-        .await;
-    };
-    for is_redis_heard in [true, false] {
-        let key = format!("heard-{is_redis_heard}");
-        claimed(desk.one.claim(claim(&key, "a")).await);
-        let broken = start(
-            &coordination(to_service.addr()).await,
-            waiting_claim(&key, "b"),
-        );
-        waits_there().await;
-        to_service.set(Mode::BlackHole).await;
-        if !is_redis_heard {
-            to_redis.set(Mode::Hold).await;
-        }
-        let again = desk.one_waits(waiting_claim(&key, "b")).await;
-        abandoned(
-            desk.one
-                .abandon(abandon(&key, "a", AbandonEffect::None))
-                .await,
-        );
-        let grant = claimed(soon(again, Instant::now()).await);
-        to_service.set(Mode::Cut).await;
-        let _ = ended(broken).await;
+/// A caller retries at another instance. Cleaning up its first call must not undo the retry's grant.
+#[behaviour(claims, redis_claims, single_node)]
+async fn late_disconnect_keeps_other_grant(f: &mut Fixture) {
+    let to_redis = Proxy::start(Upstream::Unix(f.redis.socket_path()));
+    let first = f.serve_at(&to_redis.redis_url(), Settings::default()).await;
+    let to_first = Proxy::start(Upstream::Tcp(first.grpc));
+    for (key, redis_mode) in [("reachable", Mode::Pass), ("delayed", Mode::Hold)] {
+        hold(f, key).await;
+        let broken = Waiter::start(coordination(to_first.addr()).await, waiting(key, "b"));
+        wait_for_waiters(&first, 1).await;
+        to_first.set(Mode::BlackHole).await;
+        to_redis.set(redis_mode).await;
+        let retry = Waiter::at(&f.service, waiting(key, "b")).await;
+        check(f, abandon(key, "a", NONE), ABANDONED).await;
+        let granted = retry.outcome().await.claimed();
+
+        to_first.set(Mode::Cut).await;
+        let _ = broken.result().await;
         to_redis.set(Mode::Pass).await;
-        to_service.set(Mode::Pass).await;
-        eventually("the broken connection to be noticed", async || {
-            let waiting = Scrape::of(&hurt).await.value("claimlock_waiters");
-            (waiting == 0.0).then_some(())
-        })
-        .await;
-        // Time for it to do harm.
-        tokio::time::sleep(Duration::from_millis(500)).await;
-        let renewed = claim_renewed(desk.one.renew_claim(renew_claim(&key, "b")).await);
-        assert_eq!(renewed.fencing_token, grant.fencing_token);
-        in_flight(desk.other.claim(claim(&key, "c")).await);
+        to_first.set(Mode::Pass).await;
+        wait_for_waiters(&first, 0).await;
+        // A wrong undo would happen in the background, with no event to wait for.
+        sleep(SECOND / 2).await;
+        check(f, renew_claim(key, "b"), renewed(&granted, LEASE)).await;
+        check(f, claim(key, "c"), Outcome::in_flight).await;
     }
-    desk.ends().await;
 }

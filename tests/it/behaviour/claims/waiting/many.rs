@@ -1,149 +1,110 @@
-//! Many that wait for one key.
+//! Many waiters for one key, at two instances.
 
 use super::*;
-use futures_util::future::join_all;
-use tokio_util::sync::CancellationToken;
+use futures_util::future::{join_all, select_all};
+use std::sync::atomic::{AtomicBool, Ordering};
 
-const CALLERS: usize = 200;
-
-/// As many calls as that, half of them at each service, and waiting.
-async fn all_wait(desk: &Desk, key: &str) -> Vec<Waiting> {
-    let waiting = (0..CALLERS)
-        .map(|number| {
-            let client = [&desk.one, &desk.other][number % 2];
-            start(client, waiting_claim(key, &number.to_string()))
-        })
-        .collect();
-    desk.waits(CALLERS).await;
-    waiting
+async fn script_calls(services: [&Service; 2], script: &str) -> f64 {
+    let series = format!("claimlock_store_duration_seconds_count{{script=\"{script}\"}}");
+    let scrapes = join_all(services.map(Scrape::of)).await;
+    scrapes.iter().map(|scrape| scrape.value(&series)).sum()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_two_hundred_that_wait_one_gets_the_abandoned_claim_and_all_others_its_result() {
-    let mut desk = Desk::start().await;
-    claimed(desk.one.claim(claim("key", "a")).await);
-    let mut waiting = all_wait(&desk, "key").await;
-    let (claims, watches) = (desk.calls("claim").await, desk.calls("watch_claim").await);
-    let since = Instant::now();
-    abandoned(
-        desk.one
-            .abandon(abandon("key", "a", AbandonEffect::None))
-            .await,
-    );
-    let (first, others) = {
-        let (first, _, others) = futures_util::future::select_all(waiting.drain(..)).await;
-        (first.expect("no panic").0, others)
-    };
-    let grant = claimed(first);
-    assert_eq!((grant.attempt, grant.taken_over), (2, false));
-    // The others are still in the dark, which costs each service a look now and then.
-    tokio::time::sleep(Duration::from_secs(2)).await;
-    assert!(!others.iter().any(Waiting::is_finished));
-    let asked = desk.calls("claim").await - claims;
-    assert!(asked <= 4, "{asked} claims to give one away");
-    let looks = desk.calls("watch_claim").await - watches;
-    let seconds = since.elapsed().as_secs_f64();
-    eprintln!("{asked} claims and {looks} looks in {seconds:.1} s");
-    assert!(looks as f64 <= 4.0 * seconds + 4.0, "{looks} looks");
-
-    let done = claimlock::rpc::proto::CompleteRequest {
-        claim_token: grant.claim_token,
-        ..complete("key", "", b"done")
-    };
-    completed(desk.one.complete(done).await);
-    let since = Instant::now();
-    for answer in join_all(others).await {
-        let told = replay(answer.expect("no panic").0);
-        assert_eq!(told.response, Some(response(b"done")));
+#[behaviour(claims, multi_thread)]
+async fn no_thundering_herd(f: &mut Fixture) {
+    const WAITERS: u32 = 100;
+    let other = f.serve(patient()).await;
+    let services = [&f.service, &other];
+    hold(f, "k").await;
+    let mut waiters = Vec::new();
+    for service in services {
+        let client = service.coordination().await;
+        for _ in 0..WAITERS / 2 {
+            let request = waiting("k", &waiters.len().to_string());
+            waiters.push(Waiter::start(client.clone(), request).0);
+        }
+        wait_for_waiters(service, WAITERS / 2).await;
     }
-    eprintln!("all others had the result after {:?}", since.elapsed());
-    let asked = desk.calls("claim").await - claims;
-    assert!(asked <= CALLERS + 8, "{asked} claims for {CALLERS} callers");
-    desk.ends().await;
+    let start = Instant::now();
+    let claims = script_calls(services, "claim").await;
+    let polls = script_calls(services, "watch_claim").await;
+
+    check(f, abandon("k", "a", NONE), ABANDONED).await;
+    let (first, _, others) = select_all(waiters).await;
+    let granted = first.unwrap().unwrap().expect_grant(FIRST.attempt(2));
+    sleep(POLL_INTERVAL * 3 / 2).await;
+    assert!(!others.iter().any(JoinHandle::is_finished));
+    let retries = script_calls(services, "claim").await - claims;
+    assert!(retries <= 4.0, "{retries}");
+    let polls = script_calls(services, "watch_claim").await - polls;
+    assert!(
+        polls <= 4.0 * start.elapsed().as_secs_f64() + 4.0,
+        "{polls}"
+    );
+
+    let mut completion = complete("k", "", b"done");
+    completion.claim_token = granted.claim_token;
+    check(f, completion, completed(RETENTION)).await;
+    for other in others {
+        replay(b"done", 2, RETENTION).verify(Waiter(other).outcome().await);
+    }
+    let retries = script_calls(services, "claim").await - claims;
+    assert!(retries <= f64::from(WAITERS + 8), "{retries}");
+    join_all(services.map(|service| wait_for_waiters(service, 0))).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_many_that_wait_for_a_lease_to_end_each_gets_the_claim_once_if_each_abandons_it() {
-    let desk = Desk::start().await;
-    let mut one = desk.one.clone();
-    let first = ClaimRequest {
-        lease: millis(2000),
-        ..claim("key", "a")
-    };
-    claimed(one.claim(first).await);
-    let waiting = (0..40).map(async |number: usize| {
-        let mut client = [&desk.one, &desk.other][number % 2].clone();
-        let name = number.to_string();
-        let grant = claimed(client.claim(waiting_claim("key", &name)).await);
-        let give_up = abandon("key", &name, AbandonEffect::None);
-        abandoned(client.abandon(give_up).await);
-        grant.attempt
+#[behaviour(claims, multi_thread)]
+async fn each_waiter_gets_one_turn(f: &mut Fixture) {
+    let other = f.serve(patient()).await;
+    let clients = [f.client(), other.coordination().await];
+    grant(f, claim("k", "a").lease(SECOND / 2)).await;
+    let turns = (0..40).map(async |number: usize| {
+        let (client, name) = (&clients[number % 2], number.to_string());
+        let granted = waiting("k", &name).send(client.clone()).await.unwrap();
+        check(f, abandon("k", &name, NONE), ABANDONED).await;
+        granted.claimed().attempt
     });
-    let mut attempts = join_all(waiting).await;
+    let mut attempts = join_all(turns).await;
     attempts.sort_unstable();
-    assert_eq!(attempts, (2..42).collect::<Vec<_>>());
-    desk.ends().await;
+    assert_eq!(attempts, Vec::from_iter(2..42));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stress_two_hundred_that_wait_and_are_cancelled_at_any_moment_leave_nothing() {
-    let desk = Desk::start().await;
-    // Nobody is to lose the claim between its grant and its end.
-    let lease = Duration::from_secs(8);
-    let some_time = |at_most| Duration::from_micros(rand::random_range(0..at_most));
-    // Somebody holds it again and again meanwhile, so that there is something to be granted.
-    let mut one = desk.one.clone();
-    let enough = CancellationToken::new();
-    let until = enough.clone();
-    let holding = tokio::spawn(async move {
-        for number in 0.. {
-            if until.is_cancelled() {
-                break;
-            }
+#[behaviour(claims, multi_thread)]
+async fn stress_cancellation_leaves_nothing(backend: Backend) {
+    let f = on_real_clock(backend, patient()).await;
+    let other = f.serve(patient()).await;
+    let clients = [f.client(), other.coordination().await];
+    let up_to = |millis: u64| Duration::from_micros(rand::random_range(0..millis * 1000));
+    let is_done = AtomicBool::new(false);
+    // Claims and abandons the key repeatedly, so that cancellations race with grants.
+    let churn = async {
+        for number in (0..).take_while(|_| !is_done.load(Ordering::Relaxed)) {
             let name = format!("holder-{number}");
-            let answer = one.claim(claim("key", &name)).await.expect("an answer");
-            let is_held = matches!(answer.into_inner().outcome, Some(Outcome::Claimed(_)));
-            tokio::time::sleep(Duration::from_millis(3)).await;
-            if is_held {
-                abandoned(
-                    one.abandon(abandon("key", &name, AbandonEffect::None))
-                        .await,
-                );
+            let outcome = f.call(claim("k", &name)).await;
+            sleep(Duration::from_millis(3)).await;
+            if matches!(outcome, Outcome::Claimed(_)) {
+                check(&f, abandon("k", &name, NONE), ABANDONED).await;
             }
         }
-    });
-    let calls = (0..CALLERS).map(async |number| {
-        let mut client = [&desk.one, &desk.other][number % 2].clone();
+    };
+    let calls = (0..200).map(async |number: usize| {
         let name = number.to_string();
-        tokio::time::sleep(some_time(300_000)).await;
-        let request = ClaimRequest {
-            lease: proto_duration(lease),
-            ..waiting_claim("key", &name)
-        };
-        let call = tokio::time::timeout(some_time(60_000), client.claim(request));
-        match call.await {
-            Ok(answer) => {
-                claimed(answer);
-                let give_up = abandon("key", &name, AbandonEffect::None);
-                abandoned(client.abandon(give_up).await);
-                false
-            }
-            Err(_) => true,
-        }
+        sleep(up_to(300)).await;
+        let request = waiting("k", &name).lease(8 * SECOND);
+        let call = request.send(clients[number % 2].clone());
+        let result = timeout(up_to(60), call).await.ok()?;
+        result.unwrap().claimed();
+        Some(check(&f, abandon("k", &name, NONE), ABANDONED).await)
     });
-    let cancelled = join_all(calls).await;
-    let cancelled = cancelled.into_iter().filter(|cancelled| *cancelled).count();
-    enough.cancel();
-    holding.await.expect("no panic");
-    eprintln!("{cancelled} of {CALLERS} calls were cancelled");
-    assert!(cancelled > 0);
+    let callers = async {
+        assert!(join_all(calls).await.contains(&None), "none was cancelled");
+        is_done.store(true, Ordering::Relaxed);
+    };
+    tokio::join!(churn, callers);
 
-    // An answer that was on its way counts as heard: then the lease bounds it.
-    let since = Instant::now();
-    desk.waits(0).await;
-    let mut other = desk.other.clone();
-    claimed(other.claim(waiting_claim("key", "next")).await);
-    eprintln!("the next had it after {:?}", since.elapsed());
-    completed(other.complete(complete("key", "next", b"done")).await);
-    desk.ends().await;
+    // A response that was already sent counts as delivered, so this may have to wait for one lease.
+    join_all([&f.service, &other].map(|service| wait_for_waiters(service, 0))).await;
+    f.call(waiting("k", "next")).await.claimed();
+    check(&f, complete("k", "next", b"done"), completed(RETENTION)).await;
+    f.finish().await;
 }
