@@ -1,271 +1,218 @@
-//! Locks that are waited for in turn, on real services: in which order they are had, how soon, and what is left of those that
-//! went away.
+//! Waiting for a lock, with waiters on two server instances.
 
 mod cancelled;
-mod retries;
-mod rollback;
 mod load;
 mod order;
 mod outages;
+mod retries;
+mod rollback;
 mod sharing;
 mod timing;
 
-use crate::support::answers::{Answer, released};
-use crate::support::calls::get_lock;
-use crate::support::eventually;
+use crate::support::lock_options::{LockOptions, secs};
 use crate::support::metrics::Scrape;
-use crate::support::redis::{RedisServer, SERVICE};
-use crate::support::requests::{acquire, proto_duration, release};
-use crate::support::service::{Admin, Coordination, Fleet, patient};
+use crate::support::outcome::Request;
+use crate::support::program::Program;
+use crate::support::requests::{acquire, release};
+use crate::support::service::{Coordination, Service, patient};
+use crate::support::{Backend, Fixture, Outcome, Stores, eventually};
 use claimlock::config::Settings;
-use claimlock::rpc::proto::acquire_lock_response::Outcome;
-use claimlock::rpc::proto::{AcquireLockRequest, AcquireLockResponse, LockAcquired, LockInfo};
+use claimlock::rpc::proto::AcquireLockRequest;
+use std::ops::{Deref, DerefMut};
 use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
+use tonic::Status;
 
-/// Longer than any test takes, also on a busy machine.
-const LONG: Duration = Duration::from_secs(180);
-/// Upper bound for one handover.
-const SOON: Duration = Duration::from_secs(1);
-/// Of several, that in the middle is below this, which is less than the time between two looks of a service's.
-const AT_ONCE: Duration = Duration::from_millis(250);
-const LOCK: &str = "lock";
+/// Longer than any test.
+const LONG: Duration = secs(180);
 
-/// An acquisition that waits for as long as it takes.
-fn waits(lock: &str, name: &str) -> AcquireLockRequest {
-    AcquireLockRequest {
-        wait: proto_duration(LONG),
-        lease: proto_duration(LONG),
-        ..acquire(lock, name)
-    }
+fn wait(resource: &str, name: &str) -> AcquireLockRequest {
+    acquire(resource, name).wait(LONG).lease(LONG)
 }
 
-/// One that holds the lock for so long, if nobody ends it.
-fn leased(lease: Duration, request: AcquireLockRequest) -> AcquireLockRequest {
-    AcquireLockRequest {
-        lease: proto_duration(lease),
-        ..request
-    }
+/// A call in the background.
+type Pending = JoinHandle<Result<Outcome, Status>>;
+
+async fn outcome(call: Pending) -> Outcome {
+    call.await.unwrap().unwrap()
 }
 
-/// One that had the lock and released it.
+/// One waiter's time as the holder.
 #[derive(Clone, Copy, Debug)]
 struct Turn {
-    /// Its place in the order of asking.
     number: usize,
     fence: i64,
     acquired_at: Instant,
-    releases_at: Instant,
 }
 
-/// A call under way, which returns its turn; or what else came of it.
-type Waiting = JoinHandle<Result<Turn, Answer<AcquireLockResponse>>>;
+type Waiter = JoinHandle<Result<Turn, Status>>;
 
-/// Acquires, and releases at once.
-async fn take_turn(
-    mut client: Coordination,
-    request: AcquireLockRequest,
-    number: usize,
-) -> Result<Turn, Answer<AcquireLockResponse>> {
-    let (lock, token) = (request.resource.clone(), request.lock_token.clone());
-    let acquired = got(client.acquire_lock(request).await)?;
-    let acquired_at = Instant::now();
-    let mut free = release(&lock, "");
-    free.lock_token = token;
-    let releases_at = Instant::now();
-    // The answer is of no interest: an operator or an end of the lease may have been first.
-    let _ = client.release_lock(free).await;
-    Ok(Turn {
+/// Waits for the lock, and releases it immediately.
+async fn take_turn(client: Coordination, resource: &str, number: usize) -> Result<Turn, Status> {
+    let name = number.to_string();
+    let grant = wait(resource, &name).send(client.clone()).await?.acquired();
+    let turn = Turn {
         number,
-        fence: acquired.fencing_token,
-        acquired_at,
-        releases_at,
-    })
+        fence: grant.fencing_token,
+        acquired_at: Instant::now(),
+    };
+    // Fails if the test has injected a fault.
+    let _ = release(resource, &name).send(client).await;
+    Ok(turn)
 }
 
-#[expect(clippy::result_large_err, reason = "a test's own")]
-fn got(answer: Answer<AcquireLockResponse>) -> Result<LockAcquired, Answer<AcquireLockResponse>> {
-    match answer {
-        Ok(response) => match response.get_ref().outcome.clone() {
-            Some(Outcome::Acquired(acquired)) => Ok(acquired),
-            _ => Err(Ok(response)),
-        },
-        Err(status) => Err(Err(status)),
-    }
-}
-
-/// The numbers in the order in which they had the lock.
-fn order(turns: &[Turn]) -> Vec<usize> {
-    let mut turns = turns.to_vec();
-    turns.sort_unstable_by_key(|turn| turn.fence);
-    turns.into_iter().map(|turn| turn.number).collect()
-}
-
-/// How long the lock was on its way from each to the next, beginning with who freed it at `freed_at`; the longest last.
-fn hand_overs(turns: &[Turn], freed_at: Instant) -> Vec<Duration> {
-    let mut turns = turns.to_vec();
-    turns.sort_unstable_by_key(|turn| turn.fence);
-    let mut freed_at = freed_at;
-    let mut took = Vec::new();
-    for turn in turns {
-        took.push(turn.acquired_at.saturating_duration_since(freed_at));
-        freed_at = turn.releases_at;
-    }
-    took.sort_unstable();
-    took
-}
-
-/// What hand-overs took.
-#[derive(Clone, Copy, Debug)]
-struct HandOver {
-    p50: Duration,
-    longest: Duration,
-}
-
-/// Prints what hand-overs took.
-fn tell_hand_overs(what: &str, turns: &[Turn], freed_at: Instant) -> HandOver {
-    let took = hand_overs(turns, freed_at);
-    let longest = *took.last().expect("somebody had the lock");
-    let (p50, p99) = (median(&took), took[took.len() * 99 / 100]);
-    eprintln!("{what}: hand-over p50 {p50:?}, p99 {p99:?}, longest {longest:?}");
-    HandOver { p50, longest }
-}
-
-/// What stands in the middle says more than the longest of a busy machine's.
-fn median(all: &[Duration]) -> Duration {
-    let mut all = all.to_vec();
-    all.sort_unstable();
-    all[all.len() / 2]
-}
-
-/// Two services on one Redis, and an operator who looks at the lock.
-struct World {
-    redis: RedisServer,
-    fleet: Fleet,
-    admin: Admin,
-}
-
-impl World {
-    async fn start() -> Self {
-        Self::with(RedisServer::start().await, patient()).await
-    }
-
-    /// On a Redis that is to be away, for which services wait no longer than they do by default.
-    async fn on(redis: RedisServer) -> Self {
-        Self::with(redis, Settings::default()).await
-    }
-
-    async fn with(redis: RedisServer, settings: Settings) -> Self {
-        let fleet = Fleet::start(&redis, settings).await;
-        Self {
-            admin: fleet.services[0].admin().await,
-            fleet,
-            redis,
-        }
-    }
-
-    /// A connection to each service in turn.
-    fn client(&self, number: usize) -> Coordination {
-        // A fleet has four connections to each.
-        self.fleet.client(number % 2 * 4 + number / 2 % 4)
-    }
-
-    async fn lock(&mut self) -> Option<LockInfo> {
-        looks_at(&mut self.admin, LOCK).await
-    }
-
-    async fn queue_length(&mut self) -> usize {
-        queue_length(&mut self.admin, LOCK).await
-    }
-
-    async fn waits(&mut self, number: usize) {
-        stand(&mut self.admin, LOCK, number).await;
-    }
-
-    /// Has these wait one after the other, at one service after the other.
-    async fn line_up(&mut self, numbers: impl IntoIterator<Item = usize>) -> Vec<Waiting> {
-        let mut line = Vec::new();
-        let already = self.queue_length().await;
-        for number in numbers {
-            let request = waits(LOCK, &number.to_string());
-            line.push(tokio::spawn(take_turn(
-                self.client(number),
-                request,
-                number,
-            )));
-            self.waits(already + line.len()).await;
-        }
-        line
-    }
-
-    /// Releases the lock of the one with this name; returns when it was asked for.
-    async fn release(&self, name: &str) -> Instant {
-        let asked_at = Instant::now();
-        let answer = self.client(0).release_lock(release(LOCK, name)).await;
-        released(answer);
-        asked_at
-    }
-
-    /// From now on neither a script may tell anything nor a service hear it.
-    async fn forbid_wake_ups(&self) {
-        let command = format!("ACL SETUSER {SERVICE} resetchannels");
-        self.redis.run(&command).await;
-    }
-
-    /// Nothing of the queue is in Redis, and nobody is counted as waiting.
-    async fn queue_is_gone(&self) {
-        queue_is_gone(&self.redis).await;
-        eventually("nobody to be counted as waiting", async || {
-            let mut waiting = 0.0;
-            for service in &self.fleet.services {
-                let scrape = Scrape::of(service).await;
-                waiting += scrape.value("claimlock_waiters");
-            }
-            (waiting == 0.0).then_some(())
-        })
-        .await;
-        assert_eq!(self.redis.keys_without_expiry().await, [""; 0]);
-    }
-}
-
-async fn looks_at(admin: &mut Admin, lock: &str) -> Option<LockInfo> {
-    let answer = admin.get_lock(get_lock(lock)).await;
-    answer.expect("GetLock answers").into_inner().lock
-}
-
-async fn queue_length(admin: &mut Admin, lock: &str) -> usize {
-    let length = looks_at(admin, lock).await.map_or(0, |l| l.queue_length);
-    usize::try_from(length).expect("no length is negative")
-}
-
-/// Returns when so many wait.
-async fn stand(admin: &mut Admin, lock: &str, number: usize) {
-    eventually("them to wait", async || {
-        (queue_length(admin, lock).await == number).then_some(())
-    })
-    .await;
-}
-
-/// All turns; panics where a call came to anything else.
-async fn served(line: Vec<Waiting>) -> Vec<Turn> {
+/// Every waiter's turn, in the order of the grants.
+async fn turns(waiters: impl IntoIterator<Item = Waiter>) -> Vec<Turn> {
     let mut turns = Vec::new();
-    for call in line {
-        let turn = call.await.expect("no panic");
-        turns.push(turn.unwrap_or_else(|other| panic!("it got {other:?}")));
+    for waiter in waiters {
+        turns.push(waiter.await.unwrap().unwrap());
     }
+    turns.sort_unstable_by_key(|turn| turn.fence);
+    assert!(turns.is_sorted_by(|a, b| a.acquired_at <= b.acquired_at));
     turns
 }
 
-/// Within the time in which nothing but a clean-up can have done it.
-async fn queue_is_gone(redis: &RedisServer) {
-    let since = Instant::now();
-    eventually("the queue to be gone", async || {
-        let left = redis.list("KEYS cl:l:*:[qwd]").await;
-        assert!(
-            since.elapsed() < Duration::from_secs(15),
-            "{left:?} is left of a queue"
-        );
-        left.is_empty().then_some(())
+fn numbers(turns: &[Turn]) -> Vec<usize> {
+    turns.iter().map(|turn| turn.number).collect()
+}
+
+async fn queue_length(f: &Fixture, resource: &str) -> usize {
+    let lock = f.get_lock(resource).await.unwrap_or_default();
+    lock.queue_length.try_into().unwrap()
+}
+
+async fn wait_for_queue(f: &Fixture, resource: &str, length: usize) {
+    eventually(&format!("{length} waiters"), async || {
+        (queue_length(f, resource).await == length).then_some(())
     })
     .await;
+}
+
+/// A server instance that can be killed or paused.
+async fn process(stores: &Stores, flags: &[&str]) -> Program {
+    let members = stores.members.iter();
+    let mut quorum = Vec::from_iter(members.map(|m| format!("--lock-quorum-url={}", m.url())));
+    if stores.backend == Backend::Quorum {
+        quorum.push("--lock-quorum-max-lease=24h".to_owned());
+    }
+    let flags = Vec::from_iter(
+        quorum
+            .iter()
+            .map(String::as_str)
+            .chain(flags.iter().copied()),
+    );
+    let program = Program::serve(&stores.redis.url(), &flags).await;
+    program.is_ready().await;
+    program
+}
+
+/// A fixture with a second instance. The token "holder" holds the lock "r".
+struct TwoInstances {
+    fixture: Fixture,
+    second: Service,
+    clients: [Coordination; 2],
+}
+
+impl TwoInstances {
+    async fn start(backend: Backend) -> Self {
+        Self::on(Stores::start(backend).await, patient()).await
+    }
+
+    async fn on(stores: Stores, settings: Settings) -> Self {
+        let fixture = Fixture::on(stores, settings.clone()).await;
+        let second = fixture.serve(settings).await;
+        fixture.call(wait("r", "holder")).await.acquired();
+        Self {
+            clients: [fixture.client(), second.coordination().await],
+            fixture,
+            second,
+        }
+    }
+
+    /// Even numbers use the first instance, odd ones the second.
+    fn client(&self, number: usize) -> Coordination {
+        self.clients[number % 2].clone()
+    }
+
+    fn spawn(&self, instance: usize, request: AcquireLockRequest) -> Pending {
+        tokio::spawn(request.send(self.client(instance)))
+    }
+
+    /// Returns once the request is queued.
+    async fn join(&self, instance: usize, request: AcquireLockRequest) -> Pending {
+        let resource = request.resource.clone();
+        let before = queue_length(self, &resource).await;
+        let call = self.spawn(instance, request);
+        wait_for_queue(self, &resource, before + 1).await;
+        call
+    }
+
+    /// Queues waiters in this order, on alternating instances.
+    async fn enqueue(
+        &self,
+        resource: &'static str,
+        numbers: std::ops::Range<usize>,
+    ) -> Vec<Waiter> {
+        let before = queue_length(self, resource).await;
+        let mut waiters = Vec::new();
+        for number in numbers {
+            waiters.push(tokio::spawn(take_turn(
+                self.client(number),
+                resource,
+                number,
+            )));
+            wait_for_queue(self, resource, before + waiters.len()).await;
+        }
+        waiters
+    }
+
+    async fn release(&self, name: &str) {
+        self.call(release("r", name)).await.released();
+    }
+
+    /// A quorum serves the same waiters, but not in strict order.
+    #[track_caller]
+    fn assert_order(&self, turns: &[Turn], expected: impl Iterator<Item = usize>) {
+        let mut actual = numbers(turns);
+        if self.backend == Backend::Quorum {
+            actual.sort_unstable();
+        }
+        assert_eq!(actual, Vec::from_iter(expected));
+    }
+
+    /// Stops scripts from publishing wake-ups, and instances from receiving them.
+    async fn block_wake_ups(&self) {
+        for server in self.lock_servers() {
+            server.run("ACL SETUSER claimlock resetchannels").await;
+        }
+    }
+
+    /// Asserts that no trace of a waiter remains.
+    async fn finish(self) {
+        for server in self.lock_servers() {
+            eventually("the queue's keys to be deleted", async || {
+                let keys = server.list("KEYS cl:l:*:[qwdoi]").await;
+                keys.is_empty().then_some(())
+            })
+            .await;
+        }
+        for service in [&self.service, &self.second] {
+            Scrape::wait_for(service, "claimlock_waiters", 0).await;
+        }
+        self.fixture.finish().await;
+    }
+}
+
+impl Deref for TwoInstances {
+    type Target = Fixture;
+
+    fn deref(&self) -> &Fixture {
+        &self.fixture
+    }
+}
+
+impl DerefMut for TwoInstances {
+    fn deref_mut(&mut self) -> &mut Fixture {
+        &mut self.fixture
+    }
 }

@@ -1,68 +1,31 @@
-//! Locks on a quorum of three members. `tests/robustness` checks histories under random faults.
+//! Member faults, and the rules that apply only to a lock quorum. `behaviour` runs the other lock
+//! tests on a quorum, and `tests/robustness` checks histories under random faults.
 
 mod members;
 mod operations;
 
-use crate::support::eventually;
-use crate::support::locks::Locks;
-use crate::support::redis::{RedisOptions, RedisServer};
-use crate::support::service::{STORE_TIMEOUT, Service, http_get, store_timeout};
-use crate::support::stores::{member_series as series, skip_quarantine, wait_for_vote};
-use claimlock::config::{LockQuorum, RedisUrl, Settings};
-use futures_util::future::join_all;
+use crate::support::lock_options::secs;
+use crate::support::service::patient;
+use crate::support::stores::wait_for_vote;
+use crate::support::{Backend, Fixture, Stores};
+use claimlock::config::Settings;
 use std::time::Duration;
 
-const MAX_LEASE: Duration = Duration::from_secs(600);
+const MAX_LEASE: Duration = secs(600);
 
-struct Quorum {
-    members: Vec<RedisServer>,
-    locks: Locks,
+fn settings(stores: &Stores, max_lease: Duration) -> Settings {
+    let mut settings = stores.configure(patient());
+    settings.lock_quorum.as_mut().unwrap().max_lease = max_lease;
+    settings
 }
 
-async fn start_members() -> Vec<RedisServer> {
-    join_all((0..3).map(|_| RedisServer::with(RedisOptions::default()))).await
+async fn start() -> Fixture {
+    let stores = Stores::start(Backend::Quorum).await;
+    let settings = settings(&stores, MAX_LEASE);
+    Fixture::on(stores, settings).await
 }
 
-fn settings(members: &[RedisServer], max_lease: Duration) -> Settings {
-    let url = |member: &RedisServer| RedisUrl::parse(&member.url()).unwrap();
-    let members = members.iter().map(url).collect();
-    Settings {
-        lock_quorum: Some(LockQuorum { members, max_lease }),
-        ..store_timeout(STORE_TIMEOUT)
-    }
-}
-
-async fn wait_for_readiness(service: &Service, text: &str) {
-    eventually(text, async || {
-        let response = http_get(service.http, "/readyz").await?;
-        (response.starts_with("HTTP/1.1 200") && response.ends_with(text)).then_some(())
-    })
-    .await;
-}
-
-impl Quorum {
-    /// All members are in quarantine.
-    async fn quarantined(max_lease: Duration) -> Self {
-        let members = start_members().await;
-        let locks = Locks::with(RedisOptions::default(), settings(&members, max_lease)).await;
-        Self { members, locks }
-    }
-
-    async fn start() -> Self {
-        let quorum = Self::quarantined(MAX_LEASE).await;
-        join_all(quorum.members.iter().map(skip_quarantine)).await;
-        quorum.wait_for_votes().await;
-        quorum
-    }
-
-    async fn wait_for_votes(&self) {
-        for member in &self.members {
-            wait_for_vote(&self.locks.service, member, true).await;
-        }
-    }
-
-    async fn kill(&mut self, member: usize) {
-        self.members[member].kill();
-        wait_for_vote(&self.locks.service, &self.members[member], false).await;
-    }
+async fn kill(f: &mut Fixture, member: usize) {
+    f.members[member].kill();
+    wait_for_vote(&f.service, &f.members[member], false).await;
 }

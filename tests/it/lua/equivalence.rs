@@ -5,7 +5,7 @@ mod calls;
 
 use crate::support::redis::RedisServer;
 use crate::support::scripts::{Common, as_text, assemble, assemble_from, pack, read_lua};
-use crate::support::service::Service;
+use crate::support::{Backend, Fixture};
 use bytes::Bytes;
 use calls::{Call, DIGEST, Generator};
 use redis::aio::MultiplexedConnection;
@@ -60,7 +60,7 @@ impl Side {
         let marker = "cl:q run_id run settings same voting 1 mark 0 max_lease 3000000";
         reset.cmd("HSET").arg(Vec::from_iter(marker.split(' ')));
         let reset = reset.exec_async(&mut connection).await;
-        reset.expect("the database is emptied");
+        reset.unwrap();
         Self {
             connection,
             source,
@@ -72,7 +72,7 @@ impl Side {
         let mut command = redis::cmd("EVAL");
         command.arg(script).arg(0).arg(arguments);
         let reply = command.query_async(&mut self.connection).await;
-        reply.expect("the test's script runs")
+        reply.unwrap()
     }
 
     async fn dump(&mut self) -> BTreeMap<String, Bytes> {
@@ -97,7 +97,7 @@ impl Side {
                 .arg(pack(call.common, &call.arguments));
         }
         let replies = invocation.invoke_async(&mut self.connection).await;
-        let replies: Vec<Value> = replies.expect("the batch runs");
+        let replies: Vec<Value> = replies.unwrap();
         let lossless = |field: &Value| match field {
             Value::BulkString(bytes) => bytes.escape_ascii().to_string(),
             other => as_text(other),
@@ -110,19 +110,31 @@ impl Side {
     }
 }
 
-/// Compares the server's scripts with `reference`, with one history per seed.
-async fn assert_equivalent(family: &'static str, reference: Source, seeds: u64) {
-    compare(family, assemble, reference, seeds).await;
+/// Compares two versions of a family's scripts, with one history per seed.
+pub async fn compare(family: &'static str, source: Source, reference: Source, seeds: u64) {
+    compare_histories(
+        family,
+        source,
+        reference,
+        (0..seeds).map(|seed| (seed, STEPS)),
+    )
+    .await;
 }
 
-pub async fn compare(family: &'static str, source: Source, reference: Source, seeds: u64) {
+/// Each history is a seed and a number of steps.
+async fn compare_histories(
+    family: &'static str,
+    source: Source,
+    reference: Source,
+    histories: impl IntoIterator<Item = (u64, usize)>,
+) {
     let redis = RedisServer::start().await;
     let mut outcomes = BTreeSet::new();
-    for seed in 0..seeds {
+    for (seed, steps) in histories {
         let mut actual = Side::open(&redis, 1, source).await;
         let mut expected = Side::open(&redis, 2, reference).await;
         let mut generator = Generator::new(family, seed, START);
-        for step in 0..STEPS {
+        for step in 0..steps {
             let (now, evicted) = generator.advance();
             let batch = generator.batch();
             for side in [&mut actual, &mut expected] {
@@ -165,22 +177,39 @@ fn general_path(family: &str, name: &str) -> String {
 }
 
 #[tokio::test]
-async fn batched_claim_calls_match_single_calls_on_the_general_path() {
-    assert_equivalent("claim", general_path, 8).await;
+async fn claim_scripts() {
+    compare_histories("claim", assemble, general_path, [(0, 350), (1, 350)]).await;
 }
 
 #[tokio::test]
-async fn batched_lock_calls_match_single_calls_on_the_general_path() {
-    assert_equivalent("lock", general_path, 12).await;
+async fn lock_scripts() {
+    // Seed 3 is long enough to trim the spent tokens.
+    let histories = [(0, 250), (1, 250), (3, 550)];
+    compare_histories("lock", assemble, general_path, histories).await;
 }
 
 #[tokio::test]
-async fn batched_quorum_calls_match_single_calls_on_the_general_path() {
-    assert_equivalent("quorum", general_path, 8).await;
+async fn quorum_scripts() {
+    compare_histories("quorum", assemble, general_path, [(0, 350), (1, 350)]).await;
 }
 
 #[tokio::test]
-async fn common_calls_never_build_the_general_helpers() {
+async fn stress_claim_scripts() {
+    compare("claim", assemble, general_path, 8).await;
+}
+
+#[tokio::test]
+async fn stress_lock_scripts() {
+    compare("lock", assemble, general_path, 12).await;
+}
+
+#[tokio::test]
+async fn stress_quorum_scripts() {
+    compare("quorum", assemble, general_path, 8).await;
+}
+
+#[tokio::test]
+async fn common_calls_take_fast_path() {
     let fast_path: Source = |family, name| {
         let fast = read_lua(&format!("fast/{name}.lua"));
         assemble_from(family, "return {now, 'general path'}", &fast)
@@ -230,7 +259,7 @@ async fn common_calls_never_build_the_general_helpers() {
 }
 
 #[tokio::test]
-async fn a_member_keeps_the_latest_spent_tokens_of_each_kind() {
+async fn member_trims_spent_tokens() {
     let redis = RedisServer::start().await;
     let mut side = Side::open(&redis, 1, assemble).await;
     let () = side.eval(ADVANCE, &[&START.to_string(), ""]).await;
@@ -265,7 +294,7 @@ async fn a_member_keeps_the_latest_spent_tokens_of_each_kind() {
 
 #[tokio::test]
 #[expect(deprecated, reason = "programs written against 0.1.0 use these")]
-async fn a_script_runs_as_written() {
+async fn released_api_keeps_script_intact() {
     let source: Source = |_, _| {
         let script = "local N = -1\n--[[\nN = 5\n]]\nreturn {0, 10-N}";
         claimlock::store::in_bunches(&claimlock::store::condense(script))
@@ -278,17 +307,16 @@ async fn a_script_runs_as_written() {
 }
 
 #[tokio::test]
-async fn the_scripts_under_test_are_those_that_the_server_loads() {
-    let redis = RedisServer::start().await;
-    let _service = Service::start(&redis).await;
+async fn server_loads_these_scripts() {
+    let f = Fixture::start(Backend::Redis).await;
     let files = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/lua"));
-    for file in files.expect("lua/ exists") {
-        let file = file.expect("an entry").file_name();
+    for file in files.unwrap() {
+        let file = file.unwrap().file_name();
         let Some(name) = file.to_str().and_then(|file| file.strip_suffix(".lua")) else {
             continue;
         };
         let script = Script::new(&assemble(family_of(name), name));
         let command = format!("SCRIPT EXISTS {}", script.get_hash());
-        assert_eq!(redis.query::<Vec<bool>>(&command).await, [true], "{name}");
+        assert_eq!(f.redis.query::<Vec<bool>>(&command).await, [true], "{name}");
     }
 }

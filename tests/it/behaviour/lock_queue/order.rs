@@ -1,305 +1,201 @@
-//! Who asked first is served first, whichever service was asked and whatever becomes of the others.
+//! Waiters are served in order of arrival, across instances and their failures.
 
-use super::{
-    AT_ONCE, LOCK, SOON, Turn, World, got, order, served, stand, take_turn, tell_hand_overs, waits,
-};
-use crate::support::answers::{acquired, held, released};
+use super::{Turn, TwoInstances, outcome, process, take_turn, turns, wait, wait_for_queue};
 use crate::support::blackhole::{Mode, Proxy, Upstream};
-use crate::support::calls::get_lock;
-use crate::support::eventually;
 use crate::support::failures::told;
+use crate::support::lock_options::{ms, secs};
 use crate::support::metrics::Scrape;
-use crate::support::program::Program;
-use crate::support::redis::RedisServer;
-use crate::support::requests::{acquire, release, told_millis};
-use crate::support::service::{Coordination, Service, coordination, patient};
-use claimlock::config::Settings;
-use claimlock::rpc::proto::{ListLocksRequest, LockHeld};
+use crate::support::requests::{acquire, millis, release};
+use crate::support::service::{Coordination, coordination, patient};
+use crate::support::{Backend, Outcome, behaviour, eventually};
+use claimlock::rpc::proto::{ListLocksRequest, LossReason};
 use nix::sys::signal::Signal;
 use std::error::Error as _;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
-use tonic::Code;
-use tonic::transport::Endpoint;
-use tonic_types::StatusExt as _;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::time::Instant;
+use tonic::{Code, Status};
 
-const WAITERS: usize = 50;
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn fifty_waiters_over_two_services_are_served_in_the_order_of_asking() {
-    let mut world = World::start().await;
-    acquired(world.client(0).acquire_lock(waits(LOCK, "holder")).await);
-    let line = world.line_up(0..WAITERS).await;
-
-    let length = i32::try_from(WAITERS).expect("few");
-    let told: LockHeld = held(world.client(1).acquire_lock(acquire(LOCK, "x")).await);
-    assert_eq!(told.queue_length, length);
-    assert_eq!(told.holders[0].holder, "holder holder");
-    let info = world.lock().await.expect("it is held");
-    assert_eq!((info.queue_length, info.holders.len()), (length, 1));
-    let all = world.admin.list_locks(ListLocksRequest::default()).await;
-    let all = all.expect("ListLocks answers").into_inner().locks;
-    assert_eq!(all.len(), 1);
-    assert_eq!(all[0].queue_length, length);
-    for service in &world.fleet.services {
-        let waiting = Scrape::of(service).await.value("claimlock_waiters");
-        assert_eq!(waiting as usize, WAITERS / 2);
+/// Queues `count` waiters on "r", each made by `waiter` from its number.
+async fn enqueue_with<F>(
+    f: &TwoInstances,
+    count: usize,
+    waiter: impl Fn(usize) -> F,
+) -> Vec<super::Waiter>
+where
+    F: Future<Output = Result<Turn, Status>> + Send + 'static,
+{
+    let mut waiters = Vec::new();
+    for number in 0..count {
+        waiters.push(tokio::spawn(waiter(number)));
+        wait_for_queue(f, "r", number + 1).await;
     }
-
-    let freed_at = world.release("holder").await;
-    let turns = served(line).await;
-    assert_eq!(order(&turns), (0..WAITERS).collect::<Vec<_>>());
-    let took = tell_hand_overs("fifty in a row", &turns, freed_at);
-    assert!(took.p50 < AT_ONCE && took.longest < SOON, "{took:?}");
-    world.queue_is_gone().await;
-    assert_eq!(world.lock().await, None);
+    waiters
 }
 
-#[tokio::test]
-async fn with_ten_of_fifty_killed_in_between_the_rest_keep_their_order() {
-    let mut world = World::start().await;
-    let cut_off = Proxy::start(Upstream::Tcp(world.fleet.services[1].grpc));
-    acquired(world.client(0).acquire_lock(waits(LOCK, "holder")).await);
-    let mut line = Vec::new();
-    for number in 0..WAITERS {
-        // Each tenth drops its call, each other tenth loses its connection.
-        let client = match number % 10 {
-            6 => coordination(cut_off.addr()).await,
-            _ => world.client(number),
-        };
-        let request = waits(LOCK, &number.to_string());
-        line.push(tokio::spawn(take_turn(client, request, number)));
-        world.waits(number + 1).await;
+#[behaviour(locks, multi_thread)]
+async fn across_instances(backend: Backend) {
+    let f = TwoInstances::start(backend).await;
+    let waiters = f.enqueue("r", 0..30).await;
+
+    let held = f.call(acquire("r", "x")).await.held();
+    assert_eq!(held.queue_length, 30);
+    assert_eq!(held.holders[0].holder, "holder holder");
+    let page = f.admin().list_locks(ListLocksRequest::default()).await;
+    assert_eq!(page.unwrap().into_inner().locks[0].queue_length, 30);
+    for service in [&f.service, &f.second] {
+        Scrape::wait_for(service, "claimlock_waiters", 15).await;
     }
-    for number in (3..WAITERS).step_by(10) {
-        line[number].abort();
-    }
-    cut_off.set(Mode::Cut).await;
-    world.waits(WAITERS - 10).await;
-    let gone = |number: &usize| matches!(number % 10, 3 | 6);
-    let freed_at = world.release("holder").await;
-    let mut turns = Vec::new();
-    for (number, call) in line.into_iter().enumerate() {
-        let turn = call.await;
-        match turn {
-            Ok(Ok(turn)) => turns.push(turn),
-            other => assert!(gone(&number), "{number} got {other:?}"),
-        }
-    }
-    let rest: Vec<usize> = (0..WAITERS).filter(|number| !gone(number)).collect();
-    assert_eq!(order(&turns), rest);
-    let took = tell_hand_overs("forty in a row", &turns, freed_at);
-    assert!(took.p50 < AT_ONCE, "{took:?}");
-    world.queue_is_gone().await;
+
+    let started = Instant::now();
+    f.release("holder").await;
+    f.assert_order(&turns(waiters).await, 0..30);
+    // Without wake-ups, each instance would serve one waiter per heartbeat, and need over 10 s.
+    assert!(started.elapsed() < secs(7), "{:?}", started.elapsed());
+    assert_eq!(f.get_lock("r").await, None);
+    f.finish().await;
 }
 
-#[tokio::test]
-async fn the_waiters_of_a_service_that_is_killed_delay_others_by_less_than_five_seconds() {
-    let redis = RedisServer::start().await;
-    let service = Service::with(&redis, patient()).await;
-    let program = Program::serve(&redis.url(), &["--store-timeout", "30s"]).await;
-    program.is_ready().await;
-    let mut admin = service.admin().await;
-    let clients = [service.coordination().await, program.coordination().await];
-    acquired(clients[0].clone().acquire_lock(waits(LOCK, "holder")).await);
-    let mut line = Vec::new();
-    // The first of them and every other is the killed one's.
-    for number in 1..=20 {
-        let request = waits(LOCK, &number.to_string());
-        let client = clients[number % 2].clone();
-        line.push(tokio::spawn(take_turn(client, request, number)));
-        stand(&mut admin, LOCK, number).await;
-    }
-    program.signal(Signal::SIGKILL);
-    let killed_at = Instant::now();
-    let mut client = clients[0].clone();
-    released(client.release_lock(release(LOCK, "holder")).await);
-
-    let mut turns: Vec<Turn> = Vec::new();
-    for call in line {
-        match call.await.expect("no panic") {
-            Ok(turn) => turns.push(turn),
-            Err(other) => assert!(other.is_err(), "{other:?}"),
-        }
-    }
-    assert_eq!(order(&turns), (2..=20).step_by(2).collect::<Vec<_>>());
-    let last = turns.iter().map(|turn| turn.acquired_at).max();
-    let held_up = last.expect("ten of them") - killed_at;
-    eprintln!("the waiters of a killed service held the others up for {held_up:?}");
-    // All at once for 3 s, and not one after the other.
-    assert!(held_up < Duration::from_secs(5), "{held_up:?}");
-    super::queue_is_gone(&redis).await;
-}
-
-/// A client that goes on with its token at the next service when its own shuts down, and counts how often.
-async fn turn_at_any(
-    services: [SocketAddr; 2],
-    number: usize,
-    moves: Arc<AtomicUsize>,
-) -> Result<Turn, String> {
-    loop {
-        let address = services[(number + moves.load(Ordering::Relaxed)) % 2];
-        let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("an address");
-        let Ok(channel) = endpoint.connect().await else {
-            moves.fetch_add(1, Ordering::Relaxed);
-            tokio::time::sleep(Duration::from_millis(20)).await;
-            continue;
-        };
-        let client = Coordination::new(channel);
-        match take_turn(client, waits(LOCK, &number.to_string()), number).await {
-            Ok(turn) => return Ok(turn),
-            Err(Err(status)) if status.get_error_details().error_info().is_some() => {
-                let told = told(&status);
-                let draining = (Code::Unavailable, "DRAINING");
-                if (told.code, told.reason.as_str()) != draining {
-                    return Err(format!("{status:?}"));
-                }
-                tokio::time::sleep(told.retry_after.expect("when to be back")).await;
-            }
-            // Its connection ended before the call was sent: the client says so itself.
-            Err(Err(status)) if status.source().is_some() => {
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-            Err(other) => return Err(format!("{other:?}")),
-        }
-        moves.fetch_add(1, Ordering::Relaxed);
-    }
-}
-
-#[tokio::test]
-async fn a_rolling_restart_of_both_services_keeps_the_order_of_those_who_come_back() {
-    let redis = RedisServer::start().await;
-    let mut services = [
-        Service::with(&redis, patient()).await,
-        Service::with(&redis, patient()).await,
-    ];
-    let addresses = [services[0].grpc, services[1].grpc];
-    let outside = Service::with(&redis, patient()).await;
-    let mut admin = outside.admin().await;
-    let mut client = outside.coordination().await;
-    acquired(client.acquire_lock(waits(LOCK, "holder")).await);
-    let mut line = Vec::new();
-    let moves: Vec<Arc<AtomicUsize>> = (0..WAITERS).map(|_| Arc::default()).collect();
-    for (number, moves) in moves.iter().enumerate() {
-        line.push(tokio::spawn(turn_at_any(addresses, number, moves.clone())));
-        stand(&mut admin, LOCK, number + 1).await;
-    }
-    for (service, address) in services.iter_mut().zip(addresses) {
-        // Nobody is left at it, and its place is free for the next.
-        let next = Service::with(&redis, patient()).await;
-        let old = std::mem::replace(service, next);
-        old.stop().await.expect("it drains");
-        *service = Service::on(address, &redis, patient()).await;
-    }
-    stand(&mut admin, LOCK, WAITERS).await;
-    let freed_at = Instant::now();
-    released(client.release_lock(release(LOCK, "holder")).await);
-    let mut turns = Vec::new();
-    for call in line {
-        turns.push(call.await.expect("no panic").expect("its turn"));
-    }
-    let moved = moves.iter().all(|moves| moves.load(Ordering::Relaxed) > 0);
-    assert!(moved, "each service was stopped: {moves:?}");
-    assert_eq!(order(&turns), (0..WAITERS).collect::<Vec<_>>());
-    tell_hand_overs("after a rolling restart", &turns, freed_at);
-    super::queue_is_gone(&redis).await;
-}
-
-#[tokio::test]
-async fn waiters_whose_connections_end_at_their_age_keep_their_places() {
-    let redis = RedisServer::start().await;
-    let aged = Settings {
-        max_connection_age: Some(Duration::from_millis(300)),
-        ..patient()
-    };
-    let service = Service::with(&redis, aged).await;
-    let outside = Service::with(&redis, patient()).await;
-    let mut admin = outside.admin().await;
-    let mut client = outside.coordination().await;
-    acquired(client.acquire_lock(waits(LOCK, "holder")).await);
-    let mut line = Vec::new();
-    let moves: [Arc<AtomicUsize>; 10] = Default::default();
-    for (number, moves) in moves.iter().enumerate() {
-        let turn = turn_at_any([service.grpc; 2], number, moves.clone());
-        line.push(tokio::spawn(turn));
-        stand(&mut admin, LOCK, number + 1).await;
-    }
-    eventually("several ages to pass", async || {
-        let moved = moves.iter().all(|moves| moves.load(Ordering::Relaxed) > 2);
-        moved.then_some(())
+#[behaviour(locks)]
+async fn survives_departures(backend: Backend) {
+    let f = TwoInstances::start(backend).await;
+    let network = Proxy::start(Upstream::Tcp(f.second.grpc));
+    let proxied = coordination(network.addr()).await;
+    let (cancels, disconnects) = (|n| n % 5 == 0, |n| n % 5 == 3);
+    let mut waiters = enqueue_with(&f, 15, |n| match disconnects(n) {
+        true => take_turn(proxied.clone(), "r", n),
+        false => take_turn(f.client(n), "r", n),
     })
     .await;
-    released(client.release_lock(release(LOCK, "holder")).await);
-    let mut turns = Vec::new();
-    for call in line {
-        turns.push(call.await.expect("no panic").expect("its turn"));
+    for n in (0..15).rev().filter(|n| cancels(*n) || disconnects(*n)) {
+        let waiter = waiters.remove(n);
+        if cancels(n) {
+            waiter.abort();
+        }
     }
-    assert_eq!(order(&turns), (0..10).collect::<Vec<_>>());
-    super::queue_is_gone(&redis).await;
+    network.set(Mode::Cut).await;
+    wait_for_queue(&f, "r", 9).await;
+    f.release("holder").await;
+    let rest = (0..15).filter(|n| !cancels(*n) && !disconnects(*n));
+    f.assert_order(&turns(waiters).await, rest);
+    f.finish().await;
 }
 
-#[tokio::test]
-async fn a_service_that_was_suspended_comes_back_to_the_places_of_its_waiters() {
-    let redis = RedisServer::start().await;
-    let service = Service::with(&redis, patient()).await;
-    let program = Program::serve(&redis.url(), &["--store-timeout", "30s"]).await;
-    program.is_ready().await;
-    let mut admin = service.admin().await;
-    let clients = [service.coordination().await, program.coordination().await];
-    let mut client = clients[0].clone();
-    acquired(client.acquire_lock(waits(LOCK, "holder")).await);
-    let mut line = Vec::new();
-    for number in 1..=10 {
-        let request = waits(LOCK, &number.to_string());
-        let client = clients[number % 2].clone();
-        line.push(tokio::spawn(take_turn(client, request, number)));
-        stand(&mut admin, LOCK, number).await;
-    }
+#[behaviour(locks)]
+async fn killed_instance_delays_others_once(backend: Backend) {
+    let f = TwoInstances::start(backend).await;
+    let program = process(&f, &[]).await;
+    let clients = [program.coordination().await, f.client(0)];
+    let waiters = enqueue_with(&f, 10, |n| take_turn(clients[n % 2].clone(), "r", n)).await;
+    program.signal(Signal::SIGKILL);
+    let killed_at = Instant::now();
+    f.release("holder").await;
+
+    let turns = turns(waiters.into_iter().skip(1).step_by(2)).await;
+    f.assert_order(&turns, (1..10).step_by(2));
+    // The dead waiters expire together after 3 s, not one after the other.
+    assert!(killed_at.elapsed() < secs(5), "{:?}", killed_at.elapsed());
+    f.finish().await;
+}
+
+#[behaviour(locks)]
+async fn paused_instance_regains_positions(backend: Backend) {
+    let f = TwoInstances::start(backend).await;
+    let program = process(&f, &["--store-timeout=30s"]).await;
+    let clients = [program.coordination().await, f.client(0)];
+    let mut waiters = enqueue_with(&f, 6, |n| take_turn(clients[n % 2].clone(), "r", n)).await;
     program.signal(Signal::SIGSTOP);
-    stand(&mut admin, LOCK, 5).await;
-    // One more comes, and only then those who were silent.
-    let last = take_turn(client.clone(), waits(LOCK, "11"), 11);
-    line.push(tokio::spawn(last));
-    stand(&mut admin, LOCK, 6).await;
+    wait_for_queue(&f, "r", 3).await;
+    waiters.extend(f.enqueue("r", 6..7).await);
     program.signal(Signal::SIGCONT);
-    stand(&mut admin, LOCK, 11).await;
-    released(client.release_lock(release(LOCK, "holder")).await);
-    assert_eq!(order(&served(line).await), (1..=11).collect::<Vec<_>>());
-    super::queue_is_gone(&redis).await;
+    wait_for_queue(&f, "r", 7).await;
+    f.release("holder").await;
+    f.assert_order(&turns(waiters).await, 0..7);
+    f.finish().await;
 }
 
-#[tokio::test]
-async fn a_call_that_does_not_wait_goes_past_nobody_and_a_token_that_waits_is_released() {
-    let mut world = World::start().await;
-    acquired(world.client(0).acquire_lock(waits(LOCK, "holder")).await);
-    let mut first = world.client(1);
-    let waiting = tokio::spawn(async move { first.acquire_lock(waits(LOCK, "a")).await });
-    world.waits(1).await;
-    let line = world.line_up([1]).await;
-    // Somebody gives up for the first, as with a call whose answer it does not know.
-    let answer = world.client(0).release_lock(release(LOCK, "a")).await;
-    let answer = answer.expect("an outcome").into_inner();
-    assert!(
-        format!("{answer:?}").contains("Lost"),
-        "it holds nothing: {answer:?}"
-    );
-    let told = got(waiting.await.expect("no panic")).expect_err("its token is spent");
-    assert!(format!("{told:?}").contains("Released"), "{told:?}");
-    held(world.client(0).acquire_lock(acquire(LOCK, "x")).await);
-    world.release("holder").await;
-    served(line).await;
-    let grant = acquired(world.client(0).acquire_lock(acquire(LOCK, "x")).await);
-    assert_eq!(told_millis(grant.waited), 0);
-    let looked = world.admin.get_lock(get_lock(LOCK)).await;
-    assert_eq!(
-        looked
-            .expect("an answer")
-            .into_inner()
-            .lock
-            .map(|l| l.queue_length),
-        Some(0)
-    );
-    world.queue_is_gone().await;
+/// Retries on the next address when its instance drains or closes the connection, and counts that.
+async fn fail_over(
+    addresses: Vec<SocketAddr>,
+    number: usize,
+    retries: Arc<AtomicUsize>,
+) -> Result<Turn, Status> {
+    loop {
+        let address = addresses[retries.load(Relaxed) % addresses.len()];
+        let client: Coordination = coordination(address).await;
+        match take_turn(client, "r", number).await {
+            Ok(turn) => return Ok(turn),
+            // A transport error: the connection closed before the request was sent.
+            Err(status) if status.source().is_some() => {}
+            Err(status) => {
+                let error = told(&status);
+                assert_eq!(
+                    (error.code, &*error.reason),
+                    (Code::Unavailable, "DRAINING")
+                );
+                tokio::time::sleep(error.retry_after.unwrap()).await;
+            }
+        }
+        retries.fetch_add(1, Relaxed);
+    }
+}
+
+#[behaviour(locks)]
+async fn survives_rolling_restart(backend: Backend) {
+    let f = TwoInstances::start(backend).await;
+    let old = [f.serve(patient()).await, f.serve(patient()).await];
+    let addresses = [old[0].grpc, old[1].grpc, f.second.grpc];
+    let waiter = |n: usize| fail_over(addresses[n % 2..].to_vec(), n, Arc::default());
+    let waiters = enqueue_with(&f, 12, waiter).await;
+    let [first, second] = old;
+    first.stop().await.unwrap();
+    Scrape::wait_for(&second, "claimlock_waiters", 12).await;
+    second.stop().await.unwrap();
+    Scrape::wait_for(&f.second, "claimlock_waiters", 12).await;
+    f.release("holder").await;
+    f.assert_order(&turns(waiters).await, 0..12);
+    f.finish().await;
+}
+
+#[behaviour(locks)]
+async fn survives_connection_rotation(backend: Backend) {
+    let f = TwoInstances::start(backend).await;
+    let mut settings = patient();
+    settings.max_connection_age = Some(ms(300));
+    let rotating = f.serve(settings).await;
+    let retries: [Arc<AtomicUsize>; 6] = Default::default();
+    let waiter = |n: usize| fail_over(vec![rotating.grpc], n, retries[n].clone());
+    let waiters = enqueue_with(&f, 6, waiter).await;
+    eventually("three rotations", async || {
+        retries.iter().all(|n| n.load(Relaxed) > 2).then_some(())
+    })
+    .await;
+    f.release("holder").await;
+    f.assert_order(&turns(waiters).await, 0..6);
+    f.finish().await;
+}
+
+#[behaviour(locks)]
+async fn release_ends_the_wait(backend: Backend) {
+    let f = TwoInstances::start(backend).await;
+    let first = f.join(1, wait("r", "a")).await;
+    let behind = f.enqueue("r", 0..1).await;
+    let released = f.call(release("r", "a")).await;
+    assert_eq!(released, Outcome::Lost(LossReason::NotFound));
+    assert_eq!(outcome(first).await, Outcome::Lost(LossReason::Released));
+    assert_eq!(f.call(acquire("r", "x")).await.held().queue_length, 1);
+    f.release("holder").await;
+    turns(behind).await;
+    assert_eq!(f.call(acquire("r", "x")).await.acquired().waited, millis(0));
+    f.finish().await;
+}
+
+#[behaviour(locks)]
+async fn forced_release_keeps_waiters(backend: Backend) {
+    let f = TwoInstances::start(backend).await;
+    let waiters = f.enqueue("r", 0..3).await;
+    assert_eq!(f.force_release("r", 0).await, 1);
+    f.assert_order(&turns(waiters).await, 0..3);
+    f.finish().await;
 }

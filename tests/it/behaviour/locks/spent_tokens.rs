@@ -1,476 +1,146 @@
-//! Tokens that are spent: why, for how long, and that no late call with one does any harm.
+//! How long spent tokens and lock records are retained.
 
-use crate::support::eventually;
-use crate::support::locks::{Answer, Locks};
-use crate::support::requests::{acquire, millis, release, renew_lock, share, token, told_millis};
-use claimlock::rpc::proto::{AcquireLockRequest, LossReason, RenewLockRequest};
-use std::time::{Duration, Instant};
+use super::{DELAY, HOLD, LEASE, RETENTION, dump, frozen};
+use crate::support::lock_options::{LockOptions, ms, renew_for, secs};
+use crate::support::requests::{acquire, release, renew_lock, share};
+use crate::support::service::patient;
+use crate::support::{Backend, Fixture, Outcome, behaviour};
+use claimlock::rpc::proto::LossReason::{self, *};
+use std::time::Duration;
 
-const SHORT_MEMORY: u64 = 400;
-
-fn leased(millis_of_lease: u64, request: AcquireLockRequest) -> AcquireLockRequest {
-    AcquireLockRequest {
-        lease: millis(millis_of_lease),
-        ..request
-    }
-}
-
-/// What each call with a token is told, the harmless ones first.
-async fn told(locks: &Locks, resource: &str, name: &str) -> [Answer; 3] {
-    [
-        locks.acquire(acquire(resource, name)).await,
-        locks.renew(renew_lock(resource, name)).await,
-        locks.release(release(resource, name)).await,
-    ]
-}
-
-fn lost(reason: LossReason) -> Answer {
-    Answer::Lost(reason)
-}
-
-#[tokio::test]
-async fn a_delayed_duplicate_of_every_call_after_a_release_does_nothing() {
-    let locks = Locks::start().await;
-    locks.acquire(acquire("r", "a")).await.acquired();
-    locks.renew(renew_lock("r", "a")).await.renewed();
-    locks.release(release("r", "a")).await.released();
-    let expected = |free_in: &Answer| {
-        assert_eq!(told_millis(free_in.clone().released().free_in), 0);
+/// Checks that token "a" is spent for exactly this much longer.
+async fn assert_spent_for(f: &mut Fixture, r: &str, reason: LossReason, time: Duration) {
+    f.elapse(time - ms(5)).await;
+    assert_eq!(f.call(acquire(r, "a")).await, Outcome::Lost(reason), "{r}");
+    // A quorum retains spent tokens as long as the record: for up to two maximum leases.
+    let extra = match f.backend {
+        Backend::Quorum => secs(49 * 3600),
+        _ => ms(10),
     };
-
-    let [again, renewal, repeat] = told(&locks, "r", "a").await;
-    assert_eq!(again, lost(LossReason::Released));
-    assert_eq!(renewal, lost(LossReason::Released));
-    expected(&repeat);
-    assert_eq!(locks.get("r").await, None);
-
-    locks.acquire(acquire("r", "b")).await.acquired();
-    let [again, renewal, repeat] = told(&locks, "r", "a").await;
-    assert_eq!(again, lost(LossReason::Released));
-    assert_eq!(renewal, lost(LossReason::Released));
-    expected(&repeat);
-    assert_eq!(locks.holders("r").await, ["holder b"]);
-    assert!(
-        locks
-            .acquire(acquire("r", "b"))
-            .await
-            .acquired()
-            .already_held
-    );
-    locks.finish().await;
+    f.elapse(extra).await;
+    let renewal = f.call(renew_lock(r, "a")).await;
+    assert_eq!(renewal, Outcome::Lost(NotFound), "{r}");
+    assert!(!f.call(acquire(r, "a")).await.acquired().already_held);
 }
 
-#[tokio::test]
-async fn a_late_holder_changes_nothing_whoever_holds_the_lock_since() {
-    let locks = Locks::start().await;
-    locks
-        .acquire(leased(40, acquire("r", "late")))
-        .await
-        .acquired();
-    locks.leases_over("r").await;
-    let over = lost(LossReason::LeaseOver);
-    assert_eq!(
-        told(&locks, "r", "late").await,
-        [(); 3].map(|()| over.clone())
-    );
-
-    locks.acquire(acquire("r", "next")).await.acquired();
-    let taken = lost(LossReason::TakenOver);
-    let before = locks.redis.dump().await;
-    assert_eq!(
-        told(&locks, "r", "late").await,
-        [(); 3].map(|()| taken.clone())
-    );
-    assert_eq!(locks.redis.dump().await, before);
-    assert_eq!(locks.holders("r").await, ["holder next"]);
-
-    locks.release(release("r", "next")).await.released();
-    assert_eq!(
-        told(&locks, "r", "late").await,
-        [(); 3].map(|()| taken.clone())
-    );
-    assert_eq!(locks.get("r").await, None);
-    locks.finish().await;
-}
-
-/// Also where the lease of the one that acquired it since has ended as well, and where both shared it.
-#[tokio::test]
-async fn whose_lease_ended_before_another_acquisition_was_taken_over() {
-    let locks = Locks::start().await;
-    let r = "r";
-    let brief = leased(1_000, share(r, "a", 0));
-    locks.acquire(brief).await.acquired();
-    let long = leased(100_000, share(r, "present", 0));
-    locks.acquire(long).await.acquired();
-    assert_eq!(locks.holders(r).await.len(), 2);
-    eventually("one lease to end", async || {
-        (locks.holders(r).await == ["holder present"]).then_some(())
-    })
-    .await;
-    // Whoever was there before took nothing over.
-    assert_eq!(
-        locks.renew(renew_lock(r, "a")).await,
-        lost(LossReason::LeaseOver)
-    );
-
-    locks.acquire(leased(40, share(r, "b", 0))).await.acquired();
-    assert_eq!(
-        locks.renew(renew_lock(r, "a")).await,
-        lost(LossReason::TakenOver)
-    );
-    eventually("one lease to end", async || {
-        (locks.holders(r).await == ["holder present"]).then_some(())
-    })
-    .await;
-    assert_eq!(
-        locks.renew(renew_lock(r, "b")).await,
-        lost(LossReason::LeaseOver)
-    );
-    assert_eq!(
-        locks.renew(renew_lock(r, "a")).await,
-        lost(LossReason::TakenOver)
-    );
-    locks.finish().await;
-}
-
-#[tokio::test]
-async fn a_release_that_overtakes_its_own_acquisition_wins() {
-    let locks = Locks::start().await;
-    let unknown = lost(LossReason::NotFound);
-    assert_eq!(locks.release(release("r", "a")).await, unknown);
-    let [again, renewal, repeat] = told(&locks, "r", "a").await;
-    assert_eq!(again, lost(LossReason::Released));
-    assert_eq!(renewal, lost(LossReason::Released));
-    assert_eq!(repeat, unknown);
-    assert_eq!(locks.get("r").await, None);
-
-    // Also behind somebody who holds the lock, and keeps it.
-    locks.acquire(acquire("r", "b")).await.acquired();
-    assert_eq!(locks.release(release("r", "c")).await, unknown);
-    assert_eq!(
-        locks.acquire(share("r", "c", 0)).await,
-        lost(LossReason::Released)
-    );
-    assert_eq!(locks.holders("r").await, ["holder b"]);
-    locks.finish().await;
-}
-
-#[tokio::test]
-async fn a_renewal_with_an_unknown_token_does_not_spend_it() {
-    let locks = Locks::start().await;
-    let told = locks.renew(renew_lock("r", "a")).await;
-    assert_eq!(told, lost(LossReason::NotFound));
-    assert_eq!(locks.redis.dump().await.len(), 0);
-    locks.acquire(acquire("r", "a")).await.acquired();
-    locks.finish().await;
-}
-
-/// How a token comes to be spent, and how long after that it must be remembered, over `memory` alone.
-#[derive(Clone, Copy, Debug)]
-enum Spent {
-    Released,
-    LeaseOver,
-    TakenOver,
-    Forced,
-    Unseen,
-}
-
-#[tokio::test]
-async fn a_token_is_good_again_once_memory_has_passed_and_not_before() {
-    let locks = Locks::remembering(SHORT_MEMORY).await;
-    for spent in [
-        Spent::Released,
-        Spent::LeaseOver,
-        Spent::TakenOver,
-        Spent::Forced,
-        Spent::Unseen,
-    ] {
-        let resource = format!("{spent:?}");
-        let since = spend(&locks, spent, &resource).await;
-        let (granted, heard) = locks.acquire_at_last(share(&resource, "a", 0)).await;
-        assert!(!granted.already_held, "{spent:?}");
-        let remembered = heard - since;
-        assert!(
-            remembered >= Duration::from_millis(SHORT_MEMORY),
-            "{spent:?}: {remembered:?}"
-        );
-    }
-    locks.finish().await;
-}
-
-#[tokio::test]
-async fn of_a_token_that_is_forgotten_nothing_is_known() {
-    let locks = Locks::remembering(50).await;
-    for spent in [
-        Spent::Released,
-        Spent::LeaseOver,
-        Spent::TakenOver,
-        Spent::Forced,
-        Spent::Unseen,
-    ] {
-        let resource = format!("{spent:?}");
-        spend(&locks, spent, &resource).await;
-        eventually("the token to be forgotten", async || {
-            let told = locks.renew(renew_lock(&resource, "a")).await;
-            (told == lost(LossReason::NotFound)).then_some(())
-        })
-        .await;
-        let told = locks.release(release(&resource, "a")).await;
-        assert_eq!(told, lost(LossReason::NotFound), "{spent:?}");
-    }
-    locks.finish().await;
-}
-
-/// Spends the token "a"; returns a moment before its grant ended.
-async fn spend(locks: &Locks, spent: Spent, resource: &str) -> Instant {
-    let long = share(resource, "a", 0);
-    match spent {
-        Spent::Released => {
-            locks.acquire(long).await.acquired();
-            let since = Instant::now();
-            locks.release(release(resource, "a")).await.released();
-            since
+#[behaviour(locks)]
+async fn token_retention(backend: Backend) {
+    let mut f = frozen(backend).await;
+    for reason in [Released, Forced, LeaseOver, TakenOver] {
+        let r = reason.as_str_name();
+        f.call(acquire(r, "a").lease(LEASE)).await.acquired();
+        match reason {
+            Released => _ = f.call(release(r, "a")).await.released(),
+            Forced => assert_eq!(f.force_release(r, 0).await, 1),
+            _ => f.elapse(LEASE).await,
         }
-        Spent::LeaseOver | Spent::TakenOver => {
-            let since = Instant::now() + Duration::from_millis(40);
-            locks.acquire(leased(40, long)).await.acquired();
-            locks.leases_over(resource).await;
-            if matches!(spent, Spent::TakenOver) {
-                locks.acquire(share(resource, "b", 0)).await.acquired();
-            }
-            since
+        if reason == TakenOver {
+            f.call(acquire(r, "b")).await.acquired();
         }
-        Spent::Forced => {
-            locks.acquire(long).await.acquired();
-            let since = Instant::now();
-            assert_eq!(locks.force_release(resource, 0).await, 1);
-            since
-        }
-        Spent::Unseen => {
-            let since = Instant::now();
-            let told = locks.release(release(resource, "a")).await;
-            assert_eq!(told, lost(LossReason::NotFound));
-            since
-        }
+        assert_spent_for(&mut f, r, reason, RETENTION).await;
+    }
+    f.call(release("unknown", "a")).await;
+    assert_spent_for(&mut f, "unknown", Released, RETENTION).await;
+    f.finish().await;
+}
+
+#[behaviour(locks)]
+async fn retained_while_lock_is_taken(backend: Backend) {
+    let mut settings = patient();
+    settings.memory = secs(1);
+    let mut f = Fixture::with(backend, settings).await;
+    f.freeze();
+    let request = |r| acquire(r, "a").lease(LEASE);
+    f.call(request("released").hold_at_least(HOLD)).await;
+    f.call(release("released", "a")).await.released();
+    assert_spent_for(&mut f, "released", Released, HOLD).await;
+
+    f.call(request("hold").hold_at_least(HOLD)).await;
+    assert_spent_for(&mut f, "hold", LeaseOver, HOLD).await;
+
+    f.call(request("delay").lock_delay(DELAY)).await;
+    assert_spent_for(&mut f, "delay", LeaseOver, LEASE + DELAY).await;
+    f.finish().await;
+}
+
+#[behaviour(locks)]
+async fn renewal_does_not_spend(f: &mut Fixture) {
+    assert_eq!(f.call(renew_lock("r", "a")).await, Outcome::Lost(NotFound));
+    assert!(dump(f).await.iter().all(|dump| dump.is_empty()));
+    f.call(acquire("r", "a")).await.acquired();
+}
+
+#[behaviour(locks)]
+async fn latest_hundred_are_retained(f: &mut Fixture) {
+    let granted = Vec::from_iter((0..130).map(|i| format!("granted-{i}")));
+    for name in &granted {
+        f.call(acquire("r", name)).await.acquired();
+        f.call(release("r", name)).await.released();
+    }
+    let unknown = Vec::from_iter((0..100).map(|i| format!("unknown-{i}")));
+    for name in &unknown {
+        assert_eq!(f.call(release("r", name)).await, Outcome::Lost(NotFound));
+    }
+
+    for name in granted[30..].iter().chain(&unknown[84..]) {
+        let outcome = f.call(acquire("r", name)).await;
+        assert_eq!(outcome, Outcome::Lost(Released), "{name}");
+    }
+    if f.backend != Backend::Quorum {
+        let key = "cl:l:{default/r}:s";
+        let fields: usize = f.redis.owner(key).await.query(&format!("HLEN {key}")).await;
+        assert!((118..=126).contains(&fields), "{fields}");
+    }
+    f.call(acquire("r", &granted[0])).await.acquired();
+}
+
+/// Asserts that every key expires one retention period after the lock becomes free.
+async fn assert_expiry(f: &Fixture, free_in: Duration) {
+    let expected = f.now().await / 1000 + i64::try_from((free_in + RETENTION).as_millis()).unwrap();
+    let [keys] = f.dump_locks().await.try_into().unwrap();
+    assert!(!keys.is_empty());
+    for (key, (_, expiry)) in keys {
+        let key = String::from_utf8_lossy(&key);
+        assert!(expiry.abs_diff(expected) <= 2, "{key}: {expiry} {expected}");
     }
 }
 
-#[tokio::test]
-async fn a_release_is_remembered_for_as_long_as_hold_at_least_runs() {
-    let locks = Locks::remembering(50).await;
-    let hold = 700;
-    let asked = Instant::now();
-    let request = AcquireLockRequest {
-        hold_at_least: millis(hold),
-        ..acquire("r", "a")
-    };
-    locks.acquire(request).await.acquired();
-    let mut free_in = hold;
-    let heard = eventually("the release to be forgotten", async || {
-        match locks.release(release("r", "a")).await {
-            Answer::Released(released) => {
-                let told = told_millis(released.free_in);
-                assert!(told <= free_in, "it counts down: {told} after {free_in}");
-                free_in = told;
-                None
-            }
-            told => {
-                assert_eq!(told, lost(LossReason::NotFound));
-                Some(Instant::now())
-            }
-        }
-    })
-    .await;
-    assert!(heard - asked >= Duration::from_millis(hold));
-    locks.finish().await;
+#[behaviour(locks, redis_locks)]
+async fn key_expiry_follows_every_use(backend: Backend) {
+    let f = frozen(backend).await;
+    f.call(share("r", "a", 3).lease(LEASE)).await.acquired();
+    assert_expiry(&f, LEASE).await;
+    f.call(renew_for("r", "a", LEASE * 2)).await.renewed();
+    assert_expiry(&f, LEASE * 2).await;
+    f.call(share("r", "a", 0).lease(LEASE * 3)).await.acquired();
+    assert_expiry(&f, LEASE * 3).await;
+
+    f.call(share("r", "b", 0).hold_at_least(HOLD)).await;
+    f.call(release("r", "b")).await.released();
+    f.call(release("r", "a")).await.released();
+    assert_expiry(&f, HOLD).await;
+    let delayed = share("r", "c", 0).lease(HOLD).lock_delay(DELAY);
+    f.call(delayed).await.acquired();
+    assert_expiry(&f, HOLD + DELAY).await;
+    assert_eq!(f.force_release("r", 0).await, 1);
+    assert_expiry(&f, Duration::ZERO).await;
 }
 
-#[tokio::test]
-async fn a_lease_that_ended_is_remembered_for_as_long_as_the_lock_stays_taken() {
-    let locks = Locks::remembering(50).await;
-    for (resource, hold_at_least, lock_delay) in [("delay", 0, 600), ("hold", 640, 0)] {
-        let request = AcquireLockRequest {
-            lease: millis(40),
-            hold_at_least: millis(hold_at_least),
-            lock_delay: millis(lock_delay),
-            ..acquire(resource, "a")
-        };
-        let asked = Instant::now();
-        locks.acquire(request).await.acquired();
-        locks.leases_over(resource).await;
-        let heard = eventually("the token to be forgotten", async || {
-            match locks.acquire(acquire(resource, "a")).await {
-                Answer::Acquired(granted) => {
-                    assert!(!granted.already_held);
-                    Some(Instant::now())
-                }
-                told => {
-                    assert_eq!(told, lost(LossReason::LeaseOver));
-                    None
-                }
-            }
-        })
-        .await;
-        assert!(heard - asked >= Duration::from_millis(640), "{resource}");
-    }
-    locks.finish().await;
-}
+#[behaviour(locks, redis_locks)]
+async fn free_lock_keeps_one_key(backend: Backend) {
+    let mut f = frozen(backend).await;
+    f.call(share("r", "a", 3)).await.acquired();
+    f.call(release("r", "a")).await.released();
+    let before = f.dump_locks().await;
+    assert_eq!(Vec::from_iter(before[0].keys()), [b"cl:l:{default/r}:s"]);
+    assert_expiry(&f, Duration::ZERO).await;
 
-#[tokio::test]
-async fn the_last_hundred_grants_are_remembered_whatever_is_released_unseen() {
-    let locks = Locks::start().await;
-    let names: Vec<String> = (0..130).map(|i| format!("granted-{i}")).collect();
-    for name in &names {
-        locks.acquire(acquire("r", name)).await.acquired();
-        locks.release(release("r", name)).await.released();
-    }
-    let unseen: Vec<String> = (0..100).map(|i| format!("unseen-{i}")).collect();
-    for name in &unseen {
-        let told = locks.release(release("r", name)).await;
-        assert_eq!(told, lost(LossReason::NotFound));
-    }
+    f.elapse(LEASE).await;
+    assert_eq!(f.call(share("r", "a", 3)).await, Outcome::Lost(Released));
+    assert_eq!(f.dump_locks().await, before, "a refusal extends nothing");
 
-    let released = lost(LossReason::Released);
-    for name in &names[30..] {
-        assert_eq!(locks.acquire(acquire("r", name)).await, released, "{name}");
-    }
-    for name in &unseen[84..] {
-        assert_eq!(locks.acquire(acquire("r", name)).await, released, "{name}");
-    }
-    // What is remembered does not grow with what was asked.
-    let spent = "cl:l:{default/r}:s";
-    let owner = locks.redis.owner(spent).await;
-    let fields: usize = owner.query(&format!("HLEN {spent}")).await;
-    assert!((118..=126).contains(&fields), "{fields}");
-    locks.acquire(acquire("r", &names[0])).await.acquired();
-    locks.finish().await;
-}
-
-#[tokio::test]
-async fn of_a_free_lock_one_small_record_stays_until_memory_has_passed() {
-    let locks = Locks::start().await;
-    let request = share("r", "a", 3);
-    locks.acquire(request.clone()).await.acquired();
-    let releasing = now_on_redis(&locks).await;
-    locks.release(release("r", "a")).await.released();
-    let dump = locks.redis.dump().await;
-    let keys: Vec<&[u8]> = dump.keys().map(Vec::as_slice).collect();
-    assert_eq!(keys, [b"cl:l:{default/r}:s"]);
-    assert_expiry(&locks, releasing, 0).await;
-    // A refusal for a spent token is no use of the resource, and prolongs nothing.
-    let told = locks.acquire(request).await;
-    assert_eq!(told, lost(LossReason::Released));
-    assert_eq!(locks.redis.dump().await, dump);
-    locks.finish().await;
-}
-
-#[tokio::test]
-async fn every_use_of_a_lock_keeps_its_keys_for_as_long_as_it_is_taken_and_remembered() {
-    let locks = Locks::start().await;
-    let now = async || now_on_redis(&locks).await;
-
-    let since = now().await;
-    let first = leased(100_000, share("r", "a", 3));
-    locks.acquire(first).await.acquired();
-    assert_expiry(&locks, since, 100_000).await;
-
-    let since = now().await;
-    let renewal = RenewLockRequest {
-        lease: millis(200_000),
-        ..renew_lock("r", "a")
-    };
-    locks.renew(renewal).await.renewed();
-    assert_expiry(&locks, since, 200_000).await;
-
-    let since = now().await;
-    let repeat = leased(300_000, share("r", "a", 0));
-    locks.acquire(repeat).await.acquired();
-    assert_expiry(&locks, since, 300_000).await;
-
-    let since = now().await;
-    let lingering = AcquireLockRequest {
-        hold_at_least: millis(400_000),
-        ..share("r", "b", 0)
-    };
-    locks.acquire(lingering).await.acquired();
-    locks.release(release("r", "b")).await.released();
-    locks.release(release("r", "a")).await.released();
-    assert_expiry(&locks, since, 400_000).await;
-
-    let since = now().await;
-    let delayed = AcquireLockRequest {
-        lock_delay: millis(60_000),
-        ..leased(400_000, share("r", "c", 0))
-    };
-    locks.acquire(delayed).await.acquired();
-    assert_expiry(&locks, since, 460_000).await;
-
-    let since = now().await;
-    assert_eq!(locks.force_release("r", 0).await, 1);
-    assert_expiry(&locks, since, 0).await;
-    locks.finish().await;
-}
-
-/// The clock of Redis, in milliseconds.
-async fn now_on_redis(locks: &Locks) -> i64 {
-    let mut connection = locks.redis.connect().await;
-    let time = redis::cmd("TIME").query_async(&mut connection).await;
-    let (seconds, micros): (i64, i64) = time.expect("TIME is answered");
-    seconds * 1000 + micros / 1000
-}
-
-/// Asserts that every key goes ten minutes after the end of what was last asked for: so many milliseconds after
-/// `since` at the earliest, and after now at the latest.
-async fn assert_expiry(locks: &Locks, since: i64, lasting: i64) {
-    let now = now_on_redis(locks).await;
-    let dump = locks.redis.dump().await;
-    assert!(!dump.is_empty());
-    for (key, (_, expiry)) in dump {
-        let asked_at = expiry - 600_000 - lasting;
-        let key = String::from_utf8_lossy(&key).into_owned();
-        assert!(
-            (since..=now + 1).contains(&asked_at),
-            "{key}: {asked_at} is not in {since} to {now}"
-        );
-    }
-}
-
-#[tokio::test]
-async fn nothing_of_a_lock_is_left_once_memory_has_passed() {
-    let locks = Locks::remembering(50).await;
-    locks.acquire(acquire("released", "a")).await.acquired();
-    locks.release(release("released", "a")).await.released();
-    let limited = leased(40, share("left behind", &token("a"), 3));
-    locks.acquire(limited).await.acquired();
-    locks.release(release("never held", "a")).await;
-    locks.acquire(acquire("forced", "a")).await.acquired();
-    assert_eq!(locks.force_release("forced", 0).await, 1);
-    eventually("every key to go", async || {
-        locks.redis.dump().await.is_empty().then_some(())
-    })
-    .await;
-    locks.finish().await;
-}
-
-#[tokio::test]
-async fn a_repeated_release_is_released_however_many_were_released_while_its_hold_runs() {
-    const MANY: usize = 150;
-    let locks = Locks::start().await;
-    let held_on = |name: &str| AcquireLockRequest {
-        hold_at_least: millis(600_000),
-        ..share("r", name, 0)
-    };
-    for number in 0..MANY {
-        let name = format!("holder-{number}");
-        locks.acquire(held_on(&name)).await.acquired();
-        locks.release(release("r", &name)).await.released();
-    }
-    for number in 0..MANY {
-        let name = format!("holder-{number}");
-        let again = locks.release(release("r", &name)).await.released();
-        assert!(told_millis(again.free_in) > 0);
-        let acquired = locks.acquire(held_on(&name)).await;
-        assert_eq!(acquired, lost(LossReason::Released), "{name}");
-    }
-    locks.finish().await;
+    f.call(share("expired", "a", 3).lease(LEASE)).await;
+    f.call(release("unknown", "a")).await;
+    f.elapse(LEASE + RETENTION + ms(5)).await;
+    assert!(f.dump_locks().await[0].is_empty());
 }

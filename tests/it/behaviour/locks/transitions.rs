@@ -1,301 +1,241 @@
-//! Each row and column of the table of a lock's states: what each call is told in each state, and what it leaves.
+//! The lock state table: the outcome of each call in each state, and the state that it leaves.
 
-use crate::support::failures::invalid;
-use crate::support::locks::{Answer, Locks, assert_left};
-use crate::support::requests::{acquire, millis, release, renew_lock, share};
-use claimlock::rpc::proto::{AcquireLockRequest, LockInfo, LossReason, RenewLockRequest};
+use super::{DELAY, HOLD, LEASE, assert_left, names};
+use crate::support::failures::{invalid, told};
+use crate::support::lock_options::{LockOptions, renew_for};
+use crate::support::outcome::Request;
+use crate::support::requests::{acquire, millis, release, token};
+use crate::support::{Backend, Fixture, Outcome, behaviour};
+use claimlock::rpc::proto::{AcquireLockRequest, LockInfo, LockMode, LossReason};
 use futures_util::future::join_all;
+use std::time::Duration;
+use {Cell::*, LockMode::*, Step::*};
 
-/// The states that a token "h" can leave a lock in.
-#[derive(Clone, Copy, Debug)]
-enum State {
-    NeverHeld,
-    Held,
-    Shared,
-    Released,
-    UnseenButReleased,
-    Forced,
-    LeaseOver,
-    TakenSince,
-    TakenByOther,
-    DelayRunning,
-    SharedDelayRunning,
-    ReleasedInDelay,
-    HoldRunning,
-    SharedHoldRunning,
-    HoldRunningAfterLease,
+/// A state is the sequence of steps that leads to it. Token "h" acts, unless the step says otherwise.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Step {
+    Take,
+    TakeDelay,
+    TakeHold,
+    TakeBoth,
+    Release,
+    Force,
+    EndLease,
+    EndDelay,
+    OtherTakes,
+    OtherReleases,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Call {
-    AcquireAgain,
+    Acquire,
     AcquireInOtherMode,
-    OtherAcquires,
-    OtherShares,
     Renew,
     Release,
-    OtherRenews,
-    OtherReleases,
+    /// "New" is a token that the lock has never seen.
+    NewAcquires,
+    NewShares,
+    NewRenews,
+    NewReleases,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Cell {
-    Acquired,
+    Granted,
     AlreadyHeld,
-    /// With the names of those who hold it.
-    Held(&'static [&'static str]),
+    HeldBy(&'static [&'static str]),
     Renewed,
-    /// With about so many milliseconds for which it stays taken.
-    Released(u64),
+    Freed,
+    /// Released, but taken until `hold_at_least` ends.
+    Holding,
     Lost(LossReason),
     BadMode,
 }
 
-const LEASE: u64 = 100_000;
-const HOLD: u64 = 1_000_000;
-const DELAY: u64 = 60_000;
+const BY_NOBODY: Cell = HeldBy(&[]);
+const BY_H: Cell = HeldBy(&["holder h"]);
+const BY_OTHER: Cell = HeldBy(&["holder other"]);
+const UNKNOWN: Cell = Lost(LossReason::NotFound);
+const RELEASED: Cell = Lost(LossReason::Released);
+const FORCED: Cell = Lost(LossReason::Forced);
+const OVER: Cell = Lost(LossReason::LeaseOver);
+const TAKEN: Cell = Lost(LossReason::TakenOver);
 
-use Call::{
-    AcquireAgain, AcquireInOtherMode, OtherAcquires, OtherReleases, OtherRenews, OtherShares,
-    Release, Renew,
-};
-use Cell::{Acquired, AlreadyHeld, BadMode, Held, Lost, Renewed};
-use LossReason::{Forced, LeaseOver, NotFound, Released, TakenOver};
-
-const COLUMNS: [Call; 8] = [
-    AcquireAgain,
-    AcquireInOtherMode,
-    OtherAcquires,
-    OtherShares,
-    Renew,
-    Release,
-    OtherRenews,
-    OtherReleases,
+const COLUMNS: [Call; 6] = [
+    Call::Acquire,
+    Call::AcquireInOtherMode,
+    Call::Renew,
+    Call::Release,
+    Call::NewAcquires,
+    Call::NewShares,
 ];
 
-const NONE: Cell = Held(&[]);
-const HOLDER: Cell = Held(&["holder h"]);
-const OTHER: Cell = Held(&["holder other"]);
-const FREE: Cell = Cell::Released(0);
-const HOLDING: Cell = Cell::Released(HOLD);
-const UNKNOWN: Cell = Lost(NotFound);
+/// These calls have the same outcome in every state.
+const CONSTANT: [(Call, Cell); 2] = [(Call::NewRenews, UNKNOWN), (Call::NewReleases, UNKNOWN)];
 
 #[rustfmt::skip]
-const TABLE: [(State, [Cell; 8]); 15] = [
-    // The holder's token acquires, and in the other mode;  another acquires, shares;  the holder renews, releases;
-    // another renews, releases.
-    (State::NeverHeld, [Acquired, Acquired, Acquired, Acquired, UNKNOWN, UNKNOWN, UNKNOWN, UNKNOWN]),
-    (State::Held, [AlreadyHeld, BadMode, HOLDER, HOLDER, Renewed, FREE, UNKNOWN, UNKNOWN]),
-    (State::Shared, [AlreadyHeld, BadMode, HOLDER, Acquired, Renewed, FREE, UNKNOWN, UNKNOWN]),
-    (State::Released, [Lost(Released), Lost(Released), Acquired, Acquired, Lost(Released), FREE, UNKNOWN, UNKNOWN]),
-    (State::UnseenButReleased, [Lost(Released), Lost(Released), Acquired, Acquired, Lost(Released), UNKNOWN, UNKNOWN, UNKNOWN]),
-    (State::Forced, [Lost(Forced), Lost(Forced), Acquired, Acquired, Lost(Forced), Lost(Forced), UNKNOWN, UNKNOWN]),
-    (State::LeaseOver, [Lost(LeaseOver), Lost(LeaseOver), Acquired, Acquired, Lost(LeaseOver), Lost(LeaseOver), UNKNOWN, UNKNOWN]),
-    (State::TakenSince, [Lost(TakenOver), Lost(TakenOver), Acquired, Acquired, Lost(TakenOver), Lost(TakenOver), UNKNOWN, UNKNOWN]),
-    (State::TakenByOther, [Lost(TakenOver), Lost(TakenOver), OTHER, OTHER, Lost(TakenOver), Lost(TakenOver), UNKNOWN, UNKNOWN]),
-    (State::DelayRunning, [Lost(LeaseOver), Lost(LeaseOver), NONE, NONE, Lost(LeaseOver), FREE, UNKNOWN, UNKNOWN]),
-    (State::SharedDelayRunning, [Lost(LeaseOver), Lost(LeaseOver), NONE, Acquired, Lost(LeaseOver), FREE, UNKNOWN, UNKNOWN]),
-    (State::ReleasedInDelay, [Lost(Released), Lost(Released), Acquired, Acquired, Lost(Released), FREE, UNKNOWN, UNKNOWN]),
-    (State::HoldRunning, [Lost(Released), Lost(Released), NONE, NONE, Lost(Released), HOLDING, UNKNOWN, UNKNOWN]),
-    (State::SharedHoldRunning, [Lost(Released), Lost(Released), NONE, Acquired, Lost(Released), HOLDING, UNKNOWN, UNKNOWN]),
-    (State::HoldRunningAfterLease, [Lost(LeaseOver), Lost(LeaseOver), NONE, NONE, Lost(LeaseOver), Lost(LeaseOver), UNKNOWN, UNKNOWN]),
+const TABLE: [(LockMode, &[Step], [Cell; 6]); 23] = [
+    //                                                         Acquire      other mode Renew    Release   new takes  new shares
+    (Exclusive, &[],                                          [Granted,     Granted,  UNKNOWN,  UNKNOWN,  Granted,   Granted]),
+    (Exclusive, &[Take],                                      [AlreadyHeld, BadMode,  Renewed,  Freed,    BY_H,      BY_H]),
+    (Exclusive, &[TakeDelay],                                 [AlreadyHeld, BadMode,  Renewed,  Freed,    BY_H,      BY_H]),
+    (Exclusive, &[TakeHold],                                  [AlreadyHeld, BadMode,  Renewed,  Holding,  BY_H,      BY_H]),
+    (Shared,    &[Take],                                      [AlreadyHeld, BadMode,  Renewed,  Freed,    BY_H,      Granted]),
+    (Exclusive, &[Take, Release],                             [RELEASED,    RELEASED, RELEASED, Freed,    Granted,   Granted]),
+    (Exclusive, &[Take, Release, OtherTakes],                 [RELEASED,    RELEASED, RELEASED, Freed,    BY_OTHER,  BY_OTHER]),
+    (Exclusive, &[Release],                                   [RELEASED,    RELEASED, RELEASED, UNKNOWN,  Granted,   Granted]),
+    (Exclusive, &[OtherTakes, Release],                       [RELEASED,    RELEASED, RELEASED, UNKNOWN,  BY_OTHER,  BY_OTHER]),
+    (Exclusive, &[TakeBoth, Force],                           [FORCED,      FORCED,   FORCED,   FORCED,   Granted,   Granted]),
+    (Exclusive, &[Take, Force, OtherTakes],                   [FORCED,      FORCED,   FORCED,   FORCED,   BY_OTHER,  BY_OTHER]),
+    (Exclusive, &[Take, EndLease],                            [OVER,        OVER,     OVER,     OVER,     Granted,   Granted]),
+    (Exclusive, &[Take, EndLease, OtherTakes],                [TAKEN,       TAKEN,    TAKEN,    TAKEN,    BY_OTHER,  BY_OTHER]),
+    (Exclusive, &[Take, EndLease, OtherTakes, OtherReleases], [TAKEN,       TAKEN,    TAKEN,    TAKEN,    Granted,   Granted]),
+    (Exclusive, &[TakeDelay, EndLease],                       [OVER,        OVER,     OVER,     Freed,    BY_NOBODY, BY_NOBODY]),
+    (Shared,    &[TakeDelay, EndLease],                       [OVER,        OVER,     OVER,     Freed,    BY_NOBODY, Granted]),
+    (Exclusive, &[TakeDelay, EndLease, Release],              [RELEASED,    RELEASED, RELEASED, Freed,    Granted,   Granted]),
+    (Exclusive, &[TakeDelay, EndLease, Force],                [FORCED,      FORCED,   FORCED,   FORCED,   Granted,   Granted]),
+    (Exclusive, &[TakeHold, Release],                         [RELEASED,    RELEASED, RELEASED, Holding,  BY_NOBODY, BY_NOBODY]),
+    (Shared,    &[TakeHold, Release],                         [RELEASED,    RELEASED, RELEASED, Holding,  BY_NOBODY, Granted]),
+    (Exclusive, &[TakeHold, EndLease],                        [OVER,        OVER,     OVER,     OVER,     BY_NOBODY, BY_NOBODY]),
+    (Exclusive, &[TakeBoth, EndLease],                        [OVER,        OVER,     OVER,     Holding,  BY_NOBODY, BY_NOBODY]),
+    (Exclusive, &[TakeBoth, EndLease, EndDelay],              [OVER,        OVER,     OVER,     OVER,     BY_NOBODY, BY_NOBODY]),
 ];
 
-#[tokio::test]
-async fn every_call_is_told_what_the_table_says_in_every_state() {
-    let locks = Locks::start().await;
-    for (state, answers) in TABLE {
-        let cells = COLUMNS.into_iter().zip(answers);
-        join_all(cells.map(|(call, answer)| check(&locks, state, call, answer))).await;
-    }
-    locks.finish().await;
-}
-
-async fn check(locks: &Locks, state: State, call: Call, expected: Cell) {
-    let cell = format!("{state:?}/{call:?}");
-    let fence = bring_about(locks, state, &cell).await;
-    let before = locks.get(&cell).await;
-
-    let told = make(locks, state, call, &cell).await;
-    assert_eq!(cell_of(&cell, &told), expected, "{cell}: {told:?}");
-
-    let after = locks.get(&cell).await;
-    match told {
-        Answer::Acquired(grant) if grant.already_held => {
-            assert_eq!(grant.fencing_token, fence, "{cell}");
-            assert_eq!(grant.lock_token, "token-of-a-test-h", "{cell}");
-            assert_left(grant.lease_left, LEASE);
-            assert_eq!(standing(after), standing(before), "{cell}");
+#[behaviour(locks)]
+async fn table(f: &mut Fixture) {
+    for (mode, steps, outcomes) in TABLE {
+        if mode == Shared && f.backend == Backend::Quorum {
+            continue;
         }
-        Answer::Acquired(grant) => {
-            assert!(grant.fencing_token > fence, "{cell}");
-            assert_left(grant.lease_left, LEASE);
-            let lock = after.unwrap_or_else(|| panic!("{cell}: a lock that is held is not free"));
-            let mut fences = lock.holders.iter().map(|holder| holder.fencing_token);
-            assert!(fences.any(|f| f == grant.fencing_token), "{cell}: {lock:?}");
-            assert_eq!(lock.fencing_token, grant.fencing_token, "{cell}");
+        let cells = COLUMNS.into_iter().zip(outcomes).chain(CONSTANT);
+        let mut cases = Vec::from_iter(cells.map(|(call, expected)| Case {
+            resource: format!("{mode:?} {steps:?} {call:?}"),
+            mode,
+            call,
+            expected,
+            fence: 0,
+        }));
+        let mut elapsed = Duration::ZERO;
+        for &step in steps {
+            if let EndLease | EndDelay = step {
+                let time = if step == EndLease { LEASE } else { DELAY };
+                f.elapse(time).await;
+                elapsed += time;
+            }
+            join_all(cases.iter_mut().map(|case| case.prepare(f, step))).await;
         }
-        Answer::Renewed(renewed) => {
-            assert_eq!(renewed.fencing_token, fence, "{cell}");
-            assert_left(renewed.lease_left, LEASE);
-            assert_eq!(standing(after), standing(before), "{cell}");
-        }
-        Answer::Released(_) => {
-            assert_eq!(locks.holders(&cell).await, [""; 0], "{cell}");
-            assert_eq!(after.is_none(), expected == FREE, "{cell}: {after:?}");
-        }
-        Answer::Held(_) | Answer::Lost(_) | Answer::Failed(_) => {
-            assert_eq!(standing(after), standing(before), "{cell}");
-        }
+        join_all(cases.iter().map(|case| case.check(f, HOLD - elapsed))).await;
     }
 }
 
-/// Brings the lock into a state, and returns the fencing token of the grant that did it; 0 for none.
-async fn bring_about(locks: &Locks, state: State, resource: &str) -> i64 {
-    let long = held_by("h", state, resource);
-    let short = AcquireLockRequest {
-        lease: millis(40),
-        ..long.clone()
-    };
-    let holding = |request: AcquireLockRequest| AcquireLockRequest {
-        hold_at_least: millis(HOLD),
-        ..request
-    };
-    let delayed = |request: AcquireLockRequest| AcquireLockRequest {
-        lock_delay: millis(DELAY),
-        ..request
-    };
-    let request = match state {
-        State::NeverHeld | State::UnseenButReleased => None,
-        State::Held | State::Shared | State::Released | State::Forced => Some(long),
-        State::LeaseOver | State::TakenSince | State::TakenByOther => Some(short),
-        State::DelayRunning | State::SharedDelayRunning | State::ReleasedInDelay => {
-            Some(delayed(short))
-        }
-        State::HoldRunning | State::SharedHoldRunning => Some(holding(long)),
-        State::HoldRunningAfterLease => Some(holding(short)),
-    };
-    let is_short = request.as_ref().is_some_and(|r| r.lease == millis(40));
-    let fence = match request {
-        Some(request) => locks.acquire(request).await.acquired().fencing_token,
-        None => 0,
-    };
-    if is_short {
-        locks.leases_over(resource).await;
-    }
-
-    match state {
-        State::NeverHeld
-        | State::Held
-        | State::Shared
-        | State::LeaseOver
-        | State::DelayRunning
-        | State::SharedDelayRunning
-        | State::HoldRunningAfterLease => {}
-        State::Released
-        | State::ReleasedInDelay
-        | State::HoldRunning
-        | State::SharedHoldRunning => {
-            locks.release(release(resource, "h")).await.released();
-        }
-        State::UnseenButReleased => {
-            let told = locks.release(release(resource, "h")).await;
-            assert_eq!(told, Answer::Lost(NotFound));
-        }
-        State::Forced => assert_eq!(locks.force_release(resource, 0).await, 1),
-        State::TakenByOther | State::TakenSince => {
-            let other = acquire(resource, "other");
-            locks.acquire(other).await.acquired();
-        }
-    }
-    if matches!(state, State::TakenSince) {
-        locks.release(release(resource, "other")).await.released();
-    }
-    fence
+/// One cell of the table, on a resource of its own.
+struct Case {
+    resource: String,
+    mode: LockMode,
+    call: Call,
+    expected: Cell,
+    /// The fencing token of "h", or 0.
+    fence: i64,
 }
 
-async fn make(locks: &Locks, state: State, call: Call, resource: &str) -> Answer {
-    let again = held_by("h", state, resource);
-    let in_other_mode = match again.mode {
-        0 => share(resource, "h", 0),
-        _ => acquire(resource, "h"),
-    };
-    match call {
-        AcquireAgain => locks.acquire(again).await,
-        AcquireInOtherMode => locks.acquire(lasting(in_other_mode)).await,
-        OtherAcquires => locks.acquire(lasting(acquire(resource, "new"))).await,
-        OtherShares => locks.acquire(lasting(share(resource, "new", 0))).await,
-        Renew => locks.renew(renew_lock_lasting(resource, "h")).await,
-        Release => locks.release(release(resource, "h")).await,
-        OtherRenews => locks.renew(renew_lock_lasting(resource, "new")).await,
-        OtherReleases => locks.release(release(resource, "new")).await,
+impl Case {
+    fn request(&self, name: &str, mode: LockMode) -> AcquireLockRequest {
+        AcquireLockRequest {
+            mode: mode.into(),
+            ..acquire(&self.resource, name).lease(LEASE)
+        }
     }
-}
 
-fn held_by(name: &str, state: State, resource: &str) -> AcquireLockRequest {
-    lasting(match state {
-        State::Shared | State::SharedDelayRunning | State::SharedHoldRunning => {
-            share(resource, name, 0)
-        }
-        _ => acquire(resource, name),
-    })
-}
-
-fn lasting(request: AcquireLockRequest) -> AcquireLockRequest {
-    AcquireLockRequest {
-        lease: millis(LEASE),
-        ..request
+    async fn prepare(&mut self, f: &Fixture, step: Step) {
+        let (r, take) = (&self.resource, self.request("h", self.mode));
+        let take = match step {
+            Take => take,
+            TakeDelay => take.lock_delay(DELAY),
+            TakeHold => take.hold_at_least(HOLD),
+            TakeBoth => take.lock_delay(DELAY).hold_at_least(HOLD),
+            _ => {
+                match step {
+                    Release => _ = f.call(release(r, "h")).await,
+                    Force => _ = f.force_release(r, 0).await,
+                    OtherTakes => _ = f.call(self.request("other", Exclusive)).await.acquired(),
+                    OtherReleases => _ = f.call(release(r, "other")).await.released(),
+                    _ => {}
+                }
+                return;
+            }
+        };
+        self.fence = f.call(take).await.acquired().fencing_token;
     }
-}
 
-fn renew_lock_lasting(resource: &str, name: &str) -> RenewLockRequest {
-    RenewLockRequest {
-        lease: millis(LEASE),
-        ..renew_lock(resource, name)
+    /// Returns `None` if the mode was rejected.
+    async fn call(&self, f: &Fixture) -> Option<Outcome> {
+        let r = &self.resource;
+        let request = match self.call {
+            Call::Acquire => self.request("h", self.mode),
+            Call::AcquireInOtherMode if self.mode == Shared => self.request("h", Exclusive),
+            Call::AcquireInOtherMode => self.request("h", Shared),
+            Call::NewAcquires => self.request("new", Exclusive),
+            Call::NewShares => self.request("new", Shared),
+            Call::Renew => return Some(f.call(renew_for(r, "h", LEASE)).await),
+            Call::NewRenews => return Some(f.call(renew_for(r, "new", LEASE)).await),
+            Call::Release => return Some(f.call(release(r, "h")).await),
+            Call::NewReleases => return Some(f.call(release(r, "new")).await),
+        };
+        let bad_mode = invalid("INVALID_FIELD", &["mode"]);
+        let result = request.send(f.client()).await;
+        (result.inspect_err(|status| assert_eq!(told(status), bad_mode, "{r}"))).ok()
     }
-}
 
-fn cell_of(cell: &str, told: &Answer) -> Cell {
-    match told {
-        Answer::Acquired(grant) if grant.already_held => AlreadyHeld,
-        Answer::Acquired(_) => Acquired,
-        Answer::Held(held) => {
-            assert_eq!(held.queue_length, 0, "{cell}");
-            // Nothing ends within a second here.
-            assert_eq!(held.retry_after, millis(1000), "{cell}");
-            let names: Vec<&str> = held.holders.iter().map(|h| h.holder.as_str()).collect();
-            [NONE, HOLDER, OTHER]
-                .into_iter()
-                .find(|answer| matches!(answer, Held(expected) if **expected == names[..]))
-                .unwrap_or_else(|| panic!("{cell}: held by {names:?}"))
+    async fn check(&self, f: &Fixture, hold_left: Duration) {
+        let r = &self.resource;
+        let expected = match (f.backend, self.call) {
+            (Backend::Quorum, Call::AcquireInOtherMode | Call::NewShares) => BadMode,
+            _ => self.expected,
+        };
+        let before = grants(f.get_lock(r).await);
+        let outcome = self.call(f).await;
+        let after = grants(f.get_lock(r).await);
+
+        match (expected, outcome) {
+            (Granted, Some(Outcome::Acquired(grant))) if !grant.already_held => {
+                assert!(grant.fencing_token > self.fence, "{r}");
+                assert_left(grant.lease_left, LEASE);
+                let (holders, last_fence) = after.unwrap();
+                assert!(holders.iter().any(|h| h.1 == grant.fencing_token), "{r}");
+                return assert_eq!(last_fence, grant.fencing_token, "{r}");
+            }
+            (AlreadyHeld, Some(Outcome::Acquired(grant))) if grant.already_held => {
+                assert_eq!(grant.fencing_token, self.fence, "{r}");
+                assert_eq!(grant.lock_token, token("h"), "{r}");
+                assert_left(grant.lease_left, LEASE);
+            }
+            (HeldBy(holders), Some(Outcome::Held(held))) => {
+                assert_eq!(names(&held.holders), holders, "{r}");
+                assert_eq!(held.queue_length, 0, "{r}");
+                assert_eq!(held.retry_after, millis(1000), "{r}");
+            }
+            (Renewed, Some(outcome)) => outcome.expect_renewed(self.fence, LEASE),
+            (Freed, Some(Outcome::Released(released))) => {
+                assert_eq!(released.free_in, millis(0), "{r}");
+                let of_other = before.filter(|(_, last_fence)| *last_fence != self.fence);
+                return assert_eq!(after, of_other, "{r}");
+            }
+            (Holding, Some(Outcome::Released(released))) => {
+                assert_left(released.free_in, hold_left);
+                return assert_eq!(after, Some((vec![], self.fence)), "{r}");
+            }
+            (Lost(reason), Some(Outcome::Lost(actual))) => assert_eq!(actual, reason, "{r}"),
+            (BadMode, None) => {}
+            (_, outcome) => panic!("{r}: expected {expected:?}, got {outcome:?}"),
         }
-        Answer::Renewed(_) => Renewed,
-        Answer::Released(released) if released.free_in == millis(0) => FREE,
-        Answer::Released(released) => {
-            assert_left(released.free_in, HOLD);
-            HOLDING
-        }
-        Answer::Lost(reason) => Lost(*reason),
-        Answer::Failed(failure) => {
-            assert_eq!(*failure, invalid("INVALID_FIELD", &["mode"]), "{cell}");
-            BadMode
-        }
+        assert_eq!(after, before, "{r}");
     }
 }
 
-/// Who holds a lock, without the times that go on.
-#[derive(Debug, PartialEq)]
-struct Standing {
-    /// Names and fencing tokens.
-    holders: Vec<(String, i64)>,
-    last_fencing_token: i64,
-}
-
-fn standing(lock: Option<LockInfo>) -> Option<Standing> {
+/// The holders with their fencing tokens, and the lock's last fencing token.
+fn grants(lock: Option<LockInfo>) -> Option<(Vec<(String, i64)>, i64)> {
     let lock = lock?;
     let holders = lock.holders.into_iter();
-    Some(Standing {
-        holders: holders.map(|h| (h.holder, h.fencing_token)).collect(),
-        last_fencing_token: lock.fencing_token,
-    })
+    let holders = holders.map(|info| (info.holder, info.fencing_token));
+    Some((holders.collect(), lock.fencing_token))
 }
