@@ -1,8 +1,9 @@
-//! Claims where a PostgreSQL decides and Redis is its copy: that no loss, no crash and no pause of either has work done twice.
+//! Claims in PostgreSQL with Redis as their cache: no loss, crash or pause repeats any work.
 
 mod application;
 mod backups;
 mod clocks;
+mod common;
 mod connecting;
 mod connections;
 mod fault_points;
@@ -20,12 +21,8 @@ mod redis_outages;
 mod redis_rollback;
 mod refused_writes;
 mod replaced;
-mod server;
 mod shared_redis;
-mod snapshots;
 mod sql_functions;
 mod standby;
 mod storm;
 mod sweep;
-mod undone;
-pub mod world;

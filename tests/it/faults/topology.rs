@@ -1,18 +1,5 @@
 //! Replicated Redis: managed failover, Sentinel, Cluster and replica acknowledgements.
 
-/// Makes one test from each row of arguments for an async function.
-macro_rules! cases {
-    ($test:ident: $($case:ident($($argument:expr),*)),+ $(,)?) => {
-        mod $test {
-            use super::*;
-            $(#[tokio::test]
-            async fn $case() {
-                $test($($argument),*).await;
-            })+
-        }
-    };
-}
-
 mod acks;
 mod api;
 mod cluster;
@@ -20,26 +7,30 @@ mod discovery;
 mod failover;
 mod listing;
 
-use crate::support::answers::*;
-use crate::support::calls::{force_release, get_claim, get_lock, resolve_claim};
+use crate::support::answers::{assert_store_unavailable, assert_unavailable};
+use crate::support::calls::{force_release, get_lock};
+use crate::support::cases::cases;
 use crate::support::claims::{HOUR, MINUTE, SECOND};
-use crate::support::eventually;
+use crate::support::client_ext::ClientExt as _;
 use crate::support::logs::Logs;
 use crate::support::metrics::Scrape;
+use crate::support::outcome::Request as _;
 use crate::support::redis::{RedisServer, name_of_claim};
 use crate::support::requests::*;
-use crate::support::service::{Service, http_status, store_timeout};
+use crate::support::service::{Service, http_status, patient, store_timeout};
 use crate::support::stream::{Expect, Stream, claim_ref, keep, lock_ref};
 use crate::support::topology::Layout::{self, Cluster, Managed, Replicated, Sentinel};
 use crate::support::topology::cluster::{Migration, shard};
 use crate::support::topology::{Topology, TopologyOptions};
+use crate::support::{Outcome, eventually};
 use claimlock::rpc::proto::*;
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 use serde_json::Value;
 use tokio::task::JoinHandle;
-use tonic::Code;
+use tonic::{Code, Status};
 
 const PRIMARY_CHANGES: &str = "claimlock_store_primary_changes_total";
+const UNAVAILABLE: &str = "STORE_UNAVAILABLE";
 
 /// The lengths vary because they determine how a name's claim slot differs from its lock slot.
 fn names(count: usize) -> Vec<String> {
@@ -67,25 +58,30 @@ async fn name_on(redis: &Topology, layout: Layout, wanted: usize) -> String {
 
 /// Claims and locks all names concurrently, as holder `a`.
 async fn hold(service: &Service, names: &[impl AsRef<str>]) {
-    let client = service.coordination().await;
-    let lease = proto_duration(HOUR);
+    let (client, lease) = (service.coordination().await, proto_duration(HOUR));
     join_all(names.iter().map(async |name| {
-        let (mut client, name) = (client.clone(), name.as_ref());
-        let (mut claim, mut acquire) = (claim(name, "a"), acquire(name, "a"));
+        let (mut claim, mut acquire) = (claim(name.as_ref(), "a"), acquire(name.as_ref(), "a"));
         (claim.lease, acquire.lease) = (lease, lease);
-        claimed(client.claim(claim).await);
-        acquired(client.acquire_lock(acquire).await);
+        client.call(claim).await.claimed();
+        client.call(acquire).await.acquired();
     }))
     .await;
 }
 
-/// Retries UNAVAILABLE, as the client libraries do, and nothing else.
-async fn retrying<T>(mut call: impl AsyncFnMut() -> Answer<T>) -> Answer<T> {
-    eventually("the store to be available", async || match call().await {
-        Err(status) if status.code() == Code::Unavailable => None,
-        response => Some(response),
-    })
-    .await
+/// Pass several names to use every pooled connection.
+async fn assert_held(service: &Service, names: &[impl AsRef<str>]) {
+    let client = service.coordination().await;
+    for name in names {
+        client.call(acquire(name.as_ref(), "b")).await.held();
+        client.call(claim(name.as_ref(), "b")).await.in_flight();
+    }
+}
+
+/// Returns the number of released holders.
+async fn force(service: &Service, resource: &str) -> Result<i32, Status> {
+    let mut admin = service.admin().await;
+    let response = admin.force_release_lock(force_release(resource)).await?;
+    Ok(response.into_inner().released_holders)
 }
 
 /// Queues six waiters, alternating between instances. Each releases and returns its fencing token.
@@ -93,17 +89,17 @@ async fn enqueue(services: &[Service], resource: &str) -> Vec<JoinHandle<i64>> {
     let mut admin = services[0].admin().await;
     let mut waiters = Vec::new();
     for (position, service) in (1..=6).zip(services.iter().cycle()) {
-        let mut client = service.coordination().await;
+        let client = service.coordination().await;
         let name = format!("waiter-{position}");
         let (mut acquire, release) = (acquire(resource, &name), release(resource, &name));
         acquire.wait = proto_duration(MINUTE);
         waiters.push(tokio::spawn(async move {
-            let grant = acquired(client.acquire_lock(acquire).await);
-            released(client.release_lock(release).await);
+            let grant = client.call(acquire).await.acquired();
+            client.call(release).await.released();
             grant.fencing_token
         }));
         eventually("the waiter to be queued", async || {
-            let lock = admin.get_lock(get_lock(resource)).await.expect("GetLock");
+            let lock = admin.get_lock(get_lock(resource)).await.unwrap();
             (lock.into_inner().lock?.queue_length == position).then_some(())
         })
         .await;
@@ -112,33 +108,41 @@ async fn enqueue(services: &[Service], resource: &str) -> Vec<JoinHandle<i64>> {
 }
 
 async fn assert_fifo(waiters: Vec<JoinHandle<i64>>) {
-    let fences = futures_util::future::try_join_all(waiters).await;
-    let fences = fences.expect("every waiter acquires the lock");
+    let fences = try_join_all(waiters).await.unwrap();
     assert!(fences.is_sorted_by(|a, b| a < b), "{fences:?}");
+}
+
+/// Starts to migrate the slot of `key`, and moves its keys without reassigning it.
+async fn move_keys<'a>(key: &str, from: &'a RedisServer, to: &'a RedisServer) -> Migration<'a> {
+    let migration = Migration::begin(key, from, to).await;
+    for key in migration.remaining().await {
+        migration.move_key(&key).await;
+    }
+    migration
 }
 
 /// Waits until a node next runs a command.
 async fn wait_for_call(node: &RedisServer, command: &str) {
     let before = node.calls(command).await;
-    eventually(command, async || {
-        (node.calls(command).await > before).then_some(())
-    })
-    .await;
+    let has_run = async || (node.calls(command).await > before).then_some(());
+    eventually(command, has_run).await;
+}
+
+async fn primary_changes(service: &Service) -> f64 {
+    Scrape::of(service).await.value(PRIMARY_CHANGES)
 }
 
 async fn is_ready(service: &Service) -> bool {
     http_status(service.http, "/readyz").await == Some(200)
 }
 
+async fn wait_until_not_ready(service: &Service) {
+    let has_failed = async || (!is_ready(service).await).then_some(());
+    eventually("readiness to fail", has_failed).await;
+}
+
 fn events(logs: &Logs, message: &str) -> Vec<Value> {
     let mut events = logs.of("claimlock::store::watch");
     events.retain(|event| event["message"] == message);
     events
-}
-
-async fn wait_until_not_ready(service: &Service) {
-    eventually("readiness to fail", async || {
-        (!is_ready(service).await).then_some(())
-    })
-    .await;
 }

@@ -1,148 +1,19 @@
-//! An application beside the service: it shares the ledger's database, and has the rights of the role for applications.
+//! An application that shares the ledger's database, with the role `claimlock_application`.
 
-use crate::support::claims::{Answer, ClaimCall};
-use crate::support::failures::{Told, told};
-use crate::support::ledger::access;
-use crate::support::postgres::Database;
-use crate::support::redis::RedisServer;
+use super::common::*;
+use crate::support::postgres;
 use crate::support::requests::token;
-use crate::support::service::{Admin, Coordination, Service, patient};
-use crate::support::{BOUND, eventually};
-use claimlock::config::Settings;
-use claimlock::rpc::proto::{
-    ClaimRequest, CompleteRequest, Header, ResolveClaimRequest, StoredResponse,
-};
 use std::collections::BTreeMap;
-use tokio_postgres::{Client, Error};
+use tokio_postgres::types::ToSql;
 
-/// Settings that leave a busy machine its time, where Redis and the ledger answer.
-pub fn unhurried() -> Settings {
-    let mut settings = patient();
-    settings.ledger.timeout = BOUND / 2;
-    settings
+/// The error is the SQLSTATE and the detail.
+pub type SqlResult = Result<(), (String, String)>;
+
+pub fn sql_error(code: &str, detail: &str) -> SqlResult {
+    Err((code.to_owned(), detail.to_owned()))
 }
 
-/// A service with a ledger, in whose database there are payments.
-#[derive(Debug)]
-pub struct World {
-    pub database: Database<'static>,
-    pub coordination: Coordination,
-    admin: Admin,
-    redis: RedisServer,
-    pub service: Service,
-}
-
-impl World {
-    pub async fn start() -> Self {
-        Self::with(unhurried()).await
-    }
-
-    pub async fn with(mut settings: Settings) -> Self {
-        let (redis, database) = (RedisServer::start().await, Database::create().await);
-        let made = "CREATE TABLE payments (key text NOT NULL); \
-                    GRANT SELECT, INSERT ON payments TO claimlock_application";
-        let client = database.connect().await;
-        client.batch_execute(made).await.expect("a new database");
-        settings.ledger.url = access(&database.url()).url;
-        let service = Service::with(&redis, settings).await;
-        Self {
-            coordination: service.coordination().await,
-            admin: service.admin().await,
-            service,
-            database,
-            redis,
-        }
-    }
-
-    /// What a call came to.
-    pub async fn ask(&self, call: impl ClaimCall) -> Answer {
-        let answer = call.send(self.coordination.clone()).await;
-        answer.expect("the call is answered")
-    }
-
-    /// How a call failed.
-    pub async fn failure(&self, call: impl ClaimCall) -> Told {
-        let answer = call.send(self.coordination.clone()).await;
-        told(&answer.expect_err("the call fails"))
-    }
-
-    /// What a claim comes to once nobody else's is in flight.
-    pub async fn no_longer_in_flight(&self, call: ClaimRequest) -> Answer {
-        eventually("the lease to end", async || {
-            let answer = self.ask(call.clone()).await;
-            (!matches!(answer, Answer::InFlight(_))).then_some(answer)
-        })
-        .await
-    }
-
-    /// Claims a key as soon as the lease of whoever holds it is over.
-    pub async fn claimed_at_last(&self, call: ClaimRequest) {
-        let answer = self.no_longer_in_flight(call).await;
-        assert!(matches!(answer, Answer::Claimed(_)), "{answer:?}");
-    }
-
-    /// Settles a claim as soon as its lease is over.
-    pub async fn resolved_at_last(&self, request: ResolveClaimRequest) {
-        eventually("the claim to be settled", async || {
-            let answer = self.admin.clone().resolve_claim(request.clone()).await;
-            let answer = answer.expect("the call is answered").into_inner();
-            answer.resolved.then_some(())
-        })
-        .await;
-    }
-
-    /// Empties Redis.
-    pub async fn lose_redis(&self) {
-        let mut connection = self.redis.connect().await;
-        let flush = redis::cmd("FLUSHALL");
-        let flushed = flush.exec_async(&mut connection).await;
-        flushed.expect("FLUSHALL is answered");
-    }
-
-    /// Waits until the functions know the limits of the service.
-    pub async fn knows_limits(&self, body: i64, headers: i64) {
-        let client = self.database.connect().await;
-        let told = "SELECT 1 FROM claimlock.service WHERE max_response_body = $1 AND max_response_headers = $2";
-        eventually("the service's limits", async || {
-            let rows = client.query(told, &[&body, &headers]).await;
-            (!rows.expect("it is answered").is_empty()).then_some(())
-        })
-        .await;
-    }
-
-    /// A connection of the application's.
-    pub async fn application(&self) -> Application {
-        let application = Application(self.database.connect().await);
-        application.run("SET ROLE claimlock_application").await;
-        application
-    }
-}
-
-/// What PostgreSQL fails a statement with.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refusal {
-    code: String,
-    detail: String,
-}
-
-/// How a statement fails: its SQLSTATE and detail.
-pub fn refused(code: &str, detail: &str) -> Result<(), Refusal> {
-    Err(Refusal {
-        code: code.to_owned(),
-        detail: detail.to_owned(),
-    })
-}
-
-fn refusal(error: &Error) -> Refusal {
-    let told = error.as_db_error().expect("the server refuses it");
-    assert!(!told.message().is_empty());
-    Refusal {
-        code: told.code().code().to_owned(),
-        detail: told.detail().unwrap_or_default().to_owned(),
-    }
-}
-
-/// What `claimlock.complete` is called with; `None` is NULL.
+/// The arguments of `claimlock.complete`; `None` is NULL.
 #[derive(Clone, Debug, Default)]
 pub struct Completion<'a> {
     pub tenant: Option<&'a str>,
@@ -154,8 +25,8 @@ pub struct Completion<'a> {
     pub body: Option<&'a [u8]>,
 }
 
-/// Completes a claim, without a response, with the token of this name.
-pub fn on<'a>(key: &'a str, name: &str) -> Completion<'a> {
+/// A completion without a response.
+pub fn completion<'a>(key: &'a str, name: &str) -> Completion<'a> {
     Completion {
         tenant: Some("default"),
         scope: Some(""),
@@ -165,24 +36,12 @@ pub fn on<'a>(key: &'a str, name: &str) -> Completion<'a> {
     }
 }
 
-/// The same with headers in JSON.
-pub fn with_headers<'a>(key: &'a str, name: &str, headers: &'a str) -> Completion<'a> {
-    Completion {
-        headers: Some(headers),
-        ..on(key, name)
-    }
-}
-
 impl Completion<'_> {
-    /// The same by the service; headers must be an object of strings.
+    /// The equivalent RPC. The headers must be a JSON object of strings.
     pub fn to_request(&self) -> CompleteRequest {
         let text = |part: Option<&str>| part.unwrap_or_default().to_owned();
-        let headers: BTreeMap<String, String> =
-            serde_json::from_str(self.headers.unwrap_or("{}")).expect("an object of strings");
-        let headers = headers.into_iter().map(|(name, value)| Header {
-            name,
-            value: value.into_bytes().into(),
-        });
+        let headers: BTreeMap<&str, &str> =
+            serde_json::from_str(self.headers.unwrap_or("{}")).unwrap();
         CompleteRequest {
             tenant: text(self.tenant),
             scope: text(self.scope),
@@ -190,85 +49,84 @@ impl Completion<'_> {
             claim_token: self.token.clone().unwrap_or_default(),
             response: Some(StoredResponse {
                 status: self.status,
-                headers: headers.collect(),
-                body: self.body.unwrap_or_default().to_vec().into(),
+                headers: headers.into_iter().map(header).collect(),
+                ..response(self.body.unwrap_or_default())
             }),
             ..CompleteRequest::default()
         }
     }
 }
 
-/// A connection with the rights of an application.
-#[derive(Debug)]
+pub fn header((name, value): (&str, &str)) -> Header {
+    Header {
+        name: name.to_owned(),
+        value: value.to_owned().into(),
+    }
+}
+
 pub struct Application(Client);
 
 impl Application {
-    /// Runs statements that are bound to work.
-    pub async fn run(&self, sql: &str) {
-        let ran = self.0.batch_execute(sql).await;
-        ran.unwrap_or_else(|error| panic!("{sql}: {error:?}"));
+    /// Also creates the table `payments`.
+    pub async fn connect(url: &str) -> Self {
+        let sql = postgres::connect(url).await.unwrap();
+        let setup = "CREATE TABLE payments (key text NOT NULL);
+            GRANT SELECT, INSERT ON payments TO claimlock_application;
+            SET ROLE claimlock_application";
+        execute(&sql, setup).await;
+        Self(sql)
     }
 
-    /// Runs statements that may fail.
-    pub async fn query(&self, sql: &str) -> Result<(), Refusal> {
-        let ran = self.0.batch_execute(sql).await;
-        ran.map_err(|error| refusal(&error))
+    pub async fn run(&self, statement: &str) {
+        execute(&self.0, statement).await;
     }
 
-    pub async fn complete(&self, with: &Completion<'_>) -> Result<(), Refusal> {
-        let complete = "SELECT claimlock.complete($1, $2, $3, $4, $5, $6::text::json, $7)";
-        let answer = self
-            .0
-            .query(
-                complete,
-                &[
-                    &with.tenant,
-                    &with.scope,
-                    &with.key,
-                    &with.token,
-                    &with.status,
-                    &with.headers,
-                    &with.body,
-                ],
-            )
-            .await;
-        answer.map(|_| ()).map_err(|error| refusal(&error))
+    pub async fn query(&self, query: &str, values: &[&(dyn ToSql + Sync)]) -> SqlResult {
+        let Err(error) = self.0.query(query, values).await else {
+            return Ok(());
+        };
+        let error = error.as_db_error().unwrap();
+        assert!(!error.message().is_empty());
+        sql_error(error.code().code(), error.detail().unwrap_or_default())
     }
 
-    pub async fn abandon(
-        &self,
-        key: &str,
-        name: &str,
-        effect: Option<&str>,
-        reason: Option<&str>,
-    ) -> Result<(), Refusal> {
-        let abandon = "SELECT claimlock.abandon('default', '', $1, $2, $3, $4)";
-        let parameters: [&(dyn tokio_postgres::types::ToSql + Sync); 4] =
-            [&key, &token(name), &effect, &reason];
-        let answer = self.0.query(abandon, &parameters).await;
-        answer.map(|_| ()).map_err(|error| refusal(&error))
+    pub async fn complete(&self, c: &Completion<'_>) -> SqlResult {
+        let query = "SELECT claimlock.complete($1, $2, $3, $4, $5, $6::text::json, $7)";
+        let values: [&(dyn ToSql + Sync); 7] = [
+            &c.tenant, &c.scope, &c.key, &c.token, &c.status, &c.headers, &c.body,
+        ];
+        self.query(query, &values).await
     }
 
-    /// The work. Nothing but the claim keeps it from being done twice.
+    /// Abandons the claim of token `a`.
+    pub async fn abandon(&self, key: &str, effect: Option<&str>, reason: &str) -> SqlResult {
+        let query = "SELECT claimlock.abandon('default', '', $1, $2, $3, $4)";
+        self.query(query, &[&key, &token("a"), &effect, &reason])
+            .await
+    }
+
+    /// The work. Only the claim prevents a duplicate.
     pub async fn pay(&self, key: &str) {
         let pay = "INSERT INTO payments VALUES ($1)";
-        self.0.execute(pay, &[&key]).await.expect("it may");
+        self.query(pay, &[&key]).await.unwrap();
     }
 
-    /// Works and completes in one transaction; says what became of the second.
-    pub async fn pay_and_complete(&self, with: &Completion<'_>) -> Result<(), Refusal> {
+    /// Pays and completes in a transaction that stays open.
+    pub async fn begin_payment(&self, key: &str, name: &str) -> SqlResult {
         self.run("BEGIN").await;
-        self.pay(with.key.expect("a key")).await;
-        let completed = self.complete(with).await;
-        // Of a transaction that failed it makes a ROLLBACK.
-        self.run("COMMIT").await;
-        completed
+        self.pay(key).await;
+        self.complete(&completion(key, name)).await
     }
 
-    /// The keys that were paid for.
+    pub async fn commit_payment(&self, key: &str, name: &str) -> SqlResult {
+        let result = self.begin_payment(key, name).await;
+        // PostgreSQL rolls back instead if a statement failed.
+        self.run("COMMIT").await;
+        result
+    }
+
     pub async fn payments(&self) -> Vec<String> {
         let rows = self.0.query("SELECT key FROM payments ORDER BY key", &[]);
-        let rows = rows.await.expect("it may");
-        rows.iter().map(|row| row.get(0)).collect()
+        rows.await.unwrap().iter().map(|row| row.get(0)).collect()
     }
 }

@@ -1,121 +1,124 @@
-//! Clocks of Redis and of PostgreSQL that have nothing to do with each other.
+//! The clocks of Redis and PostgreSQL are independent.
 
-use super::world::{World, flush};
-use crate::support::claims::{
-    Answer, FIRST, Grant, HOUR, LEASE, MINUTE, RETENTION, SECOND, lasting,
-};
-use crate::support::requests::{claim, complete, renew_claim, response};
-use claimlock::rpc::proto::CompleteRequest;
-use std::time::Duration;
+use super::common::*;
+use crate::support::ledger::TimedLedger;
+use crate::support::requests::proto_duration;
 
-const AN_HOUR: f64 = 3600.0;
-const TAKEN_OVER: Grant<'_> = Grant {
-    attempt: 2,
-    taken_over: true,
-    ..FIRST
-};
+const HOUR_SECONDS: f64 = 3600.0;
 
-fn complete_for(key: &str, name: &str, retention: Duration) -> CompleteRequest {
-    CompleteRequest {
-        retention: lasting(retention),
-        ..complete(key, name, b"done")
+struct Clocks {
+    ledger: TimedLedger,
+    offsets: [f64; 2],
+}
+
+impl Clocks {
+    /// The offsets of Redis and PostgreSQL are in seconds.
+    async fn start(offsets: [f64; 2]) -> (Self, Fixture) {
+        let stores = Stores::start(Backend::Redis).await;
+        let ledger = TimedLedger::start().await;
+        let settings = on_ledger(&ledger.url);
+        let mut clocks = Self { ledger, offsets };
+        clocks.jump(&stores, [0.0; 2]);
+        (clocks, Fixture::on(stores, settings).await)
+    }
+
+    fn jump(&mut self, stores: &Stores, by: [f64; 2]) {
+        self.offsets = [0, 1].map(|clock| self.offsets[clock] + by[clock]);
+        stores.redis.set_clock_offset(self.offsets[0]);
+        self.ledger.set_clock_offset(self.offsets[1]);
+    }
+
+    fn advance(&mut self, stores: &Stores, time: Duration) {
+        self.jump(stores, [time.as_secs_f64(); 2]);
     }
 }
 
-/// A claim from its lease to the end of its retention.
-async fn goes_as_ever(world: &mut World) {
-    world.ask(claim("k", "a")).await.expect_grant(FIRST);
-    world.advance(LEASE / 2);
-    let renewed = world.ask(renew_claim("k", "a")).await;
-    assert!(matches!(renewed, Answer::Renewed(_)), "{renewed:?}");
-    world.advance(LEASE * 2 / 3);
-    for is_emptied in [false, true] {
-        if is_emptied {
-            flush(&world.redis).await;
-        }
-        let other = world.ask(claim("k", "b")).await;
-        other.expect_in_flight(1, "holder a", LEASE / 3);
-    }
-    world.advance(LEASE / 2);
-    world.ask(claim("k", "b")).await.expect_grant(TAKEN_OVER);
-
-    let completed = world.ask(complete_for("k", "b", HOUR)).await;
-    completed.expect_completed(HOUR);
-    world.advance(HOUR - MINUTE);
-    for is_emptied in [false, true] {
-        if is_emptied {
-            flush(&world.redis).await;
-        }
-        let replay = world.ask(claim("k", "c")).await;
-        replay.expect_replay(Some(&response(b"done")), 2, MINUTE);
-    }
-    world.advance(MINUTE + SECOND);
-    world.ask(claim("k", "d")).await.expect_grant(FIRST);
+async fn complete_for(f: &Fixture, key: &str, name: &str, retention: Duration) {
+    let mut request = complete(key, name, b"done");
+    request.retention = proto_duration(retention);
+    f.call(request).await.expect_completed(retention);
 }
 
-#[tokio::test]
-async fn leases_and_retentions_last_as_long_while_redis_is_an_hour_ahead_of_postgresql() {
-    goes_as_ever(&mut World::with_clocks([AN_HOUR, 0.0]).await).await;
+/// The outcomes of a duplicate with and without a cache entry.
+async fn duplicates(f: &Fixture) -> [Outcome; 2] {
+    let cached = f.call(claim("k", "duplicate")).await;
+    flush(&f.redis).await;
+    [cached, f.call(claim("k", "duplicate")).await]
 }
 
-#[tokio::test]
-async fn leases_and_retentions_last_as_long_while_redis_is_an_hour_behind_postgresql() {
-    goes_as_ever(&mut World::with_clocks([0.0, AN_HOUR]).await).await;
+cases! { constant_skew:
+    redis_ahead([HOUR_SECONDS, 0.0]),
+    redis_behind([0.0, HOUR_SECONDS]),
 }
 
-#[tokio::test]
-async fn leases_and_retentions_last_as_long_where_the_clock_of_redis_is_set_an_hour_on_or_back() {
-    for jump in [AN_HOUR, -AN_HOUR] {
-        let mut world = World::copied_at_leisure().await;
-        for key in ["silent", "done", "completed"] {
-            world.ask(claim(key, "a")).await.expect_grant(FIRST);
-        }
-        let completed = world.ask(complete_for("completed", "a", 2 * HOUR)).await;
-        completed.expect_completed(2 * HOUR);
-        world.jump([jump, 0.0]);
-
-        for key in ["silent", "done"] {
-            let other = world.ask(claim(key, "b")).await;
-            other.expect_in_flight(1, "holder a", LEASE);
-        }
-        let done = world.ask(complete("done", "a", b"done")).await;
-        done.expect_completed(RETENTION);
-        // How long it is kept Redis counts by its own clock, and never longer than the ledger.
-        let replay = world.ask(claim("completed", "b")).await;
-        let told = if jump > 0.0 { HOUR } else { 2 * HOUR };
-        replay.expect_replay(Some(&response(b"done")), 1, told);
-
-        world.advance(MINUTE);
-        let silent = world.ask(claim("silent", "b")).await;
-        silent.expect_grant(TAKEN_OVER);
-        world.advance(2 * HOUR - 2 * MINUTE);
-        let replay = world.ask(claim("completed", "b")).await;
-        replay.expect_replay(Some(&response(b"done")), 1, MINUTE);
-        world.advance(MINUTE + SECOND);
-        world.ask(claim("completed", "b")).await.expect_grant(FIRST);
+async fn constant_skew(offsets: [f64; 2]) {
+    let (mut clocks, f) = Clocks::start(offsets).await;
+    f.call(claim("k", "a")).await.expect_grant(FIRST);
+    clocks.advance(&f, LEASE / 2);
+    f.call(renew_claim("k", "a")).await.renewed();
+    clocks.advance(&f, LEASE * 2 / 3);
+    for duplicate in duplicates(&f).await {
+        duplicate.expect_in_flight(1, "holder a", LEASE / 3);
     }
+
+    clocks.advance(&f, LEASE / 2);
+    f.call(claim("k", "b")).await.expect_grant(TAKEOVER);
+    complete_for(&f, "k", "b", HOUR).await;
+    clocks.advance(&f, HOUR - MINUTE);
+    for duplicate in duplicates(&f).await {
+        duplicate.expect_replay(Some(&response(b"done")), 2, MINUTE);
+    }
+    clocks.advance(&f, MINUTE + SECOND);
+    f.call(claim("k", "c")).await.expect_grant(FIRST);
 }
 
-#[tokio::test]
-async fn a_claim_is_completed_and_replayed_where_the_clock_of_postgresql_is_set_an_hour_on_or_back()
-{
-    for jump in [AN_HOUR, -AN_HOUR] {
-        let mut world = World::copied_at_leisure().await;
-        let before = world.ask(claim("k", "a")).await.expect_grant(FIRST);
-        world.jump([0.0, jump]);
-        // Redis counts the lease by its own clock.
-        let other = world.ask(claim("k", "b")).await;
-        other.expect_in_flight(1, "holder a", LEASE);
-        let completed = world.ask(complete("k", "a", b"done")).await;
-        completed.expect_completed(RETENTION);
-        for is_emptied in [false, true] {
-            if is_emptied {
-                flush(&world.redis).await;
-            }
-            let replay = world.ask(claim("k", "b")).await;
-            replay.expect_replay(Some(&response(b"done")), 1, RETENTION);
-        }
-        let after = world.ask(claim("l", "a")).await.expect_grant(FIRST);
-        assert!(after.fencing_token > before.fencing_token);
+// Redis reports the retention by its own clock, but never more than the ledger does.
+cases! { redis_clock_jumps:
+    forward(HOUR_SECONDS, HOUR),
+    backward(-HOUR_SECONDS, 2 * HOUR),
+}
+
+async fn redis_clock_jumps(jump: f64, reported: Duration) {
+    let (mut clocks, f) = Clocks::start([0.0; 2]).await;
+    for key in ["silent", "late", "done"] {
+        f.call(claim(key, "a")).await.expect_grant(FIRST);
     }
+    complete_for(&f, "done", "a", 2 * HOUR).await;
+
+    clocks.jump(&f, [jump, 0.0]);
+    for key in ["silent", "late"] {
+        let duplicate = f.call(claim(key, "b")).await;
+        duplicate.expect_in_flight(1, "holder a", LEASE);
+    }
+    f.complete_done("late").await;
+    let replay = f.call(claim("done", "b")).await;
+    replay.expect_replay(Some(&response(b"done")), 1, reported);
+
+    clocks.advance(&f, MINUTE);
+    f.call(claim("silent", "b")).await.expect_grant(TAKEOVER);
+    clocks.advance(&f, 2 * HOUR - 2 * MINUTE);
+    let replay = f.call(claim("done", "b")).await;
+    replay.expect_replay(Some(&response(b"done")), 1, MINUTE);
+    clocks.advance(&f, MINUTE + SECOND);
+    f.call(claim("done", "b")).await.expect_grant(FIRST);
+}
+
+cases! { ledger_clock_jumps:
+    forward(HOUR_SECONDS),
+    backward(-HOUR_SECONDS),
+}
+
+async fn ledger_clock_jumps(jump: f64) {
+    let (mut clocks, f) = Clocks::start([0.0; 2]).await;
+    let before = f.call(claim("k", "a")).await.expect_grant(FIRST);
+    clocks.jump(&f, [0.0, jump]);
+    // The cache measures the lease by its own clock.
+    let duplicate = f.call(claim("k", "b")).await;
+    duplicate.expect_in_flight(1, "holder a", LEASE);
+    f.complete_done("k").await;
+    for duplicate in duplicates(&f).await {
+        duplicate.expect_replay(Some(&response(b"done")), 1, RETENTION);
+    }
+    let after = f.call(claim("other", "a")).await.expect_grant(FIRST);
+    assert!(after.fencing_token > before.fencing_token);
 }

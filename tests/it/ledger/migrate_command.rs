@@ -1,153 +1,92 @@
-//! `claimlock migrate`, and `claimlock serve --no-migrate`, as people and deployments run them.
+//! `claimlock migrate` and `claimlock serve --no-migrate`.
 
-use crate::support::postgres::{Database, Postgres, PostgresOptions};
+use super::common::*;
 use crate::support::program::claimlock;
-use crate::support::shell::{Ran, run};
-use std::fs;
+use crate::support::shell::{self, Ran};
 use tempfile::TempDir;
 
-const SECRET: &str = "s3cret";
-
-/// Runs a command line with variables, and sees that no secret is told.
-async fn told(line: &[&str], variables: &[(&str, &str)]) -> Ran {
-    let home = TempDir::new().expect("a temporary folder");
+/// Runs a command line, which may start with a variable, and checks that no password is printed.
+async fn run(line: &str) -> Ran {
+    let home = TempDir::new().unwrap();
+    std::fs::write(home.path().join("password"), "s3cret\n").unwrap();
     let mut command = claimlock(&home);
-    command.args(line).envs(variables.iter().copied());
-    let ran = run(command).await;
-    eprintln!("{line:?}\n{ran:?}");
-    assert!(!format!("{ran:?}").contains(SECRET), "{ran:?}");
-    ran
+    let mut words = line.split_whitespace().peekable();
+    let variable = words.next_if(|word| word.starts_with("CLAIMLOCK_"));
+    command.envs(variable.and_then(|word| word.split_once('=')));
+    command.args(words).current_dir(&home);
+    let output = shell::run(command).await;
+    assert!(!format!("{output:?}").contains("s3cret"), "{output:?}");
+    output
 }
 
 #[tokio::test]
-async fn it_brings_an_empty_database_to_the_schema_and_says_what_it_did() {
-    let database = Database::empty().await;
-    let url = database.url();
-    let serve = [
-        "serve",
-        "--redis-url",
-        "redis://127.0.0.1:1",
-        "--no-migrate",
-        "--ledger-url",
-    ];
-    let refused = told(&[&serve[..], &[&url]].concat(), &[]).await;
+async fn migrates_an_empty_database() {
+    let url = format!("--ledger-url {}", Database::empty().await.url());
+    let refused = run(&format!(
+        "serve --redis-url redis://127.0.0.1:1 --no-migrate {url}"
+    ))
+    .await;
     assert_eq!((refused.code, refused.stdout.as_str()), (1, ""));
     assert!(refused.stderr.contains("claimlock migrate"), "{refused:?}");
 
-    let line = ["migrate", "--ledger-url", &url];
-    let first = told(&line, &[]).await;
+    let first = run(&format!("migrate {url}")).await;
     assert_eq!((first.code, first.stderr.as_str()), (0, ""));
-    assert!(
-        first.stdout.contains("V1__claims") && first.stdout.contains("V2__"),
-        "{first:?}"
-    );
-    let again = told(&line, &[]).await;
+    for migration in ["V1__claims", "V2__"] {
+        assert!(first.stdout.contains(migration), "{first:?}");
+    }
+    let again = run(&format!("migrate {url}")).await;
     assert_eq!((again.code, again.stderr.as_str()), (0, ""));
     assert_eq!(again.stdout.lines().count(), 1, "{again:?}");
     assert!(!again.stdout.contains("__"), "{again:?}");
 }
 
-/// Flags and variables, with the exit code and a part of the text that they come to.
-type Case<'a> = (&'a [&'a str], &'a [(&'a str, &'a str)], i32, &'a str);
+/// A command line, its exit code, and a part of its error. The role `weak` may only connect.
+#[rustfmt::skip]
+const ERRORS: [(&str, i32, &str); 10] = [
+    ("migrate", 2, "ledger-url"),
+    ("migrate --ledger-url postgres://weak:s3cret-wrong@$AT/postgres", 1, "28P01"),
+    ("migrate --ledger-url postgres://weak@$AT/postgres", 1, "password"),
+    ("migrate --ledger-url postgres://weak:s3cret@$AT/missing", 1, "3D000"),
+    ("CLAIMLOCK_LEDGER_PASSWORD=s3cret migrate --ledger-url postgres://weak@$AT/postgres", 1, "42501"),
+    ("migrate --ledger-url postgres://weak:s3cret-wrong@$AT/postgres --ledger-password-file password", 1, "42501"),
+    ("migrate --ledger-url postgres://u:s3cret@127.0.0.1:port/d", 2, "ledger-url"),
+    ("migrate --ledger-url postgres://u:s3cret@$AT/d?sslmod=require", 2, "ledger-url"),
+    ("migrate --ledger-url postgres://u:s3cret@$AT/d?sslmode=verify-full", 2, "sslrootcert"),
+    ("migrate --ledger-url postgres://u:***@$AT/d", 2, "claimlock config"),
+];
 
 #[tokio::test]
-async fn what_keeps_it_from_that_is_said_without_a_secret() {
+async fn errors_name_the_cause() {
     let mut server = Postgres::with(PostgresOptions {
-        hba: vec!["host all closed 127.0.0.1/32 scram-sha-256".to_owned()],
+        hba: vec!["host all weak 127.0.0.1/32 scram-sha-256".to_owned()],
         ..PostgresOptions::default()
     })
     .await;
-    let make = format!("CREATE ROLE closed LOGIN PASSWORD '{SECRET}-right'");
-    let client = server.connect("postgres").await;
-    client.batch_execute(&make).await.expect("a new server");
-
-    let with = |user: &str| {
-        server
-            .tcp_url("postgres")
-            .replace("postgres@", &format!("{user}@"))
-    };
-    let url = with(&format!("closed:{SECRET}"));
-    let plain = with("closed");
-    let nowhere = with(&format!("closed:{SECRET}-right")).replace("/postgres", "/nowhere");
-    let password = format!("{SECRET}-right");
-    let folder = TempDir::new().expect("a temporary folder");
-    let file = folder.path().join("password");
-    fs::write(&file, format!("{password}\n")).expect("a new file");
-    let file = file.to_str().expect("a test's folder is UTF-8").to_owned();
-    let cases: [Case<'_>; 10] = [
-        (&[], &[], 2, "ledger-url"),
-        (&["--ledger-url", &url], &[], 1, "28P01"),
-        (&["--ledger-url", &plain], &[], 1, "password"),
-        (&["--ledger-url", &nowhere], &[], 1, "3D000"),
-        // It may connect, and no more.
-        (
-            &["--ledger-url", &plain],
-            &[("CLAIMLOCK_LEDGER_PASSWORD", &password)],
-            1,
-            "42501",
-        ),
-        (
-            &["--ledger-url", &url, "--ledger-password-file", &file],
-            &[],
-            1,
-            "42501",
-        ),
-        (
-            &["--ledger-url", "postgres://u:s3cret@h:port/d"],
-            &[],
-            2,
-            "ledger-url",
-        ),
-        (
-            &["--ledger-url", "postgres://u:s3cret@h/d?sslmod=require"],
-            &[],
-            2,
-            "ledger-url",
-        ),
-        (
-            &[
-                "--ledger-url",
-                "postgres://u:s3cret@h/d?sslmode=verify-full",
-            ],
-            &[],
-            2,
-            "sslrootcert",
-        ),
-        (
-            &["--ledger-url", "postgres://u:***@h/d"],
-            &[],
-            2,
-            "claimlock config",
-        ),
-    ];
-    for (flags, variables, code, text) in cases {
-        let ran = told(&[&["migrate"], flags].concat(), variables).await;
-        assert_eq!((ran.code, ran.stdout.as_str()), (code, ""), "{ran:?}");
-        assert!(ran.stderr.contains(text), "{text}: {ran:?}");
-        assert_eq!(ran.stderr.lines().count(), 1, "{ran:?}");
+    let sql = server.connect("postgres").await;
+    execute(&sql, "CREATE ROLE weak LOGIN PASSWORD 's3cret'").await;
+    let address = format!("127.0.0.1:{}", server.port());
+    let run = async |line: &str| run(&line.replace("$AT", &address)).await;
+    for (line, code, error) in ERRORS {
+        let output = run(line).await;
+        assert_eq!((output.code, &*output.stdout), (code, ""), "{line}");
+        assert!(output.stderr.contains(error), "{line}: {output:?}");
+        assert_eq!(output.stderr.lines().count(), 1, "{output:?}");
     }
 
-    // The owner of a database may make the schema, and no role: who does it is told how.
-    let make = "CREATE ROLE keeper LOGIN";
-    client.batch_execute(make).await.expect("a new role");
-    let make = "CREATE DATABASE kept OWNER keeper";
-    client.batch_execute(make).await.expect("a new database");
-    let kept = with("keeper").replace("/postgres", "/kept");
-    let migrated = told(&["migrate", "--ledger-url", &kept], &[]).await;
-    assert_eq!(migrated.code, 0);
-    let advised = &migrated.stderr[migrated.stderr.find("CREATE ROLE").expect("advice")..];
-    let administrator = server.connect("kept").await;
-    let follow = format!(
-        "{advised}; SET ROLE claimlock_application; \
-         SELECT claimlock.abandon('default', '', 'k', 'token-of-a-test-a')"
+    // A database's owner can create the schema but not the role, so the command prints that SQL.
+    execute(&sql, "CREATE ROLE owner LOGIN").await;
+    execute(&sql, "CREATE DATABASE owned OWNER owner").await;
+    let output = run("migrate --ledger-url postgres://owner@$AT/owned").await;
+    assert_eq!(output.code, 0);
+    let advice = &output.stderr[output.stderr.find("CREATE ROLE").unwrap()..];
+    let check = format!(
+        "{advice}; SET ROLE claimlock_application;
+        SELECT claimlock.abandon('default', '', 'k', 'token-of-a-test-a')"
     );
-    administrator
-        .batch_execute(&follow)
-        .await
-        .expect("it is good advice");
+    execute(&server.connect("owned").await, &check).await;
 
     server.stop();
-    let away = told(&["migrate", "--ledger-url", &url], &[]).await;
-    assert_eq!(away.code, 1);
-    assert!(away.stderr.contains("Connection refused"), "{away:?}");
+    let output = run(ERRORS[1].0).await;
+    assert_eq!(output.code, 1);
+    assert!(output.stderr.contains("Connection refused"), "{output:?}");
 }

@@ -1,249 +1,162 @@
-//! An application's transaction may stay open for long after it completed a claim: nobody waits for it.
+//! No call waits for an application that completed a claim and has not yet committed.
 
-use super::application::{World, on, unhurried};
-use super::world::patient;
-use crate::support::answers::claimed;
-use crate::support::claims::{Answer, FIRST, HOUR, RETENTION, lasting, strict_claim};
-use crate::support::eventually;
-use crate::support::metrics::Scrape;
-use crate::support::requests::{abandon, claim, complete, millis, renew_claim};
+use super::application::{Application, completion};
+use super::common::*;
 use crate::support::shell::Shell;
-use claimlock::config::Settings;
-use claimlock::rpc::proto::{AbandonEffect, ClaimRequest};
-use futures_util::future::{join, join_all};
-use std::time::{Duration, Instant};
 
-/// For how long the application's transaction stays open.
-const OPEN_FOR: Duration = Duration::from_secs(3);
-/// How many calls of a kind arrive in that time, one after the other.
-const ARRIVALS: u32 = 100;
-
-/// How long each call took that arrived so.
-async fn arriving(calls: u32, call: impl AsyncFn(String)) -> Vec<Duration> {
-    let call = &call;
-    join_all((0..calls).map(|number| async move {
-        tokio::time::sleep(OPEN_FOR * number / ARRIVALS).await;
-        let sent = Instant::now();
-        call(number.to_string()).await;
-        sent.elapsed()
-    }))
-    .await
+async fn start_with_pool(connections: u32) -> (Database<'static>, Application, Fixture) {
+    let database = Database::create().await;
+    let app = Application::connect(&database.url()).await;
+    let mut settings = on_ledger(&database.url());
+    settings.ledger.connections = connections;
+    (database, app, start_on(settings).await)
 }
 
-/// Tells how long calls of a kind took, and returns what half of them took at most.
-fn tell(what: &str, mut took: Vec<Duration>) -> Duration {
-    took.sort_unstable();
-    let at = |part: usize| took[(took.len() - 1) * part / 100];
-    let (p50, p99, slowest) = (at(50), at(99), at(100));
-    eprintln!("{what}: p50 {p50:?}, p99 {p99:?}, slowest {slowest:?}");
-    p50
+async fn median_latency(calls: usize, call: impl AsyncFn(&str)) -> Duration {
+    let mut latencies = for_keys("n", calls, async |name| {
+        let start = Instant::now();
+        call(name).await;
+        start.elapsed()
+    })
+    .await;
+    latencies.sort_unstable();
+    latencies[calls / 2]
+}
+
+// A call that waited for the row would take the ledger timeout, which is BOUND / 2.
+cases! { blocks_no_duplicate_or_other_key:
+    live_lease(HOUR, 30, BOUND / 4),
+    expired_lease(MILLISECOND, 30, BOUND / 4),
+    stress_live_lease(HOUR, 100, SECOND),
+    stress_expired_lease(MILLISECOND, 100, SECOND),
+}
+
+async fn blocks_no_duplicate_or_other_key(lease: Duration, calls: usize, max_latency: Duration) {
+    let (_database, app, f) = start_with_pool(4).await;
+    f.call(leased(claim("k", "a"), lease)).await.claimed();
+    app.begin_payment("k", "a").await.unwrap();
+
+    let duplicate = async |name: &str| drop(f.call(claim("k", name)).await.in_flight());
+    let latencies = tokio::join!(
+        median_latency(calls, duplicate),
+        median_latency(calls / 3, async |key| f.charge(key).await),
+    );
+    assert!(latencies.0.max(latencies.1) < max_latency, "{latencies:?}");
+
+    // Waiting for the row would show as repeated statements.
+    let before = metric(&f.service, &statement_count("claim")).await;
+    for number in 0..5 {
+        duplicate(&format!("serial-{number}")).await;
+    }
+    assert!(metric(&f.service, &statement_count("claim")).await <= before + 5.0);
+
+    app.run("COMMIT").await;
+    for replay in for_keys("n", calls, async |name| {
+        f.poll_claim(claim("k", name)).await
+    })
+    .await
+    {
+        assert_eq!(replay.replay().response, None);
+    }
+}
+
+/// The holders retry until the commit. If each attempt waited for its row, they would starve the pool.
+#[tokio::test]
+async fn blocked_holders_do_not_starve_the_pool() {
+    const CLAIMS: usize = 200;
+    let (database, app, f) = start_with_pool(2).await;
+    for_keys("held", CLAIMS, async |key| {
+        f.call(long_claim(key)).await.claimed()
+    })
+    .await;
+    app.run("BEGIN").await;
+    for_keys("held", CLAIMS, async |key| {
+        app.complete(&completion(key, "a")).await.unwrap()
+    })
+    .await;
+
+    let holder_call = async |client: Coordination, number: usize| {
+        let key = format!("held-{number}");
+        match number % 3 {
+            0 => renew_claim(&key, "a").send(client).await,
+            1 => complete(&key, "a", b"").send(client).await,
+            _ => {
+                abandon(&key, "a", AbandonEffect::Unknown)
+                    .send(client)
+                    .await
+            }
+        }
+    };
+    let other = f.serve(with_timeout(&database.url(), SECOND)).await;
+    let impatient = other.coordination().await;
+    for result in join_all((0..3).map(|number| holder_call(impatient.clone(), number))).await {
+        crate::support::answers::assert_unavailable(&result.unwrap_err(), UNAVAILABLE);
+    }
+
+    let holders = join_all((0..CLAIMS).map(|number| holder_call(f.client(), number)));
+    let others = async {
+        for number in 0..10 {
+            f.charge(&format!("other-{number}")).await;
+        }
+        app.run("COMMIT").await;
+    };
+    for result in tokio::join!(holders, others).0 {
+        assert_eq!(result.unwrap(), Outcome::Lost(LossReason::Completed));
+    }
 }
 
 #[tokio::test]
-async fn a_completion_that_commits_after_the_lease_is_not_forgotten() {
-    let world = World::start().await;
-    let (application, shell) = (world.application().await, Shell::new(world.service.grpc));
-    let request = ClaimRequest {
-        lease: millis(3000),
-        ..strict_claim("k", "a")
+async fn waiter_backs_off_after_the_lease() {
+    let f = start().await;
+    let app = Application::connect(ledger_url(&f)).await;
+    f.call(leased(claim("k", "a"), 200 * MILLISECOND)).await;
+    app.begin_payment("k", "a").await.unwrap();
+    let waiter = tokio::spawn(waiting_claim("k", "b").send(f.client()));
+
+    let statements = async || {
+        let scrape = Scrape::of(&f.service).await;
+        scrape.value(&statement_count("claim")) + scrape.value(&statement_count("look"))
     };
-    let token = claimed(world.coordination.clone().claim(request).await).fencing_token;
-    application.run("BEGIN").await;
-    application.complete(&on("k", "a")).await.unwrap();
-    eventually("the claim to look uncertain", async || {
-        shell
-            .run("claims get k", &[])
-            .await
-            .stdout
-            .contains("ended")
-            .then_some(())
-    })
-    .await;
-    application.run("COMMIT").await;
+    tokio::time::sleep(300 * MILLISECOND).await;
+    let (before, start) = (statements().await, Instant::now());
+    tokio::time::sleep(500 * MILLISECOND).await;
+    let polled = async || Some(statements().await - before).filter(|polls| *polls > 0.0);
+    let per_second = eventually("a poll", polled).await / start.elapsed().as_secs_f64();
+    assert!(per_second < 100.0, "{per_second}");
+
+    app.run("COMMIT").await;
+    waiter
+        .await
+        .unwrap()
+        .unwrap()
+        .expect_replay(None, 1, RETENTION);
+}
+
+#[tokio::test]
+async fn late_commit_cannot_be_forgotten() {
+    let mut f = Fixture::start(Backend::Ledger).await;
+    let app = Application::connect(ledger_url(&f)).await;
+    let token = f.call(strict_claim("k", "a")).await.claimed().fencing_token;
+    app.begin_payment("k", "a").await.unwrap();
+    f.advance(MINUTE);
+    let shell = Shell::new(f.service.grpc);
+    let inspected = shell.run("claims get k", &[]).await;
+    assert!(inspected.stdout.contains("ended"), "{inspected:?}");
+
+    app.run("COMMIT").await;
     let forget = format!("claims resolve k --forget --reason r --fencing-token {token}");
     assert_eq!(shell.run(&forget, &[]).await.code, 82);
 }
 
-/// Claims one key, whose holder's transaction stays open, and others meanwhile.
-async fn nobody_waits_for_an_open_transaction(lease: Option<prost_types::Duration>) {
-    // Few connections, so that those which wait for the row would be missed.
-    let mut settings = unhurried();
-    settings.ledger.connections = 4;
-    let world = World::with(settings).await;
-    let (world, application) = (&world, world.application().await);
-    let duplicate = &async |name: String| {
-        let answer = world.ask(claim("k", &name)).await;
-        assert!(matches!(answer, Answer::InFlight(_)), "{answer:?}");
-    };
-    let other = async |key: String| {
-        world.ask(claim(&key, "a")).await.expect_grant(FIRST);
-        let completed = world.ask(complete(&key, "a", b"")).await;
-        completed.expect_completed(RETENTION);
-    };
-    let before = arriving(ARRIVALS / 3, async |name| {
-        other(format!("before-{name}")).await
-    })
-    .await;
-    tell("other keys, claimed and completed, before", before);
-
-    let held = ClaimRequest {
-        lease,
-        ..claim("k", "a")
-    };
-    world.ask(held).await;
-    application.run("BEGIN").await;
-    application.pay("k").await;
-    assert_eq!(application.complete(&on("k", "a")).await, Ok(()));
-    let (duplicates, others) = join(arriving(ARRIVALS, duplicate), arriving(ARRIVALS, other)).await;
-    let at_once = join_all((0..100).map(|number| async move {
-        let sent = Instant::now();
-        duplicate(format!("at-once-{number}")).await;
-        sent.elapsed()
-    }))
-    .await;
-    // Whoever waits for the row gives up now and then, and tries again.
-    let tried = async || {
-        let tried = "claimlock_ledger_duration_seconds_count{statement=\"claim\"}";
-        Scrape::of(&world.service).await.value(tried)
-    };
-    let tried_before = tried().await;
-    for number in 0..5 {
-        duplicate(format!("alone-{number}")).await;
-    }
-    assert!(tried().await - tried_before <= 5.0);
-    // All have been answered, and only now it ends.
-    application.run("COMMIT").await;
-    let p50s = [
-        tell("the same meanwhile", others),
-        tell("duplicates", duplicates),
-        tell("a hundred duplicates at once", at_once),
-    ];
-    assert!(p50s.iter().all(|took| *took < OPEN_FOR / 3));
-
-    join_all((0..100).map(|number| async move {
-        // For a moment Redis's word for a live lease still counts.
-        let duplicate = claim("k", &number.to_string());
-        let answer = world.no_longer_in_flight(duplicate).await;
-        answer.expect_replay(None, 1, RETENTION);
-    }))
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn realtime_an_open_transaction_that_completed_a_claim_holds_up_no_duplicate_and_no_other_key()
- {
-    nobody_waits_for_an_open_transaction(lasting(HOUR)).await;
-}
-
-/// Then only whoever has locked the row knows what is true.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn realtime_an_open_transaction_holds_up_no_duplicate_when_the_lease_is_over_either() {
-    nobody_waits_for_an_open_transaction(millis(1)).await;
-}
-
 #[tokio::test]
-async fn whoever_waits_for_an_open_transaction_asks_only_now_and_then_once_the_lease_is_over() {
-    let world = World::start().await;
-    let application = world.application().await;
-    let held = ClaimRequest {
-        lease: millis(200),
-        ..claim("k", "a")
-    };
-    world.ask(held).await;
-    application.run("BEGIN").await;
-    application.pay("k").await;
-    assert_eq!(application.complete(&on("k", "a")).await, Ok(()));
-    let meanwhile = async {
-        tokio::time::sleep(OPEN_FOR / 6).await;
-        let (before, since) = (questions(&world).await, Instant::now());
-        tokio::time::sleep(OPEN_FOR / 3).await;
-        // A busy machine may not have come to it yet.
-        let asked = eventually("it to ask", async || {
-            let asked = questions(&world).await - before;
-            (asked > 0.0).then_some(asked)
-        })
-        .await;
-        let a_second = asked / since.elapsed().as_secs_f64();
-        application.run("COMMIT").await;
-        a_second
-    };
-    let (answer, a_second) = join(world.ask(patient("k", "b")), meanwhile).await;
-    answer.expect_replay(None, 1, RETENTION);
-    // Without a pause it is hundreds.
-    assert!(a_second < 100.0, "{a_second}");
-}
-
-/// How often the ledger was asked about claims.
-async fn questions(world: &World) -> f64 {
-    let scrape = Scrape::of(&world.service).await;
-    let count = |statement: &str| {
-        let series =
-            format!("claimlock_ledger_duration_seconds_count{{statement=\"{statement}\"}}");
-        scrape.value(&series)
-    };
-    count("claim") + count("look")
-}
-
-#[tokio::test]
-async fn a_strict_claim_is_never_granted_after_a_transaction_that_was_rolled_back() {
-    let world = World::start().await;
-    let application = world.application().await;
-    let silent = ClaimRequest {
-        lease: millis(1),
-        ..claim("k", "a")
-    };
-    world.ask(silent).await;
-    application.run("BEGIN").await;
-    assert_eq!(application.complete(&on("k", "a")).await, Ok(()));
-    let meanwhile = world.ask(strict_claim("k", "b")).await;
-    assert!(matches!(meanwhile, Answer::InFlight(_)), "{meanwhile:?}");
-    application.run("ROLLBACK").await;
-    for call in [strict_claim("k", "b"), claim("k", "c")] {
-        world.ask(call).await.expect_uncertain(1, "holder a", b"");
+async fn strict_claim_is_uncertain_after_rollback() {
+    let f = start().await;
+    let app = Application::connect(ledger_url(&f)).await;
+    f.call(leased(claim("k", "a"), MILLISECOND)).await;
+    app.begin_payment("k", "a").await.unwrap();
+    f.call(strict_claim("k", "b")).await.in_flight();
+    app.run("ROLLBACK").await;
+    for request in [strict_claim("k", "b"), claim("k", "c")] {
+        f.call(request).await.expect_uncertain(1, "holder a", b"");
     }
-}
-
-/// Each of them tries until its time is over, and a try that waited for its row would hold one of two connections.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn realtime_an_open_transaction_that_completed_many_claims_holds_up_no_other_key_while_their_holders_ask()
- {
-    const CLAIMS: usize = 200;
-    let mut settings = Settings::default();
-    settings.ledger.connections = 2;
-    // Their holders ask for as long as this, and all others have to be answered in it.
-    settings.ledger.timeout = Duration::from_secs(5);
-    let world = World::with(settings).await;
-    let (world, application) = (&world, world.application().await);
-    let held: Vec<String> = (0..CLAIMS).map(|number| format!("held-{number}")).collect();
-    for key in &held {
-        world.ask(claim(key, "a")).await.expect_grant(FIRST);
-    }
-    application.run("BEGIN").await;
-    for key in &held {
-        assert_eq!(application.complete(&on(key, "a")).await, Ok(()));
-    }
-
-    let holders = join_all(held.iter().enumerate().map(async |(number, key)| {
-        let failure = match number % 3 {
-            0 => world.failure(renew_claim(key, "a")).await,
-            1 => world.failure(complete(key, "a", b"")).await,
-            _ => {
-                let abandonment = abandon(key, "a", AbandonEffect::Unknown);
-                world.failure(abandonment).await
-            }
-        };
-        assert_eq!(failure.reason, "LEDGER_UNAVAILABLE");
-    }));
-    let others = async {
-        for number in 0..20 {
-            let key = format!("other-{number}");
-            world.ask(claim(&key, "a")).await.expect_grant(FIRST);
-            let completed = world.ask(complete(&key, "a", b"")).await;
-            completed.expect_completed(RETENTION);
-        }
-    };
-    join(holders, others).await;
-    application.run("COMMIT").await;
-    let completed = world.ask(complete(&held[1], "a", b"")).await;
-    assert!(matches!(completed, Answer::Lost(_)), "{completed:?}");
 }

@@ -1,63 +1,43 @@
 //! A ledger that responds but cannot be written.
 
-use super::world::{ask, create_worker, not_ready, on_ledger};
-use crate::support::answers::assert_unavailable;
-use crate::support::claims::FIRST;
-use crate::support::postgres::Postgres;
-use crate::support::redis::RedisServer;
-use crate::support::requests::claim;
-use crate::support::service::Service;
-use std::time::Duration;
+use super::common::*;
+use crate::support::postgres::create_worker;
+
+const RELOAD: &str = "SELECT pg_reload_conf()";
+const DISCONNECT: &str =
+    "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'worker'";
+
+/// The statements that forbid writes, and those that allow them again.
+#[rustfmt::skip]
+const CAUSES: [(&[&str], &[&str]); 3] = [
+    (&["ALTER SYSTEM SET default_transaction_read_only = on", RELOAD], &["ALTER SYSTEM RESET ALL", RELOAD]),
+    (&["ALTER ROLE worker SET default_transaction_read_only = on", DISCONNECT], &["ALTER ROLE worker RESET ALL"]),
+    (&["REVOKE INSERT ON claimlock.claims FROM worker"], &["GRANT INSERT ON claimlock.claims TO worker"]),
+];
 
 #[tokio::test]
-async fn the_server_is_not_ready_until_the_ledger_is_writable_again() {
-    const RELOAD: &str = "SELECT pg_reload_conf()";
-    const DISCONNECT: &str =
-        "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'worker'";
-    let (redis, postgres) = (RedisServer::start().await, Postgres::start().await);
-    let database = postgres.database().await;
-    let sql = database.connect().await;
+async fn not_ready_until_writable() {
+    let server = Postgres::start().await.migrated().await;
+    let sql = server.connect("postgres").await;
     create_worker(&sql, "worker").await;
-    let mut settings = on_ledger(&database.url().replace("postgres@", "worker@"));
-    settings.ledger.timeout = Duration::from_secs(2);
-    settings.store_timeout = Duration::from_secs(2);
-    let service = Service::with(&redis, settings).await;
-    let mut client = service.coordination().await;
-    let run = async |statements: &[&str]| {
-        for statement in statements {
-            sql.batch_execute(statement).await.unwrap();
-        }
-    };
-    run(&["SET default_transaction_read_only = off"]).await;
+    execute(&sql, "SET default_transaction_read_only = off").await;
+    let f = start_on(with_timeout(
+        &as_user(&server.url("postgres"), "worker"),
+        SECOND,
+    ))
+    .await;
 
-    let cases: [(&[&str], &[&str]); 3] = [
-        (
-            &[
-                "ALTER SYSTEM SET default_transaction_read_only = on",
-                RELOAD,
-            ],
-            &["ALTER SYSTEM RESET default_transaction_read_only", RELOAD],
-        ),
-        (
-            &[
-                "ALTER ROLE worker SET default_transaction_read_only = on",
-                DISCONNECT,
-            ],
-            &["ALTER ROLE worker RESET default_transaction_read_only"],
-        ),
-        (
-            &["REVOKE INSERT ON claimlock.claims FROM worker"],
-            &["GRANT INSERT ON claimlock.claims TO worker"],
-        ),
-    ];
-    for (number, (forbid, allow)) in cases.into_iter().enumerate() {
+    for (number, (forbid, allow)) in CAUSES.into_iter().enumerate() {
         let request = claim(&number.to_string(), "a");
-        run(forbid).await;
-        not_ready(&service).await;
-        let refused = client.claim(request.clone()).await.unwrap_err();
-        assert_unavailable(&refused, "LEDGER_UNAVAILABLE");
-        run(allow).await;
-        service.is_ready().await;
-        ask(&client, request).await.expect_grant(FIRST);
+        for statement in forbid {
+            execute(&sql, statement).await;
+        }
+        wait_until_not_ready(&f.service).await;
+        f.assert_unavailable(request.clone(), UNAVAILABLE).await;
+        for statement in allow {
+            execute(&sql, statement).await;
+        }
+        f.service.is_ready().await;
+        f.retry(request).await.expect_grant(FIRST);
     }
 }

@@ -1,222 +1,144 @@
-//! Redis goes away and comes back while streams keep claims alive, while others wait for them, and while operators take them away.
+//! Streams, waiters and operators while the cache is down, and after it returns with stale entries.
 
-use super::world::{World, ask, patient};
-use crate::support::claims::{
-    Answer, ClaimCall as _, FIRST, Grant, HOUR, LEASE, MINUTE, RETENTION, SECOND, lasting,
-};
-use crate::support::eventually;
-use crate::support::metrics::Scrape;
-use crate::support::redis::name_of_claim;
-use crate::support::requests::{claim, complete, response, told_millis};
+use super::common::*;
 use crate::support::stream::{Expect as _, Stream, claim_ref, keep, keep_until_close};
-use claimlock::rpc::proto::resolve_claim_request::Resolution;
-use claimlock::rpc::proto::{ClaimRequest, EraseResponse, Forget, LossReason};
-
-const TAKEN_OVER: Grant<'_> = Grant {
-    attempt: 2,
-    taken_over: true,
-    ..FIRST
-};
 
 #[tokio::test]
-async fn a_stream_keeps_a_claim_alive_while_redis_is_away_and_ends_it_when_it_closes_after_that() {
-    let mut world = World::start().await;
-    world.ask(claim("k", "a")).await.expect_grant(FIRST);
-    let mut stream = Stream::open(&world.client).await;
-    let lease = claim_ref("k", "a");
+async fn stream_renews_without_redis() {
+    let mut f = start_restartable().await;
+    f.call(claim("k", "a")).await.expect_grant(FIRST);
+    let (mut stream, lease) = (Stream::open(&f.client()).await, claim_ref("k", "a"));
     stream.ask(keep_until_close(&lease)).await.renewed();
-    world.redis.kill();
-    for _ in 0..2 {
-        world.advance(LEASE * 2 / 3);
-        let renewed = stream.ask(keep(&lease)).await.renewed();
-        assert!(told_millis(renewed.lease_left) > 20_000, "{renewed:?}");
-        let other = world.ask(claim("k", "b")).await;
-        other.expect_in_flight(1, "holder a", LEASE);
-    }
-    // It comes back with a copy whose lease is over.
-    world.redis.restart().await;
-    let other = world.ask(claim("k", "b")).await;
-    other.expect_in_flight(1, "holder a", LEASE);
 
+    f.redis.kill();
+    for _ in 0..2 {
+        f.advance(LEASE * 2 / 3);
+        let renewed = stream.ask(keep(&lease)).await.renewed();
+        Outcome::Renewed(renewed).expect_renewed(renewed.fencing_token, LEASE);
+        let duplicate = f.call(claim("k", "b")).await;
+        duplicate.expect_in_flight(1, "holder a", LEASE);
+    }
+
+    // The cached lease has expired.
+    f.redis.restart().await;
+    let duplicate = f.call(claim("k", "b")).await;
+    duplicate.expect_in_flight(1, "holder a", LEASE);
     stream.ask(keep(&lease)).await.renewed();
     drop(stream);
-    let next = eventually("the lease to end with its stream", async || {
-        let answer = world.ask(claim("k", "b")).await;
-        matches!(answer, Answer::Claimed(_)).then_some(answer)
-    });
-    next.await.expect_grant(TAKEN_OVER);
+    f.poll_claim(claim("k", "b")).await.expect_grant(TAKEOVER);
 }
 
 #[tokio::test]
-async fn a_stream_is_told_of_a_takeover_that_redis_did_not_hear_of() {
-    let mut world = World::start().await;
-    world.ask(claim("k", "a")).await.expect_grant(FIRST);
-    let mut stream = Stream::open(&world.client).await;
-    let lease = claim_ref("k", "a");
+async fn stream_learns_of_uncached_takeover() {
+    let mut f = start_restartable().await;
+    f.call(claim("k", "a")).await.expect_grant(FIRST);
+    let (mut stream, lease) = (Stream::open(&f.client()).await, claim_ref("k", "a"));
     stream.ask(keep(&lease)).await.renewed();
-    // Whoever takes it over does so elsewhere, and that service is gone before Redis is back.
-    let elsewhere = world.another().await;
-    let other = elsewhere.coordination().await;
-    world.redis.kill();
-    world.advance(MINUTE);
-    ask(&other, claim("k", "b")).await.expect_grant(TAKEN_OVER);
-    drop(elsewhere);
-    world.redis.restart().await;
+
+    // The other instance exits before it can update the cache.
+    let other = f.serve(Settings::default()).await;
+    f.redis.kill();
+    f.advance(MINUTE);
+    let client = other.coordination().await;
+    client.call(claim("k", "b")).await.expect_grant(TAKEOVER);
+    drop(other);
+    f.redis.restart().await;
     assert_eq!(stream.next_lost().await, (lease, LossReason::TakenOver));
 }
 
 #[tokio::test]
-async fn those_who_wait_hear_of_a_completion_while_redis_is_away_and_when_it_is_back() {
-    let mut world = World::start().await;
-    for key in ["away", "back"] {
-        world.ask(claim(key, "a")).await.expect_grant(FIRST);
-    }
-    let client = world.client.clone();
-    let (away, back) = (
-        ask(&client, patient("away", "b")),
-        ask(&client, patient("back", "b")),
-    );
-    let meanwhile = async {
-        // Both are known to wait.
-        tokio::time::sleep(SECOND / 2).await;
-        world.redis.kill();
-        world.ask(complete("away", "a", b"done")).await;
-        tokio::time::sleep(SECOND * 2).await;
-        world.redis.restart().await;
-        world.ask(complete("back", "a", b"done")).await;
-    };
-    let (away, back, ()) = tokio::join!(away, back, meanwhile);
-    for replay in [away, back] {
-        assert!(matches!(replay, Answer::Replay(_)), "{replay:?}");
-    }
-}
-
-#[tokio::test]
-async fn what_was_completed_while_redis_was_away_is_replayed_before_the_lease_that_redis_knows_of_is_over()
- {
-    let mut world = World::start().await;
-    let long = ClaimRequest {
-        lease: lasting(MINUTE * 60),
-        ..claim("k", "a")
-    };
-    assert!(matches!(world.ask(long).await, Answer::Claimed(_)));
-    world.redis.kill();
-    let completed = world.ask(complete("k", "a", b"done")).await;
-    completed.expect_completed(RETENTION);
-    world.redis.restart().await;
-    let replay = world.ask(patient("k", "b")).await;
-    replay.expect_replay(Some(&response(b"done")), 1, RETENTION);
-}
-
-/// Whether Redis has this response.
-async fn has_secret(world: &World, key: &str) -> bool {
-    let mut connection = world.redis.connect().await;
-    let copy = redis::cmd("GET").arg(name_of_claim(key)).to_owned();
-    let copy: Vec<u8> = copy
-        .query_async(&mut connection)
-        .await
-        .expect("it is answered");
-    String::from_utf8_lossy(&copy).contains("secretmark")
-}
-
-#[tokio::test]
-async fn what_an_operator_took_away_while_redis_was_away_goes_from_its_copy_once_it_is_back() {
-    let mut world = World::start().await;
-    for key in ["forgotten", "erased"] {
-        world.ask(claim(key, "a")).await.expect_grant(FIRST);
-        let completed = world.ask(complete(key, "a", b"secretmark")).await;
-        completed.expect_completed(RETENTION);
-        // A busy machine may not have copied it in time: then it does for whoever asks next.
-        eventually("its copy", async || {
-            world.ask(claim(key, "b")).await;
-            has_secret(&world, key).await.then_some(())
-        })
-        .await;
-    }
-    world.redis.kill();
-    let forget = Resolution::Forget(Forget {});
-    world.resolve("forgotten", forget).await;
-    let erase = Resolution::EraseResponse(EraseResponse {});
-    world.resolve("erased", erase).await;
-    world.redis.restart().await;
-    for key in ["forgotten", "erased"] {
-        eventually("nothing of it to be left", async || {
-            (!has_secret(&world, key).await).then_some(())
-        })
-        .await;
-    }
-}
-
-#[tokio::test]
-async fn a_response_that_an_operator_corrected_while_redis_was_away_is_replayed_as_it_is_now() {
-    let mut world = World::start().await;
-    world.ask(claim("k", "a")).await.expect_grant(FIRST);
-    let completed = world.ask(complete("k", "a", b"wrong")).await;
-    completed.expect_completed(RETENTION);
-    world.redis.kill();
-    let right = Resolution::Complete(response(b"right"));
-    world.resolve("k", right).await;
-    world.redis.restart().await;
-    let replay = world.ask(claim("k", "b")).await;
-    replay.expect_replay(Some(&response(b"right")), 1, RETENTION);
-}
-
-#[tokio::test]
-async fn a_lease_ends_with_a_stream_that_kept_it_from_when_redis_was_away_on() {
-    let mut world = World::start().await;
-    let long = ClaimRequest {
-        lease: lasting(HOUR),
-        ..claim("k", "a")
-    };
-    assert!(matches!(world.ask(long).await, Answer::Claimed(_)));
-    let mut stream = Stream::open(&world.client).await;
-    world.redis.kill();
-    let lease = claim_ref("k", "a");
+async fn lease_attached_in_outage_ends_on_close() {
+    let mut f = start_restartable().await;
+    f.call(long_claim("k")).await.claimed();
+    let (mut stream, lease) = (Stream::open(&f.client()).await, claim_ref("k", "a"));
+    f.redis.kill();
     stream.ask(keep_until_close(&lease)).await.renewed();
+
     // The poll after a new subscription uses Redis only if the last health check passed.
-    Scrape::wait_for(&world.service, "claimlock_store_up", 0).await;
-    world.redis.restart().await;
-    Scrape::wait_for(&world.service, "claimlock_store_up", 1).await;
-    let looks = "claimlock_store_duration_seconds_count{script=\"look_at_claim\"}";
-    let before = Scrape::of(&world.service).await.value(looks);
-    world.redis.run("CLIENT KILL TYPE pubsub").await;
-    eventually("the lease to be looked at", async || {
-        let now = Scrape::of(&world.service).await.value(looks);
-        (now > before).then_some(())
+    Scrape::wait_for(&f.service, "claimlock_store_up", 0).await;
+    f.redis.restart().await;
+    Scrape::wait_for(&f.service, "claimlock_store_up", 1).await;
+    let polls = r#"claimlock_store_duration_seconds_count{script="look_at_claim"}"#;
+    let before = metric(&f.service, polls).await;
+    f.redis.run("CLIENT KILL TYPE pubsub").await;
+    wait_until_above(&f.service, polls, before).await;
+
+    drop(stream);
+    f.poll_claim(claim("k", "b")).await.claimed();
+}
+
+#[tokio::test]
+async fn waiters_see_completions() {
+    let mut f = start_restartable().await;
+    for key in ["during", "after", "no waiter"] {
+        f.call(long_claim(key)).await.claimed();
+    }
+    let wait = |key| tokio::spawn(waiting_claim(key, "b").send(f.client()));
+    let (during, after) = (wait("during"), wait("after"));
+    Scrape::wait_for(&f.service, "claimlock_waiters", 2).await;
+
+    f.redis.kill();
+    f.complete_done("no waiter").await;
+    f.complete_done("during").await;
+    during.await.unwrap().unwrap().replay();
+    f.redis.restart().await;
+    f.complete_done("after").await;
+    after.await.unwrap().unwrap().replay();
+
+    // The cache still has an hour's lease for this key.
+    let replay = f.call(waiting_claim("no waiter", "b")).await.replay();
+    assert_eq!(replay.response, Some(response(b"done")));
+}
+
+#[tokio::test]
+async fn erasure_reaches_the_cache_later() {
+    let mut f = start_restartable().await;
+    for key in ["forgotten", "erased"] {
+        f.call(claim(key, "a")).await.claimed();
+        f.call(complete(key, "a", b"secret")).await;
+    }
+    // A replay repeats a cache write that timed out.
+    eventually("both responses to be cached", async || {
+        f.call(claim("forgotten", "b")).await.replay();
+        f.call(claim("erased", "b")).await.replay();
+        (f.keys_with(b"secret").await.len() == 2).then_some(())
     })
     .await;
-    drop(stream);
-    eventually("the lease to end with its stream", async || {
-        let answer = world.ask(claim("k", "b")).await;
-        matches!(answer, Answer::Claimed(_)).then_some(())
+
+    f.redis.kill();
+    resolve(&f, "forgotten", FORGET).await;
+    resolve(&f, "erased", ERASE).await;
+    f.redis.restart().await;
+    eventually("both responses to leave the cache", async || {
+        f.keys_with(b"secret").await.is_empty().then_some(())
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_copy_that_no_script_wrote_keeps_nobody_from_a_key_that_the_ledger_knows() {
-    let world = World::copied_at_leisure().await;
-    world.ask(claim("k", "a")).await.expect_grant(FIRST);
-    let completed = world.ask(complete("k", "a", b"done")).await;
-    completed.expect_completed(RETENTION);
-    let mut connection = world.redis.connect().await;
-    for (command, value) in [("SET", "garbage"), ("SET", ""), ("LPUSH", "a list")] {
-        let mut broken = redis::pipe();
-        broken.cmd("DEL").arg(name_of_claim("k"));
-        broken.cmd(command).arg(name_of_claim("k")).arg(value);
-        let broken = broken.exec_async(&mut connection).await;
-        broken.expect("it is answered");
-        // While the ledger is new a record may be of what Redis alone knows.
-        let replay = eventually("an answer", async || {
-            claim("k", "b").send(world.client.clone()).await.ok()
-        });
-        let replay = replay.await;
-        replay.expect_replay(Some(&response(b"done")), 1, RETENTION);
+async fn correction_overrides_stale_cache() {
+    let mut f = start_restartable().await;
+    f.charge("k").await;
+    f.redis.kill();
+    resolve(&f, "k", Resolution::Complete(response(b"corrected"))).await;
+    f.redis.restart().await;
+    let replay = f.call(claim("k", "b")).await;
+    replay.expect_replay(Some(&response(b"corrected")), 1, RETENTION);
+}
+
+#[tokio::test]
+async fn corrupt_cache_entry_is_repaired() {
+    let f = start().await;
+    f.charge("k").await;
+    let key = crate::support::redis::name_of_claim("k");
+    for (command, value) in [("SET", "garbage"), ("SET", ""), ("LPUSH", "list")] {
+        f.redis.delete(&key).await;
+        f.redis.run(&format!("{command} {key} {value}")).await;
+        // Until the import has finished, an unreadable entry fails the call.
+        let call = async || claim("k", "b").send(f.client()).await.ok();
+        let replay = eventually("an outcome", call).await.replay();
+        assert_eq!(replay.response, Some(response(b"done")));
     }
-    // The copy is one again.
-    let sql = world.sql().await;
-    let lost = sql.batch_execute("TRUNCATE claimlock.claims").await;
-    lost.expect("it may");
-    let replay = world.ask(claim("k", "b")).await;
-    replay.expect_replay(Some(&response(b"done")), 1, RETENTION);
+    truncate(&connect(&f).await).await;
+    f.assert_replay("k").await;
 }

@@ -1,102 +1,104 @@
-//! MARK_UNCERTAIN where a claim's end did not reach Redis: what the ledger says counts, and nobody is granted the key.
+//! The ledger overrides a cache that has missed or lost writes.
 
-use super::world::{World, flush};
-use crate::support::claims::{Answer, FIRST, MINUTE, RETENTION, strict_claim};
-use crate::support::requests::{claim, complete, response, token};
+use super::application::{Application, Completion, completion};
+use super::common::*;
 
-/// The key is not granted to anybody, now or when the lease is over; then its result is replayed, or it is uncertain.
-async fn ends_as_the_ledger_says(world: &mut World, key: &str, is_done: bool) {
-    let early = world.ask(strict_claim(key, "early")).await;
-    assert!(!matches!(early, Answer::Claimed(_)), "{early:?}");
-    world.advance(MINUTE);
-    // The laxer policy of a later claim changes nothing.
-    for call in [strict_claim(key, "late"), claim(key, "lax")] {
-        let answer = world.ask(call).await;
-        if is_done {
-            answer.expect_replay(Some(&response(b"done")), 1, RETENTION - MINUTE);
-        } else {
-            answer.expect_uncertain(1, "holder a", b"");
-        }
-    }
-}
-
-async fn claimed_strictly(world: &World, key: &str) {
-    world.ask(strict_claim(key, "a")).await.expect_grant(FIRST);
-}
-
-async fn completes(world: &World, key: &str) {
-    let completed = world.ask(complete(key, "a", b"done")).await;
-    completed.expect_completed(RETENTION);
-}
-
-#[tokio::test]
-async fn a_strict_claim_that_was_completed_while_redis_was_away_is_replayed_and_others_are_uncertain()
- {
-    let mut world = World::start().await;
-    claimed_strictly(&world, "silent").await;
-    claimed_strictly(&world, "done").await;
-    world.redis.kill();
-    completes(&world, "done").await;
-    world.redis.restart().await;
-    ends_as_the_ledger_says(&mut world, "done", true).await;
-    ends_as_the_ledger_says(&mut world, "silent", false).await;
-}
-
-#[tokio::test]
-async fn a_strict_claim_that_an_application_completed_in_its_own_transaction_is_replayed() {
-    let mut world = World::start().await;
-    claimed_strictly(&world, "done").await;
-    claimed_strictly(&world, "rolled back").await;
-    let mut sql = world.sql().await;
-    for (key, is_done) in [("done", true), ("rolled back", false)] {
-        let transaction = sql.transaction().await.expect("a transaction");
-        let complete = "SELECT claimlock.complete('default', '', $1, $2, 201, '{}', 'done'::bytea)";
-        let completed = transaction.execute(complete, &[&key, &token("a")]).await;
-        completed.expect("the token holds the claim");
-        let ended = if is_done {
-            transaction.commit().await
-        } else {
-            transaction.rollback().await
-        };
-        ended.expect("it ends");
-    }
-    ends_as_the_ledger_says(&mut world, "done", true).await;
-    ends_as_the_ledger_says(&mut world, "rolled back", false).await;
-}
-
-#[tokio::test]
-async fn a_strict_claim_is_replayed_or_uncertain_after_redis_was_emptied() {
-    let mut world = World::start().await;
-    for (key, is_done) in [("done", true), ("silent", false)] {
-        claimed_strictly(&world, key).await;
-        if is_done {
-            completes(&world, key).await;
-        }
-        flush(&world.redis).await;
-        ends_as_the_ledger_says(&mut world, key, is_done).await;
-        flush(&world.redis).await;
-        let again = world.ask(strict_claim(key, "again")).await;
-        assert!(
-            matches!(again, Answer::Uncertain(_) | Answer::Replay(_)),
-            "{again:?}"
-        );
-    }
-}
-
-#[tokio::test]
-async fn a_strict_claim_is_replayed_or_uncertain_after_redis_went_back_to_an_old_snapshot() {
-    let mut world = World::start().await;
-    let before_all = world.redis.snapshot();
+/// Checks the strict claims `done`, which was completed, and `silent`, which was not.
+async fn assert_never_granted(f: &mut Fixture) {
     for key in ["done", "silent"] {
-        claimed_strictly(&world, key).await;
+        let early = f.call(strict_claim(key, "early")).await;
+        assert!(!matches!(early, Outcome::Claimed(_)), "{early:?}");
     }
-    let in_flight = world.redis.snapshot();
-    completes(&world, "done").await;
-    world.redis.go_back_to(&in_flight).await;
-    ends_as_the_ledger_says(&mut world, "done", true).await;
-    world.redis.go_back_to(&in_flight).await;
-    ends_as_the_ledger_says(&mut world, "silent", false).await;
-    world.redis.go_back_to(&before_all).await;
-    let again = world.ask(strict_claim("silent", "again")).await;
-    again.expect_uncertain(1, "holder a", b"");
+    f.advance(MINUTE);
+    // A later claim's laxer policy is ignored.
+    for request in [strict_claim, claim] {
+        let done = f.call(request("done", "late")).await;
+        done.expect_replay(Some(&response(b"done")), 1, RETENTION - MINUTE);
+        let silent = f.call(request("silent", "late")).await;
+        silent.expect_uncertain(1, "holder a", b"");
+    }
+}
+
+async fn start_with_strict_claims() -> Fixture {
+    let f = start_restartable().await;
+    for key in ["done", "silent"] {
+        f.call(strict_claim(key, "a")).await.expect_grant(FIRST);
+    }
+    f
+}
+
+#[tokio::test]
+async fn strict_claim_after_outage_and_flush() {
+    let mut f = start_with_strict_claims().await;
+    f.redis.kill();
+    f.complete_done("done").await;
+    f.redis.restart().await;
+    assert_never_granted(&mut f).await;
+
+    flush(&f.redis).await;
+    f.call(strict_claim("done", "b")).await.replay();
+    f.call(strict_claim("silent", "b")).await.uncertain();
+}
+
+#[tokio::test]
+async fn strict_claim_after_flush() {
+    let mut f = start_with_strict_claims().await;
+    f.complete_done("done").await;
+    flush(&f.redis).await;
+    assert_never_granted(&mut f).await;
+}
+
+#[tokio::test]
+async fn strict_claim_after_old_snapshot() {
+    let mut f = start_with_strict_claims().await;
+    let in_flight = f.redis.snapshot();
+    f.complete_done("done").await;
+    f.redis.restore(&in_flight).await;
+    assert_never_granted(&mut f).await;
+
+    f.redis.restore(&in_flight).await;
+    f.call(claim("silent", "b")).await.uncertain();
+}
+
+#[tokio::test]
+async fn strict_claim_after_sql_completion() {
+    let mut f = start_with_strict_claims().await;
+    let app = Application::connect(ledger_url(&f)).await;
+    for (key, end) in [("done", "COMMIT"), ("silent", "ROLLBACK")] {
+        let done = Completion {
+            status: 201,
+            body: Some(b"done"),
+            ..completion(key, "a")
+        };
+        app.run("BEGIN").await;
+        app.complete(&done).await.unwrap();
+        app.run(end).await;
+    }
+    assert_never_granted(&mut f).await;
+}
+
+#[tokio::test]
+async fn old_snapshot_does_not_undo_erasure() {
+    let mut f = start_restartable().await;
+    for key in ["forgotten", "erased", "kept"] {
+        f.charge(key).await;
+    }
+    let snapshot = f.redis.snapshot();
+    resolve(&f, "forgotten", FORGET).await;
+    resolve(&f, "erased", ERASE).await;
+    f.redis.restore(&snapshot).await;
+
+    let later = f.serve(Settings::default()).await;
+    let later_client = later.coordination().await;
+    for client in [&f.client(), &later_client] {
+        let erased = client.call(claim("erased", "b")).await.replay();
+        assert_eq!(erased.response, None);
+        client.assert_replay("kept").await;
+        f.redis.restore(&snapshot).await;
+    }
+    let forgotten = later_client.call(claim("forgotten", "b")).await;
+    forgotten.expect_grant(FIRST);
+    f.redis.restore(&snapshot).await;
+    let forgotten = f.call(claim("forgotten", "c")).await;
+    forgotten.expect_in_flight(1, "holder b", LEASE);
 }

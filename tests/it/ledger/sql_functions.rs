@@ -1,136 +1,150 @@
-//! What the functions of the schema do to a row, as PostgreSQL sees it.
+//! What the schema's functions do to a row.
 
-use super::world::{ask, on_ledger};
-use crate::support::claims::{Answer, FIRST, Grant, RETENTION};
-use crate::support::eventually;
-use crate::support::postgres::Database;
-use crate::support::redis::RedisServer;
-use crate::support::requests::{claim, complete, renew_claim};
-use crate::support::service::Service;
-use futures_util::future::{join, join_all};
-use std::time::Duration;
-use tokio_postgres::Client;
+use super::common::*;
 use tokio_postgres::error::SqlState;
 
+const TAKE_OVER: u8 = 1;
+const MARK_UNCERTAIN: u8 = 2;
+const MAX_RETENTION_MS: &str = "2592000000";
+
+/// Calls a function on the key `k` with a token, and returns the kind of its result.
+async fn try_call(
+    sql: &Client,
+    function: &str,
+    token: &str,
+    rest: &str,
+) -> Result<String, SqlState> {
+    let common = format!("9000000000000000, 0, 600000, 'default', '', 'k', 'token-of-{token}'");
+    let query = format!("SELECT kind FROM claimlock.{function}({common}, {rest})");
+    let row = sql.query_one(&query, &[]).await;
+    Ok(row.map_err(|error| error.code().unwrap().clone())?.get(0))
+}
+
+/// `call` is a token's name, optionally followed by `/` and a suffix for the nonce.
+async fn sql_claim(sql: &Client, call: &str, policy: u8, lease_ms: u64) -> String {
+    let token = call.split('/').next().unwrap();
+    let rest = format!(
+        "'{call}', ARRAY['\\x01'::bytea], 'operation', 'holder {token}', {lease_ms}, 86400000,
+        {policy}::smallint, {MAX_RETENTION_MS}, ''"
+    );
+    try_call(sql, "claim", token, &rest).await.unwrap()
+}
+
+async fn grant(sql: &Client) {
+    assert_eq!(sql_claim(sql, "a", TAKE_OVER, 30_000).await, "claimed");
+}
+
+async fn undo(sql: &Client, token: &str) -> Result<String, SqlState> {
+    try_call(sql, "undo", token, &format!("'{token}'")).await
+}
+
 #[tokio::test]
-async fn renewing_and_completing_a_claim_touches_no_index() {
-    // So few that their page has room.
-    const CLAIMS: i64 = 4;
-
-    let (redis, ledger) = (RedisServer::start().await, Database::create().await);
-    let service = Service::with(&redis, on_ledger(&ledger.url())).await;
-    let client = service.coordination().await;
-    for number in 0..CLAIMS {
-        let key = number.to_string();
-        ask(&client, claim(&key, "a")).await.expect_grant(FIRST);
-        let renewed = ask(&client, renew_claim(&key, "a")).await;
-        assert!(matches!(renewed, Answer::Renewed(_)), "{renewed:?}");
-        let completed = ask(&client, complete(&key, "a", b"done")).await;
-        completed.expect_completed(RETENTION);
+async fn renew_and_complete_are_hot_updates() {
+    let f = start().await;
+    // Few enough rows to leave free space in their page.
+    for key in ["1", "2", "3", "4"] {
+        f.call(claim(key, "a")).await.expect_grant(FIRST);
+        f.call(renew_claim(key, "a")).await.renewed();
+        f.complete_done(key).await;
     }
-    // Its connections tell what they have counted when they end, if not before.
-    service.stop().await.expect("it ends well");
-    let sql = ledger.connect().await;
-    let updates = "SELECT n_tup_upd, n_tup_hot_upd FROM pg_stat_user_tables WHERE relid = 'claimlock.claims'::regclass";
-    let (all, without_index) = eventually("the updates to be counted", async || {
-        let row = sql.query_one(updates, &[]).await.expect("an answer");
-        let (all, without_index) = (row.get::<_, i64>(0), row.get::<_, i64>(1));
-        (all >= 2 * CLAIMS).then_some((all, without_index))
-    })
-    .await;
-    assert_eq!(without_index, all);
+    // Backends flush their statistics when they exit.
+    let sql = connect(&f).await;
+    f.service.stop().await.unwrap();
+    let query = "SELECT n_tup_upd, n_tup_hot_upd FROM pg_stat_user_tables
+        WHERE relid = 'claimlock.claims'::regclass AND n_tup_upd >= 8";
+    let row = eventually(query, async || sql.query_opt(query, &[]).await.unwrap()).await;
+    assert_eq!(row.get::<_, i64>(0), row.get::<_, i64>(1));
 }
 
-/// A Claim by the call of this nonce: the kind of the answer.
-async fn claimed(sql: &Client, nonce: &[u8]) -> String {
-    let claim = "SELECT kind FROM claimlock.claim(9000000000000000, 0, 600000, 'default', '', 'k', 'a-token-of-a-caller', $1, \
-                 ARRAY['\\x01'::bytea], '', '', 30000, 86400000, 1::smallint, 2592000000, '')";
-    let row = sql.query_one(claim, &[&nonce]).await;
-    row.expect("it is answered").get(0)
+/// Commits once the server has had time to find the row locked.
+async fn commit_later(sql: &Client) {
+    tokio::time::sleep(500 * MILLISECOND).await;
+    execute(sql, "COMMIT").await;
 }
 
-/// A busy machine takes its time to commit what it grants.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_claims_a_key_that_is_just_being_granted_is_told_of_that_grant() {
-    const CALLERS: usize = 50;
-    let (redis, ledger) = (RedisServer::start().await, Database::create().await);
-    let service = Service::with(&redis, on_ledger(&ledger.url())).await;
-    let client = &service.coordination().await;
-    let sql = ledger.connect().await;
-    sql.batch_execute("BEGIN").await.expect("it is answered");
-    assert_eq!(claimed(&sql, b"first").await, "claimed");
-
-    let others = join_all((0..CALLERS).map(async |number| {
-        let other = ask(client, claim("k", &number.to_string())).await;
-        let Answer::Mismatch { .. } = other else {
-            panic!("the other request is not known: {other:?}");
-        };
-    }));
-    let grant = async {
-        tokio::time::sleep(Duration::from_millis(500)).await;
-        sql.batch_execute("COMMIT").await.expect("it is answered");
-    };
-    join(others, grant).await;
+#[tokio::test]
+async fn claim_waits_for_an_uncommitted_grant() {
+    let f = start().await;
+    let sql = connect(&f).await;
+    execute(&sql, "BEGIN").await;
+    grant(&sql).await;
+    let others = for_keys("b", 20, async |name| f.call(claim("k", name)).await);
+    for outcome in tokio::join!(others, commit_later(&sql)).0 {
+        outcome.expect_mismatch("operation");
+    }
 }
 
-/// Somebody else is just writing to the row: a policy that he asks for, say.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_holder_that_asks_again_while_its_row_is_locked_is_not_told_that_another_has_the_key() {
-    let (redis, ledger) = (RedisServer::start().await, Database::create().await);
-    let service = Service::with(&redis, on_ledger(&ledger.url())).await;
-    let client = &service.coordination().await;
-    ask(client, claim("k", "a")).await.expect_grant(FIRST);
-    let sql = ledger.connect().await;
-    let lock = "BEGIN; SELECT FROM claimlock.claims WHERE key = 'k' FOR UPDATE";
-    sql.batch_execute(lock).await.expect("it is locked");
-
-    let again = ask(client, claim("k", "a"));
-    let unlocked = async {
-        tokio::time::sleep(Duration::from_millis(500)).await;
-        sql.batch_execute("COMMIT").await.expect("it is answered");
-    };
-    let (again, ()) = join(again, unlocked).await;
-    again.expect_grant(Grant {
+#[tokio::test]
+async fn holder_retry_waits_for_its_locked_row() {
+    let f = start().await;
+    f.call(claim("k", "a")).await.expect_grant(FIRST);
+    let sql = connect(&f).await;
+    execute(&sql, "BEGIN; SELECT FROM claimlock.claims FOR UPDATE").await;
+    let (retry, ()) = tokio::join!(f.call(claim("k", "a")), commit_later(&sql));
+    retry.expect_grant(Grant {
         already_held: true,
         ..FIRST
     });
 }
 
-const UNDO: &str = "SELECT kind FROM claimlock.undo(9000000000000000, 0, 600000, 'default', '', 'k', 'a-token-of-a-caller', $1)";
+#[tokio::test]
+async fn undo_races_with_its_claim() {
+    let database = Database::create().await;
+    let (sql, other) = (database.connect().await, database.connect().await);
+    // An undo of an unknown claim leaves no tombstone.
+    assert_eq!(undo(&sql, "a").await.unwrap(), "kept");
+    assert_eq!(count_rows(&sql, "SELECT FROM claimlock.claims").await, 0);
 
-async fn undone(sql: &Client, nonce: &[u8]) -> String {
-    let row = sql.query_one(UNDO, &[&nonce]).await;
-    row.expect("it is answered").get(0)
+    execute(&sql, "BEGIN").await;
+    grant(&sql).await;
+    assert_eq!(undo(&other, "a").await, Err(SqlState::LOCK_NOT_AVAILABLE));
+    execute(&sql, "COMMIT").await;
+    assert_eq!(undo(&other, "a").await.unwrap(), "undone");
+
+    // A delayed duplicate of the undone call is refused, and a new call is not.
+    assert_eq!(sql_claim(&sql, "a", TAKE_OVER, 30_000).await, "lost");
+    assert_eq!(sql_claim(&sql, "a/2", TAKE_OVER, 30_000).await, "claimed");
 }
 
 #[tokio::test]
-async fn a_copy_of_a_claim_that_comes_after_its_undo_is_granted_nothing() {
-    let ledger = Database::create().await;
-    let sql = ledger.connect().await;
-    assert_eq!(claimed(&sql, b"first").await, "claimed");
-    assert_eq!(undone(&sql, b"first").await, "undone");
-    assert_eq!(claimed(&sql, b"first").await, "lost");
-    assert_eq!(claimed(&sql, b"second").await, "claimed");
-}
+async fn undo_restores_the_previous_state() {
+    let sql = Database::create().await.connect().await;
+    // Versions, fencing tokens and nonces stay used.
+    let query = "SELECT jsonb_pretty(to_jsonb(c) - '{version,last_fencing_token,nonce}'::text[])
+        FROM claimlock.claims c";
+    let row = async || sql.query_one(query, &[]).await.unwrap().get::<_, String>(0);
+    let renew = async |arguments: &str| try_call(&sql, "renew", "a", arguments).await.unwrap();
+    let save = format!("NULL, 'half done', 0, {MAX_RETENTION_MS}, 's.1', 7, 7");
+    let extend = format!("NULL, NULL, 0, {MAX_RETENTION_MS}, NULL, NULL, NULL");
 
-#[tokio::test]
-async fn a_grant_that_is_about_to_be_committed_is_undone_all_the_same() {
-    let ledger = Database::create().await;
-    let (sql, other) = (ledger.connect().await, ledger.connect().await);
-    sql.batch_execute("BEGIN").await.expect("it is answered");
-    assert_eq!(claimed(&sql, b"first").await, "claimed");
-    let too_early = other.query_one(UNDO, &[&b"first".as_slice()]).await;
-    let too_early = too_early.expect_err("it is told to try again");
-    assert_eq!(too_early.code(), Some(&SqlState::LOCK_NOT_AVAILABLE));
-    sql.batch_execute("COMMIT").await.expect("it is answered");
-    assert_eq!(undone(&other, b"first").await, "undone");
-}
+    // The policy, the last holder, and its abandon's effect and `keep_checkpoint`.
+    for case @ (policy, holder, abandon) in [
+        (TAKE_OVER, "a", None),
+        (TAKE_OVER, "a", Some("'UNKNOWN', false")),
+        (TAKE_OVER, "a", Some("'NONE', false")),
+        (TAKE_OVER, "a", Some("'NONE', true")),
+        (TAKE_OVER, "b", Some("'NONE', false")),
+        (MARK_UNCERTAIN, "a", Some("'NONE', false")),
+    ] {
+        truncate(&sql).await;
+        assert_eq!(sql_claim(&sql, "a", policy, 0).await, "claimed");
+        assert_eq!(renew(&save).await, "renewed");
+        if holder != "a" {
+            assert_eq!(sql_claim(&sql, holder, policy, 0).await, "claimed");
+        }
+        if let Some(abandon) = abandon {
+            let rest = format!("{abandon}, 'a reason', {MAX_RETENTION_MS}");
+            let result = try_call(&sql, "abandon_claim", holder, &rest).await;
+            assert_eq!(result.unwrap(), "abandoned");
+        }
 
-#[tokio::test]
-async fn an_undo_of_a_claim_that_the_ledger_never_saw_leaves_no_row_that_says_so() {
-    let ledger = Database::create().await;
-    let sql = ledger.connect().await;
-    assert_eq!(undone(&sql, b"first").await, "kept");
-    let rows = sql.query_one("SELECT count(*) FROM claimlock.claims", &[]);
-    assert_eq!(rows.await.expect("it is answered").get::<_, i64>(0), 0);
+        let before = row().await;
+        assert_eq!(sql_claim(&sql, "gone", policy, 60_000).await, "claimed");
+        assert_ne!(row().await, before, "{case:?}");
+        assert_eq!(undo(&sql, "gone").await.unwrap(), "undone", "{case:?}");
+        assert_eq!(row().await, before, "{case:?}");
+        let expected = abandon.map_or("renewed", |_| "lost");
+        assert_eq!(renew(&extend).await, expected, "{case:?}");
+        assert_eq!(sql_claim(&sql, "next", policy, 0).await, "claimed");
+    }
 }

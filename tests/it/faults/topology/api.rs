@@ -2,29 +2,30 @@
 
 use super::listing::Listing;
 use super::*;
-use crate::support::ledger;
+use crate::support::calls::{get_claim, resolve_claim};
+use crate::support::ledger::{self, IMPORTED, wait_for_row};
 use crate::support::pipeline::Pipeline;
 use crate::support::postgres::Database;
-use crate::support::service::patient;
 
-cases! { every_feature_works_with_tls_and_acls:
-    managed(Managed, 0),
-    sentinel(Sentinel, 0),
-    cluster(Cluster(3), 0),
-    sentinel_with_acks(Sentinel, 1),
-    cluster_with_acks(Cluster(3), 1),
+cases! { works_with_tls_and_acls:
+    sentinel(Sentinel, 0, 0),
+    cluster(Cluster(3), 0, 0),
+    stress_managed(Managed, 1, 0),
+    stress_sentinel_with_acks(Sentinel, 1, 1),
+    stress_cluster_with_acks(Cluster(3), 1, 1),
 }
 
-async fn every_feature_works_with_tls_and_acls(layout: Layout, replica_acks: usize) {
+async fn works_with_tls_and_acls(layout: Layout, replicas: usize, replica_acks: usize) {
     let options = TopologyOptions {
-        replicas: 1,
+        replicas,
         replica_acks,
         tls: true,
-        ..TopologyOptions::default()
+        movable_clock: false,
     };
     let redis = Topology::with(layout, options).await;
     let services = [redis.serve().await, redis.serve().await];
     let names = names(60);
+
     hold(&services[0], &names).await;
     for listing in Listing::both() {
         listing.assert_complete(&services[1], &names).await;
@@ -38,9 +39,10 @@ async fn every_feature_works_with_tls_and_acls(layout: Layout, replica_acks: usi
         claims(&services, &name).await;
         locks(&services, &name).await;
     }
+
     for service in services {
-        assert_eq!(Scrape::of(&service).await.value(PRIMARY_CHANGES), 0.0);
-        service.stop().await.expect("a graceful shutdown");
+        assert_eq!(primary_changes(&service).await, 0.0);
+        service.stop().await.unwrap();
     }
     for node in &redis.nodes[..layout.shards()] {
         assert_eq!(node.keys_without_expiry().await, [""; 0]);
@@ -52,43 +54,50 @@ async fn every_feature_works_with_tls_and_acls(layout: Layout, replica_acks: usi
 async fn pipeline(service: &Service, names: &[String]) {
     let stream = Pipeline::open(&service.coordination().await).await;
     join_all(names.iter().map(async |name| {
-        in_flight(stream.ask(claim(name, "b")).await);
-        held(stream.ask(acquire(name, "b")).await);
-        completed(stream.ask(complete(name, "a", name.as_bytes())).await);
+        Outcome::from(stream.ask(claim(name, "b")).await.unwrap().into_inner()).in_flight();
+        Outcome::from(stream.ask(acquire(name, "b")).await.unwrap().into_inner()).held();
+        // The replays in `ledger_import` check the outcome.
+        stream
+            .ask(complete(name, "a", name.as_bytes()))
+            .await
+            .unwrap();
     }))
     .await;
-    stream.finish().await.expect("the stream ends cleanly");
+    stream.finish().await.unwrap();
 }
 
 async fn claims(services: &[Service], key: &str) {
-    let mut client = services[0].coordination().await;
-    let mut admin = services[1].admin().await;
-    replay(client.claim(claim(key, "b")).await);
-    let found = admin.get_claim(get_claim(key)).await.expect("GetClaim");
-    let fence = found.into_inner().claim.expect("a claim").fencing_token;
-    let mut forget = resolve_claim(key, fence);
+    let (client, mut admin) = tokio::join!(services[0].coordination(), services[1].admin());
+    client.call(claim(key, "b")).await.replay();
+    let found = admin.get_claim(get_claim(key)).await.unwrap().into_inner();
+    let mut forget = resolve_claim(key, found.claim.unwrap().fencing_token);
     forget.resolution = Some(resolve_claim_request::Resolution::Forget(Forget {}));
-    let resolved = admin.resolve_claim(forget).await.expect("ResolveClaim");
-    assert!(resolved.into_inner().resolved);
+    assert!(
+        admin
+            .resolve_claim(forget)
+            .await
+            .unwrap()
+            .get_ref()
+            .resolved
+    );
 
-    claimed(client.claim(claim(key, "c")).await);
-    claim_renewed(client.renew_claim(renew_claim(key, "c")).await);
+    client.call(claim(key, "c")).await.claimed();
+    client.call(renew_claim(key, "c")).await.renewed();
     let mut stream = Stream::open(&client).await;
     stream.ask(keep(&claim_ref(key, "c"))).await.renewed();
-    abandoned(client.abandon(abandon(key, "c", AbandonEffect::None)).await);
-    claimed(client.claim(claim(key, "d")).await);
-    completed(client.complete(complete(key, "d", key.as_bytes())).await);
+    client.call(abandon(key, "c", AbandonEffect::None)).await;
+    client.call(claim(key, "d")).await.claimed();
+    client.call(complete(key, "d", key.as_bytes())).await;
 }
 
 async fn locks(services: &[Service], resource: &str) {
-    let mut client = services[0].coordination().await;
-    lock_renewed(client.renew_lock(renew_lock(resource, "a")).await);
+    let client = services[0].coordination().await;
+    client.call(renew_lock(resource, "a")).await.renewed();
     let (mut stream, lease) = (Stream::open(&client).await, lock_ref(resource, "a"));
     stream.ask(keep(&lease)).await.renewed();
     let waiters = enqueue(services, resource).await;
-    let mut admin = services[1].admin().await;
-    let forced = admin.force_release_lock(force_release(resource)).await;
-    assert_eq!(forced.expect("a response").get_ref().released_holders, 1);
+
+    assert_eq!(force(&services[1], resource).await.unwrap(), 1);
     // Only Pub/Sub can deliver this in time: an idle lease is polled after a minute.
     assert_eq!(stream.next_lost().await, (lease, LossReason::Forced));
     assert_fifo(waiters).await;
@@ -100,20 +109,16 @@ async fn ledger_import(redis: &Topology, layout: Layout, imported: &[String]) {
     let mut settings = patient();
     settings.ledger = ledger::access(&database.url());
     let service = redis.serve_with(settings).await;
-    let sql = database.connect().await;
-    eventually("the import to finish", async || {
-        let finished = "SELECT 1 FROM claimlock.service WHERE imported_at IS NOT NULL";
-        sql.query_opt(finished, &[]).await.expect("a valid query")
-    })
-    .await;
-    let mut client = service.coordination().await;
-    claimed(client.claim(claim("new", "a")).await);
-    completed(client.complete(complete("new", "a", b"new")).await);
+    wait_for_row(&database.connect().await, IMPORTED).await;
+    let client = service.coordination().await;
+    client.charge("new").await;
+
     for primary in &redis.nodes[..layout.shards()] {
         primary.run("FLUSHALL").await;
     }
-    for key in imported.iter().map(String::as_str).chain(["new"]) {
-        let replay = replay(client.claim(claim(key, "e")).await);
+    client.assert_replay("new").await;
+    for key in imported {
+        let replay = client.call(claim(key, "e")).await.replay();
         assert_eq!(replay.response, Some(response(key.as_bytes())));
     }
 }

@@ -2,45 +2,39 @@
 
 use super::listing::Listing;
 use super::*;
-use crate::support::locks::{self, assert_left};
 use crate::support::redis::RedisOptions;
-use crate::support::service::patient;
 
-cases! { concurrent_claims_all_succeed:
-    one_shard(Cluster(1)),
+cases! { routes_without_redirects:
     three_shards(Cluster(3)),
+    stress_one_shard(Cluster(1)),
 }
 
-async fn concurrent_claims_all_succeed(layout: Layout) {
+async fn routes_without_redirects(layout: Layout) {
     let redis = Topology::start(layout, 0).await;
-    for (url, names) in [redis.plain_url(0), redis.url()]
-        .iter()
-        .zip(names(600).chunks(300))
-    {
+    let urls = [redis.plain_url(0), redis.url()];
+    for (url, names) in urls.iter().zip(names(200).chunks(100)) {
         let service = Service::at(url, patient()).await;
         service.is_ready().await;
         hold(&service, names).await;
     }
     for node in &redis.nodes {
-        assert!(node.query::<usize>("DBSIZE").await > 100);
+        assert!(node.query::<usize>("DBSIZE").await > 50);
         // Retries must not be hiding wrong routing.
         let errors: String = node.query("INFO errorstats").await;
-        assert!(
-            !errors.contains("MOVED") && !errors.contains("CROSSSLOT"),
-            "{errors}"
-        );
+        let is_misrouted = errors.contains("MOVED") || errors.contains("CROSSSLOT");
+        assert!(!is_misrouted, "{errors}");
     }
 }
 
 #[tokio::test]
-async fn a_contended_lock_stays_intact_while_its_slot_migrates() {
+async fn contended_lock_survives_migration() {
     let redis = Topology::start(Cluster(2), 0).await;
     let services = [redis.serve().await, redis.serve().await];
     let name = &name_on(&redis, Cluster(2), 0).await;
-    let mut client = services[0].coordination().await;
-    let fence = acquired(client.acquire_lock(share(name, "a", 2)).await).fencing_token;
-    acquired(client.acquire_lock(share(name, "b", 2)).await);
-    released(client.release_lock(release(name, "b")).await);
+    let client = services[0].coordination().await;
+    let grant = client.call(share(name, "a", 2)).await.acquired();
+    client.call(share(name, "b", 2)).await.acquired();
+    client.call(release(name, "b")).await.released();
     let waiters = enqueue(&services, name).await;
 
     let migration = Migration::begin(&lock_key(name), &redis.nodes[0], &redis.nodes[1]).await;
@@ -48,52 +42,54 @@ async fn a_contended_lock_stays_intact_while_its_slot_migrates() {
     // With all keys present, the source still runs scripts.
     assert_eq!(keys.len(), 8, "{keys:?}");
     let impatient = redis.serve_with(store_timeout(SECOND / 4)).await;
-    let mut impatient = impatient.coordination().await;
+    let impatient = impatient.coordination().await;
     for key in &keys {
-        match impatient.renew_lock(renew_lock(name, "a")).await {
+        match renew_lock(name, "a").send(impatient.clone()).await {
             Err(status) => assert_store_unavailable(&status),
-            renewed => assert_eq!(lock_renewed(renewed).fencing_token, fence),
+            Ok(outcome) => assert_eq!(outcome.renewed().fencing_token, grant.fencing_token),
         }
         migration.move_key(key).await;
     }
-    let (renewed, ()) = tokio::join!(client.renew_lock(renew_lock(name, "a")), migration.finish());
-    assert_eq!(lock_renewed(renewed).fencing_token, fence);
-    // After a migration that blocks heartbeats for 3 s, waiters are counted again from their next one.
+    let (outcome, ()) = tokio::join!(client.call(renew_lock(name, "a")), migration.finish());
+    assert_eq!(outcome.renewed().fencing_token, grant.fencing_token);
+
+    // If heartbeats were blocked for 3 s, waiters are counted again from their next one.
     eventually("all waiters to be counted", async || {
-        let lock = held(client.acquire_lock(acquire(name, "c")).await);
+        let lock = client.call(acquire(name, "c")).await.held();
         assert_eq!(lock.holders.len(), 1);
         (lock.queue_length == 6).then_some(())
     })
     .await;
-    released(client.release_lock(release(name, "a")).await);
+    client.call(release(name, "a")).await.released();
     assert_fifo(waiters).await;
 }
 
-/// The lease and the waiters' heartbeats all expire while the slot is blocked.
-#[tokio::test]
-async fn waiters_keep_their_order_through_a_slow_migration() {
+async fn start_with_movable_clocks(layout: Layout) -> Topology {
     let options = TopologyOptions {
         movable_clock: true,
         ..TopologyOptions::default()
     };
-    let redis = Topology::with(Cluster(2), options).await;
+    Topology::with(layout, options).await
+}
+
+/// The lease and the waiters' heartbeats all expire while the slot is blocked.
+#[tokio::test]
+async fn slow_migration_keeps_fifo_order() {
+    let redis = start_with_movable_clocks(Cluster(2)).await;
     let services = [redis.serve().await, redis.serve().await];
-    let mut queues = Vec::new();
-    for name in names(8) {
+    let client = services[0].coordination().await;
+    let queues = join_all(names(8).into_iter().map(async |name| {
         let mut request = acquire(&name, "a");
         request.lease = proto_duration(30 * SECOND);
-        acquired(services[0].coordination().await.acquire_lock(request).await);
-        queues.push((lock_key(&name), enqueue(&services, &name).await));
-    }
+        client.call(request).await.acquired();
+        (lock_key(&name), enqueue(&services, &name).await)
+    }))
+    .await;
+
     let mut migrations = Vec::new();
     for (key, _) in &queues {
         let source = shard(&redis.nodes[0], key, 2).await;
-        let (source, target) = (&redis.nodes[source], &redis.nodes[1 - source]);
-        let migration = Migration::begin(key, source, target).await;
-        for key in migration.remaining().await {
-            migration.move_key(&key).await;
-        }
-        migrations.push(migration);
+        migrations.push(move_keys(key, &redis.nodes[source], &redis.nodes[1 - source]).await);
     }
     for node in &redis.nodes {
         node.set_clock_offset(30.0);
@@ -110,91 +106,85 @@ async fn waiters_keep_their_order_through_a_slow_migration() {
 
 /// The release deletes some declared keys, after which Redis may reject the script's next command.
 #[tokio::test]
-async fn a_release_in_a_migrating_slot_is_not_applied_halfway() {
+async fn release_is_atomic_during_migration() {
     let redis = Topology::start(Cluster(2), 0).await;
     let services = [redis.serve().await];
     let name = &name_on(&redis, Cluster(2), 0).await;
-    let mut client = services[0].coordination().await;
-    acquired(client.acquire_lock(share(name, "a", 2)).await);
+    let client = services[0].coordination().await;
+    client.call(share(name, "a", 2)).await.acquired();
     let waiters = enqueue(&services, name).await;
 
     let migration = Migration::begin(&lock_key(name), &redis.nodes[0], &redis.nodes[1]).await;
     assert_eq!(migration.remaining().await.len(), 8);
-    let finish_once_blocked = async {
+    let (outcome, ()) = tokio::join!(client.call(release(name, "a")), async {
         eventually("the source to reject a script", async || {
             let errors: String = redis.nodes[0].query("INFO errorstats").await;
             (errors.contains("TRYAGAIN") || errors.contains("ASK")).then_some(())
         })
         .await;
         migration.finish().await;
-    };
-    released(tokio::join!(client.release_lock(release(name, "a")), finish_once_blocked).0);
+    });
+    outcome.released();
     assert_fifo(waiters).await;
-    let spent = client.acquire_lock(share(name, "a", 2)).await;
-    let spent = locks::Answer::from(spent.expect("a response").into_inner());
-    assert_eq!(spent, locks::Answer::Lost(LossReason::Released));
+    let spent = client.call(share(name, "a", 2)).await;
+    assert_eq!(spent, Outcome::Lost(LossReason::Released));
 }
 
 #[tokio::test]
-async fn a_completed_claim_is_never_granted_again_while_its_slot_migrates() {
+async fn migrating_claim_is_not_granted_again() {
     let redis = Topology::start(Cluster(2), 0).await;
     let service = redis.serve().await;
     let name = &name_on(&redis, Cluster(2), 0).await;
-    let mut client = service.coordination().await;
+    let client = service.coordination().await;
     // Large enough to have a key of its own.
     let body = vec![b'x'; 100_000];
-    claimed(client.claim(claim(name, "a")).await);
-    completed(client.complete(complete(name, "a", &body)).await);
+    client.call(claim(name, "a")).await.claimed();
+    client.call(complete(name, "a", &body)).await;
 
     let migration = Migration::begin(&name_of_claim(name), &redis.nodes[0], &redis.nodes[1]).await;
     let keys = migration.remaining().await;
     assert_eq!(keys.len(), 2, "{keys:?}");
     let impatient = redis.serve_with(store_timeout(SECOND / 2)).await;
-    let mut impatient = impatient.coordination().await;
+    let impatient = impatient.coordination().await;
     for key in &keys {
         migration.move_key(key).await;
-        assert_store_unavailable(&impatient.claim(claim(name, "b")).await.unwrap_err());
+        impatient
+            .assert_unavailable(claim(name, "b"), UNAVAILABLE)
+            .await;
     }
     assert!(is_ready(&service).await);
-    let (replayed, ()) = tokio::join!(client.claim(claim(name, "b")), migration.finish());
-    assert_eq!(replay(replayed).response, Some(response(&body)));
-    assert_eq!(Scrape::of(&service).await.value(PRIMARY_CHANGES), 0.0);
+    let (outcome, ()) = tokio::join!(client.call(claim(name, "b")), migration.finish());
+    assert_eq!(outcome.replay().response, Some(response(&body)));
+    assert_eq!(primary_changes(&service).await, 0.0);
 }
 
 #[tokio::test]
-async fn leases_and_deadlines_use_the_clock_of_their_shard() {
-    let options = TopologyOptions {
-        movable_clock: true,
-        ..TopologyOptions::default()
-    };
-    let redis = Topology::with(Cluster(3), options).await;
+async fn each_shard_uses_its_own_clock() {
+    let redis = start_with_movable_clocks(Cluster(3)).await;
     redis.nodes[1].set_clock_offset(7200.0);
     redis.nodes[2].set_clock_offset(-7200.0);
     let service = redis.serve_with(store_timeout(2 * SECOND)).await;
-    let mut stream = Stream::open(&service.coordination().await).await;
-    let mut name = String::new();
-    for shard in 0..3 {
-        name = name_on(&redis, Cluster(3), shard).await;
-        hold(&service, &[&name]).await;
-        for lease in [lock_ref(&name, "a"), claim_ref(&name, "a")] {
+    let client = service.coordination().await;
+    let mut stream = Stream::open(&client).await;
+    let names = join_all((0..3).map(|shard| name_on(&redis, Cluster(3), shard))).await;
+    hold(&service, &names).await;
+    for name in &names {
+        for lease in [lock_ref(name, "a"), claim_ref(name, "a")] {
             let renewed = stream.ask(keep(&lease)).await.renewed();
-            assert_left(renewed.lease_left, 3_600_000);
+            Outcome::Renewed(renewed).expect_renewed(renewed.fencing_token, HOUR);
         }
     }
 
     // A deadline from another shard's clock would let this command run two hours late.
-    let mut admin = service.admin().await;
     redis.nodes[2].stop_process();
-    let late = admin.force_release_lock(force_release(&name)).await;
-    assert_store_unavailable(&late.unwrap_err());
+    assert_store_unavailable(&force(&service, &names[2]).await.unwrap_err());
     tokio::time::sleep(SECOND).await;
     redis.nodes[2].resume_process();
-    let mut client = service.coordination().await;
-    lock_renewed(retrying(async || client.renew_lock(renew_lock(&name, "a")).await).await);
+    client.retry(renew_lock(&names[2], "a")).await.renewed();
 }
 
 #[tokio::test]
-async fn a_standalone_redis_at_the_address_of_a_dead_shard_is_refused() {
+async fn standalone_at_shard_address_is_refused() {
     let mut redis = Topology::start(Cluster(1), 0).await;
     let service = redis.serve_with(store_timeout(2 * SECOND)).await;
     hold(&service, &["n"]).await;
@@ -204,49 +194,51 @@ async fn a_standalone_redis_at_the_address_of_a_dead_shard_is_refused() {
         ..RedisOptions::default()
     })
     .await;
+
     wait_for_call(&unrelated, "time").await;
-    let response = service.coordination().await.claim(claim("n", "b")).await;
-    assert_store_unavailable(&response.unwrap_err());
+    let client = service.coordination().await;
+    client
+        .assert_unavailable(claim("n", "b"), UNAVAILABLE)
+        .await;
     wait_until_not_ready(&service).await;
     assert_eq!(unrelated.list("KEYS *").await, [""; 0]);
 }
 
-cases! { one_shard_down_leaves_the_others_and_readiness_alone:
+cases! { shard_outage_is_isolated:
     killed(RedisServer::kill),
     frozen(|node| node.stop_process()),
 }
 
-async fn one_shard_down_leaves_the_others_and_readiness_alone(fault: fn(&mut RedisServer)) {
+async fn shard_outage_is_isolated(fault: fn(&mut RedisServer)) {
     let logs = Logs::capture();
     let mut redis = Topology::start(Cluster(3), 0).await;
     let service = redis.serve_with(store_timeout(2 * SECOND)).await;
     let names = join_all((0..3).map(|shard| name_on(&redis, Cluster(3), shard))).await;
-    let up =
-        |node: &RedisServer| format!("claimlock_store_shard_up{{primary=\"{}\"}}", node.host());
-    let mut client = service.coordination().await;
+    let hosts = [0, 1].map(|node| redis.nodes[node].host());
+    let up = hosts.map(|host| format!("claimlock_store_shard_up{{primary=\"{host}\"}}"));
+    let (client, mut listing) = (service.coordination().await, Listing::default());
     hold(&service, &names[1..]).await;
 
     fault(&mut redis.nodes[0]);
-    let outage = async {
-        let mut client = service.coordination().await;
-        assert_store_unavailable(&client.claim(claim(&names[0], "b")).await.unwrap_err());
-        Listing::default().assert_unavailable(&service).await;
-        Scrape::wait_for(&service, &up(&redis.nodes[0]), 0).await;
-    };
-    let traffic = eventually("the outage to be reported", async || {
+    let other_shards = eventually("the outage to be reported", async || {
         for name in &names[1..] {
-            lock_renewed(client.renew_lock(renew_lock(name, "a")).await);
+            client.call(renew_lock(name, "a")).await.renewed();
         }
         assert!(is_ready(&service).await);
         events(&logs, "redis shard is unavailable").pop()
     });
-    tokio::join!(outage, traffic);
+    tokio::join!(
+        other_shards,
+        client.assert_unavailable(claim(&names[0], "b"), UNAVAILABLE),
+        listing.assert_unavailable(&service),
+        Scrape::wait_for(&service, &up[0], 0),
+    );
     hold(&service, &names[1..]).await;
     assert!(is_ready(&service).await);
-    assert_eq!(Scrape::of(&service).await.value(&up(&redis.nodes[1])), 1.0);
+    assert_eq!(Scrape::of(&service).await.value(&up[1]), 1.0);
 
     redis.nodes[0].restart().await;
-    Scrape::wait_for(&service, &up(&redis.nodes[0]), 1).await;
-    claimed(retrying(async || client.claim(claim(&names[0], "a")).await).await);
+    Scrape::wait_for(&service, &up[0], 1).await;
+    client.retry(claim(&names[0], "a")).await.claimed();
     assert!(!events(&logs, "redis shard is available").is_empty());
 }

@@ -6,14 +6,14 @@ use crate::support::redis::{PASSWORD, RedisOptions, ServerMode};
 use crate::support::topology::endpoint::Endpoint;
 use crate::support::topology::sentinel;
 
-cases! { the_first_host_may_be_down:
-    sentinel_killed(Sentinel, |redis| redis.sentinels[0].kill()),
+cases! { first_host_down:
+    stress_sentinel_killed(Sentinel, |redis| redis.sentinels[0].kill()),
     sentinel_frozen(Sentinel, |redis| redis.sentinels[0].stop_process()),
-    cluster_killed(Cluster(2), |redis| redis.nodes[0].kill()),
+    stress_cluster_killed(Cluster(2), |redis| redis.nodes[0].kill()),
     cluster_frozen(Cluster(2), |redis| redis.nodes[0].stop_process()),
 }
 
-async fn the_first_host_may_be_down(layout: Layout, fault: fn(&mut Topology)) {
+async fn first_host_down(layout: Layout, fault: fn(&mut Topology)) {
     let mut redis = Topology::start(layout, 1).await;
     let name = name_on(&redis, layout, layout.shards() - 1).await;
     fault(&mut redis);
@@ -24,11 +24,11 @@ async fn the_first_host_may_be_down(layout: Layout, fault: fn(&mut Topology)) {
 }
 
 async fn assert_writes_reach(service: &Service, primary: &RedisServer) {
-    let mut client = service.coordination().await;
+    let client = service.coordination().await;
     let mut names = names(10_000).into_iter().map(|name| format!("new-{name}"));
     eventually("a claim to reach the new primary", async || {
         let name = names.next()?;
-        claimed(client.claim(claim(&name, "a")).await);
+        client.call(claim(&name, "a")).await.claimed();
         let exists = format!("EXISTS {}", name_of_claim(&name));
         (primary.try_query(&exists).await == Ok(true)).then_some(())
     })
@@ -36,7 +36,7 @@ async fn assert_writes_reach(service: &Service, primary: &RedisServer) {
 }
 
 #[tokio::test]
-async fn a_stale_sentinel_cannot_bring_back_the_old_primary() {
+async fn stale_sentinel_is_ignored() {
     let mut redis = Topology::start(Sentinel, 1).await;
     // Isolates the first Sentinel from the data nodes and its peers, so it misses the failover.
     let stale = &redis.sentinels[0];
@@ -58,14 +58,13 @@ async fn a_stale_sentinel_cannot_bring_back_the_old_primary() {
     let (_, port): (String, u16) = redis.sentinels[0].query(&address).await;
     assert_eq!(port, redis.nodes[0].port(), "the Sentinel is not stale");
     for (service, changes) in [(before, 1.0), (after, 0.0)] {
-        let mut client = service.coordination().await;
-        held(client.acquire_lock(acquire("n", "b")).await);
-        assert_eq!(Scrape::of(&service).await.value(PRIMARY_CHANGES), changes);
+        assert_held(&service, &["n"]).await;
+        assert_eq!(primary_changes(&service).await, changes);
     }
 }
 
 #[tokio::test]
-async fn another_cluster_is_used_only_when_all_seeds_lead_to_it() {
+async fn other_cluster_needs_all_seeds() {
     let logs = Logs::capture();
     let (redis, other) = tokio::join!(
         Topology::start(Cluster(1), 0),
@@ -80,12 +79,11 @@ async fn another_cluster_is_used_only_when_all_seeds_lead_to_it() {
 
     seeds[0].point_to(other.nodes[0].port());
     let event = eventually("a warning", async || {
-        assert_eq!(Scrape::of(&service).await.value(PRIMARY_CHANGES), 0.0);
+        assert_eq!(primary_changes(&service).await, 0.0);
         events(&logs, "redis discovery failed").pop()
     });
     assert!(event.await.to_string().contains("different clusters"));
-    let mut client = service.coordination().await;
-    held(client.acquire_lock(acquire("n", "b")).await);
+    assert_held(&service, &["n"]).await;
     assert_never_ready(&url, "different clusters").await;
 
     seeds[1].point_to(other.nodes[0].port());
@@ -93,27 +91,22 @@ async fn another_cluster_is_used_only_when_all_seeds_lead_to_it() {
 }
 
 #[tokio::test]
-async fn sentinel_credentials_from_flags_override_the_url() {
+async fn sentinel_flags_override_the_url() {
     let redis = Topology::start(Sentinel, 0).await;
-    let file = tempfile::NamedTempFile::new().expect("a temporary file");
-    std::fs::write(&file, sentinel::PASSWORD).expect("a writable file");
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, sentinel::PASSWORD).unwrap();
     let url = redis.url().replace(sentinel::USER, "wrong");
     let url = url.replace(sentinel::PASSWORD, "wrong");
     let user = format!("--redis-sentinel-user={}", sentinel::USER);
     let password = format!("--redis-sentinel-password-file={}", file.path().display());
-    Program::serve(&url, &[&user, &password])
-        .await
-        .is_ready()
-        .await;
+    let program = Program::serve(&url, &[&user, &password]).await;
+    program.is_ready().await;
 }
 
 #[tokio::test]
-async fn an_unusable_topology_is_never_ready_and_the_log_says_why() {
-    let acks = TopologyOptions {
-        replicas: 1,
-        replica_acks: 1,
-        ..TopologyOptions::default()
-    };
+async fn unusable_topology_logs_its_cause() {
+    let mut acks = TopologyOptions::default();
+    (acks.replicas, acks.replica_acks) = (1, 1);
     let (redis, cluster, no_wait) = tokio::join!(
         Topology::start(Sentinel, 1),
         Topology::start(Cluster(1), 0),
@@ -150,36 +143,24 @@ async fn an_unusable_topology_is_never_ready_and_the_log_says_why() {
         (url(Replicated, &no_slots), "slot"),
         (no_wait.url(), "wait"),
     ];
-    join_all(
-        cases
-            .iter()
-            .map(|(url, cause)| assert_never_ready(url, cause)),
-    )
-    .await;
+    join_all(cases.map(async |(url, cause)| assert_never_ready(&url, cause).await)).await;
 }
 
 async fn assert_never_ready(url: &str, cause: &str) {
     let program = Program::serve(url, &["--store-timeout=2s", "--log-format=json"]).await;
-    let mut client = program.coordination().await;
-    let call = tokio::spawn(async move { client.claim(claim("n", "a")).await });
-    eventually(
-        &format!("a warning about {url} with {cause:?}"),
-        async || {
-            assert_eq!(
-                http_status(program.http, "/readyz").await,
-                Some(503),
-                "{url}"
-            );
-            let names_cause = |line: &str| {
-                let event: Value = serde_json::from_str(line).unwrap_or_default();
-                let logged = event["cause"].as_str().unwrap_or_default().to_lowercase();
-                line.contains("\"redis is unavailable\"") && logged.contains(cause)
-            };
-            (program.log().lines().any(names_cause) && call.is_finished()).then_some(())
-        },
-    )
+    let call = tokio::spawn(claim("n", "a").send(program.coordination().await));
+    let names_cause = |line: &str| {
+        let event: Value = serde_json::from_str(line).unwrap_or_default();
+        let logged = event["cause"].as_str().unwrap_or_default().to_lowercase();
+        line.contains("\"redis is unavailable\"") && logged.contains(cause)
+    };
+    eventually(&format!("{cause:?} in the log for {url}"), async || {
+        let readiness = http_status(program.http, "/readyz").await;
+        assert_eq!(readiness, Some(503), "{url}");
+        (program.log().lines().any(names_cause) && call.is_finished()).then_some(())
+    })
     .await;
-    let status = call.await.expect("no panic").expect_err(url);
+    let status = call.await.unwrap().expect_err(url);
     assert_eq!(status.code(), Code::Unavailable, "{url}: {status:?}");
     for secret in [PASSWORD, sentinel::PASSWORD] {
         assert!(!program.log().contains(secret), "{}", program.log());

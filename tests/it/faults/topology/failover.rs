@@ -1,7 +1,6 @@
 //! A change of primary, with the old one killed, frozen, demoted or still accepting writes.
 
 use super::*;
-use crate::support::service::patient;
 use crate::support::topology::endpoint::Endpoint;
 use crate::support::topology::{cluster, replicate};
 use OldPrimary::{Frozen, Killed, Running};
@@ -12,21 +11,18 @@ enum OldPrimary {
     Running,
 }
 
-cases! { waiters_and_leases_survive_and_the_change_is_reported_once:
-    managed_killed(Managed, Killed),
+cases! { keeps_waiters_and_leases:
     managed_frozen(Managed, Frozen),
     sentinel_killed(Sentinel, Killed),
-    sentinel_frozen(Sentinel, Frozen),
     sentinel_running(Sentinel, Running),
     cluster_killed(Cluster(2), Killed),
-    cluster_frozen(Cluster(2), Frozen),
-    cluster_running(Cluster(2), Running),
+    stress_managed_killed(Managed, Killed),
+    stress_sentinel_frozen(Sentinel, Frozen),
+    stress_cluster_frozen(Cluster(2), Frozen),
+    stress_cluster_running(Cluster(2), Running),
 }
 
-async fn waiters_and_leases_survive_and_the_change_is_reported_once(
-    layout: Layout,
-    old: OldPrimary,
-) {
+async fn keeps_waiters_and_leases(layout: Layout, old: OldPrimary) {
     let logs = Logs::capture();
     let mut redis = Topology::start(layout, 1).await;
     let services = [redis.serve().await, redis.serve().await];
@@ -54,9 +50,7 @@ async fn waiters_and_leases_survive_and_the_change_is_reported_once(
     }
 
     assert_eq!(renew().await, fences);
-    let mut admin = services[1].admin().await;
-    let forced = admin.force_release_lock(force_release(&name)).await;
-    assert_eq!(forced.expect("a response").get_ref().released_holders, 1);
+    assert_eq!(force(&services[1], &name).await.unwrap(), 1);
     // The notification shows that the subscription has moved too.
     let lost = stream.next_lost().await;
     assert_eq!(lost, (leases[0].clone(), LossReason::Forced));
@@ -68,20 +62,19 @@ async fn assert_changes_reported(services: &[Service], logs: &Logs, changes: usi
     // Gives two more health checks the chance to report a change again.
     tokio::time::sleep(SECOND).await;
     for service in services {
-        let counted = Scrape::of(service).await.value(PRIMARY_CHANGES);
-        assert_eq!(counted, changes as f64);
+        assert_eq!(primary_changes(service).await, changes as f64);
     }
     let events = events(logs, "redis primary changed");
     assert_eq!(events.len(), changes * services.len(), "{events:?}");
     assert!(events.iter().all(|event| event["level"] == "WARN"));
 }
 
-cases! { a_moved_address_is_followed_while_the_old_primary_stays_up:
+cases! { follows_a_moved_address:
     with_info("+info"),
     without_info("-info"),
 }
 
-async fn a_moved_address_is_followed_while_the_old_primary_stays_up(acl: &str) {
+async fn follows_a_moved_address(acl: &str) {
     let logs = Logs::capture();
     let redis = Topology::start(Managed, 1).await;
     redis.change_acl(acl).await;
@@ -90,13 +83,13 @@ async fn a_moved_address_is_followed_while_the_old_primary_stays_up(acl: &str) {
     assert_address_is_followed(&old, 1).await;
     let new = redis.serve().await;
     hold(&new, &names(20)).await;
-    new.stop().await.expect("a graceful shutdown");
+    new.stop().await.unwrap();
     assert_held(&old, &names(20)).await;
 
     // A stale DNS record leads back to the old primary.
     let deposed = &redis.nodes[0];
     deposed.run("ACL LOG RESET").await;
-    let endpoint = redis.endpoint.as_ref().expect("a managed layout");
+    let endpoint = redis.endpoint.as_ref().unwrap();
     endpoint.point_to(deposed.port());
     wait_for_call(deposed, "time").await;
     assert_changes_reported(std::slice::from_ref(&old), &logs, 1).await;
@@ -106,7 +99,7 @@ async fn a_moved_address_is_followed_while_the_old_primary_stays_up(acl: &str) {
 }
 
 #[tokio::test]
-async fn an_instance_started_after_a_failover_ignores_a_stale_address() {
+async fn new_instance_ignores_stale_address() {
     let logs = Logs::capture();
     let redis = Topology::start(Managed, 1).await;
     let (deposed, primary) = (&redis.nodes[0], redis.fail_over().await);
@@ -114,11 +107,11 @@ async fn an_instance_started_after_a_failover_ignores_a_stale_address() {
     wait_for_subscriber(primary).await;
     hold(&services[0], &["n"]).await;
 
-    let endpoint = redis.endpoint.as_ref().expect("a managed layout");
+    let endpoint = redis.endpoint.as_ref().unwrap();
     endpoint.point_to(deposed.port());
     wait_for_call(deposed, "time").await;
     assert_changes_reported(&services, &logs, 0).await;
-    assert_held(&services[0], &["n".to_owned()]).await;
+    assert_held(&services[0], &["n"]).await;
 
     primary.run("CLIENT KILL TYPE pubsub").await;
     wait_for_subscriber(deposed).await;
@@ -134,7 +127,7 @@ async fn wait_for_subscriber(node: &RedisServer) {
 }
 
 #[tokio::test]
-async fn a_failback_is_followed_while_the_interim_primary_stays_up() {
+async fn follows_a_failback() {
     let redis = Topology::start(Managed, 1).await;
     let service = redis.serve().await;
     let (original, interim) = (&redis.nodes[0], redis.fail_over().await);
@@ -146,7 +139,7 @@ async fn a_failback_is_followed_while_the_interim_primary_stays_up() {
     })
     .await;
     original.run("REPLICAOF NO ONE").await;
-    let endpoint = redis.endpoint.as_ref().expect("a managed layout");
+    let endpoint = redis.endpoint.as_ref().unwrap();
     endpoint.point_to(original.port());
     assert_address_is_followed(&service, 2).await;
 }
@@ -154,20 +147,11 @@ async fn a_failback_is_followed_while_the_interim_primary_stays_up() {
 async fn assert_address_is_followed(service: &Service, changes: u32) {
     let changed = Scrape::wait_for(service, PRIMARY_CHANGES, changes);
     let followed = tokio::time::timeout(10 * SECOND, changed);
-    followed.await.expect("the address is checked every 5 s");
-}
-
-/// Takes several names, so that the calls use every pooled connection.
-async fn assert_held(service: &Service, names: &[String]) {
-    let mut client = service.coordination().await;
-    for name in names {
-        held(client.acquire_lock(acquire(name, "b")).await);
-        in_flight(client.claim(claim(name, "b")).await);
-    }
+    followed.await.unwrap();
 }
 
 #[tokio::test]
-async fn a_moved_cluster_seed_is_followed_and_a_stale_node_cannot_undo_the_takeover() {
+async fn follows_a_moved_cluster_seed() {
     let logs = Logs::capture();
     let redis = Topology::start(Cluster(1), 1).await;
     let stale = &redis.nodes[0];
@@ -190,7 +174,7 @@ async fn a_moved_cluster_seed_is_followed_and_a_stale_node_cannot_undo_the_takeo
 }
 
 #[tokio::test]
-async fn a_demoted_primary_never_returns_lost() {
+async fn demoted_primary_never_returns_lost() {
     let redis = Topology::start(Replicated, 1).await;
     let stale = redis.serve_with(store_timeout(SECOND)).await;
     let primary = redis.fail_over().await;
@@ -198,35 +182,28 @@ async fn a_demoted_primary_never_returns_lost() {
     hold(&current, &["n"]).await;
     let client = stale.coordination().await;
     let mut stream = Stream::open(&client).await;
-    let [mut a, mut b, mut c, mut d] = std::array::from_fn(|_| client.clone());
 
     // Frozen, so that the demoted node cannot replicate the leases.
     primary.stop_process();
     replicate(&redis.nodes[0], primary).await;
-    let (lock, claim, release, complete, kept) = tokio::join!(
-        a.renew_lock(renew_lock("n", "a")),
-        b.renew_claim(renew_claim("n", "a")),
-        c.release_lock(release("n", "a")),
-        d.complete(complete("n", "a", b"done")),
+    let (kept, ..) = tokio::join!(
         stream.ask(keep(&lock_ref("n", "a"))),
+        client.assert_unavailable(renew_lock("n", "a"), UNAVAILABLE),
+        client.assert_unavailable(renew_claim("n", "a"), UNAVAILABLE),
+        client.assert_unavailable(release("n", "a"), UNAVAILABLE),
+        client.assert_unavailable(complete("n", "a", b"done"), UNAVAILABLE),
     );
-    assert_store_unavailable(&lock.unwrap_err());
-    assert_store_unavailable(&claim.unwrap_err());
-    assert_store_unavailable(&release.unwrap_err());
-    assert_store_unavailable(&complete.unwrap_err());
-    assert!(
-        matches!(kept, keep_alive_response::Outcome::Unavailable(_)),
-        "{kept:?}"
-    );
+    let is_unavailable = matches!(kept, keep_alive_response::Outcome::Unavailable(_));
+    assert!(is_unavailable, "{kept:?}");
     wait_until_not_ready(&stale).await;
 }
 
-cases! { a_restart_is_a_change_but_a_reconnection_is_not:
+cases! { restart_counts_but_reconnect_does_not:
     standalone(Replicated),
     cluster(Cluster(1)),
 }
 
-async fn a_restart_is_a_change_but_a_reconnection_is_not(layout: Layout) {
+async fn restart_counts_but_reconnect_does_not(layout: Layout) {
     let logs = Logs::capture();
     let mut redis = Topology::start(layout, 0).await;
     let services = [redis.serve().await];

@@ -30,7 +30,7 @@ impl Listing {
         }
     }
 
-    async fn next_page(&mut self, admin: &mut Admin) -> Answer<()> {
+    async fn next_page(&mut self, admin: &mut Admin) -> Result<(), Status> {
         let (page_size, page_token) = (PAGE_SIZE, self.page_token.clone());
         self.page_token = if self.of_locks {
             let request = ListLocksRequest {
@@ -52,14 +52,18 @@ impl Listing {
             page.next_page_token
         };
         self.is_finished = self.page_token.is_empty();
-        Ok(tonic::Response::new(()))
+        Ok(())
     }
 
     async fn read_up_to(&mut self, service: &Service, entries: usize) {
         let mut admin = service.admin().await;
         while !self.is_finished && self.seen.len() < entries {
-            let page = retrying(async || self.next_page(&mut admin).await).await;
-            page.expect("a page");
+            eventually("a page", async || {
+                let page = self.next_page(&mut admin).await;
+                page.inspect_err(|status| assert_eq!(status.code(), Code::Unavailable))
+                    .ok()
+            })
+            .await;
         }
     }
 
@@ -84,16 +88,16 @@ impl Listing {
     }
 }
 
-cases! { a_failover_between_pages_omits_nothing:
-    managed(Managed, "+info", 1),
+cases! { failover_between_pages:
     // Without INFO, only the instance that issued a page token can detect the failover.
     managed_without_info(Managed, "-info", 0),
     sentinel(Sentinel, "+info", 1),
-    sentinel_without_info(Sentinel, "-info", 0),
     cluster(Cluster(2), "+info", 1),
+    stress_managed(Managed, "+info", 1),
+    stress_sentinel_without_info(Sentinel, "-info", 0),
 }
 
-async fn a_failover_between_pages_omits_nothing(layout: Layout, acl: &str, resume_on: usize) {
+async fn failover_between_pages(layout: Layout, acl: &str, resume_on: usize) {
     let mut redis = Topology::start(layout, 1).await;
     redis.change_acl(acl).await;
     let services = [redis.serve().await, redis.serve().await];
@@ -122,7 +126,7 @@ async fn a_failover_between_pages_omits_nothing(layout: Layout, acl: &str, resum
 }
 
 #[tokio::test]
-async fn a_page_token_from_a_cluster_restarts_the_listing_on_a_standalone_server() {
+async fn cluster_token_restarts_on_standalone() {
     let (cluster, standalone) = tokio::join!(
         Topology::start(Cluster(1), 0),
         Topology::start(Replicated, 0)
@@ -143,13 +147,13 @@ enum Progress {
     KeysMoved,
 }
 
-cases! { a_migration_between_pages_omits_nothing:
-    finished_onto_the_current_shard(Progress::Finished, 70),
-    finished_onto_a_scanned_shard(Progress::Finished, 130),
+cases! { migration_between_pages:
+    onto_current_shard(Progress::Finished, 70),
+    onto_scanned_shard(Progress::Finished, 130),
     half_finished(Progress::KeysMoved, 130),
 }
 
-async fn a_migration_between_pages_omits_nothing(progress: Progress, after_entries: usize) {
+async fn migration_between_pages(progress: Progress, after_entries: usize) {
     let redis = Topology::start(Cluster(2), 0).await;
     let service = redis.serve_with(store_timeout(2 * SECOND)).await;
     let names = names(200);
@@ -164,11 +168,7 @@ async fn a_migration_between_pages_omits_nothing(progress: Progress, after_entri
             let key = listing.redis_key(name);
             let is_on_source = source.try_query(&format!("EXISTS {key}")).await == Ok(true);
             if is_on_source && migrations.len() < 5 {
-                let migration = Migration::begin(&key, source, target).await;
-                for key in migration.remaining().await {
-                    migration.move_key(&key).await;
-                }
-                migrations.push(migration);
+                migrations.push(move_keys(&key, source, target).await);
             }
         }
         assert_eq!(migrations.len(), 5);
