@@ -34,7 +34,7 @@ else
     if now >= grant[ENDS_AT] then spend(grant[TOKEN], 'TAKEN_OVER') end
     tell_lost(grant[OWNER], LOCK, grant[TOKEN], 'TAKEN_OVER')
   elseif state and state ~= UNDONE then
-    spend(grant[TOKEN], state)
+    spend(grant[TOKEN], end_reason())
   end
   grant = {
     token, nonce, attempt, now + ARGV[16], fence, HELD, ARGV[14],

@@ -13,6 +13,7 @@ local reason, is_unseen = spent()
 local may_release = is_own(grant) and grant[STATE] == HELD and now < grant[ENDS_AT] + grant[DELAY]
 if may_release or (state == 'FORCED' and is_own(grant) and now < blocks_until()) then
   if state == 'FORCED' and grant[STATE] == HELD then tell_lost(grant[OWNER], LOCK, token, state) end
+  if grant[STATE] == RELEASED then grant[IS_SEALED], grant[HOLD_UNTIL] = FORCED_AFTER_RELEASE, 0 end
   grant[STATE] = state
   wake_next()
   save()

@@ -16,6 +16,7 @@ local INSTANCE, WAITER_NONCE, HEARTBEAT_DEADLINE, TICKET = 1, 2, 3, 4
 
 local REASONS = {RELEASED, 'FORCED', 'TAKEN_OVER', RELEASED = RELEASED_INDEX, FORCED = 2, TAKEN_OVER = 3}
 local UNSEEN, SPENT_KEPT = 4, 100
+local FORCED_AFTER_RELEASE = 2
 -- How long a free lock is reserved for the waiter that was woken, so that newcomers cannot starve it.
 local HANDOVER = 100000
 local MAX_DEAD_WAITERS = 100
@@ -60,11 +61,17 @@ local function save()
   if expiry ~= expires_at then expire_at(LOCK, expiry) end
 end
 
+-- Why the grant has ended. A forced release that only ends hold_at_least does not undo the holder's own release.
+local function end_reason()
+  if grant[STATE] == HELD then return 'LEASE_OVER' end
+  return grant[IS_SEALED] == FORCED_AFTER_RELEASE and RELEASED or grant[STATE]
+end
+
 -- Why the token can no longer hold the lock, and whether it was never granted here. Nil if it does or may.
 local function spent()
   if is_own(grant) and grant[STATE] ~= UNDONE then
     if is_holder() then return nil end
-    return grant[STATE] == HELD and 'LEASE_OVER' or grant[STATE]
+    return end_reason()
   end
   local entry = call('HGET', LOCK, token)
   if not entry then return nil, true end

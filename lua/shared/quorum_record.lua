@@ -29,7 +29,7 @@ end
 
 -- The parameters are what GRANT has after blocks_until. The nonce and attempt identify who may roll the grant back; the nonce
 -- is '' once another request has seen it. `is_sealed` is 1 if the token was released after its lease had expired here, so
--- that a copy must not revive it.
+-- that a copy must not revive it, and 2 if it was forced after its release.
 local function pack_grant(token, nonce, attempt, ends_at, fence, state, holder, lease, acquired_at, hold_until, delay, owner, at, is_sealed)
   local blocks_until = end_of_blocking(state, ends_at, hold_until, delay)
   return struct.pack(
