@@ -34,8 +34,9 @@ BEGIN {
     may["faults"]      = ""
     may["config"]      = "domain"
     may["telemetry"]   = "config trace domain"
-    for (layer in may) if (layer != "domain") may[layer] = may[layer] " text_file"
+    for (layer in may) if (layer != "domain") may[layer] = may[layer] " text_file log_throttle"
     may["text_file"]   = ""
+    may["log_throttle"] = ""
     for (layer in may) known[layer] = 1
 
     # crate: the only layer that may name it, or the only ones.

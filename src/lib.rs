@@ -21,6 +21,7 @@
 //! - [`trace`]: per-request context and OpenTelemetry spans
 //! - [`config`]: settings from flags, variables and the configuration file
 //! - [`telemetry`]: log and trace initialization
+//! - `log_throttle`: limits the rate of log lines, for any layer but `domain`
 //! - `text_file`: reads files of settings, keys and secrets, for any layer but `domain`
 //! - [`cli`]: one file per subcommand; client commands use `clients/rust`
 
@@ -32,6 +33,7 @@ pub mod coordinator;
 pub mod domain;
 pub mod faults;
 pub mod ledger;
+mod log_throttle;
 pub mod metrics;
 pub mod rpc;
 pub mod store;
