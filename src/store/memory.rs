@@ -5,6 +5,7 @@ use super::WATCH_LOG_TARGET;
 use super::commands::{self, info_field, query_each};
 use super::connector::MultiplexedConnection;
 use crate::domain::health_log::Health;
+use crate::log_throttle::LogThrottle;
 use crate::metrics::{MemorySample, Metrics};
 use redis::RedisResult;
 use std::collections::HashMap;
@@ -144,7 +145,7 @@ pub(super) struct MemoryMonitor {
     full_until: Option<Instant>,
     /// Evictions that have not been logged yet.
     evictions: u64,
-    evictions_logged_at: Option<Instant>,
+    eviction_log: LogThrottle,
 }
 
 impl MemoryMonitor {
@@ -155,7 +156,7 @@ impl MemoryMonitor {
             last: None,
             full_until: None,
             evictions: 0,
-            evictions_logged_at: None,
+            eviction_log: LogThrottle::new(1, REPEAT_INTERVAL),
         }
     }
 
@@ -228,11 +229,9 @@ impl MemoryMonitor {
             self.metrics.capacity().evicted(new.unsigned_abs());
             self.evictions += new.unsigned_abs();
         }
-        let is_due = |at: Instant| at.elapsed() >= REPEAT_INTERVAL;
-        if self.evictions > 0 && self.evictions_logged_at.is_none_or(is_due) {
+        if self.evictions > 0 && self.eviction_log.admit().is_some() {
             let keys = std::mem::take(&mut self.evictions);
             tracing::error!(target: WATCH_LOG_TARGET, primary, keys, "redis evicted keys: claims and locks may be granted twice; set maxmemory-policy to noeviction");
-            self.evictions_logged_at = Some(Instant::now());
         }
     }
 }

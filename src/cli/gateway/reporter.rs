@@ -2,8 +2,9 @@
 
 use std::collections::HashMap;
 use std::sync::Mutex;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use crate::log_throttle::LogThrottle;
 use crate::metrics::GatewayMetrics;
 
 const LOG_INTERVAL: Duration = Duration::from_secs(1);
@@ -11,20 +12,22 @@ const LOG_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(super) struct Reporter {
     pub(super) metrics: GatewayMetrics,
-    logged: Mutex<HashMap<&'static str, Instant>>,
+    throttles: Mutex<HashMap<&'static str, LogThrottle>>,
 }
 
 impl Reporter {
     pub(super) fn report(&self, outcome: &'static str, error: Option<&str>) {
         self.metrics.count(outcome);
         let Some(error) = error else { return };
-        let mut logged = self.logged.lock().expect("mutex poisoned");
-        if logged
-            .get(outcome)
-            .is_none_or(|at| at.elapsed() >= LOG_INTERVAL)
+        let mut throttles = self.throttles.lock().expect("mutex poisoned");
+        let new = || LogThrottle::new(1, LOG_INTERVAL);
+        if throttles
+            .entry(outcome)
+            .or_insert_with(new)
+            .admit()
+            .is_some()
         {
-            logged.insert(outcome, Instant::now());
-            drop(logged);
+            drop(throttles);
             tracing::warn!(outcome, error, "request failed");
         }
     }
