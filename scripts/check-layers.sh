@@ -32,7 +32,7 @@ BEGIN {
     may["trace"]       = "domain"
     may["domain"]      = ""
     may["faults"]      = ""
-    may["config"]      = "domain"
+    may["config"]      = "trace domain"
     may["telemetry"]   = "config trace domain"
     for (layer in may) if (layer != "domain") may[layer] = may[layer] " text_file log_throttle"
     may["text_file"]   = ""

@@ -19,7 +19,6 @@ pub mod lease;
 pub mod limits;
 pub mod lock;
 pub mod name;
-pub(crate) mod otel;
 pub mod page;
 pub mod permit;
 pub mod quota;

@@ -3,11 +3,13 @@
 
 mod context;
 mod export;
+mod settings;
 mod span;
 mod tls;
 
 pub use context::{Origin, TraceId};
 pub use export::{Collector, ExportError, Protocol, TraceExporter};
+pub(crate) use settings::TraceSettings;
 pub use span::{Database, DbSpan, RequestInfo, SPANS, System};
 
 use context::SpanIds;

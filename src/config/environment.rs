@@ -1,6 +1,6 @@
 //! Reads the OpenTelemetry variables, and warns about unknown `CLAIMLOCK_` variables.
 
-use crate::domain::otel::TraceSettings;
+use crate::trace::TraceSettings;
 use std::ffi::OsString;
 use std::fmt;
 use std::time::Duration;

@@ -1,8 +1,8 @@
 //! Exports spans to a collector over OTLP.
 
+use super::settings::TraceSettings;
 use super::span::SPANS;
 use super::tls::CollectorTls;
-use crate::domain::otel::TraceSettings;
 use opentelemetry::KeyValue;
 use opentelemetry::trace::TracerProvider as _;
 use opentelemetry_http::hyper::HyperClient;

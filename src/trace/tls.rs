@@ -1,6 +1,6 @@
 //! Loads the certificates for the connection to the collector.
 
-use crate::domain::otel::TraceSettings;
+use super::settings::TraceSettings;
 use claimlock_client::internal::tls::ServerVerifier;
 use rustls::ClientConfig;
 use rustls::crypto::ring::default_provider;
