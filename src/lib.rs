@@ -31,6 +31,7 @@ pub mod cli;
 pub mod config;
 pub mod coordinator;
 pub mod domain;
+mod endpoint;
 pub mod faults;
 pub mod ledger;
 mod log_throttle;

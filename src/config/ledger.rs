@@ -9,7 +9,7 @@ use super::redis_url::HIDDEN;
 use super::setting::{Setting, Topic};
 use super::sources::Sources;
 use super::{Origin, SettingsError, Warning};
-use crate::domain::connection_string::{self, ConnectionString};
+use crate::endpoint::connection_string::{self, ConnectionString};
 
 pub(super) const TOPIC: Topic = Topic {
     heading: "Ledger",

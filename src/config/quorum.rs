@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::setting::{Setting, Topic};
 use super::sources::Sources;
 use super::{Origin, RedisUrl, SettingsError};
-use crate::domain::redis_endpoint::Discovery;
+use crate::endpoint::redis::Discovery;
 
 pub(super) const TOPIC: Topic = Topic {
     heading: "Lock quorum",

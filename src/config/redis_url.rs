@@ -1,6 +1,6 @@
 //! Redis URL validation, and password redaction for any text that contains a URL.
 
-use crate::domain::redis_endpoint::{self, Endpoint, TCP_SCHEMES};
+use crate::endpoint::redis::{self as redis_endpoint, Endpoint, TCP_SCHEMES};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use std::fmt;
 

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use super::setting::{Setting, Topic};
 use super::sources::Sources;
 use super::{Origin, RedisUrl, Settings, SettingsError, values};
-use crate::domain::redis_endpoint as parameter;
+use crate::endpoint::redis as parameter;
 
 pub(super) const TOPIC: Topic = Topic {
     heading: "Store",

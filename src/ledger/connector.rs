@@ -10,7 +10,7 @@ mod options;
 use super::LedgerSettings;
 use super::cancel::Canceller;
 use super::tls::{self, Mode};
-use crate::domain::connection_string::ConnectionString;
+use crate::endpoint::connection_string::ConnectionString;
 use credentials::{CredentialSource, Credentials};
 pub use error::BadLedgerUrl;
 pub(super) use error::ConnectError;

@@ -2,7 +2,7 @@
 
 mod verifier;
 
-use crate::domain::connection_string::ConnectionString;
+use crate::endpoint::connection_string::ConnectionString;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::{self, PemObject as _};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};

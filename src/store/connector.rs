@@ -3,7 +3,7 @@
 mod connection;
 mod tls;
 
-use crate::domain::redis_endpoint::Endpoint;
+use crate::endpoint::redis::Endpoint;
 use crate::text_file;
 use claimlock_client::internal::tls::explain;
 pub(super) use connection::MultiplexedConnection;

@@ -18,7 +18,7 @@ pub(super) mod slots;
 use super::connector::Connector;
 use super::pool::Connection;
 use super::{StoreSettings, WATCH_LOG_TARGET, keys};
-use crate::domain::redis_endpoint::Discovery;
+use crate::endpoint::redis::Discovery;
 use crate::metrics::Metrics;
 use dialer::{Server, ServerId};
 use node::Node;

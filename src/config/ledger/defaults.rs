@@ -1,7 +1,7 @@
 //! Completes a connection string as libpq does: from the service file, then `PG*` variables, then
 //! files in the home directory.
 
-use crate::domain::connection_string::{ConnectionString, PARAMETERS, Parameter};
+use crate::endpoint::connection_string::{ConnectionString, PARAMETERS, Parameter};
 use std::io::ErrorKind;
 use std::path::Path;
 

@@ -2,7 +2,7 @@
 //! can be rotated without a restart.
 
 use super::super::tls::{self, Tls, TlsError};
-use crate::domain::connection_string::{ConnectionString, PASSWORD_FILE};
+use crate::endpoint::connection_string::{ConnectionString, PASSWORD_FILE};
 use crate::text_file;
 use std::io;
 use std::path::{Path, PathBuf};

@@ -1,6 +1,6 @@
 //! Converts the parameters of a connection string to hosts and driver options.
 
-use crate::domain::connection_string::ConnectionString;
+use crate::endpoint::connection_string::ConnectionString;
 use nix::unistd::{User, geteuid};
 use std::net::IpAddr;
 use std::path::Path;

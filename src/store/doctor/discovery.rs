@@ -1,7 +1,7 @@
 //! Runs the server's discovery queries once against every host in the URL, keeping each error.
 
 use super::{Probe, QueryError, Unreachable};
-use crate::domain::redis_endpoint::Discovery;
+use crate::endpoint::redis::Discovery;
 use crate::store::commands::Hello;
 use crate::store::connector::Connector;
 use crate::store::connector::MultiplexedConnection;

@@ -7,7 +7,7 @@ use super::super::connector::{BadUrl, ConnectOptions, Connector};
 use super::super::{keys, wakeups::InstanceId};
 use super::scripts::{scratch_claim, scratch_lock};
 use super::{Probe, QueryError, Shard, replication};
-use crate::domain::redis_endpoint::{Discovery, Endpoint};
+use crate::endpoint::redis::{Discovery, Endpoint};
 use redis::{Cmd, RedisError};
 use std::collections::BTreeSet;
 
