@@ -13,7 +13,6 @@ pub mod failure;
 pub mod fingerprint;
 #[cfg(any(fuzzing, test))]
 pub mod fuzzing;
-pub(crate) mod health_log;
 pub mod lease;
 pub mod limits;
 pub mod lock;

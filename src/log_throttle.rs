@@ -1,5 +1,7 @@
 //! Keeps outages and floods from flooding the log.
 
+pub(crate) mod health;
+
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::time::Instant;

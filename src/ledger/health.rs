@@ -5,7 +5,7 @@ use super::replication::is_synchronous;
 use super::statement::{Statement, StatementKind};
 use super::{Gate, Ledger, unavailable};
 use crate::domain::failure::Failure;
-use crate::domain::health_log::HealthLog;
+use crate::log_throttle::health::HealthLog;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;

@@ -9,7 +9,7 @@ use super::pool::Connection;
 use super::replication::NOT_REPLICATED;
 use super::topology::node::{Node, State};
 use super::{Store, WATCH_LOG_TARGET, warnings};
-use crate::domain::health_log::{Health, HealthLog};
+use crate::log_throttle::health::{Health, HealthLog};
 use redis::aio::MultiplexedConnection;
 use redis::{RedisError, RedisResult};
 use std::sync::Arc;

@@ -4,8 +4,8 @@
 use super::WATCH_LOG_TARGET;
 use super::commands::{self, info_field, query_each};
 use super::connector::MultiplexedConnection;
-use crate::domain::health_log::Health;
 use crate::log_throttle::LogThrottle;
+use crate::log_throttle::health::Health;
 use crate::metrics::{MemorySample, Metrics};
 use redis::RedisResult;
 use std::collections::HashMap;

@@ -3,7 +3,7 @@
 use super::Quorum;
 use super::member::{Action, Marker, Member, MemberState};
 use crate::domain::duration::{Millis, Retention};
-use crate::domain::health_log::HealthLog;
+use crate::log_throttle::health::HealthLog;
 use crate::metrics::{Metrics, TenantLimit};
 use crate::store::{BadUrl, ConnectOptions, StoreSettings, WATCH_LOG_TARGET};
 use futures_util::future::join_all;
