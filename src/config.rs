@@ -40,7 +40,7 @@ use crate::domain::encryption::Encryptor;
 use crate::domain::limits::TenantRetention;
 use crate::domain::name::Tenant;
 use crate::domain::quota::Quotas;
-use crate::domain::tls::TlsFiles;
+use crate::tls::TlsFiles;
 pub use client::ClientSettings;
 pub use environment::{CLIENT_VARIABLES, PREFIX, Traces, Warning};
 use file::ConfigFile;

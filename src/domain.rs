@@ -7,6 +7,7 @@ pub mod audit;
 pub mod claim;
 pub mod clock;
 pub mod clock_skew;
+mod compat;
 pub mod duration;
 pub mod encryption;
 pub mod failure;
@@ -24,9 +25,10 @@ pub mod receipt;
 pub mod record;
 pub mod response;
 pub(crate) mod text;
-pub mod tls;
 pub mod token;
 pub(crate) mod uncertain;
+
+pub use compat::tls;
 
 #[deprecated(note = "renamed to `clock_skew`")]
 #[doc(hidden)]

@@ -40,4 +40,5 @@ pub mod rpc;
 pub mod store;
 pub mod telemetry;
 mod text_file;
+mod tls;
 pub mod trace;

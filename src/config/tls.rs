@@ -3,7 +3,7 @@
 use super::setting::{Setting, Topic};
 use super::sources::Sources;
 use super::{Origin, SettingsError, values};
-use crate::domain::tls::{ClientCertificates, TlsFiles};
+use crate::tls::{ClientCertificates, TlsFiles};
 
 pub(super) const TOPIC: Topic = Topic {
     heading: "TLS",
