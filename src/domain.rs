@@ -2,7 +2,6 @@
 //!
 //! Values are validated once, at construction. Nothing here depends on gRPC, Redis or SQL.
 
-pub(crate) mod admission;
 pub mod audit;
 pub mod claim;
 pub mod clock;
@@ -28,6 +27,7 @@ pub(crate) mod text;
 pub mod token;
 pub(crate) mod uncertain;
 
+pub(crate) use compat::admission;
 pub use compat::tls;
 
 #[deprecated(note = "renamed to `clock_skew`")]

@@ -26,6 +26,7 @@
 //! - [`cli`]: one file per subcommand; client commands use `clients/rust`
 
 pub mod access;
+mod admission;
 pub mod app;
 pub mod cli;
 pub mod config;

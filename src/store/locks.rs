@@ -4,7 +4,7 @@ use super::leases::{MAX_RETRY_AFTER, StreamRequest, loss, optional, renewed};
 use super::reply::{Fields, Reply, internal_error};
 use super::topology::node::Node;
 use super::{Store, keys, scripts};
-use crate::domain::admission::Admission;
+use crate::admission::Admission;
 use crate::domain::failure::{Failure, InvalidValue};
 use crate::domain::lease::RenewOutcome;
 use crate::domain::lock::{

@@ -10,7 +10,7 @@ mod round;
 mod vote;
 
 use super::{BadUrl, ConnectOptions, LeaseStatus, Store, WakeUp};
-use crate::domain::admission::Admission;
+use crate::admission::Admission;
 use crate::domain::failure::Tier;
 use crate::domain::lease::{LeaseName, LossReason};
 use member::Member;

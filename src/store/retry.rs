@@ -11,7 +11,7 @@ use super::scripts::{self, Lua, Retry};
 use super::topology::dialer::Server;
 use super::topology::node::Node;
 use super::{Store, unavailable, unavailable_because};
-use crate::domain::admission::Admission;
+use crate::admission::Admission;
 use crate::domain::clock::{self, Clock, RECOVERY_GRACE};
 use crate::domain::failure::{Cause, CauseKind, Failure};
 use crate::trace;

@@ -1,7 +1,7 @@
 //! The connections and health of one primary.
 
 use super::dialer::Dialer;
-use crate::domain::admission::Admission;
+use crate::admission::Admission;
 use crate::domain::failure::Tier;
 use crate::store::StoreSettings;
 use crate::store::memory::MemoryState;

@@ -5,7 +5,7 @@
 //! The limit adapts to the store's speed: on a slow one, even a few hundred calls would delay a
 //! renewal past its timeout.
 
-use super::failure::{Cause, Failure, Tier};
+use crate::domain::failure::{Cause, Failure, Tier};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, SemaphorePermit};
