@@ -21,8 +21,9 @@ BEGIN {
     # coordinator → store, ledger → metrics, trace → domain; nothing points back. Settings end at app, which
     # hands plain values down.
     may["main"]        = "cli app rpc access coordinator store ledger metrics trace domain config telemetry"
-    may["cli"]         = "app rpc access coordinator store ledger metrics trace domain config telemetry"
+    may["cli"]         = "app gateway rpc access coordinator store ledger metrics trace domain config telemetry"
     may["app"]         = "rpc access coordinator store ledger metrics trace domain config telemetry"
+    may["gateway"]     = "config metrics"
     may["rpc"]         = "access coordinator store ledger tls metrics trace domain"
     may["access"]      = "metrics trace domain"
     may["coordinator"] = "store ledger admission metrics trace domain faults"
@@ -46,14 +47,14 @@ BEGIN {
     home["tonic"] = "rpc|trace"
     home["tonic_health"] = home["tonic_prost"] = home["tonic_reflection"] = "rpc"
     home["tonic_types"] = home["prost"] = home["prost_types"] = "rpc"
-    # The service asks itself nothing: only the subcommands that act as a client do.
-    home["claimlock_client"] = "cli"
+    # The service asks itself nothing: only the gateway and the subcommands that act as a client do.
+    home["claimlock_client"] = "cli|gateway"
     home["redis"] = home["bb8"] = home["bb8_redis"] = "store"
     home["prometheus_client"] = "metrics"
     home["opentelemetry"] = home["opentelemetry_sdk"] = home["opentelemetry_otlp"] = "trace"
     home["opentelemetry_http"] = home["tracing_opentelemetry"] = "trace"
     # Asks for the keys of issuers, hands spans to collectors, and connects the gateway to its upstream.
-    home["hyper_rustls"] = "trace|access|cli"
+    home["hyper_rustls"] = "trace|access|gateway"
     home["jsonwebtoken"] = "access"
     home["postgres"] = home["postgres_types"] = home["tokio_postgres"] = home["sqlx"] = "ledger"
     home["tokio_rustls"] = "rpc|store"
@@ -329,7 +330,7 @@ self_test() {
     catches src/telemetry.rs:1 "opentelemetry_sdk outside src/trace/"
 
     plant src/rpc/a.rs <<<'use hyper_rustls::HttpsConnector;'
-    catches src/rpc/a.rs:1 "hyper_rustls outside src/trace|access|cli/"
+    catches src/rpc/a.rs:1 "hyper_rustls outside src/trace|access|gateway/"
 
     # SQL outside the ledger.
     plant src/store/a.rs <<<'const Q: &str = "SELECT key FROM claims WHERE tenant = $1";'

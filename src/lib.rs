@@ -34,6 +34,7 @@ pub mod coordinator;
 pub mod domain;
 mod endpoint;
 pub mod faults;
+mod gateway;
 pub mod ledger;
 mod log_throttle;
 pub mod metrics;

@@ -1,14 +1,5 @@
 //! `claimlock gateway`: the Rust client's idempotency layer around a reverse proxy.
 
-mod admin;
-mod headers;
-mod listener;
-mod proxy;
-mod reporter;
-mod routes;
-mod scope;
-mod upstream;
-
 use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -24,13 +15,14 @@ use tokio_util::sync::CancellationToken;
 use super::connection::{ConnectionArgs, default_holder};
 use super::{Error, output};
 use crate::config::{LogFormat, LogLevel, LogSettings, SettingsError, any_duration, any_size};
+use crate::gateway::listener::Listener;
+use crate::gateway::proxy::Proxy;
+use crate::gateway::reporter::Reporter;
+use crate::gateway::routes::{Routes, Rule};
+use crate::gateway::scope::{Scope, ScopeArgs};
+use crate::gateway::upstream::{Upstream, UpstreamArgs};
+use crate::gateway::{admin, listener, routes, scope};
 use crate::{app, telemetry};
-use listener::Listener;
-use proxy::Proxy;
-use reporter::Reporter;
-use routes::{Routes, Rule};
-use scope::{Scope, ScopeArgs};
-use upstream::{Upstream, UpstreamArgs};
 
 /// Time to send the responses of protected requests that outlasted `--drain-grace`.
 const LAST_WRITE_TIMEOUT: Duration = Duration::from_secs(2);

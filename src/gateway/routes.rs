@@ -14,7 +14,7 @@ use crate::config::any_duration;
 
 /// How a route treats the idempotency key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum KeyMode {
+pub(crate) enum KeyMode {
     Optional,
     Required,
     Exempt,
@@ -31,14 +31,14 @@ enum RouteOption {
 
 /// One `--route` flag.
 #[derive(Clone, Debug)]
-pub(super) struct Rule {
+pub(crate) struct Rule {
     /// Without a trailing slash, so empty for the root.
     prefix: String,
     options: Vec<RouteOption>,
 }
 
 impl Rule {
-    pub(super) fn parse(text: &str) -> Result<Self, String> {
+    pub(crate) fn parse(text: &str) -> Result<Self, String> {
         let mut words = text.split_whitespace();
         let path = words.next().unwrap_or_default();
         let prefix = path.strip_suffix('/').unwrap_or(path).to_owned();
@@ -60,7 +60,7 @@ impl Rule {
         Ok(Self { prefix, options })
     }
 
-    pub(super) fn wait(&self) -> Option<Duration> {
+    pub(crate) fn wait(&self) -> Option<Duration> {
         self.options.iter().rev().find_map(|option| match option {
             RouteOption::Wait(wait) => Some(*wait),
             _ => None,
@@ -87,7 +87,7 @@ fn parse_option(text: &str) -> Result<RouteOption, String> {
     })
 }
 
-pub(super) fn retention(text: &str) -> Result<Duration, String> {
+pub(crate) fn retention(text: &str) -> Result<Duration, String> {
     match any_duration(text)? {
         Duration::ZERO => Err("a retention must be longer than zero".to_owned()),
         retention => Ok(retention),
@@ -100,18 +100,18 @@ fn parse_statuses(text: &str) -> Option<RangeInclusive<u16>> {
     (200 <= first && first <= last && last <= 599).then_some(first..=last)
 }
 
-pub(super) struct Route {
+pub(crate) struct Route {
     prefix: String,
     lower_case_prefix: String,
-    pub(super) key: KeyMode,
-    pub(super) service: IdempotencyService<Upstream>,
+    pub(crate) key: KeyMode,
+    pub(crate) service: IdempotencyService<Upstream>,
 }
 
 /// Sorted by the length of the prefix. The first is the root.
-pub(super) struct Routes(Vec<Route>);
+pub(crate) struct Routes(Vec<Route>);
 
 impl Routes {
-    pub(super) fn new(
+    pub(crate) fn new(
         mut rules: Vec<Rule>,
         defaults: &IdempotencyLayer,
         upstream: &Upstream,
@@ -148,7 +148,7 @@ impl Routes {
     }
 
     /// Returns `None` if the route depends on how the upstream interprets the path.
-    pub(super) fn find(&self, path: &str) -> Option<&Route> {
+    pub(crate) fn find(&self, path: &str) -> Option<&Route> {
         if let [root] = &self.0[..] {
             return Some(root);
         }

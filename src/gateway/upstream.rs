@@ -53,7 +53,7 @@ const TIMEOUT: Problem = Problem::new(
 );
 
 #[derive(Args)]
-pub(super) struct UpstreamArgs {
+pub(crate) struct UpstreamArgs {
     /// The service to protect: http://HOST:PORT or https://HOST:PORT
     #[arg(long, value_name = "URL", value_parser = parse_origin)]
     upstream: Uri,
@@ -64,7 +64,7 @@ pub(super) struct UpstreamArgs {
 
     /// Time allowed for the whole response to a protected request
     #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = any_duration)]
-    pub(super) upstream_timeout: Duration,
+    pub(crate) upstream_timeout: Duration,
 
     /// Send the upstream's name in the Host header, instead of the caller's value
     #[arg(long)]
@@ -84,15 +84,15 @@ fn parse_origin(text: &str) -> Result<Uri, &'static str> {
 
 /// Marks a request whose connection becomes a tunnel if the upstream agrees.
 #[derive(Clone)]
-pub(super) struct WebSocket {
-    pub(super) caller: OnUpgrade,
-    pub(super) peer: Arc<Peer>,
+pub(crate) struct WebSocket {
+    pub(crate) caller: OnUpgrade,
+    pub(crate) peer: Arc<Peer>,
 }
 
 /// The upstream sent no response. As an error, it is never stored, whatever `store=` says.
-pub(super) struct UpstreamError {
-    pub(super) problem: Problem,
-    pub(super) cause: String,
+pub(crate) struct UpstreamError {
+    pub(crate) problem: Problem,
+    pub(crate) cause: String,
 }
 
 impl UpstreamError {
@@ -109,7 +109,7 @@ impl UpstreamError {
 }
 
 #[derive(Clone)]
-pub(super) struct Upstream(Arc<Inner>);
+pub(crate) struct Upstream(Arc<Inner>);
 
 struct Inner {
     client: Client<HttpsConnector<HttpConnector>, Body>,
@@ -119,7 +119,7 @@ struct Inner {
 }
 
 impl Upstream {
-    pub(super) fn new(args: &UpstreamArgs) -> Result<Self, String> {
+    pub(crate) fn new(args: &UpstreamArgs) -> Result<Self, String> {
         let mut tcp = HttpConnector::new();
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
@@ -144,7 +144,7 @@ impl Upstream {
     }
 
     /// Forwards an unprotected request, without buffering or a deadline.
-    pub(super) async fn stream(
+    pub(crate) async fn stream(
         &self,
         mut request: Request<Body>,
     ) -> Result<Response<Body>, UpstreamError> {

@@ -14,7 +14,7 @@ const SCOPE_MISSING: Problem = Problem::new(
 
 #[derive(Args)]
 #[group(required = true, multiple = false)]
-pub(super) struct ScopeArgs {
+pub(crate) struct ScopeArgs {
     /// Keys belong to the user in this header. A trusted proxy must authenticate callers and set it
     #[arg(long, value_name = "NAME")]
     scope_header: Option<HeaderName>,
@@ -28,7 +28,7 @@ pub(super) struct ScopeArgs {
     scope_shared: bool,
 }
 
-pub(super) enum Scope {
+pub(crate) enum Scope {
     User(HeaderName),
     Credential(HeaderName),
     Shared,
@@ -48,7 +48,7 @@ impl From<ScopeArgs> for Scope {
 struct Owner(String);
 
 impl Scope {
-    pub(super) fn header(&self) -> Option<&HeaderName> {
+    pub(crate) fn header(&self) -> Option<&HeaderName> {
         match self {
             Self::User(name) | Self::Credential(name) => Some(name),
             Self::Shared => None,
@@ -56,7 +56,7 @@ impl Scope {
     }
 
     /// Records the request's scope for [`of`].
-    pub(super) fn attach<B>(&self, request: &mut Request<B>) -> Result<(), Problem> {
+    pub(crate) fn attach<B>(&self, request: &mut Request<B>) -> Result<(), Problem> {
         let Some(name) = self.header() else {
             return Ok(());
         };
@@ -80,6 +80,6 @@ impl Scope {
     }
 }
 
-pub(super) fn of(request: &request::Parts) -> Option<String> {
+pub(crate) fn of(request: &request::Parts) -> Option<String> {
     Some(request.extensions.get::<Owner>()?.0.clone())
 }
