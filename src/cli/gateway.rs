@@ -1,31 +1,21 @@
-//! `claimlock gateway`: the Rust client's idempotency layer around a reverse proxy.
+//! `claimlock gateway`: the flags and startup of the HTTP gateway.
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::process::ExitCode;
-use std::sync::Arc;
 use std::time::Duration;
 
-use claimlock_client::Policy;
-use claimlock_client::middleware::IdempotencyLayer;
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use clap::{ArgMatches, Args};
+use http::{HeaderName, Uri};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use super::connection::{ConnectionArgs, default_holder};
 use super::{Error, output};
 use crate::config::{LogFormat, LogLevel, LogSettings, SettingsError, any_duration, any_size};
-use crate::gateway::listener::Listener;
-use crate::gateway::proxy::Proxy;
-use crate::gateway::reporter::Reporter;
-use crate::gateway::routes::{Routes, Rule};
-use crate::gateway::scope::{Scope, ScopeArgs};
-use crate::gateway::upstream::{Upstream, UpstreamArgs};
-use crate::gateway::{admin, listener, routes, scope};
+use crate::gateway::{self, Rule, Scope, Upstream};
 use crate::{app, telemetry};
-
-/// Time to send the responses of protected requests that outlasted `--drain-grace`.
-const LAST_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
 const HELP: &str = "\
 A replay does not reach the upstream or its authentication. With --scope-credential-header, a \
@@ -80,7 +70,7 @@ pub(super) struct Gateway {
     lease: Duration,
 
     /// How long keys and responses are kept [default: the server's, 24h]
-    #[arg(long, value_name = "DURATION", value_parser = routes::retention)]
+    #[arg(long, value_name = "DURATION", value_parser = gateway::retention)]
     retention: Option<Duration>,
 
     /// Largest body of a protected request
@@ -121,6 +111,62 @@ pub(super) struct Gateway {
     connection: ConnectionArgs,
 }
 
+#[derive(Args)]
+struct UpstreamArgs {
+    /// The service to protect: http://HOST:PORT or https://HOST:PORT
+    #[arg(long, value_name = "URL", value_parser = parse_origin)]
+    upstream: Uri,
+
+    /// PEM CA certificates that verify an https upstream [default: system trust store]
+    #[arg(long, value_name = "PATH")]
+    upstream_ca_file: Option<PathBuf>,
+
+    /// Time allowed for the whole response to a protected request
+    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = any_duration)]
+    upstream_timeout: Duration,
+
+    /// Send the upstream's name in the Host header, instead of the caller's value
+    #[arg(long)]
+    rewrite_host: bool,
+}
+
+fn parse_origin(text: &str) -> Result<Uri, &'static str> {
+    let is_origin = |uri: &Uri| {
+        matches!(uri.scheme_str(), Some("http" | "https"))
+            && uri.host().is_some_and(|host| !host.is_empty())
+            && uri.path_and_query().is_none_or(|path| path == "/")
+            && !text.contains('@')
+    };
+    let origin = text.parse().ok().filter(is_origin);
+    origin.ok_or("expected a URL without a path or credentials, such as http://127.0.0.1:3000")
+}
+
+#[derive(Args)]
+#[group(required = true, multiple = false)]
+struct ScopeArgs {
+    /// Keys belong to the user in this header. A trusted proxy must authenticate callers and set it
+    #[arg(long, value_name = "NAME")]
+    scope_header: Option<HeaderName>,
+
+    /// Keys belong to the SHA-256 of this header, such as authorization or x-api-key
+    #[arg(long, value_name = "NAME")]
+    scope_credential_header: Option<HeaderName>,
+
+    /// All callers share their keys, so anyone who knows a key can receive its response
+    #[arg(long)]
+    scope_shared: bool,
+}
+
+impl From<ScopeArgs> for Scope {
+    fn from(args: ScopeArgs) -> Self {
+        let credential = args.scope_credential_header.map(Self::Credential);
+        args.scope_header
+            .map(Self::User)
+            .or(credential)
+            .unwrap_or(Self::Shared)
+    }
+}
+
 impl Gateway {
     pub(super) async fn run(self, matches: &ArgMatches) -> Result<ExitCode, Error> {
         if self.max_memory < self.max_body.saturating_add(self.max_response) {
@@ -132,84 +178,55 @@ impl Gateway {
         }
         let client = self.connection.client(matches)?;
         let call_timeout = self.connection.call_timeout(matches)?;
-        let upstream = Upstream::new(&self.upstream).map_err(SettingsError::new)?;
+        let args = self.upstream;
+        let (ca_file, timeout) = (args.upstream_ca_file.as_deref(), args.upstream_timeout);
+        let upstream = Upstream::new(args.upstream, ca_file, timeout, args.rewrite_host)
+            .map_err(SettingsError::new)?;
         let (format, level) = (self.log_format, self.log_level);
         telemetry::start(&LogSettings { format, level }, None)?;
 
-        let reporter = Arc::new(Reporter::default());
-        let events = reporter.clone();
         let scope = Scope::from(self.scope);
-        let mut layer = match scope {
-            Scope::Shared => IdempotencyLayer::shared(client.clone(), Policy::MarkUncertain),
-            _ => IdempotencyLayer::new(client.clone(), Policy::MarkUncertain, scope::of),
-        }
-        .holder(default_holder())
-        .lease(self.lease)
-        .max_body(self.max_body)
-        .body_timeout(self.body_timeout)
-        .max_response(self.max_response)
-        .max_memory(self.max_memory)
-        .on_event(move |event| events.report(event.outcome, event.error));
+        let mut layer = scope
+            .layer(client.clone())
+            .holder(default_holder())
+            .lease(self.lease)
+            .max_body(self.max_body)
+            .body_timeout(self.body_timeout)
+            .max_response(self.max_response)
+            .max_memory(self.max_memory);
         if let Some(retention) = self.retention {
             layer = layer.retention(retention);
         }
         let longest_wait = self.route.iter().filter_map(Rule::wait).max();
-        let routes = Routes::new(self.route, &layer, &upstream);
-        let proxy = Arc::new(Proxy {
-            routes,
-            scope,
-            upstream,
-            reporter: reporter.clone(),
-        });
+        let server = gateway::Server::new(layer, scope, self.route, upstream);
 
         let stop = CancellationToken::new();
         app::stop_on_signals(stop.clone())?;
-        listener::raise_file_limit();
-        let listener = Listener::default();
+        gateway::raise_file_limit();
         let (socket, address) = bind(self.listen).await?;
         let mut announcement = format!("listening on http://{address}");
         if let Some(address) = self.admin_listen {
             let (socket, address) = bind(address).await?;
             announcement += &format!("\nhealth checks and metrics on http://{address}");
-            let (listener, memory) = (listener.clone(), layer.free_memory());
-            let metrics = move || {
-                reporter
-                    .metrics
-                    .text(listener.connections(), memory - layer.free_memory())
-            };
-            tokio::spawn(admin::serve(socket, stop.clone(), metrics));
+            server.spawn_admin(socket, stop.clone());
         }
         output::write_if_open(format!("{announcement}\n").as_bytes())?;
 
-        listener
-            .serve(socket, stop, move |request| proxy.clone().serve(request))
-            .await;
-        if tokio::time::timeout(self.drain_grace, listener.closed())
-            .await
-            .is_err()
-        {
-            tracing::warn!(
-                connections = listener.connections(),
-                "--drain-grace expired"
-            );
-        }
         // A protected request continues after its caller has disconnected.
         let steps = [
             self.body_timeout,
             longest_wait.unwrap_or_default(),
             call_timeout,
-            self.upstream.upstream_timeout,
+            timeout,
             call_timeout,
             self.lease,
         ];
-        client
-            .finish(
-                steps
-                    .into_iter()
-                    .fold(Duration::ZERO, Duration::saturating_add),
-            )
+        let longest = steps
+            .into_iter()
+            .fold(Duration::ZERO, Duration::saturating_add);
+        server
+            .serve(socket, stop, self.drain_grace, client.finish(longest))
             .await;
-        let _ = tokio::time::timeout(LAST_WRITE_TIMEOUT, listener.closed()).await;
         Ok(ExitCode::SUCCESS)
     }
 }

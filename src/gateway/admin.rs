@@ -12,7 +12,7 @@ use super::listener::Listener;
 
 /// Serves until the process exits. Readiness ignores Claimlock and the upstream: an outage of
 /// either affects every replica, and removing them all would also stop unprotected traffic.
-pub(crate) async fn serve(
+pub(super) async fn serve(
     socket: TcpListener,
     draining: CancellationToken,
     metrics: impl Fn() -> String + Clone + Send + Sync + 'static,

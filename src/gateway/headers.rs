@@ -31,7 +31,7 @@ fn is_alias(name: &str, of: &str) -> bool {
 }
 
 /// Whether the upstream could see another value for a header than the gateway does.
-pub(crate) fn is_ambiguous(headers: &HeaderMap, name: &HeaderName) -> bool {
+pub(super) fn is_ambiguous(headers: &HeaderMap, name: &HeaderName) -> bool {
     headers
         .keys()
         .any(|other| is_alias(other.as_str(), name.as_str()))
@@ -41,24 +41,24 @@ pub(crate) fn is_ambiguous(headers: &HeaderMap, name: &HeaderName) -> bool {
 }
 
 /// Whether the request cannot be forwarded without changing its host or its body.
-pub(crate) fn is_malformed(headers: &HeaderMap) -> bool {
+pub(super) fn is_malformed(headers: &HeaderMap) -> bool {
     headers.get_all(HOST).iter().count() > 1
         || headers.contains_key(TRANSFER_ENCODING)
             && tokens(headers, TRANSFER_ENCODING) != ["chunked"]
 }
 
 /// Other upgrades, such as h2c, would carry requests past the gateway.
-pub(crate) fn is_websocket(headers: &HeaderMap) -> bool {
+pub(super) fn is_websocket(headers: &HeaderMap) -> bool {
     tokens(headers, UPGRADE) == ["websocket"]
 }
 
-pub(crate) fn set_websocket(headers: &mut HeaderMap) {
+pub(super) fn set_websocket(headers: &mut HeaderMap) {
     headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
     headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
 }
 
 /// Removes what the caller must not pass on, and records this hop.
-pub(crate) fn forward(headers: &mut HeaderMap, peer: IpAddr) {
+pub(super) fn forward(headers: &mut HeaderMap, peer: IpAddr) {
     if headers.contains_key(TRANSFER_ENCODING) {
         headers.remove(CONTENT_LENGTH);
     }
@@ -105,7 +105,7 @@ fn append(headers: &mut HeaderMap, name: HeaderName, member: &str) {
     headers.insert(name, list.expect("every member is a valid header value"));
 }
 
-pub(crate) fn set_claim(headers: &mut HeaderMap, claim: &Claimed) {
+pub(super) fn set_claim(headers: &mut HeaderMap, claim: &Claimed) {
     let taken_over = if claim.taken_over() { "true" } else { "false" };
     headers.insert(FENCING_TOKEN, claim.fencing_token().into());
     headers.insert(ATTEMPT, claim.attempt().into());

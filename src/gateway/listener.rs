@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 /// Further connections wait in the kernel's backlog.
 const MAX_CONNECTIONS: u32 = 10_000;
 /// Bounds the request head, and the buffers of a connection.
-pub(crate) const MAX_BUFFER: usize = 64 << 10;
+pub(super) const MAX_BUFFER: usize = 64 << 10;
 /// Includes idle time, so it exceeds the 60 s for which load balancers commonly keep connections.
 const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(90);
 /// Frees the buffers of a caller that has vanished or stopped reading.
@@ -30,13 +30,13 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The caller's connection, found in each request's extensions. It counts as open until every
 /// reference is dropped.
-pub(crate) struct Peer {
-    pub(crate) ip: IpAddr,
+pub(super) struct Peer {
+    pub(super) ip: IpAddr,
     _slot: OwnedSemaphorePermit,
 }
 
 #[derive(Clone)]
-pub(crate) struct Listener {
+pub(super) struct Listener {
     slots: Arc<Semaphore>,
 }
 
@@ -50,7 +50,7 @@ impl Default for Listener {
 
 impl Listener {
     /// Accepts connections until `stop` is cancelled. Open ones then close after their response.
-    pub(crate) async fn serve<F>(
+    pub(super) async fn serve<F>(
         &self,
         socket: TcpListener,
         stop: CancellationToken,
@@ -84,12 +84,12 @@ impl Listener {
         stop.run_until_cancelled(accepting).await;
     }
 
-    pub(crate) fn connections(&self) -> usize {
+    pub(super) fn connections(&self) -> usize {
         MAX_CONNECTIONS as usize - self.slots.available_permits()
     }
 
     /// Waits until no connection is open.
-    pub(crate) async fn closed(&self) {
+    pub(super) async fn closed(&self) {
         // Acquiring every slot would make them count as connections meanwhile.
         while self.connections() > 0 {
             tokio::time::sleep(Duration::from_millis(20)).await;

@@ -25,15 +25,15 @@ const AMBIGUOUS: Problem = Problem::new(
     "The application could interpret the target or headers differently than the gateway. Use the canonical path and header names.",
 );
 
-pub(crate) struct Proxy {
-    pub(crate) routes: Routes,
-    pub(crate) scope: Scope,
-    pub(crate) upstream: Upstream,
-    pub(crate) reporter: Arc<Reporter>,
+pub(super) struct Proxy {
+    pub(super) routes: Routes,
+    pub(super) scope: Scope,
+    pub(super) upstream: Upstream,
+    pub(super) reporter: Arc<Reporter>,
 }
 
 impl Proxy {
-    pub(crate) async fn serve(
+    pub(super) async fn serve(
         self: Arc<Self>,
         mut request: Request<Incoming>,
     ) -> Result<Response<Body>, Infallible> {

@@ -10,13 +10,13 @@ use crate::metrics::GatewayMetrics;
 const LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
-pub(crate) struct Reporter {
-    pub(crate) metrics: GatewayMetrics,
+pub(super) struct Reporter {
+    pub(super) metrics: GatewayMetrics,
     throttles: Mutex<HashMap<&'static str, LogThrottle>>,
 }
 
 impl Reporter {
-    pub(crate) fn report(&self, outcome: &'static str, error: Option<&str>) {
+    pub(super) fn report(&self, outcome: &'static str, error: Option<&str>) {
         self.metrics.count(outcome);
         let Some(error) = error else { return };
         let mut throttles = self.throttles.lock().expect("mutex poisoned");

@@ -14,7 +14,7 @@ use crate::config::any_duration;
 
 /// How a route treats the idempotency key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum KeyMode {
+pub(super) enum KeyMode {
     Optional,
     Required,
     Exempt,
@@ -100,18 +100,18 @@ fn parse_statuses(text: &str) -> Option<RangeInclusive<u16>> {
     (200 <= first && first <= last && last <= 599).then_some(first..=last)
 }
 
-pub(crate) struct Route {
+pub(super) struct Route {
     prefix: String,
     lower_case_prefix: String,
-    pub(crate) key: KeyMode,
-    pub(crate) service: IdempotencyService<Upstream>,
+    pub(super) key: KeyMode,
+    pub(super) service: IdempotencyService<Upstream>,
 }
 
 /// Sorted by the length of the prefix. The first is the root.
-pub(crate) struct Routes(Vec<Route>);
+pub(super) struct Routes(Vec<Route>);
 
 impl Routes {
-    pub(crate) fn new(
+    pub(super) fn new(
         mut rules: Vec<Rule>,
         defaults: &IdempotencyLayer,
         upstream: &Upstream,
@@ -148,7 +148,7 @@ impl Routes {
     }
 
     /// Returns `None` if the route depends on how the upstream interprets the path.
-    pub(crate) fn find(&self, path: &str) -> Option<&Route> {
+    pub(super) fn find(&self, path: &str) -> Option<&Route> {
         if let [root] = &self.0[..] {
             return Some(root);
         }

@@ -1,7 +1,7 @@
 //! Determines who owns a request's key.
 
-use claimlock_client::middleware::Problem;
-use clap::Args;
+use claimlock_client::middleware::{IdempotencyLayer, Problem};
+use claimlock_client::{Client, Policy};
 use http::{HeaderName, Request, StatusCode, request};
 use sha2::{Digest as _, Sha256};
 
@@ -12,43 +12,25 @@ const SCOPE_MISSING: Problem = Problem::new(
     "A request with an idempotency key must identify its caller. Send your credentials exactly once.",
 );
 
-#[derive(Args)]
-#[group(required = true, multiple = false)]
-pub(crate) struct ScopeArgs {
-    /// Keys belong to the user in this header. A trusted proxy must authenticate callers and set it
-    #[arg(long, value_name = "NAME")]
-    scope_header: Option<HeaderName>,
-
-    /// Keys belong to the SHA-256 of this header, such as authorization or x-api-key
-    #[arg(long, value_name = "NAME")]
-    scope_credential_header: Option<HeaderName>,
-
-    /// All callers share their keys, so anyone who knows a key can receive its response
-    #[arg(long)]
-    scope_shared: bool,
-}
-
 pub(crate) enum Scope {
     User(HeaderName),
     Credential(HeaderName),
     Shared,
 }
 
-impl From<ScopeArgs> for Scope {
-    fn from(args: ScopeArgs) -> Self {
-        let credential = args.scope_credential_header.map(Self::Credential);
-        args.scope_header
-            .map(Self::User)
-            .or(credential)
-            .unwrap_or(Self::Shared)
-    }
-}
-
 #[derive(Clone)]
 struct Owner(String);
 
 impl Scope {
-    pub(crate) fn header(&self) -> Option<&HeaderName> {
+    /// Creates a layer whose keys have this scope.
+    pub(crate) fn layer(&self, client: Client) -> IdempotencyLayer {
+        match self {
+            Self::Shared => IdempotencyLayer::shared(client, Policy::MarkUncertain),
+            _ => IdempotencyLayer::new(client, Policy::MarkUncertain, of),
+        }
+    }
+
+    pub(super) fn header(&self) -> Option<&HeaderName> {
         match self {
             Self::User(name) | Self::Credential(name) => Some(name),
             Self::Shared => None,
@@ -56,7 +38,7 @@ impl Scope {
     }
 
     /// Records the request's scope for [`of`].
-    pub(crate) fn attach<B>(&self, request: &mut Request<B>) -> Result<(), Problem> {
+    pub(super) fn attach<B>(&self, request: &mut Request<B>) -> Result<(), Problem> {
         let Some(name) = self.header() else {
             return Ok(());
         };
@@ -80,6 +62,6 @@ impl Scope {
     }
 }
 
-pub(crate) fn of(request: &request::Parts) -> Option<String> {
+fn of(request: &request::Parts) -> Option<String> {
     Some(request.extensions.get::<Owner>()?.0.clone())
 }

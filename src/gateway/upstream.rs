@@ -1,7 +1,7 @@
 //! Sends requests to the one configured upstream, each at most once.
 
 use std::error::Error;
-use std::path::PathBuf;
+use std::path::Path;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -11,7 +11,6 @@ use axum::body::{Body, HttpBody as _};
 use claimlock_client::internal::headers::remove_hop_by_hop;
 use claimlock_client::internal::{pem, tls};
 use claimlock_client::middleware::{Claimed, Problem};
-use clap::Args;
 use futures_util::future::BoxFuture;
 use futures_util::stream;
 use http::header::{HOST, TRANSFER_ENCODING};
@@ -29,7 +28,6 @@ use tokio::time::{Instant, timeout_at};
 
 use super::headers;
 use super::listener::{MAX_BUFFER, Peer};
-use crate::config::any_duration;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A request that is written just as the upstream closes an idle connection has an unknown outcome.
@@ -52,47 +50,17 @@ const TIMEOUT: Problem = Problem::new(
     "The application did not respond in time. The request may have taken effect, so do not retry with a new key.",
 );
 
-#[derive(Args)]
-pub(crate) struct UpstreamArgs {
-    /// The service to protect: http://HOST:PORT or https://HOST:PORT
-    #[arg(long, value_name = "URL", value_parser = parse_origin)]
-    upstream: Uri,
-
-    /// PEM CA certificates that verify an https upstream [default: system trust store]
-    #[arg(long, value_name = "PATH")]
-    upstream_ca_file: Option<PathBuf>,
-
-    /// Time allowed for the whole response to a protected request
-    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = any_duration)]
-    pub(crate) upstream_timeout: Duration,
-
-    /// Send the upstream's name in the Host header, instead of the caller's value
-    #[arg(long)]
-    rewrite_host: bool,
-}
-
-fn parse_origin(text: &str) -> Result<Uri, &'static str> {
-    let is_origin = |uri: &Uri| {
-        matches!(uri.scheme_str(), Some("http" | "https"))
-            && uri.host().is_some_and(|host| !host.is_empty())
-            && uri.path_and_query().is_none_or(|path| path == "/")
-            && !text.contains('@')
-    };
-    let origin = text.parse().ok().filter(is_origin);
-    origin.ok_or("expected a URL without a path or credentials, such as http://127.0.0.1:3000")
-}
-
 /// Marks a request whose connection becomes a tunnel if the upstream agrees.
 #[derive(Clone)]
-pub(crate) struct WebSocket {
-    pub(crate) caller: OnUpgrade,
-    pub(crate) peer: Arc<Peer>,
+pub(super) struct WebSocket {
+    pub(super) caller: OnUpgrade,
+    pub(super) peer: Arc<Peer>,
 }
 
 /// The upstream sent no response. As an error, it is never stored, whatever `store=` says.
 pub(crate) struct UpstreamError {
-    pub(crate) problem: Problem,
-    pub(crate) cause: String,
+    pub(super) problem: Problem,
+    pub(super) cause: String,
 }
 
 impl UpstreamError {
@@ -119,12 +87,17 @@ struct Inner {
 }
 
 impl Upstream {
-    pub(crate) fn new(args: &UpstreamArgs) -> Result<Self, String> {
+    pub(crate) fn new(
+        origin: Uri,
+        ca_file: Option<&Path>,
+        timeout: Duration,
+        rewrite_host: bool,
+    ) -> Result<Self, String> {
         let mut tcp = HttpConnector::new();
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
-        let tls = tls_config(args)
+        let tls = tls_config(&origin, ca_file)
             .map_err(|error| format!("cannot load the upstream's CA certificates: {error}"))?;
         let connector = HttpsConnectorBuilder::new()
             .with_tls_config(tls)
@@ -137,14 +110,14 @@ impl Upstream {
             .build(connector.enable_http1().wrap_connector(tcp));
         Ok(Self(Arc::new(Inner {
             client,
-            origin: args.upstream.clone(),
-            timeout: args.upstream_timeout,
-            rewrite_host: args.rewrite_host,
+            origin,
+            timeout,
+            rewrite_host,
         })))
     }
 
     /// Forwards an unprotected request, without buffering or a deadline.
-    pub(crate) async fn stream(
+    pub(super) async fn stream(
         &self,
         mut request: Request<Body>,
     ) -> Result<Response<Body>, UpstreamError> {
@@ -257,14 +230,11 @@ fn is_callers_fault(error: &(dyn Error + 'static)) -> bool {
     causes.any(<dyn Error>::is::<axum::Error>)
 }
 
-fn tls_config(args: &UpstreamArgs) -> Result<ClientConfig, BoxError> {
+fn tls_config(origin: &Uri, ca_file: Option<&Path>) -> Result<ClientConfig, BoxError> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder =
         ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
-    let builder = match (
-        &args.upstream_ca_file,
-        args.upstream.scheme() == Some(&Scheme::HTTPS),
-    ) {
+    let builder = match (ca_file, origin.scheme() == Some(&Scheme::HTTPS)) {
         (None, false) => builder.with_root_certificates(RootCertStore::empty()),
         (None, true) => builder.with_native_roots()?,
         (Some(_), false) => return Err("--upstream-ca-file needs an https:// upstream".into()),
