@@ -23,14 +23,14 @@ BEGIN {
     may["main"]        = "cli app rpc access coordinator store ledger metrics trace domain config telemetry"
     may["cli"]         = "app gateway rpc access coordinator store ledger metrics trace domain config telemetry"
     may["app"]         = "rpc access coordinator store ledger metrics trace domain config telemetry"
-    may["gateway"]     = "config metrics"
+    may["gateway"]     = "tls config metrics"
     may["rpc"]         = "access coordinator store ledger tls metrics trace domain"
-    may["access"]      = "metrics trace domain"
+    may["access"]      = "tls metrics trace domain"
     may["coordinator"] = "store ledger admission metrics trace domain faults"
-    may["store"]       = "admission endpoint metrics trace domain"
-    may["ledger"]      = "endpoint metrics trace domain faults"
+    may["store"]       = "tls admission endpoint metrics trace domain"
+    may["ledger"]      = "tls endpoint metrics trace domain faults"
     may["metrics"]     = "domain"
-    may["trace"]       = "domain"
+    may["trace"]       = "tls domain"
     may["admission"]   = "domain"
     may["tls"]         = ""
     may["endpoint"]    = ""
@@ -54,12 +54,12 @@ BEGIN {
     home["opentelemetry"] = home["opentelemetry_sdk"] = home["opentelemetry_otlp"] = "trace"
     home["opentelemetry_http"] = home["tracing_opentelemetry"] = "trace"
     # Asks for the keys of issuers, hands spans to collectors, and connects the gateway to its upstream.
-    home["hyper_rustls"] = "trace|access|gateway"
+    home["hyper_rustls"] = "trace|access|gateway|tls"
     home["jsonwebtoken"] = "access"
     home["postgres"] = home["postgres_types"] = home["tokio_postgres"] = home["sqlx"] = "ledger"
     home["tokio_rustls"] = "rpc|store"
     home["tokio_postgres_rustls"] = "ledger"
-    home["rustls_native_certs"] = "ledger|store"
+    home["rustls_native_certs"] = "ledger"
     home["deadpool"] = home["deadpool_postgres"] = home["bb8_postgres"] = home["diesel"] = "ledger"
 
     # A statement on one line, the first line of a longer SELECT, or a file of statements.
@@ -330,7 +330,7 @@ self_test() {
     catches src/telemetry.rs:1 "opentelemetry_sdk outside src/trace/"
 
     plant src/rpc/a.rs <<<'use hyper_rustls::HttpsConnector;'
-    catches src/rpc/a.rs:1 "hyper_rustls outside src/trace|access|gateway/"
+    catches src/rpc/a.rs:1 "hyper_rustls outside src/trace|access|gateway|tls/"
 
     # SQL outside the ledger.
     plant src/store/a.rs <<<'const Q: &str = "SELECT key FROM claims WHERE tenant = $1";'

@@ -1,6 +1,16 @@
-//! TLS settings for the gRPC listener.
+//! The gRPC listener's TLS settings, and the parts that the server's TLS clients share.
 
-use std::path::PathBuf;
+use crate::text_file;
+pub(crate) use claimlock_client::internal::pem;
+pub(crate) use claimlock_client::internal::tls::{
+    ServerVerifier, builder, explain, identity, provider, with_identity,
+};
+use hyper_rustls::ConfigBuilderExt as _;
+use rustls::sign::CertifiedKey;
+use rustls::{ClientConfig, DEFAULT_VERSIONS};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 /// The server's PEM files and client authentication settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,4 +30,36 @@ pub struct ClientCertificates {
     pub authorities: PathBuf,
     /// Whether to reject clients without a certificate.
     pub required: bool,
+}
+
+/// An unreadable or invalid PEM file.
+#[derive(Debug, thiserror::Error)]
+#[error("{}: {why}", path.display())]
+pub(crate) struct FileError {
+    pub(crate) path: PathBuf,
+    pub(crate) why: String,
+}
+
+/// Reads and parses a PEM file.
+pub(crate) fn load<T>(
+    path: &Path,
+    parse: impl FnOnce(&[u8]) -> Result<T, String>,
+) -> Result<T, FileError> {
+    let pem = text_file::read(path).map_err(|error| error.to_string());
+    pem.and_then(|pem| parse(&pem)).map_err(|why| FileError {
+        path: path.to_owned(),
+        why,
+    })
+}
+
+/// The configuration of an HTTPS client. Without `ca`, it trusts the system's CAs, with no exception
+/// for self-signed certificates, and fails if there are none.
+pub(crate) fn https_config(
+    ca: Option<Arc<ServerVerifier>>,
+    identity: Option<CertifiedKey>,
+) -> io::Result<ClientConfig> {
+    Ok(match ca {
+        Some(verifier) => verifier.config(identity),
+        None => with_identity(builder(DEFAULT_VERSIONS).with_native_roots()?, identity),
+    })
 }

@@ -9,7 +9,6 @@ use std::time::Duration;
 use axum::BoxError;
 use axum::body::{Body, HttpBody as _};
 use claimlock_client::internal::headers::remove_hop_by_hop;
-use claimlock_client::internal::{pem, tls};
 use claimlock_client::middleware::{Claimed, Problem};
 use futures_util::future::BoxFuture;
 use futures_util::stream;
@@ -19,15 +18,16 @@ use http::{HeaderValue, Request, Response, StatusCode, Uri, Version};
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
-use hyper_rustls::{ConfigBuilderExt as _, HttpsConnector, HttpsConnectorBuilder};
+use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::{HttpConnector, capture_connection};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use rustls::{ClientConfig, RootCertStore};
+use rustls::{ClientConfig, DEFAULT_VERSIONS, RootCertStore};
 use tokio::time::{Instant, timeout_at};
 
 use super::headers;
 use super::listener::{MAX_BUFFER, Peer};
+use crate::tls::{self, ServerVerifier};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A request that is written just as the upstream closes an idle connection has an unknown outcome.
@@ -231,23 +231,15 @@ fn is_callers_fault(error: &(dyn Error + 'static)) -> bool {
 }
 
 fn tls_config(origin: &Uri, ca_file: Option<&Path>) -> Result<ClientConfig, BoxError> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let builder =
-        ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
-    let builder = match (ca_file, origin.scheme() == Some(&Scheme::HTTPS)) {
-        (None, false) => builder.with_root_certificates(RootCertStore::empty()),
-        (None, true) => builder.with_native_roots()?,
-        (Some(_), false) => return Err("--upstream-ca-file needs an https:// upstream".into()),
-        (Some(path), true) => {
-            let text = crate::text_file::read(path)
-                .map_err(|error| format!("{}: {error}", path.display()))?;
-            let verifier = tls::ServerVerifier::new(pem::certificates(&text)?)?;
-            builder
-                .dangerous()
-                .with_custom_certificate_verifier(verifier)
-        }
-    };
-    Ok(builder.with_no_client_auth())
+    if origin.scheme() == Some(&Scheme::HTTPS) {
+        let ca = ca_file.map(|path| tls::load(path, ServerVerifier::from_pem));
+        Ok(tls::https_config(ca.transpose()?, None)?)
+    } else if ca_file.is_some() {
+        Err("--upstream-ca-file needs an https:// upstream".into())
+    } else {
+        let unused = tls::builder(DEFAULT_VERSIONS).with_root_certificates(RootCertStore::empty());
+        Ok(unused.with_no_client_auth())
+    }
 }
 
 fn with_deadline(body: Incoming, deadline: Instant) -> Body {

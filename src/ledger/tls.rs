@@ -3,12 +3,12 @@
 mod verifier;
 
 use crate::endpoint::connection_string::ConnectionString;
-use rustls::crypto::CryptoProvider;
-use rustls::pki_types::pem::{self, PemObject as _};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use crate::tls::{self, FileError, pem};
+use rustls::pki_types::PrivateKeyDer;
+use rustls::pki_types::pem::{Error as PemError, PemObject as _};
+use rustls::sign::CertifiedKey;
 use rustls::version::{TLS12, TLS13};
-use rustls::{AlertDescription, CertificateError, ClientConfig, SupportedProtocolVersion};
+use rustls::{AlertDescription, CertificateError, SupportedProtocolVersion};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio_postgres_rustls::MakeRustlsConnect;
@@ -60,12 +60,8 @@ pub(super) struct Settings {
 /// An invalid TLS configuration.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum TlsError {
-    #[error("{parameter}: cannot use {}: {why}", path.display())]
-    File {
-        parameter: &'static str,
-        path: PathBuf,
-        why: String,
-    },
+    #[error("{0}: cannot use {1}")]
+    File(&'static str, FileError),
     #[error("sslmode={0} needs sslrootcert; set it to a CA certificate file or `system`")]
     MissingRoots(&'static str),
     #[error("sslcert and sslkey must be set together")]
@@ -76,8 +72,6 @@ pub(super) enum TlsError {
     NoVersions,
     #[error("sslnegotiation=direct needs sslmode=require, verify-ca or verify-full")]
     DirectWithFallback,
-    #[error("TLS setup failed: {0}")]
-    Rustls(#[from] rustls::Error),
 }
 
 impl Settings {
@@ -137,23 +131,17 @@ impl Settings {
 
     /// Reads the certificates and builds a connector.
     pub(super) fn load(&self) -> Result<Tls, TlsError> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
         let verifier = Verifier {
             trust: self.roots.as_ref().map(trust).transpose()?,
             checks_name: self.mode == Mode::VerifyFull,
-            algorithms: provider.signature_verification_algorithms,
+            algorithms: tls::provider().signature_verification_algorithms,
         };
-        let builder = ClientConfig::builder_with_provider(provider.clone())
-            .with_protocol_versions(&self.versions)?
+        let builder = tls::builder(&self.versions)
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier));
-        let mut config = match &self.identity {
-            None => builder.with_no_client_auth(),
-            Some((certificate, key)) => {
-                let identity = identity(certificate, key, &provider)?;
-                builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity)))
-            }
-        };
+        let files = self.identity.as_ref();
+        let identity = files.map(|(certificate, key)| identity(certificate, key));
+        let mut config = tls::with_identity(builder, identity.transpose()?);
         config.enable_sni = self.sends_server_name;
         if self.is_direct {
             config.alpn_protocols = vec![b"postgresql".to_vec()];
@@ -194,59 +182,34 @@ pub(super) fn explain(error: &rustls::Error) -> Option<&'static str> {
     })
 }
 
-fn file_error(parameter: &'static str, path: &Path, error: &dyn std::fmt::Display) -> TlsError {
-    TlsError::File {
-        parameter,
-        path: path.to_owned(),
-        why: error.to_string(),
-    }
-}
-
-fn read(parameter: &'static str, path: &Path) -> Result<Vec<u8>, TlsError> {
-    let bytes =
-        crate::text_file::read(path).map_err(|error| file_error(parameter, path, &error))?;
-    let text = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes);
-    Ok(text.to_vec())
-}
-
-fn certificates(
+fn load<T>(
     parameter: &'static str,
     path: &Path,
-) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let found: Result<Vec<_>, _> =
-        CertificateDer::pem_slice_iter(&read(parameter, path)?).collect();
-    let found = found.map_err(|error| file_error(parameter, path, &error))?;
-    if found.is_empty() {
-        return Err(file_error(parameter, path, &"no certificate found"));
-    }
-    Ok(found)
+    parse: impl FnOnce(&[u8]) -> Result<T, String>,
+) -> Result<T, TlsError> {
+    tls::load(path, parse).map_err(|error| TlsError::File(parameter, error))
 }
 
 /// Loads the client certificate and key. rustls's own check that they match rejects X.509 v1.
-fn identity(
-    certificate: &Path,
-    key: &Path,
-    provider: &CryptoProvider,
-) -> Result<CertifiedKey, TlsError> {
-    let invalid = |error: &dyn std::fmt::Display| file_error("sslkey", key, error);
-    let chain = certificates("sslcert", certificate)?;
-    let private = match PrivateKeyDer::from_pem_slice(&read("sslkey", key)?) {
-        Ok(private) => private,
-        Err(pem::Error::NoItemsFound) => {
-            return Err(invalid(
-                &"no unencrypted PEM key found; sslpassword is not supported",
-            ));
+fn identity(certificate: &Path, key: &Path) -> Result<CertifiedKey, TlsError> {
+    let chain = load("sslcert", certificate, pem::certificates)?;
+    load("sslkey", key, |pem| {
+        let private = PrivateKeyDer::from_pem_slice(pem).map_err(|error| match error {
+            PemError::NoItemsFound => {
+                "no unencrypted PEM key found; sslpassword is not supported".to_owned()
+            }
+            error => error.to_string(),
+        })?;
+        let private = tls::provider().key_provider.load_private_key(private);
+        let private = private.map_err(|error| error.to_string())?;
+        if let (Some(of_key), Ok(certified)) =
+            (private.public_key(), verifier::public_key(&chain[0]))
+            && of_key != certified
+        {
+            return Err("the key does not match sslcert".to_owned());
         }
-        Err(error) => return Err(invalid(&error)),
-    };
-    let private = provider.key_provider.load_private_key(private);
-    let private = private.map_err(|error| invalid(&error))?;
-    if let (Some(of_key), Ok(certified)) = (private.public_key(), verifier::public_key(&chain[0]))
-        && of_key != certified
-    {
-        return Err(invalid(&"the key does not match sslcert"));
-    }
-    Ok(CertifiedKey::new(chain, private))
+        Ok(CertifiedKey::new(chain, private))
+    })
 }
 
 fn trust(roots: &Roots) -> Result<Trust, TlsError> {
@@ -259,7 +222,8 @@ fn trust(roots: &Roots) -> Result<Trust, TlsError> {
             }
             Ok(Trust::public(found.certs))
         }
-        Roots::File(path) => Trust::private(certificates("sslrootcert", path)?)
-            .map_err(|error| file_error("sslrootcert", path, &error)),
+        Roots::File(path) => load("sslrootcert", path, |pem| {
+            Trust::private(pem::certificates(pem)?).map_err(|error| error.to_string())
+        }),
     }
 }

@@ -5,7 +5,7 @@ mod tls;
 
 use crate::endpoint::redis::Endpoint;
 use crate::text_file;
-use claimlock_client::internal::tls::explain;
+use crate::tls::explain;
 pub(super) use connection::MultiplexedConnection;
 use redis::aio::PubSub;
 use redis::{

@@ -2,7 +2,7 @@
 
 use super::Remote;
 use crate::text_file;
-use claimlock_client::internal::{pem, tls::ServerVerifier};
+use crate::tls::{self, ServerVerifier};
 use http::{Request, StatusCode, header};
 use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper::body::Bytes;
@@ -10,7 +10,6 @@ use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
-use rustls::ClientConfig;
 use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -57,22 +56,13 @@ pub(super) struct FetchConfig {
 impl FetchConfig {
     /// Reads the CA and token files (blocking). Called for every fetch, because they are rotated.
     pub(super) fn read(remote: &Remote) -> Result<Self, FetchError> {
-        let provider = rustls::crypto::ring::default_provider();
-        let builder = HttpsConnectorBuilder::new();
-        let builder = match &remote.ca_file {
-            None => builder
-                .with_provider_and_native_roots(provider)
-                .map_err(FetchError::Authorities)?,
-            Some(path) => {
-                let config = ClientConfig::builder_with_provider(Arc::new(provider))
-                    .with_safe_default_protocol_versions()
-                    .map_err(|error| FetchError::Broken(error.to_string()))?
-                    .dangerous()
-                    .with_custom_certificate_verifier(load_ca_file(path)?)
-                    .with_no_client_auth();
-                builder.with_tls_config(config)
-            }
-        };
+        let ca = remote.ca_file.as_deref();
+        let ca = ca.map(|path| tls::load(path, ServerVerifier::from_pem));
+        let ca = ca
+            .transpose()
+            .map_err(|error| file_error(&error.path, error.why))?;
+        let config = tls::https_config(ca, None).map_err(FetchError::Authorities)?;
+        let builder = HttpsConnectorBuilder::new().with_tls_config(config);
         Ok(Self {
             connector: builder.https_only().enable_http1().build(),
             token: remote.token_file.as_deref().map(token).transpose()?,
@@ -85,12 +75,6 @@ fn file_error(path: &Path, why: impl ToString) -> FetchError {
         path: path.to_owned(),
         why: why.to_string(),
     }
-}
-
-fn load_ca_file(path: &Path) -> Result<Arc<ServerVerifier>, FetchError> {
-    let text = text_file::read(path).map_err(|error| file_error(path, error))?;
-    let verifier = pem::certificates(&text).and_then(ServerVerifier::new);
-    verifier.map_err(|problem| file_error(path, problem))
 }
 
 fn token(path: &Path) -> Result<header::HeaderValue, FetchError> {

@@ -1,9 +1,7 @@
 //! Opens TLS streams to Redis. The driver's own TLS does not accept a custom certificate verifier.
 
 use super::ConnectOptions;
-use crate::text_file;
-use claimlock_client::internal::pem;
-use claimlock_client::internal::tls::ServerVerifier;
+use crate::tls::{self, ServerVerifier, pem};
 use futures_util::future::select_ok;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
@@ -36,30 +34,23 @@ pub(super) async fn connect(
 
 fn config(options: &ConnectOptions) -> io::Result<ClientConfig> {
     let verifier = match &options.ca_file {
-        Some(path) => load(path, |text| ServerVerifier::new(pem::certificates(text)?))?,
-        None => ServerVerifier::new(rustls_native_certs::load_native_certs().certs)
+        Some(path) => load(path, ServerVerifier::from_pem)?,
+        None => ServerVerifier::system()
             .map_err(|_| io::Error::other("the system trust store is empty; set redis-ca-file"))?,
     };
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let config = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .map_err(io::Error::other)?
-        .dangerous()
-        .with_custom_certificate_verifier(verifier);
     let Some((certificate, key)) = &options.identity_files else {
-        return Ok(config.with_no_client_auth());
+        return Ok(verifier.config(None));
     };
     let chain = load(certificate, pem::certificates)?;
-    let config = config.with_client_auth_cert(chain, load(key, pem::private_key)?);
-    config.map_err(|error| {
-        let cause = claimlock_client::internal::tls::explain(error);
+    let identity = tls::identity(chain, load(key, pem::private_key)?).map_err(|error| {
+        let cause = tls::explain(error);
         io::Error::other(format!("redis-cert-file and redis-key-file: {cause}"))
-    })
+    })?;
+    Ok(verifier.config(Some(identity)))
 }
 
 fn load<T>(path: &Path, parse: impl Fn(&[u8]) -> Result<T, String>) -> io::Result<T> {
-    let text = text_file::read(path).map_err(|error| unreadable(path, error))?;
-    parse(&text).map_err(|problem| unreadable(path, problem))
+    tls::load(path, parse).map_err(|error| unreadable(path, error.why))
 }
 
 pub(super) fn unreadable(path: &Path, cause: impl Display) -> io::Error {

@@ -1,13 +1,20 @@
-//! Certificate verification that also accepts a self-signed certificate listed as a trusted CA.
+//! TLS client configuration, and certificate verification that also accepts a self-signed
+//! certificate listed as a trusted CA.
 //!
 //! `openssl req -x509` marks its certificates as CAs and adds no subjectAltName by default. OpenSSL
 //! clients accept such a certificate as its own CA, but rustls does not.
 
+use super::pem;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{WebPkiServerVerifier, verify_server_name};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::client::{WantsClientCert, WebPkiServerVerifier, verify_server_name};
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
-use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{
+    CertificateError, ClientConfig, ConfigBuilder, DEFAULT_VERSIONS, DigitallySignedStruct, Error,
+    RootCertStore, SignatureScheme, SupportedProtocolVersion, WantsVerifier,
+};
 use std::sync::Arc;
 use x509_cert::TbsCertificate;
 use x509_cert::der::Decode as _;
@@ -18,6 +25,38 @@ const COMMON_NAME: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.3");
 const SERVER_AUTH: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.1");
 /// The extended key usage of a client certificate.
 pub const CLIENT_AUTH: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.2");
+
+/// The cryptography of all TLS connections.
+pub fn provider() -> Arc<CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
+}
+
+/// Starts a client configuration. Panics if `versions` is empty.
+pub fn builder(
+    versions: &[&'static SupportedProtocolVersion],
+) -> ConfigBuilder<ClientConfig, WantsVerifier> {
+    let builder = ClientConfig::builder_with_provider(provider()).with_protocol_versions(versions);
+    builder.expect("ring supports every TLS version")
+}
+
+/// Finishes a client configuration, with the client certificate if there is one.
+pub fn with_identity(
+    builder: ConfigBuilder<ClientConfig, WantsClientCert>,
+    identity: Option<CertifiedKey>,
+) -> ClientConfig {
+    match identity {
+        Some(key) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(key))),
+        None => builder.with_no_client_auth(),
+    }
+}
+
+/// Pairs a client certificate with its key. Fails if they do not match.
+pub fn identity(
+    chain: Vec<CertificateDer<'static>>,
+    key: PrivateKeyDer<'static>,
+) -> Result<CertifiedKey, Error> {
+    CertifiedKey::from_der(chain, key, &provider())
+}
 
 /// A peer's certificate that is self-signed and identical to a trusted one.
 pub struct SelfSigned(TbsCertificate);
@@ -72,11 +111,26 @@ impl ServerVerifier {
     pub fn new(trusted: Vec<CertificateDer<'static>>) -> Result<Arc<Self>, String> {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(trusted.iter().cloned());
-        let provider = rustls::crypto::ring::default_provider();
-        let webpki = WebPkiServerVerifier::builder_with_provider(roots.into(), provider.into())
+        let webpki = WebPkiServerVerifier::builder_with_provider(roots.into(), provider())
             .build()
             .map_err(|_| "no valid CA certificate found")?;
         Ok(Arc::new(Self { trusted, webpki }))
+    }
+
+    /// Trusts the certificates of a PEM file.
+    pub fn from_pem(pem: &[u8]) -> Result<Arc<Self>, String> {
+        Self::new(pem::certificates(pem)?)
+    }
+
+    /// Trusts the system trust store.
+    pub fn system() -> Result<Arc<Self>, String> {
+        Self::new(rustls_native_certs::load_native_certs().certs)
+    }
+
+    /// A client configuration that uses this verifier.
+    pub fn config(self: Arc<Self>, identity: Option<CertifiedKey>) -> ClientConfig {
+        let builder = builder(DEFAULT_VERSIONS).dangerous();
+        with_identity(builder.with_custom_certificate_verifier(self), identity)
     }
 }
 

@@ -1,7 +1,7 @@
 //! The client's TLS configuration, reloaded when its files change.
 
 use crate::credential::RELOAD_INTERVAL;
-use crate::internal::tls::ServerVerifier;
+use crate::internal::tls::{self, ServerVerifier};
 use crate::internal::{pem, text_file};
 use crate::{BadSettings, Settings};
 use rustls::ClientConfig;
@@ -131,22 +131,18 @@ impl Pems {
 
     /// Fails if the key does not match the certificate, as halfway through a renewal.
     fn config(&self) -> Result<Arc<ClientConfig>, String> {
-        let trusted = match &self.ca {
-            Some(ca) => pem::certificates(ca)?,
-            None => rustls_native_certs::load_native_certs().certs,
+        let verifier = match &self.ca {
+            Some(ca) => ServerVerifier::from_pem(ca)?,
+            None => ServerVerifier::system()?,
         };
-        let provider = rustls::crypto::ring::default_provider();
-        let builder = ClientConfig::builder_with_provider(provider.into())
-            .with_safe_default_protocol_versions()
-            .map_err(|error| error.to_string())?
-            .dangerous()
-            .with_custom_certificate_verifier(ServerVerifier::new(trusted)?);
-        let mut config = match &self.identity {
-            Some((chain, key)) => builder
-                .with_client_auth_cert(pem::certificates(chain)?, pem::private_key(key)?)
-                .map_err(|error| error.to_string())?,
-            None => builder.with_no_client_auth(),
+        let identity = match &self.identity {
+            Some((chain, key)) => Some(tls::identity(
+                pem::certificates(chain)?,
+                pem::private_key(key)?,
+            )),
+            None => None,
         };
+        let mut config = verifier.config(identity.transpose().map_err(|error| error.to_string())?);
         config.alpn_protocols = vec![ALPN_HTTP2.to_vec()];
         Ok(Arc::new(config))
     }
