@@ -2,7 +2,7 @@
 
 use super::duration::{ClaimLease, ClaimWait, Retention, Timestamp};
 use super::fingerprint::Fingerprint;
-use super::lease::LossReason;
+use super::loss::LossReason;
 use super::name::{AbandonReason, ClaimId, Holder, Operation, OperatorReason, Prefix};
 use super::page::Position;
 use super::permit::TenantFilter;

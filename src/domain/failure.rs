@@ -1,6 +1,6 @@
 //! Request failures. Expected results are outcomes, not failures.
 
-use super::permit::Role;
+use super::role::Role;
 use std::borrow::Cow;
 use std::fmt;
 use std::time::Duration;

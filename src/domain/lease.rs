@@ -2,6 +2,7 @@
 
 use super::claim::RenewClaim;
 use super::lock::RenewLock;
+pub use super::loss::LossReason;
 use super::name::{ClaimId, LockId, Tenant};
 use super::token::{ClaimToken, LockToken};
 use std::time::Duration;
@@ -67,53 +68,6 @@ pub struct KeepAliveOwner {
     pub asked: i64,
     /// Estimated current Redis time; 0 if unknown.
     pub now: i64,
-}
-
-/// Why a token no longer holds its claim or lock.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LossReason {
-    /// No record matches the name and token.
-    NotFound,
-    /// Another token holds it or has held it since.
-    TakenOver,
-    /// It was released or abandoned with this token.
-    Released,
-    /// An operator revoked it.
-    Forced,
-    /// The claim is completed.
-    Completed,
-    /// The lock's lease expired.
-    LeaseOver,
-}
-
-impl LossReason {
-    /// All reasons, in discriminant order.
-    pub const ALL: [Self; 6] = [
-        Self::NotFound,
-        Self::TakenOver,
-        Self::Released,
-        Self::Forced,
-        Self::Completed,
-        Self::LeaseOver,
-    ];
-
-    /// Parses a reason returned by a script.
-    pub fn parse(word: &str) -> Option<Self> {
-        let is_it = |reason: &Self| reason.name().eq_ignore_ascii_case(word);
-        Self::ALL.into_iter().find(is_it)
-    }
-
-    /// The name used in metrics and logs. Scripts use it in upper case.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::NotFound => "not_found",
-            Self::TakenOver => "taken_over",
-            Self::Released => "released",
-            Self::Forced => "forced",
-            Self::Completed => "completed",
-            Self::LeaseOver => "lease_over",
-        }
-    }
 }
 
 /// The outcome of a renewal.

@@ -1,7 +1,7 @@
 //! Lock requests and outcomes.
 
 use super::duration::{HoldAtLeast, LockDelay, LockLease, LockWait};
-use super::lease::LossReason;
+use super::loss::LossReason;
 use super::name::{Holder, LockId, OperatorReason, Prefix};
 use super::page::Position;
 use super::permit::TenantFilter;
