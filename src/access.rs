@@ -10,15 +10,17 @@ mod credentials;
 mod credentials_file;
 mod federated;
 mod file_watcher;
+mod identity;
 mod jwt;
 mod keys;
 mod token;
 
 pub use authentication::{Authenticator, CredentialsError};
-pub(crate) use credentials::Rejection;
-pub use credentials::{Caller, Credentials};
+pub use credentials::Credentials;
 pub use credentials_file::{CredentialEntry, ParseError, check};
 pub use file_watcher::{Contents, ReadError, WatchedFiles};
+pub use identity::Caller;
+pub(crate) use identity::Rejection;
 pub use keys::{FetchError, JwksError, KeySourceError};
 pub use token::{Digest, NewToken};
 

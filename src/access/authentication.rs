@@ -1,7 +1,8 @@
 //! Authenticates callers, and reloads the credentials file when it changes.
 
-use super::credentials::{Caller, Credentials, Identity, Rejection};
+use super::credentials::Credentials;
 use super::credentials_file::{self, ParseError};
+use super::identity::{Caller, Identity, Rejection};
 use super::keys::KeySourceError;
 use super::{Contents, PresentedCredentials, ReadError, WatchedFiles};
 use crate::domain::failure::Failure;

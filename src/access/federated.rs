@@ -1,7 +1,7 @@
 //! Authenticates identities asserted by a third party: a JWT issuer or a certificate authority.
 
 use super::certificate::{self, NamePattern};
-use super::credentials::{Identity, Rejection};
+use super::identity::{Identity, Rejection};
 use super::jwt::{JwtError, JwtRule, Unverified};
 use super::keys::{KeyRefresh, KeySourceError, Keys};
 use super::token::Digest;
@@ -172,7 +172,8 @@ impl IdentityCache {
 
 #[cfg(test)]
 mod tests {
-    use super::super::credentials::{Caller, Credentials};
+    use super::super::credentials::Credentials;
+    use super::super::identity::Caller;
     use super::super::{PresentedCredentials, credentials_file};
     use super::*;
     use crate::access::jwt::issuer::{Issuer, in_seconds, jwks};

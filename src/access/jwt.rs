@@ -9,7 +9,7 @@ mod tests;
 
 pub(super) use claims::{ClaimMap, ClaimPath};
 
-use super::credentials::now;
+use super::identity::now;
 use super::keys::{Key, KeySource, Keys};
 use crate::domain::permit::Permit;
 use jsonwebtoken::errors::{Error, ErrorKind};
