@@ -312,7 +312,7 @@ impl AllSettingsArgs {
 
     /// Whether `--strict` is on the command line, rather than in the environment or the file.
     pub(crate) fn has_strict_flag(&self) -> bool {
-        let strict = self.flags.0.get(strict::STRICT.name);
+        let strict = self.flags.0.get(schema::STRICT.name);
         strict.is_some_and(|value| value.origin == Origin::Flag)
     }
 }

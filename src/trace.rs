@@ -8,9 +8,9 @@ mod span;
 mod tls;
 
 pub use context::{Origin, TraceId};
-pub use export::{Collector, ExportError, Protocol, TraceExporter};
+pub use export::{Collector, ExportError, Protocol, SPANS, TraceExporter};
 pub(crate) use settings::TraceSettings;
-pub use span::{Database, DbSpan, RequestInfo, SPANS, System};
+pub use span::{Database, DbSpan, RequestInfo, System};
 
 use context::SpanIds;
 use futures_util::future::Either;

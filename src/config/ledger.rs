@@ -122,22 +122,6 @@ pub(super) fn warning(access: &LedgerAccess) -> Option<Warning> {
     })
 }
 
-/// Redacts the rest of a line from the password of a `key=value` connection string. Quoting and
-/// escaping make the end of the value unreliable in arbitrary text.
-pub(super) fn hide_key_value_password(line: &str) -> String {
-    for (at, name) in line.match_indices("password") {
-        let (before, after) = (&line[..at], &line[at + name.len()..]);
-        let before = before.strip_suffix("ssl").unwrap_or(before);
-        if (before.is_empty() || before.ends_with([' ', '\t', '\'', '"']))
-            && after.trim_start().starts_with('=')
-        {
-            let end = &line[line.trim_end_matches('\n').len()..];
-            return format!("{}{name}={HIDDEN}{end}", &line[..at]);
-        }
-    }
-    line.to_owned()
-}
-
 /// Connection settings of the ledger.
 #[derive(Clone)]
 pub struct LedgerAccess {

@@ -43,7 +43,7 @@ pub(super) fn defaults() -> Settings {
 
 /// `claimlock config` prints the settings in the order in which they are read here.
 fn read(sources: &mut Sources) -> Result<Settings, SettingsError> {
-    let strict = sources.switch(&strict::STRICT)?;
+    let strict = sources.switch(&schema::STRICT)?;
     let grpc_addr = sources.get(&listeners::GRPC_ADDR, values::address)?;
     let settings = Settings {
         strict,

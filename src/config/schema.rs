@@ -2,8 +2,7 @@
 
 use super::setting::{Setting, Topic};
 use super::{
-    client, encryption, ledger, limits, listeners, observability, quorum, quotas, store, strict,
-    tls,
+    client, encryption, ledger, limits, listeners, observability, quorum, quotas, store, tls,
 };
 
 pub(super) const CONFIG: Setting = Setting::new(
@@ -18,8 +17,20 @@ pub(super) const FILE: Topic = Topic {
     settings: &[CONFIG],
 };
 
+const SAFETY: Topic = Topic {
+    heading: "Safety",
+    settings: &[STRICT],
+};
+
+pub(super) const STRICT: Setting = Setting::switch(
+    "strict",
+    "Refuse to serve with an unsafe configuration, such as an empty CLAIMLOCK_REDIS_URL or a Redis \
+     that can evict keys, instead of warning. Recommended for production",
+)
+.security_critical();
+
 pub(super) const SERVER: &[Topic] = &[
-    strict::TOPIC,
+    SAFETY,
     listeners::ADDRESSES,
     tls::TOPIC,
     listeners::AUTHENTICATION,

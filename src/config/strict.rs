@@ -1,21 +1,9 @@
 //! Finds configurations that start, but probably without a store or protection that was intended.
 //! They cause a warning, or an error with `--strict`.
 
-use super::setting::{Setting, Topic, variable};
+use super::setting::variable;
 use super::sources::{RawValues, Sources};
 use super::{Fsync, LoadedSettings, Origin, Settings, SettingsError, Warning, environment, schema};
-
-pub(super) const TOPIC: Topic = Topic {
-    heading: "Safety",
-    settings: &[STRICT],
-};
-
-pub(super) const STRICT: Setting = Setting::switch(
-    "strict",
-    "Refuse to serve with an unsafe configuration, such as an empty CLAIMLOCK_REDIS_URL or a Redis \
-     that can evict keys, instead of warning. Recommended for production",
-)
-.security_critical();
 
 const EMPTY_REDIS_URL: &str = "is empty, so this instance uses its own embedded store, and \
     several instances would grant the same lock; set or remove the variable";

@@ -1,7 +1,6 @@
 //! Exports spans to a collector over OTLP.
 
 use super::settings::TraceSettings;
-use super::span::SPANS;
 use super::tls::CollectorTls;
 use opentelemetry::KeyValue;
 use opentelemetry::trace::TracerProvider as _;
@@ -199,6 +198,9 @@ fn http_exporter(
     }
     Ok(builder.build()?)
 }
+
+/// The target of all spans.
+pub const SPANS: &str = "claimlock::spans";
 
 /// Enables only RPC and database spans of sampled traces. Sampling happens here because most of a
 /// span's cost is incurred before the SDK's sampler runs.

@@ -4,7 +4,7 @@
 //! entered, which keeps them out of log lines, so parents are set explicitly.
 
 use super::context::{SpanIds, TraceId};
-use super::export::SpanFilter;
+use super::export::{SPANS, SpanFilter};
 use opentelemetry::trace::{
     SpanContext, SpanId, Status, TraceContextExt as _, TraceFlags, TraceState,
 };
@@ -14,9 +14,6 @@ use std::str::FromStr as _;
 use std::sync::Arc;
 use tracing::Span;
 use tracing_opentelemetry::OpenTelemetrySpanExt as _;
-
-/// The target of all spans.
-pub const SPANS: &str = "claimlock::spans";
 
 /// The metadata of an incoming request.
 #[derive(Clone, Copy, Debug, Default)]
