@@ -2,7 +2,7 @@
 
 use super::Ledger;
 use super::claims::millis;
-use super::query::into_failure;
+use super::error::into_failure;
 use super::replication::select;
 use super::row::{Reply, ResponseColumns, finite, internal_error, left, state_name, to_text};
 use super::statement::{Parameter, Statement, StatementKind};

@@ -1,7 +1,7 @@
 //! Claim operations: encodes the parameters of the schema functions and decodes their results.
 
 use super::Ledger;
-use super::query::{QueryError, into_failure};
+use super::error::{QueryError, into_failure};
 use super::replication::select;
 use super::row::{Reply, ResponseColumns, internal_error, left, to_text, wait};
 use super::statement::{Parameter, Statement, StatementKind};

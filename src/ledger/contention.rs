@@ -1,8 +1,8 @@
 //! Row lock contention: retries with backoff, and the outcome of a claim while its row is locked.
 
 use super::claims::{CLAIM, MAX_RETRY_AFTER, in_flight, policy_number};
+use super::error::{QueryError, into_failure};
 use super::key_mutex::{KeyGuard, WaitOutcome};
-use super::query::{QueryError, into_failure};
 use super::row::{Reply, internal_error, wait};
 use super::statement::{Parameter, Statement, StatementKind};
 use super::{Ledger, unavailable};

@@ -1,7 +1,8 @@
 //! Keeps requests away from a ledger that may have replaced another by mistake.
 //! `coordinator/tiers/guard.rs` decides.
 
-use super::query::{into_failure, read};
+use super::error::into_failure;
+use super::query::read;
 use super::statement::{Statement, StatementKind};
 use super::{Ledger, RETRY_AFTER, unavailable};
 use crate::domain::failure::{Cause, CauseKind, Failure, Tier};

@@ -1,6 +1,7 @@
 //! Periodic PostgreSQL health check. Also refreshes the clock estimate, the epoch and the ledger ID.
 
-use super::query::{QueryError, read};
+use super::error::QueryError;
+use super::query::read;
 use super::replication::is_synchronous;
 use super::statement::{Statement, StatementKind};
 use super::{Gate, Ledger, unavailable};

@@ -2,7 +2,7 @@
 
 use super::Ledger;
 use super::claims::millis;
-use super::query::into_failure;
+use super::error::into_failure;
 use super::row::internal_error;
 use super::statement::{Parameter, Statement, StatementKind};
 use crate::domain::failure::Failure;

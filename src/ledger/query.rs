@@ -1,7 +1,7 @@
 //! Query execution: deadlines, retries and the choice between a direct query and a group commit.
 //! Each attempt takes one round trip.
 
-use super::error::{LOCK_NOT_AVAILABLE, describe};
+use super::error::{LOCK_NOT_AVAILABLE, QueryError, describe, into_failure};
 use super::group_commit::BatchResult;
 use super::pool::{Checkout, Pool};
 use super::replication::cancelled_waits;
@@ -15,29 +15,6 @@ use std::time::{Duration, Instant};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Error, Row};
-
-/// Why a statement failed.
-#[derive(Debug)]
-pub(in crate::ledger) enum QueryError {
-    /// Timed out waiting for another transaction's row lock.
-    Busy,
-    /// Any other failure.
-    Failure(Failure),
-}
-
-impl From<Failure> for QueryError {
-    fn from(failure: Failure) -> Self {
-        Self::Failure(failure)
-    }
-}
-
-/// Reports a locked row as unavailable, because a retry may succeed.
-pub(super) fn into_failure(error: QueryError) -> Failure {
-    match error {
-        QueryError::Busy => unavailable("claim row is locked by another transaction"),
-        QueryError::Failure(failure) => failure,
-    }
-}
 
 /// The statement was sent and may still commit.
 fn no_response() -> Failure {

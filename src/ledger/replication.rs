@@ -5,7 +5,7 @@
 //! for nothing. Such a result is held back until a barrier, a later commit, has been acknowledged.
 //! The WAL is replicated in order, so the standby then has everything that was read.
 
-use super::query::into_failure;
+use super::error::into_failure;
 use super::statement::{Statement, StatementKind};
 use super::{Ledger, unavailable};
 use crate::domain::failure::Failure;

@@ -2,7 +2,8 @@
 
 use super::Ledger;
 use super::admin::id;
-use super::query::{into_failure, read};
+use super::error::into_failure;
+use super::query::read;
 use super::replication::select;
 use super::row::{Reply, internal_error, left};
 use super::statement::{Parameter, Statement, StatementKind};
