@@ -40,6 +40,7 @@ use crate::trace::{Database, System};
 pub use cache::{CacheLookup, CacheSubscribers};
 use connector::Connector;
 pub use connector::{BadUrl, ConnectOptions};
+use keys::InstanceId;
 pub use leases::{LeaseStatus, StreamRequest};
 pub(crate) use lock_store::LockStore;
 pub use locks::{Attempt, QueuePolicy, QueuePosition, QueueUpdate, Waiter};
@@ -52,7 +53,6 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio_util::task::AbortOnDropHandle;
 use topology::Topology;
-use wakeups::InstanceId;
 pub use wakeups::WakeUp;
 
 /// Connection and retention settings of a [`Store`].

@@ -16,13 +16,14 @@ use futures_util::{StreamExt as _, stream};
 use redis::{FromRedisValue, RedisError};
 use std::time::{Duration, Instant};
 
+pub use super::warnings::is_new_enough;
 pub use connectivity::Unreachable;
 pub(crate) use discovery::{SeedError, Topology};
 pub(crate) use permissions::{CLUSTER_COMMANDS, sentinel_acl};
 pub use permissions::{MissingPermission, Permissions, minimal_acl};
 pub(crate) use replication::AckError;
 pub use scripts::Scripts;
-pub use server::{Memory, Persistence, Role, Server, is_new_enough};
+pub use server::{Memory, Persistence, Role, Server};
 
 use super::connector::{ConnectOptions, Connector};
 use super::health::probe_write;

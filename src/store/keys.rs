@@ -29,13 +29,13 @@
 //! ```
 
 use super::topology::slots;
-use super::wakeups::InstanceId;
 use crate::domain::name::{ClaimId, IdempotencyKey, LockId, Prefix, Resource, Scope, Tenant};
 use percent_encoding::{
     AsciiSet, NON_ALPHANUMERIC, PercentEncode, percent_decode_str, utf8_percent_encode,
 };
 use redis::{RedisWrite, ToRedisArgs};
 use std::io::Write as _;
+use uuid::Uuid;
 
 /// The prefix of every key.
 pub(super) const PREFIX: &str = "cl:";
@@ -190,6 +190,20 @@ pub(super) fn ledger_marker(id: i64) -> String {
 /// A key in the same cluster slot as `key` that never holds data.
 pub(super) fn unused(key: &str) -> String {
     [key, ":b"].concat()
+}
+
+/// A random ID that identifies this process to scripts.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct InstanceId(String);
+
+impl InstanceId {
+    pub(super) fn new() -> Self {
+        Self(Uuid::new_v4().simple().to_string())
+    }
+
+    pub(super) fn as_str(&self) -> &str {
+        &self.0
+    }
 }
 
 /// The wake-up channel of an instance.

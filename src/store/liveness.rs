@@ -4,7 +4,7 @@
 //! but worsens the second: handshakes add load, and requests fail and are retried meanwhile. So
 //! waiting requests trigger a cheap probe, and the connection is kept if the probe gets a response.
 
-use super::topology::dialer::Server;
+use super::topology::server::Server;
 use crate::store::connector::MultiplexedConnection;
 use redis::{ErrorKind, RedisError, RedisResult};
 use std::ops::Deref;

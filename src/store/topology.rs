@@ -12,6 +12,7 @@ pub(super) mod cursor;
 pub(super) mod dialer;
 pub(super) mod node;
 pub(super) mod sentinel;
+pub(super) mod server;
 pub(super) mod signals;
 pub(super) mod slots;
 
@@ -20,9 +21,9 @@ use super::pool::Connection;
 use super::{StoreSettings, WATCH_LOG_TARGET, keys};
 use crate::endpoint::redis::Discovery;
 use crate::metrics::Metrics;
-use dialer::{Server, ServerId};
 use node::Node;
 use redis::ConnectionAddr;
+use server::{Server, ServerId};
 use signals::Signals;
 use slots::{SlotRange, slot_of};
 use std::sync::{Arc, Mutex};

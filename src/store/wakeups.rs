@@ -17,21 +17,6 @@ use std::future::ready;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio_util::task::AbortOnDropHandle;
-use uuid::Uuid;
-
-/// A random ID that identifies this process to scripts.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) struct InstanceId(String);
-
-impl InstanceId {
-    pub(super) fn new() -> Self {
-        Self(Uuid::new_v4().simple().to_string())
-    }
-
-    pub(super) fn as_str(&self) -> &str {
-        &self.0
-    }
-}
 
 /// A notification for this instance.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -2,14 +2,20 @@
 
 use super::WATCH_LOG_TARGET;
 use super::commands::{self, Hello};
-use super::doctor::is_new_enough;
 use redis::aio::MultiplexedConnection;
 use std::collections::HashMap;
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// The first major version that supports `#!lua` script headers.
-pub(super) const OLDEST_VERSION: u32 = 7;
+const OLDEST_VERSION: u32 = 7;
+
+/// Whether a `redis` or `valkey` version is supported, or `None` if it cannot be parsed.
+pub fn is_new_enough(product: &str, version: &str) -> Option<bool> {
+    let major: u32 = version.split('.').next()?.parse().ok()?;
+    // Valkey's first release was 7.2.
+    Some(product == "valkey" || major >= OLDEST_VERSION)
+}
 
 /// Logs the warnings for one server. `primary` names it on a cluster.
 pub(super) async fn log(connection: &mut MultiplexedConnection, primary: Option<&str>) {

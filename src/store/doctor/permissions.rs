@@ -4,7 +4,7 @@
 //! sent with invalid arguments, which tests the permission without creating a key that has no TTL.
 
 use super::super::connector::{BadUrl, ConnectOptions, Connector};
-use super::super::{keys, wakeups::InstanceId};
+use super::super::keys::{self, InstanceId};
 use super::scripts::{scratch_claim, scratch_lock};
 use super::{Probe, QueryError, Shard, replication};
 use crate::endpoint::redis::{Discovery, Endpoint};

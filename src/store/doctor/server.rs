@@ -1,7 +1,7 @@
 //! Reads the Redis version, role, persistence and memory settings.
 
 use super::super::commands::Hello;
-use super::super::warnings::OLDEST_VERSION;
+use super::super::warnings::is_new_enough;
 use super::{Probe, ProbeError, ProbeResult};
 use std::collections::HashMap;
 
@@ -34,13 +34,6 @@ impl Server {
     pub fn is_new_enough(&self) -> Option<bool> {
         is_new_enough(&self.product, &self.version)
     }
-}
-
-/// Whether a `redis` or `valkey` version is supported, or `None` if it cannot be parsed.
-pub fn is_new_enough(product: &str, version: &str) -> Option<bool> {
-    let major: u32 = version.split('.').next()?.parse().ok()?;
-    // Valkey's first release was 7.2.
-    Some(product == "valkey" || major >= OLDEST_VERSION)
 }
 
 pub(super) async fn inspect(probe: &mut Probe) -> ProbeResult<Server> {

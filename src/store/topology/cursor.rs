@@ -5,8 +5,8 @@
 //! cluster, a slot is finished once it has stayed on one node throughout that node's scan.
 
 use super::Layout;
-use super::dialer::ServerId;
 use super::node::Node;
+use super::server::ServerId;
 use super::slots::{SlotSet, slot_of};
 use crate::domain::page::Position;
 use crate::store::commands;

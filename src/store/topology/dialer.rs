@@ -1,12 +1,12 @@
 //! Opens connections to one address and checks which server is behind it.
 
+use super::server::{Lineage, Server, ServerId};
 use super::signals::Signals;
 use crate::domain::clock::Clock;
 use crate::store::commands::{self, Hello, info_field, query_all};
 use crate::store::connector::Connector;
 use crate::store::connector::MultiplexedConnection;
 use redis::{ConnectionAddr, RedisResult, Script, Value};
-use serde::{Deserialize, Serialize};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -18,82 +18,8 @@ use uuid::Uuid;
 const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The same while connection attempts time out, which suggests a failover.
 const FAST_ADDRESS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// How long after a failover the address may still lead to the previous primary at times.
-const STALE_ADDRESS_PERIOD: Duration = Duration::from_secs(60);
 /// How many servers without INFO are recognized when the address leads to them again.
 const MAX_MARKERS: usize = 4;
-
-/// Identifies one run of a Redis process.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::store) struct ServerId {
-    value: String,
-    /// Whether `observer` made up the value, because it cannot read Redis's `run_id`.
-    is_marker: bool,
-    observer: u64,
-}
-
-impl ServerId {
-    /// Whether the servers differ. A marker means nothing to other instances.
-    pub(super) fn differs_from(&self, other: &Self) -> bool {
-        let is_comparable = self.observer == other.observer || !(self.is_marker || other.is_marker);
-        is_comparable && self.value != other.value
-    }
-}
-
-/// A server's replication IDs when it was found. Unknown without INFO.
-struct Lineage {
-    own: Option<String>,
-    /// The ID of the primary that it replicated before it was promoted.
-    previous: Option<String>,
-}
-
-impl Lineage {
-    fn from_info(info: &str) -> Self {
-        let field = |name| info_field(info, name).map(str::to_owned);
-        Self {
-            own: field("master_replid"),
-            previous: field("master_replid2"),
-        }
-    }
-
-    fn succeeds(&self, other: &Self) -> bool {
-        self.previous.is_some() && self.previous == other.own
-    }
-}
-
-/// State that is valid for one run of a Redis process.
-pub(in crate::store) struct Server {
-    pub(super) id: ServerId,
-    pub(in crate::store) clock: Clock,
-    /// Incremented to replace all connections to the server.
-    pub(in crate::store) generation: AtomicU64,
-    /// Cancelled when another server replaces this one.
-    pub(in crate::store) replaced: CancellationToken,
-    /// Set once a connection has loaded the scripts.
-    pub(in crate::store) scripts_loaded: OnceCell<()>,
-    /// When the connection attempt that found it began.
-    dialed: Instant,
-    /// The server that it replaced at this address.
-    predecessor: Option<ServerId>,
-    lineage: Lineage,
-}
-
-impl Server {
-    /// Redis's own ID of this run; `None` without permission for INFO.
-    pub(in crate::store) fn run_id(&self) -> Option<&str> {
-        (!self.id.is_marker).then_some(&self.id.value)
-    }
-
-    /// Whether reaching `id` is probably due to a stale DNS record or load balancer target. In a
-    /// real failback, this server is stopped or demoted, which breaks its connections, or the other
-    /// one has replicated it.
-    fn supersedes(&self, id: &ServerId, lineage: &Lineage) -> bool {
-        (self.predecessor.as_ref() == Some(id) || self.lineage.succeeds(lineage))
-            && !lineage.succeeds(&self.lineage)
-            && self.generation.load(Ordering::Relaxed) == 0
-            && self.dialed.elapsed() < STALE_ADDRESS_PERIOD
-    }
-}
 
 pub(in crate::store) struct Dialer {
     pub(in crate::store) connector: Connector,

@@ -1,6 +1,6 @@
 //! Notifications between nodes, discovery and the wake-up subscription.
 
-use super::dialer::Server;
+use super::server::Server;
 use crate::metrics::Metrics;
 use crate::store::WATCH_LOG_TARGET;
 use redis::ConnectionAddr;
