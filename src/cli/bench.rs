@@ -9,6 +9,7 @@ mod lock;
 mod pipeline;
 mod report;
 mod run;
+mod runner;
 mod stats;
 mod wait;
 
@@ -21,7 +22,7 @@ use claimlock_client::Connection;
 use clap::{ArgMatches, Args, Subcommand};
 
 use self::load::Load;
-use self::run::{Measurement, Workload};
+use self::runner::{Measurement, Workload};
 use super::output::{Format, TableOutput};
 use super::signals::{Received, Signals};
 use super::{Error, connection, exit};

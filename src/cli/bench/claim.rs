@@ -15,7 +15,7 @@ use clap::{ArgMatches, Args};
 
 use super::load::LoadArgs;
 use super::report::Report;
-use super::run::{Round, Workload};
+use super::runner::{Round, Workload};
 use super::stats::RoundError;
 use super::{Bench, CommonArgs, HELP, numbered};
 use crate::cli::Error;

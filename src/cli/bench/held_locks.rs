@@ -12,7 +12,7 @@ use claimlock_client::proto::{
 use claimlock_client::wire;
 
 use super::load::Load;
-use super::run::{Round, Workload};
+use super::runner::{Round, Workload};
 use super::stats::RoundError;
 use super::{Bench, numbered};
 use crate::cli::Error;

@@ -16,7 +16,7 @@ use tokio_stream::StreamExt as _;
 
 use super::held_locks::{self, HeldLocks};
 use super::report::Report;
-use super::run::Measurement;
+use super::runner::Measurement;
 use super::stats::{RoundError, Stats, record_latency};
 use super::{Bench, CommonArgs, HELP};
 use crate::cli::Error;

@@ -17,7 +17,7 @@ use serde_json::json;
 use super::fairness::{Grant, overtaken};
 use super::load::LoadArgs;
 use super::report::{self, Report};
-use super::run::{Round, Workload};
+use super::runner::{Round, Workload};
 use super::stats::RoundError;
 use super::{Bench, CommonArgs, HELP, numbered};
 use crate::cli::Error;

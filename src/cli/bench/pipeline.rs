@@ -17,7 +17,7 @@ use futures_util::{FutureExt as _, StreamExt as _, TryFutureExt as _, stream};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::run::{ActiveRound, FAILURE_BACKOFF, Round, RoundOutcome, Runner, Workload};
+use super::runner::{ActiveRound, FAILURE_BACKOFF, Round, RoundOutcome, Runner, Workload};
 use super::stats::RoundError;
 
 /// Runs the callers, reopening the stream if it fails.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 use serde_json::{Map, Value, json};
 
-use super::run::Measurement;
+use super::runner::Measurement;
 use super::stats::ErrorCount;
 use crate::cli::output::{self, Format};
 use crate::cli::table::{self, Table};

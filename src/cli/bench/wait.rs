@@ -15,7 +15,7 @@ use serde_json::json;
 use super::held_locks::HeldLocks;
 use super::load::{Load, MAX_CALLS_PER_CONNECTION};
 use super::report::Report;
-use super::run::{Round, Workload};
+use super::runner::{Round, Workload};
 use super::stats::RoundError;
 use super::{Bench, CommonArgs, HELP};
 use crate::cli::Error;
