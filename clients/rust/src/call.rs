@@ -7,7 +7,7 @@ use crate::proto::admin_service_client::AdminServiceClient;
 use crate::proto::coordination_service_client::CoordinationServiceClient;
 use crate::proto::pipeline_request::Call;
 use crate::proto::pipeline_response::Result as Outcome;
-use crate::transport::Channel;
+use crate::transport::{Channel, MAX_MESSAGE};
 use crate::{Client, time};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -15,9 +15,6 @@ use tonic::{Code, Request, Response, Status};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
-
-/// Large enough for the largest response that a server can be configured to store.
-pub(crate) const MAX_MESSAGE: usize = 80 * 1024 * 1024;
 
 /// The result of a health check.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -113,7 +110,13 @@ calls! {
 }
 
 impl Client {
-    pub(crate) async fn check_health(&self, deadline: Instant) -> Result<Health, Failure> {
+    /// Returns the server's readiness and version.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the server is unreachable.
+    pub async fn health(&self) -> Result<Health, Failure> {
+        let deadline = time::later(Instant::now(), self.call_timeout);
         let request = HealthCheckRequest::default();
         let response = self.call_unary(
             deadline,
@@ -219,7 +222,7 @@ impl Client {
     ) -> Option<Result<Outcome, Failure>> {
         let pipeline = self.shared.pipeline.as_ref()?;
         let timeout = deadline.saturating_duration_since(Instant::now());
-        let pending = pipeline.call(&self.shared, timeout, call());
+        let pending = pipeline.call(timeout, call());
         let response = match tokio::time::timeout_at(deadline, pending).await {
             Ok(response) => response?,
             Err(_) => return Some(Err(Failure::deadline_exceeded(self.endpoint()))),

@@ -1,6 +1,5 @@
 //! Raw connections without retries or deadlines, for benchmarks.
 
-use crate::call::MAX_MESSAGE;
 use crate::client::Shared;
 use crate::credential::RESUMABLE;
 use crate::failure::Failure;
@@ -8,7 +7,7 @@ use crate::proto;
 use crate::proto::coordination_service_client::CoordinationServiceClient;
 use crate::proto::pipeline_request::Call;
 use crate::proto::pipeline_response::Result as Outcome;
-use crate::transport::Channel;
+use crate::transport::{Channel, MAX_MESSAGE};
 use crate::{Client, time};
 use std::sync::Arc;
 use tokio::sync::mpsc;

@@ -1,7 +1,7 @@
 //! Per-request metadata: the bearer token, optionally reloaded from a file, and `traceparent`.
 
-use crate::client::{BadSettings, metadata_value};
 use crate::internal::text_file;
+use crate::settings::BadSettings;
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
@@ -53,9 +53,10 @@ impl CallMetadata {
             }
             (None, None) => None,
         };
+        let traceparent = traceparent.map(|text| text.parse()).transpose();
         Ok(Self {
             authorization,
-            traceparent: metadata_value("traceparent", traceparent)?,
+            traceparent: traceparent.map_err(|_| BadSettings::Unsendable("traceparent"))?,
         })
     }
 

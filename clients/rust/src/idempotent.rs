@@ -1,8 +1,8 @@
 //! Runs work once per idempotency key and replays its result.
 
-use crate::claim::{Attempt, Claim};
+use crate::claim::{Attempt, Claim, Effect};
 use crate::failure::{Failure, FailureKind};
-use crate::lease::Loss;
+use crate::lease_events::Loss;
 use crate::proto;
 use crate::request::{Request, Response};
 use crate::{Client, time};
@@ -30,15 +30,6 @@ pub enum Idempotency {
     Uncertain,
     /// The token set with [`Request::token`] is spent. Retrying with it does not help.
     Lost(Loss),
-}
-
-/// Whether failed work may have had side effects.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Effect {
-    /// No side effects, so the next caller may do the work.
-    None,
-    /// Possible side effects, so the claim's [`Policy`](crate::Policy) applies.
-    Unknown,
 }
 
 /// An error returned by the work, with its [`Effect`].

@@ -5,103 +5,27 @@
 //! unresponsive, renewals fall back to unary RPCs.
 
 mod leases;
-mod stream;
+pub(crate) mod stream;
 
 use crate::Client;
 use crate::backoff::{Backoff, MAX_BACKOFF};
 use crate::failure::{Failure, FailureKind};
-use crate::lease::{Mailbox, Renewal};
-use crate::proto::LeaseRef;
+use crate::lease_events::Mailbox;
 use crate::proto::lease_ref::Kind;
 use crate::time::later;
+pub(crate) use leases::EndOnClose;
+use leases::Lease;
 use prost_types::Duration as Wire;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
-use std::time::Duration;
-use stream::StreamTask;
+use stream::{Command, RenewalResult};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
-
-/// How much later than the server the client may detect a broken connection. Both rely on pings.
-const DETECTION_SKEW: Duration = Duration::from_secs(3);
-/// A lease that has not moved to a new stream within this time is unlikely to make it.
-const REATTACH_TIMEOUT: Duration = Duration::from_secs(2);
-
-type RenewalResult = Result<Renewal, Failure>;
-
-/// A command for the stream task. It drops a renewal's sender if the stream is down.
-enum Command {
-    Renew(Arc<Lease>, oneshot::Sender<RenewalResult>),
-    /// Detaches a lease. The sender is dropped once that is done or no longer needed.
-    Detach(Arc<Lease>, Option<oneshot::Sender<()>>),
-}
-
-/// A handle to the stream task, which starts with the first renewal.
-#[derive(Default)]
-pub(crate) struct KeepAlive {
-    commands: Mutex<Option<mpsc::Sender<Command>>>,
-}
-
-impl KeepAlive {
-    /// Returns `None` if the task was never started or its runtime has shut down.
-    fn running(&self) -> Option<mpsc::Sender<Command>> {
-        let commands = self.commands.lock().expect("mutex poisoned");
-        commands.clone().filter(|commands| !commands.is_closed())
-    }
-
-    fn running_or(&self, start: impl FnOnce() -> mpsc::Sender<Command>) -> mpsc::Sender<Command> {
-        let mut commands = self.commands.lock().expect("mutex poisoned");
-        match &*commands {
-            Some(running) if !running.is_closed() => running.clone(),
-            _ => commands.insert(start()).clone(),
-        }
-    }
-}
-
-/// Lease data shared with the stream task.
-pub(crate) struct Lease {
-    kind: Kind,
-    tenant: String,
-    /// The duration requested by each renewal.
-    lease: Option<Wire>,
-    end_on_close: Option<EndOnClose>,
-    mailbox: Arc<Mailbox>,
-    renewal_requested: AtomicBool,
-    is_detached: AtomicBool,
-    /// Set when the stream of an `end_on_close` lease breaks, until a new stream renews it.
-    is_disconnected: AtomicBool,
-}
-
-impl Lease {
-    fn reference(&self) -> LeaseRef {
-        LeaseRef {
-            tenant: self.tenant.clone(),
-            kind: Some(self.kind.clone()),
-        }
-    }
-}
 
 /// A lease that is renewed over its client's stream.
 pub(crate) struct StreamLease {
     client: Client,
     lease: Arc<Lease>,
-}
-
-/// Marks a lease that ends with the stream that last renewed it, unless it is detached first.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct EndOnClose {
-    /// The lock delay that follows; zero for claims.
-    pub(crate) delay: Duration,
-}
-
-impl EndOnClose {
-    /// How long the lease is still considered held after the client detects a broken stream. No
-    /// other caller can be granted it in this period. The rest of the delay is for stopping the
-    /// work.
-    fn grace_period(self) -> Duration {
-        let safe_for = self.delay.saturating_sub(DETECTION_SKEW);
-        safe_for.min(REATTACH_TIMEOUT)
-    }
 }
 
 impl StreamLease {
@@ -170,9 +94,8 @@ impl StreamLease {
     }
 
     async fn renew_on_stream(&self) -> Option<RenewalResult> {
-        let shared = &self.client.shared;
         self.lease.renewal_requested.store(true, Ordering::Relaxed);
-        let commands = shared.keep_alive.running_or(|| StreamTask::start(shared));
+        let commands = self.client.shared.keep_alive.running_or_started();
         let (reply, response) = oneshot::channel();
         let command = Command::Renew(self.lease.clone(), reply);
         commands.send(command).await.ok()?;

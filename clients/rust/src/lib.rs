@@ -65,24 +65,27 @@ pub mod internal;
 pub mod json;
 mod keep_alive;
 mod lease;
+mod lease_events;
 mod lock;
 #[cfg(feature = "tower")]
 pub mod middleware;
 mod pending_grant;
 mod pipeline;
 mod request;
+mod settings;
 mod time;
 mod transport;
 
 pub use call::Health;
-pub use claim::{Attempt, Claim};
-pub use client::{BadSettings, Client, Settings};
+pub use claim::{Attempt, Claim, Effect};
+pub use client::Client;
 pub use connection::Connection;
 pub use failure::{Failure, FailureKind};
-pub use idempotent::{Effect, Idempotency, IdempotentError, WorkError};
-pub use lease::{Loss, LossReason};
+pub use idempotent::{Idempotency, IdempotentError, WorkError};
+pub use lease_events::{Loss, LossReason};
 pub use lock::{Acquisition, HeldLock, Lock, LockError, Mode};
 pub use request::{Completion, Policy, Request, Response};
+pub use settings::{BadSettings, Settings};
 pub use time::to_wire as wire;
 pub use transport::TlsFiles;
 

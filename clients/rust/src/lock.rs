@@ -2,7 +2,8 @@
 
 use crate::failure::Failure;
 use crate::keep_alive::{EndOnClose, StreamLease};
-use crate::lease::{LeaseTerms, Loss, OnExpiry, Renewal, RenewalHandle};
+use crate::lease::{LeaseTerms, OnExpiry, RenewalHandle};
+use crate::lease_events::{Loss, Renewal};
 use crate::pending_grant::{DEFAULT_LEASE, PendingGrant, WaitBudget, is_stale};
 use crate::proto::acquire_lock_response::Outcome;
 use crate::proto::lease_ref::Kind;

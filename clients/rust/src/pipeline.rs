@@ -5,14 +5,14 @@
 //! replaced when they break or drain. Calls on a broken stream are retried like unary RPCs on a
 //! broken connection.
 
-use crate::client::Shared;
+use crate::credential::CallMetadata;
 use crate::failure::{CREDENTIAL_INVALID, Failure, FailureKind};
 use crate::proto::coordination_service_client::CoordinationServiceClient;
 use crate::proto::pipeline_request::Call;
 use crate::proto::pipeline_response::Result as Outcome;
 use crate::proto::{CallError, CancelCall, PipelineRequest};
 use crate::time;
-use crate::transport::{Channel, was_open_at};
+use crate::transport::{Channel, MAX_MESSAGE, was_open_at};
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -31,8 +31,9 @@ const MAX_BLOCKING_CALLS: usize = 9_000;
 const DRAINING: &str = "DRAINING";
 
 /// A client's Pipeline streams.
-#[derive(Default)]
 pub(crate) struct Pipeline {
+    channel: Channel,
+    metadata: Arc<CallMetadata>,
     stream: Mutex<Option<Arc<Stream>>>,
     blocking: Mutex<Vec<Arc<Stream>>>,
     last_request_id: AtomicI64,
@@ -81,10 +82,20 @@ struct PendingCall {
 }
 
 impl Pipeline {
+    pub(crate) fn new(channel: Channel, metadata: Arc<CallMetadata>) -> Self {
+        Self {
+            channel,
+            metadata,
+            stream: Mutex::default(),
+            blocking: Mutex::default(),
+            last_request_id: AtomicI64::default(),
+            unary_until: Mutex::default(),
+        }
+    }
+
     /// Sends a call over a stream. Returns `None` if a unary RPC must be used instead.
     pub(crate) async fn call(
         &self,
-        shared: &Shared,
         timeout: Duration,
         call: Call,
     ) -> Option<Result<Outcome, Status>> {
@@ -93,8 +104,8 @@ impl Pipeline {
         }
         let request_id = self.last_request_id.fetch_add(1, Ordering::Relaxed) + 1;
         let stream = match waits(&call) {
-            true => self.blocking_stream(shared),
-            false => self.stream(shared),
+            true => self.blocking_stream(),
+            false => self.stream(),
         };
         let request = PipelineRequest {
             request_id,
@@ -126,16 +137,16 @@ impl Pipeline {
         locked(&self.stream).take_if(|stream| was_open_at(stream.opened, sent));
     }
 
-    fn stream(&self, shared: &Shared) -> Arc<Stream> {
+    fn stream(&self) -> Arc<Stream> {
         let mut stream = locked(&self.stream);
         match &*stream {
             Some(open) if open.is_open() => open.clone(),
-            _ => stream.insert(Stream::open(shared)).clone(),
+            _ => stream.insert(Stream::open(self)).clone(),
         }
     }
 
     /// Returns a stream with capacity for another blocking call. Closes surplus idle streams.
-    fn blocking_stream(&self, shared: &Shared) -> Arc<Stream> {
+    fn blocking_stream(&self) -> Arc<Stream> {
         let mut streams = locked(&self.blocking);
         let mut available = None;
         streams.retain(|stream| {
@@ -148,7 +159,7 @@ impl Pipeline {
             waiting.is_some() && is_needed
         });
         available.unwrap_or_else(|| {
-            let stream = Stream::open(shared);
+            let stream = Stream::open(self);
             streams.push(stream.clone());
             stream
         })
@@ -167,7 +178,7 @@ fn waits(call: &Call) -> bool {
 
 impl Stream {
     /// Opens a stream and spawns its reader on the current runtime.
-    fn open(shared: &Shared) -> Arc<Self> {
+    fn open(pipeline: &Pipeline) -> Arc<Self> {
         #[expect(
             clippy::disallowed_methods,
             reason = "bounded by the number of pending calls"
@@ -179,10 +190,10 @@ impl Stream {
             move |sent| calls.take(sent)
         });
         let mut request = Request::new(sent);
-        shared.metadata.apply(request.metadata_mut());
-        let stub = CoordinationServiceClient::new(shared.channel())
-            .max_decoding_message_size(crate::call::MAX_MESSAGE)
-            .max_encoding_message_size(crate::call::MAX_MESSAGE);
+        pipeline.metadata.apply(request.metadata_mut());
+        let stub = CoordinationServiceClient::new(pipeline.channel.clone())
+            .max_decoding_message_size(MAX_MESSAGE)
+            .max_encoding_message_size(MAX_MESSAGE);
         tokio::spawn(ResponseReader(calls.clone()).dispatch(stub, request));
         Arc::new(Self {
             requests,

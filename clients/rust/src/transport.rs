@@ -13,3 +13,6 @@ pub(crate) use channel::{Channel, was_open_at};
 pub(crate) use dialer::Dialer;
 pub(crate) use pool::Channels;
 pub use tls::TlsFiles;
+
+/// Large enough for the largest response that a server can be configured to store.
+pub(crate) const MAX_MESSAGE: usize = 80 * 1024 * 1024;

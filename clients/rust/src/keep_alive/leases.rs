@@ -1,13 +1,60 @@
 //! The registry of leases on the KeepAlive stream.
 
-use super::Lease;
-use crate::lease::{Disconnect, Loss};
+use crate::lease_events::{Disconnect, Loss, Mailbox};
+use crate::proto::LeaseRef;
 use crate::proto::lease_ref::Kind;
 use crate::time::later;
+use prost_types::Duration as Wire;
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 use tokio::time::Instant;
+
+/// How much later than the server the client may detect a broken connection. Both rely on pings.
+const DETECTION_SKEW: Duration = Duration::from_secs(3);
+/// A lease that has not moved to a new stream within this time is unlikely to make it.
+const REATTACH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Lease data shared with the stream task.
+pub(super) struct Lease {
+    pub(super) kind: Kind,
+    pub(super) tenant: String,
+    /// The duration requested by each renewal.
+    pub(super) lease: Option<Wire>,
+    pub(super) end_on_close: Option<EndOnClose>,
+    pub(super) mailbox: Arc<Mailbox>,
+    pub(super) renewal_requested: AtomicBool,
+    pub(super) is_detached: AtomicBool,
+    /// Set when the stream of an `end_on_close` lease breaks, until a new stream renews it.
+    pub(super) is_disconnected: AtomicBool,
+}
+
+impl Lease {
+    pub(super) fn reference(&self) -> LeaseRef {
+        LeaseRef {
+            tenant: self.tenant.clone(),
+            kind: Some(self.kind.clone()),
+        }
+    }
+}
+
+/// Marks a lease that ends with the stream that last renewed it, unless it is detached first.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct EndOnClose {
+    /// The lock delay that follows; zero for claims.
+    pub(crate) delay: Duration,
+}
+
+impl EndOnClose {
+    /// How long the lease is still considered held after the client detects a broken stream. No
+    /// other caller can be granted it in this period. The rest of the delay is for stopping the
+    /// work.
+    fn grace_period(self) -> Duration {
+        let safe_for = self.delay.saturating_sub(DETECTION_SKEW);
+        safe_for.min(REATTACH_TIMEOUT)
+    }
+}
 
 /// Leases by name and token. An entry has several members if a token was used more than once.
 #[derive(Default)]

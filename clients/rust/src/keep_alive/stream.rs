@@ -1,12 +1,10 @@
 //! The background task that owns the KeepAlive stream, routes its messages and reconnects.
 
-use super::leases::Leases;
-use super::{Command, Lease, RenewalResult};
+use super::leases::{Lease, Leases};
 use crate::backoff::{Backoff, MAX_BACKOFF};
-use crate::client::Shared;
 use crate::credential::CallMetadata;
 use crate::failure::{CREDENTIAL_INVALID, Failure, FailureKind};
-use crate::lease::Renewal;
+use crate::lease_events::Renewal;
 use crate::proto::coordination_service_client::CoordinationServiceClient;
 use crate::proto::keep_alive_response::Outcome;
 use crate::proto::{KeepAliveRequest, KeepAliveResponse};
@@ -14,8 +12,8 @@ use crate::time::later;
 use crate::transport::Channel;
 use std::collections::BTreeMap;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
@@ -35,8 +33,48 @@ const UNSUPPORTED_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// next one first.
 const LINGER: Duration = Duration::from_secs(3);
 
+pub(super) type RenewalResult = Result<Renewal, Failure>;
+
+/// A command for the stream task. It drops a renewal's sender if the stream is down.
+pub(super) enum Command {
+    Renew(Arc<Lease>, oneshot::Sender<RenewalResult>),
+    /// Detaches a lease. The sender is dropped once that is done or no longer needed.
+    Detach(Arc<Lease>, Option<oneshot::Sender<()>>),
+}
+
+/// A handle to the stream task, which starts with the first renewal.
+pub(crate) struct KeepAlive {
+    channel: Channel,
+    metadata: Arc<CallMetadata>,
+    commands: Mutex<Option<mpsc::Sender<Command>>>,
+}
+
+impl KeepAlive {
+    pub(crate) fn new(channel: Channel, metadata: Arc<CallMetadata>) -> Self {
+        Self {
+            channel,
+            metadata,
+            commands: Mutex::default(),
+        }
+    }
+
+    /// Returns `None` if the task was never started or its runtime has shut down.
+    pub(super) fn running(&self) -> Option<mpsc::Sender<Command>> {
+        let commands = self.commands.lock().expect("mutex poisoned");
+        commands.clone().filter(|commands| !commands.is_closed())
+    }
+
+    pub(super) fn running_or_started(&self) -> mpsc::Sender<Command> {
+        let mut commands = self.commands.lock().expect("mutex poisoned");
+        match &*commands {
+            Some(running) if !running.is_closed() => running.clone(),
+            _ => commands.insert(StreamTask::start(self)).clone(),
+        }
+    }
+}
+
 /// Owns a client's KeepAlive stream.
-pub(super) struct StreamTask {
+struct StreamTask {
     channel: Channel,
     metadata: Arc<CallMetadata>,
     commands: mpsc::Receiver<Command>,
@@ -54,11 +92,11 @@ pub(super) struct StreamTask {
 
 impl StreamTask {
     /// Spawns the task on the current runtime. It exits when all senders are dropped.
-    pub(super) fn start(shared: &Shared) -> mpsc::Sender<Command> {
+    fn start(handle: &KeepAlive) -> mpsc::Sender<Command> {
         let (sender, commands) = mpsc::channel(QUEUE_CAPACITY);
         let task = Self {
-            channel: shared.channel(),
-            metadata: shared.metadata.clone(),
+            channel: handle.channel.clone(),
+            metadata: handle.metadata.clone(),
             commands,
             leases: Leases::default(),
             stream_id: 0,

@@ -1,6 +1,8 @@
 //! Tests of the renewal loop with stubbed renewals.
 
 use super::*;
+use crate::lease_events::Disconnect;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tonic::Status;
 

@@ -1,0 +1,74 @@
+//! Connection settings.
+
+use crate::internal::tls::explain;
+use std::error::Error as _;
+use std::path::PathBuf;
+use std::time::Duration;
+
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Connection settings.
+#[derive(Clone)]
+pub struct Settings {
+    /// `http://host:port`, or `https://` for TLS. Several replicas can be listed, separated by
+    /// commas and with the same scheme.
+    pub endpoint: String,
+    /// The tenant. If empty, the server uses the credential's tenant, or `default`.
+    pub tenant: String,
+    /// A bearer token.
+    pub credential: Option<String>,
+    /// A file containing the bearer token, such as a mounted secret. Reloaded when it changes.
+    /// Mutually exclusive with `credential`.
+    pub credential_file: Option<PathBuf>,
+    /// PEM-encoded CA certificates to trust instead of the system's. A server's self-signed
+    /// certificate can be its own CA.
+    pub ca_pem: Option<Vec<u8>>,
+    /// The client's certificate and its key in PEM, for mutual TLS.
+    pub identity_pem: Option<(Vec<u8>, Vec<u8>)>,
+    /// The timeout per call, including retries but excluding `wait`. Also limits how long the
+    /// server may be unreachable during a wait. Defaults to 10 s.
+    pub call_timeout: Duration,
+    /// Multiplexes calls over Pipeline streams, which is much cheaper than unary RPCs when hundreds
+    /// of calls are in flight.
+    pub pipeline: bool,
+    /// A W3C `traceparent` header to send, so that the server's spans join the caller's trace.
+    pub traceparent: Option<String>,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self {
+            endpoint: "http://127.0.0.1:7420".to_owned(),
+            tenant: String::new(),
+            credential: None,
+            credential_file: None,
+            ca_pem: None,
+            identity_pem: None,
+            call_timeout: CALL_TIMEOUT,
+            pipeline: false,
+            traceparent: None,
+        }
+    }
+}
+
+/// Invalid [`Settings`].
+#[derive(Debug, thiserror::Error)]
+pub enum BadSettings {
+    /// Not `http://host:port` or `https://host:port`, or a list that mixes them.
+    #[error(
+        "invalid endpoint {0:?}: expected a URL like http://127.0.0.1:7420 or https://host:port, or several with the same scheme, separated by commas"
+    )]
+    Endpoint(String),
+    /// A certificate, private key or CA certificate could not be loaded.
+    #[error("invalid TLS certificate or key: {}", explain(.0.source().unwrap_or(.0)))]
+    Tls(#[source] tonic::transport::Error),
+    /// The named setting contains characters, such as line breaks, that a header cannot carry.
+    #[error("the {0} contains characters that are not allowed in a header")]
+    Unsendable(&'static str),
+    /// Both `credential` and `credential_file` are set.
+    #[error("both a credential and a credential file are set; use only one")]
+    TwoCredentials,
+    /// The credential file or one of the [`TlsFiles`](crate::TlsFiles) is unreadable or empty.
+    #[error("cannot read credential file {path}: {why}", path = .0.display(), why = .1)]
+    CredentialFile(PathBuf, #[source] std::io::Error),
+}
