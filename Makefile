@@ -30,7 +30,7 @@ full := --cargo-profile $(PROFILE)
 buf := clients/typescript/node_modules/.bin/buf
 pytest := clients/python/.venv/bin/python -m pytest
 pytest-on-binary := CI=true CLAIMLOCK_BIN=$(CURDIR)/target/$(PROFILE:dev=debug)/claimlock $(pytest)
-python-tests := $(addprefix ../../,$(wildcard tests/install tests/proxies tests/deploy benches/compare/python examples/reconcile))
+python-tests := $(addprefix ../../,$(wildcard tests/install tests/proxies tests/deploy benches/compare/python examples/reconcile scripts))
 go := CGO_ENABLED=0 go -C tests/robustness
 go-modules := tests/robustness clients/go clients/go/gocron benches/compare/go
 # Maven's runs are too short to benefit from the optimising compiler.
@@ -217,6 +217,7 @@ fmt: ## Check Rust formatting; `cargo fmt` fixes it.
 layers: ## Check the dependencies between modules.
 	@scripts/check-layers.sh --self-test
 	@scripts/check-layers.sh
+	@scripts/check_cycles.py src clients/rust/src
 
 rules: ## Check and test the alert rules.
 	@$(needs) promtool
@@ -232,7 +233,7 @@ client-lint: clients ## Lint the TypeScript and Python clients, and check their 
 	scripts/generate-clients.sh python --check
 	cd clients/typescript && npm run --silent lint
 	cd clients/python && .venv/bin/ruff check . $(python-tests) && .venv/bin/ruff format --check . $(python-tests) && .venv/bin/mypy
-	clients/python/.venv/bin/mypy --strict --cache-dir target/mypy examples/reconcile
+	clients/python/.venv/bin/mypy --strict --cache-dir target/mypy examples/reconcile scripts
 
 go-lint: go-stubs ## Lint the Go code, and check the Go client's stubs.
 	CGO_ENABLED=0 scripts/generate-clients.sh go --check
