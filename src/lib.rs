@@ -4,10 +4,15 @@
 //!
 //! ```text
 //! main → cli → app → rpc → coordinator → store, ledger → domain
-//!                └→ config, telemetry
+//!         │      └→ config, telemetry
+//!         └→ gateway → config, metrics, tls
 //!
 //! rpc → access → domain
 //! rpc, coordinator, store, ledger → metrics, trace → domain
+//! coordinator, store → admission → domain
+//! config, store, ledger → endpoint
+//! config → trace
+//! config, rpc, access, store, ledger, trace → tls
 //! ```
 //!
 //! - [`domain`]: validated types and rules, without I/O
@@ -17,10 +22,14 @@
 //! - [`rpc`]: gRPC connections, middleware and handlers
 //! - [`access`]: credentials and authentication
 //! - [`app`]: startup, readiness and shutdown
+//! - `gateway`: the HTTP reverse proxy, a client of the service
 //! - [`metrics`]: Prometheus metrics
 //! - [`trace`]: per-request context and OpenTelemetry spans
 //! - [`config`]: settings from flags, variables and the configuration file
 //! - [`telemetry`]: log and trace initialization
+//! - `admission`: limits the new work that runs on a store at once
+//! - `endpoint`: the syntax of PostgreSQL connection strings and Redis URLs
+//! - `tls`: the listener's TLS settings, and the parts that TLS clients share
 //! - `log_throttle`: limits the rate of log lines, for any layer but `domain`
 //! - `text_file`: reads files of settings, keys and secrets, for any layer but `domain`
 //! - [`cli`]: one file per subcommand; client commands use `clients/rust`
