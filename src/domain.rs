@@ -29,7 +29,6 @@ pub(crate) mod text;
 pub mod token;
 pub(crate) mod uncertain;
 
-pub(crate) use compat::admission;
 pub use compat::tls;
 
 #[deprecated(note = "renamed to `clock_skew`")]

@@ -11,7 +11,7 @@ mod import;
 mod leases;
 mod uncertain;
 
-use crate::domain::admission::Admission;
+use crate::admission::Admission;
 use crate::domain::claim::{
     Abandon, AbandonOutcome, Claim, ClaimInfo, ClaimOutcome, ClaimState, Complete, CompleteOutcome,
     ListClaims, RenewClaim, Resolution, Resolved,

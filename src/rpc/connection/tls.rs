@@ -3,9 +3,9 @@
 mod client_verifier;
 
 use crate::access::{Contents, ReadError, WatchedFiles};
-use crate::domain::tls::TlsFiles;
 use crate::metrics::Metrics;
 use crate::rpc::graceful_shutdown::drain_aware_timeout;
+use crate::tls::TlsFiles;
 use claimlock_client::internal::pem;
 use claimlock_client::internal::tls::explain;
 use client_verifier::ClientVerifier;
