@@ -1,6 +1,11 @@
 //! Tracks the leases attached to each keep-alive stream, to report their loss and to apply
 //! `end_on_close`. The store is the source of truth for which stream owns a lease; every renewal
 //! reasserts ownership.
+//!
+//! The store orders requests by their stamps, which are arrival times on the Redis clock. Instances
+//! know that clock only within an interval. So a request takes the latest time of its interval, and
+//! its response is held until that time has passed, as in Spanner's commit wait. A request sent
+//! after that response then has a later stamp, on any instance.
 
 mod polling;
 
@@ -28,6 +33,13 @@ const MIN_END_RETRY_WINDOW: Duration = Duration::from_secs(60);
 /// polled and pruned while the store is unavailable.
 const UNCONFIRMED_LEASE_LIMIT: usize = 50_000;
 
+/// The most clock uncertainty that a stamp makes up for, in microseconds. It bounds the delay of a
+/// response.
+const MAX_STAMP_LEAD: i64 = 100_000;
+/// While a stamp is in the future, Redis assumes that its clock jumped backward and lets any request
+/// take the lease. A request whose stamp was further ahead than this is repeated afterwards.
+const REPEAT_THRESHOLD: Duration = Duration::from_millis(5);
+
 /// The registry of open streams. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Streams(Arc<Registry>);
@@ -50,6 +62,7 @@ impl Streams {
             table: Mutex::new(Table {
                 leases: HashMap::new(),
                 last_stamp: 0,
+                stamps_passed_at: Instant::now(),
                 pending_losses: VecDeque::new(),
             }),
             notify: Notify::new(),
@@ -86,6 +99,8 @@ struct Stream {
 struct Table {
     leases: HashMap<LeaseName, Entry>,
     last_stamp: i64,
+    /// When the Redis clock is certain to have reached all stamps so far.
+    stamps_passed_at: Instant,
     /// Losses not yet sent to the client. Bounded by the number of leases on the stream.
     pending_losses: VecDeque<(LeaseName, LossReason)>,
 }
@@ -110,6 +125,17 @@ struct Entry {
 
 /// Counts a lease in the metrics and against its tenant's quota.
 type LeaseGuards = (GaugeGuard, Option<quotas::QuotaGuard>);
+
+impl Table {
+    /// Stamps a request received at `received`, when Redis time was within the given interval.
+    fn stamp(&mut self, received: Instant, (earliest, latest): (i64, i64)) -> i64 {
+        let lead = (latest - earliest).min(MAX_STAMP_LEAD);
+        let passed_at = received + Duration::from_micros(lead.unsigned_abs());
+        self.stamps_passed_at = self.stamps_passed_at.max(passed_at);
+        self.last_stamp = (earliest + lead).max(self.last_stamp + 1);
+        self.last_stamp
+    }
+}
 
 impl Entry {
     fn new(stamp: i64, now: Instant) -> Self {
@@ -140,8 +166,7 @@ impl Stream {
     fn record_request(&self, message: &KeepAlive, received: Instant) -> (LeaseName, StreamRequest) {
         let now = Instant::now();
         let mut table = self.table();
-        let stamp = self.tiers.stamp(received).max(table.last_stamp + 1);
-        table.last_stamp = stamp;
+        let stamp = table.stamp(received, self.tiers.time_interval(received));
         let name = match message {
             KeepAlive::Renew {
                 renewal,
@@ -171,6 +196,19 @@ impl Stream {
             stamp,
         };
         (name, request)
+    }
+
+    async fn send(
+        &self,
+        message: &KeepAlive,
+        request: StreamRequest,
+        limit: Instant,
+    ) -> Result<RenewOutcome, Failure> {
+        match message {
+            KeepAlive::Renew { renewal, .. } => self.tiers.renew_for(request, renewal, limit).await,
+            // Boxed to keep the renewal future small.
+            KeepAlive::Detach(name) => Box::pin(self.tiers.detach(request, name, limit)).await,
+        }
     }
 
     /// Records a request's result and returns the result for the client.
@@ -278,6 +316,7 @@ impl LeaseStream {
     ) -> impl Future<Output = Result<RenewOutcome, Failure>> + Send + use<> {
         let stream = self.stream.clone();
         let (name, request) = stream.record_request(&message, received);
+        let stamp_passed_at = stream.table().stamps_passed_at;
         async move {
             let report = Report::begin(
                 &stream.metrics,
@@ -285,15 +324,19 @@ impl LeaseStream {
                 CALL,
                 Subject::of(&name),
             );
-            let result = match &message {
-                KeepAlive::Renew { renewal, .. } => {
-                    stream.tiers.renew_for(request, renewal, limit).await
-                }
-                // Boxed to keep the renewal future small.
-                KeepAlive::Detach(name) => {
-                    Box::pin(stream.tiers.detach(request, name, limit)).await
-                }
-            };
+            let result = stream.send(&message, request, limit).await;
+            // Usually zero, because the uncertainty is that of the fastest recent round trip.
+            let ahead = stamp_passed_at.saturating_duration_since(Instant::now());
+            if result.is_ok() && !ahead.is_zero() {
+                Box::pin(async {
+                    tokio::time::sleep(ahead).await;
+                    if ahead > REPEAT_THRESHOLD {
+                        // Best effort: the lease is renewed, and the next renewal reasserts ownership.
+                        let _ = stream.send(&message, request, limit).await;
+                    }
+                })
+                .await;
+            }
             let result = stream.record_result(&name, request.stamp, result);
             // Clients usually release a lease before detaching it, so do not report that as a loss.
             if matches!(message, KeepAlive::Renew { .. }) {
@@ -445,6 +488,34 @@ mod tests {
                 .stamp
         });
         assert!(stamps.is_sorted_by(|a, b| a < b), "{stamps:?}");
+    }
+
+    #[tokio::test]
+    async fn a_request_after_a_response_has_a_later_stamp() {
+        // How much too early and too late an instance's clock interval ends, in microseconds.
+        const ERRORS: [(i64, i64); 4] = [(0, 0), (40_000, 0), (0, 40_000), (300, 700)];
+        for (first, second) in ERRORS
+            .iter()
+            .flat_map(|a| ERRORS.iter().map(move |b| (a, b)))
+        {
+            let (old, new, origin) = (stream(), stream(), Instant::now());
+            let stamp = |stream: &Stream, at: Instant, (early, late): &(i64, i64)| {
+                let time = 5_000_000 + i64::try_from((at - origin).as_micros()).expect("small");
+                stream.table().stamp(at, (time - early, time + late))
+            };
+            let before = stamp(&old, origin, first);
+            let next_request = old.table().stamps_passed_at + Duration::from_micros(1);
+            let after = stamp(&new, next_request, second);
+            assert!(before < after, "{first:?} then {second:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_stalled_clock_sample_delays_a_response_only_briefly() {
+        let (stream, now) = (stream(), Instant::now());
+        assert_eq!(stream.table().stamp(now, (0, 9_000_000)), MAX_STAMP_LEAD);
+        let delay = stream.table().stamps_passed_at - now;
+        assert_eq!(delay, Duration::from_millis(100));
     }
 
     #[tokio::test]

@@ -99,6 +99,13 @@ impl Clock {
         bounds.map_or(0, |bounds| bounds.lower + self.micros(limit))
     }
 
+    /// The earliest and latest time that the tier's clock can show at `at`.
+    pub(crate) fn interval(&self, at: Instant) -> Option<(i64, i64)> {
+        let bounds = (*self.bounds.lock().expect("mutex poisoned"))?;
+        let at = self.micros(at);
+        Some((bounds.lower + at, bounds.upper + at))
+    }
+
     /// Converts a time on `other` to this clock. The assumed skew changes only when the bounds rule
     /// it out, so that network jitter does not reorder converted times.
     pub(crate) fn convert(&self, other: &Self, time: i64) -> i64 {

@@ -43,7 +43,7 @@ pub(super) fn loss(reply: &mut Reply) -> Result<LossReason, Failure> {
 pub struct StreamRequest {
     /// The stream number.
     pub stream: u64,
-    /// Arrival time in microseconds on the estimated Redis clock. Strictly increasing per stream.
+    /// Latest possible arrival time on the Redis clock, in microseconds. Increases on a stream.
     pub stamp: i64,
 }
 
@@ -72,6 +72,13 @@ impl Store {
     pub fn stamp(&self, at: Instant) -> i64 {
         let server = self.topology.reference_server();
         server.map_or(0, |server| server.clock.not_after(at))
+    }
+
+    /// The earliest and latest Redis time at `at`; zeros before the first connection.
+    pub(crate) fn time_interval(&self, at: Instant) -> (i64, i64) {
+        let server = self.topology.reference_server();
+        let interval = server.and_then(|server| server.clock.interval(at));
+        interval.unwrap_or_default()
     }
 
     /// A script's arguments for the stream ID and the timestamp on `clock`; empty for a unary

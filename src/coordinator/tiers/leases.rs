@@ -17,9 +17,9 @@ impl Tiers {
         self.store.wait_for_clock(limit).await;
     }
 
-    /// Converts `at` to the Redis clock, erring slightly early.
-    pub(in crate::coordinator) fn stamp(&self, at: Instant) -> i64 {
-        self.store.stamp(at)
+    /// The earliest and latest Redis time at `at`.
+    pub(in crate::coordinator) fn time_interval(&self, at: Instant) -> (i64, i64) {
+        self.store.time_interval(at)
     }
 
     /// Renews a lease and makes the stream its owner.
