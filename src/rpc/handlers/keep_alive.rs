@@ -212,6 +212,10 @@ impl StreamTask {
                     paused_until = delay_basis
                         .map(|lease| Instant::now() + (lease / BATCH_DELAY_DIVISOR).min(MAX_BATCH_DELAY));
                 }
+                // Nothing arrived during the pause, so the next message must not be dated back to it.
+                () = std::future::ready(()), if has_slot && paused_until.is_none() && paused_at.is_some() => {
+                    paused_at = None;
+                }
             }
         }
     }
