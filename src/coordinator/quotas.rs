@@ -9,11 +9,12 @@ mod rate_limit;
 use crate::domain::failure::Failure;
 use crate::domain::name::Tenant;
 use crate::domain::quota::{Quota, QuotaKind, Quotas as Limits};
+use crate::log_throttle::LogThrottle;
 use crate::metrics::Metrics;
 use crate::trace::{self, REFUSALS};
 use rate_limit::{RateLimiter, nanos};
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -74,9 +75,7 @@ struct Account {
     in_flight: QuotaCounter,
     waiters: QuotaCounter,
     leases: QuotaCounter,
-    /// Rejections since the last log line, and when the next line is due, in nanoseconds.
-    refused: AtomicU64,
-    next_log_at: AtomicU64,
+    log: LogThrottle,
 }
 
 impl Quotas {
@@ -252,19 +251,12 @@ impl Quotas {
         retry_after: Duration,
     ) -> Failure {
         self.0.metrics.over_quota(kind);
-        account.refused.fetch_add(1, Relaxed);
-        let now = self.now();
-        let is_due = |next_log_at| (next_log_at <= now).then(|| now + nanos(LOG_INTERVAL));
-        if account
-            .next_log_at
-            .fetch_update(Relaxed, Relaxed, is_due)
-            .is_ok()
-        {
+        if let Some(suppressed) = account.log.admit() {
             tracing::info!(
                 target: REFUSALS,
                 tenant,
                 quota = kind.name(),
-                refused = account.refused.swap(0, Relaxed),
+                refused = suppressed + 1,
                 trace_id = trace::current_id(),
                 "tenant quota exceeded"
             );
@@ -289,8 +281,7 @@ impl Account {
             in_flight: QuotaCounter::default(),
             waiters: QuotaCounter::default(),
             leases: QuotaCounter::default(),
-            refused: AtomicU64::new(0),
-            next_log_at: AtomicU64::new(0),
+            log: LogThrottle::new(1, LOG_INTERVAL),
         }
     }
 }
@@ -302,7 +293,7 @@ fn is_idle(account: &Arc<Account>, now: u64) -> bool {
     Arc::strong_count(account) == 1
         && counts.iter().all(|count| count.get() == 0)
         && account.limiter.is_idle(now)
-        && account.next_log_at.load(Relaxed) <= now
+        && account.log.is_idle()
 }
 
 /// A shared usage counter. Cheap to clone.

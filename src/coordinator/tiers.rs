@@ -26,10 +26,11 @@ use crate::domain::token::{ClaimToken, Nonce};
 use crate::domain::uncertain::{Action, Change};
 use crate::faults;
 use crate::ledger::{self, Ledger};
+use crate::log_throttle::LogThrottle;
 use crate::store::{CacheLookup, CacheSubscribers, LockStore, Store, StreamRequest};
 use std::ops::Deref;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
@@ -57,8 +58,7 @@ pub(super) struct Inner {
     is_imported: watch::Sender<bool>,
     /// Cache entries below this version may hold rows that the ledger lost.
     lost_before: tokio::sync::Mutex<Option<i64>>,
-    /// When another ledger's cache entry was last logged.
-    foreign_entry_logged: Mutex<Option<Instant>>,
+    foreign_entry_log: LogThrottle,
 }
 
 impl Deref for Tiers {
@@ -93,7 +93,7 @@ impl Tiers {
             ),
             is_imported: watch::Sender::new(false),
             lost_before: tokio::sync::Mutex::default(),
-            foreign_entry_logged: Mutex::default(),
+            foreign_entry_log: LogThrottle::new(1, FOREIGN_ENTRY_LOG_INTERVAL),
         }))
     }
 
@@ -441,22 +441,14 @@ impl Tiers {
             .mirror_claim_of(ledger_id, id, record, subscribers, limit)
             .await?;
         // A restored ledger has a new ID, and its import replaces the entries with the old one.
-        if was_foreign && self.is_imported() {
-            self.log_foreign_entry();
-        }
-        Ok(())
-    }
-
-    fn log_foreign_entry(&self) {
-        let mut logged = self.foreign_entry_logged.lock().expect("mutex poisoned");
-        if logged.is_none_or(|at| at.elapsed() >= FOREIGN_ENTRY_LOG_INTERVAL) {
-            *logged = Some(Instant::now());
+        if was_foreign && self.is_imported() && self.foreign_entry_log.admit().is_some() {
             tracing::error!(
                 "redis holds claims of another ledger: give each deployment its own redis \
                  database, or, if this ledger was restored or moved, follow \"Restore from a \
                  backup\" in docs/ledger.md"
             );
         }
+        Ok(())
     }
 
     /// Best-effort write of a ledger record to Redis. Returns whether it succeeded.

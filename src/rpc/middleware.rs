@@ -5,6 +5,5 @@
 
 mod authentication;
 pub(super) mod authorization;
-pub(super) mod log_rate_limit;
 pub(super) mod observability;
 pub(super) mod service;

@@ -104,7 +104,7 @@ pub(crate) async fn serve_with_rotation(
     };
     let connections = TaskTracker::new();
     let Port { listener, tls } = port;
-    let mut admission = Admission::new(settings.max_connections, settings.request_memory, metrics);
+    let admission = Admission::new(settings.max_connections, settings.request_memory, metrics);
     accept_until(&shutdown.drain, listener, |stream, peer| {
         if let Some(state) = admission.admit(peer) {
             let (tls, middleware) = (tls.clone(), middleware.clone());

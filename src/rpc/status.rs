@@ -1,8 +1,8 @@
 //! Maps failures to gRPC statuses. No other module does this.
 
-use super::middleware::log_rate_limit::LogRateLimiter;
 use super::proto::CallError;
 use crate::domain::failure::{Cause, CauseKind, Failure, FieldViolation, InvalidValue, Tier};
+use crate::log_throttle::LogThrottle;
 use crate::trace::{self, REFUSALS};
 use http::HeaderMap;
 use http_body::Frame;
@@ -105,8 +105,13 @@ pub(super) fn from_failure(failure: Failure) -> Status {
     }
 }
 
+/// Limits a log line that comes in floods, to enough lines to identify the source.
+pub(super) const fn flood_throttle() -> LogThrottle {
+    LogThrottle::new(20, Duration::from_secs(10))
+}
+
 fn store_unavailable(tier: Tier, retry_after: Duration, cause: &Cause) -> Status {
-    static LOG_LIMIT: LogRateLimiter = LogRateLimiter::new();
+    static LOG_LIMIT: LogThrottle = flood_throttle();
     const TIMEOUT: &str = " or timed out";
     let (message, detail, reason) = match (cause.kind(), tier) {
         (CauseKind::NotReplicated, _) => ("replication failed", TIMEOUT, "NOT_REPLICATED"),
@@ -133,13 +138,13 @@ fn store_unavailable(tier: Tier, retry_after: Duration, cause: &Cause) -> Status
         (CauseKind::Other, Tier::Redis) => ("store unavailable", TIMEOUT, "STORE_UNAVAILABLE"),
         (CauseKind::Other, Tier::Ledger) => ("ledger unavailable", TIMEOUT, "LEDGER_UNAVAILABLE"),
     };
-    if let Some(line) = LOG_LIMIT.line() {
+    if let Some(left_out) = LOG_LIMIT.admit() {
         tracing::warn!(
             target: REFUSALS,
             cause = cause.for_log(),
             subject = trace::current_subject(),
             trace_id = trace::current_id(),
-            left_out = line.left_out,
+            left_out = (left_out > 0).then_some(left_out),
             "{message}"
         );
     }

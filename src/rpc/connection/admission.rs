@@ -2,10 +2,11 @@
 
 use super::connection_limit::ConnectionLimiter;
 use super::state::{ConnectionState, SharedLimits};
+use crate::log_throttle::LogThrottle;
 use crate::metrics::{ConnectionRejection, Metrics};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Operators filter on this target, so it does not follow the module path.
 const LOG_TARGET: &str = "claimlock::rpc::guard::door";
@@ -20,7 +21,7 @@ pub(in crate::rpc) struct Admission {
     limiter: ConnectionLimiter,
     max: usize,
     metrics: Metrics,
-    last_logged: Option<Instant>,
+    log: LogThrottle,
 }
 
 impl Admission {
@@ -30,12 +31,12 @@ impl Admission {
             limiter: ConnectionLimiter::new(max),
             max,
             metrics,
-            last_logged: None,
+            log: LogThrottle::new(1, LOG_INTERVAL),
         }
     }
 
     /// Returns the new connection's state, or `None` if it is rejected.
-    pub(in crate::rpc) fn admit(&mut self, peer: SocketAddr) -> Option<Arc<ConnectionState>> {
+    pub(in crate::rpc) fn admit(&self, peer: SocketAddr) -> Option<Arc<ConnectionState>> {
         let slot = self.limiter.take();
         let rejection = match &slot {
             None => Some(ConnectionRejection::Refused),
@@ -44,11 +45,7 @@ impl Admission {
         };
         if let Some(rejection) = rejection {
             self.metrics.connection_rejected(rejection);
-            if self
-                .last_logged
-                .is_none_or(|last_logged| last_logged.elapsed() > LOG_INTERVAL)
-            {
-                self.last_logged = Some(Instant::now());
+            if self.log.admit().is_some() {
                 tracing::warn!(
                     target: LOG_TARGET,
                     %peer,

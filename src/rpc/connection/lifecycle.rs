@@ -109,8 +109,8 @@ async fn serve_http2(
                 stream
             }
             Err(error) => {
-                if let Some(line) = middleware.observer.log_limits().handshakes.line() {
-                    let left_out = line.left_out;
+                if let Some(left_out) = middleware.observer.log_limits().handshakes.admit() {
+                    let left_out = (left_out > 0).then_some(left_out);
                     tracing::info!(target: REFUSALS, %peer, %error, left_out, "TLS handshake failed");
                 }
                 return linger(released).await;

@@ -1,8 +1,8 @@
 //! Records metrics, traces and failure logs for each request.
 
 use super::authentication::AuthRequirement;
-use super::log_rate_limit::{LogPermit, LogRateLimiter};
 use crate::access::Caller;
+use crate::log_throttle::LogThrottle;
 use crate::metrics::{CallMetrics, Code, MethodMetrics, MethodName, Metrics};
 use crate::rpc::{rotation, status};
 use crate::trace::{Call, REFUSALS, RequestInfo};
@@ -22,11 +22,11 @@ pub(in crate::rpc) struct Observer {
 }
 
 /// Rate limits for log lines caused by unauthenticated clients.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(in crate::rpc) struct LogLimits {
-    calls: LogRateLimiter,
+    calls: LogThrottle,
     /// Failed TLS handshakes.
-    pub(in crate::rpc) handshakes: LogRateLimiter,
+    pub(in crate::rpc) handshakes: LogThrottle,
 }
 
 impl Observer {
@@ -34,7 +34,10 @@ impl Observer {
     pub(in crate::rpc) fn new(metrics: &Metrics, descriptors: &[&[u8]]) -> Self {
         Self {
             calls: metrics.calls(descriptors.iter().flat_map(|set| methods(set))),
-            log_limits: Arc::default(),
+            log_limits: Arc::new(LogLimits {
+                calls: status::flood_throttle(),
+                handshakes: status::flood_throttle(),
+            }),
         }
     }
 
@@ -155,9 +158,9 @@ pub(in crate::rpc) fn log_failure(method: &str, call: &Call, code: GrpcCode) {
     }
 }
 
-fn log(method: &str, call: &Call, code: GrpcCode, log_limits: Option<&LogRateLimiter>) {
+fn log(method: &str, call: &Call, code: GrpcCode, log_limits: Option<&LogThrottle>) {
     // These failures come in floods, from authenticated callers too.
-    static OVERLOAD: LogRateLimiter = LogRateLimiter::new();
+    static OVERLOAD: LogThrottle = status::flood_throttle();
     let is_overload = matches!(
         code,
         GrpcCode::Unavailable | GrpcCode::DeadlineExceeded | GrpcCode::ResourceExhausted
@@ -167,7 +170,7 @@ fn log(method: &str, call: &Call, code: GrpcCode, log_limits: Option<&LogRateLim
     if notes.is_logged() {
         return;
     }
-    let Some(line) = log_limits.map_or(Some(LogPermit::default()), LogRateLimiter::line) else {
+    let Some(left_out) = log_limits.map_or(Some(0), LogThrottle::admit) else {
         return;
     };
     tracing::info!(
@@ -179,7 +182,7 @@ fn log(method: &str, call: &Call, code: GrpcCode, log_limits: Option<&LogRateLim
         subject = notes.subject(),
         credential = call.credential(),
         trace_id = call.trace_id().map(tracing::field::display),
-        left_out = line.left_out,
+        left_out = (left_out > 0).then_some(left_out),
         "call failed"
     );
 }
