@@ -3,6 +3,7 @@
 
 mod admin;
 mod backlog;
+mod claim_store;
 mod claim_waits;
 mod claims;
 mod cleanup;
@@ -23,11 +24,12 @@ use crate::domain::limits::Limits;
 use crate::ledger::Ledger;
 use crate::metrics::Metrics;
 use crate::store::{LockStore, Store, WakeUp};
+use claim_store::ClaimStore;
 use claim_waits::ClaimWaits;
 use cleanup::Cleanups;
 use leases::Streams;
 use queue::Queue;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 use tiers::Tiers;
 use tokio::sync::watch;
@@ -65,7 +67,7 @@ impl CallTime {
 #[derive(Clone, Debug)]
 pub struct Coordinator {
     locks: LockStore,
-    tiers: Tiers,
+    claims: ClaimStore,
     limits: Limits,
     metrics: Metrics,
     cleanups: Cleanups,
@@ -92,12 +94,14 @@ impl Coordinator {
         limits: Limits,
         metrics: Metrics,
     ) -> Self {
-        let tiers = Tiers::new(store.clone(), locks.clone(), ledger);
-        let importing = tiers.import();
+        let claims = match ledger {
+            Some(ledger) => ClaimStore::Ledger(Tiers::new(store.clone(), ledger)),
+            None => ClaimStore::Redis(store.clone()),
+        };
         let (queue, heartbeat) = Queue::new(locks.clone(), metrics.clone());
         let streams = Streams::default();
         let polling = streams.start_polling();
-        let claim_waits = ClaimWaits::new(tiers.clone(), metrics.clone());
+        let claim_waits = ClaimWaits::new(claims.clone(), metrics.clone());
         let wake = {
             let (queue, streams) = (queue.clone(), streams.clone());
             let claim_waits = claim_waits.clone();
@@ -121,16 +125,17 @@ impl Coordinator {
             }
         };
         let mut background = locks.listen(wake.clone());
-        background.extend([heartbeat, polling, store.listen(wake), importing]);
-        background.extend(backlog::monitor(&tiers, &metrics));
+        background.extend([heartbeat, polling, store.listen(wake)]);
+        background.extend(claims.tiers().map(Tiers::import));
+        background.extend(backlog::monitor(&claims, &metrics));
         Self {
             queue,
             streams,
             claim_waits,
             _background: background.into(),
-            cleanups: Cleanups::new(locks.clone(), tiers.clone()),
+            cleanups: Cleanups::new(locks.clone(), claims.clone()),
             quotas: Quotas::new(limits.quotas.clone(), metrics.clone()),
-            tiers,
+            claims,
             locks,
             limits,
             metrics,
@@ -149,12 +154,16 @@ impl Coordinator {
 
     /// Whether claims can be served while Redis is unavailable.
     pub fn can_do_without_redis(&self) -> watch::Receiver<bool> {
-        self.tiers.can_do_without_redis()
+        static NEVER: LazyLock<watch::Sender<bool>> = LazyLock::new(watch::Sender::default);
+        match self.claims.tiers() {
+            Some(tiers) => tiers.can_do_without_redis(),
+            None => NEVER.subscribe(),
+        }
     }
 
     /// The timeout for requests without a client deadline.
     pub fn call_timeout(&self) -> Duration {
-        self.tiers.timeout()
+        self.claims.timeout()
     }
 
     /// The timeout of a lock call. Locks never use the ledger, so its timeout does not apply.

@@ -2,8 +2,8 @@
 //! changes run to completion even if the client disconnects.
 
 use super::Coordinator;
+use super::claim_store::ClaimStore;
 use super::cleanup::Cleanups;
-use super::tiers::Tiers;
 use crate::domain::audit;
 use crate::domain::claim::{ClaimInfo, ListClaims, ResolveClaim, Resolved};
 use crate::domain::failure::Failure;
@@ -26,7 +26,7 @@ impl Coordinator {
         id: ClaimId,
         limit: Instant,
     ) -> Result<Option<ClaimInfo>, Failure> {
-        self.tiers.get_claim(&id, limit).await
+        self.claims.get_claim(&id, limit).await
     }
 
     /// Returns a page of claims.
@@ -35,7 +35,7 @@ impl Coordinator {
         list: ListClaims,
         limit: Instant,
     ) -> Result<Page<ClaimInfo>, Failure> {
-        self.tiers.list_claims(&list, limit).await
+        self.claims.list_claims(&list, limit).await
     }
 
     /// Returns the claim with its etag. Its checkpoint is returned only to a named `reader`.
@@ -46,7 +46,7 @@ impl Coordinator {
         limit: Instant,
     ) -> Result<Option<Inspected>, Failure> {
         let claim = self
-            .tiers
+            .claims
             .inspect_claim(&id, reader.is_some(), limit)
             .await?;
         if let Some((reader, claim)) = reader.zip(claim.as_ref())
@@ -74,7 +74,7 @@ impl Coordinator {
         scan: bool,
         limit: Instant,
     ) -> Result<Page<Inspected>, Failure> {
-        self.tiers.list_uncertain(&list, scan, limit).await
+        self.claims.list_uncertain(&list, scan, limit).await
     }
 
     /// Applies an operator's resolution to a claim.
@@ -93,8 +93,8 @@ impl Coordinator {
         request: Change,
         limit: Instant,
     ) -> Result<Resolved, Failure> {
-        let (tiers, cleanups) = (self.tiers.clone(), self.cleanups.clone());
-        let resolving = resolve_claim(tiers, cleanups, operator, request, limit);
+        let (claims, cleanups) = (self.claims.clone(), self.cleanups.clone());
+        let resolving = resolve_claim(claims, cleanups, operator, request, limit);
         self.cleanups.run_to_completion(resolving).await
     }
 
@@ -125,13 +125,13 @@ impl Coordinator {
 }
 
 async fn resolve_claim(
-    tiers: Tiers,
+    claims: ClaimStore,
     cleanups: Cleanups,
     operator: Operator,
     request: Change,
     limit: Instant,
 ) -> Result<Resolved, Failure> {
-    let result = tiers.resolve_claim(&request, limit).await;
+    let result = claims.resolve_claim(&request, limit).await;
     let result = result.map(|(resolved, unmirrored)| {
         if let Some((record, before)) = unmirrored.zip(resolved.before.as_ref()) {
             cleanups.invalidate_later(request.id.clone(), record, before.retention_left);

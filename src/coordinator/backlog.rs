@@ -1,7 +1,7 @@
 //! Reports uncertain claims without waiting for a retry: gauges and a log line for the backlog, and
 //! an audit line for each claim that expires unresolved. Every instance checks all claims.
 
-use super::tiers::Tiers;
+use super::claim_store::ClaimStore;
 use crate::domain::audit;
 use crate::domain::failure::Failure;
 use crate::domain::name::ClaimId;
@@ -17,14 +17,14 @@ const MAX_PAUSE: Duration = Duration::from_secs(20);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Runs the checks and the scan that completes the index, until the handles are dropped.
-pub(super) fn monitor(tiers: &Tiers, metrics: &Metrics) -> [AbortOnDropHandle<()>; 2] {
-    let checking = tokio::spawn(check_forever(tiers.clone(), metrics.clone()));
-    [checking, tokio::spawn(index_forever(tiers.clone()))].map(AbortOnDropHandle::new)
+pub(super) fn monitor(claims: &ClaimStore, metrics: &Metrics) -> [AbortOnDropHandle<()>; 2] {
+    let checking = tokio::spawn(check_forever(claims.clone(), metrics.clone()));
+    [checking, tokio::spawn(index_forever(claims.clone()))].map(AbortOnDropHandle::new)
 }
 
-async fn index_forever(tiers: Tiers) {
+async fn index_forever(claims: ClaimStore) {
     loop {
-        let pause = tiers.build_index().await.unwrap_or_else(|failure| {
+        let pause = claims.build_index().await.unwrap_or_else(|failure| {
             tracing::debug!(?failure, "cannot scan for uncertain claims");
             RETRY_DELAY
         });
@@ -32,12 +32,12 @@ async fn index_forever(tiers: Tiers) {
     }
 }
 
-async fn check_forever(tiers: Tiers, metrics: Metrics) {
+async fn check_forever(claims: ClaimStore, metrics: Metrics) {
     let (mut previous, mut pause) = (0, RETRY_DELAY);
     loop {
         tokio::time::sleep(pause).await;
         let started = Instant::now();
-        match check(&tiers, &metrics).await {
+        match check(&claims, &metrics).await {
             Ok((backlog, is_complete)) => {
                 log_change(previous, &backlog);
                 previous = backlog.count;
@@ -53,7 +53,7 @@ async fn check_forever(tiers: Tiers, metrics: Metrics) {
 }
 
 /// Reads the whole index. Also returns whether the index was complete.
-async fn check(tiers: &Tiers, metrics: &Metrics) -> Result<(Backlog, bool), Failure> {
+async fn check(claims: &ClaimStore, metrics: &Metrics) -> Result<(Backlog, bool), Failure> {
     let on_expiry = |id: &ClaimId, fencing_token: i64| {
         metrics.uncertain().expired();
         tracing::warn!(
@@ -67,11 +67,11 @@ async fn check(tiers: &Tiers, metrics: &Metrics) -> Result<(Backlog, bool), Fail
         );
     };
     // Generous, because an expiry is not reported if the reply that contains it is lost.
-    let deadline = || Instant::now() + tiers.timeout().max(CHECK_INTERVAL);
-    let is_complete = tiers.is_indexed(deadline()).await?;
+    let deadline = || Instant::now() + claims.timeout().max(CHECK_INTERVAL);
+    let is_complete = claims.is_indexed(deadline()).await?;
     let (mut backlog, mut next) = (Backlog::default(), Some(IndexPosition::default()));
     while let Some(start) = next {
-        let page = tiers
+        let page = claims
             .read_index(start, Some(&on_expiry), deadline())
             .await?;
         for entry in page.uncertain {

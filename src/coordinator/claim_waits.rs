@@ -4,7 +4,7 @@
 //! longest-waiting request, the leader, retries. If it gets the claim, the others keep waiting. If
 //! its result applies to them too, they are all woken.
 
-use super::tiers::Tiers;
+use super::claim_store::ClaimStore;
 use crate::domain::claim::ClaimOutcome;
 use crate::domain::failure::Failure;
 use crate::domain::name::ClaimId;
@@ -33,16 +33,16 @@ pub(super) struct ClaimWaits(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    tiers: Tiers,
+    claims: ClaimStore,
     metrics: Metrics,
     keys: Mutex<HashMap<ClaimId, KeyWaiters>>,
     poll_permits: Semaphore,
 }
 
 impl ClaimWaits {
-    pub(super) fn new(tiers: Tiers, metrics: Metrics) -> Self {
+    pub(super) fn new(claims: ClaimStore, metrics: Metrics) -> Self {
         Self(Arc::new(Inner {
-            tiers,
+            claims,
             metrics,
             keys: Mutex::default(),
             poll_permits: Semaphore::new(MAX_CONCURRENT_POLLS),
@@ -120,8 +120,8 @@ impl ClaimWaits {
             .acquire()
             .await
             .expect("semaphore is never closed");
-        let limit = Instant::now() + self.0.tiers.timeout();
-        match self.0.tiers.watch_claim(id, limit).await {
+        let limit = Instant::now() + self.0.claims.timeout();
+        match self.0.claims.watch_claim(id, limit).await {
             Ok(Some(lease_left)) => drop(self.with(id, |key| key.found_in_flight(lease_left))),
             Ok(None) => drop(self.with(id, KeyWaiters::found_ended)),
             Err(failure) => {

@@ -1,9 +1,9 @@
 //! Claim operations: claim (with optional waiting), renew, complete and abandon.
 
+use super::claim_store::ClaimStore;
 use super::claim_waits::ClaimWaits;
 use super::cleanup::{Grant, Undo, UndoTarget};
 use super::report::{Report, Subject};
-use super::tiers::Tiers;
 use super::{CallTime, Coordinator};
 use crate::domain::claim::{
     Abandon, AbandonOutcome, Claim, ClaimOutcome, Complete, CompleteOutcome, LeaseOverPolicy,
@@ -44,7 +44,7 @@ impl Coordinator {
     ) -> Result<(ClaimOutcome, Option<Grant>), Failure> {
         let (claim, nonce) = (Arc::new(claim), Nonce::new());
         let mut blocks_for = Duration::from_millis(claim.lease.millis().get());
-        if self.tiers.has_ledger() && claim.on_lease_over == LeaseOverPolicy::MarkUncertain {
+        if self.claims.tiers().is_some() && claim.on_lease_over == LeaseOverPolicy::MarkUncertain {
             blocks_for += Duration::from_millis(claim.retention.millis().get());
         }
         let undo = Undo {
@@ -55,14 +55,14 @@ impl Coordinator {
         };
         let report = Report::begin(
             &self.metrics,
-            self.tiers.encryptor(),
+            self.claims.encryptor(),
             "claim",
             Subject::Claim(&claim.id),
         );
         let cancel = (claim.wait.millis().get() > 0).then(CancellationToken::new);
         let _cancel_on_drop = cancel.clone().map(CancellationToken::drop_guard);
         let task = ClaimTask {
-            tiers: self.tiers.clone(),
+            claims: self.claims.clone(),
             waits: self.claim_waits.clone(),
             claim: claim.clone(),
             nonce,
@@ -92,16 +92,16 @@ impl Coordinator {
     ) -> Result<RenewOutcome, Failure> {
         let report = Report::begin(
             &self.metrics,
-            self.tiers.encryptor(),
+            self.claims.encryptor(),
             "renew_claim",
             Subject::Claim(&renewal.id),
         );
-        let result = if self.tiers.has_ledger() {
-            let (tiers, renewal) = (self.tiers.clone(), renewal.clone());
-            let renewing = async move { tiers.renew_claim(&renewal, None, limit).await };
+        let result = if self.claims.tiers().is_some() {
+            let (claims, renewal) = (self.claims.clone(), renewal.clone());
+            let renewing = async move { claims.renew_claim(&renewal, None, limit).await };
             self.cleanups.run_to_completion(renewing).await
         } else {
-            self.tiers.renew_claim(&renewal, None, limit).await
+            self.claims.renew_claim(&renewal, None, limit).await
         };
         report.end(result.as_ref());
         result
@@ -115,16 +115,16 @@ impl Coordinator {
     ) -> Result<CompleteOutcome, Failure> {
         let report = Report::begin(
             &self.metrics,
-            self.tiers.encryptor(),
+            self.claims.encryptor(),
             "complete",
             Subject::Claim(&completion.id),
         );
-        let result = if self.tiers.has_ledger() {
-            let (tiers, completion) = (self.tiers.clone(), completion.clone());
-            let completing = async move { check_and_complete(&tiers, &completion, limit).await };
+        let result = if self.claims.tiers().is_some() {
+            let (claims, completion) = (self.claims.clone(), completion.clone());
+            let completing = async move { check_and_complete(&claims, &completion, limit).await };
             self.cleanups.run_to_completion(completing).await
         } else {
-            check_and_complete(&self.tiers, &completion, limit).await
+            check_and_complete(&self.claims, &completion, limit).await
         };
         report.end(result.as_ref());
         if let Ok(CompleteOutcome::Completed {
@@ -144,16 +144,16 @@ impl Coordinator {
     ) -> Result<AbandonOutcome, Failure> {
         let report = Report::begin(
             &self.metrics,
-            self.tiers.encryptor(),
+            self.claims.encryptor(),
             "abandon",
             Subject::Claim(&abandonment.id),
         );
-        let result = if self.tiers.has_ledger() {
-            let (tiers, abandonment) = (self.tiers.clone(), abandonment.clone());
-            let abandoning = async move { tiers.abandon(&abandonment, limit).await };
+        let result = if self.claims.tiers().is_some() {
+            let (claims, abandonment) = (self.claims.clone(), abandonment.clone());
+            let abandoning = async move { claims.abandon(&abandonment, limit).await };
             self.cleanups.run_to_completion(abandoning).await
         } else {
-            self.tiers.abandon(&abandonment, limit).await
+            self.claims.abandon(&abandonment, limit).await
         };
         report.end(result.as_ref());
         result
@@ -161,23 +161,23 @@ impl Coordinator {
 }
 
 async fn check_and_complete(
-    tiers: &Tiers,
+    claims: &ClaimStore,
     completion: &Complete,
     limit: Instant,
 ) -> Result<CompleteOutcome, Failure> {
     if let Some(receipt) = &completion.receipt {
-        let highest = tiers.highest_fencing_token(limit).await?;
+        let highest = claims.highest_fencing_token(limit).await?;
         receipt
             .check_against(highest)
             .map_err(|refused| Failure::field("receipt", refused))?;
     }
-    tiers.complete(completion, limit).await
+    claims.complete(completion, limit).await
 }
 
 /// A claim request. It runs to completion if the client disconnects, and its grant is then rolled
 /// back.
 struct ClaimTask {
-    tiers: Tiers,
+    claims: ClaimStore,
     waits: ClaimWaits,
     claim: Arc<Claim>,
     nonce: Nonce,
@@ -196,7 +196,7 @@ impl ClaimTask {
     }
 
     async fn attempt(&self, subscribe: bool, limit: Instant) -> Result<ClaimOutcome, Failure> {
-        self.tiers
+        self.claims
             .claim(&self.claim, &self.nonce, subscribe, limit)
             .await
     }
@@ -242,7 +242,7 @@ impl ClaimTask {
                     waiting = enter();
                 }
             }
-            let limit = (Instant::now() + self.tiers.timeout()).min(self.time.limit);
+            let limit = (Instant::now() + self.claims.timeout()).min(self.time.limit);
             let result = Box::pin(self.attempt(true, limit)).await;
             is_in_doubt |= result.as_ref().is_err_and(Failure::is_in_doubt);
             match result {

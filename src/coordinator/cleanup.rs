@@ -1,8 +1,8 @@
 //! Background cleanup: rolls back undelivered grants, ends the leases of closed streams and retries
 //! cache invalidations.
 
+use super::claim_store::ClaimStore;
 use super::queue::HeartbeatLock;
-use super::tiers::Tiers;
 use crate::domain::claim::Claim;
 use crate::domain::failure::{Cause, Failure};
 use crate::domain::lease::LeaseName;
@@ -83,7 +83,7 @@ pub(super) struct Cleanups(Arc<Inner>);
 #[derive(Debug)]
 pub(super) struct Inner {
     locks: LockStore,
-    tiers: Tiers,
+    claims: ClaimStore,
     tasks: TaskTracker,
     /// One permit per running rollback.
     undos: Arc<Semaphore>,
@@ -100,10 +100,10 @@ impl Deref for Cleanups {
 }
 
 impl Cleanups {
-    pub(super) fn new(locks: LockStore, tiers: Tiers) -> Self {
+    pub(super) fn new(locks: LockStore, claims: ClaimStore) -> Self {
         Self(Arc::new(Inner {
             locks,
-            tiers,
+            claims,
             tasks: TaskTracker::new(),
             undos: Arc::new(Semaphore::new(MAX_CONCURRENT_UNDOS)),
             pending_invalidations: AtomicUsize::new(0),
@@ -190,7 +190,7 @@ impl Cleanups {
         self.tasks.spawn(async move {
             let _permit = permit;
             let (cleanups, undo) = (&cleanups, &undo);
-            let timeout = cleanups.tiers.timeout();
+            let timeout = cleanups.claims.timeout();
             let done =
                 retry_with_backoff(timeout, undo.until, |limit| undo.run(cleanups, limit)).await;
             if let Err(failure) = done {
@@ -201,20 +201,20 @@ impl Cleanups {
 
     /// Ends the leases of a closed stream, retrying each until it would have expired anyway.
     pub(super) fn end_leases(&self, stream: u64, leases: Vec<(LeaseName, Instant)>) {
-        let tiers = self.tiers.clone();
+        let cleanups = self.clone();
         self.tasks.spawn(async move {
-            let tiers = &tiers;
+            let Inner { claims, locks, .. } = &*cleanups;
             let end = async |(lease, until): (LeaseName, Instant)| {
                 let lease = &lease;
-                let end_it = |limit| tiers.end_lease(stream, lease, limit);
-                if let Err(failure) = retry_with_backoff(tiers.timeout(), until, end_it).await {
+                let end_it = |limit| claims.end_lease(locks, stream, lease, limit);
+                if let Err(failure) = retry_with_backoff(claims.timeout(), until, end_it).await {
                     tracing::error!(?failure, "failed to end a lease after its stream closed");
                 }
             };
             // Try each once first, so that retries for a failed shard do not hold up the others.
             let first_attempt = async |(lease, until): (LeaseName, Instant)| {
-                let limit = (Instant::now() + tiers.timeout()).min(until);
-                let result = tiers.end_lease(stream, &lease, limit).await;
+                let limit = (Instant::now() + claims.timeout()).min(until);
+                let result = claims.end_lease(locks, stream, &lease, limit).await;
                 result.is_err().then_some((lease, until))
             };
             let attempts = futures_util::stream::iter(leases).map(first_attempt);
@@ -229,11 +229,14 @@ impl Cleanups {
     /// Retries a cache update that failed after an operator removed a claim's data, until Redis
     /// recovers or the stale entry expires.
     pub(super) fn invalidate_later(&self, id: ClaimId, record: Record, ttl: Duration) {
+        let Some(tiers) = self.claims.tiers().cloned() else {
+            return;
+        };
         tracing::warn!("redis unavailable: cache invalidation for a resolved claim deferred");
         self.pending_invalidations.fetch_add(1, Ordering::Relaxed);
         let cleanups = self.clone();
         self.tasks.spawn(async move {
-            let (tiers, until) = (&cleanups.tiers, Instant::now() + ttl);
+            let until = Instant::now() + ttl;
             let write = |limit| tiers.write_cache(&id, &record, limit);
             match retry_with_backoff(tiers.timeout(), until, write).await {
                 Ok(()) => tracing::info!("deferred cache invalidation complete"),
@@ -331,7 +334,7 @@ impl Undo {
         match &self.target {
             UndoTarget::Claim(claim) => {
                 cleanups
-                    .tiers
+                    .claims
                     .undo_claim(&claim.id, &claim.token, &self.nonce, limit)
                     .await
             }

@@ -10,14 +10,14 @@
 mod polling;
 
 use super::Coordinator;
+use super::claim_store::ClaimStore;
 use super::cleanup::Cleanups;
 use super::quotas::{self, Quotas};
 use super::report::{Report, Subject};
-use super::tiers::Tiers;
 use crate::domain::failure::Failure;
-use crate::domain::lease::{KeepAlive, LeaseName, LossReason, RenewOutcome};
+use crate::domain::lease::{KeepAlive, LeaseName, LossReason, RenewOutcome, Renewal};
 use crate::metrics::{GaugeGuard, Metrics};
-use crate::store::StreamRequest;
+use crate::store::{LockStore, StreamRequest};
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -53,10 +53,17 @@ struct Registry {
 }
 
 impl Streams {
-    fn open(&self, tiers: Tiers, metrics: Metrics, quotas: Quotas) -> Arc<Stream> {
+    fn open(
+        &self,
+        claims: ClaimStore,
+        locks: LockStore,
+        metrics: Metrics,
+        quotas: Quotas,
+    ) -> Arc<Stream> {
         let stream = Arc::new(Stream {
             number: self.0.opened.fetch_add(1, Ordering::Relaxed),
-            tiers,
+            claims,
+            locks,
             metrics,
             quotas,
             table: Mutex::new(Table {
@@ -87,7 +94,8 @@ impl Streams {
 #[derive(Debug)]
 struct Stream {
     number: u64,
-    tiers: Tiers,
+    claims: ClaimStore,
+    locks: LockStore,
     metrics: Metrics,
     quotas: Quotas,
     table: Mutex<Table>,
@@ -166,7 +174,7 @@ impl Stream {
     fn record_request(&self, message: &KeepAlive, received: Instant) -> (LeaseName, StreamRequest) {
         let now = Instant::now();
         let mut table = self.table();
-        let stamp = table.stamp(received, self.tiers.time_interval(received));
+        let stamp = table.stamp(received, self.claims.redis().time_interval(received));
         let name = match message {
             KeepAlive::Renew {
                 renewal,
@@ -204,10 +212,18 @@ impl Stream {
         request: StreamRequest,
         limit: Instant,
     ) -> Result<RenewOutcome, Failure> {
+        let Self { claims, locks, .. } = self;
         match message {
-            KeepAlive::Renew { renewal, .. } => self.tiers.renew_for(request, renewal, limit).await,
-            // Boxed to keep the renewal future small.
-            KeepAlive::Detach(name) => Box::pin(self.tiers.detach(request, name, limit)).await,
+            KeepAlive::Renew {
+                renewal: Renewal::Lock(renewal),
+                ..
+            } => locks.renew_lock(renewal, Some(request), limit).await,
+            // Boxed to keep the future small for lock renewals.
+            KeepAlive::Renew {
+                renewal: Renewal::Claim(renewal),
+                ..
+            } => Box::pin(claims.renew_claim(renewal, Some(request), limit)).await,
+            KeepAlive::Detach(name) => Box::pin(claims.detach(locks, request, name, limit)).await,
         }
     }
 
@@ -276,7 +292,8 @@ impl Coordinator {
     pub fn open_stream(&self) -> LeaseStream {
         LeaseStream {
             stream: self.streams.open(
-                self.tiers.clone(),
+                self.claims.clone(),
+                self.locks.clone(),
                 self.metrics.clone(),
                 self.quotas.clone(),
             ),
@@ -300,7 +317,7 @@ pub struct LeaseStream {
 impl LeaseStream {
     /// Waits, at most until `limit`, for an estimate of the store's clock, which orders requests.
     pub async fn ready(&self, limit: Instant) {
-        self.stream.tiers.wait_for_clock(limit).await;
+        self.stream.claims.wait_for_clock(limit).await;
     }
 
     /// Handles a request received no earlier than `received`. If a client renews a lease on two
@@ -320,7 +337,7 @@ impl LeaseStream {
         async move {
             let report = Report::begin(
                 &stream.metrics,
-                stream.tiers.encryptor(),
+                stream.claims.encryptor(),
                 CALL,
                 Subject::of(&name),
             );
@@ -354,7 +371,7 @@ impl LeaseStream {
             if let Some((name, reason)) = next {
                 let report = Report::begin(
                     &self.stream.metrics,
-                    self.stream.tiers.encryptor(),
+                    self.stream.claims.encryptor(),
                     CALL,
                     Subject::of(&name),
                 );
@@ -397,11 +414,10 @@ mod tests {
     use crate::domain::duration::{Millis, Retention};
     use crate::domain::encryption::Encryptor;
     use crate::domain::failure::{Cause, Tier};
-    use crate::domain::lease::Renewal;
     use crate::domain::name::{ClaimId, IdempotencyKey, Scope, Tenant};
     use crate::domain::token::ClaimToken;
     use crate::metrics::TenantLimit;
-    use crate::store::{LockStore, Store, StoreSettings};
+    use crate::store::{Store, StoreSettings};
 
     pub(super) const LEASE: Duration = Duration::from_secs(30);
 
@@ -429,7 +445,8 @@ mod tests {
         let streams = Streams::default();
         let quotas = Quotas::new(Arc::default(), metrics.clone());
         let stream = streams.open(
-            Tiers::new(store.clone(), LockStore::Main(store), None),
+            ClaimStore::Redis(store.clone()),
+            LockStore::Main(store),
             metrics,
             quotas,
         );

@@ -44,7 +44,7 @@ impl Coordinator {
         };
         let report = Report::begin(
             &self.metrics,
-            self.tiers.encryptor(),
+            self.claims.encryptor(),
             "acquire_lock",
             Subject::Lock(&request.id),
         );
@@ -81,7 +81,7 @@ impl Coordinator {
     ) -> Result<RenewOutcome, Failure> {
         let report = Report::begin(
             &self.metrics,
-            self.tiers.encryptor(),
+            self.claims.encryptor(),
             "renew_lock",
             Subject::Lock(&renewal.id),
         );
@@ -98,7 +98,7 @@ impl Coordinator {
     ) -> Result<ReleaseOutcome, Failure> {
         let report = Report::begin(
             &self.metrics,
-            self.tiers.encryptor(),
+            self.claims.encryptor(),
             "release_lock",
             Subject::Lock(&release.id),
         );

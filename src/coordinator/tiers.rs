@@ -1,6 +1,6 @@
-//! Routes claim operations to Redis only, or to the ledger with Redis as a cache.
+//! Claims in the ledger, with Redis as a cache.
 //!
-//! With a ledger, Redis serves a claim request only if the cached result cannot be stale.
+//! Redis serves a claim request only if the cached result cannot be stale.
 //! Everything else runs in the ledger and is then mirrored to Redis. A failed cache write does not
 //! fail the request: the ledger is the source of truth, and readers fall through to it at the
 //! latest when the cached lease expires. Entries carry their ledger's ID, so deployments that share
@@ -9,27 +9,24 @@
 mod guard;
 mod import;
 mod leases;
-mod uncertain;
 
 use crate::admission::Admission;
 use crate::domain::claim::{
     Abandon, AbandonOutcome, Claim, ClaimInfo, ClaimOutcome, ClaimState, Complete, CompleteOutcome,
     ListClaims, RenewClaim, Resolution, Resolved,
 };
-use crate::domain::encryption::Encryptor;
 use crate::domain::failure::{Failure, Tier};
 use crate::domain::lease::RenewOutcome;
 use crate::domain::name::ClaimId;
 use crate::domain::page::Page;
 use crate::domain::record::Record;
 use crate::domain::token::{ClaimToken, Nonce};
-use crate::domain::uncertain::{Action, Change};
+use crate::domain::uncertain::{Action, Change, IndexPage, IndexPosition, Inspected, OnExpiry};
 use crate::faults;
 use crate::ledger::{self, Ledger};
 use crate::log_throttle::LogThrottle;
-use crate::store::{CacheLookup, CacheSubscribers, LockStore, Store, StreamRequest};
+use crate::store::{CacheLookup, CacheSubscribers, Store, StreamRequest};
 use std::ops::Deref;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
@@ -42,16 +39,14 @@ const FOREIGN_ENTRY_LOG_INTERVAL: Duration = Duration::from_secs(60);
 const MAX_CONCURRENT_LEDGER_CLAIMS: usize = 256;
 const MAX_CONCURRENT_LEDGER_ROLLBACKS: usize = 64;
 
-/// Redis and the optional ledger. Cheap to clone.
+/// The ledger and its cache. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(super) struct Tiers(Arc<Inner>);
 
 #[derive(Debug)]
 pub(super) struct Inner {
-    store: Store,
-    /// For the keep-alive operations.
-    locks: LockStore,
-    ledger: Option<Ledger>,
+    pub(super) store: Store,
+    ledger: Ledger,
     ledger_claims: Admission,
     ledger_rollbacks: Admission,
     /// Whether the ledger has imported all claims from Redis that predate it or that it lost.
@@ -69,21 +64,11 @@ impl Deref for Tiers {
     }
 }
 
-/// Boxes the ledger future out of line, so that it does not enlarge the future or stack frame of
-/// the Redis-only path.
-#[inline(never)]
-fn boxed<'a, T, F: Future<Output = T> + Send + 'a>(
-    begin: impl FnOnce() -> F,
-) -> Pin<Box<dyn Future<Output = T> + Send + 'a>> {
-    Box::pin(begin())
-}
-
 impl Tiers {
-    pub(super) fn new(store: Store, locks: LockStore, ledger: Option<Ledger>) -> Self {
-        let timeout = ledger.as_ref().map_or(Duration::ZERO, Ledger::timeout);
+    pub(super) fn new(store: Store, ledger: Ledger) -> Self {
+        let timeout = ledger.timeout();
         Self(Arc::new(Inner {
             store,
-            locks,
             ledger,
             ledger_claims: Admission::new(Tier::Ledger, MAX_CONCURRENT_LEDGER_CLAIMS, timeout),
             ledger_rollbacks: Admission::new(
@@ -97,23 +82,14 @@ impl Tiers {
         }))
     }
 
-    pub(super) fn has_ledger(&self) -> bool {
-        self.ledger.is_some()
-    }
-
     /// Whether both tiers passed their last health check.
     pub(super) fn seem_up(&self) -> bool {
-        self.store.seems_up() && self.ledger.as_ref().is_none_or(Ledger::seems_up)
-    }
-
-    pub(super) fn encryptor(&self) -> &Encryptor {
-        self.store.encryptor()
+        self.store.seems_up() && self.ledger.seems_up()
     }
 
     /// The longer of the two tiers' timeouts.
     pub(super) fn timeout(&self) -> Duration {
-        let ledger_timeout = self.ledger.as_ref().map_or(Duration::ZERO, Ledger::timeout);
-        self.store.timeout().max(ledger_timeout)
+        self.store.timeout().max(self.ledger.timeout())
     }
 
     /// Claims a key. `nonce` identifies the request for [`Tiers::undo_claim`]. With `subscribe`,
@@ -125,25 +101,11 @@ impl Tiers {
         subscribe: bool,
         limit: Instant,
     ) -> Result<ClaimOutcome, Failure> {
-        let Some(ledger) = &self.ledger else {
-            return self.store.claim(claim, nonce, subscribe, limit).await;
-        };
-        boxed(|| self.claim_with_ledger(ledger, claim, nonce, subscribe, limit)).await
-    }
-
-    async fn claim_with_ledger(
-        &self,
-        ledger: &Ledger,
-        claim: &Claim,
-        nonce: &Nonce,
-        subscribe: bool,
-        limit: Instant,
-    ) -> Result<ClaimOutcome, Failure> {
-        if let Some(outcome) = self.peek(ledger, claim, subscribe, limit).await? {
+        if let Some(outcome) = self.peek(claim, subscribe, limit).await? {
             return Ok(outcome);
         }
         faults::point("claim.before-ledger").await;
-        let run = || ledger.claim(claim, nonce, limit);
+        let run = || self.ledger.claim(claim, nonce, limit);
         let result = self.ledger_claims.run(limit, run).await;
         // This is a waiter's last attempt. An earlier one may have committed although it failed.
         let has_waited = claim.wait.millis().get() > 0 && !subscribe;
@@ -164,7 +126,6 @@ impl Tiers {
     /// Returns the cached outcome if the ledger could not contradict it.
     async fn peek(
         &self,
-        ledger: &Ledger,
         claim: &Claim,
         subscribe: bool,
         limit: Instant,
@@ -174,25 +135,23 @@ impl Tiers {
         }
         let redis_deadline = self.redis_deadline(limit);
         // Until the first health check, any entry may be another ledger's or have been forgotten.
-        let ledger_id = ledger.id();
-        let epoch = ledger_id.map_or(MAX_EPOCH, |_| ledger.epoch());
+        let ledger_id = self.ledger.id();
+        let epoch = ledger_id.map_or(MAX_EPOCH, |_| self.ledger.epoch());
         let peeked = self
             .store
             .peek_claim_of(ledger_id, claim, subscribe, epoch, redis_deadline);
         match peeked.await {
             Ok(CacheLookup::Final(outcome)) => Ok(Some(outcome)),
             Ok(CacheLookup::UnlessLater(outcome, version)) => {
-                let ledger_is_newer = self
-                    .ledger_is_newer(ledger, &claim.id, version, limit)
-                    .await;
+                let ledger_is_newer = self.ledger_is_newer(&claim.id, version, limit).await;
                 Ok((!ledger_is_newer).then_some(outcome))
             }
             Ok(CacheLookup::Ask) => {
-                self.ensure_imported(ledger, &claim.id, limit).await?;
+                self.ensure_imported(&claim.id, limit).await?;
                 Ok(None)
             }
             Ok(CacheLookup::Unledgered) => {
-                self.adopt(ledger, &claim.id, limit).await?;
+                self.adopt(&claim.id, limit).await?;
                 Ok(None)
             }
             // The invalid entry will be overwritten from the ledger.
@@ -209,17 +168,11 @@ impl Tiers {
 
     /// Whether the ledger has a newer version than Redis. If it has an older one (it lost data) or
     /// is unavailable, the cached claim stays in flight until its lease expires.
-    async fn ledger_is_newer(
-        &self,
-        ledger: &Ledger,
-        id: &ClaimId,
-        version: i64,
-        limit: Instant,
-    ) -> bool {
-        if !ledger.seems_up() {
+    async fn ledger_is_newer(&self, id: &ClaimId, version: i64, limit: Instant) -> bool {
+        if !self.ledger.seems_up() {
             return false;
         }
-        let Ok(Some(record)) = ledger.get_record(id, limit).await else {
+        let Ok(Some(record)) = self.ledger.get_record(id, limit).await else {
             return false;
         };
         if record.version == version {
@@ -236,23 +189,13 @@ impl Tiers {
         asked: Option<StreamRequest>,
         limit: Instant,
     ) -> Result<RenewOutcome, Failure> {
-        let Some(ledger) = &self.ledger else {
-            return self.store.renew_claim(renewal, asked, limit).await;
-        };
-        boxed(|| self.renew_with_ledger(ledger, renewal, asked, limit)).await
-    }
-
-    async fn renew_with_ledger(
-        &self,
-        ledger: &Ledger,
-        renewal: &RenewClaim,
-        asked: Option<StreamRequest>,
-        limit: Instant,
-    ) -> Result<RenewOutcome, Failure> {
-        self.ensure_imported(ledger, &renewal.id, limit).await?;
+        self.ensure_imported(&renewal.id, limit).await?;
         faults::point("renew.before-ledger").await;
         let keeper = asked.map(|asked| self.store.keeper(asked));
-        let (outcome, record) = ledger.renew_claim(renewal, keeper.as_ref(), limit).await?;
+        let (outcome, record) = self
+            .ledger
+            .renew_claim(renewal, keeper.as_ref(), limit)
+            .await?;
         let subscribers = CacheSubscribers {
             waits_here: false,
             // After a rejected renewal, the record is that of another holder.
@@ -270,21 +213,9 @@ impl Tiers {
         completion: &Complete,
         limit: Instant,
     ) -> Result<CompleteOutcome, Failure> {
-        let Some(ledger) = &self.ledger else {
-            return self.store.complete(completion, limit).await;
-        };
-        boxed(|| self.complete_with_ledger(ledger, completion, limit)).await
-    }
-
-    async fn complete_with_ledger(
-        &self,
-        ledger: &Ledger,
-        completion: &Complete,
-        limit: Instant,
-    ) -> Result<CompleteOutcome, Failure> {
-        self.ensure_imported(ledger, &completion.id, limit).await?;
+        self.ensure_imported(&completion.id, limit).await?;
         faults::point("complete.before-ledger").await;
-        let (outcome, record) = ledger.complete(completion, limit).await?;
+        let (outcome, record) = self.ledger.complete(completion, limit).await?;
         faults::point("complete.before-mirror").await;
         self.mirror(&completion.id, &record, CacheSubscribers::default())
             .await;
@@ -294,10 +225,7 @@ impl Tiers {
 
     /// The highest fencing token that a valid receipt can contain.
     pub(super) async fn highest_fencing_token(&self, limit: Instant) -> Result<i64, Failure> {
-        match &self.ledger {
-            Some(ledger) => ledger.highest_fencing_token(limit).await,
-            None => self.store.highest_fencing_token(limit).await,
-        }
+        self.ledger.highest_fencing_token(limit).await
     }
 
     pub(super) async fn abandon(
@@ -305,21 +233,9 @@ impl Tiers {
         abandonment: &Abandon,
         limit: Instant,
     ) -> Result<AbandonOutcome, Failure> {
-        let Some(ledger) = &self.ledger else {
-            return self.store.abandon(abandonment, limit).await;
-        };
-        boxed(|| self.abandon_with_ledger(ledger, abandonment, limit)).await
-    }
-
-    async fn abandon_with_ledger(
-        &self,
-        ledger: &Ledger,
-        abandonment: &Abandon,
-        limit: Instant,
-    ) -> Result<AbandonOutcome, Failure> {
-        self.ensure_imported(ledger, &abandonment.id, limit).await?;
+        self.ensure_imported(&abandonment.id, limit).await?;
         faults::point("abandon.before-ledger").await;
-        let (outcome, record) = ledger.abandon(abandonment, limit).await?;
+        let (outcome, record) = self.ledger.abandon(abandonment, limit).await?;
         faults::point("abandon.before-mirror").await;
         self.mirror(&abandonment.id, &record, CacheSubscribers::default())
             .await;
@@ -335,11 +251,8 @@ impl Tiers {
         nonce: &Nonce,
         limit: Instant,
     ) -> Result<(), Failure> {
-        let Some(ledger) = &self.ledger else {
-            return self.store.undo_claim(id, token, nonce, limit).await;
-        };
         faults::point("undo.before-ledger").await;
-        let run = || ledger.undo_claim(id, token, nonce, limit);
+        let run = || self.ledger.undo_claim(id, token, nonce, limit);
         let record = self.ledger_rollbacks.run(limit, run).await?;
         faults::point("undo.before-mirror").await;
         self.mirror(id, &record, CacheSubscribers::default()).await;
@@ -354,17 +267,14 @@ impl Tiers {
         id: &ClaimId,
         limit: Instant,
     ) -> Result<Option<Duration>, Failure> {
-        let Some(ledger) = &self.ledger else {
-            return self.store.watch_claim(id, limit).await;
-        };
         if self.store.seems_up() {
             match self.store.watch_claim(id, self.redis_deadline(limit)).await {
                 Err(Failure::StoreUnavailable { .. }) => {}
                 watched => return watched,
             }
         }
-        let limit = Instant::now() + ledger.timeout();
-        let record = ledger.get_record(id, limit).await?;
+        let limit = Instant::now() + self.ledger.timeout();
+        let record = self.ledger.get_record(id, limit).await?;
         Ok(record.and_then(|record| record.lease_left()))
     }
 
@@ -373,11 +283,8 @@ impl Tiers {
         id: &ClaimId,
         limit: Instant,
     ) -> Result<Option<ClaimInfo>, Failure> {
-        let Some(ledger) = &self.ledger else {
-            return self.store.get_claim(id, limit).await;
-        };
-        self.ensure_imported(ledger, id, limit).await?;
-        ledger.get_claim(id, limit).await
+        self.ensure_imported(id, limit).await?;
+        self.ledger.get_claim(id, limit).await
     }
 
     pub(super) async fn list_claims(
@@ -385,10 +292,34 @@ impl Tiers {
         list: &ListClaims,
         limit: Instant,
     ) -> Result<Page<ClaimInfo>, Failure> {
-        match &self.ledger {
-            Some(ledger) => ledger.list_claims(list, limit).await,
-            None => self.store.list_claims(list, limit).await,
-        }
+        self.ledger.list_claims(list, limit).await
+    }
+
+    pub(super) async fn inspect_claim(
+        &self,
+        id: &ClaimId,
+        with_checkpoint: bool,
+        limit: Instant,
+    ) -> Result<Option<Inspected>, Failure> {
+        self.ensure_imported(id, limit).await?;
+        self.ledger.inspect_claim(id, with_checkpoint, limit).await
+    }
+
+    pub(super) async fn read_index(
+        &self,
+        start: IndexPosition,
+        on_expiry: Option<OnExpiry<'_>>,
+        limit: Instant,
+    ) -> Result<IndexPage, Failure> {
+        self.ledger.read_index(start, on_expiry, limit).await
+    }
+
+    pub(super) async fn is_indexed(&self, limit: Instant) -> Result<bool, Failure> {
+        Ok(self.ledger.is_indexed(limit).await? && self.is_imported())
+    }
+
+    pub(super) async fn build_index(&self) -> Result<Duration, Failure> {
+        self.ledger.build_index().await
     }
 
     /// Resolves a claim. If Redis may still cache the removed data, also returns the record to
@@ -398,11 +329,8 @@ impl Tiers {
         request: &Change,
         limit: Instant,
     ) -> Result<(Resolved, Option<Record>), Failure> {
-        let Some(ledger) = &self.ledger else {
-            return Ok((self.store.change_claim(request, limit).await?, None));
-        };
-        self.ensure_imported(ledger, &request.id, limit).await?;
-        let (resolved, record) = ledger.change_claim(request, limit).await?;
+        self.ensure_imported(&request.id, limit).await?;
+        let (resolved, record) = self.ledger.change_claim(request, limit).await?;
         let is_mirrored = self
             .mirror(&request.id, &record, CacheSubscribers::default())
             .await;
@@ -435,7 +363,7 @@ impl Tiers {
         subscribers: CacheSubscribers,
         limit: Instant,
     ) -> Result<(), Failure> {
-        let ledger_id = self.ledger.as_ref().and_then(Ledger::id);
+        let ledger_id = self.ledger.id();
         let was_foreign = self
             .store
             .mirror_claim_of(ledger_id, id, record, subscribers, limit)
@@ -469,31 +397,26 @@ impl Tiers {
     }
 
     /// Imports one claim from Redis, unless the full import has finished.
-    async fn ensure_imported(
-        &self,
-        ledger: &Ledger,
-        id: &ClaimId,
-        limit: Instant,
-    ) -> Result<(), Failure> {
+    async fn ensure_imported(&self, id: &ClaimId, limit: Instant) -> Result<(), Failure> {
         if self.is_imported() {
             return Ok(());
         }
-        self.adopt(ledger, id, limit).await
+        self.adopt(id, limit).await
     }
 
-    async fn adopt(&self, ledger: &Ledger, id: &ClaimId, limit: Instant) -> Result<(), Failure> {
+    async fn adopt(&self, id: &ClaimId, limit: Instant) -> Result<(), Failure> {
         // First, because a confirmation changes `lost_before`.
-        ledger.pass_gate(limit).await?;
+        self.ledger.pass_gate(limit).await?;
         let lost_before = match &mut *self.lost_before.lock().await {
             Some(version) => *version,
-            unknown => *unknown.insert(ledger.lost_before(limit).await?),
+            unknown => *unknown.insert(self.ledger.lost_before(limit).await?),
         };
         // Check twice: an instance without a ledger may have completed the claim meanwhile.
         for _ in 0..2 {
             let Some(known) = self.store.export_claim(id, lost_before, limit).await? else {
                 break;
             };
-            let record = ledger.adopt(id, &known, limit).await?;
+            let record = self.ledger.adopt(id, &known, limit).await?;
             self.mirror(id, &record, CacheSubscribers::default()).await;
             if known.version > 0 {
                 break;
@@ -506,7 +429,7 @@ impl Tiers {
         *self.is_imported.borrow()
     }
 
-    /// Whether claims can be served without Redis: there is a ledger and its import has finished.
+    /// Whether claims can be served without Redis, because the import has finished.
     pub(super) fn can_do_without_redis(&self) -> watch::Receiver<bool> {
         self.is_imported.subscribe()
     }

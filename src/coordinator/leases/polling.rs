@@ -65,13 +65,13 @@ impl Streams {
                 CONCURRENCY,
                 async |(owner, due): (Arc<Stream>, DueLease)| {
                     // If the store is still up, a failure may affect only some keys.
-                    if unavailable.load(Ordering::Relaxed) && !owner.tiers.seem_up() {
+                    if unavailable.load(Ordering::Relaxed) && !owner.claims.seems_up() {
                         return;
                     }
-                    let limit = Instant::now() + owner.tiers.timeout();
+                    let limit = Instant::now() + owner.claims.timeout();
                     match owner
-                        .tiers
-                        .lease_status(owner.number, &due.name, limit)
+                        .claims
+                        .lease_status(&owner.locks, owner.number, &due.name, limit)
                         .await
                     {
                         Ok(status) => owner.apply_status(&due, status, Instant::now()),

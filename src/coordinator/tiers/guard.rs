@@ -18,47 +18,47 @@ const CONCURRENCY: usize = 50;
 impl Tiers {
     /// Opens the gate and imports, unless the ledger is a replacement. Starts again whenever the
     /// ledger's ID changes, which includes a confirmation. Never returns.
-    pub(super) async fn guard(&self, ledger: &Ledger) {
-        let mut id = next_id(ledger, None).await;
+    pub(super) async fn guard(&self) {
+        let mut id = next_id(&self.ledger, None).await;
         let mut has_served = false;
         loop {
             let serve_or_refuse = async {
-                if self.is_replacement(ledger, id, has_served).await {
-                    ledger.set_gate(Gate::Refused);
+                if self.is_replacement(id, has_served).await {
+                    self.ledger.set_gate(Gate::Refused);
                     loop {
-                        let advice = ledger.replacement_advice();
+                        let advice = self.ledger.replacement_advice();
                         tracing::error!("refusing claims: {advice}");
                         tokio::time::sleep(FOREIGN_ENTRY_LOG_INTERVAL).await;
                     }
                 }
                 has_served = true;
                 *self.lost_before.lock().await = None;
-                ledger.set_gate(Gate::Open);
-                self.import_with_retry(ledger).await;
+                self.ledger.set_gate(Gate::Open);
+                self.import_with_retry().await;
                 std::future::pending().await
             };
             id = tokio::select! {
-                id = next_id(ledger, Some(id)) => id,
+                id = next_id(&self.ledger, Some(id)) => id,
                 never = serve_or_refuse => never,
             };
-            ledger.set_gate(Gate::Checking);
+            self.ledger.set_gate(Gate::Checking);
             self.is_imported.send_replace(false);
         }
     }
 
     /// Only logs what [`Tiers::guard`] would refuse at startup.
-    pub(super) async fn report_replacement(&self, ledger: &Ledger) {
-        let id = next_id(ledger, None).await;
-        if self.is_replacement(ledger, id, false).await {
-            let advice = ledger.replacement_advice();
+    pub(super) async fn report_replacement(&self) {
+        let id = next_id(&self.ledger, None).await;
+        if self.is_replacement(id, false).await {
+            let advice = self.ledger.replacement_advice();
             tracing::error!("completed claims may be granted again: {advice}");
         }
     }
 
     /// `has_served` means that this instance has used a ledger with another ID.
-    async fn is_replacement(&self, ledger: &Ledger, id: i64, has_served: bool) -> bool {
+    async fn is_replacement(&self, id: i64, has_served: bool) -> bool {
         loop {
-            match self.check_ledger(ledger, id, has_served).await {
+            match self.check_ledger(id, has_served).await {
                 Ok(is_replacement) => return is_replacement,
                 Err(failure) => tracing::debug!(?failure, "ledger check failed; retrying"),
             }
@@ -66,13 +66,8 @@ impl Tiers {
         }
     }
 
-    async fn check_ledger(
-        &self,
-        ledger: &Ledger,
-        id: i64,
-        has_served: bool,
-    ) -> Result<bool, Failure> {
-        let history = ledger.history(self.step_deadline()).await?;
+    async fn check_ledger(&self, id: i64, has_served: bool) -> Result<bool, Failure> {
+        let history = self.ledger.history(self.step_deadline()).await?;
         // Requests may have stored rows before a health check saw the new ID.
         if has_served && history.is_new {
             return Ok(true);
@@ -90,7 +85,7 @@ impl Tiers {
                 has_cache_entry |= try_join_all(checks).await?.contains(&true);
             }
             // An entry may be this ledger's, if another instance has begun to use it meanwhile.
-            let is_unused = ledger.history(self.step_deadline()).await?.is_unused;
+            let is_unused = self.ledger.history(self.step_deadline()).await?.is_unused;
             if has_cache_entry || !is_unused {
                 return Ok(is_unused);
             }

@@ -5,7 +5,6 @@ use super::Tiers;
 use crate::domain::failure::{Failure, Tier};
 use crate::domain::name::ClaimId;
 use crate::domain::page::Position;
-use crate::ledger::Ledger;
 use futures_util::{TryStreamExt as _, stream};
 use rand::seq::SliceRandom as _;
 use std::time::{Duration, Instant};
@@ -22,30 +21,24 @@ impl Tiers {
     pub(in crate::coordinator) fn import(&self) -> AbortOnDropHandle<()> {
         let tiers = self.clone();
         AbortOnDropHandle::new(tokio::spawn(async move {
-            let Some(ledger) = &tiers.ledger else {
-                return;
-            };
-            if ledger.requires_confirmation() {
-                tiers.guard(ledger).await;
+            if tiers.ledger.requires_confirmation() {
+                tiers.guard().await;
             } else {
-                tokio::join!(
-                    tiers.report_replacement(ledger),
-                    tiers.import_with_retry(ledger)
-                );
+                tokio::join!(tiers.report_replacement(), tiers.import_with_retry());
             }
         }))
     }
 
-    pub(super) async fn import_with_retry(&self, ledger: &Ledger) {
-        while let Err(failure) = self.import_all(ledger).await {
+    pub(super) async fn import_with_retry(&self) {
+        while let Err(failure) = self.import_all().await {
             tracing::debug!(?failure, "ledger import from redis failed; retrying");
             tokio::time::sleep(RETRY_DELAY).await;
         }
         self.is_imported.send_replace(true);
     }
 
-    async fn import_all(&self, ledger: &Ledger) -> Result<(), Failure> {
-        if ledger.imported(self.step_deadline()).await? {
+    async fn import_all(&self) -> Result<(), Failure> {
+        if self.ledger.imported(self.step_deadline()).await? {
             return Ok(());
         }
         let mut position = Position::first();
@@ -58,19 +51,19 @@ impl Tiers {
             // Reduces contention between instances that start together.
             ids.shuffle(&mut rand::rng());
             stream::iter(ids.iter().map(Ok))
-                .try_for_each_concurrent(CONCURRENCY, |id| self.import_one(ledger, id))
+                .try_for_each_concurrent(CONCURRENCY, |id| self.import_one(id))
                 .await?;
             known += ids.len() as u64;
             position = next;
         }
-        ledger.set_imported(self.step_deadline()).await?;
+        self.ledger.set_imported(self.step_deadline()).await?;
         tracing::info!(claims = known, "ledger import from redis complete");
         Ok(())
     }
 
-    async fn import_one(&self, ledger: &Ledger, id: &ClaimId) -> Result<(), Failure> {
+    async fn import_one(&self, id: &ClaimId) -> Result<(), Failure> {
         loop {
-            match self.adopt(ledger, id, self.step_deadline()).await {
+            match self.adopt(id, self.step_deadline()).await {
                 // Skip this claim so that it does not block the import. It stays in Redis, where
                 // requests for its key still find it.
                 Err(Failure::Defect(cause)) => {

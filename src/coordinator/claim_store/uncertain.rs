@@ -1,32 +1,18 @@
-//! Inspects claims and lists the uncertain ones, in the tier that is the source of truth.
+//! Lists uncertain claims.
 
-use super::Tiers;
+use super::ClaimStore;
 use crate::domain::claim::{ClaimState, ListClaims};
 use crate::domain::failure::Failure;
-use crate::domain::name::ClaimId;
 use crate::domain::page::{Page, Position};
-use crate::domain::uncertain::{IndexPage, IndexPosition, Inspected, OnExpiry};
+use crate::domain::uncertain::{IndexPosition, Inspected};
 use futures_util::future::try_join_all;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 /// Marks a page token of the index. Any other token continues a scan.
 const INDEX_TOKEN: &str = "#index";
 const INSPECT_CONCURRENCY: usize = 16;
 
-impl Tiers {
-    pub(in crate::coordinator) async fn inspect_claim(
-        &self,
-        id: &ClaimId,
-        with_checkpoint: bool,
-        limit: Instant,
-    ) -> Result<Option<Inspected>, Failure> {
-        let Some(ledger) = &self.ledger else {
-            return self.store.inspect_claim(id, with_checkpoint, limit).await;
-        };
-        self.ensure_imported(ledger, id, limit).await?;
-        ledger.inspect_claim(id, with_checkpoint, limit).await
-    }
-
+impl ClaimStore {
     /// Lists from the index. With `scan`, or until the index is complete, reads every key instead.
     pub(in crate::coordinator) async fn list_uncertain(
         &self,
@@ -61,33 +47,6 @@ impl Tiers {
             items,
             next_page_token,
         })
-    }
-
-    pub(in crate::coordinator) async fn read_index(
-        &self,
-        start: IndexPosition,
-        on_expiry: Option<OnExpiry<'_>>,
-        limit: Instant,
-    ) -> Result<IndexPage, Failure> {
-        match &self.ledger {
-            Some(ledger) => ledger.read_index(start, on_expiry, limit).await,
-            None => self.store.read_index(start, on_expiry, limit).await,
-        }
-    }
-
-    pub(in crate::coordinator) async fn is_indexed(&self, limit: Instant) -> Result<bool, Failure> {
-        match &self.ledger {
-            Some(ledger) => Ok(ledger.is_indexed(limit).await? && self.is_imported()),
-            None => self.store.is_indexed(limit).await,
-        }
-    }
-
-    /// Runs one step of the scan that completes the index. Returns the pause before the next.
-    pub(in crate::coordinator) async fn build_index(&self) -> Result<Duration, Failure> {
-        match &self.ledger {
-            Some(ledger) => ledger.build_index().await,
-            None => self.store.build_index().await,
-        }
     }
 }
 
