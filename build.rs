@@ -58,8 +58,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Generates the server's services. AdminService has default methods, so that adding an RPC does
-/// not break other implementations of its public trait. They would change the type of a stream.
+/// Generates the server's services. Their public traits have default methods, so that adding an RPC
+/// does not break other implementations. CoordinationService cannot: it would lose its released
+/// stream types.
 struct Services;
 
 impl prost_build::ServiceGenerator for Services {
@@ -67,7 +68,7 @@ impl prost_build::ServiceGenerator for Services {
         tonic_prost_build::configure()
             .build_transport(false)
             .codec_path("crate::rpc::codec::SmallBufferCodec")
-            .generate_default_stubs(service.name == "AdminService")
+            .generate_default_stubs(service.name != "CoordinationService")
             .service_generator()
             .generate(service, code);
     }

@@ -10,8 +10,8 @@
 //! ```
 //!
 //! The middleware is generic over the service it wraps, so it does not import the handlers. The
-//! shared modules are `extensions`, `deadline`, `status`, `graceful_shutdown`, `rotation`,
-//! `stall_detector`, `store_health` and [`proto`].
+//! shared modules are `methods`, `extensions`, `deadline`, `status`, `graceful_shutdown`,
+//! `rotation`, `stall_detector`, `store_health` and [`proto`].
 
 mod codec;
 mod connection;
@@ -21,6 +21,7 @@ mod extensions;
 pub mod fuzzing;
 mod graceful_shutdown;
 mod handlers;
+mod methods;
 mod middleware;
 mod rotation;
 mod server;

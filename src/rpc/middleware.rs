@@ -3,7 +3,6 @@
 //! [`service`] wraps the handlers and sees only headers. Handlers call [`authorization`] directly,
 //! because the tenant is in the decoded message.
 
-mod authentication;
 pub(super) mod authorization;
 pub(super) mod observability;
 pub(super) mod service;

@@ -190,6 +190,19 @@ fn router(coordinator: Coordinator, health: &Health, settings: ServeSettings) ->
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::rpc::methods::{AuthRequirement, Method};
+    use crate::rpc::middleware::observability::methods;
+
+    #[test]
+    fn every_method_has_a_row() {
+        for served in DESCRIPTOR_SETS.into_iter().flat_map(methods) {
+            let path = format!("/{}/{}", served.service, served.method);
+            if AuthRequirement::for_path(&path) != AuthRequirement::Public {
+                let is_stream = Method::at(&path).map(|row| row.is_stream);
+                assert_eq!(is_stream, Some(served.client_streams), "{path}");
+            }
+        }
+    }
 
     #[tokio::test]
     async fn connections_that_came_before_the_drain_are_taken_before_the_port_closes() {

@@ -5,6 +5,7 @@ use super::memory_limit::{PoolAccess, Reservation};
 use super::request_body::RequestBody;
 use super::state::ConnectionState;
 use crate::rpc::extensions::{LargeResponse, RequestMemory};
+use crate::rpc::methods::{AuthRequirement, Method, Priority};
 use crate::rpc::middleware::observability::code;
 use crate::rpc::status;
 use http::{HeaderMap, Request, Response};
@@ -20,26 +21,6 @@ const REQUEST_BYTES: usize = 8 * 1024;
 /// The part that stays reserved after the request has been read. A waiting request keeps only its
 /// identifiers, and there can be very many waiters.
 const RETAINED_BYTES: usize = 1024;
-/// Client-streaming methods, which may be idle indefinitely.
-const STREAMING_METHODS: [&str; 4] = [
-    "/claimlock.v1.CoordinationService/KeepAlive",
-    "/claimlock.v1.CoordinationService/Pipeline",
-    "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
-    "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
-];
-/// Methods that renew or finish granted work, and may exceed the memory limit. Rejecting them would
-/// make another client repeat the work; on a stream, that would affect every request.
-const PRIORITY_METHODS: [&str; 7] = [
-    "/claimlock.v1.CoordinationService/Complete",
-    "/claimlock.v1.CoordinationService/Abandon",
-    "/claimlock.v1.CoordinationService/RenewClaim",
-    "/claimlock.v1.CoordinationService/RenewLock",
-    "/claimlock.v1.CoordinationService/ReleaseLock",
-    "/claimlock.v1.CoordinationService/KeepAlive",
-    "/claimlock.v1.CoordinationService/Pipeline",
-];
-/// Health checks are unauthenticated, so they earn no credit.
-const HEALTH: &str = "/grpc.health.v1.Health/";
 
 /// Wraps the service of one connection with request accounting.
 #[derive(Clone, Debug)]
@@ -62,13 +43,18 @@ where
 
     fn call(&self, mut request: Request<B>) -> Self::Future {
         let path = request.uri().path();
-        let (is_stream, is_health) = (STREAMING_METHODS.contains(&path), path.starts_with(HEALTH));
+        let method = Method::at(path);
+        let is_stream = method.is_some_and(|method| method.is_stream);
+        // Health checks are unauthenticated, so they earn no credit.
+        let is_health = AuthRequirement::for_path(path) == AuthRequirement::Public;
         let headers = request.headers().iter();
         let headers: usize = headers.map(|(n, v)| n.as_str().len() + v.len()).sum();
         let access = match is_health && !self.state.has_credit() {
             // Anyone can keep health checks open indefinitely, so they get no shared memory.
             true => PoolAccess::Denied,
-            false if PRIORITY_METHODS.contains(&path) => PoolAccess::Overcommit,
+            false if method.is_some_and(|method| method.priority == Priority::High) => {
+                PoolAccess::Overcommit
+            }
             false => PoolAccess::WithinLimit,
         };
         let mut reserved = Reservation::empty(self.state.clone(), access);

@@ -2,11 +2,11 @@
 
 use super::convert;
 use crate::access::Caller;
-use crate::coordinator::{Coordinator, Operator, QuotaGuard, RequestKind};
-use crate::domain::name::Tenant;
+use crate::coordinator::{Coordinator, Operator, QuotaGuard};
 use crate::rpc::deadline::TimeLimit;
 use crate::rpc::extensions::RequestContext;
-use crate::rpc::middleware::authorization::{self, ListRequest, TenantRequest};
+use crate::rpc::methods::Policy;
+use crate::rpc::middleware::authorization;
 use crate::rpc::proto::admin_service_server::AdminService;
 use crate::rpc::proto::{
     ForceReleaseLockRequest, ForceReleaseLockResponse, GetClaimRequest, GetClaimResponse,
@@ -23,22 +23,12 @@ use tonic::{Request, Response, Status};
 pub(in crate::rpc) struct Admin(pub(in crate::rpc) Coordinator);
 
 impl Admin {
-    /// Charges a read to the tenant's quota.
-    fn charge_read(&self, tenant: &str) -> Result<Option<QuotaGuard>, Status> {
-        let entered = self.0.quotas().enter(tenant, RequestKind::Look);
-        entered.map_err(status::from_failure)
-    }
-
-    /// Charges a list request to a quota. A cross-tenant list is charged to the caller's own
-    /// tenant, or to its credential if that covers several tenants.
-    fn charge_list(&self, named: &str, caller: &Caller) -> Result<Option<QuotaGuard>, Status> {
-        let own = caller.permit().own().map(Tenant::as_str);
-        if let Some(tenant) = Some(named).filter(|named| !named.is_empty()).or(own) {
-            return self.charge_read(tenant);
-        }
-        let credential = caller.credential().map_or("", AsRef::as_ref);
-        let entered = self.0.quotas().enter_cross_tenant_read(credential);
-        entered.map_err(status::from_failure)
+    /// Authorizes a request and charges it to a quota until the guard is dropped.
+    fn admit<M: Policy>(&self, request: Request<M>) -> Result<(M, Option<QuotaGuard>), Status> {
+        let caller = caller(&request);
+        let mut message = request.into_inner();
+        let guard = authorization::admit(&caller, self.0.quotas(), &mut message);
+        Ok((message, guard.map_err(status::from_failure)?))
     }
 }
 
@@ -67,20 +57,8 @@ fn operator<T>(request: &Request<T>) -> Operator {
     }
 }
 
-/// Authorizes a request and returns its message.
-fn authorized<M: TenantRequest>(request: Request<M>) -> Result<M, Status> {
-    let caller = RequestContext::of(&request).caller.clone();
-    let mut message = request.into_inner();
-    authorization::authorize(&caller, &mut message).map_err(status::from_failure)?;
-    Ok(message)
-}
-
-/// Authorizes a list request and returns its message and caller.
-fn authorized_list<M: ListRequest>(request: Request<M>) -> Result<(M, Caller), Status> {
-    let caller = RequestContext::of(&request).caller.clone();
-    let mut message = request.into_inner();
-    authorization::authorize_list(&caller, &mut message).map_err(status::from_failure)?;
-    Ok((message, caller))
+fn caller<T>(request: &Request<T>) -> Caller {
+    RequestContext::of(request).caller.clone()
 }
 
 fn time_limit<T>(request: &Request<T>, store_timeout: Duration) -> TimeLimit {
@@ -94,8 +72,7 @@ impl AdminService for Admin {
         request: Request<GetClaimRequest>,
     ) -> Result<Response<GetClaimResponse>, Status> {
         let limit = time_limit(&request, self.0.call_timeout());
-        let request = authorized(request)?;
-        let _quota_guard = self.charge_read(&request.tenant)?;
+        let (request, _quota_guard) = self.admit(request)?;
         let id = convert::admin::claim_id(request);
         let result = async { self.0.get_claim(id?, limit.at).await };
         limit.respond(result.await.map(convert::admin::get_claim_response))
@@ -106,8 +83,8 @@ impl AdminService for Admin {
         request: Request<ListClaimsRequest>,
     ) -> Result<Response<ListClaimsResponse>, Status> {
         let limit = time_limit(&request, self.0.call_timeout());
-        let (request, caller) = authorized_list(request)?;
-        let _quota_guard = self.charge_list(&request.tenant, &caller)?;
+        let caller = caller(&request);
+        let (request, _quota_guard) = self.admit(request)?;
         let list = convert::admin::list_claims(request, caller.permit());
         let result = async { self.0.list_claims(list?, limit.at).await };
         limit.respond(result.await.map(convert::admin::list_claims_response))
@@ -119,7 +96,8 @@ impl AdminService for Admin {
     ) -> Result<Response<ResolveClaimResponse>, Status> {
         let limit = time_limit(&request, self.0.call_timeout());
         let operator = operator(&request);
-        let resolution = convert::admin::resolve_claim(authorized(request)?, self.0.limits());
+        let (request, _quota_guard) = self.admit(request)?;
+        let resolution = convert::admin::resolve_claim(request, self.0.limits());
         let result = async { self.0.resolve_claim(operator, resolution?, limit.at).await };
         limit.respond(result.await.map(convert::admin::resolve_claim_response))
     }
@@ -133,8 +111,7 @@ impl AdminService for Admin {
             .get_ref()
             .with_checkpoint
             .then(|| operator(&request));
-        let request = authorized(request)?;
-        let _quota_guard = self.charge_read(&request.tenant)?;
+        let (request, _quota_guard) = self.admit(request)?;
         let id = convert::inspected::claim_id(request);
         let result = async { self.0.inspect_claim(id?, reader, limit.at).await };
         limit.respond(result.await.map(convert::inspected::inspect_response))
@@ -145,8 +122,8 @@ impl AdminService for Admin {
         request: Request<ListUncertainClaimsRequest>,
     ) -> Result<Response<ListUncertainClaimsResponse>, Status> {
         let limit = time_limit(&request, self.0.call_timeout());
-        let (request, caller) = authorized_list(request)?;
-        let _quota_guard = self.charge_list(&request.tenant, &caller)?;
+        let caller = caller(&request);
+        let (request, _quota_guard) = self.admit(request)?;
         let scan = request.scan;
         let list = convert::inspected::list(request, caller.permit());
         let result = async { self.0.list_uncertain_claims(list?, scan, limit.at).await };
@@ -159,7 +136,8 @@ impl AdminService for Admin {
     ) -> Result<Response<ResolveInspectedClaimResponse>, Status> {
         let limit = time_limit(&request, self.0.call_timeout());
         let operator = operator(&request);
-        let change = convert::inspected::change(authorized(request)?, self.0.limits());
+        let (request, _quota_guard) = self.admit(request)?;
+        let change = convert::inspected::change(request, self.0.limits());
         let result = async { self.0.change_claim(operator, change?, limit.at).await };
         limit.respond(result.await.map(convert::inspected::change_response))
     }
@@ -169,8 +147,7 @@ impl AdminService for Admin {
         request: Request<GetLockRequest>,
     ) -> Result<Response<GetLockResponse>, Status> {
         let limit = time_limit(&request, self.0.lock_timeout());
-        let request = authorized(request)?;
-        let _quota_guard = self.charge_read(&request.tenant)?;
+        let (request, _quota_guard) = self.admit(request)?;
         let id = convert::admin::lock_id(request);
         let result = async { self.0.get_lock(id?, limit.at).await };
         limit.respond(result.await.map(convert::admin::get_lock_response))
@@ -181,8 +158,8 @@ impl AdminService for Admin {
         request: Request<ListLocksRequest>,
     ) -> Result<Response<ListLocksResponse>, Status> {
         let limit = time_limit(&request, self.0.lock_timeout());
-        let (request, caller) = authorized_list(request)?;
-        let _quota_guard = self.charge_list(&request.tenant, &caller)?;
+        let caller = caller(&request);
+        let (request, _quota_guard) = self.admit(request)?;
         let list = convert::admin::list_locks(request, caller.permit());
         let result = async { self.0.list_locks(list?, limit.at).await };
         limit.respond(result.await.map(convert::admin::list_locks_response))
@@ -194,7 +171,8 @@ impl AdminService for Admin {
     ) -> Result<Response<ForceReleaseLockResponse>, Status> {
         let limit = time_limit(&request, self.0.lock_timeout());
         let operator = operator(&request);
-        let release = convert::admin::force_release_lock(authorized(request)?);
+        let (request, _quota_guard) = self.admit(request)?;
+        let release = convert::admin::force_release_lock(request);
         let result = async {
             self.0
                 .force_release_lock(operator, release?, limit.at)

@@ -11,7 +11,7 @@ use crate::access::Caller;
 use crate::coordinator::{Coordinator, LeaseStream, QuotaGuard};
 use crate::domain::failure::Failure;
 use crate::domain::lease::{KeepAlive, LeaseName, RenewOutcome, Renewal};
-use crate::rpc::middleware::authorization;
+use crate::rpc::methods::lease_role;
 use crate::rpc::middleware::observability::log_failure;
 use crate::rpc::proto::keep_alive_response::Outcome;
 use crate::rpc::proto::{KeepAliveRequest, KeepAliveResponse, LeaseRef};
@@ -240,7 +240,8 @@ impl StreamTask {
         let authorized = match &mut message.lease_ref {
             Some(lease_ref) => {
                 names_tenant = !lease_ref.tenant.is_empty();
-                authorization::authorize(&self.caller, lease_ref)
+                self.caller
+                    .admit(lease_role(lease_ref), &mut lease_ref.tenant)
             }
             None => Ok(()),
         };

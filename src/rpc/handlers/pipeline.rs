@@ -13,6 +13,7 @@ use crate::coordinator::{Coordinator, Grant, QuotaGuard};
 use crate::domain::failure::Failure;
 use crate::rpc::deadline::CallerDeadline;
 use crate::rpc::extensions::{DeliveryHook, RequestMemory};
+use crate::rpc::methods::{self, Policy, Priority, Quota};
 use crate::rpc::middleware::observability::log_failure;
 use crate::rpc::proto::pipeline_request::Call;
 use crate::rpc::proto::pipeline_response::Result as Outcome;
@@ -111,11 +112,17 @@ pub(super) fn serve(
     (responses, DeliveryHook(flow))
 }
 
-fn waits(message: &PipelineRequest) -> bool {
-    unary::waits(match &message.call {
-        Some(Call::Claim(claim)) => claim.wait,
-        Some(Call::AcquireLock(acquire)) => acquire.wait,
-        _ => None,
+/// The request's row in the method table.
+fn policy(message: &PipelineRequest) -> Option<&dyn Policy> {
+    Some(match message.call.as_ref()? {
+        Call::Claim(request) => request,
+        Call::RenewClaim(request) => request,
+        Call::Complete(request) => request,
+        Call::Abandon(request) => request,
+        Call::AcquireLock(request) => request,
+        Call::RenewLock(request) => request,
+        Call::ReleaseLock(request) => request,
+        Call::Cancel(_) => return None,
     })
 }
 
@@ -238,16 +245,9 @@ impl StreamTask {
     /// Whether a message is accepted on a full stream. Requests that can unblock waiters must not
     /// queue behind them.
     fn has_priority(&self, message: &PipelineRequest) -> bool {
-        match &message.call {
-            Some(Call::Cancel(_)) => true,
-            Some(
-                Call::Complete(_)
-                | Call::Abandon(_)
-                | Call::ReleaseLock(_)
-                | Call::RenewClaim(_)
-                | Call::RenewLock(_),
-            ) => self.flow.has_reserve(),
-            Some(Call::Claim(_) | Call::AcquireLock(_)) | None => false,
+        match policy(message) {
+            Some(request) => request.priority() == Priority::High && self.flow.has_reserve(),
+            None => matches!(message.call, Some(Call::Cancel(_))),
         }
     }
 
@@ -261,7 +261,7 @@ impl StreamTask {
             }
             return;
         }
-        let waits = waits(&message);
+        let waits = policy(&message).map(Policy::quota) == Some(Quota::Work { waits: true });
         let bytes = match waits {
             // A waiter's request is freed after parsing. Charging its full size could leave no
             // capacity for the request that would unblock it.
@@ -308,7 +308,7 @@ impl StreamTask {
     ) {
         // A long wait must not block reading, so a waiter reserves capacity only for each attempt.
         let reserved = match &call {
-            Call::Claim(claim) if !unary::waits(claim.wait) => self.expected,
+            Call::Claim(claim) if !methods::waits(claim.wait) => self.expected,
             _ => 0,
         };
         self.reserved += reserved;

@@ -5,11 +5,12 @@
 
 use super::{convert, large_claims};
 use crate::access::Caller;
-use crate::coordinator::{CallTime, Coordinator, Grant, RequestKind, ResponseCapacity};
+use crate::coordinator::{CallTime, Coordinator, Grant, ResponseCapacity};
 use crate::domain::failure::Failure;
 use crate::rpc::deadline::{CallerDeadline, TimeLimit};
 use crate::rpc::extensions::{RequestContext, RequestMemory};
-use crate::rpc::middleware::authorization::{TenantRequest, authorize};
+use crate::rpc::methods::{Policy, waits};
+use crate::rpc::middleware::authorization::admit;
 use crate::rpc::proto::{
     AbandonRequest, AbandonResponse, AcquireLockRequest, AcquireLockResponse, ClaimRequest,
     ClaimResponse, CompleteRequest, CompleteResponse, ReleaseLockRequest, ReleaseLockResponse,
@@ -115,13 +116,8 @@ impl CallContext {
 pub(super) type UnaryResult<T> = Result<(T, Option<Grant>), Status>;
 
 /// A request with exactly one response.
-pub(super) trait UnaryRequest: TenantRequest + Send + 'static {
+pub(super) trait UnaryRequest: Policy + Send + 'static {
     type Response: prost::Message + 'static;
-
-    /// How the request is charged to quotas. Requests that renew or finish granted work are exempt.
-    fn quota_kind(&self) -> Option<RequestKind> {
-        None
-    }
 
     /// Takes and parses the request, calls the coordinator and maps the result.
     fn execute(
@@ -137,21 +133,9 @@ pub(super) async fn handle<M: UnaryRequest>(
     coordinator: &Coordinator,
     context: &CallContext,
 ) -> UnaryResult<M::Response> {
-    authorize(&context.caller, message).map_err(status::from_failure)?;
-    let _quota_guard = match message.quota_kind() {
-        Some(quota_kind) => {
-            let (_, tenant) = message.role_and_tenant();
-            let entered = coordinator.quotas().enter(tenant, quota_kind);
-            entered.map_err(status::from_failure)?
-        }
-        None => None,
-    };
+    let _quota_guard =
+        admit(&context.caller, coordinator.quotas(), message).map_err(status::from_failure)?;
     message.execute(coordinator, context).await
-}
-
-/// Whether a request's `wait` field is positive.
-pub(super) fn waits(wait: Option<prost_types::Duration>) -> bool {
-    wait.is_some_and(|wait| wait.seconds > 0 || wait.nanos > 0)
 }
 
 fn without_grant<T>(limit: TimeLimit, result: Result<T, Failure>) -> UnaryResult<T> {
@@ -160,12 +144,6 @@ fn without_grant<T>(limit: TimeLimit, result: Result<T, Failure>) -> UnaryResult
 
 impl UnaryRequest for ClaimRequest {
     type Response = ClaimResponse;
-
-    fn quota_kind(&self) -> Option<RequestKind> {
-        Some(RequestKind::Work {
-            waits: waits(self.wait),
-        })
-    }
 
     async fn execute(
         &mut self,
@@ -242,12 +220,6 @@ impl UnaryRequest for AbandonRequest {
 
 impl UnaryRequest for AcquireLockRequest {
     type Response = AcquireLockResponse;
-
-    fn quota_kind(&self) -> Option<RequestKind> {
-        Some(RequestKind::Work {
-            waits: waits(self.wait),
-        })
-    }
 
     async fn execute(
         &mut self,

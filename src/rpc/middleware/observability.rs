@@ -1,9 +1,9 @@
 //! Records metrics, traces and failure logs for each request.
 
-use super::authentication::AuthRequirement;
 use crate::access::Caller;
 use crate::log_throttle::LogThrottle;
 use crate::metrics::{CallMetrics, Code, MethodMetrics, MethodName, Metrics};
+use crate::rpc::methods::AuthRequirement;
 use crate::rpc::{rotation, status};
 use crate::trace::{Call, REFUSALS, RequestInfo};
 use http::{HeaderMap, Request};
@@ -78,7 +78,7 @@ impl Observer {
     }
 }
 
-fn methods(descriptor_set: &[u8]) -> Vec<MethodName> {
+pub(in crate::rpc) fn methods(descriptor_set: &[u8]) -> Vec<MethodName> {
     let set =
         FileDescriptorSet::decode(descriptor_set).expect("generated descriptor sets are valid");
     let mut methods = Vec::new();

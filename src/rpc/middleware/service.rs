@@ -1,7 +1,7 @@
 //! The service that wraps every request. It authenticates the caller, enforces the deadline and
 //! shutdown, translates codec errors and tracks response delivery.
 
-use super::authentication::{AuthRequirement, check_requirement};
+use super::authorization::check_requirement;
 use super::observability::{Observation, Observer, code};
 use crate::access::{Authenticator, Caller, PresentedCredentials, Rejection};
 use crate::coordinator::QuotaCounter;
@@ -9,6 +9,7 @@ use crate::domain::failure::Failure;
 use crate::rpc::deadline::CallerDeadline;
 use crate::rpc::extensions::{DeliveryHook, HandlesDrain, RequestContext};
 use crate::rpc::graceful_shutdown::GracefulShutdown;
+use crate::rpc::methods::AuthRequirement;
 use crate::rpc::rotation::{CallRotation, Rotation, is_resumable};
 use crate::rpc::status;
 use http::{Request, Response};
