@@ -74,7 +74,8 @@ impl prost_build::ServiceGenerator for Services {
     }
 }
 
-/// The standard health service. It is not in `proto/`, from which the clients are generated.
+/// The standard health service, because that of tonic-health lacks List. It is not in `proto/`,
+/// from which the clients are generated.
 fn compile_health(out: &Path) -> Result<(), Box<dyn Error>> {
     let descriptors = protox::compile(["health.proto"], ["src/rpc/handlers"])?;
     fs::write(
@@ -82,6 +83,14 @@ fn compile_health(out: &Path) -> Result<(), Box<dyn Error>> {
         descriptors.encode_to_vec(),
     )?;
     tonic_prost_build::configure()
+        .extern_path(
+            ".grpc.health.v1.HealthCheckRequest",
+            "::tonic_health::pb::HealthCheckRequest",
+        )
+        .extern_path(
+            ".grpc.health.v1.HealthCheckResponse",
+            "::tonic_health::pb::HealthCheckResponse",
+        )
         .build_client(false)
         .build_transport(false)
         .compile_fds(descriptors)?;

@@ -1,21 +1,25 @@
 //! gRPC health checks. `""` and both service names report readiness, `redis` and `ledger` report
 //! that tier's availability, and `liveness` reports only that the process is running.
+//!
+//! tonic-health keeps the statuses and serves Check and Watch. This module adds List, and Watch of
+//! an unknown service.
 
-use super::admin::Admin;
-use super::coordination::Coordination;
-use crate::rpc::proto::admin_service_server::AdminServiceServer;
-use crate::rpc::proto::coordination_service_server::CoordinationServiceServer;
+use crate::rpc::proto::{admin_service_server, coordination_service_server};
 use crate::rpc::store_health::StoreHealth;
 use axum::http::HeaderValue;
-use futures_util::stream::{self, BoxStream, StreamExt as _};
-use proto::health_check_response::ServingStatus;
+use futures_util::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use proto::health_server::{self, HealthServer};
-use proto::{HealthCheckRequest, HealthCheckResponse, HealthListRequest, HealthListResponse};
-use std::collections::HashMap;
+use proto::{HealthListRequest, HealthListResponse};
+use std::collections::{BTreeSet, HashMap};
+use std::future::{pending, ready};
 use tokio::sync::watch;
 use tonic::metadata::MetadataValue;
-use tonic::server::NamedService;
 use tonic::{Request, Response, Status};
+use tonic_health::ServingStatus;
+use tonic_health::pb::health_check_response::ServingStatus::ServiceUnknown;
+use tonic_health::pb::health_server::Health as _;
+use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
+use tonic_health::server::{HealthReporter, HealthService};
 
 #[allow(missing_docs, clippy::all, clippy::pedantic)]
 mod proto {
@@ -25,17 +29,16 @@ mod proto {
 /// The state reported to health checks.
 #[derive(Clone, Debug)]
 pub struct Health {
-    statuses: watch::Sender<Statuses>,
+    reporter: HealthReporter,
+    /// The services that the reporter knows, which it cannot list.
+    names: watch::Sender<BTreeSet<String>>,
     pub(in crate::rpc) stores: StoreHealth,
 }
 
-/// By service name.
-type Statuses = HashMap<String, HealthCheckResponse>;
-
 const FOLLOW_READINESS: [&str; 3] = [
     "",
-    <CoordinationServiceServer<Coordination> as NamedService>::NAME,
-    <AdminServiceServer<Admin> as NamedService>::NAME,
+    coordination_service_server::SERVICE_NAME,
+    admin_service_server::SERVICE_NAME,
 ];
 const LIVENESS: &str = "liveness";
 /// Longer names are never known. Anyone may open a watch, so it does not keep them in memory.
@@ -46,46 +49,48 @@ const VERSION_KEY: &str = "claimlock-version";
 const PROBE_PORT_KEY: &str = "claimlock-probe-port";
 const MAX_PROBE_BYTES: usize = 1024;
 
-fn response(status: ServingStatus) -> HealthCheckResponse {
-    HealthCheckResponse {
-        status: status.into(),
-    }
-}
-
 impl Health {
     /// Starts as live but not ready.
     pub async fn new() -> Self {
         let health = Self {
-            statuses: watch::Sender::default(),
+            reporter: HealthReporter::new(),
+            names: watch::Sender::default(),
             stores: StoreHealth::default(),
         };
-        health.set(&FOLLOW_READINESS, false);
-        health.set(&[LIVENESS], true);
+        health.set(&FOLLOW_READINESS, false).await;
+        health.set(&[LIVENESS], true).await;
         health
     }
 
     /// Sets whether the server is ready to serve requests.
     pub async fn set_ready(&self, ready: bool) {
-        self.set(&FOLLOW_READINESS, ready);
+        self.set(&FOLLOW_READINESS, ready).await;
     }
 
     /// Sets the availability of the storage tier `name`.
     pub async fn set_tier(&self, name: &str, is_up: bool) {
-        self.set(&[name], is_up);
+        self.set(&[name], is_up).await;
         self.stores.set(name, is_up);
     }
 
-    fn set(&self, names: &[&str], is_serving: bool) {
-        let status = response(match is_serving {
+    async fn set(&self, names: &[&str], is_serving: bool) {
+        let status = match is_serving {
             true => ServingStatus::Serving,
             false => ServingStatus::NotServing,
-        });
-        let updates = names.iter().map(|name| ((*name).to_owned(), status));
-        self.statuses.send_modify(|all| all.extend(updates));
+        };
+        for &name in names {
+            self.reporter.set_service_status(name, status).await;
+            self.names
+                .send_if_modified(|names| names.insert(name.to_owned()));
+        }
     }
 
-    pub(in crate::rpc) fn service(&self) -> HealthServer<HealthService> {
-        HealthServer::new(HealthService(self.statuses.clone()))
+    pub(in crate::rpc) fn service(&self) -> HealthServer<Handler> {
+        HealthServer::new(Handler(self.clone()))
+    }
+
+    fn standard_service(&self) -> HealthService {
+        HealthService::from_health_reporter(self.reporter.clone())
     }
 
     /// The health service for the HTTP port. The kubelet's gRPC probe cannot use TLS.
@@ -104,7 +109,7 @@ impl Health {
 
 /// The standard health service, with the server version added to each response.
 #[derive(Debug)]
-pub(in crate::rpc) struct HealthService(watch::Sender<Statuses>);
+pub(in crate::rpc) struct Handler(Health);
 
 fn with_version<T>(message: T) -> Response<T> {
     let mut response = Response::new(message);
@@ -114,21 +119,27 @@ fn with_version<T>(message: T) -> Response<T> {
 }
 
 #[tonic::async_trait]
-impl health_server::Health for HealthService {
+impl health_server::Health for Handler {
     async fn check(
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<HealthCheckResponse>, Status> {
-        let status = self.0.borrow().get(&request.get_ref().service).copied();
-        let status = status.ok_or_else(|| Status::not_found("unknown service"))?;
-        Ok(with_version(status))
+        let status = self.0.standard_service().check(request).await;
+        let status = status.map_err(|_| Status::not_found("unknown service"))?;
+        Ok(with_version(status.into_inner()))
     }
 
     async fn list(
         &self,
         _: Request<HealthListRequest>,
     ) -> Result<Response<HealthListResponse>, Status> {
-        let statuses = self.0.borrow().clone();
+        let (names, mut statuses) = (self.0.names.borrow().clone(), HashMap::new());
+        for name in names {
+            let request = Request::new(HealthCheckRequest {
+                service: name.clone(),
+            });
+            statuses.insert(name, self.check(request).await?.into_inner());
+        }
         Ok(with_version(HealthListResponse { statuses }))
     }
 
@@ -139,16 +150,54 @@ impl health_server::Health for HealthService {
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let name = Some(request.into_inner().service).filter(|name| name.len() <= MAX_NAME_BYTES);
-        let start = (self.0.subscribe(), name, None);
-        let changes = stream::unfold(start, |(mut statuses, name, sent)| async move {
-            let status_in = |all: &Statuses| {
-                let known = name.as_ref().and_then(|name| all.get(name)).copied();
-                known.unwrap_or(response(ServingStatus::ServiceUnknown))
+        let (standard, mut names) = (self.0.standard_service(), self.0.names.subscribe());
+        let is_known = name
+            .as_ref()
+            .is_some_and(|name| names.borrow().contains(name));
+        let unknown = (!is_known).then_some(Ok(HealthCheckResponse {
+            status: ServiceUnknown.into(),
+        }));
+        let once_known = stream::once(async move {
+            let Some(service) = name else {
+                return pending().await;
             };
-            let is_new = |all: &Statuses| Some(status_in(all)) != sent;
-            let status = status_in(&*statuses.wait_for(is_new).await.ok()?);
-            Some((Ok(status), (statuses, name, Some(status))))
+            drop(names.wait_for(|names| names.contains(&service)).await);
+            let request = Request::new(HealthCheckRequest { service });
+            standard.watch(request).await.map(Response::into_inner)
         });
+        // tonic-health also sends a status that was set again without a change.
+        let mut last = None;
+        let changes = stream::iter(unknown)
+            .chain(once_known.try_flatten())
+            .try_filter(move |status| ready(last.replace(*status) != Some(*status)));
         Ok(with_version(changes.boxed()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::health_server::Health as _;
+    use super::*;
+    use futures_util::FutureExt as _;
+    use tonic_health::pb::health_check_response::ServingStatus::{NotServing, Serving};
+
+    #[tokio::test]
+    async fn watch_follows_a_service_from_unknown() {
+        let health = Health::new().await;
+        let request = Request::new(HealthCheckRequest {
+            service: "redis".to_owned(),
+        });
+        let watch = Handler(health.clone()).watch(request).await;
+        let mut watch = watch.expect("a stream").into_inner();
+        let mut next = || Some(watch.next().now_or_never()??.expect("a status").status());
+        assert_eq!([next(), next()], [Some(ServiceUnknown), None]);
+        for (is_up, sent) in [
+            (true, Some(Serving)),
+            (true, None),
+            (false, Some(NotServing)),
+        ] {
+            health.set_tier("redis", is_up).await;
+            assert_eq!(next(), sent);
+        }
     }
 }
