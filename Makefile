@@ -18,9 +18,10 @@ SEED ?=
 # For `make bench-replication`: another claimlock binary to compare standalone throughput with.
 BASELINE_BIN ?=
 
-# The released commit that later versions stay compatible with.
-RELEASE := 00f1899
-released := target/released/$(RELEASE)/claimlock
+# The released commits that later versions stay compatible with. Select one with: make test-upgrade RELEASES=8162bfa
+RELEASES := 00f1899 8162bfa
+released := $(RELEASES:%=target/released/%/claimlock)
+latest-source := target/released/8162bfa/source
 
 version := $(shell sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
 needs := scripts/install-needs.sh
@@ -49,7 +50,7 @@ export PATH := $(TOOLS_DIR)/node/bin:$(TOOLS_DIR)/go/bin:$(PATH):$(HOME)/.cargo/
 .PHONY: help run check test test-full unit test-stress test-matrix test-examples $(stores) test-upgrade test-disk-full \
 	test-install test-install-clients test-install-rust test-proxies test-images test-helm test-cluster test-robustness \
 	run-cluster bench-replication bench-quorum go-stubs go-lint java-lint all-clients test-go test-java \
-	compat-fixtures test-needs clients lint fmt layers rules proto-lint client-lint deny clippy doc fuzz generate docker clean
+	test-semver compat-fixtures test-needs clients lint fmt layers rules proto-lint client-lint deny clippy doc fuzz generate docker clean
 
 help: ## List the targets.
 	@awk -F ':.*## ' '/^[a-z0-9 -]+:.*## / { printf "  %-20s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -106,7 +107,7 @@ test-java: test-needs ## The Java client's own tests, on Spring Boot 4 and then 
 
 test-full: ## Everything that `test` leaves out. Continues after a failed part.
 	$(MAKE) --keep-going test-stress test-matrix test-java test-examples test-install $(stores) test-cluster test-robustness \
-		test-proxies test-images test-helm test-upgrade test-disk-full doc
+		test-proxies test-images test-helm test-upgrade test-semver test-disk-full doc
 
 unit: test-needs all-clients ## Run the tests of any tier whose names contain TEST.
 	$(nextest) default $(if $(TEST),--ignore-default-filter $(TEST))
@@ -167,8 +168,12 @@ test-robustness: go-stubs ## Check histories under faults on every topology, and
 	PATH="$(TOOLS_DIR)/$(STORE)/server:$$PATH" CLAIMLOCK_BIN=$(CURDIR)/target/$(PROFILE:dev=debug)/claimlock \
 		$(go) test -timeout 45m -parallel $(or $(JOBS),4) -run '$(TEST)' $(if $(SEED),-seed $(SEED))
 
-test-upgrade: test-needs $(released) ## Run the released binary and this one on the same data.
-	RELEASED_BIN=$(CURDIR)/$(released) $(nextest) default $(full) --run-ignored only compat::upgrade::
+test-upgrade: test-needs $(released) ## Run each released binary and this one on the same data.
+	RELEASES='$(RELEASES)' $(nextest) default $(full) --run-ignored only compat::upgrade::
+
+test-semver: $(latest-source) ## Check that the Rust crates keep the public API of the latest release.
+	@$(needs) build cargo-semver-checks
+	cargo semver-checks --release-type minor --baseline-root $(latest-source) --package claimlock --package claimlock-client
 
 test-disk-full: test-needs ## Fill the embedded store's disk. Needs permission to mount.
 	@if unshare --mount mount -t tmpfs probe /mnt; then \
@@ -176,17 +181,22 @@ test-disk-full: test-needs ## Fill the embedded store's disk. Needs permission t
 	else echo 'SKIPPED test-disk-full: this user cannot mount a tmpfs'; fi
 
 # Redis 7.0 writes the oldest DUMP format, which every supported server can restore.
-compat-fixtures: test-needs $(released) ## Record tests/compat/fixtures with the released binary.
-	@$(needs) redis-7
-	PATH="$(TOOLS_DIR)/redis-7/server:$$PATH" RELEASED_BIN=$(CURDIR)/$(released) \
-		$(nextest) default --run-ignored only compat::fixtures::record
+compat-fixtures: test-needs clients $(released) $(latest-source) ## Record the fixtures in tests/compat with the released binaries and clients.
+	@$(needs) redis-7 go java
+	cd $(latest-source)/clients/typescript && npm ci --ignore-scripts --no-audit --no-fund && npm run --silent build
+	cd $(latest-source) && $(mvn) -DskipTests package
+	PATH="$(TOOLS_DIR)/redis-7/server:$$PATH" RELEASES='$(RELEASES)' $(nextest) default --run-ignored only compat::fixtures::record
 
-$(released):
-	mkdir -p $(@D)/source
-	git archive $(RELEASE) | tar -x -C $(@D)/source
+.PRECIOUS: target/released/%/source
+target/released/%/source:
+	mkdir -p $@.partial
+	git archive $* | tar -x -C $@.partial
+	mv $@.partial $@
+
+target/released/%/claimlock: | target/released/%/source
 	cd $(@D)/source && cargo build --release --locked --target-dir target
 	mv $(@D)/source/target/release/claimlock $@
-	rm -rf $(@D)/source
+	rm -rf $(@D)/source/target
 
 test-needs:
 	@$(needs) build redis-server postgresql pgbouncer faketime promtool openssl ps cargo-nextest
@@ -224,9 +234,10 @@ rules: ## Check and test the alert rules.
 	promtool check rules deploy/observability/alerts.yaml
 	promtool test rules deploy/observability/alerts_test.yaml
 
-proto-lint: clients ## Lint the wire contract and compare it with the released one.
+proto-lint: clients ## Lint the wire contract and compare it with the released ones.
 	$(buf) lint proto
 	$(buf) breaking proto --against tests/compat/v1/contract.binpb
+	$(buf) breaking proto --against tests/compat/v2/contract.binpb.gz
 
 client-lint: clients ## Lint the TypeScript and Python clients, and check their stubs.
 	scripts/generate-clients.sh typescript --check

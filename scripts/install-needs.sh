@@ -5,7 +5,7 @@
 #
 # NEED: make, build, server, redis-server, postgresql, pgbouncer, faketime, promtool, etcd, node, python, c++, ps, openssl, cargo-deny,
 #   cargo-fuzz, cargo-nextest, rustfmt, clippy, shellcheck, luacheck, sqlfluff, redis-7, redis-8, valkey, go, java, nginx,
-#   haproxy, traefik, kubernetes, docker-compose, buildah, systemd-analyze, php, wrk
+#   haproxy, traefik, kubernetes, docker-compose, buildah, systemd-analyze, php, wrk, cargo-semver-checks
 # Debian packages come by apt-get, with sudo where the caller is not root. Elsewhere it says what is
 # missing, for you to install.
 set -euo pipefail
@@ -13,6 +13,7 @@ set -euo pipefail
 CARGO_DENY_VERSION=0.20.2
 CARGO_FUZZ_VERSION=0.13.2
 CARGO_NEXTEST_VERSION=0.9.132
+CARGO_SEMVER_CHECKS_VERSION=0.49.0
 GO_MINOR_VERSION=26
 SQLFLUFF_VERSION=4.5.0
 TOOLS_DIR=${TOOLS_DIR:-$HOME/.local/share/claimlock-tools}
@@ -263,6 +264,15 @@ need_cargo-deny() {
 }
 
 need_cargo-nextest() { cargo_tool cargo-nextest "$CARGO_NEXTEST_VERSION"; }
+
+# It must understand the toolchain's rustdoc format, so another version will not do. conda-forge does not have it.
+need_cargo-semver-checks() {
+    [[ $(cargo semver-checks --version 2>/dev/null) == *" $CARGO_SEMVER_CHECKS_VERSION" ]] && return
+    need_build
+    install_packages
+    say "building cargo-semver-checks $CARGO_SEMVER_CHECKS_VERSION, which takes a few minutes"
+    CARGO_PROFILE_DEV_DEBUG=0 cargo install cargo-semver-checks --debug --locked --version "$CARGO_SEMVER_CHECKS_VERSION"
+}
 
 need_shellcheck() { have shellcheck || packages+=(shellcheck); }
 

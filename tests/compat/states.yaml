@@ -136,14 +136,6 @@ locks:
       - [RenewLock, a, {}, {renewed: {fencingToken: "${fence}", leaseLeft: {$above: 3400000}}}]
       - &release [ReleaseLock, a, {}, {released: {}}]
       - &next [AcquireLock, b, {}, {acquired: {fencingToken: {$above: "${fence}"}}}]
-  shared with a limit:
-    write:
-      - [AcquireLock, a, {mode: LOCK_MODE_SHARED, lease: 3600s, maxHolders: 2}, *acquired]
-      - [AcquireLock, b, &shared {mode: LOCK_MODE_SHARED, lease: 3600s}, *acquired]
-    read:
-      - [AcquireLock, c, *shared, {held: {holders: {$length: 2}}}]
-      - *release
-      - [AcquireLock, c, *shared, *acquired]
   released:
     write: [*acquire, *release]
     read: [*release, [AcquireLock, a, {}, *released], *next]
@@ -154,14 +146,25 @@ locks:
       - [GetLock, "", {}, {lock: {freeIn: {$above: 3400000}}}]
   expired within lock_delay:
     write:
-      - [AcquireLock, a, {lease: 0.001s, lockDelay: 60s}, *acquired]
+      - [AcquireLock, a, {lease: 1s, lockDelay: 60s}, *acquired]
     read:
       - [AcquireLock, b, {}, {held: {holders: []}}]
       - [RenewLock, a, {}, {lost: {reason: LOSS_REASON_LEASE_OVER}}]
   expired:
     write:
-      - [AcquireLock, a, {lease: 0.001s}, *acquired]
+      - [AcquireLock, a, {lease: 1s}, *acquired]
     read: [*next, [RenewLock, a, {}, {lost: {reason: LOSS_REASON_TAKEN_OVER}}]]
   released by an operator:
     write: [*acquire, [ForceReleaseLock, "", {reason: test}, {releasedHolders: 1}]]
     read: [[RenewLock, a, {}, {lost: {reason: LOSS_REASON_FORCED}}], *next]
+
+# A quorum does not support these.
+shared locks:
+  shared with a limit:
+    write:
+      - [AcquireLock, a, {mode: LOCK_MODE_SHARED, lease: 3600s, maxHolders: 2}, *acquired]
+      - [AcquireLock, b, &shared {mode: LOCK_MODE_SHARED, lease: 3600s}, *acquired]
+    read:
+      - [AcquireLock, c, *shared, {held: {holders: {$length: 2}}}]
+      - *release
+      - [AcquireLock, c, *shared, *acquired]

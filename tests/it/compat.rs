@@ -1,21 +1,25 @@
-//! Compatibility with the data of release 0.1.0, through the states in `tests/compat/states.yaml`.
+//! Compatibility with the data of earlier releases, through the states in `tests/compat/states.yaml`.
 
 mod fixtures;
 mod upgrade;
 
 use crate::support::eventually;
+use crate::support::metrics::Scrape;
 use crate::support::program::Program;
+use crate::support::redis::{RedisOptions, RedisServer};
 use crate::support::requests::token;
+use crate::support::stores::{member_series, skip_quarantine};
 use claimlock_client::Client;
 use claimlock_conformance::calls::by_name;
 use claimlock_conformance::calls::values::{Kind, Variables, fill, match_value};
+use futures_util::future::join_all;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-const STATES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/compat/states.yaml");
-const ALL: &[&str] = &["claims", "receipts", "locks"];
+const ROOT: &str = env!("CARGO_MANIFEST_DIR");
+const ALL: &[&str] = &["claims", "receipts", "locks", "shared locks"];
 const ENCRYPTION_KEY: &str = "test AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 
 /// The fencing tokens and receipts that the writer returned, by state.
@@ -29,54 +33,136 @@ struct State {
     read: Vec<Step>,
 }
 
-#[derive(Clone, Copy, Debug)]
-struct Variant {
-    name: &'static str,
-    ledger: bool,
-    encrypted: bool,
-}
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct Release(&'static str);
 
-const VARIANTS: [Variant; 4] = [
-    Variant {
-        name: "redis",
-        ledger: false,
-        encrypted: false,
-    },
-    Variant {
-        name: "redis-encrypted",
-        ledger: false,
-        encrypted: true,
-    },
-    Variant {
-        name: "ledger",
-        ledger: true,
-        encrypted: false,
-    },
-    Variant {
-        name: "ledger-encrypted",
-        ledger: true,
-        encrypted: true,
-    },
-];
+const V1: Release = Release("00f1899");
+const V2: Release = Release("8162bfa");
 
-impl Variant {
-    async fn serve(self, binary: &str, redis_url: &str, ledger_url: Option<&str>) -> Program {
-        let keys = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(&keys, ENCRYPTION_KEY).unwrap();
-        let mut flags = vec!["--redis-url", redis_url];
-        if let Some(url) = ledger_url {
-            flags.extend(["--ledger-url", url]);
-        }
-        if self.encrypted {
-            flags.extend(["--sealing-keys-file", keys.path().to_str().unwrap()]);
-        }
-        Program::serve_binary(binary, &flags).await
+impl Release {
+    /// The releases that `make` has built.
+    fn selected() -> Vec<Self> {
+        let commits = std::env::var_os("RELEASES").expect("RELEASES is set by make");
+        let find = |commit| [V1, V2].into_iter().find(|release| release.0 == commit);
+        let commits = commits.to_str().unwrap().split(' ');
+        commits.map(|commit| find(commit).expect(commit)).collect()
+    }
+
+    fn binary(self) -> String {
+        format!("{ROOT}/target/released/{}/claimlock", self.0)
+    }
+
+    fn variants(self, backends: &[Backend]) -> impl Iterator<Item = Variant> {
+        let exists = move |backend: &&Backend| self != V1 || **backend != Backend::Quorum;
+        let variants = move |&backend| {
+            [false, true].map(|encrypted| Variant {
+                release: self,
+                backend,
+                encrypted,
+            })
+        };
+        backends.iter().filter(exists).flat_map(variants)
     }
 }
 
-fn released_binary() -> String {
-    let path = std::env::var_os("RELEASED_BIN").expect("RELEASED_BIN is set by make test-upgrade");
-    path.into_string().unwrap()
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Backend {
+    Redis,
+    Ledger,
+    Quorum,
+}
+
+const BACKENDS: &[Backend] = &[Backend::Redis, Backend::Ledger, Backend::Quorum];
+
+#[derive(Clone, Copy, Debug)]
+struct Variant {
+    release: Release,
+    backend: Backend,
+    encrypted: bool,
+}
+
+impl Variant {
+    /// The groups of states to test.
+    fn groups(self) -> &'static [&'static str] {
+        match self.backend {
+            Backend::Quorum => &["locks"],
+            _ => ALL,
+        }
+    }
+}
+
+/// The stores of a variant, which any version of the server can use.
+struct Stores {
+    variant: Variant,
+    redis: RedisServer,
+    /// Sorted by name, as in their markers.
+    members: Vec<RedisServer>,
+    ledger_url: Option<String>,
+}
+
+impl Stores {
+    async fn start(variant: Variant, ledger_url: Option<String>) -> Self {
+        eprintln!("{variant:?}");
+        let members = 0..if variant.backend == Backend::Quorum {
+            3
+        } else {
+            0
+        };
+        let mut members = join_all(members.map(|_| start_redis())).await;
+        members.sort_by_key(RedisServer::socket_path);
+        Self {
+            variant,
+            redis: start_redis().await,
+            members,
+            ledger_url,
+        }
+    }
+
+    async fn serve(&self, binary: &str) -> Program {
+        let keys = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&keys, ENCRYPTION_KEY).unwrap();
+        let mut flags = vec![
+            format!("--redis-url={}", self.redis.url()),
+            "--store-timeout=10s".to_owned(),
+        ];
+        if let Some(url) = &self.ledger_url {
+            flags.push(format!("--ledger-url={url}"));
+            flags.push("--ledger-timeout=10s".to_owned());
+        }
+        if self.variant.encrypted {
+            flags.push(format!("--sealing-keys-file={}", keys.path().display()));
+        }
+        let mut is_new_quorum = false;
+        if let Some(member) = self.members.first() {
+            let urls = Vec::from_iter(self.members.iter().map(RedisServer::url));
+            flags.push(format!("--lock-quorum-url={}", urls.join(",")));
+            flags.push("--lock-quorum-max-lease=24h".to_owned());
+            is_new_quorum = !member.query::<bool>("EXISTS cl:q").await;
+        }
+        let flags = Vec::from_iter(flags.iter().map(String::as_str));
+        let server = Program::serve_binary(binary, &flags).await;
+        // A server must accept another version's markers without a second quarantine.
+        if is_new_quorum {
+            join_all(self.members.iter().map(skip_quarantine)).await;
+        }
+        for member in &self.members {
+            let sample = member_series("voting", member) + " 1";
+            eventually("the member to vote", async || {
+                let metrics = Scrape::at(server.http).await;
+                metrics.text.contains(&sample).then_some(())
+            })
+            .await;
+        }
+        server
+    }
+}
+
+async fn start_redis() -> RedisServer {
+    RedisServer::with(RedisOptions {
+        movable_clock: true,
+        ..RedisOptions::default()
+    })
+    .await
 }
 
 fn client(server: &Program) -> Client {
@@ -84,24 +170,19 @@ fn client(server: &Program) -> Client {
 }
 
 fn states(groups: &[&str]) -> Vec<(String, State)> {
-    let mut all: BTreeMap<String, BTreeMap<String, State>> =
-        serde_saphyr::from_str(&std::fs::read_to_string(STATES).unwrap()).unwrap();
+    let yaml = std::fs::read_to_string(format!("{ROOT}/tests/compat/states.yaml")).unwrap();
+    let mut all: BTreeMap<String, BTreeMap<String, State>> = serde_saphyr::from_str(&yaml).unwrap();
     groups
         .iter()
         .flat_map(|group| all.remove(*group).unwrap())
         .collect()
 }
 
-async fn write(server: &Program) -> Saved {
+async fn write(server: &Program, groups: &[&str]) -> Saved {
     let mut saved = Saved::new();
-    for (name, state) in states(ALL) {
-        run(
-            server,
-            &name,
-            &state.write,
-            saved.entry(name.clone()).or_default(),
-        )
-        .await;
+    for (name, state) in states(groups) {
+        let variables = saved.entry(name.clone()).or_default();
+        run(server, &name, &state.write, variables).await;
     }
     // Lets the short leases and retentions expire.
     tokio::time::sleep(Duration::from_millis(1_100)).await;

@@ -10,15 +10,20 @@ mod rust_v1;
 #[path = "clients/languages.rs"]
 mod languages;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use claimlock_conformance::options::beside_this_program;
 use claimlock_conformance::service::Service;
+use flate2::read::GzDecoder;
 use libtest_mimic::{Arguments, Failed, Trial};
+use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::net::SocketAddr;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
 const CLIENTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+const COMPAT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/compat");
 const PYTHON: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../python/.venv/bin/python");
 const GO: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/go/conformance");
 const JAVA: &str = "java/conformance/run.sh";
@@ -130,7 +135,7 @@ fn across_languages() -> Vec<Trial> {
                 "http",
                 &["axum", "gateway", "express", "fastapi", "go", "spring"],
             );
-            languages::share_http_keys(server, services).await;
+            languages::share_http_keys(server.grpc(), services).await;
             Ok(())
         }),
         with_server("languages::share_claims_and_locks", async move |server| {
@@ -138,7 +143,7 @@ fn across_languages() -> Vec<Trial> {
                 "calls",
                 &["rust", "typescript", "python-sync", "go", "java"],
             );
-            languages::share_claims_and_locks(server, drivers).await;
+            languages::share_claims_and_locks(server.grpc(), drivers).await;
             Ok(())
         }),
     ]
@@ -177,15 +182,15 @@ fn typescript() -> Vec<Trial> {
 
 fn released_programs() -> Vec<Trial> {
     // On standard input, a program resolves its imports from the client's directory.
-    let script = |mut interpreter: Command, file: &str, server: SocketAddr| {
-        let program = File::open(format!("{CLIENTS}/../tests/compat/v1/{file}"))?;
+    let script = |mut interpreter: Command, file: &str, server: &Service| {
+        let program = File::open(format!("{COMPAT}/v1/{file}"))?;
         run(interpreter
-            .env("CLAIMLOCK_ENDPOINT", format!("http://{server}"))
+            .env("CLAIMLOCK_ENDPOINT", format!("http://{}", server.grpc()))
             .stdin(program))
     };
-    vec![
+    let mut tests = vec![
         with_server("compat::rust_v1", async |server| {
-            rust_v1::run(&format!("http://{server}")).await;
+            rust_v1::run(&format!("http://{}", server.grpc())).await;
             Ok(())
         }),
         with_server("compat::python_v1", async move |server| {
@@ -196,17 +201,50 @@ fn released_programs() -> Vec<Trial> {
             node.arg("--input-type=module");
             script(node, "typescript_v1.mjs", server)
         }),
-    ]
+    ];
+    for name in ["go", "java", "python", "typescript", "gateway"] {
+        tests.push(with_server(
+            &format!("compat::{name}_v2"),
+            async move |server| {
+                restore_client_keys(server)?;
+                run(command(&format!("{COMPAT}/run-v2.sh"), ".")
+                    .args([name, "."])
+                    .env_remove("RECORD")
+                    .env("CLAIMLOCK_ENDPOINT", format!("http://{}", server.grpc())))
+            },
+        ));
+    }
+    tests
+}
+
+/// Loads the keys that the released clients stored into the server's embedded Redis.
+fn restore_client_keys(server: &Service) -> Result<(), Failed> {
+    let file = File::open(format!("{COMPAT}/v2/fixtures/clients.json.gz"))?;
+    let keys: BTreeMap<String, (String, i64)> = serde_json::from_reader(GzDecoder::new(file))?;
+    let mut redis = UnixStream::connect(server.data().join("redis.sock"))?;
+    for (key, (dump, _)) in keys {
+        // An inline command, whose quoted arguments can have hexadecimal escapes.
+        let escape = |bytes: &[u8]| String::from_iter(bytes.iter().map(|b| format!("\\x{b:02x}")));
+        let (name, dump) = (
+            escape(key.as_bytes()),
+            escape(&BASE64_STANDARD.decode(dump)?),
+        );
+        write!(redis, "RESTORE \"{name}\" 0 \"{dump}\"\r\n")?;
+        let mut reply = String::new();
+        BufReader::new(&redis).read_line(&mut reply)?;
+        assert_eq!(reply, "+OK\r\n", "{key}");
+    }
+    Ok(())
 }
 
 fn with_server(
     name: &str,
-    test: impl AsyncFnOnce(SocketAddr) -> Result<(), Failed> + Send + 'static,
+    test: impl AsyncFnOnce(&Service) -> Result<(), Failed> + Send + 'static,
 ) -> Trial {
     Trial::test(name, move || {
         tokio::runtime::Runtime::new()?.block_on(async {
             let server = Service::start(&beside_this_program("claimlock")?, &[]).await?;
-            test(server.grpc()).await
+            test(&server).await
         })
     })
 }

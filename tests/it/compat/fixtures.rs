@@ -1,34 +1,74 @@
-//! Snapshots of Redis and the ledger that the released binary wrote.
+//! Snapshots of Redis, the ledger and quorum members that the released binaries wrote.
 //!
 //! They are restored into servers whose clocks are set to the time of the snapshot, so they never expire.
 
-use super::{ALL, Saved, VARIANTS, read, released_binary, wait_for_queue, write};
-use crate::support::answers::{acquired, held, released};
-use crate::support::postgres::{Postgres, PostgresOptions, program, run};
+use super::{BACKENDS, Backend, ROOT, Release, Saved, Stores, V1, V2, Variant};
+use super::{read, start_redis, wait_for_queue, write};
+use crate::support::answers::{acquired, held, released, replay};
+use crate::support::eventually;
+use crate::support::metrics::Scrape;
+use crate::support::postgres::{Postgres, PostgresOptions, ledger_settings, program, run};
 use crate::support::program::{FILE, Program};
-use crate::support::redis::{RedisOptions, RedisServer};
-use crate::support::requests::{acquire, millis, release};
+use crate::support::redis::RedisServer;
+use crate::support::requests::{acquire, claim, millis, release};
+use crate::support::shell::Shell;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use claimlock::rpc::proto::AcquireLockRequest;
+use flate2::{Compression, read::GzDecoder, write::GzEncoder};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::path::{Path, PathBuf};
+use std::io::{self, Seek as _, Write as _};
+use std::process::Command;
 use std::time::UNIX_EPOCH;
 
 const QUEUED: &str = "queued";
+
+/// The base64 DUMP and the PEXPIRETIME of each key.
+type Keys = BTreeMap<String, (String, i64)>;
 
 #[derive(Serialize, Deserialize)]
 struct Snapshot {
     /// Unix time in seconds.
     taken_at: f64,
     saved: Saved,
-    /// The base64 DUMP and the PEXPIRETIME of each key.
-    redis: BTreeMap<String, (String, i64)>,
+    redis: Keys,
+    /// By member name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    members: BTreeMap<String, Keys>,
 }
 
-fn path(name: &str, extension: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/compat/fixtures/{name}.{extension}"))
+impl Variant {
+    fn path(self, extension: &str) -> String {
+        let suffix = if self.encrypted { "-encrypted" } else { "" };
+        let name = format!("{:?}{suffix}.{extension}", self.backend).to_lowercase();
+        match self.release {
+            V1 => format!("{ROOT}/tests/compat/fixtures/{name}"),
+            _ => format!("{ROOT}/tests/compat/v2/fixtures/{name}.gz"),
+        }
+    }
+}
+
+fn save(path: &str, bytes: &[u8]) {
+    let mut file = File::create(path).unwrap();
+    if path.ends_with(".gz") {
+        let mut encoder = GzEncoder::new(file, Compression::best());
+        encoder.write_all(bytes).unwrap();
+        encoder.finish().unwrap();
+    } else {
+        file.write_all(bytes).unwrap();
+    }
+}
+
+fn open(path: &str) -> File {
+    let file = File::open(path).unwrap();
+    if !path.ends_with(".gz") {
+        return file;
+    }
+    let mut plain = tempfile::tempfile().unwrap();
+    io::copy(&mut GzDecoder::new(file), &mut plain).unwrap();
+    plain.rewind().unwrap();
+    plain
 }
 
 #[expect(
@@ -46,151 +86,162 @@ fn waiter() -> AcquireLockRequest {
     }
 }
 
+fn member_name(member: &RedisServer) -> String {
+    member.socket_path().display().to_string()
+}
+
+async fn dump(redis: &RedisServer) -> Keys {
+    let encode = |(key, (value, expiry))| {
+        let key = String::from_utf8(key).unwrap();
+        (key, (BASE64_STANDARD.encode(value), expiry))
+    };
+    redis.dump().await.into_iter().map(encode).collect()
+}
+
 #[tokio::test]
 #[ignore = "rewrites the fixtures: make compat-fixtures"]
 async fn record() {
-    for variant in VARIANTS {
-        let redis = RedisServer::start().await;
-        let postgres = Postgres::start().await;
-        let ledger = variant.ledger.then(|| postgres.url("postgres"));
-        let server = variant
-            .serve(&released_binary(), &redis.url(), ledger.as_deref())
-            .await;
-        let saved = write(&server).await;
-        if let Some(url) = &ledger {
-            let file = File::create(path(variant.name, "pgdump")).unwrap();
-            run(program("pg_dump")
-                .args(["--format=custom", url])
-                .stdout(file));
+    for release in Release::selected() {
+        for variant in release.variants(BACKENDS) {
+            record_states(variant).await;
         }
-        let mut client = server.coordination().await;
-        acquired(client.acquire_lock(acquire(QUEUED, "holder")).await);
-        tokio::spawn(async move { client.acquire_lock(waiter()).await });
-        wait_for_queue(&server, QUEUED, 1).await;
-        let keys = redis
-            .dump()
-            .await
-            .into_iter()
-            .map(|(key, (value, expiry))| {
-                (
-                    String::from_utf8(key).unwrap(),
-                    (BASE64_STANDARD.encode(value), expiry),
-                )
-            });
-        let snapshot = Snapshot {
-            taken_at: now(),
-            saved,
-            redis: keys.collect(),
-        };
-        let json = serde_json::to_string_pretty(&snapshot).unwrap();
-        fs::write(path(variant.name, "json"), json + "\n").unwrap();
+        if release == V2 {
+            record_clients().await;
+        }
     }
 }
 
-#[tokio::test]
-async fn released_grants_suffice_to_find_and_resolve_released_uncertain_claims() {
-    use crate::support::{metrics::Scrape, shell::Shell};
-    let (redis, postgres) = (RedisServer::start().await, restore_ledger("ledger").await);
-    let snapshot: Snapshot =
-        serde_json::from_slice(&fs::read(path("ledger", "json")).unwrap()).unwrap();
-    postgres.set_clock_offset(snapshot.taken_at - now());
-    crate::ledger::world::create_worker(&postgres.connect("postgres").await, "worker").await;
-    let url = postgres.url("postgres");
-    let settings = crate::support::postgres::ledger_settings(&url);
-    claimlock::ledger::Schema::at(&settings)
-        .unwrap()
-        .migrate()
-        .await
-        .unwrap();
-    let flags = [
-        "--no-migrate",
-        "--ledger-timeout=10s",
-        "--ledger-url",
-        &url.replace("postgres@", "worker@"),
-    ];
-    let server = Program::serve(&redis.url(), &flags).await;
-    let count = crate::support::eventually("a complete check", async || {
-        let scrape = Scrape::at(server.http).await;
-        let is_complete = scrape.value("claimlock_uncertain_check_ok") == 1.0;
-        is_complete.then(|| scrape.value("claimlock_uncertain_claims"))
-    })
-    .await;
-    let shell = Shell::new(server.grpc);
-    let list = "claims ls --state uncertain --all-tenants -o json";
-    let scanned = shell.run(&format!("{list} --scan"), &[]).await.stdout;
-    assert!(
-        count > 0.0 && count == scanned.lines().count() as f64,
-        "{count}: {scanned}"
-    );
-    fs::write(shell.path("all"), scanned).unwrap();
-    for action in ["--extend 1h", "--forget"] {
-        let ran = shell
-            .run(
-                &format!("claims resolve --from all {action} --yes --reason r"),
-                &[],
-            )
-            .await;
-        assert_eq!(ran.code, 0, "{ran:?}");
+async fn record_states(variant: Variant) {
+    let postgres = Postgres::start().await;
+    let ledger_url = (variant.backend == Backend::Ledger).then(|| postgres.url("postgres"));
+    let stores = Stores::start(variant, ledger_url).await;
+    let server = stores.serve(&variant.release.binary()).await;
+    let saved = write(&server, variant.groups()).await;
+    if let Some(url) = &stores.ledger_url {
+        let output = program("pg_dump").args(["--format=custom", url]).output();
+        let output = output.unwrap();
+        assert!(output.status.success(), "{output:?}");
+        save(&variant.path("pgdump"), &output.stdout);
     }
+    let mut client = server.coordination().await;
+    acquired(client.acquire_lock(acquire(QUEUED, "holder")).await);
+    tokio::spawn(async move { client.acquire_lock(waiter()).await });
+    wait_for_queue(&server, QUEUED, 1).await;
+    let mut members = BTreeMap::new();
+    for member in &stores.members {
+        members.insert(member_name(member), dump(member).await);
+    }
+    let snapshot = Snapshot {
+        redis: dump(&stores.redis).await,
+        taken_at: now(),
+        saved,
+        members,
+    };
+    let json = serde_json::to_string_pretty(&snapshot).unwrap() + "\n";
+    save(&variant.path("json"), json.as_bytes());
 }
 
-#[tokio::test]
-async fn every_released_record_and_row_is_read_correctly() {
-    restore_and_read(true).await;
+/// Records the keys that the programs in `tests/compat/v2` store with the released clients.
+async fn record_clients() {
+    // The client tests restore them without moving the clock, so they must not have expired.
+    const YEAR_2100: f64 = 4_102_444_800.0;
+    let redis = start_redis().await;
+    redis.set_clock_offset(YEAR_2100 - now());
+    let flags = ["--redis-url", &redis.url(), "--store-timeout=10s"];
+    let server = Program::serve_binary(&V2.binary(), &flags).await;
+    let clients = format!("{ROOT}/target/released/{}/source/clients", V2.0);
+    for name in ["go", "java", "python", "typescript", "gateway"] {
+        run(Command::new(format!("{ROOT}/tests/compat/run-v2.sh"))
+            .args([name, &clients])
+            .env("RECORD", "1")
+            .env("CLAIMLOCK_BIN", V2.binary())
+            .env("CLAIMLOCK_ENDPOINT", format!("http://{}", server.grpc)));
+    }
+    let mut keys = dump(&redis).await;
+    keys.retain(|key, _| key.contains("stored-"));
+    let path = format!("{ROOT}/tests/compat/v2/fixtures/clients.json.gz");
+    save(&path, &serde_json::to_vec_pretty(&keys).unwrap());
 }
 
-#[tokio::test]
-async fn released_rows_and_receipts_are_read_correctly_after_redis_lost_its_data() {
-    restore_and_read(false).await;
+/// A variant's stores, with only the ledger restored so far.
+struct Restored {
+    stores: Stores,
+    postgres: Option<Postgres>,
+    snapshot: Snapshot,
 }
 
-async fn restore_and_read(restore_redis: bool) {
-    for variant in VARIANTS {
-        eprintln!("{variant:?}");
-        let snapshot: Snapshot =
-            serde_json::from_slice(&fs::read(path(variant.name, "json")).unwrap()).unwrap();
-        let postgres = if variant.ledger {
-            Some(restore_ledger(variant.name).await)
-        } else {
-            None
+impl Restored {
+    async fn start(variant: Variant) -> Self {
+        let json = io::read_to_string(open(&variant.path("json"))).unwrap();
+        let snapshot: Snapshot = serde_json::from_str(&json).unwrap();
+        let postgres = match variant.backend {
+            Backend::Ledger => Some(restore_ledger(variant).await),
+            _ => None,
         };
-        let redis = RedisServer::with(RedisOptions {
-            movable_clock: true,
-            ..RedisOptions::default()
-        })
-        .await;
-        let offset = snapshot.taken_at - now();
-        redis.set_clock_offset(offset);
-        if let Some(postgres) = &postgres {
+        let ledger_url = postgres.as_ref().map(|postgres| postgres.url("postgres"));
+        let this = Self {
+            stores: Stores::start(variant, ledger_url).await,
+            postgres,
+            snapshot,
+        };
+        this.reset_clocks();
+        this
+    }
+
+    async fn plain_ledger(release: Release) -> Self {
+        Self::start(release.variants(&[Backend::Ledger]).next().unwrap()).await
+    }
+
+    fn reset_clocks(&self) {
+        let offset = self.snapshot.taken_at - now();
+        for (redis, _) in self.servers() {
+            redis.set_clock_offset(offset);
+        }
+        if let Some(postgres) = &self.postgres {
             postgres.set_clock_offset(offset);
         }
-        if restore_redis {
+    }
+
+    fn servers(&self) -> impl Iterator<Item = (&RedisServer, &Keys)> {
+        let members = self.stores.members.iter();
+        let members = members.zip(self.snapshot.members.values());
+        members.chain([(&self.stores.redis, &self.snapshot.redis)])
+    }
+
+    async fn restore_keys(&self, is_wanted: impl Fn(&str) -> bool) {
+        for (redis, keys) in self.servers() {
             let mut restore = redis::pipe();
-            for (key, (value, expiry)) in &snapshot.redis {
+            restore.cmd("PING");
+            for (key, (value, expiry)) in keys.iter().filter(|(key, _)| is_wanted(key)) {
                 let value = BASE64_STANDARD.decode(value).unwrap();
+                let expiry = expiry.max(&0);
                 restore.cmd("RESTORE").arg((key, expiry, value, "ABSTTL"));
             }
-            restore
-                .exec_async(&mut redis.connect().await)
+            let mut connection = redis.connect().await;
+            restore.exec_async(&mut connection).await.unwrap();
+        }
+    }
+
+    /// Gives the markers the new members' names and run IDs, as if the members had never restarted.
+    async fn adopt_markers(&self) {
+        let members = &self.stores.members;
+        for member in members {
+            let mut settings: String = member.query("HGET cl:q settings").await;
+            for (old, new) in self.snapshot.members.keys().zip(members) {
+                settings = settings.replace(old, &member_name(new));
+            }
+            let info: redis::InfoDict = member.query("INFO server").await;
+            let run_id: String = info.get("run_id").unwrap();
+            redis::cmd("HSET")
+                .arg(("cl:q", "settings", settings, "run_id", run_id))
+                .exec_async(&mut member.connect().await)
                 .await
                 .unwrap();
         }
-        let ledger = postgres.as_ref().map(|postgres| postgres.url("postgres"));
-        let server = variant.serve(FILE, &redis.url(), ledger.as_deref()).await;
-        if restore_redis {
-            // First, because a queue position lasts 3 s without a heartbeat.
-            assert_waiter_is_next(&server).await;
-        }
-        let groups = match (restore_redis, variant.ledger) {
-            (true, _) => ALL,
-            (false, true) => &["claims", "receipts"],
-            (false, false) => &["receipts"],
-        };
-        read(&server, groups, &snapshot.saved).await;
     }
 }
 
-async fn restore_ledger(name: &str) -> Postgres {
+async fn restore_ledger(variant: Variant) -> Postgres {
     let postgres = Postgres::with(PostgresOptions {
         movable_clock: true,
         ..PostgresOptions::default()
@@ -201,17 +252,116 @@ async fn restore_ledger(name: &str) -> Postgres {
     sql.batch_execute("CREATE ROLE claimlock_application")
         .await
         .unwrap();
-    let dump = File::open(path(name, "pgdump")).unwrap();
     run(program("pg_restore")
         .args(["--dbname", &postgres.url("postgres")])
-        .stdin(dump));
+        .stdin(open(&variant.path("pgdump"))));
     postgres
 }
 
-async fn assert_waiter_is_next(server: &Program) {
-    let mut client = server.coordination().await;
-    released(client.release_lock(release(QUEUED, "holder")).await);
-    let refused = held(client.acquire_lock(acquire(QUEUED, "newcomer")).await);
-    assert_eq!(refused.queue_length, 1);
-    acquired(client.acquire_lock(waiter()).await);
+#[tokio::test]
+async fn v1_is_readable() {
+    read_everything(V1).await;
+}
+
+#[tokio::test]
+async fn v2_is_readable() {
+    read_everything(V2).await;
+}
+
+async fn read_everything(version: Release) {
+    for variant in version.variants(BACKENDS) {
+        let restored = Restored::start(variant).await;
+        restored.restore_keys(|key| !key.contains(QUEUED)).await;
+        restored.adopt_markers().await;
+        let server = restored.stores.serve(FILE).await;
+        read(&server, variant.groups(), &restored.snapshot.saved).await;
+
+        // A queue position lasts 3 s without a heartbeat, which the server's start could outlast.
+        let mut client = server.coordination().await;
+        restored.reset_clocks();
+        restored.restore_keys(|key| key.contains(QUEUED)).await;
+        let refused = held(client.acquire_lock(acquire(QUEUED, "newcomer")).await);
+        assert_eq!(refused.queue_length, 1);
+        released(client.release_lock(release(QUEUED, "holder")).await);
+        // A quorum's queue is not strictly FIFO.
+        if variant.backend != Backend::Quorum {
+            held(client.acquire_lock(acquire(QUEUED, "newcomer")).await);
+        }
+        acquired(client.acquire_lock(waiter()).await);
+    }
+}
+
+#[tokio::test]
+async fn v1_survives_redis_data_loss() {
+    read_without_redis(V1).await;
+}
+
+#[tokio::test]
+async fn v2_survives_redis_data_loss() {
+    read_without_redis(V2).await;
+}
+
+async fn read_without_redis(release: Release) {
+    for variant in release.variants(&[Backend::Redis, Backend::Ledger]) {
+        let restored = Restored::start(variant).await;
+        let server = restored.stores.serve(FILE).await;
+        let groups: &[&str] = match variant.backend {
+            Backend::Ledger => &["claims", "receipts"],
+            _ => &["receipts"],
+        };
+        read(&server, groups, &restored.snapshot.saved).await;
+    }
+}
+
+/// The restored ledger keeps its ID, because the database `postgres` has a fixed OID since PostgreSQL 15.
+#[tokio::test]
+async fn v2_cache_entries_are_used() {
+    // Written after the last resolution, which invalidates all earlier entries.
+    const KEY: &str = "response expired";
+    let restored = Restored::plain_ledger(V2).await;
+    restored.restore_keys(|_| true).await;
+    let postgres = restored.postgres.as_ref().unwrap();
+    let sql = postgres.connect("postgres").await;
+    let deleted = sql.execute("DELETE FROM claimlock.claims WHERE key = $1", &[&KEY]);
+    assert_eq!(deleted.await.unwrap(), 1);
+    let server = restored.stores.serve(FILE).await;
+    let mut retry = claim(KEY, "b");
+    retry.operation.clear();
+    replay(server.coordination().await.claim(retry).await);
+}
+
+#[tokio::test]
+async fn v1_grants_suffice_to_resolve_claims() {
+    let mut restored = Restored::plain_ledger(V1).await;
+    let postgres = restored.postgres.take().unwrap();
+    crate::ledger::world::create_worker(&postgres.connect("postgres").await, "worker").await;
+    let url = postgres.url("postgres");
+    let schema = claimlock::ledger::Schema::at(&ledger_settings(&url)).unwrap();
+    schema.migrate().await.unwrap();
+    let flags = [
+        "--no-migrate",
+        "--ledger-timeout=10s",
+        "--ledger-url",
+        &url.replace("postgres@", "worker@"),
+    ];
+    let server = Program::serve(&restored.stores.redis.url(), &flags).await;
+    let count = eventually("a complete check", async || {
+        let scrape = Scrape::at(server.http).await;
+        let is_complete = scrape.value("claimlock_uncertain_check_ok") == 1.0;
+        is_complete.then(|| scrape.value("claimlock_uncertain_claims"))
+    })
+    .await;
+    let shell = Shell::new(server.grpc);
+    let list = "claims ls --state uncertain --all-tenants -o json --scan";
+    let scanned = shell.run(list, &[]).await.stdout;
+    assert!(
+        count > 0.0 && count == scanned.lines().count() as f64,
+        "{count}: {scanned}"
+    );
+    fs::write(shell.path("all"), scanned).unwrap();
+    for action in ["--extend 1h", "--forget"] {
+        let resolve = format!("claims resolve --from all {action} --yes --reason r");
+        let output = shell.run(&resolve, &[]).await;
+        assert_eq!(output.code, 0, "{output:?}");
+    }
 }

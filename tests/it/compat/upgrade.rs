@@ -1,56 +1,70 @@
-//! Upgrades from the real released binary.
+//! Upgrades from the released binaries, and servers of two versions on the same stores.
 
-use super::{ALL, VARIANTS, client, read, released_binary, wait_for_queue, write};
+use super::{ALL, BACKENDS, Backend, Release, Stores, V1, Variant};
+use super::{client, read, wait_for_queue, write};
 use crate::support::BOUND;
 use crate::support::postgres::Database;
 use crate::support::program::{FILE, Program};
 use crate::support::redis::RedisServer;
-use claimlock_client::{Idempotency, Lock, Request, Response, WorkError};
+use claimlock_client::{Acquisition, Idempotency, Lock, Request, Response, WorkError};
 use futures_util::future::join_all;
 use nix::sys::signal::Signal;
 use std::cell::Cell;
+use std::time::Duration;
 
-/// Runs `check` in each variant, on the released and the current server sharing one Redis and one ledger.
-async fn side_by_side(check: impl AsyncFn([&Program; 2])) {
-    for variant in VARIANTS {
-        eprintln!("{variant:?}");
-        let redis = RedisServer::start().await;
-        let database = Database::empty().await;
-        let ledger = variant.ledger.then(|| database.url());
-        let old = variant
-            .serve(&released_binary(), &redis.url(), ledger.as_deref())
-            .await;
-        let new = variant.serve(FILE, &redis.url(), ledger.as_deref()).await;
-        check([&old, &new]).await;
+const WITHOUT_QUORUM: &[Backend] = &[Backend::Redis, Backend::Ledger];
+
+/// Runs `check` in each variant, on a released server and the current one.
+async fn side_by_side(backends: &[Backend], check: impl AsyncFn([&Program; 2], Variant)) {
+    for release in Release::selected() {
+        for variant in release.variants(backends) {
+            let database = Database::empty().await;
+            let ledger_url = (variant.backend == Backend::Ledger).then(|| database.url());
+            let stores = Stores::start(variant, ledger_url).await;
+            let old = stores.serve(&release.binary()).await;
+            check([&old, &stores.serve(FILE).await], variant).await;
+        }
     }
 }
 
 #[tokio::test]
-#[ignore = "needs the released binary: make test-upgrade"]
-async fn each_version_reads_what_the_other_writes() {
-    side_by_side(async |[old, new]| read(new, ALL, &write(old).await).await).await;
-    side_by_side(async |[old, new]| read(old, ALL, &write(new).await).await).await;
+#[ignore = "make test-upgrade"]
+async fn new_reads_old() {
+    side_by_side(BACKENDS, async |[old, new], variant| {
+        read(new, variant.groups(), &write(old, variant.groups()).await).await;
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "make test-upgrade"]
+async fn old_reads_new() {
+    side_by_side(BACKENDS, async |[old, new], variant| {
+        read(old, variant.groups(), &write(new, variant.groups()).await).await;
+    })
+    .await;
 }
 
 #[cfg(feature = "faults")]
 #[tokio::test]
-#[ignore = "needs the released binary: make test-upgrade"]
-async fn the_released_binary_starts_after_a_compatible_migration() {
-    let (redis, database) = (RedisServer::start().await, Database::create().await);
-    let settings = crate::support::postgres::ledger_settings(&database.url());
-    let schema = claimlock::ledger::Schema::at(&settings).unwrap();
-    let addition = "-- compatible\nALTER TABLE claimlock.claims ADD COLUMN later int;";
-    let later = schema.with_migration("added", addition);
-    later.migrate().await.unwrap();
-    let flags = ["--redis-url", &redis.url(), "--ledger-url", &database.url()];
-    let old = Program::serve_binary(&released_binary(), &flags).await;
-    old.is_ready().await;
-    read(&old, ALL, &write(&old).await).await;
+#[ignore = "make test-upgrade"]
+async fn old_accepts_compatible_migration() {
+    for release in Release::selected() {
+        let (redis, database) = (RedisServer::start().await, Database::create().await);
+        let settings = crate::support::postgres::ledger_settings(&database.url());
+        let schema = claimlock::ledger::Schema::at(&settings).unwrap();
+        let addition = "-- compatible\nALTER TABLE claimlock.claims ADD COLUMN later int;";
+        let later = schema.with_migration("added", addition);
+        later.migrate().await.unwrap();
+        let flags = ["--redis-url", &redis.url(), "--ledger-url", &database.url()];
+        let old = Program::serve_binary(&release.binary(), &flags).await;
+        read(&old, ALL, &write(&old, ALL).await).await;
+    }
 }
 
 #[tokio::test]
-#[ignore = "needs the released binary: make test-upgrade"]
-async fn released_fingerprints_of_long_numbers_still_match() {
+#[ignore = "make test-upgrade"]
+async fn long_number_fingerprints_match() {
     use crate::support::answers::{claimed, completed, in_flight, mismatch, replay};
     use crate::support::requests::{claim, complete};
     use claimlock::rpc::proto::{ClaimRequest, claim_request::Request::JsonBody};
@@ -58,7 +72,7 @@ async fn released_fingerprints_of_long_numbers_still_match() {
         request: Some(JsonBody(format!(r#"{{"n":{number}}}"#).into())),
         ..claim(key, name)
     };
-    side_by_side(async |[old, new]| {
+    side_by_side(WITHOUT_QUORUM, async |[old, new], variant| {
         let (mut old, mut new) = (old.coordination().await, new.coordination().await);
         for n in ["1.000000000000000001", "1234567890123456789", "1.5"] {
             claimed(old.claim(with(n, "a", n)).await);
@@ -74,17 +88,22 @@ async fn released_fingerprints_of_long_numbers_still_match() {
         completed(old.complete(complete("short", "a", b"done")).await);
         replay(old.claim(with("short", "b", "1")).await);
         mismatch(new.claim(with("short", "b", "1.000000000000000001")).await);
-        // It cannot compare an exact fingerprint, and refuses instead of running the work again.
         claimed(new.claim(with("long", "a", "1234567890123456789")).await);
-        mismatch(old.claim(with("long", "b", "1234567890123456789")).await);
+        let retry = old.claim(with("long", "b", "1234567890123456789")).await;
+        if variant.release == V1 {
+            // It cannot compare an exact fingerprint, and refuses instead of running the work again.
+            mismatch(retry);
+        } else {
+            in_flight(retry);
+        }
     })
     .await;
 }
 
 #[tokio::test]
-#[ignore = "needs the released binary: make test-upgrade"]
-async fn concurrent_claims_on_both_versions_run_the_work_once() {
-    side_by_side(async |servers| {
+#[ignore = "make test-upgrade"]
+async fn concurrent_claims_run_once() {
+    side_by_side(WITHOUT_QUORUM, async |servers, _| {
         let clients = servers.map(client);
         for key in 0..50 {
             let (request, runs) = (Request::new(key.to_string()).wait(BOUND), Cell::new(0));
@@ -108,9 +127,9 @@ async fn concurrent_claims_on_both_versions_run_the_work_once() {
 }
 
 #[tokio::test]
-#[ignore = "needs the released binary: make test-upgrade"]
-async fn waiters_on_both_versions_share_one_fifo_queue() {
-    side_by_side(async |servers| {
+#[ignore = "make test-upgrade"]
+async fn waiters_share_a_fifo_queue() {
+    side_by_side(WITHOUT_QUORUM, async |servers, _| {
         let lock = || Lock::new("queued").wait(BOUND);
         let mut waiters = Vec::new();
         let enqueue = async |_: &_| {
@@ -140,29 +159,57 @@ async fn waiters_on_both_versions_share_one_fifo_queue() {
 }
 
 #[tokio::test]
-#[ignore = "needs the released binary: make test-upgrade"]
-async fn an_embedded_data_directory_is_carried_over_after_a_shutdown_or_a_crash() {
-    for signal in [Signal::SIGTERM, Signal::SIGKILL] {
-        let directory = crate::support::data_folder::DataFolder::new();
-        let flags = ["--data-dir", directory.path.to_str().unwrap()];
-        let mut old = Program::serve_binary(&released_binary(), &flags).await;
-        let saved = write(&old).await;
-        old.signal(signal);
-        old.ends().await;
-        let mut new = Program::serve_binary(FILE, &flags).await;
-        read(&new, ALL, &saved).await;
-        new.signal(Signal::SIGTERM);
-        assert!(new.ends().await.success());
+#[ignore = "make test-upgrade"]
+async fn quorum_grants_one_holder_at_a_time() {
+    side_by_side(&[Backend::Quorum], async |servers, _| {
+        let (clients, lock) = (servers.map(client), Lock::new("contended").wait(BOUND));
+        let last_token = Cell::new(0);
+        let calls = clients.iter().cycle().take(8).map(async |client| {
+            for _ in 0..10 {
+                let work = client.with_lock(&lock, async |held| {
+                    assert!(last_token.replace(held.fencing_token()) < held.fencing_token());
+                    for other in &clients {
+                        let attempt = other
+                            .acquire(&Lock::new("contended").wait(Duration::ZERO))
+                            .await;
+                        assert!(matches!(attempt, Ok(Acquisition::Held(_))), "{attempt:?}");
+                    }
+                    assert_eq!(last_token.get(), held.fencing_token());
+                });
+                work.await.unwrap();
+            }
+        });
+        join_all(calls).await;
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "make test-upgrade"]
+async fn embedded_data_survives_upgrade() {
+    for release in Release::selected() {
+        for signal in [Signal::SIGTERM, Signal::SIGKILL] {
+            let directory = crate::support::data_folder::DataFolder::new();
+            let flags = ["--data-dir", directory.path.to_str().unwrap()];
+            let mut old = Program::serve_binary(&release.binary(), &flags).await;
+            let saved = write(&old, ALL).await;
+            old.signal(signal);
+            old.ends().await;
+            let mut new = Program::serve_binary(FILE, &flags).await;
+            read(&new, ALL, &saved).await;
+            new.signal(Signal::SIGTERM);
+            assert!(new.ends().await.success());
+        }
     }
 }
 
-/// A released script, with the deliberate changes since then.
+/// A script of the first release, with the deliberate changes since then.
 #[expect(deprecated, reason = "it batches a self-contained script")]
 fn released_script(family: &str, name: &str) -> String {
     let read = |file: &str| {
         let mut git = std::process::Command::new("git");
-        git.current_dir(env!("CARGO_MANIFEST_DIR"));
-        let output = git.args(["show", &format!("00f1899:lua/{file}.lua")]);
+        git.current_dir(super::ROOT);
+        let output = git.args(["show", &format!("{}:lua/{file}.lua", V1.0)]);
         let output = output.output().expect("git runs");
         assert!(output.status.success(), "{output:?}");
         String::from_utf8(output.stdout).expect("a script is UTF-8")
@@ -191,13 +238,13 @@ fn without_additions(family: &str, name: &str) -> String {
 }
 
 #[tokio::test]
-#[ignore = "needs the released binary: make test-upgrade"]
-async fn uncertain_claims_of_the_released_server_are_found_and_resolved_safely() {
+#[ignore = "make test-upgrade"]
+async fn old_uncertain_claims_are_resolvable() {
     use crate::support::answers::{claimed, completed, replay};
     use crate::support::metrics::Scrape;
     use crate::support::requests::{claim, complete, millis};
     use crate::support::{claims::strict_claim, eventually, shell::Shell};
-    side_by_side(async |[old, new]| {
+    side_by_side(WITHOUT_QUORUM, async |[old, new], _| {
         let mut client = old.coordination().await;
         let mut tokens = Vec::new();
         for key in ["late", "open"] {
@@ -223,20 +270,15 @@ async fn uncertain_claims_of_the_released_server_are_found_and_resolved_safely()
             assert_eq!(listed.json()["key"], "open");
         }
         replay(client.claim(claim("late", "b")).await);
-        assert_eq!(
-            Shell::new(old.grpc)
-                .run(&forget("open", tokens[1]), &[])
-                .await
-                .code,
-            0
-        );
+        let shell = Shell::new(old.grpc);
+        assert_eq!(shell.run(&forget("open", tokens[1]), &[]).await.code, 0);
     })
     .await;
 }
 
 #[tokio::test]
-#[ignore = "needs the git history: make test-upgrade"]
-async fn the_scripts_write_and_return_what_the_released_ones_do() {
+#[ignore = "make test-upgrade"]
+async fn scripts_match_v1() {
     for family in ["claim", "lock"] {
         crate::lua::equivalence::compare(family, without_additions, released_script, 12).await;
     }
