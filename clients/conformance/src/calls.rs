@@ -1,20 +1,20 @@
 //! The calls suite: a client's driver is given commands, and the service and the network are hurt meanwhile.
 
-pub mod answers;
 pub mod bad_tokens;
 pub mod by_name;
 pub mod cases;
 pub mod certificates;
 pub mod deployment;
 pub mod driver;
-pub mod stage;
-pub mod stand_in;
+pub mod errors;
+pub mod runner;
+pub mod stub;
 pub mod values;
 
 use crate::failed::{Doing as _, Result};
 use crate::options::Options;
 use crate::suite::{self, Case};
-use stage::Troupe;
+use runner::Troupe;
 use std::sync::Arc;
 
 /// Runs the suite, with the driver's calls over one stream where that is asked for. Whether none failed, and any ran.
@@ -36,7 +36,7 @@ pub async fn run(options: &Options, pipeline: bool) -> Result<bool> {
             Case {
                 name: case.name.clone(),
                 limit: case.limit(),
-                run: Box::pin(async move { stage::play(&troupe, &case).await }),
+                run: Box::pin(async move { runner::play(&troupe, &case).await }),
             }
         });
     let ran = suite::run(plan, cases.collect()).await;

@@ -1,16 +1,16 @@
 //! The HTTP suite: requests to an order service that stands on a client's middleware.
 
 mod case;
+mod conditions;
 mod direct;
 mod expect;
-mod look;
+mod fixture;
 mod orders;
 mod request;
 mod run;
 mod storm;
 mod text;
 mod wire;
-mod world;
 
 pub use orders::Orders;
 
@@ -19,12 +19,12 @@ use crate::options::Options;
 use crate::report::Verdict;
 use crate::suite;
 use case::{Case, Step};
+use fixture::{Start, World};
 use std::collections::HashSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::OnceCell;
-use world::{Start, World};
 
 /// As `format!`, for what is wrong.
 macro_rules! failed {

@@ -12,7 +12,7 @@ pub mod http2_proxy;
 pub mod options;
 pub mod proxy;
 pub mod report;
-pub mod service;
+pub mod server;
 pub mod suite;
 
 pub use failed::{Failed, Result};

@@ -12,7 +12,7 @@ mod languages;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use claimlock_conformance::options::beside_this_program;
-use claimlock_conformance::service::Service;
+use claimlock_conformance::server::Service;
 use flate2::read::GzDecoder;
 use libtest_mimic::{Arguments, Failed, Trial};
 use std::collections::BTreeMap;

@@ -3,7 +3,7 @@
 use std::process::{Command, Output};
 
 const RUNNER: &str = env!("CARGO_BIN_EXE_claimlock-conformance");
-const ANSWERS_200: &str = env!("CARGO_BIN_EXE_answers-200");
+const ANSWERS_200: &str = env!("CARGO_BIN_EXE_always-200");
 
 /// By the program, so that what is meant to fail does not stand in the log of a test run.
 fn run(case: &str, service: &[&str]) -> Output {

@@ -5,7 +5,7 @@ use super::certificates::{CLIENT_NAME, Certificates};
 use crate::failed::{Doing as _, Failed, Result};
 use crate::http2_proxy::Http2Proxy;
 use crate::proxy::{Mode, Proxy, Rotation, Upstream};
-use crate::service::Service;
+use crate::server::Service;
 use sha2::{Digest as _, Sha256};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -4,11 +4,11 @@ use super::case::{Answer, Case, DirectClaim, Each, Expect, Pending, Send, Step};
 use super::direct::{self, Grant};
 use super::expect::{Earlier, order_of, shown};
 use super::failed;
+use super::fixture::World;
 use super::orders::ask_for;
 use super::text::Names;
 use super::wire::{End, Ended, Exchange, in_turn};
-use super::world::World;
-use super::{look, storm};
+use super::{conditions, storm};
 use crate::failed::Result;
 use std::collections::HashMap;
 use std::time::Duration;
@@ -99,9 +99,9 @@ impl Run<'_> {
                 ask_for(self.world.at()?, "POST", &path, 204).await?;
                 Ok(())
             }
-            Step::Check(look) => look::once(self, look).await,
-            Step::Until(look) => look::until(self, look).await,
-            Step::Holds(holds) => look::holds(self, holds.r#for.0, &holds.claim).await,
+            Step::Check(look) => conditions::once(self, look).await,
+            Step::Until(look) => conditions::until(self, look).await,
+            Step::Holds(holds) => conditions::holds(self, holds.r#for.0, &holds.claim).await,
             Step::Claim(claim) => self.claim(claim).await,
             Step::Complete(complete) => {
                 let grant = self.grants.get(&complete.of);

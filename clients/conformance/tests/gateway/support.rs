@@ -2,7 +2,7 @@
 
 use claimlock_conformance::child::{self, Process};
 use claimlock_conformance::options::beside_this_program;
-use claimlock_conformance::service::Service;
+use claimlock_conformance::server::Service;
 use std::net::SocketAddr;
 use std::process::Stdio;
 use std::time::Duration;

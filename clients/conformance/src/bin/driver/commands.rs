@@ -8,7 +8,7 @@ use claimlock_client::{
     IdempotentError, Lock, LockError, Loss, Mode, Policy, Request, Response, WorkError,
     json as wire,
 };
-use claimlock_conformance::calls::{answers, by_name};
+use claimlock_conformance::calls::{by_name, errors};
 use serde_json::{Map, Value, json};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -147,7 +147,7 @@ impl Desk {
         let called = by_name::call(&client, method, &arguments.0["request"]).await;
         called.map_err(|error| match error {
             by_name::NotAnswered::NoCall(why) => invalid(&why),
-            by_name::NotAnswered::Failed(failure) => answers::failure(&failure),
+            by_name::NotAnswered::Failed(failure) => errors::failure(&failure),
         })
     }
 
@@ -162,7 +162,7 @@ impl Desk {
                 Ok(told)
             }
             Ok(attempt) => Ok(refused(attempt)),
-            Err(failure) => Err(answers::failure(&failure)),
+            Err(failure) => Err(errors::failure(&failure)),
         }
     }
 
@@ -198,10 +198,10 @@ impl Desk {
             Ok(Idempotency::Uncertain) => Ok(json!({"outcome": "uncertain"})),
             Ok(Idempotency::Lost(loss)) => Ok(lost(&loss)),
             Err(IdempotentError::Work(())) => Err(error("WORK", "the work threw")),
-            Err(IdempotentError::NotStarted(failure)) => Err(answers::failure(&failure)),
+            Err(IdempotentError::NotStarted(failure)) => Err(errors::failure(&failure)),
             Err(IdempotentError::Lost { loss, .. }) => Ok(json!({
                 "outcome": "lost_after_work",
-                "reason": answers::reason(loss.reason),
+                "reason": errors::reason(loss.reason),
             })),
             Err(IdempotentError::NotStored { failure, .. }) => {
                 Err(error("NOT_STORED", &failure.to_string()))
@@ -231,7 +231,7 @@ impl Desk {
                 }))
             }
             Ok(Acquisition::Lost(loss)) => Ok(lost(&loss)),
-            Err(failure) => Err(answers::failure(&failure)),
+            Err(failure) => Err(errors::failure(&failure)),
         }
     }
 
@@ -264,7 +264,7 @@ impl Desk {
             Ok(()) => Ok(json!({"outcome": "done"})),
             Err(failed @ LockError::Held(_)) => Err(error("HELD", &failed.to_string())),
             Err(failed @ LockError::Lost(_)) => Err(error("LOST", &failed.to_string())),
-            Err(LockError::NotStarted(failure)) => Err(answers::failure(&failure)),
+            Err(LockError::NotStarted(failure)) => Err(errors::failure(&failure)),
         }
     }
 
@@ -275,7 +275,7 @@ impl Desk {
         let told = told.ok().and_then(|loss| loss.clone());
         let told = told.ok_or_else(|| invalid("it is held no more, and was not lost"))?;
         Ok(json!({
-            "reason": answers::reason(told.reason),
+            "reason": errors::reason(told.reason),
             "afterMs": millis(since.elapsed()),
         }))
     }
@@ -369,7 +369,7 @@ async fn hold_lock(lock: HeldLock, mut orders: Orders) {
         let _ = answer.send(match lock.release().await {
             Ok(Ok(free_in)) => Ok(json!({"outcome": "released", "freeInMs": millis(free_in)})),
             Ok(Err(loss)) => Ok(lost(&loss)),
-            Err(failure) => Err(answers::failure(&failure)),
+            Err(failure) => Err(errors::failure(&failure)),
         });
         return;
     }
@@ -379,7 +379,7 @@ fn settled(outcome: &str, answer: Result<Result<(), Loss>, Failure>) -> Answer {
     match answer {
         Ok(Ok(())) => Ok(json!({"outcome": outcome})),
         Ok(Err(loss)) => Ok(lost(&loss)),
-        Err(failure) => Err(answers::failure(&failure)),
+        Err(failure) => Err(errors::failure(&failure)),
     }
 }
 
@@ -417,7 +417,7 @@ fn refused(attempt: Attempt) -> Value {
 }
 
 fn lost(loss: &Loss) -> Value {
-    json!({"outcome": "lost", "reason": answers::reason(loss.reason)})
+    json!({"outcome": "lost", "reason": errors::reason(loss.reason)})
 }
 
 fn told_response(response: Response) -> Value {

@@ -1,6 +1,6 @@
 //! The routes without middleware, and the gateway in front of them.
 
-use crate::shop::{self, Shop};
+use crate::handlers::{self, Shop};
 use axum::routing::{get, post};
 use axum::{BoxError, Router};
 use claimlock_conformance::options::beside_this_program;
@@ -55,10 +55,12 @@ pub async fn start(
     let admin = lines.next_line().await?.unwrap_or_default();
     let admin: SocketAddr = admin.rsplit('/').next().unwrap_or_default().parse()?;
     let routes = Router::new()
-        .route("/orders", post(shop::create))
+        .route("/orders", post(handlers::create))
         .route(
             "/orders/{order}",
-            get(shop::read).post(shop::create).patch(shop::create),
+            get(handlers::read)
+                .post(handlers::create)
+                .patch(handlers::create),
         )
         .route("/hooks", get(move || hooks(admin)));
     Ok((routes, announcement))

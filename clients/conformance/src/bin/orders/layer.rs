@@ -1,6 +1,6 @@
 //! The routes as an axum application would protect them.
 
-use crate::shop::{self, Shop};
+use crate::handlers::{self, Shop};
 use axum::Router;
 use axum::extract::Request;
 use axum::http::StatusCode;
@@ -28,7 +28,7 @@ pub fn routes(
     let events = Arc::<Mutex<HashMap<&str, u64>>>::default();
     let counts = events.clone();
     let defaults = IdempotencyLayer::new(client, Policy::TakeOver, |request| {
-        Some(shop::user(&request.headers))
+        Some(handlers::user(&request.headers))
     })
     .lease(Duration::from_secs(3))
     .on_event(move |event| *counts.lock().unwrap().entry(event.outcome).or_default() += 1);
@@ -37,7 +37,7 @@ pub fn routes(
     let shop = shop.clone();
     let reference = layer().store_as(
         |head, _| {
-            Some(json!({"order": shop::header(&head.headers, "x-order")?.parse::<u64>().ok()?}))
+            Some(json!({"order": handlers::header(&head.headers, "x-order")?.parse::<u64>().ok()?}))
         },
         move |reference| {
             std::future::ready(Ok(reference["order"]
@@ -46,7 +46,7 @@ pub fn routes(
         },
     );
 
-    let create = || post(shop::create).patch(shop::create);
+    let create = || post(handlers::create).patch(handlers::create);
     let authenticate = from_fn(async |request: Request, next: Next| {
         match request.headers().contains_key("x-user") {
             true => next.run(request).await,
@@ -62,7 +62,7 @@ pub fn routes(
             "/nested",
             create().layer::<_, Infallible>(uncertain()).layer(layer()),
         )
-        .route("/{order}", get(shop::read).layer(layer()));
+        .route("/{order}", get(handlers::read).layer(layer()));
     for (path, layer) in [
         ("/", layer()),
         ("/patch", layer()),

@@ -2,8 +2,8 @@
 //! unprotected behind `claimlock gateway`.
 
 mod gateway;
+mod handlers;
 mod layer;
-mod shop;
 
 use axum::Router;
 use axum::extract::{Path, Request, State};
@@ -15,8 +15,8 @@ use axum::serve::ListenerExt as _;
 use claimlock_conformance::report::line;
 use clap::Parser;
 use futures_util::FutureExt as _;
+use handlers::Shop;
 use serde_json::json;
-use shop::Shop;
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;

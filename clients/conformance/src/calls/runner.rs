@@ -3,13 +3,13 @@
 use super::cases::{Case, OfDriver, OfService, Step};
 use super::deployment::Deployment;
 use super::driver::{Answer, Driver};
-use super::stand_in::StandIn;
+use super::stub::StandIn;
 use super::values::{Kind, Variables, fill, match_value};
-use super::{answers, bad_tokens, by_name};
+use super::{bad_tokens, by_name, errors};
 use crate::failed::{Doing as _, Failed, Result};
 use crate::proxy::{Proxy, Upstream};
 use crate::report::Verdict;
-use crate::service::Service;
+use crate::server::Service;
 use claimlock_client::Client;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
@@ -321,7 +321,7 @@ impl Stage {
             let answer = by_name::call(&self.direct, name, &request).await;
             let answer = answer.map_err(|error| match error {
                 by_name::NotAnswered::NoCall(why) => Failed::new(why),
-                by_name::NotAnswered::Failed(failure) => Failed::new(answers::failure(&failure)),
+                by_name::NotAnswered::Failed(failure) => Failed::new(errors::failure(&failure)),
             });
             let Some(eventually) = &step.eventually else {
                 return match (answer, &step.ok, &step.error) {

@@ -2,7 +2,7 @@
 
 use claimlock_client::{Client, Request};
 use claimlock_conformance::options::beside_this_program;
-use claimlock_conformance::service::Service;
+use claimlock_conformance::server::Service;
 use tokio::net::{TcpSocket, TcpStream};
 
 async fn start() -> Service {

@@ -5,7 +5,7 @@ use super::failed;
 use super::orders::Orders;
 use crate::failed::{Doing as _, Result};
 use crate::proxy::{Mode, Proxy, Upstream};
-use crate::service::Service;
+use crate::server::Service;
 use claimlock_client::Client;
 use std::fs;
 use std::net::SocketAddr;
