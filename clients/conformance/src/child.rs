@@ -1,6 +1,6 @@
-//! Processes that a suite starts: they end with their value, and whatever they started themselves with them.
+//! Child processes, which are killed on drop together with their descendants.
 
-use crate::failed::{Doing as _, Result};
+use crate::failed::{Context as _, Result};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use std::fs::{self, File};
@@ -8,20 +8,17 @@ use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use tokio::process::{Child, Command};
 
-/// What of a log is shown where something failed.
 const LINES_SHOWN: usize = 40;
 
-/// A running process, the first of a group of its own. All of the group are killed with the value.
+/// The leader of a new process group.
 #[derive(Debug)]
 pub struct Process {
-    /// Its pipes are here to be taken.
     pub child: Child,
     group: Pid,
     log: PathBuf,
 }
 
-/// A command with this process's environment, but for Claimlock's own settings.
-#[must_use]
+/// A command that inherits the environment, except for the `CLAIMLOCK_` variables.
 pub fn command(words: &[impl AsRef<std::ffi::OsStr>]) -> Option<Command> {
     let (program, arguments) = words.split_first()?;
     let mut command = Command::new(program);
@@ -35,11 +32,7 @@ pub fn command(words: &[impl AsRef<std::ffi::OsStr>]) -> Option<Command> {
 }
 
 impl Process {
-    /// Starts it, with its standard error at the end of a file.
-    ///
-    /// # Errors
-    ///
-    /// Where it cannot be started.
+    /// Starts the command, and appends its standard error to `log`.
     pub fn start(mut command: Command, log: &Path) -> Result<Self> {
         let program = command
             .as_std()
@@ -48,45 +41,37 @@ impl Process {
             .into_owned();
         let stderr = File::options().create(true).append(true).open(log);
         let child = command
-            .stderr(stderr.doing(format_args!("cannot write {}", log.display()))?)
+            .stderr(stderr.context(format_args!("cannot write {}", log.display()))?)
             .process_group(0)
             .kill_on_drop(true)
             .spawn()
-            .doing(format_args!("cannot start {program}"))?;
+            .context(format_args!("cannot start {program}"))?;
         let id = child.id().and_then(|id| id.try_into().ok());
         Ok(Self {
-            group: Pid::from_raw(id.expect("it was not waited for yet, and ids are positive")),
+            group: Pid::from_raw(id.expect("a new child has a PID")),
             child,
             log: log.to_owned(),
         })
     }
 
-    /// Sends a signal to it and to what it started.
+    /// Signals the process group.
     pub fn signal(&self, signal: Signal) {
-        // There may be none left.
+        // The group may have exited.
         let _ = killpg(self.group, signal);
     }
 
-    /// Kills it, and waits for its end.
-    ///
-    /// # Errors
-    ///
-    /// Where it cannot be waited for.
     pub async fn kill(mut self) -> Result<ExitStatus> {
         self.signal(Signal::SIGKILL);
-        self.child.wait().await.doing("cannot wait for a process")
+        self.child.wait().await.context("cannot wait for a process")
     }
 
-    /// The end of what it logged.
-    #[must_use]
     pub fn log(&self) -> String {
-        end_of(&self.log)
+        tail(&self.log)
     }
 }
 
-/// The end of a log; nothing where there is none.
-#[must_use]
-pub fn end_of(log: &Path) -> String {
+/// The last lines of a log, which may not exist.
+pub fn tail(log: &Path) -> String {
     let log = fs::read(log).unwrap_or_default();
     let log = String::from_utf8_lossy(&log);
     let lines: Vec<_> = log.lines().collect();

@@ -1,30 +1,26 @@
-//! Why a case, or the suite as a whole, failed.
+//! The runner's error type.
 
 use std::fmt;
 
-/// What was expected and what came instead, for people to read.
+/// A human-readable failure.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failed(String);
 
-/// What is to work.
 pub type Result<T> = std::result::Result<T, Failed>;
 
 impl Failed {
-    /// For this reason.
-    pub fn new(why: impl fmt::Display) -> Self {
-        Self(why.to_string())
+    pub fn new(message: impl fmt::Display) -> Self {
+        Self(message.to_string())
     }
 
-    /// The same, said of a part.
-    #[must_use]
-    pub fn of(self, part: impl fmt::Display) -> Self {
+    /// Prepends the location of the failure.
+    pub fn prefix(self, part: impl fmt::Display) -> Self {
         Self(format!("{part}: {}", self.0))
     }
 
-    /// The same, with more to read below it.
-    #[must_use]
-    pub fn with(self, more: impl fmt::Display) -> Self {
-        Self(format!("{}\n{more}", self.0))
+    /// Appends details on a new line.
+    pub fn with(self, details: impl fmt::Display) -> Self {
+        Self(format!("{}\n{details}", self.0))
     }
 }
 
@@ -36,14 +32,13 @@ impl fmt::Display for Failed {
 
 impl std::error::Error for Failed {}
 
-/// Says what was being done.
-pub trait Doing<T> {
-    /// As in "cannot read PATH".
-    fn doing(self, what: impl fmt::Display) -> Result<T>;
+/// Converts an error, and prepends a description such as "cannot read PATH".
+pub trait Context<T> {
+    fn context(self, what: impl fmt::Display) -> Result<T>;
 }
 
-impl<T, E: fmt::Display> Doing<T> for std::result::Result<T, E> {
-    fn doing(self, what: impl fmt::Display) -> Result<T> {
+impl<T, E: fmt::Display> Context<T> for std::result::Result<T, E> {
+    fn context(self, what: impl fmt::Display) -> Result<T> {
         self.map_err(|error| Failed(format!("{what}: {error}")))
     }
 }

@@ -1,4 +1,4 @@
-//! The HTTP suite: requests to an order service that stands on a client's middleware.
+//! The HTTP suite: sends requests to an order service that uses a client's middleware.
 
 mod case;
 mod conditions;
@@ -14,19 +14,19 @@ mod wire;
 
 pub use orders::Orders;
 
-use crate::failed::{Doing as _, Failed, Result};
+use crate::failed::{Context as _, Failed, Result};
 use crate::options::Options;
 use crate::report::Verdict;
 use crate::suite;
 use case::{Case, Step};
-use fixture::{Start, World};
+use fixture::{Config, Fixture};
 use std::collections::HashSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::OnceCell;
 
-/// As `format!`, for what is wrong.
+/// Formats a [`Failed`].
 macro_rules! failed {
     ($($text:tt)*) => {
         $crate::failed::Failed::new(format_args!($($text)*))
@@ -34,28 +34,24 @@ macro_rules! failed {
 }
 use failed;
 
-/// How long a case may take: several leases, on a machine that is busy.
+/// Allows for several leases on a busy machine.
 const LIMIT: Duration = Duration::from_secs(180);
-/// What a case is given that is not about calls that fail: no machine is as slow as that.
-const PATIENT: Duration = Duration::from_secs(10);
+/// For cases that do not test timeouts.
+const DEFAULT_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Runs the suite. Whether none failed, and any ran.
-///
-/// # Errors
-///
-/// Where it could not be run.
+/// Returns true if some cases passed and none failed.
 pub async fn run(options: &Options, is_gateway: bool) -> Result<bool> {
     let plan = options.plan("http")?;
-    let start = Start {
-        claimlock: options.service()?,
+    let config = Config {
+        claimlock: options.server_binary()?,
         command: options.command.clone(),
     };
     let shared = Shared::default();
     let mut cases: Vec<_> = (1..).zip(read(&options.cases("http"))?).collect();
-    // Those that take longest, as they start processes and wait for leases, are not to be left alone at the end.
+    // The cases with their own fixture take longest, so they start first.
     cases.sort_by_key(|(_, case)| !case.alone);
     let cases = cases.into_iter().map(|(id, case)| {
-        let (start, shared) = (start.clone(), shared.clone());
+        let (config, shared) = (config.clone(), shared.clone());
         suite::Case {
             name: case.name.clone(),
             limit: LIMIT,
@@ -63,7 +59,7 @@ pub async fn run(options: &Options, is_gateway: bool) -> Result<bool> {
                 if let Some(feature) = case.in_process.as_ref().filter(|_| is_gateway) {
                     return Verdict::NotSupported(format!("a gateway has no {feature}"));
                 }
-                match run_case(&case, id, &start, &shared).await {
+                match run_case(&case, id, &config, &shared).await {
                     Ok(()) => Verdict::Passed,
                     Err(failed) => Verdict::Failed(failed),
                 }
@@ -72,70 +68,57 @@ pub async fn run(options: &Options, is_gateway: bool) -> Result<bool> {
     });
     suite::run(plan, cases.collect())
         .await
-        .doing("nothing can be printed")
+        .context("cannot print the report")
 }
 
-/// The world of all cases that need none of their own, made by the first of them.
-type Shared = Arc<OnceCell<Result<World>>>;
+/// The fixture of the cases that are not `alone`. The first of them starts it.
+type Shared = Arc<OnceCell<Result<Fixture>>>;
 
-async fn run_case(case: &Case, id: u64, start: &Start, shared: &Shared) -> Result<()> {
+async fn run_case(case: &Case, id: u64, config: &Config, shared: &Shared) -> Result<()> {
     if case.alone {
-        let call_timeout = case.call_timeout.map_or(PATIENT, |limit| limit.0);
-        let world = World::start(start, call_timeout).await?;
-        return run::run(case, id, &world).await;
+        let call_timeout = case
+            .call_timeout
+            .map_or(DEFAULT_CALL_TIMEOUT, |limit| limit.0);
+        let fixture = Fixture::start(config, call_timeout).await?;
+        return run::run(case, id, &fixture).await;
     }
-    let made = shared.get_or_init(|| World::start(start, PATIENT)).await;
-    let world = made.as_ref().map_err(Failed::clone)?;
-    run::run(case, id, world).await
+    let started = shared
+        .get_or_init(|| Fixture::start(config, DEFAULT_CALL_TIMEOUT))
+        .await;
+    let fixture = started.as_ref().map_err(Failed::clone)?;
+    run::run(case, id, fixture).await
 }
 
-fn read(folder: &Path) -> Result<Vec<Case>> {
-    let reading = || format!("cannot read {}", folder.display());
-    let mut paths = Vec::new();
-    for entry in std::fs::read_dir(folder).doing(reading())? {
-        let path = entry.doing(reading())?.path();
-        if path
-            .extension()
-            .is_some_and(|extension| extension == "yaml")
-        {
-            paths.push(path);
-        }
-    }
-    paths.sort();
-    let mut cases = Vec::new();
-    for path in paths {
-        let text = std::fs::read_to_string(&path).doing(path.display())?;
-        let of_file: Vec<Case> = serde_saphyr::from_str(&text).doing(path.display())?;
-        cases.extend(of_file);
-    }
+fn read(directory: &Path) -> Result<Vec<Case>> {
+    let cases: Vec<Case> = suite::read(directory)?;
     let mut names = HashSet::new();
     for case in &cases {
-        check(case).map_err(|wrong| wrong.of(&case.name))?;
+        check(case).map_err(|error| error.prefix(&case.name))?;
         if !names.insert(case.name.as_str()) {
-            return Err(failed!("two cases are called {:?}", case.name));
+            return Err(failed!("two cases are named {:?}", case.name));
         }
     }
     Ok(cases)
 }
 
-/// A case that shares its order service must not hurt it, nor count what others do.
+/// A case that shares its fixture must not inject faults or read global counters.
 fn check(case: &Case) -> Result<()> {
     if case.alone {
         return Ok(());
     }
     if case.call_timeout.is_some() {
-        return Err(failed!("it sets call_timeout, and is not alone"));
+        return Err(failed!("call_timeout requires alone"));
     }
     for step in &case.steps {
-        let needs_its_own = match step {
+        let needs_isolation = match step {
             Step::Network(_) | Step::Orders(_) => true,
-            Step::Check(look) | Step::Until(look) => {
-                look.waiters.is_some() || !look.hooks.is_empty()
+            Step::Check(conditions) | Step::Until(conditions) => {
+                conditions.waiters.is_some() || !conditions.hooks.is_empty()
             }
             _ => false,
         };
-        if needs_its_own {
-            return Err(failed!("it has {step:?}, and is not alone"));
+        if needs_isolation {
+            return Err(failed!("{step:?} requires alone"));
         }
     }
     Ok(())
@@ -146,14 +129,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_case_can_be_read() {
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("cases/http");
-        let cases = read(&folder).expect("the cases of this crate");
+    fn cases_parse() {
+        let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("cases/http");
+        let cases = read(&directory).expect("the cases of this crate");
         assert!(cases.len() > 100, "{} cases", cases.len());
     }
 
     #[test]
-    fn a_case_that_hurts_others_cannot_be_read() {
+    fn faults_require_alone() {
         for steps in [
             "[network: cut]",
             "[orders: kill]",

@@ -1,7 +1,7 @@
 //! A request-level HTTP/2 proxy that fails as common reverse proxies do: with HTML error pages and
 //! stream resets. It responds to pings itself, so they reveal nothing about a replica.
 
-use crate::failed::{Doing as _, Failed};
+use crate::failed::{Context as _, Failed};
 use crate::proxy::Rotation;
 use h2::server::SendResponse;
 use h2::{Reason, RecvStream, SendStream};
@@ -37,20 +37,16 @@ struct Shared {
 impl Http2Proxy {
     /// Starts a proxy on a free port. It aborts requests older than `timeout`, and responds with
     /// each of `statuses` in turn (502 if there are none) when a replica is down.
-    ///
-    /// # Errors
-    ///
-    /// Fails if no port is free or a status is invalid.
     pub async fn start(
         replicas: Rotation,
         timeout: Duration,
         statuses: &[u16],
     ) -> Result<Self, Failed> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await;
-        let listener = listener.doing("cannot listen")?;
+        let listener = listener.context("cannot listen")?;
         let statuses = statuses
             .iter()
-            .map(|&status| StatusCode::from_u16(status).doing(status));
+            .map(|&status| StatusCode::from_u16(status).context(status));
         let shared = Arc::new(Shared {
             replicas,
             timeout,
@@ -58,7 +54,7 @@ impl Http2Proxy {
             errors: AtomicUsize::new(0),
         });
         Ok(Self {
-            addr: listener.local_addr().doing("cannot listen")?,
+            addr: listener.local_addr().context("cannot listen")?,
             shared: shared.clone(),
             _task: AbortOnDropHandle::new(tokio::spawn(async move {
                 let mut connections = JoinSet::new();
@@ -70,13 +66,11 @@ impl Http2Proxy {
     }
 
     /// The listen address.
-    #[must_use]
     pub fn addr(&self) -> SocketAddr {
         self.addr
     }
 
     /// The number of error pages and stream resets that it has sent.
-    #[must_use]
     pub fn errors(&self) -> usize {
         self.shared.errors.load(Ordering::Relaxed)
     }

@@ -1,8 +1,9 @@
-//! What every client of Claimlock must do, in any language: two suites, and what runs them.
+//! The conformance suites that every Claimlock client must pass, and their runner.
 //!
-//! The *calls* suite drives a client by commands, one line of JSON each; the *HTTP* suite sends requests to a small order
-//! service that stands on a client's middleware. Both start the real service, and hurt it and the network in front of it.
-//! README.md says what the author of a client needs to know.
+//! The *calls* suite sends JSON commands to a client's driver. The *HTTP* suite sends requests to an order service that uses a
+//! client's middleware. Both start a real server and inject faults. README.md describes the protocols and the case format.
+
+#![expect(missing_docs, reason = "only this workspace's tests use the library")]
 
 pub mod calls;
 pub mod child;
@@ -13,6 +14,6 @@ pub mod options;
 pub mod proxy;
 pub mod report;
 pub mod server;
-pub mod suite;
+mod suite;
 
 pub use failed::{Failed, Result};

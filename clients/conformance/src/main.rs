@@ -1,4 +1,4 @@
-//! `claimlock-conformance`: holds a client of Claimlock to the suites.
+//! `claimlock-conformance`: runs the suites against a client.
 
 use claimlock_conformance::options::Options;
 use claimlock_conformance::{Failed, calls, http};
@@ -7,7 +7,7 @@ use std::io::Write as _;
 use std::process::ExitCode;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Holds a client of Claimlock to the suites that every client must pass.
+/// Runs the conformance suites against a Claimlock client.
 #[derive(Parser)]
 #[command(version)]
 struct CommandLine {
@@ -17,15 +17,15 @@ struct CommandLine {
 
 #[derive(Subcommand)]
 enum Suite {
-    /// Gives commands to a client's driver
+    /// Sends commands to a client's driver
     Calls {
         #[command(flatten)]
         options: Options,
-        /// Has the driver send its calls over one Pipeline stream, by CLAIMLOCK_PIPELINE=1
+        /// Sets CLAIMLOCK_PIPELINE=1, so that the driver sends its calls over one Pipeline stream
         #[arg(long)]
         pipeline: bool,
     },
-    /// Sends requests to an order service that stands on a client's middleware
+    /// Sends requests to an order service that uses a client's middleware
     Http {
         #[command(flatten)]
         options: Options,
@@ -38,18 +38,18 @@ enum Suite {
 #[tokio::main]
 async fn main() -> ExitCode {
     let suite = CommandLine::parse().suite;
-    let ran = async {
+    let result = async {
         match &suite {
             Suite::Calls { options, pipeline } => calls::run(options, *pipeline).await,
             Suite::Http { options, gateway } => http::run(options, *gateway).await,
         }
     };
-    // Whatever was started ends with the future that is dropped.
-    let ran = tokio::select! {
-        ran = ran => ran,
-        () = is_told_to_end() => Err(Failed::new("it was told to end")),
+    // Dropping the future kills the processes that it started.
+    let result = tokio::select! {
+        result = result => result,
+        () = shutdown_signal() => Err(Failed::new("interrupted")),
     };
-    match ran {
+    match result {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(failed) => {
@@ -59,7 +59,7 @@ async fn main() -> ExitCode {
     }
 }
 
-async fn is_told_to_end() {
+async fn shutdown_signal() {
     let (Ok(mut interrupt), Ok(mut terminate)) = (
         signal(SignalKind::interrupt()),
         signal(SignalKind::terminate()),

@@ -1,94 +1,77 @@
-//! What both suites are told on the command line.
+//! The command-line options of both suites.
 
-use crate::failed::{Doing as _, Failed, Result};
+use crate::failed::{Context as _, Failed, Result};
 use crate::report::Gaps;
 use crate::suite::Plan;
 use clap::Args;
 use std::path::{Path, PathBuf};
 
-/// Which client is held to which cases.
 #[derive(Args, Debug, Clone)]
 pub struct Options {
-    /// What the client is called; gaps/NAME.yaml lists what it is known not to do
+    /// The client's name; gaps/NAME.yaml lists its known failures
     #[arg(long, value_name = "NAME")]
     pub client: String,
-    /// The service's program [default: the one beside this program]
+    /// The server binary [default: the one in this program's directory]
     #[arg(long, value_name = "PATH")]
     pub claimlock: Option<PathBuf>,
-    /// Runs only the cases that have this in their names
+    /// Runs only the cases whose names contain this
     #[arg(long, value_name = "PART")]
     pub case: Option<String>,
-    /// How many cases run at a time
+    /// The number of concurrent cases
     #[arg(long, value_name = "COUNT", default_value_t = 4)]
     pub jobs: usize,
-    /// The folder that holds cases/ and gaps/ [default: the one this program was built from]
-    #[arg(long, value_name = "PATH")]
-    pub folder: Option<PathBuf>,
-    /// The command that starts what is tested, behind `--`
+    /// The directory that contains cases/ and gaps/ [default: this program's source directory]
+    #[arg(long, alias = "folder", value_name = "PATH")]
+    pub directory: Option<PathBuf>,
+    /// The command that starts the driver or order service, after `--`
     #[arg(last = true, required = true, value_name = "COMMAND")]
     pub command: Vec<String>,
 }
 
 impl Options {
-    /// Where a suite's cases are.
-    #[must_use]
     pub fn cases(&self, suite: &str) -> PathBuf {
-        self.folder().join("cases").join(suite)
+        self.directory().join("cases").join(suite)
     }
 
-    /// How a suite's cases are run.
-    ///
-    /// # Errors
-    ///
-    /// Where the list of gaps cannot be read.
-    pub fn plan(&self, suite: &str) -> Result<Plan> {
+    pub(crate) fn plan(&self, suite: &str) -> Result<Plan> {
         let gaps = format!("gaps/{}.yaml", self.client);
         Ok(Plan {
             title: format!("{suite} {}", self.client),
-            gaps: Gaps::read(&self.folder().join(gaps))?,
+            gaps: Gaps::read(&self.directory().join(gaps))?,
             only: self.case.clone(),
             jobs: self.jobs,
         })
     }
 
-    /// The service's program.
-    ///
-    /// # Errors
-    ///
-    /// Where there is none.
-    pub fn service(&self) -> Result<PathBuf> {
+    pub fn server_binary(&self) -> Result<PathBuf> {
         let path = match &self.claimlock {
             Some(path) => path.clone(),
-            None => beside_this_program("claimlock")?,
+            None => sibling_binary("claimlock")?,
         };
         if path.is_file() {
             return Ok(path);
         }
         Err(Failed::new(format!(
-            "there is no {}: build the service, or say where it is with --claimlock",
+            "{} does not exist: build the server, or set --claimlock",
             path.display()
         )))
     }
 
-    fn folder(&self) -> &Path {
-        match &self.folder {
-            Some(folder) => folder,
+    fn directory(&self) -> &Path {
+        match &self.directory {
+            Some(directory) => directory,
             None => Path::new(env!("CARGO_MANIFEST_DIR")),
         }
     }
 }
 
-/// Where cargo puts a program of the workspace; its tests' own are one folder below.
-///
-/// # Errors
-///
-/// Where it is not known where this program is.
-pub fn beside_this_program(name: &str) -> Result<PathBuf> {
-    let program = std::env::current_exe().doing("this program cannot be found")?;
-    let folder = program.parent().unwrap_or(Path::new("."));
-    let folder = match folder.parent() {
-        Some(above) if folder.ends_with("deps") => above,
-        _ => folder,
+/// The path of another binary of the workspace. Test binaries are one directory deeper.
+pub fn sibling_binary(name: &str) -> Result<PathBuf> {
+    let program = std::env::current_exe().context("cannot locate this program")?;
+    let directory = program.parent().unwrap_or(Path::new("."));
+    let directory = match directory.parent() {
+        Some(parent) if directory.ends_with("deps") => parent,
+        _ => directory,
     };
-    Ok(folder.join(name))
+    Ok(directory.join(name))
 }

@@ -1,5 +1,6 @@
-//! A TCP proxy in front of a server, to stand for a network that fails.
+//! A TCP proxy that injects network faults.
 
+use serde::Deserialize;
 use std::collections::VecDeque;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -11,70 +12,68 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixStream};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{JoinHandle, JoinSet};
 
-/// What the network does.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// The calls suite spells a mode in kebab case, and the HTTP suite in snake case.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum Mode {
-    /// Bytes go through.
     Pass,
-    /// Bytes are held up, in both directions, and go through at the next [`Mode::Pass`]: a stalled
-    /// network, whose bytes arrive late but arrive.
+    /// Buffers both directions until the next [`Mode::Pass`].
     Hold,
-    /// Connections are taken and stay open, what is sent on them is lost, nothing is answered.
+    /// Accepts connections and keeps them open, but discards all data.
+    #[serde(alias = "black_hole")]
     BlackHole,
-    /// Requests go through, the replies are held up until the next [`Mode::Pass`].
+    /// Forwards requests, and buffers replies until the next [`Mode::Pass`].
+    #[serde(alias = "hold_replies")]
     HoldReplies,
-    /// Requests go through, the replies [`LATENESS`] later each: a server that has much to do.
+    /// Forwards requests, and delays each reply by [`LATENESS`].
     LateReplies,
-    /// Requests go through, the replies are lost.
+    /// Forwards requests, and discards replies.
+    #[serde(alias = "swallow_replies")]
     SwallowReplies,
-    /// Connections that are open lose all that is sent on them from now on, and stay open for ever; new ones pass.
+    /// Discards the data of the open connections forever, without closing them. New ones work.
     Strand,
-    /// All connections are closed, and new ones refused.
+    /// Closes all connections, and refuses new ones.
     Cut,
 }
 
-/// How late replies are with [`Mode::LateReplies`].
 pub const LATENESS: Duration = Duration::from_millis(350);
 
-/// What becomes of the bytes of one direction.
+/// What happens to the data in one direction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Fate {
-    Through,
-    Late,
-    HeldUp,
-    Lost,
+enum Action {
+    Forward,
+    Delay,
+    Buffer,
+    Discard,
 }
 
 impl Mode {
-    fn of_requests(self) -> Fate {
+    fn for_requests(self) -> Action {
         match self {
             Self::Pass
             | Self::HoldReplies
             | Self::LateReplies
             | Self::SwallowReplies
             | Self::Strand
-            | Self::Cut => Fate::Through,
-            Self::Hold => Fate::HeldUp,
-            Self::BlackHole => Fate::Lost,
+            | Self::Cut => Action::Forward,
+            Self::Hold => Action::Buffer,
+            Self::BlackHole => Action::Discard,
         }
     }
 
-    fn of_replies(self) -> Fate {
+    fn for_replies(self) -> Action {
         match self {
-            Self::Pass | Self::Strand | Self::Cut => Fate::Through,
-            Self::LateReplies => Fate::Late,
-            Self::Hold | Self::HoldReplies => Fate::HeldUp,
-            Self::BlackHole | Self::SwallowReplies => Fate::Lost,
+            Self::Pass | Self::Strand | Self::Cut => Action::Forward,
+            Self::LateReplies => Action::Delay,
+            Self::Hold | Self::HoldReplies => Action::Buffer,
+            Self::BlackHole | Self::SwallowReplies => Action::Discard,
         }
     }
 }
 
-/// Where the proxy's connections lead.
 #[derive(Debug, Clone)]
 pub enum Upstream {
-    /// To a socket in the file system.
     Unix(PathBuf),
-    /// To a port.
     Tcp(SocketAddr),
     /// To the next address of a rotation.
     RoundRobin(Rotation),
@@ -98,69 +97,63 @@ impl Rotation {
     }
 }
 
-/// A running proxy; gone with the value, and its connections with it.
+/// Dropping it closes its connections.
 ///
-/// A connection that lost bytes is closed at the next [`Mode::Pass`], as no network loses bytes
-/// from the middle of one: whoever went on reading would take one request's reply for another's.
+/// A connection that lost data is closed at the next [`Mode::Pass`]. TCP never drops bytes in the middle of a stream, and a
+/// reader would match replies to the wrong requests.
 #[derive(Debug)]
 pub struct Proxy {
     addr: SocketAddr,
-    orders: mpsc::Sender<(Mode, oneshot::Sender<()>)>,
+    commands: mpsc::Sender<(Mode, oneshot::Sender<()>)>,
     task: JoinHandle<()>,
-    passed: Passed,
-    /// Bound but never listening: keeps the port ours while connections to it are refused.
+    passed: Forwarded,
+    /// Bound but not listening, to reserve the port while connections are refused.
     _port: TcpSocket,
 }
 
-/// All bytes of requests that have been handed to the server.
-type Passed = Arc<Mutex<Vec<u8>>>;
+/// The request bytes that were forwarded to the server.
+type Forwarded = Arc<Mutex<Vec<u8>>>;
 
 trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 
 impl Proxy {
-    /// A proxy on a free port of 127.0.0.1, passing.
-    ///
-    /// # Panics
-    ///
-    /// Where no port is free.
-    #[must_use]
+    /// Starts a proxy on a free loopback port, in [`Mode::Pass`].
     pub fn start(upstream: Upstream) -> Self {
         let port = socket(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)));
         let addr = port.local_addr().expect("a bound address");
-        let (orders, ordered) = mpsc::channel(1);
-        let passed = Passed::default();
-        let task = tokio::spawn(serve(addr, listen(addr), upstream, passed.clone(), ordered));
+        let (commands, receiver) = mpsc::channel(1);
+        let passed = Forwarded::default();
+        let task = tokio::spawn(serve(
+            addr,
+            listen(addr),
+            upstream,
+            passed.clone(),
+            receiver,
+        ));
         Self {
             addr,
-            orders,
+            commands,
             task,
             passed,
             _port: port,
         }
     }
 
-    /// Where it listens.
-    #[must_use]
     pub fn addr(&self) -> SocketAddr {
         self.addr
     }
 
-    /// The proxy's address, as the service and the driver take it.
-    #[must_use]
     pub fn redis_url(&self) -> String {
         format!("redis://{}", self.addr)
     }
 
-    /// How many bytes of requests have been handed to the server so far.
-    #[must_use]
+    /// The number of request bytes forwarded so far.
     pub fn passed(&self) -> usize {
         self.passed_bytes().len()
     }
 
-    /// Whether these bytes have been handed to the server since [`Proxy::passed`] told `since`; it may not have read
-    /// them yet.
-    #[must_use]
+    /// Whether these bytes were forwarded after [`Proxy::passed`] returned `since`. The server may not have read them yet.
     pub fn has_passed(&self, needle: &[u8], since: usize) -> bool {
         self.passed_bytes()[since..]
             .windows(needle.len())
@@ -168,19 +161,17 @@ impl Proxy {
     }
 
     fn passed_bytes(&self) -> MutexGuard<'_, Vec<u8>> {
-        self.passed
-            .lock()
-            .expect("nothing panics while it holds the bytes")
+        self.passed.lock().expect("mutex poisoned")
     }
 
-    /// Changes what the network does, for open connections too. Holds from when this returns.
+    /// Applies to open connections too, and is in effect on return.
     pub async fn set(&self, mode: Mode) {
         let (done, is_done) = oneshot::channel();
-        self.orders
+        self.commands
             .send((mode, done))
             .await
-            .expect("the proxy runs as long as its value");
-        is_done.await.expect("the proxy runs as long as its value");
+            .expect("the proxy is running");
+        is_done.await.expect("the proxy is running");
     }
 }
 
@@ -194,28 +185,24 @@ fn socket(addr: SocketAddr) -> TcpSocket {
     let socket = TcpSocket::new_v4().expect("a socket");
     socket
         .set_reuseaddr(true)
-        .expect("an option every system has");
+        .expect("a standard socket option");
     socket
         .set_reuseport(true)
-        .expect("an option every system has");
-    socket
-        .bind(addr)
-        .expect("a port that is free, or kept for us");
+        .expect("a standard socket option");
+    socket.bind(addr).expect("a free or reserved port");
     socket
 }
 
 fn listen(addr: SocketAddr) -> TcpListener {
-    socket(addr)
-        .listen(1024)
-        .expect("nobody else listens on the port kept for us")
+    socket(addr).listen(1024).expect("the port is reserved")
 }
 
 async fn serve(
     addr: SocketAddr,
     first: TcpListener,
     upstream: Upstream,
-    passed: Passed,
-    mut orders: mpsc::Receiver<(Mode, oneshot::Sender<()>)>,
+    passed: Forwarded,
+    mut commands: mpsc::Receiver<(Mode, oneshot::Sender<()>)>,
 ) {
     let mut listener = Some(first);
     let (mut mode, _) = watch::channel(Mode::Pass);
@@ -224,8 +211,8 @@ async fn serve(
     loop {
         tokio::select! {
             biased;
-            order = orders.recv() => {
-                let Some((next, done)) = order else { return };
+            command = commands.recv() => {
+                let Some((next, done)) = command else { return };
                 if next == Mode::Strand {
                     mode.send_replace(Mode::BlackHole);
                     stranded.push(std::mem::replace(&mut mode, watch::channel(next).0));
@@ -237,7 +224,7 @@ async fn serve(
                 } else if listener.is_none() {
                     listener = Some(listen(addr));
                 }
-                // Whoever asked may be gone.
+                // The caller may have been cancelled.
                 let _ = done.send(());
             }
             Some(client) = accept(listener.as_ref()) => {
@@ -262,24 +249,21 @@ async fn accept(listener: Option<&TcpListener>) -> Option<TcpStream> {
 async fn relay(
     client: TcpStream,
     upstream: Upstream,
-    passed: Passed,
+    passed: Forwarded,
     mut mode: watch::Receiver<Mode>,
 ) {
-    client
-        .set_nodelay(true)
-        .expect("an option every system has");
+    client.set_nodelay(true).expect("a standard socket option");
     let (mut from_client, to_client) = split(client);
-    // Neither does the server learn of a connection that was opened into a hole, nor one that is
-    // held.
+    // A held or black-holed connection does not reach the server.
     let first = *mode
         .wait_for(|mode| *mode != Mode::Hold)
         .await
         .expect("the proxy outlives its connections");
     if first == Mode::BlackHole {
-        let mut leaves = mode.clone();
+        let mut changes = mode.clone();
         tokio::select! {
-            _ = leaves.wait_for(|mode| *mode == Mode::Pass) => {}
-            () = swallow(&mut from_client) => {}
+            _ = changes.wait_for(|mode| *mode == Mode::Pass) => {}
+            () = discard(&mut from_client) => {}
         }
         return;
     }
@@ -287,15 +271,13 @@ async fn relay(
         return;
     };
     let (from_server, to_server) = split(server);
-    let note = |bytes: &[u8]| {
-        let mut passed = passed
-            .lock()
-            .expect("nothing panics while it holds the bytes");
+    let record = |bytes: &[u8]| {
+        let mut passed = passed.lock().expect("mutex poisoned");
         passed.extend_from_slice(bytes);
     };
     tokio::select! {
-        () = pump(from_client, to_server, mode.clone(), Mode::of_requests, note) => {}
-        () = pump(from_server, to_client, mode, Mode::of_replies, |_| {}) => {}
+        () = pump(from_client, to_server, mode.clone(), Mode::for_requests, record) => {}
+        () = pump(from_server, to_client, mode, Mode::for_replies, |_| {}) => {}
     }
 }
 
@@ -307,12 +289,12 @@ async fn open(upstream: &Upstream) -> Option<Box<dyn Stream>> {
     })
 }
 
-/// Moves bytes in one direction; returns when the connection is to be closed.
+/// Copies one direction, and returns when the connection should close.
 async fn pump(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
     mut mode: watch::Receiver<Mode>,
-    fate: impl Fn(Mode) -> Fate,
+    action: impl Fn(Mode) -> Action,
     passed: impl Fn(&[u8]),
 ) {
     let mut buffer = vec![0; 64 << 10];
@@ -328,21 +310,21 @@ async fn pump(
                 Ok(()) => continue,
                 Err(_) => return,
             },
-            read = from.read(&mut buffer), if fate(now) != Fate::HeldUp => read,
+            read = from.read(&mut buffer), if action(now) != Action::Buffer => read,
         };
         let Ok(read @ 1..) = read else { return };
-        if fate(now) == Fate::Late {
+        if action(now) == Action::Delay {
             tokio::time::sleep(LATENESS).await;
         }
-        // Once more, as the mode may have changed while the bytes were on their way.
+        // The mode may have changed during the read.
         let Ok(now) = mode
-            .wait_for(|mode| fate(*mode) != Fate::HeldUp)
+            .wait_for(|mode| action(*mode) != Action::Buffer)
             .await
             .map(|mode| *mode)
         else {
             return;
         };
-        if fate(now) == Fate::Lost {
+        if action(now) == Action::Discard {
             lost = true;
         } else if to.write_all(&buffer[..read]).await.is_ok() {
             passed(&buffer[..read]);
@@ -352,7 +334,7 @@ async fn pump(
     }
 }
 
-async fn swallow(from: &mut (impl AsyncRead + Unpin)) {
+async fn discard(from: &mut (impl AsyncRead + Unpin)) {
     let mut buffer = vec![0; 64 << 10];
     while let Ok(1..) = from.read(&mut buffer).await {}
 }

@@ -11,8 +11,8 @@ mod rust_v1;
 mod languages;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use claimlock_conformance::options::beside_this_program;
-use claimlock_conformance::server::Service;
+use claimlock_conformance::options::sibling_binary;
+use claimlock_conformance::server::Server;
 use flate2::read::GzDecoder;
 use libtest_mimic::{Arguments, Failed, Trial};
 use std::collections::BTreeMap;
@@ -105,7 +105,7 @@ fn conformance() -> Vec<Trial> {
                     fs::create_dir_all(&cases)?;
                     fs::copy(&file, cases.join(file.file_name().unwrap()))?;
                     run(command(env!("CARGO_BIN_EXE_claimlock-conformance"), ".")
-                        .args([suite, "--client", client, "--jobs=1", "--folder"])
+                        .args([suite, "--client", client, "--jobs=1", "--directory"])
                         .arg(directory.path())
                         // The suites bring their own CA, and loading certificates slows down every start of Node.js.
                         .env_remove("NODE_EXTRA_CA_CERTS")
@@ -182,7 +182,7 @@ fn typescript() -> Vec<Trial> {
 
 fn released_programs() -> Vec<Trial> {
     // On standard input, a program resolves its imports from the client's directory.
-    let script = |mut interpreter: Command, file: &str, server: &Service| {
+    let script = |mut interpreter: Command, file: &str, server: &Server| {
         let program = File::open(format!("{COMPAT}/v1/{file}"))?;
         run(interpreter
             .env("CLAIMLOCK_ENDPOINT", format!("http://{}", server.grpc()))
@@ -218,7 +218,7 @@ fn released_programs() -> Vec<Trial> {
 }
 
 /// Loads the keys that the released clients stored into the server's embedded Redis.
-fn restore_client_keys(server: &Service) -> Result<(), Failed> {
+fn restore_client_keys(server: &Server) -> Result<(), Failed> {
     let file = File::open(format!("{COMPAT}/v2/fixtures/clients.json.gz"))?;
     let keys: BTreeMap<String, (String, i64)> = serde_json::from_reader(GzDecoder::new(file))?;
     let mut redis = UnixStream::connect(server.data().join("redis.sock"))?;
@@ -239,11 +239,11 @@ fn restore_client_keys(server: &Service) -> Result<(), Failed> {
 
 fn with_server(
     name: &str,
-    test: impl AsyncFnOnce(&Service) -> Result<(), Failed> + Send + 'static,
+    test: impl AsyncFnOnce(&Server) -> Result<(), Failed> + Send + 'static,
 ) -> Trial {
     Trial::test(name, move || {
         tokio::runtime::Runtime::new()?.block_on(async {
-            let server = Service::start(&beside_this_program("claimlock")?, &[]).await?;
+            let server = Server::start(&sibling_binary("claimlock")?, &[]).await?;
             test(&server).await
         })
     })
@@ -269,7 +269,7 @@ fn command(program: &str, directory: &str) -> Command {
     let mut command = Command::new(program);
     command
         .current_dir(Path::new(CLIENTS).join(directory))
-        .env("CLAIMLOCK_BIN", beside_this_program("claimlock").unwrap());
+        .env("CLAIMLOCK_BIN", sibling_binary("claimlock").unwrap());
     command
 }
 

@@ -1,11 +1,11 @@
-//! That the HTTP suite fails where it should.
+//! The HTTP suite fails when it should.
 
 use std::process::{Command, Output};
 
 const RUNNER: &str = env!("CARGO_BIN_EXE_claimlock-conformance");
-const ANSWERS_200: &str = env!("CARGO_BIN_EXE_always-200");
+const ALWAYS_200: &str = env!("CARGO_BIN_EXE_always-200");
 
-/// By the program, so that what is meant to fail does not stand in the log of a test run.
+/// Uses the binary, to keep the expected failures out of the test's output.
 fn run(case: &str, service: &[&str]) -> Output {
     Command::new(RUNNER)
         .args(["http", "--client", "nobody", "--jobs", "2", "--case", case])
@@ -15,25 +15,25 @@ fn run(case: &str, service: &[&str]) -> Output {
         .expect("the runner starts")
 }
 
-/// That cases ran and failed, which is another status than that of a runner that could not begin.
-fn fails(ran: &Output) {
-    assert_eq!(ran.status.code(), Some(1), "{ran:?}");
+/// Status 1 means that cases failed; a runner that cannot start exits with 2.
+fn fails(output: &Output) {
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
 }
 
 #[test]
-fn a_service_that_always_answers_200_fails() {
+fn constant_200_fails() {
     for case in ["replay", "uncertain", "key", "reads are left alone"] {
-        fails(&run(case, &[ANSWERS_200]));
+        fails(&run(case, &[ALWAYS_200]));
     }
 }
 
 #[test]
-fn a_suite_of_which_no_case_was_run_fails() {
-    fails(&run("no case has this in its name", &[ANSWERS_200]));
+fn no_selected_case_fails() {
+    fails(&run("no case has this in its name", &[ALWAYS_200]));
 }
 
 #[test]
-fn an_order_service_that_does_not_start_fails() {
+fn failed_start_fails() {
     for service in [["false"].as_slice(), &["echo", "hello"]] {
         fails(&run("the first request", service));
     }

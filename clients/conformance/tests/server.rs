@@ -1,26 +1,26 @@
-//! The service that the suites start.
+//! The server that the suites start.
 
 use claimlock_client::{Client, Request};
-use claimlock_conformance::options::beside_this_program;
-use claimlock_conformance::server::Service;
+use claimlock_conformance::options::sibling_binary;
+use claimlock_conformance::server::Server;
 use tokio::net::{TcpSocket, TcpStream};
 
-async fn start() -> Service {
-    let program = beside_this_program("claimlock").expect("this program is somewhere");
-    Service::start(&program, &[])
+async fn start() -> Server {
+    let program = sibling_binary("claimlock").unwrap();
+    Server::start(&program, &[])
         .await
-        .expect("the service starts")
+        .expect("the server starts")
 }
 
-fn client(service: &Service) -> Client {
-    Client::connect_lazily(format!("http://{}", service.grpc())).expect("an endpoint")
+fn client(server: &Server) -> Client {
+    Client::connect_lazily(format!("http://{}", server.grpc())).expect("an endpoint")
 }
 
 #[tokio::test]
-async fn the_ports_of_a_killed_server_stay_reserved_and_refuse_connections() {
-    let mut service = start().await;
-    service.kill().await.expect("it is running");
-    for port in [service.grpc(), service.http()] {
+async fn killed_server_keeps_ports_reserved() {
+    let mut server = start().await;
+    server.kill().await.expect("it is running");
+    for port in [server.grpc(), server.http()] {
         // Without SO_REUSEADDR, binding conflicts whenever automatic port assignment would.
         let socket = TcpSocket::new_v4().expect("a socket");
         assert!(socket.bind(port).is_err(), "{port} is not reserved");
@@ -29,20 +29,20 @@ async fn the_ports_of_a_killed_server_stay_reserved_and_refuse_connections() {
 }
 
 #[tokio::test]
-async fn a_service_that_is_killed_and_started_again_has_its_ports_and_what_it_knew() {
-    let mut service = start().await;
-    let ports = (service.grpc(), service.http());
-    let claimed = client(&service).begin(&Request::new("key")).await;
-    let claimed = claimed.expect("the service answers");
-    service.kill().await.expect("it runs");
-    assert!(service.kill().await.is_err(), "it runs still");
-    service.start_again().await.expect("it starts");
-    assert_eq!((service.grpc(), service.http()), ports);
-    let again = client(&service).begin(&Request::new("key")).await;
-    let again = again.expect("the service answers");
+async fn restart_keeps_ports_and_data() {
+    let mut server = start().await;
+    let ports = (server.grpc(), server.http());
+    let claimed = client(&server).begin(&Request::new("key")).await;
+    let claimed = claimed.unwrap();
+    server.kill().await.unwrap();
+    assert!(server.kill().await.is_err(), "it is still running");
+    server.start_again().await.expect("it starts");
+    assert_eq!((server.grpc(), server.http()), ports);
+    let retry = client(&server).begin(&Request::new("key")).await;
+    let retry = retry.unwrap();
     assert!(
-        matches!(again, claimlock_client::Attempt::InFlight(_)),
-        "{again:?} after {claimed:?}"
+        matches!(retry, claimlock_client::Attempt::InFlight(_)),
+        "{retry:?} after {claimed:?}"
     );
-    service.stop().await.expect("it stops");
+    server.stop().await.expect("it stops");
 }

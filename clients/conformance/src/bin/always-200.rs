@@ -1,5 +1,4 @@
-//! An order service without any middleware that answers 200 to whatever it is asked: what a suite must not be content
-//! with.
+//! An order service without middleware that responds 200 to everything. The HTTP suite must fail it.
 
 use std::io::Write as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -13,13 +12,13 @@ async fn main() -> std::io::Result<()> {
     stdout.flush()?;
     loop {
         let (stream, _) = listener.accept().await?;
-        tokio::spawn(answer(stream));
+        tokio::spawn(respond(stream));
     }
 }
 
-async fn answer(mut stream: TcpStream) -> std::io::Result<()> {
+async fn respond(mut stream: TcpStream) -> std::io::Result<()> {
     let mut request = vec![0; 64 << 10];
-    // Once is enough of what it does not care for.
+    // The request is ignored, so one read is enough.
     let _ = stream.read(&mut request).await?;
     let response = b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: 2\r\nConnection: close\r\n\r\n{}";
     stream.write_all(response).await

@@ -1,6 +1,6 @@
 //! A second caller that keeps sending an invalid bearer token.
 
-use crate::failed::{Doing as _, Result};
+use crate::failed::{Context as _, Result};
 use claimlock_client::proto::GetLockRequest;
 use claimlock_client::{Client, FailureKind, Settings};
 use std::time::Duration;
@@ -14,17 +14,13 @@ const INTERVAL: Duration = Duration::from_millis(4);
 const MAX_IN_FLIGHT: usize = 100;
 
 /// Starts the caller and waits for `rejections`. It continues until the handle is dropped.
-///
-/// # Errors
-///
-/// Fails if the endpoint is invalid.
 pub async fn start(endpoint: &str, rejections: usize) -> Result<AbortOnDropHandle<()>> {
     let client = Client::new(Settings {
         endpoint: endpoint.to_owned(),
         credential: Some("invalid".to_owned()),
         ..Settings::default()
     });
-    let client = client.doing("cannot create the second caller")?;
+    let client = client.context("cannot create the second caller")?;
     let (count, mut rejected) = watch::channel(0);
     let caller = AbortOnDropHandle::new(tokio::spawn(async move {
         let mut ticks = tokio::time::interval(INTERVAL);
@@ -45,6 +41,6 @@ pub async fn start(endpoint: &str, rejections: usize) -> Result<AbortOnDropHandl
         }
     }));
     let reached = rejected.wait_for(|&count| count >= rejections).await;
-    reached.doing("the second caller stopped")?;
+    reached.context("the second caller stopped")?;
     Ok(caller)
 }

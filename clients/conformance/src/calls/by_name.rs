@@ -1,33 +1,27 @@
-//! The calls of the contract by their names, with requests and responses in JSON.
+//! Calls an RPC by name, with JSON messages.
 
 use claimlock_client::{Client, Failure, json};
 use serde_json::Value;
 
-/// Why a call came to nothing.
 #[derive(Debug)]
-pub enum NotAnswered {
-    /// The contract has no such call, or its request is of another shape.
-    NoCall(String),
-    /// It was refused, or could not be answered.
+pub enum CallError {
+    /// The RPC does not exist, or the request does not match its schema.
+    InvalidRequest(String),
     Failed(Failure),
 }
 
 macro_rules! calls {
     ($($name:ident $method:ident;)+) => {
-        /// Makes a call, such as `RenewClaim`.
-        ///
-        /// # Errors
-        ///
-        /// Where there is no such call, or where it comes to no response.
-        pub async fn call(client: &Client, name: &str, request: &Value) -> Result<Value, NotAnswered> {
+        /// Calls an RPC, such as `RenewClaim`.
+        pub async fn call(client: &Client, name: &str, request: &Value) -> Result<Value, CallError> {
             match name {
                 $(stringify!($name) => {
                     let request = json::from_value(concat!(stringify!($name), "Request"), request);
-                    let request = request.map_err(|error| NotAnswered::NoCall(error.to_string()))?;
-                    let response = client.$method(request).await.map_err(NotAnswered::Failed)?;
+                    let request = request.map_err(|error| CallError::InvalidRequest(error.to_string()))?;
+                    let response = client.$method(request).await.map_err(CallError::Failed)?;
                     Ok(json::to_value(concat!(stringify!($name), "Response"), &response))
                 })+
-                _ => Err(NotAnswered::NoCall(format!("there is no call {name}"))),
+                _ => Err(CallError::InvalidRequest(format!("unknown RPC {name}"))),
             }
         }
     };

@@ -1,39 +1,37 @@
-//! The cases as they are written: README.md says what each word means.
+//! The format of the cases. README.md documents each field.
 
-use crate::failed::{Doing as _, Failed, Result};
+use crate::failed::{Failed, Result};
 use crate::proxy::Mode;
+use crate::suite;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
+use std::fmt::Debug;
 use std::path::Path;
 use std::time::Duration;
 
-/// A case.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Case {
-    /// A sentence that is to be true.
     pub name: String,
-    /// More variables for the driver.
     #[serde(default)]
     pub env: BTreeMap<String, String>,
-    /// The deadline of each call, in seconds.
+    /// In seconds.
     pub call_timeout: Option<f64>,
-    /// A command that a driver need not have: where it answers UNSUPPORTED the case does not count.
+    /// An optional command. The case is skipped if the driver responds UNSUPPORTED.
     pub needs: Option<String>,
-    /// Answers in place of the service.
-    pub stand_in: Option<StandIn>,
+    /// Replaces the server with a stub.
+    #[serde(rename = "standIn")]
+    pub stub: Option<StubScript>,
     /// Replaces the single server with two replicas.
     pub deployment: Option<DeploymentSpec>,
-    /// What is done and expected, one after another.
     pub steps: Vec<Step>,
-    /// How long it may take, in seconds.
+    /// The timeout in seconds.
     #[serde(default = "three_minutes")]
     pub limit: u64,
 }
 
-/// An answer alone may take a minute, on a machine that is busy.
+/// On a busy machine, a single step may take a minute.
 fn three_minutes() -> u64 {
     180
 }
@@ -77,76 +75,63 @@ pub enum FrontSpec {
     },
 }
 
-/// What is answered in place of the service: to each method, one answer after another, the last for ever.
-pub type StandIn = BTreeMap<String, Vec<Answer>>;
+/// The stub's responses by RPC, in order. The last one repeats.
+pub type StubScript = BTreeMap<String, Vec<StubResponse>>;
 
-/// One answer.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
-pub enum Answer {
-    /// A response, in JSON.
+pub enum StubResponse {
     Response(Value),
-    /// The bytes of a response, in hexadecimal digits.
+    /// An encoded response, in hexadecimal.
     Bytes(String),
-    /// A status.
-    Status(Status),
-    /// None ever.
+    Status(StubStatus),
+    /// No response.
     Silence,
-    /// To a stream that keeps leases alive: each is renewed.
+    /// Renews every lease on a KeepAlive stream.
     Renewed,
-    /// To a stream that keeps leases alive: each is lost, for the reason with this number.
+    /// Reports every lease on a KeepAlive stream as lost, with this reason number.
     Lost(i32),
 }
 
-/// A status that is no success.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
-pub struct Status {
-    /// Such as `UNAVAILABLE`.
+pub struct StubStatus {
     pub code: String,
-    /// For people to read.
     #[serde(default)]
     pub message: String,
-    /// `google.rpc.ErrorInfo.reason`.
     pub reason: Option<String>,
-    /// `google.rpc.RetryInfo.retry_delay`.
     pub retry_after_ms: Option<u64>,
 }
 
-/// A step as it is written: one of the words that say what it does, and those that go with it.
+/// One action, and its parameters.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase", default)]
 pub struct Step {
-    /// A command for the driver.
+    /// Sends a command to the driver.
     pub r#do: Option<String>,
-    /// The answer to a command that was started earlier.
+    /// Waits for the response to a started command.
     pub r#await: Option<String>,
-    /// A command that was started earlier has not been answered yet.
+    /// Asserts that a started command has no response yet.
     pub pending: Option<String>,
-    /// A call to the service, past the network and the driver.
+    /// Calls the server, bypassing the proxy and the driver.
     pub direct: Option<String>,
-    /// An event that the driver has told or is to tell.
     pub event: Option<Value>,
-    /// The driver has told no event like this so far.
     pub no_event: Option<Value>,
-    /// What the network does from now on.
-    pub network: Option<Network>,
-    /// What becomes of the service.
-    pub service: Option<OfService>,
-    /// So many milliseconds pass.
+    pub network: Option<Mode>,
+    pub service: Option<ServerAction>,
+    /// Sleeps for this many milliseconds.
     pub pass: Option<u64>,
-    /// Remembers the moment.
+    /// Names the current instant, for `since`.
     pub mark: Option<String>,
-    /// How often the stand-in was asked for this.
+    /// Checks the stub's requests for this RPC against `times` and `each`.
     pub asked: Option<String>,
-    /// The driver's standard input is closed, or it is killed.
-    pub driver: Option<OfDriver>,
-    /// The driver ends by itself, with this exit code.
+    pub driver: Option<DriverAction>,
+    /// Waits for the driver to exit with this code.
     pub exits: Option<i32>,
     /// The replicas that receive new connections or requests.
     pub route: Option<Vec<usize>>,
     /// Changes the network between a replica and Redis.
-    pub redis: Option<Network>,
+    pub redis: Option<Mode>,
     /// Changes the driver's certificate.
     pub certificate: Option<CertificateAction>,
     /// Starts a caller with an invalid token, and waits for this many rejections.
@@ -156,67 +141,31 @@ pub struct Step {
 
     /// The replica that `service` or `redis` applies to.
     pub replica: Option<usize>,
-    /// The arguments of a command, or the request of a call.
     pub with: Option<Value>,
-    /// Does not wait for the answer, which is asked for by this name later.
+    /// Names the command for `await`, instead of waiting for its response.
     pub started: Option<String>,
-    /// What the answer is to be like.
     pub ok: Option<Value>,
-    /// What the error is to be like.
     pub error: Option<Value>,
-    /// Asks again until the answer is like this.
+    /// Polls until the response matches.
     pub eventually: Option<Value>,
-    /// How often, as a pattern.
     pub times: Option<Value>,
-    /// What each request was like.
     pub each: Option<Value>,
-    /// The answer is there after so many milliseconds at the latest.
+    /// The latest time for the response, in milliseconds.
     pub within: Option<u64>,
-    /// The answer is not there earlier than after so many milliseconds.
+    /// The earliest time for the response, in milliseconds.
     pub not_before: Option<u64>,
-    /// Both count from a remembered moment, and not from this step's beginning.
+    /// The `mark` from which both count, instead of the step's start.
     pub since: Option<String>,
 }
 
-/// What the network does.
-#[derive(Debug, Clone, Copy, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-#[expect(missing_docs, reason = "they are the proxy's")]
-pub enum Network {
-    Pass,
-    Cut,
-    BlackHole,
-    Hold,
-    HoldReplies,
-    SwallowReplies,
-    Strand,
-}
-
-impl From<Network> for Mode {
-    fn from(network: Network) -> Self {
-        match network {
-            Network::Pass => Self::Pass,
-            Network::Cut => Self::Cut,
-            Network::BlackHole => Self::BlackHole,
-            Network::Hold => Self::Hold,
-            Network::HoldReplies => Self::HoldReplies,
-            Network::SwallowReplies => Self::SwallowReplies,
-            Network::Strand => Self::Strand,
-        }
-    }
-}
-
-/// What becomes of the service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum OfService {
-    /// SIGKILL.
+pub enum ServerAction {
     Kill,
-    /// SIGTERM, and it drains.
+    /// SIGTERM.
     Stop,
-    /// Starts on the same ports, with the same data.
+    /// Starts on the same ports and data.
     Start,
-    /// A stop and a start.
     Restart,
     /// SIGSTOP.
     Freeze,
@@ -238,40 +187,21 @@ pub enum CertificateAction {
     AwaitExpiry,
 }
 
-/// What becomes of the driver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum OfDriver {
-    /// SIGKILL.
+pub enum DriverAction {
     Kill,
-    /// It is told no more.
+    /// Closes its standard input.
     Eof,
 }
 
-/// Reads all files of a folder.
-///
-/// # Errors
-///
-/// Where one cannot be read, a case is not well formed, or two have the same name.
-pub fn read(folder: &Path) -> Result<Vec<Case>> {
-    let files = fs::read_dir(folder).doing(format_args!("cannot read {}", folder.display()))?;
-    let files: std::io::Result<Vec<_>> = files.map(|file| Ok(file?.path())).collect();
-    let mut files = files.doing(format_args!("cannot read {}", folder.display()))?;
-    files.retain(|file| {
-        file.extension()
-            .is_some_and(|extension| extension == "yaml")
-    });
-    files.sort();
+/// Reads and validates the cases in a directory.
+pub fn read(directory: &Path) -> Result<Vec<Case>> {
+    let cases: Vec<Case> = suite::read(directory)?;
     let mut names = BTreeSet::new();
-    let mut cases = Vec::new();
-    for file in files {
-        let text = fs::read_to_string(&file).doing(file.display())?;
-        let of_file: Vec<Case> = serde_saphyr::from_str(&text).doing(file.display())?;
-        for case in &of_file {
-            let checked = case.check(&mut names);
-            checked.map_err(|failed| failed.of(&case.name).of(file.display()))?;
-        }
-        cases.extend(of_file);
+    for case in &cases {
+        case.check(&mut names)
+            .map_err(|failed| failed.prefix(&case.name))?;
     }
     Ok(cases)
 }
@@ -281,22 +211,20 @@ impl Case {
         if !names.insert(self.name.clone()) {
             return Err(Failed::new("another case has this name"));
         }
-        if self.stand_in.is_some() && self.deployment.is_some() {
+        if self.stub.is_some() && self.deployment.is_some() {
             return Err(Failed::new("standIn and deployment are mutually exclusive"));
         }
         if !self.steps.iter().any(Step::expects) {
-            return Err(Failed::new("it expects nothing, and so cannot fail"));
+            return Err(Failed::new("the case expects nothing, so it cannot fail"));
         }
         let steps = self.steps.iter().enumerate();
         for (number, step) in steps {
             let place = format!("step {}", number + 1);
-            step.check().map_err(|failed| failed.of(place))?;
+            step.check().map_err(|failed| failed.prefix(place))?;
         }
         Ok(())
     }
 
-    /// The deadline of each call.
-    #[must_use]
     pub fn limit(&self) -> Duration {
         Duration::from_secs(self.limit)
     }
@@ -315,99 +243,60 @@ impl Step {
     }
 
     fn check(&self) -> Result<()> {
-        let kinds = [
-            self.r#do.is_some(),
-            self.r#await.is_some(),
-            self.pending.is_some(),
-            self.direct.is_some(),
-            self.event.is_some(),
-            self.no_event.is_some(),
-            self.network.is_some(),
-            self.service.is_some(),
-            self.pass.is_some(),
-            self.mark.is_some(),
-            self.asked.is_some(),
-            self.driver.is_some(),
-            self.exits.is_some(),
-            self.route.is_some(),
-            self.redis.is_some(),
-            self.certificate.is_some(),
-            self.bad_tokens.is_some(),
-            self.proxy_errors.is_some(),
-        ];
-        let kinds = kinds.iter().filter(|is_this| **is_this).count();
-        if kinds != 1 {
+        let count = self.actions().len();
+        if count != 1 {
             return Err(Failed::new(format!(
-                "it is {kinds} kinds of step, and not one"
+                "the step has {count} actions instead of one"
             )));
         }
         let expected = [&self.ok, &self.error, &self.eventually];
         let expected = expected.iter().filter(|pattern| pattern.is_some()).count();
-        let answered = self.r#do.is_some() || self.r#await.is_some() || self.direct.is_some();
-        let at_once = usize::from(answered && self.started.is_none());
-        if expected != at_once {
+        let has_response = self.r#do.is_some() || self.r#await.is_some() || self.direct.is_some();
+        let required = usize::from(has_response && self.started.is_none());
+        if expected != required {
             return Err(Failed::new(
-                "what is answered is to be expected once: ok, error or eventually",
+                "a response needs exactly one of ok, error and eventually",
             ));
         }
         if self.eventually.is_some() && self.direct.is_none() {
-            return Err(Failed::new("eventually goes with direct alone"));
+            return Err(Failed::new("eventually requires direct"));
         }
         if self.asked.is_some() && self.times.is_none() {
-            return Err(Failed::new("asked goes with times"));
+            return Err(Failed::new("asked requires times"));
         }
         Ok(())
     }
 
-    /// What it is, for people to read.
-    #[must_use]
-    pub fn title(&self) -> String {
-        let words = [
-            ("do", &self.r#do),
-            ("await", &self.r#await),
-            ("pending", &self.pending),
-            ("direct", &self.direct),
-            ("asked", &self.asked),
-            ("mark", &self.mark),
+    /// Each action that is set, as the report shows it. A valid step has one.
+    pub fn actions(&self) -> Vec<String> {
+        fn show(name: &str, value: &Option<impl Debug>) -> Option<String> {
+            value.as_ref().map(|value| format!("{name} {value:?}"))
+        }
+        let pattern =
+            |name: &str, value: &Option<Value>| Some(format!("{name} {}", value.as_ref()?));
+        let actions = [
+            show("do", &self.r#do),
+            show("await", &self.r#await),
+            show("pending", &self.pending),
+            show("direct", &self.direct),
+            pattern("event", &self.event),
+            pattern("noEvent", &self.no_event),
+            show("network", &self.network),
+            show("service", &self.service),
+            show("pass", &self.pass),
+            show("mark", &self.mark),
+            show("asked", &self.asked),
+            show("driver", &self.driver),
+            show("exits", &self.exits),
+            show("route", &self.route),
+            show("redis", &self.redis),
+            show("certificate", &self.certificate),
+            show("badTokens", &self.bad_tokens),
+            pattern("proxyErrors", &self.proxy_errors),
         ];
-        let named = words
-            .iter()
-            .find_map(|(word, of)| Some((word, of.as_ref()?)));
-        if let Some((word, of)) = named {
-            return format!("{word} {of}");
-        }
-        match self {
-            Self {
-                event: Some(event), ..
-            } => format!("event {event}"),
-            Self {
-                no_event: Some(event),
-                ..
-            } => format!("no event {event}"),
-            Self {
-                network: Some(network),
-                ..
-            } => format!("network {network:?}"),
-            Self {
-                service: Some(service),
-                ..
-            } => format!("service {service:?}"),
-            Self { pass: Some(ms), .. } => format!("pass {ms}"),
-            Self {
-                driver: Some(driver),
-                ..
-            } => format!("driver {driver:?}"),
-            _ if self.route.is_some() => "route".to_owned(),
-            _ if self.redis.is_some() => "redis".to_owned(),
-            _ if self.certificate.is_some() => "certificate".to_owned(),
-            _ if self.bad_tokens.is_some() => "badTokens".to_owned(),
-            _ if self.proxy_errors.is_some() => "proxyErrors".to_owned(),
-            _ => "exits".to_owned(),
-        }
+        actions.into_iter().flatten().collect()
     }
 
-    /// The arguments, or none.
-    #[must_use]
     pub fn arguments(&self) -> Value {
         let none = || Value::Object(Map::new());
         self.with.clone().unwrap_or_else(none)

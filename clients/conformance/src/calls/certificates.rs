@@ -1,7 +1,7 @@
 //! Certificates for mutual TLS, with a client certificate that expires and is renewed on disk.
 
 use super::cases::CertificateAction;
-use crate::failed::{Doing as _, Result};
+use crate::failed::{Context as _, Result};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, date_time_ymd};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -22,15 +22,11 @@ pub struct Certificates {
 
 impl Certificates {
     /// Writes all files, with an expired client certificate.
-    ///
-    /// # Errors
-    ///
-    /// Fails if a file cannot be written.
     pub fn new(directory: &Path) -> Result<Self> {
         let mut ca = CertificateParams::default();
         ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let key = KeyPair::generate().doing("cannot generate a key")?;
-        let certificate = ca.self_signed(&key).doing("cannot create a CA")?;
+        let key = KeyPair::generate().context("cannot generate a key")?;
+        let certificate = ca.self_signed(&key).context("cannot create a CA")?;
         let mut certificates = Self {
             directory: directory.to_owned(),
             issuer: Issuer::new(ca, key),
@@ -49,17 +45,13 @@ impl Certificates {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
         self.expiry = Instant::now() + lifetime;
         // A certificate is valid through the whole second of its `notAfter`.
-        let not_after = now.doing("invalid clock")? + lifetime - Duration::from_secs(1);
+        let not_after = now.context("invalid clock")? + lifetime - Duration::from_secs(1);
         let (certificate, key) = self.issue(CLIENT_NAME, Some(not_after))?;
         self.write("client.crt", &certificate)?;
         self.write("client.key", &key)
     }
 
     /// Runs a `certificate` step.
-    ///
-    /// # Errors
-    ///
-    /// Fails if a file cannot be written.
     pub async fn apply(&mut self, action: CertificateAction) -> Result<()> {
         match action {
             CertificateAction::ShortLived(ms) => {
@@ -79,18 +71,18 @@ impl Certificates {
 
     /// Returns a certificate and its key. `not_after` counts from the Unix epoch.
     fn issue(&self, name: &str, not_after: Option<Duration>) -> Result<(String, String)> {
-        let mut params = CertificateParams::new([name.to_owned()]).doing(name)?;
+        let mut params = CertificateParams::new([name.to_owned()]).context(name)?;
         // OpenSSL treats a certificate with its issuer's name as self-signed.
         params.distinguished_name.push(DnType::CommonName, name);
         if let Some(not_after) = not_after {
             params.not_after = date_time_ymd(1970, 1, 1) + not_after;
         }
-        let key = KeyPair::generate().doing("cannot generate a key")?;
-        let certificate = params.signed_by(&key, &self.issuer).doing(name)?;
+        let key = KeyPair::generate().context("cannot generate a key")?;
+        let certificate = params.signed_by(&key, &self.issuer).context(name)?;
         Ok((certificate.pem(), key.serialize_pem()))
     }
 
     fn write(&self, name: &str, pem: &str) -> Result<()> {
-        fs::write(self.directory.join(name), pem).doing(format_args!("cannot write {name}"))
+        fs::write(self.directory.join(name), pem).context(format_args!("cannot write {name}"))
     }
 }

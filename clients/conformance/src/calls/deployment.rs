@@ -2,10 +2,10 @@
 
 use super::cases::{DeploymentSpec, FrontSpec};
 use super::certificates::{CLIENT_NAME, Certificates};
-use crate::failed::{Doing as _, Failed, Result};
+use crate::failed::{Context as _, Failed, Result};
 use crate::http2_proxy::Http2Proxy;
 use crate::proxy::{Mode, Proxy, Rotation, Upstream};
-use crate::server::Service;
+use crate::server::Server;
 use sha2::{Digest as _, Sha256};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -21,7 +21,7 @@ pub struct Deployment {
     front: Front,
     replicas: [Replica; 2],
     /// Runs Redis and serves `direct` steps. It is never faulted, and the driver cannot reach it.
-    observer: Service,
+    observer: Server,
     rotation: Rotation,
     certificates: Option<Certificates>,
     /// The variables that the driver needs to connect.
@@ -32,7 +32,7 @@ pub struct Deployment {
 #[derive(Debug)]
 pub struct Replica {
     /// The server process.
-    pub service: Service,
+    pub server: Server,
     /// Its connection to Redis.
     pub redis: Proxy,
 }
@@ -47,10 +47,6 @@ enum Front {
 
 impl Deployment {
     /// Starts a deployment that routes to replica 1 only. Its files are written to `directory`.
-    ///
-    /// # Errors
-    ///
-    /// Fails if a server does not start.
     pub async fn start(program: &Path, spec: &DeploymentSpec, directory: &Path) -> Result<Self> {
         let file = |name: &str| directory.join(name).display().to_string();
         let mut server_env = spec.server_env.clone();
@@ -82,11 +78,11 @@ impl Deployment {
         }
         if !credentials.is_empty() {
             let path = file("credentials.toml");
-            std::fs::write(&path, credentials).doing(format_args!("cannot write {path}"))?;
+            std::fs::write(&path, credentials).context(format_args!("cannot write {path}"))?;
             server_env.insert("CLAIMLOCK_CREDENTIALS_FILE".to_owned(), path);
         }
 
-        let observer = Service::start(program, &[]).await?;
+        let observer = Server::start(program, &[]).await?;
         let replica = || Replica::start(program, &observer, server_env.clone());
         let replicas: [Replica; 2] = tokio::try_join!(replica(), replica())?.into();
         let rotation = Rotation::default();
@@ -108,30 +104,21 @@ impl Deployment {
     }
 
     /// The address for `direct` steps.
-    #[must_use]
     pub fn direct_addr(&self) -> SocketAddr {
         self.observer.grpc()
     }
 
     /// Returns a replica by its number.
-    ///
-    /// # Errors
-    ///
-    /// Fails unless the number is 1 or 2.
     pub fn replica(&mut self, number: Option<usize>) -> Result<&mut Replica> {
         let replica = number.and_then(|number| self.replicas.get_mut(number.checked_sub(1)?));
         replica.ok_or_else(|| Failed::new("replica must be 1 or 2"))
     }
 
     /// Sends new connections or requests to these replicas, in turn.
-    ///
-    /// # Errors
-    ///
-    /// Fails if a replica does not exist.
     pub async fn route(&mut self, numbers: &[usize]) -> Result<()> {
         let addrs = numbers
             .iter()
-            .map(|&number| Ok(self.replica(Some(number))?.service.grpc()));
+            .map(|&number| Ok(self.replica(Some(number))?.server.grpc()));
         let addrs = addrs.collect::<Result<_>>()?;
         self.rotation.set(addrs);
         if let Front::Endpoints(proxies) = &self.front {
@@ -145,10 +132,6 @@ impl Deployment {
     }
 
     /// Returns the HTTP/2 proxy.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the deployment has another front.
     pub fn http2_proxy(&self) -> Result<&Http2Proxy> {
         match &self.front {
             Front::Http2(proxy) => Ok(proxy),
@@ -157,19 +140,14 @@ impl Deployment {
     }
 
     /// Returns the certificates.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the deployment does not use TLS.
     pub fn certificates(&mut self) -> Result<&mut Certificates> {
         let certificates = self.certificates.as_mut();
         certificates.ok_or_else(|| Failed::new("this step requires mutualTls"))
     }
 
     /// The end of each replica's log.
-    #[must_use]
     pub fn logs(&self) -> String {
-        let [first, second] = self.replicas.each_ref().map(|it| it.service.log());
+        let [first, second] = self.replicas.each_ref().map(|it| it.server.log());
         format!("replica 1:\n{first}\nreplica 2:\n{second}")
     }
 }
@@ -177,13 +155,13 @@ impl Deployment {
 impl Replica {
     async fn start(
         program: &Path,
-        observer: &Service,
+        observer: &Server,
         mut env: BTreeMap<String, String>,
     ) -> Result<Self> {
         let redis = Proxy::start(Upstream::Unix(observer.data().join("redis.sock")));
         env.insert("CLAIMLOCK_REDIS_URL".to_owned(), redis.redis_url());
-        let service = Service::start_with_env(program, &[], env).await?;
-        Ok(Self { service, redis })
+        let server = Server::start_with_env(program, &[], env).await?;
+        Ok(Self { server, redis })
     }
 }
 
@@ -191,7 +169,7 @@ impl Front {
     async fn start(spec: &FrontSpec, replicas: &[Replica; 2], rotation: &Rotation) -> Result<Self> {
         Ok(match spec {
             FrontSpec::Endpoints => {
-                let proxy = |replica: &Replica| Proxy::start(Upstream::Tcp(replica.service.grpc()));
+                let proxy = |replica: &Replica| Proxy::start(Upstream::Tcp(replica.server.grpc()));
                 Self::Endpoints(replicas.each_ref().map(proxy))
             }
             FrontSpec::Tcp => Self::Tcp(Proxy::start(Upstream::RoundRobin(rotation.clone()))),

@@ -1,7 +1,7 @@
-//! A client's driver, as a process that is told commands and answers them.
+//! The process of a client's driver.
 
 use crate::child::{self, Process};
-use crate::failed::{Doing as _, Failed, Result};
+use crate::failed::{Context as _, Failed, Result};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -15,75 +15,62 @@ use tokio::process::{ChildStdin, ChildStdout};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-/// A running driver, killed with the value.
+/// Killed on drop.
 #[derive(Debug)]
 pub struct Driver {
     process: Process,
     stdin: Option<ChildStdin>,
-    /// The number of the last command that it was told.
-    last: Arc<AtomicU64>,
-    heard: watch::Receiver<Heard>,
-    reading: JoinHandle<()>,
+    /// The ID of the last command.
+    last_id: Arc<AtomicU64>,
+    output: watch::Receiver<Output>,
+    reader: JoinHandle<()>,
 }
 
-/// All that a driver has said so far.
 #[derive(Debug, Default)]
-struct Heard {
-    answers: BTreeMap<u64, Answer>,
+struct Output {
+    responses: BTreeMap<u64, Response>,
     events: Vec<Value>,
-    /// It breaks the protocol, or has ended.
+    /// A violation of the protocol.
     fault: Option<Failed>,
     ended: bool,
 }
 
-/// What a driver answered to a command, and when.
 #[derive(Debug, Clone)]
-pub struct Answer {
-    /// `ok`, or `error`.
+pub struct Response {
+    /// `ok` or `error`.
     pub result: std::result::Result<Value, Value>,
-    /// When it came.
     pub at: Instant,
 }
 
 impl Driver {
-    /// Starts it.
-    ///
-    /// # Errors
-    ///
-    /// Where it does not start.
     pub fn start(
-        words: &[String],
+        command: &[String],
         variables: &BTreeMap<String, String>,
         log: &Path,
     ) -> Result<Self> {
-        let command = child::command(words);
-        let mut command = command.ok_or_else(|| Failed::new("there is no driver to start"))?;
+        let command = child::command(command);
+        let mut command = command.ok_or_else(|| Failed::new("the driver's command is empty"))?;
         command
             .envs(variables)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped());
         let mut process = Process::start(command, log)?;
         let stdout = process.child.stdout.take().expect("it is piped");
-        let (hears, heard) = watch::channel(Heard::default());
-        let asks = heard.clone();
-        let last = Arc::new(AtomicU64::new(0));
-        let reading = tokio::spawn(listen(stdout, Arc::clone(&last), hears));
+        let (sender, output) = watch::channel(Output::default());
+        let last_id = Arc::new(AtomicU64::new(0));
+        let reader = tokio::spawn(read_output(stdout, Arc::clone(&last_id), sender));
         Ok(Self {
             stdin: process.child.stdin.take(),
             process,
-            last,
-            heard: asks,
-            reading,
+            last_id,
+            output,
+            reader,
         })
     }
 
-    /// Tells it a command. Says the number of the command.
-    ///
-    /// # Errors
-    ///
-    /// Where it takes none any more.
-    pub async fn tell(&mut self, name: &str, arguments: Value) -> Result<u64> {
-        let id = self.last.fetch_add(1, Ordering::Relaxed) + 1;
+    /// Sends a command, and returns its ID.
+    pub async fn send(&mut self, name: &str, arguments: Value) -> Result<u64> {
+        let id = self.last_id.fetch_add(1, Ordering::Relaxed) + 1;
         let mut command = json!({"id": id, "do": name});
         if let (Some(command), Value::Object(arguments)) = (command.as_object_mut(), arguments) {
             command.extend(arguments);
@@ -99,64 +86,48 @@ impl Driver {
             Ok(()) => Ok(id),
             Err(error) => {
                 let fault = self.fault().unwrap_or_else(|| Failed::new(error));
-                Err(fault.of("the driver takes no command"))
+                Err(fault.prefix("cannot send a command to the driver"))
             }
         }
     }
 
-    /// The answer to a command, once it is there.
-    ///
-    /// # Errors
-    ///
-    /// Where it does not come in time, or the driver breaks the protocol.
-    pub async fn answer(&mut self, id: u64, within: Duration) -> Result<Answer> {
-        let what = format!("the answer to command {id}");
-        self.heard(&what, within, |heard| heard.answers.get(&id).cloned())
+    /// Waits for the response to a command.
+    pub async fn response(&mut self, id: u64, within: Duration) -> Result<Response> {
+        let what = format!("the response to command {id}");
+        self.wait_for(&what, within, |output| output.responses.get(&id).cloned())
             .await
     }
 
-    /// The answer to a command, if it is there.
-    ///
-    /// # Errors
-    ///
-    /// Where the driver breaks the protocol.
-    pub fn answer_so_far(&self, id: u64) -> Result<Option<Answer>> {
-        let heard = self.heard.borrow();
-        match &heard.fault {
+    pub fn try_response(&self, id: u64) -> Result<Option<Response>> {
+        let output = self.output.borrow();
+        match &output.fault {
             Some(fault) => Err(fault.clone()),
-            None => Ok(heard.answers.get(&id).cloned()),
+            None => Ok(output.responses.get(&id).cloned()),
         }
     }
 
-    /// The first event from `from` on that is as wanted, once it is there; with its number.
-    ///
-    /// # Errors
-    ///
-    /// Where it does not come in time, or the driver breaks the protocol.
+    /// Waits for a matching event whose index is not in `consumed`.
     pub async fn event(
         &mut self,
-        from: &[usize],
+        consumed: &[usize],
         within: Duration,
         wanted: impl Fn(&Value) -> bool,
     ) -> Result<(usize, Value)> {
-        self.heard("the event", within, |heard| {
-            let mut events = heard.events.iter().enumerate();
-            let found = events.find(|(number, event)| !from.contains(number) && wanted(event));
+        self.wait_for("the event", within, |output| {
+            let mut events = output.events.iter().enumerate();
+            let found = events.find(|(number, event)| !consumed.contains(number) && wanted(event));
             found.map(|(number, event)| (number, event.clone()))
         })
         .await
     }
 
-    /// All events so far.
-    #[must_use]
     pub fn events(&self) -> Vec<Value> {
-        self.heard.borrow().events.clone()
+        self.output.borrow().events.clone()
     }
 
-    /// Why nothing it says can be relied on, where that is so. That it has ended is no fault once it was to end.
-    #[must_use]
+    /// The driver's violation of the protocol, if any.
     pub fn fault(&self) -> Option<Failed> {
-        self.heard.borrow().fault.clone()
+        self.output.borrow().fault.clone()
     }
 
     /// Closes its standard input.
@@ -164,50 +135,43 @@ impl Driver {
         self.stdin = None;
     }
 
-    /// Kills it.
     pub fn kill(&mut self) {
         self.process.signal(Signal::SIGKILL);
     }
 
-    /// Waits until it has ended by itself; its exit code, if it has one.
-    ///
-    /// # Errors
-    ///
-    /// Where it does not end in time.
-    pub async fn ends(&mut self, within: Duration) -> Result<Option<i32>> {
+    /// Waits for the exit code, which is `None` after a signal.
+    pub async fn wait(&mut self, within: Duration) -> Result<Option<i32>> {
         let ended = tokio::time::timeout(within, self.process.child.wait()).await;
-        let ended = ended.map_err(|_| Failed::new("it does not end"))?;
-        Ok(ended.doing("the driver cannot be waited for")?.code())
+        let ended = ended.map_err(|_| Failed::new("the driver did not exit"))?;
+        Ok(ended.context("cannot wait for the driver")?.code())
     }
 
-    /// The end of what it wrote on its standard error.
-    #[must_use]
     pub fn log(&self) -> String {
         self.process.log()
     }
 
-    async fn heard<T>(
+    async fn wait_for<T>(
         &mut self,
         what: &str,
         within: Duration,
-        find: impl Fn(&Heard) -> Option<T>,
+        find: impl Fn(&Output) -> Option<T>,
     ) -> Result<T> {
         let mut found = None;
-        let look = |heard: &Heard| {
-            found = find(heard);
-            found.is_some() || heard.fault.is_some() || heard.ended
+        let is_done = |output: &Output| {
+            found = find(output);
+            found.is_some() || output.fault.is_some() || output.ended
         };
-        let waited = tokio::time::timeout(within, self.heard.wait_for(look)).await;
-        let late = || {
+        let waited = tokio::time::timeout(within, self.output.wait_for(is_done)).await;
+        let timed_out = || {
             let within = within.as_secs_f64();
-            Failed::new(format!("{what} does not come within {within:.1} s"))
+            Failed::new(format!("{what} did not arrive within {within:.1} s"))
         };
         let fault = match waited {
-            Ok(Ok(heard)) => heard.fault.clone(),
+            Ok(Ok(output)) => output.fault.clone(),
             Ok(Err(_)) => None,
-            Err(_) => return Err(late()),
+            Err(_) => return Err(timed_out()),
         };
-        let ended = || Failed::new(format!("the driver has ended, and {what} did not come"));
+        let ended = || Failed::new(format!("the driver exited before {what} arrived"));
         match (fault, found) {
             (Some(fault), _) => Err(fault),
             (None, Some(found)) => Ok(found),
@@ -218,55 +182,57 @@ impl Driver {
 
 impl Drop for Driver {
     fn drop(&mut self) {
-        self.reading.abort();
+        self.reader.abort();
     }
 }
 
-async fn listen(stdout: ChildStdout, last: Arc<AtomicU64>, hears: watch::Sender<Heard>) {
+async fn read_output(stdout: ChildStdout, last_id: Arc<AtomicU64>, sender: watch::Sender<Output>) {
     let mut lines = BufReader::new(stdout).lines();
     loop {
         let fault = match lines.next_line().await {
             Ok(Some(line)) => {
                 let at = Instant::now();
-                let mut taken = Ok(());
-                let last = last.load(Ordering::Relaxed);
-                hears.send_modify(|heard| taken = heard.take(&line, at, last));
-                taken.err()
+                let mut parsed = Ok(());
+                let last_id = last_id.load(Ordering::Relaxed);
+                sender.send_modify(|output| parsed = output.parse(&line, at, last_id));
+                parsed.err()
             }
             Ok(None) => break,
-            Err(error) => Some(Failed::new(format!("the driver says no UTF-8: {error}"))),
+            Err(error) => Some(Failed::new(format!(
+                "cannot read the driver's output: {error}"
+            ))),
         };
         if let Some(fault) = fault {
-            hears.send_modify(|heard| heard.fault = Some(fault));
+            sender.send_modify(|output| output.fault = Some(fault));
             break;
         }
     }
-    hears.send_modify(|heard| heard.ended = true);
+    sender.send_modify(|output| output.ended = true);
 }
 
-impl Heard {
-    fn take(&mut self, line: &str, at: Instant, last: u64) -> Result<()> {
-        let strange = |why: &str| Failed::new(format!("the driver says {line:?}, {why}"));
-        let said: Value = serde_json::from_str(line).map_err(|_| strange("which is no JSON"))?;
-        if said.get("event").is_some_and(Value::is_string) {
-            self.events.push(said);
+impl Output {
+    fn parse(&mut self, line: &str, at: Instant, last_id: u64) -> Result<()> {
+        let invalid = |why: &str| Failed::new(format!("invalid driver output {line:?}: {why}"));
+        let message: Value = serde_json::from_str(line).map_err(|_| invalid("not JSON"))?;
+        if message.get("event").is_some_and(Value::is_string) {
+            self.events.push(message);
             return Ok(());
         }
-        let id = said.get("id").and_then(Value::as_u64);
-        let id = id.ok_or_else(|| strange("which is neither an answer nor an event"))?;
-        if !(1..=last).contains(&id) {
-            return Err(strange("which was not asked"));
+        let id = message.get("id").and_then(Value::as_u64);
+        let id = id.ok_or_else(|| invalid("neither a response nor an event"))?;
+        if !(1..=last_id).contains(&id) {
+            return Err(invalid("unknown command ID"));
         }
-        let result = match (said.get("ok"), said.get("error")) {
+        let result = match (message.get("ok"), message.get("error")) {
             (Some(ok), None) if ok.is_object() => Ok(ok.clone()),
             (None, Some(error)) if error.get("kind").is_some_and(Value::is_string) => {
                 Err(error.clone())
             }
-            _ => return Err(strange("which answers neither with ok nor with error")),
+            _ => return Err(invalid("expected either ok or error")),
         };
-        match self.answers.insert(id, Answer { result, at }) {
+        match self.responses.insert(id, Response { result, at }) {
             None => Ok(()),
-            Some(_) => Err(strange("and has answered that command before")),
+            Some(_) => Err(invalid("duplicate response")),
         }
     }
 }

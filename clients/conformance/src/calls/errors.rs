@@ -1,10 +1,8 @@
-//! What a failure is called in the driver's protocol, and a loss.
+//! The names of failures and loss reasons in the driver protocol.
 
 use claimlock_client::{Failure, FailureKind, LossReason};
 use serde_json::{Value, json};
 
-/// A failure as drivers tell it.
-#[must_use]
 pub fn failure(failure: &Failure) -> Value {
     let kind = match failure.kind {
         FailureKind::Invalid => "INVALID",
@@ -18,19 +16,17 @@ pub fn failure(failure: &Failure) -> Value {
         FailureKind::Unimplemented => "UNIMPLEMENTED",
         FailureKind::NotGrpc | FailureKind::Defect => "DEFECT",
     };
-    let mut told = json!({
+    let mut error = json!({
         "kind": kind,
         "reason": failure.reason,
         "message": failure.to_string(),
     });
     if let Some(after) = failure.retry_after {
-        told["retryAfterMs"] = json!(after.as_millis());
+        error["retryAfterMs"] = json!(after.as_millis());
     }
-    told
+    error
 }
 
-/// Why something is no longer held, as drivers tell it.
-#[must_use]
 pub fn reason(reason: LossReason) -> &'static str {
     match reason {
         LossReason::NotFound => "NOT_FOUND",

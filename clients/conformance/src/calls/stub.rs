@@ -1,8 +1,8 @@
-//! A service that answers what ours does not: the next version's, or one that refuses. It says what it was asked, and how.
+//! A stub server with scripted responses, such as errors or those of a newer version. It records the requests.
 
-use super::cases::{Answer, StandIn as Answers, Status as Refusal};
-use super::values::bytes_of_digits;
-use crate::failed::{Doing as _, Failed, Result};
+use super::cases::{StubResponse, StubScript, StubStatus};
+use super::values::parse_hex;
+use crate::failed::{Context as _, Failed, Result};
 use claimlock_client::json;
 use claimlock_client::proto::CallError;
 use prost::Message as _;
@@ -28,79 +28,77 @@ use tonic::server::{Grpc, NamedService};
 use tonic::{Code, Request, Response, Status, Streaming};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
-/// A running stand-in, gone with the value.
+/// Stops on drop.
 #[derive(Debug)]
-pub struct StandIn {
+pub struct Stub {
     address: SocketAddr,
-    asked: Arc<Mutex<Asked>>,
+    requests: Arc<Mutex<Requests>>,
     task: JoinHandle<()>,
 }
 
-/// What it was asked, by the calls' names.
-type Asked = BTreeMap<String, Vec<Value>>;
+/// The requests by RPC name.
+type Requests = BTreeMap<String, Vec<Value>>;
 
-impl StandIn {
-    /// Starts one on a free port.
-    ///
-    /// # Errors
-    ///
-    /// Where no port is free, or an answer is not well formed.
-    pub async fn start(answers: &Answers) -> Result<Self> {
+impl Stub {
+    pub async fn start(responses: &StubScript) -> Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await;
-        let listener = listener.doing("no port is free")?;
-        let address = listener.local_addr().doing("a port has no address")?;
-        let asked = Arc::default();
+        let listener = listener.context("cannot listen")?;
+        let address = listener
+            .local_addr()
+            .context("cannot read the listen address")?;
+        let requests = Arc::default();
         let mut prepared = BTreeMap::new();
-        for (name, answers) in answers {
-            let answers: Result<Vec<_>> = answers
+        for (name, responses) in responses {
+            let responses: Result<Vec<_>> = responses
                 .iter()
-                .map(|answer| Prepared::of(name, answer))
+                .map(|response| Prepared::new(name, response))
                 .collect();
-            prepared.insert(name.clone(), answers.map_err(|failed| failed.of(name))?);
+            prepared.insert(
+                name.clone(),
+                responses.map_err(|failed| failed.prefix(name))?,
+            );
         }
-        let desk = Desk {
-            answers: Arc::new(prepared),
-            asked: Arc::clone(&asked),
+        let handler = Handler {
+            responses: Arc::new(prepared),
+            requests: Arc::clone(&requests),
         };
         let serving = tonic::transport::Server::builder()
-            .add_service(desk)
+            .add_service(handler)
             .serve_with_incoming(TcpListenerStream::new(listener));
         let task = tokio::spawn(async move {
-            // It ends with the value alone.
+            // It runs until it is aborted.
             let _ = serving.await;
         });
         Ok(Self {
             address,
-            asked,
+            requests,
             task,
         })
     }
 
-    /// Where it listens.
-    #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// What it was asked by calls of this name so far: each with its request, its metadata and, on a stream, the stream's
-    /// number.
-    #[must_use]
-    pub fn asked(&self, name: &str) -> Vec<Value> {
-        locked(&self.asked).get(name).cloned().unwrap_or_default()
+    /// The requests for an RPC so far, each with its metadata.
+    pub fn requests(&self, name: &str) -> Vec<Value> {
+        locked(&self.requests)
+            .get(name)
+            .cloned()
+            .unwrap_or_default()
     }
 }
 
-impl Drop for StandIn {
+impl Drop for Stub {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-fn locked(asked: &Mutex<Asked>) -> MutexGuard<'_, Asked> {
-    asked.lock().expect("nothing panics while it holds it")
+fn locked(requests: &Mutex<Requests>) -> MutexGuard<'_, Requests> {
+    requests.lock().expect("mutex poisoned")
 }
 
-/// An answer that can be given.
 #[derive(Debug, Clone)]
 enum Prepared {
     Message(Bytes),
@@ -110,25 +108,25 @@ enum Prepared {
 }
 
 impl Prepared {
-    fn of(name: &str, answer: &Answer) -> Result<Self> {
-        Ok(match answer {
-            Answer::Response(value) => {
+    fn new(name: &str, response: &StubResponse) -> Result<Self> {
+        Ok(match response {
+            StubResponse::Response(value) => {
                 let bytes = json::to_bytes(&format!("{name}Response"), value);
-                Self::Message(bytes.doing("response")?.into())
+                Self::Message(bytes.context("response")?.into())
             }
-            Answer::Bytes(digits) => Self::Message(bytes_of_digits(digits)?.into()),
-            Answer::Status(refusal) => Self::Status(status(refusal)?),
-            Answer::Silence => Self::Silence,
-            Answer::Renewed => Self::Leases(json!({"renewed": {"fencingToken": "1"}})),
-            Answer::Lost(reason) => {
-                Self::Leases(json!({"lost": {"reason": reason, "detail": "by a stand-in"}}))
+            StubResponse::Bytes(digits) => Self::Message(parse_hex(digits)?.into()),
+            StubResponse::Status(spec) => Self::Status(status(spec)?),
+            StubResponse::Silence => Self::Silence,
+            StubResponse::Renewed => Self::Leases(json!({"renewed": {"fencingToken": "1"}})),
+            StubResponse::Lost(reason) => {
+                Self::Leases(json!({"lost": {"reason": reason, "detail": "stub"}}))
             }
         })
     }
 }
 
-fn status(refusal: &Refusal) -> Result<Status> {
-    let code = match refusal.code.as_str() {
+fn status(spec: &StubStatus) -> Result<Status> {
+    let code = match spec.code.as_str() {
         "CANCELLED" => Code::Cancelled,
         "UNKNOWN" => Code::Unknown,
         "INVALID_ARGUMENT" => Code::InvalidArgument,
@@ -141,44 +139,44 @@ fn status(refusal: &Refusal) -> Result<Status> {
         "INTERNAL" => Code::Internal,
         "UNAVAILABLE" => Code::Unavailable,
         "UNAUTHENTICATED" => Code::Unauthenticated,
-        other => return Err(Failed::new(format!("there is no code {other}"))),
+        other => return Err(Failed::new(format!("unknown status code {other}"))),
     };
     let mut details = ErrorDetails::new();
-    if let Some(reason) = &refusal.reason {
+    if let Some(reason) = &spec.reason {
         details.set_error_info(reason, "claimlock", []);
     }
-    if let Some(after) = refusal.retry_after_ms {
+    if let Some(after) = spec.retry_after_ms {
         details.set_retry_info(Some(Duration::from_millis(after)));
     }
-    Ok(Status::with_error_details(code, &refusal.message, details))
+    Ok(Status::with_error_details(code, &spec.message, details))
 }
 
-/// Where calls come in.
 #[derive(Debug, Clone)]
-struct Desk {
-    answers: Arc<BTreeMap<String, Vec<Prepared>>>,
-    asked: Arc<Mutex<Asked>>,
+struct Handler {
+    responses: Arc<BTreeMap<String, Vec<Prepared>>>,
+    requests: Arc<Mutex<Requests>>,
 }
 
-impl Desk {
-    /// Takes a note of what was asked, and finds the answer.
-    fn asked(&self, name: &str, metadata: &MetadataMap, request: Value) -> Prepared {
+impl Handler {
+    /// Records a request, and returns its response.
+    fn record(&self, name: &str, metadata: &MetadataMap, request: Value) -> Prepared {
         let headers = metadata.iter().filter_map(|header| match header {
             KeyAndValueRef::Ascii(name, value) => {
                 Some((name.to_string(), json!(value.to_str().ok()?)))
             }
             KeyAndValueRef::Binary(..) => None,
         });
-        let note =
+        let entry =
             json!({"request": request, "metadata": headers.collect::<serde_json::Map<_, _>>()});
-        let mut asked = locked(&self.asked);
-        let asked = asked.entry(name.to_owned()).or_default();
-        asked.push(note);
-        let answers = self.answers.get(name);
-        let answer = answers.and_then(|answers| answers.get(asked.len() - 1).or(answers.last()));
-        answer.cloned().unwrap_or_else(|| {
+        let mut requests = locked(&self.requests);
+        let requests = requests.entry(name.to_owned()).or_default();
+        requests.push(entry);
+        let responses = self.responses.get(name);
+        let response =
+            responses.and_then(|responses| responses.get(requests.len() - 1).or(responses.last()));
+        response.cloned().unwrap_or_else(|| {
             Prepared::Status(Status::unimplemented(format!(
-                "no answer to {name} is known"
+                "the stub has no response for {name}"
             )))
         })
     }
@@ -190,7 +188,7 @@ impl Desk {
     ) -> std::result::Result<Response<Bytes>, Status> {
         let message = json::from_bytes(&format!("{name}Request"), request.get_ref());
         let message = message.map_err(|error| Status::invalid_argument(error.to_string()))?;
-        match self.asked(&name, request.metadata(), message) {
+        match self.record(&name, request.metadata(), message) {
             Prepared::Message(bytes) => Ok(Response::new(bytes)),
             Prepared::Status(status) => Err(status),
             Prepared::Silence | Prepared::Leases(_) => std::future::pending().await,
@@ -200,38 +198,39 @@ impl Desk {
     async fn keep_alive(
         self,
         request: Request<Streaming<Bytes>>,
-    ) -> std::result::Result<Response<Told>, Status> {
-        // The stream itself is noted as `KeepAlive`, each message on it as `KeepAliveRequest`.
+    ) -> std::result::Result<Response<ResponseStream>, Status> {
+        // The stream is recorded as `KeepAlive`, and each message as `KeepAliveRequest`.
         let metadata = request.metadata().clone();
-        let outcome = match self.asked("KeepAlive", &metadata, Value::Null) {
+        let outcome = match self.record("KeepAlive", &metadata, Value::Null) {
             Prepared::Leases(outcome) => outcome,
             Prepared::Status(status) => return Err(status),
             Prepared::Message(_) | Prepared::Silence => {
                 return Ok(Response::new(Box::pin(tokio_stream::pending())));
             }
         };
-        let answers = request.into_inner().map(move |message| {
+        let responses = request.into_inner().map(move |message| {
             let message = json::from_bytes("KeepAliveRequest", &message?);
             let message = message.map_err(|error| Status::invalid_argument(error.to_string()))?;
-            let mut answer = outcome.clone();
-            answer["requestId"] = message["requestId"].clone();
-            answer["leaseRef"] = message["leaseRef"].clone();
-            if let (Some(renewed), Some(lease)) = (answer.get_mut("renewed"), message.get("lease"))
+            let mut response = outcome.clone();
+            response["requestId"] = message["requestId"].clone();
+            response["leaseRef"] = message["leaseRef"].clone();
+            if let (Some(renewed), Some(lease)) =
+                (response.get_mut("renewed"), message.get("lease"))
             {
                 renewed["leaseLeft"] = lease.clone();
             }
-            self.asked("KeepAliveRequest", &MetadataMap::new(), message);
-            let answer = json::to_bytes("KeepAliveResponse", &answer);
-            answer
+            self.record("KeepAliveRequest", &MetadataMap::new(), message);
+            let response = json::to_bytes("KeepAliveResponse", &response);
+            response
                 .map(Bytes::from)
                 .map_err(|error| Status::internal(error.to_string()))
         });
-        Ok(Response::new(Box::pin(answers)))
+        Ok(Response::new(Box::pin(responses)))
     }
 }
 
-/// The calls that a Pipeline stream carries: as their messages are named on it, by themselves, and the answer's field.
-const CARRIED: [(&str, &str, u32); 7] = [
+/// The RPCs of a Pipeline stream: the request's field, the RPC, and the number of the response's field.
+const PIPELINED: [(&str, &str, u32); 7] = [
     ("claim", "Claim", 3),
     ("renewClaim", "RenewClaim", 4),
     ("complete", "Complete", 5),
@@ -242,44 +241,44 @@ const CARRIED: [(&str, &str, u32); 7] = [
 ];
 const ERROR_FIELD: u32 = 2;
 
-impl Desk {
-    /// Each call is noted and answered as if it had come by itself.
-    fn pipeline(self, request: Request<Streaming<Bytes>>) -> Told {
+impl Handler {
+    /// Handles each call like a unary RPC.
+    fn pipeline(self, request: Request<Streaming<Bytes>>) -> ResponseStream {
         let metadata = request.metadata().clone();
         Box::pin(request.into_inner().filter_map(move |message| {
-            let answer = message.and_then(|message| self.carried(&metadata, &message));
-            answer.transpose()
+            let response = message.and_then(|message| self.pipelined(&metadata, &message));
+            response.transpose()
         }))
     }
 
-    /// The answer to a call on a stream, if it gets any.
-    fn carried(
+    fn pipelined(
         &self,
         metadata: &MetadataMap,
         message: &Bytes,
     ) -> std::result::Result<Option<Bytes>, Status> {
         let message = json::from_bytes("PipelineRequest", message);
         let message = message.map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let call = CARRIED
+        let call = PIPELINED
             .iter()
             .find(|(field, ..)| message.get(field).is_some());
-        let Some((field, name, answer_field)) = call else {
+        let Some((field, name, response_field)) = call else {
             return Ok(None);
         };
         let mut metadata = metadata.clone();
         if let Some(timeout) = message["timeout"].as_str().and_then(|t| t.parse().ok()) {
             metadata.insert("grpc-timeout", timeout);
         }
-        let (answer_field, answer) = match self.asked(name, &metadata, message[field].clone()) {
-            Prepared::Message(bytes) => (*answer_field, bytes),
+        let (response_field, response) = match self.record(name, &metadata, message[field].clone())
+        {
+            Prepared::Message(bytes) => (*response_field, bytes),
             Prepared::Status(status) => (ERROR_FIELD, call_error(&status)),
             Prepared::Silence | Prepared::Leases(_) => return Ok(None),
         };
         let request_id = message["requestId"].as_str().and_then(|id| id.parse().ok());
-        let mut told = Vec::new();
-        int64::encode(1, &request_id.unwrap_or_default(), &mut told);
-        bytes::encode(answer_field, &answer, &mut told);
-        Ok(Some(told.into()))
+        let mut encoded = Vec::new();
+        int64::encode(1, &request_id.unwrap_or_default(), &mut encoded);
+        bytes::encode(response_field, &response, &mut encoded);
+        Ok(Some(encoded.into()))
     }
 }
 
@@ -296,14 +295,13 @@ fn call_error(status: &Status) -> Bytes {
     error.encode_to_vec().into()
 }
 
-/// What a stream answers.
-type Told = Pin<Box<dyn Stream<Item = std::result::Result<Bytes, Status>> + Send>>;
+type ResponseStream = Pin<Box<dyn Stream<Item = std::result::Result<Bytes, Status>> + Send>>;
 
-impl NamedService for Desk {
+impl NamedService for Handler {
     const NAME: &'static str = "claimlock.v1.CoordinationService";
 }
 
-impl Service<http::Request<Body>> for Desk {
+impl Service<http::Request<Body>> for Handler {
     type Response = http::Response<Body>;
     type Error = Infallible;
     type Future =
@@ -315,20 +313,20 @@ impl Service<http::Request<Body>> for Desk {
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let name = request.uri().path().rsplit('/').next().unwrap_or_default();
-        let (name, desk) = (name.to_owned(), self.clone());
+        let (name, handler) = (name.to_owned(), self.clone());
         Box::pin(async move {
             let mut grpc = Grpc::new(Raw);
             Ok(match name.as_str() {
-                "KeepAlive" | "Pipeline" => grpc.streaming(OfStream(desk, name), request).await,
-                _ => grpc.unary(OfCall(desk, name), request).await,
+                "KeepAlive" | "Pipeline" => grpc.streaming(Streamed(handler, name), request).await,
+                _ => grpc.unary(Unary(handler, name), request).await,
             })
         })
     }
 }
 
-struct OfCall(Desk, String);
+struct Unary(Handler, String);
 
-impl tonic::server::UnaryService<Bytes> for OfCall {
+impl tonic::server::UnaryService<Bytes> for Unary {
     type Response = Bytes;
     type Future =
         Pin<Box<dyn Future<Output = std::result::Result<Response<Bytes>, Status>> + Send>>;
@@ -338,25 +336,26 @@ impl tonic::server::UnaryService<Bytes> for OfCall {
     }
 }
 
-struct OfStream(Desk, String);
+struct Streamed(Handler, String);
 
-impl tonic::server::StreamingService<Bytes> for OfStream {
+impl tonic::server::StreamingService<Bytes> for Streamed {
     type Response = Bytes;
-    type ResponseStream = Told;
-    type Future = Pin<Box<dyn Future<Output = std::result::Result<Response<Told>, Status>> + Send>>;
+    type ResponseStream = ResponseStream;
+    type Future =
+        Pin<Box<dyn Future<Output = std::result::Result<Response<ResponseStream>, Status>> + Send>>;
 
     fn call(&mut self, request: Request<Streaming<Bytes>>) -> Self::Future {
-        let desk = self.0.clone();
+        let handler = self.0.clone();
         if self.1 == "Pipeline" {
             return Box::pin(std::future::ready(Ok(Response::new(
-                desk.pipeline(request),
+                handler.pipeline(request),
             ))));
         }
-        Box::pin(desk.keep_alive(request))
+        Box::pin(handler.keep_alive(request))
     }
 }
 
-/// Messages as the bytes that they are, so that one can be answered that this version does not know.
+/// Passes messages as bytes, so that a response can have fields that this version does not know.
 #[derive(Debug, Clone, Copy, Default)]
 struct Raw;
 

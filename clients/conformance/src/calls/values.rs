@@ -1,44 +1,42 @@
-//! Values that are written for a case: filled in before they are sent, or held against what came.
+//! Templates for requests, and patterns for responses.
 
-use crate::failed::{Doing as _, Failed, Result};
+use crate::failed::{Context as _, Failed, Result};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde_json::{Map, Value, json};
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
-/// What was saved from answers, by its name.
+/// The values saved from responses, by name.
 pub type Variables = BTreeMap<String, Value>;
 
-/// The only field of an object, where it begins with `$`.
+/// The name and operand of an object whose only field starts with `$`.
 fn operation(value: &Value) -> Option<(&str, &Value)> {
     let mut fields = value.as_object()?.iter();
     match (fields.next(), fields.next()) {
-        (Some((name, of)), None) => Some((name.strip_prefix('$')?, of)),
+        (Some((name, operand)), None) => Some((name.strip_prefix('$')?, operand)),
         _ => None,
     }
 }
 
-/// The value with its variables and bytes in place.
-///
-/// # Errors
-///
-/// Where a variable is not known, or something is not well formed.
+/// Substitutes the variables, `$bytes` and `$repeat`.
 pub fn fill(value: &Value, variables: &Variables) -> Result<Value> {
     match (operation(value), value) {
-        (Some(("bytes", of)), _) => {
-            let text = fill(of, variables)?;
-            let text = text.as_str().ok_or_else(|| strange("$bytes", &text))?;
+        (Some(("bytes", operand)), _) => {
+            let text = fill(operand, variables)?;
+            let text = text.as_str().ok_or_else(|| invalid("$bytes", &text))?;
             Ok(json!(BASE64.encode(text)))
         }
-        (Some(("repeat", of)), _) => {
-            let repeated = of.as_array().and_then(|of| match of.as_slice() {
-                [Value::String(text), Value::Number(times)] => {
-                    Some(text.repeat(usize::try_from(times.as_u64()?).ok()?))
-                }
-                _ => None,
-            });
-            let repeated = repeated.ok_or_else(|| strange("$repeat", of))?;
+        (Some(("repeat", operand)), _) => {
+            let repeated = operand
+                .as_array()
+                .and_then(|operand| match operand.as_slice() {
+                    [Value::String(text), Value::Number(times)] => {
+                        Some(text.repeat(usize::try_from(times.as_u64()?).ok()?))
+                    }
+                    _ => None,
+                });
+            let repeated = repeated.ok_or_else(|| invalid("$repeat", operand))?;
             Ok(json!(repeated))
         }
         (_, Value::String(text)) => fill_text(text, variables),
@@ -47,9 +45,9 @@ pub fn fill(value: &Value, variables: &Variables) -> Result<Value> {
             Ok(Value::Array(items?))
         }
         (_, Value::Object(fields)) => {
-            let fields = fields.iter().map(|(name, of)| {
-                let of = fill(of, variables)?;
-                Ok((name.clone(), of))
+            let fields = fields.iter().map(|(name, operand)| {
+                let operand = fill(operand, variables)?;
+                Ok((name.clone(), operand))
             });
             Ok(Value::Object(fields.collect::<Result<Map<_, _>>>()?))
         }
@@ -57,11 +55,11 @@ pub fn fill(value: &Value, variables: &Variables) -> Result<Value> {
     }
 }
 
-/// `${x}` alone is the value itself; within a text it is put into it.
+/// A string that is only `${x}` becomes the value, of any type.
 fn fill_text(text: &str, variables: &Variables) -> Result<Value> {
     let variable = |name: &str| {
         let value = variables.get(name);
-        value.ok_or_else(|| Failed::new(format!("nothing was saved as {name}")))
+        value.ok_or_else(|| Failed::new(format!("unknown variable {name}")))
     };
     let mut filled = String::new();
     let mut rest = text;
@@ -83,37 +81,33 @@ fn fill_text(text: &str, variables: &Variables) -> Result<Value> {
     Ok(json!(filled))
 }
 
-fn strange(operation: &str, of: &Value) -> Failed {
-    Failed::new(format!("{operation} of {of} is not well formed"))
+fn invalid(operation: &str, operand: &Value) -> Failed {
+    Failed::new(format!("invalid operand for {operation}: {operand}"))
 }
 
-/// Holds a value against a pattern, and saves what it says. Objects may have more fields than the pattern names.
-///
-/// # Errors
-///
-/// Where it is not like that; says where.
+/// Matches a value against a pattern, and applies `$save`. Objects may have extra fields.
 pub fn match_value(
     pattern: &Value,
     value: Option<&Value>,
     kind: Kind,
     variables: &mut Variables,
 ) -> Result<()> {
-    if let Some((operation, of)) = operation(pattern) {
-        return match_operation(operation, of, value, kind, variables);
+    if let Some((operation, operand)) = operation(pattern) {
+        return match_operation(operation, operand, value, kind, variables);
     }
     match (pattern, value) {
         (Value::Object(fields), Some(Value::Object(_))) => {
             for (name, pattern) in fields {
                 let value = value.and_then(|value| value.get(name));
                 let matched = match_value(pattern, value, kind, variables);
-                matched.map_err(|failed| failed.of(name))?;
+                matched.map_err(|failed| failed.prefix(name))?;
             }
             Ok(())
         }
         (Value::Array(patterns), Some(Value::Array(items))) if patterns.len() == items.len() => {
             for (number, (pattern, item)) in patterns.iter().zip(items).enumerate() {
                 let matched = match_value(pattern, Some(item), kind, variables);
-                matched.map_err(|failed| failed.of(number))?;
+                matched.map_err(|failed| failed.prefix(number))?;
             }
             Ok(())
         }
@@ -126,12 +120,11 @@ pub fn match_value(
     }
 }
 
-/// Whose values are held against a pattern.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// The protocol's own: what is there must be said.
-    Own,
-    /// A message of the contract: a field that has its default may be left out.
+    /// A message of the driver protocol, whose fields must be present.
+    Driver,
+    /// A protobuf message, which may omit fields with default values.
     Message,
 }
 
@@ -146,8 +139,8 @@ fn is_default(pattern: &Value) -> bool {
     }
 }
 
-fn ensure(holds: bool, expected: &str, value: Option<&Value>) -> Result<()> {
-    if holds {
+fn ensure(is_match: bool, expected: &str, value: Option<&Value>) -> Result<()> {
+    if is_match {
         return Ok(());
     }
     Err(match value {
@@ -158,34 +151,34 @@ fn ensure(holds: bool, expected: &str, value: Option<&Value>) -> Result<()> {
 
 fn match_operation(
     operation: &str,
-    of: &Value,
+    operand: &Value,
     value: Option<&Value>,
     kind: Kind,
     variables: &mut Variables,
 ) -> Result<()> {
-    let title = format!("{operation} {of}");
+    let title = format!("{operation} {operand}");
     match operation {
         "present" => ensure(
             value.is_some_and(|value| !value.is_null()),
-            "something",
+            "a value",
             value,
         ),
         "absent" => ensure(value.is_none_or(Value::is_null), "nothing", value),
         "save" => {
-            let name = of.as_str().ok_or_else(|| strange("$save", of))?;
-            let value = value.ok_or_else(|| Failed::new("expected something, got nothing"))?;
+            let name = operand.as_str().ok_or_else(|| invalid("$save", operand))?;
+            let value = value.ok_or_else(|| Failed::new("expected a value, got nothing"))?;
             variables.insert(name.to_owned(), value.clone());
             Ok(())
         }
         "same" => {
-            let name = of.as_str().ok_or_else(|| strange("$same", of))?;
-            let value = value.ok_or_else(|| Failed::new("expected something, got nothing"))?;
+            let name = operand.as_str().ok_or_else(|| invalid("$same", operand))?;
+            let value = value.ok_or_else(|| Failed::new("expected a value, got nothing"))?;
             let first = variables.entry(name.to_owned());
             let first = first.or_insert_with(|| value.clone());
             ensure(first == value, &first.to_string(), Some(value))
         }
         "bytes" | "repeat" => {
-            let filled = fill(&json!({ (format!("${operation}")): of }), variables)?;
+            let filled = fill(&json!({ (format!("${operation}")): operand }), variables)?;
             ensure(
                 value == Some(&filled),
                 &format!("{title} ({filled})"),
@@ -193,15 +186,15 @@ fn match_operation(
             )
         }
         "contains" => {
-            let part = fill(of, variables)?;
-            let holds = match value {
+            let part = fill(operand, variables)?;
+            let is_match = match value {
                 Some(Value::String(text)) => part.as_str().is_some_and(|part| text.contains(part)),
                 Some(Value::Array(items)) => items.iter().any(|item| {
                     match_value(&part, Some(item), kind, &mut variables.clone()).is_ok()
                 }),
                 _ => false,
             };
-            ensure(holds, &title, value)
+            ensure(is_match, &title, value)
         }
         "length" => {
             let length = match value {
@@ -210,29 +203,32 @@ fn match_operation(
                 _ => None,
             };
             ensure(
-                length.map(|length| json!(length)).as_ref() == Some(of),
+                length.map(|length| json!(length)).as_ref() == Some(operand),
                 &title,
                 value,
             )
         }
         "atLeast" | "atMost" | "above" => {
-            let bound = number(&fill(of, variables)?).ok_or_else(|| strange(operation, of))?;
+            let bound =
+                number(&fill(operand, variables)?).ok_or_else(|| invalid(operation, operand))?;
             let order = value
                 .and_then(number)
                 .and_then(|value| value.partial_cmp(&bound));
-            let holds = match operation {
+            let is_match = match operation {
                 "atLeast" => order.is_some_and(Ordering::is_ge),
                 "atMost" => order.is_some_and(Ordering::is_le),
                 _ => order == Some(Ordering::Greater),
             };
-            ensure(holds, &title, value)
+            ensure(is_match, &title, value)
         }
         "not" => {
-            let matched = match_value(of, value, kind, &mut variables.clone());
+            let matched = match_value(operand, value, kind, &mut variables.clone());
             ensure(matched.is_err(), &title, value)
         }
         "all" | "oneOf" => {
-            let patterns = of.as_array().ok_or_else(|| strange(operation, of))?;
+            let patterns = operand
+                .as_array()
+                .ok_or_else(|| invalid(operation, operand))?;
             let mut failures = Vec::new();
             for pattern in patterns {
                 match match_value(pattern, value, kind, variables) {
@@ -247,11 +243,11 @@ fn match_operation(
                 _ => Err(Failed::new(failures.join("; and "))),
             }
         }
-        _ => Err(Failed::new(format!("there is no ${operation}"))),
+        _ => Err(Failed::new(format!("unknown operator ${operation}"))),
     }
 }
 
-/// Of a number, of digits, or of a duration like `"1.500s"` in milliseconds.
+/// Parses a number, a decimal string, or a duration such as `"1.500s"` in milliseconds.
 fn number(value: &Value) -> Option<f64> {
     match value {
         Value::Number(number) => number.as_f64(),
@@ -263,17 +259,13 @@ fn number(value: &Value) -> Option<f64> {
     }
 }
 
-/// Bytes from hexadecimal digits; white space between them does not count.
-///
-/// # Errors
-///
-/// Where there is something else.
-pub fn bytes_of_digits(text: &str) -> Result<Vec<u8>> {
+/// Ignores whitespace.
+pub fn parse_hex(text: &str) -> Result<Vec<u8>> {
     let digits: Vec<_> = text.chars().filter(|c| !c.is_whitespace()).collect();
     let pairs = digits.chunks(2);
     let byte = |pair: &[char]| u8::from_str_radix(&pair.iter().collect::<String>(), 16);
     pairs
-        .map(|pair| byte(pair).doing(format_args!("{text:?} are no hexadecimal digits")))
+        .map(|pair| byte(pair).context(format_args!("{text:?} is not hexadecimal")))
         .collect()
 }
 
@@ -282,11 +274,11 @@ mod tests {
     use super::*;
 
     fn matches(pattern: &Value, value: &Value) -> Result<()> {
-        match_value(pattern, Some(value), Kind::Own, &mut Variables::new())
+        match_value(pattern, Some(value), Kind::Driver, &mut Variables::new())
     }
 
     #[test]
-    fn what_is_like_its_pattern_matches() {
+    fn patterns_match() {
         for (pattern, value) in [
             (json!({"a": 1}), json!({"a": 1, "b": 2})),
             (json!({"a": {"$present": true}}), json!({"a": false})),
@@ -312,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_like_its_pattern_does_not_match() {
+    fn patterns_reject() {
         for (pattern, value) in [
             (json!({"a": 1}), json!({"a": 2})),
             (json!({"a": 1}), json!({})),
@@ -340,11 +332,11 @@ mod tests {
     }
 
     #[test]
-    fn what_was_saved_is_filled_in() {
+    fn saved_values_are_substituted() {
         let mut variables = Variables::new();
         let pattern = json!({"token": {"$save": "t"}, "n": {"$save": "n"}});
         let value = json!({"token": "abc", "n": 5});
-        match_value(&pattern, Some(&value), Kind::Own, &mut variables).expect("it matches");
+        match_value(&pattern, Some(&value), Kind::Driver, &mut variables).expect("it matches");
         let request =
             json!({"t": "${t}", "n": "${n}", "both": "${t}-${n}!", "b": {"$bytes": "${t}"}});
         let filled = json!({"t": "abc", "n": 5, "both": "abc-5!", "b": "YWJj"});
@@ -352,19 +344,19 @@ mod tests {
     }
 
     #[test]
-    fn what_is_to_be_the_same_is_the_same_each_time() {
+    fn same_requires_equal_values() {
         let mut variables = Variables::new();
         for (value, matches) in [(1, true), (1, true), (2, false)] {
             let pattern = json!({"$same": "token"});
-            let matched = match_value(&pattern, Some(&json!(value)), Kind::Own, &mut variables);
+            let matched = match_value(&pattern, Some(&json!(value)), Kind::Driver, &mut variables);
             assert_eq!(matched.is_ok(), matches, "{value}");
         }
     }
 
     #[test]
-    fn of_a_message_alone_defaults_may_be_left_out() {
+    fn only_messages_omit_defaults() {
         let pattern = json!({"flag": false, "text": "", "many": []});
-        for (kind, matches) in [(Kind::Own, false), (Kind::Message, true)] {
+        for (kind, matches) in [(Kind::Driver, false), (Kind::Message, true)] {
             let matched = match_value(&pattern, Some(&json!({})), kind, &mut Variables::new());
             assert_eq!(matched.is_ok(), matches, "{kind:?}");
         }

@@ -1,23 +1,23 @@
-//! What a case is, as it stands in a file.
+//! The format of the cases. README.md documents each field.
 
+use crate::proxy::Mode;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// One thing that is shown, in steps.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Case {
     #[serde(rename = "case")]
     pub(super) name: String,
-    /// With an order service, a proxy and a claimlock of its own.
+    /// Gets its own order service, proxy and server.
     #[serde(default)]
     pub(super) alone: bool,
     /// Why the case needs middleware in the application's process, if it does.
     pub(super) in_process: Option<String>,
-    /// The order service's; only for one that is alone.
-    pub(super) call_timeout: Option<Length>,
+    /// Requires `alone`.
+    pub(super) call_timeout: Option<HumanDuration>,
     pub(super) steps: Vec<Step>,
 }
 
@@ -33,49 +33,49 @@ pub(super) enum Step {
     StartStorm(Box<StartStorm>),
     EndStorm(Box<Answer>),
     Gate(String),
-    Check(Box<Look>),
-    Until(Box<Look>),
+    Check(Box<Conditions>),
+    Until(Box<Conditions>),
     Holds(Box<Holds>),
     Claim(Box<DirectClaim>),
     Complete(Box<DirectComplete>),
     Resolve(Box<Resolution>),
-    LoseResponse(Named),
-    Network(Network),
-    Orders(Life),
+    LoseResponse(ClaimKey),
+    Network(Mode),
+    Orders(ProcessAction),
 }
 
-/// A request at the order service.
+/// A request to the order service.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(super) struct Send {
     pub(super) method: String,
     pub(super) to: String,
     pub(super) user: Option<String>,
-    /// The idempotency key by its name in the case, sent as a quoted string.
+    /// The name of the idempotency key, which is sent as a quoted string.
     pub(super) key: String,
-    /// Instead of it: the values of all headers of that name, as they are.
+    /// Replaces `key` with these literal header values.
     pub(super) keys: Option<Vec<String>>,
-    /// `X-Do`.
+    /// The `X-Do` header.
     pub(super) r#do: Option<String>,
     pub(super) headers: BTreeMap<String, String>,
     pub(super) form: Option<Form>,
     pub(super) json: Option<Value>,
     pub(super) text: Option<String>,
     pub(super) r#type: Option<String>,
-    /// So many bytes that are no text.
+    /// A binary body of this length.
     pub(super) fill: Option<usize>,
     pub(super) last_byte: Option<u8>,
-    /// JSON of so many bytes.
+    /// A JSON body of this length.
     pub(super) json_fill: Option<usize>,
     pub(super) empty: bool,
-    /// In chunks of so many bytes.
+    /// The chunk size.
     pub(super) chunked: Option<usize>,
-    /// Says nothing of closing the connection.
+    /// Omits `Connection: close`.
     #[serde(skip)]
     pub(super) keeps_connection: bool,
-    /// Sends so many bytes of the body and then nothing.
+    /// Stalls after sending this many bytes of the body.
     pub(super) stop_after: Option<usize>,
-    /// Reads so many bytes of the response and then nothing.
+    /// Stalls after reading this many bytes of the response.
     pub(super) read: Option<usize>,
     pub(super) r#as: Option<String>,
     pub(super) background: bool,
@@ -131,15 +131,14 @@ pub(super) struct Part {
     pub(super) fill: usize,
 }
 
-/// What a response must be.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(super) struct Expect {
-    /// Made by the handler for this request, with this status.
+    /// The handler ran for this request, and returned this status.
     pub(super) fresh: Option<u16>,
-    /// The stored response of an earlier request.
+    /// A replay of this earlier response.
     pub(super) replay: Option<String>,
-    /// A problem that the middleware tells.
+    /// A problem of this kind from the middleware.
     pub(super) problem: Option<String>,
     pub(super) status: Option<u16>,
     pub(super) replayed: Option<bool>,
@@ -148,18 +147,18 @@ pub(super) struct Expect {
     pub(super) json: Option<Value>,
     pub(super) text: Option<String>,
     pub(super) length: Option<usize>,
-    /// Byte i is i mod 251, or the bytes 0 to 255.
+    /// Byte i is i mod 251, or the body is the bytes 0 to 255.
     pub(super) pattern: bool,
     pub(super) same_body_as: Option<String>,
     pub(super) same_headers: Option<SameHeaders>,
     pub(super) other_headers: Option<OtherHeaders>,
     pub(super) other_order_than: Option<String>,
-    /// Not a problem of the middleware's, and not a replay.
+    /// Neither a problem from the middleware nor a replay.
     pub(super) not_ours: bool,
-    /// The connection ended before the response was whole.
+    /// The connection closed before the response was complete.
     pub(super) broken_off: bool,
-    pub(super) within: Option<Length>,
-    pub(super) not_before: Option<Length>,
+    pub(super) within: Option<HumanDuration>,
+    pub(super) not_before: Option<HumanDuration>,
 }
 
 #[derive(Clone, Debug, Deserialize)]
@@ -180,11 +179,11 @@ pub(super) struct OtherHeaders {
 #[serde(deny_unknown_fields)]
 pub(super) struct Each {
     pub(super) requests: Vec<Send>,
-    /// For those that say nothing of their own.
+    /// The default for the requests.
     pub(super) expect: Option<Expect>,
     #[serde(default)]
     pub(super) and_again: bool,
-    /// In turn over one connection, for as long as the server keeps it.
+    /// Reuses one connection for as long as the server keeps it open.
     #[serde(default)]
     pub(super) one_connection: bool,
 }
@@ -200,7 +199,7 @@ pub(super) struct Answer {
 #[serde(deny_unknown_fields)]
 pub(super) struct Pending {
     pub(super) of: String,
-    /// Its head may have come, and some of its body.
+    /// Allows a partial response.
     #[serde(default)]
     pub(super) body: bool,
 }
@@ -219,17 +218,17 @@ pub(super) struct Storm {
     pub(super) count: usize,
     #[serde(default = "orders")]
     pub(super) to: String,
-    pub(super) others: Vec<Other>,
+    pub(super) others: Vec<Duplicate>,
 }
 
 fn orders() -> String {
     Send::default().to
 }
 
-/// What those of a storm get that are not run.
+/// What the duplicates in a storm may receive.
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq)]
 #[serde(rename_all = "kebab-case")]
-pub(super) enum Other {
+pub(super) enum Duplicate {
     InFlight,
     Replay,
 }
@@ -242,35 +241,33 @@ pub(super) struct StartStorm {
     pub(super) to: String,
 }
 
-/// All that it names must be so.
+/// Every field that is set must hold.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub(super) struct Look {
+pub(super) struct Conditions {
     pub(super) runs: BTreeMap<String, u64>,
     pub(super) hooks: BTreeMap<String, u64>,
     pub(super) flag: BTreeMap<String, bool>,
-    pub(super) claim: Option<ClaimLook>,
-    /// Calls that wait at claimlock.
+    pub(super) claim: Option<ExpectedClaim>,
+    /// The number of calls waiting on the server.
     pub(super) waiters: Option<u64>,
-    /// A request that gets what it expects.
     pub(super) send: Option<Box<Send>>,
-    /// A request in the background has got as many bytes as it reads.
+    /// This background request has reached its `read` limit.
     pub(super) has_read: Option<String>,
-    /// A request in the background has sent all that it sends.
+    /// This background request has finished sending.
     pub(super) is_sent: Option<String>,
 }
 
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Holds {
-    pub(super) r#for: Length,
-    pub(super) claim: ClaimLook,
+    pub(super) r#for: HumanDuration,
+    pub(super) claim: ExpectedClaim,
 }
 
-/// What the service tells of a claim.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub(super) struct ClaimLook {
+pub(super) struct ExpectedClaim {
     pub(super) user: String,
     pub(super) key: String,
     pub(super) state: Option<State>,
@@ -280,9 +277,9 @@ pub(super) struct ClaimLook {
     pub(super) response_bytes: Option<i64>,
 }
 
-impl Default for ClaimLook {
+impl Default for ExpectedClaim {
     fn default() -> Self {
-        let Named { user, key } = Named::default();
+        let ClaimKey { user, key } = ClaimKey::default();
         Self {
             user,
             key,
@@ -306,15 +303,14 @@ pub(super) enum State {
     Abandoned,
 }
 
-/// A key and whose it is.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]
-pub(super) struct Named {
+pub(super) struct ClaimKey {
     pub(super) user: String,
     pub(super) key: String,
 }
 
-impl Default for Named {
+impl Default for ClaimKey {
     fn default() -> Self {
         Self {
             user: "anonymous".to_owned(),
@@ -323,7 +319,7 @@ impl Default for Named {
     }
 }
 
-/// A claim past the middleware, of the same request as a [`Send`] that says the same.
+/// A claim that bypasses the middleware. It matches a [`Send`] with the same fields.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct DirectClaim {
@@ -334,32 +330,30 @@ pub(super) struct DirectClaim {
     #[serde(default = "post_orders")]
     pub(super) operation: String,
     pub(super) json: Option<Value>,
-    /// JSON.
     pub(super) text: Option<String>,
     pub(super) fill: Option<usize>,
     pub(super) json_fill: Option<usize>,
     pub(super) form: Option<Form>,
-    /// By the SHA-256 of the body alone.
+    /// Sends the body's SHA-256 as the fingerprint.
     #[serde(default)]
     pub(super) digest: bool,
     /// By the form's content fingerprint instead of its bytes.
     #[serde(default)]
     pub(super) by_parts: bool,
-    pub(super) lease: Option<Length>,
+    pub(super) lease: Option<HumanDuration>,
     pub(super) on_lease_over: Option<Policy>,
     pub(super) r#as: Option<String>,
     pub(super) expect: Outcome,
     pub(super) taken_over: Option<bool>,
-    /// What the stored response must be.
     pub(super) response: Option<Expect>,
 }
 
 fn anonymous() -> String {
-    Named::default().user
+    ClaimKey::default().user
 }
 
 fn k() -> String {
-    Named::default().key
+    ClaimKey::default().key
 }
 
 fn post_orders() -> String {
@@ -383,7 +377,7 @@ pub(super) enum Outcome {
     Lost,
 }
 
-/// Without a status: that the work is done, and no response.
+/// Without a status, it stores no response.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct DirectComplete {
@@ -393,7 +387,7 @@ pub(super) struct DirectComplete {
     pub(super) headers: Vec<(String, String)>,
     #[serde(default)]
     pub(super) text: String,
-    pub(super) response_retention: Option<Length>,
+    pub(super) response_retention: Option<HumanDuration>,
 }
 
 #[derive(Clone, Debug, Deserialize)]
@@ -401,12 +395,12 @@ pub(super) struct DirectComplete {
 pub(super) enum Resolution {
     Forget,
     EraseResponse,
-    Complete(Settled),
+    Complete(StoredResponse),
 }
 
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Settled {
+pub(super) struct StoredResponse {
     pub(super) status: i32,
     pub(super) headers: Vec<(String, String)>,
     pub(super) text: String,
@@ -414,28 +408,16 @@ pub(super) struct Settled {
 
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Network {
-    Pass,
-    Hold,
-    BlackHole,
-    HoldReplies,
-    SwallowReplies,
-    Strand,
-    Cut,
-}
-
-#[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq)]
-#[serde(rename_all = "snake_case")]
-pub(super) enum Life {
+pub(super) enum ProcessAction {
     Kill,
     Start,
 }
 
-/// A duration, written like `1500ms`.
+/// A duration such as `1500ms`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Length(pub(super) Duration);
+pub(super) struct HumanDuration(pub(super) Duration);
 
-impl<'de> Deserialize<'de> for Length {
+impl<'de> Deserialize<'de> for HumanDuration {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         let text = String::deserialize(from)?;
         humantime::parse_duration(&text)

@@ -1,102 +1,100 @@
-//! Whether things are as a case says.
+//! Evaluates the conditions of the `check`, `until` and `holds` steps.
 
-use super::case::{ClaimLook, Look};
+use super::case::{Conditions, ExpectedClaim};
 use super::failed;
-use super::orders::{ask, ask_for};
+use super::orders::{fetch, fetch_body};
 use super::run::Run;
-use crate::failed::{Doing as _, Result};
+use crate::failed::{Context as _, Result};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// How long what is to come about may take.
-const COMES_WITHIN: Duration = Duration::from_secs(60);
-const BETWEEN_LOOKS: Duration = Duration::from_millis(40);
+const TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(40);
 
-/// Looks until it is so.
-pub(super) async fn until(run: &mut Run<'_>, look: &Look) -> Result<()> {
-    let give_up = Instant::now() + COMES_WITHIN;
+pub(super) async fn until(run: &mut Run<'_>, conditions: &Conditions) -> Result<()> {
+    let deadline = Instant::now() + TIMEOUT;
     loop {
-        match once(run, look).await {
-            Err(wrong) if Instant::now() > give_up => {
-                return Err(wrong.of(format_args!("not within {COMES_WITHIN:?}")));
+        match once(run, conditions).await {
+            Err(error) if Instant::now() > deadline => {
+                return Err(error.prefix(format_args!("not within {TIMEOUT:?}")));
             }
-            // Nobody is left who could run anything.
-            Err(wrong) if !look.runs.is_empty() && look.send.is_none() && run.have_ended() => {
-                once(run, look).await.map_err(|_| wrong)?;
+            // No request is in progress, so the run counts are final.
+            Err(error)
+                if !conditions.runs.is_empty() && conditions.send.is_none() && run.have_ended() =>
+            {
+                once(run, conditions).await.map_err(|_| error)?;
                 return Ok(());
             }
-            Err(_) => tokio::time::sleep(BETWEEN_LOOKS).await,
+            Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
             Ok(()) => return Ok(()),
         }
     }
 }
 
-/// Looks for as long as it must stay so.
-pub(super) async fn holds(run: &Run<'_>, length: Duration, claim: &ClaimLook) -> Result<()> {
+pub(super) async fn holds(run: &Run<'_>, duration: Duration, claim: &ExpectedClaim) -> Result<()> {
     let started = Instant::now();
-    while started.elapsed() < length {
-        let looked = claim.check(&run.world.client, run.names).await;
-        looked.map_err(|wrong| wrong.of(format_args!("after {:?}", started.elapsed())))?;
-        tokio::time::sleep(BETWEEN_LOOKS).await;
+    while started.elapsed() < duration {
+        let result = claim.check(&run.fixture.client, run.names).await;
+        result.map_err(|error| error.prefix(format_args!("after {:?}", started.elapsed())))?;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
 
-/// Fails with what is not so.
-pub(super) async fn once(run: &mut Run<'_>, look: &Look) -> Result<()> {
-    if !look.runs.is_empty() {
-        let mut wanted = BTreeMap::new();
-        for (key, times) in &look.runs {
-            wanted.insert(run.names.own(key)?, *times);
+pub(super) async fn once(run: &mut Run<'_>, conditions: &Conditions) -> Result<()> {
+    if !conditions.runs.is_empty() {
+        let mut expected = BTreeMap::new();
+        for (key, times) in &conditions.runs {
+            expected.insert(run.names.own(key)?, *times);
         }
-        counts(run, "/runs", &wanted).await?;
+        counts(run, "/runs", &expected).await?;
     }
-    if !look.hooks.is_empty() {
-        counts(run, "/hooks", &look.hooks).await?;
+    if !conditions.hooks.is_empty() {
+        counts(run, "/hooks", &conditions.hooks).await?;
     }
-    for (flag, is_set) in &look.flag {
+    for (flag, is_set) in &conditions.flag {
         let path = format!("/flags/{}", run.names.own(flag)?);
-        let status = ask(run.world.at()?, "GET", &path).await?.status;
-        let wanted = if *is_set { 200 } else { 404 };
-        if status != wanted {
-            return Err(failed!("GET {path} answered {status}, not {wanted}"));
+        let status = fetch(run.fixture.addr()?, "GET", &path).await?.status;
+        let expected = if *is_set { 200 } else { 404 };
+        if status != expected {
+            return Err(failed!("GET {path} returned {status}, not {expected}"));
         }
     }
-    if let Some(claim) = &look.claim {
-        claim.check(&run.world.client, run.names).await?;
+    if let Some(claim) = &conditions.claim {
+        claim.check(&run.fixture.client, run.names).await?;
     }
-    if let Some(wanted) = look.waiters {
+    if let Some(expected) = conditions.waiters {
         let waiters = waiters(run).await?;
-        if waiters != wanted {
-            return Err(failed!("{waiters} calls wait, not {wanted}"));
+        if waiters != expected {
+            return Err(failed!("{waiters} calls are waiting, not {expected}"));
         }
     }
-    if let Some(send) = &look.send {
+    if let Some(send) = &conditions.send {
         run.send(send).await?;
     }
-    if let Some(name) = &look.has_read {
-        let exchange = run.going(name)?;
+    if let Some(name) = &conditions.has_read {
+        let exchange = run.background(name)?;
         if !exchange.has_read() {
-            return Err(failed!("{name} has got {} bytes", exchange.received()));
+            return Err(failed!("{name} has received {} bytes", exchange.received()));
         }
     }
-    if let Some(name) = &look.is_sent
-        && !run.going(name)?.is_sent()
+    if let Some(name) = &conditions.is_sent
+        && !run.background(name)?.is_sent()
     {
         return Err(failed!("{name} is not sent yet"));
     }
     Ok(())
 }
 
-async fn counts(run: &Run<'_>, path: &str, wanted: &BTreeMap<String, u64>) -> Result<()> {
-    let counts = ask_for(run.world.at()?, "GET", path, 200).await?;
-    let counts: BTreeMap<String, Value> = serde_json::from_slice(&counts).doing(path)?;
-    for (name, wanted) in wanted {
+async fn counts(run: &Run<'_>, path: &str, expected: &BTreeMap<String, u64>) -> Result<()> {
+    let counts = fetch_body(run.fixture.addr()?, "GET", path, 200).await?;
+    let counts: BTreeMap<String, Value> = serde_json::from_slice(&counts).context(path)?;
+    for (name, expected) in expected {
         let count = counts.get(name).map_or(Some(0), Value::as_u64);
-        if count != Some(*wanted) {
+        if count != Some(*expected) {
             return Err(failed!(
-                "GET {path} counts {count:?} of {name:?}, not {wanted}"
+                "GET {path} counts {count:?} of {name:?}, not {expected}"
             ));
         }
     }
@@ -104,9 +102,9 @@ async fn counts(run: &Run<'_>, path: &str, wanted: &BTreeMap<String, u64>) -> Re
 }
 
 async fn waiters(run: &Run<'_>) -> Result<u64> {
-    let metrics = ask_for(run.world.service.http(), "GET", "/metrics", 200).await?;
+    let metrics = fetch_body(run.fixture.server.http(), "GET", "/metrics", 200).await?;
     String::from_utf8_lossy(&metrics)
         .lines()
         .find_map(|line| line.strip_prefix("claimlock_waiters ")?.parse().ok())
-        .ok_or_else(|| failed!("the service does not count its waiters"))
+        .ok_or_else(|| failed!("the server has no claimlock_waiters metric"))
 }

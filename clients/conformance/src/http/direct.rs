@@ -1,15 +1,15 @@
-//! Calls at claimlock itself, past the proxy: as another client of it, as an operator, and as a store that loses things.
+//! Steps that bypass the proxy: another client's claims, an operator's resolutions, and evictions.
 
 use super::case::{
-    ClaimLook, DirectClaim, DirectComplete, Named, Outcome, Policy, Resolution, State,
+    ClaimKey, DirectClaim, DirectComplete, ExpectedClaim, Outcome, Policy, Resolution, State,
 };
 use super::failed;
 use super::text::Names;
 use super::wire::Response;
-use crate::failed::{Doing as _, Failed, Result};
+use crate::failed::{Context as _, Failed, Result};
 use claimlock_client::proto::claim_request::Request as Fingerprint;
-use claimlock_client::proto::claim_response::Outcome as Answer;
-use claimlock_client::proto::resolve_claim_request::Resolution as Settle;
+use claimlock_client::proto::claim_response::Outcome as ClaimOutcome;
+use claimlock_client::proto::resolve_claim_request::Resolution as ProtoResolution;
 use claimlock_client::proto::{self, ClaimState, LeaseOverPolicy};
 use claimlock_client::{Client, wire};
 use sha2::{Digest as _, Sha256};
@@ -24,7 +24,6 @@ pub(super) struct Grant {
     receipt: Vec<u8>,
 }
 
-/// What a claim came to.
 pub(super) struct Claimed {
     pub(super) outcome: Outcome,
     pub(super) taken_over: Option<bool>,
@@ -32,12 +31,12 @@ pub(super) struct Claimed {
     pub(super) response: Option<Response>,
 }
 
-pub(super) async fn claim(client: &Client, asked: &DirectClaim, names: Names) -> Result<Claimed> {
-    let content = asked.content(names)?;
+pub(super) async fn claim(client: &Client, spec: &DirectClaim, names: Names) -> Result<Claimed> {
+    let content = spec.content(names)?;
     let is_json = content.is_json();
-    let fingerprint = if let Some(form) = asked.form.as_ref().filter(|_| asked.by_parts) {
+    let fingerprint = if let Some(form) = spec.form.as_ref().filter(|_| spec.by_parts) {
         Fingerprint::Fingerprint(form.fingerprint().into())
-    } else if asked.digest {
+    } else if spec.digest {
         Fingerprint::Fingerprint(Sha256::digest(&content.bytes).to_vec().into())
     } else if is_json {
         Fingerprint::JsonBody(content.bytes.into())
@@ -45,31 +44,28 @@ pub(super) async fn claim(client: &Client, asked: &DirectClaim, names: Names) ->
         Fingerprint::Body(content.bytes.into())
     };
     let mut message = proto::ClaimRequest {
-        scope: names.fill(&asked.user)?,
-        key: names.own(&asked.key)?,
-        operation: names.fill(&asked.operation)?,
+        scope: names.fill(&spec.user)?,
+        key: names.own(&spec.key)?,
+        operation: names.fill(&spec.operation)?,
         request: Some(fingerprint),
         claim_token: claimlock_client::new_token(),
         holder: "conformance".to_owned(),
-        lease: asked.lease.map(|lease| wire(lease.0)),
+        lease: spec.lease.map(|lease| wire(lease.0)),
         ..Default::default()
     };
-    message.set_on_lease_over(match asked.on_lease_over {
+    message.set_on_lease_over(match spec.on_lease_over {
         Some(Policy::MarkUncertain) => LeaseOverPolicy::MarkUncertain,
         None => LeaseOverPolicy::TakeOver,
     });
-    let answer = client.claim(message.clone()).await.map_err(Failed::new)?;
+    let reply = client.claim(message.clone()).await.map_err(Failed::new)?;
     let mut claimed = Claimed {
         outcome: Outcome::Lost,
         taken_over: None,
         grant: None,
         response: None,
     };
-    claimed.outcome = match answer
-        .outcome
-        .ok_or_else(|| failed!("an outcome that nobody knows"))?
-    {
-        Answer::Claimed(granted) => {
+    claimed.outcome = match reply.outcome.ok_or_else(|| failed!("unknown outcome"))? {
+        ClaimOutcome::Claimed(granted) => {
             claimed.taken_over = Some(granted.taken_over);
             claimed.grant = Some(Grant {
                 claim: message,
@@ -77,14 +73,14 @@ pub(super) async fn claim(client: &Client, asked: &DirectClaim, names: Names) ->
             });
             Outcome::Claimed
         }
-        Answer::Replay(replay) => {
+        ClaimOutcome::Replay(replay) => {
             claimed.response = replay.response.map(stored);
             Outcome::Replay
         }
-        Answer::InFlight(_) => Outcome::InFlight,
-        Answer::Mismatch(_) => Outcome::Mismatch,
-        Answer::Uncertain(_) => Outcome::Uncertain,
-        Answer::Lost(_) => Outcome::Lost,
+        ClaimOutcome::InFlight(_) => Outcome::InFlight,
+        ClaimOutcome::Mismatch(_) => Outcome::Mismatch,
+        ClaimOutcome::Uncertain(_) => Outcome::Uncertain,
+        ClaimOutcome::Lost(_) => Outcome::Lost,
     };
     Ok(claimed)
 }
@@ -115,11 +111,11 @@ fn to_store(status: i32, headers: &[(String, String)], text: &str) -> proto::Sto
     }
 }
 
-pub(super) async fn complete(client: &Client, grant: &Grant, asked: &DirectComplete) -> Result<()> {
+pub(super) async fn complete(client: &Client, grant: &Grant, spec: &DirectComplete) -> Result<()> {
     use proto::complete_response::Outcome;
-    let response = asked
+    let response = spec
         .status
-        .map(|status| to_store(status, &asked.headers, &asked.text));
+        .map(|status| to_store(status, &spec.headers, &spec.text));
     let message = proto::CompleteRequest {
         tenant: String::new(),
         scope: grant.claim.scope.clone(),
@@ -127,11 +123,11 @@ pub(super) async fn complete(client: &Client, grant: &Grant, asked: &DirectCompl
         claim_token: grant.claim.claim_token.clone(),
         response,
         retention: None,
-        response_retention: asked.response_retention.map(|retention| wire(retention.0)),
+        response_retention: spec.response_retention.map(|retention| wire(retention.0)),
         receipt: grant.receipt.clone().into(),
     };
     match client.complete(message).await {
-        Ok(answer) => match answer.outcome {
+        Ok(reply) => match reply.outcome {
             Some(Outcome::Completed(_)) => Ok(()),
             other => Err(failed!("it was not completed: {other:?}")),
         },
@@ -139,8 +135,7 @@ pub(super) async fn complete(client: &Client, grant: &Grant, asked: &DirectCompl
     }
 }
 
-/// What the service tells of a claim; none where it does not know it.
-pub(super) async fn look_at(
+pub(super) async fn get_claim(
     client: &Client,
     user: &str,
     key: &str,
@@ -152,33 +147,32 @@ pub(super) async fn look_at(
         key: names.own(key)?,
     };
     match client.get_claim(message).await {
-        Ok(answer) => Ok(answer.claim),
+        Ok(reply) => Ok(reply.claim),
         Err(failure) => Err(Failed::new(failure)),
     }
 }
 
-impl ClaimLook {
-    /// Fails with what is not so.
+impl ExpectedClaim {
     pub(super) async fn check(&self, client: &Client, names: Names) -> Result<()> {
-        let claim = look_at(client, &self.user, &self.key, names).await?;
+        let claim = get_claim(client, &self.user, &self.key, names).await?;
         let state = claim.as_ref().map_or(State::Absent, state_of);
         let claim = claim.unwrap_or_default();
-        let is = |what: &str, so: bool, is: String| {
-            if so {
+        let ensure = |what: &str, is_ok: bool, detail: String| {
+            if is_ok {
                 return Ok(());
             }
-            Err(failed!("the claim's {what} is {is}"))
+            Err(failed!("the claim's {what} is {detail}"))
         };
-        let wanted = self.state.unwrap_or(state);
-        is(
+        let expected = self.state.unwrap_or(state);
+        ensure(
             "state",
-            state == wanted,
-            format!("{state:?}, not {wanted:?}"),
+            state == expected,
+            format!("{state:?}, not {expected:?}"),
         )?;
         if let Some(operation) = &self.operation {
             let operation = names.fill(operation)?;
-            let shown = format!("{:?}, not {operation:?}", claim.operation);
-            is("operation", claim.operation == operation, shown)?;
+            let detail = format!("{:?}, not {operation:?}", claim.operation);
+            ensure("operation", claim.operation == operation, detail)?;
         }
         let numbers = [
             ("attempt", self.attempt, claim.attempt),
@@ -189,9 +183,13 @@ impl ClaimLook {
             ),
             ("response's size", self.response_bytes, claim.response_bytes),
         ];
-        for (what, wanted, here) in numbers {
-            let wanted = wanted.unwrap_or(here);
-            is(what, here == wanted, format!("{here}, not {wanted}"))?;
+        for (what, expected, actual) in numbers {
+            let expected = expected.unwrap_or(actual);
+            ensure(
+                what,
+                actual == expected,
+                format!("{actual}, not {expected}"),
+            )?;
         }
         Ok(())
     }
@@ -208,17 +206,17 @@ fn state_of(claim: &proto::ClaimInfo) -> State {
     }
 }
 
-/// Settles the claim `k` of nobody in particular, as an operator would who has looked at it.
-pub(super) async fn resolve(client: &Client, asked: &Resolution, names: Names) -> Result<()> {
-    let Named { user, key } = Named::default();
-    let claim = look_at(client, &user, &key, names)
+/// Resolves the anonymous user's claim `k`.
+pub(super) async fn resolve(client: &Client, spec: &Resolution, names: Names) -> Result<()> {
+    let ClaimKey { user, key } = ClaimKey::default();
+    let claim = get_claim(client, &user, &key, names)
         .await?
-        .ok_or_else(|| failed!("nothing is known of the claim"))?;
-    let settle = match asked {
-        Resolution::Forget => Settle::Forget(proto::Forget {}),
-        Resolution::EraseResponse => Settle::EraseResponse(proto::EraseResponse {}),
-        Resolution::Complete(settled) => {
-            Settle::Complete(to_store(settled.status, &settled.headers, &settled.text))
+        .ok_or_else(|| failed!("the claim does not exist"))?;
+    let resolution = match spec {
+        Resolution::Forget => ProtoResolution::Forget(proto::Forget {}),
+        Resolution::EraseResponse => ProtoResolution::EraseResponse(proto::EraseResponse {}),
+        Resolution::Complete(stored) => {
+            ProtoResolution::Complete(to_store(stored.status, &stored.headers, &stored.text))
         }
     };
     let message = proto::ResolveClaimRequest {
@@ -226,36 +224,35 @@ pub(super) async fn resolve(client: &Client, asked: &Resolution, names: Names) -
         scope: claim.scope,
         key: claim.key,
         fencing_token: claim.fencing_token,
-        reason: "the case says so".to_owned(),
-        resolution: Some(settle),
+        reason: "conformance".to_owned(),
+        resolution: Some(resolution),
     };
     match client.resolve_claim(message).await {
-        Ok(answer) if answer.resolved => Ok(()),
-        Ok(_) => Err(failed!("the service left the claim alone")),
+        Ok(reply) if reply.resolved => Ok(()),
+        Ok(_) => Err(failed!("the claim was not resolved")),
         Err(failure) => Err(Failed::new(failure)),
     }
 }
 
-/// Removes a stored response from the Redis in this folder, as an eviction would. Only the names of cases are looked
-/// for, which stand for themselves in its keys.
-pub(super) async fn lose_response(data_dir: &Path, named: &Named, names: Names) -> Result<()> {
+/// Deletes a stored response, as an eviction would. The user and key must not need escaping.
+pub(super) async fn lose_response(data_dir: &Path, named: &ClaimKey, names: Names) -> Result<()> {
     let (user, key) = (names.fill(&named.user)?, names.own(&named.key)?);
     let key = format!("cl:c:{{default/{user}/{key}}}:r");
     let mut stream = UnixStream::connect(data_dir.join("redis.sock"))
         .await
-        .doing("the store")?;
+        .context("cannot reach Redis")?;
     let command = format!("*2\r\n$3\r\nDEL\r\n${}\r\n{key}\r\n", key.len());
     stream
         .write_all(command.as_bytes())
         .await
-        .doing("the store")?;
-    let mut answer = String::new();
+        .context("cannot reach Redis")?;
+    let mut reply = String::new();
     BufReader::new(stream)
-        .read_line(&mut answer)
+        .read_line(&mut reply)
         .await
-        .doing("the store")?;
-    if answer.trim_end() == ":1" {
+        .context("cannot reach Redis")?;
+    if reply.trim_end() == ":1" {
         return Ok(());
     }
-    Err(failed!("{key} was not there to be lost: {answer:?}"))
+    Err(failed!("{key} did not exist: {reply:?}"))
 }

@@ -1,4 +1,4 @@
-//! Whether a response is what a case expects.
+//! Checks a response against a case's expectations.
 
 use super::case::Expect;
 use super::failed;
@@ -9,13 +9,13 @@ use crate::failed::Result;
 use serde_json::Value;
 use std::collections::{BTreeMap, HashMap};
 
-/// Responses by the names that the case gave them.
+/// Earlier responses, by their names in the case.
 pub(super) type Earlier = HashMap<String, Response>;
 
-/// Where the problems of the middleware are named.
+/// The prefix of the middleware's problem types.
 const PROBLEMS: &str = "https://claimlock.io/problems/";
 
-/// Each kind of problem, its status, and whether it says when to come back.
+/// Each kind of problem, its status, and whether it has `Retry-After`.
 const KINDS: [(&str, u16, bool); 10] = [
     ("key-missing", 400, false),
     ("key-malformed", 400, false),
@@ -29,8 +29,8 @@ const KINDS: [(&str, u16, bool); 10] = [
     ("unavailable", 503, true),
 ];
 
-/// What a replay is not held to, beside what is never replayed: how it was sent.
-const OF_THE_CONNECTION: [&str; 14] = [
+/// The headers in which a replay may differ from the original.
+const NOT_REPLAYED: [&str; 14] = [
     "connection",
     "content-length",
     "date",
@@ -47,13 +47,11 @@ const OF_THE_CONNECTION: [&str; 14] = [
     "x-hop",
 ];
 
-/// The order that a response tells of.
 pub(super) fn order_of(response: &Response) -> Option<u64> {
     response.header("X-Order")?.parse().ok()
 }
 
 impl Expect {
-    /// Fails with what is wrong.
     pub(super) fn check(&self, ended: &Ended, earlier: &Earlier, mut names: Names) -> Result<()> {
         if let Some(within) = self.within.filter(|within| ended.after > within.0) {
             return Err(failed!("it took {:?}, over {:?}", ended.after, within.0));
@@ -66,22 +64,21 @@ impl Expect {
             ));
         }
         let response = match &ended.end {
-            End::Whole(response) if self.broken_off => {
+            End::Complete(response) if self.broken_off => {
                 return Err(failed!(
-                    "it was to be broken off, but came whole: {}",
+                    "expected a truncated response, got: {}",
                     shown(response)
                 ));
             }
-            End::BrokenOff(_) if self.broken_off => return Ok(()),
-            End::BrokenOff(why) => return Err(failed!("{why}")),
-            End::Whole(response) => response,
+            End::Broken(_) if self.broken_off => return Ok(()),
+            End::Broken(why) => return Err(failed!("{why}")),
+            End::Complete(response) => response,
         };
         names.order = order_of(response).or(names.order);
         self.check_response(response, earlier, names)
-            .map_err(|wrong| wrong.with(format_args!("in {}", shown(response))))
+            .map_err(|error| error.with(format_args!("in {}", shown(response))))
     }
 
-    /// The same for a response that is at hand.
     pub(super) fn check_response(
         &self,
         response: &Response,
@@ -92,7 +89,9 @@ impl Expect {
             is_status(response, status)?;
             is_replayed(response, false)?;
             if order_of(response).is_none() {
-                return Err(failed!("it has no X-Order, so the handler did not make it"));
+                return Err(failed!(
+                    "it has no X-Order, so the handler did not produce it"
+                ));
             }
         }
         if let Some(status) = self.status {
@@ -125,7 +124,7 @@ impl Expect {
         if let Some(json) = &self.json {
             let expected = names.fill_json(json)?;
             let body: Value =
-                serde_json::from_slice(body).map_err(|error| failed!("no JSON: {error}"))?;
+                serde_json::from_slice(body).map_err(|error| failed!("not JSON: {error}"))?;
             if body != expected {
                 return Err(failed!("the body is not {expected}"));
             }
@@ -160,25 +159,25 @@ impl Expect {
         if let Some(same) = &self.same_headers {
             let other = named(earlier, &same.r#as)?;
             for name in &same.names {
-                let (here, there) = (response.header(name), other.header(name));
-                if here.is_none() || here != there {
-                    return Err(failed!("{name} was {there:?} before, and is {here:?}"));
+                let (actual, original) = (response.header(name), other.header(name));
+                if actual.is_none() || actual != original {
+                    return Err(failed!("{name} was {original:?} before, and is {actual:?}"));
                 }
             }
         }
         if let Some(differ) = &self.other_headers {
             let other = named(earlier, &differ.than)?;
             for name in &differ.names {
-                let (here, there) = (response.header(name), other.header(name));
-                if here.is_none() || here == there {
-                    return Err(failed!("{name} is {here:?} again"));
+                let (actual, original) = (response.header(name), other.header(name));
+                if actual.is_none() || actual == original {
+                    return Err(failed!("{name} is {actual:?} again"));
                 }
             }
         }
         if let Some(other) = &self.other_order_than {
-            let (here, there) = (order_of(response), order_of(named(earlier, other)?));
-            if here.is_none() || here == there {
-                return Err(failed!("it is order {here:?} again"));
+            let (actual, original) = (order_of(response), order_of(named(earlier, other)?));
+            if actual.is_none() || actual == original {
+                return Err(failed!("it is order {actual:?} again"));
             }
         }
         Ok(())
@@ -188,7 +187,7 @@ impl Expect {
 fn named<'a>(earlier: &'a Earlier, name: &str) -> Result<&'a Response> {
     earlier
         .get(name)
-        .ok_or_else(|| failed!("the case has no response called {name:?}"))
+        .ok_or_else(|| failed!("the case has no response named {name:?}"))
 }
 
 fn is_status(response: &Response, status: u16) -> Result<()> {
@@ -204,29 +203,29 @@ fn is_replayed(response: &Response, expected: bool) -> Result<()> {
         return Ok(());
     }
     Err(failed!(
-        "Idempotency-Replayed is {replayed:?}, and it is {} to be a replay",
-        if expected { "" } else { "not" }
+        "Idempotency-Replayed is {replayed:?}, but the response {} be a replay",
+        if expected { "must" } else { "must not" }
     ))
 }
 
 fn has_header(response: &Response, name: &str, expected: &str) -> Result<()> {
     let value = response.header(name);
-    let is_so = match expected {
+    let is_match = match expected {
         "any" => value.is_some(),
         "none" => value.is_none(),
         expected => value.as_deref() == Some(expected),
     };
-    if is_so {
+    if is_match {
         return Ok(());
     }
     Err(failed!("{name} is {value:?}, not {expected:?}"))
 }
 
 fn is_problem(response: &Response, kind: &str) -> Result<()> {
-    let (_, status, comes_back) = KINDS
+    let (_, status, is_retryable) = KINDS
         .into_iter()
         .find(|(known, ..)| *known == kind)
-        .ok_or_else(|| failed!("there is no problem {kind:?}"))?;
+        .ok_or_else(|| failed!("unknown problem {kind:?}"))?;
     is_status(response, status)?;
     let media_type = response.header("Content-Type").unwrap_or_default();
     if media_type.split(';').next() != Some("application/problem+json") {
@@ -235,7 +234,7 @@ fn is_problem(response: &Response, kind: &str) -> Result<()> {
         ));
     }
     let body: Value = serde_json::from_slice(&response.body)
-        .map_err(|error| failed!("the problem is no JSON: {error}"))?;
+        .map_err(|error| failed!("the problem is not JSON: {error}"))?;
     let expected = format!("{PROBLEMS}{kind}");
     if body["type"] != expected {
         return Err(failed!("its type is {}, not {expected}", body["type"]));
@@ -248,20 +247,20 @@ fn is_problem(response: &Response, kind: &str) -> Result<()> {
     }
     for member in ["title", "detail"] {
         if body[member].as_str().is_none_or(str::is_empty) {
-            return Err(failed!("its {member} says nothing"));
+            return Err(failed!("its {member} is empty"));
         }
     }
     has_header(response, "Set-Cookie", "none")?;
     has_header(response, "Idempotency-Replayed", "none")?;
     let retry_after = response.header("Retry-After");
     let seconds = retry_after.as_deref().and_then(whole_seconds);
-    if comes_back != seconds.is_some() || comes_back != retry_after.is_some() {
+    if is_retryable != seconds.is_some() || is_retryable != retry_after.is_some() {
         return Err(failed!(
-            "Retry-After is {retry_after:?}, and is to be {}",
-            if comes_back {
+            "Retry-After is {retry_after:?}, but must be {}",
+            if is_retryable {
                 "whole seconds from 1"
             } else {
-                "left out"
+                "absent"
             }
         ));
     }
@@ -286,12 +285,12 @@ fn is_replay_of(first: &Response, replay: &Response) -> Result<()> {
             first.body.len()
         ));
     }
-    let (there, here) = (replayable(first), replayable(replay));
-    for name in there.keys().chain(here.keys()) {
-        let (there, here) = (there.get(name), here.get(name));
-        if there != here {
+    let (original, actual) = (replayable(first), replayable(replay));
+    for name in original.keys().chain(actual.keys()) {
+        let (original, actual) = (original.get(name), actual.get(name));
+        if original != actual {
             return Err(failed!(
-                "{name} was {there:?} in the first, and is {here:?}"
+                "{name} was {original:?} in the first, and is {actual:?}"
             ));
         }
     }
@@ -303,12 +302,12 @@ fn replayable(response: &Response) -> BTreeMap<String, Option<String>> {
         .headers
         .iter()
         .map(|(name, _)| name.to_ascii_lowercase())
-        .filter(|name| !OF_THE_CONNECTION.contains(&name.as_str()))
+        .filter(|name| !NOT_REPLAYED.contains(&name.as_str()))
         .map(|name| (name.clone(), response.header(&name)))
         .collect()
 }
 
-/// A response for people to read.
+/// Formats a response for an error message.
 pub(super) fn shown(response: &Response) -> String {
     let headers: Vec<_> = response
         .headers
@@ -343,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replay_has_all_of_the_first_and_nothing_else() {
+    fn replay_must_equal_original() {
         let first = response(
             201,
             &[
@@ -361,11 +360,11 @@ mod tests {
         };
         let (order, links) = (("x-order", "1"), ("link", "a, b"));
         let replayed = ("Idempotency-Replayed", "true");
-        let right = response(201, &[order, links, replayed, ("Date", "now")], "body");
+        let valid = response(201, &[order, links, replayed, ("Date", "now")], "body");
         expect
-            .check_response(&right, &earlier, NAMES)
+            .check_response(&valid, &earlier, NAMES)
             .expect("it is the replay");
-        let wrong = [
+        let invalid = [
             response(200, &[order, links, replayed], "body"),
             response(201, &[order, links], "body"),
             response(201, &[order, links, ("Idempotency-Replayed", "1")], "body"),
@@ -379,33 +378,33 @@ mod tests {
             ),
             response(201, &[order, links, replayed], "bodY"),
         ];
-        for wrong in wrong {
-            let checked = expect.check_response(&wrong, &earlier, NAMES);
-            checked.expect_err(&shown(&wrong));
+        for invalid in invalid {
+            let checked = expect.check_response(&invalid, &earlier, NAMES);
+            checked.expect_err(&shown(&invalid));
         }
     }
 
     #[test]
-    fn a_problem_is_told_in_full() {
+    fn problem_must_be_complete() {
         let kind = |kind: &str| Expect {
             problem: Some(kind.to_owned()),
             ..Expect::default()
         };
         let media_type = ("Content-Type", "application/problem+json");
-        let told = |name: &str, status: u16| {
+        let body = |name: &str, status: u16| {
             format!(r#"{{"type":"{PROBLEMS}{name}","title":"t","status":{status},"detail":"d"}}"#)
         };
-        let (in_flight, uncertain) = (told("in-flight", 409), told("uncertain", 409));
+        let (in_flight, uncertain) = (body("in-flight", 409), body("uncertain", 409));
         let later = ("Retry-After", "1");
-        let right = [
+        let valid = [
             ("in-flight", response(409, &[media_type, later], &in_flight)),
             ("uncertain", response(409, &[media_type], &uncertain)),
         ];
-        for (name, right) in right {
-            let checked = kind(name).check_response(&right, &Earlier::new(), NAMES);
+        for (name, valid) in valid {
+            let checked = kind(name).check_response(&valid, &Earlier::new(), NAMES);
             checked.expect(name);
         }
-        let wrong = [
+        let invalid = [
             ("in-flight", response(409, &[media_type], &in_flight)),
             (
                 "in-flight",
@@ -420,17 +419,17 @@ mod tests {
             ("in-flight", response(409, &[media_type, later], &uncertain)),
             (
                 "in-flight",
-                response(409, &[media_type, later], &told("in-flight", 400)),
+                response(409, &[media_type, later], &body("in-flight", 400)),
             ),
             ("uncertain", response(409, &[media_type, later], &uncertain)),
             (
-                "unheard-of",
-                response(409, &[media_type], &told("unheard-of", 409)),
+                "unknown",
+                response(409, &[media_type], &body("unknown", 409)),
             ),
         ];
-        for (name, wrong) in wrong {
-            let checked = kind(name).check_response(&wrong, &Earlier::new(), NAMES);
-            checked.expect_err(&shown(&wrong));
+        for (name, invalid) in invalid {
+            let checked = kind(name).check_response(&invalid, &Earlier::new(), NAMES);
+            checked.expect_err(&shown(&invalid));
         }
     }
 }

@@ -1,11 +1,11 @@
-//! What a case plays in: a real claimlock, a network, and an order service behind it.
+//! A server, a proxy, and an order service that connects through it.
 
-use super::case::{Life, Network};
+use super::case::ProcessAction;
 use super::failed;
 use super::orders::Orders;
-use crate::failed::{Doing as _, Result};
-use crate::proxy::{Mode, Proxy, Upstream};
-use crate::server::Service;
+use crate::failed::{Context as _, Result};
+use crate::proxy::{Proxy, Upstream};
+use crate::server::Server;
 use claimlock_client::Client;
 use std::fs;
 use std::net::SocketAddr;
@@ -14,97 +14,79 @@ use std::sync::Mutex;
 use std::time::Duration;
 use tempfile::TempDir;
 
-/// The last lines that are shown of a log.
 const LINES_SHOWN: usize = 30;
 
-/// What is started.
 #[derive(Clone, Debug)]
-pub(super) struct Start {
+pub(super) struct Config {
     pub(super) claimlock: PathBuf,
-    /// The order service's.
+    /// The order service's command.
     pub(super) command: Vec<String>,
 }
 
-/// All of it; gone with the value.
-pub(super) struct World {
-    // In this order they end: nobody is to see another's end.
+pub(super) struct Fixture {
+    // Dropped in this order, so that none sees another fail.
     orders: Mutex<Option<Orders>>,
-    proxy: Proxy,
-    pub(super) service: Service,
-    /// Past the proxy.
+    pub(super) proxy: Proxy,
+    pub(super) server: Server,
+    /// Bypasses the proxy.
     pub(super) client: Client,
     command: Vec<String>,
     call_timeout: Duration,
-    folder: TempDir,
+    directory: TempDir,
 }
 
-impl World {
-    pub(super) async fn start(start: &Start, call_timeout: Duration) -> Result<Self> {
-        let service = Service::start(&start.claimlock, &[]).await?;
-        let client = Client::connect_lazily(format!("http://{}", service.grpc()))
-            .doing("the service's address")?;
-        let world = Self {
+impl Fixture {
+    pub(super) async fn start(config: &Config, call_timeout: Duration) -> Result<Self> {
+        let server = Server::start(&config.claimlock, &[]).await?;
+        let client = Client::connect_lazily(format!("http://{}", server.grpc()))
+            .context("cannot create a client")?;
+        let fixture = Self {
             orders: Mutex::new(None),
-            proxy: Proxy::start(Upstream::Tcp(service.grpc())),
-            service,
+            proxy: Proxy::start(Upstream::Tcp(server.grpc())),
+            server,
             client,
-            command: start.command.clone(),
+            command: config.command.clone(),
             call_timeout,
-            folder: TempDir::new().doing("cannot make a temporary folder")?,
+            directory: TempDir::new().context("cannot create a temporary directory")?,
         };
-        world.orders(Life::Start).await?;
-        Ok(world)
+        fixture.orders(ProcessAction::Start).await?;
+        Ok(fixture)
     }
 
-    /// Kills the order service, or starts it again on another port.
-    pub(super) async fn orders(&self, life: Life) -> Result<()> {
+    /// Kills the order service, or restarts it on another port.
+    pub(super) async fn orders(&self, action: ProcessAction) -> Result<()> {
         let running = self.lock().take();
-        match (life, running) {
-            (Life::Kill, Some(orders)) => orders.kill().await,
-            (Life::Start, None) => {
-                let at = self.proxy.addr();
+        match (action, running) {
+            (ProcessAction::Kill, Some(orders)) => orders.kill().await,
+            (ProcessAction::Start, None) => {
+                let addr = self.proxy.addr();
                 let log = self.log();
-                let orders = Orders::start(&self.command, at, self.call_timeout, &log).await?;
+                let orders = Orders::start(&self.command, addr, self.call_timeout, &log).await?;
                 *self.lock() = Some(orders);
                 Ok(())
             }
-            (Life::Kill, None) => Err(failed!("the order service does not run")),
-            (Life::Start, Some(orders)) => {
+            (ProcessAction::Kill, None) => Err(failed!("the order service is not running")),
+            (ProcessAction::Start, Some(orders)) => {
                 *self.lock() = Some(orders);
-                Err(failed!("the order service runs already"))
+                Err(failed!("the order service is already running"))
             }
         }
     }
 
-    /// Where the order service listens.
-    pub(super) fn at(&self) -> Result<SocketAddr> {
+    pub(super) fn addr(&self) -> Result<SocketAddr> {
         let orders = self.lock();
         let orders = orders.as_ref();
         orders
             .map(|orders| orders.addr)
-            .ok_or_else(|| failed!("the order service does not run"))
+            .ok_or_else(|| failed!("the order service is not running"))
     }
 
-    pub(super) async fn network(&self, network: Network) {
-        self.proxy
-            .set(match network {
-                Network::Pass => Mode::Pass,
-                Network::Hold => Mode::Hold,
-                Network::BlackHole => Mode::BlackHole,
-                Network::HoldReplies => Mode::HoldReplies,
-                Network::SwallowReplies => Mode::SwallowReplies,
-                Network::Strand => Mode::Strand,
-                Network::Cut => Mode::Cut,
-            })
-            .await;
-    }
-
-    /// How much the order service has logged.
+    /// The length of the order service's log.
     pub(super) fn logged(&self) -> u64 {
         fs::metadata(self.log()).map_or(0, |log| log.len())
     }
 
-    /// The end of what it logged since then.
+    /// The last lines of the log after that offset.
     pub(super) fn log_since(&self, logged: u64) -> String {
         let log = fs::read(self.log()).unwrap_or_default();
         let since = usize::try_from(logged).unwrap_or_default().min(log.len());
@@ -114,12 +96,10 @@ impl World {
     }
 
     fn log(&self) -> PathBuf {
-        self.folder.path().join("log")
+        self.directory.path().join("log")
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, Option<Orders>> {
-        self.orders
-            .lock()
-            .expect("nothing panics while it holds the order service")
+        self.orders.lock().expect("mutex poisoned")
     }
 }

@@ -1,11 +1,11 @@
-//! The order service under test, as a process.
+//! The process of the order service under test.
 
 use super::case::Send;
 use super::failed;
 use super::text::Names;
 use super::wire::{End, Exchange, Response};
 use crate::child::{self, Process};
-use crate::failed::{Doing as _, Result};
+use crate::failed::{Context as _, Result};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Stdio;
@@ -13,28 +13,22 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::task::JoinHandle;
 
-/// How long it may take to start, on a machine that is busy.
-const STARTS_WITHIN: Duration = Duration::from_secs(60);
-/// How long a route without the middleware may take.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
-/// What it says first.
-const LISTENS: &str = "listening on http://";
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// For routes without the middleware.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The start of its first line of output.
+const ANNOUNCEMENT: &str = "listening on http://";
 
-/// A running order service; killed with the value, and all that it started.
+/// Killed on drop, with its descendants.
 #[derive(Debug)]
 pub struct Orders {
-    /// Where it listens.
     pub addr: SocketAddr,
     process: Process,
     output: JoinHandle<()>,
 }
 
 impl Orders {
-    /// Starts it and waits until it listens.
-    ///
-    /// # Errors
-    ///
-    /// Fails if it does not print its address.
+    /// Starts it, and waits until it listens.
     pub async fn start(
         command: &[String],
         claimlock: SocketAddr,
@@ -54,11 +48,11 @@ impl Orders {
         let mut process = Process::start(command, log)?;
         let stdout = process.child.stdout.take().expect("it is piped");
         let mut lines = BufReader::new(stdout).lines();
-        let first = tokio::time::timeout(STARTS_WITHIN, lines.next_line()).await;
-        let wrong = match first {
+        let first = tokio::time::timeout(START_TIMEOUT, lines.next_line()).await;
+        let error = match first {
             Ok(Ok(Some(line))) => match address(&line) {
                 Some(addr) => {
-                    // Whatever else it writes must not fill the pipe.
+                    // Later output must not fill the pipe.
                     let output =
                         tokio::spawn(
                             async move { while let Ok(Some(_)) = lines.next_line().await {} },
@@ -69,62 +63,61 @@ impl Orders {
                         output,
                     });
                 }
-                None => failed!("its first line is {line:?}, not {LISTENS}127.0.0.1:PORT"),
+                None => failed!("its first line is {line:?}, not {ANNOUNCEMENT}127.0.0.1:PORT"),
             },
-            Ok(_) => failed!("it ended before it said where it listens"),
-            Err(_) => failed!("it said nothing within {STARTS_WITHIN:?}"),
+            Ok(_) => failed!("exited without printing its address"),
+            Err(_) => failed!("printed nothing within {START_TIMEOUT:?}"),
         };
-        Err(wrong.of("the order service").with(process.log()))
+        Err(error.prefix("the order service").with(process.log()))
     }
 
-    /// Ends it as a crash would; returns when it is gone.
+    /// Sends SIGKILL, and waits for the exit.
     pub(super) async fn kill(self) -> Result<()> {
         let Self {
             process, output, ..
         } = self;
         process.kill().await?;
-        // Its pipe is closed by now.
-        output.await.doing("its output")
+        output.await.context("cannot read its output")
     }
 }
 
 fn address(line: &str) -> Option<SocketAddr> {
-    line.strip_prefix(LISTENS)?
+    line.strip_prefix(ANNOUNCEMENT)?
         .trim_end_matches('/')
         .parse()
         .ok()
 }
 
-/// Asks a route that the middleware has no part in; of claimlock's own too.
-pub(super) async fn ask(at: SocketAddr, method: &str, path: &str) -> Result<Response> {
-    let asked = Send {
+/// Requests an unprotected route, of the order service or the server.
+pub(super) async fn fetch(addr: SocketAddr, method: &str, path: &str) -> Result<Response> {
+    let send = Send {
         method: method.to_owned(),
         to: path.to_owned(),
         keys: Some(Vec::new()),
         empty: true,
         ..Send::default()
     };
-    let request = asked.request(at, Names { id: 0, order: None })?;
-    let ended = Exchange::start(at, request).ends(ANSWERS_WITHIN).await;
+    let request = send.request(addr, Names { id: 0, order: None })?;
+    let ended = Exchange::start(addr, request).ends(RESPONSE_TIMEOUT).await;
     match ended.end {
-        End::Whole(response) => Ok(response),
-        End::BrokenOff(why) => Err(failed!("{method} {path}: {why}")),
+        End::Complete(response) => Ok(response),
+        End::Broken(why) => Err(failed!("{method} {path}: {why}")),
     }
 }
 
-/// The same, where it must answer with this status.
-pub(super) async fn ask_for(
-    at: SocketAddr,
+/// Like [`fetch`], but requires this status and returns the body.
+pub(super) async fn fetch_body(
+    addr: SocketAddr,
     method: &str,
     path: &str,
     status: u16,
 ) -> Result<Vec<u8>> {
-    let response = ask(at, method, path).await?;
+    let response = fetch(addr, method, path).await?;
     if response.status == status {
         return Ok(response.body);
     }
     Err(failed!(
-        "{method} {path} answered {}, not {status}",
+        "{method} {path} returned {}, not {status}",
         response.status
     ))
 }

@@ -1,4 +1,4 @@
-//! From what a case says to the bytes of a request.
+//! Builds the bytes of a request.
 
 use super::case::{DirectClaim, Form, Send};
 use super::text::Names;
@@ -8,7 +8,6 @@ use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use std::net::SocketAddr;
 
-/// A body and its type.
 pub(super) struct Content {
     pub(super) bytes: Vec<u8>,
     media_type: Option<String>,
@@ -23,8 +22,7 @@ impl Content {
 const JSON: &str = "application/json";
 const BYTES: &str = "application/octet-stream";
 
-/// What can be said of a body.
-struct Said<'a> {
+struct BodySpec<'a> {
     form: Option<&'a Form>,
     json: Option<&'a Value>,
     text: Option<&'a str>,
@@ -32,7 +30,7 @@ struct Said<'a> {
     json_fill: Option<usize>,
 }
 
-impl Said<'_> {
+impl BodySpec<'_> {
     fn content(&self, names: Names) -> Result<Content> {
         let (bytes, media_type) = match self {
             Self {
@@ -105,7 +103,7 @@ impl Form {
     }
 }
 
-/// Byte i is i mod 251: no two neighbouring pieces of a power of two are alike.
+/// Byte i is i mod 251, so adjacent blocks of a power-of-two size differ.
 pub(super) fn pattern(length: usize) -> Vec<u8> {
     (0..251).cycle().take(length).collect()
 }
@@ -118,34 +116,34 @@ fn json_of(length: usize) -> Vec<u8> {
 
 impl DirectClaim {
     pub(super) fn content(&self, names: Names) -> Result<Content> {
-        let said = Said {
+        let spec = BodySpec {
             form: self.form.as_ref(),
             json: self.json.as_ref(),
             text: self.text.as_deref(),
             fill: self.fill,
             json_fill: self.json_fill,
         };
-        said.content(names)
+        spec.content(names)
     }
 }
 
 impl Send {
     fn content(&self, names: Names) -> Result<Content> {
-        let reads = ["GET", "HEAD"].contains(&self.method.as_str());
-        if self.empty || reads {
+        let is_read = ["GET", "HEAD"].contains(&self.method.as_str());
+        if self.empty || is_read {
             return Ok(Content {
                 bytes: Vec::new(),
                 media_type: None,
             });
         }
-        let said = Said {
+        let spec = BodySpec {
             form: self.form.as_ref(),
             json: self.json.as_ref(),
             text: self.text.as_deref(),
             fill: self.fill,
             json_fill: self.json_fill,
         };
-        let mut content = said.content(names)?;
+        let mut content = spec.content(names)?;
         if let (Some(last), Some(byte)) = (content.bytes.last_mut(), self.last_byte) {
             *last = byte;
         }
@@ -155,7 +153,6 @@ impl Send {
         Ok(content)
     }
 
-    /// The bytes that go out.
     pub(super) fn request(&self, to: SocketAddr, names: Names) -> Result<Request> {
         let content = self.content(names)?;
         let mut lines = vec![
@@ -194,7 +191,7 @@ impl Send {
                 chunked(&content.bytes, size)
             }
             None => {
-                // A POST says so where it has no body (RFC 9110, section 8.6).
+                // An empty POST still has a Content-Length (RFC 9110, section 8.6).
                 if self.method != "GET" && self.method != "HEAD" {
                     lines.push(format!("Content-Length: {}", content.bytes.len()));
                 }

@@ -1,4 +1,4 @@
-//! What a case writes as `${…}`.
+//! Expands the `${…}` placeholders of a case.
 
 use super::failed;
 use crate::failed::Result;
@@ -6,17 +6,16 @@ use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 use std::fmt::Write as _;
 
-/// What the names in a case stand for.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Names {
-    /// Makes keys, gates and flags the case's own.
+    /// Makes keys, gates and flags unique to the case.
     pub(super) id: u64,
-    /// The order that the response at hand, or the last one, told of.
+    /// The `X-Order` of the current or the last response.
     pub(super) order: Option<u64>,
 }
 
 impl Names {
-    /// The text with all its names replaced, the innermost first.
+    /// Expands the innermost placeholder first.
     pub(super) fn fill(self, text: &str) -> Result<String> {
         let mut text = text.to_owned();
         while let Some(start) = text.rfind("${") {
@@ -34,19 +33,19 @@ impl Names {
             ("order", "") => self
                 .order
                 .map(|order| order.to_string())
-                .ok_or_else(|| failed!("no response told of an order in X-Order")),
+                .ok_or_else(|| failed!("no response had an X-Order")),
             ("long", length) => {
                 let length = length
                     .parse()
-                    .map_err(|_| failed!("no length: {length:?}"))?;
+                    .map_err(|_| failed!("invalid length: {length:?}"))?;
                 Ok(format!("{:x<length$}", self.id))
             }
             ("sha256", text) => Ok(hex(&Sha256::digest(text))),
-            _ => Err(failed!("nothing is known as ${{{name}}}")),
+            _ => Err(failed!("unknown placeholder ${{{name}}}")),
         }
     }
 
-    /// A name made the case's own, unless it says itself how.
+    /// Appends the case's ID, unless the name has placeholders.
     pub(super) fn own(self, name: &str) -> Result<String> {
         if name.contains("${") {
             self.fill(name)
@@ -55,7 +54,7 @@ impl Names {
         }
     }
 
-    /// JSON with the names in its strings replaced; a string that is `${order}` becomes a number.
+    /// Expands the strings in JSON. A string that is only `${order}` becomes a number.
     pub(super) fn fill_json(self, value: &Value) -> Result<Value> {
         Ok(match value {
             Value::String(text) if text == "${order}" => {
@@ -97,7 +96,7 @@ mod tests {
     };
 
     #[test]
-    fn names_are_replaced_from_the_inside() {
+    fn nested_placeholders() {
         let digest = hex(&Sha256::digest("a7xxx"));
         let cases = [
             ("k-${id}/${order}", "k-7/3"),
@@ -114,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn an_order_in_json_is_a_number() {
+    fn order_becomes_a_number() {
         let json = serde_json::json!({"order": "${order}", "text": ["order ${order}"]});
         let filled = serde_json::json!({"order": 3, "text": ["order 3"]});
         assert_eq!(NAMES.fill_json(&json), Ok(filled));

@@ -1,5 +1,4 @@
-//! HTTP/1.1 as bytes: a client that can send what no library lets through, stop in the midst of it, and see what has
-//! come so far.
+//! A raw HTTP/1.1 client, which can send invalid requests, stall partway, and report partial responses.
 
 use std::io;
 use std::net::SocketAddr;
@@ -16,42 +15,38 @@ use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-/// The longest head that is taken.
-const LONGEST_HEAD: usize = 256 << 10;
+const MAX_HEAD: usize = 256 << 10;
 
-/// A request as it is written.
 #[derive(Clone, Debug)]
 pub(super) struct Request {
     pub(super) head: Vec<u8>,
     pub(super) body: Vec<u8>,
-    /// The response has a head alone.
+    /// The response has no body.
     pub(super) is_head: bool,
-    /// Where to stop in `body`.
+    /// Stalls at this offset in `body`.
     pub(super) stop_after: Option<usize>,
-    /// How many bytes of the response are read, and no more.
+    /// Stalls after reading this many bytes of the response.
     pub(super) read: Option<usize>,
 }
 
 impl Request {
-    /// What is sent of it, in one piece: a server that refuses the head and closes would answer a body that comes after that by
-    /// a reset, which takes its response away from whoever has not read it yet.
+    /// The head and body in one write. A server that rejects the head and closes would reset a later body, which discards its
+    /// unread response.
     fn bytes(&self) -> Vec<u8> {
         let until = self.stop_after.unwrap_or(self.body.len());
         [&self.head, &self.body[..until]].concat()
     }
 }
 
-/// A response that came whole.
 #[derive(Clone, Debug)]
 pub(super) struct Response {
     pub(super) status: u16,
-    /// In order, as they came.
     pub(super) headers: Vec<(String, Vec<u8>)>,
     pub(super) body: Vec<u8>,
 }
 
 impl Response {
-    /// The values of a header, joined as RFC 9110 lets one.
+    /// The values of a header, joined as RFC 9110 allows.
     pub(super) fn header(&self, name: &str) -> Option<String> {
         let values: Vec<_> = self
             .headers
@@ -63,33 +58,30 @@ impl Response {
     }
 }
 
-/// How an exchange ended.
 #[derive(Clone, Debug)]
 pub(super) enum End {
-    Whole(Response),
-    /// The connection ended before, or what came is no HTTP.
-    BrokenOff(String),
+    Complete(Response),
+    /// The connection closed early, or the response is not HTTP.
+    Broken(String),
 }
 
-/// How an exchange ended, and after how long.
 #[derive(Clone, Debug)]
 pub(super) struct Ended {
     pub(super) end: End,
     pub(super) after: Duration,
 }
 
-/// A request under way.
+/// A request in progress.
 #[derive(Debug)]
 pub(super) struct Exchange {
-    seen: Arc<Seen>,
-    reads: Option<usize>,
+    progress: Arc<Progress>,
+    read_limit: Option<usize>,
     hang_up: Option<oneshot::Sender<bool>>,
     task: JoinHandle<Ended>,
 }
 
-/// What has happened so far.
 #[derive(Debug, Default)]
-struct Seen {
+struct Progress {
     sent: AtomicBool,
     received: AtomicUsize,
     ended: AtomicBool,
@@ -97,59 +89,55 @@ struct Seen {
 
 impl Exchange {
     pub(super) fn start(to: SocketAddr, request: Request) -> Self {
-        let seen = Arc::<Seen>::default();
-        let reads = request.read;
+        let progress = Arc::<Progress>::default();
+        let read_limit = request.read;
         let (hang_up, hung_up) = oneshot::channel();
-        let task = tokio::spawn(exchange(to, request, seen.clone(), hung_up));
+        let task = tokio::spawn(exchange(to, request, progress.clone(), hung_up));
         Self {
-            seen,
-            reads,
+            progress,
+            read_limit,
             hang_up: Some(hang_up),
             task,
         }
     }
 
-    /// All of the request that is to be sent was handed to the network.
     pub(super) fn is_sent(&self) -> bool {
-        self.seen.sent.load(Ordering::Acquire)
+        self.progress.sent.load(Ordering::Acquire)
     }
 
-    /// How many bytes of the response have come.
     pub(super) fn received(&self) -> usize {
-        self.seen.received.load(Ordering::Acquire)
+        self.progress.received.load(Ordering::Acquire)
     }
 
-    /// It reads no further.
+    /// Whether it has reached its read limit.
     pub(super) fn has_read(&self) -> bool {
-        self.reads.is_some_and(|reads| self.received() >= reads)
+        self.read_limit
+            .is_some_and(|read_limit| self.received() >= read_limit)
     }
 
-    /// The response has come whole, or was broken off.
     pub(super) fn has_ended(&self) -> bool {
-        self.seen.ended.load(Ordering::Acquire)
+        self.progress.ended.load(Ordering::Acquire)
     }
 
-    /// Closes the connection; returns when it is closed.
+    /// Closes the connection, and waits until it is closed.
     pub(super) async fn hang_up(mut self, reset: bool) {
         if let Some(hang_up) = self.hang_up.take() {
-            // It may have ended by itself.
+            // It may have ended already.
             let _ = hang_up.send(reset);
         }
-        // What came of it is nobody's business now.
         let _ = self.task.await;
     }
 
-    /// Waits for its end.
     pub(super) async fn ends(self, bound: Duration) -> Ended {
         let started = Instant::now();
         match tokio::time::timeout(bound, self.task).await {
             Ok(Ok(ended)) => ended,
-            Ok(Err(defect)) => Ended {
-                end: End::BrokenOff(format!("the exchange failed: {defect}")),
+            Ok(Err(error)) => Ended {
+                end: End::Broken(format!("the exchange failed: {error}")),
                 after: started.elapsed(),
             },
             Err(_) => Ended {
-                end: End::BrokenOff(format!("no whole response came within {bound:?}")),
+                end: End::Broken(format!("no complete response within {bound:?}")),
                 after: bound,
             },
         }
@@ -159,46 +147,45 @@ impl Exchange {
 async fn exchange(
     to: SocketAddr,
     request: Request,
-    seen: Arc<Seen>,
+    progress: Arc<Progress>,
     hung_up: oneshot::Receiver<bool>,
 ) -> Ended {
     let started = Instant::now();
     let end = match TcpStream::connect(to).await {
-        Ok(stream) => talk(stream, &request, &seen, hung_up).await,
-        Err(error) => End::BrokenOff(format!("cannot connect: {error}")),
+        Ok(stream) => send_and_receive(stream, &request, &progress, hung_up).await,
+        Err(error) => End::Broken(format!("cannot connect: {error}")),
     };
-    seen.ended.store(true, Ordering::Release);
+    progress.ended.store(true, Ordering::Release);
     Ended {
         end,
         after: started.elapsed(),
     }
 }
 
-async fn talk(
+async fn send_and_receive(
     mut stream: TcpStream,
     request: &Request,
-    seen: &Seen,
+    progress: &Progress,
     hung_up: oneshot::Receiver<bool>,
 ) -> End {
-    // Small pieces are to go out as they are.
     let _ = stream.set_nodelay(true);
     let (from, mut to) = stream.split();
     let write = async {
-        // A server that answered already may have closed: what it said counts.
+        // The server may have responded and closed already.
         let _ = to.write_all(&request.bytes()).await;
-        seen.sent.store(true, Ordering::Release);
+        progress.sent.store(true, Ordering::Release);
         std::future::pending::<End>().await
     };
     let read = async {
         let mut from = BufReader::new(Counted {
             from,
             left: request.read.unwrap_or(usize::MAX),
-            seen,
+            progress,
         });
         match read_response(&mut from, request.is_head).await {
-            Ok(response) if from.buffer().is_empty() => End::Whole(response),
-            Ok(_) => End::BrokenOff("bytes follow the end of the response".to_owned()),
-            Err(error) => End::BrokenOff(error.to_string()),
+            Ok(response) if from.buffer().is_empty() => End::Complete(response),
+            Ok(_) => End::Broken("bytes follow the end of the response".to_owned()),
+            Err(error) => End::Broken(error.to_string()),
         }
     };
     let reset = tokio::select! {
@@ -208,21 +195,20 @@ async fn talk(
         end = write => return end,
     };
     if reset {
-        // Otherwise it is closed in the usual way.
         let _ = stream.set_zero_linger();
     }
-    End::BrokenOff("hung up".to_owned())
+    End::Broken("hung up".to_owned())
 }
 
-/// Sends requests in turn over one connection, a new one only where the server ended the last.
-pub(super) async fn in_turn(to: SocketAddr, requests: Vec<Request>) -> Vec<Ended> {
+/// Sends requests one after another, and reconnects only if the server closes the connection.
+pub(super) async fn send_sequentially(to: SocketAddr, requests: Vec<Request>) -> Vec<Ended> {
     let mut connection = None;
     let mut all = Vec::new();
     for request in requests {
         let started = Instant::now();
         let end = match next(to, &mut connection, &request).await {
-            Ok(response) => End::Whole(response),
-            Err(error) => End::BrokenOff(error.to_string()),
+            Ok(response) => End::Complete(response),
+            Err(error) => End::Broken(error.to_string()),
         };
         let after = started.elapsed();
         all.push(Ended { end, after });
@@ -236,18 +222,18 @@ async fn next(
     request: &Request,
 ) -> io::Result<Response> {
     if let Some(kept) = connection.take()
-        && let Some(response) = over(kept, connection, request).await?
+        && let Some(response) = send_on(kept, connection, request).await?
     {
         return Ok(response);
     }
-    // A server may end a connection without a word once it has answered: then the request goes over a new one.
+    // A server may close an idle connection without notice.
     let new = BufReader::new(TcpStream::connect(to).await?);
-    let response = over(new, connection, request).await?;
+    let response = send_on(new, connection, request).await?;
     response.ok_or_else(|| broken("the connection ended before a response"))
 }
 
-/// None where the server had ended the connection before.
-async fn over(
+/// Returns `None` if the server had closed the connection.
+async fn send_on(
     mut stream: BufReader<TcpStream>,
     connection: &mut Option<BufReader<TcpStream>>,
     request: &Request,
@@ -262,18 +248,18 @@ async fn over(
     if !stream.buffer().is_empty() {
         return Err(broken("bytes follow the end of the response"));
     }
-    let says = response.header("Connection").unwrap_or_default();
-    if !says.eq_ignore_ascii_case("close") {
+    let header = response.header("Connection").unwrap_or_default();
+    if !header.eq_ignore_ascii_case("close") {
         *connection = Some(stream);
     }
     Ok(Some(response))
 }
 
-/// Tells how much has come, and stops at a limit.
+/// Counts the bytes read, and stalls at a limit.
 struct Counted<'a, R> {
     from: R,
     left: usize,
-    seen: &'a Seen,
+    progress: &'a Progress,
 }
 
 impl<R: AsyncRead + Unpin> AsyncRead for Counted<'_, R> {
@@ -283,14 +269,14 @@ impl<R: AsyncRead + Unpin> AsyncRead for Counted<'_, R> {
         into: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         if self.left == 0 {
-            // Nobody wakes it, and nobody is to: the exchange ends by a hang-up.
+            // Never woken: the case ends the exchange with a hang-up.
             return Poll::Pending;
         }
         let before = into.filled().len();
         let polled = Pin::new(&mut self.from).poll_read(context, into);
         let read = into.filled().len() - before;
         self.left = self.left.saturating_sub(read);
-        self.seen.received.fetch_add(read, Ordering::AcqRel);
+        self.progress.received.fetch_add(read, Ordering::AcqRel);
         polled
     }
 }
@@ -325,17 +311,17 @@ async fn read_head(
         if from.read_until(b'\n', &mut head).await? == 0 {
             return Err(broken("the connection ended before the head of a response"));
         }
-        if head.len() > LONGEST_HEAD || head[before..] == *b"\n" {
-            return Err(broken("what came is no head of a response"));
+        if head.len() > MAX_HEAD || head[before..] == *b"\n" {
+            return Err(broken("invalid response head"));
         }
     }
-    let mut room = vec![httparse::EMPTY_HEADER; 256];
-    let mut parsed = httparse::Response::new(&mut room);
+    let mut buffer = vec![httparse::EMPTY_HEADER; 256];
+    let mut parsed = httparse::Response::new(&mut buffer);
     let status = match parsed.parse(&head) {
         Ok(httparse::Status::Complete(_)) => parsed.code,
         _ => None,
     };
-    let status = status.ok_or_else(|| broken("what came is no head of a response"))?;
+    let status = status.ok_or_else(|| broken("invalid response head"))?;
     let headers = parsed
         .headers
         .iter()
@@ -357,8 +343,8 @@ async fn read_body(from: &mut (impl AsyncBufRead + Unpin), head: &Response) -> i
             .map_err(|_| broken(format!("a bad Content-Length: {length}")))?;
         from.take(length).read_to_end(&mut body).await?;
         if (body.len() as u64) < length {
-            let told = format!("{} of {length} bytes of the body came", body.len());
-            return Err(broken(told));
+            let message = format!("the body ended after {} of {length} bytes", body.len());
+            return Err(broken(message));
         }
     } else {
         from.read_to_end(&mut body).await?;
@@ -366,7 +352,7 @@ async fn read_body(from: &mut (impl AsyncBufRead + Unpin), head: &Response) -> i
     Ok(body)
 }
 
-/// False after the last.
+/// Returns false after the last chunk.
 async fn read_chunk(
     from: &mut (impl AsyncBufRead + Unpin),
     body: &mut Vec<u8>,
@@ -378,7 +364,7 @@ async fn read_chunk(
         _ => return Err(broken(format!("the body ended after {} bytes", body.len()))),
     };
     if size == 0 {
-        // Trailers, if any, up to an empty line.
+        // Skips the trailers.
         loop {
             line.clear();
             match from.read_until(b'\n', &mut line).await? {
@@ -411,7 +397,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_response_is_whole_only_where_its_end_has_come() {
+    async fn truncation_is_detected() {
         let whole = [
             ("HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nabc", "abc"),
             (
@@ -426,7 +412,7 @@ mod tests {
         ];
         for (text, body) in whole {
             assert_eq!(body_of(text.as_bytes()).await.expect(text), body.as_bytes());
-            // One that ends with its connection cannot be told from one that was cut off.
+            // A body that is delimited by the connection's end cannot be checked for truncation.
             let until = match text.strip_suffix("OK\r\n\r\nabc") {
                 Some(_) => text.len() - 4,
                 None => text.len(),

@@ -107,7 +107,7 @@ pub async fn share_claims_and_locks(server: SocketAddr, programs: Vec<Program>) 
 
     let (count, mut last_fencing_token) = (clients.len(), 0);
     let lock = |turn: usize| json!({"as": turn.to_string(), "resource": "r", "waitMs": 60_000});
-    let mut waiting = clients[0].1.tell("lock", lock(0)).await.unwrap();
+    let mut waiting = clients[0].1.send("lock", lock(0)).await.unwrap();
     for turn in 0..2 * count {
         let [(name, holder), (_, next)] = clients
             .get_disjoint_mut([turn % count, (turn + 1) % count])
@@ -117,22 +117,22 @@ pub async fn share_claims_and_locks(server: SocketAddr, programs: Vec<Program>) 
         assert!(fencing_token > last_fencing_token, "{name}: {granted}");
         last_fencing_token = fencing_token;
 
-        waiting = next.tell("lock", lock(turn + 1)).await.unwrap();
+        waiting = next.send("lock", lock(turn + 1)).await.unwrap();
         let refused = call(next, "tryLock", json!({"as": "try", "resource": "r"})).await;
         assert_eq!(refused["outcome"], "held", "while {name} holds it");
-        assert!(next.answer_so_far(waiting).unwrap().is_none(), "{name}");
+        assert!(next.try_response(waiting).unwrap().is_none(), "{name}");
         let released = call(holder, "release", json!({"of": turn.to_string()})).await;
         assert_eq!(released["outcome"], "released", "{name}");
     }
 }
 
 async fn call(driver: &mut Driver, command: &str, arguments: Value) -> Value {
-    let id = driver.tell(command, arguments).await.unwrap();
+    let id = driver.send(command, arguments).await.unwrap();
     result(driver, id).await
 }
 
 async fn result(driver: &mut Driver, id: u64) -> Value {
-    let response = driver.answer(id, TIMEOUT).await;
+    let response = driver.response(id, TIMEOUT).await;
     let response = response.unwrap_or_else(|error| panic!("{error}\n{}", driver.log()));
     response.result.unwrap()
 }

@@ -10,7 +10,7 @@ use std::convert::Infallible;
 use tokio::net::TcpListener;
 
 #[tokio::test]
-async fn a_mistake_in_a_layer_neither_runs_the_handler_twice_nor_blocks_an_unused_key() {
+async fn misconfiguration_is_safe() {
     let server = server().await;
     let client = Client::connect_lazily(format!("http://{}", server.grpc())).unwrap();
     let scoped = |policy, user: Option<&'static str>| {

@@ -18,7 +18,7 @@ const AMBIGUOUS: &str = "400 request-ambiguous";
 const UNCERTAIN: &str = "409 uncertain";
 
 #[tokio::test]
-async fn the_upstream_gets_the_claim_and_the_forwarding_headers_but_no_forged_copies() {
+async fn forged_headers_are_replaced() {
     let stack = Stack::start(&[]).await;
     let trace = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
     let headers = format!(
@@ -67,7 +67,7 @@ async fn the_upstream_gets_the_claim_and_the_forwarding_headers_but_no_forged_co
 }
 
 #[tokio::test]
-async fn a_request_with_an_unclear_scope_key_or_target_is_refused() {
+async fn ambiguous_request_is_refused() {
     let stack = Stack::start(&[]).await;
     let with = |header: &str| request("POST /charges", &format!("Idempotency-Key: k|{header}"));
     for (text, expected) in [
@@ -104,7 +104,7 @@ async fn a_request_with_an_unclear_scope_key_or_target_is_refused() {
 }
 
 #[tokio::test]
-async fn a_claim_joins_the_trace_of_its_request() {
+async fn claim_joins_trace() {
     let stack = Stack::start(&[]).await;
     stack.forward(&keyed("k")).await;
     let trace = "0af7651916cd43dd8448eb211c80319c";
@@ -119,7 +119,7 @@ async fn a_claim_joins_the_trace_of_its_request() {
 }
 
 #[tokio::test]
-async fn an_absolute_target_goes_to_the_configured_upstream() {
+async fn absolute_target_stays_on_upstream() {
     let stack = Stack::start(&[]).await;
     let other = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let other = other.local_addr().unwrap().to_string();
@@ -135,7 +135,7 @@ async fn an_absolute_target_goes_to_the_configured_upstream() {
 }
 
 #[tokio::test]
-async fn no_spelling_of_a_path_escapes_its_rule() {
+async fn path_aliases_keep_their_rule() {
     let rules = [
         "--route=/v1/charges/hooks key=exempt",
         "--route=/v1/charges/ key=required",
@@ -190,7 +190,7 @@ async fn no_spelling_of_a_path_escapes_its_rule() {
 }
 
 #[tokio::test]
-async fn a_credential_is_hashed_into_the_scope_and_a_shared_scope_is_empty() {
+async fn credential_and_shared_scopes() {
     let digest: String = Sha256::digest("anna")
         .iter()
         .map(|byte| format!("{byte:02x}"))
@@ -215,7 +215,7 @@ async fn a_credential_is_hashed_into_the_scope_and_a_shared_scope_is_empty() {
 }
 
 #[tokio::test]
-async fn a_key_is_freed_if_the_upstream_refuses_the_connection() {
+async fn refused_connection_frees_key() {
     let (server, socket) = (server().await, TcpSocket::new_v4().unwrap());
     socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
     let url = format!("http://{}", socket.local_addr().unwrap());
@@ -235,7 +235,7 @@ async fn a_key_is_freed_if_the_upstream_refuses_the_connection() {
 }
 
 #[tokio::test]
-async fn a_key_is_uncertain_if_the_upstream_dies_after_receiving_the_request() {
+async fn upstream_crash_is_uncertain() {
     let stack = Stack::start(&["--route=/ store=200-599"]).await;
     for (key, last_words) in [
         ("silent", ""),
@@ -264,7 +264,7 @@ async fn a_key_is_uncertain_if_the_upstream_dies_after_receiving_the_request() {
 }
 
 #[tokio::test]
-async fn a_request_is_not_resent_when_a_reused_connection_closes() {
+async fn closed_connection_is_not_retried() {
     let stack = Stack::start(&[]).await;
     let (mut caller, mut pooled, _) = stack.begin(&keyed("first")).await;
     pooled.write("HTTP/1.1 204 \r\n\r\n").await;
@@ -284,7 +284,7 @@ async fn a_request_is_not_resent_when_a_reused_connection_closes() {
 }
 
 #[tokio::test]
-async fn a_key_is_uncertain_if_the_upstream_times_out() {
+async fn upstream_timeout_is_uncertain() {
     let stack = Stack::start(&["--upstream-timeout=4s"]).await;
     let (mut silent, _held, _) = stack.begin(&keyed("silent")).await;
     let (mut stalled, mut upstream, _) = stack.begin(&keyed("stalled")).await;
@@ -299,7 +299,7 @@ async fn a_key_is_uncertain_if_the_upstream_times_out() {
 }
 
 #[tokio::test]
-async fn a_request_does_not_run_again_after_its_gateway_is_killed() {
+async fn gateway_crash_does_not_rerun() {
     let stack = Stack::start(&["--lease=4s"]).await;
     let url = format!("http://{}", stack.upstream.local_addr().unwrap());
     let other = Gateway::start(&stack.server, &url, &["--route=/ on-failure=take-over"]).await;
@@ -310,7 +310,7 @@ async fn a_request_does_not_run_again_after_its_gateway_is_killed() {
 }
 
 #[tokio::test]
-async fn a_response_whose_headers_the_server_rejects_is_sent_and_never_runs_again() {
+async fn unstorable_headers_do_not_rerun() {
     let stack = Stack::start(&[]).await;
     let (mut caller, mut upstream, _) = stack.begin(&keyed("k")).await;
     upstream
@@ -327,7 +327,7 @@ async fn a_response_whose_headers_the_server_rejects_is_sent_and_never_runs_agai
 }
 
 #[tokio::test]
-async fn unprotected_bodies_and_websockets_stream_in_both_directions() {
+async fn unprotected_traffic_streams() {
     let stack = Stack::start(&[]).await;
     let upload =
         "POST /events HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n3\r\none\r\n";
@@ -358,7 +358,7 @@ async fn unprotected_bodies_and_websockets_stream_in_both_directions() {
 }
 
 #[tokio::test]
-async fn bodies_are_limited_in_size_and_in_total() {
+async fn body_and_memory_limits() {
     let stack = Stack::start(&["--max-body=10", "--max-response=100", "--max-memory=110"]).await;
     let gateway = &stack.gateway;
     let declaring = |framing: &str| keyed("k").replace("Content-Length: 3\r\n\r\ntea", framing);
@@ -390,7 +390,7 @@ async fn bodies_are_limited_in_size_and_in_total() {
 }
 
 #[tokio::test]
-async fn a_stalled_body_times_out_and_returns_its_memory() {
+async fn stalled_body_frees_memory() {
     let stack = Stack::start(&["--body-timeout=100ms"]).await;
     let stalled = keyed("k").replace("Length: 3", "Length: 4");
     assert_eq!(stack.gateway.outcome(&stalled).await, "408 body-timeout");
@@ -398,7 +398,7 @@ async fn a_stalled_body_times_out_and_returns_its_memory() {
 }
 
 #[tokio::test]
-async fn sigterm_lets_protected_requests_finish_even_if_their_caller_is_gone() {
+async fn sigterm_finishes_protected_requests() {
     let mut stack = Stack::start(&["--drain-grace=2m"]).await;
     assert_eq!(stack.gateway.admin("/readyz").await.outcome(), "200");
     let (mut caller, first, _) = stack.begin(&keyed("waiting")).await;
@@ -424,7 +424,7 @@ async fn sigterm_lets_protected_requests_finish_even_if_their_caller_is_gone() {
 }
 
 #[tokio::test]
-async fn a_response_retention_above_the_servers_maximum_keeps_the_response() {
+async fn excess_retention_keeps_response() {
     let stack = Stack::start(&["--route=/ response-retention=90d"]).await;
     stack.forward(&keyed("k")).await;
     let outcome = stack.gateway.outcome(&keyed("k")).await;
@@ -432,14 +432,14 @@ async fn a_response_retention_above_the_servers_maximum_keeps_the_response() {
 }
 
 #[tokio::test]
-async fn a_malformed_upload_is_the_callers_error() {
+async fn malformed_upload_is_client_error() {
     let stack = Stack::start(&[]).await;
     let upload = "PUT / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\nzz\r\n";
     assert_eq!(stack.gateway.outcome(upload).await, "400 body-cut-off");
 }
 
 #[tokio::test]
-async fn an_endless_stream_does_not_prevent_shutdown() {
+async fn endless_stream_allows_shutdown() {
     let mut stack = Stack::start(&["--drain-grace=100ms"]).await;
     let _open = stack.begin(&request("GET /events", "")).await;
     stack.gateway.process.signal(Signal::SIGTERM);
@@ -452,7 +452,7 @@ async fn an_endless_stream_does_not_prevent_shutdown() {
 }
 
 #[tokio::test]
-async fn an_https_upstream_is_verified_and_a_failed_handshake_frees_the_key() {
+async fn https_upstream_is_verified() {
     let [trusted, untrusted] =
         [(); 2].map(|()| rcgen::generate_simple_self_signed(["127.0.0.1".into()]).unwrap());
     let ca_file = tempfile::NamedTempFile::new().unwrap();
@@ -489,7 +489,7 @@ async fn an_https_upstream_is_verified_and_a_failed_handshake_frees_the_key() {
 
 #[tokio::test]
 async fn invalid_flags_are_usage_errors() {
-    let program = claimlock_conformance::options::beside_this_program("claimlock").unwrap();
+    let program = claimlock_conformance::options::sibling_binary("claimlock").unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let taken = listener.local_addr().unwrap();
     // With valid flags, the gateway gets as far as failing to listen, which exits with 1.

@@ -1,8 +1,8 @@
 //! A real gateway and server, with the test playing both the caller and the upstream.
 
 use claimlock_conformance::child::{self, Process};
-use claimlock_conformance::options::beside_this_program;
-use claimlock_conformance::server::Service;
+use claimlock_conformance::options::sibling_binary;
+use claimlock_conformance::server::Server;
 use std::net::SocketAddr;
 use std::process::Stdio;
 use std::time::Duration;
@@ -132,8 +132,8 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    pub async fn start(server: &Service, upstream: &str, flags: &[&str]) -> Self {
-        let mut command = child::command(&[beside_this_program("claimlock").unwrap()]).unwrap();
+    pub async fn start(server: &Server, upstream: &str, flags: &[&str]) -> Self {
+        let mut command = child::command(&[sibling_binary("claimlock").unwrap()]).unwrap();
         let has_scope = flags.iter().any(|flag| flag.starts_with("--scope"));
         command
             .args([
@@ -193,15 +193,15 @@ impl Gateway {
     }
 }
 
-pub async fn server() -> Service {
-    let program = beside_this_program("claimlock").unwrap();
-    Service::start(&program, &[]).await.unwrap()
+pub async fn server() -> Server {
+    let program = sibling_binary("claimlock").unwrap();
+    Server::start(&program, &[]).await.unwrap()
 }
 
 pub struct Stack {
     pub gateway: Gateway,
     pub upstream: TcpListener,
-    pub server: Service,
+    pub server: Server,
 }
 
 impl Stack {

@@ -1,6 +1,6 @@
-//! What each command does.
+//! The driver's commands.
 
-use crate::handles::{Answer, Handle, Handles, Order, Orders};
+use crate::handles::{Action, Actions, Handle, Handles, Reply};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use claimlock_client::{
@@ -17,67 +17,64 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// Where commands come in.
-pub(crate) struct Desk {
+pub(crate) struct Driver {
     client: Client,
-    says: mpsc::Sender<Value>,
+    output: mpsc::Sender<Value>,
     handles: Handles,
     running: Mutex<HashMap<u64, CancellationToken>>,
-    /// Commands, and who takes orders for what is held.
+    /// The commands, and the tasks that own claims and locks.
     tasks: TaskTracker,
-    ends: CancellationToken,
+    shutdown: CancellationToken,
 }
 
-impl Desk {
-    pub(crate) fn new(client: Client, says: mpsc::Sender<Value>) -> Self {
+impl Driver {
+    pub(crate) fn new(client: Client, output: mpsc::Sender<Value>) -> Self {
         Self {
             client,
-            says,
+            output,
             handles: Handles::default(),
             running: Mutex::default(),
             tasks: TaskTracker::new(),
-            ends: CancellationToken::new(),
+            shutdown: CancellationToken::new(),
         }
     }
 
-    /// Answers a command once it is done, while others are taken.
-    pub(crate) fn take(self: &Arc<Self>, command: Value) {
-        let desk = Arc::clone(self);
+    /// Runs a command concurrently with others, and prints its reply.
+    pub(crate) fn spawn(self: &Arc<Self>, command: Value) {
+        let driver = Arc::clone(self);
         let id = command["id"].as_u64().unwrap_or_default();
-        let cancelled = self.ends.child_token();
+        let cancelled = self.shutdown.child_token();
         self.running().insert(id, cancelled.clone());
         self.tasks.spawn(async move {
-            let answer = tokio::select! {
+            let reply = tokio::select! {
                 biased;
-                () = cancelled.cancelled() => Err(error("CANCELLED", "its caller gave up")),
-                answer = desk.answer(&command) => answer,
+                () = cancelled.cancelled() => Err(error("CANCELLED", "cancelled by the caller")),
+                reply = driver.execute(&command) => reply,
             };
-            desk.running().remove(&id);
-            let answer = match answer {
+            driver.running().remove(&id);
+            let reply = match reply {
                 Ok(ok) => json!({"id": id, "ok": ok}),
                 Err(error) => json!({"id": id, "error": error}),
             };
-            // Whoever asked may be gone.
-            let _ = desk.says.send(answer).await;
+            // The runner may have exited.
+            let _ = driver.output.send(reply).await;
         });
     }
 
-    /// Drops all that is held, and waits for what is given back in the background.
+    /// Drops all claims and locks, and waits until they are abandoned or released.
     pub(crate) async fn close(&self, limit: Duration) {
         self.handles.clear();
-        self.ends.cancel();
+        self.shutdown.cancel();
         self.tasks.close();
         self.tasks.wait().await;
         self.client.finish(limit).await;
     }
 
     fn running(&self) -> std::sync::MutexGuard<'_, HashMap<u64, CancellationToken>> {
-        self.running
-            .lock()
-            .expect("nothing panics while it holds it")
+        self.running.lock().expect("mutex poisoned")
     }
 
-    async fn answer(self: &Arc<Self>, command: &Value) -> Answer {
+    async fn execute(self: &Arc<Self>, command: &Value) -> Reply {
         let arguments = Arguments(command);
         match arguments.text("do")? {
             "call" => self.call(arguments).await,
@@ -95,42 +92,39 @@ impl Desk {
                 Ok(json!({}))
             }
             "complete" => {
-                let order = Order::Complete {
+                let action = Action::Complete {
                     response: arguments.response()?,
                     retention: arguments.duration("retentionMs"),
                     response_retention: arguments.duration("responseRetentionMs"),
                 };
-                self.order(arguments, order).await
+                self.dispatch(arguments, action).await
             }
             "abandon" => {
-                let order = Order::Abandon {
+                let action = Action::Abandon {
                     effect: arguments.effect()?,
                     reason: command["reason"].as_str().unwrap_or_default().to_owned(),
                     keep_checkpoint: command["keepCheckpoint"] == true,
                 };
-                self.order(arguments, order).await
+                self.dispatch(arguments, action).await
             }
             "checkpoint" => {
                 let data = arguments.bytes("data")?.unwrap_or_default();
-                self.order(arguments, Order::Checkpoint(data)).await
+                self.dispatch(arguments, Action::Checkpoint(data)).await
             }
             "downstreamKey" => {
                 let name = arguments.text("name")?.to_owned();
-                self.order(arguments, Order::DownstreamKey(name)).await
+                self.dispatch(arguments, Action::DownstreamKey(name)).await
             }
-            "release" => self.order(arguments, Order::Release).await,
+            "release" => self.dispatch(arguments, Action::Release).await,
             "finish" => {
                 let response = arguments.response()?;
-                self.order(arguments, Order::Finish(response)).await
+                self.dispatch(arguments, Action::Finish(response)).await
             }
             "fail" => {
-                self.order(arguments, Order::Fail(arguments.effect()?))
+                self.dispatch(arguments, Action::Fail(arguments.effect()?))
                     .await
             }
-            other => Err(error(
-                "UNSUPPORTED",
-                &format!("there is no command {other}"),
-            )),
+            other => Err(error("UNSUPPORTED", &format!("unknown command {other}"))),
         }
     }
 
@@ -141,39 +135,39 @@ impl Desk {
         }
     }
 
-    async fn call(&self, arguments: Arguments<'_>) -> Answer {
+    async fn call(&self, arguments: Arguments<'_>) -> Reply {
         let client = self.client(arguments);
         let method = arguments.text("method")?;
         let called = by_name::call(&client, method, &arguments.0["request"]).await;
         called.map_err(|error| match error {
-            by_name::NotAnswered::NoCall(why) => invalid(&why),
-            by_name::NotAnswered::Failed(failure) => errors::failure(&failure),
+            by_name::CallError::InvalidRequest(cause) => invalid(&cause),
+            by_name::CallError::Failed(failure) => errors::failure(&failure),
         })
     }
 
-    async fn begin(self: &Arc<Self>, arguments: Arguments<'_>) -> Answer {
+    async fn begin(self: &Arc<Self>, arguments: Arguments<'_>) -> Reply {
         let request = arguments.claim()?;
         match self.client(arguments).begin(&request).await {
             Ok(Attempt::Claimed(claim)) => {
-                let told = claimed(&claim);
-                let (handle, orders) = Handle::of_claim(&claim);
+                let result = claimed(&claim);
+                let (handle, actions) = Handle::for_claim(&claim);
                 self.handles.insert(arguments.text("as")?, handle);
-                self.tasks.spawn(hold_claim(claim, orders));
-                Ok(told)
+                self.tasks.spawn(hold_claim(claim, actions));
+                Ok(result)
             }
-            Ok(attempt) => Ok(refused(attempt)),
+            Ok(attempt) => Ok(attempt_json(attempt)),
             Err(failure) => Err(errors::failure(&failure)),
         }
     }
 
-    async fn idempotent(&self, arguments: Arguments<'_>) -> Answer {
+    async fn idempotent(&self, arguments: Arguments<'_>) -> Reply {
         let request = arguments.claim()?;
         let name = arguments.text("as")?;
         let client = self.client(arguments);
         let work = async |claim: &Claim| {
-            let (handle, orders) = Handle::of_claim(claim);
+            let (handle, actions) = Handle::for_claim(claim);
             self.handles.insert(name, handle);
-            let told = json!({
+            let result = json!({
                 "event": "working",
                 "of": name,
                 "attempt": claim.attempt(),
@@ -181,14 +175,14 @@ impl Desk {
                 "fencingToken": claim.fencing_token().to_string(),
                 "checkpoint": BASE64.encode(claim.checkpoint()),
             });
-            let _ = self.says.send(told).await;
-            work_on(claim, orders).await
+            let _ = self.output.send(result).await;
+            work_on(claim, actions).await
         };
         match client.idempotent(&request, work).await {
             Ok(Idempotency::Done { response, replayed }) => Ok(json!({
                 "outcome": "done",
                 "replayed": replayed,
-                "response": response.map(told_response),
+                "response": response.map(response_json),
             })),
             Ok(Idempotency::InFlight { retry_after }) => Ok(json!({
                 "outcome": "in_flight",
@@ -209,24 +203,24 @@ impl Desk {
         }
     }
 
-    async fn lock(self: &Arc<Self>, arguments: Arguments<'_>) -> Answer {
+    async fn lock(self: &Arc<Self>, arguments: Arguments<'_>) -> Reply {
         match self.client(arguments).acquire(&arguments.lock()?).await {
             Ok(Acquisition::Acquired(lock)) => {
-                let told = json!({
+                let result = json!({
                     "outcome": "acquired",
                     "token": lock.token(),
                     "fencingToken": lock.fencing_token().to_string(),
                 });
-                let (handle, orders) = Handle::of_lock(&lock);
+                let (handle, actions) = Handle::for_lock(&lock);
                 self.handles.insert(arguments.text("as")?, handle);
-                self.tasks.spawn(hold_lock(lock, orders));
-                Ok(told)
+                self.tasks.spawn(hold_lock(lock, actions));
+                Ok(result)
             }
             Ok(Acquisition::Held(held)) => {
-                let told = wire::to_value("LockHeld", &held);
+                let result = wire::to_value("LockHeld", &held);
                 Ok(json!({
                     "outcome": "held",
-                    "holders": told.get("holders").cloned().unwrap_or(json!([])),
+                    "holders": result.get("holders").cloned().unwrap_or(json!([])),
                     "retryAfterMs": wire_millis(held.retry_after),
                 }))
             }
@@ -235,24 +229,24 @@ impl Desk {
         }
     }
 
-    async fn with_lock(&self, arguments: Arguments<'_>) -> Answer {
+    async fn with_lock(&self, arguments: Arguments<'_>) -> Reply {
         let lock = arguments.lock()?;
         let name = arguments.text("as")?;
         let client = self.client(arguments);
         let work = async |lock: &HeldLock| {
-            let (handle, mut orders) = Handle::of_lock(lock);
+            let (handle, mut actions) = Handle::for_lock(lock);
             self.handles.insert(name, handle);
-            let told = json!({
+            let result = json!({
                 "event": "working",
                 "of": name,
                 "fencingToken": lock.fencing_token().to_string(),
             });
-            let _ = self.says.send(told).await;
-            while let Some((order, answer)) = orders.recv().await {
-                let is_done = matches!(order, Order::Finish(_));
-                let _ = answer.send(match is_done {
+            let _ = self.output.send(result).await;
+            while let Some((action, reply)) = actions.recv().await {
+                let is_done = matches!(action, Action::Finish(_));
+                let _ = reply.send(match is_done {
                     true => Ok(json!({})),
-                    false => Err(invalid("not in work under a lock")),
+                    false => Err(invalid("not supported inside withLock")),
                 });
                 if is_done {
                     return;
@@ -268,37 +262,37 @@ impl Desk {
         }
     }
 
-    async fn lost(&self, arguments: Arguments<'_>) -> Answer {
+    async fn lost(&self, arguments: Arguments<'_>) -> Reply {
         let since = Instant::now();
         let mut loss = self.handle(arguments)?.loss;
-        let told = loss.wait_for(Option::is_some).await;
-        let told = told.ok().and_then(|loss| loss.clone());
-        let told = told.ok_or_else(|| invalid("it is held no more, and was not lost"))?;
+        let result = loss.wait_for(Option::is_some).await;
+        let result = result.ok().and_then(|loss| loss.clone());
+        let result = result.ok_or_else(|| invalid("ended without being lost"))?;
         Ok(json!({
-            "reason": errors::reason(told.reason),
+            "reason": errors::reason(result.reason),
             "afterMs": millis(since.elapsed()),
         }))
     }
 
     fn handle(&self, arguments: Arguments<'_>) -> Result<Handle, Value> {
         let handle = self.handles.get(arguments.text("of")?);
-        handle.ok_or_else(|| invalid("nothing is known by that name"))
+        handle.ok_or_else(|| invalid("unknown handle"))
     }
 
-    async fn order(&self, arguments: Arguments<'_>, order: Order) -> Answer {
-        let (answers, answer) = oneshot::channel();
-        let gone = || invalid("it is held no more");
-        let orders = self.handle(arguments)?.orders;
-        orders.send((order, answers)).await.map_err(|_| gone())?;
-        answer.await.map_err(|_| gone())?
+    async fn dispatch(&self, arguments: Arguments<'_>, action: Action) -> Reply {
+        let (sender, reply) = oneshot::channel();
+        let gone = || invalid("no longer held");
+        let actions = self.handle(arguments)?.actions;
+        actions.send((action, sender)).await.map_err(|_| gone())?;
+        reply.await.map_err(|_| gone())?
     }
 }
 
-/// Takes orders for a claim until it is settled. A claim of which nobody is left to give orders is dropped.
-async fn hold_claim(mut claim: Claim, mut orders: Orders) {
-    while let Some((order, answer)) = orders.recv().await {
-        let told = match order {
-            Order::Complete {
+/// Serves actions until the claim is abandoned or its handle is dropped.
+async fn hold_claim(mut claim: Claim, mut actions: Actions) {
+    while let Some((action, reply)) = actions.recv().await {
+        let result = match action {
+            Action::Complete {
                 response,
                 retention,
                 response_retention,
@@ -308,9 +302,9 @@ async fn hold_claim(mut claim: Claim, mut orders: Orders) {
                     retention,
                     response_retention,
                 };
-                settled("completed", claim.complete_with(completion).await)
+                lease_reply("completed", claim.complete_with(completion).await)
             }
-            Order::Abandon {
+            Action::Abandon {
                 effect,
                 reason,
                 keep_checkpoint,
@@ -319,54 +313,54 @@ async fn hold_claim(mut claim: Claim, mut orders: Orders) {
                     true => claim.hand_off(&reason).await,
                     false => claim.abandon(effect, &reason).await,
                 };
-                let _ = answer.send(settled("abandoned", abandoned));
+                let _ = reply.send(lease_reply("abandoned", abandoned));
                 return;
             }
-            order => while_held(&claim, order).await,
+            action => while_held(&claim, action).await,
         };
-        let _ = answer.send(told);
+        let _ = reply.send(result);
     }
 }
 
-/// Takes orders for a claim in work, until the work is done.
-async fn work_on(claim: &Claim, mut orders: Orders) -> Result<Response, WorkError<()>> {
-    while let Some((order, answer)) = orders.recv().await {
-        match order {
-            Order::Finish(response) => {
-                let _ = answer.send(Ok(json!({})));
+/// Serves actions until one ends the work.
+async fn work_on(claim: &Claim, mut actions: Actions) -> Result<Response, WorkError<()>> {
+    while let Some((action, reply)) = actions.recv().await {
+        match action {
+            Action::Finish(response) => {
+                let _ = reply.send(Ok(json!({})));
                 return Ok(response.unwrap_or_default());
             }
-            Order::Fail(effect) => {
-                let _ = answer.send(Ok(json!({})));
+            Action::Fail(effect) => {
+                let _ = reply.send(Ok(json!({})));
                 return Err(match effect {
                     Effect::None => WorkError::no_effect(()),
                     Effect::Unknown => WorkError::unknown_effect(()),
                 });
             }
-            order => {
-                let _ = answer.send(while_held(claim, order).await);
+            action => {
+                let _ = reply.send(while_held(claim, action).await);
             }
         }
     }
-    // The driver closes, and drops this.
+    // The driver is closing, and will drop this future.
     std::future::pending().await
 }
 
-async fn while_held(claim: &Claim, order: Order) -> Answer {
-    match order {
-        Order::Checkpoint(data) => settled("saved", claim.save_checkpoint(data).await),
-        Order::DownstreamKey(name) => Ok(json!({"key": claim.downstream_key(&name)})),
-        _ => Err(invalid("not for this claim")),
+async fn while_held(claim: &Claim, action: Action) -> Reply {
+    match action {
+        Action::Checkpoint(data) => lease_reply("saved", claim.save_checkpoint(data).await),
+        Action::DownstreamKey(name) => Ok(json!({"key": claim.downstream_key(&name)})),
+        _ => Err(invalid("not supported for this claim")),
     }
 }
 
-async fn hold_lock(lock: HeldLock, mut orders: Orders) {
-    while let Some((order, answer)) = orders.recv().await {
-        if !matches!(order, Order::Release) {
-            let _ = answer.send(Err(invalid("not for a lock")));
+async fn hold_lock(lock: HeldLock, mut actions: Actions) {
+    while let Some((action, reply)) = actions.recv().await {
+        if !matches!(action, Action::Release) {
+            let _ = reply.send(Err(invalid("not supported for a lock")));
             continue;
         }
-        let _ = answer.send(match lock.release().await {
+        let _ = reply.send(match lock.release().await {
             Ok(Ok(free_in)) => Ok(json!({"outcome": "released", "freeInMs": millis(free_in)})),
             Ok(Err(loss)) => Ok(lost(&loss)),
             Err(failure) => Err(errors::failure(&failure)),
@@ -375,8 +369,8 @@ async fn hold_lock(lock: HeldLock, mut orders: Orders) {
     }
 }
 
-fn settled(outcome: &str, answer: Result<Result<(), Loss>, Failure>) -> Answer {
-    match answer {
+fn lease_reply(outcome: &str, reply: Result<Result<(), Loss>, Failure>) -> Reply {
+    match reply {
         Ok(Ok(())) => Ok(json!({"outcome": outcome})),
         Ok(Err(loss)) => Ok(lost(&loss)),
         Err(failure) => Err(errors::failure(&failure)),
@@ -395,7 +389,7 @@ fn claimed(claim: &Claim) -> Value {
     })
 }
 
-fn refused(attempt: Attempt) -> Value {
+fn attempt_json(attempt: Attempt) -> Value {
     match attempt {
         Attempt::Claimed(claim) => claimed(&claim),
         Attempt::InFlight(in_flight) => json!({
@@ -405,7 +399,7 @@ fn refused(attempt: Attempt) -> Value {
         }),
         Attempt::Replay(replay) => json!({
             "outcome": "replay",
-            "response": replay.response.map(|response| told_response(response.into())),
+            "response": replay.response.map(|response| response_json(response.into())),
         }),
         Attempt::Mismatch(mismatch) => json!({
             "outcome": "mismatch",
@@ -420,7 +414,7 @@ fn lost(loss: &Loss) -> Value {
     json!({"outcome": "lost", "reason": errors::reason(loss.reason)})
 }
 
-fn told_response(response: Response) -> Value {
+fn response_json(response: Response) -> Value {
     let headers = response.headers.into_iter();
     let headers = headers.map(|(name, value)| json!([name, String::from_utf8_lossy(&value)]));
     json!({
@@ -447,7 +441,6 @@ fn invalid(message: &str) -> Value {
     error("INVALID", message)
 }
 
-/// What came with a command.
 #[derive(Clone, Copy)]
 struct Arguments<'a>(&'a Value);
 
@@ -464,7 +457,7 @@ impl<'a> Arguments<'a> {
     fn bytes(self, name: &str) -> Result<Option<Vec<u8>>, Value> {
         let text = self.0[name].as_str();
         let bytes = text.map(|text| BASE64.decode(text)).transpose();
-        bytes.map_err(|why| invalid(&format!("{name}: {why}")))
+        bytes.map_err(|cause| invalid(&format!("{name}: {cause}")))
     }
 
     fn effect(self) -> Result<Effect, Value> {
@@ -482,17 +475,18 @@ impl<'a> Arguments<'a> {
         let status = response.get("status").and_then(Value::as_i64);
         let status = status.and_then(|status| status.try_into().ok());
         let body = Self(&self.0["response"]).bytes("body")?;
-        let told = Response::new(status.unwrap_or_default(), body.unwrap_or_default());
+        let result = Response::new(status.unwrap_or_default(), body.unwrap_or_default());
         let headers = response.get("headers").and_then(Value::as_array);
         let headers = headers.into_iter().flatten();
-        Ok(Some(headers.fold(told, |told, header| {
+        Ok(Some(headers.fold(result, |result, header| {
             let text = |number: usize| header[number].as_str().unwrap_or_default().to_owned();
-            told.header(text(0), text(1).into_bytes())
+            result.header(text(0), text(1).into_bytes())
         })))
     }
 
     fn claim(self) -> Result<Request, Value> {
-        let fields: &Map<String, Value> = self.0.as_object().ok_or_else(|| invalid("no object"))?;
+        let fields: &Map<String, Value> =
+            self.0.as_object().ok_or_else(|| invalid("not an object"))?;
         let mut request = Request::new(self.text("key")?);
         for (name, value) in fields {
             let text = || value.as_str().unwrap_or_default();
@@ -520,7 +514,8 @@ impl<'a> Arguments<'a> {
     }
 
     fn lock(self) -> Result<Lock, Value> {
-        let fields: &Map<String, Value> = self.0.as_object().ok_or_else(|| invalid("no object"))?;
+        let fields: &Map<String, Value> =
+            self.0.as_object().ok_or_else(|| invalid("not an object"))?;
         let mut lock = Lock::new(self.text("resource")?);
         for (name, value) in fields {
             let text = || value.as_str().unwrap_or_default();
@@ -532,8 +527,8 @@ impl<'a> Arguments<'a> {
                 "waitMs" => lock.wait(duration()),
                 "mode" if text() == "SHARED" => lock.mode(Mode::Shared),
                 "maxHolders" => {
-                    let most = value.as_i64().and_then(|most| most.try_into().ok());
-                    lock.max_holders(most.unwrap_or_default())
+                    let max = value.as_i64().and_then(|max| max.try_into().ok());
+                    lock.max_holders(max.unwrap_or_default())
                 }
                 "holdAtLeastMs" => lock.hold_at_least(duration()),
                 "lockDelayMs" => lock.lock_delay(duration()),

@@ -1,4 +1,4 @@
-//! What is held: each claim and lock by the name that its command gave it, with whoever takes orders for it.
+//! The held claims and locks, by the names that their commands gave them.
 
 use claimlock_client::{Claim, Effect, HeldLock, Loss, Response};
 use serde_json::Value;
@@ -7,11 +7,11 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 
-/// What is answered: `ok`, or `error`.
-pub(crate) type Answer = Result<Value, Value>;
+/// `ok` or `error`.
+pub(crate) type Reply = Result<Value, Value>;
 
-/// What is asked of whoever has a claim or a lock.
-pub(crate) enum Order {
+/// An action for the task that owns a claim or lock.
+pub(crate) enum Action {
     Checkpoint(Vec<u8>),
     DownstreamKey(String),
     Complete {
@@ -25,51 +25,48 @@ pub(crate) enum Order {
         keep_checkpoint: bool,
     },
     Release,
-    /// The work is done.
+    /// Makes the work return.
     Finish(Option<Response>),
-    /// The work throws.
+    /// Makes the work fail.
     Fail(Effect),
 }
 
-/// With where its answer goes.
-pub(crate) type Orders = mpsc::Receiver<(Order, oneshot::Sender<Answer>)>;
+pub(crate) type Actions = mpsc::Receiver<(Action, oneshot::Sender<Reply>)>;
 
-/// A claim or a lock that is held.
 #[derive(Clone)]
 pub(crate) struct Handle {
-    pub(crate) orders: mpsc::Sender<(Order, oneshot::Sender<Answer>)>,
+    pub(crate) actions: mpsc::Sender<(Action, oneshot::Sender<Reply>)>,
     pub(crate) loss: watch::Receiver<Option<Loss>>,
 }
 
 impl Handle {
-    fn new(lost: impl Future<Output = Loss> + Send + 'static) -> (Self, Orders) {
-        let (orders, ordered) = mpsc::channel(1);
-        let (tell, loss) = watch::channel(None);
+    fn new(lost: impl Future<Output = Loss> + Send + 'static) -> (Self, Actions) {
+        let (actions, receiver) = mpsc::channel(1);
+        let (notify, loss) = watch::channel(None);
         tokio::spawn(async move {
             tokio::select! {
-                loss = lost => { tell.send_replace(Some(loss)); }
-                () = tell.closed() => {}
+                loss = lost => { notify.send_replace(Some(loss)); }
+                () = notify.closed() => {}
             }
         });
-        (Self { orders, loss }, ordered)
+        (Self { actions, loss }, receiver)
     }
 
-    pub(crate) fn of_claim(claim: &Claim) -> (Self, Orders) {
+    pub(crate) fn for_claim(claim: &Claim) -> (Self, Actions) {
         Self::new(claim.lost_owned())
     }
 
-    pub(crate) fn of_lock(lock: &HeldLock) -> (Self, Orders) {
+    pub(crate) fn for_lock(lock: &HeldLock) -> (Self, Actions) {
         Self::new(lock.lost_owned())
     }
 }
 
-/// All that is held.
 #[derive(Default)]
 pub(crate) struct Handles(Mutex<HashMap<String, Handle>>);
 
 impl Handles {
     fn locked(&self) -> MutexGuard<'_, HashMap<String, Handle>> {
-        self.0.lock().expect("nothing panics while it holds it")
+        self.0.lock().expect("mutex poisoned")
     }
 
     pub(crate) fn insert(&self, name: &str, handle: Handle) {
@@ -80,7 +77,7 @@ impl Handles {
         self.locked().get(name).cloned()
     }
 
-    /// Nobody is given an order any more; who waits for one ends.
+    /// Drops the senders, which ends the owning tasks.
     pub(crate) fn clear(&self) {
         self.locked().clear();
     }

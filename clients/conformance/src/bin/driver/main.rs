@@ -1,10 +1,10 @@
-//! The Rust client's driver: takes commands, a line of JSON each, from standard input, and answers them on standard output.
+//! The Rust client's driver: reads JSON commands from standard input, and responds on standard output.
 
 mod commands;
 mod handles;
 
 use claimlock_client::{Client, Settings, TlsFiles};
-use commands::Desk;
+use commands::Driver;
 use serde_json::{Value, json};
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -14,8 +14,7 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::sync::mpsc;
 
-/// Lines that wait to be printed.
-const WAITING_LINES: usize = 64;
+const OUTPUT_CAPACITY: usize = 64;
 
 #[tokio::main]
 async fn main() -> ExitCode {
@@ -31,9 +30,9 @@ async fn main() -> ExitCode {
 async fn run() -> Result<(), Box<dyn std::error::Error>> {
     let (settings, tls_files) = settings()?;
     let limit = settings.call_timeout;
-    let (says, mut said) = mpsc::channel::<Value>(WAITING_LINES);
-    let printing = tokio::spawn(async move {
-        while let Some(line) = said.recv().await {
+    let (output, mut queued) = mpsc::channel::<Value>(OUTPUT_CAPACITY);
+    let printer = tokio::spawn(async move {
+        while let Some(line) = queued.recv().await {
             let mut stdout = std::io::stdout().lock();
             writeln!(stdout, "{line}")?;
             stdout.flush()?;
@@ -41,7 +40,7 @@ async fn run() -> Result<(), Box<dyn std::error::Error>> {
         Ok::<_, std::io::Error>(())
     });
     let client = Client::with_tls_files(settings, tls_files)?;
-    let desk = Arc::new(Desk::new(client, says.clone()));
+    let driver = Arc::new(Driver::new(client, output.clone()));
     let mut lines = BufReader::new(tokio::io::stdin()).lines();
     let mut closing = None;
     while let Some(line) = lines.next_line().await? {
@@ -50,21 +49,21 @@ async fn run() -> Result<(), Box<dyn std::error::Error>> {
             closing = Some(command["id"].clone());
             break;
         }
-        desk.take(command);
+        driver.spawn(command);
     }
-    desk.close(limit).await;
+    driver.close(limit).await;
     if let Some(id) = closing {
-        says.send(json!({"id": id, "ok": {}})).await?;
+        output.send(json!({"id": id, "ok": {}})).await?;
     }
-    drop((says, desk));
-    printing.await??;
+    drop((output, driver));
+    printer.await??;
     Ok(())
 }
 
-/// From the variables that every client reads.
+/// Reads the variables that every client supports.
 #[expect(
     clippy::disallowed_methods,
-    reason = "a driver has no flags, and the service's settings are not its own"
+    reason = "a driver has no flags, and does not use the server's settings"
 )]
 fn settings() -> Result<(Settings, TlsFiles), Box<dyn std::error::Error>> {
     let set = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());

@@ -1,9 +1,9 @@
 //! The routes without middleware, and the gateway in front of them.
 
-use crate::handlers::{self, Shop};
+use crate::handlers::{self, AppState};
 use axum::routing::{get, post};
 use axum::{BoxError, Router};
-use claimlock_conformance::options::beside_this_program;
+use claimlock_conformance::options::sibling_binary;
 use std::net::SocketAddr;
 use std::process::Stdio;
 use std::sync::Arc;
@@ -29,24 +29,23 @@ pub async fn start(
     port: u16,
     upstream: SocketAddr,
     call_timeout: Duration,
-) -> Result<(Router<Arc<Shop>>, String), BoxError> {
-    let mut gateway =
-        Command::new(beside_this_program("claimlock").map_err(|error| error.to_string())?)
-            .args([
-                "gateway",
-                "--lease=3s",
-                "--scope-header=x-authenticated-user",
-                "--admin-listen=127.0.0.1:0",
-            ])
-            .arg(format!("--listen=127.0.0.1:{port}"))
-            .arg(format!("--upstream=http://{upstream}"))
-            .env(
-                "CLAIMLOCK_CALL_TIMEOUT",
-                format!("{}ms", call_timeout.as_millis()),
-            )
-            .args(RULES.map(|rule| format!("--route={rule}")))
-            .stdout(Stdio::piped())
-            .spawn()?;
+) -> Result<(Router<Arc<AppState>>, String), BoxError> {
+    let mut gateway = Command::new(sibling_binary("claimlock").map_err(|error| error.to_string())?)
+        .args([
+            "gateway",
+            "--lease=3s",
+            "--scope-header=x-authenticated-user",
+            "--admin-listen=127.0.0.1:0",
+        ])
+        .arg(format!("--listen=127.0.0.1:{port}"))
+        .arg(format!("--upstream=http://{upstream}"))
+        .env(
+            "CLAIMLOCK_CALL_TIMEOUT",
+            format!("{}ms", call_timeout.as_millis()),
+        )
+        .args(RULES.map(|rule| format!("--route={rule}")))
+        .stdout(Stdio::piped())
+        .spawn()?;
     let mut lines = BufReader::new(gateway.stdout.take().expect("it is piped")).lines();
     let announcement = lines
         .next_line()

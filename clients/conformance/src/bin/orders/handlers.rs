@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 type Steps<'a> = HashMap<&'a str, &'a str>;
 
 #[derive(Default)]
-pub struct Shop {
+pub struct AppState {
     pub runs: Mutex<HashMap<String, u64>>,
     orders: AtomicU64,
     reads: AtomicU64,
@@ -26,7 +26,7 @@ pub struct Shop {
     responses: Mutex<HashMap<u64, Rendered>>,
 }
 
-impl Shop {
+impl AppState {
     /// Cancelled once the gate is open.
     pub fn gate(&self, name: &str) -> CancellationToken {
         self.latches
@@ -62,8 +62,8 @@ pub fn user(headers: &HeaderMap) -> String {
     header(headers, "x-user").unwrap_or("anonymous").to_owned()
 }
 
-pub async fn read(State(shop): State<Arc<Shop>>, Path(order): Path<u64>) -> impl IntoResponse {
-    let reads = shop.reads.fetch_add(1, Ordering::Relaxed) + 1;
+pub async fn read(State(state): State<Arc<AppState>>, Path(order): Path<u64>) -> impl IntoResponse {
+    let reads = state.reads.fetch_add(1, Ordering::Relaxed) + 1;
     let headers = [
         ("content-type", "application/json".to_owned()),
         ("x-reads", reads.to_string()),
@@ -71,11 +71,11 @@ pub async fn read(State(shop): State<Arc<Shop>>, Path(order): Path<u64>) -> impl
     (headers, json!({"order": order, "reads": reads}).to_string())
 }
 
-pub async fn create(State(shop): State<Arc<Shop>>, request: Request) -> Response {
+pub async fn create(State(state): State<Arc<AppState>>, request: Request) -> Response {
     let (head, body) = request.into_parts();
     let (headers, claim) = (&head.headers, head.extensions.get::<Claimed>());
     let key = unquote(header(headers, "idempotency-key").unwrap_or_default());
-    *shop.runs.lock().unwrap().entry(key.clone()).or_default() += 1;
+    *state.runs.lock().unwrap().entry(key.clone()).or_default() += 1;
     let body = to_bytes(body, usize::MAX).await.unwrap();
     let steps = header(headers, "x-do").unwrap_or_default().split(';');
     let steps: Steps<'_> = steps
@@ -86,7 +86,7 @@ pub async fn create(State(shop): State<Arc<Shop>>, request: Request) -> Response
     let effect = |effect| behind_gateway.then_some([("claimlock-effect", effect)]);
 
     if let Some(name) = steps.get("gate") {
-        shop.gate(name).cancelled().await;
+        state.gate(name).cancelled().await;
     }
     match claim {
         Some(claim) if has("until-lost") => drop(claim.lost().await),
@@ -110,10 +110,11 @@ pub async fn create(State(shop): State<Arc<Shop>>, request: Request) -> Response
         "requested by X-Do"
     );
 
-    let order = shop.orders.fetch_add(1, Ordering::Relaxed) + 1;
+    let order = state.orders.fetch_add(1, Ordering::Relaxed) + 1;
     let mut rendered = render(order, &steps, headers, &body);
     if head.uri.path().ends_with("/reference") {
-        shop.responses
+        state
+            .responses
             .lock()
             .unwrap()
             .insert(order, rendered.clone());
@@ -132,7 +133,7 @@ pub async fn create(State(shop): State<Arc<Shop>>, request: Request) -> Response
         rendered.add("x-downstream", downstream_key(&user(headers), &key));
     }
     if let Some(name) = steps.get("background") {
-        let (gate, flag) = (shop.gate(name), shop.flag(name));
+        let (gate, flag) = (state.gate(name), state.flag(name));
         tokio::spawn(async move {
             gate.cancelled().await;
             flag.cancel();

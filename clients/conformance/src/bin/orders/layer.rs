@@ -1,6 +1,6 @@
 //! The routes as an axum application would protect them.
 
-use crate::handlers::{self, Shop};
+use crate::handlers::{self, AppState};
 use axum::Router;
 use axum::extract::Request;
 use axum::http::StatusCode;
@@ -16,10 +16,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 pub fn routes(
-    shop: &Arc<Shop>,
+    state: &Arc<AppState>,
     endpoint: String,
     call_timeout: Duration,
-) -> Result<Router<Arc<Shop>>, BadSettings> {
+) -> Result<Router<Arc<AppState>>, BadSettings> {
     let client = Client::new(Settings {
         endpoint,
         call_timeout,
@@ -34,7 +34,7 @@ pub fn routes(
     .on_event(move |event| *counts.lock().unwrap().entry(event.outcome).or_default() += 1);
     let layer = || defaults.clone();
     let uncertain = || layer().on_lease_over(Policy::MarkUncertain);
-    let shop = shop.clone();
+    let state = state.clone();
     let reference = layer().store_as(
         |head, _| {
             Some(json!({"order": handlers::header(&head.headers, "x-order")?.parse::<u64>().ok()?}))
@@ -42,7 +42,7 @@ pub fn routes(
         move |reference| {
             std::future::ready(Ok(reference["order"]
                 .as_u64()
-                .and_then(|order| shop.restore(order))))
+                .and_then(|order| state.restore(order))))
         },
     );
 

@@ -15,7 +15,7 @@ use axum::serve::ListenerExt as _;
 use claimlock_conformance::report::line;
 use clap::Parser;
 use futures_util::FutureExt as _;
-use handlers::Shop;
+use handlers::AppState;
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
@@ -39,39 +39,40 @@ struct Options {
 async fn main() -> Result<(), axum::BoxError> {
     let options = Options::parse();
     let call_timeout = Duration::from_secs_f64(options.call_timeout);
-    let shop = Arc::<Shop>::default();
+    let state = Arc::<AppState>::default();
     let port = if options.gateway { 0 } else { options.port };
     let listener = TcpListener::bind(("127.0.0.1", port)).await?;
     let address = listener.local_addr()?;
     let (routes, announcement) = match options.gateway {
         true => gateway::start(options.port, address, call_timeout).await?,
         false => (
-            layer::routes(&shop, options.endpoint, call_timeout)?,
+            layer::routes(&state, options.endpoint, call_timeout)?,
             format!("listening on http://{address}"),
         ),
     };
     let app = routes
         .merge(controls())
         .layer(from_fn(catch_panic))
-        .with_state(shop);
+        .with_state(state);
     line(&announcement)?;
     let listener = listener.tap_io(|stream| drop(stream.set_nodelay(true)));
     Ok(axum::serve(listener, app).await?)
 }
 
-fn controls() -> Router<Arc<Shop>> {
-    type Shared = State<Arc<Shop>>;
-    let runs = async |State(shop): Shared| json!(*shop.runs.lock().unwrap()).to_string();
-    let open = async |State(shop): Shared, Path(name): Path<String>| {
-        shop.gate(&name).cancel();
+fn controls() -> Router<Arc<AppState>> {
+    type Shared = State<Arc<AppState>>;
+    let runs = async |State(state): Shared| json!(*state.runs.lock().unwrap()).to_string();
+    let open = async |State(state): Shared, Path(name): Path<String>| {
+        state.gate(&name).cancel();
         StatusCode::NO_CONTENT
     };
-    let flag =
-        async |State(shop): Shared, Path(name): Path<String>| match shop.flag(&name).is_cancelled()
-        {
-            true => StatusCode::OK,
-            false => StatusCode::NOT_FOUND,
-        };
+    let flag = async |State(state): Shared, Path(name): Path<String>| match state
+        .flag(&name)
+        .is_cancelled()
+    {
+        true => StatusCode::OK,
+        false => StatusCode::NOT_FOUND,
+    };
     Router::new()
         .route("/live", get(StatusCode::NO_CONTENT))
         .route("/runs", get(runs))
