@@ -81,13 +81,15 @@ $(go) build -o $(CURDIR)/target/lab/ ./cmd/$@
 @exec env CLAIMLOCK_BIN=$(CURDIR)/target/release/claimlock target/lab/$@
 endef
 
-check: lint ## Format, lint, types, unit and model tests.
+check: lint ## Format, lint, types and unit tests.
 	@$(needs) cargo-nextest
 	$(nextest) check
 
 test: test-needs lint deny all-clients ## The CI gate: `check`, then the server, the clients and compatibility.
+	@$(needs) valkey
+	scripts/check-tiers.sh
 	PROPTEST_CASES=64 $(nextest) default
-	PROPTEST_CASES=64 $(nextest) ledger-gate
+	PATH="$(TOOLS_DIR)/valkey/server:$$PATH" $(nextest) smoke
 	cargo test $(workspace) --doc
 	$(test-go-client)
 	$(on-debug-binary) $(mvn) test
@@ -112,9 +114,8 @@ test-full: ## Everything that `test` leaves out. Continues after a failed part.
 unit: test-needs all-clients ## Run the tests of any tier whose names contain TEST.
 	$(nextest) default $(if $(TEST),--ignore-default-filter $(TEST))
 
-test-stress: test-needs clients ## Floods, storms, long histories, and every claim test on a ledger.
+test-stress: test-needs clients ## Floods, storms and long histories.
 	$(nextest) stress $(full)
-	$(nextest) ledger $(full)
 
 test-matrix: test-needs all-clients ## The remaining conformance cases for every client variant.
 	$(nextest) matrix $(full)
@@ -169,7 +170,7 @@ test-robustness: go-stubs ## Check histories under faults on every topology, and
 		$(go) test -timeout 45m -parallel $(or $(JOBS),4) -run '$(TEST)' $(if $(SEED),-seed $(SEED))
 
 test-upgrade: test-needs $(released) ## Run each released binary and this one on the same data.
-	RELEASES='$(RELEASES)' $(nextest) default $(full) --run-ignored only compat::upgrade::
+	RELEASES='$(RELEASES)' $(nextest) ignored-upgrade $(full)
 
 test-semver: $(latest-source) ## Check that the Rust crates keep the public API of the latest release.
 	@$(needs) build cargo-semver-checks
@@ -177,7 +178,7 @@ test-semver: $(latest-source) ## Check that the Rust crates keep the public API 
 
 test-disk-full: test-needs ## Fill the embedded store's disk. Needs permission to mount.
 	@if unshare --mount mount -t tmpfs probe /mnt; then \
-		unshare --mount $(nextest) default $(full) --run-ignored only while_the_disk_filled_up; \
+		unshare --mount $(nextest) ignored-disk-full $(full); \
 	else echo 'SKIPPED test-disk-full: this user cannot mount a tmpfs'; fi
 
 # Redis 7.0 writes the oldest DUMP format, which every supported server can restore.
@@ -185,7 +186,7 @@ compat-fixtures: test-needs clients $(released) $(latest-source) ## Record the f
 	@$(needs) redis-7 go java
 	cd $(latest-source)/clients/typescript && npm ci --ignore-scripts --no-audit --no-fund && npm run --silent build
 	cd $(latest-source) && $(mvn) -DskipTests package
-	PATH="$(TOOLS_DIR)/redis-7/server:$$PATH" RELEASES='$(RELEASES)' $(nextest) default --run-ignored only compat::fixtures::record
+	PATH="$(TOOLS_DIR)/redis-7/server:$$PATH" RELEASES='$(RELEASES)' $(nextest) ignored-record
 
 .PRECIOUS: target/released/%/source
 target/released/%/source:

@@ -17,11 +17,7 @@ fi
 # Hundreds of Python processes start; each would otherwise compile the client again.
 unset PYTHONDONTWRITEBYTECODE
 
-if [[ $1 == ledger* ]]; then
-    export WITH_LEDGER=1
-elif [[ $1 == cluster ]]; then
-    export WITH_CLUSTER=1
-fi
+[[ $1 != ignored-* ]] || set -- "$@" --run-ignored only
 
 # A background job starts with SIGINT ignored, which the programs under test would inherit.
 exec env --default-signal cargo nextest run --locked --workspace --all-features --profile "$@"

@@ -8,7 +8,7 @@ mod locks;
 mod queue;
 
 use crate::support::outcome::{Request, micros};
-use crate::support::pipeline::{OnStream, Pipeline};
+use crate::support::pipeline::{Pipeline, Pipelined};
 use crate::support::service::patient;
 use crate::support::{Backend, Fixture, Outcome, Stores};
 use claimlock::config::Settings;
@@ -21,7 +21,7 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::time::Duration;
-use tonic::{Code, Response, Status};
+use tonic::{Code, Status};
 
 type Tick = i64;
 type ProtoDuration = Option<prost_types::Duration>;
@@ -95,13 +95,12 @@ impl Run {
     /// Sends a unary or a Pipeline request, and converts the outcome's times to ticks.
     async fn call<R>(&self, request: R, random: &mut SmallRng) -> Reply
     where
-        R: Request + OnStream<Answer: Into<Outcome>>,
+        R: Request + Pipelined,
     {
         let result = if random.random() {
             Request::send(request, self.fixture.client()).await
         } else {
-            let response = self.pipeline.ask(request).await;
-            response.map(Response::into_inner).map(Into::into)
+            self.pipeline.try_call(request).await
         };
         let mut outcome = to_reply(result)?;
         self.round(&mut outcome);

@@ -8,7 +8,7 @@ mod stub;
 mod transport;
 mod unusual_servers;
 
-use crate::support::blackhole::{Mode, Proxy, Upstream};
+use crate::support::proxy::{Mode, Proxy, Upstream};
 use crate::support::service::{Service, patient};
 use crate::support::{BOUND, Backend, Fixture};
 use claimlock_client::{Acquisition, Attempt, Claim, Client, HeldLock, Lock, Request};

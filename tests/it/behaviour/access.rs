@@ -9,9 +9,9 @@ mod revocation;
 mod secrets;
 
 use crate::support::calls::{Clients, Rpc, rpcs};
-use crate::support::certificates::{self, caller, certificates, speaking_tls};
-use crate::support::credentials::{CredentialsFile, bearing, credential, expiring, token_of};
-use crate::support::failures::told;
+use crate::support::certificates::{self, caller, certificates, tls_settings};
+use crate::support::credentials::{CredentialsFile, credential, expiring, token_of, with_bearer};
+use crate::support::failures::error_details;
 use crate::support::issuer::{Issuer, in_seconds, jwks};
 use crate::support::logs::Logs;
 use crate::support::pipeline::Pipeline;
@@ -53,7 +53,7 @@ async fn serve_mtls(stores: &Stores, file: &CredentialsFile, dir: &Path) -> (Ser
     let authorities = dir.join("ca.pem");
     let client_tls = caller(&authorities, Some(dir));
     let required = true;
-    let tls = speaking_tls(
+    let tls = tls_settings(
         dir,
         Some(ClientCertificates {
             authorities,
@@ -129,7 +129,7 @@ async fn open_pipeline(clients: &Clients) -> Result<Pipeline, Status> {
 
 #[track_caller]
 fn assert_unauthenticated<T: std::fmt::Debug>(result: Result<T, Status>) {
-    let error = told(&result.unwrap_err());
+    let error = error_details(&result.unwrap_err());
     assert_eq!(error.code, Code::Unauthenticated);
     assert_eq!(error.reason, "CREDENTIAL_INVALID");
 }

@@ -15,7 +15,7 @@ use crate::support::builders::*;
 use crate::support::claim_states::*;
 use crate::support::claims::*;
 use crate::support::expect::*;
-use crate::support::outcome::{FIRST, is_about, micros};
+use crate::support::outcome::{FIRST, assert_about, micros};
 use crate::support::requests::*;
 use crate::support::service::patient;
 use crate::support::{Backend, Fixture, Outcome, behaviour};

@@ -2,7 +2,7 @@
 
 use crate::support::leases::{wait_for_waiters, waiting_lock};
 use crate::support::outcome::Request as _;
-use crate::support::raw::{Raw, Sent, half_a_request};
+use crate::support::raw::{Raw, Sent, unfinished_request};
 use crate::support::requests::{acquire, claim, complete, release};
 use crate::support::service::{Coordination, counting_client, health, patient};
 use crate::support::stream::{Stream, assert_draining};
@@ -94,7 +94,7 @@ async fn stuck_connection_is_closed() {
     let started = Instant::now();
     // This peer ignores GOAWAY and pings.
     let mut stuck = TcpStream::connect(f.service.grpc).await.unwrap();
-    stuck.write_all(&half_a_request()).await.unwrap();
+    stuck.write_all(&unfinished_request()).await.unwrap();
     let raw = Raw::to(&f.service).await;
     let unfinished = raw.call("Claim", &[], Sent::without_end(vec![0]));
     let (status, closed_after) = tokio::join!(timeout(BOUND, unfinished), async {

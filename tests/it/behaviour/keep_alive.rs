@@ -5,14 +5,15 @@ mod closing;
 mod drain;
 mod messages;
 mod observability;
+mod ownership;
 mod pushes;
 mod renewals;
 mod shutdown;
 
-use crate::support::blackhole::{Mode, Proxy, Upstream};
 use crate::support::leases::*;
 use crate::support::metrics::{Scrape, on_streams};
 use crate::support::outcome::Request as _;
+use crate::support::proxy::{Mode, Proxy, Upstream};
 use crate::support::raw::{Raw, Sent, framed, framed_message};
 use crate::support::requests::*;
 use crate::support::service::{Coordination, Service, coordination, patient, store_timeout};

@@ -102,7 +102,7 @@ async fn process(stores: &Stores, flags: &[&str]) -> Program {
             .chain(flags.iter().copied()),
     );
     let program = Program::serve(&stores.redis.url(), &flags).await;
-    program.is_ready().await;
+    program.wait_until_ready().await;
     program
 }
 

@@ -9,9 +9,9 @@ mod spent_tokens;
 mod transitions;
 
 use crate::support::lock_options::secs;
-use crate::support::outcome::is_about;
+use crate::support::outcome::assert_about;
 use crate::support::redis::Dump;
-use crate::support::requests::told_millis;
+use crate::support::requests::to_millis;
 use crate::support::{Backend, Fixture};
 use claimlock::rpc::proto::LockHolder;
 use std::time::Duration;
@@ -32,7 +32,7 @@ async fn frozen(backend: Backend) -> Fixture {
 
 #[track_caller]
 fn assert_left(actual: Option<prost_types::Duration>, expected: Duration) {
-    is_about(told_millis(actual), expected);
+    assert_about(to_millis(actual), expected);
 }
 
 fn names(holders: &[LockHolder]) -> Vec<&str> {

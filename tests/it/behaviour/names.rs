@@ -5,6 +5,7 @@ use crate::support::calls::{get_claim, get_lock};
 use crate::support::claims::*;
 use crate::support::expect::*;
 use crate::support::listings::*;
+use crate::support::outcome::FIRST;
 use crate::support::requests::{acquire, claim, complete};
 use crate::support::service::patient;
 use crate::support::{Backend, Fixture, behaviour};

@@ -7,14 +7,14 @@ mod malformed;
 mod parity;
 mod store_faults;
 
-use crate::support::blackhole::{Mode, Proxy, Upstream};
-use crate::support::failures::told;
+use crate::support::failures::error_details;
 use crate::support::leases::*;
 use crate::support::metrics::Scrape;
-use crate::support::pipeline::{OnStream as _, Pipeline, Sent, pipeline_request};
+use crate::support::pipeline::{Pipeline, Pipelined as _, Sent, pipeline_request};
 use crate::support::program::Program;
+use crate::support::proxy::{Mode, Proxy, Upstream};
 use crate::support::requests::*;
-use crate::support::service::{coordination, one_by_one, patient, store_timeout};
+use crate::support::service::{coordination, patient, store_timeout, unbatched};
 use crate::support::{BOUND, Backend, Fixture, behaviour, eventually};
 use claimlock::rpc::proto::pipeline_request::Call;
 use claimlock::rpc::proto::pipeline_response::Result as CallResult;
@@ -54,7 +54,7 @@ async fn store_large(f: &Fixture) {
 async fn start_program(f: &Fixture, flags: &[&str]) -> Program {
     let flags = [&["--store-timeout=60s"], flags].concat();
     let program = Program::serve(&f.redis.url(), &flags).await;
-    program.is_ready().await;
+    program.wait_until_ready().await;
     program
 }
 

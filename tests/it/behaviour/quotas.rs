@@ -3,12 +3,12 @@
 use crate::support::calls::{Clients, get_claim, get_lock};
 use crate::support::claims::HOUR;
 use crate::support::credentials::{CredentialsFile, credential, token_of};
-use crate::support::failures::{invalid, told};
+use crate::support::failures::{error_details, invalid};
 use crate::support::leases::*;
 use crate::support::metrics::Scrape;
 use crate::support::outcome::Request;
-use crate::support::pipeline::{OnStream, Pipeline};
-use crate::support::receipts::with_made_up_receipt;
+use crate::support::pipeline::{Pipeline, Pipelined};
+use crate::support::receipts::with_forged_receipt;
 use crate::support::requests::*;
 use crate::support::service::patient;
 use crate::support::stream::{Expect as _, Stream, claim_ref, detach, keep};
@@ -45,14 +45,14 @@ impl<'a> Caller<'a> {
         }
     }
 
-    async fn try_call(&self, request: impl Request + OnStream) -> Result<Outcome, Status> {
+    async fn try_call(&self, request: impl Request + Pipelined) -> Result<Outcome, Status> {
         match &self.1 {
             Some(pipe) => pipe.try_call(request).await,
             None => request.send(self.0.client()).await,
         }
     }
 
-    async fn call(&self, request: impl Request + OnStream) -> Outcome {
+    async fn call(&self, request: impl Request + Pipelined) -> Outcome {
         self.try_call(request).await.unwrap()
     }
 
@@ -80,7 +80,7 @@ async fn both_ways(backend: Backend, settings: Settings, run: impl AsyncFn(&Fixt
 #[track_caller]
 fn assert_exceeded<T: std::fmt::Debug>(quota: &str, result: Result<T, Status>) -> Duration {
     let status = result.unwrap_err();
-    let error = told(&status);
+    let error = error_details(&status);
     assert_eq!(error.code, Code::ResourceExhausted);
     assert_eq!(error.reason, "QUOTA_EXCEEDED");
     assert!(status.message().contains(quota), "{status:?}");
@@ -148,7 +148,7 @@ async fn completions_by_receipt_count() {
         let grant = caller.call(claim("k", "a")).await.claimed();
         for n in 0..30 {
             let request = complete(&format!("unknown-{n}"), "a", b"x");
-            let request = with_made_up_receipt(request, grant.fencing_token);
+            let request = with_forged_receipt(request, grant.fencing_token);
             assert!(matches!(caller.call(request).await, Outcome::Completed(_)));
         }
         assert_exceeded("calls-per-second", caller.try_call(claim("new", "a")).await);
@@ -170,7 +170,10 @@ async fn max_lease_and_response_body() {
             caller.try_call(key.clone()).await,
             caller.try_call(lock).await,
         ] {
-            assert_eq!(told(&result.unwrap_err()).code, Code::InvalidArgument);
+            assert_eq!(
+                error_details(&result.unwrap_err()).code,
+                Code::InvalidArgument
+            );
         }
         caller.call(of_other_tenant(key)).await.claimed();
 

@@ -1,14 +1,15 @@
 //! Callers at two instances race for one key or lock.
 
-use crate::support::blackhole::{Mode, Proxy, Upstream};
 use crate::support::builders::*;
 use crate::support::claim_states::NONE;
 use crate::support::claims::*;
 use crate::support::expect::*;
+use crate::support::outcome::FIRST;
 use crate::support::outcome::Request;
+use crate::support::proxy::{Mode, Proxy, Upstream};
 use crate::support::redis::RedisOptions;
 use crate::support::requests::*;
-use crate::support::service::{Coordination, Service, one_by_one, patient};
+use crate::support::service::{Coordination, Service, patient, unbatched};
 use crate::support::{Backend, Fixture, Outcome, Stores, behaviour, eventually};
 use claimlock::rpc::proto::{Claimed, LockMode};
 use futures_util::future::join_all;
@@ -110,7 +111,7 @@ async fn crash_during_claims(
 #[behaviour(claims, locks, redis_locks, single_node, multi_thread)]
 async fn resent_command_is_a_new_grant(f: &mut Fixture) {
     let proxy = Proxy::start(Upstream::Unix(f.redis.socket_path()));
-    let service = f.serve_at(&proxy.redis_url(), one_by_one(patient())).await;
+    let service = f.serve_at(&proxy.redis_url(), unbatched(patient())).await;
     let client = service.coordination().await;
     proxy.set(Mode::HoldReplies).await;
     let cut = async {

@@ -4,7 +4,7 @@ use crate::support::builders::*;
 use crate::support::claim_states::records;
 use crate::support::claims::*;
 use crate::support::expect::*;
-use crate::support::failures::{invalid, told};
+use crate::support::failures::{error_details, invalid};
 use crate::support::outcome::Request;
 use crate::support::requests::{claim, complete};
 use crate::support::service::{Coordination, patient};
@@ -146,7 +146,7 @@ async fn configured_size_limits(backend: Backend) {
     );
     let mut request = calls::resolve_claim("k", fence);
     request.resolution = too_large.map(resolve_claim_request::Resolution::Complete);
-    let error = told(&f.admin().resolve_claim(request).await.unwrap_err());
+    let error = error_details(&f.admin().resolve_claim(request).await.unwrap_err());
     assert_eq!(
         error,
         invalid("TOO_LARGE", &["complete.headers", "complete.body"])

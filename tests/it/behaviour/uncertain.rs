@@ -10,7 +10,7 @@ use crate::support::expect::*;
 use crate::support::program::FILE;
 use crate::support::requests::*;
 use crate::support::service::{Service, patient};
-use crate::support::shell::{Ran, Shell};
+use crate::support::shell::{RunOutput, Shell};
 use crate::support::{Backend, Fixture, Outcome, behaviour, eventually};
 use claimlock::rpc::proto::{ClaimRequest, ClaimState};
 use serde_json::Value;
@@ -61,17 +61,17 @@ impl Cli {
     }
 
     /// Runs a subcommand and asserts its exit code.
-    async fn run(&self, code: i32, line: &str) -> Ran {
+    async fn run(&self, code: i32, line: &str) -> RunOutput {
         let ran = self.0.run(&format!("claims {line}"), &[]).await;
         assert_eq!(ran.code, code, "{line}: {ran:?}");
         ran
     }
 
-    async fn resolve(&self, code: i32, line: &str) -> Ran {
+    async fn resolve(&self, code: i32, line: &str) -> RunOutput {
         self.run(code, &format!("resolve {line} --reason r")).await
     }
 
-    async fn list(&self, flags: &str) -> Ran {
+    async fn list(&self, flags: &str) -> RunOutput {
         self.run(0, &format!("ls -o json {flags}")).await
     }
 
@@ -85,7 +85,7 @@ impl Cli {
 }
 
 /// One field of every JSON line, sorted.
-fn column(ran: &Ran, field: &str) -> Vec<String> {
+fn column(ran: &RunOutput, field: &str) -> Vec<String> {
     let parse = |line| serde_json::from_str::<Value>(line).unwrap();
     let value = |line| parse(line)[field].as_str().unwrap().to_owned();
     let mut values = Vec::from_iter(ran.stdout.lines().map(value));

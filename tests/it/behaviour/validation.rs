@@ -5,7 +5,7 @@
 mod fields;
 
 use crate::support::calls::{Clients, Rpc, resolve_claim, resolve_inspected, rpcs};
-use crate::support::failures::{invalid, told};
+use crate::support::failures::{error_details, invalid};
 use crate::support::leases::{hold_claim, hold_lock, long_claim};
 use crate::support::reflection::{Value, message, methods};
 use crate::support::requests::{complete, millis, share};
@@ -130,7 +130,11 @@ async fn invalid_values(f: &mut Fixture) {
             let Some(reason) = case.error else { continue };
             let (request, label) = (rpc.with(&case.encoded), case.label(&rpc));
             let status = request.send(&clients).await.expect_err(&label);
-            assert_eq!(told(&status), invalid(reason, &[&case.field]), "{label}");
+            assert_eq!(
+                error_details(&status),
+                invalid(reason, &[&case.field]),
+                "{label}"
+            );
             if let Value::Bytes(bytes) = &case.value
                 && let Ok(text) = str::from_utf8(bytes)
             {
@@ -142,7 +146,7 @@ async fn invalid_values(f: &mut Fixture) {
                 combined = combined.with(&case.encoded);
             }
         }
-        let error = told(&combined.send(&clients).await.unwrap_err());
+        let error = error_details(&combined.send(&clients).await.unwrap_err());
         assert_eq!(BTreeSet::from_iter(error.fields), combined_fields);
         assert_eq!(f.redis.dump().await, before, "{}", rpc.method);
 
@@ -178,7 +182,7 @@ async fn unset_fields() {
     (by_token.resolution, by_etag.resolution) = (None, None);
     for result in [clients.call(by_token).await, clients.call(by_etag).await] {
         assert_eq!(
-            told(&result.unwrap_err()),
+            error_details(&result.unwrap_err()),
             invalid("INVALID_FIELD", &["resolution"])
         );
     }

@@ -15,10 +15,12 @@ mod signals;
 mod supervision;
 mod terminal;
 
-use crate::support::blackhole::{Mode, Proxy, Upstream};
 use crate::support::program::FILE;
+use crate::support::proxy::{Mode, Proxy, Upstream};
 use crate::support::requests::{acquire, claim, complete, millis, release, share};
-use crate::support::shell::{Process, Ran, Shell, assert_contains, is_gone, run, run_with_stdin};
+use crate::support::shell::{
+    Process, RunOutput, Shell, assert_contains, run, run_with_stdin, wait_for_exit,
+};
 use crate::support::{Backend, Fixture, eventually};
 use claimlock::rpc::proto::*;
 use nix::sys::signal::{Signal, kill};

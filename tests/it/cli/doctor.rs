@@ -11,7 +11,7 @@ use crate::support::calls::{Clients, each_call};
 use crate::support::certificates::certificates;
 use crate::support::redis::{RedisOptions, RedisServer};
 use crate::support::service::{Service, patient};
-use crate::support::shell::{ClosedPort, Ran, Shell, assert_contains, run};
+use crate::support::shell::{ClosedPort, RunOutput, Shell, assert_contains, run};
 use crate::support::{Backend, Fixture, Stores, eventually};
 use futures_util::future::join_all;
 use serde_json::Value;
@@ -48,7 +48,7 @@ async fn assert_serves_every_rpc(service: &Service) {
 
 #[derive(Debug)]
 struct Report {
-    output: Ran,
+    output: RunOutput,
     checks: Vec<Value>,
 }
 
@@ -65,7 +65,7 @@ async fn doctor(sh: &Shell, flags: &str) -> Report {
 }
 
 impl Report {
-    fn new(output: Ran) -> Self {
+    fn new(output: RunOutput) -> Self {
         let json = output.json();
         let code = if json["healthy"] == true { 0 } else { 83 };
         assert_eq!((output.code, &*output.stderr), (code, ""), "{output:?}");

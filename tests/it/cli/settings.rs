@@ -10,7 +10,7 @@ mod strict;
 mod tenants;
 
 use crate::support::program::Program;
-use crate::support::shell::{ClosedPort, Ran, assert_contains};
+use crate::support::shell::{ClosedPort, RunOutput, assert_contains};
 use std::process::Command;
 use tempfile::TempDir;
 
@@ -94,23 +94,23 @@ impl Home {
         command
     }
 
-    fn config(&self, flags: &str) -> Ran {
+    fn config(&self, flags: &str) -> RunOutput {
         self.config_with(flags, &[])
     }
 
     /// Sets the variables of these settings.
-    fn config_with(&self, flags: &str, settings: &[(&str, &str)]) -> Ran {
+    fn config_with(&self, flags: &str, settings: &[(&str, &str)]) -> RunOutput {
         let variables = settings.iter().map(|(name, value)| (variable(name), value));
         run(self.command(&format!("config {flags}")).envs(variables))
     }
 
-    fn config_file(&self, text: &str) -> Ran {
+    fn config_file(&self, text: &str) -> RunOutput {
         self.write("claimlock.toml", text);
         self.config("--config claimlock.toml")
     }
 
     /// Supplies one setting through one of [`SOURCES`].
-    fn set(&self, source: &str, name: &str, value: &str) -> Ran {
+    fn set(&self, source: &str, name: &str, value: &str) -> RunOutput {
         match source {
             "flag" => run(self.command("config").arg(format!("--{name}={value}"))),
             "environment" => self.config_with("", &[(name, value)]),
@@ -120,7 +120,7 @@ impl Home {
 
     /// Asserts that the output of `claimlock config` is a file with the same settings.
     #[track_caller]
-    fn assert_round_trip(&self, first: &Ran) {
+    fn assert_round_trip(&self, first: &RunOutput) {
         let [first, second] = [first, &self.config_file(&first.stdout)].map(|output| {
             assert_eq!(output.code, 0, "{output:?}");
             let lines = output.stdout.lines();
@@ -132,8 +132,8 @@ impl Home {
 }
 
 #[track_caller]
-fn run(command: &mut Command) -> Ran {
-    let output = Ran::from(command.output().unwrap());
+fn run(command: &mut Command) -> RunOutput {
+    let output = RunOutput::from(command.output().unwrap());
     assert!(!format!("{output:?}").contains(SECRET), "{output:?}");
     output
 }
@@ -142,7 +142,7 @@ fn variable(setting: &str) -> String {
     format!("CLAIMLOCK_{}", setting.replace('-', "_").to_uppercase())
 }
 
-impl Ran {
+impl RunOutput {
     /// The rest of the line of `claimlock config` that starts with `prefix`.
     #[track_caller]
     fn line_after(&self, prefix: &str) -> &str {

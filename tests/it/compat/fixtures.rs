@@ -334,7 +334,7 @@ async fn v2_cache_entries_are_used() {
 async fn v1_grants_suffice_to_resolve_claims() {
     let mut restored = Restored::plain_ledger(V1).await;
     let postgres = restored.postgres.take().unwrap();
-    crate::ledger::world::create_worker(&postgres.connect("postgres").await, "worker").await;
+    crate::support::postgres::create_worker(&postgres.connect("postgres").await, "worker").await;
     let url = postgres.url("postgres");
     let schema = claimlock::ledger::Schema::at(&ledger_settings(&url)).unwrap();
     schema.migrate().await.unwrap();

@@ -189,16 +189,16 @@ async fn quorum_grants_one_holder_at_a_time() {
 async fn embedded_data_survives_upgrade() {
     for release in Release::selected() {
         for signal in [Signal::SIGTERM, Signal::SIGKILL] {
-            let directory = crate::support::data_folder::DataFolder::new();
+            let directory = crate::support::data_dir::DataDir::new();
             let flags = ["--data-dir", directory.path.to_str().unwrap()];
             let mut old = Program::serve_binary(&release.binary(), &flags).await;
             let saved = write(&old, ALL).await;
             old.signal(signal);
-            old.ends().await;
+            old.wait().await;
             let mut new = Program::serve_binary(FILE, &flags).await;
             read(&new, ALL, &saved).await;
             new.signal(Signal::SIGTERM);
-            assert!(new.ends().await.success());
+            assert!(new.wait().await.success());
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Runs the commands of docs/backup.md, and starts the embedded store on other backups.
 
 use crate::support::Outcome;
-use crate::support::data_folder::DataFolder;
+use crate::support::data_dir::DataDir;
 use crate::support::metrics::Scrape;
 use crate::support::outcome::Request;
 use crate::support::program::Program;
@@ -35,12 +35,12 @@ fn documented(text: &str) -> &'static str {
     blocks.find(|block| block.contains(text)).expect(text)
 }
 
-fn data_dir(directory: &DataFolder) -> (&'static str, &str) {
+fn data_dir(directory: &DataDir) -> (&'static str, &str) {
     ("DATA_DIR", directory.path.to_str().unwrap())
 }
 
 async fn call(server: &Program, request: impl Request) -> Outcome {
-    server.is_ready().await;
+    server.wait_until_ready().await;
     request.send(server.coordination().await).await.unwrap()
 }
 
@@ -66,7 +66,7 @@ async fn assert_filled(server: Program) {
 
 /// Returns the number of data losses that the server reported.
 async fn stop(mut server: Program) -> f64 {
-    server.is_ready().await;
+    server.wait_until_ready().await;
     let scrape = Scrape::at(server.http).await;
     server.terminate().await;
     scrape.value("claimlock_store_data_losses_total")
@@ -83,7 +83,7 @@ async fn external() -> RedisServer {
 
 #[tokio::test]
 async fn embedded_backup_loaded_or_rejected() {
-    let (work, original) = (TempDir::new().unwrap(), DataFolder::new());
+    let (work, original) = (TempDir::new().unwrap(), DataDir::new());
     let server = fill(Program::serve_embedded(&original.path).await).await;
     let back_up = documented("redis.sock\" --rdb");
     sh(work.path(), back_up, &[data_dir(&original)]).await;
@@ -99,7 +99,7 @@ async fn embedded_backup_loaded_or_rejected() {
         copy("appendonlydir $DATA_DIR"),
         copy("appendonlydir/*.incr.aof $DATA_DIR/appendonly.aof"),
     ] {
-        let directory = DataFolder::new();
+        let directory = DataDir::new();
         sh(work.path(), &restore, &[data_dir(&directory)]).await;
         let server = Program::serve_embedded(&directory.path).await;
         call(&server, claim("later", "a")).await.claimed();
@@ -120,21 +120,21 @@ async fn embedded_backup_loaded_or_rejected() {
         ("appendonlydir $DATA_DIR; rm $DATA_DIR/*/*.manifest", "incr"),
         (&after_a_start, "dump.rdb"),
     ] {
-        let directory = DataFolder::new();
+        let directory = DataDir::new();
         sh(work.path(), &copy(files), &[data_dir(&directory)]).await;
         for _restart in 0..2 {
-            let error = directory.fails_to_start().await.to_string();
+            let error = directory.start_error().await.to_string();
             let is_helpful = error.contains(named) && error.contains("new data directory");
             assert!(is_helpful, "{files}: {error}");
         }
     }
 
-    let (directory, snapshot) = (DataFolder::new(), work.path().join("dump.rdb"));
+    let (directory, snapshot) = (DataDir::new(), work.path().join("dump.rdb"));
     let bytes = fs::read(&snapshot).unwrap();
     fs::write(snapshot, &bytes[..bytes.len() / 2]).unwrap();
     sh(work.path(), documented("mkdir"), &[data_dir(&directory)]).await;
     for _restart in 0..2 {
-        directory.fails_to_start().await;
+        directory.start_error().await;
     }
 }
 
@@ -156,7 +156,7 @@ async fn external_backup_restored() {
 
 #[tokio::test]
 async fn embedded_to_external_to_cluster() {
-    let (directory, redis) = (DataFolder::new(), external().await);
+    let (directory, redis) = (DataDir::new(), external().await);
     let server = fill(Program::serve_embedded(&directory.path).await).await;
     let port = redis.port().to_string();
     let variables = [data_dir(&directory), ("HOST", "127.0.0.1"), ("PORT", &port)];

@@ -1,7 +1,7 @@
 //! Runs the lines of docs/cron.md as cron does: with `/bin/sh` and only the crontab's variables.
 
 use crate::support::pages::{blocks, page};
-use crate::support::shell::{ClosedPort, Ran, Shell, run};
+use crate::support::shell::{ClosedPort, RunOutput, Shell, run};
 use crate::support::{Backend, Fixture, program};
 use std::net::SocketAddr;
 
@@ -62,7 +62,7 @@ fn nodes(server: SocketAddr, call_timeout: &str, job: &str) -> [Shell; 2] {
     })
 }
 
-async fn run_line(node: &Shell, line: &Line) -> Ran {
+async fn run_line(node: &Shell, line: &Line) -> RunOutput {
     let relocate = |text: &str| {
         let directories = ["/usr/local/bin", "/etc/claimlock", "/var/log"].into_iter();
         let root = node.path(".").display().to_string();
@@ -79,7 +79,7 @@ async fn run_line(node: &Shell, line: &Line) -> Ran {
 }
 
 /// Runs a line on both nodes within one hour, which keys contain. Returns the outputs and the number of jobs that ran.
-async fn run_on(nodes: &[Shell; 2], line: &Line) -> ([Ran; 2], [usize; 2]) {
+async fn run_on(nodes: &[Shell; 2], line: &Line) -> ([RunOutput; 2], [usize; 2]) {
     let hour = async || {
         let mut date = nodes[0].program("date");
         date.args(["-u", "+%FT%H"]);
@@ -96,8 +96,8 @@ async fn run_on(nodes: &[Shell; 2], line: &Line) -> ([Ran; 2], [usize; 2]) {
     }
 }
 
-fn both_print(stdout: &str) -> [Ran; 2] {
-    [(); 2].map(|()| Ran::printing(0, stdout))
+fn both_print(stdout: &str) -> [RunOutput; 2] {
+    [(); 2].map(|()| RunOutput::printing(0, stdout))
 }
 
 #[tokio::test]

@@ -64,7 +64,7 @@ fn is_equivalent(expected: &str, actual: &str) -> bool {
 async fn expect(terminal: &Terminal, block: &Block, accept: impl Fn(&str, bool) -> bool) -> String {
     let what = format!("line {}:\n{}", block.line, block.text);
     eventually(&what, async || {
-        let (output, finished) = terminal.shown();
+        let (output, finished) = terminal.output();
         let is_accepted = accept(&output, finished);
         assert!(is_accepted || !finished, "{what}\nprinted:\n{output}");
         is_accepted.then_some(output)
@@ -88,7 +88,7 @@ async fn follow(page: &str) -> usize {
     for (number, (index, block)) in steps.iter().enumerate() {
         let terminal = &mut terminals[*index];
         if block.language == "sh" {
-            terminal.types(&block.text).await;
+            terminal.type_lines(&block.text).await;
         } else {
             expected += &block.text;
             let accept = |output: &str, _| is_equivalent(&expected, &format!("{actual}{output}"));

@@ -1,7 +1,7 @@
 //! Checks the dashboard, alerts and runbook against the server and the CLI. `make rules` tests the alerts themselves.
 
 use crate::support::BOUND;
-use crate::support::certificates::{certificates, speaking_tls};
+use crate::support::certificates::{certificates, tls_settings};
 use crate::support::ledger::access;
 use crate::support::metrics::Scrape;
 use crate::support::pages::repository;
@@ -64,7 +64,7 @@ async fn queried_metrics_are_exported() {
             members: members.into(),
             max_lease: Duration::from_secs(60),
         }),
-        ..speaking_tls(certificates.path(), None)
+        ..tls_settings(certificates.path(), None)
     };
     let service = Service::at(&redis.url(), settings).await;
     let mut texts = expressions("", &dashboard());

@@ -132,7 +132,8 @@ async fn ledger() {
 
     sql.batch_execute("CHECKPOINT").await.unwrap();
     let mut grep = sh.program("grep");
-    grep.args(["-rhosaF", "-D", "skip"]).arg(postgres.folder());
+    grep.args(["-rhosaF", "-D", "skip"])
+        .arg(postgres.directory());
     grep.args(
         "key body header checkpoint request"
             .split(' ')

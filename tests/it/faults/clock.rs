@@ -1,10 +1,10 @@
 //! When the Redis clock jumps or data is lost, fencing tokens increase and nothing is granted late.
 
-use crate::support::failures::told;
+use crate::support::failures::error_details;
 use crate::support::lock_options::{ms, secs};
 use crate::support::outcome::Request;
 use crate::support::requests::{abandon, acquire, claim, release};
-use crate::support::service::{nobody_has, one_by_one, store_timeout};
+use crate::support::service::{assert_absent, store_timeout, unbatched};
 use crate::support::{Backend, Fixture, eventually};
 use claimlock::rpc::proto::AbandonEffect;
 use futures_util::future::join_all;
@@ -91,7 +91,7 @@ async fn no_call_fails_during_forward_jumps() {
 
 #[tokio::test]
 async fn no_late_grant_after_backward_jump() {
-    let f = Fixture::with(Backend::Redis, one_by_one(store_timeout(ms(500)))).await;
+    let f = Fixture::with(Backend::Redis, unbatched(store_timeout(ms(500)))).await;
     let wait_for_calls = async |command, count| {
         let has_run = async || (f.redis.calls(command).await >= count).then_some(());
         eventually(command, has_run).await;
@@ -108,7 +108,7 @@ async fn no_late_grant_after_backward_jump() {
             let claimed = claim(name, "a").send(f.client());
             let acquired = acquire(name, "a").send(f.client());
             for result in <[_; 2]>::from(tokio::join!(claimed, acquired)) {
-                let error = told(&result.unwrap_err());
+                let error = error_details(&result.unwrap_err());
                 assert_eq!(
                     (error.code, &*error.reason),
                     (Code::Unavailable, "STORE_UNAVAILABLE")
@@ -118,9 +118,9 @@ async fn no_late_grant_after_backward_jump() {
         .await;
         f.redis.resume_process();
         wait_for_calls("evalsha", scripts + 1).await;
-        f.service.is_ready().await;
+        f.service.wait_until_ready().await;
         for name in &names {
-            nobody_has(&mut f.admin(), name).await;
+            assert_absent(&mut f.admin(), name).await;
         }
     }
     f.finish().await;

@@ -8,7 +8,7 @@ use crate::support::logs::Logs;
 use crate::support::metrics::{Scrape, handled};
 use crate::support::outcome::Request as _;
 use crate::support::pipeline::Pipeline;
-use crate::support::raw::{Raw, Sent, claim_headers, frame, greeting};
+use crate::support::raw::{Raw, Sent, claim_headers, frame, preface};
 use crate::support::requests::{claim, complete};
 use crate::support::service::*;
 use crate::support::{BOUND, Backend, Fixture, Outcome, Stores, eventually};
@@ -197,7 +197,7 @@ async fn continuation_flood() {
     let flood = frame(CONTINUATION, 0, 1, &header).repeat(1000);
     // The server may close the connection during the write.
     let _ = stream
-        .write_all(&[greeting(), headers, flood].concat())
+        .write_all(&[preface(), headers, flood].concat())
         .await;
     closed(stream).await;
 }

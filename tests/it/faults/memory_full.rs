@@ -83,7 +83,7 @@ async fn claims_can_end_but_not_start() {
 }
 
 async fn used_memory(redis: &RedisServer) -> u64 {
-    redis.counted("memory", "used_memory:").await
+    redis.info_counter("memory", "used_memory:").await
 }
 
 /// Sets `maxmemory` to this many bytes above the current usage, and returns it.
@@ -111,7 +111,7 @@ async fn wait_for_log(program: &Program, text: &str) {
 async fn every_grant_can_be_completed() {
     let redis = RedisServer::start().await;
     let program = Program::serve(&redis.url(), &[]).await;
-    program.is_ready().await;
+    program.wait_until_ready().await;
     leave_free(&redis, 1_000_000).await;
     let client = program.coordination().await;
     let (mut granted, mut refused) = (Vec::new(), 0);
@@ -150,7 +150,7 @@ async fn every_grant_can_be_completed() {
 async fn becomes_ready_on_a_full_redis() {
     let redis = RedisServer::start().await;
     let program = Program::serve(&redis.url(), &[]).await;
-    program.is_ready().await;
+    program.wait_until_ready().await;
     redis.run("CONFIG SET min-replicas-to-write 1").await;
     let client = program.coordination().await;
     client
@@ -160,7 +160,7 @@ async fn becomes_ready_on_a_full_redis() {
 
     redis.run(&format!("{FULL} min-replicas-to-write 0")).await;
     wait_for_log(&program, "redis is full").await;
-    program.is_ready().await;
+    program.wait_until_ready().await;
 }
 
 #[tokio::test]
@@ -168,7 +168,7 @@ async fn ledger_cache_leaves_memory_for_locks() {
     let (redis, ledger) = (RedisServer::start().await, Database::create().await);
     let flags = ["--ledger-url", &ledger.url(), "--ledger-timeout", "30s"];
     let program = Program::serve(&redis.url(), &flags).await;
-    program.is_ready().await;
+    program.wait_until_ready().await;
     let limit = leave_free(&redis, 1_500_000).await;
     wait_for_metric(&program, "claimlock_store_memory_limit", limit).await;
 
@@ -245,6 +245,6 @@ async fn strict_requires_noeviction() {
     assert_eq!(http_status(program.http, "/readyz").await, Some(503));
 
     redis.run("CONFIG SET maxmemory-policy noeviction").await;
-    program.is_ready().await;
+    program.wait_until_ready().await;
     client.call(claim("k", "a")).await.claimed();
 }

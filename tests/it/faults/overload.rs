@@ -30,7 +30,7 @@ async fn slow_down(redis: &RedisServer) -> ! {
 async fn realtime_sheds_only_new_requests_without_wait() {
     let redis = RedisServer::start().await;
     let program = Program::serve(&redis.url(), &["--store-timeout", "5s"]).await;
-    program.is_ready().await;
+    program.wait_until_ready().await;
     let holder = program.coordination().await;
     long_lock("r", "a").send(holder.clone()).await.unwrap();
     long_claim("k", "a").send(holder.clone()).await.unwrap();

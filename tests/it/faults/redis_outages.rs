@@ -1,11 +1,11 @@
 //! A Redis that is paused, killed, unreachable, slow or not yet started.
 
 use crate::support::answers::assert_store_unavailable;
-use crate::support::blackhole::{LATENESS, Mode, Proxy, Upstream};
 use crate::support::cases::cases;
 use crate::support::claims::SECOND;
 use crate::support::client_ext::ClientExt as _;
 use crate::support::outcome::Request as _;
+use crate::support::proxy::{LATENESS, Mode, Proxy, Upstream};
 use crate::support::redis::{Dump, RedisOptions, RedisServer};
 use crate::support::requests::{acquire, claim, complete, release};
 use crate::support::service::{Coordination, Service, health, http_status, patient, store_timeout};
@@ -299,7 +299,7 @@ async fn health_follows_redis_from_startup() {
     assert_health(&service, NotServing).await;
 
     redis.restart().await;
-    service.is_ready().await;
+    service.wait_until_ready().await;
     assert_health(&service, Serving).await;
     client.call(claim("k", "b")).await.in_flight();
     let retry = client.call(claim("k", "a")).await.claimed();
@@ -311,6 +311,6 @@ async fn health_follows_redis_from_startup() {
     eventually("the health check to fail", has_failed).await;
     assert_health(&service, NotServing).await;
     redis.resume_process();
-    service.is_ready().await;
+    service.wait_until_ready().await;
     client.complete_done("k").await;
 }

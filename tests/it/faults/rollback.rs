@@ -4,12 +4,12 @@ mod cancellations;
 mod deadlines;
 mod grants;
 
-use crate::support::blackhole::{Mode, Proxy, Upstream};
 use crate::support::lock_options::{LockOptions, secs};
 use crate::support::metrics::Scrape;
 use crate::support::outcome::Request;
+use crate::support::proxy::{Mode, Proxy, Upstream};
 use crate::support::requests::{acquire, claim, proto_duration, renew_lock};
-use crate::support::service::{Service, channel, coordination, one_by_one, patient, settle};
+use crate::support::service::{Service, channel, coordination, patient, settle, unbatched};
 use crate::support::{Backend, Fixture, Outcome, eventually};
 use claimlock::rpc::proto::{AcquireLockRequest, ClaimRequest};
 use futures_util::future::LocalBoxFuture;
@@ -65,7 +65,7 @@ impl Proxied {
     async fn start() -> (Fixture, Self) {
         let f = Fixture::start(Backend::Redis).await;
         let to_redis = Proxy::start(Upstream::Unix(f.redis.socket_path()));
-        let mut settings = one_by_one(patient());
+        let mut settings = unbatched(patient());
         settings.redis_connections = 1;
         let service = f.serve_at(&to_redis.redis_url(), settings).await;
         let proxied = Self {

@@ -15,7 +15,7 @@ use crate::support::client_ext::ClientExt as _;
 use crate::support::logs::Logs;
 use crate::support::metrics::Scrape;
 use crate::support::outcome::Request as _;
-use crate::support::redis::{RedisServer, name_of_claim};
+use crate::support::redis::{RedisServer, claim_redis_key};
 use crate::support::requests::*;
 use crate::support::service::{Service, http_status, patient, store_timeout};
 use crate::support::stream::{Expect, Stream, claim_ref, keep, lock_ref};
@@ -49,7 +49,7 @@ async fn name_on(redis: &Topology, layout: Layout, wanted: usize) -> String {
     };
     let is_on = async |key: String| shard(&redis.nodes[0], &key, shards).await == wanted;
     for name in names(1000) {
-        if is_on(name_of_claim(&name)).await && is_on(lock_key(&name)).await {
+        if is_on(claim_redis_key(&name)).await && is_on(lock_key(&name)).await {
             return name;
         }
     }

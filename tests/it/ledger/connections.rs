@@ -1,7 +1,7 @@
 //! Broken connections are replaced in bounded time, without exceeding the pool size.
 
 use super::common::*;
-use crate::support::blackhole::{LATENESS, Mode, Proxy, Upstream};
+use crate::support::proxy::{LATENESS, Mode, Proxy, Upstream};
 use std::cell::Cell;
 use std::net::Ipv4Addr;
 
@@ -132,7 +132,7 @@ async fn exits_if_late_ledger_has_no_schema() {
     let flags = ["--ledger-url", &server.tcp_url("postgres"), "--no-migrate"];
     let mut program = Program::serve(&redis.url(), &flags).await;
     server.start_again().await;
-    let (status, log) = (program.ends().await, program.log());
+    let (status, log) = (program.wait().await, program.log());
     assert_eq!(status.code(), Some(1), "{log}");
     assert!(log.contains("claimlock migrate"), "{log}");
 }

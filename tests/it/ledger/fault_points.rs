@@ -12,7 +12,7 @@ async fn serve_faulty(f: &Fixture, points: &str) -> Program {
     // The store timeout also limits cache writes.
     let flags = ["--ledger-url", ledger_url(f), "--store-timeout=30s"];
     let program = Program::serve_with(&faults(points), &f.redis.url(), &flags).await;
-    program.is_ready().await;
+    program.wait_until_ready().await;
     program
 }
 
@@ -32,7 +32,7 @@ async fn crash(mut program: Program, request: impl Request) {
         .send(program.coordination().await)
         .await
         .unwrap_err();
-    program.ends().await;
+    program.wait().await;
 }
 
 /// An instance that pauses at a fault point until it is resumed.
@@ -149,7 +149,7 @@ async fn crash_in_rollback_frees_the_key() {
         let mut slow = Paused::at(&f, &format!("{point}=end@1 claim.before-mirror")).await;
         slow.cancel(leased(claim(point, "a"), lease)).await;
         slow.resume();
-        slow.program.ends().await;
+        slow.program.wait().await;
         f.call(waiting_claim(point, "b")).await.expect_grant(next);
     }))
     .await;
@@ -229,7 +229,7 @@ async fn old_stream_cannot_end_a_moved_lease(crashes: bool) {
     let request = keep_until_close(&claim_ref("k", "a"));
     let old_instance = f.serve(patient()).await;
     let mut old = Stream::open(&old_instance.coordination().await).await;
-    old.ask(request.clone()).await.renewed();
+    old.call(request.clone()).await.renewed();
 
     let mut slow = Paused::at(&f, "renew.before-mirror").await;
     let mut new = Stream::open(&slow.client).await;
@@ -237,7 +237,7 @@ async fn old_stream_cannot_end_a_moved_lease(crashes: bool) {
     slow.reached().await;
     if crashes {
         slow.program.signal(nix::sys::signal::Signal::SIGKILL);
-        slow.program.ends().await;
+        slow.program.wait().await;
     }
     drop(old);
     wait_until_above(&old_instance, &statement_count("end_lease"), 0.0).await;
@@ -261,7 +261,7 @@ async fn takeover_notifies_despite_late_renewal(takeover_first: bool) {
     let mut stream = Stream::open(&slow.client).await;
     // Once a notification arrives, the instance is subscribed and no longer polls.
     f.call(acquire("lock", "a")).await.acquired();
-    stream.ask(keep(&lock_ref("lock", "a"))).await.renewed();
+    stream.call(keep(&lock_ref("lock", "a"))).await.renewed();
     f.force_release("lock", 0).await;
     stream.next_lost().await;
 

@@ -83,7 +83,7 @@ async fn assert_all_lock_calls_time_out(f: &Fixture) {
     };
     let streamed = [keep, detach].map(async |request| {
         let mut stream = Stream::open(&f.client()).await;
-        let outcome = stream.ask(request(&lock_ref("lock", "a"))).await;
+        let outcome = stream.call(request(&lock_ref("lock", "a"))).await;
         assert!(matches!(
             outcome,
             keep_alive_response::Outcome::Unavailable(_)
@@ -221,6 +221,6 @@ async fn ledger_down_at_startup() {
 
     // The instance must also create the schema.
     server.start_again().await;
-    service.is_ready().await;
+    service.wait_until_ready().await;
     client.call(claim("k", "b")).await.expect_grant(FIRST);
 }

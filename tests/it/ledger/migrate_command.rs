@@ -2,11 +2,11 @@
 
 use super::common::*;
 use crate::support::program::claimlock;
-use crate::support::shell::{self, Ran};
+use crate::support::shell::{self, RunOutput};
 use tempfile::TempDir;
 
 /// Runs a command line, which may start with a variable, and checks that no password is printed.
-async fn run(line: &str) -> Ran {
+async fn run(line: &str) -> RunOutput {
     let home = TempDir::new().unwrap();
     std::fs::write(home.path().join("password"), "s3cret\n").unwrap();
     let mut command = claimlock(&home);

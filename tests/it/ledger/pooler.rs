@@ -35,7 +35,7 @@ async fn transaction_mode_and_restart() {
 /// This mode rejects the transactions of group commit.
 #[tokio::test]
 async fn statement_mode() {
-    let pooler = Pgbouncer::lending(Postgres::shared().await, "statement", 3).await;
+    let pooler = Pgbouncer::with_mode(Postgres::shared().await, "statement", 3).await;
     let f = start_on(on_ledger(&pooler.url(Database::create().await.name()))).await;
     claim_concurrently(&f, "first").await;
     claim_concurrently(&f, "second").await;

@@ -37,7 +37,7 @@ async fn not_ready_until_writable() {
         for statement in allow {
             execute(&sql, statement).await;
         }
-        f.service.is_ready().await;
+        f.service.wait_until_ready().await;
         f.retry(request).await.expect_grant(FIRST);
     }
 }

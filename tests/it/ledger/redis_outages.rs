@@ -8,12 +8,12 @@ async fn stream_renews_without_redis() {
     let mut f = start_restartable().await;
     f.call(claim("k", "a")).await.expect_grant(FIRST);
     let (mut stream, lease) = (Stream::open(&f.client()).await, claim_ref("k", "a"));
-    stream.ask(keep_until_close(&lease)).await.renewed();
+    stream.call(keep_until_close(&lease)).await.renewed();
 
     f.redis.kill();
     for _ in 0..2 {
         f.advance(LEASE * 2 / 3);
-        let renewed = stream.ask(keep(&lease)).await.renewed();
+        let renewed = stream.call(keep(&lease)).await.renewed();
         Outcome::Renewed(renewed).expect_renewed(renewed.fencing_token, LEASE);
         let duplicate = f.call(claim("k", "b")).await;
         duplicate.expect_in_flight(1, "holder a", LEASE);
@@ -23,7 +23,7 @@ async fn stream_renews_without_redis() {
     f.redis.restart().await;
     let duplicate = f.call(claim("k", "b")).await;
     duplicate.expect_in_flight(1, "holder a", LEASE);
-    stream.ask(keep(&lease)).await.renewed();
+    stream.call(keep(&lease)).await.renewed();
     drop(stream);
     f.poll_claim(claim("k", "b")).await.expect_grant(TAKEOVER);
 }
@@ -33,7 +33,7 @@ async fn stream_learns_of_uncached_takeover() {
     let mut f = start_restartable().await;
     f.call(claim("k", "a")).await.expect_grant(FIRST);
     let (mut stream, lease) = (Stream::open(&f.client()).await, claim_ref("k", "a"));
-    stream.ask(keep(&lease)).await.renewed();
+    stream.call(keep(&lease)).await.renewed();
 
     // The other instance exits before it can update the cache.
     let other = f.serve(Settings::default()).await;
@@ -52,7 +52,7 @@ async fn lease_attached_in_outage_ends_on_close() {
     f.call(long_claim("k")).await.claimed();
     let (mut stream, lease) = (Stream::open(&f.client()).await, claim_ref("k", "a"));
     f.redis.kill();
-    stream.ask(keep_until_close(&lease)).await.renewed();
+    stream.call(keep_until_close(&lease)).await.renewed();
 
     // The poll after a new subscription uses Redis only if the last health check passed.
     Scrape::wait_for(&f.service, "claimlock_store_up", 0).await;
@@ -130,7 +130,7 @@ async fn correction_overrides_stale_cache() {
 async fn corrupt_cache_entry_is_repaired() {
     let f = start().await;
     f.charge("k").await;
-    let key = crate::support::redis::name_of_claim("k");
+    let key = crate::support::redis::claim_redis_key("k");
     for (command, value) in [("SET", "garbage"), ("SET", ""), ("LPUSH", "list")] {
         f.redis.delete(&key).await;
         f.redis.run(&format!("{command} {key} {value}")).await;

@@ -2,7 +2,7 @@
 
 use super::common::*;
 use crate::support::postgres::create_worker;
-use crate::support::redis::name_of_claim;
+use crate::support::redis::claim_redis_key;
 use crate::support::service::{http_get, http_status};
 
 const CONFIRM: &str = "SELECT claimlock.restored()";
@@ -63,7 +63,7 @@ async fn strict_needs_confirmation(has_ledger_id: bool, was_served: bool) {
         let script = "local\tr=cmsgpack.unpack(redis.call('GET',KEYS[1]));r[39]=nil;\
             redis.call('SET',KEYS[1],cmsgpack.pack(r),'KEEPTTL')";
         redis
-            .run(&format!("EVAL {script} 1 {}", name_of_claim("paid")))
+            .run(&format!("EVAL {script} 1 {}", claim_redis_key("paid")))
             .await;
     }
 
@@ -82,7 +82,7 @@ async fn strict_needs_confirmation(has_ledger_id: bool, was_served: bool) {
     execute(&sql, CONFIRM).await;
     for service in &services {
         assert_replays(service).await;
-        service.is_ready().await;
+        service.wait_until_ready().await;
     }
     wait_for_row(&sql, IMPORTED).await;
     flush(&redis).await;
@@ -146,7 +146,7 @@ async fn stray_variable_is_refused_and_named() {
     let all = [("PGHOST", "127.0.0.1"), ("PGPORT", &port), ("PGUSER", name)];
     let program = serve("postgres://", &all).await;
     wait_for_log(&program, "may be granted again").await;
-    program.is_ready().await;
+    program.wait_until_ready().await;
     program
         .coordination()
         .await
@@ -156,7 +156,7 @@ async fn stray_variable_is_refused_and_named() {
 
     // A variable may select a ledger that is in use.
     let program = serve(&no_database, &[("PGDATABASE", name)]).await;
-    program.is_ready().await;
+    program.wait_until_ready().await;
 }
 
 #[tokio::test]

@@ -58,7 +58,7 @@ async fn not_ready_without_the_standby() {
             false => pg.standby.start_again().await,
         }
         for (number, service) in services.into_iter().enumerate() {
-            service.is_ready().await;
+            service.wait_until_ready().await;
             let request = long_claim(&format!("{is_paused}-{number}"));
             service.coordination().await.retry(request).await.claimed();
         }
@@ -93,7 +93,7 @@ async fn cancelled_wait_is_not_reported() {
     assert!(f.redis.list("KEYS cl:c:*").await.is_empty());
 
     pg.standby.start_again().await;
-    f.service.is_ready().await;
+    f.service.wait_until_ready().await;
     let retry = f.call(complete("k", "a", b"done")).await;
     assert!(matches!(retry, Outcome::Completed(_)), "{retry:?}");
     f.assert_replay("k").await;
@@ -112,7 +112,7 @@ async fn timed_out_claim_leaves_its_key_free() {
 
     pg.standby.kill();
     pg.standby.start_again().await;
-    f.service.is_ready().await;
+    f.service.wait_until_ready().await;
     let granted = f.call(strict("b")).await.claimed();
     assert_eq!((granted.attempt, granted.taken_over), (1, false));
 }

@@ -57,7 +57,7 @@ async fn no_work_is_done_twice(kinds: &[Fault], clients: usize, min_keys: usize)
         Program::serve_with(&faults(points), &redis_url, &["--ledger-url", &ledger_url]).await
     };
     let steady = serve("").await;
-    steady.is_ready().await;
+    steady.wait_until_ready().await;
     let load = Load {
         instances: RefCell::new(vec![steady.coordination().await; 3]),
         ..Load::default()
@@ -98,7 +98,7 @@ async fn no_work_is_done_twice(kinds: &[Fault], clients: usize, min_keys: usize)
             if !kinds.contains(&Crash) {
                 return std::future::pending().await;
             }
-            let signal = program.ends().await.signal();
+            let signal = program.wait().await.signal();
             assert_eq!(signal, Some(Signal::SIGABRT as i32), "{point}");
             crashed.borrow_mut().insert(point);
         }

@@ -165,7 +165,10 @@ impl LockScripts {
 
     /// The notifications since the last call, as `instance: words` without the lock's name.
     async fn notifications(&mut self) -> Vec<String> {
-        let received = self.channel.told(self.scripts.redis.connection()).await;
+        let received = self
+            .channel
+            .notifications(self.scripts.redis.connection())
+            .await;
         let lock = format!(" {} ", key("e"));
         Vec::from_iter(received.into_iter().map(|notification| {
             let message = String::from_utf8(notification.message).unwrap();

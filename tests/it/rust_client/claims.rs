@@ -1,8 +1,8 @@
 //! Claims whose future or guard is dropped, and claims that wait.
 
 use super::{HOUR, Proxied, begin};
-use crate::support::blackhole::Mode;
 use crate::support::metrics::{Scrape, handled};
+use crate::support::proxy::Mode;
 use claimlock_client::{
     Attempt, Claim, Client, Effect, Idempotency, IdempotentError, Request, Response, WorkError,
 };

@@ -1,8 +1,8 @@
 //! Leases on the KeepAlive stream, with and without `end_on_close`.
 
 use super::{HOUR, Proxied, acquire, begin, bounded, connect};
-use crate::support::blackhole::Mode;
 use crate::support::metrics::{Scrape, on_streams};
+use crate::support::proxy::Mode;
 use crate::support::redis::RedisOptions;
 use crate::support::service::patient;
 use crate::support::{BOUND, Backend, Fixture, Stores, eventually};

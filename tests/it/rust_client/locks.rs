@@ -1,8 +1,8 @@
 //! Lock guards, waiting, and locks that are lost during the work.
 
 use super::{HOUR, Proxied, acquire, begin, bounded};
-use crate::support::blackhole::Mode;
 use crate::support::eventually;
+use crate::support::proxy::Mode;
 use claimlock_client::{Acquisition, Lock, LockError, LossReason, Request};
 use std::time::Duration;
 use tokio::time::sleep;

@@ -2,11 +2,11 @@
 
 use super::stub::Stub;
 use super::{HOUR, Proxied, acquire, begin};
-use crate::support::blackhole::Mode;
-use crate::support::certificates::{certificates, speaking_tls};
+use crate::support::certificates::{certificates, tls_settings};
 use crate::support::credentials::{CredentialsFile, credential, token_of};
 use crate::support::eventually;
 use crate::support::metrics::Scrape;
+use crate::support::proxy::Mode;
 use crate::support::redis::RedisServer;
 use crate::support::service::Service;
 use bytes::Bytes;
@@ -83,7 +83,7 @@ async fn waiters_use_tls_and_the_credential() {
     let redis = RedisServer::start().await;
     let settings = claimlock::config::Settings {
         credentials_file: Some(file.path()),
-        ..speaking_tls(certificates.path(), None)
+        ..tls_settings(certificates.path(), None)
     };
     let service = Service::with(&redis, settings).await;
     let settings = Settings {

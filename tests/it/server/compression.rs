@@ -1,6 +1,6 @@
 //! gzip-compressed requests.
 
-use crate::support::failures::{invalid, told};
+use crate::support::failures::{error_details, invalid};
 use crate::support::outcome::Request as _;
 use crate::support::raw::{Raw, Sent, framed};
 use crate::support::requests::{claim, complete};
@@ -49,10 +49,18 @@ async fn bomb_truncated_or_unknown_encoding() {
     let raw = Raw::to(&f.service).await;
     for method in ["Claim", "KeepAlive", "Pipeline"] {
         let status = raw.call(method, GZIP, Sent::all(zeros(100))).await;
-        assert_eq!(told(&status), invalid("TOO_LARGE", &[]), "{method}");
+        assert_eq!(
+            error_details(&status),
+            invalid("TOO_LARGE", &[]),
+            "{method}"
+        );
         let truncated = Sent::all(zeros(1)[..100].to_vec());
         let status = raw.call(method, GZIP, truncated).await;
-        assert_eq!(told(&status), invalid("INVALID_FIELD", &[]), "{method}");
+        assert_eq!(
+            error_details(&status),
+            invalid("INVALID_FIELD", &[]),
+            "{method}"
+        );
     }
     let zstd = [("grpc-encoding", "zstd")];
     let status = raw.call("Claim", &zstd, Sent::all(zeros(1))).await;
@@ -72,7 +80,7 @@ async fn decompressed_size_counts_as_request_memory() {
         "/grpc.health.v1.Health/Check",
     ] {
         let status = raw.call_path(path, GZIP, Sent::all(zeros(3))).await;
-        assert_eq!(told(&status).reason, "OVERLOADED", "{path}");
+        assert_eq!(error_details(&status).reason, "OVERLOADED", "{path}");
         let pushback = status.metadata().get("grpc-retry-pushback-ms");
         assert_eq!(pushback.unwrap(), "500");
     }
@@ -80,5 +88,5 @@ async fn decompressed_size_counts_as_request_memory() {
     let mut large = claim("k", "a");
     large.holder = "h".repeat(MIB / 2);
     let result = large.send(f.client().send_compressed(Gzip)).await;
-    assert_eq!(told(&result.unwrap_err()).fields, ["holder"]);
+    assert_eq!(error_details(&result.unwrap_err()).fields, ["holder"]);
 }

@@ -2,8 +2,8 @@
 
 mod storage;
 
-use crate::support::data_folder::{
-    DataFolder, ask, comes_back_with, is_gone, redis_server, server_pid, set,
+use crate::support::data_dir::{
+    DataDir, query, redis_server, server_pid, set, wait_for_exit, wait_for_key,
 };
 use crate::support::{BOUND, eventually};
 use claimlock::store::embedded::{Embedded, EmbeddedError, EmbeddedSettings};
@@ -18,14 +18,14 @@ use std::time::Duration;
 use tokio::process::{Child, Command};
 
 /// A running server with the key `k`.
-async fn start(dir: &DataFolder) -> (Embedded, Pid) {
+async fn start(dir: &DataDir) -> (Embedded, Pid) {
     let embedded = dir.start().await;
     set(&embedded, "k").await;
     let pid = server_pid(&embedded).await;
     (embedded, pid)
 }
 
-async fn start_with_fsync(dir: &DataFolder) -> Embedded {
+async fn start_with_fsync(dir: &DataDir) -> Embedded {
     let settings = EmbeddedSettings {
         fsync_always: true,
         ..dir.settings()
@@ -36,13 +36,13 @@ async fn start_with_fsync(dir: &DataFolder) -> Embedded {
 }
 
 async fn config(embedded: &Embedded, name: &str) -> String {
-    let reply = ask::<(String, String)>(&embedded.redis_url(), &["CONFIG", "GET", name]).await;
+    let reply = query::<(String, String)>(&embedded.redis_url(), &["CONFIG", "GET", name]).await;
     reply.unwrap().1
 }
 
 async fn set_many(embedded: &Embedded, count: u32) {
     let script = format!("for i = 1, {count} do redis.call('SET', i, i) end");
-    let reply = ask::<()>(&embedded.redis_url(), &["EVAL", &script, "0"]).await;
+    let reply = query::<()>(&embedded.redis_url(), &["EVAL", &script, "0"]).await;
     reply.unwrap();
 }
 
@@ -55,7 +55,7 @@ async fn orphan(embedded: Embedded) {
     lock.unlock().unwrap();
 }
 
-async fn start_manually(dir: &DataFolder, data: &Path, arguments: &[&str]) -> Child {
+async fn start_manually(dir: &DataDir, data: &Path, arguments: &[&str]) -> Child {
     fs::create_dir_all(&dir.path).unwrap();
     let child = Command::new("redis-server")
         .args([
@@ -73,17 +73,20 @@ async fn start_manually(dir: &DataFolder, data: &Path, arguments: &[&str]) -> Ch
         .kill_on_drop(true)
         .spawn();
     let url = format!("unix://{}", dir.socket().display());
-    eventually("a response", async || ask::<String>(&url, &["INFO"]).await).await;
+    eventually("a response", async || {
+        query::<String>(&url, &["INFO"]).await
+    })
+    .await;
     child.unwrap()
 }
 
-fn log(dir: &DataFolder) -> String {
+fn log(dir: &DataDir) -> String {
     fs::read_to_string(dir.path.join("redis.log")).unwrap()
 }
 
 #[tokio::test]
 async fn start_and_stop() {
-    let dir = DataFolder::below("not/there/yet with spaces & 100%");
+    let dir = DataDir::below("not/there/yet with spaces & 100%");
     let (embedded, pid) = start(&dir).await;
     for path in [&dir.path, &dir.socket()] {
         assert_eq!(
@@ -108,7 +111,7 @@ async fn start_and_stop() {
             "Redis inherited the lock"
         );
     }
-    let error = dir.fails_to_start().await;
+    let error = dir.start_error().await;
     let own = Some(std::process::id() as i32);
     assert!(
         matches!(&error, EmbeddedError::FolderInUse { path, pid } if (path, *pid) == (&dir.path, own))
@@ -118,70 +121,70 @@ async fn start_and_stop() {
     assert!(log(&dir).contains("bye bye"), "{}", log(&dir));
 
     let embedded = start_with_fsync(&dir).await;
-    comes_back_with(&embedded, "k").await;
+    wait_for_key(&embedded, "k").await;
     embedded.stop(BOUND).await;
 }
 
 #[tokio::test]
 async fn stop_kills_a_paused_server() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let (embedded, pid) = start(&dir).await;
     kill(pid, Signal::SIGSTOP).unwrap();
     embedded.stop(Duration::from_millis(100)).await;
     assert_eq!(kill(pid, None), Err(Errno::ESRCH));
-    comes_back_with(&dir.start().await, "k").await;
+    wait_for_key(&dir.start().await, "k").await;
 }
 
 #[tokio::test]
 async fn restart_after_each_crash() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let embedded = dir.start().await;
     for key in ["first", "second", "third"] {
         set(&embedded, key).await;
         let pid = server_pid(&embedded).await;
         kill(pid, Signal::SIGKILL).unwrap();
-        assert_ne!(comes_back_with(&embedded, key).await, pid);
+        assert_ne!(wait_for_key(&embedded, key).await, pid);
     }
 }
 
 #[tokio::test]
 async fn restart_after_a_crash_during_rewrite() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let embedded = dir.start().await;
     set_many(&embedded, 10_000).await;
     let url = embedded.redis_url();
     let slow_rewrite = ["CONFIG", "SET", "rdb-key-save-delay", "1000"];
-    ask::<()>(&url, &slow_rewrite).await.unwrap();
-    ask::<()>(&url, &["BGREWRITEAOF"]).await.unwrap();
+    query::<()>(&url, &slow_rewrite).await.unwrap();
+    query::<()>(&url, &["BGREWRITEAOF"]).await.unwrap();
     // The rewriting child notices its parent's death only at its next report, a second later.
     eventually("the child's first report", async || {
-        let info: String = ask(&url, &["INFO", "persistence"]).await?;
+        let info: String = query(&url, &["INFO", "persistence"]).await?;
         (!info.contains("current_cow_size:0\r")).then_some(())
     })
     .await;
     let pid = server_pid(&embedded).await;
     kill(pid, Signal::SIGKILL).unwrap();
-    assert_ne!(comes_back_with(&embedded, "10000").await, pid);
+    assert_ne!(wait_for_key(&embedded, "10000").await, pid);
 }
 
 #[tokio::test]
 async fn orphan_is_adopted_and_supervised() {
     let too_long_for_a_socket = ["a-name-of-twenty-five-byte"; 8].join("/");
     for path in ["data", &too_long_for_a_socket] {
-        let dir = DataFolder::below(path);
+        let dir = DataDir::below(path);
         let (first, pid) = start(&dir).await;
         assert!(dir.socket().exists());
         orphan(first).await;
         let second = start_with_fsync(&dir).await;
-        assert_eq!(comes_back_with(&second, "k").await, pid);
+        assert_eq!(wait_for_key(&second, "k").await, pid);
 
         // A closed connection is not mistaken for a crash.
         let url = second.redis_url();
         for _ in 0..2 {
             let disconnect = ["CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes"];
-            assert!(ask::<i64>(&url, &disconnect).await >= Some(1));
+            assert!(query::<i64>(&url, &disconnect).await >= Some(1));
             eventually("a new connection", async || {
-                let clients = ask::<String>(&url, &["CLIENT", "LIST"]).await;
+                let clients = query::<String>(&url, &["CLIENT", "LIST"]).await;
                 clients.filter(|clients| clients.lines().count() >= 2)
             })
             .await;
@@ -189,34 +192,34 @@ async fn orphan_is_adopted_and_supervised() {
         assert_eq!(server_pid(&second).await, pid);
 
         kill(pid, Signal::SIGKILL).unwrap();
-        is_gone(pid).await;
-        let restarted = comes_back_with(&second, "k").await;
+        wait_for_exit(pid).await;
+        let restarted = wait_for_key(&second, "k").await;
         orphan(second).await;
         dir.start().await.stop(BOUND).await;
-        is_gone(restarted).await;
+        wait_for_exit(restarted).await;
         assert!(log(&dir).contains("bye bye"), "{}", log(&dir));
     }
 }
 
 #[tokio::test]
 async fn unusable_orphan_is_replaced() {
-    let faults: [fn(&DataFolder, Pid); 2] = [
+    let faults: [fn(&DataDir, Pid); 2] = [
         |_, pid| kill(pid, Signal::SIGSTOP).unwrap(),
         |dir, _| fs::remove_file(dir.socket()).unwrap(),
     ];
     futures_util::future::join_all(faults.map(async |fault| {
-        let dir = DataFolder::new();
+        let dir = DataDir::new();
         let (first, pid) = start(&dir).await;
         orphan(first).await;
         fault(&dir, pid);
         let second = dir.start().await;
-        is_gone(pid).await;
-        comes_back_with(&second, "k").await;
+        wait_for_exit(pid).await;
+        wait_for_key(&second, "k").await;
     }))
     .await;
 }
 
-async fn assert_adopts_manual_server(dir: &DataFolder, arguments: &[&str]) {
+async fn assert_adopts_manual_server(dir: &DataDir, arguments: &[&str]) {
     let mut child = start_manually(dir, &dir.path, arguments).await;
     let embedded = start_with_fsync(dir).await;
     assert_eq!(
@@ -229,13 +232,13 @@ async fn assert_adopts_manual_server(dir: &DataFolder, arguments: &[&str]) {
 
 #[tokio::test]
 async fn manual_server_is_adopted() {
-    assert_adopts_manual_server(&DataFolder::new(), &[]).await;
+    assert_adopts_manual_server(&DataDir::new(), &[]).await;
 }
 
 /// Loading takes longer than the time limit for an unresponsive server.
 #[tokio::test]
 async fn stress_loading_server_is_adopted() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let embedded = dir.start().await;
     set_many(&embedded, 20_000).await;
     embedded.stop(BOUND).await;
@@ -244,9 +247,9 @@ async fn stress_loading_server_is_adopted() {
 
 #[tokio::test]
 async fn foreign_server_is_refused() {
-    let (dir, elsewhere) = (DataFolder::new(), tempfile::tempdir().unwrap());
+    let (dir, elsewhere) = (DataDir::new(), tempfile::tempdir().unwrap());
     let mut child = start_manually(&dir, elsewhere.path(), &[]).await;
-    let error = dir.fails_to_start().await;
+    let error = dir.start_error().await;
     assert!(
         matches!(error, EmbeddedError::ForeignServer { .. }),
         "{error:?}"
@@ -261,12 +264,12 @@ async fn choice_of_server_binary() {
         let _ = fs::remove_file(binaries.path().join(name));
         symlink(target, binaries.path().join(name)).unwrap();
     };
-    let start = async |dir: &DataFolder| {
+    let start = async |dir: &DataDir| {
         let embedded = Embedded::start_from(dir.settings(), binaries.path().as_os_str()).await?;
         embedded.stop(BOUND).await;
         Ok::<_, EmbeddedError>(())
     };
-    let (dir, broken) = (DataFolder::new(), Path::new("/bin/false"));
+    let (dir, broken) = (DataDir::new(), Path::new("/bin/false"));
     fs::write(binaries.path().join("redis-server"), "not executable").unwrap();
     let error = start(&dir).await.unwrap_err().to_string();
     assert!(
@@ -284,5 +287,5 @@ async fn choice_of_server_binary() {
     // New data goes to Valkey.
     install("redis-server", broken);
     install("valkey-server", &redis_server());
-    start(&DataFolder::new()).await.unwrap();
+    start(&DataDir::new()).await.unwrap();
 }

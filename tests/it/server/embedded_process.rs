@@ -1,6 +1,6 @@
 //! `claimlock serve` with its embedded Redis.
 
-use crate::support::data_folder::{DataFolder, is_gone, server_pid_at};
+use crate::support::data_dir::{DataDir, server_pid_at, wait_for_exit};
 use crate::support::outcome::Request as _;
 use crate::support::program::{Program, claimlock, path};
 use crate::support::requests::{claim, complete, response};
@@ -11,13 +11,13 @@ use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::Command;
 
-async fn start(dir: &DataFolder) -> Program {
+async fn start(dir: &DataDir) -> Program {
     let program = Program::serve_embedded(&dir.path).await;
-    program.is_ready().await;
+    program.wait_until_ready().await;
     program
 }
 
-fn serve(home: &TempDir, dir: &DataFolder) -> Command {
+fn serve(home: &TempDir, dir: &DataDir) -> Command {
     let mut command = claimlock(home);
     let addresses = ["--grpc-addr=localhost:0", "--http-addr=localhost:0"];
     command.env("PATH", path()).arg("serve").args(addresses);
@@ -25,13 +25,13 @@ fn serve(home: &TempDir, dir: &DataFolder) -> Command {
     command
 }
 
-async fn redis_pid(dir: &DataFolder) -> Pid {
+async fn redis_pid(dir: &DataDir) -> Pid {
     server_pid_at(&format!("unix://{}", dir.socket().display())).await
 }
 
 #[tokio::test]
 async fn claims_survive_sigkill() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let mut program = start(&dir).await;
     for (key, kills_claimlock, kills_redis) in
         [("a", true, false), ("b", false, true), ("c", true, true)]
@@ -46,34 +46,30 @@ async fn claims_survive_sigkill() {
         let redis = redis_pid(&dir).await;
         if kills_claimlock {
             program.signal(Signal::SIGKILL);
-            program.ends().await;
+            program.wait().await;
         }
         if kills_redis {
             kill(redis, Signal::SIGKILL).unwrap();
-            is_gone(redis).await;
+            wait_for_exit(redis).await;
         }
         if kills_claimlock {
             program = start(&dir).await;
         }
-        program.is_ready().await;
+        program.wait_until_ready().await;
         let outcome = claim(key, "b").send(program.coordination().await).await;
         assert_eq!(outcome.unwrap().replay().response, Some(response(b"done")));
         assert_eq!(redis_pid(&dir).await != redis, kills_redis);
     }
     let redis = redis_pid(&dir).await;
     program.signal(Signal::SIGTERM);
-    assert_eq!(program.ends().await.code(), Some(0));
-    is_gone(redis).await;
+    assert_eq!(program.wait().await.code(), Some(0));
+    wait_for_exit(redis).await;
 }
 
 /// Scripts take the line with the addresses as a successful start.
 #[tokio::test]
 async fn failed_start_prints_only_the_cause() {
-    let (used, unused, home) = (
-        DataFolder::new(),
-        DataFolder::new(),
-        TempDir::new().unwrap(),
-    );
+    let (used, unused, home) = (DataDir::new(), DataDir::new(), TempDir::new().unwrap());
     let first = start(&used).await;
     for (dir, path, causes) in [
         (&used, &*path(), ["--data-dir", &first.pid().to_string()]),
@@ -88,7 +84,7 @@ async fn failed_start_prints_only_the_cause() {
 
 #[tokio::test]
 async fn missing_locale() {
-    let (dir, home) = (DataFolder::new(), TempDir::new().unwrap());
+    let (dir, home) = (DataDir::new(), TempDir::new().unwrap());
     let mut command = serve(&home, &dir);
     let mut child = command
         .env("LANG", "xx_XX.UTF-8")

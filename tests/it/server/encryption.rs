@@ -4,7 +4,7 @@ use crate::support::claims::{HOUR, RETENTION, claim_with_body, save};
 use crate::support::client_ext::ClientExt as _;
 use crate::support::outcome::{FIRST, Grant};
 use crate::support::postgres::{Postgres, connect};
-use crate::support::redis::{RedisOptions, name_of_claim};
+use crate::support::redis::{RedisOptions, claim_redis_key};
 use crate::support::requests::{claim, complete, millis, proto_duration, response};
 use crate::support::service::patient;
 use crate::support::{Backend, Fixture, Outcome, Stores, behaviour};
@@ -127,7 +127,7 @@ async fn no_plaintext_on_disk(backend: Backend) {
         if let Some(postgres) = &postgres {
             let sql = postgres.connect("postgres").await;
             sql.batch_execute("CHECKPOINT").await.unwrap();
-            assert_canaries(postgres.folder(), keys.is_empty());
+            assert_canaries(postgres.directory(), keys.is_empty());
         }
     }
 }
@@ -215,7 +215,7 @@ async fn ciphertext_is_bound_to_its_key(backend: Backend) {
                 .unwrap();
             f.redis.run("FLUSHALL").await;
         } else {
-            let [from, to] = ["theirs", "mine"].map(name_of_claim);
+            let [from, to] = ["theirs", "mine"].map(claim_redis_key);
             f.redis.run(&format!("COPY {from}:r {to}:r REPLACE")).await;
         }
         if keys.is_empty() {

@@ -4,9 +4,9 @@ mod deadlines;
 mod messages;
 mod store;
 
-use crate::support::blackhole::{Mode, Proxy, Upstream};
 use crate::support::calls::{Clients, call_all, rpcs};
-use crate::support::failures::{Told, invalid, told};
+use crate::support::failures::{ErrorDetails, error_details, invalid};
+use crate::support::proxy::{Mode, Proxy, Upstream};
 use crate::support::raw::{Raw, Sent, framed, framed_message};
 use crate::support::requests::*;
 use crate::support::service::{Service, patient, store_timeout};
@@ -22,8 +22,8 @@ async fn start() -> (Fixture, Raw) {
 }
 
 /// An error with no field violations and no retry delay.
-fn plain(code: Code, reason: &str) -> Told {
-    Told {
+fn plain(code: Code, reason: &str) -> ErrorDetails {
+    ErrorDetails {
         code,
         ..invalid(reason, &[])
     }

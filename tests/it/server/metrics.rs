@@ -5,7 +5,7 @@ use crate::support::metrics::{Scrape, handled};
 use crate::support::raw::{Raw, Sent, framed};
 use crate::support::requests::*;
 use crate::support::service::{patient, store_timeout};
-use crate::support::shell::{Ran, run_with_stdin};
+use crate::support::shell::{RunOutput, run_with_stdin};
 use crate::support::{BOUND, Backend, Fixture, eventually};
 use claimlock::rpc::proto::*;
 use std::time::Duration;
@@ -262,5 +262,5 @@ async fn promtool_accepts_the_metrics() {
     let mut promtool = tokio::process::Command::new("promtool");
     promtool.args(["check", "metrics"]);
     let output = run_with_stdin(promtool, &Scrape::of(&f.service).await.text).await;
-    assert_eq!(output, Ran::printing(0, ""));
+    assert_eq!(output, RunOutput::printing(0, ""));
 }

@@ -1,9 +1,9 @@
 //! The server process: binding its ports, draining on a signal, and restarting.
 
-use crate::support::blackhole::{Mode, Proxy, Upstream};
 use crate::support::outcome::Request;
 use crate::support::program::Program;
-use crate::support::raw::{answer_pings, greeting, half_a_request};
+use crate::support::proxy::{Mode, Proxy, Upstream};
+use crate::support::raw::{acknowledge_pings, preface, unfinished_request};
 use crate::support::redis::RedisServer;
 use crate::support::requests::*;
 use crate::support::service::{Coordination, health, http_status, settle};
@@ -27,7 +27,7 @@ async fn call(server: &Program, request: impl Request) -> Outcome {
 }
 
 async fn assert_clean_exit(server: &mut Program) {
-    assert_eq!(server.ends().await.code(), Some(0), "{}", server.log());
+    assert_eq!(server.wait().await.code(), Some(0), "{}", server.log());
 }
 
 /// Sends SIGTERM, and waits until the server reports that it is not ready.
@@ -139,12 +139,13 @@ async fn idle_connections_do_not_delay_exit() {
         used.claim(claim("k", "a")).await.unwrap();
         let _unused = (server.channel().await, connect_and_send(&server, b"").await);
         // Responds to pings, but never closes its side.
-        let mut open = connect_and_send(&server, &greeting()).await;
+        let mut open = connect_and_send(&server, &preface()).await;
         open.peek(&mut [0]).await.unwrap();
 
         let start = Instant::now();
         server.signal(signal);
-        let ((), closed) = tokio::join!(assert_clean_exit(&mut server), answer_pings(&mut open));
+        let ((), closed) =
+            tokio::join!(assert_clean_exit(&mut server), acknowledge_pings(&mut open));
         closed.expect("the server closes the connection without a reset");
         assert!(start.elapsed() < Duration::from_secs(10));
     }
@@ -179,7 +180,7 @@ async fn stall(kind: Stall, server: &Program, redis: &RedisServer) -> Box<dyn An
             Box::new(proxy)
         }
         Stall::PartialRequest => {
-            let mut stream = connect_and_send(server, &half_a_request()).await;
+            let mut stream = connect_and_send(server, &unfinished_request()).await;
             // The server sends its SETTINGS before it reads the request, so wait for another round trip.
             stream.read_u64().await.unwrap();
             health(&server.channel().await, "").await;
@@ -187,7 +188,7 @@ async fn stall(kind: Stall, server: &Program, redis: &RedisServer) -> Box<dyn An
         }
         Stall::PartialPreface => Box::new(connect_and_send(server, b"PRI * HTTP/2.0").await),
         Stall::NeverCloses => {
-            let stream = connect_and_send(server, &greeting()).await;
+            let stream = connect_and_send(server, &preface()).await;
             stream.peek(&mut [0]).await.unwrap();
             Box::new(stream)
         }
@@ -283,7 +284,7 @@ async fn instances_share_state_and_survive_sigkill() {
     call(&other, complete("done", "a", b"result")).await;
     assert_eq!(f.call(claim("k", "b")).await.in_flight().holder, "holder a");
     other.signal(Signal::SIGKILL);
-    assert_eq!(other.ends().await.code(), None);
+    assert_eq!(other.wait().await.code(), None);
 
     let next = Program::ready(&f.redis.url(), &[]).await;
     call(&next, claim("k", "b")).await.in_flight();
@@ -335,6 +336,6 @@ async fn listens_on_the_configured_port() {
     drop(free);
     let server = Program::serve_on(&address.to_string(), &redis.url(), &[]).await;
     assert_eq!(server.grpc, address);
-    server.is_ready().await;
+    server.wait_until_ready().await;
     call(&server, claim("k", "a")).await.claimed();
 }

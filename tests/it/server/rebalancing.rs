@@ -1,10 +1,10 @@
 //! How the server moves clients to other instances: at `--max-stream-duration`, and when it loses a store.
 
-use crate::support::blackhole::{Mode, Proxy, Upstream};
-use crate::support::failures::told;
+use crate::support::failures::error_details;
 use crate::support::leases::{hold_lock, wait_for_queue, waiting_lock};
 use crate::support::metrics::{Scrape, handled};
 use crate::support::outcome::Request as _;
+use crate::support::proxy::{Mode, Proxy, Upstream};
 use crate::support::requests::{release, renew_lock};
 use crate::support::service::{Coordination, Service, counting_client, http_status, patient};
 use crate::support::stream::{Stream, assert_draining};
@@ -98,7 +98,7 @@ async fn stub_leaves_an_instance_without_redis() {
 
     link.set(Mode::Cut).await;
     assert_eq!(
-        told(&renew(&client).await.unwrap_err()).reason,
+        error_details(&renew(&client).await.unwrap_err()).reason,
         "STORE_UNAVAILABLE"
     );
     eventually("a renewal", async || renew(&client).await.ok()).await;
@@ -118,7 +118,7 @@ async fn non_resumable_stream_keeps_its_connection() {
     let started = Instant::now();
     while started.elapsed() < Duration::from_secs(2) {
         assert_eq!(
-            told(&renew(&client).await.unwrap_err()).reason,
+            error_details(&renew(&client).await.unwrap_err()).reason,
             "STORE_UNAVAILABLE"
         );
     }

@@ -1,6 +1,6 @@
 //! The ACL that `claimlock doctor --acl` prints. Every test's server runs with it, which shows that it is sufficient.
 
-use crate::support::redis::least_rules;
+use crate::support::redis::minimal_acl_rules;
 use crate::support::requests::{acquire, claim, complete, proto_duration, release, share};
 use crate::support::service::patient;
 use crate::support::{BOUND, Backend, Fixture, Stores, eventually};
@@ -53,7 +53,7 @@ async fn every_permission_is_used() {
     }
     // Only an idle subscription is pinged.
     eventually("a PING", async || commands(&f).await.take("ping")).await;
-    let allowed = least_rules()
+    let allowed = minimal_acl_rules()
         .iter()
         .filter_map(|rule| rule.strip_prefix('+'));
     assert_eq!(commands(&f).await, allowed.map(str::to_owned).collect());
@@ -74,5 +74,8 @@ fn documented_acl_is_current() {
     let page = include_str!("../../../docs/deployment.md");
     let (_, rest) = page.split_once("\nACL SETUSER claimlock ").unwrap();
     let (rules, _) = rest.split_once("```").unwrap();
-    assert_eq!(rules.split_whitespace().collect::<Vec<_>>(), least_rules());
+    assert_eq!(
+        rules.split_whitespace().collect::<Vec<_>>(),
+        minimal_acl_rules()
+    );
 }

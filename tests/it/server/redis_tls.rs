@@ -49,7 +49,7 @@ async fn system_trust_store() {
     let redis = redis_with_tls(&certificates).await;
     let authorities = certificates.path().join("ca.pem");
     let program = Program::serve_trusting(&authorities, &redis.tls_url()).await;
-    program.is_ready().await;
+    program.wait_until_ready().await;
     let mut caller = program.coordination().await;
     claimed(caller.claim(claim("k", "a")).await);
     in_flight(caller.claim(claim("k", "b")).await);
@@ -61,7 +61,7 @@ async fn mutual_tls() {
     let redis = redis_with_client_auth(&certificates, "yes").await;
     let flags = authority_and_identity(certificates.path());
     let program = serve(&redis.tls_url(), &flags).await;
-    program.is_ready().await;
+    program.wait_until_ready().await;
     claimed(program.coordination().await.claim(claim("k", "a")).await);
     let mut connection = redis.connect().await;
     eventually("the subscription", async || {
@@ -81,7 +81,7 @@ async fn self_signed_certificate() {
     );
     let redis = redis_with_tls(&ours).await;
     let program = serve(&redis.tls_url(), &authority(ours.path())).await;
-    program.is_ready().await;
+    program.wait_until_ready().await;
     claimed(program.coordination().await.claim(claim("k", "a")).await);
 
     let program = serve(&redis.tls_url(), &authority(other.path())).await;
@@ -129,7 +129,7 @@ async fn rotated_files_apply_on_reconnect() {
     // The flags override the credentials in the URL.
     let url = redis.tls_url();
     let program = serve(&url, &flags).await;
-    program.is_ready().await;
+    program.wait_until_ready().await;
 
     for file in fs::read_dir(next.path()).unwrap().flatten() {
         let old = first.path().join(file.file_name());

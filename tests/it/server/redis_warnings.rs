@@ -34,7 +34,7 @@ async fn unsafe_configuration() {
             redis.url()
         };
         let program = Program::serve(&url, &["--store-timeout", "30s"]).await;
-        program.is_ready().await;
+        program.wait_until_ready().await;
         let connected =
             async || Some(program.log()).filter(|log| log.contains("INFO claimlock::store"));
         let log = eventually("the connection", connected).await;
@@ -56,7 +56,7 @@ async fn unsafe_configuration() {
 async fn not_ready_while_writes_are_refused() {
     let redis = RedisServer::start().await;
     let program = Program::serve(&redis.url(), &[]).await;
-    program.is_ready().await;
+    program.wait_until_ready().await;
     let call = async || claim("k", "a").send(program.coordination().await).await;
     redis.run("CONFIG SET min-replicas-to-write 1").await;
     assert_store_unavailable(&call().await.unwrap_err());
@@ -67,7 +67,7 @@ async fn not_ready_while_writes_are_refused() {
     };
     eventually("/readyz to fail", not_ready).await;
     redis.run("CONFIG SET min-replicas-to-write 0").await;
-    program.is_ready().await;
+    program.wait_until_ready().await;
     call().await.unwrap().claimed();
 }
 

@@ -5,16 +5,16 @@ mod self_signed;
 
 use crate::support::answers::claimed;
 use crate::support::certificates::{
-    caller, certificates, connection, expired_certificates, speaking_tls,
+    caller, certificates, connection, expired_certificates, tls_settings,
 };
 use crate::support::credentials::CredentialsFile;
-use crate::support::failures::told;
+use crate::support::failures::error_details;
 use crate::support::pages::{blocks, page};
 use crate::support::program::Program;
 use crate::support::redis::RedisServer;
 use crate::support::requests::{acquire, claim};
 use crate::support::service::Service;
-use crate::support::shell::{Ran, Shell, run};
+use crate::support::shell::{RunOutput, Shell, run};
 use claimlock::config::Settings;
 use claimlock::domain::tls::ClientCertificates;
 use std::net::SocketAddr;
@@ -31,7 +31,7 @@ fn file(dir: &Path, name: &str) -> String {
 }
 
 /// Runs `claimlock health` with the CA in a directory.
-async fn health(scheme: &str, address: SocketAddr, ca: &Path, flags: &[&str]) -> Ran {
+async fn health(scheme: &str, address: SocketAddr, ca: &Path, flags: &[&str]) -> RunOutput {
     let endpoint = format!("{scheme}://{address}");
     let authority = file(ca, "ca.pem");
     let flags = [&[&authority, "--endpoint", &endpoint], flags].concat();
@@ -40,7 +40,7 @@ async fn health(scheme: &str, address: SocketAddr, ca: &Path, flags: &[&str]) ->
 }
 
 #[track_caller]
-fn assert_refused(output: &Ran, cause: &str) {
+fn assert_refused(output: &RunOutput, cause: &str) {
     // UNAVAILABLE, or PERMISSION_DENIED for plaintext on a TLS port.
     assert!([69, 77].contains(&output.code), "{output:?}");
     assert_eq!(output.stdout, "");
@@ -49,7 +49,7 @@ fn assert_refused(output: &Ran, cause: &str) {
 
 /// The connection may close before the alert arrives.
 #[track_caller]
-fn assert_certificate_refused(output: &Ran) {
+fn assert_certificate_refused(output: &RunOutput) {
     let alert = output.stderr.contains("received fatal alert");
     assert_refused(output, if alert { "alert" } else { "certificate" });
 }
@@ -58,7 +58,7 @@ fn assert_certificate_refused(output: &Ran) {
 async fn scheme_and_ca_errors() {
     let (ours, foreign) = (certificates(), certificates());
     let redis = RedisServer::start().await;
-    let service = Service::with(&redis, speaking_tls(ours.path(), None)).await;
+    let service = Service::with(&redis, tls_settings(ours.path(), None)).await;
     let secure = service.grpc;
     let reached = health("https", secure, ours.path(), &[]).await;
     assert_eq!(reached.code, 0, "{reached:?}");
@@ -83,7 +83,7 @@ async fn client_certificates() {
             authorities: ours.path().join("ca.pem"),
             required,
         };
-        let settings = speaking_tls(ours.path(), Some(clients));
+        let settings = tls_settings(ours.path(), Some(clients));
         let service = Service::with(&redis, settings).await;
         let present = async |dir: &Path| {
             let (certificate, key) = (file(dir, "client.pem"), file(dir, "client.key"));
@@ -126,7 +126,7 @@ async fn certificate_as_credential() {
     };
     let settings = Settings {
         credentials_file: Some(rules.path()),
-        ..speaking_tls(certificates.path(), Some(clients))
+        ..tls_settings(certificates.path(), Some(clients))
     };
     let redis = RedisServer::start().await;
     let service = Service::with(&redis, settings).await;
@@ -134,9 +134,15 @@ async fn certificate_as_credential() {
     let mut worker = connect(Some(certificates.path()));
     claimed(worker.claim(claim("k", "a")).await);
     let forbidden = worker.acquire_lock(acquire("r", "a")).await;
-    assert_eq!(told(&forbidden.unwrap_err()).reason, "ROLE_REQUIRED");
+    assert_eq!(
+        error_details(&forbidden.unwrap_err()).reason,
+        "ROLE_REQUIRED"
+    );
     let anonymous = connect(None).claim(claim("k", "b")).await;
-    assert_eq!(told(&anonymous.unwrap_err()).reason, "CREDENTIAL_INVALID");
+    assert_eq!(
+        error_details(&anonymous.unwrap_err()).reason,
+        "CREDENTIAL_INVALID"
+    );
 }
 
 #[tokio::test]
@@ -145,7 +151,7 @@ async fn unfinished_handshakes_block_nothing() {
     let redis = RedisServer::start().await;
     let settings = Settings {
         drain_grace: Duration::from_secs(600),
-        ..speaking_tls(certificates.path(), None)
+        ..tls_settings(certificates.path(), None)
     };
     let service = Service::with(&redis, settings).await;
     let mut half_open = Vec::new();
@@ -208,7 +214,7 @@ async fn health_over_http() {
         authorities: certificates.path().join("ca.pem"),
         required: true,
     };
-    let settings = speaking_tls(certificates.path(), Some(clients));
+    let settings = tls_settings(certificates.path(), Some(clients));
     let service = Service::with(&redis, settings).await;
     let unready = Service::at("redis://127.0.0.1:1", Settings::default()).await;
     let shell = Shell::new(service.grpc);
@@ -219,10 +225,13 @@ async fn health_over_http() {
         command.env("CLAIMLOCK_HTTP_ADDR", address);
         run(command).await
     };
-    assert_eq!(health(service.http).await, Ran::printing(0, "serving\n"));
+    assert_eq!(
+        health(service.http).await,
+        RunOutput::printing(0, "serving\n")
+    );
     assert_eq!(
         health(unready.http).await,
-        Ran::printing(69, "not serving\n")
+        RunOutput::printing(69, "not serving\n")
     );
     assert_refused(&health(service.grpc).await, "http-addr");
 }
@@ -258,13 +267,13 @@ async fn documented_example() {
     let flags: Vec<_> = flags.collect();
     let flags: Vec<_> = flags.iter().map(String::as_str).collect();
     let program = Program::serve(&redis.url(), &flags).await;
-    program.is_ready().await;
+    program.wait_until_ready().await;
     // The binary is the script's first argument.
     let here = format!("localhost:{}", program.grpc.port());
     let check = check.text.replace("localhost:7420", &here);
     let checked = sh(&check.replace("claimlock health", "\"$1\" health")).await;
     let serving = format!("serving (version {})\n", env!("CARGO_PKG_VERSION"));
-    assert_eq!(checked, Ran::printing(0, &serving));
+    assert_eq!(checked, RunOutput::printing(0, &serving));
 }
 
 #[tokio::test]
@@ -275,7 +284,7 @@ async fn doctor_checks_the_certificate() {
         (expired_certificates(), "fail", "2020-01-01"),
     ] {
         let dir = certificates.path();
-        let service = Service::with(&redis, speaking_tls(dir, None)).await;
+        let service = Service::with(&redis, tls_settings(dir, None)).await;
         let endpoint = format!("https://{}", service.grpc);
         let files = ["server.pem", "server.key", "ca.pem"].map(|name| file(dir, name));
         let flags = [

@@ -35,7 +35,7 @@ async fn serve(redis: &RedisServer, collector: &Collector, more: &[(&str, &str)]
     variables.push(("CLAIMLOCK_STORE_TIMEOUT", "10s".to_owned()));
     variables.extend(more.iter().map(|&(name, value)| (name, value.to_owned())));
     let server = Program::serve_with(&variables, &redis.url(), &[]).await;
-    server.is_ready().await;
+    server.wait_until_ready().await;
     server
 }
 
@@ -187,7 +187,7 @@ async fn each_store_attempt_is_a_span() {
         Collector::start("grpc").await,
     );
     let server = Program::serve_with(&collector.variables(), &redis.tcp_url(), &[]).await;
-    server.is_ready().await;
+    server.wait_until_ready().await;
     let mut client = server.coordination().await;
     let mut attempts = eventually("a call whose connection broke", async || {
         redis.run("CLIENT KILL TYPE normal SKIPME yes").await;

@@ -4,12 +4,12 @@ use claimlock::rpc::proto::*;
 use tonic::{Code, Response, Status};
 use tonic_types::StatusExt;
 
-pub type Answer<T> = Result<Response<T>, Status>;
+pub type CallResult<T> = Result<Response<T>, Status>;
 
 macro_rules! expected {
     ($($name:ident: $response:ty, $outcome:path => $fields:ty;)*) => {$(
         #[track_caller]
-        pub fn $name(result: Answer<$response>) -> $fields {
+        pub fn $name(result: CallResult<$response>) -> $fields {
             match result.map(|response| response.into_inner().outcome) {
                 Ok(Some($outcome(fields))) => fields,
                 other => panic!("expected {}, got {other:?}", stringify!($name)),

@@ -1,6 +1,6 @@
 //! Every unary RPC, with the role that it requires and a valid request.
 
-use super::credentials::bearing;
+use super::credentials::with_bearer;
 use super::requests::*;
 use super::service::{Admin, Coordination, Service, channel, coordination};
 use claimlock::rpc::proto::resolve_claim_request::Resolution;
@@ -46,10 +46,6 @@ impl Clients {
 
     pub async fn call(&self, request: impl Call) -> Result<(), Status> {
         request.call(&mut self.clone(), None).await
-    }
-
-    pub async fn ask(&mut self, request: impl Call) -> Result<(), Status> {
-        self.call(request).await
     }
 }
 
@@ -107,7 +103,7 @@ macro_rules! rpcs {
             const METHOD: &'static str = $name;
 
             async fn call(self, clients: &mut Clients, timeout: Option<Duration>) -> Result<(), Status> {
-                let mut request = bearing(clients.token.as_deref(), self);
+                let mut request = with_bearer(clients.token.as_deref(), self);
                 if let Some(tenant) = clients.tenant {
                     request.get_mut().tenant = tenant.to_owned();
                 }
@@ -204,7 +200,7 @@ pub fn resolve_claim(key: &str, fencing_token: i64) -> ResolveClaimRequest {
         key: key.to_owned(),
         fencing_token,
         reason: "a test".to_owned(),
-        resolution: Some(Resolution::Complete(response(b"mended"))),
+        resolution: Some(Resolution::Complete(response(b"resolved"))),
         ..ResolveClaimRequest::default()
     }
 }

@@ -58,7 +58,7 @@ fn generate(customize: impl Fn(&mut CertificateParams)) -> TempDir {
 }
 
 /// Server settings for TLS with the certificates in a directory.
-pub fn speaking_tls(certificates: &Path, clients: Option<ClientCertificates>) -> Settings {
+pub fn tls_settings(certificates: &Path, clients: Option<ClientCertificates>) -> Settings {
     Settings {
         tls: Some(TlsFiles {
             certificate: certificates.join("server.pem"),
@@ -93,12 +93,12 @@ pub fn channel(address: SocketAddr, tls: ClientTlsConfig) -> Channel {
 
 /// Terminates TLS in front of a plaintext server until it is dropped.
 #[derive(Debug)]
-pub struct TlsDoor {
+pub struct TlsProxy {
     pub address: SocketAddr,
     serving: JoinHandle<()>,
 }
 
-impl TlsDoor {
+impl TlsProxy {
     pub async fn open(certificates: &Path, upstream: SocketAddr) -> Self {
         Self::with(
             certificates,
@@ -144,7 +144,7 @@ impl TlsDoor {
     }
 }
 
-impl Drop for TlsDoor {
+impl Drop for TlsProxy {
     fn drop(&mut self) {
         self.serving.abort();
     }

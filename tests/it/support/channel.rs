@@ -28,7 +28,10 @@ impl Channel {
     }
 
     /// The notifications that scripts on this connection have published since the last call.
-    pub async fn told(&mut self, mut connection: MultiplexedConnection) -> Vec<Notification> {
+    pub async fn notifications(
+        &mut self,
+        mut connection: MultiplexedConnection,
+    ) -> Vec<Notification> {
         let () = redis::cmd("PUBLISH")
             .arg(format!("{PREFIX}{END}"))
             .arg("")

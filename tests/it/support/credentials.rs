@@ -12,7 +12,7 @@ pub fn token_of(name: &str) -> String {
 }
 
 /// A request with an optional bearer token.
-pub fn bearing<T>(token: Option<&str>, message: T) -> Request<T> {
+pub fn with_bearer<T>(token: Option<&str>, message: T) -> Request<T> {
     let mut request = Request::new(message);
     if let Some(token) = token {
         let header = format!("Bearer {token}").parse().unwrap();

@@ -21,7 +21,7 @@ const INTERNAL: [&str; 11] = [
 
 /// The machine-readable parts of a status.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Told {
+pub struct ErrorDetails {
     pub code: Code,
     /// From its ErrorInfo.
     pub reason: String,
@@ -32,7 +32,7 @@ pub struct Told {
 }
 
 /// Parses a status, which must have an ErrorInfo and must not leak internals.
-pub fn told(status: &Status) -> Told {
+pub fn error_details(status: &Status) -> ErrorDetails {
     let details = status.get_error_details();
     let info = details
         .error_info()
@@ -51,7 +51,7 @@ pub fn told(status: &Status) -> Told {
             assert!(!text.contains(internal), "{internal:?} leaks: {text}");
         }
     }
-    Told {
+    ErrorDetails {
         code: status.code(),
         reason: info.reason.clone(),
         fields: violations.into_iter().map(|v| v.field).collect(),
@@ -60,8 +60,8 @@ pub fn told(status: &Status) -> Told {
 }
 
 /// The details of a request with these invalid fields.
-pub fn invalid(reason: &str, fields: &[&str]) -> Told {
-    Told {
+pub fn invalid(reason: &str, fields: &[&str]) -> ErrorDetails {
+    ErrorDetails {
         code: Code::InvalidArgument,
         reason: reason.to_owned(),
         fields: fields.iter().map(|field| (*field).to_owned()).collect(),

@@ -38,7 +38,7 @@ pub fn offset(seconds: f64) -> String {
 }
 
 /// A clock frozen this long after the start of 2100, within January.
-pub fn standing(time: Duration) -> String {
+pub fn frozen(time: Duration) -> String {
     let (seconds, micros) = (time.as_secs(), time.subsec_micros());
     let (day, hour) = (1 + seconds / 86_400, seconds / 3600 % 24);
     let (minute, second) = (seconds / 60 % 60, seconds % 60);

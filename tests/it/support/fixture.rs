@@ -1,7 +1,7 @@
 //! A server instance on a backend, with clients.
 
 use super::calls::{force_release, get_claim, get_lock, resolve_claim};
-use super::failures::{Told, told};
+use super::failures::{ErrorDetails, error_details};
 use super::outcome::Request;
 use super::service::{Admin, Coordination, Service, patient};
 use super::{Backend, Outcome, Stores};
@@ -53,8 +53,8 @@ impl Fixture {
     }
 
     /// Makes a call that must fail.
-    pub async fn error(&self, request: impl Request) -> Told {
-        told(&request.send(self.client()).await.unwrap_err())
+    pub async fn error(&self, request: impl Request) -> ErrorDetails {
+        error_details(&request.send(self.client()).await.unwrap_err())
     }
 
     pub async fn get_claim(&self, key: &str) -> Option<ClaimInfo> {

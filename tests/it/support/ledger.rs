@@ -39,8 +39,8 @@ impl TimedLedger {
         self.server.set_clock_offset(seconds);
     }
 
-    pub fn stop_clock(&self, time_of_day: Duration) {
-        self.server.stop_clock(time_of_day);
+    pub fn freeze_clock(&self, time_of_day: Duration) {
+        self.server.freeze_clock(time_of_day);
     }
 
     /// Deletes all claims, but keeps versions and epochs increasing.

@@ -1,7 +1,7 @@
 //! The outcomes of claim and lock calls as one type, with assertions.
 
 use super::claims::LEASE;
-use super::requests::told_millis;
+use super::requests::to_millis;
 use super::service::Coordination;
 use claimlock::rpc::proto::*;
 use std::time::Duration;
@@ -84,7 +84,7 @@ impl Outcome {
             lease: expected.lease,
         };
         assert_eq!(got, expected);
-        is_about(told_millis(claimed.lease_left), expected.lease);
+        assert_about(to_millis(claimed.lease_left), expected.lease);
         assert!((1..1 << 53).contains(&claimed.fencing_token), "{claimed:?}");
         assert!((1..=256).contains(&claimed.receipt.len()), "{claimed:?}");
         claimed
@@ -95,8 +95,8 @@ impl Outcome {
         let in_flight = self.in_flight();
         assert_eq!(in_flight.attempt, attempt);
         assert_eq!(in_flight.holder, holder);
-        is_about(told_millis(in_flight.lease_left), lease);
-        let retry_after = told_millis(in_flight.retry_after);
+        assert_about(to_millis(in_flight.lease_left), lease);
+        let retry_after = to_millis(in_flight.retry_after);
         assert!((1..=1000).contains(&retry_after), "{in_flight:?}");
         assert!(in_flight.claimed_at.is_some(), "{in_flight:?}");
         in_flight
@@ -112,7 +112,7 @@ impl Outcome {
         let replay = self.replay();
         assert_eq!(replay.response.as_ref(), response);
         assert_eq!(replay.attempt, attempt);
-        is_about(told_millis(replay.retention_left), retention);
+        assert_about(to_millis(replay.retention_left), retention);
         assert!(replay.completed_at.is_some(), "{replay:?}");
         replay
     }
@@ -131,7 +131,7 @@ impl Outcome {
     pub fn expect_renewed(self, fencing_token: i64, lease: Duration) {
         let renewed = self.renewed();
         assert_eq!(renewed.fencing_token, fencing_token);
-        is_about(told_millis(renewed.lease_left), lease);
+        assert_about(to_millis(renewed.lease_left), lease);
     }
 
     #[track_caller]
@@ -139,7 +139,7 @@ impl Outcome {
         let Self::Completed(left) = self else {
             panic!("expected Completed, got {self:?}");
         };
-        is_about(left, retention);
+        assert_about(left, retention);
     }
 
     #[track_caller]
@@ -151,7 +151,7 @@ impl Outcome {
 
 /// Asserts that a remaining time is at most `expected`, and at most [`SLACK`] less.
 #[track_caller]
-pub fn is_about(millis: u64, expected: Duration) {
+pub fn assert_about(millis: u64, expected: Duration) {
     let left = Duration::from_millis(millis);
     let least = expected.saturating_sub(SLACK);
     assert!(
@@ -208,7 +208,7 @@ requests! {
         Renewed(renewed) => Self::Renewed(renewed),
     }
     CompleteRequest, complete, CompleteResponse, complete_response {
-        Completed(completed) => Self::Completed(told_millis(completed.retention_left)),
+        Completed(completed) => Self::Completed(to_millis(completed.retention_left)),
     }
     AbandonRequest, abandon, AbandonResponse, abandon_response {
         Abandoned(_) => Self::Abandoned,

@@ -27,11 +27,11 @@ pub struct Pgbouncer {
 impl Pgbouncer {
     /// In transaction mode, with this many server connections per database.
     pub async fn start(server: &Postgres, connections: u32) -> Self {
-        Self::lending(server, "transaction", connections).await
+        Self::with_mode(server, "transaction", connections).await
     }
 
     /// `mode` is `transaction`, `statement` or `session`.
-    pub async fn lending(server: &Postgres, mode: &str, connections: u32) -> Self {
+    pub async fn with_mode(server: &Postgres, mode: &str, connections: u32) -> Self {
         let directory = tempfile::Builder::new()
             .prefix("pgbouncer-")
             .tempdir()
@@ -72,7 +72,7 @@ impl Pgbouncer {
              pool_mode = {mode}\n\
              default_pool_size = {connections}\n\
              max_client_conn = 500\n",
-            server = server.folder().display(),
+            server = server.directory().display(),
             server_port = server.port(),
             port = self.port,
         );

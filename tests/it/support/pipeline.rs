@@ -1,6 +1,6 @@
 //! A Pipeline client with any number of calls in flight.
 
-use super::credentials::bearing;
+use super::credentials::with_bearer;
 use super::requests::proto_duration;
 use super::service::Coordination;
 use super::{BOUND, Outcome};
@@ -16,21 +16,21 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_stream::wrappers::UnboundedReceiverStream;
-use tonic::{Code, Response, Status, Streaming};
+use tonic::{Code, Status, Streaming};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
 /// A request that can be sent on a Pipeline.
-pub trait OnStream: Clone + Send + 'static {
-    type Answer: Into<Outcome>;
+pub trait Pipelined: Clone + Send + 'static {
+    type Response: Into<Outcome>;
 
     fn into_call(self) -> Call;
-    fn response(result: CallResult) -> Self::Answer;
+    fn response(result: CallResult) -> Self::Response;
 }
 
 macro_rules! calls {
     ($($request:ident: $method:ident, $variant:ident => $response:ident;)*) => {
-        $(impl OnStream for $request {
-            type Answer = $response;
+        $(impl Pipelined for $request {
+            type Response = $response;
 
             fn into_call(self) -> Call {
                 Call::$variant(self)
@@ -100,7 +100,7 @@ impl Pipeline {
     pub async fn open_with(client: &Coordination, token: Option<&str>) -> Result<Self, Status> {
         #[expect(clippy::disallowed_methods, reason = "the test bounds the queue")]
         let (requests, receiver) = mpsc::unbounded_channel();
-        let request = bearing(token, UnboundedReceiverStream::new(receiver));
+        let request = with_bearer(token, UnboundedReceiverStream::new(receiver));
         let responses = client.clone().pipeline(request).await?.into_inner();
         let pending = Pending::default();
         Ok(Self {
@@ -111,11 +111,11 @@ impl Pipeline {
         })
     }
 
-    pub fn send<C: OnStream>(&self, call: C) -> Sent<C> {
+    pub fn send<C: Pipelined>(&self, call: C) -> Sent<C> {
         self.send_within(call, None)
     }
 
-    pub fn send_within<C: OnStream>(&self, call: C, timeout: Option<Duration>) -> Sent<C> {
+    pub fn send_within<C: Pipelined>(&self, call: C, timeout: Option<Duration>) -> Sent<C> {
         let request_id = self.last_id.fetch_add(1, Ordering::Relaxed) + 1;
         let mut request = pipeline_request(request_id, call.into_call());
         request.timeout = timeout.and_then(proto_duration);
@@ -136,20 +136,16 @@ impl Pipeline {
     }
 
     /// Makes a call that must not fail.
-    pub async fn call(&self, call: impl OnStream) -> Outcome {
+    pub async fn call(&self, call: impl Pipelined) -> Outcome {
         self.try_call(call).await.unwrap()
     }
 
-    pub async fn try_call(&self, call: impl OnStream) -> Result<Outcome, Status> {
+    pub async fn try_call(&self, call: impl Pipelined) -> Result<Outcome, Status> {
         self.send(call).result().await
     }
 
     pub async fn call_raw(&self, request: PipelineRequest) -> Result<CallResult, Status> {
         receive(self.enqueue(request)).await
-    }
-
-    pub async fn ask<C: OnStream>(&self, call: C) -> Result<Response<C::Answer>, Status> {
-        self.send(call).comes().await
     }
 
     pub fn cancel(&self, request_id: i64) {
@@ -196,17 +192,13 @@ async fn receive(result: oneshot::Receiver<CallResult>) -> Result<CallResult, St
     }
 }
 
-impl<C: OnStream> Sent<C> {
+impl<C: Pipelined> Sent<C> {
     pub async fn result(self) -> Result<Outcome, Status> {
         Ok(C::response(receive(self.result).await?).into())
     }
 
     pub async fn outcome(self) -> Outcome {
         self.result().await.unwrap()
-    }
-
-    pub async fn comes(self) -> Result<Response<C::Answer>, Status> {
-        Ok(Response::new(C::response(receive(self.result).await?)))
     }
 
     pub fn is_pending(&self) -> bool {

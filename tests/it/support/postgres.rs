@@ -6,7 +6,7 @@ mod process;
 
 pub use process::{chown_to_postgres, program, run, unprivileged};
 
-use super::faketime::{clock_environment, offset, standing, write_clock};
+use super::faketime::{clock_environment, frozen, offset, write_clock};
 use super::{eventually, free_port};
 use claimlock::domain::duration::{Millis, Retention};
 use claimlock::ledger::{LedgerSettings, Schema};
@@ -177,7 +177,7 @@ impl Postgres {
     }
 
     /// Contains `data/`, the socket and the log.
-    pub fn folder(&self) -> &Path {
+    pub fn directory(&self) -> &Path {
         &self.directory
     }
 
@@ -335,12 +335,12 @@ impl Postgres {
     }
 
     /// Freezes the clock at this time of a future day.
-    pub fn stop_clock(&self, time_of_day: Duration) {
+    pub fn freeze_clock(&self, time_of_day: Duration) {
         assert!(
             self.options.movable_clock,
             "the server was started without `movable_clock`"
         );
-        write_clock(&self.directory, &standing(time_of_day));
+        write_clock(&self.directory, &frozen(time_of_day));
     }
 }
 

@@ -99,7 +99,7 @@ impl Program {
     /// Like [`Self::serve`], but waits for readiness.
     pub async fn ready(redis_url: &str, flags: &[&str]) -> Self {
         let program = Self::serve(redis_url, flags).await;
-        program.is_ready().await;
+        program.wait_until_ready().await;
         program
     }
 
@@ -107,7 +107,7 @@ impl Program {
     pub async fn serve_binary(binary: &str, flags: &[&str]) -> Self {
         let addresses = ["--grpc-addr", "127.0.0.1:0", "--http-addr", "127.0.0.1:0"];
         let program = Self::start(binary, &[], &[&addresses, flags].concat()).await;
-        program.is_ready().await;
+        program.wait_until_ready().await;
         program
     }
 
@@ -143,7 +143,7 @@ impl Program {
         }
     }
 
-    pub async fn is_ready(&self) {
+    pub async fn wait_until_ready(&self) {
         eventually("readiness", async || {
             (http_status(self.http, "/readyz").await? == 200).then_some(())
         })
@@ -167,7 +167,7 @@ impl Program {
         Pid::from_raw(pid.try_into().unwrap())
     }
 
-    pub async fn ends(&mut self) -> ExitStatus {
+    pub async fn wait(&mut self) -> ExitStatus {
         tokio::time::timeout(BOUND, self.child.wait())
             .await
             .unwrap_or_else(|_| panic!("the server did not exit; its log:\n{}", self.log()))
@@ -177,7 +177,7 @@ impl Program {
     /// Sends SIGTERM and asserts a clean exit.
     pub async fn terminate(&mut self) {
         self.signal(Signal::SIGTERM);
-        assert!(self.ends().await.success(), "{}", self.log());
+        assert!(self.wait().await.success(), "{}", self.log());
     }
 
     /// Waits until the log contains this text.

@@ -139,7 +139,7 @@ pub fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
 }
 
 /// The client's connection preface.
-pub fn greeting() -> Vec<u8> {
+pub fn preface() -> Vec<u8> {
     [
         b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(),
         frame(0x4, 0, 0, &[]),
@@ -148,7 +148,7 @@ pub fn greeting() -> Vec<u8> {
 }
 
 /// Acknowledges pings until the server closes the connection.
-pub async fn answer_pings(stream: &mut TcpStream) -> io::Result<()> {
+pub async fn acknowledge_pings(stream: &mut TcpStream) -> io::Result<()> {
     const PING: u8 = 0x6;
     loop {
         let mut header = [0; 9];
@@ -185,6 +185,6 @@ pub fn claim_headers(stream: u32) -> Vec<u8> {
 }
 
 /// The preface and a Claim request that stops after the first byte of its message.
-pub fn half_a_request() -> Vec<u8> {
-    [greeting(), claim_headers(1), frame(0x0, 0, 1, &[0])].concat()
+pub fn unfinished_request() -> Vec<u8> {
+    [preface(), claim_headers(1), frame(0x0, 0, 1, &[0])].concat()
 }

@@ -8,7 +8,7 @@ use claimlock::domain::token::ClaimToken;
 use claimlock::rpc::proto::CompleteRequest;
 
 /// Adds a receipt for a grant that was never made.
-pub fn with_made_up_receipt(completion: CompleteRequest, fencing_token: i64) -> CompleteRequest {
+pub fn with_forged_receipt(completion: CompleteRequest, fencing_token: i64) -> CompleteRequest {
     let operation = Operation::parse("op".to_owned()).unwrap();
     let claim = ClaimId {
         tenant: Tenant::or_default(completion.tenant.clone()).unwrap(),

@@ -24,7 +24,7 @@ use super::topology::cluster;
 use futures_util::future::join_all;
 use process::spawn;
 
-use super::faketime::{clean_up_after, offset, standing, write_clock};
+use super::faketime::{clean_up_after, frozen, offset, write_clock};
 use super::{eventually, free_port};
 
 /// User names.
@@ -329,13 +329,13 @@ impl RedisServer {
     }
 
     /// Freezes the clock at this time of a future day.
-    pub fn stop_clock(&self, time_of_day: Duration) {
+    pub fn freeze_clock(&self, time_of_day: Duration) {
         assert!(
             self.options.movable_clock,
             "the server was started without `movable_clock`"
         );
         for shard in self.shards() {
-            write_clock(shard.directory.path(), &standing(time_of_day));
+            write_clock(shard.directory.path(), &frozen(time_of_day));
         }
         wait_for_valkey();
     }
@@ -371,7 +371,7 @@ impl Drop for RedisServer {
 }
 
 /// The ACL rules that `doctor --acl` prints.
-pub fn least_rules() -> &'static [String] {
+pub fn minimal_acl_rules() -> &'static [String] {
     static RULES: OnceLock<Vec<String>> = OnceLock::new();
     RULES.get_or_init(|| rules_for(None))
 }
@@ -399,7 +399,7 @@ pub fn as_admin(address: &str) -> String {
 }
 
 /// An inline AUTH command, for raw connections.
-pub fn login_of_admin() -> String {
+pub fn admin_auth_command() -> String {
     format!("AUTH {ADMIN} {PASSWORD}\r\n")
 }
 
@@ -419,7 +419,7 @@ fn copy_files(from: &Path, to: &Path) {
 }
 
 /// The Redis key of a claim in the default tenant.
-pub fn name_of_claim(key: &str) -> String {
+pub fn claim_redis_key(key: &str) -> String {
     format!("cl:c:{{default//{key}}}")
 }
 

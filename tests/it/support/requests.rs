@@ -17,7 +17,7 @@ pub fn millis(millis: u64) -> Option<prost_types::Duration> {
 }
 
 /// A duration field of a response, in milliseconds.
-pub fn told_millis(duration: Option<prost_types::Duration>) -> u64 {
+pub fn to_millis(duration: Option<prost_types::Duration>) -> u64 {
     let duration = Duration::try_from(duration.unwrap()).unwrap();
     u64::try_from(duration.as_millis()).unwrap()
 }

@@ -7,7 +7,6 @@ use claimlock::app::{self, Listeners};
 use claimlock::config::{RedisUrl, Settings};
 use claimlock::rpc::proto::admin_service_client::AdminServiceClient;
 use claimlock::rpc::proto::coordination_service_client::CoordinationServiceClient;
-use futures_util::future::join_all;
 use hyper_util::rt::TokioIo;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -52,14 +51,14 @@ impl Service {
 
     pub async fn with(redis: &RedisServer, settings: Settings) -> Self {
         let service = Self::at(&redis.url(), settings).await;
-        service.is_ready().await;
+        service.wait_until_ready().await;
         service
     }
 
     /// Reuses the gRPC address of a stopped instance.
     pub async fn on(grpc: SocketAddr, redis: &RedisServer, settings: Settings) -> Self {
         let service = Self::listening(grpc, &redis.url(), settings).await;
-        service.is_ready().await;
+        service.wait_until_ready().await;
         service
     }
 
@@ -89,7 +88,7 @@ impl Service {
         }
     }
 
-    pub async fn is_ready(&self) {
+    pub async fn wait_until_ready(&self) {
         eventually("the server to be ready", async || {
             (http_status(self.http, "/readyz").await? == 200).then_some(())
         })
@@ -113,45 +112,6 @@ impl Service {
     pub async fn stop(mut self) -> Result<(), app::Error> {
         self.shutdown.cancel();
         (&mut self.running).await.unwrap()
-    }
-}
-
-/// Services on one Redis, with connections to each.
-#[derive(Debug)]
-pub struct Fleet {
-    pub services: Vec<Service>,
-    clients: Vec<Coordination>,
-}
-
-impl Fleet {
-    /// Two services with four connections to each.
-    pub async fn start(redis: &RedisServer, settings: Settings) -> Self {
-        let mut fleet = Self {
-            services: Vec::new(),
-            clients: Vec::new(),
-        };
-        for _ in 0..2 {
-            let service = Service::with(redis, settings.clone()).await;
-            for _ in 0..4 {
-                fleet.clients.push(service.coordination().await);
-            }
-            fleet.services.push(service);
-        }
-        fleet
-    }
-
-    /// One of the connections; neighbours in number have different ones.
-    pub fn client(&self, number: usize) -> Coordination {
-        self.clients[number % self.clients.len()].clone()
-    }
-
-    /// What so many callers get at once, each by its number.
-    pub async fn at_once<T>(
-        &self,
-        callers: usize,
-        call: impl AsyncFn(Coordination, usize) -> T,
-    ) -> Vec<T> {
-        join_all((0..callers).map(|number| call(self.client(number), number))).await
     }
 }
 
@@ -200,7 +160,7 @@ pub async fn health(channel: &Channel, service: &str) -> ServingStatus {
 }
 
 /// Asserts that no claim or lock has this name. Retries errors, because the store timeout may be short.
-pub async fn nobody_has(admin: &mut Admin, name: &str) {
+pub async fn assert_absent(admin: &mut Admin, name: &str) {
     let found = eventually("a response", async || {
         admin.get_claim(get_claim(name)).await.ok()
     });
@@ -219,7 +179,7 @@ pub fn store_timeout(timeout: Duration) -> Settings {
 }
 
 /// Disables batching, so that each call runs one script.
-pub fn one_by_one(settings: Settings) -> Settings {
+pub fn unbatched(settings: Settings) -> Settings {
     Settings {
         redis_calls_at_once: 1,
         ..settings

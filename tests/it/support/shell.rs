@@ -1,8 +1,6 @@
 //! Runs the CLI in a temporary directory.
 
 use super::program::{claimlock, path};
-use super::redis::RedisServer;
-use super::service::Service;
 use super::{BOUND, eventually};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -18,13 +16,13 @@ use tokio::process::{Child, ChildStdout, Command};
 
 /// The exit code and output of a process.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Ran {
+pub struct RunOutput {
     pub code: i32,
     pub stdout: String,
     pub stderr: String,
 }
 
-impl Ran {
+impl RunOutput {
     /// With empty standard error.
     pub fn printing(code: i32, stdout: &str) -> Self {
         Self {
@@ -46,7 +44,7 @@ impl Ran {
     }
 }
 
-impl From<Output> for Ran {
+impl From<Output> for RunOutput {
     fn from(output: Output) -> Self {
         Self {
             code: output.status.code().unwrap_or(-1),
@@ -134,18 +132,18 @@ impl Shell {
         command
     }
 
-    pub async fn run(&self, line: &str, last: &[&str]) -> Ran {
+    pub async fn run(&self, line: &str, last: &[&str]) -> RunOutput {
         run(self.command(line, last)).await
     }
 
-    pub async fn run_with_env(&self, line: &str, name: &str, value: &str) -> Ran {
+    pub async fn run_with_env(&self, line: &str, name: &str, value: &str) -> RunOutput {
         let mut command = self.command(line, &[]);
         command.env(name, value);
         run(command).await
     }
 
     /// Runs a command and asserts its exit code.
-    pub async fn exits(&self, code: i32, line: &str) -> Ran {
+    pub async fn exits(&self, code: i32, line: &str) -> RunOutput {
         let output = self.run(line, &[]).await;
         assert_eq!(output.code, code, "{line}: {output:?}");
         output
@@ -163,8 +161,8 @@ impl Shell {
         assert_eq!(self.stdout(code, line).await, stdout, "{line}");
     }
 
-    /// See [`Ran::assert_error`].
-    pub async fn fails(&self, code: i32, line: &str, texts: &[&str]) -> Ran {
+    /// See [`RunOutput::assert_error`].
+    pub async fn fails(&self, code: i32, line: &str, texts: &[&str]) -> RunOutput {
         let output = self.exits(code, line).await;
         output.assert_error(code, texts);
         output
@@ -177,7 +175,7 @@ impl Shell {
     }
 
     /// Waits until a file ends with a newline, and returns its content.
-    pub async fn written(&self, name: &str) -> String {
+    pub async fn wait_for_file(&self, name: &str) -> String {
         eventually(&format!("{name} to be written"), async || {
             Some(self.read(name)).filter(|text| text.ends_with('\n'))
         })
@@ -186,7 +184,7 @@ impl Shell {
 
     /// Waits for a PID file.
     pub async fn pid(&self, name: &str) -> Pid {
-        Pid::from_raw(self.written(name).await.trim().parse().unwrap())
+        Pid::from_raw(self.wait_for_file(name).await.trim().parse().unwrap())
     }
 
     /// A missing file reads as empty.
@@ -211,18 +209,18 @@ impl Shell {
     }
 }
 
-pub async fn run(mut command: Command) -> Ran {
+pub async fn run(mut command: Command) -> RunOutput {
     let output = tokio::time::timeout(BOUND, command.output()).await;
     output.expect("timed out").unwrap().into()
 }
 
-pub async fn run_with_stdin(mut command: Command, input: &str) -> Ran {
+pub async fn run_with_stdin(mut command: Command, input: &str) -> RunOutput {
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.stdin(Stdio::piped()).spawn().unwrap();
     let mut stdin = child.stdin.take().unwrap();
     stdin.write_all(input.as_bytes()).await.unwrap();
     drop(stdin);
-    Process(child).ends().await
+    Process(child).wait().await
 }
 
 /// A running command, killed on drop.
@@ -242,40 +240,20 @@ impl Process {
         self.0.stdout.take().unwrap()
     }
 
-    pub async fn ends(self) -> Ran {
+    pub async fn wait(self) -> RunOutput {
         let output = tokio::time::timeout(BOUND, self.0.wait_with_output()).await;
         output.expect("timed out").unwrap().into()
     }
 
     /// Waits for the process and asserts its exit code.
-    pub async fn exits(self, code: i32) -> Ran {
-        let output = self.ends().await;
+    pub async fn exits(self, code: i32) -> RunOutput {
+        let output = self.wait().await;
         assert_eq!(output.code, code, "{output:?}");
         output
     }
 }
 
-pub async fn is_gone(pid: Pid) {
+pub async fn wait_for_exit(pid: Pid) {
     let what = format!("process {pid} to exit");
     eventually(&what, async || kill(pid, None).err()).await;
-}
-
-/// A service of the test's own, and a shell that asks it.
-#[derive(Debug)]
-pub struct Desk {
-    pub redis: RedisServer,
-    pub service: Service,
-    pub shell: Shell,
-}
-
-impl Desk {
-    pub async fn start() -> Self {
-        let redis = RedisServer::start().await;
-        let service = Service::start(&redis).await;
-        Self {
-            shell: Shell::new(service.grpc),
-            redis,
-            service,
-        }
-    }
 }

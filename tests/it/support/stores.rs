@@ -100,7 +100,7 @@ impl Stores {
     /// Like [`Self::serve`], with another route to Redis, such as a proxy.
     pub async fn serve_at(&self, redis_url: &str, settings: Settings) -> Service {
         let service = Service::at(redis_url, self.configure(settings)).await;
-        service.is_ready().await;
+        service.wait_until_ready().await;
         self.first_quarantine
             .get_or_init(async || drop(join_all(self.members.iter().map(skip_quarantine)).await))
             .await;
@@ -162,9 +162,9 @@ impl Stores {
     }
 
     fn stop_clocks(&mut self, at: Duration) {
-        self.servers().for_each(|server| server.stop_clock(at));
+        self.servers().for_each(|server| server.freeze_clock(at));
         if let Some(ledger) = &self.timed_ledger {
-            ledger.stop_clock(at);
+            ledger.freeze_clock(at);
         }
         self.frozen_at = Some(at);
     }

@@ -2,8 +2,8 @@
 
 use super::BOUND;
 use super::channel::Channel;
-use super::credentials::bearing;
-use super::failures::told;
+use super::credentials::with_bearer;
+use super::failures::error_details;
 use super::outcome::reason;
 use super::requests::token;
 use super::scripts::Scripts;
@@ -32,7 +32,7 @@ impl Stream {
     }
 
     pub async fn open_with(client: &Coordination, token: Option<&str>) -> Result<Self, Status> {
-        Self::with_metadata(client, bearing(token, ())).await
+        Self::with_metadata(client, with_bearer(token, ())).await
     }
 
     pub async fn with_metadata(client: &Coordination, head: Request<()>) -> Result<Self, Status> {
@@ -72,10 +72,6 @@ impl Stream {
         let next = self.next().await;
         assert_eq!((next.request_id, &next.lease_ref), (id, &lease), "{next:?}");
         next.outcome.unwrap()
-    }
-
-    pub async fn ask(&mut self, request: KeepAliveRequest) -> Outcome {
-        self.call(request).await
     }
 
     pub async fn renew(&mut self, lease: &LeaseRef) -> Renewed {
@@ -122,7 +118,7 @@ impl Stream {
 
 #[track_caller]
 pub fn assert_draining<T: std::fmt::Debug>(result: Result<T, Status>) {
-    let error = told(&result.unwrap_err());
+    let error = error_details(&result.unwrap_err());
     assert_eq!(
         (error.code, &*error.reason),
         (Code::Unavailable, "DRAINING")
@@ -212,13 +208,13 @@ pub fn detach(lease: &LeaseRef) -> KeepAliveRequest {
 }
 
 /// The notifications that scripts publish to one server instance.
-pub struct Heard {
+pub struct Notifications {
     service: &'static str,
     channel: Channel,
     connection: MultiplexedConnection,
 }
 
-impl Heard {
+impl Notifications {
     pub async fn by(service: &'static str, scripts: &Scripts) -> Self {
         Self {
             service,
@@ -228,8 +224,8 @@ impl Heard {
     }
 
     /// Those published since the last call.
-    pub async fn so_far(&mut self) -> Vec<String> {
-        let all = self.channel.told(self.connection.clone()).await;
+    pub async fn take_new(&mut self) -> Vec<String> {
+        let all = self.channel.notifications(self.connection.clone()).await;
         let own = all.into_iter().filter(|one| one.service == self.service);
         own.map(|one| String::from_utf8(one.message).unwrap())
             .collect()

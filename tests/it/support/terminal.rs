@@ -45,7 +45,7 @@ impl Terminal {
             screen,
             consumed: 0,
         };
-        terminal.types("stty -echo\n").await;
+        terminal.type_lines("stty -echo\n").await;
         eventually("the shell", async || {
             terminal.text().contains(END_MARKER).then_some(())
         })
@@ -54,8 +54,8 @@ impl Terminal {
         terminal
     }
 
-    /// [`Terminal::shown`] reports when these lines have finished.
-    pub async fn types(&mut self, lines: &str) {
+    /// [`Terminal::output`] reports when these lines have finished.
+    pub async fn type_lines(&mut self, lines: &str) {
         let keyboard = self.child.stdin.as_mut().unwrap();
         let typed = format!("{lines}printf '\\036'\n");
         let written = keyboard.write_all(typed.as_bytes()).await;
@@ -63,7 +63,7 @@ impl Terminal {
     }
 
     /// The output that has not been consumed, and whether the typed commands have finished.
-    pub fn shown(&self) -> (String, bool) {
+    pub fn output(&self) -> (String, bool) {
         let text = self.text();
         let new = &text[self.consumed..];
         match new.split_once(END_MARKER) {

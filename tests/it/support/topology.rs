@@ -157,7 +157,7 @@ impl Topology {
     pub async fn serve_with(&self, mut settings: Settings) -> Service {
         settings.redis_access.ca_file = self.ca_file();
         let service = Service::at(&self.url(), settings).await;
-        service.is_ready().await;
+        service.wait_until_ready().await;
         service
     }
 
@@ -165,10 +165,14 @@ impl Topology {
     pub async fn sync(&self) {
         let (primaries, replicas) = self.nodes.split_at(self.layout.shards());
         for (replica, primary) in replicas.iter().zip(primaries.iter().cycle()) {
-            let written = primary.counted("replication", "master_repl_offset:").await;
+            let written = primary
+                .info_counter("replication", "master_repl_offset:")
+                .await;
             eventually("a replica to catch up", async || {
                 let info: String = replica.query("INFO replication").await;
-                let applied = replica.counted("replication", "slave_repl_offset:").await;
+                let applied = replica
+                    .info_counter("replication", "slave_repl_offset:")
+                    .await;
                 (info.contains("master_link_status:up") && applied >= written).then_some(())
             })
             .await;

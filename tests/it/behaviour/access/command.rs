@@ -52,7 +52,7 @@ async fn new_token_authenticates() {
     let redis = RedisServer::start().await;
     let flags = ["--credentials-file", path.to_str().unwrap()];
     let server = Program::serve(&redis.url(), &flags).await;
-    server.is_ready().await;
+    server.wait_until_ready().await;
     let acquire = format!("acquire report --endpoint http://{}", server.grpc);
     let (_, _, stderr) = run(&home, &acquire, Some(&operator)).await;
     assert!(stderr.contains("--tenant"), "{stderr}");

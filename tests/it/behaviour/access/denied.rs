@@ -66,7 +66,7 @@ impl Operation {
 
     async fn assert_denied(&self, clients: &Clients, expected: (Code, &str)) {
         let context = format!("{self:?} with {:?}", clients.token);
-        let error = told(&self.run(clients).await.expect_err(&context));
+        let error = error_details(&self.run(clients).await.expect_err(&context));
         assert_eq!((error.code, &*error.reason), expected, "{context}");
     }
 }
@@ -171,8 +171,10 @@ async fn health_is_public_and_reflection_is_not() {
             message_request: Some(MessageRequest::ListServices(String::new())),
         });
         let mut client = ServerReflectionClient::new(channel.clone());
-        let result = client.server_reflection_info(bearing(token, request)).await;
-        result.err().map(|status| told(&status).reason)
+        let result = client
+            .server_reflection_info(with_bearer(token, request))
+            .await;
+        result.err().map(|status| error_details(&status).reason)
     };
     assert_eq!(reflect(Some(&token_of("read"))).await, None);
     for (token, expected) in bad_tokens("read") {
@@ -188,7 +190,7 @@ async fn tenant_defaults_to_the_credentials() {
     let (f, clients) = start(Backend::Redis, &file).await;
     let worker = clients.with_token(token_of("claim"));
     worker.call(claim(KEY, "a")).await.unwrap();
-    let mut lookup = bearing(Some(&token_of("read")), get_claim(KEY));
+    let mut lookup = with_bearer(Some(&token_of("read")), get_claim(KEY));
     lookup.get_mut().tenant = TENANT.to_owned();
     let found = f.admin().get_claim(lookup).await.unwrap().into_inner();
     assert_eq!(found.claim.unwrap().tenant, TENANT);
@@ -197,5 +199,8 @@ async fn tenant_defaults_to_the_credentials() {
 
     let ambiguous = clients.with_token(token_of("other-tenants"));
     let status = ambiguous.call(claim(KEY, "a")).await.unwrap_err();
-    assert_eq!(told(&status), invalid("INVALID_FIELD", &["tenant"]));
+    assert_eq!(
+        error_details(&status),
+        invalid("INVALID_FIELD", &["tenant"])
+    );
 }

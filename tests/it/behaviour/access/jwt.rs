@@ -1,7 +1,7 @@
 //! Rotation and unavailability of JWT signing keys.
 
 use super::*;
-use crate::support::certificates::TlsDoor;
+use crate::support::certificates::TlsProxy;
 use crate::support::service::{http_get, http_status};
 use axum::http::{HeaderMap, StatusCode, header};
 use std::sync::Arc;
@@ -46,7 +46,7 @@ struct JwksStub {
     keys: Arc<Mutex<Option<String>>>,
     /// A credentials file that refers to this endpoint.
     file: CredentialsFile,
-    _tls: (TlsDoor, TempDir),
+    _tls: (TlsProxy, TempDir),
 }
 
 impl JwksStub {
@@ -66,7 +66,7 @@ impl JwksStub {
         let routes = axum::Router::new().route("/jwks", axum::routing::get(handler));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let certificates = certificates();
-        let tls = TlsDoor::open(certificates.path(), listener.local_addr().unwrap()).await;
+        let tls = TlsProxy::open(certificates.path(), listener.local_addr().unwrap()).await;
         tokio::spawn(async move { axum::serve(listener, routes).await });
         std::fs::write(certificates.path().join("token"), "pod\n").unwrap();
         let (address, dir) = (tls.address, certificates.path().display());
@@ -100,7 +100,7 @@ impl JwksStub {
 
 #[track_caller]
 fn assert_retryable(result: Result<(), Status>) {
-    let error = told(&result.unwrap_err());
+    let error = error_details(&result.unwrap_err());
     assert_eq!(
         (error.code, &*error.reason),
         (Code::Unavailable, "JWKS_UNAVAILABLE")
@@ -124,7 +124,7 @@ async fn removing_an_unreachable_issuer() {
     let stub = JwksStub::start().await;
     let (_stores, server, _) = stub.serve_without_keys().await;
     stub.file.write("# no credentials\n");
-    server.is_ready().await;
+    server.wait_until_ready().await;
     assert_eq!(
         health(&server.channel().await, "").await,
         ServingStatus::Serving
@@ -152,7 +152,7 @@ async fn issuer_outage_at_startup() {
     assert!(error.contains("503"), "{error}");
 
     stub.publish(&[&ISSUER]).await;
-    server.is_ready().await;
+    server.wait_until_ready().await;
     claim_with(&clients, &ISSUER).await.unwrap();
 }
 

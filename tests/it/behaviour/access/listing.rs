@@ -13,7 +13,7 @@ macro_rules! list_tenants {
         (request.all_tenants, request.page_size) = (true, 2);
         let mut tenants = Vec::new();
         loop {
-            let next = bearing(Some($token), request.clone());
+            let next = with_bearer(Some($token), request.clone());
             let page = $f.admin().$method(next).await.unwrap().into_inner();
             tenants.extend(page.$items.into_iter().map(|item| item.tenant));
             let cursor = URL_SAFE_NO_PAD.decode(&page.next_page_token).unwrap();

@@ -45,14 +45,14 @@ async fn bearer_token(backend: Backend) {
     let piped = old_pipe.send(waiting_lock("busy", "piped"));
     let lock_wait = spawn(Rpc::new("lock", waiting_lock("busy", "unary")), &old);
     let claim_wait = spawn(Rpc::new("claim", waiting_claim("busy", "unary")), &old);
-    let request = bearing(new.token.as_deref(), waiting_lock("busy", "stays"));
+    let request = with_bearer(new.token.as_deref(), waiting_lock("busy", "stays"));
     let mut client = f.client();
     let stays = tokio::spawn(async move { client.acquire_lock(request).await });
     let mut client = ServerReflectionClient::new(f.service.channel().await);
-    let request = bearing(old.token.as_deref(), tokio_stream::pending());
+    let request = with_bearer(old.token.as_deref(), tokio_stream::pending());
     let mut reflection = client.server_reflection_info(request).await.unwrap();
     eventually("three waiters", async || {
-        let request = bearing(new.token.as_deref(), get_lock("busy"));
+        let request = with_bearer(new.token.as_deref(), get_lock("busy"));
         let lock = f.admin().get_lock(request).await.unwrap().into_inner().lock;
         (lock?.queue_length == 3).then_some(())
     })

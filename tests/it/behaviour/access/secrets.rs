@@ -57,7 +57,7 @@ async fn never_leaked(backend: Backend) {
     );
     let flags: Vec<_> = flags.split(' ').collect();
     let mut program = Program::serve_with(&collector.variables(), &redis_url, &flags).await;
-    program.is_ready().await;
+    program.wait_until_ready().await;
     let tls = caller(&certificates.path().join("ca.pem"), None).domain_name("127.0.0.1");
     let clients = tls_clients(certificates::channel(program.grpc, tls));
 
@@ -79,7 +79,7 @@ async fn never_leaked(backend: Backend) {
     redis.kill();
     responses += &errors(&operator).await;
     program.signal(Signal::SIGTERM);
-    program.ends().await;
+    program.wait().await;
 
     let port = |url| format!(":{}", url::Url::parse(url).unwrap().port().unwrap());
     let (ledger_port, redis_port) = (port(&ledger_url), port(&redis_url));

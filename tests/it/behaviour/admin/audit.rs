@@ -1,11 +1,11 @@
 //! Every operator action writes one audit line: who, what, why, before and after.
 
 use super::*;
-use crate::support::blackhole::{Mode, Proxy, Upstream};
 use crate::support::eventually;
 use crate::support::listings::*;
 use crate::support::logs::Logs;
 use crate::support::program::Program;
+use crate::support::proxy::{Mode, Proxy, Upstream};
 use crate::support::redis::RedisServer;
 use crate::support::service::{Admin, store_timeout};
 use resolve_claim_request::Resolution;

@@ -1,7 +1,7 @@
 //! GetClaim returns every field of a claim in each state.
 
 use super::*;
-use crate::support::outcome::{is_about, micros};
+use crate::support::outcome::{assert_about, micros};
 
 /// Reads a claim, and clears the fields that depend on the time.
 async fn timeless(f: &Fixture, key: &str) -> ClaimInfo {
@@ -58,7 +58,7 @@ async fn fields_by_state(f: &mut Fixture) {
         let info = f.get_claim(key).await.unwrap();
         assert_eq!(info.completed_at.is_some(), state == State::Completed);
         match lease_left {
-            Some(left) => is_about(told_millis(info.lease_left), left),
+            Some(left) => assert_about(to_millis(info.lease_left), left),
             None => assert_eq!(info.lease_left, None),
         }
         assert!(!format!("{info:?}").contains(&token("a")));
@@ -108,8 +108,8 @@ async fn follows_latest_attempt(f: &mut Fixture) {
     let renewed = f.get_claim("k").await.unwrap();
     assert_eq!(renewed.claimed_at, granted.claimed_at);
     assert!(micros(renewed.renewed_at) > micros(granted.renewed_at));
-    is_about(told_millis(renewed.lease_left), HOUR);
-    is_about(told_millis(renewed.retention_left), HOUR + RETENTION);
+    assert_about(to_millis(renewed.lease_left), HOUR);
+    assert_about(to_millis(renewed.retention_left), HOUR + RETENTION);
 
     let start = f.now().await;
     f.call(complete("k", "b", b"").response(None)).await;

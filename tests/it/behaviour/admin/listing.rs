@@ -3,7 +3,7 @@
 use super::*;
 use crate::support::filling::{acquire_all, claim_all};
 use crate::support::listings::*;
-use crate::support::redis::{RedisServer, login_of_admin, name_of_claim};
+use crate::support::redis::{RedisServer, admin_auth_command, claim_redis_key};
 use std::collections::BTreeSet;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;
@@ -96,7 +96,7 @@ async fn stress_none_missed_during_churn(backend: Backend) {
         let churn = async |page: usize| {
             if let Some(chunk) = deletions.next() {
                 for key in names(chunk.iter().copied()) {
-                    f.evict(&name_of_claim(&key)).await;
+                    f.evict(&claim_redis_key(&key)).await;
                 }
             } else if page < 300 {
                 let first = 10_000 * (page + 1);
@@ -238,7 +238,7 @@ async fn scan_steps_are_bounded(backend: Backend) {
     add_foreign_keys(&f.redis).await;
     claim_all(&f.client(), names(0..100)).await;
     let mut monitor = UnixStream::connect(f.redis.socket_path()).await.unwrap();
-    let commands = login_of_admin() + "MONITOR\r\n";
+    let commands = admin_auth_command() + "MONITOR\r\n";
     monitor.write_all(commands.as_bytes()).await.unwrap();
     let mut lines = BufReader::new(monitor).lines();
     let mut next_line = async || lines.next_line().await.unwrap().unwrap();

@@ -1,7 +1,7 @@
 //! ResolveClaim applies only to the grant that the operator names, and never to a live lease.
 
 use super::*;
-use crate::support::outcome::is_about;
+use crate::support::outcome::assert_about;
 use resolve_claim_request::Resolution;
 
 const RESOLVABLE: [State; 6] = [
@@ -74,7 +74,7 @@ async fn erase_leaves_key_completed(f: &mut Fixture) {
     // Erasing is idempotent, and a retry of Complete does not restore the response.
     for _ in 0..2 {
         let info = resolve(f, "k", &first, ERASE).await.unwrap();
-        is_about(told_millis(info.retention_left), KEPT);
+        assert_about(to_millis(info.retention_left), KEPT);
         assert_eq!(without_countdowns(info), expected);
         check(f, complete("k", "a", b"done"), completed(KEPT)).await;
         check(f, complete("k", "a", b"other"), LOST_COMPLETED).await;

@@ -7,7 +7,7 @@ const LONG: Duration = Duration::from_secs(2 * 3600);
 /// Asserts that the key expires after `left`, and is then free for any request.
 async fn assert_expires_in(f: &mut Fixture, key: &str, left: Duration) {
     let info = f.get_claim(key).await.unwrap();
-    is_about(told_millis(info.retention_left), left);
+    assert_about(to_millis(info.retention_left), left);
     f.advance(left - MINUTE);
     assert!(f.get_claim(key).await.is_some(), "{key}");
     f.advance(MINUTE);
@@ -132,7 +132,7 @@ async fn retentions_are_configurable(backend: Backend) {
     ] {
         grant(&f, request.clone()).await;
         let info = f.get_claim(&request.key).await.unwrap();
-        is_about(told_millis(info.retention_left), LEASE + HOUR);
+        assert_about(to_millis(info.retention_left), LEASE + HOUR);
     }
     check(&f, abandon("k", "a", NONE), ABANDONED).await;
     check(&f, claim("k", "a"), LOST_RELEASED).await;

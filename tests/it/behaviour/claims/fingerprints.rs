@@ -1,7 +1,6 @@
 //! Reusing a key for a different request is a mismatch, which takes precedence over every other outcome.
 
 use super::*;
-use crate::support::answers::{acquired, claimed};
 use crate::support::pipeline::Pipeline;
 use crate::support::program::Program;
 use crate::support::redis::RedisServer;
@@ -106,20 +105,20 @@ async fn large_json_is_bounded_and_nonblocking() {
     const MAX_GROWTH_KIB: usize = 64 * 1024;
     let redis = RedisServer::start().await;
     let program = Program::serve(&redis.url(), &["--store-timeout", "60s"]).await;
-    program.is_ready().await;
+    program.wait_until_ready().await;
     let peak_kib = || -> usize {
         let status = std::fs::read_to_string(format!("/proc/{}/status", program.pid())).unwrap();
         let (_, peak) = status.split_once("VmHWM:").unwrap();
         peak.split_whitespace().next().unwrap().parse().unwrap()
     };
     let stream = Pipeline::open(&program.coordination().await).await;
-    claimed(stream.ask(claim("small", "a")).await);
+    stream.call(claim("small", "a")).await.claimed();
     let before = peak_kib();
 
     let body = format!("[{}]", [r#"{"x":1}"#].repeat(500_000).join(","));
     let large = stream.send(json_claim("large", "a", body));
-    let overtaking = acquired(stream.ask(acquire("r", "a")).await);
-    let large = claimed(large.comes().await);
+    let overtaking = stream.call(acquire("r", "a")).await.acquired();
+    let large = large.outcome().await.claimed();
     // Fencing tokens come from the Redis clock, so they show which was granted first.
     assert!(overtaking.fencing_token < large.fencing_token);
     let growth = peak_kib() - before;

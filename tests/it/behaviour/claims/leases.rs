@@ -49,11 +49,11 @@ async fn retry_after_is_capped_by_lease(f: &mut Fixture) {
     f.freeze();
     grant(f, claim("k", "a")).await;
     let early = f.call(claim("k", "b")).await.in_flight();
-    assert_eq!(told_millis(early.retry_after), 1000);
+    assert_eq!(to_millis(early.retry_after), 1000);
     f.advance(LEASE - SECOND / 2);
     let late = f.call(claim("k", "b")).await.in_flight();
     // One is rounded up and the other down.
-    let (retry_after, left) = (told_millis(late.retry_after), told_millis(late.lease_left));
+    let (retry_after, left) = (to_millis(late.retry_after), to_millis(late.lease_left));
     assert!((left..=left + 1).contains(&retry_after), "{late:?}");
     assert!(left <= 501, "{late:?}");
 }

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::support::failures::invalid;
-use crate::support::receipts::with_made_up_receipt;
+use crate::support::receipts::with_forged_receipt;
 use prost::bytes::Bytes;
 
 fn complete_with(grant: &Claimed, key: &str, name: &str) -> CompleteRequest {
@@ -20,7 +20,7 @@ async fn rebuilds_lost_record(f: &mut Fixture) {
 
     let info = f.get_claim("k").await.unwrap();
     assert!(info.completed_at.is_some(), "{info:?}");
-    is_about(told_millis(info.retention_left), retention);
+    assert_about(to_millis(info.retention_left), retention);
     // A receipt has no operation, holder or claim time.
     let expected = ClaimInfo {
         tenant: "default".to_owned(),
@@ -119,7 +119,7 @@ async fn forged_fence_stays_in_its_tenant(f: &mut Fixture) {
     let mut highest = first;
     for key in ["x", "y", "z"] {
         let completion = complete(key, "a", b"done").tenant("evil").retention(SECOND);
-        let forged = with_made_up_receipt(completion, highest + AHEAD);
+        let forged = with_forged_receipt(completion, highest + AHEAD);
         check(f, forged, completed(SECOND)).await;
         f.advance(SECOND);
         highest = grant(f, claim(key, "b").tenant("evil")).await.fencing_token;

@@ -5,7 +5,7 @@ use crate::support::builders::*;
 use crate::support::claim_states::{State::*, *};
 use crate::support::claims::LEASE;
 use crate::support::expect::*;
-use crate::support::outcome::{FIRST, is_about};
+use crate::support::outcome::{FIRST, assert_about};
 use crate::support::requests::*;
 use crate::support::{Fixture, Outcome, behaviour};
 use claimlock::rpc::proto::{ClaimInfo, ClaimState, Claimed};
@@ -241,7 +241,7 @@ async fn check_next(f: &Fixture, info: ClaimInfo, name: &str, next: State) {
     let probe = claim(&info.key, "next").retention(KEPT);
     let (state, _) = match next {
         InFlight => {
-            is_about(told_millis(info.lease_left), LEASE);
+            assert_about(to_millis(info.lease_left), LEASE);
             let expected = in_flight(info.attempt, name, LEASE);
             (ClaimState::InFlight, check(f, probe, expected).await)
         }

@@ -4,10 +4,10 @@ mod faults;
 mod many;
 
 use super::*;
-use crate::support::blackhole::{Mode, Proxy, Upstream};
-use crate::support::failures::told;
+use crate::support::failures::error_details;
 use crate::support::metrics::Scrape;
 use crate::support::outcome::Request;
+use crate::support::proxy::{Mode, Proxy, Upstream};
 use crate::support::service::{Coordination, Service, settle};
 use crate::support::{BOUND, eventually};
 use std::time::Instant;
@@ -197,7 +197,7 @@ async fn drain_redirects_waiters(f: &mut Fixture) {
     hold(f, "k").await;
     let waiter = Waiter::at(&draining, waiting("k", "b")).await;
     timeout(WAIT / 4, draining.stop()).await.unwrap().unwrap();
-    let error = told(&waiter.result().await.unwrap_err());
+    let error = error_details(&waiter.result().await.unwrap_err());
     assert_eq!(
         (error.code, &*error.reason),
         (Code::Unavailable, "DRAINING")

@@ -224,7 +224,7 @@ async fn pause(program: &Program) {
 async fn ignored_across_a_server_stall() {
     let f = Fixture::start(Backend::Redis).await;
     let program = Program::serve(&f.redis.url(), &["--store-timeout=30s"]).await;
-    program.is_ready().await;
+    program.wait_until_ready().await;
     let mut before = Stream::open(&program.coordination().await).await;
     before
         .renew_until_close(&hold_lock(&f, "before").await)

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::support::claims::HOUR;
-use crate::support::failures::{invalid, told};
+use crate::support::failures::{error_details, invalid};
 use crate::support::pipeline::as_status;
 use lease_ref::Kind;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
@@ -75,7 +75,11 @@ async fn invalid_fields() {
             .filter(|one| [&held, &claimed].contains(&one));
         assert_eq!(response.lease_ref, echo, "{parts}");
         let status = as_status(response.outcome.unwrap().error());
-        assert_eq!(told(&status), invalid("INVALID_FIELD", &[]), "{parts}");
+        assert_eq!(
+            error_details(&status),
+            invalid("INVALID_FIELD", &[]),
+            "{parts}"
+        );
         let text = status.message();
         assert!(parts.split(',').all(|part| text.contains(part)), "{text}");
         assert!(!text.contains("bad tenant"), "{text}");
@@ -110,7 +114,11 @@ async fn undecodable_messages() {
     ] {
         let body = Sent::all([framed_message(&keep(&lease)), bytes].concat());
         let status = raw.call("KeepAlive", &[], body).await;
-        assert_eq!(told(&status), invalid("INVALID_FIELD", &[]), "{case}");
+        assert_eq!(
+            error_details(&status),
+            invalid("INVALID_FIELD", &[]),
+            "{case}"
+        );
         stream.renew(&lease).await;
     }
     let mut random = StdRng::seed_from_u64(1);
@@ -131,7 +139,7 @@ async fn oversized_messages() {
     let mut stream = open(&f.service).await;
     let huge = Sent::all(framed_message(&lock(&"r".repeat(6 << 20), "")));
     let status = Raw::to(&f.service).await.call("KeepAlive", &[], huge).await;
-    assert_eq!(told(&status), invalid("TOO_LARGE", &[]));
+    assert_eq!(error_details(&status), invalid("TOO_LARGE", &[]));
 
     // Below the limit, the error does not echo the request.
     for _ in 0..3 {

@@ -1,7 +1,7 @@
 //! Responses to renewals and detaches.
 
 use super::*;
-use crate::support::outcome::is_about;
+use crate::support::outcome::assert_about;
 
 #[behaviour(claims, locks)]
 async fn lease_left(f: &mut Fixture) {
@@ -19,10 +19,7 @@ async fn lease_left(f: &mut Fixture) {
             (with_lease(LONG, detach(&lease)), 60),
         ] {
             let renewed = stream.call(request).await.renewed();
-            is_about(
-                told_millis(renewed.lease_left),
-                Duration::from_secs(seconds),
-            );
+            assert_about(to_millis(renewed.lease_left), Duration::from_secs(seconds));
             assert_eq!(renewed.fencing_token, fencing_token);
         }
     }
@@ -81,7 +78,7 @@ async fn unavailable_during_outage(f: &mut Fixture) {
     pause_redis(f);
     for (_, lease) in leases.iter().cycle().take(4) {
         let error = stream.call(keep_until_close(lease)).await.unavailable();
-        assert!(told_millis(error.retry_after) > 0);
+        assert!(to_millis(error.retry_after) > 0);
     }
     resume_redis(f);
     for (before, lease) in leases {

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::support::program::Program;
-use crate::support::raw::greeting;
+use crate::support::raw::preface;
 use nix::sys::signal::Signal;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
@@ -20,7 +20,7 @@ async fn terminate(clients: usize, grace: Duration) {
     let f = Fixture::start(Backend::Redis).await;
     let flag = format!("--drain-grace={}s", grace.as_secs());
     let mut program = Program::serve(&f.redis.url(), &[&flag]).await;
-    program.is_ready().await;
+    program.wait_until_ready().await;
     let connections = join_all((0..5).map(|_| program.coordination())).await;
     hold_lock(&f, "busy").await;
     let (mut streams, mut waiters) = (Vec::new(), Vec::new());
@@ -40,12 +40,12 @@ async fn terminate(clients: usize, grace: Duration) {
     let lease = hold_lock(&f, "unread").await;
     let unread = never_read(program.coordination().await, &lease).await;
     let mut silent = TcpStream::connect(program.grpc).await.unwrap();
-    silent.write_all(&greeting()).await.unwrap();
+    silent.write_all(&preface()).await.unwrap();
     silent.peek(&mut [0]).await.unwrap();
 
     program.signal(Signal::SIGTERM);
     let drained = join_all(streams.into_iter().map(Stream::drained));
-    let exit = timeout(grace + Duration::from_secs(5), program.ends());
+    let exit = timeout(grace + Duration::from_secs(5), program.wait());
     let (responses, exit) = tokio::join!(drained, exit);
     assert!(exit.unwrap().success(), "{}", program.log());
     assert_eq!(responses.concat(), []);

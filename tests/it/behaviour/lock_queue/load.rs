@@ -2,9 +2,9 @@
 //! clients, server instances and Redis stall or restart.
 
 use super::process;
-use crate::support::blackhole::{Mode, Proxy, Upstream};
 use crate::support::lock_options::{LockOptions, ms, secs};
 use crate::support::outcome::Request;
+use crate::support::proxy::{Mode, Proxy, Upstream};
 use crate::support::redis::RedisOptions;
 use crate::support::requests::{acquire, release};
 use crate::support::service::{Coordination, coordination, patient};

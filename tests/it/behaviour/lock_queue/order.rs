@@ -1,10 +1,10 @@
 //! Waiters are served in order of arrival, across instances and their failures.
 
 use super::{Turn, TwoInstances, outcome, process, take_turn, turns, wait, wait_for_queue};
-use crate::support::blackhole::{Mode, Proxy, Upstream};
-use crate::support::failures::told;
+use crate::support::failures::error_details;
 use crate::support::lock_options::{ms, secs};
 use crate::support::metrics::Scrape;
+use crate::support::proxy::{Mode, Proxy, Upstream};
 use crate::support::requests::{acquire, millis, release};
 use crate::support::service::{Coordination, coordination, patient};
 use crate::support::{Backend, Outcome, behaviour, eventually};
@@ -129,7 +129,7 @@ async fn fail_over(
             // A transport error: the connection closed before the request was sent.
             Err(status) if status.source().is_some() => {}
             Err(status) => {
-                let error = told(&status);
+                let error = error_details(&status);
                 assert_eq!(
                     (error.code, &*error.reason),
                     (Code::Unavailable, "DRAINING")

@@ -1,9 +1,9 @@
 //! A retry takes over the queue position of its token, and the earlier call cannot take it back.
 
 use super::{TwoInstances, outcome, queue_length, turns, wait, wait_for_queue};
-use crate::support::blackhole::{Mode, Proxy, Upstream};
 use crate::support::metrics::Scrape;
 use crate::support::outcome::Request;
+use crate::support::proxy::{Mode, Proxy, Upstream};
 use crate::support::requests::{acquire, renew_lock};
 use crate::support::service::{coordination, settle};
 use crate::support::{Backend, behaviour};

@@ -1,10 +1,10 @@
 //! A waiter disconnects while its instance does not know what Redis did with the request.
 
 use super::{LONG, queue_length, wait, wait_for_queue};
-use crate::support::blackhole::{Mode, Proxy, Upstream};
 use crate::support::lock_options::{LockOptions, secs};
 use crate::support::metrics::Scrape;
 use crate::support::outcome::Request;
+use crate::support::proxy::{Mode, Proxy, Upstream};
 use crate::support::requests::{acquire, release, renew_lock, token};
 use crate::support::service::{Service, channel, coordination, patient, settle};
 use crate::support::{Fixture, behaviour, eventually};

@@ -2,7 +2,7 @@
 
 use super::{LONG, TwoInstances, outcome, queue_length, turns, wait};
 use crate::support::lock_options::{LockOptions, ms, renew_for, secs};
-use crate::support::requests::{acquire, millis, release, told_millis};
+use crate::support::requests::{acquire, millis, release, to_millis};
 use crate::support::{Backend, Outcome, behaviour};
 use futures_util::future::join_all;
 use std::time::Instant;
@@ -25,7 +25,7 @@ async fn realtime_granted_when_lock_frees(backend: Backend) {
             f.call(release(r, "holder")).await.released();
         }
         let grant = outcome(f.spawn(1, wait(r, "a"))).await.acquired();
-        let waited = ms(told_millis(grant.waited));
+        let waited = ms(to_millis(grant.waited));
         assert!(sent.elapsed() >= time, "{r}: too early");
         assert!(
             (time / 4..=sent.elapsed()).contains(&waited),
@@ -65,7 +65,7 @@ async fn timeout_returns_held(backend: Backend) {
     assert!((ms(300)..secs(5)).contains(&sent.elapsed()));
     assert_eq!(held.queue_length, 2, "excludes the caller");
     assert_eq!(held.holders[0].holder, "holder holder");
-    assert!(told_millis(held.retry_after) > 0);
+    assert!(to_millis(held.retry_after) > 0);
     assert_eq!(queue_length(&f, "r").await, 2);
 
     f.release("holder").await;

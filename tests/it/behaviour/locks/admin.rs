@@ -2,7 +2,7 @@
 
 use super::{DELAY, HOLD, LEASE, assert_left, dump, names};
 use crate::support::lock_options::{LockOptions, secs};
-use crate::support::requests::{acquire, millis, release, renew_lock, share, told_millis};
+use crate::support::requests::{acquire, millis, release, renew_lock, share, to_millis};
 use crate::support::{Fixture, Outcome, behaviour};
 use claimlock::rpc::proto::*;
 
@@ -84,7 +84,7 @@ async fn get_lock_fields(f: &mut Fixture) {
     assert_eq!(holder.fencing_token, grant.fencing_token);
     assert_eq!(holder.mode(), LockMode::Exclusive);
     assert_left(holder.lease_left, secs(60));
-    assert!((39_990..50_000).contains(&told_millis(holder.held_for)));
+    assert!((39_990..50_000).contains(&to_millis(holder.held_for)));
 }
 
 async fn list(f: &Fixture, tenant: &str, all_tenants: bool) -> Vec<LockInfo> {

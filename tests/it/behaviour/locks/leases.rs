@@ -2,7 +2,7 @@
 
 use super::{DELAY, HOLD, LEASE, assert_left, dump};
 use crate::support::lock_options::{LockOptions, ms, renew_for};
-use crate::support::requests::{acquire, millis, release, renew_lock, told_millis};
+use crate::support::requests::{acquire, millis, release, renew_lock, to_millis};
 use crate::support::{Backend, Fixture, Outcome, behaviour};
 use claimlock::rpc::proto::*;
 
@@ -10,7 +10,7 @@ use claimlock::rpc::proto::*;
 async fn never_shortened(f: &mut Fixture) {
     let retry = |lease| acquire("r", "a").lease(lease);
     let grant = f.call(retry(LEASE)).await.acquired();
-    let (left, fence) = (told_millis(grant.lease_left), grant.fencing_token);
+    let (left, fence) = (to_millis(grant.lease_left), grant.fencing_token);
     match f.backend {
         Backend::Quorum => assert!((90_000..=99_000).contains(&left), "{left}"),
         _ => assert_eq!(left, 100_000),

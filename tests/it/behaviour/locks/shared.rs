@@ -3,7 +3,7 @@
 use super::{DELAY, HOLD, LEASE, assert_left, dump, frozen, names};
 use crate::support::failures::invalid;
 use crate::support::lock_options::{LockOptions, ms};
-use crate::support::requests::{acquire, millis, release, renew_lock, share, told_millis};
+use crate::support::requests::{acquire, millis, release, renew_lock, share, to_millis};
 use crate::support::{Backend, Fixture, Outcome, behaviour};
 use claimlock::rpc::proto::*;
 use futures_util::future::join_all;
@@ -130,7 +130,7 @@ async fn many_former_holders(f: &mut Fixture) {
     assert_eq!(f.holders("r").await, ["holder last"]);
     join_all(former.iter().map(async |name| {
         let retried = f.call(release("r", name)).await.released();
-        assert!(told_millis(retried.free_in) > 0);
+        assert!(to_millis(retried.free_in) > 0);
         let outcome = f.call(request(name)).await;
         assert_eq!(outcome, Outcome::Lost(LossReason::Released), "{name}");
     }))
@@ -146,7 +146,7 @@ async fn retry_after_depends_on_mode(backend: Backend) {
         f.call(request).await.acquired();
     }
     for (request, expected) in [(acquire("r", "x"), 800), (share("r", "x", 2), 400)] {
-        let retry_after = told_millis(f.call(request).await.held().retry_after);
+        let retry_after = to_millis(f.call(request).await.held().retry_after);
         assert!(retry_after.abs_diff(expected) <= 1, "{retry_after}");
     }
     f.elapse(ms(402)).await;

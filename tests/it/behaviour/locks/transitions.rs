@@ -1,7 +1,7 @@
 //! The lock state table: the outcome of each call in each state, and the state that it leaves.
 
 use super::{DELAY, HOLD, LEASE, assert_left, names};
-use crate::support::failures::{invalid, told};
+use crate::support::failures::{error_details, invalid};
 use crate::support::lock_options::{LockOptions, renew_for};
 use crate::support::outcome::Request;
 use crate::support::requests::{acquire, millis, release, token};
@@ -183,7 +183,7 @@ impl Case {
         };
         let bad_mode = invalid("INVALID_FIELD", &["mode"]);
         let result = request.send(f.client()).await;
-        (result.inspect_err(|status| assert_eq!(told(status), bad_mode, "{r}"))).ok()
+        (result.inspect_err(|status| assert_eq!(error_details(status), bad_mode, "{r}"))).ok()
     }
 
     async fn check(&self, f: &Fixture, hold_left: Duration) {

@@ -69,7 +69,7 @@ async fn stream_counts_until_fully_read() {
     let mut unread = Unread::open(f.service.grpc, replays(4, claim)).await;
     plateau(4.0, async || Scrape::of(&f.service).await.value(REPLAYS)).await;
     let second = unread.client.pipeline(tokio_stream::pending()).await;
-    assert_eq!(told(&second.unwrap_err()).reason, "QUOTA_EXCEEDED");
+    assert_eq!(error_details(&second.unwrap_err()).reason, "QUOTA_EXCEEDED");
     while unread.next().await.is_some() {}
     let second = unread.client.pipeline(tokio_stream::pending()).await;
     second.unwrap();
@@ -80,7 +80,7 @@ async fn stress_call_limit() {
     const CALLS: usize = 40_000;
     const LIMIT: usize = 10_000;
     const IN_BUFFERS: usize = 3000;
-    let f = Fixture::with(Backend::Redis, one_by_one(patient())).await;
+    let f = Fixture::with(Backend::Redis, unbatched(patient())).await;
     let mut unread = Unread::open(f.service.grpc, claims(CALLS)).await;
     let ran = plateau(LIMIT, async || scripts_run(&f).await).await;
     assert!(ran < LIMIT + IN_BUFFERS, "{ran}");
@@ -130,7 +130,7 @@ async fn stress_memory_limit() {
 async fn stress_claims_reserve_response_memory() {
     let f = Fixture::start(Backend::Redis).await;
     let link = Proxy::start(Upstream::Unix(f.redis.socket_path()));
-    let settings = one_by_one(store_timeout(LONG));
+    let settings = unbatched(store_timeout(LONG));
     let server = f.serve_at(&link.redis_url(), settings).await;
     for wait in [None, millis(0), millis(60_000)] {
         let pipe = Pipeline::open(&server.coordination().await).await;

@@ -2,12 +2,12 @@
 
 use super::backpressure::Unread;
 use super::*;
-use crate::support::pipeline::OnStream;
+use crate::support::pipeline::Pipelined;
 use crate::support::service::{channel, settle};
 use futures_util::future::select_all;
 use tokio_stream::wrappers::ReceiverStream;
 
-async fn cancel(pipe: &Pipeline, sent: Sent<impl OnStream>) {
+async fn cancel(pipe: &Pipeline, sent: Sent<impl Pipelined>) {
     pipe.cancel(sent.request_id);
     assert_eq!(sent.result().await.unwrap_err().code(), Code::Cancelled);
 }
@@ -69,7 +69,7 @@ async fn finished_or_unknown_call(f: &mut Fixture) {
 #[behaviour(claims, locks, redis_claims, redis_locks, single_node)]
 async fn broken_stream_rolls_grants_back(f: &mut Fixture) {
     let link = Proxy::start(Upstream::Unix(f.redis.socket_path()));
-    let server = f.serve_at(&link.redis_url(), one_by_one(patient())).await;
+    let server = f.serve_at(&link.redis_url(), unbatched(patient())).await;
     let proxy = Proxy::start(Upstream::Tcp(server.grpc));
     for way in ["disconnect", "cancel"] {
         let pipe = Pipeline::open(&coordination(proxy.addr()).await).await;

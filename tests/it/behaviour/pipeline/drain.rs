@@ -49,7 +49,7 @@ async fn stress_full_streams_do_not_delay_exit() {
     eventually("all calls to run", all_ran).await;
 
     program.signal(Signal::SIGTERM);
-    let exit = timeout(Duration::from_secs(4 + 10), program.ends());
+    let exit = timeout(Duration::from_secs(4 + 10), program.wait());
     for waiter in waiters {
         assert_draining(waiter.result().await);
     }

@@ -11,7 +11,11 @@ fn with_id(request_id: i64) -> PipelineRequest {
 async fn assert_rejected(pipe: &Pipeline, request: PipelineRequest, field: &str) {
     let status = pipe.call_raw(request).await.unwrap_err();
     assert!(status.message().contains(field), "{field}: {status:?}");
-    assert_eq!(told(&status), invalid("INVALID_FIELD", &[]), "{field}");
+    assert_eq!(
+        error_details(&status),
+        invalid("INVALID_FIELD", &[]),
+        "{field}"
+    );
 }
 
 #[tokio::test]
@@ -63,7 +67,7 @@ async fn undecodable_message() {
     for bytes in [framed(b"\xff"), framed(b"\x1a\x03\x0a\x01\xff")] {
         let body = raw::Sent::all([framed_message(&waiter), bytes].concat());
         let status = timeout(BOUND, raw.call("Pipeline", &[], body)).await;
-        assert_eq!(told(&status.unwrap()).reason, "INVALID_FIELD");
+        assert_eq!(error_details(&status.unwrap()).reason, "INVALID_FIELD");
         pipe.call(claim("k", "a")).await.claimed();
     }
 }

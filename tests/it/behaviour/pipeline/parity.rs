@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::support::claims::save;
-use crate::support::failures::Told;
+use crate::support::failures::ErrorDetails;
 use crate::support::pipeline::unary;
 use AbandonEffect::{None as NoEffect, Unknown};
 use serde_json::Value;
@@ -36,9 +36,9 @@ fn describe(result: Result<CallResult, Status>) -> String {
         Err(status) => {
             // A stream names the invalid fields only in the message.
             let fields = Vec::new();
-            let error = Told {
+            let error = ErrorDetails {
                 fields,
-                ..told(&status)
+                ..error_details(&status)
             };
             format!("{error:?} {}", status.message())
         }
@@ -155,7 +155,7 @@ async fn realtime_timeout_is_per_call(f: &mut Fixture) {
     let long = pipe.send_within(claim("long", "a"), Some(LONG));
     let none = pipe.send(claim("none", "a"));
     assert_eq!(
-        told(&short.result().await.unwrap_err()).reason,
+        error_details(&short.result().await.unwrap_err()).reason,
         "DEADLINE_EXCEEDED"
     );
     f.redis.resume_process();

@@ -1,12 +1,12 @@
 //! Redis faults while a stream has calls in flight.
 
 use super::*;
-use crate::support::redis::name_of_claim;
+use crate::support::redis::claim_redis_key;
 
 #[behaviour(claims, redis_claims, single_node)]
 async fn error_spares_the_rest_of_its_batch(f: &mut Fixture) {
     let pipe = open(f).await;
-    let key = name_of_claim("k150");
+    let key = claim_redis_key("k150");
     f.redis.run(&format!("LPUSH {key} wrong-type")).await;
     let mut sent = send_claims(&pipe, "k", 300);
     let status = sent.remove(150).result().await.unwrap_err();
@@ -40,7 +40,7 @@ async fn stream_survives_an_outage(backend: Backend) {
     f.redis.stop_process();
     for sent in send_claims(&pipe, "k", 300) {
         assert_eq!(
-            told(&sent.result().await.unwrap_err()).reason,
+            error_details(&sent.result().await.unwrap_err()).reason,
             "STORE_UNAVAILABLE"
         );
     }

@@ -6,7 +6,7 @@ use super::*;
 use crate::support::logs::Logs;
 use crate::support::metrics::Scrape;
 use crate::support::postgres::connect;
-use crate::support::service::one_by_one;
+use crate::support::service::unbatched;
 use claimlock::config::Settings;
 use futures_util::future::join_all;
 
@@ -28,7 +28,7 @@ async fn reported_until_resolved(backend: Backend) {
 /// Without batching, every slot has its own index, as on a cluster.
 #[tokio::test]
 async fn reported_from_index_per_slot() {
-    report_and_resolve(Backend::Redis, one_by_one(patient()), 50).await;
+    report_and_resolve(Backend::Redis, unbatched(patient()), 50).await;
 }
 
 async fn report_and_resolve(backend: Backend, settings: Settings, count: u32) {

@@ -131,10 +131,10 @@ async fn interrupt_kills_script() {
     let shell = Shell::new(f.service.grpc);
     let script = "echo $$ > pid; sleep 100";
     let running = shell.start("claims reconcile --min-age 0s -- sh -c", &[script]);
-    shell.written("pid").await;
+    shell.wait_for_file("pid").await;
     running.signal(nix::sys::signal::Signal::SIGINT);
     // A surviving script would keep standard error open.
-    assert_eq!(running.ends().await.code, 130);
+    assert_eq!(running.wait().await.code, 130);
 }
 
 #[behaviour(claims)]

@@ -70,17 +70,17 @@ async fn refused_if_changed_since_read(f: &mut Fixture) {
 async fn refused_if_changed_during_prompt(f: &mut Fixture) {
     let home = tempfile::tempdir().unwrap();
     let wait_for = async |terminal: &Terminal, text: &str| {
-        eventually(text, async || terminal.shown().0.find(text)).await;
+        eventually(text, async || terminal.output().0.find(text)).await;
     };
     for (key, expected) in CHANGES {
         make_uncertain(f, key).await;
         let mut terminal = Terminal::open(home.path(), key, f.service.grpc).await;
         // The terminal's own end marker follows each line, so it must not reach the prompt.
         let script = format!("{FILE} claims resolve {key} --forget --reason r; echo \"exit $?\"; ");
-        terminal.types(&script).await;
+        terminal.type_lines(&script).await;
         wait_for(&terminal, "[y/N]").await;
         apply(f, key, key).await;
-        terminal.types("y\n").await;
+        terminal.type_lines("y\n").await;
         wait_for(&terminal, "exit 82").await;
         assert_eq!(retry(f, key).await, expected, "{key}");
     }

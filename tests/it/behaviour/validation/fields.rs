@@ -1,6 +1,6 @@
 //! Valid and invalid values of every request field.
 
-use crate::support::claims::{HOUR, LARGEST_RETENTION, MINUTE, SECOND};
+use crate::support::claims::{HOUR, MAX_RETENTION, MINUTE, SECOND};
 use crate::support::reflection::Value;
 use crate::support::requests::token;
 use claimlock::rpc::proto::{Header, LockMode};
@@ -45,8 +45,8 @@ pub fn cases(message: &str, field: &str, receipt: &[u8]) -> Examples {
         ("Claim", "body" | "json_body") => good([vec![], vec![0xff, b'{']]),
         ("Claim" | "RenewClaim", "lease") => durations(MILLISECOND, HOUR),
         ("Claim", "wait") => durations(Duration::ZERO, MINUTE),
-        (_, "retention") => durations(SECOND, LARGEST_RETENTION),
-        (_, "response_retention") => durations(NANOSECOND, LARGEST_RETENTION),
+        (_, "retention") => durations(SECOND, MAX_RETENTION),
+        (_, "response_retention") => durations(NANOSECOND, MAX_RETENTION),
         (_, "on_lease_over" | "effect" | "mode") => enumeration(2),
         (_, "checkpoint") => bytes(64 * KIB),
         (_, "checkpoint_sequence") => [bad([-1, i64::MIN, 1 << 53, i64::MAX]), good([0, 1, (1 << 53) - 1])].concat(),

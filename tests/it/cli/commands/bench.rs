@@ -134,9 +134,11 @@ async fn progress_on_a_tty() {
     let (f, sh) = setup().await;
     let mut terminal = Terminal::open(&sh.path(""), "terminal", f.service.grpc).await;
     let line = "bench claim --in-flight 2 --rate 20 --warm-up 0s --duration 10m";
-    terminal.types(&format!("TERM=xterm {FILE} {line}\n")).await;
+    terminal
+        .type_lines(&format!("TERM=xterm {FILE} {line}\n"))
+        .await;
     eventually("a progress line", async || {
-        let (output, _) = terminal.shown();
+        let (output, _) = terminal.output();
         let (done, left) = output.trim().split_once("; ")?;
         let has_begun = !done.contains(" 0 claims, ") && done.contains(" claims, ");
         (has_begun && done.ends_with("/s") && left.ends_with(" s left")).then_some(())
@@ -186,7 +188,7 @@ async fn stress_server_crash_is_reported() {
         wait_for_load(server.grpc, name).await;
     }
     server.signal(Signal::SIGKILL);
-    server.ends().await;
+    server.wait().await;
 
     for process in processes {
         let report = process.exits(83).await.json();

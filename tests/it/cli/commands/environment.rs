@@ -2,7 +2,7 @@
 
 use super::*;
 
-async fn run_ignoring(signals: &str, sh: &Shell, wrapper: &str) -> Ran {
+async fn run_ignoring(signals: &str, sh: &Shell, wrapper: &str) -> RunOutput {
     let flag = format!("--ignore-signal={signals}");
     run(sh.through("env", &[&flag], &format!("{wrapper} -- sh job"))).await
 }
@@ -13,7 +13,7 @@ async fn needs_no_temporary_directory() {
     for wrapper in WRAPPERS {
         let line = format!("{wrapper} -- echo done");
         let output = sh.run_with_env(&line, "TMPDIR", "/nonexistent").await;
-        assert_eq!(output, Ran::printing(0, "done\n"));
+        assert_eq!(output, RunOutput::printing(0, "done\n"));
     }
 }
 
@@ -38,7 +38,7 @@ async fn ignored_sigchld_keeps_the_exit_code() {
     sh.write("job", "echo ran; exit 3");
     for wrapper in WRAPPERS {
         let output = run_ignoring("CHLD", &sh, wrapper).await;
-        assert_eq!(output, Ran::printing(3, "ran\n"));
+        assert_eq!(output, RunOutput::printing(3, "ran\n"));
     }
     let line = "once job --ignore-arguments -- sh attempt";
     sh.prints(0, line, "2 1\n").await;
@@ -51,7 +51,7 @@ async fn ignored_signals_stay_ignored() {
     sh.write("job", job);
     for wrapper in WRAPPERS {
         let output = run_ignoring("HUP,INT", &sh, wrapper).await;
-        assert_eq!(output, Ran::printing(0, "done\n"));
+        assert_eq!(output, RunOutput::printing(0, "done\n"));
     }
 }
 
@@ -59,5 +59,5 @@ async fn ignored_signals_stay_ignored() {
 async fn job_reads_stdin() {
     let (_f, sh) = setup().await;
     let output = run_with_stdin(sh.command("once job -- cat", &[]), "input").await;
-    assert_eq!(output, Ran::printing(0, "input"));
+    assert_eq!(output, RunOutput::printing(0, "input"));
 }

@@ -30,7 +30,7 @@ async fn held_lock_fails_skips_or_waits() {
     sh.prints(0, &line("--if-held=skip"), "").await;
     assert!(!sh.exists("ran"));
     f.call(release("nightly", "a")).await.released();
-    assert_eq!(waiter.ends().await, Ran::printing(0, "got\n"));
+    assert_eq!(waiter.wait().await, RunOutput::printing(0, "got\n"));
 }
 
 #[tokio::test]

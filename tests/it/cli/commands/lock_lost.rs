@@ -12,7 +12,7 @@ async fn revoke(flags: &str, job: &str, pid_files: &[&str]) -> Shell {
     assert_eq!(f.force_release("nightly", 0).await, 1);
     assert_contains(&process.exits(76).await.stderr, &["nightly"]);
     for pid in pids {
-        is_gone(pid).await;
+        wait_for_exit(pid).await;
     }
     sh
 }
@@ -53,7 +53,7 @@ async fn loss_is_pushed_to_a_stopped_job() {
     kill(job, Signal::SIGSTOP).unwrap();
     assert_eq!(f.force_release("r", 0).await, 1);
     process.exits(76).await;
-    is_gone(job).await;
+    wait_for_exit(job).await;
 }
 
 /// Partitions a holder once it has this many leases on a stream. The default lock delay must outlast the job's shutdown.
@@ -67,7 +67,7 @@ async fn partition(flags: &str, streamed: usize) {
         on_streams(&f.service, streamed, 0).await;
     }
     proxy.set(Mode::BlackHole).await;
-    sh.written("stopped").await;
+    sh.wait_for_file("stopped").await;
     f.call(acquire("r", "b")).await.held();
     f.advance(2 * HOUR);
     f.call(acquire("r", "c")).await.acquired();
@@ -92,7 +92,7 @@ async fn end_on_close_hands_over_after_delay() {
     on_streams(&f.service, 1, 0).await;
     let killed = std::time::Instant::now();
     process.signal(Signal::SIGKILL);
-    is_gone(job).await;
+    wait_for_exit(job).await;
     sh.prints(0, "lock r --wait 1h -- true", "").await;
     assert!(killed.elapsed() >= Duration::from_secs(1));
 }

@@ -96,7 +96,7 @@ async fn concurrent_run_fails_or_waits() {
     let waiter = sh.start(&line("--wait 1h"), &[]);
     sh.touch("go");
     for process in [first, waiter] {
-        assert_eq!(process.ends().await, Ran::printing(0, "done\n"));
+        assert_eq!(process.wait().await, RunOutput::printing(0, "done\n"));
     }
     assert_eq!(runs(&sh), 1);
 }

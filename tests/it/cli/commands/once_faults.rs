@@ -8,7 +8,7 @@ async fn takeover_after_sigkill() {
     let line = "once job --ignore-arguments -- sh";
     let (process, job) = start_job(&sh, &format!("{line} wait")).await;
     process.signal(Signal::SIGKILL);
-    is_gone(job).await;
+    wait_for_exit(job).await;
     f.advance(HOUR);
     sh.prints(0, &format!("{line} attempt"), "2 1\n").await;
 }
@@ -19,7 +19,7 @@ async fn uncertain_after_sigkill() {
     let line = "once job --uncertain -- sh wait";
     let (process, job) = start_job(&sh, line).await;
     process.signal(Signal::SIGKILL);
-    is_gone(job).await;
+    wait_for_exit(job).await;
     f.advance(HOUR);
     sh.exits(79, line).await;
 }
@@ -35,14 +35,14 @@ async fn takeover_while_paused_stops_the_job() {
     assert!(f.call(takeover).await.claimed().taken_over);
     process.signal(Signal::SIGCONT);
     assert_eq!(process.exits(76).await.stdout, "");
-    is_gone(job).await;
+    wait_for_exit(job).await;
     sh.fails(75, line, &["job", "holder other"]).await;
     assert_eq!(runs(&sh), 1);
 }
 
 /// Asserts that a run of `sh wait` succeeds, and that its result is replayed.
 async fn assert_stored(process: Process, sh: &Shell) {
-    assert_eq!(process.ends().await, Ran::printing(0, "done\n"));
+    assert_eq!(process.wait().await, RunOutput::printing(0, "done\n"));
     sh.prints(0, "once job -- sh wait", "done\n").await;
     assert_eq!(runs(sh), 1);
 }

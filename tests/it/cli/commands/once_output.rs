@@ -8,7 +8,7 @@ fn print_bytes(count: usize) -> String {
     format!("echo run >> runs; head -c {count} /dev/zero | tr '\\0' x")
 }
 
-async fn run_redirected(sh: &Shell, line: &str, file: &str) -> Ran {
+async fn run_redirected(sh: &Shell, line: &str, file: &str) -> RunOutput {
     let redirect = format!("exec \"$0\" \"$@\" > {file}");
     run(sh.through("sh", &["-c", &redirect], line)).await
 }
@@ -95,7 +95,7 @@ async fn stored_despite_blocked_stdout() {
     sh.write("job", format!("{}; echo $$ > pid", print_bytes(120_000)));
     let (mut process, job) = start_job(&sh, "once job -- sh job").await;
     let _unread = process.take_stdout();
-    is_gone(job).await;
+    wait_for_exit(job).await;
     process.signal(Signal::SIGTERM);
     process.exits(0).await;
     assert_eq!(sh.stdout(0, "once job -- sh job").await.len(), 120_000);
@@ -129,7 +129,7 @@ async fn background_writer_is_not_awaited() {
         output.assert_error(0, &[warning]);
         assert_eq!(output.stderr.is_empty(), warning.is_empty(), "{output:?}");
         // SIGPIPE ends it.
-        is_gone(sh.pid("writer").await).await;
+        wait_for_exit(sh.pid("writer").await).await;
     };
     // It exceeds the limit before the job exits, because a loaded machine may not schedule it afterwards.
     let fast = "head -c 1048577 /dev/zero; : > go; exec yes more";

@@ -11,7 +11,7 @@ async fn forwarded_to_the_job() {
         sh.write("job", format!("{traps}; {WAIT}"));
         let (process, _) = start_job(&sh, &format!("{wrapper} -- sh job")).await;
         process.signal(Signal::SIGUSR1);
-        sh.written("got").await;
+        sh.wait_for_file("got").await;
         process.signal(Signal::SIGINT);
         assert_eq!(process.exits(4).await.stdout, "INT\n", "{wrapper}");
     }
@@ -23,7 +23,7 @@ async fn killed_job_may_have_had_an_effect() {
     sh.write("job", "echo $$ > pid; exec sleep 100");
     let (process, _) = start_job(&sh, "once job -- sh job").await;
     process.signal(Signal::SIGTERM);
-    assert_eq!(process.ends().await, Ran::printing(143, ""));
+    assert_eq!(process.wait().await, RunOutput::printing(143, ""));
     let claim = f.get_claim("job").await.unwrap();
     assert_eq!(claim.state(), ClaimState::LeaseOver);
     assert_contains(&claim.abandon_reason, &["15"]);
@@ -45,7 +45,7 @@ async fn sigterm_cancels_a_wait() {
         let process = sh.start(&format!("{wrapper} --wait 1h -- sh wait"), &[]);
         eventually("a handler", async || handles_sigterm(process.pid())).await;
         process.signal(Signal::SIGTERM);
-        assert_eq!(process.ends().await, Ran::printing(143, ""));
+        assert_eq!(process.wait().await, RunOutput::printing(143, ""));
     }
     assert_eq!(runs(&sh), 0);
     let claim = f.get_claim("job").await.unwrap();
@@ -64,7 +64,7 @@ async fn sigterm_cancels_the_final_call() {
         let (process, job) = start_job(&sh, &line).await;
         proxy.set(Mode::Cut).await;
         sh.touch("go");
-        is_gone(job).await;
+        wait_for_exit(job).await;
         let pid = process.pid();
         let mut exit = std::pin::pin!(process.exits(code));
         // The first signal may only end the wait for the job's background processes.

@@ -17,7 +17,7 @@ pub(super) async fn assert_no_overlap(next: &Shell, wrapper: &str, old: &Shell) 
     let log = old.path("log");
     let script = ["echo new >> $0; sleep 0.3", log.to_str().unwrap()];
     let line = format!("{wrapper} --wait 30s -- sh -c");
-    assert_eq!(next.run(&line, &script).await, Ran::printing(0, ""));
+    assert_eq!(next.run(&line, &script).await, RunOutput::printing(0, ""));
     assert!(old.read("log").ends_with("new\n"), "{wrapper}");
 }
 
@@ -64,7 +64,7 @@ async fn realtime_no_overlap_with_next_holder() {
             kill(pid, Signal::SIGCONT).unwrap();
             let status = child.wait().await.unwrap();
             assert_eq!(status.code(), code, "{wrapper}: {fault:?}");
-            join_all(workers.map(is_gone)).await;
+            join_all(workers.map(wait_for_exit)).await;
             assert!(sh.read("log").ends_with("new\n"), "{wrapper}: {fault:?}");
         });
         join_all(runs).await;
@@ -82,7 +82,7 @@ async fn lease_is_renewed_while_the_job_runs() {
         tokio::time::sleep(Duration::from_secs(3)).await;
         sh.exits(75, &line).await;
         sh.touch("go");
-        assert_eq!(process.ends().await, Ran::printing(0, "done\n"));
+        assert_eq!(process.wait().await, RunOutput::printing(0, "done\n"));
     });
     join_all(cases).await;
     let claim = f.get_claim("job").await.unwrap();
@@ -102,7 +102,11 @@ async fn one_sigterm_and_time_to_clean_up() {
         let line = format!("{wrapper} --kill-after 1h -- sh job");
         let (process, _) = start_job(&sh, &line).await;
         process.signal(Signal::SIGTERM);
-        assert_eq!(process.ends().await, Ran::printing(143, ""), "{wrapper}");
+        assert_eq!(
+            process.wait().await,
+            RunOutput::printing(143, ""),
+            "{wrapper}"
+        );
         assert_eq!(sh.read("log"), "TERM\nclean\n", "{wrapper}");
     }
 }
@@ -157,7 +161,7 @@ async fn expiry_pauses_job_unless_uncertain() {
     kill(a, Signal::SIGSTOP).unwrap();
     for (process, pid) in [(&running, a), (&paused, b)] {
         process.signal(Signal::SIGTERM);
-        is_gone(pid).await;
+        wait_for_exit(pid).await;
     }
 }
 
@@ -181,8 +185,8 @@ async fn full_stderr_does_not_delay_termination() {
     sh.write("job", "echo $$ > pid; exec yes >&2");
     let (process, job) = start_job(&sh, "lock job --lease 1h -- sh job").await;
     assert_eq!(f.force_release("job", 0).await, 1);
-    is_gone(job).await;
-    assert_eq!(process.ends().await.code, 76);
+    wait_for_exit(job).await;
+    assert_eq!(process.wait().await.code, 76);
 }
 
 #[tokio::test]
@@ -225,6 +229,6 @@ async fn orphans_are_reaped() {
     let entry_point = ["-c", "sleep 0.2 & inherited=$! exec \"$0\" \"$@\""];
     for wrapper in WRAPPERS {
         let command = sh.through("sh", &entry_point, &format!("{wrapper} -- sh job"));
-        assert_eq!(run(command).await, Ran::printing(0, ""), "{wrapper}");
+        assert_eq!(run(command).await, RunOutput::printing(0, ""), "{wrapper}");
     }
 }

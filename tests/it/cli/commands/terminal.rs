@@ -51,9 +51,9 @@ async fn job_reads_tty_and_gets_ctrl_c_once() {
         sh.write("job", format!("{job}; {WAIT}; exit 5"));
         let mut session = Session::start(&sh, &format!("{wrapper} -- sh job"));
         session.press("typed\n").await;
-        assert_eq!(sh.written("read").await, "typed\n");
+        assert_eq!(sh.wait_for_file("read").await, "typed\n");
         session.press(CTRL_C).await;
-        sh.written("got").await;
+        sh.wait_for_file("got").await;
         sh.touch("go");
         assert_eq!(session.exit_code().await, 5, "{wrapper}");
         assert_eq!(sh.read("got"), "INT\n", "{wrapper}");
@@ -94,7 +94,7 @@ async fn hangup_stops_the_job() {
     let session = Session::start(&sh, "lock job -- sh wait");
     let job = sh.pid("pid").await;
     drop(session);
-    is_gone(job).await;
+    wait_for_exit(job).await;
 }
 
 #[tokio::test]
@@ -106,7 +106,7 @@ async fn wait_progress_only_on_a_tty() {
     wait_for_screen(&sh, "holder a").await;
     f.call(release("r", "a")).await.released();
     assert_eq!(session.exit_code().await, 0);
-    assert_eq!(piped.ends().await, Ran::printing(0, ""));
+    assert_eq!(piped.wait().await, RunOutput::printing(0, ""));
 }
 
 #[tokio::test]

@@ -1,7 +1,7 @@
 //! Redis ACLs: missing permissions, and the rules that `doctor --acl` prints.
 
 use super::*;
-use crate::support::redis::{as_user, least_rules};
+use crate::support::redis::{as_user, minimal_acl_rules};
 
 /// A Redis with a user `worker`, who has every channel and these rules, and the user's URL.
 async fn with_user(rules: &str) -> (RedisServer, String) {
@@ -75,7 +75,7 @@ async fn printed_acl_matches_user_and_database() {
     let (_f, sh) = setup().await;
     let (redis, url) = with_user("allkeys +@all").await;
     let default = sh.stdout(0, "doctor --acl").await;
-    assert!(default.trim_end().ends_with(&least_rules().join(" ")));
+    assert!(default.trim_end().ends_with(&minimal_acl_rules().join(" ")));
     for (flag, user) in [
         ("--redis-user payments", "payments"),
         (&format!("--redis-url {url}"), "worker"),

@@ -1,7 +1,7 @@
 //! The checks of the embedded store.
 
 use super::*;
-use crate::support::data_folder::DataFolder;
+use crate::support::data_dir::DataDir;
 use crate::support::program::Program;
 use std::fs;
 
@@ -9,9 +9,9 @@ use std::fs;
 async fn running_store() {
     // The second path is too long for a Unix socket.
     for name in ["data", &"so/long/".repeat(20)] {
-        let directory = DataFolder::below(name);
+        let directory = DataDir::below(name);
         let server = Program::serve_embedded(&directory.path).await;
-        server.is_ready().await;
+        server.wait_until_ready().await;
         let path = directory.path.to_str().unwrap();
         let report = doctor(&Shell::new(server.grpc), &format!("--data-dir {path}")).await;
         report.has("ok store", path, "");

@@ -67,7 +67,7 @@ async fn connection_errors() {
         Postgres::shared().await,
     );
     let (closed, tcp) = (port.address.to_string(), server.tcp_url("postgres"));
-    let missing = server.folder().join("missing");
+    let missing = server.directory().join("missing");
     let missing = missing.display().to_string().replace('/', "%2F");
     let at = |host: &str| format!("postgres://postgres@{host}/claimlock");
     #[rustfmt::skip]
@@ -199,7 +199,7 @@ async fn read_only_role_and_standby() {
 
     drop(db);
     server.stop();
-    std::fs::write(server.folder().join("data/standby.signal"), "").unwrap();
+    std::fs::write(server.directory().join("data/standby.signal"), "").unwrap();
     server.start_again().await;
     let (report, advice) = (diagnose(&f, &url).await, "target_session_attrs=read-write");
     report.has("fail ledger role", "standby", advice);
@@ -235,7 +235,7 @@ async fn pgbouncer_pool_modes() {
         // The default pool size plus two.
         ("session", "ok", "18", ""),
     ] {
-        let pooler = Pgbouncer::lending(server, mode, 4).await;
+        let pooler = Pgbouncer::with_mode(server, mode, 4).await;
         let report = diagnose(&f, &pooler.url(db.name())).await;
         report.has(&format!("{level} ledger connections"), finding, advice);
     }

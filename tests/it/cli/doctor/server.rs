@@ -1,14 +1,14 @@
 //! The checks of the Claimlock server.
 
 use super::*;
-use crate::support::certificates::speaking_tls;
+use crate::support::certificates::tls_settings;
 use tokio::net::TcpListener;
 
 #[tokio::test]
 async fn connection_errors() {
     let ((f, sh), port, certificates) = (setup().await, ClosedPort::reserve(), certificates());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let secure = f.serve(speaking_tls(certificates.path(), None)).await;
+    let secure = f.serve(tls_settings(certificates.path(), None)).await;
     let (closed, silent) = (port.address.to_string(), listener.local_addr().unwrap());
     let (http, plain, tls) = (f.service.http, f.service.grpc, secure.grpc);
     let diagnose = async |flags: &str| {

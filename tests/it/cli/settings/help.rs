@@ -39,5 +39,5 @@ fn migrate_lists_only_its_settings() {
 fn version() {
     let version = format!("claimlock {}\n", env!("CARGO_PKG_VERSION"));
     let output = run(&mut Home::new().command("--version"));
-    assert_eq!(output, Ran::printing(0, &version));
+    assert_eq!(output, RunOutput::printing(0, &version));
 }

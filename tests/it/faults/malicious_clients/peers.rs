@@ -1,6 +1,6 @@
 //! Malicious peers, one connection each. They run until the returned value is dropped.
 
-use crate::support::raw::{claim_headers, frame, framed_message, greeting};
+use crate::support::raw::{claim_headers, frame, framed_message, preface};
 use crate::support::requests::claim;
 use std::io;
 use std::net::SocketAddr;
@@ -32,7 +32,7 @@ async fn reset_until_closed(address: SocketAddr, number: usize) -> io::Result<()
     let socket = TcpSocket::new_v4()?;
     socket.set_send_buffer_size(16 * 1024)?;
     let mut stream = socket.connect(address).await?;
-    stream.write_all(&greeting()).await?;
+    stream.write_all(&preface()).await?;
     let (mut reader, mut stream) = stream.split();
     let flood = async {
         let mut first = 1;
@@ -68,7 +68,7 @@ pub async fn half_open(address: SocketAddr, peers: usize) -> Vec<TcpStream> {
     let mut open = Vec::new();
     for number in 0..peers {
         let mut stream = TcpStream::connect(address).await.unwrap();
-        let partial = &greeting()[..10 * (number % 2)];
+        let partial = &preface()[..10 * (number % 2)];
         // The server may already have evicted it.
         let _ = stream.write_all(partial).await;
         open.push(stream);

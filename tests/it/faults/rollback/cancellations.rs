@@ -1,11 +1,11 @@
 //! Cancellations at random moments, in bulk, and while Redis is unavailable.
 
 use super::{Proxied, Stage, long_acquire, long_claim};
-use crate::support::blackhole::{Mode, Proxy, Upstream};
 use crate::support::lock_options::{ms, secs};
 use crate::support::outcome::Request;
+use crate::support::proxy::{Mode, Proxy, Upstream};
 use crate::support::requests::{abandon, acquire, claim, complete, release, response};
-use crate::support::service::{Coordination, one_by_one, patient, settle, store_timeout};
+use crate::support::service::{Coordination, patient, settle, store_timeout, unbatched};
 use crate::support::{Backend, Fixture, Outcome, behaviour, eventually};
 use claimlock::rpc::proto::AbandonEffect;
 use futures_util::future::join_all;
@@ -169,7 +169,7 @@ async fn rollback_outlasts_an_outage() {
     const TIMEOUT: Duration = secs(3);
     let f = Fixture::start(Backend::Redis).await;
     let proxy = Proxy::start(Upstream::Unix(f.redis.socket_path()));
-    let settings = one_by_one(store_timeout(TIMEOUT));
+    let settings = unbatched(store_timeout(TIMEOUT));
     let service = f.serve_at(&proxy.redis_url(), settings).await;
     let client = service.coordination().await;
     proxy.set(Mode::HoldReplies).await;

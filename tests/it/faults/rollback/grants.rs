@@ -78,7 +78,7 @@ async fn assert_restored(f: &Fixture, p: &mut Proxied, key: &str, policy: LeaseO
     let before = f.get_claim(key).await.unwrap();
     p.roll_back(f, key, other_claim(key, policy)).await;
     let mut after = f.get_claim(key).await.unwrap();
-    assert!(told_millis(after.retention_left) <= told_millis(before.retention_left));
+    assert!(to_millis(after.retention_left) <= to_millis(before.retention_left));
     (after.lease_left, after.retention_left) = (before.lease_left, before.retention_left);
     assert_eq!(after, before);
 }

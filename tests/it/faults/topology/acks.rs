@@ -15,7 +15,7 @@ async fn start(layout: Layout) -> (Topology, Service) {
     let redis = Topology::with(layout, options).await;
     let url = redis.url().replace("replica_acks=1", "replica_acks=0");
     let without_acks = Service::at(&url, patient()).await;
-    without_acks.is_ready().await;
+    without_acks.wait_until_ready().await;
     (redis, without_acks)
 }
 
@@ -49,7 +49,7 @@ async fn every_outcome_waits(layout: Layout) {
     assert!(metrics.value("claimlock_store_not_replicated_total") > 0.0);
 
     redis.nodes[1].resume_process();
-    service.is_ready().await;
+    service.wait_until_ready().await;
     client.assert_replay("old").await;
     hold(&service, &["new"]).await;
 }

@@ -54,13 +54,10 @@ async fn works_with_tls_and_acls(layout: Layout, replicas: usize, replica_acks: 
 async fn pipeline(service: &Service, names: &[String]) {
     let stream = Pipeline::open(&service.coordination().await).await;
     join_all(names.iter().map(async |name| {
-        Outcome::from(stream.ask(claim(name, "b")).await.unwrap().into_inner()).in_flight();
-        Outcome::from(stream.ask(acquire(name, "b")).await.unwrap().into_inner()).held();
+        stream.call(claim(name, "b")).await.in_flight();
+        stream.call(acquire(name, "b")).await.held();
         // The replays in `ledger_import` check the outcome.
-        stream
-            .ask(complete(name, "a", name.as_bytes()))
-            .await
-            .unwrap();
+        stream.call(complete(name, "a", name.as_bytes())).await;
     }))
     .await;
     stream.finish().await.unwrap();
@@ -84,7 +81,7 @@ async fn claims(services: &[Service], key: &str) {
     client.call(claim(key, "c")).await.claimed();
     client.call(renew_claim(key, "c")).await.renewed();
     let mut stream = Stream::open(&client).await;
-    stream.ask(keep(&claim_ref(key, "c"))).await.renewed();
+    stream.call(keep(&claim_ref(key, "c"))).await.renewed();
     client.call(abandon(key, "c", AbandonEffect::None)).await;
     client.call(claim(key, "d")).await.claimed();
     client.call(complete(key, "d", key.as_bytes())).await;
@@ -94,7 +91,7 @@ async fn locks(services: &[Service], resource: &str) {
     let client = services[0].coordination().await;
     client.call(renew_lock(resource, "a")).await.renewed();
     let (mut stream, lease) = (Stream::open(&client).await, lock_ref(resource, "a"));
-    stream.ask(keep(&lease)).await.renewed();
+    stream.call(keep(&lease)).await.renewed();
     let waiters = enqueue(services, resource).await;
 
     assert_eq!(force(&services[1], resource).await.unwrap(), 1);

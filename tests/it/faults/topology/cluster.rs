@@ -14,7 +14,7 @@ async fn routes_without_redirects(layout: Layout) {
     let urls = [redis.plain_url(0), redis.url()];
     for (url, names) in urls.iter().zip(names(200).chunks(100)) {
         let service = Service::at(url, patient()).await;
-        service.is_ready().await;
+        service.wait_until_ready().await;
         hold(&service, names).await;
     }
     for node in &redis.nodes {
@@ -141,7 +141,8 @@ async fn migrating_claim_is_not_granted_again() {
     client.call(claim(name, "a")).await.claimed();
     client.call(complete(name, "a", &body)).await;
 
-    let migration = Migration::begin(&name_of_claim(name), &redis.nodes[0], &redis.nodes[1]).await;
+    let migration =
+        Migration::begin(&claim_redis_key(name), &redis.nodes[0], &redis.nodes[1]).await;
     let keys = migration.remaining().await;
     assert_eq!(keys.len(), 2, "{keys:?}");
     let impatient = redis.serve_with(store_timeout(SECOND / 2)).await;
@@ -170,7 +171,7 @@ async fn each_shard_uses_its_own_clock() {
     hold(&service, &names).await;
     for name in &names {
         for lease in [lock_ref(name, "a"), claim_ref(name, "a")] {
-            let renewed = stream.ask(keep(&lease)).await.renewed();
+            let renewed = stream.call(keep(&lease)).await.renewed();
             Outcome::Renewed(renewed).expect_renewed(renewed.fencing_token, HOUR);
         }
     }

@@ -29,7 +29,7 @@ async fn assert_writes_reach(service: &Service, primary: &RedisServer) {
     eventually("a claim to reach the new primary", async || {
         let name = names.next()?;
         client.call(claim(&name, "a")).await.claimed();
-        let exists = format!("EXISTS {}", name_of_claim(&name));
+        let exists = format!("EXISTS {}", claim_redis_key(&name));
         (primary.try_query(&exists).await == Ok(true)).then_some(())
     })
     .await;
@@ -100,7 +100,7 @@ async fn sentinel_flags_override_the_url() {
     let user = format!("--redis-sentinel-user={}", sentinel::USER);
     let password = format!("--redis-sentinel-password-file={}", file.path().display());
     let program = Program::serve(&url, &[&user, &password]).await;
-    program.is_ready().await;
+    program.wait_until_ready().await;
 }
 
 #[tokio::test]

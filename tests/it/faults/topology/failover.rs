@@ -31,8 +31,8 @@ async fn keeps_waiters_and_leases(layout: Layout, old: OldPrimary) {
     let mut stream = Stream::open(&services[0].coordination().await).await;
     let leases = [lock_ref(&name, "a"), claim_ref(&name, "a")];
     let mut renew = async || {
-        let lock = stream.ask(keep(&leases[0])).await.renewed();
-        let claim = stream.ask(keep(&leases[1])).await.renewed();
+        let lock = stream.call(keep(&leases[0])).await.renewed();
+        let claim = stream.call(keep(&leases[1])).await.renewed();
         (lock.fencing_token, claim.fencing_token)
     };
     let fences = renew().await;
@@ -158,7 +158,7 @@ async fn follows_a_moved_cluster_seed() {
     let seed = Endpoint::start(stale.port()).await;
     let url = redis.url_as(Managed, &seed.address.to_string());
     let services = [Service::at(&url, patient()).await];
-    services[0].is_ready().await;
+    services[0].wait_until_ready().await;
     // The primary ignores a forgotten node for a minute, so it misses the takeover.
     let forget = format!("CLUSTER FORGET {}", cluster::id(&redis.nodes[1]).await);
     stale.run(&forget).await;
@@ -187,7 +187,7 @@ async fn demoted_primary_never_returns_lost() {
     primary.stop_process();
     replicate(&redis.nodes[0], primary).await;
     let (kept, ..) = tokio::join!(
-        stream.ask(keep(&lock_ref("n", "a"))),
+        stream.call(keep(&lock_ref("n", "a"))),
         client.assert_unavailable(renew_lock("n", "a"), UNAVAILABLE),
         client.assert_unavailable(renew_claim("n", "a"), UNAVAILABLE),
         client.assert_unavailable(release("n", "a"), UNAVAILABLE),

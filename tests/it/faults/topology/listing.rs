@@ -26,7 +26,7 @@ impl Listing {
         if self.of_locks {
             lock_key(name)
         } else {
-            name_of_claim(name)
+            claim_redis_key(name)
         }
     }
 

@@ -61,7 +61,7 @@ async fn connection_strings_and_variables() {
         text.replace("$TCP", "host=127.0.0.1 port=$PORT dbname=postgres")
             .replace("$AT", "127.0.0.1:$PORT/postgres")
             .replace("$PORT", &tls.server.port().to_string())
-            .replace("$SOCKET", tls.server.folder().to_str().unwrap())
+            .replace("$SOCKET", tls.server.directory().to_str().unwrap())
             .replace("$CA", tls.trusted.path().join("ca.pem").to_str().unwrap())
             .replace("$PASSWORD", PASSWORD)
             .replace("$ENCODED", ENCODED_PASSWORD)

@@ -22,13 +22,13 @@ async fn frozen_host_fails_over_by_default() {
     assert_claims(&program, "before").await;
 
     // A copy of the ledger acts as the promoted standby.
-    let dump = second.folder().join("dump").display().to_string();
+    let dump = second.directory().join("dump").display().to_string();
     for (name, server) in [("pg_dump", &first), ("psql", &second)] {
         postgres::run(postgres::program(name).args(["--file", &dump, &server.url("postgres")]));
     }
     first.stop_processes();
     assert_claims(&program, "after").await;
-    program.is_ready().await;
+    program.wait_until_ready().await;
 }
 
 #[tokio::test]
@@ -48,7 +48,7 @@ async fn connect_timeout_applies_to_each_host() {
 #[tokio::test]
 async fn standby_is_skipped() {
     let (mut standby, primary) = tokio::join!(Postgres::start(), Postgres::start());
-    fs::write(standby.folder().join("data/standby.signal"), "").unwrap();
+    fs::write(standby.directory().join("data/standby.signal"), "").unwrap();
     standby.restart().await;
     for (second, parameters, error) in [
         (&primary, "", ""),

@@ -1,7 +1,7 @@
 //! Redis as the ledger's cache: which replies it may serve, and that an older row never replaces a newer one.
 
 use super::*;
-use crate::support::stream::Heard;
+use crate::support::stream::Notifications;
 
 const LEDGER: i64 = (1 << 53) - 1;
 /// The ledger's clock is far from that of Redis.
@@ -227,7 +227,7 @@ async fn delay_does_not_extend_lease() {
 #[tokio::test]
 async fn changes_notify_streams_and_waiters() {
     let mut s = Runner::start().await;
-    let mut notices = Heard::by("s", &s.scripts).await;
+    let mut notices = Notifications::by("s", &s.scripts).await;
     let on = |stream| move |row: &mut Row| row.stream = stream;
     let takeover = |row: &mut Row| {
         row.token = "b";
@@ -255,7 +255,7 @@ async fn changes_notify_streams_and_waiters() {
         (in_flight(14).with(abandon), &[]),
     ] {
         cache(&mut s, row.clone()).await;
-        let mut received = notices.so_far().await;
+        let mut received = notices.take_new().await;
         received.sort();
         assert_eq!(received, expected, "{row:?}");
     }

@@ -1,7 +1,7 @@
 //! A claim's lease belongs to the keep-alive stream that renewed it last.
 
 use super::*;
-use crate::support::stream::Heard;
+use crate::support::stream::Notifications;
 
 async fn attach(s: &mut Runner, stream: &str, stamp: i64, token: &str) {
     s.check(renew_on(stream, stamp, token), "renewed ..").await;
@@ -148,24 +148,24 @@ async fn latest_stamp_owns_lease() {
 #[tokio::test]
 async fn notified_of_takeover_and_resolution() {
     let mut s = Runner::start().await;
-    let mut notices = Heard::by("s", &s.scripts).await;
+    let mut notices = Notifications::by("s", &s.scripts).await;
     grant_on(&mut s, "s.7", claim("a").retention(5000)).await;
     s.advance(60);
     grant_on(&mut s, "s.8", claim("b").retention(5000)).await;
-    assert_eq!(notices.so_far().await, ["lost 7 {k} a TAKEN_OVER"]);
+    assert_eq!(notices.take_new().await, ["lost 7 {k} a TAKEN_OVER"]);
     // The holder is notified even after the record has expired.
     s.advance(66);
     let fence = grant_on(&mut s, "s.9", claim("c")).await;
-    assert_eq!(notices.so_far().await, ["lost 8 {k} b TAKEN_OVER"]);
+    assert_eq!(notices.take_new().await, ["lost 8 {k} b TAKEN_OVER"]);
     s.advance(61);
     s.run(resolve(fence, "complete")).await;
-    assert_eq!(notices.so_far().await, ["lost 9 {k} c FORCED"]);
+    assert_eq!(notices.take_new().await, ["lost 9 {k} c FORCED"]);
 }
 
 #[tokio::test]
 async fn not_notified_of_own_actions() {
     let mut s = Runner::start().await;
-    let mut notices = Heard::by("s", &s.scripts).await;
+    let mut notices = Notifications::by("s", &s.scripts).await;
     for (token, effect) in [("a", "NONE"), ("b", "UNKNOWN")] {
         grant_on(&mut s, "s.1", claim(token)).await;
         s.run(abandon(token, effect)).await;
@@ -178,7 +178,7 @@ async fn not_notified_of_own_actions() {
     s.run(detach("s.1", 2, "d")).await;
     s.advance(61);
     s.grant(claim("e")).await;
-    assert_eq!(notices.so_far().await, [""; 0]);
+    assert_eq!(notices.take_new().await, [""; 0]);
 }
 
 #[tokio::test]

@@ -1,7 +1,7 @@
 //! `watch_claim.lua`, and the notifications for instances that have waiters.
 
 use super::*;
-use crate::support::stream::Heard;
+use crate::support::stream::Notifications;
 
 const ENDED: [&str; 1] = ["ended {k}"];
 const NOTHING: [&str; 0] = [];
@@ -9,10 +9,10 @@ const NOTHING: [&str; 0] = [];
 const SUBSCRIPTION: u64 = 8;
 
 /// Also returns the notifications for the instance `one`.
-async fn start() -> (Runner, Heard) {
+async fn start() -> (Runner, Notifications) {
     let mut s = Runner::start().await;
     s.freeze();
-    let notices = Heard::by("one", &s.scripts).await;
+    let notices = Notifications::by("one", &s.scripts).await;
     (s, notices)
 }
 
@@ -43,7 +43,7 @@ async fn watch_replies() {
 #[tokio::test]
 async fn every_ending_notifies_once() {
     let (mut s, mut one) = start().await;
-    let mut two = Heard::by("two", &s.scripts).await;
+    let mut two = Notifications::by("two", &s.scripts).await;
     for key in [
         "complete", "NONE", "UNKNOWN", "undo", "end", "resolve", "forget",
     ] {
@@ -64,14 +64,14 @@ async fn every_ending_notifies_once() {
         wait_at(&mut s, "one", "b").await;
         wait_at(&mut s, "one", "c").await;
         s.check(watch("two"), "in_flight _").await;
-        assert_eq!(one.so_far().await, NOTHING, "{key}");
+        assert_eq!(one.take_new().await, NOTHING, "{key}");
         if ending.script == "resolve_claim" {
             s.advance(1);
         }
         s.run(ending.clone()).await;
         s.run(ending).await;
         for notices in [&mut one, &mut two] {
-            assert_eq!(notices.so_far().await, [format!("ended {{{key}}}")]);
+            assert_eq!(notices.take_new().await, [format!("ended {{{key}}}")]);
         }
     }
     s.finish().await;
@@ -86,16 +86,16 @@ async fn subscription_survives_takeover() {
     s.advance(1);
     s.grant(claim("c")).await;
     s.run(abandon("c", "NONE")).await;
-    assert_eq!(notices.so_far().await, ENDED);
+    assert_eq!(notices.take_new().await, ENDED);
 
     // An undo notifies the waiters, and does not restore them with the old record.
     s.grant(claim("d")).await;
     wait_at(&mut s, "one", "b").await;
     s.check(undo("d"), "undone").await;
-    assert_eq!(notices.so_far().await, ENDED);
+    assert_eq!(notices.take_new().await, ENDED);
     s.grant(claim("e")).await;
     s.run(abandon("e", "NONE")).await;
-    assert_eq!(notices.so_far().await, NOTHING);
+    assert_eq!(notices.take_new().await, NOTHING);
 }
 
 #[tokio::test]
@@ -104,9 +104,9 @@ async fn spent_token_is_announced() {
     s.grant(claim("a")).await;
     wait_at(&mut s, "one", "b").await;
     s.run(abandon("b", "NONE")).await;
-    assert_eq!(notices.so_far().await, ["spent {k} b"]);
+    assert_eq!(notices.take_new().await, ["spent {k} b"]);
     s.run(complete("a", "done")).await;
-    assert_eq!(notices.so_far().await, ENDED);
+    assert_eq!(notices.take_new().await, ENDED);
 }
 
 #[tokio::test]
@@ -126,14 +126,14 @@ async fn subscription_is_rarely_rewritten() {
 #[tokio::test]
 async fn subscription_expires() {
     let (mut s, mut one) = start().await;
-    let mut two = Heard::by("two", &s.scripts).await;
+    let mut two = Notifications::by("two", &s.scripts).await;
     s.grant(claim("a")).await;
     wait_at(&mut s, "one", "b").await;
     s.advance(SUBSCRIPTION);
     wait_at(&mut s, "two", "c").await;
     s.run(complete("a", "done")).await;
-    assert_eq!(one.so_far().await, NOTHING);
-    assert_eq!(two.so_far().await, ENDED);
+    assert_eq!(one.take_new().await, NOTHING);
+    assert_eq!(two.take_new().await, ENDED);
 }
 
 #[tokio::test]
@@ -159,6 +159,6 @@ async fn old_record_format() {
     wait_at(&mut s, "one", "b").await;
     s.check(renew("a"), "renewed ..").await;
     s.run(complete("a", "done")).await;
-    assert_eq!(notices.so_far().await, ENDED);
+    assert_eq!(notices.take_new().await, ENDED);
     s.check(claim("b"), "replay 1 done ..").await;
 }

@@ -1,7 +1,7 @@
 //! Damaged files and a full disk.
 
 use super::{log, orphan, start};
-use crate::support::data_folder::{DataFolder, ask, comes_back_with, is_gone};
+use crate::support::data_dir::{DataDir, query, wait_for_exit, wait_for_key};
 use crate::support::{BOUND, eventually};
 use claimlock::store::embedded::{Embedded, EmbeddedSettings};
 use nix::sys::signal::{Signal, kill};
@@ -10,21 +10,21 @@ use std::process::Command;
 
 #[tokio::test]
 async fn truncated_write_and_stale_socket() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let (first, pid) = start(&dir).await;
     orphan(first).await;
     kill(pid, Signal::SIGKILL).unwrap();
-    is_gone(pid).await;
+    wait_for_exit(pid).await;
     assert!(dir.socket().exists());
     let mut data = fs::read(dir.append_only_file()).unwrap();
     data.extend_from_slice(b"*3\r\n$3\r\nSET\r\n$4\r\nhal");
     fs::write(dir.append_only_file(), data).unwrap();
-    comes_back_with(&dir.start().await, "k").await;
+    wait_for_key(&dir.start().await, "k").await;
 }
 
 #[tokio::test]
 async fn trailing_zeros_are_removed_with_a_backup() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     start(&dir).await.0.stop(BOUND).await;
     let file = dir.append_only_file();
     let intact = fs::read(&file).unwrap();
@@ -37,7 +37,7 @@ async fn trailing_zeros_are_removed_with_a_backup() {
         let damaged = [&intact, partial_write.as_bytes(), &vec![0; zeros]].concat();
         fs::write(&file, &damaged).unwrap();
         let embedded = dir.start().await;
-        comes_back_with(&embedded, "k").await;
+        wait_for_key(&embedded, "k").await;
         embedded.stop(BOUND).await;
         let mut files = fs::read_dir(&dir.path).unwrap().flatten();
         assert!(files.any(|copy| fs::read(copy.path()).is_ok_and(|copy| copy == damaged)));
@@ -46,7 +46,7 @@ async fn trailing_zeros_are_removed_with_a_backup() {
 
 #[tokio::test]
 async fn corrupt_file_is_reported() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     let (embedded, pid) = start(&dir).await;
     dir.damage_append_only_file();
     kill(pid, Signal::SIGKILL).unwrap();
@@ -55,7 +55,7 @@ async fn corrupt_file_is_reported() {
     let stop = tokio::time::timeout(BOUND / 2, embedded.stop(BOUND));
     stop.await.expect("the stop must not wait for a restart");
 
-    let error = dir.fails_to_start().await.to_string();
+    let error = dir.start_error().await.to_string();
     let log_file = dir.path.join("redis.log").display().to_string();
     assert!(
         error.contains("Bad file format") && error.contains(&log_file),
@@ -65,7 +65,7 @@ async fn corrupt_file_is_reported() {
 
 #[tokio::test]
 async fn newer_format_names_its_writer() {
-    let dir = DataFolder::new();
+    let dir = DataDir::new();
     dir.start().await.stop(BOUND).await;
     let marker = dir.path.join("server");
     fs::write(&marker, "uninstalled-server").unwrap();
@@ -75,7 +75,7 @@ async fn newer_format_names_its_writer() {
         (b"VALKEY999\xfa\x0avalkey-ver\x0699.2.0", "Valkey 99.2.0"),
     ] {
         fs::write(&base, header).unwrap();
-        let error = dir.fails_to_start().await.to_string();
+        let error = dir.start_error().await.to_string();
         assert!(error.contains(&format!("written by {writer}")), "{error}");
         assert_eq!(fs::read(&marker).unwrap(), b"uninstalled-server");
     }
@@ -83,9 +83,9 @@ async fn newer_format_names_its_writer() {
 
 #[tokio::test]
 async fn unusable_directory_is_named() {
-    let dir = DataFolder::below("file/data");
+    let dir = DataDir::below("file/data");
     fs::write(dir.path.parent().unwrap(), "").unwrap();
-    let error = dir.fails_to_start().await.to_string();
+    let error = dir.start_error().await.to_string();
     assert!(error.contains(dir.path.to_str().unwrap()), "{error}");
 }
 
@@ -122,9 +122,9 @@ async fn disk_full_loses_no_acknowledged_write() {
     assert_eq!(error.kind(), std::io::ErrorKind::StorageFull);
     // More than fits in the file's last page.
     let value = "x".repeat(64 * 1024);
-    ask::<()>(&url, &["SET", "k", &value]).await.unwrap();
+    query::<()>(&url, &["SET", "k", &value]).await.unwrap();
     eventually("the write error", async || {
-        let info = ask::<String>(&url, &["INFO", "persistence"]).await;
+        let info = query::<String>(&url, &["INFO", "persistence"]).await;
         info.filter(|info| info.contains("aof_last_write_status:err"))
     })
     .await;
@@ -132,6 +132,6 @@ async fn disk_full_loses_no_acknowledged_write() {
     fs::remove_file(&filler).unwrap();
 
     let embedded = Embedded::start(settings).await.unwrap();
-    assert!(ask(&url, &["GET", "k"]).await == Some(value));
+    assert!(query(&url, &["GET", "k"]).await == Some(value));
     embedded.stop(BOUND).await;
 }

@@ -3,7 +3,7 @@
 use super::*;
 use tonic::Status;
 
-fn deadline_exceeded() -> Told {
+fn deadline_exceeded() -> ErrorDetails {
     plain(Code::DeadlineExceeded, "DEADLINE_EXCEEDED")
 }
 
@@ -15,7 +15,11 @@ async fn claim_within(raw: &Raw, timeout: &str) -> Status {
 /// The server's status must arrive before the client's own timer, whose error has no details.
 async fn assert_all_in_time(clients: &Clients) {
     for (method, result) in call_all(clients, rpcs(), Some(Duration::from_millis(400))).await {
-        assert_eq!(told(&result.unwrap_err()), deadline_exceeded(), "{method}");
+        assert_eq!(
+            error_details(&result.unwrap_err()),
+            deadline_exceeded(),
+            "{method}"
+        );
     }
 }
 
@@ -27,7 +31,7 @@ async fn realtime_redis_paused_or_down() {
     f.redis.stop_process();
     assert_all_in_time(&clients).await;
     f.redis.resume_process();
-    f.service.is_ready().await;
+    f.service.wait_until_ready().await;
     assert_eq!(f.redis.dump().await, before);
     f.redis.kill();
     assert_all_in_time(&clients).await;
@@ -48,13 +52,13 @@ async fn expired_before_the_handler() {
     let before = f.redis.dump().await;
     for timeout in ["0n", "0u", "0m", "0S", "0M", "0H", "00000000m"] {
         let status = claim_within(&raw, timeout).await;
-        assert_eq!(told(&status), deadline_exceeded(), "{timeout}");
+        assert_eq!(error_details(&status), deadline_exceeded(), "{timeout}");
     }
     let mut truncated = framed_message(&claim("k", "a"));
     truncated.pop();
     for unfinished in [truncated, vec![]].map(Sent::without_end) {
         let status = raw.call("Claim", &[("grpc-timeout", "100m")], unfinished);
-        assert_eq!(told(&status.await), deadline_exceeded());
+        assert_eq!(error_details(&status.await), deadline_exceeded());
     }
     assert_eq!(f.redis.dump().await, before);
 }
@@ -66,13 +70,13 @@ async fn very_short() {
         let body = Sent::all(framed_message(&claim(&n.to_string(), "a")));
         let status = raw.call("Claim", &[("grpc-timeout", "1m")], body).await;
         if status.code() != Code::Ok {
-            assert_eq!(told(&status), deadline_exceeded());
+            assert_eq!(error_details(&status), deadline_exceeded());
         }
     }
     f.redis.stop_process();
     for timeout in ["1n", "1u", "1m", "2m", "5m", "20m"] {
         let status = claim_within(&raw, timeout).await;
-        assert_eq!(told(&status), deadline_exceeded(), "{timeout}");
+        assert_eq!(error_details(&status), deadline_exceeded(), "{timeout}");
     }
     f.redis.resume_process();
     f.finish().await;

@@ -33,7 +33,10 @@ async fn size_limit() {
         .admin()
         .get_claim(get_claim(&"k".repeat(MAX_MESSAGE)))
         .await;
-    assert_eq!(told(&result.unwrap_err()), invalid("TOO_LARGE", &[]));
+    assert_eq!(
+        error_details(&result.unwrap_err()),
+        invalid("TOO_LARGE", &[])
+    );
     assert_eq!(f.redis.dump().await, before);
     f.call(claim_of_size(MAX_MESSAGE)).await.claimed();
 }
@@ -73,7 +76,11 @@ async fn undecodable_protobuf() {
     ];
     for (case, bytes, fields) in cases {
         let status = raw.call("Claim", &[], Sent::all(framed(bytes))).await;
-        assert_eq!(told(&status), invalid("INVALID_FIELD", fields), "{case}");
+        assert_eq!(
+            error_details(&status),
+            invalid("INVALID_FIELD", fields),
+            "{case}"
+        );
     }
     #[rustfmt::skip]
     let not_echoed: [(&str, &[u8], &str); 2] = [
@@ -82,7 +89,7 @@ async fn undecodable_protobuf() {
     ];
     for (method, bytes, field) in not_echoed {
         let status = raw.call(method, &[], Sent::all(framed(bytes))).await;
-        assert_eq!(told(&status), invalid("INVALID_FIELD", &[field]));
+        assert_eq!(error_details(&status), invalid("INVALID_FIELD", &[field]));
         assert!(status.message().contains("UTF-8"), "{status:?}");
         assert!(!format!("{status:?}").contains("secret"), "{status:?}");
     }
@@ -103,11 +110,15 @@ async fn invalid_framing() {
         ("unknown flag", with_flag(9)),
     ] {
         let status = raw.call("Claim", &[], body).await;
-        assert_eq!(told(&status), invalid("INVALID_FIELD", &[]), "{case}");
+        assert_eq!(
+            error_details(&status),
+            invalid("INVALID_FIELD", &[]),
+            "{case}"
+        );
     }
     let announces_4_gib = Sent::without_end(vec![0, 0xff, 0xff, 0xff, 0xff]);
     let status = raw.call("Claim", &[], announces_4_gib).await;
-    assert_eq!(told(&status), invalid("TOO_LARGE", &[]));
+    assert_eq!(error_details(&status), invalid("TOO_LARGE", &[]));
     assert_eq!(f.redis.dump().await, before);
 }
 
@@ -129,7 +140,11 @@ async fn empty_message_names_required_fields() {
         rpc.request.clear();
         let fields: Vec<_> = required.split_whitespace().collect();
         let expected = (!fields.is_empty()).then(|| invalid("INVALID_FIELD", &fields));
-        let error = rpc.send(&clients).await.err().map(|status| told(&status));
+        let error = rpc
+            .send(&clients)
+            .await
+            .err()
+            .map(|status| error_details(&status));
         assert_eq!(error, expected, "{}", rpc.method);
     }
 }

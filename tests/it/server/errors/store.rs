@@ -5,12 +5,12 @@ use crate::support::calls::{KEY, RESOURCE, each_call};
 use crate::support::claims::MINUTE;
 use crate::support::logs::Logs;
 use crate::support::outcome::Request as _;
-use crate::support::redis::name_of_claim;
+use crate::support::redis::claim_redis_key;
 
 const SHORT: Duration = Duration::from_millis(200);
 
 #[track_caller]
-fn assert_unavailable(mut error: Told, context: &str) {
+fn assert_unavailable(mut error: ErrorDetails, context: &str) {
     assert!(error.retry_after.take() > Some(Duration::ZERO), "{context}");
     assert_eq!(
         error,
@@ -21,7 +21,7 @@ fn assert_unavailable(mut error: Told, context: &str) {
 
 async fn assert_all_unavailable(server: &Service, deadline: Option<Duration>) {
     for (method, result) in call_all(&Clients::of(server).await, rpcs(), deadline).await {
-        assert_unavailable(told(&result.unwrap_err()), method);
+        assert_unavailable(error_details(&result.unwrap_err()), method);
     }
 }
 
@@ -45,12 +45,12 @@ async fn network_faults() {
     let link = Proxy::start(Upstream::Unix(stores.redis.socket_path()));
     let server = Service::at(&link.redis_url(), store_timeout(SHORT)).await;
     for mode in [Mode::BlackHole, Mode::SwallowReplies, Mode::Cut] {
-        server.is_ready().await;
+        server.wait_until_ready().await;
         link.set(mode).await;
         assert_all_unavailable(&server, None).await;
         link.set(Mode::Pass).await;
     }
-    server.is_ready().await;
+    server.wait_until_ready().await;
 }
 
 /// INVALID_ARGUMENT would make the caller discard its result.
@@ -63,10 +63,10 @@ async fn receipt_before_the_first_connection() {
     let server = Service::at(&f.redis.url(), store_timeout(Duration::from_millis(1500))).await;
     let client = server.coordination().await;
     let status = request.clone().send(client.clone()).await.unwrap_err();
-    assert_unavailable(told(&status), "Complete");
+    assert_unavailable(error_details(&status), "Complete");
 
     f.redis.restart().await;
-    server.is_ready().await;
+    server.wait_until_ready().await;
     assert!(matches!(
         request.send(client).await,
         Ok(Outcome::Completed(_))
@@ -94,7 +94,7 @@ async fn evicted_response_differs_from_expired() {
         f.call(claim(key, "a")).await.claimed();
         f.call(completion(key)).await;
     }
-    assert!(f.evict(&format!("{}:r", name_of_claim("evicted"))).await);
+    assert!(f.evict(&format!("{}:r", claim_redis_key("evicted"))).await);
     let before = f.redis.dump().await;
     for name in ["a", "b"] {
         let error = f.error(claim("evicted", name)).await;
@@ -125,7 +125,11 @@ async fn assert_all_internal(corruption: &[String]) {
     let lines = logs.of("claimlock::rpc::status");
     for (method, result) in results {
         let status = result.unwrap_err();
-        assert_eq!(told(&status), plain(Code::Internal, "INTERNAL"), "{method}");
+        assert_eq!(
+            error_details(&status),
+            plain(Code::Internal, "INTERNAL"),
+            "{method}"
+        );
         let is_named =
             |id: &str| uuid::Uuid::parse_str(id).is_ok() && status.message().contains(id);
         let line = lines
@@ -141,7 +145,7 @@ async fn assert_all_internal(corruption: &[String]) {
 #[tokio::test]
 async fn keys_of_the_wrong_type() {
     let lock = ["h", "e", "m", "s"].map(|part| format!("SET cl:l:{{default/{RESOURCE}}}:{part} x"));
-    let claim = [format!("HSET {} state x", name_of_claim(KEY))];
+    let claim = [format!("HSET {} state x", claim_redis_key(KEY))];
     assert_all_internal(&[&lock[..], &claim].concat()).await;
 }
 
@@ -149,7 +153,7 @@ async fn keys_of_the_wrong_type() {
 async fn corrupt_records() {
     let (lock, token) = (format!("cl:l:{{default/{RESOURCE}}}"), token("a"));
     assert_all_internal(&[
-        format!("SET {} corrupt", name_of_claim(KEY)),
+        format!("SET {} corrupt", claim_redis_key(KEY)),
         format!("HSET {lock}:h {token} corrupt"),
         format!("ZADD {lock}:e 9e15 {token}"),
     ])

@@ -2,7 +2,7 @@
 
 use crate::support::answers::claimed;
 use crate::support::certificates::{
-    caller, certificates, connection, expired_certificates, speaking_tls,
+    caller, certificates, connection, expired_certificates, tls_settings,
 };
 use crate::support::metrics::Scrape;
 use crate::support::pipeline::Pipeline;
@@ -140,7 +140,7 @@ async fn stress_rotation_under_load() {
     let redis = RedisServer::start().await;
     let settings = Settings {
         store_timeout: BOUND,
-        ..speaking_tls(mounted.0.path(), Some(clients))
+        ..tls_settings(mounted.0.path(), Some(clients))
     };
     let service = Service::with(&redis, settings).await;
     let address = service.grpc;
@@ -158,8 +158,11 @@ async fn stress_rotation_under_load() {
     let mut keep_alive = Stream::open(&holder).await;
     let pipeline = Pipeline::open(&holder).await;
     let use_streams = async |keep_alive: &mut Stream, key: &str| {
-        keep_alive.ask(keep(&lock_ref("lock", "a"))).await.renewed();
-        claimed(pipeline.ask(claim(key, "a")).await);
+        keep_alive
+            .call(keep(&lock_ref("lock", "a")))
+            .await
+            .renewed();
+        pipeline.call(claim(key, "a")).await.claimed();
     };
     use_streams(&mut keep_alive, "before").await;
     load.progress().await;
@@ -195,7 +198,7 @@ async fn invalid_update_is_ignored() {
     ];
     let redis = RedisServer::start().await;
     let program = Program::serve(&redis.url(), &flags).await;
-    program.is_ready().await;
+    program.wait_until_ready().await;
     let until = Scrape::at(program.http).await.value(EXPIRES);
     let startup = program.log().len();
     let logs = async |level: &str, field: &str| {
@@ -228,7 +231,7 @@ async fn ca_is_revoked_despite_expired_certificate() {
         required: true,
     };
     let redis = RedisServer::start().await;
-    let settings = speaking_tls(mounted.0.path(), Some(clients));
+    let settings = tls_settings(mounted.0.path(), Some(clients));
     let service = Service::with(&redis, settings).await;
     let ca = old.join("ca.pem");
     wait_for_acceptance(service.grpc, &ca, old, true).await;
@@ -244,7 +247,7 @@ async fn expired_certificate_is_renewed() {
     let mounted = Mounted::new();
     mounted.install(expired.path());
     let redis = RedisServer::start().await;
-    let settings = speaking_tls(mounted.0.path(), None);
+    let settings = tls_settings(mounted.0.path(), None);
     let service = Service::with(&redis, settings).await;
     wait_for_acceptance(
         service.grpc,

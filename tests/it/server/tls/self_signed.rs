@@ -2,7 +2,7 @@
 
 use super::{assert_certificate_refused, assert_refused, file, health};
 use crate::support::certificates::self_signed;
-use crate::support::certificates::speaking_tls;
+use crate::support::certificates::tls_settings;
 use crate::support::redis::RedisServer;
 use crate::support::service::Service;
 use claimlock::domain::tls::ClientCertificates;
@@ -46,7 +46,7 @@ async fn server_certificate() {
         (valid_between(2019, 2020), Some("expired")),
         (valid_between(2200, 2201), Some("not valid yet")),
     ] {
-        let service = Service::with(&redis, speaking_tls(files.path(), None)).await;
+        let service = Service::with(&redis, tls_settings(files.path(), None)).await;
         let output = health("https", service.grpc, files.path(), &[]).await;
         if let Some(problem) = problem {
             assert_refused(&output, problem);
@@ -70,7 +70,7 @@ async fn client_certificate() {
         authorities,
         required: true,
     };
-    let service = Service::with(&redis, speaking_tls(server.path(), Some(clients))).await;
+    let service = Service::with(&redis, tls_settings(server.path(), Some(clients))).await;
     let connect = async |certificate: &TempDir, key: &TempDir| {
         let flags = [
             "--client-cert-file",

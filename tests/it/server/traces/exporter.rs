@@ -1,7 +1,7 @@
 //! The OTLP exporter: its variables, TLS, shutdown and outages.
 
 use super::*;
-use crate::support::certificates::{TlsDoor, certificates, self_signed};
+use crate::support::certificates::{TlsProxy, certificates, self_signed};
 use crate::support::shell::{ClosedPort, assert_contains};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
@@ -40,7 +40,7 @@ async fn assert_required(
 async fn assert_trust(variable: &str, [other, own]: [TempDir; 2]) {
     for protocol in PROTOCOLS {
         let collector = Collector::start(protocol).await;
-        let proxy = TlsDoor::open(own.path(), collector.address).await;
+        let proxy = TlsProxy::open(own.path(), collector.address).await;
         let endpoint = format!("https://{}", proxy.address);
         let ca_files = [&other, &own].map(|directory| file(directory, "ca.pem"));
         assert_required(&collector, &[(ENDPOINT, &endpoint)], variable, ca_files).await;
@@ -65,7 +65,7 @@ async fn mutual_tls() {
     // A gRPC endpoint without a scheme uses TLS.
     for (protocol, scheme) in [("grpc", ""), ("http/protobuf", "https://")] {
         let collector = Collector::start(protocol).await;
-        let proxy = TlsDoor::mutual(certificates.path(), collector.address).await;
+        let proxy = TlsProxy::mutual(certificates.path(), collector.address).await;
         let common = [
             (ENDPOINT, &*format!("{scheme}{}", proxy.address)),
             ("OTEL_EXPORTER_OTLP_CERTIFICATE", &file("missing.pem")),

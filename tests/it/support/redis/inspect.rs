@@ -76,17 +76,17 @@ impl RedisServer {
 
     /// How often a command was called since the last start. Scripts count as `evalsha`.
     pub async fn calls(&self, command: &str) -> u64 {
-        self.counted("commandstats", &format!("cmdstat_{command}:calls="))
+        self.info_counter("commandstats", &format!("cmdstat_{command}:calls="))
             .await
     }
 
     /// The number of socket reads.
     pub async fn reads(&self) -> u64 {
-        self.counted("stats", "total_reads_processed:").await
+        self.info_counter("stats", "total_reads_processed:").await
     }
 
     /// The number that follows `start` in a section of INFO, summed over the shards.
-    pub async fn counted(&self, section: &str, start: &str) -> u64 {
+    pub async fn info_counter(&self, section: &str, start: &str) -> u64 {
         let info = self.list(&format!("INFO {section}")).await;
         let lines = info.iter().flat_map(|info| info.lines());
         let numbers = lines.filter_map(|line| line.strip_prefix(start)?.split(',').next());

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::support::Stores;
-use crate::support::redis::{RedisOptions, name_of_claim};
+use crate::support::redis::{RedisOptions, claim_redis_key};
 use crate::support::service::coordination;
 
 /// A poll interval, with a margin for a loaded machine.
@@ -30,7 +30,7 @@ async fn poll_replaces_lost_notification(f: &mut Fixture) {
     let clear_waiters = "local r = cmsgpack.unpack(redis.call('GET', KEYS[1])) \
         r[34] = {} \
         redis.call('SET', KEYS[1], cmsgpack.pack(r), 'KEEPTTL')";
-    let key = name_of_claim("k");
+    let key = claim_redis_key("k");
     let mut connection = f.redis.owner(&key).await.connect().await;
     let mut eval = redis::cmd("EVAL");
     eval.arg((clear_waiters, 1, key));
@@ -58,7 +58,7 @@ async fn redis_paused(backend: Backend) {
     let start = Instant::now();
     let newcomer = Waiter::start(other.coordination().await, waiting("k", "d"));
     for waiter in [newcomer, impatient] {
-        let error = told(&waiter.result().await.unwrap_err());
+        let error = error_details(&waiter.result().await.unwrap_err());
         assert_eq!(error.code, Code::Unavailable);
         assert_eq!(error.reason, "STORE_UNAVAILABLE");
     }

@@ -14,12 +14,12 @@ use super::eventually;
 use super::redis::connect;
 
 /// On drop, kills a Redis that still runs in it.
-pub struct DataFolder {
+pub struct DataDir {
     pub path: PathBuf,
     _root: TempDir,
 }
 
-impl DataFolder {
+impl DataDir {
     pub fn new() -> Self {
         Self::below("data")
     }
@@ -41,7 +41,7 @@ impl DataFolder {
         Embedded::start(self.settings()).await.unwrap()
     }
 
-    pub async fn fails_to_start(&self) -> EmbeddedError {
+    pub async fn start_error(&self) -> EmbeddedError {
         Embedded::start(self.settings()).await.unwrap_err()
     }
 
@@ -65,7 +65,7 @@ impl DataFolder {
     }
 }
 
-impl Drop for DataFolder {
+impl Drop for DataDir {
     fn drop(&mut self) {
         let Ok(text) = fs::read_to_string(self.path.join("server.lock")) else {
             return;
@@ -77,7 +77,7 @@ impl Drop for DataFolder {
     }
 }
 
-pub async fn ask<T: redis::FromRedisValue>(url: &str, command: &[&str]) -> Option<T> {
+pub async fn query<T: redis::FromRedisValue>(url: &str, command: &[&str]) -> Option<T> {
     let mut connection = connect(url).await.ok()?;
     redis::cmd(command[0])
         .arg(&command[1..])
@@ -93,14 +93,14 @@ pub async fn server_pid(embedded: &Embedded) -> Pid {
 /// Returns the process id once every acknowledged write is in the AOF. Redis buffers them for up to 2 s on a slow disk.
 pub async fn server_pid_at(url: &str) -> Pid {
     eventually("the AOF buffer to be flushed", async || {
-        let info: String = ask(url, &["INFO", "persistence"]).await?;
+        let info: String = query(url, &["INFO", "persistence"]).await?;
         let is_written = info
             .lines()
             .any(|line| line.trim() == "aof_buffer_length:0");
         is_written.then_some(())
     })
     .await;
-    let info: String = ask(url, &["INFO", "server"]).await.unwrap();
+    let info: String = query(url, &["INFO", "server"]).await.unwrap();
     let pid = info
         .lines()
         .find_map(|line| line.strip_prefix("process_id:"))
@@ -114,17 +114,17 @@ pub async fn set(embedded: &Embedded, key: &str) {
 }
 
 /// Waits for the server, asserts that it has the key, and returns its process id.
-pub async fn comes_back_with(embedded: &Embedded, key: &str) -> Pid {
+pub async fn wait_for_key(embedded: &Embedded, key: &str) -> Pid {
     let url = embedded.redis_url();
     let has = eventually("a response", async || {
-        ask::<bool>(&url, &["EXISTS", key]).await
+        query::<bool>(&url, &["EXISTS", key]).await
     })
     .await;
     assert!(has, "{key} is lost");
     server_pid(embedded).await
 }
 
-pub async fn is_gone(pid: Pid) {
+pub async fn wait_for_exit(pid: Pid) {
     eventually("the process to exit", async || {
         (kill(pid, None) == Err(Errno::ESRCH)).then_some(())
     })
