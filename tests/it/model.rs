@@ -216,6 +216,7 @@ async fn run<W: Workload>(backend: Backend, length: Tick, kinds: &[&str]) {
             *next = run.now + random.random_range(1..=longest);
         }))
         .await;
+        run.fixture.sync_members().await;
         // The margin exceeds the jitter of a frozen Valkey clock.
         let margin = Duration::from_millis(10);
         run.fixture.advance(std_duration(1) + margin);

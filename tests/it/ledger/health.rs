@@ -145,13 +145,13 @@ async fn assert_only_cache_works(f: &Fixture, round: &str) {
         assert_times_out(f, complete("to-complete", "a", b"done")),
         assert_times_out(f, abandon("to-abandon", "a", AbandonEffect::None)),
     );
+    wait_for_health(f, LEDGER_DOWN).await;
     let start = Instant::now();
     f.assert_replay("done").await;
     f.call(claim("held", "b")).await.in_flight();
     assert!(start.elapsed() < LEDGER_TIMEOUT, "waited for the ledger");
     assert_eq!(f.redis.dump().await, before);
     f.call(acquire(round, "a")).await.acquired();
-    wait_for_health(f, LEDGER_DOWN).await;
 }
 
 #[tokio::test]

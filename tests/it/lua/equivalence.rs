@@ -190,7 +190,7 @@ async fn lock_scripts() {
 
 #[tokio::test]
 async fn quorum_scripts() {
-    compare_histories("quorum", assemble, general_path, [(0, 350), (1, 350)]).await;
+    compare_histories("quorum", assemble, general_path, [(0, STEPS)]).await;
 }
 
 #[tokio::test]

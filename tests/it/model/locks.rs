@@ -3,7 +3,8 @@
 pub mod resource;
 
 use super::{
-    History, Run, Workload, duration, round_holders, round_up, run, some_token, sometimes,
+    History, Run, SPENT_TOKEN_RETENTION, Workload, duration, round_holders, round_up, run,
+    some_token, sometimes,
 };
 use crate::support::requests::{acquire, release, renew_lock, token};
 use crate::support::{Backend, Outcome, behaviour};
@@ -44,10 +45,17 @@ impl Workload for Locks {
 
     async fn step(&mut self, run: &Run, random: &mut SmallRng, history: &mut History) {
         self.model.now = run.now;
-        let caller = some_token(random, &self.latest_holder);
+        // A quorum may keep a token spent beyond its retention, so tokens are replaced before that ends.
+        let generation = match run.fixture.backend {
+            Backend::Quorum => run.now / SPENT_TOKEN_RETENTION,
+            _ => 0,
+        };
+        let number = some_token(random, &self.latest_holder);
+        let caller = format!("{generation}-{number}");
         match random.random_range(0..23) {
             0..10 => {
-                let caller = some_token(random, "");
+                let number = some_token(random, "");
+                let caller = format!("{generation}-{number}");
                 let mut request = AcquireLockRequest {
                     lease: duration(random.random_range(1..=2)),
                     hold_at_least: sometimes(random, |r| duration(r.random_range(1..=3))).flatten(),
@@ -65,7 +73,7 @@ impl Workload for Locks {
                 let actual = run.call(request.clone(), random).await;
                 let mut fence = 0;
                 if let Ok(Outcome::Acquired(acquired)) = &actual {
-                    (fence, self.latest_holder) = (acquired.fencing_token, caller);
+                    (fence, self.latest_holder) = (acquired.fencing_token, number);
                 }
                 history.check(&actual, &self.model.acquire(&request, fence));
             }

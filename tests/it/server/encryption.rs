@@ -48,11 +48,18 @@ async fn restart(f: Fixture, keys: &[&str]) -> Fixture {
     Fixture::on(f.stores, with_keys(keys)).await
 }
 
-/// Saves the checkpoint of [`RESUMED`], and lets the lease expire.
+/// Claims a key with a lease that expires immediately. Its holder can still save a checkpoint.
+async fn claim_briefly(f: &Fixture, key: &str) {
+    let mut request = claim(key, "a");
+    request.lease = millis(1);
+    f.call(request).await.claimed();
+}
+
+/// Saves the checkpoint of [`RESUMED`].
 async fn save_and_expire(f: &Fixture, key: &str) {
-    let mut renewal = save(key, "a", RESUMED.checkpoint, 0);
-    renewal.lease = millis(1);
-    f.call(renewal).await.renewed();
+    f.call(save(key, "a", RESUMED.checkpoint, 0))
+        .await
+        .renewed();
 }
 
 /// Redis stores a response with its own retention under a separate key.
@@ -141,7 +148,7 @@ async fn rotation_changes_no_outcome(backend: Backend) {
         let [done, held, begun] = &["done", "held", "begun"].map(|key| format!("{key}-{step}"));
         f.charge(done).await;
         f.call(claim(held, "a")).await.claimed();
-        f.call(claim(begun, "a")).await.claimed();
+        claim_briefly(&f, begun).await;
         save_and_expire(&f, begun).await;
 
         f = restart(f, keys).await;
@@ -166,10 +173,10 @@ async fn rotation_changes_no_outcome(backend: Backend) {
 async fn missing_key_grants_nothing(backend: Backend) {
     // Of this claim, only the checkpoint will be encrypted.
     let mut f = start(backend, &[]).await;
-    f.call(claim("mixed", "a")).await.claimed();
+    claim_briefly(&f, "mixed").await;
     f = restart(f, &[OLD]).await;
     f.charge("done").await;
-    f.call(claim("begun", "a")).await.claimed();
+    claim_briefly(&f, "begun").await;
     for key in ["begun", "mixed"] {
         save_and_expire(&f, key).await;
     }

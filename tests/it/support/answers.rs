@@ -23,12 +23,9 @@ expected! {
     in_flight: ClaimResponse, claim_response::Outcome::InFlight => InFlight;
     replay: ClaimResponse, claim_response::Outcome::Replay => Replay;
     mismatch: ClaimResponse, claim_response::Outcome::Mismatch => Mismatch;
-    claim_renewed: RenewClaimResponse, renew_claim_response::Outcome::Renewed => Renewed;
     completed: CompleteResponse, complete_response::Outcome::Completed => Completed;
-    abandoned: AbandonResponse, abandon_response::Outcome::Abandoned => Abandoned;
     acquired: AcquireLockResponse, acquire_lock_response::Outcome::Acquired => LockAcquired;
     held: AcquireLockResponse, acquire_lock_response::Outcome::Held => LockHeld;
-    lock_renewed: RenewLockResponse, renew_lock_response::Outcome::Renewed => Renewed;
     released: ReleaseLockResponse, release_lock_response::Outcome::Released => Released;
 }
 

@@ -32,9 +32,11 @@ impl Channel {
         &mut self,
         mut connection: MultiplexedConnection,
     ) -> Vec<Notification> {
+        // Other listeners publish markers too.
+        let marker = claimlock_client::new_token();
         let () = redis::cmd("PUBLISH")
             .arg(format!("{PREFIX}{END}"))
-            .arg("")
+            .arg(&marker)
             .query_async(&mut connection)
             .await
             .unwrap();
@@ -46,11 +48,12 @@ impl Channel {
                 .unwrap();
             let service = message.get_channel_name().strip_prefix(PREFIX);
             let service = service.unwrap().to_owned();
-            if service == END {
+            let message = message.get_payload_bytes().to_vec();
+            if service != END {
+                received.push(Notification { service, message });
+            } else if message == marker.as_bytes() {
                 return received;
             }
-            let message = message.get_payload_bytes().to_vec();
-            received.push(Notification { service, message });
         }
     }
 }

@@ -31,10 +31,6 @@ impl TimedLedger {
         }
     }
 
-    pub fn access(&self) -> LedgerAccess {
-        access(&self.url)
-    }
-
     pub fn set_clock_offset(&self, seconds: f64) {
         self.server.set_clock_offset(seconds);
     }

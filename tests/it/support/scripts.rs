@@ -130,15 +130,6 @@ impl Scripts {
         self.run_with(common, script, name, arguments).await
     }
 
-    /// Runs a script with a deadline that has passed.
-    pub async fn run_late(&mut self, script: &str, name: &str, arguments: &[String]) -> Reply {
-        let common = Common {
-            not_after: self.redis.now().await - 1,
-            ..Common::default()
-        };
-        self.run_with(common, script, name, arguments).await
-    }
-
     /// Panics on a reply that the script's header does not document.
     pub async fn run_with(
         &mut self,

@@ -212,6 +212,8 @@ pub async fn http_get(address: SocketAddr, path: &str) -> Option<String> {
 /// Lets an in-process server handle what its callers have already done. They share one thread, so a few round trips suffice.
 pub async fn settle(channel: &Channel) {
     for _ in 0..10 {
-        health(channel, "liveness").await;
+        // After many resets the server sheds health checks, but that is a round trip too.
+        let mut client = HealthClient::new(channel.clone());
+        let _ = client.check(HealthCheckRequest::default()).await;
     }
 }

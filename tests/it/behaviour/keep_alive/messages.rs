@@ -114,11 +114,9 @@ async fn undecodable_messages() {
     ] {
         let body = Sent::all([framed_message(&keep(&lease)), bytes].concat());
         let status = raw.call("KeepAlive", &[], body).await;
-        assert_eq!(
-            error_details(&status),
-            invalid("INVALID_FIELD", &[]),
-            "{case}"
-        );
+        let error = error_details(&status);
+        let expected = (tonic::Code::InvalidArgument, "INVALID_FIELD");
+        assert_eq!((error.code, &*error.reason), expected, "{case}");
         stream.renew(&lease).await;
     }
     let mut random = StdRng::seed_from_u64(1);

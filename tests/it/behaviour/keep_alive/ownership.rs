@@ -8,7 +8,7 @@ use tokio::sync::mpsc;
 use tokio::time::sleep_until;
 
 /// Makes an instance's estimate of the Redis clock this much too early.
-const REPLY_DELAY: Duration = Duration::from_millis(50);
+const REPLY_DELAY: Duration = Duration::from_millis(20);
 /// Several, because a handover that a busy machine stretches beyond the delay proves nothing.
 const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
 
@@ -45,7 +45,20 @@ fn with_slow_replies(redis: &RedisServer) -> String {
 }
 
 async fn slow_instance(f: &Fixture) -> Service {
-    f.serve_at(&with_slow_replies(&f.redis), patient()).await
+    let service = f.serve_at(&with_slow_replies(&f.redis), patient()).await;
+    // Order is guaranteed up to 100 ms of clock error. The estimate uses the fastest reply, which startup may have delayed.
+    let client = service.coordination().await;
+    f.call(claim("done", "a")).await.claimed();
+    f.call(complete("done", "a", b"")).await;
+    for _ in 0..20 {
+        // A replay comes from Redis on every backend.
+        claim("done", "b")
+            .send(client.clone())
+            .await
+            .unwrap()
+            .replay();
+    }
+    service
 }
 
 async fn hand_over(old: &mut Stream, new: &mut Stream, lease: &LeaseRef) {

@@ -99,7 +99,7 @@ async fn killed_instance_delays_others_once(backend: Backend) {
     f.finish().await;
 }
 
-#[behaviour(locks)]
+#[behaviour(locks, fifo)]
 async fn paused_instance_regains_positions(backend: Backend) {
     let f = TwoInstances::start(backend).await;
     let program = process(&f, &["--store-timeout=30s"]).await;

@@ -215,7 +215,7 @@ fn unknown_variables_warn() {
     let output = Home::new().config_with("", &variables);
     let lines: Vec<_> = output.stderr.lines().collect();
     assert_eq!((output.code, lines.len()), (0, 2), "{output:?}");
-    assert_contains(lines[0], &["warning", "CLAIMLOCK_REDIS_PASSWORD"]);
+    assert_contains(lines[0], &["warning", "CLAIMLOCK_REDIS_PASWORD"]);
     let names = "CLAIMLOCK_PORT, CLAIMLOCK_PORT_7420_TCP_ADDR, CLAIMLOCK_SERVICE_HOST";
     assert_contains(lines[1], &[names, "ubernetes"]);
 }

@@ -54,7 +54,8 @@ async fn force_release_lock() {
         sleep 3000
         late force                                => late
         force a                                   => forced 1 of [a] held 3000000
-        force                                     => forced 1 of [b,former] held 1000000,3000000")
+        # Grants have distinct times, so that of b is 1 µs after that of a.
+        force                                     => forced 1 of [b,former] held 1000000,2999999")
     .await
     .assert_covers_header("force_release_lock");
 }
@@ -128,6 +129,7 @@ async fn end_lock() {
         end a s.2      => kept
         end a s.11     => kept
         late end a s.1 => late
+        sleep 1
         end a s.1      => ended
         end a s.1      => kept
         renew a s.1 2  => lost LEASE_OVER
