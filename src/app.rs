@@ -25,6 +25,7 @@ use std::time::Instant;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 
 /// A startup failure or fatal runtime error.
 #[derive(Debug, thiserror::Error)]
@@ -316,7 +317,7 @@ async fn serve(
     let ledger = ledger::settings(settings, &limits)
         .map(|settings| Ledger::open(settings, encryptor, metrics.clone()))
         .transpose()?;
-    let mut ledger_task = match &ledger {
+    let mut ledger_task = AbortOnDropHandle::new(match &ledger {
         Some(ledger) => {
             let variables = settings.ledger.redirecting_variables();
             if settings.strict || !variables.is_empty() {
@@ -326,7 +327,7 @@ async fn serve(
             ledger::prepare(ledger.clone(), may_migrate, limits.clone()).await?
         }
         None => tokio::spawn(pending()),
-    };
+    });
     let (redis_up, ledger_up) = (store.watch(), ledger.as_ref().map(Ledger::watch));
     let ledger_gate = ledger.as_ref().map(Ledger::watch_gate);
     let (locks, quorum_up) = match &settings.lock_quorum {

@@ -54,7 +54,7 @@ async fn clock_jump_deletes_no_completed_claim(restarts: bool) {
 
     ledger.set_clock_offset(365.0 * 86_400.0);
     if restarts {
-        drop(f.service);
+        f.service.stop().await.unwrap();
         f = Fixture::on(f.stores, on_ledger(&ledger.url)).await;
     }
     // A row that has expired by any clock shows that the sweep still runs.

@@ -95,6 +95,15 @@ impl Service {
         .await;
     }
 
+    /// With a ledger or a lock quorum, an instance can be ready before it connects to Redis.
+    pub async fn wait_for_redis(&self) {
+        eventually("the connection to Redis", async || {
+            let response = http_get(self.http, "/readyz").await?;
+            (!response.contains("redis is unavailable")).then_some(())
+        })
+        .await;
+    }
+
     /// Opens a new connection.
     pub async fn channel(&self) -> Channel {
         channel(self.grpc).await

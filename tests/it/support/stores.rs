@@ -101,6 +101,7 @@ impl Stores {
     pub async fn serve_at(&self, redis_url: &str, settings: Settings) -> Service {
         let service = Service::at(redis_url, self.configure(settings)).await;
         service.wait_until_ready().await;
+        service.wait_for_redis().await;
         self.first_quarantine
             .get_or_init(async || drop(join_all(self.members.iter().map(skip_quarantine)).await))
             .await;
