@@ -30,3 +30,39 @@ async fn locked_row_does_not_fail_its_batch() {
     let log = server.log().split_off(before);
     assert!(log.contains("statement: COMMIT"), "nothing was batched");
 }
+
+/// Every statement of the batch has returned its grant when the connection is lost.
+#[tokio::test]
+async fn failed_commit_is_retried() {
+    const CLAIMS: usize = 50;
+    let f = start().await;
+    let sql = connect(&f).await;
+    // Only a batch has an explicit COMMIT. The sequence survives the rollback.
+    let trigger = "CREATE SEQUENCE public.commits;
+        CREATE FUNCTION public.crash() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+            IF current_query() = 'COMMIT' THEN
+                IF nextval('public.commits') = 1 THEN
+                    PERFORM pg_terminate_backend(pg_backend_pid());
+                    PERFORM pg_sleep(10);
+                END IF;
+            END IF;
+            RETURN NULL;
+        END $$;
+        CREATE CONSTRAINT TRIGGER crash AFTER INSERT ON claimlock.claims
+            DEFERRABLE INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION public.crash()";
+    execute(&sql, trigger).await;
+
+    let mut rounds = 0_usize;
+    eventually("a batch to fail", async || {
+        rounds += 1;
+        for_keys(&rounds.to_string(), CLAIMS, async |key| {
+            f.call(claim(key, "a")).await.expect_grant(FIRST)
+        })
+        .await;
+        let failed = "SELECT FROM public.commits WHERE is_called";
+        (count_rows(&sql, failed).await == 1).then_some(())
+    })
+    .await;
+    let granted = "SELECT FROM claimlock.claims WHERE state = 'in_flight'";
+    assert_eq!(count_rows(&sql, granted).await, rounds * CLAIMS);
+}

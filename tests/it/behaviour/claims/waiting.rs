@@ -82,6 +82,18 @@ async fn realtime_woken_before_first_poll(f: &mut Fixture) {
     assert!(start.elapsed() < POLL_INTERVAL, "{:?}", start.elapsed());
 }
 
+/// The lease expires just after the first poll, and long before the second.
+#[behaviour(claims)]
+async fn realtime_poll_keeps_lease_timer(f: &mut Fixture) {
+    let (start, lease) = (Instant::now(), Duration::from_millis(1050));
+    grant(f, claim("k", "a").lease(lease)).await;
+    let granted = Instant::now();
+    check(f, waiting("k", "b"), TAKEOVER).await;
+    assert!(start.elapsed() >= lease);
+    let waited = granted.elapsed();
+    assert!(waited < lease + SECOND / 2, "{waited:?}");
+}
+
 #[behaviour(claims)]
 async fn woken_by_abandon(f: &mut Fixture) {
     let other = f.serve(patient()).await;
