@@ -14,7 +14,7 @@ use crate::support::metrics::Scrape;
 use crate::support::outcome::Request;
 use crate::support::program::Program;
 use crate::support::requests::{acquire, release};
-use crate::support::service::{Coordination, Service, patient};
+use crate::support::service::{Coordination, Service, assert_absent, patient};
 use crate::support::{Backend, Fixture, Outcome, Stores, eventually};
 use claimlock::config::Settings;
 use claimlock::rpc::proto::AcquireLockRequest;
@@ -121,6 +121,10 @@ impl TwoInstances {
     async fn on(stores: Stores, settings: Settings) -> Self {
         let fixture = Fixture::on(stores, settings.clone()).await;
         let second = fixture.serve(settings).await;
+        // On a cluster, the first call waits for a connection to the shard, which can outlast a short store timeout.
+        for service in [&fixture.service, &second] {
+            assert_absent(&mut service.admin().await, "r").await;
+        }
         fixture.call(wait("r", "holder")).await.acquired();
         Self {
             clients: [fixture.client(), second.coordination().await],
@@ -156,12 +160,12 @@ impl TwoInstances {
         let before = queue_length(self, resource).await;
         let mut waiters = Vec::new();
         for number in numbers {
-            waiters.push(tokio::spawn(take_turn(
-                self.client(number),
-                resource,
-                number,
-            )));
-            wait_for_queue(self, resource, before + waiters.len()).await;
+            let mut waiter = tokio::spawn(take_turn(self.client(number), resource, number));
+            tokio::select! {
+                () = wait_for_queue(self, resource, before + waiters.len() + 1) => {}
+                result = &mut waiter => panic!("waiter {number} did not wait: {result:?}"),
+            }
+            waiters.push(waiter);
         }
         waiters
     }

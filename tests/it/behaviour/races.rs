@@ -102,7 +102,12 @@ async fn crash_during_claims(
         let retry = check(&f, claim(key, &name), FIRST.held()).await.claimed();
         assert_eq!(retry.fencing_token, granted.fencing_token);
         check(&f, complete(key, &name, b"done"), completed(RETENTION)).await;
-        replay(b"done", 1, RETENTION).verify(racers.call(1, claim(key, "late")).await);
+        let mut late = claim(key, "late");
+        if backend == Backend::Ledger {
+            // If the completion was not cached during the outage, `in_flight` is served for 2 s.
+            late = late.wait(Duration::from_secs(10));
+        }
+        replay(b"done", 1, RETENTION).verify(racers.call(1, late).await);
     }
     f.finish().await;
 }
