@@ -23,7 +23,6 @@ pub mod issuer;
 pub mod leases;
 pub mod ledger;
 pub mod listings;
-pub mod lock_options;
 pub mod logs;
 pub mod metrics;
 pub mod outcome;

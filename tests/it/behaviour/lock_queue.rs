@@ -9,7 +9,7 @@ mod rollback;
 mod sharing;
 mod timing;
 
-use crate::support::lock_options::{LockOptions, secs};
+use crate::support::builders::*;
 use crate::support::metrics::Scrape;
 use crate::support::outcome::Request;
 use crate::support::program::Program;

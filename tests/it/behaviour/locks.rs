@@ -8,7 +8,7 @@ mod shared;
 mod spent_tokens;
 mod transitions;
 
-use crate::support::lock_options::secs;
+use crate::support::builders::*;
 use crate::support::outcome::assert_about;
 use crate::support::redis::Dump;
 use crate::support::requests::to_millis;

@@ -1,7 +1,7 @@
 //! When the Redis clock jumps or data is lost, fencing tokens increase and nothing is granted late.
 
+use crate::support::builders::*;
 use crate::support::failures::error_details;
-use crate::support::lock_options::{ms, secs};
 use crate::support::outcome::Request;
 use crate::support::requests::{abandon, acquire, claim, release};
 use crate::support::service::{assert_absent, store_timeout, unbatched};

@@ -4,7 +4,7 @@
 mod members;
 mod operations;
 
-use crate::support::lock_options::secs;
+use crate::support::builders::*;
 use crate::support::service::patient;
 use crate::support::stores::wait_for_vote;
 use crate::support::{Backend, Fixture, Stores};

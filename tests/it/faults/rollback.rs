@@ -4,7 +4,7 @@ mod cancellations;
 mod deadlines;
 mod grants;
 
-use crate::support::lock_options::{LockOptions, secs};
+use crate::support::builders::*;
 use crate::support::metrics::Scrape;
 use crate::support::outcome::Request;
 use crate::support::proxy::{Mode, Proxy, Upstream};

@@ -1,10 +1,18 @@
 //! Chainable setters for requests: `claim("k", "a").lease(HOUR).tenant("acme")`.
 
-use super::requests::proto_duration;
+use super::requests::{proto_duration, renew_lock};
 use claimlock::rpc::proto::*;
 use prost::bytes::Bytes;
 use std::convert::identity;
 use std::time::Duration;
+
+pub const fn secs(seconds: u64) -> Duration {
+    Duration::from_secs(seconds)
+}
+
+pub const fn ms(millis: u64) -> Duration {
+    Duration::from_millis(millis)
+}
 
 macro_rules! setters {
     ($($name:ident: $field:ident($value:ty) = $convert:expr, $($request:ty),+;)*) => {$(
@@ -22,8 +30,10 @@ macro_rules! setters {
 }
 
 setters! {
-    SetLease: lease(Duration) = proto_duration, ClaimRequest, RenewClaimRequest, AcquireLockRequest;
-    SetWait: wait(Duration) = proto_duration, ClaimRequest;
+    SetLease: lease(Duration) = proto_duration, ClaimRequest, RenewClaimRequest, AcquireLockRequest, RenewLockRequest;
+    SetWait: wait(Duration) = proto_duration, ClaimRequest, AcquireLockRequest;
+    SetHoldAtLeast: hold_at_least(Duration) = proto_duration, AcquireLockRequest;
+    SetLockDelay: lock_delay(Duration) = proto_duration, AcquireLockRequest;
     SetRetention: retention(Duration) = proto_duration, ClaimRequest, CompleteRequest;
     SetResponseRetention: response_retention(Duration) = proto_duration, CompleteRequest;
     SetResponse: response(Option<StoredResponse>) = identity, CompleteRequest;
@@ -35,4 +45,8 @@ setters! {
         GetLockRequest, ResolveClaimRequest, ListClaimsRequest, ListLocksRequest;
     SetScope: scope(&str) = str::to_owned, ClaimRequest, CompleteRequest, GetClaimRequest, ResolveClaimRequest;
     SetAllTenants: all_tenants(bool) = identity, ListClaimsRequest, ListLocksRequest;
+}
+
+pub fn renew_for(resource: &str, name: &str, lease: Duration) -> RenewLockRequest {
+    renew_lock(resource, name).lease(lease)
 }

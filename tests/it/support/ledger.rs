@@ -6,11 +6,12 @@ use claimlock::config::{LedgerAccess, LedgerUrl, Settings};
 use std::time::Duration;
 use tokio_postgres::Client;
 
-/// Ledger settings with a timeout that suits a loaded machine.
+/// Ledger settings that suit a loaded machine: a long timeout, and a small pool.
 pub fn access(url: &str) -> LedgerAccess {
     LedgerAccess {
         url: Some(LedgerUrl::parse(url).unwrap()),
         timeout: super::BOUND / 2,
+        connections: 4,
         ..Settings::default().ledger
     }
 }

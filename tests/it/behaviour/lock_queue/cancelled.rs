@@ -1,7 +1,7 @@
 //! Waits that are cancelled at random moments leave nothing behind.
 
 use super::{TwoInstances, outcome, queue_length, wait, wait_for_queue};
-use crate::support::lock_options::{LockOptions, ms, secs};
+use crate::support::builders::*;
 use crate::support::metrics::Scrape;
 use crate::support::outcome::Request;
 use crate::support::requests::{acquire, release};

@@ -2,7 +2,7 @@
 //! clients, server instances and Redis stall or restart.
 
 use super::process;
-use crate::support::lock_options::{LockOptions, ms, secs};
+use crate::support::builders::*;
 use crate::support::outcome::Request;
 use crate::support::proxy::{Mode, Proxy, Upstream};
 use crate::support::redis::RedisOptions;

@@ -1,8 +1,8 @@
 //! Waiters are served in order of arrival, across instances and their failures.
 
 use super::{Turn, TwoInstances, outcome, process, take_turn, turns, wait, wait_for_queue};
+use crate::support::builders::*;
 use crate::support::failures::error_details;
-use crate::support::lock_options::{ms, secs};
 use crate::support::metrics::Scrape;
 use crate::support::proxy::{Mode, Proxy, Upstream};
 use crate::support::requests::{acquire, millis, release};

@@ -1,7 +1,7 @@
 //! Waiters are served despite lost wake-ups, and despite Redis restarting, pausing or losing data.
 
 use super::{Turn, TwoInstances, Waiter, numbers, outcome, take_turn, turns, wait_for_queue};
-use crate::support::lock_options::{LockOptions, ms, secs};
+use crate::support::builders::*;
 use crate::support::outcome::Request;
 use crate::support::proxy::{Mode, Proxy, Upstream};
 use crate::support::redis::{RedisOptions, RedisServer};

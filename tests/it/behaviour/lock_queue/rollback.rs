@@ -1,7 +1,7 @@
 //! A waiter disconnects while its instance does not know what Redis did with the request.
 
 use super::{LONG, queue_length, wait, wait_for_queue};
-use crate::support::lock_options::{LockOptions, secs};
+use crate::support::builders::*;
 use crate::support::metrics::Scrape;
 use crate::support::outcome::Request;
 use crate::support::proxy::{Mode, Proxy, Upstream};

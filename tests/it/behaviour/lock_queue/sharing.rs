@@ -1,7 +1,7 @@
 //! Readers, writers and semaphores in one queue. `lua::locks::wake_ups` checks who is woken.
 
 use super::{LONG, TwoInstances, outcome, wait};
-use crate::support::lock_options::LockOptions;
+use crate::support::builders::*;
 use crate::support::outcome::Request;
 use crate::support::requests::{acquire, release, share};
 use crate::support::{Backend, behaviour};

@@ -1,7 +1,7 @@
 //! When a waiter is granted the lock, and when its wait ends.
 
 use super::{LONG, TwoInstances, outcome, queue_length, turns, wait};
-use crate::support::lock_options::{LockOptions, ms, renew_for, secs};
+use crate::support::builders::*;
 use crate::support::requests::{acquire, millis, release, to_millis};
 use crate::support::{Backend, Outcome, behaviour};
 use futures_util::future::join_all;

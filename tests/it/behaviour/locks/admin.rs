@@ -1,7 +1,7 @@
 //! GetLock, ListLocks and ForceReleaseLock.
 
 use super::{DELAY, HOLD, LEASE, assert_left, dump, names};
-use crate::support::lock_options::{LockOptions, secs};
+use crate::support::builders::*;
 use crate::support::requests::{acquire, millis, release, renew_lock, share, to_millis};
 use crate::support::{Fixture, Outcome, behaviour};
 use claimlock::rpc::proto::*;

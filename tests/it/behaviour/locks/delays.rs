@@ -1,7 +1,7 @@
 //! How long `hold_at_least` and `lock_delay` keep a lock taken.
 
 use super::{DELAY, LEASE, assert_left, frozen};
-use crate::support::lock_options::{LockOptions, ms, secs};
+use crate::support::builders::*;
 use crate::support::requests::{acquire, millis, release};
 use crate::support::{Backend, Fixture, behaviour};
 

@@ -1,7 +1,7 @@
 //! Fencing tokens increase over all acquisitions of a resource.
 
 use super::{LEASE, RETENTION};
-use crate::support::lock_options::LockOptions;
+use crate::support::builders::*;
 use crate::support::outcome::Request;
 use crate::support::requests::{acquire, release, renew_lock, share};
 use crate::support::service::patient;

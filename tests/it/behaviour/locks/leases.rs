@@ -1,7 +1,7 @@
 //! Lease lengths, retried acquisitions and the scope of a token.
 
 use super::{DELAY, HOLD, LEASE, assert_left, dump};
-use crate::support::lock_options::{LockOptions, ms, renew_for};
+use crate::support::builders::*;
 use crate::support::requests::{acquire, millis, release, renew_lock, to_millis};
 use crate::support::{Backend, Fixture, Outcome, behaviour};
 use claimlock::rpc::proto::*;

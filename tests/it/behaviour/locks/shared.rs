@@ -1,8 +1,8 @@
 //! SHARED mode and `max_holders`.
 
 use super::{DELAY, HOLD, LEASE, assert_left, dump, frozen, names};
+use crate::support::builders::*;
 use crate::support::failures::invalid;
-use crate::support::lock_options::{LockOptions, ms};
 use crate::support::requests::{acquire, millis, release, renew_lock, share, to_millis};
 use crate::support::{Backend, Fixture, Outcome, behaviour};
 use claimlock::rpc::proto::*;

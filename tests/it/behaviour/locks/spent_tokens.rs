@@ -1,7 +1,7 @@
 //! How long spent tokens and lock records are retained.
 
 use super::{DELAY, HOLD, LEASE, RETENTION, dump, frozen};
-use crate::support::lock_options::{LockOptions, ms, renew_for, secs};
+use crate::support::builders::*;
 use crate::support::requests::{acquire, release, renew_lock, share};
 use crate::support::service::patient;
 use crate::support::{Backend, Fixture, Outcome, behaviour};

@@ -1,8 +1,8 @@
 //! The lock state table: the outcome of each call in each state, and the state that it leaves.
 
 use super::{DELAY, HOLD, LEASE, assert_left, names};
+use crate::support::builders::*;
 use crate::support::failures::{error_details, invalid};
-use crate::support::lock_options::{LockOptions, renew_for};
 use crate::support::outcome::Request;
 use crate::support::requests::{acquire, millis, release, token};
 use crate::support::{Backend, Fixture, Outcome, behaviour};

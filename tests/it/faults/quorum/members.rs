@@ -1,7 +1,7 @@
 //! Quarantine, unsuitable members, health and `doctor`.
 
 use super::{MAX_LEASE, kill, settings, start};
-use crate::support::lock_options::{LockOptions, secs};
+use crate::support::builders::*;
 use crate::support::metrics::Scrape;
 use crate::support::outcome::Request;
 use crate::support::redis::{PASSWORD, RedisOptions, RedisServer, ServerMode};

@@ -1,8 +1,8 @@
 //! Lock calls while members are missing or disagree, and the limits of a quorum.
 
 use super::{MAX_LEASE, kill, start};
+use crate::support::builders::*;
 use crate::support::failures::invalid;
-use crate::support::lock_options::{LockOptions, ms, renew_for, secs};
 use crate::support::redis::RedisServer;
 use crate::support::requests::{acquire, release, renew_lock, share};
 use crate::support::shell::Shell;

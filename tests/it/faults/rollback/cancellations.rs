@@ -1,7 +1,7 @@
 //! Cancellations at random moments, in bulk, and while Redis is unavailable.
 
 use super::{Proxied, Stage, long_acquire, long_claim};
-use crate::support::lock_options::{ms, secs};
+use crate::support::builders::*;
 use crate::support::outcome::Request;
 use crate::support::proxy::{Mode, Proxy, Upstream};
 use crate::support::requests::{abandon, acquire, claim, complete, release, response};

@@ -1,7 +1,7 @@
 //! Calls whose deadline passes while they wait for Redis.
 
 use super::{LEASE, Proxied, STAGES, long_acquire, long_claim};
-use crate::support::lock_options::LockOptions;
+use crate::support::builders::*;
 use crate::support::raw::{Raw, Sent, framed_message};
 use crate::support::requests::{acquire, claim};
 use futures_util::future::join_all;

@@ -1,7 +1,7 @@
 //! What a rollback restores, and when it must change nothing.
 
 use super::{Call, EXITS, Exit, LEASE, Proxied, STAGES, Stage, long_acquire, long_claim};
-use crate::support::lock_options::{LockOptions, secs};
+use crate::support::builders::*;
 use crate::support::requests::*;
 use crate::support::{Fixture, Outcome};
 use claimlock::rpc::proto::*;
