@@ -45,12 +45,18 @@ export TOOLS_DIR ?= $(HOME)/.local/share/claimlock-tools
 export PATH := $(TOOLS_DIR)/node/bin:$(TOOLS_DIR)/go/bin:$(PATH):$(HOME)/.cargo/bin
 
 .DEFAULT_GOAL := help
-# One step at a time: nextest owns the concurrency budget.
+# One step at a time, because nextest owns the concurrency budget. Only `test` runs some steps in pairs.
+in-pairs = $(MAKE) --no-print-directory --jobs=2 --output-sync=target IN_PAIRS=1
+ifdef IN_PAIRS
+# Cargo would find Make's job server in it.
+unexport MAKEFLAGS
+else
 .NOTPARALLEL:
+endif
 .PHONY: help run check test test-full unit test-stress test-matrix test-examples $(stores) test-upgrade test-disk-full \
 	test-install test-install-clients test-install-rust test-proxies test-images test-helm test-cluster test-robustness \
 	run-cluster bench-replication bench-quorum go-stubs go-lint java-lint all-clients test-go test-java \
-	test-semver compat-fixtures test-needs clients lint fmt layers rules proto-lint client-lint deny clippy doc fuzz generate docker clean
+	test-binaries java-tests go-tests test-semver compat-fixtures test-needs clients lint fmt layers rules proto-lint client-lint deny clippy doc fuzz generate docker clean
 
 help: ## List the targets.
 	@awk -F ':.*## ' '/^[a-z0-9 -]+:.*## / { printf "  %-20s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -85,15 +91,27 @@ check: lint ## Format, lint, types and unit tests.
 	@$(needs) cargo-nextest
 	$(nextest) check
 
-test: test-needs lint deny all-clients ## The CI gate: `check`, then the server, the clients and compatibility.
-	@$(needs) valkey
+test: test-needs ## The CI gate: `check`, then the server, the clients and compatibility.
+	@$(needs) rustfmt clippy cargo-deny node python go java shellcheck luacheck sqlfluff valkey
+	@scripts/dependency-cache.sh restore
+	$(in-pairs) test-binaries lint deny all-clients
+	@scripts/dependency-cache.sh save
 	scripts/check-tiers.sh
 	PROPTEST_CASES=64 $(nextest) default
 	PATH="$(TOOLS_DIR)/valkey/server:$$PATH" $(nextest) smoke
 	cargo test $(workspace) --doc
-	$(test-go-client)
-	$(on-debug-binary) $(mvn) test
 	$(pytest) --quiet tests/deploy/test_context.py
+	$(in-pairs) java-tests go-tests
+
+# Parts of `test`. Cargo runs one command at a time.
+test-binaries: clippy
+	cargo test $(workspace) --no-run
+
+java-tests:
+	$(on-debug-binary) $(mvn) test
+
+go-tests:
+	$(test-go-client)
 	$(on-debug-binary) $(go) test -count 1 -short . ./history
 
 test-go: test-needs ## The Go client's own tests.
@@ -211,7 +229,6 @@ clients: ## Install the clients' dependencies, and type-check and build the Type
 all-clients: clients java-lint ## Also build the conformance programs of the Go and Java clients.
 	@$(needs) go
 	CGO_ENABLED=0 go -C clients/go build -o $(CURDIR)/target/go/ ./internal/conformance
-	clients/java/conformance/run.sh Training
 
 go-stubs: clients
 	@$(needs) go
@@ -230,10 +247,14 @@ layers: ## Check the dependencies between modules.
 	@scripts/check-layers.sh
 	@scripts/check_cycles.py src clients/rust/src
 
-rules: ## Check and test the alert rules.
+rules: target/checked/rules ## Check and test the alert rules.
+
+# A file in target/checked records that a slow check has passed, so that it runs again only after a change.
+target/checked/rules: Makefile $(wildcard deploy/observability/alerts*.yaml)
 	@$(needs) promtool
 	promtool check rules deploy/observability/alerts.yaml
 	promtool test rules deploy/observability/alerts_test.yaml
+	@mkdir -p $(@D) && touch $@
 
 proto-lint: clients ## Lint the wire contract and compare it with the released ones.
 	$(buf) lint proto
@@ -253,9 +274,14 @@ go-lint: go-stubs ## Lint the Go code, and check the Go client's stubs.
 	export CGO_ENABLED=0; staticcheck=$$($(go) tool -n staticcheck) && for module in $(go-modules); do \
 		(cd $$module && go vet ./... && $$staticcheck ./...) || exit; done
 
-java-lint: ## Check the Java code's format, and build it with Error Prone; `mvn spotless:apply` formats it.
+java-lint: target/checked/java ## Check the Java code's format, and build it with Error Prone; `mvn spotless:apply` formats it.
+
+# Directories are prerequisites too, so that removing a source file or Maven's output also counts as a change.
+target/checked/java: Makefile $(shell find clients/java benches/compare/java proto -name target -prune -o -print)
 	@$(needs) java
 	$(mvn) --activate-profiles lint,bench -DskipTests clean package
+	clients/java/conformance/run.sh Training
+	@mkdir -p $(@D) && touch $@
 
 clippy: ## Lint the Rust code.
 	@$(needs) build clippy

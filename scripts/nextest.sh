@@ -16,6 +16,8 @@ fi
 
 # Hundreds of Python processes start; each would otherwise compile the client again.
 unset PYTHONDONTWRITEBYTECODE
+# The tests bring their own CAs, and loading certificates slows down every start of Node.js.
+unset NODE_EXTRA_CA_CERTS
 
 [[ $1 != ignored-* ]] || set -- "$@" --run-ignored only
 

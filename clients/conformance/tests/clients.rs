@@ -107,8 +107,6 @@ fn conformance() -> Vec<Trial> {
                     run(command(env!("CARGO_BIN_EXE_claimlock-conformance"), ".")
                         .args([suite, "--client", client, "--jobs=1", "--directory"])
                         .arg(directory.path())
-                        // The suites bring their own CA, and loading certificates slows down every start of Node.js.
-                        .env_remove("NODE_EXTRA_CA_CERTS")
                         .args(pipeline.then_some("--pipeline"))
                         .args((client == "gateway").then_some("--gateway"))
                         .arg("--")
