@@ -2,9 +2,9 @@
 
 use super::handlers::convert;
 use super::proto::{
-    AbandonRequest, AcquireLockRequest, ClaimRequest, CompleteRequest, ForceReleaseLockRequest,
-    GetClaimRequest, GetLockRequest, KeepAliveRequest, ListClaimsRequest, ListLocksRequest,
-    PipelineRequest, ReleaseLockRequest, RenewClaimRequest, RenewLockRequest, ResolveClaimRequest,
+    AbandonRequest, AcquireLockRequest, ClaimRequest, CompleteRequest, GetClaimRequest,
+    GetLockRequest, KeepAliveRequest, ListClaimsRequest, ListLocksRequest, PipelineRequest,
+    ReleaseLockRequest, RenewClaimRequest, RenewLockRequest, ResolveClaimRequest,
 };
 use crate::domain::duration::{Millis, Retention};
 use crate::domain::failure::Failure;
@@ -49,7 +49,7 @@ pub fn request(data: &[u8]) {
         max_response_headers: 100,
         quotas: Arc::default(),
     };
-    match which % 15 {
+    match which % 18 {
         0 => {
             let claim = |message| convert::claims::claim(message, limits);
             if let Some(parsed_once) = parsed::<ClaimRequest, _>(bytes, claim) {
@@ -99,10 +99,14 @@ pub fn request(data: &[u8]) {
         13 => drop(parsed::<ListLocksRequest, _>(bytes, |message| {
             convert::admin::list_locks(message, &Permit::everything())
         })),
-        _ => drop(parsed::<ForceReleaseLockRequest, _>(
-            bytes,
-            convert::admin::force_release_lock,
-        )),
+        14 => drop(parsed(bytes, convert::admin::force_release_lock)),
+        15 => drop(parsed(bytes, convert::inspected::claim_id)),
+        16 => drop(parsed(bytes, |message| {
+            convert::inspected::list(message, &Permit::everything())
+        })),
+        _ => drop(parsed(bytes, |message| {
+            convert::inspected::change(message, limits)
+        })),
     }
 }
 

@@ -134,8 +134,9 @@ async fn empty_message_names_required_fields() {
             "RenewLock" | "ReleaseLock" => "resource lock_token",
             "ResolveClaim" => "key fencing_token reason resolution",
             "ForceReleaseLock" => "resource reason",
-            "ListClaims" | "ListLocks" => "",
-            _ => continue,
+            "ResolveInspectedClaim" => "key etag reason resolution",
+            "ListClaims" | "ListUncertainClaims" | "ListLocks" => "",
+            other => panic!("list the required fields of {other}"),
         };
         rpc.request.clear();
         let fields: Vec<_> = required.split_whitespace().collect();
