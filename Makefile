@@ -46,7 +46,7 @@ export PATH := $(TOOLS_DIR)/node/bin:$(TOOLS_DIR)/go/bin:$(PATH):$(HOME)/.cargo/
 
 .DEFAULT_GOAL := help
 # One step at a time, because nextest owns the concurrency budget. Only `test` runs some steps in pairs.
-in-pairs = $(MAKE) --no-print-directory --jobs=2 --output-sync=target IN_PAIRS=1
+in-pairs = $(MAKE) --no-print-directory --jobs=2 IN_PAIRS=1
 ifdef IN_PAIRS
 # Cargo would find Make's job server in it.
 unexport MAKEFLAGS
@@ -94,14 +94,14 @@ check: lint ## Format, lint, types and unit tests.
 test: test-needs ## The CI gate: `check`, then the server, the clients and compatibility.
 	@$(needs) rustfmt clippy cargo-deny node python go java shellcheck luacheck sqlfluff valkey
 	@scripts/dependency-cache.sh restore
-	$(in-pairs) test-binaries lint deny all-clients
+	+$(in-pairs) test-binaries lint deny all-clients
 	@scripts/dependency-cache.sh save
 	scripts/check-tiers.sh
 	PROPTEST_CASES=64 $(nextest) default
 	PATH="$(TOOLS_DIR)/valkey/server:$$PATH" $(nextest) smoke
 	cargo test $(workspace) --doc
 	$(pytest) --quiet tests/deploy/test_context.py
-	$(in-pairs) java-tests go-tests
+	+$(in-pairs) java-tests go-tests
 
 # Parts of `test`. Cargo runs one command at a time.
 test-binaries: clippy
