@@ -181,7 +181,7 @@ fn seeded() -> SmallRng {
     SmallRng::seed_from_u64(seed)
 }
 
-/// Runs for this many ticks, and asserts that each of these kinds of outcome occurred.
+/// Runs for this many ticks, and then until each of these kinds of outcome has occurred.
 async fn run<W: Workload>(backend: Backend, length: Tick, kinds: &[&str]) {
     let settings = Settings {
         memory: std_duration(SPENT_TOKEN_RETENTION),
@@ -205,7 +205,17 @@ async fn run<W: Workload>(backend: Backend, length: Tick, kinds: &[&str]) {
         (workload, random, History::default(), 0)
     };
     let mut workloads: Vec<_> = (0..NAMES).map(start).collect();
-    while run.now < length {
+    let missing = |run: &Run| {
+        kinds
+            .iter()
+            .find(|kind| !run.covered.borrow().contains(**kind))
+    };
+    while run.now < length || missing(&run).is_some() {
+        assert!(
+            run.now < length + 500,
+            "never occurred: {:?}",
+            missing(&run)
+        );
         let due = workloads.iter_mut().filter(|(.., next)| *next <= run.now);
         join_all(due.map(async |(workload, random, history, next)| {
             for _ in 0..random.random_range(1..=5) {
@@ -221,9 +231,6 @@ async fn run<W: Workload>(backend: Backend, length: Tick, kinds: &[&str]) {
         let margin = Duration::from_millis(10);
         run.fixture.advance(std_duration(1) + margin);
         run.now += 1;
-    }
-    for kind in kinds {
-        assert!(run.covered.borrow().contains(*kind), "no {kind} occurred");
     }
     run.fixture.finish().await;
 }

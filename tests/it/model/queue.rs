@@ -15,6 +15,8 @@ use std::collections::BTreeSet;
 use std::fmt::Debug;
 use tokio::task::{JoinHandle, LocalSet};
 
+const ENDINGS: [&str; 4] = ["cancelled", "granted", "released", "replaced"];
+
 #[behaviour(locks, fifo, shared, multi_thread)]
 async fn random_calls(f: &mut Fixture) {
     let other = f.serve(patient()).await;
@@ -34,8 +36,11 @@ async fn random_calls(f: &mut Fixture) {
             covered: BTreeSet::new(),
         };
         async move {
-            for _ in 0..80 {
+            // The first walk continues until chance has produced every ending.
+            let mut steps = 0;
+            while steps < 80 || (number == 0 && steps < 4000 && walk.covered != ENDINGS.into()) {
                 walk.step().await;
+                steps += 1;
             }
             while let Some(last) = walk.queue.len().checked_sub(1) {
                 walk.cancel(last).await;
@@ -45,9 +50,7 @@ async fn random_calls(f: &mut Fixture) {
         }
     });
     let covered = LocalSet::new().run_until(join_all(walks)).await;
-    let covered: BTreeSet<_> = covered.into_iter().flatten().collect();
-    let all = ["cancelled", "granted", "released", "replaced"];
-    assert_eq!(covered, all.into());
+    assert_eq!(covered[0], ENDINGS.into());
 }
 
 struct Waiter {
