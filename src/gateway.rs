@@ -1,4 +1,6 @@
 //! The HTTP gateway: the Rust client's idempotency layer around a reverse proxy.
+//!
+//! Its log targets start with `claimlock::cli::gateway`, which released `--log-level` filters name.
 
 mod admin;
 mod headers;
@@ -84,7 +86,7 @@ impl Server {
         listener.serve(socket, stop, serve).await;
         if timeout(drain_grace, listener.closed()).await.is_err() {
             let connections = listener.connections();
-            tracing::warn!(connections, "--drain-grace expired");
+            tracing::warn!(target: "claimlock::cli::gateway", connections, "--drain-grace expired");
         }
         protected_requests.await;
         let _ = timeout(LAST_WRITE_TIMEOUT, listener.closed()).await;

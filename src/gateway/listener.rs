@@ -63,7 +63,7 @@ impl Listener {
                 let (stream, address) = match socket.accept().await {
                     Ok(accepted) => accepted,
                     Err(error) => {
-                        tracing::warn!(%error, "failed to accept a connection");
+                        tracing::warn!(target: "claimlock::cli::gateway::listener", %error, "failed to accept a connection");
                         tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                         continue;
                     }

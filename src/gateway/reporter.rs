@@ -28,7 +28,7 @@ impl Reporter {
             .is_some()
         {
             drop(throttles);
-            tracing::warn!(outcome, error, "request failed");
+            tracing::warn!(target: "claimlock::cli::gateway::reporter", outcome, error, "request failed");
         }
     }
 }
