@@ -46,7 +46,9 @@ pub(crate) fn load<T>(
     parse: impl FnOnce(&[u8]) -> Result<T, String>,
 ) -> Result<T, FileError> {
     let pem = text_file::read(path).map_err(|error| error.to_string());
-    pem.and_then(|pem| parse(&pem)).map_err(|why| FileError {
+    // An editor can add a byte order mark to a file that already has one.
+    let parsed = pem.and_then(|pem| parse(&text_file::decode(&pem)));
+    parsed.map_err(|why| FileError {
         path: path.to_owned(),
         why,
     })
@@ -62,4 +64,21 @@ pub(crate) fn https_config(
         Some(verifier) => verifier.config(identity),
         None => with_identity(builder(DEFAULT_VERSIONS).with_native_roots()?, identity),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn byte_order_marks_are_ignored() {
+        let generated = rcgen::generate_simple_self_signed([]).expect("a certificate");
+        let file = tempfile::NamedTempFile::new().expect("a temporary file");
+        for marks in 0..=2 {
+            let text = "\u{feff}".repeat(marks) + &generated.cert.pem();
+            std::fs::write(&file, text).expect("it is writable");
+            let loaded = load(file.path(), pem::certificates).expect("it is valid");
+            assert_eq!(loaded.first(), Some(generated.cert.der()), "{marks}");
+        }
+    }
 }
