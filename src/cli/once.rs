@@ -263,7 +263,9 @@ impl Once {
             loss,
             interrupted,
         } = running.await;
-        let captured = captured.finish(signals).await;
+        // A job that succeeds after another signal may have handled it long ago, as with a reload on SIGHUP.
+        let stopping = signals.received_sigterm() || (interrupted && ended.exit_code() != 0);
+        let captured = captured.finish(signals, stopping).await;
         if loss.is_some() {
             return Ok(ExitCode::from(exit::LOST));
         }

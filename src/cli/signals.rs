@@ -50,6 +50,7 @@ pub(super) struct Signals {
     handle: Handle,
     stop_requested: Arc<AtomicBool>,
     ctrl_c: bool,
+    sigterm: bool,
 }
 
 impl Signals {
@@ -87,6 +88,7 @@ impl Signals {
             handle,
             stop_requested,
             ctrl_c: false,
+            sigterm: false,
         })
     }
 
@@ -94,6 +96,11 @@ impl Signals {
     /// a job that received the same Ctrl-C.
     pub(super) fn stop_requested(&self) -> bool {
         self.stop_requested.load(Ordering::SeqCst)
+    }
+
+    /// Whether [`Self::next`] has returned SIGTERM.
+    pub(super) fn received_sigterm(&self) -> bool {
+        self.sigterm
     }
 
     /// Awaits a request, or returns `None` shortly after a signal. The grace period matters because
@@ -126,6 +133,7 @@ impl Signals {
         match self.received.recv().await {
             Some(received) => {
                 self.ctrl_c |= received.signal == SIGINT && received.to_group;
+                self.sigterm |= received.signal == SIGTERM;
                 received
             }
             // The thread exits only when `self` is dropped.

@@ -74,9 +74,9 @@ impl Capture {
         }
     }
 
-    /// Drains the pipes after the command has exited. A signal at this point stops forwarding, so
-    /// that a blocked reader cannot prevent the exit.
-    pub(super) async fn finish(self, signals: &mut Signals) -> CapturedOutput {
+    /// Drains the pipes after the command has exited. Forwarding stops soon if `stopping` is set or
+    /// a signal arrives, so that a blocked reader cannot prevent the exit.
+    pub(super) async fn finish(self, signals: &mut Signals, stopping: bool) -> CapturedOutput {
         self.control.ended.cancel();
         let copies = async {
             match self.copies {
@@ -85,7 +85,9 @@ impl Capture {
             }
         };
         let give_up = async {
-            signals.next().await;
+            if !stopping {
+                signals.next().await;
+            }
             tokio::time::sleep(READER_GRACE).await;
             self.control.stop_forwarding.cancel();
             std::future::pending().await

@@ -103,6 +103,27 @@ async fn stored_despite_blocked_stdout() {
 }
 
 #[tokio::test]
+async fn one_signal_ends_job_and_blocked_output() {
+    let (f, _) = setup().await;
+    for (signal, trap, code, total_runs) in [
+        (Signal::SIGTERM, "'exit 0'", 0, 1),
+        (Signal::SIGTERM, "-", 143, 2),
+        (Signal::SIGHUP, "-", 129, 2),
+    ] {
+        let sh = shell(f.service.grpc);
+        let print = print_bytes(120_000);
+        sh.write("job", format!("trap {trap} TERM; {print}; {WAIT}"));
+        let (mut process, _) = start_job(&sh, &format!("once {code} -- sh job")).await;
+        let _unread = process.take_stdout();
+        process.signal(signal);
+        process.exits(code).await;
+        sh.touch("go");
+        sh.exits(0, &format!("once {code} -- sh job")).await;
+        assert_eq!(runs(&sh), total_runs, "exit code {code}");
+    }
+}
+
+#[tokio::test]
 async fn stored_despite_write_error() {
     let (_f, sh) = setup().await;
     let line = "once job -- echo printed";
