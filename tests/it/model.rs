@@ -226,10 +226,9 @@ async fn run<W: Workload>(backend: Backend, length: Tick, kinds: &[&str]) {
             *next = run.now + random.random_range(1..=longest);
         }))
         .await;
-        run.fixture.sync_members().await;
-        // The margin exceeds the jitter of a frozen Valkey clock.
+        // Redis removes a key only after the millisecond of its expiry.
         let margin = Duration::from_millis(10);
-        run.fixture.advance(std_duration(1) + margin);
+        run.fixture.elapse(std_duration(1) + margin).await;
         run.now += 1;
     }
     run.fixture.finish().await;

@@ -6,18 +6,21 @@ use std::time::Duration;
 
 /// The environment that makes a process read its clock from a file in this directory.
 pub fn clock_environment(directory: &Path) -> [(&'static str, String); 5] {
-    // Redis's jemalloc reads the time before libfaketime is initialised, and crashes. Preloading
-    // libc right after libfaketime restores the libc allocator.
-    let preload = format!("{} libc.so.6", libfaketime().display());
     let file = directory.join("clock").display().to_string();
     [
-        ("LD_PRELOAD", preload),
+        ("LD_PRELOAD", preload()),
         ("FAKETIME_TIMESTAMP_FILE", file),
         ("FAKETIME_NO_CACHE", "1".to_owned()),
         // Timers must keep running after a backward jump. The name differs between versions.
         ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned()),
         ("DONT_FAKE_MONOTONIC", "1".to_owned()),
     ]
+}
+
+/// The value of `LD_PRELOAD`. Redis's jemalloc reads the time before libfaketime is initialised, and
+/// crashes. Preloading libc right after libfaketime restores the libc allocator.
+pub fn preload() -> String {
+    format!("{} libc.so.6", libfaketime().display())
 }
 
 /// The thread-safe variant, because Redis is multi-threaded.

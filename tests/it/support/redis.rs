@@ -432,7 +432,7 @@ fn wait_for_valkey() {
 }
 
 /// Whether the `redis-server` on PATH is Valkey.
-pub fn is_valkey() -> bool {
+fn is_valkey() -> bool {
     static IS_VALKEY: OnceLock<bool> = OnceLock::new();
     *IS_VALKEY.get_or_init(|| {
         let version = Command::new("redis-server").arg("--version").output();

@@ -185,7 +185,6 @@ impl Scripts {
     ) -> Result<Value, String> {
         let keys = (self.keys)(name);
         let mut command = redis::cmd("EVAL");
-        let text = self.redis.pin_time(text).await;
         command.arg(text).arg(keys.len()).arg(keys);
         command.arg(pack(common, arguments));
         let replies = command.query_async(&mut self.redis.connection()).await;

@@ -4,7 +4,7 @@ use super::eventually;
 use super::ledger::{self, TimedLedger};
 use super::metrics::Scrape;
 use super::postgres::Postgres;
-use super::redis::{Dump, RedisOptions, RedisServer, is_valkey};
+use super::redis::{Dump, RedisOptions, RedisServer};
 use super::service::Service;
 use claimlock::config::{LockQuorum, RedisUrl, Settings};
 use futures_util::future::join_all;
@@ -176,29 +176,7 @@ impl Stores {
             .query_async(&mut self.connection())
             .await
             .unwrap();
-        let now = seconds * 1_000_000 + micros;
-        match self.frozen_at {
-            // Rounds to the nearest instant with the frozen fraction of a second; see `pin_time`.
-            Some(frozen) if is_valkey() => {
-                let fraction = i64::from(frozen.subsec_micros());
-                (now - fraction + 500_000) / 1_000_000 * 1_000_000 + fraction
-            }
-            _ => now,
-        }
-    }
-
-    /// Makes a script see the frozen time exactly. Valkey's TIME runs up to 1 ms offset of a clock that libfaketime has frozen.
-    pub async fn pin_time(&self, script: &str) -> String {
-        const TIME: &str = "redis.call('TIME')";
-        if self.frozen_at.is_none() || !is_valkey() {
-            return script.to_owned();
-        }
-        assert!(script.contains(TIME), "the script does not call TIME");
-        let now = self.now().await;
-        script.replace(
-            TIME,
-            &format!("{{{}, {}}}", now / 1_000_000, now % 1_000_000),
-        )
+        seconds * 1_000_000 + micros
     }
 
     /// Deletes all data. Quorum members end up as they would after their quarantine.

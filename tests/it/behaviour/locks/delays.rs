@@ -34,8 +34,6 @@ async fn time_until_free(backend: Backend) {
             f.call(acquire(r, "b")).await.held();
             f.elapse(ms(5)).await;
         }
-        // Valkey's clock is only accurate to a millisecond.
-        f.elapse(ms(2)).await;
         assert_eq!(f.get_lock(r).await, None, "{r}");
         f.call(acquire(r, "b")).await.acquired();
     }

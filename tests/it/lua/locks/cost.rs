@@ -20,11 +20,7 @@ fn waiter(token: &str) -> Request {
 impl LockScripts {
     /// Sends many requests like this one, with the tokens `{token}-0` and so on.
     async fn acquire_many(&mut self, like: &Request, count: usize, kind: &str) -> Vec<Request> {
-        let script = self
-            .scripts
-            .redis
-            .pin_time(&assemble("lock", ACQUIRE))
-            .await;
+        let script = assemble("lock", ACQUIRE);
         let sha: String = self.query(&["SCRIPT", "LOAD", &script]).await;
         let mut requests = vec![like.clone(); count];
         let mut pipeline = redis::pipe();

@@ -1,9 +1,10 @@
 //! The command line of `redis-server`.
 
-use super::{ADMIN, PASSWORD, RedisOptions, SERVICE, ServerMode, rules_for};
-use crate::support::faketime::clock_environment;
+use super::{ADMIN, PASSWORD, RedisOptions, SERVICE, ServerMode, is_valkey, rules_for};
+use crate::support::faketime::{clock_environment, preload};
+use crate::support::postgres::run;
 use std::fs::{self, File};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 pub(super) fn spawn(options: &RedisOptions, port: u16, bus_port: u16, directory: &Path) -> Child {
@@ -53,8 +54,22 @@ pub(super) fn spawn(options: &RedisOptions, port: u16, bus_port: u16, directory:
         .stdout(log);
     if options.movable_clock {
         command.envs(clock_environment(directory));
+        if is_valkey() {
+            let clock = build_valkey_clock(directory);
+            command.env("LD_PRELOAD", format!("{} {}", preload(), clock.display()));
+        }
     }
     command.spawn().expect("redis-server is on PATH")
+}
+
+fn build_valkey_clock(directory: &Path) -> PathBuf {
+    let library = directory.join("valkey_clock.so");
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join(file!());
+    run(Command::new("cc")
+        .args(["-Wall", "-Wextra", "-Werror", "-shared", "-fPIC", "-o"])
+        .arg(&library)
+        .arg(source.with_file_name("valkey_clock.c")));
+    library
 }
 
 /// The admin, the server's user, and the default user for URLs without credentials.
