@@ -56,7 +56,7 @@ endif
 .PHONY: help run check test test-full unit test-stress test-matrix test-examples $(stores) test-upgrade test-disk-full \
 	test-install test-install-clients test-install-rust test-proxies test-images test-helm test-cluster test-robustness \
 	run-cluster bench-replication bench-quorum go-stubs go-lint java-lint all-clients test-go test-java \
-	test-binaries java-tests go-tests test-semver compat-fixtures test-needs clients lint fmt layers rules proto-lint client-lint deny clippy doc fuzz generate docker clean
+	test-binaries java-tests go-tests other-tests test-semver compat-fixtures test-needs clients lint fmt layers rules proto-lint client-lint deny clippy doc fuzz generate docker clean
 
 help: ## List the targets.
 	@awk -F ':.*## ' '/^[a-z0-9 -]+:.*## / { printf "  %-20s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -99,13 +99,15 @@ test: test-needs ## The CI gate: `check`, then the server, the clients and compa
 	scripts/check-tiers.sh
 	PROPTEST_CASES=64 $(nextest) default
 	PATH="$(TOOLS_DIR)/valkey/server:$$PATH" $(nextest) smoke
-	cargo test $(workspace) --doc
-	$(pytest) --quiet tests/deploy/test_context.py
-	+$(in-pairs) java-tests go-tests
+	+$(in-pairs) go-tests java-tests other-tests
 
 # Parts of `test`. Cargo runs one command at a time.
 test-binaries: clippy
 	cargo test $(workspace) --no-run
+
+other-tests:
+	cargo test $(workspace) --doc
+	$(pytest) --quiet tests/deploy/test_context.py
 
 java-tests:
 	$(on-debug-binary) $(mvn) test

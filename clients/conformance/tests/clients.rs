@@ -42,6 +42,9 @@ const SMOKE_FILES: [&str; 4] = ["every_call", "first_and_replay", "users", "vali
 /// The other `calls` clients also have a smoke run over Pipeline.
 const UNARY_ONLY: [&str; 2] = ["go", "java"];
 
+/// These start at once and mostly wait for leases, so one case at a time would leave the CPUs idle.
+const LIGHTWEIGHT: [&str; 3] = ["rust", "axum", "go"];
+
 /// Suite, client, coverage and command.
 #[rustfmt::skip]
 const MATRIX: &[(&str, &str, Gate, &[&str])] = &[
@@ -87,6 +90,11 @@ fn main() -> ExitCode {
 fn conformance() -> Vec<Trial> {
     let mut tests = Vec::new();
     for &(suite, client, gate, driver) in MATRIX {
+        let jobs = if LIGHTWEIGHT.contains(&client) {
+            "2"
+        } else {
+            "1"
+        };
         for (stem, file) in files(&format!("conformance/cases/{suite}"), "", ".yaml") {
             for pipeline in [false, true] {
                 if pipeline && (suite != "calls" || UNARY_ONLY.contains(&client)) {
@@ -105,7 +113,7 @@ fn conformance() -> Vec<Trial> {
                     fs::create_dir_all(&cases)?;
                     fs::copy(&file, cases.join(file.file_name().unwrap()))?;
                     run(command(env!("CARGO_BIN_EXE_claimlock-conformance"), ".")
-                        .args([suite, "--client", client, "--jobs=1", "--directory"])
+                        .args([suite, "--client", client, "--jobs", jobs, "--directory"])
                         .arg(directory.path())
                         .args(pipeline.then_some("--pipeline"))
                         .args((client == "gateway").then_some("--gateway"))

@@ -105,7 +105,9 @@ impl Form {
 
 /// Byte i is i mod 251, so adjacent blocks of a power-of-two size differ.
 pub(super) fn pattern(length: usize) -> Vec<u8> {
-    (0..251).cycle().take(length).collect()
+    let mut bytes = Vec::from_iter(0..251).repeat(length.div_ceil(251));
+    bytes.truncate(length);
+    bytes
 }
 
 fn json_of(length: usize) -> Vec<u8> {

@@ -12,7 +12,7 @@ use std::process::{Child, Command, Stdio};
 /// If it reads a process id instead, it waits for that process to exit.
 const WATCHDOG: &str = r#"
 trap '' INT TERM HUP
-read -r owner && while [ -d "/proc/$owner" ]; do sleep 1; done
+read -r owner && tail --pid="$owner" -f /dev/null
 "$1"pg_ctl stop -D "$2/data" -m immediate -t 10 >/dev/null 2>&1 ||
     kill -KILL "$(head -n 1 "$2/data/postmaster.pid" 2>/dev/null)" 2>/dev/null
 rm -rf "$2"
