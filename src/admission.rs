@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_timeout_in_the_queue_is_an_overload_only_if_the_store_responds() {
+    async fn overload_requires_a_responsive_store() {
         for is_responding in [true, false] {
             let admission = Admission::new(Tier::Redis, 1, HOUR);
             let later = Instant::now() + HOUR;
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_falls_while_the_store_is_slow_and_then_recovers() {
+    fn limit_follows_store_latency() {
         let admission = Admission::new(Tier::Redis, 512, HOUR);
         for (latency, limit) in [(HOUR / 2, 32), (HOUR / 10, 512)] {
             for _ in 0..5000 {
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_queued_call_is_shed_while_it_has_time_left_and_any_that_gets_a_slot_runs() {
+    async fn queued_call_is_shed_before_its_deadline() {
         let admission = Admission::new(Tier::Redis, 1, HOUR);
         for _ in 0..1000 {
             admission.record(HOUR * 10);

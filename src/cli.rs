@@ -306,7 +306,7 @@ mod tests {
     const NON_SETTING_FLAGS: [&str; 4] = ["acl", "help", "output", "over-http"];
 
     #[test]
-    fn every_setting_has_the_variable_that_its_flag_says() {
+    fn variables_match_their_flags() {
         for subcommand in ["serve", "config", "doctor", "health"] {
             let command = command();
             let subcommand = command
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn examples_can_be_copied_from_a_terminal_of_80_columns() {
+    fn examples_fit_80_columns() {
         let mut texts = Vec::new();
         collect_after_help(&command(), &mut texts);
         for (name, text) in &texts {
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn exit_codes_stand_in_a_column() {
+    fn exit_codes_are_aligned() {
         let mut texts = Vec::new();
         collect_after_help(&command(), &mut texts);
         let lists = texts.iter().filter_map(|(name, text)| {

@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn a_data_dir_that_is_given_is_taken_as_it_is() {
+    fn explicit_data_dir_is_unchanged() {
         let settings = Settings {
             data_dir: Some("relative/folder".into()),
             ..Settings::default()
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_reads_as_the_same_number_is_printed_as_one() {
+    fn numbers_are_printed_losslessly() {
         for (text, literal) in [
             ("4", "4"),
             ("007", "\"007\""),

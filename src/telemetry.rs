@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn what_libraries_say_of_a_peers_frames_is_logged_for_whoever_asks_for_it() {
+    fn frame_logs_are_opt_in() {
         for (level, lines) in [("info", 0), ("debug", 1), ("info,h2=warn", 1)] {
             let logged = logged(LogFormat::Text, level, || {
                 tracing::warn!(target: "h2::proto::ping_pong", "recv PING ack that we never sent");
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn json_is_one_object_per_line_with_the_fields_beside_the_message() {
+    fn json_is_one_flat_object_per_line() {
         let lines = logged(LogFormat::Json, "info", || {
             let call = tracing::info_span!("call", method = "Claim");
             call.in_scope(|| tracing::info!(outcome = "claimed", attempt = 2, "answered\nwell"));
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_libraries_say_at_their_most_verbose_is_not_even_looked_at() {
+    fn verbose_library_events_are_disabled() {
         let exporter = TraceExporter::noop(Some(1.0));
         for exporter in [None, Some(&exporter)] {
             let hint = logs("warn", exporter).max_level_hint();

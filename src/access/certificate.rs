@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_is_known_by_its_names_and_one_rule_is_for_every_namespace() {
+    fn names_match_namespace_patterns() {
         let spiffe = "spiffe://cluster.local/ns/{tenant}/sa/*";
         for (pattern, tenants, name, expected) in [
             (
@@ -281,14 +281,14 @@ mod tests {
     }
 
     #[test]
-    fn a_pattern_is_refused_that_could_be_read_in_two_ways() {
+    fn ambiguous_pattern_is_rejected() {
         for text in ["", "a*b*.test", "*{tenant}.test", "{tenant}.{tenant}.test"] {
             assert_eq!(NamePattern::parse(text), None, "{text}");
         }
     }
 
     #[test]
-    fn what_is_no_certificate_has_no_names() {
+    fn invalid_certificate_has_no_names() {
         let good = certificate(vec![dns("worker.test")]);
         assert_eq!(names(&good).len(), 1);
         for end in 0..good.len() {

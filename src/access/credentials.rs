@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_known_behind_the_scheme_bearer_alone() {
+    fn token_requires_the_bearer_scheme() {
         let file = vec![credential("a", "token-a", Role::Claim)];
         let credentials = rebuild(&Credentials::default(), file);
         for good in ["Bearer token-a", "bearer token-a", "BEARER  token-a "] {
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_was_let_in_stays_in_while_the_credential_is_the_same() {
+    async fn unchanged_credential_survives_reload() {
         let before = rebuild(
             &Credentials::default(),
             vec![
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_in_by_a_rule_has_to_come_again_once_another_one_stands_before_it() {
+    fn new_earlier_rule_forces_reauthentication() {
         let file = |names: &[&str]| names.iter().map(|name| rule(name, name)).collect();
         for (then, now, ended) in [
             (&["a", "b"][..], &["a", "b"][..], &[][..]),
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_cannot_be_used_changes_no_date() {
+    fn invalid_file_changes_no_expiry() {
         let before = rebuild(
             &Credentials::default(),
             vec![credential("a", "1", Role::Claim)],
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_date_that_is_set_later_ends_those_who_are_in_already() {
+    async fn added_expiry_applies_to_open_sessions() {
         let identity = Identity::new(Permit::everything(), None);
         let caller = Caller(Arc::new(identity));
         let ending = tokio::spawn({

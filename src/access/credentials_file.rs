@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_table_is_read_as_it_was_meant() {
+    fn generated_table_round_trips() {
         let new = CredentialEntry {
             name: "billing-2027",
             digest: Digest::of(b"a token"),
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said_with_its_line_and_without_anything_secret() {
+    fn errors_name_the_line_but_no_secret() {
         let good =
             format!("name = 'a'\nsha256 = '{DIGEST}'\ntenants = ['shop']\nroles = ['claim']\n");
         read(table(&good).as_bytes()).expect("a good file");
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_can_say_that_nobody_gets_in() {
+    fn file_can_deny_all_callers() {
         assert_eq!(read(b"# Nobody for now.\n").map(|all| all.len()), Ok(0));
     }
 }

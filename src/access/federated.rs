@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_first_rule_that_is_for_a_caller_says_what_he_may_do() {
+    async fn first_matching_rule_applies() {
         let issuer = Issuer::new("a");
         let (credentials, _dir) = credentials(&issuer);
         let caller = |subject: &str, team: &str| {
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn provider_roles_and_groups_are_mapped_within_the_rule() {
+    async fn roles_and_groups_are_mapped() {
         let keycloak = "tenant-claim = 'groups'\nroles-claim = ['realm_access', 'roles']\n\
             tenant-map = { '/*' = '*', '/shop/*' = 'shop' }\nroles-map = { 'claimlock:*' = '*' }";
         let entra = "tenant-claim = 'groups'\nroles-claim = 'roles'\n\
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_stands_in_the_header_is_no_credential_and_does_no_harm() {
+    fn malformed_header_is_rejected() {
         let runtime = tokio::runtime::Runtime::new().expect("a runtime");
         let _entered = runtime.enter();
         let (credentials, _dir) = credentials(&Issuer::new("a"));
@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_asked_for_last_is_remembered_and_no_more_than_twice_as_much() {
+    fn cache_is_bounded_and_keeps_recent() {
         let mut cached = IdentityCache::default();
         let identity = Arc::new(Identity::without_credential(
             crate::domain::permit::Permit::nothing(),

@@ -98,8 +98,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn what_is_written_over_moved_into_place_or_missing_for_a_while_is_read_once_it_is_whole()
-    {
+    async fn changed_file_is_read_when_complete() {
         let dir = tempfile::tempdir().expect("a folder");
         let path = |name: &str| dir.path().join(name);
         let write = |name: &str, text: &str| std::fs::write(path(name), text).expect("written");

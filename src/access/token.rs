@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_digest_reads_back_and_is_that_of_sha256sum() {
+    fn digest_matches_sha256sum() {
         // printf clk_test | sha256sum
         let known = "c1176ed96558e41d0d529ca15efb41beeadcca9e9217f0d4d4b61c6f687b4294";
         let digest = Digest::parse(known).expect("it is one");
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn no_two_tokens_are_the_same_and_each_is_43_characters_behind_its_prefix() {
+    fn tokens_are_unique_and_fixed_length() {
         let (one, other) = (NewToken::generate(), NewToken::generate());
         assert_ne!(one.expose(), other.expose());
         let random = one.expose().strip_prefix(PREFIX).expect("it has it");

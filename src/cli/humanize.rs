@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_duration_is_told_by_its_largest_unit() {
+    fn duration_uses_largest_unit() {
         for (millis, text) in [
             (0, "0s"),
             (1, "<1s"),

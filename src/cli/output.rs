@@ -142,7 +142,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn nested_values_are_told_by_the_way_to_them() {
+    fn nested_values_are_named_by_path() {
         let value = json!({"holders": [{"fencingToken": "7", "holder": "a"}], "retryAfter": "1s"});
         let expected = [
             ("holders 1 fencing token", "7"),
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_cannot_write_on_the_terminal() {
+    fn control_characters_are_escaped() {
         assert_eq!(text(&json!("a\u{1b}[31m\nb")), "a\\u{1b}[31m\\nb");
         assert_eq!(
             printable("a\u{202e}b\u{2066}\u{61c}ü"),

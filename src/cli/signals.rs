@@ -176,7 +176,7 @@ mod tests {
     use nix::sys::signal::{Signal, raise};
 
     #[tokio::test]
-    async fn a_signal_that_ended_the_command_does_not_keep_its_result_from_being_stored() {
+    async fn signal_allows_a_grace_period() {
         let mut signals = Signals::listen().expect("handlers are installed");
         raise(Signal::SIGUSR2).expect("the signal is raised");
         let stored = async {

@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_name_is_told_without_its_value() {
+    fn unknown_variable_hides_its_value() {
         let found = warnings(&[
             ("CLAIMLOCK_REDIS_PASSWORD", "secret"),
             ("CLAIMLOCK_A", "tcp://x"),
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn what_kubernetes_injects_is_one_warning_of_its_own() {
+    fn kubernetes_variables_share_one_warning() {
         let injected = [
             ("CLAIMLOCK_GRPC_PORT", "tcp://10.0.0.1:7420"),
             ("CLAIMLOCK_PORT", "tcp://10.0.0.1:7420"),

@@ -231,7 +231,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_url_is_shown_without_its_password_and_with_its_user() {
+    fn url_hides_only_the_password() {
         for (text, shown) in [
             (
                 "postgres://claimlock@db/claimlock",

@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said_without_the_url() {
+    fn errors_omit_the_url() {
         for (text, said) in [
             ("localhost:6379", "no scheme"),
             ("127.0.0.1:6379", "no scheme"),
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn passwords_are_hidden_however_badly_they_are_written() {
+    fn malformed_passwords_are_hidden() {
         for (text, shown) in [
             ("redis://host:6379/0", "redis://host:6379/0"),
             (

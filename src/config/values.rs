@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_need_a_unit_and_stay_within_their_limits() {
+    fn durations_need_unit_and_range() {
         let parse = duration("10ms", "60s");
         assert_eq!(parse("10ms"), Ok(Duration::from_millis(10)));
         assert_eq!(parse("1m"), Ok(Duration::from_secs(60)));
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_duration_that_may_be_none_is_none_at_zero_and_within_its_limits_otherwise() {
+    fn optional_duration_is_none_at_zero() {
         let parse = duration_or_none("1s", "30d");
         for zero in ["0s", "0ms", "0"] {
             assert_eq!(parse(zero), Ok(None), "{zero}");

@@ -431,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn the_one_that_waits_longest_asks_for_all_and_any_end_has_one_asked() {
+    fn oldest_waiter_polls_for_all() {
         let (mut key, waiters) = three_waiters();
         assert_eq!(woken(&waiters), [false; 3]);
         for _ in 0..2 {
@@ -450,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn an_end_while_the_scout_asks_has_it_ask_again() {
+    fn notification_during_poll_repeats_it() {
         let (mut key, waiters) = three_waiters();
         key.ended();
         assert_eq!(woken(&waiters), [true, false, false]);
@@ -463,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scout_that_goes_away_without_an_answer_has_the_next_one_ask() {
+    fn cancelled_scout_is_replaced() {
         let (mut key, waiters) = three_waiters();
         key.ended();
         woken(&waiters);
@@ -476,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_scout_is_told_the_others_ask_for_as_well() {
+    fn scout_result_wakes_other_waiters() {
         let (mut key, waiters) = three_waiters();
         key.ended();
         woken(&waiters);
@@ -488,7 +488,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scout_that_could_not_ask_is_followed_by_another_soon() {
+    fn failed_scout_is_replaced_soon() {
         let (mut key, waiters) = three_waiters();
         key.ended();
         woken(&waiters);

@@ -496,7 +496,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn each_message_is_stamped_later_than_the_one_before() {
+    async fn stamps_increase() {
         let stream = stream();
         let stamps = [(); 100].map(|()| {
             stream
@@ -528,7 +528,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stalled_clock_sample_delays_a_response_only_briefly() {
+    async fn stalled_clock_sample_is_not_awaited() {
         let (stream, now) = (stream(), Instant::now());
         assert_eq!(stream.table().stamp(now, (0, 9_000_000)), MAX_STAMP_LEAD);
         let delay = stream.table().stamps_passed_at - now;
@@ -536,7 +536,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_renewal_that_is_answered_after_its_loss_was_told_is_told_to_be_lost() {
+    async fn late_renewal_reports_the_loss() {
         let stream = stream();
         let (name, before) = stream.record_request(&message("k", true), Instant::now());
         stream.record_loss(&name, LossReason::Forced);
@@ -559,7 +559,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_was_lost_or_never_was_is_on_the_stream_no_more() {
+    async fn lost_or_unknown_lease_is_removed() {
         let stream = stream();
         let (name, first) = stream.record_request(&message("k", false), Instant::now());
         let (_, second) = stream.record_request(&message("k", false), Instant::now());
@@ -584,7 +584,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_detached_lease_is_not_put_back_by_an_answer_to_what_was_asked_before() {
+    async fn stale_response_does_not_reattach() {
         let stream = stream();
         let (name, renewal) = stream.record_request(&message("k", true), Instant::now());
         stream.record_request(&KeepAlive::Detach(name.clone()), Instant::now());

@@ -348,7 +348,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wake_up_is_not_lost_to_an_answer_that_it_overtook() {
+    fn wakeup_survives_a_late_response() {
         let entry = QueueEntry {
             nonce: Nonce::new(),
             mode: LockMode::Exclusive,

@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_counted_is_there_again_when_it_is_dropped() {
+    fn drop_returns_the_quota() {
         let quotas = quotas(Quota {
             calls_in_flight: Some(2),
             ..Quota::default()
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn tenants_that_are_idle_or_cannot_be_take_no_room() {
+    fn idle_and_invalid_tenants_use_no_memory() {
         let quotas = quotas(Quota {
             calls_in_flight: Some(1),
             ..Quota::default()
@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_counted_where_there_is_no_quota() {
+    fn no_quota_counts_nothing() {
         let quotas = quotas(Quota::default());
         assert!(quotas.enter("shop", WORK).expect("no limit").is_none());
         assert_eq!(accounts(&quotas), 0);

@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn of_many_holders_the_first_are_named_and_the_others_counted() {
+    fn long_holder_list_is_truncated() {
         let info = HolderInfo {
             holder: "node-a".to_owned(),
             fencing_token: 41,

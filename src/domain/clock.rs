@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_allowed_while_nothing_is_known() {
+    fn unknown_clock_allows_nothing() {
         let clock = Clock::new();
         assert_eq!(clock.not_after(at(&clock, 1000)), 0);
     }
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_jump_of_redis_clock_is_noticed_in_either_direction() {
+    fn jumps_are_detected_both_ways() {
         let clock = Clock::new();
         clock.observe(at(&clock, 10), at(&clock, 11), 5_000_000);
         clock.observe(at(&clock, 20), at(&clock, 21), 1_000_000);
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_from_before_a_jump_back_that_is_read_after_it_changes_nothing() {
+    fn reply_from_before_a_jump_is_ignored() {
         let clock = Clock::new();
         clock.observe(at(&clock, 10), at(&clock, 11), 5_000_000);
         clock.observe(at(&clock, 20), at(&clock, 21), 1_000_000);
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn redis_was_away_for_a_while_after_it_was_not_heard_for_long() {
+    fn long_silence_counts_as_an_outage() {
         let outage = OutageDetector::default();
         let ms = |millis: i64| millis * 1000;
         let unavailable = |millis| outage.is_ongoing_or_recent(ms(millis));
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn the_highest_that_there_can_be_follows_the_clock_and_not_what_was_given_out() {
+    fn fence_ceiling_follows_the_clock() {
         let clock = Clock::new();
         let now = Instant::now();
         clock.observe(now, now, 5_000_000);

@@ -171,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_jump_is_told_apart_from_a_slow_answer() {
+    fn slow_reply_is_not_a_jump() {
         let quick = Bounds::new(5_000_000, 0, 1_000);
         // The reply took 300 ms.
         let slow = Bounds::new(5_400_000, 300_000, 600_000);

@@ -177,7 +177,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_the_fuzzers_assert_holds_of_their_corpus() {
+    fn corpus_satisfies_invariants() {
         run("fingerprint", super::fingerprint);
         run("stored", super::stored);
     }

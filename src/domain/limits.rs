@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tenant_has_its_own_retention_where_that_is_less() {
+    fn lower_tenant_retention_applies() {
         let tenant = |name: &str| Tenant::parse(name.to_owned()).expect("a tenant");
         let retention = |millis| Retention::largest(Millis::new(millis));
         let own = |key: Option<u64>, response: Option<u64>| TenantRetention {

@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tenant_is_made_of_few_characters() {
+    fn tenant_alphabet() {
         for good in ["a", "A.b_c-9", &"x".repeat(64)] {
             assert!(Tenant::parse(good.to_owned()).is_ok(), "{good}");
         }

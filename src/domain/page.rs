@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_listing_returned_is_refused() {
+    fn invalid_page_token_is_rejected() {
         let good = Position::first().token();
         let mut bad = vec!["x".to_owned(), "%%%".to_owned(), "A".repeat(100_000)];
         bad.extend((1..good.len()).map(|length| good[..length].to_owned()));

@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_credential_is_good_for_its_tenants_alone() {
+    fn credential_is_limited_to_its_tenants() {
         let permit = permit(&["shop", "team-*"], &[Role::Claim]);
         for (tenant, is_for) in [
             ("shop", true),
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_without_a_tenant_is_for_the_credentials_own_where_it_has_exactly_one() {
+    fn sole_tenant_is_the_default() {
         let one = permit(&["shop"], &[Role::Lock]);
         assert_eq!(admitted(&one, Role::Lock, ""), Ok("shop".to_owned()));
         for several in [&["shop", "bank"][..], &["shop*"], &["*"], &[]] {
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_listing_in_the_order_of_tenants_goes_on_with_the_next_that_may_be_read() {
+    fn listing_skips_to_next_permitted_tenant() {
         let filter = permit(&["team-*", "bank", "shop"], &[]).tenants();
         for (behind, next) in [
             ("", Some("bank")),
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn a_role_allows_itself_alone_and_admin_allows_all() {
+    fn only_admin_implies_other_roles() {
         for own in Role::ALL {
             let permit = permit(&["*"], &[own]);
             for asked in Role::ALL {
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_permit_is_narrowed_by_what_somebody_names_and_never_widened() {
+    fn narrowing_never_widens() {
         let permit = permit(&["team-*", "shop"], &[Role::Claim, Role::Read]);
         let narrowed = |tenants, roles| permit.narrowed("a\nb", tenants, roles);
         let all = narrowed(None, None).expect("all tenants are left");

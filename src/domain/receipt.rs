@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_receipt_that_was_touched_anywhere_is_refused() {
+    fn altered_receipt_is_rejected() {
         let bytes = receipt().issue(&claim("s", "k"), &token("a"));
         for i in 0..bytes.len() {
             let mut tampered = bytes.clone();
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_forged_receipt_keeps_within_the_limits_of_a_claim() {
+    fn forged_receipt_respects_limits() {
         let forge = |change: fn(&mut Receipt)| {
             let mut forged = receipt();
             change(&mut forged);

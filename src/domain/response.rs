@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn responses_that_differ_anywhere_have_other_digests() {
+    fn different_responses_differ_in_digest() {
         let all = [
             ResponseDigest::of(None),
             ResponseDigest::of(Some(&response(0, &[], b""))),

@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_has_sixteen_to_sixty_four_plain_characters() {
+    fn token_length_and_alphabet() {
         assert!(ClaimToken::parse("a".repeat(16)).is_ok());
         assert!(ClaimToken::parse("Az09_-".repeat(10)).is_ok());
         for bad in [
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_that_the_server_makes_is_one_that_it_takes() {
+    fn generated_token_is_valid() {
         let made = LockToken::or_new(String::new()).expect("a new token");
         assert_eq!(LockToken::parse(made.as_str().to_owned()), Ok(made));
     }

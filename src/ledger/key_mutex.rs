@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_caller_of_a_key_has_the_turn_and_other_keys_have_theirs() {
+    async fn keys_are_locked_independently() {
         let key_mutex = Arc::new(KeyMutex::default());
         let (inside, most) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
         let callers = (0..50).map(|_| {
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nothing_is_left_of_a_key_that_nobody_asks_about_whoever_gave_up() {
+    async fn unused_keys_are_removed() {
         let key_mutex = KeyMutex::default();
         let id = id("k");
         let guard = key_mutex
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn those_that_waited_while_the_row_was_found_locked_do_not_try_as_well() {
+    async fn waiters_skip_a_locked_row() {
         let key_mutex = KeyMutex::default();
         let (id, since) = (id("k"), Instant::now());
         let guard = key_mutex.wait(&id, since).await.expect("it is free");

@@ -374,7 +374,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_state_that_is_not_known_is_judged_by_its_class() {
+    fn unknown_sqlstate_uses_its_class() {
         for (state, expected) in [
             ("55P03", Recovery::Busy),
             ("57P01", Recovery::Reconnect),

@@ -371,7 +371,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_that_postgresql_cannot_hold_comes_back_as_it_was() {
+    fn unsupported_text_round_trips() {
         for text in [
             "",
             "plain",
@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_is_rounded_down_and_what_is_waited_up() {
+    fn durations_round_conservatively() {
         assert_eq!(left(1999), Duration::from_millis(1));
         assert_eq!(wait(1001), Duration::from_millis(2));
         assert_eq!((left(-1), wait(-1)), (Duration::ZERO, Duration::ZERO));

@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_that_was_set_on_is_believed_after_an_hour_and_one_that_was_set_back_at_once() {
+    fn forward_jump_is_trusted_after_an_hour() {
         const SECOND: i64 = 1_000_000;
         const DAY: i64 = 86_400 * SECOND;
         let start = Instant::now();

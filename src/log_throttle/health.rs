@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changes_are_logged_and_a_flapping_cause_is_throttled() {
+    fn flapping_cause_is_throttled() {
         let (mut log, start) = (HealthLog::default(), Instant::now());
         for (second, health, is_logged) in [
             (0, Err("no response yet"), true),

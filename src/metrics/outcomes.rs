@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn tenants_are_not_told_apart_unless_asked_for() {
+    fn tenant_labels_are_opt_in() {
         assert_eq!(
             counted(0, &["a", "b", "other"]),
             ["claimlock_claims_total{outcome=\"lost\"} 3"]
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_tenants_are_told_apart_and_all_others_are_one() {
+    fn excess_tenants_share_one_label() {
         assert_eq!(
             counted(2, &["a", "other", "b", "c", "a", "d"]),
             [

@@ -112,6 +112,6 @@ pub fn request(data: &[u8]) {
 
 #[cfg(test)]
 #[test]
-fn what_the_fuzzer_asserts_holds_of_its_corpus() {
+fn corpus_satisfies_invariants() {
     crate::domain::fuzzing::tests::run("request", request);
 }

@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn connections_that_came_before_the_drain_are_taken_before_the_port_closes() {
+    async fn drain_accepts_the_backlog_first() {
         const CONNECTIONS: usize = 20;
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("a bound address");

@@ -377,7 +377,7 @@ mod tests {
     const SECRET: &str = "redis://user:secret@db.internal:6379 SELECT 1";
 
     #[test]
-    fn every_failure_has_the_code_and_reason_of_the_table() {
+    fn codes_and_reasons() {
         let violation = |too_large| {
             let why = "lease must be 1 ms to 1 h".to_owned();
             Failure::field("lease", InvalidValue { why, too_large })
@@ -488,7 +488,7 @@ mod tests {
     }
 
     #[test]
-    fn a_call_that_is_cut_short_by_the_drain_is_told_when_to_try_again() {
+    fn drained_call_has_a_retry_delay() {
         let status = draining();
         let details = status.get_error_details();
         let reason = details.error_info().map(|info| info.reason.as_str());
@@ -503,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn pushback_repeats_the_retry_delay_or_forbids_a_retry() {
+    fn pushback_matches_the_retry_delay() {
         for (status, expected) in [
             (draining(), Some("100")),
             (overloaded(), Some("500")),

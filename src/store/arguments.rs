@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_argument_says_how_long_it_is() {
+    fn long_argument_has_a_length_prefix() {
         for (length, marker) in [(31, 0xbf), (32, 0xd9), (256, 0xda), (65_536, 0xdb)] {
             let mut arguments = Arguments::new();
             arguments.arg("x".repeat(length));

@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_file_in_the_folder_is_a_script_here() {
+    fn every_lua_file_is_registered() {
         let files = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/lua"))
             .expect("lua/ exists")
             .filter_map(Result::ok)

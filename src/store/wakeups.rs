@@ -219,7 +219,7 @@ mod tests {
     const TOKEN: &str = "0123456789abcdef";
 
     #[test]
-    fn a_turn_is_read_back_whatever_the_resource_is_called() {
+    fn turn_round_trips_for_any_resource() {
         let key = &keys::lock(&nightly()).to_vec()[1];
         let turn = parse(format!("turn {key} {TOKEN} 1500").as_bytes());
         assert_eq!(

@@ -298,7 +298,7 @@ mod tests {
     const NOT_SAMPLED: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-00";
 
     #[test]
-    fn no_span_is_built_of_a_trace_that_is_not_kept() {
+    fn unsampled_trace_builds_no_span() {
         const CALLS: usize = 2000;
         let _guard = crate::trace::test_lock();
         for (kept, traceparent, expected) in [

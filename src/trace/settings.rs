@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn the_endpoint_depends_on_the_protocol_and_the_signal() {
+    fn endpoint_follows_protocol_and_signal() {
         check(
             |settings| settings.endpoint.unwrap_or_default(),
             &[
@@ -448,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn samplers_are_case_insensitive_and_validate_their_argument() {
+    fn samplers_are_parsed_and_validated() {
         check(
             |settings| format!("{} {}", settings.parent_based, settings.ratio),
             &[
@@ -470,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_are_percent_decoded_and_skip_invalid_entries() {
+    fn lists_are_decoded_leniently() {
         check(
             |settings| format!("{:?}", settings.headers),
             &[

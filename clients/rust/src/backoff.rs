@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_grow_up_to_a_bound_and_are_never_shorter_than_asked_for() {
+    fn delays_are_capped_and_respect_pushback() {
         let mut backoff = Backoff::default();
         let retry_after = Duration::from_millis(500);
         for retry in 0..40 {
@@ -134,7 +134,7 @@ mod tests {
         }
     }
     #[test]
-    fn a_call_is_tried_again_for_as_long_as_it_has_time_and_no_longer() {
+    fn retries_stop_at_the_deadline() {
         let mut backoff = Backoff::default();
         let mut left = Duration::from_secs(10);
         while let Some(pause) = backoff.next(None, left, MAX_BACKOFF) {
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn attempts_get_longer_and_the_last_one_takes_the_remaining_time() {
+    fn attempt_timeouts_grow() {
         let cases: [(u64, usize, &[u128]); 4] = [
             (4, 100, &[4000]),
             (10, 100, &[2500, 2500, 5000]),
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_that_is_away_is_told_after_the_calls_time_however_long_it_would_wait() {
+    fn outage_ends_a_wait_at_the_call_timeout() {
         for waits in [Duration::ZERO, Duration::from_secs(3600)] {
             for lasting in [1, 1000, 4600] {
                 let lasting = Duration::from_millis(lasting);
@@ -201,14 +201,14 @@ mod tests {
     }
 
     #[test]
-    fn a_call_that_waits_is_asked_again_for_as_long_as_it_is_heard_of() {
+    fn wait_resumes_while_the_server_responds() {
         let minute = Duration::from_secs(60);
         assert_eq!(tried_for(Duration::ZERO, minute), minute);
         assert!(tried_for(10 * minute, minute) > 10 * minute);
     }
 
     #[test]
-    fn a_waiter_comes_back_while_its_place_is_kept() {
+    fn waiter_retries_before_losing_position() {
         let started = Instant::now();
         let far = time::later(started, Duration::MAX);
         let mut retries = RetryBudget::new(Duration::MAX, far, true);

@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_credential_that_is_renewed_in_its_file_goes_with_the_calls_from_then_on() {
+    async fn rotated_file_is_reloaded() {
         let path = std::env::temp_dir().join(format!("credential-{}", uuid::Uuid::new_v4()));
         let write = |text: &str| std::fs::write(&path, text).expect("written");
         write("first\n");

@@ -262,7 +262,7 @@ mod tests {
     use std::sync::Arc;
 
     #[test]
-    fn only_the_service_says_of_a_quota_that_nothing_happened() {
+    fn only_server_quota_errors_are_definite() {
         let details = ErrorDetails::with_error_info(QUOTA_EXCEEDED, DOMAIN, []);
         let of_service = Status::with_error_details(Code::ResourceExhausted, "over it", details);
         let of_others = Status::resource_exhausted("too many calls");

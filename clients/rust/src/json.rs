@@ -93,7 +93,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_message_is_the_same_after_a_way_over_json() {
+    fn message_round_trips_through_json() {
         let value = json!({"key": "order", "body": "AAE=", "lease": "1.500s", "onLeaseOver": "LEASE_OVER_POLICY_MARK_UNCERTAIN"});
         let message: ClaimRequest = from_value("ClaimRequest", &value).expect("it is one");
         assert_eq!(message.lease.map(|lease| lease.nanos), Some(500_000_000));
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn json_of_another_shape_is_no_message() {
+    fn mismatched_json_is_rejected() {
         for value in [json!({"kee": "order"}), json!({"key": 1}), json!([])] {
             let message = from_value::<ClaimRequest>("ClaimRequest", &value);
             assert!(message.is_err(), "{value}: {message:?}");

@@ -371,7 +371,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_call_goes_by_itself_where_the_credential_of_its_stream_is_good_no_longer() {
+    async fn expired_credential_falls_back_to_unary() {
         let calls = Calls::default();
         let request = |request_id| PipelineRequest {
             request_id,

@@ -74,7 +74,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_claim_is_found_by_its_name_or_by_the_names_that_lead_there() {
+    fn claim_is_found_by_name_or_path() {
         let claims = json!({
             "kubernetes.io": {"namespace": "shop"},
             "kubernetes": {"io": "wrong"},

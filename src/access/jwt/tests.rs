@@ -70,7 +70,7 @@ fn claims(other: Value) -> Value {
 }
 
 #[tokio::test]
-async fn a_token_is_refused_for_each_thing_that_is_wrong_with_it() {
+async fn invalid_tokens_are_rejected() {
     let (issuer, other) = (Issuer::new("a"), Issuer::new("a"));
     let fixture = Fixture::with_keys(&jwks(&[&issuer]));
     let with = |other: Value| issuer.token(&claims(other));
@@ -203,7 +203,7 @@ async fn a_token_is_refused_for_each_thing_that_is_wrong_with_it() {
 }
 
 #[tokio::test]
-async fn a_token_counts_whichever_kind_of_key_has_signed_it() {
+async fn every_key_type_is_accepted() {
     let rsa = rsa_key();
     let random = SystemRandom::new();
     let edwards = Ed25519KeyPair::generate_pkcs8(&random).expect("a new key");
@@ -252,7 +252,7 @@ fn rsa_key() -> RsaKeyPair {
 }
 
 #[tokio::test]
-async fn one_rule_is_for_the_service_accounts_of_every_namespace() {
+async fn rule_matches_every_namespace() {
     let issuer = Issuer::new("a");
     let mut fixture = Fixture::with_keys(&jwks(&[&issuer]));
     let path = ["kubernetes.io", "namespace"].map(str::to_owned);
@@ -285,7 +285,7 @@ async fn one_rule_is_for_the_service_accounts_of_every_namespace() {
 }
 
 #[tokio::test]
-async fn roles_come_from_a_claim_within_what_the_rule_allows_and_a_rule_can_be_for_one_subject() {
+async fn rule_limits_roles_and_subject() {
     let issuer = Issuer::new("a");
     let mut fixture = Fixture::with_keys(&jwks(&[&issuer]));
     fixture.rule.roles_claim = Some(ClaimPath::Claim("scope".to_owned()));
@@ -308,7 +308,7 @@ async fn roles_come_from_a_claim_within_what_the_rule_allows_and_a_rule_can_be_f
 }
 
 #[tokio::test]
-async fn a_token_with_one_character_changed_is_never_good() {
+async fn altered_token_is_rejected() {
     let issuer = Issuer::new("a");
     let fixture = Fixture::with_keys(&jwks(&[&issuer]));
     let good = issuer.token(&claims(json!({})));

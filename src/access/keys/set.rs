@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_set_has_those_keys_that_others_sign_with() {
+    fn set_keeps_only_signing_keys() {
         let key = Issuer::new("a").jwk();
         for (key, is_valid) in [
             (key.clone(), true),
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_without_a_kid_is_for_the_only_key_that_fits() {
+    fn missing_kid_uses_the_only_matching_key() {
         let (a, b) = (Issuer::new("a").jwk(), Issuer::new("b").jwk());
         let found = |keys: &[Value], id: Option<&str>| {
             let found = set(keys).expect("good keys").find(id, Algorithm::ES256);
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_withdrawn_with_the_last_set_that_has_it() {
+    fn key_is_revoked_with_its_last_set() {
         let (a, b) = (Issuer::new("a"), Issuer::new("b"));
         let first = set(&[a.jwk(), b.jwk()]).expect("good keys");
         let revoked = ["a", "b"].map(|id| {

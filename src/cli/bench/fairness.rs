@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn only_who_asked_before_at_both_ends_was_overtaken() {
+    fn overtaking_needs_an_earlier_request() {
         assert_eq!(overtaken(&mut grants(&[(10, 10), (20, 20), (30, 30)])), 0);
         assert_eq!(overtaken(&mut grants(&[(10, 10), (30, 30), (20, 20)])), 1);
         assert_eq!(overtaken(&mut grants(&[(30, 30), (10, 10), (20, 20)])), 2);

@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn those_who_wait_for_one_another_leave_room_for_the_call_that_ends_it() {
+    fn waiters_leave_a_slot_for_release() {
         for (callers, pipeline, connections) in [
             (2, false, 2),
             (4000, false, 4),

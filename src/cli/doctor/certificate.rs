@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_is_warned_of_in_its_last_tenth_or_month() {
+    fn warns_before_expiry() {
         const HOURS: u64 = 3600;
         const DAYS: u64 = 24 * HOURS;
         for (left, in_all, soon) in [

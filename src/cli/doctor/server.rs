@@ -190,7 +190,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_service_of_another_version_is_warned_of() {
+    fn warns_about_another_version() {
         assert_eq!(check_version(Some(VERSION)).level, Level::Ok);
         let other = check_version(Some("0.0.9"));
         assert_eq!(other.level, Level::Warn);

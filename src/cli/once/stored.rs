@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_result_comes_back_as_it_was_stored() {
+    fn result_round_trips() {
         for printed in [
             None,
             Some((Vec::new(), Vec::new())),
@@ -115,13 +115,13 @@ mod tests {
     }
 
     #[test]
-    fn what_an_operator_stored_is_a_success() {
+    fn operator_response_is_a_success() {
         let stored = StoredResult::from_response(Response::new(201, b"paid\n".to_vec()));
         assert_eq!(stored.exit_code, 0);
         assert_eq!(stored.printed, Some((b"paid\n".to_vec(), Vec::new())));
     }
     #[test]
-    fn headers_that_do_not_fit_their_body_lose_nothing_of_it() {
+    fn inconsistent_headers_keep_the_body() {
         let response = Response::new(0, b"printed".to_vec())
             .header(EXIT_CODE, "3")
             .header(STDOUT_BYTES, "1000");

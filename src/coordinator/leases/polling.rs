@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_lease_is_on_its_stream_for_as_long_as_the_store_says_so() {
+    async fn owned_lease_stays_on_its_stream() {
         let stream = stream();
         let name = stream.attach("k");
         let mut now = Instant::now();
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_lost_unheard_is_told_and_what_is_over_or_elsewhere_is_forgotten() {
+    async fn poll_reports_losses_and_drops_the_rest() {
         let now = Instant::now() + IDLE_INTERVAL * 2;
         let reported = |reason: LossReason| (LeaseStatus::Lost(reason), vec![reason]);
         for (status, expected) in [
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn all_leases_are_looked_at_when_something_may_have_gone_unheard() {
+    async fn missed_notifications_poll_all_leases() {
         let (streams, stream) = open_stream();
         let name = stream.attach("k");
         let (_, in_flight) = stream.record_request(&message("k", false), Instant::now());
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_message_says_more_than_a_look_that_began_before_it() {
+    async fn message_overrides_an_older_poll() {
         let stream = stream();
         stream.attach("k");
         let now = Instant::now() + IDLE_INTERVAL * 2;

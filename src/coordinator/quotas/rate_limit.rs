@@ -74,7 +74,7 @@ mod tests {
     const SECOND: u64 = 1_000_000_000;
 
     #[test]
-    fn calls_come_at_the_rate_and_after_a_pause_in_a_burst() {
+    fn rate_and_burst() {
         let limiter = RateLimiter::default();
         let mut taken = 0;
         for millisecond in 0..3000 {
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn all_who_come_back_when_they_were_told_to_get_through() {
+    fn retries_after_the_delay_succeed() {
         let limiter = RateLimiter::default();
         let now = SECOND;
         while limiter.try_acquire(now, 1000, 10).is_ok() {}
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn what_could_not_be_refused_counts_against_what_comes_next_and_not_for_ever() {
+    fn forced_calls_delay_others_briefly() {
         let limiter = RateLimiter::default();
         let now = SECOND;
         (0..10).for_each(|_| limiter.charge(now, 10, 10));

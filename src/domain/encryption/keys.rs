@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_a_file_is_said_by_its_line_and_without_its_text() {
+    fn errors_name_the_line_but_no_secret() {
         for (text, expected) in [
             (String::new(), &["key"][..]),
             ("# a\nplain\n".to_owned(), &["key"]),
@@ -158,7 +158,7 @@ mod tests {
 
     /// A change would make data encrypted by earlier versions unreadable.
     #[test]
-    fn what_is_derived_from_a_secret_never_changes() {
+    fn derived_keys_are_stable() {
         let (keys, _) = parse(&format!("a {OTHER}")).expect("valid key file");
         // Computed independently with Python's hmac.
         assert_eq!(

@@ -26,7 +26,7 @@ fn response(body: &[u8]) -> StoredResponse {
 }
 
 #[test]
-fn what_is_sealed_opens_for_its_own_claim_and_part_alone() {
+fn envelope_is_bound_to_claim_and_part() {
     let encryptor = encryptor(&[NEW]);
     let own = id("t", "s", "k");
     let envelope = encryptor.seal(&own, Part::Checkpoint, b"step 3 of 5");
@@ -52,7 +52,7 @@ fn what_is_sealed_opens_for_its_own_claim_and_part_alone() {
 }
 
 #[test]
-fn an_envelope_that_was_touched_or_cut_does_not_open() {
+fn corrupt_envelope_is_rejected() {
     let encryptor = encryptor(&[NEW]);
     let id = id("t", "s", "k");
     let envelope = encryptor.seal(&id, Part::Response, b"x");
@@ -70,7 +70,7 @@ fn an_envelope_that_was_touched_or_cut_does_not_open() {
 }
 
 #[test]
-fn an_operator_sees_the_bytes_within_whatever_is_around_them() {
+fn operator_sees_the_inner_bytes() {
     let id = id("t", "s", "k");
     for encryptor in [Encryptor::off(), encryptor(&[NEW])] {
         for bytes in [&b""[..], b"a", b"step 3 of 5"] {
@@ -83,7 +83,7 @@ fn an_operator_sees_the_bytes_within_whatever_is_around_them() {
 }
 
 #[test]
-fn an_older_key_opens_and_one_that_is_gone_is_told() {
+fn old_key_decrypts_and_missing_key_fails() {
     let id = id("t", "s", "k");
     let envelope = encryptor(&[OLD]).seal_response(&id, &response(b"x"));
     let envelope = envelope.expect("encrypts");
@@ -103,7 +103,7 @@ fn an_older_key_opens_and_one_that_is_gone_is_told() {
 }
 
 #[test]
-fn what_was_stored_before_there_were_keys_still_opens() {
+fn unencrypted_data_stays_readable() {
     let id = id("t", "s", "k");
     let envelope = Encryptor::off().seal(&id, Part::Checkpoint, b"x");
     let opened = encryptor(&[NEW]).open(&id, Part::Checkpoint, &envelope);
@@ -111,7 +111,7 @@ fn what_was_stored_before_there_were_keys_still_opens() {
 }
 
 #[test]
-fn hashes_are_found_again_under_every_key_there_was() {
+fn hashes_match_under_old_keys() {
     let id = id("t", "s", "k");
     let ages = [
         Encryptor::off(),
@@ -139,7 +139,7 @@ fn hashes_are_found_again_under_every_key_there_was() {
 }
 
 #[test]
-fn a_keyed_hash_says_nothing_to_who_has_no_key_not_even_that_two_requests_are_equal() {
+fn keyed_hash_hides_equal_requests() {
     let encryptor = encryptor(&[NEW]);
     let (one, other) = (id("t", "s", "k"), id("t", "s", "l"));
     let fingerprint = fingerprint(b"1");
@@ -156,7 +156,7 @@ fn a_keyed_hash_says_nothing_to_who_has_no_key_not_even_that_two_requests_are_eq
 
 /// The SQL functions have no key, so they complete claims with the unkeyed digest.
 #[test]
-fn a_digest_without_a_key_is_always_one_of_those_that_are_compared() {
+fn unkeyed_digest_is_always_compared() {
     let id = id("t", "s", "k");
     for response in [None, Some(response(b""))] {
         let plain = ResponseDigest::of(response.as_ref()).as_bytes().to_vec();
@@ -167,7 +167,7 @@ fn a_digest_without_a_key_is_always_one_of_those_that_are_compared() {
 
 /// printf '%s\0%s\0%s' default payments order-1001 | sha256sum | cut -c 1-16
 #[test]
-fn names_in_the_log_are_hashed_and_with_a_key_where_there_is_one() {
+fn logged_names_are_hashed() {
     let name = ["default", "payments", "order-1001"];
     let plain = "fad0165191c5a664";
     assert_eq!(Encryptor::off().log_hash(&name), plain);

@@ -83,7 +83,7 @@ fn names_are_sorted_by_utf_16_code_units() {
 }
 
 #[test]
-fn numbers_and_strings_are_written_as_ecmascript_writes_them() {
+fn values_follow_ecmascript() {
     for (text, expected) in [
         ("1e21", "1e+21"),
         ("999999999999999900000.0", "999999999999999900000"),
@@ -105,7 +105,7 @@ fn numbers_and_strings_are_written_as_ecmascript_writes_them() {
 }
 
 #[test]
-fn json_nested_too_deep_to_be_parsed_safely_is_hashed_raw() {
+fn deeply_nested_json_is_hashed_raw() {
     let nested = |depth| "[".repeat(depth) + &"]".repeat(depth);
     for (depth, is_raw) in [(127, false), (128, true), (1_000_000, true)] {
         let text = nested(depth);
@@ -118,7 +118,7 @@ fn json_nested_too_deep_to_be_parsed_safely_is_hashed_raw() {
 }
 
 #[test]
-fn each_part_is_told_apart() {
+fn parts_are_delimited() {
     let all = [
         Fingerprint::of(&operation("a"), Content::None),
         Fingerprint::of(&operation("b"), Content::None),
@@ -203,7 +203,7 @@ fn the_exact_form_never_changes() {
 }
 
 #[test]
-fn the_legacy_fingerprint_is_tried_once_and_only_on_unmarked_records() {
+fn legacy_fallback_needs_an_unmarked_record() {
     let long = json(b"1.000000000000000001");
     assert_eq!(long.accepted_legacy(), None);
     for origin in [&[][..], &[7; 16], &[7; 24]] {

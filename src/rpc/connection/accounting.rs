@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stream_of_calls_is_not_slowed_down_for_what_others_at_its_address_do() {
+    async fn stream_ignores_its_address_throttle() {
         assert!(is_throttled_after(1, true).await);
         assert!(!is_throttled_after(LOW_CREDIT, true).await);
         assert!(is_throttled_after(LOW_CREDIT, false).await);

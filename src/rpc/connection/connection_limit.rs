@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_that_was_of_no_use_makes_room_and_those_of_use_stay() {
+    fn oldest_unused_connection_is_evicted() {
         let limiter = ConnectionLimiter::new(3);
         let taken: Vec<ConnectionSlot> = (0..3).filter_map(|_| limiter.take()).collect();
         assert_eq!(taken.len(), 3);

@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_are_decompressed_regardless_of_frame_boundaries() {
+    fn decompresses_across_frames() {
         let random: Vec<u8> = (0..20_000).map(|_| rand::random()).collect();
         let (mut body, mut expected) = (Vec::new(), Vec::new());
         for (flag, payload, plain) in [

@@ -172,7 +172,7 @@ mod tests {
     use std::collections::HashSet;
 
     #[test]
-    fn connections_that_began_together_do_not_end_together() {
+    fn connection_age_has_jitter() {
         let age = Duration::from_secs(100);
         let ages: HashSet<Duration> = (0..1000).map(|_| jittered(age)).collect();
         assert!(ages.len() > 990, "only {} ages", ages.len());

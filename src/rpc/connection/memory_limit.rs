@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_connection_has_its_own_and_all_share_no_more_than_there_is() {
+    fn own_and_shared_limits_apply() {
         const SHARED: usize = 100;
         let limits = SharedLimits::new(SHARED);
         let limiter = ConnectionLimiter::new(2);
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_reserved_by_a_handler_counts_until_it_is_dropped() {
+    fn reservation_counts_until_dropped() {
         let slot = ConnectionLimiter::new(1).take().expect("a free slot");
         let state = SharedLimits::new(100).register_test_peer(slot);
         state.record_served();

@@ -111,7 +111,7 @@ mod tests {
     const ONE: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 1));
 
     #[test]
-    fn two_hundred_calls_that_come_to_nothing_cost_no_rest_and_more_of_them_do() {
+    fn throttles_after_200_wasted_calls() {
         let (rate_limiter, now) = (RateLimiter::default(), Instant::now());
         rate_limiter.charge(ONE, 200, now);
         assert_eq!(rate_limiter.throttled_until(ONE, now), None);
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_has_paid_is_forgotten_and_no_number_of_addresses_grows_the_memory() {
+    fn address_table_is_bounded() {
         let (rate_limiter, now) = (RateLimiter::default(), Instant::now());
         rate_limiter.charge(ONE, 1000, now);
         assert_eq!(rate_limiter.throttled_until(ONE, now + MAX_BACKLOG), None);
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_has_many_ipv6_addresses_is_one() {
+    fn ipv6_prefix_counts_as_one_host() {
         let bucket_key = |address: &str| super::bucket_key(address.parse().expect("an address"));
         assert_eq!(
             bucket_key("2001:db8:1:2::3"),

@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_request_or_a_message_that_does_not_come_to_its_end_is_given_up() {
+    async fn unfinished_request_times_out() {
         const SHORT: Duration = Duration::from_millis(100);
         const WHOLE: &[u8] = &[0, 0, 0, 0, 1, 7];
         for (received, is_stream, is_late) in [
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_stream_on_which_each_message_begins_with_the_end_of_another_is_not_too_slow() {
+    async fn back_to_back_messages_do_not_time_out() {
         let slot = ConnectionLimiter::new(1).take().expect("there is one");
         let reserved = Reservation::empty(
             SharedLimits::new(0).register_test_peer(slot),
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_has_begun_until_its_last_byte_however_it_is_cut() {
+    fn partial_message_is_tracked_across_frames() {
         let stream = [
             &[0, 0, 0, 0, 3][..],
             b"abc",

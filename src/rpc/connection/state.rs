@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn as_many_calls_can_be_given_up_as_were_answered() {
+    fn each_response_allows_one_cancellation() {
         let peer = test_connection();
         for _ in 0..2 * MAX_CREDIT {
             peer.record_served();
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn rejected_credentials_throttle_only_an_address_without_authorized_callers() {
+    fn authorized_address_is_not_throttled() {
         for is_shared in [false, true] {
             let (limits, slots) = (SharedLimits::new(0), ConnectionLimiter::new(2));
             let [good, bad] = [(); 2].map(|()| limits.register_test_peer(slots.take().unwrap()));
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_no_call_takes_count_as_calls_that_come_to_nothing() {
+    fn unused_bytes_count_as_wasted_calls() {
         let peer = test_connection();
         let pings = || (0..100).for_each(|_| peer.record_received(OVERHEAD_ALLOWANCE / 10));
         for _ in 0..100 {

@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_greeting_that_does_not_come_to_its_end_ends_the_connection() {
+    async fn unfinished_preface_closes_the_connection() {
         for (sent, is_late) in [(PREFACE_BYTES - 1, true), (PREFACE_BYTES, false)] {
             let (service, mut peer) = tokio::io::duplex(100);
             let mut throttled = ThrottledIo::new(service, test_connection());
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_peer_whose_calls_come_to_nothing_is_read_in_sips_and_one_that_was_answered_is_not() {
+    async fn only_wasteful_peers_are_throttled() {
         const SENT: usize = 10 * READ_CHUNK;
         for is_trusted in [false, true] {
             let (service, mut peer) = tokio::io::duplex(SENT);

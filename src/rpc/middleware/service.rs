@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_open_stream_ends_at_the_drain_and_one_that_ends_itself_has_time_to() {
+    async fn drain_ends_streams_after_their_grace() {
         let unavailable = Some(Code::Unavailable);
         let ended_by_us = ended(http::Extensions::new()).await;
         assert_eq!(ended_by_us, [None, unavailable, None]);

@@ -188,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_version_is_new_enough_from_redis_7_and_in_every_valkey() {
+    fn redis_7_and_valkey_are_supported() {
         for (product, version, expected) in [
             ("redis", "6.2.14", Some(false)),
             ("redis", "7.0.0", Some(true)),

@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_highest_epoch_wins_until_a_majority_has_been_reset() {
+    fn highest_epoch_wins_until_majority_reset() {
         let address = |port| ConnectionAddr::Tcp("redis".to_owned(), port);
         let (mut choice, start) = (Choice::default(), Instant::now());
         // Seconds, (port, epoch) of each responsive Sentinel out of three, and the new choice.

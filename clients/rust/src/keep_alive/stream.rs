@@ -482,7 +482,7 @@ mod tests {
     use tonic::Code;
 
     #[test]
-    fn leases_may_end_with_a_stream_that_broke_but_not_with_its_credential() {
+    fn broken_stream_differs_from_expired_login() {
         let failed = |code: Code, reason: &str| {
             End::Failed(Failure::from(CallError {
                 code: code.into(),

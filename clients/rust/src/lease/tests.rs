@@ -60,7 +60,7 @@ async fn a_lease_that_is_renewed_is_not_lost() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lock_is_lost_when_its_time_has_passed_unheard_and_not_before() {
+async fn unrenewed_lock_is_lost_at_expiry() {
     let granted = Instant::now();
     let (renewer, _) = renewer(OnExpiry::Stop, |_| unavailable());
     assert_eq!(renewer.lost().await.reason, LossReason::NotRenewed);
@@ -77,7 +77,7 @@ async fn a_lock_that_was_lost_is_not_renewed_any_more() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_claim_whose_time_passed_unheard_goes_on_once_it_is_renewed() {
+async fn expired_claim_resumes_after_renewal() {
     let (renewer, _) = renewer(OnExpiry::KeepRenewing, |renewal| match renewal {
         0..6 => unavailable(),
         _ => renewed(),
@@ -91,7 +91,7 @@ async fn a_claim_whose_time_passed_unheard_goes_on_once_it_is_renewed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_loss_that_the_service_tells_is_told_at_once_and_for_good() {
+async fn reported_loss_is_immediate_and_final() {
     let (renewer, renewals) = renewer(OnExpiry::KeepRenewing, |_| {
         Ok(Renewal::Lost(Loss {
             reason: LossReason::TakenOver,
@@ -108,7 +108,7 @@ async fn a_loss_that_the_service_tells_is_told_at_once_and_for_good() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_is_renewed_once_nobody_wants_it() {
+async fn dropped_lease_is_not_renewed() {
     let (renewer, renewals) = renewer(OnExpiry::KeepRenewing, |_| renewed());
     drop(renewer);
     tokio::time::sleep(LEASE * 2).await;
@@ -118,7 +118,7 @@ async fn nothing_is_renewed_once_nobody_wants_it() {
 type Requests = Arc<Mutex<Vec<(Instant, Instant)>>>;
 
 #[tokio::test(start_paused = true)]
-async fn a_renewal_is_waited_for_no_longer_than_the_lease_stands() {
+async fn renewal_times_out_at_expiry() {
     let terms = terms(OnExpiry::Stop);
     let until = terms.until;
     let requests = Requests::default();
@@ -136,7 +136,7 @@ async fn a_renewal_is_waited_for_no_longer_than_the_lease_stands() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_stands_from_when_its_renewal_was_sent_and_not_from_its_answer() {
+async fn lease_starts_when_renewal_is_sent() {
     let requests = Requests::default();
     let seen = requests.clone();
     let renewer = started(terms(OnExpiry::Stop), move |deadline| {
@@ -183,7 +183,7 @@ fn disconnect(mailbox: &Mailbox, grace_period: Duration) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_loss_that_is_told_unasked_ends_a_long_lease_at_once() {
+async fn notification_ends_a_long_lease() {
     let (renewer, mailbox) = long(|_| std::future::pending());
     let loss = not_renewed();
     for reason in [LossReason::Forced, LossReason::TakenOver] {
@@ -197,7 +197,7 @@ async fn a_loss_that_is_told_unasked_ends_a_long_lease_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_that_is_to_be_renewed_now_is() {
+async fn immediate_renewal() {
     let (requests, mut renewed) = tokio::sync::mpsc::channel(10);
     let (_kept, mailbox) = long(move |_| {
         let requests = requests.clone();
@@ -213,7 +213,7 @@ async fn a_lease_that_is_to_be_renewed_now_is() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_whose_stream_broke_is_lost_when_another_may_have_it_and_not_before() {
+async fn broken_stream_loses_lease_after_grace() {
     let (renewer, mailbox) = long(|_| async { unavailable() });
     let disconnected = Instant::now();
     disconnect(&mailbox, LEASE);
@@ -222,7 +222,7 @@ async fn a_lease_whose_stream_broke_is_lost_when_another_may_have_it_and_not_bef
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_a_renewal_that_was_sent_after_its_stream_broke_keeps_a_lease() {
+async fn broken_stream_needs_a_later_renewal() {
     for again in [false, true] {
         let (answer, answered) = watch::channel(false);
         let number = AtomicUsize::new(0);
@@ -266,7 +266,7 @@ fn a_lock_that_nothing_renews_any_more_is_lost() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_is_told_of_a_lease_that_ends_after_it_was_given_up() {
+async fn released_lease_reports_no_loss() {
     let (renewer, _) = renewer(OnExpiry::Stop, |_| unavailable());
     let lost = renewer.lost_owned();
     drop(renewer);

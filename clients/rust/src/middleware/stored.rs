@@ -169,7 +169,7 @@ mod tests {
     use tokio::sync::Semaphore;
 
     #[test]
-    fn a_body_is_decoded_only_if_that_is_possible_and_fits_in_memory() {
+    fn body_is_decoded_within_limits() {
         let mut deflated = Vec::new();
         let mut encoder = ZlibEncoder::new(&b"paid"[..], Compression::fast());
         encoder.read_to_end(&mut deflated).unwrap();

@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn connections_go_round_the_addresses_and_skip_one_that_refuses() {
+    async fn round_robin_skips_refusing_address() {
         let bind = || TcpListener::bind("127.0.0.1:0");
         let listeners = [bind().await.unwrap(), bind().await.unwrap()];
         let refusing = TcpSocket::new_v4().unwrap();

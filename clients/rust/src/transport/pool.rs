@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn calls_that_wait_have_as_many_connections_as_they_need_and_no_more() {
+    async fn waits_open_only_needed_connections() {
         let channels = Channels::new(Dialer::new(&Default::default(), Default::default()).unwrap());
         let open = || channels.blocking.lock().unwrap().len();
         let mut waiting: Vec<_> = (0..MAX_BLOCKING_CALLS * 2 + 1)

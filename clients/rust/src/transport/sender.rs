@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_request_does_not_hang_if_the_connection_closes_as_it_is_queued() {
+    async fn closing_connection_fails_queued_request() {
         let attempts = async {
             for _ in 0..1000 {
                 let (near, far) = tokio::io::duplex(1024);
