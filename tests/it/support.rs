@@ -1,6 +1,5 @@
 //! Servers that a test starts, clients for them, and fault injection.
 
-pub mod answers;
 pub mod builders;
 pub mod calls;
 pub mod canaries;
@@ -36,6 +35,7 @@ pub mod receipts;
 pub mod redis;
 pub mod reflection;
 pub mod requests;
+pub mod responses;
 pub mod scripts;
 mod self_test;
 pub mod service;

@@ -4,13 +4,13 @@
 
 use super::{BACKENDS, Backend, ROOT, Release, Saved, Stores, V1, V2, Variant};
 use super::{read, start_redis, wait_for_queue, write};
-use crate::support::answers::{acquired, held, released, replay};
 use crate::support::eventually;
 use crate::support::metrics::Scrape;
 use crate::support::postgres::{Postgres, PostgresOptions, ledger_settings, program, run};
 use crate::support::program::{FILE, Program};
 use crate::support::redis::RedisServer;
 use crate::support::requests::{acquire, claim, millis, release};
+use crate::support::responses::{acquired, held, released, replay};
 use crate::support::shell::Shell;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use claimlock::rpc::proto::AcquireLockRequest;

@@ -65,8 +65,8 @@ async fn old_accepts_compatible_migration() {
 #[tokio::test]
 #[ignore = "make test-upgrade"]
 async fn long_number_fingerprints_match() {
-    use crate::support::answers::{claimed, completed, in_flight, mismatch, replay};
     use crate::support::requests::{claim, complete};
+    use crate::support::responses::{claimed, completed, in_flight, mismatch, replay};
     use claimlock::rpc::proto::{ClaimRequest, claim_request::Request::JsonBody};
     let with = |key, name, number| ClaimRequest {
         request: Some(JsonBody(format!(r#"{{"n":{number}}}"#).into())),
@@ -240,9 +240,9 @@ fn without_additions(family: &str, name: &str) -> String {
 #[tokio::test]
 #[ignore = "make test-upgrade"]
 async fn old_uncertain_claims_are_resolvable() {
-    use crate::support::answers::{claimed, completed, replay};
     use crate::support::metrics::Scrape;
     use crate::support::requests::{claim, complete, millis};
+    use crate::support::responses::{claimed, completed, replay};
     use crate::support::{claims::strict_claim, eventually, shell::Shell};
     side_by_side(WITHOUT_QUORUM, async |[old, new], _| {
         let mut client = old.coordination().await;

@@ -2,7 +2,6 @@
 
 mod peers;
 
-use crate::support::answers::assert_unavailable;
 use crate::support::leases::{hold_lock, wait_for_waiters, waiting_lock};
 use crate::support::logs::Logs;
 use crate::support::metrics::{Scrape, handled};
@@ -10,6 +9,7 @@ use crate::support::outcome::Request as _;
 use crate::support::pipeline::Pipeline;
 use crate::support::raw::{Raw, Sent, claim_headers, frame, preface};
 use crate::support::requests::{claim, complete};
+use crate::support::responses::assert_unavailable;
 use crate::support::service::*;
 use crate::support::{BOUND, Backend, Fixture, Outcome, Stores, eventually};
 use futures_util::future::join_all;

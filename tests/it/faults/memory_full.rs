@@ -1,6 +1,5 @@
 //! A Redis at its memory limit: it refuses new grants or evicts keys, depending on its policy.
 
-use crate::support::answers::assert_store_unavailable;
 use crate::support::claims::RETENTION;
 use crate::support::client_ext::ClientExt as _;
 use crate::support::metrics::Scrape;
@@ -9,6 +8,7 @@ use crate::support::postgres::Database;
 use crate::support::program::Program;
 use crate::support::redis::RedisServer;
 use crate::support::requests::*;
+use crate::support::responses::assert_store_unavailable;
 use crate::support::service::{STORE_TIMEOUT, http_status, store_timeout};
 use crate::support::{Backend, Fixture, Outcome, eventually};
 use claimlock::rpc::proto::{AbandonEffect, ClaimRequest, LossReason};

@@ -1,12 +1,12 @@
 //! More requests than Redis can serve.
 
-use crate::support::answers::assert_unavailable;
 use crate::support::leases::{long_claim, long_lock};
 use crate::support::metrics::Scrape;
 use crate::support::outcome::Request as _;
 use crate::support::program::Program;
 use crate::support::redis::RedisServer;
 use crate::support::requests::{acquire, claim, complete, millis, renew_lock};
+use crate::support::responses::assert_unavailable;
 use crate::support::{BOUND, Outcome, eventually};
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};

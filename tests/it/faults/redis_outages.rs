@@ -1,6 +1,5 @@
 //! A Redis that is paused, killed, unreachable, slow or not yet started.
 
-use crate::support::answers::assert_store_unavailable;
 use crate::support::cases::cases;
 use crate::support::claims::SECOND;
 use crate::support::client_ext::ClientExt as _;
@@ -8,6 +7,7 @@ use crate::support::outcome::Request as _;
 use crate::support::proxy::{LATENESS, Mode, Proxy, Upstream};
 use crate::support::redis::{Dump, RedisOptions, RedisServer};
 use crate::support::requests::{acquire, claim, complete, release};
+use crate::support::responses::assert_store_unavailable;
 use crate::support::service::{Coordination, Service, health, http_status, patient, store_timeout};
 use crate::support::{Backend, Fixture, Outcome, Stores, eventually};
 use futures_util::future::join_all;

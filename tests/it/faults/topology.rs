@@ -7,7 +7,6 @@ mod discovery;
 mod failover;
 mod listing;
 
-use crate::support::answers::{assert_store_unavailable, assert_unavailable};
 use crate::support::calls::{force_release, get_lock};
 use crate::support::cases::cases;
 use crate::support::claims::{HOUR, MINUTE, SECOND};
@@ -17,6 +16,7 @@ use crate::support::metrics::Scrape;
 use crate::support::outcome::Request as _;
 use crate::support::redis::{RedisServer, claim_redis_key};
 use crate::support::requests::*;
+use crate::support::responses::{assert_store_unavailable, assert_unavailable};
 use crate::support::service::{Service, http_status, patient, store_timeout};
 use crate::support::stream::{Expect, Stream, claim_ref, keep, lock_ref};
 use crate::support::topology::Layout::{self, Cluster, Managed, Replicated, Sentinel};

@@ -1,9 +1,9 @@
 //! What is served, and what health reports, while Redis, the ledger or both are down.
 
 use super::common::*;
-use crate::support::answers::assert_store_unavailable;
 use crate::support::calls::{Clients, each_call};
 use crate::support::postgres;
+use crate::support::responses::assert_store_unavailable;
 use crate::support::service::{health, http_get, http_status};
 use crate::support::stream::{Stream, detach, keep, lock_ref};
 use tonic_health::pb::health_check_response::ServingStatus::{self, NotServing, Serving};

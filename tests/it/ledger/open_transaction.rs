@@ -90,7 +90,7 @@ async fn blocked_holders_do_not_starve_the_pool() {
     let other = f.serve(with_timeout(&database.url(), SECOND)).await;
     let impatient = other.coordination().await;
     for result in join_all((0..3).map(|number| holder_call(impatient.clone(), number))).await {
-        crate::support::answers::assert_unavailable(&result.unwrap_err(), UNAVAILABLE);
+        crate::support::responses::assert_unavailable(&result.unwrap_err(), UNAVAILABLE);
     }
 
     let holders = join_all((0..CLAIMS).map(|number| holder_call(f.client(), number)));

@@ -1,6 +1,5 @@
 //! Redis over TLS (`rediss://`).
 
-use crate::support::answers::{assert_store_unavailable, claimed, in_flight};
 use crate::support::certificates::{
     certificates, redis_with_client_auth, redis_with_tls, self_signed,
 };
@@ -8,6 +7,7 @@ use crate::support::eventually;
 use crate::support::program::Program;
 use crate::support::redis::{RedisServer, as_user};
 use crate::support::requests::claim;
+use crate::support::responses::{assert_store_unavailable, claimed, in_flight};
 use std::fs;
 use std::path::Path;
 

@@ -1,11 +1,11 @@
 //! Warnings about a Redis that may lose data, refuses writes or is unreachable.
 
-use crate::support::answers::assert_store_unavailable;
 use crate::support::eventually;
 use crate::support::outcome::Request as _;
 use crate::support::program::Program;
 use crate::support::redis::{RedisOptions, RedisServer};
 use crate::support::requests::claim;
+use crate::support::responses::assert_store_unavailable;
 use crate::support::service::http_status;
 
 #[tokio::test]

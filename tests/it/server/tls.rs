@@ -3,7 +3,6 @@
 mod rotation;
 mod self_signed;
 
-use crate::support::answers::claimed;
 use crate::support::certificates::{
     caller, certificates, connection, expired_certificates, tls_settings,
 };
@@ -13,6 +12,7 @@ use crate::support::pages::{blocks, page};
 use crate::support::program::Program;
 use crate::support::redis::RedisServer;
 use crate::support::requests::{acquire, claim};
+use crate::support::responses::claimed;
 use crate::support::service::Service;
 use crate::support::shell::{RunOutput, Shell, run};
 use claimlock::config::Settings;

@@ -1,9 +1,9 @@
 //! Common calls and assertions, on a client or on a fixture.
 
-use super::answers::assert_unavailable;
 use super::claims::RETENTION;
 use super::outcome::{FIRST, Request};
 use super::requests::{claim, complete, response};
+use super::responses::assert_unavailable;
 use super::service::Coordination;
 use super::{Fixture, Outcome, eventually};
 use claimlock::rpc::proto::ClaimRequest;

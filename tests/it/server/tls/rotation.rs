@@ -1,6 +1,5 @@
 //! Certificates that change while the server runs.
 
-use crate::support::answers::claimed;
 use crate::support::certificates::{
     caller, certificates, connection, expired_certificates, tls_settings,
 };
@@ -9,6 +8,7 @@ use crate::support::pipeline::Pipeline;
 use crate::support::program::Program;
 use crate::support::redis::RedisServer;
 use crate::support::requests::{acquire, claim, proto_duration};
+use crate::support::responses::claimed;
 use crate::support::service::{Coordination, Service};
 use crate::support::stream::{Expect as _, Stream, keep, lock_ref};
 use crate::support::{BOUND, eventually};
