@@ -147,7 +147,13 @@ impl Once {
         let code = tokio::select! {
             attempt = self.attempt(&client) => match attempt {
                 Ok(Attempt::Claimed(claim)) => self.execute(claim, tenant, &mut signals).await,
-                Ok(Attempt::Replay(replay)) => replay_result(replay),
+                Ok(Attempt::Replay(replay)) => tokio::select! {
+                    // Printing blocks if nothing reads the output.
+                    code = tokio::task::spawn_blocking(|| replay_result(replay)) => {
+                        code.unwrap_or(Ok(exit::INTERNAL.into()))
+                    }
+                    received = signals.next() => Ok(received.exit_code()),
+                },
                 Ok(refused) => self.refused(&refused),
                 // `finish` waits for any undelivered grant to be abandoned.
                 Err(failure) => Err(failure),
@@ -265,7 +271,8 @@ impl Once {
         } = running.await;
         // A job that succeeds after another signal may have handled it long ago, as with a reload on SIGHUP.
         let stopping = signals.received_sigterm() || (interrupted && ended.exit_code() != 0);
-        let captured = captured.finish(signals, stopping).await;
+        let reader_limit = stopping.then_some(self.kill_after);
+        let captured = captured.finish(signals, reader_limit).await;
         if loss.is_some() {
             return Ok(ExitCode::from(exit::LOST));
         }

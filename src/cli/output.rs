@@ -6,6 +6,7 @@ use clap::{Args, ValueEnum};
 use serde_json::Value;
 
 use super::Error;
+use super::signals::write_unless_stopped;
 use crate::domain::text::needs_escape;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -83,8 +84,9 @@ pub(super) fn write_if_open(bytes: &[u8]) -> Result<bool, Error> {
 
 /// Prints a diagnostic on standard error.
 pub(super) fn note(text: impl std::fmt::Display) {
+    let line = format!("claimlock: {text}\n");
     // A failed write to standard error cannot be reported.
-    let _ = writeln!(io::stderr(), "claimlock: {text}");
+    write_unless_stopped(move || drop(io::stderr().write_all(line.as_bytes())));
 }
 
 /// Flattens nested JSON into (path, value) pairs.

@@ -3,8 +3,9 @@
 use std::fs;
 use std::io;
 use std::process::ExitCode;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::RecvTimeoutError;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use nix::unistd::{Pid, getsid};
@@ -26,6 +27,11 @@ pub(super) const STOP_SIGNALS: [i32; 4] = [SIGHUP, SIGINT, SIGQUIT, SIGTERM];
 pub(super) const INTERRUPTED: &str = "interrupted before the server responded";
 /// Time to keep waiting for a response after a signal.
 const RESPONSE_GRACE: Duration = Duration::from_secs(2);
+/// Time allowed for a blocked reader of our output after a signal.
+pub(super) const READER_GRACE: Duration = Duration::from_secs(1);
+
+/// Set by the handlers of [`STOP_SIGNALS`], which remain installed until the process exits.
+static STOP_REQUESTED: OnceLock<Arc<AtomicBool>> = OnceLock::new();
 
 /// A signal and its origin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,7 +65,7 @@ impl Signals {
         let handled = FORWARDED.iter().filter(|signal| !ignored.contains(signal));
         let mut signals = SignalsInfo::<WithOrigin>::new(handled)?;
         let handle = signals.handle();
-        let stop_requested = Arc::new(AtomicBool::new(false));
+        let stop_requested = STOP_REQUESTED.get_or_init(Arc::default).clone();
         for signal in STOP_SIGNALS
             .iter()
             .filter(|signal| !ignored.contains(signal))
@@ -146,6 +152,25 @@ impl Drop for Signals {
     fn drop(&mut self) {
         self.handle.close();
     }
+}
+
+/// Runs a write that may block on a full pipe. An intercepted stop signal cannot end the process, so it ends the wait.
+pub(super) fn write_unless_stopped(write: impl FnOnce() + Clone + Send + 'static) {
+    let Some(stop_requested) = STOP_REQUESTED.get() else {
+        return write();
+    };
+    let (done, finished) = std::sync::mpsc::channel();
+    let in_thread = write.clone();
+    let spawned = std::thread::Builder::new().spawn(move || {
+        in_thread();
+        let _ = done.send(());
+    });
+    if spawned.is_err() {
+        return write();
+    }
+    while finished.recv_timeout(READER_GRACE) == Err(RecvTimeoutError::Timeout)
+        && !stop_requested.load(Ordering::SeqCst)
+    {}
 }
 
 /// Keeps the terminal from suspending this process. Unlike an ignored signal, a handler is not passed on to a command.

@@ -11,7 +11,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::cli::output::note;
-use crate::cli::signals::Signals;
+use crate::cli::signals::{READER_GRACE, Signals};
 
 /// A background process can keep the pipe open after the command exits. From then on, this much
 /// idle time counts as the end of the output.
@@ -20,8 +20,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_millis(200);
 /// elapsed time once more than a full pipe has been read.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_PIPE_CAPACITY: usize = 1024 * 1024;
-/// Time allowed for a blocked reader after a signal.
-const READER_GRACE: Duration = Duration::from_secs(1);
 const BUFFER_SIZE: usize = 64 * 1024;
 
 #[derive(Debug, Default)]
@@ -74,9 +72,13 @@ impl Capture {
         }
     }
 
-    /// Drains the pipes after the command has exited. Forwarding stops soon if `stopping` is set or
-    /// a signal arrives, so that a blocked reader cannot prevent the exit.
-    pub(super) async fn finish(self, signals: &mut Signals, stopping: bool) -> CapturedOutput {
+    /// Drains the pipes after the command has exited. Forwarding stops after `limit`, or soon
+    /// after a signal, so that a blocked reader cannot prevent the exit.
+    pub(super) async fn finish(
+        self,
+        signals: &mut Signals,
+        limit: Option<Duration>,
+    ) -> CapturedOutput {
         self.control.ended.cancel();
         let copies = async {
             match self.copies {
@@ -85,10 +87,12 @@ impl Capture {
             }
         };
         let give_up = async {
-            if !stopping {
+            let signalled = async {
                 signals.next().await;
-            }
-            tokio::time::sleep(READER_GRACE).await;
+                tokio::time::sleep(READER_GRACE).await;
+            };
+            let limit = limit.unwrap_or(Duration::MAX).max(READER_GRACE);
+            let _ = tokio::time::timeout(limit, signalled).await;
             self.control.stop_forwarding.cancel();
             std::future::pending().await
         };
@@ -96,6 +100,9 @@ impl Capture {
             copies = copies => copies,
             never = give_up => never,
         };
+        if self.control.stop_forwarding.is_cancelled() {
+            note("interrupted while forwarding the command's output; its end may be missing");
+        }
         if self.total.load(Ordering::Relaxed) > self.limit {
             return CapturedOutput {
                 over_limit: true,

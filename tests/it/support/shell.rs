@@ -169,9 +169,7 @@ impl Shell {
     }
 
     pub fn start(&self, line: &str, last: &[&str]) -> Process {
-        let mut command = self.command(line, last);
-        command.stdout(Stdio::piped()).stderr(Stdio::piped());
-        Process(command.spawn().unwrap())
+        Process::start(self.command(line, last))
     }
 
     /// Waits until a file ends with a newline, and returns its content.
@@ -228,6 +226,11 @@ pub async fn run_with_stdin(mut command: Command, input: &str) -> RunOutput {
 pub struct Process(Child);
 
 impl Process {
+    pub fn start(mut command: Command) -> Self {
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+        Self(command.spawn().unwrap())
+    }
+
     pub fn pid(&self) -> Pid {
         Pid::from_raw(self.0.id().unwrap().cast_signed())
     }

@@ -97,7 +97,7 @@ async fn stored_despite_blocked_stdout() {
     let _unread = process.take_stdout();
     wait_for_exit(job).await;
     process.signal(Signal::SIGTERM);
-    process.exits(0).await;
+    assert_contains(&process.exits(0).await.stderr, &["may be missing"]);
     assert_eq!(sh.stdout(0, "once job -- sh job").await.len(), 120_000);
     assert_eq!(runs(&sh), 1);
 }
@@ -112,15 +112,46 @@ async fn one_signal_ends_job_and_blocked_output() {
     ] {
         let sh = shell(f.service.grpc);
         let print = print_bytes(120_000);
-        sh.write("job", format!("trap {trap} TERM; {print}; {WAIT}"));
-        let (mut process, _) = start_job(&sh, &format!("once {code} -- sh job")).await;
+        sh.write(
+            "job",
+            format!("trap {trap} TERM; exec 2>&-; {print}; {WAIT}"),
+        );
+        // The warning about the limit goes to the same full pipe.
+        let line = format!("once {code} --max-output 1KB --kill-after 1s -- sh job");
+        let merged = ["-c", r#"exec "$0" "$@" 2>&1"#];
+        let mut process = Process::start(sh.through("sh", &merged, &line));
+        sh.pid("pid").await;
         let _unread = process.take_stdout();
         process.signal(signal);
         process.exits(code).await;
         sh.touch("go");
-        sh.exits(0, &format!("once {code} -- sh job")).await;
+        sh.exits(0, &line).await;
         assert_eq!(runs(&sh), total_runs, "exit code {code}");
     }
+}
+
+#[tokio::test]
+async fn slow_reader_gets_output_after_sigterm() {
+    let (_f, sh) = setup().await;
+    let print = print_bytes(120_000);
+    sh.write("job", format!("trap 'exit 0' TERM; {print}; {WAIT}"));
+    let (process, _) = start_job(&sh, "once job --kill-after 1m -- sh job").await;
+    process.signal(Signal::SIGTERM);
+    // Longer than the grace period of a signal that follows the job's exit.
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert_eq!(process.exits(0).await.stdout.len(), 120_000);
+}
+
+#[tokio::test]
+async fn signal_ends_blocked_replay() {
+    let (_f, sh) = setup().await;
+    sh.write("job", print_bytes(500_000));
+    sh.exits(0, "once job -- sh job").await;
+    let mut process = sh.start("once job -- sh job", &[]);
+    let mut stdout = BufReader::new(process.take_stdout());
+    stdout.fill_buf().await.unwrap();
+    process.signal(Signal::SIGTERM);
+    process.exits(143).await;
 }
 
 #[tokio::test]
