@@ -3,6 +3,7 @@
 use super::{ADMIN, PASSWORD, RedisOptions, SERVICE, ServerMode, is_valkey, rules_for};
 use crate::support::faketime::{clock_environment, preload};
 use crate::support::postgres::run;
+use crate::support::topology::cluster::NODE_TIMEOUT_MS;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -22,8 +23,7 @@ pub(super) fn spawn(options: &RedisOptions, port: u16, bus_port: u16, directory:
             .args(["--cluster-enabled", "yes"])
             .args(["--cluster-port", &bus_port.to_string()])
             .args(["--cluster-require-full-coverage", "no"])
-            // 300 years, so that neither a stall nor a clock jump marks a node as failed.
-            .args(["--cluster-node-timeout", "10000000000000"]),
+            .args(["--cluster-node-timeout", NODE_TIMEOUT_MS]),
         ServerMode::Sentinel(config) => {
             let file = directory.join("sentinel.conf");
             fs::write(&file, config).unwrap();

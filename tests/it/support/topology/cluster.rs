@@ -5,12 +5,17 @@ use crate::support::redis::{ADMIN, PASSWORD, RedisServer};
 
 const SLOTS: usize = 16384;
 
+/// 300 years, so that neither a stall nor a clock jump marks a node as failed.
+pub const NODE_TIMEOUT_MS: &str = "10000000000000";
+
 /// Joins empty nodes. The first `shards` share the slots evenly, and the rest replicate them.
 pub async fn form(nodes: &[RedisServer], shards: usize) {
     let (primaries, replicas) = nodes.split_at(shards);
     for (number, node) in nodes.iter().enumerate() {
         let epoch = format!("CLUSTER SET-CONFIG-EPOCH {}", number + 1);
         node.run(&epoch).await;
+        // Crossing handshakes drop bus links, which Valkey reconnects after a fraction of this timeout.
+        node.run("CONFIG SET cluster-node-timeout 5000").await;
     }
     for (shard, primary) in primaries.iter().enumerate() {
         let first = |shard: usize| (shard * SLOTS).div_ceil(shards);
@@ -23,7 +28,11 @@ pub async fn form(nodes: &[RedisServer], shards: usize) {
         replica.run(&command).await;
     }
     gossip(nodes, replicas.len()).await;
-    nodes.iter().for_each(RedisServer::skip_startup_delay);
+    for node in nodes {
+        let timeout = format!("CONFIG SET cluster-node-timeout {NODE_TIMEOUT_MS}");
+        node.run(&timeout).await;
+        node.skip_startup_delay();
+    }
     for node in nodes {
         wait_until_up(node).await;
     }
@@ -40,7 +49,8 @@ pub async fn wait_until_up(node: &RedisServer) {
     .await;
 }
 
-/// Waits until each node knows every role. MEET saves waiting for the periodic pings.
+/// Waits until each node is connected to the others and knows their roles.
+/// MEET saves waiting for the periodic pings.
 async fn gossip(nodes: &[RedisServer], replicas: usize) {
     for node in nodes {
         for other in nodes.iter().filter(|other| other.port() != node.port()) {
@@ -48,12 +58,14 @@ async fn gossip(nodes: &[RedisServer], replicas: usize) {
             node.run(&format!("CLUSTER MEET 127.0.0.1 {ports}")).await;
         }
     }
-    for node in nodes {
+    // Twice, because a handshake on one node can drop a link of another that was already checked.
+    for node in nodes.iter().chain(nodes) {
         eventually("the nodes to know each other", async || {
             let table: String = node.query("CLUSTER NODES").await;
-            // Valkey keeps duplicate `handshake` entries until the node timeout.
+            let unsettled = ["handshake", "disconnected", "fail"];
+            let is_settled = !unsettled.iter().any(|flag| table.contains(flag));
             let counts = ["master", "slave"].map(|flag| table.matches(flag).count());
-            (counts == [nodes.len() - replicas, replicas]).then_some(())
+            (is_settled && counts == [nodes.len() - replicas, replicas]).then_some(())
         })
         .await;
     }
