@@ -10,6 +10,7 @@ mod sharing;
 mod timing;
 
 use crate::support::builders::*;
+use crate::support::leases::wait_for_queue;
 use crate::support::metrics::Scrape;
 use crate::support::outcome::Request;
 use crate::support::program::Program;
@@ -79,13 +80,6 @@ fn numbers(turns: &[Turn]) -> Vec<usize> {
 async fn queue_length(f: &Fixture, resource: &str) -> usize {
     let lock = f.get_lock(resource).await.unwrap_or_default();
     lock.queue_length.try_into().unwrap()
-}
-
-async fn wait_for_queue(f: &Fixture, resource: &str, length: usize) {
-    eventually(&format!("{length} waiters"), async || {
-        (queue_length(f, resource).await == length).then_some(())
-    })
-    .await;
 }
 
 /// A server instance that can be killed or paused.

@@ -63,9 +63,12 @@ pub async fn when_free(f: &Fixture, request: impl Request + Clone) -> Outcome {
 
 pub async fn wait_for_queue(f: &Fixture, resource: &str, length: usize) {
     eventually(&format!("a queue of {length}"), async || {
-        (f.get_lock(resource).await?.queue_length as usize == length).then_some(())
+        let lock = f.get_lock(resource).await.unwrap_or_default();
+        (lock.queue_length as usize == length).then_some(())
     })
     .await;
+    // Redis can reply to that lookup before it replies to the waiter, but not to a later one.
+    f.get_lock(resource).await;
 }
 
 pub async fn wait_for_waiters(http: SocketAddr, count: usize) {

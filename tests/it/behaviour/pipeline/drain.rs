@@ -11,8 +11,11 @@ async fn only_calls_in_flight_finish(f: &mut Fixture) {
     let pipe = Pipeline::open(&server.coordination().await).await;
     let idle = Pipeline::open(&server.coordination().await).await;
     hold_lock(f, "r").await;
-    let waiter = pipe.send(waiting_lock("r", "b"));
+    // On a quorum, an instance's first waiter polls, so it may have a store call in flight.
+    let first = pipe.send(waiting_lock("r", "b"));
     wait_for_queue(f, "r", 1).await;
+    let waiter = pipe.send(waiting_lock("r", "c"));
+    wait_for_queue(f, "r", 2).await;
     pause_redis(f);
     let in_flight: Vec<_> = (0..300).map(|_| pipe.send(renew_lock("r", "a"))).collect();
     // Its error needs no store, and shows that the earlier calls were read.
@@ -23,6 +26,7 @@ async fn only_calls_in_flight_finish(f: &mut Fixture) {
     assert_draining(waiter.result().await);
     assert_draining(pipe.try_call(claim("new", "a")).await);
     resume_redis(f);
+    assert_draining(first.result().await);
     for sent in in_flight {
         sent.outcome().await.renewed();
     }
