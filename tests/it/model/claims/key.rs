@@ -24,8 +24,9 @@ pub struct Key {
     spent: HashMap<String, Spent>,
     /// Each issued receipt, with the record at that time.
     pub receipts: Vec<(Bytes, Record)>,
-    /// An operator forgot the key, which invalidates this many receipts.
-    void_receipts: usize,
+    /// When the last receipt expires, of those that the store remembers issuing.
+    receipts_until: Tick,
+    /// An operator forgot the key. Until then no receipt is accepted, not even that of a later grant.
     forgotten_until: Tick,
     highest_fence: i64,
 }
@@ -33,7 +34,7 @@ pub struct Key {
 impl Key {
     /// The store loses the key. Clients keep their receipts, and fencing tokens follow the clock.
     pub fn lose(&mut self) {
-        (self.record, self.void_receipts, self.forgotten_until) = (None, 0, 0);
+        (self.record, self.receipts_until, self.forgotten_until) = (None, 0, 0);
         self.spent.clear();
     }
 
@@ -178,6 +179,7 @@ impl Key {
             record.fence = record.fence.max(self.highest_fence + 1);
             self.highest_fence = record.fence;
         }
+        self.receipts_until = self.receipts_until.max(record.expires_at());
         self.receipts.push((grant.receipt.clone(), record.clone()));
         self.record = Some(record.clone());
         Outcome::Claimed(Claimed {
@@ -256,8 +258,7 @@ impl Key {
             .flat_map(|record| [record.expires_at(), record.end + SPENT_TOKEN_RETENTION])
             .chain(self.spent.values().map(|spent| spent.until))
             .fold(self.forgotten_until, Tick::max);
-        let valid = known_until..self.receipts[index].1.expires_at();
-        index >= self.void_receipts && valid.contains(&self.now)
+        (known_until..self.receipts[index].1.expires_at()).contains(&self.now)
     }
 
     pub fn abandon(&mut self, request: &AbandonRequest) -> Outcome {
@@ -319,7 +320,7 @@ impl Key {
             }
             Resolution::Forget(_) => {
                 until = until.max(record.expires_at());
-                (self.void_receipts, self.forgotten_until) = (self.receipts.len(), until);
+                self.forgotten_until = self.forgotten_until.max(until).max(self.receipts_until);
                 self.record.take().unwrap().token
             }
         };
