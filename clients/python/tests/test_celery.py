@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import importlib
 import os
 import shutil
@@ -73,6 +74,8 @@ def tasks(broker: str, claimlock_service: Service) -> Iterator[ModuleType]:
         patch.setenv("CLAIMLOCK_ENDPOINT", claimlock_service.endpoint)
         patch.syspath_prepend(str(HERE))
         yield importlib.import_module("celery_tasks")
+    # An AsyncResult unsubscribes when it is collected. Without the broker, that blocks a later test's thread.
+    gc.collect()
 
 
 @contextmanager
