@@ -60,8 +60,10 @@ impl Proxied {
             Stage::Queued => self.to_redis.set(Mode::HoldReplies).await,
             Stage::Granted => {}
         }
+        // Searching the preloaded scripts too would use up the holder's lease.
+        let (since, token) = (self.to_redis.passed(), token("a"));
         let call = tokio::spawn(wait(r, "a").send(client));
-        let is_sent = async || (self.to_redis.has_passed(token("a").as_bytes(), 0)).then_some(());
+        let is_sent = async || (self.to_redis.has_passed(token.as_bytes(), since)).then_some(());
         eventually("the request to be sent", is_sent).await;
         if self.stage != Stage::Sent {
             wait_for_queue(f, r, 1).await;
