@@ -91,18 +91,24 @@ async fn no_call_fails_during_forward_jumps() {
 
 #[tokio::test]
 async fn no_late_grant_after_backward_jump() {
-    let f = Fixture::with(Backend::Redis, unbatched(store_timeout(ms(500)))).await;
-    let wait_for_calls = async |command, count| {
-        let has_run = async || (f.redis.calls(command).await >= count).then_some(());
-        eventually(command, has_run).await;
-    };
     // The second jump is small compared with the first.
-    for offset in [-24.0 * HOUR, -24.1 * HOUR] {
-        f.redis.set_clock_offset(offset);
-        // The server has processed one clock check once it sends the next.
-        wait_for_calls("time", f.redis.calls("time").await + 2).await;
+    for offsets in [&[-24.0 * HOUR][..], &[-24.0 * HOUR, -24.1 * HOUR]] {
+        // With one connection that has never broken, only clock checks send HELLO. TIME is also
+        // sent by probes, whose replies are discarded.
+        let mut settings = unbatched(store_timeout(secs(2)));
+        settings.redis_connections = 1;
+        let f = Fixture::with(Backend::Redis, settings).await;
+        let wait_for_calls = async |command, count| {
+            let has_run = async || (f.redis.calls(command).await >= count).then_some(());
+            eventually(command, has_run).await;
+        };
+        for offset in offsets {
+            f.redis.set_clock_offset(*offset);
+            // The server has processed one clock check once it sends the next.
+            wait_for_calls("hello", f.redis.calls("hello").await + 2).await;
+        }
         let scripts = f.redis.calls("evalsha").await;
-        let names = Vec::from_iter((0..10).map(|number| format!("{offset} {number}")));
+        let names = Vec::from_iter((0..10).map(|number| format!("{} {number}", offsets.len())));
         f.redis.stop_process();
         join_all(names.iter().map(async |name| {
             let claimed = claim(name, "a").send(f.client());
@@ -122,6 +128,6 @@ async fn no_late_grant_after_backward_jump() {
         for name in &names {
             assert_absent(&mut f.admin(), name).await;
         }
+        f.finish().await;
     }
-    f.finish().await;
 }
