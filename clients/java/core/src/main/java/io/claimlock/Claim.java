@@ -229,9 +229,15 @@ public final class Claim extends Lease implements ClaimResult {
    * @throws LeaseLostException if the claim was no longer held
    */
   public void abandon(Effect effect, String reason) {
-    // Notify running work first, because another caller may hold the claim after the call.
-    lose(new LeaseLostException(LeaseLostException.Reason.RELEASED, "the claim was abandoned"));
-    abandon(session, request, effect, reason);
+    session.end(
+        () -> {
+          // Notify running work first, because another caller may hold the claim after the call.
+          lose(
+              new LeaseLostException(
+                  LeaseLostException.Reason.RELEASED, "the claim was abandoned"));
+          abandon(session, request, effect, reason);
+          return null;
+        });
   }
 
   /**
@@ -255,6 +261,7 @@ public final class Claim extends Lease implements ClaimResult {
     if (!session.leases.contains(this) || isClosed.getAndSet(true)) {
       return;
     }
+    isRunning = false;
     if (completion == null) {
       session.quietly(this::shutDown);
     } else {
@@ -264,15 +271,16 @@ public final class Claim extends Lease implements ClaimResult {
 
   @Override
   void shutDown() {
-    if (completion == null) {
-      abandon(Effect.UNKNOWN, "closed before the work was completed");
-    } else {
+    if (completion != null) {
       retryCompletion();
+    } else if (!isRunning) {
+      abandon(Effect.UNKNOWN, "closed before the work was completed");
     }
   }
 
   private void send(CompleteRequest message) {
-    var response = session.rpc.call(CoordinationServiceGrpc.getCompleteMethod(), message);
+    var response =
+        session.end(() -> session.rpc.call(CoordinationServiceGrpc.getCompleteMethod(), message));
     if (!response.hasCompleted()) {
       throw response.hasLost()
           ? lose(LeaseLostException.from(response.getLost()))

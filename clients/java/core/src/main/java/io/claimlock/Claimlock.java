@@ -45,6 +45,7 @@ public final class Claimlock implements AutoCloseable {
       return new Result<>(codec.decoder().apply(replayOf(result)), true);
     }
     try (claim) {
+      claim.markRunning();
       if (claim.isLost()) {
         claim.fail(new NoEffectException("the lease expired before the work started"));
         claim.checkHeld();
@@ -93,6 +94,7 @@ public final class Claimlock implements AutoCloseable {
   public <T, E extends Throwable> T withLock(LockOptions options, Work<DistributedLock, T, E> work)
       throws E {
     try (DistributedLock lock = lock(options)) {
+      lock.markRunning();
       lock.checkHeld();
       return work.run(lock);
     }
@@ -127,8 +129,9 @@ public final class Claimlock implements AutoCloseable {
   }
 
   /**
-   * Releases all locks, abandons unfinished claims with an unknown effect, and disconnects. Takes
-   * at most the call timeout.
+   * Reports all leases as lost, and gives {@linkplain Lease#markRunning running} work up to 2 s to
+   * finish; after that, its lease is left to expire. Releases the other locks, abandons the other
+   * claims with an unknown effect, and disconnects. Takes at most the call timeout.
    */
   @Override
   public void close() {

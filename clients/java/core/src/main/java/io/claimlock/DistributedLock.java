@@ -63,8 +63,11 @@ public final class DistributedLock extends Lease {
    * @throws LeaseLostException if the lock was no longer held
    */
   public Duration release() {
-    finish();
-    return release(session, request);
+    return session.end(
+        () -> {
+          finish();
+          return release(session, request);
+        });
   }
 
   /**
@@ -74,27 +77,41 @@ public final class DistributedLock extends Lease {
    */
   @Override
   public void close() {
-    if (!session.leases.remove(this)) {
-      checkHeld();
-      return;
+    if (session.leases.contains(this)) {
+      try {
+        releaseIfValid();
+      } catch (CallException e) {
+        session.inBackground(() -> release(session, request));
+      }
     }
-    finish();
-    // A lost lock is not released, because that would skip its lock delay.
     checkHeld();
-    try {
-      release(session, request);
-    } catch (CallException e) {
-      session.inBackground(() -> release(session, request));
+  }
+
+  @Override
+  void signalClosing() {
+    super.signalClosing();
+    if (isRunning) {
+      // Detaches the lease from its stream, which would otherwise end an end-on-close lock.
+      renewer.stop();
     }
   }
 
   @Override
   void shutDown() {
-    boolean wasLost = isLost();
-    // Notify running work first, because another caller may hold the lock after the call.
-    lose(new LeaseLostException(LeaseLostException.Reason.RELEASED, "the client was closed"));
-    if (!wasLost) {
-      release(session, request);
+    if (!isRunning) {
+      releaseIfValid();
+    }
+  }
+
+  /** A lost lock is not released, because that would skip its lock delay. */
+  private void releaseIfValid() {
+    renewer.clock.stop();
+    LeaseLostException loss = renewer.clock.loss();
+    if (loss == null
+        || (loss.equals(session.closing) && Durations.now() < renewer.clock.validUntil())) {
+      release();
+    } else {
+      finish();
     }
   }
 

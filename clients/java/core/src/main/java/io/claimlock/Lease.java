@@ -8,6 +8,7 @@ public abstract sealed class Lease implements AutoCloseable permits Claim, Distr
   final Renewer renewer;
   private final String token;
   private final long fencingToken;
+  volatile boolean isRunning;
 
   Lease(Session session, Renewer renewer, String token, long fencingToken) {
     this.session = session;
@@ -45,6 +46,14 @@ public abstract sealed class Lease implements AutoCloseable permits Claim, Distr
     return renewer.clock.whenLost();
   }
 
+  /**
+   * Declares that work runs under this lease until it is closed, so that {@link Claimlock#close}
+   * does not end it early. Call {@link #checkHeld} afterwards.
+   */
+  public void markRunning() {
+    isRunning = true;
+  }
+
   /** Reports the lease as lost and lets it expire. Use it if the work may still be running. */
   public void stopRenewing() {
     lose(new LeaseLostException(LeaseLostException.Reason.NOT_RENEWED, "renewal was stopped"));
@@ -53,7 +62,12 @@ public abstract sealed class Lease implements AutoCloseable permits Claim, Distr
   @Override
   public abstract void close();
 
-  /** Ends the lease because the client is closing. */
+  /** Asks the work to stop, because the client is closing. */
+  void signalClosing() {
+    renewer.clock.lose(session.closing);
+  }
+
+  /** Ends the lease because the client is closing, unless its work is still running. */
   abstract void shutDown();
 
   final LeaseLostException lose(LeaseLostException loss) {

@@ -4,11 +4,13 @@ import static io.claimlock.Durations.nanos;
 import static io.claimlock.Durations.now;
 import static java.util.concurrent.TimeUnit.NANOSECONDS;
 
+import com.google.common.util.concurrent.Uninterruptibles;
 import com.google.protobuf.Duration;
 import com.google.protobuf.Message;
 import java.lang.System.Logger.Level;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.ExecutionException;
 import java.util.concurrent.Executor;
 import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
@@ -17,7 +19,10 @@ import java.util.concurrent.ScheduledExecutorService;
 import java.util.concurrent.ScheduledThreadPoolExecutor;
 import java.util.concurrent.ThreadFactory;
 import java.util.concurrent.ThreadPoolExecutor;
+import java.util.concurrent.TimeoutException;
+import java.util.concurrent.atomic.AtomicInteger;
 import java.util.function.Function;
+import java.util.function.Supplier;
 
 /** What a client shares with its claims and locks: the connection and the background threads. */
 final class Session {
@@ -25,6 +30,13 @@ final class Session {
 
   /** The first response that granted a lease, or the one that refused it, and the lease's clock. */
   record Grant<R>(R response, LeaseClock clock) {}
+
+  /** How long an interrupted thread waits for a release, and a closing client for running work. */
+  private static final long GRACE = 2 * Durations.SECOND;
+
+  /** The loss that every lease reports once the client is closing. */
+  final LeaseLostException closing =
+      new LeaseLostException(LeaseLostException.Reason.RELEASED, "the client was closed");
 
   final String tenant;
   final Rpc rpc;
@@ -39,6 +51,7 @@ final class Session {
 
   private final ExecutorService background =
       Executors.newCachedThreadPool(daemon("claimlock-background"));
+  private final AtomicInteger endsInFlight = new AtomicInteger();
   private volatile boolean isClosing;
 
   Session(Settings settings) {
@@ -89,6 +102,29 @@ final class Session {
     return lease;
   }
 
+  /**
+   * Runs a call that ends a lease. After an interrupt, repeats it in the background and waits
+   * briefly, because the process may be about to exit.
+   */
+  <T> T end(Supplier<T> call) {
+    endsInFlight.incrementAndGet();
+    try {
+      return call.get();
+    } catch (CallException e) {
+      if (e.kind() != CallException.Kind.CANCELLED) {
+        throw e;
+      }
+      try {
+        return Uninterruptibles.getUninterruptibly(
+            background.submit(call::get), GRACE, NANOSECONDS);
+      } catch (ExecutionException | TimeoutException | RejectedExecutionException failure) {
+        throw failure.getCause() instanceof ClaimlockException cause ? cause : e;
+      }
+    } finally {
+      endsInFlight.decrementAndGet();
+    }
+  }
+
   /** Runs a task that {@link #close} waits for. */
   void inBackground(Runnable task) {
     try {
@@ -122,13 +158,17 @@ final class Session {
       return;
     }
     isClosing = true;
+    long deadline = now() + rpc.callTimeout;
+    long graceEnd = now() + Math.min(GRACE, rpc.callTimeout / 2);
+    // Signal first: work that is marked as running after this sees the loss and does not start.
+    leases.forEach(Lease::signalClosing);
+    while (now() < graceEnd
+        && (leases.stream().anyMatch(lease -> lease.isRunning) || endsInFlight.get() > 0)) {
+      Uninterruptibles.sleepUninterruptibly(5 * Durations.MILLISECOND, NANOSECONDS);
+    }
     leases.forEach(lease -> inBackground(lease::shutDown));
     background.shutdown();
-    try {
-      background.awaitTermination(rpc.callTimeout, NANOSECONDS);
-    } catch (InterruptedException e) {
-      Thread.currentThread().interrupt();
-    }
+    Uninterruptibles.awaitTerminationUninterruptibly(background, deadline - now(), NANOSECONDS);
     leases.forEach(Lease::stopRenewing);
     background.shutdownNow();
     rpc.close();

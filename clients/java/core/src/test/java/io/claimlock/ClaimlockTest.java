@@ -16,12 +16,16 @@ import java.nio.file.Path;
 import java.time.Duration;
 import java.util.List;
 import java.util.Optional;
+import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CopyOnWriteArrayList;
+import java.util.stream.Stream;
 import org.junit.jupiter.api.AfterAll;
 import org.junit.jupiter.api.BeforeAll;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.api.io.TempDir;
+import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.ValueSource;
 
 /** What is specific to Java, or not covered by the conformance suite. */
 @Timeout(60)
@@ -117,7 +121,7 @@ class ClaimlockTest {
     Work<Claim, String, RuntimeException> declined =
         claim -> {
           var e = new NoEffectException("declined");
-          // The interrupt cancels this Abandon, so the claim sees the exception a second time.
+          // The claim sees the exception twice: here, and when it is thrown.
           Thread.currentThread().interrupt();
           claim.fail(e);
           Thread.interrupted();
@@ -157,6 +161,44 @@ class ClaimlockTest {
     assertThat(lock.whenLost()).succeedsWithin(10, SECONDS);
     assertThatThrownBy(() -> closing.claim(ClaimOptions.key("closed")))
         .hasMessageContaining("closed");
+  }
+
+  @ParameterizedTest
+  @ValueSource(booleans = {true, false})
+  void closeEndsOnlyStoppedWork(boolean stops) {
+    var key = ClaimOptions.key("stops-" + stops);
+    var job = LockOptions.resource("stops-" + stops).endOnClose();
+    var closing = new Claimlock(server.settings());
+    var started = new CompletableFuture<Void>();
+    var closed = started.thenRunAsync(closing::close);
+    Work<Claim, String, RuntimeException> work =
+        claim -> {
+          started.complete(null);
+          (stops ? claim.whenLost().toCompletableFuture() : closed).join();
+          return "done";
+        };
+    assertThatThrownBy(
+            () -> closing.withLock(job, lock -> closing.idempotent(key, Codec.TEXT, work)))
+        .isInstanceOf(stops ? LeaseLostException.class : NotStoredException.class);
+    closed.join();
+    assertThat(client.tryLock(job).isPresent()).isEqualTo(stops);
+    assertThat(client.claim(key))
+        .isInstanceOf(stops ? ClaimResult.Replay.class : ClaimResult.InFlight.class);
+  }
+
+  @Test
+  void anInterruptedThreadEndsLeases() {
+    var closing = new Claimlock(server.settings());
+    var claim = (Claim) closing.claim(ClaimOptions.key("abandoned"));
+    var jobs = Stream.of("release", "close", "shutdown").map(LockOptions::resource).toList();
+    var locks = jobs.stream().map(closing::lock).toList();
+    Thread.currentThread().interrupt();
+    claim.abandon(Claim.Effect.NONE, "interrupted");
+    locks.get(0).release();
+    locks.get(1).close();
+    closing.close();
+    assertThat(Thread.interrupted()).isTrue();
+    assertThat(jobs).allMatch(job -> client.tryLock(job).isPresent());
   }
 
   @Test

@@ -45,6 +45,7 @@ public final class Driver {
   private final Map<Long, Thread> commands = new ConcurrentHashMap<>();
   private final Map<String, Lease> leases = new ConcurrentHashMap<>();
   private final Map<String, BlockingQueue<Command>> endings = new ConcurrentHashMap<>();
+private volatile boolean isClosing;
 
   public static void main(String[] args) throws IOException {
     var driver = new Driver();
@@ -52,8 +53,10 @@ public final class Driver {
     for (String line = in.readLine(); line != null; line = in.readLine()) {
       driver.start(JsonParser.parseString(line).getAsJsonObject());
     }
-    driver.client.close();
+    driver.close();
   }
+
+private void close() { isClosing = true; client.close(); }
 
   private void start(JsonObject json) {
     long id = json.get("id").getAsLong();
@@ -137,7 +140,7 @@ public final class Driver {
       }
       case "finish", "fail" -> endings.get(command.text("of")).add(command);
       case "cancel" -> commands.get(Long.valueOf(command.text("call"))).interrupt();
-      case "close" -> client.close();
+      case "close" -> close();
       default -> throw new UnsupportedOperationException(command.text("do"));
     }
     return Map.of();
@@ -166,6 +169,8 @@ public final class Driver {
     var event = grant(command, lease);
     event.putAll(Map.of("event", "working", "of", command.text("as")));
     out.println(gson.toJson(event));
+    var worker = Thread.currentThread();
+    lease.whenLost().thenRun(() -> { if (isClosing) { worker.interrupt(); } });
     Command end = ending.take();
     if (end.text("do").equals("fail")) {
       throw end.text("effect").equals("NONE") ? new NoEffectException("failed") : new WorkFailed();

@@ -3,9 +3,11 @@ package io.claimlock;
 import static java.nio.charset.StandardCharsets.UTF_8;
 
 import java.io.IOException;
+import java.io.UncheckedIOException;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.util.ArrayList;
+import java.util.Comparator;
 import java.util.List;
 import java.util.Objects;
 import java.util.concurrent.CompletableFuture;
@@ -13,12 +15,28 @@ import java.util.concurrent.TimeUnit;
 import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 
-/** A real server on free loopback ports. {@code CLAIMLOCK_BIN} names the binary. */
+/**
+ * A real server for tests, on free loopback ports. Runs {@code CLAIMLOCK_BIN}, or else {@code
+ * claimlock} from the path.
+ */
 public final class TestServer implements AutoCloseable {
   private final Path directory;
   private final List<String> flags;
   private String address = "127.0.0.1:0";
-  private Process process;
+  private volatile Process process;
+
+  /**
+   * Starts a server with temporary data. When the JVM exits, it is stopped and the data deleted.
+   */
+  public static TestServer throwaway(String... flags) {
+    try {
+      var server = new TestServer(Files.createTempDirectory("claimlock-"), flags);
+      Runtime.getRuntime().addShutdownHook(new Thread(server::discard));
+      return server;
+    } catch (IOException e) {
+      throw new UncheckedIOException("cannot start claimlock from CLAIMLOCK_BIN or the PATH", e);
+    }
+  }
 
   public TestServer(Path directory, String... flags) throws IOException {
     this.directory = directory;
@@ -68,10 +86,19 @@ public final class TestServer implements AutoCloseable {
     process.onExit().join();
   }
 
+  private void discard() {
+    close();
+    try (var files = Files.walk(directory)) {
+      files.sorted(Comparator.reverseOrder()).forEach(file -> file.toFile().delete());
+    } catch (IOException e) {
+      throw new UncheckedIOException(e);
+    }
+  }
+
   private static ProcessBuilder command(String... arguments) {
     String binary = System.getenv("CLAIMLOCK_BIN");
     List<String> words = new ArrayList<>(List.of(arguments));
-    words.add(0, Objects.requireNonNull(binary, "set CLAIMLOCK_BIN to the claimlock binary"));
+    words.add(0, Objects.requireNonNullElse(binary, "claimlock"));
     var builder = new ProcessBuilder(words);
     builder.environment().keySet().removeIf(name -> name.startsWith("CLAIMLOCK_"));
     return builder;
