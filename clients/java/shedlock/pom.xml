@@ -24,13 +24,6 @@
       <scope>provided</scope>
     </dependency>
     <dependency>
-      <groupId>io.claimlock</groupId>
-      <artifactId>claimlock</artifactId>
-      <version>${project.version}</version>
-      <type>test-jar</type>
-      <scope>test</scope>
-    </dependency>
-    <dependency>
       <groupId>net.javacrumbs.shedlock</groupId>
       <artifactId>shedlock-spring</artifactId>
       <version>${shedlock.version}</version>

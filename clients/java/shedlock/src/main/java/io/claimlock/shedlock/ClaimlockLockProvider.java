@@ -1,12 +1,19 @@
 package io.claimlock.shedlock;
 
+import com.google.common.collect.Comparators;
+import io.claimlock.CallException;
 import io.claimlock.Claimlock;
 import io.claimlock.DistributedLock;
 import io.claimlock.LeaseLostException;
 import io.claimlock.LockOptions;
 import java.lang.System.Logger.Level;
 import java.time.Duration;
+import java.util.List;
 import java.util.Optional;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.TimeUnit;
+import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.stream.Stream;
 import net.javacrumbs.shedlock.core.AbstractSimpleLock;
 import net.javacrumbs.shedlock.core.LockConfiguration;
 import net.javacrumbs.shedlock.core.LockProvider;
@@ -20,9 +27,13 @@ import net.javacrumbs.shedlock.support.Utils;
  */
 public final class ClaimlockLockProvider implements LockProvider {
   private static final System.Logger LOG = System.getLogger("io.claimlock");
-  private static final Duration MAX_LEASE = Duration.ofHours(24);
+
+  /** The longest lease of a server, of a default lock quorum, and of stricter ones. */
+  private static final List<Duration> LIMITS =
+      Stream.of(86_400, 60, 30, 10, 2).map(Duration::ofSeconds).toList();
 
   private final Claimlock client;
+  private final AtomicBoolean hasWarned = new AtomicBoolean();
 
   public ClaimlockLockProvider(Claimlock client) {
     this.client = client;
@@ -30,25 +41,72 @@ public final class ClaimlockLockProvider implements LockProvider {
 
   @Override
   public Optional<SimpleLock> lock(LockConfiguration configuration) {
-    Duration atMost = configuration.getLockAtMostFor();
+    for (int i = 0; ; i++) {
+      try {
+        Optional<SimpleLock> lock = lock(configuration, LIMITS.get(i));
+        if (i > 0 && !hasWarned.getAndSet(true)) {
+          LOG.log(
+              Level.WARNING,
+              "the server limits leases, so lock {0} outlasts this process by at most {1}",
+              configuration.getName(),
+              LIMITS.get(i));
+        }
+        return lock;
+      } catch (CallException e) {
+        // The API does not expose the limit, and a rejected request has no effect.
+        if (e.kind() != CallException.Kind.INVALID || i == LIMITS.size() - 1) {
+          throw e;
+        }
+      }
+    }
+  }
+
+  private Optional<SimpleLock> lock(LockConfiguration configuration, Duration limit) {
+    Duration atLeast = configuration.getLockAtLeastFor();
     var options =
         LockOptions.resource(configuration.getName())
             .holder(Utils.getHostname())
-            .lease(atMost.compareTo(MAX_LEASE) < 0 ? atMost : MAX_LEASE)
-            .holdAtLeast(configuration.getLockAtLeastFor());
-    return client.tryLock(options).map(lock -> new HeldLock(configuration, lock));
+            .lease(Comparators.min(configuration.getLockAtMostFor(), limit))
+            .holdAtLeast(Comparators.min(atLeast, limit));
+    long keepUntil = System.nanoTime() + (atLeast.compareTo(limit) > 0 ? atLeast.toNanos() : 0);
+    return client
+        .tryLock(options)
+        .map(
+            lock -> {
+              lock.markRunning();
+              if (lock.isLost()) {
+                // This throws, so the job does not start.
+                lock.close();
+              }
+              return new HeldLock(configuration, lock, keepUntil);
+            });
   }
 
   private static final class HeldLock extends AbstractSimpleLock {
     private final DistributedLock lock;
 
-    HeldLock(LockConfiguration configuration, DistributedLock lock) {
+    /** The end of a minimum hold time that is too long for the server to enforce. */
+    private final long keepUntil;
+
+    HeldLock(LockConfiguration configuration, DistributedLock lock, long keepUntil) {
       super(configuration);
       this.lock = lock;
+      this.keepUntil = keepUntil;
     }
 
     @Override
     protected void doUnlock() {
+      long left = keepUntil - System.nanoTime();
+      if (left <= 0 || lock.isLost()) {
+        release();
+      } else {
+        // The job is done, so a closing client need not wait for it.
+        lock.whenLost().thenRun(lock::stopRenewing);
+        CompletableFuture.delayedExecutor(left, TimeUnit.NANOSECONDS).execute(this::release);
+      }
+    }
+
+    private void release() {
       try {
         lock.close();
       } catch (LeaseLostException e) {
@@ -67,7 +125,7 @@ public final class ClaimlockLockProvider implements LockProvider {
         doUnlock();
         return Optional.empty();
       }
-      return Optional.of(new HeldLock(extended, lock));
+      return Optional.of(new HeldLock(extended, lock, keepUntil));
     }
   }
 }

@@ -6,12 +6,19 @@ import io.claimlock.Claimlock;
 import io.claimlock.LockOptions;
 import io.claimlock.TestServer;
 import java.io.IOException;
+import java.net.InetAddress;
+import java.net.ServerSocket;
 import java.nio.file.Path;
 import java.time.Duration;
+import java.time.Instant;
+import java.util.HashMap;
+import java.util.Optional;
 import java.util.concurrent.atomic.AtomicInteger;
 import net.javacrumbs.shedlock.core.LockAssert;
+import net.javacrumbs.shedlock.core.LockConfiguration;
 import net.javacrumbs.shedlock.core.LockExtender;
 import net.javacrumbs.shedlock.core.LockProvider;
+import net.javacrumbs.shedlock.core.SimpleLock;
 import net.javacrumbs.shedlock.spring.annotation.EnableSchedulerLock;
 import net.javacrumbs.shedlock.spring.annotation.SchedulerLock;
 import org.junit.jupiter.api.AfterAll;
@@ -85,6 +92,47 @@ class ClaimlockLockProviderTest {
     jobs.brief(runs::incrementAndGet);
     jobs.brief(runs::incrementAndGet);
     assertThat(runs).hasValue(1);
+  }
+
+  private static Optional<SimpleLock> lock(Claimlock client, Duration atLeast) {
+    var job = new LockConfiguration(Instant.now(), "job", Duration.ofMinutes(10), atLeast);
+    return new ClaimlockLockProvider(client).lock(job);
+  }
+
+  @Test
+  void shutdownKeepsARunningJobsLock() {
+    try (var closing = new Claimlock(server.settings())) {
+      assertThat(lock(closing, Duration.ZERO)).isPresent();
+    }
+    assertThat(lock(client, Duration.ZERO)).isEmpty();
+  }
+
+  @Test
+  void timesAboveAQuorumsLimit() throws IOException {
+    var members = new HashMap<String, Process>();
+    try {
+      while (members.size() < 3) {
+        var free = new ServerSocket(0, 1, InetAddress.getLoopbackAddress());
+        free.close();
+        String port = Integer.toString(free.getLocalPort());
+        var redis =
+            new ProcessBuilder("redis-server", "--bind", "127.0.0.1", "--port", port, "--save", "");
+        members.put("redis://127.0.0.1:" + port, redis.start());
+      }
+      String urls = "--lock-quorum-url=" + String.join(",", members.keySet());
+      var wait = Duration.ofSeconds(30);
+      try (var quorum = TestServer.throwaway(urls, "--lock-quorum-max-lease=2s");
+          var limited = new Claimlock(quorum.settings().callTimeout(wait))) {
+        // The first call outlasts the members' quarantine.
+        lock(limited, Duration.ZERO).orElseThrow().unlock();
+        Instant due = Instant.now().plusSeconds(3);
+        lock(limited, Duration.ofSeconds(3)).orElseThrow().unlock();
+        limited.lock(LockOptions.resource("job").lease(Duration.ofSeconds(2)).maxWait(wait));
+        assertThat(Instant.now()).isAfter(due);
+      }
+    } finally {
+      members.values().forEach(Process::destroy);
+    }
   }
 
   @Test
