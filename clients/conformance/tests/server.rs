@@ -1,6 +1,7 @@
 //! The server that the suites start.
 
-use claimlock_client::{Client, Request};
+use claimlock_client::testing::TestServer;
+use claimlock_client::{Attempt, Client, Request};
 use claimlock_conformance::options::sibling_binary;
 use claimlock_conformance::server::Server;
 use tokio::net::{TcpSocket, TcpStream};
@@ -45,4 +46,23 @@ async fn restart_keeps_ports_and_data() {
         "{retry:?} after {claimed:?}"
     );
     server.stop().await.expect("it stops");
+}
+
+#[tokio::test]
+async fn test_server_runs_until_dropped() {
+    assert!(TestServer::start_binary("/missing/claimlock").is_err());
+    let server = TestServer::start_binary(sibling_binary("claimlock").unwrap()).unwrap();
+    let client = Client::connect_lazily(server.endpoint()).unwrap();
+    let attempt = client.begin(&Request::new("k")).await.unwrap();
+    assert!(matches!(attempt, Attempt::Claimed(_)));
+
+    let mut connection =
+        std::net::TcpStream::connect(&server.endpoint()["http://".len()..]).unwrap();
+    drop(server);
+    connection.set_nonblocking(true).unwrap();
+    let end = std::io::copy(&mut connection, &mut std::io::sink());
+    assert_ne!(
+        end.map_err(|error| error.kind()),
+        Err(std::io::ErrorKind::WouldBlock)
+    );
 }

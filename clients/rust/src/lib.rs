@@ -73,6 +73,8 @@ mod pending_grant;
 mod pipeline;
 mod request;
 mod settings;
+#[cfg(unix)]
+pub mod testing;
 mod time;
 mod transport;
 
