@@ -37,7 +37,13 @@ enum Gate {
     Smoke,
 }
 
-const SMOKE_FILES: [&str; 4] = ["every_call", "first_and_replay", "users", "valid_retries"];
+const SMOKE_FILES: [&str; 5] = [
+    "every_call",
+    "first_and_replay",
+    "marks_and_redirects",
+    "users",
+    "valid_retries",
+];
 
 /// The other `calls` clients also have a smoke run over Pipeline.
 const UNARY_ONLY: [&str; 2] = ["go", "java"];

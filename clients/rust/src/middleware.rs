@@ -29,6 +29,7 @@ mod execution;
 mod form;
 mod identity;
 mod problem;
+mod redirect;
 mod stored;
 
 pub use claimed::Claimed;
@@ -41,7 +42,7 @@ use futures_util::future::{BoxFuture, FutureExt as _};
 use http::{HeaderName, Method, Request, Response, StatusCode, request, response};
 use serde_json::Value;
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -85,6 +86,9 @@ pub struct IdempotencyLayer {
     /// The policy, lease, retention and wait of every claim.
     template: crate::Request,
     response_retention: Option<Duration>,
+    /// `None` for POST and PATCH.
+    methods: Option<Vec<Method>>,
+    ignored_key_warning: Arc<Once>,
     key_required: bool,
     fail_open: bool,
     max_body: usize,
@@ -119,6 +123,8 @@ impl IdempotencyLayer {
             scope: None,
             template: crate::Request::default().on_lease_over(policy),
             response_retention: None,
+            methods: None,
+            ignored_key_warning: Arc::new(Once::new()),
             key_required: true,
             fail_open: false,
             max_body: 8 << 20,
@@ -133,13 +139,20 @@ impl IdempotencyLayer {
         }
     }
 
-    /// Whether the layer applies to a method. Some servers ignore its case.
+    /// Whether a method is protected by default. Some servers ignore its case.
     #[doc(hidden)]
     #[must_use]
     pub fn covers(method: &Method) -> bool {
         ["POST", "PATCH"]
             .iter()
             .any(|name| name.eq_ignore_ascii_case(method.as_str()))
+    }
+
+    /// Replaces the protected methods, POST and PATCH. A layer cannot tell whether it wraps one
+    /// route or a router, so a PUT or DELETE route needs this.
+    pub fn methods(mut self, methods: impl IntoIterator<Item = Method>) -> Self {
+        self.methods = Some(methods.into_iter().collect());
+        self
     }
 
     /// Replaces the policy.
@@ -223,7 +236,8 @@ impl IdempotencyLayer {
     }
 
     /// Selects the responses to store. The default is 200 to 499 except 408, 409, 425 and 429. By
-    /// default, 401, 429, 307 and 308 also free the key, unless the handler used its [`Claimed`].
+    /// default, 401, 429, 308 and a 307 that changes only the trailing slash, scheme or host free
+    /// the key, unless the handler used its [`Claimed`].
     pub fn store_status(
         mut self,
         select: impl Fn(StatusCode) -> bool + Send + Sync + 'static,
@@ -262,6 +276,26 @@ impl IdempotencyLayer {
     pub fn on_event(mut self, hook: impl Fn(&Event<'_>) + Send + Sync + 'static) -> Self {
         self.on_event = Some(Arc::new(hook));
         self
+    }
+
+    fn protects(&self, request: &Request<Body>) -> bool {
+        let method = request.method();
+        let has_key = request.headers().contains_key(IDEMPOTENCY_KEY);
+        let is_same = |other: &Method| other.as_str().eq_ignore_ascii_case(method.as_str());
+        let is_covered = match &self.methods {
+            Some(methods) => methods.iter().any(is_same),
+            None => Self::covers(method),
+        };
+        if request.extensions().get::<Claimed>().is_some() && self.methods.is_none() {
+            // An outer layer chose the method, and this one's scope and policy must still apply.
+            return true;
+        }
+        if has_key && !is_covered && !method.is_safe() && self.methods.is_none() {
+            self.ignored_key_warning.call_once(|| {
+                tracing::warn!(%method, "Idempotency-Key ignored; set IdempotencyLayer::methods");
+            });
+        }
+        is_covered && (has_key || self.key_required)
     }
 
     fn report(&self, outcome: &'static str, error: Option<&str>) {
@@ -324,8 +358,7 @@ where
         let mut inner = std::mem::replace(&mut self.inner, unpolled);
         let next = move |request| async move { Ok(inner.call(request).await?.map(Body::new)) };
         let request = request.map(Body::new);
-        let has_key = request.headers().contains_key(IDEMPOTENCY_KEY);
-        if !IdempotencyLayer::covers(request.method()) || !(has_key || self.layer.key_required) {
+        if !self.layer.protects(&request) {
             return next(request).boxed();
         }
         let layer = self.layer.clone();

@@ -6,12 +6,8 @@
         requests:
           - { do: refuse=401, expect: { status: 401, not_ours: true } }
           - { do: refuse=429, expect: { status: 429, not_ours: true } }
-          - { do: refuse=307, expect: { status: 307, not_ours: true } }
-          - { do: refuse=308, expect: { status: 308, not_ours: true } }
           - { to: /orders/uncertain, do: refuse=401, expect: { status: 401, not_ours: true } }
           - { to: /orders/uncertain, do: refuse=429, expect: { status: 429, not_ours: true } }
-          - { to: /orders/uncertain, do: refuse=307, expect: { status: 307, not_ours: true } }
-          - { to: /orders/uncertain, do: refuse=308, expect: { status: 308, not_ours: true } }
     - send: { as: first, expect: { fresh: 201, headers: { X-Taken-Over: "false" } } }
     - send: { expect: { replay: first } }
 

@@ -5,7 +5,7 @@ use super::execution::Execution;
 use super::problem::{
     BODY_TIMEOUT, IN_FLIGHT, LOST, MISCONFIGURED, MISMATCH, Problem, UNAVAILABLE, UNCERTAIN,
 };
-use super::{Claimed, IdempotencyLayer, form, identity, stored};
+use super::{Claimed, IdempotencyLayer, form, identity, redirect, stored};
 use crate::proto::claim_request::Request as Content;
 use crate::proto::{LeaseOverPolicy, claim_response::Outcome};
 use crate::{Attempt, Client, FailureKind, time};
@@ -100,6 +100,7 @@ async fn decide(
                 handle,
                 buffer,
                 accepted,
+                url: redirect::request_url(head),
             };
             Ok(Decision::Execute(execution, body.into()))
         }
@@ -137,6 +138,12 @@ async fn claim(
     let attempt = client.begin_with(&request, |_| is_in_flight = true).await;
     layer.breaker.record(&attempt);
     match attempt {
+        Ok(Attempt::Mismatch(first)) if first.operation != request.message.operation => {
+            let redirect = redirect::find(client, &request.message).await?;
+            Ok(Some(
+                redirect.map_or(Attempt::Mismatch(first), Attempt::Replay),
+            ))
+        }
         // Release 0.1.0 compares a form's raw bytes. The key is in use, so this cannot fail open.
         Ok(Attempt::Mismatch(_)) if is_form => {
             request.message.request = Some(identity::content(content_type, body));

@@ -3,7 +3,7 @@
 use super::buffer::{Buffer, next_chunk};
 use super::claimed::State;
 use super::problem::{LOST, NOT_STORED, Problem, RESPONSE_GONE, UPSTREAM_FAILED};
-use super::{Claimed, IdempotencyLayer, stored};
+use super::{Claimed, IdempotencyLayer, redirect, stored};
 use crate::{Attempt, Claim, Client, Effect, Failure, FailureKind, Loss, Policy, proto};
 use axum::body::{Body, Bytes};
 use futures_util::FutureExt as _;
@@ -25,6 +25,7 @@ pub(super) struct Execution {
     pub(super) buffer: Buffer,
     /// The request's `Accept-Encoding`.
     pub(super) accepted: Vec<String>,
+    pub(super) url: String,
 }
 
 /// The result of completing a claim.
@@ -49,6 +50,7 @@ impl Execution {
             handle,
             mut buffer,
             accepted,
+            url,
         } = self;
         let work = AssertUnwindSafe(async {
             let (head, body) = handler.await?.into_parts();
@@ -73,9 +75,14 @@ impl Execution {
         };
         let start = buffer.freeze();
 
-        if let Some(no_effect) = abandonment(layer, state, head.status) {
+        let is_routing = redirect::is_routing(&url, &head);
+        if let Some(no_effect) = abandonment(layer, state, head.status, is_routing) {
             let reason = format!("status {}", head.status.as_u16());
             abandon(claim, State { no_effect, ..state }, &reason).await;
+            if is_routing && no_effect {
+                let retention = layer.response_retention;
+                redirect::store(&client, handle.message(), &url, &head, retention).await;
+            }
             return Ok(Response::from_parts(head, resume(&client, start, overflow)));
         }
         let record = stored::record(layer, &head, overflow.is_none().then_some(&start));
@@ -152,10 +159,15 @@ fn resume(client: &Client, start: Bytes, overflow: Option<(Bytes, Body)>) -> Bod
 }
 
 /// Returns `None` if the response is to be stored, and otherwise whether the attempt had no effect.
-fn abandonment(layer: &IdempotencyLayer, state: State, status: StatusCode) -> Option<bool> {
+fn abandonment(
+    layer: &IdempotencyLayer,
+    state: State,
+    status: StatusCode,
+    is_routing: bool,
+) -> Option<bool> {
     let code = status.as_u16();
     let has_defaults = layer.store_status.is_none() && !state.custom_statuses;
-    let is_refusal = has_defaults && matches!(code, 307 | 308 | 401 | 429);
+    let is_refusal = has_defaults && (is_routing || matches!(code, 401 | 429));
     if is_refusal && !state.possible_effect || state.no_effect && code >= 400 {
         return Some(true);
     }

@@ -77,13 +77,17 @@ pub(super) fn scope(user: Option<String>) -> Result<String, Problem> {
     }
 }
 
-/// `METHOD path?query` as sent, even under a nested router.
-pub(super) fn operation(request: &request::Parts) -> String {
+/// `path?query` as sent, even under a nested router.
+pub(super) fn target(request: &request::Parts) -> &str {
     let uri = request
         .extensions
         .get::<OriginalUri>()
         .map_or(&request.uri, |uri| &uri.0);
-    let target = uri.path_and_query().map_or("/", |target| target.as_str());
+    uri.path_and_query().map_or("/", |target| target.as_str())
+}
+
+pub(super) fn operation(request: &request::Parts) -> String {
+    let target = target(request);
     match format!("{} {target}", request.method) {
         operation if operation.len() <= MAX_NAME => operation,
         _ => format!("{} sha256:{}", request.method, hex_digest(target)),
@@ -110,7 +114,7 @@ pub(super) fn media_type(content_type: &[u8]) -> Vec<u8> {
         .to_ascii_lowercase()
 }
 
-fn hex_digest(text: &str) -> String {
+pub(super) fn hex_digest(text: &str) -> String {
     Sha256::digest(text)
         .iter()
         .map(|byte| format!("{byte:02x}"))

@@ -53,7 +53,7 @@ pub async fn start(
         .ok_or("the gateway did not start")?;
     let admin = lines.next_line().await?.unwrap_or_default();
     let admin: SocketAddr = admin.rsplit('/').next().unwrap_or_default().parse()?;
-    let routes = Router::new()
+    let routes = handlers::redirects()
         .route("/orders", post(handlers::create))
         .route(
             "/orders/{order}",

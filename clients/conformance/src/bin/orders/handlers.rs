@@ -1,9 +1,11 @@
 //! The handlers. They get their claim from the layer's extension or from the gateway's headers.
 
+use axum::Router;
 use axum::body::{Body, Bytes, to_bytes};
 use axum::extract::{Path, Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
-use axum::response::{IntoResponse, Response};
+use axum::response::{IntoResponse, Redirect, Response};
+use axum::routing::post;
 use claimlock_client::middleware::Claimed;
 use futures_util::stream;
 use serde_json::{Value, json};
@@ -62,6 +64,12 @@ pub fn user(headers: &HeaderMap) -> String {
     header(headers, "x-user").unwrap_or("anonymous").to_owned()
 }
 
+pub fn redirects() -> Router<Arc<AppState>> {
+    Router::new()
+        .route("/orders/", post(Redirect::temporary("/orders")))
+        .route("/orders/moved", post(Redirect::permanent("/orders")))
+}
+
 pub async fn read(State(state): State<Arc<AppState>>, Path(order): Path<u64>) -> impl IntoResponse {
     let reads = state.reads.fetch_add(1, Ordering::Relaxed) + 1;
     let headers = [
@@ -103,7 +111,11 @@ pub async fn create(State(state): State<Arc<AppState>>, request: Request) -> Res
     }
     if let Some(status) = steps.get("refuse") {
         let effect = effect("possible").filter(|_| has("checkpoint"));
-        return (status.parse::<StatusCode>().unwrap(), effect, "refused").into_response();
+        let status: StatusCode = status.parse().unwrap();
+        let location = status
+            .is_redirection()
+            .then_some([("location", "/receipt")]);
+        return (status, effect, location, "refused").into_response();
     }
     assert!(
         !has("throw") && !has("throw-no-effect"),

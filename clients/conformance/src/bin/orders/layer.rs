@@ -3,10 +3,10 @@
 use crate::handlers::{self, AppState};
 use axum::Router;
 use axum::extract::Request;
-use axum::http::StatusCode;
+use axum::http::{Method, StatusCode};
 use axum::middleware::{Next, from_fn};
 use axum::response::IntoResponse as _;
-use axum::routing::{get, post};
+use axum::routing::{any, get};
 use claimlock_client::middleware::IdempotencyLayer;
 use claimlock_client::{BadSettings, Client, Policy, Settings};
 use serde_json::json;
@@ -46,7 +46,7 @@ pub fn routes(
         },
     );
 
-    let create = || post(handlers::create).patch(handlers::create);
+    let create = || any(handlers::create);
     let authenticate = from_fn(async |request: Request, next: Next| {
         match request.headers().contains_key("x-user") {
             true => next.run(request).await,
@@ -66,6 +66,7 @@ pub fn routes(
     for (path, layer) in [
         ("/", layer()),
         ("/patch", layer()),
+        ("/marked", layer().methods([Method::PUT, Method::DELETE])),
         ("/optional", layer().key_required(false)),
         ("/waiting", layer().wait(Duration::from_secs(5))),
         ("/uncertain", uncertain()),
@@ -88,7 +89,8 @@ pub fn routes(
         crate::hooks(|outcome| *events.lock().unwrap().get(outcome).unwrap_or(&0))
     };
     // Nesting strips the prefix from the URI, and the operation must still include it.
-    Ok(Router::new()
+    Ok(handlers::redirects()
+        .route_layer(layer())
         .nest("/orders", orders)
         .route("/hooks", get(hooks)))
 }
