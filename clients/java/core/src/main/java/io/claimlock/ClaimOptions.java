@@ -18,6 +18,11 @@ public final class ClaimOptions {
     return new ClaimOptions(ClaimRequest.newBuilder().setKey(key));
   }
 
+  /** The same options for another key. */
+  public ClaimOptions withKey(String key) {
+    return new ClaimOptions(request.toBuilder().setKey(key));
+  }
+
   /** The user or merchant who owns the key. By default, all callers share one key space. */
   public ClaimOptions scope(String scope) {
     return new ClaimOptions(request.toBuilder().setScope(scope));

@@ -45,7 +45,7 @@ public final class Driver {
   private final Map<Long, Thread> commands = new ConcurrentHashMap<>();
   private final Map<String, Lease> leases = new ConcurrentHashMap<>();
   private final Map<String, BlockingQueue<Command>> endings = new ConcurrentHashMap<>();
-private volatile boolean isClosing;
+  private volatile boolean isClosing;
 
   public static void main(String[] args) throws IOException {
     var driver = new Driver();
@@ -56,7 +56,10 @@ private volatile boolean isClosing;
     driver.close();
   }
 
-private void close() { isClosing = true; client.close(); }
+  private void close() {
+    isClosing = true;
+    client.close();
+  }
 
   private void start(JsonObject json) {
     long id = json.get("id").getAsLong();
@@ -170,7 +173,14 @@ private void close() { isClosing = true; client.close(); }
     event.putAll(Map.of("event", "working", "of", command.text("as")));
     out.println(gson.toJson(event));
     var worker = Thread.currentThread();
-    lease.whenLost().thenRun(() -> { if (isClosing) { worker.interrupt(); } });
+    lease
+        .whenLost()
+        .thenRun(
+            () -> {
+              if (isClosing) {
+                worker.interrupt();
+              }
+            });
     Command end = ending.take();
     if (end.text("do").equals("fail")) {
       throw end.text("effect").equals("NONE") ? new NoEffectException("failed") : new WorkFailed();

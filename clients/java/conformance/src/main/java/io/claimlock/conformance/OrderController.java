@@ -50,7 +50,7 @@ class OrderController {
 
   @RequestMapping(
       path = {"/orders", "/orders/{route}"},
-      method = {RequestMethod.POST, RequestMethod.PATCH})
+      method = {RequestMethod.POST, RequestMethod.PATCH, RequestMethod.PUT, RequestMethod.DELETE})
   void create(HttpServletRequest request, HttpServletResponse response) throws IOException {
     Claim claim = IdempotencyFilter.claim(request).orElse(null);
     String header = Objects.toString(request.getHeader("Idempotency-Key"), "");
@@ -72,6 +72,9 @@ class OrderController {
     }
     if (steps.containsKey("refuse")) {
       response.setStatus(Integer.parseInt(steps.get("refuse")));
+      if (response.getStatus() / 100 == 3) {
+        response.setHeader("Location", "/receipt");
+      }
       return;
     }
     if (steps.containsKey("throw")) {

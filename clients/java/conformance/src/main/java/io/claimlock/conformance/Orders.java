@@ -65,11 +65,14 @@ public class Orders {
         List.of(
             routes.takeOver(
                 "/orders",
+                "/orders/",
+                "/orders/moved",
                 "/orders/private",
                 "/orders/nested",
                 "/orders/patch",
                 "/orders/{n:\\d+}"),
             routes.options(OnLeaseOver.MARK_UNCERTAIN, "/orders/uncertain", "/orders/nested"),
+            routes.takeOver("/orders/marked").methods("PUT", "DELETE"),
             routes.takeOver("/orders/optional").keyRequired(false),
             routes.takeOver("/orders/waiting").claim(c -> c.maxWait(Duration.ofSeconds(5))),
             routes.takeOver("/orders/open").failOpen(true),
@@ -86,6 +89,17 @@ public class Orders {
         registration.setName("idempotency-" + all.indexOf(options));
         registration.onStartup(context);
       }
+      context.addFilter("slash", redirect(307)).addMappingForUrlPatterns(null, true, "/orders/");
+      context
+          .addFilter("moved", redirect(308))
+          .addMappingForUrlPatterns(null, true, "/orders/moved");
+    };
+  }
+
+  private static Filter redirect(int status) {
+    return (request, response, chain) -> {
+      ((HttpServletResponse) response).setStatus(status);
+      ((HttpServletResponse) response).setHeader("Location", "/orders");
     };
   }
 

@@ -27,6 +27,7 @@ record ClaimlockProperties(
 
   record Http(
       List<String> paths,
+      @DefaultValue({"POST", "PATCH"}) List<String> methods,
       OnLeaseOver onLeaseOver,
       @DefaultValue("true") boolean keyRequired,
       boolean shared,

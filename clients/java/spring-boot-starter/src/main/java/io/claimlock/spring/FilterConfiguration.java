@@ -20,6 +20,10 @@ import org.springframework.util.ClassUtils;
 @Configuration(proxyBeanMethods = false)
 @Conditional(FilterConfiguration.HasPaths.class)
 class FilterConfiguration {
+  static final String NO_WEBFLUX =
+      "claimlock.http.paths and IdempotencyFilter require a servlet application;"
+          + " put claimlock gateway in front of a WebFlux application instead";
+
   @Bean
   FilterRegistrationBean<IdempotencyFilter> claimlockIdempotencyFilter(
       Claimlock client,
@@ -32,6 +36,7 @@ class FilterConfiguration {
     var options =
         new IdempotencyOptions(http.onLeaseOver())
             .paths(http.paths().toArray(String[]::new))
+            .methods(http.methods().toArray(String[]::new))
             .keyRequired(http.keyRequired())
             .failOpen(http.failOpen())
             .maxBody(Math.toIntExact(http.maxBody().toBytes()))
@@ -54,7 +59,7 @@ class FilterConfiguration {
       boolean hasPaths = paths.isBound() && paths.get().length > 0;
       Assert.state(
           !hasPaths || ClassUtils.isPresent("jakarta.servlet.Filter", context.getClassLoader()),
-          "claimlock.http.paths requires a servlet application; WebFlux is not supported");
+          NO_WEBFLUX);
       return hasPaths;
     }
   }

@@ -25,12 +25,10 @@ final class HealthRegistrar implements ImportBeanDefinitionRegistrar {
       List.of(
           "org.springframework.boot.health.contributor", "org.springframework.boot.actuate.health");
 
-  private final BeanFactory beans;
   private final Environment environment;
   private final ClassLoader loader;
 
-  HealthRegistrar(BeanFactory beans, Environment environment, ClassLoader loader) {
-    this.beans = beans;
+  HealthRegistrar(Environment environment, ClassLoader loader) {
     this.environment = environment;
     this.loader = loader;
   }
@@ -46,15 +44,20 @@ final class HealthRegistrar implements ImportBeanDefinitionRegistrar {
       if (ClassUtils.isPresent(name + ".Health", loader)
           && !registry.containsBeanDefinition(BEAN)) {
         Class<?> indicator = ClassUtils.resolveClassName(name + ".HealthIndicator", loader);
-        Class<?> health = ClassUtils.resolveClassName(name + ".Health", loader);
-        var definition = new RootBeanDefinition(indicator);
-        definition.setInstanceSupplier(() -> implement(indicator, health));
+        // AOT processing supports a factory method, but not an instance supplier.
+        var definition = new RootBeanDefinition(HealthRegistrar.class);
+        definition.setUniqueFactoryMethodName("implement");
+        definition.setTargetType(indicator);
+        definition.getConstructorArgumentValues().addIndexedArgumentValue(0, indicator);
+        definition.setAutowireMode(RootBeanDefinition.AUTOWIRE_CONSTRUCTOR);
         registry.registerBeanDefinition(BEAN, definition);
       }
     }
   }
 
-  private Object implement(Class<?> indicator, Class<?> health) {
+  static <T> T implement(Class<T> indicator, BeanFactory beans) {
+    ClassLoader loader = indicator.getClassLoader();
+    Class<?> health = ClassUtils.resolveClassName(indicator.getPackageName() + ".Health", loader);
     InvocationHandler handler =
         (proxy, method, args) -> {
           if (method.isDefault()) {
@@ -64,13 +67,14 @@ final class HealthRegistrar implements ImportBeanDefinitionRegistrar {
             case "equals" -> proxy == args[0];
             case "hashCode" -> System.identityHashCode(proxy);
             case "toString" -> BEAN;
-            default -> check(health);
+            default -> check(health, beans);
           };
         };
-    return Proxy.newProxyInstance(loader, new Class<?>[] {indicator}, handler);
+    return indicator.cast(Proxy.newProxyInstance(loader, new Class<?>[] {indicator}, handler));
   }
 
-  private Object check(Class<?> health) throws ReflectiveOperationException {
+  private static Object check(Class<?> health, BeanFactory beans)
+      throws ReflectiveOperationException {
     Object builder = health.getMethod("up").invoke(null);
     try {
       beans.getBean(Claimlock.class).ping(TIMEOUT);

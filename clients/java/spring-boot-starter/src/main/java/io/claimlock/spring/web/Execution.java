@@ -10,6 +10,7 @@ import io.claimlock.LeaseLostException;
 import io.claimlock.NoEffectException;
 import io.claimlock.OnLeaseOver;
 import io.claimlock.spring.web.IdempotencyListener.Event;
+import io.claimlock.spring.web.Progress.Stage;
 import io.claimlock.v1.StoredResponse;
 import jakarta.servlet.AsyncContext;
 import jakarta.servlet.AsyncEvent;
@@ -36,8 +37,8 @@ final class Execution implements AsyncListener {
   /** Statuses that ask the client to try again. */
   private static final Set<Integer> TRANSIENT = Set.of(408, 409, 425, 429);
 
-  /** Statuses with which authentication, rate limiters and routers refuse a request. */
-  private static final Set<Integer> REFUSALS = Set.of(307, 308, 401, 429);
+  /** Statuses with which authentication and rate limiters refuse a request. */
+  private static final Set<Integer> REFUSALS = Set.of(401, 429);
 
   /** Where Spring MVC records an exception that a handler such as a controller advice resolved. */
   private static final String HANDLED_EXCEPTION =
@@ -46,6 +47,10 @@ final class Execution implements AsyncListener {
   private static final StoredResponse SERVER_ERROR =
       Responses.toStored(500, Map.of(Responses.ERROR_PAGE, List.of("true")), ByteString.EMPTY);
 
+  /** Unlike Spring's request context, applications do not copy this to other threads. */
+  static final ThreadLocal<Execution> CURRENT = new ThreadLocal<>();
+
+  final Progress progress = new Progress();
   final IdempotencyFilter filter;
   final Claim claim;
   final String scope;
@@ -55,6 +60,7 @@ final class Execution implements AsyncListener {
   private final HttpServletRequest request;
   private final BufferedResponse response;
   private final ClaimOptions claimOptions;
+  private final String issuer;
   private final AtomicBoolean isFinished = new AtomicBoolean();
   private boolean hasDefaultStatuses;
   private boolean isRejected;
@@ -72,7 +78,8 @@ final class Execution implements AsyncListener {
       HttpServletResponse response,
       Claim claim,
       ClaimOptions claimOptions,
-      String scope) {
+      String scope,
+      String issuer) {
     this.filter = filter;
     this.options = filter.options;
     this.request = new AsyncTrackingRequest(request);
@@ -80,11 +87,13 @@ final class Execution implements AsyncListener {
     this.claim = claim;
     this.claimOptions = claimOptions;
     this.scope = scope;
+    this.issuer = issuer;
     failsOpen = options.failsOpen;
     hasDefaultStatuses = options.storedStatuses == null;
   }
 
   void start(FilterChain chain) throws IOException, ServletException, Rejection {
+    claim.markRunning();
     if (claim.isLost()) {
       claim.fail(new NoEffectException("the lease expired before the handler started"));
       throw new Rejection(Problem.UNAVAILABLE);
@@ -96,6 +105,7 @@ final class Execution implements AsyncListener {
   void dispatch(ServletRequest dispatched, ServletResponse output, FilterChain chain)
       throws IOException, ServletException {
     isAsync = false;
+    CURRENT.set(this);
     try {
       chain.doFilter(dispatched, output);
     } catch (Throwable e) {
@@ -105,6 +115,8 @@ final class Execution implements AsyncListener {
         fail(e instanceof ServletException && e.getCause() != null ? e.getCause() : e);
       }
       throw e;
+    } finally {
+      CURRENT.remove();
     }
     if (!isAsync) {
       finish();
@@ -135,7 +147,15 @@ final class Execution implements AsyncListener {
       StoredResponse captured = response.capture();
       int status = captured.getStatus();
       var handled = (Throwable) request.getAttribute(HANDLED_EXCEPTION);
-      boolean isRefused = hasDefaultStatuses && !wasAsync && REFUSALS.contains(status);
+      Stage stage = progress.stage();
+      boolean mayFree = hasDefaultStatuses && !wasAsync && !claim.wasUsed();
+      boolean isRefused =
+          mayFree && (REFUSALS.contains(status) || (stage == Stage.ADVICE && progress.prevent()));
+      boolean isRouted =
+          mayFree
+              && status / 100 == 3
+              && (stage == Stage.UNSEEN || stage == Stage.PREPARING)
+              && Redirects.isRouting(Redirects.url(request), captured);
       if (handled != null
           && status < 300
           && DisconnectedClientHelper.isClientDisconnectedException(handled)) {
@@ -149,12 +169,17 @@ final class Execution implements AsyncListener {
         fail(handled);
       } else if (!claim.wasUsed() && (isRejected || isRefused)) {
         fail(new NoEffectException("refused"));
+      } else if (isRouted) {
+        fail(new NoEffectException("redirected"));
+        var key = Redirects.key(claimOptions, claim.key(), request);
+        Redirects.store(
+            filter.client, key, Redirects.url(request), captured, options.responseRetention);
       } else if (handled != null && status >= 500) {
         fail(handled);
       } else if (isRejected || !isStored(status)) {
         fail(new UnstoredStatus());
       } else {
-        replacement = store(toRecord(captured));
+        replacement = store(Issuer.add(issuer, toRecord(captured)));
       }
     } catch (Rejection rejection) {
       replacement = filter.problem(request, rejection);
@@ -170,6 +195,8 @@ final class Execution implements AsyncListener {
     if (isOrphaned) {
       // Abandoning would let a retry start at once, next to the handler.
       claim.stopRenewing();
+    } else if (!wasAsync && !claim.wasUsed() && progress.prevent()) {
+      claim.fail(new NoEffectException("the handler did not start"));
     } else {
       claim.fail(cause);
     }
@@ -213,7 +240,7 @@ final class Execution implements AsyncListener {
       ClaimResult result =
           filter.client.claim(claimOptions.token(claim.token()).maxWait(Duration.ZERO));
       if (result instanceof ClaimResult.Replay replay && replay.response().isPresent()) {
-        return filter.replay(request, replay);
+        return filter.replay(request, replay, issuer);
       }
       if (result instanceof Claim again) {
         // The server has no record of the key, so no other result competes with this one.

@@ -20,9 +20,13 @@ import java.lang.System.Logger.Level;
 import java.util.Collections;
 import java.util.EnumSet;
 import java.util.Optional;
+import java.util.Set;
+import java.util.concurrent.ConcurrentHashMap;
 import org.springframework.boot.web.servlet.FilterRegistrationBean;
 import org.springframework.core.Ordered;
 import org.springframework.http.server.RequestPath;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
+import org.springframework.util.ClassUtils;
 import org.springframework.web.util.ServletRequestPathUtils;
 
 /**
@@ -32,10 +36,16 @@ import org.springframework.web.util.ServletRequestPathUtils;
 public final class IdempotencyFilter extends HttpFilter {
   private static final System.Logger LOG = System.getLogger("io.claimlock");
   private static final String EXECUTION = Execution.class.getName();
+  private static final String KEY_SEEN = IdempotencyFilter.class.getName();
+  private static final boolean HAS_TRANSACTIONS =
+      ClassUtils.isPresent(
+          "org.springframework.transaction.TransactionManager",
+          IdempotencyFilter.class.getClassLoader());
 
   final transient Claimlock client;
   final transient IdempotencyOptions options;
   private final transient CircuitBreaker breaker;
+  private final transient Set<String> warnings = ConcurrentHashMap.newKeySet();
 
   private IdempotencyFilter(Claimlock client, IdempotencyOptions options) {
     this.client = client;
@@ -76,8 +86,14 @@ public final class IdempotencyFilter extends HttpFilter {
       String key = keyOf(request);
       if (key == null) {
         chain.doFilter(request, response);
+        if (isUnprotectedWrite(request)) {
+          warnOnce(
+              "a PUT or DELETE request with an Idempotency-Key ran unprotected;"
+                  + " add its method to claimlock.http.methods or IdempotencyOptions.methods");
+        }
         return;
       }
+      request.setAttribute(KEY_SEEN, true);
       String scope =
           options.scope == null ? "" : RequestIdentity.scope(options.scope.apply(request));
       if (running == null) {
@@ -91,6 +107,19 @@ public final class IdempotencyFilter extends HttpFilter {
         running.reject();
       }
       Responses.send(response, problem(request, rejection));
+    }
+  }
+
+  private boolean isUnprotectedWrite(HttpServletRequest request) {
+    return (request.getMethod().equals("PUT") || request.getMethod().equals("DELETE"))
+        && request.getHeader("Idempotency-Key") != null
+        && request.getAttribute(KEY_SEEN) == null
+        && matchesPath(request);
+  }
+
+  private void warnOnce(String message) {
+    if (warnings.add(message)) {
+      LOG.log(Level.WARNING, message);
     }
   }
 
@@ -127,6 +156,12 @@ public final class IdempotencyFilter extends HttpFilter {
       String key,
       String scope)
       throws IOException, ServletException, Rejection {
+    if (HAS_TRANSACTIONS && TransactionSynchronizationManager.isActualTransactionActive()) {
+      warnOnce(
+          "the idempotency filter runs inside a transaction, so it stores responses"
+              + " before the commit; start the transaction in the handler instead");
+    }
+    String issuer = options.hasDefaultScope ? Issuer.of(original.getUserPrincipal()) : null;
     var content = new RequestContent(original, options.maxBody);
     var request = content.body == null ? original : new BufferedRequest(original, content.body);
     ClaimOptions named =
@@ -137,6 +172,11 @@ public final class IdempotencyFilter extends HttpFilter {
                 .onLeaseOver(options.onLeaseOver));
     ClaimOptions claimOptions = content.describe(named);
     ClaimResult result = tryClaim(request, claimOptions, options.failsOpen);
+    if (result instanceof ClaimResult.Mismatch other
+        && !other.operation().equals(RequestIdentity.operation(request))) {
+      ClaimResult redirect = tryClaim(request, Redirects.key(claimOptions, key, request), false);
+      result = Redirects.isFound(redirect) ? redirect : result;
+    }
     if (result instanceof ClaimResult.Mismatch && content.isMultipartForm()) {
       claimOptions = content.describeBytes(named);
       // The key is known to be in use, so the handler must not run unprotected.
@@ -145,12 +185,12 @@ public final class IdempotencyFilter extends HttpFilter {
     if (result == null) {
       chain.doFilter(request, response);
     } else if (result instanceof Claim claim) {
-      var execution = new Execution(this, request, response, claim, claimOptions, scope);
+      var execution = new Execution(this, request, response, claim, claimOptions, scope, issuer);
       request.setAttribute(EXECUTION, execution);
       notify(Event.CLAIMED, request, null);
       execution.start(chain);
     } else if (result instanceof ClaimResult.Replay replay) {
-      Responses.send(response, replay(request, replay));
+      Responses.send(response, replay(request, replay, issuer));
     } else if (result instanceof ClaimResult.InFlight inFlight) {
       notify(Event.CONFLICT, request, null);
       throw new Rejection(Problem.IN_FLIGHT, inFlight.retryAfter(), null);
@@ -207,8 +247,13 @@ public final class IdempotencyFilter extends HttpFilter {
     throw new Rejection(problem, e);
   }
 
-  StoredResponse replay(HttpServletRequest request, ClaimResult.Replay replay) throws Rejection {
+  StoredResponse replay(HttpServletRequest request, ClaimResult.Replay replay, String issuer)
+      throws Rejection {
     StoredResponse stored = replay.response().orElse(null);
+    if (stored != null && Issuer.differs(issuer, stored)) {
+      notify(Event.MISMATCH, request, null);
+      throw new Rejection(Problem.MISMATCH);
+    }
     if (stored != null && stored.getStatus() == 0) {
       String reference = stored.getBody().toStringUtf8();
       stored = options.restore == null ? null : options.restore.apply(reference);

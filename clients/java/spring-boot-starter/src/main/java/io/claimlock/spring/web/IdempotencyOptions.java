@@ -7,6 +7,7 @@ import jakarta.servlet.http.HttpServletRequest;
 import java.time.Duration;
 import java.util.Arrays;
 import java.util.List;
+import java.util.Locale;
 import java.util.Objects;
 import java.util.Set;
 import java.util.function.Function;
@@ -28,6 +29,7 @@ public final class IdempotencyOptions {
   Set<String> methods = Set.of("POST", "PATCH");
   Function<HttpServletRequest, ?> scope =
       request -> RequestIdentity.user(request.getUserPrincipal());
+  boolean hasDefaultScope = true;
   boolean isKeyRequired = true;
   boolean failsOpen;
   int maxBody = 8 * 1024 * 1024;
@@ -54,21 +56,23 @@ public final class IdempotencyOptions {
     return this;
   }
 
-  /** The HTTP methods to protect, in upper case. Default: POST and PATCH. */
+  /** The HTTP methods to protect. Default: POST and PATCH. */
   public IdempotencyOptions methods(String... methods) {
-    this.methods = Set.of(methods);
+    this.methods = Set.copyOf(Arrays.stream(methods).map(m -> m.toUpperCase(Locale.ROOT)).toList());
     return this;
   }
 
   /** Returns who owns the key: a string, integer or UUID. Default: the principal's name. */
   public IdempotencyOptions scope(Function<HttpServletRequest, ?> scope) {
     this.scope = Objects.requireNonNull(scope, "scope");
+    hasDefaultScope = false;
     return this;
   }
 
   /** All callers share one key space, so anyone who knows a key can receive its response. */
   public IdempotencyOptions shared() {
     scope = null;
+    hasDefaultScope = false;
     return this;
   }
 

@@ -111,7 +111,7 @@ final class RequestIdentity {
         : request.getMethod() + " sha256:" + sha256(target);
   }
 
-  private static String sha256(String text) {
+  static String sha256(String text) {
     return Hashing.sha256().hashString(text, UTF_8).toString();
   }
 }

@@ -27,6 +27,7 @@ final class Responses {
   private static final int MAX_DECODED = 32 * 1024 * 1024;
   private static final Set<String> NOT_STORED =
       Set.of(
+          Issuer.HEADER,
           "connection",
           "content-length",
           "date",
@@ -55,7 +56,7 @@ final class Responses {
     return headers;
   }
 
-  private static Map<String, List<String>> headersOf(StoredResponse response) {
+  static Map<String, List<String>> headersOf(StoredResponse response) {
     var headers = new LinkedCaseInsensitiveMap<List<String>>(Locale.ROOT);
     for (Header header : response.getHeadersList()) {
       String value = header.getValue().toString(ISO_8859_1);
