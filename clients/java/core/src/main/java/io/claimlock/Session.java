@@ -168,7 +168,10 @@ final class Session {
     }
     leases.forEach(lease -> inBackground(lease::shutDown));
     background.shutdown();
-    Uninterruptibles.awaitTerminationUninterruptibly(background, deadline - now(), NANOSECONDS);
+    if (!Uninterruptibles.awaitTerminationUninterruptibly(
+        background, deadline - now(), NANOSECONDS)) {
+      LOG.log(Level.WARNING, "closed before all leases were ended; the rest will expire");
+    }
     leases.forEach(Lease::stopRenewing);
     background.shutdownNow();
     rpc.close();
