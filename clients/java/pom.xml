@@ -91,7 +91,7 @@
     <profile>
       <id>boot4</id>
       <properties>
-        <spring-boot.version>4.0.11</spring-boot.version>
+        <spring-boot.version>4.0.10</spring-boot.version>
         <shedlock.version>7.10.1</shedlock.version>
         <junit.version>6.0.3</junit.version>
       </properties>
