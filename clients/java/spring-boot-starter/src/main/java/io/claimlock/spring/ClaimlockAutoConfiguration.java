@@ -9,6 +9,7 @@ import org.springframework.aop.Advisor;
 import org.springframework.aop.config.AopConfigUtils;
 import org.springframework.aop.support.DefaultPointcutAdvisor;
 import org.springframework.aop.support.annotation.AnnotationMatchingPointcut;
+import org.springframework.beans.factory.BeanFactory;
 import org.springframework.beans.factory.ObjectProvider;
 import org.springframework.beans.factory.SmartInitializingSingleton;
 import org.springframework.beans.factory.config.BeanDefinition;
@@ -71,9 +72,21 @@ public class ClaimlockAutoConfiguration {
 
   @Bean
   @Role(BeanDefinition.ROLE_INFRASTRUCTURE)
-  static Advisor claimlockIdempotentAdvisor(ObjectProvider<Claimlock> client) {
-    var interceptor = new IdempotentInterceptor(SingletonSupplier.of(client::getObject));
+  static Advisor claimlockIdempotentAdvisor(ObjectProvider<Claimlock> client, BeanFactory beans) {
+    var interceptor = new IdempotentInterceptor(SingletonSupplier.of(client::getObject), beans);
     return advisor(Idempotent.class, interceptor, IDEMPOTENT_ORDER);
+  }
+
+  @Bean
+  @Role(BeanDefinition.ROLE_INFRASTRUCTURE)
+  static Advisor claimlockMethodEntryAdvisor() {
+    return advisor(Idempotent.class, new MethodEntry(), Ordered.LOWEST_PRECEDENCE);
+  }
+
+  @Bean
+  @Role(BeanDefinition.ROLE_INFRASTRUCTURE)
+  static AnnotatedBeans claimlockAnnotatedBeans(ConfigurableListableBeanFactory beans) {
+    return new AnnotatedBeans(beans);
   }
 
   private static Advisor advisor(

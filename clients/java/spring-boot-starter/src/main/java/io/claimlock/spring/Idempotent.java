@@ -27,6 +27,12 @@ public @interface Idempotent {
   /** Defaults to the bean's class and the method name, so set it before renaming either. */
   String operation() default "";
 
+  /** The values to compare, such as {@code "#{#order.amount}"}. Defaults to all arguments. */
+  String[] payload() default {};
+
+  /** The name of a {@link io.claimlock.Codec} bean that stores the result. Defaults to JSON. */
+  String codec() default "";
+
   OnLeaseOver onLeaseOver();
 
   String lease() default "";

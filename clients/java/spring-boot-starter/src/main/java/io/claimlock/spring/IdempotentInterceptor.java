@@ -1,136 +1,115 @@
 package io.claimlock.spring;
 
-import static io.claimlock.spring.AnnotatedCall.with;
+import static io.claimlock.spring.AnnotatedMethod.with;
 
-import com.fasterxml.jackson.annotation.JsonProperty.Access;
-import com.fasterxml.jackson.core.JsonProcessingException;
-import com.fasterxml.jackson.databind.BeanDescription;
-import com.fasterxml.jackson.databind.DeserializationFeature;
-import com.fasterxml.jackson.databind.JavaType;
-import com.fasterxml.jackson.databind.JsonSerializer;
-import com.fasterxml.jackson.databind.ObjectMapper;
-import com.fasterxml.jackson.databind.SerializationConfig;
-import com.fasterxml.jackson.databind.SerializationFeature;
-import com.fasterxml.jackson.databind.introspect.Annotated;
-import com.fasterxml.jackson.databind.introspect.JacksonAnnotationIntrospector;
-import com.fasterxml.jackson.databind.json.JsonMapper;
-import com.fasterxml.jackson.databind.module.SimpleModule;
-import com.fasterxml.jackson.databind.ser.BeanSerializerModifier;
-import com.google.protobuf.ByteString;
+import com.google.common.collect.Maps;
+import com.google.common.hash.Hashing;
+import io.claimlock.Claim;
 import io.claimlock.ClaimOptions;
+import io.claimlock.ClaimRejectedException;
+import io.claimlock.ClaimResult;
 import io.claimlock.Claimlock;
 import io.claimlock.Codec;
+import io.claimlock.NoEffectException;
+import io.claimlock.Work;
 import io.claimlock.v1.Header;
-import io.claimlock.v1.StoredResponse;
-import java.io.IOException;
-import java.io.UncheckedIOException;
+import java.util.Arrays;
+import java.util.Map;
+import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.Supplier;
 import org.aopalliance.intercept.MethodInterceptor;
 import org.aopalliance.intercept.MethodInvocation;
-import org.springframework.core.GenericTypeResolver;
-import org.springframework.util.function.SingletonSupplier;
+import org.springframework.beans.factory.BeanFactory;
 
 /** Implements {@link Idempotent}. */
-final class IdempotentInterceptor implements MethodInterceptor {
-  private static final Header JSON_TYPE =
-      Header.newBuilder()
-          .setName("content-type")
-          .setValue(ByteString.copyFromUtf8("application/json"))
-          .build();
-
-  private final Supplier<Claimlock> client;
-
-  private final Supplier<ObjectMapper> mapper =
-      SingletonSupplier.of(() -> newMapper(JsonMapper.builder()));
-  private final Supplier<ObjectMapper> argumentMapper =
-      SingletonSupplier.of(
-          () -> newMapper(JsonMapper.builder().annotationIntrospector(new IncludeWriteOnly())));
-
-  IdempotentInterceptor(Supplier<Claimlock> client) {
-    this.client = client;
-  }
-
+record IdempotentInterceptor(Supplier<Claimlock> client, BeanFactory beans)
+    implements MethodInterceptor {
   @Override
   public Object invoke(MethodInvocation invocation) throws Throwable {
-    var call = new AnnotatedCall(invocation);
-    Idempotent idempotent = call.annotation(Idempotent.class);
-    if (!idempotent.key().contains("#{") || idempotent.scope().matches("#[^{].*")) {
-      // Written as for @Cacheable, the key or scope would be the same for every call.
-      throw call.invalid("must put the expressions of its key and scope in #{...}");
-    }
-    String operation = idempotent.operation();
+    var method = AnnotatedMethod.of(invocation);
+    AdviceChain.requireOwnTransaction(invocation, method, this);
+    Idempotent idempotent = method.idempotent;
+    Object[] arguments = invocation.getArguments();
+    String key = method.key.expand(arguments);
+    String scope = method.scope.expand(arguments);
     var options =
-        ClaimOptions.key(call.expand(idempotent.key()))
-            .scope(idempotent.scope().isEmpty() ? "" : call.expand(idempotent.scope()))
-            .operation(operation.isEmpty() ? call.operation() : operation)
-            .json(toJson(argumentMapper.get(), invocation.getArguments()))
+        ClaimOptions.key(key)
+            .scope(scope)
+            .operation(method.operation(invocation.getMethod()))
             .onLeaseOver(idempotent.onLeaseOver());
     options = with(options, ClaimOptions::lease, idempotent.lease());
     options = with(options, ClaimOptions::maxWait, idempotent.maxWait());
     options = with(options, ClaimOptions::retention, idempotent.retention());
-    var type =
-        GenericTypeResolver.resolveType(call.method.getGenericReturnType(), call.targetClass);
-    JavaType resultType = mapper.get().constructType(type);
-    var codec = new Codec<Object>(this::encode, stored -> decode(stored, resultType));
+
+    var payload = new Payload(method, arguments);
+    // Stored with the result, because in the fingerprint they would break pending retries.
+    var checks =
+        Map.of(
+            "claimlock-arguments",
+            payload.hiddenState(),
+            "claimlock-issuer",
+            Caller.issuerIfNamedIn(scope + " " + key));
+    var codec = checked(new ResultCodec(method, beans), checks, options);
+    var isGranted = new AtomicBoolean();
+    Work<Claim, Object, Throwable> work =
+        claim -> {
+          isGranted.set(true);
+          return MethodEntry.proceed(invocation, claim);
+        };
+    try {
+      return run(options.json(payload.json), codec, work);
+    } catch (ClaimRejectedException e) {
+      boolean isMismatch = !isGranted.get() && e.result() instanceof ClaimResult.Mismatch;
+      byte[] verbatim = isMismatch ? Payload.verbatim(arguments) : null;
+      if (verbatim == null || Arrays.equals(verbatim, payload.json)) {
+        throw e;
+      }
+      return run(options.json(verbatim), codec, work);
+    }
+  }
+
+  private Object run(ClaimOptions options, Codec<Object> codec, Work<Claim, Object, Throwable> work)
+      throws Throwable {
+    try {
+      return client.get().idempotent(options, codec, work).value();
+    } catch (MethodEntry.NotEnteredException e) {
+      throw e.getCause();
+    }
+  }
+
+  /** Stores a digest of each check, and refuses a replay to a call that has a different one. */
+  private Codec<Object> checked(
+      ResultCodec codec, Map<String, String> checks, ClaimOptions options) {
+    Map<String, String> digests =
+        Maps.transformValues(
+            Maps.filterValues(checks, value -> !value.isEmpty()),
+            value -> Hashing.sha256().hashUnencodedChars(value).toString());
+    return new Codec<>(
+        result -> {
+          var stored = codec.encode(result);
+          digests.forEach((name, digest) -> stored.addHeaders(ResultCodec.header(name, digest)));
+          return stored.build();
+        },
+        stored -> {
+          for (Header header : stored.getHeadersList()) {
+            String digest = digests.get(header.getName());
+            if (digest != null && !digest.equals(header.getValue().toStringUtf8())) {
+              return mismatch(options);
+            }
+          }
+          return codec.decode(stored);
+        });
+  }
+
+  /** Has the server report and count a mismatch, by sending a fingerprint that no call has. */
+  private Object mismatch(ClaimOptions options) {
     return client
         .get()
-        .idempotent(options, codec, c -> CurrentLease.proceed(invocation, CurrentLease.CLAIM, c))
-        .value();
-  }
-
-  /** Not the application's mapper, whose settings could change fingerprints between releases. */
-  private static ObjectMapper newMapper(JsonMapper.Builder builder) {
-    return builder
-        .findAndAddModules()
-        .addModule(new SimpleModule().setSerializerModifier(new RejectJackson3()))
-        .disable(SerializationFeature.WRITE_DATES_AS_TIMESTAMPS)
-        .disable(DeserializationFeature.ADJUST_DATES_TO_CONTEXT_TIME_ZONE)
-        .disable(DeserializationFeature.FAIL_ON_UNKNOWN_PROPERTIES)
-        .build();
-  }
-
-  private static byte[] toJson(ObjectMapper mapper, Object value) {
-    try {
-      return mapper.writeValueAsBytes(value);
-    } catch (JsonProcessingException e) {
-      throw new UncheckedIOException(e);
-    }
-  }
-
-  private StoredResponse encode(Object result) {
-    var json = ByteString.copyFrom(toJson(mapper.get(), result));
-    return StoredResponse.newBuilder().addHeaders(JSON_TYPE).setBody(json).build();
-  }
-
-  private Object decode(StoredResponse stored, JavaType type) {
-    try {
-      return type.hasRawClass(void.class)
-          ? null
-          : mapper.get().readValue(stored.getBody().newInput(), type);
-    } catch (IOException e) {
-      throw new UncheckedIOException("the work is done, but its result cannot be decoded", e);
-    }
-  }
-
-  /** Requests that differ only in a write-only property, such as a card token, are different. */
-  private static final class IncludeWriteOnly extends JacksonAnnotationIntrospector {
-    @Override
-    public Access findPropertyAccess(Annotated member) {
-      Access access = super.findPropertyAccess(member);
-      return access == Access.WRITE_ONLY ? Access.READ_WRITE : access;
-    }
-  }
-
-  /** Jackson 2 would write a Jackson 3 tree as a bean, without its content. */
-  private static final class RejectJackson3 extends BeanSerializerModifier {
-    @Override
-    public JsonSerializer<?> modifySerializer(
-        SerializationConfig config, BeanDescription bean, JsonSerializer<?> serializer) {
-      if (bean.getBeanClass().getName().startsWith("tools.jackson.")) {
-        throw new IllegalArgumentException(
-            "@Idempotent does not support Jackson 3 types; use a record or a Map");
-      }
-      return serializer;
-    }
+        .idempotent(
+            options.fingerprint(new byte[1]),
+            Codec.RESPONSE,
+            claim -> {
+              throw new NoEffectException("the key of a different request has just expired; retry");
+            });
   }
 }

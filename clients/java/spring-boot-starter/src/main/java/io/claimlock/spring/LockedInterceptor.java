@@ -1,6 +1,6 @@
 package io.claimlock.spring;
 
-import static io.claimlock.spring.AnnotatedCall.with;
+import static io.claimlock.spring.AnnotatedMethod.with;
 
 import io.claimlock.Claimlock;
 import io.claimlock.DistributedLock;
@@ -16,12 +16,10 @@ import org.springframework.scheduling.annotation.Schedules;
 record LockedInterceptor(Supplier<Claimlock> client) implements MethodInterceptor {
   @Override
   public Object invoke(MethodInvocation invocation) throws Throwable {
-    var call = new AnnotatedCall(invocation);
-    Locked locked = call.annotation(Locked.class);
-    if (locked.value().matches("#[^{].*")) {
-      throw call.invalid("has an expression outside #{...} in its lock name");
-    }
-    var options = LockOptions.resource(call.expand(locked.value()));
+    var method = AnnotatedMethod.of(invocation);
+    Locked locked = method.locked;
+    AdviceChain.requireOwnTransaction(invocation, method, this);
+    var options = LockOptions.resource(method.lockName.expand(invocation.getArguments()));
     options = with(options, LockOptions::lease, locked.lease());
     options = with(options, LockOptions::maxWait, locked.maxWait());
     options = with(options, LockOptions::holdAtLeast, locked.holdAtLeast());
@@ -31,13 +29,14 @@ record LockedInterceptor(Supplier<Claimlock> client) implements MethodIntercepto
       lock = client.get().lock(options);
     } catch (LockHeldException e) {
       boolean isScheduled =
-          call.annotation(Scheduled.class) != null || call.annotation(Schedules.class) != null;
-      if (isScheduled && call.method.getReturnType() == void.class) {
+          method.annotation(Scheduled.class) != null || method.annotation(Schedules.class) != null;
+      if (isScheduled && method.resultType.toClass() == void.class) {
         return null;
       }
       throw e;
     }
     try (lock) {
+      lock.markRunning();
       lock.checkHeld();
       return CurrentLease.proceed(invocation, CurrentLease.LOCK, lock);
     }

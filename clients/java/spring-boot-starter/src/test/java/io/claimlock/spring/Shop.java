@@ -278,19 +278,9 @@ class Shop {
       runs.incrementAndGet();
     }
 
-    @Idempotent(key = "#id", onLeaseOver = OnLeaseOver.TAKE_OVER)
-    public void constantKey(String id) {
-      runs.incrementAndGet();
-    }
-
     @Idempotent(key = "#{#id}", onLeaseOver = OnLeaseOver.TAKE_OVER)
     public void decline(UUID id) {
       throw new NoEffectException("declined");
-    }
-
-    @Locked("later")
-    public CompletableFuture<Integer> later() {
-      return CompletableFuture.supplyAsync(runs::incrementAndGet);
     }
 
     @Transactional

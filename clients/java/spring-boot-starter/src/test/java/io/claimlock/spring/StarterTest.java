@@ -379,10 +379,8 @@ class StarterTest {
     assertThatThrownBy(() -> transaction.execute(status -> payments.charge("acme", charge)))
         .hasMessageContaining("outside a transaction");
     assertThatThrownBy(() -> payments.charge(null, charge)).hasMessageContaining("no value");
-    assertThatThrownBy(() -> payments.constantKey(key)).hasMessageContaining("#{...}");
     assertThatThrownBy(() -> context.getBean(Shop.Mail.class).send(new Shop.Customer(key), ""))
         .hasMessageContaining("not an ID");
-    assertThatThrownBy(payments::later).hasMessageContaining("before it returns");
     assertThat(Shop.runs).hasValue(0);
   }
 

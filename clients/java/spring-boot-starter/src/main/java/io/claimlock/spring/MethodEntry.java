@@ -1,0 +1,54 @@
+package io.claimlock.spring;
+
+import io.claimlock.Claim;
+import io.claimlock.NoEffectException;
+import java.util.concurrent.atomic.AtomicReference;
+import org.aopalliance.intercept.MethodInterceptor;
+import org.aopalliance.intercept.MethodInvocation;
+import org.springframework.aop.ProxyMethodInvocation;
+import org.springframework.util.Assert;
+
+/** The innermost advice, which observes whether an {@link Idempotent} method's body is entered. */
+final class MethodEntry implements MethodInterceptor {
+  private static final String ATTRIBUTE = MethodEntry.class.getName();
+
+  private enum State {
+    PENDING,
+    ENTERED,
+    REFUSED
+  }
+
+  private record Gate(AtomicReference<State> state) {
+    boolean settle(State outcome) {
+      return state.compareAndSet(State.PENDING, outcome) || state.get() == outcome;
+    }
+  }
+
+  /** Frees the key. The caller receives the cause. */
+  static final class NotEnteredException extends NoEffectException {
+    NotEnteredException(Throwable cause) {
+      super("the method was not entered", cause);
+    }
+  }
+
+  static Object proceed(MethodInvocation invocation, Claim claim) throws Throwable {
+    var gate = new Gate(new AtomicReference<>(State.PENDING));
+    ((ProxyMethodInvocation) invocation).setUserAttribute(ATTRIBUTE, gate);
+    try {
+      return CurrentLease.proceed(invocation, CurrentLease.CLAIM, claim);
+    } catch (Throwable e) {
+      // A NoEffectException must reach this claim itself, or it would free an outer one.
+      boolean isUnused = gate.settle(State.REFUSED) && !claim.wasUsed();
+      throw isUnused && !(e instanceof NoEffectException) ? new NotEnteredException(e) : e;
+    }
+  }
+
+  @Override
+  public Object invoke(MethodInvocation invocation) throws Throwable {
+    if (((ProxyMethodInvocation) invocation).getUserAttribute(ATTRIBUTE) instanceof Gate gate) {
+      // Advice with a timeout can give up on a call that another thread is about to start.
+      Assert.state(gate.settle(State.ENTERED), "the call has already failed, and its key is free");
+    }
+    return invocation.proceed();
+  }
+}

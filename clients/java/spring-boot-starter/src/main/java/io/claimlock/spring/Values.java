@@ -1,0 +1,154 @@
+package io.claimlock.spring;
+
+import com.google.common.collect.Sets;
+import java.lang.reflect.Field;
+import java.lang.reflect.Modifier;
+import java.net.URL;
+import java.sql.Timestamp;
+import java.util.ArrayList;
+import java.util.Arrays;
+import java.util.Collection;
+import java.util.Collections;
+import java.util.Date;
+import java.util.IdentityHashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.Objects;
+import java.util.Optional;
+import java.util.Set;
+import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.concurrent.atomic.AtomicReference;
+import java.util.function.Predicate;
+import java.util.stream.Stream;
+import org.springframework.util.ClassUtils;
+import org.springframework.util.ReflectionUtils;
+import org.springframework.util.StringUtils;
+
+/** Inspects objects through their fields, which show what their JSON and their equals may omit. */
+final class Values {
+  private Values() {}
+
+  static boolean isJdk(Class<?> type) {
+    return type.getClassLoader() == null
+        || type.getClassLoader() == ClassLoader.getPlatformClassLoader();
+  }
+
+  /** The fields that hold an object's state, without caches and instrumentation. */
+  static List<Field> fields(Class<?> type) {
+    List<Field> fields = new ArrayList<>();
+    ReflectionUtils.doWithFields(
+        type,
+        fields::add,
+        field ->
+            !isJdk(field.getDeclaringClass())
+                && !Modifier.isStatic(field.getModifiers())
+                && !field.getName().startsWith("$")
+                && !(field.getType() == int.class && field.getName().matches("_?hash(Code)?"))
+                && (!Modifier.isTransient(field.getModifiers())
+                    || ClassUtils.hasMethod(type, "get" + StringUtils.capitalize(field.getName())))
+                && field.trySetAccessible());
+    return fields;
+  }
+
+  /** Whether the value, or anything that it refers to, matches. */
+  static boolean contains(Object value, Predicate<Object> test) {
+    Set<Object> seen = Sets.newIdentityHashSet();
+    List<Object> queue = new ArrayList<>(Collections.singleton(value));
+    for (int i = 0; i < queue.size(); i++) {
+      Object next = queue.get(i);
+      if (next != null && seen.add(next)) {
+        if (test.test(next)) {
+          return true;
+        }
+        // Iterating over an ORM's collection could load it.
+        if (isJdk(next.getClass()) || !(next instanceof Collection || next instanceof Map)) {
+          queue.addAll(parts(next));
+        }
+      }
+    }
+    return false;
+  }
+
+  /** Describes where a copy differs, without quoting any value. Returns null if it does not. */
+  static String difference(Object original, Object copy) {
+    return difference(original, copy, new IdentityHashMap<>());
+  }
+
+  private static String difference(Object a, Object b, IdentityHashMap<Object, Object> open) {
+    if (a == b || (b != null && open.get(a) == b)) {
+      return null;
+    }
+    if (a == null || b == null || kind(a) != kind(b)) {
+      return " changes from " + name(a) + " to " + name(b);
+    }
+    List<?> left = parts(a);
+    List<?> right = parts(b);
+    if (left.size() != right.size() || (left.isEmpty() && !isSameLeaf(a, b))) {
+      return " changes its value";
+    }
+    boolean isUnordered = a instanceof Set || a instanceof Map;
+    open.put(a, b);
+    try {
+      for (int i = 0; i < left.size(); i++) {
+        Object part = left.get(i);
+        String found = difference(part, right.get(i), open);
+        if (found != null
+            && !(isUnordered
+                && right.stream().anyMatch(other -> difference(part, other, open) == null))) {
+          List<Field> fields = fields(kind(a));
+          return (i < fields.size() ? "." + fields.get(i).getName() : "") + found;
+        }
+      }
+      return null;
+    } finally {
+      open.remove(a);
+    }
+  }
+
+  private static boolean isSameLeaf(Object a, Object b) {
+    // URL.equals resolves host names, and AtomicLong and StringBuilder have no equals.
+    if (a instanceof URL
+        || a instanceof Number
+        || a instanceof CharSequence
+        || a instanceof AtomicBoolean) {
+      return a.toString().equals(b.toString());
+    }
+    if (a instanceof Date) {
+      return b.equals(a) && !(a instanceof Timestamp time && time.getNanos() % 1_000_000 != 0);
+    }
+    boolean isStateless =
+        !isJdk(a.getClass()) && !(a instanceof Enum) && !a.getClass().getModule().isNamed();
+    return isStateless || a instanceof Collection || Objects.deepEquals(a, b);
+  }
+
+  private static List<?> parts(Object value) {
+    if (value instanceof Collection<?> collection) {
+      return collection.stream().toList();
+    } else if (value instanceof Map<?, ?> map) {
+      return map.entrySet().stream().map(e -> Arrays.asList(e.getKey(), e.getValue())).toList();
+    } else if (value instanceof Map.Entry<?, ?> entry) {
+      return Arrays.asList(entry.getKey(), entry.getValue());
+    } else if (value instanceof Object[] array) {
+      return Arrays.asList(array);
+    } else if (value instanceof Optional<?> optional) {
+      return optional.stream().toList();
+    } else if (value instanceof AtomicReference<?> reference) {
+      return Collections.singletonList(reference.get());
+    } else if (value instanceof Enum || isJdk(value.getClass())) {
+      return List.of();
+    }
+    return fields(value.getClass()).stream().map(f -> ReflectionUtils.getField(f, value)).toList();
+  }
+
+  /** The implementation of these types is not part of a value. */
+  private static Class<?> kind(Object value) {
+    return Stream.<Class<?>>of(Set.class, Collection.class, Map.class, Map.Entry.class, Date.class)
+        .filter(type -> type.isInstance(value))
+        .findFirst()
+        .orElse(value.getClass());
+  }
+
+  private static String name(Object value) {
+    return value == null ? "null" : kind(value).getSimpleName();
+  }
+}
