@@ -4,7 +4,7 @@ import { pipeline } from "node:stream/promises";
 import type { Request, RequestHandler, Response } from "express";
 import { idempotency, idempotencyErrors } from "../src/express.js";
 import { type IdempotencyOptions, mergeOptions } from "../src/http/options.js";
-import { announce, MAX_BODY, OrderService, port } from "./orders.js";
+import { announce, MAX_BODY, MOVED, OrderService, port } from "./orders.js";
 
 const express: typeof import("express") = createRequire(import.meta.url)(
   process.argv.includes("--express4") ? "express4" : "express",
@@ -52,6 +52,12 @@ for (const [path, others] of Object.entries(options.others)) {
   router[method](`/${path}`, idempotency(own), ...parsers, order);
 }
 router.use(idempotency(options.orders));
+router.use((req, res, next) => {
+  const status = MOVED[req.originalUrl];
+  return status ? res.redirect(status, "/orders") : next();
+});
+router.put("/marked", idempotency(options.orders), ...parsers, order);
+router.delete("/marked", idempotency(options.orders), ...parsers, order);
 router.post("/", ...parsers, order);
 router.get("/:order", (req, res) => {
   const read = orders.read(Number(req.params.order));

@@ -2,7 +2,7 @@ import { Readable } from "node:stream";
 import Fastify, { type FastifyReply, type FastifyRequest, type RouteShorthandOptions } from "fastify";
 import { idempotency } from "../src/fastify.js";
 import { mergeOptions } from "../src/http/options.js";
-import { announce, MAX_BODY, OrderService, port } from "./orders.js";
+import { announce, MAX_BODY, MOVED, OrderService, port } from "./orders.js";
 
 const orders = new OrderService();
 const app = Fastify({ bodyLimit: MAX_BODY, forceCloseConnections: true });
@@ -46,12 +46,16 @@ async function authenticate(request: FastifyRequest, reply: FastifyReply): Promi
   }
 }
 
+// The plugin claims a key last, so routing hooks are always outside it.
+app.addHook("onRequest", async ({ url }, reply) => MOVED[url] && reply.redirect("/orders", MOVED[url]));
+
 const options = orders.options<FastifyRequest>();
 await app.register(
   async (scope) => {
     // Not awaited, so that the suite covers routes that are declared before the plugin has loaded.
     scope.register(idempotency, options.orders);
     scope.post("/", order);
+    scope.route({ method: ["PUT", "DELETE"], url: "/marked", config: { idempotency: true }, handler: order });
     const { nested, ...routes } = options.others;
     scope.register(async (inner) => {
       await inner.register(idempotency, mergeOptions<FastifyRequest>(options.orders, nested ?? {}));

@@ -5,7 +5,7 @@ import { type Context, Hono } from "hono";
 import { honoIdempotency, idempotencyClaim } from "../src/fetch.js";
 import { isJson } from "../src/http/fingerprint.js";
 import { mergeOptions } from "../src/http/options.js";
-import { announce, OrderService, port } from "./orders.js";
+import { announce, MOVED, OrderService, port } from "./orders.js";
 
 type Env = { Bindings: HttpBindings };
 const orders = new OrderService();
@@ -44,6 +44,10 @@ for (const [path, others] of Object.entries(options.others)) {
   const own = honoIdempotency(mergeOptions<Context<Env>>(options.orders, others));
   app.on(path === "patch" ? "PATCH" : "POST", `/orders/${path}`, own, order);
 }
+for (const [path, status] of Object.entries(MOVED)) {
+  app.use(path, byDefault, async (c, _next) => c.redirect("/orders", status));
+}
+app.on(["PUT", "DELETE"], "/orders/marked", byDefault, order);
 app.post("/orders", byDefault, order);
 app.get("/orders/:order", byDefault, (c) => {
   const read = orders.read(Number(c.req.param("order")));

@@ -1,6 +1,7 @@
 import "reflect-metadata";
 import { Readable } from "node:stream";
 import {
+  All,
   type CanActivate,
   Controller,
   Get,
@@ -27,7 +28,7 @@ import { idempotency as middleware } from "../src/express.js";
 import { idempotency as plugin } from "../src/fastify.js";
 import type { IdempotencyHandle } from "../src/http/options.js";
 import { ClaimlockModule, IdempotencyClaim, Idempotent, type NestRequest } from "../src/nest.js";
-import { announce, MAX_BODY, OrderService, port } from "./orders.js";
+import { announce, MAX_BODY, MOVED, OrderService, port } from "./orders.js";
 
 const orders = new OrderService();
 const { orders: byDefault, others } = orders.options<NestRequest>();
@@ -213,6 +214,16 @@ class Orders {
     return this.#order(request, claim, reply);
   }
 
+  @All("marked")
+  @Idempotent()
+  marked(
+    @Req() request: Request,
+    @IdempotencyClaim() claim: IdempotencyHandle | undefined,
+    @Res({ passthrough: true }) reply: Reply,
+  ) {
+    return this.#order(request, claim, reply);
+  }
+
   @Head(":order")
   head(@Param("order") order: string, @Res({ passthrough: true }) reply: Reply) {
     return this.read(order, reply);
@@ -255,6 +266,11 @@ class Orders {
 })
 class App {}
 
+function redirect(req: Request, res: Response, next: () => void): unknown {
+  const status = MOVED[req.originalUrl];
+  return status ? res.writeHead(status, { Location: "/orders" }).end() : next();
+}
+
 const options = { logger: ["error", "warn"] as ("error" | "warn")[], rawBody: true };
 if (isOnFastify) {
   const app = await NestFactory.create<NestFastifyApplication>(App, new FastifyAdapter(), options);
@@ -263,12 +279,14 @@ if (isOnFastify) {
   });
   app.getHttpAdapter().getInstance().removeContentTypeParser("text/plain");
   await app.register(plugin as never, { ...byDefault, global: false });
+  app.use(redirect);
   app.useBodyParser("*", { bodyLimit: MAX_BODY });
   await app.listen(port(), "127.0.0.1");
   announce(app.getHttpServer());
 } else {
   const app = await NestFactory.create<NestExpressApplication>(App, options);
   app.use("/orders/nested", middleware(byDefault));
+  app.use(redirect);
   app.useBodyParser("json", { limit: MAX_BODY, type: ["application/json", "application/*+json"] });
   app.useBodyParser("raw", { limit: MAX_BODY, type: () => true });
   await app.listen(port(), "127.0.0.1");

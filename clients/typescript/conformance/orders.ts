@@ -13,6 +13,8 @@ import type {
 import { NoEffect } from "../src/index.js";
 
 export const MAX_BODY = 4 * 1024 * 1024;
+/** The status with which each path redirects to `/orders`. */
+export const MOVED: Partial<Record<string, 307 | 308>> = { "/orders/": 307, "/orders/moved": 308 };
 const CHUNK_SIZE = 64 * 1024;
 const HOOKS = ["claimed", "replayed", "conflict", "mismatch", "lost", "storeError"] as const;
 
@@ -132,7 +134,10 @@ export class OrderService {
       await request.handle?.saveCheckpoint("started");
     }
     if (directives.has("refuse")) {
-      const headers = { "Content-Type": "text/plain" };
+      const headers: Headers = { "Content-Type": "text/plain" };
+      if (directives.get("refuse")?.startsWith("3")) {
+        headers.Location = "/receipt";
+      }
       return { order: 0, status: Number(directives.get("refuse")), headers, body: "refused", background: undefined };
     }
     if (directives.has("throw")) {

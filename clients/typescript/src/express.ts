@@ -5,9 +5,9 @@
  */
 import { isDeepStrictEqual } from "node:util";
 import type { ErrorRequestHandler, Request, RequestHandler } from "express";
-import { Guard } from "./http/guard.js";
+import { guardSelector } from "./http/mount.js";
 import { handlerFailed, protect, sendResponse } from "./http/node-exchange.js";
-import { type IdempotencyHandle, type IdempotencyOptions, readOptions } from "./http/options.js";
+import type { IdempotencyHandle, IdempotencyOptions } from "./http/options.js";
 
 export { BadOptions } from "./http/options.js";
 export type * from "./http/public.js";
@@ -28,11 +28,15 @@ declare global {
  * @throws BadOptions for a missing, unknown or out-of-range option.
  */
 export function idempotency<T = unknown>(options: IdempotencyOptions<Request, T>): RequestHandler {
-  const guard = new Guard<Request>(readOptions(options));
+  const guardFor = guardSelector(options);
   return async (req, res, next) => {
     try {
-      const { rawBody } = req as { rawBody?: unknown };
-      const exchange = { request: req, req, res, target: req.originalUrl, rawBody, body: parsedBody(req) };
+      const { rawBody, route } = req as { rawBody?: unknown; route?: Route };
+      // `req.route` stays set after a route has passed the request on, but only a route has a `next` of its own.
+      const mount = route === undefined || next === req.next ? "wide" : isCatchAll(route) ? "unknown" : "route";
+      const guard = guardFor(mount, req.method, (name) => name.toLowerCase() in req.headers);
+      const isRouted = () => mount === "route" || (req.route !== route && !isCatchAll(req.route));
+      const exchange = { request: req, req, res, target: req.originalUrl, rawBody, body: parsedBody(req), isRouted };
       const protection = await protect(guard, exchange);
       switch (protection.is) {
         case "claimed":
@@ -49,6 +53,19 @@ export function idempotency<T = unknown>(options: IdempotencyOptions<Request, T>
     }
     next();
   };
+}
+
+interface Route {
+  readonly path: unknown;
+  readonly methods?: Record<string, boolean>;
+  readonly stack?: readonly { handle: RequestHandler }[];
+}
+
+/** Whether a route stands in for `use`, like `app.all("/api/*rest", middleware)`. */
+function isCatchAll({ path, methods, stack }: Route): boolean {
+  // `router.all` sets `_all`, while `app.all` adds each method.
+  const hasAllMethods = Boolean(methods?._all || methods?.trace);
+  return hasAllMethods && (path instanceof RegExp || String(path).includes("*")) && stack?.at(-1)?.handle.length === 3;
 }
 
 /** The parsers of Express 4 (which has `req.param`) set `body` to `{}` even when they skip a request. */

@@ -7,19 +7,18 @@ import { Readable } from "node:stream";
 import type {
   FastifyInstance,
   FastifyPluginCallback,
-  FastifyReply,
   FastifyRequest,
   preHandlerAsyncHookHandler,
   preParsingAsyncHookHandler,
   RouteHandlerMethod,
 } from "fastify";
 import { BodyAborted, BodyTooLarge, peek } from "./http/body.js";
+import { CLIENT_GONE, replyHeaders, sendReply } from "./http/fastify-reply.js";
 import { forEachRoute, onRequestOutside, type Route } from "./http/fastify-routes.js";
 import type { Content } from "./http/fingerprint.js";
 import { Guard } from "./http/guard.js";
-import { type HeaderLine, lines } from "./http/headers.js";
-import { headerValues } from "./http/key.js";
-import { callHandler, handlerFailed, protect, sendResponse } from "./http/node-exchange.js";
+import { requestHeader } from "./http/key.js";
+import { callHandler, executionOf, handlerFailed, protect } from "./http/node-exchange.js";
 import {
   type IdempotencyHandle,
   type IdempotencyOptions,
@@ -27,8 +26,8 @@ import {
   mergeOptions,
   readMethods,
   readOptions,
+  routeOptions,
 } from "./http/options.js";
-import type { StoredResponse } from "./types.js";
 
 export { BadOptions } from "./http/options.js";
 export type * from "./http/public.js";
@@ -63,16 +62,15 @@ const plugin: FastifyPluginCallback<IdempotencyPluginOptions> = (fastify, { glob
   if (!fastify.hasRequestDecorator("idempotency")) {
     fastify.decorateRequest("idempotency", undefined);
   }
+  const optionsOf = (mark: object | true) => routeOptions<FastifyRequest>(defaults, mark === true ? {} : mark);
   forEachRoute(fastify, (route, followsPlugin) => {
-    const chosen = route.config?.idempotency ?? (global && followsPlugin);
-    if (chosen !== false) {
-      protectRoute(route, mergeOptions(defaults, typeof chosen === "object" ? chosen : {}));
+    const mark = route.config?.idempotency;
+    if ((mark ?? (global && followsPlugin)) !== false) {
+      protectRoute(route, mark ? optionsOf(mark) : mergeOptions(defaults, {}));
     }
   });
   onRequestOutside(fastify, ({ method, routeOptions: { config, url } }) => {
-    const chosen = config.idempotency;
-    const methods = (typeof chosen === "object" && chosen?.methods) || defaults.methods;
-    if (chosen && readMethods(methods).has(method)) {
+    if (config.idempotency && readMethods(optionsOf(config.idempotency).methods).has(method)) {
       throw new Error(
         `${method} ${url} sets config.idempotency outside the plugin's encapsulation context: register the plugin on a parent of this route, or wrap the plugin that registers it in fastify-plugin`,
       );
@@ -106,7 +104,7 @@ function protectRoute(route: Route, options: IdempotencyOptions<FastifyRequest>)
 function readAheadHook(guard: Guard<FastifyRequest>): preParsingAsyncHookHandler {
   return async (request, reply, payload) => {
     const { header, fingerprint, maxBody } = guard.options;
-    const isCovered = guard.covers(request.method) && headerValues(request.raw.rawHeaders, header).length > 0;
+    const isCovered = guard.covers(request.method) && requestHeader(request.raw, header).length > 0;
     if (isCovered && fingerprint === undefined) {
       try {
         const content = await peek(payload, request.headers["content-type"], maxBody);
@@ -117,9 +115,9 @@ function readAheadHook(guard: Guard<FastifyRequest>): preParsingAsyncHookHandler
         }
       } catch (error) {
         if (error instanceof BodyTooLarge) {
-          send(reply, await guard.render(guard.tooLarge(), request));
+          await sendReply(reply, await guard.render(guard.tooLarge(), request));
         } else if (error instanceof BodyAborted) {
-          reply.hijack();
+          await sendReply(reply, CLIENT_GONE);
         } else {
           throw error;
         }
@@ -140,17 +138,20 @@ function claimHook(guard: Guard<FastifyRequest>): preHandlerAsyncHookHandler {
       res: reply.raw,
       target,
       content,
+      // For a key that a hook set after the body was parsed.
+      body: request.body,
       baseline: replyHeaders(reply),
     });
+    executionOf(req)?.expectEntry();
     switch (protection.is) {
       case "claimed":
         request.idempotency = protection.handle;
         break;
       case "respond":
-        send(reply, protection.response);
+        await sendReply(reply, protection.response);
         break;
       case "disconnected":
-        reply.hijack();
+        await sendReply(reply, CLIENT_GONE);
         break;
     }
   };
@@ -171,20 +172,6 @@ function wrapHandler(handler: RouteHandlerMethod): RouteHandlerMethod {
       return failed(error);
     }
   };
-}
-
-/** Bypasses Fastify's serialization and onSend hooks, which already ran before the response was stored. */
-function send(reply: FastifyReply, response: StoredResponse): void {
-  const headers = replyHeaders(reply);
-  reply.hijack();
-  for (const [name, value] of headers) {
-    reply.raw.appendHeader(name, value);
-  }
-  sendResponse(reply.raw, response);
-}
-
-function replyHeaders(reply: FastifyReply): HeaderLine[] {
-  return Object.entries(reply.getHeaders()).flatMap(([name, value]) => lines(name, value));
 }
 
 function toArray<T>(hooks: T | T[] | null | undefined): T[] {

@@ -3,8 +3,11 @@
  *
  * @packageDocumentation
  */
+
 import { handles, protectFetch } from "./http/fetch-exchange.js";
 import { Guard } from "./http/guard.js";
+import { isHandler, mountOf } from "./http/hono-routes.js";
+import { guardSelector } from "./http/mount.js";
 import {
   type Awaitable,
   type CommonOptions,
@@ -12,6 +15,7 @@ import {
   type IdempotencyOptions,
   type ReferenceOption,
   readOptions,
+  routeOptions,
   type ScopeOption,
 } from "./http/options.js";
 
@@ -29,9 +33,15 @@ export function withIdempotency<R extends Request = Request, A extends unknown[]
   // The indexed type keeps a `scope` with fewer parameters from narrowing A.
   options: CommonOptions<R> & ScopeOption<R, [A][A extends unknown ? 0 : never]> & ReferenceOption<R, T>,
 ): (request: R, ...args: A) => Promise<Response> {
-  const guard = new Guard<R>(readOptions(options as unknown as IdempotencyOptions<R, T>));
+  const guard = new Guard<R>(readOptions(routeOptions<R>({}, options)));
   return (request, ...args) =>
-    protectFetch(guard, { request, raw: request, args, run: async () => await handler(request, ...args) });
+    protectFetch(guard, {
+      request,
+      raw: request,
+      args,
+      isRouted: () => true,
+      run: async () => await handler(request, ...args),
+    });
 }
 
 /** The parts of Hono's `Context` that the middleware uses. */
@@ -39,6 +49,8 @@ export interface HonoContext {
   readonly req: {
     readonly raw: Request;
     readonly bodyCache: object;
+    readonly matchedRoutes?: readonly { method: string; path: string; handler: { length: number } }[];
+    readonly routeIndex?: number;
     arrayBuffer(): Promise<ArrayBuffer>;
     formData(): Promise<FormData>;
   };
@@ -57,15 +69,21 @@ export interface HonoContext {
 export function honoIdempotency<C extends HonoContext, T = unknown>(
   options: IdempotencyOptions<C, T>,
 ): (context: C, next: () => Promise<void>) => Promise<void> {
-  const guard = new Guard<C>(readOptions(options));
+  const guardFor = guardSelector(options);
   return async (context, next) => {
     const { req } = context;
+    const { matchedRoutes = [], routeIndex = 0 } = req;
+    const guard = guardFor(mountOf(matchedRoutes.slice(routeIndex)), req.raw.method, (name) =>
+      req.raw.headers.has(name),
+    );
     if (!guard.covers(req.raw.method)) {
       return await next();
     }
     const response = await protectFetch(guard, {
       request: context,
       raw: req.raw,
+      // Hono leaves the index at the last function that it called.
+      isRouted: () => matchedRoutes.slice(routeIndex, (req.routeIndex ?? 0) + 1).some(isHandler),
       baseline: [...context.newResponse(null).headers],
       // Hono derives every form of the body from the first one read. A re-encoded form needs its new boundary.
       cachedBody: async () =>

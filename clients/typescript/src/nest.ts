@@ -83,6 +83,6 @@ function moduleWith(options: Provider, imports: ModuleMetadata["imports"] = []):
       { provide: APP_INTERCEPTOR, useClass: IdempotencyInterceptor },
       { provide: APP_FILTER, useClass: LockHeldFilter },
     ],
-    exports: [Claimlock, ClaimlockLocks],
+    exports: [Claimlock, ClaimlockLocks, CLAIMLOCK_OPTIONS],
   };
 }

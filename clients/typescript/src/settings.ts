@@ -2,6 +2,7 @@ import { ClaimlockError } from "./errors.js";
 import { Credential } from "./transport/credential.js";
 import { TlsFiles } from "./transport/tls-files.js";
 import { readTextFile } from "./util/text-file.js";
+import { warnOfUnknown } from "./util/warnings.js";
 
 /** Client connection settings. */
 export interface Settings {
@@ -54,6 +55,7 @@ export function settingsFromEnv(overrides: Settings, env: NodeJS.ProcessEnv = pr
   // Either credential option overrides both credential variables.
   const hasCredential = overrides.credential !== undefined || overrides.credentialFile !== undefined;
   return {
+    ...overrides,
     endpoint: overrides.endpoint ?? variable("ENDPOINT"),
     tenant: overrides.tenant ?? variable("TENANT"),
     credential: hasCredential ? overrides.credential : variable("CREDENTIAL"),
@@ -69,6 +71,7 @@ export function settingsFromEnv(overrides: Settings, env: NodeJS.ProcessEnv = pr
 
 /** @throws ClaimlockError if the settings are invalid. */
 export function resolveSettings(settings: Settings): ResolvedSettings {
+  warnOfUnknown("client", settings, Object.keys(settingsFromEnv({}, {})));
   const { callTimeout = CALL_TIMEOUT, traceparent } = settings;
   if (!Number.isFinite(callTimeout) || callTimeout <= 0) {
     throw settingsError(`callTimeout must be a positive number of milliseconds, got ${callTimeout}`);

@@ -76,6 +76,25 @@ describe("values of idempotent work", () => {
     assert.deepEqual((await client.idempotent({ key: unique("key"), json }, () => json)).value, {});
   });
 
+  it("returns a result with an unreadable field, and fails its replay", async () => {
+    for (const field of [Promise.resolve(1), new Map([[1, Promise.resolve(1)]]), new Money(), new ReadableStream()]) {
+      const [request, result] = [
+        { key: unique("key"), responseRetention: 60_000 },
+        { id: 1, field },
+      ];
+      assert.equal((await client.idempotent(request, () => result)).value, result);
+      await assert.rejects(client.idempotent(request, never), ResponseGone);
+    }
+  });
+
+  it("warns of misspelt options", async (t) => {
+    const warn = t.mock.method(process, "emitWarning", () => {});
+    await client.idempotent({ key: unique("key"), jsno: 1 } as never, () => 1);
+    await client.withLock(unique("lock"), { lockDealy: 1 } as never, () => 1);
+    await Claimlock.fromEnv({ tennant: "a" } as never).close();
+    assert.match(warn.mock.calls.map((call) => call.arguments[0]).join(), /jsno.*lockDealy.*tennant/);
+  });
+
   it("replays values of another realm", async () => {
     const value = [{}, new Set([1])];
     assert.deepEqual(await firstAndReplay(() => runInNewContext("[{}, new Set([1])]")), [value, value]);
@@ -107,7 +126,6 @@ describe("values of idempotent work", () => {
   for (const [name, work] of Object.entries<() => unknown>({
     "a Node stream": () => Readable.from(["a"]),
     "a web stream": () => new ReadableStream(),
-    "a nested promise": () => ({ id: Promise.resolve(1) }),
     "an iterator": () => [1].values(),
     "private fields": () => new Money(),
     "inherited private fields": () => new (class extends Money {})(),

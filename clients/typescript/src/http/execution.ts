@@ -5,18 +5,22 @@ import { type Claim, type ClaimRequest, type Effect, StoredResponse } from "../t
 import { type CapturedResponse, ORPHAN_TIMEOUT, type Verdict } from "./capture.js";
 import { CircuitBreaker } from "./circuit-breaker.js";
 import { completeLater } from "./completion-retry.js";
-import type { Guard } from "./guard.js";
+import type { Guard, IncomingRequest } from "./guard.js";
 import { storedHeaders } from "./headers.js";
 import { type KeyedRequest, REFERENCE_STATUS } from "./keyed-request.js";
 import { type IdempotencyHandle, isStoredByDefault, type ResolvedOptions } from "./options.js";
+import { recordRedirect, routingRedirect } from "./redirect.js";
 
 /** How long an unstored response waits for the Abandon call before it is sent anyway. */
 const ABANDON_TIMEOUT = 2_000;
-/** Statuses with which authentication, rate limiters and routers refuse a request before any work is done. */
-const REFUSALS: ReadonlySet<number> = new Set([307, 308, 401, 429]);
+/** Statuses with which authentication and rate limiters refuse a request before any work is done. */
+const REFUSALS: ReadonlySet<number> = new Set([401, 429]);
 
 /** An execution as an inner layer of the middleware sees it. */
-export type OuterExecution = Pick<Execution<never>, "handle" | "failOpen" | "holds" | "join" | "reject">;
+export type OuterExecution = Pick<
+  Execution<never>,
+  "handle" | "failOpen" | "holds" | "join" | "reject" | "watchRouter"
+>;
 
 export interface ResponseOrigin {
   /** Whether the response may be an error caused by a truncated request body. */
@@ -31,6 +35,8 @@ export class Execution<R> {
   readonly #keyed: KeyedRequest<R>;
   readonly #claim: Claim;
   readonly #acceptEncoding: readonly string[];
+  readonly #url: string;
+  readonly #routers: IncomingRequest["isRouted"][];
   readonly #effectOf = effectOfFailure();
   #claimRequest: ClaimRequest;
   #failOpen: boolean;
@@ -38,22 +44,20 @@ export class Execution<R> {
   /** Whether the handler has saved a checkpoint or derived a downstream key, and so may have had an effect. */
   #isUsed = false;
   #isRejected = false;
+  /** Stays `unobserved` unless the adapter intercepts the call of the handler. */
+  #entry: "unobserved" | "pending" | "entered" | "forbidden" = "unobserved";
   #error: { readonly thrown: unknown } | undefined;
   /** The running handler's promise, if the framework exposes it. */
   #work: Promise<unknown> | undefined;
 
-  constructor(
-    guard: Guard<R>,
-    keyed: KeyedRequest<R>,
-    request: ClaimRequest,
-    claim: Claim,
-    acceptEncoding: readonly string[],
-  ) {
+  constructor(guard: Guard<R>, keyed: KeyedRequest<R>, request: ClaimRequest, claim: Claim, incoming: IncomingRequest) {
     this.#guard = guard;
     this.#keyed = keyed;
     this.#claimRequest = request;
     this.#claim = claim;
-    this.#acceptEncoding = acceptEncoding;
+    this.#acceptEncoding = incoming.header("accept-encoding");
+    this.#url = incoming.url;
+    this.#routers = [incoming.isRouted];
     this.#failOpen = guard.options.failOpen;
     this.#hasDefaultStatuses = guard.options.hasDefaultStatuses;
     claim.saveCheckpoint = this.#tracked(claim.saveCheckpoint);
@@ -109,6 +113,26 @@ export class Execution<R> {
     this.#error ??= { thrown: error };
   }
 
+  /** Adds an inner layer's view of whether a handler has started. */
+  watchRouter(isRouted: IncomingRequest["isRouted"]): void {
+    this.#routers.push(isRouted);
+  }
+
+  /** Declares that the handler cannot start without a call of {@link enter}. */
+  expectEntry(): void {
+    if (this.#entry === "unobserved") {
+      this.#entry = "pending";
+    }
+  }
+
+  /** Records the handler's start. Throws if the key was freed first, as after a timeout during validation. */
+  enter(): void {
+    if (this.#entry === "forbidden") {
+      throw new LeaseLost("RELEASED", "the request ended before its handler started");
+    }
+    this.#entry = "entered";
+  }
+
   /** Treats the handler as running until `work` settles. */
   trackHandler(work: Promise<unknown>): void {
     this.#work = work;
@@ -138,15 +162,26 @@ export class Execution<R> {
     { isRequestTruncated, isFromHandler }: ResponseOrigin,
   ): Promise<Verdict> {
     const isStillRunning = this.#work !== undefined && !isFromHandler;
+    const isFailure = this.#error !== undefined && (response.status >= 500 || this.#effect === "none");
+    const hasStarted = this.#entry === "entered" || this.#routers.some((isRouted) => isRouted?.());
+    const redirect = this.#hasDefaultStatuses && !hasStarted ? routingRedirect(response, this.#url) : undefined;
     const isRefusal = this.#hasDefaultStatuses && REFUSALS.has(response.status) && !isStillRunning;
-    if ((isRefusal || this.#isRejected) && !this.#isUsed) {
+    const failedBeforeEntry =
+      this.#entry === "pending" &&
+      (response.status >= 400 || isFailure) &&
+      (this.#hasDefaultStatuses || isFailure || !this.#stores(response.status));
+    if ((isRefusal || redirect !== undefined || failedBeforeEntry || this.#isRejected) && !this.#isUsed) {
+      this.#entry = this.#entry === "pending" ? "forbidden" : this.#entry;
       // Without a checkpoint the fingerprint is dropped too, so the key can be used at a redirect's target.
       await this.#abandon("none", `refused with status ${response.status}`, {
         keepCheckpoint: this.#claim.checkpoint.length > 0,
       });
+      if (redirect?.record !== undefined) {
+        const { client, options } = this.#guard;
+        await recordRedirect(client, this.#claimRequest, redirect.record, options.responseRetention);
+      }
       return "send";
     }
-    const isFailure = this.#error !== undefined && (response.status >= 500 || this.#effect === "none");
     if (isFailure || isRequestTruncated || this.#isRejected || !this.#stores(response.status)) {
       if (this.#work !== undefined && !isFromHandler) {
         // Other code, such as a timeout, responded. Keep the claim so that a retry cannot run concurrently.

@@ -61,7 +61,7 @@ export function onRequestOutside(fastify: FastifyInstance, check: (request: Fast
   });
 }
 
-function findSymbol(target: object | null, description: string): symbol | undefined {
+export function findSymbol(target: object | null, description: string): symbol | undefined {
   if (target === null) {
     return undefined;
   }

@@ -4,12 +4,12 @@ import { ORPHAN_TIMEOUT, type Verdict } from "./capture.js";
 import type { Execution, OuterExecution } from "./execution.js";
 import { isResponse, responseHeaders } from "./fetch-response.js";
 import { type Content, ContentReader, operationOf } from "./fingerprint.js";
-import type { Guard } from "./guard.js";
+import type { Guard, IncomingRequest } from "./guard.js";
 import { changedHeaders, type HeaderLine, hasContent } from "./headers.js";
 import type { IdempotencyHandle } from "./options.js";
 
 /** A request to a fetch-style handler. */
-export interface FetchExchange<R> {
+export interface FetchExchange<R> extends Pick<IncomingRequest, "isRouted"> {
   /** What the option functions receive. */
   readonly request: R;
   readonly raw: Request;
@@ -39,6 +39,8 @@ export async function protectFetch<R extends object>(guard: Guard<R>, exchange: 
   const { pathname, search } = new URL(raw.url);
   const admission = await guard.admit(request, {
     method: raw.method,
+    url: raw.url,
+    isRouted: exchange.isRouted,
     operation: operationOf(raw.method, pathname + search),
     header: (name) => [raw.headers.get(name) ?? []].flat(),
     content: () => readContent(exchange, guard.options.maxBody),

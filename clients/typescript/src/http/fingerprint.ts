@@ -1,5 +1,6 @@
 import { createHash, type Hash } from "node:crypto";
 import type { ClaimRequest } from "../types.js";
+import { digest, stringify } from "../util/extended-json.js";
 import { FormHasher } from "./form.js";
 import { mediaType } from "./headers.js";
 
@@ -9,7 +10,7 @@ const MAX_INLINE_BYTES = 256 * 1024;
 
 /** The content that, with the operation, identifies a request. */
 export interface Content extends Pick<ClaimRequest, "jsonBody" | "body" | "fingerprint"> {
-  /** For a form: what version 0.1.0 sent instead, so that the keys it stored still replay. */
+  /** What earlier versions sent instead, so that the keys they stored still replay. */
   readonly legacy?: Content;
 }
 
@@ -83,4 +84,18 @@ export function contentOfValue(value: unknown): Content {
   }
   const jsonBody = Buffer.from(JSON.stringify(value) ?? "null");
   return jsonBody.length > MAX_INLINE_BYTES ? contentOfBytes(jsonBody) : { jsonBody };
+}
+
+/** Matches the extended types whose content `JSON.stringify` drops. The others keep their released fingerprints. */
+const LOSSY = /"\$claimlock":"(?!(Buffer|Escaped|Number|\w+Array)")/;
+
+/**
+ * The content of what the `fingerprint` option returned.
+ *
+ * @throws TypeError if it cannot be compared.
+ */
+export async function contentOfSelection(value: unknown): Promise<Content> {
+  const legacy = contentOfValue(value);
+  const text = value instanceof Uint8Array ? "" : await stringify(value ?? null).text;
+  return LOSSY.test(text) ? { fingerprint: digest(text), legacy } : legacy;
 }

@@ -11,12 +11,13 @@ import { CircuitBreaker } from "./circuit-breaker.js";
 import { negotiate } from "./encoding.js";
 import { Execution, type OuterExecution } from "./execution.js";
 import { isResponse, responseHeaders } from "./fetch-response.js";
-import { type Content, contentOfValue } from "./fingerprint.js";
+import { type Content, contentOfSelection } from "./fingerprint.js";
 import { type HeaderLine, REPLAYED, storedHeaders } from "./headers.js";
 import { MalformedKey, parseKey } from "./key.js";
 import { type KeyedRequest, REFERENCE_STATUS } from "./keyed-request.js";
 import type { Awaitable, Hook, ResolvedOptions, RestoredResponse } from "./options.js";
 import { type ProblemKind, ProblemResponse, problem } from "./problem.js";
+import { recordedRedirect } from "./redirect.js";
 import { scopeText } from "./scope.js";
 
 /** Rate limit for warnings, which an outage would otherwise emit for every request. */
@@ -37,6 +38,10 @@ export type Admission<R> =
 export interface IncomingRequest {
   readonly method: string;
   readonly operation: string;
+  /** The absolute URL. */
+  readonly url: string;
+  /** Whether a route's handler may have started, if the adapter can tell that from the router's state. */
+  readonly isRouted?: (() => boolean) | undefined;
   /** The values of a request header. */
   header(name: string): readonly string[];
   /** Reads the body. Not called if the `fingerprint` option is set. */
@@ -133,12 +138,14 @@ export class Guard<R> {
       }
     }
     if (incoming.outer !== undefined) {
+      incoming.outer.watchRouter(incoming.isRouted);
       return await this.#join(keyed, incoming.outer);
     }
     if (options.operation !== undefined) {
       keyed.operation = await options.operation(request);
     }
-    let content = options.fingerprint === undefined ? undefined : contentOfValue(await options.fingerprint(request));
+    let content =
+      options.fingerprint === undefined ? undefined : await contentOfSelection(await options.fingerprint(request));
     try {
       content ??= await incoming.content();
     } catch (error) {
@@ -191,10 +198,20 @@ export class Guard<R> {
     } catch (error) {
       return this.#onClaimError(keyed, error, failOpen);
     }
+    if (attempt.outcome === "mismatch" && attempt.operation !== keyed.operation) {
+      try {
+        const redirect = await recordedRedirect(client, this.#claimRequest(keyed, content, incoming.signal));
+        if (redirect !== undefined) {
+          return respondWith(await this.replay(keyed, redirect));
+        }
+      } catch (error) {
+        return this.#onClaimError(keyed, error, false);
+      }
+    }
     // From here on, a disconnect must not cancel calls that repeat this request.
     claim.disconnected = undefined;
     // Outside the try block: an error from an option callback must not fail open and rerun a completed request.
-    return await this.#decide(keyed, claim, attempt, incoming.header("accept-encoding"));
+    return await this.#decide(keyed, claim, attempt, incoming);
   }
 
   #claimRequest(
@@ -210,13 +227,13 @@ export class Guard<R> {
     keyed: KeyedRequest<R>,
     claimRequest: ClaimRequest,
     attempt: Attempt,
-    acceptEncoding: readonly string[],
+    incoming: IncomingRequest,
   ): Promise<Admission<R>> {
     const { options } = this;
     switch (attempt.outcome) {
       case "claimed":
         this.callHook(options.onClaimed, keyed, "claimed");
-        return { is: "claimed", execution: new Execution(this, keyed, claimRequest, attempt.claim, acceptEncoding) };
+        return { is: "claimed", execution: new Execution(this, keyed, claimRequest, attempt.claim, incoming) };
       case "replay":
         return respondWith(await this.replay(keyed, attempt.response));
       case "inFlight": {

@@ -91,7 +91,7 @@ export function changedHeaders(before: readonly HeaderLine[], now: readonly Head
   });
 }
 
-function valuesOf(headers: readonly HeaderLine[], lowerCaseName: string): string[] {
+export function valuesOf(headers: readonly HeaderLine[], lowerCaseName: string): string[] {
   return headers.filter(([name]) => name.toLowerCase() === lowerCaseName).map(([, value]) => value);
 }
 

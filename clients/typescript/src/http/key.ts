@@ -1,3 +1,4 @@
+import type { IncomingMessage } from "node:http";
 import { parseItem } from "structured-headers";
 
 const MAX_KEY_LENGTH = 255;
@@ -13,6 +14,13 @@ export class MalformedKey extends Error {
 export function headerValues(rawHeaders: readonly string[], header: string): string[] {
   const lower = header.toLowerCase();
   return rawHeaders.filter((_, at) => at % 2 === 1 && rawHeaders[at - 1]?.toLowerCase() === lower);
+}
+
+/** A request header as the application sees it. Middleware and serverless adapters set only `headers`. */
+export function requestHeader({ headers, rawHeaders }: IncomingMessage, header: string): string[] {
+  const sent = headerValues(rawHeaders ?? [], header);
+  const current = headers[header.toLowerCase()] ?? headers[header];
+  return sent.length > 1 || current == null ? sent : [current].flat().map(String);
 }
 
 /**

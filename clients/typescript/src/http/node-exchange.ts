@@ -6,13 +6,13 @@ import { type BodySource, contentOf, isUnread } from "./body.js";
 import { prepare, ResponseCapture } from "./capture.js";
 import type { Execution, OuterExecution } from "./execution.js";
 import { type Content, operationOf } from "./fingerprint.js";
-import type { Admission, Guard } from "./guard.js";
+import type { Admission, Guard, IncomingRequest } from "./guard.js";
 import type { HeaderLine } from "./headers.js";
-import { headerValues } from "./key.js";
+import { requestHeader } from "./key.js";
 import type { IdempotencyHandle } from "./options.js";
 
 /** The Node.js request and response underlying a framework's request. */
-export interface NodeExchange<R> extends BodySource {
+export interface NodeExchange<R> extends BodySource, Pick<IncomingRequest, "isRouted"> {
   /** The framework's request object. */
   readonly request: R;
   readonly res: ServerResponse;
@@ -36,7 +36,7 @@ export type Protection =
   | { readonly is: "disconnected" };
 
 interface ActiveRequest {
-  readonly execution: OuterExecution & Pick<Execution<never>, "failed" | "trackHandler">;
+  readonly execution: OuterExecution & Pick<Execution<never>, "failed" | "trackHandler" | "expectEntry" | "enter">;
   readonly capture: ResponseCapture;
 }
 
@@ -84,13 +84,17 @@ export async function protect<R>(guard: Guard<R>, exchange: NodeExchange<R>): Pr
 
 async function admit<R>(guard: Guard<R>, exchange: NodeExchange<R>): Promise<Admission<R>> {
   const { req, res } = exchange;
+  // Express and Fastify apply their proxy settings to this.
+  const { protocol } = exchange.request as { protocol?: string };
   const disconnected = new Cancellation();
   const onClose = () => disconnected.abort();
   res.on("close", onClose);
   try {
     return await guard.admit(exchange.request, {
       method: req.method ?? "",
-      header: (name) => headerValues(req.rawHeaders, name),
+      url: `${protocol ?? "http"}://${req.headers.host ?? req.headers[":authority"]}${exchange.target}`,
+      isRouted: exchange.isRouted,
+      header: (name) => requestHeader(req, name),
       outer: running.get(req)?.execution,
       operation: operationOf(req.method ?? "", exchange.target),
       content: () => exchange.content ?? contentOf(exchange, guard.options.maxBody),
@@ -101,13 +105,14 @@ async function admit<R>(guard: Guard<R>, exchange: NodeExchange<R>): Promise<Adm
   }
 }
 
-/** Whether any layer of the middleware has claimed this request. */
-export function isClaimed(req: IncomingMessage): boolean {
-  return running.has(req);
+/** The request's execution, if any layer of the middleware has claimed it. */
+export function executionOf(req: IncomingMessage): ActiveRequest["execution"] | undefined {
+  return running.get(req)?.execution;
 }
 
 /** Calls a handler and, if it returns a promise, tracks when it finishes. */
 export function callHandler(req: IncomingMessage, handler: () => unknown): unknown {
+  executionOf(req)?.enter();
   const result = currentRequest.run(req, handler);
   if (result instanceof Promise) {
     running.get(req)?.execution.trackHandler(result);

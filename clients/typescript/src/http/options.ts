@@ -1,3 +1,4 @@
+import { METHODS } from "node:http";
 import type { Claimlock } from "../client.js";
 import {
   type Claim,
@@ -66,7 +67,7 @@ export interface CommonOptions<R> {
   onLeaseOver: LeaseOverPolicyName;
   /** Reject requests without a key with 400. If false, they run unprotected. Default: true. */
   required?: boolean | undefined;
-  /** The HTTP methods to protect. Default: POST and PATCH. */
+  /** The HTTP methods to protect. Default: on one route, all but GET, HEAD, OPTIONS and TRACE; otherwise POST and PATCH. */
   methods?: Iterable<string> | undefined;
   /** The key header. Default: `Idempotency-Key`. */
   header?: string | undefined;
@@ -76,7 +77,7 @@ export interface CommonOptions<R> {
   operation?: ((request: R) => Awaitable<string>) | undefined;
   /**
    * The statuses to store; any other abandons the claim with an unknown effect. Default: 200 to 499 except 408, 409, 425 and 429.
-   * Unless this is set, a 401, 429, 307 or 308 frees the key if the handler has not saved a checkpoint or derived a downstream key.
+   * Unless this is set, a 401, 429 or routing redirect frees the key if the handler has not saved a checkpoint or derived a downstream key.
    */
   storedStatuses?: Iterable<number> | ((status: number) => boolean) | undefined;
   /** Selects the response headers to store. Default: all except Set-Cookie, Date and hop-by-hop headers. */
@@ -230,8 +231,22 @@ export function readOptions<R, T>(given: IdempotencyOptions<R, T>): ResolvedOpti
   };
 }
 
+/** Node.js 20 does not know QUERY yet. */
+const KNOWN_METHODS = [...METHODS, "QUERY"];
+const WRITE_METHODS = KNOWN_METHODS.filter((method) => !["GET", "HEAD", "OPTIONS", "TRACE"].includes(method));
+
+/** The options of a mark on one route. Only the mark's own `methods` can leave a write unprotected. */
+export function routeOptions<R>(inherited: Pick<CommonOptions<R>, "methods">, mark: object): IdempotencyOptions<R> {
+  return mergeOptions({ ...inherited, methods: [...WRITE_METHODS, ...(inherited.methods ?? [])] }, mark);
+}
+
 export function readMethods(methods: Iterable<string> | undefined): ReadonlySet<string> {
-  return new Set(Array.from(methods ?? ["POST", "PATCH"], (method) => method.toUpperCase()));
+  const names = Array.from(methods ?? ["POST", "PATCH"], (method) => method.toUpperCase());
+  const unknown = names.find((name) => !KNOWN_METHODS.includes(name));
+  if (unknown !== undefined) {
+    throw new BadOptions(`methods has the unknown HTTP method ${JSON.stringify(unknown)}`);
+  }
+  return new Set(names);
 }
 
 function readPolicy(name: unknown): OnLeaseOver {

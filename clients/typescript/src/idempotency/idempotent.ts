@@ -12,8 +12,9 @@ import {
 import { bytes } from "../transport/wire.js";
 import { type Claim, type IdempotentRequest, type IdempotentResult, type Reference, StoredResponse } from "../types.js";
 import { checkWork } from "../util/check-work.js";
-import { parse, stringify } from "../util/extended-json.js";
+import { OpaqueValue, parse, stringify } from "../util/extended-json.js";
 import { onAbort } from "../util/signals.js";
+import { warnOnce } from "../util/warnings.js";
 import { begin, type HeldClaim } from "./claim.js";
 import { effectOfFailure } from "./effect.js";
 
@@ -85,7 +86,7 @@ async function runWork<T>(
   }
 }
 
-/** Stores the result. Returns it as a replay would, or unchanged if a reference is stored. */
+/** Stores the result. Returns it as a replay would, or unchanged if it is not stored itself. */
 async function storeResult<T, S>(
   claim: HeldClaim,
   request: IdempotentRequest,
@@ -93,17 +94,17 @@ async function storeResult<T, S>(
   reference: Reference<T, S> | undefined,
 ): Promise<T> {
   const { timeout, responseRetention } = request;
-  let response: StoredResponse;
-  let value: T;
+  let response: StoredResponse | undefined;
+  let value = result;
   try {
     response = await encodeResult(reference === undefined ? result : await reference.storeAs(result));
-    value = reference === undefined ? decodeResult<T>(response) : result;
+    value = reference === undefined && response !== undefined ? decodeResult<T>(response) : result;
   } catch (error) {
     // Even a LeaseLost or UNAVAILABLE thrown by `storeAs` is unrelated to this claim.
     throw await notStored(claim, request, result, error, { isPermanent: true });
   }
   try {
-    await claim.complete(response, { timeout, responseRetention });
+    await claim.complete(response, { timeout, responseRetention: response && responseRetention });
     return value;
   } catch (error) {
     if (error instanceof LeaseLost) {
@@ -153,9 +154,9 @@ function lostAfterWork(loss: LeaseLost, result: unknown): LeaseLost {
 
 /**
  * Encodes a value as JSON or extended JSON with status 0, and `undefined` as an empty body with status 0. A
- * `StoredResponse` is stored unchanged.
+ * `StoredResponse` is stored unchanged. Returns undefined if a part of the value, such as a promise, cannot be read.
  */
-async function encodeResult(result: unknown): Promise<StoredResponse> {
+async function encodeResult(result: unknown): Promise<StoredResponse | undefined> {
   if (result instanceof StoredResponse) {
     bytes(result.body, "StoredResponse.body");
     return result;
@@ -163,8 +164,16 @@ async function encodeResult(result: unknown): Promise<StoredResponse> {
   if (result === undefined) {
     return new StoredResponse(0);
   }
-  const { text, isPlain } = stringify(result);
-  return new StoredResponse(0, await text, [[CONTENT_TYPE, isPlain ? JSON_TYPE : EXTENDED_JSON_TYPE]]);
+  try {
+    const { text, isPlain } = stringify(result);
+    return new StoredResponse(0, await text, [[CONTENT_TYPE, isPlain ? JSON_TYPE : EXTENDED_JSON_TYPE]]);
+  } catch (error) {
+    if (!(error instanceof OpaqueValue && error.isPartOf(result))) {
+      throw error;
+    }
+    warnOnce(`a result was not stored, so its retries will throw ResponseGone: ${error.message}`);
+    return undefined;
+  }
 }
 
 /** The inverse of {@link encodeResult}. */

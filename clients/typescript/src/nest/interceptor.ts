@@ -1,4 +1,4 @@
-import type { IncomingMessage, OutgoingHttpHeaders, ServerResponse } from "node:http";
+import type { IncomingMessage, ServerResponse } from "node:http";
 import { Readable } from "node:stream";
 import {
   type CallHandler,
@@ -8,20 +8,21 @@ import {
   type NestInterceptor,
   StreamableFile,
 } from "@nestjs/common";
+import type { FastifyReply } from "fastify";
 import { catchError, map, type Observable, of } from "rxjs";
-import { NoEffect } from "../errors.js";
+import { CLIENT_GONE, replyHeaders, sendReply } from "../http/fastify-reply.js";
 import { isResponse, responseHeaders } from "../http/fetch-response.js";
-import { type HeaderLine, lines, setLines } from "../http/headers.js";
-import { handlerFailed, isClaimed, protect, replaceResponse } from "../http/node-exchange.js";
+import { lines, setLines } from "../http/headers.js";
+import { executionOf, handlerFailed, protect, replaceResponse } from "../http/node-exchange.js";
 import type { IdempotencyHandle } from "../http/options.js";
 import { deferDisconnect } from "./disconnect.js";
-import { problemBodies, wasLockedOut } from "./locked.js";
+import { type Handler, reportsEntry } from "./entry.js";
+import { problemBodies } from "./locked.js";
 import type { NestRequest } from "./options.js";
-import { type Handler, IdempotentRoutes } from "./routes.js";
+import { IdempotentRoutes } from "./routes.js";
 
 /** An Express or Fastify request. */
 type PlatformRequest = NestRequest & { raw?: IncomingMessage; rawBody?: unknown; idempotency?: IdempotencyHandle };
-type PlatformReply = { raw?: ServerResponse; getHeaders?(): OutgoingHttpHeaders };
 
 /** Protects handlers marked with `@Idempotent()`. */
 @Injectable()
@@ -41,32 +42,44 @@ export class IdempotencyInterceptor implements NestInterceptor {
       return next.handle();
     }
     const request = context.switchToHttp().getRequest<PlatformRequest>();
-    const reply = context.switchToHttp().getResponse<PlatformReply>();
+    const reply = context.switchToHttp().getResponse<Partial<FastifyReply>>();
     const req = request.raw ?? (request as unknown as IncomingMessage);
     const res = reply.raw ?? (reply as unknown as ServerResponse);
     // Fastify keeps headers on the reply until it is sent.
-    const baseline = reply.raw === undefined ? [] : toHeaderLines(reply.getHeaders?.() ?? {});
+    const baseline = reply.raw === undefined ? [] : replyHeaders(reply as FastifyReply);
     const { originalUrl: target, rawBody, body } = request;
     const protection = await protect(guard, { request, req, res, target, rawBody, body, baseline });
-    if (isClaimed(req)) {
+    const execution = executionOf(req);
+    if (execution !== undefined) {
       deferDisconnect(req, res);
+      if (reportsEntry(context.getHandler())) {
+        execution.expectEntry();
+      } else {
+        execution.enter();
+      }
     }
     problemBodies.set(request, guard.options.problemBody);
     // Fastify sends a fetch Response itself. On Express, NestJS 11 would serialize it as `{}`.
     const handle = () =>
-      next
-        .handle()
-        .pipe(map((result) => (reply.raw === undefined && isResponse(result) ? unwrap(result, res) : result)));
+      next.handle().pipe(
+        map((result) => (reply.raw === undefined && isResponse(result) ? unwrap(result, res) : result)),
+        catchError((error: unknown) => {
+          handlerFailed(req, error);
+          throw error;
+        }),
+      );
+    if (
+      (protection.is === "respond" || protection.is === "disconnected") &&
+      reply.raw &&
+      handlerSendsResponse(context)
+    ) {
+      await sendReply(reply as FastifyReply, protection.is === "respond" ? protection.response : CLIENT_GONE);
+      return of(undefined);
+    }
     switch (protection.is) {
       case "claimed":
         request.idempotency = protection.handle;
-        return handle().pipe(
-          catchError((error: unknown) => {
-            const isLockedOut = wasLockedOut(error, context.getHandler());
-            handlerFailed(req, isLockedOut ? new NoEffect("the handler's lock is held", { cause: error }) : error);
-            throw error;
-          }),
-        );
+        return handle();
       case "unprotected":
         return handle();
       case "respond":
@@ -90,10 +103,6 @@ function unwrap(response: Response, res: ServerResponse): StreamableFile | undef
   }
   // The default error handler would end a broken stream as if it were complete.
   return new StreamableFile(Readable.fromWeb(response.body)).setErrorHandler((error) => res.destroy(error));
-}
-
-function toHeaderLines(headers: OutgoingHttpHeaders): HeaderLine[] {
-  return Object.entries(headers).flatMap(([name, value]) => lines(name, value));
 }
 
 /** Whether the handler injects `@Res()` or `@Next()` without `passthrough`, in which case NestJS sends nothing. */

@@ -6,6 +6,7 @@ import { Claimlock } from "../client.js";
 import { LockHeld } from "../errors.js";
 import { PROBLEM_BASE, type ProblemBody, problem } from "../http/problem.js";
 import type { HeldLock, LockOptions, TryLockOptions } from "../types.js";
+import { type Handler, observed, standIn } from "./entry.js";
 import { CLAIMLOCK_OPTIONS, type ClaimlockModuleOptions, type NestRequest } from "./options.js";
 
 /** An injectable lock API. */
@@ -43,8 +44,6 @@ export class ClaimlockLocks {
 }
 
 const held = new AsyncLocalStorage<HeldLock>();
-/** Maps a `LockHeld` error to the method that it prevented from running. */
-const lockedOut = new WeakMap<object, unknown>();
 
 /** The lock of the innermost enclosing `@Locked()` method or `ClaimlockLocks.withLock` call. */
 export function currentLock(): HeldLock | undefined {
@@ -53,8 +52,6 @@ export function currentLock(): HeldLock | undefined {
 
 /** Options for `@Locked()`. `wait` defaults to 0, so a call fails immediately if the lock is held. */
 export type LockedOptions = LockOptions;
-
-type AnyMethod = (this: object, ...args: never[]) => unknown;
 
 /** The property into which NestJS injects `ClaimlockLocks`. */
 const LOCKS = "__claimlockLocks";
@@ -73,7 +70,8 @@ export function Locked<A extends unknown[]>(
 ): MethodDecorator {
   return (target, name, descriptor) => {
     Inject(ClaimlockLocks)(target, LOCKS);
-    const method = descriptor.value as AnyMethod;
+    const { length } = descriptor.value as Handler;
+    const method = observed(descriptor.value as Handler);
     const locked = async function (this: { [LOCKS]?: ClaimlockLocks }, ...args: A): Promise<unknown> {
       const locks = this[LOCKS];
       if (locks === undefined) {
@@ -82,33 +80,14 @@ export function Locked<A extends unknown[]>(
         );
       }
       const resourceName = typeof resource === "string" ? expandTemplate(resource, args) : resource(...args);
-      let isStarted = false;
-      try {
-        return await locks.withLock(resourceName, { ...options, wait: options.wait ?? 0 }, (lock) => {
-          isStarted = true;
-          const result = method.apply(this, appendLock(args, method.length, lock) as never[]);
-          // An Observable does its work only when subscribed to.
-          return isObservable(result) ? lastValueFrom(result, { defaultValue: undefined }) : result;
-        });
-      } catch (error) {
-        if (!isStarted && error instanceof LockHeld) {
-          lockedOut.set(error, locked);
-        }
-        throw error;
-      }
+      return await locks.withLock(resourceName, { ...options, wait: options.wait ?? 0 }, (lock) => {
+        const result = method.apply(this, appendLock(args, length, lock) as never[]);
+        // An Observable does its work only when subscribed to.
+        return isObservable(result) ? lastValueFrom(result, { defaultValue: undefined }) : result;
+      });
     };
-    Object.defineProperty(locked, "name", { value: method.name });
-    // Preserve the metadata of other decorators.
-    for (const key of Reflect.getMetadataKeys(method)) {
-      Reflect.defineMetadata(key, Reflect.getMetadata(key, method), locked);
-    }
-    descriptor.value = locked as typeof descriptor.value;
+    descriptor.value = standIn(method, locked as unknown as Handler) as typeof descriptor.value;
   };
-}
-
-/** Whether `error` means that `method` never started because its own lock was held. */
-export function wasLockedOut(error: unknown, method: unknown): boolean {
-  return typeof error === "object" && error !== null && lockedOut.get(error) === method;
 }
 
 /** The error format of a request's `@Idempotent()` handler, which overrides the module's. */

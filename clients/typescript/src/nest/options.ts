@@ -28,3 +28,4 @@ export interface ClaimlockModuleOptions<R = NestRequest> {
 }
 
 export const CLAIMLOCK_OPTIONS = Symbol("options of ClaimlockModule");
+export const IDEMPOTENT = "claimlock:idempotent";

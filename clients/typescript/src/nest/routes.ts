@@ -1,4 +1,4 @@
-import { Inject, Injectable, type OnModuleInit, type Type } from "@nestjs/common";
+import { Inject, Injectable, type OnModuleInit, type Type, UseInterceptors } from "@nestjs/common";
 import { DiscoveryService, HttpAdapterHost, MetadataScanner, Reflector } from "@nestjs/core";
 import type { FastifyInstance } from "fastify";
 import { Claimlock } from "../client.js";
@@ -6,11 +6,12 @@ import { observe } from "../http/body.js";
 import { MULTIPART } from "../http/form.js";
 import { Guard } from "../http/guard.js";
 import { mediaType } from "../http/headers.js";
-import { type IdempotencyOverrides, mergeOptions, readOptions } from "../http/options.js";
-import { IDEMPOTENT } from "./decorators.js";
-import { CLAIMLOCK_OPTIONS, type ClaimlockModuleOptions, type NestRequest } from "./options.js";
+import { type IdempotencyOverrides, mergeOptions, readOptions, routeOptions } from "../http/options.js";
+import { warnOfUnknown } from "../util/warnings.js";
+import { checkMarks, isRoute } from "./checks.js";
+import { entryInterceptor, type Handler, observed, reportsEntry } from "./entry.js";
+import { CLAIMLOCK_OPTIONS, type ClaimlockModuleOptions, IDEMPOTENT, type NestRequest } from "./options.js";
 
-export type Handler = (...args: never[]) => unknown;
 type Overrides = IdempotencyOverrides<NestRequest> | undefined;
 
 /** Resolves the options of each protected handler, and validates them at startup. */
@@ -38,9 +39,22 @@ export class IdempotentRoutes implements OnModuleInit {
     this.#scanner = scanner;
     this.#reflector = reflector;
     this.#host = host;
+    // NestJS binds the routes before it calls `onModuleInit`.
+    for (const { metatype } of discovery.getControllers()) {
+      for (const name of scanner.getAllMethodNames(metatype?.prototype)) {
+        instrument(metatype as Type, name);
+      }
+    }
   }
 
   onModuleInit(): void {
+    warnOfUnknown("ClaimlockModule", this.#options, ["client", "settings", "idempotency"]);
+    for (const { instance, metatype } of [...this.#discovery.getControllers(), ...this.#discovery.getProviders()]) {
+      const prototype = instance ? Object.getPrototypeOf(instance) : metatype?.prototype;
+      if (prototype) {
+        checkMarks(prototype, this.#scanner.getAllMethodNames(prototype));
+      }
+    }
     const keyHeaders = new Set<string>();
     for (const { metatype } of this.#discovery.getControllers()) {
       const prototype: Record<string, Handler> | undefined = metatype?.prototype;
@@ -88,8 +102,27 @@ export class IdempotentRoutes implements OnModuleInit {
       return undefined;
     }
     const forModule = mergeOptions({ client: this.#client }, this.#options.idempotency ?? {});
+    const inherited = mergeOptions<NestRequest>(forModule, forController ?? {});
     return new Guard(
-      readOptions(mergeOptions<NestRequest>(mergeOptions(forModule, forController ?? {}), forHandler ?? {})),
+      readOptions(forHandler === undefined ? inherited : routeOptions<NestRequest>(inherited, forHandler)),
     );
+  }
+}
+
+/** Makes a marked route report its start. An inherited method is replaced in its own class, which keeps the order of routes. */
+function instrument(controller: Type, name: string): void {
+  let owner = controller.prototype;
+  while (!Object.hasOwn(owner, name)) {
+    owner = Object.getPrototypeOf(owner);
+  }
+  const mark: Overrides = Reflect.getOwnMetadata(IDEMPOTENT, owner, name);
+  if (mark !== undefined) {
+    Reflect.defineMetadata(IDEMPOTENT, mark, owner[name]);
+  }
+  const isMarked = [owner[name], controller].some((target) => Reflect.hasMetadata(IDEMPOTENT, target));
+  if (isMarked && isRoute(owner[name]) && !reportsEntry(owner[name])) {
+    const value = observed(owner[name]);
+    UseInterceptors(entryInterceptor)(owner, name, { value });
+    Reflect.defineProperty(owner, name, { value });
   }
 }

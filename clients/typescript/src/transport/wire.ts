@@ -15,12 +15,20 @@ import { type Bytes, type ClaimRequest, type LockOptions, leaseOverPolicy, Store
 import { typeName } from "../util/extended-json.js";
 import { invalid } from "../util/invalid-argument.js";
 import { fromWire, toWire } from "../util/time.js";
+import { warnOfUnknown } from "../util/warnings.js";
 
 const POLICIES = { takeOver: LeaseOverPolicy.TAKE_OVER, markUncertain: LeaseOverPolicy.MARK_UNCERTAIN } as const;
 const MODES = { exclusive: LockMode.EXCLUSIVE, shared: LockMode.SHARED } as const;
+const GRANT_OPTIONS = ["token", "holder", "lease", "wait", "endOnClose", "timeout", "signal"];
+const LOCK_OPTIONS = [...GRANT_OPTIONS, "mode", "maxHolders", "holdAtLeast", "lockDelay"];
+const CLAIM_OPTIONS = GRANT_OPTIONS.concat(
+  ["key", "scope", "operation", "json", "jsonBody", "body", "fingerprint"],
+  ["retention", "responseRetention", "onLeaseOver", "disconnected"],
+);
 
 /** Builds the protobuf request, except for `wait`. The messages of a short claim are literals: `create` is slow. */
 export function claimRequest(request: ClaimRequest, tenant: string, token: string): WireClaimRequest {
+  warnOfUnknown("claim", request, CLAIM_OPTIONS);
   return {
     $typeName: "claimlock.v1.ClaimRequest",
     tenant,
@@ -45,6 +53,7 @@ export function lockRequest(
   tenant: string,
   token: string,
 ): WireAcquireLockRequest {
+  warnOfUnknown("lock", options, LOCK_OPTIONS);
   return create(WireAcquireLockRequestSchema, {
     tenant,
     resource,

@@ -14,6 +14,21 @@ const VIEWS = [
   buffer: ArrayBuffer,
 ) => ArrayBufferView)[];
 
+/** An object's content cannot be read. */
+export class OpaqueValue extends TypeError {
+  readonly #value: object;
+
+  constructor(value: object) {
+    super(`unsupported type ${value.constructor?.name || typeName(value)}: convert it to plain data first`);
+    this.#value = value;
+  }
+
+  /** Whether the object is only a part of the serialised value. */
+  isPartOf(root: unknown): boolean {
+    return this.#value !== root;
+  }
+}
+
 interface Codec<T = unknown, Dump = unknown> {
   dump(value: T): Dump | Promise<Dump>;
   load(dump: Dump): T;
@@ -136,7 +151,7 @@ function codecName(value: unknown): string | undefined {
     return name;
   }
   if (isOpaque(value)) {
-    throw new TypeError(`unsupported type ${value.constructor?.name || name}: convert it to plain data first`);
+    throw new OpaqueValue(value);
   }
   return Object.hasOwn(value, TAG) ? "Escaped" : undefined;
 }

@@ -5,6 +5,7 @@ import { gzipSync } from "node:zlib";
 import express from "express";
 import Fastify, { type FastifyReply, type FastifyRequest } from "fastify";
 import { Hono } from "hono";
+import serverless from "serverless-http";
 import { idempotency } from "../../src/express.js";
 import { BadOptions, idempotency as plugin } from "../../src/fastify.js";
 import { honoIdempotency, type IdempotencyOverrides, withIdempotency } from "../../src/fetch.js";
@@ -48,6 +49,20 @@ for (const [name, adapter] of Object.entries(adapters)) {
       assert.deepEqual([retry.status, retry.isReplay, handler.mock.callCount()], [201, true, 1], retry.text);
     });
 
+    // Fetch handlers have serverless adapters of their own.
+    if (!["Hono", "fetch"].includes(name)) {
+      test("serverless-http", async () => {
+        const lambda = serverless(await adapter(created, options({ required: false })));
+        const post = (key: string, body: string) => {
+          const headers = { "Idempotency-Key": key, "Content-Type": "application/json" };
+          return lambda({ httpMethod: "POST", path: "/", headers, body }, {}) as Promise<Record<string, unknown>>;
+        };
+        const key = randomUUID();
+        const all = [await post(key, "[1]"), await post(key, "[1]"), await post(key, "[2]"), await post("a, a", "[1]")];
+        assert.deepEqual([...all.map((one) => one.statusCode), all[1]?.body], [201, 201, 422, 400, all[0]?.body]);
+      });
+    }
+
     test("problemBody applies to errors outside the claim", async (t) => {
       const locked = () => Promise.reject(new LockHeld("order", { holders: [], queueLength: 0, retryAfter: 1 }));
       const post = await listen(t, await adapter(locked, options({ maxBody: 1, problemBody: ({ kind }) => [kind] })));
@@ -62,6 +77,7 @@ for (const [name, adapter] of Object.entries(adapters)) {
         { scope: () => Promise.reject() },
         { scope: () => String({ id: 1 }) },
         { operation: () => Promise.reject(new Error("rejected")) },
+        { fingerprint: () => [new WeakMap()] },
         { fingerprint: () => assert.fail("thrown") },
       ]) {
         const post = await listen(t, await adapter(handler, options({ ...broken, failOpen: true })));
@@ -76,6 +92,8 @@ for (const [name, adapter] of Object.entries(adapters)) {
         [429, false, undefined, 201],
         [401, true, undefined, 401],
         [429, true, undefined, 409],
+        [307, false, undefined, 307],
+        [308, false, undefined, 308],
         [308, false, [308], 308],
         [307, false, [201], 409],
       ] as const) {
@@ -271,4 +289,54 @@ test("a fetch handler's scope may take fewer arguments than the handler", async 
   ]) {
     assert.equal(await (await route(keyed(randomUUID()), "anna", 1)).text(), "anna1");
   }
+});
+
+test("a key set by earlier middleware is used", async (t) => {
+  const app = express().use((req, _res, next) => {
+    req.headers["idempotency-key"] = "from-express";
+    next();
+  });
+  app.post("/", idempotency(options()), (_req, res) => res.end());
+  const fastify = Fastify().register(plugin, options()).post("/", created);
+  fastify.addHook("preHandler", async ({ headers }) => {
+    headers["idempotency-key"] = "from-fastify";
+  });
+  for (const listener of [app, await fastifyListener(fastify)]) {
+    const post = await listen(t, listener);
+    const request = { key: undefined, headers: { "Content-Type": "application/json" }, body: "[1]" };
+    assert.deepEqual([(await post(request)).isReplay, (await post(request)).isReplay], [false, true]);
+    assert.equal(kindOf(await post({ ...request, body: "[2]" })), "mismatch");
+    assert.equal(kindOf(await post({ headers: { "Idempotency-Key": ["a", "a"] } })), "key-malformed");
+  }
+});
+
+test("a Set from the fingerprint option is compared by content", async () => {
+  const post = async (key: string, value: unknown) =>
+    (await withIdempotency(created, options({ fingerprint: () => value }))(keyed(key))).status;
+  const [one, two] = [new Set([1]), new Set([2])];
+  assert.deepEqual([await post("set", one), await post("set", one), await post("set", two)], [201, 201, 422]);
+  assert.deepEqual([await post("released", {}), await post("released", one)], [201, 201]);
+});
+
+test("Fastify's onSend ends the transaction of every response", async (t) => {
+  let [open, commits] = [0, 0];
+  const app = Fastify()
+    .register(plugin, options())
+    .post("/", async () => [randomUUID()]);
+  app.addHook("preHandler", async () => void open++);
+  app.addHook("onSend", async (_request, reply, payload) => {
+    reply.header("Content-Encoding", "custom");
+    return `<${JSON.parse(payload as string)}>`;
+  });
+  app.addHook("onSend", (_request, reply, _payload, done) => {
+    if (commits++ === 0) {
+      return done(new Error("COMMIT failed"));
+    }
+    reply.header("X-Open", --open);
+    done();
+  });
+  const post = await listen(t, await fastifyListener(app));
+  const [failed, first, retry, other] = [await post(), await post(), await post(), await post({ path: "/?other" })];
+  assert.deepEqual([failed.status, first.isReplay, retry.text, kindOf(other)], [500, false, first.text, "mismatch"]);
+  assert.deepEqual([other.headers["x-open"], other.headers["content-encoding"]], ["0", undefined]);
 });

@@ -47,6 +47,7 @@ describe("options that do not fit", () => {
     "an unknown onLeaseOver": [{ ...fits, onLeaseOver: "uncertain" }, /onLeaseOver/],
     "a name that is not known": [{ ...fits, retentionMs: 1 }, /retentionMs/],
     "storeAs alone": [{ ...fits, storeAs: () => 1 }, /restore/],
+    "a misspelt method": [{ ...fits, methods: ["PSOT"] }, /PSOT/],
     "methods that are no list": [{ ...fits, methods: "POST" }, /methods/],
     "a lease of nothing": [{ ...fits, lease: 0 }, /lease/],
     "a wait of less than nothing": [{ ...fits, wait: -1 }, /wait/],

@@ -85,7 +85,7 @@ describe("what a handler sends goes out as it would without the plugin, and is r
   }
 });
 
-test("onSend hooks work on the first response alone, onResponse hooks hear of each", async () => {
+test("hooks see every response, but transform only the first", async () => {
   let sends = 0;
   const responses: number[] = [];
   const { app, port } = await listening(async (app) => {
@@ -105,7 +105,7 @@ test("onSend hooks work on the first response alone, onResponse hooks hear of ea
   const third = await send(port, { key, body: "{}", headers: { "Content-Type": "application/json" } });
   await eventually("three responses", () => responses.length === 3);
   await app.close();
-  assert.deepEqual([first.text, second.text, third.status, sends], ["text (1)", "text (1)", 422, 1]);
+  assert.deepEqual([first.text, second.text, third.status, sends], ["text (1)", "text (1)", 422, 3]);
   assert.deepEqual(responses, [200, 200, 422]);
 });
 

@@ -5,6 +5,7 @@ import { brotliCompressSync, deflateSync, gzipSync } from "node:zlib";
 import { negotiate } from "../../src/http/encoding.js";
 import { FormHasher, sha256 } from "../../src/http/form.js";
 import { problem } from "../../src/http/problem.js";
+import { routingRedirect } from "../../src/http/redirect.js";
 import { scopeText } from "../../src/http/scope.js";
 import { StoredResponse } from "../../src/types.js";
 
@@ -116,4 +117,14 @@ test("a form that is not fully understood has no digest", () => {
   assert.equal(digest(part(`; name=${"a".repeat(100_000)}`) + END), undefined);
   assert.equal(digest(good.repeat(10_001) + END), undefined);
   assert.ok(digest(good.repeat(10_000) + END));
+});
+
+test("a 307 is routing only if it canonicalises the URL", () => {
+  const isRouting = (locations: string) => {
+    const headers = locations.split(" ").map((location) => ["Location", location] as const);
+    return routingRedirect({ status: 307, headers, body: undefined }, "http://shop.test/a?q") !== undefined;
+  };
+  const routing = ["/a/?q", "%61/?%71", "https://shop.test/a?q", "//www.shop.test/a?q"];
+  const others = ["", "/a?q", "http://SHOP.test:80/a?q", "/a/", "/b?q", "/a/?q#", "http://[", "/a/?q /a/?q"];
+  assert.deepEqual([...routing, ...others].filter(isRouting), routing);
 });

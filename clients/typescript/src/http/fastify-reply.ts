@@ -1,0 +1,51 @@
+import { isUtf8 } from "node:buffer";
+import type { FastifyReply } from "fastify";
+import { StoredResponse } from "../types.js";
+import { findSymbol } from "./fastify-routes.js";
+import { type HeaderLine, lines, setLines } from "./headers.js";
+import { sendResponse } from "./node-exchange.js";
+
+/** "Client closed request". Only hooks see it. */
+export const CLIENT_GONE = new StoredResponse(499);
+/** Hooks set these for a payload that is discarded. */
+const PAYLOAD_HEADERS = ["content-encoding", "content-length", "content-type", "transfer-encoding"];
+
+/**
+ * Responds instead of the handler. The `onSend` hooks run, because they release what earlier hooks acquired, and may add headers. They
+ * cannot change the response, as a stored one has already passed through them.
+ */
+export async function sendReply(reply: FastifyReply, response: StoredResponse): Promise<void> {
+  const body = Buffer.from(response.body);
+  reply.code(response.status);
+  for (const [name, value] of response.headers) {
+    reply.header(name, value);
+  }
+  await runOnSend(reply, isUtf8(body) ? body.toString() : body);
+  // A timeout may have responded meanwhile.
+  if (!reply.sent && !reply.raw.headersSent) {
+    for (const name of PAYLOAD_HEADERS) {
+      reply.removeHeader(name);
+    }
+    setLines(reply.raw, replyHeaders(reply));
+    sendResponse(reply.raw, response);
+  }
+  reply.hijack();
+}
+
+/** Unlike `reply.send`, continues after an error: a hook that cannot parse its own output must not make the next one leak a connection. */
+async function runOnSend(reply: FastifyReply, payload: string | Buffer): Promise<void> {
+  const { request } = reply;
+  const contextKey = findSymbol(request, "fastify.context");
+  if (contextKey === undefined) {
+    throw new Error("cannot find the onSend hooks in this version of Fastify: upgrade @claimlock/client");
+  }
+  for (const hook of Reflect.get(request, contextKey).onSend ?? []) {
+    await new Promise<void>((resolve, reject) => {
+      hook(request, reply, payload, (error: unknown) => (error ? reject(error) : resolve()))?.then?.(resolve, reject);
+    }).catch((err: unknown) => reply.log.warn({ err }, "onSend hook failed for an idempotency response"));
+  }
+}
+
+export function replyHeaders(reply: FastifyReply): HeaderLine[] {
+  return Object.entries(reply.getHeaders()).flatMap(([name, value]) => lines(name, value));
+}

@@ -1,0 +1,142 @@
+import assert from "node:assert/strict";
+import { randomUUID } from "node:crypto";
+import { test } from "node:test";
+import { getRequestListener } from "@hono/node-server";
+import {
+  All,
+  Controller,
+  HttpException,
+  Module,
+  type ModuleMetadata,
+  type NestInterceptor,
+  Post,
+  Query,
+  SetMetadata,
+  UseInterceptors,
+} from "@nestjs/common";
+import { NestFactory } from "@nestjs/core";
+import { ExpressAdapter } from "@nestjs/platform-express";
+import { FastifyAdapter } from "@nestjs/platform-fastify";
+import express, { type RequestHandler } from "express";
+import Fastify from "fastify";
+import { Hono } from "hono";
+import { timeout } from "rxjs";
+import { idempotency } from "../../src/express.js";
+import { idempotency as plugin } from "../../src/fastify.js";
+import { honoIdempotency, withIdempotency } from "../../src/fetch.js";
+import { ClaimlockModule, Idempotent, Locked } from "../../src/nest.js";
+import { express4, fastifyListener, listen, nestListener, nestModule } from "./adapters.js";
+import { gate, kindOf, world } from "./support.js";
+
+// Applies the start-up checks as in production.
+delete process.env.NODE_TEST_CONTEXT;
+delete process.env.NODE_ENV;
+
+const here = world();
+const options = () => ({ client: here.client, shared: true, onLeaseOver: "markUncertain" }) as const;
+const onlyPost = () => ({ ...options(), methods: ["POST"] });
+const moved = async () => new Response(null, { status: 308 });
+
+function onExpress(create: typeof express) {
+  const once = idempotency(options());
+  const end: RequestHandler = (_req, res) => res.sendStatus(308);
+  return create()
+    .all(/.*/, once)
+    .use(once)
+    .all("/wide", end)
+    .all("/marked", (req, res, next) => once(req, res, next), end)
+    .all("/listed", idempotency(onlyPost()), end);
+}
+
+for (const [name, create] of Object.entries({
+  "Express 5": () => onExpress(express),
+  "Express 4": () => onExpress(express4),
+  Fastify: () => {
+    const app = Fastify().register(plugin, onlyPost()).all("/wide", moved);
+    app.all("/marked", { config: { idempotency: true } }, moved);
+    return fastifyListener(app.all("/listed", { config: { idempotency: onlyPost() } }, moved));
+  },
+  Hono: () => {
+    const once = honoIdempotency(options());
+    const app = new Hono().use(once).all("/wide", moved).all("/marked", once, moved);
+    return getRequestListener(app.put("/listed", honoIdempotency(onlyPost()), moved).fetch);
+  },
+  fetch: () => {
+    const [marked, listed] = [withIdempotency(moved, options()), withIdempotency(moved, onlyPost())];
+    return getRequestListener((request) => (request.url.endsWith("/marked") ? marked : listed)(request));
+  },
+  NestJS: () => {
+    const dropsMetadata: MethodDecorator = () => ({ value: (() => moved()) as never });
+    @Controller()
+    @Idempotent(options())
+    class Orders {
+      @All("wide") wide() {}
+      @All("marked") @dropsMetadata @Idempotent() marked() {}
+      @All("listed") @Idempotent(onlyPost()) listed() {}
+    }
+    return nestListener(nestModule(Orders), new ExpressAdapter());
+  },
+})) {
+  test(`${name}: a route's mark protects its writes`, async (t) => {
+    const send = await listen(t, await create());
+    const replayed = ["PUT /marked", "DELETE /marked", "POST /wide"];
+    for (const line of [...replayed, "GET /marked", "PUT /wide", "PUT /listed"]) {
+      const [method, path] = line.split(" ");
+      const request = { method, path, key: randomUUID() };
+      await send(request);
+      assert.equal((await send(request)).isReplay, replayed.includes(line), line);
+    }
+  });
+}
+
+test("NestJS does not start with a mark that protects nothing", async () => {
+  class Resolver {
+    @Idempotent(options()) pay() {}
+  }
+  @Idempotent(options())
+  class Gateway {
+    pay() {}
+  }
+  @Controller()
+  class Consumer {
+    @Post() @SetMetadata("microservices:pattern", ["pay"]) @Idempotent(options()) pay() {}
+  }
+  for (const [cause, metadata] of Object.entries<ModuleMetadata>({
+    "Resolver.pay": { providers: [Resolver] },
+    Gateway: { providers: [{ provide: "gateway", useFactory: () => new Gateway() }] },
+    "Consumer.pay": { controllers: [Consumer] },
+    ClaimlockModule: { controllers: [Consumer], imports: [] },
+  })) {
+    @Module({ imports: [ClaimlockModule.forRoot()], ...metadata })
+    class App {}
+    await assert.rejects(NestFactory.createApplicationContext(App, { logger: false }), new RegExp(cause));
+  }
+});
+
+for (const Platform of [ExpressAdapter, FastifyAdapter]) {
+  test(`${Platform.name}: only entering the handler blocks a key`, async (t) => {
+    const [validated, lock] = [gate(), randomUUID()];
+    const pipe = { transform: (status?: string) => status && Promise.reject(new HttpException("", Number(status))) };
+    const hurry: NestInterceptor = { intercept: (_context, next) => next.handle().pipe(timeout(1)) };
+    let runs = 0;
+    @Controller()
+    @Idempotent(options())
+    class Orders {
+      @Post() @Locked(lock) order(@Query("status", pipe) _status?: string): unknown {
+        runs++;
+        return this.order();
+      }
+      @Post("slow") @UseInterceptors(hurry) slow(@Query({ transform: () => validated.opened }) _query: unknown) {
+        runs++;
+      }
+    }
+    @Module({ imports: [ClaimlockModule.forRoot({ client: here.client })], controllers: [Orders] })
+    class App {}
+    const post = await listen(t, await nestListener(App, new Platform()));
+    for (const [path, status] of Object.entries({ "/?status=400": 400, "/?status=503": 503, "/slow": 500 })) {
+      assert.equal((await post({ path })).status, status);
+    }
+    validated.open();
+    assert.deepEqual([kindOf(await post()), kindOf(await post()), runs], ["lock-held", "uncertain", 1]);
+  });
+}
