@@ -33,12 +33,11 @@ pytest := clients/python/.venv/bin/python -m pytest
 pytest-on-binary := CI=true CLAIMLOCK_BIN=$(CURDIR)/target/$(PROFILE:dev=debug)/claimlock $(pytest)
 python-tests := $(addprefix ../../,$(wildcard tests/install tests/proxies tests/deploy benches/compare/python examples/reconcile scripts))
 go := CGO_ENABLED=0 go -C tests/robustness
-go-modules := tests/robustness clients/go clients/go/gocron benches/compare/go
+go-modules := tests/robustness clients/go benches/compare/go
 # Maven's runs are too short to benefit from the optimising compiler.
 mvn := MAVEN_OPTS='-XX:TieredStopAtLevel=1 -XX:+UseSerialGC' mvn --batch-mode --quiet --file clients/java
 on-debug-binary := CLAIMLOCK_BIN=$(CURDIR)/target/debug/claimlock
-test-go-client := for module in clients/go clients/go/gocron; do \
-	$(on-debug-binary) CGO_ENABLED=1 CC=cc go -C $$module test -race -count 1 ./... || exit; done
+test-go-client := $(on-debug-binary) CGO_ENABLED=1 CC=cc go -C clients/go test -race -count 1 work
 stores := test-redis-7 test-redis-8 test-valkey
 # Where install-needs.sh puts the tools that do not come from apt-get.
 export TOOLS_DIR ?= $(HOME)/.local/share/claimlock-tools
@@ -116,7 +115,7 @@ go-tests:
 	$(test-go-client)
 	$(on-debug-binary) $(go) test -count 1 -short . ./history
 
-test-go: test-needs ## The Go client's own tests.
+test-go: test-needs ## The Go client's own tests. GOTOOLCHAIN selects another Go release.
 	@$(needs) go
 	cargo test $(workspace) --no-run
 	$(test-go-client)
@@ -274,7 +273,7 @@ go-lint: go-stubs ## Lint the Go code, and check the Go client's stubs.
 	CGO_ENABLED=0 scripts/generate-clients.sh go --check
 	gofmt -d $(go-modules)
 	export CGO_ENABLED=0; staticcheck=$$($(go) tool -n staticcheck) && for module in $(go-modules); do \
-		(cd $$module && go vet ./... && $$staticcheck ./...) || exit; done
+		(cd $$module && go vet work && $$staticcheck work) || exit; done
 
 java-lint: target/checked/java ## Check the Java code's format, and build it with Error Prone; `mvn spotless:apply` formats it.
 

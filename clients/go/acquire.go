@@ -57,7 +57,14 @@ func (c *Client) acquire(ctx context.Context, a acquisition) error {
 		return nil
 	}
 	if mayHold && a.rollback != nil {
-		c.tasks.Go(func() { _ = a.rollback(context.WithoutCancel(ctx)) })
+		sent, done := context.WithTimeout(context.Background(), releaseWait/4)
+		c.tasks.Go(func() {
+			defer done()
+			_ = a.rollback(context.WithoutCancel(ctx))
+		})
+		if errors.Is(err, context.Canceled) {
+			<-sent.Done() // The process may be about to exit.
+		}
 	}
 	if err == nil || context.Cause(ctx) == ErrClosed {
 		return ErrClosed

@@ -3,9 +3,9 @@ inputs:
   - directory: ../../proto
     paths: [../../proto/claimlock/v1/coordination.proto]
 plugins:
-  - local: [go, tool, -modfile=internal/tools/go.mod, protoc-gen-go]
+  - local: [go, tool, protoc-gen-go]
     out: .
     opt: paths=source_relative
-  - local: [go, tool, -modfile=internal/tools/go.mod, protoc-gen-go-grpc]
+  - local: [go, tool, protoc-gen-go-grpc]
     out: .
     opt: paths=source_relative

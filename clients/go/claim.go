@@ -47,11 +47,11 @@ var errCompleted = errors.New("claimlock: key is completed")
 // Begin claims a key, for callers that need more control than [Do] gives. It returns exactly one of a claim, a
 // response to replay, and an error. The caller must complete or abandon the claim; ctx limits only this call.
 func (c *Client) Begin(ctx context.Context, request Request) (*Claim, *Response, error) {
-	return c.begin(ctx, context.WithoutCancel(ctx), request)
+	return c.begin(ctx, context.WithoutCancel(ctx), request, false)
 }
 
-// begin derives the claim's context from parent.
-func (c *Client) begin(ctx, parent context.Context, request Request) (*Claim, *Response, error) {
+// begin derives the claim's context from parent. With runsWork, the caller must defer abandonUnlessFinished.
+func (c *Client) begin(ctx, parent context.Context, request Request, runsWork bool) (*Claim, *Response, error) {
 	message, err := request.message(c.tenant)
 	if err != nil {
 		return nil, nil, err
@@ -68,6 +68,7 @@ func (c *Client) begin(ctx, parent context.Context, request Request) (*Claim, *R
 		renewUnary: func(ctx context.Context) error { return claim.renew(ctx, nil, 0) },
 		onClose:    claim.onClose,
 	}
+	claim.lease.working.Store(runsWork)
 	var (
 		replay   *Response
 		inFlight error
@@ -239,7 +240,7 @@ type AbandonOptions struct {
 	Reason string
 }
 
-// Abandon gives up the claim without a result. If ctx is done, it continues in the background.
+// Abandon gives up the claim without a result. If ctx is done, it waits up to 1 s, then continues in the background.
 //
 // Abandon is safe to defer: once [Claim.Complete] has been called, it never abandons the finished work, and retries
 // a failed completion in the background instead.
@@ -276,5 +277,9 @@ func (c *Claim) onClose(ctx context.Context) error {
 	if c.result.Load() != nil {
 		return c.retryCompletion(ctx)
 	}
-	return c.abandon(ctx, AbandonOptions{Reason: "the client was closed"})
+	if c.lease.working.Load() {
+		return errStillRunning
+	}
+	noEffect := c.settled.Load() && c.noEffect.Load()
+	return c.abandon(ctx, AbandonOptions{NoEffect: noEffect, KeepCheckpoint: c.hasCheckpoint.Load(), Reason: "the client was closed"})
 }

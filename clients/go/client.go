@@ -15,6 +15,13 @@ import (
 	"time"
 )
 
+const (
+	// releaseWait is how long a cancelled caller waits for a release, which would be lost if the process then exited.
+	releaseWait = time.Second
+	// stopWait is how long Close waits for cancelled work to return.
+	stopWait = 2 * time.Second
+)
+
 // A Client is safe for concurrent use. Create one per process, and close it before the process exits.
 type Client struct {
 	tenant      string
@@ -63,7 +70,8 @@ func New(config Config) (*Client, error) {
 // unknown effect. Results that are not stored yet are retried. Close takes at most the call timeout. It returns the
 // first of these calls that failed; that lease then expires.
 //
-// Close does not wait for running work, so shut down servers and schedulers first.
+// Work that the client runs, as in [Do], [Client.WithLock] or middleware, gets up to 2 s to return. If it is still
+// running then, its lease is left to expire and Close returns an error. Shut down servers and schedulers first.
 func (c *Client) Close() (err error) {
 	c.closeOnce.Do(func() {
 		c.mu.Lock()
@@ -71,6 +79,7 @@ func (c *Client) Close() (err error) {
 		for l := range c.leases {
 			l.loseLocked(&LeaseLostError{Reason: LossReleased, Detail: "the client was closed"})
 			c.tasks.Go(func() {
+				l.awaitWork(min(stopWait, c.timeout/2))
 				if failure := l.onClose(context.Background()); failure != nil && !errors.Is(failure, ErrLeaseLost) {
 					c.mu.Lock()
 					defer c.mu.Unlock()
@@ -117,10 +126,16 @@ func (c *Client) background(ctx context.Context, task func(context.Context) erro
 	return result
 }
 
-// detached runs a background task and waits for it until ctx is done.
+// detached runs a background task and waits for it until ctx is done and releaseWait has passed.
 func (c *Client) detached(ctx context.Context, task func(context.Context) error) error {
+	result := c.background(ctx, task)
 	select {
-	case err := <-c.background(ctx, task):
+	case err := <-result:
+		return err
+	case <-time.After(releaseWait):
+	}
+	select {
+	case err := <-result:
 		return err
 	case <-ctx.Done():
 		return ctx.Err()

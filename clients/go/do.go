@@ -3,7 +3,6 @@ package claimlock
 import (
 	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"time"
@@ -12,6 +11,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/claimlock/claimlock/clients/go/claimlock/v1"
+	"github.com/claimlock/claimlock/clients/go/internal/jsonvalue"
 )
 
 const (
@@ -26,13 +26,15 @@ const (
 //
 // The result is stored as JSON, and the first caller receives the same decoded value as a replay. A *[Response] is
 // stored unchanged. If the work succeeded but its result was not stored, Do returns the result with [ErrNotStored].
+// That includes a result that [Request.JSON] would refuse. A number in an interface is decoded as a float64, or, if
+// that would change it, as an int64, uint64 or json.Number.
 //
 // If work returns an error or panics, the claim is abandoned and [Request.OnLeaseOver] applies, unless work called
 // [Claim.SetNoEffect].
 func Do[T any](
 	ctx context.Context, client *Client, request Request, work func(context.Context, *Claim) (T, error),
 ) (result T, replayed bool, err error) {
-	claim, replay, err := client.begin(ctx, ctx, request)
+	claim, replay, err := client.begin(ctx, ctx, request, true)
 	if err != nil {
 		return result, false, err
 	}
@@ -71,7 +73,7 @@ func encodeResult(result any) (*Response, error) {
 	if response, ok := result.(*Response); ok {
 		return response, nil
 	}
-	body, err := json.Marshal(result)
+	body, err := jsonvalue.Marshal(result)
 	return &Response{Headers: []*pb.Header{{Name: "content-type", Value: []byte("application/json")}}, Body: body}, err
 }
 
@@ -85,7 +87,7 @@ func decodeResult[T any](response *Response) (result T, err error) {
 	case response.GetStatus() != 0, len(headers) > 0 && string(headers[0].Value) != "application/json":
 		err = errors.New("the stored result is not a JSON value")
 	case len(response.GetBody()) > 0: // Other clients store an empty body for work without a result.
-		err = json.Unmarshal(response.Body, &result)
+		err = jsonvalue.Unmarshal(response.Body, &result)
 	}
 	return result, err
 }
@@ -105,6 +107,7 @@ func (c *Claim) finish() { c.result.Store(c.completion(nil, CompleteOptions{})) 
 
 // abandonUnlessFinished is deferred, so that it also runs after a panic. If it fails, the lease expires.
 func (c *Claim) abandonUnlessFinished(ctx context.Context, reason string) {
+	defer c.lease.working.Store(false)
 	if !c.settled.Load() {
 		ctx, cancel := context.WithTimeout(ctx, abandonWait)
 		defer cancel()
@@ -134,7 +137,7 @@ func (c *Claim) storeOrReclaim(ctx context.Context, request Request, response *R
 	if errors.Is(err, ErrLeaseLost) {
 		report(problemLost.Kind, err)
 		request.Token, request.Wait = c.Token, 0
-		again, replay, _ := c.lease.client.begin(ctx, ctx, request)
+		again, replay, _ := c.lease.client.begin(ctx, ctx, request, false)
 		if again == nil {
 			return replay, err
 		}

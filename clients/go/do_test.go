@@ -3,8 +3,12 @@ package claimlock_test
 import (
 	"context"
 	"crypto/rand"
+	"encoding/json"
 	"errors"
 	"math"
+	"math/big"
+	"reflect"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -156,6 +160,47 @@ func TestInvalidRequestsRunNothing(t *testing.T) {
 	} {
 		if _, _, err := claimlock.Do(t.Context(), client, request, returning(1)); err == nil || errors.Is(err, claimlock.ErrUnavailable) {
 			t.Errorf("%s: got %v, want a rejection", name, err)
+		}
+	}
+}
+
+func TestDroppedContentIsRefused(t *testing.T) {
+	type money struct{ cents int }
+	type base struct{ ID int }
+	type stamped struct {
+		time.Time
+		Cents int
+	}
+	type order struct {
+		base
+		sync.Mutex
+		Ignored money `json:"-"`
+		cache   int
+	}
+	client := newClient(t, claimlock.Config{})
+	for refused, values := range map[bool][]any{
+		true:  {money{cents: 1}, &struct{ Total money }{}, map[string]any{"a": []*money{{1}}}, struct{ money }{}, *big.NewInt(1), stamped{time.Now(), 1}},
+		false: {&order{base: base{1}, cache: 1}, struct{}{}, time.Now(), struct{ time.Time }{}, []big.Int{{}}, (*money)(nil), &pb.Header{Name: "a"}, &pb.Abandoned{}},
+	} {
+		for _, value := range values {
+			_, _, asRequest := claimlock.Do(t.Context(), client, claimlock.Request{Key: rand.Text(), JSON: value}, returning(1))
+			_, _, asResult := claimlock.Do(t.Context(), client, claimlock.Request{Key: rand.Text()}, returning(value))
+			if (asRequest != nil) != refused || errors.Is(asResult, claimlock.ErrNotStored) != refused {
+				t.Errorf("%T: got %v and %v", value, asRequest, asResult)
+			}
+		}
+	}
+}
+
+func TestNumbersAreNotRounded(t *testing.T) {
+	client, request := newClient(t, claimlock.Config{}), claimlock.Request{Key: rand.Text()}
+	want := map[string]struct{ Value any }{
+		"exact":    {[]any{int64(1<<53 + 1), int64(1 << 62), uint64(math.MaxUint64), json.Number("0.12345678901234567891")}},
+		"ordinary": {map[string]any{"a": 100.0, "b": 1.0 / 3, "c": 1e300, "d": nil}},
+	}
+	for range 2 {
+		if got, _, err := claimlock.Do(t.Context(), client, request, returning(want)); err != nil || !reflect.DeepEqual(got, want) {
+			t.Errorf("got %#v, %v", got, err)
 		}
 	}
 }

@@ -37,6 +37,8 @@ var (
 	ErrClosed = errors.New("claimlock: client is closed")
 )
 
+var errStillRunning = errors.New("claimlock: closed while work was still running; its lease is left to expire")
+
 // An InFlightError describes the attempt that holds a claim.
 type InFlightError struct {
 	Holder     string

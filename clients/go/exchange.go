@@ -12,7 +12,9 @@ import (
 	"slices"
 	"strconv"
 
+	"github.com/claimlock/claimlock/clients/go/internal/adapter"
 	"github.com/claimlock/claimlock/clients/go/internal/httpmsg"
+	"github.com/claimlock/claimlock/clients/go/internal/jsonvalue"
 )
 
 // execute runs the handler, and completes or abandons the claim before the client can see the whole response.
@@ -24,9 +26,24 @@ func (e *exchange) execute(next http.Handler) {
 		return
 	}
 	e.report("claimed", nil)
-	rec := newRecorder(e.w, e.options.MaxResponse)
+	rec := newRecorder(e.w, e.options.MaxResponse, e.adapter != nil)
+	returned := false
+	defer func() {
+		if !returned && e.isWrapped() {
+			if rec.response.Status != 0 && !rec.streaming {
+				e.w.WriteHeader(http.StatusInternalServerError) // The recovery middleware takes the response for sent.
+			}
+			rec.direct = true
+		}
+	}()
 	serveCopy(next, rec, e.r.WithContext(context.WithValue(context.WithValue(claim.Context(), claimKey{}, claim), exchangeKey{}, e)))
-	if rec.response.Status == 0 && claim.Context().Err() != nil {
+	returned = true
+	silent := rec.response.Status == 0 && rec.pendingStatus() == 0
+	if rec.bypassed() || e.adapter != nil && e.adapter.Failed || silent && claim.Context().Err() == nil && e.isWrapped() {
+		e.settleUnrecorded(ctx, rec)
+		return
+	}
+	if silent && claim.Context().Err() != nil {
 		// The handler stopped because of its context. The implicit 200 would be replayed as a success.
 		claim.abandonUnlessFinished(ctx, "the handler was cancelled")
 		e.fail(problemLost, context.Cause(claim.Context()))
@@ -34,8 +51,9 @@ func (e *exchange) execute(next http.Handler) {
 	}
 	rec.end()
 
-	if !e.shouldStore(rec.response.Status) {
+	if !e.shouldStore(rec.response.Status, rec.response.Header) {
 		claim.abandonUnlessFinished(ctx, "status "+strconv.Itoa(rec.response.Status))
+		e.storeRedirect(ctx, rec.response)
 		rec.send()
 		return
 	}
@@ -64,11 +82,33 @@ func (e *exchange) execute(next http.Handler) {
 	}
 }
 
+func (e *exchange) isWrapped() bool { return e.adapter == nil && adapter.InFrameworkChain() }
+
+// settleUnrecorded ends a claim whose response the framework has already sent, or will send later.
+func (e *exchange) settleUnrecorded(ctx context.Context, rec *recorder) {
+	defer rec.handOver()
+	failed := e.claim.noEffect.Load() || e.adapter != nil && e.adapter.Failed
+	if rec.bypassed() {
+		failed = !e.shouldStore(rec.gin.Status(), e.w.Header())
+	}
+	if failed {
+		e.claim.abandonUnlessFinished(ctx, "the handler failed")
+		return
+	}
+	// The work may have succeeded, so it must not run again.
+	e.claim.finish()
+	if _, err := e.claim.storeOrReclaim(ctx, e.sameExecution(), nil, e.report); err != nil {
+		e.report(problemNotStored.Kind, err)
+	}
+	e.report(problemMisconfigured.Kind, errors.New("claimlock: the response bypassed the middleware and cannot be replayed; use the Echo or Gin adapter"))
+}
+
 // shouldStore also marks a request that was refused before any work as having had no effect.
-func (e *exchange) shouldStore(status int) bool {
+func (e *exchange) shouldStore(status int, header http.Header) bool {
 	defaults := e.options.StoreStatus == nil && !e.customStatuses.Load()
 	rejected := int(e.rejection.Load()) == status
-	refusal := rejected || defaults && slices.Contains([]int{307, 308, 401, 429}, status)
+	routing := !e.started.Load() && httpmsg.IsRoutingRedirect(e.r, status, header)
+	refusal := rejected || defaults && (routing || status == 401 || status == 429)
 	switch {
 	case refusal && !e.claim.used.Load():
 		e.claim.SetNoEffect()
@@ -93,7 +133,7 @@ func (e *exchange) record(rec *recorder) (*Response, error) {
 		if err != nil {
 			return nil, err
 		}
-		body, err := json.Marshal(reference)
+		body, err := jsonvalue.Marshal(reference)
 		if err != nil {
 			return nil, err
 		}

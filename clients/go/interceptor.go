@@ -91,7 +91,7 @@ func isUnaryMethod(fullName string) bool {
 	service, name, _ := strings.Cut(path, "/")
 	descriptor, _ := protoregistry.GlobalFiles.FindDescriptorByName(protoreflect.FullName(service + "." + name))
 	method, ok := descriptor.(protoreflect.MethodDescriptor)
-	return ok && isAbsolute && !method.IsStreamingClient() && !method.IsStreamingServer()
+	return ok && isAbsolute && string(method.Name()) == name && !method.IsStreamingClient() && !method.IsStreamingServer()
 }
 
 type interceptor struct {
@@ -129,7 +129,7 @@ func (i *interceptor) intercept(ctx context.Context, in any, info *grpc.UnarySer
 	}
 	request.Fingerprint = httpmsg.Digest(content.Value)
 
-	claim, replay, err := i.client.begin(ctx, context.WithoutCancel(ctx), *request)
+	claim, replay, err := i.client.begin(ctx, context.WithoutCancel(ctx), *request, true)
 	switch {
 	case err != nil:
 		p, _ := problemFor(err)

@@ -169,7 +169,7 @@ func TestInterceptorFinishesACancelledCall(t *testing.T) {
 
 func TestInterceptorRejectsMethodsThatWouldNeverMatch(t *testing.T) {
 	client := newClient(t, claimlock.Config{})
-	for _, method := range []string{"/Health/Check", "grpc.health.v1.Health/Check", "/grpc.health.v1.Health.Check", health.Health_Watch_FullMethodName} {
+	for _, method := range []string{"/Health/Check", "/grpc.health.v1/Health.Check", "grpc.health.v1.Health/Check", "/grpc.health.v1.Health.Check", health.Health_Watch_FullMethodName} {
 		options := claimlock.GRPCOptions{Methods: []string{method}, Shared: true, OnLeaseOver: claimlock.TakeOver}
 		if !panics(func() { client.UnaryServerInterceptor(options) }) {
 			t.Errorf("%s: accepted", method)

@@ -3,6 +3,7 @@ package claimlock
 import (
 	"cmp"
 	"context"
+	"sync/atomic"
 	"time"
 
 	pb "github.com/claimlock/claimlock/clients/go/claimlock/v1"
@@ -28,6 +29,7 @@ type lease struct {
 	lockDelay  time.Duration
 	renewUnary func(context.Context) error
 	onClose    func(context.Context) error
+	working    atomic.Bool // The client runs the work itself, and it has not returned.
 
 	ctx    context.Context
 	cancel context.CancelCauseFunc
@@ -64,6 +66,12 @@ func (l *lease) start(parent context.Context, g grant) bool {
 	l.renewalTimer = time.AfterFunc(delay, l.renewLoop)
 	l.expiryTimer = time.AfterFunc(time.Until(l.expires), func() { _ = l.err() })
 	return true
+}
+
+func (l *lease) awaitWork(limit time.Duration) {
+	for start := time.Now(); l.working.Load() && time.Since(start) < limit; {
+		time.Sleep(minPollInterval)
+	}
 }
 
 func (l *lease) interval() time.Duration {

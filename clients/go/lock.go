@@ -51,7 +51,7 @@ type Lock struct {
 
 // Lock waits for the lock in FIFO order. ctx limits only the wait; the caller must call [Lock.Release].
 func (c *Client) Lock(ctx context.Context, resource string, options LockOptions) (*Lock, error) {
-	return c.lock(ctx, context.WithoutCancel(ctx), resource, options)
+	return c.lock(ctx, context.WithoutCancel(ctx), resource, options, false)
 }
 
 // TryLock is like [Client.Lock], but returns [ErrLockHeld] instead of waiting.
@@ -63,11 +63,12 @@ func (c *Client) TryLock(ctx context.Context, resource string, options LockOptio
 // WithLock waits for the lock, calls work and releases the lock. The context of work is cancelled when ctx is, or
 // when the lock is lost. After a loss, the error matches [ErrLeaseLost] even if work returned nil.
 func (c *Client) WithLock(ctx context.Context, resource string, options LockOptions, work func(context.Context, *Lock) error) (err error) {
-	lock, err := c.lock(ctx, ctx, resource, options)
+	lock, err := c.lock(ctx, ctx, resource, options, true)
 	if err != nil {
 		return err
 	}
 	defer func() {
+		lock.lease.working.Store(false)
 		// Releasing a lost lock would skip its lock delay. If a release fails, the lease expires.
 		loss := lock.Err()
 		if loss == nil {
@@ -83,8 +84,8 @@ func (c *Client) WithLock(ctx context.Context, resource string, options LockOpti
 	return work(lock.Context(), lock)
 }
 
-// lock derives the lock's context from parent.
-func (c *Client) lock(ctx, parent context.Context, resource string, options LockOptions) (*Lock, error) {
+// lock derives the lock's context from parent. runsWork is false if the caller manages the lock.
+func (c *Client) lock(ctx, parent context.Context, resource string, options LockOptions, runsWork bool) (*Lock, error) {
 	request := &pb.AcquireLockRequest{
 		Tenant:      c.tenant,
 		Resource:    resource,
@@ -100,6 +101,10 @@ func (c *Client) lock(ctx, parent context.Context, resource string, options Lock
 	}
 	l := &Lock{Token: request.LockToken}
 	ref := &pb.LockRef{Resource: resource, LockToken: l.Token}
+	release := func(ctx context.Context) error {
+		_, err := l.release(ctx)
+		return err
+	}
 	l.lease = lease{
 		client:     c,
 		ref:        &pb.LeaseRef{Tenant: c.tenant, Kind: &pb.LeaseRef_Lock{Lock: ref}},
@@ -108,10 +113,13 @@ func (c *Client) lock(ctx, parent context.Context, resource string, options Lock
 		lockDelay:  options.LockDelay,
 		renewUnary: l.renew,
 		onClose: func(ctx context.Context) error {
-			_, err := l.release(ctx)
-			return err
+			if l.lease.working.Load() {
+				return errStillRunning
+			}
+			return release(ctx)
 		},
 	}
+	l.lease.working.Store(runsWork)
 	a := acquisition{
 		wait:    cmp.Or(options.Wait, math.MaxInt64),
 		maxWait: time.Hour,
@@ -122,7 +130,7 @@ func (c *Client) lock(ctx, parent context.Context, resource string, options Lock
 		},
 	}
 	if options.Token == "" {
-		a.rollback = l.lease.onClose
+		a.rollback = release
 	}
 	if err := c.acquire(ctx, a); err != nil {
 		return nil, err
@@ -157,7 +165,7 @@ func (l *Lock) Context() context.Context { return l.lease.ctx }
 func (l *Lock) Err() error { return l.lease.err() }
 
 // Release releases the lock and returns the remaining HoldAtLeast time. It returns [ErrLeaseLost] if the lock was no
-// longer held. If ctx is done, the release continues in the background.
+// longer held. If ctx is done, it waits up to 1 s, and the release then continues in the background.
 func (l *Lock) Release(ctx context.Context) (time.Duration, error) {
 	var freeIn time.Duration
 	loss := &LeaseLostError{Reason: LossReleased, Detail: "the lock was released"}

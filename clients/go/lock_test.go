@@ -145,3 +145,45 @@ func TestEndOnCloseLockIsLostWithItsConnection(t *testing.T) {
 		})
 	}
 }
+
+func TestLeasesEndWithTheirWork(t *testing.T) {
+	t.Parallel()
+	for name, held := range map[string]bool{"cancelled": false, "closed": false, "closed while running": true} {
+		var released atomic.Int32
+		config := withHook(func(_ context.Context, method string) error {
+			if method == "Abandon" || method == "ReleaseLock" {
+				released.Add(1)
+			}
+			return nil
+		})
+		client, other, key := newClient(t, config), newClient(t, claimlock.Config{}), rand.Text()
+		ctx, cancel := context.WithCancel(t.Context())
+		defer cancel()
+		started, returned := make(chan struct{}), make(chan error, 1)
+		go func() {
+			returned <- client.WithLock(ctx, key, claimlock.LockOptions{}, func(work context.Context, _ *claimlock.Lock) error {
+				_, _, err := claimlock.Do(work, client, claimlock.Request{Key: key}, func(work context.Context, _ *claimlock.Claim) (int, error) {
+					close(started)
+					if <-work.Done(); held {
+						<-ctx.Done()
+					}
+					return 0, work.Err()
+				})
+				return err
+			})
+		}()
+		if <-started; name == "cancelled" {
+			cancel()
+			if <-returned; released.Load() != 2 {
+				t.Error("returned before sending Abandon and ReleaseLock")
+			}
+		} else if err := client.Close(); (err != nil) != held {
+			t.Errorf("%s: Close returned %v", name, err)
+		}
+		_, lockErr := other.TryLock(t.Context(), key, claimlock.LockOptions{})
+		_, _, claimErr := other.Begin(t.Context(), claimlock.Request{Key: key})
+		if (lockErr != nil) != held || (claimErr != nil) != held {
+			t.Errorf("%s: got %v and %v", name, lockErr, claimErr)
+		}
+	}
+}

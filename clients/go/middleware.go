@@ -8,11 +8,10 @@ import (
 	"errors"
 	"io"
 	"net/http"
-	"slices"
-	"strings"
 	"sync/atomic"
 	"time"
 
+	"github.com/claimlock/claimlock/clients/go/internal/adapter"
 	"github.com/claimlock/claimlock/clients/go/internal/httpmsg"
 )
 
@@ -30,7 +29,8 @@ type HTTPOptions struct {
 
 	// Header holds the key. The default is Idempotency-Key.
 	Header string
-	// Methods are the protected methods. The default is POST and PATCH.
+	// Methods are the protected methods. The default is POST and PATCH, or, around the handler of one
+	// [http.ServeMux] route, all except GET, HEAD, OPTIONS and TRACE.
 	Methods []string
 	// Optional runs requests without a key unprotected, instead of responding with 400.
 	Optional bool
@@ -44,7 +44,7 @@ type HTTPOptions struct {
 	MaxResponse int
 
 	// StoreStatus selects the responses to store. The default is 200 to 499 except 408, 409, 425 and 429. By default,
-	// 401, 429, 307 and 308 also free the key if the handler has not saved a checkpoint or derived a downstream key.
+	// 401, 429 and routing redirects also free the key unless the handler saved a checkpoint or derived a downstream key.
 	StoreStatus func(status int) bool
 	// StoreAs returns a JSON value, such as an order ID, to store instead of the response. The response's body is
 	// nil if it exceeds MaxResponse. StoreAs requires Restore.
@@ -72,6 +72,8 @@ type HTTPResponse struct {
 // The handler gets its claim from [ClaimFrom]. Its context keeps the request's deadline, and is cancelled if the claim
 // is lost. It is not cancelled if the client disconnects, so that a retry finds the result. The response is not sent
 // until it is stored.
+//
+// Echo and Gin can respond outside net/http middleware, so use their adapters instead of wrapping this.
 func (c *Client) Middleware(options HTTPOptions) func(http.Handler) http.Handler {
 	if err := checkRequired(options.Scope != nil, options.Shared, options.OnLeaseOver); err != nil {
 		panic(err)
@@ -82,20 +84,23 @@ func (c *Client) Middleware(options HTTPOptions) func(http.Handler) http.Handler
 	options.Header = cmp.Or(options.Header, "Idempotency-Key")
 	options.MaxBody = cmp.Or(options.MaxBody, 8<<20)
 	options.MaxResponse = cmp.Or(options.MaxResponse, 1<<20)
-	if len(options.Methods) == 0 {
-		options.Methods = []string{http.MethodPost, http.MethodPatch}
-	}
+	methods := newMethodFilter(options.Methods)
 	events := newReporter(options.OnEvent)
 	return func(next http.Handler) http.Handler {
 		return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			keys := r.Header.Values(options.Header)
-			protected := slices.ContainsFunc(options.Methods, func(m string) bool { return strings.EqualFold(m, r.Method) })
-			if !protected || len(keys) == 0 && options.Optional {
-				next.ServeHTTP(w, r)
+			if !methods.protects(r, next, len(keys) > 0) || len(keys) == 0 && options.Optional {
+				methods.skip(w, r, next, len(keys) > 0)
 				return
 			}
 			e := &exchange{client: c, options: options, events: events, w: w, r: r}
 			e.outer, _ = r.Context().Value(exchangeKey{}).(*exchange)
+			if e.adapter, _ = next.(*adapter.Handler); e.adapter != nil {
+				e.r = r.WithContext(context.WithValue(r.Context(), adapter.ContextKey{}, e.adapter.Context))
+				if e.adapter.Matched {
+					cmp.Or(e.outer, e).started.Store(true)
+				}
+			}
 			e.serve(keys, next)
 		})
 	}
@@ -108,13 +113,14 @@ type exchange struct {
 	events  *reporter
 	w       http.ResponseWriter
 	r       *http.Request
-	outer   *exchange // The layer that has already claimed this request, if any.
+	outer   *exchange        // The layer that has already claimed this request, if any.
+	adapter *adapter.Handler // Nil for plain net/http.
 	request Request
 	claim   *Claim
 
 	// Inner layers set these, possibly from another goroutine, as under http.TimeoutHandler.
-	failClosed, customStatuses, markUncertain atomic.Bool
-	rejection                                 atomic.Int32 // The status with which an inner layer refused this request.
+	failClosed, customStatuses, markUncertain, started atomic.Bool
+	rejection                                          atomic.Int32 // The status with which an inner layer refused this request.
 }
 
 type exchangeKey struct{}
@@ -144,11 +150,16 @@ func (e *exchange) serve(keys []string, next http.Handler) {
 		e.setContent(contentType, body)
 	}
 	replay, err := e.begin(parent, failOpen)
+	original := e.request
 	if form != nil && errors.Is(err, ErrMismatch) {
 		// Older clients compare a form's raw bytes. The key is known to be in use, so this must not fail open.
 		failOpen = false
 		e.setContent(contentType, body)
 		replay, err = e.begin(parent, failOpen)
+	}
+	if mismatch, ok := errors.AsType[*MismatchError](err); ok && mismatch.Operation != e.request.Operation {
+		e.replayRedirect(original)
+		return
 	}
 	switch {
 	case err != nil:
@@ -220,7 +231,7 @@ func (e *exchange) begin(parent context.Context, failFast bool) (replay *Respons
 			return nil, err
 		}
 	}
-	e.claim, replay, err = e.client.begin(e.r.Context(), parent, e.request)
+	e.claim, replay, err = e.client.begin(e.r.Context(), parent, e.request, true)
 	if e.r.Context().Err() == nil {
 		e.client.breaker.record(err)
 	}

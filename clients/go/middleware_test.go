@@ -5,6 +5,7 @@ import (
 	"crypto/rand"
 	"fmt"
 	"io"
+	"log"
 	"net/http"
 	"net/http/httptest"
 	"os"
@@ -50,6 +51,8 @@ func TestMiddlewareRejectsUnsafeOptions(t *testing.T) {
 		"no scope":   {OnLeaseOver: claimlock.TakeOver},
 		"two scopes": {OnLeaseOver: claimlock.TakeOver, Shared: true, Scope: func(*http.Request) string { return "u" }},
 		"no policy":  {Shared: true},
+		"misspelt":   {OnLeaseOver: claimlock.TakeOver, Shared: true, Methods: []string{"PSOT"}},
+		"joined":     {OnLeaseOver: claimlock.TakeOver, Shared: true, Methods: []string{"POST,PUT"}},
 		"no Restore": {OnLeaseOver: claimlock.TakeOver, Shared: true, StoreAs: func(*http.Request, *claimlock.HTTPResponse) (any, error) { return 1, nil }},
 	} {
 		if !panics(func() { client.Middleware(options) }) {
@@ -221,4 +224,42 @@ func testWaitingDuplicate(t *testing.T, code codes.Code) {
 			t.Errorf("got %q, want 409 in-flight", got)
 		}
 	})), key)
+}
+
+func TestRouteMarks(t *testing.T) {
+	client := newClient(t, claimlock.Config{})
+	defer log.SetOutput(log.Writer())
+	for pattern, want := range map[string]string{"PUT /a/b": "404 replayed", "/a/{id}": "404 replayed", "/a/": "404 warned"} {
+		var logged strings.Builder
+		log.SetOutput(&logged)
+		mux, protect, key, got := http.NewServeMux(), client.Middleware(httpOptions()), rand.Text(), ""
+		mux.Handle(pattern, protect(http.NotFoundHandler()))
+		for range 2 {
+			w, r := httptest.NewRecorder(), httptest.NewRequest(http.MethodPut, "/a/b", nil)
+			r.Header.Set("Idempotency-Key", key)
+			protect(mux).ServeHTTP(w, r)
+			got = summary(w) + strings.Repeat(" warned", strings.Count(logged.String(), "WARN"))
+		}
+		if got != want {
+			t.Errorf("%s: got %q, want %q", pattern, got, want)
+		}
+	}
+}
+
+func TestOnlyRouting307FreesTheKey(t *testing.T) {
+	protect := newClient(t, claimlock.Config{}).Middleware(httpOptions())
+	for want, locations := range map[string][]string{
+		"307":          {"/charges/", "%63harges/", "https://example.com/charges", "//www.example.com/charges"},
+		"307 replayed": {"/receipt", "/charges", "http://EXAMPLE.com:80/charges", "/charges/?a", "/charges/#a", "http://[", ""},
+	} {
+		for _, location := range locations {
+			key, handler := rand.Text(), protect(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+				w.Header().Set("Location", location)
+				w.WriteHeader(307)
+			}))
+			if post(handler, key); summary(post(handler, key)) != want {
+				t.Errorf("%q: want %q", location, want)
+			}
+		}
+	}
 }

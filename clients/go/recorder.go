@@ -1,6 +1,7 @@
 package claimlock
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"net/http"
@@ -16,15 +17,74 @@ type recorder struct {
 	header    http.Header
 	response  HTTPResponse // The header as of WriteHeader, and the bytes that are not sent yet.
 	streaming bool
+	direct    bool // The middleware has returned without responding, but the framework still holds this writer.
+
+	gin       ginWriter // w, if it is Gin's and there is no adapter.
+	ginStatus int       // Its status before the handler.
+	pending   int       // The latest status that was forwarded to it.
 }
 
-func newRecorder(w http.ResponseWriter, limit int) *recorder {
-	return &recorder{w: w, limit: limit, header: w.Header().Clone()}
+// A ginWriter sends its status only with the body. Wrappers for net/http middleware leave some or all of its methods
+// connected to the client, so it must always have the handler's status.
+type ginWriter interface {
+	Status() int
+	Size() int
+	WriteHeaderNow()
 }
 
-func (r *recorder) Header() http.Header { return r.header }
+func newRecorder(w http.ResponseWriter, limit int, adapted bool) *recorder {
+	r := &recorder{w: w, limit: limit, header: w.Header().Clone()}
+	if gin, ok := w.(ginWriter); ok && !adapted {
+		r.gin, r.ginStatus = gin, gin.Status()
+	}
+	return r
+}
+
+// pendingStatus returns a status that the handler has set on Gin's writer, or 0.
+func (r *recorder) pendingStatus() int {
+	if r.pending == 0 && r.gin != nil && r.gin.Status() != r.ginStatus {
+		return r.gin.Status()
+	}
+	return r.pending
+}
+
+// bypassed reports whether the handler has written to Gin's writer instead. Its size is 0 after only a header.
+func (r *recorder) bypassed() bool {
+	untouched := r.pending == 0 && r.response.Status == 0
+	return r.gin != nil && !r.streaming && (r.gin.Size() > 0 || untouched && (r.gin.Size() == 0 || r.pendingStatus() != 0))
+}
+
+// handOver leaves the rest of the response to the framework.
+func (r *recorder) handOver() {
+	r.direct = true
+	maps.Copy(r.w.Header(), r.header)
+	if len(r.response.Body) > 0 {
+		_, _ = r.w.Write(r.response.Body)
+	}
+}
+
+func (r *recorder) Header() http.Header {
+	if r.direct {
+		return r.w.Header()
+	}
+	return r.header
+}
 
 func (r *recorder) WriteHeader(status int) {
+	switch {
+	case r.direct:
+		r.w.WriteHeader(status)
+	case r.gin == nil:
+		r.commit(status)
+	case r.response.Status == 0 && status >= 200:
+		r.w.WriteHeader(status)
+		r.pending = status
+	}
+}
+
+// commit fixes the status and the header, unless they are already fixed.
+func (r *recorder) commit(status int) {
+	status = cmp.Or(r.pendingStatus(), status)
 	if status < 100 || status > 999 {
 		panic(fmt.Sprintf("invalid WriteHeader code %v", status)) // As net/http would, but before it is stored.
 	}
@@ -35,7 +95,10 @@ func (r *recorder) WriteHeader(status int) {
 
 // Write does not report a disconnected client, so that the handler finishes and its key is completed.
 func (r *recorder) Write(data []byte) (int, error) {
-	r.WriteHeader(http.StatusOK)
+	if r.direct {
+		return r.w.Write(data)
+	}
+	r.commit(http.StatusOK)
 	if !allowsBody(r.response.Status) {
 		return 0, http.ErrBodyNotAllowed
 	}
@@ -57,7 +120,7 @@ func (r *recorder) Write(data []byte) (int, error) {
 }
 
 func (r *recorder) Flush() {
-	r.WriteHeader(http.StatusOK)
+	r.commit(http.StatusOK)
 	if r.streaming {
 		_ = http.NewResponseController(r.w).Flush()
 	}
@@ -69,7 +132,7 @@ func (r *recorder) SetWriteDeadline(deadline time.Time) error {
 
 // end fixes the response after the handler has returned.
 func (r *recorder) end() {
-	r.WriteHeader(http.StatusOK)
+	r.commit(http.StatusOK)
 	// net/http would add this only while sending, and a replay must have it too.
 	header := r.response.Header
 	if _, ok := header["Content-Type"]; !ok && !r.streaming && len(r.response.Body) > 0 && header.Get("Content-Encoding") == "" {

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	pb "github.com/claimlock/claimlock/clients/go/claimlock/v1"
+	"github.com/claimlock/claimlock/clients/go/internal/jsonvalue"
 )
 
 // A Policy decides what happens to a claim whose work may or may not have taken effect: its lease expired, as after
@@ -35,7 +36,8 @@ type Request struct {
 	Operation string
 
 	// JSON is the request's content, encoded with encoding/json, which ignores unexported fields. Member order and
-	// whitespace do not matter. Set at most one of JSON, Body and Fingerprint.
+	// whitespace do not matter. A struct with only unexported fields is refused, at any depth.
+	// Set at most one of JSON, Body and Fingerprint.
 	JSON any
 	// Body is the content as raw bytes.
 	Body []byte
@@ -85,7 +87,7 @@ func (r Request) message(tenant string) (*pb.ClaimRequest, error) {
 		text, isRaw := r.JSON.(json.RawMessage)
 		if !isRaw {
 			var err error
-			if text, err = json.Marshal(r.JSON); err != nil {
+			if text, err = jsonvalue.Marshal(r.JSON); err != nil {
 				return nil, fmt.Errorf("claimlock: encoding the request: %w", err)
 			}
 		}

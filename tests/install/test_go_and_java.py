@@ -3,6 +3,7 @@
 import re
 from pathlib import Path
 
+import pytest
 from claimlock.testing import start_claimlock
 from support import LICENSE, run
 
@@ -41,8 +42,27 @@ def test_go(repository: Path, tmp_path: Path) -> None:
     run(tmp_path, "go mod init example.com/first")
     run(tmp_path, f"go mod edit -require {MODULE}@v0.0.0 -replace", f"{MODULE}={client}")
     run(tmp_path, "go mod tidy")
-    assert "gocron" not in run(tmp_path, "go list -m all")
+    assert not re.search("gocron|labstack|gin-gonic", run(tmp_path, "go list -m all"))
     assert_replays_and_locks(tmp_path, "go run .")
+
+
+@pytest.mark.parametrize("module", ["gocron", "echo", "echov5", "gin"])
+def test_go_get(repository: Path, tmp_path: Path, module: str) -> None:
+    cache, proxy = run(tmp_path, "go env GOMODCACHE GOPROXY").split()
+    environment = {
+        "GOPRIVATE": "github.com/claimlock",
+        # A separate cache keeps the snapshot out of the developer's own.
+        "GOMODCACHE": str(repository.parent / "go-modules"),
+        "GOPROXY": f"file://{cache}/cache/download,{proxy}",
+        "GOFLAGS": "-modcacherw",
+        "GIT_ALLOW_PROTOCOL": "file",
+        "GIT_CONFIG_COUNT": "1",
+        "GIT_CONFIG_KEY_0": f"url.{repository.as_uri()}.insteadOf",
+        "GIT_CONFIG_VALUE_0": "https://github.com/claimlock/claimlock",
+    }
+    (tmp_path / "main.go").write_text(f'package main\nimport _ "{MODULE}/{module}"\nfunc main() {{}}\n')
+    for command in ("mod init example.com/first", f"get {MODULE}/{module}", "run .", "mod tidy", "run ."):
+        run(tmp_path, f"go {command}", **environment)
 
 
 def test_java(repository: Path, tmp_path: Path) -> None:

@@ -1,25 +1,15 @@
-// A separate module keeps gocron out of the dependency graph of the client's other users.
+// The client is deliberately not required: see ../go.work.
 module github.com/claimlock/claimlock/clients/go/gocron
 
 go 1.26.0
 
 require (
-	github.com/claimlock/claimlock/clients/go v0.0.0
 	github.com/go-co-op/gocron/v2 v2.23.2
 	github.com/google/uuid v1.6.0
 	go.uber.org/goleak v1.3.0
 )
 
 require (
-	github.com/dunglas/httpsfv v1.1.2 // indirect
 	github.com/jonboulle/clockwork v0.5.0 // indirect
 	github.com/robfig/cron/v3 v3.0.1 // indirect
-	golang.org/x/net v0.60.0 // indirect
-	golang.org/x/sys v0.48.0 // indirect
-	golang.org/x/text v0.42.0 // indirect
-	google.golang.org/genproto/googleapis/rpc v0.0.0-20260817212433-ac3dfec99bb1 // indirect
-	google.golang.org/grpc v1.85.0 // indirect
-	google.golang.org/protobuf v1.36.12 // indirect
 )
-
-replace github.com/claimlock/claimlock/clients/go => ../

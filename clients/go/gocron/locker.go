@@ -4,7 +4,10 @@ package claimlockgocron
 import (
 	"context"
 	"errors"
+	"fmt"
+	"log/slog"
 	"sync"
+	"time"
 
 	"github.com/go-co-op/gocron/v2"
 
@@ -17,6 +20,8 @@ type Locker struct {
 	client  *claimlock.Client
 	options claimlock.LockOptions
 	held    sync.Map // Job name to *claimlock.Lock.
+	queue   queue
+	warned  sync.Once
 }
 
 // NewLocker requires options.HoldAtLeast, without which a scheduler whose clock is behind would run a short job
@@ -28,24 +33,84 @@ func NewLocker(client *claimlock.Client, options claimlock.LockOptions) (*Locker
 	if options.Shared || options.Token != "" || options.Wait > 0 {
 		return nil, errors.New("claimlockgocron: Shared, Token and Wait would let a job run twice")
 	}
-	return &Locker{client: client, options: options}, nil
+	options.Wait = claimlock.NoWait
+	return &Locker{client: client, options: options, queue: queue{
+		created: time.Now(), idleGap: min(options.HoldAtLeast/2, time.Second), jobs: map[string]*position{},
+	}}, nil
 }
 
-// Lock fails, so that gocron skips the run, if another scheduler holds the lock or the server is unavailable.
-func (l *Locker) Lock(ctx context.Context, job string) (gocron.Lock, error) {
-	lock, err := l.client.TryLock(ctx, "gocron:"+job, l.options)
-	if err != nil {
-		return nil, err
-	}
-	l.held.Store(job, lock)
-	return unlockFunc(func(ctx context.Context) error {
-		l.held.CompareAndDelete(job, lock)
-		if err := lock.Err(); err != nil {
-			return err // Releasing a lost lock would skip its lock delay.
+// Lock fails, so that gocron skips the run, if the server is unavailable, or with [claimlock.ErrLockHeld] if another
+// scheduler holds the lock or ran the job while this run was queued.
+func (l *Locker) Lock(ctx context.Context, job string) (lock gocron.Lock, err error) {
+	queued := l.queue.enter(job)
+	defer l.queue.leave(job)
+	if !queued {
+		if lock, err = l.hold(ctx, job); err != nil {
+			return nil, err
 		}
-		_, err := lock.Release(ctx)
-		return err
-	}), nil
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, 2*time.Second) // Quorum locks stay available when claims are not.
+		defer cancel()
+	}
+	history, err := openHistory(ctx, l.client, job)
+	if err != nil {
+		if queued && (errors.Is(err, claimlock.ErrUnavailable) || errors.Is(err, claimlock.ErrInFlight)) {
+			return nil, err
+		}
+		l.warnUnrecorded(ctx, job, err) // A deployment may allow only locks.
+		if queued {
+			return l.hold(ctx, job)
+		}
+		return lock, nil
+	}
+	defer history.close(ctx)
+	if queued {
+		if l.queue.match(job, history.starts) {
+			return nil, fmt.Errorf("claimlockgocron: another scheduler ran this tick: %w", &claimlock.LockHeldError{Resource: "gocron:" + job})
+		}
+		if lock, err = l.hold(ctx, job); err != nil {
+			return nil, err
+		}
+	}
+	start, err := history.add(ctx)
+	if err != nil {
+		l.warnUnrecorded(ctx, job, err) // Skipping would drop the run, because HoldAtLeast now excludes the others.
+	}
+	l.queue.ran(job, start)
+	return lock, nil
+}
+
+func (l *Locker) warnUnrecorded(ctx context.Context, job string, err error) {
+	l.warned.Do(func() {
+		slog.WarnContext(ctx, "claimlockgocron: cannot record runs, so a queued run may repeat one; check for the claim role", "job", job, "error", err)
+	})
+}
+
+// hold uses WithLock, so that closing the client does not release the lock of a running job.
+func (l *Locker) hold(ctx context.Context, job string) (gocron.Lock, error) {
+	lockCtx, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	defer context.AfterFunc(ctx, cancel)() // ctx limits only the acquisition.
+	acquired, finished, result := make(chan struct{}), make(chan struct{}), make(chan error, 1)
+	go func() {
+		defer cancel()
+		result <- l.client.WithLock(lockCtx, "gocron:"+job, l.options, func(_ context.Context, lock *claimlock.Lock) error {
+			l.held.Store(job, lock)
+			defer l.held.CompareAndDelete(job, lock)
+			close(acquired)
+			<-finished
+			return nil
+		})
+	}()
+	select {
+	case err := <-result:
+		return nil, err
+	case <-acquired:
+	}
+	return unlockFunc(sync.OnceValue(func() error {
+		defer l.queue.leave(job)
+		close(finished)
+		return <-result
+	})), nil
 }
 
 // Held returns the lock of a running job, or nil. gocron cannot stop a job whose lock is lost, so a job should call
@@ -56,6 +121,6 @@ func (l *Locker) Held(job string) *claimlock.Lock {
 	return lock
 }
 
-type unlockFunc func(context.Context) error
+type unlockFunc func() error
 
-func (f unlockFunc) Unlock(ctx context.Context) error { return f(ctx) }
+func (f unlockFunc) Unlock(context.Context) error { return f() }

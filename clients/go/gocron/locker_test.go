@@ -2,6 +2,7 @@ package claimlockgocron_test
 
 import (
 	"errors"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -10,6 +11,7 @@ import (
 	"go.uber.org/goleak"
 
 	claimlock "github.com/claimlock/claimlock/clients/go"
+	"github.com/claimlock/claimlock/clients/go/claimlocktest"
 	claimlockgocron "github.com/claimlock/claimlock/clients/go/gocron"
 	"github.com/claimlock/claimlock/clients/go/internal/testserver"
 )
@@ -64,4 +66,39 @@ func TestNewLockerRejectsOptionsThatRepeatJobs(t *testing.T) {
 			t.Errorf("accepted %+v", options)
 		}
 	}
+}
+
+func TestQueuedTicksRunOnce(t *testing.T) {
+	client := claimlocktest.NewClient(t)
+	var runs atomic.Int32
+	results, blocked, unblock := make(chan error, 4), make(chan struct{}), make(chan struct{})
+	node := func(options ...gocron.SchedulerOption) (gocron.Scheduler, gocron.Job) {
+		locker, err := claimlockgocron.NewLocker(client, claimlock.LockOptions{HoldAtLeast: 500 * time.Millisecond})
+		must(t, err)
+		scheduler, err := gocron.NewScheduler(append(options, gocron.WithDistributedLocker(locker))...)
+		must(t, err)
+		t.Cleanup(func() { _ = scheduler.Shutdown() })
+		job, err := scheduler.NewJob(gocron.DurationJob(time.Hour), gocron.NewTask(func() { runs.Add(1); results <- nil }), gocron.WithName("report"),
+			gocron.WithEventListeners(gocron.AfterLockError(func(_ uuid.UUID, _ string, err error) { results <- err })))
+		must(t, err)
+		scheduler.Start()
+		return scheduler, job
+	}
+	_, prompt := node()
+	busy, late := node(gocron.WithLimitConcurrentJobs(1, gocron.LimitModeWait))
+	_, err := busy.NewJob(gocron.OneTimeJob(gocron.OneTimeJobStartImmediately()),
+		gocron.NewTask(func() { close(blocked); <-unblock }), gocron.WithDisabledDistributedJobLocker(true))
+	must(t, err)
+	<-blocked
+	for range 2 {
+		must(t, errors.Join(late.RunNow(), prompt.RunNow(), <-results))
+		lock, err := client.Lock(t.Context(), "gocron:report", claimlock.LockOptions{}) // Waits out HoldAtLeast.
+		must(t, err)
+		_, _ = lock.Release(t.Context())
+	}
+	close(unblock)
+	if first, second := <-results, <-results; !errors.Is(first, claimlock.ErrLockHeld) || runs.Load() != 2 {
+		t.Fatalf("got %d runs for 2 ticks: %v, %v", runs.Load(), first, second)
+	}
+	must(t, errors.Join(late.RunNow(), <-results)) // No other node has run this tick.
 }

@@ -10,6 +10,7 @@ import (
 	"os"
 	"strconv"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/protobuf/encoding/protojson"
@@ -31,6 +32,7 @@ type handle struct {
 type driver struct {
 	client           *claimlock.Client
 	handles, cancels sync.Map
+	closing          atomic.Bool
 
 	mu  sync.Mutex
 	out *json.Encoder
@@ -45,6 +47,7 @@ func runDriver(client *claimlock.Client) error {
 			return err
 		}
 		if err == io.EOF || cmd.Do == "close" {
+			d.closing.Store(true)
 			if err := client.Close(); err != nil {
 				log.Print(err)
 			}
@@ -167,6 +170,13 @@ func (d *driver) work(ctx context.Context, name string, h handle, event object) 
 func (d *driver) idempotent(ctx context.Context, cmd command) (any, error) {
 	result, replayed, err := claimlock.Do(ctx, d.client, cmd.request(),
 		func(workCtx context.Context, claim *claimlock.Claim) (*claimlock.Response, error) {
+			ctx, stop := context.WithCancel(ctx)
+			defer stop()
+			context.AfterFunc(workCtx, func() {
+				if d.closing.Load() {
+					stop()
+				}
+			})
 			return d.work(ctx, cmd.As, handle{ctx: workCtx, claim: claim}, describe(claim, object{}))
 		})
 	if err == claimlock.ErrResponseGone {

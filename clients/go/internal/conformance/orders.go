@@ -64,6 +64,8 @@ func (s *shop) routes(client *claimlock.Client) http.Handler {
 	for pattern, change := range map[string]func(*options){
 		"POST /orders":             defaults,
 		"PATCH /orders/patch":      defaults,
+		"PUT /orders/marked":       defaults,
+		"DELETE /orders/marked":    defaults,
 		"POST /orders/optional":    func(o *options) { o.Optional = true },
 		"POST /orders/waiting":     func(o *options) { o.Wait = 5 * time.Second },
 		"POST /orders/uncertain":   uncertain,
@@ -80,6 +82,8 @@ func (s *shop) routes(client *claimlock.Client) http.Handler {
 	}
 	mux.Handle("POST /orders/private", authenticate(protect(create, defaults)))
 	mux.Handle("POST /orders/nested", protect(protect(create, uncertain), defaults))
+	mux.Handle("POST /orders/{$}", protect(http.RedirectHandler("/orders", http.StatusTemporaryRedirect), defaults))
+	mux.Handle("POST /orders/moved", protect(http.RedirectHandler("/orders", http.StatusPermanentRedirect), defaults))
 	mux.Handle("GET /orders/{order}", protect(http.HandlerFunc(s.read), defaults))
 
 	mux.HandleFunc("GET /live", func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusNoContent) })
@@ -204,6 +208,9 @@ func (s *shop) create(w http.ResponseWriter, r *http.Request) {
 		}
 	}
 	if status, err := strconv.Atoi(steps["refuse"]); err == nil {
+		if status/100 == 3 {
+			w.Header().Set("Location", "/receipt")
+		}
 		http.Error(w, "refused", status)
 		return
 	}

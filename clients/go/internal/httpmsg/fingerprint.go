@@ -21,15 +21,19 @@ const (
 
 // Operation returns "METHOD path?query" as sent, with the target hashed if the server would reject it.
 func Operation(r *http.Request) string {
-	// Unlike the URL, RequestURI is not changed by http.StripPrefix.
-	target := r.RequestURI
-	if !strings.HasPrefix(target, "/") {
-		target = r.URL.RequestURI()
-	}
+	target := requestTarget(r)
 	if operation := r.Method + " " + target; len(operation) <= 255 && utf8.ValidString(operation) {
 		return operation
 	}
 	return fmt.Sprintf("%s sha256:%x", r.Method, Digest([]byte(target)))
+}
+
+func requestTarget(r *http.Request) string {
+	// Unlike the URL, RequestURI is not changed by http.StripPrefix.
+	if strings.HasPrefix(r.RequestURI, "/") {
+		return r.RequestURI
+	}
+	return r.URL.RequestURI()
 }
 
 // IsJSON matches application/json and any +json type.

@@ -3,6 +3,7 @@ package testserver
 
 import (
 	"bufio"
+	"cmp"
 	"errors"
 	"fmt"
 	"os"
@@ -25,7 +26,7 @@ type Server struct {
 }
 
 // New starts a server that stops when the test ends.
-func New(t *testing.T, flags ...string) *Server {
+func New(t testing.TB, flags ...string) *Server {
 	t.Helper()
 	s, err := Start(flags...)
 	if err != nil {
@@ -37,9 +38,9 @@ func New(t *testing.T, flags ...string) *Server {
 
 // Start starts a server. The caller must stop it.
 func Start(flags ...string) (*Server, error) {
-	binary := os.Getenv("CLAIMLOCK_BIN")
-	if binary == "" {
-		return nil, errors.New("set CLAIMLOCK_BIN to the path of the claimlock binary")
+	binary, err := exec.LookPath(cmp.Or(os.Getenv("CLAIMLOCK_BIN"), "claimlock"))
+	if err != nil {
+		return nil, fmt.Errorf("put claimlock on PATH, or set CLAIMLOCK_BIN to its path: %w", err)
 	}
 	// Not t.TempDir: the path must be short, because it contains the store's Unix socket.
 	dir, err := os.MkdirTemp("", "claimlock-")

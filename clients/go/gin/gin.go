@@ -1,0 +1,106 @@
+// Package claimlockgin runs Gin handlers once per idempotency key.
+package claimlockgin
+
+import (
+	"bufio"
+	"cmp"
+	"net"
+	"net/http"
+
+	"github.com/gin-gonic/gin"
+
+	claimlock "github.com/claimlock/claimlock/clients/go"
+	"github.com/claimlock/claimlock/clients/go/internal/adapter"
+)
+
+// Middleware is [claimlock.Client.Middleware] for an application or group. It protects POST and PATCH by default.
+func Middleware(client *claimlock.Client, options claimlock.HTTPOptions) gin.HandlerFunc {
+	return adapt(client.Middleware(options), false)
+}
+
+// Route is like [Middleware] for one route. It protects all methods except GET, HEAD, OPTIONS and TRACE by default.
+func Route(client *claimlock.Client, options claimlock.HTTPOptions) gin.HandlerFunc {
+	return adapt(client.Middleware(options), true)
+}
+
+// Context returns the context of a request that is passed to a callback, such as [claimlock.HTTPOptions.Scope].
+func Context(r *http.Request) *gin.Context {
+	c, _ := r.Context().Value(adapter.ContextKey{}).(*gin.Context)
+	return c
+}
+
+func adapt(protect func(http.Handler) http.Handler, route bool) gin.HandlerFunc {
+	return func(c *gin.Context) {
+		request, response, called := c.Request, c.Writer, false
+		handler := &adapter.Handler{Context: c, Route: route, Matched: c.FullPath() != ""}
+		handler.HandlerFunc = func(w http.ResponseWriter, r *http.Request) {
+			c.Request, called = r, true
+			if claimlock.ClaimFrom(r.Context()) == claimlock.ClaimFrom(request.Context()) { // This layer records nothing.
+				c.Next()
+				return
+			}
+			defer func() { c.Request, c.Writer = request, response }()
+			recorded, errors := &writer{ResponseWriter: response, recorder: w, size: -1}, len(c.Errors)
+			c.Writer = recorded
+			c.Next()
+			switch {
+			case recorded.Written():
+			case len(c.Errors) > errors && recorded.status >= 400:
+				response.WriteHeader(recorded.status)
+				handler.Failed = true
+			case recorded.status != 0:
+				recorded.WriteHeaderNow()
+			case len(c.Errors) > errors, c.IsAborted():
+				handler.Failed = true
+			case !handler.Matched: // Gin sends its 404 or 405 later.
+				claimlock.ClaimFrom(r.Context()).SetNoEffect()
+				handler.Failed = true
+			case response.Status() != http.StatusOK:
+				recorded.WriteHeaderNow()
+			}
+		}
+		protect(handler).ServeHTTP(response, request)
+		if !called {
+			c.Abort()
+		}
+	}
+}
+
+// A writer sends all output to the recorder. As with Gin's own, its status can change until the first write.
+type writer struct {
+	gin.ResponseWriter
+	recorder http.ResponseWriter
+	size     int // -1 until the header is written.
+	status   int
+}
+
+func (w *writer) Header() http.Header               { return w.recorder.Header() }
+func (w *writer) Unwrap() http.ResponseWriter       { return w.recorder }
+func (w *writer) Status() int                       { return cmp.Or(w.status, w.ResponseWriter.Status()) }
+func (w *writer) Size() int                         { return w.size }
+func (w *writer) Written() bool                     { return w.size >= 0 }
+func (w *writer) WriteHeaderNow()                   { _, _ = w.Write(nil) }
+func (w *writer) WriteString(s string) (int, error) { return w.Write([]byte(s)) }
+
+// CloseNotify never reports a disconnect, because Context.Stream would stop and a partial response would be stored.
+func (w *writer) CloseNotify() <-chan bool { return nil }
+
+func (w *writer) Hijack() (net.Conn, *bufio.ReadWriter, error) { return nil, nil, http.ErrNotSupported }
+
+func (w *writer) WriteHeader(status int) {
+	if status >= 200 && !w.Written() {
+		w.status = status
+	}
+}
+
+func (w *writer) Write(data []byte) (int, error) {
+	w.recorder.WriteHeader(w.Status())
+	n, err := w.recorder.Write(data)
+	w.size = max(w.size, 0) + n
+	return n, err
+}
+
+func (w *writer) Flush() {
+	w.WriteHeaderNow()
+	_ = http.NewResponseController(w.recorder).Flush()
+}
