@@ -37,7 +37,7 @@ record AdviceChain(Advised proxy, AnnotatedMethod target) {
       target.require(
           ((ProxyMethodInvocation) call).getProxy() instanceof Advised advised
               && new AdviceChain(advised, target).suspendsTransaction(interceptor.getClass()),
-          "must be called outside a transaction, which would commit too late, or have @Transactional(propagation = REQUIRES_NEW)");
+          "must be called outside a transaction, which would commit too late, or have @Transactional(propagation = REQUIRES_NEW) with the default order");
     }
   }
 
@@ -45,13 +45,8 @@ record AdviceChain(Advised proxy, AnnotatedMethod target) {
   void prepare() {
     int modifiers = target.method.getModifiers();
     boolean isVisible =
-        Modifier.isPublic(modifiers)
-            || Modifier.isProtected(modifiers)
-            || target
-                .method
-                .getDeclaringClass()
-                .getPackageName()
-                .equals(target.targetClass.getPackageName());
+        (modifiers & (Modifier.PUBLIC | Modifier.PROTECTED)) != 0
+            || target.method.getDeclaringClass().getPackage() == target.targetClass.getPackage();
     target.require(
         !AopUtils.isCglibProxy(proxy) || (isVisible && !Modifier.isFinal(modifiers)),
         "cannot be overridden by its proxy; make it public and not final");
@@ -59,7 +54,7 @@ record AdviceChain(Advised proxy, AnnotatedMethod target) {
         target.idempotent == null ? LockedInterceptor.class : IdempotentInterceptor.class;
     int position = indexOf(interceptor);
     if (position >= 0 && HAS_TRANSACTIONS) {
-      checkTransactions(interceptor);
+      checkListener(interceptor);
     }
     if (position < 0 || target.idempotent == null) {
       return;
@@ -87,50 +82,29 @@ record AdviceChain(Advised proxy, AnnotatedMethod target) {
     }
   }
 
-  private void checkTransactions(Class<?> interceptor) {
-    target.require(
-        !hasPropagation(
-            0,
-            indexOf(interceptor),
-            Propagation.REQUIRED,
-            Propagation.REQUIRES_NEW,
-            Propagation.NESTED),
-        "would run inside its transaction; remove the order from @EnableTransactionManagement");
+  /** Spring only logs a listener's exception, so refusing each call would drop its work. */
+  private void checkListener(Class<?> interceptor) {
     var listener = target.annotation(TransactionalEventListener.class);
     boolean isAsync =
         target.annotation(Async.class) != null
             || AnnotatedElementUtils.hasAnnotation(target.targetClass, Async.class);
-    boolean isAlwaysInside =
-        (listener != null && !listener.fallbackExecution() && !isAsync)
-            || hasPropagation(0, proxy.getAdvisorCount(), Propagation.MANDATORY);
     target.require(
-        !isAlwaysInside || suspendsTransaction(interceptor),
-        "would run in its caller's transaction; use @Transactional(propagation = REQUIRES_NEW)");
+        listener == null
+            || listener.fallbackExecution()
+            || isAsync
+            || suspendsTransaction(interceptor),
+        "would run in its caller's transaction; use @Transactional(propagation = REQUIRES_NEW) with the default order");
   }
 
   private boolean suspendsTransaction(Class<?> interceptor) {
-    return hasPropagation(
-        indexOf(interceptor),
-        proxy.getAdvisorCount(),
-        Propagation.REQUIRES_NEW,
-        Propagation.NOT_SUPPORTED);
-  }
-
-  // The signature names no Spring Transaction type, because that dependency is optional.
-  private boolean hasPropagation(int from, int to, Object... propagations) {
-    for (Advisor advisor : Arrays.copyOfRange(proxy.getAdvisors(), from, to)) {
+    for (Advisor advisor : Iterables.skip(List.of(proxy.getAdvisors()), indexOf(interceptor))) {
       if (advisor instanceof BeanFactoryTransactionAttributeSourceAdvisor
           && advisor.getAdvice() instanceof TransactionInterceptor transactions) {
-        var attribute =
-            transactions
-                .getTransactionAttributeSource()
-                .getTransactionAttribute(target.method, target.targetClass);
-        for (Object propagation : propagations) {
-          if (attribute != null
-              && attribute.getPropagationBehavior() == ((Propagation) propagation).value()) {
-            return true;
-          }
-        }
+        var source = transactions.getTransactionAttributeSource();
+        var attribute = source.getTransactionAttribute(target.method, target.targetClass);
+        return attribute != null
+            && (attribute.getPropagationBehavior() == Propagation.REQUIRES_NEW.value()
+                || attribute.getPropagationBehavior() == Propagation.NOT_SUPPORTED.value());
       }
     }
     return false;

@@ -68,15 +68,10 @@ final class AnnotatedMethod {
       require(
           !idempotent.codec().isEmpty() || !Json.isStream(result),
           "returns a stream, which cannot be replayed; return its content, or set codec");
-      checkDuration("lease", idempotent.lease(), "1ms", "1h");
-      checkDuration("maxWait", idempotent.maxWait(), "0s", "60s");
-      checkDuration("retention", idempotent.retention(), "1s", null);
+      checkDurations(idempotent.lease(), idempotent.maxWait(), idempotent.retention());
     }
     if (locked != null) {
-      checkDuration("lease", locked.lease(), "1ms", "24h");
-      checkDuration("maxWait", locked.maxWait(), "0s", "1h");
-      checkDuration("holdAtLeast", locked.holdAtLeast(), "0s", "24h");
-      checkDuration("lockDelay", locked.lockDelay(), "0s", "60s");
+      checkDurations(locked.lease(), locked.maxWait(), locked.holdAtLeast(), locked.lockDelay());
     }
   }
 
@@ -129,16 +124,13 @@ final class AnnotatedMethod {
     return DurationStyle.detectAndParse(duration, ChronoUnit.SECONDS);
   }
 
-  private void checkDuration(String name, String text, String min, String max) {
-    String problem =
-        "has %s = \"%s\"; use a duration from %s to %s"
-            .formatted(name, text, min, max == null ? "the server's limit" : max);
-    try {
-      Duration value = parse(text.isEmpty() ? min : text);
-      require(value.compareTo(parse(min)) >= 0, problem);
-      require(max == null || value.compareTo(parse(max)) <= 0, problem);
-    } catch (IllegalArgumentException e) {
-      throw new IllegalStateException(this + " " + problem, e);
+  private void checkDurations(String... durations) {
+    for (String text : durations) {
+      try {
+        require(text.isEmpty() || !parse(text).isNegative(), "has the negative duration " + text);
+      } catch (IllegalArgumentException e) {
+        throw new IllegalStateException(this + " has \"" + text + "\"; use a duration like 30s", e);
+      }
     }
   }
 

@@ -3,7 +3,6 @@ package io.claimlock.spring;
 import java.security.Principal;
 import java.util.Map;
 import java.util.Objects;
-import java.util.regex.Pattern;
 import java.util.stream.Stream;
 import org.springframework.security.authentication.AnonymousAuthenticationToken;
 import org.springframework.security.core.context.SecurityContextHolder;
@@ -57,11 +56,7 @@ final class Caller {
     }
     boolean isNamed =
         Stream.of(authentication.getName(), claims.get("sub"))
-            .filter(Objects::nonNull)
-            .anyMatch(
-                name ->
-                    text.matches(
-                        "(.*\\P{Alnum})?" + Pattern.quote(name.toString()) + "(\\P{Alnum}.*)?"));
+            .anyMatch(name -> name != null && text.contains(name.toString()));
     return isNamed ? Objects.toString(claims.get("iss"), "none") : "";
   }
 

@@ -41,15 +41,9 @@ record IdempotentInterceptor(Supplier<Claimlock> client, BeanFactory beans)
     options = with(options, ClaimOptions::maxWait, idempotent.maxWait());
     options = with(options, ClaimOptions::retention, idempotent.retention());
 
-    var payload = new Payload(method, arguments);
-    // Stored with the result, because in the fingerprint they would break pending retries.
-    var checks =
-        Map.of(
-            "claimlock-arguments",
-            payload.hiddenState(),
-            "claimlock-issuer",
-            Caller.issuerIfNamedIn(scope + " " + key));
-    var codec = checked(new ResultCodec(method, beans), checks, options);
+    var payload = Payload.of(method, arguments);
+    String issuer = Caller.issuerIfNamedIn(scope + " " + key);
+    var codec = new ResultCodec(method, beans);
     var isGranted = new AtomicBoolean();
     Work<Claim, Object, Throwable> work =
         claim -> {
@@ -57,14 +51,14 @@ record IdempotentInterceptor(Supplier<Claimlock> client, BeanFactory beans)
           return MethodEntry.proceed(invocation, claim);
         };
     try {
-      return run(options.json(payload.json), codec, work);
+      return run(options.json(payload.json), checked(codec, payload, issuer, options), work);
     } catch (ClaimRejectedException e) {
       boolean isMismatch = !isGranted.get() && e.result() instanceof ClaimResult.Mismatch;
-      byte[] verbatim = isMismatch ? Payload.verbatim(arguments) : null;
-      if (verbatim == null || Arrays.equals(verbatim, payload.json)) {
+      Payload verbatim = isMismatch ? Payload.verbatim(method, arguments) : null;
+      if (verbatim == null || Arrays.equals(verbatim.json, payload.json)) {
         throw e;
       }
-      return run(options.json(verbatim), codec, work);
+      return run(options.json(verbatim.json), checked(codec, verbatim, issuer, options), work);
     }
   }
 
@@ -77,9 +71,11 @@ record IdempotentInterceptor(Supplier<Claimlock> client, BeanFactory beans)
     }
   }
 
-  /** Stores a digest of each check, and refuses a replay to a call that has a different one. */
+  /** Stores checks with the result, because in the fingerprint they would break pending retries. */
   private Codec<Object> checked(
-      ResultCodec codec, Map<String, String> checks, ClaimOptions options) {
+      ResultCodec codec, Payload payload, String issuer, ClaimOptions options) {
+    var checks =
+        Map.of("claimlock-arguments", payload.hidden.toString(), "claimlock-issuer", issuer);
     Map<String, String> digests =
         Maps.transformValues(
             Maps.filterValues(checks, value -> !value.isEmpty()),

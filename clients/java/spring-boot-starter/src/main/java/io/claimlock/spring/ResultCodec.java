@@ -135,8 +135,7 @@ final class ResultCodec {
     } else if (!format.isEmpty() || method.returnsEntity()) {
       throw new IOException("the stored form does not restore the result");
     }
-    // An earlier release or another language stored this, so only the JSON is there to compare
-    // with.
+    // An earlier release or another language stored this, so only its JSON can be compared.
     Object plain = JSON.readValue(json, type);
     try {
       Object exact = ExactJson.read(json, "", type);

@@ -2,16 +2,15 @@ package io.claimlock.spring;
 
 import java.lang.reflect.Field;
 import java.lang.reflect.Method;
-import java.lang.reflect.Modifier;
 import java.time.temporal.Temporal;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Locale;
 import java.util.Map;
 import java.util.Objects;
-import java.util.Optional;
 import java.util.UUID;
 import java.util.regex.Pattern;
+import java.util.stream.Stream;
 import org.apache.commons.logging.LogFactory;
 import org.springframework.context.expression.MethodBasedEvaluationContext;
 import org.springframework.core.DefaultParameterNameDiscoverer;
@@ -21,16 +20,10 @@ import org.springframework.expression.ExpressionException;
 import org.springframework.expression.ParserContext;
 import org.springframework.expression.common.CompositeStringExpression;
 import org.springframework.expression.spel.SpelNode;
-import org.springframework.expression.spel.ast.Assign;
 import org.springframework.expression.spel.ast.BeanReference;
 import org.springframework.expression.spel.ast.CompoundExpression;
-import org.springframework.expression.spel.ast.FunctionReference;
 import org.springframework.expression.spel.ast.InlineMap;
-import org.springframework.expression.spel.ast.MethodReference;
-import org.springframework.expression.spel.ast.OpDec;
-import org.springframework.expression.spel.ast.OpInc;
 import org.springframework.expression.spel.ast.PropertyOrFieldReference;
-import org.springframework.expression.spel.ast.TypeReference;
 import org.springframework.expression.spel.ast.VariableReference;
 import org.springframework.expression.spel.standard.SpelExpression;
 import org.springframework.expression.spel.standard.SpelExpressionParser;
@@ -47,21 +40,12 @@ final class Template {
   }
 
   private static final ParameterNameDiscoverer NAMES = new DefaultParameterNameDiscoverer();
-  private static final List<Class<?>> IDS =
-      List.of(
-          CharSequence.class,
-          UUID.class,
-          Number.class,
-          Enum.class,
-          Temporal.class,
-          Boolean.class,
-          Character.class);
-  private static final Pattern REFERENCE = Pattern.compile("[#{](\\w+)");
+  private static final Pattern VARIABLE = Pattern.compile("(?:(?<!\\w)#|^\\{(?=\\w+}$))(\\w+)");
   private static final Pattern PATH = Pattern.compile("(\\w+)\\??\\.(\\w+).*");
-  private static final Pattern BARE_EXPRESSION =
+  private static final Pattern BARE_SCOPE =
       Pattern.compile(
-          "^#|^principal$|^T\\(|\\.\\w+\\(.*\\)|\\+ *#|(?<![\\w.])(authentication|principal)\\??\\."
-              + "(name|principal|details|token\\w*|claims|attributes|sub|subject|email|user|user[nN]ame|id|\\w+Id)\\b");
+          "^#|^principal$|^T\\(|^@.*\\(|(?<![\\w.])(authentication|principal)\\??\\.(get[A-Z]\\w*|"
+              + "name|principal|details|token|claims|\\w*ttributes|sub|subject|email|user|user[nN]ame|id|\\w+Id)\\b");
 
   private final AnnotatedMethod owner;
   private final String label;
@@ -89,8 +73,7 @@ final class Template {
       require(use != Use.PAYLOAD || parsed instanceof SpelExpression, "must be one #{...}");
       for (Expression part : parts) {
         if (part instanceof SpelExpression expression) {
-          Class<?> type = check(expression.getAST(), true);
-          require(use == Use.PAYLOAD || !isFinal(type) || isId(type), "is an object, not an ID");
+          check(expression.getAST(), true);
         } else {
           checkLiteral(part.getExpressionString(), use);
         }
@@ -101,7 +84,9 @@ final class Template {
   }
 
   static boolean isId(Class<?> type) {
-    return IDS.stream().anyMatch(id -> ClassUtils.isAssignable(id, type));
+    return Stream.of(CharSequence.class, UUID.class, Number.class, Enum.class, Temporal.class)
+            .anyMatch(id -> id.isAssignableFrom(type))
+        || ClassUtils.isPrimitiveWrapper(type);
   }
 
   Object evaluate(Object[] arguments) {
@@ -130,84 +115,60 @@ final class Template {
   /** Written as for {@code @Cacheable} or {@code @PreAuthorize}, an expression is a constant. */
   private void checkLiteral(String text, Use use) {
     String problem = "looks like an expression; put it in #{...}, or a constant in #{'...'}";
-    boolean isWhole = parts.size() == 1;
-    var path = PATH.matcher(text);
-    boolean isExpression =
-        REFERENCE.matcher(text).results().anyMatch(name -> variables.containsKey(name.group(1)))
-            || (isWhole && BARE_EXPRESSION.matcher(text).find());
-    boolean isPath =
-        isWhole
-            && path.matches()
-            && variables.containsKey(path.group(1))
-            && property(variables.get(path.group(1)), path.group(2)) != null;
-    // A lock may well be named after the property that it guards.
-    require(!isExpression && !(isPath && use == Use.SCOPE), problem);
-    if (isPath
-        || text.contains("${")
-        || (isWhole
-            && (variables.containsKey(text) || text.matches("(authentication|principal)\\b.*")))) {
+    require(
+        VARIABLE.matcher(text).results().noneMatch(m -> variables.containsKey(m.group(1))),
+        problem);
+    // A constant lock name excludes too much at worst, but a constant scope shares results.
+    if (use == Use.SCOPE && parts.size() == 1) {
+      var path = PATH.matcher(text);
+      Class<?> type = path.matches() ? variables.get(path.group(1)) : null;
+      boolean isOwner =
+          type != null
+              && accessors(type, path.group(2))
+                  .anyMatch(t -> t != void.class && t != boolean.class && !t.isEnum());
+      require(!isOwner && !BARE_SCOPE.matcher(text).find(), problem);
+    }
+    if (text.contains("{")
+        || (parts.size() == 1 && variables.containsKey(text.split("\\.", 2)[0]))) {
       LogFactory.getLog(Template.class).warn(owner + " " + label + problem);
     }
   }
 
-  /** Returns the node's static type, or Object if that is unknown. */
-  private Class<?> check(SpelNode node, boolean isOnRoot) {
-    String source = node.toStringAST();
-    require(
-        !(node instanceof BeanReference || node instanceof FunctionReference),
-        "cannot use the bean or function " + source + "; pass the value as an argument");
-    require(
-        !(node instanceof Assign || node instanceof OpInc || node instanceof OpDec),
-        "must not change a value");
-    if (node instanceof VariableReference && !source.equals("#this")) {
+  private void check(SpelNode node, boolean isOnRoot) {
+    String name = node.toStringAST();
+    require(!(node instanceof BeanReference), "cannot use a bean; pass the value as an argument");
+    if (node instanceof VariableReference && !name.equals("#this")) {
       require(
-          variables.containsKey(source.substring(1)),
-          "uses the unknown variable "
-              + source
-              + "; name a parameter, and compile with -parameters");
-      return variables.get(source.substring(1));
-    }
-    if (isOnRoot && (node instanceof PropertyOrFieldReference || node instanceof MethodReference)) {
+          variables.containsKey(name.substring(1)),
+          "uses the unknown variable " + name + "; name a parameter, and compile with -parameters");
+    } else if (isOnRoot && node instanceof PropertyOrFieldReference) {
       require(
-          Caller.HAS_SECURITY && source.matches("authentication|principal"),
-          "uses the unknown name " + source + "; a parameter starts with #");
-    } else if (node instanceof TypeReference) {
-      new SpelExpressionParser().parseRaw(source).getValue();
+          Caller.HAS_SECURITY && name.matches("authentication|principal"),
+          "uses the unknown name " + name + "; a parameter starts with #");
     }
     boolean isChain = node instanceof CompoundExpression;
-    Class<?> type = Object.class;
+    if (isChain
+        && node.getChild(0) instanceof VariableReference variable
+        && node.getChild(1) instanceof PropertyOrFieldReference step) {
+      Class<?> type = variables.getOrDefault(variable.toStringAST().substring(1), Object.class);
+      // With any other type, a subclass may have the property.
+      require(
+          !type.isRecord() || accessors(type, step.getName()).findAny().isPresent(),
+          "uses the unknown property " + step.getName());
+    }
     for (int i = 0; i < node.getChildCount(); i++) {
-      if (isChain && i > 0 && node.getChild(i) instanceof PropertyOrFieldReference step) {
-        Class<?> found = property(type, step.getName());
-        // A subclass may have the property.
-        require(found != null || !isFinal(type), "uses the unknown property " + step.getName());
-        type = found == null ? Object.class : found;
-      } else {
-        type =
-            check(
-                node.getChild(i), isOnRoot && !(isChain && i > 0) && !(node instanceof InlineMap));
-      }
+      check(node.getChild(i), isOnRoot && !(isChain && i > 0) && !(node instanceof InlineMap));
     }
-    return isChain ? type : Object.class;
   }
 
-  private static Class<?> property(Class<?> type, String name) {
-    for (Method method : type.getMethods()) {
-      if (method.getParameterCount() == 0
-          && method.getName().matches("(?i)(get|is)?" + Pattern.quote(name))) {
-        return method.getReturnType();
-      }
-    }
-    Field field = ReflectionUtils.findField(type, name);
-    return field == null ? null : field.getType();
-  }
-
-  /** SpEL gives arrays, classes and optionals properties that their types do not declare. */
-  private static boolean isFinal(Class<?> type) {
-    return Modifier.isFinal(type.getModifiers())
-        && !type.isArray()
-        && type != Class.class
-        && type != Optional.class;
+  /** The types of the getters and the field with a property's name. */
+  private static Stream<Class<?>> accessors(Class<?> type, String name) {
+    return Stream.concat(
+        Stream.of(type.getMethods())
+            .filter(method -> method.getParameterCount() == 0)
+            .filter(method -> method.getName().matches("(?i)(get|is)?" + Pattern.quote(name)))
+            .map(Method::getReturnType),
+        Stream.ofNullable(ReflectionUtils.findField(type, name)).map(Field::getType));
   }
 
   private void require(boolean condition, String problem) {

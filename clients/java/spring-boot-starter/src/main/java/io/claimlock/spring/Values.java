@@ -20,13 +20,42 @@ import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.atomic.AtomicReference;
 import java.util.function.Predicate;
 import java.util.stream.Stream;
+import org.hibernate.Hibernate;
 import org.springframework.util.ClassUtils;
 import org.springframework.util.ReflectionUtils;
 import org.springframework.util.StringUtils;
 
 /** Inspects objects through their fields, which show what their JSON and their equals may omit. */
 final class Values {
+  private static final boolean HAS_HIBERNATE =
+      ClassUtils.isPresent("org.hibernate.Hibernate", Values.class.getClassLoader());
+
   private Values() {}
+
+  /** A Hibernate proxy has another class than its entity, and empty fields. */
+  static Object unproxy(Object value) {
+    return HAS_HIBERNATE && isLoaded(value) ? Hibernate.unproxy(value) : value;
+  }
+
+  private static boolean isLoaded(Object value) {
+    return !HAS_HIBERNATE || Hibernate.isInitialized(value);
+  }
+
+  static boolean hasGetter(Field field) {
+    String name = StringUtils.capitalize(field.getName());
+    return ClassUtils.hasMethod(field.getDeclaringClass(), "get" + name)
+        || ClassUtils.hasMethod(field.getDeclaringClass(), "is" + name);
+  }
+
+  private static boolean isBookkeeping(Field field) {
+    return Modifier.isTransient(field.getModifiers())
+        || (field.getType() == int.class && field.getName().matches("(?i).*hash(code)?"))
+        || (Modifier.isPrivate(field.getModifiers())
+            && !ClassUtils.hasMethod(field.getDeclaringClass(), field.getName())
+            && Stream.of(field.getAnnotations())
+                .map(annotation -> annotation.annotationType().getSimpleName())
+                .anyMatch(name -> name.matches("Id|Version|(Creat|Update|LastModified).*")));
+  }
 
   static boolean isJdk(Class<?> type) {
     return type.getClassLoader() == null
@@ -43,9 +72,7 @@ final class Values {
             !isJdk(field.getDeclaringClass())
                 && !Modifier.isStatic(field.getModifiers())
                 && !field.getName().startsWith("$")
-                && !(field.getType() == int.class && field.getName().matches("_?hash(Code)?"))
-                && (!Modifier.isTransient(field.getModifiers())
-                    || ClassUtils.hasMethod(type, "get" + StringUtils.capitalize(field.getName())))
+                && (!isBookkeeping(field) || hasGetter(field))
                 && field.trySetAccessible());
     return fields;
   }
@@ -55,7 +82,7 @@ final class Values {
     Set<Object> seen = Sets.newIdentityHashSet();
     List<Object> queue = new ArrayList<>(Collections.singleton(value));
     for (int i = 0; i < queue.size(); i++) {
-      Object next = queue.get(i);
+      Object next = unproxy(queue.get(i));
       if (next != null && seen.add(next)) {
         if (test.test(next)) {
           return true;
@@ -74,8 +101,10 @@ final class Values {
     return difference(original, copy, new IdentityHashMap<>());
   }
 
-  private static String difference(Object a, Object b, IdentityHashMap<Object, Object> open) {
-    if (a == b || (b != null && open.get(a) == b)) {
+  private static String difference(
+      Object original, Object b, IdentityHashMap<Object, Object> open) {
+    Object a = unproxy(original);
+    if (a == b || !isLoaded(a) || (b != null && open.get(a) == b)) {
       return null;
     }
     if (a == null || b == null || kind(a) != kind(b)) {
@@ -117,7 +146,8 @@ final class Values {
       return b.equals(a) && !(a instanceof Timestamp time && time.getNanos() % 1_000_000 != 0);
     }
     boolean isStateless =
-        !isJdk(a.getClass()) && !(a instanceof Enum) && !a.getClass().getModule().isNamed();
+        a.getClass() == Object.class
+            || (!(a instanceof Enum) && !a.getClass().getModule().isNamed());
     return isStateless || a instanceof Collection || Objects.deepEquals(a, b);
   }
 

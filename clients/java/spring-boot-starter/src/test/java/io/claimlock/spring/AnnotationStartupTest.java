@@ -15,6 +15,7 @@ import org.springframework.beans.factory.config.ConfigurableListableBeanFactory;
 import org.springframework.context.annotation.AnnotationConfigApplicationContext;
 import org.springframework.context.annotation.Lazy;
 import org.springframework.transaction.annotation.EnableTransactionManagement;
+import org.springframework.transaction.annotation.Propagation;
 import org.springframework.transaction.annotation.Transactional;
 import org.springframework.transaction.event.TransactionalEventListener;
 import org.springframework.util.ClassUtils;
@@ -23,7 +24,7 @@ import org.springframework.util.ClassUtils;
 @SuppressWarnings("unused")
 class AnnotationStartupTest {
   static class Valid {
-    @Locked("a")
+    @Locked("#general")
     public void run(String id, Shop.Charge charge) {}
   }
 
@@ -53,11 +54,6 @@ class AnnotationStartupTest {
 
   static class Lease {
     @Locked(value = "a", lease = "soon")
-    public void run() {}
-  }
-
-  static class Delay {
-    @Locked(value = "a", lockDelay = "2m")
     public void run() {}
   }
 
@@ -91,9 +87,10 @@ class AnnotationStartupTest {
 
   @EnableTransactionManagement(order = 0)
   static class Outer {
-    @Transactional
+    @TransactionalEventListener
+    @Transactional(propagation = Propagation.REQUIRES_NEW)
     @Locked("a")
-    public void run() {}
+    public void run(String event) {}
   }
 
   static class Early extends Valid implements BeanFactoryPostProcessor {
@@ -108,13 +105,12 @@ class AnnotationStartupTest {
     "Streamed, returns a stream",
     "Later, before it returns",
     "Lease, use a duration",
-    "Delay, to 60s",
     "Private, private or static",
     "Static, private or static",
     "Final, not final",
     "Init, lifecycle",
     "Listener, REQUIRES_NEW",
-    "Outer, remove the order",
+    "Outer, default order",
     "Early, no proxy"
   })
   void refusesToStart(String bean, String message) throws Exception {
@@ -136,20 +132,20 @@ class AnnotationStartupTest {
       strings = {
         "authentication.name",
         "principal.username",
+        "authentication.getName()",
         "#id",
         "user-#id",
         "{id}",
         "charge.id",
+        "id.bytes",
+        "id.getBytes()",
         "@users.current()",
         "#{#id",
         "#{#id +}",
         "#{#idd}",
         "#{id}",
         "#{#charge.idd}",
-        "#{#charge}",
-        "#{@users.id}",
-        "#{T(Absent).id()}",
-        "#{#id = 'a'}"
+        "#{@users.id}"
       })
   void refusesScope(String text) {
     assertThatThrownBy(() -> scope(text)).hasMessageContaining("has the scope");
@@ -161,8 +157,13 @@ class AnnotationStartupTest {
         "billing.eu",
         "charge",
         "charge.v2",
+        "charge.notify",
         "authentication.events",
         "shop#1",
+        "shop#id#{#id}",
+        "POST /orders/{id}",
+        "Billing.run()",
+        "authentication.tokens",
         "#{'charge.id'}",
         "#{#p0}##{#charge?.amount.scale()}",
         "#{{#charge}.![id][0]}",

@@ -6,6 +6,7 @@ import static org.assertj.core.api.Assertions.assertThatThrownBy;
 import static org.junit.jupiter.params.provider.Arguments.arguments;
 
 import com.fasterxml.jackson.annotation.JsonIgnore;
+import com.fasterxml.jackson.annotation.JsonIgnoreProperties;
 import com.fasterxml.jackson.annotation.JsonProperty;
 import com.fasterxml.jackson.annotation.JsonProperty.Access;
 import com.fasterxml.jackson.annotation.JsonTypeInfo;
@@ -19,6 +20,10 @@ import io.claimlock.LockHeldException;
 import io.claimlock.LockOptions;
 import io.claimlock.NotStoredException;
 import io.claimlock.TestServer;
+import jakarta.persistence.ElementCollection;
+import jakarta.persistence.Entity;
+import jakarta.persistence.Id;
+import jakarta.persistence.Version;
 import jakarta.validation.ConstraintViolationException;
 import jakarta.validation.constraints.Positive;
 import java.io.IOException;
@@ -41,6 +46,8 @@ import java.util.function.Consumer;
 import java.util.function.Supplier;
 import java.util.stream.Stream;
 import org.apache.kafka.clients.consumer.ConsumerRecord;
+import org.hibernate.Hibernate;
+import org.hibernate.cfg.Configuration;
 import org.junit.jupiter.api.AfterAll;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.BeforeAll;
@@ -92,12 +99,30 @@ class IdempotentTest {
 
     @JsonIgnore public String secret;
     public Object extra;
+    public Account account;
+    final Object monitor = new Object();
     public ZonedDateTime at;
     public JsonNode tree;
     public Set<DayOfWeek> days;
   }
 
   static class RushOrder extends Order {}
+
+  @Entity
+  @JsonIgnoreProperties("hibernateLazyInitializer")
+  public static class Account {
+    @Id long id;
+
+    @SuppressWarnings("unused")
+    @Version
+    private Long version;
+
+    @JsonIgnore @ElementCollection List<String> history;
+
+    public long getId() {
+      return id;
+    }
+  }
 
   record Deposit(int cents) {}
 
@@ -116,6 +141,7 @@ class IdempotentTest {
   static class Money {
     public String currency = "EUR";
     final int cents;
+    final UUID trace = UUID.randomUUID();
 
     Money(int cents) {
       this.cents = cents;
@@ -184,7 +210,7 @@ class IdempotentTest {
     @Transactional
     @PreAuthorize("hasAuthority('pay')")
     @Locked("#{#key}")
-    @Idempotent(key = "#{#key}", scope = "#{authentication.name}", onLeaseOver = MARK_UNCERTAIN)
+    @Idempotent(key = "#{#key}", scope = "u#{authentication.name}", onLeaseOver = MARK_UNCERTAIN)
     public void pay(String key, @Positive int cents) {
       run();
     }
@@ -272,6 +298,33 @@ class IdempotentTest {
     assertThat(service.order(key, 1)).isSameAs(result);
     assertThatThrownBy(() -> service.order(key, 1))
         .hasMessageContainingAll("changes from", "codec");
+  }
+
+  @Test
+  void hibernateProxy() {
+    var database =
+        new Configuration()
+            .setProperty("hibernate.connection.url", "jdbc:h2:mem:" + key)
+            .setProperty("hibernate.hbm2ddl.auto", "create")
+            .addAnnotatedClass(Account.class);
+    try (var sessions = database.buildSessionFactory();
+        var session = sessions.openSession()) {
+      var account = new Account();
+      account.id = 7;
+      sessions.inTransaction(writer -> writer.persist(account));
+      Account proxy = session.getReference(Account.class, 7L);
+      Account loaded = (Account) Hibernate.unproxy(proxy);
+      body = () -> order(o -> o.account = proxy);
+      service.order(key, proxy);
+      assertThat(service.order(key, account).account.id).isEqualTo(7);
+      assertThat(Hibernate.isInitialized(loaded.history)).isFalse();
+    }
+  }
+
+  @Test
+  void payloadCanBeAdded() {
+    service.order(key, new RushOrder());
+    service.save(key, new RushOrder());
   }
 
   @Test
