@@ -179,8 +179,8 @@ func TestDroppedContentIsRefused(t *testing.T) {
 	}
 	client := newClient(t, claimlock.Config{})
 	for refused, values := range map[bool][]any{
-		true:  {money{cents: 1}, &struct{ Total money }{}, map[string]any{"a": []*money{{1}}}, struct{ money }{}, *big.NewInt(1), stamped{time.Now(), 1}},
-		false: {&order{base: base{1}, cache: 1}, struct{}{}, time.Now(), struct{ time.Time }{}, []big.Int{{}}, (*money)(nil), &pb.Header{Name: "a"}, &pb.Abandoned{}},
+		true:  {money{cents: 1}, &struct{ Total money }{money{1}}, map[string]any{"a": []*money{{1}}}, struct{ money }{money{1}}, *big.NewInt(1), stamped{time.Now(), 1}},
+		false: {&order{base: base{1}, cache: 1}, struct{ Unset money }{}, stamped{Time: time.Now()}, struct{}{}, time.Now(), struct{ time.Time }{}, []big.Int{{}}, (*money)(nil), &pb.Header{Name: "a"}, &pb.Abandoned{}},
 	} {
 		for _, value := range values {
 			_, _, asRequest := claimlock.Do(t.Context(), client, claimlock.Request{Key: rand.Text(), JSON: value}, returning(1))

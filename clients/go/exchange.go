@@ -82,7 +82,7 @@ func (e *exchange) execute(next http.Handler) {
 	}
 }
 
-func (e *exchange) isWrapped() bool { return e.adapter == nil && adapter.InFrameworkChain() }
+func (e *exchange) isWrapped() bool { return e.adapter == nil && adapter.InFrameworkChain(e.w) }
 
 // settleUnrecorded ends a claim whose response the framework has already sent, or will send later.
 func (e *exchange) settleUnrecorded(ctx context.Context, rec *recorder) {

@@ -1,7 +1,6 @@
 package claimlock
 
 import (
-	"context"
 	"fmt"
 	"log/slog"
 	"net/http"
@@ -28,9 +27,6 @@ type methodFilter struct {
 	warned atomic.Bool
 }
 
-// protectedKey holds an *atomic.Bool, which an inner layer sets if it protects a request that an outer one skipped.
-type protectedKey struct{}
-
 func newMethodFilter(methods []string) *methodFilter {
 	f := &methodFilter{}
 	for _, method := range methods {
@@ -47,40 +43,23 @@ func newMethodFilter(methods []string) *methodFilter {
 	return f
 }
 
-func (f *methodFilter) protects(r *http.Request, next http.Handler, hasKey bool) bool {
+// protects also warns once if a layer that may be on one route ignores the key of a write.
+func (f *methodFilter) protects(w http.ResponseWriter, r *http.Request, next http.Handler, hasKey bool) bool {
 	method := strings.ToUpper(r.Method)
-	protected := slices.Contains(f.listed, method)
-	if f.listed == nil && !slices.Contains(safeMethods, method) {
-		protected = method == "POST" || method == "PATCH" || marksRoute(r, next, hasKey)
+	if f.listed != nil || slices.Contains(safeMethods, method) {
+		return slices.Contains(f.listed, method)
 	}
-	if outer, ok := r.Context().Value(protectedKey{}).(*atomic.Bool); ok && protected {
-		outer.Store(true)
+	protected := method == "POST" || method == "PATCH"
+	switch next := next.(type) {
+	case *http.ServeMux:
+		return protected
+	case *adapter.Handler:
+		protected = protected || next.Route
+	default: // Other routers set a pattern without a method even for a group's middleware, so that does not require a key.
+		protected = protected || strings.ContainsAny(r.Pattern, " \t") || hasKey && !subtree.MatchString(r.Pattern) && !adapter.InFrameworkChain(w)
+	}
+	if !protected && hasKey && ClaimFrom(r.Context()) == nil && !f.warned.Swap(true) {
+		slog.WarnContext(r.Context(), "claimlock: idempotency key ignored unless the route has its own mark; set Methods to choose", "method", method)
 	}
 	return protected
-}
-
-func marksRoute(r *http.Request, next http.Handler, hasKey bool) bool {
-	switch next := next.(type) {
-	case *adapter.Handler:
-		return next.Route
-	case *http.ServeMux:
-		return false
-	}
-	// Other routers set a pattern without a method even for a group's middleware, so that does not require a key.
-	return strings.ContainsAny(r.Pattern, " \t") || hasKey && !subtree.MatchString(r.Pattern) && !adapter.InFrameworkChain()
-}
-
-// skip serves a request unprotected, and warns once if the default methods cause a write's key to be ignored.
-func (f *methodFilter) skip(w http.ResponseWriter, r *http.Request, next http.Handler, hasKey bool) {
-	if !hasKey || f.listed != nil || f.warned.Load() || slices.Contains(safeMethods, r.Method) || r.Context().Value(protectedKey{}) != nil {
-		next.ServeHTTP(w, r)
-		return
-	}
-	var protected atomic.Bool
-	inner := r.WithContext(context.WithValue(r.Context(), protectedKey{}, &protected))
-	serveCopy(next, w, inner)
-	r.Pattern = inner.Pattern // ServeMux sets it in place, and outer middleware reads it for metrics.
-	if !protected.Load() && ClaimFrom(r.Context()) == nil && !f.warned.Swap(true) {
-		slog.WarnContext(r.Context(), "claimlock: idempotency key ignored; add the method to Methods, or mark its route", "method", r.Method)
-	}
 }

@@ -89,8 +89,8 @@ func (c *Client) Middleware(options HTTPOptions) func(http.Handler) http.Handler
 	return func(next http.Handler) http.Handler {
 		return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			keys := r.Header.Values(options.Header)
-			if !methods.protects(r, next, len(keys) > 0) || len(keys) == 0 && options.Optional {
-				methods.skip(w, r, next, len(keys) > 0)
+			if !methods.protects(w, r, next, len(keys) > 0) || len(keys) == 0 && options.Optional {
+				next.ServeHTTP(w, r)
 				return
 			}
 			e := &exchange{client: c, options: options, events: events, w: w, r: r}

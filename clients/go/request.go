@@ -36,7 +36,7 @@ type Request struct {
 	Operation string
 
 	// JSON is the request's content, encoded with encoding/json, which ignores unexported fields. Member order and
-	// whitespace do not matter. A struct with only unexported fields is refused, at any depth.
+	// whitespace do not matter. A nonzero struct with only unexported fields is refused, at any depth.
 	// Set at most one of JSON, Body and Fingerprint.
 	JSON any
 	// Body is the content as raw bytes.

@@ -4,6 +4,7 @@ package claimlockgin
 import (
 	"bufio"
 	"cmp"
+	"log/slog"
 	"net"
 	"net/http"
 
@@ -32,6 +33,7 @@ func Context(r *http.Request) *gin.Context {
 func adapt(protect func(http.Handler) http.Handler, route bool) gin.HandlerFunc {
 	return func(c *gin.Context) {
 		request, response, called := c.Request, c.Writer, false
+		recorded, errors := &writer{ResponseWriter: response, size: -1}, len(c.Errors)
 		handler := &adapter.Handler{Context: c, Route: route, Matched: c.FullPath() != ""}
 		handler.HandlerFunc = func(w http.ResponseWriter, r *http.Request) {
 			c.Request, called = r, true
@@ -40,28 +42,26 @@ func adapt(protect func(http.Handler) http.Handler, route bool) gin.HandlerFunc 
 				return
 			}
 			defer func() { c.Request, c.Writer = request, response }()
-			recorded, errors := &writer{ResponseWriter: response, recorder: w, size: -1}, len(c.Errors)
-			c.Writer = recorded
+			c.Writer, recorded.recorder = recorded, w
 			c.Next()
-			switch {
+			switch failed := len(c.Errors) > errors; {
 			case recorded.Written():
-			case len(c.Errors) > errors && recorded.status >= 400:
-				response.WriteHeader(recorded.status)
+			case failed && recorded.status >= 400, recorded.status == 0 && (failed || c.IsAborted()):
+				response.WriteHeader(recorded.status) // Gin ignores 0.
 				handler.Failed = true
-			case recorded.status != 0:
-				recorded.WriteHeaderNow()
-			case len(c.Errors) > errors, c.IsAborted():
-				handler.Failed = true
-			case !handler.Matched: // Gin sends its 404 or 405 later.
+			case recorded.status == 0 && !handler.Matched: // Gin sends its 404 or 405 later.
 				claimlock.ClaimFrom(r.Context()).SetNoEffect()
 				handler.Failed = true
-			case response.Status() != http.StatusOK:
+			case recorded.status != 0, response.Status() != http.StatusOK:
 				recorded.WriteHeaderNow()
 			}
 		}
 		protect(handler).ServeHTTP(response, request)
 		if !called {
 			c.Abort()
+		} else if recorded.Written() && len(c.Errors) > errors && response.Status() < 500 {
+			// Outer middleware may render the error, as after AbortWithError. A replay would lack that output.
+			c.Writer, recorded.status, recorded.ended = recorded, response.Status(), true
 		}
 	}
 }
@@ -72,6 +72,7 @@ type writer struct {
 	recorder http.ResponseWriter
 	size     int // -1 until the header is written.
 	status   int
+	ended    bool
 }
 
 func (w *writer) Header() http.Header               { return w.recorder.Header() }
@@ -94,6 +95,9 @@ func (w *writer) WriteHeader(status int) {
 }
 
 func (w *writer) Write(data []byte) (int, error) {
+	if w.ended && len(data) > 0 {
+		slog.Warn("claimlockgin: discarded output that cannot be replayed; register error middleware after the adapter")
+	}
 	w.recorder.WriteHeader(w.Status())
 	n, err := w.recorder.Write(data)
 	w.size = max(w.size, 0) + n

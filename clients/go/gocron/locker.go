@@ -3,9 +3,14 @@ package claimlockgocron
 
 import (
 	"context"
+	"crypto/sha256"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"log/slog"
+	"regexp"
+	"runtime/debug"
+	"slices"
 	"sync"
 	"time"
 
@@ -14,13 +19,19 @@ import (
 	claimlock "github.com/claimlock/claimlock/clients/go"
 )
 
+// maxStarts is the capacity of gocron's queues.
+const maxStarts = 1000
+
+// runner finds gocron on the stack, which is the only sign of WithLimitConcurrentJobs that a locker gets.
+var runner = regexp.MustCompile(`\(\*executor\)\.(?:(limitModeRunner)|singletonModeRunner|start\.func[\d.]+)\(`)
+
 // A Locker implements [gocron.Locker]. A job locks the resource "gocron:" followed by its name, so give every job
 // a unique name of printable ASCII with [gocron.WithName].
 type Locker struct {
 	client  *claimlock.Client
 	options claimlock.LockOptions
 	held    sync.Map // Job name to *claimlock.Lock.
-	queue   queue
+	queue   *queue
 	warned  sync.Once
 }
 
@@ -34,16 +45,24 @@ func NewLocker(client *claimlock.Client, options claimlock.LockOptions) (*Locker
 		return nil, errors.New("claimlockgocron: Shared, Token and Wait would let a job run twice")
 	}
 	options.Wait = claimlock.NoWait
-	return &Locker{client: client, options: options, queue: queue{
-		created: time.Now(), idleGap: min(options.HoldAtLeast/2, time.Second), jobs: map[string]*position{},
-	}}, nil
+	return &Locker{client: client, options: options, queue: newQueue(min(options.HoldAtLeast/2, time.Second))}, nil
 }
 
 // Lock fails, so that gocron skips the run, if the server is unavailable, or with [claimlock.ErrLockHeld] if another
 // scheduler holds the lock or ran the job while this run was queued.
 func (l *Locker) Lock(ctx context.Context, job string) (lock gocron.Lock, err error) {
-	queued := l.queue.enter(job)
-	defer l.queue.leave(job)
+	start, caller := time.Now().UnixMilli(), runner.FindSubmatch(debug.Stack())
+	if caller == nil {
+		l.warnOnce(ctx, "Lock was not called by a known gocron runner", nil)
+	}
+	queued := caller != nil && caller[1] != nil
+	l.queue.enter(job)
+	defer func() {
+		l.queue.leave(job)
+		if _, held := err.(*claimlock.LockHeldError); err != nil && !held { // gocron does not log lock errors.
+			slog.WarnContext(ctx, "claimlockgocron: run skipped", "job", job, "error", err)
+		}
+	}()
 	if !queued {
 		if lock, err = l.hold(ctx, job); err != nil {
 			return nil, err
@@ -52,38 +71,46 @@ func (l *Locker) Lock(ctx context.Context, job string) (lock gocron.Lock, err er
 		ctx, cancel = context.WithTimeout(ctx, 2*time.Second) // Quorum locks stay available when claims are not.
 		defer cancel()
 	}
-	history, err := openHistory(ctx, l.client, job)
-	if err != nil {
-		if queued && (errors.Is(err, claimlock.ErrUnavailable) || errors.Is(err, claimlock.ErrInFlight)) {
-			return nil, err
-		}
-		l.warnUnrecorded(ctx, job, err) // A deployment may allow only locks.
-		if queued {
-			return l.hold(ctx, job)
-		}
-		return lock, nil
+	// The job's latest starts are the checkpoint of a claim that is never completed, so only one scheduler has them
+	// open at a time. The wait outlasts the lease of one that has crashed.
+	history, _, unrecorded := l.client.Begin(ctx, claimlock.Request{
+		Scope: "gocron", Key: fmt.Sprintf("runs:%x", sha256.Sum256([]byte(job))), Lease: 5 * time.Second, Wait: 10 * time.Second,
+	})
+	var starts []int64
+	if history != nil {
+		defer history.Abandon(ctx, claimlock.AbandonOptions{NoEffect: true, KeepCheckpoint: true})
+		_ = json.Unmarshal(history.Checkpoint, &starts) // Empty before the first run.
 	}
-	defer history.close(ctx)
+	latest := slices.Max(append(starts, 0))
 	if queued {
-		if l.queue.match(job, history.starts) {
-			return nil, fmt.Errorf("claimlockgocron: another scheduler ran this tick: %w", &claimlock.LockHeldError{Resource: "gocron:" + job})
+		if errors.Is(unrecorded, claimlock.ErrUnavailable) || errors.Is(unrecorded, claimlock.ErrInFlight) {
+			return nil, unrecorded
+		}
+		if l.queue.match(job, starts...) {
+			err = &claimlock.LockHeldError{Resource: "gocron:" + job}
+			if age := time.Since(time.UnixMilli(latest)); age > l.options.HoldAtLeast {
+				err = fmt.Errorf("claimlockgocron: another scheduler ran the job %v ago, presumably for this tick: %w", age.Round(time.Millisecond), err)
+			}
+			return nil, err
 		}
 		if lock, err = l.hold(ctx, job); err != nil {
 			return nil, err
 		}
 	}
-	start, err := history.add(ctx)
-	if err != nil {
-		l.warnUnrecorded(ctx, job, err) // Skipping would drop the run, because HoldAtLeast now excludes the others.
+	if history != nil {
+		start = max(start, latest+1)
+		l.queue.match(job, start)
+		checkpoint, _ := json.Marshal(append(starts[max(0, len(starts)-maxStarts):], start))
+		unrecorded = history.SaveCheckpoint(ctx, checkpoint)
 	}
-	l.queue.ran(job, start)
+	if unrecorded != nil { // Skipping would drop the run, because HoldAtLeast now excludes the others.
+		l.warnOnce(ctx, "cannot record runs; check for the claim role", unrecorded)
+	}
 	return lock, nil
 }
 
-func (l *Locker) warnUnrecorded(ctx context.Context, job string, err error) {
-	l.warned.Do(func() {
-		slog.WarnContext(ctx, "claimlockgocron: cannot record runs, so a queued run may repeat one; check for the claim role", "job", job, "error", err)
-	})
+func (l *Locker) warnOnce(ctx context.Context, cause string, err error) {
+	l.warned.Do(func() { slog.WarnContext(ctx, "claimlockgocron: queued runs may repeat: "+cause, "error", err) })
 }
 
 // hold uses WithLock, so that closing the client does not release the lock of a running job.

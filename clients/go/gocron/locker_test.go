@@ -2,6 +2,8 @@ package claimlockgocron_test
 
 import (
 	"errors"
+	"log"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -70,6 +72,9 @@ func TestNewLockerRejectsOptionsThatRepeatJobs(t *testing.T) {
 
 func TestQueuedTicksRunOnce(t *testing.T) {
 	client := claimlocktest.NewClient(t)
+	var logged strings.Builder
+	defer log.SetOutput(log.Writer())
+	log.SetOutput(&logged)
 	var runs atomic.Int32
 	results, blocked, unblock := make(chan error, 4), make(chan struct{}), make(chan struct{})
 	node := func(options ...gocron.SchedulerOption) (gocron.Scheduler, gocron.Job) {
@@ -101,4 +106,7 @@ func TestQueuedTicksRunOnce(t *testing.T) {
 		t.Fatalf("got %d runs for 2 ticks: %v, %v", runs.Load(), first, second)
 	}
 	must(t, errors.Join(late.RunNow(), <-results)) // No other node has run this tick.
+	if text := logged.String(); strings.Count(text, "run skipped") != 2 || strings.Contains(text, "known gocron") {
+		t.Errorf("want one warning per late skip, got %q", text)
+	}
 }

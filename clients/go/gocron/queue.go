@@ -1,8 +1,6 @@
 package claimlockgocron
 
 import (
-	"bytes"
-	"runtime/debug"
 	"slices"
 	"sync"
 	"time"
@@ -16,58 +14,41 @@ type queue struct {
 	idleGap time.Duration // A longer pause between calls means that nothing was waiting.
 
 	mu           sync.Mutex
-	active, idle time.Time // When the last call, and the last such pause, ended.
-	jobs         map[string]*position
+	active, idle time.Time            // When the last call, and the last such pause, ended.
+	called       map[string]time.Time // When each job's last call ended.
+	matched      map[string]int64     // Each job's latest start that is accounted for, in Unix milliseconds.
 }
 
-// A position is this scheduler's place in a job's history.
-type position struct {
-	matched, seen int64 // The latest starts that it has accounted for, and read.
-	active        time.Time
+func newQueue(idleGap time.Duration) *queue {
+	return &queue{created: time.Now(), idleGap: idleGap, called: map[string]time.Time{}, matched: map[string]int64{}}
 }
 
-// enter reports whether this run may have been queued.
-func (q *queue) enter(job string) bool {
+func (q *queue) enter(job string) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if q.jobs[job] == nil {
-		q.jobs[job] = &position{matched: q.created.UnixMilli()}
-	}
 	if time.Since(q.active) > q.idleGap {
 		q.idle = time.Now()
 	}
-	p := q.jobs[job]
-	if time.Since(p.active) <= q.idleGap && p.seen != 0 {
-		return true // It waited for its previous run, as in singleton mode.
+	if last := q.called[job]; q.idle.After(last) {
+		// No tick up to the last call is still queued. Another scheduler may have started that call's tick just after it.
+		q.matched[job] = max(q.matched[job], q.created.UnixMilli(), last.Add(q.idleGap/4).UnixMilli())
 	}
-	if q.idle.After(p.active) {
-		p.matched = max(p.matched, p.seen) // The rest are ticks that this scheduler missed.
-	}
-	// Under WithLimitConcurrentJobs, it can wait for jobs that use no locker. Only the stack reveals that option.
-	return bytes.Contains(debug.Stack(), []byte(".limitModeRunner("))
 }
 
 func (q *queue) leave(job string) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.active = time.Now()
-	q.jobs[job].active = q.active
+	q.called[job] = q.active
 }
 
-// match accounts for one run of another scheduler, if any is left.
-func (q *queue) match(job string, starts []int64) bool {
+// match accounts for one of the job's runs, if any is left.
+func (q *queue) match(job string, starts ...int64) bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	p := q.jobs[job]
-	next, _ := slices.BinarySearch(starts, p.matched+1)
+	next, _ := slices.BinarySearch(starts, q.matched[job]+1)
 	if next < len(starts) {
-		p.matched, p.seen = starts[next], starts[len(starts)-1]
+		q.matched[job] = starts[next]
 	}
 	return next < len(starts)
-}
-
-func (q *queue) ran(job string, start int64) {
-	q.mu.Lock()
-	defer q.mu.Unlock()
-	q.jobs[job].matched, q.jobs[job].seen = start, start
 }

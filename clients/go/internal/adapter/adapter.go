@@ -3,6 +3,7 @@
 package adapter
 
 import (
+	"fmt"
 	"net/http"
 	"regexp"
 	"runtime/debug"
@@ -20,11 +21,19 @@ type Handler struct {
 // ContextKey is the request context's key for [Handler.Context].
 type ContextKey struct{}
 
-var caller = regexp.MustCompile(`(?m)^(?:(\S+\.Wrap(?:Handler|H|F)\.|net/http\.\(\*ServeMux\))|github\.com/(?:labstack/echo|gin-gonic/gin)[./](?:v\d+\.)?\()`)
+// Frames are matched by file, because inlining changes a closure's package name.
+const frameworkFile = `\t.*/(?:labstack/echo|gin-gonic/gin)[/@]`
+
+var (
+	caller = regexp.MustCompile(`(\.Wrap(?:Handler|H|F)\..*\n` + frameworkFile + `|net/http\.\(\*ServeMux\))|` + frameworkFile)
+	writer = regexp.MustCompile(`^\*(echo|gin)\.`)
+)
 
 // InFrameworkChain reports whether the caller runs as Echo or Gin middleware, where writing nothing does not mean
 // 200. Only the stack distinguishes that from a net/http handler mounted in the framework, where it does.
-func InFrameworkChain() bool {
-	nearest := caller.FindSubmatch(debug.Stack())
-	return nearest != nil && nearest[1] == nil
+func InFrameworkChain(w http.ResponseWriter) bool {
+	if nearest := caller.FindSubmatch(debug.Stack()); nearest != nil {
+		return nearest[1] == nil
+	}
+	return writer.MatchString(fmt.Sprintf("%T", w)) // A wrapper has started a goroutine, or the framework is a fork.
 }

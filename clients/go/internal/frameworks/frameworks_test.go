@@ -7,6 +7,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"strings"
+	"sync"
 	"testing"
 
 	"github.com/gin-gonic/gin"
@@ -47,6 +48,13 @@ func TestFrameworks(t *testing.T) {
 	} {
 		e.Group("", claimlockecho.Middleware(client, options)).Any(path, h, claimlockecho.Route(client, options))
 		e.POST("/wrapped"+path, h, echo.WrapMiddleware(plain))
+		e.POST("/goroutine"+path, h, echo.WrapMiddleware(func(next http.Handler) http.Handler {
+			return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				var wg sync.WaitGroup
+				wg.Go(func() { plain(next).ServeHTTP(w, r) })
+				wg.Wait()
+			})
+		}))
 	}
 	e.POST("/mounted", echo.WrapHandler(silent))
 
@@ -75,6 +83,7 @@ func TestFrameworks(t *testing.T) {
 	for path, h := range map[string]gin.HandlerFunc{
 		"/json":     func(c *gin.Context) { c.Status(202); c.JSON(201, rand.Text()) },
 		"/status":   func(c *gin.Context) { c.Status(204) },
+		"/bind":     func(c *gin.Context) { _ = c.BindJSON(new(int)) },
 		"/abort":    func(c *gin.Context) { c.AbortWithStatus(402) },
 		"/error":    func(c *gin.Context) { _ = c.Error(io.EOF) },
 		"/panic":    func(*gin.Context) { panic("bug") },
@@ -89,13 +98,13 @@ func TestFrameworks(t *testing.T) {
 	for app, cases := range map[http.Handler][]string{
 		e: {
 			"POST /error 402 replay", "PUT /error 402 replay", "GET /error 402 footer", "POST /panic 500 uncertain",
-			"POST /redirect 308 replay", "POST /mounted 200 replay",
+			"POST /redirect 308 replay", "POST /mounted 200 replay", "POST /goroutine/error 402 response-gone",
 			"POST /wrapped/error 402 response-gone", "POST /wrapped/panic 500 uncertain",
 		},
 		e5: {"PUT /error 402 replay", "POST /wrapped/error 402 response-gone", "PUT /wrapped/error 402 declined"},
 		g: {
 			"POST /json 201 replay", "DELETE /status 204 replay", "POST /abort 402 replay", "POST /error 402 uncertain",
-			"POST /panic 500 uncertain", "POST /redirect 308 replay", "POST /mounted 200 replay",
+			"POST /panic 500 uncertain", "POST /bind 400 replay", "POST /redirect 308 replay", "POST /mounted 200 replay",
 			"POST /wrapped/keep/json 201 response-gone", "POST /wrapped/keep/status 204 response-gone",
 			"POST /wrapped/keep/error 402 response-gone", "POST /wrapped/swap/error 402 response-gone",
 			"POST /wrapped/swap/json 201 replay", "POST /wrapped/swap/abort 402 replay", "POST /wrapped/swap/panic 500 uncertain",

@@ -72,6 +72,9 @@ func (c checker) checkStruct(v reflect.Value, embedded bool) error {
 	}
 	err := fmt.Errorf("JSON drops the unexported field %s of %v; export it, add a MarshalJSON method with a value receiver, or tag it `json:\"-\"`", dropped, v.Type())
 	if !embedded && !hasExported(v.Type()) {
+		if v.IsZero() { // Decoding restores it, and no other value of its type is accepted.
+			return nil
+		}
 		return err
 	}
 	if _, done := warned.LoadOrStore(v.Type(), true); !done {
@@ -91,12 +94,12 @@ func checkPromotion(v reflect.Value) error {
 		case !field.IsExported(), field.Tag.Get("json") == "-":
 		case field.Anonymous && implements[json.Marshaler](value) && bytes.Equal(encode(v), encode(value)):
 			promoted = field.Name
-		case !isEmpty(value) && value.Kind() != reflect.Bool: // A nullable wrapper encodes its flag as null.
+		case !isEmpty(value) && !value.IsZero() && value.Kind() != reflect.Bool: // A nullable wrapper encodes its flag as null.
 			dropped = field.Name
 		}
 	}
 	if promoted != "" && dropped != "" {
-		return fmt.Errorf("JSON encodes %v as its embedded %s, and drops %s; name the embedded field", v.Type(), promoted, dropped)
+		return fmt.Errorf("JSON encodes %v as its embedded %s, and drops %s; name the embedded field, or tag the other `json:\"-\"`", v.Type(), promoted, dropped)
 	}
 	return nil
 }

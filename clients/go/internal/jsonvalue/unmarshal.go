@@ -32,10 +32,8 @@ func convertNumbers(v reflect.Value) {
 	}
 	switch v.Kind() {
 	case reflect.Interface, reflect.Pointer:
-		if v.Kind() == reflect.Interface && v.CanSet() {
-			if number, ok := v.Interface().(json.Number); ok {
-				v.Set(reflect.ValueOf(convert(number)))
-			}
+		if v.Kind() == reflect.Interface && !v.IsNil() && v.Elem().Type() == reflect.TypeFor[json.Number]() {
+			v.Set(reflect.ValueOf(convert(v.Interface().(json.Number))))
 		}
 		convertNumbers(v.Elem())
 	case reflect.Struct:
