@@ -23,6 +23,7 @@ from google.protobuf import json_format
 import claimlock
 from claimlock import Claimlock, NoEffect, Request, Response, outcome
 from claimlock._core.job import Job
+from claimlock._core.loss import CLOSED
 from claimlock.v1 import coordination_pb2 as pb
 
 Answer = dict[str, Any]
@@ -372,7 +373,16 @@ class AsyncDriver(Driver):
         ordered: asyncio.Future[Callable[[], Any]] = asyncio.get_running_loop().create_future()
         self.works[command["as"]] = ordered
         self.working(command, handle)
-        return (await ordered)()
+
+        async def stop_on_close() -> None:
+            if await handle.lost is CLOSED:
+                ordered.cancel()
+
+        watcher = asyncio.create_task(stop_on_close())
+        try:
+            return (await ordered)()
+        finally:
+            watcher.cancel()
 
     async def do_finish(self, command: Command) -> Answer:
         ordered = self.works.pop(command["of"], None)
@@ -602,11 +612,10 @@ class SyncDriver(Driver):
 
         def watch_for_a_loss() -> None:
             # Synchronous work is not cancelled on loss, so wait for the signal.
-            if handle.lost.wait():
+            if handle.lost.wait() and (command["do"] == "withLock" or handle.lost.loss is CLOSED):
                 ordered.give(lambda: handle.raise_if_lost())
 
-        if command["do"] == "withLock":
-            threading.Thread(target=watch_for_a_loss, daemon=True).start()
+        threading.Thread(target=watch_for_a_loss, daemon=True).start()
         return ordered.do()
 
     def do_finish(self, command: Command) -> Answer:

@@ -16,6 +16,7 @@ from claimlock.http import AsyncHandle, Event, Handle, Response, parse_key
 from claimlock.http.fingerprint import is_json
 
 PIECE = 64 * 1024
+REDIRECTS = {"/orders/": 307, "/orders/moved": 308}
 HOP_BY_HOP = ("Connection", "X-Hop", "Keep-Alive", "Proxy-Authenticate")
 
 
@@ -114,7 +115,8 @@ class Orders:
     ) -> Made:
         """Creates an order and its response."""
         if "refuse" in do:
-            return Made(int(do["refuse"]), [("Content-Type", "text/plain")], [b"refused"])
+            location = [("Location", "/receipt")] if do["refuse"] in ("307", "308") else []
+            return Made(int(do["refuse"]), [("Content-Type", "text/plain"), *location], [b"refused"])
         item, amount = None, len(body)
         if body and is_json(content_type):
             asked = json.loads(body)

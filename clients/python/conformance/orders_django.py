@@ -16,10 +16,11 @@ from django.core.wsgi import get_wsgi_application
 from django.http import HttpRequest, HttpResponse, JsonResponse, StreamingHttpResponse
 from django.http.response import HttpResponseBase
 from django.urls import path
+from django.utils.deprecation import MiddlewareMixin
 
 from claimlock.django import idempotent, not_idempotent
 from claimlock.http.django_response import on_close
-from orders import HOP_BY_HOP, Do, Made, Orders
+from orders import HOP_BY_HOP, REDIRECTS, Do, Made, Orders
 from orders_server import serve_asgi, serve_wsgi
 
 ASGI = "--asgi" in sys.argv
@@ -29,13 +30,19 @@ settings.configure(
     ALLOWED_HOSTS=["*"],
     DATA_UPLOAD_MAX_MEMORY_SIZE=8 * 1024 * 1024,
     LOGGING_CONFIG=None,
-    MIDDLEWARE=["claimlock.django.IdempotencyMiddleware"],
+    MIDDLEWARE=["claimlock.django.IdempotencyMiddleware", f"{__name__}.Redirects"],
     ROOT_URLCONF=__name__,
     SECRET_KEY="of no use here",
     CLAIMLOCK=orders.options(),
     REST_FRAMEWORK={"UNAUTHENTICATED_USER": None},
 )
 django.setup()
+
+
+class Redirects(MiddlewareMixin):
+    def process_request(self, request: HttpRequest) -> HttpResponse | None:
+        status = REDIRECTS.get(request.path)
+        return HttpResponse(status=status, headers={"Location": "/orders"}) if status else None
 
 
 def order(request: HttpRequest) -> HttpResponseBase:
@@ -167,6 +174,7 @@ urlpatterns = [
     path("orders/private", private()),
     path("orders/nested", idempotent()(idempotent(on_lease_over="mark_uncertain")(order_async if ASGI else order))),
     variant("patch"),
+    variant("marked"),
     path("orders/<int:number>", read),
     path("runs", runs),
     path("hooks", hooks),

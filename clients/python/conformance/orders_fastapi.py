@@ -11,12 +11,12 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 from fastapi import APIRouter, Depends, FastAPI, HTTPException, Request
-from fastapi.responses import JSONResponse, Response, StreamingResponse
+from fastapi.responses import JSONResponse, RedirectResponse, Response, StreamingResponse
 from starlette.background import BackgroundTask
 
 from claimlock.asgi import IdempotencyMiddleware, Rule
-from claimlock.fastapi import idempotent_route
-from orders import Do, Made, Orders
+from claimlock.fastapi import idempotent, idempotent_route
+from orders import REDIRECTS, Do, Made, Orders
 from orders_server import serve_asgi
 
 orders = Orders()
@@ -109,6 +109,22 @@ def add_protected(path: str, **options: Any) -> None:
     app.include_router(router)
 
 
+def redirects(app: Any) -> Any:
+    async def serve(scope: Any, receive: Any, send: Any) -> None:
+        status = REDIRECTS.get(scope["path"])
+        await (RedirectResponse("/orders", status) if status else app)(scope, receive, send)
+
+    return serve
+
+
+@idempotent()
+async def marked(request: Request) -> Response:
+    return await order(request)
+
+
+route_class = idempotent_route(**orders.options()) if "--routes" in sys.argv else None
+app.router.add_api_route("/orders/marked", marked, methods=["PUT", "DELETE"], route_class_override=route_class)
+app.add_middleware(redirects)
 add_protected("/orders/private", scope=Depends(authenticate))
 add_protected("/orders/nested", on_lease_over="mark_uncertain")
 rules = [Rule("/orders/nested")]

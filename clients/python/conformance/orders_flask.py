@@ -9,11 +9,11 @@ import sys
 import threading
 from typing import Any
 
-from flask import Flask, Response, abort, g, request
+from flask import Flask, Response, abort, g, redirect, request
 
 from claimlock.flask import current_claim, idempotent
 from claimlock.wsgi import IdempotencyMiddleware, Rule
-from orders import HOP_BY_HOP, Do, Orders
+from orders import HOP_BY_HOP, REDIRECTS, Do, Orders
 from orders_server import serve_wsgi
 
 WSGI = "--wsgi" in sys.argv
@@ -27,6 +27,11 @@ app.config["PROPAGATE_EXCEPTIONS"] = WSGI
 def authenticate() -> None:
     if request.path == "/orders/private":
         g.user = request.headers.get("X-User") or abort(401)
+
+
+@app.before_request
+def redirects() -> Any:
+    return redirect("/orders", REDIRECTS[request.path]) if request.path in REDIRECTS else None
 
 
 def order() -> Response:
@@ -93,7 +98,8 @@ def add_protected(path: str, **options: Any) -> None:
 
 add_protected("/orders/private", scope=lambda request: g.user)
 add_protected("/orders/nested", on_lease_over="mark_uncertain")
-rules = [Rule("/orders/nested")]
+app.add_url_rule("/orders/marked", "marked", idempotent(**orders.options())(order), methods=["PUT", "DELETE"])
+rules = [Rule(path) for path in ("/orders/nested", "/orders/marked", *REDIRECTS)]
 variants = {f"/orders/{name}": options for name, options in orders.variants().items()}
 for path, options in {"/orders": {}, "/orders/patch": {}, **variants}.items():
     if WSGI:

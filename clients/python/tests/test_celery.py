@@ -24,13 +24,14 @@ pytest.importorskip("celery")
 pytest.importorskip("redis")
 
 from celery import Celery
+from celery.app.trace import build_tracer
 from redis import Redis
 
-from claimlock import Claimlock, Mismatch, Uncertain
-from claimlock.celery import current_claim, idempotent_task, locked_task
-from claimlock.testing import Service
+from claimlock import CallFailed, Claimlock, Mismatch, Uncertain
+from claimlock.celery import Postponed, current_claim, idempotent_task, locked_task
+from claimlock.testing import Proxy, Service
 
-from .conftest import eventually
+from .conftest import eventually, hurried
 
 HERE = Path(__file__).parent
 
@@ -294,6 +295,30 @@ def test_decorators_in_the_wrong_order_are_refused() -> None:
         idempotent_task(on_lease_over="take_over")(task)
     with pytest.raises(TypeError, match=r"@app\.task"):
         locked_task("report")(task)
+
+
+def deliver(function: Any, task_id: str) -> Any:
+    """Runs a task as a worker does."""
+    function.__name__ = "task"
+    task = Celery(broker="memory://", set_as_current=False).task(function, shared=False, acks_late=True)
+    return build_tracer(task.name, task, app=task.app)(task_id, (), {}, {"id": task_id}).info
+
+
+@pytest.mark.parametrize("nested", [False, True])
+def test_outage_postpones(claimlock_proxy: Proxy, name: str, nested: bool) -> None:
+    claimlock_proxy.close()
+    with Claimlock(claimlock_proxy.endpoint) as client, hurried(client, 0.05):
+        for protect in (idempotent_task(on_lease_over="take_over", client=client), locked_task(name, client=client)):
+            work = protect(lambda: None)
+            error = deliver((lambda work=work: work()) if nested else work, name).retval
+            assert isinstance(error, CallFailed if nested else Postponed)
+
+
+def test_nested_postponement_keeps_the_key(claimlock_client: Claimlock, name: str) -> None:
+    inner = locked_task(name, client=claimlock_client)(lambda: None)
+    outer = idempotent_task(on_lease_over="mark_uncertain", client=claimlock_client)(lambda: inner())
+    with claimlock_client.lock(name):
+        assert [type(deliver(outer, name).retval) for _ in range(2)] == [Postponed, Uncertain]
 
 
 def over(tasks: ModuleType, task_id: str) -> int:

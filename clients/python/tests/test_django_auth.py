@@ -6,6 +6,7 @@ from . import django_setup  # noqa: F401
 
 # isort: split
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -19,8 +20,10 @@ from django.contrib.auth.models import User
 from django.contrib.auth.views import LoginView
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import call_command
+from django.db import IntegrityError, connection, transaction
 from django.http import JsonResponse
 from django.test import AsyncClient, Client, RequestFactory, override_settings
+from django.test.utils import setup_test_environment, teardown_test_environment
 from django.urls import path
 from django.utils.decorators import method_decorator
 from django.views import View
@@ -34,6 +37,7 @@ from rest_framework.throttling import BaseThrottle
 from rest_framework.views import APIView
 from rest_framework.viewsets import ViewSet
 
+import claimlock
 from claimlock import Claimlock
 from claimlock.django import idempotent, not_idempotent
 
@@ -155,13 +159,13 @@ def docs(claimlock_client: Claimlock, sessions: Any) -> Iterator[dict[str, Any]]
 
 @pytest.fixture(params=[Client, AsyncClient])
 def post(request: pytest.FixtureRequest, docs: Any, sessions: Any, name: str) -> Any:
-    def send(view: Any, user: str | None, **headers: str) -> Any:
+    def send(view: Any, user: str | None, method: str = "post", **headers: str) -> Any:
         client = request.param()
         if user and hasattr(view, "cls"):
             headers["Authorization"] = f"Token {user}"
         elif user:
             client.cookies = sessions[user]
-        call = client.post if request.param is Client else async_to_sync(client.post)
+        call = getattr(client, method) if request.param is Client else async_to_sync(getattr(client, method))
         with override_settings(ROOT_URLCONF=(path("orders", view),)):
             return call("/orders", {"item": "tea"}, headers={"Idempotency-Key": name, **headers})
 
@@ -265,3 +269,73 @@ def test_handler_chosen_in_initial_is_protected(post: Any) -> None:
             self.post = partial(order, respond=Response)
 
     assert_users_are_isolated(partial(post, idempotent()(Versioned.as_view())))
+
+
+def test_test_runner_needs_no_middleware(post: Any, request: pytest.FixtureRequest) -> None:
+    settings.MIDDLEWARE.pop()
+    setup_test_environment()
+    request.addfinalizer(teardown_test_environment)
+    assert post(idempotent()(order), "ann").status_code == 201
+
+
+class Editable(Page):
+    put = delete = Page.post
+
+
+@pytest.mark.parametrize(
+    ("view", "method", "count"),
+    [
+        (idempotent()(order), "put", 1),
+        (without_wraps(idempotent()(order)), "delete", 1),
+        (Actions.as_view({"delete": "marked"}), "delete", 1),
+        (idempotent()(Editable.as_view()), "put", 1),
+        (subclass(Editable, method_decorator(idempotent(), name="put")), "put", 1),
+        (subclass(type("OnlyPut", (View,), {"put": Page.post}), idempotent()), "put", 1),
+        (without_wraps(subclass(Page, idempotent())), "post", 1),
+        (idempotent(methods=["POST"])(order), "put", 2),
+        (subclass(Editable, idempotent()), "put", 2),
+        (subclass(Editable, mark_dispatch), "put", 2),
+    ],
+)
+def test_route_mark(post: Any, view: Any, method: str, count: int) -> None:
+    assert [post(view, "ann", method, **{"X-Status": "308"}).status_code for _ in range(2)] == [308, 308]
+    assert len(runs) == count
+
+
+def atomic_middleware(get_response: Any) -> Any:
+    return transaction.atomic(get_response)
+
+
+@pytest.mark.parametrize("kind", ["view", "function", "middleware"])
+def test_failed_commit(post: Any, claimlock_client: Claimlock, name: str, kind: str, monkeypatch: Any) -> None:
+    def work() -> int:
+        runs.append(1)
+        if len(runs) == 1:
+            Token.objects.create(user_id=404)  # The foreign key is checked at the commit.
+        return len(runs)
+
+    def view(request: Any) -> Any:
+        call = claimlock.idempotent(name, client=claimlock_client)(work) if kind == "function" else work
+        return JsonResponse(call(), safe=False)
+
+    monkeypatch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", True)
+    if kind == "middleware":
+        settings.MIDDLEWARE.insert(0, f"{__name__}.atomic_middleware")
+    send = partial(post, view if kind == "function" else idempotent()(view), "ann")
+    with pytest.raises(IntegrityError):
+        send()
+    assert [send().json(), send().json()] == [2, 2]
+
+
+@pytest.mark.parametrize(("end", "count"), [("commit", 1), ("savepoint", 2), ("failing hook", 1), ("close", 1)])
+def test_function_in_atomic(docs: Any, claimlock_client: Claimlock, name: str, end: str, count: int) -> None:
+    work = claimlock.idempotent(name, wait=60, client=claimlock_client)(lambda amount: runs.append(1) or len(runs))
+    with suppress(ZeroDivisionError), transaction.atomic(), transaction.atomic():
+        transaction.on_commit(lambda: 1 / (end != "failing hook"))
+        assert work(1) == work(1) == 1
+        with pytest.raises(claimlock.Mismatch):
+            work(2)
+        transaction.set_rollback(end == "savepoint")
+        if end == "close":
+            claimlock_client.close(0)
+    assert work(1) == count

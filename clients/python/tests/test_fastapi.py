@@ -8,10 +8,13 @@ import httpx
 import pytest
 from anyio import to_thread
 from fastapi import APIRouter, BackgroundTasks, Depends, FastAPI, Header, HTTPException, Request, UploadFile
+from fastapi.responses import RedirectResponse, StreamingResponse
 from fastapi.routing import APIRoute
 from fastapi.testclient import TestClient
+from starlette.middleware import Middleware
+from starlette.routing import Route
 
-from claimlock import Claimlock
+from claimlock import Claimlock, LockHeld, locked
 from claimlock.asgi import IdempotencyMiddleware
 from claimlock.fastapi import Claimed, idempotent, idempotent_route
 
@@ -191,3 +194,93 @@ def test_annotation_defined_after_the_endpoint(options: Any, name: str, monkeypa
     app = FastAPI()
     app.include_router(router)
     assert poster(app, name)(json={"a": 1}).json() == {"a": 1}
+
+
+@pytest.fixture(params=["router", "middleware", "both", "mounted", "behind BaseHTTPMiddleware"])
+def mount(request: pytest.FixtureRequest, options: Any, name: str) -> Any:
+    def build(endpoint: Any, method: str = "POST", session: Any = lambda: None) -> TestClient:
+        router = APIRouter(route_class=idempotent_route(**options) if request.param in ("router", "both") else APIRoute)
+        router.add_api_route("/pay", endpoint, methods=[method], dependencies=[Depends(session)])
+        app = inner = FastAPI()
+        app.include_router(router)
+        if request.param == "mounted":
+            app = FastAPI()
+            app.mount("", inner)
+        if request.param.startswith("behind"):
+            app.middleware("http")(lambda request, call_next: call_next(request))
+        if request.param != "router":
+            app.add_middleware(IdempotencyMiddleware, **options)
+        return TestClient(app, headers={"Idempotency-Key": name}, raise_server_exceptions=False)
+
+    return build
+
+
+@pytest.mark.parametrize("method", ["PUT", "DELETE"])
+def test_route_mark(mount: Any, method: str) -> None:
+    for mark, replayed in [(lambda it: it, False), (idempotent(methods=["POST"]), False), (idempotent(), True)]:
+        client = mount(mark(lambda: 1), method)
+        assert client.request(method, "/pay").status_code == 200
+        assert ("Idempotency-Replayed" in client.request(method, "/pay").headers) == replayed
+
+
+def test_middleware_on_one_route(options: Any, name: str) -> None:
+    middleware = [Middleware(IdempotencyMiddleware, **options)]
+    route = Route("/", lambda request: RedirectResponse("/paid", 308), methods=["PUT"], middleware=middleware)
+    client = TestClient(FastAPI(routes=[route]), headers={"Idempotency-Key": name}, follow_redirects=False)
+    assert ["Idempotency-Replayed" in client.put("/").headers for _ in range(2)] == [False, True]
+
+
+@pytest.mark.parametrize("respond", [dict, lambda: StreamingResponse(iter("ab"))])
+def test_failed_commit(mount: Any, respond: Any) -> None:
+    errors = [OSError()]
+
+    def session() -> Iterator[None]:
+        yield
+        if errors:
+            raise errors.pop()
+
+    client = mount(lambda: respond(), session=session)
+    assert client.post("/pay").status_code == 500 or respond is not dict
+    assert client.post("/pay").json()["type"].endswith("/uncertain")
+
+
+@pytest.mark.parametrize("failing", [None, "task", "commit"])
+def test_commit_after_background_task(mount: Any, options: Any, name: str, failing: str | None) -> None:
+    sent = asyncio.Event()
+
+    async def session(tasks: BackgroundTasks) -> Any:
+        tasks.add_task((lambda: 1 / 0) if failing == "task" else sent.wait)
+        yield
+        assert failing != "commit"
+
+    async def server(scope: Any, receive: Any, send: Any) -> None:
+        await asyncio.wait_for(client.app(scope, receive, lambda message: sent.set() or send(message)), 20)
+
+    options["on_lease_over"] = "take_over"
+    client = mount(lambda: "paid", session=session)
+    assert TestClient(server, raise_server_exceptions=False).post("/pay", headers=client.headers).json() == "paid"
+    assert ("/uncertain" if failing else "paid") in client.post("/pay").text
+
+
+@pytest.mark.parametrize(("status", "location"), [(307, "/receipt"), (307, "/pay/"), (308, "/receipt")])
+def test_handler_redirect_is_stored(mount: Any, status: int, location: str) -> None:
+    client = mount(lambda: RedirectResponse(location, status))
+    client.follow_redirects = False
+    assert ["Idempotency-Replayed" in client.post("/pay").headers for _ in range(2)] == [False, True]
+
+
+def test_redirected_retry_reaches_its_replay(mount: Any) -> None:
+    runs = iter(range(9))
+    client = mount(lambda: next(runs))
+    assert [client.post("/pay/").json() for _ in range(2)] == [0, 0]
+    assert client.post("/pay/", json=1).status_code == 422
+
+
+def test_busy_lock_frees_the_key(options: Any, name: str) -> None:
+    @locked(name, wait=0, client=options["client"])
+    async def endpoint() -> None: ...
+
+    post = poster(app_of(endpoint, idempotent_route(**options)), name)
+    with options["client"].lock(name), pytest.raises(LockHeld):
+        post()
+    assert post().status_code == 201

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -56,6 +57,7 @@ def streamed() -> Any:
         (lambda: ("made", {"Location": "/1"}), 200),
         (lambda: (jsonify(1), "201 Created", [("Link", "a"), ("Link", "b")]), 201),
         (lambda: ("", 204), 204),
+        (lambda: redirect("/1", 308), 308),
         (lambda: redirect("/1", 303), 303),
         (lambda: Response("a WSGI callable", 202).__call__, 202),
         (lambda: send_file(io.BytesIO(b"file"), "application/pdf"), 200),
@@ -154,3 +156,20 @@ def test_misplaced_decorator_fails_before_the_view(claimlock_client: Claimlock) 
     assert [app.test_client().post(path).status_code for path in ("/plain", "/protected")] == [200, 400]
     with pytest.raises(TypeError, match="decorate its methods"):
         once(type("Orders", (), {}))
+
+
+@pytest.mark.parametrize("method", ["PUT", "DELETE"])
+@pytest.mark.parametrize("hook", ["after_request", "teardown_request", "teardown_appcontext", "handled"])
+def test_failed_commit(claimlock_client: Claimlock, name: str, method: str, hook: str) -> None:
+    app, runs = Flask(__name__), []
+    once = idempotent(client=claimlock_client, shared=True, on_lease_over="take_over")
+    app.route("/", methods=[method])(once(lambda: runs.append(1) or runs))
+
+    @getattr(app, hook, app.after_request)
+    def commit(response: Any) -> Any:
+        return response if len(runs) > 1 else Response(status=400) if hook == "handled" else 1 / 0
+
+    request = {"method": method, "headers": {"Idempotency-Key": name}, "buffered": True}
+    with suppress(ZeroDivisionError):
+        app.test_client().open(**request)
+    assert [app.test_client().open(**request).json for _ in range(2)] == [[1, 1]] * 2

@@ -174,7 +174,7 @@ def test_generators_are_refused() -> None:
 
 def test_names_that_a_function_has_not_are_told(claimlock_client: Claimlock) -> None:
     @idempotent("{nothing}", client=claimlock_client)
-    def work(key: str) -> int:
+    def work(key: str, **more: str) -> int:
         return 1
 
     with pytest.raises(TypeError, match="'nothing'"):

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from claimlock.http import MalformedKey, Problem, Response, parse_key
+from claimlock.http import MalformedKey, Problem, Response, parse_key, redirect
 from claimlock.http.client_adapter import run
 from claimlock.http.fingerprint import MAX_INLINE_BODY, Content, custom_fingerprint, is_json, operation_of
 from claimlock.http.response import replayed, stored_headers
@@ -183,3 +183,10 @@ def test_the_page_of_problems_has_every_kind_with_its_status() -> None:
         kind: int(status) for kind, status in re.findall(r"^\| \[([a-z-]+)\]\(#\1\) \| (\d+) \|", page, re.MULTILINE)
     }
     assert {problem.kind: problem.status for problem in Problem}.items() <= rows.items()
+
+
+def test_routing_redirects() -> None:
+    routing = ["/a/?q", "%61/?q", "https://shop/a?q", "//www.shop/a/?q"]
+    for locations in [*routing, "/a?q", "http://SHOP:80/a?q", "/a/", "/a/?q#", "/b?q", "//[", "", "/a/?q /a/?q"]:
+        response = Response(307, [("Location", each) for each in locations.encode().split()])
+        assert redirect.is_routing("http://shop/a?q", response) == (locations in routing), locations

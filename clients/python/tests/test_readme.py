@@ -88,7 +88,13 @@ def test_the_examples_of_the_tasks_guide(
 
 
 def test_the_test_kit(claimlock_service: Service, name: str) -> None:
-    run("Tests", claimlock_service, name)
+    run("Testing", claimlock_service, name)
+
+
+def test_documented_conftest(pytester: pytest.Pytester) -> None:
+    pytester.makeconftest(_BLOCKS["Testing"].partition("from claimlock import")[0])
+    pytester.makepyfile("import claimlock\ndef test_lock(): claimlock.default_client().lock('a').release()")
+    pytester.runpytest_subprocess().assert_outcomes(passed=1)
 
 
 @pytest.mark.parametrize("section", ["A first claim", "A first lock"])

@@ -12,6 +12,7 @@ import subprocess
 import sys
 from collections import Counter, OrderedDict, deque
 from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import nullcontext
 from dataclasses import dataclass, make_dataclass
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
@@ -31,6 +32,7 @@ from werkzeug.datastructures import MultiDict
 
 from claimlock import (
     Claimlock,
+    LockHeld,
     Mismatch,
     OnLeaseOver,
     Request,
@@ -149,7 +151,9 @@ def test_equal_arguments_replay(protect: Protect, value: object, same: object, o
 def test_an_unsupported_argument_raises_before_the_work(protect: Protect) -> None:
     circular: list[object] = []
     circular.append(circular)
-    for value in (object(), iter([1]), circular):
+    hidden = dataclass(type("Hidden", (), {}))()
+    hidden.cents = 1
+    for value in (object(), iter([1]), circular, hidden):
         with pytest.raises(TypeError, match="fingerprint="):
             protect()(never)(value)
 
@@ -203,6 +207,35 @@ def test_a_scope_template_needs_only_one_field(protect: Protect, name: str) -> N
     assert [work(None, user) for user in (1, 2, 1)] == [0, 1, 0]
     with pytest.raises(TypeError, match="filled with None"):
         work(None, None)
+
+
+def test_none_in_a_key_template(protect: Protect) -> None:
+    work = protect(key="{order}-{coupon}")(lambda order, coupon=None: order)
+    assert work(1) == 1
+    with pytest.raises(TypeError, match="filled with None"):
+        work(None)
+
+
+@pytest.mark.parametrize("text", ["{ordr}", "{ordr.id}", "{}", "{0}", "{order"])
+def test_bad_template_fails_at_decoration(protect: Protect, text: str) -> None:
+    for decorator in (protect(key=text), protect(scope=text), locked(text), locked_task(text)):
+        with pytest.raises(TypeError, match="template"):
+            decorator(lambda order: None)
+
+
+@pytest.mark.parametrize("nested", [False, True])
+def test_busy_lock_frees_only_unstarted_work(
+    protect: Protect, claimlock_client: Claimlock, name: str, nested: bool
+) -> None:
+    @locked("{resource}", wait=0, client=claimlock_client)
+    def work(resource: str) -> Any:
+        return resource == name or work(name)
+
+    call = functools.partial(protect(on_lease_over="mark_uncertain")(work), name + "-outer" * nested)
+    with claimlock_client.lock(name), pytest.raises(LockHeld):
+        call()
+    with pytest.raises(Uncertain) if nested else nullcontext():
+        call()
 
 
 def test_variadic_and_many_optional_arguments(protect: Protect) -> None:

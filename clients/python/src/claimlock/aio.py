@@ -126,6 +126,7 @@ class AsyncClaimlock:
         if not isinstance(attempt, outcome.Claimed):
             return idempotency.replayed(attempt, request, restore)
         async with attempt.claim as claim:
+            claim._claim.work.function = decorated
             value = await deferred.resolve(work(claim))
             if error := deferred.not_run(decorated or work, value):
                 await claim.abandon(Effect.NONE, reason="the work did not run", keep_checkpoint=bool(claim.checkpoint))
@@ -363,6 +364,7 @@ class AsyncClaim:
         self._claim.leave()
 
     async def __aenter__(self) -> AsyncClaim:
+        self._claim.is_running = True
         return self
 
     async def __aexit__(
@@ -419,6 +421,7 @@ class AsyncHeldLock:
         self._lock.leave()
 
     async def __aenter__(self) -> AsyncHeldLock:
+        self._lock.is_running = True
         if self._canceller:
             self._canceller.start()
         return self

@@ -11,11 +11,11 @@ from collections.abc import Sequence
 
 from typing_extensions import Unpack
 
-from .http.asgi_exchange import MIDDLEWARE, ASGIApp, Exchange, Receive, Send, asgi_guard
-from .http.asgi_request import Request, Scope, route_path
+from .http.asgi_exchange import MIDDLEWARE, SKIPPED, ASGIApp, Exchange, Receive, Send, asgi_guard
+from .http.asgi_request import Request, Scope, is_routed, route_path
 from .http.handle import AsyncHandle, Handle
 from .http.incoming import Headers as Headers  # Deprecated import path.
-from .http.options import MiddlewareSettings
+from .http.options import SAFE_METHODS, MiddlewareSettings, Options
 from .http.rules import PathRule, Rules
 
 __all__ = ["AsyncHandle", "Handle", "IdempotencyMiddleware", "Request", "Rule"]
@@ -43,8 +43,13 @@ class IdempotencyMiddleware:
         if scope["type"] != "http":
             return await self._app(scope, receive, send)
         scope.setdefault("state", {}).setdefault("idempotency", None)
-        guard = self._rules.guard_of(scope["method"], route_path(scope))
+        guard, method = self._rules.match(route_path(scope)), scope["method"]
         if guard is None:
+            return await self._app(scope, receive, send)
+        is_default_write = method not in SAFE_METHODS and guard.options.methods is Options.methods
+        if not (guard.options.protects(method) or (is_default_write and is_routed(scope))):
+            guard.warn_if_ignored(method, lambda name: name in Headers(scope["headers"]))
+            scope[SKIPPED] = guard
             return await self._app(scope, receive, send)
         scope[MIDDLEWARE] = guard.options
         await Exchange(guard, scope, receive, send).serve(self._app)

@@ -19,19 +19,20 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import replace
-from typing import Any, Literal, ParamSpec, TypeVar, cast
+from typing import Any, Literal, NoReturn, ParamSpec, TypeVar, cast
 
 from celery import Task, current_task
 from celery.exceptions import Ignore, Retry
 from celery.signals import worker_process_shutdown
 
 from . import outcome
-from ._core import deferred, runtime
+from ._core import deferred, runtime, transaction
 from ._core.arguments import Call, Function, Spelling, Text
+from ._core.effect import Entry, refused_by
 from ._values import results
 from ._values.fingerprint import as_json, plain_json, with_digest
 from .client import Claim, Claimlock, HeldLock
-from .errors import ClaimlockError, InFlight, LeaseLost, LockHeld, Mismatch, NoEffect, Uncertain
+from .errors import CallFailed, ClaimlockError, ErrorKind, InFlight, LeaseLost, LockHeld, Mismatch, NoEffect, Uncertain
 from .functions import default_client
 from .http.client_adapter import complete_later
 from .request import Duration, Effect, LeaseOverPolicy, LockMode, LockRequest, OnLeaseOver, Request, Response
@@ -54,7 +55,7 @@ class Skipped(Ignore, NoEffect):
 
 
 class Postponed(Retry, NoEffect):
-    """The task was requeued because another worker holds its claim or lock. This does not count as a retry."""
+    """The task was requeued because its claim or lock is held, or Claimlock is unavailable. This uses no retry."""
 
 
 def current_claim() -> Claim | None:
@@ -113,6 +114,7 @@ def idempotent_task(
     def decorate(function: Callable[P, T]) -> Callable[P, T]:
         _check_order(function, "idempotent_task")
         decorated = Function(function, None, allow_async=False)
+        decorated.check_templates(key, scope)
 
         @functools.wraps(function)
         def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
@@ -135,15 +137,20 @@ def idempotent_task(
             # A task id already identifies the message, and self.retry() may change the arguments under it.
             is_compared = key is not None or fingerprint is not None
             requests, legacy = _fingerprinted(request, call, fingerprint) if is_compared else ([request], None)
-            attempt = (client or default_client())._begin(requests, legacy)
+            with _postponing_outages(function):
+                attempt = (client or default_client())._begin(requests, legacy)
             if not isinstance(attempt, outcome.Claimed):
                 return cast("T", _handle_duplicate(attempt, task, name, in_flight, restore))
             claim = attempt.claim
-            with _under_claim(claim):
+            with _under_claim(claim, function):
                 value = function(*args, **kwargs)
                 if error := deferred.not_run(function, value):
                     claim.abandon(Effect.NONE, reason="the work did not run", keep_checkpoint=bool(claim.checkpoint))
                     raise error
+                if transactions := transaction.open_transactions():
+                    request = replace(request, response_retention=response_retention)
+                    transaction.Uncommitted(claim, request, _record(value, store_as)).store_after(transactions)
+                    return value
                 claim._claim.mark_done()
             _store(claim, _record(value, store_as), response_retention)
             return value
@@ -184,11 +191,11 @@ def locked_task(
         _check_order(function, "locked_task")
 
         decorated = Function(function, None, allow_async=False)
+        decorated.check_templates(resource)
 
-        @functools.wraps(function)
-        def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
+        def acquire(call: _TaskCall) -> HeldLock:
             request = LockRequest(
-                _TaskCall(decorated, args, kwargs).text("resource", resource),
+                call.text("resource", resource),
                 lease=lease,
                 mode=lock_mode,
                 max_holders=max_holders,
@@ -196,13 +203,19 @@ def locked_task(
                 lock_delay=lock_delay,
             )
             try:
-                lock = (client or default_client()).acquire(request, wait=wait)
+                with _postponing_outages(function):
+                    return (client or default_client()).acquire(request, wait=wait)
             except LockHeld as error:
                 task = _running()
                 if held == "skip" and task is not None:
                     raise Skipped(f"the lock on {request.resource} is held") from error
-                return cast("T", _postpone(task, error))
-            with lock, _set(_lock, lock):
+                _postpone(task, error)
+
+        @functools.wraps(function)
+        def wrapper(*args: P.args, **kwargs: P.kwargs) -> T:
+            call = _TaskCall(decorated, args, kwargs)
+            with Entry(wrapper, function) as entry, acquire(call) as lock, _set(_lock, lock):
+                entry.started = True
                 return deferred.check_result(function(*args, **kwargs))
 
         return wrapper
@@ -306,7 +319,20 @@ def _handle_duplicate(
             raise AssertionError("unexpected Claimed outcome")
 
 
-def _postpone(task: Task[Any, Any] | None, error: InFlight | LockHeld) -> Any:
+@contextmanager
+def _postponing_outages(function: Callable[..., Any]) -> Iterator[None]:
+    try:
+        yield
+    except CallFailed as error:
+        task = _running()
+        is_temporary = error.kind in (ErrorKind.UNAVAILABLE, ErrorKind.DEADLINE_EXCEEDED) or error.retry_after
+        # If the task merely calls the function, requeueing it would repeat whatever it did before.
+        if is_temporary and task is not None and inspect.unwrap(task.run) is inspect.unwrap(function):
+            _postpone(task, error)
+        raise
+
+
+def _postpone(task: Task[Any, Any] | None, error: ClaimlockError) -> NoReturn:
     if task is None or task.request.is_eager:
         raise error
     countdown = error.retry_after or 1.0
@@ -317,14 +343,20 @@ def _postpone(task: Task[Any, Any] | None, error: InFlight | LockHeld) -> Any:
 
 
 @contextmanager
-def _under_claim(claim: Claim) -> Iterator[None]:
+def _under_claim(claim: Claim, function: Callable[..., Any]) -> Iterator[None]:
     """Sets the current claim, and abandons it if the task raises."""
+    work = claim._claim.work
+    work.function, claim._claim.is_running = function, True
     try:
         with _set(_claim, claim):
             yield
     except BaseException as error:
         reason = error.exc if isinstance(error, Retry) else error
-        no_effect = any(map(claim._claim.work.had_no_effect, (error, reason)))
+        no_effect = any(map(work.had_no_effect, (error, reason)))
+        if isinstance(error, Postponed | Skipped) and isinstance(error.__cause__, ClaimlockError):
+            # It must come from a decorator of the task, not from a function that its body called.
+            is_source = functools.partial(refused_by, error=error)
+            no_effect = work.never_started = is_source(inspect.unwrap(function, stop=is_source))
         try:
             # The task may have completed the claim itself.
             claim._abandon_unless_done(Effect.NONE if no_effect else Effect.UNKNOWN, f"raised {type(error).__name__}")

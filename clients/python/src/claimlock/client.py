@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 from . import outcome
-from ._core import deferred, idempotency
+from ._core import deferred, idempotency, transaction
 from ._core.client import Core
 from ._core.handles import ClaimCore, HandleRef, LockCore
 from .errors import CallFailed, ErrorKind, LockHeld
@@ -97,7 +98,12 @@ class Claimlock:
         return self._begin([request], None)
 
     def _begin(self, requests: Sequence[Request], legacy: Request | None) -> outcome.Attempt[Claim]:
+        if uncommitted := transaction.find(self._core, requests[0]):
+            # Waiting for our own commit would never succeed. The server only compares the requests.
+            requests, legacy = [replace(each, wait=0.0) for each in requests], None
         attempt = self._core.run(lambda: idempotency.begin(self._core, requests, legacy))
+        if uncommitted and isinstance(attempt, outcome.InFlight):
+            return outcome.Replay(uncommitted.response)
         return outcome.Claimed(Claim(self._core, attempt.claim)) if isinstance(attempt, outcome.Claimed) else attempt
 
     def idempotent(
@@ -116,7 +122,8 @@ class Claimlock:
         as a reference in place of personal data, and ``restore`` converts it back on replay.
 
         If the work raises, the claim is abandoned with effect NONE for :class:`NoEffect`, otherwise UNKNOWN. If the
-        caller is interrupted after the work has finished, the result is stored in the background.
+        caller is interrupted after the work has finished, the result is stored in the background. Inside Django's
+        ``atomic()``, it is stored after the commit, and a rollback counts as an exception.
 
         Raises:
             TypeError: the work is asynchronous or a generator (the key stays free), or its result has an unsupported
@@ -145,11 +152,13 @@ class Claimlock:
         if not isinstance(attempt, outcome.Claimed):
             return idempotency.replayed(attempt, request, restore)
         with attempt.claim as claim:
+            claim._claim.work.function = decorated
             value = work(claim)
             if error := deferred.not_run(decorated or work, value):
                 claim.abandon(Effect.NONE, reason="the work did not run", keep_checkpoint=bool(claim.checkpoint))
                 raise error
-            claim._claim.mark_done()
+            if not (transactions := transaction.open_transactions()):
+                claim._claim.mark_done()
             try:
                 result = idempotency.Result(value, store_as, exact_types=decorated is not None)
             except Exception:
@@ -157,6 +166,9 @@ class Claimlock:
                 with idempotency.storing(claim, None):
                     claim.complete()
                 raise
+            if transactions:
+                transaction.Uncommitted(claim, request, result.response).store_after(transactions)
+                return result.done()
             with idempotency.storing(claim, result.response):
                 try:
                     claim.complete(result.response, response_retention=request.response_retention)
@@ -293,6 +305,7 @@ class Claimlock:
         """Releases held claims and locks, and closes the connection. A later call reconnects.
 
         Waits up to ``timeout`` seconds for background calls: by default two, or ten if a result is not stored yet.
+        Running work, including a ``with`` block, gets the ``lost`` signal. Until it ends, its lease can only expire.
         """
         self._core.close(timeout)
 
@@ -421,6 +434,7 @@ class Claim:
         self._core.run(lambda: self._claim.end(effect, reason))
 
     def __enter__(self) -> Claim:
+        self._claim.is_running = True
         return self
 
     def __exit__(
@@ -481,6 +495,7 @@ class HeldLock:
         self._lock.leave()
 
     def __enter__(self) -> HeldLock:
+        self._lock.is_running = True
         return self
 
     def __exit__(

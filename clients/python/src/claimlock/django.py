@@ -32,16 +32,16 @@ from .http.django_response import AsgiInterface, ServerInterface, WsgiInterface,
 from .http.django_views import (
     EXCHANGE,
     MARK,
-    SAFE_METHODS,
     Mark,
     current_exchange,
     gated,
     hooked,
     marks_of,
+    marks_route,
 )
 from .http.guard import Guard
 from .http.handle import Handle
-from .http.options import BadOptions, MiddlewareSettings, Options, lease_over_policy
+from .http.options import SAFE_METHODS, BadOptions, MiddlewareSettings, Options, lease_over_policy
 from .http.tasks import keep
 from .request import OnLeaseOver
 
@@ -56,6 +56,8 @@ _FUNCTIONS = frozenset(
 )
 # For Django's admin and login pages: a browser form cannot send a key.
 _KEY_OPTIONAL = Mark({"required": False})
+# For a URL that inner middleware may still route: only the marks that the request reaches protect it.
+_UNRESOLVED = Mark({})
 
 
 def idempotent(**settings: Unpack[MiddlewareSettings[HttpRequest]]) -> Callable[[V], V]:
@@ -104,7 +106,7 @@ class IdempotencyMiddleware:
         self._settings, self._only_marked = _read_settings()
         self._guard_of = lru_cache(maxsize=1024)(self._guard)
         # Report invalid settings at startup.
-        self._guard_of(())
+        self._guard_of((), False)
 
     def __call__(self, request: HttpRequest) -> HttpResponseBase | Awaitable[HttpResponseBase]:
         """Serves a request."""
@@ -123,7 +125,7 @@ class IdempotencyMiddleware:
 
     async def _serve(self, request: HttpRequest) -> HttpResponseBase:
         request.idempotency = None  # type: ignore[attr-defined]
-        exchange = Exchange(request, self._interface, self._marks_of(request), self._guard_of)
+        exchange = Exchange(request, self._interface, *self._marks_of(request), self._guard_of)
         setattr(request, EXCHANGE, exchange)
         token = current_exchange.set(exchange)
         try:
@@ -131,23 +133,24 @@ class IdempotencyMiddleware:
         finally:
             current_exchange.reset(token)
 
-    def _marks_of(self, request: HttpRequest) -> tuple[Mark, ...] | None:
-        """None if the request is exempt."""
+    def _marks_of(self, request: HttpRequest) -> tuple[tuple[Mark, ...] | None, bool]:
+        """The marks, or None if the request is exempt, and whether the last one is on one route."""
         if request.method in SAFE_METHODS:
-            return None
+            return None, False
         try:
             match = resolve(request.path_info, getattr(request, "urlconf", None))
         except Resolver404:
-            return None
+            return (_UNRESOLVED,), False
         marks = marks_of(match.func, request.method or "")
         if marks or self._only_marked:
-            return None if marks and marks[-1].settings is None else marks
+            is_exempt = marks and marks[-1].settings is None
+            return None if is_exempt else marks, marks_route(match.func, request.method or "")
         bases = getattr(match.func, "view_class", object).__mro__
         is_form = "admin" in match.app_names or any(base.__module__ == "django.contrib.auth.views" for base in bases)
-        return (_KEY_OPTIONAL,) if is_form else ()
+        return (_KEY_OPTIONAL,) if is_form else (), False
 
-    def _guard(self, marks: tuple[Mark, ...]) -> Guard[HttpRequest, Any] | None:
-        if self._only_marked and not marks:
+    def _guard(self, marks: tuple[Mark, ...], is_route: bool) -> Guard[HttpRequest, Any] | None:
+        if (self._only_marked and not marks) or marks == (_UNRESOLVED,):
             return None
         settings = self._settings.copy()
         overrides = [mark.settings for mark in marks if mark.settings]
@@ -156,7 +159,7 @@ class IdempotencyMiddleware:
         if any(override.get("on_lease_over") is OnLeaseOver.MARK_UNCERTAIN for override in overrides):
             settings["on_lease_over"] = OnLeaseOver.MARK_UNCERTAIN
         try:
-            options = Options.of(settings)
+            options = Options.of(settings, all_writes=is_route and "methods" not in (marks[-1].settings or {}))
         except BadOptions as error:
             raise ImproperlyConfigured(f"settings.CLAIMLOCK: {error}") from error
         if options.scope is not None:

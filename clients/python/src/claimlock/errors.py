@@ -10,7 +10,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from .request import LockMode, Response
@@ -154,6 +154,10 @@ class ClaimlockError(Exception):
         self.kind = kind
         self.reason = reason
         self.retry_after = retry_after
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # The default calls __init__ without its keyword arguments.
+        return type(self).__new__, (type(self), *self.args), vars(self)
 
 
 class BadSettings(ClaimlockError, ValueError):

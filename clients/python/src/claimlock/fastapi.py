@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Coroutine
-from functools import cache
+from functools import cache, partial
 from typing import Annotated, Any, ClassVar, TypeVar
 
 from fastapi import Depends, Response, params
@@ -18,12 +18,13 @@ from fastapi.exceptions import RequestValidationError
 from fastapi.routing import APIRoute
 from typing_extensions import Unpack
 
-from .http.asgi_exchange import MIDDLEWARE, Exchange, Receive, Send, asgi_guard
+from .http.asgi_exchange import MIDDLEWARE, SKIPPED, Exchange, Receive, Send, asgi_guard
 from .http.asgi_request import Request, Scope
+from .http.fastapi_commit import watch_routes
 from .http.fastapi_endpoint import claim_of, gated, resolve_skipped, ungated
 from .http.guard import EXECUTION, Guard
 from .http.handle import AsyncHandle
-from .http.options import MiddlewareSettings, Options
+from .http.options import SAFE_METHODS, MiddlewareSettings, Options
 from .request import OnLeaseOver
 
 __all__ = ["Claimed", "idempotent", "idempotent_route", "not_idempotent"]
@@ -37,7 +38,7 @@ _SCOPE = "claimlock.scope"
 
 
 def idempotent(**settings: Unpack[MiddlewareSettings[Request]]) -> Callable[[F], F]:
-    """Overrides the ``idempotent_route`` options for one endpoint. Write it below the route decorator."""
+    """Protects one endpoint of an ``idempotent_route``, with overrides. Write it below the route decorator."""
     _check_plain_routes()
 
     def mark(endpoint: F) -> F:
@@ -56,11 +57,15 @@ def not_idempotent(endpoint: F) -> F:
 @cache
 def _check_plain_routes() -> None:
     """Wraps ``APIRoute.handle`` once. FastAPI has no hook through which a decorator could see its endpoint's route."""
+    watch_routes()
     original = APIRoute.handle
 
     async def handle(self: APIRoute, scope: Scope, receive: Receive, send: Send) -> None:
         mark = None if isinstance(self, _IdempotentRoute) else getattr(self.endpoint, _MARK, None)
-        if mark is not None and scope["method"] in map(str.upper, mark.get("methods", Options.methods)):
+        if mark is not None and _covers(mark, scope["method"]) and scope["method"] in (self.methods or ()):
+            if MIDDLEWARE not in scope and SKIPPED in scope:
+                scope[MIDDLEWARE] = scope[SKIPPED].options
+                return await Exchange(scope[SKIPPED], scope, receive, send).serve(partial(handle, self))
             message = f"@idempotent on {self.name} has no effect: its router must use idempotent_route"
             if MIDDLEWARE not in scope or _is_stricter(mark, scope[MIDDLEWARE]):
                 if EXECUTION in scope:
@@ -70,6 +75,10 @@ def _check_plain_routes() -> None:
         await original(self, scope, receive, send)
 
     APIRoute.handle = handle  # type: ignore[method-assign]
+
+
+def _covers(mark: MiddlewareSettings[Request], method: str) -> bool:
+    return method in map(str.upper, mark["methods"]) if "methods" in mark else method not in SAFE_METHODS
 
 
 def _is_stricter(mark: MiddlewareSettings[Request], outer: Options[Request]) -> bool:
@@ -90,16 +99,16 @@ class _IdempotentRoute(APIRoute):
         self._guard: Guard[Request, Any] | None = None
         mark: Any = getattr(endpoint, _MARK, {})
         if mark is not None:
-            self._guard = self._guard_of(mark)
-            if any(method.upper() in self._guard.options.methods for method in options.get("methods") or ["GET"]):
+            self._guard = self._guard_of(mark, is_marked=self._unmarked is None)
+            if any(self._guard.options.protects(method.upper()) for method in options.get("methods") or ["GET"]):
                 endpoint = gated(path, endpoint, _scope_dependency(mark.get("scope", self.settings.get("scope"))))
         super().__init__(path, endpoint, **options)
 
-    def _guard_of(self, mark: MiddlewareSettings[Request]) -> Guard[Request, Any]:
+    def _guard_of(self, mark: MiddlewareSettings[Request], is_marked: bool) -> Guard[Request, Any]:
         settings: MiddlewareSettings[Request] = {**self.settings, **mark}
         if isinstance(settings.get("scope"), params.Depends):
             settings["scope"] = _resolved_scope
-        return asgi_guard(settings)
+        return asgi_guard(settings, all_writes=is_marked and "methods" not in mark)
 
     def get_route_handler(self) -> Callable[[FastAPIRequest], Coroutine[Any, Any, Response]]:
         handler = super().get_route_handler()
@@ -113,13 +122,15 @@ class _IdempotentRoute(APIRoute):
         return handle
 
     async def handle(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if mark := getattr(self._unmarked, _MARK, None):
+        if (mark := getattr(self._unmarked, _MARK, None)) is not None:
             # The mark was added after the route was built, which is too late to change its dependencies.
-            if "methods" in mark or isinstance(mark.get("scope"), params.Depends):
+            is_ungated = self.endpoint is self._unmarked and not SAFE_METHODS.issuperset(self.methods or ())
+            if is_ungated or "methods" in mark or isinstance(mark.get("scope"), params.Depends):
                 raise RuntimeError(f"@idempotent on {self.name} must be written below the route decorator")
-            self._guard, self._unmarked = self._guard_of(mark), None
+            self._guard, self._unmarked = self._guard_of(mark, is_marked=True), None
         scope.setdefault("state", {}).setdefault("idempotency", None)
-        if self._guard is None or scope["method"] not in self._guard.options.methods.intersection(self.methods or ()):
+        method = scope["method"]
+        if self._guard is None or not self._guard.options.protects(method) or method not in (self.methods or ()):
             return await super().handle(scope, receive, send)
         await Exchange(self._guard, scope, receive, send).serve(super().handle, deferred=True)
 

@@ -23,8 +23,9 @@ from werkzeug.exceptions import ClientDisconnected
 from .errors import NoEffect
 from .http.client_adapter import BlockingAdapter, run
 from .http.fingerprint import fingerprints_of
+from .http.flask_commit import await_teardown, watch_applications
 from .http.form import MULTIPART, parsed_form_digest
-from .http.guard import EXECUTION, Answer, Execution, Guard
+from .http.guard import EXECUTION, Answer, Execution, Guard, running
 from .http.handle import Handle
 from .http.incoming import CONSUMED, CUT_OFF, Fingerprints, Unreadable, too_large
 from .http.options import MiddlewareSettings, Options
@@ -38,8 +39,8 @@ __all__ = ["Handle", "current_claim", "idempotent"]
 
 # The environ key of an execution that waits for Flask's response.
 _UNSETTLED = "claimlock.unsettled"
-# The functions that were passed to the decorator, and their protected methods.
-_decorated: WeakKeyDictionary[Callable[..., Any], frozenset[str]] = WeakKeyDictionary()
+# The functions that were passed to the decorator, and their options.
+_decorated: WeakKeyDictionary[Callable[..., Any], Options[Request]] = WeakKeyDictionary()
 
 
 def idempotent(**settings: Unpack[MiddlewareSettings[Request]]) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
@@ -47,14 +48,15 @@ def idempotent(**settings: Unpack[MiddlewareSettings[Request]]) -> Callable[[Cal
 
     ``MiddlewareSettings`` lists the options.
     """
-    options = Options.of(settings)
+    options = Options.of(settings, all_writes="methods" not in settings)
     guard = Guard(options, BlockingAdapter(options.client), _restored)
+    watch_applications()
 
     def decorate(view: Callable[..., Any]) -> Callable[..., Any]:
         if isinstance(view, type):
             raise TypeError(f"@idempotent cannot protect the class {view.__name__}: decorate its methods")
         if inspect.isfunction(view):
-            _decorated[view] = options.methods
+            _decorated[view] = options
 
         @wraps(view)
         def protected(*args: Any, **kwargs: Any) -> Any:
@@ -64,7 +66,8 @@ def idempotent(**settings: Unpack[MiddlewareSettings[Request]]) -> Callable[[Cal
                 after_this_request(lambda other: _flask_response(admitted.response, other))
                 return _flask_response(admitted.response)
             try:
-                return current_app.ensure_sync(view)(*args, **kwargs)
+                with running(flask.request.environ.get(EXECUTION), view, admitted is not None):
+                    return current_app.ensure_sync(view)(*args, **kwargs)
             except NoEffect as error:
                 if claim := current_claim():
                     claim._execution.record_error(error)
@@ -88,7 +91,7 @@ def current_claim() -> Handle | None:
 def _check_order(app: flask.Flask, **extra: Any) -> None:
     """A route decorator below ``@idempotent`` registers the unprotected function, and no route reaches the wrapper."""
     view = app.view_functions.get(flask.request.endpoint or "")
-    if inspect.isfunction(view) and flask.request.method in _decorated.get(view, ()):
+    if inspect.isfunction(view) and view in _decorated and _decorated[view].protects(flask.request.method):
         others = (other for other in app.view_functions.values() if other is not view)
         if not any(inspect.unwrap(other) is inspect.unwrap(view) for other in others):
             raise RuntimeError(f"@idempotent does not protect {view.__name__}: write it below the route decorator")
@@ -97,7 +100,7 @@ def _check_order(app: flask.Flask, **extra: Any) -> None:
 def _admit(guard: Guard[Request, Any]) -> Execution[Request, Any] | Answer | None:
     # Callbacks may outlive the request context, so they cannot be given the proxy.
     request: Request = flask.request._get_current_object()  # type: ignore[attr-defined]
-    if request.method not in guard.options.methods:
+    if not guard.options.protects(request.method):
         return None
     environ = request.environ
     incoming = incoming_of(request, environ)
@@ -148,6 +151,7 @@ def _settle(response: flask.Response) -> flask.Response:
     execution = flask.request.environ.pop(_UNSETTLED, None)
     if execution is None:
         return response
+    await_teardown(execution)
     head = Response(response.status_code, binary_headers(response.headers))
     if response.is_sequence:
         own = Response(head.status, head.headers, response.get_data())
@@ -167,6 +171,8 @@ def _abandon(app: flask.Flask, exception: Exception, **extra: Any) -> None:
     """No error handler matched, so whatever Flask sends is not a result."""
     if (execution := flask.request.environ.pop(_UNSETTLED, None)) is not None:
         run(execution.fail(exception))
+    elif (execution := flask.request.environ.get(EXECUTION)) is not None and execution.awaits_commit:
+        execution.commit_failed = True
 
 
 def _flask_response(response: Response, instead_of: flask.Response | None = None) -> flask.Response:

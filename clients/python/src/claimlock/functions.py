@@ -20,6 +20,7 @@ from ._core import deferred
 from ._core.arguments import Call, Function
 from ._core.arguments import Text as Text
 from ._core.client import Core
+from ._core.effect import Entry
 from ._values.fingerprint import as_json, plain_json, with_digest
 from .aio import AsyncClaimlock
 from .client import Claimlock
@@ -113,6 +114,7 @@ def idempotent(
 
     def decorate(function: Callable[P, R]) -> Callable[P, R]:
         decorated = Function(function, claim_as)
+        decorated.check_templates(key, scope, operation)
 
         def requests(call: Call) -> tuple[Request, Request | None]:
             request = Request(
@@ -185,6 +187,7 @@ def locked(
 
     def decorate(function: Callable[P, R]) -> Callable[P, R]:
         decorated = Function(function, lock_as)
+        decorated.check_templates(resource)
 
         def request(call: Call) -> LockRequest:
             return LockRequest(
@@ -202,17 +205,19 @@ def locked(
 
             @functools.wraps(function)
             async def asynchronously(*args: P.args, **kwargs: P.kwargs) -> Any:
-                call = Call(decorated, args, kwargs)
-                taking = _async(client).acquire(request(call), wait=wait, cancel_on_loss=cancel_on_loss)
-                async with taking as held:
-                    return deferred.check_result(await deferred.resolve(call.run(held)))
+                with Entry(asynchronously, function) as entry:
+                    call = Call(decorated, args, kwargs)
+                    async with _async(client).acquire(request(call), wait=wait, cancel_on_loss=cancel_on_loss) as held:
+                        entry.started = True
+                        return deferred.check_result(await deferred.resolve(call.run(held)))
 
             return cast("Callable[P, R]", asynchronously)
 
         @functools.wraps(function)
         def synchronously(*args: P.args, **kwargs: P.kwargs) -> R:
             call = Call(decorated, args, kwargs)
-            with _sync(client).acquire(request(call), wait=wait) as held:
+            with Entry(synchronously, function) as entry, _sync(client).acquire(request(call), wait=wait) as held:
+                entry.started = True
                 return cast(R, deferred.check_result(call.run(held)))
 
         return synchronously

@@ -83,8 +83,11 @@ class IdempotencyMiddleware:
     def __call__(self, environ: dict[str, Any], start_response: StartResponse) -> Iterable[bytes]:
         """Serves a request."""
         environ.setdefault(_HANDLE, None)
-        guard = self._rules.guard_of(environ["REQUEST_METHOD"], _path(environ))
+        guard, method = self._rules.match(_path(environ)), environ["REQUEST_METHOD"]
         if guard is None:
+            return self._app(environ, start_response)
+        if not guard.options.protects(method):
+            guard.warn_if_ignored(method, lambda name: incoming_of(None, environ).header(name))
             return self._app(environ, start_response)
         with ExitStack() as cleanup:
             body = Spool()

@@ -38,6 +38,19 @@ class Function:
             raise TypeError(f"{self.name} has no argument {handle_as!r}")
         self.signature = self.full_signature.replace(parameters=[p for p in parameters if p.name != handle_as])
 
+    def check_templates(self, *texts: Text | None) -> None:
+        """Raises ``TypeError`` for a template that no call could fill."""
+        parameters = self.signature.parameters
+        takes_any = any(p.kind is p.VAR_KEYWORD for p in parameters.values())
+        for text in texts:
+            try:
+                parts = list(string.Formatter().parse(text)) if isinstance(text, str) else []
+            except ValueError as error:
+                raise TypeError(f"invalid template {text!r} for {self.name}: {error}") from None
+            for name in (field.replace("[", ".").split(".")[0] for _, field, _, _ in parts if field is not None):
+                if not name or name.isdecimal() or not (takes_any or name in parameters):
+                    raise TypeError(f"{self.name} has no argument {name!r} for the template {text!r}")
+
 
 class Call:
     """One call of a decorated function."""

@@ -7,9 +7,10 @@ import logging
 from collections.abc import Coroutine
 from typing import TYPE_CHECKING, Any
 
-from ..errors import CallFailed, Loss, LossReason
+from ..errors import CallFailed
 from . import call, runtime
 from .keep_alive import KeepAlive
+from .loss import CLOSED
 from .pipeline import Pipeline
 from .transport import ChannelConfig, Transport
 
@@ -91,12 +92,23 @@ class Connection:
         self._final_completions.append(self.in_background(work))
 
     async def close(self, timeout: float | None = None) -> None:
-        """Releases held claims and locks, waits up to ``timeout`` seconds, then cancels the remaining tasks."""
+        """Releases grants without running work, waits up to ``timeout`` seconds, then cancels the remaining tasks."""
+        clock, limit = self.runtime.loop.time, runtime.CLOSE_TIMEOUT if timeout is None else timeout
+        deadline = clock() + limit
+        running = [held for held in self.held if held.is_running]
+        for held in running:
+            held.interrupt()
         for held in list(self.held):
             held.release_in_background()
-            held.loss.notify(_CLOSED)
+            held.loss.notify(CLOSED)
+        # Work that stops settles its own grant. Half of the time is kept for the calls that follow.
+        while clock() < deadline - limit / 2 and not all(held.is_settled for held in running):  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        for held in running:
+            if not held.is_running:
+                held.release_in_background()
         if self._background:
-            await asyncio.wait(set(self._background), timeout=runtime.CLOSE_TIMEOUT if timeout is None else timeout)
+            await asyncio.wait(set(self._background), timeout=deadline - clock())
         if self._final_completions and timeout is None:
             await asyncio.wait(self._final_completions, timeout=runtime.COMPLETION_TIMEOUT - runtime.CLOSE_TIMEOUT)
         for task in list(self._background):
@@ -105,6 +117,6 @@ class Connection:
             self._keep_alive.close()
         if self._transport is not None:
             self._transport.close()
-
-
-_CLOSED = Loss(LossReason.RELEASED, "the client was closed")
+        if not all(held.is_settled for held in running):
+            # Work that ends later reconnects to store its result or release its lock.
+            self._transport = self._sender = self._keep_alive = None

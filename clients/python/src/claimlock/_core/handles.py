@@ -19,7 +19,7 @@ from . import completion_retry, failure, wire
 from .effect import Work
 from .keep_alive import Lease, StreamRenewal
 from .lease import DEFAULT_LEASE, LeaseTerms, OnExpiry, Renewal, Renewed, Renewer, first_renewal
-from .loss import LossState, lease_lost
+from .loss import CLOSED, LossState, lease_lost
 
 if TYPE_CHECKING:
     from .connection import Connection
@@ -59,6 +59,8 @@ class Held:
         self.loss = LossState()
         self.loss.valid_until(until)
         self.is_settled = False
+        self.is_running = False
+        """Whether work is known to be running under the grant, so that closing the client must not release it."""
         self._lease: Lease | None = None
         lease = wire.from_wire(message.lease) if message.HasField("lease") else DEFAULT_LEASE
         terms = LeaseTerms(lease, until, self._on_expiry, first_renewal(lease, end_on_close=delay is not None))
@@ -82,6 +84,9 @@ class Held:
 
     def _stop_renewing(self) -> None:
         self.is_settled = True
+        self._detach()
+
+    def _detach(self) -> None:
         if self in self._connection.held:
             self._connection.held.discard(self)
             self._renewer.cancel()
@@ -91,6 +96,11 @@ class Held:
             # Until the detach is acknowledged, closing the stream could still end an end_on_close lease.
             if detached is not None and self._lease.end_on_close is not None:
                 self._connection.in_background(_wait_detached(detached, self._connection.timeout))
+
+    def interrupt(self) -> None:
+        """Signals running work to stop, and lets the lease expire unless the work ends first."""
+        self._detach()
+        self.loss.notify(self.loss.loss or CLOSED)
 
     def release_in_background(self, was_delivered: bool = True) -> None:
         """Releases or abandons the grant without waiting. A claim with a result is completed instead."""
@@ -152,6 +162,8 @@ class ClaimCore(Held):
         self.already_held = granted.already_held
         self.checkpoint = granted.checkpoint
         self.work = Work()
+        self.awaits_commit = False
+        """Whether the end of a database transaction settles the claim, instead of the end of its block."""
         self._message = message
         self._is_token_generated = is_generated
         self._receipt = granted.receipt
@@ -206,6 +218,7 @@ class ClaimCore(Held):
         """Records that the work is done, so that cleanup completes the claim. Thread-safe."""
         if self._result is None:
             self._result = self._completion()
+        self.is_running = False
 
     def complete(
         self, response: Response | None, retention: Duration | None, response_retention: Duration | None
@@ -322,7 +335,7 @@ class ClaimCore(Held):
     def cleanup(self, error: BaseException | None) -> Callable[[], Coroutine[Any, Any, None]] | None:
         """Returns the cleanup for the end of a ``with`` block, if any. Thread-safe and fork-safe."""
         had_no_effect = self.work.had_no_effect(error)
-        if self.is_settled or not self.is_owner_process():
+        if self.is_settled or self.awaits_commit or not self.is_owner_process():
             return None
         if had_no_effect:
             effect, reason = Effect.NONE, "the work failed without effect"
@@ -337,7 +350,7 @@ class ClaimCore(Held):
         if self._result is not None:
             self._store_in_background()
         elif not self.is_settled:
-            await self.abandon(effect, reason)
+            await self.abandon(effect, reason, self.work.never_started and bool(self.checkpoint))
 
     def downstream_key(self, name: str) -> str:
         """Thread-safe."""
@@ -440,7 +453,7 @@ class LockCore(Held):
 
     async def _end(self) -> None:
         error = self.loss.error(self.what)
-        if error is not None:
+        if error is not None and error.loss is not CLOSED:
             self._stop_renewing()
             raise error
         await self.release()

@@ -14,6 +14,7 @@ from ..request import Duration
 from .wire import seconds
 
 NOT_RENEWED = Loss(LossReason.NOT_RENEWED, "lease expired because no renewal succeeded")
+CLOSED = Loss(LossReason.RELEASED, "the client was closed")
 
 
 class LossState:

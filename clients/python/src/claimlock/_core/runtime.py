@@ -18,7 +18,7 @@ import weakref
 from collections.abc import Callable, Coroutine
 from typing import Any, Protocol, TypeVar
 
-from . import stream
+from . import green, stream
 from .forks import can_fork
 from .job import Job
 
@@ -51,10 +51,9 @@ class Runtime:
         """Guards per-process initialization."""
         self._resumed = threading.Event()
         self.thread = threading.Thread(target=self._run, name="claimlock", daemon=True)
-        self.thread.start()
 
     def _run(self) -> None:
-        asyncio.set_event_loop(self.loop)
+        green.adapt()
         self.loop.run_forever()
 
     def submit(self, make: Callable[[], Coroutine[Any, Any, T]], on_done: Callable[[], object]) -> Job[T]:
@@ -133,11 +132,14 @@ def current() -> Runtime:
     if found is not None and found.pid == os.getpid():
         return found
     with _lock:
-        if _current is None or _current.pid != os.getpid():
-            _inherited.append(_current)
-            _current = Runtime()
-            _register_worker_finalizer()
-        return _current
+        if _current is not None and _current.pid == os.getpid():
+            return _current
+        _inherited.append(_current)
+        created = _current = Runtime()
+    # Under gevent this switches greenlets, which would deadlock on a lock that was created before patching.
+    created.thread.start()
+    _register_worker_finalizer()
+    return created
 
 
 def close_at_exit(closable: Closable) -> None:

@@ -85,6 +85,13 @@ def _fields(value: Any) -> dict[str, Any]:
     return {name: getattr(value, name) for name in _field_names(value.__class__) if hasattr(value, name)}
 
 
+def _visible(value: Any, fields: dict[str, Any]) -> dict[str, Any]:
+    """Refuses a value whose state is all outside its fields, because it would equal every other of its class."""
+    if not fields and (getattr(value, "__dict__", None) or getattr(value, "__pydantic_private__", None)):
+        raise TypeError(f"{value.__class__.__name__} has attributes, but no fields")
+    return fields
+
+
 def _load_record(cls: Any, state: dict[str, Any]) -> Any:
     # __init__ is skipped: __post_init__ and converters have already been applied to these values.
     value = object.__new__(cls)
@@ -118,7 +125,8 @@ def _load_pydantic(cls: Any, state: dict[str, Any]) -> Any:
 def _pydantic_fields(value: Any) -> dict[str, Any]:
     if not hasattr(value, "model_extra"):
         raise TypeError("pydantic 1 models are not supported")
-    return {name: getattr(value, name) for name in value.__class__.model_fields} | (value.model_extra or {})
+    fields = {name: getattr(value, name) for name in value.__class__.model_fields}
+    return _visible(value, fields | (value.model_extra or {}))
 
 
 def _primary_key(model: object, key: object) -> object:
@@ -152,7 +160,9 @@ _TEXT = Codec(str, _construct)
 _MAPPING = Codec(dict, None)
 _ENUM = Codec(lambda member: member.value, _construct)
 _NAMED_TUPLE = Codec(list, lambda cls, items: cls._make(items))
-_RECORD = Codec(lambda value: getattr(value, "__dict__", {}) | _fields(value), _load_record, _fields)
+_RECORD = Codec(
+    lambda value: getattr(value, "__dict__", {}) | _fields(value), _load_record, lambda it: _visible(it, _fields(it))
+)
 _SQLALCHEMY_MODEL = Codec(lambda model: _primary_key(model, model._sa_instance_state.identity), None)
 MULTI_DICT = Codec(lambda form: dict(form.lists()), None)
 

@@ -8,12 +8,13 @@ from collections.abc import Awaitable, Callable, MutableMapping
 from typing import Any, TypeAlias
 
 from ..request import Response
-from .asgi_request import Request, Scope
+from .asgi_request import Request, Scope, incoming_of, is_routed
 from .client_adapter import AsyncAdapter
-from .fingerprint import Content, operation_of
+from .fastapi_commit import watch_routes
+from .fingerprint import Content
 from .guard import EXECUTION, Answer, Execution, Guard
 from .handle import AsyncHandle
-from .incoming import CUT_OFF, Fingerprints, Incoming, Unreadable, too_large
+from .incoming import CUT_OFF, Fingerprints, Unreadable, too_large
 from .options import MiddlewareSettings, Options
 from .response_buffer import ResponseBuffer, ResponseWithheld
 from .spool import Spool
@@ -28,6 +29,8 @@ ASGIApp: TypeAlias = Callable[[Scope, Receive, Send], Awaitable[None]]
 EXCHANGE = "claimlock.exchange"
 #: The scope key of the options with which the ASGI middleware handles the request.
 MIDDLEWARE = "claimlock.middleware"
+#: The scope key of the guard of an ASGI middleware that does not protect the request's method.
+SKIPPED = "claimlock.skipped"
 
 # Hidden from the application, because their output cannot be buffered.
 _HIDDEN_EXTENSIONS = ("http.response.pathsend", "http.response.zerocopysend", "http.response.trailers")
@@ -81,8 +84,7 @@ class Exchange:
         self._guard = guard
         self._scope = scope
         self._body = Spool()
-        request = Request(scope, self._body)
-        self._incoming = Incoming(request, operation_of(request.method, request.target), self._header)
+        self._incoming = incoming_of(scope, self._body)
         self._is_decided = False
         self._admitted: Execution[Request, Any] | Answer | None = None
         self._out = ResponseBuffer(guard.options.max_response)
@@ -93,10 +95,8 @@ class Exchange:
         self._client_gone = False
         self._is_ending = False
         self._finished = asyncio.Event()
-
-    def _header(self, name: str) -> list[bytes]:
-        wanted = name.lower().encode("latin-1")
-        return [value for header, value in self._scope["headers"] if header.lower() == wanted]
+        if "fastapi.routing" in sys.modules:
+            watch_routes()
 
     async def serve(self, app: ASGIApp, *, deferred: bool = False) -> None:
         """Serves the request. If ``deferred``, the application calls ``admit`` once it has authenticated the caller."""
@@ -107,7 +107,7 @@ class Exchange:
         try:
             has_key = self._guard.has_key(incoming)
             if has_key:
-                content_types = self._header("content-type")
+                content_types = incoming.header("content-type")
                 content = Content(content_types[0].decode("latin-1") if content_types else "")
                 # The outer layer has applied its own limit.
                 limit = None if EXECUTION in scope else self._guard.options.max_body
@@ -167,6 +167,8 @@ class Exchange:
             self._body.close()
             if offered:
                 scope["extensions"] = offered
+            if isinstance(self._admitted, Execution):
+                await self._admitted.commit()
 
     async def _receive(self) -> Message:
         if not self._finished.is_set() and (message := await _next_of(self._body)) is not None:
@@ -214,7 +216,11 @@ class Exchange:
                 [(name.decode("latin-1"), value) for name, value in start.get("headers", ())],
                 self._out.rest() if self._out.whole else b"",
             )
+            execution.started = execution.started or is_routed(self._scope)
             response = await execution.finish(own, whole=self._out.whole)
+            # The response is sent before it is stored, so a later failure must not let a retry run.
+            if execution.uncommitted and (refusal := await self._guard.upgrade(execution.subject, execution)):
+                response = refusal.response
             if response is own:
                 if not self._forwarding:
                     await self._forward(start)
@@ -247,9 +253,9 @@ def _status_of(error: BaseException) -> int | None:
     return error.status_code if exceptions is not None and isinstance(error, exceptions.HTTPException) else None
 
 
-def asgi_guard(settings: MiddlewareSettings[Request]) -> Guard[Request, Any]:
+def asgi_guard(settings: MiddlewareSettings[Request], *, all_writes: bool = False) -> Guard[Request, Any]:
     """Validates the settings. Raises ``BadOptions``."""
-    options = Options.of(settings)
+    options = Options.of(settings, all_writes=all_writes)
     return Guard(options, AsyncAdapter(options.client), _response_of)
 
 

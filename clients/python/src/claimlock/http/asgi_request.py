@@ -9,7 +9,8 @@ from functools import cached_property
 from typing import Any, TypeAlias
 from urllib.parse import quote
 
-from .incoming import Headers
+from .fingerprint import operation_of
+from .incoming import Headers, Incoming
 from .spool import Spool
 
 Scope: TypeAlias = MutableMapping[str, Any]
@@ -75,6 +76,27 @@ class Request:
     def json(self) -> Any:
         """The body as JSON."""
         return json.loads(self.body())
+
+
+def incoming_of(scope: Scope, body: Spool) -> Incoming[Request]:
+    """Describes a request without reading its body."""
+
+    def header(name: str) -> list[bytes]:
+        wanted = name.lower().encode("latin-1")
+        return [value for each, value in scope["headers"] if each.lower() == wanted]
+
+    request = Request(scope, body)
+    scheme, target = scope.get("scheme", "http"), request.target
+    return Incoming(request, operation_of(request.method, target), header, scheme=scheme, target=target)
+
+
+def is_routed(scope: Scope) -> bool:
+    """Whether Starlette has passed the request to a route, as opposed to a mounted application."""
+    if "endpoint" not in scope:
+        return False
+    # Not every router sets scope["route"].
+    routes = (scope.get("route"), *getattr(scope.get("app"), "routes", ()))
+    return any(getattr(route, "endpoint", None) is scope["endpoint"] for route in routes)
 
 
 def route_path(scope: Scope) -> str:

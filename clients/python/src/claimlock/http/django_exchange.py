@@ -11,6 +11,7 @@ from asgiref.sync import async_to_sync, sync_to_async
 from django.http import HttpRequest
 from django.http.response import HttpResponseBase
 
+from .._core.transaction import open_transactions
 from .client_adapter import run
 from .django_request import read_body, rewind_body, target
 from .django_response import AsgiInterface, ServerInterface, django_response, on_close, settle
@@ -31,9 +32,10 @@ class Exchange:
         request: HttpRequest,
         interface: ServerInterface,
         marks: tuple[Mark, ...] | None,
-        guard_of: Callable[[tuple[Mark, ...]], Guard[HttpRequest, Any] | None],
+        is_route: bool,
+        guard_of: Callable[[tuple[Mark, ...], bool], Guard[HttpRequest, Any] | None],
     ) -> None:
-        """``marks`` is None if the request is exempt."""
+        """``marks`` is None if the request is exempt. ``is_route`` says that the last one is on one route."""
         self.raised: BaseException | None = None
         self.uncaught = False
         self._request = request
@@ -44,9 +46,9 @@ class Exchange:
         self._point: object = None
         self._body: Spool | None = None
         self._answer: Answer | None = None
-        self._execution: Execution[HttpRequest, Any] | None = None
+        self.execution: Execution[HttpRequest, Any] | None = None
         if marks is not None:
-            self._add(guard_of(marks))
+            self._add(guard_of(marks, is_route))
 
     @cached_property
     def _incoming(self) -> Incoming[HttpRequest]:
@@ -54,7 +56,11 @@ class Exchange:
         return incoming_of(request, request.META, operation_of(request.method or "", target(request)))
 
     def _add(self, guard: Guard[HttpRequest, Any] | None) -> None:
-        if guard is None or self._request.method not in guard.options.methods:
+        if guard is None:
+            return
+        if not guard.options.protects(method := self._request.method or ""):
+            if self._marks:
+                guard.warn_if_ignored(method, self._incoming.header)
             return
         self._pending.append(guard)
         if self._body is None and guard.has_key(self._incoming):
@@ -67,12 +73,16 @@ class Exchange:
             self._point = claim_point(view, self._request.method or "")
         return self.reach(VIEW)
 
+    def add_mark(self, mark: Mark, is_route: bool) -> None:
+        """Applies a nested mark, or one hidden by a decorator that does not use ``functools.wraps``."""
+        if self._marks is not None and mark not in self._marks:
+            self._marks += (mark,)
+            self._add(self._guard_of(self._marks, is_route))
+
     def reach(self, point: object) -> bool:
         """Notes that the request has reached a point. Returns whether it must be admitted here."""
-        if isinstance(point, Mark) and self._marks is not None and point not in self._marks:
-            # A nested mark, or one hidden by a decorator that does not use functools.wraps.
-            self._marks += (point,)
-            self._add(self._guard_of(self._marks))
+        if isinstance(point, Mark):
+            self.add_mark(point, is_route=True)
         if point is self._point:
             self._point = None
         return self._point is None and bool(self._pending)
@@ -97,7 +107,7 @@ class Exchange:
                 return refusal
         if self._body is not None:
             rewind_body(request, self._body)
-        held = self._execution or getattr(request, "scope", request.META).get(EXECUTION)
+        held = self.execution or getattr(request, "scope", request.META).get(EXECUTION)
         # A guard stays pending until it admits the request, in case a decorator calls the view again.
         while self._pending:
             admitted = await self._pending[0].admit(self._incoming, held)
@@ -105,9 +115,11 @@ class Exchange:
                 self._answer = admitted
                 return django_response(admitted.response)
             if admitted is not None:
-                held = self._execution = admitted
+                held = self.execution = admitted
             del self._pending[0]
         self._answer = None
+        if held is not None:
+            held.started = True
         request.idempotency = held and Handle(held)  # type: ignore[attr-defined]
         return None
 
@@ -122,19 +134,21 @@ class Exchange:
         if self._pending and isinstance(body := self._incoming.content, Unreadable) and body is not CONSUMED:
             # Inner layers must not parse what is left of the body.
             return django_response((await self._pending[0].problem(self._request, body.problem, body.detail)).response)
+        transactions = [] if self._marks is None else await self._interface.call(open_transactions)
         try:
             response = await self._interface.respond(self._request)
         except (Exception, asyncio.CancelledError) as error:
-            if self._execution is not None:
-                await self._execution.fail(error)
+            if self.execution is not None:
+                await self.execution.fail(error)
             raise
         if self._answer is not None:
             # A stored response has been through the inner layers already: discard their second pass.
             response = django_response(self._answer.response, response)
-        if self._execution is None:
+        if self.execution is None:
             return response
-        self._execution.record_error(self.raised)
+        self.execution.transactions = transactions
+        self.execution.record_error(self.raised)
         if self.uncaught:
-            await self._execution.fail(self.raised or RuntimeError("an inner layer raised"))
+            await self.execution.fail(self.raised or RuntimeError("an inner layer raised"))
             return response
-        return await settle(self._execution, response, self._interface)
+        return await settle(self.execution, response, self._interface)

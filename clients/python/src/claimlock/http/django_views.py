@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import sys
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -15,9 +16,9 @@ from django.core.exceptions import ImproperlyConfigured
 from django.http import HttpRequest
 from django.views import View
 
-from .options import MiddlewareSettings
+from .guard import running
+from .options import SAFE_METHODS, MiddlewareSettings
 
-SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})
 MARK = "claimlock_mark"
 #: The request attribute that holds its ``Exchange``.
 EXCHANGE = "_claimlock_exchange"
@@ -46,6 +47,17 @@ def marks_of(view: Any, method: str) -> tuple[Mark, ...]:
     inherited = next((mark for mark in bases if mark and mark.settings is not None), None)
     found = (getattr(cls, MARK, None), getattr(view, MARK, None), _handler_mark(getattr(cls, name, None)) or inherited)
     return tuple(mark for mark in found if mark is not None)
+
+
+def marks_route(view: Any, method: str) -> bool:
+    """Whether a marked view's most specific mark is on one route or handler, and not on a whole class."""
+    cls, name = _handler_of(view, method)
+    # Without these handlers, the default methods would leave a class's mark with nothing to protect.
+    if not any(hasattr(cls, each) for each in ("post", "patch", "get_extra_actions")):
+        return True
+    on_handler = any(_handler_mark(vars(base).get(name)) for base in cls.__mro__)
+    # as_view() copies the attributes of dispatch().
+    return on_handler or getattr(view, MARK, None) not in (None, getattr(cls.dispatch, MARK, None))
 
 
 def claim_point(view: Any, method: str) -> object:
@@ -103,6 +115,9 @@ def _allow(request: HttpRequest) -> Any:
 
 
 def _require_middleware(*args: Any) -> None:
+    # Test settings often shorten MIDDLEWARE. Django's runner and pytest-django both call setup_test_environment().
+    if hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data"):
+        return
     for arg in args:
         # A request from RequestFactory has no resolver_match, so unit tests can call a view directly.
         if getattr(arg, "resolver_match", None) and arg.method not in SAFE_METHODS and not hasattr(arg, EXCHANGE):
@@ -120,6 +135,8 @@ def hooked(cls: Any) -> Any:
         if (mark := getattr(self, MARK, None)) and mark.settings is not None:
             _require_middleware(*args)
         if hasattr(getattr(self, "request", None), EXCHANGE) and self.request.method not in SAFE_METHODS:
+            if mark and mark.settings is not None and not _handler_mark(getattr(self, self.request.method.lower(), 0)):
+                getattr(self.request, EXCHANGE).add_mark(mark, is_route=False)
             _gate_handler(self, self.request.method.lower())
         return own(self, *args, **kwargs) if own else super(cls, self).dispatch(*args, **kwargs)
 
@@ -149,22 +166,30 @@ def _gate_handler(view: Any, name: str) -> None:
 def gated(view: Callable[..., Any], point: object) -> Callable[..., Any]:
     """Wraps a view or handler method so that a request whose claim point this is gets claimed first."""
 
-    def due(*args: Any) -> Any:
+    def exchange_of(*args: Any) -> Any:
         # REST framework's request forwards attribute lookups to Django's.
         exchange = next((getattr(arg, EXCHANGE) for arg in args if hasattr(arg, EXCHANGE)), current_exchange.get(None))
         if exchange is None and isinstance(point, Mark):
             _require_middleware(*args)
-        return exchange if exchange is not None and exchange.reach(point) else None
+        return exchange
 
     def call(*args: Any, **kwargs: Any) -> Any:
-        if (exchange := due(*args, *kwargs.values())) and (response := exchange.admit_sync(view)) is not None:
+        if (exchange := exchange_of(*args, *kwargs.values())) is None:
+            return view(*args, **kwargs)
+        is_unclaimed = exchange.execution is None
+        if exchange.reach(point) and (response := exchange.admit_sync(view)) is not None:
             return _finalized(response, args)
-        return view(*args, **kwargs)
+        with running(exchange.execution, view, is_unclaimed):
+            return view(*args, **kwargs)
 
     async def call_async(*args: Any, **kwargs: Any) -> Any:
-        if (exchange := due(*args, *kwargs.values())) and (response := await exchange.admit_async(view)) is not None:
+        if (exchange := exchange_of(*args, *kwargs.values())) is None:
+            return await view(*args, **kwargs)
+        is_unclaimed = exchange.execution is None
+        if exchange.reach(point) and (response := await exchange.admit_async(view)) is not None:
             return _finalized(response, args)
-        return await view(*args, **kwargs)
+        with running(exchange.execution, view, is_unclaimed):
+            return await view(*args, **kwargs)
 
     return wraps(view)(call_async if iscoroutinefunction(view) else call)
 

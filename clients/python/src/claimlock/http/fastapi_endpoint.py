@@ -19,7 +19,7 @@ from starlette.requests import HTTPConnection
 from starlette.routing import get_name
 
 from .asgi_exchange import EXCHANGE, Exchange
-from .guard import EXECUTION, Answer
+from .guard import EXECUTION, Answer, running
 from .handle import AsyncHandle
 
 _GATED = "_claimlock_gated"
@@ -44,10 +44,20 @@ def gated(path: str, endpoint: Callable[..., Any], scope_dependency: Any) -> Cal
         return endpoint(**own, **dict.fromkeys(claims, handle))
 
     async def call_async(**values: Any) -> Any:
-        return await _admit(values[_CONNECTION]) or await invoke(values)
+        scope = values[_CONNECTION].scope
+        is_unclaimed = EXECUTION not in scope
+        if response := await _admit(values[_CONNECTION]):
+            return response
+        with running(scope.get(EXECUTION), endpoint, is_unclaimed):
+            return await invoke(values)
 
     def call_sync(**values: Any) -> Any:
-        return from_thread.run(_admit_for_thread, values[_CONNECTION]) or invoke(values)
+        scope = values[_CONNECTION].scope
+        is_unclaimed = EXECUTION not in scope
+        if response := from_thread.run(_admit_for_thread, values[_CONNECTION]):
+            return response
+        with running(scope.get(EXECUTION), endpoint, is_unclaimed):
+            return invoke(values)
 
     def call_generator(**values: Any) -> Any:
         return invoke(values)

@@ -9,16 +9,20 @@ from __future__ import annotations
 import inspect
 import json
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import Any, Generic, TypeVar
 
 from .. import outcome
-from .._core import wire
+from .._core import transaction, wire
+from .._core.effect import refused_by
 from .._core.failure import UNKNOWN_OUTCOME
+from ..client import Claim
 from ..errors import CallFailed, ClaimlockError, ErrorKind, Loss
 from ..request import Effect, OnLeaseOver, Request, Response
 from ..v1 import coordination_pb2 as pb
+from . import redirect
 from .breaker import breaker_of
 from .client_adapter import C, ClientAdapter
 from .encoding import negotiate
@@ -26,7 +30,7 @@ from .events import Event, Hook
 from .fingerprint import custom_fingerprint
 from .incoming import CONSUMED, Fingerprints, Incoming, Unreadable
 from .key import MalformedKey, parse_key
-from .options import Options, stored_by_default
+from .options import SAFE_METHODS, Options, stored_by_default
 from .problem import Problem, ProblemDetails, with_json_body
 from .response import replayed, stored_headers
 from .scope import InvalidScope, normalize_scope
@@ -51,6 +55,7 @@ class Subject(Generic[R]):
     scope: str
     operation: str
     accept_encoding: str | None
+    url: str = ""
 
 
 @dataclass(frozen=True)
@@ -73,6 +78,14 @@ class Guard(Generic[R, C]):
         self.options = options
         self._adapter = port
         self._response_of = response_of
+        self._has_warned = False
+
+    def warn_if_ignored(self, method: str, header: Callable[[str], object]) -> None:
+        """Reports the first write whose key the default methods ignore, in case this layer is meant for its route."""
+        is_default = self.options.methods is Options.methods
+        if is_default and not self._has_warned and method not in SAFE_METHODS and header(self.options.header):
+            self._has_warned = True
+            _log.warning("%s requests are not protected unless their handler is marked or methods= lists them", method)
 
     def has_key(self, incoming: Incoming[R]) -> bool:
         """Whether the request has a valid key, in which case ``admit`` needs its content."""
@@ -122,7 +135,10 @@ class Guard(Generic[R, C]):
         if options.fingerprint is not None:
             content = [custom_fingerprint(await _maybe_await(options.fingerprint(request)))]
         accepted = incoming.header("Accept-Encoding")
-        subject = Subject(request, key, "", operation, b",".join(accepted).decode("latin-1") if accepted else None)
+        encodings = b",".join(accepted).decode("latin-1") if accepted else None
+        subject = Subject(request, key, "", operation, encodings, incoming.url())
+        if not content:
+            return await self._misconfigured(subject, RuntimeError("the key was set too late: use outer middleware"))
         if isinstance(content, Unreadable):
             return await self._misconfigured(subject, RuntimeError(content.detail))
         if options.scope is not None:
@@ -135,6 +151,7 @@ class Guard(Generic[R, C]):
     async def _claim(self, subject: Subject[R], fingerprints: Fingerprints) -> Execution[R, C] | Answer | None:
         options = self.options
         fail_open = options.fail_open
+        first = None
         for content in fingerprints:
             asked = Request(
                 key=subject.key,
@@ -147,6 +164,7 @@ class Guard(Generic[R, C]):
                 on_lease_over=options.on_lease_over,
                 **content,
             )
+            first = first or asked
             try:
                 attempt = await self._begin(asked, fail_open)
             except ClaimlockError as error:
@@ -155,6 +173,11 @@ class Guard(Generic[R, C]):
                 break
             # The key is known to be in use, so an outage must not let the handler run.
             fail_open = False
+        if first and isinstance(attempt, outcome.Mismatch) and attempt.operation != subject.operation:
+            try:
+                attempt = await redirect.find(self._adapter, first) or attempt
+            except ClaimlockError as error:
+                return await self._refused(subject, error, fail_open=False)
         return await self._decide(subject, asked, attempt)
 
     async def _begin(self, asked: Request, fail_open: bool) -> outcome.Attempt[C]:
@@ -184,11 +207,11 @@ class Guard(Generic[R, C]):
                 text = "nested idempotency layers have different scopes: exclude this route from the outer layer"
                 return await self._misconfigured(subject, ValueError(text))
         is_stricter = OnLeaseOver.MARK_UNCERTAIN == options.on_lease_over != outer.asked.on_lease_over
-        answer = await self._upgrade(subject, outer) if is_stricter else None
+        answer = await self.upgrade(subject, outer) if is_stricter else None
         outer.rejected = answer is not None
         return answer
 
-    async def _upgrade(self, subject: Subject[R], outer: Execution[Any, Any]) -> Answer | None:
+    async def upgrade(self, subject: Subject[R], outer: Execution[Any, Any]) -> Answer | None:
         """Repeats the claim with its token, so that MARK_UNCERTAIN applies even if this process is killed."""
         outer.asked = replace(outer.asked, on_lease_over=OnLeaseOver.MARK_UNCERTAIN)
         message, core = wire.claim_request(outer.asked), outer.claim._core
@@ -319,6 +342,15 @@ class Execution(Generic[R, C]):
         self, guard: Guard[R, C], port: ClientAdapter[C], subject: Subject[R], asked: Request, claim: C
     ) -> None:
         self.claim = claim
+        claim._claim.is_running = True
+        self.started = False
+        """Whether the adapter saw the handler start."""
+        self.awaits_commit = False
+        """Makes ``finish`` keep its response in ``uncommitted`` until ``commit`` is called."""
+        self.uncommitted: tuple[Response, Response | None] | None = None
+        self.commit_failed = False
+        self.transactions: list[Any] = []
+        """The Django connections on which outer middleware has opened a transaction."""
         self.changed_nothing = False
         self.claim_used = False
         """Whether the handler saved a checkpoint or derived a downstream key."""
@@ -340,7 +372,7 @@ class Execution(Generic[R, C]):
     async def fail(self, error: BaseException, status: int | None = None) -> None:
         """The application raised. ``status`` is what the framework will map the error to, if that is known."""
         self.record_error(error)
-        self.changed_nothing |= self._is_refusal(status)
+        self.changed_nothing |= self._is_refusal(Response(status or 500))
         await self._abandon(f"raised {type(error).__name__}")
 
     async def finish(self, response: Response, *, whole: bool = True) -> Response:
@@ -348,14 +380,38 @@ class Execution(Generic[R, C]):
 
         ``whole`` is False if the body exceeded the limit. The claim is then completed without it.
         """
-        refused = self._is_refusal(response.status)
-        if refused or self.rejected or not self._stores(response.status):
+        refused = self._is_refusal(response)
+        has_failed = self.commit_failed and not self.awaits_commit
+        if refused or self.rejected or has_failed or not self._stores(response.status):
             self.changed_nothing = self.changed_nothing or refused
             await self._abandon(f"status {response.status}")
+            if refused and not self.rejected and response.status in redirect.STATUSES:
+                await redirect.store(self._adapter, self.asked, self.subject.url, response)
             return response
-        self.claim._claim.mark_done()
+        transactions = [each for each in self.transactions if each.in_atomic_block and response.status < 400]
+        if not (transactions or self.awaits_commit):
+            self.claim._claim.mark_done()
         whole = whole and len(response.body) <= self.max_response
         record = await self._record(response if whole else replace(response, body=b""), whole)
+        if transactions:
+            claim = Claim(self.claim._core, self.claim._ref)
+            transaction.Uncommitted(claim, self.asked, record).store_after(transactions)
+        elif self.awaits_commit:
+            self.uncommitted = response, record
+        else:
+            return await self._store(response, record)
+        return response
+
+    async def commit(self) -> Response | None:
+        """Settles the response that ``finish`` kept. Returns a replacement for it, if one must be sent."""
+        kept, self.uncommitted, self.awaits_commit = self.uncommitted, None, False
+        if self.commit_failed and not self.claim._claim.is_settled:
+            await self._abandon("failed after producing its response")
+        elif kept and not self.commit_failed and (verdict := await self._store(*kept)) is not kept[0]:
+            return verdict
+        return None
+
+    async def _store(self, response: Response, record: Response | None) -> Response:
         try:
             loss = await self._complete(self.claim, record)
         except ClaimlockError as error:
@@ -364,8 +420,11 @@ class Execution(Generic[R, C]):
             return response
         return await self._lost(loss, record, response)
 
-    def _is_refusal(self, status: int | None) -> bool:
-        return not self.claim_used and (self.rejected or status in self.refusals)
+    def _is_refusal(self, response: Response) -> bool:
+        refuses = response.status in self.refusals and not self.commit_failed
+        if refuses and response.status in redirect.STATUSES:
+            refuses = not self.started and redirect.is_routing(self.subject.url, response)
+        return not self.claim_used and (self.rejected or refuses)
 
     def _stores(self, status: int) -> bool:
         try:
@@ -440,6 +499,20 @@ class Execution(Generic[R, C]):
         except ClaimlockError as error:
             # The lease will expire by itself.
             await self._guard.store_error(self.subject, Problem.UNAVAILABLE, error)
+
+
+@contextmanager
+def running(execution: Execution[Any, Any] | None, handler: object, claimed_here: bool) -> Iterator[None]:
+    """Surrounds a call of the handler. If it directly follows the claim, a busy ``@locked`` frees the key."""
+    if execution is not None:
+        execution.started, execution.rejected = True, False
+    try:
+        yield
+    except Exception as error:
+        # Freeing the key would discard an earlier attempt's checkpoint.
+        if execution is not None and claimed_here and refused_by(handler, error) and not execution.claim.checkpoint:
+            execution.rejected = True
+        raise
 
 
 _PROBLEMS = {

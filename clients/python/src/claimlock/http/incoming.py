@@ -46,6 +46,14 @@ class Incoming(Generic[R]):
     """Returns all values of a header."""
     content: Fingerprints | Unreadable = ()
     """Empty until the body is read, which is only necessary if the request has a key."""
+    scheme: str = "http"
+    target: str = ""
+    """``path?query`` as it was sent."""
+
+    def url(self) -> str:
+        """The URL as the caller sees it."""
+        scheme, host = (b",".join(self.header(name)).decode("latin-1") for name in ("X-Forwarded-Proto", "Host"))
+        return f"{scheme.partition(',')[0] or self.scheme}://{host or 'localhost'}{self.target}"
 
 
 class Headers(Mapping[str, str]):

@@ -19,6 +19,7 @@ R = TypeVar("R")
 #: The statuses to store, as a collection or a predicate.
 Statuses: TypeAlias = Collection[int] | Callable[[int], bool]
 
+SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})
 _NOT_STORED = frozenset({408, 409, 425, 429})
 _MEBIBYTE = 1024 * 1024
 
@@ -41,7 +42,7 @@ class MiddlewareSettings(TypedDict, Generic[R], total=False):
     required: bool
     """Whether to reject a request without a key (400). Default True. If False, it runs unprotected."""
     methods: Collection[str]
-    """The methods to protect. Default POST and PATCH."""
+    """The methods to protect. Default POST and PATCH; on one route, all except GET, HEAD, OPTIONS and TRACE."""
     header: str
     """Default ``Idempotency-Key``."""
     fingerprint: Callable[[R], Any]
@@ -50,7 +51,7 @@ class MiddlewareSettings(TypedDict, Generic[R], total=False):
     """Returns the operation name, at most 255 bytes. Default: ``METHOD path?query`` as sent."""
     stored_statuses: Statuses
     """Default: 200 to 499 without 408, 409, 425 and 429. Others are abandoned with effect UNKNOWN. Unless this is
-    set, a 401, 429, 307 or 308 frees the key if the handler has not used its claim."""
+    set, a 401, 429 or routing redirect frees the key if the handler has not used its claim."""
     response_headers: HeaderFilter
     """Selects the response headers to store. Default: all except Set-Cookie, Date and hop-by-hop headers."""
     retention: Duration
@@ -101,6 +102,8 @@ class Options(Generic[R]):
     on_lease_over: OnLeaseOver
     required: bool = True
     methods: frozenset[str] = frozenset({"POST", "PATCH"})
+    all_writes: bool = False
+    """Whether these are the options of one route, whose mark does not list its methods."""
     header: str = "Idempotency-Key"
     fingerprint: Callable[[R], Any] | None = None
     operation: Callable[[R], Any] | None = None
@@ -126,8 +129,12 @@ class Options(Generic[R]):
     problem_base: str = PROBLEM_BASE
     problem_body: Callable[[ProblemDetails, R], Any] | None = None
 
+    def protects(self, method: str) -> bool:
+        """Whether requests with this method are protected."""
+        return method in self.methods or (self.all_writes and method not in SAFE_METHODS)
+
     @staticmethod
-    def of(settings: MiddlewareSettings[R]) -> Options[R]:
+    def of(settings: MiddlewareSettings[R], *, all_writes: bool = False) -> Options[R]:
         """Raises ``BadOptions`` if an option is missing, unknown or out of range."""
         given: dict[str, Any] = dict(settings)
         unknown = given.keys() - MiddlewareSettings.__annotations__.keys()
@@ -150,7 +157,7 @@ class Options(Generic[R]):
                 raise BadOptions(f"{name} must be more than 0 seconds")
         if _seconds(given.get("wait", 0.0)) < 0:
             raise BadOptions("wait must not be negative")
-        return Options(**given)
+        return Options(**given, all_writes=all_writes)
 
 
 def _read_scope(given: dict[str, Any]) -> None:

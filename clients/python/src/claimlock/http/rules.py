@@ -49,7 +49,11 @@ class Rules(Generic[R]):
         self._default = build(settings)
         self._rules = [(rule, build({**settings, **rule.settings}) if rule.protect else None) for rule in rules]
 
+    def match(self, path: str) -> Guard[R, Any] | None:
+        """None if the path is exempt."""
+        return next((guard for rule, guard in self._rules if rule.matches(path)), self._default)
+
     def guard_of(self, method: str, path: str) -> Guard[R, Any] | None:
         """None if the request is exempt."""
-        guard = next((guard for rule, guard in self._rules if rule.matches(path)), self._default)
+        guard = self.match(path)
         return guard if guard is not None and method in guard.options.methods else None

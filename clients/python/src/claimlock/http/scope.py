@@ -15,8 +15,9 @@ _OBJECT = re.compile(r"\[object [^\[\]]+\]|<.{1,255} at 0x[0-9a-fA-F]+>")
 class InvalidScope(TypeError):
     """The value does not identify one user, so using it could replay one user's response to another."""
 
-    def __init__(self, value: str) -> None:
-        super().__init__(
+    def __str__(self) -> str:
+        value = super().__str__()
+        return (
             f"scope returned {value}: authenticate the request first and return the user's id as a string, an integer "
             "or a UUID, or set shared=True if all callers share their keys"
         )

@@ -22,7 +22,10 @@ def incoming_of(request: R, environ: Mapping[str, Any], operation: str | None = 
         value = environ.get(f"HTTP_{name.upper().replace('-', '_')}")
         return [] if value is None else [value.encode("latin-1")]
 
-    return Incoming(request, operation or operation_of(environ["REQUEST_METHOD"], _target(environ)), header)
+    if operation:
+        return Incoming(request, operation, header)
+    scheme, target = environ.get("wsgi.url_scheme", "http"), _target(environ)
+    return Incoming(request, operation_of(environ["REQUEST_METHOD"], target), header, scheme=scheme, target=target)
 
 
 def _target(environ: Mapping[str, Any]) -> str:

@@ -1,0 +1,84 @@
+"""Keeps a FastAPI response from being stored until its ``yield`` dependencies have exited, because they may commit.
+
+Since FastAPI 0.118, a route sends its response, runs the background tasks, and only then exits those dependencies.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import cache
+from typing import TYPE_CHECKING, Any
+
+from .guard import EXECUTION
+
+if TYPE_CHECKING:
+    from .asgi_exchange import Message, Receive, Send
+    from .asgi_request import Scope
+
+# Seconds that a response waits for background tasks.
+_BACKGROUND_WAIT = 0.05
+
+
+@cache
+def watch_routes() -> None:
+    """Wraps ``APIRoute.handle`` once. Further out, other middleware can hide when and how a route ends."""
+    from fastapi.routing import APIRoute
+
+    original = APIRoute.handle
+
+    async def handle(self: APIRoute, scope: Scope, receive: Receive, send: Send) -> None:
+        response = _HeldResponse(scope, send)
+        try:
+            await original(self, scope, receive, response.send)
+        except BaseException:
+            if response.is_held:
+                scope[EXECUTION].commit_failed = True
+            raise
+        else:
+            await response.flush()
+        finally:
+            if response.sent_early is not None:
+                await response.sent_early
+
+    APIRoute.handle = handle  # type: ignore[method-assign]
+
+
+class _HeldResponse:
+    """Withholds the end of a claimed request's response while it has open dependencies."""
+
+    def __init__(self, scope: Scope, send: Send) -> None:
+        self.is_held = False
+        self.sent_early: asyncio.Task[None] | None = None
+        self._scope = scope
+        self._send = send
+        self._messages: list[Message] = []
+
+    async def send(self, message: Message) -> None:
+        stack: Any = self._scope.get("fastapi_inner_astack")
+        if message["type"] == "http.response.start" and EXECUTION in self._scope:
+            self._scope[EXECUTION].started = True
+            self.is_held = stack is not None and bool(stack._exit_callbacks)
+        if not self.is_held:
+            return await self._send(message)
+        self._messages.append(message)
+        if message.get("more_body"):
+            await self.flush()
+        elif message["type"] == "http.response.body":
+            self._timer = asyncio.get_running_loop().call_later(_BACKGROUND_WAIT, self._send_early)
+            stack.push(self._before_exit)
+
+    def _before_exit(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        self._timer.cancel()
+        if error is not None:
+            # A background task failed. That does not change the response, but it may prevent the commit.
+            self._scope[EXECUTION].commit_failed = True
+            self._send_early()
+
+    def _send_early(self) -> None:
+        self._scope[EXECUTION].awaits_commit = True
+        self.sent_early = self.sent_early or asyncio.create_task(self.flush())
+
+    async def flush(self) -> None:
+        messages, self._messages = self._messages, []
+        for message in messages:
+            await self._send(message)
