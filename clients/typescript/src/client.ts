@@ -46,7 +46,10 @@ import type {
 } from "./types.js";
 import { checkWork, generatorError } from "./util/check-work.js";
 import { onAbort } from "./util/signals.js";
-import { withTimeout } from "./util/time.js";
+import { now, withTimeout } from "./util/time.js";
+
+/** How long `close` may take to stop work or to detach its lease. */
+const STOP_TIMEOUT = 2_000;
 
 const service = CoordinationService.method;
 
@@ -158,7 +161,7 @@ export class Claimlock implements AsyncDisposable {
     }
     const unlisten = onAbort(signal, () => lock.interrupt(signal?.reason));
     try {
-      const working = (async () => work(lock))();
+      const working = lock.run(work);
       const done = await unlessLost(lock, working);
       if (lock.loss !== undefined) {
         throw lock.loss;
@@ -244,8 +247,13 @@ export class Claimlock implements AsyncDisposable {
     if (defaultClient === this) {
       defaultClient = undefined;
     }
+    const limit = now() + (options.timeout ?? Number.POSITIVE_INFINITY);
     // After a timeout, the remaining leases are left to expire.
-    await withTimeout(options.timeout ?? Number.POSITIVE_INFINITY, background.drain(), { keepsAlive: false });
+    const drain = () => withTimeout(limit - now(), background.drain(), { keepsAlive: false });
+    await drain();
+    await keepAlive.stopWork(Math.min(STOP_TIMEOUT, limit - now()));
+    // The stopped work may have a result to store.
+    await drain();
     keepAlive.close();
     rpc.close();
   }

@@ -32,8 +32,10 @@ export function idempotency<T = unknown>(options: IdempotencyOptions<Request, T>
   return async (req, res, next) => {
     try {
       const { rawBody, route } = req as { rawBody?: unknown; route?: Route };
+      // `use("/pay", …)` may be meant for that path alone.
+      const prefix = req.baseUrl && req.path === "/" ? "unknown" : "wide";
       // `req.route` stays set after a route has passed the request on, but only a route has a `next` of its own.
-      const mount = route === undefined || next === req.next ? "wide" : isCatchAll(route) ? "unknown" : "route";
+      const mount = route === undefined || next === req.next ? prefix : isCatchAll(route) ? "unknown" : "route";
       const guard = guardFor(mount, req.method, (name) => name.toLowerCase() in req.headers);
       const isRouted = () => mount === "route" || (req.route !== route && !isCatchAll(req.route));
       const exchange = { request: req, req, res, target: req.originalUrl, rawBody, body: parsedBody(req), isRouted };

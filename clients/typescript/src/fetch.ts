@@ -5,18 +5,15 @@
  */
 
 import { handles, protectFetch } from "./http/fetch-exchange.js";
-import { Guard } from "./http/guard.js";
 import { isHandler, mountOf } from "./http/hono-routes.js";
 import { guardSelector } from "./http/mount.js";
-import {
-  type Awaitable,
-  type CommonOptions,
-  type IdempotencyHandle,
-  type IdempotencyOptions,
-  type ReferenceOption,
-  readOptions,
-  routeOptions,
-  type ScopeOption,
+import type {
+  Awaitable,
+  CommonOptions,
+  IdempotencyHandle,
+  IdempotencyOptions,
+  ReferenceOption,
+  ScopeOption,
 } from "./http/options.js";
 
 export { BadOptions } from "./http/options.js";
@@ -33,15 +30,11 @@ export function withIdempotency<R extends Request = Request, A extends unknown[]
   // The indexed type keeps a `scope` with fewer parameters from narrowing A.
   options: CommonOptions<R> & ScopeOption<R, [A][A extends unknown ? 0 : never]> & ReferenceOption<R, T>,
 ): (request: R, ...args: A) => Promise<Response> {
-  const guard = new Guard<R>(readOptions(routeOptions<R>({}, options)));
-  return (request, ...args) =>
-    protectFetch(guard, {
-      request,
-      raw: request,
-      args,
-      isRouted: () => true,
-      run: async () => await handler(request, ...args),
-    });
+  const guardFor = guardSelector(options as IdempotencyOptions<R, T>);
+  return (request, ...args) => {
+    const guard = guardFor("opaque", request.method, (name) => request.headers.has(name));
+    return protectFetch(guard, { request, raw: request, args, run: async () => await handler(request, ...args) });
+  };
 }
 
 /** The parts of Hono's `Context` that the middleware uses. */

@@ -150,6 +150,13 @@ export class AcquiredLock implements HeldLock {
     return this.#lease.renewer.loss;
   }
 
+  /** Runs work that closing the client must not leave without its lease. */
+  run<T>(work: (handle: this) => Promise<T> | T): Promise<T> {
+    const working = (async () => work(this))();
+    this.#lease.work = working;
+    return working;
+  }
+
   /** Forwards the caller's cancellation to the work. */
   interrupt(reason: unknown): void {
     this.#lease.renewer.interrupt(reason);

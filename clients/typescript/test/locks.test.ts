@@ -41,6 +41,21 @@ describe("locks", () => {
     await second.release();
   });
 
+  it("ends an endOnClose lock at close only if its work stops", async () => {
+    const closing = new Claimlock({ endpoint: running.endpoint });
+    const start = (name: string, work: (signal: AbortSignal) => unknown) =>
+      new Promise<void>((started) => {
+        errorOf(closing.withLock(name, { endOnClose: true }, ({ signal }) => Promise.all([started(), work(signal)])));
+      });
+    await start("continues", () => new Promise(() => {}));
+    await start("stops", fired);
+    await closing.lock("manual", { endOnClose: true });
+    await closing.close();
+    await other.lock("stops", { wait: 5000 });
+    await other.lock("manual", { wait: 5000 });
+    assert.equal(await other.tryLock("continues"), undefined);
+  });
+
   it("waits for a lock for as long as it takes where no wait is set", async () => {
     const resource = unique("resource");
     const first = await acquired(resource);

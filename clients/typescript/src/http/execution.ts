@@ -43,6 +43,8 @@ export class Execution<R> {
   #hasDefaultStatuses: boolean;
   /** Whether the handler has saved a checkpoint or derived a downstream key, and so may have had an effect. */
   #isUsed = false;
+  /** Whether the key or fencing token was read, which code that precedes the handler may have done for work of its own. */
+  #isRead = false;
   #isRejected = false;
   /** Stays `unobserved` unless the adapter intercepts the call of the handler. */
   #entry: "unobserved" | "pending" | "entered" | "forbidden" = "unobserved";
@@ -62,10 +64,19 @@ export class Execution<R> {
     this.#hasDefaultStatuses = guard.options.hasDefaultStatuses;
     claim.saveCheckpoint = this.#tracked(claim.saveCheckpoint);
     claim.downstreamKey = this.#tracked(claim.downstreamKey);
+    for (const name of ["key", "fencingToken"] as const) {
+      const value = claim[name];
+      const get = () => {
+        this.#isRead = true;
+        return value;
+      };
+      Object.defineProperty(claim, name, { get });
+    }
   }
 
   #tracked<A extends unknown[], T>(method: (...args: A) => T): (...args: A) => T {
     return (...args) => {
+      this.#checkNotEnded();
       this.#isUsed = true;
       return method.apply(this.#claim, args);
     };
@@ -125,12 +136,16 @@ export class Execution<R> {
     }
   }
 
-  /** Records the handler's start. Throws if the key was freed first, as after a timeout during validation. */
+  /** Records the handler's start. Throws if the claim was abandoned first, as after a timeout during validation. */
   enter(): void {
+    this.#checkNotEnded();
+    this.#entry = "entered";
+  }
+
+  #checkNotEnded(): void {
     if (this.#entry === "forbidden") {
       throw new LeaseLost("RELEASED", "the request ended before its handler started");
     }
-    this.#entry = "entered";
   }
 
   /** Treats the handler as running until `work` settles. */
@@ -168,10 +183,10 @@ export class Execution<R> {
     const isRefusal = this.#hasDefaultStatuses && REFUSALS.has(response.status) && !isStillRunning;
     const failedBeforeEntry =
       this.#entry === "pending" &&
+      !this.#isRead &&
       (response.status >= 400 || isFailure) &&
       (this.#hasDefaultStatuses || isFailure || !this.#stores(response.status));
     if ((isRefusal || redirect !== undefined || failedBeforeEntry || this.#isRejected) && !this.#isUsed) {
-      this.#entry = this.#entry === "pending" ? "forbidden" : this.#entry;
       // Without a checkpoint the fingerprint is dropped too, so the key can be used at a redirect's target.
       await this.#abandon("none", `refused with status ${response.status}`, {
         keepCheckpoint: this.#claim.checkpoint.length > 0,
@@ -305,6 +320,7 @@ export class Execution<R> {
   }
 
   async #abandon(effect: Effect, reason: string, options: { keepCheckpoint?: boolean } = {}): Promise<void> {
+    this.#entry = this.#entry === "pending" ? "forbidden" : this.#entry;
     const abandoned = this.#claim.abandon(effect, reason, options).catch((error: unknown) => {
       // A lost claim needs no abandoning. After any other failure, the lease expires.
       if (!(error instanceof LeaseLost)) {

@@ -1,5 +1,6 @@
 import type { IncomingMessage } from "node:http";
 import { parseItem } from "structured-headers";
+import { warnOnce } from "../util/warnings.js";
 
 const MAX_KEY_LENGTH = 255;
 /** Printable ASCII except the structured-field delimiters: space, quote, comma, semicolon and backslash. */
@@ -16,11 +17,14 @@ export function headerValues(rawHeaders: readonly string[], header: string): str
   return rawHeaders.filter((_, at) => at % 2 === 1 && rawHeaders[at - 1]?.toLowerCase() === lower);
 }
 
-/** A request header as the application sees it. Middleware and serverless adapters set only `headers`. */
+/** A request header as sent, or else as set by middleware or a serverless adapter. Stored keys are those that were sent. */
 export function requestHeader({ headers, rawHeaders }: IncomingMessage, header: string): string[] {
   const sent = headerValues(rawHeaders ?? [], header);
   const current = headers[header.toLowerCase()] ?? headers[header];
-  return sent.length > 1 || current == null ? sent : [current].flat().map(String);
+  if (sent.length === 1 && current != null && current !== sent[0] && header !== "accept-encoding") {
+    warnOnce(`middleware changed ${header}, but the key is used as sent: use scope to keep callers' keys separate`);
+  }
+  return sent.length > 0 || current == null ? sent : [current].flat().map(String);
 }
 
 /**

@@ -2,8 +2,8 @@ import { warnOnce } from "../util/warnings.js";
 import { Guard } from "./guard.js";
 import { type IdempotencyOptions, readOptions, routeOptions } from "./options.js";
 
-/** Whether middleware is mounted on one route or on many. */
-export type Mount = "route" | "wide" | "unknown";
+/** Whether middleware is mounted on one route or on many. An `opaque` function may be either, so its PUT and DELETE need no key. */
+export type Mount = "route" | "wide" | "unknown" | "opaque";
 
 type GuardSelector<R> = (mount: Mount, method: string, hasHeader: (name: string) => boolean) => Guard<R>;
 
@@ -17,6 +17,6 @@ export function guardSelector<R, T>(options: IdempotencyOptions<R, T>): GuardSel
         "idempotency middleware on a path pattern ignored a key, because it protects only POST and PATCH: set methods, or mount it on the route",
       );
     }
-    return mount === "route" ? route : wide;
+    return mount === "route" || (mount === "opaque" && hasHeader(wide.options.header)) ? route : wide;
   };
 }

@@ -220,6 +220,13 @@ export class HeldClaim implements Claim {
     return this.#lease.renewer.signal;
   }
 
+  /** Runs work that closing the client must not leave without its lease. */
+  run<T>(work: (handle: this) => Promise<T> | T): Promise<T> {
+    const working = (async () => work(this))();
+    this.#lease.work = working;
+    return working;
+  }
+
   /** Forwards the caller's cancellation to the work. */
   interrupt(reason: unknown): void {
     this.#lease.renewer.interrupt(reason);

@@ -71,7 +71,7 @@ async function runWork<T>(
   const unlisten = onAbort(signal, () => claim.interrupt(signal?.reason));
   const effectOf = effectOfFailure();
   try {
-    return await work(claim);
+    return await claim.run(work);
   } catch (error) {
     const effect = effectOf(error);
     if (signal?.aborted) {

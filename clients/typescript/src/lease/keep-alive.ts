@@ -50,6 +50,8 @@ export class ManagedLease {
   /** Set for an `endOnClose` lease from when its stream breaks until another stream renews it. */
   isDisconnected = false;
   isDetached = false;
+  /** The work that the client runs under this lease. */
+  work: Promise<unknown> | undefined;
 
   constructor(keepAlive: KeepAlive, lease: StreamLease, terms: LeaseTerms, unary: UnaryRenew) {
     this.lease = lease;
@@ -66,6 +68,8 @@ export type UnaryRenew = (limit: number, stopped: AbortSignal) => Promise<Renewa
 export class KeepAlive {
   readonly #rpc: RpcClient;
   readonly #leases = new Set<ManagedLease>();
+  /** Leases that only {@link stopWork} may detach. */
+  readonly #stopping = new Set<ManagedLease>();
   /** Several handles share a name if a token was reused. */
   readonly #byName = new Map<string, Set<ManagedLease>>();
   #stream: KeepAliveStream | undefined;
@@ -130,18 +134,34 @@ export class KeepAlive {
 
   /** Unregisters a lease. If the server must be notified, returns a promise of its acknowledgement. */
   detach(managed: ManagedLease): Promise<unknown> | undefined {
+    if (this.#stopping.has(managed)) {
+      return undefined;
+    }
     this.#remove(managed);
     const isLast = !this.#byName.has(managed.name);
     const isAttached = isLast && managed.streamId === this.#streamId;
     return isAttached ? this.#stream?.send(this.#message(managed.lease, { detach: true })) : undefined;
   }
 
+  /** Signals the work under `endOnClose` leases. If it keeps running, detaches its lease, which then outlives the stream. */
+  async stopWork(timeout: number): Promise<void> {
+    const wait = (promise: unknown) => withTimeout(timeout / 2, Promise.allSettled([promise]), { keepsAlive: true });
+    const stop = async (managed: ManagedLease) => {
+      this.#stopping.add(managed);
+      managed.renewer.lose(closed(managed));
+      if ((await wait(managed.work)) === undefined) {
+        this.#stopping.delete(managed);
+        await wait(this.detach(managed));
+      }
+    };
+    await Promise.all([...this.#leases].filter(({ lease, work }) => lease.endOnClose && work).map(stop));
+  }
+
   /** Closes the stream and reports all leases as lost. */
   close(): void {
     for (const managed of [...this.#leases]) {
       this.#remove(managed);
-      const { label } = managed.lease;
-      managed.renewer.lose(new LeaseLost("NOT_RENEWED", `${label} is no longer renewed: the client was closed`));
+      managed.renewer.lose(closed(managed));
     }
     this.#stream?.end({ by: "idle" });
     this.#reopenTimer.clear();
@@ -298,6 +318,10 @@ export class KeepAlive {
       this.#idle.set(now() + IDLE_TIMEOUT);
     }
   }
+}
+
+function closed({ lease }: ManagedLease): LeaseLost {
+  return new LeaseLost("NOT_RENEWED", `${lease.label} is no longer renewed: the client was closed`);
 }
 
 /** Whether the server may have ended the stream's `endOnClose` leases. */

@@ -36,6 +36,7 @@ const here = world();
 const options = () => ({ client: here.client, shared: true, onLeaseOver: "markUncertain" }) as const;
 const onlyPost = () => ({ ...options(), methods: ["POST"] });
 const moved = async () => new Response(null, { status: 308 });
+const paid = () => Response.redirect("http://localhost/receipt", 307);
 
 function onExpress(create: typeof express) {
   const once = idempotency(options());
@@ -62,7 +63,7 @@ for (const [name, create] of Object.entries({
     return getRequestListener(app.put("/listed", honoIdempotency(onlyPost()), moved).fetch);
   },
   fetch: () => {
-    const [marked, listed] = [withIdempotency(moved, options()), withIdempotency(moved, onlyPost())];
+    const [marked, listed] = [withIdempotency(paid, options()), withIdempotency(paid, onlyPost())];
     return getRequestListener((request) => (request.url.endsWith("/marked") ? marked : listed)(request));
   },
   NestJS: () => {
@@ -86,6 +87,32 @@ for (const [name, create] of Object.entries({
       await send(request);
       assert.equal((await send(request)).isReplay, replayed.includes(line), line);
     }
+  });
+}
+
+test("withIdempotency can wrap a router", async (t) => {
+  const app = new Hono().all("/a/", (c) => c.redirect("/a", 307)).all("/a", (c) => c.text("paid"));
+  const send = await listen(t, getRequestListener(withIdempotency(app.fetch, options())));
+  for (const [path, status] of Object.entries({ "/a/": 307, "/a": 200 })) {
+    assert.equal((await send({ path })).status, status);
+    assert.equal((await send({ path, method: "PUT", key: undefined })).status, status);
+    assert.equal((await send({ path, key: undefined })).status, 400);
+  }
+});
+
+for (const use of ["key", "fencingToken", "downstreamKey", "saveCheckpoint"] as const) {
+  test(`an interceptor that fails after using ${use} blocks the key`, async (t) => {
+    const intercept: NestInterceptor["intercept"] = async (context) => {
+      const claim = context.switchToHttp().getRequest().idempotency;
+      await (use === "key" || use === "fencingToken" ? claim[use] : claim[use]("paid"));
+      throw new HttpException("", 503);
+    };
+    @Controller()
+    class Orders {
+      @Post() @Idempotent(options()) @UseInterceptors({ intercept }) order() {}
+    }
+    const post = await listen(t, await nestListener(nestModule(Orders), new FastifyAdapter()));
+    assert.deepEqual([(await post()).status, kindOf(await post())], [503, "uncertain"]);
   });
 }
 
