@@ -4,7 +4,11 @@ import io.claimlock.spring.web.IdempotencyFilter;
 import java.lang.System.Logger.Level;
 import java.util.Arrays;
 import java.util.List;
+import java.util.Set;
+import java.util.concurrent.ConcurrentHashMap;
 import org.springframework.beans.factory.SmartInitializingSingleton;
+import org.springframework.beans.factory.config.BeanFactoryPostProcessor;
+import org.springframework.beans.factory.config.ConfigurableListableBeanFactory;
 import org.springframework.boot.autoconfigure.AutoConfiguration;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnBean;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnClass;
@@ -16,6 +20,9 @@ import org.springframework.boot.context.properties.source.IterableConfigurationP
 import org.springframework.boot.web.servlet.FilterRegistrationBean;
 import org.springframework.context.ApplicationContext;
 import org.springframework.context.annotation.Bean;
+import org.springframework.context.annotation.Import;
+import org.springframework.core.env.ConfigurableEnvironment;
+import org.springframework.core.env.MapPropertySource;
 import org.springframework.core.env.SystemEnvironmentPropertySource;
 import org.springframework.util.Assert;
 import org.springframework.util.CollectionUtils;
@@ -23,22 +30,49 @@ import org.springframework.util.CollectionUtils;
 /** Stops an application whose settings would silently have no effect. */
 @AutoConfiguration(after = ClaimlockAutoConfiguration.class)
 @ConditionalOnBean(ClaimlockProperties.class)
+@Import(SettingsCheck.Reads.class)
 class SettingsCheck {
   private static final ConfigurationPropertyName PREFIX = ConfigurationPropertyName.of("claimlock");
   private static final Class<?> HTTP = ClaimlockProperties.Http.class;
 
+  /** Records which properties the application reads, because those are its own, not typos. */
+  static final class Reads extends MapPropertySource implements BeanFactoryPostProcessor {
+    final Set<String> names = ConcurrentHashMap.newKeySet();
+
+    Reads() {
+      super("claimlockReads", new ConcurrentHashMap<>());
+    }
+
+    @Override
+    public void postProcessBeanFactory(ConfigurableListableBeanFactory beans) {
+      beans
+          .getBean("environment", ConfigurableEnvironment.class)
+          .getPropertySources()
+          .addFirst(this);
+    }
+
+    @Override
+    public Object getProperty(String key) {
+      if (key.startsWith("claimlock.")) {
+        names.add(option(ConfigurationPropertyName.adapt(key, '.')));
+      }
+      return super.getProperty(key);
+    }
+  }
+
   @Bean
   SmartInitializingSingleton claimlockPropertyCheck(
-      ApplicationContext context, ClaimlockProperties properties) {
+      ApplicationContext context, ClaimlockProperties properties, Reads reads) {
     return () -> {
       for (var source : ConfigurationPropertySources.get(context.getEnvironment())) {
         if (source instanceof IterableConfigurationPropertySource names) {
           boolean isVariable =
               source.getUnderlyingSource() instanceof SystemEnvironmentPropertySource;
           for (var name : names.filter(PREFIX::isAncestorOf)) {
-            String rest = name.subName(1).toString().replaceAll("-|\\[\\d+]", "");
+            String rest = option(name);
             Assert.state(
-                !(isVariable ? isMisspeltVariable(rest) : isMisspelt(rest)),
+                reads.names.contains(rest)
+                    || !(isVariable ? isMisspeltVariable(rest) : isMisspelt(rest)),
                 "unknown property "
                     + name
                     + "; claimlock has "
@@ -73,11 +107,15 @@ class SettingsCheck {
     };
   }
 
+  private static String option(ConfigurationPropertyName name) {
+    return name.subName(1).toString().replaceAll("-|\\[\\d+]", "");
+  }
+
   /** Applications have their own properties, such as claimlock.enabled, so most names pass. */
   private static boolean isMisspelt(String name) {
     if (name.startsWith("http.")) {
       String option = name.substring("http.".length());
-      return !option.matches("addr|enabled") && !isNear(option, HTTP, 0);
+      return !option.matches("addr|port|enabled") && !isNear(option, HTTP, 0);
     }
     String last = name.substring(name.lastIndexOf('.') + 1);
     return !isNear(name, ClaimlockProperties.class, 0)

@@ -58,7 +58,7 @@ class StartupTest {
       application.run().close();
     }
 
-    @PostMapping({"/orders/{id}", "/shop/items"})
+    @PostMapping({"/orders/{id}", "/shop/items", "/{tenant}/{id}/pay"})
     void order() {}
 
     @Bean
@@ -79,7 +79,7 @@ class StartupTest {
       claimlock.http.path=/orders/* | unknown property claimlock.http.path;
       claimlock.paths[0]=/orders/* | property claimlock.paths
       claimlock.tennant=acme | property claimlock.tennant
-          spring.profiles.active=customized | customizer
+      spring.profiles.active=customized | customizer
       CLAIMLOCK_HTTP_PATH=/orders/* | property claimlock.http.path;
       claimlock.http.paths=/shop/orders/** | context path
       claimlock.http.paths=/orders/*,/cart | claimlock.http.methods
@@ -93,6 +93,7 @@ class StartupTest {
   @ParameterizedTest
   @ValueSource(
       strings = {
+        "claimlock.http.paths=${claimlock.refunds.paths} claimlock.refunds.paths=/refunds",
         "claimlock.http.paths=/shop/items,/api/cart,/other claimlock.http.methods=POST,PUT"
             + " spring.mvc.servlet.path=/api claimlock.enabled=true claimlock.http.maxWait=1s",
         "spring.main.web-application-type=none CLAIMLOCK_HTTP_PATHS_0=/a CLAIMLOCK_HTTP_MAX_WAIT=1s"

@@ -94,10 +94,10 @@ public final class IdempotencyFilter extends HttpFilter {
         return;
       }
       request.setAttribute(KEY_SEEN, true);
-      String scope =
-          options.scope == null ? "" : RequestIdentity.scope(options.scope.apply(request));
+      Object owner = options.scope == null ? null : options.scope.apply(request);
+      String scope = options.scope == null ? "" : RequestIdentity.scope(owner);
       if (running == null) {
-        protect(request, response, chain, key, scope);
+        protect(request, response, chain, key, scope, Issuer.of(request.getUserPrincipal(), owner));
       } else {
         join(running, request, key, scope);
         chain.doFilter(request, response);
@@ -154,14 +154,14 @@ public final class IdempotencyFilter extends HttpFilter {
       HttpServletResponse response,
       FilterChain chain,
       String key,
-      String scope)
+      String scope,
+      String issuer)
       throws IOException, ServletException, Rejection {
     if (HAS_TRANSACTIONS && TransactionSynchronizationManager.isActualTransactionActive()) {
       warnOnce(
           "the idempotency filter runs inside a transaction, so it stores responses"
               + " before the commit; start the transaction in the handler instead");
     }
-    String issuer = options.hasDefaultScope ? Issuer.of(original.getUserPrincipal()) : null;
     var content = new RequestContent(original, options.maxBody);
     var request = content.body == null ? original : new BufferedRequest(original, content.body);
     ClaimOptions named =

@@ -29,7 +29,6 @@ public final class IdempotencyOptions {
   Set<String> methods = Set.of("POST", "PATCH");
   Function<HttpServletRequest, ?> scope =
       request -> RequestIdentity.user(request.getUserPrincipal());
-  boolean hasDefaultScope = true;
   boolean isKeyRequired = true;
   boolean failsOpen;
   int maxBody = 8 * 1024 * 1024;
@@ -65,14 +64,12 @@ public final class IdempotencyOptions {
   /** Returns who owns the key: a string, integer or UUID. Default: the principal's name. */
   public IdempotencyOptions scope(Function<HttpServletRequest, ?> scope) {
     this.scope = Objects.requireNonNull(scope, "scope");
-    hasDefaultScope = false;
     return this;
   }
 
   /** All callers share one key space, so anyone who knows a key can receive its response. */
   public IdempotencyOptions shared() {
     scope = null;
-    hasDefaultScope = false;
     return this;
   }
 

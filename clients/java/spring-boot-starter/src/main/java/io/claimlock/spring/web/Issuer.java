@@ -33,11 +33,12 @@ final class Issuer {
 
   private Issuer() {}
 
-  /** A digest of the user's issuer, or null if the application has no identity providers. */
-  static String of(Principal principal) {
-    if (GETTERS.isEmpty() || !(principal instanceof Authentication user)) {
+  /** A digest of the user's issuer, if there are providers and the scope has the user's name. */
+  static String of(Principal principal, Object scope) {
+    if (GETTERS.isEmpty() || scope == null || !(principal instanceof Authentication user)) {
       return null;
     }
+    boolean isNamed = contains(scope, user.getName());
     for (Method getter : GETTERS) {
       for (Object part :
           new Object[] {user.getPrincipal(), user.getCredentials(), user.getDetails(), user}) {
@@ -45,12 +46,17 @@ final class Issuer {
           Object value = ReflectionUtils.invokeMethod(getter, part);
           Object issuer = value instanceof Map<?, ?> claims ? claims.get("iss") : value;
           if (issuer != null) {
-            return RequestIdentity.sha256(issuer.toString());
+            isNamed |= value instanceof Map<?, ?> claims && contains(scope, claims.get("sub"));
+            return isNamed ? RequestIdentity.sha256(issuer.toString()) : null;
           }
         }
       }
     }
-    return "none";
+    return isNamed ? "none" : null;
+  }
+
+  private static boolean contains(Object scope, Object name) {
+    return name != null && scope.toString().contains(name.toString());
   }
 
   static StoredResponse add(String issuer, StoredResponse record) {

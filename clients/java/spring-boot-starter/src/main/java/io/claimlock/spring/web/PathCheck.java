@@ -26,10 +26,8 @@ import org.springframework.web.servlet.resource.ResourceHttpRequestHandler;
 class PathCheck implements SmartInitializingSingleton {
   /** A route without methods accepts all. */
   private record Route(String pattern, List<String> methods) {
-    boolean isProtectedBy(IdempotencyOptions options) {
-      return (methods.isEmpty() || !Collections.disjoint(methods, options.methods))
-          && (options.paths.isEmpty()
-              || options.paths.stream().anyMatch(path -> overlap(path.toString(), pattern)));
+    boolean accepts(IdempotencyOptions filter) {
+      return methods.isEmpty() || !Collections.disjoint(methods, filter.methods);
     }
   }
 
@@ -75,12 +73,12 @@ class PathCheck implements SmartInitializingSingleton {
     }
     String problem = "the idempotency path " + path + " matches no route for " + filter.methods;
     String prefix = context.getServletContext().getContextPath();
-    if (!prefix.isEmpty() && (path + "/").startsWith(prefix + "/")) {
+    if (hasContextPath(path)) {
       List<Route> meant = matching(path.substring(prefix.length()));
       boolean isHarmless =
-          meant.isEmpty()
-              ? hasUnknownRoutes || routers.contains(prefix)
-              : meant.stream().anyMatch(this::isProtected);
+          routers.contains(prefix)
+              || (hasUnknownRoutes && meant.stream().allMatch(r -> r.methods.isEmpty()))
+              || meant.stream().anyMatch(this::isProtected);
       Assert.state(isHarmless, problem + "; remove the context path " + prefix + " from it");
     }
     if (!hasUnknownRoutes && routers.isEmpty()) {
@@ -88,14 +86,28 @@ class PathCheck implements SmartInitializingSingleton {
           matching(path).stream()
               .allMatch(r -> Collections.disjoint(r.methods, List.of("PUT", "DELETE"))),
           problem + "; add PUT or DELETE to claimlock.http.methods or IdempotencyOptions.methods");
-      // One unused path among others may belong to a controller of another profile.
-      Assert.state(routes.stream().anyMatch(this::isProtected), problem + "; correct or remove it");
+      // The controller may belong to another profile, so refuse only if a route has a similar name.
+      String stem = path.replaceFirst(".*/(\\w{1,4}).*", "/$1");
+      Assert.state(
+          routes.stream().anyMatch(this::isProtected)
+              || routes.stream().noneMatch(r -> r.accepts(filter) && r.pattern.contains(stem)),
+          problem + "; correct or remove it");
     }
     System.getLogger("io.claimlock").log(Level.WARNING, problem + " in any controller or servlet");
   }
 
   private boolean isProtected(Route route) {
-    return filters.stream().anyMatch(route::isProtectedBy);
+    return filters.stream()
+        .filter(route::accepts)
+        .anyMatch(
+            f ->
+                f.paths.isEmpty()
+                    || f.paths.stream().anyMatch(p -> overlap(p.toString(), route.pattern)));
+  }
+
+  private boolean hasContextPath(String path) {
+    String prefix = context.getServletContext().getContextPath();
+    return !prefix.isEmpty() && (path + "/").startsWith(prefix + "/");
   }
 
   private List<Route> matching(String path) {
@@ -112,6 +124,7 @@ class PathCheck implements SmartInitializingSingleton {
           servletPaths.add(mapping.replaceFirst("/\\*?$", ""));
         } else if (mapping.matches("/.+")) {
           routes.add(new Route(mapping.replace("*", "**"), List.of()));
+          hasUnknownRoutes |= mapping.equals("/*");
         } else {
           hasUnknownRoutes = true;
         }
@@ -143,8 +156,11 @@ class PathCheck implements SmartInitializingSingleton {
     servletPaths.forEach(prefix -> routes.add(new Route(prefix + pattern, methods)));
   }
 
-  /** Whether a path may match both patterns. A segment with a wildcard is taken to match any. */
-  private static boolean overlap(String one, String other) {
+  /** Whether a path may match both patterns. Wildcards match anything but the context path. */
+  private boolean overlap(String one, String other) {
+    if (hasContextPath(one) && !hasContextPath(other)) {
+      return false;
+    }
     String[] a = one.split("/", -1);
     String[] b = other.split("/", -1);
     for (int i = 0; i < Math.max(a.length, b.length); i++) {

@@ -91,6 +91,8 @@ class ProgressConfiguration implements WebMvcConfigurer {
       public Object postProcessAfterInitialization(Object bean, String name) {
         if (bean instanceof Advised proxy
             && !proxy.isFrozen()
+            // Without a target, as in a messaging gateway, the advice itself does the work.
+            && proxy.getTargetClass() != null
             && AnnotatedElementUtils.hasAnnotation(
                 AopUtils.getTargetClass(bean), Controller.class)) {
           proxy.addAdvice(0, (MethodInterceptor) ProgressConfiguration::outermost);

@@ -19,12 +19,14 @@ import java.net.http.HttpResponse;
 import java.util.List;
 import java.util.Map;
 import java.util.UUID;
+import org.aopalliance.intercept.MethodInterceptor;
 import org.junit.jupiter.api.AfterAll;
 import org.junit.jupiter.api.BeforeAll;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.Timeout;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.CsvSource;
+import org.springframework.aop.framework.ProxyFactory;
 import org.springframework.beans.factory.annotation.Autowired;
 import org.springframework.boot.SpringApplication;
 import org.springframework.boot.autoconfigure.EnableAutoConfiguration;
@@ -75,10 +77,27 @@ class FilterTest {
           .build();
     }
 
+    @Bean
+    IdempotencyOptions.Customizer scope() {
+      return options -> {
+        var standard = options.scope;
+        options.scope(r -> r.getParameter("as") == null ? standard.apply(r) : r.getParameter("as"));
+      };
+    }
+
+    @Bean
+    Gateway gateway() {
+      MethodInterceptor work =
+          call -> {
+            throw new AccessDeniedException("after the charge");
+          };
+      return ProxyFactory.getProxy(Gateway.class, work);
+    }
+
     /** The bearer token is KIND.ISSUER. */
     private static Authentication user(Authentication bearer) {
       String[] token = bearer.getName().split("[.]", 2);
-      Map<String, Object> claims = Map.of("sub", "anna", "iss", token[1]);
+      Map<String, Object> claims = Map.of("sub", "u7", "iss", token[1]);
       var jwt = new Jwt("t", null, null, Map.of("alg", "RS256"), claims);
       Object user =
           switch (token[0]) {
@@ -87,7 +106,7 @@ class FilterTest {
             default -> "anna";
           };
       return token[0].equals("jwt")
-          ? new JwtAuthenticationToken(jwt, List.of())
+          ? new JwtAuthenticationToken(jwt, List.of(), "anna")
           : new TestingAuthenticationToken(user, "", "USER");
     }
 
@@ -104,6 +123,12 @@ class FilterTest {
       out.setStatus(308);
       return false;
     }
+  }
+
+  @RestController
+  interface Gateway {
+    @PostMapping("/gateway")
+    void send();
   }
 
   @RestController
@@ -192,6 +217,7 @@ class FilterTest {
     "/intercepted, 500, Claim",
     "/plain, 500, Claim",
     "/denied-inside, 403, Uncertain",
+    "/gateway, 403, Uncertain",
     "/nested, 403, Uncertain",
     "/forward, 403, Replay",
     "/plain?status=500, 500, Uncertain",
@@ -213,6 +239,13 @@ class FilterTest {
     assertThat(post("/plain?status=201", owner).headers().map())
         .containsKey("idempotency-replayed")
         .doesNotContainKey(Issuer.HEADER);
+  }
+
+  @ParameterizedTest
+  @CsvSource({"anna, 422", "user-u7, 422", "merchant, 201"})
+  void checksTheIssuerIfTheScopeHasTheName(String scope, int status) throws Exception {
+    post("/plain?status=201&as=" + scope, "jwt.a");
+    assertThat(post("/plain?status=201&as=" + scope, "jwt.b").statusCode()).isEqualTo(status);
   }
 
   @Test
