@@ -27,7 +27,7 @@ from celery import Celery
 from celery.app.trace import build_tracer
 from redis import Redis
 
-from claimlock import CallFailed, Claimlock, Mismatch, Uncertain
+from claimlock import CallFailed, Claimlock, ErrorKind, Mismatch, Uncertain
 from claimlock.celery import Postponed, current_claim, idempotent_task, locked_task
 from claimlock.testing import Proxy, Service
 
@@ -297,11 +297,11 @@ def test_decorators_in_the_wrong_order_are_refused() -> None:
         locked_task("report")(task)
 
 
-def deliver(function: Any, task_id: str) -> Any:
+def deliver(function: Any, task_id: str, **headers: Any) -> Any:
     """Runs a task as a worker does."""
     function.__name__ = "task"
     task = Celery(broker="memory://", set_as_current=False).task(function, shared=False, acks_late=True)
-    return build_tracer(task.name, task, app=task.app)(task_id, (), {}, {"id": task_id}).info
+    return build_tracer(task.name, task, app=task.app)(task_id, (), {}, {"id": task_id, **headers}).info
 
 
 @pytest.mark.parametrize("nested", [False, True])
@@ -312,6 +312,17 @@ def test_outage_postpones(claimlock_proxy: Proxy, name: str, nested: bool) -> No
             work = protect(lambda: None)
             error = deliver((lambda work=work: work()) if nested else work, name).retval
             assert isinstance(error, CallFailed if nested else Postponed)
+
+
+def test_own_undelivered_lock_is_no_reason_to_skip(claimlock_client: Claimlock, name: str) -> None:
+    class LosesReply:
+        def acquire(self, request: Any, wait: float) -> None:
+            claimlock_client.acquire(request, wait=wait).leave()
+            raise CallFailed("no response", kind=ErrorKind.UNAVAILABLE)
+
+    work = locked_task(name, held="skip", client=LosesReply())(lambda: None)
+    headers = deliver(work, name).retval.sig.options["headers"]
+    assert [deliver(work, name, **each).state for each in (headers, {})] == ["RETRY", "IGNORED"]
 
 
 def test_nested_postponement_keeps_the_key(claimlock_client: Claimlock, name: str) -> None:

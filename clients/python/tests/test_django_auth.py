@@ -159,7 +159,7 @@ def docs(claimlock_client: Claimlock, sessions: Any) -> Iterator[dict[str, Any]]
 
 @pytest.fixture(params=[Client, AsyncClient])
 def post(request: pytest.FixtureRequest, docs: Any, sessions: Any, name: str) -> Any:
-    def send(view: Any, user: str | None, method: str = "post", **headers: str) -> Any:
+    def send(view: Any, user: str | None, method: str = "post", url: str = "/orders", **headers: str) -> Any:
         client = request.param()
         if user and hasattr(view, "cls"):
             headers["Authorization"] = f"Token {user}"
@@ -167,7 +167,7 @@ def post(request: pytest.FixtureRequest, docs: Any, sessions: Any, name: str) ->
             client.cookies = sessions[user]
         call = getattr(client, method) if request.param is Client else async_to_sync(getattr(client, method))
         with override_settings(ROOT_URLCONF=(path("orders", view),)):
-            return call("/orders", {"item": "tea"}, headers={"Idempotency-Key": name, **headers})
+            return call(url, {"item": "tea"}, headers={"Idempotency-Key": name, **headers})
 
     return send
 
@@ -329,7 +329,8 @@ def test_failed_commit(post: Any, claimlock_client: Claimlock, name: str, kind: 
 
 @pytest.mark.parametrize(("end", "count"), [("commit", 1), ("savepoint", 2), ("failing hook", 1), ("close", 1)])
 def test_function_in_atomic(docs: Any, claimlock_client: Claimlock, name: str, end: str, count: int) -> None:
-    work = claimlock.idempotent(name, wait=60, client=claimlock_client)(lambda amount: runs.append(1) or len(runs))
+    once = claimlock.idempotent(name, wait=60, client=claimlock_client)
+    work = once(lambda amount: runs.append(User.objects.update(last_name="")) or len(runs))
     with suppress(ZeroDivisionError), transaction.atomic(), transaction.atomic():
         transaction.on_commit(lambda: 1 / (end != "failing hook"))
         assert work(1) == work(1) == 1
@@ -339,3 +340,37 @@ def test_function_in_atomic(docs: Any, claimlock_client: Claimlock, name: str, e
         if end == "close":
             claimlock_client.close(0)
     assert work(1) == count
+
+
+@pytest.mark.parametrize(("use", "count"), [("nothing", 1), ("cursor", 2), ("hook", 2), ("uncommitted result", 2)])
+def test_rollback(docs: Any, claimlock_client: Claimlock, name: str, use: str, count: int) -> None:
+    once = partial(claimlock.idempotent, scope=name, client=claimlock_client)
+    inner, query = once("inner")(lambda: User.objects.count()), partial(connection.cursor().execute, "SELECT 1")
+    action = {"nothing": int, "cursor": query, "hook": lambda: transaction.on_commit(int)}.get(use, inner)
+    for _ in range(2):
+        with transaction.atomic():
+            inner()
+            once("outer")(lambda: runs.append(action()))()
+            transaction.set_rollback(True)
+    assert len(runs) == count
+
+
+def test_lock_in_atomic_warns(docs: Any, claimlock_client: Claimlock, name: str, caplog: Any) -> None:
+    work = transaction.atomic(claimlock.locked(name, client=claimlock_client)(lambda: 1))
+    assert work() == work() == caplog.text.count("before the commit")
+
+
+def late_middleware(get_response: Any) -> Any:
+    def route(request: Any) -> Any:
+        request.urlconf = (path("late", idempotent()(order)), *settings.ROOT_URLCONF)
+        request.META["HTTP_LATE_KEY"] = "late"
+        return get_response(request)
+
+    return route
+
+
+def test_inner_middleware(post: Any, caplog: Any) -> None:
+    settings.MIDDLEWARE.append(f"{__name__}.late_middleware")
+    assert post(idempotent(header="Late-Key")(order), "ann").status_code == 500
+    assert "set too late" in caplog.text
+    assert [post(order, "ann", url="/late").json()["order"] for _ in range(2)] == [1, 1]

@@ -231,8 +231,9 @@ def test_middleware_on_one_route(options: Any, name: str) -> None:
 
 
 @pytest.mark.parametrize("respond", [dict, lambda: StreamingResponse(iter("ab"))])
-def test_failed_commit(mount: Any, respond: Any) -> None:
-    errors = [OSError()]
+@pytest.mark.parametrize("policy", ["mark_uncertain", "take_over"])
+def test_failed_commit(mount: Any, options: Any, respond: Any, policy: str) -> None:
+    errors, options["on_lease_over"] = [OSError()], policy
 
     def session() -> Iterator[None]:
         yield
@@ -240,12 +241,15 @@ def test_failed_commit(mount: Any, respond: Any) -> None:
             raise errors.pop()
 
     client = mount(lambda: respond(), session=session)
-    assert client.post("/pay").status_code == 500 or respond is not dict
-    assert client.post("/pay").json()["type"].endswith("/uncertain")
+    first, retry = client.post("/pay"), client.post("/pay")
+    assert first.status_code == 500 or respond is not dict
+    assert ("/uncertain" in retry.text) == (first.is_success or policy == "mark_uncertain")
+    assert "Idempotency-Replayed" not in retry.headers
 
 
 @pytest.mark.parametrize("failing", [None, "task", "commit"])
 def test_commit_after_background_task(mount: Any, options: Any, name: str, failing: str | None) -> None:
+    pytest.importorskip("fastapi", "0.118")  # Older versions exit dependencies before they respond.
     sent = asyncio.Event()
 
     async def session(tasks: BackgroundTasks) -> Any:

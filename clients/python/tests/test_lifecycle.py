@@ -54,5 +54,6 @@ with client.lock(sys.argv[2], end_on_close=True):
 
 @pytest.mark.parametrize("before_import", ["monkey.patch_all()", ""])
 def test_gevent(claimlock_service: Service, name: str, before_import: str) -> None:
+    pytest.importorskip("gevent")
     code = f"from gevent import monkey; {before_import}{_GEVENT}"
     subprocess.run([sys.executable, "-c", code, claimlock_service.endpoint, name], check=True, timeout=60)

@@ -15,6 +15,7 @@ import inspect
 import itertools
 import json
 import logging
+import secrets
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -44,6 +45,8 @@ T = TypeVar("T")
 
 _MAX_SPELLINGS = 64
 """Bounds the Claim calls that one mismatch costs."""
+_UNDELIVERED = "claimlock_undelivered"
+"""The message header that lists the holder names of a task's last failed Acquire calls, which may have been granted."""
 
 _log = logging.getLogger("claimlock.celery")
 _claim: ContextVar[Claim | None] = ContextVar("claimlock_claim", default=None)
@@ -141,13 +144,13 @@ def idempotent_task(
                 attempt = (client or default_client())._begin(requests, legacy)
             if not isinstance(attempt, outcome.Claimed):
                 return cast("T", _handle_duplicate(attempt, task, name, in_flight, restore))
-            claim = attempt.claim
+            claim, used_transactions = attempt.claim, transaction.watch()
             with _under_claim(claim, function):
                 value = function(*args, **kwargs)
                 if error := deferred.not_run(function, value):
                     claim.abandon(Effect.NONE, reason="the work did not run", keep_checkpoint=bool(claim.checkpoint))
                     raise error
-                if transactions := transaction.open_transactions():
+                if transactions := used_transactions():
                     request = replace(request, response_retention=response_retention)
                     transaction.Uncommitted(claim, request, _record(value, store_as)).store_after(transactions)
                     return value
@@ -196,6 +199,7 @@ def locked_task(
         def acquire(call: _TaskCall) -> HeldLock:
             request = LockRequest(
                 call.text("resource", resource),
+                holder=secrets.token_hex(8) if held == "skip" else None,
                 lease=lease,
                 mode=lock_mode,
                 max_holders=max_holders,
@@ -203,11 +207,11 @@ def locked_task(
                 lock_delay=lock_delay,
             )
             try:
-                with _postponing_outages(function):
+                with _postponing_outages(function, request.holder):
                     return (client or default_client()).acquire(request, wait=wait)
             except LockHeld as error:
                 task = _running()
-                if held == "skip" and task is not None:
+                if held == "skip" and task and not any(each.holder in _undelivered(task) for each in error.holders):
                     raise Skipped(f"the lock on {request.resource} is held") from error
                 _postpone(task, error)
 
@@ -319,8 +323,12 @@ def _handle_duplicate(
             raise AssertionError("unexpected Claimed outcome")
 
 
+def _undelivered(task: Task[Any, Any]) -> list[str]:
+    return list((task.request.headers or {}).get(_UNDELIVERED, ()))
+
+
 @contextmanager
-def _postponing_outages(function: Callable[..., Any]) -> Iterator[None]:
+def _postponing_outages(function: Callable[..., Any], holder: str | None = None) -> Iterator[None]:
     try:
         yield
     except CallFailed as error:
@@ -328,6 +336,9 @@ def _postponing_outages(function: Callable[..., Any]) -> Iterator[None]:
         is_temporary = error.kind in (ErrorKind.UNAVAILABLE, ErrorKind.DEADLINE_EXCEEDED) or error.retry_after
         # If the task merely calls the function, requeueing it would repeat whatever it did before.
         if is_temporary and task is not None and inspect.unwrap(task.run) is inspect.unwrap(function):
+            if holder:
+                holders = [*_undelivered(task)[-99:], holder]
+                task.request.headers = {**(task.request.headers or {}), _UNDELIVERED: holders}
             _postpone(task, error)
         raise
 

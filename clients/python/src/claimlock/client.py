@@ -123,7 +123,7 @@ class Claimlock:
 
         If the work raises, the claim is abandoned with effect NONE for :class:`NoEffect`, otherwise UNKNOWN. If the
         caller is interrupted after the work has finished, the result is stored in the background. Inside Django's
-        ``atomic()``, it is stored after the commit, and a rollback counts as an exception.
+        ``atomic()``, database work is stored after the commit, and a rollback counts as an exception.
 
         Raises:
             TypeError: the work is asynchronous or a generator (the key stays free), or its result has an unsupported
@@ -153,11 +153,12 @@ class Claimlock:
             return idempotency.replayed(attempt, request, restore)
         with attempt.claim as claim:
             claim._claim.work.function = decorated
+            used_transactions = transaction.watch()
             value = work(claim)
             if error := deferred.not_run(decorated or work, value):
                 claim.abandon(Effect.NONE, reason="the work did not run", keep_checkpoint=bool(claim.checkpoint))
                 raise error
-            if not (transactions := transaction.open_transactions()):
+            if not (transactions := used_transactions()):
                 claim._claim.mark_done()
             try:
                 result = idempotency.Result(value, store_as, exact_types=decorated is not None)
@@ -495,6 +496,7 @@ class HeldLock:
         self._lock.leave()
 
     def __enter__(self) -> HeldLock:
+        transaction.warn_about_lock()
         self._lock.is_running = True
         return self
 

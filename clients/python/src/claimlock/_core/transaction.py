@@ -5,6 +5,8 @@ from __future__ import annotations
 import logging
 import threading
 import weakref
+from collections.abc import Callable
+from functools import partial
 from sys import modules
 from typing import TYPE_CHECKING, Any
 
@@ -16,6 +18,7 @@ if TYPE_CHECKING:
     from ..client import Claim
 
 _pending: weakref.WeakValueDictionary[object, Uncommitted] = weakref.WeakValueDictionary()
+_has_warned = False
 
 
 def open_transactions() -> list[Any]:
@@ -32,9 +35,39 @@ def open_transactions() -> list[Any]:
     ]
 
 
+def watch() -> Callable[[], list[Any]]:
+    """Returns a function that lists the open transactions used since now. A rollback of others undoes nothing."""
+    before = {}
+    for each in open_transactions():
+        if not hasattr(each, "_claimlock_uses"):
+            each._claimlock_uses = 0
+            # execute_wrapper() would miss callproc() and COPY. The last method precedes each query of an open cursor.
+            for name in ("on_commit", "ensure_connection", "validate_no_broken_transaction"):
+                setattr(each, name, partial(_use, each, getattr(each, name)))
+        before[each] = each._claimlock_uses
+    return lambda: [each for each in open_transactions() if each not in before or before[each] != each._claimlock_uses]
+
+
+def _use(connection: Any, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    connection._claimlock_uses += 1
+    return method(*args, **kwargs)
+
+
+def warn_about_lock() -> None:
+    """Holding the lock until the commit instead would deadlock a transaction that takes it twice."""
+    global _has_warned
+    if not _has_warned and open_transactions():
+        _has_warned = True
+        logging.getLogger("claimlock").warning("a lock inside atomic() is released before the commit: lock outside it")
+
+
 def find(core: Core, request: Request) -> Uncommitted | None:
     """The result that this thread's transaction has already produced for the key."""
-    return _pending.get(_identity(core, request)) if _pending else None
+    if found := _pending.get(_identity(core, request)) if _pending else None:
+        # Work that builds on this result uses the transaction too.
+        for each in open_transactions():
+            each.on_commit(lambda: None)
+    return found
 
 
 def _identity(core: Core, request: Request) -> object:

@@ -217,6 +217,8 @@ class Exchange:
                 self._out.rest() if self._out.whole else b"",
             )
             execution.started = execution.started or is_routed(self._scope)
+            # BaseHTTPMiddleware ends a stream normally although its route raised, so the caller sees a success.
+            execution.awaits_commit |= execution.commit_failed and own.status < 400
             response = await execution.finish(own, whole=self._out.whole)
             # The response is sent before it is stored, so a later failure must not let a retry run.
             if execution.uncommitted and (refusal := await self._guard.upgrade(execution.subject, execution)):
