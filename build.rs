@@ -91,6 +91,7 @@ fn compile_health(out: &Path) -> Result<(), Box<dyn Error>> {
             ".grpc.health.v1.HealthCheckResponse",
             "::tonic_health::pb::HealthCheckResponse",
         )
+        .codec_path("crate::rpc::codec::SmallBufferCodec")
         .build_client(false)
         .build_transport(false)
         .compile_fds(descriptors)?;

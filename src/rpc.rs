@@ -16,6 +16,7 @@
 mod codec;
 mod connection;
 mod deadline;
+mod expansion;
 mod extensions;
 #[cfg(any(fuzzing, test))]
 pub mod fuzzing;

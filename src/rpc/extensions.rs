@@ -2,6 +2,7 @@
 
 use super::deadline::CallerDeadline;
 use super::graceful_shutdown::GracefulShutdown;
+use super::methods::Priority;
 use super::rotation::CallRotation;
 use crate::access::Caller;
 use crate::coordinator::{Grant, QuotaCounter};
@@ -35,7 +36,7 @@ pub(super) type RequestMemory = Arc<dyn ReserveMemory>;
 
 pub(super) trait ReserveMemory: Debug + Send + Sync {
     /// Reserves `bytes` until the result is dropped. Returns `None` if the limit is reached.
-    fn reserve(self: Arc<Self>, bytes: usize) -> Option<Box<dyn Send>>;
+    fn reserve(self: Arc<Self>, bytes: usize, priority: Priority) -> Option<Box<dyn Send>>;
 }
 
 /// Response extension: the listener to notify when the response is delivered.

@@ -1,5 +1,6 @@
 //! Request parsing invariants, checked by the fuzzers in `fuzz/`.
 
+use super::expansion::HeaderLimit;
 use super::handlers::convert;
 use super::proto::{
     AbandonRequest, AcquireLockRequest, ClaimRequest, CompleteRequest, GetClaimRequest,
@@ -10,6 +11,7 @@ use crate::domain::duration::{Millis, Retention};
 use crate::domain::failure::Failure;
 use crate::domain::limits::Limits;
 use crate::domain::permit::Permit;
+use crate::rpc::proto::ResolveInspectedClaimRequest;
 use prost::Message;
 use std::sync::Arc;
 
@@ -37,6 +39,18 @@ fn parsed<M: Message + Default + Clone + PartialEq, T>(
     }
 }
 
+/// Asserts that even a malformed message decodes to no more headers than were charged for, and that
+/// the limit changes only messages that still exceed it.
+fn bounded<M: Message + Default + PartialEq + std::fmt::Debug>(method: &str, bytes: &[u8]) {
+    const MAX: usize = 2;
+    let limit = HeaderLimit::of(&format!("/claimlock.v1.{method}"), MAX);
+    let (scan, mut message) = (limit.expect(method).scan(bytes, 0), M::default());
+    drop(message.merge(scan.reduced.as_deref().unwrap_or(bytes)));
+    let headers = format!("{message:#?}").matches("Header {\n").count();
+    assert!(headers <= scan.peak && scan.peak <= 2 * (MAX + 1));
+    assert!(headers > MAX || M::decode(bytes).ok().is_none_or(|whole| whole == message));
+}
+
 /// Parses `data` as the request type selected by its first byte. Asserts that rejections name their
 /// fields, accepted requests are within the limits, and fingerprints are deterministic.
 pub fn request(data: &[u8]) {
@@ -49,6 +63,10 @@ pub fn request(data: &[u8]) {
         max_response_headers: 100,
         quotas: Arc::default(),
     };
+    bounded::<CompleteRequest>("CoordinationService/Complete", bytes);
+    bounded::<PipelineRequest>("CoordinationService/Pipeline", bytes);
+    bounded::<ResolveClaimRequest>("AdminService/ResolveClaim", bytes);
+    bounded::<ResolveInspectedClaimRequest>("AdminService/ResolveInspectedClaim", bytes);
     match which % 18 {
         0 => {
             let claim = |message| convert::claims::claim(message, limits);

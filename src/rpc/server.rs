@@ -42,6 +42,8 @@ pub struct Port {
 
 /// Delay after a failed accept, for example when file descriptors run out.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
+/// Reflection copies a request into its response or error several times, outside the memory limit.
+const MAX_REFLECTION_BYTES: usize = 4 * 1024;
 
 /// The encoded descriptors of the Claimlock API.
 const DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/claimlock_descriptor.bin"));
@@ -172,6 +174,8 @@ fn router(coordinator: Coordinator, health: &Health, settings: ServeSettings) ->
     };
     let v1 = reflection().build_v1();
     let v1alpha = reflection().build_v1alpha();
+    let v1 = v1.map(|service| service.max_decoding_message_size(MAX_REFLECTION_BYTES));
+    let v1alpha = v1alpha.map(|service| service.max_decoding_message_size(MAX_REFLECTION_BYTES));
     let coordination = Coordination(Arc::new(coordinator.clone()));
     let others = Routes::new(
         AdminServiceServer::new(Admin(coordinator)).max_decoding_message_size(settings.max_message),
@@ -181,6 +185,7 @@ fn router(coordinator: Coordinator, health: &Health, settings: ServeSettings) ->
     .add_service(v1alpha.expect("generated descriptor sets are valid"))
     .prepare();
     Router {
+        max_header_bytes: coordination.0.limits().max_response_headers,
         coordination: CoordinationServiceServer::new(coordination)
             .max_decoding_message_size(settings.max_message),
         others,
@@ -190,8 +195,10 @@ fn router(coordinator: Coordinator, health: &Health, settings: ServeSettings) ->
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::rpc::expansion::HeaderLimit;
     use crate::rpc::methods::{AuthRequirement, Method};
     use crate::rpc::middleware::observability::methods;
+    use prost_types::field_descriptor_proto::{Label, Type};
 
     #[test]
     fn every_method_has_a_row() {
@@ -200,6 +207,35 @@ mod tests {
             if AuthRequirement::for_path(&path) != AuthRequirement::Public {
                 let is_stream = Method::at(&path).map(|row| row.is_stream);
                 assert_eq!(is_stream, Some(served.client_streams), "{path}");
+            }
+        }
+    }
+
+    /// The field numbers that lead to each repeated field of a message.
+    fn repeated(set: &FileDescriptorSet, name: &str, at: &[u32]) -> Vec<Vec<u32>> {
+        let mut messages = set.file.iter().flat_map(|file| &file.message_type);
+        let message = messages.find(|message| name.rsplit('.').next() == Some(message.name()));
+        let mut paths = Vec::new();
+        for field in &message.expect(name).field {
+            let path = [at, &[field.number().unsigned_abs()]].concat();
+            if field.r#type() == Type::Message {
+                paths.extend(repeated(set, field.type_name(), &path));
+            }
+            paths.extend((field.label() == Label::Repeated).then_some(path));
+        }
+        paths
+    }
+
+    #[test]
+    fn repeated_request_fields_are_bounded() {
+        let set = FileDescriptorSet::decode(&DESCRIPTOR_SETS.concat()[..]).expect("valid");
+        for file in &set.file {
+            for service in &file.service {
+                for method in &service.method {
+                    let path = format!("/{}.{}/{}", file.package(), service.name(), method.name());
+                    let bounded = Vec::from_iter(HeaderLimit::of(&path, 0).map(|limit| limit.path));
+                    assert_eq!(repeated(&set, method.input_type(), &[]), bounded, "{path}");
+                }
             }
         }
     }

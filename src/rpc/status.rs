@@ -328,7 +328,7 @@ pub(super) fn too_large_message() -> Status {
 }
 
 /// The status for an undecodable message. `why` is the codec's error text.
-fn malformed_message(why: &str) -> Status {
+pub(super) fn malformed_message(why: &str) -> Status {
     if let Some(field) = undecodable_field(why) {
         let what = if why.contains("UTF-8") {
             "must be UTF-8"

@@ -4,6 +4,7 @@ use super::gzip::{self, Decompressor};
 use super::memory_limit::{PoolAccess, Reservation};
 use super::request_body::RequestBody;
 use super::state::ConnectionState;
+use crate::rpc::expansion::HeaderLimit;
 use crate::rpc::extensions::{LargeResponse, RequestMemory};
 use crate::rpc::methods::{AuthRequirement, Method, Priority};
 use crate::rpc::middleware::observability::code;
@@ -29,6 +30,7 @@ pub(in crate::rpc) struct Accounting<S> {
     pub(in crate::rpc) state: Arc<ConnectionState>,
     /// Limits the decompressed size of a message.
     pub(in crate::rpc) max_message: usize,
+    pub(in crate::rpc) max_header_bytes: usize,
 }
 
 impl<S, B, R> Service<Request<B>> for Accounting<S>
@@ -45,6 +47,8 @@ where
         let path = request.uri().path();
         let method = Method::at(path);
         let is_stream = method.is_some_and(|method| method.is_stream);
+        let header_limit = HeaderLimit::of(path, self.max_header_bytes);
+        let needs_messages = is_stream || header_limit.is_some();
         // Health checks are unauthenticated, so they earn no credit.
         let is_health = AuthRequirement::for_path(path) == AuthRequirement::Public;
         let headers = request.headers().iter();
@@ -64,10 +68,12 @@ where
                 .resize(REQUEST_BYTES - RETAINED_BYTES + headers)
                 .is_err();
         let has_encoding = gzip::has_encoding(request.headers());
-        let decompressor = Decompressor::for_request(request.headers_mut(), self.max_message);
+        let decompressor = Decompressor::for_request(request.headers_mut(), self.max_message)
+            .or_else(|| needs_messages.then(|| Decompressor::new(false, self.max_message)));
         let mut request = request.map(|body| {
             RequestBody::new(body, for_body, is_full, is_stream).with_decompressor(decompressor)
         });
+        request.body_mut().header_limit = header_limit;
         let memory: RequestMemory = self.state.clone();
         request.extensions_mut().insert(memory);
         ResponseFuture {

@@ -3,7 +3,7 @@
 //! tonic can do this itself, but in one step and outside the memory limit. A small message can
 //! expand a thousandfold, so here it is decompressed in short steps that the caller accounts for.
 
-use crate::rpc::status;
+use crate::rpc::{codec::PREFIX_BYTES, status};
 use bytes::{Buf as _, Bytes, BytesMut};
 use flate2::write::MultiGzDecoder;
 use http::{HeaderMap, HeaderValue};
@@ -11,8 +11,6 @@ use std::io::Write as _;
 use tonic::Status;
 
 const ENCODING: &str = "grpc-encoding";
-/// The gRPC message prefix: compression flag and length.
-const PREFIX_BYTES: usize = 5;
 const COMPRESSED: u8 = 1;
 /// A step passes at most this much input per write, for at most [`STEP_WRITES`] writes. One write
 /// produces some tens of kilobytes at most.
@@ -34,6 +32,8 @@ pub(super) fn advertise(response: &mut HeaderMap) {
 /// Turns the bytes of a request body into uncompressed messages.
 #[derive(Debug)]
 pub(super) struct Decompressor {
+    /// If false, it only splits the body into messages.
+    is_gzip: bool,
     max_message: usize,
     /// Received bytes, starting at a message prefix.
     input: BytesMut,
@@ -60,12 +60,17 @@ impl Decompressor {
             return None;
         }
         headers.remove(ENCODING);
-        Some(Box::new(Self {
+        Some(Self::new(true, max_message))
+    }
+
+    pub(super) fn new(is_gzip: bool, max_message: usize) -> Box<Self> {
+        Box::new(Self {
+            is_gzip,
             max_message,
             input: BytesMut::new(),
             current: None,
             current_bytes: 0,
-        }))
+        })
     }
 
     pub(super) fn push(&mut self, data: &[u8]) {
@@ -88,7 +93,7 @@ impl Decompressor {
                 let Some(mut message) = self.next_message()? else {
                     return Ok(Step::NeedsInput);
                 };
-                if message[0] != COMPRESSED {
+                if !self.is_gzip || message[0] != COMPRESSED {
                     return Ok(Step::Message(message));
                 }
                 self.current_bytes = message.len();

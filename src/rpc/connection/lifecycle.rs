@@ -123,6 +123,7 @@ async fn serve_http2(
     };
     let stream = ThrottledIo::new(stream, state.clone());
     let middleware = Accounting {
+        max_header_bytes: middleware.service.max_header_bytes,
         service: middleware,
         state,
         max_message,

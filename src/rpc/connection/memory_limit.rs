@@ -5,11 +5,14 @@
 
 use super::state::ConnectionState;
 use crate::rpc::extensions::ReserveMemory;
+use crate::rpc::methods::Priority;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 /// Bytes that each connection may reserve without using the shared pool.
 pub(super) const CONNECTION_ALLOWANCE: usize = 256 * 1024;
+/// A larger request may overcommit only while all others hold at most twice the pool.
+const SMALL_REQUEST_BYTES: usize = 32 * 1024;
 
 #[derive(Debug)]
 pub(super) struct MemoryExhausted;
@@ -71,11 +74,14 @@ impl Reservation {
         if taken == 0 {
             return Ok(());
         }
-        let fits = memory.taken.fetch_add(taken, Ordering::Relaxed) + taken <= memory.max;
+        let total = memory.taken.fetch_add(taken, Ordering::Relaxed) + taken;
+        let fits = total <= memory.max;
+        let may_exceed =
+            bytes <= SMALL_REQUEST_BYTES || total.saturating_sub(bytes) / 2 <= memory.max;
         let is_allowed = match self.access {
             PoolAccess::Denied => false,
             PoolAccess::WithinLimit => fits,
-            PoolAccess::Overcommit => fits || self.state.has_credit(),
+            PoolAccess::Overcommit => fits || (may_exceed && self.state.has_credit()),
         };
         if !is_allowed {
             self.release(more);
@@ -105,8 +111,12 @@ impl Drop for Reservation {
 }
 
 impl ReserveMemory for ConnectionState {
-    fn reserve(self: Arc<Self>, bytes: usize) -> Option<Box<dyn Send>> {
-        let mut reservation = Reservation::empty(self, PoolAccess::WithinLimit);
+    fn reserve(self: Arc<Self>, bytes: usize, priority: Priority) -> Option<Box<dyn Send>> {
+        let access = match priority {
+            Priority::Normal => PoolAccess::WithinLimit,
+            Priority::High => PoolAccess::Overcommit,
+        };
+        let mut reservation = Reservation::empty(self, access);
         reservation.resize(bytes).ok()?;
         Some(Box::new(reservation))
     }
@@ -176,9 +186,12 @@ mod tests {
         let slot = ConnectionLimiter::new(1).take().expect("a free slot");
         let state = SharedLimits::new(100).register_test_peer(slot);
         state.record_served();
-        let all = state.clone().reserve(CONNECTION_ALLOWANCE + 100);
-        assert!(all.is_some() && state.clone().reserve(1).is_none());
+        let reserve = |bytes| state.clone().reserve(bytes, Priority::Normal);
+        let all = reserve(CONNECTION_ALLOWANCE + 100);
+        assert!(all.is_some() && reserve(1).is_none());
+        let large = || state.clone().reserve(CONNECTION_ALLOWANCE, Priority::High);
+        assert!(matches!((large(), large()), (Some(_), None)));
         drop(all);
-        assert!(state.reserve(1).is_some());
+        assert!(reserve(1).is_some());
     }
 }

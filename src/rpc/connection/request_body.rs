@@ -2,7 +2,8 @@
 
 use super::gzip::{Decompressor, Step};
 use super::memory_limit::Reservation;
-use crate::rpc::status;
+use crate::rpc::expansion::{HEADER_BYTES, HeaderLimit};
+use crate::rpc::{codec::PREFIX_BYTES, status};
 use http_body::{Body, Frame, SizeHint};
 use prost::bytes::Bytes;
 use std::pin::Pin;
@@ -31,6 +32,8 @@ pub(in crate::rpc) struct RequestBody<B> {
     /// The bytes that the decoder holds.
     bytes: usize,
     decompressor: Option<Box<Decompressor>>,
+    /// Applies to the messages that the decompressor returns.
+    pub(super) header_limit: Option<HeaderLimit>,
     message: MessageProgress,
     timeout: Duration,
     timer: Option<Pin<Box<Sleep>>>,
@@ -89,6 +92,7 @@ impl<B> RequestBody<B> {
             is_stream,
             bytes: 0,
             decompressor: None,
+            header_limit: None,
             message: MessageProgress::default(),
             timeout: RECEIVE_TIMEOUT,
             timer: None,
@@ -119,13 +123,20 @@ impl<B> RequestBody<B> {
         let Some(decompressor) = &mut self.decompressor else {
             return Ok(Step::NeedsInput);
         };
-        let step = decompressor.step()?;
+        let mut step = decompressor.step()?;
         if self.is_stream {
             // The previous message has been consumed.
             self.bytes = 0;
         }
-        if let Step::Message(message) = &step {
+        if let Step::Message(message) = &mut step {
             self.bytes += message.len();
+            if let Some(limit) = &self.header_limit {
+                let scan = limit.scan(message, PREFIX_BYTES);
+                self.bytes += scan.peak * HEADER_BYTES;
+                if let Some(reduced) = scan.reduced {
+                    *message = reduced.into();
+                }
+            }
         }
         self.reserve().map(|()| step)
     }
@@ -172,7 +183,7 @@ where
                 Poll::Ready(Some(Ok(frame))) => frame,
                 Poll::Ready(None) if this.decompressor_bytes() > 0 => {
                     // The last message is truncated.
-                    return Poll::Ready(Some(Err(status::invalid_gzip().into())));
+                    return Poll::Ready(Some(Err(status::malformed_message("truncated").into())));
                 }
                 Poll::Ready(end) => return Poll::Ready(end.map(|ended| ended.map_err(Into::into))),
                 Poll::Pending if this.is_stream && !this.message.has_begun() => {

@@ -12,7 +12,7 @@ use crate::rpc::proto::{
     ReleaseLockRequest, ReleaseLockResponse, RenewClaimRequest, RenewClaimResponse,
     RenewLockRequest, RenewLockResponse,
 };
-use crate::rpc::status;
+use crate::rpc::{codec, status};
 use prost::Message as _;
 use std::sync::Arc;
 use tonic::{Request, Response, Status, Streaming};
@@ -118,7 +118,7 @@ impl CoordinationService for Coordination {
         let quota_guard = self.open_stream(&request)?;
         let CallContext { drain, caller, .. } = CallContext::of(&request);
         let rotation = RequestContext::of(&request).rotation.clone();
-        let messages = request.into_inner();
+        let messages = codec::messages(&request);
         let responses = keep_alive::serve(&self.0, messages, caller, quota_guard, drain, rotation);
         let mut response = Response::new(responses);
         response.extensions_mut().insert(HandlesDrain);
@@ -136,7 +136,7 @@ impl CoordinationService for Coordination {
         let rotation = RequestContext::of(&request).rotation.clone();
         let (responses, delivery) = pipeline::serve(
             &self.0,
-            request.into_inner(),
+            codec::messages(&request),
             context,
             quota_guard,
             rotation,

@@ -11,6 +11,7 @@ use crate::access::Caller;
 use crate::coordinator::{Coordinator, LeaseStream, QuotaGuard};
 use crate::domain::failure::Failure;
 use crate::domain::lease::{KeepAlive, LeaseName, RenewOutcome, Renewal};
+use crate::rpc::codec::Messages;
 use crate::rpc::methods::lease_role;
 use crate::rpc::middleware::observability::log_failure;
 use crate::rpc::proto::keep_alive_response::Outcome;
@@ -20,14 +21,14 @@ use crate::rpc::stall_detector::{Stall, recent_stall};
 use crate::rpc::status;
 use crate::trace::{self, Call};
 use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt as _, StreamExt as _};
+use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc::{self, OwnedPermit};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 /// Maximum running messages plus unsent responses per stream.
 const MAX_IN_FLIGHT: usize = 1000;
@@ -47,7 +48,7 @@ pub(in crate::rpc) type ResponseStream = ReceiverStream<ResponseItem>;
 /// for in-flight messages, because their results determine what to clean up.
 pub(super) fn serve(
     coordinator: &Coordinator,
-    messages: Streaming<KeepAliveRequest>,
+    messages: Messages<KeepAliveRequest>,
     caller: Caller,
     quota_guard: Option<QuotaGuard>,
     drain: CancellationToken,
@@ -105,7 +106,7 @@ struct StreamTask {
 }
 
 impl StreamTask {
-    async fn run(mut self, mut messages: Streaming<KeepAliveRequest>, drain: CancellationToken) {
+    async fn run(mut self, mut messages: Messages<KeepAliveRequest>, drain: CancellationToken) {
         tokio::select! {
             () = self.leases.ready(Instant::now() + self.timeout) => {}
             () = drain.cancelled() => {}
@@ -143,7 +144,7 @@ impl StreamTask {
 
     async fn read_messages(
         &mut self,
-        messages: &mut Streaming<KeepAliveRequest>,
+        messages: &mut Messages<KeepAliveRequest>,
         drain: &CancellationToken,
     ) -> EndReason {
         let caller = self.caller.clone();
@@ -188,7 +189,7 @@ impl StreamTask {
                     slot.send(Ok(convert::lost(name, reason)));
                 },
                 () = resumed => paused_until = None,
-                message = messages.message(), if has_slot && paused_until.is_none() => {
+                message = messages.try_next(), if has_slot && paused_until.is_none() => {
                     let mut next = slot.take().map(|slot| (message, slot));
                     let mut taken = 0;
                     let now = Instant::now();
@@ -223,10 +224,10 @@ impl StreamTask {
     /// Returns the next message if it has arrived and there is capacity for its response.
     fn try_next_message(
         &self,
-        messages: &mut Streaming<KeepAliveRequest>,
+        messages: &mut Messages<KeepAliveRequest>,
     ) -> Option<(Message, OwnedPermit<ResponseItem>)> {
         let slot = self.sender.clone().try_reserve_owned().ok()?;
-        Some((messages.message().now_or_never()?, slot))
+        Some((messages.try_next().now_or_never()?, slot))
     }
 
     fn dispatch(

@@ -8,6 +8,7 @@ use crate::domain::limits::Limits;
 use crate::rpc::deadline::CallerDeadline;
 use crate::rpc::proto::ClaimRequest;
 use crate::rpc::proto::claim_request::Request;
+use prost::Message as _;
 use std::sync::LazyLock;
 use tokio::sync::Semaphore;
 
@@ -23,11 +24,11 @@ static THREADS: LazyLock<Semaphore> = LazyLock::new(|| {
     Semaphore::new((cores / 2).clamp(1, MAX_THREADS))
 });
 
-/// The size of the body, if it is too large to fingerprint on an async thread.
+/// The size of the request, if its body is too large to fingerprint on an async thread.
 pub(super) fn large_body_bytes(request: &ClaimRequest) -> Option<usize> {
     match request.request.as_ref()? {
-        Request::JsonBody(body) if body.len() > MAX_INLINE_JSON => Some(body.len()),
-        Request::Body(body) if body.len() > MAX_INLINE_RAW => Some(body.len()),
+        Request::JsonBody(body) if body.len() > MAX_INLINE_JSON => Some(request.encoded_len()),
+        Request::Body(body) if body.len() > MAX_INLINE_RAW => Some(request.encoded_len()),
         _ => None,
     }
 }

@@ -19,7 +19,7 @@ use crate::rpc::proto::pipeline_request::Call;
 use crate::rpc::proto::pipeline_response::Result as Outcome;
 use crate::rpc::proto::{PipelineRequest, PipelineResponse};
 use crate::rpc::rotation::{CallRotation, Rotation};
-use crate::rpc::status;
+use crate::rpc::{codec::Messages, expansion::header_memory, status};
 use crate::trace;
 use flow_control::{Batch, FlowControl, PendingResponse};
 use futures_util::future::{AbortHandle, Abortable};
@@ -33,7 +33,7 @@ use std::time::Instant;
 use tokio::sync::mpsc;
 use tokio_stream::Stream as _;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
-use tonic::{Code, Status, Streaming};
+use tonic::{Code, Status};
 
 pub(super) use flow_control::ResponseStream;
 
@@ -53,7 +53,7 @@ const MAX_WAITER_BYTES: usize = 1024;
 /// in-flight requests have finished.
 pub(super) fn serve(
     coordinator: &Arc<Coordinator>,
-    messages: Streaming<PipelineRequest>,
+    messages: Messages<PipelineRequest>,
     context: CallContext,
     quota_guard: Option<QuotaGuard>,
     rotation: CallRotation,
@@ -128,7 +128,7 @@ fn policy(message: &PipelineRequest) -> Option<&dyn Policy> {
 
 struct StreamTask {
     coordinator: Arc<Coordinator>,
-    messages: Streaming<PipelineRequest>,
+    messages: Messages<PipelineRequest>,
     caller: Caller,
     memory: RequestMemory,
     /// Ready when the caller's credential expires or is revoked.
@@ -262,11 +262,12 @@ impl StreamTask {
             return;
         }
         let waits = policy(&message).map(Policy::quota) == Some(Quota::Work { waits: true });
-        let bytes = match waits {
+        let bytes = match &message.call {
             // A waiter's request is freed after parsing. Charging its full size could leave no
             // capacity for the request that would unblock it.
-            true => message.encoded_len().min(MAX_WAITER_BYTES),
-            false => message.encoded_len(),
+            _ if waits => message.encoded_len().min(MAX_WAITER_BYTES),
+            Some(Call::Complete(call)) => message.encoded_len() + header_memory(call),
+            _ => message.encoded_len(),
         };
         self.flow.record_request(bytes);
         let part = self.call.as_ref().map(trace::Call::part);

@@ -2,6 +2,7 @@
 
 use super::coordination::Coordination;
 use crate::rpc::proto::coordination_service_server::{CoordinationServiceServer, SERVICE_NAME};
+use crate::rpc::{codec::StreamBody, methods::Method};
 use http::{Request, Response};
 use http_body::Body;
 use hyper::service::Service;
@@ -16,6 +17,7 @@ use tonic::service::Routes;
 pub(in crate::rpc) struct Router {
     pub(in crate::rpc) coordination: CoordinationServiceServer<Coordination>,
     pub(in crate::rpc) others: Routes,
+    pub(in crate::rpc) max_header_bytes: usize,
 }
 
 impl<B> Service<Request<B>> for Router
@@ -30,6 +32,11 @@ where
     /// Skips `poll_ready`, because both services are always ready.
     fn call(&self, request: Request<B>) -> Self::Future {
         if is_method_of(SERVICE_NAME, request.uri().path()) {
+            let mut request = request.map(tonic::body::Body::new);
+            if Method::at(request.uri().path()).is_some_and(|method| method.is_stream) {
+                let body = StreamBody::new(std::mem::take(request.body_mut()).into());
+                request.extensions_mut().insert(body);
+            }
             tower::Service::call(&mut self.coordination.clone(), request)
         } else {
             Box::pin(tower::Service::call(&mut self.others.clone(), request))

@@ -9,7 +9,7 @@ use crate::coordinator::{CallTime, Coordinator, Grant, ResponseCapacity};
 use crate::domain::failure::Failure;
 use crate::rpc::deadline::{CallerDeadline, TimeLimit};
 use crate::rpc::extensions::{RequestContext, RequestMemory};
-use crate::rpc::methods::{Policy, waits};
+use crate::rpc::methods::{Policy, Priority, waits};
 use crate::rpc::middleware::authorization::admit;
 use crate::rpc::proto::{
     AbandonRequest, AbandonResponse, AcquireLockRequest, AcquireLockResponse, ClaimRequest,
@@ -17,7 +17,8 @@ use crate::rpc::proto::{
     RenewClaimRequest, RenewClaimResponse, RenewLockRequest, RenewLockResponse,
 };
 use crate::rpc::rotation::CallRotation;
-use crate::rpc::status;
+use crate::rpc::{expansion::header_memory, status};
+use prost::Message as _;
 use std::mem::take;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -153,7 +154,7 @@ impl UnaryRequest for ClaimRequest {
         let (wait, limits) = (self.wait, coordinator.limits());
         let claim = match large_claims::large_body_bytes(self) {
             Some(bytes) => {
-                let memory = context.memory.clone().reserve(bytes);
+                let memory = context.memory.clone().reserve(bytes, Priority::Normal);
                 let memory = memory.ok_or_else(status::overloaded)?;
                 let parse = large_claims::parse(take(self), limits, memory, context.deadline);
                 Box::pin(parse).await
@@ -196,6 +197,11 @@ impl UnaryRequest for CompleteRequest {
         context: &CallContext,
     ) -> UnaryResult<CompleteResponse> {
         let limit = context.limit(coordinator.call_timeout());
+        // A Pipeline's flow control already limits the encoded size.
+        let encoded = context.rotation.as_ref().map_or(0, |_| self.encoded_len());
+        let bytes = encoded + header_memory(self);
+        let memory = context.memory.clone().reserve(bytes, Priority::High);
+        let _memory = memory.ok_or_else(status::overloaded)?;
         let completion =
             limit.map_failure(convert::claims::complete(take(self), coordinator.limits()))?;
         let result = coordinator.complete(completion, limit.at).await;

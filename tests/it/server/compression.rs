@@ -2,6 +2,7 @@
 
 use crate::support::failures::{error_details, invalid};
 use crate::support::outcome::Request as _;
+use crate::support::program::Program;
 use crate::support::raw::{Raw, Sent, framed};
 use crate::support::requests::{claim, complete};
 use crate::support::service::patient;
@@ -89,4 +90,37 @@ async fn decompressed_size_counts_as_request_memory() {
     large.holder = "h".repeat(MIB / 2);
     let result = large.send(f.client().send_compressed(Gzip)).await;
     assert_eq!(error_details(&result.unwrap_err()).fields, ["holder"]);
+}
+
+#[tokio::test]
+async fn many_headers_do_not_exhaust_memory() {
+    let field = |number, value: Vec<u8>| {
+        let mut encoded = Vec::new();
+        prost::encoding::bytes::encode(number, &value, &mut encoded);
+        encoded
+    };
+    let f = Fixture::start(Backend::Redis).await;
+    let program = Program::ready(&f.redis.url(), &["--request-memory", "32MiB"]).await;
+    let raw = Raw::at(program.grpc).await;
+    let empty = |number, count| field(number, b"\x12\0".repeat(count));
+    let named = field(5, b"\x12\x03\x0a\x01a".repeat(40_000));
+    let mixed = [empty(5, 40_000), named].concat();
+    let (complete, nameless) = ("CoordinationService/Complete", Some("INVALID_FIELD"));
+    for (method, message, reason) in [
+        (complete, empty(5, 1000).repeat(2000), nameless),
+        (complete, mixed, Some("TOO_LARGE")),
+        ("AdminService/ResolveClaim", empty(6, 2 * MIB), nameless),
+        (
+            "CoordinationService/Pipeline",
+            field(5, empty(5, 2 * MIB)),
+            None,
+        ),
+    ] {
+        let (path, body) = (format!("/claimlock.v1.{method}"), framed(&message));
+        let status = raw.call_path(&path, &[], Sent::all(body)).await;
+        let actual = (status.code() != Code::Ok).then(|| error_details(&status).reason);
+        assert_eq!(actual.as_deref(), reason, "{method}");
+        let peak = program.peak_memory_mib();
+        assert!(peak < 128, "{method}: {peak} MiB");
+    }
 }

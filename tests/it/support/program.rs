@@ -162,6 +162,12 @@ impl Program {
         kill(self.pid(), signal).unwrap();
     }
 
+    pub fn peak_memory_mib(&self) -> usize {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid())).unwrap();
+        let mut words = status.split("VmHWM:").nth(1).unwrap().split_whitespace();
+        words.next().unwrap().parse::<usize>().unwrap() / 1024
+    }
+
     pub fn pid(&self) -> Pid {
         let pid = self.child.id().unwrap();
         Pid::from_raw(pid.try_into().unwrap())

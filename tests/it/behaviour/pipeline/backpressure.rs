@@ -91,17 +91,6 @@ async fn stress_call_limit() {
     assert_eq!(unread.next().await, None);
 }
 
-fn peak_memory_mib(program: &Program) -> usize {
-    let status = std::fs::read_to_string(format!("/proc/{}/status", program.pid())).unwrap();
-    let peak = status.split("VmHWM:").nth(1).unwrap();
-    peak.split_whitespace()
-        .next()
-        .unwrap()
-        .parse::<usize>()
-        .unwrap()
-        / 1024
-}
-
 #[tokio::test]
 async fn stress_memory_limit() {
     const CALLS: usize = 250;
@@ -120,7 +109,7 @@ async fn stress_memory_limit() {
     let mut replays = Unread::open(program.grpc, replays(4 * CALLS, claim)).await;
     replays.blocked_at(CALLS).await;
     // Each byte is briefly in the message, the Redis command and the socket buffer.
-    let peak = peak_memory_mib(&program);
+    let peak = program.peak_memory_mib();
     assert!(peak < 500, "{peak} MiB");
     replays.read(CALLS).await;
 }
