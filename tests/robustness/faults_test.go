@@ -1,6 +1,8 @@
 package robustness
 
 import (
+	"slices"
+	"strings"
 	"time"
 
 	"github.com/claimlock/claimlock/tests/robustness/history"
@@ -60,27 +62,115 @@ var faults = map[string]func(*workload, *lab.Shard){
 		s.Primary.Kill()
 		w.failOver(s)
 	},
+
+	// These only begin a fault, for another to overlap with.
+	"kill server":     func(w *workload, _ *lab.Shard) { pick(w, w.Servers).Kill() },
+	"freeze server":   func(w *workload, _ *lab.Shard) { pick(w, w.Servers).Freeze() },
+	"restart servers": func(w *workload, _ *lab.Shard) { w.RestartServers(func() {}) },
+	"kill sentinel":   func(w *workload, _ *lab.Shard) { pick(w, w.sentinels().Running()).Kill() },
+	"freeze sentinel": func(w *workload, _ *lab.Shard) { pick(w, w.sentinels().Running()).Freeze() },
+	"partition next shard": func(w *workload, s *lab.Shard) {
+		w.Shards[(slices.Index(w.Shards, s)+1)%len(w.Shards)].Primary.CutServers()
+	},
+
+	"probe": func(w *workload, _ *lab.Shard) { w.probe(2 * time.Second) },
+	"move replicas": func(w *workload, s *lab.Shard) {
+		for _, n := range s.Replicas {
+			w.Move(n)
+		}
+	},
+	"replace sentinels": func(w *workload, _ *lab.Shard) {
+		for _, i := range w.random.Perm(3) {
+			w.sentinels().Replace(i)
+			w.probe(time.Second)
+		}
+	},
+	// The replicas catch up first, so no configuration may lose a write.
+	"lossless failover": func(w *workload, s *lab.Shard) {
+		s.Primary.CutServers()
+		written := s.Primary.Number("replication", "master_repl_offset")
+		for _, n := range s.Replicas {
+			lab.Await(w.t, "a replica to catch up", func() bool { return n.Number("replication", "master_repl_offset") >= written })
+		}
+		s.Primary.Kill()
+		w.Failover(s, false)
+	},
+	// Follows a failover. One server lists the stale Sentinel first, and the other last.
+	"stale sentinel": func(w *workload, s *lab.Shard) {
+		stale := w.sentinels().Running()[2]
+		old := s.Replicas[slices.IndexFunc(s.Replicas, func(n *lab.Node) bool { return !n.Running() })]
+		w.sentinels().AwaitSwitch()
+		w.RestartServers(func() {
+			w.Isolate(old)
+			old.Start()
+			w.sentinels().Point(stale, old)
+		})
+		if w.prolong(); w.Acks < w.Replicas {
+			w.probe(time.Second)
+		}
+		w.sentinels().Point(stale, s.Primary)
+	},
+	"reuse sentinel address": func(w *workload, _ *lab.Shard) {
+		defer w.ReuseAlias(w.random.IntN(3))()
+		w.probe(discoveryTime)
+		w.RestartServers(func() {})
+		w.probe(time.Second)
+	},
+	"reuse seed address": func(w *workload, _ *lab.Shard) {
+		reused := w.random.IntN(2)
+		w.CutAlias(1 - reused)
+		defer w.ReuseAlias(reused)()
+		w.probe(discoveryTime)
+	},
+
+	"erase everything": func(w *workload, _ *lab.Shard) {
+		w.RestartServers(func() {
+			for _, s := range w.Shards {
+				s.Primary.Do("FLUSHALL")
+			}
+			if w.Ledger {
+				w.EraseLedger()
+			}
+		})
+	},
 }
 
-// inject applies the faults in seeded order, heals after each, and finishes the workload. It requires a number of
-// successful operations around each fault, and returns the number of failovers.
+// discoveryTime exceeds the 5 s after which a server has checked every seed, or accepts a lower epoch.
+const discoveryTime = 7 * time.Second
+
+func (w *workload) sentinels() *lab.Sentinel { return w.Topology.(*lab.Sentinel) }
+
+// inject applies the faults in seeded order, heals after each, and finishes the workload. In "a + b", b begins before
+// a is healed. It requires an average number of successful operations per fault, and returns the number of failovers.
 func (w *workload) inject(names []string, successes int64) (failovers int) {
-	w.await(&w.successes, successes, "successful operations")
-	for _, i := range w.random.Perm(len(names)) {
-		s := w.Owner(hashTag(w.busyLock()))
-		primary, start := s.Primary, w.now()
-		w.t.Logf("%.3f: %s", start.Seconds(), names[i])
-		if fault, ok := quorumFaults[names[i]]; ok {
-			fault(w, w.shuffledMembers())
+	names = slices.DeleteFunc(slices.Clone(names), func(name string) bool { return !strings.Contains(name, *onlyFault) })
+	margin := min(successes, 400) // before and after each fault
+	w.await(&w.successes, margin, "successful operations")
+	for done, i := range w.random.Perm(len(names)) {
+		s, members := w.Owner(hashTag(w.busyLock())), w.shuffledMembers()
+		primary, target := s.Primary, int64(done+1)*successes
+		w.hold(w.newGrant(s))
+		w.t.Logf("%.3f: %s", w.now().Seconds(), names[i])
+		for name := range strings.SplitSeq(names[i], " + ") {
+			if fault, ok := quorumFaults[name]; ok {
+				fault(w, members)
+			} else {
+				faults[name](w, s)
+			}
+		}
+		if w.QuorumSize > 0 {
 			// A majority remains, so locks must be granted during the fault.
 			w.await(&w.grants, 20, "grants during the fault")
-			w.await(&w.successes, successes, "successful operations during the fault")
-		} else {
-			faults[names[i]](w, s)
+			w.await(&w.successes, max(margin, successes/3), "successful operations during the fault")
+		}
+		if w.QuorumSize > 0 || (s.Primary != primary && w.Acks == 0) {
+			w.probe(0)
 		}
 		w.t.Logf("%.3f: heal", w.now().Seconds())
 		w.Heal()
-		w.await(&w.successes, successes, "successful operations")
+		w.probe(0)
+		w.RestoreAliases()
+		w.await(&w.successes, max(margin, target-w.successes.Load()), "successful operations")
 		if s.Primary != primary {
 			failovers++
 		}
@@ -129,12 +219,18 @@ func (w *workload) lagReplica(s *lab.Shard) {
 	w.awaitLag(s)
 }
 
-// awaitLag waits until the first replica stays behind the primary.
+// awaitLag waits until the first replica stays behind the primary, and requests a lock that it will miss.
 func (w *workload) awaitLag(s *lab.Shard) {
 	lab.Await(w.t, "replication lag", func() bool {
 		written := s.Primary.Number("replication", "master_repl_offset")
 		time.Sleep(100 * time.Millisecond)
 		return s.Replicas[0].Number("replication", "master_repl_offset") < written
+	})
+	request := w.holderRequest(s)
+	w.background.Go(func() {
+		if grant := w.do(request); grant.Granted() {
+			w.hold(grant)
+		}
 	})
 	w.prolong()
 }

@@ -5,19 +5,29 @@ import (
 	"flag"
 	"fmt"
 	"math/rand/v2"
+	"os"
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 
 	"github.com/claimlock/claimlock/tests/robustness/lab"
 )
 
-var seed = flag.Uint64("seed", rand.Uint64N(1e6), "seed of the fault schedules and workloads")
+const minOperations, minFailovers = 500_000, 150
 
 var (
-	matrixTable   = table{header: "Topology | Acks | Ledger | Operations | No failover | Failover | Empty restart | Clock steps"}
-	quorumTable   = table{header: "Members | Schedule | Locks | Operations | Grants | Overlapping holders | Lost increments | Locks that fail the model"}
+	seed      = flag.Uint64("seed", rand.Uint64N(1e6), "seed of the fault schedules and workloads")
+	onlyFault = flag.String("fault", "", "inject only the faults whose names contain this text")
+)
+
+// totals counts operations and failovers only in runs that promise linearizable claims and locks.
+var totals struct{ operations, failovers, violations atomic.Int64 }
+
+var (
+	matrixTable   = table{header: "Topology | Acks | Ledger | Operations | No failover | Discovery | Failover | Overlapping | Empty restart | Clock steps | Control"}
+	quorumTable   = table{header: "Members | Schedule | Locks | Operations | Grants | Overlapping holders | Lost increments | Locks with a violation | The same in the control"}
 	measuresTable = table{header: "Measure | Result"}
 	controlsTable = table{header: "Control | Violation | Violation in the safe counterpart"}
 )
@@ -27,11 +37,18 @@ func TestMain(m *testing.M) {
 	if testing.Short() {
 		return
 	}
+	operations, failovers := totals.operations.Load(), totals.failovers.Load()
+	measuresTable.add("Violations under promised faults | %d in %d operations and %d failovers", totals.violations.Load(), operations, failovers)
 	fmt.Printf("\n%s, seed %d.\n", lab.RedisVersion(), *seed)
-	matrixTable.print("Cells count the claims / locks with a violation. Bold counts are promised to be 0.")
+	matrixTable.print("Cells count the claims / locks with a violation. Bold counts are promised to be 0. The control erases all data.")
 	quorumTable.print("Quorum locks. Bold counts are promised to be 0. One holder in 20 pauses beyond its lease.")
 	measuresTable.print("Totals and availability:")
 	controlsTable.print("Each negative control must cause a violation, and its safe counterpart must not:")
+	selection := flag.Lookup("test.run").Value.String() + flag.Lookup("test.skip").Value.String() + *onlyFault
+	if selection == "" && (operations < minOperations || failovers < minFailovers) {
+		fmt.Printf("\nFAIL: want at least %d operations and %d failovers\n", minOperations, minFailovers)
+		os.Exit(1)
+	}
 }
 
 func skipIfShort(t *testing.T) {

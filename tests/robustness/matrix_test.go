@@ -4,7 +4,6 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-	"sync/atomic"
 	"testing"
 	"time"
 
@@ -12,9 +11,9 @@ import (
 )
 
 const (
-	minOperations = 100_000
-	minFailovers  = 50
-	lockWait      = 100 * time.Millisecond
+	lockWait = 100 * time.Millisecond
+	// These numbers of operations per promised fault reach minOperations on a machine of any speed.
+	matrixQuota, quorumQuota = 1100, 4000
 )
 
 // Each configuration runs with and without the ledger.
@@ -35,21 +34,36 @@ func schedules(c lab.Config) []schedule {
 	transient := []string{
 		"lose replies", "partition servers", "pause primary", "cut replication", "restart replica", "restart server", "pause server",
 	}
-	if c.Kind == "cluster" {
+	discovery := []string{"move replicas + lossless failover"}
+	overlapping := []string{
+		"kill server + freeze and fail over", "freeze server + lag, kill and fail over",
+		"partition servers + planned failover", "isolate and fail over + restart servers",
+	}
+	switch c.Kind {
+	case "sentinel":
+		transient = append(transient, "kill sentinel + freeze sentinel + probe")
+		discovery = append(discovery, "reuse sentinel address", "replace sentinels + lossless failover", "lossless failover + stale sentinel")
+		overlapping = append(overlapping, "kill sentinel + freeze and fail over", "freeze sentinel + isolate and fail over + restart servers")
+	case "cluster":
 		transient = append(transient, "migrate slots")
+		discovery = append(discovery, "reuse seed address")
+		overlapping = append(overlapping, "partition next shard + kill and fail over")
 	}
 	failovers := []string{
 		"planned failover", "kill and fail over", "freeze and fail over", "isolate and fail over", "lag, kill and fail over",
 	}
 	allAck := c.Acks == c.Replicas
 	if allAck {
-		failovers = slices.Repeat(failovers, 2)
+		failovers = slices.Repeat(failovers, 4)
 	}
 	return []schedule{
 		{"transient", true, transient},
+		{"discovery", true, discovery},
 		{"failover", allAck, failovers},
+		{"overlapping", allAck, overlapping},
 		{"empty-restart", false, []string{"restart primary"}},
 		{"clock-steps", true, []string{"step clock"}},
+		{"control", false, []string{"erase everything"}},
 	}
 }
 
@@ -61,59 +75,44 @@ func TestShortHistory(t *testing.T) {
 	w.verify(true, true)
 }
 
-// totals counts operations and failovers only in runs that promise linearizable claims and locks.
-type totals struct {
-	operations, failovers, violations atomic.Int64
-	cellsLeft                         atomic.Int64 // stays positive if -run selects part of the matrix
-}
-
 func TestMatrix(t *testing.T) {
 	skipIfShort(t)
-	var sum totals
+	t.Parallel()
 	for _, c := range configurations {
 		for _, c.Ledger = range []bool{false, true} {
-			sum.cellsLeft.Add(int64(len(schedules(c))))
 			config := c
 			t.Run(fmt.Sprintf("%s,acks=%dof%d,ledger=%s", c.Kind, c.Acks, c.Replicas, yesNo(c.Ledger)), func(t *testing.T) {
 				t.Parallel()
-				runRow(t, config, &sum)
+				runRow(t, config)
 			})
 		}
 	}
-	t.Cleanup(func() {
-		operations, failovers := sum.operations.Load(), sum.failovers.Load()
-		measuresTable.add("Violations under promised faults | %d in %d operations and %d failovers", sum.violations.Load(), operations, failovers)
-		if sum.cellsLeft.Load() == 0 && (operations < minOperations || failovers < minFailovers) {
-			t.Errorf("got %d operations and %d failovers, want at least %d and %d", operations, failovers, minOperations, minFailovers)
-		}
-	})
 }
 
-func runRow(t *testing.T, c lab.Config, sum *totals) {
+func runRow(t *testing.T, c lab.Config) {
 	var cells []string
 	operations := 0
 	for _, s := range schedules(c) {
 		cell := "not run"
 		passed := t.Run(s.name, func(t *testing.T) {
-			sum.cellsLeft.Add(-1)
+			c.Aliases = s.name == "discovery"
 			c.FakeClocks = slices.Contains(s.faults, "step clock")
 			counted, successes := s.promised && !c.FakeClocks, int64(200)
 			if counted {
-				successes = 500 // reaches minOperations on a machine of any speed
+				successes = matrixQuota
 			}
 			w := startWorkload(t, c, lockWait)
 			failovers := w.inject(s.faults, successes)
-			claims, locks := w.verify(false, s.promised || c.Ledger), w.verify(true, s.promised)
+			claims, locks := w.verify(false, s.promised || (c.Ledger && s.name != "control")), w.verify(true, s.promised)
 			cell = fmt.Sprint(claims, " / ", locks)
 			operations += len(w.operations)
 			if counted {
-				sum.operations.Add(int64(len(w.operations)))
-				sum.failovers.Add(int64(failovers))
+				totals.operations.Add(int64(len(w.operations)))
+				totals.failovers.Add(int64(failovers))
 			}
-			for _, v := range []verdict{claims, locks} {
-				if v.promised {
-					sum.violations.Add(int64(v.violations))
-				}
+			losesData := s.name == "empty-restart" || s.name == "control"
+			if losesData && (locks.violations == 0 || (!claims.promised && claims.violations == 0)) {
+				t.Errorf("the checks missed a loss of data: %s claims / locks have a violation", cell)
 			}
 		})
 		if !passed {

@@ -16,6 +16,7 @@ func TestQuorumControls(t *testing.T) {
 		{"quorum: no quarantine", noQuarantine},
 		{"quorum: no commit phase", noCommitPhase},
 		{"quorum: no mark copy", noMarkCopy},
+		{"quorum: a holder has no majority", noMajority},
 	})
 }
 
@@ -80,6 +81,19 @@ func noQuarantine(t *testing.T, unsafe bool) bool {
 		t.Errorf("the model's rejection (%t) disagrees with the number of overlapping holders (%d)", rejected, overlaps)
 	}
 	return rejected
+}
+
+// noMajority is the control of the liveness check: the lease expires, which the model permits.
+func noMajority(t *testing.T, unsafe bool) bool {
+	w := startWorkload(t, restartConfig(), lockWait)
+	w.hold(w.newGrant(w.Shards[0]))
+	if w.Members[0].Disconnect(); unsafe {
+		w.Members[1].Disconnect()
+	}
+	time.Sleep(w.MaxLease)
+	w.Heal()
+	w.inject(nil, 400)
+	return w.verify(true, false).violations > 0
 }
 
 func noCommitPhase(t *testing.T, unsafe bool) bool {

@@ -3,7 +3,6 @@ package robustness
 import (
 	"fmt"
 	"slices"
-	"sync/atomic"
 	"testing"
 	"time"
 
@@ -19,15 +18,19 @@ func quorumOf(size int) lab.Config {
 
 var quorumSchedules = []struct {
 	name   string
+	live   bool // whether holders must keep their locks, because a majority always votes and no clock steps
 	faults []string
 }{
-	{"transient", []string{
-		"freeze minority", "partition minority", "partition links", "lose member replies", "restart server", "pause server",
+	{"transient", true, []string{
+		"freeze minority", "partition minority", "partition links", "restart server", "pause server", "freeze minority + kill server",
+		"miss grant, disconnect others",
 	}},
-	{"empty-restart", []string{
-		"kill minority", "restart minority", "flush minority", "disconnect minority, restart another", "disconnect minority, restart another",
+	{"empty-restart", true, []string{"kill minority", "restart minority", "flush minority", "miss grant, kill others"}},
+	{"overlapping", false, []string{
+		"lose member replies", "miss grant, restart others", "miss grant, restore others", "miss grant, resynchronize others",
+		"restart minority + restart servers",
 	}},
-	{"clock-steps", []string{"step clocks", "step clocks", "step clocks", "partition links", "restart minority"}},
+	{"clock-steps", false, []string{"step clocks", "step clocks", "step clocks", "partition links", "restart minority"}},
 }
 
 // quorumFaults receive the members in seeded order. Like faults, each waits for evidence of its effect.
@@ -52,14 +55,42 @@ var quorumFaults = map[string]func(*workload, []*lab.Node){
 			w.awaitVoting(s, minority(m, 1-i), true)
 		}
 	},
-	// Afterwards only one member knows the slow lock's holder.
-	"disconnect minority, restart another": func(w *workload, m []*lab.Node) {
-		w.disable(minority(m, 0), (*lab.Node).Disconnect)
-		w.await(&w.slowGrants, 1, "grant of the slow lock")
-		for _, n := range minority(m, 0) {
-			n.Reconnect()
+	"miss grant, disconnect others": func(w *workload, m []*lab.Node) { w.alternate(m, (*lab.Node).Disconnect) },
+	"miss grant, kill others":       func(w *workload, m []*lab.Node) { w.alternate(m, (*lab.Node).Kill) },
+	"miss grant, restart others":    func(w *workload, m []*lab.Node) { w.forgetGrant(m, restart) },
+	"miss grant, restore others": func(w *workload, m []*lab.Node) {
+		for _, n := range minority(m, 1) {
+			n.Do("SAVE")
 		}
-		w.erase(minority(m, 1), restart)
+		w.forgetGrant(m, func(n *lab.Node) {
+			n.Kill()
+			n.Restore()
+		})
+	},
+	"miss grant, resynchronize others": func(w *workload, m []*lab.Node) {
+		replicas := map[*lab.Node]*lab.Node{}
+		for _, n := range minority(m, 1) {
+			replicas[n] = w.StaleReplica(n)
+			defer replicas[n].Kill()
+		}
+		// A member's first replica changes its replication ID, which may start a quarantine.
+		w.probe(time.Second)
+		w.Heal()
+		w.forgetGrant(m, func(n *lab.Node) { n.Resynchronize(replicas[n]) })
+	},
+	// The control. The markers stay valid, so no member is quarantined.
+	"erase locks and marks": func(w *workload, m []*lab.Node) {
+		for _, n := range m {
+			if w.FakeClocks {
+				n.SetClock(-lab.Timeout)
+			}
+		}
+		w.RestartServers(func() {
+			for _, n := range m {
+				n.Do("DEL", n.Do("KEYS", "cl:l:*").([]any)...)
+				n.EditMarker("mark", 0)
+			}
+		})
 	},
 	// The offsets remain during later faults. A member's new offset always differs from its previous one.
 	"step clocks": func(w *workload, m []*lab.Node) {
@@ -71,6 +102,37 @@ var quorumFaults = map[string]func(*workload, []*lab.Node){
 			n.AwaitClockStep()
 		}
 	},
+}
+
+// missGrant acquires a lock while the first minority is disconnected, and calls meanwhile before that returns.
+func (w *workload) missGrant(members []*lab.Node, meanwhile func()) history.Operation {
+	w.disable(minority(members, 0), (*lab.Node).Disconnect)
+	grant := w.newGrant(w.Shards[0])
+	meanwhile()
+	for _, n := range minority(members, 0) {
+		n.Reconnect()
+	}
+	for _, s := range w.Servers {
+		w.awaitVoting(s, minority(members, 0), true)
+	}
+	return grant
+}
+
+// alternate fails the second minority between the return of the first and the first renewal of the grant that it missed.
+func (w *workload) alternate(members []*lab.Node, outage func(*lab.Node)) {
+	grant := w.missGrant(members, func() { time.Sleep(storeTimeout) }) // outlasts the requests to the first minority
+	for _, n := range minority(members, 1) {
+		outage(n)
+	}
+	w.hold(grant)
+	w.probe(w.MaxLease)
+}
+
+// forgetGrant leaves a grant on only one member. Rivals come first, because a renewal could copy it to the others.
+func (w *workload) forgetGrant(members []*lab.Node, fault func(*lab.Node)) {
+	grant := w.missGrant(members, func() { w.erase(minority(members, 1), fault) })
+	w.probe(w.MaxLease / 5)
+	w.hold(grant)
 }
 
 // minority returns the first or second of two disjoint minorities of the largest size.
@@ -119,52 +181,58 @@ func TestShortQuorumHistory(t *testing.T) {
 	config := quorumOf(3)
 	config.MaxLease = time.Second
 	w := startWorkload(t, config, lockWait)
-	w.inject([]string{"lose member replies", "partition links", "disconnect minority, restart another"}, 50)
+	w.mayLapse = true
+	w.inject([]string{"lose member replies", "partition links", "miss grant, restart others"}, 50)
 	w.verify(true, true)
 }
 
 // TestQuorumHistories runs each schedule on Claimlock and on node-redlock, whose violations are only reported.
 func TestQuorumHistories(t *testing.T) {
 	skipIfShort(t)
-	var operations, runsLeft atomic.Int64
+	t.Parallel()
 	for _, size := range quorumSizes {
 		for _, s := range quorumSchedules {
 			config := quorumOf(size)
 			config.FakeClocks = slices.Contains(s.faults, "step clocks")
-			runsLeft.Add(1)
+			if !config.FakeClocks {
+				config.MaxLease = 6 * time.Second // outlasts a renewal that times out on a frozen server
+			}
 			t.Run(fmt.Sprintf("members=%d,%s", size, s.name), func(t *testing.T) {
 				t.Parallel()
+				control := "not run"
+				t.Run("control", func(t *testing.T) {
+					w := startWorkload(t, config, lockWait)
+					w.mayLapse = true // Only a safety violation counts.
+					w.inject([]string{"erase locks and marks"}, 200)
+					if control = w.verify(true, false).String(); control == "0" {
+						t.Error("the checks missed the loss of all locks")
+					}
+				})
 				t.Run("claimlock", func(t *testing.T) {
 					successes := int64(300)
 					if !config.FakeClocks {
-						successes = 2300 // reaches minOperations on a machine of any speed
+						successes = quorumQuota
 					}
 					w := startWorkload(t, config, lockWait)
+					w.mayLapse = !s.live
 					w.inject(s.faults, successes)
 					overlaps := verdict{!config.FakeClocks, history.Overlaps(w.operations)}
 					if overlaps.promised && overlaps.violations > 0 {
 						t.Errorf("%d pairs of holders overlapped", overlaps.violations)
 					}
-					w.report(s.name, "Claimlock", overlaps, verdict{true, w.lostIncrements()}, w.verify(true, true))
+					w.report(s.name, "Claimlock", overlaps, verdict{true, w.lostIncrements()}, w.verify(true, true), control)
 					if !config.FakeClocks {
-						operations.Add(int64(len(w.operations)))
+						totals.operations.Add(int64(len(w.operations)))
 					}
-					runsLeft.Add(-1)
 				})
 				t.Run("node-redlock", func(t *testing.T) {
 					w := startWorkload(t, withRedlock(t, config), lockWait)
 					w.inject(s.faults, 300)
-					w.report(s.name, "node-redlock", history.Overlaps(w.operations), w.lostIncrements(), "no fences")
+					w.report(s.name, "node-redlock", history.Overlaps(w.operations), w.lostIncrements(), "no fences", "none")
 				})
 			})
 		}
 	}
-	t.Cleanup(func() {
-		measuresTable.add("Quorum lock operations, excluding clock steps | %d", operations.Load())
-		if runsLeft.Load() == 0 && operations.Load() < minOperations {
-			t.Errorf("got %d operations, want at least %d", operations.Load(), minOperations)
-		}
-	})
 }
 
 func (w *workload) lostIncrements() (lost int) {
@@ -174,7 +242,7 @@ func (w *workload) lostIncrements() (lost int) {
 	return lost
 }
 
-func (w *workload) report(schedule, system string, overlaps, lostIncrements, rejected any) {
-	quorumTable.add("%d | %s | %s | %d | %d | %v | %v | %v",
-		w.QuorumSize, schedule, system, len(w.operations), w.grants.Load(), overlaps, lostIncrements, rejected)
+func (w *workload) report(schedule, system string, overlaps, lostIncrements, rejected, control any) {
+	quorumTable.add("%d | %s | %s | %d | %d | %v | %v | %v | %v",
+		w.QuorumSize, schedule, system, len(w.operations), w.grants.Load(), overlaps, lostIncrements, rejected, control)
 }

@@ -36,6 +36,7 @@ type recorder struct {
 	apis       []pb.CoordinationServiceClient
 	start      time.Time
 	background sync.WaitGroup
+	streams    sync.Map // token → *stream
 
 	tokens, successes, failures atomic.Int64
 	grants                      atomic.Int64
@@ -83,6 +84,9 @@ func (r *recorder) attempt(op *history.Operation) error {
 	if r.Redlock != "" {
 		return sendToRedlock(ctx, r.Servers[server], op, r.now())
 	}
+	if op.OnStream {
+		return r.sendOnStream(ctx, server, op, r.now())
+	}
 	return send(ctx, r.apis[server], op, r.now())
 }
 
@@ -114,6 +118,11 @@ func (r *recorder) do(op history.Operation) history.Operation {
 // use performs an action with a grant's token.
 func (r *recorder) use(grant history.Operation, action history.Action) history.Operation {
 	return r.do(history.Operation{Client: grant.Client, Key: grant.Key, Action: action, Token: grant.Token})
+}
+
+// keepAlive renews a grant on its stream, which stays open until closeStream.
+func (r *recorder) keepAlive(grant history.Operation) history.Operation {
+	return r.do(history.Operation{Client: grant.Client, Key: grant.Key, Action: history.Renew, Token: grant.Token, OnStream: true})
 }
 
 // await waits until a counter has increased by n. The timeout applies to each step, so that n can be large.

@@ -4,6 +4,8 @@ import (
 	"context"
 	"time"
 
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	pb "github.com/claimlock/claimlock/tests/robustness/gen/claimlock/v1"
@@ -73,4 +75,53 @@ func send(ctx context.Context, api pb.CoordinationServiceClient, op *history.Ope
 		result(r.GetCompleted() != nil, r.GetLost())
 		return err
 	}
+}
+
+// stream is the KeepAlive stream of one grant.
+type stream struct {
+	pb.CoordinationService_KeepAliveClient
+	server   int
+	requests int64
+	cancel   func()
+}
+
+func (r *recorder) closeStream(token string) {
+	if s, ok := r.streams.LoadAndDelete(token); ok {
+		s.(*stream).cancel()
+	}
+}
+
+// sendOnStream is send for KeepAlive. A loss notification counts as the response to the next renewal.
+func (r *recorder) sendOnStream(ctx context.Context, server int, op *history.Operation, start time.Duration) (err error) {
+	open, _ := r.streams.Load(op.Token)
+	s, _ := open.(*stream)
+	if s == nil || s.server != server || op.Retries > 0 {
+		r.closeStream(op.Token)
+		streamCtx, cancel := context.WithCancel(r.t.Context())
+		s = &stream{server: server, cancel: cancel}
+		r.streams.Store(op.Token, s)
+		defer context.AfterFunc(ctx, cancel)()
+		if s.CoordinationService_KeepAliveClient, err = r.apis[server].KeepAlive(streamCtx); err != nil {
+			return err
+		}
+	}
+	defer context.AfterFunc(ctx, s.cancel)()
+	ref := &pb.LeaseRef{Kind: &pb.LeaseRef_Claim{Claim: &pb.ClaimRef{Key: op.Key.Name, ClaimToken: op.Token}}}
+	if op.Key.Lock {
+		ref.Kind = &pb.LeaseRef_Lock{Lock: &pb.LockRef{Resource: op.Key.Name, LockToken: op.Token}}
+	}
+	s.requests++
+	s.Send(&pb.KeepAliveRequest{RequestId: s.requests, LeaseRef: ref}) // Recv returns the cause of a failure.
+	response, err := s.Recv()
+	switch renewed := response.GetRenewed(); {
+	case renewed != nil && response.RequestId == s.requests:
+		op.Outcome, op.Fence, op.Expiry = history.OK, renewed.FencingToken, start+renewed.LeaseLeft.AsDuration()
+	case response.GetLost() != nil:
+		op.Outcome, op.Other = history.Lost, response.GetLost().Reason.String()
+	case response.GetUnavailable() != nil:
+		return status.Error(codes.Unavailable, "the store is unavailable")
+	case err == nil:
+		return status.Errorf(codes.Unknown, "unexpected response: %v", response)
+	}
+	return err
 }

@@ -1,6 +1,7 @@
 package robustness
 
 import (
+	"context"
 	"fmt"
 	"hash/crc32"
 	"math/rand/v2"
@@ -27,28 +28,33 @@ const (
 // workload runs random claim and lock cycles until it is finished. On a quorum it uses only locks.
 type workload struct {
 	*recorder
-	random     *rand.Rand // for the fault schedule
-	wait       time.Duration
-	cycles     atomic.Int64
-	slowGrants atomic.Int64
-	stopping   atomic.Bool
-	counters   sync.Map // lock name → *counter
+	random   *rand.Rand // for the fault schedule
+	wait     time.Duration
+	cycles   atomic.Int64
+	running  context.Context
+	stop     func()
+	counters sync.Map // lock name → *counter
+
+	holders  int
+	probed   history.Key
+	lapses   sync.Map // lock name → how its holder lost it
+	mayLapse bool     // whether an outage or a clock step may end a lease
 }
 
 // startWorkload starts the clients. They queue for every second lock, for at most wait.
 func startWorkload(t *testing.T, config lab.Config, wait time.Duration) *workload {
-	name, cycles := t.Name(), slices.Repeat([]func(*workload, int, *rand.Rand){(*workload).cycle}, clients)
+	name := t.Name()
 	if config.QuorumSize > 0 {
 		name = path.Dir(name) // Claimlock and node-redlock run as sibling tests, with the same schedule.
-		cycles = append(cycles, (*workload).slowCycle, (*workload).slowCycle)
 	}
 	random := rand.New(rand.NewPCG(*seed, uint64(crc32.ChecksumIEEE([]byte(name)))))
 	w := &workload{recorder: newRecorder(t, config), random: random, wait: wait}
-	for client, cycle := range cycles {
+	w.running, w.stop = context.WithCancel(t.Context())
+	for client := range clients {
 		random := rand.New(rand.NewPCG(random.Uint64(), 0))
 		w.background.Go(func() {
-			for !w.stopping.Load() && t.Context().Err() == nil {
-				cycle(w, client, random)
+			for w.running.Err() == nil {
+				w.cycle(client, random)
 				time.Sleep(time.Duration(random.IntN(20)) * time.Millisecond)
 			}
 		})
@@ -83,7 +89,7 @@ func (w *workload) cycle(client int, random *rand.Rand) {
 	if random.IntN(20) == 0 { // a holder that pauses beyond its lease
 		request.Lease, pause = shortLease, 2*shortLease
 	}
-	renew, end := random.IntN(2) == 0, history.Release
+	renewal, end := random.IntN(4), history.Release
 	if random.IntN(3) > 0 && !request.Key.Lock {
 		end = history.Complete
 	}
@@ -98,30 +104,21 @@ func (w *workload) cycle(client int, random *rand.Rand) {
 	} else {
 		time.Sleep(pause)
 	}
-	if !renew || w.use(grant, history.Renew).Outcome == history.OK {
+	switch renewal {
+	case 0:
+		grant = w.use(grant, history.Renew)
+	case 1:
+		grant = w.keepAlive(grant)
+		w.closeStream(grant.Token)
+	}
+	if grant.Outcome == history.OK {
 		w.use(grant, end)
 	}
 }
 
-// slowCycle holds one lock for long enough that faults begin and end during a grant.
-func (w *workload) slowCycle(client int, random *rand.Rand) {
-	grant := w.do(w.request(client, history.Key{Name: "slow-lock", Lock: true}, w.MaxLease))
-	if !grant.Granted() {
-		return
-	}
-	w.slowGrants.Add(1)
-	for renewals := random.IntN(2); ; renewals-- {
-		time.Sleep(w.MaxLease / 3)
-		if renewals == 0 || w.use(grant, history.Renew).Outcome != history.OK {
-			break
-		}
-	}
-	w.use(grant, history.Release)
-}
-
 // finish stops the clients and reads every key, which exposes losses that no client has seen yet.
 func (w *workload) finish() {
-	w.stopping.Store(true)
+	w.stop()
 	w.background.Wait()
 	keys, seen := make(chan history.Key, len(w.operations)), map[history.Key]bool{}
 	kinds := map[string]bool{}
@@ -131,16 +128,16 @@ func (w *workload) finish() {
 			keys <- op.Key
 		}
 		if op.Outcome == history.OK {
-			kinds[fmt.Sprint(op.Action, " lock=", op.Key.Lock)] = true
+			kinds[fmt.Sprint(op.Action, " lock=", op.Key.Lock, " stream=", op.OnStream)] = true
 		}
 	}
 	close(keys)
-	rpcs := 7
+	rpcs := 9
 	if w.QuorumSize > 0 {
-		rpcs = 3
+		rpcs = 4
 	}
 	if len(kinds) < rpcs {
-		w.t.Errorf("not all %d RPCs succeeded: %v", rpcs, kinds)
+		w.t.Errorf("not all %d kinds of request succeeded: %v", rpcs, kinds)
 	}
 	for client := range clients {
 		w.background.Go(func() {
@@ -166,7 +163,13 @@ func (w *workload) verify(locks, promised bool) verdict {
 			violations = append(violations, fmt.Sprintf("%s (%d lost increments)", name, lost))
 		}
 	}
+	for name, lapse := range w.lapses.Range {
+		if locks && !w.mayLapse && !slices.Contains(violations, name.(string)) {
+			violations = append(violations, fmt.Sprintf("%s (%s)", name, lapse))
+		}
+	}
 	if promised && len(violations) > 0 {
+		totals.violations.Add(int64(len(violations)))
 		w.t.Errorf("violations on %v; histories are in %s", violations, w.Dir)
 	}
 	return verdict{promised, len(violations)}

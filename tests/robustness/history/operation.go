@@ -38,6 +38,7 @@ type Operation struct {
 	Action      Action
 	Token       string // also sent as the holder's name
 	Lease, Wait time.Duration
+	OnStream    bool // renews with KeepAlive
 
 	Call, Return time.Duration // the start of the first attempt and the end of the last
 	Retries      int

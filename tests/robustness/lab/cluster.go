@@ -30,7 +30,7 @@ func startCluster(d *Deployment) Topology {
 			n.flags("--cluster-require-full-coverage no --cluster-allow-replica-migration no")
 			n.flags("--cluster-replica-no-failover yes --cluster-replica-validity-factor 0")
 			n.Start()
-			n.Do("CLUSTER", "SET-CONFIG-EPOCH", len(started)+1)
+			n.Do("CLUSTER", "SET-CONFIG-EPOCH", d.firstEpoch+len(started)+1)
 			for _, other := range started {
 				other.Do("CLUSTER", "MEET", host, n.Port, bus)
 			}
@@ -42,11 +42,14 @@ func startCluster(d *Deployment) Topology {
 			c.owners[slot] = s
 		}
 	}
+	if d.seeds = started; d.Aliases {
+		d.seeds = []*Node{d.Shards[0].Primary, d.Shards[1].Primary}
+	}
 	return c
 }
 
 func (c *Cluster) serverFlags() []string {
-	return []string{"--redis-url", "redis+cluster://" + addresses(c.d.nodes)}
+	return []string{"--redis-url", "redis+cluster://" + c.d.seedList()}
 }
 
 func (c *Cluster) Failover(s *Shard, planned bool) time.Time {
@@ -104,7 +107,9 @@ func (c *Cluster) converged() bool {
 	return len(views) == 1
 }
 
-func (c *Cluster) slot(tag string) int64 { return c.d.nodes[0].Do("CLUSTER", "KEYSLOT", tag).(int64) }
+func (c *Cluster) slot(tag string) int64 {
+	return c.d.nodes[slices.IndexFunc(c.d.nodes, (*Node).Running)].Do("CLUSTER", "KEYSLOT", tag).(int64)
+}
 
 // Owner returns the shard that stores a hash tag.
 func (d *Deployment) Owner(tag string) *Shard {

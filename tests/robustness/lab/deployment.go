@@ -42,6 +42,9 @@ type Config struct {
 	Ledger     bool
 	Direct     bool // omits the proxies, and with them the network faults
 	FakeClocks bool
+	// Aliases lists proxies in a Sentinel or Cluster URL. Like DNS names, they can later lead elsewhere.
+	Aliases    bool
+	firstEpoch int
 
 	// These apply only to a quorum.
 	QuorumSize int
@@ -59,7 +62,9 @@ type Deployment struct {
 	Servers []*Server
 
 	t           T
-	nodes       []*Node // including Sentinels
+	nodes       []*Node  // including Sentinels
+	seeds       []*Node  // listed in a Sentinel or Cluster URL
+	aliases     []*Proxy // one per seed
 	ledgerFlags []string
 }
 
@@ -102,6 +107,12 @@ func StartStores(t T, config Config) *Deployment {
 	d := NewDeployment(t)
 	d.Config = config
 	d.Topology = topologies[config.Kind](d)
+	if config.Aliases {
+		for _, n := range d.seeds {
+			d.aliases = append(d.aliases, newProxy(n.Port))
+		}
+		d.RestoreAliases()
+	}
 	if config.Ledger {
 		d.ledgerFlags = []string{"--ledger-url", d.startPostgres()}
 	}
@@ -118,7 +129,7 @@ func (d *Deployment) addShard() *Shard {
 	return s
 }
 
-// Heal ends all partitions, resumes or restarts every node, and waits until the deployment is healthy.
+// Heal ends all partitions, resumes or restarts every process, and waits until the deployment is healthy.
 func (d *Deployment) Heal() {
 	for _, n := range d.nodes {
 		for _, p := range n.proxies {
@@ -127,6 +138,12 @@ func (d *Deployment) Heal() {
 		if n.cmd != nil {
 			n.Resume()
 		}
+	}
+	for _, s := range d.Servers {
+		if s.cmd == nil {
+			s.start()
+		}
+		s.Resume()
 	}
 	d.repair()
 	for _, s := range d.Shards {
@@ -164,6 +181,17 @@ func (d *Deployment) AddServer(binary string, acks int) *Server {
 func (s *Server) Start() {
 	s.start()
 	s.awaitReady()
+}
+
+// RestartServers calls meanwhile while all servers are stopped. It does not wait until they are ready.
+func (d *Deployment) RestartServers(meanwhile func()) {
+	for _, s := range d.Servers {
+		s.Kill()
+	}
+	meanwhile()
+	for _, s := range d.Servers {
+		s.start()
+	}
 }
 
 func (s *Server) awaitReady() {

@@ -3,6 +3,7 @@ package lab
 import (
 	"fmt"
 	"os"
+	"os/exec"
 	"os/user"
 	"path/filepath"
 	"strconv"
@@ -10,12 +11,25 @@ import (
 	"syscall"
 )
 
+// postgresBin returns the directory of PostgreSQL's programs, which Debian keeps off PATH.
+func postgresBin() string {
+	if found, _ := filepath.Glob("/usr/lib/postgresql/*/bin/postgres"); len(found) > 0 {
+		return filepath.Dir(found[len(found)-1])
+	}
+	return ""
+}
+
+// EraseLedger deletes every claim from the ledger.
+func (d *Deployment) EraseLedger() {
+	psql := exec.Command(filepath.Join(postgresBin(), "psql"), "-X", "-c", "TRUNCATE claimlock.claims, claimlock.open_claims", d.ledgerFlags[1])
+	if output, err := psql.CombinedOutput(); err != nil {
+		d.t.Fatalf("psql: %v: %s", err, output)
+	}
+}
+
 // startPostgres starts an empty database and returns its URL.
 func (d *Deployment) startPostgres() string {
-	bin := "" // Debian keeps the server's programs off PATH.
-	if found, _ := filepath.Glob("/usr/lib/postgresql/*/bin/postgres"); len(found) > 0 {
-		bin = filepath.Dir(found[len(found)-1])
-	}
+	bin := postgresBin()
 	p := d.newProcess("postgres")
 	p.killSignal = syscall.SIGQUIT // SIGKILL would leak shared memory.
 	if os.Geteuid() == 0 {

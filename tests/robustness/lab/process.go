@@ -50,6 +50,7 @@ type process struct {
 	user       *syscall.Credential
 	killSignal syscall.Signal
 	cmd        *exec.Cmd
+	frozen     bool
 }
 
 func (d *Deployment) newProcess(name string, args ...string) *process {
@@ -72,11 +73,17 @@ func (p *process) start(extra ...string) {
 	forkLock.Lock()
 	defer forkLock.Unlock()
 	Must(p.t, cmd.Start())
-	p.cmd = cmd
+	p.cmd, p.frozen = cmd, false
 }
 
-func (p *process) Freeze() { Must(p.t, p.cmd.Process.Signal(syscall.SIGSTOP)) }
-func (p *process) Resume() { Must(p.t, p.cmd.Process.Signal(syscall.SIGCONT)) }
+func (p *process) Freeze()       { p.signal(syscall.SIGSTOP) }
+func (p *process) Resume()       { p.signal(syscall.SIGCONT) }
+func (p *process) Running() bool { return p.cmd != nil && !p.frozen }
+
+func (p *process) signal(signal syscall.Signal) {
+	Must(p.t, p.cmd.Process.Signal(signal))
+	p.frozen = signal == syscall.SIGSTOP
+}
 
 func (p *process) Kill() {
 	if p.cmd == nil {

@@ -21,6 +21,7 @@ type Proxy struct {
 	target      atomic.Int32 // a change affects only new connections
 	blocked     sync.Map     // source addresses and user names
 	replacement atomic.Pointer[[2][]byte]
+	accepted    atomic.Int64
 	close       func()
 	listening   bool
 }
@@ -37,7 +38,9 @@ func newProxy(target int) *Proxy {
 func (p *Proxy) Replace(from, to string) { p.replacement.Store(&[2][]byte{[]byte(from), []byte(to)}) }
 
 func (p *Proxy) listen(t T) {
+	forkLock.Lock() // A starting child may still have the previous listener.
 	listener, err := net.Listen("tcp", address(p.port))
+	forkLock.Unlock()
 	Must(t, err)
 	ctx, cancel := context.WithCancel(context.Background())
 	p.listening = true
@@ -53,9 +56,19 @@ func (p *Proxy) listen(t T) {
 			if err != nil {
 				return
 			}
+			p.accepted.Add(1)
 			go p.serve(ctx, client)
 		}
 	}()
+}
+
+// redirect closes all connections and listens again for another target.
+func (p *Proxy) redirect(t T, target int) {
+	if p.listening {
+		p.close()
+	}
+	p.target.Store(int32(target))
+	p.listen(t)
 }
 
 func (p *Proxy) serve(ctx context.Context, client net.Conn) {

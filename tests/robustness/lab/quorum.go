@@ -78,3 +78,18 @@ func (n *Node) EditMarker(field string, value any) {
 	Await(n.t, "a marker", func() bool { return n.Marker("run_id") != "" })
 	n.Do("HSET", MarkerKey, field, value)
 }
+
+// StaleReplica returns a replica of the member that has stopped replicating and been promoted.
+func (d *Deployment) StaleReplica(member *Node) *Node {
+	n := d.newDataNode()
+	n.Start()
+	n.Resynchronize(member)
+	return n
+}
+
+// Resynchronize replaces the node's data with the source's, and promotes it again. Its run_id does not change.
+func (n *Node) Resynchronize(source *Node) {
+	n.Do("REPLICAOF", host, source.directPort)
+	Await(n.t, "a full synchronization", func() bool { return n.Info("replication")["master_link_status"] == "up" })
+	n.Do("REPLICAOF", "NO", "ONE")
+}

@@ -18,7 +18,7 @@ func RedisVersion() string {
 	return strings.Replace(version, "server v=", "", 1)
 }
 
-// Node is a Redis or Sentinel process. It has no persistence, so it always restarts empty.
+// Node is a Redis or Sentinel process. It has no persistence, so Start starts it empty.
 type Node struct {
 	*process
 	// Port is the announced port, which belongs to Proxy unless the deployment is direct.
@@ -73,6 +73,11 @@ func (n *Node) flags(format string, args ...any) {
 
 func (n *Node) Start(flags ...string) {
 	os.Remove(filepath.Join(n.dir, "dump.rdb"))
+	n.Restore(flags...)
+}
+
+// Restore starts the node with the data of its last SAVE.
+func (n *Node) Restore(flags ...string) {
 	n.start(flags...)
 	Await(n.t, n.dir+" to start", func() bool { return len(n.Info("server")) > 0 })
 	for _, p := range n.proxies {
