@@ -1,17 +1,23 @@
 #!lua flags=allow-oom
 -- Reads or changes the lease of a token that holds the lock. An expired lease is never revived.
 -- shared/quorum.lua has the keys, the first arguments and the form of the reply.
---   ARGV[10] 'read', 'renew', 'detach' it from the stream, or 'end' it if the stream owns it
---   ARGV[11] the lease for 'renew'; 0 for that of the acquisition
+--   ARGV[10] 'read', 'renew', 'detach' it from the stream, 'end' it if the stream owns it, or 'confirm' that a majority has it
+--   ARGV[11] the lease for 'renew', or 0 for that of the acquisition; for 'confirm', how long a majority has the fence ARGV[12]
 -- Votes:
---   'holding', 1 if the stream owns the lease
+--   'holding', for 'read' 1 if the stream owns the lease, and otherwise how long a majority is confirmed to have the grant
 --   'too_long': the new lease plus lock_delay exceeds the maximum
 --   NOT_FOUND, RELEASED, FORCED, TAKEN_OVER, LEASE_OVER
 
 local action, stream, stamp = ARGV[10], ARGV[7], tonumber(ARGV[8])
 if not is_holder() then return vote(spent() or 'NOT_FOUND', 0, queue_length()) end
 
-if action == 'renew' then
+if action == 'read' then return vote('holding', grant[OWNER] == stream and 1 or 0) end
+
+local held_fence, held_until = string.match(call('HGET', LOCK, '!held') or '', '(%d+) (%d+)')
+local confirmed_for = tonumber(held_fence) == grant[FENCE] and math.max(0, held_until - now) or 0
+if action == 'confirm' and ARGV[12] == grant[FENCE] and ARGV[11] > confirmed_for then
+  call('HSET', LOCK, '!held', text(ARGV[12]) .. ' ' .. text(now + ARGV[11]))
+elseif action == 'renew' then
   local lease = ARGV[11] > 0 and ARGV[11] or grant[LEASE]
   if lease + grant[DELAY] > max_lease then return vote('too_long') end
   grant[NONCE], grant[ENDS_AT] = '', math.max(grant[ENDS_AT], now + lease)
@@ -23,5 +29,5 @@ elseif action == 'end' and grant[OWNER] == stream then
   grant[ENDS_AT], grant[OWNER] = now, ''
   wake_next()
 end
-if action ~= 'read' then save() end
-return vote('holding', grant[OWNER] == stream and 1 or 0)
+save()
+return vote('holding', confirmed_for)

@@ -12,6 +12,14 @@
 local nonce, attempt, policy = ARGV[10], ARGV[11], ARGV[12]
 local reason = spent()
 if reason then return vote(reason) end
+-- No script runs when a lease or hold_at_least ends, so a caller who finds the lock free hands it to an earlier waiter.
+if not reservation and now >= blocks_until() then
+  local first, waiter = first_waiter()
+  if first and first ~= token and (policy == 'no' or waiter[TICKET] < ARGV[13]) then
+    wake_next()
+    save()
+  end
+end
 local has_position = policy ~= 'no' and keeps_position(nonce, ARGV[13], ARGV[14] == 1)
 if has_position and policy == 'last' then dequeue(token) end
 

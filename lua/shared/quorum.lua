@@ -28,7 +28,7 @@ local begin_call = begin
 local function begin(keys, arguments)
   if not begin_call(keys, arguments) then return false end
   if run_id ~= ARGV[4] or digest ~= ARGV[5] then
-    error('NOTMEMBER the server has restarted or has other lock quorum settings', 0)
+    error('NOTMEMBER the server has restarted, was promoted or has other lock quorum settings', 0)
   end
   token, LOCK, QUEUE, WAITERS = ARGV[9], keys[1], keys[1] .. ':o', keys[1] .. ':i'
   local lock = call('HMGET', LOCK, '!grant', '!status')

@@ -4,14 +4,17 @@
 --   '!grant'   the latest committed grant, even if it has ended
 --   '!status'  the reservation (token, nonce, attempt, ends_at), the key's expiry, the number of tokens spent so far, and
 --              1 if the lock may have waiters
+--   '!held'    'fence time': a majority holds that grant until then. Written only while another member lacks the grant.
 --   token      a spent token: 8 times its number, plus its index in REASONS, plus 4 if it was never granted here
 -- Times and durations are in microseconds.
 
--- The marker is not in KEYS, because a member is never a cluster node. quorum_member.lua describes it.
-local MARKER = 'cl:q'
-local run_id, settings, voting, mark, max_lease = unpack(call('HMGET', MARKER, 'run_id', 'settings', 'voting', 'mark', 'max_lease'))
+local run_id, settings, voting, mark, max_lease, last_promotion, own_database = unpack(
+  call('HMGET', MARKER, 'run_id', 'settings', 'voting', 'mark', 'max_lease', 'promotion', 'database')
+)
 voting, mark, max_lease = tonumber(voting), tonumber(mark), tonumber(max_lease)
-local digest = settings and string.sub(redis.sha1hex(settings), 1, 16)
+local digest = settings and string.sub(redis.sha1hex(server_settings(settings, own_database)), 1, 16)
+if was_promoted_since(last_promotion) then digest = nil end
+if own_database and on_server_marker(own_database, 'HGET', 'settings') ~= server_settings(settings, own_database) then digest = nil end
 
 local GRANT, STATUS = '<dsBc0dddsBc0ddddsdd', '<sBc0ddddd'
 -- The start of GRANT: blocks_until, token, nonce, attempt, ends_at, fence, state.

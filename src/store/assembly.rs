@@ -32,14 +32,16 @@ pub(crate) const LOCKS: Family = Family {
 };
 
 pub(crate) const QUORUM: Family = Family {
-    header: include_str!("../../lua/shared/quorum_record.lua"),
+    header: concat!(
+        include_str!("../../lua/shared/member.lua"),
+        include_str!("../../lua/shared/quorum_record.lua")
+    ),
     record: "",
     helpers: include_str!("../../lua/shared/quorum.lua"),
 };
 
-/// A script that needs only the base helpers.
-pub(crate) const PLAIN: Family = Family {
-    header: "",
+pub(crate) const MEMBER: Family = Family {
+    header: include_str!("../../lua/shared/member.lua"),
     record: "",
     helpers: "",
 };

@@ -6,6 +6,7 @@ mod admin;
 mod leases;
 mod member;
 mod membership;
+mod repair;
 mod round;
 mod vote;
 

@@ -1,6 +1,6 @@
 //! The registry of Lua scripts. Each file implements one atomic state transition.
 
-use super::assembly::{CLAIMS, LOCKS, PLAIN, QUORUM};
+use super::assembly::{CLAIMS, LOCKS, MEMBER, QUORUM};
 use super::replication::BARRIER_SOURCE;
 use redis::aio::MultiplexedConnection;
 use redis::{RedisError, Script};
@@ -123,7 +123,7 @@ scripts! {
     QUORUM_WAIT: QUORUM / "quorum_wait", Safe;
     QUORUM_LEASE: QUORUM / "quorum_lease", Safe;
     QUORUM_RELEASE: QUORUM / "quorum_release" + fast, Safe;
-    QUORUM_MEMBER: PLAIN / "quorum_member", Safe;
+    QUORUM_MEMBER: MEMBER / "quorum_member", Safe;
 }
 
 /// Hashes the scripts up front so that it does not delay the first connection.

@@ -204,7 +204,8 @@ impl Acquisition<'_> {
             Ok(Some(lease_left)) => match validity(lease_left, sent) {
                 Duration::ZERO => Err(unavailable("the lease expired during the commit")),
                 lease_left => {
-                    round.copy(commit(Commit::Confirmed), grant.fence);
+                    let confirmation = quorum.confirmation(id, &grant, lease_left);
+                    round.copy(commit(Commit::Confirmed), grant.fence, confirmation);
                     for member in &quorum.members {
                         member.store.saw_fence(grant.fence);
                     }

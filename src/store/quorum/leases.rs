@@ -33,16 +33,13 @@ fn unstamped(stream: u64) -> Option<StreamRequest> {
 impl Quorum {
     /// Returns how long a majority holds the grant, or `None` if a majority does not hold it.
     pub(super) async fn confirm(&self, round: &mut Round) -> Result<Option<Duration>, Failure> {
-        let majority = self.majority();
-        let is_held = |votes: &[Vote]| count(votes, Vote::holds) >= majority;
-        let is_denied = |votes: &[Vote]| count(votes, |vote| !vote.holds()) >= majority;
-        round.collect(|v| is_held(v) || is_denied(v)).await?;
-        if is_held(&round.votes) {
+        round.collect(|votes| self.is_settled(votes)).await?;
+        if count(&round.votes, Vote::holds) >= self.majority() {
             return Ok(held_grants(&round.votes)
                 .map(|grant| grant.lease_left)
                 .min());
         }
-        match is_denied(&round.votes) {
+        match self.is_settled(&round.votes) {
             true => Ok(None),
             false => Err(round.no_majority()),
         }
@@ -55,21 +52,34 @@ impl Quorum {
         deadline: Instant,
     ) -> Result<RenewOutcome, Failure> {
         let lease = renewal.lease.map_or(0, |lease| lease.millis().get() * 1000);
-        let call = lease_call(&renewal.id, renewal.token.as_str(), "renew", lease);
-        self.confirm_and_copy(&renewal.id, call.for_stream(stream), stream, deadline)
-            .await
+        let (id, token) = (&renewal.id, renewal.token.as_str());
+        let call = || lease_call(id, token, "renew", lease).for_stream(stream);
+        self.confirm_and_copy(id, call, stream, deadline).await
     }
 
     /// Runs a call that needs the lock to be held. Copies of the grant belong to the stream `owner`.
     async fn confirm_and_copy(
         &self,
         id: &LockId,
-        call: Call,
+        call: impl Fn() -> Call,
         owner: Option<StreamRequest>,
         deadline: Instant,
     ) -> Result<RenewOutcome, Failure> {
         let sent = Instant::now();
-        let mut round = self.round(call, deadline);
+        let mut round = self.round(call(), deadline);
+        // `confirm` reports a missing majority.
+        if round
+            .collect_briefly(|votes| self.is_settled(votes))
+            .await
+            .is_ok()
+            && let Some(commit) = self.repair(id, &round.votes)
+        {
+            let mut repair = self.round(commit.for_stream(owner), deadline);
+            repair
+                .collect_briefly(|votes| self.is_settled(votes))
+                .await?;
+            round = self.round(call(), deadline);
+        }
         let confirmed = self.confirm(&mut round).await;
         if round.votes.iter().any(|vote| vote.kind == Kind::TooLong) {
             let invalid = self.too_long("lease plus lock_delay");
@@ -87,7 +97,8 @@ impl Quorum {
         let grant = grant.expect("a majority holds the lock").clone();
         let commit = |kind| Call::commit(id, &grant, None, kind).for_stream(owner);
         if is_agreed(&round.votes) {
-            round.copy(commit(Commit::Confirmed), grant.fence);
+            let confirmation = self.confirmation(id, &grant, validity(lease_left, sent));
+            round.copy(commit(Commit::Confirmed), grant.fence, confirmation);
         } else {
             // The highest may have been delivered, but can be returned only once a majority has it.
             let seen_fence = grant.fence;
@@ -153,7 +164,7 @@ impl Quorum {
         (id, token): (&LockId, &LockToken),
         deadline: Instant,
     ) -> Result<RenewOutcome, Failure> {
-        let call = lease_call(id, token.as_str(), "detach", 0).for_stream(Some(stream));
+        let call = || lease_call(id, token.as_str(), "detach", 0).for_stream(Some(stream));
         self.confirm_and_copy(id, call, None, deadline).await
     }
 

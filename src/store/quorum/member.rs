@@ -24,7 +24,10 @@ pub(super) struct Member {
     /// What all instances must agree on. It includes the member's own name, so that one server
     /// cannot vote under two.
     settings: String,
-    /// The start of the SHA-1 of `settings`. Lock calls send this, because addresses can be long.
+    /// The same with the database, as `server_settings` in `lua/shared/member.lua` builds it.
+    server_settings: String,
+    database: i64,
+    /// The start of the SHA-1 of `server_settings`. Lock calls send this, because it is shorter.
     pub(super) settings_digest: String,
     max_lease: Duration,
     pub(super) state: Mutex<MemberState>,
@@ -107,10 +110,17 @@ impl Member {
                 "{name} of {all}, max lease {} ms, format {FORMAT}",
                 max_lease.as_millis()
             );
+            let database = store.topology.connector.info().redis_settings().db();
+            let server_settings = match database {
+                0 => settings.clone(),
+                _ => format!("{settings}, database {database}"),
+            };
             Ok(Self {
                 store,
-                settings_digest: Script::new(&settings).get_hash()[..16].to_owned(),
+                settings_digest: Script::new(&server_settings).get_hash()[..16].to_owned(),
                 settings,
+                server_settings,
+                database,
                 name,
                 max_lease,
                 state: Mutex::new(MemberState::Unused),
@@ -190,14 +200,15 @@ impl Member {
                     .number(quarantine.as_micros())
                     .arg(name)
                     .number(quarantine_end)
-                    .number(mark);
+                    .number(mark)
+                    .number(self.database);
             })
             .await?;
         if reply.kind == "conflict" {
             return Err(unavailable(format!(
                 "in use with other settings ({}); this instance has {}",
                 reply.fields().text()?,
-                self.settings
+                self.server_settings
             )));
         }
         let (mark, quarantine_end) = (reply.fields().integer()?, reply.fields().integer()?);

@@ -13,7 +13,7 @@ use crate::store::scripts::{self, Lua};
 use crate::store::{StreamRequest, unavailable};
 use futures_util::future::{BoxFuture, join_all};
 use std::future::poll_fn;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::task::Poll;
 use std::time::Instant;
 
@@ -230,10 +230,24 @@ impl Round {
         }
     }
 
-    /// Copies a grant that a majority has confirmed to the members that responded without it.
-    pub(super) fn copy(self, commit: Call, fence: i64) {
+    /// Copies a grant that a majority has confirmed to the members that responded without it. If
+    /// any member may lack it, calls `if_incomplete` once.
+    pub(super) fn copy(
+        self,
+        commit: Call,
+        fence: i64,
+        if_incomplete: impl Fn() + Send + Sync + 'static,
+    ) {
+        let once = Once::new();
+        if self.pending.len() + self.votes.len() + self.others.len() < self.quorum.members.len() {
+            once.call_once(&if_incomplete);
+        }
         self.follow_up(commit, move |vote| {
-            vote.is_some_and(|vote| !vote.holds() || vote.fence() < fence)
+            let lacks_it = vote.is_none_or(|vote| !vote.holds() || vote.fence() < fence);
+            if lacks_it {
+                once.call_once(&if_incomplete);
+            }
+            lacks_it && vote.is_some()
         });
     }
 }

@@ -165,7 +165,7 @@ async fn compare_histories(
 
 fn family_of(script: &str) -> &'static str {
     match script {
-        "quorum_member" => "plain",
+        "quorum_member" => "member",
         _ if script.starts_with("quorum_") => "quorum",
         _ if script.ends_with("_lock") || script == "keep_waiting" => "lock",
         _ => "claim",
@@ -190,7 +190,7 @@ async fn lock_scripts() {
 
 #[tokio::test]
 async fn quorum_scripts() {
-    compare_histories("quorum", assemble, general_path, [(0, STEPS)]).await;
+    compare_histories("quorum", assemble, general_path, [(0, STEPS), (1, STEPS)]).await;
 }
 
 #[tokio::test]

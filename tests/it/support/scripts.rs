@@ -33,7 +33,7 @@ pub fn assemble_from(family: &str, general: &str, fast: &str) -> String {
     match family {
         "lock" => assembly::LOCKS.assemble(general, fast),
         "quorum" => assembly::QUORUM.assemble(general, fast),
-        "plain" => assembly::PLAIN.assemble(general, fast),
+        "member" => assembly::MEMBER.assemble(general, fast),
         _ => assembly::CLAIMS.assemble(general, fast),
     }
 }

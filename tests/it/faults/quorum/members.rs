@@ -9,7 +9,9 @@ use crate::support::requests::{acquire, claim, release, renew_lock};
 use crate::support::service::{Service, health, http_get};
 use crate::support::shell::{ClosedPort, Shell};
 use crate::support::stores::{member_series, skip_quarantine, wait_for_vote};
-use crate::support::{Backend, Stores, eventually};
+use crate::support::topology::{Layout, Topology, replicate};
+use crate::support::{Backend, Fixture, Stores, eventually};
+use claimlock::config::RedisUrl;
 use std::time::Instant;
 use tonic::Code;
 use tonic_health::pb::health_check_response::ServingStatus;
@@ -146,6 +148,72 @@ async fn possible_data_loss_quarantines() {
         "ok    lock quorum: 2 of 3 members are voting",
     ];
     assert_doctor(&f, &urls(&f.members), "10m", &expected).await;
+}
+
+#[tokio::test]
+async fn resynchronized_member_is_quarantined() {
+    let (mut stores, mut pair) = tokio::join!(
+        Stores::start(Backend::Quorum),
+        Topology::start(Layout::Replicated, 1)
+    );
+    stores.members[0] = pair.nodes.remove(0);
+    let settings = settings(&stores, MAX_LEASE);
+    let f = Fixture::on(stores, settings).await;
+    let (member, replica) = (&f.members[0], &pair.nodes[0]);
+    eventually("the marker to be replicated", async || {
+        replica
+            .try_query::<Option<u8>>("HGET cl:q voting")
+            .await
+            .ok()
+            .filter(|voting| *voting == Some(1))
+    })
+    .await;
+    replica.run("REPLICAOF NO ONE").await;
+    f.call(acquire("r", "a").lease(secs(300))).await.acquired();
+    f.sync_members().await;
+    f.members[1].run("DEL cl:l:{default/r}:g").await;
+
+    replicate(member, replica).await;
+    eventually("the member to lose the lock", async || {
+        let exists = member.try_query("EXISTS cl:l:{default/r}:g").await;
+        (exists == Ok(false)).then_some(())
+    })
+    .await;
+    member.run("REPLICAOF NO ONE").await;
+    f.call(acquire("r", "b")).await.held();
+    wait_for_long_quarantine(&f.service, member).await;
+    skip_quarantine(member).await;
+    wait_for_vote(&f.service, member, true).await;
+}
+
+#[tokio::test]
+async fn databases_exclude_each_other() {
+    let Fixture {
+        mut stores,
+        mut service,
+        ..
+    } = start().await;
+    for database in [1, 2, 0] {
+        let mut settings = settings(&stores, MAX_LEASE);
+        let url = |member: &RedisServer| format!("{}&db={database}", member.admin_url());
+        let urls = Vec::from_iter(stores.members.iter().map(url));
+        let members = urls.iter().map(|url| RedisUrl::parse(url).unwrap());
+        settings.lock_quorum.as_mut().unwrap().members = members.collect();
+        let next = Service::with(&stores.redis, settings).await;
+        assert_doctor(&stores, &urls, "10m", &["in use with other settings"]).await;
+        let client = next.coordination().await;
+        let refused = acquire("r", "a").send(client.clone()).await;
+        assert_eq!(refused.unwrap_err().code(), Code::Unavailable);
+
+        std::mem::replace(&mut service, next).stop().await.unwrap();
+        stores.advance(secs(5));
+        for member in &stores.members {
+            wait_for_long_quarantine(&service, member).await;
+        }
+        stores.advance(secs(606));
+        wait_for_readiness(&service, "ready\n").await;
+        acquire("r", "a").send(client).await.unwrap().acquired();
+    }
 }
 
 #[tokio::test]

@@ -2,11 +2,14 @@
 
 use super::{MAX_LEASE, kill, start};
 use crate::support::builders::*;
+use crate::support::cases::cases;
 use crate::support::failures::invalid;
+use crate::support::outcome::Request as _;
 use crate::support::redis::RedisServer;
 use crate::support::requests::{acquire, release, renew_lock, share};
 use crate::support::shell::Shell;
-use crate::support::{Fixture, Outcome};
+use crate::support::stores::wait_for_vote;
+use crate::support::{Fixture, Outcome, eventually};
 use claimlock::rpc::proto::{AcquireLockRequest, ListLocksRequest, LossReason};
 
 fn long(resource: &str, name: &str) -> AcquireLockRequest {
@@ -164,4 +167,90 @@ async fn minority_grant_gets_a_new_fence() {
     // The record expires on the only member that knows of the later grant.
     f.members[2].run("DEL cl:l:{default/r}:g").await;
     assert!(f.call(long("r", "a")).await.acquired().fencing_token > later);
+}
+
+/// Disconnects a member, or reconnects it, without a restart.
+async fn set_reachable(f: &Fixture, member: usize, is_reachable: bool) {
+    let (member, rule) = (&f.members[member], if is_reachable { "+" } else { "-" });
+    member
+        .run(&format!("ACL SETUSER claimlock {rule}evalsha"))
+        .await;
+    wait_for_vote(&f.service, member, is_reachable).await;
+}
+
+cases! { lock_outlives_successive_outages:
+    missed_grant(None, 0),
+    missed_grant_long_ago(None, 12),
+    missed_renewals(Some("a"), 2),
+    missed_release_and_grant(Some("previous"), 0),
+}
+
+async fn lock_outlives_successive_outages(first_holder: Option<&str>, renewals: usize) {
+    let mut f = start().await;
+    if let Some(holder) = first_holder {
+        f.call(long("r", holder)).await.acquired();
+        f.sync_members().await;
+    }
+    set_reachable(&f, 2, false).await;
+    f.call(release("r", "previous")).await;
+    let fence = f.call(long("r", "a")).await.acquired().fencing_token;
+    for _ in 0..renewals {
+        f.advance(secs(150));
+        f.call(renew_lock("r", "a")).await.renewed();
+    }
+    set_reachable(&f, 2, true).await;
+    kill(&mut f, 0).await;
+    f.call(long("r", "b")).await.held();
+    f.call(renew_lock("r", "a"))
+        .await
+        .expect_renewed(fence, secs(200));
+}
+
+#[tokio::test]
+async fn first_lease_needs_no_confirmation() {
+    let mut f = start().await;
+    f.call(long("r", "a")).await.acquired();
+    f.sync_members().await;
+    f.members[2].run("DEL cl:l:{default/r}:g").await;
+    kill(&mut f, 0).await;
+    f.call(renew_lock("r", "a")).await.renewed();
+}
+
+#[tokio::test]
+async fn failed_renewals_keep_no_lock() {
+    let mut f = start().await;
+    let client = f.service.coordination().await;
+    set_reachable(&f, 2, false).await;
+    f.call(long("r", "a")).await.acquired();
+    set_reachable(&f, 0, false).await;
+    for is_reachable in [false, true] {
+        f.advance(secs(150));
+        set_reachable(&f, 2, is_reachable).await;
+        let renewal = renew_lock("r", "a").send(client.clone()).await;
+        assert_eq!(renewal.unwrap_err().code(), tonic::Code::Unavailable);
+    }
+}
+
+#[tokio::test]
+async fn waiter_is_not_overtaken() {
+    let mut f = start().await;
+    f.freeze();
+    // The first lock is freed by the end of hold_at_least, and the second by that of its lease.
+    for (resource, releasing) in [("r", "a"), ("s", "nobody")] {
+        f.call(long(resource, "a").lease(secs(1)).hold_at_least(secs(1)))
+            .await
+            .acquired();
+        f.call(release(resource, releasing)).await;
+        let waiter = long(resource, "w").wait(secs(60));
+        let waiter = tokio::spawn(waiter.send(f.service.coordination().await));
+        for member in &f.members {
+            eventually("a queue", async || {
+                member.list(&format!("KEYS *{resource}}}:g:o")).await.pop()
+            })
+            .await;
+        }
+        f.advance(secs(1));
+        f.call(long(resource, "b")).await.held();
+        waiter.await.unwrap().unwrap().acquired();
+    }
 }

@@ -74,7 +74,7 @@ const QUORUM_CALLS: Table = &[
     ("quorum_reserve", 12, "n|m,#1|#2,no|join|last,#NOW,#0|#1"),
     ("quorum_commit", 12, "n|m|,#1|#2,#0|#1,#NOW|#5,holder|,#900000,#900000|#50000|#3000000,#0|#7,#0|#300000,#0|#200000,#0|#NOW"),
     ("quorum_release", 12, "RELEASED|FORCED"),
-    ("quorum_lease", 3, "renew|read|detach|end,#0|#3000000"),
+    ("quorum_lease", 3, "renew|read|detach|end|confirm,#0|#3000000,#5"),
     ("quorum_undo", 1, "n|m,#1|#0"),
     ("quorum_wait", 1, "t1|t9,n,#NOW"),
 ];

@@ -1,0 +1,65 @@
+//! Keeps a lock whose grant some members missed, when one of the others fails.
+//!
+//! A member cannot tell by itself whether its grant is still valid: failed renewals can extend it
+//! there while the majority grants the lock to others and forgets that. So while a member lacks a
+//! grant, the others record for how long a majority has confirmed it. Until then, only a release can
+//! have ended it, and every majority has a member that remembers the release.
+
+use super::Quorum;
+use super::round::{Call, Commit};
+use super::vote::{Grant, Vote, count, loss_reason};
+use crate::domain::lease::LossReason;
+use crate::domain::name::LockId;
+use crate::store::scripts;
+use std::time::{Duration, Instant};
+
+impl Quorum {
+    /// Returns a function that records, in the background, that a majority has the grant.
+    pub(super) fn confirmation(
+        &self,
+        id: &LockId,
+        grant: &Grant,
+        lease_left: Duration,
+    ) -> impl Fn() + use<> {
+        let (quorum, id, token) = (self.clone(), id.clone(), grant.token.clone());
+        let (fence, until) = (grant.fence, Instant::now() + lease_left);
+        move || {
+            let left = until.saturating_duration_since(Instant::now());
+            let call = Call::new(&scripts::QUORUM_LEASE, &id, &token, |call| {
+                call.arg("confirm").number(left.as_micros()).number(fence);
+            });
+            drop(quorum.round(call, until));
+        }
+    }
+
+    /// The commit that can settle a renewal whose votes are split, if the grant is still valid.
+    pub(super) fn repair(&self, id: &LockId, votes: &[Vote]) -> Option<Call> {
+        let holding = votes.iter().filter(|vote| vote.holds());
+        let vote = holding.max_by_key(|vote| (vote.fence(), vote.value))?;
+        let mut grant = vote.grant.clone()?;
+        let was_missed = matches!(
+            loss_reason(votes)?,
+            LossReason::NotFound | LossReason::LeaseOver
+        );
+        if !was_missed || self.is_settled(votes) || votes.iter().any(|v| v.fence() > grant.fence) {
+            return None;
+        }
+        let kind = if vote.value > 0 {
+            grant.lease_left = Duration::from_micros(vote.value.unsigned_abs());
+            Commit::Confirmed
+        } else {
+            // Within the first lease, this is the acquisition's own commit, only later.
+            grant.lease_left = grant.lease.checked_sub(grant.held_for)?;
+            Commit::Proposed {
+                seen_fence: grant.fence,
+            }
+        };
+        Some(Call::commit(id, &grant, None, kind))
+    }
+
+    /// Whether a majority holds the grant, or a majority does not.
+    pub(super) fn is_settled(&self, votes: &[Vote]) -> bool {
+        let holding = count(votes, Vote::holds);
+        holding.max(votes.len() - holding) >= self.majority()
+    }
+}
