@@ -176,6 +176,10 @@ impl Store {
                     let redirected_by = &self.topology.signals.redirected_by;
                     redirected_by.send_replace(Some(node.address().clone()));
                 }
+                // With cluster-allow-reads-when-down, only a write shows the outage.
+                if error.code() == Some("CLUSTERDOWN") {
+                    check_writes();
+                }
                 tokio::time::sleep(NOT_READY_BACKOFF).await;
                 if Instant::now() >= deadline {
                     return Err(unavailable(error));
@@ -245,6 +249,7 @@ fn recovery_for(error: &RedisError) -> Recovery {
             | ServerErrorKind::NoScript,
         ) => Recovery::WaitAndRetry,
         ErrorKind::Server(ServerErrorKind::ReadOnly) => Recovery::Reconnect,
+        ErrorKind::Server(ServerErrorKind::ResponseError) if is_outage(error) => Recovery::GiveUp,
         ErrorKind::Server(ServerErrorKind::ResponseError) => Recovery::Internal,
         _ if is_out_of_memory(error) => Recovery::Full,
         _ if error.is_unrecoverable_error() => Recovery::Reconnect,
@@ -255,5 +260,38 @@ fn recovery_for(error: &RedisError) -> Recovery {
             Some("LEDGERED") => Recovery::Refused,
             _ => Recovery::GiveUp,
         },
+    }
+}
+
+/// Inside a script, Redis reports CLUSTERDOWN, MOVED, TRYAGAIN and MASTERDOWN as ERR with a text.
+fn is_outage(error: &RedisError) -> bool {
+    let text = error.detail().unwrap_or_default().to_ascii_lowercase();
+    let causes = ["cluster", " slot", "stale replica", "max number of clients"];
+    causes.iter().any(|cause| text.contains(cause))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::commands::server_error;
+
+    #[test]
+    fn only_script_failures_are_internal() {
+        let is_internal = |text| matches!(recovery_for(&server_error(text)), Recovery::Internal);
+        assert!(is_internal(
+            "ERR user_script:9: attempt to index a nil value"
+        ));
+        for text in [
+            "ERR Script attempted to execute a write command while the cluster is down and readonly",
+            "ERR Script attempted to access a non local key in a cluster node",
+            "ERR Script attempted to access a slot not served",
+            "ERR Can not execute the command on a stale replica",
+            "ERR max number of clients reached",
+            "CLUSTERDOWN Hash slot not served",
+            "NOREPLICAS Not enough good replicas to write.",
+            "REDIRECT 127.0.0.1:6380",
+        ] {
+            assert!(!is_internal(text), "{text}");
+        }
     }
 }

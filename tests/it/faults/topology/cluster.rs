@@ -243,3 +243,24 @@ async fn shard_outage_is_isolated(fault: fn(&mut RedisServer)) {
     client.retry(claim(&names[0], "a")).await.claimed();
     assert!(!events(&logs, "redis shard is available").is_empty());
 }
+
+#[tokio::test]
+async fn read_only_cluster_is_unavailable() {
+    let redis = Topology::start(Cluster(1), 0).await;
+    let service = redis.serve_with(store_timeout(2 * SECOND)).await;
+    hold(&service, &["n"]).await;
+    let config = "CONFIG SET cluster-allow-reads-when-down yes cluster-require-full-coverage yes";
+    redis.nodes[0].run(config).await;
+    redis.nodes[0].run("CLUSTER DELSLOTS 0").await;
+    let client = service.coordination().await;
+    tokio::join!(
+        client.assert_unavailable(claim("new", "a"), UNAVAILABLE),
+        client.assert_unavailable(acquire("new", "a"), UNAVAILABLE),
+        client.assert_unavailable(complete("n", "a", b"done"), UNAVAILABLE),
+        client.assert_unavailable(release("n", "a"), UNAVAILABLE),
+        wait_until_not_ready(&service),
+    );
+    redis.nodes[0].run("CLUSTER ADDSLOTS 0").await;
+    service.wait_until_ready().await;
+    assert_held(&service, &["n"]).await;
+}
