@@ -66,6 +66,8 @@ impl From<&str> for ConnectOptions {
 pub(super) struct Connector {
     options: ConnectOptions,
     endpoint: Arc<Endpoint>,
+    /// The first address in the URL, wherever `info` points.
+    origin: ConnectionAddr,
     info: ConnectionInfo,
 }
 
@@ -91,6 +93,7 @@ impl Connector {
         Ok(Self {
             options,
             endpoint,
+            origin: info.addr().clone(),
             info,
         })
     }
@@ -99,16 +102,16 @@ impl Connector {
         &self.endpoint
     }
 
-    /// The addresses in the URL.
+    /// The distinct addresses in the URL.
     pub(super) fn seeds(&self) -> Vec<ConnectionAddr> {
-        match &self.endpoint.hosts[..] {
-            [] => vec![self.info.addr().clone()],
-            hosts => Vec::from_iter(
-                hosts
-                    .iter()
-                    .map(|(host, port)| self.address(host.clone(), *port)),
-            ),
+        let mut seeds = Vec::from_iter(self.endpoint.hosts.is_empty().then(|| self.origin.clone()));
+        for (host, port) in &self.endpoint.hosts {
+            let address = self.address(host.clone(), *port);
+            if !seeds.contains(&address) {
+                seeds.push(address);
+            }
         }
+        seeds
     }
 
     /// A TCP address, with TLS if the URL uses it.
@@ -193,7 +196,7 @@ impl Connector {
                 .await?;
             return Ok(MultiplexedConnection { inner, _task: None });
         };
-        let stream = tls::connect(&self.options, host, *port).await?;
+        let stream = tls::connect(self, host, *port).await?;
         let login = info.redis_settings();
         let (inner, driver) =
             redis::aio::MultiplexedConnection::new_with_config(login, stream, config).await?;
@@ -207,7 +210,7 @@ impl Connector {
         let ConnectionAddr::TcpTls { host, port, .. } = info.addr() else {
             return Client::open(info)?.get_async_pubsub().await;
         };
-        let stream = tls::connect(&self.options, host, *port).await?;
+        let stream = tls::connect(self, host, *port).await?;
         PubSub::new(info.redis_settings(), stream).await
     }
 

@@ -1,8 +1,9 @@
 //! Opens TLS streams to Redis. The driver's own TLS does not accept a custom certificate verifier.
 
-use super::ConnectOptions;
+use super::{ConnectOptions, Connector};
 use crate::tls::{self, ServerVerifier, pem};
 use futures_util::future::select_ok;
+use redis::ConnectionAddr;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use std::fmt::Display;
@@ -15,11 +16,12 @@ use tokio_rustls::client::TlsStream;
 
 /// Tries all addresses of `host` concurrently, as the driver does.
 pub(super) async fn connect(
-    options: &ConnectOptions,
+    connector: &Connector,
     host: &str,
     port: u16,
 ) -> io::Result<TlsStream<TcpStream>> {
-    let connector = TlsConnector::from(Arc::new(config(options)?));
+    let config = config(&connector.options, aliases(connector, host))?;
+    let connector = TlsConnector::from(Arc::new(config));
     let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
     let mut attempts = Vec::new();
     for address in lookup_host((host, port)).await? {
@@ -32,12 +34,27 @@ pub(super) async fn connect(
     connector.connect(name, stream).await
 }
 
-fn config(options: &ConnectOptions) -> io::Result<ClientConfig> {
+/// Some providers announce IPs, but issue certificates only for the host name in the URL.
+fn aliases(connector: &Connector, host: &str) -> Vec<ServerName<'static>> {
+    let mut names = Vec::new();
+    for seed in connector.seeds() {
+        match seed {
+            ConnectionAddr::TcpTls { host: listed, .. } if listed != host => {
+                names.extend(ServerName::try_from(listed));
+            }
+            _ => return Vec::new(),
+        }
+    }
+    names
+}
+
+fn config(options: &ConnectOptions, aliases: Vec<ServerName<'static>>) -> io::Result<ClientConfig> {
     let verifier = match &options.ca_file {
         Some(path) => load(path, ServerVerifier::from_pem)?,
         None => ServerVerifier::system()
             .map_err(|_| io::Error::other("the system trust store is empty; set redis-ca-file"))?,
     };
+    let verifier = verifier.with_aliases(aliases);
     let Some((certificate, key)) = &options.identity_files else {
         return Ok(verifier.config(None));
     };

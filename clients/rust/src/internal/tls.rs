@@ -100,10 +100,11 @@ impl SelfSigned {
 }
 
 /// Verifies a server's chain, validity period and host name.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct ServerVerifier {
     trusted: Vec<CertificateDer<'static>>,
     webpki: Arc<WebPkiServerVerifier>,
+    aliases: Vec<ServerName<'static>>,
 }
 
 impl ServerVerifier {
@@ -114,7 +115,11 @@ impl ServerVerifier {
         let webpki = WebPkiServerVerifier::builder_with_provider(roots.into(), provider())
             .build()
             .map_err(|_| "no valid CA certificate found")?;
-        Ok(Arc::new(Self { trusted, webpki }))
+        Ok(Arc::new(Self {
+            trusted,
+            webpki,
+            aliases: Vec::new(),
+        }))
     }
 
     /// Trusts the certificates of a PEM file.
@@ -125,6 +130,12 @@ impl ServerVerifier {
     /// Trusts the system trust store.
     pub fn system() -> Result<Arc<Self>, String> {
         Self::new(rustls_native_certs::load_native_certs().certs)
+    }
+
+    /// Also accepts a certificate for one of these names.
+    pub fn with_aliases(mut self: Arc<Self>, aliases: Vec<ServerName<'static>>) -> Arc<Self> {
+        Arc::make_mut(&mut self).aliases = aliases;
+        self
     }
 
     /// A client configuration that uses this verifier.
@@ -143,15 +154,18 @@ impl ServerCertVerifier for ServerVerifier {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let Some(certificate) = SelfSigned::find(presented, &self.trusted) else {
-            return (self.webpki).verify_server_cert(presented, intermediates, name, ocsp, now);
+        let verify = |name: &ServerName<'_>| {
+            let Some(certificate) = SelfSigned::find(presented, &self.trusted) else {
+                return (self.webpki).verify_server_cert(presented, intermediates, name, ocsp, now);
+            };
+            let parsed = ParsedCertificate::try_from(presented)?;
+            certificate.verify(SERVER_AUTH, now)?;
+            if !certificate.matches_common_name(name) {
+                verify_server_name(&parsed, name)?;
+            }
+            Ok(ServerCertVerified::assertion())
         };
-        let parsed = ParsedCertificate::try_from(presented)?;
-        certificate.verify(SERVER_AUTH, now)?;
-        if !certificate.matches_common_name(name) {
-            verify_server_name(&parsed, name)?;
-        }
-        Ok(ServerCertVerified::assertion())
+        verify(name).or_else(|error| self.aliases.iter().flat_map(verify).next().ok_or(error))
     }
 
     fn verify_tls12_signature(
