@@ -93,7 +93,6 @@ pub struct StoreInner {
     is_strict: AtomicBool,
     /// When Redis last deferred a call, for example because its slot was migrating.
     last_deferral: Mutex<Option<Instant>>,
-    markers: marker::Markers,
     encryptor: Encryptor,
 }
 
@@ -158,7 +157,6 @@ impl Store {
             up: AtomicBool::new(true),
             is_strict: AtomicBool::new(false),
             last_deferral: Mutex::default(),
-            markers: marker::Markers::default(),
             encryptor,
         })))
     }

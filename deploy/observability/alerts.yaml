@@ -41,6 +41,15 @@ groups:
           summary: "Redis shard {{ $labels.primary }} is unavailable to {{ $labels.instance }}"
           runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlocksharddown
 
+      - alert: ClaimlockDiscoveryFailing
+        expr: claimlock_store_discovery_failing{job="claimlock"} == 1
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Redis discovery fails on {{ $labels.instance }}"
+          runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockdiscoveryfailing
+
       - alert: ClaimlockPrimaryChanged
         expr: max by (job) (increase(claimlock_store_primary_changes_total{job="claimlock"}[10m])) > 0
         labels:

@@ -556,6 +556,25 @@ tests:
               summary: "Redis shard r1:6379 is unavailable to a:7421"
               runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlocksharddown
 
+  - name: discovery keeps failing on one instance, and recovers on another
+    interval: 15s
+    input_series:
+      - series: 'claimlock_store_discovery_failing{job="claimlock", instance="a:7421"}'
+        values: '1x12'
+      - series: 'claimlock_store_discovery_failing{job="claimlock", instance="b:7421"}'
+        values: '1x4 0x8'
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: ClaimlockDiscoveryFailing
+        exp_alerts: []
+      - eval_time: 3m
+        alertname: ClaimlockDiscoveryFailing
+        exp_alerts:
+          - exp_labels: {job: claimlock, instance: "a:7421", severity: warning}
+            exp_annotations:
+              summary: "Redis discovery fails on a:7421"
+              runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockdiscoveryfailing
+
   - name: two instances see one failover, and one restarts later
     interval: 15s
     input_series:

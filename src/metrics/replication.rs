@@ -12,6 +12,7 @@ pub(crate) struct ReplicationMetrics {
     data_losses: Counter,
     not_replicated: Counter,
     shard_up: Family<Labels, Gauge>,
+    discovery_failing: Gauge,
 }
 
 impl ReplicationMetrics {
@@ -37,7 +38,16 @@ impl ReplicationMetrics {
             "1 if the Redis Cluster primary passed the last health check",
             metrics.shard_up.clone(),
         );
+        registry.register(
+            "claimlock_store_discovery_failing",
+            "1 if Sentinel or Cluster discovery fails, or ignores an address of another deployment",
+            metrics.discovery_failing.clone(),
+        );
         metrics
+    }
+
+    pub(crate) fn discovery_is_failing(&self, is_failing: bool) {
+        self.discovery_failing.set(i64::from(is_failing));
     }
 
     pub(crate) fn primary_changed(&self) {

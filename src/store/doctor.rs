@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 pub use super::warnings::is_new_enough;
 pub use connectivity::Unreachable;
-pub(crate) use discovery::{SeedError, Topology};
+pub(crate) use discovery::{SeedError, ShardProblem, Topology};
 pub(crate) use permissions::{CLUSTER_COMMANDS, sentinel_acl};
 pub use permissions::{MissingPermission, Permissions, minimal_acl};
 pub(crate) use replication::AckError;

@@ -25,6 +25,12 @@ const SET_WHEN_FULL: &str =
 #[derive(Default)]
 pub(super) struct Markers(Mutex<HashMap<String, Vec<u8>>>);
 
+impl Markers {
+    pub(super) fn value(&self, key: &str) -> Option<String> {
+        String::from_utf8(self.0.lock().expect("mutex poisoned").get(key)?.clone()).ok()
+    }
+}
+
 impl Store {
     /// Reports a loss if a marker on `node` is gone or has changed, and creates one if it has none.
     pub(super) async fn check_markers(
@@ -32,7 +38,7 @@ impl Store {
         node: &Node,
         connection: &mut MultiplexedConnection,
     ) -> RedisResult<()> {
-        let markers = || self.markers.0.lock().expect("mutex poisoned");
+        let markers = || self.topology.markers.0.lock().expect("mutex poisoned");
         let layout = self.topology.layout();
         let mut known: Vec<_> = markers().keys().cloned().collect();
         known.retain(|key| layout.is_on(node, key));

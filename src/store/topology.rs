@@ -17,9 +17,11 @@ pub(super) mod signals;
 pub(super) mod slots;
 
 use super::connector::Connector;
+use super::marker::Markers;
 use super::pool::Connection;
 use super::{StoreSettings, WATCH_LOG_TARGET, keys};
 use crate::endpoint::redis::Discovery;
+use crate::log_throttle::health::HealthLog;
 use crate::metrics::Metrics;
 use node::Node;
 use redis::ConnectionAddr;
@@ -27,9 +29,13 @@ use server::{Server, ServerId};
 use signals::Signals;
 use slots::{SlotRange, slot_of};
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
+
+/// How long a deployment must be unreachable before another one at a majority of the addresses in
+/// the URL counts as its replacement.
+const REPLACEMENT_DELAY: Duration = Duration::from_secs(10);
 
 /// The primaries at one moment.
 #[derive(Default)]
@@ -85,6 +91,8 @@ pub(super) struct Topology {
     layout: watch::Sender<Arc<Layout>>,
     /// Why the last discovery failed.
     problem: Mutex<Option<String>>,
+    problem_log: Mutex<HealthLog>,
+    pub(super) markers: Markers,
     pub(super) signals: Arc<Signals>,
 }
 
@@ -100,6 +108,8 @@ impl Topology {
             settings,
             layout: watch::Sender::default(),
             problem: Mutex::default(),
+            problem_log: Mutex::default(),
+            markers: Markers::default(),
             signals: Arc::new(Signals::new(metrics)),
         });
         let task = tokio::spawn(topology.clone().discover());
@@ -204,13 +214,17 @@ impl Topology {
 
     /// Records the result of a discovery round. After a failure, the known primaries stay in use.
     fn set_problem(&self, problem: Option<String>) {
-        let mut last = self.problem.lock().expect("mutex poisoned");
-        if let (None, Some(cause)) = (&*last, &problem)
-            && !self.layout().nodes.is_empty()
+        let health = problem.clone().map_or(Ok(()), Err);
+        let mut log = self.problem_log.lock().expect("mutex poisoned");
+        if !self.layout().nodes.is_empty()
+            && log.admit(&health, Instant::now())
+            && let Err(cause) = health
         {
             tracing::warn!(target: WATCH_LOG_TARGET, cause, "redis discovery failed");
         }
-        *last = problem;
+        let metrics = self.signals.metrics.replication();
+        metrics.discovery_is_failing(problem.is_some());
+        *self.problem.lock().expect("mutex poisoned") = problem;
     }
 
     /// Replaces the layout. `primaries` must be sorted by slot.

@@ -4,13 +4,18 @@ use std::time::Duration;
 
 use super::{Check, Level, replication, store};
 use crate::store::doctor::{
-    CLUSTER_COMMANDS, Deployment, Primary, ProbeResult, SeedError, Topology, Unreachable,
+    CLUSTER_COMMANDS, Deployment, Primary, ProbeResult, SeedError, ShardProblem, Topology,
+    Unreachable,
 };
 
 const CHECK: &str = "topology";
 
 pub(super) fn checks(found: &Deployment, url: &str, timeout: Duration) -> Vec<Check> {
     let mut checks = check_topology(found);
+    if let Topology::Cluster { problems, .. } = &found.topology {
+        checks.retain(|check| problems.is_empty() || check.level != Level::Ok);
+        checks.extend(problems.iter().map(|(node, why)| check_shard(node, why)));
+    }
     for (seed, error) in &found.seed_errors {
         let mut check = match &found.sentinel_acl {
             Some(acl) => check_sentinel(seed, error, acl, timeout),
@@ -45,20 +50,49 @@ fn check_topology(found: &Deployment) -> Vec<Check> {
     let primaries = primaries.join(", ");
     match &found.topology {
         Topology::Unknown | Topology::Direct => Vec::new(),
-        Topology::Sentinel { name, reports } => {
+        Topology::Sentinel { name, reports, .. } if found.primaries.is_empty() => {
+            let named = reports
+                .iter()
+                .map(|(s, named, _)| format!("{s} names {named}"));
+            vec![Check::fail(
+                CHECK,
+                format!(
+                    "the Sentinels have no majority for a primary of {name}: {}",
+                    Vec::from_iter(named).join(", ")
+                ),
+                "list only the Sentinels of one deployment in --redis-url, start those that are \
+                 down, and make them monitor the same primary",
+            )]
+        }
+        Topology::Sentinel {
+            name,
+            reports,
+            may_list_peers,
+        } => {
             let (responded, listed) = (reports.len(), reports.len() + found.seed_errors.len());
-            let summary = format!(
+            let mut summary = format!(
                 "Sentinel; the primary of {name} is {primaries}; {responded} of {listed} Sentinels \
                  responded"
             );
-            let outdated = reports.iter().filter(|(_, named)| *named != primaries);
-            let outdated = outdated.map(|(sentinel, named)| {
+            if !may_list_peers {
+                summary
+                    .push_str("; grant +sentinel|sentinels to follow Sentinels that are replaced");
+            }
+            let outdated = reports.iter().filter(|(_, named, _)| *named != primaries);
+            let outdated = outdated.map(|(sentinel, named, is_known)| {
+                let (problem, action) = match is_known {
+                    true => ("disagrees", "unless a failover is in progress,"),
+                    false => (
+                        "seems to belong to another deployment",
+                        "remove it from --redis-url, or",
+                    ),
+                };
                 Check::warn(
                     CHECK,
-                    format!("Sentinel {sentinel} disagrees: it names {named} as the primary"),
+                    format!("Sentinel {sentinel} {problem}: it names {named} as the primary"),
                     format!(
-                        "unless a failover is in progress, check that all Sentinels monitor the \
-                         same primary and reach each other: redis-cli SENTINEL CKQUORUM {name}"
+                        "{action} check that all Sentinels monitor the same primary and reach each \
+                         other: redis-cli SENTINEL CKQUORUM {name}"
                     ),
                 )
             });
@@ -91,6 +125,34 @@ fn check_topology(found: &Deployment) -> Vec<Check> {
             format!("Cluster; all slots are assigned to {primaries}"),
         )],
     }
+}
+
+fn check_shard(primary: &str, problem: &ShardProblem) -> Check {
+    const FIX: &str =
+        "unless a failover or resharding is in progress, run redis-cli --cluster fix HOST:PORT";
+    let (finding, advice) = match problem {
+        ShardProblem::OtherCluster => (
+            "now belongs to another cluster, or has lost its cluster configuration".to_owned(),
+            "promote a replica of its shard with redis-cli CLUSTER FAILOVER FORCE, or replace the \
+             shard with CLUSTER FORGET and CLUSTER ADDSLOTS",
+        ),
+        ShardProblem::ClusterDown => (
+            "reports that the cluster is down (cluster_state:fail)".to_owned(),
+            "check that it reaches the other primaries on their bus ports: redis-cli CLUSTER NODES",
+        ),
+        ShardProblem::Disowns(slots) => {
+            let (first, last) = (slots.start(), slots.end());
+            (
+                format!("does not serve all of slots {first}-{last}, which its peers assign to it"),
+                FIX,
+            )
+        }
+        ShardProblem::Migrating(slots) => (
+            format!("is migrating slots {slots:?}, whose requests fail until that ends"),
+            FIX,
+        ),
+    };
+    Check::fail(CHECK, format!("{primary} {finding}"), advice)
 }
 
 fn check_sentinel(address: &str, error: &SeedError, acl: &str, timeout: Duration) -> Check {

@@ -2,7 +2,7 @@
 
 use super::{Probe, QueryError, Unreachable};
 use crate::endpoint::redis::Discovery;
-use crate::store::commands::Hello;
+use crate::store::commands::{self, Hello};
 use crate::store::connector::Connector;
 use crate::store::connector::MultiplexedConnection;
 use crate::store::topology::slots::{self, SlotRange, slot_of};
@@ -18,15 +18,28 @@ pub(crate) enum Topology {
     Direct,
     Sentinel {
         name: String,
-        /// Each responsive Sentinel and the primary that it names.
-        reports: Vec<(String, String)>,
+        /// Each responsive Sentinel, the primary that it names, and whether it is of the chosen
+        /// deployment. After a tie, none is.
+        reports: Vec<(String, String, bool)>,
+        may_list_peers: bool,
     },
     Cluster {
         is_up: bool,
         unassigned_slots: usize,
+        /// By the address of the primary.
+        problems: Vec<(String, ShardProblem)>,
     },
     /// These two seeds belong to different clusters.
     TwoClusters(String, String),
+}
+
+/// Why requests fail on a reachable primary, according to its own view of the cluster.
+pub(crate) enum ShardProblem {
+    OtherCluster,
+    ClusterDown,
+    /// It does not consider itself the primary of these slots.
+    Disowns(SlotRange),
+    Migrating(Vec<u16>),
 }
 
 /// Why a host in the URL is of no use for discovery.
@@ -104,29 +117,41 @@ impl Survey<'_> {
     }
 
     async fn sentinel(&mut self, name: &str) -> Option<(Topology, Vec<Shard>)> {
-        let reports = self
-            .query_seeds("sentinel", Connector::sentinel, async |seed, connection| {
-                sentinel::query(seed, connection, name).await
-            })
+        let query = async |seed: &Connector, connection: &mut MultiplexedConnection| {
+            sentinel::query(seed, connection, name, true).await?
+        };
+        let mut reports = self
+            .query_seeds("sentinel", Connector::sentinel, query)
             .await;
-        let (_, newest) = reports.iter().max_by_key(|(_, report)| report.epoch)?;
-        let shard = Shard::standalone(&newest.primary);
-        let reports = reports.into_iter();
+        let reports_mut = reports.iter_mut().map(|(_, report)| report);
+        join_all(reports_mut.map(|r| r.inspect_primary(self.connector, self.timeout))).await;
+        let chosen = sentinel::first_choice(&Vec::from_iter(reports.iter().map(|(_, r)| r)));
+        let summary = |(seed, report): &(String, sentinel::Report)| {
+            let is_known = chosen.is_some_and(|chosen| chosen.is_same_deployment(report));
+            (seed.clone(), report.primary.to_string(), is_known)
+        };
         let topology = Topology::Sentinel {
             name: name.to_owned(),
-            reports: reports
-                .map(|(seed, r)| (seed, r.primary.to_string()))
-                .collect(),
+            reports: reports.iter().map(summary).collect(),
+            may_list_peers: reports.iter().all(|(_, report)| report.peers.is_some()),
         };
-        Some((topology, vec![shard]))
+        let shard = chosen.map(|report| Shard::standalone(&report.primary));
+        (!reports.is_empty()).then(|| (topology, Vec::from_iter(shard)))
     }
 
     async fn cluster(&mut self) -> Option<(Topology, Vec<Shard>)> {
-        let views = self.query_seeds("cluster", Connector::at, cluster::query);
+        let peer_timeout = self.timeout / 2;
+        let views = self.query_seeds("cluster", Connector::at, async |seed, connection| {
+            let mut view = cluster::query(seed, connection).await?;
+            view.correct_own_address(seed, peer_timeout).await;
+            Ok(view)
+        });
         let views = views.await;
         // Like the server, prefer a node that considers the cluster usable and knows every failover.
         let (seed, view) = views.iter().min_by_key(|(_, view)| {
-            let is_stale = views.iter().any(|(_, other)| view.undoes_failover(other));
+            let is_stale = views
+                .iter()
+                .any(|(_, other)| view.undoes_failover(other, |_| false));
             (view.primaries.is_empty(), !view.is_up, is_stale)
         })?;
         if let Some((other, _)) = views.iter().find(|(_, other)| other.conflicts_with(view)) {
@@ -135,11 +160,6 @@ impl Survey<'_> {
                 Vec::new(),
             ));
         }
-        let assigned = view.primaries.iter().map(|(range, _)| range.len()).sum();
-        let topology = Topology::Cluster {
-            is_up: view.is_up,
-            unassigned_slots: slots::ALL.len().saturating_sub(assigned),
-        };
         let mut shards: Vec<Shard> = Vec::new();
         for (range, address) in view.primaries.clone() {
             match shards.iter_mut().find(|shard| shard.address == address) {
@@ -150,7 +170,38 @@ impl Survey<'_> {
                 }),
             }
         }
+        let mut problems = Vec::new();
+        let found = join_all(shards.iter().map(|shard| self.shard_problem(shard, view))).await;
+        let mut found = found.into_iter();
+        shards.retain(|shard| {
+            let problem = found.next().flatten();
+            // The later checks write, which they must not do in another cluster.
+            let is_own = !matches!(problem, Some(ShardProblem::OtherCluster));
+            problems.extend(problem.map(|problem| (shard.address.to_string(), problem)));
+            is_own
+        });
+        let topology = Topology::Cluster {
+            is_up: view.is_up,
+            unassigned_slots: view.unassigned_slots(),
+            problems,
+        };
         Some((topology, shards))
+    }
+
+    /// A failed query is left to the checks of that primary.
+    async fn shard_problem(&self, shard: &Shard, view: &cluster::View) -> Option<ShardProblem> {
+        let node = self.connector.at(&shard.address);
+        let own = async { cluster::query(&node, &mut node.connect().await?).await };
+        let own = commands::within(self.timeout, own).await.ok()?;
+        if own.is_other_cluster(view) {
+            Some(ShardProblem::OtherCluster)
+        } else if !own.is_up {
+            view.is_up.then_some(ShardProblem::ClusterDown)
+        } else if let Some(slots) = shard.slots.iter().flatten().find(|s| !own.serves(s)) {
+            Some(ShardProblem::Disowns(slots.clone()))
+        } else {
+            (!own.migrating.is_empty()).then_some(ShardProblem::Migrating(own.migrating))
+        }
     }
 
     /// Queries all seeds concurrently. Returns the responses and records the errors.

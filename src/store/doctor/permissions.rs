@@ -73,7 +73,7 @@ pub fn minimal_acl(user: Option<&str>, options: Option<ConnectOptions>) -> Resul
 pub(crate) fn sentinel_acl(options: &ConnectOptions) -> Option<String> {
     let endpoint = Endpoint::parse(&options.url).ok()?;
     let user = endpoint.sentinel_user.as_deref().unwrap_or("claimlock");
-    let rules = "+sentinel|get-master-addr-by-name +sentinel|master";
+    let rules = "+sentinel|get-master-addr-by-name +sentinel|master +sentinel|sentinels";
     matches!(endpoint.discovery, Discovery::Sentinel(_)).then(|| set_user(user, rules))
 }
 

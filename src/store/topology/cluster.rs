@@ -3,18 +3,20 @@
 //! Nodes learn of a change at different times, and a partitioned one may never learn of it. So the
 //! polled node changes regularly, and configuration epochs keep a stale one from undoing a failover.
 
-use super::Topology;
-use super::slots::{self, SlotRange};
-use crate::store::commands::{self, Hello, info_field, query_each};
-use crate::store::connector::Connector;
+mod view;
+
+use super::node::State;
+use super::{REPLACEMENT_DELAY, Topology};
+use crate::store::commands;
 use crate::store::connector::MultiplexedConnection;
 use crate::store::pool::{connect_timeout, max_connect_timeout};
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
-use redis::{ConnectionAddr, RedisResult, Value};
-use std::collections::HashMap;
+use redis::ConnectionAddr;
+use std::collections::HashSet;
 use std::time::{Duration, Instant};
+pub(in crate::store) use view::{View, epochs, query};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Limits the polls that redirects trigger.
@@ -24,117 +26,6 @@ const SEED_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long to wait for a node before also trying the next.
 const HEDGE_DELAY: Duration = Duration::from_millis(150);
 
-/// The cluster according to one node.
-#[derive(Debug, Default)]
-pub(in crate::store) struct View {
-    /// Whether `cluster_state` is `ok`.
-    pub(in crate::store) is_up: bool,
-    /// Sorted by slot.
-    pub(in crate::store) primaries: Vec<(SlotRange, ConnectionAddr)>,
-    /// The primaries and their available replicas.
-    members: Vec<ConnectionAddr>,
-    /// The configuration epoch of every node, by ID.
-    epochs: HashMap<String, u64>,
-    /// The same for the primaries, by address.
-    primary_epochs: HashMap<String, u64>,
-    /// Some proxies provide the cluster commands without reporting cluster mode.
-    reports_cluster_mode: bool,
-}
-
-impl View {
-    fn is_same_cluster(&self, other: &Self) -> bool {
-        self.epochs.keys().any(|id| other.epochs.contains_key(id))
-    }
-
-    /// Whether the views are of two working clusters. Some proxies report no node IDs.
-    pub(in crate::store) fn conflicts_with(&self, other: &Self) -> bool {
-        let is_working = |view: &Self| view.is_up && !view.epochs.is_empty();
-        is_working(self) && is_working(other) && !self.is_same_cluster(other)
-    }
-
-    /// Whether this view replaces a primary of `known` with one that has an older epoch.
-    pub(in crate::store) fn undoes_failover(&self, known: &Self) -> bool {
-        let epoch = |view: &Self, address: &ConnectionAddr| {
-            view.primary_epochs.get(&address.to_string()).copied()
-        };
-        let mut removed = (known.primaries.iter()).filter(|(_, old)| epoch(self, old).is_none());
-        removed.any(|(slots, old)| {
-            self.primaries.iter().any(|(range, new)| {
-                range.contains(slots.start())
-                    && epoch(known, new).is_none()
-                    && epoch(self, new) < epoch(known, old)
-            })
-        })
-    }
-}
-
-/// Queries the node of `connector`.
-pub(in crate::store) async fn query(
-    connector: &Connector,
-    connection: &mut MultiplexedConnection,
-) -> RedisResult<View> {
-    let mut pipeline = redis::pipe();
-    pipeline.cmd("HELLO");
-    for subcommand in ["INFO", "SLOTS", "NODES"] {
-        pipeline.cmd("CLUSTER").arg(subcommand);
-    }
-    let [hello, info, ranges, nodes] = query_each(connection, &pipeline).await?;
-    let hello = Hello::from_reply(hello);
-    if ranges.is_err() {
-        hello.require_mode("cluster")?;
-    }
-    let ranges: Vec<Vec<Value>> = commands::parse(ranges)?;
-    let info: String = commands::parse(info)?;
-    let nodes: String = commands::parse(nodes)?;
-    let epochs = nodes.lines().filter_map(|line| {
-        let mut fields = line.split_whitespace();
-        Some((fields.next()?.to_owned(), fields.nth(5)?.parse().ok()?))
-    });
-    let mut view = View {
-        epochs: epochs.collect(),
-        reports_cluster_mode: hello.get("mode") == Some("cluster"),
-        is_up: info_field(&info, "cluster_state") == Some("ok"),
-        ..View::default()
-    };
-    for range in &ranges {
-        let range_slots: SlotRange = field(range, 0)?..=field(range, 1)?;
-        if range_slots.is_empty() || !slots::ALL.contains(range_slots.end()) {
-            return Err(commands::error("invalid slot range in CLUSTER SLOTS"));
-        }
-        for index in 2..range.len() {
-            let node: Vec<Value> = field(range, index)?;
-            let address = announced_address(connector, field(&node, 0)?, field(&node, 1)?);
-            if index == 2 {
-                view.primaries.push((range_slots.clone(), address.clone()));
-                let id: String = field(&node, 2).unwrap_or_default();
-                let epoch = view.epochs.get(&id).copied().unwrap_or(0);
-                view.primary_epochs.insert(address.to_string(), epoch);
-            }
-            if !view.members.contains(&address) {
-                view.members.push(address);
-            }
-        }
-    }
-    view.primaries.sort_by_key(|(range, _)| *range.start());
-    Ok(view)
-}
-
-fn field<T: redis::FromRedisValue>(fields: &[Value], index: usize) -> RedisResult<T> {
-    commands::parse(Ok(fields.get(index).cloned().unwrap_or(Value::Nil)))
-}
-
-/// A node that announces no host is on the host that was queried.
-fn announced_address(queried: &Connector, host: Option<String>, port: u16) -> ConnectionAddr {
-    let host = host.filter(|host| !matches!(&**host, "" | "0.0.0.0" | "::"));
-    match (&host, queried.info().addr()) {
-        (Some(host), _)
-        | (None, ConnectionAddr::Tcp(host, _) | ConnectionAddr::TcpTls { host, .. }) => {
-            queried.address(host.clone(), port)
-        }
-        (None, socket) => socket.clone(),
-    }
-}
-
 /// Keeps the layout current. Never returns.
 pub(super) async fn follow(topology: &Topology) {
     let mut redirects = topology.signals.redirected_by.subscribe();
@@ -143,6 +34,9 @@ pub(super) async fn follow(topology: &Topology) {
         known: View::default(),
         candidates: topology.connector.seeds(),
         connection: None,
+        last_contact: Instant::now(),
+        former_primaries: HashSet::new(),
+        foreign_seed: None,
     };
     let seeds = topology.connector.seeds();
     let seed_interval = SEED_CHECK_INTERVAL / u32::try_from(seeds.len()).unwrap_or(u32::MAX);
@@ -154,6 +48,7 @@ pub(super) async fn follow(topology: &Topology) {
             && let Some(seed) = seeds.next()
         {
             poller.prefer(seed);
+            poller.foreign_seed.take_if(|(foreign, _)| foreign == seed);
             (poller.connection, seed_checked) = (None, Instant::now());
         }
         let problem = poller.refresh().await.err();
@@ -161,7 +56,7 @@ pub(super) async fn follow(topology: &Topology) {
         if problem.is_some() || topology.layout().nodes.iter().any(|n| n.is_unreachable()) {
             poller.candidates.rotate_left(1);
         }
-        topology.set_problem(problem);
+        topology.set_problem(problem.or_else(|| Some(poller.foreign_seed.clone()?.1)));
         tokio::time::sleep(MIN_POLL_INTERVAL).await;
         let redirect = tokio::time::timeout(POLL_INTERVAL - MIN_POLL_INTERVAL, redirects.changed());
         if redirect.await.is_ok()
@@ -179,6 +74,12 @@ struct Poller<'a> {
     candidates: Vec<ConnectionAddr>,
     /// To the node that responded last.
     connection: Option<(ConnectionAddr, MultiplexedConnection)>,
+    /// When a node of the known cluster last responded.
+    last_contact: Instant,
+    /// The ID of every node that has been a primary.
+    former_primaries: HashSet<String>,
+    /// With the problem, which is reported until the seed is next checked.
+    foreign_seed: Option<(ConnectionAddr, String)>,
 }
 
 impl Poller<'_> {
@@ -190,9 +91,12 @@ impl Poller<'_> {
     async fn refresh(&mut self) -> Result<(), String> {
         let response = self.first_response().await;
         self.connection = None;
-        let (address, connection, view) = response?;
+        let (address, connection, mut view) = response?;
         self.connection = Some((address.clone(), connection));
         self.prefer(&address);
+        if view.is_same_cluster(&self.known) {
+            self.last_contact = Instant::now();
+        }
         if !view.is_up || view.primaries.is_empty() {
             return Err(format!(
                 "{address} reports that the cluster is down: slots are not served, or most \
@@ -200,41 +104,80 @@ impl Poller<'_> {
             ));
         }
         if !view.is_same_cluster(&self.known) {
-            self.require_agreement(&address, &view).await?;
+            let agreement = self.require_agreement(&address, &view).await;
+            self.foreign_seed = agreement.clone().err().map(|e| (address.clone(), e));
+            agreement?;
+        }
+        let own_address = self.known.address_of(&view);
+        if let Some(own) = own_address.filter(|own| self.state(own) < State::Unreachable) {
+            view.set_own_address(own);
+        } else {
+            let (connector, settings) = (&self.topology.connector, &self.topology.settings);
+            let timeout = (connect_timeout(settings) / 2).min(POLL_INTERVAL);
+            view.correct_own_address(&connector.at(&address), timeout)
+                .await;
         }
         if view.reports_cluster_mode {
             self.topology.signals.found_cluster.cancel();
+            let ids = view.epochs.keys().cloned().collect();
+            self.topology.signals.cluster_nodes.send_replace(ids);
         }
         if view.primaries != self.known.primaries {
             self.topology.update(&view.primaries, true);
         }
         self.candidates = self.topology.connector.seeds();
-        for member in &view.members {
+        for member in view.members.values() {
             if !self.candidates.contains(member) {
                 self.candidates.push(member.clone());
             }
         }
         self.prefer(&address);
+        self.former_primaries.extend(view.primary_ids.clone());
         self.known = view;
-        Ok(())
+        match self.known.unassigned_slots() {
+            0 => Ok(()),
+            count => Err(format!("{count} slots have no primary")),
+        }
     }
 
-    /// Fails if another seed leads to a different cluster than `address`, as when one was
-    /// reassigned. Alternating between two clusters would grant every lock twice.
+    /// Only primaries are checked, so a replica counts as healthy.
+    fn state(&self, address: &ConnectionAddr) -> State {
+        let layout = self.topology.layout();
+        layout
+            .node_at(address)
+            .map_or(State::Healthy, |n| n.state())
+    }
+
+    /// Fails unless the cluster of the seed `address` may be used instead of the known one. The
+    /// address may have been reassigned, and another cluster would grant every lock again.
     async fn require_agreement(&self, address: &ConnectionAddr, view: &View) -> Result<(), String> {
         let timeout = connect_timeout(&self.topology.settings);
-        let mut seeds = self.topology.connector.seeds();
-        seeds.retain(|seed| seed != address);
-        let polls = seeds
-            .iter()
-            .map(|s| tokio::time::timeout(timeout, self.poll(s)));
-        let mut responses = join_all(polls).await.into_iter().flatten().flatten();
-        match responses.find(|(_, _, other)| other.conflicts_with(view)) {
-            Some((seed, ..)) => Err(format!(
-                "{address} and {seed} belong to different clusters; check redis-url"
-            )),
-            None => Ok(()),
+        let others = self.candidates.iter().filter(|other| *other != address);
+        let polls = others.map(|other| tokio::time::timeout(timeout, self.poll(other)));
+        let responses = Vec::from_iter(join_all(polls).await.into_iter().flatten().flatten());
+        let seeds = self.topology.connector.seeds();
+        let agreeing = responses.iter().filter(|(.., v)| v.is_same_cluster(view));
+        let agreeing = 1 + agreeing.count();
+        // Several addresses that all move to one cluster do so on purpose.
+        if agreeing > 1 && agreeing >= seeds.len() {
+            return Ok(());
         }
+        let objects =
+            |other: &View| other.conflicts_with(view) || other.is_same_cluster(&self.known);
+        if let Some((other, ..)) = responses.iter().find(|(.., other)| objects(other)) {
+            return Err(format!(
+                "{address} and {other} belong to different clusters; check redis-url"
+            ));
+        }
+        let is_replaced =
+            agreeing > seeds.len() / 2 && self.last_contact.elapsed() >= REPLACEMENT_DELAY;
+        if view.is_other_cluster(&self.known) && !is_replaced {
+            return Err(format!(
+                "{address} and the unreachable known nodes belong to different clusters; check \
+                 redis-url, and restart this instance if the cluster was replaced"
+            ));
+        }
+        Ok(())
     }
 
     /// Tries the candidates in order, without waiting for a frozen one to time out.
@@ -269,7 +212,12 @@ impl Poller<'_> {
             let mut connection = connector.reuse(open.map(|(_, open)| open)).await?;
             let view = query(&connector, &mut connection).await?;
             if view.is_same_cluster(&self.known) {
-                if view.undoes_failover(&self.known) {
+                // A dead primary that was forgotten still claims its slots if it returns.
+                let is_forgotten = view.own_id.as_ref().is_some_and(|id| {
+                    self.former_primaries.contains(id) && !self.known.epochs.contains_key(id)
+                });
+                let is_dead = |primary: &ConnectionAddr| self.state(primary) >= State::Failing;
+                if is_forgotten || view.undoes_failover(&self.known, is_dead) {
                     return Err(commands::error(
                         "names a deposed primary; if that is intended, restart this instance",
                     ));

@@ -1,5 +1,6 @@
 //! Opens connections to one address and checks which server is behind it.
 
+use super::cluster;
 use super::server::{Lineage, Server, ServerId};
 use super::signals::Signals;
 use crate::domain::clock::Clock;
@@ -97,6 +98,7 @@ impl Dialer {
         } else if self.signals.found_cluster.is_cancelled() {
             // The address of a failed primary may have been reassigned.
             hello.require_mode("cluster")?;
+            self.require_known_cluster(&mut connection).await?;
         }
         hello.require_primary()?;
         let now = commands::parse_time(time?)?;
@@ -108,6 +110,21 @@ impl Dialer {
         let sample = |clock: &Clock| clock.observe(sent, received, now);
         let server = self.adopt(id, Lineage::from_info(&info), dialed, sample)?;
         Ok((connection, server))
+    }
+
+    async fn require_known_cluster(
+        &self,
+        connection: &mut MultiplexedConnection,
+    ) -> RedisResult<()> {
+        let mut command = redis::cmd("CLUSTER");
+        let nodes: String = command.arg("NODES").query_async(connection).await?;
+        let (found, known) = (cluster::epochs(&nodes), self.signals.cluster_nodes.borrow());
+        if known.is_empty() || found.keys().any(|id| known.contains(id)) {
+            return Ok(());
+        }
+        Err(commands::error(
+            "the address now belongs to another cluster",
+        ))
     }
 
     async fn identify(

@@ -3,97 +3,162 @@
 //! Sentinels are polled instead of subscribed to: the one that leads a failover returns the new
 //! address at promotion, but publishes `+switch-master` only after it has reconfigured the replicas.
 
+mod choice;
+mod report;
+
 use super::{Topology, slots};
-use crate::store::commands::{self, Hello, query_each};
-use crate::store::connector::Connector;
+use crate::store::connector::{Connector, MultiplexedConnection};
 use crate::store::pool::{connect_timeout, max_connect_timeout};
-use futures_util::{StreamExt as _, stream};
-use redis::aio::MultiplexedConnection;
+use crate::store::{commands, keys};
+use choice::Choice;
+pub(in crate::store) use choice::first_choice;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use redis::{ConnectionAddr, RedisResult};
+pub(in crate::store) use report::{Report, query};
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
+use uuid::Uuid;
 
 /// Short, because a deposed primary keeps accepting writes that will be lost.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a majority must contradict the known primary before a lower epoch is accepted, as after
-/// the Sentinels were rebuilt. They exchange their configurations every two seconds.
-const EPOCH_RESET_DELAY: Duration = Duration::from_secs(5);
+/// For a Sentinel of another deployment, and a learned one that is unreachable.
+const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The primary according to one Sentinel.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::store) struct Report {
-    pub(in crate::store) primary: ConnectionAddr,
-    /// Increases with every failover.
-    pub(in crate::store) epoch: u64,
-}
-
-/// Queries the Sentinel of `connector`.
-pub(in crate::store) async fn query(
-    connector: &Connector,
-    connection: &mut MultiplexedConnection,
-    name: &str,
-) -> RedisResult<Report> {
-    let mut pipeline = redis::pipe();
-    pipeline.cmd("HELLO");
-    // During a failover, MASTER pairs the new epoch with the old address.
-    for subcommand in ["MASTER", "GET-MASTER-ADDR-BY-NAME"] {
-        pipeline.cmd("SENTINEL").arg(subcommand).arg(name);
-    }
-    let [hello, state, address] = query_each(connection, &pipeline).await?;
-    Hello::from_reply(hello).require_mode("sentinel")?;
-    let Some((host, port)): Option<(String, u16)> = commands::parse(address)? else {
-        return Err(commands::error(format!(
-            "no primary named {name} is monitored; check the name in redis-url"
-        )));
-    };
-    let state: HashMap<String, String> = commands::parse(state)?;
-    let epoch = state.get("config-epoch").and_then(|e| e.parse().ok());
-    Ok(Report {
-        primary: connector.address(host, port),
-        epoch: epoch.unwrap_or(0),
-    })
-}
+/// The latest result from each address.
+type Results = HashMap<String, Result<Report, String>>;
 
 /// Keeps the layout current. Never returns.
 pub(super) async fn follow(topology: &Topology, name: &str) {
-    let seeds = topology.connector.seeds();
-    let timeout = max_connect_timeout(&topology.settings);
-    // Each is polled independently, so that a frozen one delays nothing.
-    let mut polls = stream::SelectAll::new();
-    for (index, address) in seeds.iter().enumerate() {
-        let state = (topology.connector.sentinel(address), None, Duration::ZERO);
-        let poll = move |(connector, connection, delay): (Connector, _, _)| async move {
-            tokio::time::sleep(delay).await;
-            let polled = commands::within(timeout, async {
-                let mut connection = connector.reuse(connection).await?;
-                Ok((query(&connector, &mut connection, name).await?, connection))
-            });
-            let (result, connection) = match polled.await {
-                Ok((report, connection)) => (Ok(report), Some(connection)),
-                Err(error) => (Err(describe(&connector, error)), None),
-            };
-            Some(((index, result), (connector, connection, POLL_INTERVAL)))
-        };
-        polls.push(stream::unfold(state, poll).boxed());
-    }
-
-    let first_choice_at = Instant::now() + connect_timeout(&topology.settings);
-    let mut results: Vec<Option<Result<Report, String>>> = vec![None; seeds.len()];
     let mut choice = Choice::default();
-    while let Some((index, result)) = polls.next().await {
-        results[index] = Some(result);
-        // The fastest Sentinel may be out of date.
-        if results.contains(&None) && Instant::now() < first_choice_at {
+    let seeds = topology.connector.seeds();
+    choice.listed.extend(seeds.iter().map(ToString::to_string));
+    let start = |address: &ConnectionAddr| {
+        let poller = Poller {
+            topology,
+            name,
+            connector: topology.connector.sentinel(address),
+            session: None,
+        };
+        poller.poll(Duration::ZERO, None)
+    };
+    // Each is polled independently, so that a frozen one delays nothing.
+    let mut polls: FuturesUnordered<_> = seeds.iter().map(start).collect();
+    let (mut polled, mut results) = (choice.listed.clone(), Results::new());
+    let first_choice_at = Instant::now() + connect_timeout(&topology.settings);
+    while let Some((poller, result)) = polls.next().await {
+        let address = poller.connector.info().addr().to_string();
+        let previous = choice.current.as_ref().map(|r| r.primary.clone());
+        choice.marker = topology.markers.value(&keys::data_marker(0));
+        if matches!(&result, Ok(report) if report.role.is_none() && !choice.knows(report)) {
+            let timeout = match Instant::now() < first_choice_at {
+                true => connect_timeout(&topology.settings) / 2,
+                false => max_connect_timeout(&topology.settings),
+            };
+            polls.push(poller.poll(Duration::ZERO, Some(timeout)));
             continue;
         }
-        let reports: Vec<_> = results.iter().flatten().flatten().collect();
-        topology.set_problem(reports.is_empty().then(|| {
-            let errors = results.iter().flatten().filter_map(|r| r.clone().err());
-            errors.collect::<Vec<_>>().join("; ")
-        }));
-        if let Some(primary) = choice.update(&reports, seeds.len(), Instant::now()) {
+        results.insert(address.clone(), result);
+        // The fastest Sentinel may be out of date.
+        if results.len() < choice.listed.len() && Instant::now() < first_choice_at {
+            polls.push(poller.poll(POLL_INTERVAL, None));
+            continue;
+        }
+        let mut reports = Vec::from_iter(results.values().flatten());
+        let is_down = topology.layout().nodes.iter().any(|n| n.is_unreachable());
+        choice.update(&reports, is_down, Instant::now());
+        let primary = choice.current.as_ref().map(|r| r.primary.clone());
+        if let Some(primary) = primary.filter(|new| Some(new) != previous.as_ref()) {
             topology.update(&[(slots::ALL, primary)], false);
         }
+        topology.set_problem(problem(&choice, &results));
+
+        reports.retain(|report| choice.knows(report));
+        let peers = reports.iter().flat_map(|r| r.peers.iter().flatten());
+        let peers: Vec<_> = peers.filter_map(|(_, peer)| peer.clone()).collect();
+        let is_new = |peer: &&ConnectionAddr| polled.insert(peer.to_string());
+        polls.extend(peers.iter().filter(is_new).map(start));
+        let is_listed = choice.listed.contains(&address);
+        if (results[&address].as_ref()).map_or(is_listed, |report| choice.knows(report)) {
+            polls.push(poller.poll(POLL_INTERVAL, None));
+        } else if is_listed || peers.is_empty() || peers.contains(poller.connector.info().addr()) {
+            polls.push(poller.poll(SLOW_POLL_INTERVAL, None));
+        } else {
+            polled.remove(&address);
+            results.remove(&address);
+        }
+    }
+}
+
+/// What is wrong with the listed Sentinels, which are all that a starting instance has.
+fn problem(choice: &Choice, results: &Results) -> Option<String> {
+    let listed = choice.listed.iter().filter_map(|s| results.get(s));
+    let have_all_failed = listed.clone().all(Result::is_err);
+    let verdict = match choice.current {
+        Some(_) => "is ignored because it seems to belong to another deployment",
+        None => "has no majority",
+    };
+    let mut causes = Vec::from_iter(listed.filter_map(|result| match result {
+        Err(cause) => have_all_failed.then(|| cause.clone()),
+        Ok(report) if choice.knows(report) => None,
+        Ok(report) => Some(format!(
+            "sentinel {} names the primary {}, but {verdict}",
+            report.sentinel, report.primary
+        )),
+    }));
+    causes.sort();
+    (!causes.is_empty()).then(|| causes.join("; "))
+}
+
+/// Polls one address.
+struct Poller<'a> {
+    topology: &'a Topology,
+    name: &'a str,
+    connector: Connector,
+    session: Option<Session>,
+}
+
+struct Session {
+    connection: MultiplexedConnection,
+    /// Identifies the Sentinel under any ACL: another process needs another connection.
+    id: String,
+    /// Remembered, because Redis logs and counts every denial.
+    may_list_peers: bool,
+}
+
+impl Poller<'_> {
+    /// With the timeout `inspect`, also inspects the primary.
+    async fn poll(
+        mut self,
+        delay: Duration,
+        inspect: Option<Duration>,
+    ) -> (Self, Result<Report, String>) {
+        tokio::time::sleep(delay).await;
+        let topology = self.topology;
+        let result = commands::within(max_connect_timeout(&topology.settings), self.query()).await;
+        let mut result = result.map_err(|error| describe(&self.connector, error));
+        if let (Ok(report), Some(timeout)) = (&mut result, inspect) {
+            report.inspect_primary(&topology.connector, timeout).await;
+        }
+        (self, result)
+    }
+
+    async fn query(&mut self) -> RedisResult<Report> {
+        let mut session = match self.session.take() {
+            Some(session) => session,
+            None => Session {
+                connection: self.connector.connect().await?,
+                id: Uuid::new_v4().to_string(),
+                may_list_peers: true,
+            },
+        };
+        let (connection, with_peers) = (&mut session.connection, session.may_list_peers);
+        let report = query(&self.connector, connection, self.name, with_peers).await?;
+        let session = self.session.insert(session);
+        let mut report = report?;
+        session.may_list_peers = report.peers.is_some();
+        report.add_id(&session.id);
+        Ok(report)
     }
 }
 
@@ -108,67 +173,4 @@ fn describe(connector: &Connector, error: redis::RedisError) -> String {
     };
     let error = connector.explain_tls_error(error);
     format!("sentinel {}: {error}{hint}", connector.info().addr())
-}
-
-/// Decides which Sentinel to believe.
-#[derive(Default)]
-struct Choice {
-    current: Option<Report>,
-    contradicted_since: Option<Instant>,
-}
-
-impl Choice {
-    /// Takes the latest report of each responsive Sentinel. Returns a newly chosen primary.
-    fn update(
-        &mut self,
-        reports: &[&Report],
-        sentinels: usize,
-        now: Instant,
-    ) -> Option<ConnectionAddr> {
-        let contradicted_since = self.contradicted_since.take().unwrap_or(now);
-        let newest = *reports.iter().max_by_key(|report| report.epoch)?;
-        if let Some(current) = self.current.as_ref().filter(|c| c.epoch >= newest.epoch) {
-            if reports.len() <= sentinels / 2 || reports.contains(&current) {
-                return None;
-            }
-            if now < contradicted_since + EPOCH_RESET_DELAY {
-                self.contradicted_since = Some(contradicted_since);
-                return None;
-            }
-        }
-        self.current = Some(newest.clone());
-        Some(newest.primary.clone())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn highest_epoch_wins_until_majority_reset() {
-        let address = |port| ConnectionAddr::Tcp("redis".to_owned(), port);
-        let (mut choice, start) = (Choice::default(), Instant::now());
-        // Seconds, (port, epoch) of each responsive Sentinel out of three, and the new choice.
-        for (at, reports, chosen) in [
-            (0, vec![(1, 0), (2, 1), (1, 0)], Some(2)),
-            (1, vec![(1, 0)], None),
-            (60, vec![(1, 0)], None),
-            (61, vec![(1, 0), (1, 0)], None),
-            (62, vec![(1, 0), (1, 0), (2, 1)], None),
-            (70, vec![(3, 0), (3, 0)], None),
-            (74, vec![(3, 0), (3, 0)], None),
-            (75, vec![(3, 0), (3, 0)], Some(3)),
-            (76, vec![(4, 1)], Some(4)),
-        ] {
-            let report = |(port, epoch)| Report {
-                primary: address(port),
-                epoch,
-            };
-            let reports: Vec<_> = reports.into_iter().map(report).collect();
-            let now = start + Duration::from_secs(at);
-            let primary = choice.update(&Vec::from_iter(&reports), 3, now);
-            assert_eq!(primary, chosen.map(address), "after {at} s");
-        }
-    }
 }

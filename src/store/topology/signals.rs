@@ -4,19 +4,22 @@ use super::server::Server;
 use crate::metrics::Metrics;
 use crate::store::WATCH_LOG_TARGET;
 use redis::ConnectionAddr;
+use std::collections::HashSet;
 use std::fmt::Display;
 use std::sync::Arc;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 pub(in crate::store) struct Signals {
-    metrics: Metrics,
+    pub(super) metrics: Metrics,
     /// A random number that identifies this instance in server IDs.
     pub(super) observer: u64,
     /// The server that was most recently seen for the first time.
     pub(super) newest_server: watch::Sender<Option<Arc<Server>>>,
     /// Cancelled when a node reports cluster mode.
     pub(super) found_cluster: CancellationToken,
+    /// The node IDs of the cluster in use. Empty behind a proxy.
+    pub(super) cluster_nodes: watch::Sender<HashSet<String>>,
     /// The last node that returned MOVED, and so has a newer slot map.
     pub(in crate::store) redirected_by: watch::Sender<Option<ConnectionAddr>>,
     /// The subscription may be on the wrong server or have missed messages.
@@ -30,6 +33,7 @@ impl Signals {
             observer: rand::random(),
             newest_server: watch::Sender::default(),
             found_cluster: CancellationToken::new(),
+            cluster_nodes: watch::Sender::default(),
             redirected_by: watch::Sender::default(),
             resubscribe: watch::Sender::default(),
         }

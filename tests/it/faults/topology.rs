@@ -6,6 +6,7 @@ mod cluster;
 mod discovery;
 mod failover;
 mod listing;
+mod replacement;
 
 use crate::support::calls::{force_release, get_lock};
 use crate::support::cases::cases;

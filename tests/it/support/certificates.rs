@@ -30,6 +30,13 @@ pub fn expired_certificates() -> TempDir {
     generate(|params| params.not_after = date_time_ymd(2020, 1, 1))
 }
 
+/// Like [`certificates`], but only for a host name.
+pub fn certificates_for(host: &str) -> TempDir {
+    generate(|params| {
+        params.subject_alt_names = vec![rcgen::SanType::DnsName(host.try_into().unwrap())]
+    })
+}
+
 fn generate(customize: impl Fn(&mut CertificateParams)) -> TempDir {
     let dir = TempDir::new().unwrap();
     let mut authority = CertificateParams::new([]).unwrap();

@@ -3,7 +3,7 @@
 use super::*;
 use crate::support::postgres::Database;
 use crate::support::redis::PASSWORD;
-use crate::support::topology::{Layout, Topology, TopologyOptions, sentinel};
+use crate::support::topology::{Layout, Topology, TopologyOptions, cluster, sentinel};
 
 /// Starts a topology whose nodes pass the configuration checks.
 async fn start(layout: Layout, replicas: usize, replica_acks: usize, tls: bool) -> Topology {
@@ -146,6 +146,28 @@ async fn shard_fault_names_its_primary() {
     let report = diagnose(&sh, &url).await;
     report.has("fail store", &host, "cluster-announce-ip");
     report.assert_faults(&["fail store", "warn replicas"]);
+}
+
+#[tokio::test]
+async fn primary_contradicts_the_seed() {
+    let ((_f, sh), topology) = tokio::join!(setup(), start(Layout::Cluster(2), 0, 0, false));
+    let migrate = format!(
+        "CLUSTER SETSLOT 9000 MIGRATING {}",
+        cluster::id(&topology.nodes[0]).await
+    );
+    #[rustfmt::skip]
+    let cases = [
+        (&*migrate, "[9000]", "--cluster fix"),
+        ("CLUSTER DELSLOTS 9001", "8192-16383", "--cluster fix"),
+        ("CONFIG SET cluster-require-full-coverage yes", "cluster_state:fail", "CLUSTER NODES"),
+    ];
+    for (command, finding, advice) in cases {
+        topology.nodes[1].run(command).await;
+        // Makes the node evaluate the cluster state.
+        topology.nodes[1].run(&migrate).await;
+        let report = diagnose(&sh, &topology.plain_url(0)).await;
+        report.has("fail topology", finding, advice);
+    }
 }
 
 #[tokio::test]

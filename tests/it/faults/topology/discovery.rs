@@ -23,7 +23,7 @@ async fn first_host_down(layout: Layout, fault: fn(&mut Topology)) {
     assert_writes_reach(&service, primary).await;
 }
 
-async fn assert_writes_reach(service: &Service, primary: &RedisServer) {
+pub async fn assert_writes_reach(service: &Service, primary: &RedisServer) {
     let client = service.coordination().await;
     let mut names = names(10_000).into_iter().map(|name| format!("new-{name}"));
     eventually("a claim to reach the new primary", async || {
@@ -146,7 +146,7 @@ async fn unusable_topology_logs_its_cause() {
     join_all(cases.map(async |(url, cause)| assert_never_ready(&url, cause).await)).await;
 }
 
-async fn assert_never_ready(url: &str, cause: &str) {
+pub async fn assert_never_ready(url: &str, cause: &str) {
     let program = Program::serve(url, &["--store-timeout=2s", "--log-format=json"]).await;
     let call = tokio::spawn(claim("n", "a").send(program.coordination().await));
     let names_cause = |line: &str| {

@@ -1,0 +1,129 @@
+//! What one Sentinel reports, and the evidence of which deployment it belongs to.
+//!
+//! Sentinel has no deployment ID, and most deployments call their primary `mymaster`. So a report
+//! carries every random ID that the ACLs reveal, and two that share one are of the same deployment.
+
+use crate::store::commands::{self, Hello, info_field, query_all, query_each};
+use crate::store::connector::Connector;
+use crate::store::keys;
+use redis::aio::MultiplexedConnection;
+use redis::{ConnectionAddr, RedisResult, Value};
+use std::collections::{HashMap, HashSet};
+use std::time::Duration;
+
+type Fields = HashMap<String, String>;
+
+/// The primary according to one Sentinel.
+#[derive(Clone, Debug)]
+pub(in crate::store) struct Report {
+    pub(super) sentinel: String,
+    pub(in crate::store) primary: ConnectionAddr,
+    /// Increases with every failover.
+    pub(super) epoch: u64,
+    /// The other Sentinels by ID, with their addresses unless they are down. `None` without
+    /// permission.
+    pub(in crate::store) peers: Option<HashMap<String, Option<ConnectionAddr>>>,
+    pub(super) ids: HashSet<String>,
+    /// Set by [`Report::inspect_primary`].
+    pub(super) role: Option<Role>,
+}
+
+/// What is at the address of the primary, from least to most credible.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Role {
+    Replica,
+    Unreachable,
+    Primary,
+}
+
+impl Report {
+    pub(in crate::store) fn is_same_deployment(&self, other: &Self) -> bool {
+        self.primary == other.primary || !self.ids.is_disjoint(&other.ids)
+    }
+
+    pub(super) fn has_peers(&self) -> bool {
+        self.peers.as_ref().is_some_and(|peers| !peers.is_empty())
+    }
+
+    /// A Sentinel can be listed by name and learned by IP. Each omits only itself from its peers.
+    pub(super) fn is_same_sentinel(&self, other: &Self) -> bool {
+        self.has_peers() && self.peers == other.peers
+    }
+
+    /// Adds the role of the primary, and the IDs that a promoted replica inherits. Writes nothing.
+    pub(in crate::store) async fn inspect_primary(&mut self, data: &Connector, timeout: Duration) {
+        let mut pipeline = redis::pipe();
+        pipeline.cmd("HELLO").get(keys::data_marker(0));
+        pipeline.cmd("INFO").arg("replication");
+        let replies = commands::within(timeout, async {
+            let mut connection = data.at(&self.primary).connect().await?;
+            query_each(&mut connection, &pipeline).await
+        });
+        let Ok([hello, marker, info]) = replies.await else {
+            self.role = Some(Role::Unreachable);
+            return;
+        };
+        let is_primary = Hello::from_reply(hello).require_primary();
+        self.role = Some(is_primary.map_or(Role::Replica, |()| Role::Primary));
+        self.add_id(&commands::parse::<String>(marker).unwrap_or_default());
+        let info: String = commands::parse(info).unwrap_or_default();
+        for name in ["master_replid", "master_replid2"] {
+            self.add_id(info_field(&info, name).unwrap_or_default());
+        }
+    }
+
+    /// Redis reports a missing ID as empty or as zeros.
+    pub(super) fn add_id(&mut self, id: &str) {
+        if id.bytes().any(|byte| byte != b'0') {
+            self.ids.insert(id.to_owned());
+        }
+    }
+}
+
+/// Queries the Sentinel of `connector`. The inner error leaves the connection usable.
+pub(in crate::store) async fn query(
+    connector: &Connector,
+    connection: &mut MultiplexedConnection,
+    name: &str,
+    with_peers: bool,
+) -> RedisResult<RedisResult<Report>> {
+    let mut pipeline = redis::pipe();
+    pipeline.cmd("HELLO");
+    // During a failover, MASTER pairs the new epoch with the old address.
+    let subcommands = ["MASTER", "GET-MASTER-ADDR-BY-NAME"].into_iter();
+    for subcommand in subcommands.chain(with_peers.then_some("SENTINELS")) {
+        pipeline.cmd("SENTINEL").arg(subcommand).arg(name);
+    }
+    let mut replies = query_all(connection, &pipeline).await?.into_iter();
+    let [hello, state, address] = std::array::from_fn(|_| replies.next().unwrap_or(Ok(Value::Nil)));
+    Hello::from_reply(hello).require_mode("sentinel")?;
+    let Some((host, port)): Option<(String, u16)> = commands::parse(address)? else {
+        return Ok(Err(commands::error(format!(
+            "no primary named {name} is monitored; check the name in redis-url"
+        ))));
+    };
+    let state: Fields = commands::parse(state)?;
+    let peers: Option<Vec<Fields>> = replies.next().and_then(|r| commands::parse(r).ok());
+    let peer = |peer: &Fields| {
+        let is_up = !field(peer, "flags").contains("s_down");
+        let port = field(peer, "port").parse().ok().filter(|_| is_up);
+        let address = port.map(|port| connector.address(field(peer, "ip").to_owned(), port));
+        (field(peer, "runid").to_owned(), address)
+    };
+    let mut report = Report {
+        sentinel: connector.info().addr().to_string(),
+        primary: connector.address(host, port),
+        epoch: field(&state, "config-epoch").parse().unwrap_or(0),
+        peers: peers.as_ref().map(|peers| peers.iter().map(peer).collect()),
+        ids: HashSet::new(),
+        role: None,
+    };
+    for server in peers.iter().flatten().chain([&state]) {
+        report.add_id(field(server, "runid"));
+    }
+    Ok(Ok(report))
+}
+
+fn field<'a>(fields: &'a Fields, name: &str) -> &'a str {
+    fields.get(name).map_or("", String::as_str)
+}
