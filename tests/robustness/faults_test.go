@@ -102,6 +102,7 @@ var faults = map[string]func(*workload, *lab.Shard){
 		w.sentinels().AwaitSwitch()
 		w.RestartServers(func() {
 			w.Isolate(old)
+			old.RejoinServers()
 			old.Start()
 			w.sentinels().Point(stale, old)
 		})
@@ -121,6 +122,19 @@ var faults = map[string]func(*workload, *lab.Shard){
 		w.CutAlias(1 - reused)
 		defer w.ReuseAlias(reused)()
 		w.probe(discoveryTime)
+	},
+	"reuse primary address": func(w *workload, s *lab.Shard) {
+		defer w.ReusePrimary(s)()
+		time.Sleep(discoveryTime / 2)
+	},
+	"report old IP": func(w *workload, s *lab.Shard) {
+		before := w.failures.Load()
+		defer w.ReportOldIP(s.Primary)()
+		w.probe(discoveryTime)
+		// A stall of the test machine fails one attempt per client.
+		if failed := w.failures.Load() - before; failed > int64(clients+2*w.holders+1) {
+			w.t.Errorf("%d attempts failed although every node was reachable", failed)
+		}
 	},
 
 	"erase everything": func(w *workload, _ *lab.Shard) {

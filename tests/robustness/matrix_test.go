@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -13,7 +14,8 @@ import (
 const (
 	lockWait = 100 * time.Millisecond
 	// These numbers of operations per promised fault reach minOperations on a machine of any speed.
-	matrixQuota, quorumQuota = 1100, 4000
+	// Those on the ledger and on a quorum cost twice the CPU time.
+	redisQuota, ledgerQuota, quorumQuota = 1800, 700, 2300
 )
 
 // Each configuration runs with and without the ledger.
@@ -46,7 +48,7 @@ func schedules(c lab.Config) []schedule {
 		overlapping = append(overlapping, "kill sentinel + freeze and fail over", "freeze sentinel + isolate and fail over + restart servers")
 	case "cluster":
 		transient = append(transient, "migrate slots")
-		discovery = append(discovery, "reuse seed address")
+		discovery = append(discovery, "reuse seed address", "reuse primary address", "report old IP")
 		overlapping = append(overlapping, "partition next shard + kill and fail over")
 	}
 	failovers := []string{
@@ -90,37 +92,41 @@ func TestMatrix(t *testing.T) {
 }
 
 func runRow(t *testing.T, c lab.Config) {
-	var cells []string
-	operations := 0
-	for _, s := range schedules(c) {
-		cell := "not run"
-		passed := t.Run(s.name, func(t *testing.T) {
+	cells := slices.Repeat([]string{"not run"}, len(schedules(c)))
+	var operations atomic.Int64
+	for i, s := range schedules(c) {
+		t.Run(s.name, func(t *testing.T) {
+			t.Parallel()
+			c, cell := c, ""
+			t.Cleanup(func() {
+				if cells[i] = cell; t.Failed() {
+					cells[i] += " FAILED"
+				}
+			})
 			c.Aliases = s.name == "discovery"
 			c.FakeClocks = slices.Contains(s.faults, "step clock")
 			counted, successes := s.promised && !c.FakeClocks, int64(200)
 			if counted {
-				successes = matrixQuota
+				successes = map[bool]int64{false: redisQuota, true: ledgerQuota}[c.Ledger]
 			}
 			w := startWorkload(t, c, lockWait)
 			failovers := w.inject(s.faults, successes)
-			claims, locks := w.verify(false, s.promised || (c.Ledger && s.name != "control")), w.verify(true, s.promised)
+			isControl := s.name == "control"
+			claims, locks := w.verify(false, s.promised || (c.Ledger && !isControl)), w.verify(true, s.promised)
 			cell = fmt.Sprint(claims, " / ", locks)
-			operations += len(w.operations)
+			operations.Add(int64(len(w.operations)))
 			if counted {
 				totals.operations.Add(int64(len(w.operations)))
 				totals.failovers.Add(int64(failovers))
 			}
-			losesData := s.name == "empty-restart" || s.name == "control"
-			if losesData && (locks.violations == 0 || (!claims.promised && claims.violations == 0)) {
+			if (isControl && claims.violations == 0) || ((isControl || s.name == "empty-restart") && locks.violations == 0) {
 				t.Errorf("the checks missed a loss of data: %s claims / locks have a violation", cell)
 			}
 		})
-		if !passed {
-			cell = strings.TrimPrefix(cell, "not run") + " FAILED"
-		}
-		cells = append(cells, cell)
 	}
-	matrixTable.add("%s | %d of %d | %s | %d | %s", c.Kind, c.Acks, c.Replicas, yesNo(c.Ledger), operations, strings.Join(cells, " | "))
+	t.Cleanup(func() {
+		matrixTable.add("%s | %d of %d | %s | %d | %s", c.Kind, c.Acks, c.Replicas, yesNo(c.Ledger), operations.Load(), strings.Join(cells, " | "))
+	})
 }
 
 func (v verdict) String() string {

@@ -17,13 +17,16 @@ type Proxy struct {
 	// DropReplies is the number of script replies still to be discarded, each by closing its connection.
 	DropReplies atomic.Int32
 
-	port        int
-	target      atomic.Int32 // a change affects only new connections
-	blocked     sync.Map     // source addresses and user names
-	replacement atomic.Pointer[[2][]byte]
-	accepted    atomic.Int64
-	close       func()
-	listening   bool
+	port          int
+	target        atomic.Int32 // a change affects only new connections
+	blocked       sync.Map     // source addresses and user names
+	replacement   atomic.Pointer[[2][]byte]
+	foreignTarget atomic.Int32 // overrides target for the Claimlock servers
+	misrouted     atomic.Int64
+	reportsOldIP  atomic.Bool
+	oldIPReports  atomic.Int64
+	close         func()
+	listening     bool
 }
 
 var serverUser = regexp.MustCompile(`claimlock-\d+`)
@@ -56,7 +59,6 @@ func (p *Proxy) listen(t T) {
 			if err != nil {
 				return
 			}
-			p.accepted.Add(1)
 			go p.serve(ctx, client)
 		}
 	}()
@@ -73,14 +75,18 @@ func (p *Proxy) redirect(t T, target int) {
 
 func (p *Proxy) serve(ctx context.Context, client net.Conn) {
 	defer client.Close()
-	server, err := net.Dial("tcp", address(int(p.target.Load())))
+	source, target := client.RemoteAddr().(*net.TCPAddr).IP.String(), p.target.Load()
+	if foreign := p.foreignTarget.Load(); foreign != 0 && source == host {
+		target = foreign
+		p.misrouted.Add(1)
+	}
+	server, err := net.Dial("tcp", address(int(target)))
 	if err != nil {
 		return
 	}
 	defer server.Close()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	source := client.RemoteAddr().(*net.TCPAddr).IP.String()
 	var scriptSent atomic.Bool
 	var user atomic.Value // from the first request
 	forward := func(from, to net.Conn) {
@@ -102,6 +108,8 @@ func (p *Proxy) serve(ctx context.Context, client net.Conn) {
 				}
 			} else if scriptSent.Load() && p.DropReplies.Add(-1) >= 0 {
 				return
+			} else if p.reportsOldIP.Load() {
+				data = p.withOldIP(data)
 			}
 			if _, err := to.Write(data); err != nil {
 				return
@@ -128,6 +136,9 @@ func (n *Node) CutReplication(replica *Node) { n.Proxy.blocked.Store(replica.sou
 
 // CutServers partitions the node from the Claimlock servers.
 func (n *Node) CutServers() { n.Proxy.blocked.Store(host, true) }
+
+// RejoinServers ends CutServers.
+func (n *Node) RejoinServers() { n.Proxy.blocked.Delete(host) }
 
 // CutServer partitions a quorum member from one Claimlock server.
 func (n *Node) CutServer(index int) { n.Proxy.blocked.Store(serverName(index), true) }
