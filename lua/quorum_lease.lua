@@ -6,14 +6,23 @@
 -- Votes:
 --   'holding', for 'read' 1 if the stream owns the lease, and otherwise how long a majority is confirmed to have the grant
 --   'too_long': the new lease plus lock_delay exceeds the maximum
---   NOT_FOUND, RELEASED, FORCED, TAKEN_OVER, LEASE_OVER
+--   NOT_FOUND, RELEASED, FORCED, TAKEN_OVER, LEASE_OVER, with 1 if a stream may have ended the lease early
 
 local action, stream, stamp = ARGV[10], ARGV[7], tonumber(ARGV[8])
-if not is_holder() then return vote(spent() or 'NOT_FOUND', 0, queue_length()) end
+local confirmation, ended = unpack(call('HMGET', LOCK, '!held', '!ended'))
+local function record_end() call('HSET', LOCK, '!ended', '!' .. token) end
 
+if not is_holder() then
+  local reason = spent() or 'NOT_FOUND'
+  if action == 'end' and (reason == 'NOT_FOUND' or reason == 'LEASE_OVER') then
+    record_end()
+    save()
+  end
+  return vote(reason, ended == '!' .. token and 1 or 0, queue_length())
+end
 if action == 'read' then return vote('holding', grant[OWNER] == stream and 1 or 0) end
 
-local held_fence, held_until = string.match(call('HGET', LOCK, '!held') or '', '(%d+) (%d+)')
+local held_fence, held_until = string.match(confirmation or '', '(%d+) (%d+)')
 local confirmed_for = tonumber(held_fence) == grant[FENCE] and math.max(0, held_until - now) or 0
 if action == 'confirm' and ARGV[12] == grant[FENCE] and ARGV[11] > confirmed_for then
   call('HSET', LOCK, '!held', text(ARGV[12]) .. ' ' .. text(now + ARGV[11]))
@@ -22,11 +31,13 @@ elseif action == 'renew' then
   if lease + grant[DELAY] > max_lease then return vote('too_long') end
   grant[NONCE], grant[ENDS_AT] = '', math.max(grant[ENDS_AT], now + lease)
   own(grant, OWNER, stream, stamp)
+  if ended then call('HDEL', LOCK, '!ended') end
 elseif action == 'detach' then
   grant[NONCE] = ''
   disown(grant, OWNER, stream, stamp)
 elseif action == 'end' and grant[OWNER] == stream then
   grant[ENDS_AT], grant[OWNER] = now, ''
+  record_end()
   wake_next()
 end
 save()

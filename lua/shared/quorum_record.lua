@@ -5,6 +5,7 @@
 --   '!status'  the reservation (token, nonce, attempt, ends_at), the key's expiry, the number of tokens spent so far, and
 --              1 if the lock may have waiters
 --   '!held'    'fence time': a majority holds that grant until then. Written only while another member lacks the grant.
+--   '!ended'   '!' and the token whose stream last tried to end its lease
 --   token      a spent token: 8 times its number, plus its index in REASONS, plus 4 if it was never granted here
 -- Times and durations are in microseconds.
 
@@ -12,9 +13,10 @@ local run_id, settings, voting, mark, max_lease, last_promotion, own_database = 
   call('HMGET', MARKER, 'run_id', 'settings', 'voting', 'mark', 'max_lease', 'promotion', 'database')
 )
 voting, mark, max_lease = tonumber(voting), tonumber(mark), tonumber(max_lease)
-local digest = settings and string.sub(redis.sha1hex(server_settings(settings, own_database)), 1, 16)
-if was_promoted_since(last_promotion) then digest = nil end
-if own_database and on_server_marker(own_database, 'HGET', 'settings') ~= server_settings(settings, own_database) then digest = nil end
+settings = settings and server_settings(settings, own_database)
+local is_valid = settings and not was_promoted_since(last_promotion)
+  and (not own_database or on_server_marker(own_database, 'HGET', 'settings') == settings)
+local digest = is_valid and string.sub(redis.sha1hex(settings), 1, 16)
 
 local GRANT, STATUS = '<dsBc0dddsBc0ddddsdd', '<sBc0ddddd'
 -- The start of GRANT: blocks_until, token, nonce, attempt, ends_at, fence, state.

@@ -2,8 +2,8 @@
 //!
 //! A member cannot tell by itself whether its grant is still valid: failed renewals can extend it
 //! there while the majority grants the lock to others and forgets that. So while a member lacks a
-//! grant, the others record for how long a majority has confirmed it. Until then, only a release can
-//! have ended it, and every majority has a member that remembers the release.
+//! grant, the others record for how long a majority has confirmed it. Until then, only a release or
+//! a closed stream can have ended it, and every majority has a member that remembers those.
 
 use super::Quorum;
 use super::round::{Call, Commit};
@@ -41,7 +41,8 @@ impl Quorum {
             loss_reason(votes)?,
             LossReason::NotFound | LossReason::LeaseOver
         );
-        if !was_missed || self.is_settled(votes) || votes.iter().any(|v| v.fence() > grant.fence) {
+        let has_ended = |v: &Vote| v.fence() > grant.fence || (!v.holds() && v.value == 1);
+        if !was_missed || self.is_settled(votes) || votes.iter().any(has_ended) {
             return None;
         }
         let kind = if vote.value > 0 {

@@ -9,6 +9,7 @@ use crate::support::redis::RedisServer;
 use crate::support::requests::{acquire, release, renew_lock, share};
 use crate::support::shell::Shell;
 use crate::support::stores::wait_for_vote;
+use crate::support::stream::{Expect as _, Stream, keep, lock_ref};
 use crate::support::{Fixture, Outcome, eventually};
 use claimlock::rpc::proto::{AcquireLockRequest, ListLocksRequest, LossReason};
 
@@ -229,6 +230,28 @@ async fn failed_renewals_keep_no_lock() {
         let renewal = renew_lock("r", "a").send(client.clone()).await;
         assert_eq!(renewal.unwrap_err().code(), tonic::Code::Unavailable);
     }
+}
+
+#[tokio::test]
+async fn ended_lease_is_not_repaired() {
+    let mut f = start().await;
+    let client = f.service.coordination().await;
+    set_reachable(&f, 2, false).await;
+    f.call(long("r", "a")).await.acquired();
+    let (mut stream, mut request) = (Stream::open(&client).await, keep(&lock_ref("r", "a")));
+    request.end_on_close = true;
+    stream.call(request).await.renewed();
+    set_reachable(&f, 2, true).await;
+    set_reachable(&f, 0, false).await;
+    drop(stream);
+    eventually("the end", async || {
+        f.members[2].list("KEYS cl:l:*").await.pop()
+    })
+    .await;
+    set_reachable(&f, 0, true).await;
+    kill(&mut f, 1).await;
+    let renewal = renew_lock("r", "a").send(client).await;
+    assert_eq!(renewal.unwrap_err().code(), tonic::Code::Unavailable);
 }
 
 #[tokio::test]
