@@ -6,6 +6,8 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
 
 const VERSION: u8 = 1;
+/// Several times what a page and a scan step can leave over. A decoded name takes at least 24 bytes.
+const MAX_FOUND: usize = 16_384;
 
 /// A page of a listing.
 #[derive(Clone, Debug)]
@@ -49,6 +51,11 @@ impl Position {
             let (&VERSION, bytes) = bytes.split_first()? else {
                 return None;
             };
+            let ((_, found), _): ((Option<u64>, usize), _) =
+                postcard::take_from_bytes(bytes).ok()?;
+            if found > MAX_FOUND {
+                return None;
+            }
             let (position, rest): (Self, _) = postcard::take_from_bytes(bytes).ok()?;
             (rest.is_empty() && !position.is_end()).then_some(position)
         };
@@ -93,6 +100,14 @@ mod tests {
         bad.extend([2, 3, 4].map(|zeros| "A".repeat(zeros)));
         bad.push(format!("{good}AAAA"));
         bad.push(format!("{good}=="));
+        let found = vec![String::new(); MAX_FOUND + 1];
+        bad.push(
+            Position {
+                cursor: None,
+                found,
+            }
+            .token(),
+        );
         for bad in bad {
             assert!(Position::parse(&bad).is_err(), "{bad}");
         }

@@ -1,7 +1,7 @@
 //! Bounds what a request expands to, before it is decoded. Only a repeated field can outgrow its
 //! encoding, and requests have one: a stored response's headers. A test in `server` checks that.
 
-use super::proto::{CompleteRequest, Header};
+use super::proto::{Header, StoredResponse};
 use prost::Message as _;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use std::ops::Range;
@@ -11,8 +11,8 @@ pub(super) const HEADER_BYTES: usize = 128;
 /// Turns a header's key into that of field 15, which `StoredResponse` does not have.
 const UNKNOWN_FIELD: u8 = 15 << 3;
 
-pub(super) fn header_memory(request: &CompleteRequest) -> usize {
-    HEADER_BYTES * request.response.as_ref().map_or(0, |r| r.headers.len())
+pub(super) fn header_memory(response: Option<&StoredResponse>) -> usize {
+    HEADER_BYTES * response.map_or(0, |r| r.headers.len())
 }
 
 #[derive(Debug)]

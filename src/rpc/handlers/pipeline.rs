@@ -17,7 +17,7 @@ use crate::rpc::methods::{self, Policy, Priority, Quota};
 use crate::rpc::middleware::observability::log_failure;
 use crate::rpc::proto::pipeline_request::Call;
 use crate::rpc::proto::pipeline_response::Result as Outcome;
-use crate::rpc::proto::{PipelineRequest, PipelineResponse};
+use crate::rpc::proto::{ClaimResponse, PipelineRequest, PipelineResponse, claim_response};
 use crate::rpc::rotation::{CallRotation, Rotation};
 use crate::rpc::{codec::Messages, expansion::header_memory, status};
 use crate::trace;
@@ -266,7 +266,9 @@ impl StreamTask {
             // A waiter's request is freed after parsing. Charging its full size could leave no
             // capacity for the request that would unblock it.
             _ if waits => message.encoded_len().min(MAX_WAITER_BYTES),
-            Some(Call::Complete(call)) => message.encoded_len() + header_memory(call),
+            Some(Call::Complete(call)) => {
+                message.encoded_len() + header_memory(call.response.as_ref())
+            }
             _ => message.encoded_len(),
         };
         self.flow.record_request(bytes);
@@ -366,11 +368,18 @@ impl StreamTask {
         if matches!(&outcome, Outcome::Error(error) if error.code == Code::Unavailable as i32) {
             self.rotation.record_unavailable();
         }
+        let headers = match &outcome {
+            Outcome::Claim(ClaimResponse {
+                outcome: Some(claim_response::Outcome::Replay(replay)),
+                ..
+            }) => header_memory(replay.response.as_ref()),
+            _ => 0,
+        };
         let response = PipelineResponse {
             request_id,
             result: Some(outcome),
         };
-        let bytes = response.encoded_len();
+        let bytes = response.encoded_len() + headers;
         self.flow.record_response(request, bytes);
         self.batch.push(PendingResponse {
             response,

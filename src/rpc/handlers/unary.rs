@@ -199,7 +199,7 @@ impl UnaryRequest for CompleteRequest {
         let limit = context.limit(coordinator.call_timeout());
         // A Pipeline's flow control already limits the encoded size.
         let encoded = context.rotation.as_ref().map_or(0, |_| self.encoded_len());
-        let bytes = encoded + header_memory(self);
+        let bytes = encoded + header_memory(self.response.as_ref());
         let memory = context.memory.clone().reserve(bytes, Priority::High);
         let _memory = memory.ok_or_else(status::overloaded)?;
         let completion =
