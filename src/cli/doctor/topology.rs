@@ -130,12 +130,17 @@ fn check_topology(found: &Deployment) -> Vec<Check> {
 fn check_shard(primary: &str, problem: &ShardProblem) -> Check {
     const FIX: &str =
         "unless a failover or resharding is in progress, run redis-cli --cluster fix HOST:PORT";
+    const REPLACE: &str = "promote a replica of its shard with redis-cli CLUSTER FAILOVER FORCE, or \
+        replace the shard with CLUSTER FORGET and CLUSTER ADDSLOTS";
     let (finding, advice) = match problem {
         ShardProblem::OtherCluster => (
             "now belongs to another cluster, or has lost its cluster configuration".to_owned(),
-            "promote a replica of its shard with redis-cli CLUSTER FAILOVER FORCE, or replace the \
-             shard with CLUSTER FORGET and CLUSTER ADDSLOTS",
+            REPLACE,
         ),
+        ShardProblem::NoAddress(slot) => {
+            let finding = format!("another node has the address of slot {slot}'s primary (noaddr)");
+            return Check::fail(CHECK, finding, REPLACE);
+        }
         ShardProblem::ClusterDown => (
             "reports that the cluster is down (cluster_state:fail)".to_owned(),
             "check that it reaches the other primaries on their bus ports: redis-cli CLUSTER NODES",

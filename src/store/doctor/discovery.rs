@@ -33,9 +33,11 @@ pub(crate) enum Topology {
     TwoClusters(String, String),
 }
 
-/// Why requests fail on a reachable primary, according to its own view of the cluster.
+/// Why requests fail on a primary, other than that it is unreachable.
 pub(crate) enum ShardProblem {
     OtherCluster,
+    /// Its peers found another process at its address. With its first slot.
+    NoAddress(u16),
     ClusterDown,
     /// It does not consider itself the primary of these slots.
     Disowns(SlotRange),
@@ -140,9 +142,10 @@ impl Survey<'_> {
     }
 
     async fn cluster(&mut self) -> Option<(Topology, Vec<Shard>)> {
-        let peer_timeout = self.timeout / 2;
+        let peer_timeout = self.timeout / 4;
         let views = self.query_seeds("cluster", Connector::at, async |seed, connection| {
             let mut view = cluster::query(seed, connection).await?;
+            view.drop_forgotten_shards(seed, peer_timeout).await;
             view.correct_own_address(seed, peer_timeout).await;
             Ok(view)
         });
@@ -176,7 +179,10 @@ impl Survey<'_> {
         shards.retain(|shard| {
             let problem = found.next().flatten();
             // The later checks write, which they must not do in another cluster.
-            let is_own = !matches!(problem, Some(ShardProblem::OtherCluster));
+            let is_own = !matches!(
+                problem,
+                Some(ShardProblem::OtherCluster | ShardProblem::NoAddress(_))
+            );
             problems.extend(problem.map(|problem| (shard.address.to_string(), problem)));
             is_own
         });
@@ -190,6 +196,9 @@ impl Survey<'_> {
 
     /// A failed query is left to the checks of that primary.
     async fn shard_problem(&self, shard: &Shard, view: &cluster::View) -> Option<ShardProblem> {
+        if shard.address == cluster::no_address() {
+            return Some(ShardProblem::NoAddress(*shard.slots.as_ref()?[0].start()));
+        }
         let node = self.connector.at(&shard.address);
         let own = async { cluster::query(&node, &mut node.connect().await?).await };
         let own = commands::within(self.timeout, own).await.ok()?;

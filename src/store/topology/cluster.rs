@@ -3,6 +3,7 @@
 //! Nodes learn of a change at different times, and a partitioned one may never learn of it. So the
 //! polled node changes regularly, and configuration epochs keep a stale one from undoing a failover.
 
+mod peers;
 mod view;
 
 use super::node::State;
@@ -16,7 +17,7 @@ use futures_util::stream::FuturesUnordered;
 use redis::ConnectionAddr;
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
-pub(in crate::store) use view::{View, epochs, query};
+pub(in crate::store) use view::{View, epochs, no_address, query};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Limits the polls that redirects trigger.
@@ -112,9 +113,8 @@ impl Poller<'_> {
         if let Some(own) = own_address.filter(|own| self.state(own) < State::Unreachable) {
             view.set_own_address(own);
         } else {
-            let (connector, settings) = (&self.topology.connector, &self.topology.settings);
-            let timeout = (connect_timeout(settings) / 2).min(POLL_INTERVAL);
-            view.correct_own_address(&connector.at(&address), timeout)
+            let connector = self.topology.connector.at(&address);
+            view.correct_own_address(&connector, self.peer_timeout())
                 .await;
         }
         if view.reports_cluster_mode {
@@ -138,6 +138,10 @@ impl Poller<'_> {
             0 => Ok(()),
             count => Err(format!("{count} slots have no primary")),
         }
+    }
+
+    fn peer_timeout(&self) -> Duration {
+        (connect_timeout(&self.topology.settings) / 2).min(POLL_INTERVAL)
     }
 
     /// Only primaries are checked, so a replica counts as healthy.
@@ -210,12 +214,18 @@ impl Poller<'_> {
         let open = self.connection.clone().filter(|(to, _)| to == address);
         let polled = commands::within(max_connect_timeout(&self.topology.settings), async {
             let mut connection = connector.reuse(open.map(|(_, open)| open)).await?;
-            let view = query(&connector, &mut connection).await?;
+            let mut view = query(&connector, &mut connection).await?;
+            let is_new = |id: &String| !self.known.epochs.contains_key(id);
+            let is_comparable = !view.epochs.is_empty() && !view.is_other_cluster(&self.known);
+            if is_comparable && view.primary_ids.iter().any(is_new) {
+                view.drop_forgotten_shards(&connector, self.peer_timeout())
+                    .await;
+            }
             if view.is_same_cluster(&self.known) {
-                // A dead primary that was forgotten still claims its slots if it returns.
-                let is_forgotten = view.own_id.as_ref().is_some_and(|id| {
-                    self.former_primaries.contains(id) && !self.known.epochs.contains_key(id)
-                });
+                // The same, if no other primary has responded.
+                let has_returned = |id| is_new(id) && self.former_primaries.contains(id);
+                let is_forgotten =
+                    view.own_id.iter().any(is_new) && view.primary_ids.iter().any(has_returned);
                 let is_dead = |primary: &ConnectionAddr| self.state(primary) >= State::Failing;
                 if is_forgotten || view.undoes_failover(&self.known, is_dead) {
                     return Err(commands::error(

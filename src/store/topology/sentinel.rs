@@ -18,7 +18,6 @@ use redis::{ConnectionAddr, RedisResult};
 pub(in crate::store) use report::{Report, query};
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
-use uuid::Uuid;
 
 /// Short, because a deposed primary keeps accepting writes that will be lost.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -95,7 +94,10 @@ fn problem(choice: &Choice, results: &Results) -> Option<String> {
     let listed = choice.listed.iter().filter_map(|s| results.get(s));
     let have_all_failed = listed.clone().all(Result::is_err);
     let verdict = match choice.current {
-        Some(_) => "is ignored because it seems to belong to another deployment",
+        Some(_) => {
+            "is ignored because it seems to belong to another deployment (if that has \
+             replaced this one, restart this instance)"
+        }
         None => "has no majority",
     };
     let mut causes = Vec::from_iter(listed.filter_map(|result| match result {
@@ -120,8 +122,7 @@ struct Poller<'a> {
 
 struct Session {
     connection: MultiplexedConnection,
-    /// Identifies the Sentinel under any ACL: another process needs another connection.
-    id: String,
+    id: u64,
     /// Remembered, because Redis logs and counts every denial.
     may_list_peers: bool,
 }
@@ -148,7 +149,7 @@ impl Poller<'_> {
             Some(session) => session,
             None => Session {
                 connection: self.connector.connect().await?,
-                id: Uuid::new_v4().to_string(),
+                id: rand::random(),
                 may_list_peers: true,
             },
         };
@@ -157,7 +158,7 @@ impl Poller<'_> {
         let session = self.session.insert(session);
         let mut report = report?;
         session.may_list_peers = report.peers.is_some();
-        report.add_id(&session.id);
+        report.connection_id = session.id;
         Ok(report)
     }
 }

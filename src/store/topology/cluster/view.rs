@@ -3,17 +3,16 @@
 use crate::store::commands::{self, Hello, info_field, query_each};
 use crate::store::connector::{Connector, MultiplexedConnection};
 use crate::store::topology::slots::{self, SlotRange};
-use futures_util::StreamExt as _;
-use futures_util::stream::FuturesUnordered;
 use redis::{ConnectionAddr, RedisResult, Value};
 use std::collections::{BTreeMap, HashMap};
-use std::time::Duration;
 
-/// How many nodes are asked for the address of another.
-const PEERS_ASKED: usize = 5;
+/// Stands for a node whose peers found another process at its address. Connections to it fail.
+pub(in crate::store) fn no_address() -> ConnectionAddr {
+    ConnectionAddr::Tcp("0.0.0.0".to_owned(), 0)
+}
 
 /// The cluster according to one node.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(in crate::store) struct View {
     /// Whether `cluster_state` is `ok`.
     pub(in crate::store) is_up: bool,
@@ -106,29 +105,6 @@ impl View {
             }
         }
     }
-
-    /// A node that restarts with a new IP keeps reporting its old one, which only its peers correct.
-    pub(in crate::store) async fn correct_own_address(
-        &mut self,
-        queried: &Connector,
-        timeout: Duration,
-    ) {
-        if (self.address_of(self)).is_none_or(|own| own == queried.info().addr()) {
-            return;
-        }
-        let mut answers = FuturesUnordered::new();
-        let peers = (self.members.iter()).filter(|(id, _)| self.own_id.as_ref() != Some(id));
-        for (_, peer) in peers.take(PEERS_ASKED) {
-            let peer = queried.at(peer);
-            let view = async move { query(&peer, &mut peer.connect().await?).await };
-            answers.push(commands::within(timeout, view));
-        }
-        while let Some(answer) = answers.next().await {
-            if let Some(address) = answer.iter().find_map(|view| view.address_of(self)) {
-                return self.set_own_address(address);
-            }
-        }
-    }
 }
 
 /// Queries the node of `connector`.
@@ -197,6 +173,9 @@ fn field<T: redis::FromRedisValue>(fields: &[Value], index: usize) -> RedisResul
 
 /// A node that announces no host is on the host that was queried.
 fn announced_address(queried: &Connector, host: Option<String>, port: u16) -> ConnectionAddr {
+    if port == 0 {
+        return no_address();
+    }
     let host = host.filter(|host| !matches!(&**host, "" | "0.0.0.0" | "::"));
     match (&host, queried.info().addr()) {
         (Some(host), _)

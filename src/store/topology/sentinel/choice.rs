@@ -1,6 +1,6 @@
 //! Decides which Sentinels to believe. No decision depends on their order in the URL.
 
-use super::report::Report;
+use super::report::{Report, Role};
 use crate::store::topology::REPLACEMENT_DELAY;
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
@@ -8,6 +8,8 @@ use std::time::{Duration, Instant};
 /// How long a majority must contradict the known primary before a lower epoch is accepted, as after
 /// the Sentinels were rebuilt. They exchange their configurations every two seconds.
 const EPOCH_RESET_DELAY: Duration = Duration::from_secs(5);
+/// How long a majority can overturn a first choice that was made without one.
+const PROVISIONAL_PERIOD: Duration = Duration::from_secs(60);
 
 /// The choice of a starting instance: the newest primary of the deployment with the most Sentinels.
 /// `None` if there is a tie.
@@ -55,10 +57,13 @@ pub(super) struct Choice {
     pub(super) marker: Option<String>,
     /// The marker of the previous deployment, which `marker` keeps until the next health check.
     former_marker: Option<String>,
-    /// The IDs in the last report from each address that was of this deployment.
-    ids: HashMap<String, HashSet<String>>,
-    /// Whether a majority of the listed Sentinels has ever been of this deployment.
-    is_confirmed: bool,
+    /// Those of the first primary, which also cover the time before it has a marker.
+    data_ids: HashSet<String>,
+    /// The connection on which each address last proved to be of this deployment.
+    connections: HashMap<String, u64>,
+    /// Primaries that an unknown Sentinel has named. It can pass them on to the known ones.
+    foreign: HashSet<String>,
+    provisional_until: Option<Instant>,
     contradicted_since: Option<Instant>,
 }
 
@@ -66,30 +71,36 @@ impl Choice {
     /// Whether the report is from a Sentinel of the chosen deployment.
     pub(super) fn knows(&self, report: &Report) -> bool {
         let marker = (self.marker.iter()).filter(|_| self.marker != self.former_marker);
-        let mut ids = self.ids.values().flatten().chain(marker);
+        let mut ids = self.data_ids.iter().chain(marker);
         (self.current.as_ref()).is_some_and(|current| current.primary == report.primary)
-            || ids.any(|id| report.ids.contains(id))
+            || ids.any(|id| report.data_ids.contains(id))
+            || (self.connections.get(&report.sentinel) == Some(&report.connection_id)
+                && !self.foreign.contains(&report.primary.to_string()))
     }
 
     /// Takes the latest report of each responsive Sentinel, and whether the primary is unreachable.
     pub(super) fn update(&mut self, reports: &[&Report], is_down: bool, now: Instant) {
         if self.current.is_none() {
-            self.adopt(first_choice(reports));
+            let Some(first) = first_choice(reports) else {
+                return;
+            };
+            self.adopt(first);
+            self.provisional_until = Some(now + PROVISIONAL_PERIOD);
         }
-        let (mut known, mut unknown) = (Vec::<&Report>::new(), Vec::new());
-        let mut listed_and_known = 0;
-        for &report in reports {
-            let is_listed = self.listed.contains(&report.sentinel);
-            if self.knows(report) {
-                listed_and_known += usize::from(is_listed);
-                known.push(report);
-            } else if is_listed {
-                unknown.push(report);
-            }
+        let (known, mut unknown): (Vec<&Report>, Vec<_>) =
+            reports.iter().partition(|r| self.knows(r));
+        self.foreign
+            .extend(unknown.iter().map(|r| r.primary.to_string()));
+        for report in &known {
+            self.foreign.remove(&report.primary.to_string());
+            self.connections
+                .insert(report.sentinel.clone(), report.connection_id);
         }
-        let ids = known.iter().map(|r| (r.sentinel.clone(), r.ids.clone()));
-        self.ids.extend(ids);
-        self.is_confirmed |= listed_and_known > self.listed.len() / 2;
+        unknown.retain(|report| self.listed.contains(&report.sentinel));
+        let listed = known.iter().filter(|r| self.listed.contains(&r.sentinel));
+        let has_majority = listed.count() > self.listed.len() / 2;
+        self.provisional_until
+            .take_if(|until| has_majority || now >= *until);
 
         let since = self.contradicted_since.take().unwrap_or(now);
         let known = distinct(&known);
@@ -97,7 +108,7 @@ impl Choice {
         match change {
             Some((_, delay)) if now < since + delay => self.contradicted_since = Some(since),
             Some((next, _)) if self.knows(next) => self.current = Some(next.clone()),
-            Some((next, _)) => self.adopt(Some(next)),
+            Some((next, _)) => self.adopt(next),
             None => {}
         }
     }
@@ -123,18 +134,23 @@ impl Choice {
         is_down: bool,
     ) -> Option<(&'a Report, Duration)> {
         let next = first_choice(unknown).filter(|r| votes(unknown, r) > self.listed.len() / 2)?;
-        if !self.is_confirmed {
+        if next.role != Some(Role::Primary) {
+            return None;
+        }
+        if self.provisional_until.is_some() {
             return Some((next, Duration::ZERO));
         }
-        let outvotes =
-            votes(unknown, next) > known.len() && known.iter().all(|r| r.epoch == next.epoch);
-        (is_down && outvotes).then_some((next, REPLACEMENT_DELAY))
+        // A known Sentinel must first have its chance to fail over.
+        let is_outvoted = |report: &&Report| report.is_stuck && report.epoch == next.epoch;
+        let wins = votes(unknown, next) > known.len() && known.iter().all(is_outvoted);
+        (is_down && wins).then_some((next, REPLACEMENT_DELAY))
     }
 
-    fn adopt(&mut self, report: Option<&Report>) {
-        self.ids = HashMap::from_iter(report.map(|r| (r.sentinel.clone(), r.ids.clone())));
+    fn adopt(&mut self, report: &Report) {
+        self.connections.clear();
+        self.data_ids.clone_from(&report.data_ids);
         self.former_marker.clone_from(&self.marker);
-        self.current = report.cloned();
+        self.current = Some(report.clone());
     }
 }
 
@@ -155,7 +171,8 @@ mod tests {
     use redis::ConnectionAddr;
 
     /// A step is `second reports = choice`, with `down` if the primary is unreachable. A report is
-    /// a primary and an epoch. The primaries a to c share an ID, and x is of another deployment.
+    /// a primary and an epoch. The primaries a to c share their data. Only a Sentinel that names x has
+    /// a new connection, unless it is marked `+`. One that is marked `!` cannot fail over.
     #[test]
     fn choice_among_three_sentinels() {
         for steps in [
@@ -164,9 +181,12 @@ mod tests {
             "0 b0 b0 a0 = b; 1 a0 = b; 60 a0 = b; 61 b0 a0 = b; 62 b0 a0 a0 = a",
             "0 a0 b0 = -; 1 a0 x9 = -; 2 a0 a0 x9 = a; 3 x9 down = a; 60 x9 down = a; 61 b1 x9 = b",
             "0 a0 a0 = a; 1 x9 x9 x9 = a; 60 x9 x9 x9 = a",
-            "0 a0 a0 = a; 1 a0 x9 x9 down = a; 60 a0 x9 x9 down = a",
+            "0 a0 a0 = a; 1 a0! x9 x9 down = a; 60 a0! x9 x9 down = a",
             "0 a5 a5 = a; 1 x0 x0 down = a; 10 x0 x0 down = a; 11 x0 x0 down = x; 12 x0 x0 a5 = x",
-            "0 a0 a0 = a; 1 a0 x0 x0 down = a; 11 a0 x0 x0 down = x",
+            "0 a0 a0 = a; 1 a0 x0 x0 down = a; 30 a0! x0 x0 down = a; 40 a0! x0 x0 down = x",
+            "0 a0 a0 a0 = a; 1 a0 a0 x9 = a; 2 x9+ x9+ x9 = a; 60 x9+ x9+ x9 = a",
+            "0 a0 a0 a0 = a; 1 x1+ a0 a0 = x",
+            "0 a0 = a; 60 a0 x0 x0 = a",
             "0 x9 = x; 1 x9 a0 a0 = a; 2 x9 a0 a0 = a",
         ] {
             for is_reversed in [false, true] {
@@ -182,10 +202,13 @@ mod tests {
         let report = |(word, port): (&str, u16)| Report {
             sentinel: port.to_string(),
             primary: address(&word[..1]),
-            epoch: word[1..].parse().unwrap(),
+            epoch: word[1..2].parse().unwrap(),
             peers: None,
-            ids: [word.starts_with('x').to_string()].into(),
-            role: None,
+            is_stuck: word.ends_with('!'),
+            connection_id: (word.starts_with('x') && !word.ends_with('+')).into(),
+            run_ids: ["a shared peer".to_owned()].into(),
+            data_ids: [word.starts_with('x').to_string()].into(),
+            role: Some(Role::Primary),
         };
         for step in steps.split("; ") {
             let (input, expected) = step.split_once(" = ").unwrap();

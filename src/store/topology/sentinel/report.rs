@@ -1,7 +1,7 @@
 //! What one Sentinel reports, and the evidence of which deployment it belongs to.
 //!
-//! Sentinel has no deployment ID, and most deployments call their primary `mymaster`. So a report
-//! carries every random ID that the ACLs reveal, and two that share one are of the same deployment.
+//! Sentinel has no deployment ID, and most deployments call their primary `mymaster`. The best
+//! evidence is the primary's data: a foreign Sentinel at a peer's address soon knows our Sentinels.
 
 use crate::store::commands::{self, Hello, info_field, query_all, query_each};
 use crate::store::connector::Connector;
@@ -23,8 +23,14 @@ pub(in crate::store) struct Report {
     /// The other Sentinels by ID, with their addresses unless they are down. `None` without
     /// permission.
     pub(in crate::store) peers: Option<HashMap<String, Option<ConnectionAddr>>>,
-    pub(super) ids: HashSet<String>,
-    /// Set by [`Report::inspect_primary`].
+    /// Whether the primary is down, and no failover is in progress.
+    pub(super) is_stuck: bool,
+    /// Identifies the Sentinel under any ACL, because another process needs another connection.
+    pub(super) connection_id: u64,
+    /// The run IDs of the primary and the peers.
+    pub(super) run_ids: HashSet<String>,
+    /// The primary's replication IDs and data loss marker. Like `role`, set by `inspect_primary`.
+    pub(super) data_ids: HashSet<String>,
     pub(super) role: Option<Role>,
 }
 
@@ -38,7 +44,10 @@ pub(super) enum Role {
 
 impl Report {
     pub(in crate::store) fn is_same_deployment(&self, other: &Self) -> bool {
-        self.primary == other.primary || !self.ids.is_disjoint(&other.ids)
+        let has_data = [self.role, other.role] == [Some(Role::Primary); 2];
+        self.primary == other.primary
+            || !self.data_ids.is_disjoint(&other.data_ids)
+            || !(has_data || self.run_ids.is_disjoint(&other.run_ids))
     }
 
     pub(super) fn has_peers(&self) -> bool {
@@ -65,19 +74,17 @@ impl Report {
         };
         let is_primary = Hello::from_reply(hello).require_primary();
         self.role = Some(is_primary.map_or(Role::Replica, |()| Role::Primary));
-        self.add_id(&commands::parse::<String>(marker).unwrap_or_default());
-        let info: String = commands::parse(info).unwrap_or_default();
-        for name in ["master_replid", "master_replid2"] {
-            self.add_id(info_field(&info, name).unwrap_or_default());
-        }
+        let [marker, info] =
+            [marker, info].map(|r| commands::parse::<String>(r).unwrap_or_default());
+        let lineage = ["master_replid", "master_replid2"].map(|name| info_field(&info, name));
+        self.data_ids = ids(lineage.into_iter().flatten().chain([&*marker]));
     }
+}
 
-    /// Redis reports a missing ID as empty or as zeros.
-    pub(super) fn add_id(&mut self, id: &str) {
-        if id.bytes().any(|byte| byte != b'0') {
-            self.ids.insert(id.to_owned());
-        }
-    }
+/// Redis reports a missing ID as empty or as zeros.
+fn ids<'a>(ids: impl Iterator<Item = &'a str>) -> HashSet<String> {
+    let present = ids.filter(|id| id.bytes().any(|byte| byte != b'0'));
+    present.map(str::to_owned).collect()
 }
 
 /// Queries the Sentinel of `connector`. The inner error leaves the connection usable.
@@ -110,18 +117,21 @@ pub(in crate::store) async fn query(
         let address = port.map(|port| connector.address(field(peer, "ip").to_owned(), port));
         (field(peer, "runid").to_owned(), address)
     };
-    let mut report = Report {
+    let (servers, flags) = (
+        peers.iter().flatten().chain([&state]),
+        field(&state, "flags"),
+    );
+    Ok(Ok(Report {
         sentinel: connector.info().addr().to_string(),
         primary: connector.address(host, port),
         epoch: field(&state, "config-epoch").parse().unwrap_or(0),
         peers: peers.as_ref().map(|peers| peers.iter().map(peer).collect()),
-        ids: HashSet::new(),
+        is_stuck: flags.contains("s_down") && !flags.contains("failover_in_progress"),
+        connection_id: 0,
+        run_ids: ids(servers.map(|server| field(server, "runid"))),
+        data_ids: HashSet::new(),
         role: None,
-    };
-    for server in peers.iter().flatten().chain([&state]) {
-        report.add_id(field(server, "runid"));
-    }
-    Ok(Ok(report))
+    }))
 }
 
 fn field<'a>(fields: &'a Fields, name: &str) -> &'a str {

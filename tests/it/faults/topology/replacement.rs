@@ -229,6 +229,16 @@ async fn dead_shard_is_replaced() {
 }
 
 #[tokio::test]
+async fn new_instance_ignores_forgotten_shard() {
+    let redis = Topology::start(Cluster(2), 0).await;
+    let forget = format!("CLUSTER FORGET {}", id(&redis.nodes[1]).await);
+    redis.nodes[0].run(&forget).await;
+    redis.nodes[0].run("CLUSTER ADDSLOTSRANGE 8192 16383").await;
+    hold(&serve(&redis.plain_url(1)).await, &names(20)).await;
+    assert_eq!(redis.nodes[1].list("KEYS *").await, [""; 0]);
+}
+
+#[tokio::test]
 async fn node_reports_its_old_ip() {
     let mut redis = Topology::start(Cluster(2), 0).await;
     let (url, node) = (redis.plain_url(0), &mut redis.nodes[0]);
