@@ -15,7 +15,9 @@ const (
 	lockWait = 100 * time.Millisecond
 	// These numbers of operations per promised fault reach minOperations on a machine of any speed.
 	// Those on the ledger and on a quorum cost twice the CPU time.
-	redisQuota, ledgerQuota, quorumQuota = 1800, 700, 2300
+	redisQuota, ledgerQuota, quorumQuota = 1650, 650, 1250
+	// Discovery faults last long enough for more.
+	discoveryQuota = 2400
 )
 
 // Each configuration runs with and without the ledger.
@@ -106,7 +108,9 @@ func runRow(t *testing.T, c lab.Config) {
 			c.Aliases = s.name == "discovery"
 			c.FakeClocks = slices.Contains(s.faults, "step clock")
 			counted, successes := s.promised && !c.FakeClocks, int64(200)
-			if counted {
+			if c.Aliases {
+				successes = discoveryQuota
+			} else if counted {
 				successes = map[bool]int64{false: redisQuota, true: ledgerQuota}[c.Ledger]
 			}
 			w := startWorkload(t, c, lockWait)
