@@ -255,10 +255,14 @@ mod tests {
                 called_in(&path, found);
                 continue;
             }
+            // A quorum member's health check requires INFO, and its connection requires SELECT.
+            let is_member = path.ends_with("shared/member.lua");
             let script = fs::read_to_string(path).expect("a script");
             for call in script.split("call('").skip(1) {
                 let (name, _) = call.split_once('\'').expect("a closing quote");
-                found.insert(name.to_lowercase());
+                if !(is_member && matches!(name, "INFO" | "SELECT")) {
+                    found.insert(name.to_lowercase());
+                }
             }
         }
     }
