@@ -51,7 +51,7 @@ func (c *Client) acquire(ctx context.Context, a acquisition) error {
 	}
 	if err == nil && time.Since(g.sent) > g.left/3 {
 		// The lease may have started long after the request was sent. A retry returns its remaining time at once.
-		g, err = a.send(ctx, nil)
+		g, err = a.send(notNewWork(ctx, 0), nil)
 	}
 	if err == nil && a.hold(g) {
 		return nil
@@ -76,6 +76,9 @@ func (c *Client) acquire(ctx context.Context, a acquisition) error {
 // attempt timeout that detects a dead connection.
 func (c *Client) poll(ctx context.Context, a acquisition) (grant, error) {
 	start := time.Now()
+	if a.wait > 0 {
+		ctx = notNewWork(ctx, a.wait)
+	}
 	for wait := time.Duration(0); ; {
 		sent := time.Now()
 		g, err := a.send(ctx, optionalDuration(wait))

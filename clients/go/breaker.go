@@ -25,10 +25,13 @@ type breaker struct {
 }
 
 func (b *breaker) record(err error) {
+	if e, ok := errors.AsType[*RPCError](err); ok && e.Message == shedMessage {
+		return
+	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.outage = nil
-	if errors.Is(err, ErrUnavailable) {
+	if errors.Is(err, ErrUnavailable) && !isOverload(err) {
 		b.outage = err
 	}
 }
@@ -74,7 +77,7 @@ func (c *Client) probe(timeout time.Duration) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.probe = nil
-	if !errors.Is(err, ErrUnavailable) {
+	if !errors.Is(err, ErrUnavailable) || isOverload(err) {
 		b.outage = nil
 	}
 }

@@ -36,6 +36,13 @@ func (c *Client) Invoke(ctx context.Context, method string, request, response pr
 	return err
 }
 
+type waitEndKey struct{}
+
+// notNewWork exempts calls from the limiter. They are retried after OVERLOADED for as long as the caller waits.
+func notNewWork(ctx context.Context, wait time.Duration) context.Context {
+	return context.WithValue(ctx, waitEndKey{}, time.Now().Add(wait))
+}
+
 // call sends a request until it succeeds or runs out of time, and returns when the successful attempt was sent.
 // A request's wait extends the timeout, and is reduced for each retry.
 func (c *Client) call(ctx context.Context, method string, request, response proto.Message) (time.Time, error) {
@@ -43,10 +50,10 @@ func (c *Client) call(ctx context.Context, method string, request, response prot
 	wait := waitField(request)
 	waits := (*wait).AsDuration() > 0
 	waitEnd := start.Add((*wait).AsDuration())
-	limit := waitEnd.Add(c.timeout)
-	if deadline, ok := ctx.Deadline(); ok {
-		limit = earliest(limit, deadline)
-	}
+	limit := c.deadline(ctx, waitEnd)
+	callerWaitEnd, exempt := ctx.Value(waitEndKey{}).(time.Time)
+	limited := c.shedsLoad && !exempt && !waits &&
+		(method == pb.CoordinationService_Claim_FullMethodName || method == pb.CoordinationService_AcquireLock_FullMethodName)
 	var (
 		retries backoff
 		last    *RPCError
@@ -59,7 +66,16 @@ func (c *Client) call(ctx context.Context, method string, request, response prot
 			deadline = sent.Add(timeout)
 		}
 		credentials := c.credentials.get(reloadInterval)
-		err := c.attempt(ctx, deadline, credentials, method, request, response)
+		if limited && !c.limiter.start(sent, last == nil) {
+			return sent, &RPCError{Code: codes.Unavailable, Reason: reasonOverloaded, Message: shedMessage, RetryAfter: time.Second / 2, noEffect: true}
+		}
+		err := ErrClosed // Reported to the limiter if an interceptor panics.
+		func() {
+			if limited {
+				defer func() { c.limiter.finish(time.Now(), sent, err) }()
+			}
+			err = c.attempt(ctx, deadline, credentials, method, request, response)
+		}()
 		failure, ok := err.(*RPCError)
 		if !ok {
 			return sent, err
@@ -71,13 +87,17 @@ func (c *Client) call(ctx context.Context, method string, request, response prot
 
 		rotated := failure.Code == codes.Unauthenticated && c.credentials.get(0) != credentials
 		overQuota := failure.Code == codes.ResourceExhausted && failure.RetryAfter > 0
+		if resume := earliest(time.Now().Add(failure.RetryAfter), callerWaitEnd); isOverload(failure) && resume.After(waitEnd) {
+			limit = c.deadline(ctx, resume)
+		}
 		// A wait ends after one call timeout without contact. A reason comes only from a server, and an attempt
 		// that outlasted the connect timeout had reached one.
 		if giveUp.IsZero() || failure.Reason != "" || time.Since(sent) > connectTimeout+time.Second {
 			giveUp = earliest(limit, time.Now().Add(failure.RetryAfter+c.timeout))
 		}
 		slack := time.Until(giveUp) - failure.RetryAfter
-		if !(rotated || overQuota || failure.Is(ErrUnavailable)) || slack < minAttemptTime {
+		if !(rotated || overQuota || failure.Is(ErrUnavailable)) || slack < minAttemptTime ||
+			limited && isOverload(failure) && !c.limiter.mayRetry() {
 			return sent, last
 		}
 		ceiling := maxBackoff
@@ -91,6 +111,13 @@ func (c *Client) call(ctx context.Context, method string, request, response prot
 			*wait = optionalDuration(max(0, time.Until(waitEnd)))
 		}
 	}
+}
+
+func (c *Client) deadline(ctx context.Context, from time.Time) time.Time {
+	if deadline, ok := ctx.Deadline(); ok {
+		return earliest(from.Add(c.timeout), deadline)
+	}
+	return from.Add(c.timeout)
 }
 
 func (c *Client) attempt(

@@ -29,6 +29,8 @@ type Client struct {
 	credentials *credentialSource
 	pool        *pool
 	breaker     breaker
+	limiter     limiter
+	shedsLoad   bool
 
 	closing, closed       context.Context // Done when Close starts, and when it stops waiting for tasks.
 	setClosing, setClosed context.CancelFunc
@@ -58,6 +60,7 @@ func New(config Config) (*Client, error) {
 		tenant:      config.Tenant,
 		timeout:     cmp.Or(config.CallTimeout, 10*time.Second),
 		credentials: credentials,
+		shedsLoad:   !config.DisableLoadShedding,
 		pool:        newPool(targets, config.DialOptions),
 		leases:      map[*lease]struct{}{},
 	}

@@ -31,6 +31,8 @@ type Config struct {
 	CallTimeout time.Duration
 	// DialOptions are applied after the client's own, for example to add an OpenTelemetry stats handler.
 	DialOptions []grpc.DialOption
+	// DisableLoadShedding turns off the concurrency limit and retry budget that apply while the server is overloaded.
+	DisableLoadShedding bool
 }
 
 // FromEnv is like [New], but reads the fields that are not set from the CLAIMLOCK_* environment variables.

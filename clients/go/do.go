@@ -137,7 +137,7 @@ func (c *Claim) storeOrReclaim(ctx context.Context, request Request, response *R
 	if errors.Is(err, ErrLeaseLost) {
 		report(problemLost.Kind, err)
 		request.Token, request.Wait = c.Token, 0
-		again, replay, _ := c.lease.client.begin(ctx, ctx, request, false)
+		again, replay, _ := c.lease.client.begin(notNewWork(ctx, 0), ctx, request, false)
 		if again == nil {
 			return replay, err
 		}

@@ -116,6 +116,7 @@ type RPCError struct {
 }
 
 const (
+	reasonOverloaded     = "OVERLOADED"
 	reasonResponseLost   = "RESPONSE_LOST"
 	reasonSealingKeyGone = "SEALING_KEY_GONE"
 	reasonUnknownOutcome = "UNKNOWN_OUTCOME"
@@ -135,6 +136,11 @@ func (e *RPCError) Is(target error) bool {
 		return e.Code == codes.DeadlineExceeded
 	}
 	return false
+}
+
+func isOverload(err error) bool {
+	e, ok := errors.AsType[*RPCError](err)
+	return ok && e.Reason == reasonOverloaded
 }
 
 // gRPC reports these transient proxy failures as INTERNAL or UNKNOWN, and only the message identifies them.

@@ -277,7 +277,7 @@ func (e *exchange) join(next http.Handler) {
 		message, err := outer.sameExecution().message(outer.client.tenant)
 		if err == nil {
 			scratch := &Claim{lease: lease{client: outer.client}}
-			_, _, err = scratch.acquire(e.r.Context(), message)
+			_, _, err = scratch.acquire(notNewWork(e.r.Context(), 0), message)
 		}
 		if err != nil {
 			e.onClaimError(err, outer.failsOpen(), next)

@@ -13,6 +13,7 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -196,6 +197,15 @@ func TestUploadsLeaveNoTemporaryFiles(t *testing.T) {
 	})).ServeHTTP(httptest.NewRecorder(), r)
 	if during != 1 || files() != 0 {
 		t.Errorf("got %d files during the request and %d after, want 1 and 0", during, files())
+	}
+}
+
+func TestOverloadDoesNotFailOpen(t *testing.T) {
+	overloaded, _ := status.New(codes.Unavailable, "").WithDetails(&errdetails.ErrorInfo{Reason: "OVERLOADED"})
+	config, options := withHook(func(context.Context, string) error { return overloaded.Err() }), httpOptions()
+	config.CallTimeout, options.FailOpen = 100*time.Millisecond, true
+	if got := summary(post(newClient(t, config).Middleware(options)(http.NotFoundHandler()), "k")); got != "503 unavailable" {
+		t.Errorf("got %q, want 503 unavailable", got)
 	}
 }
 

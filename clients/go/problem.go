@@ -77,7 +77,7 @@ func problemFor(err error) (p Problem, mayFailOpen bool) {
 	}
 	e, ok := errors.AsType[*RPCError](err)
 	switch {
-	case !ok, e.Reason == reasonUnknownOutcome:
+	case !ok, e.Reason == reasonUnknownOutcome, e.Reason == reasonOverloaded:
 		return problemUnavailable, false
 	case isRejection(e), e.Reason == reasonSealingKeyGone:
 		return problemMisconfigured, false

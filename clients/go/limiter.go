@@ -1,0 +1,79 @@
+package claimlock
+
+import (
+	"sync"
+	"time"
+)
+
+const (
+	// Calls beyond a connection's streams queue in the client, where the server cannot reject them.
+	streamLimit                = 1000
+	minLimit, maxRetries       = 8, 50
+	fastResponse, slowResponse = 250 * time.Millisecond, 500 * time.Millisecond
+	limitLifetime              = 3 * time.Second
+	shedMessage                = "server overloaded: the client's concurrency limit was reached; the request was not sent"
+)
+
+// A limiter is the adaptive concurrency limit and the retry budget for new work. See docs/capacity.md.
+type limiter struct {
+	mu                                               sync.Mutex
+	inFlight, limit, retries                         float64
+	activeUntil, loweredAt, lastSuccess, steadySince time.Time
+	wasShed                                          bool
+}
+
+// start returns false to shed the attempt. Otherwise, the caller must call finish.
+func (l *limiter) start(now time.Time, first bool) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if first && now.Before(l.activeUntil) && l.inFlight >= l.limit {
+		l.wasShed = true
+		return false
+	}
+	l.inFlight++
+	return true
+}
+
+func (l *limiter) finish(now, sent time.Time, err error) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	overloaded, active := isOverload(err), now.Before(l.activeUntil)
+	if err == nil {
+		if now.Sub(l.lastSuccess) > slowResponse {
+			l.steadySince = now // A pause of the server is an outage, not a queue.
+		}
+		l.lastSuccess = now
+		overloaded = l.inFlight > streamLimit && min(now.Sub(sent), now.Sub(l.steadySince)) > slowResponse
+		if active {
+			l.retries = min(maxRetries, l.retries+0.1)
+			if now.Sub(sent) < fastResponse {
+				l.limit += 0.1
+			} else {
+				l.limit += 1 / l.limit
+			}
+			if l.wasShed {
+				l.wasShed, l.activeUntil = false, now.Add(limitLifetime)
+			}
+		}
+	}
+	if overloaded {
+		if !active {
+			l.limit, l.retries, l.loweredAt = streamLimit, maxRetries, time.Time{}
+		}
+		if !sent.Before(l.loweredAt) { // Once per round trip.
+			l.limit, l.loweredAt = max(minLimit, min(l.limit, l.inFlight)/2), now
+		}
+		l.activeUntil = now.Add(limitLifetime)
+	}
+	l.inFlight--
+}
+
+func (l *limiter) mayRetry() bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.retries < 1 {
+		return false
+	}
+	l.retries--
+	return true
+}
