@@ -49,7 +49,8 @@ async function requestLock(
   for (;;) {
     const withWait = { ...message, wait: waiting.nextWait() };
     const sent = now();
-    const { outcome } = await afterGrant(first, context.rpc.call(acquireLock, withWait, { timeout, signal }));
+    const callOptions = { timeout, signal, waitEnd: waiting.end, isGranted: first !== undefined };
+    const { outcome } = await afterGrant(first, context.rpc.call(acquireLock, withWait, callOptions));
     switch (outcome.case) {
       case "acquired": {
         const { waited, leaseLeft } = outcome.value;

@@ -27,6 +27,8 @@ export interface Settings {
   callTimeout?: number | undefined;
   /** Multiplex calls over shared streams, which uses far less CPU at high concurrency. Default: false. */
   pipeline?: boolean | undefined;
+  /** Limit new claims and locks, and their retries, while the server is overloaded. Default: true. */
+  loadShedding?: boolean | undefined;
   /**
    * A W3C `traceparent` to send with every call, or a function that returns one. Default: the active context of
    * `@opentelemetry/api`, if installed.
@@ -43,6 +45,7 @@ export interface ResolvedSettings {
   readonly tls: TlsFiles | undefined;
   readonly callTimeout: number;
   readonly pipeline: boolean;
+  readonly loadShedding: boolean;
   readonly traceparent: () => string | undefined;
 }
 
@@ -65,6 +68,7 @@ export function settingsFromEnv(overrides: Settings, env: NodeJS.ProcessEnv = pr
     clientKeyFile: overrides.clientKeyFile ?? variable("CLIENT_KEY_FILE"),
     callTimeout: overrides.callTimeout ?? duration(variable("CALL_TIMEOUT")),
     pipeline: overrides.pipeline,
+    loadShedding: overrides.loadShedding,
     traceparent: overrides.traceparent,
   };
 }
@@ -92,6 +96,7 @@ export function resolveSettings(settings: Settings): ResolvedSettings {
     tls: endpoints[0]?.protocol === "https:" ? tls : undefined,
     callTimeout,
     pipeline: settings.pipeline ?? false,
+    loadShedding: settings.loadShedding ?? true,
     traceparent: typeof traceparent === "function" ? () => safeTraceparent(traceparent) : () => traceparent,
   };
 }

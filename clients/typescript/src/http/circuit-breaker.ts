@@ -1,6 +1,7 @@
 import type { Claimlock } from "../client.js";
 import { ClaimlockError } from "../errors.js";
 import { newToken } from "../lease/tokens.js";
+import { OVERLOADED } from "../transport/failure.js";
 import { withTimeout } from "../util/time.js";
 
 /** Requests wait for a probe only until it is this many milliseconds old. */
@@ -63,5 +64,5 @@ export class CircuitBreaker {
 
 function outage(error: unknown): ClaimlockError | undefined {
   const isOutage = error instanceof ClaimlockError && ["UNAVAILABLE", "DEADLINE_EXCEEDED"].includes(error.kind);
-  return isOutage ? error : undefined;
+  return isOutage && error.reason !== OVERLOADED ? error : undefined;
 }

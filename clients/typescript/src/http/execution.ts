@@ -1,7 +1,7 @@
 import { ClaimlockError, LeaseLost } from "../errors.js";
 import { effectOfFailure } from "../idempotency/effect.js";
 import { claimRequest } from "../transport/wire.js";
-import { type Claim, type ClaimRequest, type Effect, StoredResponse } from "../types.js";
+import { type CallOptions, type Claim, type ClaimRequest, type Effect, StoredResponse } from "../types.js";
 import { type CapturedResponse, ORPHAN_TIMEOUT, type Verdict } from "./capture.js";
 import { CircuitBreaker } from "./circuit-breaker.js";
 import { completeLater } from "./completion-retry.js";
@@ -105,7 +105,8 @@ export class Execution<R> {
     this.#claimRequest = { ...this.#claimRequest, onLeaseOver: "markUncertain" };
     // Repeating Claim with the same token stores the policy, so it also applies if this process is killed.
     const { client } = this.#guard;
-    const upgrade = () => client.claim(claimRequest(this.#claimRequest, "", this.#claim.token));
+    const options: CallOptions & { isGranted: true } = { isGranted: true };
+    const upgrade = () => client.claim(claimRequest(this.#claimRequest, "", this.#claim.token), options);
     const { outcome } = await CircuitBreaker.of(client).call(this.#failOpen, upgrade);
     return outcome.case === "claimed";
   }
@@ -285,7 +286,8 @@ export class Execution<R> {
     const guard = this.#guard;
     guard.claimLost(this.#keyed, loss);
     try {
-      const attempt = await guard.client.begin({ ...this.#claimRequest, token: this.#claim.token, wait: 0 });
+      // The work is done, so this call must not be shed. Any wait exempts it, even one too short to be sent.
+      const attempt = await guard.client.begin({ ...this.#claimRequest, token: this.#claim.token, wait: 1 });
       if (attempt.outcome === "replay" && attempt.response !== undefined) {
         return await guard.replay(this.#keyed, attempt.response);
       }

@@ -1,7 +1,7 @@
 import { type Claimlock, claimlock } from "../client.js";
 import { Cancelled, ClaimlockError, type LeaseLost } from "../errors.js";
 import type { InternalClaimRequest } from "../idempotency/claim.js";
-import { UNKNOWN_OUTCOME, unknownOutcome } from "../transport/failure.js";
+import { OVERLOADED, UNKNOWN_OUTCOME, unknownOutcome } from "../transport/failure.js";
 import type { Attempt, ClaimRequest } from "../types.js";
 import { StoredResponse } from "../types.js";
 import type { Signal } from "../util/signals.js";
@@ -328,8 +328,8 @@ export class Guard<R> {
 
   #unavailable(keyed: KeyedRequest<R>, error: ClaimlockError, failOpen: boolean): Admission<R> {
     this.storeError(keyed, "unavailable", error);
-    // An unknown outcome is a response without a grant, not an outage, so it does not fail open.
-    if (failOpen && error.reason !== UNKNOWN_OUTCOME) {
+    // Neither an unknown outcome nor overload is an outage, so they do not fail open.
+    if (failOpen && error.reason !== UNKNOWN_OUTCOME && error.reason !== OVERLOADED) {
       return { is: "unprotected" };
     }
     const detail = "The idempotency check is temporarily unavailable. Retry with the same key.";

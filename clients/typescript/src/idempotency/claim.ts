@@ -88,7 +88,8 @@ async function requestClaim(
   for (;;) {
     message.wait = waiting.nextWait();
     const sent = now();
-    const { outcome } = await afterGrant(first, context.rpc.call(claim, message, { timeout, signal }));
+    const callOptions = { timeout, signal, waitEnd: waiting.end, isGranted: first !== undefined };
+    const { outcome } = await afterGrant(first, context.rpc.call(claim, message, callOptions));
     if (outcome.case === "claimed") {
       const { leaseLeft } = outcome.value;
       if (first === undefined && isStale(sent, 0, fromWire(leaseLeft))) {

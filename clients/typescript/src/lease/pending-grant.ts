@@ -17,7 +17,8 @@ const MIN_POLL_INTERVAL = 10;
 
 /** Spreads the caller's total wait over successive calls. */
 export class WaitBudget {
-  readonly #deadline: number;
+  /** Undefined if the caller does not wait. */
+  readonly end: number | undefined;
   readonly #maxPerCall: number;
   /** The send time and wait of the previous call. */
   #last: { sent: number; wait: number } | undefined;
@@ -26,7 +27,7 @@ export class WaitBudget {
     if (wait !== Number.POSITIVE_INFINITY) {
       toWire(wait, "wait");
     }
-    this.#deadline = now() + wait;
+    this.end = wait > 0 ? now() + wait : undefined;
     this.#maxPerCall = maxPerCall;
   }
 
@@ -39,7 +40,7 @@ export class WaitBudget {
   }
 
   get #left(): number {
-    return Math.max(0, this.#deadline - now());
+    return this.end === undefined ? 0 : Math.max(0, this.end - now());
   }
 
   get isExhausted(): boolean {

@@ -73,6 +73,9 @@ export const CREDENTIAL_INVALID = "CREDENTIAL_INVALID";
 /** The reason with which the server asks for a call or stream to be resumed: routinely, and during a shutdown. */
 export const DRAINING = "DRAINING";
 
+/** The reason for a call that the server or this client has shed. */
+export const OVERLOADED = "OVERLOADED";
+
 export function tooLarge(size: number): ClaimlockError {
   return new ClaimlockError("INVALID", `request of ${size} bytes exceeds the maximum message size`, {
     reason: "TOO_LARGE",

@@ -5,8 +5,9 @@ import type { ResolvedSettings } from "../settings.js";
 import type { Signal } from "../util/signals.js";
 import { fromWire, now, sleep, toWire } from "../util/time.js";
 import { Connection } from "./connection.js";
-import { DEADLINE_EXCEEDED, tooLarge } from "./failure.js";
+import { DEADLINE_EXCEEDED, OVERLOADED, tooLarge } from "./failure.js";
 import { MAX_MESSAGE } from "./grpc-stream.js";
+import { Limiter } from "./limiter.js";
 import { Pipeline } from "./pipeline.js";
 import { activeContext, prepareTraces } from "./trace.js";
 import { sendUnary } from "./unary.js";
@@ -27,11 +28,21 @@ const MIN_ATTEMPT_TIME = 20;
 /** Smaller messages skip the exact size check. */
 const SIZE_CHECK_THRESHOLD = 16 * 1024 * 1024;
 
+interface RpcOptions {
+  timeout?: number | undefined;
+  signal?: Signal | undefined;
+  /** When the caller's whole wait ends, if it set one. */
+  waitEnd?: number | undefined;
+  /** Whether the client already has the grant that it requests. */
+  isGranted?: boolean;
+}
+
 /** Sends unary RPCs with deadlines and retries. */
 export class RpcClient {
   readonly settings: ResolvedSettings;
   readonly connection: Connection;
   readonly #pipeline: Pipeline | undefined;
+  readonly #limiter = new Limiter();
   #isClosed = false;
 
   constructor(settings: ResolvedSettings) {
@@ -68,7 +79,7 @@ export class RpcClient {
   async call<I extends DescMessage, O extends DescMessage>(
     method: DescMethodUnary<I, O>,
     message: MessageShape<I>,
-    { timeout = this.settings.callTimeout, signal }: { timeout?: number | undefined; signal?: Signal | undefined } = {},
+    { timeout = this.settings.callTimeout, signal, waitEnd, isGranted }: RpcOptions = {},
   ): Promise<MessageShape<O>> {
     this.#check(method.input, message, timeout, signal);
     const waiting = message as { wait?: Duration };
@@ -76,8 +87,9 @@ export class RpcClient {
     const bytes = bytesIn(message);
     const started = now();
     const waitsUntil = started + waits;
-    const limit = waitsUntil + timeout;
-    const retries = new RetryBudget(timeout, limit, waits > 0);
+    const retries = new RetryBudget(timeout, waitsUntil + timeout, waits > 0);
+    const isNewWork = "wait" in method.input.field && waits === 0 && waitEnd === undefined && !isGranted;
+    const limiter = isNewWork && this.settings.loadShedding ? this.#limiter : undefined;
     let earlier: ClaimlockError | undefined;
     const updateWait = () => {
       if (waits > 0) {
@@ -86,20 +98,27 @@ export class RpcClient {
         message = { ...message, wait: left > 0 ? toWire(left, "wait") : undefined };
       }
     };
-    for (;;) {
+    for (let isFirst = true; ; isFirst = false) {
+      const { limit } = retries;
       const tried = now();
       const credential = this.settings.credential.generation;
       const tls = this.connection.tlsGeneration;
       const deadline = waits > 0 ? limit : attemptDeadline(started, tried, limit, bytes);
-      let result = await this.#pipeline?.send(method, message, deadline, signal);
-      if (result === undefined) {
-        if (this.#pipeline !== undefined) {
-          // Part of the wait may have been spent on the stream.
-          updateWait();
+      let result: MessageShape<O> | ClaimlockError | undefined;
+      limiter?.start(tried, isFirst);
+      try {
+        result = await this.#pipeline?.send(method, message, deadline, signal);
+        if (result === undefined) {
+          if (this.#pipeline !== undefined) {
+            // Part of the wait may have been spent on the stream.
+            updateWait();
+          }
+          const headers = this.headers();
+          const traced = "traceparent" in headers ? headers : { ...headers, ...(await activeContext()) };
+          result = await sendUnary(this.connection, method, message, traced, deadline, signal);
         }
-        const headers = this.headers();
-        const traced = "traceparent" in headers ? headers : { ...headers, ...(await activeContext()) };
-        result = await sendUnary(this.connection, method, message, traced, deadline, signal);
+      } finally {
+        limiter?.finish(now(), tried, result);
       }
       if (!(result instanceof ClaimlockError)) {
         return result;
@@ -115,8 +134,11 @@ export class RpcClient {
       const failure = mergeFailures(result, earlier);
       const isOverQuota = result.kind === "QUOTA" && result.retryAfter !== undefined;
       const isRetryable = isTimeout(result) ? deadline < limit : result.kind === "UNAVAILABLE" || isOverQuota;
+      if (result.reason === OVERLOADED && waitEnd !== undefined) {
+        retries.extend(Math.min(now() + (result.retryAfter ?? 0), waitEnd));
+      }
       const pause = isRetryable && !this.#isClosed ? retries.pause(tried, now(), result) : undefined;
-      if (pause === undefined) {
+      if (pause === undefined || (result.reason === OVERLOADED && limiter?.mayRetry() === false)) {
         throw failure;
       }
       // A quota rejection has no effect, so keep the earlier failure.
@@ -158,7 +180,8 @@ function isTimeout({ kind, reason }: ClaimlockError): boolean {
 
 /** Combines the latest failure with that of an earlier attempt. */
 function mergeFailures(failure: ClaimlockError, earlier: ClaimlockError | undefined): ClaimlockError {
-  if (earlier !== undefined && failure.reason === DEADLINE_EXCEEDED) {
+  const hidesOverload = earlier?.reason === OVERLOADED && isTimeout(failure);
+  if (earlier !== undefined && (failure.reason === DEADLINE_EXCEEDED || hidesOverload)) {
     // The earlier failure is more informative than a timeout.
     return copyError(earlier, { nothingHappened: earlier.nothingHappened && failure.nothingHappened });
   }
@@ -192,7 +215,7 @@ function bytesIn(value: unknown): number {
 /** Decides whether and when a call is retried. */
 export class RetryBudget {
   readonly #callTimeout: number;
-  readonly #limit: number;
+  limit: number;
   readonly #waits: boolean;
   #lastContact: number;
   #backoff = new Backoff();
@@ -200,9 +223,15 @@ export class RetryBudget {
   /** Retries stop after `callTimeout` without contact with the server, or at `limit` if that is sooner. */
   constructor(callTimeout: number, limit: number, waits: boolean, started = now()) {
     this.#callTimeout = callTimeout;
-    this.#limit = limit;
+    this.limit = limit;
     this.#waits = waits;
     this.#lastContact = started;
+  }
+
+  /** Restarts the call timeout at `from`. */
+  extend(from: number): void {
+    this.#lastContact = Math.max(this.#lastContact, from);
+    this.limit = Math.max(this.limit, from + this.#callTimeout);
   }
 
   /** The delay before the next attempt, or undefined to stop retrying. */
@@ -215,7 +244,7 @@ export class RetryBudget {
       // Only a server gives a reason. The delay that it asks for counts as contact too.
       this.#lastContact = at + (failure.retryAfter ?? 0);
     }
-    const deadline = Math.min(this.#lastContact + this.#callTimeout, this.#limit);
+    const deadline = Math.min(this.#lastContact + this.#callTimeout, this.limit);
     const pause = this.#backoff.next(failure.retryAfter, deadline - at, this.#waits ? MAX_WAITER_BACKOFF : MAX_BACKOFF);
     // An attempt that timed out has already waited.
     return pause !== undefined && isTimeout(failure) ? Math.max(0, pause - (at - tried)) : pause;

@@ -100,20 +100,18 @@ test("an outcome that the client does not know is no grant, also where it fails 
   }
 });
 
-test("a key whose sealing key the service lacks is not done, also where it fails open, and not to be tried again", async (t) => {
-  const begin = async () => {
-    throw new ClaimlockError("SEALING_KEY_GONE", "the key is gone");
-  };
-  let runs = 0;
-  const server = await served(
-    t,
-    app({ client: { begin } as unknown as Claimlock, failOpen: true }, (_req, res) => void res.json({ runs: ++runs })),
-  );
-  const answer = await send(server.port);
-  assert.equal(kindOf(answer), "misconfigured");
-  assert.equal(answer.headers["retry-after"], undefined);
-  assert.equal(runs, 0);
-});
+for (const [error, status, kind, retryAfter] of [
+  [new ClaimlockError("SEALING_KEY_GONE", "a missing encryption key"), 500, "misconfigured", undefined],
+  [new ClaimlockError("UNAVAILABLE", "overload", { reason: "OVERLOADED" }), 503, "unavailable", "1"],
+] as const) {
+  test(`${error.message} does not fail open`, async (t) => {
+    const client = { begin: () => Promise.reject(error) } as unknown as Claimlock;
+    let runs = 0;
+    const route = app({ client, failOpen: true }, (_req, res) => void res.json({ runs: ++runs }));
+    const reply = await send((await served(t, route)).port);
+    assert.deepEqual([reply.status, kindOf(reply), reply.headers["retry-after"], runs], [status, kind, retryAfter, 0]);
+  });
+}
 
 test("a server that refuses requests for want of the service says why, once, where no hook is set", async (t) => {
   const begin = async () => {

@@ -1,0 +1,66 @@
+import { ClaimlockError } from "../errors.js";
+import { OVERLOADED } from "./failure.js";
+
+/** Calls beyond a connection's streams queue in the client, where the server cannot reject them. */
+const MAX_STREAMS = 1000;
+const MIN_LIMIT = 8;
+const MAX_RETRIES = 50;
+const FAST = 250;
+const SLOW = 500;
+const ACTIVE_FOR = 3000;
+
+/** The adaptive concurrency limit and the retry budget for new work. See docs/capacity.md. */
+export class Limiter {
+  #inFlight = 0;
+  #limit = 0;
+  #retries = 0;
+  #wasShed = false;
+  #activeUntil = -Infinity;
+  #loweredAt = -Infinity;
+  #lastSuccess = -Infinity;
+  #steadySince = -Infinity;
+
+  /** Throws to shed the attempt. Otherwise, the caller must call `finish`. */
+  start(now: number, isFirst: boolean): void {
+    if (isFirst && now < this.#activeUntil && this.#inFlight >= this.#limit) {
+      this.#wasShed = true;
+      const message = "server overloaded: the client's concurrency limit was reached; the request was not sent";
+      throw new ClaimlockError("UNAVAILABLE", message, { reason: OVERLOADED, retryAfter: 500, nothingHappened: true });
+    }
+    this.#inFlight += 1;
+  }
+
+  /** `result` is the response or the failure, or undefined if the attempt threw. */
+  finish(now: number, sent: number, result: object | undefined): void {
+    let isOverloaded = result instanceof ClaimlockError && result.reason === OVERLOADED;
+    if (result !== undefined && !(result instanceof ClaimlockError)) {
+      // A pause of the server is an outage, not a queue.
+      this.#steadySince = now - this.#lastSuccess > SLOW ? now : this.#steadySince;
+      this.#lastSuccess = now;
+      isOverloaded = this.#inFlight > MAX_STREAMS && now - Math.max(sent, this.#steadySince) > SLOW;
+      if (now < this.#activeUntil) {
+        this.#retries = Math.min(MAX_RETRIES, this.#retries + 0.1);
+        this.#limit += now - sent < FAST ? 0.1 : 1 / this.#limit;
+        this.#activeUntil = this.#wasShed ? now + ACTIVE_FOR : this.#activeUntil;
+        this.#wasShed = false;
+      }
+    }
+    if (isOverloaded) {
+      if (now >= this.#activeUntil) {
+        [this.#limit, this.#retries, this.#loweredAt] = [MAX_STREAMS, MAX_RETRIES, -Infinity];
+      }
+      if (sent >= this.#loweredAt) {
+        this.#limit = Math.max(MIN_LIMIT, Math.min(this.#limit, this.#inFlight) / 2);
+        this.#loweredAt = now; // Once per round trip.
+      }
+      this.#activeUntil = now + ACTIVE_FOR;
+    }
+    this.#inFlight -= 1;
+  }
+
+  mayRetry(): boolean {
+    const mayRetry = this.#retries >= 1;
+    this.#retries -= mayRetry ? 1 : 0;
+    return mayRetry;
+  }
+}
