@@ -67,7 +67,11 @@ def gone() -> CallFailed:
 @pytest.mark.parametrize("fail_open", [False, True])
 @pytest.mark.parametrize(
     ("error", "status", "kind"),
-    [(failure.unknown_outcome("Claim"), 503, "unavailable"), (gone(), 500, "misconfigured")],
+    [
+        (failure.unknown_outcome("Claim"), 503, "unavailable"),
+        (gone(), 500, "misconfigured"),
+        (failure.shed(), 503, "unavailable"),
+    ],
 )
 def test_an_answer_that_is_no_grant_does_not_have_the_request_done_also_where_it_fails_open(
     error: CallFailed, status: int, kind: str, fail_open: bool

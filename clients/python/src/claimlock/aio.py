@@ -51,6 +51,7 @@ class AsyncClaimlock:
         call_timeout: Duration | None = None,
         traceparent: str | None = None,
         pipeline: bool = False,
+        load_shedding: bool = True,
     ) -> None:
         self._core = Core.from_overrides(
             endpoint=endpoint,
@@ -63,6 +64,7 @@ class AsyncClaimlock:
             call_timeout=call_timeout,
             traceparent=traceparent,
             pipeline=pipeline,
+            load_shedding=load_shedding,
         )
 
     @classmethod

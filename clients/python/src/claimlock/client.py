@@ -52,6 +52,7 @@ class Claimlock:
         call_timeout: Duration | None = None,
         traceparent: str | None = None,
         pipeline: bool = False,
+        load_shedding: bool = True,
     ) -> None:
         self._core = Core.from_overrides(
             endpoint=endpoint,
@@ -64,6 +65,7 @@ class Claimlock:
             call_timeout=call_timeout,
             traceparent=traceparent,
             pipeline=pipeline,
+            load_shedding=load_shedding,
         )
 
     @classmethod

@@ -39,6 +39,8 @@ class Settings:
     """The W3C ``traceparent`` to send if there is no current OpenTelemetry span."""
     pipeline: bool = False
     """Multiplexes calls over Pipeline streams, for hundreds of concurrent calls. Calls then have no spans."""
+    load_shedding: bool = True
+    """Limits new claims and locks, and their retries, while the server is overloaded."""
 
     @classmethod
     def from_env(cls, environ: Mapping[str, str] | None = None) -> Settings:

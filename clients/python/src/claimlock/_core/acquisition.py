@@ -38,12 +38,17 @@ class WaitBudget:
     def __init__(self, wait: Duration | None, max_per_call: float) -> None:
         self._loop = asyncio.get_running_loop()
         self._until = self._loop.time() + (FOREVER if wait is None else min(seconds(wait), FOREVER))
+        self._waits = wait is None or seconds(wait) > 0
         self._max_per_call = max_per_call
         # The last call's send time and requested wait.
         self._last: tuple[float, float] | None = None
 
     def _left(self) -> float:
         return max(self._until - self._loop.time(), 0.0)
+
+    def end(self, is_granted: bool) -> float | None:
+        """When the wait ends, or None if the next call is new work, which may be shed."""
+        return 0.0 if is_granted else self._until if self._waits else None
 
     def is_exhausted(self) -> bool:
         return self._left() < _MIN_DELAY

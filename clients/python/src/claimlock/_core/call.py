@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import itertools
 import logging
 import random
+from collections.abc import Awaitable
 from typing import Any, Protocol
 
 from google.protobuf.message import Message
@@ -13,6 +15,7 @@ from google.protobuf.message import Message
 from ..errors import CallFailed, DeadlineExceeded, QuotaExceeded, Unauthenticated, Unavailable
 from . import failure
 from .channel import MAX_MESSAGE
+from .limiter import Limiter
 from .transport import Transport
 from .wire import FOREVER, to_wire, wait_of
 
@@ -40,10 +43,13 @@ class Sender(Protocol):
         """Makes one attempt. ``deadline`` is on the loop's clock."""
 
 
-async def call(transport: Transport, sender: Sender, name: str, message: Any, timeout: float) -> Any:
+async def call(
+    transport: Transport, sender: Sender, name: str, message: Any, timeout: float, wait_end: float | None
+) -> Any:
     """Calls the server, retrying for ``timeout`` seconds while it is unreachable or the tenant is over quota.
 
     The message's ``wait`` extends the deadline. Each retry requests only the remaining wait.
+    ``wait_end`` is when the caller's whole wait ends. A call that has one is not new work, even if it has passed.
 
     Raises:
         CallFailed: the call timed out or was rejected.
@@ -60,19 +66,26 @@ async def call(transport: Transport, sender: Sender, name: str, message: Any, ti
     deadline = waits_until + min(timeout, FOREVER)
     budget = RetryBudget(timeout, deadline, waits=waits > 0, now=began, endpoints=len(transport.config.endpoints))
     earlier: CallFailed | None = None
-    while True:
+    is_new_work = name in ("Claim", "AcquireLock") and waits <= 0 and wait_end is None
+    limiter = transport.limiter if is_new_work else None
+    for attempt in itertools.count():
         tried = loop.time()
         until = deadline if waits > 0 else attempt_deadline(began, tried, deadline, size)
         identity = transport.identity_generation
+        if limiter and not limiter.start(tried, attempt == 0):
+            raise failure.shed()
         try:
-            return await sender.call(name, message, until)
+            sending = sender.call(name, message, until)
+            return await (_report(limiter, tried, sending) if limiter else sending)
         except (Unavailable, QuotaExceeded) as failed:
             # A call rejected by a quota had no effect, and the server says when to retry.
             is_over_quota = isinstance(failed, QuotaExceeded)
             is_retryable = not (transport.is_closed or (is_over_quota and failed.retry_after is None))
             responded = bool(failed.reason) and not is_over_quota
+            if failed.reason == failure.OVERLOADED and wait_end is not None:
+                deadline = budget.extend(min(loop.time() + (failed.retry_after or 0.0), wait_end))
             pause = budget.pause(tried, loop.time(), failed.retry_after, responded) if is_retryable else None
-            if pause is None:
+            if pause is None or (failed.reason == failure.OVERLOADED and limiter and not limiter.may_retry()):
                 failed.nothing_happened = failed.nothing_happened and earlier is None
                 raise
             log.debug("retrying %s in %.3f s: %s", name, pause, failed)
@@ -101,6 +114,17 @@ async def call(transport: Transport, sender: Sender, name: str, message: Any, ti
             set_remaining_wait(message, waits_until - loop.time())
 
 
+async def _report(limiter: Limiter, sent: float, attempt: Awaitable[Any]) -> Any:
+    clock = asyncio.get_running_loop().time
+    try:
+        response = await attempt
+    except BaseException as error:
+        limiter.finish(clock(), sent, error)
+        raise
+    limiter.finish(clock(), sent, None)
+    return response
+
+
 def attempt_deadline(began: float, now: float, deadline: float, size: int) -> float:
     """Splits a call's time into growing attempts, so that it can both leave a frozen server and outlast a slow one."""
     limit = max(ATTEMPT_TIMEOUT, size / _MIN_BYTES_PER_SECOND, now - began)
@@ -124,6 +148,12 @@ class RetryBudget:
         self._last_contact = now
         self._endpoints = endpoints
         self._backoff = Backoff(endpoints)
+
+    def extend(self, start: float) -> float:
+        """Restarts the call timeout at ``start``, and returns the new deadline."""
+        self._last_contact = max(self._last_contact, start)
+        self._limit = max(self._limit, start + min(self._timeout, FOREVER))
+        return self._limit
 
     def pause(self, tried: float, now: float, retry_after: float | None, responded: bool = False) -> float | None:
         """The delay before the next attempt, or None to stop retrying. ``responded`` means a server sent the error."""

@@ -124,7 +124,8 @@ class Core:
             while True:
                 sent = connection.runtime.loop.time()
                 _set_wait(message, wait)
-                response: pb.ClaimResponse = await connection.call("Claim", message)
+                end = wait.end(pending.was_granted)
+                response: pb.ClaimResponse = await connection.call("Claim", message, wait_end=end)
                 which = response.WhichOneof("outcome")
                 if which == "in_flight" and not wait.is_exhausted():
                     await wait.pause(wire.from_wire(response.in_flight.retry_after))
@@ -165,7 +166,8 @@ class Core:
             while True:
                 sent = connection.runtime.loop.time()
                 _set_wait(message, waiting)
-                response: pb.AcquireLockResponse = await connection.call("AcquireLock", message)
+                end = waiting.end(pending.was_granted)
+                response: pb.AcquireLockResponse = await connection.call("AcquireLock", message, wait_end=end)
                 which = response.WhichOneof("outcome")
                 if which == "held" and not waiting.is_exhausted():
                     await waiting.pause(wire.from_wire(response.held.retry_after))

@@ -58,7 +58,13 @@ class Connection:
         return self._keep_alive
 
     async def call(
-        self, name: str, message: Any, *, timeout: float | None = None, deadline: float | None = None
+        self,
+        name: str,
+        message: Any,
+        *,
+        timeout: float | None = None,
+        deadline: float | None = None,
+        wait_end: float | None = None,
     ) -> Any:
         """Sends the message, retrying for ``timeout`` seconds or until ``deadline`` on the loop's clock.
 
@@ -67,7 +73,8 @@ class Connection:
         """
         if deadline is not None:
             timeout = max(deadline - self.runtime.loop.time(), 0.0)
-        return await call.call(self.transport, self.sender, name, message, self.timeout if timeout is None else timeout)
+        timeout = self.timeout if timeout is None else timeout
+        return await call.call(self.transport, self.sender, name, message, timeout, wait_end)
 
     def call_in_background(self, name: str, message: Any) -> None:
         """Sends a best-effort release or abandon call."""

@@ -142,6 +142,12 @@ def deadline_exceeded(endpoint: str) -> CallFailed:
     return failure("DEADLINE_EXCEEDED", "deadline exceeded", Details(), endpoint)
 
 
+def shed() -> CallFailed:
+    text = "server overloaded: the client's concurrency limit was reached; the request was not sent"
+    kind = ErrorKind.UNAVAILABLE
+    return Unavailable(text, kind=kind, code="UNAVAILABLE", reason=OVERLOADED, retry_after=0.5, nothing_happened=True)
+
+
 def stream_is_down() -> CallFailed:
     """An ``end_on_close`` lease has no stream to renew on."""
     return Unavailable("KeepAlive stream is down", kind=ErrorKind.UNAVAILABLE, code="UNAVAILABLE")

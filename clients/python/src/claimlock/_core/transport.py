@@ -17,6 +17,7 @@ from ..v1 import coordination_pb2 as pb
 from . import endpoints, failure, trace
 from .channel import Channel, Metadata, Route
 from .credential import Credential, check_header
+from .limiter import Limiter
 from .stream import Stream, post
 from .tls import TlsFiles
 from .wire import wait_of
@@ -42,6 +43,7 @@ class ChannelConfig:
         self.tls = TlsFiles(settings) if self.endpoints[0].is_tls else None
         self.credential = Credential(settings)
         self.use_pipeline = settings.pipeline
+        self.load_shedding = settings.load_shedding
         self.traceparent = check_header("traceparent", settings.traceparent)
 
 
@@ -54,6 +56,7 @@ class Transport:
 
     def __init__(self, config: ChannelConfig, loop: asyncio.AbstractEventLoop) -> None:
         self.config = config
+        self.limiter = Limiter() if config.load_shedding else None
         self.is_closed = False
         self._loop = loop
         self._pid = os.getpid()

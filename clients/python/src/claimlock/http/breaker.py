@@ -36,8 +36,11 @@ class Breaker:
         try:
             result = await call
         except CallFailed as error:
-            # A copy has no traceback, which would keep the request alive.
-            self.outage = failure.clone(error) if error.kind in _UNREACHABLE else None
+            if error.reason != failure.OVERLOADED:
+                # A copy has no traceback, which would keep the request alive.
+                self.outage = failure.clone(error) if error.kind in _UNREACHABLE else None
+            elif not error.nothing_happened:  # The server sent it, not the limiter.
+                self.outage = None
             raise
         self.outage = None
         return result

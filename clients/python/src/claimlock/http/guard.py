@@ -17,11 +17,10 @@ from typing import Any, Generic, TypeVar
 from .. import outcome
 from .._core import transaction, wire
 from .._core.effect import refused_by
-from .._core.failure import UNKNOWN_OUTCOME
+from .._core.failure import OVERLOADED, UNKNOWN_OUTCOME
 from ..client import Claim
 from ..errors import CallFailed, ClaimlockError, ErrorKind, Loss
 from ..request import Effect, OnLeaseOver, Request, Response
-from ..v1 import coordination_pb2 as pb
 from . import redirect
 from .breaker import breaker_of
 from .client_adapter import C, ClientAdapter
@@ -216,9 +215,10 @@ class Guard(Generic[R, C]):
         outer.asked = replace(outer.asked, on_lease_over=OnLeaseOver.MARK_UNCERTAIN)
         message, core = wire.claim_request(outer.asked), outer.claim._core
         message.claim_token = outer.claim.token
+        message.tenant = message.tenant or core.settings.tenant
         message.ClearField("wait")
         try:
-            reply = await self._adapter.wait(core, lambda: core.call("Claim", message, pb.ClaimResponse, None))
+            reply = await self._adapter.wait(core, lambda: core.connection().call("Claim", message, wait_end=0.0))
         except ClaimlockError as error:
             return await self._refused(subject, error, outer.fail_open)
         if reply.HasField("claimed"):
@@ -298,8 +298,8 @@ class Guard(Generic[R, C]):
             refusal = await self._misconfigured(subject, error)
             return None if fail_open and error.kind not in _NEVER_FAIL_OPEN else refusal
         await self.store_error(subject, problem, error)
-        # Fail open only for outages. A quota error or an unknown outcome means that the server responded.
-        if fail_open and problem is not Problem.QUOTA and error.reason != UNKNOWN_OUTCOME:
+        # Fail open only for outages. A quota error, overload or an unknown outcome means that the server is up.
+        if fail_open and problem is not Problem.QUOTA and error.reason not in (UNKNOWN_OUTCOME, OVERLOADED):
             return None
         match problem:
             case Problem.QUOTA:
@@ -474,7 +474,8 @@ class Execution(Generic[R, C]):
         guard, subject = self._guard, self.subject
         await guard.call_hook(guard.options.on_lost, subject, Problem.LOST.kind)
         try:
-            attempt = await self._adapter.begin(replace(self.asked, token=self.claim.token, wait=0.0))
+            # The work is done, so this call must not be shed. Any wait exempts it, even one too short to be sent.
+            attempt = await self._adapter.begin(replace(self.asked, token=self.claim.token, wait=0.001))
             match attempt:
                 case outcome.Replay(stored) if stored is not None:
                     return (await guard.replay(subject, stored)).response

@@ -1,0 +1,56 @@
+"""The adaptive concurrency limit and the retry budget for new work. See docs/capacity.md."""
+
+from __future__ import annotations
+
+import math
+
+from ..errors import CallFailed
+from . import failure
+
+# Calls beyond a connection's streams queue in the client, where the server cannot reject them.
+_MAX_STREAMS = 1000
+_MIN_LIMIT, _MAX_RETRIES = 8, 50
+_FAST, _SLOW, _ACTIVE_FOR = 0.25, 0.5, 3.0
+
+
+class Limiter:
+    """Times are in seconds. Use only on the core's loop."""
+
+    def __init__(self) -> None:
+        self._in_flight = self._limit = self._retries = 0.0
+        self._active_until = self._lowered_at = self._last_success = self._steady_since = -math.inf
+        self._was_shed = False
+
+    def start(self, now: float, is_first: bool) -> bool:
+        """Returns False to shed the attempt. Otherwise, the caller must call ``finish``."""
+        if is_first and now < self._active_until and self._in_flight >= self._limit:
+            self._was_shed = True
+            return False
+        self._in_flight += 1
+        return True
+
+    def finish(self, now: float, sent: float, error: BaseException | None) -> None:
+        is_overloaded = isinstance(error, CallFailed) and error.reason == failure.OVERLOADED
+        if error is None:
+            if now - self._last_success > _SLOW:
+                self._steady_since = now  # A pause of the server is an outage, not a queue.
+            self._last_success = now
+            is_overloaded = self._in_flight > _MAX_STREAMS and now - max(sent, self._steady_since) > _SLOW
+            if now < self._active_until:
+                self._retries = min(_MAX_RETRIES, self._retries + 0.1)
+                self._limit += 0.1 if now - sent < _FAST else 1 / self._limit
+                if self._was_shed:
+                    self._was_shed, self._active_until = False, now + _ACTIVE_FOR
+        if is_overloaded:
+            if now >= self._active_until:
+                self._limit, self._retries, self._lowered_at = _MAX_STREAMS, _MAX_RETRIES, -math.inf
+            if sent >= self._lowered_at:  # Once per round trip.
+                self._limit, self._lowered_at = max(_MIN_LIMIT, min(self._limit, self._in_flight) / 2), now
+            self._active_until = now + _ACTIVE_FOR
+        self._in_flight -= 1
+
+    def may_retry(self) -> bool:
+        if self._retries < 1:
+            return False
+        self._retries -= 1
+        return True
