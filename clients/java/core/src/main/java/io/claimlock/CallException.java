@@ -84,6 +84,17 @@ public final class CallException extends ClaimlockException {
     };
   }
 
+  /** Whether the server or this client shed the call. Never skip protection because of it. */
+  public boolean isOverload() {
+    return reason.equals("OVERLOADED");
+  }
+
+  static CallException shed() {
+    String message =
+        "server overloaded: the client's concurrency limit was reached; the request was not sent";
+    return new CallException(Kind.UNAVAILABLE, message, "OVERLOADED", Duration.ofMillis(500), null);
+  }
+
   static CallException unknownOutcome(String method) {
     return new CallException(
         Kind.INTERNAL, "unknown outcome in " + method + " response; upgrade this client");

@@ -1,6 +1,8 @@
 package io.claimlock;
 
 import com.google.protobuf.Message;
+import io.claimlock.v1.AcquireLockRequest;
+import io.claimlock.v1.ClaimRequest;
 import io.claimlock.v1.CoordinationServiceGrpc;
 import io.claimlock.v1.RenewClaimRequest;
 import io.claimlock.v1.RenewLockRequest;
@@ -125,7 +127,10 @@ public final class Claimlock implements AutoCloseable {
    */
   public <Q extends Message, R> R call(MethodDescriptor<Q, R> method, Q request, Duration timeout) {
     long nanos = timeout == null ? session.rpc.callTimeout : timeout.toNanos();
-    return session.rpc.new Call<>(method, wait -> request, nanos).send(0);
+    boolean isNewWork =
+        (request instanceof ClaimRequest claim && Durations.nanos(claim.getWait()) == 0)
+            || (request instanceof AcquireLockRequest lock && Durations.nanos(lock.getWait()) == 0);
+    return session.rpc.new Call<>(method, wait -> request, nanos).send(0, isNewWork);
   }
 
   /**

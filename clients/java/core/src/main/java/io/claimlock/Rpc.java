@@ -39,16 +39,18 @@ final class Rpc {
   final Channels channels;
   final long callTimeout;
   private final BearerToken token;
+  private final Limiter limiter;
   private volatile boolean isClosed;
 
   Rpc(Settings settings) {
     callTimeout = settings.callTimeout.toNanos();
     token = new BearerToken(settings);
+    limiter = settings.loadShedding ? new Limiter() : null;
     channels = new Channels(settings);
   }
 
   <Q extends Message, R> R call(MethodDescriptor<Q, R> method, Q request) {
-    return new Call<>(method, wait -> request, callTimeout).send(0);
+    return new Call<>(method, wait -> request, callTimeout).send(0, false);
   }
 
   /** Adds the metadata of every call and stream. */
@@ -120,7 +122,8 @@ final class Rpc {
     }
 
     /** Sends the request. The wait extends the deadline, and each retry has what is left of it. */
-    R send(long wait) {
+    R send(long wait, boolean isNewWork) {
+      boolean isLimited = isNewWork && limiter != null;
       long started = now();
       long limit = started + wait + timeout;
       long lastContact = started;
@@ -132,15 +135,24 @@ final class Rpc {
         long deadline = waitLeft > 0 ? limit : attemptDeadline(request, started, limit);
         ManagedChannel channel = channels.get();
         String bearer = token.get();
-        CallException latest;
+        if (isLimited && !limiter.start(sentAt, failure == null)) {
+          throw CallException.shed();
+        }
+        CallException latest = null;
+        R response = null;
         try {
-          return attempt(channel, request, deadline);
+          response = attempt(channel, request, deadline);
+          return response;
         } catch (StatusRuntimeException e) {
           if (Thread.currentThread().isInterrupted()) {
             mayHaveEffect = true;
             throw interrupted();
           }
           latest = CallException.from(e.getStatus(), e.getTrailers(), now() >= deadline);
+        } finally {
+          if (isLimited) {
+            limiter.finish(now(), sentAt, response != null, latest != null && latest.isOverload());
+          }
         }
         mayHaveEffect |= wasSent && !latest.isRejection();
         report(channel, latest);
@@ -157,7 +169,7 @@ final class Rpc {
           failures = wasWaiting ? 0 : failures;
         }
         long slack = Math.min(limit, lastContact + timeout) - now() - retryAfter;
-        if (slack < MIN_ATTEMPT_TIME) {
+        if (slack < MIN_ATTEMPT_TIME || (isLimited && latest.isOverload() && !limiter.mayRetry())) {
           throw failure;
         }
         // The server keeps a waiter's queue position for only 3 s.

@@ -71,12 +71,12 @@ final class Session {
       throw Rpc.closed();
     }
     try {
-      R response = call.send(nanos(wait));
+      R response = call.send(nanos(wait), nanos(wait) == 0);
       Duration left = leaseLeft.apply(response);
       if (left != null && now() - call.sentAt > nanos(left) / 3) {
         // After a long wait or a slow response, it is not known when the lease began. A repeated
         // request returns what is left of it.
-        R repeated = call.send(0);
+        R repeated = call.send(0, false);
         left = leaseLeft.apply(repeated);
         response = left == null ? repeated : response;
       }

@@ -26,6 +26,7 @@ public final class Settings {
   Path clientCertFile;
   Path clientKeyFile;
   Duration callTimeout = Duration.ofSeconds(10);
+  boolean loadShedding = true;
   Consumer<ManagedChannelBuilder<?>> channelCustomizer = builder -> {};
 
   /** The defaults, regardless of the environment. */
@@ -101,6 +102,12 @@ public final class Settings {
       throw new IllegalArgumentException("call timeout must be positive, got " + timeout);
     }
     callTimeout = timeout;
+    return this;
+  }
+
+  /** Whether to limit new claims and locks while the server is overloaded. Default: true. */
+  public Settings loadShedding(boolean enabled) {
+    loadShedding = enabled;
     return this;
   }
 

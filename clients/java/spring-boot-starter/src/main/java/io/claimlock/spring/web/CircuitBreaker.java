@@ -26,7 +26,7 @@ final class CircuitBreaker {
     try {
       return call.get();
     } catch (CallException e) {
-      if (e.isOutage() && outage.compareAndSet(null, e)) {
+      if (e.isOutage() && !e.isOverload() && outage.compareAndSet(null, e)) {
         var probe = new Thread(this::awaitRecovery, "claimlock-probe");
         probe.setDaemon(true);
         probe.start();
@@ -52,7 +52,7 @@ final class CircuitBreaker {
       client.ping(PROBE_TIMEOUT);
       return false;
     } catch (CallException e) {
-      return e.isOutage();
+      return e.isOutage() && !e.isOverload();
     }
   }
 }

@@ -237,8 +237,9 @@ final class Execution implements AsyncListener {
       filter.notify(Event.LOST, request, e);
     }
     try {
+      // The work is done, so this call must not be shed. Any wait exempts it.
       ClaimResult result =
-          filter.client.claim(claimOptions.token(claim.token()).maxWait(Duration.ZERO));
+          filter.client.claim(claimOptions.token(claim.token()).maxWait(Duration.ofNanos(1)));
       if (result instanceof ClaimResult.Replay replay && replay.response().isPresent()) {
         return filter.replay(request, replay, issuer);
       }

@@ -232,7 +232,7 @@ public final class IdempotencyFilter extends HttpFilter {
 
   private void rejectUnlessOpen(HttpServletRequest request, CallException e, boolean failOpen)
       throws Rejection {
-    if (failOpen && e.isOutage()) {
+    if (failOpen && e.isOutage() && !e.isOverload()) {
       notify(Event.STORE_ERROR, request, e);
       return;
     }

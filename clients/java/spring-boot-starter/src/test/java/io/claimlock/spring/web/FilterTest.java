@@ -2,6 +2,12 @@ package io.claimlock.spring.web;
 
 import static org.assertj.core.api.Assertions.assertThat;
 
+import com.google.protobuf.Any;
+import com.google.protobuf.Duration;
+import com.google.rpc.Code;
+import com.google.rpc.ErrorInfo;
+import com.google.rpc.RetryInfo;
+import com.google.rpc.Status;
 import io.claimlock.Claim;
 import io.claimlock.ClaimOptions;
 import io.claimlock.Claimlock;
@@ -9,7 +15,14 @@ import io.claimlock.LockHeldException;
 import io.claimlock.LockOptions;
 import io.claimlock.TestServer;
 import io.claimlock.spring.Locked;
+import io.claimlock.spring.SettingsCustomizer;
 import io.claimlock.v1.StoredResponse;
+import io.grpc.CallOptions;
+import io.grpc.Channel;
+import io.grpc.ClientCall;
+import io.grpc.ClientInterceptor;
+import io.grpc.MethodDescriptor;
+import io.grpc.protobuf.StatusProto;
 import jakarta.servlet.http.HttpServletRequest;
 import jakarta.servlet.http.HttpServletResponse;
 import java.net.URI;
@@ -64,12 +77,31 @@ class FilterTest {
   private static final HttpClient http = HttpClient.newHttpClient();
   private static ConfigurableApplicationContext context;
   private static Claimlock client;
+  private static volatile boolean isOverloaded;
   private final String key = UUID.randomUUID().toString();
 
   @EnableAutoConfiguration
   @EnableMethodSecurity
   @Import({Advised.class, Plain.class})
-  static class Application implements WebMvcConfigurer, HandlerInterceptor {
+  static class Application implements WebMvcConfigurer, HandlerInterceptor, ClientInterceptor {
+    @Bean
+    SettingsCustomizer overload() {
+      return settings -> settings.customizeChannel(channel -> channel.intercept(this));
+    }
+
+    @Override
+    public <Q, R> ClientCall<Q, R> interceptCall(
+        MethodDescriptor<Q, R> method, CallOptions options, Channel next) {
+      if (isOverloaded && method.getFullMethodName().endsWith("/Claim")) {
+        var reason = Any.pack(ErrorInfo.newBuilder().setReason("OVERLOADED").build());
+        var status = Status.newBuilder().setCode(Code.UNAVAILABLE_VALUE).addDetails(reason);
+        var delay = RetryInfo.newBuilder().setRetryDelay(Duration.newBuilder().setSeconds(60));
+        status.addDetails(Any.pack(delay.build()));
+        throw StatusProto.toStatusRuntimeException(status.build());
+      }
+      return next.newCall(method, options);
+    }
+
     @Bean
     SecurityFilterChain security(HttpSecurity http) throws Exception {
       return http.oauth2ResourceServer(
@@ -186,6 +218,7 @@ class FilterTest {
             "--claimlock.endpoint=" + TestServer.throwaway().endpoint(),
             "--claimlock.http.paths=/**",
             "--claimlock.http.methods=post",
+            "--claimlock.http.fail-open=true",
             "--claimlock.http.on-lease-over=mark-uncertain");
     client = context.getBean(Claimlock.class);
     client.lock(LockOptions.resource("busy"));
@@ -246,6 +279,15 @@ class FilterTest {
   void checksTheIssuerIfTheScopeHasTheName(String scope, int status) throws Exception {
     post("/plain?status=201&as=" + scope, "jwt.a");
     assertThat(post("/plain?status=201&as=" + scope, "jwt.b").statusCode()).isEqualTo(status);
+  }
+
+  @Test
+  void overloadDoesNotFailOpen() throws Exception {
+    isOverloaded = true;
+    int status = post("/plain?status=201", "jwt.a").statusCode();
+    isOverloaded = false;
+    assertThat(status).isEqualTo(503);
+    assertThat(post("/plain?status=201", "jwt.a").statusCode()).isEqualTo(201);
   }
 
   @Test

@@ -1,0 +1,66 @@
+package io.claimlock;
+
+/** The adaptive concurrency limit and the retry budget for new work. See docs/capacity.md. */
+final class Limiter {
+  /** Calls beyond a connection's streams queue in the client, where no server can reject them. */
+  private static final int MAX_STREAMS = 1000;
+
+  private static final int MIN_LIMIT = 8;
+  private static final int MAX_RETRIES = 50;
+  private static final long FAST = 250 * Durations.MILLISECOND;
+  private static final long SLOW = 500 * Durations.MILLISECOND;
+  private static final long ACTIVE_FOR = 3 * Durations.SECOND;
+
+  private int inFlight;
+  private double limit;
+  private double retries;
+  private boolean wasShed;
+  private long activeUntil;
+  private long loweredAt;
+  private long lastSuccess = -Durations.SECOND;
+  private long steadySince;
+
+  /** Returns false to shed the attempt. Otherwise, the caller must call {@link #finish}. */
+  synchronized boolean start(long now, boolean isFirst) {
+    if (isFirst && now < activeUntil && inFlight >= limit) {
+      wasShed = true;
+      return false;
+    }
+    inFlight++;
+    return true;
+  }
+
+  synchronized void finish(long now, long sent, boolean isResponse, boolean isOverloaded) {
+    if (isResponse) {
+      // A pause of the server is an outage, not a queue.
+      steadySince = now - lastSuccess > SLOW ? now : steadySince;
+      lastSuccess = now;
+      isOverloaded = inFlight > MAX_STREAMS && now - Math.max(sent, steadySince) > SLOW;
+      if (now < activeUntil) {
+        retries = Math.min(MAX_RETRIES, retries + 0.1);
+        limit += now - sent < FAST ? 0.1 : 1 / limit;
+        activeUntil = wasShed ? now + ACTIVE_FOR : activeUntil;
+        wasShed = false;
+      }
+    }
+    if (isOverloaded) {
+      if (now >= activeUntil) {
+        limit = MAX_STREAMS;
+        retries = MAX_RETRIES;
+        loweredAt = 0;
+      }
+      if (sent >= loweredAt) { // Once per round trip.
+        limit = Math.max(MIN_LIMIT, Math.min(limit, inFlight) / 2);
+        loweredAt = now;
+      }
+      activeUntil = now + ACTIVE_FOR;
+    }
+    inFlight--;
+  }
+
+  synchronized boolean mayRetry() {
+    boolean mayRetry = retries >= 1;
+    retries -= mayRetry ? 1 : 0;
+    return mayRetry;
+  }
+}

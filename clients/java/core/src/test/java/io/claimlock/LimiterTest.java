@@ -1,0 +1,28 @@
+package io.claimlock;
+
+import static io.claimlock.Durations.MILLISECOND;
+import static java.util.stream.IntStream.range;
+import static org.assertj.core.api.Assertions.assertThat;
+
+import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.CsvSource;
+
+class LimiterTest {
+  /** Calls start at 0 ms. Three end a gap apart, with a rejection or a response. The rest fail. */
+  @ParameterizedTest
+  @CsvSource({
+    "halved once and raised, 100, 2, 1, 2000, 51",
+    "lifted, 100, 2, 1, 3100, 5000",
+    "queue in the client, 2000, 0, 400, 2000, 500",
+    "paused server, 2000, 0, 600, 2000, 5000"
+  })
+  void limit(String name, int calls, int rejected, long gap, long at, int limit) {
+    var limiter = new Limiter();
+    range(0, calls).forEach(i -> limiter.start(0, true));
+    for (int i = 1; i <= calls; i++) {
+      limiter.finish(Math.min(i, 3) * gap * MILLISECOND, 0, i > rejected && i <= 3, i <= rejected);
+    }
+    assertThat(range(0, 5000).filter(i -> limiter.start(at * MILLISECOND, true))).hasSize(limit);
+    assertThat(limiter.start(at * MILLISECOND, false)).as(name).isTrue();
+  }
+}
