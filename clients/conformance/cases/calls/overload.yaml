@@ -1,0 +1,52 @@
+# The concurrency limit and the retry budget: docs/capacity.md#client-libraries.
+
+- name: only overload sheds calls, and only new work
+  standIn:
+    Claim: [silence]
+    AcquireLock:
+      - &acquired {response: {acquired: {lockToken: one-execution-0001, fencingToken: "1", leaseLeft: 300s}}}
+      - status: {code: UNAVAILABLE, reason: STORE_UNAVAILABLE, retryAfterMs: 60000}
+      - status: {code: UNAVAILABLE, reason: OVERLOADED, retryAfterMs: 60000}
+      - *acquired
+    ReleaseLock: [response: {released: {}}]
+    Complete: [response: {completed: {}}]
+  steps: [
+    {do: call, with: &acquire {method: AcquireLock, request: {resource: r}}, ok: {}},
+    # Eight calls fill the minimum limit. A timeout below 5 s is not split into attempts.
+    &fill {do: call, with: {method: Claim, request: {key: k}, timeoutMs: 4900}, started: fill},
+    *fill, *fill, *fill, *fill, *fill, *fill, *fill, {asked: Claim, times: 8},
+    {do: call, with: *acquire, error: {reason: STORE_UNAVAILABLE}},
+    {do: call, with: *acquire, error: {reason: OVERLOADED, retryAfterMs: 60000}},
+    {do: call, with: *acquire, error: &shed {kind: UNAVAILABLE, reason: OVERLOADED, retryAfterMs: 500}},
+    {do: tryLock, with: {as: l, resource: r}, error: *shed},
+    {do: begin, with: {as: c, key: k}, error: *shed},
+    {do: lock, with: {as: l, resource: r, waitMs: 60000}, ok: {outcome: acquired}},
+    {do: release, with: {of: l}, ok: {outcome: released}},
+    {do: call, with: {method: Complete, request: {key: k}}, ok: {completed: {$present: true}}},
+    {asked: Claim, times: 8}, {asked: AcquireLock, times: 4}, {asked: Abandon, times: 0}, {asked: ReleaseLock, times: 1}]
+
+- name: overload is retried 50 times per client
+  callTimeout: 120
+  standIn:
+    Claim: [status: {code: UNAVAILABLE, reason: OVERLOADED}]
+  steps: [
+    &spend {do: call, with: &claim {method: Claim, request: {key: k}}, started: spend},
+    *spend, *spend, *spend, *spend, *spend, *spend, {asked: Claim, times: 57},
+    {do: call, with: *claim, error: {kind: UNAVAILABLE, reason: OVERLOADED}},
+    {asked: Claim, times: 58}]
+
+- name: a waiter outlasts an overload longer than the call timeout
+  callTimeout: 2
+  standIn:
+    AcquireLock: [&overloaded {status: {code: UNAVAILABLE, reason: OVERLOADED, retryAfterMs: 1100}}, *overloaded, *acquired]
+    Claim: [*overloaded, *overloaded, response: {mismatch: {}}]
+  steps:
+    - {do: lock, with: {as: l, resource: r, waitMs: 60000}, ok: {outcome: acquired}}
+    - {do: begin, with: {as: c, key: k, waitMs: 60000}, ok: {outcome: mismatch}}
+
+- name: a timeout does not hide an overload
+  callTimeout: 3
+  standIn:
+    Claim: [*overloaded, status: {code: DEADLINE_EXCEEDED}]
+  steps:
+    - {do: begin, with: {as: c, key: k}, error: {kind: UNAVAILABLE, reason: OVERLOADED}}
