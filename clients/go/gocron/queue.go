@@ -31,7 +31,7 @@ func (q *queue) enter(job string) {
 	}
 	if last := q.called[job]; q.idle.After(last) {
 		// No tick up to the last call is still queued. Another scheduler may have started that call's tick just after it.
-		q.matched[job] = max(q.matched[job], q.created.UnixMilli(), last.Add(q.idleGap/4).UnixMilli())
+		q.matched[job] = max(q.matched[job], q.created.UnixMilli()-1, last.Add(q.idleGap/4).UnixMilli())
 	}
 }
 
