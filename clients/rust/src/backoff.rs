@@ -34,7 +34,7 @@ pub(crate) fn attempt_deadline(
 }
 
 /// Decides whether and when a call is retried.
-pub(crate) struct RetryBudget {
+pub(crate) struct RetrySchedule {
     /// The maximum time without contact with the server.
     call_timeout: Duration,
     /// The overall deadline, including the wait.
@@ -44,7 +44,7 @@ pub(crate) struct RetryBudget {
     backoff: Backoff,
 }
 
-impl RetryBudget {
+impl RetrySchedule {
     pub(crate) fn new(call_timeout: Duration, deadline: Instant, waits: bool) -> Self {
         Self {
             call_timeout,
@@ -173,7 +173,7 @@ mod tests {
     /// The total time spent if every attempt fails after `lasting`.
     fn tried_for(waits: Duration, lasting: Duration) -> Duration {
         let started = Instant::now();
-        let mut retries = RetryBudget::new(TIMEOUT, started + waits + TIMEOUT, !waits.is_zero());
+        let mut retries = RetrySchedule::new(TIMEOUT, started + waits + TIMEOUT, !waits.is_zero());
         let mut now = started;
         loop {
             let tried = now;
@@ -211,7 +211,7 @@ mod tests {
     fn waiter_retries_before_losing_position() {
         let started = Instant::now();
         let far = time::later(started, Duration::MAX);
-        let mut retries = RetryBudget::new(Duration::MAX, far, true);
+        let mut retries = RetrySchedule::new(Duration::MAX, far, true);
         for _ in 0..40 {
             let pause = retries.pause(started, started, Some(Duration::from_millis(100)));
             let pause = pause.expect("there is time");

@@ -1,7 +1,8 @@
 //! The low-level RPC methods, with deadlines and retries.
 
-use crate::backoff::{RetryBudget, attempt_deadline};
+use crate::backoff::{RetrySchedule, attempt_deadline};
 use crate::failure::{Failure, FailureKind};
+use crate::limiter::Limiter;
 use crate::proto;
 use crate::proto::admin_service_client::AdminServiceClient;
 use crate::proto::coordination_service_client::CoordinationServiceClient;
@@ -45,7 +46,8 @@ macro_rules! calls {
                     };
                     // Admin calls have no token, so repeating a slow one could hit the next holder.
                     let has_token = stringify!($service) == "CoordinationServiceClient";
-                    self.call(waits, has_token, request, set_wait, |deadline, request| async move {
+                    let is_new_work = waits.is_zero() && !stringify!($($wait)?).is_empty();
+                    self.call(waits, has_token, is_new_work, request, set_wait, |deadline, request| async move {
                         let _wait = Duration::ZERO $(+ time::from_wire(request.$wait))?;
                         $(let started = Instant::now();
                         if let Some(response) = self.call_pipelined(deadline, || Call::$call(request.clone())).await {
@@ -142,6 +144,7 @@ impl Client {
         &self,
         waits: Duration,
         times_out_attempts: bool,
+        is_new_work: bool,
         mut message: M,
         set_wait: impl Fn(&mut M, Duration),
         try_once: impl Fn(Instant, M) -> S,
@@ -156,24 +159,38 @@ impl Client {
         let started = Instant::now();
         let waits_until = time::later(started, waits);
         let deadline = time::later(waits_until, self.call_timeout);
-        let mut retries = RetryBudget::new(self.call_timeout, deadline, !waits.is_zero());
+        let mut retries = RetrySchedule::new(self.call_timeout, deadline, !waits.is_zero());
         let mut earlier = None;
+        let limiter = (is_new_work && self.sheds_load).then_some(&self.shared.limiter);
+        let mut is_first = true;
         loop {
             let tried = Instant::now();
+            let slot =
+                limiter.map(|limiter| limiter.start(tried, is_first).ok_or_else(Failure::shed));
+            let slot = slot.transpose()?;
+            is_first = false;
             let credential = self.shared.credential_generation();
             let limit = match waits.is_zero() && times_out_attempts {
                 true => attempt_deadline(started, tried, deadline, size),
                 false => deadline,
             };
-            match try_once(limit, message.clone()).await {
+            let result = try_once(limit, message.clone()).await;
+            let is_overload = result.as_ref().is_err_and(Failure::is_overload);
+            match slot {
+                Some(slot) if result.is_ok() => slot.on_response(Instant::now()),
+                Some(slot) if is_overload => slot.on_overload(Instant::now()),
+                slot => drop(slot),
+            }
+            match result {
                 Ok(response) => return Ok(response),
                 Err(mut failure) if failure.is_retryable() => {
                     if failure.kind == FailureKind::Unavailable && failure.is_from_server() {
                         let delay = failure.retry_after.unwrap_or_default();
                         retries.record_contact(time::later(Instant::now(), delay));
                     }
-                    let Some(pause) = retries.pause(tried, Instant::now(), failure.retry_after)
-                    else {
+                    let pause = retries.pause(tried, Instant::now(), failure.retry_after);
+                    let has_budget = || !is_overload || limiter.is_none_or(Limiter::may_retry);
+                    let Some(pause) = pause.filter(|_| has_budget()) else {
                         failure.earlier_attempt_may_have_applied = earlier.is_some();
                         return Err(failure);
                     };

@@ -74,14 +74,21 @@ impl Client {
             message.claim_token = crate::new_token();
         }
         let abandoning = abandon(self.clone(), rollback_request(&message));
-        let pending = PendingGrant::new(self, is_generated_token, abandoning);
+        let mut pending = PendingGrant::new(self, is_generated_token, abandoning);
         let mut wait = WaitBudget::for_claim(request.wait);
         let mut first = None;
         loop {
             message.wait = wait.next_wait();
             let sent = Instant::now();
-            let response = match self.claim(message.clone()).await {
+            let is_new_work = request.wait.is_zero() && first.is_none();
+            let client = self.with_load_shedding(self.sheds_load && is_new_work);
+            let response = match client.claim(message.clone()).await {
                 Ok(response) => response,
+                Err(failure) if failure.is_overload() && !wait.is_exhausted() => {
+                    pending.overload = Some(failure);
+                    wait.pause(None).await;
+                    continue;
+                }
                 Err(failure) => return Err(pending.on_failure(failure, first.is_some())),
             };
             let attempt = match response.outcome {

@@ -2,6 +2,7 @@
 
 use crate::credential::CallMetadata;
 use crate::keep_alive::stream::KeepAlive;
+use crate::limiter::Limiter;
 use crate::pipeline::Pipeline;
 use crate::settings::{BadSettings, Settings};
 use crate::transport::{Channel, Channels, Dialer, TlsFiles};
@@ -16,6 +17,7 @@ use tonic::metadata::{Ascii, MetadataValue};
 pub struct Client {
     pub(crate) shared: Arc<Shared>,
     pub(crate) call_timeout: Duration,
+    pub(crate) sheds_load: bool,
     /// Overrides [`Settings::traceparent`] in unary calls.
     pub(crate) traceparent: Option<MetadataValue<Ascii>>,
 }
@@ -25,6 +27,7 @@ pub(crate) struct Shared {
     pub(crate) tenant: String,
     pub(crate) metadata: Arc<CallMetadata>,
     pub(crate) keep_alive: KeepAlive,
+    pub(crate) limiter: Limiter,
     /// `None` unless [`Settings::pipeline`] is set.
     pub(crate) pipeline: Option<Pipeline>,
     /// Cleanup tasks for dropped futures and guards.
@@ -112,11 +115,13 @@ impl Client {
                 tenant: settings.tenant,
                 keep_alive: KeepAlive::new(channels.primary(), metadata.clone()),
                 pipeline: settings.pipeline.then(pipeline),
+                limiter: Limiter::default(),
                 channels,
                 metadata,
                 background: TaskTracker::new(),
             }),
             call_timeout: settings.call_timeout,
+            sheds_load: true,
             traceparent: None,
         })
     }
@@ -126,6 +131,16 @@ impl Client {
     pub fn with_call_timeout(&self, call_timeout: Duration) -> Self {
         Self {
             call_timeout,
+            ..self.clone()
+        }
+    }
+
+    /// Returns a clone with or without load shedding, which is on by default. While the server is
+    /// overloaded, it fails excess claims and acquisitions with `OVERLOADED`, unless they wait.
+    #[must_use]
+    pub fn with_load_shedding(&self, sheds_load: bool) -> Self {
+        Self {
+            sheds_load,
             ..self.clone()
         }
     }

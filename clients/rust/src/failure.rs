@@ -9,6 +9,9 @@ use tonic_types::{ErrorDetails, StatusExt as _};
 
 const DOMAIN: &str = "claimlock";
 const TOO_LARGE: &str = "TOO_LARGE";
+const OVERLOADED: &str = "OVERLOADED";
+const SHED: &str =
+    "server overloaded: the client's concurrency limit was reached; the request was not sent";
 const QUOTA_EXCEEDED: &str = "QUOTA_EXCEEDED";
 /// The error reason for an unknown, expired or revoked credential.
 pub(crate) const CREDENTIAL_INVALID: &str = "CREDENTIAL_INVALID";
@@ -75,8 +78,19 @@ impl Failure {
                 | FailureKind::Unimplemented => true,
                 // Proxies also return RESOURCE_EXHAUSTED, without that guarantee.
                 FailureKind::Quota => self.reason == QUOTA_EXCEEDED,
-                _ => false,
+                _ => self.message == SHED,
             }
+    }
+
+    pub(crate) fn is_overload(&self) -> bool {
+        self.reason == OVERLOADED
+    }
+
+    /// A call over the client's concurrency limit.
+    pub(crate) fn shed() -> Self {
+        let mut details = ErrorDetails::with_error_info(OVERLOADED, DOMAIN, []);
+        details.set_retry_info(Some(Duration::from_millis(500)));
+        Self::from(Status::with_error_details(Code::Unavailable, SHED, details))
     }
 
     /// Quota errors are only retryable if the server suggested a delay.

@@ -66,6 +66,7 @@ pub mod json;
 mod keep_alive;
 mod lease;
 mod lease_events;
+mod limiter;
 mod lock;
 #[cfg(feature = "tower")]
 pub mod middleware;

@@ -233,14 +233,21 @@ impl Client {
             message.lock_token = crate::new_token();
         }
         let releasing = release(self.clone(), release_request(&message));
-        let pending = PendingGrant::new(self, is_generated_token, releasing);
+        let mut pending = PendingGrant::new(self, is_generated_token, releasing);
         let mut wait = WaitBudget::for_lock(lock.wait);
         let mut first = None;
         loop {
             message.wait = wait.next_wait();
             let sent = Instant::now();
-            let response = match self.acquire_lock(message.clone()).await {
+            let is_new_work = lock.wait.is_zero() && first.is_none();
+            let client = self.with_load_shedding(self.sheds_load && is_new_work);
+            let response = match client.acquire_lock(message.clone()).await {
                 Ok(response) => response,
+                Err(failure) if failure.is_overload() && !wait.is_exhausted() => {
+                    pending.overload = Some(failure);
+                    wait.pause(None).await;
+                    continue;
+                }
                 Err(failure) => return Err(pending.on_failure(failure, first.is_some())),
             };
             match response.outcome {

@@ -1,7 +1,7 @@
 //! State of a claim or lock request in progress: its wait budget, and the rollback of a grant that
 //! was never delivered.
 
-use crate::failure::Failure;
+use crate::failure::{Failure, FailureKind};
 use crate::{Client, time};
 use std::pin::Pin;
 use std::time::Duration;
@@ -80,6 +80,8 @@ pub(crate) fn is_stale(sent: Instant, waited: Duration, lease_left: Duration) ->
 /// A guard that rolls back a possible grant in the background if dropped before it is disarmed.
 pub(crate) struct PendingGrant {
     client: Client,
+    /// The `OVERLOADED` error of an earlier RPC, after which the request kept waiting.
+    pub(crate) overload: Option<Failure>,
     rollback: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
 
@@ -92,6 +94,7 @@ impl PendingGrant {
     ) -> Self {
         Self {
             client: client.clone(),
+            overload: None,
             rollback: is_generated_token.then(|| Box::pin(rollback) as _),
         }
     }
@@ -101,8 +104,11 @@ impl PendingGrant {
     }
 
     /// Rolls back, unless the failed RPC certainly had no effect and no earlier one was granted.
-    pub(crate) fn on_failure(self, mut failure: Failure, was_granted: bool) -> Failure {
-        failure.earlier_attempt_may_have_applied |= was_granted;
+    pub(crate) fn on_failure(mut self, mut failure: Failure, was_granted: bool) -> Failure {
+        failure.earlier_attempt_may_have_applied |= was_granted || self.overload.is_some();
+        if failure.kind == FailureKind::DeadlineExceeded {
+            failure = self.overload.take().unwrap_or(failure);
+        }
         if failure.nothing_happened() {
             self.disarm();
         }

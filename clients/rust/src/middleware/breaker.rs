@@ -19,7 +19,11 @@ pub(super) struct Breaker {
 impl Breaker {
     /// Returns whether `result` shows an outage.
     pub(super) fn record<T>(&self, result: &Result<T, Failure>) -> bool {
-        let kind = result.as_ref().err().map(|failure| failure.kind);
+        let failure = result
+            .as_ref()
+            .err()
+            .filter(|failure| !failure.is_overload());
+        let kind = failure.map(|failure| failure.kind);
         let is_outage = matches!(
             kind,
             Some(FailureKind::Unavailable | FailureKind::DeadlineExceeded)

@@ -184,7 +184,7 @@ pub(super) async fn begin(
     let attempt = client.begin_with(request, |_| is_in_flight = true).await;
     layer.breaker.record(&attempt);
     match attempt {
-        Err(failure) if layer.fail_open && !is_in_flight && may_fail_open(failure.kind) => {
+        Err(failure) if layer.fail_open && !is_in_flight && may_fail_open(&failure) => {
             let problem = Problem::from(failure);
             layer.report(problem.kind, problem.cause.as_deref());
             layer.report("failed-open", None);
@@ -195,12 +195,13 @@ pub(super) async fn begin(
 }
 
 /// Excludes the failures that a caller can provoke, or that show that the key is in use.
-fn may_fail_open(kind: FailureKind) -> bool {
+fn may_fail_open(failure: &crate::Failure) -> bool {
     use FailureKind as Kind;
-    !matches!(
-        kind,
-        Kind::Invalid | Kind::Quota | Kind::ResponseLost | Kind::SealingKeyGone | Kind::Defect
-    )
+    !failure.is_overload()
+        && !matches!(
+            failure.kind,
+            Kind::Invalid | Kind::Quota | Kind::ResponseLost | Kind::SealingKeyGone | Kind::Defect
+        )
 }
 
 /// Applies a nested layer's stricter settings to the outer layer's claim.
@@ -224,11 +225,36 @@ async fn join(
         let mut again = held.clone();
         (again.on_lease_over, again.wait) = (inner.on_lease_over, None);
         if !matches!(
-            layer.client.claim(again).await?.outcome,
+            layer
+                .client
+                .with_load_shedding(false)
+                .claim(again)
+                .await?
+                .outcome,
             Some(Outcome::Claimed(_))
         ) {
             return Err(LOST);
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn shed_call_does_not_fail_open() {
+        let client = Client::connect_lazily("http://127.0.0.1:1").expect("a valid endpoint");
+        let (limiter, now) = (&client.shared.limiter, tokio::time::Instant::now());
+        limiter.start(now, true).expect("no limit").on_overload(now);
+        let _slots = [(); 8].map(|()| limiter.start(now, true));
+        let layer =
+            IdempotencyLayer::shared(client.clone(), crate::Policy::TakeOver).fail_open(true);
+        // The second request would find the breaker open.
+        for key in ["a", "b"] {
+            let result = begin(&layer, &client, &crate::Request::new(key)).await;
+            assert!(result.is_err_and(|problem| problem.kind == UNAVAILABLE.kind));
+        }
+    }
 }

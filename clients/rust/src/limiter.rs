@@ -1,0 +1,154 @@
+//! The adaptive concurrency limit and the retry budget for new work (docs/capacity.md).
+
+use std::sync::{Mutex, MutexGuard};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Calls beyond a connection's streams queue in the client, where the server cannot reject them.
+const MAX_STREAMS: f64 = 1000.0;
+const MIN_LIMIT: f64 = 8.0;
+const MAX_RETRIES: f64 = 50.0;
+/// What a response adds to the retry budget and, if it is fast, to the limit.
+const CREDIT: f64 = 0.1;
+const FAST: Duration = Duration::from_millis(250);
+const SLOW: Duration = Duration::from_millis(500);
+/// The limit is lifted after this long without a sign of overload from a responding server.
+const ACTIVE_FOR: Duration = Duration::from_secs(3);
+
+#[derive(Default)]
+pub(crate) struct Limiter(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    in_flight: f64,
+    limit: f64,
+    retries: f64,
+    was_shed: bool,
+    active_until: Option<Instant>,
+    lowered_at: Option<Instant>,
+    last_response: Option<Instant>,
+    /// The end of the last pause in responses. A pause is an outage, not a queue.
+    steady_since: Option<Instant>,
+}
+
+/// An attempt in flight.
+pub(crate) struct Slot<'a> {
+    limiter: &'a Limiter,
+    sent: Instant,
+}
+
+impl Limiter {
+    /// Returns `None` to shed the call. A retry is never shed, because it may already hold a grant.
+    pub(crate) fn start(&self, now: Instant, is_first: bool) -> Option<Slot<'_>> {
+        let mut state = self.state();
+        if is_first && state.is_active(now) && state.in_flight >= state.limit {
+            state.was_shed = true;
+            return None;
+        }
+        state.in_flight += 1.0;
+        Some(Slot {
+            limiter: self,
+            sent: now,
+        })
+    }
+
+    /// Spends one retry after `OVERLOADED`, if any is left.
+    pub(crate) fn may_retry(&self) -> bool {
+        let mut state = self.state();
+        let may_retry = state.retries >= 1.0;
+        state.retries -= f64::from(may_retry);
+        may_retry
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().expect("limiter mutex poisoned")
+    }
+}
+
+impl State {
+    fn is_active(&self, now: Instant) -> bool {
+        Some(now) < self.active_until
+    }
+
+    /// Halves the limit, once per round trip.
+    fn lower(&mut self, sent: Instant, now: Instant) {
+        if !self.is_active(now) {
+            (self.limit, self.retries, self.lowered_at) = (MAX_STREAMS, MAX_RETRIES, None);
+        }
+        if Some(sent) >= self.lowered_at {
+            self.limit = (self.limit.min(self.in_flight) / 2.0).max(MIN_LIMIT);
+            self.lowered_at = Some(now);
+        }
+        self.active_until = Some(now + ACTIVE_FOR);
+    }
+}
+
+impl Slot<'_> {
+    pub(crate) fn on_response(self, now: Instant) {
+        let mut state = self.limiter.state();
+        if state
+            .last_response
+            .replace(now)
+            .is_none_or(|last| now - last > SLOW)
+        {
+            state.steady_since = Some(now);
+        }
+        if state.is_active(now) {
+            state.retries = (state.retries + CREDIT).min(MAX_RETRIES);
+            let is_fast = now - self.sent < FAST;
+            state.limit += if is_fast { CREDIT } else { 1.0 / state.limit };
+            if std::mem::take(&mut state.was_shed) {
+                state.active_until = Some(now + ACTIVE_FOR);
+            }
+        }
+        let queued = now - state.steady_since.unwrap_or(now).max(self.sent);
+        if state.in_flight > MAX_STREAMS && queued > SLOW {
+            state.lower(self.sent, now);
+        }
+    }
+
+    pub(crate) fn on_overload(self, now: Instant) {
+        self.limiter.state().lower(self.sent, now);
+    }
+}
+
+impl Drop for Slot<'_> {
+    fn drop(&mut self) {
+        self.limiter.state().in_flight -= 1.0;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_overload_sets_a_limit() {
+        const NONE: usize = 5000;
+        // Calls sent at 0 ms, when some end (R: response, O: overload), and the limit at a time.
+        let cases: [(usize, &[(u64, char)], u64, usize); 7] = [
+            (100, &[(900, 'O'), (901, 'O')], 1000, 50),
+            (100, &[(900, 'O'), (901, 'R')], 1000, 51),
+            (100, &[(900, 'O')], 3900, NONE),
+            (2, &[(900, 'O')], 1000, 8),
+            (2000, &[(1, 'R'), (400, 'R'), (800, 'R')], 1000, 500),
+            (2000, &[(1, 'R'), (800, 'R'), (801, 'R')], 1000, NONE),
+            (900, &[(1, 'R'), (400, 'R'), (800, 'R')], 1000, NONE),
+        ];
+        for (calls, ends, then, limit) in cases {
+            let (limiter, start) = (Limiter::default(), Instant::now());
+            let at = |millis| start + Duration::from_millis(millis);
+            let fill =
+                |calls, now| Vec::from_iter((0..calls).map_while(|_| limiter.start(now, true)));
+            for (slot, (millis, end)) in fill(calls, start).into_iter().zip(ends) {
+                match end {
+                    'O' => slot.on_overload(at(*millis)),
+                    _ => slot.on_response(at(*millis)),
+                }
+            }
+            let slots = fill(NONE, at(then));
+            assert_eq!(slots.len(), limit, "{calls}: {ends:?}");
+            assert!(limiter.start(at(then), false).is_some(), "a retry was shed");
+        }
+    }
+}
