@@ -1,15 +1,15 @@
 //! Group commit: the next free connection runs queued requests as a batch in one transaction. They
 //! share the disk flush and the transaction overhead, which cost more than the statements
-//! themselves.
+//! themselves. What the fast paths decline follows in a second transaction.
 //!
 //! A batch is atomic. If it fails, each request is retried unbatched, except one that hit a row
 //! lock. Only idempotent statements may therefore be batched.
 
-use super::Ledger;
+use super::encoded::{Encoded, as_parameters};
 use super::error::{describe, is_lock_timeout};
 use super::pool::Checkout;
-use super::statement::{Parameter, Statement};
-use bytes::BytesMut;
+use super::statement::{Parameter, Statement, StatementKind};
+use super::{Ledger, fast_path};
 use futures_util::future::{join_all, join3};
 use std::collections::VecDeque;
 use std::error::Error;
@@ -18,10 +18,13 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::Instant;
 use tokio::sync::oneshot;
 use tokio_postgres::Row;
-use tokio_postgres::types::{IsNull, ToSql, Type, to_sql_checked};
+use tokio_postgres::error::SqlState;
 
 /// Bounds latency, because no request completes before its whole batch does.
 const MAX_BATCH_SIZE: usize = 16;
+const MAX_FAST_BATCH_SIZE: usize = 64;
+/// Copying a larger request into and out of an array would cost more than the fast path saves.
+const MAX_FAST_REQUEST_BYTES: usize = 32 * 1024;
 
 /// A FIFO queue of requests waiting for a connection.
 #[derive(Debug, Default)]
@@ -29,6 +32,8 @@ pub(super) struct Queue {
     state: Mutex<QueueState>,
     /// Set behind a pooler in statement mode, which forbids multi-statement transactions.
     is_closed: AtomicBool,
+    lacks_fast_paths: AtomicBool,
+    is_busy: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -72,14 +77,36 @@ pub(super) struct Ticket<'a> {
 impl Queue {
     /// Whether group commit is enabled.
     pub(super) fn is_open(&self) -> bool {
-        !self.is_closed.load(Ordering::Relaxed)
+        !self.is_closed.load(Ordering::Relaxed) || !self.lacks_fast_paths.load(Ordering::Relaxed)
+    }
+
+    /// Whether the last batch had several requests, so that the next is unlikely to arrive alone.
+    pub(super) fn is_busy(&self) -> bool {
+        self.is_busy.load(Ordering::Relaxed)
+    }
+
+    /// Records whether the fast paths exist and may be run, and logs a change.
+    pub(super) fn set_fast_paths(&self, usable: bool) {
+        match self.lacks_fast_paths.swap(!usable, Ordering::Relaxed) {
+            true if usable => tracing::info!("ledger fast paths are enabled"),
+            false if !usable => tracing::warn!(
+                "ledger fast paths are disabled, which lowers throughput; run `claimlock migrate` \
+                 and GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA claimlock to the server's user"
+            ),
+            _ => {}
+        }
+    }
+
+    fn is_fast(&self, pending: &PendingCall) -> bool {
+        !self.lacks_fast_paths.load(Ordering::Relaxed)
+            && pending.parameters.bytes.len() <= MAX_FAST_REQUEST_BYTES
     }
 
     fn close(&self, error: &tokio_postgres::Error) {
         if !self.is_closed.swap(true, Ordering::Relaxed) {
             tracing::info!(
                 reason = describe(error),
-                "statement pooling detected; disabling group commit"
+                "statement pooling detected; disabling group commit except for the fast paths"
             );
         }
     }
@@ -110,7 +137,12 @@ impl Queue {
 
     fn next_batch(&self) -> Vec<PendingCall> {
         let mut state = self.state();
-        let count = state.pending.len().min(MAX_BATCH_SIZE);
+        let oldest = state.pending.iter().take(MAX_FAST_BATCH_SIZE);
+        let fast = oldest.take_while(|pending| self.is_fast(pending)).count();
+        let count = state.pending.len().min(MAX_BATCH_SIZE).max(fast);
+        if count > 0 {
+            self.is_busy.store(count > 1, Ordering::Relaxed);
+        }
         state.pending.drain(..count).collect()
     }
 
@@ -144,19 +176,21 @@ impl Drop for Ticket<'_> {
 impl Ledger {
     /// Runs any queued requests on the connection, then returns it to the pool.
     pub(super) fn release_connection(&self, checkout: Checkout) {
-        let batch = self.0.queue.next_batch();
-        if batch.is_empty() {
+        if self.0.queue.state().pending.is_empty() {
             return;
         }
         let ledger = self.clone();
-        tokio::spawn(async move { ledger.run_batches(checkout, batch).await });
+        tokio::spawn(async move { ledger.run_batches(checkout).await });
     }
 
-    async fn run_batches(&self, mut checkout: Checkout, mut batch: Vec<PendingCall>) {
-        while !batch.is_empty() && !checkout.is_broken() {
-            batch.retain(|pending| !pending.result.is_closed());
-            // A consistent lock order prevents deadlocks between batches.
-            batch.sort_by(|one, other| one.parameters.claim_id().cmp(&other.parameters.claim_id()));
+    async fn run_batches(&self, mut checkout: Checkout) {
+        while !checkout.is_broken() {
+            // Let other runnable requests join the batch.
+            tokio::task::yield_now().await;
+            let batch = self.0.queue.next_batch();
+            if batch.is_empty() {
+                return;
+            }
             checkout.start_query();
             match tokio::time::timeout(self.timeout(), self.run_batch(&checkout, batch)).await {
                 Ok(is_reusable) => {
@@ -168,12 +202,52 @@ impl Ledger {
                 }
                 Err(_) => return,
             }
-            batch = self.0.queue.next_batch();
         }
     }
 
     /// Returns whether the connection is reusable: the batch succeeded or only hit a row lock.
-    async fn run_batch(&self, checkout: &Checkout, batch: Vec<PendingCall>) -> bool {
+    async fn run_batch(&self, checkout: &Checkout, mut batch: Vec<PendingCall>) -> bool {
+        prune_and_sort(&mut batch);
+        // A single request is cheaper on the general path.
+        if batch
+            .iter()
+            .filter(|call| self.0.queue.is_fast(call))
+            .count()
+            < 2
+        {
+            return self.run_general(checkout, batch).await;
+        }
+        let fast = batch.extract_if(.., |call| self.0.queue.is_fast(call));
+        let mut fast = Vec::from_iter(fast);
+        let is_claim = |call: &PendingCall| call.statement.kind == StatementKind::Claim;
+        fast.sort_by_key(|call| !is_claim(call));
+        let requests = Vec::from_iter(fast.iter().map(|call| &call.parameters));
+        let (claims, completions) = requests.split_at(fast.partition_point(is_claim));
+        let sent = Instant::now();
+        match fast_path::run(checkout, claims, completions).await {
+            Ok(replies) => {
+                for (call, reply) in fast.into_iter().zip(replies) {
+                    match reply.map(|row| vec![row]) {
+                        Some(rows) => drop(call.result.send(BatchResult::Done { sent, rows })),
+                        None => batch.push(call),
+                    }
+                }
+            }
+            // insufficient_privilege or undefined_function, until the health check notices.
+            Err(error) if matches!(error.code().map(SqlState::code), Some("42501" | "42883")) => {
+                batch.append(&mut fast);
+            }
+            Err(error) => return is_lock_timeout(&error),
+        }
+        prune_and_sort(&mut batch);
+        self.run_general(checkout, batch).await
+    }
+
+    /// Runs one statement per request. A request that is dropped is retried unbatched.
+    async fn run_general(&self, checkout: &Checkout, batch: Vec<PendingCall>) -> bool {
+        if batch.len() > 1 && self.0.queue.is_closed.load(Ordering::Relaxed) {
+            return true;
+        }
         let sent = Instant::now();
         let query = batch.iter().map(|pending| async {
             let parameters = pending.parameters.parameters();
@@ -213,68 +287,8 @@ impl Ledger {
     }
 }
 
-fn as_parameters<'a>(parameters: &'a [(Raw<'a>, Type)]) -> Vec<Parameter<'a>> {
-    let as_parameters =
-        |(value, of): &'a (Raw<'a>, Type)| (value as &(dyn ToSql + Sync), of.clone());
-    parameters.iter().map(as_parameters).collect()
-}
-
-/// Parameters in wire format, owned so that they can outlive the caller.
-#[derive(Debug)]
-struct Encoded {
-    bytes: BytesMut,
-    /// The end offset, null flag and type of each parameter.
-    parameters: Vec<(usize, bool, Type)>,
-}
-
-/// Indexes of the tenant, scope and key parameters.
-const CLAIM_ID_POSITIONS: [usize; 3] = [3, 4, 5];
-
-impl Encoded {
-    fn of(parameters: &[Parameter<'_>]) -> Result<Self, Box<dyn Error + Sync + Send>> {
-        let mut bytes = BytesMut::with_capacity(512);
-        let mut encoded = Vec::with_capacity(parameters.len());
-        for (value, of) in parameters {
-            let is_null = matches!(value.to_sql_checked(of, &mut bytes)?, IsNull::Yes);
-            encoded.push((bytes.len(), is_null, of.clone()));
-        }
-        Ok(Self {
-            bytes,
-            parameters: encoded,
-        })
-    }
-
-    fn parameters(&self) -> Vec<(Raw<'_>, Type)> {
-        let mut begins = 0;
-        let raw = |(ends, is_null, of): &(usize, bool, Type)| {
-            let bytes = &self.bytes[begins..*ends];
-            begins = *ends;
-            (Raw((!is_null).then_some(bytes)), of.clone())
-        };
-        self.parameters.iter().map(raw).collect()
-    }
-
-    fn claim_id(&self) -> [&[u8]; 3] {
-        CLAIM_ID_POSITIONS.map(|at| &self.bytes[self.parameters[at - 1].0..self.parameters[at].0])
-    }
-}
-
-/// An already encoded parameter.
-#[derive(Debug)]
-struct Raw<'a>(Option<&'a [u8]>);
-
-impl ToSql for Raw<'_> {
-    fn to_sql(&self, _: &Type, out: &mut BytesMut) -> Result<IsNull, Box<dyn Error + Sync + Send>> {
-        let Some(bytes) = self.0 else {
-            return Ok(IsNull::Yes);
-        };
-        out.extend_from_slice(bytes);
-        Ok(IsNull::No)
-    }
-
-    fn accepts(_: &Type) -> bool {
-        true
-    }
-
-    to_sql_checked!();
+/// Drops cancelled requests. A consistent lock order prevents deadlocks between batches.
+fn prune_and_sort(batch: &mut Vec<PendingCall>) {
+    batch.retain(|pending| !pending.result.is_closed());
+    batch.sort_by(|one, other| one.parameters.claim_id().cmp(&other.parameters.claim_id()));
 }

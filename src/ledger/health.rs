@@ -35,7 +35,10 @@ const HEALTH_CHECK: Statement = Statement {
              THEN 'user lacks INSERT or UPDATE on claimlock.claims' \
          END AS cannot_write, ",
         is_synchronous!(),
-        " AS is_synchronous \
+        " AS is_synchronous, \
+         (SELECT count(*) = 2 FROM pg_proc p WHERE p.proname IN ('claim_batch', 'complete_batch') \
+           AND p.pronamespace = 'claimlock'::regnamespace \
+           AND has_function_privilege(p.oid, 'EXECUTE')) AS has_fast_paths \
          FROM claimlock.epoch e, claimlock.service s, claimlock.schema_history h, pg_database d \
          WHERE e.is_only AND s.is_only AND h.version = 1 AND d.datname = current_database()"
     ),
@@ -88,6 +91,7 @@ impl Ledger {
         self.0.clock.observe(sent, received, read(row, "now_us")?);
         self.observe_epoch(read(row, "epoch")?);
         self.0.id.store(read(row, "id")?, Ordering::Relaxed);
+        self.0.queue.set_fast_paths(read(row, "has_fast_paths")?);
 
         // Only a new session sees changed role or database settings, or a new primary.
         let cannot_write: Option<&str> = read(row, "cannot_write")?;

@@ -6,7 +6,7 @@
 use super::LedgerSettings;
 use super::connector::{BadLedgerUrl, ConnectError, Connected, Connector};
 use super::error::describe;
-use super::migration::{self, ADDITIONS, HISTORY, Migration};
+use super::migration::{self, ADDITIONS, HISTORY, LATEST, Migration};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio_postgres::error::SqlState;
@@ -154,7 +154,7 @@ impl Schema {
         })
     }
 
-    /// Checks that the schema is up to date.
+    /// Checks that the schema is up to date, apart from optional migrations.
     ///
     /// # Errors
     ///
@@ -173,7 +173,16 @@ impl Schema {
         if !may_migrate {
             return self.is_migrated().await;
         }
-        let migrated = self.migrate().await?;
+        let migrated = self.migrate().await;
+        // A user or pooler that can never migrate may do without optional migrations.
+        let is_forbidden = match &migrated {
+            Err(MigrateError::Away(cause)) => cause.contains("statement pooling"),
+            other => matches!(other, Err(MigrateError::NotAllowed(_))),
+        };
+        if is_forbidden && self.is_migrated().await.is_ok() {
+            return Ok(());
+        }
+        let migrated = migrated?;
         for name in migrated.applied {
             tracing::info!(migration = name, "applied ledger migration");
         }
@@ -215,10 +224,10 @@ impl Schema {
     }
 }
 
-/// Returns the schema version if no migrations are pending.
+/// Returns the schema version if no required migrations are pending.
 pub(super) fn require_up_to_date(missing: &[Migration]) -> Result<i32, MigrateError> {
-    if missing.is_empty() {
-        return Ok(newest(migration::ALL));
+    if missing.iter().all(Migration::is_optional) {
+        return Ok(missing.first().map_or(LATEST, |next| next.version - 1));
     }
     let names: Vec<String> = missing.iter().map(ToString::to_string).collect();
     Err(MigrateError::Behind(names.join(", ")))

@@ -8,6 +8,8 @@ use std::fmt;
 
 /// Every migration, in order of version.
 pub(super) const ALL: &[Migration] = include!(concat!(env!("OUT_DIR"), "/migrations.rs"));
+/// The version of a fully migrated schema.
+pub(crate) const LATEST: i32 = ALL[ALL.len() - 1].version;
 
 /// The file `V<version>__<name>.sql`.
 #[derive(Clone, Copy, Debug)]
@@ -30,6 +32,11 @@ impl Migration {
             Some("-- compatible") => ADDITIONS,
             _ => HISTORY,
         }
+    }
+
+    /// Whether this binary also runs without the migration.
+    pub(super) fn is_optional(&self) -> bool {
+        self.sql.lines().nth(1) == Some("-- optional")
     }
 
     /// Ledgers store this value, so the algorithm must never change.

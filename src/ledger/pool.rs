@@ -38,6 +38,7 @@ pub(super) struct Connection {
     is_discarded: AtomicBool,
     claim: OnceCell<tokio_postgres::Statement>,
     complete: OnceCell<tokio_postgres::Statement>,
+    pub(super) fast_path: OnceCell<tokio_postgres::Statement>,
     use_prepared: Arc<AtomicBool>,
 }
 
@@ -63,15 +64,24 @@ impl Connection {
         statement: Statement,
         parameters: &[Parameter<'_>],
     ) -> Result<Vec<Row>, Error> {
-        // Their parameter counts differ, so a name collision behind a pooler fails instead of
-        // running the wrong statement.
         let cached = match statement.kind {
             StatementKind::Claim => Some(&self.claim),
             StatementKind::Complete => Some(&self.complete),
             _ => None,
         };
+        self.run_cached(cached, statement.text, parameters).await
+    }
+
+    /// The cached statements differ in their parameter counts, so a name collision behind a pooler
+    /// fails instead of running the wrong one.
+    pub(super) async fn run_cached(
+        &self,
+        cached: Option<&OnceCell<tokio_postgres::Statement>>,
+        text: &str,
+        parameters: &[Parameter<'_>],
+    ) -> Result<Vec<Row>, Error> {
         if let Some(cached) = cached.filter(|_| self.use_prepared.load(Ordering::Relaxed)) {
-            let result = self.run_prepared(cached, statement.text, parameters).await;
+            let result = self.run_prepared(cached, text, parameters).await;
             if let Err(error) = &result
                 && is_prepared_statement_error(error)
                 && self.use_prepared.swap(false, Ordering::Relaxed)
@@ -83,7 +93,7 @@ impl Connection {
             }
             return result;
         }
-        self.client.query_typed(statement.text, parameters).await
+        self.client.query_typed(text, parameters).await
     }
 
     async fn run_prepared(
@@ -191,6 +201,7 @@ impl Manager {
             is_discarded: AtomicBool::new(false),
             claim: OnceCell::new(),
             complete: OnceCell::new(),
+            fast_path: OnceCell::new(),
             use_prepared: self.use_prepared.clone(),
         })
     }

@@ -112,20 +112,21 @@ impl Ledger {
         corrected: Option<i64>,
         deadline: Instant,
     ) -> Result<(Instant, Vec<Row>), QueryError> {
+        let may_batch = statement.batchable && self.0.queue.is_open();
         let checkout = match self.0.pool.try_get_if_lightly_loaded() {
-            Some(checkout) => checkout,
-            None if statement.batchable && self.0.queue.is_open() => {
+            Some(checkout) if !(may_batch && self.0.queue.is_busy()) => checkout,
+            idle if may_batch => {
                 let common = self.common(corrected, deadline);
                 let parameters = common.and(parameters);
                 match self
-                    .wait_for_batch(statement, &parameters, deadline)
+                    .wait_for_batch(statement, &parameters, idle, deadline)
                     .await?
                 {
                     BatchWait::Executed { sent, rows } => return Ok((sent, rows)),
                     BatchWait::Free(checkout) => *checkout,
                 }
             }
-            None => self.0.pool.get(deadline).await.map_err(unavailable)?,
+            _ => self.0.pool.get(deadline).await.map_err(unavailable)?,
         };
         // The clock estimate is only available after connecting.
         let common = self.common(corrected, deadline);
@@ -142,6 +143,7 @@ impl Ledger {
         &self,
         statement: Statement,
         parameters: &[Parameter<'_>],
+        idle: Option<Checkout>,
         deadline: Instant,
     ) -> Result<BatchWait, QueryError> {
         let span = trace::db_span(&self.0.database, statement.kind.name());
@@ -150,6 +152,9 @@ impl Ledger {
             .queue
             .enter(statement, parameters)
             .map_err(|error| Failure::Defect(Cause::new(error)))?;
+        if let Some(idle) = idle {
+            self.release_connection(idle);
+        }
         let checkout = async {
             // A busy connection picks up the request first, unless its current query is slow.
             tokio::time::sleep(BATCH_WAIT).await;

@@ -7,11 +7,11 @@ use bytesize::ByteSize;
 use super::{Check, clock};
 use crate::app;
 use crate::config::Settings;
-use crate::ledger::MigrateError;
 use crate::ledger::doctor::{
     Application, Claims, Connections, Diagnostics, OLDEST_VERSION, OVERDUE_COUNTED, Permissions,
     Pooling, Server, Unreachable, examine,
 };
+use crate::ledger::{LATEST_SCHEMA, MigrateError};
 
 const CHECK: &str = "ledger";
 const CONNECTION_WARNING_PERCENT: i64 = 90;
@@ -292,6 +292,11 @@ fn check_connections(connections: &Connections, wanted: i64) -> Check {
 fn check_schema(schema: &Result<i32, MigrateError>, server: &Server, may_migrate: bool) -> Check {
     const CHECK: &str = "ledger schema";
     match schema {
+        Ok(version) if *version < LATEST_SCHEMA => Check::warn(
+            CHECK,
+            format!("version {version} works, but is slower than version {LATEST_SCHEMA}"),
+            "run claimlock migrate as the schema's owner",
+        ),
         Ok(version) => Check::ok(CHECK, format!("up to date, at version {version}")),
         Err(MigrateError::Behind(missing)) if !server.may_migrate => Check::fail(
             CHECK,
@@ -345,11 +350,12 @@ fn check_permissions(rights: &Permissions, user: &str) -> Check {
             missing.len() - MAX_LISTED_PRIVILEGES
         ));
     }
-    Check::fail(
-        CHECK,
-        format!("user {user} lacks {named}"),
-        format!("as the schema's owner: {}", rights.grants),
-    )
+    let finding = format!("user {user} lacks {named}");
+    let advice = format!("as the schema's owner: {}", rights.grants);
+    if rights.are_sufficient() {
+        return Check::warn(CHECK, format!("{finding}, which lowers throughput"), advice);
+    }
+    Check::fail(CHECK, finding, advice)
 }
 
 fn check_vacuum(server: &Server, claims: &Claims) -> Check {

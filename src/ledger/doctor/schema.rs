@@ -11,6 +11,14 @@ pub struct Permissions {
     pub grants: String,
 }
 
+impl Permissions {
+    /// Whether nothing is missing but the optional fast paths.
+    pub(crate) fn are_sufficient(&self) -> bool {
+        let mut names = self.missing.iter().map(|grant| grant.rsplit('.').next());
+        names.all(|name| matches!(name, Some("claim_batch" | "complete_batch")))
+    }
+}
+
 /// Statistics of the claims table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Claims {
@@ -55,7 +63,7 @@ fn grants(user: &str) -> String {
 pub(super) async fn inspect(probe: &mut Probe) -> Result<Contents, Unreachable> {
     let rights = inspect_permissions(probe).await?;
     Ok(Contents {
-        claims: if rights.missing.is_empty() {
+        claims: if rights.are_sufficient() {
             Some(inspect_claims(probe).await?)
         } else {
             None

@@ -28,19 +28,25 @@ async fn locked_row_does_not_fail_its_batch() {
     let completed = "SELECT FROM claimlock.claims WHERE state = 'completed' AND attempt = 1";
     assert_eq!(count_rows(&sql, completed).await, CLAIMS);
     let log = server.log().split_off(before);
-    assert!(log.contains("statement: COMMIT"), "nothing was batched");
+    assert!(log.contains("claim_batch("), "nothing was batched");
 }
 
 /// Every statement of the batch has returned its grant when the connection is lost.
 #[tokio::test]
 async fn failed_commit_is_retried() {
+    fail_a_commit("").await;
+    fail_a_commit(crate::support::postgres::UNDO_V10).await;
+}
+
+async fn fail_a_commit(setup: &str) {
     const CLAIMS: usize = 50;
     let f = start().await;
     let sql = connect(&f).await;
-    // Only a batch has an explicit COMMIT. The sequence survives the rollback.
+    execute(&sql, setup).await;
+    // Only a batch matches the pattern. The sequence survives the rollback.
     let trigger = "CREATE SEQUENCE public.commits;
         CREATE FUNCTION public.crash() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
-            IF current_query() = 'COMMIT' THEN
+            IF current_query() ~ '^COMMIT|claim_batch' THEN
                 IF nextval('public.commits') = 1 THEN
                     PERFORM pg_terminate_backend(pg_backend_pid());
                     PERFORM pg_sleep(10);

@@ -51,8 +51,8 @@ async fn prepares_statements_unless_pooled() {
         let before = server.log().len();
         claim_concurrently(&f, &is_pooled.to_string()).await;
         let log = server.log().split_off(before);
-        let mut claims = log.lines().filter(|line| line.contains("claimlock.claim("));
-        assert!(claims.clone().count() >= CALLS, "{log}");
+        let mut claims = log.lines().filter(|line| line.contains("claim_batch("));
+        assert!(claims.clone().count() > 0, "{log}");
         assert_eq!(
             claims.any(|line| line.contains("execute <unnamed>")),
             is_pooled

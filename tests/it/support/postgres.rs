@@ -432,6 +432,9 @@ async fn migrate(url: &str) {
     schema.migrate().await.unwrap();
 }
 
+pub const UNDO_V10: &str = "DROP FUNCTION claimlock.claim_batch, claimlock.complete_batch;
+    DELETE FROM claimlock.schema_additions WHERE version = 10";
+
 /// Creates a role with the grants that docs/ledger.md lists.
 pub async fn create_worker(sql: &Client, name: &str) {
     let page = crate::support::pages::page("ledger.md");

@@ -3,7 +3,7 @@
 use super::*;
 use crate::support::ledger::access;
 use crate::support::pgbouncer::Pgbouncer;
-use crate::support::postgres::{Database, Postgres, PostgresOptions};
+use crate::support::postgres::{Database, Postgres, PostgresOptions, UNDO_V10};
 
 /// `url` may be followed by more flags.
 async fn full_report(f: &Fixture, url: &str) -> Report {
@@ -296,6 +296,16 @@ async fn grants_are_documented_and_sufficient() {
     let report = diagnose(&f, &format!("{url} --no-migrate")).await;
     report.has("ok ledger rights", "", "");
     report.assert_faults(&[]);
+
+    let revoke = format!("REVOKE ALL ON FUNCTION claimlock.claim_batch FROM {user}");
+    for (change, check, advice) in [
+        (&*revoke, "warn ledger rights", "GRANT EXECUTE"),
+        (UNDO_V10, "warn ledger schema", "claimlock migrate"),
+    ] {
+        sql(&db, change).await;
+        let report = diagnose(&f, &format!("{url} --no-migrate")).await;
+        report.has_only(check, "", advice);
+    }
 
     let mut settings = patient();
     settings.ledger = access(&url);
