@@ -4,23 +4,28 @@
 #   benches/ledger/run.sh          some minutes
 #   benches/ledger/run.sh --try    the same with so little of each that the figures mean nothing
 #   benches/ledger/run.sh --check  the same as without, and fails where a ratio is below what is asked: 0.7 of pgbench, and two
-#                                  thirds while rows are swept
+#                                  thirds while rows are swept; also 0.45 of Redis alone, and 0.8 on the large table
+#   PART=ratio benches/ledger/run.sh   only Claim + Complete against Redis alone
+#   PART=rows benches/ledger/run.sh    only Claim + Complete with random keys on LARGE (10 million) rows against SMALL (1 million);
+#                                      needs about 14 GB in TMPDIR
 #
-#   1. Claim + Complete through the service, against pgbench with the same statements, schema, settings and connections
+#   1. Claim + Complete through the service, against pgbench with the general functions and the same schema, settings and connections
 #   2. a replay from Redis, and one right after Redis was emptied, against one without a ledger
 #   3. Claim + Complete while a million expired rows are swept, against the same while nobody sweeps
 #
 # PostgreSQL runs with fsync on, and Redis with an append-only file, as they do by default and in the embedded server. Needs
 # PostgreSQL's server and pgbench, redis-server, redis-cli, jq, and a user "postgres" where it is run by root. CLAIMLOCK names a
 # program to measure in place of this folder's own; CONNECTIONS and CALLERS are those of the service, and ROUNDS, SECONDS_EACH, KEYS
-# and EXPIRED can be set too.
+# and EXPIRED can be set too. POSTGRES_FLAGS and BENCH_FLAGS add flags to postgres and to the Claim + Complete benchmark.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
-if [ "${1:-}" = --try ]; then ROUNDS=2 SECONDS_EACH=2 KEYS=500 EXPIRED=10000; fi
+if [ "${1:-}" = --try ]; then ROUNDS=2 SECONDS_EACH=2 KEYS=500 EXPIRED=10000 SMALL=1000 LARGE=10000; fi
+readonly PART=${PART:-} SMALL=${SMALL:-1000000} LARGE=${LARGE:-10000000} MODE=${1:-}
+case $PART in '' | ratio | rows) ;; *) echo "unknown PART $PART; expected ratio or rows" >&2 && exit 2 ;; esac
 readonly ROUNDS=${ROUNDS:-5} SECONDS_EACH=${SECONDS_EACH:-10} KEYS=${KEYS:-20000} EXPIRED=${EXPIRED:-1000000}
 readonly CONNECTIONS=${CONNECTIONS:-16} CALLERS=${CALLERS:-64}
-readonly OF_PGBENCH=0.7 WHILE_SWEEPING=0.667
+readonly OF_PGBENCH=0.7 WHILE_SWEEPING=0.667 OF_REDIS=0.45 OF_SMALL=0.8
 
 if [ -z "${CLAIMLOCK:-}" ]; then
   cargo build --release --quiet
@@ -53,9 +58,6 @@ as_postgres() { # PostgreSQL refuses to be run by root
 if [ "$(id -u)" = 0 ]; then chown postgres "$dir"; fi
 chmod 755 "$dir"
 as_postgres "$bin/initdb" -D "$dir/postgres" -U postgres --auth trust --encoding UTF8 --locale C.UTF-8 >/dev/null
-as_postgres "$bin/postgres" -D "$dir/postgres" -c listen_addresses= -c unix_socket_directories="$dir" \
-  2>"$dir/postgres.log" >&2 &
-children+=($!)
 sql() { # database, statement
   "$bin/psql" -h "$dir" -U postgres -d "$1" -XqtA -v ON_ERROR_STOP=1 -c "$2"
 }
@@ -64,9 +66,20 @@ soon() { # a command that is to succeed within ten seconds
   echo "in vain waited for: $*" >&2
   exit 1
 }
-soon sql postgres 'SELECT 1'
+start_postgres() { # more flags
+  # shellcheck disable=SC2086 # they are flags
+  as_postgres "$bin/postgres" -D "$dir/postgres" -c listen_addresses= -c unix_socket_directories="$dir" ${POSTGRES_FLAGS:-} "$@" \
+    2>"$dir/postgres.log" >&2 &
+  children+=($!)
+  soon sql postgres 'SELECT 1'
+}
+restart_postgres() { # more flags
+  as_postgres "$bin/pg_ctl" stop -D "$dir/postgres" -s -t 600
+  start_postgres "$@"
+}
+start_postgres
 url() { printf 'postgres://postgres@%s/%s' "${dir//\//%2F}" "$1"; }
-for database in ledger pgbench; do
+for database in ledger pgbench small large; do
   sql postgres "CREATE DATABASE $database"
   "$CLAIMLOCK" migrate --ledger-url "$(url "$database")" >/dev/null
 done
@@ -84,14 +97,13 @@ serve() { # name, more flags: a service on a Redis of its own
   soon "$CLAIMLOCK" health --endpoint "$(endpoint "$1")"
 }
 endpoint() { sed -n 's/.* gRPC on \([^ ]*\) and HTTP.*/http:\/\/\1/p' "$dir/$1/said"; }
-serve with --ledger-url "$(url ledger)" --ledger-connections "$CONNECTIONS"
-serve without
 
 bench() { # service, figure of its answer, flags
   "$CLAIMLOCK" bench claim --endpoint "$(endpoint "$1")" -o json "${@:3}" | jq -r "$2"
 }
-pairs() { # service
-  bench "$1" .perSecond --complete --in-flight "$CALLERS" --retention 24h --duration "${SECONDS_EACH}s" --warm-up 1s
+pairs() { # service, more flags
+  # shellcheck disable=SC2086 # they are flags
+  bench "$1" .perSecond --complete --in-flight "$CALLERS" --retention 24h --duration "${SECONDS_EACH}s" --warm-up 1s ${BENCH_FLAGS:-} "${@:2}"
 }
 rival() {
   "$bin/pgbench" -h "$dir" -U postgres -n -M prepared -c "$CONNECTIONS" -j 2 -T "$SECONDS_EACH" \
@@ -103,13 +115,82 @@ row() { # text, figure, of the other
   awk -v text="$1" -v one="$(median "$2")" -v other="$(median "$3")" \
     'BEGIN { printf "%-62s %9.1f %9.1f %7.2f\n", text, one, other, one / other }'
 }
+heading() {
+  printf '\n%s, PostgreSQL %s, %s connections, %s callers; load %s\n' "$(date -u +%F)" "$(sql ledger 'SHOW server_version')" \
+    "$CONNECTIONS" "$CALLERS" "$(cut -d' ' -f1-3 /proc/loadavg)"
+  printf '%-62s %9s %9s %7s\n' '' this other ratio
+}
+below=0
+holds() { # what is measured, of the other, the least ratio
+  awk -v text="$1 by $2" -v one="$(median "$1")" -v other="$(median "$2")" -v least="$3" 'BEGIN {
+    printf "%s: %.2f; at least %s is asked\n", text, one / other, least
+    exit one / other < least
+  }' || below=1
+}
+finish() { if [ "$MODE" = --check ]; then exit "$below"; else exit 0; fi; }
+insert() { # count, key expression, time to expiry: prints a statement that inserts completed claims
+  echo "INSERT INTO claimlock.claims (tenant, scope, key, state, token, fencing_token, last_fencing_token, attempt,
+    retention_ms, lease_end, claimed, renewed, ended, expires, receipts_until, version, sweep_at, fingerprint, digest,
+    response_status, response_body_bytes, response_until, response_sealed, response_header_names, response_header_values,
+    response_body)
+  SELECT 'default', 'bench', $2, 'completed', 'token-of-' || md5(n::text), n, n, 1,
+    86400000, t, t, t, t, t, t, nextval('claimlock.version'), t, sha256(n::text::bytea), sha256(n::text::bytea),
+    201, 200, t, false, '{content-type}', '{application/json}', decode(repeat(md5(n::text), 13), 'hex')
+  FROM generate_series(1, $1) n, (SELECT now() + interval '$3') AS expiry (t)"
+}
+ledger_pairs() { # database, service, more flags: notes the throughput and the WAL per pair, which takes two row versions
+  local lsn version
+  IFS='|' read -r lsn version < <(sql "$1" 'SELECT pg_current_wal_lsn(), last_value FROM claimlock.version')
+  pairs "${@:2}" | note "$1"
+  sql "$1" "SELECT round((pg_current_wal_lsn() - '$lsn') * 2 / (last_value - $version)) FROM claimlock.version" | note "$1-wal"
+}
+sizes() { # database
+  sql "$1" "SELECT format('$1: %s rows; bytes per row: %s table + %s indexes; WAL bytes per pair: $(median "$1-wal")', count(*),
+    pg_table_size('claimlock.claims') / count(*), pg_indexes_size('claimlock.claims') / count(*)) FROM claimlock.claims"
+}
+fill() { # database, rows
+  echo "filling $2 rows" >&2
+  # TRUNCATE lets the transaction skip the WAL. Random inserts would leave the primary key's pages about 70% full.
+  sql "$1" "TRUNCATE claimlock.claims; ALTER TABLE claimlock.claims DROP CONSTRAINT claims_pkey; DROP INDEX claimlock.claims_to_sweep;
+    $(insert "$2" 'md5(n::text)' '1 day');
+    ALTER TABLE claimlock.claims ADD PRIMARY KEY (tenant, scope, key) WITH (fillfactor = 70);
+    CREATE INDEX claims_to_sweep ON claimlock.claims (sweep_at) WITH (deduplicate_items = off);
+    UPDATE claimlock.open_claims_scan SET finished_for = 0"
+  sql "$1" 'VACUUM ANALYZE claimlock.claims'
+}
 
+if [ "$PART" = rows ]; then
+  restart_postgres -c wal_level=minimal -c max_wal_senders=0 -c fsync=off -c autovacuum=off -c maintenance_work_mem=1GB -c work_mem=512MB
+  fill large "$LARGE"
+  fill small "$SMALL"
+  restart_postgres
+  sync -f "$dir"
+  for size in small large; do serve "on-$size" --ledger-url "$(url "$size")" --ledger-connections "$CONNECTIONS"; done
+  for _ in $(seq "$ROUNDS"); do
+    for size in small large; do ledger_pairs "$size" "on-$size" --random-keys; done
+  done
+  heading
+  row "claim + complete on $LARGE rows, pairs/s; on $SMALL" large small
+  for size in small large; do sizes "$size"; done
+  holds large small "$OF_SMALL"
+  finish
+fi
+
+serve with --ledger-url "$(url ledger)" --ledger-connections "$CONNECTIONS"
+serve without
 echo "claim + complete, $ROUNDS rounds" >&2
 for _ in $(seq "$ROUNDS"); do
-  pairs with | note ledger
-  rival | note pgbench
+  ledger_pairs ledger with
+  if [ -z "$PART" ]; then rival | note pgbench; fi
   pairs without | note redis
 done
+sizes ledger
+if [ "$PART" = ratio ]; then
+  heading
+  row 'claim + complete with a ledger, pairs/s; without' ledger redis
+  holds ledger redis "$OF_REDIS"
+  finish
+fi
 
 echo "replays, $ROUNDS rounds" >&2
 for round in $(seq "$ROUNDS"); do
@@ -134,14 +215,7 @@ hold() { printf "SELECT 'held' FROM pg_advisory_lock(hashtextextended('claimlock
 let_go() { printf "SELECT pg_advisory_unlock(hashtextextended('claimlock.sweep', 0));\n" >&"${holder[1]}"; read -r _ <&"${holder[0]}"; }
 is_swept() { [ "$(sql ledger "SELECT coalesce(min(sweep_at) > now() - interval '12 hours', true) FROM claimlock.claims")" = t ]; }
 hold
-sql ledger "INSERT INTO claimlock.claims (tenant, scope, key, state, token, fencing_token, last_fencing_token, attempt,
-    retention_ms, lease_end, claimed, renewed, ended, expires, receipts_until, version, sweep_at, fingerprint, digest,
-    response_status, response_body_bytes, response_until, response_sealed, response_header_names, response_header_values,
-    response_body)
-  SELECT 'default', 'bench', 'expired-' || md5(n::text), 'completed', 'token-of-' || md5(n::text), n, n, 1,
-    86400000, t, t, t, t, t, t, nextval('claimlock.version'), t, sha256(n::text::bytea), sha256(n::text::bytea),
-    201, 200, t, false, '{content-type}', '{application/json}', decode(repeat(md5(n::text), 13), 'hex')
-  FROM generate_series(1, $EXPIRED) n, (SELECT now() - interval '1 day') AS ago (t)"
+sql ledger "$(insert "$EXPIRED" "'expired-' || md5(n::text)" '-1 day')"
 # What the service does not do is not to be mistaken for what it does.
 sql ledger 'VACUUM ANALYZE claimlock.claims'
 sql ledger 'CHECKPOINT'
@@ -169,9 +243,7 @@ the_rest() {
 }
 sweeping the_rest
 
-printf '\n%s, PostgreSQL %s, %s connections, %s callers; load %s\n' "$(date -u +%F)" "$(sql ledger 'SHOW server_version')" \
-  "$CONNECTIONS" "$CALLERS" "$(cut -d' ' -f1-3 /proc/loadavg)"
-printf '%-62s %9s %9s %7s\n' '' this other ratio
+heading
 row 'claim + complete with a ledger, pairs/s; pgbench' ledger pgbench
 row 'claim + complete with a ledger, pairs/s; without' ledger redis
 row 'replay from Redis, µs; without a ledger' replay-with replay-without
@@ -179,13 +251,7 @@ row 'replay after Redis was emptied, µs; without a ledger' replay-emptied repla
 if [ -s "$dir/sweeping" ]; then row 'claim + complete while rows are swept, pairs/s; while not' sweeping quiet; fi
 printf '%s expired rows were swept in %.0f s under that load\n' "$EXPIRED" "$swept"
 
-below=0
-holds() { # what is measured, of the other, the least ratio
-  awk -v text="$1 by $2" -v one="$(median "$1")" -v other="$(median "$2")" -v least="$3" 'BEGIN {
-    printf "%s: %.2f; at least %s is asked\n", text, one / other, least
-    exit one / other < least
-  }' || below=1
-}
+holds ledger redis "$OF_REDIS"
 holds ledger pgbench "$OF_PGBENCH"
 if [ -s "$dir/sweeping" ]; then
   holds sweeping quiet "$WHILE_SWEEPING"
@@ -193,4 +259,4 @@ else
   echo 'sweeping by quiet: the rows were gone before a round was over; set more EXPIRED'
   below=1
 fi
-if [ "${1:-}" = --check ]; then exit "$below"; fi
+if [ "$MODE" = --check ]; then exit "$below"; fi

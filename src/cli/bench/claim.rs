@@ -12,6 +12,7 @@ use claimlock_client::proto::{
 };
 use claimlock_client::wire;
 use clap::{ArgMatches, Args};
+use siphasher::sip128::SipHasher13;
 
 use super::load::LoadArgs;
 use super::report::Report;
@@ -55,6 +56,10 @@ pub(super) struct ClaimBench {
     #[arg(long, value_name = "NAME", value_parser = name)]
     name: Option<String>,
 
+    /// Spread the keys over the key space, like UUIDs, instead of numbering them
+    #[arg(long)]
+    random_keys: bool,
+
     /// How long to retain the keys
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = any_duration)]
     retention: Duration,
@@ -86,6 +91,7 @@ enum Mode {
 struct Claims {
     name: String,
     mode: Mode,
+    random_keys: bool,
     claim: ClaimRequest,
     complete: CompleteRequest,
     replay_token: String,
@@ -100,6 +106,7 @@ impl ClaimBench {
             Arc::new(Claims {
                 name: name.clone(),
                 mode,
+                random_keys: self.random_keys,
                 claim: ClaimRequest {
                     tenant: bench.tenant.clone(),
                     scope: SCOPE.to_owned(),
@@ -157,10 +164,14 @@ fn response(bytes: u32) -> StoredResponse {
 impl Claims {
     /// Long enough to be a token.
     fn key(&self, round: &Round) -> String {
-        match self.mode {
+        let key = match self.mode {
             Mode::Replay(keys) => numbered(&self.name, round.number % keys),
             _ => numbered(&self.name, round.number),
+        };
+        if self.random_keys {
+            return format!("{:032x}", SipHasher13::new().hash(key.as_bytes()).as_u128());
         }
+        key
     }
 }
 
