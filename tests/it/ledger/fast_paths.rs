@@ -110,8 +110,7 @@ async fn are_optional() {
     })
     .await;
 
-    let is_warning = |event: &&serde_json::Value| event.to_string().contains("GRANT EXECUTE");
-    let warnings = || logs.all().iter().filter(is_warning).count();
+    let warnings = || logs.count("ledger fast paths are disabled");
     assert_eq!(warnings(), 1);
     let revoke = format!("REVOKE ALL ON FUNCTION claimlock.complete_batch FROM {user}");
     execute(&sql, &revoke).await;

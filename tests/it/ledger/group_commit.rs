@@ -46,7 +46,7 @@ async fn fail_a_commit(setup: &str) {
     // Only a batch matches the pattern. The sequence survives the rollback.
     let trigger = "CREATE SEQUENCE public.commits;
         CREATE FUNCTION public.crash() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
-            IF current_query() ~ '^COMMIT|claim_batch' THEN
+            IF query ~ '^COMMIT|claim_batch' FROM pg_stat_get_activity(pg_backend_pid()) THEN
                 IF nextval('public.commits') = 1 THEN
                     PERFORM pg_terminate_backend(pg_backend_pid());
                     PERFORM pg_sleep(10);

@@ -49,13 +49,17 @@ async fn prepares_statements_unless_pooled() {
     for (url, is_pooled) in [(database.url(), false), (pooler.url(database.name()), true)] {
         let f = start_on(on_ledger(&url)).await;
         let before = server.log().len();
-        claim_concurrently(&f, &is_pooled.to_string()).await;
-        let log = server.log().split_off(before);
-        let mut claims = log.lines().filter(|line| line.contains("claim_batch("));
-        assert!(claims.clone().count() > 0, "{log}");
-        assert_eq!(
-            claims.any(|line| line.contains("execute <unnamed>")),
-            is_pooled
-        );
+        // A pooler is detected only once a statement reaches another backend.
+        eventually("a batch of the expected kind", async || {
+            claim_concurrently(&f, &claimlock_client::new_token()).await;
+            let log = server.log().split_off(before);
+            let is_unnamed = |function: &str| {
+                let mut calls = log.lines().filter(|line| line.contains(function));
+                calls.any(|line| line.contains("execute <unnamed>"))
+            };
+            assert!(is_pooled || !is_unnamed("claimlock.claim("), "{log}");
+            (log.contains("claim_batch(") && is_unnamed("claim_batch(") == is_pooled).then_some(())
+        })
+        .await;
     }
 }

@@ -53,6 +53,11 @@ impl Logs {
         all.filter(|event| event["target"] == target).collect()
     }
 
+    pub fn count(&self, text: &str) -> usize {
+        let bytes = self.buffer.0.lock().unwrap();
+        str::from_utf8(&bytes).unwrap().matches(text).count()
+    }
+
     pub fn all(&self) -> Vec<Value> {
         let bytes = self.buffer.0.lock().unwrap();
         let parse = |line| serde_json::from_str(line).unwrap();
