@@ -17,6 +17,7 @@
 --   ARGV[39] the ledger's clock when it said so, microseconds
 --   ARGV[40] the ledger's ID, 0 if it is not known
 --   ARGV[41...] of each spent token: token, reason, left, class, digest
+--   then, optionally: the cap on the entry's lifetime, microseconds
 --   then, optionally: 'brief' if Redis is short of memory, so that the entry expires within seconds
 -- Returns after {now,
 --   'mirrored'}
@@ -26,6 +27,8 @@
 
 local service, owner, owned_at = ARGV[4], ARGV[5], tonumber(ARGV[6])
 local version, epoch = tonumber(ARGV[8]), tonumber(ARGV[9])
+local option_count = (#ARGV - 40) % 5
+local ttl = option_count > 0 and tonumber(ARGV[#ARGV - option_count + 1])
 local said_at = math.min(now, ARGV[7])
 -- What never was is further away than the beginning of time.
 local function left(microseconds) return math.max(0, said_at + microseconds) end
@@ -38,6 +41,12 @@ local is_ours, old = pcall(function()
   return r and type(r[SPENT]) == 'table' and r
 end)
 if not is_ours then old = nil end
+
+-- Since this row was read, a newer one may have been cached and have expired.
+if ttl and not old and now >= said_at + ttl then
+  redis.call('UNLINK', KEYS[1], KEYS[2])
+  return {now, 'older'}
+end
 
 local ledger, old_ledger = tonumber(ARGV[40]), old and old[LEDGER] or 0
 local is_foreign = ledger ~= 0 and old_ledger ~= 0 and old_ledger ~= ledger
@@ -62,7 +71,7 @@ end
 
 -- A brief entry still orders concurrent writes and carries subscriptions. Its expiry is handled like an eviction.
 local function shorten_if_brief()
-  if (#ARGV - 40) % 5 == 0 then return end
+  if option_count == 0 or ARGV[#ARGV] ~= 'brief' then return end
   for i = 1, 2 do redis.call('PEXPIREAT', KEYS[i], math.ceil((now + IN_FLIGHT_FOR) / 1000), 'LT') end
 end
 
@@ -150,6 +159,7 @@ if old then
 end
 if r[STATE] ~= IN_FLIGHT or now >= r[LEASE_END] then tell_of_end(r) end
 watched(r)
+if ttl then cap_lifetime(r, ttl) end
 if now < keep_until(r) then save(r) else redis.call('UNLINK', KEYS[1], KEYS[2]) end
 shorten_if_brief()
 return {now, is_foreign and 'foreign' or 'mirrored'}

@@ -311,6 +311,9 @@ async fn serve(
     if settings.strict {
         store.require_noeviction();
     }
+    if let Some(ttl) = settings.ledger.cache_ttl() {
+        store.set_cache_ttl(Millis::rounded_up(ttl));
+    }
     if has_lost_data {
         store.report_data_loss(None);
     }

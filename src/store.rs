@@ -49,7 +49,7 @@ use redis::ConnectionInfo;
 use std::fmt;
 use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 use tokio_util::task::AbortOnDropHandle;
 use topology::Topology;
@@ -91,6 +91,8 @@ pub struct StoreInner {
     up: AtomicBool,
     /// Whether a primary that may evict keys is unhealthy and grants nothing.
     is_strict: AtomicBool,
+    /// The cap on the lifetime of the ledger's cache entries.
+    cache_ttl: OnceLock<Millis>,
     /// When Redis last deferred a call, for example because its slot was migrating.
     last_deferral: Mutex<Option<Instant>>,
     encryptor: Encryptor,
@@ -156,6 +158,7 @@ impl Store {
             metrics,
             up: AtomicBool::new(true),
             is_strict: AtomicBool::new(false),
+            cache_ttl: OnceLock::new(),
             last_deferral: Mutex::default(),
             encryptor,
         })))
@@ -164,6 +167,11 @@ impl Store {
     /// Refuses to grant claims and locks on a primary that may evict keys.
     pub(crate) fn require_noeviction(&self) {
         self.is_strict.store(true, Ordering::Relaxed);
+    }
+
+    /// Caps the lifetime of the ledger's cache entries. Only the first call has an effect.
+    pub(crate) fn set_cache_ttl(&self, ttl: Millis) {
+        self.cache_ttl.get_or_init(|| ttl);
     }
 
     /// The request timeout.

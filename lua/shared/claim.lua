@@ -72,14 +72,25 @@ local function update_index(r, has_ended)
   end
 end
 
+-- The PXAT of a key that is needed until `time`. A cache entry may expire earlier, but its stored times do not change.
+local function key_expiry(r, time)
+  return text(math.ceil(math.min(time, r[CACHED_UNTIL] or time) / 1000))
+end
+
+-- Caps the lifetime of a cache entry. That of a claim in flight outlasts its lease, because it carries the subscriptions.
+local function cap_lifetime(r, ttl)
+  r[LATE_CALL], r[CACHED_UNTIL] = 0, math.max(now, r[STATE] == IN_FLIGHT and r[LEASE_END] or 0) + ttl
+  if r[RESPONSE_KIND] == APART then redis.call('PEXPIREAT', KEYS[2], key_expiry(r, r[RESPONSE_UNTIL])) end
+end
+
 local function save(r)
   local latest = keep_until(r)
   if r[RESPONSE_KIND] == INLINE and (r[RESPONSE_UNTIL] < latest or #r[RESPONSE] > LARGEST_INLINE) then
     -- A response must not lie about for longer than was asked, whatever else is remembered of the key.
-    redis.call('SET', KEYS[2], r[RESPONSE], 'PXAT', text(math.ceil(r[RESPONSE_UNTIL] / 1000)))
+    redis.call('SET', KEYS[2], r[RESPONSE], 'PXAT', key_expiry(r, r[RESPONSE_UNTIL]))
     r[RESPONSE_KIND], r[RESPONSE] = APART, ''
   end
-  redis.call('SET', KEYS[1], cmsgpack.pack(r), 'PXAT', text(math.ceil(latest / 1000)))
+  redis.call('SET', KEYS[1], cmsgpack.pack(r), 'PXAT', key_expiry(r, latest))
   update_index(r)
 end
 

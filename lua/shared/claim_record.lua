@@ -20,7 +20,8 @@ local VERSION, EPOCH = 35, 36        -- of the cached ledger row; 0 without a le
 local AHEAD = 37                     -- how far the ledger's clock is ahead; clients receive the ledger's time
 local SAID_AT = 38                   -- when the ledger row was read
 local LEDGER = 39                    -- the ledger's ID; 0 or absent if it is not known
-local LATE_CALL = 40                 -- 1 if the holder renewed or abandoned after its lease had ended; otherwise absent
+local LATE_CALL = 40                 -- 1 if the holder renewed or abandoned after its lease had ended; otherwise 0 or absent
+local CACHED_UNTIL = 41              -- when Redis drops a cached ledger row, under --ledger-cache-ttl; otherwise absent
 
 -- NONE only remembers tokens. GIVEN_UP was abandoned with effect UNKNOWN, ABANDONED with effect NONE.
 local NONE, IN_FLIGHT, COMPLETED, GIVEN_UP, ABANDONED = 0, 1, 2, 3, 4

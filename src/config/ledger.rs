@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::redis_url::HIDDEN;
 use super::setting::{Setting, Topic};
 use super::sources::Sources;
-use super::{Origin, SettingsError, Warning};
+use super::{Origin, SettingsError, Warning, listeners};
 use crate::endpoint::connection_string::{self, ConnectionString};
 
 pub(super) const TOPIC: Topic = Topic {
@@ -20,6 +20,7 @@ pub(super) const TOPIC: Topic = Topic {
         PASSWORD_FILE,
         CONNECTIONS,
         TIMEOUT,
+        CACHE_TTL,
         NO_MIGRATE,
     ],
 };
@@ -69,6 +70,15 @@ const TIMEOUT: Setting = Setting::new(
 .default("2s")
 .range("100ms", "60s");
 
+const CACHE_TTL: Setting = Setting::new(
+    "ledger-cache-ttl",
+    "DURATION",
+    "Longest time that Redis caches a finished claim; 0s means its whole retention. Only cached \
+     claims are replayed during a ledger outage or recovered after a ledger restore",
+)
+.default("0s")
+.range("1m", "10y");
+
 const NO_MIGRATE: Setting = Setting::switch(
     "no-migrate",
     "Do not migrate the schema at startup. If it is out of date, the server exits; run \
@@ -78,7 +88,9 @@ const NO_MIGRATE: Setting = Setting::switch(
 pub(super) fn read(sources: &mut Sources) -> Result<LedgerAccess, SettingsError> {
     let mut url = sources.url(&URL, &URL_FILE, LedgerUrl::parse)?;
     let password = sources.secret(&PASSWORD, &PASSWORD_FILE)?;
+    let cache_ttl = listeners::optional_limit(sources, &CACHE_TTL)?;
     if let Some(url) = &mut url {
+        url.cache_ttl = cache_ttl;
         let variable = |name: &str| std::env::var_os(name)?.into_string().ok();
         url.variables = defaults::apply(&mut url.parameters, variable)
             .map_err(|problem| SettingsError::new(format!("{}: {problem}", URL.name)))?;
@@ -138,6 +150,11 @@ pub struct LedgerAccess {
 }
 
 impl LedgerAccess {
+    /// The cap on the lifetime of cache entries; always `None` without a ledger.
+    pub(crate) fn cache_ttl(&self) -> Option<Duration> {
+        self.url.as_ref()?.cache_ttl
+    }
+
     /// The `PG*` variables that help select the database of a URL that names its server. Release
     /// 0.1.0 ignored them, so they may be meant for another program.
     pub(crate) fn redirecting_variables(&self) -> Vec<&'static str> {
@@ -178,6 +195,8 @@ pub struct LedgerUrl {
     variables: Vec<&'static str>,
     /// Whether `text` has a host.
     names_host: bool,
+    /// Kept here because a new field in [`LedgerAccess`] would break programs that construct one.
+    cache_ttl: Option<Duration>,
 }
 
 impl LedgerUrl {
@@ -193,6 +212,7 @@ impl LedgerUrl {
             names_host: parameters.get("host").is_some(),
             parameters,
             variables: Vec::new(),
+            cache_ttl: None,
         })
     }
 

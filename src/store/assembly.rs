@@ -56,7 +56,7 @@ impl Family {
         } = self;
         let (shebang, general) = split_shebang(general);
         // `record` is inside each function, because capturing its constants is slow. Lua lets a
-        // general path capture at most 60 constants and helpers, and `mirror_claim` is close.
+        // general path capture at most 60 constants and helpers, and `mirror_claim` has 60.
         let fast = match fast {
             "" => "nil".to_owned(),
             fast => format!("function(...)\n{record}{fast}end"),

@@ -133,6 +133,9 @@ impl Store {
                     // Use a lower bound, so that the cached lease never outlasts the ledger's.
                     .arg(clock.not_after(record.as_of));
                 add_record(call, record, ledger.unwrap_or(UNKNOWN_LEDGER), fits);
+                if let Some(ttl) = self.cache_ttl.get() {
+                    call.arg(ttl.get() * 1000);
+                }
                 if !fits {
                     call.arg("brief");
                 }

@@ -79,3 +79,34 @@ async fn same_backup_restored_twice() {
     flush(&f.redis).await;
     f.assert_replay("k").await;
 }
+
+#[tokio::test]
+async fn cache_ttl_keeps_retention() {
+    let mut stores = Stores::start(Backend::Redis).await;
+    let (lost, backup) = (Database::create().await, Database::create().await);
+    let (url, done) = (stores.redis.url(), response(b"done"));
+    let flags = ["--ledger-cache-ttl=1h", "--store-timeout=20s"];
+    let serve = async |database: &Database<'_>| {
+        let ledger = ["--ledger-url", &database.url(), "--ledger-timeout=20s"];
+        let server = Program::ready(&url, &[&flags[..], &ledger].concat()).await;
+        wait_for_row(&database.connect().await, IMPORTED).await;
+        server
+    };
+    // Without a ledger, nothing is capped.
+    let mut server = Program::ready(&url, &flags).await;
+    server.coordination().await.charge("imported").await;
+    server.terminate().await;
+    stores.advance(2 * HOUR);
+    server = serve(&lost).await;
+    server.coordination().await.charge("cached").await;
+    server.terminate().await;
+
+    server = serve(&restore(&backup).await).await;
+    stores.advance(2 * HOUR);
+    assert_eq!(stores.redis.list("KEYS cl:c:*").await, [""; 0]);
+    let client = server.coordination().await;
+    for (key, left) in [("imported", RETENTION - 2 * HOUR), ("cached", RETENTION)].repeat(2) {
+        let outcome = client.call(claim(key, "b")).await;
+        outcome.expect_replay(Some(&done), 1, left);
+    }
+}

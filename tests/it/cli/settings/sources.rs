@@ -161,7 +161,7 @@ fn invalid_value_names_setting_and_source() {
         request-memory=1MiB max-connection-age=999ms max-stream-duration=999ms \
         calls-per-second=1000001 calls-burst=all calls-in-flight=-1 waiters=1000001 \
         keep-alive-leases=10000001 streams-per-connection=1001 max-lease=29s max-wait=61m \
-        log-format=xml log-level=inf0";
+        log-format=xml log-level=inf0 ledger-cache-ttl=59s";
     // Every source goes through the same parser, so the settings take turns.
     for (setting, source) in invalid.split(' ').zip(SOURCES.into_iter().cycle()) {
         let (name, value) = setting.split_once('=').unwrap();

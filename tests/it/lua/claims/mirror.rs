@@ -32,6 +32,7 @@ struct Row {
     /// The instance that has a waiter.
     waiter: &'static str,
     stream: &'static str,
+    ttl: Option<i64>,
 }
 
 /// Held by token `a` for one minute.
@@ -77,6 +78,7 @@ impl Row {
             let entry = call!("", token, reason, MINUTE_US, class, "");
             call.arguments.extend(entry.arguments);
         }
+        call.arguments.extend(self.ttl.map(|ttl| ttl.to_string()));
         call
     }
 }
@@ -324,5 +326,33 @@ async fn other_ledgers_entry_is_never_served() {
         s.check(peek("b"), "ask").await;
         mirror(&mut s, completed(8, "ours"), reply).await;
         s.check(peek("b"), "replay 1 ours ..").await;
+    }
+}
+
+#[tokio::test]
+async fn ttl_caps_every_key() {
+    let mut s = Runner::start().await;
+    let capped = |row: Row| row.with(|row| row.ttl = Some(2 * MINUTE_US));
+    let minutes_left = async |s: &Runner| {
+        let ttls = s.scripts.redis.redis.for_all_keys::<i64>("TTL").await;
+        Vec::from_iter(ttls.values().map(|seconds| (seconds + 30) / 60))
+    };
+    // A row that is older than the cap may have been superseded.
+    let slow = capped(completed(6, "stale")).with(|row| row.age = 2 * MINUTE_US);
+    mirror(&mut s, slow, "older").await;
+    s.check(peek("b"), "ask").await;
+    // The cap starts when the lease ends, and survives a waiter's write.
+    cache(&mut s, capped(in_flight(7))).await;
+    s.check(peek("b").argv(6, "waiter"), "in_flight ..").await;
+    assert_eq!(minutes_left(&s).await, [3]);
+    let apart = |version| completed(version, "result").with(|row| row.response_left /= 2);
+    for (row, expected) in [
+        (capped(apart(8)), [2, 2]),
+        (apart(9), [60, 30]),
+        (capped(apart(10)).with(|row| row.has_response = 2), [2, 2]),
+    ] {
+        cache(&mut s, row).await;
+        mirror(&mut s, capped(in_flight(7)), "older").await;
+        assert_eq!(minutes_left(&s).await, expected);
     }
 }
