@@ -14,6 +14,7 @@ pub(super) const TOPIC: Topic = Topic {
         MEMORY,
         MAX_RESPONSE_BODY,
         MAX_RESPONSE_HEADERS,
+        COMPRESS_RESPONSES,
     ],
 };
 
@@ -49,6 +50,12 @@ pub(super) const MAX_RESPONSE_HEADERS: Setting = Setting::new(
 )
 .default("32KiB")
 .range("0", "1MiB");
+
+pub(super) const COMPRESS_RESPONSES: Setting = Setting::switch(
+    "compress-responses",
+    "Compress stored responses above 1KiB. Upgrade every instance first: versions without this \
+     setting cannot replay them",
+);
 
 const MEMORY: Setting = Setting {
     name: "memory",

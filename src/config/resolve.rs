@@ -61,7 +61,8 @@ fn read(sources: &mut Sources) -> Result<Settings, SettingsError> {
         embedded_fsync: sources.get(&store::EMBEDDED_FSYNC, values::fsync)?,
         lock_quorum: quorum::read(sources)?,
         ledger: ledger::read(sources)?,
-        sealer: encryption::read(sources)?,
+        sealer: encryption::read(sources)?
+            .with_compression(sources.switch(&limits::COMPRESS_RESPONSES)?),
         max_retention: sources.duration(&limits::MAX_RETENTION)?,
         tenants: HashMap::new(),
         memory: limits::token_retention(sources)?,

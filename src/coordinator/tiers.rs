@@ -162,6 +162,10 @@ impl Tiers {
                 );
                 Ok(None)
             }
+            Err(Failure::ResponseLost) if self.is_imported() => {
+                tracing::error!("corrupt response in redis; falling back to the ledger");
+                Ok(None)
+            }
             Err(failure) => self.fall_back_to_ledger(failure).map(|()| None),
         }
     }

@@ -4,6 +4,9 @@
 //!
 //! - 0: plaintext follows.
 //! - 1: a key tag, a nonce and AES-256-GCM ciphertext follow.
+//! - 1 with the reserved key tag `deflated`: an envelope of a compressed response follows. A server
+//!   that predates compression reports a missing key, on which no client fails open. It would report
+//!   a new format byte as an internal error, on which some do.
 //!
 //! The claim ID and [`Part`] are the associated data, and also derive the AES key via HMAC-SHA-256.
 //! An envelope therefore decrypts only for its own claim and part, and random nonces are safe for
@@ -14,6 +17,7 @@
 
 mod keys;
 
+use super::compression::{compress, decompress};
 use super::failure::{Cause, Failure};
 use super::fingerprint::Fingerprint;
 use super::name::ClaimId;
@@ -50,6 +54,10 @@ const PLAIN: u8 = 0;
 const ENCRYPTED: u8 = 1;
 /// Format byte of a keyed hash.
 const KEYED: u8 = 2;
+/// The start of a compressed response.
+const COMPRESSED: &[u8; 1 + KEY_TAG_BYTES] = b"\x01deflated";
+/// Replaces the part's name, so that adding or removing [`COMPRESSED`] fails decryption.
+const COMPRESSED_PART: &[u8] = b"compressed response";
 
 const KEY_TAG_BYTES: usize = size_of::<KeyTag>();
 const HEADER_BYTES: usize = 1 + KEY_TAG_BYTES + NONCE_LEN;
@@ -73,6 +81,7 @@ pub struct Encryptor {
     keys: Arc<[Key]>,
     /// Whether new data is encrypted with the first key or stored as plaintext.
     enabled: bool,
+    compresses: bool,
 }
 
 impl fmt::Debug for Encryptor {
@@ -90,6 +99,7 @@ impl Encryptor {
         Self {
             keys: Arc::new([]),
             enabled: false,
+            compresses: false,
         }
     }
 
@@ -105,7 +115,13 @@ impl Encryptor {
         Ok(Self {
             keys: keys.into(),
             enabled,
+            compresses: false,
         })
+    }
+
+    /// Sets whether new responses are compressed. Compressed responses are always readable.
+    pub(crate) fn with_compression(self, compresses: bool) -> Self {
+        Self { compresses, ..self }
     }
 
     /// Whether new data is encrypted.
@@ -120,6 +136,10 @@ impl Encryptor {
 
     /// Wraps `plain` in an envelope, encrypted if enabled. Empty input gives empty output.
     pub fn seal(&self, id: &ClaimId, part: Part, plain: &[u8]) -> Vec<u8> {
+        self.seal_as(id, part.name(), plain)
+    }
+
+    fn seal_as(&self, id: &ClaimId, part: &[u8], plain: &[u8]) -> Vec<u8> {
         if plain.is_empty() {
             return Vec::new();
         }
@@ -135,7 +155,7 @@ impl Encryptor {
         envelope.extend_from_slice(&key.tag);
         envelope.extend_from_slice(&nonce);
         envelope.extend_from_slice(plain);
-        let name = context(id, part.name());
+        let name = context(id, part);
         let tag = derive_key(key, &name)
             .seal_in_place_separate_tag(
                 Nonce::assume_unique_for_key(nonce),
@@ -149,6 +169,10 @@ impl Encryptor {
 
     /// Returns the plaintext of an envelope.
     pub fn open(&self, id: &ClaimId, part: Part, envelope: &[u8]) -> Result<Vec<u8>, Failure> {
+        self.open_as(id, part.name(), envelope)
+    }
+
+    fn open_as(&self, id: &ClaimId, part: &[u8], envelope: &[u8]) -> Result<Vec<u8>, Failure> {
         let ciphertext = match envelope.split_first() {
             None => return Ok(Vec::new()),
             Some((&PLAIN, plain)) => return Ok(plain.to_vec()),
@@ -162,7 +186,7 @@ impl Encryptor {
             .split_first_chunk()
             .ok_or_else(invalid_envelope)?;
         let key = self.key(tag).ok_or(Failure::SealingKeyGone)?;
-        let name = context(id, part.name());
+        let name = context(id, part);
         let mut plain = ciphertext.to_vec();
         let opened = derive_key(key, &name).open_in_place(
             Nonce::assume_unique_for_key(*nonce),
@@ -181,11 +205,25 @@ impl Encryptor {
         response: &StoredResponse,
     ) -> Result<Vec<u8>, Failure> {
         let plain = postcard::to_stdvec(response).map_err(encoding_error)?;
+        if self.compresses
+            && let Some(packed) = compress(&plain)
+        {
+            return Ok([&COMPRESSED[..], &self.seal_as(id, COMPRESSED_PART, &packed)].concat());
+        }
         Ok(self.seal(id, Part::Response, &plain))
     }
 
     /// Deserializes a response from an envelope.
     pub fn open_response(&self, id: &ClaimId, envelope: &[u8]) -> Result<StoredResponse, Failure> {
+        if let Some(inner) = envelope.strip_prefix(COMPRESSED) {
+            let plain = match self.open_as(id, COMPRESSED_PART, inner) {
+                Err(Failure::Defect(_)) => None,
+                packed => decompress(&packed?),
+            };
+            // Not an internal error, on which a client may fail open and repeat the work.
+            let response = plain.and_then(|plain| postcard::from_bytes(&plain).ok());
+            return response.ok_or(Failure::ResponseLost);
+        }
         let plain = self.open(id, Part::Response, envelope)?;
         postcard::from_bytes(&plain).map_err(encoding_error)
     }

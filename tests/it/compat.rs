@@ -1,5 +1,6 @@
 //! Compatibility with the data of earlier releases, through the states in `tests/compat/states.yaml`.
 
+mod compression;
 mod fixtures;
 mod upgrade;
 
@@ -119,6 +120,10 @@ impl Stores {
     }
 
     async fn serve(&self, binary: &str) -> Program {
+        self.serve_with(binary, &[]).await
+    }
+
+    async fn serve_with(&self, binary: &str, extra: &[&str]) -> Program {
         let keys = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&keys, ENCRYPTION_KEY).unwrap();
         let mut flags = vec![
@@ -140,7 +145,7 @@ impl Stores {
             is_new_quorum = !member.query::<bool>("EXISTS cl:q").await;
         }
         let flags = Vec::from_iter(flags.iter().map(String::as_str));
-        let server = Program::serve_binary(binary, &flags).await;
+        let server = Program::serve_binary(binary, &[&flags, extra].concat()).await;
         // A server must accept another version's markers without a second quarantine.
         if is_new_quorum {
             join_all(self.members.iter().map(skip_quarantine)).await;

@@ -185,3 +185,39 @@ fn no_key_is_in_what_can_be_printed() {
     let printed = format!("{:?}", encryptor(&[NEW, OLD]));
     assert_eq!(printed, "Encryptor { keys: [new, old], enabled: true }");
 }
+
+#[test]
+fn compresses_only_if_it_pays() {
+    let (id, writer) = (id("t", "s", "k"), Encryptor::off().with_compression(true));
+    let random = Vec::from_iter((0..4096).map(|_| rand::random()));
+    for (body, pays) in [
+        (vec![0; 1000], false),
+        (vec![0; 1025], true),
+        (random, false),
+    ] {
+        let envelope = writer.seal_response(&id, &response(&body)).unwrap();
+        assert_eq!(envelope.starts_with(COMPRESSED), pays);
+        let opened = Encryptor::off().open_response(&id, &envelope);
+        assert_eq!(opened.unwrap(), response(&body));
+    }
+}
+
+#[test]
+fn bad_compressed_response_is_lost() {
+    let (own, other, keyed) = (id("t", "s", "k"), id("t", "s", "u"), encryptor(&[NEW]));
+    let packed = compress(&postcard::to_stdvec(&response(&[0; 2000])).unwrap()).unwrap();
+    let with_length = |length: u32| [&[PLAIN][..], &length.to_be_bytes(), &packed[4..]].concat();
+    let open = |inner: &[u8]| keyed.open_response(&own, &[COMPRESSED, inner].concat());
+    let valid = with_length(2005);
+    assert!(open(&valid).is_ok());
+    let mut bad = Vec::from([0, 2004, 2006, u32::MAX].map(with_length));
+    bad.extend((0..valid.len()).map(|length| valid[..length].to_vec()));
+    bad.push([&valid[..valid.len() - 4], b"csum"].concat());
+    bad.push(keyed.seal_as(&other, COMPRESSED_PART, &packed));
+    bad.push(keyed.seal(&own, Part::Response, &packed));
+    for inner in bad {
+        assert!(matches!(open(&inner), Err(Failure::ResponseLost)));
+    }
+    let unknown_key = encryptor(&[OLD]).seal_as(&own, COMPRESSED_PART, &packed);
+    assert!(matches!(open(&unknown_key), Err(Failure::SealingKeyGone)));
+}

@@ -15,7 +15,7 @@ use std::process::Command;
 use tempfile::TempDir;
 
 /// Every setting with a default that does not depend on the user, and another valid value.
-const SETTINGS: [(&str, &str, &str); 36] = [
+const SETTINGS: [(&str, &str, &str); 37] = [
     ("strict", "false", "true"),
     ("grpc-addr", "127.0.0.1:7420", "127.0.0.1:0"),
     ("http-addr", "127.0.0.1:7421", "0.0.0.0:0"),
@@ -36,6 +36,7 @@ const SETTINGS: [(&str, &str, &str); 36] = [
     ("token-retention", "10m", "24h"),
     ("max-response-body", "1MiB", "1048577"),
     ("max-response-headers", "32KiB", "31KiB"),
+    ("compress-responses", "false", "true"),
     ("drain-delay", "0s", "3s"),
     ("drain-grace", "10s", "1h"),
     ("max-connections", "10000", "10"),

@@ -45,6 +45,16 @@ async fn old_reads_new() {
     .await;
 }
 
+#[tokio::test]
+#[ignore = "make test-upgrade"]
+async fn old_rejects_compressed() {
+    for release in Release::selected() {
+        for variant in release.variants(WITHOUT_QUORUM) {
+            super::compression::check(variant, &release.binary()).await;
+        }
+    }
+}
+
 #[cfg(feature = "faults")]
 #[tokio::test]
 #[ignore = "make test-upgrade"]

@@ -1,0 +1,59 @@
+"""Prints Redis bytes per claim without and with --compress-responses.
+
+Usage: compression.py CLAIMLOCK [SERVE-FLAG...]
+"""
+
+import json
+import random
+import subprocess
+import sys
+import tempfile
+import uuid
+
+CLAIMS = 20
+
+
+def body(size: int, varied: bool, rng: random.Random) -> str:
+    """A list of charges cut to `size`. Varied ones have random IDs and numbers."""
+    charges = [
+        {
+            "id": str(uuid.UUID(int=rng.getrandbits(128))),
+            "customer": f"cus_{rng.getrandbits(64):x}",
+            "amount": {"value": rng.randrange(100_000), "currency": "usd"},
+            "created": rng.randrange(1_700_000_000, 1_800_000_000),
+            "status": rng.choice(["succeeded", "pending", "requires_action"]),
+            "card": {"brand": rng.choice(["visa", "amex"]), "last4": rng.randrange(10_000)},
+        }
+        for _ in range(200)
+    ]
+    return json.dumps(charges if varied else charges[:1] * 200, separators=(",", ":"))[:size]
+
+
+def run(*command: str, stdin: str = "") -> str:
+    return subprocess.check_output(command, input=stdin, text=True)
+
+
+def measure(bodies: list[str], binary: str, *flags: str) -> int:
+    with tempfile.TemporaryDirectory() as data:
+        serve = [binary, "serve", f"--data-dir={data}", "--log-level=error", *flags]
+        serve += ["--grpc-addr=127.0.0.1:0", "--http-addr=127.0.0.1:0"]
+        with subprocess.Popen(serve, stdout=subprocess.PIPE, text=True) as server:
+            try:
+                assert server.stdout
+                endpoint = f"--endpoint=http://{server.stdout.readline().split()[4]}"
+                for text in bodies:
+                    claim = [str(uuid.uuid4()), f"--token={uuid.uuid4()}", endpoint]
+                    run(binary, "claim", *claim, "--holder=web-1:4321", "--operation=POST /charges")
+                    run(binary, "complete", *claim, "--status=201", "--body=-", stdin=text)
+                redis = ["redis-cli", "-s", f"{data}/redis.sock"]
+                keys = run(*redis, "KEYS", "cl:c:*").split()
+                return sum(int(run(*redis, "MEMORY", "USAGE", key)) for key in keys) // len(bodies)
+            finally:
+                server.terminate()
+
+
+if __name__ == "__main__":
+    for size, varied in [(size, varied) for size in (200, 2000, 20_000) for varied in (True, False)]:
+        bodies = [body(size, varied, random.Random(seed)) for seed in range(CLAIMS)]
+        off, on = (measure(bodies, *sys.argv[1:], *flag) for flag in ([], ["--compress-responses"]))
+        print(f"{size:6} B {'varied' if varied else 'repetitive':10} {off:6} {on:6} {on / off:.2f}")
