@@ -52,8 +52,7 @@ func (c *Client) call(ctx context.Context, method string, request, response prot
 	waitEnd := start.Add((*wait).AsDuration())
 	limit := c.deadline(ctx, waitEnd)
 	callerWaitEnd, exempt := ctx.Value(waitEndKey{}).(time.Time)
-	limited := c.shedsLoad && !exempt && !waits &&
-		(method == pb.CoordinationService_Claim_FullMethodName || method == pb.CoordinationService_AcquireLock_FullMethodName)
+	limited := c.shedsLoad && !exempt && !waits && acquires(method)
 	var (
 		retries backoff
 		last    *RPCError
@@ -67,7 +66,7 @@ func (c *Client) call(ctx context.Context, method string, request, response prot
 		}
 		credentials := c.credentials.get(reloadInterval)
 		if limited && !c.limiter.start(sent, last == nil) {
-			return sent, &RPCError{Code: codes.Unavailable, Reason: reasonOverloaded, Message: shedMessage, RetryAfter: time.Second / 2, noEffect: true}
+			return sent, overloadError(shedMessage, true)
 		}
 		err := ErrClosed // Reported to the limiter if an interceptor panics.
 		func() {
@@ -82,7 +81,7 @@ func (c *Client) call(ctx context.Context, method string, request, response prot
 		}
 		last = mergeFailures(last, failure)
 		if ctx.Err() != nil {
-			return sent, interrupted(ctx.Err(), last)
+			return sent, interrupted(ctx.Err(), c.limiter.explain(time.Now(), method, last))
 		}
 
 		rotated := failure.Code == codes.Unauthenticated && c.credentials.get(0) != credentials
@@ -98,7 +97,7 @@ func (c *Client) call(ctx context.Context, method string, request, response prot
 		slack := time.Until(giveUp) - failure.RetryAfter
 		if !(rotated || overQuota || failure.Is(ErrUnavailable)) || slack < minAttemptTime ||
 			limited && isOverload(failure) && !c.limiter.mayRetry() {
-			return sent, last
+			return sent, c.limiter.explain(time.Now(), method, last)
 		}
 		ceiling := maxBackoff
 		if waits {
@@ -111,6 +110,10 @@ func (c *Client) call(ctx context.Context, method string, request, response prot
 			*wait = optionalDuration(max(0, time.Until(waitEnd)))
 		}
 	}
+}
+
+func acquires(method string) bool {
+	return method == pb.CoordinationService_Claim_FullMethodName || method == pb.CoordinationService_AcquireLock_FullMethodName
 }
 
 func (c *Client) deadline(ctx context.Context, from time.Time) time.Time {

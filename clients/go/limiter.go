@@ -3,6 +3,8 @@ package claimlock
 import (
 	"sync"
 	"time"
+
+	"google.golang.org/grpc/codes"
 )
 
 const (
@@ -66,6 +68,20 @@ func (l *limiter) finish(now, sent time.Time, err error) {
 		l.activeUntil = now.Add(limitLifetime)
 	}
 	l.inFlight--
+}
+
+// explain reports a timeout during an overload as OVERLOADED, so that no route fails open.
+func (l *limiter) explain(now time.Time, method string, e *RPCError) *RPCError {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if e.Code != codes.DeadlineExceeded || !acquires(method) || !now.Before(l.activeUntil) {
+		return e
+	}
+	return overloadError("server overloaded: the request timed out; retry with the same token", e.noEffect)
+}
+
+func overloadError(message string, noEffect bool) *RPCError {
+	return &RPCError{Code: codes.Unavailable, Reason: reasonOverloaded, Message: message, RetryAfter: time.Second / 2, noEffect: noEffect}
 }
 
 func (l *limiter) mayRetry() bool {

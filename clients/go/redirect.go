@@ -23,7 +23,7 @@ func (e *exchange) storeRedirect(ctx context.Context, response HTTPResponse) {
 	if !e.claim.noEffect.Load() || !httpmsg.IsRoutingRedirect(e.r, response.Status, response.Header) || !httpmsg.ChangesTarget(e.r, response.Header) {
 		return
 	}
-	if claim, _, _ := e.client.Begin(ctx, redirectRequest(e.request)); claim != nil {
+	if claim, _, _ := e.client.Begin(notNewWork(ctx, 0), redirectRequest(e.request)); claim != nil {
 		location := &pb.Header{Name: "location", Value: []byte(response.Header.Get("Location"))}
 		_, _ = claim.store(ctx, &Response{Status: int32(response.Status), Headers: []*pb.Header{location}})
 	}

@@ -50,3 +50,16 @@
     Claim: [*overloaded, status: {code: DEADLINE_EXCEEDED}]
   steps:
     - {do: begin, with: {as: c, key: k}, error: {kind: UNAVAILABLE, reason: OVERLOADED}}
+
+- name: a timeout during an overload is OVERLOADED, and is rolled back
+  callTimeout: 1
+  standIn:
+    AcquireLock: [status: {code: UNAVAILABLE, reason: OVERLOADED, retryAfterMs: 60000}]
+    Claim: [silence]
+    Abandon: [response: {abandoned: {}}]
+  steps:
+    - &reject {do: call, with: {method: AcquireLock, request: {resource: r}, timeoutMs: 30000}, error: {reason: OVERLOADED}}
+    - {do: begin, with: {as: c, key: k}, error: *shed}
+    - *reject
+    - {do: begin, with: {as: c, key: k, waitMs: 1}, error: *shed}
+    - {asked: Abandon, times: 2}

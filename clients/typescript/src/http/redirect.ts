@@ -42,7 +42,7 @@ export async function recordRedirect(
   record: StoredResponse,
   responseRetention: number | undefined,
 ): Promise<void> {
-  const attempt = await claimRecord(client, { ...request, timeout: RECORD_TIMEOUT }).catch(() => undefined);
+  const attempt = await claimRecord(client, { ...request, timeout: RECORD_TIMEOUT }, 1).catch(() => undefined);
   if (attempt?.outcome === "claimed") {
     await attempt.claim
       .complete(record, { responseRetention, timeout: RECORD_TIMEOUT })
@@ -61,7 +61,8 @@ export async function recordedRedirect(client: Claimlock, request: ClaimRequest)
   return response?.status === 307 || response?.status === 308 ? response : undefined;
 }
 
-function claimRecord(client: Claimlock, request: ClaimRequest): Promise<Attempt> {
+/** Any `wait` exempts the call from load shedding. */
+function claimRecord(client: Claimlock, request: ClaimRequest, wait = 0): Promise<Attempt> {
   const hash = createHash("sha256").update(`${request.key}\n${request.operation}`).digest("hex");
-  return client.begin({ ...request, key: `redirect:${hash}`, onLeaseOver: "takeOver", wait: 0 });
+  return client.begin({ ...request, key: `redirect:${hash}`, onLeaseOver: "takeOver", wait });
 }

@@ -58,6 +58,13 @@ export class Limiter {
     this.#inFlight -= 1;
   }
 
+  /** Reports a timeout during an overload as OVERLOADED, so that no route fails open. */
+  explain(now: number, timeout: ClaimlockError): ClaimlockError {
+    const message = "server overloaded: the request timed out; retry with the same token";
+    const details = { reason: OVERLOADED, retryAfter: 500, cause: timeout, nothingHappened: timeout.nothingHappened };
+    return now < this.#activeUntil ? new ClaimlockError("UNAVAILABLE", message, details) : timeout;
+  }
+
   mayRetry(): boolean {
     const mayRetry = this.#retries >= 1;
     this.#retries -= mayRetry ? 1 : 0;

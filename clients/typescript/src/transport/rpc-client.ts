@@ -88,7 +88,8 @@ export class RpcClient {
     const started = now();
     const waitsUntil = started + waits;
     const retries = new RetryBudget(timeout, waitsUntil + timeout, waits > 0);
-    const isNewWork = "wait" in method.input.field && waits === 0 && waitEnd === undefined && !isGranted;
+    const acquires = "wait" in method.input.field;
+    const isNewWork = acquires && waits === 0 && waitEnd === undefined && !isGranted;
     const limiter = isNewWork && this.settings.loadShedding ? this.#limiter : undefined;
     let earlier: ClaimlockError | undefined;
     const updateWait = () => {
@@ -139,7 +140,7 @@ export class RpcClient {
       }
       const pause = isRetryable && !this.#isClosed ? retries.pause(tried, now(), result) : undefined;
       if (pause === undefined || (result.reason === OVERLOADED && limiter?.mayRetry() === false)) {
-        throw failure;
+        throw acquires && isTimeout(failure) ? this.#limiter.explain(now(), failure) : failure;
       }
       // A quota rejection has no effect, so keep the earlier failure.
       earlier = isOverQuota ? earlier : failure;

@@ -66,8 +66,8 @@ async def call(
     deadline = waits_until + min(timeout, FOREVER)
     budget = RetryBudget(timeout, deadline, waits=waits > 0, now=began, endpoints=len(transport.config.endpoints))
     earlier: CallFailed | None = None
-    is_new_work = name in ("Claim", "AcquireLock") and waits <= 0 and wait_end is None
-    limiter = transport.limiter if is_new_work else None
+    load = transport.limiter if name in ("Claim", "AcquireLock") else None
+    limiter = load if waits <= 0 and wait_end is None else None
     for attempt in itertools.count():
         tried = loop.time()
         until = deadline if waits > 0 else attempt_deadline(began, tried, deadline, size)
@@ -101,6 +101,8 @@ async def call(
             earlier = earlier or failed
             pause = budget.pause(tried, loop.time(), None) if until < deadline else None
             if pause is None:
+                if isinstance(earlier, DeadlineExceeded) and load and load.is_active(loop.time()):
+                    earlier = failure.timed_out_in_overload()
                 raise earlier from None
             log.debug("retrying %s: %s", name, failed)
             # The attempt counts toward the backoff, so only a premature timeout delays the retry.

@@ -148,6 +148,12 @@ def shed() -> CallFailed:
     return Unavailable(text, kind=kind, code="UNAVAILABLE", reason=OVERLOADED, retry_after=0.5, nothing_happened=True)
 
 
+def timed_out_in_overload() -> CallFailed:
+    """Replaces the timeout, so that no route fails open."""
+    text = "server overloaded: the request timed out; retry with the same token"
+    return Unavailable(text, kind=ErrorKind.UNAVAILABLE, code="UNAVAILABLE", reason=OVERLOADED, retry_after=0.5)
+
+
 def stream_is_down() -> CallFailed:
     """An ``end_on_close`` lease has no stream to renew on."""
     return Unavailable("KeepAlive stream is down", kind=ErrorKind.UNAVAILABLE, code="UNAVAILABLE")

@@ -49,6 +49,9 @@ class Limiter:
             self._active_until = now + _ACTIVE_FOR
         self._in_flight -= 1
 
+    def is_active(self, now: float) -> bool:
+        return now < self._active_until
+
     def may_retry(self) -> bool:
         if self._retries < 1:
             return False

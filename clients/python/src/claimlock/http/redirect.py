@@ -58,7 +58,8 @@ async def store(client: ClientAdapter[Any], request: Request, url: str, response
     """Stores a redirect that changes the operation. If this fails, retries get 422."""
     if _changes(url, response) & {"resource", "slash"}:
         with suppress(ClaimlockError):
-            if isinstance(attempt := await client.begin(_derived(request)), outcome.Claimed):
+            # Any wait exempts the call from load shedding.
+            if isinstance(attempt := await client.begin(replace(_derived(request), wait=0.001)), outcome.Claimed):
                 stored = Response(response.status, [("location", _locations(response)[0])])
                 await client.complete(attempt.claim, stored, request.response_retention)
 

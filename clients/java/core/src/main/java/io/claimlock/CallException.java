@@ -89,9 +89,8 @@ public final class CallException extends ClaimlockException {
     return reason.equals("OVERLOADED");
   }
 
-  static CallException shed() {
-    String message =
-        "server overloaded: the client's concurrency limit was reached; the request was not sent";
+  static CallException overloaded(String detail) {
+    String message = "server overloaded: " + detail;
     return new CallException(Kind.UNAVAILABLE, message, "OVERLOADED", Duration.ofMillis(500), null);
   }
 

@@ -58,6 +58,10 @@ final class Limiter {
     inFlight--;
   }
 
+  synchronized boolean isActive(long now) {
+    return now < activeUntil;
+  }
+
   synchronized boolean mayRetry() {
     boolean mayRetry = retries >= 1;
     retries -= mayRetry ? 1 : 0;

@@ -7,6 +7,8 @@ import static java.util.concurrent.TimeUnit.NANOSECONDS;
 
 import com.google.protobuf.Message;
 import io.claimlock.CallException.Kind;
+import io.claimlock.v1.AcquireLockRequest;
+import io.claimlock.v1.ClaimRequest;
 import io.grpc.CallOptions;
 import io.grpc.Channel;
 import io.grpc.ClientInterceptors;
@@ -136,7 +138,8 @@ final class Rpc {
         ManagedChannel channel = channels.get();
         String bearer = token.get();
         if (isLimited && !limiter.start(sentAt, failure == null)) {
-          throw CallException.shed();
+          throw CallException.overloaded(
+              "the client's concurrency limit was reached; the request was not sent");
         }
         CallException latest = null;
         R response = null;
@@ -170,6 +173,13 @@ final class Rpc {
         }
         long slack = Math.min(limit, lastContact + timeout) - now() - retryAfter;
         if (slack < MIN_ATTEMPT_TIME || (isLimited && latest.isOverload() && !limiter.mayRetry())) {
+          boolean acquires =
+              request instanceof ClaimRequest || request instanceof AcquireLockRequest;
+          boolean isOverloaded = limiter != null && limiter.isActive(now());
+          if (acquires && isOverloaded && failure.kind() == Kind.DEADLINE_EXCEEDED) {
+            // A timeout would let a route fail open.
+            throw CallException.overloaded("the request timed out; retry with the same token");
+          }
           throw failure;
         }
         // The server keeps a waiter's queue position for only 3 s.

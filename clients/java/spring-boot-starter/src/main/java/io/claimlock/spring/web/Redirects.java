@@ -91,7 +91,8 @@ final class Redirects {
             .setStatus(response.getStatus())
             .addHeaders(Responses.header("location", locations(response).get(0)));
     try {
-      if (client.claim(key) instanceof Claim claim) {
+      // Any wait exempts the call from load shedding.
+      if (client.claim(key.maxWait(Duration.ofNanos(1))) instanceof Claim claim) {
         try (claim) {
           claim.complete(stored.build(), null, retention);
         }
