@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"strings"
 	"time"
 
 	"google.golang.org/grpc"
@@ -52,7 +53,8 @@ func (c *Client) call(ctx context.Context, method string, request, response prot
 	waitEnd := start.Add((*wait).AsDuration())
 	limit := c.deadline(ctx, waitEnd)
 	callerWaitEnd, exempt := ctx.Value(waitEndKey{}).(time.Time)
-	limited := c.shedsLoad && !exempt && !waits && acquires(method)
+	newWork := !exempt && !waits && acquires(method)
+	limited := c.shedsLoad && newWork
 	var (
 		retries backoff
 		last    *RPCError
@@ -79,6 +81,10 @@ func (c *Client) call(ctx context.Context, method string, request, response prot
 		if !ok {
 			return sent, err
 		}
+		// Any other call may have a queue position or a grant from an earlier one.
+		if newWork && isOverload(failure) && strings.HasSuffix(failure.Message, "; the request was not executed") {
+			failure.noEffect = true
+		}
 		last = mergeFailures(last, failure)
 		if ctx.Err() != nil {
 			return sent, interrupted(ctx.Err(), c.limiter.explain(time.Now(), method, last))
@@ -96,7 +102,7 @@ func (c *Client) call(ctx context.Context, method string, request, response prot
 		}
 		slack := time.Until(giveUp) - failure.RetryAfter
 		if !(rotated || overQuota || failure.Is(ErrUnavailable)) || slack < minAttemptTime ||
-			limited && isOverload(failure) && !c.limiter.mayRetry() {
+			limited && isOverload(c.limiter.explain(time.Now(), method, failure)) && !c.limiter.mayRetry() {
 			return sent, c.limiter.explain(time.Now(), method, last)
 		}
 		ceiling := maxBackoff

@@ -63,3 +63,41 @@
     - *reject
     - {do: begin, with: {as: c, key: k, waitMs: 1}, error: *shed}
     - {asked: Abandon, times: 2}
+
+- name: overload is rolled back unless no attempt was executed
+  callTimeout: 2
+  standIn:
+    Claim: &attempts
+      - &retry {status: {code: UNAVAILABLE, reason: OVERLOADED, message: &skipped "busy; the request was not executed"}}
+      - &final {status: {code: UNAVAILABLE, reason: OVERLOADED, message: *skipped, retryAfterMs: 60000}}
+      - status: {code: UNAVAILABLE, reason: OVERLOADED}
+      - *final
+      - *retry
+      - silence
+    AcquireLock: *attempts
+    Abandon: [response: {abandoned: {}}]
+    ReleaseLock: [response: {released: {}}]
+  # Each call makes two attempts.
+  steps: [
+    {do: begin, with: {as: c, key: skipped}, error: &busy {reason: OVERLOADED}},
+    &begin {do: begin, with: {as: c, key: k}, error: *busy}, *begin,
+    {asked: Abandon, times: 2, each: {request: {key: k}}},
+    {do: tryLock, with: {as: l, resource: skipped}, error: *busy},
+    &try {do: tryLock, with: {as: l, resource: r}, error: *busy}, *try,
+    {asked: ReleaseLock, times: 2, each: {request: {resource: r}}}]
+
+- name: a waiter is rolled back even if overload rejected its call
+  standIn:
+    AcquireLock: [*final]
+    ReleaseLock: [response: {released: {}}]
+  steps: [{do: lock, with: {as: l, resource: r, waitMs: 5000}, error: *busy}, {asked: ReleaseLock, times: 1}]
+
+- name: a timeout during an overload spends the retry budget
+  callTimeout: 120
+  standIn:
+    Claim: [status: {code: UNAVAILABLE, reason: OVERLOADED}]
+    AcquireLock: [status: {code: DEADLINE_EXCEEDED}]
+    ReleaseLock: [response: {released: {}}]
+  steps: [
+    *spend, *spend, *spend, *spend, *spend, *spend, *spend, {asked: Claim, times: 57},
+    *try, {asked: AcquireLock, times: 1}, {asked: ReleaseLock, times: 1}]

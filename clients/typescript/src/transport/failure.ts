@@ -126,9 +126,10 @@ function statusError(
   const parts = [message, ...named, ...(HINTS[kind] === undefined ? [] : [HINTS[kind]])];
   // Proxies also return RESOURCE_EXHAUSTED. Only the server's own reason guarantees no effect.
   const isUnsure = kind === "QUOTA" && details.reason !== "QUOTA_EXCEEDED";
+  const wasNotExecuted = details.reason === OVERLOADED && message.endsWith("; the request was not executed");
   return new ClaimlockError(kind, parts.filter((part) => part !== "").join(": "), {
     ...details,
-    nothingHappened: NOTHING_HAPPENED.has(kind) && !isUnsure,
+    nothingHappened: wasNotExecuted || (NOTHING_HAPPENED.has(kind) && !isUnsure),
   });
 }
 

@@ -62,7 +62,11 @@ export class Limiter {
   explain(now: number, timeout: ClaimlockError): ClaimlockError {
     const message = "server overloaded: the request timed out; retry with the same token";
     const details = { reason: OVERLOADED, retryAfter: 500, cause: timeout, nothingHappened: timeout.nothingHappened };
-    return now < this.#activeUntil ? new ClaimlockError("UNAVAILABLE", message, details) : timeout;
+    return this.isActive(now) ? new ClaimlockError("UNAVAILABLE", message, details) : timeout;
+  }
+
+  isActive(now: number): boolean {
+    return now < this.#activeUntil;
   }
 
   mayRetry(): boolean {

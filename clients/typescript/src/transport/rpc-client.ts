@@ -132,6 +132,10 @@ export class RpcClient {
           continue;
         }
       }
+      if (result.reason === OVERLOADED && !isNewWork) {
+        // An earlier call may have left a queue position or a grant.
+        result = copyError(result, { nothingHappened: false });
+      }
       const failure = mergeFailures(result, earlier);
       const isOverQuota = result.kind === "QUOTA" && result.retryAfter !== undefined;
       const isRetryable = isTimeout(result) ? deadline < limit : result.kind === "UNAVAILABLE" || isOverQuota;
@@ -139,7 +143,8 @@ export class RpcClient {
         retries.extend(Math.min(now() + (result.retryAfter ?? 0), waitEnd));
       }
       const pause = isRetryable && !this.#isClosed ? retries.pause(tried, now(), result) : undefined;
-      if (pause === undefined || (result.reason === OVERLOADED && limiter?.mayRetry() === false)) {
+      const isOverload = result.reason === OVERLOADED || (isTimeout(result) && this.#limiter.isActive(now()));
+      if (pause === undefined || (isOverload && limiter?.mayRetry() === false)) {
         throw acquires && isTimeout(failure) ? this.#limiter.explain(now(), failure) : failure;
       }
       // A quota rejection has no effect, so keep the earlier failure.

@@ -66,8 +66,11 @@ async def call(
     deadline = waits_until + min(timeout, FOREVER)
     budget = RetryBudget(timeout, deadline, waits=waits > 0, now=began, endpoints=len(transport.config.endpoints))
     earlier: CallFailed | None = None
-    load = transport.limiter if name in ("Claim", "AcquireLock") else None
-    limiter = load if waits <= 0 and wait_end is None else None
+    no_effect = True
+    acquires = name in ("Claim", "AcquireLock")
+    is_new_work = acquires and waits <= 0 and wait_end is None
+    load = transport.limiter if acquires else None
+    limiter = load if is_new_work else None
     for attempt in itertools.count():
         tried = loop.time()
         until = deadline if waits > 0 else attempt_deadline(began, tried, deadline, size)
@@ -80,13 +83,15 @@ async def call(
         except (Unavailable, QuotaExceeded) as failed:
             # A call rejected by a quota had no effect, and the server says when to retry.
             is_over_quota = isinstance(failed, QuotaExceeded)
+            # Unless this is new work, an earlier call may have left a queue position or a grant.
+            no_effect = no_effect and (is_over_quota or (is_new_work and failed.nothing_happened))
             is_retryable = not (transport.is_closed or (is_over_quota and failed.retry_after is None))
             responded = bool(failed.reason) and not is_over_quota
             if failed.reason == failure.OVERLOADED and wait_end is not None:
                 deadline = budget.extend(min(loop.time() + (failed.retry_after or 0.0), wait_end))
             pause = budget.pause(tried, loop.time(), failed.retry_after, responded) if is_retryable else None
             if pause is None or (failed.reason == failure.OVERLOADED and limiter and not limiter.may_retry()):
-                failed.nothing_happened = failed.nothing_happened and earlier is None
+                failed.nothing_happened = failed.nothing_happened and no_effect
                 raise
             log.debug("retrying %s in %.3f s: %s", name, pause, failed)
             earlier = earlier if is_over_quota else failed
@@ -94,13 +99,14 @@ async def call(
         except Unauthenticated as failed:
             # The call had no effect, so retry if the credential or certificate has been rotated.
             if transport.reload_identity() == identity:
-                failed.nothing_happened = failed.nothing_happened and earlier is None
+                failed.nothing_happened = failed.nothing_happened and no_effect
                 raise
         except DeadlineExceeded as failed:
             # An earlier failure is more informative than the timeout.
             earlier = earlier or failed
+            no_effect = earlier.nothing_happened = False
             pause = budget.pause(tried, loop.time(), None) if until < deadline else None
-            if pause is None:
+            if pause is None or (limiter and limiter.is_active(loop.time()) and not limiter.may_retry()):
                 if isinstance(earlier, DeadlineExceeded) and load and load.is_active(loop.time()):
                     earlier = failure.timed_out_in_overload()
                 raise earlier from None
@@ -109,7 +115,7 @@ async def call(
             await asyncio.sleep(tried + pause - loop.time())
         except CallFailed as failed:
             # An earlier attempt may have taken effect.
-            if earlier is not None:
+            if not no_effect:
                 failed.nothing_happened = False
             raise
         if waits > 0:

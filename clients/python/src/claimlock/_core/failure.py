@@ -95,6 +95,7 @@ def failure(code: str, text: str, details: Details, endpoint: str) -> CallFailed
         text = f"{endpoint}: {text}"
     # RESOURCE_EXHAUSTED proves that the call had no effect only if it came from the server.
     nothing_happened = kind in _NOTHING_HAPPENED and not (lacks_reason and kind is ErrorKind.QUOTA)
+    nothing_happened |= details.reason == OVERLOADED and text.endswith("; the request was not executed")
     error = _CLASSES[kind](
         f"{text}{_advice(kind, details, text)}",
         kind=kind,

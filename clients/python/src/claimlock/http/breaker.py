@@ -39,7 +39,7 @@ class Breaker:
             if error.reason != failure.OVERLOADED:
                 # A copy has no traceback, which would keep the request alive.
                 self.outage = failure.clone(error) if error.kind in _UNREACHABLE else None
-            elif not error.nothing_happened:  # The server sent it, not the limiter.
+            elif error.args != failure.shed().args:  # The server sent it, not the limiter.
                 self.outage = None
             raise
         self.outage = None

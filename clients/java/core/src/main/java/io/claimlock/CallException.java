@@ -89,6 +89,10 @@ public final class CallException extends ClaimlockException {
     return reason.equals("OVERLOADED");
   }
 
+  boolean wasNotExecuted() {
+    return isOverload() && getMessage().endsWith("; the request was not executed");
+  }
+
   static CallException overloaded(String detail) {
     String message = "server overloaded: " + detail;
     return new CallException(Kind.UNAVAILABLE, message, "OVERLOADED", Duration.ofMillis(500), null);

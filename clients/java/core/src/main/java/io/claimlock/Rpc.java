@@ -157,7 +157,8 @@ final class Rpc {
             limiter.finish(now(), sentAt, response != null, latest != null && latest.isOverload());
           }
         }
-        mayHaveEffect |= wasSent && !latest.isRejection();
+        mayHaveEffect |=
+            wasSent && !latest.isRejection() && !(isNewWork && latest.wasNotExecuted());
         report(channel, latest);
         // An earlier failure says more than a timeout.
         failure = failure != null && latest.kind() == Kind.DEADLINE_EXCEEDED ? failure : latest;
@@ -172,10 +173,12 @@ final class Rpc {
           failures = wasWaiting ? 0 : failures;
         }
         long slack = Math.min(limit, lastContact + timeout) - now() - retryAfter;
-        if (slack < MIN_ATTEMPT_TIME || (isLimited && latest.isOverload() && !limiter.mayRetry())) {
+        boolean isOverloaded = limiter != null && limiter.isActive(now());
+        boolean spendsBudget =
+            latest.isOverload() || (isOverloaded && latest.kind() == Kind.DEADLINE_EXCEEDED);
+        if (slack < MIN_ATTEMPT_TIME || (isLimited && spendsBudget && !limiter.mayRetry())) {
           boolean acquires =
               request instanceof ClaimRequest || request instanceof AcquireLockRequest;
-          boolean isOverloaded = limiter != null && limiter.isActive(now());
           if (acquires && isOverloaded && failure.kind() == Kind.DEADLINE_EXCEEDED) {
             // A timeout would let a route fail open.
             throw CallException.overloaded("the request timed out; retry with the same token");
