@@ -131,7 +131,7 @@ impl Store {
                 call.arg(self.subscriber(subscribers.waits_here))
                     .arg(self.owner(subscribers.asked, clock))
                     // Use a lower bound, so that the cached lease never outlasts the ledger's.
-                    .arg(clock.not_after(record.as_of));
+                    .number(clock.not_after(record.as_of));
                 add_record(call, record, ledger.unwrap_or(UNKNOWN_LEDGER), fits);
                 if let Some(ttl) = self.cache_ttl.get() {
                     call.arg(ttl.get() * 1000);
@@ -204,32 +204,32 @@ impl Store {
 }
 
 fn add_record(call: &mut Arguments, record: &Record, ledger: i64, with_response: bool) {
-    call.arg(record.version)
-        .arg(record.epoch)
-        .arg(state_number(record.state))
+    call.number(record.version)
+        .number(record.epoch)
+        .number(state_number(record.state))
         .arg(&record.token)
-        .arg(record.fencing_token)
-        .arg(record.last_fencing_token)
-        .arg(record.attempt)
-        .arg(record.policy)
-        .arg(record.lease_ms)
-        .arg(record.retention_ms)
-        .arg(record.lease_left)
-        .arg(record.claimed_ago)
-        .arg(record.renewed_ago)
+        .number(record.fencing_token)
+        .number(record.last_fencing_token)
+        .number(record.attempt)
+        .number(record.policy)
+        .number(record.lease_ms)
+        .number(record.retention_ms)
+        .number(record.lease_left)
+        .number(record.claimed_ago)
+        .number(record.renewed_ago)
         .arg(
             record
                 .ended_ago
                 .map_or_else(String::new, |ago| ago.to_string()),
         )
-        .arg(record.expires_left)
-        .arg(record.receipts_left)
+        .number(record.expires_left)
+        .number(record.receipts_left)
         .arg(record.fingerprint.as_slice())
         .arg(&record.operation)
         .arg(&record.holder)
-        .arg(u8::from(record.taken_over))
+        .number(u8::from(record.taken_over))
         .arg(record.checkpoint.as_slice())
-        .arg(record.checkpoint_sequence)
+        .number(record.checkpoint_sequence)
         .arg(u8::from(record.before_is_laxer))
         .arg(&record.abandon_reason)
         .arg(record.origin.as_slice())
@@ -244,12 +244,12 @@ fn add_record(call: &mut Arguments, record: &Record, ledger: i64, with_response:
             let envelope = response.envelope.as_deref().filter(|_| with_response);
             call.arg(if envelope.is_some() { 1 } else { 2 })
                 .arg(envelope.unwrap_or_default())
-                .arg(response.left)
-                .arg(response.status)
-                .arg(response.body_bytes)
+                .number(response.left)
+                .number(response.status)
+                .number(response.body_bytes)
         }
     };
-    call.arg(record.now).arg(ledger);
+    call.number(record.now).number(ledger);
     for spent in &record.spent {
         call.arg(&spent.token)
             .arg(&spent.reason)
