@@ -56,7 +56,7 @@ const PASSWORD_FILE: Setting = Setting::new(
 const CONNECTIONS: Setting = Setting::new(
     "ledger-connections",
     "COUNT",
-    "PostgreSQL connection pool size. Under load, up to 16 requests share one connection and \
+    "PostgreSQL connection pool size. Under load, up to 64 requests share one connection and \
      transaction",
 )
 .default("16")

@@ -3,7 +3,7 @@
 //! themselves. What the fast paths decline follows in a second transaction.
 //!
 //! A batch is atomic. If it fails, each request is retried unbatched, except one that hit a row
-//! lock. Only idempotent statements may therefore be batched.
+//! lock on the general path. Only idempotent statements may therefore be batched.
 
 use super::encoded::{Encoded, as_parameters};
 use super::error::{describe, is_lock_timeout};
