@@ -17,6 +17,8 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
+const TIMED_OUT: &str = "server overloaded: the request timed out; retry with the same token";
+
 /// The result of a health check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Health {
@@ -46,8 +48,8 @@ macro_rules! calls {
                     };
                     // Admin calls have no token, so repeating a slow one could hit the next holder.
                     let has_token = stringify!($service) == "CoordinationServiceClient";
-                    let is_new_work = waits.is_zero() && !stringify!($($wait)?).is_empty();
-                    self.call(waits, has_token, is_new_work, request, set_wait, |deadline, request| async move {
+                    let may_grant = !stringify!($($wait)?).is_empty();
+                    self.call(waits, has_token, may_grant, request, set_wait, |deadline, request| async move {
                         let _wait = Duration::ZERO $(+ time::from_wire(request.$wait))?;
                         $(let started = Instant::now();
                         if let Some(response) = self.call_pipelined(deadline, || Call::$call(request.clone())).await {
@@ -144,7 +146,7 @@ impl Client {
         &self,
         waits: Duration,
         times_out_attempts: bool,
-        is_new_work: bool,
+        may_grant: bool,
         mut message: M,
         set_wait: impl Fn(&mut M, Duration),
         try_once: impl Fn(Instant, M) -> S,
@@ -160,7 +162,8 @@ impl Client {
         let waits_until = time::later(started, waits);
         let deadline = time::later(waits_until, self.call_timeout);
         let mut retries = RetrySchedule::new(self.call_timeout, deadline, !waits.is_zero());
-        let mut earlier = None;
+        let (mut earlier, mut may_have_applied) = (None, false);
+        let is_new_work = may_grant && waits.is_zero();
         let limiter = (is_new_work && self.sheds_load).then_some(&self.shared.limiter);
         let mut is_first = true;
         loop {
@@ -191,12 +194,13 @@ impl Client {
                     let pause = retries.pause(tried, Instant::now(), failure.retry_after);
                     let has_budget = || !is_overload || limiter.is_none_or(Limiter::may_retry);
                     let Some(pause) = pause.filter(|_| has_budget()) else {
-                        failure.earlier_attempt_may_have_applied = earlier.is_some();
+                        failure.earlier_attempt_may_have_applied = may_have_applied;
                         return Err(failure);
                     };
                     tracing::debug!(%failure, ?pause, "retrying request");
                     // A quota rejection has no effect, so it need not be remembered.
                     if failure.kind == FailureKind::Unavailable {
+                        may_have_applied |= !failure.nothing_happened();
                         earlier = Some(failure);
                     }
                     tokio::time::sleep(pause).await;
@@ -210,17 +214,25 @@ impl Client {
                         self.shared.replace_silent(tried);
                     }
                     // An earlier attempt's error is more informative than the timeout.
-                    let failure = earlier.take().unwrap_or(failure);
+                    let mut failure = earlier.take().unwrap_or(failure);
+                    may_have_applied = true;
+                    failure.earlier_attempt_may_have_applied = true;
                     // A proxy may report a timeout at once, so keep the backoff.
                     let pause = retries.pause(tried, Instant::now(), None);
-                    let Some(pause) = pause.filter(|_| limit < deadline) else {
+                    let has_budget = || limiter.is_none_or(Limiter::may_retry);
+                    let Some(pause) = pause.filter(|_| limit < deadline && has_budget()) else {
+                        // A call that queued behind its connection's streams got no rejection.
+                        let is_timeout = failure.kind == FailureKind::DeadlineExceeded;
+                        if may_grant && is_timeout && self.shared.limiter.is_active() {
+                            return Err(Failure::overloaded(TIMED_OUT));
+                        }
                         return Err(failure);
                     };
                     earlier = Some(failure);
                     tokio::time::sleep(pause).await;
                 }
                 Err(mut failure) => {
-                    failure.earlier_attempt_may_have_applied = earlier.is_some();
+                    failure.earlier_attempt_may_have_applied = may_have_applied;
                     return Err(failure);
                 }
             }

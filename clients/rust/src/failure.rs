@@ -12,6 +12,7 @@ const TOO_LARGE: &str = "TOO_LARGE";
 const OVERLOADED: &str = "OVERLOADED";
 const SHED: &str =
     "server overloaded: the client's concurrency limit was reached; the request was not sent";
+const NOT_EXECUTED: &str = "; the request was not executed";
 const QUOTA_EXCEEDED: &str = "QUOTA_EXCEEDED";
 /// The error reason for an unknown, expired or revoked credential.
 pub(crate) const CREDENTIAL_INVALID: &str = "CREDENTIAL_INVALID";
@@ -78,7 +79,10 @@ impl Failure {
                 | FailureKind::Unimplemented => true,
                 // Proxies also return RESOURCE_EXHAUSTED, without that guarantee.
                 FailureKind::Quota => self.reason == QUOTA_EXCEEDED,
-                _ => self.message == SHED,
+                _ => {
+                    self.is_overload()
+                        && (self.message == SHED || self.message.ends_with(NOT_EXECUTED))
+                }
             }
     }
 
@@ -88,9 +92,17 @@ impl Failure {
 
     /// A call over the client's concurrency limit.
     pub(crate) fn shed() -> Self {
+        Self::overloaded(SHED)
+    }
+
+    pub(crate) fn overloaded(message: &str) -> Self {
         let mut details = ErrorDetails::with_error_info(OVERLOADED, DOMAIN, []);
         details.set_retry_info(Some(Duration::from_millis(500)));
-        Self::from(Status::with_error_details(Code::Unavailable, SHED, details))
+        Self::from(Status::with_error_details(
+            Code::Unavailable,
+            message,
+            details,
+        ))
     }
 
     /// Quota errors are only retryable if the server suggested a delay.

@@ -52,12 +52,17 @@ impl Limiter {
         })
     }
 
-    /// Spends one retry after `OVERLOADED`, if any is left.
+    /// Spends one retry, if any is left. Retries are free unless an overload is in progress.
     pub(crate) fn may_retry(&self) -> bool {
         let mut state = self.state();
         let may_retry = state.retries >= 1.0;
         state.retries -= f64::from(may_retry);
-        may_retry
+        may_retry || !state.is_active(Instant::now())
+    }
+
+    /// Whether an overload is in progress.
+    pub(crate) fn is_active(&self) -> bool {
+        self.state().is_active(Instant::now())
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -126,7 +131,7 @@ mod tests {
     fn only_overload_sets_a_limit() {
         const NONE: usize = 5000;
         // Calls sent at 0 ms, when some end (R: response, O: overload), and the limit at a time.
-        let cases: [(usize, &[(u64, char)], u64, usize); 7] = [
+        let cases: [(_, &[_], _, _); 7] = [
             (100, &[(900, 'O'), (901, 'O')], 1000, 50),
             (100, &[(900, 'O'), (901, 'R')], 1000, 51),
             (100, &[(900, 'O')], 3900, NONE),

@@ -80,7 +80,7 @@ pub(crate) fn is_stale(sent: Instant, waited: Duration, lease_left: Duration) ->
 /// A guard that rolls back a possible grant in the background if dropped before it is disarmed.
 pub(crate) struct PendingGrant {
     client: Client,
-    /// The `OVERLOADED` error of an earlier RPC, after which the request kept waiting.
+    /// The `OVERLOADED` error of the previous RPC, after which the request kept waiting.
     pub(crate) overload: Option<Failure>,
     rollback: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
@@ -104,11 +104,12 @@ impl PendingGrant {
     }
 
     /// Rolls back, unless the failed RPC certainly had no effect and no earlier one was granted.
-    pub(crate) fn on_failure(mut self, mut failure: Failure, was_granted: bool) -> Failure {
-        failure.earlier_attempt_may_have_applied |= was_granted || self.overload.is_some();
+    pub(crate) fn on_failure(mut self, mut failure: Failure, may_hold: bool) -> Failure {
+        let may_have_applied = may_hold || self.overload.is_some();
         if failure.kind == FailureKind::DeadlineExceeded {
             failure = self.overload.take().unwrap_or(failure);
         }
+        failure.earlier_attempt_may_have_applied |= may_have_applied;
         if failure.nothing_happened() {
             self.disarm();
         }

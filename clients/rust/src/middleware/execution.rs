@@ -255,7 +255,7 @@ async fn complete(
     if state.mark_uncertain {
         again = again.on_lease_over(Policy::MarkUncertain);
     }
-    match client.begin(&again).await {
+    match client.with_load_shedding(false).begin(&again).await {
         // The server had no record of the key, so there is no competing result.
         Ok(Attempt::Claimed(mut claim)) => store(layer, &mut claim, state, record).await,
         Ok(Attempt::Replay(replay)) => Completion::Superseded(replay),

@@ -67,6 +67,7 @@ pub(super) async fn store(
     response: &response::Parts,
     retention: Option<Duration>,
 ) {
+    let client = client.with_load_shedding(false);
     if endpoints(url, response).is_some_and(|(a, b)| (a.path(), a.query()) != (b.path(), b.query()))
         && let Ok(Attempt::Claimed(mut claim)) = client.begin(&derived(message)).await
     {
