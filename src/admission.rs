@@ -6,15 +6,18 @@
 //! renewal past its timeout.
 
 use crate::domain::failure::{Cause, Failure, Tier};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::time::{sleep_until, timeout_at};
+use tokio::time::{sleep, sleep_until, timeout_at};
 
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// A queued call is shed when it has this multiple of the average latency left, or half of its time
 /// if that is less. Without the margin, a full FIFO queue admits only calls about to time out.
 const LATENCY_MARGIN: u32 = 3;
+/// How often a call that is rejected early checks that the store is responding.
+const EARLY_REJECTION_DELAY: Duration = Duration::from_millis(25);
 /// The weight of a new sample in the average latency is one divided by this.
 const SMOOTHING: u64 = 32;
 /// A call is slow if it takes longer than the store's timeout divided by this.
@@ -34,6 +37,9 @@ pub(crate) struct Admission {
     /// How far the limit is below its maximum.
     withheld: AtomicUsize,
     max_withheld: usize,
+    max_limit: usize,
+    /// Each queued call holds a clone.
+    waiting: Arc<()>,
     target_latency: Duration,
     /// The number of calls that found no free slot.
     queued: AtomicU64,
@@ -50,6 +56,8 @@ impl Admission {
             slots: Semaphore::new(max_limit),
             withheld: AtomicUsize::new(0),
             max_withheld: max_limit - max_limit.div_ceil(MIN_LIMIT_DIVISOR),
+            max_limit,
+            waiting: Arc::default(),
             target_latency: timeout / TARGET_LATENCY_DIVISOR,
             queued: AtomicU64::new(0),
             responses: AtomicU64::new(0),
@@ -69,10 +77,7 @@ impl Admission {
         let queued_before = self.queued.load(Ordering::Relaxed);
         let slot = match self.slots.try_acquire() {
             Ok(slot) => slot,
-            Err(_) => {
-                self.queued.fetch_add(1, Ordering::Relaxed);
-                Box::pin(self.wait_for_slot(deadline, is_responding)).await?
-            }
+            Err(_) => Box::pin(self.wait_for_slot(deadline, is_responding)).await?,
         };
         let started = Instant::now();
         let result = call().await;
@@ -83,7 +88,8 @@ impl Admission {
             && Instant::now() >= deadline
             && is_responding()
         {
-            return result.map_err(Failure::overloaded);
+            // The call was sent, and a client whose retry budget is empty will not retry it.
+            return result.map_err(|failure| failure.overloaded().in_doubt());
         }
         result
     }
@@ -98,8 +104,26 @@ impl Admission {
         let latency = Duration::from_micros(self.latency_micros.load(Ordering::Relaxed));
         let left = deadline.saturating_duration_since(Instant::now());
         let margin = (latency * LATENCY_MARGIN).min(left / 2);
-        if let Ok(Ok(slot)) = timeout_at((deadline - margin).into(), self.slots.acquire()).await {
-            return Ok(slot);
+        let nth = self.queued.fetch_add(1, Ordering::Relaxed);
+        let position = self.waiting.clone();
+        let ahead = Arc::strong_count(&position) - 2;
+        let limit = self.max_limit - self.withheld.load(Ordering::Relaxed);
+        let expected_wait = latency.mul_f64(ahead as f64 / limit as f64);
+        let slot = timeout_at((deadline - margin).into(), self.slots.acquire());
+        // Clients keep sending until they see a rejection, so some calls that cannot finish get one
+        // early. If all did, a waiter that retries at once would never enter the queue.
+        let is_hopeless = expected_wait > left - margin && nth.is_multiple_of(2);
+        let early = async {
+            while !is_responding() {
+                sleep(EARLY_REJECTION_DELAY).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            slot = slot => if let Ok(Ok(slot)) = slot {
+                return Ok(slot);
+            },
+            () = early, if is_hopeless => {}
         }
         // Only the full time tells an outage from an overload.
         if !is_responding() {
@@ -153,6 +177,7 @@ impl Admission {
 mod tests {
     use super::*;
     use futures_util::FutureExt as _;
+    use futures_util::stream::{FuturesUnordered, StreamExt as _};
     use std::future::{pending, ready};
     use std::pin::pin;
 
@@ -177,6 +202,20 @@ mod tests {
             }
             let failure = queued.await.expect_err("no slot is free");
             assert_eq!(failure.is_overload(), is_responding);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn long_queue_sheds_early_unless_the_store_is_down() {
+        let admission = Admission::new(Tier::Redis, 1, HOUR);
+        admission.record(HOUR * 10);
+        let _slot = admission.slots.try_acquire().expect("it is free");
+        let calls = (0..100).map(|_| admission.run(Instant::now() + HOUR, succeed));
+        let mut calls = FuturesUnordered::from_iter(calls);
+        for expected in [0, 49] {
+            let soon = calls.by_ref().take_until(sleep(Duration::from_secs(1)));
+            assert_eq!(soon.count().await, expected);
+            admission.record(HOUR);
         }
     }
 

@@ -11,7 +11,7 @@
 //!
 //! The middleware is generic over the service it wraps, so it does not import the handlers. The
 //! shared modules are `methods`, `extensions`, `deadline`, `status`, `graceful_shutdown`,
-//! `rotation`, `stall_detector`, `store_health` and [`proto`].
+//! `pacing`, `rotation`, `stall_detector`, `store_health` and [`proto`].
 
 mod codec;
 mod connection;
@@ -24,6 +24,7 @@ mod graceful_shutdown;
 mod handlers;
 mod methods;
 mod middleware;
+mod pacing;
 mod rotation;
 mod server;
 mod stall_detector;

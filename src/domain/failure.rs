@@ -167,7 +167,7 @@ impl Failure {
         matches!(self, Self::StoreUnavailable { cause, .. } if cause.kind == CauseKind::Overloaded)
     }
 
-    /// Marks an outage after which the ledger may still commit the request.
+    /// Marks an outage after which a grant may outlast all retries, and must be rolled back.
     pub(crate) fn in_doubt(mut self) -> Self {
         if let Self::StoreUnavailable { cause, .. } = &mut self {
             cause.is_in_doubt = true;

@@ -24,7 +24,7 @@ pub(super) fn from_failure(failure: Failure) -> Status {
             tier,
             retry_after,
             cause,
-        } => store_unavailable(tier, retry_after, &cause),
+        } => store_unavailable(tier, retry_after, &cause, ""),
         Failure::DeadlineExceeded => deadline_exceeded(),
         Failure::Draining => draining(),
         Failure::Cancelled => status(Code::Cancelled, "request cancelled", "CANCELLED", None),
@@ -110,7 +110,19 @@ pub(super) const fn flood_throttle() -> LogThrottle {
     LogThrottle::new(20, Duration::from_secs(10))
 }
 
-fn store_unavailable(tier: Tier, retry_after: Duration, cause: &Cause) -> Status {
+/// Clients match this suffix and send no rollback. A Pipeline's errors have no other place for it.
+pub(super) fn not_executed(failure: Failure) -> Status {
+    match failure {
+        Failure::StoreUnavailable {
+            tier,
+            retry_after,
+            cause,
+        } => store_unavailable(tier, retry_after, &cause, "; the request was not executed"),
+        other => from_failure(other),
+    }
+}
+
+fn store_unavailable(tier: Tier, retry_after: Duration, cause: &Cause, suffix: &str) -> Status {
     static LOG_LIMIT: LogThrottle = flood_throttle();
     const TIMEOUT: &str = " or timed out";
     let (message, detail, reason) = match (cause.kind(), tier) {
@@ -149,7 +161,7 @@ fn store_unavailable(tier: Tier, retry_after: Duration, cause: &Cause) -> Status
         );
     }
     trace::note_logged();
-    let text = format!("{message}{detail}; retry with the same token");
+    let text = format!("{message}{detail}; retry with the same token{suffix}");
     status(Code::Unavailable, &text, reason, Some(retry_after))
 }
 

@@ -59,7 +59,7 @@ impl Store {
                 Err(failure) => {
                     // Roll back a grant that cannot be delivered, or it would block the key.
                     let undo = self.undo_claim(&claim.id, &claim.token, nonce, deadline);
-                    let undone = Box::pin(undo).await;
+                    let undone = Box::pin(undo).await.map_err(Failure::in_doubt);
                     Err(undone.err().unwrap_or(failure))
                 }
             },

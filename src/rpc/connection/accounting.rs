@@ -14,6 +14,7 @@ use http_body::{Body, Frame, SizeHint};
 use hyper::service::Service;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use tonic::Code;
 
@@ -44,6 +45,7 @@ where
     type Future = ResponseFuture<S::Future>;
 
     fn call(&self, mut request: Request<B>) -> Self::Future {
+        self.state.arrivals.fetch_add(1, Ordering::Relaxed);
         let path = request.uri().path();
         let method = Method::at(path);
         let is_stream = method.is_some_and(|method| method.is_stream);

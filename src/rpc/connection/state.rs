@@ -9,7 +9,7 @@ use super::rate_limit::{self, RateLimiter};
 use crate::metrics::GaugeGuard;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::time::Instant;
 
 const MAX_CREDIT: usize = 1000;
@@ -72,6 +72,7 @@ impl SharedLimits {
             credit: AtomicUsize::new(0),
             overhead: AtomicU64::new(0),
             reserved: AtomicUsize::new(0),
+            arrivals: AtomicU32::new(0),
         })
     }
 }
@@ -91,6 +92,8 @@ pub(in crate::rpc) struct ConnectionState {
     overhead: AtomicU64,
     /// Bytes reserved by the connection's requests.
     pub(super) reserved: AtomicUsize,
+    /// Requests started since reads were last paced.
+    pub(super) arrivals: AtomicU32,
 }
 
 impl ConnectionState {

@@ -1,9 +1,11 @@
 //! Throttles reads from a connection and enforces the HTTP/2 preface timeout.
 
 use super::state::ConnectionState;
+use crate::rpc::pacing::{self, Turn};
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -15,6 +17,8 @@ const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum read size for a connection with little credit: about ten requests. After reading this
 /// much, any connection yields to its requests, so that wasted ones are detected early.
 const READ_CHUNK: usize = 2048;
+/// Reads are [paced](pacing) after this many requests.
+const PACED_ARRIVALS: u32 = 32;
 
 /// A stream whose reads are throttled according to the connection's credit.
 #[derive(Debug)]
@@ -24,6 +28,9 @@ pub(in crate::rpc) struct ThrottledIo<T> {
     preface: Option<Preface>,
     delay: Option<Pin<Box<Sleep>>>,
     should_yield: bool,
+    /// Whether the last read returned at least [`READ_CHUNK`] bytes.
+    was_large: bool,
+    turn: Option<Turn>,
 }
 
 #[derive(Debug)]
@@ -43,6 +50,8 @@ impl<T> ThrottledIo<T> {
             }),
             delay: None,
             should_yield: false,
+            was_large: false,
+            turn: None,
         }
     }
 
@@ -59,6 +68,25 @@ impl<T> ThrottledIo<T> {
             ready!(delay.as_mut().poll(cx));
         }
         self.delay = None;
+        Poll::Ready(())
+    }
+
+    fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let arrivals = &self.state.arrivals;
+        // hyper reads again after each request that it starts, before the others are counted.
+        let max = if self.was_large || pacing::is_congested() {
+            1
+        } else {
+            PACED_ARRIVALS
+        };
+        if self.turn.is_none() && arrivals.load(Ordering::Relaxed) >= max {
+            arrivals.store(0, Ordering::Relaxed);
+            self.turn = Some(pacing::next_read());
+        }
+        if let Some(turn) = &mut self.turn {
+            let _ = ready!(Pin::new(turn).poll(cx));
+        }
+        self.turn = None;
         Poll::Ready(())
     }
 
@@ -86,6 +114,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for ThrottledIo<T> {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
+        ready!(this.poll_turn(cx));
         ready!(this.poll_delay(cx));
         let read = if is_trusted {
             Pin::new(&mut this.stream).poll_read(cx, buf)
@@ -103,7 +132,8 @@ impl<T: AsyncRead + Unpin> AsyncRead for ThrottledIo<T> {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
         let received = buf.filled().len() - before;
-        this.should_yield = received >= READ_CHUNK;
+        this.was_large = received >= READ_CHUNK;
+        this.should_yield = this.was_large;
         this.record_read(received);
         read
     }

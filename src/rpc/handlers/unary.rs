@@ -17,7 +17,7 @@ use crate::rpc::proto::{
     RenewClaimRequest, RenewClaimResponse, RenewLockRequest, RenewLockResponse,
 };
 use crate::rpc::rotation::CallRotation;
-use crate::rpc::{expansion::header_memory, status};
+use crate::rpc::{expansion::header_memory, pacing, status};
 use prost::Message as _;
 use std::mem::take;
 use std::pin::{Pin, pin};
@@ -99,6 +99,15 @@ impl CallContext {
         }
     }
 
+    /// Rejects new work after an overload. A waiter's earlier attempts may have had an effect.
+    async fn shed(&self, failure: Failure, wait: Option<prost_types::Duration>) -> Status {
+        pacing::rejection(self.deadline).await;
+        match failure.is_in_doubt() || waits(wait) {
+            true => status::from_failure(failure),
+            false => status::not_executed(failure),
+        }
+    }
+
     fn limit(&self, timeout: Duration) -> TimeLimit {
         TimeLimit::within(self.deadline, timeout)
     }
@@ -136,7 +145,8 @@ pub(super) async fn handle<M: UnaryRequest>(
 ) -> UnaryResult<M::Response> {
     let _quota_guard =
         admit(&context.caller, coordinator.quotas(), message).map_err(status::from_failure)?;
-    message.execute(coordinator, context).await
+    let result = message.execute(coordinator, context).await;
+    result.inspect(|_| pacing::record_served())
 }
 
 fn without_grant<T>(limit: TimeLimit, result: Result<T, Failure>) -> UnaryResult<T> {
@@ -168,7 +178,12 @@ impl UnaryRequest for ClaimRequest {
         let time = context.call_time(limit, interrupt.as_ref());
         let pending = pin!(coordinator.claim(claim, time, context.capacity.clone()));
         let result = context.run_interruptible(interrupt, pending).await;
-        let (outcome, grant) = limit.map_failure(result)?;
+        let (outcome, grant) = match result {
+            Err(failure) if failure.is_overload() => {
+                return Err(Box::pin(context.shed(failure, wait)).await);
+            }
+            result => limit.map_failure(result)?,
+        };
         Ok((convert::claims::claim_response(outcome), grant))
     }
 }
@@ -232,13 +247,19 @@ impl UnaryRequest for AcquireLockRequest {
         coordinator: &Coordinator,
         context: &CallContext,
     ) -> UnaryResult<AcquireLockResponse> {
-        let limit = context.limit_with_wait(coordinator.lock_timeout(), self.wait);
-        let interrupt = context.interrupt(self.wait);
+        let wait = self.wait;
+        let limit = context.limit_with_wait(coordinator.lock_timeout(), wait);
+        let interrupt = context.interrupt(wait);
         let time = context.call_time(limit, interrupt.as_ref());
         let acquisition = convert::locks::acquire(take(self), coordinator.limits());
         let pending = pin!(coordinator.acquire_lock(limit.map_failure(acquisition)?, time));
         let result = context.run_interruptible(interrupt, pending).await;
-        let (outcome, grant) = limit.map_failure(result)?;
+        let (outcome, grant) = match result {
+            Err(failure) if failure.is_overload() => {
+                return Err(Box::pin(context.shed(failure, wait)).await);
+            }
+            result => limit.map_failure(result)?,
+        };
         Ok((convert::locks::acquire_response(outcome), grant))
     }
 }

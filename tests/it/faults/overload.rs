@@ -36,6 +36,7 @@ async fn realtime_sheds_only_new_requests_without_wait() {
     long_claim("k", "a").send(holder.clone()).await.unwrap();
     let clients = join_all((0..CONNECTIONS).map(|_| program.coordination())).await;
     let (shed, is_done) = (Cell::new(0_u32), Cell::new(false));
+    let unused = Cell::new(None);
 
     let caller = async |n: usize| {
         let wait = millis(60_000).filter(|_| n.is_multiple_of(7));
@@ -52,6 +53,9 @@ async fn realtime_sheds_only_new_requests_without_wait() {
                 Err(status) if wait.is_none() => {
                     assert_unavailable(&status, "OVERLOADED");
                     shed.set(shed.get() + 1);
+                    if status.message().ends_with("; the request was not executed") {
+                        unused.set(Some(name));
+                    }
                 }
                 other => panic!("with wait {wait:?}: {other:?}"),
             }
@@ -76,6 +80,13 @@ async fn realtime_sheds_only_new_requests_without_wait() {
         }
     });
 
+    let name = unused.take().expect("some were rejected in the queue");
+    claim(&name, "c")
+        .send(holder.clone())
+        .await
+        .unwrap()
+        .claimed();
+    acquire(&name, "c").send(holder).await.unwrap().acquired();
     let metrics = Scrape::at(program.http).await;
     assert_eq!(
         metrics.value("claimlock_shed_requests_total"),
