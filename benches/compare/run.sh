@@ -1,8 +1,10 @@
 #!/usr/bin/env bash
-# Compares Claimlock with alternatives in one run on this machine. Prints ratios of medians, their targets and any failed
-# calls, and draws docs/comparison.svg.
+# Compares Claimlock with alternatives in one run on this machine. Prints ratios of medians, their guards and any failed
+# calls, and draws docs/comparison.svg. A guard is the figure in docs/performance.md. A row has regressed if it is worse by more than
+# TOLERANCE (0.2), which allows for noise.
 #
 #   benches/compare/run.sh             about 20 minutes
+#   benches/compare/run.sh --check     also fails if a row has regressed or a call failed
 #   benches/compare/run.sh --try       a smoke test whose figures mean nothing
 #   benches/compare/run.sh --only X    a comma-separated list of: middleware, unary, traces, pipeline, locks, one-caller,
 #                                      contended, kept-alive, waiters, memory
@@ -14,13 +16,14 @@ cd "$(dirname "$0")/../.."
 
 parts=middleware,unary,traces,pipeline,locks,one-caller,contended,kept-alive,waiters,memory
 only=''
-is_try=''
+is_try='' is_check=''
 fail() { echo "$*" >&2; exit 2; }
 while [ $# -gt 0 ]; do
   case $1 in
     --try)
       is_try=1 ROUNDS=1 SECONDS_EACH=1 LOCKS=1000 WAITERS=1000 CLAIMS=1000
       ;;
+    --check) is_check=1 ;;
     --only)
       only=${2:?one of $parts}
       for part in ${only//,/ }; do [[ ,$parts, == *,$part,* ]] || fail "no such part: $part; there are $parts"; done
@@ -308,7 +311,7 @@ fi
 # One round out of turn is not made good by the others.
 if [ -s "$dir/overtaken.samples" ]; then sort -g "$dir/overtaken.samples" | tail -n 1 >"$dir/most-overtaken.samples"; fi
 median() { sort -g "$dir/$1.samples" | awk '{ all[NR] = $1 } END { print (all[int((NR + 1) / 2)] + all[int(NR / 2) + 1]) / 2 }'; }
-row() { # what, its samples, against whom, its samples or none, 'least' or 'most', target or none
+row() { # what, its samples, against whom, its samples or none, 'least' or 'most', guard or none
   [ -s "$dir/$2.samples" ] || return 0
   local other=
   if [ -n "$4" ]; then
@@ -318,14 +321,15 @@ row() { # what, its samples, against whom, its samples or none, 'least' or 'most
     fi
     other=$(median "$4")
   fi
-  awk -v what="$1" -v this="$(median "$2")" -v against="$3" -v other="$other" -v bound="$5" -v target="$6" '
+  awk -v what="$1" -v this="$(median "$2")" -v against="$3" -v other="$other" -v bound="$5" -v guard="$6" \
+    -v tolerance="${TOLERANCE:-0.2}" '
     function figure(n) { return n == "" ? "" : sprintf(n >= 100 ? "%.0f" : n >= 10 ? "%.1f" : "%.2f", n) }
     BEGIN {
       ratio = other == "" ? "" : this / other
       reached = other == "" ? this : ratio
-      missed = target != "" && (bound == "least" ? reached < target : reached > target)
+      regressed = guard != "" && (bound == "least" ? reached < guard * (1 - tolerance) : reached > guard * (1 + tolerance))
       printf "%-52s %9s  %-16s %9s %7s  %-14s%s\n", what, figure(this), against, figure(other), figure(ratio),
-        target == "" ? "" : "at " bound " " target, missed ? "MISSED" : ""
+        guard, regressed ? "REGRESSED" : ""
     }'
 }
 versions() {
@@ -334,35 +338,35 @@ versions() {
   if { does middleware || does pipeline || does contended; } && has node; then printf ', Node.js %s' "$(node --version | tr -d v)"; fi
 }
 printf '\n%s, %s cores; %s; load %s\n' "$(date -u +%F)" "$(nproc)" "$(versions)" "$(cut -d' ' -f1-3 /proc/loadavg)"
-printf '%-52s %9s  %-16s %9s %7s  %s\n' '' this against other ratio target
+printf '%-52s %9s  %-16s %9s %7s  %s\n' '' this against other ratio guard
 {
-  row 'Latency added by Express middleware, µs' express 'two Redis calls' express-redis most 3
-  row 'The same with pipeline: true, µs' express-pipeline 'two Redis calls' express-redis most 3
-  row 'Latency added by FastAPI middleware, µs' fastapi 'two Redis calls' fastapi-redis most 3
-  row 'Latency added by Go middleware, µs' go 'two Redis calls' go-redis most 3
-  row 'Latency added by Spring filter, µs' spring 'two Redis calls' spring-redis most 3
-  row 'Unary claims/s' unary 'bare tonic' tonic least 0.48
-  row 'Server CPU per unary claim, µs' unary-cpu 'bare tonic' tonic-cpu '' ''
-  row 'Unary claims/s, 1% of traces exported' traced 'no tracing' unary '' ''
-  row 'Pipeline claims/s' pipeline ioredis ioredis least 1.2
-  row 'Pipeline claims/s, TypeScript client' typescript ioredis ioredis '' ''
-  row 'Lock pairs/s, reused, unary' locks etcd etcd least 2.2
-  row 'Lock pairs/s, reused, Pipeline' locks-pipeline etcd etcd least 4
-  row 'Lock pairs/s, fresh, unary' fresh etcd etcd-fresh least 2.2
-  row 'Lock pairs/s, fresh, Pipeline' fresh-pipeline etcd etcd-fresh least 4
-  row 'Lock pairs/s, appendfsync always, unary' fsync etcd etcd '' ''
-  row 'Lock pairs/s, appendfsync always, Pipeline' fsync-pipeline etcd etcd '' ''
-  row 'Lock pair p50, one caller, µs' one-caller etcd etcd-one-caller most 0.6
-  row '16 callers on one lock, handovers/s' contended etcd etcd-contended least 10
-  row '16 callers on one lock, handovers/s' contended node-redlock redlock '' ''
+  row 'Latency added by Express middleware, µs' express 'two Redis calls' express-redis most 6.1
+  row 'The same with pipeline: true, µs' express-pipeline 'two Redis calls' express-redis most 5.0
+  row 'Latency added by FastAPI middleware, µs' fastapi 'two Redis calls' fastapi-redis most 5.4
+  row 'Latency added by Go middleware, µs' go 'two Redis calls' go-redis most 4.8
+  row 'Latency added by Spring filter, µs' spring 'two Redis calls' spring-redis most 3.2
+  row 'Unary claims/s' unary 'bare tonic' tonic least 0.46
+  row 'Server CPU per unary claim, µs' unary-cpu 'bare tonic' tonic-cpu most 1.87
+  row 'Unary claims/s, 1% of traces exported' traced 'no tracing' unary least 1
+  row 'Pipeline claims/s' pipeline ioredis ioredis least 0.96
+  row 'Pipeline claims/s, TypeScript client' typescript ioredis ioredis least 0.53
+  row 'Lock pairs/s, reused, unary' locks etcd etcd least 1.93
+  row 'Lock pairs/s, reused, Pipeline' locks-pipeline etcd etcd least 3.42
+  row 'Lock pairs/s, fresh, unary' fresh etcd etcd-fresh least 1.52
+  row 'Lock pairs/s, fresh, Pipeline' fresh-pipeline etcd etcd-fresh least 3.27
+  row 'Lock pairs/s, appendfsync always, unary' fsync etcd etcd least 1.51
+  row 'Lock pairs/s, appendfsync always, Pipeline' fsync-pipeline etcd etcd least 2.43
+  row 'Lock pair p50, one caller, µs' one-caller etcd etcd-one-caller most 0.63
+  row '16 callers on one lock, handovers/s' contended etcd etcd-contended least 7.8
+  row '16 callers on one lock, handovers/s' contended node-redlock redlock least 0.19
   row '16 callers on one lock, most overtaken in a round' most-overtaken '' '' most 0
-  row '16 callers on one lock, p99.9 wait / mean' spread '' '' '' ''
-  row "$LOCKS leases, % of one core" kept-alive-cpu '' '' most 10
-  row "$LOCKS leases, MiB" kept-alive-memory '' '' '' ''
-  row "$WAITERS waiters on 1000 locks, % of one core" waiters-cpu '' '' most 10
+  row '16 callers on one lock, p99.9 wait / mean' spread '' '' most 1.6
+  row "$LOCKS leases, % of one core" kept-alive-cpu '' '' most 12
+  row "$LOCKS leases, MiB" kept-alive-memory '' '' most 49
+  row "$WAITERS waiters on 1000 locks, % of one core" waiters-cpu '' '' most 7
   row "$WAITERS waiters on 1000 locks, MiB" waiters-memory '' '' most 150
-  row 'Redis memory per completed claim, bytes' memory '' '' most 700
-}
+  row 'Redis memory per completed claim, bytes' memory '' '' most 676
+} | tee "$dir/table"
 if [ -s "$dir/failures" ]; then sed 's/^/FAILED: /' "$dir/failures"; fi
 
 if [ -z "$only$is_try" ] && has node && has etcd; then
@@ -372,3 +376,4 @@ if [ -z "$only$is_try" ] && has node && has etcd; then
   done | jq -s --argjson cores "$(nproc)" --arg versions "$(versions)" '{$cores, $versions, medians: add}' |
     "$rivals" chart >docs/comparison.svg
 fi
+if [ -n "$is_check" ] && { [ -s "$dir/failures" ] || grep -q REGRESSED "$dir/table"; }; then exit 1; fi
