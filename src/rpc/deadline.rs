@@ -43,8 +43,9 @@ pub(super) struct TimeLimit {
     caller_is_first: bool,
 }
 
-/// 10% of the client's remaining time, up to this maximum, is reserved for sending the response.
-const MAX_MARGIN: Duration = Duration::from_millis(20);
+/// 10% of the client's remaining time, up to this maximum, is reserved for a round trip:
+/// `grpc-timeout` is relative, so the request's time in transit counts as well as the response's.
+const MAX_MARGIN: Duration = Duration::from_millis(100);
 
 impl TimeLimit {
     pub(super) fn within(caller: Option<CallerDeadline>, store_timeout: Duration) -> Self {
@@ -107,6 +108,16 @@ mod tests {
         headers.insert("grpc-timeout", text.parse().expect("a header value"));
         let now = Instant::now();
         CallerDeadline::read(&headers, now).map(|deadline| deadline.0 - now)
+    }
+
+    #[test]
+    fn margin_is_a_tenth_up_to_100_ms() {
+        for (timeout, margin) in [(400, 30..=40), (1000, 90..=100), (60_000, 100..=100)] {
+            let deadline = Instant::now() + Duration::from_millis(timeout);
+            let limit = TimeLimit::within(Some(CallerDeadline(deadline)), Duration::from_secs(99));
+            let actual = (deadline - limit.at).as_millis();
+            assert!(margin.contains(&actual), "{timeout}: {actual}");
+        }
     }
 
     #[test]

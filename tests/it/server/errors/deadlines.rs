@@ -14,7 +14,7 @@ async fn claim_within(raw: &Raw, timeout: &str) -> Status {
 
 /// The server's status must arrive before the client's own timer, whose error has no details.
 async fn assert_all_in_time(clients: &Clients) {
-    for (method, result) in call_all(clients, rpcs(), Some(Duration::from_millis(400))).await {
+    for (method, result) in call_all(clients, rpcs(), Some(Duration::from_secs(1))).await {
         assert_eq!(
             error_details(&result.unwrap_err()),
             deadline_exceeded(),
