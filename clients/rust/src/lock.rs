@@ -241,20 +241,11 @@ impl Client {
             let sent = Instant::now();
             let is_new_work = lock.wait.is_zero() && first.is_none();
             let client = self.with_load_shedding(self.sheds_load && is_new_work);
-            let response = match client.acquire_lock(message.clone()).await {
-                Ok(response) => {
-                    pending.overload = None;
-                    response
-                }
-                Err(failure) if failure.is_overload() && !wait.is_exhausted() => {
-                    pending.overload = Some(failure);
-                    wait.pause(None).await;
-                    continue;
-                }
-                Err(failure) => {
-                    let may_hold = first.is_some() || (failure.is_overload() && !is_new_work);
-                    return Err(pending.on_failure(failure, may_hold));
-                }
+            let result = client.acquire_lock(message.clone()).await;
+            let Some(response) = pending.record(result, &wait, is_new_work, first.is_some())?
+            else {
+                wait.pause(None).await;
+                continue;
             };
             match response.outcome {
                 Some(Outcome::Acquired(acquired))

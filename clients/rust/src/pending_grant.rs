@@ -81,7 +81,7 @@ pub(crate) fn is_stale(sent: Instant, waited: Duration, lease_left: Duration) ->
 pub(crate) struct PendingGrant {
     client: Client,
     /// The `OVERLOADED` error of the previous RPC, after which the request kept waiting.
-    pub(crate) overload: Option<Failure>,
+    overload: Option<Failure>,
     rollback: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
 
@@ -103,17 +103,32 @@ impl PendingGrant {
         self.rollback = None;
     }
 
-    /// Rolls back, unless the failed RPC certainly had no effect and no earlier one was granted.
-    pub(crate) fn on_failure(mut self, mut failure: Failure, may_hold: bool) -> Failure {
-        let may_have_applied = may_hold || self.overload.is_some();
+    /// Returns an RPC's response, or `None` if the request keeps waiting through an overload. A
+    /// failure disarms the guard only if no RPC can have had an effect.
+    pub(crate) fn record<T>(
+        &mut self,
+        result: Result<T, Failure>,
+        wait: &WaitBudget,
+        is_new_work: bool,
+        was_granted: bool,
+    ) -> Result<Option<T>, Failure> {
+        let overload = self.overload.take();
+        let Err(mut failure) = result else {
+            return result.map(Some);
+        };
+        if failure.is_overload() && !wait.is_exhausted() {
+            self.overload = Some(failure);
+            return Ok(None);
+        }
+        let may_hold = was_granted || overload.is_some() || (failure.is_overload() && !is_new_work);
         if failure.kind == FailureKind::DeadlineExceeded {
-            failure = self.overload.take().unwrap_or(failure);
+            failure = overload.unwrap_or(failure);
         }
-        failure.earlier_attempt_may_have_applied |= may_have_applied;
+        failure.earlier_attempt_may_have_applied |= may_hold;
         if failure.nothing_happened() {
-            self.disarm();
+            self.rollback = None;
         }
-        failure
+        Err(failure)
     }
 }
 
