@@ -101,8 +101,10 @@ func (c *Client) call(ctx context.Context, method string, request, response prot
 			giveUp = earliest(limit, time.Now().Add(failure.RetryAfter+c.timeout))
 		}
 		slack := time.Until(giveUp) - failure.RetryAfter
+		spendsBudget := isOverload(failure) ||
+			failure.Code == codes.DeadlineExceeded && isOverload(c.limiter.explain(time.Now(), method, failure))
 		if !(rotated || overQuota || failure.Is(ErrUnavailable)) || slack < minAttemptTime ||
-			limited && isOverload(c.limiter.explain(time.Now(), method, failure)) && !c.limiter.mayRetry() {
+			limited && spendsBudget && !c.limiter.mayRetry() {
 			return sent, c.limiter.explain(time.Now(), method, last)
 		}
 		ceiling := maxBackoff
@@ -110,7 +112,7 @@ func (c *Client) call(ctx context.Context, method string, request, response prot
 			ceiling = maxWaiterBackoff
 		}
 		if err := c.sleep(ctx, failure.RetryAfter+retries.next(min(ceiling, slack/2))); err != nil {
-			return sent, interrupted(err, last)
+			return sent, interrupted(err, c.limiter.explain(time.Now(), method, last))
 		}
 		if waits {
 			*wait = optionalDuration(max(0, time.Until(waitEnd)))

@@ -70,14 +70,15 @@ func (l *limiter) finish(now, sent time.Time, err error) {
 	l.inFlight--
 }
 
-// explain reports a timeout during an overload as OVERLOADED, so that no route fails open.
+// explain reports a timeout or a lost connection during an overload as OVERLOADED, so that no route fails open.
 func (l *limiter) explain(now time.Time, method string, e *RPCError) *RPCError {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if e.Code != codes.DeadlineExceeded || !acquires(method) || !now.Before(l.activeUntil) {
+	noResponse := e.Code == codes.DeadlineExceeded || e.Code == codes.Unavailable && e.Reason == ""
+	if !noResponse || !acquires(method) || !now.Before(l.activeUntil) {
 		return e
 	}
-	return overloadError("server overloaded: the request timed out; retry with the same token", e.noEffect)
+	return overloadError("server overloaded: no response; retry with the same token", e.noEffect)
 }
 
 func overloadError(message string, noEffect bool) *RPCError {

@@ -17,7 +17,7 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
-const TIMED_OUT: &str = "server overloaded: the request timed out; retry with the same token";
+const NO_RESPONSE: &str = "server overloaded: no response; retry with the same token";
 
 /// The result of a health check.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -166,6 +166,15 @@ impl Client {
         let is_new_work = may_grant && waits.is_zero();
         let limiter = (is_new_work && self.sheds_load).then_some(&self.shared.limiter);
         let mut is_first = true;
+        // Calls and pings that queue in an overloaded connection time out without a rejection.
+        let explain = |failure: Failure| {
+            let no_response = failure.kind == FailureKind::DeadlineExceeded
+                || (failure.kind == FailureKind::Unavailable && !failure.is_from_server());
+            match may_grant && no_response && self.shared.limiter.is_active() {
+                true => Failure::overloaded(NO_RESPONSE),
+                false => failure,
+            }
+        };
         loop {
             let tried = Instant::now();
             let slot =
@@ -195,7 +204,7 @@ impl Client {
                     let has_budget = || !is_overload || limiter.is_none_or(Limiter::may_retry);
                     let Some(pause) = pause.filter(|_| has_budget()) else {
                         failure.earlier_attempt_may_have_applied = may_have_applied;
-                        return Err(failure);
+                        return Err(explain(failure));
                     };
                     tracing::debug!(%failure, ?pause, "retrying request");
                     // A quota rejection has no effect, so it need not be remembered.
@@ -221,12 +230,7 @@ impl Client {
                     let pause = retries.pause(tried, Instant::now(), None);
                     let has_budget = || limiter.is_none_or(Limiter::may_retry);
                     let Some(pause) = pause.filter(|_| limit < deadline && has_budget()) else {
-                        // A call that queued behind its connection's streams got no rejection.
-                        let is_timeout = failure.kind == FailureKind::DeadlineExceeded;
-                        if may_grant && is_timeout && self.shared.limiter.is_active() {
-                            return Err(Failure::overloaded(TIMED_OUT));
-                        }
-                        return Err(failure);
+                        return Err(explain(failure));
                     };
                     earlier = Some(failure);
                     tokio::time::sleep(pause).await;

@@ -64,6 +64,13 @@
     - {do: begin, with: {as: c, key: k, waitMs: 1}, error: *shed}
     - {asked: Abandon, times: 2}
 
+- name: a lost connection during an overload is OVERLOADED
+  callTimeout: 1
+  standIn:
+    AcquireLock: [status: {code: UNAVAILABLE, reason: OVERLOADED, retryAfterMs: 60000}]
+    Claim: [status: {code: UNAVAILABLE}]
+  steps: [*reject, {do: call, with: *claim, error: *shed}]
+
 - name: overload is rolled back unless no attempt was executed
   callTimeout: 2
   standIn:

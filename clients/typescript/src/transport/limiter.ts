@@ -58,11 +58,11 @@ export class Limiter {
     this.#inFlight -= 1;
   }
 
-  /** Reports a timeout during an overload as OVERLOADED, so that no route fails open. */
-  explain(now: number, timeout: ClaimlockError): ClaimlockError {
-    const message = "server overloaded: the request timed out; retry with the same token";
-    const details = { reason: OVERLOADED, retryAfter: 500, cause: timeout, nothingHappened: timeout.nothingHappened };
-    return this.isActive(now) ? new ClaimlockError("UNAVAILABLE", message, details) : timeout;
+  /** Reports a timeout or a lost connection during an overload as OVERLOADED, so that no route fails open. */
+  explain(now: number, failure: ClaimlockError): ClaimlockError {
+    const message = "server overloaded: no response; retry with the same token";
+    const details = { reason: OVERLOADED, retryAfter: 500, cause: failure, nothingHappened: failure.nothingHappened };
+    return this.isActive(now) ? new ClaimlockError("UNAVAILABLE", message, details) : failure;
   }
 
   isActive(now: number): boolean {

@@ -145,7 +145,8 @@ export class RpcClient {
       const pause = isRetryable && !this.#isClosed ? retries.pause(tried, now(), result) : undefined;
       const isOverload = result.reason === OVERLOADED || (isTimeout(result) && this.#limiter.isActive(now()));
       if (pause === undefined || (isOverload && limiter?.mayRetry() === false)) {
-        throw acquires && isTimeout(failure) ? this.#limiter.explain(now(), failure) : failure;
+        const noResponse = isTimeout(failure) || (failure.kind === "UNAVAILABLE" && failure.reason === "");
+        throw acquires && noResponse ? this.#limiter.explain(now(), failure) : failure;
       }
       // A quota rejection has no effect, so keep the earlier failure.
       earlier = isOverQuota ? earlier : failure;

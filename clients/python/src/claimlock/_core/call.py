@@ -92,6 +92,8 @@ async def call(
             pause = budget.pause(tried, loop.time(), failed.retry_after, responded) if is_retryable else None
             if pause is None or (failed.reason == failure.OVERLOADED and limiter and not limiter.may_retry()):
                 failed.nothing_happened = failed.nothing_happened and no_effect
+                if load and load.explains(loop.time(), failed):
+                    raise failure.no_response_in_overload() from failed
                 raise
             log.debug("retrying %s in %.3f s: %s", name, pause, failed)
             earlier = earlier if is_over_quota else failed
@@ -107,8 +109,8 @@ async def call(
             no_effect = earlier.nothing_happened = False
             pause = budget.pause(tried, loop.time(), None) if until < deadline else None
             if pause is None or (limiter and limiter.is_active(loop.time()) and not limiter.may_retry()):
-                if isinstance(earlier, DeadlineExceeded) and load and load.is_active(loop.time()):
-                    earlier = failure.timed_out_in_overload()
+                if load and load.explains(loop.time(), earlier):
+                    earlier = failure.no_response_in_overload()
                 raise earlier from None
             log.debug("retrying %s: %s", name, failed)
             # The attempt counts toward the backoff, so only a premature timeout delays the retry.

@@ -149,9 +149,9 @@ def shed() -> CallFailed:
     return Unavailable(text, kind=kind, code="UNAVAILABLE", reason=OVERLOADED, retry_after=0.5, nothing_happened=True)
 
 
-def timed_out_in_overload() -> CallFailed:
-    """Replaces the timeout, so that no route fails open."""
-    text = "server overloaded: the request timed out; retry with the same token"
+def no_response_in_overload() -> CallFailed:
+    """Replaces a timeout or a connection error, so that no route fails open."""
+    text = "server overloaded: no response; retry with the same token"
     return Unavailable(text, kind=ErrorKind.UNAVAILABLE, code="UNAVAILABLE", reason=OVERLOADED, retry_after=0.5)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from ..errors import CallFailed
+from ..errors import CallFailed, DeadlineExceeded, Unavailable
 from . import failure
 
 # Calls beyond a connection's streams queue in the client, where the server cannot reject them.
@@ -51,6 +51,11 @@ class Limiter:
 
     def is_active(self, now: float) -> bool:
         return now < self._active_until
+
+    def explains(self, now: float, error: CallFailed) -> bool:
+        """Whether the error is a timeout or a lost connection during an overload, which also delays pings."""
+        is_disconnect = isinstance(error, Unavailable) and not error.reason
+        return self.is_active(now) and (is_disconnect or isinstance(error, DeadlineExceeded))
 
     def may_retry(self) -> bool:
         if self._retries < 1:

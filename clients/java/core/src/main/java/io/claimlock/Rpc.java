@@ -179,9 +179,11 @@ final class Rpc {
         if (slack < MIN_ATTEMPT_TIME || (isLimited && spendsBudget && !limiter.mayRetry())) {
           boolean acquires =
               request instanceof ClaimRequest || request instanceof AcquireLockRequest;
-          if (acquires && isOverloaded && failure.kind() == Kind.DEADLINE_EXCEEDED) {
-            // A timeout would let a route fail open.
-            throw CallException.overloaded("the request timed out; retry with the same token");
+          boolean isDisconnect = failure.isOutage() && failure.reason().isEmpty();
+          boolean noResponse = isDisconnect || failure.kind() == Kind.DEADLINE_EXCEEDED;
+          if (acquires && isOverloaded && noResponse) {
+            // An outage would let a route fail open.
+            throw CallException.overloaded("no response; retry with the same token");
           }
           throw failure;
         }
