@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Compares Claimlock with alternatives in one run on this machine. Prints ratios of medians, their guards and any failed
 # calls, and draws docs/comparison.svg. A guard is the figure in docs/performance.md. A row has regressed if it is worse by more than
-# TOLERANCE (0.2), which allows for noise.
+# TOLERANCE (0.2), which allows for noise. Ratios depend on the CPU and the disk, so on another machine set GUARDS to a file:
+# the first run, of the old build, saves its figures there, and later runs use them as guards.
 #
 #   benches/compare/run.sh             about 20 minutes
 #   benches/compare/run.sh --check     also fails if a row has regressed or a call failed
@@ -321,12 +322,15 @@ row() { # what, its samples, against whom, its samples or none, 'least' or 'most
     fi
     other=$(median "$4")
   fi
-  awk -v what="$1" -v this="$(median "$2")" -v against="$3" -v other="$other" -v bound="$5" -v guard="$6" \
-    -v tolerance="${TOLERANCE:-0.2}" '
+  local guard=$6
+  if [ -s "${GUARDS:-}" ]; then guard=$(awk -v id="$2/$4" '$1 == id { print $2 }' "$GUARDS"); fi
+  awk -v what="$1" -v this="$(median "$2")" -v against="$3" -v other="$other" -v bound="$5" -v guard="$guard" \
+    -v tolerance="${TOLERANCE:-0.2}" -v id="$2/$4" -v saved="$dir/guards" '
     function figure(n) { return n == "" ? "" : sprintf(n >= 100 ? "%.0f" : n >= 10 ? "%.1f" : "%.2f", n) }
     BEGIN {
       ratio = other == "" ? "" : this / other
       reached = other == "" ? this : ratio
+      print id, figure(reached) >>saved
       regressed = guard != "" && (bound == "least" ? reached < guard * (1 - tolerance) : reached > guard * (1 + tolerance))
       printf "%-52s %9s  %-16s %9s %7s  %-14s%s\n", what, figure(this), against, figure(other), figure(ratio),
         guard, regressed ? "REGRESSED" : ""
@@ -367,9 +371,10 @@ printf '%-52s %9s  %-16s %9s %7s  %s\n' '' this against other ratio guard
   row "$WAITERS waiters on 1000 locks, MiB" waiters-memory '' '' most 150
   row 'Redis memory per completed claim, bytes' memory '' '' most 676
 } | tee "$dir/table"
+if [ -n "${GUARDS:-}" ] && [ ! -s "$GUARDS" ]; then cp "$dir/guards" "$GUARDS"; fi
 if [ -s "$dir/failures" ]; then sed 's/^/FAILED: /' "$dir/failures"; fi
 
-if [ -z "$only$is_try" ] && has node && has etcd; then
+if [ -z "$only$is_try${GUARDS:-}" ] && has node && has etcd; then
   for samples in "$dir"/*.samples; do
     name=$(basename "$samples" .samples)
     jq -n --arg name "$name" --argjson median "$(median "$name")" '{($name): $median}'
