@@ -31,7 +31,7 @@ full := --cargo-profile $(PROFILE)
 buf := clients/typescript/node_modules/.bin/buf
 pytest := clients/python/.venv/bin/python -m pytest
 pytest-on-binary := CI=true CLAIMLOCK_BIN=$(CURDIR)/target/$(PROFILE:dev=debug)/claimlock $(pytest)
-python-tests := $(addprefix ../../,$(wildcard tests/install tests/proxies tests/deploy benches/compare/python benches/gateway benches/record-layout examples/reconcile scripts))
+python-tests := $(addprefix ../../,$(wildcard tests/install tests/http_clients tests/proxies tests/deploy benches/compare/python benches/gateway benches/record-layout examples/reconcile scripts))
 go := CGO_ENABLED=0 go -C tests/robustness
 go-modules := tests/robustness clients/go benches/compare/go
 # Maven's runs are too short to benefit from the optimising compiler.
@@ -53,7 +53,7 @@ else
 .NOTPARALLEL:
 endif
 .PHONY: help run check test test-full unit test-stress test-matrix test-examples $(stores) test-upgrade test-disk-full \
-	test-install test-install-clients test-install-rust test-proxies test-images test-helm test-cluster test-robustness \
+	test-install test-install-clients test-install-rust test-http-clients test-proxies test-images test-helm test-cluster test-robustness \
 	run-cluster bench-replication bench-quorum go-stubs go-lint java-lint all-clients test-go test-java \
 	test-binaries java-tests go-tests other-tests test-semver compat-fixtures test-needs clients lint fmt layers rules proto-lint client-lint deny clippy doc fuzz generate docker clean
 
@@ -98,6 +98,7 @@ test: test-needs ## The CI gate: `check`, then the server, the clients and compa
 	scripts/check-tiers.sh
 	PROPTEST_CASES=64 $(nextest) default
 	PATH="$(TOOLS_DIR)/valkey/server:$$PATH" $(nextest) smoke
+	$(nextest) http
 	+$(in-pairs) go-tests java-tests other-tests
 
 # Parts of `test`. Cargo runs one command at a time.
@@ -128,7 +129,7 @@ test-java: test-needs ## The Java client's own tests, on Spring Boot 4 and then 
 
 test-full: ## Everything that `test` leaves out. Continues after a failed part.
 	$(MAKE) --keep-going test-stress test-matrix test-java test-examples test-install $(stores) test-cluster test-robustness \
-		test-proxies test-images test-helm test-upgrade test-semver test-disk-full doc
+		test-http-clients test-proxies test-images test-helm test-upgrade test-semver test-disk-full doc
 
 unit: test-needs all-clients ## Run the tests of any tier whose names contain TEST.
 	$(nextest) default $(if $(TEST),--ignore-default-filter $(TEST))
@@ -155,6 +156,11 @@ test-install-rust: ## The server and the Rust client.
 	@$(needs) build redis-server python
 	@scripts/python-needs.sh
 	CARGO_TARGET_DIR=$(CURDIR)/target/install $(pytest) tests/install/test_rust.py -k '$(TEST)'
+
+test-http-clients: test-needs clients ## Call the HTTP API from curl, PHP, Connect's client and Chromium.
+	@$(needs) php chromium
+	cargo test $(workspace) --profile $(PROFILE) --no-run
+	$(pytest-on-binary) tests/http_clients -k '$(TEST)'
 
 test-proxies: test-needs clients ## Restart replicas under load behind nginx, HAProxy and Traefik.
 	@$(needs) nginx haproxy traefik
@@ -219,7 +225,7 @@ target/released/%/claimlock: | target/released/%/source
 	rm -rf $(@D)/source/target
 
 test-needs:
-	@$(needs) build redis-server postgresql pgbouncer faketime promtool openssl ps cargo-nextest
+	@$(needs) build redis-server postgresql pgbouncer faketime promtool openssl curl ps cargo-nextest
 
 clients: ## Install the clients' dependencies, and type-check and build the TypeScript client.
 	@$(needs) node python
@@ -307,9 +313,9 @@ fuzz: ## Run each fuzzer for SECONDS; FUZZER selects one.
 	@$(needs) build c++ cargo-fuzz
 	scripts/fuzz.sh $(SECONDS) $(FUZZER)
 
-generate: ## Regenerate the clients' stubs, the root package.json and the reference pages.
+generate: ## Regenerate the clients' stubs, the root package.json, the reference pages and the OpenAPI description.
 	@$(needs) build node python go
-	CLAIMLOCK_GENERATE=1 cargo test $(workspace) --lib cli::reference
+	CLAIMLOCK_GENERATE=1 cargo test $(workspace) --lib -- cli::reference connect::openapi
 	@scripts/typescript-needs.sh
 	@scripts/generate-clients.sh typescript
 	@scripts/python-needs.sh

@@ -46,7 +46,7 @@ BEGIN {
     # crate: the only layer that may name it, or the only ones.
     home["tonic"] = "rpc|trace"
     home["tonic_health"] = home["tonic_prost"] = home["tonic_reflection"] = "rpc"
-    home["tonic_types"] = home["prost"] = home["prost_types"] = "rpc"
+    home["tonic_types"] = home["prost"] = home["prost_reflect"] = home["prost_types"] = "rpc"
     # The service asks itself nothing: only the gateway and the subcommands that act as a client do.
     home["claimlock_client"] = "cli|gateway"
     home["redis"] = home["bb8"] = home["bb8_redis"] = "store"

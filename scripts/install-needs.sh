@@ -5,7 +5,7 @@
 #
 # NEED: make, build, server, redis-server, postgresql, pgbouncer, faketime, promtool, etcd, node, python, c++, ps, openssl, cargo-deny,
 #   cargo-fuzz, cargo-nextest, rustfmt, clippy, shellcheck, luacheck, sqlfluff, redis-7, redis-8, valkey, go, java, nginx,
-#   haproxy, traefik, kubernetes, docker-compose, buildah, systemd-analyze, php, wrk, cargo-semver-checks
+#   haproxy, traefik, kubernetes, docker-compose, buildah, systemd-analyze, php, curl, chromium, wrk, cargo-semver-checks
 # Debian packages come by apt-get, with sudo where the caller is not root. Elsewhere it says what is
 # missing, for you to install.
 set -euo pipefail
@@ -219,6 +219,10 @@ need_openssl() {
 
 # Runs the gateway's example.
 need_php() { have php || packages+=(php-cli); }
+
+# Call the HTTP API in its tests.
+need_curl() { have curl || packages+=(curl); }
+need_chromium() { have chromium || packages+=(chromium); }
 
 # Generates the load of the gateway's benchmark.
 need_wrk() { have wrk || packages+=(wrk); }

@@ -159,11 +159,21 @@ impl Listeners {
 }
 
 /// Serves until SIGTERM or Ctrl-C. Prints the listen addresses as the first line of stdout.
+/// Like [`run`], it always serves the HTTP API, because [`Settings`] has no field for it.
 ///
 /// # Errors
 ///
 /// Fails if the server cannot start or the ledger schema is unusable.
 pub async fn run_until_signalled(settings: Settings, telemetry: Telemetry) -> Result<(), Error> {
+    run_process(settings, true, telemetry).await
+}
+
+/// Like [`run_until_signalled`], with or without the HTTP API.
+pub(crate) async fn run_process(
+    settings: Settings,
+    http_api: bool,
+    telemetry: Telemetry,
+) -> Result<(), Error> {
     let shutdown = CancellationToken::new();
     stop_on_signals(shutdown.clone())?;
     let listeners = Listeners::bind(&settings).await?;
@@ -175,7 +185,7 @@ pub async fn run_until_signalled(settings: Settings, telemetry: Telemetry) -> Re
             Instant::now()
         }
     });
-    run_announced(settings, listeners, shutdown, announce).await?;
+    run_announced(settings, http_api, listeners, shutdown, announce).await?;
     if let Ok(signalled) = signalled.await {
         telemetry
             .finish(signalled + grace - grace / FLUSH_DIVISOR)
@@ -225,13 +235,14 @@ pub async fn run(
     listeners: Listeners,
     shutdown: CancellationToken,
 ) -> Result<(), Error> {
-    run_announced(settings, listeners, shutdown, |_| ()).await
+    run_announced(settings, true, listeners, shutdown, |_| ()).await
 }
 
 /// Like [`run`], but calls `announce` once startup can no longer fail, so that clients can rely on
 /// the announced addresses.
 async fn run_announced(
     settings: Settings,
+    http_api: bool,
     listeners: Listeners,
     shutdown: CancellationToken,
     announce: impl FnOnce(&Listeners),
@@ -244,7 +255,10 @@ async fn run_announced(
         .await?;
         let redis = embedded.redis_url().as_str().into();
         let lost = embedded.has_lost_data();
-        let served = serve(&settings, redis, lost, listeners, shutdown, announce).await;
+        let served = serve(
+            &settings, http_api, redis, lost, listeners, shutdown, announce,
+        )
+        .await;
         let end = match &served {
             Ok(end) => *end,
             // There is no shutdown deadline, so allow a full grace period.
@@ -255,7 +269,10 @@ async fn run_announced(
             .await;
         return served.map(drop);
     };
-    serve(&settings, redis, false, listeners, shutdown, announce).await?;
+    serve(
+        &settings, http_api, redis, false, listeners, shutdown, announce,
+    )
+    .await?;
     Ok(())
 }
 
@@ -273,6 +290,7 @@ fn authenticator(settings: &Settings) -> Result<Authenticator, CredentialsError>
 /// shutdown steps.
 async fn serve(
     settings: &Settings,
+    http_api: bool,
     redis: ConnectOptions,
     has_lost_data: bool,
     listeners: Listeners,
@@ -367,7 +385,7 @@ async fn serve(
         max_connection_age: settings.max_connection_age,
         drain_grace: settings.drain_grace,
     };
-    let mut grpc = tokio::spawn(rpc::serve_with_rotation(
+    let mut grpc = tokio::spawn(rpc::serve_with(
         Port {
             listener: listeners.grpc,
             tls,
@@ -376,7 +394,11 @@ async fn serve(
         health.clone(),
         metrics,
         authenticator,
-        (serve_settings, settings.max_stream_duration),
+        rpc::ServeOptions {
+            settings: serve_settings,
+            max_stream_duration: settings.max_stream_duration,
+            http_api,
+        },
         graceful.clone(),
     ));
 

@@ -247,6 +247,16 @@ pub struct LoadedSettings {
     pub warnings: Vec<Warning>,
 }
 
+impl LoadedSettings {
+    /// Not a field of [`Settings`], because a new one would break the code that builds that struct.
+    pub(crate) fn http_api(&self) -> bool {
+        let mut all = self.in_force.iter();
+        let switch = all.find(|setting| setting.name == listeners::NO_HTTP_API.name);
+        let text = switch.and_then(|setting| setting.value.as_ref().ok());
+        !text.is_some_and(|text| matches!(values::boolean(text), Ok(true)))
+    }
+}
+
 /// The flags and variables of the server.
 #[derive(Args)]
 pub struct SettingsArgs {

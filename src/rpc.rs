@@ -2,20 +2,23 @@
 //!
 //! A request passes through `connection` (TLS, HTTP/2, connection, rate and memory limits), then
 //! `middleware` (authentication, deadlines, metrics, logs), then `handlers` (the services).
+//! `connect` adapts HTTP and JSON requests to that path.
 //!
 //! Imports have no cycles. Each module may use only those to its right:
 //!
 //! ```text
-//! server → connection → handlers → middleware → shared modules
+//! server → connection → handlers → middleware → connect → shared modules
 //! ```
 //!
 //! The middleware is generic over the service it wraps, so it does not import the handlers. The
 //! shared modules are `methods`, `extensions`, `deadline`, `status`, `graceful_shutdown`,
-//! `pacing`, `rotation`, `stall_detector`, `store_health` and [`proto`].
+//! `descriptors`, `pacing`, `rotation`, `stall_detector`, `store_health` and [`proto`].
 
 mod codec;
+mod connect;
 mod connection;
 mod deadline;
+mod descriptors;
 mod expansion;
 mod extensions;
 #[cfg(any(fuzzing, test))]
@@ -36,8 +39,8 @@ pub use connection::settings::ServeSettings;
 pub use connection::tls::{CertificateValidity, Tls, TlsError, inspect_certificate};
 pub use graceful_shutdown::GracefulShutdown;
 pub use handlers::health::Health;
-pub(crate) use server::serve_with_rotation;
 pub use server::{Port, serve};
+pub(crate) use server::{ServeOptions, serve_with};
 
 /// Generated protobuf messages and gRPC stubs.
 #[allow(missing_docs, clippy::all, clippy::pedantic)]

@@ -65,7 +65,8 @@ impl Serve {
         for warning in &loaded.warnings {
             tracing::warn!(about = warning.about.join(" "), "{}", warning.advice);
         }
-        app::run_until_signalled(loaded.settings, telemetry).await?;
+        let http_api = loaded.http_api();
+        app::run_process(loaded.settings, http_api, telemetry).await?;
         Ok(ExitCode::SUCCESS)
     }
 }

@@ -10,13 +10,14 @@ use super::{Settings, SettingsError, tls, values};
 
 pub(super) const ADDRESSES: Topic = Topic {
     heading: "Addresses",
-    settings: &[GRPC_ADDR, HTTP_ADDR],
+    settings: &[GRPC_ADDR, HTTP_ADDR, NO_HTTP_API],
 };
 
 pub(super) const GRPC_ADDR: Setting = Setting::new(
     "grpc-addr",
     "IP:PORT",
-    "gRPC listen address. Port 0 picks a free port, which the first line on stdout reports",
+    "Listen address for gRPC and the HTTP API. Port 0 picks a free port, which the first line on \
+     stdout reports",
 )
 .default("127.0.0.1:7420");
 
@@ -26,6 +27,11 @@ pub(super) const HTTP_ADDR: Setting = Setting::new(
     "HTTP listen address for /healthz, /readyz and /metrics. Port 0 picks a free port",
 )
 .default("127.0.0.1:7421");
+
+pub(super) const NO_HTTP_API: Setting = Setting::switch(
+    "no-http-api",
+    "Serve only gRPC on --grpc-addr, and refuse HTTP and JSON calls",
+);
 
 pub(super) const AUTHENTICATION: Topic = Topic {
     heading: "Authentication",

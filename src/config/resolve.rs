@@ -45,10 +45,13 @@ pub(super) fn defaults() -> Settings {
 fn read(sources: &mut Sources) -> Result<Settings, SettingsError> {
     let strict = sources.switch(&schema::STRICT)?;
     let grpc_addr = sources.get(&listeners::GRPC_ADDR, values::address)?;
+    let http_addr = sources.get(&listeners::HTTP_ADDR, values::address)?;
+    // `LoadedSettings::http_api` returns it.
+    sources.switch(&listeners::NO_HTTP_API)?;
     let settings = Settings {
         strict,
         grpc_addr,
-        http_addr: sources.get(&listeners::HTTP_ADDR, values::address)?,
+        http_addr,
         tls: tls::read(sources)?,
         insecure: sources.switch(&tls::INSECURE)?,
         credentials_file: listeners::credentials_file(sources, grpc_addr)?,

@@ -1,11 +1,11 @@
-//! Connection handling: TLS, HTTP/2, and the limits that isolate clients from each other.
+//! Connection handling: TLS, HTTP, and the limits that isolate clients from each other.
 //!
 //! [`admission`] applies the [`connection_limit`] and creates a connection's [`state`].
 //! [`lifecycle`] then serves the connection through these layers, from the socket inward:
 //!
 //! 1. [`lingering_close`] and [`tls`]
 //! 2. [`throttled_io`], which enforces the per-address [`rate_limit`]
-//! 3. HTTP/2 (hyper)
+//! 3. HTTP/2 or HTTP/1.1 (hyper), and [`super::connect`]
 //! 4. [`accounting`] and [`request_body`], which enforce the [`memory_limit`] and decode [`gzip`]
 //!
 //! Per-tenant rate limits are quotas, which [`crate::coordinator`] enforces.

@@ -69,6 +69,9 @@ impl OnDelivery for Mutex<Option<Grant>> {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct HandlesDrain;
 
+/// Larger responses count toward the memory limit.
+pub(super) const LARGE_RESPONSE_BYTES: usize = 8 * 1024;
+
 /// Response extension: the encoded size of a large response, to charge to the memory limit.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LargeResponse(pub(super) usize);

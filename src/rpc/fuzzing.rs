@@ -7,12 +7,14 @@ use super::proto::{
     GetLockRequest, KeepAliveRequest, ListClaimsRequest, ListLocksRequest, PipelineRequest,
     ReleaseLockRequest, RenewClaimRequest, RenewLockRequest, ResolveClaimRequest,
 };
+use super::{connect, descriptors};
 use crate::domain::duration::{Millis, Retention};
 use crate::domain::failure::Failure;
 use crate::domain::limits::Limits;
 use crate::domain::permit::Permit;
 use crate::rpc::proto::ResolveInspectedClaimRequest;
 use prost::Message;
+use prost_reflect::DynamicMessage;
 use std::sync::Arc;
 
 /// Decodes and parses a message. Asserts that it round-trips and that every violation names a
@@ -128,8 +130,40 @@ pub fn request(data: &[u8]) {
     }
 }
 
+/// Transcodes `data` as the JSON request of every unary RPC. Asserts that an error is short, and that
+/// an accepted request barely grows and means what prost-reflect alone would make of it.
+pub fn json(data: &[u8]) {
+    for service in descriptors::POOL.services() {
+        for input in service
+            .methods()
+            .filter(descriptors::is_unary)
+            .map(|method| method.input())
+        {
+            let mut encoded = Vec::new();
+            match connect::json::to_protobuf(&input, data, 3, &mut encoded) {
+                Ok(()) => {
+                    assert!(encoded.len() <= 2 * data.len());
+                    let text = str::from_utf8(data)
+                        .expect("JSON is UTF-8")
+                        .trim_start_matches('\u{feff}');
+                    let mut parser = serde_json::Deserializer::from_str(text);
+                    let expected = DynamicMessage::deserialize(input.clone(), &mut parser);
+                    let actual = DynamicMessage::decode(input, &encoded[..]).expect("valid");
+                    assert_eq!(
+                        actual.encode_to_vec(),
+                        expected.expect(text).encode_to_vec()
+                    );
+                }
+                Err(Failure::Invalid(all)) => assert!(all[0].refused.why.len() < 1000),
+                Err(failure) => panic!("not a validation failure: {failure:?}"),
+            }
+        }
+    }
+}
+
 #[cfg(test)]
 #[test]
 fn corpus_satisfies_invariants() {
     crate::domain::fuzzing::tests::run("request", request);
+    crate::domain::fuzzing::tests::run("json", json);
 }

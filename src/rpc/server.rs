@@ -7,6 +7,7 @@ use super::connection::admission::Admission;
 use super::connection::lifecycle::serve_connection;
 use super::connection::settings::ServeSettings;
 use super::connection::tls::Tls;
+use super::descriptors::{self, DESCRIPTOR_SETS, REFLECTED};
 use super::graceful_shutdown::GracefulShutdown;
 use super::handlers::admin::Admin;
 use super::handlers::coordination::Coordination;
@@ -21,8 +22,6 @@ use super::stall_detector;
 use crate::access::Authenticator;
 use crate::coordinator::{Coordinator, QuotaCounter};
 use crate::metrics::Metrics;
-use prost::Message as _;
-use prost_types::FileDescriptorSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,21 +44,15 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 /// Reflection copies a request into its response or error several times, outside the memory limit.
 const MAX_REFLECTION_BYTES: usize = 4 * 1024;
 
-/// The encoded descriptors of the Claimlock API.
-const DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/claimlock_descriptor.bin"));
-const HEALTH_DESCRIPTOR_SET: &[u8] =
-    include_bytes!(concat!(env!("OUT_DIR"), "/health_descriptor.bin"));
-/// The services listed by reflection.
-const REFLECTED: [&[u8]; 2] = [DESCRIPTOR_SET, HEALTH_DESCRIPTOR_SET];
-/// All services, for per-method metrics.
-const DESCRIPTOR_SETS: [&[u8]; 4] = [
-    REFLECTED[0],
-    REFLECTED[1],
-    tonic_reflection::pb::v1::FILE_DESCRIPTOR_SET,
-    tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET,
-];
+/// [`ServeSettings`], and the settings that cannot be added to that public struct.
+pub(crate) struct ServeOptions {
+    pub(crate) settings: ServeSettings,
+    /// The maximum duration of a resumable call.
+    pub(crate) max_stream_duration: Option<Duration>,
+    pub(crate) http_api: bool,
+}
 
-/// Serves gRPC until shutdown. Returns when all connections have closed.
+/// Serves gRPC and the HTTP API until shutdown. Returns when all connections have closed.
 pub async fn serve(
     port: Port,
     coordinator: Coordinator,
@@ -69,35 +62,40 @@ pub async fn serve(
     settings: ServeSettings,
     shutdown: GracefulShutdown,
 ) {
-    let settings = (settings, None);
-    serve_with_rotation(
+    let options = ServeOptions {
+        settings,
+        max_stream_duration: None,
+        http_api: true,
+    };
+    serve_with(
         port,
         coordinator,
         health,
         metrics,
         authenticator,
-        settings,
+        options,
         shutdown,
     )
     .await;
 }
 
-/// Like [`serve`], with a maximum duration for resumable calls.
-pub(crate) async fn serve_with_rotation(
+/// Like [`serve`], with more options.
+pub(crate) async fn serve_with(
     port: Port,
     coordinator: Coordinator,
     health: Health,
     metrics: Metrics,
     authenticator: Authenticator,
-    (settings, max_stream_duration): (ServeSettings, Option<Duration>),
+    options: ServeOptions,
     shutdown: GracefulShutdown,
 ) {
+    let (settings, http_api) = (options.settings, options.http_api);
     stall_detector::start();
     let middleware = Middleware {
         observer: Observer::new(&metrics, &DESCRIPTOR_SETS),
         service: router(coordinator, &health, settings),
         shutdown: Arc::new(shutdown.clone()),
-        rotation: Rotation::new(max_stream_duration, health.stores.clone()),
+        rotation: Rotation::new(options.max_stream_duration, health.stores.clone()),
         peer: None,
         tls_missing: false,
         certificate: None,
@@ -110,7 +108,8 @@ pub(crate) async fn serve_with_rotation(
     accept_until(&shutdown.drain, listener, |stream, peer| {
         if let Some(state) = admission.admit(peer) {
             let (tls, middleware) = (tls.clone(), middleware.clone());
-            connections.spawn(serve_connection(stream, state, tls, middleware, settings));
+            let connection = serve_connection(stream, state, tls, middleware, settings, http_api);
+            connections.spawn(connection);
         }
     })
     .await;
@@ -152,23 +151,11 @@ async fn accept_until(
     }
 }
 
-/// The `google.rpc` types, which tools need to display error details, under their usual file names.
-fn error_detail_descriptors() -> FileDescriptorSet {
-    let set = FileDescriptorSet::decode(tonic_types::pb::FILE_DESCRIPTOR_SET);
-    let mut set = set.expect("generated descriptor sets are valid");
-    for file in &mut set.file {
-        if !file.name().contains('/') {
-            file.name = Some(format!("google/rpc/{}", file.name()));
-        }
-    }
-    set
-}
-
 fn router(coordinator: Coordinator, health: &Health, settings: ServeSettings) -> Router {
     let reflection = || {
         REFLECTED.into_iter().fold(
             tonic_reflection::server::Builder::configure()
-                .register_file_descriptor_set(error_detail_descriptors()),
+                .register_file_descriptor_set(descriptors::error_details()),
             tonic_reflection::server::Builder::register_encoded_file_descriptor_set,
         )
     };
@@ -198,6 +185,8 @@ mod tests {
     use crate::rpc::expansion::HeaderLimit;
     use crate::rpc::methods::{AuthRequirement, Method};
     use crate::rpc::middleware::observability::methods;
+    use prost::Message as _;
+    use prost_types::FileDescriptorSet;
     use prost_types::field_descriptor_proto::{Label, Type};
 
     #[test]

@@ -4,7 +4,7 @@ use super::proto::CallError;
 use crate::domain::failure::{Cause, CauseKind, Failure, FieldViolation, InvalidValue, Tier};
 use crate::log_throttle::LogThrottle;
 use crate::trace::{self, REFUSALS};
-use http::HeaderMap;
+use http::{HeaderMap, StatusCode};
 use http_body::Frame;
 use std::collections::HashMap;
 use std::time::Duration;
@@ -319,6 +319,16 @@ pub(super) fn call_error(status: &Status) -> CallError {
             .unwrap_or_default(),
         retry_after: retry_after.and_then(|after| after.try_into().ok()),
     }
+}
+
+/// A request that breaks the rules of the HTTP API.
+pub(super) fn http_refusal(http_status: StatusCode, why: &str) -> Status {
+    let (code, reason) = match http_status {
+        StatusCode::BAD_REQUEST => (Code::InvalidArgument, "INVALID_FIELD"),
+        StatusCode::FORBIDDEN => (Code::PermissionDenied, "ORIGIN_FORBIDDEN"),
+        _ => (Code::Unimplemented, "UNSUPPORTED_REQUEST"),
+    };
+    status(code, why, reason, None)
 }
 
 pub(super) fn invalid_gzip() -> Status {

@@ -6,6 +6,7 @@ mod embedded_process;
 mod encryption;
 mod endpoints;
 mod errors;
+mod http_api;
 mod logs;
 mod metrics;
 mod process;

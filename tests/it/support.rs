@@ -17,6 +17,7 @@ pub mod failures;
 pub mod faketime;
 pub mod filling;
 pub mod fixture;
+pub mod http_bridge;
 #[path = "../../src/access/jwt/issuer.rs"]
 pub mod issuer;
 pub mod leases;

@@ -4,6 +4,7 @@ use super::gzip::{self, Decompressor};
 use super::memory_limit::{PoolAccess, Reservation};
 use super::request_body::RequestBody;
 use super::state::ConnectionState;
+use crate::rpc::connect::request::{HttpRequest, Upload};
 use crate::rpc::expansion::HeaderLimit;
 use crate::rpc::extensions::{LargeResponse, RequestMemory};
 use crate::rpc::methods::{AuthRequirement, Method, Priority};
@@ -76,6 +77,11 @@ where
             RequestBody::new(body, for_body, is_full, is_stream).with_decompressor(decompressor)
         });
         request.body_mut().header_limit = header_limit;
+        if let Some(Ok(call)) = request.extensions().get::<HttpRequest>() {
+            // The only array is a response's headers, whose names are never empty.
+            let upload = Upload::new(call.clone(), self.max_message, self.max_header_bytes);
+            request.body_mut().upload = Some(upload);
+        }
         let memory: RequestMemory = self.state.clone();
         request.extensions_mut().insert(memory);
         ResponseFuture {

@@ -5,16 +5,19 @@ use super::lingering_close::{LingeringStream, linger};
 use super::settings::ServeSettings;
 use super::state::ConnectionState;
 use super::throttled_io::ThrottledIo;
-use super::tls::{PLAIN_TEXT, Stream, Tls};
+use super::tls::{Stream, Tls};
 use crate::coordinator::QuotaCounter;
+use crate::rpc::connect::HttpApi;
 use crate::rpc::graceful_shutdown::{GracefulShutdown, drain_aware_timeout};
 use crate::rpc::handlers::router::Router;
 use crate::rpc::middleware::service::Middleware;
 use crate::rpc::stall_detector::PING_TIMEOUT;
 use crate::trace::REFUSALS;
-use hyper::server::conn::http2;
+use hyper::server::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use socket2::{SockRef, TcpKeepalive};
 use std::net::SocketAddr;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;
@@ -36,6 +39,11 @@ const MAX_HEADER_BYTES: u32 = 32 * 1024;
 /// messages (about 35 bytes).
 const STREAM_WINDOW: u32 = 256 * 1024;
 const CONNECTION_WINDOW: u32 = 16 * 1024 * 1024;
+/// Longer than the 60 s for which proxies commonly reuse an HTTP/1.1 connection.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
+/// How long the peer may leave data or TCP keepalive probes unacknowledged.
+#[cfg(target_os = "linux")]
+const TCP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Keeps connections that were opened together, such as after a restart, from closing together.
 const AGE_JITTER: f64 = 0.1;
 
@@ -46,6 +54,7 @@ pub(in crate::rpc) async fn serve_connection(
     tls: Option<Tls>,
     middleware: Middleware<Router>,
     settings: ServeSettings,
+    http_api: bool,
 ) {
     let peer = state.peer();
     let shutdown = Arc::new(middleware.shutdown.child());
@@ -57,7 +66,7 @@ pub(in crate::rpc) async fn serve_connection(
         ..middleware
     };
     tokio::select! {
-        () = serve_http2(stream, state.clone(), tls, middleware, settings.max_message) => {}
+        () = serve_http(stream, state.clone(), tls, middleware, settings.max_message, http_api) => {}
         () = state.slot().lost() => tracing::debug!(%peer, "connection evicted"),
         () = shutdown.cut.cancelled() => tracing::debug!(%peer, "connection forcibly closed"),
         () = close_at_max_age(peer, settings, shutdown.clone()) => {}
@@ -84,12 +93,13 @@ fn jittered(age: Duration) -> Duration {
     age.mul_f64(rand::random_range(1.0 - AGE_JITTER..=1.0 + AGE_JITTER))
 }
 
-async fn serve_http2(
+async fn serve_http(
     stream: TcpStream,
     state: Arc<ConnectionState>,
     tls: Option<Tls>,
     mut middleware: Middleware<Router>,
     max_message: usize,
+    http_api: bool,
 ) {
     let peer = state.peer();
     let drain = middleware.shutdown.drain.clone();
@@ -101,9 +111,13 @@ async fn serve_http2(
     let Some(first) = first_byte(&stream, &drain).await else {
         return;
     };
+    if let Err(error) = detect_dead_peer(&stream) {
+        tracing::debug!(%peer, %error, "failed to enable TCP keepalive");
+    }
     let (stream, released) = LingeringStream::new(stream);
     let stream: Stream = match tls {
-        Some(tls) if first != PLAIN_TEXT => match tls.accept(stream, &drain).await {
+        // Plaintext starts with a method, and a TLS handshake with the byte 22.
+        Some(tls) if !first.is_ascii_uppercase() => match tls.accept(stream, &drain).await {
             Ok((stream, certificate)) => {
                 middleware.certificate = certificate;
                 stream
@@ -121,42 +135,93 @@ async fn serve_http2(
             Box::new(stream)
         }
     };
-    let stream = ThrottledIo::new(stream, state.clone());
-    let middleware = Accounting {
-        max_header_bytes: middleware.service.max_header_bytes,
-        service: middleware,
-        state,
-        max_message,
+    let mut stream = ThrottledIo::new(stream, state.clone());
+    let limits = [FIRST_BYTE_TIMEOUT, FIRST_BYTE_DRAIN_TIMEOUT];
+    let Some(Ok(is_http2)) = drain_aware_timeout(stream.is_http2(), limits, &drain).await else {
+        return;
     };
-    let connection = http2::Builder::new(TokioExecutor::new())
-        .timer(TokioTimer::new())
-        .keep_alive_interval(PING_INTERVAL)
-        .keep_alive_timeout(PING_TIMEOUT)
-        .max_concurrent_streams(MAX_STREAMS)
-        .max_pending_accept_reset_streams(MAX_STREAMS as usize)
-        .max_header_list_size(MAX_HEADER_BYTES)
-        .initial_stream_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(CONNECTION_WINDOW)
-        .serve_connection(TokioIo::new(stream), middleware);
-    let mut connection = Box::pin(connection);
+    let service = HttpApi {
+        is_enabled: http_api,
+        memory: state.clone(),
+        service: Accounting {
+            max_header_bytes: middleware.service.max_header_bytes,
+            service: middleware,
+            state,
+            max_message,
+        },
+    };
     let go_away = async {
         tokio::select! {
             () = drain.cancelled() => {}
             () = rotation.should_reconnect() => {}
         }
     };
-    let ended = tokio::select! {
-        ended = &mut connection => ended,
-        () = go_away => {
-            connection.as_mut().graceful_shutdown();
-            connection.as_mut().await
-        }
+    // hyper-util's `auto` builder would drop a connection that is accepted during a drain.
+    let ended = if is_http2 {
+        let connection = http2::Builder::new(TokioExecutor::new())
+            .timer(TokioTimer::new())
+            .keep_alive_interval(PING_INTERVAL)
+            .keep_alive_timeout(PING_TIMEOUT)
+            .max_concurrent_streams(MAX_STREAMS)
+            .max_pending_accept_reset_streams(MAX_STREAMS as usize)
+            .max_header_list_size(MAX_HEADER_BYTES)
+            .initial_stream_window_size(STREAM_WINDOW)
+            .initial_connection_window_size(CONNECTION_WINDOW)
+            .serve_connection(TokioIo::new(stream), service);
+        Box::pin(drive(
+            connection,
+            go_away,
+            http2::Connection::graceful_shutdown,
+        ))
+        .await
+    } else {
+        let connection = http1::Builder::new()
+            .timer(TokioTimer::new())
+            .header_read_timeout(IDLE_TIMEOUT)
+            .max_buf_size(MAX_HEADER_BYTES as usize)
+            // Otherwise a disconnect would not cancel a wait.
+            .half_close(false)
+            // Otherwise a response could be copied out of its memory reservation.
+            .writev(true)
+            .serve_connection(TokioIo::new(stream), service);
+        Box::pin(drive(
+            connection,
+            go_away,
+            http1::Connection::graceful_shutdown,
+        ))
+        .await
     };
-    drop(connection);
     match ended {
-        Ok(()) => linger(released).await,
-        Err(error) => tracing::debug!(%peer, %error, "connection ended"),
+        // hyper responds to a request that it cannot parse.
+        Err(error) if !error.is_parse() => tracing::debug!(%peer, %error, "connection ended"),
+        _ => linger(released).await,
     }
+}
+
+/// Runs a connection to its end, and starts its graceful shutdown at `go_away`.
+async fn drive<C: Future>(
+    connection: C,
+    go_away: impl Future<Output = ()>,
+    shut_down: fn(Pin<&mut C>),
+) -> C::Output {
+    let mut connection = pin!(connection);
+    tokio::select! {
+        // An HTTP/1.1 connection that has not read its request yet would close at once.
+        biased;
+        ended = &mut connection => return ended,
+        () = go_away => shut_down(connection.as_mut()),
+    }
+    connection.await
+}
+
+/// HTTP/1.1 has no pings to detect a waiter whose machine has failed, or a client that never reads.
+/// On HTTP/2, a ping times out first.
+fn detect_dead_peer(stream: &TcpStream) -> std::io::Result<()> {
+    let socket = SockRef::from(stream);
+    #[cfg(target_os = "linux")]
+    socket.set_tcp_user_timeout(Some(TCP_TIMEOUT))?;
+    let probes = TcpKeepalive::new().with_time(PING_INTERVAL + PING_TIMEOUT);
+    socket.set_tcp_keepalive(&probes.with_interval(Duration::from_secs(1)))
 }
 
 /// Waits for the first byte without consuming it.

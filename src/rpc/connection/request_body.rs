@@ -1,9 +1,12 @@
-//! Enforces the memory limit and a receive timeout on request bodies, and decompresses them.
+//! Enforces the memory limit and a receive timeout on request bodies, and decompresses or
+//! transcodes them.
 
 use super::gzip::{Decompressor, Step};
 use super::memory_limit::Reservation;
+use crate::rpc::connect::request::Upload;
 use crate::rpc::expansion::{HEADER_BYTES, HeaderLimit};
 use crate::rpc::{codec::PREFIX_BYTES, status};
+use http::StatusCode;
 use http_body::{Body, Frame, SizeHint};
 use prost::bytes::Bytes;
 use std::pin::Pin;
@@ -31,6 +34,8 @@ pub(in crate::rpc) struct RequestBody<B> {
     is_stream: bool,
     /// The bytes that the decoder holds.
     bytes: usize,
+    /// Holds the body of an HTTP call until it is complete.
+    pub(super) upload: Option<Box<Upload>>,
     decompressor: Option<Box<Decompressor>>,
     /// Applies to the messages that the decompressor returns.
     pub(super) header_limit: Option<HeaderLimit>,
@@ -91,6 +96,7 @@ impl<B> RequestBody<B> {
             is_full,
             is_stream,
             bytes: 0,
+            upload: None,
             decompressor: None,
             header_limit: None,
             message: MessageProgress::default(),
@@ -142,13 +148,42 @@ impl<B> RequestBody<B> {
     }
 
     fn reserve(&mut self) -> Result<(), Status> {
-        let held = self.bytes + self.decompressor_bytes();
+        let uploaded = self.upload.as_deref().map_or(0, Upload::memory);
+        let held = self.bytes + uploaded + self.decompressor_bytes();
         let all = self.base_bytes + held.saturating_sub(INCLUDED_BYTES);
         self.reserved.resize(all).map_err(|_| status::overloaded())
     }
 
     fn decompressor_bytes(&self) -> usize {
         self.decompressor.as_deref().map_or(0, Decompressor::memory)
+    }
+}
+
+impl<B> RequestBody<B>
+where
+    B: Body<Data = Bytes> + Unpin,
+    B::Error: Into<StdError>,
+{
+    /// The next frame in gRPC's format. An HTTP call has exactly one.
+    fn poll_grpc(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, StdError>>> {
+        while let Some(upload) = &mut self.upload {
+            let announced = self.body.size_hint().lower();
+            upload.check_size(announced)?;
+            match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
+                Some(Ok(frame)) => upload.push(&frame.into_data().unwrap_or_default()),
+                None if announced == 0 => break,
+                _ => Err(status::http_refusal(
+                    StatusCode::BAD_REQUEST,
+                    "the body is incomplete",
+                ))?,
+            }
+            self.reserved.state().reset_overhead();
+            self.reserve()?;
+        }
+        match self.upload.take() {
+            Some(upload) => Poll::Ready(Some(Ok(Frame::data(upload.finish()?)))),
+            None => Pin::new(&mut self.body).poll_frame(cx).map_err(Into::into),
+        }
     }
 }
 
@@ -179,13 +214,13 @@ where
                 Ok(Step::NeedsInput) => {}
                 Err(status) => return Poll::Ready(Some(Err(status.into()))),
             }
-            let frame = match Pin::new(&mut this.body).poll_frame(cx) {
+            let frame = match this.poll_grpc(cx) {
                 Poll::Ready(Some(Ok(frame))) => frame,
                 Poll::Ready(None) if this.decompressor_bytes() > 0 => {
                     // The last message is truncated.
                     return Poll::Ready(Some(Err(status::malformed_message("truncated").into())));
                 }
-                Poll::Ready(end) => return Poll::Ready(end.map(|ended| ended.map_err(Into::into))),
+                Poll::Ready(end) => return Poll::Ready(end),
                 Poll::Pending if this.is_stream && !this.message.has_begun() => {
                     return Poll::Pending;
                 }
@@ -208,13 +243,16 @@ where
     }
 
     fn is_end_stream(&self) -> bool {
-        !self.is_full && self.decompressor_bytes() == 0 && self.body.is_end_stream()
+        !self.is_full
+            && self.upload.is_none()
+            && self.decompressor_bytes() == 0
+            && self.body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
-        match self.decompressor {
-            Some(_) => SizeHint::new(),
-            None => self.body.size_hint(),
+        match (&self.decompressor, &self.upload) {
+            (None, None) => self.body.size_hint(),
+            _ => SizeHint::new(),
         }
     }
 }

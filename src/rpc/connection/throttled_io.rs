@@ -1,4 +1,5 @@
-//! Throttles reads from a connection and enforces the HTTP/2 preface timeout.
+//! Throttles reads from a connection, detects its HTTP version, and limits the time to the HTTP/2
+//! preface or the first HTTP/1 request.
 
 use super::state::ConnectionState;
 use crate::rpc::pacing::{self, Turn};
@@ -8,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
 
 /// Length of the HTTP/2 client preface. After it, pings detect an unresponsive peer.
@@ -17,6 +18,7 @@ const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum read size for a connection with little credit: about ten requests. After reading this
 /// much, any connection yields to its requests, so that wasted ones are detected early.
 const READ_CHUNK: usize = 2048;
+const MAX_READ_AHEAD: usize = 32 * 1024;
 /// Reads are [paced](pacing) after this many requests.
 const PACED_ARRIVALS: u32 = 32;
 
@@ -25,6 +27,11 @@ const PACED_ARRIVALS: u32 = 32;
 pub(in crate::rpc) struct ThrottledIo<T> {
     stream: T,
     state: Arc<ConnectionState>,
+    /// Bytes that were read ahead, to detect the version or a disconnect.
+    unread: Vec<u8>,
+    is_http1: bool,
+    /// Whether hyper is waiting for a read.
+    is_reading: bool,
     preface: Option<Preface>,
     delay: Option<Pin<Box<Sleep>>>,
     should_yield: bool,
@@ -39,11 +46,14 @@ struct Preface {
     timer: Pin<Box<Sleep>>,
 }
 
-impl<T> ThrottledIo<T> {
+impl<T: AsyncRead + Unpin> ThrottledIo<T> {
     pub(in crate::rpc) fn new(stream: T, state: Arc<ConnectionState>) -> Self {
         Self {
             stream,
             state,
+            unread: Vec::new(),
+            is_http1: false,
+            is_reading: false,
             preface: Some(Preface {
                 remaining: PREFACE_BYTES,
                 timer: Box::pin(tokio::time::sleep(PREFACE_TIMEOUT)),
@@ -53,6 +63,40 @@ impl<T> ThrottledIo<T> {
             was_large: false,
             turn: None,
         }
+    }
+
+    /// Reads the first bytes, which the next read returns again. Clients of both versions may omit ALPN.
+    pub(super) async fn is_http2(&mut self) -> io::Result<bool> {
+        self.unread = vec![0; b"PRI".len()];
+        self.stream.read_exact(&mut self.unread).await?;
+        self.record_read(self.unread.len());
+        self.is_http1 = self.unread != b"PRI";
+        if let Some(preface) = self.preface.as_mut().filter(|_| self.is_http1) {
+            preface.remaining = usize::MAX;
+        }
+        Ok(!self.is_http1)
+    }
+
+    /// hyper stops reading when bytes follow an HTTP/1.1 request, such as a stray CRLF. It would then
+    /// miss a disconnect, and deliver a grant to a closed socket. It does flush on every poll.
+    fn check_disconnect(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        if !self.is_http1 || self.is_reading || self.state.throttled_until().is_some() {
+            return Ok(());
+        }
+        let mut bytes = [0; READ_CHUNK];
+        while self.unread.len() < MAX_READ_AHEAD
+            && let mut chunk = ReadBuf::new(&mut bytes)
+            && Pin::new(&mut self.stream)
+                .poll_read(cx, &mut chunk)?
+                .is_ready()
+        {
+            if chunk.filled().is_empty() {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+            self.unread.extend_from_slice(chunk.filled());
+            self.record_read(chunk.filled().len());
+        }
+        Ok(())
     }
 
     /// Ready when reading is allowed. One read follows every delay, even if the address is still
@@ -108,6 +152,15 @@ impl<T: AsyncRead + Unpin> AsyncRead for ThrottledIo<T> {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = &mut *self;
+        this.is_reading = this.unread.is_empty();
+        if !this.is_reading {
+            let count = this.unread.len().min(buf.remaining());
+            buf.put_slice(this.unread.drain(..count).as_slice());
+            return Poll::Ready(Ok(()));
+        }
+        if this.preface.is_some() && this.state.arrivals.load(Ordering::Relaxed) > 0 {
+            this.preface = None;
+        }
         let before = buf.filled().len();
         let is_trusted = this.state.is_trusted();
         if std::mem::take(&mut this.should_yield) {
@@ -132,6 +185,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for ThrottledIo<T> {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
         let received = buf.filled().len() - before;
+        this.is_reading = read.is_pending();
         this.was_large = received >= READ_CHUNK;
         this.should_yield = this.was_large;
         this.record_read(received);
@@ -139,7 +193,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for ThrottledIo<T> {
     }
 }
 
-impl<T: AsyncWrite + Unpin> AsyncWrite for ThrottledIo<T> {
+impl<T: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ThrottledIo<T> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -161,7 +215,8 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for ThrottledIo<T> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(cx)
+        ready!(Pin::new(&mut self.stream).poll_flush(cx))?;
+        Poll::Ready(self.check_disconnect(cx))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -174,7 +229,7 @@ mod tests {
     use super::super::connection_limit::ConnectionLimiter;
     use super::super::state::SharedLimits;
     use super::*;
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::io::AsyncWriteExt as _;
 
     const SHORT: Duration = Duration::from_millis(100);
 

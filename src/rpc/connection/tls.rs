@@ -28,8 +28,6 @@ const LOG_TARGET: &str = "claimlock::rpc::tls";
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const HANDSHAKE_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-/// First byte of the plaintext HTTP/2 preface. A TLS handshake starts with 22.
-pub(super) const PLAIN_TEXT: u8 = b'P';
 
 /// An error loading the TLS configuration.
 #[derive(Debug, thiserror::Error)]
@@ -152,7 +150,7 @@ impl Certificates {
                 rustls::Error::InvalidCertificate(why) => bad_certificate(explain(why)),
                 other => bad_key(other.to_string()),
             })?;
-        config.alpn_protocols = vec![b"h2".to_vec()];
+        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         // Disable session resumption, so that every connection is verified against the current CAs.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;

@@ -4,7 +4,9 @@ use super::keep_alive;
 use super::pipeline;
 use super::unary::{self, CallContext, UnaryRequest};
 use crate::coordinator::{Coordinator, QuotaGuard};
-use crate::rpc::extensions::{DeliveryHook, HandlesDrain, LargeResponse, RequestContext};
+use crate::rpc::extensions::{
+    DeliveryHook, HandlesDrain, LARGE_RESPONSE_BYTES, LargeResponse, RequestContext,
+};
 use crate::rpc::proto::coordination_service_server::CoordinationService;
 use crate::rpc::proto::{
     AbandonRequest, AbandonResponse, AcquireLockRequest, AcquireLockResponse, ClaimRequest,
@@ -16,9 +18,6 @@ use crate::rpc::{codec, status};
 use prost::Message as _;
 use std::sync::Arc;
 use tonic::{Request, Response, Status, Streaming};
-
-/// Larger responses count toward the memory limit.
-const LARGE_RESPONSE_BYTES: usize = 8 * 1024;
 
 #[derive(Clone, Debug)]
 pub(in crate::rpc) struct Coordination(pub(in crate::rpc) Arc<Coordinator>);

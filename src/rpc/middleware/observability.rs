@@ -58,7 +58,8 @@ impl Observer {
         let is_unauthenticated =
             !is_known || AuthRequirement::for_path(path) == AuthRequirement::Public;
         let header = |name: &str| request.headers().get(name)?.to_str().ok();
-        let authority = request.uri().authority();
+        let host = header("host").and_then(|host| host.parse().ok());
+        let authority = request.uri().authority().or(host.as_ref());
         let call = Call::begin(RequestInfo {
             method: method.name(),
             traceparent: header("traceparent"),

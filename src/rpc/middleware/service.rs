@@ -6,6 +6,7 @@ use super::observability::{Observation, Observer, code};
 use crate::access::{Authenticator, Caller, PresentedCredentials, Rejection};
 use crate::coordinator::QuotaCounter;
 use crate::domain::failure::Failure;
+use crate::rpc::connect::request::HttpRequest;
 use crate::rpc::deadline::CallerDeadline;
 use crate::rpc::extensions::{DeliveryHook, HandlesDrain, RequestContext};
 use crate::rpc::graceful_shutdown::GracefulShutdown;
@@ -95,12 +96,21 @@ where
         if self.tls_missing {
             return self.refuse(|| status::from_failure(Failure::TlsRequired), observation);
         }
+        let http = request.extensions().get::<HttpRequest>();
+        if let Some(Err(refusal)) = http {
+            return self.refuse(|| refusal.status(), observation);
+        }
         let deadline = CallerDeadline::read(request.headers(), Instant::now());
         let caller = match caller.map(|caller| check_requirement(caller, requirement)) {
             Ok(Ok(caller)) => caller,
             Ok(Err(failure)) => return self.refuse(|| status::from_failure(failure), observation),
             Err(status) => return self.refuse(status, observation),
         };
+        if let Some(Ok(call)) = http
+            && let Err(refusal) = call.check_forgery(&caller)
+        {
+            return self.refuse(|| refusal.status(), observation);
+        }
         let reader = (requirement == AuthRequirement::ReadRole).then(|| caller.clone());
         let rotation = CallRotation {
             connection: self.rotation.clone(),

@@ -15,7 +15,7 @@ use std::process::Command;
 use tempfile::TempDir;
 
 /// Every setting with a default that does not depend on the user, and another valid value.
-const SETTINGS: [(&str, &str, &str); 37] = [
+const SETTINGS: [(&str, &str, &str); 38] = [
     ("strict", "false", "true"),
     ("grpc-addr", "127.0.0.1:7420", "127.0.0.1:0"),
     ("http-addr", "127.0.0.1:7421", "0.0.0.0:0"),
@@ -23,6 +23,7 @@ const SETTINGS: [(&str, &str, &str); 37] = [
     ("lock-quorum-max-lease", "60s", "1m"),
     ("tls-client-auth", "require", "optional"),
     ("insecure", "false", "true"),
+    ("no-http-api", "false", "true"),
     ("no-credentials", "false", "true"),
     ("redis-connections", "4", "64"),
     ("redis-calls-at-once", "64", "1"),

@@ -95,7 +95,7 @@ pub fn connection(address: SocketAddr, tls: ClientTlsConfig) -> Coordination {
 pub fn channel(address: SocketAddr, tls: ClientTlsConfig) -> Channel {
     let endpoint = Endpoint::from_shared(format!("https://{address}")).unwrap();
     let endpoint = endpoint.tls_config(tls).unwrap();
-    endpoint.connect_lazy()
+    super::http_bridge::wrap(endpoint.connect_lazy(), None)
 }
 
 /// Terminates TLS in front of a plaintext server until it is dropped.

@@ -126,11 +126,8 @@ impl Service {
 
 /// Opens a new connection.
 pub async fn channel(address: SocketAddr) -> Channel {
-    Endpoint::from_shared(format!("http://{address}"))
-        .unwrap()
-        .connect()
-        .await
-        .unwrap()
+    let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
+    super::http_bridge::wrap(endpoint.connect().await.unwrap(), Some(address))
 }
 
 pub async fn coordination(address: SocketAddr) -> Coordination {
