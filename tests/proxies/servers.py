@@ -95,11 +95,12 @@ def start_replica(redis: str) -> Iterator[Service]:
 
 
 @contextmanager
-def start_proxy(name: str, replicas: list[Service], directory: Path) -> Iterator[str]:
+def start_proxy(name: str, replicas: list[Service], directory: Path, nginx_http1: str = "") -> Iterator[str]:
     """Runs the recommended configuration, changing only its addresses and paths."""
     address = f"127.0.0.1:{free_port()}"
     for source in (ROOT / "deploy/proxies").iterdir():
         text = source.read_text().replace("0.0.0.0:7420", address).replace("/etc/traefik", str(directory))
+        text = text.replace("0.0.0.0:7480", nginx_http1 or f"127.0.0.1:{free_port()}")
         for number, replica in enumerate(replicas, 1):
             text = text.replace(f"claimlock-{number}:7420", replica.grpc_addr)
             text = text.replace("port 7421", f"port {replica.http_addr.split(':')[1]}", 1)
