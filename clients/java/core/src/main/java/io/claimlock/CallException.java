@@ -89,6 +89,14 @@ public final class CallException extends ClaimlockException {
     return reason.equals("OVERLOADED");
   }
 
+  /** Whether this ends a campaign or an observer. */
+  boolean isFatal() {
+    return switch (kind) {
+      case INVALID, UNAUTHENTICATED, FORBIDDEN, CANCELLED -> true;
+      default -> false;
+    };
+  }
+
   boolean wasNotExecuted() {
     return isOverload() && getMessage().endsWith("; the request was not executed");
   }

@@ -67,8 +67,8 @@ public final class Claim extends Lease implements ClaimResult {
   static ClaimResult request(Session session, ClaimOptions options) {
     boolean isOwnToken = options.request.getClaimToken().isEmpty();
     String token = isOwnToken ? UUID.randomUUID().toString() : options.request.getClaimToken();
-    ClaimRequest request =
-        options.request.toBuilder().setTenant(session.tenant).setClaimToken(token).build();
+    var builder = options.request.toBuilder().setTenant(session.tenant).setClaimToken(token);
+    var request = builder.setHolder(DefaultHolder.ifEmpty(builder.getHolder())).build();
     var call =
         session.rpc
         .new Call<>(

@@ -9,8 +9,11 @@ import io.claimlock.v1.RenewLockRequest;
 import io.claimlock.v1.StoredResponse;
 import io.grpc.MethodDescriptor;
 import java.time.Duration;
+import java.util.Collection;
 import java.util.Optional;
 import java.util.UUID;
+import java.util.function.Consumer;
+import java.util.stream.Stream;
 
 /**
  * A Claimlock client. It is thread-safe and connects on first use; create one per process.
@@ -75,7 +78,7 @@ public final class Claimlock implements AutoCloseable {
    * @throws LockHeldException if someone else still holds it
    */
   public DistributedLock lock(LockOptions options) {
-    return DistributedLock.acquire(session, options);
+    return DistributedLock.acquire(session, options, false);
   }
 
   /** Like {@link #lock}, but returns empty if someone else holds the lock. */
@@ -100,6 +103,50 @@ public final class Claimlock implements AutoCloseable {
       lock.checkHeld();
       return work.run(lock);
     }
+  }
+
+  /** Acquires all of 1 to 64 locks or none, in name order, and throws like {@link #lock}. */
+  public LockGroup lockAll(Collection<LockOptions> locks, Duration maxWait) {
+    return new LockGroup(session, locks, maxWait);
+  }
+
+  /** Like {@link #withLock}, for the group that {@link #lockAll} acquires. */
+  public <T, E extends Throwable> T withLocks(
+      Collection<LockOptions> locks, Duration maxWait, LockGroup.GroupWork<T, E> work) throws E {
+    try (LockGroup group = lockAll(locks, maxWait)) {
+      group.markRunning();
+      group.checkHeld();
+      return work.run(group);
+    }
+  }
+
+  /**
+   * Campaigns until the work finishes within a term, and returns its result. Each term runs on a
+   * new thread, which is interrupted if the lease is lost or the caller is interrupted. This method
+   * always waits for that thread to end.
+   *
+   * @throws CallException if interrupted, invalid or unauthorized, or if the client is closed
+   */
+  public <T> T lead(LeadOptions options, Work<DistributedLock, T, ?> work) {
+    return new Election<>(options, work).lead(session);
+  }
+
+  /** Returns the current leader, or empty if there is none. */
+  public Optional<Leader> leader(String name) {
+    return new Watch(session, name).poll(0);
+  }
+
+  /** Yields the current {@link #leader}, then blocks for each change. Throws like {@link #lead}. */
+  public Iterable<Optional<Leader>> observe(String name) {
+    return observe(name, Election::warn);
+  }
+
+  /** Like {@link #observe(String)}, but passes retried errors to a callback instead of the log. */
+  public Iterable<Optional<Leader>> observe(String name, Consumer<Throwable> onError) {
+    return () -> {
+      var watch = new Watch(session, name);
+      return Stream.generate(() -> watch.next(onError)).iterator();
+    };
   }
 
   /**

@@ -20,17 +20,18 @@ public final class DistributedLock extends Lease {
     this.request = request;
   }
 
-  static DistributedLock acquire(Session session, LockOptions options) {
+  static DistributedLock acquire(Session session, LockOptions options, boolean failsOnOutage) {
     boolean isOwnToken = options.request.getLockToken().isEmpty();
     String token = isOwnToken ? UUID.randomUUID().toString() : options.request.getLockToken();
-    AcquireLockRequest request =
-        options.request.toBuilder().setTenant(session.tenant).setLockToken(token).build();
+    var builder = options.request.toBuilder().setTenant(session.tenant).setLockToken(token);
+    var request = builder.setHolder(DefaultHolder.ifEmpty(builder.getHolder())).build();
     var call =
         session.rpc
         .new Call<>(
             CoordinationServiceGrpc.getAcquireLockMethod(),
             wait -> request.toBuilder().setWait(wait).build(),
             session.rpc.callTimeout);
+    call.failsOnOutage = failsOnOutage;
     Runnable rollback =
         () -> {
           // A caller's token may belong to work that is still running.
@@ -42,7 +43,7 @@ public final class DistributedLock extends Lease {
     AcquireLockResponse response = grant.response();
     if (!response.hasAcquired()) {
       throw response.hasHeld()
-          ? new LockHeldException(response.getHeld())
+          ? new LockHeldException(request.getResource(), response.getHeld())
           : LeaseLostException.from(response.getLost());
     }
     var renewal = renewal(request).setEndOnClose(options.endOnClose).build();

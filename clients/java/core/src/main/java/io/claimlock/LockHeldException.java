@@ -8,10 +8,16 @@ import java.util.List;
 /** The lock was still held by someone else when the wait ended. */
 public final class LockHeldException extends ClaimlockException {
   private final LockHeld held;
+  private final String resource;
 
-  LockHeldException(LockHeld held) {
+  LockHeldException(String resource, LockHeld held) {
     super("lock is held by another caller", null);
     this.held = held;
+    this.resource = resource;
+  }
+
+  public String resource() {
+    return resource;
   }
 
   /** Up to ten holders. Empty during a minimum hold time or lock delay. */

@@ -62,6 +62,13 @@ public final class LockOptions {
     return with(request.toBuilder().setLockToken(token));
   }
 
+  void checkUsableIn(String use) {
+    if (request.hasWait() || request.hasHoldAtLeast() || !request.getLockToken().isEmpty()) {
+      throw new IllegalArgumentException(
+          "a lock in " + use + " must not set maxWait, holdAtLeast or token");
+    }
+  }
+
   private LockOptions with(AcquireLockRequest.Builder changed) {
     return new LockOptions(changed, endOnClose);
   }

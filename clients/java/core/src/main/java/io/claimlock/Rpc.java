@@ -96,7 +96,7 @@ final class Rpc {
     return new CallException(Kind.INVALID, "the Claimlock client is closed");
   }
 
-  private static CallException interrupted() {
+  static CallException interrupted() {
     return new CallException(Kind.CANCELLED, "the calling thread was interrupted");
   }
 
@@ -110,6 +110,10 @@ final class Rpc {
     long sentAt;
 
     boolean mayHaveEffect;
+    boolean retriesUnimplemented;
+
+    /** Whether any outage ends a wait within the call timeout, so that it can be reported. */
+    boolean failsOnOutage;
 
     /** Whether the latest attempt got as far as a connection. */
     private volatile boolean wasSent;
@@ -167,7 +171,10 @@ final class Rpc {
         }
         long retryAfter = latest.retryAfter().map(Duration::toNanos).orElse(0L);
         boolean wasWaiting = wasSent && now() - sentAt > SECOND;
-        if (wait > 0 && (wasWaiting || !latest.reason().isEmpty())) {
+        boolean hadContact = wasWaiting || !latest.reason().isEmpty();
+        boolean resumes =
+            latest.reason().equals("DRAINING") || latest.kind() == Kind.UNAUTHENTICATED;
+        if (wait > 0 && (failsOnOutage ? resumes : hadContact)) {
           // A long wait fails only after the server has been unreachable for the call timeout.
           lastContact = now() + retryAfter;
           failures = wasWaiting ? 0 : failures;
@@ -238,6 +245,7 @@ final class Rpc {
     private boolean isRetryable(CallException failure, ManagedChannel channel, String bearer) {
       return switch (failure.kind()) {
         case UNAVAILABLE, DEADLINE_EXCEEDED -> true;
+        case UNIMPLEMENTED -> retriesUnimplemented;
         case QUOTA -> failure.retryAfter().isPresent();
         case UNAUTHENTICATED ->
             !Objects.equals(token.reload(), bearer) || channels.reloadTls(channel);

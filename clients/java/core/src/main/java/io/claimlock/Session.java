@@ -149,6 +149,16 @@ final class Session {
     }
   }
 
+  /** Sleeps, but throws if the thread is interrupted or the client is closed. */
+  void pause(long nanos) {
+    for (long end = now() + nanos; now() < end && !isClosing; ) {
+      Rpc.sleep(Math.min(end - now(), Durations.SECOND / 10));
+    }
+    if (isClosing) {
+      throw Rpc.closed();
+    }
+  }
+
   boolean isClosing() {
     return isClosing;
   }

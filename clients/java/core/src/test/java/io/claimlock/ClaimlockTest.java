@@ -18,6 +18,7 @@ import java.util.List;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CopyOnWriteArrayList;
+import java.util.stream.IntStream;
 import java.util.stream.Stream;
 import org.junit.jupiter.api.AfterAll;
 import org.junit.jupiter.api.BeforeAll;
@@ -184,6 +185,43 @@ class ClaimlockTest {
     assertThat(client.tryLock(job).isPresent()).isEqualTo(stops);
     assertThat(client.claim(key))
         .isInstanceOf(stops ? ClaimResult.Replay.class : ClaimResult.InFlight.class);
+  }
+
+  @Test
+  void aScopedGroupHoldsUpTo64Locks() {
+    var tooMany = IntStream.range(0, 65).mapToObj(i -> LockOptions.resource("g" + i)).toList();
+    assertThatThrownBy(() -> client.lockAll(tooMany, Duration.ZERO)).hasMessageContaining("got 65");
+    var locks = tooMany.subList(0, 64);
+    assertThat(client.withLocks(locks, Duration.ZERO, LockGroup::fencingTokens)).hasSize(64);
+    client.lockAll(locks, Duration.ZERO).close();
+  }
+
+  @Test
+  void aLossNeitherSetsNorClearsTheCallersInterrupt() {
+    var errors = new CopyOnWriteArrayList<Throwable>();
+    var options = LeadOptions.of(LockOptions.resource("lead").lease(Duration.ofSeconds(2)));
+    var caller = Thread.currentThread();
+    Work<DistributedLock, String, RuntimeException> work =
+        term -> {
+          term.stopRenewing();
+          assertThatThrownBy(() -> Thread.sleep(120_000)).isInstanceOf(InterruptedException.class);
+          (errors.isEmpty() ? Thread.currentThread() : caller).interrupt();
+          return "stale";
+        };
+    assertThatThrownBy(() -> client.lead(options.onError(errors::add), work))
+        .hasMessageContaining("interrupted");
+    assertThat(Thread.interrupted()).isTrue();
+    assertThat(errors).first().isInstanceOf(LeaseLostException.class);
+  }
+
+  @Test
+  void closingTheClientEndsAWaitingCandidate() {
+    var job = LockOptions.resource("candidate");
+    client.lock(job);
+    var closing = new Claimlock(server.settings());
+    CompletableFuture.delayedExecutor(1, SECONDS).execute(closing::close);
+    assertThatThrownBy(() -> closing.lead(LeadOptions.of(job), term -> 0))
+        .hasMessageContaining("client is closed");
   }
 
   @Test

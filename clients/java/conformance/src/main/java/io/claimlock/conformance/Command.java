@@ -85,6 +85,13 @@ record Command(JsonObject json) {
     return options;
   }
 
+  LockOptions memberOptions(JsonElement resource) {
+    JsonObject merged = json.deepCopy();
+    merged.remove("waitMs");
+    merged.asMap().putAll(resource.getAsJsonObject().asMap());
+    return new Command(merged).lockOptions();
+  }
+
   StoredResponse response() {
     if (!has("response")) {
       return null;

@@ -2,7 +2,10 @@ package io.claimlock.conformance;
 
 import static java.nio.charset.StandardCharsets.UTF_8;
 
+import com.google.common.collect.Maps;
+import com.google.common.util.concurrent.Uninterruptibles;
 import com.google.gson.Gson;
+import com.google.gson.JsonNull;
 import com.google.gson.JsonObject;
 import com.google.gson.JsonParser;
 import com.google.protobuf.Message;
@@ -13,8 +16,11 @@ import io.claimlock.ClaimResult;
 import io.claimlock.Claimlock;
 import io.claimlock.Codec;
 import io.claimlock.DistributedLock;
+import io.claimlock.LeadOptions;
+import io.claimlock.Leader;
 import io.claimlock.Lease;
 import io.claimlock.LeaseLostException;
+import io.claimlock.LockGroup;
 import io.claimlock.LockHeldException;
 import io.claimlock.NoEffectException;
 import io.claimlock.NotStoredException;
@@ -25,8 +31,10 @@ import java.io.BufferedReader;
 import java.io.IOException;
 import java.io.InputStreamReader;
 import java.io.PrintStream;
+import java.time.Duration;
 import java.util.HashMap;
 import java.util.Map;
+import java.util.Optional;
 import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.ExecutionException;
@@ -39,12 +47,14 @@ import java.util.concurrent.LinkedBlockingQueue;
 public final class Driver {
   private static final class WorkFailed extends RuntimeException {}
 
-  private final Gson gson = new Gson();
+  private final Gson gson = new Gson().newBuilder().serializeNulls().create();
   private final PrintStream out = new PrintStream(System.out, true, UTF_8);
   private final Claimlock client = new Claimlock();
   private final Map<Long, Thread> commands = new ConcurrentHashMap<>();
   private final Map<String, Lease> leases = new ConcurrentHashMap<>();
   private final Map<String, BlockingQueue<Command>> endings = new ConcurrentHashMap<>();
+  private final Map<String, LockGroup> groups = new ConcurrentHashMap<>();
+  private final Map<String, Boolean> lingering = new ConcurrentHashMap<>();
   private volatile boolean isClosing;
 
   public static void main(String[] args) throws IOException {
@@ -96,6 +106,7 @@ public final class Driver {
 
   private Object dispatch(Command command)
       throws IOException, InterruptedException, ExecutionException {
+    LockGroup group = groups.get(command.text("of"));
     switch (command.text("do")) {
       case "begin" -> {
         return outcome(command, client.claim(command.claimOptions()));
@@ -125,7 +136,26 @@ public final class Driver {
       case "tryLock", "lock" -> {
         return lock(command);
       }
+      case "lockAll" -> {
+        return lockAll(command);
+      }
+      case "lead" -> {
+        var options = LeadOptions.of(command.lockOptions()).onError(e -> report(command, e));
+        options = command.has("graceMs") ? options.grace(command.duration("graceMs")) : options;
+        return client.lead(options, lock -> term(command, Long.toString(lock.fencingToken())));
+      }
+      case "leader" -> {
+        return Map.of("leader", toJson(client.leader(command.text("resource"))));
+      }
+      case "observe" -> {
+        var states = client.observe(command.text("resource"), e -> report(command, e));
+        states.forEach(leader -> emit(command, "leader", "leader", toJson(leader)));
+      }
       case "release" -> {
+        if (group != null) {
+          group.close();
+          return Map.of("outcome", "released");
+        }
         long freeIn = ((DistributedLock) lease(command)).release().toMillis();
         return Map.of("outcome", "released", "freeInMs", freeIn);
       }
@@ -138,10 +168,12 @@ public final class Driver {
       }
       case "lost" -> {
         long started = System.nanoTime();
-        var reason = lease(command).whenLost().toCompletableFuture().get().reason();
+        var loss = group != null ? group.whenLost() : lease(command).whenLost();
+        var reason = loss.toCompletableFuture().get().reason();
         return Map.of("reason", reason, "afterMs", (System.nanoTime() - started) / 1_000_000);
       }
       case "finish", "fail" -> endings.get(command.text("of")).add(command);
+      case "linger" -> lingering.put(command.text("of"), true);
       case "cancel" -> commands.get(Long.valueOf(command.text("call"))).interrupt();
       case "close" -> close();
       default -> throw new UnsupportedOperationException(command.text("do"));
@@ -186,6 +218,50 @@ public final class Driver {
       throw end.text("effect").equals("NONE") ? new NoEffectException("failed") : new WorkFailed();
     }
     return end.response();
+  }
+
+  private Object term(Command command, String token) {
+    var ending = new LinkedBlockingQueue<Command>();
+    endings.put(command.text("as"), ending);
+    emit(command, "working", "fencingToken", token);
+    try {
+      if (ending.take().text("do").equals("fail")) {
+        throw new WorkFailed();
+      }
+    } catch (InterruptedException e) {
+      emit(command, "cancelled", "fencingToken", token);
+      if (lingering.remove(command.text("as"), true)) {
+        var unused = Uninterruptibles.takeUninterruptibly(ending);
+      }
+    }
+    return Map.of("outcome", "done");
+  }
+
+  private void emit(Command command, String event, String field, Object value) {
+    out.println(gson.toJson(Map.of("event", event, "of", command.text("as"), field, value)));
+  }
+
+  private void report(Command command, Throwable e) {
+    emit(command, "error", "kind", error(e).get("kind"));
+  }
+
+  private static Object toJson(Optional<Leader> leader) {
+    return leader
+        .<Object>map(l -> Map.of("holder", l.holder(), "fencingToken", "" + l.fencingToken()))
+        .orElse(JsonNull.INSTANCE);
+  }
+
+  private Object lockAll(Command command) {
+    var resources = command.json().getAsJsonArray("resources").asList();
+    var wait = command.has("waitMs") ? command.duration("waitMs") : Duration.ZERO;
+    try {
+      var group = client.lockAll(resources.stream().map(command::memberOptions).toList(), wait);
+      groups.put(command.text("as"), group);
+      var tokens = Maps.transformValues(group.fencingTokens(), String::valueOf);
+      return Map.of("outcome", "acquired", "fencingTokens", tokens);
+    } catch (LockHeldException e) {
+      return Map.of("outcome", "held", "resource", e.resource());
+    }
   }
 
   private Object lock(Command command) {
@@ -267,7 +343,7 @@ public final class Driver {
     return (Claim) lease(command);
   }
 
-  private static Map<String, Object> error(Exception e) {
+  private static Map<String, Object> error(Throwable e) {
     Map<String, Object> error = new HashMap<>(Map.of("reason", "", "message", e.toString()));
     if (e instanceof CallException failure) {
       error.put("kind", failure.kind() == CallException.Kind.INTERNAL ? "DEFECT" : failure.kind());
