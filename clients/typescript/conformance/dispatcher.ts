@@ -6,7 +6,9 @@ import {
   type Claimlock,
   ClaimlockError,
   type HeldLock,
+  type HeldLockGroup,
   InFlight,
+  type LeaderWork,
   LeaseLost,
   LockHeld,
   Mismatch,
@@ -17,7 +19,16 @@ import {
   StoredResponse,
   Uncertain,
 } from "../src/index.js";
-import { claimOf, effectOf, type Json, lockOf, refused, responseOf, responseToJson } from "./translation.js";
+import {
+  claimOf,
+  effectOf,
+  type Json,
+  leaderToJson,
+  lockOf,
+  refused,
+  responseOf,
+  responseToJson,
+} from "./translation.js";
 
 export type { Json } from "./translation.js";
 
@@ -27,7 +38,8 @@ class WorkFailed extends Error {}
 /** A named claim or lock, with callbacks that end its work. */
 interface Held {
   readonly claim?: Claim;
-  readonly lock?: HeldLock;
+  readonly lock?: HeldLock | HeldLockGroup;
+  lingers?: boolean;
   readonly finish?: (response: StoredResponse) => void;
   readonly fail?: (error: Error) => void;
 }
@@ -74,6 +86,7 @@ export class Dispatcher {
   }
 
   async #execute(command: Json, signal: AbortSignal): Promise<Json> {
+    const onError = (error: unknown) => this.#emit({ event: "error", of: nameOf(command), ...errorOf(error) });
     switch (command.do) {
       case "call":
         return this.#call(command, signal);
@@ -86,6 +99,20 @@ export class Dispatcher {
         return this.#lock(command, signal);
       case "withLock":
         return this.#withLock(command, signal);
+      case "lockAll":
+        return unlessLost(() => this.#lockAll(command, signal));
+      case "lead":
+        return this.#lead(command, signal, onError);
+      case "linger":
+        this.#heldAs(command).lingers = true;
+        return {};
+      case "leader":
+        return { leader: leaderToJson(await this.#client.leader(String(command.resource), { signal })) };
+      case "observe":
+        for await (const leader of this.#client.observe(String(command.resource), { signal, onError })) {
+          this.#emit({ event: "leader", of: nameOf(command), leader: leaderToJson(leader) });
+        }
+        return {};
       case "complete":
         return this.#complete(command, signal);
       case "abandon":
@@ -99,7 +126,7 @@ export class Dispatcher {
         return { key: this.#claim(command).downstreamKey(String(command.name)) };
       case "release":
         return unlessLost(async () => {
-          const { freeIn } = await this.#lockOf(command).release({ signal });
+          const { freeIn } = (await this.#lockOf(command).release({ signal })) ?? { freeIn: 0 };
           return { outcome: "released", freeInMs: Math.floor(freeIn) };
         });
       case "finish":
@@ -227,6 +254,33 @@ export class Dispatcher {
     return { outcome: "done" };
   }
 
+  async #lockAll(command: Json, signal: AbortSignal): Promise<Json> {
+    const resources = (command.resources as Json[]).map((one) => ({ ...lockOf(one), resource: String(one.resource) }));
+    const options = { ...lockOf(command), mode: undefined, signal };
+    try {
+      const lock = await this.#client.lockAll(resources, options);
+      this.#held.set(nameOf(command), { lock });
+      const tokens = Array.from(lock.fencingTokens, ([resource, token]) => [resource, String(token)]);
+      return { outcome: "acquired", fencingTokens: Object.fromEntries(tokens) };
+    } catch (error) {
+      return error instanceof LockHeld ? { outcome: "held", resource: error.resource } : Promise.reject(error);
+    }
+  }
+
+  async #lead(command: Json, signal: AbortSignal, onError: (error: unknown) => void): Promise<Json> {
+    const work: LeaderWork<unknown> = (term) => {
+      const event = { of: nameOf(command), fencingToken: String(term.fencingToken) };
+      const working = this.#work({}, command);
+      this.#emit({ event: "working", ...event });
+      const cancelled = fired(term.signal).then(() => this.#emit({ event: "cancelled", ...event }));
+      return Promise.race([working, cancelled.then(() => (this.#heldAs(event).lingers ? working : undefined))]);
+    };
+    const { holder, lease, lockDelay } = lockOf(command);
+    const grace = command.graceMs as number | undefined;
+    await this.#client.lead(String(command.resource), work, { holder, lease, lockDelay, grace, signal, onError });
+    return { outcome: "done" };
+  }
+
   #complete(command: Json, signal: AbortSignal): Promise<Json> {
     return unlessLost(async () => {
       await this.#claim(command).complete(responseOf(command), {
@@ -302,7 +356,7 @@ export class Dispatcher {
     return claim;
   }
 
-  #lockOf(command: Json): HeldLock {
+  #lockOf(command: Json): HeldLock | HeldLockGroup {
     const { lock } = this.#heldAs(command);
     if (lock === undefined) {
       throw invalid("no lock with that name");

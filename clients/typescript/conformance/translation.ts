@@ -3,6 +3,7 @@ import {
   ClaimlockError,
   type ClaimRequest,
   type Effect,
+  type Leader,
   type LockOptions,
   StoredResponse,
 } from "../src/index.js";
@@ -89,6 +90,10 @@ export function refused(attempt: Exclude<Attempt, { outcome: "claimed" }>): Json
 
 export function responseToJson({ status, headers, body }: StoredResponse): Json {
   return { status, headers, body: Buffer.from(body).toString("base64") };
+}
+
+export function leaderToJson(leader: Leader | null): Json | null {
+  return leader && { ...leader, fencingToken: String(leader.fencingToken) };
 }
 
 function text(value: unknown): string | undefined {

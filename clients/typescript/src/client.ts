@@ -7,6 +7,7 @@ import {
   type MessageShape,
 } from "@bufbuild/protobuf";
 import type { Context } from "./context.js";
+import { lead, observe, watch } from "./election.js";
 import { Cancelled, LeaseLost, LockHeld } from "./errors.js";
 import {
   type AbandonRequestSchema,
@@ -30,6 +31,7 @@ import { idempotent } from "./idempotency/idempotent.js";
 import { KeepAlive } from "./lease/keep-alive.js";
 import { BackgroundTasks } from "./lease/pending-grant.js";
 import { type AcquiredLock, acquire } from "./lock.js";
+import { acquireAll, type LockGroup } from "./lock-group.js";
 import { resolveSettings, type Settings, settingsFromEnv } from "./settings.js";
 import { RpcClient } from "./transport/rpc-client.js";
 import type {
@@ -38,14 +40,21 @@ import type {
   Claim,
   ClaimRequest,
   HeldLock,
+  HeldLockGroup,
   IdempotentRequest,
   IdempotentResult,
+  Leader,
+  LeaderWork,
+  LeadOptions,
+  LockAllOptions,
   LockOptions,
+  LockResource,
+  ObserveOptions,
   Reference,
   TryLockOptions,
 } from "./types.js";
 import { checkWork, generatorError } from "./util/check-work.js";
-import { onAbort } from "./util/signals.js";
+import { Cancellation, onAbort } from "./util/signals.js";
 import { now, withTimeout } from "./util/time.js";
 
 /** How long `close` may take to stop work or to detach its lease. */
@@ -69,7 +78,8 @@ export class Claimlock implements AsyncDisposable {
    */
   constructor(settings: Settings = {}) {
     const rpc = new RpcClient(resolveSettings(settings));
-    this.#context = { rpc, keepAlive: new KeepAlive(rpc), background: new BackgroundTasks() };
+    const closing = new Cancellation();
+    this.#context = { rpc, keepAlive: new KeepAlive(rpc), background: new BackgroundTasks(), closing };
   }
 
   /**
@@ -153,8 +163,47 @@ export class Claimlock implements AsyncDisposable {
    */
   async withLock<T>(resource: string, options: LockOptions, work: (lock: HeldLock) => Promise<T> | T): Promise<T> {
     checkWork(work);
-    const { signal } = options;
     const lock = await this.#acquire(resource, options);
+    return this.#runLocked(lock, options, () => work(lock));
+  }
+
+  /** Acquires 1 to 64 locks like {@link lock}, one at a time in byte order. On failure, releases all of them. */
+  lockAll(resources: readonly LockResource[], options: LockAllOptions = {}): Promise<HeldLockGroup> {
+    return acquireAll(this.#context, resources, options);
+  }
+
+  /** Acquires locks like {@link lockAll}, and runs `work` like {@link withLock}. */
+  async withLockAll<T>(
+    resources: readonly LockResource[],
+    options: LockAllOptions,
+    work: (group: HeldLockGroup) => Promise<T> | T,
+  ): Promise<T> {
+    checkWork(work);
+    const group = await acquireAll(this.#context, resources, options);
+    return this.#runLocked(group, options, () => work(group));
+  }
+
+  /**
+   * Runs `work` as the leader and returns its result. Campaigns again if the work fails or the lease is lost.
+   *
+   * @throws Cancelled if `options.signal` aborts, once the work has returned.
+   * @throws ClaimlockError of kind `INVALID` (including a closed client), `UNAUTHENTICATED` or `FORBIDDEN`.
+   */
+  lead<T>(name: string, work: LeaderWork<T>, options: LeadOptions = {}): Promise<T> {
+    return lead(this.#context, name, work, options);
+  }
+
+  /** Returns the current leader, or null if there is none. */
+  leader(name: string, options: CallOptions = {}): Promise<Leader | null> {
+    return watch(this.#context, name, options);
+  }
+
+  /** Yields the current leader or null, then each change. It may skip short terms, and throws like {@link lead}. */
+  observe(name: string, options: ObserveOptions = {}): AsyncGenerator<Leader | null> {
+    return observe(this.#context, name, options);
+  }
+
+  async #runLocked<T>(lock: AcquiredLock | LockGroup, { signal }: CallOptions, work: () => Promise<T> | T): Promise<T> {
     if (signal?.aborted) {
       this.#context.background.run(() => lock.release());
       throw new Cancelled(signal.reason, { nothingHappened: true });
@@ -244,6 +293,7 @@ export class Claimlock implements AsyncDisposable {
    */
   async close(options: { timeout?: number } = {}): Promise<void> {
     const { rpc, keepAlive, background } = this.#context;
+    this.#context.closing.abort();
     if (defaultClient === this) {
       defaultClient = undefined;
     }
@@ -285,7 +335,7 @@ export class Claimlock implements AsyncDisposable {
 }
 
 /** Awaits the work, but rejects as soon as the lock is lost. */
-async function unlessLost<T>(lock: AcquiredLock, working: Promise<T>): Promise<T> {
+async function unlessLost<T>(lock: AcquiredLock | LockGroup, working: Promise<T>): Promise<T> {
   const { signal } = lock;
   let unlisten: (() => void) | undefined;
   const lost = new Promise<never>((_, reject) => {

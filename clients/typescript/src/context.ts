@@ -1,6 +1,7 @@
 import type { KeepAlive, ManagedLease } from "./lease/keep-alive.js";
 import type { BackgroundTasks } from "./lease/pending-grant.js";
 import type { RpcClient } from "./transport/rpc-client.js";
+import type { Cancellation } from "./util/signals.js";
 import { now, withTimeout } from "./util/time.js";
 
 /** State shared by a client and its claims and locks. */
@@ -8,6 +9,7 @@ export interface Context {
   readonly rpc: RpcClient;
   readonly keepAlive: KeepAlive;
   readonly background: BackgroundTasks;
+  readonly closing: Cancellation;
 }
 
 /** Removes a lease from the keep-alive stream. */

@@ -152,18 +152,22 @@ export interface LockHolder {
 /** The lock was still held when the wait timed out. Retry after `retryAfter` milliseconds. */
 export class LockHeld extends ClaimlockError {
   override name = "LockHeld";
+  /** The name of the held resource. */
+  readonly resource: string;
   /** Up to ten holders. Empty if only `holdAtLeast` or `lockDelay` blocks the lock. */
   readonly holders: readonly LockHolder[];
   /** The number of queued waiters. */
   readonly queueLength: number;
 
   constructor(resource: string, held: { holders: readonly LockHolder[]; queueLength: number; retryAfter: number }) {
-    const by = held.holders.find(({ holder }) => holder !== "")?.holder;
+    // Omits default holders, which contain a host name: some frameworks send error messages to HTTP callers.
+    const by = held.holders.find(({ holder }) => holder !== "" && !/ pid \d+$/.test(holder))?.holder;
     super(
       "HELD",
       `the lock ${JSON.stringify(resource)} is held${by === undefined ? "" : ` by ${by}`}; retry later or increase wait`,
       { retryAfter: held.retryAfter, nothingHappened: true },
     );
+    this.resource = resource;
     this.holders = held.holders;
     this.queueLength = held.queueLength;
   }

@@ -21,11 +21,12 @@ import { fromWire, now } from "./util/time.js";
 
 const { acquireLock, renewLock, releaseLock } = CoordinationService.method;
 
-/** Acquires a lock, or returns a `LockHeld` that lists its holders. */
+/** Acquires a lock, or returns a `LockHeld` that lists its holders. Any rollback is added to `rollbacks`. */
 export async function acquire(
   context: Context,
   resource: string,
   options: LockOptions,
+  { onOutage, rollbacks }: { onOutage?: (error: Error) => void; rollbacks?: Promise<unknown>[] } = {},
 ): Promise<AcquiredLock | LockHeld> {
   const { rpc, background } = context;
   const isTokenOurs = !options.token;
@@ -33,8 +34,12 @@ export async function acquire(
   return requestWithRollback(
     background,
     isTokenOurs,
-    () => requestLock(context, options, message),
-    () => rpc.call(releaseLock, create(ReleaseLockRequestSchema, nameOf(message))),
+    () => requestLock(context, options, message, onOutage),
+    () => {
+      const rollback = rpc.call(releaseLock, create(ReleaseLockRequestSchema, nameOf(message)));
+      rollbacks?.push(rollback);
+      return rollback;
+    },
   );
 }
 
@@ -42,6 +47,7 @@ async function requestLock(
   context: Context,
   options: LockOptions,
   message: WireAcquireLockRequest,
+  onOutage?: (error: Error) => void,
 ): Promise<AcquiredLock | LockHeld> {
   const { timeout, signal, wait, endOnClose = false } = options;
   const waiting = WaitBudget.forLock(wait);
@@ -49,7 +55,7 @@ async function requestLock(
   for (;;) {
     const withWait = { ...message, wait: waiting.nextWait() };
     const sent = now();
-    const callOptions = { timeout, signal, waitEnd: waiting.end, isGranted: first !== undefined };
+    const callOptions = { timeout, signal, waitEnd: waiting.end, isGranted: first !== undefined, onOutage };
     const { outcome } = await afterGrant(first, context.rpc.call(acquireLock, withWait, callOptions));
     switch (outcome.case) {
       case "acquired": {
@@ -152,8 +158,8 @@ export class AcquiredLock implements HeldLock {
   }
 
   /** Runs work that closing the client must not leave without its lease. */
-  run<T>(work: (handle: this) => Promise<T> | T): Promise<T> {
-    const working = (async () => work(this))();
+  run<T>(work: () => Promise<T> | T): Promise<T> {
+    const working = (async () => work())();
     this.#lease.work = working;
     return working;
   }

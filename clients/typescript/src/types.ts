@@ -1,5 +1,5 @@
 import { inspect } from "node:util";
-import type { LeaseLost } from "./errors.js";
+import type { LeaseLost, LockHolder } from "./errors.js";
 import { invalid } from "./util/invalid-argument.js";
 
 /** Bytes, or a string to encode as UTF-8. */
@@ -38,7 +38,7 @@ export interface GrantOptions {
    * back: retry to recover it.
    */
   token?: string | undefined;
-  /** A human-readable name for the holder, such as a host or pod. At most 255 bytes. */
+  /** A human-readable name for the holder. At most 255 bytes. Default: `<hostname> pid <pid>`. */
   holder?: string | undefined;
   /** The lease in milliseconds, renewed every third of its duration. Default: 30 s. */
   lease?: number | undefined;
@@ -298,6 +298,40 @@ export interface HeldLock extends AsyncDisposable {
    *   applies.
    */
   [Symbol.asyncDispose](): Promise<void>;
+}
+
+/** A member of a lock group. A plain name is locked exclusively. */
+export type LockResource = string | ({ resource: string } & Pick<LockOptions, "mode" | "maxHolders">);
+
+/** Options for acquiring a lock group. `wait` is the total for all of its locks. */
+export type LockAllOptions = Omit<LockOptions, "token" | "holdAtLeast" | "mode" | "maxHolders">;
+
+/** Locks held together. Losing one aborts `signal` and leaves the others to expire. */
+export interface HeldLockGroup extends AsyncDisposable, Pick<HeldLock, "signal" | "leave"> {
+  /** The fencing token of each resource. */
+  readonly fencingTokens: ReadonlyMap<string, bigint>;
+  /** Releases all locks. A lost group releases none and throws its first {@link LeaseLost}. */
+  release(options?: CallOptions): Promise<void>;
+}
+
+/** The exclusive holder of a lock: a routing hint, not permission to act. The fencing token is the term. */
+export type Leader = Pick<LockHolder, "holder" | "fencingToken">;
+
+/** The work of one term. It should return when `signal` aborts. */
+export type LeaderWork<T> = (term: Pick<HeldLock, "fencingToken" | "signal">) => Promise<T> | T;
+
+/** Options for `Claimlock.observe`. */
+export interface ObserveOptions extends Pick<CallOptions, "signal"> {
+  /** Receives errors that do not end the call. Default: emits a process warning. */
+  onError?: ((error: unknown) => void) | undefined;
+}
+
+/** Options for `Claimlock.lead`. */
+export interface LeadOptions extends ObserveOptions, Pick<LockOptions, "holder" | "lockDelay" | "endOnClose"> {
+  /** The lease in milliseconds. Default: 15 s. */
+  lease?: number | undefined;
+  /** How long to keep renewing for cancelled work before leaving the lease to expire, in milliseconds. Default: 30 s. */
+  grace?: number | undefined;
 }
 
 /** @deprecated Renamed to {@link GrantOptions}. */

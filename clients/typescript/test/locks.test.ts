@@ -41,6 +41,27 @@ describe("locks", () => {
     await second.release();
   });
 
+  it("locks up to 64 resources with any names", async () => {
+    const names = Object.freeze(["__proto__", ...Array.from({ length: 63 }, () => unique("member"))]);
+    await assert.rejects(client.lockAll([...names, "extra"]), { kind: "INVALID" });
+    await assert.rejects(client.lockAll("abc" as never), { kind: "INVALID" });
+    const first = await client.withLockAll(names, {}, (group) => group.fencingTokens.get("__proto__"));
+    await using group = await other.lockAll(names, { wait: 0 });
+    assert(first !== undefined && first < (group.fencingTokens.get("__proto__") ?? 0n));
+    await assert.rejects(client.lockAll(names, { wait: 0 }), { resource: "__proto__", message: /is held;/ });
+  });
+
+  it("ends groups and campaigns at close", async () => {
+    const closing = new Claimlock({ endpoint: running.endpoint });
+    const scoped = errorOf(closing.withLockAll(["a", "b"], { endOnClose: true }, ({ signal }) => fired(signal)));
+    const lead = () => closing.lead("c", ({ signal }) => fired(signal), { endOnClose: true, onError() {} });
+    const campaigns = [lead(), lead()].map((campaign) => assert.rejects(campaign, { reason: "CLOSED" }));
+    await closing.lockAll(["d", "e", "f"], { endOnClose: true });
+    await pause(500); // The leases attach to the keep-alive stream.
+    await Promise.all([closing.close(), scoped, ...campaigns]);
+    await other.withLockAll([..."abcdef"], { wait: 10_000 }, () => {});
+  });
+
   it("ends an endOnClose lock at close only if its work stops", async () => {
     const closing = new Claimlock({ endpoint: running.endpoint });
     const start = (name: string, work: (signal: AbortSignal) => unknown) =>

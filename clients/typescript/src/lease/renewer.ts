@@ -171,7 +171,7 @@ export class LeaseRenewer {
 }
 
 /** Runs `check` before each read of the signal's state, even through a saved reference. */
-function checkOnRead(signal: AbortSignal, check: () => void): void {
+export function checkOnRead(signal: AbortSignal, check: () => void): void {
   const prototype = Object.getPrototypeOf(signal) as AbortSignal;
   const accessor = (name: "aborted" | "reason") => ({
     configurable: true,

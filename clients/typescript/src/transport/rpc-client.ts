@@ -5,7 +5,7 @@ import type { ResolvedSettings } from "../settings.js";
 import type { Signal } from "../util/signals.js";
 import { fromWire, now, sleep, toWire } from "../util/time.js";
 import { Connection } from "./connection.js";
-import { DEADLINE_EXCEEDED, OVERLOADED, tooLarge } from "./failure.js";
+import { DEADLINE_EXCEEDED, DRAINING, OVERLOADED, tooLarge } from "./failure.js";
 import { MAX_MESSAGE } from "./grpc-stream.js";
 import { Limiter } from "./limiter.js";
 import { Pipeline } from "./pipeline.js";
@@ -28,13 +28,15 @@ const MIN_ATTEMPT_TIME = 20;
 /** Smaller messages skip the exact size check. */
 const SIZE_CHECK_THRESHOLD = 16 * 1024 * 1024;
 
-interface RpcOptions {
+export interface RpcOptions {
   timeout?: number | undefined;
   signal?: Signal | undefined;
   /** When the caller's whole wait ends, if it set one. */
   waitEnd?: number | undefined;
   /** Whether the client already has the grant that it requests. */
   isGranted?: boolean;
+  /** Receives failures that a wait keeps retrying, at most once per `timeout`. */
+  onOutage?: ((error: ClaimlockError) => void) | undefined;
 }
 
 /** Sends unary RPCs with deadlines and retries. */
@@ -79,7 +81,7 @@ export class RpcClient {
   async call<I extends DescMessage, O extends DescMessage>(
     method: DescMethodUnary<I, O>,
     message: MessageShape<I>,
-    { timeout = this.settings.callTimeout, signal, waitEnd, isGranted }: RpcOptions = {},
+    { timeout = this.settings.callTimeout, signal, waitEnd, isGranted, onOutage }: RpcOptions = {},
   ): Promise<MessageShape<O>> {
     this.#check(method.input, message, timeout, signal);
     const waiting = message as { wait?: Duration };
@@ -88,7 +90,9 @@ export class RpcClient {
     const started = now();
     const waitsUntil = started + waits;
     const retries = new RetryBudget(timeout, waitsUntil + timeout, waits > 0);
-    const acquires = "wait" in method.input.field;
+    const isWatch = method.name === "WatchLock";
+    const acquires = !isWatch && "wait" in method.input.field;
+    let reportedAt = started;
     const isNewWork = acquires && waits === 0 && waitEnd === undefined && !isGranted;
     const limiter = isNewWork && this.settings.loadShedding ? this.#limiter : undefined;
     let earlier: ClaimlockError | undefined;
@@ -108,7 +112,7 @@ export class RpcClient {
       let result: MessageShape<O> | ClaimlockError | undefined;
       limiter?.start(tried, isFirst);
       try {
-        result = await this.#pipeline?.send(method, message, deadline, signal);
+        result = isWatch ? undefined : await this.#pipeline?.send(method, message, deadline, signal);
         if (result === undefined) {
           if (this.#pipeline !== undefined) {
             // Part of the wait may have been spent on the stream.
@@ -138,7 +142,9 @@ export class RpcClient {
       }
       const failure = mergeFailures(result, earlier);
       const isOverQuota = result.kind === "QUOTA" && result.retryAfter !== undefined;
-      const isRetryable = isTimeout(result) ? deadline < limit : result.kind === "UNAVAILABLE" || isOverQuota;
+      // During an upgrade, another replica may already implement WatchLock.
+      const isUnavailable = result.kind === "UNAVAILABLE" || (isWatch && result.kind === "UNIMPLEMENTED");
+      const isRetryable = isTimeout(result) ? deadline < limit : isUnavailable || isOverQuota;
       if (result.reason === OVERLOADED && waitEnd !== undefined) {
         retries.extend(Math.min(now() + (result.retryAfter ?? 0), waitEnd));
       }
@@ -147,6 +153,10 @@ export class RpcClient {
       if (pause === undefined || (isOverload && limiter?.mayRetry() === false)) {
         const noResponse = isTimeout(failure) || (failure.kind === "UNAVAILABLE" && failure.reason === "");
         throw acquires && noResponse ? this.#limiter.explain(now(), failure) : failure;
+      }
+      if (onOutage !== undefined && result.reason !== DRAINING && now() - reportedAt >= timeout) {
+        reportedAt = now();
+        onOutage(failure);
       }
       // A quota rejection has no effect, so keep the earlier failure.
       earlier = isOverQuota ? earlier : failure;
@@ -157,7 +167,7 @@ export class RpcClient {
 
   #check(schema: DescMessage, message: MessageShape<DescMessage>, timeout: number, signal?: Signal): void {
     if (this.#isClosed) {
-      throw invalidCall("CLOSED", "client is closed; create a new one");
+      throw clientClosed();
     }
     if (!Number.isFinite(timeout) || timeout <= 0) {
       throw invalidCall("INVALID_FIELD", `timeout must be a positive number of milliseconds, got ${timeout}`);
@@ -203,6 +213,10 @@ export function copyError(failure: ClaimlockError, { nothingHappened }: { nothin
   }
   const { kind, message, reason, retryAfter, fields, cause } = failure;
   return new ClaimlockError(kind, message, { reason, retryAfter, fields, cause, nothingHappened });
+}
+
+export function clientClosed(): ClaimlockError {
+  return invalidCall("CLOSED", "client is closed; create a new one");
 }
 
 function invalidCall(reason: string, message: string): ClaimlockError {

@@ -1,3 +1,4 @@
+import { hostname } from "node:os";
 import { types } from "node:util";
 import { create } from "@bufbuild/protobuf";
 import { type Timestamp, timestampDate } from "@bufbuild/protobuf/wkt";
@@ -25,6 +26,15 @@ const CLAIM_OPTIONS = GRANT_OPTIONS.concat(
   ["key", "scope", "operation", "json", "jsonBody", "body", "fingerprint"],
   ["retention", "responseRetention", "onLeaseOver", "disconnected"],
 );
+const DEFAULT_HOLDER = `${hostName().replace(/[^ -~]/g, "?")} pid ${process.pid}`;
+
+function hostName(): string {
+  try {
+    return hostname().slice(0, 240);
+  } catch {
+    return "unknown";
+  }
+}
 
 /** Builds the protobuf request, except for `wait`. The messages of a short claim are literals: `create` is slow. */
 export function claimRequest(request: ClaimRequest, tenant: string, token: string): WireClaimRequest {
@@ -37,7 +47,7 @@ export function claimRequest(request: ClaimRequest, tenant: string, token: strin
     operation: request.operation ?? "",
     request: content(request),
     claimToken: token,
-    holder: request.holder ?? "",
+    holder: request.holder || DEFAULT_HOLDER,
     lease: toWire(request.lease, "lease"),
     retention: toWire(request.retention, "retention"),
     wait: undefined,
@@ -58,7 +68,7 @@ export function lockRequest(
     tenant,
     resource,
     lockToken: token,
-    holder: options.holder ?? "",
+    holder: options.holder || DEFAULT_HOLDER,
     lease: toWire(options.lease, "lease"),
     mode: options.mode && oneOf(MODES, options.mode, "mode"),
     maxHolders: options.maxHolders ?? 0,
