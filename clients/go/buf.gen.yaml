@@ -9,3 +9,5 @@ plugins:
   - local: [go, tool, protoc-gen-go-grpc]
     out: .
     opt: paths=source_relative
+    # Users' fakes implement the released service interfaces, so those must not gain methods.
+    exclude_types: [claimlock.v1.CoordinationService.WatchLock]

@@ -44,6 +44,15 @@ func notNewWork(ctx context.Context, wait time.Duration) context.Context {
 	return context.WithValue(ctx, waitEndKey{}, time.Now().Add(wait))
 }
 
+type reportOutagesKey struct{}
+
+// reportOutages ends a wait after one call timeout of failures, even if a server is reachable.
+func reportOutages(ctx context.Context) context.Context {
+	return context.WithValue(ctx, reportOutagesKey{}, true)
+}
+
+func isServerFailure(e *RPCError) bool { return e != nil && e.Reason != "" && e.Reason != "DRAINING" }
+
 // call sends a request until it succeeds or runs out of time, and returns when the successful attempt was sent.
 // A request's wait extends the timeout, and is reduced for each retry.
 func (c *Client) call(ctx context.Context, method string, request, response proto.Message) (time.Time, error) {
@@ -85,30 +94,32 @@ func (c *Client) call(ctx context.Context, method string, request, response prot
 		if newWork && isOverload(failure) && strings.HasSuffix(failure.Message, "; the request was not executed") {
 			failure.noEffect = true
 		}
+		outage := ctx.Value(reportOutagesKey{}) != nil && isServerFailure(last) && isServerFailure(failure)
 		last = mergeFailures(last, failure)
 		if ctx.Err() != nil {
 			return sent, interrupted(ctx.Err(), c.limiter.explain(time.Now(), method, last))
 		}
 
 		rotated := failure.Code == codes.Unauthenticated && c.credentials.get(0) != credentials
+		upgrading := failure.Code == codes.Unimplemented && method == watchLockMethod
 		overQuota := failure.Code == codes.ResourceExhausted && failure.RetryAfter > 0
 		if resume := earliest(time.Now().Add(failure.RetryAfter), callerWaitEnd); isOverload(failure) && resume.After(waitEnd) {
 			limit = c.deadline(ctx, resume)
 		}
 		// A wait ends after one call timeout without contact. A reason comes only from a server, and an attempt
 		// that outlasted the connect timeout had reached one.
-		if giveUp.IsZero() || failure.Reason != "" || time.Since(sent) > connectTimeout+time.Second {
+		if giveUp.IsZero() || !outage && (failure.Reason != "" || time.Since(sent) > connectTimeout+time.Second) {
 			giveUp = earliest(limit, time.Now().Add(failure.RetryAfter+c.timeout))
 		}
 		slack := time.Until(giveUp) - failure.RetryAfter
 		spendsBudget := isOverload(failure) ||
 			failure.Code == codes.DeadlineExceeded && isOverload(c.limiter.explain(time.Now(), method, failure))
-		if !(rotated || overQuota || failure.Is(ErrUnavailable)) || slack < minAttemptTime ||
+		if !(rotated || upgrading || overQuota || failure.Is(ErrUnavailable)) || slack < minAttemptTime ||
 			limited && spendsBudget && !c.limiter.mayRetry() {
 			return sent, c.limiter.explain(time.Now(), method, last)
 		}
 		ceiling := maxBackoff
-		if waits {
+		if waits || method == watchLockMethod {
 			ceiling = maxWaiterBackoff
 		}
 		if err := c.sleep(ctx, failure.RetryAfter+retries.next(min(ceiling, slack/2))); err != nil {
@@ -164,7 +175,7 @@ func mergeFailures(earlier, latest *RPCError) *RPCError {
 		return latest
 	}
 	merged := *latest
-	if latest.Code == codes.DeadlineExceeded && earlier.Is(ErrUnavailable) {
+	if latest.Code == codes.DeadlineExceeded && (earlier.Is(ErrUnavailable) || earlier.Code == codes.Unimplemented) {
 		merged = *earlier
 	}
 	merged.noEffect = earlier.noEffect && latest.noEffect
@@ -183,6 +194,8 @@ func interrupted(err error, last *RPCError) error {
 func waitField(request proto.Message) **durationpb.Duration {
 	switch request := request.(type) {
 	case *pb.ClaimRequest:
+		return &request.Wait
+	case *pb.WatchLockRequest:
 		return &request.Wait
 	case *pb.AcquireLockRequest:
 		return &request.Wait

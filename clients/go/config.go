@@ -12,6 +12,12 @@ import (
 	"google.golang.org/grpc"
 )
 
+var defaultHolder = func() string {
+	host, _ := os.Hostname()
+	host = strings.ToValidUTF8(host[:min(len(host), 240)], "") // A holder has at most 255 bytes.
+	return fmt.Sprintf("%s pid %d", cmp.Or(host, "unknown"), os.Getpid())
+}()
+
 // Config holds the connection settings. Every field is optional.
 type Config struct {
 	// Endpoint is http://host:port, or https://host:port for TLS, or a comma-separated list of such URLs with the

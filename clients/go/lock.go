@@ -22,7 +22,7 @@ type LockOptions struct {
 	Wait time.Duration
 	// Lease is how long the lock stays held without a renewal, as after a crash.
 	Lease time.Duration
-	// Holder is a human-readable name for the caller, such as a host or pod.
+	// Holder is a human-readable name for the caller, by default "<hostname> pid <pid>".
 	Holder string
 	// Shared allows other shared holders, up to MaxHolders if that is not zero.
 	Shared     bool
@@ -90,7 +90,7 @@ func (c *Client) lock(ctx, parent context.Context, resource string, options Lock
 		Tenant:      c.tenant,
 		Resource:    resource,
 		LockToken:   cmp.Or(options.Token, rand.Text()),
-		Holder:      options.Holder,
+		Holder:      cmp.Or(options.Holder, defaultHolder),
 		Lease:       optionalDuration(options.Lease),
 		MaxHolders:  options.MaxHolders,
 		HoldAtLeast: optionalDuration(options.HoldAtLeast),

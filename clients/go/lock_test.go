@@ -187,3 +187,41 @@ func TestLeasesEndWithTheirWork(t *testing.T) {
 		}
 	}
 }
+
+func TestWithLockAll(t *testing.T) {
+	t.Parallel()
+	client := newClient(t, claimlock.Config{})
+	resources, options := make([]claimlock.Resource, 65), claimlock.LockOptions{Wait: claimlock.NoWait}
+	for i := range resources {
+		resources[i].Name = rand.Text()
+	}
+	work := func(context.Context, *claimlock.LockGroup) error { panic("work") }
+	if client.WithLockAll(t.Context(), resources, options, work) == nil {
+		t.Error("65 resources were accepted")
+	}
+	for range 2 { // The second round needs the first to have released.
+		if !panics(func() { must(t, client.WithLockAll(t.Context(), resources[:64], options, work)) }) {
+			t.Error("the work's panic was swallowed")
+		}
+	}
+}
+
+func TestElectionEndsWithDeadline(t *testing.T) {
+	t.Parallel()
+	client, name, unexpected := newClient(t, claimlock.Config{}), rand.Text(), func(err error) { t.Error(err) }
+	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
+	defer cancel()
+	var last error
+	err := client.Lead(ctx, name, claimlock.LeadOptions{OnError: unexpected}, func(ctx context.Context, _ int64) error {
+		states := client.Observe(ctx, name, claimlock.ObserveOptions{OnError: unexpected})
+		for range states {
+			break // Panics if the iterator continues.
+		}
+		for _, last = range states {
+		}
+		return last
+	})
+	if !errors.Is(err, context.DeadlineExceeded) || !errors.Is(last, context.DeadlineExceeded) {
+		t.Errorf("Lead returned %v and Observe %v, want DeadlineExceeded", err, last)
+	}
+}

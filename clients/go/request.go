@@ -54,7 +54,7 @@ type Request struct {
 	Retention time.Duration
 	// ResponseRetention is a shorter retention for the result, for example if it contains personal data.
 	ResponseRetention time.Duration
-	// Holder is a human-readable name for the caller, such as a host or pod.
+	// Holder is a human-readable name for the caller, by default "<hostname> pid <pid>".
 	Holder string
 	// Token identifies the execution. Leave it empty unless you retry a failed call yourself: callers that share a
 	// token all get the claim.
@@ -68,7 +68,7 @@ func (r Request) message(tenant string) (*pb.ClaimRequest, error) {
 		Key:         r.Key,
 		Operation:   r.Operation,
 		ClaimToken:  cmp.Or(r.Token, rand.Text()),
-		Holder:      r.Holder,
+		Holder:      cmp.Or(r.Holder, defaultHolder),
 		Lease:       optionalDuration(r.Lease),
 		Retention:   optionalDuration(r.Retention),
 		OnLeaseOver: pb.LeaseOverPolicy(r.OnLeaseOver),

@@ -3621,6 +3621,122 @@ func (x *CallError) GetRetryAfter() *durationpb.Duration {
 	return nil
 }
 
+type WatchLockRequest struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Tenant   string                 `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	Resource string                 `protobuf:"bytes,2,opt,name=resource,proto3" json:"resource,omitempty"`
+	// Responds once the exclusive holder's fencing token differs from this. 0 means no holder.
+	KnownFencingToken int64 `protobuf:"varint,3,opt,name=known_fencing_token,json=knownFencingToken,proto3" json:"known_fencing_token,omitempty"`
+	// How long to wait for a change, after which the current state is returned. Default 0; at most
+	// 60 s. Shortened if necessary to respond before the RPC deadline.
+	Wait          *durationpb.Duration `protobuf:"bytes,4,opt,name=wait,proto3" json:"wait,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WatchLockRequest) Reset() {
+	*x = WatchLockRequest{}
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[40]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WatchLockRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WatchLockRequest) ProtoMessage() {}
+
+func (x *WatchLockRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[40]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WatchLockRequest.ProtoReflect.Descriptor instead.
+func (*WatchLockRequest) Descriptor() ([]byte, []int) {
+	return file_claimlock_v1_coordination_proto_rawDescGZIP(), []int{40}
+}
+
+func (x *WatchLockRequest) GetTenant() string {
+	if x != nil {
+		return x.Tenant
+	}
+	return ""
+}
+
+func (x *WatchLockRequest) GetResource() string {
+	if x != nil {
+		return x.Resource
+	}
+	return ""
+}
+
+func (x *WatchLockRequest) GetKnownFencingToken() int64 {
+	if x != nil {
+		return x.KnownFencingToken
+	}
+	return 0
+}
+
+func (x *WatchLockRequest) GetWait() *durationpb.Duration {
+	if x != nil {
+		return x.Wait
+	}
+	return nil
+}
+
+type WatchLockResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Unset if there is no exclusive holder with a valid lease.
+	Holder        *LockHolder `protobuf:"bytes,1,opt,name=holder,proto3,oneof" json:"holder,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WatchLockResponse) Reset() {
+	*x = WatchLockResponse{}
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[41]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WatchLockResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WatchLockResponse) ProtoMessage() {}
+
+func (x *WatchLockResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_claimlock_v1_coordination_proto_msgTypes[41]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WatchLockResponse.ProtoReflect.Descriptor instead.
+func (*WatchLockResponse) Descriptor() ([]byte, []int) {
+	return file_claimlock_v1_coordination_proto_rawDescGZIP(), []int{41}
+}
+
+func (x *WatchLockResponse) GetHolder() *LockHolder {
+	if x != nil {
+		return x.Holder
+	}
+	return nil
+}
+
 var File_claimlock_v1_coordination_proto protoreflect.FileDescriptor
 
 const file_claimlock_v1_coordination_proto_rawDesc = "" +
@@ -3886,7 +4002,15 @@ const file_claimlock_v1_coordination_proto_rawDesc = "" +
 	"\x06reason\x18\x03 \x01(\tR\x06reason\x12?\n" +
 	"\vretry_after\x18\x04 \x01(\v2\x19.google.protobuf.DurationH\x00R\n" +
 	"retryAfter\x88\x01\x01B\x0e\n" +
-	"\f_retry_after*{\n" +
+	"\f_retry_after\"\xa5\x01\n" +
+	"\x10WatchLockRequest\x12\x16\n" +
+	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x1a\n" +
+	"\bresource\x18\x02 \x01(\tR\bresource\x12.\n" +
+	"\x13known_fencing_token\x18\x03 \x01(\x03R\x11knownFencingToken\x12-\n" +
+	"\x04wait\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x04wait\"U\n" +
+	"\x11WatchLockResponse\x125\n" +
+	"\x06holder\x18\x01 \x01(\v2\x18.claimlock.v1.LockHolderH\x00R\x06holder\x88\x01\x01B\t\n" +
+	"\a_holder*{\n" +
 	"\x0fLeaseOverPolicy\x12!\n" +
 	"\x1dLEASE_OVER_POLICY_UNSPECIFIED\x10\x00\x12\x1f\n" +
 	"\x1bLEASE_OVER_POLICY_TAKE_OVER\x10\x01\x12$\n" +
@@ -3907,7 +4031,7 @@ const file_claimlock_v1_coordination_proto_rawDesc = "" +
 	"\x14LOSS_REASON_RELEASED\x10\x03\x12\x16\n" +
 	"\x12LOSS_REASON_FORCED\x10\x04\x12\x19\n" +
 	"\x15LOSS_REASON_COMPLETED\x10\x05\x12\x1a\n" +
-	"\x16LOSS_REASON_LEASE_OVER\x10\x062\xd2\x05\n" +
+	"\x16LOSS_REASON_LEASE_OVER\x10\x062\xa0\x06\n" +
 	"\x13CoordinationService\x12@\n" +
 	"\x05Claim\x12\x1a.claimlock.v1.ClaimRequest\x1a\x1b.claimlock.v1.ClaimResponse\x12O\n" +
 	"\n" +
@@ -3918,7 +4042,8 @@ const file_claimlock_v1_coordination_proto_rawDesc = "" +
 	"\tRenewLock\x12\x1e.claimlock.v1.RenewLockRequest\x1a\x1f.claimlock.v1.RenewLockResponse\x12R\n" +
 	"\vReleaseLock\x12 .claimlock.v1.ReleaseLockRequest\x1a!.claimlock.v1.ReleaseLockResponse\x12P\n" +
 	"\tKeepAlive\x12\x1e.claimlock.v1.KeepAliveRequest\x1a\x1f.claimlock.v1.KeepAliveResponse(\x010\x01\x12M\n" +
-	"\bPipeline\x12\x1d.claimlock.v1.PipelineRequest\x1a\x1e.claimlock.v1.PipelineResponse(\x010\x01Bf\n" +
+	"\bPipeline\x12\x1d.claimlock.v1.PipelineRequest\x1a\x1e.claimlock.v1.PipelineResponse(\x010\x01\x12L\n" +
+	"\tWatchLock\x12\x1e.claimlock.v1.WatchLockRequest\x1a\x1f.claimlock.v1.WatchLockResponseBf\n" +
 	"\x0fio.claimlock.v1P\x01ZBgithub.com/claimlock/claimlock/clients/go/claimlock/v1;claimlockv1\xaa\x02\fClaimlock.V1b\x06proto3"
 
 var (
@@ -3934,7 +4059,7 @@ func file_claimlock_v1_coordination_proto_rawDescGZIP() []byte {
 }
 
 var file_claimlock_v1_coordination_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_claimlock_v1_coordination_proto_msgTypes = make([]protoimpl.MessageInfo, 40)
+var file_claimlock_v1_coordination_proto_msgTypes = make([]protoimpl.MessageInfo, 42)
 var file_claimlock_v1_coordination_proto_goTypes = []any{
 	(LeaseOverPolicy)(0),          // 0: claimlock.v1.LeaseOverPolicy
 	(AbandonEffect)(0),            // 1: claimlock.v1.AbandonEffect
@@ -3980,13 +4105,15 @@ var file_claimlock_v1_coordination_proto_goTypes = []any{
 	(*CancelCall)(nil),            // 41: claimlock.v1.CancelCall
 	(*PipelineResponse)(nil),      // 42: claimlock.v1.PipelineResponse
 	(*CallError)(nil),             // 43: claimlock.v1.CallError
-	(*durationpb.Duration)(nil),   // 44: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil), // 45: google.protobuf.Timestamp
+	(*WatchLockRequest)(nil),      // 44: claimlock.v1.WatchLockRequest
+	(*WatchLockResponse)(nil),     // 45: claimlock.v1.WatchLockResponse
+	(*durationpb.Duration)(nil),   // 46: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil), // 47: google.protobuf.Timestamp
 }
 var file_claimlock_v1_coordination_proto_depIdxs = []int32{
-	44, // 0: claimlock.v1.ClaimRequest.lease:type_name -> google.protobuf.Duration
-	44, // 1: claimlock.v1.ClaimRequest.retention:type_name -> google.protobuf.Duration
-	44, // 2: claimlock.v1.ClaimRequest.wait:type_name -> google.protobuf.Duration
+	46, // 0: claimlock.v1.ClaimRequest.lease:type_name -> google.protobuf.Duration
+	46, // 1: claimlock.v1.ClaimRequest.retention:type_name -> google.protobuf.Duration
+	46, // 2: claimlock.v1.ClaimRequest.wait:type_name -> google.protobuf.Duration
 	0,  // 3: claimlock.v1.ClaimRequest.on_lease_over:type_name -> claimlock.v1.LeaseOverPolicy
 	6,  // 4: claimlock.v1.ClaimResponse.claimed:type_name -> claimlock.v1.Claimed
 	7,  // 5: claimlock.v1.ClaimResponse.in_flight:type_name -> claimlock.v1.InFlight
@@ -3994,52 +4121,52 @@ var file_claimlock_v1_coordination_proto_depIdxs = []int32{
 	9,  // 7: claimlock.v1.ClaimResponse.mismatch:type_name -> claimlock.v1.Mismatch
 	10, // 8: claimlock.v1.ClaimResponse.uncertain:type_name -> claimlock.v1.Uncertain
 	32, // 9: claimlock.v1.ClaimResponse.lost:type_name -> claimlock.v1.Lost
-	44, // 10: claimlock.v1.Claimed.lease_left:type_name -> google.protobuf.Duration
-	44, // 11: claimlock.v1.InFlight.retry_after:type_name -> google.protobuf.Duration
-	44, // 12: claimlock.v1.InFlight.lease_left:type_name -> google.protobuf.Duration
-	45, // 13: claimlock.v1.InFlight.claimed_at:type_name -> google.protobuf.Timestamp
+	46, // 10: claimlock.v1.Claimed.lease_left:type_name -> google.protobuf.Duration
+	46, // 11: claimlock.v1.InFlight.retry_after:type_name -> google.protobuf.Duration
+	46, // 12: claimlock.v1.InFlight.lease_left:type_name -> google.protobuf.Duration
+	47, // 13: claimlock.v1.InFlight.claimed_at:type_name -> google.protobuf.Timestamp
 	11, // 14: claimlock.v1.Replay.response:type_name -> claimlock.v1.StoredResponse
-	45, // 15: claimlock.v1.Replay.completed_at:type_name -> google.protobuf.Timestamp
-	44, // 16: claimlock.v1.Replay.retention_left:type_name -> google.protobuf.Duration
-	45, // 17: claimlock.v1.Uncertain.since:type_name -> google.protobuf.Timestamp
+	47, // 15: claimlock.v1.Replay.completed_at:type_name -> google.protobuf.Timestamp
+	46, // 16: claimlock.v1.Replay.retention_left:type_name -> google.protobuf.Duration
+	47, // 17: claimlock.v1.Uncertain.since:type_name -> google.protobuf.Timestamp
 	12, // 18: claimlock.v1.StoredResponse.headers:type_name -> claimlock.v1.Header
-	44, // 19: claimlock.v1.RenewClaimRequest.lease:type_name -> google.protobuf.Duration
+	46, // 19: claimlock.v1.RenewClaimRequest.lease:type_name -> google.protobuf.Duration
 	31, // 20: claimlock.v1.RenewClaimResponse.renewed:type_name -> claimlock.v1.Renewed
 	32, // 21: claimlock.v1.RenewClaimResponse.lost:type_name -> claimlock.v1.Lost
 	11, // 22: claimlock.v1.CompleteRequest.response:type_name -> claimlock.v1.StoredResponse
-	44, // 23: claimlock.v1.CompleteRequest.retention:type_name -> google.protobuf.Duration
-	44, // 24: claimlock.v1.CompleteRequest.response_retention:type_name -> google.protobuf.Duration
+	46, // 23: claimlock.v1.CompleteRequest.retention:type_name -> google.protobuf.Duration
+	46, // 24: claimlock.v1.CompleteRequest.response_retention:type_name -> google.protobuf.Duration
 	17, // 25: claimlock.v1.CompleteResponse.completed:type_name -> claimlock.v1.Completed
 	32, // 26: claimlock.v1.CompleteResponse.lost:type_name -> claimlock.v1.Lost
-	44, // 27: claimlock.v1.Completed.retention_left:type_name -> google.protobuf.Duration
+	46, // 27: claimlock.v1.Completed.retention_left:type_name -> google.protobuf.Duration
 	1,  // 28: claimlock.v1.AbandonRequest.effect:type_name -> claimlock.v1.AbandonEffect
 	20, // 29: claimlock.v1.AbandonResponse.abandoned:type_name -> claimlock.v1.Abandoned
 	32, // 30: claimlock.v1.AbandonResponse.lost:type_name -> claimlock.v1.Lost
-	44, // 31: claimlock.v1.AcquireLockRequest.lease:type_name -> google.protobuf.Duration
-	44, // 32: claimlock.v1.AcquireLockRequest.wait:type_name -> google.protobuf.Duration
+	46, // 31: claimlock.v1.AcquireLockRequest.lease:type_name -> google.protobuf.Duration
+	46, // 32: claimlock.v1.AcquireLockRequest.wait:type_name -> google.protobuf.Duration
 	2,  // 33: claimlock.v1.AcquireLockRequest.mode:type_name -> claimlock.v1.LockMode
-	44, // 34: claimlock.v1.AcquireLockRequest.hold_at_least:type_name -> google.protobuf.Duration
-	44, // 35: claimlock.v1.AcquireLockRequest.lock_delay:type_name -> google.protobuf.Duration
+	46, // 34: claimlock.v1.AcquireLockRequest.hold_at_least:type_name -> google.protobuf.Duration
+	46, // 35: claimlock.v1.AcquireLockRequest.lock_delay:type_name -> google.protobuf.Duration
 	23, // 36: claimlock.v1.AcquireLockResponse.acquired:type_name -> claimlock.v1.LockAcquired
 	24, // 37: claimlock.v1.AcquireLockResponse.held:type_name -> claimlock.v1.LockHeld
 	32, // 38: claimlock.v1.AcquireLockResponse.lost:type_name -> claimlock.v1.Lost
-	44, // 39: claimlock.v1.LockAcquired.lease_left:type_name -> google.protobuf.Duration
-	44, // 40: claimlock.v1.LockAcquired.waited:type_name -> google.protobuf.Duration
+	46, // 39: claimlock.v1.LockAcquired.lease_left:type_name -> google.protobuf.Duration
+	46, // 40: claimlock.v1.LockAcquired.waited:type_name -> google.protobuf.Duration
 	25, // 41: claimlock.v1.LockHeld.holders:type_name -> claimlock.v1.LockHolder
-	44, // 42: claimlock.v1.LockHeld.retry_after:type_name -> google.protobuf.Duration
+	46, // 42: claimlock.v1.LockHeld.retry_after:type_name -> google.protobuf.Duration
 	2,  // 43: claimlock.v1.LockHolder.mode:type_name -> claimlock.v1.LockMode
-	44, // 44: claimlock.v1.LockHolder.held_for:type_name -> google.protobuf.Duration
-	44, // 45: claimlock.v1.LockHolder.lease_left:type_name -> google.protobuf.Duration
-	44, // 46: claimlock.v1.RenewLockRequest.lease:type_name -> google.protobuf.Duration
+	46, // 44: claimlock.v1.LockHolder.held_for:type_name -> google.protobuf.Duration
+	46, // 45: claimlock.v1.LockHolder.lease_left:type_name -> google.protobuf.Duration
+	46, // 46: claimlock.v1.RenewLockRequest.lease:type_name -> google.protobuf.Duration
 	31, // 47: claimlock.v1.RenewLockResponse.renewed:type_name -> claimlock.v1.Renewed
 	32, // 48: claimlock.v1.RenewLockResponse.lost:type_name -> claimlock.v1.Lost
 	30, // 49: claimlock.v1.ReleaseLockResponse.released:type_name -> claimlock.v1.Released
 	32, // 50: claimlock.v1.ReleaseLockResponse.lost:type_name -> claimlock.v1.Lost
-	44, // 51: claimlock.v1.Released.free_in:type_name -> google.protobuf.Duration
-	44, // 52: claimlock.v1.Renewed.lease_left:type_name -> google.protobuf.Duration
+	46, // 51: claimlock.v1.Released.free_in:type_name -> google.protobuf.Duration
+	46, // 52: claimlock.v1.Renewed.lease_left:type_name -> google.protobuf.Duration
 	3,  // 53: claimlock.v1.Lost.reason:type_name -> claimlock.v1.LossReason
 	34, // 54: claimlock.v1.KeepAliveRequest.lease_ref:type_name -> claimlock.v1.LeaseRef
-	44, // 55: claimlock.v1.KeepAliveRequest.lease:type_name -> google.protobuf.Duration
+	46, // 55: claimlock.v1.KeepAliveRequest.lease:type_name -> google.protobuf.Duration
 	35, // 56: claimlock.v1.LeaseRef.lock:type_name -> claimlock.v1.LockRef
 	36, // 57: claimlock.v1.LeaseRef.claim:type_name -> claimlock.v1.ClaimRef
 	34, // 58: claimlock.v1.KeepAliveResponse.lease_ref:type_name -> claimlock.v1.LeaseRef
@@ -4048,8 +4175,8 @@ var file_claimlock_v1_coordination_proto_depIdxs = []int32{
 	38, // 61: claimlock.v1.KeepAliveResponse.unavailable:type_name -> claimlock.v1.Unavailable
 	39, // 62: claimlock.v1.KeepAliveResponse.draining:type_name -> claimlock.v1.Draining
 	43, // 63: claimlock.v1.KeepAliveResponse.error:type_name -> claimlock.v1.CallError
-	44, // 64: claimlock.v1.Unavailable.retry_after:type_name -> google.protobuf.Duration
-	44, // 65: claimlock.v1.PipelineRequest.timeout:type_name -> google.protobuf.Duration
+	46, // 64: claimlock.v1.Unavailable.retry_after:type_name -> google.protobuf.Duration
+	46, // 65: claimlock.v1.PipelineRequest.timeout:type_name -> google.protobuf.Duration
 	4,  // 66: claimlock.v1.PipelineRequest.claim:type_name -> claimlock.v1.ClaimRequest
 	13, // 67: claimlock.v1.PipelineRequest.renew_claim:type_name -> claimlock.v1.RenewClaimRequest
 	15, // 68: claimlock.v1.PipelineRequest.complete:type_name -> claimlock.v1.CompleteRequest
@@ -4066,30 +4193,34 @@ var file_claimlock_v1_coordination_proto_depIdxs = []int32{
 	22, // 79: claimlock.v1.PipelineResponse.acquire_lock:type_name -> claimlock.v1.AcquireLockResponse
 	27, // 80: claimlock.v1.PipelineResponse.renew_lock:type_name -> claimlock.v1.RenewLockResponse
 	29, // 81: claimlock.v1.PipelineResponse.release_lock:type_name -> claimlock.v1.ReleaseLockResponse
-	44, // 82: claimlock.v1.CallError.retry_after:type_name -> google.protobuf.Duration
-	4,  // 83: claimlock.v1.CoordinationService.Claim:input_type -> claimlock.v1.ClaimRequest
-	13, // 84: claimlock.v1.CoordinationService.RenewClaim:input_type -> claimlock.v1.RenewClaimRequest
-	15, // 85: claimlock.v1.CoordinationService.Complete:input_type -> claimlock.v1.CompleteRequest
-	18, // 86: claimlock.v1.CoordinationService.Abandon:input_type -> claimlock.v1.AbandonRequest
-	21, // 87: claimlock.v1.CoordinationService.AcquireLock:input_type -> claimlock.v1.AcquireLockRequest
-	26, // 88: claimlock.v1.CoordinationService.RenewLock:input_type -> claimlock.v1.RenewLockRequest
-	28, // 89: claimlock.v1.CoordinationService.ReleaseLock:input_type -> claimlock.v1.ReleaseLockRequest
-	33, // 90: claimlock.v1.CoordinationService.KeepAlive:input_type -> claimlock.v1.KeepAliveRequest
-	40, // 91: claimlock.v1.CoordinationService.Pipeline:input_type -> claimlock.v1.PipelineRequest
-	5,  // 92: claimlock.v1.CoordinationService.Claim:output_type -> claimlock.v1.ClaimResponse
-	14, // 93: claimlock.v1.CoordinationService.RenewClaim:output_type -> claimlock.v1.RenewClaimResponse
-	16, // 94: claimlock.v1.CoordinationService.Complete:output_type -> claimlock.v1.CompleteResponse
-	19, // 95: claimlock.v1.CoordinationService.Abandon:output_type -> claimlock.v1.AbandonResponse
-	22, // 96: claimlock.v1.CoordinationService.AcquireLock:output_type -> claimlock.v1.AcquireLockResponse
-	27, // 97: claimlock.v1.CoordinationService.RenewLock:output_type -> claimlock.v1.RenewLockResponse
-	29, // 98: claimlock.v1.CoordinationService.ReleaseLock:output_type -> claimlock.v1.ReleaseLockResponse
-	37, // 99: claimlock.v1.CoordinationService.KeepAlive:output_type -> claimlock.v1.KeepAliveResponse
-	42, // 100: claimlock.v1.CoordinationService.Pipeline:output_type -> claimlock.v1.PipelineResponse
-	92, // [92:101] is the sub-list for method output_type
-	83, // [83:92] is the sub-list for method input_type
-	83, // [83:83] is the sub-list for extension type_name
-	83, // [83:83] is the sub-list for extension extendee
-	0,  // [0:83] is the sub-list for field type_name
+	46, // 82: claimlock.v1.CallError.retry_after:type_name -> google.protobuf.Duration
+	46, // 83: claimlock.v1.WatchLockRequest.wait:type_name -> google.protobuf.Duration
+	25, // 84: claimlock.v1.WatchLockResponse.holder:type_name -> claimlock.v1.LockHolder
+	4,  // 85: claimlock.v1.CoordinationService.Claim:input_type -> claimlock.v1.ClaimRequest
+	13, // 86: claimlock.v1.CoordinationService.RenewClaim:input_type -> claimlock.v1.RenewClaimRequest
+	15, // 87: claimlock.v1.CoordinationService.Complete:input_type -> claimlock.v1.CompleteRequest
+	18, // 88: claimlock.v1.CoordinationService.Abandon:input_type -> claimlock.v1.AbandonRequest
+	21, // 89: claimlock.v1.CoordinationService.AcquireLock:input_type -> claimlock.v1.AcquireLockRequest
+	26, // 90: claimlock.v1.CoordinationService.RenewLock:input_type -> claimlock.v1.RenewLockRequest
+	28, // 91: claimlock.v1.CoordinationService.ReleaseLock:input_type -> claimlock.v1.ReleaseLockRequest
+	33, // 92: claimlock.v1.CoordinationService.KeepAlive:input_type -> claimlock.v1.KeepAliveRequest
+	40, // 93: claimlock.v1.CoordinationService.Pipeline:input_type -> claimlock.v1.PipelineRequest
+	44, // 94: claimlock.v1.CoordinationService.WatchLock:input_type -> claimlock.v1.WatchLockRequest
+	5,  // 95: claimlock.v1.CoordinationService.Claim:output_type -> claimlock.v1.ClaimResponse
+	14, // 96: claimlock.v1.CoordinationService.RenewClaim:output_type -> claimlock.v1.RenewClaimResponse
+	16, // 97: claimlock.v1.CoordinationService.Complete:output_type -> claimlock.v1.CompleteResponse
+	19, // 98: claimlock.v1.CoordinationService.Abandon:output_type -> claimlock.v1.AbandonResponse
+	22, // 99: claimlock.v1.CoordinationService.AcquireLock:output_type -> claimlock.v1.AcquireLockResponse
+	27, // 100: claimlock.v1.CoordinationService.RenewLock:output_type -> claimlock.v1.RenewLockResponse
+	29, // 101: claimlock.v1.CoordinationService.ReleaseLock:output_type -> claimlock.v1.ReleaseLockResponse
+	37, // 102: claimlock.v1.CoordinationService.KeepAlive:output_type -> claimlock.v1.KeepAliveResponse
+	42, // 103: claimlock.v1.CoordinationService.Pipeline:output_type -> claimlock.v1.PipelineResponse
+	45, // 104: claimlock.v1.CoordinationService.WatchLock:output_type -> claimlock.v1.WatchLockResponse
+	95, // [95:105] is the sub-list for method output_type
+	85, // [85:95] is the sub-list for method input_type
+	85, // [85:85] is the sub-list for extension type_name
+	85, // [85:85] is the sub-list for extension extendee
+	0,  // [0:85] is the sub-list for field type_name
 }
 
 func init() { file_claimlock_v1_coordination_proto_init() }
@@ -4169,13 +4300,14 @@ func file_claimlock_v1_coordination_proto_init() {
 		(*PipelineResponse_ReleaseLock)(nil),
 	}
 	file_claimlock_v1_coordination_proto_msgTypes[39].OneofWrappers = []any{}
+	file_claimlock_v1_coordination_proto_msgTypes[41].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_claimlock_v1_coordination_proto_rawDesc), len(file_claimlock_v1_coordination_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   40,
+			NumMessages:   42,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

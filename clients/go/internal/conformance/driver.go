@@ -27,6 +27,9 @@ type handle struct {
 	claim *claimlock.Claim
 	lock  *claimlock.Lock
 	end   chan command // Receives finish or fail.
+
+	group  *claimlock.LockGroup
+	linger *atomic.Bool
 }
 
 type driver struct {
@@ -100,6 +103,20 @@ func (d *driver) run(ctx context.Context, cmd command) (any, error) {
 		return object{"outcome": "acquired", "token": lock.Token, "fencingToken": strconv.FormatInt(lock.FencingToken, 10)}, nil
 	case "withLock":
 		return d.withLock(ctx, cmd)
+	case "lockAll":
+		return d.lockAll(ctx, cmd)
+	case "lead":
+		return object{"outcome": "done"}, d.lead(ctx, cmd)
+	case "leader":
+		leader, err := d.client.Leader(ctx, cmd.Resource)
+		return object{"leader": fromLeader(leader)}, err
+	case "observe":
+		for leader, err := range d.client.Observe(ctx, cmd.Resource, claimlock.ObserveOptions{OnError: d.onError(cmd)}) {
+			if err != nil {
+				return nil, err
+			}
+			d.write(object{"event": "leader", "of": cmd.As, "leader": fromLeader(leader)})
+		}
 	case "call":
 		return d.call(ctx, cmd)
 	case "cancel":
@@ -107,7 +124,7 @@ func (d *driver) run(ctx context.Context, cmd command) (any, error) {
 			cancel.(context.CancelFunc)()
 		}
 		return object{}, nil
-	case "complete", "abandon", "checkpoint", "downstreamKey", "release", "lost", "finish", "fail":
+	case "complete", "abandon", "checkpoint", "downstreamKey", "release", "lost", "finish", "fail", "linger":
 		if h, ok := d.handles.Load(cmd.Of); ok {
 			return h.(handle).run(ctx, cmd)
 		}
@@ -132,6 +149,15 @@ func (h handle) run(ctx context.Context, cmd command) (any, error) {
 	case cmd.Do == "release" && h.lock != nil:
 		freeIn, err := h.lock.Release(ctx)
 		return object{"outcome": "released", "freeInMs": freeIn.Milliseconds()}, err
+	case cmd.Do == "release" && h.group != nil:
+		err := h.group.Release(ctx)
+		if loss, ok := errors.AsType[*claimlock.LeaseLostError](err); ok {
+			err = loss
+		}
+		return object{"outcome": "released"}, err
+	case cmd.Do == "linger" && h.linger != nil:
+		h.linger.Store(true)
+		return object{}, nil
 	case h.claim == nil:
 	case cmd.Do == "complete":
 		options := claimlock.CompleteOptions{Retention: cmd.RetentionMs.duration(), ResponseRetention: cmd.ResponseRetentionMs.duration()}

@@ -32,10 +32,11 @@ type command struct {
 	JSON                                              *string
 	Body, Fingerprint, Data                           []byte
 	LeaseMs, WaitMs, RetentionMs, ResponseRetentionMs millis
-	HoldAtLeastMs, LockDelayMs, TimeoutMs             millis
+	HoldAtLeastMs, LockDelayMs, TimeoutMs, GraceMs    millis
 	MaxHolders                                        int32
 	KeepCheckpoint, EndOnClose                        bool
 	Response                                          *response
+	Resources                                         []command
 	Request                                           json.RawMessage
 }
 
@@ -149,7 +150,7 @@ func outcomeOf(err error) object {
 		for _, holder := range e.Holders {
 			holders = append(holders, protoJSON(holder))
 		}
-		return object{"outcome": "held", "holders": holders, "retryAfterMs": e.RetryAfter.Milliseconds()}
+		return object{"outcome": "held", "resource": e.Resource, "holders": holders, "retryAfterMs": e.RetryAfter.Milliseconds()}
 	}
 	if errors.Is(err, claimlock.ErrUncertain) {
 		return object{"outcome": "uncertain"}
