@@ -54,7 +54,7 @@ else
 endif
 .PHONY: help run check test test-full unit test-stress test-matrix test-examples $(stores) test-upgrade test-disk-full \
 	test-install test-install-clients test-install-rust test-http-clients test-proxies test-images test-helm test-cluster test-robustness \
-	run-cluster bench-replication bench-quorum go-stubs go-lint java-lint all-clients test-go test-java \
+	run-cluster bench-replication bench-quorum bench-election go-stubs go-lint java-lint all-clients test-go test-java \
 	test-binaries java-tests go-tests other-tests test-semver compat-fixtures test-needs clients lint fmt layers rules proto-lint client-lint deny clippy doc fuzz generate docker clean
 
 help: ## List the targets.
@@ -76,6 +76,12 @@ bench-quorum: ## Compare quorum locks with three-node etcd. CLAIMLOCK_BIN select
 	@$(needs) build redis-server etcd go
 	$(if $(CLAIMLOCK_BIN),,cargo build --release --locked)
 	cargo build --release --locked --target-dir target --manifest-path benches/compare/rivals/Cargo.toml
+	$(go) build -o $(CURDIR)/target/lab/ ./cmd/$@
+	@exec env CLAIMLOCK_BIN=$(abspath $(or $(CLAIMLOCK_BIN),target/release/claimlock)) target/lab/$@ $(ARGS)
+
+bench-election: ## Measure leader handover against etcd, observers and lock groups. Takes CLAIMLOCK_BIN and ARGS like bench-quorum.
+	@$(needs) build redis-server etcd go
+	$(if $(CLAIMLOCK_BIN),,cargo build --release --locked)
 	$(go) build -o $(CURDIR)/target/lab/ ./cmd/$@
 	@exec env CLAIMLOCK_BIN=$(abspath $(or $(CLAIMLOCK_BIN),target/release/claimlock)) target/lab/$@ $(ARGS)
 
