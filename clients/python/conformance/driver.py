@@ -132,6 +132,22 @@ def lock_of(command: Command) -> claimlock.LockRequest:
     )
 
 
+def acquire(client: Any, command: Command, wait: float | None) -> Any:
+    if "resources" in command:
+        return client.lock_all([lock_of(command | each) for each in command["resources"]], wait=wait or 0.0)
+    return client.acquire(lock_of(command), wait=wait)
+
+
+def leader_of(leader: claimlock.Leader | None) -> Answer:
+    return {"leader": leader and {"holder": leader.holder, "fencingToken": str(leader.fencing_token)}}
+
+
+def election_of(command: Command) -> dict[str, Any]:
+    names = {"lease": "leaseMs", "lock_delay": "lockDelayMs", "grace": "graceMs"}
+    options = {name: seconds(command, field) for name, field in names.items() if field in command}
+    return options | {"on_error": lambda error: say({"event": "error", "of": command["as"], **failed(error)})}
+
+
 def ms(value: float) -> int:
     return round(value * 1000)
 
@@ -169,7 +185,12 @@ def held(error: claimlock.LockHeld) -> Answer:
         {"holder": holder.holder, "fencingToken": str(holder.fencing_token), "mode": f"LOCK_MODE_{holder.mode.value}"}
         for holder in error.holders
     ]
-    return {"outcome": "held", "holders": holders, "retryAfterMs": ms(error.retry_after or 0.0)}
+    return {
+        "outcome": "held",
+        "resource": error.resource,
+        "holders": holders,
+        "retryAfterMs": ms(error.retry_after or 0.0),
+    }
 
 
 def refusal(error: claimlock.ClaimlockError) -> Answer | None:
@@ -220,6 +241,17 @@ class Driver:
     def __init__(self) -> None:
         self.held: dict[str, Any] = {}
         self.works: dict[str, Any] = {}
+        self.lingering: set[Any] = set()
+
+    def do_linger(self, command: Command) -> Any:
+        self.lingering.add(self.works[command["of"]])
+        return {}
+
+    def acquired(self, command: Command, lock: Any) -> Answer:
+        self.held[command["as"]] = lock
+        if "resources" in command:
+            return {"outcome": "acquired", "fencingTokens": {k: str(v) for k, v in lock.fencing_tokens.items()}}
+        return {"outcome": "acquired", "token": lock.token, "fencingToken": str(lock.fencing_token)}
 
     def method(self, client: Any, command: Command) -> tuple[Any, Any]:
         method = command["method"]
@@ -400,19 +432,44 @@ class AsyncDriver(Driver):
     async def do_lock(self, command: Command) -> Answer:
         return await self.lock(command, seconds(command, "waitMs"))
 
+    do_lockAll = do_lock
+
+    async def do_lead(self, command: Command) -> Answer:
+        async def work(token: int) -> None:
+            ordered = self.works[command["as"]] = asyncio.Future()
+            say(event := {"event": "working", "of": command["as"], "fencingToken": str(token)})
+            try:
+                (await asyncio.shield(ordered))()
+            except asyncio.CancelledError:
+                say(event | {"event": "cancelled"})
+                if ordered in self.lingering:
+                    await ordered
+
+        await self.client.lead(command["resource"], work, holder=command.get("holder"), **election_of(command))
+        return {"outcome": "done"}
+
+    async def do_linger(self, command: Command) -> Answer:
+        return super().do_linger(command)
+
+    async def do_leader(self, command: Command) -> Answer:
+        return leader_of(await self.client.leader(command["resource"]))
+
+    async def do_observe(self, command: Command) -> None:
+        async for leader in self.client.observe(command["resource"], **election_of(command)):
+            say({"event": "leader", "of": command["as"], **leader_of(leader)})
+
     async def lock(self, command: Command, wait: float | None) -> Answer:
         try:
-            lock = await self.client.acquire(lock_of(command), wait=wait)
+            lock = await acquire(self.client, command, wait)
         except claimlock.LockHeld as error:
             return held(error)
         except claimlock.LeaseLost as lost:
             return {"outcome": "lost", "reason": lost.loss.reason.value}
-        self.held[command["as"]] = lock
-        return {"outcome": "acquired", "token": lock.token, "fencingToken": str(lock.fencing_token)}
+        return self.acquired(command, lock)
 
     async def do_release(self, command: Command) -> Answer:
         try:
-            return {"outcome": "released", "freeInMs": ms(await self.handle(command).release())}
+            return {"outcome": "released", "freeInMs": ms(await self.handle(command).release() or 0)}
         except claimlock.LeaseLost as lost:
             return {"outcome": "lost", "reason": lost.loss.reason.value}
 
@@ -445,8 +502,11 @@ class Running:
         self.job: Job[Any] | None = None
         self.ordered: OrderedWork | None = None
         self.is_cancelled = False
+        self.stop: threading.Event | None = None
 
     def cancel(self) -> None:
+        if self.stop:
+            return self.stop.set()
         with self.lock:
             self.is_cancelled = True
             if self.ordered is not None:
@@ -633,19 +693,44 @@ class SyncDriver(Driver):
     def do_lock(self, command: Command) -> Answer:
         return self.lock(command, seconds(command, "waitMs"))
 
+    do_lockAll = do_lock
+
+    def do_lead(self, command: Command) -> Answer:
+        def work(token: int, cancelled: threading.Event) -> None:
+            ordered = self.works[command["as"]] = OrderedWork()
+            say(event := {"event": "working", "of": command["as"], "fencingToken": str(token)})
+            while not cancelled.wait(0.005):
+                if ordered._is_told.is_set():
+                    return ordered.do()
+            say(event | {"event": "cancelled"})
+            if ordered in self.lingering:
+                ordered.do()
+
+        stop = self.here.running.stop = threading.Event()
+        self.client.lead(command["resource"], work, holder=command.get("holder"), stop=stop, **election_of(command))
+        return {"outcome": "done"}
+
+    def do_leader(self, command: Command) -> Answer:
+        return leader_of(self.client.leader(command["resource"]))
+
+    def do_observe(self, command: Command) -> Answer:
+        stop = self.here.running.stop = threading.Event()
+        for leader in self.client.observe(command["resource"], stop=stop, **election_of(command)):
+            say({"event": "leader", "of": command["as"], **leader_of(leader)})
+        raise Cancelled()
+
     def lock(self, command: Command, wait: float | None) -> Answer:
         try:
-            lock = self.client.acquire(lock_of(command), wait=wait)
+            lock = acquire(self.client, command, wait)
         except claimlock.LockHeld as error:
             return held(error)
         except claimlock.LeaseLost as lost:
             return {"outcome": "lost", "reason": lost.loss.reason.value}
-        self.held[command["as"]] = lock
-        return {"outcome": "acquired", "token": lock.token, "fencingToken": str(lock.fencing_token)}
+        return self.acquired(command, lock)
 
     def do_release(self, command: Command) -> Answer:
         try:
-            return {"outcome": "released", "freeInMs": ms(self.handle(command).release())}
+            return {"outcome": "released", "freeInMs": ms(self.handle(command).release() or 0)}
         except claimlock.LeaseLost as lost:
             return {"outcome": "lost", "reason": lost.loss.reason.value}
 

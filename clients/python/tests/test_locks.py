@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import sys
 import threading
 import time
 
@@ -290,3 +291,18 @@ def test_many_waiters_leave_nothing_behind(claimlock_client: Claimlock, name: st
     claimlock_client.lock(name, wait=0).release()
     core = claimlock_client._core.connection()
     eventually(lambda: not core.held and not core._background)
+
+
+def test_group_block_and_size_limit(claimlock_client: Claimlock, name: str) -> None:
+    names = [f"{name}-{n}" for n in range(65)]
+    with pytest.raises(ValueError, match="got 65"):
+        claimlock_client.lock_all(names)
+    with claimlock_client.lock_all(names[:64], lease=60) as group:
+        assert len(group.fencing_tokens) == 64
+    assert claimlock_client.try_lock(names[0])
+
+
+def test_lead_resigns_on_exit(claimlock_client: Claimlock, name: str) -> None:
+    with pytest.raises(SystemExit):
+        claimlock_client.lead(name, lambda *_: sys.exit())
+    assert claimlock_client.try_lock(name)

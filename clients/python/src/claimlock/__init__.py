@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from . import outcome
-from .aio import AsyncClaim, AsyncClaimlock, AsyncHeldLock
-from .client import Claim, Claimlock, HeldLock
+from .aio import AsyncClaim, AsyncClaimlock, AsyncHeldLock, AsyncLockGroup
+from .client import Claim, Claimlock, HeldLock, LockGroup
 from .errors import (
     BadSettings,
     CallFailed,
@@ -35,7 +35,7 @@ from .errors import (
     WrongProcess,
 )
 from .functions import default_async_client, default_client, idempotent, locked
-from .outcome import Done
+from .outcome import Done, Leader
 from .request import Duration, Effect, LockMode, LockRequest, OnLeaseOver, Request, Response
 from .settings import Settings
 from .signals import AsyncLossSignal, LossSignal
@@ -46,6 +46,7 @@ __all__ = [
     "AsyncClaim",
     "AsyncClaimlock",
     "AsyncHeldLock",
+    "AsyncLockGroup",
     "AsyncLossSignal",
     "BadSettings",
     "CallFailed",
@@ -63,7 +64,9 @@ __all__ = [
     "HeldLock",
     "InFlight",
     "Invalid",
+    "Leader",
     "LeaseLost",
+    "LockGroup",
     "LockHeld",
     "LockHolder",
     "LockMode",

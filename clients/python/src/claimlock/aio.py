@@ -6,12 +6,12 @@ share a client. Cancelling a task cancels its call and rolls back any undelivere
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Generator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Sequence
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, cast
 
 from . import outcome
-from ._core import deferred, idempotency
+from ._core import deferred, election, group, idempotency
 from ._core.cancel_on_loss import CancelOnLoss
 from ._core.client import Core
 from ._core.handles import ClaimCore, HandleRef, LockCore
@@ -24,9 +24,10 @@ from .v1 import coordination_pb2 as pb
 if TYPE_CHECKING:
     from .client import Claimlock
 
-__all__ = ["AsyncClaim", "AsyncClaimlock", "AsyncHeldLock", "LockContext"]
+__all__ = ["AsyncClaim", "AsyncClaimlock", "AsyncHeldLock", "AsyncLockGroup", "LockContext"]
 
 T = TypeVar("T")
+H = TypeVar("H", "AsyncHeldLock", "AsyncLockGroup")
 
 
 class AsyncClaimlock:
@@ -228,6 +229,46 @@ class AsyncClaimlock:
             return AsyncHeldLock(self._core, ref, cancel_on_loss)
 
         return LockContext(held)
+
+    def lock_all(
+        self, resources: group.Resources, *, wait: Duration | None = None, cancel_on_loss: bool = True, **options: Any
+    ) -> _Acquisition[AsyncLockGroup]:
+        """Acquires several locks with ``await`` or ``async with``; see :meth:`claimlock.Claimlock.lock_all`."""
+
+        async def held() -> AsyncLockGroup:
+            refs = await self._core.wait(lambda: group.acquire(self._core, group.requests(resources, options), wait))
+            return AsyncLockGroup(self._core, refs, cancel_on_loss)
+
+        return _Acquisition(held)
+
+    async def lead(
+        self,
+        name: str,
+        work: Callable[[int], Awaitable[T]],
+        *,
+        holder: str | None = None,
+        lease: Duration = 15.0,
+        lock_delay: Duration | None = None,
+        end_on_close: bool = False,
+        grace: Duration = 30.0,
+        on_error: election.ErrorCallback | None = None,
+    ) -> T:
+        """Like :meth:`claimlock.Claimlock.lead`, but task cancellation replaces ``cancelled`` and ``stop``."""
+        deferred.check_function(work, allow_async=True)
+        lock = LockRequest(name, holder=holder, lease=lease, lock_delay=lock_delay, end_on_close=end_on_close)
+        return cast(T, await election.Campaign(self._core, lock, grace, on_error, None).lead_async(work))
+
+    async def leader(self, name: str) -> outcome.Leader | None:
+        """Returns the current leader, or ``None`` for a vacancy. An outage raises :class:`CallFailed`."""
+        return await self._core.wait(lambda: election.leader(self._core, name))
+
+    async def observe(
+        self, name: str, *, on_error: election.ErrorCallback | None = None
+    ) -> AsyncIterator[outcome.Leader | None]:
+        """Yields :meth:`leader` and then each change; see :meth:`claimlock.Claimlock.observe`."""
+        observer = election.Observer(self._core, name, on_error, None)
+        while True:
+            yield await observer.wait(observer.next_state)
 
     async def claim(self, message: pb.ClaimRequest, *, timeout: Duration | None = None) -> pb.ClaimResponse:
         """Makes a raw Claim call with the usual deadline and retries; see :meth:`claimlock.Claimlock.claim`."""
@@ -438,17 +479,43 @@ class AsyncHeldLock:
         return False
 
 
-class LockContext:
+class AsyncLockGroup(group.GroupHandle):
+    """Several held locks. An ``async with`` block behaves as for :class:`AsyncHeldLock`."""
+
+    def __init__(self, core: Core, refs: list[HandleRef[LockCore]], cancel_on_loss: bool) -> None:
+        super().__init__(core, refs)
+        self.lost = AsyncLossSignal(self._group)
+        self._canceller = CancelOnLoss(self._group) if cancel_on_loss else None
+
+    async def release(self) -> None:
+        """Releases all locks. A lost group releases none, and raises :class:`LeaseLost`."""
+        await self._core.wait(self._group.release)
+
+    async def __aenter__(self) -> AsyncLockGroup:
+        for lock in self._group.locks:
+            lock.is_running = True
+        if self._canceller:
+            self._canceller.start()
+        return self
+
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> Literal[False]:
+        was_cancelled_here = self._canceller and self._canceller.stop(error)
+        if (lost := await self._core.wait_cleanup(self._cleanup())) and (was_cancelled_here or error is None):
+            raise lost from None
+        return False
+
+
+class _Acquisition(Generic[H]):
     """A pending lock acquisition. Await it, or use it with ``async with``."""
 
-    def __init__(self, acquire: Callable[[], Awaitable[AsyncHeldLock]]) -> None:
-        self._acquire = acquire
-        self._held: AsyncHeldLock | None = None
+    def __init__(self, acquire: Callable[[], Awaitable[H]]) -> None:
+        self._acquire: Callable[[], Awaitable[H]] = acquire
+        self._held: H | None = None
 
-    def __await__(self) -> Generator[object, None, AsyncHeldLock]:
+    def __await__(self) -> Generator[object, None, H]:
         return self._acquire().__await__()
 
-    async def __aenter__(self) -> AsyncHeldLock:
+    async def __aenter__(self) -> H:
         self._held = await self._acquire()
         return await self._held.__aenter__()
 
@@ -457,3 +524,7 @@ class LockContext:
     ) -> Literal[False]:
         assert self._held is not None, "__aexit__ called before __aenter__"
         return await self._held.__aexit__(kind, error, traceback)
+
+
+class LockContext(_Acquisition[AsyncHeldLock]):
+    """A pending acquisition of one lock. Await it, or use it with ``async with``."""

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import contextlib
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import CancelledError
 from dataclasses import replace
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
 
 from . import outcome
-from ._core import deferred, idempotency, transaction
+from ._core import deferred, election, group, idempotency, transaction
 from ._core.client import Core
 from ._core.handles import ClaimCore, HandleRef, LockCore
 from .errors import CallFailed, ErrorKind, LockHeld
@@ -20,7 +23,7 @@ from .v1 import coordination_pb2 as pb
 if TYPE_CHECKING:
     from .aio import AsyncClaimlock
 
-__all__ = ["Claim", "Claimlock", "HeldLock"]
+__all__ = ["Claim", "Claimlock", "HeldLock", "LockGroup"]
 
 T = TypeVar("T")
 
@@ -266,6 +269,51 @@ class Claimlock:
         """
         return HeldLock(self._core, self._core.run(lambda: self._core.acquire(lock, wait)))
 
+    def lock_all(self, resources: group.Resources, *, wait: Duration | None = None, **options: Any) -> LockGroup:
+        """Acquires 1 to 64 locks in byte order within one ``wait``. On failure, releases all and raises like ``lock``.
+
+        A resource is a name or a :class:`LockRequest`, without ``token`` or ``hold_at_least``. ``options``, such as
+        ``holder`` and ``lease``, fill in the fields that it leaves unset.
+        """
+        locks = group.requests(resources, options)
+        return LockGroup(self._core, self._core.run(lambda: group.acquire(self._core, locks, wait)))
+
+    def lead(
+        self,
+        name: str,
+        work: Callable[[int, threading.Event], T],
+        *,
+        holder: str | None = None,
+        lease: Duration = 15.0,
+        lock_delay: Duration | None = None,
+        end_on_close: bool = False,
+        grace: Duration = 30.0,
+        on_error: election.ErrorCallback | None = None,
+        stop: threading.Event | None = None,
+    ) -> T:
+        """Calls ``work(fencing_token, cancelled)`` in each term, until it returns a result without being cancelled.
+
+        Lost leases, work failures and outages go to ``on_error`` (default: the log) and are retried. Setting ``stop``
+        cancels the work, renews for up to ``grace`` until it returns, and raises ``concurrent.futures.CancelledError``.
+        An invalid request, a rejected credential, a closed client or an exception from ``on_error`` also ends the call.
+        """
+        deferred.check_function(work, allow_async=False)
+        lock = LockRequest(name, holder=holder, lease=lease, lock_delay=lock_delay, end_on_close=end_on_close)
+        return cast(T, election.Campaign(self._core, lock, grace, on_error, stop).lead(work))
+
+    def leader(self, name: str) -> outcome.Leader | None:
+        """Returns the current leader, or ``None`` for a vacancy. An outage raises :class:`CallFailed`."""
+        return self._core.run(lambda: election.leader(self._core, name))
+
+    def observe(
+        self, name: str, *, on_error: election.ErrorCallback | None = None, stop: threading.Event | None = None
+    ) -> Iterator[outcome.Leader | None]:
+        """Yields :meth:`leader` and then each change, until ``stop`` is set. Errors are handled as in :meth:`lead`."""
+        observer = election.Observer(self._core, name, on_error, stop)
+        with observer.watching_stop(), contextlib.suppress(CancelledError):
+            while True:
+                yield observer.run(observer.next_state)
+
     def claim(self, message: pb.ClaimRequest, *, timeout: Duration | None = None) -> pb.ClaimResponse:
         """Makes a raw Claim call with the usual deadline and retries. The grant is not renewed or rolled back.
 
@@ -509,3 +557,26 @@ class HeldLock:
         if error is None and lost is not None:
             raise lost
         return False
+
+
+class LockGroup(group.GroupHandle):
+    """Several held locks. A ``with`` block behaves as for :class:`HeldLock`."""
+
+    @property
+    def lost(self) -> LossSignal:
+        """Set when any lock is lost. The others are then left to expire."""
+        return LossSignal(self._group)
+
+    def release(self) -> None:
+        """Releases all locks. A lost group releases none, and raises :class:`LeaseLost`."""
+        self._core.run(self._group.release)
+
+    def __enter__(self) -> LockGroup:
+        transaction.warn_about_lock()
+        for lock in self._group.locks:
+            lock.is_running = True
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if (lost := self._core.run_cleanup(self._cleanup())) and error is None:
+            raise lost

@@ -303,11 +303,13 @@ class LockHeld(ClaimlockError):
         self,
         message: str,
         *,
+        resource: str = "",
         holders: Sequence[LockHolder] = (),
         queue_length: int = 0,
         retry_after: float | None = None,
     ) -> None:
         super().__init__(message, kind=ErrorKind.HELD, retry_after=retry_after)
+        self.resource = resource
         self.holders = tuple(holders)
         self.queue_length = queue_length
 

@@ -17,7 +17,7 @@ from typing import ClassVar, Generic, Literal, TypeAlias, TypeVar
 from .errors import Loss
 from .request import Response
 
-__all__ = ["Attempt", "Claimed", "Done", "InFlight", "Lost", "Mismatch", "Replay", "Uncertain"]
+__all__ = ["Attempt", "Claimed", "Done", "InFlight", "Leader", "Lost", "Mismatch", "Replay", "Uncertain"]
 
 C = TypeVar("C", covariant=True)
 T = TypeVar("T", covariant=True)
@@ -100,3 +100,11 @@ class Done(Generic[T]):
     """Whether an earlier call ran the work. HTTP: ``Idempotency-Replayed: true``."""
     response: Response | None = field(repr=False, default=None)
     """The stored form of the value."""
+
+
+@dataclass(frozen=True)
+class Leader:
+    """The exclusive holder of a lock. It is a routing hint, not permission to act."""
+
+    holder: str
+    fencing_token: int

@@ -85,7 +85,7 @@ class Request:
     """Identifies one execution; random by default. If you supply it, an undelivered grant is not rolled back, and a
     retry with the same token recovers it."""
     holder: str | None = None
-    """A human-readable caller name, such as a host or pod. At most 255 bytes."""
+    """A human-readable caller name, such as a host or pod. At most 255 bytes. Default ``<hostname> pid <pid>``."""
     lease: Duration | None = None
     """How long the claim stays valid without a renewal. Renewed every third of this duration. Default 30 s."""
     retention: Duration | None = None
@@ -126,7 +126,7 @@ class LockRequest:
     token: str | None = None
     """Identifies one acquisition; random by default. Do not share it between executions."""
     holder: str | None = None
-    """A human-readable caller name, such as a host or pod. At most 255 bytes."""
+    """A human-readable caller name, such as a host or pod. At most 255 bytes. Default ``<hostname> pid <pid>``."""
     lease: Duration | None = None
     """How long the lock stays valid without a renewal. Renewed every third of this duration. Default 30 s."""
     mode: LockMode = LockMode.EXCLUSIVE

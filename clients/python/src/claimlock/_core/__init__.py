@@ -18,4 +18,5 @@ It runs on an asyncio loop in a background thread. Modules, lowest layer first:
 ``connection``, ``client``    per-process state and the entry points of both clients
 ``idempotency``               result storage and replay for ``idempotent``
 ``cancel_on_loss``            task cancellation when a lock is lost
+``election``, ``group``       leader election, and locks on several resources
 """

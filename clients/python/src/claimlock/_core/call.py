@@ -44,12 +44,13 @@ class Sender(Protocol):
 
 
 async def call(
-    transport: Transport, sender: Sender, name: str, message: Any, timeout: float, wait_end: float | None
+    transport: Transport, sender: Sender, name: str, message: Any, timeout: float, wait_end: float | None, eager: bool
 ) -> Any:
     """Calls the server, retrying for ``timeout`` seconds while it is unreachable or the tenant is over quota.
 
     The message's ``wait`` extends the deadline. Each retry requests only the remaining wait.
     ``wait_end`` is when the caller's whole wait ends. A call that has one is not new work, even if it has passed.
+    With ``eager``, a wait also fails after ``timeout`` if the server reports an outage or an overload.
 
     Raises:
         CallFailed: the call timed out or was rejected.
@@ -86,9 +87,10 @@ async def call(
             # Unless this is new work, an earlier call may have left a queue position or a grant.
             no_effect = no_effect and (is_over_quota or (is_new_work and failed.nothing_happened))
             is_retryable = not (transport.is_closed or (is_over_quota and failed.retry_after is None))
-            responded = bool(failed.reason) and not is_over_quota
-            if failed.reason == failure.OVERLOADED and wait_end is not None:
+            responded = failed.reason == failure.DRAINING if eager else bool(failed.reason) and not is_over_quota
+            if failed.reason == failure.OVERLOADED and wait_end is not None and not eager:
                 deadline = budget.extend(min(loop.time() + (failed.retry_after or 0.0), wait_end))
+            tried = loop.time() if eager and failed.reason else tried  # A slow store failure is not a healthy wait.
             pause = budget.pause(tried, loop.time(), failed.retry_after, responded) if is_retryable else None
             if pause is None or (failed.reason == failure.OVERLOADED and limiter and not limiter.may_retry()):
                 failed.nothing_happened = failed.nothing_happened and no_effect

@@ -33,6 +33,7 @@ _RESPONSE_TYPES: dict[str, type[Message]] = {
     "AcquireLock": pb.AcquireLockResponse,
     "RenewLock": pb.RenewLockResponse,
     "ReleaseLock": pb.ReleaseLockResponse,
+    "WatchLock": pb.WatchLockResponse,
 }
 _STREAM_RESPONSE_TYPES: dict[str, type[Message]] = {
     "KeepAlive": pb.KeepAliveResponse,

@@ -148,7 +148,9 @@ class Core:
             return outcome.Claimed(HandleRef(held))
         return _refusal(response, which)
 
-    async def acquire(self, lock: LockRequest, wait: Duration | None) -> HandleRef[LockCore]:
+    async def acquire(
+        self, lock: LockRequest, wait: Duration | None, fail_on_outage: bool = False
+    ) -> HandleRef[LockCore]:
         """Acquires a lock.
 
         Raises:
@@ -167,7 +169,7 @@ class Core:
                 sent = connection.runtime.loop.time()
                 _set_wait(message, waiting)
                 end = waiting.end(pending.was_granted)
-                response: pb.AcquireLockResponse = await connection.call("AcquireLock", message, wait_end=end)
+                response = await connection.call("AcquireLock", message, wait_end=end, fail_on_outage=fail_on_outage)
                 which = response.WhichOneof("outcome")
                 if which == "held" and not waiting.is_exhausted():
                     await waiting.pause(wire.from_wire(response.held.retry_after))
@@ -243,6 +245,7 @@ def _held(resource: str, held: pb.LockHeld) -> LockHeld:
     by = f" by {holders[0].holder}" if holders and holders[0].holder else ""
     return LockHeld(
         f"the lock on {resource!r} is held{by}: increase wait= or retry later",
+        resource=resource,
         holders=holders,
         queue_length=held.queue_length,
         retry_after=wire.from_wire(held.retry_after),

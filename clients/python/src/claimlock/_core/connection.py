@@ -29,6 +29,8 @@ class Connection:
         self.timeout = timeout
         """The call timeout in seconds, excluding any requested wait."""
         self.held: set[Held] = set()
+        self.is_closed = False
+        self.cancel_on_close: set[asyncio.Task[Any]] = set()
         self._config = config
         self._transport: Transport | None = None
         self._sender: call.Sender | None = None
@@ -65,6 +67,7 @@ class Connection:
         timeout: float | None = None,
         deadline: float | None = None,
         wait_end: float | None = None,
+        fail_on_outage: bool = False,
     ) -> Any:
         """Sends the message, retrying for ``timeout`` seconds or until ``deadline`` on the loop's clock.
 
@@ -74,7 +77,7 @@ class Connection:
         if deadline is not None:
             timeout = max(deadline - self.runtime.loop.time(), 0.0)
         timeout = self.timeout if timeout is None else timeout
-        return await call.call(self.transport, self.sender, name, message, timeout, wait_end)
+        return await call.call(self.transport, self.sender, name, message, timeout, wait_end, fail_on_outage)
 
     def call_in_background(self, name: str, message: Any) -> None:
         """Sends a best-effort release or abandon call."""
@@ -102,12 +105,16 @@ class Connection:
         """Releases grants without running work, waits up to ``timeout`` seconds, then cancels the remaining tasks."""
         clock, limit = self.runtime.loop.time, runtime.CLOSE_TIMEOUT if timeout is None else timeout
         deadline = clock() + limit
+        self.is_closed = True
         running = [held for held in self.held if held.is_running]
         for held in running:
             held.interrupt()
         for held in list(self.held):
             held.release_in_background()
             held.loss.notify(CLOSED)
+        if cancelled := [task for task in self.cancel_on_close if task.cancel()]:
+            # Lets candidates start the calls that remove them from the queue.
+            await asyncio.wait(cancelled, timeout=limit / 2)
         # Work that stops settles its own grant. Half of the time is kept for the calls that follow.
         while clock() < deadline - limit / 2 and not all(held.is_settled for held in running):  # noqa: ASYNC110
             await asyncio.sleep(0.01)

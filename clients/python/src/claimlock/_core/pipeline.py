@@ -64,7 +64,7 @@ class Pipeline:
             CallFailed: the attempt failed.
         """
         now = asyncio.get_running_loop().time()
-        if now >= self._unary_until and message.ByteSize() <= MAX_MESSAGE - _ENVELOPE:
+        if name in _FIELDS and now >= self._unary_until and message.ByteSize() <= MAX_MESSAGE - _ENVELOPE:
             await self._transport.ready(deadline)
             wait = wait_of(message)
             stream = self._waiter_stream() if wait > 0 else self._primary_stream()

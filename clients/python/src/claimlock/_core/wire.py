@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import math
+import os
+import platform
 from collections.abc import Iterable
 from datetime import datetime, timedelta, timezone
 
@@ -50,6 +52,11 @@ def when(timestamp: timestamp_pb2.Timestamp) -> datetime:
     return timestamp.ToDatetime(tzinfo=timezone.utc)
 
 
+def _default_holder() -> str:
+    host = platform.node().encode(errors="replace")[:230].decode(errors="ignore")
+    return f"{host or 'unknown'} pid {os.getpid()}"
+
+
 def claim_request(request: Request) -> pb.ClaimRequest:
     """Leaves the token and wait for the caller to set."""
     message = pb.ClaimRequest(
@@ -57,7 +64,7 @@ def claim_request(request: Request) -> pb.ClaimRequest:
         scope=request.scope,
         key=request.key,
         operation=request.operation,
-        holder=request.holder or "",
+        holder=request.holder or _default_holder(),
         on_lease_over=_POLICIES[OnLeaseOver(request.on_lease_over)],
     )
     given = [name for name in ("json", "json_body", "body", "fingerprint") if getattr(request, name) is not None]
@@ -84,7 +91,7 @@ def lock_request(lock: LockRequest) -> pb.AcquireLockRequest:
     message = pb.AcquireLockRequest(
         tenant=lock.tenant,
         resource=lock.resource,
-        holder=lock.holder or "",
+        holder=lock.holder or _default_holder(),
         mode=_MODES[LockMode(lock.mode)],
         max_holders=lock.max_holders,
     )

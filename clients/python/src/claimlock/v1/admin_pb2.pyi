@@ -311,3 +311,27 @@ class ForceReleaseLockResponse(_message.Message):
     RELEASED_HOLDERS_FIELD_NUMBER: _ClassVar[int]
     released_holders: int
     def __init__(self, released_holders: _Optional[int] = ...) -> None: ...
+
+class ListLockWaitersRequest(_message.Message):
+    __slots__ = ("tenant", "resource")
+    TENANT_FIELD_NUMBER: _ClassVar[int]
+    RESOURCE_FIELD_NUMBER: _ClassVar[int]
+    tenant: str
+    resource: str
+    def __init__(self, tenant: _Optional[str] = ..., resource: _Optional[str] = ...) -> None: ...
+
+class ListLockWaitersResponse(_message.Message):
+    __slots__ = ("waiters",)
+    WAITERS_FIELD_NUMBER: _ClassVar[int]
+    waiters: _containers.RepeatedCompositeFieldContainer[LockWaiter]
+    def __init__(self, waiters: _Optional[_Iterable[_Union[LockWaiter, _Mapping]]] = ...) -> None: ...
+
+class LockWaiter(_message.Message):
+    __slots__ = ("holder", "mode", "waiting_for")
+    HOLDER_FIELD_NUMBER: _ClassVar[int]
+    MODE_FIELD_NUMBER: _ClassVar[int]
+    WAITING_FOR_FIELD_NUMBER: _ClassVar[int]
+    holder: str
+    mode: _coordination_pb2.LockMode
+    waiting_for: _duration_pb2.Duration
+    def __init__(self, holder: _Optional[str] = ..., mode: _Optional[_Union[_coordination_pb2.LockMode, str]] = ..., waiting_for: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...

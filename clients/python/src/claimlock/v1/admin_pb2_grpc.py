@@ -81,6 +81,11 @@ class AdminServiceStub:
                 request_serializer=claimlock_dot_v1_dot_admin__pb2.ForceReleaseLockRequest.SerializeToString,
                 response_deserializer=claimlock_dot_v1_dot_admin__pb2.ForceReleaseLockResponse.FromString,
                 _registered_method=True)
+        self.ListLockWaiters = channel.unary_unary(
+                '/claimlock.v1.AdminService/ListLockWaiters',
+                request_serializer=claimlock_dot_v1_dot_admin__pb2.ListLockWaitersRequest.SerializeToString,
+                response_deserializer=claimlock_dot_v1_dot_admin__pb2.ListLockWaitersResponse.FromString,
+                _registered_method=True)
 
 
 class AdminServiceServicer:
@@ -149,6 +154,12 @@ class AdminServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListLockWaiters(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_AdminServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -196,6 +207,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.ForceReleaseLock,
                     request_deserializer=claimlock_dot_v1_dot_admin__pb2.ForceReleaseLockRequest.FromString,
                     response_serializer=claimlock_dot_v1_dot_admin__pb2.ForceReleaseLockResponse.SerializeToString,
+            ),
+            'ListLockWaiters': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListLockWaiters,
+                    request_deserializer=claimlock_dot_v1_dot_admin__pb2.ListLockWaitersRequest.FromString,
+                    response_serializer=claimlock_dot_v1_dot_admin__pb2.ListLockWaitersResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -443,6 +459,33 @@ class AdminService:
             '/claimlock.v1.AdminService/ForceReleaseLock',
             claimlock_dot_v1_dot_admin__pb2.ForceReleaseLockRequest.SerializeToString,
             claimlock_dot_v1_dot_admin__pb2.ForceReleaseLockResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListLockWaiters(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/claimlock.v1.AdminService/ListLockWaiters',
+            claimlock_dot_v1_dot_admin__pb2.ListLockWaitersRequest.SerializeToString,
+            claimlock_dot_v1_dot_admin__pb2.ListLockWaitersResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -536,3 +536,21 @@ class CallError(_message.Message):
     reason: str
     retry_after: _duration_pb2.Duration
     def __init__(self, code: _Optional[int] = ..., message: _Optional[str] = ..., reason: _Optional[str] = ..., retry_after: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+
+class WatchLockRequest(_message.Message):
+    __slots__ = ("tenant", "resource", "known_fencing_token", "wait")
+    TENANT_FIELD_NUMBER: _ClassVar[int]
+    RESOURCE_FIELD_NUMBER: _ClassVar[int]
+    KNOWN_FENCING_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    WAIT_FIELD_NUMBER: _ClassVar[int]
+    tenant: str
+    resource: str
+    known_fencing_token: int
+    wait: _duration_pb2.Duration
+    def __init__(self, tenant: _Optional[str] = ..., resource: _Optional[str] = ..., known_fencing_token: _Optional[int] = ..., wait: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+
+class WatchLockResponse(_message.Message):
+    __slots__ = ("holder",)
+    HOLDER_FIELD_NUMBER: _ClassVar[int]
+    holder: LockHolder
+    def __init__(self, holder: _Optional[_Union[LockHolder, _Mapping]] = ...) -> None: ...

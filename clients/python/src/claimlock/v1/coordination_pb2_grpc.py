@@ -100,6 +100,11 @@ class CoordinationServiceStub:
                 request_serializer=claimlock_dot_v1_dot_coordination__pb2.PipelineRequest.SerializeToString,
                 response_deserializer=claimlock_dot_v1_dot_coordination__pb2.PipelineResponse.FromString,
                 _registered_method=True)
+        self.WatchLock = channel.unary_unary(
+                '/claimlock.v1.CoordinationService/WatchLock',
+                request_serializer=claimlock_dot_v1_dot_coordination__pb2.WatchLockRequest.SerializeToString,
+                response_deserializer=claimlock_dot_v1_dot_coordination__pb2.WatchLockResponse.FromString,
+                _registered_method=True)
 
 
 class CoordinationServiceServicer:
@@ -191,6 +196,14 @@ class CoordinationServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def WatchLock(self, request, context):
+        """Returns a lock's exclusive holder, optionally waiting for it to change. Needs the lock or the
+        read role. The result is a routing hint, not permission to act.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_CoordinationServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -238,6 +251,11 @@ def add_CoordinationServiceServicer_to_server(servicer, server):
                     servicer.Pipeline,
                     request_deserializer=claimlock_dot_v1_dot_coordination__pb2.PipelineRequest.FromString,
                     response_serializer=claimlock_dot_v1_dot_coordination__pb2.PipelineResponse.SerializeToString,
+            ),
+            'WatchLock': grpc.unary_unary_rpc_method_handler(
+                    servicer.WatchLock,
+                    request_deserializer=claimlock_dot_v1_dot_coordination__pb2.WatchLockRequest.FromString,
+                    response_serializer=claimlock_dot_v1_dot_coordination__pb2.WatchLockResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -504,6 +522,33 @@ class CoordinationService:
             '/claimlock.v1.CoordinationService/Pipeline',
             claimlock_dot_v1_dot_coordination__pb2.PipelineRequest.SerializeToString,
             claimlock_dot_v1_dot_coordination__pb2.PipelineResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def WatchLock(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/claimlock.v1.CoordinationService/WatchLock',
+            claimlock_dot_v1_dot_coordination__pb2.WatchLockRequest.SerializeToString,
+            claimlock_dot_v1_dot_coordination__pb2.WatchLockResponse.FromString,
             options,
             channel_credentials,
             insecure,
