@@ -31,7 +31,7 @@ full := --cargo-profile $(PROFILE)
 buf := clients/typescript/node_modules/.bin/buf
 pytest := clients/python/.venv/bin/python -m pytest
 pytest-on-binary := CI=true CLAIMLOCK_BIN=$(CURDIR)/target/$(PROFILE:dev=debug)/claimlock $(pytest)
-python-tests := $(addprefix ../../,$(wildcard tests/install tests/http_clients tests/proxies tests/deploy benches/compare/python benches/gateway benches/record-layout examples/reconcile scripts))
+python-tests := $(addprefix ../../,$(wildcard tests/install tests/http_clients tests/proxies tests/deploy benches/compare/python benches/gateway benches/record-layout examples/reconcile examples/election scripts))
 go := CGO_ENABLED=0 go -C tests/robustness
 go-modules := tests/robustness clients/go benches/compare/go
 # Maven's runs are too short to benefit from the optimising compiler.
@@ -283,6 +283,7 @@ client-lint: clients ## Lint the TypeScript and Python clients, and check their 
 	clients/typescript/node_modules/.bin/tsc --project examples/queue-bullmq
 	cd clients/python && .venv/bin/ruff check . $(python-tests) && .venv/bin/ruff format --check . $(python-tests) && .venv/bin/mypy
 	clients/python/.venv/bin/mypy --strict --cache-dir target/mypy benches/gateway benches/record-layout examples/reconcile scripts
+	clients/python/.venv/bin/mypy --strict --cache-dir target/mypy --ignore-missing-imports examples/election/candidate.py
 
 go-lint: go-stubs ## Lint the Go code, and check the Go client's stubs.
 	CGO_ENABLED=0 scripts/generate-clients.sh go --check

@@ -53,14 +53,15 @@ fn main() -> Result<(), Box<dyn Error>> {
         .bytes(["."])
         .service_generator(Box::new(Services))
         .compile_fds(descriptors)?;
+    add_default_method(&out.join("claimlock.v1.rs"), "watch_lock")?;
     compile_health(&out)?;
     fs::write(out.join("migrations.rs"), list_migrations()?)?;
     Ok(())
 }
 
 /// Generates the server's services. Their public traits have default methods, so that adding an RPC
-/// does not break other implementations. CoordinationService cannot: it would lose its released
-/// stream types.
+/// does not break other implementations. With tonic's option, CoordinationService would lose its
+/// released stream types, so its later RPCs use [`add_default_method`].
 struct Services;
 
 impl prost_build::ServiceGenerator for Services {
@@ -72,6 +73,18 @@ impl prost_build::ServiceGenerator for Services {
             .service_generator()
             .generate(service, code);
     }
+}
+
+/// Makes a method of a generated service trait return UNIMPLEMENTED by default.
+fn add_default_method(file: &Path, name: &str) -> Result<(), Box<dyn Error>> {
+    let mut code = fs::read_to_string(file)?;
+    // The client's method has the same name, but is `pub`.
+    let start = code.find(&format!("  async fn {name}("));
+    let end = start.and_then(|start| Some(start + code[start..].find(';')?));
+    let end = end.ok_or_else(|| format!("the generated traits have no method {name}"))?;
+    let body = r#" { Err(tonic::Status::unimplemented("not implemented")) }"#;
+    code.replace_range(end..=end, body);
+    Ok(fs::write(file, code)?)
 }
 
 /// The standard health service, because that of tonic-health lacks List. It is not in `proto/`,

@@ -25,12 +25,13 @@ declare -A commands=(
     [storm]="$python storm/demo.py"
     [gateway-php]="$python gateway-php/demo.py"
     [own-transaction]="$python own-transaction/demo.py"
+    [election]="$python election/demo.py"
     [reconcile]="reconcile/demo.sh"
 )
 names=("$@")
 if [[ ${#names[@]} -eq 0 ]]; then
     names=(moving-page hand-written payments-express claims-fastapi webhook-receiver queue-consumer nightly-job storm gateway-php
-        own-transaction reconcile queue-bullmq)
+        own-transaction reconcile queue-bullmq election)
 fi
 
 folder=$(mktemp -d)

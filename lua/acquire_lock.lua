@@ -67,7 +67,7 @@ if lost_its_place or not (is_in_turn and is_free_for(mode, max_holders)) then
   if how == 'join' and not lost_its_place then
     ticket = tonumber(redis.call('ZSCORE', QUEUE, token) or ARGV[14])
     if ticket == 0 then ticket = new_ticket() end
-    stand_in_queue(token, ticket, {nonce, service, mode, max_holders})
+    stand_in_queue(token, ticket, {nonce, service, mode, max_holders, ARGV[6]})
     -- The later call of a token takes its place over.
     if w and w[CALL] ~= nonce then tell_service(w[SERVICE], 'taken', KEYS[2], token, w[CALL]) end
     first = first_waiter()

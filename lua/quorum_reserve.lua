@@ -1,7 +1,7 @@
 -- The first phase of an acquisition: reserves the lock until the call's deadline, and proposes a fencing token.
 -- shared/quorum.lua has the keys, the first arguments and the form of the reply.
 --   ARGV[10] nonce   ARGV[11] attempt   ARGV[12] 'join' the queue, leave it ('last') or neither ('no')   ARGV[13] ticket
---   ARGV[14] 1 if the request has not been queued before
+--   ARGV[14] 1 if the request has not been queued before   ARGV[15] holder
 -- Votes:
 --   'accepted', proposal
 --   'holding', proposal: the token holds the lock here through another request
@@ -32,7 +32,7 @@ end
 local is_blocked = now < blocks_until()
 if is_blocked or (reservation and not is_own(reservation)) then
   if has_position and policy == 'join' then
-    enqueue(nonce, ARGV[13])
+    enqueue(nonce, ARGV[13], ARGV[15])
     keep_queue()
   end
   return vote(is_blocked and 'blocked' or 'contended', first_waiter() == token and 1 or 0, queue_length())

@@ -6,10 +6,11 @@
 
 for i = 10, #ARGV, 3 do
   token = ARGV[i]
-  if not waiter_of(token) and (is_holder() or spent()) then
+  local waiter = waiter_of(token)
+  if not waiter and (is_holder() or spent()) then
     notify(ARGV[6], 'turn', token, '0')
   elseif keeps_position(ARGV[i + 1], ARGV[i + 2], false) then
-    enqueue(ARGV[i + 1], ARGV[i + 2])
+    enqueue(ARGV[i + 1], ARGV[i + 2], waiter and waiter[WAITER_NAME] or nil)
   end
 end
 keep_queue()

@@ -19,8 +19,10 @@ mod health;
 mod humanize;
 mod input;
 mod job;
+mod lead;
 mod listing;
 mod lock;
+mod locked_job;
 mod locks;
 mod log_hash;
 mod man;
@@ -77,6 +79,7 @@ enum Subcommands {
     Credential(credential::CredentialCommand),
     Once(once::Once),
     Lock(lock::LockCommand),
+    Lead(lead::LeadCommand),
     Claim(claim::ClaimCommand),
     Complete(complete::CompleteCommand),
     Abandon(abandon::AbandonCommand),
@@ -166,6 +169,7 @@ impl Invocation {
             Subcommands::Migrate(migrate) => migrate.run(matches).await,
             Subcommands::Credential(credential) => credential.run(),
             Subcommands::Once(once) => once.run(matches).await,
+            Subcommands::Lead(lead) => lead.run(matches).await,
             Subcommands::Lock(lock) => lock.run(matches).await,
             Subcommands::Claim(claim) => claim.run(matches).await,
             Subcommands::Complete(complete) => complete.run(matches).await,

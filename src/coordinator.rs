@@ -13,6 +13,7 @@ mod queue;
 mod quotas;
 mod report;
 mod tiers;
+mod watches;
 
 pub use admin::Operator;
 pub use claims::ResponseCapacity;
@@ -35,6 +36,7 @@ use tiers::Tiers;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
+use watches::Watches;
 
 /// A request's deadline and drain signal.
 #[derive(Clone, Debug)]
@@ -74,6 +76,7 @@ pub struct Coordinator {
     queue: Queue,
     streams: Streams,
     claim_waits: ClaimWaits,
+    watches: Watches,
     quotas: Quotas,
     /// Background tasks, aborted when the last clone is dropped.
     _background: Arc<[AbortOnDropHandle<()>]>,
@@ -132,6 +135,7 @@ impl Coordinator {
             queue,
             streams,
             claim_waits,
+            watches: Watches::default(),
             _background: background.into(),
             cleanups: Cleanups::new(locks.clone(), claims.clone()),
             quotas: Quotas::new(limits.quotas.clone(), metrics.clone()),

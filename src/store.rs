@@ -16,6 +16,7 @@ mod keys;
 mod leases;
 mod liveness;
 mod lock_store;
+mod lock_views;
 mod locks;
 mod marker;
 mod memory;

@@ -35,7 +35,7 @@ if call('EXISTS', holders, ends, limits, live, queue, waiters, deadlines) > 0 th
     end
     ticket = math.max((call('ZREVRANGE', queue, '0', '0', 'WITHSCORES')[2] or 0) + 1, now, highest_seen + 1)
     if call('ZADD', queue, 'NX', text(ticket), token) == 0 then return end
-    call('HSET', waiters, token, cmsgpack.pack({nonce, instance, mode, 0}))
+    call('HSET', waiters, token, cmsgpack.pack({nonce, instance, mode, 0, holder}))
     queue_length = queue_length + call('ZADD', deadlines, deadline, token)
     call('PEXPIREAT', spent, text(math.ceil(blocks_until / 1000) + memory))
     local expiry = text(math.ceil((now + math.max(memory * 1000, QUEUE_AT_LEAST)) / 1000))

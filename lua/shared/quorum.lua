@@ -11,8 +11,8 @@
 local TOKEN, NONCE, ATTEMPT, ENDS_AT, FENCE, STATE = 1, 2, 3, 4, 5, 6
 local LEASE, ACQUIRED_AT, HOLD_UNTIL, DELAY, OWNER, IS_SEALED = 8, 9, 10, 11, 12, 14
 
--- A waiter is a MessagePack array.
-local INSTANCE, WAITER_NONCE, HEARTBEAT_DEADLINE, TICKET = 1, 2, 3, 4
+-- A waiter is a MessagePack array. It has no name if a released server queued it, or a heartbeat restored it.
+local INSTANCE, WAITER_NONCE, HEARTBEAT_DEADLINE, TICKET, WAITER_NAME = 1, 2, 3, 4, 5
 
 local REASONS = {RELEASED, 'FORCED', 'TAKEN_OVER', RELEASED = RELEASED_INDEX, FORCED = 2, TAKEN_OVER = 3}
 local UNSEEN, SPENT_KEPT = 4, 100
@@ -112,9 +112,9 @@ local function waiter_of(waiter_token)
   return packed and cmsgpack.unpack(packed)
 end
 
-local function enqueue(nonce, ticket)
+local function enqueue(nonce, ticket, name)
   call('ZADD', QUEUE, 'NX', text(ticket), token)
-  call('HSET', WAITERS, token, cmsgpack.pack({ARGV[6], nonce, now + HEARTBEAT_TTL, ticket}))
+  call('HSET', WAITERS, token, cmsgpack.pack({ARGV[6], nonce, now + HEARTBEAT_TTL, ticket, name}))
 end
 
 local function keep_queue()

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+pub(super) use claimlock_client::internal::default_holder;
 use claimlock_client::internal::tls::CHECK_CA;
 use claimlock_client::{Client, Failure, FailureKind, Settings, TlsFiles};
 use clap::{ArgMatches, Args};
@@ -77,11 +78,6 @@ pub(super) fn client(settings: ClientSettings) -> Result<Client, Error> {
 /// Waits for background releases and abandons.
 pub(super) async fn finish(client: &Client) {
     client.finish(CLEANUP_TIMEOUT).await;
-}
-
-pub(super) fn default_holder() -> String {
-    let host = nix::unistd::gethostname().unwrap_or_default();
-    format!("{} pid {}", host.to_string_lossy(), std::process::id())
 }
 
 /// Names the flag that fixes a failed request, as a suffix for its message.

@@ -11,7 +11,7 @@ use http::{HeaderName, HeaderValue};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-use super::connection::{ConnectionArgs, default_holder};
+use super::connection::ConnectionArgs;
 use super::{Error, output};
 use crate::config::{LogFormat, LogLevel, LogSettings, SettingsError, any_duration, any_size};
 use crate::gateway::{self, Address, Cors, Defaults, ProblemBody, Rule, Scope, Upstream};
@@ -194,7 +194,6 @@ impl Gateway {
         );
         let mut layer = scope
             .layer(client.clone())
-            .holder(default_holder())
             .lease(self.lease)
             .max_body(self.max_body)
             .body_timeout(self.body_timeout)

@@ -1,4 +1,4 @@
-//! The job that `once` and `lock` run: a command and every process that it starts.
+//! The job that `once`, `lock` and `lead` run: a command and every process that it starts.
 //!
 //! This process, the wrapper, holds the lease. The job runs under a second process, the [`supervisor`], which knows when
 //! the lease expires and can stop the job in time even if the wrapper is killed or suspended.
@@ -35,8 +35,16 @@ pub(super) struct Outcome {
     pub(super) interrupted: bool,
 }
 
+/// What happens to the job's other processes when the command exits by itself.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum OnExit {
+    Detach,
+    Terminate,
+}
+
 /// A running job.
 pub(super) struct Job {
+    pub(super) on_exit: OnExit,
     supervisor: Child,
     channel: Channel<Control, Event>,
     /// The wrapper inherits the job's processes if the supervisor dies.
@@ -64,6 +72,7 @@ impl Job {
             io::Error::other(format!("cannot start the job supervisor: {error}"))
         })?;
         Ok(Self {
+            on_exit: OnExit::Detach,
             supervisor,
             channel,
             tree,
@@ -124,7 +133,7 @@ impl Job {
                         outcome.ended = Termination::Exited(status);
                         let signal = i32::from(outcome.ended.exit_code()) - 128;
                         outcome.interrupted = signals.stop_requested() || forwarded.contains(&signal);
-                        if outcome.interrupted || status.signal().is_some() {
+                        if outcome.interrupted || status.signal().is_some() || self.on_exit == OnExit::Terminate {
                             Control::Terminate
                         } else {
                             finished = true;

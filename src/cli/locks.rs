@@ -3,6 +3,7 @@
 mod get;
 mod ls;
 mod release;
+mod watch;
 
 use std::process::ExitCode;
 
@@ -23,7 +24,7 @@ Examples:
     claimlock locks release nightly-report \\
       --reason 'node-a hangs in the kernel, rebooted'";
 
-/// List, inspect and force-release locks
+/// List, inspect, watch and force-release locks
 #[derive(Args)]
 #[command(after_help = HELP)]
 pub(super) struct LocksCommand {
@@ -35,6 +36,7 @@ pub(super) struct LocksCommand {
 enum Command {
     Ls(ls::Ls),
     Get(get::Get),
+    Watch(watch::Watch),
     Release(release::Release),
 }
 
@@ -43,6 +45,7 @@ impl LocksCommand {
         match self.command {
             Command::Ls(ls) => ls.run(matches).await,
             Command::Get(get) => get.run(matches).await,
+            Command::Watch(watch) => watch.run(matches).await,
             Command::Release(release) => release.run(matches).await,
         }
     }
@@ -65,8 +68,8 @@ fn to_json(lock: &LockInfo) -> Value {
     json::to_value("LockInfo", lock)
 }
 
-fn mode(holder: &LockHolder) -> &'static str {
-    match holder.mode() {
+fn mode(mode: LockMode) -> &'static str {
+    match mode {
         LockMode::Unspecified => "unknown",
         LockMode::Exclusive => "exclusive",
         LockMode::Shared => "shared",
@@ -111,7 +114,7 @@ fn row(one: &LockHolder) -> Vec<String> {
     } = one;
     vec![
         fencing_token.to_string(),
-        mode(one).to_owned(),
+        mode(one.mode()).to_owned(),
         duration(*held_for),
         duration(*lease_left),
         text(holder),

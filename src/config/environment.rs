@@ -84,7 +84,9 @@ pub(super) fn unknown_variables(
     let mut injected = Vec::new();
     for (name, value) in environment {
         let name = name.to_string_lossy().into_owned();
-        if !name.starts_with(PREFIX) || known(&name) || CLIENT_VARIABLES.contains(&name.as_str()) {
+        // The length of the public array is part of its type, so it cannot grow.
+        let is_clients = CLIENT_VARIABLES.contains(&&*name) || name == "CLAIMLOCK_FENCING_TOKENS";
+        if !name.starts_with(PREFIX) || known(&name) || is_clients {
             continue;
         }
         if is_injected_by_kubernetes(&name, &value.to_string_lossy()) {

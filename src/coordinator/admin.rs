@@ -7,7 +7,7 @@ use super::cleanup::Cleanups;
 use crate::domain::audit;
 use crate::domain::claim::{ClaimInfo, ListClaims, ResolveClaim, Resolved};
 use crate::domain::failure::Failure;
-use crate::domain::lock::{ForceReleaseLock, ForceReleased, ListLocks, LockInfo};
+use crate::domain::lock::{ForceReleaseLock, ForceReleased, ListLocks, LockInfo, WaiterInfo};
 use crate::domain::name::{ClaimId, LockId};
 use crate::domain::page::Page;
 use crate::domain::uncertain::{Action, Change, Condition, Inspected};
@@ -101,6 +101,15 @@ impl Coordinator {
     /// Returns the lock, unless it is free.
     pub async fn get_lock(&self, id: LockId, limit: Instant) -> Result<Option<LockInfo>, Failure> {
         self.locks.get_lock(&id, limit).await
+    }
+
+    /// Returns the front of a lock's queue.
+    pub(crate) async fn list_waiters(
+        &self,
+        id: LockId,
+        limit: Instant,
+    ) -> Result<Vec<WaiterInfo>, Failure> {
+        self.locks.list_waiters(&id, limit).await
     }
 
     /// Returns a page of taken locks.

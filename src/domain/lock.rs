@@ -168,6 +168,23 @@ pub struct LockInfo {
     pub free_in: Duration,
 }
 
+/// A request in a lock's queue.
+#[derive(Debug)]
+pub(crate) struct WaiterInfo {
+    pub(crate) holder: String,
+    pub(crate) mode: LockMode,
+    pub(crate) waiting_for: Duration,
+}
+
+/// A request for a lock's exclusive holder.
+#[derive(Debug)]
+pub(crate) struct WatchLock {
+    pub(crate) id: LockId,
+    /// 0 for no holder.
+    pub(crate) known_fencing_token: i64,
+    pub(crate) wait: Duration,
+}
+
 /// Lists locks, a page at a time.
 #[derive(Clone, Debug)]
 pub struct ListLocks {

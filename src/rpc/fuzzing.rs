@@ -69,7 +69,7 @@ pub fn request(data: &[u8]) {
     bounded::<PipelineRequest>("CoordinationService/Pipeline", bytes);
     bounded::<ResolveClaimRequest>("AdminService/ResolveClaim", bytes);
     bounded::<ResolveInspectedClaimRequest>("AdminService/ResolveInspectedClaim", bytes);
-    match which % 18 {
+    match which % 19 {
         0 => {
             let claim = |message| convert::claims::claim(message, limits);
             if let Some(parsed_once) = parsed::<ClaimRequest, _>(bytes, claim) {
@@ -124,9 +124,10 @@ pub fn request(data: &[u8]) {
         16 => drop(parsed(bytes, |message| {
             convert::inspected::list(message, &Permit::everything())
         })),
-        _ => drop(parsed(bytes, |message| {
+        17 => drop(parsed(bytes, |message| {
             convert::inspected::change(message, limits)
         })),
+        _ => drop(parsed(bytes, |m| convert::locks::watch(m, limits))),
     }
 }
 

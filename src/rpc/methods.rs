@@ -4,6 +4,7 @@
 //! table with the served descriptors. Metric labels and span names come from those descriptors.
 
 use super::proto;
+use crate::access::Caller;
 use crate::domain::permit::Role;
 
 /// What the connection and the middleware know about a method before its messages are decoded.
@@ -37,7 +38,8 @@ pub(super) enum Quota {
 
 /// A unary request, with the columns of its row.
 pub(super) trait Policy {
-    fn role(&self) -> Role;
+    /// The role that this caller needs.
+    fn role(&self, caller: &Caller) -> Role;
     fn priority(&self) -> Priority;
     fn quota(&self) -> Quota;
     fn tenant(&mut self) -> &mut String;
@@ -46,7 +48,7 @@ pub(super) trait Policy {
 /// Defines [`Method::at`], and [`Policy`] for each request. `$request` names it in the columns.
 macro_rules! methods {
     (
-        |$request:ident|
+        |$request:ident, $caller:ident|
         $($service:literal {
             $($name:ident($message:ident): $role:expr, $priority:ident, $quota:expr;)*
         })*
@@ -69,7 +71,7 @@ macro_rules! methods {
         $($(
             #[allow(unused_variables, reason = "most columns are constant")]
             impl Policy for proto::$message {
-                fn role(&self) -> Role {
+                fn role(&self, $caller: &Caller) -> Role {
                     let $request = self;
                     $role
                 }
@@ -92,7 +94,7 @@ macro_rules! methods {
 }
 
 methods! {
-    |request|
+    |request, caller|
     "claimlock.v1.CoordinationService" {
         Claim(ClaimRequest): Role::Claim, Normal, work(request.wait);
         RenewClaim(RenewClaimRequest): Role::Claim, High, Quota::Exempt;
@@ -101,6 +103,9 @@ methods! {
         AcquireLock(AcquireLockRequest): Role::Lock, Normal, work(request.wait);
         RenewLock(RenewLockRequest): Role::Lock, High, Quota::Exempt;
         ReleaseLock(ReleaseLockRequest): Role::Lock, High, Quota::Exempt;
+        WatchLock(WatchLockRequest):
+            if caller.permit().has(Role::Read).is_ok() { Role::Read } else { Role::Lock }, Normal,
+            if waits(request.wait) { work(request.wait) } else { Quota::Read };
     }
     "claimlock.v1.AdminService" {
         GetClaim(GetClaimRequest): Role::Read, Normal, Quota::Read;
@@ -112,6 +117,7 @@ methods! {
         ResolveInspectedClaim(ResolveInspectedClaimRequest): Role::Resolve, Normal, Quota::Exempt;
         GetLock(GetLockRequest): Role::Read, Normal, Quota::Read;
         ListLocks(ListLocksRequest): Role::Read, Normal, list(request.all_tenants);
+        ListLockWaiters(ListLockWaitersRequest): Role::Read, Normal, Quota::Read;
         ForceReleaseLock(ForceReleaseLockRequest): Role::Admin, Normal, Quota::Exempt;
     }
     // A Pipeline message follows its unary row, and a KeepAlive message needs its `lease_role`.

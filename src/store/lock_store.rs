@@ -7,8 +7,8 @@ use super::{
 use crate::domain::failure::Failure;
 use crate::domain::lease::{LeaseName, RenewOutcome};
 use crate::domain::lock::{
-    AcquireLock, ForceReleaseLock, ForceReleased, ListLocks, LockInfo, ReleaseLock, ReleaseOutcome,
-    RenewLock,
+    AcquireLock, ForceReleaseLock, ForceReleased, HolderInfo, ListLocks, LockInfo, ReleaseLock,
+    ReleaseOutcome, RenewLock, WaiterInfo,
 };
 use crate::domain::name::LockId;
 use crate::domain::page::Page;
@@ -68,6 +68,8 @@ impl LockStore {
         fn renew_lock(renewal: &RenewLock, stream: Option<StreamRequest>) -> RenewOutcome;
         fn release_lock(release: &ReleaseLock) -> ReleaseOutcome;
         fn get_lock(id: &LockId) -> Option<LockInfo>;
+        fn exclusive_holder(id: &LockId) -> Option<HolderInfo>;
+        fn list_waiters(id: &LockId) -> Vec<WaiterInfo>;
         fn list_locks(list: &ListLocks) -> Page<LockInfo>;
         fn force_release_lock(request: &ForceReleaseLock) -> ForceReleased;
     }

@@ -393,21 +393,23 @@ pub(super) fn tokens(mut fields: Fields) -> Result<Vec<LockToken>, Failure> {
     Ok(tokens)
 }
 
+pub(super) fn mode(fields: &mut Fields) -> Result<LockMode, Failure> {
+    match fields.text()?.as_str() {
+        "EXCLUSIVE" => Ok(LockMode::Exclusive),
+        "SHARED" => Ok(LockMode::Shared),
+        other => Err(internal_error(format!(
+            "unknown lock mode in script reply: {other}"
+        ))),
+    }
+}
+
 pub(super) fn holders(reply: &mut Reply) -> Result<Vec<HolderInfo>, Failure> {
     let mut fields = reply.fields().nested()?;
     let mut holders = Vec::new();
     while !fields.is_empty() {
         let holder = fields.text()?;
         let fencing_token = fields.integer()?;
-        let mode = match fields.text()?.as_str() {
-            "EXCLUSIVE" => LockMode::Exclusive,
-            "SHARED" => LockMode::Shared,
-            other => {
-                return Err(internal_error(format!(
-                    "unknown lock mode in script reply: {other}"
-                )));
-            }
-        };
+        let mode = mode(&mut fields)?;
         let acquired_at = fields.integer()?;
         let lease_end = fields.integer()?;
         holders.push(HolderInfo {

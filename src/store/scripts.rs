@@ -36,7 +36,8 @@ impl Lua {
     }
 
     /// Whether the reply waits for replica acknowledgements. The ledger's cache and the index of open
-    /// claims do not need them, and `watch_claim` only decides when a waiter retries.
+    /// claims do not need them, `watch_claim` only decides when a waiter retries, and the views of a
+    /// lock grant nothing.
     pub(super) fn needs_acks(&self) -> bool {
         use ScriptId::*;
         let exempt = [
@@ -46,6 +47,8 @@ impl Lua {
             WATCH_CLAIM,
             INDEX_CLAIM,
             READ_INDEX,
+            WATCH_LOCK,
+            LIST_WAITERS,
         ];
         exempt.iter().all(|id| *id as usize != self.index)
     }
@@ -116,11 +119,14 @@ scripts! {
     RELEASE_LOCK: LOCKS / "release_lock" + fast, Safe;
     UNDO_LOCK: LOCKS / "undo_lock", Safe;
     GET_LOCK: LOCKS / "get_lock", Safe;
+    WATCH_LOCK: LOCKS / "watch_lock", Safe;
+    LIST_WAITERS: LOCKS / "list_waiters", Safe;
     FORCE_RELEASE_LOCK: LOCKS / "force_release_lock", Unsafe;
     QUORUM_RESERVE: QUORUM / "quorum_reserve" + fast, Safe;
     QUORUM_COMMIT: QUORUM / "quorum_commit" + fast, Safe;
     QUORUM_UNDO: QUORUM / "quorum_undo", Safe;
     QUORUM_WAIT: QUORUM / "quorum_wait", Safe;
+    QUORUM_WAITERS: QUORUM / "quorum_waiters", Safe;
     QUORUM_LEASE: QUORUM / "quorum_lease", Safe;
     QUORUM_RELEASE: QUORUM / "quorum_release" + fast, Safe;
     QUORUM_MEMBER: MEMBER / "quorum_member", Safe;

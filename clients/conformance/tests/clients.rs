@@ -7,6 +7,8 @@
 #[path = "../../../tests/compat/v1/rust_v1.rs"]
 mod rust_v1;
 
+#[path = "clients/election.rs"]
+mod election;
 #[path = "clients/languages.rs"]
 mod languages;
 #[path = "clients/verify.rs"]
@@ -148,6 +150,12 @@ fn across_languages() -> Vec<Trial> {
             .collect()
     };
     vec![
+        Trial::test("languages::stress_election", move || {
+            let names = ["rust", "typescript", "python-async", "go", "java"];
+            let test = election::survives_faults(programs("calls", &names));
+            tokio::runtime::Runtime::new()?.block_on(test);
+            Ok(())
+        }),
         with_server("languages::share_http_keys", async move |server| {
             let services = programs(
                 "http",

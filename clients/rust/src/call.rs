@@ -48,7 +48,7 @@ macro_rules! calls {
                     };
                     // Admin calls have no token, so repeating a slow one could hit the next holder.
                     let has_token = stringify!($service) == "CoordinationServiceClient";
-                    let may_grant = !stringify!($($wait)?).is_empty();
+                    let may_grant = matches!(stringify!($method), "claim" | "acquire_lock");
                     self.call(waits, has_token, may_grant, request, set_wait, |deadline, request| async move {
                         let _wait = Duration::ZERO $(+ time::from_wire(request.$wait))?;
                         $(let started = Instant::now();
@@ -93,6 +93,8 @@ calls! {
     renew_lock(RenewLockRequest) -> RenewLockResponse at CoordinationServiceClient or RenewLock;
     /// Releases a lock.
     release_lock(ReleaseLockRequest) -> ReleaseLockResponse at CoordinationServiceClient or ReleaseLock;
+    /// Returns a lock's exclusive holder, optionally waiting for it to change.
+    watch_lock(WatchLockRequest) -> WatchLockResponse at CoordinationServiceClient + wait;
     /// Inspects a claim (admin API).
     get_claim(GetClaimRequest) -> GetClaimResponse at AdminServiceClient;
     /// Lists one page of claims (admin API).
@@ -109,6 +111,8 @@ calls! {
     get_lock(GetLockRequest) -> GetLockResponse at AdminServiceClient;
     /// Lists one page of locks (admin API).
     list_locks(ListLocksRequest) -> ListLocksResponse at AdminServiceClient;
+    /// Lists the first waiters of a lock (admin API).
+    list_lock_waiters(ListLockWaitersRequest) -> ListLockWaitersResponse at AdminServiceClient;
     /// Forcibly releases a lock (admin API).
     force_release_lock(ForceReleaseLockRequest) -> ForceReleaseLockResponse at AdminServiceClient;
 }
@@ -196,7 +200,11 @@ impl Client {
             match result {
                 Ok(response) => return Ok(response),
                 Err(mut failure) if failure.is_retryable() => {
-                    if failure.kind == FailureKind::Unavailable && failure.is_from_server() {
+                    let is_expected = self.waits_through_outages || failure.reason == "DRAINING";
+                    if failure.kind == FailureKind::Unavailable
+                        && failure.is_from_server()
+                        && is_expected
+                    {
                         let delay = failure.retry_after.unwrap_or_default();
                         retries.record_contact(time::later(Instant::now(), delay));
                     }

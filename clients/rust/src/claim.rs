@@ -69,6 +69,9 @@ impl Client {
         mut on_wait: impl FnMut(&proto::InFlight) + Send,
     ) -> Result<Attempt, Failure> {
         let mut message = request.message.clone();
+        if message.holder.is_empty() {
+            message.holder = crate::internal::default_holder();
+        }
         let is_generated_token = message.claim_token.is_empty();
         if is_generated_token {
             message.claim_token = crate::new_token();

@@ -18,6 +18,8 @@ pub struct Client {
     pub(crate) shared: Arc<Shared>,
     pub(crate) call_timeout: Duration,
     pub(crate) sheds_load: bool,
+    /// Whether a waiting call keeps retrying, beyond the call timeout, while the store is unavailable.
+    pub(crate) waits_through_outages: bool,
     /// Overrides [`Settings::traceparent`] in unary calls.
     pub(crate) traceparent: Option<MetadataValue<Ascii>>,
 }
@@ -122,6 +124,7 @@ impl Client {
             }),
             call_timeout: settings.call_timeout,
             sheds_load: true,
+            waits_through_outages: true,
             traceparent: None,
         })
     }

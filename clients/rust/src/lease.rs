@@ -93,7 +93,7 @@ async fn lost(mut state: watch::Receiver<LeaseState>, is_held: impl Fn() -> bool
 /// Keeps a lease renewed until dropped, and reports its loss.
 pub(crate) struct RenewalHandle {
     state: watch::Receiver<LeaseState>,
-    stop: CancellationToken,
+    pub(crate) stop: CancellationToken,
     stream_lease: Option<Arc<StreamLease>>,
 }
 

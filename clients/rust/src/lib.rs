@@ -57,6 +57,7 @@ mod claim;
 mod client;
 mod connection;
 mod credential;
+mod election;
 mod failure;
 mod idempotent;
 #[doc(hidden)]
@@ -68,6 +69,7 @@ mod lease;
 mod lease_events;
 mod limiter;
 mod lock;
+mod lock_group;
 #[cfg(feature = "tower")]
 pub mod middleware;
 mod pending_grant;
@@ -83,10 +85,12 @@ pub use call::Health;
 pub use claim::{Attempt, Claim, Effect};
 pub use client::Client;
 pub use connection::Connection;
+pub use election::{LeadError, Observer};
 pub use failure::{Failure, FailureKind};
 pub use idempotent::{Idempotency, IdempotentError, WorkError};
 pub use lease_events::{Loss, LossReason};
 pub use lock::{Acquisition, HeldLock, Lock, LockError, Mode};
+pub use lock_group::{GroupError, LockGroup};
 pub use request::{Completion, Policy, Request, Response};
 pub use settings::{BadSettings, Settings};
 pub use time::to_wire as wire;
@@ -122,6 +126,10 @@ mod tests {
         is_send(client.with_lock(&Lock::new("resource"), async |lock| {
             tokio::task::yield_now().await;
             (text.len(), lock.fencing_token())
+        }));
+        is_send(client.lead(&Lock::new("election"), async |term| {
+            tokio::task::yield_now().await;
+            Ok::<_, Failure>((text.len(), term))
         }));
         is_send(client.health());
     }

@@ -12,6 +12,7 @@ use crate::{Client, time};
 use std::fmt;
 use std::time::Duration;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 /// The lock mode.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -27,7 +28,7 @@ pub enum Mode {
 #[derive(Clone, Debug, Default)]
 #[must_use]
 pub struct Lock {
-    message: proto::AcquireLockRequest,
+    pub(crate) message: proto::AcquireLockRequest,
     wait: Duration,
     end_on_close: bool,
 }
@@ -53,7 +54,7 @@ impl Lock {
         self
     }
 
-    /// Sets a human-readable holder name, such as a host or pod.
+    /// Sets a human-readable holder name. The default is the hostname and process ID.
     pub fn holder(mut self, holder: impl Into<String>) -> Self {
         self.message.holder = holder.into();
         self
@@ -111,6 +112,16 @@ impl Lock {
     pub fn end_on_close(mut self, end_on_close: bool) -> Self {
         self.end_on_close = end_on_close;
         self
+    }
+
+    /// Rejects the options that conflict with an election or a group, which `user` names.
+    pub(crate) fn check_managed(&self, user: &str) -> Result<(), Failure> {
+        let hold_at_least = time::from_wire(self.message.hold_at_least);
+        if self.message.lock_token.is_empty() && self.wait.is_zero() && hold_at_least.is_zero() {
+            return Ok(());
+        }
+        let message = format!("a lock in {user} cannot set token, wait or hold_at_least");
+        Err(tonic::Status::invalid_argument(message).into())
     }
 }
 
@@ -228,6 +239,9 @@ impl Client {
         mut on_wait: impl FnMut(&proto::LockHeld) + Send,
     ) -> Result<Acquisition, Failure> {
         let mut message = lock.message.clone();
+        if message.holder.is_empty() {
+            message.holder = crate::internal::default_holder();
+        }
         let is_generated_token = message.lock_token.is_empty();
         if is_generated_token {
             message.lock_token = crate::new_token();
@@ -364,6 +378,17 @@ impl HeldLock {
             granted,
             renewer: Some(renewer),
         }
+    }
+
+    /// Cancelling this token stops the renewals.
+    pub(crate) fn renewal_token(&self) -> Option<CancellationToken> {
+        self.renewer.as_ref().map(|renewer| renewer.stop.clone())
+    }
+
+    /// The locked resource.
+    #[must_use]
+    pub fn resource(&self) -> &str {
+        &self.message.resource
     }
 
     /// The lock token.

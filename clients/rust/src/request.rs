@@ -75,7 +75,7 @@ impl Request {
         self
     }
 
-    /// Sets a human-readable holder name, such as a host or pod.
+    /// Sets a human-readable holder name. The default is the hostname and process ID.
     pub fn holder(mut self, holder: impl Into<String>) -> Self {
         self.message.holder = holder.into();
         self

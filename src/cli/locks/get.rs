@@ -2,20 +2,24 @@
 
 use std::process::ExitCode;
 
+use claimlock_client::json;
+use claimlock_client::proto::{ListLockWaitersRequest, LockWaiter};
 use clap::{ArgMatches, Args};
 
 use super::super::connection::ConnectionArgs;
-use super::super::output::{self, Format, TableOutput};
+use super::super::humanize::{duration, text};
+use super::super::output::{self, Format, TableOutput, note};
+use super::super::table::Table;
 use super::super::{Error, exit};
-use super::{details, fetch, to_json};
+use super::{details, fetch, mode, to_json};
 
 const HELP: &str = concat!(
     "\
 Examples:
-  Show the holders and their remaining leases:
+  Show the holders, their remaining leases and the first 100 waiters:
     claimlock locks get nightly-report
 
-JSON output is the LockInfo message.
+JSON output is the LockInfo message. With --waiters, it is the ListLockWaitersResponse message.
 
 ",
     exit::codes!(
@@ -26,12 +30,16 @@ JSON output is the LockInfo message.
     )
 );
 
-/// Show a lock and its holders
+/// Show a lock, its holders and its waiters
 #[derive(Args)]
 #[command(after_help = HELP)]
 pub(super) struct Get {
     /// The locked resource
     name: String,
+
+    /// Show only the waiters
+    #[arg(long)]
+    waiters: bool,
 
     #[command(flatten)]
     output: TableOutput,
@@ -44,10 +52,36 @@ impl Get {
     pub(super) async fn run(self, matches: &ArgMatches) -> Result<ExitCode, Error> {
         let client = self.connection.client(matches)?;
         let lock = fetch(&client, &self.name).await?;
-        match self.output.format {
-            Format::Json => output::line(&to_json(&lock).to_string())?,
-            Format::Table => output::write(details(&lock).as_bytes())?,
-        }
+        let queue = client.list_lock_waiters(ListLockWaitersRequest {
+            resource: self.name,
+            ..Default::default()
+        });
+        let text = match (self.output.format, self.waiters) {
+            (Format::Json, false) => format!("{}\n", to_json(&lock)),
+            (Format::Json, true) => {
+                json::to_value("ListLockWaitersResponse", &queue.await?).to_string() + "\n"
+            }
+            (Format::Table, true) => table(&queue.await?.waiters),
+            (Format::Table, false) if lock.queue_length == 0 => details(&lock),
+            (Format::Table, false) => match queue.await {
+                Ok(queue) => format!("{}\n{}", details(&lock), table(&queue.waiters)),
+                // An older server has only the count.
+                Err(failure) => {
+                    note(format_args!("cannot list the waiters: {failure}"));
+                    details(&lock)
+                }
+            },
+        };
+        output::write(text.as_bytes())?;
         Ok(ExitCode::SUCCESS)
     }
+}
+
+fn table(waiters: &[LockWaiter]) -> String {
+    let row = |(position, waiter): (u32, &LockWaiter)| {
+        let (mode, age) = (mode(waiter.mode()).into(), duration(waiter.waiting_for));
+        vec![position.to_string(), mode, age, text(&waiter.holder)]
+    };
+    let rows = Vec::from_iter((1..).zip(waiters).map(row));
+    Table::new(vec!["POSITION", "MODE", "WAITING FOR", "WAITER"]).page(&rows)
 }

@@ -82,7 +82,7 @@ fn row(lock: &LockInfo) -> Vec<String> {
     vec![
         text(&lock.resource),
         text(&lock.tenant),
-        first.map_or(NONE, mode).to_owned(),
+        first.map_or(NONE, |holder| mode(holder.mode())).to_owned(),
         lock.queue_length.to_string(),
         first.map_or_else(none, |first| duration(first.lease_left)),
         first.map_or_else(none, |first| duration(first.held_for)),

@@ -11,9 +11,10 @@ use crate::rpc::proto::admin_service_server::AdminService;
 use crate::rpc::proto::{
     ForceReleaseLockRequest, ForceReleaseLockResponse, GetClaimRequest, GetClaimResponse,
     GetLockRequest, GetLockResponse, InspectClaimRequest, InspectClaimResponse, ListClaimsRequest,
-    ListClaimsResponse, ListLocksRequest, ListLocksResponse, ListUncertainClaimsRequest,
-    ListUncertainClaimsResponse, ResolveClaimRequest, ResolveClaimResponse,
-    ResolveInspectedClaimRequest, ResolveInspectedClaimResponse,
+    ListClaimsResponse, ListLockWaitersRequest, ListLockWaitersResponse, ListLocksRequest,
+    ListLocksResponse, ListUncertainClaimsRequest, ListUncertainClaimsResponse,
+    ResolveClaimRequest, ResolveClaimResponse, ResolveInspectedClaimRequest,
+    ResolveInspectedClaimResponse,
 };
 use crate::rpc::status;
 use std::time::Duration;
@@ -151,6 +152,17 @@ impl AdminService for Admin {
         let id = convert::admin::lock_id(request);
         let result = async { self.0.get_lock(id?, limit.at).await };
         limit.respond(result.await.map(convert::admin::get_lock_response))
+    }
+
+    async fn list_lock_waiters(
+        &self,
+        request: Request<ListLockWaitersRequest>,
+    ) -> Result<Response<ListLockWaitersResponse>, Status> {
+        let limit = time_limit(&request, self.0.lock_timeout());
+        let (ListLockWaitersRequest { tenant, resource }, _quota_guard) = self.admit(request)?;
+        let id = convert::admin::lock_id(GetLockRequest { tenant, resource });
+        let result = async { self.0.list_waiters(id?, limit.at).await };
+        limit.respond(result.await.map(convert::locks::waiters_response))
     }
 
     async fn list_locks(

@@ -12,7 +12,7 @@ use crate::rpc::proto::{
     AbandonRequest, AbandonResponse, AcquireLockRequest, AcquireLockResponse, ClaimRequest,
     ClaimResponse, CompleteRequest, CompleteResponse, KeepAliveRequest, PipelineRequest,
     ReleaseLockRequest, ReleaseLockResponse, RenewClaimRequest, RenewClaimResponse,
-    RenewLockRequest, RenewLockResponse,
+    RenewLockRequest, RenewLockResponse, WatchLockRequest, WatchLockResponse,
 };
 use crate::rpc::{codec, status};
 use prost::Message as _;
@@ -105,6 +105,13 @@ impl CoordinationService for Coordination {
         &self,
         request: Request<ReleaseLockRequest>,
     ) -> Result<Response<ReleaseLockResponse>, Status> {
+        self.handle(request).await
+    }
+
+    async fn watch_lock(
+        &self,
+        request: Request<WatchLockRequest>,
+    ) -> Result<Response<WatchLockResponse>, Status> {
         self.handle(request).await
     }
 

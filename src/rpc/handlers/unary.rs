@@ -14,7 +14,8 @@ use crate::rpc::middleware::authorization::admit;
 use crate::rpc::proto::{
     AbandonRequest, AbandonResponse, AcquireLockRequest, AcquireLockResponse, ClaimRequest,
     ClaimResponse, CompleteRequest, CompleteResponse, ReleaseLockRequest, ReleaseLockResponse,
-    RenewClaimRequest, RenewClaimResponse, RenewLockRequest, RenewLockResponse,
+    RenewClaimRequest, RenewClaimResponse, RenewLockRequest, RenewLockResponse, WatchLockRequest,
+    WatchLockResponse,
 };
 use crate::rpc::rotation::CallRotation;
 use crate::rpc::{expansion::header_memory, pacing, status};
@@ -291,5 +292,24 @@ impl UnaryRequest for ReleaseLockRequest {
         let release = limit.map_failure(convert::locks::release(take(self)))?;
         let result = coordinator.release_lock(release, limit.at).await;
         without_grant(limit, result.map(convert::locks::release_response))
+    }
+}
+
+impl UnaryRequest for WatchLockRequest {
+    type Response = WatchLockResponse;
+
+    async fn execute(
+        &mut self,
+        coordinator: &Coordinator,
+        context: &CallContext,
+    ) -> UnaryResult<WatchLockResponse> {
+        let limit = context.limit_with_wait(coordinator.lock_timeout(), self.wait);
+        let interrupt = context.interrupt(self.wait);
+        let time = context.call_time(limit, interrupt.as_ref());
+        let watch = limit.map_failure(convert::locks::watch(take(self), coordinator.limits()))?;
+        let pending = pin!(coordinator.watch_lock(watch, time));
+        let holder = limit.map_failure(context.run_interruptible(interrupt, pending).await)?;
+        let holder = holder.map(convert::locks::to_holder);
+        Ok((WatchLockResponse { holder }, None))
     }
 }

@@ -26,7 +26,7 @@ pub(in crate::rpc) fn admit(
     quotas: &Quotas,
     request: &mut impl Policy,
 ) -> Result<Option<QuotaGuard>, Failure> {
-    let (role, quota, tenant) = (request.role(), request.quota(), request.tenant());
+    let (role, quota, tenant) = (request.role(caller), request.quota(), request.tenant());
     if quota == Quota::ReadAll && tenant.is_empty() {
         caller.has(role)?;
         // A credential that covers several tenants is charged itself.

@@ -123,7 +123,7 @@ impl Quorum {
     }
 
     /// A queue position: the time on the first Redis clock that is known, which instances share.
-    fn ticket(&self, at: Instant) -> i64 {
+    pub(super) fn ticket(&self, at: Instant) -> i64 {
         let stores = std::iter::once(&self.main).chain(self.members.iter().map(|m| &m.store));
         let mut stamps = stores.map(|store| store.stamp(at));
         stamps.find(|stamp| *stamp > 0).unwrap_or(1)
@@ -170,7 +170,8 @@ impl Acquisition<'_> {
                 .number(number)
                 .arg(self.policy.name())
                 .number(self.ticket)
-                .number(u8::from(matches!(self.policy, QueuePolicy::Join(None))));
+                .number(u8::from(matches!(self.policy, QueuePolicy::Join(None))))
+                .arg(self.request.holder.as_str());
         });
         let mut round = quorum.round(reserve, self.deadline);
         let is_decided = |votes: &[Vote]| {

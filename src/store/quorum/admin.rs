@@ -2,18 +2,24 @@
 
 use super::Quorum;
 use super::leases::lease_call;
-use super::vote::{Grant, Vote, count};
+use super::round::Call;
+use super::vote::{Grant, Vote, agreed, count};
 use crate::domain::failure::Failure;
 use crate::domain::lease::LossReason;
-use crate::domain::lock::{ForceReleaseLock, ForceReleased, ListLocks, LockInfo, ReleaseOutcome};
+use crate::domain::lock::{
+    ForceReleaseLock, ForceReleased, HolderInfo, ListLocks, LockInfo, ReleaseOutcome, WaiterInfo,
+};
 use crate::domain::name::LockId;
 use crate::domain::page::{Page, Position};
-use crate::store::{keys, unavailable};
-use futures_util::future::try_join_all;
+use crate::store::lock_views::{WAITERS_SHOWN, waiters};
+use crate::store::{keys, scripts, unavailable};
+use futures_util::future::{select_ok, try_join_all};
 use std::time::{Duration, Instant};
 
 /// Marks the entry of `Position::found` that holds a [`Progress`].
 const PROGRESS_PREFIX: char = '#';
+/// The delay before another read if the members disagree, as they do during a handover.
+const REREAD_DELAY: Duration = Duration::from_millis(20);
 
 /// How far a listing has come. Every lock is on a majority, so scanning any majority finds it.
 #[derive(Default)]
@@ -55,6 +61,55 @@ impl Quorum {
         deadline: Instant,
     ) -> Result<Option<LockInfo>, Failure> {
         Ok(self.info(id, &self.read(id, deadline).await?))
+    }
+
+    /// Reports a holder or a vacancy only if a majority agrees on it.
+    pub(in crate::store) async fn exclusive_holder(
+        &self,
+        id: &LockId,
+        deadline: Instant,
+    ) -> Result<Option<HolderInfo>, Failure> {
+        let decide = |votes: &[Vote]| {
+            let grants = votes.iter().filter_map(|vote| vote.grant.as_ref());
+            let valid = grants.filter(|grant| !grant.lease_left.is_zero());
+            let is_vacant = votes.len() - valid.clone().count() >= self.majority();
+            let holder = agreed(valid, self.majority()).map(Grant::info);
+            (is_vacant || holder.is_some()).then_some(holder)
+        };
+        loop {
+            let mut round = self.round(lease_call(id, "", "read", 0), deadline);
+            round
+                .collect_briefly(|votes| decide(votes).is_some())
+                .await?;
+            match decide(&round.votes) {
+                Some(holder) => return Ok(holder),
+                None if Instant::now() + REREAD_DELAY * 2 > deadline => {
+                    return Err(round.no_majority());
+                }
+                None => tokio::time::sleep(REREAD_DELAY).await,
+            }
+        }
+    }
+
+    /// Reads the first voting member that responds, because heartbeats copy the queue to all.
+    pub(in crate::store) async fn list_waiters(
+        &self,
+        id: &LockId,
+        deadline: Instant,
+    ) -> Result<Vec<WaiterInfo>, Failure> {
+        let call = Call::new(&scripts::QUORUM_WAITERS, id, "", |call| {
+            call.number(WAITERS_SHOWN);
+        });
+        let voters = (0..self.members.len()).filter(|index| self.members[*index].is_voting());
+        let reads =
+            Vec::from_iter(voters.map(|index| Box::pin(self.run_on(index, &call, deadline))));
+        if reads.len() < self.majority() {
+            return Err(unavailable("no majority in the lock quorum"));
+        }
+        let (mut reply, _) = select_ok(reads).await?;
+        // Tickets are not on the member's clock.
+        reply.now = self.ticket(Instant::now());
+        waiters(reply)
     }
 
     pub(in crate::store) async fn list_locks(

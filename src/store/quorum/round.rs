@@ -9,6 +9,7 @@ use crate::domain::failure::Failure;
 use crate::domain::name::LockId;
 use crate::store::arguments::Arguments;
 use crate::store::keys::{self, Keys};
+use crate::store::reply::Reply;
 use crate::store::scripts::{self, Lua};
 use crate::store::{StreamRequest, unavailable};
 use futures_util::future::{BoxFuture, join_all};
@@ -120,18 +121,28 @@ impl Quorum {
     ) -> BoxFuture<'static, Response> {
         let quorum = self.clone();
         Box::pin(async move {
-            let member = &quorum.members[index];
-            let (store, keys) = (&member.store, &call.keys);
-            let reply = store.run_on_server(call.script, keys, deadline, |packed, server| {
-                packed
-                    .arg(server.run_id().unwrap_or_default())
-                    .arg(&member.settings_digest)
-                    .arg(store.instance_id.as_str())
-                    .arg(store.owner_stamped_by(&quorum.main, call.stream, &server.clock))
-                    .extend(&call.arguments);
-            });
-            (index, reply.await.and_then(|r| Vote::parse(index, r)))
+            let reply = quorum.run_on(index, &call, deadline).await;
+            (index, reply.and_then(|reply| Vote::parse(index, reply)))
         })
+    }
+
+    pub(super) async fn run_on(
+        &self,
+        index: usize,
+        call: &Call,
+        deadline: Instant,
+    ) -> Result<Reply, Failure> {
+        let member = &self.members[index];
+        let (store, keys) = (&member.store, &call.keys);
+        let reply = store.run_on_server(call.script, keys, deadline, |packed, server| {
+            packed
+                .arg(server.run_id().unwrap_or_default())
+                .arg(&member.settings_digest)
+                .arg(store.instance_id.as_str())
+                .arg(store.owner_stamped_by(&self.main, call.stream, &server.clock))
+                .extend(&call.arguments);
+        });
+        reply.await
     }
 }
 

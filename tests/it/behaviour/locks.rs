@@ -7,6 +7,7 @@ mod leases;
 mod shared;
 mod spent_tokens;
 mod transitions;
+mod watch;
 
 use crate::support::builders::*;
 use crate::support::outcome::assert_about;

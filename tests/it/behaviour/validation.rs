@@ -152,7 +152,7 @@ async fn invalid_values(f: &mut Fixture) {
 
         // The valid request does change something. ResolveInspectedClaim's etag matches no claim.
         rpc.send(&clients).await.unwrap();
-        if rpc.role != "read" && rpc.method != "ResolveInspectedClaim" {
+        if !rpc.role.contains("read") && rpc.method != "ResolveInspectedClaim" {
             assert_ne!(f.redis.dump().await, before, "{}", rpc.method);
         }
     }

@@ -4,6 +4,7 @@ mod bench;
 mod claims;
 mod connection;
 mod environment;
+mod lead;
 mod lock;
 mod lock_lost;
 mod locks;

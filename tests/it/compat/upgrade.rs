@@ -153,6 +153,13 @@ async fn waiters_share_a_fifo_queue() {
                 }));
                 wait_for_queue(servers[0], "queued", position).await;
             }
+            let request = claimlock_client::proto::ListLockWaitersRequest {
+                resource: "queued".into(),
+                ..Default::default()
+            };
+            let listed = client(servers[1]).list_lock_waiters(request).await.unwrap();
+            let named = Vec::from_iter(listed.waiters.iter().map(|w| !w.holder.is_empty()));
+            assert_eq!(named, [true, false].repeat(5));
         };
         client(servers[0])
             .with_lock(&lock(), enqueue)
@@ -240,10 +247,12 @@ fn released_script(family: &str, name: &str) -> String {
     claimlock::store::in_bunches(&script)
 }
 
-/// A current script, without the index of open claims and the record's mark for a late call.
+/// A current script, without the index of open claims, the mark for a late call and the waiter's name.
 fn without_additions(family: &str, name: &str) -> String {
     let script = crate::support::scripts::assemble(family, name);
     let script = script.replace("redis.pcall('ZADD',", "select(1,");
+    let script = script.replace("max_holders, ARGV[6]}", "max_holders}");
+    let script = script.replace("mode, 0, holder}", "mode, 0}");
     script.replace("r[LEDGER], r[LATE_CALL] =", "local _ =")
 }
 

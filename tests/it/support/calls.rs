@@ -133,6 +133,7 @@ rpcs! {
     "AcquireLock", "lock", coordination.acquire_lock(AcquireLockRequest = acquire(RESOURCE, "a"));
     "RenewLock", "lock", coordination.renew_lock(RenewLockRequest = renew_lock(RESOURCE, "a"));
     "ReleaseLock", "lock", coordination.release_lock(ReleaseLockRequest = release(RESOURCE, "a"));
+    "WatchLock", "lock or read", coordination.watch_lock(WatchLockRequest = watch_lock(RESOURCE, 0, Duration::ZERO));
     "GetClaim", "read", admin.get_claim(GetClaimRequest = get_claim(KEY));
     "ListClaims", "read", admin.list_claims(ListClaimsRequest = Default::default());
     "ResolveClaim", "resolve", admin.resolve_claim(ResolveClaimRequest = resolve_claim(KEY, 1));
@@ -141,6 +142,7 @@ rpcs! {
     "ResolveInspectedClaim", "resolve", admin.resolve_inspected_claim(ResolveInspectedClaimRequest = resolve_inspected(KEY));
     "GetLock", "read", admin.get_lock(GetLockRequest = get_lock(RESOURCE));
     "ListLocks", "read", admin.list_locks(ListLocksRequest = Default::default());
+    "ListLockWaiters", "read", admin.list_lock_waiters(ListLockWaitersRequest = list_waiters(RESOURCE));
     "ForceReleaseLock", "admin", admin.force_release_lock(ForceReleaseLockRequest = force_release(RESOURCE));
 }
 
@@ -158,6 +160,22 @@ pub async fn each_call(clients: &Clients, timeout: Option<Duration>) -> Results 
     let mut rpcs = rpcs();
     rpcs.retain(|rpc| !rpc.method.contains("Inspect") && rpc.method != "ListUncertainClaims");
     call_all(clients, rpcs, timeout).await
+}
+
+pub fn watch_lock(resource: &str, known_fencing_token: i64, wait: Duration) -> WatchLockRequest {
+    WatchLockRequest {
+        resource: resource.to_owned(),
+        known_fencing_token,
+        wait: proto_duration(wait),
+        ..Default::default()
+    }
+}
+
+pub fn list_waiters(resource: &str) -> ListLockWaitersRequest {
+    ListLockWaitersRequest {
+        resource: resource.to_owned(),
+        ..Default::default()
+    }
 }
 
 pub fn get_claim(key: &str) -> GetClaimRequest {

@@ -76,6 +76,13 @@ impl Fixture {
         response.unwrap().into_inner()
     }
 
+    /// The exclusive holder's fencing token, or 0.
+    pub async fn watch_lock(&self, name: &str, known: i64, wait: Duration) -> tonic::Result<i64> {
+        let request = super::calls::watch_lock(name, known, wait);
+        let holder = self.client().watch_lock(request).await?.into_inner().holder;
+        Ok(holder.map_or(0, |holder| holder.fencing_token))
+    }
+
     pub async fn get_lock(&self, resource: &str) -> Option<LockInfo> {
         let response = self.admin().get_lock(get_lock(resource)).await;
         response.unwrap().into_inner().lock

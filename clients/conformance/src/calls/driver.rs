@@ -135,8 +135,8 @@ impl Driver {
         self.stdin = None;
     }
 
-    pub fn kill(&mut self) {
-        self.process.signal(Signal::SIGKILL);
+    pub fn signal(&self, signal: Signal) {
+        self.process.signal(signal);
     }
 
     /// Waits for the exit code, which is `None` after a signal.

@@ -244,7 +244,7 @@ impl Runner {
             self.check_requests(name, step).await?;
         } else if let Some(action) = step.driver {
             match action {
-                DriverAction::Kill => self.driver.kill(),
+                DriverAction::Kill => self.driver.signal(Signal::SIGKILL),
                 DriverAction::Eof => self.driver.close(),
             }
         } else if let Some(code) = step.exits {

@@ -651,6 +651,26 @@ pub struct CallError {
     #[prost(message, optional, tag = "4")]
     pub retry_after: ::core::option::Option<::prost_types::Duration>,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WatchLockRequest {
+    #[prost(string, tag = "1")]
+    pub tenant: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub resource: ::prost::alloc::string::String,
+    /// Responds once the exclusive holder's fencing token differs from this. 0 means no holder.
+    #[prost(int64, tag = "3")]
+    pub known_fencing_token: i64,
+    /// How long to wait for a change, after which the current state is returned. Default 0; at most
+    /// 60 s. Shortened if necessary to respond before the RPC deadline.
+    #[prost(message, optional, tag = "4")]
+    pub wait: ::core::option::Option<::prost_types::Duration>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WatchLockResponse {
+    /// Unset if there is no exclusive holder with a valid lease.
+    #[prost(message, optional, tag = "1")]
+    pub holder: ::core::option::Option<LockHolder>,
+}
 /// What happens to a claim whose lease expires. Its work may or may not have taken effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -1132,6 +1152,34 @@ pub mod coordination_service_client {
                 .insert(GrpcMethod::new("claimlock.v1.CoordinationService", "Pipeline"));
             self.inner.streaming(req, path, codec).await
         }
+        /// Returns a lock's exclusive holder, optionally waiting for it to change. Needs the lock or the
+        /// read role. The result is a routing hint, not permission to act.
+        pub async fn watch_lock(
+            &mut self,
+            request: impl tonic::IntoRequest<super::WatchLockRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::WatchLockResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/claimlock.v1.CoordinationService/WatchLock",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("claimlock.v1.CoordinationService", "WatchLock"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1433,6 +1481,29 @@ pub struct ForceReleaseLockRequest {
 pub struct ForceReleaseLockResponse {
     #[prost(int32, tag = "1")]
     pub released_holders: i32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListLockWaitersRequest {
+    #[prost(string, tag = "1")]
+    pub tenant: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub resource: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListLockWaitersResponse {
+    /// The first 100, in queue order.
+    #[prost(message, repeated, tag = "1")]
+    pub waiters: ::prost::alloc::vec::Vec<LockWaiter>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LockWaiter {
+    /// Empty if the request named no holder, or waits on an older server.
+    #[prost(string, tag = "1")]
+    pub holder: ::prost::alloc::string::String,
+    #[prost(enumeration = "LockMode", tag = "2")]
+    pub mode: i32,
+    #[prost(message, optional, tag = "3")]
+    pub waiting_for: ::core::option::Option<::prost_types::Duration>,
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -1816,6 +1887,30 @@ pub mod admin_service_client {
                 .insert(
                     GrpcMethod::new("claimlock.v1.AdminService", "ForceReleaseLock"),
                 );
+            self.inner.unary(req, path, codec).await
+        }
+        pub async fn list_lock_waiters(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListLockWaitersRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListLockWaitersResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/claimlock.v1.AdminService/ListLockWaiters",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("claimlock.v1.AdminService", "ListLockWaiters"));
             self.inner.unary(req, path, codec).await
         }
     }

@@ -3,15 +3,17 @@
 use super::{
     optional, parse_enum, proto, renewed_or_lost, to_duration, to_lost, within_quota, zero_if_unset,
 };
-use crate::domain::duration::{HoldAtLeast, LockDelay, LockLease, LockWait};
+use crate::domain::duration::{ClaimWait, HoldAtLeast, LockDelay, LockLease, LockWait};
 use crate::domain::failure::{Failure, InvalidValue, Violations};
 use crate::domain::lease::RenewOutcome;
 use crate::domain::limits::Limits;
 use crate::domain::lock::{
     AcquireLock, AcquireOutcome, HolderInfo, LockMode, ReleaseLock, ReleaseOutcome, RenewLock,
+    WaiterInfo, WatchLock,
 };
 use crate::domain::name::{Holder, LockId, Resource, Tenant};
 use crate::domain::token::LockToken;
+use std::time::Duration;
 
 /// Maximum holders of a semaphore.
 const MAX_HOLDERS: i32 = 10_000;
@@ -117,15 +119,18 @@ pub(super) fn to_i32(count: u32) -> i32 {
     i32::try_from(count).unwrap_or(i32::MAX)
 }
 
-pub(super) fn to_holder(holder: HolderInfo) -> proto::LockHolder {
-    let mode = match holder.mode {
-        LockMode::Exclusive => proto::LockMode::Exclusive,
-        LockMode::Shared => proto::LockMode::Shared,
-    };
+fn to_mode(mode: LockMode) -> i32 {
+    match mode {
+        LockMode::Exclusive => proto::LockMode::Exclusive.into(),
+        LockMode::Shared => proto::LockMode::Shared.into(),
+    }
+}
+
+pub(in crate::rpc) fn to_holder(holder: HolderInfo) -> proto::LockHolder {
     proto::LockHolder {
         holder: holder.holder,
         fencing_token: holder.fencing_token,
-        mode: mode.into(),
+        mode: to_mode(holder.mode),
         held_for: to_duration(holder.held_for),
         lease_left: to_duration(holder.lease_left),
     }
@@ -175,5 +180,38 @@ pub(in crate::rpc) fn release_response(outcome: ReleaseOutcome) -> proto::Releas
             }),
             ReleaseOutcome::Lost(reason) => Outcome::Lost(to_lost(reason)),
         }),
+    }
+}
+
+pub(in crate::rpc) fn watch(
+    request: proto::WatchLockRequest,
+    limits: &Limits,
+) -> Result<WatchLock, Failure> {
+    let mut violations = Violations::default();
+    let id = lock_id(&mut violations, request.tenant, request.resource);
+    let quota = limits.quotas.of(id.as_ref().map(|id| &id.tenant));
+    let wait = violations.check("wait", zero_if_unset(request.wait, ClaimWait::parse));
+    let known = Some(request.known_fencing_token).filter(|token| *token >= 0);
+    let known =
+        known.ok_or_else(|| InvalidValue::invalid("known_fencing_token must not be negative"));
+    let known = violations.check("known_fencing_token", known);
+    let parts = || {
+        Some(WatchLock {
+            id: id?,
+            known_fencing_token: known?,
+            wait: Duration::from_millis(wait?.at_most(quota.max_wait).millis().get()),
+        })
+    };
+    violations.finish(parts())
+}
+
+pub(in crate::rpc) fn waiters_response(waiters: Vec<WaiterInfo>) -> proto::ListLockWaitersResponse {
+    let to_waiter = |waiter: WaiterInfo| proto::LockWaiter {
+        holder: waiter.holder,
+        mode: to_mode(waiter.mode),
+        waiting_for: to_duration(waiter.waiting_for),
+    };
+    proto::ListLockWaitersResponse {
+        waiters: waiters.into_iter().map(to_waiter).collect(),
     }
 }

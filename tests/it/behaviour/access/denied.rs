@@ -134,11 +134,18 @@ async fn bearer_tokens(backend: Backend) {
             }
         }
     }
+    let (_, watch) = operations.iter().find(|o| o.0 == "lock or read").unwrap();
+    for (name, expected) in [("claim", WRONG_ROLE), ("other-tenants", WRONG_TENANT)] {
+        let clients = clients.with_token(token_of(name));
+        watch.assert_denied(&clients, expected).await;
+    }
     assert_eq!(f.redis.dump().await, before);
 
-    for (role, operation) in operations {
-        let result = operation.run(&clients.with_token(token_of(role))).await;
-        assert!(result.is_ok(), "{operation:?}: {result:?}");
+    for (roles, operation) in operations {
+        for role in roles.split(" or ") {
+            let result = operation.run(&clients.with_token(token_of(role))).await;
+            assert!(result.is_ok(), "{operation:?}: {result:?}");
+        }
     }
 }
 

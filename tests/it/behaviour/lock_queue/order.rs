@@ -2,10 +2,11 @@
 
 use super::{Turn, TwoInstances, outcome, process, take_turn, turns, wait, wait_for_queue};
 use crate::support::builders::*;
+use crate::support::calls::list_waiters;
 use crate::support::failures::error_details;
 use crate::support::metrics::Scrape;
 use crate::support::proxy::{Mode, Proxy, Upstream};
-use crate::support::requests::{acquire, millis, release};
+use crate::support::requests::{acquire, millis, release, to_millis};
 use crate::support::service::{Coordination, coordination, patient};
 use crate::support::{Backend, Outcome, behaviour, eventually};
 use claimlock::rpc::proto::{ListLocksRequest, LossReason};
@@ -47,6 +48,17 @@ async fn across_instances(backend: Backend) {
     for service in [&f.service, &f.second] {
         Scrape::wait_for(service, "claimlock_waiters", 15).await;
     }
+
+    let listed = eventually("every waiter to outlast a heartbeat", async || {
+        let response = f.admin().list_lock_waiters(list_waiters("r")).await;
+        let waiters = response.unwrap().into_inner().waiters;
+        (to_millis(waiters.last()?.waiting_for) > 1000).then_some(waiters)
+    });
+    let names = Vec::from_iter(listed.await.into_iter().map(|waiter| waiter.holder));
+    assert_eq!(
+        names,
+        Vec::from_iter((0..30).map(|n| format!("holder {n}")))
+    );
 
     let started = Instant::now();
     f.release("holder").await;

@@ -44,7 +44,7 @@ pub fn cases(message: &str, field: &str, receipt: &[u8]) -> Examples {
         // Any bytes, up to the size limit of a message. Invalid JSON is hashed as it is.
         ("Claim", "body" | "json_body") => good([vec![], vec![0xff, b'{']]),
         ("Claim" | "RenewClaim", "lease") => durations(MILLISECOND, HOUR),
-        ("Claim", "wait") => durations(Duration::ZERO, MINUTE),
+        ("Claim" | "WatchLock", "wait") => durations(Duration::ZERO, MINUTE),
         (_, "retention") => durations(SECOND, MAX_RETENTION),
         (_, "response_retention") => durations(NANOSECOND, MAX_RETENTION),
         (_, "on_lease_over" | "effect" | "mode") => enumeration(2),
@@ -71,7 +71,7 @@ pub fn cases(message: &str, field: &str, receipt: &[u8]) -> Examples {
         (_, "page_token") => bad(["x", "%%%", "AAAA", "zzzzzzzzzzzzzzzz", "é", "a\0b", "==", &"A".repeat(100_000)]),
         (_, "state") => enumeration(5),
         ("ResolveClaim", "fencing_token") => [bad([0, -1, i64::MIN]), good([1, i64::MAX])].concat(),
-        ("ForceReleaseLock", "fencing_token") => [bad([-1, i64::MIN]), good([0, 1, i64::MAX])].concat(),
+        ("ForceReleaseLock", "fencing_token") | (_, "known_fencing_token") => [bad([-1, i64::MIN]), good([0, 1, i64::MAX])].concat(),
         (_, "etag") => bad(["", "a\0"]),
         (_, "extend") => bad([raw(-1, 0), raw(0, 0), raw(31 * 86_400, 0)]),
         (_, "forget" | "erase_response") => good([""]),

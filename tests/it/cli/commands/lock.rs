@@ -34,6 +34,24 @@ async fn held_lock_fails_skips_or_waits() {
 }
 
 #[tokio::test]
+async fn several_resources() {
+    let (f, sh) = setup().await;
+    let line = "lock b --also a -- printenv CLAIMLOCK_FENCING_TOKENS";
+    let tokens = sh.exits(0, line).await.json();
+    assert!(tokens["a"].as_i64().unwrap() < tokens["b"].as_i64().unwrap());
+    f.call(acquire("c", "x")).await.acquired();
+    sh.fails(75, "lock b --also c -- true", &["c is held"])
+        .await;
+    sh.fails(2, "lock b --also b -- true", &["twice"]).await;
+    let many = String::from_iter((1..64).map(|n| format!(" --also {n}")));
+    sh.fails(2, &format!("lock b --also a {many} -- true"), &["1 to 64"])
+        .await;
+    let (wrapper, _) = start_job(&sh, &format!("lock b {many} -- sh wait")).await;
+    f.force_release("7", 0).await;
+    assert_contains(&wrapper.exits(76).await.stderr, &["lock 7 was lost"]);
+}
+
+#[tokio::test]
 async fn shared_lock_limits_holders() {
     let (f, sh) = setup().await;
     f.call(share("pool", "a", 2)).await.acquired();

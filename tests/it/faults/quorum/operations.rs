@@ -135,6 +135,19 @@ async fn missed_by<T>(f: &Fixture, member: &RedisServer, calls: impl Future<Outp
 }
 
 #[tokio::test]
+async fn watch_needs_a_majority() {
+    let mut f = start().await;
+    f.call(long("r", "a")).await.acquired();
+    missed_by(&f, &f.members[0], f.call(release("r", "a"))).await;
+    assert_eq!(f.watch_lock("r", 0, ms(0)).await.unwrap(), 0);
+    kill(&mut f, 1).await;
+    let split = f.watch_lock("r", 0, ms(0)).await.unwrap_err();
+    assert_eq!(split.code(), tonic::Code::Unavailable);
+    let fence = f.call(long("r", "b")).await.acquired().fencing_token;
+    assert_eq!(f.watch_lock("r", 0, secs(60)).await.unwrap(), fence);
+}
+
+#[tokio::test]
 async fn missed_release_is_repaired() {
     let mut f = start().await;
     f.call(long("r", "a")).await.acquired();

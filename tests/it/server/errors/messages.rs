@@ -130,7 +130,7 @@ async fn empty_message_names_required_fields() {
         let required = match rpc.method {
             "Claim" | "GetClaim" | "InspectClaim" => "key",
             "RenewClaim" | "Complete" | "Abandon" => "key claim_token",
-            "AcquireLock" | "GetLock" => "resource",
+            "AcquireLock" | "GetLock" | "WatchLock" | "ListLockWaiters" => "resource",
             "RenewLock" | "ReleaseLock" => "resource lock_token",
             "ResolveClaim" => "key fencing_token reason resolution",
             "ForceReleaseLock" => "resource reason",

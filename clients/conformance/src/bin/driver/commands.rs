@@ -1,5 +1,7 @@
 //! The driver's commands.
 
+mod recipes;
+
 use crate::handles::{Action, Actions, Handle, Handles, Reply};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -82,6 +84,10 @@ impl Driver {
             "idempotent" => self.idempotent(arguments).await,
             "tryLock" | "lock" => self.lock(arguments).await,
             "withLock" => self.with_lock(arguments).await,
+            "lockAll" => self.lock_all(arguments).await,
+            "lead" => self.lead(arguments).await,
+            "leader" => self.leader(arguments).await,
+            "observe" => self.observe(arguments).await,
             "lost" => self.lost(arguments).await,
             "cancel" => {
                 let id = command["call"].as_u64().unwrap_or_default();

@@ -40,7 +40,7 @@ pub(crate) struct Handle {
 }
 
 impl Handle {
-    fn new(lost: impl Future<Output = Loss> + Send + 'static) -> (Self, Actions) {
+    pub(crate) fn new(lost: impl Future<Output = Loss> + Send + 'static) -> (Self, Actions) {
         let (actions, receiver) = mpsc::channel(1);
         let (notify, loss) = watch::channel(None);
         tokio::spawn(async move {

@@ -1,0 +1,67 @@
+# lockAll: all of the locks or none, in byte order and within one wait budget.
+
+- name: a group has one fencing token per resource, and a default holder like any lease
+  steps:
+    - do: lockAll
+      with: {as: g, resources: [{resource: b}, {resource: a, mode: SHARED}]}
+      ok: {outcome: acquired, fencingTokens: {a: {$save: a}, b: {$save: b}}}
+    - direct: GetLock
+      with: {resource: a}
+      ok: {lock: {holders: [{fencingToken: "${a}", mode: LOCK_MODE_SHARED, holder: {$contains: " pid "}}]}}
+    - {direct: GetLock, with: {resource: b}, ok: {lock: {holders: [{fencingToken: "${b}", mode: LOCK_MODE_EXCLUSIVE}]}}}
+    - {do: release, with: {of: g}, ok: {outcome: released}}
+    - {direct: ListLocks, ok: {locks: []}}
+    - {do: begin, with: {as: c, key: k}, ok: {outcome: claimed}}
+    - {direct: GetClaim, with: {key: k}, ok: {claim: {holder: {$contains: " pid "}}}}
+
+- name: an invalid group holds nothing
+  steps:
+    - {do: lockAll, with: {as: g, resources: []}, error: {kind: INVALID}}
+    - {do: lockAll, with: {as: g, resources: [{resource: a}, {resource: b}, {resource: a, mode: SHARED}]}, error: {kind: INVALID}}
+    - {do: lockAll, with: {as: g, resources: [{resource: a}], holdAtLeastMs: 60000}, error: {kind: INVALID}}
+    - {do: lockAll, with: {as: g, resources: [{resource: a}, {resource: é}]}, error: {kind: INVALID}}
+    - {direct: ListLocks, ok: {locks: []}}
+
+- name: locks are taken in byte order, renewed while waiting and released on cancellation
+  steps:
+    - {direct: AcquireLock, with: {resource: _, lease: 300s}, ok: {acquired: {$present: true}}}
+    - {do: lockAll, with: {as: g, resources: [{resource: a}, {resource: _}, {resource: Z}], leaseMs: 1500, lockDelayMs: 60000, waitMs: 60000}, started: g}
+    - {direct: GetLock, with: {resource: _}, eventually: {lock: {queueLength: 1}}}
+    - pass: 1700
+    - {direct: GetLock, with: {resource: Z}, ok: {lock: {holders: {$length: 1}}}}
+    - {direct: GetLock, with: {resource: a}, ok: {lock: {$absent: true}}}
+    - {do: cancel, with: {call: g}, ok: {}}
+    - {await: g, error: {kind: CANCELLED}}
+    - {direct: ListLocks, eventually: {locks: [{resource: _, queueLength: 0}]}, within: 10000}
+
+- name: the wait is one budget, and a failure names the held resource
+  steps:
+    - {direct: AcquireLock, with: {resource: b, lease: 300s}, ok: {acquired: {$present: true}}}
+    - {direct: AcquireLock, with: {resource: a, lease: 1.8s}, ok: {acquired: {$present: true}}}
+    - do: lockAll
+      with: {as: g, resources: [{resource: a}, {resource: b}], waitMs: 2500}
+      notBefore: 2300
+      within: 4000
+      ok: {outcome: held, resource: b}
+    - {direct: GetLock, with: {resource: a}, ok: {lock: {$absent: true}}}
+    - {do: lockAll, with: {as: h, resources: [{resource: x}, {resource: w}, {resource: z}], waitMs: 1}, ok: {outcome: acquired}}
+
+- name: a lock lost during the wait fails the group
+  steps:
+    - {direct: AcquireLock, with: {resource: c, lease: 300s}, ok: {acquired: {$present: true}}}
+    - {do: lockAll, with: {as: g, resources: [{resource: a}, {resource: b}, {resource: c}], leaseMs: 1500, lockDelayMs: 60000, waitMs: 60000}, started: g}
+    - {direct: GetLock, with: {resource: c}, eventually: {lock: {queueLength: 1}}}
+    - {direct: ForceReleaseLock, with: {resource: a, reason: a test}, ok: {releasedHolders: 1}}
+    - pass: 1500
+    - {direct: ForceReleaseLock, with: {resource: c, reason: a test}, ok: {releasedHolders: 1}}
+    - {await: g, ok: {outcome: lost, reason: FORCED}}
+    - {direct: ListLocks, eventually: {locks: []}, within: 10000}
+
+- name: losing one lock loses the group, and the others expire with their lock delay
+  steps:
+    - {do: lockAll, with: {as: g, resources: [{resource: a}, {resource: b}], leaseMs: 1500, lockDelayMs: 60000}, ok: {outcome: acquired}}
+    - {direct: ForceReleaseLock, with: {resource: b, reason: a test}, ok: {releasedHolders: 1}}
+    - {direct: GetLock, with: {resource: a}, eventually: {lock: {freeIn: {$above: 0}}}, within: 10000}
+    - {do: lost, with: {of: g}, ok: {reason: FORCED}}
+    - {do: release, with: {of: g}, ok: {outcome: lost, reason: FORCED}}
+    - {direct: GetLock, with: {resource: a}, ok: {lock: {freeIn: {$above: 0}}}}

@@ -1,0 +1,116 @@
+//! WatchLock. All watchers of a resource share one poller, so they cost the store no more than one.
+//!
+//! Notifications would miss expired leases and the grants of older servers.
+
+use super::{CallTime, Coordinator};
+use crate::domain::failure::{Cause, Failure};
+use crate::domain::lock::{HolderInfo, WatchLock};
+use crate::domain::name::LockId;
+use crate::store::LockStore;
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+use tokio::sync::watch;
+use tokio::time::sleep_until;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Limits the polls of one instance.
+const MAX_RESOURCES: usize = 1000;
+
+/// The start time and result of a poller's latest read.
+type LatestRead = Option<(Instant, Result<Option<HolderInfo>, Failure>)>;
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Watches(Arc<Mutex<HashMap<LockId, watch::Sender<LatestRead>>>>);
+
+impl Coordinator {
+    /// Returns the exclusive holder once it differs from the known one, or the wait ends.
+    pub(crate) async fn watch_lock(
+        &self,
+        request: WatchLock,
+        time: CallTime,
+    ) -> Result<Option<HolderInfo>, Failure> {
+        let (arrived, mut unchanged) = (Instant::now(), None);
+        if !request.wait.is_zero() {
+            let wait_until = time.wait_until(arrived, request.wait);
+            let mut reads = self.watches.subscribe(&self.locks, &request.id)?;
+            loop {
+                tokio::select! {
+                    () = time.drain.cancelled() => return Err(Failure::Draining),
+                    () = sleep_until(wait_until.into()) => break,
+                    Ok(()) = reads.changed() => {}
+                }
+                // An earlier read may be older than what the client saw on another instance.
+                if let Some((started, result)) = &*reads.borrow_and_update()
+                    && *started >= arrived
+                {
+                    let holder = result.as_ref().map_err(copy)?.clone();
+                    let fencing_token = holder.as_ref().map_or(0, |holder| holder.fencing_token);
+                    if fencing_token != request.known_fencing_token {
+                        return Ok(holder);
+                    }
+                    unchanged = Some((*started, holder));
+                }
+            }
+        }
+        match unchanged {
+            // A store that has stopped responding must not look like an unchanged lock.
+            Some((read_at, holder)) if read_at.elapsed() < POLL_INTERVAL * 2 => Ok(holder),
+            _ => Box::pin(self.locks.exclusive_holder(&request.id, time.limit)).await,
+        }
+    }
+}
+
+impl Watches {
+    fn subscribe(
+        &self,
+        locks: &LockStore,
+        id: &LockId,
+    ) -> Result<watch::Receiver<LatestRead>, Failure> {
+        let mut pollers = self.0.lock().expect("mutex poisoned");
+        if let Some(poller) = pollers.get(id) {
+            return Ok(poller.subscribe());
+        }
+        if pollers.len() >= MAX_RESOURCES {
+            return Err(Failure::QuotaExceeded {
+                quota: "watched-resources",
+                retry_after: Duration::from_secs(1),
+            });
+        }
+        let (sender, receiver) = watch::channel(None);
+        pollers.insert(id.clone(), sender.clone());
+        tokio::spawn(self.clone().poll(locks.clone(), id.clone(), sender));
+        Ok(receiver)
+    }
+
+    /// Runs until the resource has no watchers.
+    async fn poll(self, locks: LockStore, id: LockId, sender: watch::Sender<LatestRead>) {
+        loop {
+            let started = Instant::now();
+            let result = locks.exclusive_holder(&id, started + locks.timeout()).await;
+            sender.send_replace(Some((started, result)));
+            sleep_until((started + POLL_INTERVAL).into()).await;
+            let mut pollers = self.0.lock().expect("mutex poisoned");
+            if sender.is_closed() {
+                pollers.remove(&id);
+                return;
+            }
+        }
+    }
+}
+
+/// Copies a failed read for one watcher.
+fn copy(failure: &Failure) -> Failure {
+    match failure {
+        &Failure::StoreUnavailable {
+            tier,
+            retry_after,
+            ref cause,
+        } => Failure::StoreUnavailable {
+            tier,
+            retry_after,
+            cause: Cause::of_kind(cause.kind(), cause.for_log()),
+        },
+        other => Failure::Defect(Cause::new(format_args!("{other:?}"))),
+    }
+}
