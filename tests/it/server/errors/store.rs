@@ -144,7 +144,8 @@ async fn assert_all_internal(corruption: &[String]) {
 
 #[tokio::test]
 async fn keys_of_the_wrong_type() {
-    let lock = ["h", "e", "m", "s"].map(|part| format!("SET cl:l:{{default/{RESOURCE}}}:{part} x"));
+    let lock =
+        ["h", "e", "m", "s", "q"].map(|part| format!("SET cl:l:{{default/{RESOURCE}}}:{part} x"));
     let claim = [format!("HSET {} state x", claim_redis_key(KEY))];
     assert_all_internal(&[&lock[..], &claim].concat()).await;
 }
@@ -156,6 +157,7 @@ async fn corrupt_records() {
         format!("SET {} corrupt", claim_redis_key(KEY)),
         format!("HSET {lock}:h {token} corrupt"),
         format!("ZADD {lock}:e 9e15 {token}"),
+        format!("SET {lock}:q corrupt"),
     ])
     .await;
 }
