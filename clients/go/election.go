@@ -82,7 +82,11 @@ func (l *Lock) runTerm(ctx context.Context, grace time.Duration, work func(conte
 		return err
 	}
 	err := work(l.Context(), l.FencingToken)
-	return cmp.Or(l.Err(), err, ctx.Err())
+	loss := l.Err()
+	if loss != nil && !errors.Is(err, loss) && !errors.Is(err, context.Canceled) {
+		report(ctx, err)
+	}
+	return cmp.Or(loss, err, ctx.Err())
 }
 
 // A Leader is a lock's exclusive holder. It is a routing hint, not permission to act.
@@ -155,9 +159,11 @@ type retrier struct {
 }
 
 func (r *retrier) report(ctx context.Context, err error) {
+	_, isRPC := err.(*RPCError)
+	closed := r.client.closing.Err() != nil && (isRPC || errors.Is(err, ErrClosed) || errors.Is(err, ErrLeaseLost))
 	switch deadline, ok := ctx.Deadline(); {
 	case ok && time.Until(deadline) < minAttemptTime && errors.Is(err, context.DeadlineExceeded): // A call can time out just before ctx.
-	case err == nil, errors.Is(err, ctx.Err()), r.client.closing.Err() != nil: // A shutdown is not a failure.
+	case err == nil, errors.Is(err, ctx.Err()), closed: // A shutdown is not a failure.
 	case r.onError != nil:
 		r.onError(err)
 	default:

@@ -163,6 +163,8 @@ func rpcError(err error) *RPCError {
 		e.Code = codes.Unavailable
 	case strings.HasPrefix(e.Message, "grpc: error while marshaling"): // A string is not valid UTF-8.
 		e.Code = codes.InvalidArgument
+	case e.Code == codes.Unimplemented && e.Message == "":
+		e.Message = "upgrade the server, or check that the endpoint is its gRPC port"
 	}
 	switch e.Code {
 	case codes.InvalidArgument, codes.Unauthenticated, codes.PermissionDenied, codes.Unimplemented:

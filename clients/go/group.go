@@ -67,16 +67,21 @@ func (c *Client) lockAll(ctx, parent context.Context, resources []Resource, opti
 	}
 	g := &LockGroup{client: c, FencingTokens: map[string]int64{}}
 	g.ctx, g.cancel = context.WithCancelCause(parent)
+	waiting, stopWaiting := context.WithCancel(ctx)
+	defer stopWaiting()
 	start, budget := time.Now(), options.Wait
 	for _, name := range slices.Sorted(maps.Keys(byName)) {
 		options.Shared, options.MaxHolders = byName[name].Shared, byName[name].MaxHolders
 		if budget > 0 {
 			options.Wait = max(budget-time.Since(start), 1) // Zero would be unlimited.
 		}
-		l, err := c.lock(ctx, context.Background(), name, options, runsWork)
+		l, err := c.lock(waiting, context.Background(), name, options, runsWork)
 		if err == nil {
 			g.locks, g.FencingTokens[name] = append(g.locks, l), l.FencingToken
-			err = cmp.Or(g.Err(), ctx.Err())
+			context.AfterFunc(l.Context(), stopWaiting)
+		}
+		if !errors.Is(err, ErrClosed) {
+			err = cmp.Or(g.Err(), err, ctx.Err())
 		}
 		if err != nil {
 			g.cancel(err)

@@ -225,3 +225,17 @@ func TestElectionEndsWithDeadline(t *testing.T) {
 		t.Errorf("Lead returned %v and Observe %v, want DeadlineExceeded", err, last)
 	}
 }
+
+func TestLeadReportsOnlyTheWorkErrorAtClose(t *testing.T) {
+	t.Parallel()
+	client, failure, reported := newClient(t, claimlock.Config{}), errors.New("flush failed"), []error{}
+	options := claimlock.LeadOptions{OnError: func(err error) { reported = append(reported, err) }}
+	_ = client.Lead(t.Context(), rand.Text(), options, func(ctx context.Context, _ int64) error {
+		go client.Close()
+		<-ctx.Done()
+		return failure
+	})
+	if len(reported) != 1 || reported[0] != failure {
+		t.Errorf("reported %v, want only %v", reported, failure)
+	}
+}

@@ -708,6 +708,8 @@ class SyncDriver(Driver):
 
         stop = self.here.running.stop = threading.Event()
         self.client.lead(command["resource"], work, holder=command.get("holder"), stop=stop, **election_of(command))
+        if stop.is_set():
+            raise Cancelled()
         return {"outcome": "done"}
 
     def do_leader(self, command: Command) -> Answer:

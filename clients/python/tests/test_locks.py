@@ -306,3 +306,28 @@ def test_lead_resigns_on_exit(claimlock_client: Claimlock, name: str) -> None:
     with pytest.raises(SystemExit):
         claimlock_client.lead(name, lambda *_: sys.exit())
     assert claimlock_client.try_lock(name)
+
+
+def test_lead_signals_the_end_of_a_term(claimlock_client: Claimlock, name: str) -> None:
+    cancelled = claimlock_client.lead(name, lambda _, cancelled: cancelled)
+    assert cancelled is not None
+    assert cancelled.is_set()
+    assert claimlock_client.lead(name, lambda *_: 1, stop=cancelled) is None
+
+
+def test_asyncio_shutdown_lets_a_leader_clean_up(claimlock_client: Claimlock, name: str) -> None:
+    started, cleaned = asyncio.Event(), asyncio.Event()
+
+    async def work(_: int) -> None:
+        try:
+            started.set()
+            await asyncio.Future()
+        finally:
+            await asyncio.sleep(0.2)
+            cleaned.set()
+
+    async def main() -> object:
+        return asyncio.create_task(claimlock_client.as_async().lead(name, work)), await started.wait()
+
+    asyncio.run(main())
+    assert cleaned.is_set()

@@ -1,7 +1,7 @@
 import { inspect, types } from "node:util";
 import { create } from "@bufbuild/protobuf";
 import type { Context } from "./context.js";
-import { ClaimlockError, LockHeld } from "./errors.js";
+import { Cancelled, ClaimlockError, LockHeld } from "./errors.js";
 import { CoordinationService } from "./gen/claimlock/v1/coordination_pb.js";
 import { type AcquiredLock, acquire } from "./lock.js";
 import { DRAINING } from "./transport/failure.js";
@@ -32,7 +32,7 @@ export async function lead<T>(context: Context, name: string, work: LeaderWork<T
       const outcome = await runTerm(lock, work, signal, grace);
       failures = now() - started > STABLE_TERM ? 0 : failures;
       // Disposal does not release a lock that was lost, or left after the grace period.
-      await lock[Symbol.asyncDispose]().catch(report);
+      await lock[Symbol.asyncDispose]().catch((loss) => context.closing.aborted || report(loss));
       if (outcome?.status === "fulfilled") {
         return types.isGeneratorObject(outcome.value) ? Promise.reject(generatorError()) : outcome.value;
       } else if (outcome !== undefined) {
@@ -43,7 +43,7 @@ export async function lead<T>(context: Context, name: string, work: LeaderWork<T
   }
 }
 
-/** Waits for the work to settle. Returns its outcome, or undefined if the term was lost or cancelled. */
+/** Waits for the work to settle. Returns its outcome, or undefined if it only stopped for a loss or cancellation. */
 async function runTerm<T>(lock: AcquiredLock, work: LeaderWork<T>, caller: AbortSignal | undefined, grace: number) {
   const { fencingToken, signal } = lock;
   if (caller?.aborted || signal.aborted) {
@@ -57,7 +57,13 @@ async function runTerm<T>(lock: AcquiredLock, work: LeaderWork<T>, caller: Abort
   const [outcome] = await Promise.allSettled([lock.run(() => work({ fencingToken, signal }))]);
   unlisten();
   timer.clear();
-  return signal.aborted ? undefined : outcome;
+  const wasStopped = signal.aborted && (outcome.status === "fulfilled" || isAbort(outcome.reason, signal));
+  lock.interrupt(new DOMException("the term has ended", "AbortError"));
+  return wasStopped ? undefined : outcome;
+}
+
+function isAbort(error: Error | undefined, signal: AbortSignal): boolean {
+  return error === signal.reason || error?.name === "AbortError" || error instanceof Cancelled;
 }
 
 /** Returns the leader. Given a known state, first waits for it to change. */

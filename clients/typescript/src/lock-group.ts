@@ -6,7 +6,7 @@ import { type AcquiredLock, acquire } from "./lock.js";
 import type { CallOptions, HeldLockGroup, LockOptions, LockResource } from "./types.js";
 import { invalid } from "./util/invalid-argument.js";
 import { onAbort } from "./util/signals.js";
-import { now } from "./util/time.js";
+import { now, throwIfAborted } from "./util/time.js";
 
 export async function acquireAll(context: Context, resources: readonly LockResource[], options: LockOptions) {
   const unsupported = (["token", "holdAtLeast", "mode", "maxHolders"] as const).find((name) => options[name]);
@@ -16,22 +16,30 @@ export async function acquireAll(context: Context, resources: readonly LockResou
   const { end = 0 } = WaitBudget.forLock(options.wait ?? Infinity);
   const locks: AcquiredLock[] = [];
   const rollbacks: Promise<unknown>[] = [];
+  const stop = new AbortController();
+  const stopOn = (signal?: AbortSignal) => onAbort(signal, () => stop.abort(signal?.reason));
+  const listeners = [stopOn(options.signal)];
   try {
+    throwIfAborted(options.signal);
     for (const { resource, mode, maxHolders } of inByteOrder(resources)) {
-      const request = { ...options, mode, maxHolders, wait: Math.max(0, end - now()) };
+      const request = { ...options, mode, maxHolders, wait: Math.max(0, end - now()), signal: stop.signal };
       const lock = await acquire(context, resource, request, { rollbacks });
       if (lock instanceof LockHeld) {
         throw lock;
       }
       locks.push(lock);
+      listeners.push(stopOn(lock.signal));
       locks.forEach(({ signal }) => void signal.throwIfAborted());
     }
     return new LockGroup(locks);
   } catch (error) {
+    const loss = options.signal?.aborted ? undefined : stop.signal.reason;
     const released = Promise.allSettled([...rollbacks, ...locks.map((lock) => lock.release())]);
     context.background.run(() => released);
     await released;
-    throw error;
+    throw loss ?? error;
+  } finally {
+    listeners.forEach((unlisten) => void unlisten());
   }
 }
 

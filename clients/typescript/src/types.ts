@@ -317,7 +317,7 @@ export interface HeldLockGroup extends AsyncDisposable, Pick<HeldLock, "signal" 
 /** The exclusive holder of a lock: a routing hint, not permission to act. The fencing token is the term. */
 export type Leader = Pick<LockHolder, "holder" | "fencingToken">;
 
-/** The work of one term. It should return when `signal` aborts. */
+/** The work of one term. It should return when `signal` aborts. The signal also aborts once the work has settled. */
 export type LeaderWork<T> = (term: Pick<HeldLock, "fencingToken" | "signal">) => Promise<T> | T;
 
 /** Options for `Claimlock.observe`. */

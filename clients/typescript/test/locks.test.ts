@@ -51,6 +51,18 @@ describe("locks", () => {
     await assert.rejects(client.lockAll(names, { wait: 0 }), { resource: "__proto__", message: /is held;/ });
   });
 
+  it("signals the end of a term, and reports only the work's own error at close", async () => {
+    const closing = new Claimlock({ endpoint: running.endpoint });
+    assert((await closing.lead(unique("term"), ({ signal }) => signal)).aborted);
+    const errors: unknown[] = [];
+    const work = ({ signal }: { signal: AbortSignal }) => {
+      setImmediate(() => closing.close());
+      return fired(signal).then(() => Promise.reject("flush failed"));
+    };
+    await assert.rejects(closing.lead(unique("term"), work, { onError: (error) => errors.push(error) }));
+    assert.deepEqual(errors, ["flush failed"]);
+  });
+
   it("ends groups and campaigns at close", async () => {
     const closing = new Claimlock({ endpoint: running.endpoint });
     const scoped = errorOf(closing.withLockAll(["a", "b"], { endOnClose: true }, ({ signal }) => fired(signal)));

@@ -290,16 +290,21 @@ class Claimlock:
         grace: Duration = 30.0,
         on_error: election.ErrorCallback | None = None,
         stop: threading.Event | None = None,
-    ) -> T:
+    ) -> T | None:
         """Calls ``work(fencing_token, cancelled)`` in each term, until it returns a result without being cancelled.
 
         Lost leases, work failures and outages go to ``on_error`` (default: the log) and are retried. Setting ``stop``
-        cancels the work, renews for up to ``grace`` until it returns, and raises ``concurrent.futures.CancelledError``.
+        cancels the work, renews for up to ``grace`` until it returns, and makes this call return ``None``.
         An invalid request, a rejected credential, a closed client or an exception from ``on_error`` also ends the call.
+
+        ``cancelled`` is also set once the work returns or raises. Ctrl-C cannot set it sooner, so work that waits for
+        its threads while unwinding would lead forever: pass ``stop=`` and set it from a signal handler. In the work,
+        wait on ``cancelled``, never on ``stop``: a handler that interrupts ``stop.wait()`` or ``stop.set()`` can
+        deadlock. For repeated signals, use ``once.acquire(False) and stop.set()``, with ``once = threading.Lock()``.
         """
         deferred.check_function(work, allow_async=False)
         lock = LockRequest(name, holder=holder, lease=lease, lock_delay=lock_delay, end_on_close=end_on_close)
-        return cast(T, election.Campaign(self._core, lock, grace, on_error, stop).lead(work))
+        return cast("T | None", election.Campaign(self._core, lock, grace, on_error, stop).lead(work))
 
     def leader(self, name: str) -> outcome.Leader | None:
         """Returns the current leader, or ``None`` for a vacancy. An outage raises :class:`CallFailed`."""

@@ -120,12 +120,13 @@ class Campaign(RetryLoop):
         return ref
 
     def lead(self, work: Callable[[int, threading.Event], object]) -> Any:
-        with self.watching_stop():
+        with self.watching_stop(), contextlib.suppress(concurrent.futures.CancelledError):
             while True:
                 term = _Term(self, self.run(self._acquire), (cancelled := threading.Event()).set)
                 with term.running():
                     if term.is_active():
                         term.result = work(term.lock.fencing_token, cancelled)
+                cancelled.set()
                 self.core.run_cleanup(term.lock.cleanup())
                 if term.conclude():
                     return term.result
@@ -136,17 +137,24 @@ class Campaign(RetryLoop):
                 if term.is_active():
                     term.result = await deferred.resolve(work(term.lock.fencing_token))
 
+        async def cancel_when(ended: asyncio.Event) -> None:
+            # At shutdown, asyncio.run cancels every task. That includes this one, so the work is not cancelled twice.
+            await ended.wait()
+            task.cancel()
+
         while True:
             ref = await self.wait(self._acquire)
             # The work has its own task, so that the grace period starts even if the work suppresses its cancellation.
             task = asyncio.create_task(run())
-            term = _Term(self, ref, functools.partial(stream.post, task.get_loop(), task.cancel))
+            canceller = asyncio.create_task(cancel_when(ended := asyncio.Event()))
+            term = _Term(self, ref, functools.partial(stream.post, task.get_loop(), ended.set))
             while not task.done():
                 try:
                     await asyncio.wait([task])
                 except asyncio.CancelledError as cancellation:
                     term.fatal = term.fatal or cancellation
                     self.connection.runtime.post(term.resign)
+            canceller.cancel()
             await self.core.wait_cleanup(term.lock.cleanup())
             if term.conclude():
                 return term.result
@@ -162,7 +170,7 @@ class _Term:
         self._campaign, self._ref = campaign, ref.mark_delivered()
         self._cancel_work: Callable[[], object] | None = cancel_work
         self._began = time.monotonic()
-        self._is_finished = False
+        self._is_finished = self._was_cancelled_early = False
         self._errors: list[Exception] = []
         self._grace_timer: asyncio.TimerHandle | None = None
         campaign.on_stop = self.resign
@@ -190,8 +198,7 @@ class _Term:
             yield
             self._is_finished = self.is_active()
         except asyncio.CancelledError:
-            if self.is_active():
-                self._errors.append(RuntimeError("the work raised CancelledError, but its term had not ended"))
+            self._was_cancelled_early = self.is_active()
         except Exception as error:
             self._errors.append(error)
         except BaseException as error:
@@ -209,6 +216,8 @@ class _Term:
             self._campaign.report(error)
         if self.fatal:
             raise self.fatal
+        if self._was_cancelled_early:
+            self._campaign.report(RuntimeError("the work raised CancelledError, but its term had not ended"))
         deferred.check_result(self.result)
         self._campaign.back_off()
         return self._is_finished

@@ -215,7 +215,7 @@ def _advice(kind: ErrorKind, details: Details, text: str) -> str:
     if kind is ErrorKind.UNAUTHENTICATED:
         return ". Set credential= or CLAIMLOCK_CREDENTIAL to a valid credential"
     if kind is ErrorKind.UNIMPLEMENTED and not details.reason:
-        return ". Check the gRPC address, and that the server is not older than this client"
+        return ". Check the gRPC address, or upgrade the server"
     if kind is ErrorKind.RESPONSE_LOST:
         return ". Do not retry: the work is done, and an operator must resolve the claim"
     if kind is ErrorKind.SEALING_KEY_GONE:

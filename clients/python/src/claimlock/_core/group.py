@@ -11,6 +11,7 @@ from typing import Any
 from ..errors import LeaseLost, Loss
 from ..request import Duration, LockRequest
 from . import wire
+from .cancel_on_loss import CancelOnLoss
 from .client import Core, CoroutineFactory
 from .handles import HandleRef, LockCore
 from .loss import CLOSED, LossState
@@ -41,14 +42,21 @@ async def acquire(core: Core, locks: list[LockRequest], wait: Duration | None) -
     connection = core.connection()
     until = time.monotonic() + (wire.FOREVER if wait is None else wire.seconds(wait))
     refs: list[HandleRef[LockCore]] = []
+    canceller = CancelOnLoss(any_lost := LossState())
+    canceller.start()
     try:
         for lock in locks:
             refs.append(await core.acquire(lock, max(until - time.monotonic(), 0.0)))
+            refs[-1].held.loss.on_loss(any_lost.notify)
             for ref in refs:
                 ref.held.raise_if_lost()
-    except (Exception, asyncio.CancelledError):
+    except (Exception, asyncio.CancelledError) as error:
+        losses = [ref.held.loss.error(ref.held.what) for ref in refs] if canceller.stop(error) else []
         await asyncio.shield(connection.in_background(_release([ref.held for ref in refs])))
+        if lost := next(filter(None, losses), None):
+            raise lost from None
         raise
+    canceller.stop(None)
     return refs
 
 

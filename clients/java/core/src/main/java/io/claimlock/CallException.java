@@ -132,6 +132,8 @@ public final class CallException extends ClaimlockException {
     }
     if (kind == Kind.UNAVAILABLE && reason.isEmpty()) {
       message += "; check that the server is running and that the endpoint is its gRPC port";
+    } else if (kind == Kind.UNIMPLEMENTED) {
+      message += "; upgrade the server, or check that the endpoint is its gRPC port";
     }
     return new CallException(kind, message, reason, retryAfter, status.getCause());
   }

@@ -78,7 +78,7 @@ public final class Claimlock implements AutoCloseable {
    * @throws LockHeldException if someone else still holds it
    */
   public DistributedLock lock(LockOptions options) {
-    return DistributedLock.acquire(session, options, false);
+    return DistributedLock.acquire(session, options, false, null);
   }
 
   /** Like {@link #lock}, but returns empty if someone else holds the lock. */
@@ -123,7 +123,7 @@ public final class Claimlock implements AutoCloseable {
   /**
    * Campaigns until the work finishes within a term, and returns its result. Each term runs on a
    * new thread, which is interrupted if the lease is lost or the caller is interrupted. This method
-   * always waits for that thread to end.
+   * always waits for that thread to end, and the lock then reports a loss to any other threads.
    *
    * @throws CallException if interrupted, invalid or unauthorized, or if the client is closed
    */

@@ -7,6 +7,7 @@ import io.claimlock.v1.KeepAliveRequest;
 import io.claimlock.v1.LeaseRef;
 import io.claimlock.v1.LockRef;
 import io.claimlock.v1.ReleaseLockRequest;
+import io.grpc.Context;
 import java.time.Duration;
 import java.util.UUID;
 
@@ -20,7 +21,8 @@ public final class DistributedLock extends Lease {
     this.request = request;
   }
 
-  static DistributedLock acquire(Session session, LockOptions options, boolean failsOnOutage) {
+  static DistributedLock acquire(
+      Session session, LockOptions options, boolean failsOnOutage, Context cancellation) {
     boolean isOwnToken = options.request.getLockToken().isEmpty();
     String token = isOwnToken ? UUID.randomUUID().toString() : options.request.getLockToken();
     var builder = options.request.toBuilder().setTenant(session.tenant).setLockToken(token);
@@ -32,6 +34,7 @@ public final class DistributedLock extends Lease {
             wait -> request.toBuilder().setWait(wait).build(),
             session.rpc.callTimeout);
     call.failsOnOutage = failsOnOutage;
+    call.cancellation = cancellation;
     Runnable rollback =
         () -> {
           // A caller's token may belong to work that is still running.
@@ -109,6 +112,7 @@ public final class DistributedLock extends Lease {
     renewer.clock.stop();
     LeaseLostException loss = renewer.clock.loss();
     if (loss == null
+        || loss.equals(session.termEnded)
         || (loss.equals(session.closing) && Durations.now() < renewer.clock.validUntil())) {
       release();
     } else {

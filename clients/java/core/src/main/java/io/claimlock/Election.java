@@ -4,6 +4,7 @@ import static io.claimlock.Durations.SECOND;
 import static io.claimlock.Durations.now;
 import static java.util.concurrent.TimeUnit.NANOSECONDS;
 
+import com.google.common.base.Throwables;
 import com.google.common.util.concurrent.Uninterruptibles;
 import java.time.Duration;
 
@@ -48,7 +49,7 @@ final class Election<T> {
     // The first request does not wait, so that an unresponsive server fails it in time.
     for (var wait = Duration.ZERO; ; wait = Duration.ofHours(1)) {
       try {
-        return DistributedLock.acquire(session, options.lock.maxWait(wait), true);
+        return DistributedLock.acquire(session, options.lock.maxWait(wait), true, null);
       } catch (LockHeldException e) {
         session.pause(wait.isZero() ? 0 : SECOND / 10);
       }
@@ -77,14 +78,21 @@ final class Election<T> {
         Uninterruptibles.joinUninterruptibly(worker);
       }
     } finally {
+      lock.renewer.clock.endTerm();
       lock.session.quietly(lock::close);
     }
     if (end != null) {
-      if (failure != null && !failure.equals(end)) {
-        end.addSuppressed(failure);
+      if (failure != null && !isCancellation(Throwables.getRootCause(failure))) {
+        options.onError.accept(failure);
       }
       throw end;
     }
+  }
+
+  private static boolean isCancellation(Throwable error) {
+    return error instanceof InterruptedException
+        || error instanceof LeaseLostException
+        || (error instanceof CallException call && call.kind() == CallException.Kind.CANCELLED);
   }
 
   private void runWork(DistributedLock lock) {

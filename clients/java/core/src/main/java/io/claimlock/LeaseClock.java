@@ -70,6 +70,12 @@ final class LeaseClock {
     watch();
   }
 
+  /** Signals the end of a term to threads that its work started, even if the clock is stopped. */
+  synchronized void endTerm() {
+    loss = loss() == null ? session.termEnded : loss;
+    watch();
+  }
+
   synchronized CompletionStage<LeaseLostException> whenLost() {
     if (whenLost == null) {
       whenLost = new CompletableFuture<>();

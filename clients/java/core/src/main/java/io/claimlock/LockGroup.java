@@ -2,6 +2,7 @@ package io.claimlock;
 
 import static java.util.concurrent.CompletableFuture.runAsync;
 
+import io.grpc.Context;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.Collection;
@@ -38,16 +39,20 @@ public final class LockGroup implements AutoCloseable {
       }
     }
     long deadline = Durations.now() + Durations.nanos(Durations.toProto(maxWait));
+    var waiting = Context.current().fork().withCancellation();
     try {
       for (LockOptions options : sorted.values()) {
         var left = Duration.ofNanos(Math.max(0, deadline - Durations.now()));
-        locks.add(DistributedLock.acquire(session, options.maxWait(left), false));
+        locks.add(DistributedLock.acquire(session, options.maxWait(left), false, waiting));
+        locks.get(locks.size() - 1).whenLost().thenAccept(waiting::cancel);
         locks.forEach(Lease::checkHeld);
       }
     } catch (RuntimeException e) {
       // No work has run, so even a lost lock needs no lock delay.
       inParallel(lock -> session.quietly(lock::release));
-      throw e;
+      throw waiting.cancellationCause() instanceof LeaseLostException lost
+          ? new LeaseLostException(lost)
+          : e;
     }
     locks.forEach(lock -> lock.whenLost().thenRun(this::propagateLoss));
   }

@@ -112,6 +112,9 @@ final class Rpc {
     boolean mayHaveEffect;
     boolean retriesUnimplemented;
 
+    /** If not null, cancelling this context ends the call as an interrupt does. */
+    Context cancellation;
+
     /** Whether any outage ends a wait within the call timeout, so that it can be reported. */
     boolean failsOnOutage;
 
@@ -151,7 +154,8 @@ final class Rpc {
           response = attempt(channel, request, deadline);
           return response;
         } catch (StatusRuntimeException e) {
-          if (Thread.currentThread().isInterrupted()) {
+          if (Thread.currentThread().isInterrupted()
+              || (cancellation != null && cancellation.isCancelled())) {
             mayHaveEffect = true;
             throw interrupted();
           }
@@ -224,7 +228,7 @@ final class Rpc {
               .withDeadlineAfter(deadline - now(), NANOSECONDS)
               .withStreamTracerFactory(this);
       // Inside a gRPC handler, a client that disconnects must not cancel Complete or Release.
-      Context detached = Context.current().fork();
+      Context detached = cancellation != null ? cancellation : Context.current().fork();
       Context previous = detached.attach();
       try {
         R response = ClientCalls.blockingUnaryCall(withMetadata(channel), method, options, request);

@@ -38,6 +38,9 @@ final class Session {
   final LeaseLostException closing =
       new LeaseLostException(LeaseLostException.Reason.RELEASED, "the client was closed");
 
+  final LeaseLostException termEnded =
+      new LeaseLostException(LeaseLostException.Reason.RELEASED, "the term has ended");
+
   final String tenant;
   final Rpc rpc;
   final KeepAlive keepAlive;

@@ -206,12 +206,21 @@ class ClaimlockTest {
           term.stopRenewing();
           assertThatThrownBy(() -> Thread.sleep(120_000)).isInstanceOf(InterruptedException.class);
           (errors.isEmpty() ? Thread.currentThread() : caller).interrupt();
-          return "stale";
+          throw new IllegalStateException("flush failed");
         };
     assertThatThrownBy(() -> client.lead(options.onError(errors::add), work))
         .hasMessageContaining("interrupted");
     assertThat(Thread.interrupted()).isTrue();
-    assertThat(errors).first().isInstanceOf(LeaseLostException.class);
+    assertThat(errors.get(0)).hasMessage("flush failed");
+    assertThat(errors.get(1)).isInstanceOf(LeaseLostException.class);
+  }
+
+  @Test
+  void aFinishedTermIsSignalledAndReleased() throws Exception {
+    var term = client.lead(LeadOptions.of(LockOptions.resource("term")), lock -> lock);
+    assertThatThrownBy(term::checkHeld).hasMessageContaining("term has ended");
+    term.whenLost().toCompletableFuture().get(30, SECONDS);
+    assertThat(client.leader("term")).isEmpty();
   }
 
   @Test
