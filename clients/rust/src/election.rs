@@ -17,6 +17,7 @@ const MAX_CAMPAIGN_DELAY: Duration = Duration::from_secs(5);
 const MAX_WATCH_DELAY: Duration = Duration::from_secs(1);
 /// Shorter than the server's stream rotation and the usual proxy timeouts.
 const WATCH_WAIT: Duration = Duration::from_secs(15);
+const GRANT_LOST: &str = "the lock was lost before its term began; the lease may be too short";
 
 /// An error after which [`Client::lead`] campaigns again.
 #[derive(Debug, thiserror::Error)]
@@ -119,7 +120,7 @@ impl Client {
         loop {
             match client.acquire(&lock).await {
                 Ok(Acquisition::Acquired(held)) if held.loss().is_none() => return Ok(held),
-                Ok(_) => {}
+                Ok(_) => on_error(Status::deadline_exceeded(GRANT_LOST).into()),
                 Err(failure) if is_permanent(&failure) => return Err(failure),
                 Err(failure) => on_error(failure),
             }

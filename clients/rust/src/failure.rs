@@ -190,6 +190,8 @@ impl From<Status> for Failure {
             with_causes(&status)
         } else if is_not_grpc(&status) {
             format!("endpoint is not a gRPC server: {}", status.message())
+        } else if kind == FailureKind::Unimplemented && status.message().is_empty() {
+            "the server does not have this RPC; upgrade it".to_owned()
         } else {
             status.message().to_owned()
         };

@@ -42,22 +42,26 @@ impl Client {
         for lock in sorted {
             let lock = lock.wait(wait.saturating_sub(started.elapsed()));
             let resource = lock.message.resource.as_str();
-            let (resource, cause) = match self.acquire(&lock).await {
+            let acquisition = tokio::select! {
+                biased;
+                loss = async { any_lost(&held).await }, if !held.is_empty() => Ok(Acquisition::Lost(loss)),
+                acquisition = self.acquire(&lock) => acquisition,
+            };
+            let cause = match acquisition {
                 Ok(Acquisition::Acquired(lock)) => {
                     held.push(lock);
-                    match held
-                        .iter()
-                        .find_map(|lock| Some((lock.resource(), lock.loss()?)))
-                    {
-                        Some((resource, loss)) => (resource, LockError::Lost(loss)),
+                    match held.iter().find_map(HeldLock::loss) {
+                        Some(loss) => LockError::Lost(loss),
                         None => continue,
                     }
                 }
-                Ok(Acquisition::Held(by)) => (resource, LockError::Held(by)),
-                Ok(Acquisition::Lost(loss)) => (resource, LockError::Lost(loss)),
-                Err(failure) => (resource, LockError::NotStarted(failure)),
+                Ok(Acquisition::Held(by)) => LockError::Held(by),
+                Ok(Acquisition::Lost(loss)) => LockError::Lost(loss),
+                Err(failure) => LockError::NotStarted(failure),
             };
-            let resource = resource.to_owned();
+            let lost = held.iter().find(|lock| lock.loss().is_some());
+            let lost = lost.filter(|_| matches!(cause, LockError::Lost(_)));
+            let resource = lost.map_or(resource, HeldLock::resource).to_owned();
             join_all(held.into_iter().map(HeldLock::release)).await;
             return Err(GroupError { resource, cause });
         }

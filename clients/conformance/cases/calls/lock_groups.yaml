@@ -52,10 +52,8 @@
     - {do: lockAll, with: {as: g, resources: [{resource: a}, {resource: b}, {resource: c}], leaseMs: 1500, lockDelayMs: 60000, waitMs: 60000}, started: g}
     - {direct: GetLock, with: {resource: c}, eventually: {lock: {queueLength: 1}}}
     - {direct: ForceReleaseLock, with: {resource: a, reason: a test}, ok: {releasedHolders: 1}}
-    - pass: 1500
-    - {direct: ForceReleaseLock, with: {resource: c, reason: a test}, ok: {releasedHolders: 1}}
-    - {await: g, ok: {outcome: lost, reason: FORCED}}
-    - {direct: ListLocks, eventually: {locks: []}, within: 10000}
+    - {await: g, ok: {outcome: lost, reason: FORCED}, within: 10000}
+    - {direct: ListLocks, eventually: {locks: [{resource: c, queueLength: 0}]}, within: 10000}
 
 - name: losing one lock loses the group, and the others expire with their lock delay
   steps:

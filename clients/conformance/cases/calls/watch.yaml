@@ -53,7 +53,7 @@
     WatchLock:
       - status: {code: UNIMPLEMENTED, message: an older server}
       - response: {holder: {holder: one, fencingToken: "9"}}
-      - status: {code: UNIMPLEMENTED, message: an older server}
+      - status: {code: UNIMPLEMENTED, message: ""}
   steps:
     - {do: leader, with: {resource: r}, ok: {leader: {holder: one}}}
-    - {do: leader, with: {resource: r}, error: {kind: UNIMPLEMENTED}}
+    - {do: leader, with: {resource: r}, error: {kind: UNIMPLEMENTED, message: {$contains: upgrade}}}
