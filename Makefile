@@ -31,7 +31,7 @@ full := --cargo-profile $(PROFILE)
 buf := clients/typescript/node_modules/.bin/buf
 pytest := clients/python/.venv/bin/python -m pytest
 pytest-on-binary := CI=true CLAIMLOCK_BIN=$(CURDIR)/target/$(PROFILE:dev=debug)/claimlock $(pytest)
-python-tests := $(addprefix ../../,$(wildcard tests/install tests/http_clients tests/proxies tests/deploy benches/compare/python benches/gateway benches/record-layout examples/reconcile examples/election scripts))
+python-tests := $(addprefix ../../,$(wildcard tests/install tests/console benches/uncertain tests/http_clients tests/proxies tests/deploy benches/compare/python benches/gateway benches/record-layout examples/reconcile examples/election scripts))
 go := CGO_ENABLED=0 go -C tests/robustness
 go-modules := tests/robustness clients/go benches/compare/go
 # Maven's runs are too short to benefit from the optimising compiler.
@@ -54,7 +54,7 @@ else
 endif
 .PHONY: help run check test test-full unit test-stress test-matrix test-examples $(stores) test-upgrade test-disk-full \
 	test-install test-install-clients test-install-rust test-http-clients test-proxies test-images test-helm test-cluster test-robustness \
-	run-cluster bench-replication bench-quorum bench-election go-stubs go-lint java-lint all-clients test-go test-java \
+	test-console console-needs screenshot run-cluster bench-replication bench-quorum bench-election go-stubs go-lint java-lint all-clients test-go test-java \
 	test-binaries java-tests go-tests other-tests test-semver compat-fixtures test-needs clients lint fmt layers rules proto-lint client-lint deny clippy doc fuzz generate docker clean
 
 help: ## List the targets.
@@ -135,7 +135,7 @@ test-java: test-needs ## The Java client's own tests, on Spring Boot 4 and then 
 
 test-full: ## Everything that `test` leaves out. Continues after a failed part.
 	$(MAKE) --keep-going test-stress test-matrix test-java test-examples test-install $(stores) test-cluster test-robustness \
-		test-http-clients test-proxies test-images test-helm test-upgrade test-semver test-disk-full doc
+		test-http-clients test-console test-proxies test-images test-helm test-upgrade test-semver test-disk-full doc
 
 unit: test-needs all-clients ## Run the tests of any tier whose names contain TEST.
 	$(nextest) default $(if $(TEST),--ignore-default-filter $(TEST))
@@ -167,6 +167,17 @@ test-http-clients: test-needs clients ## Call the HTTP API from curl, PHP, Conne
 	@$(needs) php chromium
 	cargo test $(workspace) --profile $(PROFILE) --no-run
 	$(pytest-on-binary) tests/http_clients -k '$(TEST)'
+
+test-console: console-needs ## Use the web console in Chromium.
+	$(pytest-on-binary) tests/console
+
+screenshot: console-needs ## Take docs/console.png.
+	CLAIMLOCK_BIN=$(CURDIR)/target/$(PROFILE:dev=debug)/claimlock clients/python/.venv/bin/python tests/console/test_console.py
+
+console-needs: test-needs clients
+	@$(needs) chromium
+	clients/python/.venv/bin/python -m pip install --quiet playwright==1.66.1
+	cargo test $(workspace) --profile $(PROFILE) --no-run
 
 test-proxies: test-needs clients ## Restart replicas under load behind nginx, HAProxy and Traefik.
 	@$(needs) nginx haproxy traefik
@@ -282,7 +293,7 @@ client-lint: clients ## Lint the TypeScript and Python clients, and check their 
 	cd examples && ../clients/typescript/node_modules/.bin/biome check queue-bullmq
 	clients/typescript/node_modules/.bin/tsc --project examples/queue-bullmq
 	cd clients/python && .venv/bin/ruff check . $(python-tests) && .venv/bin/ruff format --check . $(python-tests) && .venv/bin/mypy
-	clients/python/.venv/bin/mypy --strict --cache-dir target/mypy benches/gateway benches/record-layout examples/reconcile scripts
+	clients/python/.venv/bin/mypy --strict --cache-dir target/mypy benches/uncertain benches/gateway benches/record-layout examples/reconcile scripts
 	clients/python/.venv/bin/mypy --strict --cache-dir target/mypy --ignore-missing-imports examples/election/candidate.py
 
 go-lint: go-stubs ## Lint the Go code, and check the Go client's stubs.

@@ -11,6 +11,7 @@ mod completions;
 mod config;
 mod confirm;
 mod connection;
+mod console;
 mod credential;
 mod doctor;
 mod exit;
@@ -88,6 +89,7 @@ enum Subcommands {
     Release(release::ReleaseCommand),
     Claims(claims::ClaimsCommand),
     Locks(locks::LocksCommand),
+    Console(console::ConsoleCommand),
     Health(health::HealthCommand),
     Doctor(Box<doctor::Doctor>),
     Verify(Box<verify::Verify>),
@@ -179,6 +181,7 @@ impl Invocation {
             Subcommands::Release(release) => release.run(matches).await,
             Subcommands::Claims(claims) => claims.run(matches).await,
             Subcommands::Locks(locks) => locks.run(matches).await,
+            Subcommands::Console(console) => console.run(matches).await,
             Subcommands::Health(health) => health.run(matches).await,
             Subcommands::Doctor(doctor) => doctor.run(matches).await,
             Subcommands::Verify(verify) => verify.run().await,

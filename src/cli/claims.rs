@@ -87,10 +87,10 @@ impl From<StateArg> for ClaimState {
 
 /// A claim as it was inspected.
 #[derive(Clone, Default)]
-struct Claim {
-    info: ClaimInfo,
+pub(super) struct Claim {
+    pub(super) info: ClaimInfo,
     /// Empty if the claim was read without its etag. Its own `claim` field is unset.
-    details: InspectedClaim,
+    pub(super) details: InspectedClaim,
 }
 
 impl From<InspectedClaim> for Claim {
@@ -132,7 +132,7 @@ impl Claim {
     }
 
     /// Reads the current state of the claim `name`, and optionally its checkpoint.
-    async fn inspect(
+    pub(super) async fn inspect(
         client: &Client,
         name: &ClaimInfo,
         with_checkpoint: bool,
@@ -172,12 +172,12 @@ impl Claim {
 }
 
 /// Whether the holder stopped without a result.
-fn is_unresolved(claim: &ClaimInfo) -> bool {
+pub(super) fn is_unresolved(claim: &ClaimInfo) -> bool {
     matches!(claim.state(), ClaimState::Uncertain | ClaimState::LeaseOver)
 }
 
 /// The state as `--state` spells it.
-fn state(claim: &ClaimInfo) -> &'static str {
+pub(super) fn state(claim: &ClaimInfo) -> &'static str {
     match claim.state() {
         ClaimState::Unspecified => "unknown",
         ClaimState::InFlight => "in-flight",
@@ -193,7 +193,7 @@ fn to_json(claim: &ClaimInfo) -> Value {
 }
 
 /// All fields in human-readable form.
-fn fields(claim: &ClaimInfo) -> Vec<(&'static str, String)> {
+pub(super) fn fields(claim: &ClaimInfo) -> Vec<(&'static str, String)> {
     // Destructured so that a new protobuf field causes a compile error.
     let ClaimInfo {
         tenant,

@@ -30,6 +30,10 @@ impl ConnectionArgs {
         Ok(self.args.load(matches)?.call_timeout)
     }
 
+    pub(super) fn endpoint(&self, matches: &ArgMatches) -> Result<String, Error> {
+        Ok(self.args.load(matches)?.endpoint)
+    }
+
     pub(super) fn tenant(&self, matches: &ArgMatches) -> Result<String, Error> {
         Ok(self.args.load(matches)?.tenant)
     }

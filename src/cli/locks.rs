@@ -68,7 +68,7 @@ fn to_json(lock: &LockInfo) -> Value {
     json::to_value("LockInfo", lock)
 }
 
-fn mode(mode: LockMode) -> &'static str {
+pub(super) fn mode(mode: LockMode) -> &'static str {
     match mode {
         LockMode::Unspecified => "unknown",
         LockMode::Exclusive => "exclusive",

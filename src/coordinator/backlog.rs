@@ -5,7 +5,7 @@ use super::claim_store::ClaimStore;
 use crate::domain::audit;
 use crate::domain::failure::Failure;
 use crate::domain::name::ClaimId;
-use crate::domain::uncertain::{Backlog, IndexPosition};
+use crate::domain::uncertain::{Backlog, INDEX_PAGE_SIZE, IndexPosition};
 use crate::metrics::Metrics;
 use std::time::{Duration, Instant};
 use tokio_util::task::AbortOnDropHandle;
@@ -72,7 +72,7 @@ async fn check(claims: &ClaimStore, metrics: &Metrics) -> Result<(Backlog, bool)
     let (mut backlog, mut next) = (Backlog::default(), Some(IndexPosition::default()));
     while let Some(start) = next {
         let page = claims
-            .read_index(start, Some(&on_expiry), deadline())
+            .read_index(start, INDEX_PAGE_SIZE, Some(&on_expiry), deadline())
             .await?;
         for entry in page.uncertain {
             backlog.add(entry.age, entry.expires_in);

@@ -81,7 +81,7 @@ impl ClaimStore {
         fn get_claim(id: &ClaimId, limit: Instant) -> Option<ClaimInfo>;
         fn list_claims(list: &ListClaims, limit: Instant) -> Page<ClaimInfo>;
         fn inspect_claim(id: &ClaimId, with_checkpoint: bool, limit: Instant) -> Option<Inspected>;
-        fn read_index(start: IndexPosition, on_expiry: Option<OnExpiry<'_>>, limit: Instant) -> IndexPage;
+        fn read_index(start: IndexPosition, size: usize, on_expiry: Option<OnExpiry<'_>>, limit: Instant) -> IndexPage;
         fn is_indexed(limit: Instant) -> bool;
         fn build_index() -> Duration;
     }

@@ -312,10 +312,11 @@ impl Tiers {
     pub(super) async fn read_index(
         &self,
         start: IndexPosition,
+        size: usize,
         on_expiry: Option<OnExpiry<'_>>,
         limit: Instant,
     ) -> Result<IndexPage, Failure> {
-        self.ledger.read_index(start, on_expiry, limit).await
+        self.ledger.read_index(start, size, on_expiry, limit).await
     }
 
     pub(super) async fn is_indexed(&self, limit: Instant) -> Result<bool, Failure> {

@@ -11,9 +11,7 @@ use crate::domain::duration::Timestamp;
 use crate::domain::encryption::Part;
 use crate::domain::failure::Failure;
 use crate::domain::name::ClaimId;
-use crate::domain::uncertain::{
-    INDEX_PAGE_SIZE, IndexEntry, IndexPage, IndexPosition, Inspected, OnExpiry,
-};
+use crate::domain::uncertain::{IndexEntry, IndexPage, IndexPosition, Inspected, OnExpiry};
 use std::time::{Duration, Instant};
 use tokio_postgres::types::Type;
 
@@ -86,15 +84,13 @@ impl Ledger {
     pub(crate) async fn read_index(
         &self,
         start: IndexPosition,
+        size: usize,
         on_expiry: Option<OnExpiry<'_>>,
         deadline: Instant,
     ) -> Result<IndexPage, Failure> {
         let parameters: [Parameter<'_>; 3] = [
             (&start.from, Type::INT8),
-            (
-                &i32::try_from(INDEX_PAGE_SIZE).unwrap_or(i32::MAX),
-                Type::INT4,
-            ),
+            (&i32::try_from(size).unwrap_or(i32::MAX), Type::INT4),
             (&on_expiry.is_some(), Type::BOOL),
         ];
         let mut page = IndexPage::default();

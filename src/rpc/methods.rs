@@ -118,6 +118,7 @@ methods! {
         GetLock(GetLockRequest): Role::Read, Normal, Quota::Read;
         ListLocks(ListLocksRequest): Role::Read, Normal, list(request.all_tenants);
         ListLockWaiters(ListLockWaitersRequest): Role::Read, Normal, Quota::Read;
+        GetCredential(GetCredentialRequest): Role::Read, Normal, Quota::ReadAll;
         ForceReleaseLock(ForceReleaseLockRequest): Role::Admin, Normal, Quota::Exempt;
     }
     // A Pipeline message follows its unary row, and a KeepAlive message needs its `lease_role`.

@@ -11,7 +11,7 @@ use super::topology::slots;
 use super::{Store, scripts, unavailable};
 use crate::domain::failure::Failure;
 use crate::domain::page::Position;
-use crate::domain::uncertain::{INDEX_PAGE_SIZE, IndexEntry, IndexPage, IndexPosition, OnExpiry};
+use crate::domain::uncertain::{IndexEntry, IndexPage, IndexPosition, OnExpiry};
 use futures_util::future::{join_all, try_join_all};
 use redis::{Cmd, FromRedisValue, Value};
 use std::sync::Arc;
@@ -47,6 +47,7 @@ impl Store {
     pub(crate) async fn read_index(
         &self,
         start: IndexPosition,
+        size: usize,
         on_expiry: Option<OnExpiry<'_>>,
         deadline: Instant,
     ) -> Result<IndexPage, Failure> {
@@ -64,12 +65,12 @@ impl Store {
             {
                 let reads = slots.iter().map(|&slot| {
                     let from = if slot == start.slot { start.from } else { 0 };
-                    self.read_slot(IndexPosition { slot, from }, on_expiry, deadline)
+                    self.read_slot(IndexPosition { slot, from }, size, on_expiry, deadline)
                 });
                 // Every read must finish, because it may have removed expired entries.
                 for (&slot, part) in slots.iter().zip(join_all(reads).await) {
                     let part = part?;
-                    if page.uncertain.len() >= INDEX_PAGE_SIZE {
+                    if page.uncertain.len() >= size {
                         page.next = Some(IndexPosition { slot, from: 0 });
                         return Ok(page);
                     }
@@ -115,6 +116,7 @@ impl Store {
     async fn read_slot(
         &self,
         start: IndexPosition,
+        size: usize,
         on_expiry: Option<OnExpiry<'_>>,
         deadline: Instant,
     ) -> Result<IndexPage, Failure> {
@@ -122,7 +124,7 @@ impl Store {
         let mut reply = self
             .run(&scripts::READ_INDEX, &key, deadline, |call| {
                 call.arg(start.from)
-                    .arg(INDEX_PAGE_SIZE)
+                    .arg(size)
                     .arg(u8::from(on_expiry.is_some()));
             })
             .await?;

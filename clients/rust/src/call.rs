@@ -113,6 +113,8 @@ calls! {
     list_locks(ListLocksRequest) -> ListLocksResponse at AdminServiceClient;
     /// Lists the first waiters of a lock (admin API).
     list_lock_waiters(ListLockWaitersRequest) -> ListLockWaitersResponse at AdminServiceClient;
+    /// Returns the roles of the client's credential (admin API).
+    get_credential(GetCredentialRequest) -> GetCredentialResponse at AdminServiceClient;
     /// Forcibly releases a lock (admin API).
     force_release_lock(ForceReleaseLockRequest) -> ForceReleaseLockResponse at AdminServiceClient;
 }

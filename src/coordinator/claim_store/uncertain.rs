@@ -4,7 +4,7 @@ use super::ClaimStore;
 use crate::domain::claim::{ClaimState, ListClaims};
 use crate::domain::failure::Failure;
 use crate::domain::page::{Page, Position};
-use crate::domain::uncertain::{IndexPosition, Inspected};
+use crate::domain::uncertain::{INDEX_PAGE_SIZE, IndexPosition, Inspected};
 use futures_util::future::try_join_all;
 use std::time::Instant;
 
@@ -25,7 +25,8 @@ impl ClaimStore {
             false => index_position(&list.start),
         };
         let (mut ids, next_page_token): (Vec<_>, _) = if let Some(start) = start {
-            let page = self.read_index(start, None, limit).await?;
+            let size = list.page_size.min(INDEX_PAGE_SIZE);
+            let page = self.read_index(start, size, None, limit).await?;
             let ids = page.uncertain.into_iter().map(|entry| entry.id);
             (
                 ids.collect(),

@@ -10,11 +10,11 @@ use crate::rpc::middleware::authorization;
 use crate::rpc::proto::admin_service_server::AdminService;
 use crate::rpc::proto::{
     ForceReleaseLockRequest, ForceReleaseLockResponse, GetClaimRequest, GetClaimResponse,
-    GetLockRequest, GetLockResponse, InspectClaimRequest, InspectClaimResponse, ListClaimsRequest,
-    ListClaimsResponse, ListLockWaitersRequest, ListLockWaitersResponse, ListLocksRequest,
-    ListLocksResponse, ListUncertainClaimsRequest, ListUncertainClaimsResponse,
-    ResolveClaimRequest, ResolveClaimResponse, ResolveInspectedClaimRequest,
-    ResolveInspectedClaimResponse,
+    GetCredentialRequest, GetCredentialResponse, GetLockRequest, GetLockResponse,
+    InspectClaimRequest, InspectClaimResponse, ListClaimsRequest, ListClaimsResponse,
+    ListLockWaitersRequest, ListLockWaitersResponse, ListLocksRequest, ListLocksResponse,
+    ListUncertainClaimsRequest, ListUncertainClaimsResponse, ResolveClaimRequest,
+    ResolveClaimResponse, ResolveInspectedClaimRequest, ResolveInspectedClaimResponse,
 };
 use crate::rpc::status;
 use std::time::Duration;
@@ -68,6 +68,16 @@ fn time_limit<T>(request: &Request<T>, store_timeout: Duration) -> TimeLimit {
 
 #[tonic::async_trait]
 impl AdminService for Admin {
+    async fn get_credential(
+        &self,
+        request: Request<GetCredentialRequest>,
+    ) -> Result<Response<GetCredentialResponse>, Status> {
+        let caller = caller(&request);
+        let (request, _quota_guard) = self.admit(request)?;
+        let response = convert::admin::credential(request, caller.permit());
+        response.map(Response::new).map_err(status::from_failure)
+    }
+
     async fn get_claim(
         &self,
         request: Request<GetClaimRequest>,

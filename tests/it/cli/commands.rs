@@ -3,6 +3,7 @@
 mod bench;
 mod claims;
 mod connection;
+mod console;
 mod environment;
 mod lead;
 mod lock;

@@ -1362,10 +1362,13 @@ pub struct ListUncertainClaimsRequest {
     pub scan: bool,
     #[prost(string, tag = "5")]
     pub page_token: ::prost::alloc::string::String,
+    /// Approximate; at most 1000. The server may use a lower limit.
+    #[prost(int32, tag = "6")]
+    pub page_size: i32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListUncertainClaimsResponse {
-    /// At most a few hundred. A page can be empty even if more pages follow.
+    /// A few hundred by default. A page can be empty even if more pages follow.
     #[prost(message, repeated, tag = "1")]
     pub claims: ::prost::alloc::vec::Vec<InspectedClaim>,
     /// Empty on the last page.
@@ -1504,6 +1507,18 @@ pub struct LockWaiter {
     pub mode: i32,
     #[prost(message, optional, tag = "3")]
     pub waiting_for: ::core::option::Option<::prost_types::Duration>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetCredentialRequest {
+    /// If set, the credential must cover this tenant.
+    #[prost(string, tag = "1")]
+    pub tenant: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetCredentialResponse {
+    /// Includes the roles that admin implies. Without authentication, the caller has them all.
+    #[prost(string, repeated, tag = "1")]
+    pub roles: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -1911,6 +1926,31 @@ pub mod admin_service_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("claimlock.v1.AdminService", "ListLockWaiters"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Describes the caller's own credential.
+        pub async fn get_credential(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetCredentialRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetCredentialResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/claimlock.v1.AdminService/GetCredential",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("claimlock.v1.AdminService", "GetCredential"));
             self.inner.unary(req, path, codec).await
         }
     }

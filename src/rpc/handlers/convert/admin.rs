@@ -10,7 +10,7 @@ use crate::domain::limits::Limits;
 use crate::domain::lock::{ForceReleaseLock, ForceReleased, ListLocks, LockInfo};
 use crate::domain::name::{ClaimId, LockId, OperatorReason, Prefix, Tenant};
 use crate::domain::page::{Page, Position};
-use crate::domain::permit::{Permit, TenantFilter};
+use crate::domain::permit::{Permit, Role, TenantFilter};
 
 const DEFAULT_PAGE_SIZE: usize = 50;
 const MAX_PAGE_SIZE: i32 = 1000;
@@ -193,6 +193,16 @@ pub(in crate::rpc) fn lock_id(request: proto::GetLockRequest) -> Result<LockId, 
     let mut violations = Violations::default();
     let id = locks::lock_id(&mut violations, request.tenant, request.resource);
     violations.finish(id)
+}
+
+pub(in crate::rpc) fn credential(
+    request: proto::GetCredentialRequest,
+    permit: &Permit,
+) -> Result<proto::GetCredentialResponse, Failure> {
+    Tenant::or_default(request.tenant).map_err(|invalid| Failure::field("tenant", invalid))?;
+    let roles = Role::ALL.iter().filter(|role| permit.has(**role).is_ok());
+    let roles = roles.map(|role| role.word().to_owned()).collect();
+    Ok(proto::GetCredentialResponse { roles })
 }
 
 pub(in crate::rpc) fn get_lock_response(lock: Option<LockInfo>) -> proto::GetLockResponse {

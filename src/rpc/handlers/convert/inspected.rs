@@ -40,7 +40,10 @@ pub(in crate::rpc) fn list(
         all_tenants: request.all_tenants,
         key_prefix: request.key_prefix,
         state: proto::ClaimState::Uncertain.into(),
-        page_size: SCAN_PAGE_SIZE,
+        page_size: match request.page_size {
+            0 => SCAN_PAGE_SIZE,
+            size => size,
+        },
         page_token: request.page_token,
     };
     list_claims(request, permit)

@@ -135,7 +135,7 @@ async fn empty_message_names_required_fields() {
             "ResolveClaim" => "key fencing_token reason resolution",
             "ForceReleaseLock" => "resource reason",
             "ResolveInspectedClaim" => "key etag reason resolution",
-            "ListClaims" | "ListUncertainClaims" | "ListLocks" => "",
+            "ListClaims" | "ListUncertainClaims" | "ListLocks" | "GetCredential" => "",
             other => panic!("list the required fields of {other}"),
         };
         rpc.request.clear();

@@ -191,18 +191,20 @@ class InspectClaimResponse(_message.Message):
     def __init__(self, claim: _Optional[_Union[InspectedClaim, _Mapping]] = ..., checkpoint: _Optional[bytes] = ...) -> None: ...
 
 class ListUncertainClaimsRequest(_message.Message):
-    __slots__ = ("tenant", "all_tenants", "key_prefix", "scan", "page_token")
+    __slots__ = ("tenant", "all_tenants", "key_prefix", "scan", "page_token", "page_size")
     TENANT_FIELD_NUMBER: _ClassVar[int]
     ALL_TENANTS_FIELD_NUMBER: _ClassVar[int]
     KEY_PREFIX_FIELD_NUMBER: _ClassVar[int]
     SCAN_FIELD_NUMBER: _ClassVar[int]
     PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    PAGE_SIZE_FIELD_NUMBER: _ClassVar[int]
     tenant: str
     all_tenants: bool
     key_prefix: str
     scan: bool
     page_token: str
-    def __init__(self, tenant: _Optional[str] = ..., all_tenants: _Optional[bool] = ..., key_prefix: _Optional[str] = ..., scan: _Optional[bool] = ..., page_token: _Optional[str] = ...) -> None: ...
+    page_size: int
+    def __init__(self, tenant: _Optional[str] = ..., all_tenants: _Optional[bool] = ..., key_prefix: _Optional[str] = ..., scan: _Optional[bool] = ..., page_token: _Optional[str] = ..., page_size: _Optional[int] = ...) -> None: ...
 
 class ListUncertainClaimsResponse(_message.Message):
     __slots__ = ("claims", "next_page_token")
@@ -335,3 +337,15 @@ class LockWaiter(_message.Message):
     mode: _coordination_pb2.LockMode
     waiting_for: _duration_pb2.Duration
     def __init__(self, holder: _Optional[str] = ..., mode: _Optional[_Union[_coordination_pb2.LockMode, str]] = ..., waiting_for: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+
+class GetCredentialRequest(_message.Message):
+    __slots__ = ("tenant",)
+    TENANT_FIELD_NUMBER: _ClassVar[int]
+    tenant: str
+    def __init__(self, tenant: _Optional[str] = ...) -> None: ...
+
+class GetCredentialResponse(_message.Message):
+    __slots__ = ("roles",)
+    ROLES_FIELD_NUMBER: _ClassVar[int]
+    roles: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, roles: _Optional[_Iterable[str]] = ...) -> None: ...

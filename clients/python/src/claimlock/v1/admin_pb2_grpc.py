@@ -86,6 +86,11 @@ class AdminServiceStub:
                 request_serializer=claimlock_dot_v1_dot_admin__pb2.ListLockWaitersRequest.SerializeToString,
                 response_deserializer=claimlock_dot_v1_dot_admin__pb2.ListLockWaitersResponse.FromString,
                 _registered_method=True)
+        self.GetCredential = channel.unary_unary(
+                '/claimlock.v1.AdminService/GetCredential',
+                request_serializer=claimlock_dot_v1_dot_admin__pb2.GetCredentialRequest.SerializeToString,
+                response_deserializer=claimlock_dot_v1_dot_admin__pb2.GetCredentialResponse.FromString,
+                _registered_method=True)
 
 
 class AdminServiceServicer:
@@ -160,6 +165,13 @@ class AdminServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def GetCredential(self, request, context):
+        """Describes the caller's own credential.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_AdminServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -212,6 +224,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.ListLockWaiters,
                     request_deserializer=claimlock_dot_v1_dot_admin__pb2.ListLockWaitersRequest.FromString,
                     response_serializer=claimlock_dot_v1_dot_admin__pb2.ListLockWaitersResponse.SerializeToString,
+            ),
+            'GetCredential': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetCredential,
+                    request_deserializer=claimlock_dot_v1_dot_admin__pb2.GetCredentialRequest.FromString,
+                    response_serializer=claimlock_dot_v1_dot_admin__pb2.GetCredentialResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -486,6 +503,33 @@ class AdminService:
             '/claimlock.v1.AdminService/ListLockWaiters',
             claimlock_dot_v1_dot_admin__pb2.ListLockWaitersRequest.SerializeToString,
             claimlock_dot_v1_dot_admin__pb2.ListLockWaitersResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetCredential(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/claimlock.v1.AdminService/GetCredential',
+            claimlock_dot_v1_dot_admin__pb2.GetCredentialRequest.SerializeToString,
+            claimlock_dot_v1_dot_admin__pb2.GetCredentialResponse.FromString,
             options,
             channel_credentials,
             insecure,

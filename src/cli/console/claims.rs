@@ -1,0 +1,141 @@
+//! The list of claims.
+
+use claimlock_client::Failure;
+use claimlock_client::proto::{ClaimState, ListClaimsRequest};
+use maud::{Markup, html};
+
+use super::super::claims::Claim;
+use super::super::humanize::{age, duration, text};
+use super::super::listing::Page;
+use super::action::{Action, Item};
+use super::context::Context;
+use super::scan::{self, PAGE_SIZE, TIME_LIMIT};
+use super::view::{self, utc};
+
+const TABS: [(&str, ClaimState); 6] = [
+    ("Uncertain", ClaimState::Uncertain),
+    ("In flight", ClaimState::InFlight),
+    ("Lease over", ClaimState::LeaseOver),
+    ("Completed", ClaimState::Completed),
+    ("Abandoned", ClaimState::Abandoned),
+    ("All", ClaimState::Unspecified),
+];
+/// Starts a page token of "All" once the uncertain claims have been listed.
+const OTHERS: &str = "others:";
+/// As in the alert `ClaimlockUncertainExpiring`.
+const EXPIRING_SECONDS: i64 = 3 * 24 * 3600;
+
+/// In seconds since the Unix epoch.
+pub(super) fn lease_end(claim: &Claim) -> i64 {
+    claim.details.lease_ended_at.unwrap_or_default().seconds
+}
+
+pub(super) fn is_expiring(claim: &Claim) -> bool {
+    claim.info.retention_left.unwrap_or_default().seconds < EXPIRING_SECONDS
+}
+
+/// The operation, with `*` for the IDs in a path, so that one route is one group.
+pub(super) fn route(claim: &Claim) -> String {
+    let operation = text(&claim.info.operation);
+    let is_version = |part: &str| part.starts_with('v') && part.len() <= 3;
+    let is_id = |part: &str| part.contains(|c: char| c.is_ascii_digit()) && !is_version(part);
+    let parts = operation.split('/').enumerate();
+    Vec::from_iter(parts.map(|(n, part)| if n > 0 && is_id(part) { "*" } else { part })).join("/")
+}
+
+fn period(context: &Context<'_>) -> Option<std::ops::Range<i64>> {
+    Some(context.get("since").parse().ok()?..context.get("until").parse().ok()?)
+}
+
+fn matches(context: &Context<'_>, claim: &Claim) -> bool {
+    // Compares the displayed text, so that `-` finds an empty value.
+    let is = |name, value| !context.has(name) || context.get(name) == text(value);
+    (is("operation", &claim.info.operation) || context.get("operation") == route(claim))
+        && is("scope", &claim.info.scope)
+        && (!context.has("expiring") || is_expiring(claim))
+        && period(context).is_none_or(|period| period.contains(&lease_end(claim)))
+}
+
+async fn read(
+    context: &Context<'_>,
+    state: ClaimState,
+    from: String,
+) -> Result<Page<Claim>, Failure> {
+    let is_all = state == ClaimState::Unspecified;
+    let mut page;
+    if state == ClaimState::Uncertain || (is_all && !from.starts_with(OTHERS)) {
+        page = scan::uncertain(context, PAGE_SIZE, from).await?;
+        if is_all && page.next.is_empty() {
+            page.next = OTHERS.into();
+        }
+    } else {
+        let request = ListClaimsRequest {
+            tenant: context.tenant().to_owned(),
+            all_tenants: context.tenant().is_empty(),
+            key_prefix: context.get("prefix").to_owned(),
+            state: state.into(),
+            page_size: PAGE_SIZE.into(),
+            page_token: from.trim_start_matches(OTHERS).to_owned(),
+        };
+        let mut found = context.console.client.list_claims(request).await?;
+        found.claims.retain(|c| c.state() != ClaimState::Uncertain);
+        page = Page {
+            items: found.claims.into_iter().map(Claim::from).collect(),
+            next: found.next_page_token,
+        };
+        if !page.next.is_empty() {
+            page.next.insert_str(0, OTHERS);
+        }
+    }
+    page.items.retain(|claim| matches(context, claim));
+    Ok(page)
+}
+
+pub(super) async fn page(context: &Context<'_>) -> Result<Markup, Failure> {
+    let tab = TABS.into_iter().find(|tab| tab.0 == context.get("state"));
+    let (tab, state) = tab.unwrap_or(TABS[0]);
+    let limit = (PAGE_SIZE.into(), TIME_LIMIT);
+    let page = scan::collect(context.get("from"), limit, |from| {
+        read(context, state, from)
+    })
+    .await?;
+    let actions = |claim: &Claim| Action::for_claim(context, claim);
+    let rows = html! {
+        @for claim in &page.items {
+            @let (info, item) = (&claim.info, Item::claim(claim));
+            tr {
+                td { .cell { @if !actions(claim).is_empty() { (view::checkbox(&item)) } (view::name("claim", &item)) } }
+                td { (view::badge(info)) }
+                td { (text(&info.operation)) }
+                td { (text(&info.holder)) }
+                td { (age(info.claimed_at)) " ago" }
+                td { (duration(info.retention_left)) }
+            }
+        }
+    };
+    let table = view::table(
+        &[
+            "Key",
+            "State",
+            "Operation",
+            "Holder",
+            "Claimed",
+            "Expires in",
+        ],
+        &rows,
+    );
+    let body = html! {
+        @let restart = |state| context.link_with(&[("state", state), ("from", ""), ("since", ""), ("until", ""), ("expiring", "")]);
+        nav.tabs aria-label="State" { @for (name, _) in TABS { (view::tab(&restart(name), name, name == tab)) } }
+        @let inputs = [("prefix", "Key starts with"), ("operation", "Operation equals"), ("scope", "Scope equals"), ("tenant", "Tenant")];
+        (view::search(context, &inputs, &["state", "since", "until", "expiring"]))
+        @if let Some(period) = period(context) {
+            p.notice { "Only claims that became uncertain between " (utc(period.start)) " and " (utc(period.end)) ". " a href=(restart(tab)) { "Show all" } }
+        } @else if context.has("expiring") {
+            p.notice { "Only claims that expire within 3 days. " a href=(restart(tab)) { "Show all" } }
+        }
+        @if let Some(first) = page.items.first() { (view::selection(context, actions(first), &table)) }
+        (view::pager(context, &page, if tab == "All" { "claims" } else { "claims in this state" }))
+    };
+    Ok(view::layout(context, "Claims", None, &body))
+}

@@ -1,0 +1,271 @@
+//! `claimlock console`, over HTTP. tests/console has the browser test.
+
+use super::*;
+use crate::support::claims::strict_claim;
+use crate::support::credentials::{CredentialsFile, credential, token_of};
+use crate::support::logs::Logs;
+use crate::support::requests::renew_claim;
+use crate::support::{behaviour, builders::*};
+use tokio::io::{AsyncBufReadExt as _, BufReader};
+
+const HOSTILE: &str = r#"-<img src=x> "&amp; \'$(touch hit)'"#;
+
+struct Console {
+    sh: Shell,
+    url: String,
+    _process: Process,
+}
+
+impl Console {
+    async fn start(sh: Shell, flags: &str) -> Self {
+        let mut _process = sh.start(&format!("console {flags}"), &[]);
+        let mut lines = BufReader::new(_process.take_stdout()).lines();
+        let url = lines.next_line().await.unwrap().unwrap();
+        Self { sh, url, _process }
+    }
+
+    async fn curl(&self, page: &str, flags: &[&str]) -> String {
+        let mut curl = self.sh.program("curl");
+        curl.arg("-siL").args(flags).arg(self.url.clone() + page);
+        run(curl).await.stdout
+    }
+
+    async fn get(&self, page: &str) -> String {
+        self.curl(page, &[]).await
+    }
+
+    async fn post(&self, page: &str, fields: &str, items: &[String]) -> String {
+        let origin = format!("Origin: {}", self.url.rsplitn(3, '/').last().unwrap());
+        self.curl(page, &["-H", &origin, "-d", &form(fields, items)])
+            .await
+    }
+
+    /// Follows "Next page" and "Continue the scan" to the end.
+    async fn all(&self, first: &str) -> String {
+        let (mut next, mut pages) = (Some(first.to_owned()), String::new());
+        while let Some(link) = next {
+            let page = self.get(&link).await;
+            assert!(page.matches("shown").count() <= 100);
+            next = between(&page, r#"rel="next" href=""#, '"').pop();
+            pages += &page;
+        }
+        pages
+    }
+
+    async fn items(&self, page: &str) -> Vec<String> {
+        between(&self.all(page).await, r#"name="item" value=""#, '"')
+    }
+}
+
+fn form(fields: &str, items: &[String]) -> String {
+    let mut form = url::form_urlencoded::Serializer::new(fields.to_owned());
+    form.extend_pairs(items.iter().map(|i| ("item", i)))
+        .finish()
+}
+
+/// The unescaped texts between each `start` and the next `end`.
+fn between(html: &str, start: &str, end: char) -> Vec<String> {
+    let unescape = |rest: &str| {
+        let text = rest.split(end).next().unwrap().replace("&quot;", "\"");
+        let text = text.replace("&lt;", "<").replace("&gt;", ">");
+        text.replace("&amp;", "&")
+    };
+    html.split(start).skip(1).map(unescape).collect()
+}
+
+async fn make_uncertain(f: &mut Fixture, keys: &[impl AsRef<str>]) {
+    for key in keys {
+        let mut request = strict_claim(key.as_ref(), "a");
+        request.holder = format!("{HOSTILE}\u{202e}\n");
+        request.operation = request.holder.clone();
+        f.call(request).await.claimed();
+    }
+    f.elapse(secs(31)).await;
+}
+
+#[behaviour(claims)]
+async fn resolves_only_what_was_displayed(f: &mut Fixture) {
+    make_uncertain(f, &["late", "paid", "unpaid"]).await;
+    let (c, logs) = (
+        Console::start(shell(f.service.grpc), "").await,
+        Logs::capture(),
+    );
+    let mut items = c.items("claims").await;
+    items.sort();
+    for (fields, problem) in [
+        ("action=Forget&reason=+", "Enter a reason"),
+        ("action=Complete&reason=r&status=99", "Enter a status"),
+        (
+            "action=Complete&reason=r&status=200&body=b",
+            "only a status",
+        ),
+        ("action=Extend&reason=r&time=soon", "Enter a time"),
+        ("action=Extend&reason=r&time=999d", "Nothing was changed"),
+        ("action=Extend&reason=r&time=30d", "Applied to 3 of 3"),
+    ] {
+        assert_contains(&c.post("apply", fields, &items).await, &[problem]);
+    }
+    let forget = "action=Forget&reason=outage+7";
+    for count in [0, 101] {
+        let page = c
+            .post("apply", forget, &vec![items[0].clone(); count])
+            .await;
+        assert_contains(&page, &["select 1 to 100"]);
+    }
+    assert_contains(&c.post("confirm", forget, &items).await, &["Confirm"]);
+    f.call(complete("late", "a", b"private")).await;
+    let paid = "action=Complete&reason=r&status=201&body=ch%0D%0A42";
+    c.post("apply", paid, &items[1..2]).await;
+    for _double_click in 0..2 {
+        let page = c.post("apply", forget, &items).await;
+        assert_contains(&page, &["Applied to 1 of 3", "is now completed"]);
+    }
+    assert!(logs.count("outage 7") > 0);
+    f.call(claim("unpaid", "b")).await.claimed();
+    for (key, bytes) in [("late", 7), ("paid", 5)] {
+        assert_eq!(f.get_claim(key).await.unwrap().response_bytes, bytes);
+        let page = c.get(&format!("claim?name={key}")).await;
+        assert!(
+            page.contains("Timeline") && !page.contains("private") && !page.contains("<button")
+        );
+    }
+}
+
+#[behaviour(claims)]
+async fn pages_list_uncertain_claims_first(f: &mut Fixture) {
+    f.call(claim("a", "a")).await;
+    make_uncertain(f, &Vec::from_iter((0..120).map(|n| format!("k{n}")))).await;
+    let c = Console::start(shell(f.service.grpc), "").await;
+    let states = between(&c.all("claims?state=All").await, r#"class="badge "#, '"');
+    assert_eq!(
+        states,
+        [vec!["uncertain"; 120], vec!["lease-over"]].concat()
+    );
+    assert_eq!(c.items("claims?prefix=k11&scope=-").await.len(), 11);
+    for filter in ["operation=x", "tenant=x", "expiring=1", "since=1&until=2"] {
+        let pages = c.all(&format!("claims?{filter}")).await;
+        assert!(pages.contains("empty") && !pages.contains("<table"));
+    }
+    assert_contains(&c.get("?patience=30").await, &[">120</strong>", "Peak"]);
+}
+
+#[behaviour(locks)]
+async fn releases_only_the_displayed_holder(f: &mut Fixture) {
+    for (resource, lease) in [("expired", 30), ("moved", 30), ("stuck", 300)] {
+        let request = acquire(resource, "a").lock_delay(secs(60));
+        f.call(request.lease(secs(lease))).await.acquired();
+    }
+    let c = Console::start(shell(f.service.grpc), "").await;
+    let mut items = c.items("locks?paused=1").await;
+    f.call(release("moved", "a")).await.released();
+    f.elapse(secs(31)).await;
+    f.call(acquire("moved", "b")).await.acquired();
+    items.push(r#"{"tenant":"","scope":"","name":"moved","version":"0"}"#.into());
+    let page = c
+        .post("apply", "action=Force-release&reason=r", &items)
+        .await;
+    assert_contains(&page, &["Applied to 1 of 4", "no longer has the lock"]);
+    assert_eq!(f.get_lock("stuck").await, None);
+    assert_contains(&c.all("locks").await, &["holder b", "No holder", "refresh"]);
+}
+
+#[tokio::test]
+async fn groups_routes_and_warns_of_late_holders() {
+    let (mut f, sh) = setup().await;
+    for key in ["7", "ord_8"] {
+        let mut request = strict_claim(key, "a");
+        request.operation = format!("/v1/orders/{key}/pay");
+        f.call(request).await.claimed();
+    }
+    f.elapse(HOUR).await;
+    f.call(renew_claim("7", "a")).await.renewed();
+    f.elapse(HOUR).await;
+    let c = Console::start(sh, "").await;
+    let items = c.items("claims?operation=/v1/orders/*/pay").await;
+    let page = c.post("confirm", "action=Forget", &items).await;
+    assert_contains(&page, &["2 claims", "Check first", "Ready"]);
+}
+
+#[tokio::test]
+async fn hostile_requests_and_names() {
+    let (mut f, sh) = setup().await;
+    make_uncertain(&mut f, &[HOSTILE]).await;
+    let c = Console::start(sh, "").await;
+    let items = c.items("claims").await;
+    let forget = form("action=Forget&reason=r", &items);
+    for (page, flags, status) in [
+        ("apply", &["-d", &forget][..], "403"),
+        ("apply", &["-d", &forget, "-HOrigin: null"], "403"),
+        (
+            "apply",
+            &["-d", &forget, "-HOrigin: http://127.0.0.1:1"],
+            "403",
+        ),
+        ("apply", &["-Gd", &forget], "404"),
+        ("claims", &["-HHost: rebound.example"], "403"),
+        ("../guess/claims", &[], "404"),
+        ("..", &[], "404"),
+    ] {
+        let response = c.curl(page, flags).await;
+        assert_eq!(&response[9..12], status, "{page} {flags:?}");
+        assert_contains(&response, &["default-src 'none'", "no-store"]);
+    }
+    let (list, confirm) = (
+        c.get("claims").await,
+        c.post("confirm", "action=Forget", &items).await,
+    );
+    let one = format!("claim?{}", between(&list, "./claim?", '"')[0]);
+    for page in [&list, &confirm, &c.get(&one).await, &c.get("").await] {
+        assert!(
+            page.contains(r"\u{202e}\n") && !page.contains("<img") && !page.contains('\u{202e}')
+        );
+    }
+    let command = between(&confirm, "<pre>claimlock", '<').remove(0);
+    let output = run(c.sh.through("sh", &["-c", &format!("$0{command}")], "")).await;
+    assert_eq!((output.code, c.sh.exists("hit")), (0, false), "{output:?}");
+    assert_eq!(f.get_claim(HOSTILE).await, None);
+}
+
+#[tokio::test]
+async fn roles_decide_the_buttons() {
+    let (mut f, _) = setup().await;
+    make_uncertain(&mut f, &["k"]).await;
+    f.call(acquire("r", "a").lease(HOUR)).await.acquired();
+    for (roles, buttons, message) in [
+        (&["admin"][..], [1, 1, 1], "Forget"),
+        (&["read", "resolve"], [1, 1, 0], "Forget"),
+        (&["read"], [0; 3], "Read-only"),
+        (&["claim"], [0; 3], "does not allow"),
+    ] {
+        let file = CredentialsFile::new(&[credential("c", &["default", "other"], roles)]);
+        let server = f.serve(file.settings()).await;
+        let sh = shell(server.grpc);
+        sh.write("token", token_of("c"));
+        let c = Console::start(sh, "--credential-file token").await;
+        for (page, count) in ["claims", "claim?tenant=default&name=k", "locks"]
+            .into_iter()
+            .zip(buttons)
+        {
+            assert_eq!(c.items(page).await.len(), count, "{roles:?} {page}");
+        }
+        assert_contains(&c.get("claims").await, &[message]);
+    }
+}
+
+#[tokio::test]
+async fn no_failure_looks_like_an_empty_list() {
+    let (mut f, _) = setup().await;
+    make_uncertain(&mut f, &Vec::from_iter((0..300).map(|n| format!("k{n}")))).await;
+    let (proxy, sh) = proxied(&f);
+    let c = Console::start(sh, "--call-timeout 3s").await;
+    assert_contains(&c.get("?patience=0").await, &["not finished", " so far"]);
+    f.redis.stop_process();
+    let page = c.get("").await;
+    assert!(
+        page.contains("Unknown") && !page.contains("empty"),
+        "{page}"
+    );
+    proxy.set(Mode::Cut).await;
+    let page = c.get("locks").await;
+    assert_contains(&page, &["502", "unreachable", "refresh"]);
+}
