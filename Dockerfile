@@ -23,6 +23,8 @@ ARG EMBEDDED_BASE=docker.io/library/debian:trixie-slim
 
 FROM ${BUILD_BASE} AS build
 ARG PROFILE=release
+# The commit that the server reports, because the build context has no git history.
+ARG CLAIMLOCK_COMMIT
 WORKDIR /build
 COPY . .
 # Cache mounts speed up rebuilds but are not part of the image, so copy the binary out.
@@ -32,8 +34,12 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry \
     && install -D "target/$(echo "$PROFILE" | sed 's/^dev$/debug/')/claimlock" /out/claimlock
 
 FROM ${SLIM_BASE} AS slim
+ARG CLAIMLOCK_VERSION
+ARG CLAIMLOCK_COMMIT
 LABEL org.opencontainers.image.title="claimlock" \
       org.opencontainers.image.description="Idempotency keys and locks over gRPC, using an external Redis" \
+      org.opencontainers.image.version="$CLAIMLOCK_VERSION" \
+      org.opencontainers.image.revision="$CLAIMLOCK_COMMIT" \
       org.opencontainers.image.licenses="Apache-2.0"
 # Public CA certificates, for rediss:// and sslrootcert=system.
 COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/ca-certificates.crt
@@ -52,8 +58,12 @@ ENTRYPOINT ["/claimlock"]
 CMD ["serve"]
 
 FROM ${EMBEDDED_BASE} AS embedded
+ARG CLAIMLOCK_VERSION
+ARG CLAIMLOCK_COMMIT
 LABEL org.opencontainers.image.title="claimlock" \
       org.opencontainers.image.description="Idempotency keys and locks over gRPC, with its own Valkey" \
+      org.opencontainers.image.version="$CLAIMLOCK_VERSION" \
+      org.opencontainers.image.revision="$CLAIMLOCK_COMMIT" \
       org.opencontainers.image.licenses="Apache-2.0"
 RUN apt-get update \
     && DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends ca-certificates valkey-server \

@@ -24,6 +24,7 @@ released := $(RELEASES:%=target/released/%/claimlock)
 latest-source := target/released/8162bfa/source
 
 version := $(shell sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
+commit = $(or $(CLAIMLOCK_COMMIT),$(shell git describe --always --abbrev=7 --exclude '*' --dirty 2>/dev/null),unknown)
 needs := scripts/install-needs.sh
 workspace := --locked --workspace --all-features
 nextest := scripts/nextest.sh
@@ -55,7 +56,7 @@ endif
 .PHONY: help run check test test-full unit test-stress test-matrix test-examples $(stores) test-upgrade test-disk-full \
 	test-install test-install-clients test-install-rust test-http-clients test-proxies test-images test-helm test-cluster test-robustness \
 	test-console console-needs screenshot run-cluster bench-replication bench-quorum bench-election go-stubs go-lint java-lint all-clients test-go test-java \
-	test-binaries java-tests go-tests other-tests test-semver compat-fixtures test-needs clients lint fmt layers rules proto-lint client-lint deny clippy doc fuzz generate docker clean
+	test-binaries java-tests go-tests other-tests test-semver compat-fixtures test-needs clients lint fmt layers rules proto-lint client-lint deny clippy doc fuzz generate version docker clean
 
 help: ## List the targets.
 	@awk -F ':.*## ' '/^[a-z0-9 -]+:.*## / { printf "  %-20s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -259,6 +260,7 @@ go-stubs: clients
 	cd tests/robustness && CGO_ENABLED=0 $(CURDIR)/$(buf) generate
 
 lint: fmt layers rules proto-lint client-lint go-lint java-lint clippy ## Every format, lint and type check.
+	scripts/version.py --check
 	scripts/lint.sh
 	sha256sum --check --quiet tests/compat/SHA256SUMS
 
@@ -340,9 +342,15 @@ generate: ## Regenerate the clients' stubs, the root package.json, the reference
 	@scripts/generate-clients.sh python
 	@CGO_ENABLED=0 scripts/generate-clients.sh go
 
+version: ## Copy the version in Cargo.toml to the clients, the chart and the lock files.
+	@$(needs) python
+	scripts/version.py
+
+# Later builds move every tag except the one with the commit, so roll back to that one.
+docker-build = $(DOCKER) build --build-arg CLAIMLOCK_VERSION=$(version) --build-arg CLAIMLOCK_COMMIT=$(commit)
 docker: ## Build both images: claimlock:slim, and claimlock:latest with an embedded Valkey.
-	$(DOCKER) build --target slim --tag $(IMAGE):slim --tag $(IMAGE):$(version)-slim .
-	$(DOCKER) build --target embedded --tag $(IMAGE):latest --tag $(IMAGE):$(version) .
+	$(docker-build) --target slim $(addprefix --tag $(IMAGE):,slim $(version)-slim $(version)-$(commit)-slim) .
+	$(docker-build) --target embedded $(addprefix --tag $(IMAGE):,latest $(version) $(version)-$(commit)) .
 
 clean: ## Remove the build output.
 	cargo clean

@@ -4,7 +4,7 @@
 
   <groupId>io.claimlock</groupId>
   <artifactId>claimlock-parent</artifactId>
-  <version>0.1.0</version>
+  <version>0.3.0</version>
   <packaging>pom</packaging>
   <description>Java client for Claimlock: idempotency keys and distributed locks</description>
   <url>https://github.com/claimlock/claimlock</url>
