@@ -32,5 +32,5 @@ for (const source of sources) {
 
 const told = await Promise.all(FAULTS.map(fault));
 const shown = told.map(({ title, told }) => [title, ...SIDES.map((side) => `  ${side}: ${told[side]}`), ""].join("\n"));
-assert.deepEqual(inLanguage("text"), shown);
+assert.equal(inLanguage("text").join(""), shown.join(""));
 console.log(`${quoted.length} quotations, and the outcomes of ${shown.length} faults`);

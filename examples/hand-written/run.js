@@ -51,7 +51,7 @@ async function comesTo({ name, url, sequence }, side, redis) {
   try {
     return await sequence({ start, relay, key, charges: new Charges() });
   } catch (error) {
-    return `broke off: ${error.message}`;
+    return `failed: ${error.message}`;
   } finally {
     await Promise.all(workers.map((worker) => worker.kill()));
     relay.stop();
@@ -64,7 +64,7 @@ async function shown(name, redis) {
   const came = await Promise.all(SIDES.map((side) => comesTo(rest, side, redis)));
   const isWrong = (side, at) => came[at] !== told[side];
   const lines = SIDES.map(
-    (side, at) => `  ${side}: ${came[at]}${isWrong(side, at) ? ` (and not: ${told[side]})` : ""}`,
+    (side, at) => `  ${side}: ${came[at]}${isWrong(side, at) ? ` (expected: ${told[side]})` : ""}`,
   );
   return { lines: [title, ...lines], wrong: SIDES.filter(isWrong).length };
 }
@@ -87,5 +87,5 @@ try {
 } finally {
   await redis.stop();
 }
-console.log(`faults: ${names.length}, outcomes not as told: ${wrong}`);
+console.log(`scenarios: ${names.length}, unexpected outcomes: ${wrong}`);
 process.exitCode = wrong === 0 ? 0 : 1;

@@ -1,9 +1,9 @@
 import { post } from "../support/service.js";
 
-export const title = "A failure that passed, and is kept";
+export const title = "A transient error is stored";
 export const told = {
-  "hand-written": "still down, by the answer of before",
-  claimlock: "charged at the retry",
+  "hand-written": "error replayed",
+  claimlock: "charged on retry",
 };
 export { work } from "../support/service.js";
 
@@ -19,5 +19,5 @@ export async function sequence({ start, charges, key }) {
   const working = await Promise.race([service.at("charge"), retry.then(() => undefined)]);
   if (working) charges.make(working);
   const { text } = await retry;
-  return text.includes("down") ? "still down, by the answer of before" : "charged at the retry";
+  return text.includes("down") ? "error replayed" : "charged on retry";
 }

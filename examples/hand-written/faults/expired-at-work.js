@@ -2,7 +2,7 @@ import { once as claimlock } from "../claimlock/once.js";
 import { once as handWritten } from "../hand/once-expiring.js";
 import { doOnce } from "../support/work.js";
 
-export const title = "A mark that expires while its worker lives";
+export const title = "The marker expires during the work";
 export const told = { "hand-written": "charged twice", claimlock: "charged once" };
 export const work = { "hand-written": doOnce(handWritten), claimlock: doOnce(claimlock) };
 

@@ -2,10 +2,10 @@ import { once as claimlock } from "../claimlock/once.js";
 import { once as handWritten } from "../hand/once-expiring.js";
 import { doOnce } from "../support/work.js";
 
-export const title = "A late worker that overwrites";
+export const title = "A stale worker overwrites the result";
 export const told = {
-  "hand-written": "the answer changed: first B, then A",
-  claimlock: "the answer stays: B",
+  "hand-written": "result changed from B to A",
+  claimlock: "result remains B",
 };
 export const work = { "hand-written": doOnce(handWritten), claimlock: doOnce(claimlock) };
 
@@ -24,5 +24,5 @@ export async function sequence({ start }) {
   await a.at("over");
   const c = start();
   const { value: later } = await c.at("over");
-  return first === later ? `the answer stays: ${first}` : `the answer changed: first ${first}, then ${later}`;
+  return first === later ? `result remains ${first}` : `result changed from ${first} to ${later}`;
 }

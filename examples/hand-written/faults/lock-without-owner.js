@@ -2,8 +2,8 @@ import { withLock as claimlock } from "../claimlock/lock.js";
 import { withLock as handWritten } from "../hand/lock.js";
 import { getInto } from "../support/work.js";
 
-export const title = "A lock that knows no owner";
-export const told = { "hand-written": "two inside at once", claimlock: "one inside at a time" };
+export const title = "A paused holder releases its successor's lock";
+export const told = { "hand-written": "two holders", claimlock: "one holder" };
 export const work = { "hand-written": getInto(handWritten), claimlock: getInto(claimlock) };
 
 export async function sequence({ start }) {
@@ -20,5 +20,5 @@ export async function sequence({ start }) {
   await a.at("out");
   const c = start("once");
   const { step } = await c.at("inside", "refused");
-  return step === "inside" ? "two inside at once" : "one inside at a time";
+  return step === "inside" ? "two holders" : "one holder";
 }

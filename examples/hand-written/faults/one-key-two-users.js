@@ -1,9 +1,9 @@
 import { post } from "../support/service.js";
 
-export const title = "Two users with the same key";
+export const title = "Two users send the same key";
 export const told = {
-  "hand-written": "user-2 was shown user-1's charge",
-  claimlock: "each has their own",
+  "hand-written": "user-2 received user-1's charge",
+  claimlock: "separate charges",
 };
 export { work } from "../support/service.js";
 
@@ -19,5 +19,5 @@ export async function sequence({ start, key }) {
   const working = await Promise.race([service.at("charge"), other.then(() => undefined)]);
   working?.go();
   const { user } = JSON.parse((await other).text);
-  return user === "user-2" ? "each has their own" : `user-2 was shown ${user}'s charge`;
+  return user === "user-2" ? "separate charges" : `user-2 received ${user}'s charge`;
 }

@@ -1,6 +1,6 @@
 import { post } from "../support/service.js";
 
-export const title = "A middleware that sees res.json alone";
+export const title = "The handler responds without res.json";
 export const told = { "hand-written": "charged twice", claimlock: "charged once" };
 export { work } from "../support/service.js";
 

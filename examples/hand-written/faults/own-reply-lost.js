@@ -2,7 +2,7 @@ import { once as claimlock } from "../claimlock/once.js";
 import { once as handWritten } from "../hand/once.js";
 import { doOnce } from "../support/work.js";
 
-export const title = "The reply to the own call is lost";
+export const title = "The driver resends SET NX after a lost response";
 export const told = { "hand-written": "never charged", claimlock: "charged once" };
 export const work = {
   "hand-written": async (worker) => {

@@ -1,7 +1,7 @@
 import { setTimeout as pause } from "node:timers/promises";
 import { post } from "../support/service.js";
 
-export const title = "An answer that is sent before it is stored";
+export const title = "The process crashes between sending and storing";
 export const told = { "hand-written": "charged twice", claimlock: "charged once" };
 export { work } from "../support/service.js";
 

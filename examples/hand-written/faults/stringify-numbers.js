@@ -1,9 +1,9 @@
 import { post } from "../support/service.js";
 
-export const title = "A fingerprint of what is left of a number";
+export const title = "JSON.parse rounds two account numbers to one";
 export const told = {
-  "hand-written": "answered as if it were the first",
-  claimlock: "refused as another request (422)",
+  "hand-written": "wrong response replayed",
+  claimlock: "rejected (422)",
 };
 export { work } from "../support/service.js";
 
@@ -19,5 +19,5 @@ export async function sequence({ start, key }) {
   const working = await Promise.race([service.at("charge"), other.then(() => undefined)]);
   working?.go();
   const { status } = await other;
-  return status === 422 ? "refused as another request (422)" : "answered as if it were the first";
+  return status === 422 ? "rejected (422)" : "wrong response replayed";
 }

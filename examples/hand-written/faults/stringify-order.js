@@ -1,8 +1,8 @@
 import { post } from "../support/service.js";
 
-export const title = "A fingerprint that knows the order of names";
+export const title = "A retry reorders its JSON fields";
 export const told = {
-  "hand-written": "an honest retry was refused (422)",
+  "hand-written": "rejected (422)",
   claimlock: "replayed",
 };
 export { work } from "../support/service.js";
@@ -16,5 +16,5 @@ export async function sequence({ start, key }) {
 
   // The same again, from a client that builds its JSON from a map without order.
   const retry = await post(port, "/charges", { key, body: '{"currency": "EUR", "amount": 4200}' });
-  return retry.status === 422 ? "an honest retry was refused (422)" : "replayed";
+  return retry.status === 422 ? "rejected (422)" : "replayed";
 }

@@ -2,7 +2,7 @@ import { once as claimlock } from "../claimlock/once.js";
 import { once as handWritten } from "../hand/once.js";
 import { doOnce } from "../support/work.js";
 
-export const title = "A key that is stuck after a crash";
+export const title = "A crash leaves a marker that never expires";
 export const told = { "hand-written": "never charged", claimlock: "charged once" };
 export const work = { "hand-written": doOnce(handWritten), claimlock: doOnce(claimlock) };
 

@@ -1,6 +1,6 @@
 import { post } from "../support/service.js";
 
-export const title = "A retry that comes while the first request is at work";
+export const title = "A retry arrives during the first request";
 export const told = { "hand-written": "charged twice", claimlock: "charged once" };
 export { work } from "../support/service.js";
 

@@ -3,10 +3,10 @@ import { withLock as claimlock } from "../claimlock/lock.js";
 import { withWatchedLock as handWritten } from "../hand/watchdog.js";
 import { getInto, LEASE } from "../support/work.js";
 
-export const title = "A watchdog that renews whatever lock is there";
+export const title = "A watchdog renews another holder's lock";
 export const told = {
   "hand-written": "a dead holder keeps the lock",
-  claimlock: "the next one gets the lock, and the late one is told",
+  claimlock: "lock freed, stale holder notified",
 };
 export const work = { "hand-written": getInto(handWritten), claimlock: getInto(claimlock) };
 
@@ -26,5 +26,5 @@ export async function sequence({ start }) {
   const { step } = await c.at("inside", "refused");
   if (step === "refused") return "a dead holder keeps the lock";
   await a.at("told");
-  return "the next one gets the lock, and the late one is told";
+  return "lock freed, stale holder notified";
 }
