@@ -1,7 +1,7 @@
 # `make help` lists the targets. Each installs the tools that it needs, or names what is missing.
 
 DOCKER ?= docker
-# The repository that `make docker` tags.
+# The repository that `make docker` tags, and that the chart in dist/ uses.
 IMAGE ?= claimlock
 # Passed to `claimlock serve`, as in: make run ARGS='--grpc-addr 127.0.0.1:7430 --http-addr 127.0.0.1:7431 --data-dir /var/tmp/claimlock-2'
 ARGS ?=
@@ -9,6 +9,8 @@ ARGS ?=
 TEST ?=
 # The Cargo profile for `make test-full` and its parts. PROFILE=dev reuses the build of `make test`.
 PROFILE ?= release-test
+# Selects parts of `make test-full` or `make publish`, as in: make test-full PARTS='test-helm doc'
+PARTS ?=
 # For `make fuzz`: one of fuzz/targets, and how long each runs.
 FUZZER ?=
 SECONDS ?= 60
@@ -24,7 +26,7 @@ released := $(RELEASES:%=target/released/%/claimlock)
 latest-source := target/released/8162bfa/source
 
 version := $(shell sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
-commit = $(or $(CLAIMLOCK_COMMIT),$(shell git describe --always --abbrev=7 --exclude '*' --dirty 2>/dev/null),unknown)
+commit = $(or $(CLAIMLOCK_COMMIT),$(shell git describe --always --abbrev=12 --exclude '*' --dirty 2>/dev/null),unknown)
 needs := scripts/install-needs.sh
 workspace := --locked --workspace --all-features
 nextest := scripts/nextest.sh
@@ -56,7 +58,7 @@ endif
 .PHONY: help run check test test-full unit test-stress test-matrix test-examples $(stores) test-upgrade test-disk-full \
 	test-install test-install-clients test-install-rust test-http-clients test-proxies test-images test-helm test-cluster test-robustness \
 	test-console console-needs screenshot run-cluster bench-replication bench-quorum bench-election go-stubs go-lint java-lint all-clients test-go test-java \
-	test-binaries java-tests go-tests other-tests test-semver compat-fixtures test-needs clients lint fmt layers rules proto-lint client-lint deny clippy doc fuzz generate version docker clean
+	test-binaries java-tests go-tests other-tests test-semver compat-fixtures test-needs clients lint fmt layers rules proto-lint client-lint deny clippy doc fuzz generate version dist publish docker clean
 
 help: ## List the targets.
 	@awk -F ':.*## ' '/^[a-z0-9 -]+:.*## / { printf "  %-20s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -98,7 +100,7 @@ check: lint ## Format, lint, types and unit tests.
 	$(nextest) check
 
 test: test-needs ## The CI gate: `check`, then the server, the clients and compatibility.
-	@$(needs) rustfmt clippy cargo-deny node python go java shellcheck luacheck sqlfluff valkey
+	@$(needs) rustfmt clippy cargo-deny node python go java shellcheck luacheck sqlfluff actionlint valkey
 	@scripts/dependency-cache.sh restore
 	+$(in-pairs) test-binaries lint deny all-clients
 	@scripts/dependency-cache.sh save
@@ -134,9 +136,9 @@ test-java: test-needs ## The Java client's own tests, on Spring Boot 4 and then 
 	$(on-debug-binary) $(mvn) --activate-profiles boot4 clean test
 	$(on-debug-binary) $(mvn) clean test
 
-test-full: ## Everything that `test` leaves out. Continues after a failed part.
-	$(MAKE) --keep-going test-stress test-matrix test-java test-examples test-install $(stores) test-cluster test-robustness \
-		test-http-clients test-console test-proxies test-images test-helm test-upgrade test-semver test-disk-full doc
+test-full: ## Everything that `test` leaves out. Continues after a failed part, and ends with a table of results.
+	@scripts/test-full.sh $(commit) $(or $(PARTS),test-stress test-matrix test-java test-examples test-install $(stores) test-cluster test-robustness \
+		test-http-clients test-console test-proxies test-images test-helm test-upgrade test-semver test-disk-full doc)
 
 unit: test-needs all-clients ## Run the tests of any tier whose names contain TEST.
 	$(nextest) default $(if $(TEST),--ignore-default-filter $(TEST))
@@ -152,16 +154,14 @@ test-examples: test-needs clients ## Run the examples and check their results.
 	cargo test $(workspace) --profile $(PROFILE) --no-run
 	CLAIMLOCK_BIN=$(CURDIR)/target/$(PROFILE:dev=debug)/claimlock scripts/check-examples.sh
 
-test-install: test-install-clients test-install-rust ## Install every package outside the checkout and make a first claim.
+test-install: test-install-clients test-install-rust ## Install every package in dist/ outside the checkout and make a first claim.
 
-test-install-clients: test-needs clients ## The npm, Python, Go and Maven packages.
-	@$(needs) go java
-	cargo test $(workspace) --profile $(PROFILE) --no-run
-	$(pytest-on-binary) tests/install --ignore tests/install/test_rust.py -k '$(TEST)'
+test-install-clients: test-needs dist ## The archive, the chart, and the Debian, npm, Python, Go and Maven packages.
+	@$(needs) go fakeroot
+	CI=true $(pytest) tests/install --ignore tests/install/test_rust.py -k '$(TEST)'
 
-test-install-rust: ## The server and the Rust client.
-	@$(needs) build redis-server python
-	@scripts/python-needs.sh
+test-install-rust: dist ## The crates.
+	@$(needs) redis-server
 	CARGO_TARGET_DIR=$(CURDIR)/target/install $(pytest) tests/install/test_rust.py -k '$(TEST)'
 
 test-http-clients: test-needs clients ## Call the HTTP API from curl, PHP, Connect's client and Chromium.
@@ -345,6 +345,17 @@ generate: ## Regenerate the clients' stubs, the root package.json, the reference
 version: ## Copy the version in Cargo.toml to the clients, the chart and the lock files.
 	@$(needs) python
 	scripts/version.py
+
+dist: ## Build the files of a release in dist/.
+	@$(needs) build dpkg-dev helm node python java
+	@scripts/python-needs.sh
+	scripts/version.py --check
+	CLAIMLOCK_COMMIT=$(commit) cargo build --release --locked --bin claimlock --target-dir target
+	scripts/dist.sh target/release/claimlock $(version) $(commit) $(IMAGE)
+
+publish: ## Upload dist/ and the images from a tagged commit; see "Release" in CONTRIBUTING.md.
+	@$(needs) build curl gh gpg helm node twine
+	scripts/publish.sh $(version) $(commit) $(IMAGE) $(PARTS)
 
 # Later builds move every tag except the one with the commit, so roll back to that one.
 docker-build = $(DOCKER) build --build-arg CLAIMLOCK_VERSION=$(version) --build-arg CLAIMLOCK_COMMIT=$(commit)

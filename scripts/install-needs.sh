@@ -5,7 +5,8 @@
 #
 # NEED: make, build, server, redis-server, postgresql, pgbouncer, faketime, promtool, etcd, node, python, c++, ps, openssl, cargo-deny,
 #   cargo-fuzz, cargo-nextest, rustfmt, clippy, shellcheck, luacheck, sqlfluff, redis-7, redis-8, valkey, go, java, nginx,
-#   haproxy, traefik, kubernetes, docker-compose, buildah, systemd-analyze, php, curl, chromium, wrk, cargo-semver-checks
+#   haproxy, traefik, kubernetes, docker-compose, buildah, systemd-analyze, php, curl, chromium, wrk, cargo-semver-checks, actionlint,
+#   helm, dpkg-dev, fakeroot, gh, gpg, twine
 # Debian packages come by apt-get, with sudo where the caller is not root. Elsewhere it says what is
 # missing, for you to install.
 set -euo pipefail
@@ -282,13 +283,30 @@ need_shellcheck() { have shellcheck || packages+=(shellcheck); }
 
 need_luacheck() { have luacheck || packages+=(lua-check); }
 
-need_sqlfluff() {
-    have sqlfluff && return
+python_tool() { # package, version
+    have "$1" && return
     need_python
-    python3 -m venv "$TOOLS_DIR/sqlfluff"
-    "$TOOLS_DIR/sqlfluff/bin/pip" install --quiet "sqlfluff==$SQLFLUFF_VERSION"
-    link_tool sqlfluff
+    python3 -m venv "$TOOLS_DIR/$1"
+    "$TOOLS_DIR/$1/bin/pip" install --quiet "$1==$2"
+    link_tool "$1"
 }
+
+go_tool() { # program, conda package, Go package to build without micromamba
+    have "$1" && return
+    from_conda "$1" "$2" || { need_go && CGO_ENABLED=0 GOBIN=$TOOLS_DIR/$1/bin go install "$3"; }
+    link_tool "$1"
+}
+
+need_sqlfluff() { python_tool sqlfluff "$SQLFLUFF_VERSION"; }
+need_actionlint() { go_tool actionlint actionlint=1.7 github.com/rhysd/actionlint/cmd/actionlint@v1.7.12; }
+
+# Build, test and publish a release.
+need_helm() { go_tool helm kubernetes-helm=4 helm.sh/helm/v4/cmd/helm@v4.0.0; }
+need_dpkg-dev() { have dpkg-shlibdeps || packages+=(dpkg-dev); }
+need_fakeroot() { have fakeroot || packages+=(fakeroot); }
+need_gh() { have gh || packages+=(gh); }
+need_gpg() { have gpg || packages+=(gnupg); }
+need_twine() { python_tool twine '7.*'; }
 
 # Installs one version of the store. With TOOLS_DIR/NAME/server first on PATH, it replaces any other Redis or Valkey.
 store() { # name, package, version

@@ -1,11 +1,12 @@
 <?xml version="1.0" encoding="UTF-8"?>
-<project xmlns="http://maven.apache.org/POM/4.0.0">
+<project xmlns="http://maven.apache.org/POM/4.0.0" child.project.url.inherit.append.path="false">
   <modelVersion>4.0.0</modelVersion>
 
   <groupId>io.claimlock</groupId>
   <artifactId>claimlock-parent</artifactId>
   <version>0.3.0</version>
   <packaging>pom</packaging>
+  <name>${project.artifactId}</name>
   <description>Java client for Claimlock: idempotency keys and distributed locks</description>
   <url>https://github.com/claimlock/claimlock</url>
   <licenses>
@@ -14,6 +15,13 @@
       <url>https://www.apache.org/licenses/LICENSE-2.0</url>
     </license>
   </licenses>
+  <developers>
+    <developer><name>Claimlock maintainers</name></developer>
+  </developers>
+  <scm child.scm.url.inherit.append.path="false" child.scm.connection.inherit.append.path="false">
+    <url>https://github.com/claimlock/claimlock</url>
+    <connection>scm:git:https://github.com/claimlock/claimlock.git</connection>
+  </scm>
 
   <modules>
     <module>core</module>

@@ -50,7 +50,8 @@ def inputs() -> set[Path]:
     paths = {(ROOT / name).resolve() for name in names}
     paths |= {file for path in paths for file in path.rglob("*")}
     sources = {path for path in paths if path.is_relative_to(ROOT) and not path.is_relative_to(TARGET.resolve())}
-    return {path.relative_to(ROOT) for path in sources if path.is_file()}
+    # The images take the commit from a build argument instead of from git.
+    return {path.relative_to(ROOT) for path in sources if path.is_file() and ".git" not in path.parts}
 
 
 def test_every_build_input_is_admitted(inputs):

@@ -30,7 +30,7 @@ def buildah(tmp_path_factory):
     run(Path(__file__).with_name("bases.sh"), bases, *suites)
 
     try:
-        arguments = ["--build-arg=PROFILE=dev"]
+        arguments = ["--build-arg=PROFILE=dev", "--build-arg=CLAIMLOCK_COMMIT=abc1234"]
         for base in ["build", *TARGETS]:
             container = run(*buildah, "from", "scratch").strip()
             run(*buildah, "copy", container, bases / base, "/")
@@ -93,6 +93,12 @@ def test_the_defaults_allow_serving_on_all_interfaces(buildah, image):
     effective = run(*buildah, "run", container(buildah, image), "--", "/claimlock", "config", "--strict")
     assert 'grpc-addr = "0.0.0.0:7420"' in effective
     assert 'http-addr = "0.0.0.0:7421"' in effective
+
+
+@pytest.mark.parametrize("image", TARGETS)
+def test_the_commit_is_reported(buildah, image):
+    assert config(buildah, image)["Labels"]["org.opencontainers.image.revision"] == "abc1234"
+    assert "abc1234" in run(*buildah, "run", container(buildah, image), "--", "/claimlock", "--version")
 
 
 def test_slim_serves_from_an_external_redis(buildah):

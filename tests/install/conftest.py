@@ -1,12 +1,24 @@
-"""Installs the packages outside the checkout, from the package registries, as a user would."""
+"""Installs the packages outside the checkout, from dist/ and from git, as a user would."""
 
+import os
 import shutil
 from pathlib import Path
 
 import pytest
-from support import run
+from support import DIST, run
 
 pytest_plugins = ["claimlock.testing.pytest_plugin"]
+
+
+@pytest.fixture(scope="session", autouse=True)
+def prefix(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Verifies dist/ and unpacks the binary archive, whose server the clients then use."""
+    verified = run(DIST, "sha256sum --check --strict SHA256SUMS").splitlines()
+    assert {line.split(":")[0] for line in verified} == set(os.listdir(DIST)) - {"SHA256SUMS"}
+    directory = tmp_path_factory.mktemp("prefix")
+    run(directory, "tar --strip-components=1 -xf", *DIST.glob("*-linux-*.tar.gz"))
+    os.environ["CLAIMLOCK_BIN"] = str(directory / "bin/claimlock")
+    return directory
 
 
 @pytest.fixture(scope="session")

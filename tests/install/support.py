@@ -9,6 +9,8 @@ from claimlock.testing import start_claimlock
 
 HERE = Path(__file__).parent
 LICENSE = (HERE.parents[1] / "LICENSE").read_text()
+DIST = HERE.parents[1] / "dist"
+VERSION = re.search(r'^version = "(.*)"', (HERE.parents[1] / "Cargo.toml").read_text(), re.MULTILINE)[1]
 
 
 def run(directory: Path, command: str | Path, *arguments: str | Path, **environment: str) -> str:

@@ -1,11 +1,12 @@
 """The Go and Java clients: each README's claim and lock, in a new project."""
 
 import re
+import shutil
 from pathlib import Path
 
 import pytest
 from claimlock.testing import start_claimlock
-from support import LICENSE, run
+from support import DIST, LICENSE, VERSION, run
 
 MODULE = "github.com/claimlock/claimlock/clients/go"
 POM = """
@@ -65,12 +66,20 @@ def test_go_get(repository: Path, tmp_path: Path, module: str) -> None:
         run(tmp_path, f"go {command}", **environment)
 
 
-def test_java(repository: Path, tmp_path: Path) -> None:
-    client = repository / "clients/java"
-    mvn = f"mvn --batch-mode --quiet -Dmaven.repo.local={tmp_path / 'maven'}"
-    run(client, mvn, "install", "-DskipTests", "--projects", "core", "--also-make")
-    version = re.search(r"the version `(.*?)`", (client / "README.md").read_text())[1]
-    (tmp_path / "pom.xml").write_text(POM.format(version).lstrip())
+@pytest.mark.parametrize("source", ["dist", "checkout"])
+def test_java(source: str, repository: Path, tmp_path: Path) -> None:
+    # Keeps other projects' artifacts between runs.
+    client, local = repository / "clients/java", DIST.parent / "target/install/maven"
+    shutil.rmtree(local / "io/claimlock", ignore_errors=True)
+    mvn = f"mvn --batch-mode --quiet -Dmaven.repo.local={local}"
+    if source == "dist":
+        shutil.unpack_archive(DIST / f"claimlock-{VERSION}-maven.zip", local)
+        for name in ["claimlock", "claimlock-shedlock", "claimlock-spring-boot-starter"]:
+            for suffix in [".pom", ".jar", "-sources.jar", "-javadoc.jar"]:
+                assert (local / f"io/claimlock/{name}/{VERSION}/{name}-{VERSION}{suffix}").is_file()
+    else:
+        run(client, mvn, "install", "-DskipTests", "--projects", "core", "--also-make")
+    (tmp_path / "pom.xml").write_text(POM.format(VERSION).lstrip())
     (tmp_path / "First.java").write_text(f"""
         import io.claimlock.*;
         import java.time.Duration;

@@ -5,33 +5,23 @@ import shutil
 from pathlib import Path
 
 import pytest
-from support import HERE, LICENSE, assert_first_claim, run
+from support import DIST, HERE, LICENSE, VERSION, assert_first_claim, run
 
 CLIENT = HERE.parents[1] / "clients/typescript"
 EXPORTS = json.loads((CLIENT / "package.json").read_text())["exports"]
 ENTRIES = [f"@claimlock/client{name[1:]}" for name in EXPORTS if name != "./package.json"]
+TARBALL = DIST / f"claimlock-client-{VERSION}.tgz"
 INSTALL = "npm install --no-audit --no-fund"
 TSC = "npx --no-install tsc --noEmit --strict --esModuleInterop --target es2022 --lib es2023 --types node"
 
 
-@pytest.fixture(scope="module")
-def tarball(repository: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    clone = tmp_path_factory.mktemp("clone")
-    run(clone, "git clone", repository, ".")
-    run(clone / "clients/typescript", "npm ci --ignore-scripts --no-audit --no-fund")
-    run(clone / "clients/typescript", "npm pack --pack-destination", clone)
-    return next(clone.glob("*.tgz"))
-
-
 @pytest.fixture(scope="module", params=["tarball", "git"])
-def bare(
-    request: pytest.FixtureRequest, repository: Path, tarball: Path, tmp_path_factory: pytest.TempPathFactory
-) -> Path:
+def bare(request: pytest.FixtureRequest, repository: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A project with the client and none of its optional peers."""
     project = tmp_path_factory.mktemp("bare")
     shutil.copytree(HERE / "node", project, dirs_exist_ok=True)
     (project / "package.json").write_text("{}")
-    source = tarball if request.param == "tarball" else f"git+{repository.as_uri()}"
+    source = TARBALL if request.param == "tarball" else f"git+{repository.as_uri()}"
     # Deployments set NODE_ENV, which must not omit the compiler from a build of the git URL.
     run(project, f"{INSTALL} typescript@5 @types/node@20 esbuild", source, NODE_ENV="production")
     return project
@@ -99,10 +89,10 @@ def test_every_entry_point_has_types(with_peers: Path, resolution: str, module: 
     run(with_peers, f"{TSC} --module {module} --moduleResolution {resolution} entries.{suffix}")
 
 
-def test_a_new_nest_11_project_passes_its_jest_tests(tarball: Path, tmp_path: Path) -> None:
+def test_a_new_nest_11_project_passes_its_jest_tests(tmp_path: Path) -> None:
     run(tmp_path, "npx --yes @nestjs/cli@11 new app --strict --skip-git --skip-install --package-manager npm")
     project = tmp_path / "app"
     shutil.copy(HERE / "node/orders.spec.ts", project / "src")
-    run(project, INSTALL, tarball)
+    run(project, INSTALL, TARBALL)
     run(project, "npx --no-install tsc --noEmit")
     run(project, "npm test -- --runInBand")

@@ -1,23 +1,15 @@
 """The Python client."""
 
 import re
-import sys
 from importlib.metadata import Distribution, distributions
 from pathlib import Path
 
 import pytest
-from support import LICENSE, assert_first_claim, run
+from support import DIST, LICENSE, VERSION, assert_first_claim, run
 
+WHEEL = DIST / f"claimlock-{VERSION}-py3-none-any.whl"
 PYTHON = "venv/bin/python"
 INSTALL = f"{PYTHON} -m pip install --no-compile"
-
-
-@pytest.fixture(scope="module")
-def wheel(repository: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Built from the source distribution, so this tests both."""
-    directory = tmp_path_factory.mktemp("wheel")
-    run(repository / "clients/python", Path(sys.executable), "-m", "build", "--outdir", directory)
-    return next(directory.glob("*.whl"))
 
 
 @pytest.fixture
@@ -31,11 +23,10 @@ def client_in(location: Path) -> Distribution:
     return client
 
 
-@pytest.mark.parametrize("source", ["wheel", "git"])
-def test_the_package_is_complete_and_makes_a_first_claim(
-    source: str, project: Path, repository: Path, wheel: Path
-) -> None:
-    run(project, INSTALL, wheel if source == "wheel" else f"git+{repository.as_uri()}#subdirectory=clients/python")
+@pytest.mark.parametrize("source", ["wheel", "sdist", "git"])
+def test_the_package_is_complete_and_makes_a_first_claim(source: str, project: Path, repository: Path) -> None:
+    git = f"git+{repository.as_uri()}#subdirectory=clients/python"
+    run(project, INSTALL, {"wheel": WHEEL, "sdist": DIST / f"claimlock-{VERSION}.tar.gz", "git": git}[source])
 
     client = client_in(next(project.glob("venv/lib/*/site-packages")))
     assert client.read_text("licenses/LICENSE") == LICENSE
@@ -45,15 +36,15 @@ def test_the_package_is_complete_and_makes_a_first_claim(
     assert_first_claim(project, PYTHON, "first.py", repository / "clients/python/README.md")
 
 
-def test_it_works_with_the_otlp_exporter(project: Path, repository: Path, wheel: Path) -> None:
-    run(project, INSTALL, wheel, "opentelemetry-exporter-otlp==1.41.*")
+def test_it_works_with_the_otlp_exporter(project: Path, repository: Path) -> None:
+    run(project, INSTALL, WHEEL, "opentelemetry-exporter-otlp==1.41.*")
     run(project, f"{PYTHON} -W error -c", "import claimlock, opentelemetry.exporter.otlp.proto.grpc.trace_exporter")
     assert_first_claim(project, PYTHON, "first.py", repository / "clients/python/README.md")
 
 
-def test_the_client_tests_pass_on_the_minimum_versions(project: Path, repository: Path, wheel: Path) -> None:
-    minimum = [re.sub(r">=([\d.]+).*", r"==\1", requirement) for requirement in client_in(wheel).requires or []]
-    run(project, f"{INSTALL} gunicorn httpx opentelemetry-sdk pytest redis uvicorn", wheel, *minimum)
+def test_the_client_tests_pass_on_the_minimum_versions(project: Path, repository: Path) -> None:
+    minimum = [re.sub(r">=([\d.]+).*", r"==\1", requirement) for requirement in client_in(WHEEL).requires or []]
+    run(project, f"{INSTALL} gunicorn httpx opentelemetry-sdk pytest pytest-xdist redis uvicorn", WHEEL, *minimum)
     # These tests themselves use newer framework features.
     excluded = [
         "a_commit_that_fails_in_a_dependency_of_the_function",  # FastAPI's Depends(scope=...)
@@ -61,5 +52,5 @@ def test_the_client_tests_pass_on_the_minimum_versions(project: Path, repository
         "annotation_defined_after_the_endpoint",  # FastAPI's deferred annotations
         "a_task_whose_worker_was_killed",  # Kombu's unacked_restore_interval
     ]
-    selection = ["-m", "not stress", "-k", f"not ({' or '.join(excluded)})"]
+    selection = ["--numprocesses=4", "--dist=loadfile", "-m", "not stress", "-k", f"not ({' or '.join(excluded)})"]
     run(repository / "clients/python", project / "venv/bin/pytest", "-q", "--disable-warnings", *selection)

@@ -5,22 +5,19 @@ from pathlib import Path
 
 import pytest
 from claimlock.testing import start_claimlock
-from support import HERE, LICENSE, run
+from support import DIST, HERE, LICENSE, VERSION, run
 
 CRATES = ["claimlock-client", "claimlock"]
 
 
 @pytest.fixture(scope="module")
-def crates(repository: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A directory with both crates, packaged and unpacked."""
+def crates(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A directory with both crates, unpacked."""
     directory = tmp_path_factory.mktemp("crates")
-    # Verification would repeat the builds below.
-    run(repository, "cargo package --locked --no-verify -p claimlock-client -p claimlock --target-dir", directory)
     for name in CRATES:
-        (archive,) = directory.glob(f"package/{name}-[0-9]*.crate")
         (directory / name).mkdir()
         # -m: with the archive's fixed timestamps, Cargo could reuse the build of an earlier run.
-        run(directory / name, "tar --strip-components=1 -xmf", archive)
+        run(directory / name, "tar --strip-components=1 -xmf", DIST / f"{name}-{VERSION}.crate")
     return directory
 
 

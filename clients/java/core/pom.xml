@@ -8,6 +8,7 @@
   </parent>
 
   <artifactId>claimlock</artifactId>
+  <name>${project.artifactId}</name>
   <description>Claimlock client</description>
 
   <dependencies>

@@ -8,6 +8,7 @@
   </parent>
 
   <artifactId>claimlock-shedlock</artifactId>
+  <name>${project.artifactId}</name>
   <description>A ShedLock LockProvider backed by Claimlock</description>
 
   <dependencies>

@@ -8,6 +8,7 @@
   </parent>
 
   <artifactId>claimlock-spring-boot-starter</artifactId>
+  <name>${project.artifactId}</name>
   <description>Claimlock for Spring Boot: a servlet filter, annotations and a health indicator</description>
 
   <dependencyManagement>

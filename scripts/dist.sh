@@ -1,0 +1,66 @@
+#!/usr/bin/env bash
+# Packages a release in dist/. Usage, from `make dist`: dist.sh BINARY VERSION COMMIT IMAGE
+set -euo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")/.."
+umask 022
+binary=$1 version=$2 commit=$3 image=$4
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+out=$work/dist source=$work/source
+rm -rf dist
+mkdir "$out" "$source"
+# A copy keeps the output of earlier builds out of the packages.
+git ls-files -z --cached --others --exclude-standard | tar -c --null --ignore-failed-read -T - | tar -x -C "$source"
+
+# The archive has the layout of /usr/local.
+prefix=$work/claimlock-$version-linux-$(uname -m)
+install -D "$binary" "$prefix/bin/claimlock"
+mkdir -p "$prefix"/share/{doc/claimlock,man/man1,bash-completion/completions,zsh/site-functions,fish/vendor_completions.d}
+cp LICENSE README.md CHANGELOG.md deploy/systemd/claimlock.service "$prefix/share/doc/claimlock"
+"$binary" man --dir "$prefix/share/man/man1" >/dev/null
+"$binary" completions bash >"$prefix/share/bash-completion/completions/claimlock"
+"$binary" completions zsh >"$prefix/share/zsh/site-functions/_claimlock"
+"$binary" completions fish >"$prefix/share/fish/vendor_completions.d/claimlock.fish"
+tar -czf "$out/${prefix##*/}.tar.gz" --owner=0 --group=0 --sort=name -C "$work" "${prefix##*/}"
+
+cp -r deploy/debian "$work"
+(
+    cd "$work"
+    root=debian/tmp
+    install -D -t $root/DEBIAN debian/{postinst,prerm,postrm}
+    install -D -m 640 -t $root/etc debian/claimlock.toml
+    echo /etc/claimlock.toml >$root/DEBIAN/conffiles
+    mv "$prefix" $root/usr
+    mkdir -p $root/usr/lib/systemd/system
+    mv $root/usr/{share/doc/claimlock,lib/systemd/system}/claimlock.service
+    sed -i 's|/usr/local/bin/|/usr/bin/|' $root/usr/lib/systemd/system/claimlock.service
+    mv $root/usr/share/zsh/{site-functions,vendor-completions}
+    mv $root/usr/share/doc/claimlock/{LICENSE,copyright}
+    gzip -9n $root/usr/share/man/man1/*
+    printf 'claimlock (%s) stable; urgency=medium\n\n  * See CHANGELOG.md.\n\n -- %s  %s\n' \
+        "$version" "$(sed -n 's/^Maintainer: //p' debian/control)" "$(date -R)" >debian/changelog
+    dpkg-shlibdeps $root/usr/bin/claimlock
+    dpkg-gencontrol
+    dpkg-deb --root-owner-group -Zgzip --build $root "$out"
+)
+
+sed -i "s|^  repository: claimlock$|  repository: $image|" "$source/deploy/helm/claimlock/values.yaml"
+helm package "$source/deploy/helm/claimlock" --destination "$out"
+(cd "$source/clients/typescript" && npm ci --ignore-scripts --no-audit --no-fund && npm pack --loglevel warn --pack-destination "$out")
+clients/python/.venv/bin/python -m build --outdir "$out" "$source/clients/python"
+
+mvn --batch-mode --quiet --file "$source/clients/java" --projects '!conformance' -DskipTests -Ddoclint=none \
+    "-DaltDeploymentRepository=dist::file://$work/maven" package \
+    org.apache.maven.plugins:maven-{source-plugin:3.3.1:jar-no-fork,javadoc-plugin:3.11.2:jar,deploy-plugin:3.1.4:deploy}
+# Maven Central writes its own.
+find "$work/maven" -name 'maven-metadata.*' -delete
+jar --create --no-manifest --file "$out/claimlock-$version-maven.zip" -C "$work/maven" io
+
+# `make test-install` compiles the crates.
+cargo package --locked --no-verify --allow-dirty --package claimlock-client --package claimlock --target-dir "$work"
+cp "$work"/package/*.crate "$out"
+
+echo "$commit" >"$out/COMMIT"
+(cd "$out" && sha256sum -- *) | tee "$work/SHA256SUMS"
+mv "$work/SHA256SUMS" "$out"
+mv "$out" dist
