@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Lints the shell, Lua and SQL files that are not listed in lint-exempt.txt.
+# Lints the shell, workflow, Lua and SQL files that are not listed in lint-exempt.txt.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -16,6 +16,7 @@ lint() { # pattern, command...
     fi
 }
 
-lint '*.sh' shellcheck .ci/run
+lint '*.sh' shellcheck .ci/run deploy/debian/{postinst,prerm,postrm}
+lint './.github/workflows/*' actionlint
 lint '*.lua' luacheck --quiet
 lint '*.sql' sqlfluff lint

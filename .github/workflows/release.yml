@@ -1,0 +1,26 @@
+on:
+  push: {tags: [v*]}
+permissions: {contents: read}
+jobs:
+  # A separate job keeps the credentials from the dependencies' install scripts.
+  dist:
+    uses: ./.github/workflows/make.yml
+    with: {arguments: "test test-install IMAGE=ghcr.io/${{ github.repository }}"}
+  publish:
+    needs: dist
+    runs-on: ubuntu-24.04
+    environment: release
+    permissions: {contents: write, packages: write}
+    steps:
+      - uses: actions/checkout@v6
+        with: {fetch-depth: 0, persist-credentials: false}
+      - uses: actions/download-artifact@v7
+        with: {name: dist, path: dist}
+      - run: make publish IMAGE=ghcr.io/${{ github.repository }}
+        env:
+          GH_TOKEN: ${{ github.token }}
+          NPM_TOKEN: ${{ secrets.NPM_TOKEN }}
+          PYPI_TOKEN: ${{ secrets.PYPI_TOKEN }}
+          CARGO_REGISTRY_TOKEN: ${{ secrets.CARGO_REGISTRY_TOKEN }}
+          MAVEN_CENTRAL_TOKEN: ${{ secrets.MAVEN_CENTRAL_TOKEN }}
+          MAVEN_GPG_KEY: ${{ secrets.MAVEN_GPG_KEY }}
