@@ -75,6 +75,8 @@ def serve(buildah, image, *options):
         try:
             grpc, http = wait_until_ready(server)
             assert re.search(r"^Uid:\s+65532\s", Path(f"/proc/{pid}/status").read_text(), re.MULTILINE)
+            assert settings["Labels"]["org.opencontainers.image.revision"] == "abc1234"
+            assert 'commit="abc1234"' in run("curl", "--noproxy", "*", f"http://{http}/metrics")
             _, *check = settings["Healthcheck"]["Test"]
             health = [*buildah, "run", f"--env=CLAIMLOCK_HTTP_ADDR={http}", container(buildah, image), "--", *check]
             run(*health)
@@ -93,12 +95,6 @@ def test_the_defaults_allow_serving_on_all_interfaces(buildah, image):
     effective = run(*buildah, "run", container(buildah, image), "--", "/claimlock", "config", "--strict")
     assert 'grpc-addr = "0.0.0.0:7420"' in effective
     assert 'http-addr = "0.0.0.0:7421"' in effective
-
-
-@pytest.mark.parametrize("image", TARGETS)
-def test_the_commit_is_reported(buildah, image):
-    assert config(buildah, image)["Labels"]["org.opencontainers.image.revision"] == "abc1234"
-    assert "abc1234" in run(*buildah, "run", container(buildah, image), "--", "/claimlock", "--version")
 
 
 def test_slim_serves_from_an_external_redis(buildah):

@@ -17,9 +17,10 @@ def assert_runs_once(binary: Path, *flags: str, **environment: str) -> None:
 
 
 def test_version_and_commit(prefix: Path) -> None:
-    reported = run(prefix, "bin/claimlock --version")
-    assert VERSION in reported
-    assert (DIST / "COMMIT").read_text().strip() in reported
+    assert VERSION in run(prefix, "bin/claimlock --version")
+    with start_claimlock() as server:
+        metrics = run(prefix, f"curl --noproxy * http://{server.http_addr}/metrics")
+    assert f'commit="{(DIST / "COMMIT").read_text().strip()}"' in metrics
 
 
 def test_archive(prefix: Path) -> None:
