@@ -3,9 +3,10 @@
 use super::{ALL, BACKENDS, Backend, Release, Stores, V1, Variant};
 use super::{client, read, wait_for_queue, write};
 use crate::support::BOUND;
-use crate::support::postgres::Database;
+use crate::support::postgres::{Database, Postgres, PostgresOptions};
 use crate::support::program::{FILE, Program};
-use crate::support::redis::RedisServer;
+use crate::support::redis::{RedisOptions, RedisServer};
+use crate::support::shell::{Shell, run};
 use claimlock_client::{Acquisition, Idempotency, Lock, Request, Response, WorkError};
 use futures_util::future::join_all;
 use nix::sys::signal::Signal;
@@ -220,6 +221,70 @@ async fn embedded_data_survives_upgrade() {
     }
 }
 
+/// Runs the shell blocks of docs/upgrading.md, and replaces the server where the page says to.
+#[tokio::test]
+#[ignore = "make test-upgrade"]
+async fn guide_upgrades_and_rolls_back() {
+    let page = include_str!("../../../docs/upgrading.md");
+    let blocks = page.split("```sh\n").skip(1);
+    let blocks = Vec::from_iter(blocks.filter_map(|rest| rest.split("```").next()));
+    let [config, migrate, doctor, check, roll_back] = blocks[..] else {
+        panic!("expected five shell blocks: {blocks:?}")
+    };
+    // `doctor` fails unless both stores are durable.
+    let durable = PostgresOptions {
+        fsync: true,
+        ..PostgresOptions::default()
+    };
+    let postgres = Postgres::with(durable).await;
+    for release in Release::selected() {
+        for variant in release.variants(WITHOUT_QUORUM).filter(|v| !v.encrypted) {
+            let (old, database) = (release.binary(), postgres.empty_database().await);
+            let durable = RedisOptions {
+                appendonly: true,
+                ..RedisOptions::default()
+            };
+            let stores = Stores {
+                variant,
+                redis: RedisServer::with(durable).await,
+                members: Vec::new(),
+                ledger_url: (variant.backend == Backend::Ledger).then(|| database.url()),
+            };
+            let sh = async |server: &Program, script: &str| {
+                let shell = Shell::new(server.grpc);
+                let mut command = shell.program("sh");
+                command.args(["-euc", script]);
+                command.env("OLD", &old).env("NEW", FILE);
+                command.env("CLAIMLOCK_REDIS_URL", stores.redis.url());
+                if let Some(url) = &stores.ledger_url {
+                    command.envs([("CLAIMLOCK_LEDGER_URL", url), ("OWNER_URL", url)]);
+                }
+                let output = run(command).await;
+                assert_eq!(output.code, 0, "{variant:?}: {script}: {output:?}");
+                output.stdout
+            };
+            let tokens = async |server: &Program| -> Vec<i64> {
+                let printed = sh(server, check).await;
+                printed.lines().map(|line| line.parse().unwrap()).collect()
+            };
+            let (upgrade, flags) = match variant.backend {
+                Backend::Ledger => ([config, migrate, doctor].concat(), vec!["--no-migrate"]),
+                _ => ([config, doctor].concat(), vec![]),
+            };
+            let mut server = stores.serve(&old).await;
+            for (preparation, binary) in [(upgrade.as_str(), FILE), (roll_back, old.as_str())] {
+                sh(&server, preparation).await;
+                let before = tokens(&server).await;
+                server.terminate().await;
+                server = stores.serve_with(binary, &flags).await;
+                let after = tokens(&server).await;
+                assert_eq!(after[0], before[0], "the claim did not replay");
+                assert!(after[1] > before[1], "{before:?}, then {after:?}");
+            }
+        }
+    }
+}
+
 /// A script of the first release, with the deliberate changes since then.
 #[expect(deprecated, reason = "it batches a self-contained script")]
 fn released_script(family: &str, name: &str) -> String {
@@ -262,7 +327,7 @@ async fn old_uncertain_claims_are_resolvable() {
     use crate::support::metrics::Scrape;
     use crate::support::requests::{claim, complete, millis};
     use crate::support::responses::{claimed, completed, replay};
-    use crate::support::{claims::strict_claim, eventually, shell::Shell};
+    use crate::support::{claims::strict_claim, eventually};
     side_by_side(WITHOUT_QUORUM, async |[old, new], _| {
         let mut client = old.coordination().await;
         let mut tokens = Vec::new();
