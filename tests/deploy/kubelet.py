@@ -1,7 +1,7 @@
 """Runs an admitted Pod's container as a local process, with its arguments, environment and files.
 
 Only three things are translated: mount paths move into a directory, listen addresses become free loopback ports, and
-the API server's in-cluster name becomes its loopback address.
+the API server's in-cluster name and the pod's host aliases become their addresses.
 """
 
 import base64
@@ -24,6 +24,7 @@ class Container:
     spec: Any
     addresses: dict[int, str]
     """The loopback address of each container port."""
+    env: dict[str, str]
 
     def probe(self, kind: str) -> bool:
         """Calls grpc.health.v1.Health/Check in plaintext, as the kubelet does."""
@@ -44,6 +45,9 @@ def volume_files(namespace: Namespace, pod: Any, volume: Any) -> Iterator[tuple[
             for item in source[kind].get("items") or [{"key": key, "path": key} for key in data]:
                 value = data[item["key"]]
                 yield item["path"], base64.b64decode(value).decode() if kind == "secret" else value
+        for item in source.get("downwardAPI", {}).get("items", []):
+            if name := re.fullmatch(r"metadata.annotations\['(.*)'\]", item["fieldRef"]["fieldPath"]):
+                yield item["path"], pod["metadata"]["annotations"][name[1]]
         if claim := source.get("persistentVolumeClaim"):
             assert namespace.get("pvc", claim["claimName"])
 
@@ -74,6 +78,10 @@ def run_pod(namespace: Namespace, pod: Any, root: Path) -> Iterator[Container]:
     with daemon(
         os.environ["CLAIMLOCK_BIN"], *spec["args"], env=env | dict.fromkeys(listeners, "127.0.0.1:0")
     ) as server:
-        yield Container(server, spec, dict(zip(ports, wait_until_ready(server), strict=True)))
+        addresses = dict(zip(ports, wait_until_ready(server), strict=True))
+        for alias in pod["spec"].get("hostAliases", []):
+            assert (alias["ip"], env["CLAIMLOCK_ENDPOINT"]) == ("127.0.0.1", f"https://{alias['hostnames'][0]}:7420")
+            env["CLAIMLOCK_ENDPOINT"] = f"https://{addresses[7420]}"
+        yield Container(server, spec, addresses, env)
         server.process.terminate()
         assert server.process.wait(pod["spec"]["terminationGracePeriodSeconds"]) == 0

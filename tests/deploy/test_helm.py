@@ -56,13 +56,21 @@ def chart(cluster, tmp_path_factory):
     return archive
 
 
+@pytest.fixture(scope="module")
+def released(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("released")
+    run("git", "archive", "--output", directory / "deploy.tar", "8162bfa", "deploy", cwd=ROOT)
+    run("tar", "xf", "deploy.tar", cwd=directory)
+    return directory / CHART.relative_to(ROOT)
+
+
 @pytest.fixture
 def namespace(cluster):
     return cluster.namespace()
 
 
 def try_install(namespace, chart, *settings, values=""):
-    options = [f"--set={setting}" for setting in settings]
+    options = [setting if setting.startswith("--") else f"--set={setting}" for setting in settings]
     return namespace.helm("upgrade", "--install", "claimlock", chart, "--values=-", *options, input=values)
 
 
@@ -107,6 +115,7 @@ def test_the_documented_production_values_work(namespace, chart, certificates, t
     create_secret("claimlock-encryption", keys=f"k1 {base64.b64encode(os.urandom(32)).decode()}")
     for account in ["checkout", "operator"]:
         namespace.kubectl("create", "serviceaccount", account)
+    create_secret("doctor", token=token("operator")["CLAIMLOCK_CREDENTIAL"])
     acl = ["--user", "claimlock", "on", ">redis-secret", "~*", "&*", "+@all", "--requirepass", "other"]
 
     with ExitStack() as stack:
@@ -122,7 +131,7 @@ def test_the_documented_production_values_work(namespace, chart, certificates, t
             f"ledger.url=postgres://claimlock@127.0.0.1:{postgres_port}/claimlock",
             "redis.clientCertSecret.name=claimlock-redis",
             "ledger.clientCertSecret.name=claimlock-postgres",
-            "tls.clientCaSecret.name=claimlock-tls",
+            "tls.clientCaSecret.name=claimlock-tls,cli.tokenSecretName=doctor",
             values=values,
         )
         pods = namespace.pods(3)
@@ -151,6 +160,10 @@ def test_the_documented_production_values_work(namespace, chart, certificates, t
             container.server.wait_for_log("ledger is available")
             assert "encryption at rest is enabled" in container.server.log
             assert_probes_pass(container)
+        (command,) = re.findall(r"kubectl exec .* -- /claimlock (.*)", "".join(code_blocks("kubernetes.md", "sh")))
+        for without, finding in [({}, "none"), ({"CLAIMLOCK_CREDENTIAL_FILE": ""}, "not checked")]:
+            doctor = claimlock(*command.split(), **containers[0].env | without)
+            assert (doctor.returncode, f"uncertain claims: {finding}" in doctor.stdout) == (0, True), doctor.stdout
 
         # During the drain delay, a pod is unready but alive.
         containers[0].server.process.terminate()
@@ -256,8 +269,86 @@ def test_the_store_cannot_change_in_a_rolling_update(namespace, chart, before, a
 
 
 @pytest.mark.parametrize(
+    ("store", "first", "same", "others"),
+    [
+        ("redis", "redis://:pw1@a", "rediss://u:pw2@A:6379/0?replica_acks=1", ["redis://b", "redis://a/1"]),
+        ("redis", "redis+sentinel://a,b/m", "redis+sentinel://c,b,a/m", ["redis+sentinel://a,b/n"]),
+        ("ledger", "postgres://u:pw1@a/d", "host=a user=d password='pw2 host=b'", ["postgres://a/e", "host=b user=d"]),
+        ("lockQuorum", "redis://a,redis://b", "redis://:pw1@b\nredis://a\n", ["redis://a,redis://c"]),
+    ],
+)
+def test_urls_in_secrets_are_compared(namespace, chart, store, first, same, others):
+    def upgrade(name, url):
+        namespace.kubectl("delete", "secret", name, "--ignore-not-found")
+        namespace.kubectl("create", "secret", "generic", name, f"--from-literal=url={url}")
+        secret = f"{store}.urlSecret.name={name},{store}.urlSecret.key=url"
+        return try_install(namespace, chart, "redis.url=" if store == "redis" else REDIS, secret)
+
+    assert [upgrade("one", first).stderr, upgrade("two", same).stderr] == ["", ""]
+    assert not re.search("pw[12]", json.dumps(namespace.get("deployment", "claimlock")))
+    assert all(f"of {store}" in upgrade(name, url).stderr for name in ["one", "two"] for url in others)
+
+
+def test_a_new_address_needs_all_pods_stopped(namespace, chart, released):
+    install(namespace, released, REDIS, "ledger.url=postgres://a", QUORUM)
+    for change in [f"{REDIS}/1", QUORUM.replace(":3", ":4"), "extraEnv[0].name=PGDATABASE,extraEnv[0].value=b"]:
+        assert "first run" in try_install(namespace, chart, "--reuse-values", change).stderr
+    namespace.pods(2)
+    namespace.kubectl("delete", "deployment", "claimlock", "--cascade=orphan")
+    refused = try_install(namespace, chart, "--reuse-values", f"{REDIS}/1")
+    namespace.cluster.kubectl(*re.search(r"first run: kubectl (.*)", refused.stderr)[1].split())
+    for change in [f"{REDIS}/1", "replicas=3"]:
+        install(namespace, chart, "--reuse-values", change)
+    assert "first run" in try_install(namespace, chart, "--reuse-values", f"{REDIS}/2").stderr
+    assert "field is immutable" in namespace.helm("rollback", "claimlock", "1").stderr
+
+
+@pytest.mark.parametrize("previous", ["chart", "released"])
+def test_a_config_typo_spares_old_pods(namespace, chart, previous, request, tmp_path):
+    with redis("--appendonly", "yes") as port:
+        settings = f"redis.url=redis://127.0.0.1:{port},drain.delaySeconds=0"
+        install(namespace, request.getfixturevalue(previous), settings, "auth.serviceAccounts.enabled=true")
+        old, spec = namespace.pods(2)[0], namespace.get("deployment", "claimlock")["spec"]
+        install(namespace, chart, settings, "config.max-wiat=1m")
+        with run_pod(namespace, old, tmp_path) as container:
+            assert_probes_pass(container)
+    rollback = namespace.helm("rollback", "claimlock")
+    assert (rollback.returncode, namespace.get("deployment", "claimlock")["spec"]) == (0, spec), rollback.stderr
+
+
+def test_doctor_with_a_separate_client_ca(namespace, chart, certificates, tmp_path):
+    for name, directory in [("server", certificates), ("client", create_certificates(tmp_path))]:
+        files = ",".join(f"{file}={directory / file}" for file in ["tls.crt", "tls.key", "ca.crt"])
+        namespace.kubectl("create", "secret", "generic", name, f"--from-file={files}")
+    cli = "cli.serverName=localhost,cli.caSecretName=server,cli.clientCertSecretName=client"
+    install(namespace, chart, "tls.certSecret.name=server,tls.clientCaSecret.name=client", cli)
+    (pod,) = namespace.pods(1)
+    assert pod["spec"]["hostAliases"][0]["hostnames"] == ["localhost"]
+    with run_pod(namespace, pod, tmp_path) as container:
+        doctor = claimlock("doctor", **container.env)
+        assert doctor.returncode == 0, doctor.stdout
+
+
+@pytest.mark.parametrize(("mode", "server_side"), [("enabled", "true"), ("external", "false")])
+def test_upgrades_keep_the_autoscaled_count(namespace, chart, released, mode, server_side):
+    scaling = f"--set={REDIS},autoscaling.{mode}=true,replicas=1"
+    assert "\n  replicas:" not in run("helm", "template", chart, scaling, env=namespace.cluster.env)
+    install(namespace, released, REDIS, "replicas=3", f"--server-side={server_side}")
+    for count, scaled in [(3, 3), (3, 5), (5, 4), (4, 4)]:
+        install(namespace, chart, "--reuse-values", scaling)
+        assert namespace.get("deployment", "claimlock")["spec"]["replicas"] == count
+        namespace.kubectl("scale", "deployment", "claimlock", f"--replicas={scaled}")
+    assert (len(namespace.list("pdb")), len(namespace.list("hpa"))) == (1, mode == "enabled")
+    install(namespace, chart, REDIS, f"--force-conflicts={server_side}")
+    assert namespace.get("deployment", "claimlock")["spec"]["replicas"] == 2
+
+
+@pytest.mark.parametrize(
     ("settings", "named"),
     [
+        (["autoscaling.external=true"], "redis.url"),
+        ([REDIS, "autoscaling.enabled=true,autoscaling.minReplicas=11"], "autoscaling.maxReplicas"),
+        ([REDIS, "autoscaling.enabled=true,resources=null"], "resources.requests.cpu"),
         (["replicas=2"], "redis.url"),
         (["replicas=2", LEDGER], "redis.url"),
         (["replicaCount=2"], "replicaCount"),
@@ -278,6 +369,7 @@ def test_the_store_cannot_change_in_a_rolling_update(namespace, chart, before, a
         (["config.lock-quorum-url-file=/urls"], "lockQuorum.urlSecret"),
         (["tls.clientCaSecret.name=ca"], "tls.certSecret"),
         (["auth.credentialsSecret.name=file", "auth.serviceAccounts.enabled=true"], "only one"),
+        (["cli.tokenSecretName=token"], "auth.credentialsSecret"),
         (["drain.delaySeconds=30"], "drain.graceSeconds"),
         (["config.ledger-url=postgres://db"], "ledger.url"),
         (["extraEnv[0].name=CLAIMLOCK_LEDGER_URL"], "ledger.url"),

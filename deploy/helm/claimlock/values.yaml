@@ -10,6 +10,15 @@ imagePullSecrets: []
 # Default: 1 on the embedded store, which allows no more, and 2 with an external Redis.
 replicas: null
 
+# Needs an external Redis. With `enabled` or `external`, `replicas` is ignored.
+autoscaling:
+  enabled: false
+  minReplicas: 2
+  maxReplicas: 10
+  targetCPUUtilizationPercentage: 80
+  # Leave the replica count to your own autoscaler, such as KEDA.
+  external: false
+
 # An external Redis or Valkey. Without `url` or `urlSecret`, the server uses its embedded store.
 redis:
   # Without a password, as in rediss://claimlock@redis.example.com:6379
@@ -73,11 +82,22 @@ auth:
         tenants: ["*"]
         roles: [claim, lock, read]
 
+# How commands in `kubectl exec` connect to their pod's server.
+cli:
+  # A DNS name in the server's certificate. Default: SERVICE.NAMESPACE.svc.
+  serverName: ""
+  # With the key ca.crt. Default: tls.certSecret if Helm finds that key in it, otherwise the system trust store.
+  caSecretName: ""
+  # With the keys tls.crt and tls.key. Default with mutual TLS: tls.certSecret.
+  clientCertSecretName: ""
+  # With a bearer token in the key `token`.
+  tokenSecretName: ""
+
 # Encryption at rest.
 encryption:
   keysSecret: {name: "", key: keys}
 
-# The server's configuration file: settings from docs/configuration.md, and `tenants`.
+# The server's configuration file: settings from docs/configuration.md, and `tenants`. Visible in a pod annotation.
 config:
   strict: true
   log-format: json
@@ -114,7 +134,7 @@ service:
   port: 7420
   annotations: {}
 
-# Created for more than one replica.
+# Created if there can be more than one replica.
 podDisruptionBudget:
   enabled: true
   maxUnavailable: 1

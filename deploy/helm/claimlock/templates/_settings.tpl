@@ -23,6 +23,15 @@
 {{- end -}}
 {{- end -}}
 
+{{/* Repeats the defaults, because `--reuse-values` takes them from the previous chart, which may have none. */}}
+{{- define "claimlock.autoscaling" -}}
+{{- merge dict (.Values.autoscaling | default dict) (dict "minReplicas" 2 "maxReplicas" 10 "targetCPUUtilizationPercentage" 80) | toJson -}}
+{{- end -}}
+
+{{- define "claimlock.serverName" -}}
+{{- (.Values.cli).serverName | default (printf "%s.%s.svc" (include "claimlock.fullname" .) .Release.Namespace) -}}
+{{- end -}}
+
 {{/* A JSON object that maps each variable to the Secret key whose file it names. */}}
 {{- define "claimlock.secretFiles" -}}
 {{- $v := .Values -}}
@@ -45,17 +54,25 @@
   "CLAIMLOCK_CREDENTIALS_FILE" $v.auth.credentialsSecret
   "CLAIMLOCK_SEALING_KEYS_FILE" $v.encryption.keysSecret
 -}}
+{{- $cli := dict "CLAIMLOCK_CREDENTIAL_FILE" (dict "name" ($v.cli).tokenSecretName "key" "token") -}}
+{{- with $v.tls.certSecret.name -}}
+{{- $ca := or ($v.cli).caSecretName (and (lookup "v1" "Secret" $.Release.Namespace . | dig "data" "ca.crt" "") .) -}}
+{{- $client := or ($v.cli).clientCertSecretName (and $v.tls.clientCaSecret.name .) -}}
+{{- $_ := set $cli "CLAIMLOCK_CA_FILE" (dict "name" $ca "key" "ca.crt") -}}
+{{- $_ := set $cli "CLAIMLOCK_CLIENT_CERT_FILE" (dict "name" $client "key" "tls.crt") -}}
+{{- $_ := set $cli "CLAIMLOCK_CLIENT_KEY_FILE" (dict "name" $client "key" "tls.key") -}}
+{{- end -}}
 {{- $files := dict -}}
-{{- range $variable, $secret := $all -}}
+{{- range $variable, $secret := merge $all $cli -}}
 {{- if $secret.name -}}
 {{- $path := $variable | trimPrefix "CLAIMLOCK_" | trimSuffix "_FILE" | lower | replace "_" "-" -}}
-{{- $_ := set $files $variable (dict "name" $secret.name "key" $secret.key "path" $path) -}}
+{{- $_ := set $files $variable (dict "name" $secret.name "key" $secret.key "path" $path "optional" (hasKey $cli $variable)) -}}
 {{- end -}}
 {{- end -}}
 {{- toJson $files -}}
 {{- end -}}
 
-{{/* Variables, not the configuration file, so that a running pod's stores cannot change when its container restarts. */}}
+{{/* The stores are set in variables, from which claimlock.targets reads those of a running pod. */}}
 {{- define "claimlock.env" -}}
 {{- $v := .Values -}}
 {{- $env := dict
@@ -82,6 +99,8 @@
 {{- range $variable, $file := include "claimlock.secretFiles" . | fromJson -}}
 {{- $_ := set $env $variable (print "/run/secrets/claimlock/" $file.path) -}}
 {{- end -}}
+{{- if $v.tls.certSecret.name }}{{ $_ := set $env "CLAIMLOCK_ENDPOINT" (printf "https://%s:7420" (include "claimlock.serverName" .)) }}{{ end -}}
+{{- range $v.extraEnv }}{{ $_ := unset $env .name }}{{ end -}}
 {{- $list := list -}}
 {{- range $name, $value := $env -}}
 {{- $list = append $list (dict "name" $name "value" (toString $value)) -}}

@@ -1,4 +1,6 @@
-{{- if and .Values.podDisruptionBudget.enabled (gt (include "claimlock.replicas" . | int) 1) -}}
+{{- $scaling := include "claimlock.autoscaling" . | fromJson }}
+{{- $most := empty $scaling.enabled | ternary (include "claimlock.replicas" .) $scaling.maxReplicas | int }}
+{{- if and .Values.podDisruptionBudget.enabled (or $scaling.external (gt $most 1)) -}}
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

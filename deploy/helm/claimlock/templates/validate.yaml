@@ -7,6 +7,18 @@
 {{- fail "replicas: the embedded store supports only one replica; set redis.url or redis.urlSecret.name to run more" -}}
 {{- end -}}
 
+{{- with include "claimlock.autoscaling" . | fromJson -}}
+{{- if and (or .enabled .external) (include "claimlock.embedded" $) -}}
+{{- fail "autoscaling: the embedded store supports only one replica; set redis.url or redis.urlSecret.name" -}}
+{{- else if and .enabled .external -}}
+{{- fail "set only one of autoscaling.enabled and autoscaling.external" -}}
+{{- else if and .enabled (gt .minReplicas .maxReplicas) -}}
+{{- fail "autoscaling.minReplicas must not exceed autoscaling.maxReplicas" -}}
+{{- else if and .enabled (not (or (($v.resources).requests).cpu (($v.resources).limits).cpu)) -}}
+{{- fail "autoscaling.enabled requires resources.requests.cpu" -}}
+{{- end -}}
+{{- end -}}
+
 {{- range $name, $store := pick $v "redis" "ledger" -}}
 {{- if and $store.url $store.urlSecret.name -}}
 {{- fail (printf "set only one of %s.url and %s.urlSecret.name" $name $name) -}}
@@ -45,6 +57,10 @@
 {{- fail "set only one of auth.credentialsSecret and auth.serviceAccounts; to use both, put a [[jwt]] rule in the Secret and set serviceAccount.automountToken" -}}
 {{- end -}}
 
+{{- if and ($v.cli).tokenSecretName (not (or $v.auth.credentialsSecret.name $v.auth.serviceAccounts.enabled)) -}}
+{{- fail "cli.tokenSecretName requires auth.credentialsSecret or auth.serviceAccounts" -}}
+{{- end -}}
+
 {{- if ge (int $v.drain.delaySeconds) (int $v.drain.graceSeconds) -}}
 {{- fail "drain.delaySeconds must be less than drain.graceSeconds" -}}
 {{- end -}}
@@ -76,10 +92,39 @@
 {{- end -}}
 {{- end -}}
 
-{{- /* The API server also rejects this, because the selector is immutable, but without saying what to do. */ -}}
+{{- /* Compares the stores with the Deployment's or, if it was deleted, with those of the pods that have yet to stop. */ -}}
 {{- $name := include "claimlock.fullname" . -}}
 {{- $store := include "claimlock.store" . -}}
-{{- $running := lookup "apps/v1" "Deployment" .Release.Namespace $name | dig "spec" "selector" "matchLabels" "claimlock/store" $store -}}
+{{- $pods := list }}{{ $stop := print "deployment " $name -}}
+{{- with lookup "apps/v1" "Deployment" .Release.Namespace $name -}}
+{{- $pods = list .spec.template -}}
+{{- else -}}
+{{- $stop = print "deployment,replicaset,pod --selector claimlock/store,app.kubernetes.io/instance=" .Release.Name ",app.kubernetes.io/name=" .Chart.Name -}}
+{{- range (lookup "v1" "Pod" .Release.Namespace "").items -}}
+{{- $labels := .metadata.labels | default dict -}}
+{{- $ours := pick $labels "app.kubernetes.io/name" "app.kubernetes.io/instance" | deepEqual (include "claimlock.selectorLabels" $ | fromYaml) -}}
+{{- if and $ours (hasKey $labels "claimlock/store") }}{{ $pods = append $pods . }}{{ end -}}
+{{- end -}}
+{{- end -}}
+{{- range $pod := $pods -}}
+{{- $change := "" }}{{ $env := list }}{{ $files := list -}}
+{{- $running := get .metadata.labels "claimlock/store" -}}
 {{- if ne $running $store -}}
-{{- fail (printf "changing the store from %s to %s in a rolling update would grant claims or locks twice; if the change is intended, see docs/kubernetes.md and first run: kubectl delete deployment %s --namespace %s --cascade=foreground" $running $store $name .Release.Namespace) -}}
+{{- $change = printf "the store from %s to %s" $running $store -}}
+{{- else if not (include "claimlock.embedded" $) -}}
+{{- range .spec.containers }}{{ if eq .name "claimlock" }}{{ $env = .env }}{{ end }}{{ end -}}
+{{- range .spec.volumes }}{{ if eq .name "secrets" }}{{ range (.projected).sources -}}
+{{- with .secret }}{{ $files = append $files (merge (pick . "name") (first .items)) }}{{ end -}}
+{{- end }}{{ end }}{{ end -}}
+{{- $old := (include "claimlock.targets" (dict "namespace" $.Release.Namespace "env" $env "files" $files) | fromJson).all -}}
+{{- $old = merge (dig "metadata" "annotations" "claimlock/targets" "{}" $pod | fromJson) $old -}}
+{{- range $key, $hashes := (include "claimlock.newTargets" $ | fromJson).all -}}
+{{- $same := false -}}
+{{- range $hashes }}{{ $same = or $same (has . (get $old $key)) }}{{ end -}}
+{{- if not $same }}{{ $change = print "the servers or database of " $key }}{{ end -}}
+{{- end -}}
+{{- end -}}
+{{- with $change -}}
+{{- fail (printf "changing %s in a rolling update would grant claims or locks twice; if the change is intended, see docs/kubernetes.md and first run: kubectl delete %s --namespace %s --cascade=foreground" . $stop $.Release.Namespace) -}}
+{{- end -}}
 {{- end -}}
