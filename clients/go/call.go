@@ -10,6 +10,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
@@ -39,7 +40,7 @@ func (c *Client) Invoke(ctx context.Context, method string, request, response pr
 
 type waitEndKey struct{}
 
-// notNewWork exempts calls from the limiter. They are retried after OVERLOADED for as long as the caller waits.
+// notNewWork exempts calls from the limiter. They outlast outages and overload for as long as the caller waits.
 func notNewWork(ctx context.Context, wait time.Duration) context.Context {
 	return context.WithValue(ctx, waitEndKey{}, time.Now().Add(wait))
 }
@@ -68,6 +69,7 @@ func (c *Client) call(ctx context.Context, method string, request, response prot
 		retries backoff
 		last    *RPCError
 		giveUp  time.Time
+		reached bool // A failure has shown that the endpoint is right.
 	)
 	for {
 		sent, deadline := time.Now(), limit
@@ -94,7 +96,7 @@ func (c *Client) call(ctx context.Context, method string, request, response prot
 		if newWork && isOverload(failure) && strings.HasSuffix(failure.Message, "; the request was not executed") {
 			failure.noEffect = true
 		}
-		outage := ctx.Value(reportOutagesKey{}) != nil && isServerFailure(last) && isServerFailure(failure)
+		outage := isServerFailure(last) && isServerFailure(failure)
 		last = mergeFailures(last, failure)
 		if ctx.Err() != nil {
 			return sent, interrupted(ctx.Err(), c.limiter.explain(time.Now(), method, last))
@@ -106,9 +108,16 @@ func (c *Client) call(ctx context.Context, method string, request, response prot
 		if resume := earliest(time.Now().Add(failure.RetryAfter), callerWaitEnd); isOverload(failure) && resume.After(waitEnd) {
 			limit = c.deadline(ctx, resume)
 		}
-		// A wait ends after one call timeout without contact. A reason comes only from a server, and an attempt
-		// that outlasted the connect timeout had reached one.
-		if giveUp.IsZero() || !outage && (failure.Reason != "" || time.Since(sent) > connectTimeout+time.Second) {
+		// Once the endpoint is known to be right, each outage restarts the call timeout until the wait ends.
+		wasWaiting := waits && !failure.noEffect && time.Since(sent) > connectTimeout+time.Second
+		reached = reached || wasWaiting || failure.Code == codes.Unavailable && failure.isResponse
+		restarts := rotated || reached && failure.Is(ErrUnavailable)
+		if ctx.Value(reportOutagesKey{}) != nil {
+			restarts = !outage && (failure.Reason != "" || wasWaiting)
+		} else if end := earliest(c.deadline(ctx, time.Now().Add(failure.RetryAfter)), callerWaitEnd); restarts && end.After(limit) {
+			limit = end
+		}
+		if giveUp.IsZero() || restarts {
 			giveUp = earliest(limit, time.Now().Add(failure.RetryAfter+c.timeout))
 		}
 		slack := time.Until(giveUp) - failure.RetryAfter
@@ -153,11 +162,14 @@ func (c *Client) attempt(
 	ctx, cancel := context.WithDeadline(credentials.outgoing(ctx), deadline)
 	defer cancel()
 	var server peer.Peer
+	var trailer metadata.MD
 	sent := time.Now()
-	if err = ch.Invoke(ctx, method, request, response, grpc.Peer(&server)); err == nil {
+	if err = ch.Invoke(ctx, method, request, response, grpc.Peer(&server), grpc.Trailer(&trailer)); err == nil {
 		return nil
 	}
 	failure := rpcError(err)
+	// A proxy's own gRPC status has trailers, if only the content type.
+	failure.isResponse = failure.Reason != "" || len(trailer) > 0 || strings.HasPrefix(failure.Message, "unexpected HTTP status")
 	// gRPC sets the peer once it has opened a stream.
 	failure.noEffect = failure.noEffect || server.Addr == nil
 	if failure.Reason == "" && time.Until(deadline) < minAttemptTime && failure.Is(ErrUnavailable) {

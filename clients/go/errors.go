@@ -112,7 +112,8 @@ type RPCError struct {
 	// RetryAfter is the server's suggested delay, or zero.
 	RetryAfter time.Duration
 
-	noEffect bool // No attempt can have changed anything.
+	noEffect   bool // No attempt can have changed anything.
+	isResponse bool // A server or proxy sent it.
 }
 
 const (

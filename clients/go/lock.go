@@ -50,6 +50,8 @@ type Lock struct {
 }
 
 // Lock waits for the lock in FIFO order. ctx limits only the wait; the caller must call [Lock.Release].
+// It fails if the server is unreachable for the call timeout, unless the wait was well under way or a server or proxy
+// has reported an outage.
 func (c *Client) Lock(ctx context.Context, resource string, options LockOptions) (*Lock, error) {
 	return c.lock(ctx, context.WithoutCancel(ctx), resource, options, false)
 }

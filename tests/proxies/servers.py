@@ -95,8 +95,10 @@ def start_replica(redis: str) -> Iterator[Service]:
 
 
 @contextmanager
-def start_proxy(name: str, replicas: list[Service], directory: Path, nginx_http1: str = "") -> Iterator[str]:
-    """Runs the recommended configuration, changing only its addresses and paths."""
+def start_proxy(
+    name: str, replicas: list[Service], directory: Path, nginx_http1: str = "", omit: str = ""
+) -> Iterator[str]:
+    """Runs the recommended configuration without ``omit``, changing only its addresses and paths."""
     address = f"127.0.0.1:{free_port()}"
     for source in (ROOT / "deploy/proxies").iterdir():
         text = source.read_text().replace("0.0.0.0:7420", address).replace("/etc/traefik", str(directory))
@@ -105,7 +107,7 @@ def start_proxy(name: str, replicas: list[Service], directory: Path, nginx_http1
             text = text.replace(f"claimlock-{number}:7420", replica.grpc_addr)
             text = text.replace("port 7421", f"port {replica.http_addr.split(':')[1]}", 1)
         assert not re.search(r"\b742[01]\b", text), f"{source} has an address that the test does not replace"
-        (directory / source.name).write_text(text)
+        (directory / source.name).write_text(text.replace(omit, ""))
     (directory / "main.conf").write_text(NGINX_MAIN)
     with running(PROXIES[name], directory):
         wait_until(f"{name} forwards calls", lambda: is_serving(address))

@@ -257,14 +257,17 @@ def test_what_is_left_is_halved_at_most_and_too_little_is_none() -> None:
     assert pause <= 0.03
 
 
-def test_a_call_that_waits_is_tried_for_as_long_as_the_service_is_heard_of() -> None:
-    tries = RetryBudget(10, 1000, waits=True, now=0)
-    assert tries.pause(0, 9, None) is not None
-    # The last try lasted for longer than a dead connection stays unnoticed.
-    assert tries.pause(9.1, 15.2, None) is not None
-    assert tries.pause(20, 24, None) is not None
-    assert tries.pause(25, 25.3, None) is None
-    assert RetryBudget(10, 10, waits=False, now=0).pause(0, 10, None) is None
+@pytest.mark.parametrize(
+    ("text", "lasted", "outlasts"),
+    [("closed", 1, False), ("closed", 7, True), ("failed to connect", 7, False), ("no healthy upstream", 1, True)],
+)
+def test_a_wait_outlasts_an_outage_of_a_proven_endpoint(text: str, lasted: float, outlasts: bool) -> None:
+    first, later = (failure.failure("UNAVAILABLE", each, failure.Details(), "") for each in (text, "closed"))
+    tries = RetryBudget(10, 1000, waits=True, now=0, wait_end=990)
+    assert tries.pause(0, lasted, first) is not None
+    assert (tries.pause(500, 501, later) is not None) == outlasts
+    assert tries.pause(999, 1000, later) is None
+    assert RetryBudget(10, 10, waits=False, now=0, wait_end=0).pause(0, 10, first) is None
 
 
 @pytest.mark.parametrize(

@@ -139,7 +139,7 @@ export class Claimlock implements AsyncDisposable {
 
   /**
    * Acquires a lock, waiting in FIFO order for up to `wait` (by default, indefinitely). Fails if the server is
-   * unreachable for `callTimeout`.
+   * unreachable for `callTimeout`, unless the wait was well under way or a server or proxy has reported an outage.
    *
    * @throws LockHeld if the wait times out.
    * @throws LeaseLost if the supplied token is spent.

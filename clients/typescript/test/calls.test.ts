@@ -5,7 +5,7 @@ import { ClaimlockError } from "../src/errors.js";
 import { ErrorInfoSchema } from "../src/gen/google/rpc/error_details_pb.js";
 import { downstreamKey } from "../src/idempotency/downstream-key.js";
 import { mayEndLeases } from "../src/lease/keep-alive.js";
-import { toClaimlockError } from "../src/transport/failure.js";
+import { NotConnected, toClaimlockError } from "../src/transport/failure.js";
 import { Backoff, RetryBudget } from "../src/transport/rpc-client.js";
 import { DeadlineTimer, fromWire, now, sleep, toWire } from "../src/util/time.js";
 import { errorOf, stall, until } from "./support.js";
@@ -65,6 +65,11 @@ describe("the pauses between tries", () => {
       assert(triedFor(600_000, 1, outage) > 590_000);
       assert(triedFor(0, 1, outage) <= 10_000);
     }
+  });
+
+  it("do not mistake a slow connect for a wait", () => {
+    const slow = new ClaimlockError("UNAVAILABLE", "no route", { cause: new NotConnected("timed out") });
+    assert(triedFor(600_000, 7000, slow) < 15_000);
   });
 
   it("of a waiter are over while its place is kept", () => {

@@ -25,8 +25,10 @@
   callTimeout: 1
   deployment: {front: {http2: {statuses: [500]}}}
   steps:
-    - *kill
+    - *hold
     - *wait
+    - *queued
+    - *kill
     - {do: lock, with: {as: b, resource: r, waitMs: 2500}, notBefore: 2400, within: 5500, error: {kind: UNAVAILABLE}}
     - {do: cancel, with: {call: a}, ok: {}}
     - {await: a, within: 2000, error: {kind: CANCELLED}}

@@ -239,8 +239,8 @@ class Claimlock:
     ) -> HeldLock:
         """Acquires a lock, waiting in FIFO order for up to ``wait`` seconds, or indefinitely for ``None``.
 
-        The wait fails if the server is unreachable for ``call_timeout``. ``with client.lock("report", wait=5) as
-        lock:`` releases the lock on exit.
+        The wait fails if the server is unreachable for ``call_timeout``, unless it was well under way or a server or
+        proxy has reported an outage. ``with client.lock("report", wait=5) as lock:`` releases the lock on exit.
 
         Raises:
             LockHeld: the lock is still held after the wait.

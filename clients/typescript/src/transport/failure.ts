@@ -172,6 +172,12 @@ export function unreachable(cause: unknown, endpoint: string): ClaimlockError {
   });
 }
 
+/** Whether a server or proxy responded with this outage, as opposed to a connection failure or a timeout. */
+export function isRemoteOutage({ kind, reason, cause }: ClaimlockError): boolean {
+  const isResponse = cause instanceof ConnectError || (typeof cause === "string" && cause.startsWith("HTTP "));
+  return kind === "UNAVAILABLE" && (reason === "" ? isResponse : reason !== DEADLINE_EXCEEDED);
+}
+
 /** Converts an error that has no gRPC status. */
 function localFailure(status: ConnectError, endpoint: string): ClaimlockError {
   const code = status.rawMessage.startsWith("HTTP ") ? status.code : Code.Internal;

@@ -5,7 +5,7 @@ import type { ResolvedSettings } from "../settings.js";
 import type { Signal } from "../util/signals.js";
 import { fromWire, now, sleep, toWire } from "../util/time.js";
 import { Connection } from "./connection.js";
-import { DEADLINE_EXCEEDED, DRAINING, OVERLOADED, tooLarge } from "./failure.js";
+import { DEADLINE_EXCEEDED, DRAINING, isRemoteOutage, NotConnected, OVERLOADED, tooLarge } from "./failure.js";
 import { MAX_MESSAGE } from "./grpc-stream.js";
 import { Limiter } from "./limiter.js";
 import { Pipeline } from "./pipeline.js";
@@ -89,7 +89,7 @@ export class RpcClient {
     const bytes = bytesIn(message);
     const started = now();
     const waitsUntil = started + waits;
-    const retries = new RetryBudget(timeout, waitsUntil + timeout, waits > 0);
+    const retries = new RetryBudget(timeout, waitsUntil + timeout, waits > 0, started, isGranted ? 0 : waitEnd);
     const isWatch = method.name === "WatchLock";
     const acquires = !isWatch && "wait" in method.input.field;
     let reportedAt = started;
@@ -144,7 +144,9 @@ export class RpcClient {
       const isOverQuota = result.kind === "QUOTA" && result.retryAfter !== undefined;
       // During an upgrade, another replica may already implement WatchLock.
       const isUnavailable = result.kind === "UNAVAILABLE" || (isWatch && result.kind === "UNIMPLEMENTED");
-      const isRetryable = isTimeout(result) ? deadline < limit : isUnavailable || isOverQuota;
+      const isRetryable = isTimeout(result)
+        ? deadline < limit || retries.outlastsOutages
+        : isUnavailable || isOverQuota;
       if (result.reason === OVERLOADED && waitEnd !== undefined) {
         retries.extend(Math.min(now() + (result.retryAfter ?? 0), waitEnd));
       }
@@ -237,15 +239,19 @@ function bytesIn(value: unknown): number {
 export class RetryBudget {
   readonly #callTimeout: number;
   limit: number;
+  /** Whether the caller waits, and a failure has shown that the endpoint is right. */
+  outlastsOutages = false;
   readonly #waits: boolean;
+  readonly #waitEnd: number;
   #lastContact: number;
   #backoff = new Backoff();
 
-  /** Retries stop after `callTimeout` without contact with the server, or at `limit` if that is sooner. */
-  constructor(callTimeout: number, limit: number, waits: boolean, started = now()) {
+  /** `waits` is whether this request waits. `waitEnd` ends the caller's whole wait, whose first request does not. */
+  constructor(callTimeout: number, limit: number, waits: boolean, started = now(), waitEnd = 0) {
     this.#callTimeout = callTimeout;
     this.limit = limit;
     this.#waits = waits;
+    this.#waitEnd = waitEnd;
     this.#lastContact = started;
   }
 
@@ -257,13 +263,16 @@ export class RetryBudget {
 
   /** The delay before the next attempt, or undefined to stop retrying. */
   pause(tried: number, at: number, failure: ClaimlockError): number | undefined {
-    if (this.#waits && at - tried > DEAD_CONNECTION_TIMEOUT) {
+    const wasWaiting = this.#waits && at - tried > DEAD_CONNECTION_TIMEOUT && !(failure.cause instanceof NotConnected);
+    if (wasWaiting) {
       this.#lastContact = at;
       this.#backoff = new Backoff();
     }
-    if (this.#waits && failure.kind === "UNAVAILABLE" && failure.reason !== "") {
-      // Only a server gives a reason. The delay that it asks for counts as contact too.
+    this.outlastsOutages ||= wasWaiting || ((this.#waits || at < this.#waitEnd) && isRemoteOutage(failure));
+    if (this.outlastsOutages && (failure.kind === "UNAVAILABLE" || isTimeout(failure))) {
+      // Only an outage restarts the call timeout, so quota rejections still end the wait.
       this.#lastContact = at + (failure.retryAfter ?? 0);
+      this.limit = Math.max(this.limit, Math.min(this.#lastContact + this.#callTimeout, this.#waitEnd));
     }
     const deadline = Math.min(this.#lastContact + this.#callTimeout, this.limit);
     const pause = this.#backoff.next(failure.retryAfter, deadline - at, this.#waits ? MAX_WAITER_BACKOFF : MAX_BACKOFF);

@@ -50,7 +50,8 @@ async def call(
 
     The message's ``wait`` extends the deadline. Each retry requests only the remaining wait.
     ``wait_end`` is when the caller's whole wait ends. A call that has one is not new work, even if it has passed.
-    With ``eager``, a wait also fails after ``timeout`` if the server reports an outage or an overload.
+    Once a failure has shown that the endpoint is right, outages are retried until the wait ends.
+    With ``eager``, any outage or overload ends a wait after ``timeout``, so that it can be reported.
 
     Raises:
         CallFailed: the call timed out or was rejected.
@@ -65,7 +66,8 @@ async def call(
     began = loop.time()
     waits_until = began + min(waits, FOREVER)
     deadline = waits_until + min(timeout, FOREVER)
-    budget = RetryBudget(timeout, deadline, waits=waits > 0, now=began, endpoints=len(transport.config.endpoints))
+    endpoints, end = len(transport.config.endpoints), None if eager else wait_end or waits_until
+    budget = RetryBudget(timeout, deadline, waits=waits > 0, now=began, endpoints=endpoints, wait_end=end)
     earlier: CallFailed | None = None
     no_effect = True
     acquires = name in ("Claim", "AcquireLock")
@@ -73,7 +75,7 @@ async def call(
     load = transport.limiter if acquires else None
     limiter = load if is_new_work else None
     for attempt in itertools.count():
-        tried = loop.time()
+        tried, deadline = loop.time(), budget.limit
         until = deadline if waits > 0 else attempt_deadline(began, tried, deadline, size)
         identity = transport.identity_generation
         if limiter and not limiter.start(tried, attempt == 0):
@@ -87,11 +89,10 @@ async def call(
             # Unless this is new work, an earlier call may have left a queue position or a grant.
             no_effect = no_effect and (is_over_quota or (is_new_work and failed.nothing_happened))
             is_retryable = not (transport.is_closed or (is_over_quota and failed.retry_after is None))
-            responded = failed.reason == failure.DRAINING if eager else bool(failed.reason) and not is_over_quota
             if failed.reason == failure.OVERLOADED and wait_end is not None and not eager:
-                deadline = budget.extend(min(loop.time() + (failed.retry_after or 0.0), wait_end))
+                budget.extend(min(loop.time() + (failed.retry_after or 0.0), wait_end))
             tried = loop.time() if eager and failed.reason else tried  # A slow store failure is not a healthy wait.
-            pause = budget.pause(tried, loop.time(), failed.retry_after, responded) if is_retryable else None
+            pause = budget.pause(tried, loop.time(), failed) if is_retryable else None
             if pause is None or (failed.reason == failure.OVERLOADED and limiter and not limiter.may_retry()):
                 failed.nothing_happened = failed.nothing_happened and no_effect
                 if load and load.explains(loop.time(), failed):
@@ -109,7 +110,7 @@ async def call(
             # An earlier failure is more informative than the timeout.
             earlier = earlier or failed
             no_effect = earlier.nothing_happened = False
-            pause = budget.pause(tried, loop.time(), None) if until < deadline else None
+            pause = budget.pause(tried, loop.time(), failed) if until < deadline or budget.outlasts_outages else None
             if pause is None or (limiter and limiter.is_active(loop.time()) and not limiter.may_retry()):
                 if load and load.explains(loop.time(), earlier):
                     earlier = failure.no_response_in_overload()
@@ -151,33 +152,41 @@ def set_remaining_wait(message: Any, left: float) -> None:
 
 
 class RetryBudget:
-    """Decides whether and when to retry a call."""
+    """Decides whether and when to retry a call. Without ``wait_end``, no outage is retried beyond ``timeout``."""
 
-    def __init__(self, timeout: float, deadline: float, *, waits: bool, now: float, endpoints: int = 1) -> None:
+    def __init__(
+        self, timeout: float, deadline: float, *, waits: bool, now: float, wait_end: float | None, endpoints: int = 1
+    ) -> None:
+        self.limit = deadline
+        self.outlasts_outages = False
         self._timeout = timeout
-        self._limit = deadline
+        self._wait_end = wait_end or 0.0
         self._waits = waits
         self._last_contact = now
         self._endpoints = endpoints
         self._backoff = Backoff(endpoints)
 
-    def extend(self, start: float) -> float:
-        """Restarts the call timeout at ``start``, and returns the new deadline."""
+    def extend(self, start: float) -> None:
+        """Restarts the call timeout at ``start``."""
         self._last_contact = max(self._last_contact, start)
-        self._limit = max(self._limit, start + min(self._timeout, FOREVER))
-        return self._limit
+        self.limit = max(self.limit, start + min(self._timeout, FOREVER))
 
-    def pause(self, tried: float, now: float, retry_after: float | None, responded: bool = False) -> float | None:
-        """The delay before the next attempt, or None to stop retrying. ``responded`` means a server sent the error."""
-        if self._waits and now - tried > _DEAD_CONNECTION_TIMEOUT:
+    def pause(self, tried: float, now: float, failed: CallFailed) -> float | None:
+        """The delay before the next attempt, or None to stop retrying."""
+        was_waiting = self._waits and now - tried > _DEAD_CONNECTION_TIMEOUT and not failure.is_connect_failure(failed)
+        if was_waiting:
             self._last_contact = now
             self._backoff = Backoff(self._endpoints)
-        if self._waits and responded:
-            # The delay that the server requests is not time out of contact.
-            self._last_contact = now + (retry_after or 0.0)
-        give_up = min(self._last_contact + self._timeout, self._limit)
+        if tried < self._wait_end and (was_waiting or failure.is_remote_outage(failed)):
+            self.outlasts_outages = True
+        resumes = self._waits and failed.reason == failure.DRAINING
+        if resumes or (self.outlasts_outages and not isinstance(failed, QuotaExceeded)):
+            # The call timeout restarts after the delay that the server requests.
+            self._last_contact = now + (failed.retry_after or 0.0)
+            self.limit = max(self.limit, min(self._last_contact + self._timeout, self._wait_end))
+        give_up = min(self._last_contact + self._timeout, self.limit)
         longest = _MAX_WAITER_BACKOFF if self._waits else MAX_BACKOFF
-        return self._backoff.next(retry_after, give_up - now, longest)
+        return self._backoff.next(failed.retry_after, give_up - now, longest)
 
 
 class Backoff:

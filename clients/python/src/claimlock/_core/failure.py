@@ -45,6 +45,9 @@ _BROKEN = re.compile(
 )
 # grpc's messages for a proxy's temporary error, and for a response that ended without a status.
 _PROXY_FAILURE = re.compile(r"http2 header with status: (?:408|429|500|502|503|504)|no status received", re.I)
+# grpc does not say who created a status, so Envoy's own UNAVAILABLE is recognized by its message.
+_PROXY_RESPONSE = re.compile(r"http2 header with status|no healthy upstream|upstream connect error", re.I)
+_NOT_CONNECTED = re.compile(r"failed to connect|DNS resolution failed|errors resolving", re.I)
 # grpc's messages for an HTTP response without a gRPC status.
 _NO_GRPC = re.compile(r"http2 header with status|missing grpc-status|grpc-status header missing|content-type", re.I)
 
@@ -116,6 +119,15 @@ def _kind(code: str, text: str, details: Details) -> ErrorKind:
     if is_broken and code in ("UNKNOWN", "INTERNAL", "CANCELLED", "RESOURCE_EXHAUSTED"):
         return ErrorKind.UNAVAILABLE
     return _KINDS.get(code, ErrorKind.DEFECT)
+
+
+def is_remote_outage(failed: CallFailed) -> bool:
+    """Whether a server or proxy responded with this outage, as opposed to a connection failure or a timeout."""
+    return isinstance(failed, Unavailable) and bool(failed.reason or _PROXY_RESPONSE.search(str(failed)))
+
+
+def is_connect_failure(failed: CallFailed) -> bool:
+    return bool(_NOT_CONNECTED.search(str(failed)))
 
 
 def too_large(size: int) -> CallFailed:

@@ -18,8 +18,10 @@ import java.util.stream.Stream;
 /**
  * A Claimlock client. It is thread-safe and connects on first use; create one per process.
  *
- * <p>Methods block, retry outages until the call timeout, and then throw {@link CallException}.
- * Interrupting the thread cancels a call, and rolls back what it may have been granted.
+ * <p>Methods block, retry outages until the call timeout, and then throw {@link CallException}. A
+ * call with a wait retries until the wait ends if it was well under way, or if a server or proxy
+ * has reported an outage. Interrupting the thread cancels a call, and rolls back what it may have
+ * been granted.
  */
 public final class Claimlock implements AutoCloseable {
   /** The result of idempotent work, and whether it comes from an earlier call. */

@@ -32,6 +32,9 @@ final class Rpc {
   /** Two seconds per MiB: resending a large request that is merely slow only delays it. */
   private static final long TIMEOUT_PER_BYTE = 2 * SECOND / (1024 * 1024);
 
+  /** An attempt that was sent and lasted this long shows that the endpoint is right. */
+  private static final long ESTABLISHED_WAIT = 6 * SECOND;
+
   private static final long MIN_ATTEMPT_TIME = 20 * MILLISECOND;
   private static final Metadata.Key<String> AUTHORIZATION =
       Metadata.Key.of("authorization", Metadata.ASCII_STRING_MARSHALLER);
@@ -100,6 +103,11 @@ final class Rpc {
     return new CallException(Kind.CANCELLED, "the calling thread was interrupted");
   }
 
+  /** Whether a server or proxy sent this failure. A local one has no metadata. */
+  private static boolean isResponse(StatusRuntimeException failure) {
+    return failure.getTrailers() != null && !failure.getTrailers().keys().isEmpty();
+  }
+
   /** One request, which is retried with the same token. */
   final class Call<Q extends Message, R> extends ClientStreamTracer.Factory {
     private final MethodDescriptor<Q, R> method;
@@ -136,6 +144,7 @@ final class Rpc {
       long started = now();
       long limit = started + wait + timeout;
       long lastContact = started;
+      boolean wasReached = false;
       CallException failure = null;
       for (int failures = 0; ; failures++) {
         sentAt = now();
@@ -160,6 +169,7 @@ final class Rpc {
             throw interrupted();
           }
           latest = CallException.from(e.getStatus(), e.getTrailers(), now() >= deadline);
+          wasReached |= latest.kind() == Kind.UNAVAILABLE && isResponse(e);
         } finally {
           if (isLimited) {
             limiter.finish(now(), sentAt, response != null, latest != null && latest.isOverload());
@@ -175,11 +185,12 @@ final class Rpc {
         }
         long retryAfter = latest.retryAfter().map(Duration::toNanos).orElse(0L);
         boolean wasWaiting = wasSent && now() - sentAt > SECOND;
-        boolean hadContact = wasWaiting || !latest.reason().isEmpty();
+        wasReached |= wasSent && now() - sentAt > ESTABLISHED_WAIT;
+        boolean keepsWaiting = wasWaiting || (wasReached && latest.isOutage());
         boolean resumes =
             latest.reason().equals("DRAINING") || latest.kind() == Kind.UNAUTHENTICATED;
-        if (wait > 0 && (failsOnOutage ? resumes : hadContact)) {
-          // A long wait fails only after the server has been unreachable for the call timeout.
+        if (wait > 0 && (resumes || (keepsWaiting && !failsOnOutage))) {
+          // Once the endpoint is known to be right, each outage restarts the call timeout.
           lastContact = now() + retryAfter;
           failures = wasWaiting ? 0 : failures;
         }
