@@ -58,6 +58,13 @@ impl Process {
     pub fn signal(&self, signal: Signal) {
         // The group may have exited.
         let _ = killpg(self.group, signal);
+        // Other threads still respond until the whole process has stopped.
+        #[cfg(target_os = "linux")]
+        if signal == Signal::SIGSTOP {
+            use nix::sys::wait::{Id, WaitPidFlag as Flag, waitid};
+            let flags = Flag::WSTOPPED | Flag::WEXITED | Flag::WNOWAIT;
+            let _ = waitid(Id::Pid(self.group), flags);
+        }
     }
 
     pub async fn kill(mut self) -> Result<ExitStatus> {

@@ -3,6 +3,7 @@
 use super::service::{Coordination, channel, coordination, http_status};
 use super::{BOUND, eventually};
 use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use nix::unistd::Pid;
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -160,6 +161,11 @@ impl Program {
 
     pub fn signal(&self, signal: Signal) {
         kill(self.pid(), signal).unwrap();
+        // Other threads still respond until the whole process has stopped.
+        if signal == Signal::SIGSTOP {
+            let flags = WaitPidFlag::WSTOPPED | WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT;
+            waitid(Id::Pid(self.pid()), flags).unwrap();
+        }
     }
 
     pub fn peak_memory_mib(&self) -> usize {

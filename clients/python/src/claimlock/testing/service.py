@@ -153,6 +153,9 @@ class Service:
         """Suspends the server with SIGSTOP until :meth:`resume`."""
         if self._process is not None:
             self._process.send_signal(signal.SIGSTOP)
+            # The signal is asynchronous: until every thread has stopped, the server still responds.
+            if self._process.returncode is None and hasattr(os, "waitid"):
+                os.waitid(os.P_PID, self._process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
 
     def resume(self) -> None:
         """Resumes a paused server."""
