@@ -41,6 +41,8 @@ pub(crate) struct RetrySchedule {
     deadline: Instant,
     waits: bool,
     last_contact: Instant,
+    /// Whether a server or proxy has been reached, which shows that the endpoint is right.
+    has_contact: bool,
     backoff: Backoff,
 }
 
@@ -51,16 +53,20 @@ impl RetrySchedule {
             deadline,
             waits,
             last_contact: Instant::now(),
+            has_contact: false,
             backoff: Backoff::default(),
         }
     }
 
-    /// Records that a server responded and expects a retry at `retry_at`. A waiting call outlasts
-    /// any outage of the store.
+    /// Records that a server or proxy responded and expects a retry at `retry_at`.
     pub(crate) fn record_contact(&mut self, retry_at: Instant) {
         if self.waits {
-            self.last_contact = retry_at;
+            (self.last_contact, self.has_contact) = (retry_at, true);
         }
+    }
+
+    pub(crate) fn has_contact(&self) -> bool {
+        self.has_contact
     }
 
     /// Returns the delay before the next attempt, or `None` to give up.
@@ -71,7 +77,7 @@ impl RetrySchedule {
         retry_after: Option<Duration>,
     ) -> Option<Duration> {
         if self.waits && now - tried > DEAD_CONNECTION_DETECTION {
-            self.last_contact = self.last_contact.max(now);
+            self.record_contact(self.last_contact.max(now));
             self.backoff = Backoff::default();
         }
         let give_up = time::later(self.last_contact, self.call_timeout).min(self.deadline);

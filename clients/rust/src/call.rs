@@ -202,11 +202,12 @@ impl Client {
             match result {
                 Ok(response) => return Ok(response),
                 Err(mut failure) if failure.is_retryable() => {
-                    let is_expected = self.waits_through_outages || failure.reason == "DRAINING";
-                    if failure.kind == FailureKind::Unavailable
-                        && failure.is_from_server()
-                        && is_expected
-                    {
+                    // Once a waiter has reached anything, it outlasts every outage.
+                    let is_expected = match self.waits_through_outages {
+                        true => failure.is_response() || retries.has_contact(),
+                        false => failure.reason == "DRAINING",
+                    };
+                    if failure.kind == FailureKind::Unavailable && is_expected {
                         let delay = failure.retry_after.unwrap_or_default();
                         retries.record_contact(time::later(Instant::now(), delay));
                     }

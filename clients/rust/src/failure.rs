@@ -16,6 +16,7 @@ const NOT_EXECUTED: &str = "; the request was not executed";
 const QUOTA_EXCEEDED: &str = "QUOTA_EXCEEDED";
 /// The error reason for an unknown, expired or revoked credential.
 pub(crate) const CREDENTIAL_INVALID: &str = "CREDENTIAL_INVALID";
+pub(crate) const PROXY_ERROR: &str = "proxy returned HTTP";
 const CLIENT_CERT_HINT: &str = " (the server may require a different client certificate)";
 
 /// The category of a [`Failure`].
@@ -159,6 +160,13 @@ impl Failure {
     /// Whether a server sent this error, rather than a proxy or the transport.
     pub(crate) fn is_from_server(&self) -> bool {
         !self.reason.is_empty()
+    }
+
+    /// Whether a server or a proxy sent it. Only a received status has metadata.
+    pub(crate) fn is_response(&self) -> bool {
+        self.is_from_server()
+            || self.message.contains(PROXY_ERROR)
+            || !self.status.metadata().is_empty()
     }
 
     /// Converts a status, adding the endpoint if the server was not reached.

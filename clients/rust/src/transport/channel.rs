@@ -2,6 +2,7 @@
 
 use super::dialer::{Connected, Dialer, transport_error};
 use super::sender::SendError;
+use crate::failure::PROXY_ERROR;
 use http::{HeaderValue, Request, Response, Uri, header};
 use http_body_util::BodyExt as _;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -147,7 +148,7 @@ fn from_http(response: Response<hyper::body::Incoming>) -> Result<Response<Body>
     if status.is_success() || response.headers().contains_key("grpc-status") {
         Ok(response.map(|body| Body::new(body.map_err(transport_error))))
     } else if RETRYABLE_HTTP_STATUSES.contains(&status.as_u16()) {
-        let error = std::io::Error::other(format!("proxy returned HTTP {status}"));
+        let error = std::io::Error::other(format!("{PROXY_ERROR} {status}"));
         Err(transport_error(error))
     } else {
         // tonic maps the HTTP status.
