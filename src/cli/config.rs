@@ -6,7 +6,10 @@ use std::process::ExitCode;
 use clap::{ArgMatches, Args};
 
 use super::{Error, output};
-use crate::config::{EffectiveSetting, SettingsArgs};
+use crate::access::{Authenticator, CredentialsError, KeySourceError};
+use crate::app;
+use crate::config::{EffectiveSetting, Settings, SettingsArgs};
+use crate::rpc::{self, TlsError};
 
 /// Longer lines are ignored when aligning the comments.
 const MAX_COLUMN_WIDTH: usize = 48;
@@ -31,12 +34,45 @@ impl Config {
     pub(super) fn run(self, matches: &ArgMatches) -> Result<ExitCode, Error> {
         let loaded = self.settings.load(matches)?;
         loaded.enforce_strict()?;
+        let unreadable = validate_files(&loaded.settings)?;
         for warning in &loaded.warnings {
             output::note(format_args!("warning: {warning}"));
         }
         output::write(document(&loaded.in_force).as_bytes())?;
+        for error in unreadable {
+            output::line(&format!("# Not validated: {error}"))?;
+        }
         Ok(ExitCode::SUCCESS)
     }
+}
+
+/// Loads the credentials and TLS files as `serve` does. Returns the errors for those that cannot be
+/// read, which is no failure: a configuration is often checked on a machine without its secrets.
+fn validate_files(settings: &Settings) -> Result<Vec<String>, Error> {
+    let mut unreadable = Vec::new();
+    // This runtime never runs, so no keys are fetched.
+    let idle = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
+    let idle = idle.map_err(Error::Runtime)?;
+    let error = settings.credentials_file.clone().and_then(|path| {
+        let _context = idle.enter();
+        Authenticator::guarded(path).err()
+    });
+    idle.shutdown_background();
+    match error {
+        Some(
+            error @ (CredentialsError::Wrong { .. }
+            | CredentialsError::NoKeys(KeySourceError::Bad { .. })),
+        ) => return Err(app::Error::from(error).into()),
+        other => unreadable.extend(other.map(|error| error.to_string())),
+    }
+    match settings.tls.as_ref().map(rpc::inspect_certificate) {
+        Some(Err(error @ TlsError::Unreadable(_))) => unreadable.push(error.to_string()),
+        Some(Err(error)) => return Err(app::Error::from(error).into()),
+        _ => {}
+    }
+    Ok(unreadable)
 }
 
 /// Renders a `--config` file with each setting's source in a comment.

@@ -38,3 +38,24 @@ fn tls_needs_certificate_and_key() {
         output.assert_rejected(&[flag, "tls-cert-file", "tls-key-file"]);
     }
 }
+
+#[test]
+fn config_validates_the_files() {
+    let home = Home::new();
+    let jwt = "[[jwt]]\nname='a'\nissuer='i'\naudience='a'\ntenants=['t']\nroles=['lock']\njwks-file='bad'";
+    home.write("jwt.toml", jwt);
+    let flags = [
+        "--credentials-file=bad",
+        "--credentials-file=jwt.toml",
+        "--tls-cert-file=bad --tls-key-file=bad",
+    ];
+    for flags in flags {
+        assert!(home.config(flags).comment("Not validated").contains("bad"));
+    }
+    for contents in [&b"[[credentail]]"[..], b"\xff\xfe\x00\xd8\x00", b"\x80"] {
+        std::fs::write(home.path("bad"), contents).unwrap();
+        for flags in flags {
+            home.config(flags).assert_rejected(&["bad"]);
+        }
+    }
+}
