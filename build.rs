@@ -1,5 +1,5 @@
 //! Compiles the protobuf files without `protoc` (server code, reflection descriptors and the Rust
-//! client's code) and embeds the migrations.
+//! client's code) and embeds the migrations and the commit.
 
 #![allow(
     clippy::disallowed_macros,
@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use std::error::Error;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 const FILES: [&str; 2] = [
     "claimlock/v1/coordination.proto",
@@ -56,7 +57,39 @@ fn main() -> Result<(), Box<dyn Error>> {
     add_default_method(&out.join("claimlock.v1.rs"), "watch_lock")?;
     compile_health(&out)?;
     fs::write(out.join("migrations.rs"), list_migrations()?)?;
+    let commit = commit().unwrap_or_else(|| "unknown".to_owned());
+    println!("cargo::rustc-env=CLAIMLOCK_BUILD_COMMIT={commit}");
     Ok(())
+}
+
+/// The source commit: from `CLAIMLOCK_COMMIT`, the checkout, or the file that `cargo package` adds.
+fn commit() -> Option<String> {
+    println!("cargo::rerun-if-env-changed=CLAIMLOCK_COMMIT");
+    let given = std::env::var("CLAIMLOCK_COMMIT").unwrap_or_default();
+    if !given.is_empty() {
+        return Some(given);
+    }
+    // Git would otherwise report a repository that merely contains this directory.
+    if !Path::new(".git").exists() {
+        let info = fs::read_to_string(".cargo_vcs_info.json").ok()?;
+        return Some(info.split_once(r#""sha1": ""#)?.1.get(..12)?.to_owned());
+    }
+    let git = |arguments: &str| {
+        let output = Command::new("git").args(arguments.split(' ')).output();
+        let output = output.ok().filter(|output| output.status.success())?;
+        Some(String::from_utf8_lossy(&output.stdout).trim().to_owned())
+    };
+    let sources = "src lua migrations proto clients/rust/src build.rs Cargo.toml Cargo.lock";
+    // A test build keeps its commit until a source changes, so that committing rebuilds nothing.
+    let is_test_build = std::env::var_os("CARGO_FEATURE_FAULTS").is_some();
+    let head = git("rev-parse --git-path logs/HEAD");
+    let head = head.filter(|path| !is_test_build && Path::new(path).exists());
+    for path in sources.split(' ').chain(head.as_deref()) {
+        println!("cargo::rerun-if-changed={path}");
+    }
+    let changes = git(&format!("--no-optional-locks status --porcelain {sources}"))?;
+    let suffix = if changes.is_empty() { "" } else { "-dirty" };
+    Some(git("rev-parse --short=12 HEAD")? + suffix)
 }
 
 /// Generates the server's services. Their public traits have default methods, so that adding an RPC

@@ -6,6 +6,7 @@
 --   ARGV[12] 'no' to be answered at once; 'join' to wait in turn; 'last' to be answered at once and wait no longer
 --   ARGV[13] the service that speaks for the waiter   ARGV[14] the ticket that it had; 0 for none
 --   ARGV[15] 1 if Redis was away a moment ago, as far as the service can tell
+--   ARGV[16] present if 'acquired' should end with the ticket that an earlier call of the token left in the queue
 -- Returns after {now,
 --   'acquired', already_held, fence, lease_end, {held, ...}}: the token holds the lock
 --   'held', queue_length, changes_at, {holder, fence, mode, acquired_at, lease_end, ...}, {held, ...}}: others hold it, at most
@@ -98,6 +99,8 @@ if nobody_counts and cleared < CLEARED_AT_ONCE and redis.call('EXISTS', HOLDERS)
   redis.call('UNLINK', HOLDERS, LIMITS, LIVE)
 end
 h = grant()
+local reply = acquired(h, 0, held)
+if w and ARGV[16] then reply[7] = tonumber(redis.call('ZSCORE', QUEUE, token)) end
 if w or first then leave_queue(token) end
 if w and w[CALL] ~= nonce then tell_service(w[SERVICE], 'taken', KEYS[2], token, w[CALL]) end
 find_ended()
@@ -105,4 +108,4 @@ tell_ended()
 -- Readers in a row come in together, and whoever is the next for a writer has to know until when this one may hold it.
 if first then wake_next() end
 keep()
-return acquired(h, 0, held)
+return reply

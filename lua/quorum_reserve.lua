@@ -8,10 +8,17 @@
 --   'blocked', 1 if the token is first in the queue: another token's grant keeps the lock taken
 --   'contended': another token has reserved the lock
 --   RELEASED, FORCED, TAKEN_OVER, LEASE_OVER
+-- If an earlier request of the token is in the queue, its ticket follows the vote.
 
 local nonce, attempt, policy = ARGV[10], ARGV[11], ARGV[12]
 local reason = spent()
 if reason then return vote(reason) end
+local earlier_ticket = ARGV[14] == 1 and tonumber(call('ZSCORE', QUEUE, token)) or nil
+local function with_ticket(reply)
+  reply[4] = earlier_ticket
+  return reply
+end
+
 -- No script runs when a lease or hold_at_least ends, so a caller who finds the lock free hands it to an earlier waiter.
 if not reservation and now >= blocks_until() then
   local first, waiter = first_waiter()
@@ -35,10 +42,10 @@ if is_blocked or (reservation and not is_own(reservation)) then
     enqueue(nonce, ARGV[13], ARGV[15])
     keep_queue()
   end
-  return vote(is_blocked and 'blocked' or 'contended', first_waiter() == token and 1 or 0, queue_length())
+  return with_ticket(vote(is_blocked and 'blocked' or 'contended', first_waiter() == token and 1 or 0, queue_length()))
 end
 
 if reservation and reservation[NONCE] == nonce then attempt = math.max(attempt, reservation[ATTEMPT]) end
 reservation = {token, nonce, attempt, ARGV[1]}
 save()
-return vote('accepted', propose())
+return with_ticket(vote('accepted', propose()))

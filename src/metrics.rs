@@ -8,6 +8,7 @@ mod calls;
 mod capacity;
 mod gateway;
 mod outcomes;
+mod process;
 mod quorum;
 mod replication;
 mod uncertain;
@@ -29,7 +30,6 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
-use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Registry, Unit};
 use quorum::QuorumMetrics;
 use replication::ReplicationMetrics;
@@ -235,11 +235,7 @@ impl Metrics {
             leases.clone(),
         );
         let leases = |kind: &str| leases.get_or_create_owned(&vec![("kind", kind.to_owned())]);
-        registry.register(
-            "claimlock_build",
-            "Build information; always 1",
-            Info::new(vec![("version", version)]),
-        );
+        process::register(&mut registry, version);
 
         Self(Arc::new(Inner {
             registry,

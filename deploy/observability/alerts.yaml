@@ -182,7 +182,7 @@ groups:
 
       - alert: ClaimlockSlow
         expr: |
-          histogram_quantile(0.99, sum by (job, le) (rate(grpc_server_handling_seconds_bucket{job="claimlock", grpc_type="unary", grpc_service="claimlock.v1.CoordinationService", grpc_method!~"Claim|AcquireLock"}[5m]))) > 0.25
+          histogram_quantile(0.99, sum by (job, le) (rate(grpc_server_handling_seconds_bucket{job="claimlock", grpc_type="unary", grpc_service="claimlock.v1.CoordinationService", grpc_method!~"Claim|AcquireLock|WatchLock"}[5m]))) > 0.25
         for: 10m
         labels:
           severity: warning
@@ -298,7 +298,9 @@ groups:
           runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockcertificateexpires
 
       - alert: ClaimlockVersionsDiffer
-        expr: count by (job) (count by (job, version) (claimlock_build_info{job="claimlock"})) > 1
+        expr: |
+          count by (job) (count by (job, version) (claimlock_build_info{job="claimlock"})) > 1
+            or count by (job) (count by (job, commit) (claimlock_commit_info{job="claimlock"})) > 1
         for: 1h
         labels:
           severity: info

@@ -220,6 +220,12 @@ tests:
         values: '0+100x120'
       - series: 'grpc_server_handling_seconds_bucket{job="claimlock", instance="a:7421", grpc_type="unary", grpc_service="claimlock.v1.CoordinationService", grpc_method="Claim", le="+Inf"}'
         values: '0+100x120'
+      - series: 'grpc_server_handling_seconds_bucket{job="claimlock", instance="a:7421", grpc_type="unary", grpc_service="claimlock.v1.CoordinationService", grpc_method="WatchLock", le="0.25"}'
+        values: '0+10x120'
+      - series: 'grpc_server_handling_seconds_bucket{job="claimlock", instance="a:7421", grpc_type="unary", grpc_service="claimlock.v1.CoordinationService", grpc_method="WatchLock", le="10"}'
+        values: '0+100x120'
+      - series: 'grpc_server_handling_seconds_bucket{job="claimlock", instance="a:7421", grpc_type="unary", grpc_service="claimlock.v1.CoordinationService", grpc_method="WatchLock", le="+Inf"}'
+        values: '0+100x120'
     alert_rule_test:
       - eval_time: 20m
         alertname: ClaimlockSlow
@@ -517,7 +523,7 @@ tests:
         values: '1x300'
       - series: 'claimlock_build_info{job="claimlock", instance="b:7421", version="0.2.0"}'
         values: '1x300'
-    alert_rule_test:
+    alert_rule_test: &versions_differ
       - eval_time: 30m
         alertname: ClaimlockVersionsDiffer
         exp_alerts: []
@@ -530,6 +536,15 @@ tests:
             exp_annotations:
               summary: "Instances are running different versions"
               runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockversionsdiffer
+
+  - name: two commits of one version
+    interval: 15s
+    input_series:
+      - series: 'claimlock_commit_info{job="claimlock", instance="a:7421", commit="aaaa"}'
+        values: '1x300'
+      - series: 'claimlock_commit_info{job="claimlock", instance="b:7421", commit="bbbb"}'
+        values: '1x300'
+    alert_rule_test: *versions_differ
 
   - name: one shard stays down, one fails over and one is healthy
     interval: 15s

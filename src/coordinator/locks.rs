@@ -9,7 +9,7 @@ use crate::domain::lease::RenewOutcome;
 use crate::domain::lock::{AcquireLock, AcquireOutcome, ReleaseLock, ReleaseOutcome, RenewLock};
 use crate::domain::token::Nonce;
 use crate::store::{Attempt, LockStore, QueuePolicy, QueuePosition};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
@@ -42,7 +42,8 @@ impl Coordinator {
             client_deadline: time.client_deadline(),
             until: time.limit + max_hold,
         };
-        let report = Report::begin(
+        let earlier_wait = Arc::new(OnceLock::new());
+        let mut report = Report::begin(
             &self.metrics,
             self.claims.encryptor(),
             "acquire_lock",
@@ -53,6 +54,7 @@ impl Coordinator {
             request: request.clone(),
             nonce,
             time,
+            earlier_wait: earlier_wait.clone(),
         };
         let cleanups = &self.cleanups;
         // Separate futures keep each one small, which matters with thousands of waiters.
@@ -69,6 +71,7 @@ impl Coordinator {
                 cleanups.run_with_rollback(undo, call, is_new_grant).await
             }
         };
+        report.backdate(earlier_wait.get().copied().unwrap_or_default());
         report.end(result.as_ref().map(|(outcome, _)| outcome));
         result
     }
@@ -119,6 +122,9 @@ struct Acquisition {
     request: Arc<AcquireLock>,
     nonce: Nonce,
     time: CallTime,
+    /// How long the token waited before a rotation or reconnect. Only for metrics: the response's
+    /// `waited` must exclude it, because clients add that to the time at which they sent this request.
+    earlier_wait: Arc<OnceLock<Duration>>,
 }
 
 /// Delay before a waiter retries if the store is unavailable.
@@ -134,7 +140,13 @@ impl Acquisition {
 
     async fn attempt(&self, policy: QueuePolicy, limit: Instant) -> Result<Attempt, Failure> {
         self.locks
-            .acquire_lock(&self.request, &self.nonce, policy, limit)
+            .attempt_lock(
+                &self.request,
+                &self.nonce,
+                policy,
+                &self.earlier_wait,
+                limit,
+            )
             .await
     }
 

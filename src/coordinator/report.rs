@@ -8,7 +8,7 @@ use crate::domain::lock::{AcquireOutcome, ReleaseOutcome};
 use crate::domain::name::{ClaimId, LockId, Tenant};
 use crate::metrics::Metrics;
 use crate::trace::{self, REFUSALS};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tracing::Level;
 
 /// The claim or lock that a request targets.
@@ -158,6 +158,11 @@ impl<'a> Report<'a> {
             subject,
             started: Instant::now(),
         }
+    }
+
+    /// Includes the time spent in earlier requests that this one resumes.
+    pub(super) fn backdate(&mut self, by: Duration) {
+        self.started = self.started.checked_sub(by).unwrap_or(self.started);
     }
 
     /// Records the result. The RPC layer logs failures; this only attaches their subject.

@@ -38,7 +38,7 @@ pub(crate) struct GatewayMetrics {
 impl Default for GatewayMetrics {
     fn default() -> Self {
         let mut it = Self {
-            registry: Registry::with_prefix("claimlock_gateway"),
+            registry: Registry::default(),
             events: Family::default(),
             unprotected: Counter::default(),
             protected: latency_histogram(),
@@ -48,7 +48,8 @@ impl Default for GatewayMetrics {
         for outcome in ALERTED {
             it.events.get_or_create_owned(&[("outcome", outcome)]);
         }
-        let registry = &mut it.registry;
+        super::process::register(&mut it.registry, env!("CARGO_PKG_VERSION"));
+        let registry = it.registry.sub_registry_with_prefix("claimlock_gateway");
         let help = "Grants, replays and problems, by outcome";
         registry.register("events", help, it.events.clone());
         let help = "Requests forwarded without a claim";

@@ -13,6 +13,7 @@ use crate::domain::lock::{
 use crate::domain::name::LockId;
 use crate::domain::page::Page;
 use crate::domain::token::{LockToken, Nonce};
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -62,7 +63,9 @@ macro_rules! forward_lease {
 
 impl LockStore {
     forward! {
-        fn acquire_lock(request: &AcquireLock, nonce: &Nonce, policy: QueuePolicy) -> Attempt;
+        fn attempt_lock(
+            request: &AcquireLock, nonce: &Nonce, policy: QueuePolicy, earlier_wait: &OnceLock<Duration>
+        ) -> Attempt;
         fn keep_waiting(id: &LockId, waiters: &[Waiter]) -> QueueUpdate;
         fn undo_lock(id: &LockId, token: &LockToken, nonce: &Nonce) -> ();
         fn renew_lock(renewal: &RenewLock, stream: Option<StreamRequest>) -> RenewOutcome;

@@ -13,6 +13,7 @@ use crate::domain::lock::{
 };
 use crate::domain::name::LockId;
 use crate::domain::token::{LockToken, Nonce};
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 /// Maximum number of holders returned by `get_lock`.
@@ -101,6 +102,19 @@ impl Store {
         policy: QueuePolicy,
         deadline: Instant,
     ) -> Result<Attempt, Failure> {
+        self.attempt_lock(request, nonce, policy, &OnceLock::new(), deadline)
+            .await
+    }
+
+    /// A request that resumes its token's queue position sets `earlier_wait` to that position's age.
+    pub(super) async fn attempt_lock(
+        &self,
+        request: &AcquireLock,
+        nonce: &Nonce,
+        policy: QueuePolicy,
+        earlier_wait: &OnceLock<Duration>,
+        deadline: Instant,
+    ) -> Result<Attempt, Failure> {
         let keys = keys::lock(&request.id);
         let run = || {
             self.run_with_clock(&scripts::ACQUIRE_LOCK, &keys, deadline, |call, clock| {
@@ -116,6 +130,9 @@ impl Store {
                     .arg(self.instance_id.as_str())
                     .arg(policy.ticket())
                     .arg(u8::from(self.may_have_missed_heartbeats(clock)));
+                if matches!(policy, QueuePolicy::Join(None)) {
+                    call.number(1_u8);
+                }
             })
         };
         let queue: fn(&Node) -> Option<&Admission> = match policy {
@@ -131,6 +148,9 @@ impl Store {
                 let lease_end = reply.fields().integer()?;
                 self.saw_fence(fencing_token);
                 self.record_hold_times(reply.fields().nested()?)?;
+                if let Some(ticket) = reply.trailing_integer()? {
+                    let _ = earlier_wait.set(reply.since(ticket));
+                }
                 Ok(Attempt::Ended(AcquireOutcome::Acquired(Acquired {
                     token: request.token.clone(),
                     fencing_token,
@@ -156,6 +176,7 @@ impl Store {
                 }
                 let ticket = reply.fields().integer()?;
                 self.saw_fence(ticket);
+                let _ = earlier_wait.set(reply.since(ticket));
                 let is_first = reply.fields().flag()?;
                 Ok(Attempt::Waits(QueuePosition {
                     ticket,

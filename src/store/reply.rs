@@ -51,6 +51,12 @@ impl Reply {
         Duration::from_millis(micros_left(earlier, self.now) / 1000)
     }
 
+    /// Reads an integer, unless the reply has ended.
+    pub(super) fn trailing_integer(&mut self) -> Result<Option<i64>, Failure> {
+        let fields = self.fields();
+        (!fields.is_empty()).then(|| fields.integer()).transpose()
+    }
+
     /// Reads a duration in microseconds. A negative value means `None`.
     pub(super) fn duration(&mut self) -> Result<Option<Duration>, Failure> {
         let micros = self.fields().integer()?;

@@ -239,13 +239,15 @@ impl<S> Filter<S> for SpanFilter {
     }
 }
 
-/// Builds the resource, with defaults for the service name and version.
+/// Builds the resource, with defaults for the service name, version and instance.
 fn resource(attributes: Vec<(String, String)>, version: &'static str) -> Resource {
     let attributes = attributes.into_iter();
+    let instance = uuid::Uuid::new_v4().to_string();
     Resource::builder_empty()
         .with_detector(Box::new(TelemetryResourceDetector))
         .with_service_name("claimlock")
         .with_attribute(KeyValue::new("service.version", version))
+        .with_attribute(KeyValue::new("service.instance.id", instance))
         .with_attributes(attributes.map(|(name, value)| KeyValue::new(name, value)))
         .build()
 }

@@ -85,9 +85,11 @@ impl TraceSettings {
             warnings: Vec::new(),
         };
         // Without an endpoint, the variables are probably meant for another program.
-        if env.text(&otlp("ENDPOINT")).is_some() {
-            settings.warnings = env.warnings;
+        if env.text(&otlp("ENDPOINT")).is_none() {
+            env.warnings.clear();
         }
+        env.check_other_signals();
+        settings.warnings = env.warnings;
         settings
     }
 
@@ -249,6 +251,24 @@ impl Reader<'_> {
             self.warn(NAME, advice);
         }
         exports
+    }
+
+    fn check_other_signals(&mut self) {
+        let metrics = "ignored: metrics are not pushed; have a collector scrape /metrics";
+        let logs = "ignored: logs are not pushed; have a collector read standard error";
+        for (signal, built_in, advice) in [
+            ("METRICS", "prometheus", metrics),
+            ("LOGS", "console", logs),
+        ] {
+            let exporter = format!("OTEL_{signal}_EXPORTER");
+            let endpoint = format!("OTEL_EXPORTER_OTLP_{signal}_ENDPOINT");
+            let chosen = self.list(&exporter);
+            if chosen.iter().any(|item| item != "none" && item != built_in) {
+                self.warn(&exporter, advice);
+            } else if chosen.is_empty() && self.get(&endpoint).is_some() {
+                self.warn(&endpoint, advice);
+            }
+        }
     }
 
     fn check_propagators(&mut self) {

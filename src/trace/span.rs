@@ -32,12 +32,19 @@ pub struct RequestInfo<'a> {
     pub credential: Option<&'a Arc<str>>,
 }
 
+/// Whether a method is a probe, or a stream or long poll that an idle client keeps reopening.
+fn is_background(method: &str) -> bool {
+    let names = ["/KeepAlive", "/Pipeline", "/WatchLock"];
+    method.starts_with("grpc.") || names.iter().any(|name| method.ends_with(name))
+}
+
 /// Returns a call's span and its IDs, or a disabled span if it will not be exported.
 pub(super) fn server_span(
     request: RequestInfo<'_>,
     caller: Option<SpanIds>,
 ) -> (Span, Option<SpanIds>) {
-    if !SpanFilter::should_sample(caller.map(|caller| caller.sampled)) {
+    let is_noise = caller.is_none() && is_background(request.method);
+    if is_noise || !SpanFilter::should_sample(caller.map(|caller| caller.sampled)) {
         return (Span::none(), None);
     }
     let span = tracing::info_span!(

@@ -14,6 +14,7 @@ use crate::store::leases::MAX_RETRY_AFTER;
 use crate::store::{
     Attempt, QueuePolicy, QueuePosition, QueueUpdate, Waiter, scripts, unavailable,
 };
+use std::sync::OnceLock;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -21,13 +22,14 @@ use std::time::{Duration, Instant};
 const INITIAL_BACKOFF: Duration = Duration::from_millis(2);
 const MAX_BACKOFF: Duration = Duration::from_millis(50);
 
-/// One call of [`Quorum::acquire_lock`].
+/// One call of [`Quorum::attempt_lock`].
 struct Acquisition<'a> {
     quorum: &'a Quorum,
     request: &'a AcquireLock,
     nonce: &'a Nonce,
     policy: QueuePolicy,
     ticket: i64,
+    earlier_wait: &'a OnceLock<Duration>,
     deadline: Instant,
 }
 
@@ -40,11 +42,12 @@ enum Decision {
 }
 
 impl Quorum {
-    pub(in crate::store) async fn acquire_lock(
+    pub(in crate::store) async fn attempt_lock(
         &self,
         request: &AcquireLock,
         nonce: &Nonce,
         policy: QueuePolicy,
+        earlier_wait: &OnceLock<Duration>,
         deadline: Instant,
     ) -> Result<Attempt, Failure> {
         self.validate(request)?;
@@ -54,6 +57,7 @@ impl Quorum {
             request,
             nonce,
             policy,
+            earlier_wait,
             // The same on all members, so that they wake the same waiter.
             ticket: match policy {
                 QueuePolicy::Join(Some(ticket)) => ticket,
@@ -180,7 +184,12 @@ impl Acquisition<'_> {
                 || count(votes, is_blocked) >= majority
                 || count(votes, denies) >= majority
         };
-        let decision = match round.collect_briefly(is_decided).await {
+        let collected = round.collect_briefly(is_decided).await;
+        if let Some(earlier) = round.votes.iter().filter_map(|v| v.earlier_ticket).min() {
+            let micros = (self.ticket - earlier).try_into().unwrap_or(0);
+            let _ = self.earlier_wait.set(Duration::from_micros(micros));
+        }
+        let decision = match collected {
             Ok(()) if count(&round.votes, accepts) >= majority => {
                 return self.commit(&round.votes, number).await;
             }

@@ -27,6 +27,8 @@ pub(super) struct Vote {
     /// Its meaning depends on the script.
     pub(super) value: i64,
     pub(super) queue_length: u32,
+    /// The ticket of the token's earlier request, which this one resumes.
+    pub(super) earlier_ticket: Option<i64>,
     /// The member's latest grant of the lock, even if it has ended.
     pub(super) grant: Option<Grant>,
 }
@@ -60,11 +62,13 @@ impl Vote {
             word => Kind::Denied(LossReason::parse(word).ok_or_else(|| reply.unexpected_kind())?),
         };
         let bytes = reply.fields().bytes()?;
+        let earlier_ticket = reply.trailing_integer()?;
         let mut packed = Packed(&bytes);
         let mut unpack = || {
             Some(Self {
                 member,
                 kind,
+                earlier_ticket,
                 counts: packed.number()? == 1,
                 value: packed.number()?,
                 queue_length: packed.number()?.try_into().ok()?,

@@ -2,7 +2,9 @@
 
 use crate::support::calls::{Clients, each_call};
 use crate::support::metrics::{Scrape, handled};
+use crate::support::program::Program;
 use crate::support::raw::{Raw, Sent, framed};
+use crate::support::redis::RedisServer;
 use crate::support::requests::*;
 use crate::support::service::{patient, store_timeout};
 use crate::support::shell::{RunOutput, run_with_stdin};
@@ -252,6 +254,24 @@ async fn series_are_fixed_at_startup() {
     let after = Scrape::of(&f.service).await;
     assert_eq!(after.names(), before.names());
     assert!(!after.text.contains("Bogus"));
+}
+
+#[tokio::test]
+async fn process_and_commit_are_reported() {
+    let redis = RedisServer::start().await;
+    let server = Program::serve_with(&[], &redis.url(), &[]).await;
+    let scrape = Scrape::at(server.http).await;
+    let value = |name| scrape.value(&format!("process_{name}"));
+    assert!((0.001..60.0).contains(&value("cpu_seconds_total")));
+    assert!((1e6..value("virtual_memory_bytes")).contains(&value("resident_memory_bytes")));
+    assert!((5.0..value("max_fds")).contains(&value("open_fds")));
+    assert!(value("start_time_seconds") > 1.7e9 && value("threads") > 1.0);
+    let commit = env!("CLAIMLOCK_BUILD_COMMIT");
+    assert_eq!(
+        scrape.value(&format!("claimlock_commit_info{{commit=\"{commit}\"}}")),
+        1.0
+    );
+    server.wait_for_log(commit).await;
 }
 
 /// `make test` installs promtool, with `scripts/install-needs.sh promtool`.

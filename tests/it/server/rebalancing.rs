@@ -5,10 +5,10 @@ use crate::support::leases::{hold_lock, wait_for_queue, waiting_lock};
 use crate::support::metrics::{Scrape, handled};
 use crate::support::outcome::Request as _;
 use crate::support::proxy::{Mode, Proxy, Upstream};
-use crate::support::requests::{release, renew_lock};
+use crate::support::requests::{release, renew_lock, to_millis};
 use crate::support::service::{Coordination, Service, counting_client, http_status, patient};
 use crate::support::stream::{Stream, assert_draining};
-use crate::support::{Backend, Fixture, Outcome, eventually};
+use crate::support::{Backend, Fixture, Outcome, behaviour, eventually};
 use claimlock::config::Settings;
 use hyper_util::rt::TokioIo;
 use std::sync::Arc;
@@ -79,6 +79,53 @@ async fn only_resumable_calls_are_rotated() {
     f.call(release("r", "b")).await.released();
     second.await.unwrap().unwrap().acquired();
     assert_eq!(acquisitions("Unavailable").await, 0.0);
+}
+
+#[behaviour(locks)]
+async fn wait_metric_spans_rotations(backend: Backend) {
+    let mut settings = patient();
+    settings.max_stream_duration = Some(Duration::from_secs(1));
+    // A quorum forgets the ticket of a waiter to which it hands the lock between two requests.
+    let between_requests = (backend != Backend::Quorum).then_some(true);
+    for releases_first in between_requests.into_iter().chain([false]) {
+        let f = Fixture::with(backend, settings.clone()).await;
+        let other = f.serve(patient()).await;
+        let client = other.coordination().await;
+        hold_lock(&f, "r").await;
+        let started = Instant::now();
+        assert_draining(wait_resumably(f.client()).await);
+        let queued = Instant::now();
+        assert_draining(wait_resumably(f.client()).await);
+        if releases_first {
+            f.call(release("r", "a")).await.released();
+        }
+        let resumed = Instant::now();
+        let waiter = tokio::spawn(wait_resumably(client));
+        if !releases_first {
+            let script = if backend == Backend::Quorum {
+                "quorum_wait"
+            } else {
+                "keep_waiting"
+            };
+            let series = format!("claimlock_store_duration_seconds_count{{script=\"{script}\"}}");
+            let is_queued = async || (Scrape::of(&other).await.value(&series) > 0.0).then_some(());
+            eventually("a heartbeat", is_queued).await;
+            f.call(release("r", "a")).await.released();
+        }
+        let until_release = if releases_first {
+            resumed - queued
+        } else {
+            queued.elapsed()
+        };
+        let grant = waiter.await.unwrap().unwrap().acquired();
+        // The client would otherwise overestimate its lease.
+        assert!(Duration::from_millis(to_millis(grant.waited)) <= resumed.elapsed());
+        let recorded = Scrape::of(&other)
+            .await
+            .value("claimlock_lock_wait_seconds_sum");
+        let expected = until_release.as_secs_f64()..started.elapsed().as_secs_f64() + 1.0;
+        assert!(expected.contains(&recorded), "{recorded} {expected:?}");
+    }
 }
 
 #[tokio::test]

@@ -85,6 +85,7 @@ async fn server_span_with_script_child() {
         assert_attributes(&call, &expected);
         assert_eq!(call.resource["service.name"], "claimlock");
         assert_eq!(call.resource["service.version"], env!("CARGO_PKG_VERSION"));
+        uuid::Uuid::parse_str(&call.resource["service.instance.id"]).unwrap();
 
         let [script] = children.try_into().unwrap();
         let expected = [
@@ -112,6 +113,28 @@ async fn untraced_call_is_a_root_span() {
     let (call, _) = collector.trace(OUTCOME, "acquired").await;
     let name = "claimlock.v1.CoordinationService/AcquireLock";
     assert_eq!([call.parent_id(), call.span.name], ["", name]);
+}
+
+#[tokio::test]
+async fn background_calls_start_no_trace() {
+    let (_redis, collector, mut server) = setup("grpc", &[]).await;
+    let (mut client, raw) = (server.coordination().await, Raw::at(server.grpc).await);
+    for path in [
+        "/grpc.health.v1.Health/Check",
+        "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
+        "/claimlock.v1.CoordinationService/KeepAlive",
+        "/claimlock.v1.CoordinationService/Pipeline",
+        "/claimlock.v1.CoordinationService/WatchLock",
+    ] {
+        raw.call_path(path, &[], Sent::nothing()).await;
+    }
+    let watch = traced(claimlock::rpc::proto::WatchLockRequest::default(), SAMPLED);
+    client.watch_lock(watch).await.unwrap_err();
+    server.terminate().await;
+    assert_eq!(
+        Vec::from_iter(collector.spans().iter().map(|s| s.trace_id())),
+        [TRACE]
+    );
 }
 
 #[tokio::test]

@@ -229,6 +229,21 @@ fn client_variables_do_not_warn() {
     assert_eq!((output.code, &*output.stderr), (0, ""));
 }
 
+#[test]
+fn unsupported_exporters_warn() {
+    for (name, value, warns) in [
+        ("OTEL_METRICS_EXPORTER", "otlp", true),
+        ("OTEL_METRICS_EXPORTER", "prometheus, OTLP", true),
+        ("OTEL_METRICS_EXPORTER", "prometheus", false),
+        ("OTEL_LOGS_EXPORTER", "otlp", true),
+        ("OTEL_LOGS_EXPORTER", "none", false),
+        ("OTEL_EXPORTER_OTLP_METRICS_ENDPOINT", "http://c", true),
+    ] {
+        let output = run(Home::new().command("config --strict").env(name, value));
+        assert_eq!((output.code, output.stderr.contains(name)), (0, warns));
+    }
+}
+
 #[tokio::test]
 async fn serve_warns_in_the_log_format() {
     let port = ClosedPort::reserve();

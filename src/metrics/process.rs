@@ -1,0 +1,67 @@
+//! The metrics that describe the process: its build, and Prometheus's standard `process_*` set.
+
+use nix::sys::resource::{Resource, UsageWho, getrlimit, getrusage};
+use nix::sys::time::TimeValLike as _;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::metrics::info::Info;
+use prometheus_client::registry::Registry;
+use std::time::{Duration, SystemTime};
+use std::{fmt, fs};
+
+#[expect(
+    clippy::disallowed_methods,
+    reason = "Prometheus compares the start time with its own wall clock"
+)]
+pub(super) fn register(registry: &mut Registry, version: &'static str) {
+    let build = Info::new([("version", version)]);
+    registry.register("claimlock_build", "Build information; always 1", build);
+    // A series of its own, because the labels of the one above are released.
+    let commit = Info::new([("commit", env!("CLAIMLOCK_BUILD_COMMIT"))]);
+    registry.register("claimlock_commit", "Source commit; always 1", commit);
+    let started = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    registry.register_collector(Box::new(Process { started }));
+}
+
+#[derive(Debug)]
+struct Process {
+    started: Duration,
+}
+
+impl Collector for Process {
+    /// Omits what the system does not report: only Linux has `/proc`.
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        if let Ok(usage) = getrusage(UsageWho::RUSAGE_SELF) {
+            let micros = (usage.user_time() + usage.system_time()).num_microseconds();
+            let (name, help) = ("process_cpu_seconds", "User and system CPU time");
+            let series = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
+            ConstCounter::new(micros as f64 / 1e6).encode(series)?;
+        }
+        let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+        let field = |name: &str| {
+            let value = status.lines().find_map(|line| line.strip_prefix(name))?;
+            value.split_whitespace().next()?.parse::<u64>().ok()
+        };
+        let bytes = |name| field(name).map(|kibibytes| kibibytes * 1024);
+        let open = fs::read_dir("/proc/self/fd").map(|fds| fds.count() as u64);
+        let limit = getrlimit(Resource::RLIMIT_NOFILE).map(|(soft, _)| soft);
+        let started = Some(self.started.as_secs());
+        for (name, help, value) in [
+            ("resident_memory_bytes", "Resident memory", bytes("VmRSS:")),
+            ("virtual_memory_bytes", "Virtual memory", bytes("VmSize:")),
+            ("threads", "Operating system threads", field("Threads:")),
+            ("open_fds", "Open file descriptors", open.ok()),
+            ("max_fds", "Limit on open file descriptors", limit.ok()),
+            ("start_time_seconds", "Unix time of startup", started),
+        ] {
+            let Some(value) = value else { continue };
+            let name = format!("process_{name}");
+            let series = encoder.encode_descriptor(&name, help, None, MetricType::Gauge)?;
+            ConstGauge::new(value as f64).encode(series)?;
+        }
+        Ok(())
+    }
+}
