@@ -80,8 +80,8 @@ pub(crate) fn is_stale(sent: Instant, waited: Duration, lease_left: Duration) ->
 /// A guard that rolls back a possible grant in the background if dropped before it is disarmed.
 pub(crate) struct PendingGrant {
     client: Client,
-    /// The `OVERLOADED` error of the previous RPC, after which the request kept waiting.
-    overload: Option<Failure>,
+    /// The error of the previous RPC, after which the request kept waiting.
+    previous: Option<Failure>,
     rollback: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
 
@@ -94,7 +94,7 @@ impl PendingGrant {
     ) -> Self {
         Self {
             client: client.clone(),
-            overload: None,
+            previous: None,
             rollback: is_generated_token.then(|| Box::pin(rollback) as _),
         }
     }
@@ -103,8 +103,8 @@ impl PendingGrant {
         self.rollback = None;
     }
 
-    /// Returns an RPC's response, or `None` if the request keeps waiting through an overload. A
-    /// failure disarms the guard only if no RPC can have had an effect.
+    /// Returns an RPC's response, or `None` if the request keeps waiting through an overload or
+    /// an outage. A failure disarms the guard only if no RPC can have had an effect.
     pub(crate) fn record<T>(
         &mut self,
         result: Result<T, Failure>,
@@ -112,19 +112,28 @@ impl PendingGrant {
         is_new_work: bool,
         was_granted: bool,
     ) -> Result<Option<T>, Failure> {
-        let overload = self.overload.take();
+        let previous = self.previous.take();
         let Err(mut failure) = result else {
             return result.map(Some);
         };
-        if failure.is_overload() && !wait.is_exhausted() {
-            self.overload = Some(failure);
-            return Ok(None);
-        }
-        let may_hold = was_granted || overload.is_some() || (failure.is_overload() && !is_new_work);
-        if failure.kind == FailureKind::DeadlineExceeded {
-            failure = overload.unwrap_or(failure);
+        let may_hold = was_granted
+            || previous.as_ref().is_some_and(|it| !it.nothing_happened())
+            || (failure.is_overload() && !is_new_work);
+        let outlasts_outage = self.client.waits_through_outages
+            && failure.kind == FailureKind::Unavailable
+            && (failure.is_response() || previous.is_some());
+        let keeps_waiting = (failure.is_overload() || outlasts_outage) && !wait.is_exhausted();
+        if failure.kind == FailureKind::DeadlineExceeded
+            && let Some(previous) = previous
+        {
+            failure = previous;
+            failure.earlier_attempt_may_have_applied = true;
         }
         failure.earlier_attempt_may_have_applied |= may_hold;
+        if keeps_waiting {
+            self.previous = Some(failure);
+            return Ok(None);
+        }
         if failure.nothing_happened() {
             self.rollback = None;
         }
