@@ -117,7 +117,7 @@ func (c *Client) call(ctx context.Context, method string, request, response prot
 		} else if end := earliest(c.deadline(ctx, time.Now().Add(failure.RetryAfter)), callerWaitEnd); restarts && end.After(limit) {
 			limit = end
 		}
-		if giveUp.IsZero() || restarts {
+		if giveUp.IsZero() || restarts || overQuota && waits {
 			giveUp = earliest(limit, time.Now().Add(failure.RetryAfter+c.timeout))
 		}
 		slack := time.Until(giveUp) - failure.RetryAfter

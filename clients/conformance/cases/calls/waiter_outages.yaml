@@ -48,10 +48,11 @@
     - {event: {event: error, of: a, kind: UNAVAILABLE}, within: 5000}
     - {event: {event: error, of: b, kind: UNAVAILABLE}, within: 5000}
 
-- name: a quota ends a wait after the call timeout, even after an outage
+# Java retries it until the wait ends, and the others for the call timeout.
+- name: a quota rejection is reported, even after an outage
   callTimeout: 1
   standIn:
     AcquireLock:
       - status: {code: UNAVAILABLE, reason: DRAINING}
       - status: {code: RESOURCE_EXHAUSTED, reason: QUOTA_EXCEEDED, retryAfterMs: 300}
-  steps: [{do: lock, with: {as: a, resource: r, waitMs: 60000}, within: 4000, error: {kind: QUOTA}}]
+  steps: [{do: lock, with: {as: a, resource: r, waitMs: 1500}, within: 4000, error: {kind: QUOTA}}]

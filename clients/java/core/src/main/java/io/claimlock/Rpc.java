@@ -186,7 +186,8 @@ final class Rpc {
         long retryAfter = latest.retryAfter().map(Duration::toNanos).orElse(0L);
         boolean wasWaiting = wasSent && now() - sentAt > SECOND;
         wasReached |= wasSent && now() - sentAt > ESTABLISHED_WAIT;
-        boolean keepsWaiting = wasWaiting || (wasReached && latest.isOutage());
+        boolean keepsWaiting =
+            wasWaiting || !latest.reason().isEmpty() || (wasReached && latest.isOutage());
         boolean resumes =
             latest.reason().equals("DRAINING") || latest.kind() == Kind.UNAUTHENTICATED;
         if (wait > 0 && (resumes || (keepsWaiting && !failsOnOutage))) {
