@@ -297,15 +297,14 @@ async fn serve(
     shutdown: CancellationToken,
     announce: impl FnOnce(&Listeners),
 ) -> Result<Instant, Error> {
-    let metrics = Metrics::new(
-        env!("CARGO_PKG_VERSION"),
-        TenantLimit(settings.metrics_tenants as usize),
-    );
+    let (version, commit) = (env!("CARGO_PKG_VERSION"), env!("CLAIMLOCK_BUILD_COMMIT"));
+    let metrics = Metrics::new(version, TenantLimit(settings.metrics_tenants as usize));
     let authenticator = authenticator(settings)?;
     let tls = settings.tls.clone();
     let tls = tls
         .map(|files| Tls::open(files, metrics.clone()))
         .transpose()?;
+    tracing::info!(version, commit, "starting");
     let limits = limits(settings);
     let encryptor = settings.sealer.clone();
     if let Some(key) = encryptor.key_ids().next().filter(|_| encryptor.is_on()) {

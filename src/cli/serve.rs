@@ -65,8 +65,6 @@ impl Serve {
         for warning in &loaded.warnings {
             tracing::warn!(about = warning.about.join(" "), "{}", warning.advice);
         }
-        let (version, commit) = (env!("CARGO_PKG_VERSION"), env!("CLAIMLOCK_BUILD_COMMIT"));
-        tracing::info!(version, commit, "starting");
         let http_api = loaded.http_api();
         app::run_process(loaded.settings, http_api, telemetry).await?;
         Ok(ExitCode::SUCCESS)
