@@ -287,6 +287,8 @@ def test_urls_in_secrets_are_compared(namespace, chart, store, first, same, othe
     assert [upgrade("one", first).stderr, upgrade("two", same).stderr] == ["", ""]
     assert not re.search("pw[12]", json.dumps(namespace.get("deployment", "claimlock")))
     assert all(f"of {store}" in upgrade(name, url).stderr for name in ["one", "two"] for url in others)
+    mistyped = try_install(namespace, chart, "--reuse-values", f"{store}.urlSecret.name=typo")
+    assert "Secret typo is missing" in mistyped.stderr
 
 
 def test_a_new_address_needs_all_pods_stopped(namespace, chart, released):

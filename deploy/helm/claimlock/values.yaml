@@ -88,7 +88,7 @@ cli:
   serverName: ""
   # With the key ca.crt. Default: tls.certSecret if Helm finds that key in it, otherwise the system trust store.
   caSecretName: ""
-  # With the keys tls.crt and tls.key. Default with mutual TLS: tls.certSecret.
+  # With the keys tls.crt and tls.key. Default with mutual TLS: tls.certSecret, which must then allow clientAuth.
   clientCertSecretName: ""
   # With a bearer token in the key `token`.
   tokenSecretName: ""

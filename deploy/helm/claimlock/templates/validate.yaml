@@ -118,9 +118,14 @@
 {{- end }}{{ end }}{{ end -}}
 {{- $old := (include "claimlock.targets" (dict "namespace" $.Release.Namespace "env" $env "files" $files) | fromJson).all -}}
 {{- $old = merge (dig "metadata" "annotations" "claimlock/targets" "{}" $pod | fromJson) $old -}}
-{{- range $key, $hashes := (include "claimlock.newTargets" $ | fromJson).all -}}
+{{- $new := include "claimlock.newTargets" $ | fromJson -}}
+{{- range $key, $hashes := $new.all -}}
 {{- $same := false -}}
 {{- range $hashes }}{{ $same = or $same (has . (get $old $key)) }}{{ end -}}
+{{- $secret := ((get $v $key | default dict).urlSecret).name -}}
+{{- if and (not $same) $secret (not (hasKey $new.fromSecrets $key)) -}}
+{{- fail (printf "%s.urlSecret: cannot rule out a change of store, because Secret %s is missing or lacks the key" $key $secret) -}}
+{{- end -}}
 {{- if not $same }}{{ $change = print "the servers or database of " $key }}{{ end -}}
 {{- end -}}
 {{- end -}}
