@@ -138,15 +138,28 @@ insert() { # count, key expression, time to expiry: prints a statement that inse
     201, 200, t, false, '{content-type}', '{application/json}', decode(repeat(md5(n::text), 13), 'hex')
   FROM generate_series(1, $1) n, (SELECT now() + interval '$3') AS expiry (t)"
 }
-ledger_pairs() { # database, service, more flags: notes the throughput and the WAL per pair, which takes two row versions
-  local lsn version
+ledger_pairs() { # database, service, more flags: notes the throughput, and the WAL and CPU time per pair, which takes two row versions
+  local lsn version before count program
   IFS='|' read -r lsn version < <(sql "$1" 'SELECT pg_current_wal_lsn(), last_value FROM claimlock.version')
+  before=$(cpu_ticks)
   pairs "${@:2}" | note "$1"
-  sql "$1" "SELECT round((pg_current_wal_lsn() - '$lsn') * 2 / (last_value - $version)) FROM claimlock.version" | note "$1-wal"
+  count=$(sql "$1" "SELECT (last_value - $version) / 2 FROM claimlock.version")
+  sql "$1" "SELECT round((pg_current_wal_lsn() - '$lsn') / $count)" | note "$1-wal"
+  join <(echo "$before") <(cpu_ticks) | while read -r program first last; do
+    echo $(((last - first) * 1000000 / $(getconf CLK_TCK) / count)) | note "$1-cpu-$program"
+  done
+}
+cpu_ticks() { # by program, for this script's servers and their children
+  local postmaster
+  postmaster=$(head -n 1 "$dir/postgres/postmaster.pid")
+  for pid in "${children[@]}" "$postmaster" $(pgrep -P "$postmaster"); do cat "/proc/$pid/stat" 2>/dev/null || true; done |
+    awk '$2 ~ /claimlock|redis|postgres/ { ticks[$2] += $14 + $15 + $16 + $17 } END { for (name in ticks) print name, ticks[name] }' |
+    tr -d '()' | sort
 }
 sizes() { # database
   sql "$1" "SELECT format('$1: %s rows; bytes per row: %s table + %s indexes; WAL bytes per pair: $(median "$1-wal")', count(*),
     pg_table_size('claimlock.claims') / count(*), pg_indexes_size('claimlock.claims') / count(*)) FROM claimlock.claims"
+  for samples in "$dir/$1"-cpu-*; do echo "${samples##*-cpu-}: $(median "${samples##*/}") µs of CPU time per pair"; done
 }
 fill() { # database, rows
   echo "filling $2 rows" >&2
