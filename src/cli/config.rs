@@ -41,6 +41,9 @@ impl Config {
         output::write(document(&loaded.in_force).as_bytes())?;
         for error in unreadable {
             output::line(&format!("# Not validated: {error}"))?;
+            if loaded.settings.strict {
+                output::note(format_args!("warning: not validated: {error}"));
+            }
         }
         Ok(ExitCode::SUCCESS)
     }

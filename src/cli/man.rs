@@ -1,6 +1,7 @@
 //! `claimlock man`.
 
-use std::path::PathBuf;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
@@ -28,8 +29,10 @@ impl Man {
     pub(super) fn run(self, program: clap::Command) -> Result<ExitCode, Error> {
         match self.dir {
             Some(dir) => {
+                let mut program = program.disable_help_subcommand(true);
+                program.build();
                 std::fs::create_dir_all(&dir)
-                    .and_then(|()| clap_mangen::generate_to(program, &dir))
+                    .and_then(|()| write_pages(&program, &dir))
                     .map_err(|source| Error::Folder {
                         folder: dir,
                         source,
@@ -45,4 +48,16 @@ impl Man {
         }
         Ok(ExitCode::SUCCESS)
     }
+}
+
+fn write_pages(command: &clap::Command, dir: &Path) -> io::Result<()> {
+    let source = concat!("claimlock ", env!("CARGO_PKG_VERSION"));
+    let path = clap_mangen::Man::new(command.clone())
+        .source(source)
+        .generate_to(dir)?;
+    // clap_mangen omits the required separator from the synopsis.
+    let page = std::fs::read_to_string(&path)?.replacen(r" <\fICMD", r" \-\- <\fICMD", 1);
+    std::fs::write(path, page)?;
+    let mut visible = command.get_subcommands().filter(|it| !it.is_hide_set());
+    visible.try_for_each(|subcommand| write_pages(subcommand, dir))
 }

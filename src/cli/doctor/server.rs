@@ -91,7 +91,8 @@ fn unreachable(failure: &Failure, endpoint: &str) -> Check {
         Cause::Closed => (
             format!("connection closed before a response: {endpoint}"),
             "use the gRPC port (7420, not 7421), and https:// if TLS is enabled; for mutual TLS, \
-             set --client-cert-file and --client-key-file; check the server log for a shutdown",
+             set --client-cert-file and --client-key-file to a certificate that allows clientAuth; \
+             check the server log for a failed handshake or a shutdown",
         ),
         Cause::NotClaimlock => (
             format!("gRPC health service not implemented: {endpoint}"),

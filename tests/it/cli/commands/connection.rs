@@ -102,7 +102,7 @@ async fn man_pages_and_completions() {
     sh.exits(0, "man --dir man").await;
     assert!(sh.exists("man/claimlock.1") && sh.exists("man/claimlock-renew-claim.1"));
     let once = sh.read("man/claimlock-once.1");
-    assert_contains(&once, &["CLAIMLOCK_ENDPOINT", "75"]);
+    assert_contains(&once, &["CLAIMLOCK_ENDPOINT", "75", r"\-\- <\fICMD"]);
     sh.touch("file");
     sh.fails(1, "man --dir file/man", &["file/man"]).await;
     for name in ["bash", "zsh", "fish"] {

@@ -51,6 +51,8 @@ fn config_validates_the_files() {
     ];
     for flags in flags {
         assert!(home.config(flags).comment("Not validated").contains("bad"));
+        let strict = home.config(&format!("--strict {flags}"));
+        assert!(strict.stderr.contains("not validated"), "{strict:?}");
     }
     for contents in [&b"[[credentail]]"[..], b"\xff\xfe\x00\xd8\x00", b"\x80"] {
         std::fs::write(home.path("bad"), contents).unwrap();
