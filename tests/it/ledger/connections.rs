@@ -106,7 +106,7 @@ async fn terminated_backend_is_retried() {
     let (sql, terminated) = (connect(&f).await, Cell::new(0));
     let terminate = async {
         let query = format!(
-            "SELECT pg_terminate_backend(pid) {BACKENDS} AND state = 'active' AND query ~ 'claimlock.(claim|complete_claim)\\('"
+            "SELECT pg_terminate_backend(pid) {BACKENDS} AND state = 'active' AND query ~ 'claimlock.(claim|complete_claim|claim_batch)\\('"
         );
         loop {
             terminated.set(terminated.get() + count_rows(&sql, &query).await);

@@ -116,7 +116,10 @@ impl Fixture {
 
     /// Like [`Stores::advance`], but no quorum member runs a call on the wrong side of the jump.
     pub async fn elapse(&mut self, time: Duration) {
-        self.sync_members().await;
+        // A call to a lagging member can wait for the batch before it, and so can its follow-up.
+        for _ in 0..4 {
+            self.sync_members().await;
+        }
         self.advance(time);
         self.sync_members().await;
     }

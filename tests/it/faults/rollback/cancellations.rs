@@ -22,7 +22,13 @@ fn random(limit: Duration) -> Duration {
 /// Returns whether the call was cancelled before it returned.
 async fn cancel_soon(client: &Coordination, request: impl Request) -> bool {
     let call = request.send(client.clone());
-    timeout(random(ms(20)), call).await.is_err()
+    // An optimised build can respond within the timer's resolution.
+    let is_immediate = rand::random_ratio(1, 4);
+    tokio::select! {
+        biased;
+        result = timeout(random(ms(20)), call) => result.is_err(),
+        () = tokio::task::yield_now(), if is_immediate => true,
+    }
 }
 
 /// Runs callers at random times on two instances. Each returns whether it cancelled a call.
