@@ -143,7 +143,7 @@ test-full: ## Everything that `test` leaves out. Continues after a failed part, 
 unit: test-needs all-clients ## Run the tests of any tier whose names contain TEST.
 	$(nextest) default $(if $(TEST),--ignore-default-filter $(TEST))
 
-test-stress: test-needs clients ## Floods, storms and long histories.
+test-stress: test-needs all-clients ## Floods, storms and long histories.
 	$(nextest) stress $(full)
 
 test-matrix: test-needs all-clients ## The remaining conformance cases for every client variant.
