@@ -18,6 +18,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let descriptors = protox::compile(files, [CONTRACT, OTHERS])?;
     tonic_prost_build::configure()
         .bytes(".")
+        .generate_default_stubs(true)
         .compile_fds(descriptors)?;
     Ok(())
 }

@@ -10,9 +10,9 @@ use crate::proto::collector::trace_service_server::{TraceService, TraceServiceSe
 use crate::proto::collector::{ExportTraceServiceRequest, ExportTraceServiceResponse};
 use clap::Args;
 use std::error::Error;
-use std::pin::Pin;
 use tokio::net::TcpListener;
-use tokio_stream::{Stream, StreamExt as _};
+use tokio_stream::StreamExt as _;
+use tonic::codegen::BoxStream;
 use tonic::transport::server::TcpIncoming;
 use tonic::transport::{Endpoint, Server};
 use tonic::{Request, Response, Status, Streaming};
@@ -52,56 +52,25 @@ impl Null {
 /// The same to every claim.
 struct Answers(ClaimResponse);
 
-type Stream_<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+#[tonic::async_trait]
+impl CoordinationService for Answers {
+    async fn claim(&self, _: Request<ClaimRequest>) -> Result<Response<ClaimResponse>, Status> {
+        Ok(Response::new(self.0.clone()))
+    }
 
-macro_rules! nothing_else {
-    ($($method:ident($request:ident) -> $response:ident;)+) => {
-        #[tonic::async_trait]
-        impl CoordinationService for Answers {
-            type PipelineStream = Stream_<PipelineResponse>;
-            type KeepAliveStream = Stream_<KeepAliveResponse>;
-
-            async fn claim(&self, _: Request<ClaimRequest>) -> Result<Response<ClaimResponse>, Status> {
-                Ok(Response::new(self.0.clone()))
-            }
-
-            async fn pipeline(
-                &self,
-                request: Request<Streaming<PipelineRequest>>,
-            ) -> Result<Response<Self::PipelineStream>, Status> {
-                let answer = Outcome::Claim(self.0.clone());
-                let answers = request.into_inner().map(move |message| {
-                    message.map(|message| PipelineResponse {
-                        request_id: message.request_id,
-                        result: Some(answer.clone()),
-                    })
-                });
-                Ok(Response::new(Box::pin(answers)))
-            }
-
-            async fn keep_alive(
-                &self,
-                _: Request<Streaming<KeepAliveRequest>>,
-            ) -> Result<Response<Self::KeepAliveStream>, Status> {
-                Err(Status::unimplemented(""))
-            }
-
-            $(
-                async fn $method(&self, _: Request<$request>) -> Result<Response<$response>, Status> {
-                    Err(Status::unimplemented(""))
-                }
-            )+
-        }
-    };
-}
-
-nothing_else! {
-    renew_claim(RenewClaimRequest) -> RenewClaimResponse;
-    complete(CompleteRequest) -> CompleteResponse;
-    abandon(AbandonRequest) -> AbandonResponse;
-    acquire_lock(AcquireLockRequest) -> AcquireLockResponse;
-    renew_lock(RenewLockRequest) -> RenewLockResponse;
-    release_lock(ReleaseLockRequest) -> ReleaseLockResponse;
+    async fn pipeline(
+        &self,
+        request: Request<Streaming<PipelineRequest>>,
+    ) -> Result<Response<BoxStream<PipelineResponse>>, Status> {
+        let answer = Outcome::Claim(self.0.clone());
+        let answers = request.into_inner().map(move |message| {
+            message.map(|message| PipelineResponse {
+                request_id: message.request_id,
+                result: Some(answer.clone()),
+            })
+        });
+        Ok(Response::new(Box::pin(answers)))
+    }
 }
 
 /// Takes whatever is exported.
