@@ -58,7 +58,7 @@ endif
 .PHONY: help run check test test-full unit test-stress test-matrix test-examples $(stores) test-upgrade test-disk-full \
 	test-install test-install-clients test-install-rust test-http-clients test-proxies test-images test-helm test-cluster test-robustness \
 	test-console console-needs screenshot run-cluster bench-replication bench-quorum bench-election go-stubs go-lint java-lint all-clients test-go test-java \
-	test-binaries java-tests go-tests other-tests test-semver compat-fixtures test-needs clients lint fmt layers rules proto-lint client-lint deny clippy doc fuzz generate version dist publish docker clean
+	test-binaries java-tests go-tests other-tests test-semver test-workspaces compat-fixtures test-needs clients lint fmt layers rules proto-lint client-lint deny clippy doc fuzz generate version dist publish docker clean
 
 help: ## List the targets.
 	@awk -F ':.*## ' '/^[a-z0-9 -]+:.*## / { printf "  %-20s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -138,7 +138,7 @@ test-java: test-needs ## The Java client's own tests, on Spring Boot 4 and then 
 
 test-full: ## Everything that `test` leaves out. Continues after a failed part, and ends with a table of results.
 	@scripts/test-full.sh $(commit) $(or $(PARTS),test-stress test-matrix test-java test-examples test-install $(stores) test-cluster test-robustness \
-		test-http-clients test-console test-proxies test-images test-helm test-upgrade test-semver test-disk-full doc)
+		test-http-clients test-console test-proxies test-images test-helm test-upgrade test-semver test-disk-full test-workspaces doc)
 
 unit: test-needs all-clients ## Run the tests of any tier whose names contain TEST.
 	$(nextest) default $(if $(TEST),--ignore-default-filter $(TEST))
@@ -218,6 +218,11 @@ test-upgrade: test-needs $(released) ## Run each released binary and this one on
 test-semver: $(latest-source) ## Check that the Rust crates keep the public API of the latest release.
 	@$(needs) build cargo-semver-checks
 	cargo semver-checks --release-type minor --baseline-root $(latest-source) --package claimlock --package claimlock-client
+
+test-workspaces: ## Check that the fuzzers and benchmark baselines, which are separate Cargo workspaces, compile.
+	@$(needs) build c++
+	cargo check --locked --target-dir target --manifest-path benches/compare/rivals/Cargo.toml
+	RUSTFLAGS='--cfg fuzzing' cargo check --locked --manifest-path fuzz/Cargo.toml
 
 test-disk-full: test-needs ## Fill the embedded store's disk. Needs permission to mount.
 	@if unshare --mount mount -t tmpfs probe /mnt; then \
