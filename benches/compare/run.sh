@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Compares Claimlock with alternatives in one run on this machine. Prints ratios of medians, their guards and any failed
-# calls, and draws docs/comparison.svg. A guard is the figure in docs/performance.md. A row has regressed if it is worse by more than
+# calls, and draws docs/comparison.svg. A guard is the figure published with 0.2.0. A row has regressed if it is worse by more than
 # TOLERANCE (0.2), which allows for noise. Ratios depend on the CPU and the disk, so on another machine set GUARDS to a file:
 # the first run, of the old build, saves its figures there, and later runs use them as guards.
 #

@@ -41,7 +41,7 @@ async fn campaign(driver: &mut Driver) -> u64 {
 
 #[expect(
     clippy::disallowed_macros,
-    reason = "prints the figures of docs/leader-election.md"
+    reason = "prints the figures of docs/performance.md"
 )]
 pub async fn survives_faults(programs: Vec<Program>) {
     let (binary, logs) = (
