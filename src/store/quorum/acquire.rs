@@ -2,7 +2,7 @@
 
 use super::leases::release_call;
 use super::round::{Call, Commit, Round};
-use super::vote::{Grant, Kind, Vote, agreed, count, loss_reason};
+use super::vote::{Grant, Kind, Vote, agreed, count, current, loss_reason};
 use super::{Quorum, validity};
 use crate::domain::duration::Millis;
 use crate::domain::failure::{Failure, InvalidValue, Violations};
@@ -293,7 +293,8 @@ impl Acquisition<'_> {
             return Ok(Decision::Ended(AcquireOutcome::Lost(reason)));
         }
         let blocked = votes.iter().filter(|vote| is_blocked(vote));
-        let blocker = blocked.filter_map(Vote::blocker).max_by_key(|g| g.fence);
+        let blockers = blocked.filter_map(Vote::blocker);
+        let blocker = current(blockers.clone(), majority);
         let held = held(votes, blocker);
         let Some(blocker) = blocker else {
             return Ok(Decision::Contended(held));
@@ -310,7 +311,9 @@ impl Acquisition<'_> {
             return Ok(Decision::Contended(held));
         }
         let is_first = votes.iter().any(|vote| is_blocked(vote) && vote.value == 1);
-        Ok(Decision::Held(held, is_first.then_some(blocker.blocks_for)))
+        // The longest copy may be on a member that missed the lease's early end.
+        let try_after = blockers.map(|grant| grant.blocks_for).min();
+        Ok(Decision::Held(held, try_after.filter(|_| is_first)))
     }
 }
 

@@ -3,7 +3,7 @@
 use super::Quorum;
 use super::leases::lease_call;
 use super::round::Call;
-use super::vote::{Grant, Vote, agreed, count};
+use super::vote::{Grant, Vote, agreed, count, current};
 use crate::domain::failure::Failure;
 use crate::domain::lease::LossReason;
 use crate::domain::lock::{
@@ -73,7 +73,9 @@ impl Quorum {
             let grants = votes.iter().filter_map(|vote| vote.grant.as_ref());
             let valid = grants.filter(|grant| !grant.lease_left.is_zero());
             let is_vacant = votes.len() - valid.clone().count() >= self.majority();
-            let holder = agreed(valid, self.majority()).map(Grant::info);
+            let holder = agreed(valid.clone(), self.majority())
+                .and(current(valid, self.majority()))
+                .map(Grant::info);
             (is_vacant || holder.is_some()).then_some(holder)
         };
         loop {
@@ -177,8 +179,10 @@ impl Quorum {
         for grant in grants {
             let outcome = self.release(&request.id, &grant.token, LossReason::Forced, deadline);
             if let ReleaseOutcome::Released { .. } = outcome.await? {
-                released.released_holders += u32::from(!grant.lease_left.is_zero());
-                released.ended.push(grant.info());
+                let blocker = self.blocker(&votes).filter(|b| b.token == grant.token);
+                let was_held = blocker.is_some_and(|b| !b.lease_left.is_zero());
+                released.released_holders += u32::from(was_held);
+                released.ended.push(blocker.unwrap_or(grant).info());
             }
         }
         Ok(released)
@@ -192,11 +196,15 @@ impl Quorum {
     }
 
     /// `None` if a majority could grant the lock.
-    fn info(&self, id: &LockId, votes: &[Vote]) -> Option<LockInfo> {
+    fn blocker<'a>(&self, votes: &'a [Vote]) -> Option<&'a Grant> {
         if count(votes, |vote| vote.blocker().is_none()) >= self.majority() {
             return None;
         }
-        let grant = (votes.iter().filter_map(Vote::blocker)).max_by_key(|grant| grant.fence)?;
+        current(votes.iter().filter_map(Vote::blocker), self.majority())
+    }
+
+    fn info(&self, id: &LockId, votes: &[Vote]) -> Option<LockInfo> {
+        let grant = self.blocker(votes)?;
         let holders = grant.holders();
         Some(LockInfo {
             id: id.clone(),

@@ -154,7 +154,9 @@ impl Quorum {
         if let Some(Ok(micros)) = freed.iter().map(|vote| vote.value).min().map(u64::try_from) {
             self.main.metrics.lock_held(Duration::from_micros(micros));
         }
-        let free_in = grant.map_or(Duration::ZERO, |grant| grant.hold_left);
+        // A member may have missed the forced release that ended `hold_at_least`.
+        let hold_left = |vote| own(vote).map_or(Duration::ZERO, |grant| grant.hold_left);
+        let free_in = freed.iter().map(hold_left).min().unwrap_or_default();
         Ok(ReleaseOutcome::Released { free_in })
     }
 

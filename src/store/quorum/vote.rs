@@ -179,6 +179,17 @@ pub(super) fn agreed<'a>(
     grants.clone().find(|grant| copies(grant.fence) >= majority)
 }
 
+/// The copy to report. Fewer than `majority` members can have missed an acknowledged call, so this
+/// is the newest of the `majority` oldest copies.
+pub(super) fn current<'a>(
+    grants: impl Iterator<Item = &'a Grant>,
+    majority: usize,
+) -> Option<&'a Grant> {
+    let mut grants = Vec::from_iter(grants);
+    grants.sort_by_key(|g| (g.fence, g.end.is_some(), g.lease_left, g.blocks_for));
+    grants.into_iter().take(majority).next_back()
+}
+
 pub(super) fn count(votes: &[Vote], matches: impl Fn(&Vote) -> bool) -> usize {
     votes.iter().filter(|vote| matches(vote)).count()
 }

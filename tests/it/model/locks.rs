@@ -3,8 +3,8 @@
 pub mod resource;
 
 use super::{
-    History, Run, SPENT_TOKEN_RETENTION, Workload, duration, round_holders, round_up, run,
-    some_token, sometimes,
+    History, ProtoDuration, Reply, Run, SPENT_TOKEN_RETENTION, Workload, duration, round_holders,
+    round_up, run, some_token, sometimes,
 };
 use crate::support::requests::{acquire, release, renew_lock, token};
 use crate::support::{Backend, Outcome, behaviour};
@@ -26,6 +26,22 @@ async fn random_calls(backend: Backend) {
 #[behaviour(locks)]
 async fn stress_random_calls(backend: Backend) {
     run::<Locks>(backend, 600, KINDS).await;
+}
+
+/// A quorum promises the shortest lease among the members that responded. If one of them has yet to
+/// run an earlier, longer renewal, that is the `requested` lease.
+fn allow_lag(run: &Run, actual: &Reply, expected: Reply, requested: ProtoDuration) -> Reply {
+    let mut shorter = expected.clone();
+    match &mut shorter {
+        Ok(Outcome::Acquired(acquired)) => acquired.lease_left = requested,
+        Ok(Outcome::Renewed(renewed)) => renewed.lease_left = requested,
+        _ => {}
+    }
+    if run.fixture.backend == Backend::Quorum && shorter == *actual && shorter != expected {
+        eprintln!("tick {}: a lagging member shortened lease_left", run.now);
+        return shorter;
+    }
+    expected
 }
 
 struct Locks {
@@ -75,7 +91,9 @@ impl Workload for Locks {
                 if let Ok(Outcome::Acquired(acquired)) = &actual {
                     (fence, self.latest_holder) = (acquired.fencing_token, number);
                 }
-                history.check(&actual, &self.model.acquire(&request, fence));
+                let expected = self.model.acquire(&request, fence);
+                let expected = allow_lag(run, &actual, expected, request.lease);
+                history.check(&actual, &expected);
             }
             10..14 => {
                 let request = RenewLockRequest {
@@ -83,8 +101,10 @@ impl Workload for Locks {
                     ..renew_lock(&self.name, &caller)
                 };
                 history.record(run.now, &request);
-                let expected = Ok(self.model.renew(&token(&caller), request.lease));
-                history.check(&run.call(request, random).await, &expected);
+                let lease = request.lease.or(self.model.lease_of(&token(&caller)));
+                let expected = Ok(self.model.renew(&token(&caller), lease));
+                let actual = run.call(request, random).await;
+                history.check(&actual, &allow_lag(run, &actual, expected, lease));
             }
             14..20 => {
                 let request = release(&self.name, &caller);

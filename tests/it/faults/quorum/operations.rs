@@ -11,7 +11,7 @@ use crate::support::shell::Shell;
 use crate::support::stores::wait_for_vote;
 use crate::support::stream::{Expect as _, Stream, keep, lock_ref};
 use crate::support::{Fixture, Outcome, eventually};
-use claimlock::rpc::proto::{AcquireLockRequest, ListLocksRequest, LossReason};
+use claimlock::rpc::proto::{AcquireLockRequest, ListLocksRequest, LossReason, Released};
 
 fn long(resource: &str, name: &str) -> AcquireLockRequest {
     acquire(resource, name).lease(secs(200))
@@ -132,6 +132,37 @@ async fn missed_by<T>(f: &Fixture, member: &RedisServer, calls: impl Future<Outp
     f.sync_members().await;
     member.run("RENAME cl:before cl:l:{default/r}:g").await;
     result
+}
+
+cases! { stale_copy_is_not_reported:
+    first_of_three(0, None),
+    last_of_three(2, None),
+    first_of_two(0, Some(1)),
+    last_of_two(2, Some(1)),
+}
+
+async fn stale_copy_is_not_reported(stale: usize, killed: Option<usize>) {
+    let mut f = start().await;
+    if let Some(member) = killed {
+        kill(&mut f, member).await;
+    }
+    let stale = &f.members[stale];
+    let holders = async || {
+        let refused = f.call(long("r", "b")).await.held();
+        [refused.holders, f.get_lock("r").await.unwrap().holders]
+    };
+    let holding = long("r", "a").hold_at_least(MAX_LEASE);
+    f.call(holding).await.acquired();
+    missed_by(&f, stale, f.call(renew_for("r", "a", MAX_LEASE))).await;
+    for holders in holders().await {
+        assert!(holders[0].lease_left.unwrap().seconds > 200, "{holders:?}");
+    }
+    missed_by(&f, stale, f.call(release("r", "a"))).await;
+    assert_eq!(holders().await, [[], []]);
+    assert_eq!(missed_by(&f, stale, f.force_release("r", 0)).await, 0);
+    let retried = f.call(release("r", "a")).await;
+    let free_in = Some(prost_types::Duration::default());
+    assert_eq!(retried, Outcome::Released(Released { free_in }));
 }
 
 #[tokio::test]

@@ -69,6 +69,10 @@ impl Resource {
         grants.find(|grant| grant.request.lock_token == token && now < grant.spent_until())
     }
 
+    pub fn lease_of(&mut self, token: &str) -> ProtoDuration {
+        self.grant_of(token)?.request.lease
+    }
+
     fn is_never_granted(&self, token: &str) -> bool {
         let until = self.never_granted.get(token);
         until.is_some_and(|until| self.now < *until)
