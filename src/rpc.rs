@@ -11,13 +11,14 @@
 //! ```
 //!
 //! The middleware is generic over the service it wraps, so it does not import the handlers. The
-//! shared modules are `methods`, `extensions`, `deadline`, `status`, `graceful_shutdown`,
+//! shared modules are `methods`, `extensions`, `deadline`, `delivery`, `status`, `graceful_shutdown`,
 //! `descriptors`, `pacing`, `rotation`, `stall_detector`, `store_health` and [`proto`].
 
 mod codec;
 mod connect;
 mod connection;
 mod deadline;
+mod delivery;
 mod descriptors;
 mod expansion;
 mod extensions;

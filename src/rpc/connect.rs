@@ -11,6 +11,7 @@ pub(super) mod request;
 mod response;
 mod unread_body;
 
+use super::delivery::DeliveryBody;
 use super::extensions::RequestMemory;
 use super::methods::{Method, Priority};
 use bytes::Bytes;
@@ -38,7 +39,7 @@ where
     S::Future: Send + 'static,
     R: Body<Data = Bytes, Error = Status> + Send + Unpin + 'static,
 {
-    type Response = Response<Either<R, tonic::body::Body>>;
+    type Response = Response<DeliveryBody<Either<R, tonic::body::Body>>>;
     type Error = Infallible;
     type Future = future::Either<
         MapOk<S::Future, fn(Response<R>) -> Self::Response>,
@@ -48,11 +49,12 @@ where
     fn call(&self, request: Request<B>) -> Self::Future {
         let mut request = request.map(Recoverable::new);
         if request::is_grpc(&request) {
-            let unchanged: fn(Response<R>) -> Self::Response = |grpc| grpc.map(Either::Left);
+            let unchanged: fn(Response<R>) -> Self::Response =
+                |grpc| DeliveryBody::wrap(grpc.map(Either::Left));
             return future::Either::Left(self.service.call(request).map_ok(unchanged));
         }
         if self.is_enabled && request::is_index(&request) {
-            let index = response::index().map(Either::Right);
+            let index = DeliveryBody::wrap(response::index().map(Either::Right));
             return future::Either::Right(Box::pin(future::ok(index)));
         }
         let call = HttpCall::accept(&mut request, self.is_enabled);
@@ -69,7 +71,7 @@ where
             }
             let reserve = move |bytes| memory.reserve(bytes, priority);
             let response = response::convert(grpc, call, version, reserve).await;
-            Ok(response.map(Either::Right))
+            Ok(DeliveryBody::wrap(response.map(Either::Right)))
         }))
     }
 }

@@ -5,10 +5,10 @@ use super::graceful_shutdown::GracefulShutdown;
 use super::methods::Priority;
 use super::rotation::CallRotation;
 use crate::access::Caller;
-use crate::coordinator::{Grant, QuotaCounter};
+use crate::coordinator::QuotaCounter;
 use std::fmt::Debug;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 /// Request extension set by the middleware. It is one struct because each extension allocates.
 #[derive(Clone, Debug)]
@@ -37,31 +37,6 @@ pub(super) type RequestMemory = Arc<dyn ReserveMemory>;
 pub(super) trait ReserveMemory: Debug + Send + Sync {
     /// Reserves `bytes` until the result is dropped. Returns `None` if the limit is reached.
     fn reserve(self: Arc<Self>, bytes: usize, priority: Priority) -> Option<Box<dyn Send>>;
-}
-
-/// Response extension: the listener to notify when the response is delivered.
-#[derive(Clone)]
-pub(super) struct DeliveryHook(pub(super) Arc<dyn OnDelivery>);
-
-/// Notified when all response data produced so far has been handed to the transport.
-pub(super) trait OnDelivery: Send + Sync {
-    fn on_delivery(&self);
-}
-
-impl DeliveryHook {
-    /// Tracks the grant in a response. Dropping the hook before delivery rolls the grant back.
-    pub(super) fn grant(grant: Grant) -> Self {
-        Self(Arc::new(Mutex::new(Some(grant))))
-    }
-}
-
-impl OnDelivery for Mutex<Option<Grant>> {
-    fn on_delivery(&self) {
-        let grant = self.lock().expect("grant mutex poisoned").take();
-        if let Some(grant) = grant {
-            grant.mark_delivered();
-        }
-    }
 }
 
 /// Response extension: the stream handles a drain itself, so the middleware ends it only in the

@@ -34,8 +34,7 @@ fn respond(content_type: &'static str, body: Body) -> Response<Body> {
     response
 }
 
-/// Polling the gRPC body past its message marks a grant as delivered, and dropping it sooner rolls
-/// the grant back. The client must never have a complete response before that poll.
+/// A successful response keeps the extensions, which hold its grant. An error rolls the grant back.
 pub(super) async fn convert<R>(
     grpc: Response<R>,
     request: HttpRequest,
@@ -62,15 +61,17 @@ where
         Err(status) => return error(&status, None),
     };
     let body = if version == Version::HTTP_2 {
-        // Flow control can hold the data back. Without a length, the client waits for the end.
+        // Flow control can hold the data back. Until then, `rest` keeps the request's memory reserved.
         let frames = stream::iter([Ok(data)]).chain(rest.into_data_stream());
         Body::new(StreamBody::new(frames.map(|data| data.map(Frame::data))))
     } else {
-        // hyper has just checked for a disconnect. It writes at once, and does not poll again.
+        // hyper does not poll past the length, but the metrics need the status in the trailers.
         while rest.frame().await.is_some() {}
         Body::new(Full::new(data))
     };
-    respond(if call.is_json { JSON } else { PROTO }, body)
+    let mut response = respond(if call.is_json { JSON } else { PROTO }, body);
+    *response.extensions_mut() = head.extensions;
+    response
 }
 
 fn defect(cause: impl std::fmt::Display) -> Status {

@@ -4,9 +4,8 @@ use super::keep_alive;
 use super::pipeline;
 use super::unary::{self, CallContext, UnaryRequest};
 use crate::coordinator::{Coordinator, QuotaGuard};
-use crate::rpc::extensions::{
-    DeliveryHook, HandlesDrain, LARGE_RESPONSE_BYTES, LargeResponse, RequestContext,
-};
+use crate::rpc::delivery::PendingGrants;
+use crate::rpc::extensions::{HandlesDrain, LARGE_RESPONSE_BYTES, LargeResponse, RequestContext};
 use crate::rpc::proto::coordination_service_server::CoordinationService;
 use crate::rpc::proto::{
     AbandonRequest, AbandonResponse, AcquireLockRequest, AcquireLockResponse, ClaimRequest,
@@ -38,7 +37,9 @@ impl Coordination {
                 response.extensions_mut().insert(LargeResponse(bytes));
             }
             if let Some(grant) = grant {
-                response.extensions_mut().insert(DeliveryHook::grant(grant));
+                let grants = PendingGrants::default();
+                grants.push(grant);
+                response.extensions_mut().insert(grants);
             }
             Ok(response)
         }
@@ -140,7 +141,7 @@ impl CoordinationService for Coordination {
         let quota_guard = self.open_stream(&request)?;
         let context = CallContext::of(&request);
         let rotation = RequestContext::of(&request).rotation.clone();
-        let (responses, delivery) = pipeline::serve(
+        let (responses, grants) = pipeline::serve(
             &self.0,
             codec::messages(&request),
             context,
@@ -149,7 +150,7 @@ impl CoordinationService for Coordination {
         );
         let mut response = Response::new(responses);
         response.extensions_mut().insert(HandlesDrain);
-        response.extensions_mut().insert(delivery);
+        response.extensions_mut().insert(grants);
         Ok(response)
     }
 }

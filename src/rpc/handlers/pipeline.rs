@@ -12,7 +12,8 @@ use crate::access::Caller;
 use crate::coordinator::{Coordinator, Grant, QuotaGuard};
 use crate::domain::failure::Failure;
 use crate::rpc::deadline::CallerDeadline;
-use crate::rpc::extensions::{DeliveryHook, RequestMemory};
+use crate::rpc::delivery::PendingGrants;
+use crate::rpc::extensions::RequestMemory;
 use crate::rpc::methods::{self, Policy, Priority, Quota};
 use crate::rpc::middleware::observability::log_failure;
 use crate::rpc::proto::pipeline_request::Call;
@@ -57,7 +58,7 @@ pub(super) fn serve(
     context: CallContext,
     quota_guard: Option<QuotaGuard>,
     rotation: CallRotation,
-) -> (ResponseStream, DeliveryHook) {
+) -> (ResponseStream, PendingGrants) {
     let CallContext {
         caller,
         drain,
@@ -103,13 +104,15 @@ pub(super) fn serve(
     let future = rotation.run(drain, std::future::poll_fn(move |cx| task.poll_batch(cx)));
     // The task yields by itself; tokio's cooperative budget would split batches.
     tokio::spawn(tokio::task::unconstrained(future));
+    let grants = PendingGrants::default();
     let responses = ResponseStream {
         batches,
         batch: Vec::new().into_iter(),
-        flow: flow.clone(),
+        flow,
+        grants: grants.clone(),
         quota_guard,
     };
-    (responses, DeliveryHook(flow))
+    (responses, grants)
 }
 
 /// The request's row in the method table.

@@ -1,5 +1,5 @@
 //! The service that wraps every request. It authenticates the caller, enforces the deadline and
-//! shutdown, translates codec errors and tracks response delivery.
+//! shutdown, and translates codec errors.
 
 use super::authorization::check_requirement;
 use super::observability::{Observation, Observer, code};
@@ -8,7 +8,7 @@ use crate::coordinator::QuotaCounter;
 use crate::domain::failure::Failure;
 use crate::rpc::connect::request::HttpRequest;
 use crate::rpc::deadline::CallerDeadline;
-use crate::rpc::extensions::{DeliveryHook, HandlesDrain, RequestContext};
+use crate::rpc::extensions::{HandlesDrain, RequestContext};
 use crate::rpc::graceful_shutdown::GracefulShutdown;
 use crate::rpc::methods::AuthRequirement;
 use crate::rpc::rotation::{CallRotation, Rotation, is_resumable};
@@ -190,13 +190,11 @@ fn translate_codec_error(response: Response<tonic::body::Body>) -> Response<toni
     }
 }
 
-/// A response body that tracks delivery to the transport. It ends an open stream when the
+/// A response body that records the final status. It ends an open stream when the
 /// connection drains or, for reflection, when the caller's credential becomes invalid.
 pub(in crate::rpc) struct ResponseBody {
     body: tonic::body::Body,
     observation: Observation,
-    delivery: Option<DeliveryHook>,
-    message_taken: bool,
     shutdown: Arc<GracefulShutdown>,
     handles_drain: bool,
     reader: Option<Caller>,
@@ -213,14 +211,10 @@ impl ResponseBody {
         reader: Option<Caller>,
     ) -> Response<Self> {
         observation.record_headers(response.headers());
-        let extensions = response.extensions_mut();
-        let delivery = extensions.remove::<DeliveryHook>();
-        let handles_drain = extensions.remove::<HandlesDrain>().is_some();
+        let handles_drain = response.extensions_mut().remove::<HandlesDrain>().is_some();
         response.map(|body| Self {
             body,
             observation,
-            delivery,
-            message_taken: false,
             shutdown,
             handles_drain,
             reader,
@@ -252,12 +246,6 @@ impl ResponseBody {
         });
         end_signal.as_mut().poll(cx)
     }
-
-    fn mark_delivered(&self) {
-        if let Some(DeliveryHook(listener)) = &self.delivery {
-            listener.on_delivery();
-        }
-    }
 }
 
 impl Body for ResponseBody {
@@ -268,11 +256,6 @@ impl Body for ResponseBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Self::Data>, Status>>> {
-        // hyper takes a message before the client's flow-control window can fit it, and drops it if
-        // the client disconnects. Only the next poll shows that it reached the transport.
-        if self.message_taken {
-            self.mark_delivered();
-        }
         if self.is_finished {
             return Poll::Ready(None);
         }
@@ -286,14 +269,10 @@ impl Body for ResponseBody {
             self.observation.finish(status.code());
             return Poll::Ready(Some(Ok(status::trailers(&status))));
         }
-        if let Poll::Ready(Some(Ok(frame))) = &frame {
-            if let Some(trailers) = frame.trailers_ref() {
-                self.observation.record_headers(trailers);
-            }
-            self.message_taken = true;
-            if self.body.is_end_stream() {
-                self.mark_delivered();
-            }
+        if let Poll::Ready(Some(Ok(frame))) = &frame
+            && let Some(trailers) = frame.trailers_ref()
+        {
+            self.observation.record_headers(trailers);
         }
         frame
     }

@@ -1,14 +1,14 @@
 //! Flow control for a Pipeline stream. A request is in flight from when it is read until its
-//! response has been handed to the transport.
+//! response has been passed to the encoder.
 
 use crate::coordinator::{Grant, QuotaGuard, ResponseCapacity};
-use crate::rpc::extensions::OnDelivery;
+use crate::rpc::delivery::PendingGrants;
 use crate::rpc::proto::PipelineResponse;
 use futures_util::future::BoxFuture;
 use futures_util::task::AtomicWaker;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker, ready};
 use tokio::sync::{Notify, Semaphore, SemaphorePermit, mpsc};
 use tokio_stream::Stream;
@@ -34,15 +34,6 @@ pub(super) struct FlowControl {
     /// fit.
     attempts: Semaphore,
     capacity_freed: Notify,
-    /// Responses passed to the encoder since the transport took its last frame.
-    undelivered: Mutex<Undelivered>,
-}
-
-#[derive(Debug, Default)]
-struct Undelivered {
-    calls: usize,
-    bytes: usize,
-    grants: Vec<Grant>,
 }
 
 impl FlowControl {
@@ -57,7 +48,6 @@ impl FlowControl {
             reader: AtomicWaker::new(),
             attempts: Semaphore::new(max_attempts),
             capacity_freed: Notify::new(),
-            undelivered: Mutex::default(),
         }
     }
 
@@ -92,7 +82,7 @@ impl FlowControl {
         if has_capacity() {
             return true;
         }
-        // Set the flag, then check again. Delivery frees capacity before it reads the flag, so no
+        // Set the flag, then check again. `release` frees capacity before it reads the flag, so no
         // wakeup is lost.
         self.is_full.store(true, Ordering::SeqCst);
         has_capacity()
@@ -110,22 +100,10 @@ impl FlowControl {
         self.bytes.fetch_sub(request, Ordering::Relaxed);
     }
 
-    fn undelivered(&self) -> MutexGuard<'_, Undelivered> {
-        self.undelivered
-            .lock()
-            .expect("flow control mutex poisoned")
-    }
-}
-
-impl OnDelivery for FlowControl {
-    fn on_delivery(&self) {
-        let delivered = std::mem::take(&mut *self.undelivered());
-        if delivered.calls == 0 {
-            return;
-        }
-        delivered.grants.into_iter().for_each(Grant::mark_delivered);
-        self.calls.fetch_sub(delivered.calls, Ordering::SeqCst);
-        self.bytes.fetch_sub(delivered.bytes, Ordering::SeqCst);
+    /// Frees the capacity of a response.
+    fn release(&self, bytes: usize) {
+        self.calls.fetch_sub(1, Ordering::SeqCst);
+        self.bytes.fetch_sub(bytes, Ordering::SeqCst);
         if self.is_full.swap(false, Ordering::SeqCst) {
             self.reader.wake();
             self.capacity_freed.notify_waiters();
@@ -164,11 +142,12 @@ pub(super) struct PendingResponse {
 /// A batch of responses, or the status that ends the stream.
 pub(super) type Batch = Result<Vec<PendingResponse>, Status>;
 
-/// The stream of responses. Dropping it rolls back all undelivered grants.
+/// The stream of responses. Dropping it rolls back the grants that it has not yielded.
 pub(in crate::rpc) struct ResponseStream {
     pub(super) batches: mpsc::UnboundedReceiver<Batch>,
     pub(super) batch: std::vec::IntoIter<PendingResponse>,
     pub(super) flow: Arc<FlowControl>,
+    pub(super) grants: PendingGrants,
     /// Counts toward the connection's stream quota until the last response is sent.
     pub(super) quota_guard: Option<QuotaGuard>,
 }
@@ -179,10 +158,10 @@ impl Stream for ResponseStream {
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         loop {
             if let Some(response) = self.batch.next() {
-                let mut undelivered = self.flow.undelivered();
-                undelivered.calls += 1;
-                undelivered.bytes += response.bytes;
-                undelivered.grants.extend(response.grant);
+                self.flow.release(response.bytes);
+                if let Some(grant) = response.grant {
+                    self.grants.push(grant);
+                }
                 return Poll::Ready(Some(Ok(response.response)));
             }
             match ready!(self.batches.poll_recv(cx)) {
@@ -199,8 +178,6 @@ impl Stream for ResponseStream {
 
 impl Drop for ResponseStream {
     fn drop(&mut self) {
-        let undelivered = std::mem::take(&mut *self.flow.undelivered());
-        drop(undelivered);
         self.flow.is_disconnected.store(true, Ordering::Release);
         self.flow.reader.wake();
     }

@@ -1,4 +1,5 @@
 //! Cancelled calls and broken streams leave no queue position and no undelivered grant.
+//! A delivered grant stands.
 
 use super::backpressure::Unread;
 use super::*;
@@ -112,6 +113,37 @@ async fn unsent_grants_are_rolled_back(f: &mut Fixture) {
     wait_for_grants(f, 20).await;
     drop((unread, calls));
     wait_for_grants(f, 0).await;
+}
+
+#[behaviour(claims, locks)]
+async fn delivered_grants_stand(f: &mut Fixture) {
+    let server = f.serve(patient()).await;
+    let client = server.coordination().await;
+    let names = (0..20).map(|n| (n.to_string(), n % 2 == 0));
+    for (name, half_closes) in names.clone() {
+        for call in [
+            long_claim(&name, "a").into_call(),
+            long_lock(&name, "a").into_call(),
+        ] {
+            let (requests, receiver) = tokio::sync::mpsc::channel(1);
+            requests.send(pipeline_request(1, call)).await.unwrap();
+            let _open_until_cancelled = (!half_closes).then_some(requests);
+            let responses = client.clone().pipeline(ReceiverStream::new(receiver)).await;
+            responses
+                .unwrap()
+                .into_inner()
+                .message()
+                .await
+                .unwrap()
+                .unwrap();
+        }
+    }
+    // A graceful shutdown waits for all rollbacks.
+    server.stop().await.unwrap();
+    for (name, _) in names {
+        f.call(claim(&name, "rival")).await.in_flight();
+        f.call(acquire(&name, "rival")).await.held();
+    }
 }
 
 /// Unlike a drain, which keeps queue positions until they time out.
