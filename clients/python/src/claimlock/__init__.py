@@ -40,7 +40,7 @@ from .request import Duration, Effect, LockMode, LockRequest, OnLeaseOver, Reque
 from .settings import Settings
 from .signals import AsyncLossSignal, LossSignal
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 
 __all__ = [
     "AsyncClaim",
