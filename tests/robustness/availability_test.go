@@ -142,7 +142,7 @@ func TestResharding(t *testing.T) {
 	const slots = 40
 	for acks := range 2 {
 		t.Run(fmt.Sprint("acks=", acks), func(t *testing.T) {
-			w := startWorkload(t, lab.Config{Kind: "cluster", Replicas: 1, Acks: acks}, clientTimeout)
+			w := startWorkload(t, lab.Config{Kind: "cluster", Replicas: 1, Acks: acks}, habits{wait: clientTimeout, idle: paced.idle, orderly: true})
 			w.migrate(slots)
 			w.finish()
 			violations := w.verify(false, true).violations + w.verify(true, true).violations
@@ -153,7 +153,7 @@ func TestResharding(t *testing.T) {
 				if op.Waited > 0 {
 					queued++
 				}
-				if op.Return-op.Call > clientTimeout || (op.Wait > 0 && op.Outcome == history.Held) {
+				if op.Return-op.Call > clientTimeout || (op.Key.Lock && op.Wait > 0 && op.Outcome == history.Held) {
 					failed++
 					t.Errorf("a retrying client would have failed on %s: %v", op.Key.Name, op)
 				}

@@ -2,7 +2,6 @@ version: v2
 clean: true
 inputs:
   - directory: ../../proto
-    paths: [../../proto/claimlock/v1/coordination.proto]
 plugins:
   - local: [go, tool, protoc-gen-go]
     out: gen

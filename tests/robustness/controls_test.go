@@ -20,6 +20,7 @@ func TestControls(t *testing.T) {
 		{"no barrier", noBarrier},
 		{"counter ignores fences", ignoredFences},
 		{"planted duplicate grant", plantedGrant},
+		{"asynchronous standby and no cache", asynchronousStandby},
 	})
 }
 
@@ -84,6 +85,17 @@ func losesCompletion(r *recorder) bool {
 	return len(r.check(false)) > 0
 }
 
+func asynchronousStandby(t *testing.T, unsafe bool) bool {
+	skipIfShort(t)
+	config := lab.Config{Kind: "managed", Ledger: true, Standby: lab.Synchronous}
+	if unsafe {
+		config.Standby = lab.Asynchronous
+	}
+	w := startWorkload(t, config, paced)
+	w.inject([]string{lossWithoutCache}, 400)
+	return len(w.check(false)) > 0
+}
+
 // ignoredFences pauses a holder between its read and its write, until the next holder has incremented the counter.
 func ignoredFences(t *testing.T, unsafe bool) bool {
 	r := newRecorder(t, lab.Config{Kind: "managed"})
@@ -98,7 +110,7 @@ func ignoredFences(t *testing.T, unsafe bool) bool {
 
 // plantedGrant removes a release from a recorded history, which makes the next grant a duplicate.
 func plantedGrant(t *testing.T, unsafe bool) bool {
-	w := startWorkload(t, lab.Config{Kind: "managed"}, lockWait)
+	w := startWorkload(t, lab.Config{Kind: "managed"}, habits{wait: lockWait, orderly: true})
 	w.inject(nil, 400)
 	if unsafe {
 		grant := w.operations[slices.IndexFunc(w.operations, func(op history.Operation) bool {

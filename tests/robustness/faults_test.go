@@ -35,6 +35,19 @@ var faults = map[string]func(*workload, *lab.Shard){
 		w.awaitFailures()
 		server.Resume()
 	},
+	"drain server": func(w *workload, s *lab.Shard) {
+		i := w.random.IntN(len(w.Servers))
+		w.endStreams(s, i, w.Servers[i].Drain)
+	},
+	"rotate connections": func(w *workload, s *lab.Shard) {
+		i := w.random.IntN(len(w.Servers))
+		w.Servers[i].Drain()
+		w.Servers[i].Start("--max-connection-age", "1s")
+		for range 3 {
+			w.endStreams(s, i, func() {})
+		}
+		w.Servers[i].Drain() // Heal restores the usual flags.
+	},
 	"migrate slots": func(w *workload, _ *lab.Shard) { w.migrate(4) },
 	"step clock": func(w *workload, s *lab.Shard) {
 		for _, offset := range []time.Duration{-3 * time.Second, 3 * time.Second, 0} {
@@ -137,13 +150,29 @@ var faults = map[string]func(*workload, *lab.Shard){
 		}
 	},
 
+	"kill ledger": func(w *workload, _ *lab.Shard) {
+		w.Postgres.Kill()
+		w.awaitFailures()
+	},
+	"stop ledger":     func(w *workload, _ *lab.Shard) { w.Postgres.Stop() },
+	"promote standby": func(w *workload, _ *lab.Shard) { w.Postgres.Promote() },
+	"lag standby": func(w *workload, _ *lab.Shard) {
+		w.Postgres.CutReplication()
+		if w.Standby == lab.Synchronous {
+			w.awaitFailures()
+		} else {
+			w.await(&w.successes, 1000, "operations that the standby misses")
+		}
+	},
+	"erase cache": func(w *workload, s *lab.Shard) { s.Primary.Do("DEL", s.Primary.Do("KEYS", "cl:c:*").([]any)...) },
+
 	"erase everything": func(w *workload, _ *lab.Shard) {
 		w.RestartServers(func() {
 			for _, s := range w.Shards {
 				s.Primary.Do("FLUSHALL")
 			}
 			if w.Ledger {
-				w.EraseLedger()
+				w.Postgres.Erase()
 			}
 		})
 	},
@@ -185,7 +214,7 @@ func (w *workload) inject(names []string, successes int64) (failovers int) {
 		w.probe(0)
 		w.RestoreAliases()
 		w.await(&w.successes, max(margin, target-w.successes.Load()), "successful operations")
-		if s.Primary != primary {
+		if s.Primary != primary || strings.Contains(names[i], "promote standby") {
 			failovers++
 		}
 	}

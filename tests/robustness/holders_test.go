@@ -4,8 +4,10 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"math"
 	"time"
 
+	pb "github.com/claimlock/claimlock/tests/robustness/gen/claimlock/v1"
 	"github.com/claimlock/claimlock/tests/robustness/history"
 	"github.com/claimlock/claimlock/tests/robustness/lab"
 )
@@ -53,6 +55,33 @@ func (w *workload) hold(grant history.Operation) {
 			last = renewal
 		}
 	})
+}
+
+// endStreams calls cause, and waits until the server has ended its shared Pipeline and a KeepAlive stream.
+// The lease on that stream must survive in spite of end_on_close.
+func (w *workload) endStreams(s *lab.Shard, server int, cause func()) {
+	var grant history.Operation
+	// A failed attempt may end the lease, so each has a new grant.
+	lab.Await(w.t, "a renewal with end_on_close", func() bool {
+		grant = w.newGrant(s)
+		renewal := grant.Then(history.Renew)
+		renewal.Client, renewal.Transport, renewal.EndOnClose = server, keepAlive, true
+		if renewal = w.do(renewal); renewal.Retries > 0 {
+			renewal.Action = history.Close
+			w.record(renewal)
+		}
+		return renewal.Retries == 0
+	})
+	pipeline := w.connections[server].pipeline.send(w.running, wrap(math.MaxInt64, &pb.CancelCall{})) // only opens the stream
+	cause()
+	open, _ := w.streams.Load(grant.Token)
+	defer time.AfterFunc(lab.Timeout, open.(*stream).cancel).Stop()
+	if response, err := open.(*stream).Recv(); response.GetDraining() == nil {
+		w.t.Errorf("%s: got %v and error %v, want draining", grant.Key.Name, response, err)
+	}
+	w.closeStream(grant.Token)
+	w.hold(grant)
+	lab.Await(w.t, "the pipeline to end", func() bool { return pipeline.Err() != nil })
 }
 
 // sleep reports whether the time passed before ctx ended.

@@ -15,11 +15,12 @@ import (
 	"github.com/claimlock/claimlock/tests/robustness/lab"
 )
 
-const minOperations, minFailovers = 500_000, 150
+const minOperations, minFailovers = 1_000_000, 150
 
 var (
-	seed      = flag.Uint64("seed", rand.Uint64N(1e6), "seed of the fault schedules and workloads")
-	onlyFault = flag.String("fault", "", "inject only the faults whose names contain this text")
+	seed       = flag.Uint64("seed", rand.Uint64N(1e6), "seed of the fault schedules and workloads")
+	onlyFault  = flag.String("fault", "", "inject only the faults whose names contain this text")
+	noPipeline = flag.Bool("no-pipeline", false, "send no call on a Pipeline stream")
 )
 
 // totals counts operations and failovers only in runs that promise linearizable claims and locks.
@@ -28,6 +29,7 @@ var totals struct{ operations, failovers, violations atomic.Int64 }
 var (
 	matrixTable   = table{header: "Topology | Acks | Ledger | Operations | No failover | Discovery | Failover | Overlapping | Empty restart | Clock steps | Control"}
 	quorumTable   = table{header: "Members | Schedule | Locks | Operations | Grants | Overlapping holders | Lost increments | Locks with a violation | The same in the control"}
+	busyTable     = table{header: "Test | Operations | PostgreSQL failovers | Violations"}
 	measuresTable = table{header: "Measure | Result"}
 	controlsTable = table{header: "Control | Violation | Violation in the safe counterpart"}
 )
@@ -41,6 +43,7 @@ func TestMain(m *testing.M) {
 	measuresTable.add("Violations under promised faults | %d in %d operations and %d failovers", totals.violations.Load(), operations, failovers)
 	fmt.Printf("\n%s, seed %d.\n", lab.RedisVersion(), *seed)
 	matrixTable.print("Cells count the claims / locks with a violation. Bold counts are promised to be 0. The control erases all data.")
+	busyTable.print("Endings and PostgreSQL faults, with the claims / locks that have a violation:")
 	quorumTable.print("Quorum locks. Bold counts are promised to be 0. One holder in 20 pauses beyond its lease.")
 	measuresTable.print("Totals and availability:")
 	controlsTable.print("Each negative control must cause a violation, and its safe counterpart must not:")

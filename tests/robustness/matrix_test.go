@@ -6,14 +6,12 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
-	"time"
 
 	"github.com/claimlock/claimlock/tests/robustness/lab"
 )
 
 const (
-	lockWait = 100 * time.Millisecond
-	// These numbers of operations per promised fault reach minOperations on a machine of any speed.
+	// These numbers of operations per promised fault reach half of minOperations on a machine of any speed.
 	// Those on the ledger and on a quorum cost twice the CPU time.
 	redisQuota, ledgerQuota, quorumQuota = 1650, 650, 1250
 	// Discovery faults last long enough for more.
@@ -73,8 +71,8 @@ func schedules(c lab.Config) []schedule {
 
 func TestShortHistory(t *testing.T) {
 	t.Parallel()
-	w := startWorkload(t, lab.Config{Kind: "cluster", Replicas: 1, Acks: 1}, lockWait)
-	w.inject([]string{"lose replies", "migrate slots", "isolate and fail over", "lag, kill and fail over"}, 200)
+	w := startWorkload(t, lab.Config{Kind: "cluster", Replicas: 1, Acks: 1}, paced)
+	w.inject([]string{"lose replies", "drain server", "migrate slots", "isolate and fail over", "lag, kill and fail over"}, 200)
 	w.verify(false, true)
 	w.verify(true, true)
 }
@@ -113,14 +111,14 @@ func runRow(t *testing.T, c lab.Config) {
 			} else if counted {
 				successes = map[bool]int64{false: redisQuota, true: ledgerQuota}[c.Ledger]
 			}
-			w := startWorkload(t, c, lockWait)
+			w := startWorkload(t, c, paced)
 			failovers := w.inject(s.faults, successes)
 			isControl := s.name == "control"
 			claims, locks := w.verify(false, s.promised || (c.Ledger && !isControl)), w.verify(true, s.promised)
 			cell = fmt.Sprint(claims, " / ", locks)
-			operations.Add(int64(len(w.operations)))
+			operations.Add(w.successes.Load())
 			if counted {
-				totals.operations.Add(int64(len(w.operations)))
+				totals.operations.Add(w.successes.Load())
 				totals.failovers.Add(int64(failovers))
 			}
 			if (isControl && claims.violations == 0) || ((isControl || s.name == "empty-restart") && locks.violations == 0) {

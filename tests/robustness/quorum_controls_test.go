@@ -85,7 +85,7 @@ func noQuarantine(t *testing.T, unsafe bool) bool {
 
 // noMajority is the control of the liveness check: the lease expires, which the model permits.
 func noMajority(t *testing.T, unsafe bool) bool {
-	w := startWorkload(t, restartConfig(), lockWait)
+	w := startWorkload(t, restartConfig(), paced)
 	w.hold(w.newGrant(w.Shards[0]))
 	if w.Members[0].Disconnect(); unsafe {
 		w.Members[1].Disconnect()

@@ -180,7 +180,7 @@ func TestShortQuorumHistory(t *testing.T) {
 	t.Parallel()
 	config := quorumOf(3)
 	config.MaxLease = time.Second
-	w := startWorkload(t, config, lockWait)
+	w := startWorkload(t, config, paced)
 	w.mayLapse = true
 	w.inject([]string{"lose member replies", "partition links", "miss grant, restart others"}, 50)
 	w.verify(true, true)
@@ -201,7 +201,7 @@ func TestQuorumHistories(t *testing.T) {
 				t.Parallel()
 				control := "not run"
 				t.Run("control", func(t *testing.T) {
-					w := startWorkload(t, config, lockWait)
+					w := startWorkload(t, config, paced)
 					w.mayLapse = true // Only a safety violation counts.
 					w.inject([]string{"erase locks and marks"}, 200)
 					if control = w.verify(true, false).String(); control == "0" {
@@ -213,7 +213,7 @@ func TestQuorumHistories(t *testing.T) {
 					if !config.FakeClocks {
 						successes = quorumQuota
 					}
-					w := startWorkload(t, config, lockWait)
+					w := startWorkload(t, config, paced)
 					w.mayLapse = !s.live
 					w.inject(s.faults, successes)
 					overlaps := verdict{!config.FakeClocks, history.Overlaps(w.operations)}
@@ -222,11 +222,11 @@ func TestQuorumHistories(t *testing.T) {
 					}
 					w.report(s.name, "Claimlock", overlaps, verdict{true, w.lostIncrements()}, w.verify(true, true), control)
 					if !config.FakeClocks {
-						totals.operations.Add(int64(len(w.operations)))
+						totals.operations.Add(w.successes.Load())
 					}
 				})
 				t.Run("node-redlock", func(t *testing.T) {
-					w := startWorkload(t, withRedlock(t, config), lockWait)
+					w := startWorkload(t, withRedlock(t, config), paced)
 					w.inject(s.faults, 300)
 					w.report(s.name, "node-redlock", history.Overlaps(w.operations), w.lostIncrements(), "no fences", "none")
 				})
@@ -244,5 +244,5 @@ func (w *workload) lostIncrements() (lost int) {
 
 func (w *workload) report(schedule, system string, overlaps, lostIncrements, rejected, control any) {
 	quorumTable.add("%d | %s | %s | %d | %d | %v | %v | %v | %v",
-		w.QuorumSize, schedule, system, len(w.operations), w.grants.Load(), overlaps, lostIncrements, rejected, control)
+		w.QuorumSize, schedule, system, w.successes.Load(), w.grants.Load(), overlaps, lostIncrements, rejected, control)
 }

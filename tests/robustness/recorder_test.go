@@ -10,13 +10,9 @@ import (
 	"testing"
 	"time"
 
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
 
-	pb "github.com/claimlock/claimlock/tests/robustness/gen/claimlock/v1"
 	"github.com/claimlock/claimlock/tests/robustness/history"
 	"github.com/claimlock/claimlock/tests/robustness/lab"
 )
@@ -27,20 +23,24 @@ const (
 	shortLease     = 50 * time.Millisecond
 	attemptTimeout = 2 * time.Second
 	retryDelay     = 50 * time.Millisecond
+	// cleanupTime is about how long a server takes to act on the end of a call or stream.
+	cleanupTime = 5 * time.Millisecond
 )
 
 // recorder calls a deployment's servers and records the history.
 type recorder struct {
 	*lab.Deployment
-	t          *testing.T
-	apis       []pb.CoordinationServiceClient
-	start      time.Time
-	background sync.WaitGroup
-	streams    sync.Map // token → *stream
+	t           *testing.T
+	connections []*connections
+	start       time.Time
+	background  sync.WaitGroup
+	streams     sync.Map // token → *stream
+	exercised   sync.Map // the features that coverage_test.go requires
 
 	tokens, successes, failures atomic.Int64
 	grants                      atomic.Int64
-	cancelEarly                 atomic.Bool // cancels first attempts while they are in flight
+	latency                     atomic.Int64 // of a recent call, in nanoseconds
+	cancelEarly                 atomic.Bool  // cancels first attempts while they are in flight
 
 	mu         sync.Mutex
 	operations []history.Operation
@@ -50,13 +50,9 @@ func newRecorder(t *testing.T, config lab.Config) *recorder {
 	r := &recorder{Deployment: lab.Start(t, config), t: t, start: time.Now()}
 	t.Logf("seed %d; the history starts at %s", *seed, r.start.UTC().Format(time.RFC3339Nano))
 	for _, s := range r.Servers {
-		conn, err := grpc.NewClient(s.GRPC, grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithNoProxy(),
-			grpc.WithConnectParams(grpc.ConnectParams{
-				Backoff: backoff.Config{BaseDelay: retryDelay, MaxDelay: retryDelay}, MinConnectTimeout: lab.Timeout,
-			}))
-		lab.Must(t, err)
-		t.Cleanup(func() { conn.Close() })
-		r.apis = append(r.apis, pb.NewCoordinationServiceClient(conn))
+		c := r.connect(s)
+		t.Cleanup(c.close)
+		r.connections = append(r.connections, c)
 	}
 	t.Cleanup(r.background.Wait)
 	return r
@@ -84,10 +80,7 @@ func (r *recorder) attempt(op *history.Operation) error {
 	if r.Redlock != "" {
 		return sendToRedlock(ctx, r.Servers[server], op, r.now())
 	}
-	if op.OnStream {
-		return r.sendOnStream(ctx, server, op, r.now())
-	}
-	return send(ctx, r.apis[server], op, r.now())
+	return r.sendOnPath(ctx, server, op)
 }
 
 // do retries op until it has an outcome, and records it.
@@ -100,29 +93,49 @@ func (r *recorder) do(op history.Operation) history.Operation {
 			if op.Granted() {
 				r.grants.Add(1)
 			}
-			r.mu.Lock()
-			r.operations = append(r.operations, op)
-			r.mu.Unlock()
+			if op.Retries == 0 && op.Wait == 0 {
+				r.latency.Store(int64(op.Return - op.Call))
+			}
+			r.record(op)
 			break
 		}
-		r.failures.Add(1)
 		if !slices.Contains(retryable, status.Code(err)) || op.Return-op.Call > lab.Timeout {
 			r.t.Errorf("%s: %v: %v", op.Key.Name, op, err)
 			break
 		}
-		time.Sleep(retryDelay)
+		if op.Retries == 0 && op.Ending != "" {
+			// The client's own interruption is no evidence of a fault. Its retry races the server's cleanup.
+			time.Sleep(op.Call % cleanupTime)
+		} else {
+			r.failures.Add(1)
+			time.Sleep(retryDelay)
+		}
+		if op.ByOperator() {
+			op.Outcome = history.Unknown
+			r.record(op)
+			break
+		}
 	}
 	return op
 }
 
+func (r *recorder) record(op history.Operation) {
+	r.cover(op)
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.operations = append(r.operations, op)
+}
+
 // use performs an action with a grant's token.
 func (r *recorder) use(grant history.Operation, action history.Action) history.Operation {
-	return r.do(history.Operation{Client: grant.Client, Key: grant.Key, Action: action, Token: grant.Token})
+	return r.do(grant.Then(action))
 }
 
 // keepAlive renews a grant on its stream, which stays open until closeStream.
 func (r *recorder) keepAlive(grant history.Operation) history.Operation {
-	return r.do(history.Operation{Client: grant.Client, Key: grant.Key, Action: history.Renew, Token: grant.Token, OnStream: true})
+	renewal := grant.Then(history.Renew)
+	renewal.Transport = keepAlive
+	return r.do(renewal)
 }
 
 // await waits until a counter has increased by n. The timeout applies to each step, so that n can be large.
@@ -138,8 +151,8 @@ func (r *recorder) await(counter *atomic.Int64, n int64, what string) {
 // check returns the locks or the claims that have violations.
 func (r *recorder) check(locks bool) []string {
 	operations := slices.DeleteFunc(slices.Clone(r.operations), func(op history.Operation) bool { return op.Key.Lock != locks })
-	onLedger := r.Ledger && !locks
-	rules := history.Rules{SpuriousHeld: onLedger || (locks && r.QuorumSize > 0), FencingOnly: r.FakeClocks && !onLedger}
+	onLedger, onQuorum := r.Ledger && !locks, r.QuorumSize > 0 && locks
+	rules := history.Rules{SpuriousHeld: onLedger || onQuorum, InexactForce: onQuorum, FencingOnly: r.FakeClocks && !onLedger}
 	violations, err := history.Check(operations, rules, r.Dir)
 	lab.Must(r.t, err)
 	return violations

@@ -23,17 +23,32 @@ const (
 	window         = 4
 	cyclesPerClaim = 8
 	cyclesPerLock  = 100
+	// Some requests return to this many claims behind the window, which a recent fault may have damaged.
+	revisited = 32
+
+	lockWait, claimWait = 100 * time.Millisecond, 20 * time.Millisecond
 )
+
+// habits describe a workload's clients.
+type habits struct {
+	wait    time.Duration // how long they queue for every second lock
+	idle    time.Duration // the longest pause between cycles
+	orderly bool          // omits endings, end_on_close and operators
+}
+
+// paced clients leave CPU time for the replicas, Sentinels and proxies.
+var paced = habits{wait: lockWait, idle: 20 * time.Millisecond}
 
 // workload runs random claim and lock cycles until it is finished. On a quorum it uses only locks.
 type workload struct {
 	*recorder
-	random   *rand.Rand // for the fault schedule
-	wait     time.Duration
-	cycles   atomic.Int64
-	running  context.Context
-	stop     func()
-	counters sync.Map // lock name → *counter
+	habits
+	random     *rand.Rand // for the fault schedule
+	cycles     atomic.Int64
+	running    context.Context
+	stop       func()
+	counters   sync.Map // lock name → *counter
+	lastGrants sync.Map // key → its latest delivered grant
 
 	holders  int
 	probed   history.Key
@@ -41,21 +56,22 @@ type workload struct {
 	mayLapse bool     // whether an outage or a clock step may end a lease
 }
 
-// startWorkload starts the clients. They queue for every second lock, for at most wait.
-func startWorkload(t *testing.T, config lab.Config, wait time.Duration) *workload {
+// startWorkload starts the clients.
+func startWorkload(t *testing.T, config lab.Config, h habits) *workload {
+	h.orderly = h.orderly || config.Redlock != ""
 	name := t.Name()
 	if config.QuorumSize > 0 {
 		name = path.Dir(name) // Claimlock and node-redlock run as sibling tests, with the same schedule.
 	}
 	random := rand.New(rand.NewPCG(*seed, uint64(crc32.ChecksumIEEE([]byte(name)))))
-	w := &workload{recorder: newRecorder(t, config), random: random, wait: wait}
+	w := &workload{recorder: newRecorder(t, config), random: random, habits: h}
 	w.running, w.stop = context.WithCancel(t.Context())
-	for client := range clients {
-		random := rand.New(rand.NewPCG(random.Uint64(), 0))
+	for id := range clients {
+		c := client{w, id, rand.New(rand.NewPCG(random.Uint64(), 0))}
 		w.background.Go(func() {
 			for w.running.Err() == nil {
-				w.cycle(client, random)
-				time.Sleep(time.Duration(random.IntN(20)) * time.Millisecond)
+				c.cycle()
+				time.Sleep(time.Duration(c.random.Float64() * float64(h.idle)))
 			}
 		})
 	}
@@ -78,67 +94,19 @@ func (w *workload) busyClaim() history.Key {
 }
 func (w *workload) busyLock() history.Key { return lockKey(w.cycles.Load()/cyclesPerLock + window/2) }
 
-func (w *workload) cycle(client int, random *rand.Rand) {
-	cycle, offset := w.cycles.Add(1), random.Int64N(window)
-	request := w.request(client, claimKey(cycle/cyclesPerClaim+offset), w.longestLease())
-	if random.IntN(2) == 0 || w.QuorumSize > 0 {
-		n := cycle/cyclesPerLock + offset
-		request.Key, request.Wait = lockKey(n), time.Duration(n%2)*w.wait
-	}
-	pause := time.Duration(random.IntN(5)) * time.Millisecond
-	if random.IntN(20) == 0 { // a holder that pauses beyond its lease
-		request.Lease, pause = shortLease, 2*shortLease
-	}
-	renewal, end := random.IntN(4), history.Release
-	if random.IntN(3) > 0 && !request.Key.Lock {
-		end = history.Complete
-	}
-
-	grant := w.do(request)
-	if !grant.Granted() {
-		return
-	}
-	if grant.Key.Lock {
-		c, _ := w.counters.LoadOrStore(grant.Key.Name, &counter{})
-		c.(*counter).increment(grant.Fence, func() { time.Sleep(pause) })
-	} else {
-		time.Sleep(pause)
-	}
-	switch renewal {
-	case 0:
-		grant = w.use(grant, history.Renew)
-	case 1:
-		grant = w.keepAlive(grant)
-		w.closeStream(grant.Token)
-	}
-	if grant.Outcome == history.OK {
-		w.use(grant, end)
-	}
-}
-
 // finish stops the clients and reads every key, which exposes losses that no client has seen yet.
 func (w *workload) finish() {
+	w.awaitCoverage()
 	w.stop()
 	w.background.Wait()
 	keys, seen := make(chan history.Key, len(w.operations)), map[history.Key]bool{}
-	kinds := map[string]bool{}
 	for _, op := range w.operations {
 		if !seen[op.Key] {
 			seen[op.Key] = true
 			keys <- op.Key
 		}
-		if op.Outcome == history.OK {
-			kinds[fmt.Sprint(op.Action, " lock=", op.Key.Lock, " stream=", op.OnStream)] = true
-		}
 	}
 	close(keys)
-	rpcs := 9
-	if w.QuorumSize > 0 {
-		rpcs = 4
-	}
-	if len(kinds) < rpcs {
-		w.t.Errorf("not all %d kinds of request succeeded: %v", rpcs, kinds)
-	}
 	for client := range clients {
 		w.background.Go(func() {
 			for key := range keys {

@@ -6,9 +6,10 @@ import (
 )
 
 func TestModel(t *testing.T) {
-	const claim, lock, legal, illegal = false, true, true, false
+	const legal, illegal = true, false
+	claim, marked, lock, semaphore := Key{}, Key{MarkUncertain: true}, Key{Lock: true}, Key{Lock: true, MaxHolders: 2}
 	type ops = []Operation
-	// Operation i runs at second i.
+	// Operation i starts at second i, and takes a millisecond unless it is slow.
 	grant := func(token string, fence int64, expiry time.Duration) Operation {
 		return Operation{Action: Acquire, Token: token, Outcome: OK, Fence: fence, Expiry: expiry}
 	}
@@ -20,11 +21,16 @@ func TestModel(t *testing.T) {
 	}
 	a, shortA, b := grant("a", 1, time.Hour), grant("a", 1, time.Second), grant("b", 2, time.Hour)
 	retriedC := Operation{Action: Acquire, Token: "c", Outcome: Held, Other: "a", Retries: 1}
+	shared := func(op Operation) Operation { op.Shared = true; return op }
+	slow := func(op Operation) Operation { op.Return = time.Minute; return op }
+	retried := func(op Operation) Operation { op.Retries = 1; return op }
+	third, shortB, done := grant("c", 3, time.Hour), grant("b", 2, time.Second), byA(Complete, OK)
 	for _, c := range []struct {
-		name        string
-		lock, legal bool
-		rules       Rules
-		operations  ops
+		name       string
+		key        Key
+		legal      bool
+		rules      Rules
+		operations ops
 	}{
 		{"grant after release", lock, legal, Rules{}, ops{a, refusal(Held, "a"), byA(Release, OK), b}},
 		{"grant after expiry", lock, legal, Rules{}, ops{shortA, b, byA(Release, Lost)}},
@@ -46,11 +52,59 @@ func TestModel(t *testing.T) {
 		{"stale cache", claim, legal, Rules{SpuriousHeld: true}, ops{a, byA(Complete, OK), refusal(Held, "a")}},
 		{"clock step shortens a lease", lock, legal, Rules{FencingOnly: true}, ops{a, b}},
 		{"clock step lowers a fence", lock, illegal, Rules{FencingOnly: true}, ops{b, a}},
+
+		{"delivered lock undone", lock, illegal, Rules{}, ops{retried(a), b}},
+		{"delivered claim undone", claim, illegal, Rules{}, ops{retried(a), retriedC, byA(Complete, Lost)}},
+		{"client's outcome unknown", lock, illegal, Rules{}, ops{a, byA(Release, Unknown), b}},
+		{"grant after close", lock, legal, Rules{}, ops{a, byA(Renew, OK), byA(Close, ""), b}},
+		{"grant before close", lock, illegal, Rules{}, ops{a, b, byA(Close, "")}},
+		{"close ends a later grant", lock, illegal, Rules{}, ops{shortA, b, byA(Close, ""), third}},
+		{"close frees a marked claim", marked, illegal, Rules{}, ops{a, byA(Close, ""), b}},
+
+		{"readers", lock, legal, Rules{}, ops{shared(a), shared(b), shared(third), refusal(Held, "a b c")}},
+		{"writer joins a reader", lock, illegal, Rules{}, ops{shared(a), b}},
+		{"reader joins a writer", lock, illegal, Rules{}, ops{a, shared(b)}},
+		{"reader refused", lock, illegal, Rules{}, ops{shared(a), shared(refusal(Held, "a"))}},
+		{"reader not listed", lock, illegal, Rules{}, ops{shared(a), shared(b), refusal(Held, "a")}},
+		{"release ends another reader", lock, illegal, Rules{}, ops{shared(a), shared(b), byA(Release, OK), third}},
+		{"semaphore exceeded", semaphore, illegal, Rules{}, ops{shared(a), shared(b), shared(third)}},
+		{"either permit expires", semaphore, legal, Rules{}, ops{shared(shortA), shared(shortB), shared(third), byA(Renew, OK)}},
+
+		{"forced release", lock, legal, Rules{}, ops{a, byA(Force, OK), b, byA(Renew, Lost), byA(Force, Refused)}},
+		{"released holder counted", lock, illegal, Rules{}, ops{a, byA(Release, OK), byA(Force, OK)}},
+		{"the same on a quorum", lock, legal, Rules{InexactForce: true}, ops{a, byA(Release, OK), byA(Force, OK)}},
+		{"forced holder renews", lock, illegal, Rules{InexactForce: true}, ops{a, byA(Force, OK), byA(Renew, OK)}},
+		{"forced release refused", lock, illegal, Rules{}, ops{a, byA(Force, Refused)}},
+		{"failed force applies late", lock, legal, Rules{}, ops{a, byA(Force, Unknown), byA(Renew, OK), b}},
+		{"failed force ends a later grant", lock, illegal, Rules{}, ops{a, byA(Force, Unknown), b, third}},
+
+		{"uncertain, then completed", marked, legal, Rules{}, ops{shortA, refusal(Uncertain, "a"), done}},
+		{"uncertain during a lease", marked, illegal, Rules{}, ops{a, refusal(Uncertain, "a")}},
+		{"uncertain without the policy", claim, illegal, Rules{}, ops{shortA, refusal(Uncertain, "a")}},
+		{"uncertain after completion", marked, illegal, Rules{}, ops{retried(shortA), done, refusal(Uncertain, "a")}},
+		{"undelivered grant uncertain", marked, legal, Rules{}, ops{a, retriedC, byA(Release, OK), refusal(Uncertain, "c")}},
+		{"uncertain claim granted", marked, illegal, Rules{}, ops{a, byA(GiveUp, OK), b}},
+		{"takeover after giving up", claim, legal, Rules{}, ops{a, byA(GiveUp, OK), b}},
+
+		{"resolved", marked, legal, Rules{}, ops{shortA, byA(Resolve, OK), byA(Complete, Lost), refusal(Replay, "resolved-a")}},
+		{"resolved during a lease", claim, illegal, Rules{}, ops{a, byA(Resolve, OK)}},
+		{"resolved with an old fence", claim, illegal, Rules{}, ops{shortA, shortB, byA(Forget, OK)}},
+		{"resolution refused", claim, illegal, Rules{}, ops{a, done, byA(Forget, Refused)}},
+		{"forgotten", marked, legal, Rules{}, ops{a, done, byA(Forget, OK), byA(Forget, Refused), b}},
+		{"forgotten claim returns", claim, illegal, Rules{}, ops{a, done, byA(Forget, OK), refusal(Replay, "a")}},
+		{"forgotten before a retry", claim, legal, Rules{}, ops{a, slow(byA(Complete, Lost)), refusal(Replay, "a"), byA(Forget, OK)}},
+		{"lost before it is forgotten", claim, illegal, Rules{}, ops{a, byA(Complete, Lost), byA(Forget, OK)}},
+		{"failed forget applies late", claim, legal, Rules{}, ops{a, byA(Forget, Unknown), done, refusal(Replay, "a"), b}},
+		{"failed forget ends a lease", claim, illegal, Rules{}, ops{a, byA(Forget, Unknown), b}},
+		{"erased", claim, legal, Rules{}, ops{a, byA(Erase, Refused), done, byA(Erase, OK), refusal(Replay, "")}},
+		{"erased response returns", claim, illegal, Rules{}, ops{a, done, byA(Erase, Unknown), refusal(Replay, ""), refusal(Replay, "a")}},
+		{"erased claim granted", claim, illegal, Rules{}, ops{a, done, byA(Erase, OK), b}},
+		{"response missing", claim, illegal, Rules{}, ops{a, done, refusal(Replay, "")}},
 	} {
 		for i := range c.operations {
 			op := &c.operations[i]
-			op.Key, op.Call = Key{c.lock, "key"}, time.Duration(i)*time.Second
-			op.Return = op.Call + time.Millisecond
+			op.Key, op.Call = c.key, time.Duration(i)*time.Second
+			op.Key.Name, op.Return = "key", max(op.Return, op.Call+time.Millisecond)
 		}
 		violations, err := Check(c.operations, c.rules, t.TempDir())
 		if err != nil || (len(violations) == 0) != c.legal {

@@ -10,6 +10,9 @@ import (
 type Key struct {
 	Lock bool
 	Name string
+	// All requests for a key agree on these.
+	MarkUncertain bool
+	MaxHolders    int // of a lock in shared mode; 0 means no limit
 }
 
 type Action string
@@ -19,15 +22,30 @@ const (
 	Renew    Action = "renew"
 	Release  Action = "release"  // Abandon or ReleaseLock
 	Complete Action = "complete" // stores the token as the response
+	GiveUp   Action = "give up"  // Abandon with effect UNKNOWN
+	// Close is not a request. From its Call on, a stream that renewed the grant with end_on_close may have ended.
+	Close Action = "close"
+
+	// An operator's action has the Token and Fence of the grant that it applies to.
+	Resolve Action = "resolve" // completes a claim with OperatorResponse
+	Forget  Action = "forget"
+	Erase   Action = "erase"
+	Force   Action = "force" // ForceReleaseLock
 )
 
 type Outcome string
 
 const (
-	OK     Outcome = "ok"
-	Held   Outcome = "held" // or in_flight
-	Replay Outcome = "replay"
-	Lost   Outcome = "lost"
+	OK        Outcome = "ok"
+	Held      Outcome = "held" // or in_flight
+	Replay    Outcome = "replay"
+	Lost      Outcome = "lost"
+	Uncertain Outcome = "uncertain"
+	// Refused means that an operator's action changed nothing.
+	Refused Outcome = "refused"
+	// Unknown means that an operator's action failed. It is not idempotent, so it is not retried, and it may take
+	// effect at any later time. No other request has this outcome.
+	Unknown Outcome = "unknown"
 )
 
 // Operation is a request together with its retries, which continue until one has an outcome. Times are monotonic
@@ -38,7 +56,10 @@ type Operation struct {
 	Action      Action
 	Token       string // also sent as the holder's name
 	Lease, Wait time.Duration
-	OnStream    bool // renews with KeepAlive
+	Shared      bool
+	EndOnClose  bool
+	// The model ignores how a request was sent, and how the client ended its first attempt.
+	Transport, Ending string
 
 	Call, Return time.Duration // the start of the first attempt and the end of the last
 	Retries      int
@@ -46,12 +67,24 @@ type Operation struct {
 	Fence        int64
 	Waited       time.Duration
 	Expiry       time.Duration // the start of the last attempt + waited + lease_left
-	Other        string        // the holder if Held, the response if Replay, the reason if Lost
+	Other        string        // the holders if Held or Uncertain, the response if Replay, the reason if Lost
 }
 
 func (o Operation) String() string {
-	return fmt.Sprintf("%.4f–%.4f %s %s: %s %s (fence %d, expiry %.4f, wait %s, retries %d)", o.Call.Seconds(),
-		o.Return.Seconds(), o.Action, o.Token, o.Outcome, o.Other, o.Fence, o.Expiry.Seconds(), o.Wait, o.Retries)
+	return fmt.Sprintf("%.4f–%.4f %s %s: %s %s (fence %d, expiry %.4f, wait %s, shared %t, retries %d) %s %s", o.Call.Seconds(),
+		o.Return.Seconds(), o.Action, o.Token, o.Outcome, o.Other, o.Fence, o.Expiry.Seconds(), o.Wait, o.Shared, o.Retries,
+		o.Transport, o.Ending)
 }
+
+// Then returns a request with the same client, key and token.
+func (o Operation) Then(action Action) Operation {
+	return Operation{Client: o.Client, Key: o.Key, Action: action, Token: o.Token}
+}
+
+func (o Operation) ByOperator() bool {
+	return o.Action == Resolve || o.Action == Forget || o.Action == Erase || o.Action == Force
+}
+
+func (o Operation) OperatorResponse() string { return "resolved-" + o.Token }
 
 func (o Operation) Granted() bool { return o.Action == Acquire && o.Outcome == OK }

@@ -8,7 +8,7 @@ import (
 func TestOverlaps(t *testing.T) {
 	op := func(action Action, token string, at, expiry time.Duration) Operation {
 		return Operation{
-			Key: Key{true, "key"}, Action: action, Token: token, Outcome: OK,
+			Key: Key{Lock: true}, Action: action, Token: token, Outcome: OK,
 			Call: at * time.Second, Return: at * time.Second, Expiry: expiry * time.Second,
 		}
 	}
@@ -22,6 +22,8 @@ func TestOverlaps(t *testing.T) {
 	}{
 		{"grant after release", 0, []Operation{a, op(Release, "a", 1, 0), op(Acquire, "b", 2, 9)}},
 		{"grant after a refused renewal", 0, []Operation{a, refused, op(Acquire, "b", 2, 9), op(Release, "a", 4, 0)}},
+		{"grant after a forced release", 0, []Operation{a, op(Force, "a", 1, 0), op(Acquire, "b", 2, 9)}},
+		{"grant after end_on_close", 0, []Operation{a, op(Close, "a", 1, 0), op(Acquire, "b", 2, 9)}},
 		{"grant after expiry", 0, []Operation{a, op(Acquire, "b", 3, 9)}},
 		{"grant delivered after its expiry", 0, []Operation{a, op(Acquire, "b", 2, 1)}},
 		{"grant before release", 1, []Operation{a, op(Acquire, "b", 1, 9), op(Release, "a", 2, 0)}},

@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"syscall"
 	"time"
 )
 
@@ -40,7 +41,9 @@ type Config struct {
 	Replicas   int    // per shard
 	Acks       int
 	Ledger     bool
-	Direct     bool // omits the proxies, and with them the network faults
+	Standby    Standby  // of the ledger
+	Flags      []string // for `claimlock serve`
+	Direct     bool     // omits the proxies, and with them the network faults
 	FakeClocks bool
 	// Aliases lists proxies in a Sentinel or Cluster URL. Like DNS names, they can later lead elsewhere.
 	Aliases    bool
@@ -56,16 +59,16 @@ type Config struct {
 type Deployment struct {
 	Config
 	Topology
-	Dir     string // contains the logs, and is kept after a failure
-	Shards  []*Shard
-	Members []*Node // of the lock quorum
-	Servers []*Server
+	Dir      string // contains the logs, and is kept after a failure
+	Shards   []*Shard
+	Members  []*Node // of the lock quorum
+	Servers  []*Server
+	Postgres *Postgres
 
-	t           T
-	nodes       []*Node  // including Sentinels
-	seeds       []*Node  // listed in a Sentinel or Cluster URL
-	aliases     []*Proxy // one per seed
-	ledgerFlags []string
+	t       T
+	nodes   []*Node  // including Sentinels
+	seeds   []*Node  // listed in a Sentinel or Cluster URL
+	aliases []*Proxy // one per seed
 }
 
 // Binary returns the path of the Claimlock binary under test.
@@ -114,7 +117,7 @@ func StartStores(t T, config Config) *Deployment {
 		d.RestoreAliases()
 	}
 	if config.Ledger {
-		d.ledgerFlags = []string{"--ledger-url", d.startPostgres()}
+		d.Postgres = d.startPostgres()
 	}
 	d.Heal()
 	return d
@@ -146,6 +149,9 @@ func (d *Deployment) Heal() {
 		s.Resume()
 	}
 	d.repair()
+	if d.Ledger {
+		d.Postgres.repair()
+	}
 	for _, s := range d.Shards {
 		Await(d.t, "the replicas to synchronize", s.synchronized)
 	}
@@ -169,17 +175,23 @@ func (d *Deployment) AddServer(binary string, acks int) *Server {
 	if d.Redlock != "" {
 		args = []string{"node", d.Redlock, "--http-addr", s.HTTP}
 	}
+	if d.Ledger {
+		args = append(args, "--ledger-url", d.Postgres.url)
+	}
 	if acks > 0 {
 		args = append(args, "--redis-replica-acks", fmt.Sprint(acks))
 	}
-	s.process = d.newProcess(serverName(len(d.Servers)), slices.Concat(args, d.serverFlags(), d.ledgerFlags)...)
+	s.process = d.newProcess(serverName(len(d.Servers)), slices.Concat(args, d.serverFlags(), d.Flags)...)
 	d.Servers = append(d.Servers, s)
 	s.Start()
 	return s
 }
 
-func (s *Server) Start() {
-	s.start()
+// Drain shuts the server down gracefully.
+func (s *Server) Drain() { s.stop(syscall.SIGTERM) }
+
+func (s *Server) Start(flags ...string) {
+	s.start(flags...)
 	s.awaitReady()
 }
 

@@ -11,6 +11,7 @@ import (
 	"strings"
 	"sync"
 	"syscall"
+	"time"
 )
 
 const host = "127.0.0.1"
@@ -83,6 +84,15 @@ func (p *process) Running() bool { return p.cmd != nil && !p.frozen }
 func (p *process) signal(signal syscall.Signal) {
 	Must(p.t, p.cmd.Process.Signal(signal))
 	p.frozen = signal == syscall.SIGSTOP
+}
+
+// stop waits for a graceful shutdown, which must succeed.
+func (p *process) stop(signal syscall.Signal) {
+	p.signal(signal)
+	cmd := p.cmd
+	p.cmd = nil
+	defer time.AfterFunc(Timeout, func() { cmd.Process.Signal(p.killSignal) }).Stop()
+	Must(p.t, cmd.Wait())
 }
 
 func (p *process) Kill() {
