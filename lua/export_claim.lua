@@ -2,6 +2,7 @@
 -- once.
 --   KEYS[1] record, KEYS[2] response
 --   ARGV[4] copies of rows with a lower version may be of what the ledger lost
+--   or ARGV[4] a version and ARGV[5] a ledger's ID: selects only that ledger's cache entry, if its version is higher
 -- Returns after {now,
 --   'record',
 --     {state, token, fence, last_fence, attempt, policy, lease, retention, fingerprint, operation, holder, taken_over,
@@ -14,7 +15,12 @@
 --   'late'}
 
 local r, state = load()
-if not r or (r[VERSION] > 0 and r[VERSION] >= tonumber(ARGV[4])) then return {now, 'nothing'} end
+local version, ledger = tonumber(ARGV[4]), tonumber(ARGV[5])
+local function is_selected()
+  if ledger then return r[LEDGER] == ledger and r[VERSION] > version end
+  return r[VERSION] == 0 or r[VERSION] < version
+end
+if not r or not is_selected() then return {now, 'nothing'} end
 
 local kind, response = 0, ''
 if r[RESPONSE_KIND] ~= NO_RESPONSE then

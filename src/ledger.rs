@@ -13,6 +13,7 @@ mod fast_path;
 mod gate;
 mod group_commit;
 mod health;
+mod identity;
 mod key_mutex;
 mod metadata;
 mod migrate;
@@ -25,6 +26,7 @@ mod statement;
 mod sweep;
 mod tls;
 mod uncertain;
+mod versions;
 
 use crate::domain::clock::Clock;
 use crate::domain::duration::Millis;
@@ -38,6 +40,8 @@ use connector::Connector;
 pub(crate) use gate::Gate;
 use group_commit::Queue;
 pub use health::HEALTH_CHECK_INTERVAL;
+pub(crate) use identity::Identity;
+use identity::Pin;
 use key_mutex::KeyMutex;
 pub use migrate::{MigrateError, Migrated, Schema};
 pub(crate) use migration::LATEST as LATEST_SCHEMA;
@@ -80,7 +84,7 @@ impl fmt::Debug for LedgerSettings {
 
 /// A handle to the claims that all instances share in PostgreSQL. Cheap to clone.
 #[derive(Clone)]
-pub struct Ledger(Arc<Inner>);
+pub struct Ledger(Arc<Inner>, Pin);
 
 struct Inner {
     connector: Arc<Connector>,
@@ -95,8 +99,7 @@ struct Inner {
     epoch: AtomicI64,
     /// Result of the last health check; `true` before the first.
     up: AtomicBool,
-    /// See [`Ledger::id`]. 0 before the first health check.
-    id: AtomicI64,
+    identity: watch::Sender<Option<Identity>>,
     /// Whether a connection was read-only since the last health check began.
     saw_read_only: AtomicBool,
     gate: watch::Sender<Gate>,
@@ -151,7 +154,7 @@ impl Ledger {
                 settings.timeout,
             )
         };
-        Ok(Self(Arc::new(Inner {
+        let inner = Inner {
             pool: pool(settings.connections),
             queue: Queue::default(),
             background_pool: pool(BACKGROUND_CONNECTIONS),
@@ -159,7 +162,7 @@ impl Ledger {
             clock,
             epoch: AtomicI64::new(0),
             up: AtomicBool::new(true),
-            id: AtomicI64::new(0),
+            identity: watch::Sender::new(None),
             saw_read_only: AtomicBool::new(false),
             gate: watch::Sender::new(Gate::Open),
             selected_by: OnceLock::new(),
@@ -170,7 +173,8 @@ impl Ledger {
             statement_metrics: metrics.statements(StatementKind::ALL.map(StatementKind::name)),
             metrics,
             settings,
-        })))
+        };
+        Ok(Self(Arc::new(inner), Pin(None)))
     }
 
     /// A handle for checking and migrating the schema.
@@ -194,10 +198,12 @@ impl Ledger {
         self.0.epoch.load(Ordering::Relaxed)
     }
 
-    /// Distinguishes this ledger's cache entries from those of other ledgers. `None` until a health
-    /// check has read it.
-    pub(crate) fn id(&self) -> Option<i64> {
-        Some(self.0.id.load(Ordering::Relaxed)).filter(|id| *id != 0)
+    pub(crate) fn token_retention(&self) -> Millis {
+        self.0.settings.memory
+    }
+
+    pub(crate) fn count_data_loss(&self) {
+        self.0.metrics.replication().ledger_data_lost();
     }
 
     /// The highest fencing token a valid receipt can contain. Waits for the first connection,

@@ -159,6 +159,21 @@ groups:
           summary: "The PostgreSQL ledger is unavailable to {{ $labels.instance }}"
           runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockledgerdown
 
+      - alert: ClaimlockLedgerDataLost
+        expr: |
+          max by (job) (
+            increase(claimlock_ledger_data_losses_total{job="claimlock"}[10m]) > 0
+              or (
+                claimlock_ledger_data_losses_total{job="claimlock"} > 0
+                  unless last_over_time(claimlock_ledger_data_losses_total{job="claimlock"}[1h] offset 10m)
+              )
+          )
+        labels:
+          severity: critical
+        annotations:
+          summary: "The ledger lost commits; claims that Redis lacks may be granted twice"
+          runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockledgerdatalost
+
       - alert: ClaimlockCallsFail
         expr: |
           sum by (job) (rate(grpc_server_handled_total{job="claimlock", grpc_type="unary", grpc_service=~"claimlock[.].*", grpc_code=~"Unavailable|DeadlineExceeded|Internal|Unknown|DataLoss"}[5m]))

@@ -644,6 +644,36 @@ tests:
         alertname: ClaimlockDataLost
         exp_alerts: []
 
+  - name: a first loss of ledger commits, and later one that an instance reports at startup
+    interval: 1m
+    input_series:
+      - series: 'claimlock_ledger_data_losses_total{job="claimlock", instance="a:7421"}'
+        values: '0x19 1x60'
+      - series: 'claimlock_ledger_data_losses_total{job="claimlock", instance="b:7421"}'
+        values: '_x40 1x40'
+    alert_rule_test:
+      - eval_time: 19m
+        alertname: ClaimlockLedgerDataLost
+        exp_alerts: []
+      - eval_time: 20m
+        alertname: ClaimlockLedgerDataLost
+        exp_alerts: &commits_lost
+          - exp_labels:
+              job: claimlock
+              severity: critical
+            exp_annotations:
+              summary: "The ledger lost commits; claims that Redis lacks may be granted twice"
+              runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockledgerdatalost
+      - eval_time: 39m
+        alertname: ClaimlockLedgerDataLost
+        exp_alerts: []
+      - eval_time: 40m
+        alertname: ClaimlockLedgerDataLost
+        exp_alerts: *commits_lost
+      - eval_time: 55m
+        alertname: ClaimlockLedgerDataLost
+        exp_alerts: []
+
   - name: a burst of unreplicated writes
     interval: 15s
     input_series:

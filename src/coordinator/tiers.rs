@@ -9,6 +9,7 @@
 mod guard;
 mod import;
 mod leases;
+mod recovery;
 
 use crate::admission::Admission;
 use crate::domain::claim::{
@@ -26,8 +27,9 @@ use crate::faults;
 use crate::ledger::{self, Ledger};
 use crate::log_throttle::LogThrottle;
 use crate::store::{CacheLookup, CacheSubscribers, Store, StreamRequest};
+use recovery::{LastWrite, Recovery};
 use std::ops::Deref;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
@@ -51,8 +53,9 @@ pub(super) struct Inner {
     ledger_rollbacks: Admission,
     /// Whether the ledger has imported all claims from Redis that predate it or that it lost.
     is_imported: watch::Sender<bool>,
-    /// Cache entries below this version may hold rows that the ledger lost.
-    lost_before: tokio::sync::Mutex<Option<i64>>,
+    /// `None` until the ledger has been identified.
+    recovery: watch::Sender<Option<Arc<Recovery>>>,
+    last_write: Mutex<Option<LastWrite>>,
     foreign_entry_log: LogThrottle,
 }
 
@@ -77,7 +80,8 @@ impl Tiers {
                 timeout,
             ),
             is_imported: watch::Sender::new(false),
-            lost_before: tokio::sync::Mutex::default(),
+            recovery: watch::Sender::new(None),
+            last_write: Mutex::default(),
             foreign_entry_log: LogThrottle::new(1, FOREIGN_ENTRY_LOG_INTERVAL),
         }))
     }
@@ -105,8 +109,11 @@ impl Tiers {
             return Ok(outcome);
         }
         faults::point("claim.before-ledger").await;
-        let run = || self.ledger.claim(claim, nonce, limit);
-        let result = self.ledger_claims.run(limit, run).await;
+        let call = |ledger: Ledger| async move {
+            let run = || ledger.claim(claim, nonce, limit);
+            self.ledger_claims.run(limit, run).await
+        };
+        let result = self.on_ledger(&claim.id, limit, call).await;
         // This is a waiter's last attempt. An earlier one may have committed although it failed.
         let has_waited = claim.wait.millis().get() > 0 && !subscribe;
         let (outcome, record) = match result {
@@ -146,10 +153,7 @@ impl Tiers {
                 let ledger_is_newer = self.ledger_is_newer(&claim.id, version, limit).await;
                 Ok((!ledger_is_newer).then_some(outcome))
             }
-            Ok(CacheLookup::Ask) => {
-                self.ensure_imported(&claim.id, limit).await?;
-                Ok(None)
-            }
+            Ok(CacheLookup::Ask) => Ok(None),
             Ok(CacheLookup::Unledgered) => {
                 self.adopt(&claim.id, limit).await?;
                 Ok(None)
@@ -193,13 +197,12 @@ impl Tiers {
         asked: Option<StreamRequest>,
         limit: Instant,
     ) -> Result<RenewOutcome, Failure> {
-        self.ensure_imported(&renewal.id, limit).await?;
         faults::point("renew.before-ledger").await;
-        let keeper = asked.map(|asked| self.store.keeper(asked));
-        let (outcome, record) = self
-            .ledger
-            .renew_claim(renewal, keeper.as_ref(), limit)
-            .await?;
+        let keeper = &asked.map(|asked| self.store.keeper(asked));
+        let call = |ledger: Ledger| async move {
+            ledger.renew_claim(renewal, keeper.as_ref(), limit).await
+        };
+        let (outcome, record) = self.on_ledger(&renewal.id, limit, call).await?;
         let subscribers = CacheSubscribers {
             waits_here: false,
             // After a rejected renewal, the record is that of another holder.
@@ -217,9 +220,9 @@ impl Tiers {
         completion: &Complete,
         limit: Instant,
     ) -> Result<CompleteOutcome, Failure> {
-        self.ensure_imported(&completion.id, limit).await?;
         faults::point("complete.before-ledger").await;
-        let (outcome, record) = self.ledger.complete(completion, limit).await?;
+        let call = |ledger: Ledger| async move { ledger.complete(completion, limit).await };
+        let (outcome, record) = self.on_ledger(&completion.id, limit, call).await?;
         faults::point("complete.before-mirror").await;
         self.mirror(&completion.id, &record, CacheSubscribers::default())
             .await;
@@ -237,9 +240,9 @@ impl Tiers {
         abandonment: &Abandon,
         limit: Instant,
     ) -> Result<AbandonOutcome, Failure> {
-        self.ensure_imported(&abandonment.id, limit).await?;
         faults::point("abandon.before-ledger").await;
-        let (outcome, record) = self.ledger.abandon(abandonment, limit).await?;
+        let call = |ledger: Ledger| async move { ledger.abandon(abandonment, limit).await };
+        let (outcome, record) = self.on_ledger(&abandonment.id, limit, call).await?;
         faults::point("abandon.before-mirror").await;
         self.mirror(&abandonment.id, &record, CacheSubscribers::default())
             .await;
@@ -256,8 +259,11 @@ impl Tiers {
         limit: Instant,
     ) -> Result<(), Failure> {
         faults::point("undo.before-ledger").await;
-        let run = || self.ledger.undo_claim(id, token, nonce, limit);
-        let record = self.ledger_rollbacks.run(limit, run).await?;
+        let call = |ledger: Ledger| async move {
+            let run = || ledger.undo_claim(id, token, nonce, limit);
+            self.ledger_rollbacks.run(limit, run).await
+        };
+        let record = self.on_ledger(id, limit, call).await?;
         faults::point("undo.before-mirror").await;
         self.mirror(id, &record, CacheSubscribers::default()).await;
         faults::point("undo.after-mirror").await;
@@ -287,8 +293,8 @@ impl Tiers {
         id: &ClaimId,
         limit: Instant,
     ) -> Result<Option<ClaimInfo>, Failure> {
-        self.ensure_imported(id, limit).await?;
-        self.ledger.get_claim(id, limit).await
+        let call = |ledger: Ledger| async move { ledger.get_claim(id, limit).await };
+        self.on_ledger(id, limit, call).await
     }
 
     pub(super) async fn list_claims(
@@ -305,8 +311,9 @@ impl Tiers {
         with_checkpoint: bool,
         limit: Instant,
     ) -> Result<Option<Inspected>, Failure> {
-        self.ensure_imported(id, limit).await?;
-        self.ledger.inspect_claim(id, with_checkpoint, limit).await
+        let call =
+            |ledger: Ledger| async move { ledger.inspect_claim(id, with_checkpoint, limit).await };
+        self.on_ledger(id, limit, call).await
     }
 
     pub(super) async fn read_index(
@@ -334,8 +341,8 @@ impl Tiers {
         request: &Change,
         limit: Instant,
     ) -> Result<(Resolved, Option<Record>), Failure> {
-        self.ensure_imported(&request.id, limit).await?;
-        let (resolved, record) = self.ledger.change_claim(request, limit).await?;
+        let call = |ledger: Ledger| async move { ledger.change_claim(request, limit).await };
+        let (resolved, record) = self.on_ledger(&request.id, limit, call).await?;
         let is_mirrored = self
             .mirror(&request.id, &record, CacheSubscribers::default())
             .await;
@@ -389,6 +396,7 @@ impl Tiers {
         if record.version == 0 {
             return false;
         }
+        self.observe_write(id, record);
         if self.store.seems_up() {
             let limit = Instant::now() + self.store.short_timeout();
             match self.try_mirror(id, record, subscribers, limit).await {
@@ -399,35 +407,6 @@ impl Tiers {
             }
         }
         false
-    }
-
-    /// Imports one claim from Redis, unless the full import has finished.
-    async fn ensure_imported(&self, id: &ClaimId, limit: Instant) -> Result<(), Failure> {
-        if self.is_imported() {
-            return Ok(());
-        }
-        self.adopt(id, limit).await
-    }
-
-    async fn adopt(&self, id: &ClaimId, limit: Instant) -> Result<(), Failure> {
-        // First, because a confirmation changes `lost_before`.
-        self.ledger.pass_gate(limit).await?;
-        let lost_before = match &mut *self.lost_before.lock().await {
-            Some(version) => *version,
-            unknown => *unknown.insert(self.ledger.lost_before(limit).await?),
-        };
-        // Check twice: an instance without a ledger may have completed the claim meanwhile.
-        for _ in 0..2 {
-            let Some(known) = self.store.export_claim(id, lost_before, limit).await? else {
-                break;
-            };
-            let record = self.ledger.adopt(id, &known, limit).await?;
-            self.mirror(id, &record, CacheSubscribers::default()).await;
-            if known.version > 0 {
-                break;
-            }
-        }
-        Ok(())
     }
 
     fn is_imported(&self) -> bool {

@@ -61,6 +61,8 @@ pub(crate) enum CauseKind {
     Overloaded,
     /// The ledger has replaced another, and no operator has confirmed that.
     Unconfirmed,
+    /// The ledger may have lost commits since the request was prepared.
+    LedgerChanged,
     Other,
 }
 
@@ -165,6 +167,10 @@ impl Failure {
 
     pub(crate) fn is_overload(&self) -> bool {
         matches!(self, Self::StoreUnavailable { cause, .. } if cause.kind == CauseKind::Overloaded)
+    }
+
+    pub(crate) fn is_ledger_changed(&self) -> bool {
+        matches!(self, Self::StoreUnavailable { cause, .. } if cause.kind == CauseKind::LedgerChanged)
     }
 
     /// Marks an outage after which a grant may outlast all retries, and must be rolled back.

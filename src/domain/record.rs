@@ -3,7 +3,11 @@
 //!
 //! The tiers have different clocks, so times are relative (remaining or elapsed), in microseconds.
 
+use super::duration::Millis;
 use std::time::{Duration, Instant};
+
+/// The class of the spent token that marks a key as forgotten by an operator.
+const FORGOTTEN: i64 = 2;
 
 /// The full state of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -76,6 +80,50 @@ impl Record {
         let micros = u64::try_from(self.lease_left).ok()?;
         let left = Duration::from_micros(micros).checked_sub(self.as_of.elapsed())?;
         (self.state == RecordState::InFlight && !left.is_zero()).then_some(left)
+    }
+
+    /// Until when a missing ledger row means a loss. This can be long before the record expires,
+    /// because an application may have completed the claim in SQL, which does not update the cache.
+    /// The last tenth of the token retention is left out to allow for clock skew.
+    pub(crate) fn retained_until(&self, token_retention: Millis) -> Instant {
+        let micros = |millis: i64| millis.saturating_mul(1000);
+        let token_retention = micros(i64::try_from(token_retention.get()).unwrap_or(i64::MAX));
+        let left = if self.state == RecordState::None {
+            self.spent.iter().map(|spent| spent.left).max().unwrap_or(0)
+        } else {
+            let age = self.ended_ago.unwrap_or(self.renewed_ago);
+            micros(self.retention_ms)
+                .max(token_retention)
+                .saturating_sub(age)
+        };
+        let left = u64::try_from(left - token_retention / 10).unwrap_or(0);
+        self.as_of + Duration::from_micros(left)
+    }
+
+    /// Whether this ledger row must be kept even if `cached` has a higher version. Versions do not
+    /// order a lost commit and a later write that did not check the cache.
+    pub(crate) fn supersedes(&self, cached: &Self) -> bool {
+        let is_completed = |it: &Self| it.state == RecordState::Completed && it.expires_left > 0;
+        let was_forgotten = |it: &Self| it.spent.iter().any(|spent| spent.class == FORGOTTEN);
+        let is_same_grant = self.fencing_token == cached.fencing_token;
+        let has_later_grant = self.last_fencing_token > cached.last_fencing_token;
+        if was_forgotten(self)
+            && self.state == RecordState::None
+            && cached.state != RecordState::None
+        {
+            return self.last_fencing_token >= cached.last_fencing_token;
+        }
+        match (is_completed(self), is_completed(cached)) {
+            // Only an operator undoes a completion.
+            (true, false) => has_later_grant || is_same_grant || !was_forgotten(cached),
+            (false, true) => has_later_grant && was_forgotten(self),
+            // Neither restore an erased response, nor drop one that did not fit in the cache.
+            (true, true) if is_same_grant && self.digest == cached.digest => {
+                let response = cached.response.as_ref();
+                response.is_some_and(|cached| self.response.is_none() || cached.envelope.is_none())
+            }
+            _ => has_later_grant,
+        }
     }
 }
 

@@ -24,7 +24,8 @@ const RESOLVE: Statement = Statement {
     kind: StatementKind::Resolve,
     text: select!(
         "*",
-        "claimlock.resolve($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17)"
+        "claimlock.resolve($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17)",
+        "$18"
     ),
     // A retry would find the claim resolved and report that nothing changed.
     idempotent: false,
@@ -33,7 +34,8 @@ const RESOLVE: Statement = Statement {
 const RESOLVE_INSPECTED: Statement = Statement {
     text: select!(
         "*",
-        "claimlock.resolve_inspected($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17)"
+        "claimlock.resolve_inspected($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17)",
+        "$18"
     ),
     ..RESOLVE
 };
@@ -42,7 +44,8 @@ const ADOPT: Statement = Statement {
     text: select!(
         "*",
         "claimlock.adopt($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, $18, $19, \
-           $20, $21, $22, $23, $24, $25, $26, $27, $28, $29, $30, $31, $32, $33, $34, $35, $36, $37, $38, $39, $40, $41, $42)"
+           $20, $21, $22, $23, $24, $25, $26, $27, $28, $29, $30, $31, $32, $33, $34, $35, $36, $37, $38, $39, $40, $41, $42)",
+        "$43"
     ),
     idempotent: true,
     batchable: false,
@@ -51,7 +54,8 @@ const LIST: Statement = Statement {
     kind: StatementKind::List,
     text: select!(
         "(l.told).*, l.tenant, l.scope, l.key",
-        "claimlock.list($1, $2, $3, $4, $5, $6, $7, $8, $9) l"
+        "claimlock.list($1, $2, $3, $4, $5, $6, $7, $8, $9) l",
+        "$10"
     ),
     idempotent: true,
     batchable: false,

@@ -29,7 +29,8 @@ pub(super) const CLAIM: Statement = Statement {
     kind: StatementKind::Claim,
     text: select!(
         "*",
-        "claimlock.claim($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16)"
+        "claimlock.claim($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16)",
+        "$17"
     ),
     idempotent: true,
     batchable: true,
@@ -38,7 +39,8 @@ const RENEW: Statement = Statement {
     kind: StatementKind::Renew,
     text: select!(
         "*",
-        "claimlock.renew($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14)"
+        "claimlock.renew($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14)",
+        "$15"
     ),
     idempotent: true,
     batchable: false,
@@ -48,7 +50,8 @@ const COMPLETE: Statement = Statement {
     text: select!(
         "*",
         "claimlock.complete_claim($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, \
-           $18, $19, $20, $21, $22)"
+           $18, $19, $20, $21, $22)",
+        "$23"
     ),
     idempotent: true,
     batchable: true,
@@ -57,14 +60,15 @@ const ABANDON: Statement = Statement {
     kind: StatementKind::Abandon,
     text: select!(
         "*",
-        "claimlock.abandon_claim($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)"
+        "claimlock.abandon_claim($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11)",
+        "$12"
     ),
     idempotent: true,
     batchable: false,
 };
 const UNDO: Statement = Statement {
     kind: StatementKind::Undo,
-    text: select!("*", "claimlock.undo($1, $2, $3, $4, $5, $6, $7, $8)"),
+    text: select!("*", "claimlock.undo($1, $2, $3, $4, $5, $6, $7, $8)", "$9"),
     idempotent: true,
     batchable: false,
 };
@@ -72,14 +76,15 @@ const END_LEASE: Statement = Statement {
     kind: StatementKind::EndLease,
     text: select!(
         "*",
-        "claimlock.end_lease($1, $2, $3, $4, $5, $6, $7, $8, $9)"
+        "claimlock.end_lease($1, $2, $3, $4, $5, $6, $7, $8, $9)",
+        "$10"
     ),
     idempotent: true,
     batchable: false,
 };
 const LOOK: Statement = Statement {
     kind: StatementKind::Look,
-    text: select!("*", "claimlock.look($1, $2, $3, $4, $5, $6, $7, $8)"),
+    text: select!("*", "claimlock.look($1, $2, $3, $4, $5, $6, $7, $8)", "$9"),
     idempotent: true,
     batchable: false,
 };

@@ -47,6 +47,10 @@ impl Encoded {
         Raw((!is_null).then(|| &self.bytes[start..end]))
     }
 
+    pub(super) fn last(&self) -> Raw<'_> {
+        self.get(self.parameters.len() - 1)
+    }
+
     pub(super) fn claim_id(&self) -> [&[u8]; 3] {
         CLAIM_ID_POSITIONS.map(|at| &self.bytes[self.parameters[at - 1].0..self.parameters[at].0])
     }

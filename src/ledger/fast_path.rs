@@ -16,7 +16,8 @@ const TEXT: &str = select!(
        $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17) \
      UNION ALL SELECT request + cardinality($1), told FROM claimlock.complete_batch(\
        $18, $19, $20, $21, $22, $23, $24, $25, $26, $27, $28, $29, $30, $31, $32, $33, $34, $35)) batch, \
-     unnest(ARRAY[told]) reply"
+     unnest(ARRAY[told]) reply",
+    "ALL($36)"
 );
 
 /// The index of a general function's parameter, and the array type that collects its values.
@@ -68,6 +69,11 @@ pub(super) async fn run(
             arrays.push((Box::new(offsets), Type::INT4_ARRAY));
         }
     }
+    let pins = claims
+        .iter()
+        .chain(completions)
+        .map(|request| request.last());
+    arrays.push((Box::new(Vec::from_iter(pins)), Type::INT8_ARRAY));
     let parameters = arrays.iter().map(|(array, of)| (&**array as _, of.clone()));
     let parameters: Vec<Parameter<'_>> = parameters.collect();
     let mut replies = vec![None; claims.len() + completions.len()];

@@ -1,6 +1,7 @@
-//! Periodic PostgreSQL health check. Also refreshes the clock estimate, the epoch and the ledger ID.
+//! Periodic PostgreSQL health check. Also refreshes the clock estimate, the epoch and the identity.
 
 use super::error::QueryError;
+use super::identity::select_identity;
 use super::query::read;
 use super::replication::is_synchronous;
 use super::statement::{Statement, StatementKind};
@@ -18,16 +19,11 @@ const LOG_TARGET: &str = "claimlock::ledger::watch";
 pub const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Reads ledger tables so that a missing schema is unhealthy.
-///
-/// The ID hashes the schema's creation time, the database and the last restore, so it survives a
-/// failover but differs for a copy. It is nonzero and fits a Lua number.
 const HEALTH_CHECK: Statement = Statement {
     kind: StatementKind::Watch,
     text: concat!(
-        "SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint AS now_us, e.epoch, \
-         (hashtextextended(concat_ws(' ', h.applied_on, d.oid, s.lost_before), 0) \
-           & 9007199254740991) | 1 AS id, \
-         CASE WHEN pg_is_in_recovery() THEN 'server is a standby' \
+        "SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint AS now_us, ledger.*, \
+         CASE WHEN is_standby THEN 'server is a standby' \
            WHEN current_setting('transaction_read_only') = 'on' \
              THEN 'server is read-only (default_transaction_read_only)' \
            WHEN NOT has_table_privilege('claimlock.claims', 'INSERT') \
@@ -39,8 +35,9 @@ const HEALTH_CHECK: Statement = Statement {
          (SELECT count(*) = 2 FROM pg_proc p WHERE p.proname IN ('claim_batch', 'complete_batch') \
            AND p.pronamespace = 'claimlock'::regnamespace \
            AND has_function_privilege(p.oid, 'EXECUTE')) AS has_fast_paths \
-         FROM claimlock.epoch e, claimlock.service s, claimlock.schema_history h, pg_database d \
-         WHERE e.is_only AND s.is_only AND h.version = 1 AND d.datname = current_database()"
+         FROM (",
+        select_identity!(),
+        ") ledger"
     ),
     idempotent: true,
     batchable: false,
@@ -89,8 +86,7 @@ impl Ledger {
             .first()
             .ok_or_else(|| unavailable("the schema is incomplete"))?;
         self.0.clock.observe(sent, received, read(row, "now_us")?);
-        self.observe_epoch(read(row, "epoch")?);
-        self.0.id.store(read(row, "id")?, Ordering::Relaxed);
+        self.observe_identity(row)?;
         self.0.queue.set_fast_paths(read(row, "has_fast_paths")?);
 
         // Only a new session sees changed role or database settings, or a new primary.

@@ -31,7 +31,8 @@ const LOST_BEFORE: Statement = Statement {
 };
 const SET_IMPORTED: Statement = Statement {
     kind: StatementKind::Service,
-    text: "UPDATE claimlock.service SET imported_at = clock_timestamp() WHERE is_only AND imported_at IS NULL",
+    text: "UPDATE claimlock.service SET imported_at = clock_timestamp() \
+           WHERE is_only AND imported_at IS NULL AND (lost_before = $1) IS NOT FALSE",
     idempotent: true,
     batchable: false,
 };
@@ -91,7 +92,19 @@ impl Ledger {
 
     /// Marks the import from Redis as finished.
     pub async fn set_imported(&self, deadline: Instant) -> Result<(), Failure> {
-        let result = self.query_background(SET_IMPORTED, &[], deadline).await;
+        self.finish_import(None, deadline).await
+    }
+
+    /// Like [`Ledger::set_imported`], unless a `restored()` has changed `lost_before` meanwhile.
+    pub(crate) async fn finish_import(
+        &self,
+        lost_before: Option<i64>,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        let parameters: [Parameter<'_>; 1] = [(&lost_before, Type::INT8)];
+        let result = self
+            .query_background(SET_IMPORTED, &parameters, deadline)
+            .await;
         result.map(drop).map_err(into_failure)
     }
 }

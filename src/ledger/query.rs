@@ -3,6 +3,7 @@
 
 use super::error::{LOCK_NOT_AVAILABLE, QueryError, describe, into_failure};
 use super::group_commit::BatchResult;
+use super::identity::{self, Pin};
 use super::pool::{Checkout, Pool};
 use super::replication::cancelled_waits;
 use super::statement::{Parameter, Statement, StatementKind};
@@ -26,22 +27,24 @@ const BATCH_WAIT: Duration = Duration::from_millis(10);
 /// Delay before retrying after a transient PostgreSQL error.
 const NOT_READY_BACKOFF: Duration = Duration::from_millis(10);
 
-/// The leading parameters of every schema function invoked through `call`.
+/// The parameters of every statement that runs through `call`.
 struct CommonParameters {
     not_after: i64,
     highest_fence: i64,
     token_retention: i64,
+    pin: Pin,
 }
 
 impl CommonParameters {
     fn and<'a>(&'a self, parameters: &[Parameter<'a>]) -> Vec<Parameter<'a>> {
-        let mut all: Vec<Parameter<'a>> = Vec::with_capacity(3 + parameters.len());
+        let mut all: Vec<Parameter<'a>> = Vec::with_capacity(4 + parameters.len());
         all.extend([
             (&self.not_after as &(dyn ToSql + Sync), Type::INT8),
             (&self.highest_fence, Type::INT8),
             (&self.token_retention, Type::INT8),
         ]);
         all.extend_from_slice(parameters);
+        all.push((&self.pin.0, Type::INT8));
         all
     }
 }
@@ -81,7 +84,7 @@ impl Ledger {
                 .await?;
             let received = Instant::now();
             let Some(row) = rows.first() else {
-                return Ok(rows);
+                return Err(identity::changed().into());
             };
             let now: i64 = read(row, "now_us")?;
             self.0.clock.observe(sent, received, now);
@@ -194,6 +197,7 @@ impl Ledger {
             not_after: corrected.unwrap_or_else(|| self.0.clock.not_after(deadline)),
             highest_fence: self.0.clock.highest_fence(),
             token_retention: i64::try_from(self.settings().memory.get()).unwrap_or(i64::MAX),
+            pin: self.1,
         }
     }
 
@@ -248,7 +252,7 @@ impl Ledger {
 
     /// Runs a statement, retrying on other connections from `pool`. Returns the rows and the
     /// connection that produced them.
-    async fn query_with_retry(
+    pub(super) async fn query_with_retry(
         &self,
         mut checkout: Checkout,
         pool: &Pool,

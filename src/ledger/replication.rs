@@ -24,15 +24,23 @@ macro_rules! is_synchronous {
 
 /// The statement text for [`Ledger::call`]. Appends the column `needs_barrier`: a transaction
 /// without an ID wrote nothing, so its commit does not wait.
+///
+/// `$pin` is the last parameter. Its condition has no column, so PostgreSQL evaluates it first, and
+/// in another incarnation returns no rows without calling the function.
 macro_rules! select {
-    ($columns:literal, $function:literal) => {
+    ($columns:literal, $function:literal, $pin:literal) => {
         concat!(
             "SELECT ",
             $columns,
             ", pg_current_xact_id_if_assigned() IS NULL AND ",
             $crate::ledger::replication::is_synchronous!(),
             " AS needs_barrier FROM ",
-            $function
+            $function,
+            " WHERE (",
+            $crate::ledger::identity::incarnation!(),
+            " = ",
+            $pin,
+            ") IS NOT FALSE"
         )
     };
 }

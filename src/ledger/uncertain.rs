@@ -19,7 +19,8 @@ const INSPECT: Statement = Statement {
     kind: StatementKind::Look,
     text: select!(
         "(i.told).*, i.etag, i.is_late",
-        "claimlock.inspect($4, $5, $6) i"
+        "claimlock.inspect($4, $5, $6) i",
+        "$7"
     ),
     idempotent: true,
     batchable: false,

@@ -1,4 +1,4 @@
-//! Metrics of replicated Redis.
+//! Metrics of replicated Redis and PostgreSQL.
 
 use super::Labels;
 use prometheus_client::metrics::counter::Counter;
@@ -10,6 +10,7 @@ use prometheus_client::registry::Registry;
 pub(crate) struct ReplicationMetrics {
     primary_changes: Counter,
     data_losses: Counter,
+    ledger_data_losses: Counter,
     not_replicated: Counter,
     shard_up: Family<Labels, Gauge>,
     discovery_failing: Gauge,
@@ -27,6 +28,11 @@ impl ReplicationMetrics {
             "claimlock_store_data_losses",
             "Times that a Redis primary was found flushed, restarted empty or replaced",
             metrics.data_losses.clone(),
+        );
+        registry.register(
+            "claimlock_ledger_data_losses",
+            "Times that the ledger was found to have lost commits",
+            metrics.ledger_data_losses.clone(),
         );
         registry.register(
             "claimlock_store_not_replicated",
@@ -56,6 +62,10 @@ impl ReplicationMetrics {
 
     pub(crate) fn data_lost(&self) {
         self.data_losses.inc();
+    }
+
+    pub(crate) fn ledger_data_lost(&self) {
+        self.ledger_data_losses.inc();
     }
 
     pub(crate) fn not_replicated(&self) {

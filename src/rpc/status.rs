@@ -148,7 +148,9 @@ fn store_unavailable(tier: Tier, retry_after: Duration, cause: &Cause, suffix: &
             "LEDGER_UNAVAILABLE",
         ),
         (CauseKind::Other, Tier::Redis) => ("store unavailable", TIMEOUT, "STORE_UNAVAILABLE"),
-        (CauseKind::Other, Tier::Ledger) => ("ledger unavailable", TIMEOUT, "LEDGER_UNAVAILABLE"),
+        (CauseKind::Other, Tier::Ledger) | (CauseKind::LedgerChanged, _) => {
+            ("ledger unavailable", TIMEOUT, "LEDGER_UNAVAILABLE")
+        }
     };
     if let Some(left_out) = LOG_LIMIT.admit() {
         tracing::warn!(

@@ -156,10 +156,32 @@ impl Store {
         lost_before: i64,
         deadline: Instant,
     ) -> Result<Option<Record>, Failure> {
+        self.export(id, &[lost_before], deadline).await
+    }
+
+    /// Returns the cache entry of the ledger with this ID, if its version is above `version`.
+    pub(crate) async fn export_cached(
+        &self,
+        ledger: i64,
+        id: &ClaimId,
+        version: i64,
+        deadline: Instant,
+    ) -> Result<Option<Record>, Failure> {
+        self.export(id, &[version, ledger], deadline).await
+    }
+
+    async fn export(
+        &self,
+        id: &ClaimId,
+        selection: &[i64],
+        deadline: Instant,
+    ) -> Result<Option<Record>, Failure> {
         let as_of = Instant::now();
         let mut reply = self
             .run(&scripts::EXPORT_CLAIM, &keys::claim(id), deadline, |call| {
-                call.arg(lost_before);
+                for argument in selection {
+                    call.arg(*argument);
+                }
             })
             .await?;
         match reply.kind.as_str() {

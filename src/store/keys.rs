@@ -21,7 +21,7 @@
 //! cl:l:{tenant/resource}:g:o   its queue order
 //! cl:l:{tenant/resource}:g:i   its waiter details
 //! cl:m{number}                 data loss marker of a primary
-//! cl:m:id                      exists if the ledger with this ID was set up on this Redis
+//! cl:m:id                      exists if the ledger with this ID or incarnation was checked against this Redis
 //! cl:q                         a quorum member's marker
 //! cl:probe, cl:probe{number}   test write
 //! any prefix and tag + :b      replication barrier; exists only within that script

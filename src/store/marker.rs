@@ -74,7 +74,7 @@ impl Store {
         );
     }
 
-    /// Whether [`Store::remember_ledger`] was called for this ledger ID on this Redis.
+    /// Whether [`Store::remember_ledger`] was called for this ID or incarnation on this Redis.
     pub(crate) async fn knows_ledger(&self, id: i64, deadline: Instant) -> Result<bool, Failure> {
         let key = keys::ledger_marker(id);
         let mut connection = self.connection_for(&key, deadline).await?;
@@ -82,7 +82,8 @@ impl Store {
         Ok(value.map_err(unavailable)?.is_some())
     }
 
-    /// Records that a ledger was set up on this Redis without replacing another.
+    /// Records that a ledger was set up on this Redis without replacing another or, given one of
+    /// its incarnations, that this was compared with the cache.
     pub(crate) async fn remember_ledger(&self, id: i64, deadline: Instant) -> Result<(), Failure> {
         let key = keys::ledger_marker(id);
         let mut connection = self.connection_for(&key, deadline).await?;

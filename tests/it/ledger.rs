@@ -6,6 +6,7 @@ mod clocks;
 mod common;
 mod connecting;
 mod connections;
+mod failover;
 mod fast_paths;
 mod fault_points;
 mod group_commit;

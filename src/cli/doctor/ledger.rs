@@ -294,7 +294,9 @@ fn check_schema(schema: &Result<i32, MigrateError>, server: &Server, may_migrate
     match schema {
         Ok(version) if *version < LATEST_SCHEMA => Check::warn(
             CHECK,
-            format!("version {version} works, but is slower than version {LATEST_SCHEMA}"),
+            format!(
+                "version {version} works, but full speed and recovery after a failover need version {LATEST_SCHEMA}"
+            ),
             "run claimlock migrate as the schema's owner",
         ),
         Ok(version) => Check::ok(CHECK, format!("up to date, at version {version}")),

@@ -1,57 +1,71 @@
-//! Detects an empty ledger that has replaced the one Redis was used with. It would grant every key
-//! again. The result is derived from the two stores, so a restart does not change it.
+//! Reacts when the ledger's identity changes, and detects an empty ledger that has replaced the one
+//! Redis was used with. That would grant every key again. The result is derived from the two stores,
+//! so a restart does not change it.
 
 use super::import::RETRY_DELAY;
 use super::{FOREIGN_ENTRY_LOG_INTERVAL, MAX_EPOCH, Tiers};
 use crate::domain::failure::Failure;
 use crate::domain::name::ClaimId;
 use crate::domain::page::Position;
-use crate::ledger::{Gate, Ledger};
+use crate::ledger::{Gate, Identity};
 use futures_util::future::try_join_all;
-use std::time::Duration;
+use std::future::pending;
+use tokio::sync::watch;
 
-/// How often the ID from the ledger's last health check is read. This causes no I/O.
-const ID_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Bounds the memory for the responses that come with the records.
 const CONCURRENCY: usize = 50;
 
 impl Tiers {
-    /// Opens the gate and imports, unless the ledger is a replacement. Starts again whenever the
-    /// ledger's ID changes, which includes a confirmation. Never returns.
-    pub(super) async fn guard(&self) {
-        let mut id = next_id(&self.ledger, None).await;
+    /// Admits each new ledger ID, which includes a confirmation, and recovers each new incarnation.
+    /// Never returns.
+    pub(super) async fn follow_ledger(&self) {
+        let mut identities = self.ledger.watch_identity();
+        identities.mark_changed();
+        let mut identity = next(&mut identities).await;
         let mut has_served = false;
         loop {
-            let serve_or_refuse = async {
-                if self.is_replacement(id, has_served).await {
-                    self.ledger.set_gate(Gate::Refused);
-                    loop {
-                        let advice = self.ledger.replacement_advice();
-                        tracing::error!("refusing claims: {advice}");
-                        tokio::time::sleep(FOREIGN_ENTRY_LOG_INTERVAL).await;
-                    }
+            let admitted = identity;
+            let recover_until_replaced = async {
+                while identity.id == admitted.id {
+                    identity = run_until(self.recover(identity), next(&mut identities)).await;
                 }
-                has_served = true;
-                *self.lost_before.lock().await = None;
-                self.ledger.set_gate(Gate::Open);
-                self.import_with_retry().await;
-                std::future::pending().await
             };
-            id = tokio::select! {
-                id = next_id(&self.ledger, Some(id)) => id,
-                never = serve_or_refuse => never,
-            };
-            self.ledger.set_gate(Gate::Checking);
+            run_until(
+                self.admit(admitted, &mut has_served),
+                recover_until_replaced,
+            )
+            .await;
+            if self.ledger.requires_confirmation() {
+                self.ledger.set_gate(Gate::Checking);
+            }
             self.is_imported.send_replace(false);
+            self.clear_last_write();
         }
     }
 
-    /// Only logs what [`Tiers::guard`] would refuse at startup.
-    pub(super) async fn report_replacement(&self) {
-        let id = next_id(&self.ledger, None).await;
-        if self.is_replacement(id, false).await {
-            let advice = self.ledger.replacement_advice();
-            tracing::error!("completed claims may be granted again: {advice}");
+    /// Opens the gate and imports, unless the ledger is a replacement that needs a confirmation.
+    async fn admit(&self, ledger: Identity, has_served: &mut bool) {
+        let advice = self.ledger.replacement_advice();
+        if !self.ledger.requires_confirmation() {
+            let report = async {
+                if self
+                    .is_replacement(ledger.id, std::mem::replace(has_served, true))
+                    .await
+                {
+                    tracing::error!("completed claims may be granted again: {advice}");
+                }
+            };
+            tokio::join!(report, self.import_with_retry(ledger.lost_before));
+        } else if self.is_replacement(ledger.id, *has_served).await {
+            self.ledger.set_gate(Gate::Refused);
+            loop {
+                tracing::error!("refusing claims: {advice}");
+                tokio::time::sleep(FOREIGN_ENTRY_LOG_INTERVAL).await;
+            }
+        } else {
+            *has_served = true;
+            self.ledger.set_gate(Gate::Open);
+            self.import_with_retry(ledger.lost_before).await;
         }
     }
 
@@ -113,12 +127,21 @@ impl Tiers {
     }
 }
 
-/// Waits until the ledger has an ID other than `known`.
-async fn next_id(ledger: &Ledger, known: Option<i64>) -> i64 {
-    loop {
-        match ledger.id() {
-            Some(id) if Some(id) != known => return id,
-            _ => tokio::time::sleep(ID_POLL_INTERVAL).await,
+/// Waits for the identity to change.
+async fn next(identities: &mut watch::Receiver<Option<Identity>>) -> Identity {
+    while identities.changed().await.is_ok() {
+        if let Some(identity) = *identities.borrow_and_update() {
+            return identity;
         }
+    }
+    pending().await
+}
+
+/// Waits for `event`, and cancels `work` if it has not finished by then.
+async fn run_until<T>(work: impl Future<Output = ()>, event: impl Future<Output = T>) -> T {
+    let mut event = std::pin::pin!(event);
+    tokio::select! {
+        result = &mut event => result,
+        () = work => event.await,
     }
 }

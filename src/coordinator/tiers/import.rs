@@ -13,31 +13,25 @@ use tokio_util::task::AbortOnDropHandle;
 /// Retry delay if a tier is unavailable.
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Kept low to leave most ledger connections free for requests.
-const CONCURRENCY: usize = 4;
+pub(super) const CONCURRENCY: usize = 4;
 
 impl Tiers {
-    /// Runs the import until it finishes or the returned handle is dropped. Every instance runs it
-    /// independently; importing a claim again is a no-op.
+    /// Imports and recovers claims whenever the ledger needs it, until the returned handle is
+    /// dropped. Every instance does so independently; importing a claim again is a no-op.
     pub(in crate::coordinator) fn import(&self) -> AbortOnDropHandle<()> {
         let tiers = self.clone();
-        AbortOnDropHandle::new(tokio::spawn(async move {
-            if tiers.ledger.requires_confirmation() {
-                tiers.guard().await;
-            } else {
-                tokio::join!(tiers.report_replacement(), tiers.import_with_retry());
-            }
-        }))
+        AbortOnDropHandle::new(tokio::spawn(async move { tiers.follow_ledger().await }))
     }
 
-    pub(super) async fn import_with_retry(&self) {
-        while let Err(failure) = self.import_all().await {
+    pub(super) async fn import_with_retry(&self, lost_before: i64) {
+        while let Err(failure) = self.import_all(lost_before).await {
             tracing::debug!(?failure, "ledger import from redis failed; retrying");
             tokio::time::sleep(RETRY_DELAY).await;
         }
         self.is_imported.send_replace(true);
     }
 
-    async fn import_all(&self) -> Result<(), Failure> {
+    async fn import_all(&self, lost_before: i64) -> Result<(), Failure> {
         if self.ledger.imported(self.step_deadline()).await? {
             return Ok(());
         }
@@ -56,7 +50,9 @@ impl Tiers {
             known += ids.len() as u64;
             position = next;
         }
-        self.ledger.set_imported(self.step_deadline()).await?;
+        self.ledger
+            .finish_import(Some(lost_before), self.step_deadline())
+            .await?;
         tracing::info!(claims = known, "ledger import from redis complete");
         Ok(())
     }
@@ -80,6 +76,24 @@ impl Tiers {
                 imported => return imported,
             }
         }
+    }
+
+    /// Imports one claim.
+    pub(super) async fn adopt(&self, id: &ClaimId, limit: Instant) -> Result<(), Failure> {
+        // First, because a confirmation changes `lost_before`.
+        self.ledger.pass_gate(limit).await?;
+        let lost_before = self.ledger.identity().map_or(0, |it| it.lost_before);
+        // Check twice: an instance without a ledger may have completed the claim meanwhile.
+        for _ in 0..2 {
+            let Some(known) = self.store.export_claim(id, lost_before, limit).await? else {
+                break;
+            };
+            self.merge(&self.ledger, id, &known, limit).await?;
+            if known.version > 0 {
+                break;
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn step_deadline(&self) -> Instant {

@@ -6,6 +6,7 @@ use crate::domain::failure::Failure;
 use crate::domain::lease::{LeaseName, RenewOutcome};
 use crate::domain::name::ClaimId;
 use crate::domain::token::ClaimToken;
+use crate::ledger::Ledger;
 use crate::store::{CacheSubscribers, LeaseStatus, StreamRequest};
 use std::time::Instant;
 
@@ -23,9 +24,9 @@ impl Tiers {
         limit: Instant,
     ) -> Result<RenewOutcome, Failure> {
         let lease = &LeaseName::Claim(id.clone(), token.clone());
-        self.ensure_imported(id, limit).await?;
-        let keeper = self.store.keeper(stream_request);
-        let (outcome, record) = self.ledger.detach(id, token, &keeper, limit).await?;
+        let keeper = &self.store.keeper(stream_request);
+        let call = |ledger: Ledger| async move { ledger.detach(id, token, keeper, limit).await };
+        let (outcome, record) = self.on_ledger(id, limit, call).await?;
         self.mirror(id, &record, CacheSubscribers::default()).await;
         if self.store.seems_up()
             && let Err(failure) = self
@@ -63,7 +64,8 @@ impl Tiers {
             }
         }
         let limit = Instant::now() + self.ledger.timeout();
-        match self.ledger.lease_status(id, token, limit).await?.0 {
+        let call = |ledger: Ledger| async move { ledger.lease_status(id, token, limit).await };
+        match self.on_ledger(id, limit, call).await?.0 {
             Ok(lease_left) => Ok(LeaseStatus::Kept { lease_left }),
             Err(reason) => Ok(LeaseStatus::Lost(reason)),
         }
@@ -76,8 +78,9 @@ impl Tiers {
         (id, token): (&ClaimId, &ClaimToken),
         limit: Instant,
     ) -> Result<(), Failure> {
-        let stream = self.store.stream(stream);
-        let record = self.ledger.end_lease(id, token, &stream, limit).await?;
+        let stream = &self.store.stream(stream);
+        let call = |ledger: Ledger| async move { ledger.end_lease(id, token, stream, limit).await };
+        let record = self.on_ledger(id, limit, call).await?;
         self.mirror(id, &record, CacheSubscribers::default()).await;
         Ok(())
     }

@@ -3,6 +3,7 @@
 use super::common::*;
 use crate::support::claims::claim_with_body;
 use crate::support::pages::{blocks, page};
+use crate::support::postgres::{chown_to_postgres, program, run};
 
 async fn restore<'a>(database: &Database<'a>) -> Database<'a> {
     let page = page("ledger.md");
@@ -109,4 +110,38 @@ async fn cache_ttl_keeps_retention() {
         let outcome = client.call(claim(key, "b")).await;
         outcome.expect_replay(Some(&done), 1, left);
     }
+}
+
+cases! { dump_restores_as_schema_then_data:
+    copy(&[], &[]),
+    parallel(&[], &["--jobs=4"]),
+    inserts(&["--inserts", "--quote-all-identifiers"], &[]),
+    without_triggers(&[], &["--disable-triggers"]),
+}
+
+async fn dump_restores_as_schema_then_data(dump_flags: &[&str], data_flags: &[&str]) {
+    let (source, target) = (Database::create().await, Database::empty().await);
+    let f = start_on(on_ledger(&source.url())).await;
+    f.charge("paid").await;
+    f.call(strict_claim("open", "a")).await.claimed();
+    f.call(abandon("open", "a", AbandonEffect::Unknown)).await;
+
+    let directory = tempfile::tempdir().unwrap();
+    chown_to_postgres(directory.path());
+    let dump = directory.path().join("dump");
+    let flags = ["--dbname", &source.url(), "--format=custom", "--file"];
+    run(program("pg_dump").args(dump_flags).args(flags).arg(&dump));
+    for (part, extra) in [("--schema-only", &[][..]), ("--data-only", data_flags)] {
+        let flags = ["--dbname", &target.url(), "--exit-on-error", part];
+        run(program("pg_restore").args(flags).args(extra).arg(&dump));
+    }
+    let (sql, index) = (target.connect().await, "SELECT FROM claimlock.open_claims");
+    assert_eq!(count_rows(&sql, index).await, 1);
+
+    flush(&f.redis).await;
+    let f = switch_to(f, &target).await;
+    f.assert_replay("paid").await;
+    f.call(claim("open", "b")).await.uncertain();
+    f.call(strict_claim("new", "a")).await.claimed();
+    assert_eq!(count_rows(&sql, index).await, 2);
 }

@@ -90,6 +90,33 @@ async fn strict_needs_confirmation(has_ledger_id: bool, was_served: bool) {
 }
 
 #[tokio::test]
+async fn confirmation_imports_without_strict() {
+    let (old, new) = (Database::create().await, Database::create().await);
+    let f = start_on(on_ledger(&old.url())).await;
+    // The old ledger's versions must stay above those of the new one.
+    for_keys("other", 10, async |key| f.charge(key).await).await;
+    for key in ["paid", "forgotten", "erased"] {
+        f.charge(key).await;
+    }
+    f.service.stop().await.unwrap();
+    let f = Fixture::on(f.stores, on_ledger(&new.url())).await;
+    let sql = new.connect().await;
+    wait_for_row(&sql, IMPORTED).await;
+    for (key, resolution) in [("forgotten", FORGET), ("erased", ERASE)] {
+        f.charge(key).await;
+        resolve(&f, key, resolution).await;
+    }
+
+    execute(&sql, CONFIRM).await;
+    f.assert_replay("paid").await;
+    wait_for_row(&sql, IMPORTED).await;
+    assert_eq!(f.call(claim("erased", "b")).await.replay().response, None);
+    f.call(claim("forgotten", "b")).await.expect_grant(FIRST);
+    flush(&f.redis).await;
+    for_keys("other", 10, async |key| f.assert_replay(key).await).await;
+}
+
+#[tokio::test]
 async fn strict_detects_replacement_at_runtime() {
     let database = Database::create().await;
     let (f, sql) = (start_on(strict(&database)).await, database.connect().await);

@@ -71,6 +71,7 @@ impl Pgbouncer {
              pidfile = {directory}/pid\n\
              pool_mode = {mode}\n\
              default_pool_size = {connections}\n\
+             server_login_retry = 1\n\
              max_client_conn = 500\n",
             server = server.directory().display(),
             server_port = server.port(),

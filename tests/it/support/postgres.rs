@@ -67,16 +67,9 @@ impl Postgres {
         Self::created_by(options, Self::create).await
     }
 
-    /// Starts a standby, and makes this server's commits wait for it.
-    pub async fn synchronous_standby(&self) -> Self {
-        let primary = self.connect("postgres").await;
-        let set = async |setting| {
-            let alter = format!("ALTER SYSTEM SET {setting}");
-            primary.batch_execute(&alter).await.unwrap();
-        };
-        set("wal_keep_size = '256MB'").await;
-        set("synchronous_commit = on").await;
-        let standby = Self::created_by(self.options.clone(), |standby| {
+    /// Starts an asynchronous standby.
+    pub async fn standby(&self) -> Self {
+        Self::created_by(self.options.clone(), |standby| {
             run(program("pg_basebackup")
                 .args(["--dbname", &self.url("postgres"), "--pgdata"])
                 .arg(standby.data())
@@ -86,7 +79,30 @@ impl Postgres {
             let settings = fs::read_to_string(&path).unwrap() + "listen_addresses = ''\n";
             fs::write(path, settings).unwrap();
         })
-        .await;
+        .await
+    }
+
+    /// Kills this server, starts the standby at its address and promotes it.
+    pub async fn fail_over_to(&mut self, mut standby: Self) {
+        self.kill();
+        standby.stop();
+        fs::remove_dir_all(self.data()).unwrap();
+        fs::rename(standby.data(), self.data()).unwrap();
+        self.start_again().await;
+        let sql = self.connect("postgres").await;
+        sql.batch_execute("SELECT pg_promote()").await.unwrap();
+    }
+
+    /// Starts a standby, and makes this server's commits wait for it.
+    pub async fn synchronous_standby(&self) -> Self {
+        let primary = self.connect("postgres").await;
+        let set = async |setting| {
+            let alter = format!("ALTER SYSTEM SET {setting}");
+            primary.batch_execute(&alter).await.unwrap();
+        };
+        set("wal_keep_size = '256MB'").await;
+        set("synchronous_commit = on").await;
+        let standby = self.standby().await;
         set("synchronous_standby_names = '*'").await;
         let reload = primary.batch_execute("SELECT pg_reload_conf()").await;
         reload.unwrap();

@@ -1,0 +1,341 @@
+//! Recovers from the cache the commits that the ledger lost, as in a failover to a lagging standby.
+//!
+//! Each incarnation of the ledger (see `ledger/identity.rs`) is compared with the cache once, by a
+//! background scan. Until that ends, each request compares its own key first. Only committed rows
+//! are cached, so an entry with a higher version than its row proves a loss. Without such proof,
+//! nothing is refused, even if Redis is unavailable.
+
+use super::Tiers;
+use super::import::{CONCURRENCY, RETRY_DELAY};
+use crate::domain::failure::{Cause, Failure, Tier};
+use crate::domain::name::ClaimId;
+use crate::domain::page::Position;
+use crate::domain::record::Record;
+use crate::ledger::{Identity, Ledger};
+use crate::log_throttle::LogThrottle;
+use crate::store::CacheSubscribers;
+use futures_util::{TryStreamExt as _, stream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+use tokio::sync::OnceCell;
+
+const STALLED_LOG_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The progress of comparing one incarnation with the cache.
+#[derive(Debug)]
+pub(super) struct Recovery {
+    identity: Identity,
+    /// Pinned to the incarnation.
+    ledger: Ledger,
+    /// From the earlier incarnations.
+    last_write: Option<LastWrite>,
+    last_write_checked: OnceCell<()>,
+    has_loss: AtomicBool,
+    recovered_claims: AtomicU64,
+    is_complete: AtomicBool,
+}
+
+/// The newest row that this instance has seen. It reveals a loss without Redis.
+#[derive(Clone, Debug)]
+pub(super) struct LastWrite {
+    id: ClaimId,
+    version: i64,
+    retained_until: Instant,
+}
+
+impl Tiers {
+    /// Runs `call` on a ledger that has everything that Redis knows about the claim.
+    pub(super) async fn on_ledger<T, F: Future<Output = Result<T, Failure>>>(
+        &self,
+        id: &ClaimId,
+        limit: Instant,
+        call: impl Fn(Ledger) -> F,
+    ) -> Result<T, Failure> {
+        let attempt = || async {
+            let recovery = self.current_recovery(limit).await?;
+            // Boxed, so that these rare steps do not enlarge the future of every request.
+            if !self.is_imported() {
+                Box::pin(self.adopt(id, limit)).await?;
+            }
+            if !recovery.is_complete.load(Ordering::Acquire) {
+                Box::pin(self.check_claim(&recovery, id, limit)).await?;
+            }
+            call(recovery.ledger.clone()).await
+        };
+        let mut result = attempt().await;
+        while result.as_ref().is_err_and(Failure::is_ledger_changed) {
+            // The call may have committed on the previous server before its connection broke.
+            let identified = Box::pin(self.ledger.identify(limit)).await;
+            identified.map_err(Failure::in_doubt)?;
+            result = attempt().await.map_err(Failure::in_doubt);
+        }
+        result
+    }
+
+    /// Waits until [`Tiers::follow_ledger`] has handled the last change of identity.
+    async fn current_recovery(&self, limit: Instant) -> Result<Arc<Recovery>, Failure> {
+        let current = |recovery: &Option<Arc<Recovery>>| {
+            let identity = self.ledger.identity();
+            recovery.clone().filter(|it| Some(it.identity) == identity)
+        };
+        if let Some(recovery) = current(&self.recovery.borrow()) {
+            return Ok(recovery);
+        }
+        if self.ledger.identity().is_none() {
+            Box::pin(self.ledger.identify(limit)).await?;
+        }
+        let mut recoveries = self.recovery.subscribe();
+        let handled = recoveries.wait_for(|recovery| current(recovery).is_some());
+        let handled = tokio::time::timeout_at(limit.into(), handled).await;
+        let recovery = handled.ok().and_then(|recovery| recovery.ok()?.clone());
+        recovery.ok_or_else(|| unavailable("timed out identifying the ledger"))
+    }
+
+    /// Directs requests to an incarnation, and compares it with the cache.
+    pub(super) async fn recover(&self, identity: Identity) {
+        let recovery = Arc::new(Recovery {
+            identity,
+            ledger: self.ledger.pinned_to(identity),
+            last_write: self.last_write.lock().expect("mutex poisoned").clone(),
+            last_write_checked: OnceCell::new(),
+            has_loss: AtomicBool::new(false),
+            recovered_claims: AtomicU64::new(0),
+            is_complete: AtomicBool::new(false),
+        });
+        let is_startup = self.recovery.send_replace(Some(recovery.clone())).is_none();
+        if identity.is_standby {
+            return;
+        }
+        let log = LogThrottle::new(1, STALLED_LOG_INTERVAL);
+        let mut position = Position::first();
+        while let Err(failure) = self.check_all(&recovery, is_startup, &mut position).await {
+            if recovery.has_loss.load(Ordering::Acquire) && log.admit().is_some() {
+                tracing::warn!(
+                    ?failure,
+                    "ledger recovery from redis failed; retrying. It needs both stores, and the \
+                     schema that `claimlock migrate` installs"
+                );
+            }
+            // A cursor is not valid after Redis has restarted.
+            if !matches!(
+                failure,
+                Failure::StoreUnavailable {
+                    tier: Tier::Ledger,
+                    ..
+                }
+            ) {
+                position = Position::first();
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        recovery.is_complete.store(true, Ordering::Release);
+        if recovery.has_loss.load(Ordering::Acquire) {
+            let claims = recovery.recovered_claims.load(Ordering::Relaxed);
+            tracing::info!(claims, "ledger recovery from redis complete");
+        }
+    }
+
+    /// Scans the cache from `position`, which it advances so that a retry continues there.
+    async fn check_all(
+        &self,
+        recovery: &Recovery,
+        is_startup: bool,
+        position: &mut Position,
+    ) -> Result<(), Failure> {
+        let incarnation = recovery.identity.incarnation;
+        self.ledger.pass_gate(self.step_deadline()).await?;
+        self.check_last_write(recovery, self.step_deadline())
+            .await?;
+        // A running instance always scans, because it may have returned to a former primary.
+        if is_startup
+            && self
+                .store
+                .knows_ledger(incarnation, self.step_deadline())
+                .await?
+        {
+            return Ok(());
+        }
+        while !position.is_end() {
+            let page = self.store.scan_claim_ids(position, self.step_deadline());
+            let (ids, next) = page.await?;
+            let versions = self.ledger.versions(&ids, self.step_deadline()).await?;
+            let check = |index: usize| self.check_scanned(recovery, &ids[index], versions[index]);
+            stream::iter((0..ids.len()).map(Ok))
+                .try_for_each_concurrent(CONCURRENCY, check)
+                .await?;
+            *position = next;
+        }
+        if let Err(failure) = self
+            .store
+            .remember_ledger(incarnation, self.step_deadline())
+            .await
+        {
+            tracing::debug!(?failure, "failed to record the ledger's check in redis");
+        }
+        Ok(())
+    }
+
+    async fn check_scanned(
+        &self,
+        recovery: &Recovery,
+        id: &ClaimId,
+        version: i64,
+    ) -> Result<(), Failure> {
+        let (ledger, limit) = (recovery.identity.id, self.step_deadline());
+        match self.store.export_cached(ledger, id, version, limit).await {
+            Ok(Some(cached)) => self.reconcile(recovery, id, cached, limit).await,
+            // A Claim reports an invalid entry and overwrites it.
+            Ok(None) | Err(Failure::Defect(_)) => Ok(()),
+            Err(failure) => Err(failure),
+        }
+    }
+
+    /// Compares a request's key. An unavailable Redis is ignored unless commits are known to be lost.
+    async fn check_claim(
+        &self,
+        recovery: &Recovery,
+        id: &ClaimId,
+        limit: Instant,
+    ) -> Result<(), Failure> {
+        self.check_last_write(recovery, limit).await?;
+        let redis_deadline = match recovery.has_loss.load(Ordering::Acquire) {
+            true => limit,
+            false if self.store.seems_up() => self.redis_deadline(limit),
+            false => return Ok(()),
+        };
+        match self
+            .store
+            .export_cached(recovery.identity.id, id, 0, redis_deadline)
+            .await
+        {
+            Ok(Some(cached)) => self.reconcile(recovery, id, cached, limit).await,
+            Err(failure @ Failure::StoreUnavailable { .. })
+                if recovery.has_loss.load(Ordering::Acquire) =>
+            {
+                Err(failure)
+            }
+            Ok(None) | Err(_) => Ok(()),
+        }
+    }
+
+    /// Writes a cache entry to the ledger if the ledger lost it.
+    async fn reconcile(
+        &self,
+        recovery: &Recovery,
+        id: &ClaimId,
+        mut cached: Record,
+        limit: Instant,
+    ) -> Result<(), Failure> {
+        // Count from the reply, so that a recovered lease never ends before the cached one.
+        cached.as_of = Instant::now();
+        let ledger = &recovery.ledger;
+        let row = ledger.get_record(id, limit).await?;
+        if row
+            .as_ref()
+            .is_some_and(|row| row.version >= cached.version)
+        {
+            return Ok(());
+        }
+        if row.is_none() && cached.retained_until(ledger.token_retention()) <= Instant::now() {
+            // The row may have expired. If it was lost, its entry must not outrank the next row.
+            if let Err(failure) = ledger.skip_versions(cached.version, false, limit).await {
+                tracing::debug!(?failure, "failed to skip a cached version");
+            }
+            return Ok(());
+        }
+        self.report_loss(recovery);
+        let is_first = recovery.recovered_claims.load(Ordering::Relaxed) == 0;
+        ledger
+            .skip_versions(cached.version, is_first, limit)
+            .await?;
+        self.merge(ledger, id, &cached, limit).await?;
+        recovery.recovered_claims.fetch_add(1, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Leaves the later of a Redis record and its ledger row in both tiers.
+    pub(super) async fn merge(
+        &self,
+        ledger: &Ledger,
+        id: &ClaimId,
+        cached: &Record,
+        limit: Instant,
+    ) -> Result<(), Failure> {
+        let row = match cached.version {
+            0 => None,
+            _ => ledger.get_record(id, limit).await?,
+        };
+        let record = if row.is_some_and(|row| row.supersedes(cached)) {
+            ledger.bump_version(id, limit).await?;
+            ledger.get_record(id, limit).await?
+        } else {
+            Some(ledger.adopt(id, cached, limit).await?)
+        };
+        if let Some(record) = record {
+            self.mirror(id, &record, CacheSubscribers::default()).await;
+        }
+        Ok(())
+    }
+
+    pub(super) fn observe_write(&self, id: &ClaimId, record: &Record) {
+        let mut last = self.last_write.lock().expect("mutex poisoned");
+        if last
+            .as_ref()
+            .is_none_or(|last| last.version < record.version)
+        {
+            *last = Some(LastWrite {
+                id: id.clone(),
+                version: record.version,
+                retained_until: record.retained_until(self.ledger.token_retention()),
+            });
+        }
+    }
+
+    pub(super) fn clear_last_write(&self) {
+        *self.last_write.lock().expect("mutex poisoned") = None;
+    }
+
+    async fn check_last_write(&self, recovery: &Recovery, limit: Instant) -> Result<(), Failure> {
+        let Some(last) = &recovery.last_write else {
+            return Ok(());
+        };
+        let check = || async {
+            let is_lost = match recovery.ledger.get_record(&last.id, limit).await? {
+                Some(row) => row.version < last.version,
+                None => Instant::now() < last.retained_until,
+            };
+            if is_lost {
+                self.report_loss(recovery);
+            }
+            Ok(())
+        };
+        let checked = recovery.last_write_checked.get_or_try_init(check);
+        let checked = tokio::time::timeout_at(limit.into(), checked).await;
+        checked
+            .map_err(|_| unavailable("timed out checking for lost commits"))?
+            .copied()
+    }
+
+    fn report_loss(&self, recovery: &Recovery) {
+        // A standby may still catch up before it is promoted.
+        if recovery.identity.is_standby || recovery.has_loss.swap(true, Ordering::AcqRel) {
+            return;
+        }
+        self.clear_last_write();
+        self.ledger.count_data_loss();
+        tracing::error!(
+            "the ledger lost commits, as after a failover to a lagging standby. Recovering the \
+             claims that redis has; others can be granted again. Do not flush redis; see \
+             docs/ledger.md"
+        );
+    }
+}
+
+fn unavailable(cause: &str) -> Failure {
+    Failure::StoreUnavailable {
+        tier: Tier::Ledger,
+        retry_after: RETRY_DELAY,
+        cause: Cause::new(cause),
+    }
+}

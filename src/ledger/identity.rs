@@ -1,0 +1,126 @@
+//! Identifies the ledger and the PostgreSQL server behind the connections.
+//!
+//! An *incarnation* is a period in which the ledger cannot have lost commits. A restart, a failover
+//! and a restore each begin a new one. A pinned handle's calls run only in one incarnation. Each
+//! statement checks that itself: a health check would be too late, and a pooler can change the
+//! server without closing a connection.
+
+use super::error::into_failure;
+use super::query::read;
+use super::statement::{Statement, StatementKind};
+use super::{Ledger, RETRY_AFTER, unavailable};
+use crate::domain::failure::{Cause, CauseKind, Failure, Tier};
+use std::time::Instant;
+use tokio::sync::watch;
+use tokio_postgres::Row;
+
+/// SQL for the current incarnation. Timelines and WAL positions are not used, because not every
+/// managed service has them. Restoring a dump creates the tables again, with new OIDs.
+macro_rules! incarnation {
+    () => {
+        "(SELECT hashtextextended(concat_ws(' ', extract(epoch FROM pg_postmaster_start_time()), \
+           pg_is_in_recovery(), current_database(), i.tableoid, i.lost_before), 0) \
+         FROM claimlock.service i LIMIT 1)"
+    };
+}
+
+/// A query for the columns of [`Identity`] and the epoch.
+///
+/// The ID hashes the schema's creation time, the database and the last restore, so it survives a
+/// failover but differs for a copy. It is nonzero and fits a Lua number.
+macro_rules! select_identity {
+    () => {
+        concat!(
+            "SELECT e.epoch, s.lost_before, pg_is_in_recovery() AS is_standby, \
+             (hashtextextended(concat_ws(' ', h.applied_on, d.oid, s.lost_before), 0) \
+               & 9007199254740991) | 1 AS id, ",
+            $crate::ledger::identity::incarnation!(),
+            " AS incarnation \
+             FROM claimlock.epoch e, claimlock.service s, claimlock.schema_history h, pg_database d \
+             WHERE e.is_only AND s.is_only AND h.version = 1 AND d.datname = current_database()"
+        )
+    };
+}
+
+pub(super) use {incarnation, select_identity};
+
+const IDENTIFY: Statement = Statement {
+    kind: StatementKind::Service,
+    text: select_identity!(),
+    idempotent: true,
+    batchable: false,
+};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Identity {
+    /// Distinguishes this ledger's cache entries from those of other ledgers.
+    pub(crate) id: i64,
+    pub(crate) incarnation: i64,
+    /// Cache entries below this version predate the last `restored()`.
+    pub(crate) lost_before: i64,
+    pub(crate) is_standby: bool,
+}
+
+impl Ledger {
+    /// The identity that was read last, if any.
+    pub(crate) fn identity(&self) -> Option<Identity> {
+        *self.0.identity.borrow()
+    }
+
+    pub(crate) fn id(&self) -> Option<i64> {
+        self.identity().map(|identity| identity.id)
+    }
+
+    pub(crate) fn watch_identity(&self) -> watch::Receiver<Option<Identity>> {
+        self.0.identity.subscribe()
+    }
+
+    /// A handle whose calls fail with [`Failure::is_ledger_changed`] in any other incarnation.
+    pub(crate) fn pinned_to(&self, identity: Identity) -> Self {
+        Self(self.0.clone(), Pin(Some(identity.incarnation)))
+    }
+
+    /// Reads the identity without waiting for a health check, which may be stuck on the old server.
+    pub(crate) async fn identify(&self, deadline: Instant) -> Result<(), Failure> {
+        let pool = &self.0.pool;
+        let checkout = pool.get(deadline).await.map_err(unavailable)?;
+        let query = self.query_with_retry(checkout, pool, IDENTIFY, &[], deadline);
+        let (rows, checkout) = query.await.map_err(into_failure)?;
+        let row = (rows.first()).ok_or_else(|| unavailable("the schema is incomplete"))?;
+        // A new connection may reach the primary.
+        if read(row, "is_standby")? {
+            checkout.discard();
+        }
+        self.observe_identity(row)
+    }
+
+    pub(super) fn observe_identity(&self, row: &Row) -> Result<(), Failure> {
+        // First, because the cache is used as soon as the ID is known.
+        self.observe_epoch(read(row, "epoch")?);
+        let current = Identity {
+            id: read(row, "id")?,
+            incarnation: read(row, "incarnation")?,
+            lost_before: read(row, "lost_before")?,
+            is_standby: read(row, "is_standby")?,
+        };
+        let identity = &self.0.identity;
+        identity.send_if_modified(|known| known.replace(current) != Some(current));
+        Ok(())
+    }
+}
+
+/// The incarnation in which a handle's calls may run, or `None` for any.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Pin(pub(super) Option<i64>);
+
+/// The error for a call that reached another incarnation, where it had no effect.
+pub(super) fn changed() -> Failure {
+    Failure::StoreUnavailable {
+        tier: Tier::Ledger,
+        retry_after: RETRY_AFTER,
+        cause: Cause::of_kind(
+            CauseKind::LedgerChanged,
+            "postgresql restarted, failed over or was restored",
+        ),
+    }
+}
