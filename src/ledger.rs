@@ -20,13 +20,13 @@ mod migrate;
 mod migration;
 mod pool;
 mod query;
+mod recovery;
 mod replication;
 mod row;
 mod statement;
 mod sweep;
 mod tls;
 mod uncertain;
-mod versions;
 
 use crate::domain::clock::Clock;
 use crate::domain::duration::Millis;

@@ -82,19 +82,17 @@ impl Record {
         (self.state == RecordState::InFlight && !left.is_zero()).then_some(left)
     }
 
-    /// Until when a missing ledger row means a loss. This can be long before the record expires,
-    /// because an application may have completed the claim in SQL, which does not update the cache.
+    /// The earliest time at which the sweep could delete the row. An unfinished claim may have been
+    /// completed since, with a shorter retention and without a cache update.
     /// The last tenth of the token retention is left out to allow for clock skew.
     pub(crate) fn retained_until(&self, token_retention: Millis) -> Instant {
-        let micros = |millis: i64| millis.saturating_mul(1000);
-        let token_retention = micros(i64::try_from(token_retention.get()).unwrap_or(i64::MAX));
-        let left = if self.state == RecordState::None {
-            self.spent.iter().map(|spent| spent.left).max().unwrap_or(0)
-        } else {
-            let age = self.ended_ago.unwrap_or(self.renewed_ago);
-            micros(self.retention_ms)
-                .max(token_retention)
-                .saturating_sub(age)
+        let token_retention = i64::try_from(token_retention.get())
+            .unwrap_or(i64::MAX)
+            .saturating_mul(1000);
+        let left = match self.state {
+            RecordState::None => self.spent.iter().map(|spent| spent.left).max().unwrap_or(0),
+            RecordState::Completed => self.expires_left,
+            _ => token_retention.saturating_sub(self.renewed_ago),
         };
         let left = u64::try_from(left - token_retention / 10).unwrap_or(0);
         self.as_of + Duration::from_micros(left)

@@ -44,6 +44,35 @@ pub(super) struct LastWrite {
     retained_until: Instant,
 }
 
+impl Recovery {
+    fn has_loss(&self) -> bool {
+        self.has_loss.load(Ordering::Acquire)
+    }
+
+    /// Whether the ledger lacks a committed version of a row, other than through expiry.
+    async fn is_lost(
+        &self,
+        id: &ClaimId,
+        version: i64,
+        retained_until: Instant,
+        limit: Instant,
+    ) -> Result<bool, Failure> {
+        let stored = self
+            .ledger
+            .versions(std::slice::from_ref(id), limit)
+            .await?[0];
+        if stored > 0 || Instant::now() < retained_until {
+            return Ok(stored < version);
+        }
+        Ok(self
+            .ledger
+            .recovery_state(false, limit)
+            .await?
+            .swept_version
+            < version)
+    }
+}
+
 impl Tiers {
     /// Runs `call` on a ledger that has everything that Redis knows about the claim.
     pub(super) async fn on_ledger<T, F: Future<Output = Result<T, Failure>>>(
@@ -94,12 +123,18 @@ impl Tiers {
 
     /// Directs requests to an incarnation, and compares it with the cache.
     pub(super) async fn recover(&self, identity: Identity) {
+        let previous = self.recovery.borrow().clone();
+        let has_loss = previous.is_some_and(|it| {
+            it.identity.id == identity.id
+                && it.has_loss()
+                && !it.is_complete.load(Ordering::Acquire)
+        });
         let recovery = Arc::new(Recovery {
             identity,
             ledger: self.ledger.pinned_to(identity),
             last_write: self.last_write.lock().expect("mutex poisoned").clone(),
             last_write_checked: OnceCell::new(),
-            has_loss: AtomicBool::new(false),
+            has_loss: AtomicBool::new(has_loss),
             recovered_claims: AtomicU64::new(0),
             is_complete: AtomicBool::new(false),
         });
@@ -110,7 +145,7 @@ impl Tiers {
         let log = LogThrottle::new(1, STALLED_LOG_INTERVAL);
         let mut position = Position::first();
         while let Err(failure) = self.check_all(&recovery, is_startup, &mut position).await {
-            if recovery.has_loss.load(Ordering::Acquire) && log.admit().is_some() {
+            if recovery.has_loss() && log.admit().is_some() {
                 tracing::warn!(
                     ?failure,
                     "ledger recovery from redis failed; retrying. It needs both stores, and the \
@@ -130,7 +165,7 @@ impl Tiers {
             tokio::time::sleep(RETRY_DELAY).await;
         }
         recovery.is_complete.store(true, Ordering::Release);
-        if recovery.has_loss.load(Ordering::Acquire) {
+        if recovery.has_loss() {
             let claims = recovery.recovered_claims.load(Ordering::Relaxed);
             tracing::info!(claims, "ledger recovery from redis complete");
         }
@@ -147,8 +182,10 @@ impl Tiers {
         self.ledger.pass_gate(self.step_deadline()).await?;
         self.check_last_write(recovery, self.step_deadline())
             .await?;
+        let has_loss = self.is_loss_known(recovery, self.step_deadline()).await?;
         // A running instance always scans, because it may have returned to a former primary.
         if is_startup
+            && !has_loss
             && self
                 .store
                 .knows_ledger(incarnation, self.step_deadline())
@@ -159,12 +196,18 @@ impl Tiers {
         while !position.is_end() {
             let page = self.store.scan_claim_ids(position, self.step_deadline());
             let (ids, next) = page.await?;
-            let versions = self.ledger.versions(&ids, self.step_deadline()).await?;
+            let versions = recovery.ledger.versions(&ids, self.step_deadline()).await?;
             let check = |index: usize| self.check_scanned(recovery, &ids[index], versions[index]);
             stream::iter((0..ids.len()).map(Ok))
                 .try_for_each_concurrent(CONCURRENCY, check)
                 .await?;
             *position = next;
+        }
+        if recovery.has_loss() {
+            recovery
+                .ledger
+                .recovery_state(true, self.step_deadline())
+                .await?;
         }
         if let Err(failure) = self
             .store
@@ -199,24 +242,39 @@ impl Tiers {
         limit: Instant,
     ) -> Result<(), Failure> {
         self.check_last_write(recovery, limit).await?;
-        let redis_deadline = match recovery.has_loss.load(Ordering::Acquire) {
-            true => limit,
-            false if self.store.seems_up() => self.redis_deadline(limit),
-            false => return Ok(()),
+        let export = |deadline| {
+            self.store
+                .export_cached(recovery.identity.id, id, 0, deadline)
         };
-        match self
-            .store
-            .export_cached(recovery.identity.id, id, 0, redis_deadline)
-            .await
-        {
-            Ok(Some(cached)) => self.reconcile(recovery, id, cached, limit).await,
-            Err(failure @ Failure::StoreUnavailable { .. })
-                if recovery.has_loss.load(Ordering::Acquire) =>
-            {
-                Err(failure)
-            }
-            Ok(None) | Err(_) => Ok(()),
+        let mut result = None;
+        if self.store.seems_up() {
+            result = Some(export(self.redis_deadline(limit)).await);
         }
+        let is_unavailable = matches!(result, None | Some(Err(Failure::StoreUnavailable { .. })));
+        if is_unavailable && self.is_loss_known(recovery, limit).await? {
+            result = match export(limit).await {
+                Err(failure @ Failure::StoreUnavailable { .. }) => return Err(failure),
+                result => Some(result),
+            };
+        }
+        match result {
+            Some(Ok(Some(cached))) => self.reconcile(recovery, id, cached, limit).await,
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether this or another instance has found a loss.
+    async fn is_loss_known(&self, recovery: &Recovery, limit: Instant) -> Result<bool, Failure> {
+        if !recovery.has_loss()
+            && recovery
+                .ledger
+                .recovery_state(false, limit)
+                .await?
+                .is_pending
+        {
+            self.report_loss(recovery);
+        }
+        Ok(recovery.has_loss())
     }
 
     /// Writes a cache entry to the ledger if the ledger lost it.
@@ -230,18 +288,11 @@ impl Tiers {
         // Count from the reply, so that a recovered lease never ends before the cached one.
         cached.as_of = Instant::now();
         let ledger = &recovery.ledger;
-        let row = ledger.get_record(id, limit).await?;
-        if row
-            .as_ref()
-            .is_some_and(|row| row.version >= cached.version)
+        let retained_until = cached.retained_until(ledger.token_retention());
+        if !recovery
+            .is_lost(id, cached.version, retained_until, limit)
+            .await?
         {
-            return Ok(());
-        }
-        if row.is_none() && cached.retained_until(ledger.token_retention()) <= Instant::now() {
-            // The row may have expired. If it was lost, its entry must not outrank the next row.
-            if let Err(failure) = ledger.skip_versions(cached.version, false, limit).await {
-                tracing::debug!(?failure, "failed to skip a cached version");
-            }
             return Ok(());
         }
         self.report_loss(recovery);
@@ -297,16 +348,23 @@ impl Tiers {
     }
 
     async fn check_last_write(&self, recovery: &Recovery, limit: Instant) -> Result<(), Failure> {
-        let Some(last) = &recovery.last_write else {
+        let (Some(last), false) = (&recovery.last_write, recovery.identity.is_standby) else {
             return Ok(());
         };
         let check = || async {
-            let is_lost = match recovery.ledger.get_record(&last.id, limit).await? {
-                Some(row) => row.version < last.version,
-                None => Instant::now() < last.retained_until,
-            };
-            if is_lost {
+            if recovery
+                .is_lost(&last.id, last.version, last.retained_until, limit)
+                .await?
+            {
                 self.report_loss(recovery);
+                // Fails without migration V11, which must not block the other keys.
+                if let Err(failure) = recovery
+                    .ledger
+                    .skip_versions(last.version, true, limit)
+                    .await
+                {
+                    tracing::debug!(?failure, "failed to record the loss in the ledger");
+                }
             }
             Ok(())
         };

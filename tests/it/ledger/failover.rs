@@ -4,7 +4,7 @@ use super::common::*;
 use crate::support::logs::Logs;
 use crate::support::pgbouncer::Pgbouncer;
 use crate::support::postgres::create_worker;
-use crate::support::requests::token;
+use crate::support::requests::{proto_duration, token};
 
 const LOSSES: &str = "claimlock_ledger_data_losses_total";
 const RECOVERED: &str = "ledger recovery from redis complete";
@@ -136,7 +136,8 @@ async fn without_redis(is_lossy: bool) {
     let (mut pg, mut settings) = primary().await;
     (settings.strict, settings.store_timeout) = (true, 3 * SECOND);
     settings.ledger.timeout = 5 * SECOND;
-    let mut f = start_on(settings).await;
+    let mut f = start_on(settings.clone()).await;
+    let idle = f.serve(settings).await;
     let mut standby = populate(&f, &pg).await;
     if !is_lossy {
         standby = stopped_standby(&pg).await;
@@ -146,6 +147,13 @@ async fn without_redis(is_lossy: bool) {
     if is_lossy {
         f.assert_unavailable(claim("completed", "rival"), "STORE_UNAVAILABLE")
             .await;
+        // The loss stays known after a restart, and to an instance that saw no lost commit.
+        pg.restart().await;
+        for client in [f.client(), idle.coordination().await] {
+            client
+                .assert_unavailable(claim("completed", "rival"), "STORE_UNAVAILABLE")
+                .await;
+        }
         f.redis.restart().await;
     }
     f.retry(claim("new", "a")).await.claimed();
@@ -171,6 +179,41 @@ async fn stale_cache_revives_nothing() {
     assert_eq!(f.retry(claim("erased", "b")).await.replay().response, None);
     f.call(claim("forgotten", "b")).await.expect_grant(FIRST);
     assert_eq!(metric(&f.service, LOSSES).await, 1.0);
+}
+
+/// Both keys have an old cache entry and no row.
+#[tokio::test]
+async fn swept_row_is_not_a_lost_row() {
+    let (mut pg, mut settings) = primary().await;
+    settings.memory = SECOND;
+    let f = start_on(settings).await;
+    let brief = |key| ClaimRequest {
+        retention: proto_duration(SECOND),
+        ..leased(strict_claim(key, "a"), MILLISECOND)
+    };
+    f.call(brief("swept")).await.claimed();
+    let sql = pg.connect("postgres").await;
+    execute(
+        &sql,
+        "SELECT claimlock.complete(tenant, scope, key, token) FROM claimlock.claims",
+    )
+    .await;
+    wait_for_row(
+        &sql,
+        "SELECT WHERE NOT EXISTS (SELECT FROM claimlock.claims)",
+    )
+    .await;
+    pg.restart().await;
+    assert_eq!(f.get_claim("swept").await, None);
+    assert_eq!(metric(&f.service, LOSSES).await, 0.0);
+
+    let standby = stopped_standby(&pg).await;
+    f.call(brief("lost")).await.claimed();
+    let is_old = "SELECT FROM claimlock.claims WHERE renewed < now() - interval '1 s'";
+    wait_for_row(&pg.connect("postgres").await, is_old).await;
+    pg.fail_over_to(standby).await;
+    f.call(claim("lost", "b")).await.uncertain();
+    f.call(claim("swept", "b")).await.expect_grant(FIRST);
 }
 
 /// An application's transaction reaches the new primary before any instance does.
@@ -199,7 +242,8 @@ async fn sql_completion_outranks_lost_changes() {
 #[tokio::test]
 async fn older_schema_refuses_only_lost_keys() {
     let (mut pg, settings) = primary().await;
-    let undo_v11 = "DROP FUNCTION claimlock.skip_versions;
+    let undo_v11 = "DROP FUNCTION claimlock.skip_versions, claimlock.recovery_state;
+        DROP TABLE claimlock.recovery;
         DELETE FROM claimlock.schema_additions WHERE version = 11";
     execute(&pg.connect("postgres").await, undo_v11).await;
     let f = start_on(settings).await;
