@@ -20,10 +20,12 @@ SEED ?=
 # For `make bench-replication`: another claimlock binary to compare standalone throughput with.
 BASELINE_BIN ?=
 
-# The released commits that later versions stay compatible with. Select one with: make test-upgrade RELEASES=8162bfa
-RELEASES := 00f1899 8162bfa
+# The released commits that later versions stay compatible with. Select one with: make test-upgrade RELEASES=fe242b28
+RELEASES := 00f1899 8162bfa fe242b28
 released := $(RELEASES:%=target/released/%/claimlock)
-latest-source := target/released/8162bfa/source
+latest-source := target/released/fe242b28/source
+# The first release has no client fixtures.
+client-sources := $(patsubst %,target/released/%/source,$(filter-out 00f1899,$(RELEASES)))
 
 version := $(shell sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
 commit = $(or $(CLAIMLOCK_COMMIT),$(shell git describe --always --abbrev=12 --exclude '*' --dirty 2>/dev/null),unknown)
@@ -230,10 +232,11 @@ test-disk-full: test-needs ## Fill the embedded store's disk. Needs permission t
 	else echo 'SKIPPED test-disk-full: this user cannot mount a tmpfs'; fi
 
 # Redis 7.0 writes the oldest DUMP format, which every supported server can restore.
-compat-fixtures: test-needs clients $(released) $(latest-source) ## Record the fixtures in tests/compat with the released binaries and clients.
+compat-fixtures: test-needs clients $(released) $(client-sources) ## Record the fixtures in tests/compat with the released binaries and clients.
 	@$(needs) redis-7 go java
-	cd $(latest-source)/clients/typescript && npm ci --ignore-scripts --no-audit --no-fund && npm run --silent build
-	cd $(latest-source) && $(mvn) -DskipTests package
+	for source in $(client-sources); do \
+		(cd $$source/clients/typescript && npm ci --ignore-scripts --no-audit --no-fund && npm run --silent build) && \
+		(cd $$source && $(mvn) -DskipTests package) || exit; done
 	PATH="$(TOOLS_DIR)/redis-7/server:$$PATH" RELEASES='$(RELEASES)' $(nextest) ignored-record
 
 .PRECIOUS: target/released/%/source
@@ -291,6 +294,7 @@ proto-lint: clients ## Lint the wire contract and compare it with the released o
 	$(buf) lint proto
 	$(buf) breaking proto --against tests/compat/v1/contract.binpb
 	$(buf) breaking proto --against tests/compat/v2/contract.binpb.gz
+	$(buf) breaking proto --against tests/compat/v3/contract.binpb.gz
 
 client-lint: clients ## Lint the TypeScript and Python clients, and check their stubs.
 	scripts/generate-clients.sh typescript --check

@@ -168,3 +168,31 @@ shared locks:
       - [AcquireLock, c, *shared, {held: {holders: {$length: 2}}}]
       - *release
       - [AcquireLock, c, *shared, *acquired]
+
+# The remaining groups need format version 3. Their fixtures are recorded with --compress-responses and --ledger-cache-ttl.
+v3 claims:
+  compressed:
+    write: [*claim, [Complete, a, *large, {completed: {}}]]
+    read: [[Claim, b, {}, {replay: *large}], [Complete, a, *large, {completed: {}}]]
+  indexed and extended:
+    write:
+      - *strict
+      - *unknown
+      - [InspectClaim, "", {}, {claim: {etag: {$save: etag}}}]
+      - [ResolveInspectedClaim, "", {etag: "${etag}", reason: test, extend: 3600s}, {resolved: true}]
+    read:
+      - [ListUncertainClaims, "", {keyPrefix: indexed and}, {claims: [{etag: "${etag}"}]}]
+      - [ResolveInspectedClaim, "", {etag: "${etag}", reason: test, complete: *response}, {resolved: true}]
+      - [ListUncertainClaims, "", {keyPrefix: indexed and}, {claims: []}]
+  renewed after its lease:
+    write:
+      - [Claim, a, {lease: 0.001s, onLeaseOver: LEASE_OVER_POLICY_MARK_UNCERTAIN}, *granted]
+      - [Claim, b, {wait: 5s}, {uncertain: {}}]
+      - *checkpoint
+    read:
+      - [ListUncertainClaims, "", {keyPrefix: renewed}, {claims: [{lateChange: LATE_CHANGE_BY_HOLDER}]}]
+
+v3 quorum locks:
+  forced after its release:
+    write: [[AcquireLock, a, {holdAtLeast: 3600s}, *acquired], *release, [ForceReleaseLock, "", {reason: test}, {}]]
+    read: [*release, *next]

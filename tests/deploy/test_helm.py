@@ -14,6 +14,8 @@ from stores import create_certificates, postgres, redis
 from support import ROOT, claimlock, code_blocks, eventually, once, run
 
 CHART = ROOT / "deploy/helm/claimlock"
+# The released commits that have a chart.
+RELEASES = ["8162bfa", "fe242b28"]
 REDIS = "redis.url=redis://127.0.0.1:1"
 LEDGER = "ledger.url=postgres://claimlock@127.0.0.1:1/claimlock"
 QUORUM = "lockQuorum.urls={redis://127.0.0.1:1,redis://127.0.0.1:2,redis://127.0.0.1:3}"
@@ -56,12 +58,15 @@ def chart(cluster, tmp_path_factory):
     return archive
 
 
-@pytest.fixture(scope="module")
-def released(tmp_path_factory):
-    directory = tmp_path_factory.mktemp("released")
-    run("git", "archive", "--output", directory / "deploy.tar", "8162bfa", "deploy", cwd=ROOT)
+def chart_at(commit, directory):
+    run("git", "archive", "--output", directory / "deploy.tar", commit, "deploy", cwd=ROOT)
     run("tar", "xf", "deploy.tar", cwd=directory)
     return directory / CHART.relative_to(ROOT)
+
+
+@pytest.fixture(scope="module", params=RELEASES)
+def released(request, tmp_path_factory):
+    return chart_at(request.param, tmp_path_factory.mktemp("released"))
 
 
 @pytest.fixture
@@ -305,11 +310,12 @@ def test_a_new_address_needs_all_pods_stopped(namespace, chart, released):
     assert "field is immutable" in namespace.helm("rollback", "claimlock", "1").stderr
 
 
-@pytest.mark.parametrize("previous", ["chart", "released"])
-def test_a_config_typo_spares_old_pods(namespace, chart, previous, request, tmp_path):
+@pytest.mark.parametrize("previous", ["chart", *RELEASES])
+def test_a_config_typo_spares_old_pods(namespace, chart, previous, tmp_path_factory, tmp_path):
+    old_chart = chart if previous == "chart" else chart_at(previous, tmp_path_factory.mktemp("released"))
     with redis("--appendonly", "yes") as port:
         settings = f"redis.url=redis://127.0.0.1:{port},drain.delaySeconds=0"
-        install(namespace, request.getfixturevalue(previous), settings, "auth.serviceAccounts.enabled=true")
+        install(namespace, old_chart, settings, "auth.serviceAccounts.enabled=true")
         old, spec = namespace.pods(2)[0], namespace.get("deployment", "claimlock")["spec"]
         install(namespace, chart, settings, "config.max-wiat=1m")
         with run_pod(namespace, old, tmp_path) as container:

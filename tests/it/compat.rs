@@ -35,22 +35,39 @@ struct State {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-struct Release(&'static str);
+struct Release {
+    format: u8,
+    commit: &'static str,
+}
 
-const V1: Release = Release("00f1899");
-const V2: Release = Release("8162bfa");
+const V1: Release = Release {
+    format: 1,
+    commit: "00f1899",
+};
+const V2: Release = Release {
+    format: 2,
+    commit: "8162bfa",
+};
+const V3: Release = Release {
+    format: 3,
+    commit: "fe242b28",
+};
 
 impl Release {
     /// The releases that `make` has built.
     fn selected() -> Vec<Self> {
         let commits = std::env::var_os("RELEASES").expect("RELEASES is set by make");
-        let find = |commit| [V1, V2].into_iter().find(|release| release.0 == commit);
+        let find = |commit| {
+            [V1, V2, V3]
+                .into_iter()
+                .find(|release| release.commit == commit)
+        };
         let commits = commits.to_str().unwrap().split(' ');
         commits.map(|commit| find(commit).expect(commit)).collect()
     }
 
     fn binary(self) -> String {
-        format!("{ROOT}/target/released/{}/claimlock", self.0)
+        format!("{ROOT}/target/released/{}/claimlock", self.commit)
     }
 
     fn variants(self, backends: &[Backend]) -> impl Iterator<Item = Variant> {
@@ -83,12 +100,27 @@ struct Variant {
 }
 
 impl Variant {
-    /// The groups of states to test.
-    fn groups(self) -> &'static [&'static str] {
-        match self.backend {
-            Backend::Quorum => &["locks"],
+    /// The groups of states in the fixtures. Those of version 3 have only what version 2 lacks.
+    fn recorded_groups(self) -> &'static [&'static str] {
+        match (self.release, self.backend) {
+            (V3, Backend::Quorum) => &["v3 quorum locks"],
+            (V3, _) => &["v3 claims"],
+            (_, Backend::Quorum) => &["locks"],
             _ => ALL,
         }
+    }
+
+    /// Every group of states that the release supports.
+    fn groups(self) -> Vec<&'static str> {
+        let inherited = match self.release {
+            V3 => Self {
+                release: V2,
+                ..self
+            }
+            .groups(),
+            _ => Vec::new(),
+        };
+        [&inherited, self.recorded_groups()].concat()
     }
 }
 

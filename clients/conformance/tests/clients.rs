@@ -6,6 +6,10 @@
 #[allow(deprecated, clippy::all, reason = "the program is never edited")]
 #[path = "../../../tests/compat/v1/rust_v1.rs"]
 mod rust_v1;
+#[rustfmt::skip]
+#[allow(deprecated, clippy::all, reason = "the program is never edited")]
+#[path = "../../../tests/compat/v3/rust_v3.rs"]
+mod rust_v3;
 
 #[path = "clients/election.rs"]
 mod election;
@@ -219,6 +223,10 @@ fn released_programs() -> Vec<Trial> {
             rust_v1::run(&format!("http://{}", server.grpc())).await;
             Ok(())
         }),
+        with_server("compat::rust_v3", async |server| {
+            rust_v3::run(&format!("http://{}", server.grpc())).await;
+            Ok(())
+        }),
         with_server("compat::python_v1", async move |server| {
             script(command(PYTHON, "python"), "python_v1.py", server)
         }),
@@ -228,13 +236,15 @@ fn released_programs() -> Vec<Trial> {
             script(node, "typescript_v1.mjs", server)
         }),
     ];
-    for name in ["go", "java", "python", "typescript", "gateway"] {
+    let names = ["go", "java", "python", "typescript", "gateway"].into_iter();
+    let programs = names.flat_map(|name| [(name, "2"), (name, "3")]);
+    for (name, version) in programs.chain([("operator", "3")]) {
         tests.push(with_server(
-            &format!("compat::{name}_v2"),
+            &format!("compat::{name}_v{version}"),
             async move |server| {
-                restore_client_keys(server)?;
-                run(command(&format!("{COMPAT}/run-v2.sh"), ".")
-                    .args([name, "."])
+                restore_client_keys(server, version)?;
+                run(command(&format!("{COMPAT}/run.sh"), ".")
+                    .args([version, name, "."])
                     .env_remove("RECORD")
                     .env("CLAIMLOCK_ENDPOINT", format!("http://{}", server.grpc())))
             },
@@ -244,8 +254,8 @@ fn released_programs() -> Vec<Trial> {
 }
 
 /// Loads the keys that the released clients stored into the server's embedded Redis.
-fn restore_client_keys(server: &Server) -> Result<(), Failed> {
-    let file = File::open(format!("{COMPAT}/v2/fixtures/clients.json.gz"))?;
+fn restore_client_keys(server: &Server, version: &str) -> Result<(), Failed> {
+    let file = File::open(format!("{COMPAT}/v{version}/fixtures/clients.json.gz"))?;
     let keys: BTreeMap<String, (String, i64)> = serde_json::from_reader(GzDecoder::new(file))?;
     let mut redis = UnixStream::connect(server.data().join("redis.sock"))?;
     for (key, (dump, _)) in keys {

@@ -1,17 +1,17 @@
 //! Compressed responses, read by a server that does not compress.
 
-use super::{Backend, Stores, V2, Variant};
+use super::{Backend, Stores, V3, Variant};
 use crate::support::ledger::{IMPORTED, wait_for_row};
 use crate::support::requests::{claim, complete, millis, response};
 use crate::support::{claims::RETENTION, client_ext::ClientExt as _};
 use crate::support::{eventually, failures::error_details, postgres::Database};
 use crate::support::{program::FILE, redis::claim_redis_key, responses::replay, shell::Shell};
 
-const FLAGS: &[&str] = &["--compress-responses", "--ledger-cache-ttl=1h"];
+pub(super) const FLAGS: &[&str] = &["--compress-responses", "--ledger-cache-ttl=1h"];
 
-/// The current binary must replay them, and a released one must refuse without damaging them.
+/// A binary of format version 3 or later must replay them, and an older one must refuse without damaging them.
 pub(super) async fn check(variant: Variant, binary: &str) {
-    let (database, is_old) = (Database::empty().await, binary != FILE);
+    let (database, is_old) = (Database::empty().await, variant.release.format < 3);
     let has_ledger = variant.backend == Backend::Ledger;
     let mut stores = Stores::start(variant, has_ledger.then(|| database.url())).await;
     let mut reader = stores.serve(binary).await;
@@ -71,7 +71,7 @@ pub(super) async fn check(variant: Variant, binary: &str) {
     }
     let sql = database.connect().await;
     wait_for_row(&sql, IMPORTED).await;
-    // A released server imports an envelope that it cannot open as it is.
+    // An older server imports an envelope that it cannot open as it is.
     let sealed = variant.encrypted || (is_old && !has_ledger);
     let row = format!("response_body_bytes = 65000 AND response_sealed = {sealed}");
     wait_for_row(&sql, &format!("SELECT FROM claimlock.claims WHERE {row}")).await;
@@ -83,7 +83,7 @@ pub(super) async fn check(variant: Variant, binary: &str) {
 
 #[tokio::test]
 async fn readable_without_the_setting() {
-    for variant in V2.variants(&[Backend::Redis, Backend::Ledger]) {
+    for variant in V3.variants(&[Backend::Redis, Backend::Ledger]) {
         check(variant, FILE).await;
     }
 }

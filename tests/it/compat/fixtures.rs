@@ -2,8 +2,8 @@
 //!
 //! They are restored into servers whose clocks are set to the time of the snapshot, so they never expire.
 
-use super::{BACKENDS, Backend, ROOT, Release, Saved, Stores, V1, V2, Variant};
-use super::{read, start_redis, wait_for_queue, write};
+use super::{BACKENDS, Backend, ROOT, Release, Saved, Stores, V1, V2, V3, Variant};
+use super::{compression, read, start_redis, wait_for_queue, write};
 use crate::support::eventually;
 use crate::support::metrics::Scrape;
 use crate::support::postgres::{Postgres, PostgresOptions, ledger_settings, program, run};
@@ -14,6 +14,7 @@ use crate::support::responses::{acquired, held, released, replay};
 use crate::support::shell::Shell;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use claimlock::rpc::proto::AcquireLockRequest;
+use claimlock_client::proto::ListLockWaitersRequest;
 use flate2::{Compression, read::GzDecoder, write::GzEncoder};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -42,9 +43,9 @@ impl Variant {
     fn path(self, extension: &str) -> String {
         let suffix = if self.encrypted { "-encrypted" } else { "" };
         let name = format!("{:?}{suffix}.{extension}", self.backend).to_lowercase();
-        match self.release {
-            V1 => format!("{ROOT}/tests/compat/fixtures/{name}"),
-            _ => format!("{ROOT}/tests/compat/v2/fixtures/{name}.gz"),
+        match self.release.format {
+            1 => format!("{ROOT}/tests/compat/fixtures/{name}"),
+            format => format!("{ROOT}/tests/compat/v{format}/fixtures/{name}.gz"),
         }
     }
 }
@@ -95,7 +96,14 @@ async fn dump(redis: &RedisServer) -> Keys {
         let key = String::from_utf8(key).unwrap();
         (key, (BASE64_STANDARD.encode(value), expiry))
     };
-    redis.dump().await.into_iter().map(encode).collect()
+    let mut dump = redis.dump().await;
+    // It omits the markers and the index of open claims.
+    for key in redis.list("KEYS cl:[mu]*").await {
+        let expiry = redis.query(&format!("PEXPIRETIME {key}")).await;
+        let value: Option<Vec<u8>> = redis.query(&format!("DUMP {key}")).await;
+        dump.extend(value.map(|value| (key.into_bytes(), (value, expiry))));
+    }
+    dump.into_iter().map(encode).collect()
 }
 
 #[tokio::test]
@@ -105,8 +113,8 @@ async fn record() {
         for variant in release.variants(BACKENDS) {
             record_states(variant).await;
         }
-        if release == V2 {
-            record_clients().await;
+        if release != V1 {
+            record_clients(release).await;
         }
     }
 }
@@ -115,8 +123,12 @@ async fn record_states(variant: Variant) {
     let postgres = Postgres::start().await;
     let ledger_url = (variant.backend == Backend::Ledger).then(|| postgres.url("postgres"));
     let stores = Stores::start(variant, ledger_url).await;
-    let server = stores.serve(&variant.release.binary()).await;
-    let saved = write(&server, variant.groups()).await;
+    let flags = match variant.release {
+        V3 => compression::FLAGS,
+        _ => &[],
+    };
+    let server = stores.serve_with(&variant.release.binary(), flags).await;
+    let saved = write(&server, variant.recorded_groups()).await;
     if let Some(url) = &stores.ledger_url {
         let output = program("pg_dump").args(["--format=custom", url]).output();
         let output = output.unwrap();
@@ -141,25 +153,27 @@ async fn record_states(variant: Variant) {
     save(&variant.path("json"), json.as_bytes());
 }
 
-/// Records the keys that the programs in `tests/compat/v2` store with the released clients.
-async fn record_clients() {
+/// Records the keys that a release's programs store with its clients.
+async fn record_clients(release: Release) {
     // The client tests restore them without moving the clock, so they must not have expired.
     const YEAR_2100: f64 = 4_102_444_800.0;
     let redis = start_redis().await;
     redis.set_clock_offset(YEAR_2100 - now());
     let flags = ["--redis-url", &redis.url(), "--store-timeout=10s"];
-    let server = Program::serve_binary(&V2.binary(), &flags).await;
-    let clients = format!("{ROOT}/target/released/{}/source/clients", V2.0);
+    let server = Program::serve_binary(&release.binary(), &flags).await;
+    let Release { format, commit } = release;
+    let clients = format!("{ROOT}/target/released/{commit}/source/clients");
     for name in ["go", "java", "python", "typescript", "gateway"] {
-        run(Command::new(format!("{ROOT}/tests/compat/run-v2.sh"))
+        run(Command::new(format!("{ROOT}/tests/compat/run.sh"))
+            .arg(format.to_string())
             .args([name, &clients])
             .env("RECORD", "1")
-            .env("CLAIMLOCK_BIN", V2.binary())
+            .env("CLAIMLOCK_BIN", release.binary())
             .env("CLAIMLOCK_ENDPOINT", format!("http://{}", server.grpc)));
     }
     let mut keys = dump(&redis).await;
-    keys.retain(|key, _| key.contains("stored-"));
-    let path = format!("{ROOT}/tests/compat/v2/fixtures/clients.json.gz");
+    keys.retain(|key, _| key.starts_with("cl:c:") && key.contains("stored-"));
+    let path = format!("{ROOT}/tests/compat/v{format}/fixtures/clients.json.gz");
     save(&path, &serde_json::to_vec_pretty(&keys).unwrap());
 }
 
@@ -268,13 +282,18 @@ async fn v2_is_readable() {
     read_everything(V2).await;
 }
 
+#[tokio::test]
+async fn v3_is_readable() {
+    read_everything(V3).await;
+}
+
 async fn read_everything(version: Release) {
     for variant in version.variants(BACKENDS) {
         let restored = Restored::start(variant).await;
         restored.restore_keys(|key| !key.contains(QUEUED)).await;
         restored.adopt_markers().await;
         let server = restored.stores.serve(FILE).await;
-        read(&server, variant.groups(), &restored.snapshot.saved).await;
+        read(&server, variant.recorded_groups(), &restored.snapshot.saved).await;
 
         // A queue position lasts 3 s without a heartbeat, which the server's start could outlast.
         let mut client = server.coordination().await;
@@ -282,6 +301,13 @@ async fn read_everything(version: Release) {
         restored.restore_keys(|key| key.contains(QUEUED)).await;
         let refused = held(client.acquire_lock(acquire(QUEUED, "newcomer")).await);
         assert_eq!(refused.queue_length, 1);
+        let request = ListLockWaitersRequest {
+            resource: QUEUED.into(),
+            ..Default::default()
+        };
+        let listed = super::client(&server).list_lock_waiters(request).await;
+        let name = (version.format >= 3).then(|| waiter().holder);
+        assert_eq!(listed.unwrap().waiters[0].holder, name.unwrap_or_default());
         released(client.release_lock(release(QUEUED, "holder")).await);
         // A quorum's queue is not strictly FIFO.
         if variant.backend != Backend::Quorum {
@@ -311,6 +337,27 @@ async fn read_without_redis(release: Release) {
         };
         read(&server, groups, &restored.snapshot.saved).await;
     }
+}
+
+#[tokio::test]
+async fn v3_marker_reveals_data_loss() {
+    let restored = Restored::start(V3.variants(&[Backend::Redis]).next().unwrap()).await;
+    restored.restore_keys(|_| true).await;
+    let redis = &restored.stores.redis;
+    let marker = redis.list("KEYS cl:m{*").await.remove(0);
+    let server = restored.stores.serve(FILE).await;
+    let losses = async || {
+        Scrape::at(server.http)
+            .await
+            .value("claimlock_store_data_losses_total")
+    };
+    assert!(losses().await == 0.0);
+    // The server notices only a change that follows its first read.
+    eventually("the loss to be reported", async || {
+        redis.run(&format!("APPEND {marker} x")).await;
+        (losses().await > 0.0).then_some(())
+    })
+    .await;
 }
 
 /// The restored ledger keeps its ID, because the database `postgres` has a fixed OID since PostgreSQL 15.

@@ -32,7 +32,7 @@ async fn side_by_side(backends: &[Backend], check: impl AsyncFn([&Program; 2], V
 #[ignore = "make test-upgrade"]
 async fn new_reads_old() {
     side_by_side(BACKENDS, async |[old, new], variant| {
-        read(new, variant.groups(), &write(old, variant.groups()).await).await;
+        read(new, &variant.groups(), &write(old, &variant.groups()).await).await;
     })
     .await;
 }
@@ -41,18 +41,44 @@ async fn new_reads_old() {
 #[ignore = "make test-upgrade"]
 async fn old_reads_new() {
     side_by_side(BACKENDS, async |[old, new], variant| {
-        read(old, variant.groups(), &write(new, variant.groups()).await).await;
+        read(old, &variant.groups(), &write(new, &variant.groups()).await).await;
     })
     .await;
 }
 
 #[tokio::test]
 #[ignore = "make test-upgrade"]
-async fn old_rejects_compressed() {
+async fn old_reads_or_rejects_compressed() {
     for release in Release::selected() {
         for variant in release.variants(WITHOUT_QUORUM) {
             super::compression::check(variant, &release.binary()).await;
         }
+    }
+}
+
+/// Under other keys, the versions would not share the evidence of a data loss or of a ledger's first use.
+#[tokio::test]
+#[ignore = "make test-upgrade"]
+async fn markers_keep_their_keys() {
+    use crate::support::eventually;
+    for release in Release::selected().into_iter().filter(|r| r.format >= 3) {
+        let database = Database::empty().await;
+        let variant = release.variants(&[Backend::Ledger]).next().unwrap();
+        let stores = Stores::start(variant, Some(database.url())).await;
+        let mut old = stores.serve(&release.binary()).await;
+        let markers = eventually("both markers", async || {
+            let keys = stores.redis.list("KEYS cl:m*").await;
+            (keys.len() == 2).then(|| keys.join(" "))
+        })
+        .await;
+        old.terminate().await;
+        stores.redis.run(&format!("DEL {markers}")).await;
+        let _new = stores.serve(FILE).await;
+        eventually("the same markers", async || {
+            let count: u8 = stores.redis.query(&format!("EXISTS {markers}")).await;
+            (count == 2).then_some(())
+        })
+        .await;
     }
 }
 
@@ -140,7 +166,7 @@ async fn concurrent_claims_run_once() {
 #[tokio::test]
 #[ignore = "make test-upgrade"]
 async fn waiters_share_a_fifo_queue() {
-    side_by_side(WITHOUT_QUORUM, async |servers, _| {
+    side_by_side(WITHOUT_QUORUM, async |servers, variant| {
         let lock = || Lock::new("queued").wait(BOUND);
         let mut waiters = Vec::new();
         let enqueue = async |_: &_| {
@@ -160,7 +186,7 @@ async fn waiters_share_a_fifo_queue() {
             };
             let listed = client(servers[1]).list_lock_waiters(request).await.unwrap();
             let named = Vec::from_iter(listed.waiters.iter().map(|w| !w.holder.is_empty()));
-            assert_eq!(named, [true, false].repeat(5));
+            assert_eq!(named, [true, variant.release.format >= 3].repeat(5));
         };
         client(servers[0])
             .with_lock(&lock(), enqueue)
@@ -291,7 +317,7 @@ fn released_script(family: &str, name: &str) -> String {
     let read = |file: &str| {
         let mut git = std::process::Command::new("git");
         git.current_dir(super::ROOT);
-        let output = git.args(["show", &format!("{}:lua/{file}.lua", V1.0)]);
+        let output = git.args(["show", &format!("{}:lua/{file}.lua", V1.commit)]);
         let output = output.output().expect("git runs");
         assert!(output.status.success(), "{output:?}");
         String::from_utf8(output.stdout).expect("a script is UTF-8")

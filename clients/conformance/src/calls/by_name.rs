@@ -38,6 +38,9 @@ calls! {
     GetClaim get_claim;
     ListClaims list_claims;
     ResolveClaim resolve_claim;
+    InspectClaim inspect_claim;
+    ListUncertainClaims list_uncertain_claims;
+    ResolveInspectedClaim resolve_inspected_claim;
     GetLock get_lock;
     ListLocks list_locks;
     ForceReleaseLock force_release_lock;
