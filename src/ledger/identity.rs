@@ -1,28 +1,14 @@
 //! Identifies the ledger and the PostgreSQL server behind the connections.
-//!
-//! An *incarnation* is a period in which the ledger cannot have lost commits. A restart, a failover
-//! and a restore each begin a new one. A pinned handle's calls run only in one incarnation. Each
-//! statement checks that itself: a health check would be too late, and a pooler can change the
-//! server without closing a connection.
 
 use super::error::into_failure;
+use super::incarnation::Pin;
 use super::query::read;
 use super::statement::{Statement, StatementKind};
-use super::{Ledger, RETRY_AFTER, unavailable};
-use crate::domain::failure::{Cause, CauseKind, Failure, Tier};
+use super::{Ledger, unavailable};
+use crate::domain::failure::Failure;
 use std::time::Instant;
 use tokio::sync::watch;
 use tokio_postgres::Row;
-
-/// SQL for the current incarnation. Timelines and WAL positions are not used, because not every
-/// managed service has them. Restoring a dump creates the tables again, with new OIDs.
-macro_rules! incarnation {
-    () => {
-        "(SELECT hashtextextended(concat_ws(' ', extract(epoch FROM pg_postmaster_start_time()), \
-           pg_is_in_recovery(), current_database(), i.tableoid, i.lost_before), 0) \
-         FROM claimlock.service i LIMIT 1)"
-    };
-}
 
 /// A query for the columns of [`Identity`] and the epoch.
 ///
@@ -34,7 +20,7 @@ macro_rules! select_identity {
             "SELECT e.epoch, s.lost_before, pg_is_in_recovery() AS is_standby, \
              (hashtextextended(concat_ws(' ', h.applied_on, d.oid, s.lost_before), 0) \
                & 9007199254740991) | 1 AS id, ",
-            $crate::ledger::identity::incarnation!(),
+            $crate::ledger::incarnation::current!(),
             " AS incarnation \
              FROM claimlock.epoch e, claimlock.service s, claimlock.schema_history h, pg_database d \
              WHERE e.is_only AND s.is_only AND h.version = 1 AND d.datname = current_database()"
@@ -42,7 +28,7 @@ macro_rules! select_identity {
     };
 }
 
-pub(super) use {incarnation, select_identity};
+pub(super) use select_identity;
 
 const IDENTIFY: Statement = Statement {
     kind: StatementKind::Service,
@@ -106,21 +92,5 @@ impl Ledger {
         let identity = &self.0.identity;
         identity.send_if_modified(|known| known.replace(current) != Some(current));
         Ok(())
-    }
-}
-
-/// The incarnation in which a handle's calls may run, or `None` for any.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Pin(pub(super) Option<i64>);
-
-/// The error for a call that reached another incarnation, where it had no effect.
-pub(super) fn changed() -> Failure {
-    Failure::StoreUnavailable {
-        tier: Tier::Ledger,
-        retry_after: RETRY_AFTER,
-        cause: Cause::of_kind(
-            CauseKind::LedgerChanged,
-            "postgresql restarted, failed over or was restored",
-        ),
     }
 }

@@ -3,7 +3,7 @@
 
 use super::error::{LOCK_NOT_AVAILABLE, QueryError, describe, into_failure};
 use super::group_commit::BatchResult;
-use super::identity::{self, Pin};
+use super::incarnation::{self, Pin};
 use super::pool::{Checkout, Pool};
 use super::replication::cancelled_waits;
 use super::statement::{Parameter, Statement, StatementKind};
@@ -84,7 +84,7 @@ impl Ledger {
                 .await?;
             let received = Instant::now();
             let Some(row) = rows.first() else {
-                return Err(identity::changed().into());
+                return Err(incarnation::changed().into());
             };
             let now: i64 = read(row, "now_us")?;
             self.0.clock.observe(sent, received, now);

@@ -1,7 +1,7 @@
 //! Statements for recovering lost commits from the cache. `coordinator/tiers/recovery.rs` decides.
 
 use super::Ledger;
-use super::identity::{self, incarnation};
+use super::incarnation;
 use super::query::read;
 use super::statement::{Parameter, Statement, StatementKind};
 use crate::domain::failure::Failure;
@@ -16,7 +16,7 @@ const VERSIONS: Statement = Statement {
              WHERE c.tenant = n.tenant AND c.scope = n.scope AND c.key = n.key), 0) AS version \
            FROM unnest($1, $2, $3) WITH ORDINALITY n (tenant, scope, key, position) \
            WHERE ",
-        incarnation!(),
+        incarnation::current!(),
         " = $4 ORDER BY n.position"
     ),
     idempotent: true,
@@ -30,7 +30,7 @@ const HAS_STATE: Statement = Statement {
 const STATE: Statement = Statement {
     text: concat!(
         "SELECT * FROM claimlock.recovery_state($1) WHERE ",
-        incarnation!(),
+        incarnation::current!(),
         " = $2"
     ),
     ..VERSIONS
@@ -70,7 +70,7 @@ impl Ledger {
         }
         let parameters: [Parameter<'_>; 2] = [(&finish, Type::BOOL), (&self.1.0, Type::INT8)];
         let rows = self.query(STATE, &parameters, deadline).await?;
-        let row = rows.first().ok_or_else(identity::changed)?;
+        let row = rows.first().ok_or_else(incarnation::changed)?;
         Ok(RecoveryState {
             is_pending: read(row, "is_pending")?,
             swept_version: read(row, "swept_version")?,
@@ -92,7 +92,7 @@ impl Ledger {
         ];
         let rows = self.query(VERSIONS, &parameters, deadline).await?;
         if rows.len() != ids.len() {
-            return Err(identity::changed());
+            return Err(incarnation::changed());
         }
         rows.iter().map(|row| read(row, "version")).collect()
     }

@@ -37,7 +37,7 @@ macro_rules! select {
             " AS needs_barrier FROM ",
             $function,
             " WHERE (",
-            $crate::ledger::identity::incarnation!(),
+            $crate::ledger::incarnation::current!(),
             " = ",
             $pin,
             ") IS NOT FALSE"

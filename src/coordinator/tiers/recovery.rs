@@ -1,6 +1,6 @@
 //! Recovers from the cache the commits that the ledger lost, as in a failover to a lagging standby.
 //!
-//! Each incarnation of the ledger (see `ledger/identity.rs`) is compared with the cache once, by a
+//! Each incarnation of the ledger (see `ledger/incarnation.rs`) is compared with the cache once, by a
 //! background scan. Until that ends, each request compares its own key first. Only committed rows
 //! are cached, so an entry with a higher version than its row proves a loss. Without such proof,
 //! nothing is refused, even if Redis is unavailable.
