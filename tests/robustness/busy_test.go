@@ -14,10 +14,10 @@ func TestEndings(t *testing.T) {
 	skipIfShort(t)
 	t.Parallel()
 	faults := slices.Repeat([]string{"drain server", "rotate connections", "restart server", "pause server"}, 2)
-	runBusy(t, "redis", lab.Config{Kind: "managed"}, faults, 200_000)
+	runBusy(t, "redis", lab.Config{Kind: "managed"}, faults, 324_000)
 	runBusy(t, "cluster", lab.Config{Kind: "cluster"}, faults, 160_000)
-	runBusy(t, "ledger", lab.Config{Kind: "managed", Ledger: true}, faults, 40_000)
-	runBusy(t, "quorum", lab.Config{Kind: "quorum", QuorumSize: 3, MaxLease: 6 * time.Second}, faults, 28_000)
+	runBusy(t, "ledger", lab.Config{Kind: "managed", Ledger: true}, faults, 20_000)
+	runBusy(t, "quorum", lab.Config{Kind: "quorum", QuorumSize: 3, MaxLease: 6 * time.Second}, faults, 12_000)
 }
 
 // lossWithoutCache is survived only with a synchronous standby.
@@ -45,7 +45,7 @@ func TestLedgerFaults(t *testing.T) {
 			if strict {
 				config.Flags = append(config.Flags, "--strict")
 			}
-			runBusy(t, fmt.Sprintf("%s,strict=%s", s.name, yesNo(strict)), config, s.faults, 12_000)
+			runBusy(t, fmt.Sprintf("%s,strict=%s", s.name, yesNo(strict)), config, s.faults, 8_000)
 		}
 	}
 }

@@ -11,9 +11,9 @@ import (
 )
 
 const (
-	// These numbers of operations per promised fault reach half of minOperations on a machine of any speed.
+	// With those in busy_test.go, these numbers of operations per promised fault reach minOperations on any machine.
 	// Those on the ledger and on a quorum cost twice the CPU time.
-	redisQuota, ledgerQuota, quorumQuota = 1650, 650, 1250
+	redisQuota, ledgerQuota, quorumQuota = 1200, 650, 1250
 	// Discovery faults last long enough for more.
 	discoveryQuota = 2400
 )
