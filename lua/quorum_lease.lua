@@ -2,14 +2,15 @@
 -- Reads or changes the lease of a token that holds the lock. An expired lease is never revived.
 -- shared/quorum.lua has the keys, the first arguments and the form of the reply.
 --   ARGV[10] 'read', 'renew', 'detach' it from the stream, 'end' it if the stream owns it, or 'confirm' that a majority has it
---   ARGV[11] the lease for 'renew', or 0 for that of the acquisition; for 'confirm', how long a majority has the fence ARGV[12]
+--   ARGV[11] the lease for 'renew', or 0 for that of the acquisition; for 'confirm', how long a majority has the fence ARGV[12],
+--     counted from the time ARGV[13]
 -- Votes:
 --   'holding', for 'read' 1 if the stream owns the lease, and otherwise how long a majority is confirmed to have the grant
 --   'too_long': the new lease plus lock_delay exceeds the maximum
 --   NOT_FOUND, RELEASED, FORCED, TAKEN_OVER, LEASE_OVER, with 1 if a stream may have ended the lease early
 
 local action, stream, stamp = ARGV[10], ARGV[7], tonumber(ARGV[8])
-local confirmation, ended = unpack(call('HMGET', LOCK, '!held', '!ended'))
+local confirmation, ended, activity = unpack(call('HMGET', LOCK, '!held', '!ended', '!active'))
 local function record_end() call('HSET', LOCK, '!ended', '!' .. token) end
 
 if not is_holder() then
@@ -24,8 +25,9 @@ if action == 'read' then return vote('holding', grant[OWNER] == stream and 1 or 
 
 local held_fence, held_until = string.match(confirmation or '', '(%d+) (%d+)')
 local confirmed_for = tonumber(held_fence) == grant[FENCE] and math.max(0, held_until - now) or 0
-if action == 'confirm' and ARGV[12] == grant[FENCE] and ARGV[11] > confirmed_for then
-  call('HSET', LOCK, '!held', text(ARGV[12]) .. ' ' .. text(now + ARGV[11]))
+if action == 'confirm' and ARGV[12] == grant[FENCE] then
+  local ends_at = math.min(now, ARGV[13]) + ARGV[11]
+  if ends_at > now + confirmed_for then call('HSET', LOCK, '!held', text(ARGV[12]) .. ' ' .. text(ends_at)) end
 elseif action == 'renew' then
   local lease = ARGV[11] > 0 and ARGV[11] or grant[LEASE]
   if lease + grant[DELAY] > max_lease then return vote('too_long') end
@@ -40,5 +42,6 @@ elseif action == 'end' and grant[OWNER] == stream then
   record_end()
   wake_next()
 end
+if action == 'renew' or action == 'detach' then call('HSET', LOCK, '!active', pack_activity(other_activity(activity, true))) end
 save()
 return vote('holding', confirmed_for)

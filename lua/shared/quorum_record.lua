@@ -5,14 +5,16 @@
 --   '!status'  the reservation (token, nonce, attempt, ends_at), the key's expiry, the number of tokens spent so far, and
 --              1 if the lock may have waiters
 --   '!held'    'fence time': a majority holds that grant until then. Written only while another member lacks the grant.
+--   '!active'  '!', when the grant's token last committed or renewed, and when another token did. Earlier releases omit it.
 --   '!ended'   '!' and the token whose stream last tried to end its lease
 --   token      a spent token: 8 times its number, plus its index in REASONS, plus 4 if it was never granted here
 -- Times and durations are in microseconds.
 
-local run_id, settings, voting, mark, max_lease, last_promotion, own_database = unpack(
-  call('HMGET', MARKER, 'run_id', 'settings', 'voting', 'mark', 'max_lease', 'promotion', 'database')
+local run_id, settings, voting, mark, max_lease, last_promotion, own_database, quarantine_end = unpack(
+  call('HMGET', MARKER, 'run_id', 'settings', 'voting', 'mark', 'max_lease', 'promotion', 'database', 'quarantine_end')
 )
 voting, mark, max_lease = tonumber(voting), tonumber(mark), tonumber(max_lease)
+quarantine_end = tonumber(quarantine_end or 0) -- luacheck: ignore 311 (the commit scripts read it)
 settings = settings and server_settings(settings, own_database)
 local is_valid = settings and not was_promoted_since(last_promotion)
   and (not own_database or on_server_marker(own_database, 'HGET', 'settings') == settings)
@@ -54,6 +56,11 @@ end
 local function pack_vote(kind, value, queue_length, grant)
   return {now, kind, struct.pack('<dddc0', voting, value, queue_length, grant or '')}
 end
+
+local function pack_activity(other_at) return struct.pack('<c1dd', '!', now, other_at) end
+
+-- When a token other than the caller's last committed or renewed here.
+local function other_activity(packed, owns_grant) return packed and struct.unpack('<d', packed, owns_grant and 10 or 2) or 0 end
 
 local function raise_mark(fence)
   if fence <= mark then return end

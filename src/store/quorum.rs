@@ -114,14 +114,26 @@ impl Quorum {
         self.main.timeout()
     }
 
+    /// The deadline for all rounds of an attempt or a renewal. A member refuses an outdated commit
+    /// only while it has the later grant's record or is in quarantine, and either may last no longer
+    /// than the maximum lease. Members enforce the deadline, so it holds if this process pauses.
+    fn cap(&self, began: Instant, deadline: Instant) -> Instant {
+        deadline.min(began + self.max_lease)
+    }
+
     /// Counted from the configured members, whichever are reachable.
     fn majority(&self) -> usize {
         self.members.len() / 2 + 1
     }
 }
 
+/// How long a lease is certain to last on this process's clock.
+fn without_drift(lease: Duration) -> Duration {
+    lease - lease / DRIFT_DIVISOR
+}
+
 /// How much of a lease is certain to remain, if it was requested at `sent`.
 fn validity(lease_left: Duration, sent: Instant) -> Duration {
-    let left = lease_left.saturating_sub(sent.elapsed() + lease_left / DRIFT_DIVISOR);
+    let left = without_drift(lease_left).saturating_sub(sent.elapsed());
     left - Duration::from_nanos(u64::from(left.subsec_nanos() % 1_000_000))
 }

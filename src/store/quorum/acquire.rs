@@ -3,7 +3,7 @@
 use super::leases::release_call;
 use super::round::{Call, Commit, Round};
 use super::vote::{Grant, Kind, Vote, agreed, count, current, loss_reason};
-use super::{Quorum, validity};
+use super::{Quorum, validity, without_drift};
 use crate::domain::duration::Millis;
 use crate::domain::failure::{Failure, InvalidValue, Violations};
 use crate::domain::lease::LossReason;
@@ -177,7 +177,8 @@ impl Acquisition<'_> {
                 .number(u8::from(matches!(self.policy, QueuePolicy::Join(None))))
                 .arg(self.request.holder.as_str());
         });
-        let mut round = quorum.round(reserve, self.deadline);
+        let began = Instant::now();
+        let mut round = quorum.round(reserve, quorum.cap(began, self.deadline));
         let is_decided = |votes: &[Vote]| {
             let is_retry = votes.iter().any(|vote| self.own(vote).is_some());
             (count(votes, accepts) >= majority && (!is_retry || self.held_fence(votes).is_some()))
@@ -191,31 +192,38 @@ impl Acquisition<'_> {
         }
         let decision = match collected {
             Ok(()) if count(&round.votes, accepts) >= majority => {
-                return self.commit(&round.votes, number).await;
+                return self.commit(&round.votes, number, began).await;
             }
             Ok(()) => self.refusal(&round),
             Err(failure) => Err(failure),
         };
         let undo = undo(id, token, self.nonce, number);
-        round.follow_up(undo, |vote| vote.is_none_or(accepts));
+        round.follow_up(undo, None, |vote| vote.is_none_or(accepts));
         decision
     }
 
-    async fn commit(&self, reserved: &[Vote], number: u64) -> Result<Decision, Failure> {
+    async fn commit(
+        &self,
+        reserved: &[Vote],
+        number: u64,
+        began: Instant,
+    ) -> Result<Decision, Failure> {
         let (quorum, request) = (self.quorum, self.request);
         let (id, attempt) = (&request.id, Some((self.nonce.as_bytes(), number)));
         let grant = self.grant(reserved);
         let own = reserved.iter().filter_map(|vote| self.own(vote));
         let seen_fence = own.map(|grant| grant.fence).max().unwrap_or(0);
-        let commit = |kind| Call::commit(id, &grant, attempt, kind);
+        let commit = |kind| Call::commit(id, &grant, attempt, kind, began);
         let sent = Instant::now();
-        let mut round = quorum.round(commit(Commit::Proposed { seen_fence }), self.deadline);
+        let deadline = quorum.cap(began, self.deadline);
+        let mut round = quorum.round(commit(Commit::Proposed { seen_fence }), deadline);
         let decision = match quorum.confirm(&mut round).await {
-            Ok(Some(lease_left)) => match validity(lease_left, sent) {
+            Ok(Some(confirmed)) => match validity(confirmed, sent) {
                 Duration::ZERO => Err(unavailable("the lease expired during the commit")),
                 lease_left => {
-                    let confirmation = quorum.confirmation(id, &grant, lease_left);
-                    round.copy(commit(Commit::Confirmed), grant.fence, confirmation);
+                    let expiry = began + without_drift(confirmed);
+                    let confirmation = quorum.confirmation(id, &grant, began..expiry);
+                    round.copy(commit(Commit::Confirmed), grant.fence, expiry, confirmation);
                     for member in &quorum.members {
                         member.store.saw_fence(grant.fence);
                     }
@@ -229,9 +237,13 @@ impl Acquisition<'_> {
                 }
             },
             Ok(None) => Ok(Decision::Contended(held(&[], None))),
+            // The vote was split, and a member that found this attempt too old accepts a new one.
+            Err(_) if round.votes.len() >= quorum.majority() && Instant::now() < deadline => {
+                Ok(Decision::Contended(held(&[], None)))
+            }
             Err(failure) => Err(failure),
         };
-        round.follow_up(undo(id, &request.token, self.nonce, number), |_| true);
+        round.follow_up(undo(id, &request.token, self.nonce, number), None, |_| true);
         decision
     }
 

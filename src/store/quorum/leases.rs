@@ -2,7 +2,7 @@
 
 use super::round::{Call, Commit, Round};
 use super::vote::{Grant, Kind, Vote, agreed, count, loss_reason};
-use super::{Quorum, validity};
+use super::{Quorum, validity, without_drift};
 use crate::domain::failure::Failure;
 use crate::domain::lease::{LossReason, RenewOutcome};
 use crate::domain::lock::{ReleaseLock, ReleaseOutcome, RenewLock};
@@ -66,15 +66,16 @@ impl Quorum {
         deadline: Instant,
     ) -> Result<RenewOutcome, Failure> {
         let sent = Instant::now();
+        let deadline = self.cap(sent, deadline);
         let mut round = self.round(call(), deadline);
         // `confirm` reports a missing majority.
         if round
             .collect_briefly(|votes| self.is_settled(votes))
             .await
             .is_ok()
-            && let Some(commit) = self.repair(id, &round.votes)
+            && let Some((commit, expiry)) = self.repair(id, &round.votes, sent)
         {
-            let mut repair = self.round(commit.for_stream(owner), deadline);
+            let mut repair = self.round(commit.for_stream(owner), deadline.min(expiry));
             repair
                 .collect_briefly(|votes| self.is_settled(votes))
                 .await?;
@@ -95,10 +96,11 @@ impl Quorum {
         let grants = held_grants(&round.votes);
         let grant = agreed(grants.clone(), majority).or(grants.max_by_key(|grant| grant.fence));
         let grant = grant.expect("a majority holds the lock").clone();
-        let commit = |kind| Call::commit(id, &grant, None, kind).for_stream(owner);
+        let commit = |kind| Call::commit(id, &grant, None, kind, sent).for_stream(owner);
         if is_agreed(&round.votes) {
-            let confirmation = self.confirmation(id, &grant, validity(lease_left, sent));
-            round.copy(commit(Commit::Confirmed), grant.fence, confirmation);
+            let expiry = sent + without_drift(lease_left);
+            let confirmation = self.confirmation(id, &grant, sent..expiry);
+            round.copy(commit(Commit::Confirmed), grant.fence, expiry, confirmation);
         } else {
             // The highest may have been delivered, but can be returned only once a majority has it.
             let seen_fence = grant.fence;

@@ -11,6 +11,7 @@ use super::vote::{Grant, Vote, count, loss_reason};
 use crate::domain::lease::LossReason;
 use crate::domain::name::LockId;
 use crate::store::scripts;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 impl Quorum {
@@ -19,21 +20,26 @@ impl Quorum {
         &self,
         id: &LockId,
         grant: &Grant,
-        lease_left: Duration,
+        lease: Range<Instant>,
     ) -> impl Fn() + use<> {
         let (quorum, id, token) = (self.clone(), id.clone(), grant.token.clone());
-        let (fence, until) = (grant.fence, Instant::now() + lease_left);
+        let (fence, left) = (grant.fence, lease.end - lease.start);
         move || {
-            let left = until.saturating_duration_since(Instant::now());
             let call = Call::new(&scripts::QUORUM_LEASE, &id, &token, |call| {
                 call.arg("confirm").number(left.as_micros()).number(fence);
             });
-            drop(quorum.round(call, until));
+            drop(quorum.round(call.since(lease.start), lease.end));
         }
     }
 
-    /// The commit that can settle a renewal whose votes are split, if the grant is still valid.
-    pub(super) fn repair(&self, id: &LockId, votes: &[Vote]) -> Option<Call> {
+    /// The commit that can settle a renewal whose votes are split, if the grant is still valid, and
+    /// the time until which it is.
+    pub(super) fn repair(
+        &self,
+        id: &LockId,
+        votes: &[Vote],
+        began: Instant,
+    ) -> Option<(Call, Instant)> {
         let holding = votes.iter().filter(|vote| vote.holds());
         let vote = holding.max_by_key(|vote| (vote.fence(), vote.value))?;
         let mut grant = vote.grant.clone()?;
@@ -45,17 +51,18 @@ impl Quorum {
         if !was_missed || self.is_settled(votes) || votes.iter().any(has_ended) {
             return None;
         }
-        let kind = if vote.value > 0 {
+        let (kind, dated) = if vote.value > 0 {
             grant.lease_left = Duration::from_micros(vote.value.unsigned_abs());
-            Commit::Confirmed
+            (Commit::Repair, began)
         } else {
             // Within the first lease, this is the acquisition's own commit, only later.
             grant.lease_left = grant.lease.checked_sub(grant.held_for)?;
-            Commit::Proposed {
-                seen_fence: grant.fence,
-            }
+            let acquired = began.checked_sub(std::mem::take(&mut grant.held_for))?;
+            let seen_fence = grant.fence;
+            (Commit::Proposed { seen_fence }, acquired)
         };
-        Some(Call::commit(id, &grant, None, kind))
+        let commit = Call::commit(id, &grant, None, kind, dated);
+        Some((commit, began + grant.lease_left))
     }
 
     /// Whether a majority holds the grant, or a majority does not.

@@ -27,12 +27,16 @@ pub(super) struct Call {
     keys: Keys,
     stream: Option<StreamRequest>,
     arguments: Arguments,
+    /// Becomes the last argument, on each member's own clock.
+    began: Option<Instant>,
 }
 
 pub(super) enum Commit {
     /// May replace the token's own fencing tokens up to `seen_fence`.
     Proposed { seen_fence: i64 },
-    /// A majority has it, so it replaces any older state.
+    /// A majority confirmed it to an earlier request, so it replaces any older grant.
+    Repair,
+    /// A majority confirmed it to this request, so a member in quarantine accepts it too.
     Confirmed,
 }
 
@@ -50,6 +54,7 @@ impl Call {
             keys: keys::quorum_lock(id),
             stream: None,
             arguments: packed,
+            began: None,
         }
     }
 
@@ -59,16 +64,18 @@ impl Call {
         grant: &Grant,
         attempt: Option<(&[u8], u64)>,
         kind: Commit,
+        began: Instant,
     ) -> Self {
         let (nonce, number) = attempt.unwrap_or_default();
-        let (is_confirmed, seen_fence) = match kind {
-            Commit::Proposed { seen_fence } => (false, seen_fence),
-            Commit::Confirmed => (true, 0),
+        let (kind, seen_fence) = match kind {
+            Commit::Proposed { seen_fence } => (0_u8, seen_fence),
+            Commit::Repair => (1, 0),
+            Commit::Confirmed => (2, 0),
         };
         Self::new(&scripts::QUORUM_COMMIT, id, &grant.token, |call| {
             call.arg(nonce)
                 .number(number)
-                .number(u8::from(is_confirmed))
+                .number(kind)
                 .number(grant.fence)
                 .arg(&grant.holder)
                 .number(grant.lease.as_micros())
@@ -78,6 +85,13 @@ impl Call {
                 .number(grant.delay.as_micros())
                 .number(seen_fence);
         })
+        .since(began)
+    }
+
+    /// Dates the call, so that a delay does not make the votes behind it seem more recent.
+    pub(super) fn since(self, began: Instant) -> Self {
+        let began = Some(began);
+        Self { began, ..self }
     }
 
     pub(super) fn for_stream(self, stream: Option<StreamRequest>) -> Self {
@@ -141,6 +155,9 @@ impl Quorum {
                 .arg(store.instance_id.as_str())
                 .arg(store.owner_stamped_by(&self.main, call.stream, &server.clock))
                 .extend(&call.arguments);
+            if let Some(began) = call.began {
+                packed.number(server.clock.not_after(began));
+            }
         });
         reply.await
     }
@@ -213,16 +230,18 @@ impl Round {
     }
 
     /// Sends `call` in the background to each member that `needs_it`, given its vote if it had one.
-    /// A member receives it only after its own call in this round has ended.
+    /// A member receives it only after its own call in this round has ended, and not after `expiry`.
     pub(super) fn follow_up(
         mut self,
         call: Call,
+        expiry: Option<Instant>,
         needs_it: impl Fn(Option<&Vote>) -> bool + Send + Sync + 'static,
     ) {
         let (quorum, call) = (self.quorum.clone(), Arc::new(call));
         let send_if_needed = move |index, vote: Option<&Vote>| {
             if needs_it(vote) {
                 let deadline = Instant::now() + quorum.timeout();
+                let deadline = expiry.map_or(deadline, |expiry| expiry.min(deadline));
                 tokio::spawn(quorum.send(index, call.clone(), deadline));
             }
         };
@@ -242,18 +261,19 @@ impl Round {
     }
 
     /// Copies a grant that a majority has confirmed to the members that responded without it. If
-    /// any member may lack it, calls `if_incomplete` once.
+    /// any member may lack it, calls `if_incomplete` once. `expiry` is the end of the confirmed lease.
     pub(super) fn copy(
         self,
         commit: Call,
         fence: i64,
+        expiry: Instant,
         if_incomplete: impl Fn() + Send + Sync + 'static,
     ) {
         let once = Once::new();
         if self.pending.len() + self.votes.len() + self.others.len() < self.quorum.members.len() {
             once.call_once(&if_incomplete);
         }
-        self.follow_up(commit, move |vote| {
+        self.follow_up(commit, Some(expiry), move |vote| {
             let lacks_it = vote.is_none_or(|vote| !vote.holds() || vote.fence() < fence);
             if lacks_it {
                 once.call_once(&if_incomplete);

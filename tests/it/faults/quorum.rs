@@ -1,6 +1,8 @@
 //! Member faults, and the rules that apply only to a lock quorum. `behaviour` runs the other lock
 //! tests on a quorum, and `tests/robustness` checks histories under random faults.
 
+mod delays;
+mod link;
 mod members;
 mod operations;
 

@@ -221,7 +221,7 @@ async fn common_calls_take_fast_path() {
     let acquire = |token| format!("{token},n,h,1000,EXCLUSIVE,0,0,0,join,here,0,0");
     let member = |token, rest| format!("run,{DIGEST},here,,0,{token},{rest}");
     let commit = |token, fence| {
-        let rest = format!("n,#1,#0,#{fence},h,#1000,#1000,#0,#0,#0,#0");
+        let rest = format!("n,#1,#0,#{fence},h,#1000,#1000,#0,#0,#0,#0,#0");
         format!("run,{DIGEST},here,,0,{token},{rest}")
     };
     for (script, arguments, outcome) in [
@@ -274,7 +274,7 @@ async fn member_trims_spent_tokens() {
     for number in 0..300 {
         let token = format!("granted-{number}");
         run("quorum_reserve", &token, "n,#1,no,#1,#0").await;
-        let grant = format!("n,#1,#0,#{number},h,#1000,#1000,#0,#0,#0,#0");
+        let grant = format!("n,#1,#0,#{number},h,#1000,#1000,#0,#0,#0,#0,#0");
         assert_eq!(run("quorum_commit", &token, &grant).await, "holding");
         run("quorum_release", &token, "RELEASED").await;
     }

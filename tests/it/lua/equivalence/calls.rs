@@ -179,6 +179,10 @@ impl Generator {
         for choices in choices.split_terminator(',') {
             arguments.push(self.choose(choices));
         }
+        if matches!(script, "quorum_commit" | "quorum_lease") {
+            // When the request began. `lua::quorum` replays older requests.
+            arguments.push(format!("#{}", self.now - 1));
+        }
         let is_late = self.random.random_ratio(1, 50);
         let is_ahead = self.random.random_ratio(1, 10);
         // A reservation lasts until its call's deadline.
