@@ -60,7 +60,7 @@ endif
 .PHONY: help run check test test-full unit test-stress test-matrix test-examples $(stores) test-upgrade test-disk-full \
 	test-install test-install-clients test-install-rust test-http-clients test-proxies test-images test-helm test-cluster test-robustness \
 	test-console console-needs screenshot run-cluster bench-replication bench-quorum bench-election go-stubs go-lint java-lint all-clients test-go test-java \
-	test-binaries java-tests go-tests other-tests test-semver test-workspaces compat-fixtures test-needs clients lint fmt layers rules proto-lint client-lint deny clippy doc fuzz generate version dist publish docker clean
+	test-binaries java-tests go-tests other-tests test-semver test-model test-workspaces compat-fixtures test-needs clients lint fmt layers rules proto-lint client-lint deny clippy doc fuzz generate version dist publish docker clean
 
 help: ## List the targets.
 	@awk -F ':.*## ' '/^[a-z0-9 -]+:.*## / { printf "  %-20s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -139,7 +139,7 @@ test-java: test-needs ## The Java client's own tests, on Spring Boot 4 and then 
 	$(on-debug-binary) $(mvn) clean test
 
 test-full: ## Everything that `test` leaves out. Continues after a failed part, and ends with a table of results.
-	@scripts/test-full.sh $(commit) $(or $(PARTS),test-stress test-matrix test-java test-examples test-install $(stores) test-cluster test-robustness \
+	@scripts/test-full.sh $(commit) $(or $(PARTS),test-stress test-matrix test-java test-examples test-install $(stores) test-cluster test-model test-robustness \
 		test-http-clients test-console test-proxies test-images test-helm test-upgrade test-semver test-disk-full test-workspaces doc)
 
 unit: test-needs all-clients ## Run the tests of any tier whose names contain TEST.
@@ -206,6 +206,11 @@ test-redis-7 test-redis-8 test-valkey: test-%: test-needs ## The server's tests 
 
 test-cluster: test-needs ## The server's behaviour tests on Redis Cluster.
 	$(nextest) cluster $(full)
+
+test-model: ## Model-check the lock quorum, and replay the model against its scripts.
+	@$(needs) build redis-server faketime cargo-nextest spin
+	tests/spin/search.sh
+	$(nextest) ignored-model $(full)
 
 test-robustness: go-stubs ## Check histories under faults on every topology, and print the results.
 	@$(needs) build postgresql faketime $(STORE)

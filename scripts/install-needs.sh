@@ -228,6 +228,12 @@ need_chromium() { have chromium || packages+=(chromium); }
 # Generates the load of the gateway's benchmark.
 need_wrk() { have wrk || packages+=(wrk); }
 
+# Checks the model of the lock quorum. It preprocesses models with gcc.
+need_spin() {
+    have spin || packages+=(spin)
+    have gcc || packages+=(gcc libc6-dev)
+}
+
 need_ps() {
     have ps || packages+=(procps)
 }

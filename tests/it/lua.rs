@@ -3,3 +3,4 @@
 mod claims;
 pub mod equivalence;
 mod locks;
+mod quorum;
