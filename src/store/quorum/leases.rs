@@ -139,17 +139,36 @@ impl Quorum {
             freed.max(votes.len() - freed) >= self.majority()
         };
         round.collect_briefly(is_agreed).await?;
-        let (freed, denied): (Vec<_>, Vec<_>) = round.votes.iter().partition(|v| is_freed(v));
         let own = |vote: &&Vote| vote.grant.clone().filter(|grant| grant.token == token);
-        let grant = freed.iter().find_map(own);
         // In a split vote, a denial may come from a member that missed the grant or its renewals.
-        let is_superseded = |vote: &&Vote| {
-            vote.kind == Kind::Denied(LossReason::Forced)
-                || (grant.as_ref()).is_some_and(|grant| vote.fence() > grant.fence)
-        };
-        if denied.len() >= self.majority()
-            || (freed.len() < self.majority() && denied.iter().any(is_superseded))
-        {
+        if !is_agreed(&round.votes) {
+            let grant = round
+                .votes
+                .iter()
+                .filter(|v| is_freed(v))
+                .find_map(|v| own(&v));
+            let has_later_grant = grant.is_some_and(|grant| {
+                let mut others = round
+                    .votes
+                    .iter()
+                    .filter(|v| !is_freed(v) && own(v).is_none());
+                others.any(|vote| vote.fence() > grant.fence)
+            });
+            if reason(&round) == LossReason::Forced
+                || (has_later_grant && end == LossReason::Forced)
+            {
+                return Ok(ReleaseOutcome::Lost(reason(&round)));
+            }
+            // Only the other members know whether that grant took the lock over or followed this release.
+            if has_later_grant {
+                round.collect(is_agreed).await?;
+                if !is_agreed(&round.votes) {
+                    return Err(round.no_majority());
+                }
+            }
+        }
+        let (freed, denied): (Vec<_>, Vec<_>) = round.votes.iter().partition(|v| is_freed(v));
+        if denied.len() >= self.majority() {
             return Ok(ReleaseOutcome::Lost(reason(&round)));
         }
         // Negative if this is a retry.

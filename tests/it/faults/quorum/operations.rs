@@ -189,6 +189,24 @@ async fn missed_release_is_repaired() {
 }
 
 #[tokio::test]
+async fn next_grant_is_not_a_takeover() {
+    let mut f = start().await;
+    let hold_and_release = async |name| {
+        f.call(long("r", name)).await.acquired();
+        f.call(release("r", name)).await.released();
+    };
+    hold_and_release("previous").await;
+    missed_by(&f, &f.members[0], hold_and_release("a")).await;
+    missed_by(&f, &f.members[2], f.call(long("r", "b")))
+        .await
+        .acquired();
+    f.call(release("r", "a")).await.released();
+    kill(&mut f, 1).await;
+    let undecided = release("r", "a").send(f.client()).await;
+    assert_eq!(undecided.unwrap_err().code(), tonic::Code::Unavailable);
+}
+
+#[tokio::test]
 async fn missed_forced_release_is_repaired() {
     let mut f = start().await;
     let holding = long("r", "a").hold_at_least(MAX_LEASE);
