@@ -38,8 +38,9 @@ BEGIN {
     may["faults"]      = ""
     may["config"]      = "tls endpoint trace domain"
     may["telemetry"]   = "config trace domain"
-    for (layer in may) if (layer != "domain") may[layer] = may[layer] " text_file log_throttle"
+    for (layer in may) if (layer != "domain") may[layer] = may[layer] " text_file log_queue log_throttle"
     may["text_file"]   = ""
+    may["log_queue"]   = ""
     may["log_throttle"] = ""
     for (layer in may) known[layer] = 1
 

@@ -11,6 +11,7 @@ use crate::coordinator::Coordinator;
 use crate::domain::duration::{Millis, Retention};
 use crate::domain::limits::{Limits, MaxRetention};
 use crate::ledger::{BadLedgerUrl, Ledger, LedgerSettings, MigrateError, Migrated, Schema};
+use crate::log_queue;
 use crate::metrics::{Metrics, TenantLimit};
 use crate::rpc::{self, GracefulShutdown, Health, Port, ServeSettings, Tls, TlsError};
 use crate::store::embedded::{Embedded, EmbeddedError, EmbeddedSettings};
@@ -205,9 +206,13 @@ fn announce(listeners: &Listeners) {
         address(&listeners.grpc),
         address(&listeners.http)
     );
-    // Ignore errors: stdout may be closed.
-    let mut out = std::io::stdout().lock();
-    let _ = out.write_all(line.as_bytes()).and_then(|()| out.flush());
+    // stdout may share a full pipe with stderr.
+    tokio::task::spawn_blocking(move || {
+        log_queue::flush();
+        // Ignore errors: stdout may be closed.
+        let mut out = std::io::stdout().lock();
+        let _ = out.write_all(line.as_bytes()).and_then(|()| out.flush());
+    });
 }
 
 /// Cancels `shutdown` on SIGTERM or Ctrl-C.

@@ -50,7 +50,7 @@ use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use claimlock_client::Failure;
 
 use crate::config::{SettingsError, hide_passwords};
-use crate::{app, telemetry};
+use crate::{app, log_queue, telemetry};
 
 const HELP: &str = "\
 Start a server with claimlock serve. Client commands connect to http://127.0.0.1:7420; override \
@@ -165,8 +165,8 @@ impl Invocation {
         };
         let matches = &parsed.matches;
         match parsed.command {
-            Subcommands::Serve(serve) => serve.run(matches).await,
-            Subcommands::Gateway(gateway) => gateway.run(matches).await,
+            Subcommands::Serve(serve) => with_log_queue(serve.run(matches)).await,
+            Subcommands::Gateway(gateway) => with_log_queue(gateway.run(matches)).await,
             Subcommands::Config(config) => config.run(matches),
             Subcommands::Migrate(migrate) => migrate.run(matches).await,
             Subcommands::Credential(credential) => credential.run(),
@@ -191,6 +191,16 @@ impl Invocation {
             Subcommands::Man(man) => man.run(command()),
         }
     }
+}
+
+/// Runs a server, whose requests must not wait for stderr.
+async fn with_log_queue(
+    server: impl Future<Output = Result<ExitCode, Error>>,
+) -> Result<ExitCode, Error> {
+    log_queue::start().map_err(Error::Runtime)?;
+    let result = server.await;
+    log_queue::finish();
+    result
 }
 
 /// A reason for the CLI to exit early.
@@ -264,6 +274,7 @@ impl Error {
             }
             _ => {
                 output::note(self);
+                log_queue::flush();
             }
         }
         ExitCode::from(self.code())

@@ -30,6 +30,7 @@
 //! - `admission`: limits the new work that runs on a store at once
 //! - `endpoint`: the syntax of PostgreSQL connection strings and Redis URLs
 //! - `tls`: the listener's TLS settings, and the parts that TLS clients share
+//! - `log_queue`: writes stderr without blocking, for any layer but `domain`
 //! - `log_throttle`: limits the rate of log lines, for any layer but `domain`
 //! - `text_file`: reads files of settings, keys and secrets, for any layer but `domain`
 //! - [`cli`]: one file per subcommand; client commands use `clients/rust`
@@ -45,6 +46,7 @@ mod endpoint;
 pub mod faults;
 mod gateway;
 pub mod ledger;
+mod log_queue;
 mod log_throttle;
 pub mod metrics;
 pub mod rpc;

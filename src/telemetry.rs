@@ -4,7 +4,7 @@
 use std::io::{self, IsTerminal, Write};
 
 use tracing::level_filters::LevelFilter;
-use tracing::{Level, Subscriber};
+use tracing::{Level, Metadata, Subscriber};
 use tracing_subscriber::Layer;
 use tracing_subscriber::filter::{FilterExt, Targets, filter_fn};
 use tracing_subscriber::fmt::MakeWriter;
@@ -13,6 +13,7 @@ use tracing_subscriber::util::SubscriberInitExt;
 
 use crate::config::{LogFormat, LogSettings, Traces};
 use crate::domain::audit;
+use crate::log_queue::Stderr;
 use crate::trace::{Collector, ExportError, Protocol, SPANS, TraceExporter};
 use std::time::Instant;
 
@@ -62,12 +63,12 @@ pub fn start(settings: &LogSettings, traces: Option<&Traces>) -> Result<Telemetr
             kept: traces.kept,
         };
         // The global logger needs the exporter, so its startup warnings go to a temporary one.
-        tracing::subscriber::with_default(subscriber(settings, None, ansi, io::stderr), || {
+        tracing::subscriber::with_default(subscriber(settings, None, ansi, LogWriter), || {
             TraceExporter::start(&collector, env!("CARGO_PKG_VERSION"))
         })
     });
     let exporter = exporter.transpose()?;
-    subscriber(settings, exporter.as_ref(), ansi, io::stderr)
+    subscriber(settings, exporter.as_ref(), ansi, LogWriter)
         .try_init()
         .map_err(Error::StartedBefore)?;
     Ok(Telemetry { exporter })
@@ -110,6 +111,24 @@ where
     }
 }
 
+/// Marks audit lines as essential.
+struct LogWriter;
+
+impl MakeWriter<'_> for LogWriter {
+    type Writer = Stderr;
+
+    fn make_writer(&self) -> Stderr {
+        Stderr::Droppable
+    }
+
+    fn make_writer_for(&self, event: &Metadata<'_>) -> Stderr {
+        match event.target() {
+            audit::TARGET => Stderr::Essential,
+            _ => Stderr::Droppable,
+        }
+    }
+}
+
 /// Escapes line breaks so that client-supplied values cannot forge log lines.
 struct OneLine<W>(W);
 
@@ -118,6 +137,10 @@ impl<'a, W: MakeWriter<'a>> MakeWriter<'a> for OneLine<W> {
 
     fn make_writer(&'a self) -> Self::Writer {
         OneLineWriter(self.0.make_writer())
+    }
+
+    fn make_writer_for(&'a self, event: &Metadata<'_>) -> Self::Writer {
+        OneLineWriter(self.0.make_writer_for(event))
     }
 }
 
@@ -157,9 +180,9 @@ mod tests {
     use crate::config::LogLevel;
     use crate::trace::{self, Call, Database, RequestInfo};
     use std::sync::atomic::{AtomicUsize, Ordering};
+    use tracing::Event;
     use tracing::span::{Attributes, Id, Record};
     use tracing::subscriber::Interest;
-    use tracing::{Event, Metadata};
 
     #[derive(Clone, Default)]
     struct Written(Arc<Mutex<Vec<u8>>>);

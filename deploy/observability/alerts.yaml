@@ -326,6 +326,14 @@ groups:
   # Gateways run beside applications, so these rules apply to every job.
   - name: claimlock-gateway
     rules:
+      - alert: ClaimlockLogLinesDropped
+        expr: increase(claimlock_log_lines_dropped_total[10m]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} drops log lines; a server also refuses operator actions"
+          runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockloglinesdropped
+
       - alert: ClaimlockGatewayLeftUncertain
         expr: sum by (job) (increase(claimlock_gateway_events_total{outcome="left-uncertain"}[10m])) > 0
         labels:

@@ -838,6 +838,19 @@ tests:
               summary: "a:7421 has no lock quorum majority; lock requests fail"
               runbook_url: https://github.com/claimlock/claimlock/blob/main/docs/runbook.md#claimlockquorumlost
 
+  - name: one instance drops log lines, and another did so earlier
+    interval: 1m
+    input_series:
+      - series: 'claimlock_log_lines_dropped_total{job="claimlock", instance="a:7421"}'
+        values: '0 0 40'
+      - series: 'claimlock_log_lines_dropped_total{job="claimlock", instance="b:7421"}'
+        values: '7 7 7'
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="ClaimlockLogLinesDropped"})
+        eval_time: 2m
+        exp_samples:
+          - {labels: '{instance="a:7421"}', value: 1}
+
   - name: a gateway blocks one key, ignores one, loses Claimlock, and briefly loses its upstream
     interval: 1m
     input_series:

@@ -15,7 +15,7 @@ use super::connection::ConnectionArgs;
 use super::{Error, output};
 use crate::config::{LogFormat, LogLevel, LogSettings, SettingsError, any_duration, any_size};
 use crate::gateway::{self, Address, Cors, Defaults, ProblemBody, Rule, Scope, Upstream};
-use crate::{app, telemetry};
+use crate::{app, log_queue, telemetry};
 
 const HELP: &str = "\
 A replay does not reach the upstream or its authentication. With --scope-credential-header, a \
@@ -222,7 +222,11 @@ impl Gateway {
             announcement += &format!("\nhealth checks and metrics on http://{address}");
             server.spawn_admin(socket, stop.clone());
         }
-        output::write_if_open(format!("{announcement}\n").as_bytes())?;
+        // stdout may share a full pipe with stderr.
+        let announced = tokio::task::spawn_blocking(move || output::line(&announcement));
+        if let Ok(Ok(result)) = tokio::time::timeout(log_queue::MAX_LAG, announced).await {
+            result?;
+        }
 
         // A protected request continues after its caller has disconnected.
         let steps = [

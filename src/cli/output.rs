@@ -8,6 +8,7 @@ use serde_json::Value;
 use super::Error;
 use super::signals::write_unless_stopped;
 use crate::domain::text::needs_escape;
+use crate::log_queue::Stderr;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Format {
@@ -86,7 +87,7 @@ pub(super) fn write_if_open(bytes: &[u8]) -> Result<bool, Error> {
 pub(super) fn note(text: impl std::fmt::Display) {
     let line = format!("claimlock: {text}\n");
     // A failed write to standard error cannot be reported.
-    write_unless_stopped(move || drop(io::stderr().write_all(line.as_bytes())));
+    write_unless_stopped(move || drop(Stderr::Essential.write_all(line.as_bytes())));
 }
 
 /// Flattens nested JSON into (path, value) pairs.

@@ -5,7 +5,8 @@ use super::claim_store::ClaimStore;
 use crate::domain::audit;
 use crate::domain::failure::Failure;
 use crate::domain::name::ClaimId;
-use crate::domain::uncertain::{Backlog, INDEX_PAGE_SIZE, IndexPosition};
+use crate::domain::uncertain::{Backlog, INDEX_PAGE_SIZE, IndexPosition, OnExpiry};
+use crate::log_queue;
 use crate::metrics::Metrics;
 use std::time::{Duration, Instant};
 use tokio_util::task::AbortOnDropHandle;
@@ -70,9 +71,13 @@ async fn check(claims: &ClaimStore, metrics: &Metrics) -> Result<(Backlog, bool)
     let deadline = || Instant::now() + claims.timeout().max(CHECK_INTERVAL);
     let is_complete = claims.is_indexed(deadline()).await?;
     let (mut backlog, mut next) = (Backlog::default(), Some(IndexPosition::default()));
+    let mut can_audit = true;
     while let Some(start) = next {
+        // Without the callback, expired entries stay in the index for a later check to report.
+        can_audit = can_audit && log_queue::is_writable(deadline()).await;
+        let on_expiry = can_audit.then_some(&on_expiry as OnExpiry<'_>);
         let page = claims
-            .read_index(start, INDEX_PAGE_SIZE, Some(&on_expiry), deadline())
+            .read_index(start, INDEX_PAGE_SIZE, on_expiry, deadline())
             .await?;
         for entry in page.uncertain {
             backlog.add(entry.age, entry.expires_in);

@@ -1,5 +1,6 @@
-//! The metrics that describe the process: its build, and Prometheus's standard `process_*` set.
+//! The metrics that describe the process: its build, its log, and the standard `process_*` set.
 
+use crate::log_queue;
 use nix::sys::resource::{Resource, UsageWho, getrlimit, getrusage};
 use nix::sys::time::TimeValLike as _;
 use prometheus_client::collector::Collector;
@@ -34,6 +35,12 @@ struct Process {
 impl Collector for Process {
     /// Omits what the system does not report: only Linux has `/proc`.
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let (name, help) = (
+            "claimlock_log_lines_dropped",
+            "Log lines that stderr did not accept",
+        );
+        let series = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
+        ConstCounter::new(log_queue::dropped_lines()).encode(series)?;
         if let Ok(usage) = getrusage(UsageWho::RUSAGE_SELF) {
             let micros = (usage.user_time() + usage.system_time()).num_microseconds();
             let (name, help) = ("process_cpu_seconds", "User and system CPU time");

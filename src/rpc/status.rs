@@ -263,6 +263,17 @@ pub(super) fn overloaded() -> Status {
     )
 }
 
+/// An operator's action was refused because its audit line could not be written.
+pub(super) fn audit_log_unavailable() -> Status {
+    status(
+        Code::Unavailable,
+        "cannot write the audit log: check the reader or disk behind the server's stderr, or use \
+         another instance; the request was not executed",
+        "AUDIT_LOG_UNAVAILABLE",
+        Some(Duration::from_secs(1)),
+    )
+}
+
 /// The token's signing key is unknown and the issuer's keys could not be refreshed.
 pub(super) fn jwks_unavailable() -> Status {
     status(

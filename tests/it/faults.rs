@@ -8,4 +8,5 @@ mod overload;
 mod quorum;
 mod redis_outages;
 mod rollback;
+mod stalled_log;
 mod topology;

@@ -3,6 +3,8 @@
 use super::convert;
 use crate::access::Caller;
 use crate::coordinator::{Coordinator, Operator, QuotaGuard};
+use crate::domain::failure::Failure;
+use crate::log_queue;
 use crate::rpc::deadline::TimeLimit;
 use crate::rpc::extensions::RequestContext;
 use crate::rpc::methods::Policy;
@@ -17,7 +19,7 @@ use crate::rpc::proto::{
     ResolveClaimResponse, ResolveInspectedClaimRequest, ResolveInspectedClaimResponse,
 };
 use crate::rpc::status;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tonic::{Request, Response, Status};
 
 #[derive(Clone, Debug)]
@@ -30,6 +32,28 @@ impl Admin {
         let mut message = request.into_inner();
         let guard = authorization::admit(&caller, self.0.quotas(), &mut message);
         Ok((message, guard.map_err(status::from_failure)?))
+    }
+
+    /// Admits, parses and runs a request that writes an audit line, unless the log is stalled.
+    async fn audited<M: Policy, P, T, F: Future<Output = Result<T, Failure>>>(
+        &self,
+        request: Request<M>,
+        store_timeout: Duration,
+        parse: impl FnOnce(M) -> Result<P, Failure>,
+        run: impl FnOnce(Operator, P, Instant) -> F,
+    ) -> Result<Response<T>, Status> {
+        let (operator, deadline) = (operator(&request), RequestContext::of(&request).deadline);
+        let (message, _quota_guard) = self.admit(request)?;
+        let parsed = parse(message).map_err(status::from_failure)?;
+        if !log_queue::is_writable(TimeLimit::within(deadline, log_queue::MAX_LAG).at).await {
+            return Err(status::audit_log_unavailable());
+        }
+        let limit = TimeLimit::within(deadline, store_timeout);
+        let response = limit.respond(run(operator, parsed, limit.at).await);
+        // Respond after the line has been written, so that a crash cannot lose it. If the log has
+        // stalled meanwhile, the line stays queued.
+        log_queue::is_writable(limit.at).await;
+        response
     }
 }
 
@@ -105,26 +129,25 @@ impl AdminService for Admin {
         &self,
         request: Request<ResolveClaimRequest>,
     ) -> Result<Response<ResolveClaimResponse>, Status> {
-        let limit = time_limit(&request, self.0.call_timeout());
-        let operator = operator(&request);
-        let (request, _quota_guard) = self.admit(request)?;
-        let resolution = convert::admin::resolve_claim(request, self.0.limits());
-        let result = async { self.0.resolve_claim(operator, resolution?, limit.at).await };
-        limit.respond(result.await.map(convert::admin::resolve_claim_response))
+        let parse = |request| convert::admin::resolve_claim(request, self.0.limits());
+        let run = |operator, request, at| self.0.resolve_claim(operator, request, at);
+        let response = self.audited(request, self.0.call_timeout(), parse, run);
+        Ok(response.await?.map(convert::admin::resolve_claim_response))
     }
 
     async fn inspect_claim(
         &self,
         request: Request<InspectClaimRequest>,
     ) -> Result<Response<InspectClaimResponse>, Status> {
-        let limit = time_limit(&request, self.0.call_timeout());
-        let reader = request
-            .get_ref()
-            .with_checkpoint
-            .then(|| operator(&request));
+        let (timeout, parse) = (self.0.call_timeout(), convert::inspected::claim_id);
+        if request.get_ref().with_checkpoint {
+            let run = |reader, id, at| self.0.inspect_claim(id, Some(reader), at);
+            let response = self.audited(request, timeout, parse, run);
+            return Ok(response.await?.map(convert::inspected::inspect_response));
+        }
+        let limit = time_limit(&request, timeout);
         let (request, _quota_guard) = self.admit(request)?;
-        let id = convert::inspected::claim_id(request);
-        let result = async { self.0.inspect_claim(id?, reader, limit.at).await };
+        let result = async { self.0.inspect_claim(parse(request)?, None, limit.at).await };
         limit.respond(result.await.map(convert::inspected::inspect_response))
     }
 
@@ -145,12 +168,10 @@ impl AdminService for Admin {
         &self,
         request: Request<ResolveInspectedClaimRequest>,
     ) -> Result<Response<ResolveInspectedClaimResponse>, Status> {
-        let limit = time_limit(&request, self.0.call_timeout());
-        let operator = operator(&request);
-        let (request, _quota_guard) = self.admit(request)?;
-        let change = convert::inspected::change(request, self.0.limits());
-        let result = async { self.0.change_claim(operator, change?, limit.at).await };
-        limit.respond(result.await.map(convert::inspected::change_response))
+        let parse = |request| convert::inspected::change(request, self.0.limits());
+        let run = |operator, request, at| self.0.change_claim(operator, request, at);
+        let response = self.audited(request, self.0.call_timeout(), parse, run);
+        Ok(response.await?.map(convert::inspected::change_response))
     }
 
     async fn get_lock(
@@ -191,15 +212,9 @@ impl AdminService for Admin {
         &self,
         request: Request<ForceReleaseLockRequest>,
     ) -> Result<Response<ForceReleaseLockResponse>, Status> {
-        let limit = time_limit(&request, self.0.lock_timeout());
-        let operator = operator(&request);
-        let (request, _quota_guard) = self.admit(request)?;
-        let release = convert::admin::force_release_lock(request);
-        let result = async {
-            self.0
-                .force_release_lock(operator, release?, limit.at)
-                .await
-        };
-        limit.respond(result.await.map(convert::admin::force_release_response))
+        let parse = convert::admin::force_release_lock;
+        let run = |operator, request, at| self.0.force_release_lock(operator, request, at);
+        let response = self.audited(request, self.0.lock_timeout(), parse, run);
+        Ok(response.await?.map(convert::admin::force_release_response))
     }
 }

@@ -221,10 +221,11 @@ async fn refusals_can_be_silenced() {
     let redis = RedisServer::start().await;
     for (level, is_logged) in [("info,claimlock::refusals=off", false), ("info", true)] {
         let flags = ["--log-format=json", "--log-level", level];
-        let server = Program::ready(&redis.url(), &flags).await;
+        let mut server = Program::ready(&redis.url(), &flags).await;
         let mut client = server.coordination().await;
         client.renew_lock(renew_lock("r", "a")).await.unwrap();
         client.claim(claim("", "a")).await.unwrap_err();
+        server.terminate().await;
         let log = server.log();
         let found = ["INFO", "\"outcome\":", "INVALID_ARGUMENT"].map(|text| log.contains(text));
         assert_eq!(found, [true, is_logged, is_logged], "{log}");

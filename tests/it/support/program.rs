@@ -112,7 +112,28 @@ impl Program {
         program
     }
 
+    /// Like [`Self::ready`], but [`Self::log`] stays empty.
+    pub async fn logging_to(stderr: impl Into<Stdio>, redis_url: &str, flag: &str) -> Self {
+        let addresses = ["--grpc-addr", "127.0.0.1:0", "--http-addr", "127.0.0.1:0"];
+        let flags = [
+            addresses,
+            ["--redis-url", redis_url, "--store-timeout=10s", flag],
+        ];
+        let program = Self::spawn(FILE, &[], &flags.concat(), Some(stderr.into())).await;
+        program.wait_until_ready().await;
+        program
+    }
+
     async fn start(binary: &str, environment: &[(&str, &Path)], flags: &[&str]) -> Self {
+        Self::spawn(binary, environment, flags, None).await
+    }
+
+    async fn spawn(
+        binary: &str,
+        environment: &[(&str, &Path)],
+        flags: &[&str],
+        stderr: Option<Stdio>,
+    ) -> Self {
         let home = TempDir::new().unwrap();
         let log = fs::File::create(home.path().join("log")).unwrap();
         let mut child = isolated(binary, &home)
@@ -121,7 +142,7 @@ impl Program {
             .arg("serve")
             .args(flags)
             .stdout(Stdio::piped())
-            .stderr(log)
+            .stderr(stderr.unwrap_or(log.into()))
             .spawn()
             .unwrap();
 

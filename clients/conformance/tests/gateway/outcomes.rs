@@ -1,6 +1,6 @@
 //! Which requests are protected, what happens to their keys, and how that is reported.
 
-use crate::support::{Stack, in_time, keyed, request};
+use crate::support::{Stack, eventually, in_time, keyed, request};
 use std::time::{Duration, Instant};
 use tokio::io::AsyncReadExt as _;
 
@@ -56,7 +56,7 @@ async fn ignored_key_is_reported() {
         assert_eq!(stack.gateway.outcome(&with_key(start)).await, expected);
     }
     stack.gateway.await_events("key-ignored", 4).await;
-    assert!(stack.gateway.process.log().contains("ignored: DELETE"));
+    eventually(async || stack.gateway.process.log().contains("ignored: DELETE")).await;
 }
 
 #[tokio::test]
