@@ -3,6 +3,7 @@
 //! Precedence: flag, environment variable, TOML file, default. Each setting is defined once, in the
 //! module of its topic. `schema` lists the topics, and `resolve` reads them into [`Settings`].
 
+mod cgroup;
 mod client;
 mod encryption;
 mod environment;

@@ -97,10 +97,18 @@ pub(super) const REQUEST_MEMORY: Setting = Setting::new(
     "request-memory",
     "SIZE",
     "Memory limit for in-flight requests and responses, in addition to 256KiB per connection. \
-     Requests over it fail with OVERLOADED",
+     Large Claims and Completes wait for memory; requests over the limit fail with OVERLOADED. \
+     The default is at most a quarter of the container's memory limit",
 )
 .default("256MiB")
 .range("16MiB", "1TiB");
+
+/// The default of [`REQUEST_MEMORY`] in a container too small for the usual one. Requests can use
+/// twice the setting, which leaves half of the container for everything else.
+pub(super) fn request_memory_within(container_bytes: u64) -> Option<String> {
+    let mebibytes = container_bytes / 4 / (1024 * 1024);
+    (mebibytes < 256).then(|| format!("{}MiB", mebibytes.max(16)))
+}
 
 pub(super) const MAX_CONNECTION_AGE: Setting = Setting::new(
     "max-connection-age",

@@ -6,13 +6,16 @@ use super::file::ConfigFile;
 use super::setting::variable;
 use super::sources::{RawValues, Sources};
 use super::{
-    LoadedSettings, Settings, SettingsError, encryption, environment, ledger, limits, listeners,
-    observability, quorum, quotas, schema, store, strict, tenants, tls, values,
+    LoadedSettings, Settings, SettingsError, cgroup, encryption, environment, ledger, limits,
+    listeners, observability, quorum, quotas, schema, store, strict, tenants, tls, values,
 };
 use crate::domain::quota::Quotas;
 
 pub(super) fn load(flags: &RawValues, file: &ConfigFile) -> Result<LoadedSettings, SettingsError> {
     let mut sources = Sources::new(flags, &file.server);
+    if let Some(size) = cgroup::memory_limit().and_then(listeners::request_memory_within) {
+        sources.set_default(&listeners::REQUEST_MEMORY, size);
+    }
     let mut settings = read(&mut sources)?;
     for (name, values) in &file.tenants {
         tenants::add(&mut sources, &mut settings, &file.path, name, values)?;

@@ -46,6 +46,14 @@ impl Sources {
         }
     }
 
+    /// Replaces a setting's default with one that depends on the machine.
+    pub(super) fn set_default(&mut self, setting: &Setting, text: String) {
+        let origin = Origin::Default;
+        self.values
+            .entry(setting.name)
+            .or_insert(RawValue { text, origin });
+    }
+
     pub(super) fn origin(&self, setting: &Setting) -> Origin {
         let value = self.values.get(setting.name);
         value.map_or(Origin::Default, |value| value.origin.clone())
