@@ -204,7 +204,7 @@ impl Encryptor {
         id: &ClaimId,
         response: &StoredResponse,
     ) -> Result<Vec<u8>, Failure> {
-        let plain = postcard::to_stdvec(response).map_err(encoding_error)?;
+        let plain = response.encode().map_err(encoding_error)?;
         if self.compresses
             && let Some(packed) = compress(&plain)
         {
@@ -221,11 +221,11 @@ impl Encryptor {
                 packed => decompress(&packed?),
             };
             // Not an internal error, on which a client may fail open and repeat the work.
-            let response = plain.and_then(|plain| postcard::from_bytes(&plain).ok());
+            let response = plain.and_then(|plain| StoredResponse::decode(&plain).ok());
             return response.ok_or(Failure::ResponseLost);
         }
         let plain = self.open(id, Part::Response, envelope)?;
-        postcard::from_bytes(&plain).map_err(encoding_error)
+        StoredResponse::decode(&plain).map_err(encoding_error)
     }
 
     /// All possible stored forms of a fingerprint, starting with the one to write.

@@ -69,6 +69,17 @@ impl StoredResponse {
         }
     }
 
+    /// The same bytes as the derived `Serialize`, which would grow its buffer byte by byte.
+    pub(super) fn encode(&self) -> postcard::Result<Vec<u8>> {
+        let head = postcard::to_stdvec(&(self.status, &self.headers, self.body.len()))?;
+        Ok([&head[..], &self.body[..]].concat())
+    }
+
+    pub(super) fn decode(bytes: &[u8]) -> postcard::Result<Self> {
+        let (status, headers, body): (i32, Headers, &[u8]) = postcard::from_bytes(bytes)?;
+        Ok(Self::stored(status, headers, body.to_vec()))
+    }
+
     /// The HTTP status; 0 if there is none.
     pub fn status(&self) -> i32 {
         self.status

@@ -6,12 +6,14 @@
 //! 1. [`lingering_close`] and [`tls`]
 //! 2. [`throttled_io`], which enforces the per-address [`rate_limit`]
 //! 3. HTTP/2 or HTTP/1.1 (hyper), and [`super::connect`]
-//! 4. [`accounting`] and [`request_body`], which enforce the [`memory_limit`] and decode [`gzip`]
+//! 4. [`accounting`] and [`request_body`], which apply [`backpressure`], enforce the
+//!    [`memory_limit`] and decode [`gzip`]
 //!
 //! Per-tenant rate limits are quotas, which [`crate::coordinator`] enforces.
 
 mod accounting;
 pub(super) mod admission;
+mod backpressure;
 pub(super) mod connection_limit;
 mod gzip;
 pub(super) mod lifecycle;

@@ -6,9 +6,12 @@ use super::methods::Priority;
 use super::rotation::CallRotation;
 use crate::access::Caller;
 use crate::coordinator::QuotaCounter;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use std::fmt::Debug;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
+use tokio::sync::OwnedSemaphorePermit;
 
 /// Request extension set by the middleware. It is one struct because each extension allocates.
 #[derive(Clone, Debug)]
@@ -37,6 +40,45 @@ pub(super) type RequestMemory = Arc<dyn ReserveMemory>;
 pub(super) trait ReserveMemory: Debug + Send + Sync {
     /// Reserves `bytes` until the result is dropped. Returns `None` if the limit is reached.
     fn reserve(self: Arc<Self>, bytes: usize, priority: Priority) -> Option<Box<dyn Send>>;
+
+    /// Waits for the memory that storing a response of this size takes.
+    fn reserve_copies(&self, bytes: usize) -> BoxFuture<'static, OwnedSemaphorePermit>;
+}
+
+/// Keeps `memory` reserved until the data has been written to the socket.
+pub(super) fn with_reservation(data: Bytes, memory: Box<dyn Send>) -> Bytes {
+    Bytes::from_owner(Reserved {
+        data,
+        _memory: memory,
+    })
+}
+
+struct Reserved {
+    data: Bytes,
+    _memory: Box<dyn Send>,
+}
+
+impl AsRef<[u8]> for Reserved {
+    fn as_ref(&self) -> &[u8] {
+        &self.data
+    }
+}
+
+/// Request extension: the permit under which a large message was read. Other uploads wait for it,
+/// so a handler keeps it for as long as the message, but never while it waits for a client.
+#[derive(Clone, Debug, Default)]
+pub(super) struct UploadPermit(Arc<Mutex<Option<OwnedSemaphorePermit>>>);
+
+impl UploadPermit {
+    pub(super) fn set(&self, permit: OwnedSemaphorePermit) {
+        *self.0.lock().expect("permit mutex poisoned") = Some(permit);
+    }
+
+    /// Moves the permit, if there is one, away from all clones.
+    pub(super) fn take(&self) -> Option<Self> {
+        let permit = self.0.lock().expect("permit mutex poisoned").take()?;
+        Some(Self(Arc::new(Mutex::new(Some(permit)))))
+    }
 }
 
 /// Response extension: the stream handles a drain itself, so the middleware ends it only in the

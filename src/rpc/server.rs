@@ -173,6 +173,7 @@ fn router(coordinator: Coordinator, health: &Health, settings: ServeSettings) ->
     .prepare();
     Router {
         max_header_bytes: coordination.0.limits().max_response_headers,
+        max_body_bytes: coordination.0.limits().max_response_body,
         coordination: CoordinationServiceServer::new(coordination)
             .max_decoding_message_size(settings.max_message),
         others,

@@ -2,6 +2,7 @@
 
 mod clock;
 mod data_loss;
+mod large_requests;
 mod malicious_clients;
 mod memory_full;
 mod overload;

@@ -129,8 +129,13 @@ fn base64(value: &RawValue) -> Option<Vec<u8>> {
         GeneralPurpose::new(&alphabet::STANDARD, CONFIG),
         GeneralPurpose::new(&alphabet::URL_SAFE, CONFIG),
     ];
-    let text: String = serde_json::from_str(value.get()).ok()?;
-    ENGINES.iter().find_map(|engine| engine.decode(&text).ok())
+    let decode = |text: &str| ENGINES.iter().find_map(|engine| engine.decode(text).ok());
+    // Only a string with escapes needs a copy.
+    let text = value.get().strip_prefix('"')?.strip_suffix('"')?;
+    match text.contains('\\') {
+        true => decode(&serde_json::from_str::<String>(value.get()).ok()?),
+        false => decode(text),
+    }
 }
 
 fn requirement(kind: &Kind) -> String {

@@ -2,7 +2,7 @@
 
 use super::request::{HttpCall, HttpRequest, JSON, PROTO};
 use crate::domain::failure::{Cause, Failure};
-use crate::rpc::extensions::LARGE_RESPONSE_BYTES;
+use crate::rpc::extensions::{LARGE_RESPONSE_BYTES, with_reservation};
 use crate::rpc::{codec::PREFIX_BYTES, descriptors, status};
 use base64::prelude::{BASE64_STANDARD_NO_PAD, Engine as _};
 use bytes::Bytes;
@@ -82,18 +82,6 @@ fn status_in(headers: &HeaderMap) -> Status {
     Status::from_header_map(headers).unwrap_or_else(|| defect("response has no message or status"))
 }
 
-/// Data that counts toward the memory limit until it has been written to the socket.
-struct Reserved {
-    data: Bytes,
-    _memory: Box<dyn Send>,
-}
-
-impl AsRef<[u8]> for Reserved {
-    fn as_ref(&self) -> &[u8] {
-        &self.data
-    }
-}
-
 fn encode(
     call: &HttpCall,
     mut data: Bytes,
@@ -107,8 +95,8 @@ fn encode(
     if data.len() <= LARGE_RESPONSE_BYTES {
         return Ok(data);
     }
-    let _memory = reserve(data.len()).ok_or_else(status::overloaded)?;
-    Ok(Bytes::from_owner(Reserved { data, _memory }))
+    let memory = reserve(data.len()).ok_or_else(status::overloaded)?;
+    Ok(with_reservation(data, memory))
 }
 
 fn error(status: &Status, refusal: Option<StatusCode>) -> Response<Body> {

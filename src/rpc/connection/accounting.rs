@@ -1,16 +1,18 @@
 //! Per-request accounting: reserves memory, and records each request as served or wasted.
 
+use super::backpressure::{UploadGate, stream_window};
 use super::gzip::{self, Decompressor};
 use super::memory_limit::{PoolAccess, Reservation};
 use super::request_body::RequestBody;
 use super::state::ConnectionState;
 use crate::rpc::connect::request::{HttpRequest, Upload};
 use crate::rpc::expansion::HeaderLimit;
-use crate::rpc::extensions::{LargeResponse, RequestMemory};
+use crate::rpc::extensions::{LargeResponse, RequestMemory, with_reservation};
 use crate::rpc::methods::{AuthRequirement, Method, Priority};
 use crate::rpc::middleware::observability::code;
 use crate::rpc::status;
-use http::{HeaderMap, Request, Response};
+use bytes::Bytes;
+use http::{HeaderMap, Request, Response, Version};
 use http_body::{Body, Frame, SizeHint};
 use hyper::service::Service;
 use std::pin::Pin;
@@ -33,6 +35,21 @@ pub(in crate::rpc) struct Accounting<S> {
     /// Limits the decompressed size of a message.
     pub(in crate::rpc) max_message: usize,
     pub(in crate::rpc) max_header_bytes: usize,
+    pub(in crate::rpc) max_body_bytes: usize,
+}
+
+impl<S> Accounting<S> {
+    /// Only the RPCs that carry bodies wait for memory. Renewals never do.
+    fn upload_gate(&self, path: &str) -> Option<UploadGate> {
+        let memory = &self.state.limits.memory;
+        let budget = match path.strip_prefix("/claimlock.v1.CoordinationService/")? {
+            "Claim" => &memory.claims,
+            "Complete" | "Pipeline" => &memory.completes,
+            _ => return None,
+        };
+        // Allows for base64.
+        Some(UploadGate::new(budget.clone(), self.max_body_bytes / 3 * 4))
+    }
 }
 
 impl<S, B, R> Service<Request<B>> for Accounting<S>
@@ -51,7 +68,8 @@ where
         let method = Method::at(path);
         let is_stream = method.is_some_and(|method| method.is_stream);
         let header_limit = HeaderLimit::of(path, self.max_header_bytes);
-        let needs_messages = is_stream || header_limit.is_some();
+        let gate = self.upload_gate(path);
+        let needs_messages = is_stream || gate.is_some() || header_limit.is_some();
         // Health checks are unauthenticated, so they earn no credit.
         let is_health = AuthRequirement::for_path(path) == AuthRequirement::Public;
         let headers = request.headers().iter();
@@ -77,11 +95,20 @@ where
             RequestBody::new(body, for_body, is_full, is_stream).with_decompressor(decompressor)
         });
         request.body_mut().header_limit = header_limit;
+        if let Some(gate) = gate {
+            request.extensions_mut().insert(gate.permit.clone());
+            request.body_mut().gate = Some(gate);
+            // A Pipeline always waits, because a refusal would end all of its requests.
+            if request.version() == Version::HTTP_2 && !is_stream {
+                request.body_mut().window = stream_window(self.state.limits.memory.max) as usize;
+            }
+        }
         if let Some(Ok(call)) = request.extensions().get::<HttpRequest>() {
             // The only array is a response's headers, whose names are never empty.
             let upload = Upload::new(call.clone(), self.max_message, self.max_header_bytes);
             request.body_mut().upload = Some(upload);
         }
+        let is_grpc = request.body().upload.is_none();
         let memory: RequestMemory = self.state.clone();
         request.extensions_mut().insert(memory);
         ResponseFuture {
@@ -91,6 +118,7 @@ where
                 reserved,
                 is_stream,
                 is_health,
+                is_grpc,
                 is_recorded: false,
             }),
         }
@@ -103,6 +131,8 @@ struct Call {
     reserved: Reservation,
     is_stream: bool,
     is_health: bool,
+    /// The HTTP API reserves the memory for its converted responses itself.
+    is_grpc: bool,
     /// If still false on drop, the request counts as wasted.
     is_recorded: bool,
 }
@@ -193,7 +223,7 @@ pub(in crate::rpc) struct AccountedBody<R> {
     call: Option<Call>,
 }
 
-impl<R: Body + Unpin> Body for AccountedBody<R> {
+impl<R: Body<Data = Bytes> + Unpin> Body for AccountedBody<R> {
     type Data = R::Data;
     type Error = R::Error;
 
@@ -206,11 +236,15 @@ impl<R: Body + Unpin> Body for AccountedBody<R> {
         }
         let this = &mut *self;
         if let Some(body) = &mut this.body {
-            let frame = ready!(Pin::new(body).poll_frame(cx));
-            if let (Some(Ok(frame)), Some(call)) = (&frame, &this.call)
-                && frame.is_data()
+            let mut frame = ready!(Pin::new(body).poll_frame(cx));
+            if let (Some(Ok(frame)), Some(call)) = (&mut frame, &mut this.call)
+                && let Some(data) = frame.data_mut()
             {
                 call.on_data();
+                // h2 keeps a large response that the client has not read after this body is dropped.
+                if call.is_grpc && call.reserved.bytes() > REQUEST_BYTES {
+                    *data = with_reservation(std::mem::take(data), Box::new(call.reserved.take()));
+                }
             }
             return Poll::Ready(frame);
         }
@@ -238,7 +272,6 @@ mod tests {
     use super::super::state::{LOW_CREDIT, SharedLimits};
     use super::*;
     use http_body_util::{BodyExt as _, StreamBody};
-    use prost::bytes::Bytes;
     use std::convert::Infallible;
 
     /// Whether a connection from a throttled address is still throttled after one response with
@@ -255,6 +288,7 @@ mod tests {
                 reserved: Reservation::empty(state.clone(), PoolAccess::WithinLimit),
                 is_stream,
                 is_health: false,
+                is_grpc: true,
                 is_recorded: false,
             }),
         };

@@ -3,6 +3,7 @@
 //! tonic can do this itself, but in one step and outside the memory limit. A small message can
 //! expand a thousandfold, so here it is decompressed in short steps that the caller accounts for.
 
+use super::backpressure::Progress;
 use crate::rpc::{codec::PREFIX_BYTES, status};
 use bytes::{Buf as _, Bytes, BytesMut};
 use flate2::write::MultiGzDecoder;
@@ -83,6 +84,28 @@ impl Decompressor {
             self.current_bytes + DECODER_BYTES + decoder.get_ref().len()
         });
         self.input.len() + current
+    }
+
+    /// The progress of the current message. A complete gzip message counts as already expanded to
+    /// the size in its trailer, so that it can wait for memory without a decoder.
+    pub(super) fn progress(&self) -> Progress {
+        let (mut held, mut total) = (self.memory(), None);
+        if self.current.is_none()
+            && let Some((&[flag, length @ ..], rest)) =
+                self.input.split_first_chunk::<PREFIX_BYTES>()
+        {
+            let length = u32::from_be_bytes(length) as usize;
+            if length > self.max_message {
+                // The next step rejects it.
+                total = Some(0);
+            } else if !self.is_gzip || flag != COMPRESSED {
+                total = Some(length);
+            } else if let Some(size) = rest.get(..length).and_then(<[u8]>::last_chunk) {
+                held = self.max_message.min(u32::from_le_bytes(*size) as usize);
+                total = Some(held);
+            }
+        }
+        Progress { held, total }
     }
 
     /// Does a bounded amount of work. Each message of a request may be compressed or not.

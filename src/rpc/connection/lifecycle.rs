@@ -1,6 +1,7 @@
 //! Serves one connection, from its first byte to its graceful shutdown.
 
 use super::accounting::Accounting;
+use super::backpressure::stream_window;
 use super::lingering_close::{LingeringStream, linger};
 use super::settings::ServeSettings;
 use super::state::ConnectionState;
@@ -32,13 +33,13 @@ const FIRST_BYTE_DRAIN_TIMEOUT: Duration = Duration::from_millis(250);
 /// before the whole connection is closed as abusive (hyper's default is 20).
 const MAX_STREAMS: u32 = 1000;
 const MAX_HEADER_BYTES: u32 = 32 * 1024;
-/// HTTP/2 flow-control windows. A KeepAlive stream buffers many small messages while earlier ones
-/// are processed, which h2 can mistake for an attack: it charges each frame under 256 bytes for the
-/// shortfall, and closes the connection once the total reaches half the connection window. That
-/// window is therefore large enough for one stream to fill its own window with the smallest valid
-/// messages (about 35 bytes).
-const STREAM_WINDOW: u32 = 256 * 1024;
-const CONNECTION_WINDOW: u32 = 16 * 1024 * 1024;
+/// The connection's flow-control window, in stream windows. It exceeds [`MAX_STREAMS`], so streams
+/// that wait for memory cannot block the others.
+///
+/// It must also let a KeepAlive stream fill its window with the smallest valid messages (about 35
+/// bytes), which h2 can mistake for an attack: it charges each frame under 256 bytes for the
+/// shortfall, and closes the connection once the total reaches half the connection window.
+const WINDOWS_PER_CONNECTION: u32 = 1024;
 /// Longer than the 60 s for which proxies commonly reuse an HTTP/1.1 connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 /// How long the peer may leave data or TCP keepalive probes unacknowledged.
@@ -140,11 +141,13 @@ async fn serve_http(
     let Some(Ok(is_http2)) = drain_aware_timeout(stream.is_http2(), limits, &drain).await else {
         return;
     };
+    let window = stream_window(state.limits.memory.max);
     let service = HttpApi {
         is_enabled: http_api,
         memory: state.clone(),
         service: Accounting {
             max_header_bytes: middleware.service.max_header_bytes,
+            max_body_bytes: middleware.service.max_body_bytes,
             service: middleware,
             state,
             max_message,
@@ -165,8 +168,8 @@ async fn serve_http(
             .max_concurrent_streams(MAX_STREAMS)
             .max_pending_accept_reset_streams(MAX_STREAMS as usize)
             .max_header_list_size(MAX_HEADER_BYTES)
-            .initial_stream_window_size(STREAM_WINDOW)
-            .initial_connection_window_size(CONNECTION_WINDOW)
+            .initial_stream_window_size(window)
+            .initial_connection_window_size(window * WINDOWS_PER_CONNECTION)
             .serve_connection(TokioIo::new(stream), service);
         Box::pin(drive(
             connection,

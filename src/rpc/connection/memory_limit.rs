@@ -6,13 +6,18 @@
 use super::state::ConnectionState;
 use crate::rpc::extensions::ReserveMemory;
 use crate::rpc::methods::Priority;
+use futures_util::future::BoxFuture;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use tokio::sync::OwnedSemaphorePermit;
 
 /// Bytes that each connection may reserve without using the shared pool.
 pub(super) const CONNECTION_ALLOWANCE: usize = 256 * 1024;
-/// A larger request may overcommit only while all others hold at most twice the pool.
+/// A larger request may overcommit only while all others hold at most 125% of the pool.
 const SMALL_REQUEST_BYTES: usize = 32 * 1024;
+/// A response that is being stored also exists as an envelope, as script arguments, as a command
+/// and in the driver's buffers, some of which have twice its capacity.
+const COPIES: usize = 8;
 
 #[derive(Debug)]
 pub(super) struct MemoryExhausted;
@@ -58,6 +63,11 @@ impl Reservation {
         self.bytes
     }
 
+    /// Moves the bytes to a new reservation.
+    pub(super) fn take(&mut self) -> Self {
+        std::mem::replace(self, Self::empty(self.state.clone(), self.access))
+    }
+
     /// Sets the reservation to `bytes`. On failure it is unchanged.
     pub(super) fn resize(&mut self, bytes: usize) -> Result<(), MemoryExhausted> {
         let memory = &self.state.limits.memory;
@@ -76,8 +86,8 @@ impl Reservation {
         }
         let total = memory.taken.fetch_add(taken, Ordering::Relaxed) + taken;
         let fits = total <= memory.max;
-        let may_exceed =
-            bytes <= SMALL_REQUEST_BYTES || total.saturating_sub(bytes) / 2 <= memory.max;
+        let may_exceed = bytes <= SMALL_REQUEST_BYTES
+            || total.saturating_sub(bytes) <= memory.max.saturating_add(memory.max / 4);
         let is_allowed = match self.access {
             PoolAccess::Denied => false,
             PoolAccess::WithinLimit => fits,
@@ -119,6 +129,13 @@ impl ReserveMemory for ConnectionState {
         let mut reservation = Reservation::empty(self, access);
         reservation.resize(bytes).ok()?;
         Some(Box::new(reservation))
+    }
+
+    fn reserve_copies(&self, bytes: usize) -> BoxFuture<'static, OwnedSemaphorePermit> {
+        self.limits
+            .memory
+            .copies
+            .acquire(bytes.saturating_mul(COPIES))
     }
 }
 

@@ -1,6 +1,7 @@
 //! Enforces the memory limit and a receive timeout on request bodies, and decompresses or
 //! transcodes them.
 
+use super::backpressure::{Progress, UploadGate};
 use super::gzip::{Decompressor, Step};
 use super::memory_limit::Reservation;
 use crate::rpc::connect::request::Upload;
@@ -10,8 +11,10 @@ use http::StatusCode;
 use http_body::{Body, Frame, SizeHint};
 use prost::bytes::Bytes;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Sleep;
 use tonic::Status;
 use tonic::codegen::StdError;
@@ -22,7 +25,6 @@ const RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
 const INCLUDED_BYTES: usize = 8 * 1024;
 
 /// A request body with limits. For a unary RPC, it is dropped as soon as the request has been read.
-#[derive(Debug)]
 pub(in crate::rpc) struct RequestBody<B> {
     body: B,
     reserved: Reservation,
@@ -39,6 +41,11 @@ pub(in crate::rpc) struct RequestBody<B> {
     decompressor: Option<Box<Decompressor>>,
     /// Applies to the messages that the decompressor returns.
     pub(super) header_limit: Option<HeaderLimit>,
+    pub(super) gate: Option<UploadGate>,
+    /// How many bytes the transport accepts while the body is not read.
+    pub(super) window: usize,
+    /// Covers those bytes during a wait at the gate, and marks the request as waiting.
+    window_permit: Option<(OwnedSemaphorePermit, Arc<()>)>,
     message: MessageProgress,
     timeout: Duration,
     timer: Option<Pin<Box<Sleep>>>,
@@ -99,6 +106,9 @@ impl<B> RequestBody<B> {
             upload: None,
             decompressor: None,
             header_limit: None,
+            gate: None,
+            window: 0,
+            window_permit: None,
             message: MessageProgress::default(),
             timeout: RECEIVE_TIMEOUT,
             timer: None,
@@ -136,6 +146,9 @@ impl<B> RequestBody<B> {
         }
         if let Step::Message(message) = &mut step {
             self.bytes += message.len();
+            if let Some(gate) = self.gate.as_mut().filter(|_| self.is_stream) {
+                gate.next_message();
+            }
             if let Some(limit) = &self.header_limit {
                 let scan = limit.scan(message, PREFIX_BYTES);
                 self.bytes += scan.peak * HEADER_BYTES;
@@ -149,7 +162,11 @@ impl<B> RequestBody<B> {
 
     fn reserve(&mut self) -> Result<(), Status> {
         let uploaded = self.upload.as_deref().map_or(0, Upload::memory);
-        let held = self.bytes + uploaded + self.decompressor_bytes();
+        let unread = self
+            .window_permit
+            .as_ref()
+            .map_or(0, |(permit, _)| permit.num_permits());
+        let held = self.bytes + uploaded + unread + self.decompressor_bytes();
         let all = self.base_bytes + held.saturating_sub(INCLUDED_BYTES);
         self.reserved.resize(all).map_err(|_| status::overloaded())
     }
@@ -164,21 +181,65 @@ where
     B: Body<Data = Bytes> + Unpin,
     B::Error: Into<StdError>,
 {
-    /// The next frame in gRPC's format. An HTTP call has exactly one.
+    /// Ready when more of the body may be read or decompressed.
+    fn poll_gate(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        let (Some(gate), Some(decompressor)) = (&mut self.gate, &self.decompressor) else {
+            return Poll::Ready(Ok(()));
+        };
+        let progress = match &self.upload {
+            Some(upload) => {
+                let (held, rest) = (upload.memory(), self.body.size_hint().exact());
+                let total = rest.map(|rest| held.saturating_add(rest as usize));
+                Progress { held, total }
+            }
+            None => decompressor.progress(),
+        };
+        if let Poll::Ready(waited) = gate.poll_open(cx, progress) {
+            self.window_permit = None;
+            if let Some((timer, waited)) = self.timer.as_mut().zip(waited) {
+                let deadline = timer.deadline() + waited;
+                timer.as_mut().reset(deadline);
+            }
+            return Poll::Ready(Ok(()));
+        }
+        if self.window_permit.is_none() {
+            let rest = progress
+                .total
+                .unwrap_or(usize::MAX)
+                .saturating_sub(progress.held);
+            let state = self.reserved.state();
+            let permit = state
+                .limits
+                .memory
+                .windows
+                .try_acquire(rest.min(self.window));
+            self.window_permit = Some((
+                permit.ok_or_else(status::overloaded)?,
+                state.waiting.clone(),
+            ));
+            self.reserve()?;
+        }
+        Poll::Pending
+    }
+
+    /// The next frame in gRPC's format. An HTTP call has empty ones until its upload is complete.
     fn poll_grpc(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, StdError>>> {
-        while let Some(upload) = &mut self.upload {
+        if let Some(upload) = &mut self.upload {
             let announced = self.body.size_hint().lower();
             upload.check_size(announced)?;
             match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
-                Some(Ok(frame)) => upload.push(&frame.into_data().unwrap_or_default()),
-                None if announced == 0 => break,
+                Some(Ok(frame)) => {
+                    upload.push(&frame.into_data().unwrap_or_default());
+                    self.reserved.state().reset_overhead();
+                    self.reserve()?;
+                    return Poll::Ready(Some(Ok(Frame::data(Bytes::new()))));
+                }
+                None if announced == 0 => {}
                 _ => Err(status::http_refusal(
                     StatusCode::BAD_REQUEST,
                     "the body is incomplete",
                 ))?,
             }
-            self.reserved.state().reset_overhead();
-            self.reserve()?;
         }
         match self.upload.take() {
             Some(upload) => Poll::Ready(Some(Ok(Frame::data(upload.finish()?)))),
@@ -204,6 +265,7 @@ where
             return Poll::Ready(Some(Err(status::overloaded().into())));
         }
         loop {
+            ready!(this.poll_gate(cx))?;
             match this.decompress() {
                 Ok(Step::Message(message)) => return Poll::Ready(Some(Ok(Frame::data(message)))),
                 Ok(Step::Unfinished) => {
@@ -215,6 +277,7 @@ where
                 Err(status) => return Poll::Ready(Some(Err(status.into()))),
             }
             let frame = match this.poll_grpc(cx) {
+                Poll::Ready(Some(Ok(_))) if this.upload.is_some() => continue,
                 Poll::Ready(Some(Ok(frame))) => frame,
                 Poll::Ready(None) if this.decompressor_bytes() > 0 => {
                     // The last message is truncated.
@@ -225,6 +288,9 @@ where
                     return Poll::Pending;
                 }
                 Poll::Pending => {
+                    if let Some(gate) = &mut this.gate {
+                        gate.expire_if_slow(cx);
+                    }
                     let timeout = this.timeout;
                     let timer = this
                         .timer

@@ -4,6 +4,7 @@
 //! cancelled before its response, or rejected). Without credit, wasted requests are charged to the
 //! [`rate_limit`] of the client's address.
 
+use super::backpressure::Budget;
 use super::connection_limit::ConnectionSlot;
 use super::rate_limit::{self, RateLimiter};
 use crate::metrics::GaugeGuard;
@@ -28,6 +29,14 @@ const OVERHEAD_PER_REQUEST: u64 = 1024;
 pub(super) struct MemoryPool {
     pub(super) max: usize,
     pub(super) taken: AtomicUsize,
+    /// For large Completes and Pipeline messages, from their upload until they have been handled.
+    pub(super) completes: Budget,
+    /// For large Claims, which have their own queue so that new work cannot delay finished work.
+    pub(super) claims: Budget,
+    /// For what HTTP/2 clients can send while they wait for the above.
+    pub(super) windows: Budget,
+    /// For the copies made on the way to a store. Unlike the above, they are not part of `taken`.
+    pub(super) copies: Budget,
 }
 
 impl MemoryPool {
@@ -35,6 +44,10 @@ impl MemoryPool {
         Self {
             max,
             taken: AtomicUsize::new(0),
+            completes: Budget::new(max / 4),
+            claims: Budget::new(max / 8),
+            windows: Budget::new(max / 8 * 5),
+            copies: Budget::new(max / 4),
         }
     }
 }
@@ -71,6 +84,7 @@ impl SharedLimits {
             limits: self.clone(),
             credit: AtomicUsize::new(0),
             overhead: AtomicU64::new(0),
+            waiting: Arc::default(),
             reserved: AtomicUsize::new(0),
             arrivals: AtomicU32::new(0),
         })
@@ -90,6 +104,8 @@ pub(in crate::rpc) struct ConnectionState {
     credit: AtomicUsize,
     /// Bytes received since the last served request or request body data.
     overhead: AtomicU64,
+    /// Each request that waits for memory holds a clone. Its unread data is not overhead.
+    pub(super) waiting: Arc<()>,
     /// Bytes reserved by the connection's requests.
     pub(super) reserved: AtomicUsize,
     /// Requests started since reads were last paced.
@@ -148,7 +164,8 @@ impl ConnectionState {
 
     pub(super) fn record_received(&self, bytes: u64) {
         let before = self.overhead.fetch_add(bytes, Ordering::Relaxed);
-        let cost = |bytes: u64| bytes.saturating_sub(OVERHEAD_ALLOWANCE) / OVERHEAD_PER_REQUEST;
+        let allowance = OVERHEAD_ALLOWANCE * Arc::strong_count(&self.waiting) as u64;
+        let cost = |bytes: u64| bytes.saturating_sub(allowance) / OVERHEAD_PER_REQUEST;
         let calls = cost(before + bytes) - cost(before);
         if calls > 0 {
             self.record_wasted(u32::try_from(calls).unwrap_or(u32::MAX));

@@ -13,7 +13,7 @@ use crate::coordinator::{Coordinator, Grant, QuotaGuard};
 use crate::domain::failure::Failure;
 use crate::rpc::deadline::CallerDeadline;
 use crate::rpc::delivery::PendingGrants;
-use crate::rpc::extensions::RequestMemory;
+use crate::rpc::extensions::{LARGE_RESPONSE_BYTES, RequestMemory, UploadPermit};
 use crate::rpc::methods::{self, Policy, Priority, Quota};
 use crate::rpc::middleware::observability::log_failure;
 use crate::rpc::proto::pipeline_request::Call;
@@ -41,6 +41,8 @@ pub(super) use flow_control::ResponseStream;
 const METHOD: &str = "claimlock.v1.CoordinationService/Pipeline";
 /// Maximum messages read, and responses collected, before yielding to other tasks.
 const BATCH_SIZE: usize = 256;
+/// A larger response ends its batch, so that it is sent before more of them accumulate.
+const UNBATCHED_BYTES: usize = 64 * 1024;
 /// After a small claim response, the size estimate shrinks by itself divided by this.
 const ESTIMATE_DECAY_DIVISOR: usize = 16;
 /// The estimate never falls below the maximum response size divided by this, so running claims can
@@ -63,6 +65,7 @@ pub(super) fn serve(
         caller,
         drain,
         memory,
+        upload,
         ..
     } = context;
     #[expect(
@@ -82,6 +85,7 @@ pub(super) fn serve(
         messages,
         caller,
         memory,
+        upload,
         revoked,
         call: trace::Call::current(),
         sender,
@@ -134,6 +138,7 @@ struct StreamTask {
     messages: Messages<PipelineRequest>,
     caller: Caller,
     memory: RequestMemory,
+    upload: Option<UploadPermit>,
     /// Ready when the caller's credential expires or is revoked.
     revoked: Pin<Box<dyn Future<Output = ()> + Send>>,
     call: Option<trace::Call>,
@@ -211,11 +216,13 @@ impl StreamTask {
             let Some(message) = self.next_message(cx) else {
                 return false;
             };
+            // Released if the stream is full, because the client may never read its responses.
+            let upload = self.upload.as_ref().and_then(UploadPermit::take);
             if !has_capacity && !self.has_priority(&message) {
                 self.next = Some(message);
                 return false;
             }
-            self.dispatch(message);
+            self.dispatch(message, upload);
         }
         true
     }
@@ -254,7 +261,7 @@ impl StreamTask {
         }
     }
 
-    fn dispatch(&mut self, message: PipelineRequest) {
+    fn dispatch(&mut self, message: PipelineRequest, upload: Option<UploadPermit>) {
         let request_id = message.request_id;
         let running = self.cancels.get(&request_id);
         if let Some(Call::Cancel(_)) = message.call {
@@ -289,6 +296,7 @@ impl StreamTask {
                     rotation: None,
                     caller: self.caller.clone(),
                     memory: self.memory.clone(),
+                    upload: upload.filter(|_| matches!(call, Call::Claim(_) | Call::Complete(_))),
                     capacity: waits.then(|| self.flow.clone() as _),
                 };
                 self.start(request_id, bytes, call, context, part);
@@ -356,6 +364,9 @@ impl StreamTask {
                 let decayed = self.expected - self.expected / ESTIMATE_DECAY_DIVISOR;
                 self.expected = size.max(decayed).max(self.min_expected);
             }
+            if size > UNBATCHED_BYTES {
+                break;
+            }
         }
         true
     }
@@ -371,22 +382,31 @@ impl StreamTask {
         if matches!(&outcome, Outcome::Error(error) if error.code == Code::Unavailable as i32) {
             self.rotation.record_unavailable();
         }
-        let headers = match &outcome {
+        let replay_headers = match &outcome {
             Outcome::Claim(ClaimResponse {
                 outcome: Some(claim_response::Outcome::Replay(replay)),
                 ..
-            }) => header_memory(replay.response.as_ref()),
-            _ => 0,
+            }) => Some(header_memory(replay.response.as_ref())),
+            _ => None,
         };
-        let response = PipelineResponse {
+        let mut response = PipelineResponse {
             request_id,
             result: Some(outcome),
         };
-        let bytes = response.encoded_len() + headers;
+        let bytes = response.encoded_len() + replay_headers.unwrap_or(0);
+        // Flow control limits one stream, but not the unread replays of all streams together.
+        let mut memory = None;
+        if replay_headers.is_some() && bytes > LARGE_RESPONSE_BYTES {
+            memory = self.memory.clone().reserve(bytes, Priority::Normal);
+            if memory.is_none() {
+                response.result = Some(failed(&status::overloaded()));
+            }
+        }
         self.flow.record_response(request, bytes);
         self.batch.push(PendingResponse {
             response,
             bytes,
+            _memory: memory,
             grant,
         });
         bytes

@@ -18,6 +18,7 @@ pub(in crate::rpc) struct Router {
     pub(in crate::rpc) coordination: CoordinationServiceServer<Coordination>,
     pub(in crate::rpc) others: Routes,
     pub(in crate::rpc) max_header_bytes: usize,
+    pub(in crate::rpc) max_body_bytes: usize,
 }
 
 impl<B> Service<Request<B>> for Router

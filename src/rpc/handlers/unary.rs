@@ -8,7 +8,7 @@ use crate::access::Caller;
 use crate::coordinator::{CallTime, Coordinator, Grant, ResponseCapacity};
 use crate::domain::failure::Failure;
 use crate::rpc::deadline::{CallerDeadline, TimeLimit};
-use crate::rpc::extensions::{RequestContext, RequestMemory};
+use crate::rpc::extensions::{RequestContext, RequestMemory, UploadPermit};
 use crate::rpc::methods::{Policy, Priority, waits};
 use crate::rpc::middleware::authorization::admit;
 use crate::rpc::proto::{
@@ -24,10 +24,13 @@ use std::mem::take;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Status};
 
 const MAX_WAIT: Duration = Duration::from_secs(3600);
+/// The copies of a smaller Complete are not counted.
+const MIN_COUNTED_BYTES: usize = 4 * 1024;
 
 /// Per-request context, independent of whether the request is unary or pipelined.
 #[derive(Clone, Debug)]
@@ -39,6 +42,7 @@ pub(super) struct CallContext {
     pub(super) rotation: Option<CallRotation>,
     pub(super) caller: Caller,
     pub(super) memory: RequestMemory,
+    pub(super) upload: Option<UploadPermit>,
     /// The response capacity shared by the waiting requests of a Pipeline stream.
     pub(super) capacity: Option<Arc<dyn ResponseCapacity>>,
 }
@@ -49,6 +53,7 @@ impl CallContext {
         let memory = request.extensions().get::<RequestMemory>().cloned();
         Self {
             memory: memory.expect("accounting adds its memory limit to every request"),
+            upload: request.extensions().get().cloned(),
             deadline: context.deadline,
             drain: context.shutdown.drain.clone(),
             rotation: Some(context.rotation.clone()),
@@ -107,6 +112,13 @@ impl CallContext {
             true => status::from_failure(failure),
             false => status::not_executed(failure),
         }
+    }
+
+    /// Waits until there is memory for the copies of a response on its way to the store.
+    async fn reserve_copies(&self, bytes: usize) -> Result<OwnedSemaphorePermit, Status> {
+        let permit = self.memory.reserve_copies(bytes);
+        let permit = tokio::time::timeout_at(self.limit(MAX_WAIT).at.into(), permit).await;
+        permit.map_err(|_| status::deadline_exceeded())
     }
 
     fn limit(&self, timeout: Duration) -> TimeLimit {
@@ -172,6 +184,8 @@ impl UnaryRequest for ClaimRequest {
             }
             None => convert::claims::claim(take(self), limits),
         };
+        // The body has been freed, and the claim may now wait for a long time.
+        drop(context.upload.as_ref().and_then(UploadPermit::take));
         // The store timeout starts after parsing, which may have had to wait for a thread.
         let limit = context.limit_with_wait(coordinator.call_timeout(), wait);
         let claim = limit.map_failure(claim)?;
@@ -212,12 +226,17 @@ impl UnaryRequest for CompleteRequest {
         coordinator: &Coordinator,
         context: &CallContext,
     ) -> UnaryResult<CompleteResponse> {
-        let limit = context.limit(coordinator.call_timeout());
+        let size = self.encoded_len();
         // A Pipeline's flow control already limits the encoded size.
-        let encoded = context.rotation.as_ref().map_or(0, |_| self.encoded_len());
+        let encoded = context.rotation.as_ref().map_or(0, |_| size);
         let bytes = encoded + header_memory(self.response.as_ref());
         let memory = context.memory.clone().reserve(bytes, Priority::High);
         let _memory = memory.ok_or_else(status::overloaded)?;
+        let _copies = match size >= MIN_COUNTED_BYTES {
+            true => Some(Box::pin(context.reserve_copies(size)).await?),
+            false => None,
+        };
+        let limit = context.limit(coordinator.call_timeout());
         let completion =
             limit.map_failure(convert::claims::complete(take(self), coordinator.limits()))?;
         let result = coordinator.complete(completion, limit.at).await;

@@ -1,0 +1,160 @@
+//! Makes large requests wait for memory, so that a burst stays below the limit at which they fail.
+//!
+//! A large message needs a permit for its whole size before the rest of it is read, and a Complete
+//! then needs another for its copies. Neither wait can deadlock: the second permit is held only
+//! during a store call, and a slow sender loses the first.
+
+use crate::rpc::extensions::UploadPermit;
+use futures_util::future::BoxFuture;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, Sleep, sleep};
+
+/// Messages up to this size never wait.
+const LARGE_MESSAGE_BYTES: usize = 16 * 1024;
+/// Bytes that are read without a permit, so that merely announcing a large message blocks nobody.
+const INITIAL_FREE_BYTES: usize = 4 * 1024;
+/// Further bytes that are read without a permit after one has expired.
+const FREE_BYTES: usize = 64 * 1024;
+/// A permit expires after this time, plus the time that its sender earns by sending data.
+const INITIAL_TIME: Duration = Duration::from_millis(250);
+const MIN_BYTES_PER_SECOND: f64 = 256.0 * 1024.0;
+const MAX_IDLE_TIME: Duration = Duration::from_secs(2);
+
+/// The HTTP/2 flow-control window of a stream: what a client can send while its request waits.
+pub(super) fn stream_window(request_memory: usize) -> u32 {
+    (request_memory / 1024).clamp(64 * 1024, 256 * 1024) as u32
+}
+
+/// A FIFO semaphore of bytes. A request for more than all of them runs alone.
+#[derive(Clone, Debug)]
+pub(super) struct Budget {
+    semaphore: Arc<Semaphore>,
+    bytes: usize,
+}
+
+impl Budget {
+    pub(super) fn new(bytes: usize) -> Self {
+        let bytes = bytes.clamp(1, Semaphore::MAX_PERMITS);
+        let semaphore = Arc::new(Semaphore::new(bytes));
+        Self { semaphore, bytes }
+    }
+
+    fn permits(&self, bytes: usize) -> u32 {
+        bytes.min(self.bytes).try_into().unwrap_or(u32::MAX)
+    }
+
+    pub(super) fn acquire(&self, bytes: usize) -> BoxFuture<'static, OwnedSemaphorePermit> {
+        let permit = self
+            .semaphore
+            .clone()
+            .acquire_many_owned(self.permits(bytes));
+        Box::pin(async { permit.await.expect("the semaphore is never closed") })
+    }
+
+    pub(super) fn try_acquire(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+        self.semaphore
+            .clone()
+            .try_acquire_many_owned(self.permits(bytes))
+            .ok()
+    }
+}
+
+/// How much of a message is in memory, and how large it will be if that is known.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Progress {
+    pub(super) held: usize,
+    pub(super) total: Option<usize>,
+}
+
+/// Decides when the messages of one request may be read.
+pub(super) struct UploadGate {
+    budget: Budget,
+    /// Assumed for a large message of unknown size.
+    default_bytes: usize,
+    pub(super) permit: UploadPermit,
+    state: State,
+}
+
+enum State {
+    Free {
+        until_bytes: usize,
+    },
+    Waiting(BoxFuture<'static, OwnedSemaphorePermit>, Instant),
+    Admitted {
+        held: usize,
+        expiry: Pin<Box<Sleep>>,
+    },
+}
+
+const NEW_MESSAGE: State = State::Free {
+    until_bytes: INITIAL_FREE_BYTES,
+};
+
+impl UploadGate {
+    pub(super) fn new(budget: Budget, default_bytes: usize) -> Self {
+        Self {
+            budget,
+            default_bytes,
+            permit: UploadPermit::default(),
+            state: NEW_MESSAGE,
+        }
+    }
+
+    /// Ready when more of the message may be read, with the duration of a wait that has just ended.
+    pub(super) fn poll_open(
+        &mut self,
+        cx: &mut Context<'_>,
+        now: Progress,
+    ) -> Poll<Option<Duration>> {
+        match &mut self.state {
+            State::Free { until_bytes } => {
+                if now.held > *until_bytes && now.total.unwrap_or(now.held) > LARGE_MESSAGE_BYTES {
+                    let permit = self.budget.acquire(now.total.unwrap_or(self.default_bytes));
+                    self.state = State::Waiting(permit, Instant::now());
+                    return self.poll_open(cx, now);
+                }
+            }
+            State::Waiting(permit, since) => {
+                self.permit.set(ready!(permit.as_mut().poll(cx)));
+                let (waited, expiry) = (since.elapsed(), Box::pin(sleep(INITIAL_TIME)));
+                self.state = State::Admitted {
+                    held: now.held,
+                    expiry,
+                };
+                return Poll::Ready(Some(waited));
+            }
+            State::Admitted { held, expiry } if now.held > *held => {
+                let earned =
+                    Duration::from_secs_f64((now.held - *held) as f64 / MIN_BYTES_PER_SECOND);
+                // If the expiry has passed while data was ready, the server was the slow side.
+                let time = Instant::now();
+                let extended = expiry.deadline().max(time) + earned;
+                expiry.as_mut().reset(extended.min(time + MAX_IDLE_TIME));
+                *held = now.held;
+            }
+            State::Admitted { .. } => {}
+        }
+        Poll::Ready(None)
+    }
+
+    /// Called while no data is available. Passes a slow sender's permit on to the next request.
+    pub(super) fn expire_if_slow(&mut self, cx: &mut Context<'_>) {
+        if let State::Admitted { held, expiry } = &mut self.state
+            && expiry.as_mut().poll(cx).is_ready()
+        {
+            self.state = State::Free {
+                until_bytes: *held + FREE_BYTES,
+            };
+            drop(self.permit.take());
+        }
+    }
+
+    /// Starts the next message of a stream. The handler takes the permit of the previous one.
+    pub(super) fn next_message(&mut self) {
+        self.state = NEW_MESSAGE;
+    }
+}
