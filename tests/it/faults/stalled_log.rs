@@ -3,6 +3,7 @@
 use crate::support::calls::{
     Clients, Rpc, call_all, force_release, inspect_claim, resolve_claim, resolve_inspected,
 };
+use crate::support::leases::long_claim;
 use crate::support::metrics::Scrape;
 use crate::support::outcome::Request as _;
 use crate::support::program::{Program, claimlock};
@@ -36,7 +37,7 @@ fn full_pipe() -> (PipeReader, PipeWriter) {
 /// Floods the log, and checks that only audited requests fail.
 async fn flood(server: &Program) -> Clients {
     let clients = Clients::at(server.grpc).await;
-    clients.call(claim("k", "a")).await.unwrap();
+    clients.call(long_claim("k", "a")).await.unwrap();
     for _ in 0..DUPLICATES {
         timeout(BOUND, clients.call(claim("k", "b")))
             .await
