@@ -77,6 +77,8 @@ pub(super) struct UploadGate {
     default_bytes: usize,
     pub(super) permit: UploadPermit,
     state: State,
+    /// The value at the last expiry; see [`Self::expire_if_slow`].
+    contended_bytes: u64,
 }
 
 enum State {
@@ -101,6 +103,7 @@ impl UploadGate {
             default_bytes,
             permit: UploadPermit::default(),
             state: NEW_MESSAGE,
+            contended_bytes: 0,
         }
     }
 
@@ -142,10 +145,19 @@ impl UploadGate {
     }
 
     /// Called while no data is available. Passes a slow sender's permit on to the next request.
-    pub(super) fn expire_if_slow(&mut self, cx: &mut Context<'_>) {
+    ///
+    /// A sender is not slow while its connection is busy with the data of waiting requests, which
+    /// `contended_bytes` counts. Admitting those would only leave more messages incomplete.
+    pub(super) fn expire_if_slow(&mut self, cx: &mut Context<'_>, contended_bytes: u64) {
         if let State::Admitted { held, expiry } = &mut self.state
             && expiry.as_mut().poll(cx).is_ready()
         {
+            let before = std::mem::replace(&mut self.contended_bytes, contended_bytes);
+            if contended_bytes > before + FREE_BYTES as u64 {
+                expiry.as_mut().reset(Instant::now() + MAX_IDLE_TIME / 2);
+                cx.waker().wake_by_ref();
+                return;
+            }
             self.state = State::Free {
                 until_bytes: *held + FREE_BYTES,
             };

@@ -12,6 +12,7 @@ use http_body::{Body, Frame, SizeHint};
 use prost::bytes::Bytes;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
@@ -289,7 +290,8 @@ where
                 }
                 Poll::Pending => {
                     if let Some(gate) = &mut this.gate {
-                        gate.expire_if_slow(cx);
+                        let contended = &this.reserved.state().contended_bytes;
+                        gate.expire_if_slow(cx, contended.load(Ordering::Relaxed));
                     }
                     let timeout = this.timeout;
                     let timer = this

@@ -85,6 +85,7 @@ impl SharedLimits {
             credit: AtomicUsize::new(0),
             overhead: AtomicU64::new(0),
             waiting: Arc::default(),
+            contended_bytes: AtomicU64::new(0),
             reserved: AtomicUsize::new(0),
             arrivals: AtomicU32::new(0),
         })
@@ -106,6 +107,8 @@ pub(in crate::rpc) struct ConnectionState {
     overhead: AtomicU64,
     /// Each request that waits for memory holds a clone. Its unread data is not overhead.
     pub(super) waiting: Arc<()>,
+    /// Bytes received while a request of this connection was waiting.
+    pub(super) contended_bytes: AtomicU64,
     /// Bytes reserved by the connection's requests.
     pub(super) reserved: AtomicUsize,
     /// Requests started since reads were last paced.
@@ -164,7 +167,11 @@ impl ConnectionState {
 
     pub(super) fn record_received(&self, bytes: u64) {
         let before = self.overhead.fetch_add(bytes, Ordering::Relaxed);
-        let allowance = OVERHEAD_ALLOWANCE * Arc::strong_count(&self.waiting) as u64;
+        let waiting = Arc::strong_count(&self.waiting) as u64 - 1;
+        if waiting > 0 {
+            self.contended_bytes.fetch_add(bytes, Ordering::Relaxed);
+        }
+        let allowance = OVERHEAD_ALLOWANCE * (1 + waiting);
         let cost = |bytes: u64| bytes.saturating_sub(allowance) / OVERHEAD_PER_REQUEST;
         let calls = cost(before + bytes) - cost(before);
         if calls > 0 {
