@@ -13,7 +13,7 @@ use crate::coordinator::{Coordinator, Grant, QuotaGuard};
 use crate::domain::failure::Failure;
 use crate::rpc::deadline::CallerDeadline;
 use crate::rpc::delivery::PendingGrants;
-use crate::rpc::extensions::{LARGE_RESPONSE_BYTES, RequestMemory, UploadPermit};
+use crate::rpc::extensions::{RequestMemory, UploadPermit};
 use crate::rpc::methods::{self, Policy, Priority, Quota};
 use crate::rpc::middleware::observability::log_failure;
 use crate::rpc::proto::pipeline_request::Call;
@@ -382,31 +382,22 @@ impl StreamTask {
         if matches!(&outcome, Outcome::Error(error) if error.code == Code::Unavailable as i32) {
             self.rotation.record_unavailable();
         }
-        let replay_headers = match &outcome {
+        let headers = match &outcome {
             Outcome::Claim(ClaimResponse {
                 outcome: Some(claim_response::Outcome::Replay(replay)),
                 ..
-            }) => Some(header_memory(replay.response.as_ref())),
-            _ => None,
+            }) => header_memory(replay.response.as_ref()),
+            _ => 0,
         };
-        let mut response = PipelineResponse {
+        let response = PipelineResponse {
             request_id,
             result: Some(outcome),
         };
-        let bytes = response.encoded_len() + replay_headers.unwrap_or(0);
-        // Flow control limits one stream, but not the unread replays of all streams together.
-        let mut memory = None;
-        if replay_headers.is_some() && bytes > LARGE_RESPONSE_BYTES {
-            memory = self.memory.clone().reserve(bytes, Priority::Normal);
-            if memory.is_none() {
-                response.result = Some(failed(&status::overloaded()));
-            }
-        }
+        let bytes = response.encoded_len() + headers;
         self.flow.record_response(request, bytes);
         self.batch.push(PendingResponse {
             response,
             bytes,
-            _memory: memory,
             grant,
         });
         bytes

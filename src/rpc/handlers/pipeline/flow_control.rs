@@ -135,7 +135,6 @@ impl ResponseCapacity for FlowControl {
 pub(super) struct PendingResponse {
     pub(super) response: PipelineResponse,
     pub(super) bytes: usize,
-    pub(super) _memory: Option<Box<dyn Send>>,
     /// Rolled back unless the response is delivered.
     pub(super) grant: Option<Grant>,
 }

@@ -76,20 +76,6 @@ async fn stream_counts_until_fully_read() {
 }
 
 #[tokio::test]
-async fn unread_replays_count_as_request_memory() {
-    let mut settings = patient();
-    settings.request_memory = 4 << 20;
-    let f = Fixture::with(Backend::Redis, settings).await;
-    store_large(&f).await;
-    let unread = Unread::open(f.service.grpc, replays(20, claim)).await;
-    Scrape::wait_for(&f.service, REPLAYS, 20).await;
-    let results = unread.responses.map(|response| response.unwrap().result);
-    let kept = results.filter(|result| matches!(result, Some(CallResult::Claim(_))));
-    let kept = kept.fold(0, |count, _| count + 1).await;
-    assert!((3..10).contains(&kept), "{kept}");
-}
-
-#[tokio::test]
 async fn stress_call_limit() {
     const CALLS: usize = 40_000;
     const LIMIT: usize = 10_000;
