@@ -9,7 +9,9 @@ use super::connector::{ConnectError, Connector, connect_timeout};
 use super::error::describe;
 use super::statement::{Parameter, Statement, StatementKind};
 use crate::domain::clock::Clock;
-use bb8_postgres::bb8::{ErrorSink, ManageConnection, Pool as Connections, PooledConnection};
+use bb8_postgres::bb8::{
+    ErrorSink, ManageConnection, Pool as Connections, PooledConnection, QueueStrategy,
+};
 use futures_util::FutureExt;
 use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -260,6 +262,8 @@ impl Pool {
         let pool = Connections::builder()
             .max_size(connections)
             .min_idle(connections)
+            // A connection keeps buffers as large as its largest statement, so use as few as possible.
+            .queue_strategy(QueueStrategy::Lifo)
             .test_on_check_out(true)
             .idle_timeout(None)
             .max_lifetime(None)
