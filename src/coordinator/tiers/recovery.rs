@@ -183,6 +183,22 @@ impl Tiers {
         self.check_last_write(recovery, self.step_deadline())
             .await?;
         let has_loss = self.is_loss_known(recovery, self.step_deadline()).await?;
+        if has_loss
+            && !recovery
+                .ledger
+                .recovery_state(false, self.step_deadline())
+                .await?
+                .is_pending
+        {
+            // Informs the other instances, even if Redis is unavailable. Fails without migration V11.
+            if let Err(failure) = recovery
+                .ledger
+                .skip_versions(0, true, self.step_deadline())
+                .await
+            {
+                tracing::debug!(?failure, "failed to record the loss in the ledger");
+            }
+        }
         // A running instance always scans, because it may have returned to a former primary.
         if is_startup
             && !has_loss
@@ -357,14 +373,6 @@ impl Tiers {
                 .await?
             {
                 self.report_loss(recovery);
-                // Fails without migration V11, which must not block the other keys.
-                if let Err(failure) = recovery
-                    .ledger
-                    .skip_versions(last.version, true, limit)
-                    .await
-                {
-                    tracing::debug!(?failure, "failed to record the loss in the ledger");
-                }
             }
             Ok(())
         };
