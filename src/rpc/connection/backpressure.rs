@@ -14,7 +14,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, Sleep, sleep};
 
 /// Messages up to this size never wait.
-const LARGE_MESSAGE_BYTES: usize = 16 * 1024;
+const LARGE_MESSAGE_BYTES: usize = 64 * 1024;
+/// A message of unknown size counts as large beyond this.
+const LARGE_PREFIX_BYTES: usize = 16 * 1024;
 /// Bytes that are read without a permit, so that merely announcing a large message blocks nobody.
 const INITIAL_FREE_BYTES: usize = 4 * 1024;
 /// Further bytes that are read without a permit after one has expired.
@@ -88,6 +90,7 @@ enum State {
     Waiting(BoxFuture<'static, OwnedSemaphorePermit>, Instant),
     Admitted {
         held: usize,
+        last_progress: Instant,
         expiry: Pin<Box<Sleep>>,
     },
 }
@@ -115,7 +118,11 @@ impl UploadGate {
     ) -> Poll<Option<Duration>> {
         match &mut self.state {
             State::Free { until_bytes } => {
-                if now.held > *until_bytes && now.total.unwrap_or(now.held) > LARGE_MESSAGE_BYTES {
+                let is_large = match now.total {
+                    Some(total) => total > LARGE_MESSAGE_BYTES,
+                    None => now.held > LARGE_PREFIX_BYTES,
+                };
+                if now.held > *until_bytes && is_large {
                     let permit = self.budget.acquire(now.total.unwrap_or(self.default_bytes));
                     self.state = State::Waiting(permit, Instant::now());
                     return self.poll_open(cx, now);
@@ -126,18 +133,23 @@ impl UploadGate {
                 let (waited, expiry) = (since.elapsed(), Box::pin(sleep(INITIAL_TIME)));
                 self.state = State::Admitted {
                     held: now.held,
+                    last_progress: Instant::now(),
                     expiry,
                 };
                 return Poll::Ready(Some(waited));
             }
-            State::Admitted { held, expiry } if now.held > *held => {
+            State::Admitted {
+                held,
+                last_progress,
+                expiry,
+            } if now.held > *held => {
                 let earned =
                     Duration::from_secs_f64((now.held - *held) as f64 / MIN_BYTES_PER_SECOND);
                 // If the expiry has passed while data was ready, the server was the slow side.
                 let time = Instant::now();
                 let extended = expiry.deadline().max(time) + earned;
                 expiry.as_mut().reset(extended.min(time + MAX_IDLE_TIME));
-                *held = now.held;
+                (*held, *last_progress) = (now.held, time);
             }
             State::Admitted { .. } => {}
         }
@@ -147,13 +159,20 @@ impl UploadGate {
     /// Called while no data is available. Passes a slow sender's permit on to the next request.
     ///
     /// A sender is not slow while its connection is busy with the data of waiting requests, which
-    /// `contended_bytes` counts. Admitting those would only leave more messages incomplete.
+    /// `contended_bytes` counts. Admitting those would only leave more messages incomplete. It must
+    /// still make some progress, or stalled uploads behind a busy proxy would block all others.
     pub(super) fn expire_if_slow(&mut self, cx: &mut Context<'_>, contended_bytes: u64) {
-        if let State::Admitted { held, expiry } = &mut self.state
+        if let State::Admitted {
+            held,
+            last_progress,
+            expiry,
+        } = &mut self.state
             && expiry.as_mut().poll(cx).is_ready()
         {
             let before = std::mem::replace(&mut self.contended_bytes, contended_bytes);
-            if contended_bytes > before + FREE_BYTES as u64 {
+            if contended_bytes > before + FREE_BYTES as u64
+                && last_progress.elapsed() < MAX_IDLE_TIME
+            {
                 expiry.as_mut().reset(Instant::now() + MAX_IDLE_TIME / 2);
                 cx.waker().wake_by_ref();
                 return;
@@ -168,5 +187,35 @@ impl UploadGate {
     /// Starts the next message of a stream. The handler takes the permit of the previous one.
     pub(super) fn next_message(&mut self) {
         self.state = NEW_MESSAGE;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn stalled_upload_expires_on_a_busy_connection() {
+        const SIZE: usize = 1_000_000;
+        let (budget, cx) = (
+            Budget::new(SIZE),
+            &mut Context::from_waker(std::task::Waker::noop()),
+        );
+        let mut gate = UploadGate::new(budget.clone(), SIZE);
+        assert!(
+            gate.poll_open(
+                cx,
+                Progress {
+                    held: 8000,
+                    total: Some(SIZE)
+                }
+            )
+            .is_ready()
+        );
+        for (contended_bytes, is_released) in [(1_000_000, false), (2_000_000, true)] {
+            sleep(MAX_IDLE_TIME * 3 / 4).await;
+            gate.expire_if_slow(cx, contended_bytes);
+            assert_eq!(budget.try_acquire(SIZE).is_some(), is_released);
+        }
     }
 }

@@ -30,7 +30,7 @@ use tonic::{Request, Status};
 
 const MAX_WAIT: Duration = Duration::from_secs(3600);
 /// The copies of a smaller Complete are not counted.
-const MIN_COUNTED_BYTES: usize = 4 * 1024;
+const MIN_COUNTED_BYTES: usize = 16 * 1024;
 
 /// Per-request context, independent of whether the request is unary or pipelined.
 #[derive(Clone, Debug)]
