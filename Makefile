@@ -297,6 +297,7 @@ target/checked/rules: Makefile $(wildcard deploy/observability/alerts*.yaml)
 
 proto-lint: clients ## Lint the wire contract and compare it with the released ones.
 	$(buf) lint proto
+	scripts/generate-clients.sh rust --check
 	$(buf) breaking proto --against tests/compat/v1/contract.binpb
 	$(buf) breaking proto --against tests/compat/v2/contract.binpb.gz
 	$(buf) breaking proto --against tests/compat/v3/contract.binpb.gz
@@ -349,12 +350,13 @@ fuzz: ## Run each fuzzer for SECONDS; FUZZER selects one.
 
 generate: ## Regenerate the clients' stubs, the root package.json, the reference pages and the OpenAPI description.
 	@$(needs) build node python go
-	CLAIMLOCK_GENERATE=1 cargo test $(workspace) --lib -- cli::reference connect::openapi
 	@scripts/typescript-needs.sh
 	@scripts/generate-clients.sh typescript
 	@scripts/python-needs.sh
 	@scripts/generate-clients.sh python
 	@CGO_ENABLED=0 scripts/generate-clients.sh go
+	@scripts/generate-clients.sh rust
+	CLAIMLOCK_GENERATE=1 cargo test $(workspace) --lib -- cli::reference connect::openapi
 
 version: ## Copy the version in Cargo.toml to the clients, the chart and the lock files.
 	@$(needs) python

@@ -1,5 +1,5 @@
-//! Compiles the protobuf files without `protoc` (server code, reflection descriptors and the Rust
-//! client's code) and embeds the migrations and the commit.
+//! Compiles the protobuf files without `protoc` (the services, reflection descriptors and the released
+//! stubs) and embeds the migrations and the commit.
 
 #![allow(
     clippy::disallowed_macros,
@@ -8,6 +8,7 @@
 )]
 
 use protox::prost::Message as _;
+use quote::ToTokens as _;
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::fs;
@@ -18,13 +19,14 @@ const FILES: [&str; 2] = [
     "claimlock/v1/coordination.proto",
     "claimlock/v1/admin.proto",
 ];
+const RELEASED: &str = "src/compat/contract.binpb";
+const CODEC: &str = "crate::rpc::codec::SmallBufferCodec";
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=proto");
     println!("cargo::rerun-if-changed=src/rpc/handlers/health.proto");
     // Watch the directory, because the compiler's dependency tracking misses new files.
     println!("cargo::rerun-if-changed=migrations");
-    println!("cargo::rerun-if-env-changed=CLAIMLOCK_GENERATE");
 
     let descriptors = protox::compile(FILES, ["proto"])?;
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
@@ -33,28 +35,13 @@ fn main() -> Result<(), Box<dyn Error>> {
         descriptors.encode_to_vec(),
     )?;
 
-    // `make generate` sets the variable to overwrite the client's committed code. Otherwise the
-    // code goes to OUT_DIR for the drift test.
-    let client = match std::env::var_os("CLAIMLOCK_GENERATE") {
-        Some(_) => PathBuf::from("clients/rust/src/generated"),
-        None => out.join("client"),
-    };
-    fs::create_dir_all(&client)?;
-    fs::write(
-        client.join("claimlock_descriptor.bin"),
-        descriptors.encode_to_vec(),
-    )?;
     tonic_prost_build::configure()
-        .bytes(".")
-        .build_server(false)
+        .extern_path(".claimlock.v1", "::claimlock_client::internal::proto")
+        .codec_path(CODEC)
+        .build_client(false)
         .build_transport(false)
-        .out_dir(client)
-        .compile_fds(descriptors.clone())?;
-    prost_build::Config::new()
-        .bytes(["."])
-        .service_generator(Box::new(Services))
         .compile_fds(descriptors)?;
-    add_default_method(&out.join("claimlock.v1.rs"), "watch_lock")?;
+    compile_released(&out.join("released"))?;
     compile_health(&out)?;
     fs::write(out.join("migrations.rs"), list_migrations()?)?;
     let commit = commit().unwrap_or_else(|| "unknown".to_owned());
@@ -92,32 +79,46 @@ fn commit() -> Option<String> {
     Some(git("rev-parse --short=12 HEAD")? + suffix)
 }
 
-/// Generates the server's services. Their public traits have default methods, so that adding an RPC
-/// does not break other implementations. With tonic's option, CoordinationService would lose its
-/// released stream types, so its later RPCs use [`add_default_method`].
-struct Services;
+/// Generates `claimlock::rpc::proto` as release 0.3.0 had it.
+fn compile_released(out: &Path) -> Result<(), Box<dyn Error>> {
+    println!("cargo::rerun-if-changed={RELEASED}");
+    fs::create_dir_all(out)?;
+    let descriptors = tonic_prost_build::FileDescriptorSet::decode(&*fs::read(RELEASED)?)?;
+    prost_build::Config::new()
+        .bytes(["."])
+        .out_dir(out)
+        .service_generator(Box::new(ReleasedServices))
+        .compile_fds(descriptors)?;
+    Ok(())
+}
 
-impl prost_build::ServiceGenerator for Services {
+/// In the released traits, `watch_lock` and the methods of AdminService have defaults. tonic's
+/// option applies to a whole service, and would remove the stream types of CoordinationService.
+struct ReleasedServices;
+
+impl prost_build::ServiceGenerator for ReleasedServices {
     fn generate(&mut self, service: prost_build::Service, code: &mut String) {
+        let mut generated = String::new();
         tonic_prost_build::configure()
             .build_transport(false)
-            .codec_path("crate::rpc::codec::SmallBufferCodec")
-            .generate_default_stubs(service.name != "CoordinationService")
+            .codec_path(CODEC)
+            .generate_default_stubs(service.name == "AdminService")
             .service_generator()
-            .generate(service, code);
+            .generate(service, &mut generated);
+        let mut file = syn::parse_file(&generated).expect("tonic generates valid code");
+        syn::visit_mut::visit_file_mut(self, &mut file);
+        code.push_str(&file.to_token_stream().to_string());
     }
 }
 
-/// Makes a method of a generated service trait return UNIMPLEMENTED by default.
-fn add_default_method(file: &Path, name: &str) -> Result<(), Box<dyn Error>> {
-    let mut code = fs::read_to_string(file)?;
-    // The client's method has the same name, but is `pub`.
-    let start = code.find(&format!("  async fn {name}("));
-    let end = start.and_then(|start| Some(start + code[start..].find(';')?));
-    let end = end.ok_or_else(|| format!("the generated traits have no method {name}"))?;
-    let body = r#" { Err(tonic::Status::unimplemented("not implemented")) }"#;
-    code.replace_range(end..=end, body);
-    Ok(fs::write(file, code)?)
+impl syn::visit_mut::VisitMut for ReleasedServices {
+    fn visit_trait_item_fn_mut(&mut self, method: &mut syn::TraitItemFn) {
+        if method.sig.ident == "watch_lock" {
+            method.default = Some(syn::parse_quote!({
+                Err(tonic::Status::unimplemented("not implemented"))
+            }));
+        }
+    }
 }
 
 /// The standard health service, because that of tonic-health lacks List. It is not in `proto/`,
@@ -137,7 +138,7 @@ fn compile_health(out: &Path) -> Result<(), Box<dyn Error>> {
             ".grpc.health.v1.HealthCheckResponse",
             "::tonic_health::pb::HealthCheckResponse",
         )
-        .codec_path("crate::rpc::codec::SmallBufferCodec")
+        .codec_path(CODEC)
         .build_client(false)
         .build_transport(false)
         .compile_fds(descriptors)?;

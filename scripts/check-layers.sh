@@ -42,6 +42,7 @@ BEGIN {
     may["text_file"]   = ""
     may["log_queue"]   = ""
     may["log_throttle"] = ""
+    may["compat"]      = may["cli"]
     for (layer in may) known[layer] = 1
 
     # crate: the only layer that may name it, or the only ones.
@@ -144,7 +145,9 @@ function check_file(    k, path, first) {
     }
     for (k = 1; k <= tokens; k++) {
         if (tok[k] == "use") {
+            is_reexport = tok[k - 1] == "pub"
             k = use_tree(k + 1, "")
+            is_reexport = 0
         } else if (tok[k] == "crate" && tok[k - 1] == "extern") {
             check_path(tok[k + 1], at[k], 1)
         } else if (is_name(k) && tok[k + 1] == "::" && !(tok[k - 1] == "::" && (is_name(k - 2) || tok[k - 2] == ">"))) {
@@ -201,7 +204,7 @@ function check_path(path, line, imported,    seg, count, i, target, up) {
 }
 
 function check_arrow(target, line, path,    allowed) {
-    if (layer == "lib" || target == layer || shown == "src/domain/compat.rs") return
+    if (layer == "lib" || target == layer || (target == "compat" && is_reexport)) return
     allowed = " " may[layer] " "
     if (index(allowed, " " target " ")) return
     if (target in known) report(line, layer " must not use crate::" target)
@@ -382,6 +385,9 @@ self_test() {
     catches src/config.rs:1 "config must not use crate::app"
     plant src/telemetry.rs <<<'use crate::rpc;'
     catches src/telemetry.rs:1 "telemetry must not use crate::rpc"
+
+    plant src/store/a.rs <<<'use crate::compat::config::Settings;'
+    catches src/store/a.rs:1 "store must not use crate::compat"
 
     # A module that is on no map.
     plant src/utils.rs <<<'fn a() {}'

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# Generates the stubs of the TypeScript, Python or Go client from the wire contract. Needs what `make clients`
+# Generates the stubs of the TypeScript, Python, Go or Rust client from the wire contract. Needs what `make clients`
 # installs. For TypeScript, also generates the root package.json.
 #
-#   scripts/generate-clients.sh typescript|python|go            over the client's own
-#   scripts/generate-clients.sh typescript|python|go --check    beside them; fails where the client's own differ
+#   scripts/generate-clients.sh typescript|python|go|rust            over the client's own
+#   scripts/generate-clients.sh typescript|python|go|rust --check    beside them; fails where the client's own differ
 set -euo pipefail
 
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
@@ -47,6 +47,13 @@ case $client in
     go)
         stubs=claimlock/v1
         (cd "$folder" && "$root/clients/typescript/node_modules/.bin/buf" generate --output "$out")
+        ;;
+    rust)
+        # The crate's build script generates the code from this descriptor.
+        stubs=src/generated
+        mkdir -p "$out/$stubs"
+        "$root/clients/typescript/node_modules/.bin/buf" build "$root/proto" --as-file-descriptor-set --exclude-source-info \
+            --output "$out/$stubs/contract.binpb"
         ;;
     *)
         echo "error: no such client: $client" >&2

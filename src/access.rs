@@ -33,38 +33,4 @@ pub struct PresentedCredentials<'a> {
     pub certificate: Option<&'a [u8]>,
 }
 
-#[deprecated(note = "renamed to `PresentedCredentials`")]
-#[doc(hidden)]
-pub type Presented<'a> = PresentedCredentials<'a>;
-
-#[deprecated(note = "renamed to `CredentialEntry`")]
-#[doc(hidden)]
-pub type Table<'a> = CredentialEntry<'a>;
-
-#[deprecated(note = "renamed to `ReadError`")]
-#[doc(hidden)]
-pub type Unreadable = ReadError;
-
-#[deprecated(note = "renamed to `ParseError`")]
-#[doc(hidden)]
-pub type Wrong = ParseError;
-
-#[deprecated(note = "renamed to `Authenticator`")]
-#[doc(hidden)]
-pub use Authenticator as Gate;
-
-#[deprecated(note = "renamed to `CredentialsError`")]
-#[doc(hidden)]
-pub use CredentialsError as BadCredentials;
-
-#[deprecated(note = "renamed to `JwksError`")]
-#[doc(hidden)]
-pub use JwksError as BadKeys;
-
-#[deprecated(note = "renamed to `KeySourceError`")]
-#[doc(hidden)]
-pub use KeySourceError as NoKeys;
-
-#[deprecated(note = "renamed to `FetchError`")]
-#[doc(hidden)]
-pub use FetchError as NotFetched;
+pub use crate::compat::aliases::access::*;

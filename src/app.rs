@@ -5,8 +5,10 @@ mod http;
 mod ledger;
 mod readiness;
 
+pub use crate::compat::app::*;
+
 use crate::access::{Authenticator, CredentialsError};
-use crate::config::{Fsync, Settings, SettingsError};
+use crate::config::{Config, Fsync, SettingsError};
 use crate::coordinator::Coordinator;
 use crate::domain::duration::{Millis, Retention};
 use crate::domain::limits::{Limits, MaxRetention};
@@ -82,20 +84,20 @@ const FLUSH_DIVISOR: u32 = 50;
 /// # Errors
 ///
 /// Fails if the ledger URL is invalid, PostgreSQL is unreachable or a migration fails.
-pub async fn migrate(settings: &Settings) -> Result<Migrated, Error> {
-    match ledger_settings(settings) {
+pub(crate) async fn migrate_ledger(settings: &Config) -> Result<Migrated, Error> {
+    match ledger_options(settings) {
         Some(settings) => Ok(Schema::at(&settings)?.migrate().await?),
         None => Ok(Migrated::default()),
     }
 }
 
 /// The ledger connection settings, or `None` if no ledger is configured.
-pub fn ledger_settings(settings: &Settings) -> Option<LedgerSettings> {
+pub(crate) fn ledger_options(settings: &Config) -> Option<LedgerSettings> {
     ledger::settings(settings, &limits(settings))
 }
 
 /// The Redis connection settings, or `None` if the embedded store is used.
-pub fn redis_access(settings: &Settings) -> Option<ConnectOptions> {
+pub(crate) fn redis_options(settings: &Config) -> Option<ConnectOptions> {
     let url = settings.redis_url.as_ref()?;
     let access = settings.redis_access.clone();
     Some(ConnectOptions {
@@ -109,7 +111,7 @@ pub fn redis_access(settings: &Settings) -> Option<ConnectOptions> {
 }
 
 /// The connection settings of the lock quorum's members. They share only Redis's TLS files.
-pub(crate) fn quorum_access(settings: &Settings) -> Vec<ConnectOptions> {
+pub(crate) fn quorum_options(settings: &Config) -> Vec<ConnectOptions> {
     let members = settings.lock_quorum.iter().flat_map(|q| &q.members);
     let options = members.map(|url| ConnectOptions {
         ca_file: settings.redis_access.ca_file.clone(),
@@ -119,7 +121,7 @@ pub(crate) fn quorum_access(settings: &Settings) -> Vec<ConnectOptions> {
     options.collect()
 }
 
-fn limits(settings: &Settings) -> Limits {
+fn limits(settings: &Config) -> Limits {
     Limits {
         max_retention: MaxRetention::new(
             Retention::largest(Millis::rounded_up(settings.max_retention)),
@@ -142,7 +144,7 @@ pub struct Listeners {
 
 impl Listeners {
     /// Binds both ports. Port 0 selects a free port.
-    pub async fn bind(settings: &Settings) -> Result<Self, Error> {
+    pub(crate) async fn open(settings: &Config) -> Result<Self, Error> {
         let bind = async |address: SocketAddr, flag| {
             TcpListener::bind(address)
                 .await
@@ -160,24 +162,10 @@ impl Listeners {
 }
 
 /// Serves until SIGTERM or Ctrl-C. Prints the listen addresses as the first line of stdout.
-/// Like [`run`], it always serves the HTTP API, because [`Settings`] has no field for it.
-///
-/// # Errors
-///
-/// Fails if the server cannot start or the ledger schema is unusable.
-pub async fn run_until_signalled(settings: Settings, telemetry: Telemetry) -> Result<(), Error> {
-    run_process(settings, true, telemetry).await
-}
-
-/// Like [`run_until_signalled`], with or without the HTTP API.
-pub(crate) async fn run_process(
-    settings: Settings,
-    http_api: bool,
-    telemetry: Telemetry,
-) -> Result<(), Error> {
+pub(crate) async fn run_process(settings: Config, telemetry: Telemetry) -> Result<(), Error> {
     let shutdown = CancellationToken::new();
     stop_on_signals(shutdown.clone())?;
-    let listeners = Listeners::bind(&settings).await?;
+    let listeners = Listeners::open(&settings).await?;
     let grace = settings.drain_grace;
     let signalled = tokio::spawn({
         let shutdown = shutdown.clone();
@@ -186,7 +174,7 @@ pub(crate) async fn run_process(
             Instant::now()
         }
     });
-    run_announced(settings, http_api, listeners, shutdown, announce).await?;
+    run_announced(settings, listeners, shutdown, announce).await?;
     if let Ok(signalled) = signalled.await {
         telemetry
             .finish(signalled + grace - grace / FLUSH_DIVISOR)
@@ -231,28 +219,14 @@ pub(crate) fn stop_on_signals(shutdown: CancellationToken) -> Result<(), Error> 
 }
 
 /// Serves on the listeners until `shutdown` is cancelled, then drains within the grace period.
-///
-/// # Errors
-///
-/// Fails if the server cannot start or the ledger schema is unusable.
-pub async fn run(
-    settings: Settings,
-    listeners: Listeners,
-    shutdown: CancellationToken,
-) -> Result<(), Error> {
-    run_announced(settings, true, listeners, shutdown, |_| ()).await
-}
-
-/// Like [`run`], but calls `announce` once startup can no longer fail, so that clients can rely on
-/// the announced addresses.
-async fn run_announced(
-    settings: Settings,
-    http_api: bool,
+/// Calls `announce` once startup can no longer fail, so that clients can rely on its addresses.
+pub(crate) async fn run_announced(
+    settings: Config,
     listeners: Listeners,
     shutdown: CancellationToken,
     announce: impl FnOnce(&Listeners),
 ) -> Result<(), Error> {
-    let Some(redis) = redis_access(&settings) else {
+    let Some(redis) = redis_options(&settings) else {
         let embedded = Embedded::start(EmbeddedSettings {
             data_dir: settings.data_folder()?,
             fsync_always: settings.embedded_fsync == Fsync::Always,
@@ -260,10 +234,7 @@ async fn run_announced(
         .await?;
         let redis = embedded.redis_url().as_str().into();
         let lost = embedded.has_lost_data();
-        let served = serve(
-            &settings, http_api, redis, lost, listeners, shutdown, announce,
-        )
-        .await;
+        let served = serve(&settings, redis, lost, listeners, shutdown, announce).await;
         let end = match &served {
             Ok(end) => *end,
             // There is no shutdown deadline, so allow a full grace period.
@@ -274,14 +245,11 @@ async fn run_announced(
             .await;
         return served.map(drop);
     };
-    serve(
-        &settings, http_api, redis, false, listeners, shutdown, announce,
-    )
-    .await?;
+    serve(&settings, redis, false, listeners, shutdown, announce).await?;
     Ok(())
 }
 
-fn authenticator(settings: &Settings) -> Result<Authenticator, CredentialsError> {
+fn authenticator(settings: &Config) -> Result<Authenticator, CredentialsError> {
     match &settings.credentials_file {
         Some(path) => Authenticator::guarded(path.clone()),
         None => {
@@ -294,8 +262,7 @@ fn authenticator(settings: &Settings) -> Result<Authenticator, CredentialsError>
 /// Serves until `shutdown` is cancelled, then drains. Returns the deadline for the remaining
 /// shutdown steps.
 async fn serve(
-    settings: &Settings,
-    http_api: bool,
+    settings: &Config,
     redis: ConnectOptions,
     has_lost_data: bool,
     listeners: Listeners,
@@ -311,7 +278,10 @@ async fn serve(
         .transpose()?;
     tracing::info!(version, commit, "starting");
     let limits = limits(settings);
-    let encryptor = settings.sealer.clone();
+    let encryptor = settings
+        .sealer
+        .clone()
+        .with_compression(settings.compress_responses);
     if let Some(key) = encryptor.key_ids().next().filter(|_| encryptor.is_on()) {
         tracing::info!(
             key,
@@ -333,7 +303,7 @@ async fn serve(
     if settings.strict {
         store.require_noeviction();
     }
-    if let Some(ttl) = settings.ledger.cache_ttl() {
+    if let Some(ttl) = settings.ledger_cache_ttl {
         store.set_cache_ttl(Millis::rounded_up(ttl));
     }
     if has_lost_data {
@@ -357,7 +327,7 @@ async fn serve(
     let ledger_gate = ledger.as_ref().map(Ledger::watch_gate);
     let (locks, quorum_up) = match &settings.lock_quorum {
         Some(config) => {
-            let quorum = Quorum::open(quorum_access(settings), config.max_lease, store.clone())?;
+            let quorum = Quorum::open(quorum_options(settings), config.max_lease, store.clone())?;
             (LockStore::Quorum(quorum.clone()), Some(quorum.watch()))
         }
         None => (LockStore::Main(store.clone()), None),
@@ -401,7 +371,7 @@ async fn serve(
         rpc::ServeOptions {
             settings: serve_settings,
             max_stream_duration: settings.max_stream_duration,
-            http_api,
+            http_api: settings.http_api,
         },
         graceful.clone(),
     ));

@@ -165,10 +165,10 @@ impl Invocation {
         };
         let matches = &parsed.matches;
         match parsed.command {
-            Subcommands::Serve(serve) => with_log_queue(serve.run(matches)).await,
+            Subcommands::Serve(serve) => with_log_queue(serve.run()).await,
             Subcommands::Gateway(gateway) => with_log_queue(gateway.run(matches)).await,
-            Subcommands::Config(config) => config.run(matches),
-            Subcommands::Migrate(migrate) => migrate.run(matches).await,
+            Subcommands::Config(config) => config.run(),
+            Subcommands::Migrate(migrate) => migrate.run().await,
             Subcommands::Credential(credential) => credential.run(),
             Subcommands::Once(once) => once.run(matches).await,
             Subcommands::Lead(lead) => lead.run(matches).await,
@@ -183,9 +183,9 @@ impl Invocation {
             Subcommands::Locks(locks) => locks.run(matches).await,
             Subcommands::Console(console) => console.run(matches).await,
             Subcommands::Health(health) => health.run(matches).await,
-            Subcommands::Doctor(doctor) => doctor.run(matches).await,
+            Subcommands::Doctor(doctor) => doctor.run().await,
             Subcommands::Verify(verify) => verify.run().await,
-            Subcommands::LogHash(log_hash) => log_hash.run(matches),
+            Subcommands::LogHash(log_hash) => log_hash.run(),
             Subcommands::Bench(bench) => bench.run(matches).await,
             Subcommands::Completions(completions) => completions.run(command()),
             Subcommands::Man(man) => man.run(command()),

@@ -1,7 +1,7 @@
 //! Configuration of the server and of the CLI's client commands.
 //!
 //! Precedence: flag, environment variable, TOML file, default. Each setting is defined once, in the
-//! module of its topic. `schema` lists the topics, and `resolve` reads them into [`Settings`].
+//! module of its topic. `schema` lists the topics, and `resolve` reads them into [`Config`].
 
 mod cgroup;
 mod client;
@@ -37,6 +37,7 @@ use std::time::Duration;
 
 use clap::{ArgMatches, Args};
 
+pub use crate::compat::config::{LoadedSettings, Settings};
 use crate::domain::encryption::Encryptor;
 use crate::domain::limits::TenantRetention;
 use crate::domain::name::Tenant;
@@ -56,13 +57,15 @@ pub use values::{Fsync, LogFormat, LogLevel, any_duration, any_size};
 
 /// The server's settings. `docs/configuration.md` lists their defaults and ranges.
 #[derive(Debug, Clone)]
-pub struct Settings {
+pub(crate) struct Config {
     /// Whether to refuse to serve with an unsafe configuration, instead of warning.
     pub strict: bool,
     /// The gRPC listen address.
     pub grpc_addr: SocketAddr,
     /// The HTTP listen address for health checks and metrics.
     pub http_addr: SocketAddr,
+    /// Whether the gRPC port also serves the HTTP API.
+    pub http_api: bool,
     /// The TLS files of the gRPC port; `None` means plaintext.
     pub tls: Option<TlsFiles>,
     /// Whether plaintext is allowed on a non-loopback address.
@@ -79,7 +82,7 @@ pub struct Settings {
     pub redis_calls_at_once: u32,
     /// The timeout of one Redis request.
     pub store_timeout: Duration,
-    /// The configured data directory. [`Settings::data_folder`] applies the default.
+    /// The configured data directory. [`Config::data_folder`] applies the default.
     pub data_dir: Option<PathBuf>,
     /// The fsync policy of the embedded store.
     pub embedded_fsync: Fsync,
@@ -87,8 +90,12 @@ pub struct Settings {
     pub lock_quorum: Option<LockQuorum>,
     /// Connection settings of the ledger.
     pub ledger: LedgerAccess,
+    /// The cap on the lifetime of cache entries; always `None` without a ledger.
+    pub ledger_cache_ttl: Option<Duration>,
     /// Encrypts responses and checkpoints at rest.
     pub sealer: Encryptor,
+    /// Whether new responses are stored compressed.
+    pub compress_responses: bool,
     /// The maximum retention that a client may request.
     pub max_retention: Duration,
     /// Lower retention limits of individual tenants.
@@ -128,7 +135,7 @@ pub struct LogSettings {
     pub level: LogLevel,
 }
 
-impl Settings {
+impl Config {
     /// The data directory of the embedded store.
     ///
     /// # Errors
@@ -147,7 +154,7 @@ impl Settings {
     }
 }
 
-impl Default for Settings {
+impl Default for Config {
     fn default() -> Self {
         resolve::defaults()
     }
@@ -237,25 +244,15 @@ fn toml_literal(text: &str) -> toml::Value {
 
 /// The result of loading the server's configuration.
 #[derive(Debug, Clone)]
-pub struct LoadedSettings {
+pub(crate) struct LoadedConfig {
     /// The parsed settings.
-    pub settings: Settings,
+    pub settings: Config,
     /// The effective values for display, in the order of the help.
     pub in_force: Vec<EffectiveSetting>,
     /// The trace export settings, if export is enabled.
     pub traces: Option<Traces>,
     /// To be logged once logging has started.
     pub warnings: Vec<Warning>,
-}
-
-impl LoadedSettings {
-    /// Not a field of [`Settings`], because a new one would break the code that builds that struct.
-    pub(crate) fn http_api(&self) -> bool {
-        let mut all = self.in_force.iter();
-        let switch = all.find(|setting| setting.name == listeners::NO_HTTP_API.name);
-        let text = switch.and_then(|setting| setting.value.as_ref().ok());
-        !text.is_some_and(|text| matches!(values::boolean(text), Ok(true)))
-    }
 }
 
 /// The flags and variables of the server.
@@ -271,7 +268,7 @@ impl SettingsArgs {
     /// # Errors
     ///
     /// If a file cannot be read or a setting is invalid.
-    pub fn load(&self, _matches: &ArgMatches) -> Result<LoadedSettings, SettingsError> {
+    pub(crate) fn read(&self) -> Result<LoadedConfig, SettingsError> {
         let file = ConfigFile::read(&self.flags.0)?;
         resolve::load(&self.flags.0, &file)
     }
@@ -309,10 +306,7 @@ impl AllSettingsArgs {
     /// # Errors
     ///
     /// If a file cannot be read or a setting is invalid.
-    pub fn load(
-        &self,
-        _matches: &ArgMatches,
-    ) -> Result<(LoadedSettings, ClientSettings), SettingsError> {
+    pub(crate) fn read(&self) -> Result<(LoadedConfig, ClientSettings), SettingsError> {
         let file = ConfigFile::read(&self.flags.0)?;
         let mut server = resolve::load(&self.flags.0, &file)?;
         let warnings = &mut server.warnings;
@@ -328,13 +322,7 @@ impl AllSettingsArgs {
     }
 }
 
-#[deprecated(note = "renamed to `EffectiveSetting`")]
-#[doc(hidden)]
-pub type InForce = EffectiveSetting;
-
-#[deprecated(note = "renamed to `LoadedSettings`")]
-#[doc(hidden)]
-pub type Loaded = LoadedSettings;
+pub use crate::compat::aliases::config::*;
 
 #[cfg(test)]
 mod tests {
@@ -343,9 +331,9 @@ mod tests {
     #[test]
     fn nothing_that_can_be_printed_shows_the_password() {
         let url = "redis://user:tr0ub4dor@localhost";
-        let settings = Settings {
+        let settings = Config {
             redis_url: Some(RedisUrl::parse(url).expect("it is a valid URL")),
-            ..Settings::default()
+            ..Config::default()
         };
         let error = SettingsError::new(format!("data-dir: no folder {url}"));
         for text in [
@@ -360,9 +348,9 @@ mod tests {
 
     #[test]
     fn explicit_data_dir_is_unchanged() {
-        let settings = Settings {
+        let settings = Config {
             data_dir: Some("relative/folder".into()),
-            ..Settings::default()
+            ..Config::default()
         };
         assert_eq!(settings.data_folder(), Ok("relative/folder".into()));
     }

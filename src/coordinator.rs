@@ -181,18 +181,4 @@ impl Coordinator {
     }
 }
 
-#[deprecated(note = "renamed to `RequestKind`")]
-#[doc(hidden)]
-pub use RequestKind as Begins;
-
-#[deprecated(note = "renamed to `ResponseCapacity`")]
-#[doc(hidden)]
-pub use ResponseCapacity as Listener;
-
-#[deprecated(note = "renamed to `QuotaCounter`")]
-#[doc(hidden)]
-pub type Count = QuotaCounter;
-
-#[deprecated(note = "renamed to `QuotaGuard`")]
-#[doc(hidden)]
-pub type Counted = QuotaGuard;
+pub use crate::compat::aliases::coordinator::*;

@@ -6,7 +6,6 @@ pub mod audit;
 pub mod claim;
 pub mod clock;
 pub mod clock_skew;
-mod compat;
 mod compression;
 pub mod duration;
 pub mod encryption;
@@ -30,11 +29,6 @@ pub(crate) mod text;
 pub mod token;
 pub(crate) mod uncertain;
 
-pub use compat::tls;
+pub use crate::compat::aliases::tls;
 
-#[deprecated(note = "renamed to `clock_skew`")]
-#[doc(hidden)]
-pub use clock_skew as steadiness;
-#[deprecated(note = "renamed to `encryption`")]
-#[doc(hidden)]
-pub use encryption as sealing;
+pub use crate::compat::aliases::domain::*;

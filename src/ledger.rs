@@ -244,6 +244,4 @@ fn unavailable(cause: impl fmt::Display) -> Failure {
     }
 }
 
-#[deprecated(note = "renamed to `HEALTH_CHECK_INTERVAL`")]
-#[doc(hidden)]
-pub use HEALTH_CHECK_INTERVAL as WATCHED_EVERY;
+pub use crate::compat::aliases::ledger::*;

@@ -34,11 +34,13 @@
 //! - `log_throttle`: limits the rate of log lines, for any layer but `domain`
 //! - `text_file`: reads files of settings, keys and secrets, for any layer but `domain`
 //! - [`cli`]: one file per subcommand; client commands use `clients/rust`
+//! - `compat`: released items that the server no longer uses; any module may re-export them
 
 pub mod access;
 mod admission;
 pub mod app;
 pub mod cli;
+mod compat;
 pub mod config;
 pub mod coordinator;
 pub mod domain;

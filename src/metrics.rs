@@ -349,12 +349,6 @@ impl Metrics {
         self.0.connection_rejected[how as usize].inc();
     }
 
-    #[deprecated(note = "renamed to `connection_rejected`")]
-    #[doc(hidden)]
-    pub fn turned_away(&self, how: ConnectionRejection) {
-        self.connection_rejected(how);
-    }
-
     /// Counts a waiting request until the guard is dropped.
     pub fn waiter(&self) -> GaugeGuard {
         GaugeGuard::increment(&self.0.waiters)
@@ -504,15 +498,7 @@ fn histograms(one: fn() -> Histogram) -> Histograms {
     Histograms::new_with_constructor(one)
 }
 
-#[deprecated(note = "renamed to `ConnectionRejection`")]
-#[doc(hidden)]
-pub use ConnectionRejection as TurnedAway;
-#[deprecated(note = "renamed to `GaugeGuard`")]
-#[doc(hidden)]
-pub type Counted = GaugeGuard;
-#[deprecated(note = "renamed to `SweepAction`")]
-#[doc(hidden)]
-pub use SweepAction as Swept;
+pub use crate::compat::aliases::metrics::*;
 
 #[cfg(test)]
 mod tests {

@@ -12,9 +12,9 @@
 //!
 //! The middleware is generic over the service it wraps, so it does not import the handlers. The
 //! shared modules are `methods`, `extensions`, `deadline`, `delivery`, `status`, `graceful_shutdown`,
-//! `descriptors`, `pacing`, `rotation`, `stall_detector`, `store_health` and [`proto`].
+//! `descriptors`, `pacing`, `rotation`, `stall_detector`, `store_health` and `services`.
 
-mod codec;
+pub(crate) mod codec;
 mod connect;
 mod connection;
 mod deadline;
@@ -35,36 +35,19 @@ mod stall_detector;
 mod status;
 mod store_health;
 
+pub use crate::compat::rpc::{proto, serve};
 pub use connection::connection_limit::{ConnectionLimiter, ConnectionSlot};
 pub use connection::settings::ServeSettings;
 pub use connection::tls::{CertificateValidity, Tls, TlsError, inspect_certificate};
 pub use graceful_shutdown::GracefulShutdown;
 pub use handlers::health::Health;
-pub use server::{Port, serve};
+pub use server::Port;
 pub(crate) use server::{ServeOptions, serve_with};
 
-/// Generated protobuf messages and gRPC stubs.
-#[allow(missing_docs, clippy::all, clippy::pedantic)]
-pub mod proto {
+/// The generated services. Their messages are those of [`claimlock_client::internal::proto`].
+#[allow(dead_code, clippy::all, clippy::pedantic)]
+mod services {
     tonic::include_proto!("claimlock.v1");
 }
 
-#[deprecated(note = "renamed to `GracefulShutdown`")]
-#[doc(hidden)]
-pub type Ending = GracefulShutdown;
-
-#[deprecated(note = "renamed to `ConnectionSlot`")]
-#[doc(hidden)]
-pub type Place = ConnectionSlot;
-
-#[deprecated(note = "renamed to `CertificateValidity`")]
-#[doc(hidden)]
-pub type Times = CertificateValidity;
-
-#[deprecated(note = "renamed to `ConnectionLimiter`")]
-#[doc(hidden)]
-pub use ConnectionLimiter as Places;
-
-#[deprecated(note = "renamed to `inspect_certificate`")]
-#[doc(hidden)]
-pub use inspect_certificate as look_at_certificate;
+pub use crate::compat::aliases::rpc::*;

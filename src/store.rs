@@ -1,7 +1,7 @@
 //! The Redis store and the embedded server. Only this module may use `redis` and `bb8`.
 
 mod arguments;
-mod assembly;
+pub(crate) mod assembly;
 mod batch;
 mod cache;
 mod claims;
@@ -219,58 +219,6 @@ fn unavailable_because(kind: CauseKind, cause: impl fmt::Display) -> Failure {
     }
 }
 
-#[deprecated(note = "renamed to `StoreInner`")]
-#[doc(hidden)]
-pub type Reached = StoreInner;
+pub use crate::compat::aliases::store::*;
 
-#[deprecated(note = "renamed to `ConnectOptions`")]
-#[doc(hidden)]
-pub type Access = ConnectOptions;
-
-#[deprecated(note = "renamed to `StreamRequest`")]
-#[doc(hidden)]
-pub type Asked = StreamRequest;
-
-#[deprecated(note = "renamed to `QueuePosition`")]
-#[doc(hidden)]
-pub type InQueue = QueuePosition;
-
-#[deprecated(note = "renamed to `QueueUpdate`")]
-#[doc(hidden)]
-pub type Turns = QueueUpdate;
-
-#[deprecated(note = "renamed to `CacheSubscribers`")]
-#[doc(hidden)]
-pub type Concerned = CacheSubscribers;
-
-#[deprecated(note = "renamed to `LeaseStatus`")]
-#[doc(hidden)]
-pub use LeaseStatus as Standing;
-
-#[deprecated(note = "renamed to `QueuePolicy`")]
-#[doc(hidden)]
-pub use QueuePolicy as Patience;
-
-#[deprecated(note = "renamed to `CacheLookup`")]
-#[doc(hidden)]
-pub use CacheLookup as Peek;
-
-#[deprecated(note = "scripts are no longer rewritten; this returns its argument")]
-#[doc(hidden)]
-pub fn condense(text: &str) -> String {
-    text.to_owned()
-}
-
-#[deprecated(note = "the store batches its own scripts")]
-#[doc(hidden)]
-pub fn in_bunches(script: &str) -> String {
-    assembly::batched(script)
-}
-
-impl Store {
-    #[deprecated(note = "renamed to `encryptor`")]
-    #[doc(hidden)]
-    pub fn sealer(&self) -> &Encryptor {
-        self.encryptor()
-    }
-}
+pub use crate::compat::scripts::*;

@@ -102,12 +102,6 @@ impl Call {
         }
     }
 
-    #[deprecated(note = "renamed to `record_status`")]
-    #[doc(hidden)]
-    pub fn answered(&self, code: &'static str, failed: bool) {
-        self.record_status(code, failed);
-    }
-
     fn is_sampled(&self) -> bool {
         self.0.own.is_some_and(|ids| ids.sampled)
     }
@@ -235,21 +229,7 @@ pub fn current_id() -> Option<tracing::field::DisplayValue<TraceId>> {
     Some(tracing::field::display(Call::current()?.trace_id()?))
 }
 
-#[deprecated(note = "renamed to `RequestInfo`")]
-#[doc(hidden)]
-pub type Arrival<'a> = RequestInfo<'a>;
-#[deprecated(note = "renamed to `TraceExporter`")]
-#[doc(hidden)]
-pub type Exporting = TraceExporter;
-#[deprecated(note = "renamed to `DbSpan`")]
-#[doc(hidden)]
-pub type Sent = DbSpan;
-#[deprecated(note = "renamed to `db_span`")]
-#[doc(hidden)]
-pub use db_span as sending;
-#[deprecated(note = "renamed to `in_current_call`")]
-#[doc(hidden)]
-pub use in_current_call as carried;
+pub use crate::compat::aliases::trace::*;
 
 /// Serializes tests that install a subscriber. `tracing` caches callsite interest per process, so
 /// one test's subscriber could enable spans that another test expects to be disabled.

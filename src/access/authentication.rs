@@ -204,26 +204,3 @@ async fn reload_loop(path: PathBuf, mut files: WatchedFiles, active: Arc<ArcSwap
         }
     }
 }
-
-impl Authenticator {
-    #[deprecated(note = "renamed to `authenticate`")]
-    #[doc(hidden)]
-    pub fn recognise(&self, presented: PresentedCredentials<'_>) -> Result<Caller, Failure> {
-        self.authenticate(presented)
-    }
-
-    #[deprecated(note = "renamed to `pending_key_refresh`")]
-    #[doc(hidden)]
-    pub fn keys_to_come(
-        &self,
-        presented: PresentedCredentials<'_>,
-    ) -> Option<impl Future<Output = ()> + Send + use<>> {
-        self.pending_key_refresh(presented)
-    }
-
-    #[deprecated(note = "renamed to `anonymous`")]
-    #[doc(hidden)]
-    pub fn passer_by(&self) -> Caller {
-        self.anonymous()
-    }
-}

@@ -195,11 +195,3 @@ impl fmt::Debug for Caller {
         write!(f, "Caller({:?})", self.0.permit.name())
     }
 }
-
-impl Caller {
-    #[deprecated(note = "renamed to `check_valid`")]
-    #[doc(hidden)]
-    pub fn is_good(&self) -> Result<(), Failure> {
-        self.check_valid()
-    }
-}

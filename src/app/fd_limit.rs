@@ -1,6 +1,6 @@
 //! Reconciles the connection limit with the file descriptor limit.
 
-use crate::config::Settings;
+use crate::config::Config;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 /// Descriptors reserved for HTTP connections, logs and the runtime.
@@ -9,7 +9,7 @@ const RESERVED_FDS: u64 = 512;
 /// Raises the soft `RLIMIT_NOFILE` if needed and returns the effective gRPC connection limit. This
 /// is lower than configured if clients could otherwise use up the descriptors needed for Redis and
 /// PostgreSQL.
-pub(super) fn max_connections(settings: &Settings) -> usize {
+pub(super) fn max_connections(settings: &Config) -> usize {
     let wanted = settings.max_connections as usize;
     let reserved =
         RESERVED_FDS + u64::from(settings.redis_connections + settings.ledger.connections);

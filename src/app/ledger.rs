@@ -1,7 +1,7 @@
 //! Ledger startup: migrates the schema, publishes the server's limits and runs the sweeper.
 
 use super::Error;
-use crate::config::Settings;
+use crate::config::Config;
 use crate::domain::duration::Millis;
 use crate::domain::limits::Limits;
 use crate::ledger::{Ledger, LedgerSettings, MigrateError};
@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The connection settings, or `None` if no ledger is configured.
-pub(super) fn settings(settings: &Settings, limits: &Limits) -> Option<LedgerSettings> {
+pub(super) fn settings(settings: &Config, limits: &Limits) -> Option<LedgerSettings> {
     let access = &settings.ledger;
     Some(LedgerSettings {
         url: access.url.as_ref()?.expose_with_defaults(),

@@ -2,9 +2,9 @@
 
 use std::process::ExitCode;
 
+use claimlock_client::internal::proto::abandon_response::Outcome;
+use claimlock_client::internal::proto::{AbandonEffect, AbandonRequest};
 use claimlock_client::json;
-use claimlock_client::proto::abandon_response::Outcome;
-use claimlock_client::proto::{AbandonEffect, AbandonRequest};
 use clap::{ArgMatches, Args, ValueEnum};
 
 use super::connection::ConnectionArgs;
@@ -89,7 +89,7 @@ impl AbandonCommand {
             EffectArg::None => AbandonEffect::None,
             EffectArg::Unknown => AbandonEffect::Unknown,
         });
-        let response = client.abandon(request).await?;
+        let response = client.rpc().abandon(request).await?;
         output::response(
             self.output.format,
             &json::to_value("AbandonResponse", &response),

@@ -3,8 +3,8 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use claimlock_client::proto::acquire_lock_response::Outcome;
-use claimlock_client::proto::{AcquireLockRequest, LockMode};
+use claimlock_client::internal::proto::acquire_lock_response::Outcome;
+use claimlock_client::internal::proto::{AcquireLockRequest, LockMode};
 use claimlock_client::{json, wire};
 use clap::{ArgMatches, Args};
 
@@ -102,7 +102,7 @@ impl AcquireCommand {
         if self.shared {
             request.set_mode(LockMode::Shared);
         }
-        let response = client.acquire_lock(request).await?;
+        let response = client.rpc().acquire_lock(request).await?;
         output::response(
             self.output.format,
             &json::to_value("AcquireLockResponse", &response),

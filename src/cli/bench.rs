@@ -18,7 +18,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use claimlock_client::Connection;
+use claimlock_client::internal::Connection;
 use clap::{ArgMatches, Args, Subcommand};
 
 use self::load::Load;
@@ -115,7 +115,7 @@ impl Bench {
         let client = connection::client(settings)?;
         let mut connections = Vec::new();
         for _ in 0..count {
-            connections.push(client.new_connection().await?);
+            connections.push(client.rpc().connect().await?);
         }
         Ok(Self {
             format: common.output.format,

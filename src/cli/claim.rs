@@ -3,9 +3,9 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use claimlock_client::proto::claim_request::Request as Fingerprint;
-use claimlock_client::proto::claim_response::Outcome;
-use claimlock_client::proto::{ClaimRequest, LeaseOverPolicy};
+use claimlock_client::internal::proto::claim_request::Request as Fingerprint;
+use claimlock_client::internal::proto::claim_response::Outcome;
+use claimlock_client::internal::proto::{ClaimRequest, LeaseOverPolicy};
 use claimlock_client::{json, wire};
 use clap::{ArgMatches, Args};
 
@@ -124,7 +124,7 @@ impl ClaimCommand {
         if self.uncertain {
             request.set_on_lease_over(LeaseOverPolicy::MarkUncertain);
         }
-        let response = client.claim(request).await?;
+        let response = client.rpc().claim(request).await?;
         output::response(
             self.output.format,
             &json::to_value("ClaimResponse", &response),

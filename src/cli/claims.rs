@@ -10,7 +10,7 @@ mod resolve;
 use std::process::ExitCode;
 
 use bytes::Bytes;
-use claimlock_client::proto::{
+use claimlock_client::internal::proto::{
     ClaimInfo, ClaimState, GetClaimRequest, InspectClaimRequest, InspectedClaim, LeaseOverPolicy,
 };
 use claimlock_client::{Client, Failure, FailureKind, json};
@@ -120,7 +120,9 @@ impl Claim {
                 let ClaimInfo {
                     tenant, scope, key, ..
                 } = name;
-                let response = client.get_claim(GetClaimRequest { tenant, scope, key });
+                let response = client
+                    .rpc()
+                    .get_claim(GetClaimRequest { tenant, scope, key });
                 response.await?.claim.map(Self::from)
             }
             inspected => inspected?.map(|(claim, _)| claim),
@@ -143,7 +145,7 @@ impl Claim {
             key: name.key.clone(),
             with_checkpoint,
         };
-        let response = client.inspect_claim(request).await?;
+        let response = client.rpc().inspect_claim(request).await?;
         Ok(response
             .claim
             .map(|claim| (claim.into(), response.checkpoint)))

@@ -3,8 +3,8 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use claimlock_client::proto::complete_response::Outcome;
-use claimlock_client::proto::{CompleteRequest, Header, StoredResponse};
+use claimlock_client::internal::proto::complete_response::Outcome;
+use claimlock_client::internal::proto::{CompleteRequest, Header, StoredResponse};
 use claimlock_client::{json, wire};
 use clap::{ArgMatches, Args};
 
@@ -115,6 +115,7 @@ impl CompleteCommand {
     pub(super) async fn run(self, matches: &ArgMatches) -> Result<ExitCode, Error> {
         let client = self.connection.client(matches)?;
         let response = client
+            .rpc()
             .complete(CompleteRequest {
                 scope: self.scope,
                 key: self.key,

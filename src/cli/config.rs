@@ -3,12 +3,12 @@
 use std::fmt::Write as _;
 use std::process::ExitCode;
 
-use clap::{ArgMatches, Args};
+use clap::Args;
 
 use super::{Error, output};
 use crate::access::{Authenticator, CredentialsError, KeySourceError};
 use crate::app;
-use crate::config::{EffectiveSetting, Settings, SettingsArgs};
+use crate::config::{self, EffectiveSetting, SettingsArgs};
 use crate::rpc::{self, TlsError};
 
 /// Longer lines are ignored when aligning the comments.
@@ -31,8 +31,8 @@ pub(super) struct Config {
 }
 
 impl Config {
-    pub(super) fn run(self, matches: &ArgMatches) -> Result<ExitCode, Error> {
-        let loaded = self.settings.load(matches)?;
+    pub(super) fn run(self) -> Result<ExitCode, Error> {
+        let loaded = self.settings.read()?;
         loaded.enforce_strict()?;
         let unreadable = validate_files(&loaded.settings)?;
         for warning in &loaded.warnings {
@@ -51,7 +51,7 @@ impl Config {
 
 /// Loads the credentials and TLS files as `serve` does. Returns the errors for those that cannot be
 /// read, which is no failure: a configuration is often checked on a machine without its secrets.
-fn validate_files(settings: &Settings) -> Result<Vec<String>, Error> {
+fn validate_files(settings: &config::Config) -> Result<Vec<String>, Error> {
     let mut unreadable = Vec::new();
     // This runtime never runs, so no keys are fetched.
     let idle = tokio::runtime::Builder::new_current_thread()

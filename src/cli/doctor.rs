@@ -14,14 +14,14 @@ mod uncertain;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::{ArgMatches, Args};
+use clap::Args;
 use serde_json::json;
 
 use super::output::{self, Format, TableOutput};
 use super::progress::Progress;
 use super::{Error, connection, exit};
-use crate::app::{self, redis_access};
-use crate::config::{AllSettingsArgs, ClientSettings, LoadedSettings, Settings, SettingsError};
+use crate::app::{self, redis_options};
+use crate::config::{AllSettingsArgs, ClientSettings, Config, LoadedConfig, SettingsError};
 use crate::store::doctor::{examine_deployment, minimal_acl, sentinel_acl};
 
 const HELP: &str = concat!(
@@ -147,8 +147,8 @@ impl Check {
 }
 
 impl Doctor {
-    pub(super) async fn run(self, matches: &ArgMatches) -> Result<ExitCode, Error> {
-        let (loaded, client_settings) = self.settings.load(matches)?;
+    pub(super) async fn run(self) -> Result<ExitCode, Error> {
+        let (loaded, client_settings) = self.settings.read()?;
         let fails_on_warnings = loaded.settings.strict && self.settings.has_strict_flag();
         if self.acl {
             if fails_on_warnings {
@@ -156,8 +156,8 @@ impl Doctor {
             }
             let settings = &loaded.settings;
             let user = settings.redis_access.user.as_deref();
-            let line = minimal_acl(user, redis_access(settings)).map_err(app::Error::from)?;
-            let sentinel = redis_access(settings).as_ref().and_then(sentinel_acl);
+            let line = minimal_acl(user, redis_options(settings)).map_err(app::Error::from)?;
+            let sentinel = redis_options(settings).as_ref().and_then(sentinel_acl);
             output::line(&match (self.output.format, sentinel) {
                 (Format::Json, None) => json!({ "acl": line }).to_string(),
                 (Format::Json, Some(acl)) => json!({"acl": line, "sentinel_acl": acl}).to_string(),
@@ -239,7 +239,7 @@ fn to_json(is_healthy: bool, checks: &[Check]) -> serde_json::Value {
     json!({"healthy": is_healthy, "checks": checks})
 }
 
-fn check_settings(loaded: &LoadedSettings, fails_on_warnings: bool) -> Vec<Check> {
+fn check_settings(loaded: &LoadedConfig, fails_on_warnings: bool) -> Vec<Check> {
     let fails_if_unsafe = loaded.settings.strict && !fails_on_warnings;
     let warnings = loaded.warnings.iter();
     warnings
@@ -253,9 +253,9 @@ fn check_settings(loaded: &LoadedSettings, fails_on_warnings: bool) -> Vec<Check
         .collect()
 }
 
-async fn check_store(settings: &Settings) -> Vec<Check> {
+async fn check_store(settings: &Config) -> Vec<Check> {
     let timeout = settings.store_timeout.max(MIN_TIMEOUT);
-    let (Some(url), Some(access)) = (&settings.redis_url, redis_access(settings)) else {
+    let (Some(url), Some(access)) = (&settings.redis_url, redis_options(settings)) else {
         return embedded::run(settings, timeout).await;
     };
     if url.is_redacted() {

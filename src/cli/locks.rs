@@ -7,7 +7,7 @@ mod watch;
 
 use std::process::ExitCode;
 
-use claimlock_client::proto::{GetLockRequest, LockHolder, LockInfo, LockMode};
+use claimlock_client::internal::proto::{GetLockRequest, LockHolder, LockInfo, LockMode};
 use claimlock_client::{Client, json};
 use clap::{ArgMatches, Args, Subcommand};
 use serde_json::Value;
@@ -53,6 +53,7 @@ impl LocksCommand {
 
 async fn fetch(client: &Client, resource: &str) -> Result<LockInfo, Error> {
     let response = client
+        .rpc()
         .get_lock(GetLockRequest {
             resource: resource.to_owned(),
             ..Default::default()

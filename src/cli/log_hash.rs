@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use clap::{ArgMatches, Args};
+use clap::Args;
 
 use super::{Error, output};
 use crate::config::SettingsArgs;
@@ -70,8 +70,8 @@ pub(super) fn hide_unused_settings(command: clap::Command) -> clap::Command {
 }
 
 impl LogHash {
-    pub(super) fn run(self, matches: &ArgMatches) -> Result<ExitCode, Error> {
-        let encryptor = self.settings.load(matches)?.settings.sealer;
+    pub(super) fn run(self) -> Result<ExitCode, Error> {
+        let encryptor = self.settings.read()?.settings.sealer;
         // An empty variable is treated as unset.
         let tenant = match self.tenant.as_str() {
             "" => "default",

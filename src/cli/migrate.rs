@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use clap::{ArgMatches, Args};
+use clap::Args;
 
 use super::{Error, output, serve};
 use crate::config::{SettingsArgs, SettingsError};
@@ -42,8 +42,8 @@ pub(super) fn hide_unused_settings(command: clap::Command) -> clap::Command {
 }
 
 impl Migrate {
-    pub(super) async fn run(self, matches: &ArgMatches) -> Result<ExitCode, Error> {
-        let loaded = self.settings.load(matches)?;
+    pub(super) async fn run(self) -> Result<ExitCode, Error> {
+        let loaded = self.settings.read()?;
         let Some(url) = &loaded.settings.ledger.url else {
             return Err(Error::Settings(SettingsError::new(
                 "ledger-url is not set: pass the PostgreSQL URL with --ledger-url",
@@ -53,7 +53,7 @@ impl Migrate {
             return Err(serve::redacted_url_error("ledger-url", url));
         }
         telemetry::start(&loaded.settings.log, None)?;
-        let migrated = app::migrate(&loaded.settings).await?;
+        let migrated = app::migrate_ledger(&loaded.settings).await?;
         for notice in &migrated.notices {
             output::note(notice);
         }

@@ -2,9 +2,9 @@
 
 use std::process::ExitCode;
 
+use claimlock_client::internal::proto::ReleaseLockRequest;
+use claimlock_client::internal::proto::release_lock_response::Outcome;
 use claimlock_client::json;
-use claimlock_client::proto::ReleaseLockRequest;
-use claimlock_client::proto::release_lock_response::Outcome;
 use clap::{ArgMatches, Args};
 
 use super::connection::ConnectionArgs;
@@ -51,6 +51,7 @@ impl ReleaseCommand {
     pub(super) async fn run(self, matches: &ArgMatches) -> Result<ExitCode, Error> {
         let client = self.connection.client(matches)?;
         let response = client
+            .rpc()
             .release_lock(ReleaseLockRequest {
                 resource: self.name,
                 lock_token: self.token,

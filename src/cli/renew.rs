@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use claimlock_client::proto::{
+use claimlock_client::internal::proto::{
     RenewClaimRequest, RenewLockRequest, renew_claim_response, renew_lock_response,
 };
 use claimlock_client::{json, wire};
@@ -117,6 +117,7 @@ impl RenewClaim {
         let client = self.connection.client(matches)?;
         let checkpoint = self.checkpoint.as_ref().map(Input::read).transpose()?;
         let response = client
+            .rpc()
             .renew_claim(RenewClaimRequest {
                 scope: self.scope,
                 key: self.key,
@@ -143,6 +144,7 @@ impl RenewLock {
         use renew_lock_response::Outcome;
         let client = self.connection.client(matches)?;
         let response = client
+            .rpc()
             .renew_lock(RenewLockRequest {
                 resource: self.name,
                 lock_token: self.token,

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use clap::{ArgMatches, Args};
+use clap::Args;
 
 use super::Error;
 use crate::config::{SettingsArgs, SettingsError};
@@ -47,8 +47,8 @@ pub(super) struct Serve {
 }
 
 impl Serve {
-    pub(super) async fn run(self, matches: &ArgMatches) -> Result<ExitCode, Error> {
-        let loaded = self.settings.load(matches)?;
+    pub(super) async fn run(self) -> Result<ExitCode, Error> {
+        let loaded = self.settings.read()?;
         loaded.enforce_strict()?;
         let settings = &loaded.settings;
         if let Some(url) = settings.redis_url.as_ref().filter(|url| url.is_redacted()) {
@@ -65,8 +65,7 @@ impl Serve {
         for warning in &loaded.warnings {
             tracing::warn!(about = warning.about.join(" "), "{}", warning.advice);
         }
-        let http_api = loaded.http_api();
-        app::run_process(loaded.settings, http_api, telemetry).await?;
+        app::run_process(loaded.settings, telemetry).await?;
         Ok(ExitCode::SUCCESS)
     }
 }

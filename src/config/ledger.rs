@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::redis_url::HIDDEN;
 use super::setting::{Setting, Topic};
 use super::sources::Sources;
-use super::{Origin, SettingsError, Warning, listeners};
+use super::{Origin, SettingsError, Warning};
 use crate::endpoint::connection_string::{self, ConnectionString};
 
 pub(super) const TOPIC: Topic = Topic {
@@ -70,7 +70,7 @@ const TIMEOUT: Setting = Setting::new(
 .default("2s")
 .range("100ms", "60s");
 
-const CACHE_TTL: Setting = Setting::new(
+pub(super) const CACHE_TTL: Setting = Setting::new(
     "ledger-cache-ttl",
     "DURATION",
     "Longest time that Redis caches a finished claim; 0s means its whole retention. Only cached \
@@ -88,9 +88,7 @@ const NO_MIGRATE: Setting = Setting::switch(
 pub(super) fn read(sources: &mut Sources) -> Result<LedgerAccess, SettingsError> {
     let mut url = sources.url(&URL, &URL_FILE, LedgerUrl::parse)?;
     let password = sources.secret(&PASSWORD, &PASSWORD_FILE)?;
-    let cache_ttl = listeners::optional_limit(sources, &CACHE_TTL)?;
     if let Some(url) = &mut url {
-        url.cache_ttl = cache_ttl;
         let variable = |name: &str| std::env::var_os(name)?.into_string().ok();
         url.variables = defaults::apply(&mut url.parameters, variable)
             .map_err(|problem| SettingsError::new(format!("{}: {problem}", URL.name)))?;
@@ -150,11 +148,6 @@ pub struct LedgerAccess {
 }
 
 impl LedgerAccess {
-    /// The cap on the lifetime of cache entries; always `None` without a ledger.
-    pub(crate) fn cache_ttl(&self) -> Option<Duration> {
-        self.url.as_ref()?.cache_ttl
-    }
-
     /// The `PG*` variables that help select the database of a URL that names its server. Release
     /// 0.1.0 ignored them, so they may be meant for another program.
     pub(crate) fn redirecting_variables(&self) -> Vec<&'static str> {
@@ -195,8 +188,8 @@ pub struct LedgerUrl {
     variables: Vec<&'static str>,
     /// Whether `text` has a host.
     names_host: bool,
-    /// Kept here because a new field in [`LedgerAccess`] would break programs that construct one.
-    cache_ttl: Option<Duration>,
+    /// Only for `compat`: the released `Settings` carry `--ledger-cache-ttl` here.
+    pub(crate) released_cache_ttl: Option<Duration>,
 }
 
 impl LedgerUrl {
@@ -212,7 +205,7 @@ impl LedgerUrl {
             names_host: parameters.get("host").is_some(),
             parameters,
             variables: Vec::new(),
-            cache_ttl: None,
+            released_cache_ttl: None,
         })
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::setting::{Setting, Topic};
 use super::sources::Sources;
-use super::{Settings, SettingsError, tls, values};
+use super::{Config, SettingsError, tls, values};
 
 pub(super) const ADDRESSES: Topic = Topic {
     heading: "Addresses",
@@ -158,7 +158,7 @@ pub(super) fn optional_limit(
     sources.get(setting, values::duration_or_none(min, max))
 }
 
-pub(super) fn validate(sources: &Sources, settings: &Settings) -> Result<(), SettingsError> {
+pub(super) fn validate(sources: &Sources, settings: &Config) -> Result<(), SettingsError> {
     if settings.drain_delay > settings.drain_grace {
         let problem = "the delay must not exceed the grace period";
         return Err(sources.conflict(&DRAIN_DELAY, &DRAIN_GRACE, problem));

@@ -1,4 +1,4 @@
-//! Builds the server's [`Settings`] from all sources.
+//! Builds the server's [`Config`] from all sources.
 
 use std::collections::HashMap;
 
@@ -6,12 +6,12 @@ use super::file::ConfigFile;
 use super::setting::variable;
 use super::sources::{RawValues, Sources};
 use super::{
-    LoadedSettings, Settings, SettingsError, cgroup, encryption, environment, ledger, limits,
+    Config, LoadedConfig, SettingsError, cgroup, encryption, environment, ledger, limits,
     listeners, observability, quorum, quotas, schema, store, strict, tenants, tls, values,
 };
 use crate::domain::quota::Quotas;
 
-pub(super) fn load(flags: &RawValues, file: &ConfigFile) -> Result<LoadedSettings, SettingsError> {
+pub(super) fn load(flags: &RawValues, file: &ConfigFile) -> Result<LoadedConfig, SettingsError> {
     let mut sources = Sources::new(flags, &file.server);
     if let Some(size) = cgroup::memory_limit().and_then(listeners::request_memory_within) {
         sources.set_default(&listeners::REQUEST_MEMORY, size);
@@ -32,7 +32,7 @@ pub(super) fn load(flags: &RawValues, file: &ConfigFile) -> Result<LoadedSetting
     warnings.extend(encryption::warning(&sources));
     warnings.extend(ledger::warning(&settings.ledger));
     warnings.extend(limits::deprecation_warning(&sources));
-    Ok(LoadedSettings {
+    Ok(LoadedConfig {
         settings,
         in_force: sources.effective,
         traces,
@@ -40,21 +40,20 @@ pub(super) fn load(flags: &RawValues, file: &ConfigFile) -> Result<LoadedSetting
     })
 }
 
-pub(super) fn defaults() -> Settings {
+pub(super) fn defaults() -> Config {
     read(&mut Sources::default()).expect("the defaults are valid")
 }
 
 /// `claimlock config` prints the settings in the order in which they are read here.
-fn read(sources: &mut Sources) -> Result<Settings, SettingsError> {
+fn read(sources: &mut Sources) -> Result<Config, SettingsError> {
     let strict = sources.switch(&schema::STRICT)?;
     let grpc_addr = sources.get(&listeners::GRPC_ADDR, values::address)?;
     let http_addr = sources.get(&listeners::HTTP_ADDR, values::address)?;
-    // `LoadedSettings::http_api` returns it.
-    sources.switch(&listeners::NO_HTTP_API)?;
-    let settings = Settings {
+    let mut settings = Config {
         strict,
         grpc_addr,
         http_addr,
+        http_api: !sources.switch(&listeners::NO_HTTP_API)?,
         tls: tls::read(sources)?,
         insecure: sources.switch(&tls::INSECURE)?,
         credentials_file: listeners::credentials_file(sources, grpc_addr)?,
@@ -67,8 +66,9 @@ fn read(sources: &mut Sources) -> Result<Settings, SettingsError> {
         embedded_fsync: sources.get(&store::EMBEDDED_FSYNC, values::fsync)?,
         lock_quorum: quorum::read(sources)?,
         ledger: ledger::read(sources)?,
-        sealer: encryption::read(sources)?
-            .with_compression(sources.switch(&limits::COMPRESS_RESPONSES)?),
+        ledger_cache_ttl: listeners::optional_limit(sources, &ledger::CACHE_TTL)?,
+        sealer: encryption::read(sources)?,
+        compress_responses: sources.switch(&limits::COMPRESS_RESPONSES)?,
         max_retention: sources.duration(&limits::MAX_RETENTION)?,
         tenants: HashMap::new(),
         memory: limits::token_retention(sources)?,
@@ -87,6 +87,10 @@ fn read(sources: &mut Sources) -> Result<Settings, SettingsError> {
         metrics_tenants: sources.count(&observability::METRICS_TENANTS)?,
         log: observability::log_settings(sources)?,
     };
+    if settings.ledger.url.is_none() {
+        // Redis then has the only copy of each claim.
+        settings.ledger_cache_ttl = None;
+    }
     store::validate(sources, &settings)?;
     listeners::validate(sources, &settings)?;
     Ok(settings)

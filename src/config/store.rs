@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use super::setting::{Setting, Topic};
 use super::sources::Sources;
-use super::{Origin, RedisUrl, Settings, SettingsError, values};
+use super::{Config, Origin, RedisUrl, SettingsError, values};
 use crate::endpoint::redis as parameter;
 
 pub(super) const TOPIC: Topic = Topic {
@@ -233,7 +233,7 @@ pub(super) fn redis_access(sources: &mut Sources) -> Result<RedisAccess, Setting
 }
 
 /// Rejects TLS files that a plaintext URL would silently ignore.
-pub(super) fn validate(sources: &Sources, settings: &Settings) -> Result<(), SettingsError> {
+pub(super) fn validate(sources: &Sources, settings: &Config) -> Result<(), SettingsError> {
     let members = settings.lock_quorum.iter().flat_map(|q| &q.members);
     let uses_tls = members.chain(&settings.redis_url).any(RedisUrl::is_tls);
     for setting in [&CA_FILE, &CERT_FILE] {

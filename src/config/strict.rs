@@ -3,7 +3,7 @@
 
 use super::setting::variable;
 use super::sources::{RawValues, Sources};
-use super::{Fsync, LoadedSettings, Origin, Settings, SettingsError, Warning, environment, schema};
+use super::{Config, Fsync, LoadedConfig, Origin, SettingsError, Warning, environment, schema};
 
 const EMPTY_REDIS_URL: &str = "is empty, so this instance uses its own embedded store, and \
     several instances would grant the same lock; set or remove the variable";
@@ -31,7 +31,7 @@ const UNSAFE: [&str; 9] = [
     environment::UNKNOWN,
 ];
 
-pub(super) fn warnings(flags: &RawValues, sources: &Sources, settings: &Settings) -> Vec<Warning> {
+pub(super) fn warnings(flags: &RawValues, sources: &Sources, settings: &Config) -> Vec<Warning> {
     let is_set = |name: &str| {
         let mut all = schema::settings(schema::SERVER);
         flags.contains_key(name)
@@ -100,7 +100,7 @@ impl Warning {
     }
 }
 
-impl LoadedSettings {
+impl LoadedConfig {
     /// Fails if `--strict` is set and the configuration is unsafe.
     pub(crate) fn enforce_strict(&self) -> Result<(), SettingsError> {
         let problems = self.warnings.iter().filter(|warning| warning.is_unsafe());

@@ -2,7 +2,7 @@
 
 use super::setting::{Setting, Topic};
 use super::sources::{RawValue, RawValues, Sources, invalid};
-use super::{Origin, Settings, SettingsError, limits, quotas, values};
+use super::{Config, Origin, SettingsError, limits, quotas, values};
 use crate::domain::duration::{Millis, Retention};
 use crate::domain::limits::TenantRetention;
 use crate::domain::name::Tenant;
@@ -49,7 +49,7 @@ const MAX_RESPONSE_BODY: Setting = Setting::new(
 /// Validates one tenant's table against the global settings, and adds it to them.
 pub(super) fn add(
     sources: &mut Sources,
-    settings: &mut Settings,
+    settings: &mut Config,
     path: &str,
     name: &str,
     values: &RawValues,
@@ -81,7 +81,7 @@ struct TenantTable<'a> {
 }
 
 impl TenantTable<'_> {
-    fn retention(&mut self, global: &Settings) -> Result<TenantRetention, SettingsError> {
+    fn retention(&mut self, global: &Config) -> Result<TenantRetention, SettingsError> {
         let parse = |text: &str| {
             let retention = limits::MAX_RETENTION.duration(text)?;
             if retention > global.max_retention {
@@ -96,7 +96,7 @@ impl TenantTable<'_> {
         })
     }
 
-    fn quota(&mut self, global: &Settings) -> Result<Quota, SettingsError> {
+    fn quota(&mut self, global: &Config) -> Result<Quota, SettingsError> {
         let mut quota = global.quotas.for_all.clone();
         for (setting, field) in quotas::counts(&mut quota) {
             if let Some(limit) = self.get(&setting, |text| setting.count(text))? {

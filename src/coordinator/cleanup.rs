@@ -350,11 +350,3 @@ impl Undo {
         }
     }
 }
-
-impl Grant {
-    #[deprecated(note = "renamed to `mark_delivered`")]
-    #[doc(hidden)]
-    pub fn heard(self) {
-        self.mark_delivered();
-    }
-}

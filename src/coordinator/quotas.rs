@@ -336,14 +336,6 @@ impl Drop for QuotaGuard {
     }
 }
 
-impl Quotas {
-    #[deprecated(note = "renamed to `enter_cross_tenant_read`")]
-    #[doc(hidden)]
-    pub fn look_at_all(&self, credential: &str) -> Result<Option<QuotaGuard>, Failure> {
-        self.enter_cross_tenant_read(credential)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -197,14 +197,6 @@ impl Bounds {
     }
 }
 
-impl Clock {
-    #[deprecated(note = "renamed to `recently_unavailable`")]
-    #[doc(hidden)]
-    pub fn was_away(&self) -> bool {
-        self.recently_unavailable()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

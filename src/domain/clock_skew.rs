@@ -138,33 +138,7 @@ fn wall_clock() -> i64 {
     since.map_or(0, micros)
 }
 
-#[deprecated(note = "renamed to `ClockSkew`")]
-#[doc(hidden)]
-pub type ClockSeen = ClockSkew;
-
-#[deprecated(note = "renamed to `ClockSampler`")]
-#[doc(hidden)]
-pub type Looks = ClockSampler;
-
-#[deprecated(note = "renamed to `PendingSample`")]
-#[doc(hidden)]
-pub type Look = PendingSample;
-
-#[deprecated(note = "renamed to `SAMPLE_COUNT`")]
-#[doc(hidden)]
-pub use SAMPLE_COUNT as LOOKS;
-
-#[deprecated(note = "renamed to `SAMPLE_INTERVAL`")]
-#[doc(hidden)]
-pub use SAMPLE_INTERVAL as PAUSE;
-
-impl ClockSampler {
-    #[deprecated(note = "renamed to `skew`")]
-    #[doc(hidden)]
-    pub fn seen(&self) -> Option<ClockSkew> {
-        self.skew()
-    }
-}
+pub use crate::compat::aliases::clock_skew::*;
 
 #[cfg(test)]
 mod tests {

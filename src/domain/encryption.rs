@@ -124,6 +124,10 @@ impl Encryptor {
         Self { compresses, ..self }
     }
 
+    pub(crate) fn compresses(&self) -> bool {
+        self.compresses
+    }
+
     /// Whether new data is encrypted.
     pub fn is_on(&self) -> bool {
         self.enabled
@@ -330,33 +334,7 @@ fn encoding_error(error: postcard::Error) -> Failure {
     )))
 }
 
-#[deprecated(note = "renamed to `Encryptor`")]
-#[doc(hidden)]
-pub type Sealer = Encryptor;
-
-#[deprecated(note = "renamed to `plaintext_len`")]
-#[doc(hidden)]
-pub use plaintext_len as bytes_within;
-
-impl Encryptor {
-    #[deprecated(note = "renamed to `has_key_for`")]
-    #[doc(hidden)]
-    pub fn knows(&self, stored: &[u8]) -> bool {
-        self.has_key_for(stored)
-    }
-
-    #[deprecated(note = "renamed to `log_hash`")]
-    #[doc(hidden)]
-    pub fn logged(&self, parts: &[&str]) -> String {
-        self.log_hash(parts)
-    }
-
-    #[deprecated(note = "renamed to `all_log_hashes`")]
-    #[doc(hidden)]
-    pub fn logged_ever(&self, parts: &[&str]) -> Vec<String> {
-        self.all_log_hashes(parts)
-    }
-}
+pub use crate::compat::aliases::encryption::*;
 
 #[cfg(test)]
 mod tests;

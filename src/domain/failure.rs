@@ -216,6 +216,4 @@ impl Violations {
     }
 }
 
-#[deprecated(note = "renamed to `InvalidValue`")]
-#[doc(hidden)]
-pub type Refused = InvalidValue;
+pub use crate::compat::aliases::failure::*;

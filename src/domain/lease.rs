@@ -84,6 +84,4 @@ pub enum RenewOutcome {
     Lost(LossReason),
 }
 
-#[deprecated(note = "renamed to `KeepAliveOwner`")]
-#[doc(hidden)]
-pub type Keeper = KeepAliveOwner;
+pub use crate::compat::aliases::lease::*;

@@ -198,9 +198,7 @@ impl Permit {
     }
 }
 
-#[deprecated(note = "renamed to `TenantFilter`")]
-#[doc(hidden)]
-pub use TenantFilter as Whose;
+pub use crate::compat::aliases::permit::*;
 
 #[cfg(test)]
 mod tests {

@@ -588,22 +588,3 @@ pub(super) fn policy_number(policy: LeaseOverPolicy) -> i16 {
         LeaseOverPolicy::MarkUncertain => 2,
     }
 }
-
-impl Ledger {
-    #[deprecated(note = "renamed to `lease_status`")]
-    #[doc(hidden)]
-    pub async fn look_at(
-        &self,
-        id: &ClaimId,
-        token: &ClaimToken,
-        deadline: Instant,
-    ) -> Result<(Result<Duration, LossReason>, Record), Failure> {
-        self.lease_status(id, token, deadline).await
-    }
-
-    #[deprecated(note = "renamed to `get_record`")]
-    #[doc(hidden)]
-    pub async fn look(&self, id: &ClaimId, deadline: Instant) -> Result<Option<Record>, Failure> {
-        self.get_record(id, deadline).await
-    }
-}

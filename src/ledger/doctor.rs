@@ -127,10 +127,4 @@ impl Probe {
     }
 }
 
-#[deprecated(note = "renamed to `Diagnostics`")]
-#[doc(hidden)]
-pub type Examination = Diagnostics;
-
-#[deprecated(note = "renamed to `Permissions`")]
-#[doc(hidden)]
-pub type Rights = Permissions;
+pub use crate::compat::aliases::ledger_doctor::*;

@@ -354,11 +354,3 @@ async fn create_table(client: &Client, table: &str) -> Result<(), Error> {
     }
     client.batch_execute(&create).await
 }
-
-impl Schema {
-    #[deprecated(note = "renamed to `prepare_with_retry`")]
-    #[doc(hidden)]
-    pub async fn prepare_at_last(&self, may_migrate: bool) -> Result<(), MigrateError> {
-        self.prepare_with_retry(may_migrate).await
-    }
-}

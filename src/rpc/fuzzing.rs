@@ -2,17 +2,17 @@
 
 use super::expansion::HeaderLimit;
 use super::handlers::convert;
-use super::proto::{
-    AbandonRequest, AcquireLockRequest, ClaimRequest, CompleteRequest, GetClaimRequest,
-    GetLockRequest, KeepAliveRequest, ListClaimsRequest, ListLocksRequest, PipelineRequest,
-    ReleaseLockRequest, RenewClaimRequest, RenewLockRequest, ResolveClaimRequest,
-};
 use super::{connect, descriptors};
 use crate::domain::duration::{Millis, Retention};
 use crate::domain::failure::Failure;
 use crate::domain::limits::Limits;
 use crate::domain::permit::Permit;
-use crate::rpc::proto::ResolveInspectedClaimRequest;
+use claimlock_client::internal::proto::ResolveInspectedClaimRequest;
+use claimlock_client::internal::proto::{
+    AbandonRequest, AcquireLockRequest, ClaimRequest, CompleteRequest, GetClaimRequest,
+    GetLockRequest, KeepAliveRequest, ListClaimsRequest, ListLocksRequest, PipelineRequest,
+    ReleaseLockRequest, RenewClaimRequest, RenewLockRequest, ResolveClaimRequest,
+};
 use prost::Message;
 use prost_reflect::DynamicMessage;
 use std::sync::Arc;

@@ -3,9 +3,9 @@
 //! A handler does not compile unless its request has a row, and a test in `server` compares the
 //! table with the served descriptors. Metric labels and span names come from those descriptors.
 
-use super::proto;
 use crate::access::Caller;
 use crate::domain::permit::Role;
+use claimlock_client::internal::proto;
 
 /// What the connection and the middleware know about a method before its messages are decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -15,9 +15,9 @@ use super::handlers::health::Health;
 use super::handlers::router::Router;
 use super::middleware::observability::Observer;
 use super::middleware::service::Middleware;
-use super::proto::admin_service_server::AdminServiceServer;
-use super::proto::coordination_service_server::CoordinationServiceServer;
 use super::rotation::Rotation;
+use super::services::admin_service_server::AdminServiceServer;
+use super::services::coordination_service_server::CoordinationServiceServer;
 use super::stall_detector;
 use crate::access::Authenticator;
 use crate::coordinator::{Coordinator, QuotaCounter};
@@ -53,33 +53,6 @@ pub(crate) struct ServeOptions {
 }
 
 /// Serves gRPC and the HTTP API until shutdown. Returns when all connections have closed.
-pub async fn serve(
-    port: Port,
-    coordinator: Coordinator,
-    health: Health,
-    metrics: Metrics,
-    authenticator: Authenticator,
-    settings: ServeSettings,
-    shutdown: GracefulShutdown,
-) {
-    let options = ServeOptions {
-        settings,
-        max_stream_duration: None,
-        http_api: true,
-    };
-    serve_with(
-        port,
-        coordinator,
-        health,
-        metrics,
-        authenticator,
-        options,
-        shutdown,
-    )
-    .await;
-}
-
-/// Like [`serve`], with more options.
 pub(crate) async fn serve_with(
     port: Port,
     coordinator: Coordinator,

@@ -1,9 +1,9 @@
 //! Maps failures to gRPC statuses. No other module does this.
 
-use super::proto::CallError;
 use crate::domain::failure::{Cause, CauseKind, Failure, FieldViolation, InvalidValue, Tier};
 use crate::log_throttle::LogThrottle;
 use crate::trace::{self, REFUSALS};
+use claimlock_client::internal::proto::CallError;
 use http::{HeaderMap, StatusCode};
 use http_body::Frame;
 use std::collections::HashMap;

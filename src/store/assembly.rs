@@ -6,7 +6,7 @@
 
 const PRELUDE: &str = include_str!("../../lua/shared/prelude.lua");
 const BASE: &str = include_str!("../../lua/shared/base.lua");
-const BATCH: &str = include_str!("../../lua/shared/batch.lua");
+pub(crate) const BATCH: &str = include_str!("../../lua/shared/batch.lua");
 
 /// The files that a group of scripts shares.
 pub(crate) struct Family {
@@ -75,18 +75,8 @@ end
     }
 }
 
-/// Wraps a self-contained script so that it runs a batch of independent calls.
-pub(crate) fn batched(script: &str) -> String {
-    let (shebang, script) = split_shebang(script);
-    format!(
-        "{shebang}local now, fast local function prepare() return function(KEYS, ARGV) {script}
-end end
-{BATCH}"
-    )
-}
-
 /// Redis requires the shebang to be the first line.
-fn split_shebang(script: &str) -> (&str, &str) {
+pub(crate) fn split_shebang(script: &str) -> (&str, &str) {
     let end = script.find('\n').filter(|_| script.starts_with("#!"));
     script.split_at(end.map_or(0, |end| end + 1))
 }

@@ -357,15 +357,3 @@ fn state_of(number: i64) -> Result<RecordState, Failure> {
         .copied()
         .ok_or_else(|| internal_error(format!("unknown record state in script reply: {number}")))
 }
-
-impl Store {
-    #[deprecated(note = "renamed to `scan_claim_ids`")]
-    #[doc(hidden)]
-    pub async fn claims_known(
-        &self,
-        from: &Position,
-        deadline: Instant,
-    ) -> Result<(Vec<ClaimId>, Position), Failure> {
-        self.scan_claim_ids(from, deadline).await
-    }
-}

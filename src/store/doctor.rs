@@ -294,26 +294,4 @@ impl Probe {
     }
 }
 
-#[deprecated(note = "renamed to `Diagnostics`")]
-#[doc(hidden)]
-pub type Examination = Diagnostics;
-
-#[deprecated(note = "renamed to `Permissions`")]
-#[doc(hidden)]
-pub type Rights = Permissions;
-
-#[deprecated(note = "renamed to `ProbeResult`")]
-#[doc(hidden)]
-pub type Seen<T> = ProbeResult<T>;
-
-#[deprecated(note = "renamed to `ProbeError`")]
-#[doc(hidden)]
-pub use ProbeError as Unseen;
-
-#[deprecated(note = "renamed to `MissingPermission`")]
-#[doc(hidden)]
-pub use MissingPermission as Missing;
-
-#[deprecated(note = "renamed to `minimal_acl`")]
-#[doc(hidden)]
-pub use minimal_acl as least_acl;
+pub use crate::compat::aliases::store_doctor::*;

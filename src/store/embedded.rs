@@ -294,6 +294,4 @@ async fn supervise(
     }
 }
 
-#[deprecated(note = "renamed to `inspect`")]
-#[doc(hidden)]
-pub use inspect as look;
+pub use crate::compat::aliases::store_embedded::*;

@@ -198,22 +198,3 @@ impl Store {
         }
     }
 }
-
-impl Store {
-    #[deprecated(note = "renamed to `wait_for_clock`")]
-    #[doc(hidden)]
-    pub async fn knows_the_time(&self, deadline: Instant) {
-        self.wait_for_clock(deadline).await
-    }
-
-    #[deprecated(note = "renamed to `lease_status`")]
-    #[doc(hidden)]
-    pub async fn look_at_lease(
-        &self,
-        stream: u64,
-        lease: &LeaseName,
-        deadline: Instant,
-    ) -> Result<LeaseStatus, Failure> {
-        self.lease_status(stream, lease, deadline).await
-    }
-}

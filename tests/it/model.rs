@@ -12,7 +12,7 @@ use crate::support::pipeline::{Pipeline, Pipelined};
 use crate::support::service::patient;
 use crate::support::{Backend, Fixture, Outcome, Stores};
 use claimlock::config::Settings;
-use claimlock::rpc::proto::LockHolder;
+use claimlock_client::internal::proto::LockHolder;
 use futures_util::future::join_all;
 use prost_types::Timestamp;
 use rand::rngs::SmallRng;

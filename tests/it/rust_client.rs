@@ -1,7 +1,6 @@
 //! Behaviour of the Rust client that `clients/conformance` does not cover: dropped futures and guards, and blocked runtimes.
 
 mod claims;
-mod generated;
 mod leases;
 mod locks;
 mod stub;

@@ -2,12 +2,12 @@
 
 use crate::backoff::{RetrySchedule, attempt_deadline};
 use crate::failure::{Failure, FailureKind};
+use crate::internal::proto;
+use crate::internal::proto::admin_service_client::AdminServiceClient;
+use crate::internal::proto::coordination_service_client::CoordinationServiceClient;
+use crate::internal::proto::pipeline_request::Call;
+use crate::internal::proto::pipeline_response::Result as Outcome;
 use crate::limiter::Limiter;
-use crate::proto;
-use crate::proto::admin_service_client::AdminServiceClient;
-use crate::proto::coordination_service_client::CoordinationServiceClient;
-use crate::proto::pipeline_request::Call;
-use crate::proto::pipeline_response::Result as Outcome;
 use crate::transport::{Channel, MAX_MESSAGE};
 use crate::{Client, time};
 use std::time::Duration;
@@ -28,19 +28,20 @@ pub struct Health {
     pub version: Option<String>,
 }
 
+/// The low-level RPC methods of a [`Client`], on the current messages.
+#[derive(Clone, Copy, Debug)]
+pub struct Rpc<'a>(pub(crate) &'a Client);
+
 /// Defines one method per RPC. An empty tenant in the request is replaced with the client's.
 macro_rules! calls {
-    ($($(#[$doc:meta])* $method:ident($request:ident) -> $response:ident at $service:ident $(or $call:ident)? $(+ $wait:ident)?;)+) => {
-        impl Client {
+    ($($method:ident($request:ident) -> $response:ident at $service:ident $(or $call:ident)? $(+ $wait:ident)?;)+) => {
+        impl Rpc<'_> {
             $(
-                $(#[$doc])*
-                ///
-                /// # Errors
-                ///
-                /// Fails if the request is rejected, or does not succeed before its deadline.
-                pub async fn $method(&self, mut request: proto::$request) -> Result<proto::$response, Failure> {
+                #[doc = concat!("Sends a `", stringify!($request), "`.")]
+                pub async fn $method(self, mut request: proto::$request) -> Result<proto::$response, Failure> {
+                    let client = self.0;
                     if request.tenant.is_empty() {
-                        request.tenant.clone_from(&self.shared.tenant);
+                        request.tenant.clone_from(&client.shared.tenant);
                     }
                     let waits = Duration::ZERO $(+ time::from_wire(request.$wait))?;
                     let set_wait = |_request: &mut proto::$request, _left: Duration| {
@@ -49,10 +50,10 @@ macro_rules! calls {
                     // Admin calls have no token, so repeating a slow one could hit the next holder.
                     let has_token = stringify!($service) == "CoordinationServiceClient";
                     let may_grant = matches!(stringify!($method), "claim" | "acquire_lock");
-                    self.call(waits, has_token, may_grant, request, set_wait, |deadline, request| async move {
+                    client.call(waits, has_token, may_grant, request, set_wait, |deadline, request| async move {
                         let _wait = Duration::ZERO $(+ time::from_wire(request.$wait))?;
                         $(let started = Instant::now();
-                        if let Some(response) = self.call_pipelined(deadline, || Call::$call(request.clone())).await {
+                        if let Some(response) = client.call_pipelined(deadline, || Call::$call(request.clone())).await {
                             return match response? {
                                 Outcome::$call(response) => Ok(response),
                                 _ => Err(Failure::unknown_outcome(stringify!($method))),
@@ -60,10 +61,10 @@ macro_rules! calls {
                         }
                         // Deduct any time spent waiting on the pipeline.
                         let mut request = request;
-                        if self.shared.pipeline.is_some() && !_wait.is_zero() {
+                        if client.shared.pipeline.is_some() && !_wait.is_zero() {
                             set_wait(&mut request, _wait.saturating_sub(started.elapsed()));
                         })?
-                        let response = self.call_unary(deadline, _wait, request, |channel, request| async move {
+                        let response = client.call_unary(deadline, _wait, request, |channel, request| async move {
                             let mut stub = $service::new(channel)
                                 .max_decoding_message_size(MAX_MESSAGE)
                                 .max_encoding_message_size(MAX_MESSAGE);
@@ -79,47 +80,35 @@ macro_rules! calls {
 }
 
 calls! {
-    /// Claims a key.
     claim(ClaimRequest) -> ClaimResponse at CoordinationServiceClient or Claim + wait;
-    /// Extends the lease on a claim.
     renew_claim(RenewClaimRequest) -> RenewClaimResponse at CoordinationServiceClient or RenewClaim;
-    /// Stores the result of the work.
     complete(CompleteRequest) -> CompleteResponse at CoordinationServiceClient or Complete;
-    /// Abandons a claim.
     abandon(AbandonRequest) -> AbandonResponse at CoordinationServiceClient or Abandon;
-    /// Acquires a lock.
     acquire_lock(AcquireLockRequest) -> AcquireLockResponse at CoordinationServiceClient or AcquireLock + wait;
-    /// Extends the lease on a lock.
     renew_lock(RenewLockRequest) -> RenewLockResponse at CoordinationServiceClient or RenewLock;
-    /// Releases a lock.
     release_lock(ReleaseLockRequest) -> ReleaseLockResponse at CoordinationServiceClient or ReleaseLock;
-    /// Returns a lock's exclusive holder, optionally waiting for it to change.
     watch_lock(WatchLockRequest) -> WatchLockResponse at CoordinationServiceClient + wait;
-    /// Inspects a claim (admin API).
     get_claim(GetClaimRequest) -> GetClaimResponse at AdminServiceClient;
-    /// Lists one page of claims (admin API).
     list_claims(ListClaimsRequest) -> ListClaimsResponse at AdminServiceClient;
-    /// Resolves a claim that has no active holder (admin API).
     resolve_claim(ResolveClaimRequest) -> ResolveClaimResponse at AdminServiceClient;
-    /// Returns a claim with its etag (admin API).
     inspect_claim(InspectClaimRequest) -> InspectClaimResponse at AdminServiceClient;
-    /// Lists one page of uncertain claims with their etags (admin API).
     list_uncertain_claims(ListUncertainClaimsRequest) -> ListUncertainClaimsResponse at AdminServiceClient;
-    /// Resolves or extends a claim if its etag still matches (admin API).
     resolve_inspected_claim(ResolveInspectedClaimRequest) -> ResolveInspectedClaimResponse at AdminServiceClient;
-    /// Inspects a lock (admin API).
     get_lock(GetLockRequest) -> GetLockResponse at AdminServiceClient;
-    /// Lists one page of locks (admin API).
     list_locks(ListLocksRequest) -> ListLocksResponse at AdminServiceClient;
-    /// Lists the first waiters of a lock (admin API).
     list_lock_waiters(ListLockWaitersRequest) -> ListLockWaitersResponse at AdminServiceClient;
-    /// Returns the roles of the client's credential (admin API).
     get_credential(GetCredentialRequest) -> GetCredentialResponse at AdminServiceClient;
-    /// Forcibly releases a lock (admin API).
     force_release_lock(ForceReleaseLockRequest) -> ForceReleaseLockResponse at AdminServiceClient;
 }
 
 impl Client {
+    /// Not part of this crate's API; see [`crate::internal`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn rpc(&self) -> Rpc<'_> {
+        Rpc(self)
+    }
+
     /// Returns the server's readiness and version.
     ///
     /// # Errors

@@ -2,13 +2,14 @@
 
 use crate::backoff::{Backoff, MAX_BACKOFF};
 use crate::failure::{Failure, FailureKind};
+use crate::internal::proto::claim_response::Outcome;
+use crate::internal::proto::lease_ref::Kind;
+use crate::internal::proto::{self, AbandonEffect};
+use crate::internal::transcode;
 use crate::keep_alive::{EndOnClose, StreamLease};
 use crate::lease::{LeaseTerms, OnExpiry, RenewalHandle};
 use crate::lease_events::{Loss, Renewal};
 use crate::pending_grant::{DEFAULT_LEASE, PendingGrant, WaitBudget, is_stale};
-use crate::proto::claim_response::Outcome;
-use crate::proto::lease_ref::Kind;
-use crate::proto::{self, AbandonEffect};
 use crate::request::{Completion, Request, Response};
 use crate::{Client, time};
 use sha2::{Digest as _, Sha256};
@@ -36,13 +37,13 @@ pub enum Attempt {
     /// The claim was granted. Do the work, then complete or abandon it.
     Claimed(Claim),
     /// Another caller holds the claim.
-    InFlight(proto::InFlight),
+    InFlight(crate::proto::InFlight),
     /// The work was already completed.
-    Replay(proto::Replay),
+    Replay(crate::proto::Replay),
     /// The key was used with a different request.
-    Mismatch(proto::Mismatch),
+    Mismatch(crate::proto::Mismatch),
     /// A previous holder may have done the work. An operator must resolve the claim.
-    Uncertain(proto::Uncertain),
+    Uncertain(crate::proto::Uncertain),
     /// The caller-supplied token is spent.
     Lost(Loss),
 }
@@ -66,7 +67,7 @@ impl Client {
     pub async fn begin_with(
         &self,
         request: &Request,
-        mut on_wait: impl FnMut(&proto::InFlight) + Send,
+        mut on_wait: impl FnMut(&crate::proto::InFlight) + Send,
     ) -> Result<Attempt, Failure> {
         let mut message = request.message.clone();
         if message.holder.is_empty() {
@@ -85,7 +86,7 @@ impl Client {
             let sent = Instant::now();
             let is_new_work = request.wait.is_zero() && first.is_none();
             let client = self.with_load_shedding(self.sheds_load && is_new_work);
-            let result = client.claim(message.clone()).await;
+            let result = client.rpc().claim(message.clone()).await;
             let Some(response) = pending.record(result, &wait, is_new_work, first.is_some())?
             else {
                 wait.pause(None).await;
@@ -121,14 +122,14 @@ impl Client {
                 }
                 Some(Outcome::InFlight(in_flight)) if !wait.is_exhausted() => {
                     first = None;
-                    on_wait(&in_flight);
+                    on_wait(&transcode(&in_flight));
                     wait.pause(in_flight.retry_after).await;
                     continue;
                 }
-                Some(Outcome::InFlight(in_flight)) => Attempt::InFlight(in_flight),
-                Some(Outcome::Replay(replay)) => Attempt::Replay(replay),
-                Some(Outcome::Mismatch(mismatch)) => Attempt::Mismatch(mismatch),
-                Some(Outcome::Uncertain(uncertain)) => Attempt::Uncertain(uncertain),
+                Some(Outcome::InFlight(in_flight)) => Attempt::InFlight(transcode(&in_flight)),
+                Some(Outcome::Replay(replay)) => Attempt::Replay(transcode(&replay)),
+                Some(Outcome::Mismatch(mismatch)) => Attempt::Mismatch(transcode(&mismatch)),
+                Some(Outcome::Uncertain(uncertain)) => Attempt::Uncertain(transcode(&uncertain)),
                 Some(Outcome::Lost(lost)) => Attempt::Lost(lost.into()),
                 None => return Err(Failure::unknown_outcome("Claim")),
             };
@@ -154,7 +155,7 @@ fn rollback_request(claim: &proto::ClaimRequest) -> proto::AbandonRequest {
 }
 
 async fn abandon(client: Client, message: proto::AbandonRequest) {
-    if let Err(failure) = client.abandon(message).await {
+    if let Err(failure) = client.rpc().abandon(message).await {
         tracing::debug!(%failure, "failed to abandon claim");
     }
 }
@@ -171,7 +172,12 @@ async fn complete(client: Client, mut message: proto::CompleteRequest, deadline:
     };
     let mut backoff = Backoff::default();
     loop {
-        let failure = match client.complete(message.clone()).await.map(|it| it.outcome) {
+        let failure = match client
+            .rpc()
+            .complete(message.clone())
+            .await
+            .map(|it| it.outcome)
+        {
             Ok(Some(Outcome::Completed(_))) => return true,
             Ok(Some(Outcome::Lost(lost))) => {
                 let loss = lost.detail;
@@ -259,7 +265,7 @@ impl Claim {
         let renewer = RenewalHandle::start(terms, stream_lease, move |deadline| {
             let client = renewing.with_deadline(deadline);
             let renewal = renewal.clone();
-            async move { parse_renewal(client.renew_claim(renewal).await?) }
+            async move { parse_renewal(client.rpc().renew_claim(renewal).await?) }
         });
         // The token may have saved checkpoints earlier, so start above their sequence numbers.
         let checkpoints = if granted.already_held {
@@ -406,7 +412,7 @@ impl Claim {
     /// Fails if the request is rejected or times out.
     pub async fn save_checkpoint(&self, checkpoint: Vec<u8>) -> Result<Result<(), Loss>, Failure> {
         let sequence = self.checkpoints.fetch_add(1, Ordering::Relaxed) + 1;
-        let response = self.client.renew_claim(proto::RenewClaimRequest {
+        let response = self.client.rpc().renew_claim(proto::RenewClaimRequest {
             tenant: self.message.tenant.clone(),
             scope: self.message.scope.clone(),
             key: self.message.key.clone(),
@@ -463,7 +469,7 @@ impl Claim {
             receipt: self.granted.receipt.clone(),
         };
         self.final_request = Some(FinalRequest::Complete(message.clone()));
-        let outcome = match self.client.complete(message).await?.outcome {
+        let outcome = match self.client.rpc().complete(message).await?.outcome {
             Some(Outcome::Completed(_)) => Ok(()),
             Some(Outcome::Lost(lost)) => Err(lost.into()),
             None => return Err(Failure::unknown_outcome("Complete")),
@@ -497,19 +503,13 @@ impl Claim {
         self.send_abandon(message).await
     }
 
-    #[deprecated(note = "renamed to `hand_off`")]
-    #[doc(hidden)]
-    pub async fn hand_on(self, reason: &str) -> Result<Result<(), Loss>, Failure> {
-        self.hand_off(reason).await
-    }
-
     async fn send_abandon(
         mut self,
         message: proto::AbandonRequest,
     ) -> Result<Result<(), Loss>, Failure> {
         use proto::abandon_response::Outcome;
         self.final_request = Some(FinalRequest::Abandon(message.clone()));
-        let response = self.client.abandon(message).await;
+        let response = self.client.rpc().abandon(message).await;
         // Stop renewing even if the request failed.
         self.mark_settled();
         match response?.outcome {

@@ -1,25 +1,24 @@
 //! Raw connections without retries or deadlines, for benchmarks.
 
+use crate::call::Rpc;
 use crate::client::Shared;
 use crate::credential::RESUMABLE;
 use crate::failure::Failure;
-use crate::proto;
-use crate::proto::coordination_service_client::CoordinationServiceClient;
-use crate::proto::pipeline_request::Call;
-use crate::proto::pipeline_response::Result as Outcome;
+use crate::internal::proto;
+use crate::internal::proto::coordination_service_client::CoordinationServiceClient;
+use crate::internal::proto::pipeline_request::Call;
+use crate::internal::proto::pipeline_response::Result as Outcome;
+use crate::time;
 use crate::transport::{Channel, MAX_MESSAGE};
-use crate::{Client, time};
 use std::sync::Arc;
-use tokio::sync::mpsc;
 use tokio::time::Instant;
-use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt as _};
 use tonic::{Request, Response, Status, Streaming};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
 /// A dedicated connection for benchmarks. Calls have no deadlines, retries or client-side cleanup
-/// on cancellation, so applications should use [`Client`]. Clones share the connection.
+/// on cancellation, so applications should use [`crate::Client`]. Clones share the connection.
 #[derive(Clone)]
 pub struct Connection {
     stub: CoordinationServiceClient<Channel>,
@@ -32,27 +31,28 @@ impl std::fmt::Debug for Connection {
     }
 }
 
-impl Client {
+impl Rpc<'_> {
     /// Opens a new [`Connection`] and verifies it with a health check.
     ///
     /// # Errors
     ///
     /// Fails if the server is unreachable.
-    pub async fn new_connection(&self) -> Result<Connection, Failure> {
-        let channel = self.shared.channels.open();
-        let deadline = time::later(Instant::now(), self.call_timeout);
+    pub async fn connect(self) -> Result<Connection, Failure> {
+        let client = self.0;
+        let channel = client.shared.channels.open();
+        let deadline = time::later(Instant::now(), client.call_timeout);
         let mut health = HealthClient::new(channel.clone());
         let check = health.check(HealthCheckRequest::default());
         match tokio::time::timeout_at(deadline, check).await {
-            Ok(response) => response.map_err(|status| Failure::at(self.endpoint(), status))?,
-            Err(_) => return Err(Failure::deadline_exceeded(self.endpoint())),
+            Ok(response) => response.map_err(|status| Failure::at(client.endpoint(), status))?,
+            Err(_) => return Err(Failure::deadline_exceeded(client.endpoint())),
         };
         let stub = CoordinationServiceClient::new(channel)
             .max_decoding_message_size(MAX_MESSAGE)
             .max_encoding_message_size(MAX_MESSAGE);
         Ok(Connection {
             stub,
-            shared: self.shared.clone(),
+            shared: client.shared.clone(),
         })
     }
 }
@@ -91,23 +91,19 @@ calls! {
 }
 
 impl Connection {
-    #[deprecated(note = "renamed to `call`")]
-    #[doc(hidden)]
-    pub async fn ask(&mut self, call: Call) -> Result<Outcome, Failure> {
-        self.call(call).await
-    }
-
     /// Opens a KeepAlive stream. The server may not accept it until the first message is sent.
     ///
     /// # Errors
     ///
     /// Fails if the stream cannot be opened. Later errors are yielded by the stream.
-    pub async fn keep_alive(
+    pub async fn keep_alive<M>(
         &mut self,
-        messages: mpsc::Receiver<proto::KeepAliveRequest>,
-    ) -> Result<impl Stream<Item = Result<proto::KeepAliveResponse, Failure>> + use<>, Failure>
+        messages: M,
+    ) -> Result<impl Stream<Item = Result<proto::KeepAliveResponse, Failure>> + use<M>, Failure>
+    where
+        M: Stream<Item = proto::KeepAliveRequest> + Send + 'static,
     {
-        let request = self.request(ReceiverStream::new(messages));
+        let request = self.request(messages);
         let responses = self.stub.keep_alive(request).await;
         self.map_errors(responses)
     }

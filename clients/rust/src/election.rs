@@ -2,9 +2,11 @@
 
 use crate::backoff::Backoff;
 use crate::failure::{Failure, FailureKind};
+use crate::internal::proto::{LockMode, WatchLockRequest};
+use crate::internal::transcode;
 use crate::lease_events::Loss;
 use crate::lock::{Acquisition, HeldLock, Lock};
-use crate::proto::{LockHolder, LockMode, WatchLockRequest};
+use crate::proto::LockHolder;
 use crate::{Client, time};
 use std::fmt::Display;
 use std::time::Duration;
@@ -165,7 +167,8 @@ impl Client {
             wait: known.map(|_| time::to_wire(WATCH_WAIT)),
             ..Default::default()
         };
-        Ok(self.watch_lock(request).await?.holder)
+        let response = self.rpc().watch_lock(request).await?;
+        Ok(response.holder.as_ref().map(transcode))
     }
 
     fn reporting_outages(&self) -> Self {

@@ -1,6 +1,6 @@
 //! RPC errors and their classification.
 
-use crate::proto;
+use crate::internal::proto;
 use crate::time::from_wire;
 use std::error::Error as _;
 use std::time::Duration;

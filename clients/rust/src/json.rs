@@ -7,7 +7,7 @@ use serde_json::Value;
 use std::sync::LazyLock;
 
 static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
-    let descriptors = include_bytes!("generated/claimlock_descriptor.bin");
+    let descriptors = include_bytes!("generated/contract.binpb");
     DescriptorPool::decode(&descriptors[..]).expect("generated descriptors are valid")
 });
 
@@ -82,9 +82,7 @@ pub fn from_bytes(name: &str, bytes: &[u8]) -> Result<Value, DecodeError> {
     Ok(serde_json::to_value(&message).expect("API messages serialize to JSON"))
 }
 
-#[deprecated(note = "renamed to `DecodeError`")]
-#[doc(hidden)]
-pub use DecodeError as NotAMessage;
+pub use crate::compat::NotAMessage;
 
 #[cfg(test)]
 mod tests {

@@ -55,6 +55,7 @@ mod backoff;
 mod call;
 mod claim;
 mod client;
+mod compat;
 mod connection;
 mod credential;
 mod election;
@@ -84,7 +85,7 @@ mod transport;
 pub use call::Health;
 pub use claim::{Attempt, Claim, Effect};
 pub use client::Client;
-pub use connection::Connection;
+pub use compat::Connection;
 pub use election::{LeadError, Observer};
 pub use failure::{Failure, FailureKind};
 pub use idempotent::{Idempotency, IdempotentError, WorkError};
@@ -102,10 +103,11 @@ pub fn new_token() -> String {
     uuid::Uuid::new_v4().to_string()
 }
 
-/// Generated messages and gRPC stubs for `claimlock.v1`.
+/// The messages and gRPC stubs of `claimlock.v1` as of release 0.3.0. They never change, and work with
+/// every later server.
 #[allow(missing_docs, clippy::all, clippy::pedantic)]
 pub mod proto {
-    include!("generated/claimlock.v1.rs");
+    include!(concat!(env!("OUT_DIR"), "/compat/claimlock.v1.rs"));
 }
 
 #[cfg(test)]

@@ -1,13 +1,14 @@
 //! Acquiring a lock, and the guard that holds it.
 
 use crate::failure::Failure;
+use crate::internal::proto::acquire_lock_response::Outcome;
+use crate::internal::proto::lease_ref::Kind;
+use crate::internal::proto::{self, LockMode};
+use crate::internal::transcode;
 use crate::keep_alive::{EndOnClose, StreamLease};
 use crate::lease::{LeaseTerms, OnExpiry, RenewalHandle};
 use crate::lease_events::{Loss, Renewal};
 use crate::pending_grant::{DEFAULT_LEASE, PendingGrant, WaitBudget, is_stale};
-use crate::proto::acquire_lock_response::Outcome;
-use crate::proto::lease_ref::Kind;
-use crate::proto::{self, LockMode};
 use crate::{Client, time};
 use std::fmt;
 use std::time::Duration;
@@ -135,7 +136,7 @@ pub enum Acquisition {
     /// The lock was acquired.
     Acquired(HeldLock),
     /// The lock is held by other callers.
-    Held(proto::LockHeld),
+    Held(crate::proto::LockHeld),
     /// The caller-supplied token is spent.
     Lost(Loss),
 }
@@ -144,7 +145,7 @@ pub enum Acquisition {
 #[derive(Debug)]
 pub enum LockError {
     /// The lock is held by other callers, so the work was not started.
-    Held(proto::LockHeld),
+    Held(crate::proto::LockHeld),
     /// The lock was lost or its token is spent. If the work had started, it was either cancelled or
     /// finished before the loss was detected.
     Lost(Loss),
@@ -236,7 +237,7 @@ impl Client {
     pub async fn acquire_with(
         &self,
         lock: &Lock,
-        mut on_wait: impl FnMut(&proto::LockHeld) + Send,
+        mut on_wait: impl FnMut(&crate::proto::LockHeld) + Send,
     ) -> Result<Acquisition, Failure> {
         let mut message = lock.message.clone();
         if message.holder.is_empty() {
@@ -255,7 +256,7 @@ impl Client {
             let sent = Instant::now();
             let is_new_work = lock.wait.is_zero() && first.is_none();
             let client = self.with_load_shedding(self.sheds_load && is_new_work);
-            let result = client.acquire_lock(message.clone()).await;
+            let result = client.rpc().acquire_lock(message.clone()).await;
             let Some(response) = pending.record(result, &wait, is_new_work, first.is_some())?
             else {
                 wait.pause(None).await;
@@ -290,12 +291,12 @@ impl Client {
                 }
                 Some(Outcome::Held(held)) if !wait.is_exhausted() => {
                     first = None;
-                    on_wait(&held);
+                    on_wait(&transcode(&held));
                     wait.pause(held.retry_after).await;
                 }
                 Some(Outcome::Held(held)) => {
                     pending.disarm();
-                    return Ok(Acquisition::Held(held));
+                    return Ok(Acquisition::Held(transcode(&held)));
                 }
                 Some(Outcome::Lost(lost)) => {
                     pending.disarm();
@@ -308,7 +309,7 @@ impl Client {
 }
 
 async fn release(client: Client, message: proto::ReleaseLockRequest) {
-    if let Err(failure) = client.release_lock(message).await {
+    if let Err(failure) = client.rpc().release_lock(message).await {
         tracing::debug!(%failure, "failed to release lock");
     }
 }
@@ -370,7 +371,7 @@ impl HeldLock {
         let renewer = RenewalHandle::start(terms, stream_lease, move |deadline| {
             let client = renewing.with_deadline(deadline);
             let renewal = renewal.clone();
-            async move { parse_renewal(client.renew_lock(renewal).await?) }
+            async move { parse_renewal(client.rpc().renew_lock(renewal).await?) }
         });
         Self {
             client: client.clone(),
@@ -455,7 +456,7 @@ impl HeldLock {
     pub async fn release(mut self) -> Result<Result<Duration, Loss>, Failure> {
         use proto::release_lock_response::Outcome;
         let message = release_request(&self.message);
-        let response = self.client.release_lock(message).await;
+        let response = self.client.rpc().release_lock(message).await;
         self.renewer = None;
         match response?.outcome {
             Some(Outcome::Released(released)) => Ok(Ok(time::from_wire(released.free_in))),

@@ -1,7 +1,8 @@
 //! Idempotent requests and their stored responses.
 
-use crate::proto::claim_request::Request as Fingerprint;
-use crate::{proto, time};
+use crate::internal::proto;
+use crate::internal::proto::claim_request::Request as Fingerprint;
+use crate::time;
 use std::time::Duration;
 
 /// What happens to a claim whose lease expires before it is completed.
@@ -174,8 +175,8 @@ impl From<Response> for proto::StoredResponse {
     }
 }
 
-impl From<proto::StoredResponse> for Response {
-    fn from(response: proto::StoredResponse) -> Self {
+impl From<crate::proto::StoredResponse> for Response {
+    fn from(response: crate::proto::StoredResponse) -> Self {
         let headers = response.headers.into_iter();
         Self {
             status: response.status,

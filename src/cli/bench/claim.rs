@@ -4,10 +4,10 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use claimlock_client::proto::claim_response::Outcome;
-use claimlock_client::proto::pipeline_request::Call;
-use claimlock_client::proto::pipeline_response::Result as Response;
-use claimlock_client::proto::{
+use claimlock_client::internal::proto::claim_response::Outcome;
+use claimlock_client::internal::proto::pipeline_request::Call;
+use claimlock_client::internal::proto::pipeline_response::Result as Response;
+use claimlock_client::internal::proto::{
     ClaimRequest, CompleteRequest, Header, LeaseOverPolicy, StoredResponse, complete_response,
 };
 use claimlock_client::wire;

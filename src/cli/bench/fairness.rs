@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use claimlock_client::proto::LockAcquired;
+use claimlock_client::internal::proto::LockAcquired;
 
 /// Requests this close together can be reordered before they reach the queue.
 const TOLERANCE_US: i64 = 1000;

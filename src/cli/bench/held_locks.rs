@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use claimlock_client::proto::pipeline_request::Call;
-use claimlock_client::proto::pipeline_response::Result as Response;
-use claimlock_client::proto::{
+use claimlock_client::internal::proto::pipeline_request::Call;
+use claimlock_client::internal::proto::pipeline_response::Result as Response;
+use claimlock_client::internal::proto::{
     AcquireLockRequest, AcquireLockResponse, ReleaseLockRequest, ReleaseLockResponse,
     acquire_lock_response, release_lock_response,
 };

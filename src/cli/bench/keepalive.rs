@@ -5,14 +5,15 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use claimlock_client::Failure;
-use claimlock_client::proto::keep_alive_response::Outcome;
-use claimlock_client::proto::lease_ref::Kind;
-use claimlock_client::proto::{KeepAliveRequest, KeepAliveResponse, LeaseRef, LockRef};
+use claimlock_client::internal::proto::keep_alive_response::Outcome;
+use claimlock_client::internal::proto::lease_ref::Kind;
+use claimlock_client::internal::proto::{KeepAliveRequest, KeepAliveResponse, LeaseRef, LockRef};
 use clap::{ArgMatches, Args};
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio_stream::StreamExt as _;
+use tokio_stream::wrappers::ReceiverStream;
 
 use super::held_locks::{self, HeldLocks};
 use super::report::Report;
@@ -89,7 +90,9 @@ async fn keep_alive(
     };
     // The server may wait for the first message before it accepts the stream.
     stream.send_due(Instant::now());
-    let responses = bench.connections[0].keep_alive(messages).await?;
+    let responses = bench.connections[0]
+        .keep_alive(ReceiverStream::new(messages))
+        .await?;
     let mut responses = pin!(responses);
 
     let until = stream.began + duration;

@@ -4,10 +4,10 @@ use std::process::ExitCode;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use claimlock_client::proto::acquire_lock_response::Outcome;
-use claimlock_client::proto::pipeline_request::Call;
-use claimlock_client::proto::pipeline_response::Result as Response;
-use claimlock_client::proto::{
+use claimlock_client::internal::proto::acquire_lock_response::Outcome;
+use claimlock_client::internal::proto::pipeline_request::Call;
+use claimlock_client::internal::proto::pipeline_response::Result as Response;
+use claimlock_client::internal::proto::{
     AcquireLockRequest, LockAcquired, ReleaseLockRequest, release_lock_response,
 };
 use claimlock_client::wire;

@@ -9,10 +9,11 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Instant;
 
-use claimlock_client::proto::pipeline_request::Call;
-use claimlock_client::proto::pipeline_response::Result as Outcome;
-use claimlock_client::proto::{PipelineRequest, PipelineResponse};
-use claimlock_client::{Connection, Failure};
+use claimlock_client::Failure;
+use claimlock_client::internal::Connection;
+use claimlock_client::internal::proto::pipeline_request::Call;
+use claimlock_client::internal::proto::pipeline_response::Result as Outcome;
+use claimlock_client::internal::proto::{PipelineRequest, PipelineResponse};
 use futures_util::{FutureExt as _, StreamExt as _, TryFutureExt as _, stream};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use claimlock_client::Connection;
+use claimlock_client::internal::Connection;
 use tokio::task::JoinSet;
 
 use super::load::Load;

@@ -4,9 +4,9 @@ use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use claimlock_client::Connection;
-use claimlock_client::proto::pipeline_request::Call;
-use claimlock_client::proto::pipeline_response::Result as Outcome;
+use claimlock_client::internal::Connection;
+use claimlock_client::internal::proto::pipeline_request::Call;
+use claimlock_client::internal::proto::pipeline_response::Result as Outcome;
 use tokio_util::sync::CancellationToken;
 
 use super::load::Load;

@@ -4,10 +4,10 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use claimlock_client::proto::acquire_lock_response::Outcome;
-use claimlock_client::proto::pipeline_request::Call;
-use claimlock_client::proto::pipeline_response::Result as Response;
-use claimlock_client::proto::{AcquireLockRequest, AcquireLockResponse};
+use claimlock_client::internal::proto::acquire_lock_response::Outcome;
+use claimlock_client::internal::proto::pipeline_request::Call;
+use claimlock_client::internal::proto::pipeline_response::Result as Response;
+use claimlock_client::internal::proto::{AcquireLockRequest, AcquireLockResponse};
 use claimlock_client::wire;
 use clap::{ArgMatches, Args};
 use serde_json::json;

@@ -4,8 +4,8 @@ use std::cell::Cell;
 use std::future::ready;
 use std::pin::pin;
 
-use claimlock_client::proto::resolve_inspected_claim_request::Resolution;
-use claimlock_client::proto::{ClaimInfo, ResolveInspectedClaimRequest};
+use claimlock_client::internal::proto::resolve_inspected_claim_request::Resolution;
+use claimlock_client::internal::proto::{ClaimInfo, ResolveInspectedClaimRequest};
 use claimlock_client::{Client, Failure, FailureKind};
 use futures_util::{StreamExt as _, stream};
 use serde_json::json;
@@ -49,7 +49,7 @@ impl Change {
             reason: self.reason.clone(),
             resolution: Some(self.resolution.clone()),
         };
-        let response = client.resolve_inspected_claim(request).await?;
+        let response = client.rpc().resolve_inspected_claim(request).await?;
         Ok((response.resolved, response.claim))
     }
 

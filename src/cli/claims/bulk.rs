@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::io::{self, IsTerminal as _};
 use std::process::ExitCode;
 
-use claimlock_client::proto::resolve_inspected_claim_request::Resolution;
-use claimlock_client::proto::{InspectedClaim, StoredResponse};
+use claimlock_client::internal::proto::resolve_inspected_claim_request::Resolution;
+use claimlock_client::internal::proto::{InspectedClaim, StoredResponse};
 use claimlock_client::{Client, json};
 use serde_json::{Deserializer, Map, Value};
 

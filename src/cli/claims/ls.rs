@@ -3,7 +3,9 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use claimlock_client::proto::{ClaimState, ListClaimsRequest, ListUncertainClaimsRequest};
+use claimlock_client::internal::proto::{
+    ClaimState, ListClaimsRequest, ListUncertainClaimsRequest,
+};
 use claimlock_client::{Client, Failure, FailureKind};
 use clap::{ArgMatches, Args};
 
@@ -158,7 +160,7 @@ impl Ls {
             page_token,
             ..Default::default()
         };
-        let response = client.list_uncertain_claims(request).await?;
+        let response = client.rpc().list_uncertain_claims(request).await?;
         Ok(Page {
             items: self.select(response.claims),
             next: response.next_page_token,
@@ -182,7 +184,7 @@ impl Ls {
             page_token,
             ..Default::default()
         };
-        let response = client.list_claims(request).await?;
+        let response = client.rpc().list_claims(request).await?;
         let mut items = self.select(response.claims);
         let is_json = self.list.output.format == Format::Json;
         for claim in items

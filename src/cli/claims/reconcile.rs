@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use claimlock_client::proto::resolve_inspected_claim_request::Resolution;
-use claimlock_client::proto::{Forget, ListUncertainClaimsRequest};
+use claimlock_client::internal::proto::resolve_inspected_claim_request::Resolution;
+use claimlock_client::internal::proto::{Forget, ListUncertainClaimsRequest};
 use claimlock_client::{Client, Failure, json};
 use clap::{ArgMatches, Args};
 use nix::sys::signal::{Signal, killpg};
@@ -165,7 +165,7 @@ impl Reconcile {
         // A listing can repeat a claim.
         let mut claims = BTreeMap::new();
         loop {
-            let page = client.list_uncertain_claims(request.clone()).await?;
+            let page = client.rpc().list_uncertain_claims(request.clone()).await?;
             for claim in page.claims.into_iter().map(Claim::from) {
                 let name =
                     [&claim.info.tenant, &claim.info.scope, &claim.info.key].map(Clone::clone);

@@ -3,8 +3,8 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use claimlock_client::proto::resolve_inspected_claim_request::Resolution;
-use claimlock_client::proto::{
+use claimlock_client::internal::proto::resolve_inspected_claim_request::Resolution;
+use claimlock_client::internal::proto::{
     ClaimInfo, ClaimState, EraseResponse, Forget, LateChange, ResolveClaimRequest,
     resolve_claim_request,
 };
@@ -338,7 +338,7 @@ impl Resolve {
             reason: change.reason,
             resolution: Some(resolution),
         };
-        let response = client.resolve_claim(request).await?;
+        let response = client.rpc().resolve_claim(request).await?;
         Ok((response.resolved, response.claim))
     }
 }

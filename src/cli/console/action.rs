@@ -1,7 +1,7 @@
 //! The changes that an operator can make. Each applies only to the version that a page displayed.
 
-use claimlock_client::proto::resolve_inspected_claim_request::Resolution;
-use claimlock_client::proto::{
+use claimlock_client::internal::proto::resolve_inspected_claim_request::Resolution;
+use claimlock_client::internal::proto::{
     ClaimInfo, ClaimState, ForceReleaseLockRequest, GetLockRequest, LateChange, LockHolder,
     LockInfo, ResolveInspectedClaimRequest,
 };
@@ -124,7 +124,7 @@ impl Item {
     pub(super) async fn read_lock(&self, client: &Client) -> Result<Option<LockInfo>, Failure> {
         let (tenant, resource) = (self.tenant.clone(), self.name.clone());
         let request = GetLockRequest { tenant, resource };
-        Ok(client.get_lock(request).await?.lock)
+        Ok(client.rpc().get_lock(request).await?.lock)
     }
 
     /// The holder's fencing token and description, if it still has the lock.
@@ -171,14 +171,16 @@ impl Item {
         resolution: Resolution,
         reason: &str,
     ) -> Result<String, NotApplied> {
-        let response = client.resolve_inspected_claim(ResolveInspectedClaimRequest {
-            tenant: self.tenant.clone(),
-            scope: self.scope.clone(),
-            key: self.name.clone(),
-            etag: self.version.clone(),
-            reason: reason.to_owned(),
-            resolution: Some(resolution),
-        });
+        let response = client
+            .rpc()
+            .resolve_inspected_claim(ResolveInspectedClaimRequest {
+                tenant: self.tenant.clone(),
+                scope: self.scope.clone(),
+                key: self.name.clone(),
+                etag: self.version.clone(),
+                reason: reason.to_owned(),
+                resolution: Some(resolution),
+            });
         let response = response.await.map_err(write_failed)?;
         match response.claim {
             claim if !response.resolved => Err(changed(claim)),
@@ -198,7 +200,7 @@ impl Item {
         // The token comes from a live holder. 0 would release any holder, and the token of an
         // expired one would end its lock delay.
         let (fencing_token, holder) = self.holder(client).await?;
-        let response = client.force_release_lock(ForceReleaseLockRequest {
+        let response = client.rpc().force_release_lock(ForceReleaseLockRequest {
             tenant: self.tenant.clone(),
             resource: self.name.clone(),
             fencing_token,

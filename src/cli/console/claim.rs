@@ -1,7 +1,7 @@
 //! One claim. The admin API returns only the sizes of its response and checkpoint.
 
 use claimlock_client::Failure;
-use claimlock_client::proto::{ClaimState, LateChange};
+use claimlock_client::internal::proto::{ClaimState, LateChange};
 use maud::{Markup, html};
 
 use super::super::claims::{Claim, fields, is_unresolved};

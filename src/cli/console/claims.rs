@@ -1,7 +1,7 @@
 //! The list of claims.
 
 use claimlock_client::Failure;
-use claimlock_client::proto::{ClaimState, ListClaimsRequest};
+use claimlock_client::internal::proto::{ClaimState, ListClaimsRequest};
 use maud::{Markup, html};
 
 use super::super::claims::Claim;
@@ -77,7 +77,7 @@ async fn read(
             page_size: PAGE_SIZE.into(),
             page_token: from.trim_start_matches(OTHERS).to_owned(),
         };
-        let mut found = context.console.client.list_claims(request).await?;
+        let mut found = context.console.client.rpc().list_claims(request).await?;
         found.claims.retain(|c| c.state() != ClaimState::Uncertain);
         page = Page {
             items: found.claims.into_iter().map(Claim::from).collect(),

@@ -1,8 +1,8 @@
 //! The confirmation of an action, and its results.
 
 use claimlock_client::FailureKind;
-use claimlock_client::proto::resolve_inspected_claim_request::Resolution;
-use claimlock_client::proto::{Forget, Header, StoredResponse};
+use claimlock_client::internal::proto::resolve_inspected_claim_request::Resolution;
+use claimlock_client::internal::proto::{Forget, Header, StoredResponse};
 use futures_util::future::join_all;
 use maud::{Markup, html};
 

@@ -9,7 +9,7 @@ use axum::extract::{Request, State};
 use axum::response::{Html, IntoResponse as _, Redirect, Response};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use bytes::Bytes;
-use claimlock_client::proto::GetCredentialRequest;
+use claimlock_client::internal::proto::GetCredentialRequest;
 use claimlock_client::{Failure, FailureKind};
 use futures_util::future::{BoxFuture, FutureExt as _, Shared};
 use http::{Method, StatusCode};
@@ -175,7 +175,7 @@ impl Site {
 async fn render(context: &mut Context<'_>) -> Result<Markup, Failure> {
     // Read for every page, because a credential can be rotated or revoked.
     let client = context.console.client.with_call_timeout(CONNECT_TIMEOUT);
-    let credential = client.get_credential(GetCredentialRequest::default());
+    let credential = client.rpc().get_credential(GetCredentialRequest::default());
     context.roles = credential.await?.roles;
     match context.page {
         "claims" => claims::page(context).await,

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::time::Instant;
 
 use claimlock_client::Failure;
-use claimlock_client::proto::{ListLockWaitersRequest, LockHolder, LockInfo};
+use claimlock_client::internal::proto::{ListLockWaitersRequest, LockHolder, LockInfo};
 use maud::{Markup, html};
 
 use super::super::humanize::{duration, text};
@@ -37,7 +37,9 @@ pub(super) async fn list(context: &Context<'_>) -> Result<Markup, Failure> {
 pub(super) async fn one(context: &Context<'_>) -> Result<Markup, Failure> {
     let (client, item) = (&context.console.client, Item::requested(context));
     let (tenant, resource) = (item.tenant.clone(), item.name.clone());
-    let queue = client.list_lock_waiters(ListLockWaitersRequest { tenant, resource });
+    let queue = client
+        .rpc()
+        .list_lock_waiters(ListLockWaitersRequest { tenant, resource });
     let (lock, queue) = tokio::try_join!(item.read_lock(client), queue)?;
     let rows = html! {
         @for (index, waiter) in queue.waiters.iter().enumerate() {

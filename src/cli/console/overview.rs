@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use claimlock_client::Failure;
-use claimlock_client::proto::LockInfo;
+use claimlock_client::internal::proto::LockInfo;
 use maud::{Markup, html};
 
 use super::super::claims::Claim;

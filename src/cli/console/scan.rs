@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use claimlock_client::Failure;
-use claimlock_client::proto::{ListLocksRequest, ListUncertainClaimsRequest, LockInfo};
+use claimlock_client::internal::proto::{ListLocksRequest, ListUncertainClaimsRequest, LockInfo};
 
 use super::super::claims::Claim;
 use super::super::listing::Page;
@@ -44,6 +44,7 @@ pub(super) async fn uncertain(
     let page = context
         .console
         .client
+        .rpc()
         .list_uncertain_claims(request)
         .await?;
     Ok(Page {
@@ -64,7 +65,7 @@ pub(super) async fn locks(
         page_size: page_size.into(),
         page_token,
     };
-    let page = context.console.client.list_locks(request).await?;
+    let page = context.console.client.rpc().list_locks(request).await?;
     Ok(Page {
         items: page.locks,
         next: page.next_page_token,

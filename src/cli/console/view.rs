@@ -3,7 +3,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use claimlock_client::proto::ClaimInfo;
+use claimlock_client::internal::proto::ClaimInfo;
 use claimlock_client::{Failure, FailureKind};
 use maud::{DOCTYPE, Markup, html};
 

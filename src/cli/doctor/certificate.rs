@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::super::humanize;
 use super::Check;
-use crate::config::Settings;
+use crate::config::Config;
 use crate::rpc::inspect_certificate;
 
 const CHECK: &str = "certificate";
@@ -12,7 +12,7 @@ const CHECK: &str = "certificate";
 const WARNING_DIVISOR: u32 = 10;
 const MAX_WARNING_PERIOD: Duration = Duration::from_secs(30 * 86_400);
 
-pub(super) fn run(settings: &Settings) -> Option<Check> {
+pub(super) fn run(settings: &Config) -> Option<Check> {
     let files = settings.tls.as_ref()?;
     let shown = files.certificate.display();
     let validity = match inspect_certificate(files) {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{Check, store};
-use crate::config::Settings;
+use crate::config::Config;
 use crate::store::doctor::{examine, is_new_enough};
 use crate::store::embedded::inspect::{DataDirStatus, Program, ServerStatus, inspect};
 
@@ -11,7 +11,7 @@ const CHECK: &str = "store";
 const PROGRAM: &str = "program";
 const DATA_DIR: &str = "data folder";
 
-pub(super) async fn run(settings: &Settings, timeout: Duration) -> Vec<Check> {
+pub(super) async fn run(settings: &Config, timeout: Duration) -> Vec<Check> {
     let data_dir = match settings.data_folder() {
         Ok(data_dir) => data_dir,
         Err(error) => {

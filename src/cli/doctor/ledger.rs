@@ -6,7 +6,7 @@ use bytesize::ByteSize;
 
 use super::{Check, clock};
 use crate::app;
-use crate::config::Settings;
+use crate::config::Config;
 use crate::ledger::doctor::{
     Application, Claims, Connections, Diagnostics, OLDEST_VERSION, OVERDUE_COUNTED, Permissions,
     Pooling, Server, Unreachable, examine,
@@ -21,8 +21,8 @@ const MAX_SWEEP_LAG_SECS: i64 = 600;
 const MAX_LISTED_PRIVILEGES: usize = 3;
 
 /// Returns no checks if no ledger is configured.
-pub(super) async fn run(settings: &Settings, min_timeout: Duration) -> Vec<Check> {
-    let (Some(url), Some(access)) = (&settings.ledger.url, app::ledger_settings(settings)) else {
+pub(super) async fn run(settings: &Config, min_timeout: Duration) -> Vec<Check> {
+    let (Some(url), Some(access)) = (&settings.ledger.url, app::ledger_options(settings)) else {
         return vec![];
     };
     if url.is_redacted() {

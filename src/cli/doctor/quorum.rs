@@ -5,20 +5,20 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use super::{Check, Level, store};
-use crate::app::quorum_access;
-use crate::config::Settings;
+use crate::app::quorum_options;
+use crate::config::Config;
 use crate::store::doctor::examine;
 use crate::store::{ConnectOptions, MemberState, Quorum, member_name};
 
 const CHECK: &str = "lock quorum";
 const MEMBER: &str = "quorum member";
 
-pub(super) async fn run(settings: &Settings, min_timeout: Duration) -> Vec<Check> {
+pub(super) async fn run(settings: &Config, min_timeout: Duration) -> Vec<Check> {
     let Some(quorum) = &settings.lock_quorum else {
         return Vec::new();
     };
     let timeout = settings.store_timeout.max(min_timeout);
-    let members = quorum_access(settings);
+    let members = quorum_options(settings);
     let states = match Quorum::inspect(members.clone(), quorum.max_lease, timeout).await {
         Ok(states) => states,
         Err(bad) => return vec![Check::fail(CHECK, bad.to_string(), "fix --lock-quorum-url")],

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use claimlock_client::proto::ListUncertainClaimsRequest;
+use claimlock_client::internal::proto::ListUncertainClaimsRequest;
 use claimlock_client::{Client, FailureKind};
 
 use super::super::humanize::short;
@@ -21,7 +21,7 @@ pub(super) async fn run(client: &Client, timeout: Duration) -> Check {
         ..Default::default()
     };
     let is_complete = loop {
-        let page = match client.list_uncertain_claims(request.clone()).await {
+        let page = match client.rpc().list_uncertain_claims(request.clone()).await {
             Ok(page) => page,
             // Not a warning: the other checks need no credential, and work with any server version.
             Err(failure)

@@ -2,8 +2,8 @@
 
 use std::process::ExitCode;
 
+use claimlock_client::internal::proto::{ListLockWaitersRequest, LockWaiter};
 use claimlock_client::json;
-use claimlock_client::proto::{ListLockWaitersRequest, LockWaiter};
 use clap::{ArgMatches, Args};
 
 use super::super::connection::ConnectionArgs;
@@ -52,7 +52,7 @@ impl Get {
     pub(super) async fn run(self, matches: &ArgMatches) -> Result<ExitCode, Error> {
         let client = self.connection.client(matches)?;
         let lock = fetch(&client, &self.name).await?;
-        let queue = client.list_lock_waiters(ListLockWaitersRequest {
+        let queue = client.rpc().list_lock_waiters(ListLockWaitersRequest {
             resource: self.name,
             ..Default::default()
         });

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use claimlock_client::proto::{ListLocksRequest, LockInfo};
+use claimlock_client::internal::proto::{ListLocksRequest, LockInfo};
 use clap::{ArgMatches, Args};
 
 use super::super::humanize::{NONE, duration, text};
@@ -60,7 +60,7 @@ impl Ls {
                 page_token,
                 ..Default::default()
             };
-            let response = client.list_locks(request).await?;
+            let response = client.rpc().list_locks(request).await?;
             Ok(Page {
                 items: response.locks,
                 next: response.next_page_token,

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use claimlock_client::proto::ForceReleaseLockRequest;
+use claimlock_client::internal::proto::ForceReleaseLockRequest;
 use clap::{ArgMatches, Args};
 use serde_json::json;
 
@@ -75,6 +75,7 @@ impl Release {
                 .prompt(&details(&before), "Force-release all holders?")?;
         }
         let result = client
+            .rpc()
             .force_release_lock(ForceReleaseLockRequest {
                 resource: self.name,
                 fencing_token: self.fencing_token.unwrap_or_default(),

@@ -2,7 +2,7 @@
 
 use super::json;
 use crate::access::Caller;
-use crate::rpc::proto::coordination_service_server::SERVICE_NAME;
+use crate::rpc::services::coordination_service_server::SERVICE_NAME;
 use crate::rpc::{codec::PREFIX_BYTES, descriptors, status};
 use bytes::Bytes;
 use http::header::{CONTENT_ENCODING, CONTENT_TYPE, ORIGIN, TE};

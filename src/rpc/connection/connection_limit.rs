@@ -110,14 +110,6 @@ impl Drop for ConnectionSlot {
     }
 }
 
-impl ConnectionSlot {
-    #[deprecated(note = "renamed to `caused_eviction`")]
-    #[doc(hidden)]
-    pub fn was_anothers(&self) -> bool {
-        self.caused_eviction()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

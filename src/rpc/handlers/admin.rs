@@ -9,8 +9,9 @@ use crate::rpc::deadline::TimeLimit;
 use crate::rpc::extensions::RequestContext;
 use crate::rpc::methods::Policy;
 use crate::rpc::middleware::authorization;
-use crate::rpc::proto::admin_service_server::AdminService;
-use crate::rpc::proto::{
+use crate::rpc::services::admin_service_server::AdminService;
+use crate::rpc::status;
+use claimlock_client::internal::proto::{
     ForceReleaseLockRequest, ForceReleaseLockResponse, GetClaimRequest, GetClaimResponse,
     GetCredentialRequest, GetCredentialResponse, GetLockRequest, GetLockResponse,
     InspectClaimRequest, InspectClaimResponse, ListClaimsRequest, ListClaimsResponse,
@@ -18,7 +19,6 @@ use crate::rpc::proto::{
     ListUncertainClaimsRequest, ListUncertainClaimsResponse, ResolveClaimRequest,
     ResolveClaimResponse, ResolveInspectedClaimRequest, ResolveInspectedClaimResponse,
 };
-use crate::rpc::status;
 use std::time::{Duration, Instant};
 use tonic::{Request, Response, Status};
 

@@ -13,7 +13,7 @@ use crate::domain::lease::{LossReason, RenewOutcome};
 use crate::domain::limits::Limits;
 use crate::domain::quota::Quota;
 use crate::domain::response::StoredResponse;
-use crate::rpc::proto;
+use claimlock_client::internal::proto;
 use std::time::Duration;
 
 /// Parses a non-negative duration.

@@ -6,14 +6,14 @@ use super::unary::{self, CallContext, UnaryRequest};
 use crate::coordinator::{Coordinator, QuotaGuard};
 use crate::rpc::delivery::PendingGrants;
 use crate::rpc::extensions::{HandlesDrain, LARGE_RESPONSE_BYTES, LargeResponse, RequestContext};
-use crate::rpc::proto::coordination_service_server::CoordinationService;
-use crate::rpc::proto::{
+use crate::rpc::services::coordination_service_server::CoordinationService;
+use crate::rpc::{codec, status};
+use claimlock_client::internal::proto::{
     AbandonRequest, AbandonResponse, AcquireLockRequest, AcquireLockResponse, ClaimRequest,
     ClaimResponse, CompleteRequest, CompleteResponse, KeepAliveRequest, PipelineRequest,
     ReleaseLockRequest, ReleaseLockResponse, RenewClaimRequest, RenewClaimResponse,
     RenewLockRequest, RenewLockResponse, WatchLockRequest, WatchLockResponse,
 };
-use crate::rpc::{codec, status};
 use prost::Message as _;
 use std::sync::Arc;
 use tonic::{Request, Response, Status, Streaming};

@@ -4,7 +4,7 @@
 //! tonic-health keeps the statuses and serves Check and Watch. This module adds List, and Watch of
 //! an unknown service.
 
-use crate::rpc::proto::{admin_service_server, coordination_service_server};
+use crate::rpc::services::{admin_service_server, coordination_service_server};
 use crate::rpc::store_health::StoreHealth;
 use axum::http::HeaderValue;
 use futures_util::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};

@@ -16,12 +16,14 @@ use crate::rpc::delivery::PendingGrants;
 use crate::rpc::extensions::{RequestMemory, UploadPermit};
 use crate::rpc::methods::{self, Policy, Priority, Quota};
 use crate::rpc::middleware::observability::log_failure;
-use crate::rpc::proto::pipeline_request::Call;
-use crate::rpc::proto::pipeline_response::Result as Outcome;
-use crate::rpc::proto::{ClaimResponse, PipelineRequest, PipelineResponse, claim_response};
 use crate::rpc::rotation::{CallRotation, Rotation};
 use crate::rpc::{codec::Messages, expansion::header_memory, status};
 use crate::trace;
+use claimlock_client::internal::proto::pipeline_request::Call;
+use claimlock_client::internal::proto::pipeline_response::Result as Outcome;
+use claimlock_client::internal::proto::{
+    ClaimResponse, PipelineRequest, PipelineResponse, claim_response,
+};
 use flow_control::{Batch, FlowControl, PendingResponse};
 use futures_util::future::{AbortHandle, Abortable};
 use futures_util::stream::FuturesUnordered;

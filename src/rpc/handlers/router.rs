@@ -1,7 +1,7 @@
 //! Routes each request to its gRPC service.
 
 use super::coordination::Coordination;
-use crate::rpc::proto::coordination_service_server::{CoordinationServiceServer, SERVICE_NAME};
+use crate::rpc::services::coordination_service_server::{CoordinationServiceServer, SERVICE_NAME};
 use crate::rpc::{codec::StreamBody, methods::Method};
 use http::{Request, Response};
 use http_body::Body;

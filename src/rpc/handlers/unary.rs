@@ -11,14 +11,14 @@ use crate::rpc::deadline::{CallerDeadline, TimeLimit};
 use crate::rpc::extensions::{RequestContext, RequestMemory, UploadPermit};
 use crate::rpc::methods::{Policy, Priority, waits};
 use crate::rpc::middleware::authorization::admit;
-use crate::rpc::proto::{
+use crate::rpc::rotation::CallRotation;
+use crate::rpc::{expansion::header_memory, pacing, status};
+use claimlock_client::internal::proto::{
     AbandonRequest, AbandonResponse, AcquireLockRequest, AcquireLockResponse, ClaimRequest,
     ClaimResponse, CompleteRequest, CompleteResponse, ReleaseLockRequest, ReleaseLockResponse,
     RenewClaimRequest, RenewClaimResponse, RenewLockRequest, RenewLockResponse, WatchLockRequest,
     WatchLockResponse,
 };
-use crate::rpc::rotation::CallRotation;
-use crate::rpc::{expansion::header_memory, pacing, status};
 use prost::Message as _;
 use std::mem::take;
 use std::pin::{Pin, pin};

@@ -147,17 +147,7 @@ fn parse_version(output: &str) -> Option<(String, String)> {
     Some((product, version.to_owned()))
 }
 
-#[deprecated(note = "renamed to `ServerStatus`")]
-#[doc(hidden)]
-pub use ServerStatus as Found;
-
-#[deprecated(note = "renamed to `DataDirStatus`")]
-#[doc(hidden)]
-pub use DataDirStatus as FolderSeen;
-
-#[deprecated(note = "renamed to `inspect`")]
-#[doc(hidden)]
-pub use inspect as look;
+pub use crate::compat::aliases::store_embedded_inspect::*;
 
 #[cfg(test)]
 mod tests {

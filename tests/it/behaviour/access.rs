@@ -21,7 +21,7 @@ use crate::support::stream::{Expect as _, Stream, claim_ref, detach, in_tenant, 
 use crate::support::{Backend, Fixture, Stores, behaviour, eventually};
 use claimlock::config::Settings;
 use claimlock::domain::tls::ClientCertificates;
-use claimlock::rpc::proto::*;
+use claimlock_client::internal::proto::*;
 use serde_json::json;
 use std::path::Path;
 use std::sync::LazyLock;

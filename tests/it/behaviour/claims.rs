@@ -20,5 +20,5 @@ use crate::support::requests::*;
 use crate::support::service::patient;
 use crate::support::{Backend, Fixture, Outcome, behaviour};
 use claimlock::config::Settings;
-use claimlock::rpc::proto::*;
+use claimlock_client::internal::proto::*;
 use std::time::Duration;

@@ -18,7 +18,7 @@ use crate::support::requests::{acquire, release};
 use crate::support::service::{Coordination, Service, assert_absent, patient};
 use crate::support::{Backend, Fixture, Outcome, Stores, eventually};
 use claimlock::config::Settings;
-use claimlock::rpc::proto::AcquireLockRequest;
+use claimlock_client::internal::proto::AcquireLockRequest;
 use std::ops::{Deref, DerefMut};
 use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;

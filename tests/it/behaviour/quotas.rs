@@ -16,7 +16,7 @@ use crate::support::{Backend, Fixture, Outcome, behaviour, eventually};
 use claimlock::config::Settings;
 use claimlock::domain::name::Tenant;
 use claimlock::domain::quota::Quota;
-use claimlock::rpc::proto::*;
+use claimlock_client::internal::proto::*;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};

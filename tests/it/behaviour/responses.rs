@@ -10,7 +10,7 @@ use crate::support::requests::{claim, complete};
 use crate::support::service::{Coordination, patient};
 use crate::support::{Backend, Fixture, behaviour, calls};
 use claimlock::config::Settings;
-use claimlock::rpc::proto::*;
+use claimlock_client::internal::proto::*;
 
 const KIB: usize = 1024;
 const MIB: usize = 1024 * KIB;

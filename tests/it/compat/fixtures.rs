@@ -13,7 +13,7 @@ use crate::support::requests::{acquire, claim, millis, release};
 use crate::support::responses::{acquired, held, released, replay};
 use crate::support::shell::Shell;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use claimlock::rpc::proto::AcquireLockRequest;
+use claimlock_client::internal::proto::AcquireLockRequest;
 use claimlock_client::proto::ListLockWaitersRequest;
 use flate2::{Compression, read::GzDecoder, write::GzEncoder};
 use serde::{Deserialize, Serialize};

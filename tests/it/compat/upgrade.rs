@@ -104,7 +104,7 @@ async fn old_accepts_compatible_migration() {
 async fn long_number_fingerprints_match() {
     use crate::support::requests::{claim, complete};
     use crate::support::responses::{claimed, completed, in_flight, mismatch, replay};
-    use claimlock::rpc::proto::{ClaimRequest, claim_request::Request::JsonBody};
+    use claimlock_client::internal::proto::{ClaimRequest, claim_request::Request::JsonBody};
     let with = |key, name, number| ClaimRequest {
         request: Some(JsonBody(format!(r#"{{"n":{number}}}"#).into())),
         ..claim(key, name)

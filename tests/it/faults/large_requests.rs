@@ -8,7 +8,7 @@ use crate::support::requests::{claim, complete};
 use crate::support::service::{Coordination, patient};
 use crate::support::{Backend, Fixture, Stores};
 use bytes::Bytes;
-use claimlock::rpc::proto::CompleteRequest;
+use claimlock_client::internal::proto::CompleteRequest;
 use claimlock_client::json;
 use futures_util::future::join_all;
 use http_body_util::{BodyExt as _, Full};

@@ -13,8 +13,8 @@ pub use crate::support::requests::{abandon, acquire, claim, complete, renew_clai
 pub use crate::support::service::{Coordination, Service};
 pub use crate::support::{BOUND, Backend, Fixture, Outcome, Stores, eventually};
 pub use claimlock::config::Settings;
-pub use claimlock::rpc::proto::resolve_claim_request::Resolution;
-pub use claimlock::rpc::proto::*;
+pub use claimlock_client::internal::proto::resolve_claim_request::Resolution;
+pub use claimlock_client::internal::proto::*;
 pub use futures_util::future::join_all;
 pub use std::time::{Duration, Instant};
 pub use tokio_postgres::Client;

@@ -12,7 +12,7 @@ use claimlock::config::Settings;
 use claimlock::domain::encryption::Encryptor;
 use claimlock::domain::fingerprint::{Content, Fingerprint};
 use claimlock::domain::name::Operation;
-use claimlock::rpc::proto::*;
+use claimlock_client::internal::proto::*;
 use std::path::Path;
 use std::process::Command;
 use tonic::Code;

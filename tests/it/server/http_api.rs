@@ -10,7 +10,7 @@ use crate::support::service::{http_get, patient};
 use crate::support::shell::{assert_contains, run_with_stdin};
 use crate::support::{Backend, Fixture, Stores, eventually};
 use claimlock::config::Settings;
-use claimlock::rpc::proto::ClaimState;
+use claimlock_client::internal::proto::ClaimState;
 use futures_util::future::join_all;
 use http_body_util::BodyExt as _;
 use std::net::SocketAddr;

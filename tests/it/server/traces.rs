@@ -128,7 +128,10 @@ async fn background_calls_start_no_trace() {
     ] {
         raw.call_path(path, &[], Sent::nothing()).await;
     }
-    let watch = traced(claimlock::rpc::proto::WatchLockRequest::default(), SAMPLED);
+    let watch = traced(
+        claimlock_client::internal::proto::WatchLockRequest::default(),
+        SAMPLED,
+    );
     client.watch_lock(watch).await.unwrap_err();
     server.terminate().await;
     assert_eq!(

@@ -3,8 +3,8 @@
 use super::credentials::with_bearer;
 use super::requests::*;
 use super::service::{Admin, Coordination, Service, channel, coordination};
-use claimlock::rpc::proto::resolve_claim_request::Resolution;
-use claimlock::rpc::proto::*;
+use claimlock_client::internal::proto::resolve_claim_request::Resolution;
+use claimlock_client::internal::proto::*;
 use futures_util::future::{BoxFuture, join_all};
 use prost::Message;
 use std::collections::BTreeMap;

@@ -4,7 +4,7 @@ use super::redis::RedisOptions;
 use super::requests::{claim, renew_claim};
 use super::{Backend, Fixture, Stores};
 use claimlock::config::Settings;
-use claimlock::rpc::proto::*;
+use claimlock_client::internal::proto::*;
 use std::time::Duration;
 
 /// The default lease.

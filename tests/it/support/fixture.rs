@@ -6,8 +6,8 @@ use super::outcome::Request;
 use super::service::{Admin, Coordination, Service, patient};
 use super::{Backend, Outcome, Stores};
 use claimlock::config::Settings;
-use claimlock::rpc::proto::resolve_claim_request::Resolution;
-use claimlock::rpc::proto::*;
+use claimlock_client::internal::proto::resolve_claim_request::Resolution;
+use claimlock_client::internal::proto::*;
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 

@@ -5,7 +5,7 @@ use claimlock::domain::fingerprint::{Content, Fingerprint};
 use claimlock::domain::name::{ClaimId, IdempotencyKey, Operation, Scope, Tenant};
 use claimlock::domain::receipt::Receipt;
 use claimlock::domain::token::ClaimToken;
-use claimlock::rpc::proto::CompleteRequest;
+use claimlock_client::internal::proto::CompleteRequest;
 
 /// Adds a receipt for a grant that was never made.
 pub fn with_forged_receipt(completion: CompleteRequest, fencing_token: i64) -> CompleteRequest {

@@ -1,6 +1,6 @@
 //! Extracts the expected outcome from the result of a raw gRPC call.
 
-use claimlock::rpc::proto::*;
+use claimlock_client::internal::proto::*;
 use tonic::{Code, Response, Status};
 use tonic_types::StatusExt;
 

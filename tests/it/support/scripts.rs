@@ -9,7 +9,6 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 #[path = "../../../src/store/assembly.rs"]
-#[expect(dead_code, reason = "`batched` is tested through its public name")]
 mod assembly;
 
 /// A script as the server loads it. Cached, because assembly is slow in a debug build.

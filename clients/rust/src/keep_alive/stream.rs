@@ -4,10 +4,10 @@ use super::leases::{Lease, Leases};
 use crate::backoff::{Backoff, MAX_BACKOFF};
 use crate::credential::CallMetadata;
 use crate::failure::{CREDENTIAL_INVALID, Failure, FailureKind};
+use crate::internal::proto::coordination_service_client::CoordinationServiceClient;
+use crate::internal::proto::keep_alive_response::Outcome;
+use crate::internal::proto::{KeepAliveRequest, KeepAliveResponse};
 use crate::lease_events::Renewal;
-use crate::proto::coordination_service_client::CoordinationServiceClient;
-use crate::proto::keep_alive_response::Outcome;
-use crate::proto::{KeepAliveRequest, KeepAliveResponse};
 use crate::time::later;
 use crate::transport::Channel;
 use std::collections::BTreeMap;
@@ -478,7 +478,7 @@ async fn sleep_until(moment: Option<Instant>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proto::CallError;
+    use crate::internal::proto::CallError;
     use tonic::Code;
 
     #[test]

@@ -1,6 +1,7 @@
 //! Remembers an outage, so that requests do not each wait for the call timeout.
 
-use crate::{Client, Failure, FailureKind, new_token, proto};
+use crate::internal::proto;
+use crate::{Client, Failure, FailureKind, new_token};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -54,7 +55,7 @@ impl Breaker {
         let outlives = guard.is_some();
         let mut probe = tokio::spawn(async move {
             let _guard = guard;
-            breaker.record(&client.renew_claim(request).await)
+            breaker.record(&client.rpc().renew_claim(request).await)
         });
         let result = tokio::time::timeout(PROBE_WAIT, &mut probe).await;
         if !outlives {

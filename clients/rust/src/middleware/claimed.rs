@@ -1,6 +1,7 @@
 //! The handler's view of its claim.
 
-use crate::{Claim, Failure, Loss, proto};
+use crate::internal::proto;
+use crate::{Claim, Failure, Loss};
 use futures_util::future::{BoxFuture, FutureExt as _, Shared};
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard};

@@ -4,8 +4,9 @@ use super::buffer::Buffer;
 use super::execution::Execution;
 use super::problem::{IN_FLIGHT, LOST, MISCONFIGURED, MISMATCH, Problem, UNAVAILABLE, UNCERTAIN};
 use super::{Claimed, IdempotencyLayer, form, identity, redirect, stored, uploads};
-use crate::proto::claim_request::Request as Content;
-use crate::proto::{LeaseOverPolicy, Replay, claim_response::Outcome};
+use crate::internal::proto::claim_request::Request as Content;
+use crate::internal::proto::{LeaseOverPolicy, claim_response::Outcome};
+use crate::proto::Replay;
 use crate::{Attempt, Claim, Client, FailureKind, time};
 use axum::body::{Body, Bytes};
 use http::header::CONTENT_TYPE;
@@ -228,6 +229,7 @@ async fn join(
             layer
                 .client
                 .with_load_shedding(false)
+                .rpc()
                 .claim(again)
                 .await?
                 .outcome,

@@ -5,7 +5,8 @@ use super::claimed::State;
 use super::problem::{LOST, NOT_STORED, Problem, RESPONSE_GONE, UPSTREAM_FAILED};
 use super::{Claimed, IdempotencyLayer, identity, redirect, stored};
 use crate::internal::headers::remove_if;
-use crate::{Attempt, Claim, Client, Effect, Failure, FailureKind, Loss, Policy, proto};
+use crate::internal::proto;
+use crate::{Attempt, Claim, Client, Effect, Failure, FailureKind, Loss, Policy};
 use axum::body::{Body, Bytes};
 use futures_util::FutureExt as _;
 use futures_util::stream::{self, StreamExt as _};
@@ -33,7 +34,7 @@ pub(super) struct Execution {
 enum Completion {
     Stored,
     /// Another attempt completed the key first.
-    Superseded(proto::Replay),
+    Superseded(crate::proto::Replay),
     Lost(Loss),
     /// The client keeps trying in the background.
     Pending(Failure),

@@ -14,7 +14,7 @@ use crate::support::stream::{Expect as _, Stream, keep, lock_ref};
 use crate::support::{BOUND, eventually};
 use claimlock::config::Settings;
 use claimlock::domain::tls::ClientCertificates;
-use claimlock::rpc::proto::AcquireLockRequest;
+use claimlock_client::internal::proto::AcquireLockRequest;
 use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
