@@ -93,7 +93,7 @@ func (c *Client) call(ctx context.Context, method string, request, response prot
 			return sent, err
 		}
 		// Any other call may have a queue position or a grant from an earlier one.
-		if newWork && isOverload(failure) && strings.HasSuffix(failure.Message, "; the request was not executed") {
+		if newWork && isOverload(failure) && failure.notExecuted {
 			failure.noEffect = true
 		}
 		outage := isServerFailure(last) && isServerFailure(failure)

@@ -112,8 +112,9 @@ type RPCError struct {
 	// RetryAfter is the server's suggested delay, or zero.
 	RetryAfter time.Duration
 
-	noEffect   bool // No attempt can have changed anything.
-	isResponse bool // A server or proxy sent it.
+	noEffect    bool // No attempt can have changed anything.
+	isResponse  bool // A server or proxy sent it.
+	notExecuted bool // The server reported that this attempt had no effect.
 }
 
 const (
@@ -155,6 +156,8 @@ func rpcError(err error) *RPCError {
 		switch detail := detail.(type) {
 		case *errdetails.ErrorInfo:
 			e.Reason = detail.Reason
+			// Servers up to 0.3.0 report it only in the message.
+			e.notExecuted = detail.Metadata["not_executed"] == "true" || strings.HasSuffix(e.Message, "; the request was not executed")
 		case *errdetails.RetryInfo:
 			e.RetryAfter = detail.RetryDelay.AsDuration()
 		}

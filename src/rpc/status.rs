@@ -13,6 +13,8 @@ use tonic_types::{ErrorDetails, StatusExt};
 use uuid::Uuid;
 
 const DOMAIN: &str = "claimlock";
+/// A key in the metadata of `ErrorInfo`.
+const NOT_EXECUTED: &str = "not_executed";
 pub(super) const DRAINING: &str = "DRAINING";
 const PUSHBACK: &str = "grpc-retry-pushback-ms";
 
@@ -24,7 +26,7 @@ pub(super) fn from_failure(failure: Failure) -> Status {
             tier,
             retry_after,
             cause,
-        } => store_unavailable(tier, retry_after, &cause, ""),
+        } => store_unavailable(tier, retry_after, &cause),
         Failure::DeadlineExceeded => deadline_exceeded(),
         Failure::Draining => draining(),
         Failure::Cancelled => status(Code::Cancelled, "request cancelled", "CANCELLED", None),
@@ -110,19 +112,20 @@ pub(super) const fn flood_throttle() -> LogThrottle {
     LogThrottle::new(20, Duration::from_secs(10))
 }
 
-/// Clients match this suffix and send no rollback. A Pipeline's errors have no other place for it.
-pub(super) fn not_executed(failure: Failure) -> Status {
-    match failure {
-        Failure::StoreUnavailable {
-            tier,
-            retry_after,
-            cause,
-        } => store_unavailable(tier, retry_after, &cause, "; the request was not executed"),
-        other => from_failure(other),
+/// Marks an error as having had no effect, so that clients send no rollback. Clients up to 0.3.0
+/// match the message's suffix.
+pub(super) fn not_executed(status: &Status) -> Status {
+    let mut details = status.get_error_details();
+    if let Some(mut info) = details.error_info().cloned() {
+        info.metadata
+            .insert(NOT_EXECUTED.to_owned(), "true".to_owned());
+        details.set_error_info(info.reason, info.domain, info.metadata);
     }
+    let message = format!("{}; the request was not executed", status.message());
+    with_pushback(status.code(), &message, details)
 }
 
-fn store_unavailable(tier: Tier, retry_after: Duration, cause: &Cause, suffix: &str) -> Status {
+fn store_unavailable(tier: Tier, retry_after: Duration, cause: &Cause) -> Status {
     static LOG_LIMIT: LogThrottle = flood_throttle();
     const TIMEOUT: &str = " or timed out";
     let (message, detail, reason) = match (cause.kind(), tier) {
@@ -163,7 +166,7 @@ fn store_unavailable(tier: Tier, retry_after: Duration, cause: &Cause, suffix: &
         );
     }
     trace::note_logged();
-    let text = format!("{message}{detail}; retry with the same token{suffix}");
+    let text = format!("{message}{detail}; retry with the same token");
     status(Code::Unavailable, &text, reason, Some(retry_after))
 }
 
@@ -265,13 +268,13 @@ pub(super) fn overloaded() -> Status {
 
 /// An operator's action was refused because its audit line could not be written.
 pub(super) fn audit_log_unavailable() -> Status {
-    status(
+    not_executed(&status(
         Code::Unavailable,
         "cannot write the audit log: check the reader or disk behind the server's stderr, or use \
-         another instance; the request was not executed",
+         another instance",
         "AUDIT_LOG_UNAVAILABLE",
         Some(Duration::from_secs(1)),
-    )
+    ))
 }
 
 /// The token's signing key is unknown and the issuer's keys could not be refreshed.
@@ -331,6 +334,9 @@ pub(super) fn call_error(status: &Status) -> CallError {
             .map(|info| info.reason.clone())
             .unwrap_or_default(),
         retry_after: retry_after.and_then(|after| after.try_into().ok()),
+        not_executed: details
+            .error_info()
+            .and_then(|info| info.metadata.get(NOT_EXECUTED)?.parse().ok()),
     }
 }
 
@@ -410,6 +416,17 @@ mod tests {
     use crate::domain::permit::Role;
 
     const SECRET: &str = "redis://user:secret@db.internal:6379 SELECT 1";
+
+    #[test]
+    fn pipeline_error_reports_not_executed() {
+        assert_eq!(call_error(&overloaded()).not_executed, None);
+        let error = call_error(&not_executed(&overloaded()));
+        assert_eq!(
+            (error.not_executed, &*error.reason),
+            (Some(true), "OVERLOADED")
+        );
+        assert!(error.retry_after.is_some());
+    }
 
     #[test]
     fn codes_and_reasons() {

@@ -1,7 +1,8 @@
 //! RPC errors and their classification.
 
 use crate::internal::proto;
-use crate::time::from_wire;
+use crate::time::{from_wire, to_wire};
+use std::collections::HashMap;
 use std::error::Error as _;
 use std::time::Duration;
 use tonic::{Code, Status};
@@ -12,7 +13,10 @@ const TOO_LARGE: &str = "TOO_LARGE";
 const OVERLOADED: &str = "OVERLOADED";
 const SHED: &str =
     "server overloaded: the client's concurrency limit was reached; the request was not sent";
-const NOT_EXECUTED: &str = "; the request was not executed";
+/// A key in the metadata of `ErrorInfo`.
+const NOT_EXECUTED: &str = "not_executed";
+/// Servers up to 0.3.0 report it only in the message.
+const NOT_EXECUTED_SUFFIX: &str = "; the request was not executed";
 const QUOTA_EXCEEDED: &str = "QUOTA_EXCEEDED";
 /// The error reason for an unknown, expired or revoked credential.
 pub(crate) const CREDENTIAL_INVALID: &str = "CREDENTIAL_INVALID";
@@ -80,11 +84,17 @@ impl Failure {
                 | FailureKind::Unimplemented => true,
                 // Proxies also return RESOURCE_EXHAUSTED, without that guarantee.
                 FailureKind::Quota => self.reason == QUOTA_EXCEEDED,
-                _ => {
-                    self.is_overload()
-                        && (self.message == SHED || self.message.ends_with(NOT_EXECUTED))
-                }
+                _ => self.is_overload() && self.was_not_executed(),
             }
+    }
+
+    fn was_not_executed(&self) -> bool {
+        let info = self.status.get_details_error_info();
+        info.is_some_and(|info| {
+            info.metadata
+                .get(NOT_EXECUTED)
+                .is_some_and(|value| value == "true")
+        }) || self.message.ends_with(NOT_EXECUTED_SUFFIX)
     }
 
     pub(crate) fn is_overload(&self) -> bool {
@@ -93,17 +103,14 @@ impl Failure {
 
     /// A call over the client's concurrency limit.
     pub(crate) fn shed() -> Self {
-        Self::overloaded(SHED)
+        Self::from(proto::CallError {
+            not_executed: Some(true),
+            ..overload(SHED)
+        })
     }
 
     pub(crate) fn overloaded(message: &str) -> Self {
-        let mut details = ErrorDetails::with_error_info(OVERLOADED, DOMAIN, []);
-        details.set_retry_info(Some(Duration::from_millis(500)));
-        Self::from(Status::with_error_details(
-            Code::Unavailable,
-            message,
-            details,
-        ))
+        Self::from(overload(message))
     }
 
     /// Quota errors are only retryable if the server suggested a delay.
@@ -226,12 +233,26 @@ impl From<proto::Unavailable> for Failure {
 
 impl From<proto::CallError> for Failure {
     fn from(error: proto::CallError) -> Self {
-        let mut details = ErrorDetails::with_error_info(error.reason, DOMAIN, []);
+        let metadata = error
+            .not_executed
+            .map(|value| (NOT_EXECUTED.to_owned(), value.to_string()));
+        let mut details =
+            ErrorDetails::with_error_info(error.reason, DOMAIN, HashMap::from_iter(metadata));
         if error.retry_after.is_some() {
             details.set_retry_info(Some(from_wire(error.retry_after)));
         }
         let code = Code::from_i32(error.code);
         Self::from(Status::with_error_details(code, error.message, details))
+    }
+}
+
+fn overload(message: &str) -> proto::CallError {
+    proto::CallError {
+        code: Code::Unavailable.into(),
+        message: message.to_owned(),
+        reason: OVERLOADED.to_owned(),
+        retry_after: Some(to_wire(Duration::from_millis(500))),
+        ..Default::default()
     }
 }
 

@@ -110,7 +110,7 @@ impl CallContext {
         pacing::rejection(self.deadline).await;
         match failure.is_in_doubt() || waits(wait) {
             true => status::from_failure(failure),
-            false => status::not_executed(failure),
+            false => status::not_executed(&status::from_failure(failure)),
         }
     }
 

@@ -12,6 +12,7 @@ use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use std::cell::Cell;
 use std::time::{Duration, Instant};
+use tonic_types::StatusExt as _;
 
 const CONNECTIONS: usize = 6;
 const CALLERS: usize = 5400;
@@ -53,7 +54,17 @@ async fn realtime_sheds_only_new_requests_without_wait() {
                 Err(status) if wait.is_none() => {
                     assert_unavailable(&status, "OVERLOADED");
                     shed.set(shed.get() + 1);
-                    if status.message().ends_with("; the request was not executed") {
+                    let info = status.get_details_error_info().unwrap();
+                    let not_executed = info
+                        .metadata
+                        .get("not_executed")
+                        .is_some_and(|value| value == "true");
+                    // Released clients read the message.
+                    assert_eq!(
+                        status.message().ends_with("; the request was not executed"),
+                        not_executed
+                    );
+                    if not_executed {
                         unused.set(Some(name));
                     }
                 }

@@ -38,7 +38,10 @@ pub fn error_details(status: &Status) -> ErrorDetails {
         .error_info()
         .unwrap_or_else(|| panic!("no ErrorInfo: {status:?}"));
     assert_eq!(info.domain, "claimlock", "{status:?}");
-    assert!(info.metadata.is_empty(), "{status:?}");
+    assert!(
+        info.metadata.keys().all(|key| key == "not_executed"),
+        "{status:?}"
+    );
     let violations: Vec<_> = details
         .bad_request()
         .into_iter()

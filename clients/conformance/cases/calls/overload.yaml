@@ -75,8 +75,9 @@
   callTimeout: 2
   standIn:
     Claim: &attempts
-      - &retry {status: {code: UNAVAILABLE, reason: OVERLOADED, message: &skipped "busy; the request was not executed"}}
-      - &final {status: {code: UNAVAILABLE, reason: OVERLOADED, message: *skipped, retryAfterMs: 60000}}
+      # Servers up to 0.3.0 have only the message.
+      - &retry {status: {code: UNAVAILABLE, reason: OVERLOADED, message: "busy; the request was not executed"}}
+      - &final {status: {code: UNAVAILABLE, reason: OVERLOADED, metadata: {not_executed: "true"}, retryAfterMs: 60000}}
       - status: {code: UNAVAILABLE, reason: OVERLOADED}
       - *final
       - *retry

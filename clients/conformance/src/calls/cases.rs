@@ -101,6 +101,8 @@ pub struct StubStatus {
     pub message: String,
     pub reason: Option<String>,
     pub retry_after_ms: Option<u64>,
+    #[serde(default)]
+    pub metadata: std::collections::HashMap<String, String>,
 }
 
 /// One action, and its parameters.

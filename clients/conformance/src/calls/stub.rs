@@ -3,8 +3,8 @@
 use super::cases::{StubResponse, StubScript, StubStatus};
 use super::values::parse_hex;
 use crate::failed::{Context as _, Failed, Result};
+use claimlock_client::internal::proto::CallError;
 use claimlock_client::json;
-use claimlock_client::proto::CallError;
 use prost::Message as _;
 use prost::bytes::{Buf, BufMut, Bytes};
 use prost::encoding::{bytes, int64};
@@ -143,7 +143,7 @@ fn status(spec: &StubStatus) -> Result<Status> {
     };
     let mut details = ErrorDetails::new();
     if let Some(reason) = &spec.reason {
-        details.set_error_info(reason, "claimlock", []);
+        details.set_error_info(reason, "claimlock", spec.metadata.clone());
     }
     if let Some(after) = spec.retry_after_ms {
         details.set_retry_info(Some(Duration::from_millis(after)));
@@ -291,6 +291,9 @@ fn call_error(status: &Status) -> Bytes {
         message: status.message().to_owned(),
         reason: reason.unwrap_or_default(),
         retry_after: after.map(claimlock_client::wire),
+        not_executed: details
+            .error_info()
+            .and_then(|info| info.metadata.get("not_executed")?.parse().ok()),
     };
     error.encode_to_vec().into()
 }

@@ -3558,7 +3558,10 @@ type CallError struct {
 	// The reason that google.rpc.ErrorInfo would carry, such as "STORE_UNAVAILABLE".
 	Reason string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
 	// The suggested retry delay. Unset if the error is not retryable.
-	RetryAfter    *durationpb.Duration `protobuf:"bytes,4,opt,name=retry_after,json=retryAfter,proto3,oneof" json:"retry_after,omitempty"`
+	RetryAfter *durationpb.Duration `protobuf:"bytes,4,opt,name=retry_after,json=retryAfter,proto3,oneof" json:"retry_after,omitempty"`
+	// True if this attempt is known to have had no effect, although its code leaves that open. A unary
+	// error has "not_executed": "true" in the metadata of its google.rpc.ErrorInfo instead.
+	NotExecuted   *bool `protobuf:"varint,5,opt,name=not_executed,json=notExecuted,proto3,oneof" json:"not_executed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3619,6 +3622,13 @@ func (x *CallError) GetRetryAfter() *durationpb.Duration {
 		return x.RetryAfter
 	}
 	return nil
+}
+
+func (x *CallError) GetNotExecuted() bool {
+	if x != nil && x.NotExecuted != nil {
+		return *x.NotExecuted
+	}
+	return false
 }
 
 type WatchLockRequest struct {
@@ -3995,14 +4005,16 @@ const file_claimlock_v1_coordination_proto_rawDesc = "" +
 	"\n" +
 	"renew_lock\x18\b \x01(\v2\x1f.claimlock.v1.RenewLockResponseH\x00R\trenewLock\x12F\n" +
 	"\frelease_lock\x18\t \x01(\v2!.claimlock.v1.ReleaseLockResponseH\x00R\vreleaseLockB\b\n" +
-	"\x06result\"\xa2\x01\n" +
+	"\x06result\"\xdb\x01\n" +
 	"\tCallError\x12\x12\n" +
 	"\x04code\x18\x01 \x01(\x05R\x04code\x12\x18\n" +
 	"\amessage\x18\x02 \x01(\tR\amessage\x12\x16\n" +
 	"\x06reason\x18\x03 \x01(\tR\x06reason\x12?\n" +
 	"\vretry_after\x18\x04 \x01(\v2\x19.google.protobuf.DurationH\x00R\n" +
-	"retryAfter\x88\x01\x01B\x0e\n" +
-	"\f_retry_after\"\xa5\x01\n" +
+	"retryAfter\x88\x01\x01\x12&\n" +
+	"\fnot_executed\x18\x05 \x01(\bH\x01R\vnotExecuted\x88\x01\x01B\x0e\n" +
+	"\f_retry_afterB\x0f\n" +
+	"\r_not_executed\"\xa5\x01\n" +
 	"\x10WatchLockRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x1a\n" +
 	"\bresource\x18\x02 \x01(\tR\bresource\x12.\n" +

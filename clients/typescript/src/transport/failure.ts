@@ -43,6 +43,7 @@ export function toClaimlockError(error: unknown, endpoint: string): ClaimlockErr
   const fields = detail(status, BadRequestSchema)?.fieldViolations ?? [];
   return statusError(status.code, status.rawMessage, {
     reason: info?.reason ?? "",
+    notExecuted: info?.metadata.not_executed === "true",
     retryAfter: retry?.retryDelay === undefined ? undefined : fromWire(retry.retryDelay),
     fields: fields.map(({ field, description }) => ({ field, description })),
     cause: status,
@@ -50,9 +51,10 @@ export function toClaimlockError(error: unknown, endpoint: string): ClaimlockErr
 }
 
 /** Converts a per-request error received on a stream. */
-export function fromCallError({ code, message, reason, retryAfter }: CallError): ClaimlockError {
+export function fromCallError({ code, message, reason, retryAfter, notExecuted }: CallError): ClaimlockError {
   return statusError(code, message, {
     reason,
+    notExecuted: notExecuted === true,
     retryAfter: retryAfter === undefined ? undefined : fromWire(retryAfter),
   });
 }
@@ -115,6 +117,7 @@ function statusError(
   message: string,
   details: {
     reason: string;
+    notExecuted?: boolean;
     retryAfter: number | undefined;
     fields?: { field: string; description: string }[];
     cause?: unknown;
@@ -126,10 +129,11 @@ function statusError(
   const parts = [message, ...named, ...(HINTS[kind] === undefined ? [] : [HINTS[kind]])];
   // Proxies also return RESOURCE_EXHAUSTED. Only the server's own reason guarantees no effect.
   const isUnsure = kind === "QUOTA" && details.reason !== "QUOTA_EXCEEDED";
-  const wasNotExecuted = details.reason === OVERLOADED && message.endsWith("; the request was not executed");
+  // Servers up to 0.3.0 report it only in the message.
+  const notExecuted = details.notExecuted || message.endsWith("; the request was not executed");
   return new ClaimlockError(kind, parts.filter((part) => part !== "").join(": "), {
     ...details,
-    nothingHappened: wasNotExecuted || (NOTHING_HAPPENED.has(kind) && !isUnsure),
+    nothingHappened: (notExecuted && details.reason === OVERLOADED) || (NOTHING_HAPPENED.has(kind) && !isUnsure),
   });
 }
 

@@ -60,6 +60,7 @@ class Details:
     """Empty if the status has no Claimlock ``ErrorInfo``, for example because a proxy sent it."""
     retry_after: float | None = None
     violations: tuple[FieldViolation, ...] = field(default=())
+    not_executed: bool = False
 
 
 def details_of(trailers: Iterable[tuple[str, str | bytes]]) -> Details:
@@ -74,18 +75,19 @@ def details_of(trailers: Iterable[tuple[str, str | bytes]]) -> Details:
 
 
 def _details(status: status_pb2.Status) -> Details:
-    reason, retry_after, violations = "", None, []
+    reason, retry_after, violations, not_executed = "", None, [], False
     for detail in status.details:
         info = error_details_pb2.ErrorInfo()
         retry = error_details_pb2.RetryInfo()
         bad = error_details_pb2.BadRequest()
         if detail.Unpack(info) and info.domain == DOMAIN:
             reason = info.reason
+            not_executed = info.metadata.get("not_executed") == "true"
         elif detail.Unpack(retry):
             retry_after = from_wire(retry.retry_delay)
         elif detail.Unpack(bad):
             violations += [FieldViolation(each.field, each.description) for each in bad.field_violations]
-    return Details(reason, retry_after, tuple(violations))
+    return Details(reason, retry_after, tuple(violations), not_executed)
 
 
 def failure(code: str, text: str, details: Details, endpoint: str) -> CallFailed:
@@ -98,7 +100,9 @@ def failure(code: str, text: str, details: Details, endpoint: str) -> CallFailed
         text = f"{endpoint}: {text}"
     # RESOURCE_EXHAUSTED proves that the call had no effect only if it came from the server.
     nothing_happened = kind in _NOTHING_HAPPENED and not (lacks_reason and kind is ErrorKind.QUOTA)
-    nothing_happened |= details.reason == OVERLOADED and text.endswith("; the request was not executed")
+    # Servers up to 0.3.0 report it only in the message.
+    not_executed = details.not_executed or text.endswith("; the request was not executed")
+    nothing_happened |= details.reason == OVERLOADED and not_executed
     error = _CLASSES[kind](
         f"{text}{_advice(kind, details, text)}",
         kind=kind,
@@ -212,7 +216,7 @@ def of_call_error(error: pb.CallError, endpoint: str) -> CallFailed:
     """Converts a per-request error from a stream."""
     code = code_pb2.Code.Name(error.code) if error.code in code_pb2.Code.values() else "UNKNOWN"
     retry_after = from_wire(error.retry_after) if error.HasField("retry_after") else None
-    return failure(code, error.message, Details(error.reason, retry_after), endpoint)
+    return failure(code, error.message, Details(error.reason, retry_after, not_executed=error.not_executed), endpoint)
 
 
 def _advice(kind: ErrorKind, details: Details, text: str) -> str:

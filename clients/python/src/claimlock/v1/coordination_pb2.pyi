@@ -526,16 +526,18 @@ class PipelineResponse(_message.Message):
     def __init__(self, request_id: _Optional[int] = ..., error: _Optional[_Union[CallError, _Mapping]] = ..., claim: _Optional[_Union[ClaimResponse, _Mapping]] = ..., renew_claim: _Optional[_Union[RenewClaimResponse, _Mapping]] = ..., complete: _Optional[_Union[CompleteResponse, _Mapping]] = ..., abandon: _Optional[_Union[AbandonResponse, _Mapping]] = ..., acquire_lock: _Optional[_Union[AcquireLockResponse, _Mapping]] = ..., renew_lock: _Optional[_Union[RenewLockResponse, _Mapping]] = ..., release_lock: _Optional[_Union[ReleaseLockResponse, _Mapping]] = ...) -> None: ...
 
 class CallError(_message.Message):
-    __slots__ = ("code", "message", "reason", "retry_after")
+    __slots__ = ("code", "message", "reason", "retry_after", "not_executed")
     CODE_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     RETRY_AFTER_FIELD_NUMBER: _ClassVar[int]
+    NOT_EXECUTED_FIELD_NUMBER: _ClassVar[int]
     code: int
     message: str
     reason: str
     retry_after: _duration_pb2.Duration
-    def __init__(self, code: _Optional[int] = ..., message: _Optional[str] = ..., reason: _Optional[str] = ..., retry_after: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+    not_executed: bool
+    def __init__(self, code: _Optional[int] = ..., message: _Optional[str] = ..., reason: _Optional[str] = ..., retry_after: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., not_executed: _Optional[bool] = ...) -> None: ...
 
 class WatchLockRequest(_message.Message):
     __slots__ = ("tenant", "resource", "known_fencing_token", "wait")

@@ -42,17 +42,25 @@ public final class CallException extends ClaimlockException {
   private final Kind kind;
   private final String reason;
   private final Duration retryAfter;
+  // Transient, so that the default serialVersionUID stays that of earlier releases.
+  private final transient boolean notExecuted;
 
   CallException(Kind kind, String message) {
-    this(kind, message, "", null, null);
+    this(kind, message, "", null, false, null);
   }
 
   private CallException(
-      Kind kind, String message, String reason, Duration retryAfter, Throwable cause) {
+      Kind kind,
+      String message,
+      String reason,
+      Duration retryAfter,
+      boolean notExecuted,
+      Throwable cause) {
     super(message, cause);
     this.kind = kind;
     this.reason = reason;
     this.retryAfter = retryAfter;
+    this.notExecuted = notExecuted;
   }
 
   public Kind kind() {
@@ -98,12 +106,14 @@ public final class CallException extends ClaimlockException {
   }
 
   boolean wasNotExecuted() {
-    return isOverload() && getMessage().endsWith("; the request was not executed");
+    // Servers up to 0.3.0 report it only in the message.
+    return isOverload() && (notExecuted || getMessage().endsWith("; the request was not executed"));
   }
 
   static CallException overloaded(String detail) {
     String message = "server overloaded: " + detail;
-    return new CallException(Kind.UNAVAILABLE, message, "OVERLOADED", Duration.ofMillis(500), null);
+    return new CallException(
+        Kind.UNAVAILABLE, message, "OVERLOADED", Duration.ofMillis(500), false, null);
   }
 
   static CallException unknownOutcome(String method) {
@@ -114,10 +124,13 @@ public final class CallException extends ClaimlockException {
   static CallException from(Status status, Metadata trailers, boolean pastDeadline) {
     String reason = "";
     Duration retryAfter = null;
+    boolean notExecuted = false;
     try {
       for (Any detail : StatusProto.fromStatusAndTrailers(status, trailers).getDetailsList()) {
         if (detail.is(ErrorInfo.class)) {
-          reason = detail.unpack(ErrorInfo.class).getReason();
+          ErrorInfo info = detail.unpack(ErrorInfo.class);
+          reason = info.getReason();
+          notExecuted = info.getMetadataOrDefault("not_executed", "").equals("true");
         } else if (detail.is(RetryInfo.class)) {
           retryAfter = Durations.fromProto(detail.unpack(RetryInfo.class).getRetryDelay());
         }
@@ -135,7 +148,7 @@ public final class CallException extends ClaimlockException {
     } else if (kind == Kind.UNIMPLEMENTED) {
       message += "; upgrade the server, or check that the endpoint is its gRPC port";
     }
-    return new CallException(kind, message, reason, retryAfter, status.getCause());
+    return new CallException(kind, message, reason, retryAfter, notExecuted, status.getCause());
   }
 
   private static Kind kindOf(Status status, String reason, boolean pastDeadline) {
