@@ -55,17 +55,19 @@ impl Family {
             helpers,
         } = self;
         let (shebang, general) = split_shebang(general);
-        // `record` is inside each function, because capturing its constants is slow. Lua lets a
-        // general path capture at most 60 constants and helpers, and `mirror_claim` has 60.
+        // `record` is inside each function, because capturing its constants is slow.
         let fast = match fast {
             "" => "nil".to_owned(),
             fast => format!("function(...)\n{record}{fast}end"),
         };
+        // A Lua function can capture only 60 variables, so the general path declares the record's
+        // constants again.
+        let constants = Vec::from_iter(record.lines().filter_map(constants)).join(" ");
         format!(
             "{shebang}{PRELUDE}{header}local fast = {fast}
 local function prepare()
 {record}{BASE}{helpers}
-return function(KEYS, ARGV)
+return function(KEYS, ARGV) {constants}
 if not begin(KEYS, ARGV) then return {{now, 'late'}} end
 {general}
 end
@@ -73,6 +75,15 @@ end
 {BATCH}"
         )
     }
+}
+
+/// The line without its comment, if it declares constants.
+fn constants(line: &str) -> Option<&str> {
+    let is_constant = line.strip_prefix("local ")?.starts_with(char::is_uppercase);
+    line.split(" -- ")
+        .next()
+        .filter(|_| is_constant)
+        .map(str::trim_end)
 }
 
 /// Redis requires the shebang to be the first line.
