@@ -45,7 +45,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     compile_health(&out)?;
     fs::write(out.join("migrations.rs"), list_migrations()?)?;
     let commit = commit().unwrap_or_else(|| "unknown".to_owned());
-    println!("cargo::rustc-env=CLAIMLOCK_BUILD_COMMIT={commit}");
+    // `cargo run` passes this on to the server, which warns about unknown CLAIMLOCK_ variables.
+    println!("cargo::rustc-env=BUILD_COMMIT={commit}");
     Ok(())
 }
 

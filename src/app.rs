@@ -269,7 +269,7 @@ async fn serve(
     shutdown: CancellationToken,
     announce: impl FnOnce(&Listeners),
 ) -> Result<Instant, Error> {
-    let (version, commit) = (env!("CARGO_PKG_VERSION"), env!("CLAIMLOCK_BUILD_COMMIT"));
+    let (version, commit) = (env!("CARGO_PKG_VERSION"), env!("BUILD_COMMIT"));
     let metrics = Metrics::new(version, TenantLimit(settings.metrics_tenants as usize));
     let authenticator = authenticator(settings)?;
     let tls = settings.tls.clone();

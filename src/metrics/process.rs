@@ -21,7 +21,7 @@ pub(super) fn register(registry: &mut Registry, version: &'static str) {
     let build = Info::new([("version", version)]);
     registry.register("claimlock_build", "Build information; always 1", build);
     // A series of its own, because the labels of the one above are released.
-    let commit = Info::new([("commit", env!("CLAIMLOCK_BUILD_COMMIT"))]);
+    let commit = Info::new([("commit", env!("BUILD_COMMIT"))]);
     registry.register("claimlock_commit", "Source commit; always 1", commit);
     let started = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     registry.register_collector(Box::new(Process { started }));

@@ -266,7 +266,7 @@ async fn process_and_commit_are_reported() {
     assert!((1e6..value("virtual_memory_bytes")).contains(&value("resident_memory_bytes")));
     assert!((5.0..value("max_fds")).contains(&value("open_fds")));
     assert!(value("start_time_seconds") > 1.7e9 && value("threads") > 1.0);
-    let commit = env!("CLAIMLOCK_BUILD_COMMIT");
+    let commit = env!("BUILD_COMMIT");
     assert_eq!(
         scrape.value(&format!("claimlock_commit_info{{commit=\"{commit}\"}}")),
         1.0
