@@ -169,26 +169,42 @@ impl Acquisition<'_> {
             quorum.majority(),
             quorum.attempts.fetch_add(1, Ordering::Relaxed),
         );
-        let reserve = Call::new(&scripts::QUORUM_RESERVE, id, token.as_str(), |call| {
-            call.arg(self.nonce.as_bytes())
-                .number(number)
-                .arg(self.policy.name())
-                .number(self.ticket)
-                .number(u8::from(matches!(self.policy, QueuePolicy::Join(None))))
-                .arg(self.request.holder.as_str());
-        });
+        let reserve = || {
+            Call::new(&scripts::QUORUM_RESERVE, id, token.as_str(), |call| {
+                call.arg(self.nonce.as_bytes())
+                    .number(number)
+                    .arg(self.policy.name())
+                    .number(self.ticket)
+                    .number(u8::from(matches!(self.policy, QueuePolicy::Join(None))))
+                    .arg(self.request.holder.as_str());
+            })
+        };
         let began = Instant::now();
-        let mut round = quorum.round(reserve, quorum.cap(began, self.deadline));
+        let deadline = quorum.cap(began, self.deadline);
+        let mut round = quorum.round(reserve(), deadline);
         let is_decided = |votes: &[Vote]| {
             let is_retry = votes.iter().any(|vote| self.own(vote).is_some());
             (count(votes, accepts) >= majority && (!is_retry || self.held_fence(votes).is_some()))
                 || count(votes, is_blocked) >= majority
                 || count(votes, denies) >= majority
         };
-        let collected = round.collect_briefly(is_decided).await;
+        let mut collected = round.collect_briefly(is_decided).await;
         if let Some(earlier) = round.votes.iter().filter_map(|v| v.earlier_ticket).min() {
             let micros = (self.ticket - earlier).try_into().unwrap_or(0);
             let _ = self.earlier_wait.set(Duration::from_micros(micros));
+        }
+        // A concurrent request with this token may have committed between the votes, and delivered
+        // its fencing token. Only votes that are newer than that grant may lead to another.
+        let mut known_fence = 0;
+        while collected.is_ok()
+            && self.own_fence(&round.votes) > known_fence
+            && self.held_fence(&round.votes).is_none()
+        {
+            known_fence = self.own_fence(&round.votes);
+            // Do not wait a second time for a member that is silent.
+            let voters = round.votes.len();
+            round = quorum.round(reserve(), deadline);
+            collected = round.collect_briefly(|votes| votes.len() >= voters).await;
         }
         let decision = match collected {
             Ok(()) if count(&round.votes, accepts) >= majority => {
@@ -211,8 +227,7 @@ impl Acquisition<'_> {
         let (quorum, request) = (self.quorum, self.request);
         let (id, attempt) = (&request.id, Some((self.nonce.as_bytes(), number)));
         let grant = self.grant(reserved);
-        let own = reserved.iter().filter_map(|vote| self.own(vote));
-        let seen_fence = own.map(|grant| grant.fence).max().unwrap_or(0);
+        let seen_fence = self.own_fence(reserved);
         let commit = |kind| Call::commit(id, &grant, attempt, kind, began);
         let sent = Instant::now();
         let deadline = quorum.cap(began, self.deadline);
@@ -279,6 +294,12 @@ impl Acquisition<'_> {
     fn own<'a>(&self, vote: &'a Vote) -> Option<&'a Grant> {
         let token = self.request.token.as_str();
         (vote.grant.as_ref()).filter(|grant| grant.token == token && !grant.lease_left.is_zero())
+    }
+
+    /// The highest fencing token of this token's unexpired grants, or 0.
+    fn own_fence(&self, votes: &[Vote]) -> i64 {
+        let grants = votes.iter().filter_map(|vote| self.own(vote));
+        grants.map(|grant| grant.fence).max().unwrap_or(0)
     }
 
     /// The fencing token with which a majority holds the lock for this token.

@@ -293,3 +293,21 @@ async fn admission_gives_no_lower_fence() {
     s.links[0].resume("reserve a").await;
     assert_not_lower(slow.await.unwrap(), later);
 }
+
+#[tokio::test]
+async fn slow_request_keeps_its_retrys_fence() {
+    let s = Scenario::start().await;
+    for call in ["reserve a", "commit a", "renew a"] {
+        s.links[1].lose(call);
+    }
+    s.links[0].delay("reserve a");
+    let slow = s.acquire("a");
+    wait_for_reply(&s.stores.members[2], &format!("EXISTS {RECORD}"), 1).await;
+    // The link does not delay the reservation of a request that may wait.
+    let retry = acquire("r", "a").lease(MAX_LEASE).wait(MAX_LEASE);
+    let delivered = retry.send(s.b.clone()).await.unwrap().acquired();
+    s.links[0].resume("reserve a").await;
+    slow.await.unwrap().unwrap().acquired();
+    let renewed = s.renew_a().await.unwrap().renewed();
+    assert_eq!(renewed.fencing_token, delivered.fencing_token);
+}
