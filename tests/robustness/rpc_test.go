@@ -155,17 +155,25 @@ func (r *recorder) sendOnStream(ctx context.Context, conn *grpc.ClientConn, op *
 	}
 	open, _ := r.streams.Load(op.Token)
 	s, _ := open.(*stream)
+	var streamCtx context.Context
 	if s == nil || s.conn != conn || op.Retries > 0 {
 		r.closeStream(op.Token)
-		streamCtx, cancel := context.WithCancel(lifetime)
-		s = &stream{conn: conn, cancel: cancel}
+		s = &stream{conn: conn}
+		streamCtx, s.cancel = context.WithCancel(lifetime)
 		r.streams.Store(op.Token, s)
-		defer context.AfterFunc(ctx, cancel)()
+	}
+	stop := context.AfterFunc(ctx, s.cancel)
+	defer func() {
+		// A cancellation that races the response still ends the stream, and so its end_on_close lease.
+		if !stop() && err == nil && op.Ending == "" {
+			op.Ending = cancelled
+		}
+	}()
+	if streamCtx != nil {
 		if s.CoordinationService_KeepAliveClient, err = pb.NewCoordinationServiceClient(conn).KeepAlive(streamCtx); err != nil {
 			return err
 		}
 	}
-	defer context.AfterFunc(ctx, s.cancel)()
 	ref := &pb.LeaseRef{Kind: &pb.LeaseRef_Claim{Claim: &pb.ClaimRef{Key: op.Key.Name, ClaimToken: op.Token}}}
 	if op.Key.Lock {
 		ref.Kind = &pb.LeaseRef_Lock{Lock: &pb.LockRef{Resource: op.Key.Name, LockToken: op.Token}}
