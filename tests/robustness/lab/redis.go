@@ -103,9 +103,13 @@ func (n *Node) try(command string, args ...any) (any, error) {
 	return conn.Do(command, args...)
 }
 
-// Do sends a command that must succeed.
-func (n *Node) Do(command string, args ...any) any {
-	reply, err := n.try(command, args...)
+// Do sends a command that must succeed. It waits for a node that is loading its data, as during a full synchronization.
+func (n *Node) Do(command string, args ...any) (reply any) {
+	var err error
+	Await(n.t, n.dir+" to load its data", func() bool {
+		reply, err = n.try(command, args...)
+		return err == nil || !strings.HasPrefix(err.Error(), "LOADING ")
+	})
 	if err != nil {
 		n.t.Fatalf("%s %v on %s: %v", command, args, n.dir, err)
 	}
