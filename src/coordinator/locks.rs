@@ -49,21 +49,21 @@ impl Coordinator {
             "acquire_lock",
             Subject::Lock(&request.id),
         );
+        let cancel = CancellationToken::new();
+        let _cancel_on_drop = cancel.clone().drop_guard();
         let acquisition = Acquisition {
             locks: self.locks.clone(),
             request: request.clone(),
             nonce,
             time,
             earlier_wait: earlier_wait.clone(),
+            cancel,
         };
         let cleanups = &self.cleanups;
         // Separate futures keep each one small, which matters with thousands of waiters.
         let result = match waiting {
             Some(waiting) => {
-                let cancel = CancellationToken::new();
-                let _cancel_on_drop = cancel.clone().drop_guard();
-                let call =
-                    acquisition.wait_in_queue(waiting, cancel, cleanups.clone(), undo.clone());
+                let call = acquisition.wait_in_queue(waiting, cleanups.clone(), undo.clone());
                 cleanups.run_with_rollback(undo, call, is_new_grant).await
             }
             None => {
@@ -125,6 +125,8 @@ struct Acquisition {
     /// How long the token waited before a rotation or reconnect. Only for metrics: the response's
     /// `waited` must exclude it, because clients add that to the time at which they sent this request.
     earlier_wait: Arc<OnceLock<Duration>>,
+    /// Cancelled when the client disconnects.
+    cancel: CancellationToken,
 }
 
 /// Delay before a waiter retries if the store is unavailable.
@@ -145,6 +147,7 @@ impl Acquisition {
                 &self.nonce,
                 policy,
                 &self.earlier_wait,
+                &self.cancel,
                 limit,
             )
             .await
@@ -155,12 +158,10 @@ impl Acquisition {
         (Instant::now() + self.locks.timeout()).min(self.time.limit)
     }
 
-    /// `cancel` is cancelled when the client disconnects. LockStore calls are boxed, so that an idle
-    /// waiter holds no memory for them.
+    /// LockStore calls are boxed, so that an idle waiter holds no memory for them.
     async fn wait_in_queue(
         self,
         waiting: WaitHandle,
-        cancel: CancellationToken,
         cleanups: Cleanups,
         undo: Undo,
     ) -> Result<AcquireOutcome, Failure> {
@@ -171,7 +172,7 @@ impl Acquisition {
         let mut last_failure = None;
         loop {
             // The client may already have retried, and the retry now owns the queue position.
-            if cancel.is_cancelled() {
+            if self.cancel.is_cancelled() {
                 return Err(Failure::Cancelled);
             }
             let join = QueuePolicy::Join(waiting.ticket());
@@ -197,7 +198,7 @@ impl Acquisition {
             }
             tokio::select! {
                 biased;
-                () = cancel.cancelled() => return Err(Failure::Cancelled),
+                () = self.cancel.cancelled() => return Err(Failure::Cancelled),
                 // The position is kept until it expires, so that the token can resume it.
                 () = self.time.drain.cancelled() => return Err(Failure::Draining),
                 woken = waiting.woken() => if woken == WakeReason::Superseded {

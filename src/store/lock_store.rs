@@ -15,6 +15,7 @@ use crate::domain::page::Page;
 use crate::domain::token::{LockToken, Nonce};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 /// Cheap to clone.
@@ -63,9 +64,6 @@ macro_rules! forward_lease {
 
 impl LockStore {
     forward! {
-        fn attempt_lock(
-            request: &AcquireLock, nonce: &Nonce, policy: QueuePolicy, earlier_wait: &OnceLock<Duration>
-        ) -> Attempt;
         fn keep_waiting(id: &LockId, waiters: &[Waiter]) -> QueueUpdate;
         fn undo_lock(id: &LockId, token: &LockToken, nonce: &Nonce) -> ();
         fn renew_lock(renewal: &RenewLock, stream: Option<StreamRequest>) -> RenewOutcome;
@@ -81,6 +79,30 @@ impl LockStore {
         fn detach(StreamRequest) -> RenewOutcome;
         fn lease_status(u64) -> LeaseStatus;
         fn end_lease(u64) -> ();
+    }
+
+    /// Only a quorum needs `cancel`, because its attempt has several steps.
+    pub(crate) async fn attempt_lock(
+        &self,
+        request: &AcquireLock,
+        nonce: &Nonce,
+        policy: QueuePolicy,
+        earlier_wait: &OnceLock<Duration>,
+        cancel: &CancellationToken,
+        deadline: Instant,
+    ) -> Result<Attempt, Failure> {
+        match self {
+            Self::Main(store) => {
+                store
+                    .attempt_lock(request, nonce, policy, earlier_wait, deadline)
+                    .await
+            }
+            Self::Quorum(quorum) => {
+                let attempt =
+                    quorum.attempt_lock(request, nonce, policy, earlier_wait, cancel, deadline);
+                Box::pin(attempt).await
+            }
+        }
     }
 
     /// Subscribes to the wake-ups that the main store does not deliver.

@@ -17,6 +17,7 @@ use crate::store::{
 use std::sync::OnceLock;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
+use tokio_util::sync::CancellationToken;
 
 /// The range of the upper bound of the random delay after a split vote.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(2);
@@ -30,6 +31,7 @@ struct Acquisition<'a> {
     policy: QueuePolicy,
     ticket: i64,
     earlier_wait: &'a OnceLock<Duration>,
+    cancel: &'a CancellationToken,
     deadline: Instant,
 }
 
@@ -48,6 +50,7 @@ impl Quorum {
         nonce: &Nonce,
         policy: QueuePolicy,
         earlier_wait: &OnceLock<Duration>,
+        cancel: &CancellationToken,
         deadline: Instant,
     ) -> Result<Attempt, Failure> {
         self.validate(request)?;
@@ -58,6 +61,7 @@ impl Quorum {
             nonce,
             policy,
             earlier_wait,
+            cancel,
             // The same on all members, so that they wake the same waiter.
             ticket: match policy {
                 QueuePolicy::Join(Some(ticket)) => ticket,
@@ -207,6 +211,8 @@ impl Acquisition<'_> {
             collected = round.collect_briefly(|votes| votes.len() >= voters).await;
         }
         let decision = match collected {
+            // A commit could raise the fencing token that the client's retry has delivered.
+            Ok(()) if self.cancel.is_cancelled() => Err(Failure::Cancelled),
             Ok(()) if count(&round.votes, accepts) >= majority => {
                 return self.commit(&round.votes, number, began).await;
             }

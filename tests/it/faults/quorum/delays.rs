@@ -311,3 +311,28 @@ async fn slow_request_keeps_its_retrys_fence() {
     let renewed = s.renew_a().await.unwrap().renewed();
     assert_eq!(renewed.fencing_token, delivered.fencing_token);
 }
+
+cases! { slow_request_sees_grant_on_minority:
+    cancelled_keeps_fence(true),
+    awaited_raises_fence(false),
+}
+
+async fn slow_request_sees_grant_on_minority(is_cancelled: bool) {
+    let s = Scenario::start().await;
+    s.links[0].lose("commit a");
+    s.links[0].delay("reserve a");
+    s.links[1].lose("reserve a");
+    s.links[2].delay("reserve a");
+    let slow = s.acquire("a");
+    s.links[2].wait_for("reserve a").await;
+    if is_cancelled {
+        slow.abort();
+    }
+    let retry = acquire("r", "a").lease(MAX_LEASE).wait(MAX_LEASE);
+    let delivered = retry.send(s.a.clone()).await.unwrap().acquired();
+    s.links[0].resume("reserve a").await;
+    s.links[2].resume("reserve a").await;
+    assert_eq!(slow.await.is_err(), is_cancelled);
+    let raised_by = s.renew_a().await.unwrap().renewed().fencing_token - delivered.fencing_token;
+    assert_eq!(raised_by.signum(), i64::from(!is_cancelled));
+}
