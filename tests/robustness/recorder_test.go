@@ -152,7 +152,9 @@ func (r *recorder) await(counter *atomic.Int64, n int64, what string) {
 func (r *recorder) check(locks bool) []string {
 	operations := slices.DeleteFunc(slices.Clone(r.operations), func(op history.Operation) bool { return op.Key.Lock != locks })
 	onLedger, onQuorum := r.Ledger && !locks, r.QuorumSize > 0 && locks
-	rules := history.Rules{SpuriousHeld: onLedger || onQuorum, InexactForce: onQuorum, FencingOnly: r.FakeClocks && !onLedger}
+	rules := history.Rules{
+		SpuriousHeld: onLedger || onQuorum, InexactForce: onQuorum, RaisedFence: onQuorum, FencingOnly: r.FakeClocks && !onLedger,
+	}
 	violations, err := history.Check(operations, rules, r.Dir)
 	lab.Must(r.t, err)
 	return violations

@@ -11,8 +11,13 @@ func (m model) stepLock(s state, op Operation) []state {
 	switch {
 	case op.Outcome == Held:
 		return s.onlyIf(m.explainsHeld(s, op))
-	case op.Outcome == Lost, op.Outcome == Refused:
+	case op.Outcome == Lost:
 		return s.onlyIf(!s.heldBy(op.Token))
+	case op.Outcome == Refused: // A forced release names the grant by its fence, which may have risen.
+		keepsFence := slices.ContainsFunc(m.operations, func(o Operation) bool {
+			return o.Action == Renew && o.Outcome == OK && o.Fence == op.Fence && o.Call > op.Return
+		})
+		return s.onlyIf(!s.heldBy(op.Token) || (m.mayRaiseFence(op.Token) && !keepsFence))
 	case op.Outcome != OK:
 		return nil
 	case op.Action == Acquire && admits(s.holders, op):

@@ -15,6 +15,9 @@ type Rules struct {
 	SpuriousHeld bool
 	// InexactForce permits a forced release to count a holder that has just left: a quorum reads before it releases.
 	InexactForce bool
+	// RaisedFence permits a grant's fence to rise if its Acquire was retried. On a quorum, an earlier attempt may still be
+	// running, and one that finds the grant on a minority cannot rule out a later grant.
+	RaisedFence bool
 	// FencingOnly checks only that fences increase, because a clock step changes the length of leases.
 	FencingOnly bool
 }
@@ -81,11 +84,19 @@ func (m model) grant(s state, op Operation) []state {
 }
 
 func (m model) renew(s state, op Operation) []state {
-	i := slices.IndexFunc(s.holders, func(g grant) bool { return g.token == op.Token && g.fence == op.Fence })
+	i := slices.IndexFunc(s.holders, func(g grant) bool { return g.token == op.Token })
 	if i < 0 {
 		return nil
 	}
-	return []state{s.withExpiry(i, max(s.holders[i].expiry, m.expiry(op)))}
+	s = s.withExpiry(i, max(s.holders[i].expiry, m.expiry(op)))
+	if op.Fence > s.fence && m.mayRaiseFence(op.Token) {
+		s.holders[i].fence, s.fence = op.Fence, op.Fence
+	}
+	return s.onlyIf(op.Fence == s.holders[i].fence)
+}
+
+func (m model) mayRaiseFence(token string) bool {
+	return m.RaisedFence && slices.ContainsFunc(m.operations, func(o Operation) bool { return o.Token == token && undelivered(o) })
 }
 
 // expiry returns the earliest end of the lease that op reports.

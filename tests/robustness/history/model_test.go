@@ -24,6 +24,7 @@ func TestModel(t *testing.T) {
 	shared := func(op Operation) Operation { op.Shared = true; return op }
 	slow := func(op Operation) Operation { op.Return = time.Minute; return op }
 	retried := func(op Operation) Operation { op.Retries = 1; return op }
+	raised, raising := Operation{Action: Renew, Token: "a", Outcome: OK, Fence: 2}, Rules{RaisedFence: true}
 	third, shortB, done := grant("c", 3, time.Hour), grant("b", 2, time.Second), byA(Complete, OK)
 	for _, c := range []struct {
 		name       string
@@ -52,6 +53,15 @@ func TestModel(t *testing.T) {
 		{"stale cache", claim, legal, Rules{SpuriousHeld: true}, ops{a, byA(Complete, OK), refusal(Held, "a")}},
 		{"clock step shortens a lease", lock, legal, Rules{FencingOnly: true}, ops{a, b}},
 		{"clock step lowers a fence", lock, illegal, Rules{FencingOnly: true}, ops{b, a}},
+
+		{"retry raises a fence", lock, legal, raising, ops{retried(shortA), raised, byA(Force, Refused), third}},
+		{"fence raised on one Redis", lock, illegal, Rules{}, ops{retried(a), raised}},
+		{"fence raised without a retry", lock, illegal, raising, ops{a, raised}},
+		{"force refused without a raise", lock, illegal, raising, ops{retried(a), byA(Force, Refused), byA(Renew, OK)}},
+		{"grant during a retried lease", lock, illegal, raising, ops{retried(a), b}},
+		{"former holder raises", lock, illegal, raising, ops{retried(shortA), b, {Action: Renew, Token: "a", Outcome: OK, Fence: 3}}},
+		{"raised fence falls", lock, illegal, raising, ops{retried(a), raised, byA(Renew, OK)}},
+		{"raised fence repeated", lock, illegal, raising, ops{retried(shortA), raised, b}},
 
 		{"delivered lock undone", lock, illegal, Rules{}, ops{retried(a), b}},
 		{"delivered claim undone", claim, illegal, Rules{}, ops{retried(a), retriedC, byA(Complete, Lost)}},
