@@ -282,6 +282,8 @@ async fn guide_upgrades_and_rolls_back() {
                 command.args(["-euc", script]);
                 command.env("OLD", &old).env("NEW", FILE);
                 command.env("CLAIMLOCK_REDIS_URL", stores.redis.url());
+                // The guide says to use the server's settings.
+                command.env("CLAIMLOCK_STORE_TIMEOUT", "10s");
                 if let Some(url) = &stores.ledger_url {
                     command.envs([("CLAIMLOCK_LEDGER_URL", url), ("OWNER_URL", url)]);
                 }
