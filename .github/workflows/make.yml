@@ -16,6 +16,19 @@ jobs:
       - uses: actions/checkout@v6
         with: {fetch-depth: 0, persist-credentials: false}
       - uses: mamba-org/setup-micromamba@v2
+      # A release builds from source only. scripts/dependency-cache.sh keeps the Rust builds in ~/.cache.
+      - if: github.ref_type != 'tag'
+        uses: actions/cache@v5
+        with:
+          path: |
+            /usr/local/cargo/registry
+            /root/.m2/repository
+            ~/.cache
+            ~/.npm
+            ~/go/pkg/mod
+            ${{ inputs.arguments == 'test-full' && 'target/released/*/claimlock' || '' }}
+          key: ${{ inputs.arguments }}/${{ hashFiles('.github/workflows/make.yml', 'Cargo.*', 'clients/*/package-lock.json', 'clients/*/pyproject.toml', 'clients/*/go.sum', 'clients/*/pom.xml') }}
+          restore-keys: ${{ inputs.arguments }}/
       # Git refuses a checkout that belongs to another user.
       - run: chown -R root . && make ${{ inputs.arguments }}
       - if: github.ref_type == 'tag'

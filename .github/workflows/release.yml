@@ -6,8 +6,10 @@ jobs:
   dist:
     uses: ./.github/workflows/make.yml
     with: {arguments: "test test-install IMAGE=ghcr.io/${{ github.repository }}"}
+  images:
+    uses: ./.github/workflows/images.yml
   publish:
-    needs: dist
+    needs: [dist, images]
     runs-on: ubuntu-24.04
     environment: release
     permissions: {contents: write, packages: write}

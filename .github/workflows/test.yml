@@ -1,6 +1,10 @@
-on: pull_request
+on:
+  pull_request:
+  push: {branches: [main]}
 permissions: {contents: read}
 jobs:
   test:
     uses: ./.github/workflows/make.yml
     with: {arguments: test}
+  images:
+    uses: ./.github/workflows/images.yml
