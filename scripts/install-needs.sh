@@ -1,14 +1,18 @@
 #!/usr/bin/env bash
 # Installs what is missing of the named needs, and nothing where all is there.
 #
-#   scripts/install-needs.sh NEED...
+#   scripts/install-needs.sh NEED... [--optional NEED...]
 #
 # NEED: make, build, server, redis-server, postgresql, pgbouncer, faketime, promtool, etcd, node, python, c++, ps, openssl, cargo-deny,
 #   cargo-fuzz, cargo-nextest, rustfmt, clippy, shellcheck, luacheck, sqlfluff, redis-7, redis-8, valkey, go, java, nginx,
 #   haproxy, traefik, kubernetes, docker-compose, buildah, systemd-analyze, php, curl, chromium, wrk, cargo-semver-checks, actionlint,
-#   helm, dpkg-dev, fakeroot, gh, gpg, twine
-# Debian packages come by apt-get, with sudo where the caller is not root. Elsewhere it says what is
-# missing, for you to install.
+#   helm, dpkg-dev, fakeroot, gh, gpg, twine, spin
+# It installs Debian packages as root or with sudo. Otherwise it prints one command that installs all of them.
+# An optional need that cannot be installed is printed on stdout. With CI=true, that is also an error.
+#
+# A need has one or both of these functions:
+#   need_NAME    lists its missing system packages, and installs nothing
+#   setup_NAME   runs once they are installed, without root
 set -euo pipefail
 
 CARGO_DENY_VERSION=0.20.2
@@ -16,11 +20,14 @@ CARGO_FUZZ_VERSION=0.13.2
 CARGO_NEXTEST_VERSION=0.9.132
 CARGO_SEMVER_CHECKS_VERSION=0.49.0
 GO_MINOR_VERSION=26
+LOCK_TIMEOUT=600
 SQLFLUFF_VERSION=4.5.0
 TOOLS_DIR=${TOOLS_DIR:-$HOME/.local/share/claimlock-tools}
 
 # Debian packages to install, gathered so that one apt-get does it.
 packages=()
+# Programs to extract from packages, as PACKAGE:PATH.
+programs=()
 
 have() { command -v "$1" >/dev/null 2>&1; }
 
@@ -32,23 +39,97 @@ fail() {
 }
 
 as_root() {
-    if [[ $EUID -eq 0 ]]; then
-        "$@"
-    elif have sudo; then
-        sudo "$@"
+    if [[ $EUID -eq 0 ]]; then "$@"; else sudo "$@"; fi
+}
+
+# Remembers the result, so that a user whom sudo refuses is prompted only once.
+can_install() {
+    : "${has_permission:=$(have apt-get && as_root true 2>/dev/null && echo true || echo false)}"
+    "$has_permission"
+}
+
+# apt-get waits only for dpkg's lock. It fails at once on its own locks, with the same exit code as for any error.
+apt_get() {
+    local errors deadline=$((SECONDS + LOCK_TIMEOUT))
+    until errors=$(as_root env LC_ALL=C DEBIAN_FRONTEND=noninteractive \
+        apt-get "$@" -q -o "DPkg::Lock::Timeout=$LOCK_TIMEOUT" 2>&1 >&4); do
+        [[ $errors == *'Could not get lock'* && $SECONDS -lt $deadline ]] || fail "apt-get $* failed: $errors"
+        say "waiting for another package manager to finish"
+        sleep 3
+    done 4>&2
+    [[ -z $errors ]] || say "$errors"
+}
+
+# One broken source must not block the packages of the others.
+update_lists() { (apt_get update) || say "warning: continuing with the package lists that are available"; }
+
+is_listed() { [[ -n $(apt-cache show "$1" 2>/dev/null) ]]; }
+
+# Whether apt has a package that is new in Debian 13. A fresh system has no package lists yet.
+in_apt() {
+    is_listed "$1" || grep -qsE '^(1[3-9]|[2-9][0-9])\.' /etc/debian_version || { can_install && update_lists && is_listed "$1"; }
+}
+
+missing_count() { echo $((${#packages[@]} + ${#programs[@]})); }
+
+homebrew_name() {
+    case $1 in
+        gcc | g++ | libc6-dev | make | procps | ca-certificates) ;; # part of macOS or its command-line tools
+        redis-server | valkey-tools | etcd-server | php-cli | dpkg-dev) echo "${1%-*}" ;;
+        faketime) echo libfaketime ;;
+        nodejs | npm) echo node ;;
+        python3*) echo python ;;
+        golang-go) echo go ;;
+        default-jdk-headless) echo openjdk ;;
+        lua-check) echo luacheck ;;
+        *) echo "$1" ;;
+    esac
+}
+
+install_instructions() {
+    local name names
+    # The Bash 3.2 of macOS treats an empty array as unset.
+    names=$(printf '%s\n' ${packages[*]-} ${programs[*]-} | cut -d : -f 1 | sort -u | xargs)
+    if [[ $(uname -s) == Darwin ]]; then
+        echo "tools are missing. Install them with:"
+        [[ $names != *gcc* && $names != *g++* && $names != *make* ]] || echo "  xcode-select --install"
+        names=$(for name in $names; do homebrew_name "$name"; done | sort -u | xargs)
+        [[ -z $names ]] || echo "  brew install $names"
+    elif have apt-get; then
+        echo "packages are missing, and this user cannot use sudo. Run as root:"
+        echo "  apt-get update && apt-get install -y --no-install-recommends $names"
     else
-        fail "this needs root and there is no sudo; run as root: $*"
+        echo "install this system's equivalents of these Debian packages: $names"
     fi
 }
 
-install_packages() {
-    [[ ${#packages[@]} -gt 0 ]] || return 0
-    have apt-get || fail "please install what is missing (Debian's names): ${packages[*]}"
+# A subshell, so that the trap runs when it returns or fails.
+install_packages() (
     say "installing ${packages[*]}"
-    as_root apt-get update -q
-    as_root env DEBIAN_FRONTEND=noninteractive apt-get install -y -q --no-install-recommends "${packages[@]}"
-    packages=()
-}
+    # The tests start their own clusters, so keep Debian from creating one during this installation.
+    if [[ " ${packages[*]} " == *' postgresql '* ]]; then
+        apt_get install -y --no-install-recommends postgresql-common
+        conf=/etc/postgresql-common/createcluster.conf line='create_main_cluster = false # while Claimlock installs PostgreSQL'
+        trap 'exit 1' HUP INT TERM PIPE
+        trap 'as_root sed -i "/^$line\$/d" "$conf"' EXIT
+        grep -q '^ *create_main_cluster' "$conf" || as_root sed -i "1i $line" "$conf"
+    fi
+    apt_get install -y --no-install-recommends "${packages[@]}"
+)
+
+extract_program() ( # package, path in it
+    say "installing ${2##*/}"
+    folder=$(mktemp -d)
+    trap 'rm -rf "$folder"' EXIT
+    cd "$folder"
+    apt-get download -q "$1"
+    dpkg-deb --extract "$1"_*.deb .
+    if ldd "$2" | grep 'not found' >/dev/null; then
+        libraries=$(dpkg-deb --field "$1"_*.deb Depends | tr , '\n' | grep -E '^ *(lib|zlib)' | paste -sd ,)
+        apt_get satisfy -y --no-install-recommends "$libraries"
+    fi
+    as_root install -m 755 "$2" /usr/local/bin/
+)
 
 need_make() {
     have make || packages+=(make)
@@ -69,68 +150,33 @@ need_redis-server() {
     have redis-server || packages+=(redis-server)
 }
 
-# The tests start clusters of their own; the one that Debian's package makes and starts is not wanted.
 need_postgresql() {
     compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null && return
     have postgres && have initdb && have psql && return
-    have apt-get || fail "please install PostgreSQL's server and psql"
-    install_packages
-    local conf=/etc/postgresql-common/createcluster.conf line='create_main_cluster = false' was_there=0
-    packages+=(postgresql-common)
-    install_packages
-    grep -q '^ *create_main_cluster' "$conf" && was_there=1
-    [[ $was_there -eq 1 ]] || as_root sed -i "1i $line" "$conf"
     packages+=(postgresql)
-    install_packages
-    # Whoever installs another version by hand gets what Debian gives.
-    [[ $was_there -eq 1 ]] || as_root sed -i "1{/^$line\$/d}" "$conf"
 }
 
 # The tests run one of their own; the service that Debian's package starts is not wanted.
 need_pgbouncer() {
-    have pgbouncer || [[ -x /usr/sbin/pgbouncer ]] && return
-    have apt-get || fail "please install pgbouncer"
-    install_packages
-    local policy=/usr/sbin/policy-rc.d was_there=0
-    [[ -e $policy ]] && was_there=1
-    # Debian's own way to keep services from being started when they are installed.
-    [[ $was_there -eq 1 ]] || printf '#!/bin/sh\nexit 101\n' | as_root tee "$policy" >/dev/null
-    [[ $was_there -eq 1 ]] || as_root chmod 755 "$policy"
-    packages+=(pgbouncer)
-    install_packages
-    [[ $was_there -eq 1 ]] || as_root rm "$policy"
-    if have update-rc.d; then as_root update-rc.d pgbouncer disable; fi
+    have pgbouncer || [[ -x /usr/sbin/pgbouncer ]] || take_out pgbouncer usr/sbin/pgbouncer
 }
 
 # The tests set the clock of a Redis back with it.
 need_faketime() {
-    if ! have faketime || ! compgen -G '/usr/lib/*/faketime/libfaketime.so.1' >/dev/null; then
+    if ! have faketime || { have apt-get && ! compgen -G '/usr/lib/*/faketime/libfaketime.so.1' >/dev/null; }; then
         packages+=(faketime)
     fi
 }
 
 # A program out of a package that would start a server on its installation: so the package is not installed.
 take_out() { # package, path in it
-    local folder libraries program=${2##*/}
-    have apt-get || fail "please install $program (Debian's package: $1)"
-    folder=$(mktemp -d)
-    say "installing $program"
-    (
-        cd "$folder"
-        apt-get download -q "$1" || { as_root apt-get update -q && apt-get download -q "$1"; }
-        dpkg-deb --extract "$1"_*.deb .
-        if ldd "$2" | grep 'not found' >/dev/null; then
-            libraries=$(dpkg-deb --field "$1"_*.deb Depends | tr , '\n' | grep -E '^ *(lib|zlib)' | paste -sd ,)
-            as_root env DEBIAN_FRONTEND=noninteractive apt-get satisfy -y -q --no-install-recommends "$libraries"
-        fi
-        as_root install -m 755 "$2" /usr/local/bin/
-    )
-    rm -rf "$folder"
+    programs+=("$1:$2")
 }
 
 # Checks metrics and alert rules.
 need_promtool() {
-    have promtool || take_out prometheus usr/bin/promtool
+    have promtool && return
+    if in_apt promtool; then packages+=(promtool); else take_out prometheus usr/bin/promtool; fi
 }
 
 # For the lock benchmarks and the Kubernetes API server.
@@ -146,20 +192,20 @@ need_haproxy() {
     have haproxy || take_out haproxy usr/sbin/haproxy
 }
 
-need_traefik() {
+setup_traefik() {
     have traefik && return
     from_conda traefik traefik=3 || fail "cannot install Traefik 3: install micromamba, or put traefik on PATH"
     link_tool traefik
 }
 
 # A control plane, kubectl and Helm. `make test-helm` puts their directory on PATH.
-need_kubernetes() {
+setup_kubernetes() {
     [[ -x $TOOLS_DIR/kubernetes/bin/kube-apiserver ]] && return
     from_conda kubernetes kubernetes-server=1.34 kubernetes-client=1.34 kubernetes-helm=4 ||
         fail "cannot install Kubernetes 1.34 and Helm 4: install micromamba, or link them into $TOOLS_DIR/kubernetes/bin"
 }
 
-need_docker-compose() {
+setup_docker-compose() {
     have docker-compose && return
     from_conda docker-compose docker-compose || fail "cannot install docker-compose: install micromamba, or put it on PATH"
     link_tool docker-compose
@@ -177,7 +223,9 @@ need_systemd-analyze() { have systemd-analyze || packages+=(systemd); }
 need_node() {
     have node || packages+=(nodejs)
     have npx || packages+=(npm)
-    install_packages
+}
+
+setup_node() {
     [[ $(node --print 'parseInt(process.versions.node)') -ge 20 ]] || from_conda node nodejs=22 ||
         fail "Node.js 20 or newer is required; found $(node --version)"
 }
@@ -185,25 +233,29 @@ need_node() {
 # For the Go client and tests/robustness. Since 1.21, Go downloads the toolchain that go.mod requires, unless GOTOOLCHAIN forbids it.
 have_go() { have go && go -C "$(dirname "${BASH_SOURCE[0]}")/../tests/robustness" list -m >/dev/null 2>&1; }
 
-need_go() {
-    have_go && return
-    from_conda go "go-nocgo=1.$GO_MINOR_VERSION" && return
-    have go || packages+=(golang-go ca-certificates)
-    install_packages
-    have_go || fail "Go 1.$GO_MINOR_VERSION or newer is required: install it from https://go.dev/dl/, or install micromamba"
+need_go() { have go || have micromamba || packages+=(golang-go ca-certificates); }
+
+setup_go() {
+    have_go || from_conda go "go-nocgo=1.$GO_MINOR_VERSION" ||
+        fail "Go 1.$GO_MINOR_VERSION or newer is required: install it from https://go.dev/dl/, or install micromamba"
 }
 
 need_java() {
-    have javac || packages+=(default-jdk-headless)
+    # macOS has a javac that only reports the missing JDK.
+    javac -version >/dev/null 2>&1 || packages+=(default-jdk-headless)
     have mvn || packages+=(maven)
-    install_packages
+}
+
+setup_java() {
     javac --release 17 --version >/dev/null 2>&1 || fail "JDK 17 or newer is required; found $(javac -version 2>&1)"
 }
 
 # For the Python client, in an environment of its own.
 need_python() {
     have python3 && python3 -c 'import venv, ensurepip' 2>/dev/null || packages+=(python3 python3-venv)
-    install_packages
+}
+
+setup_python() {
     python3 -c 'import sys; sys.exit(sys.version_info < (3, 10))' || fail "Python 3.10 or newer is required; found $(python3 --version)"
 }
 
@@ -238,11 +290,11 @@ need_ps() {
     have ps || packages+=(procps)
 }
 
-need_rustfmt() {
+setup_rustfmt() {
     cargo fmt --version >/dev/null 2>&1 || rustup component add rustfmt
 }
 
-need_clippy() {
+setup_clippy() {
     cargo clippy --version >/dev/null 2>&1 || rustup component add clippy
 }
 
@@ -258,8 +310,6 @@ link_tool() {
 # Installs a Cargo subcommand: prebuilt if micromamba is available, otherwise from source.
 cargo_tool() { # crate, version to build
     cargo "${1#cargo-}" --version >/dev/null 2>&1 && return
-    need_build
-    install_packages
     if from_conda "$1" "$1"; then
         link_tool "$1"
     else
@@ -271,16 +321,19 @@ cargo_tool() { # crate, version to build
 need_cargo-deny() {
     # It fetches the advisories' database with git, over TLS.
     have git || packages+=(ca-certificates git)
-    cargo_tool cargo-deny "$CARGO_DENY_VERSION"
+    need_build
 }
 
-need_cargo-nextest() { cargo_tool cargo-nextest "$CARGO_NEXTEST_VERSION"; }
+setup_cargo-deny() { cargo_tool cargo-deny "$CARGO_DENY_VERSION"; }
+
+need_cargo-nextest() { need_build; }
+setup_cargo-nextest() { cargo_tool cargo-nextest "$CARGO_NEXTEST_VERSION"; }
+
+need_cargo-semver-checks() { need_build; }
 
 # It must understand the toolchain's rustdoc format, so another version will not do. conda-forge does not have it.
-need_cargo-semver-checks() {
+setup_cargo-semver-checks() {
     [[ $(cargo semver-checks --version 2>/dev/null) == *" $CARGO_SEMVER_CHECKS_VERSION" ]] && return
-    need_build
-    install_packages
     say "building cargo-semver-checks $CARGO_SEMVER_CHECKS_VERSION, which takes a few minutes"
     CARGO_PROFILE_DEV_DEBUG=0 cargo install cargo-semver-checks --debug --locked --version "$CARGO_SEMVER_CHECKS_VERSION"
 }
@@ -291,7 +344,7 @@ need_luacheck() { have luacheck || packages+=(lua-check); }
 
 python_tool() { # package, version
     have "$1" && return
-    need_python
+    setup_python
     python3 -m venv "$TOOLS_DIR/$1"
     "$TOOLS_DIR/$1/bin/pip" install --quiet "$1==$2"
     link_tool "$1"
@@ -299,48 +352,98 @@ python_tool() { # package, version
 
 go_tool() { # program, conda package, Go package to build without micromamba
     have "$1" && return
-    from_conda "$1" "$2" || { need_go && CGO_ENABLED=0 GOBIN=$TOOLS_DIR/$1/bin go install "$3"; }
+    from_conda "$1" "$2" || { setup_go && CGO_ENABLED=0 GOBIN=$TOOLS_DIR/$1/bin go install "$3"; }
     link_tool "$1"
 }
 
-need_sqlfluff() { python_tool sqlfluff "$SQLFLUFF_VERSION"; }
-need_actionlint() { go_tool actionlint actionlint=1.7 github.com/rhysd/actionlint/cmd/actionlint@v1.7.12; }
+need_sqlfluff() { have sqlfluff || need_python; }
+setup_sqlfluff() { python_tool sqlfluff "$SQLFLUFF_VERSION"; }
+need_actionlint() { have actionlint || need_go; }
+setup_actionlint() { go_tool actionlint actionlint=1.7 github.com/rhysd/actionlint/cmd/actionlint@v1.7.12; }
 
 # Build, test and publish a release.
-need_helm() { go_tool helm kubernetes-helm=4 helm.sh/helm/v4/cmd/helm@v4.0.0; }
+need_helm() { have helm || need_go; }
+setup_helm() { go_tool helm kubernetes-helm=4 helm.sh/helm/v4/cmd/helm@v4.0.0; }
 need_dpkg-dev() { have dpkg-shlibdeps || packages+=(dpkg-dev); }
 need_fakeroot() { have fakeroot || packages+=(fakeroot); }
 need_gh() { have gh || packages+=(gh); }
 need_gpg() { have gpg || packages+=(gnupg); }
-need_twine() { python_tool twine '7.*'; }
+need_twine() { have twine || need_python; }
+setup_twine() { python_tool twine '7.*'; }
 
 # Installs one version of the store. With TOOLS_DIR/NAME/server first on PATH, it replaces any other Redis or Valkey.
-store() { # name, package, version
-    local links=$TOOLS_DIR/$1/server
+store() { # name, package, version, a server to use without micromamba
+    local links=$TOOLS_DIR/$1/server server=${4-}
     [[ -x $links/redis-server ]] && return
-    from_conda "$1" "$2=$3" || fail "cannot install $2 $3: install micromamba, or link that server as $links/redis-server"
+    if from_conda "$1" "$2=$3"; then server=../bin/$2; fi
+    [[ -n $server ]] || fail "cannot install $2 $3: install micromamba, or link that server as $links/redis-server"
     mkdir -p "$links"
-    ln -sf "../bin/$2" "$links/valkey-server"
-    ln -sf "../bin/$2" "$links/redis-server"
+    ln -sf "$server" "$links/valkey-server"
+    ln -sf "$server" "$links/redis-server"
 }
 
-need_redis-7() { store redis-7 redis-server 7.0; }
+setup_redis-7() { store redis-7 redis-server 7.0; }
 
-need_redis-8() { store redis-8 redis-server 8; }
+setup_redis-8() { store redis-8 redis-server 8; }
 
-need_valkey() { store valkey valkey-server 9; }
+# Debian's valkey-server package is only a service and a link to valkey-check-rdb, which is the server under any other name.
+system_valkey() { command -v valkey-server || command -v valkey-check-rdb; }
 
-need_cargo-fuzz() {
+need_valkey() {
+    [[ -x $TOOLS_DIR/valkey/server/redis-server ]] || have micromamba || system_valkey >/dev/null && return
+    if ! have apt-get || in_apt valkey-tools; then packages+=(valkey-tools); fi
+}
+
+setup_valkey() { store valkey valkey-server 9 "$(system_valkey)"; }
+
+need_cargo-fuzz() { need_build; }
+
+setup_cargo-fuzz() {
     cargo fuzz --version >/dev/null 2>&1 && return
-    need_build
-    install_packages
     say "installing cargo-fuzz $CARGO_FUZZ_VERSION"
     cargo install cargo-fuzz --locked --version "$CARGO_FUZZ_VERSION"
 }
 
-[[ $# -gt 0 ]] || fail "usage: $0 NEED..."
-for need in "$@"; do
-    [[ $(type -t "need_$need") == function ]] || fail "no such need: $need"
-    "need_$need"
-done
-install_packages
+is_defined() { [[ $(type -t "$1") == function ]]; }
+
+list_packages() { # need...
+    local need
+    packages=() programs=()
+    for need in "$@"; do
+        if is_defined "need_$need"; then "need_$need"; else is_defined "setup_$need" || fail "no such need: $need"; fi
+    done
+}
+
+lacks_permission() { [[ $(missing_count) -gt 0 ]] && ! can_install; }
+
+[[ $# -gt 0 ]] || fail "usage: $0 NEED... [--optional NEED...]"
+required=
+while [[ $# -gt 0 && $1 != --optional ]]; do required+=" $1" && shift; done
+optional=${*:2}
+# Keep the installers' output out of the list on stdout.
+exec 3>&1 >&2
+
+list_packages $required $optional
+instructions=
+if lacks_permission; then instructions=$(install_instructions); fi
+[[ -z $optional ]] || list_packages $required
+if lacks_permission; then fail "$instructions"; fi
+[[ -z $instructions ]] || say "warning: $instructions"
+
+# A service that a package starts must not inherit the caller's stdout.
+[[ $(missing_count) -eq 0 ]] || update_lists 3>&-
+[[ ${#packages[@]} -eq 0 ]] || install_packages 3>&-
+for program in ${programs[*]-}; do extract_program "${program%:*}" "${program#*:}"; done
+
+# Each runs in its own process, because `set -e` has no effect inside a condition.
+unavailable=
+for need in $optional; do
+    list_packages "$need"
+    if lacks_permission || ! "$BASH" "$0" "$need"; then unavailable+=" $need"; fi
+done 3>&-
+[[ -z $unavailable || ${CI:-} != true ]] || fail "CI=true allows no skipped tests, but these tools cannot be installed:$unavailable"
+
+for need in $required; do
+    if is_defined "setup_$need"; then "setup_$need"; fi
+done 3>&-
+[[ -z $unavailable ]] || echo "${unavailable# }" >&3
