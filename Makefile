@@ -7,6 +7,8 @@ IMAGE ?= claimlock
 ARGS ?=
 # Part of a test name, as in: make unit TEST=transitions::
 TEST ?=
+# For `make test-affected`: the branch or commit to compare with. The default is origin/main, or else main.
+BASE ?=
 # The Cargo profile for `make test-full` and its parts. PROFILE=dev reuses the build of `make test`.
 PROFILE ?= release-test
 # Selects parts of `make test-full` or `make publish`, as in: make test-full PARTS='test-helm doc'
@@ -36,17 +38,40 @@ full := --cargo-profile $(PROFILE)
 buf := clients/typescript/node_modules/.bin/buf
 pytest := clients/python/.venv/bin/python -m pytest
 pytest-on-binary := CI=true CLAIMLOCK_BIN=$(CURDIR)/target/$(PROFILE:dev=debug)/claimlock $(pytest)
-python-tests := $(addprefix ../../,$(wildcard tests/install tests/console benches/uncertain tests/http_clients tests/proxies tests/deploy benches/compare/python benches/gateway benches/record-layout examples/reconcile examples/election scripts))
+python-tests := $(addprefix ../../,$(wildcard tests/scripts tests/install tests/console benches/uncertain tests/http_clients tests/proxies tests/deploy benches/compare/python benches/gateway benches/record-layout examples/reconcile examples/election scripts))
 go := CGO_ENABLED=0 go -C tests/robustness
 go-modules := tests/robustness clients/go benches/compare/go
 # Maven's runs are too short to benefit from the optimising compiler.
 mvn := MAVEN_OPTS='-XX:TieredStopAtLevel=1 -XX:+UseSerialGC' mvn --batch-mode --quiet --file clients/java
 on-debug-binary := CLAIMLOCK_BIN=$(CURDIR)/target/debug/claimlock
 test-go-client := $(on-debug-binary) CGO_ENABLED=1 CC=cc go -C clients/go test -race -count 1 work
+quick-build := --release --locked --config .config/quick-build.toml
 stores := test-redis-7 test-redis-8 test-valkey
 # Where install-needs.sh puts the tools that do not come from apt-get.
 export TOOLS_DIR ?= $(HOME)/.local/share/claimlock-tools
 export PATH := $(TOOLS_DIR)/node/bin:$(TOOLS_DIR)/go/bin:$(PATH):$(HOME)/.cargo/bin
+
+test-tools := build redis-server postgresql pgbouncer faketime promtool openssl curl ps cargo-nextest
+# If one of these cannot be installed, `test` puts it in MISSING_TOOLS and skips what needs it.
+optional-tools := node python go java valkey sqlfluff actionlint
+export MISSING_TOOLS :=
+skipped-without-node := the TypeScript client, the cross-language and history tests, and the proto and Go lint
+skipped-without-python := the Python client, the cross-language tests, the released gateway and CLI programs, and the checks written in Python
+skipped-without-go := the Go client, the cross-language and history tests, and the Go lint
+skipped-without-java := the Java client and the cross-language tests
+skipped-without-valkey := the smoke tests on Valkey
+skipped-without-sqlfluff := the SQL lint
+skipped-without-actionlint := the workflow lint
+# $(call with,TOOLS,TEXT) is TEXT, unless one of the tools is missing.
+with = $(if $(filter $(1),$(MISSING_TOOLS)),,$(2))
+# $(call client-tests,TOOLCHAINS) is a nextest filter for their tests in clients/conformance/tests/clients.rs.
+client-tests = none()$(foreach tool,$(1),$(if $(tests-of-$(tool)), | binary(clients) & test(/^(conformance::|compat::)?($(tests-of-$(tool)))/)))
+tests-of-node := typescript|express|hono|fastify|nest
+tests-of-python := python|fastapi|django|flask|wsgi|gateway_v|operator
+tests-of-go := go
+tests-of-java := java|spring
+tests-of-rust := rust|axum|gateway::
+skipped-tests = $(call client-tests,$(MISSING_TOOLS))$(if $(filter node python go java,$(MISSING_TOOLS)), | test(/^languages::/))
 
 .DEFAULT_GOAL := help
 # One step at a time, because nextest owns the concurrency budget. Only `test` runs some steps in pairs.
@@ -60,16 +85,19 @@ endif
 .PHONY: help run check test test-full unit test-stress test-matrix test-examples $(stores) test-upgrade test-disk-full \
 	test-install test-install-clients test-install-rust test-http-clients test-proxies test-images test-helm test-cluster test-robustness \
 	test-console console-needs screenshot run-cluster bench-replication bench-quorum bench-election go-stubs go-lint java-lint all-clients test-go test-java \
+	gate test-affected selected-tests typescript-client python-client go-client typescript-lint python-lint script-lint history-tests \
 	test-binaries java-tests go-tests other-tests test-semver test-model test-workspaces compat-fixtures test-needs clients lint fmt layers rules proto-lint client-lint deny clippy doc fuzz generate version dist publish docker clean
 
-help: ## List the targets.
-	@awk -F ':.*## ' '/^[a-z0-9 -]+:.*## / { printf "  %-20s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
+list-targets = awk -F ':.* $(1) ' '/^[a-z0-9 -]+:.* $(1) / { printf "  %-20s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
+help:
+	@echo 'Common targets:' && $(call list-targets,##!)
+	@printf '\nOther targets:\n' && $(call list-targets,##)
 
-run: ## Build and serve on an embedded Redis. ARGS go to `claimlock serve`.
+run: ##! Build and serve on an embedded Redis. ARGS go to `claimlock serve`.
 	@$(needs) build server
-	cargo build --release --locked
+	cargo build $(quick-build)
 	@scripts/try-next.sh
-	@exec cargo run --release --locked --quiet -- serve $(ARGS)
+	@exec cargo run $(quick-build) --quiet -- serve $(ARGS)
 
 run-cluster: ## Serve twice on a local Redis Cluster with replicas, to try a failover.
 	$(run-lab-command)
@@ -101,16 +129,26 @@ check: lint ## Format, lint, types and unit tests.
 	@$(needs) cargo-nextest
 	$(nextest) check
 
-test: test-needs ## The CI gate: `check`, then the server, the clients and compatibility.
-	@$(needs) rustfmt clippy cargo-deny node python go java shellcheck luacheck sqlfluff actionlint valkey
+test: ##! Everything that CI runs: lint, the server, the clients and compatibility.
+	@missing=$$($(needs) $(test-tools) rustfmt clippy cargo-deny shellcheck luacheck --optional $(optional-tools)) && \
+		$(MAKE) --no-print-directory gate MISSING_TOOLS="$$missing"
+
+test-affected: ##! Only the lint and tests for the files that differ from BASE.
+	@scripts/test-affected.sh $(BASE)
+
+selected-tests: test-needs
+	PROPTEST_CASES=64 $(nextest) default --filterset '$(call client-tests,$(TOOLCHAINS)) | $(FILTER)'
+
+gate:
 	@scripts/dependency-cache.sh restore
 	+$(in-pairs) test-binaries lint deny all-clients
 	@scripts/dependency-cache.sh save
 	scripts/check-tiers.sh
-	PROPTEST_CASES=64 $(nextest) default
-	PATH="$(TOOLS_DIR)/valkey/server:$$PATH" $(nextest) smoke
+	PROPTEST_CASES=64 $(nextest) default --filterset 'not ($(skipped-tests))'
+	$(call with,valkey,PATH="$(TOOLS_DIR)/valkey/server:$$PATH" $(nextest) smoke)
 	$(nextest) http
-	+$(in-pairs) go-tests java-tests other-tests
+	+$(in-pairs) $(call with,go,go-tests) $(call with,java,java-tests) other-tests
+	@$(foreach tool,$(MISSING_TOOLS),echo 'SKIPPED without $(tool): $(skipped-without-$(tool))';)
 
 # Parts of `test`. Cargo runs one command at a time.
 test-binaries: clippy
@@ -118,13 +156,15 @@ test-binaries: clippy
 
 other-tests:
 	cargo test $(workspace) --doc
-	$(pytest) --quiet tests/deploy/test_context.py
+	$(call with,python,$(pytest) --quiet tests/deploy/test_context.py tests/scripts)
 
 java-tests:
 	$(on-debug-binary) $(mvn) test
 
-go-tests:
+go-tests: $(call with,node,history-tests)
 	$(test-go-client)
+
+history-tests:
 	$(on-debug-binary) $(go) test -count 1 -short . ./history
 
 test-go: test-needs ## The Go client's own tests. GOTOOLCHAIN selects another Go release.
@@ -142,7 +182,7 @@ test-full: ## Everything that `test` leaves out. Continues after a failed part, 
 	@scripts/test-full.sh $(commit) $(or $(PARTS),test-stress test-matrix test-java test-examples test-install $(stores) test-cluster test-model test-robustness \
 		test-http-clients test-console test-proxies test-images test-helm test-upgrade test-semver test-disk-full test-workspaces doc)
 
-unit: test-needs all-clients ## Run the tests of any tier whose names contain TEST.
+unit: test-needs all-clients ##! Run the tests of any tier whose names contain TEST.
 	$(nextest) default $(if $(TEST),--ignore-default-filter $(TEST))
 
 test-stress: test-needs all-clients ## Floods, storms and long histories.
@@ -200,7 +240,7 @@ test-helm: test-needs clients ## Install the chart on a Kubernetes API server, a
 	cargo test $(workspace) --profile $(PROFILE) --no-run
 	PATH="$(TOOLS_DIR)/kubernetes/bin:$$PATH" $(pytest-on-binary) tests/deploy/test_helm.py -k '$(TEST)'
 
-test-redis-7 test-redis-8 test-valkey: test-%: test-needs ## The server's tests on Redis 7.0, Redis 8 or Valkey 9.
+test-redis-7 test-redis-8 test-valkey: test-%: test-needs ## The server's tests on Redis 7.0, Redis 8 or Valkey.
 	@$(needs) $*
 	PATH="$(TOOLS_DIR)/$*/server:$$PATH" $(nextest) store $(full) $(TEST)
 
@@ -256,24 +296,33 @@ target/released/%/claimlock: | target/released/%/source
 	rm -rf $(@D)/source/target
 
 test-needs:
-	@$(needs) build redis-server postgresql pgbouncer faketime promtool openssl curl ps cargo-nextest
+	@$(needs) $(test-tools)
 
-clients: ## Install the clients' dependencies, and type-check and build the TypeScript client.
-	@$(needs) node python
-	@scripts/python-needs.sh
+clients: $(call with,node,typescript-client) $(call with,python,python-client) ## Set up the TypeScript and Python clients.
+
+all-clients: clients $(call with,java,java-lint) $(call with,go,go-client) ## Also build the conformance programs of the Go and Java clients.
+
+typescript-client:
+	@$(needs) node
 	@scripts/typescript-needs.sh
 	cd clients/typescript && npm run --silent build
 
-all-clients: clients java-lint ## Also build the conformance programs of the Go and Java clients.
+python-client:
+	@$(needs) python
+	@scripts/python-needs.sh
+
+go-client:
 	@$(needs) go
 	CGO_ENABLED=0 go -C clients/go build -o $(CURDIR)/target/go/ ./internal/conformance
 
-go-stubs: clients
+go-stubs: typescript-client
 	@$(needs) go
 	cd tests/robustness && CGO_ENABLED=0 $(CURDIR)/$(buf) generate
 
-lint: fmt layers rules proto-lint client-lint go-lint java-lint clippy ## Every format, lint and type check.
-	scripts/version.py --check
+lint: fmt layers rules $(call with,node,proto-lint) client-lint $(call with,go node,go-lint) $(call with,java,java-lint) clippy script-lint ## Every format, lint and type check.
+	$(call with,python,scripts/version.py --check)
+
+script-lint:
 	scripts/lint.sh
 	sha256sum --check --quiet tests/compat/SHA256SUMS
 
@@ -284,7 +333,7 @@ fmt: ## Check Rust formatting; `cargo fmt` fixes it.
 layers: ## Check the dependencies between modules.
 	@scripts/check-layers.sh --self-test
 	@scripts/check-layers.sh
-	@scripts/check_cycles.py src clients/rust/src
+	@$(call with,python,$(needs) python && scripts/check_cycles.py src clients/rust/src)
 
 rules: target/checked/rules ## Check and test the alert rules.
 
@@ -295,20 +344,24 @@ target/checked/rules: Makefile $(wildcard deploy/observability/alerts*.yaml)
 	promtool test rules deploy/observability/alerts_test.yaml
 	@mkdir -p $(@D) && touch $@
 
-proto-lint: clients ## Lint the wire contract and compare it with the released ones.
+proto-lint: typescript-client ## Lint the wire contract and compare it with the released ones.
 	$(buf) lint proto
 	scripts/generate-clients.sh rust --check
 	$(buf) breaking proto --against tests/compat/v1/contract.binpb
 	$(buf) breaking proto --against tests/compat/v2/contract.binpb.gz
 	$(buf) breaking proto --against tests/compat/v3/contract.binpb.gz
 
-client-lint: clients ## Lint the TypeScript and Python clients, and check their stubs.
+client-lint: $(call with,node,typescript-lint) $(call with,python,python-lint) ## Lint the TypeScript and Python clients, and check their stubs.
+
+typescript-lint: typescript-client
 	scripts/generate-clients.sh typescript --check
-	scripts/generate-clients.sh python --check
 	cd clients/typescript && npm run --silent lint
 	scripts/examples-needs.sh --no-build
 	cd examples && ../clients/typescript/node_modules/.bin/biome check queue-bullmq
 	clients/typescript/node_modules/.bin/tsc --project examples/queue-bullmq
+
+python-lint: python-client
+	scripts/generate-clients.sh python --check
 	cd clients/python && .venv/bin/ruff check . $(python-tests) && .venv/bin/ruff format --check . $(python-tests) && .venv/bin/mypy
 	clients/python/.venv/bin/mypy --strict --cache-dir target/mypy benches/uncertain benches/gateway benches/record-layout examples/reconcile scripts
 	clients/python/.venv/bin/mypy --strict --cache-dir target/mypy --ignore-missing-imports examples/election/candidate.py
@@ -348,7 +401,7 @@ fuzz: ## Run each fuzzer for SECONDS; FUZZER selects one.
 	@$(needs) build c++ cargo-fuzz
 	scripts/fuzz.sh $(SECONDS) $(FUZZER)
 
-generate: ## Regenerate the clients' stubs, the root package.json, the reference pages and the OpenAPI description.
+generate: ##! Regenerate the clients' stubs, the root package.json, the reference pages and the OpenAPI description.
 	@$(needs) build node python go
 	@scripts/typescript-needs.sh
 	@scripts/generate-clients.sh typescript

@@ -1,0 +1,53 @@
+"""Checks what `make test-affected` selects, and what `make test` skips without a tool."""
+
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+
+
+def shell(command, directory):
+    env = {"PATH": f"{directory}/.git:{os.environ['PATH']}"}
+    return subprocess.check_output(["bash", "-ec", command], cwd=directory, env=env, text=True)
+
+
+@pytest.mark.parametrize("state", ["true", "git add .", "git add . && git commit -qm change"])
+@pytest.mark.parametrize(
+    ("path", "selected", "left_out"),
+    [
+        ("clients/python/src/a b.py", "python-lint selected-tests TOOLCHAINS=python", "clippy"),
+        ("lua/quorum_commit.lua", "test(quorum)", "ledger"),
+        ("src/ledger.rs", "test(ledger)", "quorum"),
+        ("tests/it/cli/doctor.rs", "^(cli)::", "server"),
+        ("README.md", "^(docs)::", "clippy"),
+        ("proto/new.proto", "--no-print-directory test\n", "FILTER"),
+    ],
+)
+def test_affected(tmp_path, state, path, selected, left_out):
+    (tmp_path / "scripts").mkdir()
+    shutil.copy(ROOT / "scripts/test-affected.sh", tmp_path / "scripts")
+    steps = f"""
+        git init -qb main && git config user.name test && git config user.email test@example.com
+        git add . && git commit -qm base && git switch -qc topic
+        ln -s /bin/echo .git/make
+        install -D /dev/null '{path}'
+        {state}
+        scripts/test-affected.sh
+    """
+    output = shell(steps, tmp_path)
+    assert selected in output
+    assert left_out not in output
+
+
+COMMANDS = {"node": "node_modules", "python": ".venv", "go": "go -C", "java": "mvn ", "valkey": "valkey/server"}
+
+
+@pytest.mark.parametrize("tool", COMMANDS)
+def test_gate_skips_only_missing_tool(tool):
+    plan = shell(f"make --dry-run --always-make gate MISSING_TOOLS={tool}", ROOT)
+    assert [name for name, command in COMMANDS.items() if command not in plan] == [tool]
+    assert f"SKIPPED without {tool}" in plan.splitlines()[-1]
