@@ -91,7 +91,7 @@ async fn inspect_permissions(probe: &mut Probe) -> Result<Permissions, Unreachab
           WHERE CASE WHEN r.relname = 'version' THEN NOT has_sequence_privilege(r.oid, 'USAGE') END
         UNION ALL
         SELECT 'EXECUTE ON FUNCTION claimlock.' || p.proname FROM pg_proc p, schema s
-          WHERE p.pronamespace = s.oid AND p.proname NOT IN ('complete', 'abandon')
+          WHERE p.pronamespace = s.oid AND p.proname NOT IN ('complete', 'complete_response', 'abandon')
             AND NOT has_function_privilege(p.oid, 'EXECUTE')";
 
     let missing = probe.rows(MISSING).await?;

@@ -78,7 +78,8 @@ async fn errors_name_the_cause() {
     execute(&sql, "CREATE DATABASE owned OWNER owner").await;
     let output = run("migrate --ledger-url postgres://owner@$AT/owned").await;
     assert_eq!(output.code, 0);
-    let advice = &output.stderr[output.stderr.find("CREATE ROLE").unwrap()..];
+    let notices = output.stderr.lines();
+    let advice = String::from_iter(notices.filter_map(|line| line.rsplit(": ").next()));
     let check = format!(
         "{advice}; SET ROLE claimlock_application;
         SELECT claimlock.abandon('default', '', 'k', 'token-of-a-test-a')"

@@ -32,7 +32,12 @@ async fn concurrent_instances_migrate_once() {
         assert_eq!(history(database).await, [1, 2, 3, 4, 5, 6, 7, 8]);
         assert_eq!(
             applied[0][8..],
-            ["V9__uncertain", "V10__fast_paths", "V11__recovery"]
+            [
+                "V9__uncertain",
+                "V10__fast_paths",
+                "V11__recovery",
+                "V12__complete_response"
+            ]
         );
         // The migration lock was released.
         assert_eq!(migrate().await, [""; 0]);

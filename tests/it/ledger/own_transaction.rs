@@ -60,6 +60,42 @@ async fn sql_and_rpc_store_the_same_response() {
 }
 
 #[tokio::test]
+async fn text_body_and_response_retention() {
+    let (f, app) = start().await;
+    let complete = async |key: &str, arguments: &str| {
+        let query =
+            format!("SELECT claimlock.complete_response('default', '', $1, $2, 201, {arguments})");
+        app.query(&query, &[&key, &token("a")]).await
+    };
+    #[rustfmt::skip]
+    let rows: [(_, Option<&[u8]>); 4] = [
+        (r#"body => '["27\" screen", "CORP\\nina", "é"]'"#, Some(r#"["27\" screen", "CORP\\nina", "é"]"#.as_bytes())),
+        (r"binary_body => '\x00ff'", Some(b"\0\xff")),
+        (r"body => '\x00', response_retention => '10 years'", Some(br"\x00")),
+        ("body => 'personal', response_retention => '1 ms'", None),
+    ];
+    for (number, (arguments, body)) in rows.into_iter().enumerate() {
+        let key = number.to_string();
+        f.call(claim(&key, "a")).await.claimed();
+        for invalid in ["body => '', binary_body => ''", "response_retention => '0'"] {
+            assert_eq!(complete(&key, invalid).await, sql_error("22023", ""));
+        }
+        complete(&key, arguments).await.unwrap();
+        let again = complete(&key, arguments).await;
+        assert_eq!(again, sql_error("CL001", "COMPLETED"));
+
+        app.run("SELECT pg_sleep(0.002)").await;
+        flush(&f.redis).await;
+        let expected = body.map(|body| StoredResponse {
+            headers: Vec::new(),
+            ..response(body)
+        });
+        let replay = f.call(claim(&key, "b")).await;
+        replay.expect_replay(expected.as_ref(), 1, RETENTION);
+    }
+}
+
+#[tokio::test]
 async fn lost_claim_fails_with_the_reason() {
     let (f, app) = start().await;
     for key in ["taken over", "forced", "released"] {
@@ -274,7 +310,10 @@ async fn role_may_only_complete_and_abandon() {
     let functions =
         "SELECT proname::text FROM pg_proc WHERE pronamespace = 'claimlock'::regnamespace
         AND has_function_privilege('claimlock_application', oid, 'EXECUTE') ORDER BY 1";
-    assert_eq!(names(functions).await, ["abandon", "complete"]);
+    assert_eq!(
+        names(functions).await,
+        ["abandon", "complete", "complete_response"]
+    );
 
     // The names of compatible migrations are public, so that servers can start with old grants.
     let relations =
