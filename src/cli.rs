@@ -35,6 +35,7 @@ mod progress;
 mod reference;
 mod release;
 mod renew;
+mod schema;
 mod serve;
 mod signals;
 mod table;
@@ -77,6 +78,7 @@ enum Subcommands {
     Gateway(Box<gateway::Gateway>),
     Config(config::Config),
     Migrate(migrate::Migrate),
+    Schema(schema::Schema),
     Credential(credential::CredentialCommand),
     Once(once::Once),
     Lock(lock::LockCommand),
@@ -169,6 +171,7 @@ impl Invocation {
             Subcommands::Gateway(gateway) => with_log_queue(gateway.run(matches)).await,
             Subcommands::Config(config) => config.run(),
             Subcommands::Migrate(migrate) => migrate.run().await,
+            Subcommands::Schema(schema::Schema) => schema::run(),
             Subcommands::Credential(credential) => credential.run(),
             Subcommands::Once(once) => once.run(matches).await,
             Subcommands::Lead(lead) => lead.run(matches).await,

@@ -42,7 +42,17 @@ impl Coordinator {
         time: CallTime,
         capacity: Option<Arc<dyn ResponseCapacity>>,
     ) -> Result<(ClaimOutcome, Option<Grant>), Failure> {
-        let (claim, nonce) = (Arc::new(claim), Nonce::new());
+        self.claim_shared(Arc::new(claim), time, capacity).await
+    }
+
+    /// Like [`Self::claim`], for a caller that needs the request afterwards.
+    pub(crate) async fn claim_shared(
+        &self,
+        claim: Arc<Claim>,
+        time: CallTime,
+        capacity: Option<Arc<dyn ResponseCapacity>>,
+    ) -> Result<(ClaimOutcome, Option<Grant>), Failure> {
+        let nonce = Nonce::new();
         let mut blocks_for = Duration::from_millis(claim.lease.millis().get());
         if self.claims.tiers().is_some() && claim.on_lease_over == LeaseOverPolicy::MarkUncertain {
             blocks_for += Duration::from_millis(claim.retention.millis().get());

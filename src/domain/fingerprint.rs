@@ -74,6 +74,11 @@ impl Fingerprint {
         &self.bytes
     }
 
+    /// The hash without the version. Applications store it, so it must never change.
+    pub(crate) fn digest(&self) -> &[u8] {
+        &self.bytes[1..]
+    }
+
     /// The fingerprint to retry with after a mismatch, if the record with this `origin` may hold
     /// the legacy fingerprint.
     pub(super) fn for_legacy_record(&self, origin: &[u8]) -> Option<Self> {

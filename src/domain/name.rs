@@ -1,6 +1,7 @@
 //! Validated names for tenants, scopes, keys, operations, holders and resources.
 
 use super::failure::InvalidValue;
+use sha2::{Digest as _, Sha256};
 
 fn printable_ascii(text: &str, min: usize, field: &str) -> Result<(), InvalidValue> {
     let fits = (min..=255).contains(&text.len());
@@ -134,6 +135,18 @@ pub struct ClaimId {
     pub scope: Scope,
     /// The idempotency key.
     pub key: IdempotencyKey,
+}
+
+impl ClaimId {
+    /// Applications store this value and derive references from it, so it must never change.
+    pub(crate) fn identity(&self) -> [u8; 32] {
+        let mut hash = Sha256::new();
+        for part in [self.tenant.as_str(), self.scope.as_str(), self.key.as_str()] {
+            hash.update((part.len() as u64).to_be_bytes());
+            hash.update(part);
+        }
+        hash.finalize().into()
+    }
 }
 
 /// The full name of a lock.

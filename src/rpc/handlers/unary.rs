@@ -188,10 +188,10 @@ impl UnaryRequest for ClaimRequest {
         drop(context.upload.as_ref().and_then(UploadPermit::take));
         // The store timeout starts after parsing, which may have had to wait for a thread.
         let limit = context.limit_with_wait(coordinator.call_timeout(), wait);
-        let claim = limit.map_failure(claim)?;
+        let claim = Arc::new(limit.map_failure(claim)?);
         let interrupt = context.interrupt(wait);
         let time = context.call_time(limit, interrupt.as_ref());
-        let pending = pin!(coordinator.claim(claim, time, context.capacity.clone()));
+        let pending = pin!(coordinator.claim_shared(claim.clone(), time, context.capacity.clone()));
         let result = context.run_interruptible(interrupt, pending).await;
         let (outcome, grant) = match result {
             Err(failure) if failure.is_overload() => {
@@ -199,7 +199,7 @@ impl UnaryRequest for ClaimRequest {
             }
             result => limit.map_failure(result)?,
         };
-        Ok((convert::claims::claim_response(outcome), grant))
+        Ok((convert::claims::claim_response(&claim, outcome), grant))
     }
 }
 
@@ -272,7 +272,9 @@ impl UnaryRequest for AcquireLockRequest {
         let interrupt = context.interrupt(wait);
         let time = context.call_time(limit, interrupt.as_ref());
         let acquisition = convert::locks::acquire(take(self), coordinator.limits());
-        let pending = pin!(coordinator.acquire_lock(limit.map_failure(acquisition)?, time));
+        let acquisition = limit.map_failure(acquisition)?;
+        let tenant = acquisition.id.tenant.as_str().to_owned();
+        let pending = pin!(coordinator.acquire_lock(acquisition, time));
         let result = context.run_interruptible(interrupt, pending).await;
         let (outcome, grant) = match result {
             Err(failure) if failure.is_overload() => {
@@ -280,7 +282,7 @@ impl UnaryRequest for AcquireLockRequest {
             }
             result => limit.map_failure(result)?,
         };
-        Ok((convert::locks::acquire_response(outcome), grant))
+        Ok((convert::locks::acquire_response(tenant, outcome), grant))
     }
 }
 

@@ -622,7 +622,13 @@ type Claimed struct {
 	Checkpoint []byte `protobuf:"bytes,7,opt,name=checkpoint,proto3" json:"checkpoint,omitempty"`
 	// Opaque, at most 256 bytes. Pass it to Complete, so that the result can be stored even if the
 	// store has lost the claim's record.
-	Receipt       []byte `protobuf:"bytes,8,opt,name=receipt,proto3" json:"receipt,omitempty"`
+	Receipt []byte `protobuf:"bytes,8,opt,name=receipt,proto3" json:"receipt,omitempty"`
+	// The same for every attempt at this key: the SHA-256 of the resolved tenant, the scope and the
+	// key, each prefixed with its length as a big-endian uint64. Empty before server version 0.4.0.
+	Identity []byte `protobuf:"bytes,9,opt,name=identity,proto3" json:"identity,omitempty"`
+	// 32 bytes that are the same for matching requests, whichever encryption keys the server has.
+	// Empty before server version 0.4.0.
+	RequestDigest []byte `protobuf:"bytes,10,opt,name=request_digest,json=requestDigest,proto3" json:"request_digest,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -709,6 +715,20 @@ func (x *Claimed) GetCheckpoint() []byte {
 func (x *Claimed) GetReceipt() []byte {
 	if x != nil {
 		return x.Receipt
+	}
+	return nil
+}
+
+func (x *Claimed) GetIdentity() []byte {
+	if x != nil {
+		return x.Identity
+	}
+	return nil
+}
+
+func (x *Claimed) GetRequestDigest() []byte {
+	if x != nil {
+		return x.RequestDigest
 	}
 	return nil
 }
@@ -1953,7 +1973,9 @@ type LockAcquired struct {
 	// The time spent in the queue.
 	Waited *durationpb.Duration `protobuf:"bytes,4,opt,name=waited,proto3" json:"waited,omitempty"`
 	// True if this token already held the lock, as on a retry.
-	AlreadyHeld   bool `protobuf:"varint,5,opt,name=already_held,json=alreadyHeld,proto3" json:"already_held,omitempty"`
+	AlreadyHeld bool `protobuf:"varint,5,opt,name=already_held,json=alreadyHeld,proto3" json:"already_held,omitempty"`
+	// The lock's tenant, even if the request left it unset. Empty before server version 0.4.0.
+	Tenant        string `protobuf:"bytes,6,opt,name=tenant,proto3" json:"tenant,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2021,6 +2043,13 @@ func (x *LockAcquired) GetAlreadyHeld() bool {
 		return x.AlreadyHeld
 	}
 	return false
+}
+
+func (x *LockAcquired) GetTenant() string {
+	if x != nil {
+		return x.Tenant
+	}
+	return ""
 }
 
 type LockHeld struct {
@@ -3776,7 +3805,7 @@ const file_claimlock_v1_coordination_proto_rawDesc = "" +
 	"\bmismatch\x18\x04 \x01(\v2\x16.claimlock.v1.MismatchH\x00R\bmismatch\x127\n" +
 	"\tuncertain\x18\x05 \x01(\v2\x17.claimlock.v1.UncertainH\x00R\tuncertain\x12(\n" +
 	"\x04lost\x18\x06 \x01(\v2\x12.claimlock.v1.LostH\x00R\x04lostB\t\n" +
-	"\aoutcome\"\x9f\x02\n" +
+	"\aoutcome\"\xe2\x02\n" +
 	"\aClaimed\x12\x1f\n" +
 	"\vclaim_token\x18\x01 \x01(\tR\n" +
 	"claimToken\x12#\n" +
@@ -3790,7 +3819,10 @@ const file_claimlock_v1_coordination_proto_rawDesc = "" +
 	"\n" +
 	"checkpoint\x18\a \x01(\fR\n" +
 	"checkpoint\x12\x18\n" +
-	"\areceipt\x18\b \x01(\fR\areceipt\"\xed\x01\n" +
+	"\areceipt\x18\b \x01(\fR\areceipt\x12\x1a\n" +
+	"\bidentity\x18\t \x01(\fR\bidentity\x12%\n" +
+	"\x0erequest_digest\x18\n" +
+	" \x01(\fR\rrequestDigest\"\xed\x01\n" +
 	"\bInFlight\x12:\n" +
 	"\vretry_after\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\n" +
 	"retryAfter\x128\n" +
@@ -3887,7 +3919,7 @@ const file_claimlock_v1_coordination_proto_rawDesc = "" +
 	"\bacquired\x18\x01 \x01(\v2\x1a.claimlock.v1.LockAcquiredH\x00R\bacquired\x12,\n" +
 	"\x04held\x18\x02 \x01(\v2\x16.claimlock.v1.LockHeldH\x00R\x04held\x12(\n" +
 	"\x04lost\x18\x03 \x01(\v2\x12.claimlock.v1.LostH\x00R\x04lostB\t\n" +
-	"\aoutcome\"\xe2\x01\n" +
+	"\aoutcome\"\xfa\x01\n" +
 	"\fLockAcquired\x12\x1d\n" +
 	"\n" +
 	"lock_token\x18\x01 \x01(\tR\tlockToken\x12#\n" +
@@ -3895,7 +3927,8 @@ const file_claimlock_v1_coordination_proto_rawDesc = "" +
 	"\n" +
 	"lease_left\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\tleaseLeft\x121\n" +
 	"\x06waited\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x06waited\x12!\n" +
-	"\falready_held\x18\x05 \x01(\bR\valreadyHeld\"\x9d\x01\n" +
+	"\falready_held\x18\x05 \x01(\bR\valreadyHeld\x12\x16\n" +
+	"\x06tenant\x18\x06 \x01(\tR\x06tenant\"\x9d\x01\n" +
 	"\bLockHeld\x122\n" +
 	"\aholders\x18\x01 \x03(\v2\x18.claimlock.v1.LockHolderR\aholders\x12!\n" +
 	"\fqueue_length\x18\x02 \x01(\x05R\vqueueLength\x12:\n" +

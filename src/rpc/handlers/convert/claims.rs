@@ -106,7 +106,7 @@ fn policy(number: i32) -> Result<LeaseOverPolicy, InvalidValue> {
     })
 }
 
-pub(in crate::rpc) fn claim_response(outcome: ClaimOutcome) -> proto::ClaimResponse {
+pub(in crate::rpc) fn claim_response(claim: &Claim, outcome: ClaimOutcome) -> proto::ClaimResponse {
     use proto::claim_response::Outcome;
     let outcome = match outcome {
         ClaimOutcome::Claimed(claimed) => Outcome::Claimed(proto::Claimed {
@@ -118,6 +118,8 @@ pub(in crate::rpc) fn claim_response(outcome: ClaimOutcome) -> proto::ClaimRespo
             taken_over: claimed.taken_over,
             checkpoint: claimed.checkpoint.into(),
             receipt: claimed.receipt.into(),
+            identity: claim.id.identity().to_vec().into(),
+            request_digest: claim.fingerprint.digest().to_vec().into(),
         }),
         ClaimOutcome::InFlight(in_flight) => Outcome::InFlight(proto::InFlight {
             retry_after: to_duration(in_flight.retry_after),

@@ -93,7 +93,10 @@ fn max_holders(number: i32, mode: Option<LockMode>) -> Result<u32, InvalidValue>
     }
 }
 
-pub(in crate::rpc) fn acquire_response(outcome: AcquireOutcome) -> proto::AcquireLockResponse {
+pub(in crate::rpc) fn acquire_response(
+    tenant: String,
+    outcome: AcquireOutcome,
+) -> proto::AcquireLockResponse {
     use proto::acquire_lock_response::Outcome;
     let outcome = match outcome {
         AcquireOutcome::Acquired(acquired) => Outcome::Acquired(proto::LockAcquired {
@@ -102,6 +105,7 @@ pub(in crate::rpc) fn acquire_response(outcome: AcquireOutcome) -> proto::Acquir
             lease_left: to_duration(acquired.lease_left),
             waited: to_duration(acquired.waited),
             already_held: acquired.already_held,
+            tenant,
         }),
         AcquireOutcome::Held(held) => Outcome::Held(proto::LockHeld {
             holders: held.holders.into_iter().map(to_holder).collect(),

@@ -102,7 +102,7 @@ class ClaimResponse(_message.Message):
     def __init__(self, claimed: _Optional[_Union[Claimed, _Mapping]] = ..., in_flight: _Optional[_Union[InFlight, _Mapping]] = ..., replay: _Optional[_Union[Replay, _Mapping]] = ..., mismatch: _Optional[_Union[Mismatch, _Mapping]] = ..., uncertain: _Optional[_Union[Uncertain, _Mapping]] = ..., lost: _Optional[_Union[Lost, _Mapping]] = ...) -> None: ...
 
 class Claimed(_message.Message):
-    __slots__ = ("claim_token", "fencing_token", "attempt", "lease_left", "already_held", "taken_over", "checkpoint", "receipt")
+    __slots__ = ("claim_token", "fencing_token", "attempt", "lease_left", "already_held", "taken_over", "checkpoint", "receipt", "identity", "request_digest")
     CLAIM_TOKEN_FIELD_NUMBER: _ClassVar[int]
     FENCING_TOKEN_FIELD_NUMBER: _ClassVar[int]
     ATTEMPT_FIELD_NUMBER: _ClassVar[int]
@@ -111,6 +111,8 @@ class Claimed(_message.Message):
     TAKEN_OVER_FIELD_NUMBER: _ClassVar[int]
     CHECKPOINT_FIELD_NUMBER: _ClassVar[int]
     RECEIPT_FIELD_NUMBER: _ClassVar[int]
+    IDENTITY_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_DIGEST_FIELD_NUMBER: _ClassVar[int]
     claim_token: str
     fencing_token: int
     attempt: int
@@ -119,7 +121,9 @@ class Claimed(_message.Message):
     taken_over: bool
     checkpoint: bytes
     receipt: bytes
-    def __init__(self, claim_token: _Optional[str] = ..., fencing_token: _Optional[int] = ..., attempt: _Optional[int] = ..., lease_left: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., already_held: _Optional[bool] = ..., taken_over: _Optional[bool] = ..., checkpoint: _Optional[bytes] = ..., receipt: _Optional[bytes] = ...) -> None: ...
+    identity: bytes
+    request_digest: bytes
+    def __init__(self, claim_token: _Optional[str] = ..., fencing_token: _Optional[int] = ..., attempt: _Optional[int] = ..., lease_left: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., already_held: _Optional[bool] = ..., taken_over: _Optional[bool] = ..., checkpoint: _Optional[bytes] = ..., receipt: _Optional[bytes] = ..., identity: _Optional[bytes] = ..., request_digest: _Optional[bytes] = ...) -> None: ...
 
 class InFlight(_message.Message):
     __slots__ = ("retry_after", "lease_left", "attempt", "claimed_at", "holder")
@@ -308,18 +312,20 @@ class AcquireLockResponse(_message.Message):
     def __init__(self, acquired: _Optional[_Union[LockAcquired, _Mapping]] = ..., held: _Optional[_Union[LockHeld, _Mapping]] = ..., lost: _Optional[_Union[Lost, _Mapping]] = ...) -> None: ...
 
 class LockAcquired(_message.Message):
-    __slots__ = ("lock_token", "fencing_token", "lease_left", "waited", "already_held")
+    __slots__ = ("lock_token", "fencing_token", "lease_left", "waited", "already_held", "tenant")
     LOCK_TOKEN_FIELD_NUMBER: _ClassVar[int]
     FENCING_TOKEN_FIELD_NUMBER: _ClassVar[int]
     LEASE_LEFT_FIELD_NUMBER: _ClassVar[int]
     WAITED_FIELD_NUMBER: _ClassVar[int]
     ALREADY_HELD_FIELD_NUMBER: _ClassVar[int]
+    TENANT_FIELD_NUMBER: _ClassVar[int]
     lock_token: str
     fencing_token: int
     lease_left: _duration_pb2.Duration
     waited: _duration_pb2.Duration
     already_held: bool
-    def __init__(self, lock_token: _Optional[str] = ..., fencing_token: _Optional[int] = ..., lease_left: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., waited: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., already_held: _Optional[bool] = ...) -> None: ...
+    tenant: str
+    def __init__(self, lock_token: _Optional[str] = ..., fencing_token: _Optional[int] = ..., lease_left: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., waited: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., already_held: _Optional[bool] = ..., tenant: _Optional[str] = ...) -> None: ...
 
 class LockHeld(_message.Message):
     __slots__ = ("holders", "queue_length", "retry_after")
