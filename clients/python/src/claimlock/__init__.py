@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from . import outcome
-from .aio import AsyncClaim, AsyncClaimlock, AsyncHeldLock, AsyncLockGroup
-from .client import Claim, Claimlock, HeldLock, LockGroup
+from .aio import AsyncClaim, AsyncClaimlock, AsyncHeldLock, AsyncLockGroup, AsyncTerm
+from .client import Claim, Claimlock, HeldLock, LockGroup, Term
 from .errors import (
     BadSettings,
     CallFailed,
+    CallPending,
     ClaimlockError,
     DeadlineExceeded,
     Defect,
@@ -32,6 +33,7 @@ from .errors import (
     Unavailable,
     Uncertain,
     Unimplemented,
+    UsageError,
     WrongProcess,
 )
 from .functions import default_async_client, default_client, idempotent, locked
@@ -39,17 +41,22 @@ from .outcome import Done, Leader
 from .request import Duration, Effect, LockMode, LockRequest, OnLeaseOver, Request, Response
 from .settings import Settings
 from .signals import AsyncLossSignal, LossSignal
+from .steps import NOT_FOUND, AsyncExecutor, Executor, NotFound
 
 __version__ = "0.4.0"
 
 __all__ = [
+    "NOT_FOUND",
     "AsyncClaim",
     "AsyncClaimlock",
+    "AsyncExecutor",
     "AsyncHeldLock",
     "AsyncLockGroup",
     "AsyncLossSignal",
+    "AsyncTerm",
     "BadSettings",
     "CallFailed",
+    "CallPending",
     "Claim",
     "Claimlock",
     "ClaimlockError",
@@ -59,6 +66,7 @@ __all__ = [
     "Duration",
     "Effect",
     "ErrorKind",
+    "Executor",
     "FieldViolation",
     "Forbidden",
     "HeldLock",
@@ -76,6 +84,7 @@ __all__ = [
     "LossSignal",
     "Mismatch",
     "NoEffect",
+    "NotFound",
     "NotStored",
     "OnLeaseOver",
     "QuotaExceeded",
@@ -85,10 +94,12 @@ __all__ = [
     "ResponseLost",
     "SealingKeyGone",
     "Settings",
+    "Term",
     "Unauthenticated",
     "Unavailable",
     "Uncertain",
     "Unimplemented",
+    "UsageError",
     "WrongProcess",
     "default_async_client",
     "default_client",

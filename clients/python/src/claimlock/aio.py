@@ -11,7 +11,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, cast
 
 from . import outcome
-from ._core import deferred, election, group, idempotency
+from ._core import deferred, election, group, idempotency, steps
 from ._core.cancel_on_loss import CancelOnLoss
 from ._core.client import Core
 from ._core.handles import ClaimCore, HandleRef, LockCore
@@ -19,14 +19,16 @@ from .errors import CallFailed, ErrorKind, LockHeld
 from .request import Duration, Effect, LockMode, LockRequest, Request, Response
 from .settings import Settings
 from .signals import AsyncLossSignal
+from .steps import NotFound
 from .v1 import coordination_pb2 as pb
 
 if TYPE_CHECKING:
     from .client import Claimlock
 
-__all__ = ["AsyncClaim", "AsyncClaimlock", "AsyncHeldLock", "AsyncLockGroup", "LockContext"]
+__all__ = ["AsyncClaim", "AsyncClaimlock", "AsyncHeldLock", "AsyncLockGroup", "AsyncTerm", "LockContext"]
 
 T = TypeVar("T")
+Tx = TypeVar("Tx")
 H = TypeVar("H", "AsyncHeldLock", "AsyncLockGroup")
 
 
@@ -130,7 +132,8 @@ class AsyncClaimlock:
             return idempotency.replayed(attempt, request, restore)
         async with attempt.claim as claim:
             claim._claim.work.function = decorated
-            value = await deferred.resolve(work(claim))
+            with claim._claim.steps:
+                value = await deferred.resolve(work(claim))
             if error := deferred.not_run(decorated or work, value):
                 await claim.abandon(Effect.NONE, reason="the work did not run", keep_checkpoint=bool(claim.checkpoint))
                 raise error
@@ -258,6 +261,10 @@ class AsyncClaimlock:
         lock = LockRequest(name, holder=holder, lease=lease, lock_delay=lock_delay, end_on_close=end_on_close)
         return cast(T, await election.Campaign(self._core, lock, grace, on_error, None).lead_async(work))
 
+    def current_term(self) -> AsyncTerm:
+        """Returns the term of the :meth:`lead` work that calls it. Raises :class:`UsageError` elsewhere."""
+        return AsyncTerm(election.current_lock())
+
     async def leader(self, name: str) -> outcome.Leader | None:
         """Returns the current leader, or ``None`` for a vacancy. An outage raises :class:`CallFailed`."""
         return await self._core.wait(lambda: election.leader(self._core, name))
@@ -379,8 +386,35 @@ class AsyncClaim:
         self._claim.raise_if_lost()
 
     def downstream_key(self, name: str) -> str:
-        """Derives a key that is the same on every attempt; see :meth:`claimlock.Claim.downstream_key`."""
+        """Derives a key that is the same on every attempt; see :meth:`claimlock.Claim.downstream_key`.
+
+        It differs between an unset tenant and ``default``, although the claim is the same. Prefer :meth:`reference`.
+        """
         return self._claim.downstream_key(name)
+
+    def reference(self, name: str) -> str:
+        """Derives the ID to send to a provider: 32 hexadecimal digits that are the same on every attempt."""
+        return self._claim.reference(name)
+
+    async def once(
+        self, tx: Tx, name: str, work: Callable[[Tx], Awaitable[T]], *, idle_timeout: Duration | None = None
+    ) -> T:
+        """Commits the writes of ``work(tx)`` at most once; see :meth:`claimlock.Claim.once`."""
+        step = steps.Step(self._ref, name, is_async=True)
+        return cast(T, await step.once(tx, work, idle_timeout))
+
+    async def call_once(
+        self,
+        db: object,
+        name: str,
+        *,
+        run: Callable[[str], Awaitable[T]],
+        recover: Callable[[str], Awaitable[T | NotFound]],
+        rerun_after: Duration | None = None,
+    ) -> T:
+        """Starts an external call at most once; see :meth:`claimlock.Claim.call_once`."""
+        step = steps.Step(self._ref, name, is_async=True)
+        return cast(T, await step.call_once(db, run, recover, rerun_after))
 
     async def save_checkpoint(self, data: bytes) -> None:
         """Saves progress for the next attempt; see :meth:`claimlock.Claim.save_checkpoint`."""
@@ -455,6 +489,10 @@ class AsyncHeldLock:
         """Raises :class:`LeaseLost` if the lock is lost."""
         self._lock.raise_if_lost()
 
+    async def fence(self, tx: object, *, idle_timeout: Duration | None = None) -> None:
+        """Rejects a stale holder's transaction; see :meth:`claimlock.HeldLock.fence`."""
+        await steps.fence([self._lock], tx, idle_timeout, is_async=True)
+
     async def release(self) -> float:
         """Releases the lock and returns the remaining ``hold_at_least``; see :meth:`claimlock.HeldLock.release`."""
         return await self._core.wait(self._lock.release)
@@ -479,6 +517,17 @@ class AsyncHeldLock:
         return False
 
 
+class AsyncTerm:
+    """One period of leadership, from :meth:`AsyncClaimlock.current_term`."""
+
+    def __init__(self, lock: LockCore) -> None:
+        self._lock = lock
+
+    async def fence(self, tx: object, *, idle_timeout: Duration | None = None) -> None:
+        """Rejects a former leader's transaction; see :meth:`claimlock.HeldLock.fence`."""
+        await steps.fence([self._lock], tx, idle_timeout, is_async=True)
+
+
 class AsyncLockGroup(group.GroupHandle):
     """Several held locks. An ``async with`` block behaves as for :class:`AsyncHeldLock`."""
 
@@ -486,6 +535,10 @@ class AsyncLockGroup(group.GroupHandle):
         super().__init__(core, refs)
         self.lost = AsyncLossSignal(self._group)
         self._canceller = CancelOnLoss(self._group) if cancel_on_loss else None
+
+    async def fence(self, tx: object, *, idle_timeout: Duration | None = None) -> None:
+        """Rejects the transaction if any lock is stale; see :meth:`claimlock.HeldLock.fence`."""
+        await steps.fence(self._group.locks, tx, idle_timeout, is_async=True)
 
     async def release(self) -> None:
         """Releases all locks. A lost group releases none, and raises :class:`LeaseLost`."""

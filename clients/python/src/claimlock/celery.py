@@ -23,17 +23,17 @@ from dataclasses import replace
 from typing import Any, Literal, NoReturn, ParamSpec, TypeVar, cast
 
 from celery import Task, current_task
-from celery.exceptions import Ignore, Retry
+from celery.exceptions import Ignore, Retry, TaskPredicate
 from celery.signals import worker_process_shutdown
 
 from . import outcome
 from ._core import deferred, runtime, transaction
 from ._core.arguments import Call, Function, Spelling, Text
-from ._core.effect import Entry, refused_by
+from ._core.effect import Entry, NotStarted, confine, refused_by
 from ._values import results
 from ._values.fingerprint import as_json, plain_json, with_digest
 from .client import Claim, Claimlock, HeldLock
-from .errors import CallFailed, ClaimlockError, ErrorKind, InFlight, LeaseLost, LockHeld, Mismatch, NoEffect, Uncertain
+from .errors import CallFailed, ClaimlockError, ErrorKind, InFlight, LeaseLost, LockHeld, Mismatch, Uncertain
 from .functions import default_client
 from .http.client_adapter import complete_later
 from .request import Duration, Effect, LeaseOverPolicy, LockMode, LockRequest, OnLeaseOver, Request, Response
@@ -53,11 +53,11 @@ _claim: ContextVar[Claim | None] = ContextVar("claimlock_claim", default=None)
 _lock: ContextVar[HeldLock | None] = ContextVar("claimlock_lock", default=None)
 
 
-class Skipped(Ignore, NoEffect):
+class Skipped(Ignore, NotStarted):
     """The delivery is dropped because another worker is running the task or has run it. Its state is unchanged."""
 
 
-class Postponed(Retry, NoEffect):
+class Postponed(Retry, NotStarted):
     """The task was requeued because its claim or lock is held, or Claimlock is unavailable. This uses no retry."""
 
 
@@ -108,7 +108,7 @@ def idempotent_task(
 
     A replayed result has the same types as the original. If the task raises, the claim is abandoned with effect NONE
     for ``NoEffect`` or ``self.retry(exc=NoEffect(...))``, otherwise UNKNOWN. A Celery retry (``self.retry`` or
-    ``autoretry_for``) is the next attempt at the same claim.
+    ``autoretry_for``) is the next attempt at the same claim. A task whose ``call_once`` is pending is requeued.
     """
     policy = OnLeaseOver(on_lease_over)
     if (store_as is None) != (restore is None):
@@ -145,8 +145,9 @@ def idempotent_task(
             if not isinstance(attempt, outcome.Claimed):
                 return cast("T", _handle_duplicate(attempt, task, name, in_flight, restore))
             claim, used_transactions = attempt.claim, transaction.watch()
-            with _under_claim(claim, function):
+            with _postponing_steps(claim, function), _under_claim(claim, function):
                 value = function(*args, **kwargs)
+                claim._claim.steps.check()
                 if error := deferred.not_run(function, value):
                     claim.abandon(Effect.NONE, reason="the work did not run", keep_checkpoint=bool(claim.checkpoint))
                     raise error
@@ -340,6 +341,26 @@ def _postponing_outages(function: Callable[..., Any], holder: str | None = None)
                 holders = [*_undelivered(task)[-99:], holder]
                 task.request.headers = {**(task.request.headers or {}), _UNDELIVERED: holders}
             _postpone(task, error)
+        raise
+
+
+@contextmanager
+def _postponing_steps(claim: Claim, function: Callable[..., Any]) -> Iterator[None]:
+    """Requeues a task whose step is pending or blocked."""
+    try:
+        yield
+    except TaskPredicate:
+        # The task has already requeued or dropped its message.
+        raise
+    except Exception as raised:
+        task, error = _running(), claim._claim.steps.error()
+        if isinstance(error, InFlight) and task is not None and inspect.unwrap(task.run) is inspect.unwrap(function):
+            try:
+                _postpone(task, error)
+            except Postponed as postponed:
+                confine(postponed)
+                raise
+        claim._claim.steps.check(raised)
         raise
 
 

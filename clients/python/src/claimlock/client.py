@@ -11,21 +11,23 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, cast
 
 from . import outcome
-from ._core import deferred, election, group, idempotency, transaction
+from ._core import deferred, election, group, idempotency, steps, transaction
 from ._core.client import Core
 from ._core.handles import ClaimCore, HandleRef, LockCore
 from .errors import CallFailed, ErrorKind, LockHeld
 from .request import Duration, Effect, LockMode, LockRequest, Request, Response
 from .settings import Settings
 from .signals import LossSignal
+from .steps import NotFound
 from .v1 import coordination_pb2 as pb
 
 if TYPE_CHECKING:
     from .aio import AsyncClaimlock
 
-__all__ = ["Claim", "Claimlock", "HeldLock", "LockGroup"]
+__all__ = ["Claim", "Claimlock", "HeldLock", "LockGroup", "Term"]
 
 T = TypeVar("T")
+Tx = TypeVar("Tx")
 
 
 class Claimlock:
@@ -159,7 +161,8 @@ class Claimlock:
         with attempt.claim as claim:
             claim._claim.work.function = decorated
             used_transactions = transaction.watch()
-            value = work(claim)
+            with claim._claim.steps:
+                value = work(claim)
             if error := deferred.not_run(decorated or work, value):
                 claim.abandon(Effect.NONE, reason="the work did not run", keep_checkpoint=bool(claim.checkpoint))
                 raise error
@@ -306,6 +309,10 @@ class Claimlock:
         lock = LockRequest(name, holder=holder, lease=lease, lock_delay=lock_delay, end_on_close=end_on_close)
         return cast("T | None", election.Campaign(self._core, lock, grace, on_error, stop).lead(work))
 
+    def current_term(self) -> Term:
+        """Returns the term of the :meth:`lead` work that calls it. Raises :class:`UsageError` elsewhere."""
+        return Term(election.current_lock())
+
     def leader(self, name: str) -> outcome.Leader | None:
         """Returns the current leader, or ``None`` for a vacancy. An outage raises :class:`CallFailed`."""
         return self._core.run(lambda: election.leader(self._core, name))
@@ -442,8 +449,59 @@ class Claim:
         """Derives an idempotency key for a downstream service, such as a payment provider.
 
         It is the same on every attempt: 64 hexadecimal digits derived from the tenant, scope, key and ``name``.
+        It differs between an unset tenant and ``default``, although the claim is the same. Prefer :meth:`reference`.
         """
         return self._claim.downstream_key(name)
+
+    def reference(self, name: str) -> str:
+        """Derives the ID to send to a provider: 32 hexadecimal digits that are the same on every attempt."""
+        return self._claim.reference(name)
+
+    def once(self, tx: Tx, name: str, work: Callable[[Tx], T], *, idle_timeout: Duration | None = None) -> T:
+        """Commits the writes of ``work(tx)`` at most once per key and name. Every attempt gets the same result.
+
+        ``tx`` is an open PostgreSQL transaction: a psycopg connection, a SQLAlchemy session or connection, Django's
+        ``connection``, or an :class:`Executor`. Commit it after this call returns, and roll it back after an exception.
+        The result is stored unencrypted and is limited to 64 KiB, so return an ID.
+
+        PostgreSQL ends the transaction if it is idle for ``idle_timeout``. The default is the database's own setting
+        or, without one, twice the lease and at least 60 s.
+
+        Raises:
+            InFlight: another attempt's transaction is in this step.
+            Mismatch: the key was used for a different request.
+            LeaseLost: the claim may no longer be held, so the work did not run.
+            UsageError: the schema is missing, ``tx`` is not a transaction, this attempt has already used the name, or
+                the result cannot be stored.
+        """
+        step = steps.Step(self._ref, name, is_async=False)
+        return cast(T, steps.block(step.once(tx, work, idle_timeout)))
+
+    def call_once(
+        self,
+        db: object,
+        name: str,
+        *,
+        run: Callable[[str], T],
+        recover: Callable[[str], T | NotFound],
+        rerun_after: Duration | None = None,
+    ) -> T:
+        """Starts the external call ``run(reference)`` at most once per key and name, and records its result.
+
+        If an earlier attempt left no result, calls ``recover(reference)`` instead, which returns the provider's result
+        or :data:`NOT_FOUND`. ``run`` returns a definite decline as a result, and raises :class:`NoEffect` only if it
+        sent nothing. ``db`` is a pool, a SQLAlchemy engine or an autocommit connection for the primary.
+
+        With ``rerun_after`` (at least the lease), a call that is still not found after that time runs again. It then
+        happens twice if the first was only delayed.
+
+        Raises:
+            CallPending: the call may have happened. The claim cannot be completed, even if you catch this.
+            UsageError: the schema is missing, ``db`` is in a transaction, or this attempt has already used the name.
+            InFlight, Mismatch, LeaseLost: as :meth:`once`.
+        """
+        step = steps.Step(self._ref, name, is_async=False)
+        return cast(T, steps.block(step.call_once(db, run, recover, rerun_after)))
 
     def save_checkpoint(self, data: bytes) -> None:
         """Saves up to 64 KiB of progress for the next attempt.
@@ -464,6 +522,7 @@ class Claim:
         """Completes the claim and stores the response, if any.
 
         The key expires ``retention`` seconds from now, and the response ``response_retention`` seconds from now.
+        If the outcome of a :meth:`once` or :meth:`call_once` is unknown, abandons the claim and raises its error.
 
         Raises:
             LeaseLost: the claim is no longer held, and nothing was stored.
@@ -537,6 +596,18 @@ class HeldLock:
         """Raises :class:`LeaseLost` if the lock is lost."""
         self._lock.raise_if_lost()
 
+    def fence(self, tx: object, *, idle_timeout: Duration | None = None) -> None:
+        """Rejects a stale holder's transaction. Call it first in each transaction that the lock protects.
+
+        ``tx`` and ``idle_timeout`` are as for :meth:`Claim.once`. If another fenced transaction stays open for 1 s,
+        the driver raises its lock timeout error.
+
+        Raises:
+            LeaseLost: the lock is lost, or a later holder has used ``fence``. The transaction is aborted.
+            UsageError: the schema is missing, ``tx`` is not a transaction, or the lock is SHARED.
+        """
+        steps.block(steps.fence([self._lock], tx, idle_timeout, is_async=False))
+
     def release(self) -> float:
         """Releases the lock. Returns the seconds for which it stays unavailable because of ``hold_at_least``.
 
@@ -564,6 +635,17 @@ class HeldLock:
         return False
 
 
+class Term:
+    """One period of leadership, from :meth:`Claimlock.current_term`."""
+
+    def __init__(self, lock: LockCore) -> None:
+        self._lock = lock
+
+    def fence(self, tx: object, *, idle_timeout: Duration | None = None) -> None:
+        """Rejects a former leader's transaction; see :meth:`claimlock.HeldLock.fence`."""
+        steps.block(steps.fence([self._lock], tx, idle_timeout, is_async=False))
+
+
 class LockGroup(group.GroupHandle):
     """Several held locks. A ``with`` block behaves as for :class:`HeldLock`."""
 
@@ -571,6 +653,10 @@ class LockGroup(group.GroupHandle):
     def lost(self) -> LossSignal:
         """Set when any lock is lost. The others are then left to expire."""
         return LossSignal(self._group)
+
+    def fence(self, tx: object, *, idle_timeout: Duration | None = None) -> None:
+        """Rejects the transaction if any lock is stale; see :meth:`claimlock.HeldLock.fence`."""
+        steps.block(steps.fence(self._group.locks, tx, idle_timeout, is_async=False))
 
     def release(self) -> None:
         """Releases all locks. A lost group releases none, and raises :class:`LeaseLost`."""

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 __all__ = [
     "BadSettings",
     "CallFailed",
+    "CallPending",
     "ClaimlockError",
     "DeadlineExceeded",
     "Defect",
@@ -42,6 +43,7 @@ __all__ = [
     "Unavailable",
     "Uncertain",
     "Unimplemented",
+    "UsageError",
     "WrongProcess",
 ]
 
@@ -167,6 +169,13 @@ class BadSettings(ClaimlockError, ValueError):
         super().__init__(message, kind=ErrorKind.SETTINGS)
 
 
+class UsageError(ClaimlockError):
+    """``once``, ``call_once``, ``reference`` or ``fence`` was misused, or the schema or server does not support it."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(message, kind=ErrorKind.INVALID)
+
+
 class WrongProcess(ClaimlockError):
     """A handle was used in a forked child. The parent still holds the claim or lock."""
 
@@ -247,6 +256,15 @@ class InFlight(ClaimlockError):
         super().__init__(message, kind=ErrorKind.IN_FLIGHT, retry_after=retry_after)
         self.lease_left = lease_left
         self.holder = holder
+
+
+class CallPending(InFlight):
+    """The call of a ``call_once`` may have happened, and has no result yet. A retry with the same key looks it up."""
+
+    def __init__(self, message: str, *, retry_after: float, reference: str = "") -> None:
+        super().__init__(message, retry_after=retry_after)
+        self.reference = reference
+        """The call's ID, at the provider and in the view ``claimlock_pending``."""
 
 
 class Mismatch(ClaimlockError):

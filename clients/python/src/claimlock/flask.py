@@ -170,7 +170,8 @@ def _settle(response: flask.Response) -> flask.Response:
 def _abandon(app: flask.Flask, exception: Exception, **extra: Any) -> None:
     """No error handler matched, so whatever Flask sends is not a result."""
     if (execution := flask.request.environ.pop(_UNSETTLED, None)) is not None:
-        run(execution.fail(exception))
+        if verdict := run(execution.fail(exception)):
+            after_this_request(lambda other: _flask_response(verdict, other))
     elif (execution := flask.request.environ.get(EXECUTION)) is not None and execution.awaits_commit:
         execution.commit_failed = True
 

@@ -13,10 +13,12 @@ It runs on an asyncio loop in a background thread. Modules, lowest layer first:
 ``loss``, ``lease``           lease renewal and loss notification
 ``keep_alive``                the shared KeepAlive stream
 ``acquisition``               tokens and wait budgets
+``step_log``                  unresolved steps, which prevent completion
 ``handles``                   held claims and locks
 ``completion_retry``          background retries of Complete
 ``connection``, ``client``    per-process state and the entry points of both clients
 ``idempotency``               result storage and replay for ``idempotent``
+``drivers``, ``steps``        ``once``, ``call_once`` and ``fence``, which run on the caller's thread
 ``cancel_on_loss``            task cancellation when a lock is lost
 ``election``, ``group``       leader election, and locks on several resources
 """

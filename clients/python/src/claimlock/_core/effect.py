@@ -10,6 +10,16 @@ from ..errors import NoEffect
 _clock = itertools.count(1)
 
 
+class NotStarted(NoEffect):
+    """Raised by a task's decorator. It proves nothing about a step that called the task."""
+
+
+def confine(error: BaseException | None) -> None:
+    """Prevents a ``NoEffect`` from applying to any work that has already begun."""
+    if isinstance(error, NoEffect):
+        vars(error)["_last_use"] = (next(_clock), 0)
+
+
 class Work:
     """The work under one claim."""
 

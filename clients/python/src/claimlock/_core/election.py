@@ -10,9 +10,10 @@ import random
 import threading
 import time
 from collections.abc import Awaitable, Callable, Iterator
+from contextvars import ContextVar
 from typing import Any, cast
 
-from ..errors import ClaimlockError, DeadlineExceeded, Forbidden, Invalid, Unauthenticated, Unimplemented
+from ..errors import ClaimlockError, DeadlineExceeded, Forbidden, Invalid, Unauthenticated, Unimplemented, UsageError
 from ..outcome import Leader
 from ..request import Duration, LockRequest
 from ..v1 import coordination_pb2 as pb
@@ -26,6 +27,15 @@ ErrorCallback = Callable[[Exception], object]
 # Durations are in seconds. A term that outlasts the maximum backoff resets it.
 _INITIAL_BACKOFF, _MAX_CAMPAIGN_BACKOFF, _MAX_WATCH_BACKOFF = 0.1, 5.0, 1.0
 _POLL_WAIT, _MIN_POLL_INTERVAL = 15.0, 0.1
+
+_leading: ContextVar[LockCore | None] = ContextVar("claimlock_leading", default=None)
+
+
+def current_lock() -> LockCore:
+    """The lock of the term whose work is the caller."""
+    if (lock := _leading.get()) is None:
+        raise UsageError("there is no current term: call current_term() in the work of lead(), on its thread")
+    return lock
 
 
 class RetryLoop:
@@ -194,6 +204,7 @@ class _Term:
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
         """Records the outcome of the work when it returns, so that the release cannot change it."""
+        outer = _leading.set(self.lock)
         try:
             yield
             self._is_finished = self.is_active()
@@ -203,6 +214,7 @@ class _Term:
             self._errors.append(error)
         except BaseException as error:
             self.fatal = error
+        _leading.reset(outer)
         if not self._is_finished and (lost := self.lock.loss.error(self.lock.what)) and lost.loss is not CLOSED:
             self._errors.append(lost)
         if time.monotonic() - self._began > _MAX_CAMPAIGN_BACKOFF:

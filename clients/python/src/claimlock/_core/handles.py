@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from ..errors import CallFailed, ErrorKind, LeaseLost, Loss, WrongProcess
+from ..errors import CallFailed, ErrorKind, LeaseLost, Loss, LossReason, UsageError, WrongProcess
 from ..request import Duration, Effect, Response
 from ..v1 import coordination_pb2 as pb
 from . import completion_retry, failure, wire
@@ -20,6 +20,7 @@ from .effect import Work
 from .keep_alive import Lease, StreamRenewal
 from .lease import DEFAULT_LEASE, LeaseTerms, OnExpiry, Renewal, Renewed, Renewer, first_renewal
 from .loss import CLOSED, LossState, lease_lost
+from .step_log import StepLog, Use
 
 if TYPE_CHECKING:
     from .connection import Connection
@@ -27,12 +28,18 @@ if TYPE_CHECKING:
 H = TypeVar("H", bound="Held")
 log = logging.getLogger("claimlock")
 
+# The server's default, in seconds.
+_DEFAULT_RETENTION = 86_400.0
+_SETTLED = Loss(LossReason.RELEASED, "its holder has already completed, released or left it")
+
 
 class HandleRef(Generic[H]):
     """The application's reference to a claim or lock. Garbage-collecting it releases the grant in the background."""
 
     def __init__(self, held: H) -> None:
         self.held = held
+        self.failed_steps: list[Use] = []
+        """Keeps alive what the claim's ``StepLog`` refers to weakly."""
         self._is_delivered = False
 
     def mark_delivered(self) -> HandleRef[H]:
@@ -63,6 +70,7 @@ class Held:
         """Whether work is known to be running under the grant, so that closing the client must not release it."""
         self._lease: Lease | None = None
         lease = wire.from_wire(message.lease) if message.HasField("lease") else DEFAULT_LEASE
+        self._lease_duration = lease
         terms = LeaseTerms(lease, until, self._on_expiry, first_renewal(lease, end_on_close=delay is not None))
         # Most grants end before their first renewal, so until then there is only a timer.
         self._renewer: asyncio.TimerHandle | asyncio.Task[None] = connection.runtime.loop.call_at(
@@ -135,6 +143,10 @@ class Held:
         if error is not None:
             raise error
 
+    def lease_error(self) -> LeaseLost | None:
+        """The error to raise if the lease may have expired, or the grant is lost or settled. Thread-safe."""
+        return lease_lost(self.what, self.loss.loss or _SETTLED) if self.is_settled else self.loss.error(self.what)
+
     def _lost(self, lost: pb.Lost) -> LeaseLost:
         return lease_lost(self.what, wire.loss(lost))
 
@@ -162,11 +174,14 @@ class ClaimCore(Held):
         self.already_held = granted.already_held
         self.checkpoint = granted.checkpoint
         self.work = Work()
+        self.steps = StepLog()
         self.awaits_commit = False
         """Whether the end of a database transaction settles the claim, instead of the end of its block."""
         self._message = message
         self._is_token_generated = is_generated
         self._receipt = granted.receipt
+        self._identity = granted.identity
+        self._request_digest = granted.request_digest
         # Set once the work is done. The claim is then never abandoned implicitly, because a retry would repeat the
         # work.
         self._result: pb.CompleteRequest | None = None
@@ -206,6 +221,7 @@ class ClaimCore(Held):
 
     async def save_checkpoint(self, data: bytes) -> None:
         self.check()
+        self.steps.may_have_acted = True
         message = self._renewal()
         message.checkpoint = data
         self._checkpoints += 1
@@ -256,7 +272,17 @@ class ClaimCore(Held):
             self._store_in_background()
             raise
 
+    async def _abandon_if_unresolved(self) -> Exception | None:
+        error = self.steps.error()
+        if error is not None:
+            with contextlib.suppress(CallFailed, LeaseLost):
+                await self.abandon(Effect.UNKNOWN, "a step is unresolved")
+        return error
+
     async def _send_result(self) -> None:
+        """Every completion passes through here, so none can store a response over an unresolved step."""
+        if error := await self._abandon_if_unresolved():
+            raise error
         response: pb.CompleteResponse = await self._connection.call("Complete", self._result)
         outcome = response.WhichOneof("outcome")
         if outcome is None:
@@ -267,6 +293,8 @@ class ClaimCore(Held):
 
     async def store(self) -> None:
         """Completes the claim. If the server rejects the result as invalid, completes it without a result."""
+        if error := await self._abandon_if_unresolved():
+            return log.warning("the result of %s was not stored: %s", self.what, error)
         try:
             await self._send_result()
         except CallFailed as failed:
@@ -289,6 +317,7 @@ class ClaimCore(Held):
         self._stop_storing()
 
     def _abandonment(self, effect: Effect, reason: str, keep_checkpoint: bool) -> pb.AbandonRequest:
+        effect = self.steps.effect(effect)
         return pb.AbandonRequest(
             **self._names, effect=wire.EFFECTS[Effect(effect)], reason=reason, keep_checkpoint=keep_checkpoint
         )
@@ -354,12 +383,43 @@ class ClaimCore(Held):
 
     def downstream_key(self, name: str) -> str:
         """Thread-safe."""
-        digest = hashlib.sha256()
-        for part in ("claimlock-downstream-1", self._names["tenant"], self._names["scope"], self._names["key"], name):
-            encoded = part.encode()
-            digest.update(len(encoded).to_bytes(8, "big"))
-            digest.update(encoded)
-        return digest.hexdigest()
+        self.steps.may_have_acted = True
+        parts = "claimlock-downstream-1", self._names["tenant"], self._names["scope"], self._names["key"], name
+        return _digest(*(part.encode() for part in parts))
+
+    def reference(self, name: str) -> str:
+        """Thread-safe."""
+        self.steps.may_have_acted = True
+        return self._reference(name)
+
+    def _reference(self, name: str) -> str:
+        if not (self._identity and self._request_digest):
+            raise UsageError("once, call_once and reference need server version 0.4.0 or newer: upgrade the server")
+        return _digest(b"claimlock-reference-1", self._identity, name.encode())[:32]
+
+    def step_fields(self, name: str) -> dict[str, object]:
+        """Describes a step to the SQL functions. Thread-safe."""
+        message = self._message
+        retention = wire.from_wire(message.retention) if message.HasField("retention") else _DEFAULT_RETENTION
+        return {
+            "claim": self._identity.hex(),
+            "request": self._request_digest.hex(),
+            "id": self._reference(name),
+            "attempt": self.steps.attempt_id(),
+            "scope": message.scope,
+            "key": self.key,
+            "name": name,
+            "lease_ms": wire.milliseconds(self._lease_duration),
+            "retention_ms": wire.milliseconds(retention),
+        }
+
+    def lease_error(self) -> LeaseLost | None:
+        # A result that is being stored must not be followed by another effect.
+        return super().lease_error() if self._result is None else lease_lost(self.what, _SETTLED)
+
+
+def _digest(*parts: bytes) -> str:
+    return hashlib.sha256(b"".join([len(part).to_bytes(8, "big") + part for part in parts])).hexdigest()
 
 
 def rollback_request(claim: pb.ClaimRequest) -> pb.AbandonRequest:
@@ -392,6 +452,7 @@ class LockCore(Held):
         self.what = f"the lock on {message.resource!r}"
         self.resource = message.resource
         self.token = granted.lock_token
+        self._tenant = granted.tenant
         self.fencing_token = granted.fencing_token
         self._message = message
         self._is_token_generated = is_generated
@@ -416,6 +477,20 @@ class LockCore(Held):
         if outcome == "lost":
             return wire.loss(response.lost)
         raise failure.unknown_outcome("RenewLock")
+
+    def fence_fields(self) -> dict[str, object]:
+        """Describes the holder to the SQL functions. Thread-safe."""
+        self.check()
+        if self._message.mode == pb.LOCK_MODE_SHARED:
+            raise UsageError(f"fence needs an EXCLUSIVE lock, but {self.what} is SHARED")
+        if not self._tenant:
+            raise UsageError("fence needs server version 0.4.0 or newer: upgrade the server")
+        return {
+            "tenant": self._tenant,
+            "resource": self.resource,
+            "token": self.fencing_token,
+            "lease_ms": wire.milliseconds(self._lease_duration),
+        }
 
     async def release(self) -> float:
         self.check()

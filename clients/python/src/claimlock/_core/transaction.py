@@ -10,7 +10,6 @@ from functools import partial
 from sys import modules
 from typing import TYPE_CHECKING, Any
 
-from ..errors import ClaimlockError
 from ..request import Request, Response
 from .client import Core
 
@@ -111,7 +110,7 @@ class Uncommitted:
         _pending.pop(self._identity, None)
         try:
             self._claim.complete(self.response, response_retention=self._retention)
-        except ClaimlockError as error:
+        except Exception as error:
             # Raising would skip the application's hooks.
             logging.getLogger("claimlock").warning("storing a committed result failed: %s", error)
             self._claim._claim.complete_later(self.response, self._retention)

@@ -29,6 +29,11 @@ def seconds(duration: Duration) -> float:
     return value
 
 
+def milliseconds(duration: Duration) -> int:
+    """Rounds to whole milliseconds and clamps to ``FOREVER``."""
+    return round(min(seconds(duration), FOREVER) * 1000)
+
+
 def to_wire(duration: Duration) -> duration_pb2.Duration:
     """Rounds to nanoseconds and clamps to ``FOREVER``."""
     value = max(-FOREVER, min(seconds(duration), FOREVER))

@@ -31,6 +31,8 @@ class Codec:
 
 def find(cls: type) -> tuple[type, Codec] | None:
     """The class that a value is replayed as, and its codec. ``None`` for JSON types and unsupported types."""
+    if cls is dict or cls is list:
+        return None
     if issubclass(cls, enum.Enum):
         return cls, _ENUM
     if hasattr(cls, "_sa_class_manager"):

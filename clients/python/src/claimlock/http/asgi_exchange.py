@@ -157,7 +157,9 @@ class Exchange:
             await app(scope, self._receive, self._send)
         except (Exception, asyncio.CancelledError) as error:
             if not self._is_ending and isinstance(self._admitted, Execution):
-                await self._admitted.fail(error, _status_of(error))
+                verdict = await self._admitted.fail(error, _status_of(error))
+                if verdict and not self._forwarding:
+                    return await answer(self._forward, verdict)
             raise
         else:
             if not self._is_ending and isinstance(self._admitted, Execution):

@@ -138,8 +138,8 @@ class Exchange:
         try:
             response = await self._interface.respond(self._request)
         except (Exception, asyncio.CancelledError) as error:
-            if self.execution is not None:
-                await self.execution.fail(error)
+            if self.execution is not None and (verdict := await self.execution.fail(error)):
+                return django_response(verdict)
             raise
         if self._answer is not None:
             # A stored response has been through the inner layers already: discard their second pass.
@@ -149,6 +149,6 @@ class Exchange:
         self.execution.transactions = transactions
         self.execution.record_error(self.raised)
         if self.uncaught:
-            await self.execution.fail(self.raised or RuntimeError("an inner layer raised"))
-            return response
+            verdict = await self.execution.fail(self.raised or RuntimeError("an inner layer raised"))
+            return django_response(verdict, response) if verdict else response
         return await settle(self.execution, response, self._interface)

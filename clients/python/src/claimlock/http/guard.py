@@ -18,8 +18,9 @@ from .. import outcome
 from .._core import transaction, wire
 from .._core.effect import refused_by
 from .._core.failure import OVERLOADED, UNKNOWN_OUTCOME
+from .._core.step_log import CONFLICTS, RETRY_AFTER
 from ..client import Claim
-from ..errors import CallFailed, ClaimlockError, ErrorKind, Loss
+from ..errors import CallFailed, CallPending, ClaimlockError, ErrorKind, Loss, Mismatch
 from ..request import Effect, OnLeaseOver, Request, Response
 from . import redirect
 from .breaker import breaker_of
@@ -235,16 +236,9 @@ class Guard(Generic[R, C]):
             case outcome.Replay(response):
                 return await self.replay(subject, response)
             case outcome.InFlight(retry_after):
-                await self.call_hook(self.options.on_conflict, subject, Problem.IN_FLIGHT.kind)
-                detail = "A request with this key is in progress. Retry with the same key."
-                return await self.problem(subject.request, Problem.IN_FLIGHT, detail, retry_after)
+                return await self.in_flight(subject, retry_after)
             case outcome.Mismatch():
-                await self.call_hook(self.options.on_mismatch, subject, Problem.MISMATCH.kind)
-                return await self.problem(
-                    subject.request,
-                    Problem.MISMATCH,
-                    "This key was used for a different request. Use a new key for each new request.",
-                )
+                return await self.mismatch(subject)
             case outcome.Uncertain():
                 await self.call_hook(self.options.on_conflict, subject, Problem.UNCERTAIN.kind)
                 return await self.problem(
@@ -255,6 +249,18 @@ class Guard(Generic[R, C]):
                 )
             case outcome.Lost(loss):
                 return await self.lost(subject, loss)
+
+    async def in_flight(self, subject: Subject[R], retry_after: float) -> Answer:
+        """Builds the response for a request that has no outcome yet."""
+        await self.call_hook(self.options.on_conflict, subject, Problem.IN_FLIGHT.kind)
+        detail = "A request with this key is in progress. Retry with the same key."
+        return await self.problem(subject.request, Problem.IN_FLIGHT, detail, retry_after)
+
+    async def mismatch(self, subject: Subject[R]) -> Answer:
+        """Builds the response for a reused key."""
+        await self.call_hook(self.options.on_mismatch, subject, Problem.MISMATCH.kind)
+        detail = "This key was used for a different request. Use a new key for each new request."
+        return await self.problem(subject.request, Problem.MISMATCH, detail)
 
     async def replay(self, subject: Subject[R], stored: Response | None) -> Answer:
         """Builds the response for a completed claim."""
@@ -353,7 +359,7 @@ class Execution(Generic[R, C]):
         """The Django connections on which outer middleware has opened a transaction."""
         self.changed_nothing = False
         self.claim_used = False
-        """Whether the handler saved a checkpoint or derived a downstream key."""
+        """Whether the handler saved a checkpoint, derived an ID or started a step."""
         self.rejected = False
         """Whether an inner layer stopped the request before the handler."""
         self.fail_open = guard.options.fail_open
@@ -369,17 +375,40 @@ class Execution(Generic[R, C]):
         """Records that nothing changed, if ``error`` says so."""
         self.changed_nothing |= self.claim._claim.work.had_no_effect(error)
 
-    async def fail(self, error: BaseException, status: int | None = None) -> None:
-        """The application raised. ``status`` is what the framework will map the error to, if that is known."""
+    async def fail(self, error: BaseException, status: int | None = None) -> Response | None:
+        """The application raised. ``status`` is what the framework will map the error to, if that is known.
+
+        Returns the response to send in place of the error, if an unresolved step requires one.
+        """
+        if unresolved := self.claim._claim.steps.error():
+            verdict = await self._end_unresolved(unresolved, status or 500)
+            return verdict if isinstance(error, Exception) else None
         self.record_error(error)
         self.changed_nothing |= self._is_refusal(Response(status or 500))
         await self._abandon(f"raised {type(error).__name__}")
+        return None
+
+    async def _end_unresolved(self, error: Exception, status: int) -> Response | None:
+        """Abandons the claim. Returns the response that replaces one with this status, if any."""
+        guard, errors = self._guard, self.claim._claim.steps.errors()
+        self.changed_nothing = False
+        await self._abandon("a step is unresolved")
+        for each in errors:
+            if isinstance(each, CallPending) or not isinstance(each, CONFLICTS):
+                await guard.store_error(self.subject, Problem.IN_FLIGHT, each)
+        if isinstance(error, Mismatch):
+            return (await guard.mismatch(self.subject)).response
+        if isinstance(error, CONFLICTS) or status < 500:
+            return (await guard.in_flight(self.subject, RETRY_AFTER)).response
+        return None
 
     async def finish(self, response: Response, *, whole: bool = True) -> Response:
         """Completes or abandons the claim. Returns the handler's response, or a replacement to send.
 
         ``whole`` is False if the body exceeded the limit. The claim is then completed without it.
         """
+        if unresolved := self.claim._claim.steps.error():
+            return await self._end_unresolved(unresolved, response.status) or response
         refused = self._is_refusal(response)
         has_failed = self.commit_failed and not self.awaits_commit
         if refused or self.rejected or has_failed or not self._stores(response.status):
@@ -406,12 +435,16 @@ class Execution(Generic[R, C]):
         """Settles the response that ``finish`` kept. Returns a replacement for it, if one must be sent."""
         kept, self.uncommitted, self.awaits_commit = self.uncommitted, None, False
         if self.commit_failed and not self.claim._claim.is_settled:
+            if unresolved := self.claim._claim.steps.error():
+                return await self._end_unresolved(unresolved, 500)
             await self._abandon("failed after producing its response")
         elif kept and not self.commit_failed and (verdict := await self._store(*kept)) is not kept[0]:
             return verdict
         return None
 
     async def _store(self, response: Response, record: Response | None) -> Response:
+        if unresolved := self.claim._claim.steps.error():
+            return await self._end_unresolved(unresolved, response.status) or response
         try:
             loss = await self._complete(self.claim, record)
         except ClaimlockError as error:

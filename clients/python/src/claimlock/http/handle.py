@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Awaitable, Callable
+from typing import Any, TypeVar
 
 from ..aio import AsyncClaim
 from ..client import Claim
+from ..request import Duration
 from ..signals import AsyncLossSignal, LossSignal
+from ..steps import NotFound
 from .guard import Execution
+
+T = TypeVar("T")
+Tx = TypeVar("Tx")
 
 
 class _BaseHandle:
@@ -41,9 +47,17 @@ class _BaseHandle:
         return self._claim.checkpoint
 
     def downstream_key(self, name: str) -> str:
-        """Derives a key that is the same on every attempt, for a downstream service such as a payment provider."""
+        """Derives a key that is the same on every attempt, for a downstream service such as a payment provider.
+
+        It differs between an unset tenant and ``default``, although the claim is the same. Prefer :meth:`reference`.
+        """
         self._execution.claim_used = True
         return self._claim.downstream_key(name)
+
+    def reference(self, name: str) -> str:
+        """Derives the ID to send to a provider: 32 hexadecimal digits that are the same on every attempt."""
+        self._execution.claim_used = True
+        return self._claim.reference(name)
 
     def no_effect(self) -> None:
         """Declares that the request had no side effects, so a retry may run if the response is not stored.
@@ -66,6 +80,24 @@ class Handle(_BaseHandle):
         self._execution.claim_used = True
         self._typed_claim().save_checkpoint(data)
 
+    def once(self, tx: Tx, name: str, work: Callable[[Tx], T], *, idle_timeout: Duration | None = None) -> T:
+        """Commits the writes of ``work(tx)`` at most once; see :meth:`claimlock.Claim.once`."""
+        self._execution.claim_used = True
+        return self._typed_claim().once(tx, name, work, idle_timeout=idle_timeout)
+
+    def call_once(
+        self,
+        db: object,
+        name: str,
+        *,
+        run: Callable[[str], T],
+        recover: Callable[[str], T | NotFound],
+        rerun_after: Duration | None = None,
+    ) -> T:
+        """Starts an external call at most once; see :meth:`claimlock.Claim.call_once`."""
+        self._execution.claim_used = True
+        return self._typed_claim().call_once(db, name, run=run, recover=recover, rerun_after=rerun_after)
+
     def as_async(self) -> AsyncHandle:
         """Returns an asynchronous handle for the same claim."""
         return AsyncHandle(self._execution)
@@ -87,6 +119,26 @@ class AsyncHandle(_BaseHandle):
         """Saves up to 64 KiB of progress for the next attempt."""
         self._execution.claim_used = True
         await self._typed_claim().save_checkpoint(data)
+
+    async def once(
+        self, tx: Tx, name: str, work: Callable[[Tx], Awaitable[T]], *, idle_timeout: Duration | None = None
+    ) -> T:
+        """Commits the writes of ``work(tx)`` at most once; see :meth:`claimlock.Claim.once`."""
+        self._execution.claim_used = True
+        return await self._typed_claim().once(tx, name, work, idle_timeout=idle_timeout)
+
+    async def call_once(
+        self,
+        db: object,
+        name: str,
+        *,
+        run: Callable[[str], Awaitable[T]],
+        recover: Callable[[str], Awaitable[T | NotFound]],
+        rerun_after: Duration | None = None,
+    ) -> T:
+        """Starts an external call at most once; see :meth:`claimlock.Claim.call_once`."""
+        self._execution.claim_used = True
+        return await self._typed_claim().call_once(db, name, run=run, recover=recover, rerun_after=rerun_after)
 
     def as_sync(self) -> Handle:
         """Returns a blocking handle for code on a thread, such as a plain ``def`` endpoint."""

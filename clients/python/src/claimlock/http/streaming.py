@@ -33,7 +33,8 @@ async def settle_stream(
                 break
         own = head()
     except (Exception, asyncio.CancelledError) as error:
-        await execution.fail(error)
+        if verdict := await execution.fail(error):
+            return verdict
         raise
     if not out.whole:
         return _tail(execution, own, chunks, out, free)

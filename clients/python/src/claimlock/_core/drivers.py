@@ -1,0 +1,157 @@
+"""Adapts database drivers. They are recognised by the name of a base class, so their packages are not required."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import cache, lru_cache
+from typing import Any
+
+from ..errors import UsageError
+from . import deferred
+
+
+@dataclass(frozen=True)
+class Driver:
+    query: Callable[[Any, str, Sequence[str]], Any]
+    is_async: bool = False
+    is_pool: bool = False
+    """Whether each statement gets its own transaction. ``fence``'s SQL cannot detect that."""
+    is_session: bool = False
+    """Whether writes are buffered until ``flush()``."""
+
+
+def find(db: object, *, is_async: bool, needs_transaction: bool) -> Driver:
+    """Raises ``UsageError`` for the wrong kind of connection."""
+    cls: type = db.__class__
+    driver = _driver_of(cls)
+    if driver is None:
+        raise UsageError(
+            f"{cls.__module__}.{cls.__name__} is not a supported PostgreSQL connection: pass one from psycopg 3, "
+            "SQLAlchemy or Django, or implement claimlock.Executor"
+        )
+    if driver.is_async != is_async:
+        kind, switch = ("asynchronous", "as_async") if driver.is_async else ("blocking", "as_sync")
+        raise UsageError(f"{cls.__name__} needs the {kind} API: use {switch}() on the client or the request's handle")
+    if driver.is_pool and needs_transaction:
+        raise UsageError(f"once and fence need an open transaction, but {cls.__name__} is a pool")
+    return driver
+
+
+def diagnose(error: BaseException) -> tuple[str, str]:
+    """The SQLSTATE, or empty, and the database's message. SQLAlchemy and Django wrap the driver's error."""
+    for each in (error.__cause__, error):
+        if state := getattr(each, "sqlstate", None) or getattr(each, "pgcode", None):
+            return state, str(each).partition("\n")[0]
+    return "", ""
+
+
+@lru_cache(maxsize=64)
+def _driver_of(cls: type) -> Driver | None:
+    if query := getattr(cls, "query_text", None):
+        return Driver(lambda db, *args: db.query_text(*args), is_async=deferred.is_async(query))
+    names = (f"{base.__module__.partition('.')[0]}.{base.__name__}" for base in cls.__mro__)
+    return next((_DRIVERS[name] for name in names if name in _DRIVERS), None)
+
+
+@cache
+def _with_placeholders(statement: str, placeholder: str) -> str:
+    return re.sub(r"\$(\d)", placeholder, statement)
+
+
+def _require_postgresql(product: str) -> None:
+    if product != "postgresql":
+        raise UsageError(f"once, call_once and fence need PostgreSQL, but the database is {product}")
+
+
+def _first_column(cursor: object) -> Callable[[Sequence[Any]], Any]:
+    """Overrides the application's row factory."""
+    return lambda row: row[0]
+
+
+@cache
+def _for_cursor(cls: type, statement: str) -> str:
+    is_raw = any(base.__name__ in ("RawCursor", "AsyncRawCursor") for base in cls.__mro__)
+    return statement if is_raw else _with_placeholders(statement, "%s")
+
+
+# In these adapters, a statement returns a row if it has parameters.
+def _psycopg(db: Any, statement: str, parameters: Sequence[str]) -> Any:
+    cursor = db.connection.cursor(row_factory=_first_column)
+    cursor.execute(_for_cursor(cursor.__class__, statement), parameters)
+    return cursor.fetchone() if parameters else None
+
+
+async def _psycopg_async(db: Any, statement: str, parameters: Sequence[str]) -> Any:
+    cursor = db.connection.cursor(row_factory=_first_column)
+    await cursor.execute(_for_cursor(cursor.__class__, statement), parameters)
+    return await cursor.fetchone() if parameters else None
+
+
+def _psycopg_pool(pool: Any, statement: str, parameters: Sequence[str]) -> Any:
+    with pool.connection() as connection:
+        return _psycopg(connection, statement, parameters)
+
+
+async def _psycopg_pool_async(pool: Any, statement: str, parameters: Sequence[str]) -> Any:
+    async with pool.connection() as connection:
+        return await _psycopg_async(connection, statement, parameters)
+
+
+def _sqlalchemy(connection: Any, statement: str, parameters: Sequence[str]) -> Any:
+    from sqlalchemy import text
+
+    _require_postgresql(connection.dialect.name)
+    values = {f"p{number}": value for number, value in enumerate(parameters, 1)}
+    result = connection.execute(text(_with_placeholders(statement, r":p\1")), values)
+    return result.scalar_one() if parameters else None
+
+
+async def _sqlalchemy_async(connection: Any, statement: str, parameters: Sequence[str]) -> Any:
+    return await connection.run_sync(_sqlalchemy, statement, parameters)
+
+
+def _session(session: Any, statement: str, parameters: Sequence[str]) -> Any:
+    return _sqlalchemy(session.connection(), statement, parameters)
+
+
+async def _session_async(session: Any, statement: str, parameters: Sequence[str]) -> Any:
+    return await _sqlalchemy_async(await session.connection(), statement, parameters)
+
+
+def _engine(engine: Any, statement: str, parameters: Sequence[str]) -> Any:
+    with engine.begin() as connection:
+        return _sqlalchemy(connection, statement, parameters)
+
+
+async def _engine_async(engine: Any, statement: str, parameters: Sequence[str]) -> Any:
+    async with engine.begin() as connection:
+        return await _sqlalchemy_async(connection, statement, parameters)
+
+
+def _django(connection: Any, statement: str, parameters: Sequence[str]) -> Any:
+    _require_postgresql(connection.vendor)
+    with connection.cursor() as cursor:
+        cursor.execute(_with_placeholders(statement, "%s"), parameters)
+        return cursor.fetchone()[0] if parameters else None
+
+
+_DRIVERS = {
+    "psycopg.Connection": Driver(_psycopg),
+    "psycopg.Cursor": Driver(_psycopg),
+    "psycopg.AsyncConnection": Driver(_psycopg_async, is_async=True),
+    "psycopg.AsyncCursor": Driver(_psycopg_async, is_async=True),
+    "psycopg_pool.ConnectionPool": Driver(_psycopg_pool, is_pool=True),
+    "psycopg_pool.AsyncConnectionPool": Driver(_psycopg_pool_async, is_async=True, is_pool=True),
+    "sqlalchemy.Connection": Driver(_sqlalchemy),
+    "sqlalchemy.AsyncConnection": Driver(_sqlalchemy_async, is_async=True),
+    "sqlalchemy.Session": Driver(_session, is_session=True),
+    "sqlalchemy.scoped_session": Driver(_session, is_session=True),
+    "sqlalchemy.AsyncSession": Driver(_session_async, is_async=True, is_session=True),
+    "sqlalchemy.async_scoped_session": Driver(_session_async, is_async=True, is_session=True),
+    "sqlalchemy.Engine": Driver(_engine, is_pool=True),
+    "sqlalchemy.AsyncEngine": Driver(_engine_async, is_async=True, is_pool=True),
+    "django.BaseDatabaseWrapper": Driver(_django),
+    "django.ConnectionProxy": Driver(_django),
+}

@@ -1,0 +1,41 @@
+"""Types for ``once``, ``call_once`` and ``fence``. A *step* is one named use of ``once`` or ``call_once``."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, Protocol, final
+
+__all__ = ["NOT_FOUND", "AsyncExecutor", "Executor", "NotFound"]
+
+
+@final
+class NotFound:
+    """The type of :data:`NOT_FOUND`."""
+
+    def __repr__(self) -> str:
+        return "NOT_FOUND"
+
+
+NOT_FOUND: Final = NotFound()
+"""Return this from ``recover`` if the provider has no record of the reference."""
+
+
+class Executor(Protocol):
+    """Adapts a PostgreSQL driver other than psycopg 3, SQLAlchemy and Django.
+
+    For ``once`` and ``fence``, it must use the application's open transaction, and never begin or commit one. For
+    ``call_once``, it must commit each statement.
+    """
+
+    def query_text(self, statement: str, parameters: Sequence[str], /) -> str | None:
+        """Runs a statement with the placeholders ``$1``, ``$2``, … to its end, and returns its value, if any.
+
+        A database error, or its ``__cause__``, must have its SQLSTATE in the attribute ``sqlstate`` or ``pgcode``.
+        """
+
+
+class AsyncExecutor(Protocol):
+    """The asynchronous counterpart of :class:`Executor`."""
+
+    async def query_text(self, statement: str, parameters: Sequence[str], /) -> str | None:
+        """See :meth:`Executor.query_text`."""

@@ -1,0 +1,266 @@
+"""once, call_once and fence on each real driver. The shared rules are tested in tests/effects."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from decimal import Decimal
+from functools import partial
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+pytest.importorskip("psycopg")
+
+from . import django_setup  # noqa: F401
+
+# isort: split
+import asyncpg
+import django.db.transaction
+import psycopg
+import sqlalchemy
+from psycopg_pool import AsyncConnectionPool, ConnectionPool
+from sqlalchemy import orm
+from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
+
+from claimlock import CallPending, LeaseLost, LockMode, Request, UsageError
+from claimlock._core.deferred import resolve
+
+from .test_readme import run as run_readme
+
+RESULT = {"total": Decimal("1.50"), "note": '27" 100% :p1 $1 \\n é'}
+INSERT = "INSERT INTO orders (key) VALUES (%s)"
+
+
+class Order(orm.declarative_base()):
+    __tablename__ = "orders"
+    id = sqlalchemy.Column(sqlalchemy.Integer, primary_key=True)
+    key = sqlalchemy.Column(sqlalchemy.Text)
+
+
+@pytest.fixture
+def db(postgres):
+    with psycopg.connect(postgres, autocommit=True) as connection:
+        connection.execute("CREATE TABLE IF NOT EXISTS orders (id serial, key text)")
+        yield connection
+
+
+@asynccontextmanager
+async def entered(manager):
+    """Lets one test body use blocking and asynchronous context managers."""
+    async with AsyncExitStack() as stack:
+        enter = stack.enter_async_context if hasattr(manager, "__aenter__") else stack.enter_context
+        yield await resolve(enter(manager))
+
+
+# Each driver yields a way to begin a transaction, a connection for call_once, and a way to insert an order.
+async def with_psycopg(pool_class, url, **options):
+    async with entered(pool_class(url, min_size=1, open=False, kwargs=options)) as pool:
+        yield pool.connection, pool, lambda tx, key: tx.execute(psycopg.sql.SQL(INSERT % "{}").format(key))
+
+
+async def with_sqlalchemy(create_engine, sessionmaker, dialect, url):
+    engine = create_engine(url.replace("postgresql", f"postgresql+{dialect}"))
+    if sessionmaker:
+        yield sessionmaker(engine).begin, engine, lambda tx, key: tx.add(Order(key=key))
+    else:
+        yield engine.begin, engine, lambda tx, key: tx.execute(sqlalchemy.insert(Order).values(key=key))
+    await resolve(engine.dispose())
+
+
+async def with_django(url):
+    options = psycopg.conninfo.conninfo_to_dict(url)
+    settings = {"ENGINE": "django.db.backends.postgresql", "NAME": options.pop("dbname"), "OPTIONS": options}
+    connection = django.db.connections["steps"] = django.db.ConnectionHandler({"default": settings})["default"]
+
+    @contextmanager
+    def begin():
+        with django.db.transaction.atomic("steps"):
+            yield connection
+
+    yield begin, connection, lambda tx, key: tx.cursor().execute(INSERT, [key])
+    connection.close()
+    del django.db.connections["steps"]
+
+
+class AsyncpgExecutor:
+    def __init__(self, db):
+        self.db = db
+
+    async def query_text(self, statement, parameters):
+        rows = await self.db.fetch(statement, *parameters)
+        return rows[0][0] if rows else None
+
+
+async def with_executor(url):
+    @asynccontextmanager
+    async def begin():
+        async with pool.acquire() as connection, connection.transaction():
+            yield AsyncpgExecutor(connection)
+
+    async with asyncpg.create_pool(url, min_size=1) as pool:
+        yield begin, AsyncpgExecutor(pool), lambda tx, key: tx.db.execute(INSERT % "$1", key)
+
+
+DRIVERS = {
+    "psycopg": partial(with_psycopg, ConnectionPool, row_factory=psycopg.rows.dict_row),
+    "psycopg-raw": partial(with_psycopg, ConnectionPool, cursor_factory=psycopg.RawCursor),
+    "async-psycopg": partial(with_psycopg, AsyncConnectionPool),
+    "session": partial(with_sqlalchemy, sqlalchemy.create_engine, orm.sessionmaker, "psycopg"),
+    "connection": partial(with_sqlalchemy, sqlalchemy.create_engine, None, "psycopg2"),
+    "async-session": partial(with_sqlalchemy, create_async_engine, async_sessionmaker, "asyncpg"),
+    "async-connection": partial(with_sqlalchemy, create_async_engine, None, "psycopg"),
+    "django": with_django,
+    "async-executor": with_executor,
+}
+
+
+@pytest.fixture
+def anyio_backend():
+    return "asyncio"
+
+
+@pytest.fixture(params=DRIVERS)
+async def app(request, anyio_backend, postgres, db, claimlock_client, name, monkeypatch):
+    monkeypatch.setenv("DJANGO_ALLOW_ASYNC_UNSAFE", "1")
+    is_async = request.param.startswith("async")
+    client = claimlock_client.as_async() if is_async else claimlock_client
+
+    @asynccontextmanager
+    async def attempt():
+        async with entered((await resolve(client.begin(Request(name)))).claim) as claim:
+            yield claim
+
+    def work(tx):
+        insert(tx, name)
+        return RESULT
+
+    async def work_async(tx):
+        await resolve(insert(tx, name))
+        return RESULT
+
+    async with asynccontextmanager(DRIVERS[request.param])(postgres) as (begin, pool, insert):
+        yield SimpleNamespace(
+            client=client,
+            attempt=attempt,
+            begin=lambda: entered(begin()),
+            pool=pool,
+            work=work_async if is_async else work,
+            orders=lambda: db.execute("SELECT FROM orders WHERE key = %s", [name]).rowcount,
+        )
+
+
+@pytest.mark.anyio
+class TestDriver:
+    async def test_commit_and_replay(self, app):
+        for _ in range(2):
+            async with app.attempt() as claim, app.begin() as tx:
+                assert await resolve(claim.once(tx, "order", app.work)) == RESULT
+                assert not getattr(tx, "new", None), "the session was not flushed"
+            assert app.orders() == 1
+
+    async def test_rollback(self, app):
+        async with app.attempt() as claim:
+            with pytest.raises(TimeoutError):
+                async with app.begin() as tx:
+                    await resolve(claim.once(tx, "order", app.work))
+                    raise TimeoutError
+            assert app.orders() == 0
+            async with app.begin() as tx:
+                await resolve(claim.once(tx, "order", app.work))
+            await resolve(claim.complete())
+        assert app.orders() == 1
+
+    async def test_wrong_connection(self, app, name):
+        work = Mock(return_value=1)
+        async with app.attempt() as claim, entered(app.client.lock(name)) as lock:
+            with pytest.raises(UsageError):
+                await resolve(claim.once(app.pool, "order", work))
+            with pytest.raises(UsageError):
+                await resolve(lock.fence(app.pool))
+            with pytest.raises(UsageError):
+                async with app.begin() as tx:
+                    await resolve(claim.call_once(tx, "charge", run=work, recover=work))
+        work.assert_not_called()
+
+    async def test_call_once(self, app):
+        run, recover = Mock(side_effect=TimeoutError), Mock(return_value=RESULT)
+        async with app.attempt() as claim:
+            with pytest.raises(CallPending) as pending:
+                await resolve(claim.call_once(app.pool, "charge", run=run, recover=recover))
+        assert isinstance(pending.value.__cause__, TimeoutError)
+        for _ in range(2):
+            async with app.attempt() as claim:
+                assert await resolve(claim.call_once(app.pool, "charge", run=run, recover=recover)) == RESULT
+        run.assert_called_once_with(claim.reference("charge"))
+        recover.assert_called_once_with(pending.value.reference)
+
+    @pytest.mark.parametrize("is_group", [False, True])
+    async def test_fence(self, app, db, name, is_group):
+        async with entered(app.client.lock_all(["a" + name, name]) if is_group else app.client.lock(name)) as lock:
+            async with app.begin() as tx:
+                await resolve(lock.fence(tx))
+                await resolve(app.work(tx))
+            db.execute("UPDATE claimlock_fences SET token = token + 1 WHERE resource = %s", [name])
+            with pytest.raises(LeaseLost):
+                async with app.begin() as tx:
+                    await resolve(lock.fence(tx))
+        assert app.orders() == 1
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_fence_of_a_leader(claimlock_client, db, name, is_async):
+    def work(token, cancelled=None):
+        term = claimlock_client.current_term()
+        with db.transaction():
+            term.fence(db)
+        return term, token
+
+    client = claimlock_client.as_async() if is_async else claimlock_client
+    term, token = asyncio.run(resolve(client.lead(name, work, on_error=lambda error: pytest.fail(repr(error)))))
+    assert db.execute("SELECT token FROM claimlock_fences WHERE resource = %s", [name]).fetchall() == [(token,)]
+    with pytest.raises(LeaseLost), db.transaction():
+        term.fence(db)
+    with pytest.raises(UsageError):
+        client.current_term()
+
+
+def test_unsupported_connections(claimlock_client, name):
+    others = sqlite3.connect(":memory:"), django.db.connection, orm.Session(sqlalchemy.create_engine("sqlite://"))
+    with claimlock_client.begin(Request(name)).claim as claim:
+        for tx in (*others, AsyncpgExecutor(None)):
+            with pytest.raises(UsageError):
+                claim.once(tx, "order", pytest.fail)
+
+
+def test_refusals(claimlock_client, db, name):
+    with claimlock_client.lock(name, mode=LockMode.SHARED) as lock, pytest.raises(UsageError), db.transaction():
+        lock.fence(db)
+    with claimlock_client.begin(Request(name)).claim as claim, claimlock_client.lock(name) as lock:
+        with pytest.raises(UsageError, match="recover"):
+            claim.call_once(db, "charge", run=pytest.fail, recover=None)
+        with pytest.raises(UsageError), db.transaction():
+            claim.once(db, "order", lambda tx: object())
+        calls = lock.fence, lambda tx: claim.once(tx, "order", pytest.fail)
+        db.execute("SET search_path = ''")
+        for call in calls:
+            with pytest.raises(UsageError, match="claimlock schema"), db.transaction():
+                call(db)
+        claim._claim._identity, lock._lock._tenant = b"", ""
+        for call in calls:
+            with pytest.raises(UsageError, match=r"0\.4\.0"), db.transaction():
+                call(db)
+
+
+def test_readme(claimlock_service, claimlock_client, postgres, name):
+    bank, insert = Mock(**{"charge.return_value": {"id": 1, "paid": True}}), Mock(return_value=7)
+    with ConnectionPool(postgres, min_size=1) as pool:
+        names = {"client": claimlock_client, "pool": pool, "bank": bank, "insert_order": insert, "write_report": Mock()}
+        example = run_readme("Effects that happen once", claimlock_service, name, **names)
+        example["report"]()
+        for _ in range(2):
+            with claimlock_client.begin(Request(name)).claim as claim:
+                assert example["checkout"](claim, 100) == 7
+    assert (bank.charge.call_count, insert.call_count) == (1, 1)
