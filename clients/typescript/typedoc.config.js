@@ -2,7 +2,15 @@ import { OptionDefaults } from "typedoc";
 
 /** @type {Partial<import("typedoc").TypeDocOptions>} */
 export default {
-  entryPoints: ["src/index.ts", "src/express.ts", "src/fastify.ts", "src/fetch.ts", "src/nest.ts", "src/testing.ts"],
+  entryPoints: [
+    "src/index.ts",
+    "src/effects.ts",
+    "src/express.ts",
+    "src/fastify.ts",
+    "src/fetch.ts",
+    "src/nest.ts",
+    "src/testing.ts",
+  ],
   out: "dist/doc",
   excludeExternals: true,
   // Git-derived source links break without a clone or a remote.

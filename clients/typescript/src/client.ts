@@ -112,6 +112,7 @@ export class Claimlock implements AsyncDisposable {
    *
    * @throws InFlight, Mismatch, Uncertain or ResponseGone without starting the work.
    * @throws LeaseLost with `afterWork` if the work finished after the claim was lost.
+   * @throws the error of a `once` or `callOnce` whose outcome is unknown, even if the work caught it.
    * @throws NotStored if the work finished but its result could not be stored.
    * @throws ClaimlockError if the claim request fails. The work is not started.
    * @throws any error from the work, after abandoning the claim with effect `none` for {@link NoEffect} and `unknown`

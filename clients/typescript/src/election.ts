@@ -54,7 +54,8 @@ async function runTerm<T>(lock: AcquiredLock, work: LeaderWork<T>, caller: Abort
     timer.set(now() + grace);
     lock.interrupt(caller?.reason);
   });
-  const [outcome] = await Promise.allSettled([lock.run(() => work({ fencingToken, signal }))]);
+  const term = { fencingToken, signal, fence: lock.fence.bind(lock) };
+  const [outcome] = await Promise.allSettled([lock.run(() => work(term))]);
   unlisten();
   timer.clear();
   const wasStopped = signal.aborted && (outcome.status === "fulfilled" || isAbort(outcome.reason, signal));

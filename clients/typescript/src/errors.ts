@@ -210,6 +210,21 @@ export class InFlight extends ClaimlockError {
   }
 }
 
+/** The outcome of a `callOnce` is unknown; see `cause`, if any. A retry with the same key looks it up. */
+export class CallPending extends InFlight {
+  override name = "CallPending";
+  override readonly nothingHappened: boolean = false;
+  /** The call's reference, which is its `id` in the view `claimlock_pending`. */
+  readonly reference: string;
+
+  constructor(name: string, reference: string, options: { cause?: unknown } = {}) {
+    super("", { retryAfter: 1000, leaseLeft: 0 });
+    this.message = `call ${JSON.stringify(name)} with reference ${reference} is pending: its outcome is unknown; retry with the same key`;
+    this.reference = reference;
+    this.cause = options.cause;
+  }
+}
+
 /** The key was already used for a different request. HTTP: 422. */
 export class Mismatch extends ClaimlockError {
   override name = "Mismatch";

@@ -1,4 +1,6 @@
 import type { Context } from "./context.js";
+import { fence } from "./effects/fence.js";
+import type { Database, TransactionOptions } from "./effects/types.js";
 import { LeaseLost, LockHeld } from "./errors.js";
 import { WaitBudget } from "./lease/pending-grant.js";
 import { checkOnRead } from "./lease/renewer.js";
@@ -82,6 +84,11 @@ export class LockGroup implements HeldLockGroup {
 
   get loss(): LeaseLost | undefined {
     return this.#loss ?? this.#locks.find((lock) => lock.loss)?.loss;
+  }
+
+  fence(transaction: Database, options?: TransactionOptions): Promise<void> {
+    const grants = this.#locks.map((lock) => lock.grant);
+    return fence(transaction, grants, options);
   }
 
   run<T>(work: () => Promise<T> | T): Promise<T> {

@@ -1,9 +1,12 @@
 import { create } from "@bufbuild/protobuf";
 import { type Context, detachLease, timeLeft } from "./context.js";
+import { fence, type LockGrant } from "./effects/fence.js";
+import type { Database, TransactionOptions } from "./effects/types.js";
 import { LeaseLost, LockHeld } from "./errors.js";
 import {
   CoordinationService,
   type LockAcquired,
+  LockMode,
   ReleaseLockRequestSchema,
   RenewLockRequestSchema,
   type RenewLockResponse,
@@ -155,6 +158,16 @@ export class AcquiredLock implements HeldLock {
 
   get loss(): LeaseLost | undefined {
     return this.#lease.renewer.loss;
+  }
+
+  get grant(): LockGrant {
+    const { tenant, fencingToken } = this.#granted;
+    const { resource, mode } = this.#message;
+    return { tenant, resource, fencingToken, isShared: mode === LockMode.SHARED, renewer: this.#lease.renewer };
+  }
+
+  fence(transaction: Database, options?: TransactionOptions): Promise<void> {
+    return fence(transaction, [this.grant], options);
   }
 
   /** Runs work that closing the client must not leave without its lease. */

@@ -128,7 +128,10 @@ export interface CallOptions {
   signal?: AbortSignal | undefined;
 }
 
-/** A held claim. It is renewed until it is completed, abandoned or left. */
+/**
+ * A held claim. It is renewed until it is completed, abandoned or left. Import `@claimlock/client/effects` for `once`,
+ * `callOnce` and `reference`.
+ */
 export interface Claim extends AsyncDisposable {
   /** The key that was claimed. */
   readonly key: string;
@@ -159,7 +162,11 @@ export interface Claim extends AsyncDisposable {
    * @throws ClaimlockError if the request fails.
    */
   saveCheckpoint(checkpoint: Bytes, options?: CallOptions): Promise<void>;
-  /** Derives an idempotency key for the named downstream call: 64 hex digits, the same on every attempt. */
+  /**
+   * Derives an idempotency key for the named downstream call: 64 hex digits, the same on every attempt. It differs
+   * between a client that leaves the tenant unset and one that sets `default`, although they share the claim. In new
+   * code, use `reference`, from `@claimlock/client/effects`.
+   */
   downstreamKey(name: string): string;
   /**
    * Completes the claim and stores the response, if any, for replay.
@@ -167,6 +174,7 @@ export interface Claim extends AsyncDisposable {
    * @throws LeaseLost if the claim is no longer held. Nothing is stored.
    * @throws ClaimlockError if the request fails. The claim is still renewed, and can be completed again, abandoned or
    *   left. Disposing of it or closing the client retries the completion once.
+   * @throws the error of a `once` or `callOnce` whose outcome is unknown, after abandoning the claim.
    */
   complete(response?: StoredResponse, options?: CompleteOptions): Promise<void>;
   /**
@@ -266,7 +274,7 @@ export interface LockOptions extends GrantOptions {
 /** Options for acquiring a lock without waiting. */
 export type TryLockOptions = Omit<LockOptions, "wait">;
 
-/** A held lock. It is renewed until it is released or left. */
+/** A held lock. It is renewed until it is released or left. Import `@claimlock/client/effects` for `fence`. */
 export interface HeldLock extends AsyncDisposable {
   /** The name of the locked resource. */
   readonly resource: string;
@@ -318,7 +326,9 @@ export interface HeldLockGroup extends AsyncDisposable, Pick<HeldLock, "signal" 
 export type Leader = Pick<LockHolder, "holder" | "fencingToken">;
 
 /** The work of one term. It should return when `signal` aborts. The signal also aborts once the work has settled. */
-export type LeaderWork<T> = (term: Pick<HeldLock, "fencingToken" | "signal">) => Promise<T> | T;
+export type LeaderWork<T> = (
+  term: Pick<HeldLock, "fencingToken" | "signal" | Extract<keyof HeldLock, "fence">>,
+) => Promise<T> | T;
 
 /** Options for `Claimlock.observe`. */
 export interface ObserveOptions extends Pick<CallOptions, "signal"> {

@@ -1,4 +1,6 @@
-import { ClaimlockError, LeaseLost } from "../errors.js";
+import type { Unresolved } from "../effects/steps.js";
+import { ClaimlockError, InFlight, LeaseLost, Mismatch } from "../errors.js";
+import type { HeldClaim } from "../idempotency/claim.js";
 import { effectOfFailure } from "../idempotency/effect.js";
 import { claimRequest } from "../transport/wire.js";
 import { type CallOptions, type Claim, type ClaimRequest, type Effect, StoredResponse } from "../types.js";
@@ -33,7 +35,8 @@ export interface ResponseOrigin {
 export class Execution<R> {
   readonly #guard: Guard<R>;
   readonly #keyed: KeyedRequest<R>;
-  readonly #claim: Claim;
+  /** A mocked client's claim lacks the internal members. */
+  readonly #claim: Claim & Partial<Pick<HeldClaim, "unresolved" | "onPending">>;
   readonly #acceptEncoding: readonly string[];
   readonly #url: string;
   readonly #routers: IncomingRequest["isRouted"][];
@@ -41,7 +44,7 @@ export class Execution<R> {
   #claimRequest: ClaimRequest;
   #failOpen: boolean;
   #hasDefaultStatuses: boolean;
-  /** Whether the handler has saved a checkpoint or derived a downstream key, and so may have had an effect. */
+  /** Whether the handler has saved a checkpoint, derived an ID or started a step, and so may have had an effect. */
   #isUsed = false;
   /** Whether the key or fencing token was read, which code that precedes the handler may have done for work of its own. */
   #isRead = false;
@@ -64,6 +67,10 @@ export class Execution<R> {
     this.#hasDefaultStatuses = guard.options.hasDefaultStatuses;
     claim.saveCheckpoint = this.#tracked(claim.saveCheckpoint);
     claim.downstreamKey = this.#tracked(claim.downstreamKey);
+    claim.reference = this.#tracked(claim.reference);
+    claim.once = this.#tracked(claim.once);
+    claim.callOnce = this.#tracked(claim.callOnce);
+    this.#claim.onPending = (error) => guard.callHook(guard.options.onStoreError, keyed, "in-flight", error);
     for (const name of ["key", "fencingToken"] as const) {
       const value = claim[name];
       const get = () => {
@@ -178,6 +185,15 @@ export class Execution<R> {
     { isRequestTruncated, isFromHandler }: ResponseOrigin,
   ): Promise<Verdict> {
     const isStillRunning = this.#work !== undefined && !isFromHandler;
+    const unresolved = this.#claim.unresolved?.();
+    if (unresolved !== undefined) {
+      if (this.#work !== undefined && isStillRunning) {
+        void this.#abandonAfter(this.#work);
+      } else {
+        await this.#abandon("unknown", "a step is unresolved");
+      }
+      return await this.#unresolvedVerdict(unresolved, response.status);
+    }
     const isFailure = this.#error !== undefined && (response.status >= 500 || this.#effect === "none");
     const hasStarted = this.#entry === "entered" || this.#routers.some((isRouted) => isRouted?.());
     const redirect = this.#hasDefaultStatuses && !hasStarted ? routingRedirect(response, this.#url) : undefined;
@@ -213,12 +229,32 @@ export class Execution<R> {
       await this.#complete(this.#claim, record);
       return "send";
     } catch (error) {
+      // A step may have started while the record was built.
+      const late = this.#claim.unresolved?.();
+      if (late !== undefined) {
+        return await this.#unresolvedVerdict(late, response.status);
+      }
       const verdict =
         error instanceof LeaseLost ? await this.#lost(error, record) : this.#notStored(this.#claim, record, error);
       return verdict === "send"
         ? verdict
         : await this.#guard.render(verdict, this.#keyed.request, this.#acceptEncoding);
     }
+  }
+
+  /** Replaces a response that the caller could mistake for the outcome of the step. */
+  async #unresolvedVerdict({ error }: Unresolved, status: number): Promise<Verdict> {
+    const isConflict = error instanceof InFlight || error instanceof Mismatch || error instanceof LeaseLost;
+    if (!isConflict && status >= 500) {
+      return "send";
+    }
+    const guard = this.#guard;
+    if (!isConflict) {
+      // The 409 would otherwise hide a database or usage error.
+      guard.storeError(this.#keyed, "in-flight", error);
+    }
+    const problem = error instanceof Mismatch ? guard.mismatch(this.#keyed) : guard.inFlight(this.#keyed, 1000);
+    return await guard.render(problem, this.#keyed.request);
   }
 
   #stores(status: number): boolean {

@@ -67,7 +67,10 @@ export async function protectFetch<R extends object>(guard: Guard<R>, exchange: 
     return await capture(response, execution, exchange, guard.options.maxResponse);
   } catch (error) {
     execution.failed(error);
-    await execution.onResponse({ status: 500, headers: [], body: undefined }, FROM_HANDLER);
+    const verdict = await execution.onResponse({ status: 500, headers: [], body: undefined }, FROM_HANDLER);
+    if (verdict !== "send") {
+      return toResponse(verdict, baseline);
+    }
     throw error;
   } finally {
     executions.delete(request);

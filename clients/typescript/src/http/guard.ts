@@ -236,16 +236,10 @@ export class Guard<R> {
         return { is: "claimed", execution: new Execution(this, keyed, claimRequest, attempt.claim, incoming) };
       case "replay":
         return respondWith(await this.replay(keyed, attempt.response));
-      case "inFlight": {
-        this.callHook(options.onConflict, keyed, "in-flight");
-        const detail = "A request with this key is in progress. Retry with the same key.";
-        return respondWith(this.problem("in-flight", detail, attempt.retryAfter));
-      }
-      case "mismatch": {
-        this.callHook(options.onMismatch, keyed, "mismatch");
-        const detail = "This key was used for a different request. Use a new key for each new request.";
-        return respondWith(this.problem("mismatch", detail));
-      }
+      case "inFlight":
+        return respondWith(this.inFlight(keyed, attempt.retryAfter));
+      case "mismatch":
+        return respondWith(this.mismatch(keyed));
       case "uncertain": {
         this.callHook(options.onConflict, keyed, "uncertain");
         const detail =
@@ -258,6 +252,16 @@ export class Guard<R> {
         // Never treat an unknown outcome as a grant.
         return this.#unavailable(keyed, unknownOutcome("Claim"), false);
     }
+  }
+
+  inFlight(keyed: KeyedRequest<R>, retryAfter: number): StoredResponse {
+    this.callHook(this.options.onConflict, keyed, "in-flight");
+    return this.problem("in-flight", "A request with this key is in progress. Retry with the same key.", retryAfter);
+  }
+
+  mismatch(keyed: KeyedRequest<R>): StoredResponse {
+    this.callHook(this.options.onMismatch, keyed, "mismatch");
+    return this.problem("mismatch", "This key was used for a different request. Use a new key for each new request.");
   }
 
   /** The response to a retry of a completed request. */

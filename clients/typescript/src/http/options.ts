@@ -32,7 +32,16 @@ export type Hook<R> = (event: IdempotencyEvent<R>) => unknown;
 /** The handler's view of its claim. The middleware completes or abandons it. */
 export type IdempotencyHandle = Pick<
   Claim,
-  "key" | "attempt" | "takenOver" | "checkpoint" | "fencingToken" | "signal" | "saveCheckpoint" | "downstreamKey"
+  | "key"
+  | "attempt"
+  | "takenOver"
+  | "checkpoint"
+  | "fencingToken"
+  | "signal"
+  | "saveCheckpoint"
+  | "downstreamKey"
+  // Declared only if the program imports @claimlock/client/effects.
+  | Extract<keyof Claim, "reference" | "once" | "callOnce">
 >;
 
 /** The handler's response, as passed to `storeAs`. */
@@ -77,7 +86,7 @@ export interface CommonOptions<R> {
   operation?: ((request: R) => Awaitable<string>) | undefined;
   /**
    * The statuses to store; any other abandons the claim with an unknown effect. Default: 200 to 499 except 408, 409, 425 and 429.
-   * Unless this is set, a 401, 429 or routing redirect frees the key if the handler has not saved a checkpoint or derived a downstream key.
+   * Unless this is set, a 401, 429 or routing redirect frees the key if the handler has not saved a checkpoint, derived an ID or started a step.
    */
   storedStatuses?: Iterable<number> | ((status: number) => boolean) | undefined;
   /** Selects the response headers to store. Default: all except Set-Cookie, Date and hop-by-hop headers. */
@@ -106,7 +115,7 @@ export interface CommonOptions<R> {
   onMismatch?: Hook<R> | undefined;
   /** Called when the handler finishes after its claim was lost. */
   onLost?: Hook<R> | undefined;
-  /** Called when a Claimlock request fails or a response cannot be stored. */
+  /** Called when a Claimlock request fails, a response cannot be stored or a `callOnce` is pending. */
   onStoreError?: Hook<R> | undefined;
   /** The prefix of problem type URIs. Default: `https://claimlock.io/problems/`. */
   problemBase?: string | undefined;

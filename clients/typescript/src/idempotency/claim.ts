@@ -1,6 +1,8 @@
 import { create } from "@bufbuild/protobuf";
 import { type Context, detachLease, timeLeft } from "../context.js";
-import { ClaimlockError, LeaseLost } from "../errors.js";
+import { StepRunner, type Unresolved } from "../effects/steps.js";
+import type { Database, ExternalCall, TransactionOptions } from "../effects/types.js";
+import { type CallPending, ClaimlockError, LeaseLost } from "../errors.js";
 import {
   AbandonEffect,
   type AbandonRequest,
@@ -36,6 +38,7 @@ import { downstreamKey } from "./downstream-key.js";
 import { fingerprinted } from "./fingerprint.js";
 
 const { claim, renewClaim, complete, abandon } = CoordinationService.method;
+const DEFAULT_RETENTION = 24 * 3_600_000;
 const EFFECTS = { none: AbandonEffect.NONE, unknown: AbandonEffect.UNKNOWN } as const;
 
 /** An `Attempt` that exposes the claim's implementation. */
@@ -147,15 +150,24 @@ export class HeldClaim implements Claim {
   readonly #name: ClaimName;
   readonly #granted: WireClaimed;
   readonly #lease: ManagedLease;
+  readonly #retention: number;
   #checkpoints: bigint;
   #isSettled = false;
   /** The pending completion, set once the work has finished. */
   #result: CompleteRequest | undefined;
+  #runner: StepRunner | undefined;
+  /** Set if the claim was abandoned with an unresolved step. A late result must not allow its completion. */
+  #abandonedWith: Unresolved | undefined;
+  /** Whether the work has saved a checkpoint or derived an ID. */
+  #isUsed = false;
+  #hasBegunCompletion = false;
+  /** Set by the middleware. */
+  onPending: ((error: CallPending) => void) | undefined;
 
   constructor(
     context: Context,
     // The request's content is not retained: it may be large, and the claim long-lived.
-    { tenant, scope, key, lease }: WireClaimRequest,
+    { tenant, scope, key, lease, retention }: WireClaimRequest,
     endOnClose: boolean,
     granted: WireClaimed,
     sent: number,
@@ -165,6 +177,7 @@ export class HeldClaim implements Claim {
     this.#context = context;
     this.#name = { tenant, scope, key, claimToken };
     this.#granted = granted;
+    this.#retention = fromWire(retention) || DEFAULT_RETENTION;
     // An earlier handle with this token may have saved checkpoints. Start the sequence above theirs.
     this.#checkpoints = granted.alreadyHeld ? BigInt(Date.now()) : 0n;
     this.#lease = new ManagedLease(
@@ -234,6 +247,7 @@ export class HeldClaim implements Claim {
   }
 
   async saveCheckpoint(checkpoint: Bytes, options: CallOptions = {}): Promise<void> {
+    this.#isUsed = true;
     this.#checkpoints += 1n;
     const message = create(RenewClaimRequestSchema, {
       ...this.#name,
@@ -248,10 +262,64 @@ export class HeldClaim implements Claim {
   }
 
   downstreamKey(name: string): string {
+    this.#isUsed = true;
     return downstreamKey(this.#name.tenant, this.#name.scope, this.key, name);
   }
 
+  reference(name: string): string {
+    this.#isUsed = true;
+    return this.#steps.reference(name);
+  }
+
+  async once<D extends Database, T>(
+    transaction: D,
+    name: string,
+    work: (transaction: D) => PromiseLike<T> | T,
+    options?: TransactionOptions,
+  ): Promise<T> {
+    this.#checkNotCompleting();
+    return this.#steps.once(transaction, name, work, options);
+  }
+
+  async callOnce<T>(database: Database, name: string, call: ExternalCall<T>): Promise<T> {
+    this.#checkNotCompleting();
+    return this.#steps.callOnce(database, name, call);
+  }
+
+  /** Created on first use, because most claims have no steps. */
+  get #steps(): StepRunner {
+    this.#runner ??= new StepRunner({
+      scope: this.#name.scope,
+      key: this.#name.key,
+      identity: this.#granted.identity,
+      requestDigest: this.#granted.requestDigest,
+      retention: this.#retention,
+      renewer: this.#lease.renewer,
+      onPending: (error) => this.onPending?.(error),
+    });
+    return this.#runner;
+  }
+
+  /** No step starts after the check in {@link complete}, so that check also covers every retry of the completion. */
+  #checkNotCompleting(): void {
+    if (this.#hasBegunCompletion) {
+      throw new LeaseLost("COMPLETED", `${describeClaim(this.key)} already has its result: run every step before that`);
+    }
+  }
+
+  /** Returns the step failure that prevents completion. `cause` is the error, if any, with which the work has ended. */
+  unresolved(cause?: unknown): Unresolved | undefined {
+    return this.#abandonedWith ?? this.#runner?.unresolved(cause);
+  }
+
   async complete(response?: StoredResponse, options: CompleteOptions = {}): Promise<void> {
+    const unresolved = this.unresolved();
+    if (unresolved !== undefined) {
+      // If this fails, the lease expires.
+      await this.abandon("unknown", "a step is unresolved", options).catch(() => {});
+      throw unresolved.error;
+    }
+    this.#hasBegunCompletion = true;
     const { background } = this.#context;
     // Record that the work finished first, in case encoding the response or options throws.
     this.#result = this.#completion();
@@ -318,6 +386,13 @@ export class HeldClaim implements Claim {
       keepCheckpoint,
       reason,
     });
+    this.#abandonedWith = this.unresolved();
+    if (this.#abandonedWith !== undefined) {
+      // Freeing the key after a mismatch lets the original request be retried.
+      const isFreed = this.#abandonedWith.isOnlyMismatch && !this.#isUsed;
+      message.effect = isFreed ? AbandonEffect.NONE : AbandonEffect.UNKNOWN;
+      message.keepCheckpoint = isFreed && this.checkpoint.length > 0;
+    }
     // Signal running work before the call, after which another caller may hold the claim.
     this.#lease.renewer.lose(
       new LeaseLost("RELEASED", `${describeClaim(this.key)} was abandoned by this process; stop the work`),

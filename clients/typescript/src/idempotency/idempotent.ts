@@ -71,18 +71,29 @@ async function runWork<T>(
   const unlisten = onAbort(signal, () => claim.interrupt(signal?.reason));
   const effectOf = effectOfFailure();
   try {
-    return await claim.run(work);
+    const result = await claim.run(work);
+    // Before `storeAs`, which should not see a result that cannot be stored.
+    throwIfUnresolved(claim);
+    return result;
   } catch (error) {
     const effect = effectOf(error);
+    const unresolved = claim.unresolved(error);
     if (signal?.aborted) {
       claim.abandonInBackground(effect, "caller cancelled during the work");
     } else {
       // If this fails, the lease expires. The work's own error takes precedence.
       await claim.abandon(effect, "the work failed").catch(() => {});
     }
-    throw error;
+    throw unresolved === undefined ? error : unresolved.error;
   } finally {
     unlisten();
+  }
+}
+
+function throwIfUnresolved(claim: HeldClaim): void {
+  const unresolved = claim.unresolved();
+  if (unresolved !== undefined) {
+    throw unresolved.error;
   }
 }
 
@@ -107,6 +118,7 @@ async function storeResult<T, S>(
     await claim.complete(response, { timeout, responseRetention: response && responseRetention });
     return value;
   } catch (error) {
+    throwIfUnresolved(claim);
     if (error instanceof LeaseLost) {
       throw lostAfterWork(error, result);
     }
@@ -130,6 +142,7 @@ async function notStored(
       await claim.complete(undefined, { timeout });
       completed = true;
     } catch (error) {
+      throwIfUnresolved(claim);
       if (error instanceof LeaseLost) {
         return lostAfterWork(error, result);
       }

@@ -69,6 +69,19 @@ export class LeaseRenewer {
     return this.#loss;
   }
 
+  /** The requested duration in milliseconds. */
+  get lease(): number {
+    return this.#terms.lease;
+  }
+
+  /** Like {@link loss}, but also covers a lease that this process has ended. */
+  whyNotHeld(): LeaseLost | undefined {
+    if (this.loss === undefined && this.#isStopped) {
+      return new LeaseLost("RELEASED", `${this.#terms.label} is no longer held by this process`);
+    }
+    return this.#loss;
+  }
+
   /** Aborts the signal but keeps renewing. */
   interrupt(reason: unknown): void {
     this.#lost.abort(reason);

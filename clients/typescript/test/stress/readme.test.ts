@@ -56,6 +56,20 @@ describe("the package", () => {
     assert.match(await output("A first lock"), /^lock acquired \d+n\n$/);
   });
 
+  it("requires no new members of mocks unless effects is imported", async () => {
+    await checkTypes(`
+      import type { Claim, HeldLock, HeldLockGroup, LeaderWork } from "@claimlock/client";
+      import type { IdempotencyHandle } from "@claimlock/client/express";
+      import "@claimlock/client/fastify";
+      import "@claimlock/client/fetch";
+      import "@claimlock/client/nest";
+      import "@claimlock/client/testing";
+      type All = Claim & HeldLock & HeldLockGroup & IdempotencyHandle & Parameters<LeaderWork<void>>[0];
+      declare const mock: Omit<All, "once" | "callOnce" | "reference" | "fence">;
+      export const all: All = mock;
+    `);
+  });
+
   async function checkTypes(source: string): Promise<void> {
     writeFileSync(join(consumer, "consumer.ts"), source);
     const compilerOptions = {

@@ -1,0 +1,47 @@
+import { LeaseLost } from "../errors.js";
+import type { LeaseRenewer } from "../lease/renewer.js";
+import { invalid } from "../util/invalid-argument.js";
+import { olderServer, SCHEMA_VERSION, Sql, wholeMilliseconds } from "./sql.js";
+import type { Database, TransactionOptions } from "./types.js";
+
+export interface LockGrant {
+  /** As the server resolved it. */
+  readonly tenant: string | undefined;
+  readonly resource: string;
+  readonly fencingToken: bigint;
+  readonly isShared: boolean;
+  readonly renewer: LeaseRenewer;
+}
+
+/** Implements `Fence.fence`. The locks are in the order of acquisition. */
+export async function fence(
+  transaction: Database,
+  locks: readonly LockGrant[],
+  options: TransactionOptions = {},
+): Promise<void> {
+  const idleTimeout = wholeMilliseconds(options.idleTimeout, "idleTimeout");
+  for (const { tenant, resource, isShared } of locks) {
+    if (isShared) {
+      throw invalid("mode", `fence needs exclusive locks, but ${JSON.stringify(resource)} is shared`);
+    }
+    if (!tenant) {
+      throw olderServer("fence");
+    }
+  }
+  const knownLoss = () => locks.map(({ renewer }) => renewer.whyNotHeld()).find(Boolean);
+  const sql = new Sql(transaction, { CL012: (message) => new LeaseLost(knownLoss()?.reason ?? "TAKEN_OVER", message) });
+  await sql.execute("LOCK TABLE claimlock_fences IN ROW EXCLUSIVE MODE");
+  for (const { tenant, resource, fencingToken, renewer } of locks) {
+    const holder = {
+      version: SCHEMA_VERSION,
+      tenant,
+      resource,
+      token: String(fencingToken),
+      // The database raises even a known loss, so that a caller who catches it cannot commit.
+      is_held: knownLoss() === undefined,
+      lease_ms: Math.ceil(renewer.lease),
+      idle_timeout_ms: idleTimeout,
+    };
+    await sql.call("claimlock_fence", JSON.stringify(holder));
+  }
+}

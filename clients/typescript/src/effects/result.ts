@@ -1,0 +1,28 @@
+import { parse, stringify } from "../util/extended-json.js";
+
+/** A step's result as it is stored. */
+export interface StoredResult {
+  readonly result: string;
+  readonly types: string | null;
+}
+
+const EXTENDED = "js:extended";
+const UNDEFINED = "js:undefined";
+
+/** @throws TypeError if a later attempt could not restore the value. */
+export async function encode<T>(value: T): Promise<{ result: string; types: string; decoded: T }> {
+  if (value === undefined) {
+    return { result: "null", types: UNDEFINED, decoded: value };
+  }
+  const { text, isPlain } = stringify(value);
+  const stored = { result: await text, types: isPlain ? "" : EXTENDED };
+  return { ...stored, decoded: decode(stored) };
+}
+
+/** Ignores the `types` of other languages. */
+export function decode<T>({ result, types }: StoredResult): T {
+  if (types === UNDEFINED) {
+    return undefined as T;
+  }
+  return types === EXTENDED ? (parse(result) as T) : JSON.parse(result);
+}

@@ -1,0 +1,91 @@
+/** Adapts a PostgreSQL driver. node-postgres and Prisma need no adapter. */
+export interface SqlExecutor {
+  /**
+   * Runs one statement with text parameters (`$1`, …), and returns its only value, if any. It must read the reply to
+   * its end, and must not retry. A database error must have its SQLSTATE in `code`.
+   */
+  queryText(statement: string, parameters: readonly string[]): Promise<string | undefined>;
+}
+
+/** A `Client` or `Pool` of node-postgres. */
+export type PgDatabase = {
+  query(config: { text: string; values: string[]; rowMode: "array" }): Promise<{ rows: unknown[][] }>;
+} & ({ escapeLiteral(text: string): string } | { readonly totalCount: number });
+
+/** A `PrismaClient` or its interactive transaction. */
+export interface PrismaDatabase {
+  $queryRawUnsafe(statement: string, ...parameters: string[]): PromiseLike<unknown>;
+}
+
+/** A connection, transaction or pool of the database to which `claimlock schema` was applied. */
+export type Database = SqlExecutor | PgDatabase | PrismaDatabase;
+
+/** Returned by {@link ExternalCall.recover} if the provider does not know the reference. */
+export const NOT_FOUND: unique symbol = Symbol.for("claimlock.notFound");
+
+// The indexed type stops `recover` from adding NOT_FOUND to T. TypeScript widens a returned NOT_FOUND to `symbol`.
+/** A call's result, or {@link NOT_FOUND}. */
+export type Recovered<T> = [T][T extends unknown ? 0 : never] | symbol;
+
+/** Options for {@link Steps.once} and {@link Fence.fence}. */
+export interface TransactionOptions {
+  /**
+   * PostgreSQL ends the session if this transaction is idle for so many milliseconds; 0 disables that. Default: the
+   * session's `idle_in_transaction_session_timeout` if set, otherwise twice the lease and at least 60 s.
+   */
+  idleTimeout?: number | undefined;
+}
+
+/** The argument of {@link Steps.callOnce}. */
+export interface ExternalCall<T> {
+  /** Makes the call, without retries. Return a definite decline as a result. Throw `NoEffect` if nothing was sent. */
+  run(reference: string): PromiseLike<T> | T;
+  /** Looks up an earlier call, and returns its result or {@link NOT_FOUND}. Null and undefined leave it pending. */
+  recover(reference: string): PromiseLike<Recovered<T>> | Recovered<T>;
+  /**
+   * Runs again if a call that started this many milliseconds ago is not found, so a slower call happens twice. At least
+   * the lease. Default: never.
+   */
+  rerunAfter?: number | undefined;
+}
+
+/**
+ * The steps of a claim. Each needs its own name, and has a result of at most 64 KiB. While a step's outcome is unknown,
+ * the claim cannot be completed, even if the step's error is caught. Requires server version 0.4.0.
+ */
+export interface Steps {
+  /** The ID to send to a provider: 32 hex digits, the same for every attempt at this key, in every client. */
+  reference(name: string): string;
+  /**
+   * Runs `work` in the caller's open transaction, unless an earlier attempt has committed it. Returns the stored result.
+   *
+   * @throws InFlight if another attempt's transaction is still open.
+   * @throws Mismatch if the key has steps of a different request.
+   * @throws LeaseLost if the claim is no longer held.
+   * @throws ClaimlockError of kind `INVALID` for a missing schema, a repeated name or no open transaction.
+   */
+  once<D extends Database, T>(
+    transaction: D,
+    name: string,
+    work: (transaction: D) => PromiseLike<T> | T,
+    options?: TransactionOptions,
+  ): Promise<T>;
+  /**
+   * Starts an external call at most once. Later attempts receive its result, or look it up with `recover`.
+   *
+   * @param database - A pool, or a connection that is not in a transaction.
+   * @throws CallPending if the call's outcome is unknown. Otherwise it throws like {@link once}.
+   */
+  callOnce<T>(database: Database, name: string, call: ExternalCall<T>): Promise<T>;
+}
+
+/** Protects a transaction against stale lock holders. Requires server version 0.4.0. */
+export interface Fence {
+  /**
+   * Call it first in an open transaction. A later holder cannot pass its own fence until that transaction ends.
+   *
+   * @throws LeaseLost if a lock is no longer held. The transaction can then only roll back.
+   * @throws ClaimlockError of kind `INVALID` for a missing schema, a shared lock or no open transaction.
+   */
+  fence(transaction: Database, options?: TransactionOptions): Promise<void>;
+}

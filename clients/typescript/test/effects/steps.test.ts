@@ -1,0 +1,152 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import type pg from "pg";
+import { transaction } from "../../conformance/transaction.js";
+import { fence } from "../../src/effects/fence.js";
+import { type ClaimGrant, StepRunner } from "../../src/effects/steps.js";
+import { type Fence, requireClaim, type SqlExecutor } from "../../src/effects.js";
+import { CallPending, type Claim, InFlight, LeaseLost, NoEffect, Uncertain } from "../../src/index.js";
+import { unique } from "../support.js";
+import { adapters, type Handler, listen } from "../web/adapters.js";
+import { gate, kindOf, world } from "../web/support.js";
+import { claimed, never, postgres, testDriver, timesOut } from "./support.js";
+
+const { pool } = await postgres();
+const w = world();
+const options = () => ({ client: w.client, shared: true, onLeaseOver: "takeOver" }) as const;
+const noEffect = () => Promise.reject(new NoEffect("not sent"));
+const fenced = (holder: Fence) => transaction(pool, (tx) => holder.fence(tx));
+
+testDriver<pg.PoolClient>("node-postgres", w, pool, {
+  autocommit: pool,
+  transaction: (work) => transaction(pool, work),
+  execute: (tx, statement) => tx.query(statement),
+});
+
+const executor = (database: pg.Pool | pg.PoolClient): SqlExecutor => ({
+  queryText: async (text, values) =>
+    (await database.query({ text, values: [...values], rowMode: "array" })).rows[0]?.[0],
+});
+testDriver<SqlExecutor>("SqlExecutor", w, pool, {
+  autocommit: executor(pool),
+  transaction: (work) => transaction(pool, (tx) => work(executor(tx))),
+  execute: (tx, statement) => tx.queryText(statement, []),
+});
+
+const reactions = {
+  caught: () => new Response("declined", { status: 402 }),
+  thrown: (error: unknown) => Promise.reject(error),
+  streamed: () => new Response("x".repeat(10_000)),
+};
+for (const [name, adapter] of Object.entries(adapters)) {
+  for (const [reaction, react] of Object.entries(reactions)) {
+    test(`${name}: pending call, ${reaction}`, async (t) => {
+      const errors: unknown[] = [];
+      const handler: Handler = (claim) =>
+        requireClaim(claim)
+          .callOnce<string>(pool, "charge", { ...timesOut, recover: () => "paid" })
+          .then((result) => new Response(result), react);
+      const onStoreError = ({ error }: { error?: unknown }) => errors.push(error);
+      const post = await listen(t, await adapter(handler, { ...options(), maxResponse: 5000, onStoreError }));
+      if (reaction === "streamed") {
+        await assert.rejects(post(), { code: "ECONNRESET" });
+      } else {
+        const response = await post();
+        assert.deepEqual([kindOf(response), response.headers["retry-after"]], ["in-flight", "1"]);
+      }
+      assert.equal((await post()).text, "paid");
+      assert.ok(errors.length === 1 && errors[0] instanceof CallPending);
+    });
+  }
+}
+
+const pending = (claim: Claim) => claim.callOnce(pool, "charge", timesOut);
+const running = (claim: Claim, run: () => unknown) => claim.callOnce(pool, "charge", { run, recover: never });
+const failures: [string, (claim: Claim) => Promise<unknown>, object][] = [
+  ["a caught pending call", (claim) => pending(claim).catch(() => "declined"), CallPending],
+  ["NoEffect after a pending call", (claim) => pending(claim).catch(noEffect), CallPending],
+  ["a repeated pending call", (claim) => pending(claim).catch(() => pending(claim)), CallPending],
+  ["NoEffect from run", (claim) => running(claim, noEffect), NoEffect],
+  ["NoEffect from once", (claim) => transaction(pool, (tx) => claim.once(tx, "order", noEffect)), NoEffect],
+  ["a nested NoEffect", (claim) => running(claim, () => w.client.idempotent({ key: "in" }, noEffect)), CallPending],
+  ["an unsupported result", (claim) => running(claim, () => new WeakMap()), CallPending],
+  ["a missing recover", (claim) => claim.callOnce(pool, "charge", { run: never } as never), /recover/],
+  ["another database", (claim) => claim.once({ query: never } as never, "order", never).catch(String), /PostgreSQL/],
+];
+for (const [name, work, expected] of failures) {
+  test(`${name} neither completes nor frees the key`, async () => {
+    const request = { key: unique("key"), onLeaseOver: "markUncertain" } as const;
+    await assert.rejects(w.client.idempotent(request, work), expected);
+    await assert.rejects(w.client.idempotent(request, never), Uncertain);
+  });
+}
+
+test("a running call prevents completion", async () => {
+  const claim = await claimed(w.client);
+  const [sent, paid] = [gate(), gate()];
+  const call = running(claim, () => {
+    sent.open();
+    return paid.opened;
+  });
+  await sent.opened;
+  await assert.rejects(claim.complete(), InFlight);
+  paid.open();
+  await call;
+  await assert.rejects(claim.complete(), InFlight);
+  await running(await claimed(w.client, claim.key), never);
+});
+
+test("no step starts under a deferred completion", async () => {
+  await using claim = await claimed(w.client);
+  await assert.rejects(claim.complete(undefined, { signal: AbortSignal.abort() }), { kind: "CANCELLED" });
+  await assert.rejects(running(claim, never), LeaseLost);
+});
+
+test("results keep their types", async () => {
+  for (const value of [undefined, null, '27" \\n \0', { id: 2n ** 63n }, new Set([1]), { $claimlock: "BigInt" }]) {
+    const key = unique("key");
+    for (const work of [() => value, never]) {
+      await using claim = await claimed(w.client, key);
+      assert.deepEqual(await transaction(pool, (tx) => claim.once(tx, "order", work)), value);
+      assert.deepEqual(await running(claim, work), value);
+    }
+  }
+});
+
+test("a leader fences only during its term", async () => {
+  const stop = new AbortController();
+  const untilError = { signal: stop.signal, onError: (error: unknown) => stop.abort(error) };
+  const ended = await w.client.lead(unique("leader"), (term) => fenced(term).then(() => term), untilError);
+  await assert.rejects(fenced(ended), LeaseLost);
+});
+
+test("a group fences every lock", async () => {
+  await using group = await w.client.lockAll(["b", "a"]);
+  await fenced(group);
+  const { rows } = await pool.query("SELECT * FROM claimlock_fences WHERE resource IN ('a', 'b')");
+  assert.deepEqual(new Map(rows.map((row) => [row.resource, BigInt(row.token)])), group.fencingTokens);
+  await pool.query("UPDATE claimlock_fences SET token = token + 1 WHERE resource = 'b'");
+  await assert.rejects(fenced(group), LeaseLost);
+});
+
+test("fence refuses shared locks", async () => {
+  const refusal = { kind: "INVALID", message: /shared/ };
+  await assert.rejects(w.client.withLock("d", { mode: "shared" }, fenced), refusal);
+  await assert.rejects(w.client.withLockAll(["c", { resource: "d", mode: "shared" }], {}, fenced), refusal);
+});
+
+test("idleTimeout applies to the transaction", async () => {
+  const claim = await claimed(w.client);
+  const show = (tx: SqlExecutor) => tx.queryText("SHOW idle_in_transaction_session_timeout", []);
+  assert.equal(await transaction(pool, (tx) => claim.once(executor(tx), "a", show, { idleTimeout: 90_000 })), "90s");
+});
+
+test("an older server is refused", async () => {
+  const refusal = { kind: "UNIMPLEMENTED", message: /0\.4\.0/ };
+  await assert.rejects(new StepRunner({ identity: new Uint8Array() } as ClaimGrant).once(pool, "a", never), refusal);
+  await assert.rejects(fence(pool, [{ tenant: "" } as never]), refusal);
+});
+
+test("a request without a claim is refused", () => {
+  assert.throws(() => requireClaim(undefined), { kind: "INVALID" });
+});

@@ -1,0 +1,154 @@
+import assert from "node:assert/strict";
+import { spawn } from "node:child_process";
+import { once } from "node:events";
+import { join } from "node:path";
+import { createInterface } from "node:readline";
+import { after, test } from "node:test";
+import pg from "pg";
+import { type Database, NOT_FOUND } from "../../src/effects.js";
+import { CallPending, type Claim, type Claimlock, InFlight, LeaseLost, Mismatch } from "../../src/index.js";
+import { PACKAGE, unique } from "../support.js";
+
+export const never = () => assert.fail("this callback must not run");
+export const timesOut = { run: () => Promise.reject(new Error("timeout")), recover: () => NOT_FOUND };
+
+/** Starts a PostgreSQL with the schema for the tests of a file. */
+export async function postgres(): Promise<{ url: string; pool: pg.Pool }> {
+  const child = spawn(join(PACKAGE, "../../tests/effects/postgres.sh"), { stdio: ["pipe", "pipe", "inherit"] });
+  const { value: url } = await createInterface(child.stdout)[Symbol.asyncIterator]().next();
+  assert.ok(url, "PostgreSQL did not start");
+  const pool = new pg.Pool({ connectionString: url }).on("error", console.error);
+  after(async () => {
+    await pool.end();
+    child.stdin.end();
+    await once(child, "exit");
+  });
+  await pool.query("CREATE TABLE orders (key text)");
+  return { url, pool };
+}
+
+export async function claimed(client: Claimlock, key = unique("key"), json = 1): Promise<Claim> {
+  const attempt = await client.begin({ key, json });
+  assert.equal(attempt.outcome, "claimed");
+  return attempt.claim;
+}
+
+interface Driver<D> {
+  readonly autocommit: Database;
+  transaction<T>(work: (tx: D) => Promise<T>): Promise<T>;
+  execute(tx: D, statement: string): PromiseLike<unknown>;
+}
+
+/** Declares the tests that every driver must pass. */
+export function testDriver<D extends Database>(
+  name: string,
+  w: { client: Claimlock },
+  pool: pg.Pool,
+  driver: Driver<D>,
+) {
+  const { autocommit, transaction, execute } = driver;
+  const count = async (key: string) => (await pool.query("SELECT FROM orders WHERE key = $1", [key])).rowCount;
+  const order = (claim: Claim, tx: D) =>
+    claim.once(tx, "order", async (tx) => {
+      await execute(tx, `INSERT INTO orders VALUES ('${claim.key}')`);
+      return { attempt: claim.attempt };
+    });
+
+  test(`${name}: commit, mismatch and replay`, async () => {
+    const first = await claimed(w.client);
+    assert.deepEqual(await transaction((tx) => order(first, tx)), { attempt: 1 });
+    await first.abandon("none");
+    const changed = await claimed(w.client, first.key, 2);
+    await assert.rejects(
+      transaction((tx) => order(changed, tx)),
+      Mismatch,
+    );
+    await assert.rejects(changed.complete(), Mismatch);
+    const retry = await claimed(w.client, first.key);
+    assert.deepEqual(await transaction((tx) => retry.once(tx, "order", never)), { attempt: 1 });
+    assert.equal(await count(first.key), 1);
+  });
+
+  test(`${name}: rollback`, async () => {
+    const claim = await claimed(w.client);
+    await assert.rejects(
+      transaction((tx) => order(claim, tx).then(timesOut.run)),
+      /timeout/,
+    );
+    assert.equal(await count(claim.key), 0);
+    await transaction((tx) => order(claim, tx));
+    assert.equal(await count(claim.key), 1);
+  });
+
+  test(`${name}: no commit after a failed callback`, async () => {
+    const claim = await claimed(w.client);
+    await assert.rejects(
+      transaction((tx) => claim.once(tx, "order", timesOut.run).catch(() => {})),
+      /cannot commit/,
+    );
+  });
+
+  test(`${name}: a blocked step resolves on retry`, async () => {
+    const stale = await claimed(w.client);
+    const successor = await transaction(async (tx) => {
+      await order(stale, tx);
+      await stale.abandon("unknown");
+      const claim = await claimed(w.client, stale.key);
+      await assert.rejects(
+        transaction((other) => order(claim, other)),
+        InFlight,
+      );
+      return claim;
+    });
+    assert.deepEqual(await transaction((tx) => order(successor, tx)), { attempt: 1 });
+    await successor.complete();
+  });
+
+  test(`${name}: wrong kind of connection`, async () => {
+    const claim = await claimed(w.client);
+    await using lock = await w.client.lock(unique("lock"));
+    const refusal = { kind: "INVALID", message: /transaction/ };
+    await assert.rejects(claim.once(autocommit, "order", never), refusal);
+    await assert.rejects(lock.fence(autocommit), refusal);
+    await assert.rejects(
+      transaction((tx) => claim.callOnce(tx, "charge", { run: never, recover: never })),
+      refusal,
+    );
+  });
+
+  test(`${name}: missing schema`, async () => {
+    const claim = await claimed(w.client);
+    await using lock = await w.client.lock(unique("lock"));
+    for (const use of [(tx: D) => claim.once(tx, "order", never), (tx: D) => lock.fence(tx)]) {
+      const using = transaction(async (tx) => {
+        await execute(tx, "SET LOCAL search_path = ''");
+        await use(tx);
+      });
+      await assert.rejects(using, { kind: "INVALID", message: /claimlock schema/ });
+    }
+  });
+
+  test(`${name}: callOnce runs, recovers and replays`, async () => {
+    const first = await claimed(w.client);
+    assert.equal(await first.callOnce(autocommit, "a", { run: (id) => id, recover: never }), first.reference("a"));
+    await assert.rejects(first.callOnce(autocommit, "b", timesOut), CallPending);
+    await assert.rejects(first.complete(), CallPending);
+    const retry = await claimed(w.client, first.key);
+    assert.equal(await retry.callOnce(autocommit, "a", { run: never, recover: never }), first.reference("a"));
+    assert.equal(
+      await retry.callOnce<string>(autocommit, "b", { run: never, recover: (id) => id }),
+      first.reference("b"),
+    );
+    await retry.complete();
+  });
+
+  test(`${name}: fence`, async () => {
+    await using lock = await w.client.lock(unique("lock"));
+    await transaction((tx) => lock.fence(tx));
+    await pool.query("UPDATE claimlock_fences SET token = token + 1 WHERE resource = $1", [lock.resource]);
+    await assert.rejects(
+      transaction((tx) => lock.fence(tx)),
+      LeaseLost,
+    );
+  });
+}
