@@ -1,10 +1,10 @@
 #!/bin/sh
-# Starts the driver or the order service, after `mvn package`.
+# Starts the driver, the order service or the checkout service, after `mvn package`.
 #
-# Usage: run.sh Driver | Orders | Training
+# Usage: run.sh Driver | Orders | Checkout | Training
 #
 # The suites start one JVM per case, so the flags favour start-up time. Run Training after each build: it writes a class
-# data archive, without which the other two start more slowly.
+# data archive, without which the others start more slowly.
 set -eu
 target=$(cd "$(dirname "$0")" && pwd)/target
 archive=SharedArchiveFile

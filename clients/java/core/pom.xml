@@ -37,6 +37,12 @@
       <artifactId>guava</artifactId>
       <version>33.5.0-jre</version>
     </dependency>
+    <dependency>
+      <groupId>com.google.code.gson</groupId>
+      <artifactId>gson</artifactId>
+      <!-- The version that grpc-java already needs at run time. -->
+      <version>2.14.0</version>
+    </dependency>
   </dependencies>
 
   <build>

@@ -2,11 +2,11 @@ package io.claimlock;
 
 import static io.claimlock.Durations.SECOND;
 import static io.claimlock.Durations.now;
-import static java.nio.charset.StandardCharsets.UTF_8;
 
 import com.google.common.hash.Hasher;
 import com.google.common.hash.Hashing;
 import com.google.common.primitives.Longs;
+import com.google.gson.JsonObject;
 import com.google.protobuf.ByteString;
 import io.claimlock.v1.AbandonEffect;
 import io.claimlock.v1.AbandonRequest;
@@ -20,12 +20,16 @@ import io.claimlock.v1.KeepAliveRequest;
 import io.claimlock.v1.LeaseOverPolicy;
 import io.claimlock.v1.LeaseRef;
 import io.claimlock.v1.StoredResponse;
+import java.sql.Connection;
+import java.sql.SQLException;
 import java.time.Duration;
-import java.util.List;
+import java.util.HexFormat;
 import java.util.Optional;
 import java.util.UUID;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.atomic.AtomicLong;
+import java.util.stream.Stream;
+import javax.sql.DataSource;
 
 /** A granted idempotency key. Do the work, call {@link #complete}, and always close the claim. */
 public final class Claim extends Lease implements ClaimResult {
@@ -39,14 +43,32 @@ public final class Claim extends Lease implements ClaimResult {
     UNKNOWN
   }
 
+  /** The work of a step, which returns {@code T} and may throw {@code E}. */
+  @FunctionalInterface
+  public interface StepWork<T, E extends Exception> {
+    T run() throws E;
+  }
+
+  /** Like {@link StepWork}, but receives the transaction or the reference. */
+  @FunctionalInterface
+  public interface StepFunction<A, T, E extends Exception> {
+    T apply(A argument) throws E;
+  }
+
+  private static final Duration DEFAULT_RETENTION = Duration.ofDays(1);
   private static final long COMPLETION_RETRY_TIME = 600 * SECOND;
+
+  final Steps steps = new Steps();
+
+  /** Whether this attempt has run a step's callback, saved a checkpoint or derived an ID. */
+  volatile boolean mayHaveEffect;
 
   private final ClaimRequest request;
   private final Claimed grant;
   private final AtomicLong checkpointSequence;
   private final AtomicBoolean isClosed = new AtomicBoolean();
   private volatile boolean hasCheckpoint;
-  private volatile boolean wasUsed;
+  private volatile String issuer;
 
   /** Set once the work has finished. From then on, abandoning could make it run twice. */
   private volatile CompleteRequest completion;
@@ -126,9 +148,9 @@ public final class Claim extends Lease implements ClaimResult {
     return grant.getCheckpoint().toByteArray();
   }
 
-  /** Whether this attempt has saved a checkpoint or derived a downstream key. */
+  /** Whether this attempt has started a step, saved a checkpoint or derived an ID. */
   public boolean wasUsed() {
-    return wasUsed;
+    return mayHaveEffect || steps.wasUsed();
   }
 
   /**
@@ -137,7 +159,7 @@ public final class Claim extends Lease implements ClaimResult {
    * @throws LeaseLostException if the claim is no longer held
    */
   public void saveCheckpoint(byte[] checkpoint) {
-    wasUsed = true;
+    mayHaveEffect = true;
     hasCheckpoint = true;
     var renewal =
         KeepAlive.claimRenewal(renewer.request.getLeaseRef())
@@ -151,15 +173,151 @@ public final class Claim extends Lease implements ClaimResult {
     }
   }
 
-  /** An idempotency key for another service, the same in every attempt and every language. */
+  /**
+   * An idempotency key for another service, the same in every attempt and every language. It
+   * differs between a client that leaves the tenant unset and one that sets {@code default},
+   * although they share the claim, so use {@link #reference} in new code.
+   */
   public String downstreamKey(String name) {
-    wasUsed = true;
-    Hasher hasher = Hashing.sha256().newHasher();
-    for (String part :
-        List.of("claimlock-downstream-1", session.tenant, request.getScope(), key(), name)) {
-      byte[] bytes = part.getBytes(UTF_8);
-      hasher.putBytes(Longs.toByteArray(bytes.length)).putBytes(bytes);
+    mayHaveEffect = true;
+    return digest(
+        Stream.of("claimlock-downstream-1", session.tenant, request.getScope(), key(), name)
+            .map(ByteString::copyFromUtf8));
+  }
+
+  /**
+   * An ID for a provider: 32 hex digits, the same in every attempt and every language, however the
+   * tenant is configured.
+   */
+  public String reference(String name) {
+    mayHaveEffect = true;
+    return referenceOf(name);
+  }
+
+  /** Runs a step in a JDBC transaction, which the work receives. See the full form. */
+  public <T, E extends Exception> T once(
+      Connection transaction, String name, StepCodec<T> codec, StepFunction<Connection, T, E> work)
+      throws SQLException, E {
+    return once(SqlExecutor.of(transaction), name, codec, () -> work.apply(transaction));
+  }
+
+  /** Runs a step with the default idle timeout. See the full form. */
+  public <T, X extends Exception, E extends Exception> T once(
+      SqlExecutor<X> transaction, String name, StepCodec<T> codec, StepWork<T, E> work)
+      throws X, E {
+    return once(transaction, name, codec, work, null);
+  }
+
+  /**
+   * Commits the work's writes at most once for this key and name, and returns the same result to
+   * every attempt. The work must write only in this transaction. Commit it before the claim is
+   * completed, or roll it back if this throws.
+   *
+   * @param idleTimeout as in {@link Fenceable#fence(SqlExecutor, Duration)}
+   * @throws ClaimRejectedException if another attempt is in this step, or had a different request
+   * @throws LeaseLostException if the claim was lost before the work started
+   * @throws IllegalStateException outside a transaction, or if this attempt has used the name
+   */
+  public <T, X extends Exception, E extends Exception> T once(
+      SqlExecutor<X> transaction,
+      String name,
+      StepCodec<T> codec,
+      StepWork<T, E> work,
+      Duration idleTimeout)
+      throws X, E {
+    return new Step<>(this, transaction, name, codec).once(work, idleTimeout);
+  }
+
+  /** Records a call through a JDBC pool, and never reruns it. See the full form. */
+  public <T> T callOnce(
+      DataSource pool,
+      String name,
+      StepCodec<T> codec,
+      StepFunction<String, T, ?> run,
+      StepFunction<String, Optional<T>, ?> recover)
+      throws SQLException {
+    return callOnce(SqlExecutor.of(pool), name, codec, run, recover, null);
+  }
+
+  /**
+   * Starts an external call at most once for this key and name, and returns the same result to
+   * every attempt. Both functions receive the {@link #reference}.
+   *
+   * @param database commits each statement on the primary
+   * @param run makes the call. It returns a decline as a result, and throws {@link
+   *     NoEffectException} only if the call is certain to have done nothing.
+   * @param recover finds an earlier attempt's call. It returns empty only if the provider does not
+   *     know the reference, and throws if the lookup fails.
+   * @param rerunAfter the age at which a call that is not found runs again, or null for never. At
+   *     least the lease. A call that was delayed for longer happens twice.
+   * @throws CallPendingException if the call may have happened, and has no recorded result
+   * @throws IllegalStateException inside a transaction, or if this attempt has used the name
+   */
+  public <T, X extends Exception> T callOnce(
+      SqlExecutor<X> database,
+      String name,
+      StepCodec<T> codec,
+      StepFunction<String, T, ?> run,
+      StepFunction<String, Optional<T>, ?> recover,
+      Duration rerunAfter)
+      throws X {
+    return new Step<>(this, database, name, codec).callOnce(run, recover, rerunAfter);
+  }
+
+  /**
+   * For middleware: sets the user's identity provider, or null. Steps record it, and another
+   * issuer's steps are a mismatch.
+   */
+  public void setIssuer(String issuer) {
+    this.issuer = issuer;
+  }
+
+  /**
+   * For middleware, after the handler: prevents further steps, and returns the error of an
+   * unresolved one, which may or may not have happened. If there is one, the claim can never be
+   * completed. Completing and abandoning call this themselves.
+   */
+  public Optional<RuntimeException> endSteps() {
+    return steps.end();
+  }
+
+  /** Abandons the claim and throws if a step is unresolved. */
+  void requireResolved() {
+    RuntimeException error = endSteps().orElse(null);
+    if (error != null) {
+      fail(error);
+      throw error;
     }
+  }
+
+  String referenceOf(String name) {
+    if (grant.getIdentity().isEmpty() || grant.getRequestDigest().isEmpty()) {
+      throw new IllegalStateException(
+          "once, callOnce and reference require server version 0.4.0 or newer");
+    }
+    var label = ByteString.copyFromUtf8("claimlock-reference-1");
+    return digest(Stream.of(label, grant.getIdentity(), ByteString.copyFromUtf8(name)))
+        .substring(0, 32);
+  }
+
+  /** The claim's part of a step's SQL parameter. */
+  JsonObject describe(Duration idleTimeout) {
+    Duration retention =
+        request.hasRetention() ? Durations.fromProto(request.getRetention()) : DEFAULT_RETENTION;
+    JsonObject step = Sql.arguments(this, idleTimeout);
+    step.addProperty("claim", HexFormat.of().formatHex(grant.getIdentity().toByteArray()));
+    step.addProperty("request", HexFormat.of().formatHex(grant.getRequestDigest().toByteArray()));
+    step.addProperty("scope", request.getScope());
+    step.addProperty("key", key());
+    step.addProperty("retention_ms", retention.toMillis());
+    step.addProperty("issuer", issuer);
+    return step;
+  }
+
+  private static String digest(Stream<ByteString> parts) {
+    Hasher hasher = Hashing.sha256().newHasher();
+    parts.forEachOrdered(
+        part -> hasher.putBytes(Longs.toByteArray(part.size())).putBytes(part.toByteArray()));
     return hasher.hash().toString();
   }
 
@@ -188,12 +346,15 @@ public final class Claim extends Lease implements ClaimResult {
    * Completes the key and stores the response for replays. After a {@link CallException}, the claim
    * is still held: call this again, or let {@link #close} retry in the background.
    *
+   * <p>If a step is {@linkplain #endSteps unresolved}, abandons the claim and throws its error.
+   *
    * @param response null to store no response
    * @param retention how long the key is retained from now, or null for the claim's retention
    * @param responseRetention a shorter retention for the response, or null
    * @throws LeaseLostException if another caller took over, so that nothing was stored
    */
   public void complete(StoredResponse response, Duration retention, Duration responseRetention) {
+    requireResolved();
     var builder =
         CompleteRequest.newBuilder()
             .setTenant(session.tenant)
@@ -224,18 +385,20 @@ public final class Claim extends Lease implements ClaimResult {
   }
 
   /**
-   * Gives up the claim. The reason is shown to operators.
+   * Gives up the claim. The reason is shown to operators. An {@linkplain #endSteps unresolved} step
+   * overrides the effect.
    *
    * @throws LeaseLostException if the claim was no longer held
    */
   public void abandon(Effect effect, String reason) {
+    Effect actual = endSteps().isEmpty() ? effect : unresolvedEffect();
     session.end(
         () -> {
           // Notify running work first, because another caller may hold the claim after the call.
           lose(
               new LeaseLostException(
                   LeaseLostException.Reason.RELEASED, "the claim was abandoned"));
-          abandon(session, request, effect, reason);
+          abandon(session, request, actual, reason);
           return null;
         });
   }
@@ -246,8 +409,8 @@ public final class Claim extends Lease implements ClaimResult {
    * lease expires if the call fails.
    */
   public void fail(Throwable cause) {
-    Effect none = hasCheckpoint ? Effect.NONE_SINCE_CHECKPOINT : Effect.NONE;
-    Effect effect = cause instanceof NoEffectException e && e.frees(this) ? none : Effect.UNKNOWN;
+    Effect effect =
+        cause instanceof NoEffectException e && e.frees(this) ? noEffect() : Effect.UNKNOWN;
     // The exception's message is left out, because it may contain personal data.
     session.quietly(() -> abandon(effect, "threw " + cause.getClass().getName()));
   }
@@ -276,6 +439,15 @@ public final class Claim extends Lease implements ClaimResult {
     } else if (!isRunning) {
       abandon(Effect.UNKNOWN, "closed before the work was completed");
     }
+  }
+
+  private Effect noEffect() {
+    return hasCheckpoint ? Effect.NONE_SINCE_CHECKPOINT : Effect.NONE;
+  }
+
+  /** A mismatch frees the key, so that the original request can still be retried. */
+  private Effect unresolvedEffect() {
+    return steps.hasOnlyMismatches() && !mayHaveEffect ? noEffect() : Effect.UNKNOWN;
   }
 
   private void send(CompleteRequest message) {

@@ -1,11 +1,15 @@
 package io.claimlock;
 
-/** The work did not run, and there is no stored result to return. */
-public final class ClaimRejectedException extends ClaimlockException {
+/** The work did not run, or stopped at a step, and there is no stored result to return. */
+public class ClaimRejectedException extends ClaimlockException {
   private final transient ClaimResult result;
 
   ClaimRejectedException(String message, ClaimResult result) {
-    super(message, null);
+    this(message, result, null);
+  }
+
+  ClaimRejectedException(String message, ClaimResult result, Throwable cause) {
+    super(message, cause);
     this.result = result;
   }
 

@@ -18,7 +18,7 @@ public sealed interface ClaimResult
   /** Another caller holds the claim. */
   record InFlight(Duration retryAfter, Duration leaseLeft) implements ClaimResult {}
 
-  /** The key was first used for a different request, with this operation. */
+  /** The key was first used for a different request, with this operation, if it is known. */
   record Mismatch(String operation) implements ClaimResult {}
 
   /** An earlier attempt may have done the work. An operator must resolve the claim. */

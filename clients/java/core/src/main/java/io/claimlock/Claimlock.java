@@ -1,5 +1,6 @@
 package io.claimlock;
 
+import com.google.common.base.Throwables;
 import com.google.protobuf.Message;
 import io.claimlock.v1.AcquireLockRequest;
 import io.claimlock.v1.ClaimRequest;
@@ -40,7 +41,8 @@ public final class Claimlock implements AutoCloseable {
 
   /**
    * Runs the work once per key, and replays its result to later calls. If the work throws, the
-   * claim is abandoned as described in {@link Claim#fail}, and the exception propagates.
+   * claim is abandoned as described in {@link Claim#fail}, and the exception propagates. If a step
+   * is pending, blocked or a mismatch, its error is thrown even if the work caught it.
    *
    * @throws ClaimRejectedException if the work must not run and there is no result to replay
    * @throws NotStoredException if the work ran, but its result could not be stored
@@ -62,8 +64,16 @@ public final class Claimlock implements AutoCloseable {
         value = work.run(claim);
       } catch (Throwable e) {
         claim.fail(e);
+        // The work may have turned a pending call into an error that the caller would not retry.
+        if (claim.endSteps().orElse(null) instanceof ClaimlockException unresolved) {
+          if (!Throwables.getCausalChain(e).contains(unresolved)) {
+            unresolved.addSuppressed(e);
+          }
+          throw unresolved;
+        }
         throw e;
       }
+      claim.requireResolved();
       store(claim, codec, value);
       return new Result<>(value, false);
     }

@@ -5,20 +5,25 @@ import io.claimlock.v1.AcquireLockResponse;
 import io.claimlock.v1.CoordinationServiceGrpc;
 import io.claimlock.v1.KeepAliveRequest;
 import io.claimlock.v1.LeaseRef;
+import io.claimlock.v1.LockAcquired;
+import io.claimlock.v1.LockMode;
 import io.claimlock.v1.LockRef;
 import io.claimlock.v1.ReleaseLockRequest;
 import io.grpc.Context;
 import java.time.Duration;
+import java.util.List;
 import java.util.UUID;
 
 /** A held lock. It is not reentrant, and any thread may close it. */
-public final class DistributedLock extends Lease {
+public final class DistributedLock extends Lease implements Fenceable {
   private final AcquireLockRequest request;
+  private final String tenant;
 
   private DistributedLock(
-      Session session, AcquireLockRequest request, Renewer renewer, long fencingToken) {
-    super(session, renewer, request.getLockToken(), fencingToken);
+      Session session, AcquireLockRequest request, Renewer renewer, LockAcquired grant) {
+    super(session, renewer, request.getLockToken(), grant.getFencingToken());
     this.request = request;
+    tenant = grant.getTenant();
   }
 
   static DistributedLock acquire(
@@ -53,12 +58,47 @@ public final class DistributedLock extends Lease {
     var renewer =
         new Renewer(session, renewal, grant.clock(), Durations.nanos(request.getLockDelay()));
     return session.hold(
-        new DistributedLock(session, request, renewer, response.getAcquired().getFencingToken()),
-        rollback);
+        new DistributedLock(session, request, renewer, response.getAcquired()), rollback);
   }
 
   public String resource() {
     return request.getResource();
+  }
+
+  @Override
+  public <X extends Exception> void fence(SqlExecutor<X> transaction, Duration idleTimeout)
+      throws X {
+    fenceAll(List.of(this), transaction, idleTimeout);
+  }
+
+  static <X extends Exception> void fenceAll(
+      List<DistributedLock> locks, SqlExecutor<X> transaction, Duration idleTimeout) throws X {
+    for (DistributedLock lock : locks) {
+      if (lock.request.getMode() == LockMode.LOCK_MODE_SHARED) {
+        throw new IllegalStateException(
+            "fence requires exclusive locks, but \"" + lock.resource() + "\" is SHARED");
+      }
+      if (lock.tenant.isEmpty()) {
+        throw new IllegalStateException("fence requires server version 0.4.0 or newer");
+      }
+    }
+    var sql = new Sql<>(transaction, false);
+    // Unlike a function call, this fails outside a transaction.
+    sql.execute("LOCK TABLE claimlock_fences IN ROW EXCLUSIVE MODE");
+    for (DistributedLock lock : locks) {
+      var holder = Sql.arguments(lock, idleTimeout);
+      holder.addProperty("tenant", lock.tenant);
+      holder.addProperty("resource", lock.resource());
+      holder.addProperty("token", lock.fencingToken());
+      holder.addProperty("is_held", lock.renewer.clock.isHeld());
+      try {
+        sql.call("claimlock_fence", holder.toString());
+      } catch (LeaseLostException e) {
+        // A loss that the client already knows has a more precise reason.
+        lock.checkHeld();
+        throw e;
+      }
+    }
   }
 
   /**

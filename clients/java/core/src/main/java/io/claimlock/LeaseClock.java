@@ -42,6 +42,11 @@ final class LeaseClock {
     return loss;
   }
 
+  /** Whether the lease is neither lost nor ended by its holder. */
+  synchronized boolean isHeld() {
+    return loss() == null && !isStopped;
+  }
+
   synchronized void extend(long sentAt, long leaseLeft) {
     if (loss() == null) {
       expiresAt = Math.max(expiresAt, expiry(sentAt, leaseLeft));

@@ -16,7 +16,7 @@ import java.util.function.Consumer;
 import java.util.stream.Collectors;
 
 /** Locks that are held together. If one is lost, the others are left to expire. Thread-safe. */
-public final class LockGroup implements AutoCloseable {
+public final class LockGroup implements AutoCloseable, Fenceable {
   /** Code that runs under a group, returns {@code T} and may throw {@code E}. */
   @FunctionalInterface
   public interface GroupWork<T, E extends Throwable> {
@@ -60,6 +60,12 @@ public final class LockGroup implements AutoCloseable {
   /** The fencing token of each resource. Tokens of different resources are not comparable. */
   public Map<String, Long> fencingTokens() {
     return locks.stream().collect(Collectors.toMap(DistributedLock::resource, Lease::fencingToken));
+  }
+
+  @Override
+  public <X extends Exception> void fence(SqlExecutor<X> transaction, Duration idleTimeout)
+      throws X {
+    DistributedLock.fenceAll(locks, transaction, idleTimeout);
   }
 
   public boolean isLost() {

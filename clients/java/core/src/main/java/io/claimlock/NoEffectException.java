@@ -3,10 +3,11 @@ package io.claimlock;
 /**
  * Throw this, or a subclass, from idempotent work that is certain to have had no side effects. It
  * frees the key of the innermost claim only, so create a new instance each time. Any other
- * exception is treated like an expired lease.
+ * exception is treated like an expired lease. Inside {@code once} or {@code callOnce}, it covers
+ * only that step.
  */
 public class NoEffectException extends RuntimeException {
-  private transient Claim innermost;
+  private transient Object innermost;
 
   public NoEffectException(String message) {
     super(message);
@@ -16,11 +17,13 @@ public class NoEffectException extends RuntimeException {
     super(message, cause);
   }
 
-  /** True only for the first claim to ask, because the work around it may have had effects. */
-  synchronized boolean frees(Claim claim) {
+  /**
+   * True only for the first claim or step to ask, because the work around it may have had effects.
+   */
+  synchronized boolean frees(Object owner) {
     if (innermost == null) {
-      innermost = claim;
+      innermost = owner;
     }
-    return innermost == claim;
+    return innermost == owner;
   }
 }

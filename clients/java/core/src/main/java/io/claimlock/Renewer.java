@@ -32,6 +32,7 @@ final class Renewer {
 
   final LeaseClock clock;
   final KeepAliveRequest request;
+  final long lease;
   private final KeepAlive keepAlive;
   private final long interval;
   private final long lockDelay;
@@ -52,7 +53,8 @@ final class Renewer {
     this.request = request;
     this.clock = clock;
     this.lockDelay = lockDelay;
-    long third = (request.hasLease() ? nanos(request.getLease()) : DEFAULT_LEASE) / 3;
+    lease = request.hasLease() ? nanos(request.getLease()) : DEFAULT_LEASE;
+    long third = lease / 3;
     interval = Math.max(5 * MILLISECOND, request.getEndOnClose() ? Math.min(third, SECOND) : third);
   }
 

@@ -48,6 +48,7 @@ record IdempotentInterceptor(Supplier<Claimlock> client, BeanFactory beans)
     Work<Claim, Object, Throwable> work =
         claim -> {
           isGranted.set(true);
+          claim.setIssuer(issuer.isEmpty() ? null : digest(issuer));
           return MethodEntry.proceed(invocation, claim);
         };
     try {
@@ -78,8 +79,7 @@ record IdempotentInterceptor(Supplier<Claimlock> client, BeanFactory beans)
         Map.of("claimlock-arguments", payload.hidden.toString(), "claimlock-issuer", issuer);
     Map<String, String> digests =
         Maps.transformValues(
-            Maps.filterValues(checks, value -> !value.isEmpty()),
-            value -> Hashing.sha256().hashUnencodedChars(value).toString());
+            Maps.filterValues(checks, value -> !value.isEmpty()), IdempotentInterceptor::digest);
     return new Codec<>(
         result -> {
           var stored = codec.encode(result);
@@ -95,6 +95,10 @@ record IdempotentInterceptor(Supplier<Claimlock> client, BeanFactory beans)
           }
           return codec.decode(stored);
         });
+  }
+
+  private static String digest(String value) {
+    return Hashing.sha256().hashUnencodedChars(value).toString();
   }
 
   /** Has the server report and count a mismatch, by sending a fingerprint that no call has. */

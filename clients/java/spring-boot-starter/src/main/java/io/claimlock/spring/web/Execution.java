@@ -1,9 +1,12 @@
 package io.claimlock.spring.web;
 
+import com.google.common.base.Throwables;
 import com.google.protobuf.ByteString;
 import io.claimlock.CallException;
+import io.claimlock.CallPendingException;
 import io.claimlock.Claim;
 import io.claimlock.ClaimOptions;
+import io.claimlock.ClaimRejectedException;
 import io.claimlock.ClaimResult;
 import io.claimlock.ClaimlockException;
 import io.claimlock.LeaseLostException;
@@ -23,6 +26,7 @@ import jakarta.servlet.http.HttpServletRequest;
 import jakarta.servlet.http.HttpServletRequestWrapper;
 import jakarta.servlet.http.HttpServletResponse;
 import java.io.IOException;
+import java.lang.System.Logger.Level;
 import java.time.Duration;
 import java.util.List;
 import java.util.Map;
@@ -113,6 +117,15 @@ final class Execution implements AsyncListener {
       isOrphaned |= isAsync;
       if (!isFinished.getAndSet(true)) {
         fail(e instanceof ServletException && e.getCause() != null ? e.getCause() : e);
+        Rejection rejection = unresolvedStep(true);
+        if (rejection != null && !isAsync) {
+          if (!Throwables.getCausalChain(e).contains(claim.endSteps().orElseThrow())) {
+            IdempotencyFilter.LOG.log(Level.WARNING, "the handler threw with a step unresolved", e);
+          }
+          response.capture();
+          response.replaceWith(filter.problem(request, rejection));
+          return;
+        }
       }
       throw e;
     } finally {
@@ -148,6 +161,7 @@ final class Execution implements AsyncListener {
       int status = captured.getStatus();
       var handled = (Throwable) request.getAttribute(HANDLED_EXCEPTION);
       Stage stage = progress.stage();
+      RuntimeException unresolved = claim.endSteps().orElse(null);
       boolean mayFree = hasDefaultStatuses && !wasAsync && !claim.wasUsed();
       boolean isRefused =
           mayFree && (REFUSALS.contains(status) || (stage == Stage.ADVICE && progress.prevent()));
@@ -156,7 +170,11 @@ final class Execution implements AsyncListener {
               && status / 100 == 3
               && (stage == Stage.UNSEEN || stage == Stage.PREPARING)
               && Redirects.isRouting(Redirects.url(request), captured);
-      if (handled != null
+      if (unresolved != null) {
+        fail(unresolved);
+        Rejection rejection = unresolvedStep(status >= 500);
+        replacement = rejection == null ? null : filter.problem(request, rejection);
+      } else if (handled != null
           && status < 300
           && DisconnectedClientHelper.isClientDisconnectedException(handled)) {
         // Spring leaves the status as it is for what looks like a client disconnect. This response
@@ -189,6 +207,23 @@ final class Execution implements AsyncListener {
     } else {
       response.replaceWith(replacement);
     }
+  }
+
+  /** Reports an unresolved step. Returns what replaces the handler's outcome, or null. */
+  private Rejection unresolvedStep(boolean hasHandlerFailed) {
+    RuntimeException error = claim.endSteps().orElse(null);
+    if (error == null) {
+      return null;
+    }
+    if (error instanceof ClaimRejectedException e && !(e instanceof CallPendingException)) {
+      boolean isMismatch = e.result() instanceof ClaimResult.Mismatch;
+      filter.notify(isMismatch ? Event.MISMATCH : Event.CONFLICT, request, null);
+      return new Rejection(isMismatch ? Problem.MISMATCH : Problem.IN_FLIGHT);
+    }
+    filter.notify(
+        error instanceof LeaseLostException ? Event.LOST : Event.STORE_ERROR, request, error);
+    boolean isDatabaseOrUsageError = !(error instanceof ClaimlockException);
+    return hasHandlerFailed && isDatabaseOrUsageError ? null : new Rejection(Problem.IN_FLIGHT);
   }
 
   private void fail(Throwable cause) {

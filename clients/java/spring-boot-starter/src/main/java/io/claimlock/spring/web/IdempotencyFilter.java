@@ -34,7 +34,7 @@ import org.springframework.web.util.ServletRequestPathUtils;
  * Register it with {@link #registration}.
  */
 public final class IdempotencyFilter extends HttpFilter {
-  private static final System.Logger LOG = System.getLogger("io.claimlock");
+  static final System.Logger LOG = System.getLogger("io.claimlock");
   private static final String EXECUTION = Execution.class.getName();
   private static final String KEY_SEEN = IdempotencyFilter.class.getName();
   private static final boolean HAS_TRANSACTIONS =
@@ -67,6 +67,17 @@ public final class IdempotencyFilter extends HttpFilter {
   /** The request's claim, unless it runs unprotected. Leave completing it to the filter. */
   public static Optional<Claim> claim(ServletRequest request) {
     return Optional.ofNullable((Execution) request.getAttribute(EXECUTION)).map(e -> e.claim);
+  }
+
+  /** The request's claim, for work that must not run unprotected, such as {@code once}. */
+  public static Claim requireClaim(ServletRequest request) {
+    Optional<Claim> claim = claim(request);
+    if (claim.isEmpty()) {
+      throw new IllegalStateException(
+          "the request has no claim: the idempotency filter failed open,"
+              + " the request has no key, or its path or method is not protected");
+    }
+    return claim.get();
   }
 
   @Override
@@ -185,6 +196,7 @@ public final class IdempotencyFilter extends HttpFilter {
     if (result == null) {
       chain.doFilter(request, response);
     } else if (result instanceof Claim claim) {
+      claim.setIssuer(issuer);
       var execution = new Execution(this, request, response, claim, claimOptions, scope, issuer);
       request.setAttribute(EXECUTION, execution);
       notify(Event.CLAIMED, request, null);
@@ -275,9 +287,14 @@ public final class IdempotencyFilter extends HttpFilter {
   void notify(Event event, HttpServletRequest request, Throwable cause) {
     if (cause != null) {
       LOG.log(Level.WARNING, "idempotency filter: {0}", cause.toString());
+      runHook(() -> options.onError.accept(cause, request));
     }
+    runHook(() -> options.listener.on(event, request));
+  }
+
+  private static void runHook(Runnable hook) {
     try {
-      options.listener.on(event, request);
+      hook.run();
     } catch (RuntimeException e) {
       LOG.log(Level.WARNING, "idempotency listener failed", e);
     }

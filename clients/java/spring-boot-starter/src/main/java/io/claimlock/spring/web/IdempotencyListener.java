@@ -14,7 +14,7 @@ public interface IdempotencyListener {
     MISMATCH,
     /** The handler finished after another attempt had taken over. */
     LOST,
-    /** A call to Claimlock failed, or the filter is misconfigured. */
+    /** A call to Claimlock or a step failed, a call is pending, or the filter is misconfigured. */
     STORE_ERROR
   }
 

@@ -10,6 +10,7 @@ import java.util.List;
 import java.util.Locale;
 import java.util.Objects;
 import java.util.Set;
+import java.util.function.BiConsumer;
 import java.util.function.Function;
 import java.util.function.IntPredicate;
 import java.util.function.UnaryOperator;
@@ -39,6 +40,7 @@ public final class IdempotencyOptions {
   Function<String, StoredResponse> restore;
   Function<Problem, String> problemBody;
   IdempotencyListener listener = (event, request) -> {};
+  BiConsumer<Throwable, HttpServletRequest> onError = (error, request) -> {};
 
   /** The policy has no default, because only you know whether a handler is safe to repeat. */
   public IdempotencyOptions(OnLeaseOver onLeaseOver) {
@@ -125,6 +127,15 @@ public final class IdempotencyOptions {
   /** Returns the JSON to send instead of the default {@code application/problem+json} body. */
   public IdempotencyOptions problemBody(Function<Problem, String> body) {
     problemBody = body;
+    return this;
+  }
+
+  /**
+   * Receives the error behind each {@code STORE_ERROR} and {@code LOST} event, such as a {@link
+   * io.claimlock.CallPendingException}. Its exceptions are logged and ignored.
+   */
+  public IdempotencyOptions onError(BiConsumer<Throwable, HttpServletRequest> hook) {
+    onError = Objects.requireNonNull(hook, "hook");
     return this;
   }
 

@@ -1,0 +1,87 @@
+package io.claimlock;
+
+import com.google.common.base.Throwables;
+import com.google.gson.JsonElement;
+import com.google.gson.JsonObject;
+import com.google.gson.JsonParser;
+import java.lang.System.Logger.Level;
+import java.sql.SQLException;
+import java.time.Duration;
+import java.util.Collections;
+import java.util.List;
+
+/** Calls the functions that {@code claimlock schema} prints, and maps their errors. */
+record Sql<X extends Exception>(SqlExecutor<X> executor, boolean isStep) {
+  private static final int SCHEMA_VERSION = 1;
+
+  /** The members that every function's first parameter has. */
+  static JsonObject arguments(Lease lease, Duration idleTimeout) {
+    var arguments = new JsonObject();
+    arguments.addProperty("version", SCHEMA_VERSION);
+    arguments.addProperty("lease_ms", lease.renewer.lease / Durations.MILLISECOND);
+    if (idleTimeout != null) {
+      arguments.addProperty("idle_timeout_ms", idleTimeout.toMillis());
+    }
+    return arguments;
+  }
+
+  /** A member of a reply, or empty if it is missing or null. */
+  static String text(JsonObject reply, String name) {
+    JsonElement member = reply.get(name);
+    return member == null || member.isJsonNull() ? "" : member.getAsString();
+  }
+
+  JsonObject call(String function, String... parameters) throws X {
+    String placeholders = String.join(", ", Collections.nCopies(parameters.length, "?"));
+    String value = execute("SELECT " + function + "(" + placeholders + ")", parameters);
+    if (value == null) {
+      throw new IllegalStateException("the SqlExecutor returned no value for " + function);
+    }
+    JsonObject reply = JsonParser.parseString(value).getAsJsonObject();
+    log(Level.WARNING, text(reply, "warning"));
+    log(Level.ERROR, text(reply, "error"));
+    return reply;
+  }
+
+  String execute(String sql, String... parameters) throws X {
+    try {
+      return executor.execute(sql, List.of(parameters));
+    } catch (Exception e) {
+      for (Throwable cause : Throwables.getCausalChain(e)) {
+        if (cause instanceof SQLException failure && failure.getSQLState() != null) {
+          throwIfMapped(failure);
+          break;
+        }
+      }
+      throw e;
+    }
+  }
+
+  private void throwIfMapped(SQLException e) {
+    switch (e.getSQLState()) {
+      case "CL010" ->
+          throw new ClaimRejectedException(
+              "the key was used for a different request", new ClaimResult.Mismatch(""), e);
+      case "55P03" -> {
+        if (isStep) {
+          throw new ClaimRejectedException(
+              "another attempt is running this step; retry with the same key", Steps.IN_FLIGHT, e);
+        }
+      }
+      case "CL012" ->
+          throw new LeaseLostException(LeaseLostException.Reason.TAKEN_OVER, e.getMessage());
+      case "CL011", "CL013" -> throw new IllegalStateException(e.getMessage(), e);
+      case "25P01" -> throw new IllegalStateException("fence needs an open transaction", e);
+      case "42883", "42P01" ->
+          throw new IllegalStateException(
+              "the Claimlock schema is missing: apply the output of `claimlock schema`", e);
+      default -> {}
+    }
+  }
+
+  private static void log(Level level, String message) {
+    if (!message.isEmpty()) {
+      Session.LOG.log(level, message);
+    }
+  }
+}
