@@ -32,10 +32,14 @@ type Claim struct {
 	lease             lease
 	ref               *pb.ClaimRef
 	receipt           []byte
+	identity          []byte
+	requestDigest     []byte
+	steps             steps
+	retention         time.Duration
 	responseRetention time.Duration
 	sequence          atomic.Int64
 	hasCheckpoint     atomic.Bool
-	used              atomic.Bool // The work saved a checkpoint or derived a downstream key.
+	used              atomic.Bool // The work saved a checkpoint, derived an ID or ran a step's callback.
 	noEffect          atomic.Bool
 	result            atomic.Pointer[pb.CompleteRequest] // Set once the work has finished.
 	settled           atomic.Bool                        // It was completed or abandoned, or that continues in the background.
@@ -59,6 +63,7 @@ func (c *Client) begin(ctx, parent context.Context, request Request, runsWork bo
 	claim := &Claim{
 		Token:             message.ClaimToken,
 		ref:               &pb.ClaimRef{Scope: request.Scope, Key: request.Key, ClaimToken: message.ClaimToken},
+		retention:         request.Retention,
 		responseRetention: request.ResponseRetention,
 	}
 	claim.lease = lease{
@@ -119,6 +124,7 @@ func (c *Claim) acquire(ctx context.Context, request *pb.ClaimRequest) (grant, *
 		}
 		c.FencingToken, c.Attempt, c.TakenOver = claimed.FencingToken, claimed.Attempt, claimed.TakenOver
 		c.Checkpoint, c.receipt = claimed.Checkpoint, claimed.Receipt
+		c.identity, c.requestDigest = claimed.GetIdentity(), claimed.GetRequestDigest()
 		c.hasCheckpoint.Store(len(claimed.Checkpoint) > 0)
 		return grant{sent, claimed.LeaseLeft.AsDuration()}, nil, nil
 	case *pb.ClaimResponse_Replay:
@@ -151,10 +157,34 @@ func (c *Claim) Err() error { return c.lease.err() }
 
 // DownstreamKey returns an idempotency key for another service, such as a payment provider. It depends only on the
 // tenant, scope, key and name, so it is the same for every attempt and in every Claimlock client.
+//
+// It differs between a client that leaves the tenant unset and one that sets "default", although they share the claim,
+// so a takeover between them can repeat the effect. Use [Claim.Reference] in new code.
 func (c *Claim) DownstreamKey(name string) string {
 	c.used.Store(true)
+	return hashParts("claimlock-downstream-1", c.lease.client.tenant, c.ref.Scope, c.ref.Key, name)
+}
+
+// Reference returns an ID of 32 hex digits to send to a provider. It is the same for every attempt and in every Claimlock
+// client, whether or not that sets the tenant. It fails if the claim is nil, or the server is older than 0.4.0.
+func (c *Claim) Reference(name string) (string, error) {
+	if c == nil {
+		return "", errNoClaim
+	}
+	c.used.Store(true)
+	return c.reference(name)
+}
+
+func (c *Claim) reference(name string) (string, error) {
+	if len(c.identity) == 0 || len(c.requestDigest) == 0 {
+		return "", errOlderServer
+	}
+	return hashParts("claimlock-reference-1", string(c.identity), name)[:32], nil
+}
+
+func hashParts(parts ...string) string {
 	var data []byte
-	for _, part := range []string{"claimlock-downstream-1", c.lease.client.tenant, c.ref.Scope, c.ref.Key, name} {
+	for _, part := range parts {
 		data = append(binary.BigEndian.AppendUint64(data, uint64(len(part))), part...)
 	}
 	digest := sha256.Sum256(data)
@@ -184,9 +214,10 @@ func (c *Claim) renew(ctx context.Context, checkpoint []byte, sequence int64) er
 }
 
 // SetNoEffect declares that the work has changed nothing. Call it just before failing: the key is then free for a
-// retry under either [Policy]. It does nothing if the work succeeds, or if the claim is nil.
+// retry under either [Policy]. It does nothing if the work succeeds, or if the claim is nil. It also does nothing
+// during [Once] or [CallOnce], whose callbacks know only about their own step; see [Try.SetNoEffect].
 func (c *Claim) SetNoEffect() {
-	if c != nil {
+	if c != nil && !c.steps.anyRunning() {
 		c.noEffect.Store(true)
 	}
 }
@@ -198,10 +229,25 @@ type CompleteOptions struct {
 
 // Complete stores the result of the work, which may be nil. It succeeds after the lease has expired, unless another
 // caller has taken over. After any error other than [ErrLeaseLost], the claim is still held: call Complete again.
+//
+// The exception is a [Once] or [CallOnce] whose outcome is unknown. Complete then abandons the claim, and returns that
+// step's error.
 func (c *Claim) Complete(ctx context.Context, response *Response, options CompleteOptions) error {
 	request := c.completion(response, options)
-	c.result.Store(request)
+	if err := c.setResult(request); err != nil {
+		_ = c.Abandon(ctx, AbandonOptions{Reason: reasonUnresolved}) // If this fails, the lease expires.
+		return err
+	}
 	return c.complete(ctx, request)
+}
+
+// setResult fails if a step is unresolved. Every completion needs the result, also in the background and on Close.
+func (c *Claim) setResult(request *pb.CompleteRequest) error {
+	if err := c.steps.close().err; err != nil {
+		return err
+	}
+	c.result.Store(request)
+	return nil
 }
 
 func (c *Claim) completion(response *Response, options CompleteOptions) *pb.CompleteRequest {
@@ -232,7 +278,7 @@ func (c *Claim) complete(ctx context.Context, request *pb.CompleteRequest) error
 
 // AbandonOptions describe unfinished work. The zero value means that it may have had side effects.
 type AbandonOptions struct {
-	// NoEffect frees the key under either [Policy].
+	// NoEffect frees the key under either [Policy]. It is ignored if the outcome of a [Once] or [CallOnce] is unknown.
 	NoEffect bool
 	// KeepCheckpoint, with NoEffect, keeps the checkpoint and the fingerprint for the next attempt.
 	KeepCheckpoint bool
@@ -264,6 +310,11 @@ func (c *Claim) abandon(ctx context.Context, options AbandonOptions) error {
 	request := &pb.AbandonRequest{
 		Tenant: client.tenant, Scope: c.ref.Scope, Key: c.ref.Key, ClaimToken: c.ref.ClaimToken,
 		Effect: pb.AbandonEffect_ABANDON_EFFECT_UNKNOWN, Reason: options.Reason,
+	}
+	if outcome := c.steps.close(); outcome.err != nil {
+		// After a mismatch, the key is freed so that the original request can be retried.
+		options.NoEffect = outcome.mismatch && !c.used.Load() && !c.AlreadyHeld
+		options.KeepCheckpoint = c.hasCheckpoint.Load()
 	}
 	if options.NoEffect {
 		request.Effect, request.KeepCheckpoint = pb.AbandonEffect_ABANDON_EFFECT_NONE, options.KeepCheckpoint

@@ -4,6 +4,8 @@
 // do the same for HTTP handlers and gRPC methods. [Client.WithLock], [Client.Lock] and [Client.TryLock] acquire
 // locks with fencing tokens. The client renews every lease that it holds, and cancels the holder's context if one
 // is lost.
+//
+// With PostgreSQL, [Once] and [CallOnce] keep a crash from repeating an effect, and [Lock.Fence] rejects stale holders.
 package claimlock
 
 import (

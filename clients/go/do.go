@@ -30,7 +30,8 @@ const (
 // that would change it, as an int64, uint64 or json.Number.
 //
 // If work returns an error or panics, the claim is abandoned and [Request.OnLeaseOver] applies, unless work called
-// [Claim.SetNoEffect].
+// [Claim.SetNoEffect]. It is also abandoned if the outcome of a [Once] or [CallOnce] is unknown, and Do returns that
+// step's error.
 func Do[T any](
 	ctx context.Context, client *Client, request Request, work func(context.Context, *Claim) (T, error),
 ) (result T, replayed bool, err error) {
@@ -49,7 +50,12 @@ func Do[T any](
 	if err := claim.checkBeforeWork(); err != nil {
 		return result, false, err
 	}
-	if result, err = work(claim.Context(), claim); err != nil {
+	result, err = work(claim.Context(), claim)
+	if unresolved := claim.steps.close().err; unresolved != nil && !errors.Is(err, unresolved) {
+		var zero T
+		return zero, false, errors.Join(unresolved, err)
+	}
+	if err != nil {
 		return result, false, err
 	}
 	claim.finish()
@@ -102,8 +108,9 @@ func (c *Claim) checkBeforeWork() error {
 }
 
 // finish records that the work is done, before its result is encoded by code that could panic. From then on, the
-// claim is completed, if necessary without a response, instead of being abandoned.
-func (c *Claim) finish() { c.result.Store(c.completion(nil, CompleteOptions{})) }
+// claim is completed, if necessary without a response, instead of being abandoned. If a step is unresolved, it does
+// nothing, and Complete reports that.
+func (c *Claim) finish() { _ = c.setResult(c.completion(nil, CompleteOptions{})) }
 
 // abandonUnlessFinished is deferred, so that it also runs after a panic. If it fails, the lease expires.
 func (c *Claim) abandonUnlessFinished(ctx context.Context, reason string) {
@@ -134,7 +141,7 @@ func (c *Claim) store(ctx context.Context, response *Response) (rejection, err e
 // response of the attempt that took over, if any.
 func (c *Claim) storeOrReclaim(ctx context.Context, request Request, response *Response, report func(string, error)) (replay *Response, err error) {
 	rejection, err := c.store(ctx, response)
-	if errors.Is(err, ErrLeaseLost) {
+	if errors.Is(err, ErrLeaseLost) && c.result.Load() != nil { // Without a result, the error is an unresolved step's.
 		report(problemLost.Kind, err)
 		request.Token, request.Wait = c.Token, 0
 		again, replay, _ := c.lease.client.begin(notNewWork(ctx, 0), ctx, request, false)

@@ -35,7 +35,7 @@ type LeadOptions struct {
 // it cancels the context of work. After a loss or an error from work, it campaigns again once work has returned.
 //
 // It returns nil when work does so as the leader, and an error if ctx is done, the client is closed, or the request
-// is invalid or not authorized. It never returns before work has.
+// is invalid or not authorized. It never returns before work has. [FenceLeader] protects the work's transactions.
 func (c *Client) Lead(ctx context.Context, name string, options LeadOptions, work func(ctx context.Context, term int64) error) error {
 	retry := retrier{client: c, name: name, onError: options.OnError, ceiling: 5 * time.Second}
 	for {
@@ -81,7 +81,7 @@ func (l *Lock) runTerm(ctx context.Context, grace time.Duration, work func(conte
 	if err := cmp.Or(l.Err(), ctx.Err()); err != nil {
 		return err
 	}
-	err := work(l.Context(), l.FencingToken)
+	err := work(context.WithValue(l.Context(), leaderKey{}, l), l.FencingToken)
 	loss := l.Err()
 	if loss != nil && !errors.Is(err, loss) && !errors.Is(err, context.Canceled) {
 		report(ctx, err)

@@ -35,6 +35,15 @@ var (
 	ErrUnavailable = errors.New("claimlock: server unavailable")
 	// ErrClosed means that the client was closed.
 	ErrClosed = errors.New("claimlock: client is closed")
+	// ErrUsage means that [Once], [CallOnce], [Claim.Reference] or [Lock.Fence] cannot work as it was called or set up.
+	ErrUsage = errors.New("claimlock: invalid use")
+	// ErrCallNotFound is what [Call.Recover] returns if the provider reports that it has no call with the reference.
+	ErrCallNotFound = errors.New("claimlock: the provider has no call with this reference")
+)
+
+var (
+	errNoClaim     = fmt.Errorf("%w: this request has no claim; protect it with middleware, without Optional or FailOpen", ErrUsage)
+	errOlderServer = fmt.Errorf("%w: Once, CallOnce, Reference and Fence need server version 0.4.0 or newer", ErrUsage)
 )
 
 var errStillRunning = errors.New("claimlock: closed while work was still running; its lease is left to expire")
@@ -51,7 +60,31 @@ func (e *InFlightError) Error() string {
 }
 func (e *InFlightError) Unwrap() error { return ErrInFlight }
 
-// A MismatchError names the operation that the key was first used with.
+// A PendingError means that the call of a [CallOnce] may or may not have happened. Retry with the same key. It wraps an
+// [InFlightError] and its cause.
+type PendingError struct {
+	Name, Reference string
+	// Cause is nil if [Call.Recover] did not find the call.
+	Cause error
+}
+
+func (e *PendingError) Error() string {
+	message := fmt.Sprintf("claimlock: call %q with reference %s is pending", e.Name, e.Reference)
+	if e.Cause == nil {
+		return message + ": the provider has no record of it yet"
+	}
+	return message + ": " + e.Cause.Error()
+}
+
+func (e *PendingError) Unwrap() []error {
+	wrapped := []error{&InFlightError{RetryAfter: stepRetryDelay}}
+	if e.Cause != nil {
+		wrapped = append(wrapped, e.Cause)
+	}
+	return wrapped
+}
+
+// A MismatchError names the operation that the key was first used with, unless it comes from [Once] or [CallOnce].
 type MismatchError struct{ Operation string }
 
 func (e *MismatchError) Error() string { return ErrMismatch.Error() }

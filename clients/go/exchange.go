@@ -26,6 +26,7 @@ func (e *exchange) execute(next http.Handler) {
 		return
 	}
 	e.report("claimed", nil)
+	defer claim.reportSteps(e.report)
 	rec := newRecorder(e.w, e.options.MaxResponse, e.adapter != nil)
 	returned := false
 	defer func() {
@@ -38,6 +39,11 @@ func (e *exchange) execute(next http.Handler) {
 	}()
 	serveCopy(next, rec, e.r.WithContext(context.WithValue(context.WithValue(claim.Context(), claimKey{}, claim), exchangeKey{}, e)))
 	returned = true
+	if outcome := claim.steps.close(); outcome.err != nil {
+		claim.abandonUnlessFinished(ctx, reasonUnresolved)
+		e.respondUnresolved(rec, outcome)
+		return
+	}
 	silent := rec.response.Status == 0 && rec.pendingStatus() == 0
 	if rec.bypassed() || e.adapter != nil && e.adapter.Failed || silent && claim.Context().Err() == nil && e.isWrapped() {
 		e.settleUnrecorded(ctx, rec)
@@ -82,6 +88,22 @@ func (e *exchange) execute(next http.Handler) {
 	}
 }
 
+// respondUnresolved replaces the handler's response, which the client could take for the final result.
+func (e *exchange) respondUnresolved(rec *recorder, outcome stepOutcome) {
+	p, keepsFailure := outcome.problem()
+	switch {
+	case rec.bypassed(), keepsFailure && e.adapter != nil && e.adapter.Failed:
+		rec.handOver()
+	case keepsFailure && cmp.Or(rec.response.Status, rec.pendingStatus()) >= 500:
+		rec.end()
+		rec.send()
+	case rec.streaming:
+		panic(http.ErrAbortHandler)
+	default:
+		e.writeProblem(p, outcome.err)
+	}
+}
+
 func (e *exchange) isWrapped() bool { return e.adapter == nil && adapter.InFrameworkChain(e.w) }
 
 // settleUnrecorded ends a claim whose response the framework has already sent, or will send later.
@@ -110,7 +132,7 @@ func (e *exchange) shouldStore(status int, header http.Header) bool {
 	routing := !e.started.Load() && httpmsg.IsRoutingRedirect(e.r, status, header)
 	refusal := rejected || defaults && (routing || status == 401 || status == 429)
 	switch {
-	case refusal && !e.claim.used.Load():
+	case refusal && !e.claim.used.Load() && !e.claim.steps.anyStarted():
 		e.claim.SetNoEffect()
 		return false
 	case rejected, e.claim.noEffect.Load() && status >= 400:

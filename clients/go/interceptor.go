@@ -160,14 +160,21 @@ func (i *interceptor) execute(ctx context.Context, request *Request, claim *Clai
 	if err := claim.checkBeforeWork(); err != nil {
 		return nil, i.fail(ctx, request, problemUnavailable, err)
 	}
-	i.events.report(ctx, request, "claimed", nil)
+	report := func(outcome string, err error) { i.events.report(ctx, request, outcome, err) }
+	report("claimed", nil)
+	defer claim.reportSteps(report)
 	out, handlerErr := handler(context.WithValue(claim.Context(), claimKey{}, claim), in)
-	if handlerErr != nil && (claim.noEffect.Load() || !slices.Contains(storedCodes, status.Code(handlerErr))) {
+	failed := handlerErr != nil && !slices.Contains(storedCodes, status.Code(handlerErr))
+	if outcome := claim.steps.close(); outcome.err != nil {
+		if p, keepsFailure := outcome.problem(); !failed || !keepsFailure {
+			return nil, problemStatus(p, outcome.err)
+		}
+	}
+	if failed || handlerErr != nil && claim.noEffect.Load() {
 		return nil, handlerErr
 	}
 	claim.finish()
 	response, encodingErr := encodeReply(out, handlerErr)
-	report := func(outcome string, err error) { i.events.report(ctx, request, outcome, err) }
 	if encodingErr != nil {
 		report(problemResponseGone.Kind, encodingErr)
 	}

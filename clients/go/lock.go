@@ -46,7 +46,9 @@ type Lock struct {
 	// Token identifies this acquisition.
 	Token string
 
-	lease lease
+	lease  lease
+	tenant string // As the server resolved it.
+	shared bool
 }
 
 // Lock waits for the lock in FIFO order. ctx limits only the wait; the caller must call [Lock.Release].
@@ -101,7 +103,7 @@ func (c *Client) lock(ctx, parent context.Context, resource string, options Lock
 	if options.Shared {
 		request.Mode = pb.LockMode_LOCK_MODE_SHARED
 	}
-	l := &Lock{Token: request.LockToken}
+	l := &Lock{Token: request.LockToken, shared: options.Shared}
 	ref := &pb.LockRef{Resource: resource, LockToken: l.Token}
 	release := func(ctx context.Context) error {
 		_, err := l.release(ctx)
@@ -148,7 +150,7 @@ func (l *Lock) acquire(ctx context.Context, request *pb.AcquireLockRequest) (gra
 	}
 	switch outcome := response.Outcome.(type) {
 	case *pb.AcquireLockResponse_Acquired:
-		l.FencingToken = outcome.Acquired.FencingToken
+		l.FencingToken, l.tenant = outcome.Acquired.FencingToken, outcome.Acquired.GetTenant()
 		return grant{sent, outcome.Acquired.LeaseLeft.AsDuration()}, nil
 	case *pb.AcquireLockResponse_Held:
 		held := outcome.Held

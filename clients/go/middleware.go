@@ -44,7 +44,8 @@ type HTTPOptions struct {
 	MaxResponse int
 
 	// StoreStatus selects the responses to store. The default is 200 to 499 except 408, 409, 425 and 429. By default,
-	// 401, 429 and routing redirects also free the key unless the handler saved a checkpoint or derived a downstream key.
+	// 401, 429 and routing redirects also free the key unless the handler saved a checkpoint, derived a downstream key
+	// or a reference, or called [Once] or [CallOnce].
 	StoreStatus func(status int) bool
 	// StoreAs returns a JSON value, such as an order ID, to store instead of the response. The response's body is
 	// nil if it exceeds MaxResponse. StoreAs requires Restore.

@@ -95,7 +95,7 @@ type Event struct {
 	Outcome string
 	// Key, Scope and Operation are set as far as they are known.
 	Key, Scope, Operation string
-	// Err is set for a failure whose cause is withheld from the client.
+	// Err is set for a failure whose cause is withheld from the client. For a pending call, it matches [PendingError].
 	Err error
 }
 

@@ -48,7 +48,7 @@ func adapt(protect func(http.Handler) http.Handler, route bool) echo.MiddlewareF
 				}
 			}
 			protect(handler).ServeHTTP(response, request)
-			if err != nil && recorded != nil && recorded.Committed {
+			if err != nil && recorded != nil && (recorded.Committed || response.Committed) {
 				// Outer middleware needs the error, so Echo will handle it again. That output must not reach the client.
 				recorded.Status = response.Status
 				c.SetResponse(recorded)

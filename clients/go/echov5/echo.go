@@ -48,9 +48,10 @@ func adapt(protect func(http.Handler) http.Handler, route bool) echo.MiddlewareF
 				}
 			}
 			protect(handler).ServeHTTP(response, request)
-			if err != nil && recorded != nil && recorded.Committed {
+			sent, _ := echo.UnwrapResponse(response)
+			if err != nil && recorded != nil && (recorded.Committed || sent != nil && sent.Committed) {
 				// Outer middleware needs the error, so Echo will handle it again. That output must not reach the client.
-				if sent, _ := echo.UnwrapResponse(response); sent != nil {
+				if sent != nil {
 					recorded.Status = sent.Status
 				}
 				c.SetResponse(recorded)

@@ -57,9 +57,10 @@ func adapt(protect func(http.Handler) http.Handler, route bool) gin.HandlerFunc 
 			}
 		}
 		protect(handler).ServeHTTP(response, request)
+		responded := recorded.Written() || handler.Failed && response.Written() // The middleware responds to a pending call.
 		if !called {
 			c.Abort()
-		} else if recorded.Written() && len(c.Errors) > errors && response.Status() < 500 {
+		} else if responded && len(c.Errors) > errors && response.Status() < 500 {
 			// Outer middleware may render the error, as after AbortWithError. A replay would lack that output.
 			c.Writer, recorded.status, recorded.ended = recorded, response.Status(), true
 		}

@@ -1,0 +1,177 @@
+package claimlock
+
+import (
+	"context"
+	"database/sql"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net"
+	"reflect"
+	"strconv"
+	"strings"
+	"time"
+)
+
+const (
+	// schemaVersion is the version of `claimlock schema` that this client needs.
+	schemaVersion = 1
+	// statementTimeout limits the statements that ignore the caller's cancellation.
+	statementTimeout = 10 * time.Second
+)
+
+// An Executor connects [Once], [CallOnce] and [Lock.Fence] to a PostgreSQL driver. They accept the transactions,
+// connections and pools of database/sql and pgx directly, so only other drivers need one.
+type Executor interface {
+	// QueryText runs a statement with the text parameters $1, $2, …, and returns its value, or "" if it has no row.
+	// It must read the reply to its end, because an error can follow the row, and must not retry. An error from
+	// PostgreSQL must have, or wrap one that has, the method SQLState() string.
+	QueryText(ctx context.Context, statement string, args ...string) (string, error)
+}
+
+type sqlQuerier interface {
+	QueryContext(context.Context, string, ...any) (*sql.Rows, error)
+}
+
+// rows is what database/sql and pgx have in common. Both close it when Next returns false.
+type rows interface {
+	Next() bool
+	Scan(...any) error
+	Err() error
+}
+
+type queryFunc func(ctx context.Context, statement string, args []any) (rows, error)
+
+func (query queryFunc) QueryText(ctx context.Context, statement string, args ...string) (text string, err error) {
+	values := make([]any, len(args))
+	for i, arg := range args {
+		values[i] = arg
+	}
+	result, err := query(ctx, statement, values)
+	if err != nil {
+		return "", err
+	}
+	for result.Next() {
+		err = result.Scan(&text)
+	}
+	if err != nil {
+		return "", err
+	}
+	return text, result.Err()
+}
+
+func executorOf(db any) (Executor, error) {
+	switch db := db.(type) {
+	case nil:
+	case Executor:
+		return db, nil
+	case sqlQuerier:
+		return queryFunc(func(ctx context.Context, statement string, args []any) (rows, error) {
+			return db.QueryContext(ctx, statement, args...)
+		}), nil
+	default:
+		if query := pgxQuery(db); query != nil {
+			return query, nil
+		}
+	}
+	return nil, fmt.Errorf("%w: %T is not from database/sql or pgx, and does not implement claimlock.Executor", ErrUsage, db)
+}
+
+// pgxQuery returns nil if db lacks pgx's Query method. An interface for it would have to import pgx.Rows.
+func pgxQuery(db any) queryFunc {
+	method := reflect.ValueOf(db).MethodByName("Query")
+	if !method.IsValid() || method.Type().NumOut() != 2 {
+		return nil
+	}
+	in := []reflect.Type{reflect.TypeFor[context.Context](), reflect.TypeFor[string](), reflect.TypeFor[[]any]()}
+	out := []reflect.Type{method.Type().Out(0), reflect.TypeFor[error]()}
+	if method.Type() != reflect.FuncOf(in, out, true) || !out[0].Implements(reflect.TypeFor[rows]()) {
+		return nil
+	}
+	return func(ctx context.Context, statement string, args []any) (rows, error) {
+		returned := method.CallSlice([]reflect.Value{reflect.ValueOf(ctx), reflect.ValueOf(statement), reflect.ValueOf(args)})
+		result, _ := returned[0].Interface().(rows)
+		err, _ := returned[1].Interface().(error)
+		return result, err
+	}
+}
+
+// sqlArguments is the first parameter of every SQL function, a JSON object.
+type sqlArguments map[string]any
+
+// A TxOption configures the transaction of [Once] or [Lock.Fence].
+type TxOption func(sqlArguments)
+
+// IdleTimeout sets how long the transaction may be idle before PostgreSQL ends it, which limits how long a paused holder
+// blocks its successor. The default is idle_in_transaction_session_timeout or, if that is unset, twice the lease and at
+// least 60 s. Zero removes the limit.
+func IdleTimeout(timeout time.Duration) TxOption {
+	return func(arguments sqlArguments) { arguments["idle_timeout_ms"] = timeout.Milliseconds() }
+}
+
+type sqlReply struct {
+	Action, Result string
+	Tries          int
+	MayRerun       bool `json:"may_rerun"`
+	Warning, Error string
+}
+
+func callSQL(ctx context.Context, db Executor, function string, arguments sqlArguments, more ...string) (reply sqlReply, err error) {
+	first, err := json.Marshal(arguments)
+	if err != nil {
+		return reply, err
+	}
+	args := append([]string{string(first)}, more...)
+	placeholders := make([]string, len(args))
+	for i := range args {
+		placeholders[i] = "$" + strconv.Itoa(i+1)
+	}
+	text, err := db.QueryText(ctx, "SELECT "+function+"("+strings.Join(placeholders, ", ")+")", args...)
+	if err != nil {
+		return reply, databaseError(ctx, err)
+	}
+	if err := json.Unmarshal([]byte(text), &reply); err != nil {
+		return reply, fmt.Errorf("%w: the Executor did not return the JSON value of %s: %w", ErrUsage, function, err)
+	}
+	if reply.Warning != "" {
+		slog.WarnContext(ctx, "claimlock: "+reply.Warning)
+	}
+	if reply.Error != "" {
+		slog.ErrorContext(ctx, "claimlock: "+reply.Error)
+	}
+	return reply, nil
+}
+
+func sqlState(err error) string {
+	var coded interface{ SQLState() string }
+	if errors.As(err, &coded) {
+		return coded.SQLState()
+	}
+	return ""
+}
+
+// databaseError maps the error of one of the client's own statements.
+func databaseError(ctx context.Context, err error) error {
+	switch sqlState(err) {
+	case "CL010":
+		return &MismatchError{}
+	case "CL012":
+		return &LeaseLostError{Reason: LossTakenOver, Detail: err.Error()}
+	case "CL011", "CL013":
+		return fmt.Errorf("%w: %w", ErrUsage, err)
+	case "25P01":
+		return fmt.Errorf("%w: fence needs an open transaction: %w", ErrUsage, err)
+	case "42883", "42P01":
+		return fmt.Errorf("%w: apply the output of `claimlock schema` to this database: %w", ErrUsage, err)
+	case "":
+		if cause := context.Cause(ctx); errors.Is(cause, ErrLeaseLost) {
+			return fmt.Errorf("%w: %w", cause, err)
+		}
+		// A *sql.Tx does not reveal its driver, so another database product shows only in its errors.
+		if ctx.Err() == nil && !errors.Is(err, sql.ErrTxDone) && !errors.As(err, new(net.Error)) {
+			return fmt.Errorf("claimlock: the connection is unusable, or the database is not PostgreSQL: %w", err)
+		}
+	}
+	return err
+}

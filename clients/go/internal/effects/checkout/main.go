@@ -1,0 +1,210 @@
+// Checkout is the service that tests/effects/README.md specifies.
+package main
+
+import (
+	"cmp"
+	"context"
+	"database/sql"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"log"
+	"net"
+	"net/http"
+	"net/url"
+	"os"
+	"strconv"
+	"strings"
+	"time"
+
+	_ "github.com/jackc/pgx/v5/stdlib"
+
+	claimlock "github.com/claimlock/claimlock/clients/go"
+)
+
+const lease = 2 * time.Second
+
+var (
+	errNoEffect = errors.New("the provider did nothing")
+	// net/http can resend a request that fails on a reused connection.
+	provider = &http.Client{Transport: &http.Transport{DisableKeepAlives: true}}
+)
+
+func main() {
+	client, err := claimlock.FromEnv(claimlock.Config{})
+	if err != nil {
+		log.Fatal(err)
+	}
+	db, err := sql.Open("pgx", os.Getenv("DATABASE_URL"))
+	if err != nil {
+		log.Fatal(err)
+	}
+	db.SetMaxOpenConns(20)
+	idempotent := client.Middleware(claimlock.HTTPOptions{
+		Scope:       func(r *http.Request) string { return r.Header.Get("X-User") },
+		OnLeaseOver: claimlock.TakeOver,
+		Lease:       lease,
+		OnEvent: func(_ context.Context, event claimlock.Event) {
+			if pending, ok := errors.AsType[*claimlock.PendingError](event.Err); ok {
+				_, _ = send("hook", event.Key, pending.Reference)
+			}
+		},
+	})
+	http.Handle("POST /checkout", idempotent(checkout{client: client, db: db}))
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		log.Fatal(err)
+	}
+	fmt.Printf("listening on http://%s\n", listener.Addr())
+	log.Fatal(http.Serve(listener, nil))
+}
+
+// A checkout is copied for each request.
+type checkout struct {
+	client     *claimlock.Client
+	db         *sql.DB
+	key        string
+	rerunAfter time.Duration
+}
+
+func (c checkout) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	rerunAfter, _ := strconv.Atoi(r.Header.Get("X-Rerun-After"))
+	c.key, c.rerunAfter = r.Header.Get("Idempotency-Key"), time.Duration(rerunAfter)*time.Millisecond
+	ctx := context.WithoutCancel(r.Context()) // The steps must stop a stale holder without the help of its context.
+	results := []any{}
+	for action := range strings.FieldsFuncSeq(r.Header.Get("X-Steps"), func(r rune) bool { return r == ',' }) {
+		result, err := c.run(ctx, action)
+		if err != nil {
+			status := http.StatusInternalServerError
+			if r.Header["X-Catch"] != nil {
+				status = http.StatusPaymentRequired
+			}
+			respond(w, status, err.Error())
+			return
+		}
+		if result != nil {
+			results = append(results, result)
+		}
+	}
+	status, _ := strconv.Atoi(r.Header.Get("X-Status"))
+	respond(w, cmp.Or(status, http.StatusCreated), results)
+}
+
+func respond(w http.ResponseWriter, status int, body any) {
+	w.Header().Set("Content-Type", "application/json")
+	w.WriteHeader(status)
+	_ = json.NewEncoder(w).Encode(body)
+}
+
+func (c checkout) run(ctx context.Context, action string) (any, error) {
+	switch kind, name, _ := strings.Cut(action, ":"); kind {
+	case "send":
+		return nil, c.notify(ctx, name)
+	case "reference":
+		return claimlock.ClaimFrom(ctx).Reference(name)
+	case "call":
+		return c.call(ctx, name)
+	case "once":
+		return c.transact(func(tx *sql.Tx) (any, error) { return c.once(ctx, tx, name) })
+	case "insert":
+		return c.transact(c.insert)
+	case "fence":
+		return c.fence(ctx, name)
+	}
+	return nil, fmt.Errorf("unknown action %q", action)
+}
+
+func (c checkout) call(ctx context.Context, name string) (any, error) {
+	return claimlock.CallOnce(ctx, claimlock.ClaimFrom(ctx), c.db, name, claimlock.Call[any]{
+		Run: func(_ context.Context, try *claimlock.Try) (any, error) {
+			charge, err := send("charge", c.key, try.Reference)
+			if errors.Is(err, errNoEffect) {
+				try.SetNoEffect()
+			}
+			return charge, err
+		},
+		Recover:    func(_ context.Context, reference string) (any, error) { return send("find", c.key, reference) },
+		RerunAfter: c.rerunAfter,
+	})
+}
+
+func (c checkout) once(ctx context.Context, tx *sql.Tx, name string) (any, error) {
+	order, err := claimlock.Once(ctx, claimlock.ClaimFrom(ctx), tx, name, func(ctx context.Context, tx *sql.Tx) (any, error) {
+		if err := c.notify(ctx, "begun"); err != nil {
+			return nil, err
+		}
+		order, err := c.insert(tx)
+		if err != nil {
+			return nil, err
+		}
+		return order, c.notify(ctx, "written")
+	})
+	if err != nil {
+		return nil, err
+	}
+	return order, c.notify(ctx, "finished")
+}
+
+func (c checkout) fence(ctx context.Context, name string) (order any, err error) {
+	err = c.client.WithLock(ctx, name, claimlock.LockOptions{Lease: lease}, func(ctx context.Context, lock *claimlock.Lock) error {
+		if err := c.notify(ctx, "locked"); err != nil {
+			return err
+		}
+		order, err = c.transact(func(tx *sql.Tx) (any, error) {
+			if err := lock.Fence(ctx, tx); err != nil {
+				return nil, err
+			}
+			return c.insert(tx)
+		})
+		return err
+	})
+	return order, err
+}
+
+func (c checkout) transact(work func(*sql.Tx) (any, error)) (any, error) {
+	tx, err := c.db.Begin()
+	if err != nil {
+		return nil, err
+	}
+	defer tx.Rollback()
+	result, err := work(tx)
+	if err != nil {
+		return nil, err
+	}
+	return result, tx.Commit()
+}
+
+func (c checkout) insert(tx *sql.Tx) (any, error) {
+	var id int64
+	err := tx.QueryRow("INSERT INTO orders (key) VALUES ($1) RETURNING id", c.key).Scan(&id)
+	return map[string]int64{"order": id}, err
+}
+
+func (c checkout) notify(ctx context.Context, path string) error {
+	_, err := send(path, c.key, "")
+	if errors.Is(err, errNoEffect) {
+		claimlock.ClaimFrom(ctx).SetNoEffect()
+	}
+	return err
+}
+
+func send(path, key, reference string) (result any, err error) {
+	query := url.Values{"key": {key}, "reference": {reference}}
+	response, err := provider.Post(os.Getenv("PROVIDER_URL")+"/"+path+"?"+query.Encode(), "", nil)
+	if err != nil {
+		return nil, err
+	}
+	defer response.Body.Close()
+	switch response.StatusCode {
+	case http.StatusOK:
+		decoder := json.NewDecoder(response.Body)
+		decoder.UseNumber()
+		err = decoder.Decode(&result)
+		return result, err
+	case http.StatusNotFound:
+		return nil, claimlock.ErrCallNotFound
+	case http.StatusPreconditionFailed:
+		return nil, errNoEffect
+	}
+	return nil, fmt.Errorf("the provider responded %s", response.Status)
+}

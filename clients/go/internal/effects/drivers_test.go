@@ -1,0 +1,189 @@
+package effects
+
+import (
+	"context"
+	"crypto/rand"
+	"database/sql"
+	"errors"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgxpool"
+	"google.golang.org/grpc"
+
+	claimlock "github.com/claimlock/claimlock/clients/go"
+	pb "github.com/claimlock/claimlock/clients/go/claimlock/v1"
+)
+
+func TestDrivers(t *testing.T) {
+	ctx := t.Context()
+	sqlConn := must(db.Conn(ctx))
+	defer sqlConn.Close()
+	for name, handle := range map[string]any{"sql.DB": db, "sql.Conn": sqlConn} {
+		t.Run(name, func(t *testing.T) {
+			testDriver(t, handle, transact, func(tx *sql.Tx, query string, args ...any) pgx.Row { return tx.QueryRow(query, args...) })
+		})
+	}
+
+	pool := must(pgxpool.New(ctx, databaseURL))
+	defer pool.Close()
+	conn := must(pgx.Connect(ctx, databaseURL+"?default_query_exec_mode=simple_protocol"))
+	defer conn.Close(ctx)
+	type beginner interface {
+		Begin(context.Context) (pgx.Tx, error)
+	}
+	for name, handle := range map[string]beginner{"pgxpool.Pool": pool, "pgx.Conn": conn} {
+		t.Run(name, func(t *testing.T) {
+			testDriver(t, handle,
+				func(work func(pgx.Tx) error) error { return pgx.BeginFunc(ctx, handle, work) },
+				func(tx pgx.Tx, query string, args ...any) pgx.Row { return tx.QueryRow(ctx, query, args...) })
+		})
+	}
+}
+
+func testDriver[Tx any](t *testing.T, autocommit any, transact func(func(Tx) error) error, query func(Tx, string, ...any) pgx.Row) {
+	ctx := t.Context()
+	t.Run("once", func(t *testing.T) {
+		request, order := claimlock.Request{Key: rand.Text() + `'"\`}, 0
+		insert := func(_ context.Context, tx Tx) (id int, err error) {
+			err = query(tx, "INSERT INTO orders (key) VALUES ($1) RETURNING id", request.Key).Scan(&id)
+			return id, err
+		}
+		for _, attempt := range []struct {
+			name string
+			err  error
+			rows int
+		}{{"rollback", errTimeout, 0}, {"commit", nil, 1}, {"replay", nil, 1}} {
+			claim := begin(t, client, request)
+			expect(t, transact(func(tx Tx) (err error) {
+				order, err = claimlock.Once(ctx, claim, tx, "order", insert)
+				expect(t, err, nil)
+				return attempt.err
+			}), attempt.err)
+			var rows, id int
+			expect(t, db.QueryRow("SELECT count(*), coalesce(min(id), 0) FROM orders WHERE key = $1", request.Key).Scan(&rows, &id), nil)
+			if rows != attempt.rows || rows > 0 && id != order {
+				t.Errorf("%s: got order %d, and %d rows from ID %d", attempt.name, order, rows, id)
+			}
+			expect(t, claim.Abandon(ctx, claimlock.AbandonOptions{}), nil)
+		}
+	})
+	t.Run("call once", func(t *testing.T) {
+		for _, failure := range []error{nil, errTimeout} {
+			request, runs := claimlock.Request{Key: rand.Text()}, 0
+			for _, want := range []error{failure, nil} {
+				claim := begin(t, client, request)
+				ctx, cancel := context.WithCancel(ctx)
+				result, err := claimlock.CallOnce(ctx, claim, autocommit, "charge", charge(func() error {
+					runs++
+					cancel() // The result must be recorded anyway.
+					return failure
+				}))
+				expect(t, err, want)
+				if runs != 1 || err == nil && result != must(claim.Reference("charge")) {
+					t.Errorf("got %q after %d runs", result, runs)
+				}
+				expect(t, claim.Abandon(t.Context(), claimlock.AbandonOptions{}), nil)
+			}
+		}
+	})
+	t.Run("wrong connection", func(t *testing.T) {
+		claim := begin(t, client, newRequest())
+		expect(t, refusedOnce(t, claim, autocommit), claimlock.ErrUsage)
+		expect(t, transact(func(tx Tx) error {
+			_, err := claimlock.CallOnce(ctx, claim, tx, "charge", charge(func() error { return errTimeout }))
+			return err
+		}), claimlock.ErrUsage)
+		expect(t, must(client.Lock(ctx, rand.Text(), claimlock.LockOptions{})).Fence(ctx, autocommit), claimlock.ErrUsage)
+	})
+	t.Run("fence", func(t *testing.T) {
+		lock, timeout := must(client.Lock(ctx, rand.Text(), claimlock.LockOptions{})), ""
+		expect(t, transact(func(tx Tx) error {
+			expect(t, lock.Fence(lock.Context(), tx, claimlock.IdleTimeout(time.Hour)), nil)
+			return query(tx, "SHOW idle_in_transaction_session_timeout").Scan(&timeout)
+		}), nil)
+		if timeout != "1h" {
+			t.Errorf("the idle timeout is %s", timeout)
+		}
+		must(lock.Release(ctx))
+		expect(t, transact(func(tx Tx) error {
+			expect(t, lock.Fence(lock.Context(), tx), claimlock.ErrLeaseLost)
+			return nil
+		}), pgx.ErrTxCommitRollback)
+	})
+}
+
+func TestFenceLeaderAndGroup(t *testing.T) {
+	check := func(resource string, fence func(*sql.Tx) error) {
+		expect(t, transact(fence), nil)
+		must(db.Exec("UPDATE claimlock_fences SET token = token + 1 WHERE tenant = 'default' AND resource = $1", resource))
+		expect(t, transact(fence), claimlock.ErrLeaseLost)
+	}
+	ctx, name := t.Context(), rand.Text()
+	expect(t, client.Lead(ctx, name, claimlock.LeadOptions{}, func(ctx context.Context, _ int64) error {
+		check(name, func(tx *sql.Tx) error { return claimlock.FenceLeader(ctx, tx) })
+		return nil
+	}), nil)
+	group := must(client.LockAll(ctx, []claimlock.Resource{{Name: name + "a"}, {Name: name + "b"}}, claimlock.LockOptions{}))
+	check(name+"b", func(tx *sql.Tx) error { return group.Fence(ctx, tx) })
+}
+
+func refusedOnce(t *testing.T, claim *claimlock.Claim, tx any) error {
+	_, err := claimlock.Once(t.Context(), claim, tx, "order", func(context.Context, any) (int, error) {
+		t.Error("the work ran")
+		return 0, nil
+	})
+	return err
+}
+
+type otherDatabase struct{}
+
+func (otherDatabase) QueryText(context.Context, string, ...string) (string, error) {
+	return "", errors.New("no such function")
+}
+
+// olderServer removes the fields that version 0.4.0 added.
+func olderServer(ctx context.Context, method string, in, out any, cc *grpc.ClientConn, next grpc.UnaryInvoker, opts ...grpc.CallOption) error {
+	if err := next(ctx, method, in, out, cc, opts...); err != nil {
+		return err
+	}
+	switch out := out.(type) {
+	case *pb.ClaimResponse:
+		out.GetClaimed().Identity, out.GetClaimed().RequestDigest = nil, nil
+	case *pb.AcquireLockResponse:
+		out.GetAcquired().Tenant = new(pb.LockAcquired).Tenant
+	}
+	return nil
+}
+
+func TestRefusals(t *testing.T) {
+	ctx, claim := t.Context(), begin(t, client, newRequest())
+	old := must(claimlock.New(claimlock.Config{Endpoint: endpoint, DialOptions: []grpc.DialOption{grpc.WithUnaryInterceptor(olderServer)}}))
+	defer old.Close()
+	noSchema := must(db.BeginTx(ctx, nil))
+	must(noSchema.Exec("SET LOCAL search_path = ''"))
+	_, noRecover := claimlock.CallOnce(ctx, claim, db, "charge", claimlock.Call[string]{Run: charge(nil).Run})
+	_, noReference := claimlock.ClaimFrom(ctx).Reference("charge")
+	for _, test := range []struct {
+		hint string
+		err  error
+	}{
+		{"claimlock schema", refusedOnce(t, claim, noSchema)},
+		{"Executor", refusedOnce(t, claim, databaseURL)},
+		{"Executor", refusedOnce(t, claim, nil)},
+		{"PostgreSQL", refusedOnce(t, claim, otherDatabase{})},
+		{"FailOpen", refusedOnce(t, nil, db)},
+		{"FailOpen", noReference},
+		{"Recover", noRecover},
+		{"0.4.0", refusedOnce(t, begin(t, old, newRequest()), db)},
+		{"0.4.0", must(old.Lock(ctx, rand.Text(), claimlock.LockOptions{})).Fence(ctx, db)},
+		{"shared", must(client.Lock(ctx, rand.Text(), claimlock.LockOptions{Shared: true})).Fence(ctx, db)},
+		{"Lead", claimlock.FenceLeader(ctx, db)},
+	} {
+		if test.err == nil || !strings.Contains(test.err.Error(), test.hint) {
+			t.Errorf("got %v, want an error that mentions %s", test.err, test.hint)
+		}
+	}
+}

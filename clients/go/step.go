@@ -1,0 +1,174 @@
+package claimlock
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+)
+
+const (
+	defaultRetention = 24 * time.Hour
+	stepRetryDelay   = time.Second
+	reasonUnresolved = "a step is unresolved"
+)
+
+// A step is one named use of Once or CallOnce.
+type step struct {
+	claim     *Claim
+	name      string
+	reference string
+	db        Executor
+	arguments sqlArguments
+
+	// Guarded by claim.steps.mu.
+	ended bool
+	err   error
+}
+
+// steps decides whether a claim may be completed.
+type steps struct {
+	mu         sync.Mutex
+	attempt    string  // Set by the first step.
+	unresolved []*step // This attempt does not know whether they have happened. In the order of their start.
+	running    int
+	closed     bool
+	outcome    stepOutcome
+}
+
+type stepOutcome struct {
+	err      error // The errors of the unresolved steps. Unless it is nil, the claim must be abandoned.
+	mismatch bool  // All of them are mismatches.
+}
+
+// close refuses further steps, so that the outcome cannot change while the claim is being settled.
+func (s *steps) close() stepOutcome {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.closed {
+		return s.outcome
+	}
+	s.closed = true
+	for i, step := range s.unresolved {
+		err := step.err
+		if err == nil {
+			err = fmt.Errorf("%w: step %q has not returned", &InFlightError{RetryAfter: stepRetryDelay}, step.name)
+		}
+		_, mismatch := err.(*MismatchError) // Not the cause of a pending call.
+		if i > 0 {
+			err, mismatch = errors.Join(s.outcome.err, err), mismatch && s.outcome.mismatch
+		}
+		s.outcome = stepOutcome{err, mismatch}
+	}
+	return s.outcome
+}
+
+func (s *steps) anyStarted() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.attempt != ""
+}
+
+func (s *steps) anyRunning() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.running > 0
+}
+
+// problem returns what middleware sends instead of the handler's response. keepsFailure is true after a database or
+// usage error, which a handler's own failure describes better.
+func (o stepOutcome) problem() (p Problem, keepsFailure bool) {
+	if o.mismatch {
+		return problemMismatch, false
+	}
+	return problemInFlight, !errors.Is(o.err, ErrInFlight) && !errors.Is(o.err, ErrLeaseLost)
+}
+
+// reportSteps is deferred, so that the hook also learns of a pending call after a panic.
+func (c *Claim) reportSteps(report func(string, error)) {
+	if outcome := c.steps.close(); outcome.mismatch {
+		report(problemMismatch.Kind, nil)
+	} else if outcome.err != nil {
+		report(problemInFlight.Kind, outcome.err)
+	}
+}
+
+// runStep calls body with a step that stays unresolved unless body resolves it.
+func runStep[T any](c *Claim, db any, name string, body func(*step) (T, error)) (result T, err error) {
+	if c == nil {
+		return result, errNoClaim
+	}
+	s := &step{claim: c, name: name}
+	attempt, err := s.start()
+	if err != nil {
+		return result, err
+	}
+	defer func() { s.end(err) }()
+	if s.reference, err = c.reference(name); err != nil {
+		return result, err
+	}
+	if s.db, err = executorOf(db); err != nil {
+		return result, err
+	}
+	s.arguments = sqlArguments{
+		"version": schemaVersion, "id": s.reference, "attempt": attempt,
+		"claim": hex.EncodeToString(c.identity), "request": hex.EncodeToString(c.requestDigest),
+		"scope": c.ref.Scope, "key": c.ref.Key, "name": name,
+		"lease_ms":     cmp.Or(c.lease.duration, defaultLease).Milliseconds(),
+		"retention_ms": cmp.Or(c.retention, defaultRetention).Milliseconds(),
+	}
+	return body(s)
+}
+
+func (s *step) start() (attempt string, err error) {
+	all := &s.claim.steps
+	all.mu.Lock()
+	defer all.mu.Unlock()
+	if all.closed {
+		return "", &LeaseLostError{Reason: LossReleased, Detail: "the claim's work has already ended"}
+	}
+	if all.attempt == "" {
+		all.attempt = rand.Text()
+	}
+	all.running++
+	all.unresolved = append(all.unresolved, s)
+	return all.attempt, nil
+}
+
+// resolve also resolves the earlier, failed uses of the step's name.
+func (s *step) resolve() {
+	all := &s.claim.steps
+	all.mu.Lock()
+	defer all.mu.Unlock()
+	i := slices.Index(all.unresolved, s)
+	earlier := slices.DeleteFunc(all.unresolved[:i], func(other *step) bool { return other.name == s.name && other.ended })
+	all.unresolved = append(earlier, all.unresolved[i+1:]...)
+}
+
+func (s *step) end(err error) {
+	all := &s.claim.steps
+	all.mu.Lock()
+	defer all.mu.Unlock()
+	all.running--
+	s.ended, s.err = true, cmp.Or(err, s.err)
+}
+
+func (s *step) query(ctx context.Context, function string, args ...string) (sqlReply, error) {
+	reply, err := callSQL(ctx, s.db, function, s.arguments, args...)
+	if sqlState(err) == "55P03" {
+		err = &InFlightError{RetryAfter: stepRetryDelay}
+	}
+	return reply, err
+}
+
+// queryDetached ignores cancellation, which would leave a call pending although its outcome is known.
+func (s *step) queryDetached(ctx context.Context, function string, args ...string) (sqlReply, error) {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), statementTimeout)
+	defer cancel()
+	return s.query(ctx, function, args...)
+}
