@@ -313,7 +313,7 @@ python-client:
 
 go-client:
 	@$(needs) go
-	CGO_ENABLED=0 go -C clients/go build -o $(CURDIR)/target/go/ ./internal/conformance
+	CGO_ENABLED=0 go -C clients/go build -o $(CURDIR)/target/go/ ./internal/conformance ./internal/effects/checkout
 
 go-stubs: typescript-client
 	@$(needs) go
