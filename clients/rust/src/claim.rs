@@ -1,6 +1,8 @@
 //! Claiming an idempotency key, and the guard that holds the claim.
 
 use crate::backoff::{Backoff, MAX_BACKOFF};
+use crate::effects::EffectError;
+use crate::effects::progress::{Progress, Unresolved};
 use crate::failure::{Failure, FailureKind};
 use crate::internal::proto::claim_response::Outcome;
 use crate::internal::proto::lease_ref::Kind;
@@ -13,8 +15,8 @@ use crate::pending_grant::{DEFAULT_LEASE, PendingGrant, WaitBudget, is_stale};
 use crate::request::{Completion, Request, Response};
 use crate::{Client, time};
 use sha2::{Digest as _, Sha256};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -219,9 +221,10 @@ enum FinalRequest {
 pub struct Claim {
     client: Client,
     message: proto::ClaimRequest,
-    granted: proto::Claimed,
+    pub(crate) granted: proto::Claimed,
     renewer: Option<RenewalHandle>,
     checkpoints: Arc<AtomicI64>,
+    progress: Arc<Mutex<Progress>>,
     /// Set before it is first sent, so that `Drop` can resend it.
     final_request: Option<FinalRequest>,
     is_settled: bool,
@@ -277,6 +280,7 @@ impl Claim {
             client: client.clone(),
             message,
             granted,
+            progress: Arc::new(Mutex::new(Progress::new(renewer.view()))),
             renewer: Some(renewer),
             checkpoints: Arc::new(AtomicI64::new(checkpoints)),
             final_request: None,
@@ -293,15 +297,33 @@ impl Claim {
             granted: self.granted.clone(),
             renewer: None,
             checkpoints: self.checkpoints.clone(),
+            progress: self.progress.clone(),
             final_request: None,
             is_settled: true,
         }
     }
 
     /// The request that was granted, with its token.
-    #[cfg(feature = "tower")]
+    #[cfg(any(feature = "effects", feature = "tower"))]
     pub(crate) fn message(&self) -> &proto::ClaimRequest {
         &self.message
+    }
+
+    pub(crate) fn progress(&self) -> MutexGuard<'_, Progress> {
+        self.progress.lock().expect("mutex poisoned")
+    }
+
+    /// See [`Progress::end`]. Every way to complete or abandon the claim goes through this.
+    pub(crate) fn end_steps(&self) -> Option<Unresolved> {
+        self.progress().end()
+    }
+
+    /// The error of a `once` or `call_once` step, if this attempt does not know whether it has
+    /// happened. The claim then cannot be completed, and is abandoned with [`Effect::Unknown`]
+    /// whichever effect is given. A mismatch before any work uses [`Effect::None`] instead.
+    #[must_use]
+    pub fn unresolved_step(&self) -> Option<EffectError> {
+        Some(self.progress().unresolved()?.error().clone())
     }
 
     /// The claim token.
@@ -385,8 +407,13 @@ impl Claim {
 
     /// Derives an idempotency key (64 hex digits) for a downstream service, such as a payment
     /// provider. It is the same for every attempt of this claim and differs for each `name`.
+    ///
+    /// It differs between a client whose tenant is unset and one that sets `default`, although they
+    /// share claims, so a takeover between them can repeat the effect. Use [`Self::reference`] in
+    /// new code.
     #[must_use]
     pub fn downstream_key(&self, name: &str) -> String {
+        self.progress().mark_worked();
         let parts = [
             "claimlock-downstream-1",
             &self.client.shared.tenant,
@@ -394,15 +421,26 @@ impl Claim {
             &self.message.key,
             name,
         ];
-        let mut digest = Sha256::new();
-        for part in parts {
-            // Length prefixes keep the boundaries between parts unambiguous.
-            let length = u64::try_from(part.len()).expect("usize fits in u64");
-            digest.update(length.to_be_bytes());
-            digest.update(part);
+        hash(&parts.map(str::as_bytes))
+    }
+
+    /// Derives the ID (32 hex digits) to send to a provider. It is the same for every attempt of
+    /// this claim, in every client, and differs for each `name`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the server is older than 0.4.0.
+    pub fn reference(&self, name: &str) -> Result<String, EffectError> {
+        self.progress().mark_worked();
+        self.derive_reference(name)
+    }
+
+    pub(crate) fn derive_reference(&self, name: &str) -> Result<String, EffectError> {
+        let identity = &self.granted.identity;
+        if identity.is_empty() || self.granted.request_digest.is_empty() {
+            return Err(EffectError::old_server());
         }
-        let digits = digest.finalize();
-        digits.iter().map(|byte| format!("{byte:02x}")).collect()
+        Ok(hash(&[b"claimlock-reference-1", identity, name.as_bytes()])[..32].to_owned())
     }
 
     /// Saves up to 64 KiB of progress for a later attempt to resume from.
@@ -411,6 +449,7 @@ impl Claim {
     ///
     /// Fails if the request is rejected or times out.
     pub async fn save_checkpoint(&self, checkpoint: Vec<u8>) -> Result<Result<(), Loss>, Failure> {
+        self.progress().mark_worked();
         let sequence = self.checkpoints.fetch_add(1, Ordering::Relaxed) + 1;
         let response = self.client.rpc().renew_claim(proto::RenewClaimRequest {
             tenant: self.message.tenant.clone(),
@@ -435,6 +474,9 @@ impl Claim {
     /// Fails if the request is rejected or times out. The claim is then still renewed, and can be
     /// completed again or abandoned. If it is dropped instead, completion is retried in the
     /// background, without the response if the server rejects it as invalid.
+    ///
+    /// If a step is [unresolved](Self::unresolved_step), this abandons the claim instead, and fails
+    /// with the [`Failure::reason`] `STEP_UNRESOLVED`. Do not send the response to the caller then.
     pub async fn complete(
         &mut self,
         response: Option<Response>,
@@ -458,6 +500,14 @@ impl Claim {
         completion: Completion,
     ) -> Result<Result<(), Loss>, Failure> {
         use proto::complete_response::Outcome;
+        if let Some(unresolved) = self.end_steps() {
+            if !self.is_settled {
+                let message = self.abandon_request(unresolved.effect, Unresolved::REASON);
+                abandon(self.client.clone(), message).await;
+                self.mark_settled();
+            }
+            return Err(unresolved.to_failure());
+        }
         let message = proto::CompleteRequest {
             tenant: self.message.tenant.clone(),
             scope: self.message.scope.clone(),
@@ -496,10 +546,8 @@ impl Claim {
     ///
     /// See [`Claim::abandon`].
     pub async fn hand_off(self, reason: &str) -> Result<Result<(), Loss>, Failure> {
-        let message = proto::AbandonRequest {
-            keep_checkpoint: true,
-            ..self.abandon_request(Effect::None, reason)
-        };
+        let mut message = self.abandon_request(Effect::None, reason);
+        message.keep_checkpoint |= self.unresolved_step().is_none();
         self.send_abandon(message).await
     }
 
@@ -534,7 +582,10 @@ impl Claim {
             reason: reason.to_owned(),
             ..Default::default()
         };
-        message.set_effect(match effect {
+        let required = self.end_steps().map(|unresolved| unresolved.effect);
+        // A mismatch must not erase an earlier attempt's progress.
+        message.keep_checkpoint = required == Some(Effect::None) && !self.checkpoint().is_empty();
+        message.set_effect(match required.unwrap_or(effect) {
             Effect::None => AbandonEffect::None,
             Effect::Unknown => AbandonEffect::Unknown,
         });
@@ -593,6 +644,21 @@ impl Drop for Claim {
         let abandoning = abandon(self.client.clone(), message);
         self.client.in_background(abandoning);
     }
+}
+
+fn hash(parts: &[&[u8]]) -> String {
+    let mut digest = Sha256::new();
+    for part in parts {
+        // Length prefixes keep the boundaries between parts unambiguous.
+        let length = u64::try_from(part.len()).expect("usize fits in u64");
+        digest.update(length.to_be_bytes());
+        digest.update(part);
+    }
+    hex(&digest.finalize())
+}
+
+pub(crate) fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 fn parse_renewal(response: proto::RenewClaimResponse) -> Result<Renewal, Failure> {

@@ -64,6 +64,16 @@ impl Client {
         &self,
         lock: &Lock,
         mut work: impl FnMut(i64) -> F,
+        on_error: impl FnMut(LeadError<E>),
+    ) -> Result<T, Failure> {
+        let work = move |held: &HeldLock| work(held.fencing_token());
+        self.lead_terms(lock, work, on_error).await
+    }
+
+    pub(crate) async fn lead_terms<T, E, F: Future<Output = Result<T, E>>>(
+        &self,
+        lock: &Lock,
+        mut work: impl FnMut(&HeldLock) -> F,
         mut on_error: impl FnMut(LeadError<E>),
     ) -> Result<T, Failure> {
         let mut backoff = Backoff::default();
@@ -74,7 +84,7 @@ impl Client {
             let result = tokio::select! {
                 biased;
                 loss = held.lost() => Err(loss),
-                result = work(held.fencing_token()) => held.loss().map_or(Ok(result), Err),
+                result = work(&held) => held.loss().map_or(Ok(result), Err),
             };
             match result {
                 Ok(result) => {

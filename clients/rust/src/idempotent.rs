@@ -1,6 +1,8 @@
 //! Runs work once per idempotency key and replays its result.
 
 use crate::claim::{Attempt, Claim, Effect};
+use crate::effects::progress::Unresolved;
+use crate::effects::{EffectError, RETRY_AFTER};
 use crate::failure::{Failure, FailureKind};
 use crate::lease_events::Loss;
 use crate::proto;
@@ -19,7 +21,7 @@ pub enum Idempotency {
         /// Whether an earlier call did the work. HTTP: `Idempotency-Replayed: true`.
         replayed: bool,
     },
-    /// Another caller holds the claim. HTTP: 409 with Retry-After.
+    /// Another caller holds the claim, or a step is unresolved. HTTP: 409 with Retry-After.
     InFlight {
         /// The suggested retry delay.
         retry_after: Duration,
@@ -35,8 +37,8 @@ pub enum Idempotency {
 /// An error returned by the work, with its [`Effect`].
 #[derive(Debug)]
 pub struct WorkError<E> {
-    error: E,
-    effect: Effect,
+    pub(crate) error: E,
+    pub(crate) effect: Effect,
 }
 
 impl<E> WorkError<E> {
@@ -118,6 +120,9 @@ impl Client {
     /// work starts, and with [`Effect::Unknown`] while it runs. If the work has finished, its
     /// result is stored in the background instead.
     ///
+    /// If a step is [unresolved](Claim::unresolved_step), nothing is stored, and the outcome is
+    /// `InFlight` or `Mismatch`. After a database or usage error, an error of `work` is returned.
+    ///
     /// # Errors
     ///
     /// Fails if claiming the key, running the work or storing the result fails.
@@ -147,7 +152,23 @@ impl Client {
             Attempt::Uncertain(_) => return Ok(Idempotency::Uncertain),
             Attempt::Lost(loss) => return Ok(Idempotency::Lost(loss)),
         };
-        let response = match work(&claim).await {
+        let result = work(&claim).await;
+        if let Some(unresolved) = claim.end_steps() {
+            tracing::warn!(error = %unresolved.error(), "abandoning claim with an unresolved step");
+            if let Err(failure) = claim.abandon(unresolved.effect, Unresolved::REASON).await {
+                tracing::debug!(%failure, "failed to abandon claim");
+            }
+            return match (result, unresolved.error()) {
+                (Err(failure), _) if unresolved.keeps_failure() => {
+                    Err(IdempotentError::Work(failure.error))
+                }
+                (_, EffectError::Mismatch) => Ok(Idempotency::Mismatch),
+                _ => Ok(Idempotency::InFlight {
+                    retry_after: RETRY_AFTER,
+                }),
+            };
+        }
+        let response = match result {
             Ok(response) => response,
             Err(WorkError { error, effect }) => {
                 if let Err(failure) = claim.abandon(effect, "the work failed").await {

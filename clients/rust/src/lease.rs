@@ -208,6 +208,31 @@ impl RenewalHandle {
     pub(crate) fn loss(&self) -> Option<Loss> {
         self.state.borrow().loss()
     }
+
+    pub(crate) fn view(&self) -> LeaseView {
+        LeaseView {
+            state: self.state.clone(),
+            stop: self.stop.clone(),
+        }
+    }
+}
+
+/// Checks a lease without keeping it renewed.
+#[derive(Clone, Debug)]
+pub(crate) struct LeaseView {
+    state: watch::Receiver<LeaseState>,
+    stop: CancellationToken,
+}
+
+impl LeaseView {
+    /// A lease that is no longer renewed is lost too, because it may have been released.
+    pub(crate) fn loss(&self) -> Option<Loss> {
+        let stopped = self.stop.is_cancelled().then(|| Loss {
+            reason: LossReason::Released,
+            detail: "the holder released the lease or stopped renewing it".to_owned(),
+        });
+        self.state.borrow().loss().or(stopped)
+    }
 }
 
 /// The renewal loop of one lease.

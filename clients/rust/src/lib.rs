@@ -58,6 +58,7 @@ mod client;
 mod compat;
 mod connection;
 mod credential;
+pub mod effects;
 mod election;
 mod failure;
 mod idempotent;

@@ -32,6 +32,8 @@ pub struct Lock {
     pub(crate) message: proto::AcquireLockRequest,
     wait: Duration,
     end_on_close: bool,
+    #[cfg(feature = "effects")]
+    fence_idle_timeout: Option<Duration>,
 }
 
 impl Lock {
@@ -44,6 +46,8 @@ impl Lock {
             },
             wait: Duration::ZERO,
             end_on_close: false,
+            #[cfg(feature = "effects")]
+            fence_idle_timeout: None,
         }
     }
 
@@ -112,6 +116,13 @@ impl Lock {
     /// loss is reported sooner, and at 3 s or less immediately.
     pub fn end_on_close(mut self, end_on_close: bool) -> Self {
         self.end_on_close = end_on_close;
+        self
+    }
+
+    /// Like [`Step::idle_timeout`](crate::effects::Step::idle_timeout), for fenced transactions.
+    #[cfg(feature = "effects")]
+    pub fn fence_idle_timeout(mut self, timeout: Duration) -> Self {
+        self.fence_idle_timeout = Some(timeout);
         self
     }
 
@@ -286,7 +297,7 @@ impl Client {
                             ..first
                         };
                     }
-                    let held = HeldLock::new(self, message, lock.end_on_close, acquired, sent);
+                    let held = HeldLock::new(self, message, lock, acquired, sent);
                     return Ok(Acquisition::Acquired(held));
                 }
                 Some(Outcome::Held(held)) if !wait.is_exhausted() => {
@@ -327,16 +338,18 @@ fn release_request(acquisition: &proto::AcquireLockRequest) -> proto::ReleaseLoc
 #[derive(Debug)]
 pub struct HeldLock {
     client: Client,
-    message: proto::AcquireLockRequest,
-    granted: proto::LockAcquired,
-    renewer: Option<RenewalHandle>,
+    pub(crate) message: proto::AcquireLockRequest,
+    pub(crate) granted: proto::LockAcquired,
+    pub(crate) renewer: Option<RenewalHandle>,
+    #[cfg(feature = "effects")]
+    pub(crate) fence_idle_timeout: Option<Duration>,
 }
 
 impl HeldLock {
     fn new(
         client: &Client,
         message: proto::AcquireLockRequest,
-        end_on_close: bool,
+        lock: &Lock,
         granted: proto::LockAcquired,
         sent: Instant,
     ) -> Self {
@@ -350,13 +363,13 @@ impl HeldLock {
                 time::from_wire(granted.waited).saturating_add(time::from_wire(granted.lease_left)),
             ),
             on_expiry: OnExpiry::Stop,
-            renew_immediately: end_on_close,
+            renew_immediately: lock.end_on_close,
         };
         let kind = Kind::Lock(proto::LockRef {
             resource: message.resource.clone(),
             lock_token: message.lock_token.clone(),
         });
-        let end_on_close = end_on_close.then(|| EndOnClose {
+        let end_on_close = lock.end_on_close.then(|| EndOnClose {
             delay: time::from_wire(message.lock_delay),
         });
         let stream_lease =
@@ -378,6 +391,8 @@ impl HeldLock {
             message,
             granted,
             renewer: Some(renewer),
+            #[cfg(feature = "effects")]
+            fence_idle_timeout: lock.fence_idle_timeout,
         }
     }
 

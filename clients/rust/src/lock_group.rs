@@ -98,7 +98,7 @@ fn sorted(locks: &[Lock]) -> Result<Vec<Lock>, Failure> {
 /// nor released, so that their `lock_delay` applies.
 #[derive(Debug)]
 pub struct LockGroup {
-    locks: Vec<HeldLock>,
+    pub(crate) locks: Vec<HeldLock>,
     first_loss: watch::Receiver<Option<Loss>>,
     _monitor: AbortOnDropHandle<()>,
 }

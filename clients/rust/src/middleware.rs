@@ -67,7 +67,8 @@ type OnEvent = dyn Fn(&Event<'_>) + Send + Sync;
 #[non_exhaustive]
 pub struct Event<'a> {
     /// `claimed`, `replayed`, the kind of a [`Problem`], `left-uncertain` if this request blocked
-    /// its key, `failed-open`, or `key-ignored` for a write whose method is not protected.
+    /// its key, `call-pending` for a `call_once` without a result, `failed-open`, or `key-ignored`
+    /// for a write whose method is not protected.
     pub outcome: &'static str,
     /// The cause of a failure, which is withheld from the caller.
     pub error: Option<&'a str>,

@@ -1,5 +1,8 @@
 //! The handler's view of its claim.
 
+use crate::effects::EffectError;
+#[cfg(feature = "effects")]
+use crate::effects::{BoxError, Executor, Recovery, Step};
 use crate::internal::proto;
 use crate::{Claim, Failure, Loss};
 use futures_util::future::{BoxFuture, FutureExt as _, Shared};
@@ -92,6 +95,69 @@ impl Claimed {
         self.0.claim.downstream_key(name)
     }
 
+    /// See [`Claim::reference`]. Implies [`Self::set_possible_effect`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the server is older than 0.4.0.
+    pub fn reference(&self, name: &str) -> Result<String, EffectError> {
+        self.set_possible_effect();
+        self.0.claim.reference(name)
+    }
+
+    /// See [`Claim::once`]. Afterwards, 401, 429, 307 and 308 no longer free the key.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of `work`, or an [`EffectError`]. Roll back after either.
+    #[cfg(feature = "effects")]
+    pub async fn once<'a, D, T, E, F>(
+        &self,
+        transaction: &'a D,
+        step: impl Into<Step>,
+        work: impl FnOnce(&'a D) -> F,
+    ) -> Result<T, E>
+    where
+        D: Executor,
+        T: serde::Serialize + serde::de::DeserializeOwned,
+        E: From<EffectError>,
+        F: Future<Output = Result<T, E>>,
+    {
+        self.step(self.0.claim.once(transaction, step, work)).await
+    }
+
+    /// See [`Claim::call_once`]. Afterwards, 401, 429, 307 and 308 no longer free the key.
+    ///
+    /// # Errors
+    ///
+    /// See [`Claim::call_once`]. If the call is pending, 409 replaces the handler's response.
+    #[cfg(feature = "effects")]
+    pub async fn call_once<T, E, R, F>(
+        &self,
+        database: &impl Executor,
+        step: impl Into<Step>,
+        run: impl FnOnce(String) -> R,
+        recover: impl FnOnce(String) -> F,
+    ) -> Result<T, EffectError>
+    where
+        T: serde::Serialize + serde::de::DeserializeOwned,
+        E: Into<BoxError>,
+        R: Future<Output = Result<T, crate::WorkError<E>>>,
+        F: Future<Output = Result<Recovery<T>, E>>,
+    {
+        self.step(self.0.claim.call_once(database, step, run, recover))
+            .await
+    }
+
+    #[cfg(feature = "effects")]
+    async fn step<T>(&self, step: impl Future<Output = T>) -> T {
+        self.mark_used();
+        let result = step.await;
+        // A callback's `set_no_effect` says nothing about the other steps.
+        self.mark_used();
+        result
+    }
+
     /// See [`Claim::save_checkpoint`]. Implies [`Self::set_possible_effect`].
     ///
     /// # Errors
@@ -105,6 +171,11 @@ impl Claimed {
 
     /// Declares that the work has started, so that 401, 429, 307 and 308 no longer free the key.
     pub fn set_possible_effect(&self) {
+        self.0.claim.progress().mark_worked();
+        self.mark_used();
+    }
+
+    fn mark_used(&self) {
         let mut state = self.state();
         (state.possible_effect, state.no_effect) = (true, false);
     }

@@ -2,8 +2,12 @@
 
 use super::buffer::{Buffer, next_chunk};
 use super::claimed::State;
-use super::problem::{LOST, NOT_STORED, Problem, RESPONSE_GONE, UPSTREAM_FAILED};
+use super::problem::{
+    IN_FLIGHT, LOST, MISMATCH, NOT_STORED, Problem, RESPONSE_GONE, UPSTREAM_FAILED,
+};
 use super::{Claimed, IdempotencyLayer, identity, redirect, stored};
+use crate::effects::progress::Unresolved;
+use crate::effects::{EffectError, RETRY_AFTER};
 use crate::internal::headers::remove_if;
 use crate::internal::proto;
 use crate::{Attempt, Claim, Client, Effect, Failure, FailureKind, Loss, Policy};
@@ -60,6 +64,18 @@ impl Execution {
         });
         let result = work.catch_unwind().await;
         let state = *handle.state();
+        if let Some(unresolved) = claim.end_steps() {
+            let problem = abandon_unresolved(layer, claim, state, &unresolved).await;
+            return match unresolved.keeps_failure().then_some(result) {
+                Some(Ok(Ok((head, Ok(overflow))))) if head.status.is_server_error() => {
+                    let body = resume(&client, buffer.freeze(), overflow);
+                    Ok(Response::from_parts(head, body))
+                }
+                Some(Ok(Err(error))) => Err(error),
+                Some(Err(panic)) => resume_unwind(panic),
+                _ => Ok(layer.refuse(problem)),
+            };
+        }
         let frees = |head: &_| abandonment(layer, state, &url, head) == Some(true);
         let (head, overflow) = match result {
             Ok(Ok((head, Ok(overflow)))) => (head, overflow),
@@ -212,6 +228,25 @@ pub(super) async fn abandon(layer: &IdempotencyLayer, claim: Claim, state: State
                 &format!("{reason}, and Abandon failed"),
             );
         }
+    }
+}
+
+/// Returns the problem that replaces the handler's response.
+pub(super) async fn abandon_unresolved(
+    layer: &IdempotencyLayer,
+    claim: Claim,
+    mut state: State,
+    unresolved: &Unresolved,
+) -> Problem {
+    for error in unresolved.errors.iter().filter(|error| error.is_pending()) {
+        layer.report("call-pending", Some(&error.to_string()));
+    }
+    state.no_effect = unresolved.effect == Effect::None;
+    abandon(layer, claim, state, Unresolved::REASON).await;
+    match unresolved.error() {
+        EffectError::Mismatch => MISMATCH,
+        error if error.is_pending() => IN_FLIGHT.retry_after(RETRY_AFTER),
+        error => IN_FLIGHT.retry_after(RETRY_AFTER).caused_by(error),
     }
 }
 

@@ -6,7 +6,7 @@
 use super::buffer::Buffer;
 use super::claimed::State;
 use super::exchange::{self, Verdict};
-use super::execution::{abandon, fill, resume};
+use super::execution::{abandon, abandon_unresolved, fill, resume};
 use super::identity::{self, HASHED_SCOPE, MAX_NAME, hex_digest};
 use super::problem::{EVENT_ID_MISSING, LOST, MISCONFIGURED, NOT_STORED, Problem};
 use super::{Claimed, IdempotencyLayer, stored, uploads};
@@ -74,6 +74,13 @@ impl Webhook {
         };
         let state = *handle.state();
         let status = result.as_ref().ok().map(|it| it.status().as_u16());
+        if let Some(unresolved) = claim.end_steps() {
+            let problem = abandon_unresolved(&layer, claim, state, &unresolved).await;
+            return match status {
+                None | Some(500..) if unresolved.keeps_failure() => result,
+                _ => Ok(layer.refuse(problem)),
+            };
+        }
         match status {
             Some(status @ 200..300) => self.complete(&layer, claim, status).await,
             Some(status) => {

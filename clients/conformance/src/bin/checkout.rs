@@ -1,0 +1,235 @@
+//! The checkout service of `tests/effects/README.md`, on axum and tokio-postgres.
+
+use axum::body::{Body, to_bytes};
+use axum::extract::State;
+use axum::http::header::CONTENT_TYPE;
+use axum::http::{HeaderMap, Request, StatusCode};
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::post;
+use axum::{BoxError, Extension, Router};
+use bb8_postgres::{PostgresConnectionManager, bb8};
+use claimlock_client::effects::{DatabaseError, Executor, Recovery, Step};
+use claimlock_client::middleware::{Claimed, IdempotencyLayer};
+use claimlock_client::{Acquisition, Client, Lock, Policy, Settings, WorkError};
+use claimlock_conformance::report::line;
+use clap::Parser;
+use hyper_util::client::legacy::Client as HttpClient;
+use hyper_util::rt::TokioExecutor;
+use serde_json::{Value, json};
+use std::time::Duration;
+use tokio::net::TcpListener;
+use tokio_postgres::NoTls;
+use tokio_postgres::types::Type;
+use url::Url;
+
+const LEASE: Duration = Duration::from_secs(2);
+
+#[derive(Parser)]
+struct Options {
+    #[arg(long, env = "CLAIMLOCK_ENDPOINT")]
+    endpoint: String,
+    #[arg(long, env = "CLAIMLOCK_TENANT", default_value = "")]
+    tenant: String,
+    #[arg(long, env = "DATABASE_URL")]
+    database: tokio_postgres::Config,
+    #[arg(long, env = "PROVIDER_URL")]
+    provider: String,
+}
+
+#[derive(Clone)]
+struct Pool(bb8::Pool<PostgresConnectionManager<NoTls>>);
+
+impl Executor for Pool {
+    async fn query_text(
+        &self,
+        statement: &str,
+        parameters: &[&str],
+    ) -> Result<Option<String>, DatabaseError> {
+        let connection = self.0.get().await.map_err(DatabaseError::new)?;
+        connection.query_text(statement, parameters).await
+    }
+}
+
+#[derive(Clone)]
+struct App {
+    client: Client,
+    pool: Pool,
+    provider: String,
+}
+
+#[tokio::main]
+async fn main() -> Result<(), BoxError> {
+    let options = Options::parse();
+    let manager = PostgresConnectionManager::new(options.database, NoTls);
+    let app = App {
+        client: Client::new(Settings {
+            endpoint: options.endpoint,
+            tenant: options.tenant,
+            ..Settings::default()
+        })?,
+        pool: Pool(bb8::Pool::builder().max_size(20).build(manager).await?),
+        provider: options.provider,
+    };
+    let routes = Router::new()
+        .route("/checkout", post(protect))
+        .with_state(app);
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    line(&format!("listening on http://{}", listener.local_addr()?))?;
+    Ok(axum::serve(listener, routes).await?)
+}
+
+/// Builds a layer for each request, because the hook must send the key, which events do not have.
+async fn protect(State(app): State<App>, request: Request<Body>) -> Response {
+    use axum::handler::Handler as _;
+    let key = header(request.headers(), "idempotency-key").unwrap_or_default();
+    let context = (app.clone(), key.to_owned());
+    let layer = IdempotencyLayer::new(app.client.clone(), Policy::TakeOver, |request| {
+        header(&request.headers, "x-user").map(str::to_owned)
+    });
+    let layer = layer.lease(LEASE).on_event(move |event| {
+        if event.outcome == "call-pending" {
+            let (app, key) = context.clone();
+            tokio::spawn(async move { app.send("hook", &key, "").await });
+        }
+    });
+    checkout.layer(layer).call(request, app).await
+}
+
+async fn checkout(
+    State(app): State<App>,
+    Extension(claim): Extension<Claimed>,
+    headers: HeaderMap,
+) -> Response {
+    match app.respond(&claim, &headers).await {
+        Ok(response) => response,
+        Err(error) if headers.contains_key("x-catch") => {
+            (StatusCode::PAYMENT_REQUIRED, error.to_string()).into_response()
+        }
+        Err(error) => {
+            if error.is::<NoEffect>() {
+                claim.set_no_effect();
+            }
+            (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response()
+        }
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("the provider refused the request without an effect")]
+struct NoEffect;
+
+impl App {
+    async fn respond(&self, claim: &Claimed, headers: &HeaderMap) -> Result<Response, BoxError> {
+        let (key, mut results) = (claim.key(), Vec::new());
+        for action in header(headers, "x-steps")
+            .unwrap_or_default()
+            .split_terminator(',')
+        {
+            match action.trim().split_once(':') {
+                Some(("send", path)) => drop(self.send(path, key, "").await?),
+                Some(("reference", name)) => results.push(claim.reference(name)?.into()),
+                Some(("call", name)) => results.push(self.call(claim, name, headers).await?),
+                Some(("once", name)) => results.push(self.once(claim, name).await?),
+                Some(("insert", _)) => results.push(insert(&*self.pool.0.get().await?, key).await?),
+                Some(("fence", name)) => results.push(self.fence(key, name).await?),
+                _ => return Err(format!("unknown action {action:?}").into()),
+            }
+        }
+        let status: StatusCode = header(headers, "x-status").unwrap_or("201").parse()?;
+        let body = Value::Array(results).to_string();
+        Ok((status, [(CONTENT_TYPE, "application/json")], body).into_response())
+    }
+
+    async fn call(
+        &self,
+        claim: &Claimed,
+        name: &str,
+        headers: &HeaderMap,
+    ) -> Result<Value, BoxError> {
+        let mut step = Step::new(name);
+        if let Some(millis) = header(headers, "x-rerun-after") {
+            step = step.rerun_after(Duration::from_millis(millis.parse()?));
+        }
+        let run = async |reference: String| match self.send("charge", claim.key(), &reference).await
+        {
+            Ok(Recovery::Found(charge)) => Ok(charge),
+            Ok(_) => Err(WorkError::unknown_effect(
+                "the provider returned 404".into(),
+            )),
+            Err(error) if error.is::<NoEffect>() => Err(WorkError::no_effect(error)),
+            Err(error) => Err(WorkError::unknown_effect(error)),
+        };
+        let recover = async |reference: String| self.send("find", claim.key(), &reference).await;
+        Ok(claim.call_once(&self.pool, step, run, recover).await?)
+    }
+
+    async fn once(&self, claim: &Claimed, name: &str) -> Result<Value, BoxError> {
+        let mut connection = self.pool.0.get().await?;
+        let tx = connection.transaction().await?;
+        let order = claim
+            .once(&tx, name, async |tx| {
+                self.send("begun", claim.key(), "").await?;
+                let order = insert(tx.client(), claim.key()).await?;
+                self.send("written", claim.key(), "").await?;
+                Ok::<_, BoxError>(order)
+            })
+            .await
+            // A step's `NoEffect` must not be declared for the whole request.
+            .map_err(|error| error.to_string())?;
+        self.send("finished", claim.key(), "").await?;
+        tx.commit().await?;
+        Ok(order)
+    }
+
+    async fn fence(&self, key: &str, name: &str) -> Result<Value, BoxError> {
+        // `with_lock` would cancel a stale holder before it reaches the fence.
+        let Acquisition::Acquired(lock) =
+            self.client.acquire(&Lock::new(name).lease(LEASE)).await?
+        else {
+            return Err("the lock is held".into());
+        };
+        self.send("locked", key, "").await?;
+        let mut connection = self.pool.0.get().await?;
+        let tx = connection.transaction().await?;
+        lock.fence(&tx).await?;
+        let order = insert(tx.client(), key).await?;
+        tx.commit().await?;
+        lock.release().await??;
+        Ok(order)
+    }
+
+    async fn send(
+        &self,
+        path: &str,
+        key: &str,
+        reference: &str,
+    ) -> Result<Recovery<Value>, BoxError> {
+        let query = [("key", key), ("reference", reference)];
+        let url = Url::parse_with_params(&format!("{}/{path}", self.provider), query)?;
+        let request = Request::post(url.as_str()).body(Body::empty())?;
+        // A request on a new connection is never retried.
+        let http = HttpClient::builder(TokioExecutor::new()).build_http();
+        let response = http.request(request).await?;
+        match response.status().as_u16() {
+            200 => {
+                let body = to_bytes(Body::new(response.into_body()), usize::MAX).await?;
+                Ok(Recovery::Found(serde_json::from_slice(&body)?))
+            }
+            404 => Ok(Recovery::NotFound),
+            412 => Err(NoEffect.into()),
+            status => Err(format!("the provider returned {status}").into()),
+        }
+    }
+}
+
+async fn insert(database: &tokio_postgres::Client, key: &str) -> Result<Value, BoxError> {
+    let statement = "INSERT INTO orders (key) VALUES ($1) RETURNING id::bigint";
+    let row = database
+        .query_typed_one(statement, &[(&key, Type::TEXT)])
+        .await?;
+    Ok(json!({ "order": row.try_get::<_, i64>(0)? }))
+}
+
+fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+    headers.get(name)?.to_str().ok()
+}
