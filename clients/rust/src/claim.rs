@@ -436,8 +436,8 @@ impl Claim {
     }
 
     pub(crate) fn derive_reference(&self, name: &str) -> Result<String, EffectError> {
-        let identity = &self.granted.identity;
-        if identity.is_empty() || self.granted.request_digest.is_empty() {
+        let identity = self.granted.identity();
+        if identity.is_empty() || self.granted.request_digest().is_empty() {
             return Err(EffectError::old_server());
         }
         Ok(hash(&[b"claimlock-reference-1", identity, name.as_bytes()])[..32].to_owned())

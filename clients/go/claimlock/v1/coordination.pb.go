@@ -624,11 +624,11 @@ type Claimed struct {
 	// store has lost the claim's record.
 	Receipt []byte `protobuf:"bytes,8,opt,name=receipt,proto3" json:"receipt,omitempty"`
 	// The same for every attempt at this key: the SHA-256 of the resolved tenant, the scope and the
-	// key, each prefixed with its length as a big-endian uint64. Empty before server version 0.4.0.
-	Identity []byte `protobuf:"bytes,9,opt,name=identity,proto3" json:"identity,omitempty"`
+	// key, each prefixed with its length as a big-endian uint64. Unset before server version 0.4.0.
+	Identity []byte `protobuf:"bytes,9,opt,name=identity,proto3,oneof" json:"identity,omitempty"`
 	// 32 bytes that are the same for matching requests, whichever encryption keys the server has.
-	// Empty before server version 0.4.0.
-	RequestDigest []byte `protobuf:"bytes,10,opt,name=request_digest,json=requestDigest,proto3" json:"request_digest,omitempty"`
+	// Unset before server version 0.4.0.
+	RequestDigest []byte `protobuf:"bytes,10,opt,name=request_digest,json=requestDigest,proto3,oneof" json:"request_digest,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1974,8 +1974,8 @@ type LockAcquired struct {
 	Waited *durationpb.Duration `protobuf:"bytes,4,opt,name=waited,proto3" json:"waited,omitempty"`
 	// True if this token already held the lock, as on a retry.
 	AlreadyHeld bool `protobuf:"varint,5,opt,name=already_held,json=alreadyHeld,proto3" json:"already_held,omitempty"`
-	// The lock's tenant, even if the request left it unset. Empty before server version 0.4.0.
-	Tenant        string `protobuf:"bytes,6,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	// The lock's tenant, even if the request left it unset. Unset before server version 0.4.0.
+	Tenant        *string `protobuf:"bytes,6,opt,name=tenant,proto3,oneof" json:"tenant,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2046,8 +2046,8 @@ func (x *LockAcquired) GetAlreadyHeld() bool {
 }
 
 func (x *LockAcquired) GetTenant() string {
-	if x != nil {
-		return x.Tenant
+	if x != nil && x.Tenant != nil {
+		return *x.Tenant
 	}
 	return ""
 }
@@ -3805,7 +3805,7 @@ const file_claimlock_v1_coordination_proto_rawDesc = "" +
 	"\bmismatch\x18\x04 \x01(\v2\x16.claimlock.v1.MismatchH\x00R\bmismatch\x127\n" +
 	"\tuncertain\x18\x05 \x01(\v2\x17.claimlock.v1.UncertainH\x00R\tuncertain\x12(\n" +
 	"\x04lost\x18\x06 \x01(\v2\x12.claimlock.v1.LostH\x00R\x04lostB\t\n" +
-	"\aoutcome\"\xe2\x02\n" +
+	"\aoutcome\"\x8c\x03\n" +
 	"\aClaimed\x12\x1f\n" +
 	"\vclaim_token\x18\x01 \x01(\tR\n" +
 	"claimToken\x12#\n" +
@@ -3819,10 +3819,12 @@ const file_claimlock_v1_coordination_proto_rawDesc = "" +
 	"\n" +
 	"checkpoint\x18\a \x01(\fR\n" +
 	"checkpoint\x12\x18\n" +
-	"\areceipt\x18\b \x01(\fR\areceipt\x12\x1a\n" +
-	"\bidentity\x18\t \x01(\fR\bidentity\x12%\n" +
+	"\areceipt\x18\b \x01(\fR\areceipt\x12\x1f\n" +
+	"\bidentity\x18\t \x01(\fH\x00R\bidentity\x88\x01\x01\x12*\n" +
 	"\x0erequest_digest\x18\n" +
-	" \x01(\fR\rrequestDigest\"\xed\x01\n" +
+	" \x01(\fH\x01R\rrequestDigest\x88\x01\x01B\v\n" +
+	"\t_identityB\x11\n" +
+	"\x0f_request_digest\"\xed\x01\n" +
 	"\bInFlight\x12:\n" +
 	"\vretry_after\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\n" +
 	"retryAfter\x128\n" +
@@ -3919,7 +3921,7 @@ const file_claimlock_v1_coordination_proto_rawDesc = "" +
 	"\bacquired\x18\x01 \x01(\v2\x1a.claimlock.v1.LockAcquiredH\x00R\bacquired\x12,\n" +
 	"\x04held\x18\x02 \x01(\v2\x16.claimlock.v1.LockHeldH\x00R\x04held\x12(\n" +
 	"\x04lost\x18\x03 \x01(\v2\x12.claimlock.v1.LostH\x00R\x04lostB\t\n" +
-	"\aoutcome\"\xfa\x01\n" +
+	"\aoutcome\"\x8a\x02\n" +
 	"\fLockAcquired\x12\x1d\n" +
 	"\n" +
 	"lock_token\x18\x01 \x01(\tR\tlockToken\x12#\n" +
@@ -3927,8 +3929,9 @@ const file_claimlock_v1_coordination_proto_rawDesc = "" +
 	"\n" +
 	"lease_left\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\tleaseLeft\x121\n" +
 	"\x06waited\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x06waited\x12!\n" +
-	"\falready_held\x18\x05 \x01(\bR\valreadyHeld\x12\x16\n" +
-	"\x06tenant\x18\x06 \x01(\tR\x06tenant\"\x9d\x01\n" +
+	"\falready_held\x18\x05 \x01(\bR\valreadyHeld\x12\x1b\n" +
+	"\x06tenant\x18\x06 \x01(\tH\x00R\x06tenant\x88\x01\x01B\t\n" +
+	"\a_tenant\"\x9d\x01\n" +
 	"\bLockHeld\x122\n" +
 	"\aholders\x18\x01 \x03(\v2\x18.claimlock.v1.LockHolderR\aholders\x12!\n" +
 	"\fqueue_length\x18\x02 \x01(\x05R\vqueueLength\x12:\n" +
@@ -4286,6 +4289,7 @@ func file_claimlock_v1_coordination_proto_init() {
 		(*ClaimResponse_Uncertain)(nil),
 		(*ClaimResponse_Lost)(nil),
 	}
+	file_claimlock_v1_coordination_proto_msgTypes[2].OneofWrappers = []any{}
 	file_claimlock_v1_coordination_proto_msgTypes[4].OneofWrappers = []any{}
 	file_claimlock_v1_coordination_proto_msgTypes[9].OneofWrappers = []any{}
 	file_claimlock_v1_coordination_proto_msgTypes[10].OneofWrappers = []any{
@@ -4305,6 +4309,7 @@ func file_claimlock_v1_coordination_proto_init() {
 		(*AcquireLockResponse_Held)(nil),
 		(*AcquireLockResponse_Lost)(nil),
 	}
+	file_claimlock_v1_coordination_proto_msgTypes[19].OneofWrappers = []any{}
 	file_claimlock_v1_coordination_proto_msgTypes[23].OneofWrappers = []any{
 		(*RenewLockResponse_Renewed)(nil),
 		(*RenewLockResponse_Lost)(nil),

@@ -87,7 +87,7 @@ impl Holder {
     fn new(lock: &HeldLock) -> Self {
         let renewer = lock.renewer.as_ref();
         Self {
-            tenant: lock.granted.tenant.clone(),
+            tenant: lock.granted.tenant().to_owned(),
             resource: lock.resource().to_owned(),
             token: lock.fencing_token(),
             mode: lock.message.mode(),

@@ -157,8 +157,8 @@ impl<'a> Running<'a> {
             reference.inspect_err(|error| progress.mark_unresolved(&id, error.clone()))?;
         let arguments = json!({
             "version": SCHEMA_VERSION,
-            "claim": hex(&claim.granted.identity),
-            "request": hex(&claim.granted.request_digest),
+            "claim": hex(claim.granted.identity()),
+            "request": hex(claim.granted.request_digest()),
             "id": reference,
             "attempt": progress.attempt(),
             "scope": claim.message().scope,

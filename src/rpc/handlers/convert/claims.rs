@@ -118,8 +118,8 @@ pub(in crate::rpc) fn claim_response(claim: &Claim, outcome: ClaimOutcome) -> pr
             taken_over: claimed.taken_over,
             checkpoint: claimed.checkpoint.into(),
             receipt: claimed.receipt.into(),
-            identity: claim.id.identity().to_vec().into(),
-            request_digest: claim.fingerprint.digest().to_vec().into(),
+            identity: Some(claim.id.identity().to_vec().into()),
+            request_digest: Some(claim.fingerprint.digest().to_vec().into()),
         }),
         ClaimOutcome::InFlight(in_flight) => Outcome::InFlight(proto::InFlight {
             retry_after: to_duration(in_flight.retry_after),

@@ -105,7 +105,7 @@ pub(in crate::rpc) fn acquire_response(
             lease_left: to_duration(acquired.lease_left),
             waited: to_duration(acquired.waited),
             already_held: acquired.already_held,
-            tenant,
+            tenant: Some(tenant),
         }),
         AcquireOutcome::Held(held) => Outcome::Held(proto::LockHeld {
             holders: held.holders.into_iter().map(to_holder).collect(),

@@ -113,7 +113,7 @@ impl Resource {
                 lease_left: duration(grant.lease_end - now),
                 already_held,
                 waited: None,
-                tenant: "default".to_owned(),
+                tenant: Some("default".to_owned()),
             })
         };
         if mode(request) == LockMode::Exclusive && request.max_holders > 0 {
