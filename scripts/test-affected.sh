@@ -21,7 +21,7 @@ rust() { # nextest filter
 }
 
 # A filter for modules of tests/it.
-it() { echo "binary(it) & test(/^($1)::/)"; }
+it() { echo "(binary(it) & test(/^($1)::/))"; }
 behaviour_on_redis="($(it behaviour) - test(/::(ledger|quorum)\\z/))"
 
 select_tests() { # path
@@ -30,6 +30,8 @@ select_tests() { # path
         src/store/lock_store.rs | src/coordinator/locks.rs | src/coordinator/queue.rs) filters+=("$behaviour_on_redis" "$(it faults::quorum)") ;;
         *.sh | *.lua | *.sql) before+=(script-lint) ;;
     esac
+    # The checkout tests of every client are written in Python.
+    [[ $1 != clients/* ]] || before+=(python-client)
     # The first match applies.
     case $1 in
         */Cargo.toml | tests/it/main.rs | tests/it/support* | src/lib.rs) return 1 ;;
@@ -38,8 +40,8 @@ select_tests() { # path
         clients/go/*) before+=(go-lint go-client) toolchains+=(go) after+=(test-go) ;;
         clients/java/*) before+=(java-lint) toolchains+=(java) after+=(java-tests) ;;
         clients/rust/*)
-            toolchains+=(rust) after+=(python-client other-tests)
-            rust "package(claimlock-client) | binary(gateway) | $(it 'rust_client|cli::commands')"
+            toolchains+=(rust) after+=(other-tests)
+            rust "package(claimlock-client) | binary(gateway) | binary(effects) | $(it 'rust_client|cli::commands')"
             ;;
         src/store/quorum* | src/store/lock_store.rs | lua/*quorum*) rust "test(quorum) | $(it 'compat|lua::equivalence')" && after+=(go-stubs history-tests) ;;
         src/ledger* | src/coordinator/tiers* | migrations/*) rust "binary(it) & test(ledger) | $(it 'compat|docs')" ;;
@@ -49,6 +51,8 @@ select_tests() { # path
         src/coordinator* | src/domain* | src/admission.rs) rust "$(it 'behaviour|model|compat|faults::(rollback|overload|redis_outages)')" ;;
         src/rpc* | src/access*) rust "$behaviour_on_redis | $(it 'server|rust_client|faults::(rollback|overload|large_requests|malicious_clients)')" ;;
         src/gateway* | src/cli/gateway.rs) before+=(python-client) && rust 'binary(gateway) | test(gateway)' ;;
+        src/cli/schema/* | tests/effects/postgres.sh) return 1 ;;
+        tests/effects/*) before+=(python-lint all-clients) filters+=('test(/::checkout_/)') ;;
         src/cli* | src/main.rs) rust "$(it 'cli|docs')" ;;
         src/compat*) toolchains+=(rust) && rust "$(it 'compat|server|cli::settings')" ;;
         src/*) rust "$(it 'server|cli::settings|docs|behaviour::drain|faults::stalled_log')" ;;

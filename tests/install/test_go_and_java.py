@@ -43,7 +43,7 @@ def test_go(repository: Path, tmp_path: Path) -> None:
     run(tmp_path, "go mod init example.com/first")
     run(tmp_path, f"go mod edit -require {MODULE}@v0.0.0 -replace", f"{MODULE}={client}")
     run(tmp_path, "go mod tidy")
-    assert not re.search("gocron|labstack|gin-gonic", run(tmp_path, "go list -m all"))
+    assert not re.search("gocron|labstack|gin-gonic|jackc", run(tmp_path, "go list -m all"))
     assert_replays_and_locks(tmp_path, "go run .")
 
 

@@ -90,6 +90,7 @@ fn main() -> ExitCode {
     let tests = [
         conformance(),
         across_languages(),
+        checkout(),
         python(),
         typescript(),
         released_programs(),
@@ -177,6 +178,27 @@ fn across_languages() -> Vec<Trial> {
             Ok(())
         }),
     ]
+}
+
+/// The tests in `tests/effects`.
+fn checkout() -> Vec<Trial> {
+    let pytest = |group: &str, subject: &'static str, language: &'static str| {
+        Trial::test(format!("{group}::checkout_{subject}"), move || {
+            let file = format!("test_{subject}.py");
+            run(command(PYTHON, "../tests/effects")
+                .args(["-m", "pytest", &file, "-k", language])
+                .env("RUST_CHECKOUT", sibling_binary("claimlock-rust-checkout")?))
+        })
+    };
+    let mut tests = vec![
+        pytest("python", "schema", ""),
+        pytest("languages", "takeover", ""),
+    ];
+    for language in ["rust", "typescript", "python", "go", "java"] {
+        let group = format!("conformance::{language}");
+        tests.push(pytest(&group, "clients", language));
+    }
+    tests
 }
 
 fn python() -> Vec<Trial> {

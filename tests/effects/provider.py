@@ -1,0 +1,81 @@
+"""A payment provider without idempotency keys. It also gives tests a way to stop a handler at a chosen point."""
+
+import json
+import threading
+from collections import defaultdict
+from contextlib import suppress
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from urllib.parse import parse_qsl, urlsplit
+from uuid import uuid4
+
+
+class Hold:
+    """Blocks the first request that reaches a point."""
+
+    def __init__(self):
+        self.reached = threading.Event()
+        self._released = threading.Event()
+
+    def __call__(self):
+        self.reached.set()
+        self._released.wait()
+        return self._status
+
+    def release(self, status=None):
+        """With a status, the request ends there instead of continuing."""
+        self._status = status
+        self._released.set()
+
+
+class Provider(ThreadingHTTPServer):
+    request_queue_size = 256
+
+    def __init__(self):
+        super().__init__(("127.0.0.1", 0), Handler)
+        self.url = f"http://127.0.0.1:{self.server_port}"
+        self.charges = defaultdict(list)
+        self.visits = defaultdict(list)
+        self._faults = {}
+        threading.Thread(target=self.serve_forever, daemon=True).start()
+
+    def hold(self, key, point):
+        return self._faults.setdefault((key, point), Hold())
+
+    def fail(self, key, point, status):
+        self._faults[key, point] = lambda: status
+
+    def _visit(self, key, point):
+        self.visits[key].append(point)
+        return self._faults.pop((key, point), lambda: None)()
+
+    def respond(self, path, key, reference=""):
+        if status := self._visit(key, "sending" if path == "charge" else path):
+            return status, {}
+        if path == "charge":
+            charge = {"id": uuid4().hex, "reference": reference, "note": '27" thé \\n'}
+            self.charges[key].append(charge)
+            return self._visit(key, "charged") or 200, charge
+        if path == "find":
+            return next(((200, each) for each in self.charges[key] if each["reference"] == reference), (404, {}))
+        return 200, {}
+
+
+class Handler(BaseHTTPRequestHandler):
+    def handle(self):
+        # The tests kill the callers.
+        with suppress(ConnectionError):
+            super().handle()
+
+    def do_POST(self):
+        url = urlsplit(self.path)
+        status, value = self.server.respond(url.path[1:], **dict(parse_qsl(url.query)))
+        body = json.dumps(value).encode()
+        self.send_response(status)
+        self.send_header("Content-Type", "application/json")
+        self.send_header("Content-Length", str(len(body)))
+        self.send_header("Connection", "close")
+        self.end_headers()
+        self.wfile.write(body)
+
+    def log_message(self, *_):
+        pass

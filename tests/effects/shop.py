@@ -1,0 +1,135 @@
+"""A deployment of the checkout services that README.md specifies."""
+
+import os
+import socket
+import subprocess
+import sys
+import threading
+import time
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import httpx
+import psycopg
+from claimlock.testing import find_binary, start_claimlock
+from provider import Provider
+
+ROOT = Path(__file__).parents[2]
+LEASE = 2
+BODY = '{"cents": 4200, "item": "tea"}'
+CHECKOUT = "send:claimed,call:charge,send:recorded,once:order,send:committed"
+UNPROTECTED = "send:claimed,send:charge,send:recorded,insert:,send:committed"
+SERVICES = {
+    "python": [sys.executable, ROOT / "clients/python/conformance/checkout.py"],
+    "typescript": ["node", ROOT / "clients/typescript/dist/conformance/checkout.js"],
+    "go": [ROOT / "target/go/checkout"],
+    "java": [ROOT / "clients/java/conformance/run.sh", "Checkout"],
+    "rust": [os.environ.get("RUST_CHECKOUT", ROOT / "target/debug/claimlock-rust-checkout")],
+}
+HTTP = httpx.Client(timeout=60, trust_env=False, limits=httpx.Limits(max_keepalive_connections=0))
+
+
+def until(read, condition=bool):
+    deadline = time.monotonic() + 60
+    while not condition(value := read()):
+        assert time.monotonic() < deadline, f"timed out at {value} {getattr(value, 'text', '')}"
+        time.sleep(0.1)
+    return value
+
+
+def free_port():
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return listener.getsockname()[1]
+
+
+class Worker:
+    def __init__(self, language, environment):
+        self.process = subprocess.Popen(SERVICES[language], env=environment, stdout=subprocess.PIPE, text=True)
+        line = self.process.stdout.readline()
+        assert line.startswith("listening on"), f"{language} did not start: {line}"
+        self.url = line.split()[-1]
+        threading.Thread(target=self._forward_output, daemon=True).start()
+
+    def _forward_output(self):
+        with self.process.stdout:
+            print(self.process.stdout.read(), end="")
+
+    def post(self, key, steps=CHECKOUT, body=BODY, **options):
+        """Returns None if the connection fails."""
+        headers = {"Idempotency-Key": key, "Content-Type": "application/json", "X-User": "anna", "X-Steps": steps}
+        headers |= {"X-" + name.replace("_", "-"): str(value) for name, value in options.items()}
+        with suppress(httpx.NetworkError, httpx.RemoteProtocolError):
+            return HTTP.post(self.url + "/checkout", content=body, headers=headers)
+
+    def retry(self, key, *arguments, **options):
+        """Retries for as long as the response says to."""
+        return until(lambda: self.post(key, *arguments, **options), lambda reply: "Retry-After" not in reply.headers)
+
+    def kill(self):
+        self.process.kill()
+        self.process.wait()
+
+
+class Shop(ExitStack):
+    def start(self, database_url, directory):
+        self.database_url, self._directory = database_url, directory
+        self.db = self.enter_context(psycopg.connect(database_url, autocommit=True))
+        self.provider = self.enter_context(Provider())
+        self.callback(self.provider.shutdown)
+        self._start_redis()
+        self.callback(self._kill_redis)
+        self.server = self.start_server()
+
+    def _start_redis(self):
+        arguments = ["--port", "0", "--unixsocket", "redis.sock", "--save", "", "--logfile", "redis.log"]
+        self._redis = subprocess.Popen(["redis-server", *arguments], cwd=self._directory)
+        until((self._directory / "redis.sock").exists)
+
+    def _kill_redis(self):
+        self._redis.kill()
+        self._redis.wait()
+        (self._directory / "redis.sock").unlink()
+
+    def lose_redis(self):
+        self._kill_redis()
+        self._start_redis()
+        until(lambda: self.cli("claims", "ls").returncode == 0)
+
+    def start_server(self, *flags):
+        url = f"unix://{self._directory}/redis.sock"
+        return self.enter_context(start_claimlock(flags=["--redis-url", url, *flags]))
+
+    def start_worker(self, language, **variables):
+        defaults = {
+            "CLAIMLOCK_ENDPOINT": self.server.endpoint,
+            "DATABASE_URL": self.database_url,
+            "PROVIDER_URL": self.provider.url,
+        }
+        worker = Worker(language, os.environ | defaults | variables)
+        self.callback(worker.kill)
+        return worker
+
+    def cli(self, *arguments):
+        command = [find_binary(), *arguments, "--endpoint", self.server.endpoint]
+        return subprocess.run(command, capture_output=True, text=True)
+
+    def forget(self, key):
+        """Waits for a live lease to expire."""
+        arguments = ["claims", "resolve", key, "--scope", "anna", "--forget", "--yes", "--reason", "test"]
+        until(lambda: self.cli(*arguments), lambda result: result.returncode == 0)
+
+    def column(self, query, *parameters):
+        return [row[0] for row in self.db.execute(query, parameters)]
+
+    def is_pending(self, key):
+        return bool(self.column("SELECT id FROM claimlock_pending WHERE key = %s", key))
+
+    def orders(self, key):
+        return [{"order": each} for each in self.column("SELECT id FROM orders WHERE key = %s", key)]
+
+    def effects(self, key):
+        """What really happened, in the form of a checkout's response."""
+        return self.provider.charges[key] + self.orders(key)
+
+    def counts(self, key):
+        return len(self.provider.charges[key]), len(self.orders(key))
