@@ -38,7 +38,7 @@ full := --cargo-profile $(PROFILE)
 buf := clients/typescript/node_modules/.bin/buf
 pytest := clients/python/.venv/bin/python -m pytest
 pytest-on-binary := CI=true CLAIMLOCK_BIN=$(CURDIR)/target/$(PROFILE:dev=debug)/claimlock $(pytest)
-python-tests := $(addprefix ../../,$(wildcard tests/scripts tests/install tests/console benches/uncertain tests/http_clients tests/proxies tests/deploy benches/compare/python benches/gateway benches/record-layout examples/reconcile examples/election scripts))
+python-tests := $(addprefix ../../,$(wildcard tests/effects benches/once examples/exactly-once tests/scripts tests/install tests/console benches/uncertain tests/http_clients tests/proxies tests/deploy benches/compare/python benches/gateway benches/record-layout examples/reconcile examples/election scripts))
 go := CGO_ENABLED=0 go -C tests/robustness
 go-modules := tests/robustness clients/go benches/compare/go
 # Maven's runs are too short to benefit from the optimising compiler.
@@ -56,7 +56,7 @@ test-tools := build redis-server postgresql pgbouncer faketime promtool openssl 
 optional-tools := node python go java valkey sqlfluff actionlint
 export MISSING_TOOLS :=
 skipped-without-node := the TypeScript client, the cross-language and history tests, and the proto and Go lint
-skipped-without-python := the Python client, the cross-language tests, the released gateway and CLI programs, and the checks written in Python
+skipped-without-python := the Python client, the cross-language and checkout tests, the released gateway and CLI programs, and the checks written in Python
 skipped-without-go := the Go client, the cross-language and history tests, and the Go lint
 skipped-without-java := the Java client and the cross-language tests
 skipped-without-valkey := the smoke tests on Valkey
@@ -71,7 +71,7 @@ tests-of-python := python|fastapi|django|flask|wsgi|gateway_v|operator
 tests-of-go := go
 tests-of-java := java|spring
 tests-of-rust := rust|axum|gateway::
-skipped-tests = $(call client-tests,$(MISSING_TOOLS))$(if $(filter node python go java,$(MISSING_TOOLS)), | test(/^languages::/))
+skipped-tests = $(call client-tests,$(MISSING_TOOLS))$(if $(filter python,$(MISSING_TOOLS)), | test(/::checkout_/))$(if $(filter node python go java,$(MISSING_TOOLS)), | test(/^languages::/))
 
 .DEFAULT_GOAL := help
 # One step at a time, because nextest owns the concurrency budget. Only `test` runs some steps in pairs.
@@ -82,7 +82,7 @@ unexport MAKEFLAGS
 else
 .NOTPARALLEL:
 endif
-.PHONY: help run check test test-full unit test-stress test-matrix test-examples $(stores) test-upgrade test-disk-full \
+.PHONY: help run crash-demo check test test-full unit test-stress test-kills test-matrix test-examples $(stores) test-upgrade test-disk-full \
 	test-install test-install-clients test-install-rust test-http-clients test-proxies test-images test-helm test-cluster test-robustness \
 	test-console console-needs screenshot run-cluster bench-replication bench-quorum bench-election go-stubs go-lint java-lint all-clients test-go test-java \
 	gate test-affected selected-tests typescript-client python-client go-client typescript-lint python-lint script-lint history-tests \
@@ -98,6 +98,11 @@ run: ##! Build and serve on an embedded Redis. ARGS go to `claimlock serve`.
 	cargo build $(quick-build)
 	@scripts/try-next.sh
 	@exec cargo run $(quick-build) --quiet -- serve $(ARGS)
+
+crash-demo: python-client ## Kill workers at random, and count duplicate charges with and without once and call_once.
+	@$(needs) build server postgresql
+	$(if $(CLAIMLOCK_BIN),,cargo build $(quick-build))
+	CLAIMLOCK_BIN=$(or $(CLAIMLOCK_BIN),target/release/claimlock) clients/python/.venv/bin/python examples/exactly-once/demo.py
 
 run-cluster: ## Serve twice on a local Redis Cluster with replicas, to try a failover.
 	$(run-lab-command)
@@ -179,7 +184,7 @@ test-java: test-needs ## The Java client's own tests, on Spring Boot 4 and then 
 	$(on-debug-binary) $(mvn) clean test
 
 test-full: ## Everything that `test` leaves out. Continues after a failed part, and ends with a table of results.
-	@scripts/test-full.sh $(commit) $(or $(PARTS),test-stress test-matrix test-java test-examples test-install $(stores) test-cluster test-model test-robustness \
+	@scripts/test-full.sh $(commit) $(or $(PARTS),test-stress test-kills test-matrix test-java test-examples test-install $(stores) test-cluster test-model test-robustness \
 		test-http-clients test-console test-proxies test-images test-helm test-upgrade test-semver test-disk-full test-workspaces doc)
 
 unit: test-needs all-clients ##! Run the tests of any tier whose names contain TEST.
@@ -187,6 +192,10 @@ unit: test-needs all-clients ##! Run the tests of any tier whose names contain T
 
 test-stress: test-needs all-clients ## Floods, storms and long histories.
 	$(nextest) stress $(full)
+
+test-kills: test-needs all-clients ## Kill the checkout services of all languages 1,000 times, or KILLS times, and count their effects.
+	cargo test $(workspace) --profile $(PROFILE) --no-run
+	RUST_CHECKOUT=target/$(PROFILE:dev=debug)/claimlock-rust-checkout $(pytest-on-binary) tests/effects/test_kills.py
 
 test-matrix: test-needs all-clients ## The remaining conformance cases for every client variant.
 	$(nextest) matrix $(full)
@@ -364,7 +373,7 @@ python-lint: python-client
 	scripts/generate-clients.sh python --check
 	cd clients/python && .venv/bin/ruff check . $(python-tests) && .venv/bin/ruff format --check . $(python-tests) && .venv/bin/mypy
 	clients/python/.venv/bin/mypy --strict --cache-dir target/mypy benches/uncertain benches/gateway benches/record-layout examples/reconcile scripts
-	clients/python/.venv/bin/mypy --strict --cache-dir target/mypy --ignore-missing-imports examples/election/candidate.py
+	clients/python/.venv/bin/mypy --strict --cache-dir target/mypy benches/once examples/election/candidate.py examples/exactly-once/worker.py
 
 go-lint: go-stubs ## Lint the Go code, and check the Go client's stubs.
 	CGO_ENABLED=0 scripts/generate-clients.sh go --check

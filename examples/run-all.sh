@@ -26,12 +26,13 @@ declare -A commands=(
     [gateway-php]="$python gateway-php/demo.py"
     [own-transaction]="$python own-transaction/demo.py"
     [election]="$python election/demo.py"
+    [exactly-once]="$python exactly-once/demo.py"
     [reconcile]="reconcile/demo.sh"
 )
 names=("$@")
 if [[ ${#names[@]} -eq 0 ]]; then
     names=(moving-page hand-written payments-express claims-fastapi webhook-receiver queue-consumer nightly-job storm gateway-php
-        own-transaction reconcile queue-bullmq election)
+        own-transaction reconcile queue-bullmq election exactly-once)
 fi
 
 folder=$(mktemp -d)

@@ -6,22 +6,22 @@ import time
 from threading import Event
 
 import psycopg
-from claimlock import Claimlock
+from claimlock import Claimlock, LeaseLost
 
 
 def count(term: int, cancelled: Event) -> None:
     with psycopg.connect(sys.argv[1], autocommit=True) as db:
         while not cancelled.is_set():
             with db.transaction():
-                db.execute("SELECT check_fence('counter', %s)", [term])
+                client.current_term().fence(db)
                 [(value,)] = db.execute("SELECT value FROM counter").fetchall()
             print("read", value, flush=True)
             time.sleep(1)  # The lease can be lost here, and the process cannot know in time.
             try:
                 with db.transaction():
-                    db.execute("SELECT check_fence('counter', %s)", [term])
+                    client.current_term().fence(db)
                     db.execute("UPDATE counter SET value = %s", [value + 1])
-            except psycopg.errors.RaiseException:
+            except LeaseLost:
                 print("rejected", value + 1, flush=True)
                 raise
             print("wrote", value + 1, flush=True)

@@ -1,6 +1,5 @@
 """Pauses a leader between its read and its write, and checks that the counter loses nothing."""
 
-import re
 import signal
 import subprocess
 import sys
@@ -9,6 +8,7 @@ from pathlib import Path
 
 import psycopg
 from claimlock import Claimlock
+from claimlock.testing import find_binary
 
 HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE.parent))
@@ -30,8 +30,7 @@ def expect(candidate, *lines):
 
 
 with postgres() as url, psycopg.connect(url, autocommit=True) as db, Claimlock() as client, ExitStack() as stack:
-    guide = (HERE.parents[1] / "docs" / "leader-election.md").read_text()
-    db.execute(re.search(r"```sql\n(.*?)```", guide, re.DOTALL)[1])
+    db.execute(subprocess.check_output([find_binary(), "schema"]))
     db.execute("CREATE TABLE counter AS SELECT 0 AS value")
 
     print("the leader is paused after a read, and another takes over")

@@ -1,0 +1,59 @@
+"""Compares a transaction that uses once with one that has the equivalent hand-written statements.
+
+CLAIMLOCK_BIN=target/release/claimlock clients/python/.venv/bin/python benches/once/run.py [POSTGRES_OPTION...]
+"""
+
+import json
+import statistics
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from uuid import uuid4
+
+import psycopg
+from claimlock import Claim, Claimlock, Request
+from claimlock.testing import start_claimlock
+
+TRANSACTIONS = 3000
+POSTGRES = [str(Path(__file__).parents[2] / "tests/effects/postgres.sh"), "--fsync=on", *sys.argv[1:]]
+TABLES = """
+CREATE TABLE orders (id serial PRIMARY KEY, cents int);
+CREATE TABLE requests (key text PRIMARY KEY, result text);
+"""
+
+
+def insert_order(tx: psycopg.Connection) -> dict[str, int]:
+    [(order,)] = tx.execute("INSERT INTO orders (cents) VALUES (%s) RETURNING id", [4200])
+    return {"order": order}
+
+
+def once(db: psycopg.Connection, claim: Claim) -> None:
+    claim.once(db, "order", insert_order)
+
+
+def hand_written(db: psycopg.Connection, claim: Claim) -> None:
+    if db.execute("INSERT INTO requests VALUES (%s) ON CONFLICT DO NOTHING RETURNING key", [claim.key]).fetchone():
+        db.execute("UPDATE requests SET result = %s WHERE key = %s", [json.dumps(insert_order(db)), claim.key])
+
+
+def timed(db: psycopg.Connection, work: Callable[[psycopg.Connection, Claim], None], claim: Claim) -> float:
+    start = time.perf_counter()
+    with db.transaction():
+        work(db, claim)
+    return (time.perf_counter() - start) * 1000
+
+
+with subprocess.Popen(POSTGRES, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as postgres:
+    assert postgres.stdout is not None
+    url = postgres.stdout.readline().strip()
+    with start_claimlock() as server, Claimlock(server.endpoint) as client, psycopg.connect(url, autocommit=True) as db:
+        db.execute(TABLES)
+        pairs = [
+            [client.idempotent(Request(uuid4().hex), partial(timed, db, work)).value for work in (once, hand_written)]
+            for _ in range(TRANSACTIONS)
+        ]
+ours, theirs = (statistics.median(times) for times in zip(*pairs, strict=True))
+print(f"once {ours:.2f} ms, hand-written {theirs:.2f} ms, ratio {ours / theirs:.2f}")

@@ -1,0 +1,61 @@
+"""Charges and records each queued order: python worker.py DATABASE_URL with|without"""
+
+import sys
+import time
+from contextlib import suppress
+
+import psycopg
+from claimlock import NOT_FOUND, Claim, Claimlock, InFlight, LeaseLost, Request
+
+
+class Bank:
+    """A slow provider without idempotency keys. Its charges are outside the shop's transactions."""
+
+    def __init__(self, url: str) -> None:
+        self._db = psycopg.connect(url, autocommit=True)
+
+    def charge(self, key: str, reference: str = "") -> int:
+        [(charge,)] = self._db.execute("INSERT INTO charges VALUES (%s, %s) RETURNING id", [key, reference])
+        time.sleep(0.05)
+        return int(charge)
+
+    def find(self, reference: str) -> int | None:
+        row = self._db.execute("SELECT id FROM charges WHERE reference = %s", [reference]).fetchone()
+        return row[0] if row else None
+
+
+def insert_order(tx: psycopg.Connection, key: str, charge: int) -> int:
+    [(order,)] = tx.execute("INSERT INTO orders VALUES (%s, %s) RETURNING id", [key, charge])
+    return int(order)
+
+
+def receipt(order: int) -> str:
+    time.sleep(0.05)
+    return f"order {order}"
+
+
+def with_steps(claim: Claim) -> str:
+    charge = claim.call_once(
+        db,
+        "charge",
+        run=lambda reference: bank.charge(claim.key, reference),
+        recover=lambda reference: bank.find(reference) or NOT_FOUND,
+    )
+    with db.transaction():
+        order = claim.once(db, "order", lambda tx: insert_order(tx, claim.key, charge))
+    return receipt(order)
+
+
+def without_steps(claim: Claim) -> str:
+    return receipt(insert_order(db, claim.key, bank.charge(claim.key)))
+
+
+url, mode = sys.argv[1:]
+bank = Bank(url)
+with Claimlock() as client, psycopg.connect(url, autocommit=True) as db:
+    print("ready", flush=True)
+    while row := db.execute("SELECT key FROM queue ORDER BY random() LIMIT 1").fetchone():
+        # The order stays queued for a retry.
+        with suppress(InFlight, LeaseLost):
+            client.idempotent(Request(row[0], lease=1), with_steps if mode == "with" else without_steps)
+            db.execute("DELETE FROM queue WHERE key = %s", row)
