@@ -24,6 +24,6 @@ Examples:
 pub(super) struct Schema;
 
 pub(super) fn run() -> Result<ExitCode, Error> {
-    output::write(include_bytes!("schema/effects.sql"))?;
+    output::write(crate::ledger::APPLICATION_SCHEMA)?;
     Ok(ExitCode::SUCCESS)
 }

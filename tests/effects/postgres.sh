@@ -3,7 +3,7 @@
 #
 #   tests/effects/postgres.sh [POSTGRES_OPTION...]
 set -euo pipefail
-schema=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)/src/cli/schema/effects.sql
+schema=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)/src/ledger/effects.sql
 # Debian keeps the server's programs off PATH.
 for bin in /usr/lib/postgresql/*/bin; do PATH=$bin:$PATH; done
 directory=$(mktemp -d /tmp/claimlock-postgres-XXXXXX)
