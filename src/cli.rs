@@ -155,6 +155,24 @@ fn hide_values(command: clap::Command) -> clap::Command {
 }
 
 impl Invocation {
+    /// Runs the subcommand on a new runtime.
+    ///
+    /// # Errors
+    ///
+    /// Returns the subcommand's error.
+    // A future is compiled in the crate that polls it. In the binary, much of this crate's generic
+    // code would be compiled a second time.
+    pub fn run_blocking(self) -> Result<ExitCode, Error> {
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .enable_all()
+            .build()
+            .map_err(Error::Runtime)?;
+        let outcome = runtime.block_on(self.run());
+        // Dropping the runtime would wait indefinitely for blocking tasks, past the drain timeout.
+        runtime.shutdown_background();
+        outcome
+    }
+
     /// Runs the subcommand.
     ///
     /// # Errors
