@@ -12,22 +12,13 @@ use crate::keep_alive::{EndOnClose, StreamLease};
 use crate::lease::{LeaseTerms, OnExpiry, RenewalHandle};
 use crate::lease_events::{Loss, Renewal};
 use crate::pending_grant::{DEFAULT_LEASE, PendingGrant, WaitBudget, is_stale};
-use crate::request::{Completion, Request, Response};
+use crate::request::{Completion, Effect, Request, Response};
 use crate::{Client, time};
 use sha2::{Digest as _, Sha256};
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::time::Instant;
-
-/// Whether failed work may have had side effects.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Effect {
-    /// No side effects, so the next caller may do the work.
-    None,
-    /// Possible side effects, so the claim's [`Policy`](crate::Policy) applies.
-    Unknown,
-}
 
 /// The outcome of [`Client::begin`].
 #[derive(Debug)]

@@ -1,12 +1,12 @@
 //! Runs work once per idempotency key and replays its result.
 
-use crate::claim::{Attempt, Claim, Effect};
+use crate::claim::{Attempt, Claim};
 use crate::effects::progress::Unresolved;
 use crate::effects::{EffectError, RETRY_AFTER};
 use crate::failure::{Failure, FailureKind};
 use crate::lease_events::Loss;
 use crate::proto;
-use crate::request::{Request, Response};
+use crate::request::{Effect, Request, Response};
 use crate::{Client, time};
 use std::fmt;
 use std::time::Duration;

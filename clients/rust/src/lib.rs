@@ -84,7 +84,7 @@ mod time;
 mod transport;
 
 pub use call::Health;
-pub use claim::{Attempt, Claim, Effect};
+pub use claim::{Attempt, Claim};
 pub use client::Client;
 pub use compat::Connection;
 pub use election::{LeadError, Observer};
@@ -93,7 +93,7 @@ pub use idempotent::{Idempotency, IdempotentError, WorkError};
 pub use lease_events::{Loss, LossReason};
 pub use lock::{Acquisition, HeldLock, Lock, LockError, Mode};
 pub use lock_group::{GroupError, LockGroup};
-pub use request::{Completion, Policy, Request, Response};
+pub use request::{Completion, Effect, Policy, Request, Response};
 pub use settings::{BadSettings, Settings};
 pub use time::to_wire as wire;
 pub use transport::TlsFiles;

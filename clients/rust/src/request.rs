@@ -15,6 +15,15 @@ pub enum Policy {
     MarkUncertain,
 }
 
+/// Whether failed work may have had side effects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Effect {
+    /// No side effects, so the next caller may do the work.
+    None,
+    /// Possible side effects, so the claim's [`Policy`](crate::Policy) applies.
+    Unknown,
+}
+
 /// An idempotent request.
 #[derive(Clone, Debug, Default)]
 #[must_use]
