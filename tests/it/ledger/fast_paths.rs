@@ -100,7 +100,8 @@ async fn are_optional() {
     let f = start_on(on_ledger(&worker)).await;
     load(&f).await;
 
-    let record = "ALTER TABLE claimlock.claims ADD query text DEFAULT current_query()";
+    let record = "ALTER TABLE claimlock.claims ADD query text;
+        ALTER TABLE claimlock.claims ALTER query SET DEFAULT current_query()";
     execute(&sql, record).await;
     schema(&owner).migrate().await.unwrap();
     eventually("the fast paths to run", async || {

@@ -59,7 +59,7 @@ impl Pgbouncer {
 
     fn configure(&self, server: &Postgres, mode: &str, connections: u32) {
         let directory = self.directory.display();
-        let conf = format!(
+        let mut conf = format!(
             "[databases]\n\
              * = host={server} port={server_port}\n\
              [pgbouncer]\n\
@@ -77,6 +77,10 @@ impl Pgbouncer {
             server_port = server.port(),
             port = self.port,
         );
+        // Since 1.24, it hides a change of backend from prepared statements by default.
+        if version() >= vec![1, 24] {
+            conf += "max_prepared_statements = 0\n";
+        }
         for (name, text) in [("conf", conf.as_str()), ("users", "\"postgres\" \"\"\n")] {
             let path = self.directory.join(name);
             fs::write(&path, text).unwrap();
@@ -87,17 +91,12 @@ impl Pgbouncer {
 
     /// Starts a killed pooler on the same port.
     pub async fn start_again(&mut self) {
-        // On Debian, it is not on most users' PATH.
-        let program = ["/usr/sbin/pgbouncer", "/usr/bin/pgbouncer"];
-        let program = program
-            .into_iter()
-            .find(|path| fs::exists(path).is_ok_and(|is| is));
         let log = fs::File::options()
             .append(true)
             .create(true)
             .open(self.directory.join("log"))
             .unwrap();
-        let child = unprivileged(program.unwrap_or("pgbouncer"))
+        let child = unprivileged(program())
             .arg(self.directory.join("conf"))
             .stdin(Stdio::null())
             .stdout(Stdio::null())
@@ -130,4 +129,20 @@ impl Drop for Pgbouncer {
         drop(self.watchdog.stdin.take());
         let _ = self.watchdog.wait();
     }
+}
+
+/// On Debian, it is not on most users' PATH.
+fn program() -> &'static str {
+    ["/usr/sbin/pgbouncer", "/usr/bin/pgbouncer"]
+        .into_iter()
+        .find(|path| fs::exists(path).is_ok_and(|exists| exists))
+        .unwrap_or("pgbouncer")
+}
+
+fn version() -> Vec<u32> {
+    let output = unprivileged(program()).arg("--version").output();
+    let output = output.expect("PgBouncer is missing: scripts/install-needs.sh pgbouncer");
+    let text = String::from_utf8(output.stdout).unwrap();
+    let parts = text.split([' ', '.', '\n']).skip(1);
+    parts.map_while(|part| part.parse().ok()).collect()
 }

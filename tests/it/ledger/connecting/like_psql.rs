@@ -97,7 +97,7 @@ const CERTIFICATES: [Certificate; 7] = [
     ("rsa.key", "req -x509 $SUBJECT", "server.pem", "", ""),
     ("ec.key", "req -x509 $SUBJECT -addext subjectAltName=DNS:other.test", "server.pem", "", WRONG_NAME),
     ("rsa.key", "x509 -req -in server.csr $CA", "ca.pem", "", ""),
-    ("ec.key", "x509 -req -in server.csr $CA -days -1", "ca.pem", "expired", "expired"),
+    ("ec.key", "x509 -req -in server.csr $CA -days 1", "ca.pem", "expired", "expired"),
     ("ec.key", "req -x509 $SUBJECT $CA", "ca.pem", "", ""),
     ("ec.key", "x509 -req -in server.csr $CA", "ca.pem", "", ""),
     ("ec.key", "x509 -req -in server.csr $CA -extfile v3", "ca.pem", "", ""),
@@ -110,10 +110,11 @@ cases! { openssl_default_certificates:
 
 async fn openssl_default_certificates(certificates: &[Certificate]) {
     let home = TempDir::new().unwrap();
+    // Certificates are issued in the past, because newer OpenSSL refuses a negative `-days`.
     let openssl = |line: &str| {
         let line = line.replace("$SUBJECT", "-subj /CN=*.db.test -key server.key");
         let line = line.replace("$CA", "-CA ca.pem -CAkey ca.key");
-        let mut command = std::process::Command::new("openssl");
+        let mut command = std::process::Command::new("faketime").args(["-f", "-2d", "openssl"]);
         postgres::run(command.current_dir(&home).args(line.split(' ')));
     };
     // The second CA has the same name, so only the signature tells them apart.

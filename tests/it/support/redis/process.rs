@@ -5,6 +5,7 @@ use crate::support::faketime::{clock_environment, preload};
 use crate::support::postgres::run;
 use crate::support::topology::cluster::NODE_TIMEOUT_MS;
 use std::fs::{self, File};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
@@ -54,21 +55,32 @@ pub(super) fn spawn(options: &RedisOptions, port: u16, bus_port: u16, directory:
         .stdout(log);
     if options.movable_clock {
         command.envs(clock_environment(directory));
+        let mut source = include_str!("libc_allocator.c").to_owned();
         if is_valkey() {
-            let clock = build_valkey_clock(directory);
-            command.env("LD_PRELOAD", format!("{} {}", preload(), clock.display()));
+            source += include_str!("valkey_clock.c");
         }
+        // LD_PRELOAD cannot express a space, which the checkout's path may have.
+        let library = directory.join("preload.so");
+        fs::copy(build_library(&source), &library).unwrap();
+        command.env("LD_PRELOAD", format!("{} {}", preload(), library.display()));
     }
     command.spawn().expect("redis-server is on PATH")
 }
 
-fn build_valkey_clock(directory: &Path) -> PathBuf {
-    let library = directory.join("valkey_clock.so");
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join(file!());
-    run(Command::new("cc")
-        .args(["-Wall", "-Wextra", "-Werror", "-shared", "-fPIC", "-o"])
-        .arg(&library)
-        .arg(source.with_file_name("valkey_clock.c")));
+/// Compiles C source, unless another test already has.
+fn build_library(source: &str) -> PathBuf {
+    let cache = Path::new(env!("CARGO_TARGET_TMPDIR"));
+    let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(source);
+    let library = cache.join(format!("preload-{hash:x}.so"));
+    if !library.exists() {
+        let directory = tempfile::tempdir_in(cache).unwrap();
+        fs::write(directory.path().join("preload.c"), source).unwrap();
+        run(Command::new("cc")
+            .args(["-Wall", "-Wextra", "-Werror", "-shared", "-fPIC"])
+            .arg("preload.c")
+            .current_dir(&directory));
+        fs::rename(directory.path().join("a.out"), &library).unwrap();
+    }
     library
 }
 
