@@ -236,6 +236,8 @@ BEGIN
   END IF;
   RETURN json_build_object('result', e.result, 'types', e.types, 'error', CASE WHEN try::int BETWEEN 1 AND e.tries - 1 THEN
     'try ' || try || ' of call ' || e.id || ' ended after try ' || e.tries || ' had started, so the call may have happened twice'
+  END, 'warning', CASE WHEN try <> '0' AND e.result <> value THEN
+    'call ' || e.id || ' returned a result that differs from the one already recorded, which is kept; check it with the provider'
   END);
 END $$;
 
@@ -256,6 +258,9 @@ END $$;
 CREATE OR REPLACE FUNCTION claimlock_resolve(id text, tries int, result text) RETURNS void LANGUAGE plpgsql AS $$
 #variable_conflict use_variable
 BEGIN
+  IF json_typeof(result::json) = 'null' THEN
+    PERFORM claimlock_raise('22023', 'pass NULL without quotes to allow another try, or a result other than null');
+  END IF;
   UPDATE claimlock_effects AS e SET result = claimlock_checked(result), unsent = result IS NULL, at = clock_timestamp()
   WHERE e.id = id AND e.tries = tries AND e.tries > 0 AND e.result IS NULL;
   IF NOT FOUND THEN
@@ -271,8 +276,9 @@ DECLARE
   cutoff timestamptz := clock_timestamp() - age;
   deleted bigint;
 BEGIN
-  IF (age > interval '0' AND batch > 0) IS NOT TRUE THEN
-    PERFORM claimlock_raise('22023', 'age and batch must be positive');
+  -- An interval without a unit, such as '35', is in seconds.
+  IF (age >= interval '1 day' AND batch > 0) IS NOT TRUE THEN
+    PERFORM claimlock_raise('22023', 'age must be at least 1 day, and batch must be positive');
   END IF;
   WITH locked AS (
     SELECT claim FROM claimlock_effects WHERE at < cutoff AND claim IN (

@@ -160,10 +160,11 @@ def test_one_caller_wins_a_rerun(db, step):
     for function in ("confirm", "unsent"):
         with fails("55P03"):
             db.call(function, first, 1)
-    assert db.call("record", second, 2, "2", "") == {"result": "2", "types": None, "error": None}
+    assert db.call("record", second, 2, "2", "") == {"result": "2", "types": None, "error": None, "warning": None}
     late = db.call("record", first, 1, "1", "")
     assert late["result"] == "2"
     assert "may have happened twice" in late["error"]
+    assert "differs" in late["warning"]
 
 
 def test_result_outlives_a_lost_intent(db, step):
@@ -182,6 +183,8 @@ def test_resolve(db, step):
         resolve(1, None)
     with fails("22P02"):
         resolve(2, "not JSON")
+    with fails("22023", "without quotes"):
+        resolve(2, "null")
     resolve(2, '"ch_1"')
     with fails("CL011", "not pending"):
         resolve(2, None)
@@ -204,6 +207,11 @@ def test_sweep_deletes_whole_claims(db, other, step, key, second):
         other.once(step("b"))
     until(lambda: db.value("SELECT claimlock_sweep(batch => 1)") == 0)
     assert db.value("SELECT count(*) FROM claimlock_effects WHERE key = %s", key) == (0 if second == "old" else 2)
+
+
+def test_sweep_refuses_an_age_without_a_unit(db):
+    with fails("22023", "at least 1 day"):
+        db.value("SELECT claimlock_sweep('35')")
 
 
 def test_fence(db, key):
