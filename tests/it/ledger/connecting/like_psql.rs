@@ -114,7 +114,8 @@ async fn openssl_default_certificates(certificates: &[Certificate]) {
     let openssl = |line: &str| {
         let line = line.replace("$SUBJECT", "-subj /CN=*.db.test -key server.key");
         let line = line.replace("$CA", "-CA ca.pem -CAkey ca.key");
-        let mut command = std::process::Command::new("faketime").args(["-f", "-2d", "openssl"]);
+        let mut command = std::process::Command::new("faketime");
+        command.args(["-f", "-2d", "openssl"]);
         postgres::run(command.current_dir(&home).args(line.split(' ')));
     };
     // The second CA has the same name, so only the signature tells them apart.
