@@ -9,7 +9,7 @@ use serde_json::Value;
 use tonic::Status;
 
 /// Fields whose values differ between any two grants.
-const VOLATILE: &str = "fencingToken leaseLeft retentionLeft claimedAt completedAt receipt retryAfter since waited heldFor freeIn";
+const VOLATILE: &str = "fencingToken leaseLeft retentionLeft claimedAt completedAt receipt identity retryAfter since waited heldFor freeIn";
 
 fn mask(value: &mut Value) {
     match value {

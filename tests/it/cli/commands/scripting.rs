@@ -85,7 +85,7 @@ async fn generated_token_is_printed() {
 async fn table_output() {
     let (_f, sh) = setup().await;
     let table = sh.stdout(0, &format!("claim k -o table {A}")).await;
-    let start = "claimed\n  attempt        1\n  claim token    worker-1-attempt-1\n";
+    let start = "claimed\n  attempt         1\n  claim token     worker-1-attempt-1\n";
     assert!(table.starts_with(start), "{table}");
 }
 

@@ -146,17 +146,18 @@ async fn openssl_default_certificates(certificates: &[Certificate]) {
         server.install_certificates(home.path());
         server.restart().await;
 
-        let subdomain_error = if ca_error.is_empty() {
-            WRONG_NAME
+        let (subdomain_error, other_ca_error) = if ca_error.is_empty() {
+            (WRONG_NAME, UNTRUSTED)
         } else {
-            ca_error
+            // It is both expired and untrusted. Its X.509 version decides which is reported.
+            (ca_error, "certificate")
         };
         #[rustfmt::skip]
         let rows = [
             ("''", "sslmode=prefer", ""),
             ("''", "sslmode=require ssl_max_protocol_version=TLSv1.2", ""),
             ("''", "sslmode=require dbname=template1 sslcert=client.pem sslkey=ec.key", ""),
-            ("other.pem", "sslmode=verify-ca", UNTRUSTED),
+            ("other.pem", "sslmode=verify-ca", other_ca_error),
             (trusted, "sslmode=verify-ca host=a.b.db.test", ca_error),
             (trusted, "sslmode=verify-full host=a.b.db.test", subdomain_error),
             (trusted, "sslmode=verify-full", name_error),
