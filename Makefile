@@ -223,7 +223,7 @@ test-http-clients: test-needs clients ## Call the HTTP API from curl, PHP, Conne
 test-console: console-needs ## Use the web console in Chromium.
 	$(pytest-on-binary) tests/console
 
-screenshot: console-needs ## Take docs/console.png.
+screenshot: console-needs ## Take docs/images/console.png.
 	CLAIMLOCK_BIN=$(CURDIR)/target/$(PROFILE:dev=debug)/claimlock clients/python/.venv/bin/python tests/console/test_console.py
 
 console-needs: test-needs clients

@@ -13,6 +13,6 @@ A first claim (make the same call twice, and the second is told that it is in fl
 
   target/release/claimlock claim try-1 --operation 'POST /v1/charges'
 
-More is in docs/first-five-minutes.md.
+More is in docs/getting-started/first-five-minutes.md.
 
 HINT

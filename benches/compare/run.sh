@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Compares Claimlock with alternatives, and optionally with a baseline build, interleaved in one run. Prints ratios of medians
-# and any failed calls. A full run takes about 20 minutes, or twice that with a baseline, and draws docs/comparison.svg.
+# and any failed calls. A full run takes about 20 minutes, or twice that with a baseline, and draws docs/images/comparison.svg.
 #
 #   --baseline REF   also measures the server and clients of this commit (0.2.0 is 8162bfa, 0.3.0 is fe242b28). A row has
 #                    regressed if it is worse than the baseline's by more than TOLERANCE (0.2), which allows for noise
@@ -446,6 +446,6 @@ if [ -z "$only$is_try" ] && has node && has etcd; then
     name=$(basename "$samples" .samples)
     jq -n --arg name "$name" --argjson median "$(median "$name")" '{($name): $median}'
   done | jq -s --argjson cores "$(nproc)" --arg versions "$(versions)" '{$cores, $versions, medians: add}' |
-    "$rivals" chart >docs/comparison.svg
+    "$rivals" chart >docs/images/comparison.svg
 fi
 if [ -n "$is_check" ] && { [ -s "$dir/failures" ] || grep -q REGRESSED "$dir/table"; }; then exit 1; fi

@@ -22,7 +22,7 @@ const (
 
 var errNotSent = errors.New("the request was not sent")
 
-// A limiter is the adaptive concurrency limit and the retry budget for new work. See docs/capacity.md.
+// A limiter is the adaptive concurrency limit and the retry budget for new work. See docs/operations/memory-and-overload.md.
 type limiter struct {
 	mu                                               sync.Mutex
 	inFlight, limit, retries                         float64

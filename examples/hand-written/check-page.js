@@ -1,5 +1,5 @@
 /**
- * Holds docs/moving.md to the code: what it quotes stands in these files, and what it says a run prints is what the run is held
+ * Holds docs/guides/migrate-from-redis-code.md to the code: what it quotes stands in these files, and what it says a run prints is what the run is held
  * to, for each fault.
  *
  *   node hand-written/check-page.js
@@ -11,7 +11,7 @@ import { FAULTS, fault, SIDES } from "./faults/index.js";
 const read = (path) => readFileSync(new URL(path, import.meta.url), "utf8");
 const folder = (path) => readdirSync(new URL(path, import.meta.url)).map((name) => read(`${path}${name}`));
 
-const page = read("../../docs/moving.md");
+const page = read("../../docs/guides/migrate-from-redis-code.md");
 const blocks = [...page.matchAll(/^```(\w+)\n(.*?)^```$/gms)].map(([, language, text]) => ({ language, text }));
 const inLanguage = (wanted) => blocks.filter(({ language }) => language === wanted).map(({ text }) => text);
 

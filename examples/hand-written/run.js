@@ -1,7 +1,7 @@
 /**
  * Runs the usual hand-written Redis code into its faults, one by one, and the same sequence of events with Claimlock.
  *
- *   node hand-written/run.js            all of them; exit code 1 where one does not come out as it is told in docs/moving.md
+ *   node hand-written/run.js            all of them; exit code 1 where one does not come out as it is told in docs/guides/migrate-from-redis-code.md
  *   node hand-written/run.js watchdog   those with this in their names
  *
  * It starts a redis-server of its own, and asks the Claimlock at CLAIMLOCK_ENDPOINT (http://127.0.0.1:7420 unless set).

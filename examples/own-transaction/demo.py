@@ -20,7 +20,7 @@ from pay import pay
 sys.path.insert(0, str(Path(__file__).parent.parent))
 from support.postgres import postgres
 
-PAGE = Path(__file__).parents[2] / "docs" / "own-transaction.md"
+PAGE = Path(__file__).parents[2] / "docs" / "guides/complete-in-your-transaction.md"
 
 
 def payments(db: psycopg.Connection) -> list[tuple[str, int]]:

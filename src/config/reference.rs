@@ -9,7 +9,7 @@ Each setting has three forms. In order of precedence:
 
 1. A flag: `--store-timeout 2s`.
 2. An environment variable: `CLAIMLOCK_STORE_TIMEOUT=2s`. An empty variable is treated as unset, but
-   [`--strict`](operating.md#strict-mode) refuses one if that is unsafe.
+   [`--strict`](operations/administration.md#strict-mode) refuses one if that is unsafe.
 3. A key in the TOML file named by `--config` or `CLAIMLOCK_CONFIG`: `store-timeout = "2s"`.
 
 `claimlock config` prints the effective values and their sources. Durations need a unit (`500ms`, `5m`, `30d`), sizes
@@ -30,7 +30,7 @@ pub(crate) fn markdown() -> String {
     let tenant = "A `[tenants.NAME]` table in the file accepts every quota, and these keys.\n\n";
     page += &section(&tenants::TOPIC, "", tenant);
     let client =
-        "For [commands](cli.md) that call a server. In the file, use the `[client]` table.\n\n";
+        "For [commands](reference/cli.md) that call a server. In the file, use the `[client]` table.\n\n";
     page.extend(
         schema::CLIENT
             .iter()

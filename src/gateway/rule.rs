@@ -104,7 +104,7 @@ pub(super) fn warn_about_repeats(rules: &[Rule]) {
             "event-id" => format!(
                 "only {last} applies, so distinct events that share it are dropped; write \
                  event-id=all:{}, with * for the array index of a batch; first read \"Routes for \
-                 common senders\" and \"Change a route's ID\" in docs/webhooks.md",
+                 common senders\" and \"Change a route's ID\" in docs/guides/webhooks.md",
                 Vec::from_iter(list.split(',').map(with_wildcard)).join(",")
             ),
             "methods" | "store" | "free" => {

@@ -89,7 +89,7 @@ impl Capabilities {
             lacks(&["HSET", "ZADD", "PEXPIREAT"]),
         );
         if lacks(&["TIME", "cmsgpack"]) || (no_claims && no_locks) {
-            self.problem = Some(format!("{cause}; see docs/managed-stores.md"));
+            self.problem = Some(format!("{cause}; see docs/operations/managed-stores.md"));
         } else if !refused.is_empty() {
             self.warning = Some(format!("{cause}, so some requests will fail"));
         }

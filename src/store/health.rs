@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch};
 use tokio_util::task::AbortOnDropHandle;
 
-/// Short because, after the Redis clock jumps backward, guarantee 7 (docs/guarantees.md) does not
+/// Short because, after the Redis clock jumps backward, guarantee 7 (docs/concepts/guarantees.md) does not
 /// apply until the next check.
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Shorter for an unreachable shard, because its requests fail until a check succeeds.

@@ -1,4 +1,4 @@
-//! Locks on a majority of independent Redis primaries. `docs/quorum-locks.md` describes the
+//! Locks on a majority of independent Redis primaries. `docs/operations/quorum-locks.md` describes the
 //! protocol, and `lua/shared/quorum.lua` what a member stores.
 
 mod acquire;

@@ -443,7 +443,7 @@ def test_a_network_policy_without_peers_allows_nothing(namespace, chart):
 def test_the_documented_cronjob_is_admitted_and_runs_once(namespace, chart, tmp_path):
     install(namespace, chart)
     (server,) = namespace.pods(1)
-    (cronjob,) = code_blocks("cron.md", "yaml")
+    (cronjob,) = code_blocks("guides/scheduled-jobs.md", "yaml")
     # Suspended, so that the schedule cannot add a job during the test.
     namespace.kubectl("create", "--filename=-", input=cronjob.replace("\nspec:\n", "\nspec:\n  suspend: true\n"))
     namespace.kubectl("create", "job", "report-1", "--from=cronjob/report")

@@ -1,4 +1,4 @@
-//! The adaptive concurrency limit and the retry budget for new work (docs/capacity.md).
+//! The adaptive concurrency limit and the retry budget for new work (docs/operations/memory-and-overload.md).
 
 use std::panic::AssertUnwindSafe;
 use std::sync::{Mutex, MutexGuard};

@@ -247,11 +247,11 @@ async fn embedded_data_survives_upgrade() {
     }
 }
 
-/// Runs the shell blocks of docs/upgrading.md, and replaces the server where the page says to.
+/// Runs the shell blocks of docs/operations/upgrading.md, and replaces the server where the page says to.
 #[tokio::test]
 #[ignore = "make test-upgrade"]
 async fn guide_upgrades_and_rolls_back() {
-    let page = include_str!("../../../docs/upgrading.md");
+    let page = include_str!("../../../docs/operations/upgrading.md");
     let blocks = page.split("```sh\n").skip(1);
     let blocks = Vec::from_iter(blocks.filter_map(|rest| rest.split("```").next()));
     let [config, migrate, doctor, check, roll_back] = blocks[..] else {

@@ -1,4 +1,4 @@
-//! Runs the lines of docs/cron.md as cron does: with `/bin/sh` and only the crontab's variables.
+//! Runs the lines of docs/guides/scheduled-jobs.md as cron does: with `/bin/sh` and only the crontab's variables.
 
 use crate::support::pages::{blocks, page};
 use crate::support::shell::{ClosedPort, RunOutput, Shell, run};
@@ -13,7 +13,7 @@ struct Line {
 }
 
 fn crontab_lines() -> Vec<Line> {
-    let (blocks, mut lines) = (blocks(&page("cron.md")), Vec::new());
+    let (blocks, mut lines) = (blocks(&page("guides/scheduled-jobs.md")), Vec::new());
     let is_name = |name: &str| name.chars().all(|c| c.is_ascii_uppercase() || c == '_');
     for block in blocks.iter().filter(|block| block.language == "crontab") {
         let mut variables = Vec::new();
@@ -146,7 +146,7 @@ async fn outage_runs_only_the_fail_open_line() {
 async fn catch_up_runs_each_day_once() {
     let f = Fixture::start(Backend::Redis).await;
     let nodes = nodes(f.service.grpc, "30s", "");
-    let mut blocks = blocks(&page("cron.md")).into_iter();
+    let mut blocks = blocks(&page("guides/scheduled-jobs.md")).into_iter();
     let mut line = crontab_lines().remove(0);
     line.command = blocks.find(|block| block.language == "sh").unwrap().text;
     assert_eq!(run_on(&nodes, &line).await, (both_print(""), [4, 0]));

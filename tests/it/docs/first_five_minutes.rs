@@ -1,4 +1,4 @@
-//! Types the commands of docs/first-five-minutes.md into real terminals, and compares their output with the page.
+//! Types the commands of docs/getting-started/first-five-minutes.md into real terminals, and compares their output with the page.
 //!
 //! A `sh` block is typed into the terminal that the preceding text names last ("terminal 1", "terminal 2" or "both terminals"),
 //! or else into that of the previous block. A `text` block is that terminal's next output, exactly, except for fencing tokens,
@@ -108,13 +108,13 @@ async fn follow(page: &str) -> usize {
 
 #[tokio::test]
 async fn tutorial() {
-    let steps = follow(&page("first-five-minutes.md")).await;
+    let steps = follow(&page("getting-started/first-five-minutes.md")).await;
     assert!(steps >= 20, "only {steps} blocks were found");
 }
 
 #[tokio::test]
 async fn uncertain_claim_walkthrough() {
-    let page = page("take-over-or-mark-uncertain.md");
+    let page = page("concepts/take-over-or-mark-uncertain.md");
     let (page, _) = page.split_once("\n## How an operator resolves\n").unwrap();
     let (_, section) = page.split_once("## What the next claimant sees").unwrap();
     let install = "```sh\nexport PATH=\"$PWD/target/release:$PATH\"\n```\n";

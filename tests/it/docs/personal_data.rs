@@ -1,4 +1,4 @@
-//! Checks docs/personal-data.md: each field gets its own marker, which is searched for in the stores, their files and the logs.
+//! Checks docs/operations/personal-data.md: each field gets its own marker, which is searched for in the stores, their files and the logs.
 
 use crate::support::calls::get_claim;
 use crate::support::eventually;

@@ -1,4 +1,4 @@
-//! Runs the examples in docs/own-transaction.md.
+//! Runs the examples in docs/guides/complete-in-your-transaction.md.
 
 use super::application::header;
 use super::common::*;
@@ -7,7 +7,7 @@ use crate::support::postgres;
 use tokio_postgres::error::SqlState;
 
 fn examples(language: &str) -> Vec<String> {
-    let mut blocks = blocks(&page("own-transaction.md"));
+    let mut blocks = blocks(&page("guides/complete-in-your-transaction.md"));
     blocks.retain(|block| block.language == language);
     blocks.into_iter().map(|block| block.text).collect()
 }

@@ -236,10 +236,10 @@ async fn health_over_http() {
     assert_refused(&health(service.grpc).await, "http-addr");
 }
 
-/// Runs "Try it" in docs/tls.md.
+/// Runs "Try it" in docs/operations/tls.md.
 #[tokio::test]
 async fn documented_example() {
-    let page = page("tls.md");
+    let page = page("operations/tls.md");
     let (_, trial) = page.split_once("\n## Try it\n").unwrap();
     let [generate, serving, check] = &blocks(trial)[..3] else {
         panic!("expected three code blocks");

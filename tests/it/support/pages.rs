@@ -32,6 +32,7 @@ pub fn all() -> Vec<PathBuf> {
     };
     let root = repository();
     let mut pages: Vec<_> = entries(root.join("clients"))
+        .chain(entries(root.join("docs")))
         .chain(entries(root.join("examples")))
         .chain([root.join("examples"), root.join("lua"), root.to_owned()])
         .flat_map(|directory| [directory.join("docs"), directory])

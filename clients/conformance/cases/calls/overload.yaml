@@ -1,4 +1,4 @@
-# The concurrency limit and the retry budget: docs/capacity.md#client-libraries.
+# The concurrency limit and the retry budget: docs/operations/memory-and-overload.md#client-libraries.
 
 - name: only overload limits calls, and only new work
   standIn:

@@ -1,4 +1,4 @@
-# The holder has completed its claim in SQL: docs/own-transaction.md. tests/effects covers renewals, with a real ledger.
+# The holder has completed its claim in SQL: docs/guides/complete-in-your-transaction.md. tests/effects covers renewals, with a real ledger.
 
 - name: a claim that its holder completed in SQL is neither lost nor replayed
   standIn:

@@ -1,4 +1,4 @@
-# Renewals have their own connection: docs/clients.md#connections.
+# Renewals have their own connection: docs/guides/client-libraries.md#connections.
 
 - name: no renewal queues behind other calls
   callTimeout: 60

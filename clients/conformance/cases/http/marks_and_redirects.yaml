@@ -1,4 +1,4 @@
-# The rules of docs/middleware.md for marks on one route, and for 307 and 308.
+# The rules of docs/reference/middleware.md for marks on one route, and for 307 and 308.
 
 - case: a mark on a PUT or DELETE route protects it
   steps:

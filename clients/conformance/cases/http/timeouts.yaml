@@ -1,4 +1,4 @@
-# A timeout responds while the handler is still running: docs/middleware.md#timeouts.
+# A timeout responds while the handler is still running: docs/reference/middleware.md#timeouts.
 
 - case: a timeout keeps the lease until the handler ends, and its late response is replayed
   in_process: timeout

@@ -136,7 +136,7 @@ fn events_of(path: &str) -> Vec<String> {
 
 #[tokio::test]
 async fn documented_routes() {
-    let page = include_str!("../../../../docs/webhooks.md");
+    let page = include_str!("../../../../docs/guides/webhooks.md");
     let routes = page
         .lines()
         .filter_map(|line| line.split_once(" | `/")?.1.split('`').next());

@@ -11,7 +11,7 @@ const FAST = 250;
 const SLOW = 500;
 const ACTIVE_FOR = 3000;
 
-/** The adaptive concurrency limit and the retry budget for new work. See docs/capacity.md. */
+/** The adaptive concurrency limit and the retry budget for new work. See docs/operations/memory-and-overload.md. */
 export class Limiter {
   #inFlight = 0;
   #limit = 0;

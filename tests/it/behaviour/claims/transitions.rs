@@ -1,4 +1,4 @@
-//! The claim state table of docs/claims.md. The server checks the fingerprint and spent tokens first; see their modules.
+//! The claim state table of docs/concepts/claims.md. The server checks the fingerprint and spent tokens first; see their modules.
 
 use self::{Call::*, Returns::*, Token::*};
 use crate::support::builders::*;

@@ -89,7 +89,7 @@ async fn sentinel_acl_documented_and_sufficient() {
     let table = sh.exits(0, &line).await;
     assert_eq!(json["acl"], table.stdout.trim_end());
     assert_contains(&table.stderr, &[acl]);
-    let page = include_str!("../../../../docs/high-availability.md");
+    let page = include_str!("../../../../docs/operations/high-availability.md");
     assert!(page.contains(&acl.replace(sentinel::USER, "claimlock")));
 
     monitor.run("ACL SETUSER discovery -@all").await;

@@ -1,4 +1,4 @@
-"""The adaptive concurrency limit and the retry budget for new work. See docs/capacity.md."""
+"""The adaptive concurrency limit and the retry budget for new work. See docs/operations/memory-and-overload.md."""
 
 from __future__ import annotations
 
