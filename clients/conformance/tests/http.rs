@@ -22,7 +22,7 @@ fn fails(output: &Output) {
 
 #[test]
 fn constant_200_fails() {
-    for case in ["replay", "uncertain", "key", "reads are left alone"] {
+    for case in ["replay", "uncertain", "key", "reads bypass"] {
         fails(&run(case, &[ALWAYS_200]));
     }
 }
@@ -35,6 +35,6 @@ fn no_selected_case_fails() {
 #[test]
 fn failed_start_fails() {
     for service in [["false"].as_slice(), &["echo", "hello"]] {
-        fails(&run("the first request", service));
+        fails(&run("first request", service));
     }
 }

@@ -1,8 +1,8 @@
-# A caller that gives up: it is free at once, and what it may have been granted is given back in the background.
+# A cancelled call returns immediately, and any grant it may have received is rolled back in the background.
 
-- name: a claim whose caller gave up before the answer is given back long before its lease ends
+- name: cancelled claim is rolled back
   steps:
-    # Connected by then: some clients send nothing before they heard of the service.
+    # Connect first: some clients send no request until the server's handshake arrives.
     - do: call
       with: {method: RenewLock, request: {resource: none, lockToken: one-execution-0000}}
       ok: {lost: {$present: true}}
@@ -25,9 +25,9 @@
       within: 5000
       eventually: {claimed: {takenOver: false}}
 
-- name: a lock whose caller gave up before the answer is released long before its lease ends
+- name: cancelled acquire is rolled back
   steps:
-    # Connected by then: some clients send nothing before they heard of the service.
+    # Connect first: some clients send no request until the server's handshake arrives.
     - do: call
       with: {method: RenewLock, request: {resource: none, lockToken: one-execution-0000}}
       ok: {lost: {$present: true}}
@@ -50,7 +50,7 @@
       within: 5000
       eventually: {acquired: {$present: true}}
 
-- name: a lock whose waiting caller gave up is not in the queue any more
+- name: cancelled waiter leaves the queue
   steps:
     - direct: AcquireLock
       with: {resource: r, lockToken: somebody-elses-1, lease: 60s}
@@ -72,7 +72,7 @@
       within: 5000
       eventually: {lock: {queueLength: 0}}
 
-- name: whoever gives up waiting for a claim leaves that of the other
+- name: cancelled wait keeps holder's claim
   steps:
     - do: begin
       with: {as: c, key: k}
@@ -91,7 +91,7 @@
       with: {of: c}
       ok: {outcome: completed}
 
-- name: a call into a black hole can be cancelled
+- name: hung call can be cancelled
   steps:
     - network: black-hole
     - do: call
@@ -106,7 +106,7 @@
       within: 1500
       error: {kind: CANCELLED}
 
-- name: work whose caller gave up half-way is abandoned with an effect that nobody knows
+- name: cancelled work is abandoned
   steps:
     - do: idempotent
       with: {as: w, key: k, leaseMs: 60000}
@@ -123,7 +123,7 @@
       within: 5000
       eventually: {claimed: {attempt: "2", takenOver: true}}
 
-- name: work under a lock whose caller gave up half-way leaves the lock free
+- name: cancelled withLock releases
   steps:
     - do: withLock
       with: {as: w, resource: r, leaseMs: 60000}
@@ -140,9 +140,9 @@
       within: 5000
       eventually: {acquired: {$present: true}}
 
-- name: a claim with a token of the caller's own is left to that token
+- name: explicit token resumes after cancel
   steps:
-    # Connected by then: some clients send nothing before they heard of the service.
+    # Connect first: some clients send no request until the server's handshake arrives.
     - do: call
       with: {method: RenewLock, request: {resource: none, lockToken: one-execution-0000}}
       ok: {lost: {$present: true}}
@@ -167,7 +167,7 @@
       with: {of: d}
       ok: {outcome: completed}
 
-- name: what is certainly not granted is not given back
+- name: rejected claim is not rolled back
   standIn:
     Claim: [status: {code: INVALID_ARGUMENT, message: the key is empty}]
     Abandon: [response: {abandoned: {}}]
@@ -175,14 +175,14 @@
     - do: begin
       with: {as: c, key: k}
       error: {kind: INVALID}
-    # It ends only after what is given back in the background.
+    # close waits for background rollbacks.
     - do: close
       ok: {}
     - exits: 0
     - {asked: Claim, times: 1}
     - {asked: Abandon, times: 0}
 
-- name: what may have been granted is given back with the token that it was asked for with
+- name: rollback uses the original token
   standIn:
     Claim: [status: {code: INTERNAL, message: a defect}]
     Abandon: [response: {abandoned: {}}]

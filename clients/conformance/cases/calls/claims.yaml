@@ -1,6 +1,6 @@
-# Claims on a network that works: what begin, complete, abandon and checkpoint come to.
+# begin, complete, abandon and checkpoint, without network faults.
 
-- name: a claim of a new key is granted, with a token and the first attempt
+- name: new key is claimed
   steps:
     - do: begin
       with: {as: c, key: order-1001}
@@ -16,7 +16,7 @@
       with: {key: order-1001}
       ok: {claim: {state: CLAIM_STATE_IN_FLIGHT, attempt: "1", fencingToken: "${fence}"}}
 
-- name: a claim that is held by somebody else is in flight, with a time to come back
+- name: held claim is in flight
   steps:
     - direct: Claim
       with: {key: k, claimToken: somebody-elses-1, holder: another pod, lease: 30s}
@@ -28,7 +28,7 @@
         retryAfterMs: {$atLeast: 1}
         leaseLeftMs: {$all: [{$atLeast: 1}, {$atMost: 30000}]}
 
-- name: a result is replayed to the byte, its headers in order
+- name: replay preserves body and headers
   steps:
     - do: begin
       with: {as: c, key: k, operation: POST /orders, json: '{"item": "tea", "amount": 3}'}
@@ -50,7 +50,7 @@
           headers: [[Content-Type, application/json], [Link, </a>], [Link, </b>]]
           body: AAEC/f7/
 
-- name: that work is done is replayed without a response where none was stored
+- name: replay without a stored response
   steps:
     - do: begin
       with: {as: c, key: k}
@@ -62,7 +62,7 @@
       with: {as: d, key: k}
       ok: {outcome: replay, response: null}
 
-- name: a response whose own retention is over is gone, and its key is remembered
+- name: key outlives response retention
   steps:
     - do: begin
       with: {as: c, key: k}
@@ -77,7 +77,7 @@
       with: {as: d, key: k}
       ok: {outcome: replay, response: null}
 
-- name: a key whose retention is over may be claimed anew
+- name: expired key can be claimed again
   steps:
     - do: begin
       with: {as: c, key: k}
@@ -92,7 +92,7 @@
       with: {as: d, key: k}
       ok: {outcome: claimed, takenOver: false}
 
-- name: a key that was used for another request is a mismatch, which names the operation
+- name: mismatch reports the operation
   steps:
     - do: begin
       with: {as: c, key: k, operation: POST /orders, body: aHVuZHJlZA==}
@@ -104,7 +104,7 @@
       with: {as: e, key: k, operation: POST /refunds, body: aHVuZHJlZA==}
       ok: {outcome: mismatch, operation: POST /orders}
 
-- name: a fingerprint that the caller computed is compared as it is
+- name: custom fingerprint is compared
   steps:
     - do: begin
       with: {as: c, key: k, fingerprint: AAECAwQ=}
@@ -116,7 +116,7 @@
       with: {as: e, key: k, fingerprint: AAECAwQ=}
       ok: {outcome: in_flight}
 
-- name: keys of different scopes never meet
+- name: scopes isolate keys
   steps:
     - do: begin
       with: {as: a, key: k, scope: anna, body: MQ==}
@@ -128,7 +128,7 @@
       with: {as: c, key: k, scope: anna, body: MQ==}
       ok: {outcome: in_flight}
 
-- name: work of which nobody knows whether it was done is uncertain under MARK_UNCERTAIN
+- name: claim is uncertain until resolved
   steps:
     - do: begin
       with: {as: c, key: k, onLeaseOver: MARK_UNCERTAIN}
@@ -149,7 +149,7 @@
       with: {as: e, key: k}
       ok: {outcome: replay, response: {status: 201, body: {$bytes: charged}}}
 
-- name: work that was abandoned with an effect that nobody knows is taken over
+- name: unknown effect leads to takeover
   steps:
     - do: begin
       with: {as: c, key: k, onLeaseOver: TAKE_OVER}
@@ -161,7 +161,7 @@
       with: {as: d, key: k}
       ok: {outcome: claimed, attempt: 2, takenOver: true, fencingToken: {$above: "${fence}"}}
 
-- name: work that was abandoned without an effect may be another request's
+- name: no-effect abandon frees the key
   steps:
     - do: begin
       with: {as: c, key: k, body: MQ==}
@@ -173,7 +173,7 @@
       with: {as: d, key: k, body: Mg==}
       ok: {outcome: claimed, takenOver: false}
 
-- name: a checkpoint is there for the next attempt, which is to be of the same request
+- name: checkpoint survives abandon
   steps:
     - do: begin
       with: {as: c, key: k, body: MQ==}
@@ -194,7 +194,7 @@
       with: {as: e, key: k, body: MQ==}
       ok: {outcome: claimed, takenOver: false, checkpoint: {$bytes: page 7}}
 
-- name: a claim whose token was given is the same when it is asked for again
+- name: same token resumes a claim
   steps:
     - do: begin
       with: {as: c, key: k, token: one-execution-0001, leaseMs: 30000}
@@ -203,7 +203,7 @@
       with: {as: d, key: k, token: one-execution-0001, leaseMs: 30000}
       ok: {outcome: claimed, token: one-execution-0001, alreadyHeld: true, attempt: 1, fencingToken: "${fence}"}
 
-- name: a checkpoint that is saved after a claim was asked for again is not taken for an old one
+- name: checkpoint sequence is resumed
   steps:
     - direct: Claim
       with: {key: k, claimToken: one-execution-0001, lease: 30s}
@@ -224,7 +224,7 @@
       with: {as: d, key: k}
       ok: {outcome: claimed, checkpoint: {$bytes: page 8}}
 
-- name: a token that is spent gets lost
+- name: spent token returns lost
   steps:
     - do: begin
       with: {as: c, key: k, token: one-execution-0001}
@@ -236,7 +236,7 @@
       with: {as: d, key: k, token: one-execution-0001}
       ok: {outcome: lost, reason: RELEASED}
 
-- name: what is done to a claim that somebody else completed is lost
+- name: claim completed elsewhere is lost
   steps:
     - do: begin
       with: {as: c, key: k, token: one-execution-0001}
@@ -260,7 +260,7 @@
       with: {of: e, response: {status: 500, headers: [], body: ""}}
       ok: {outcome: lost, reason: COMPLETED}
 
-- name: who waits for a claim in flight gets its result
+- name: claim waiter gets the result
   steps:
     - do: begin
       with: {as: c, key: k}
@@ -276,7 +276,7 @@
     - await: waiting
       ok: {outcome: replay, response: {status: 200, body: ZG9uZQ==}}
 
-- name: who waits for a claim in flight in vain is told so after the wait
+- name: claim wait times out
   callTimeout: 5
   steps:
     - do: begin
@@ -288,7 +288,7 @@
       notBefore: 750
       ok: {outcome: in_flight}
 
-- name: a downstream key is the same for all attempts, all clients and no other name
+- name: downstream key is deterministic
   steps:
     - do: begin
       with: {as: c, key: order-1001}
@@ -309,7 +309,7 @@
       with: {of: d, name: e-mail}
       ok: {key: {$not: 43419f9ed987f5b9909d09ac6e4526033cb426a2956d22173958a8eed84acae1}}
 
-- name: a downstream key is of the tenant and the scope too
+- name: downstream key uses tenant and scope
   env: {CLAIMLOCK_TENANT: acme}
   steps:
     - do: begin

@@ -1,6 +1,6 @@
-# The end of the client.
+# Client shutdown.
 
-- name: a client that is closed gives back what it holds
+- name: close frees claims and locks
   steps:
     - do: begin
       with: {as: c, key: k, leaseMs: 60000}
@@ -21,7 +21,7 @@
     - do: close
       ok: {}
     - exits: 0
-    # It has been given back by then: nothing is waited for.
+    # No polling: everything is released or abandoned before the driver exits.
     - direct: Claim
       with: {key: k, claimToken: somebody-elses-1}
       ok: {claimed: {takenOver: true}}
@@ -35,7 +35,7 @@
       with: {resource: r, lockToken: somebody-elses-1}
       ok: {acquired: {$present: true}}
 
-- name: a client whose program ends gives back what it holds
+- name: exit releases locks
   steps:
     - do: tryLock
       with: {as: l, resource: r, leaseMs: 60000}
@@ -46,7 +46,7 @@
       with: {resource: r, lockToken: somebody-elses-1}
       ok: {acquired: {$present: true}}
 
-- name: a client that is closed in a black hole ends all the same
+- name: close times out if server hangs
   callTimeout: 2
   steps:
     - do: tryLock
@@ -58,7 +58,7 @@
       ok: {}
     - exits: 0
 
-- name: a client that was never used closes without a service
+- name: unused client closes offline
   steps:
     - service: kill
     - do: close

@@ -1,6 +1,6 @@
-# Every call is answered in bounded time, whatever the network does.
+# Every call returns in bounded time, whatever the network does.
 
-- name: each call into a black hole is answered when its own time is up
+- name: per-call timeouts apply
   steps:
     - network: black-hole
     - do: call
@@ -54,7 +54,7 @@
       within: 2500
       error: {kind: {$oneOf: [DEADLINE_EXCEEDED, UNAVAILABLE]}}
 
-- name: a call that is not answered over a good connection has its time, and no more
+- name: slow server exceeds the deadline
   callTimeout: 20
   standIn:
     Claim: [silence]
@@ -67,7 +67,7 @@
     - asked: Claim
       times: 1
 
-- name: what begins in a black hole ends within the deadline of all calls
+- name: client-wide timeout applies
   callTimeout: 1
   steps:
     - network: black-hole
@@ -89,7 +89,7 @@
       error: {kind: {$oneOf: [DEADLINE_EXCEEDED, UNAVAILABLE]}}
     - noEvent: {event: working}
 
-- name: who waits for a lock is told after the deadline that the service is away, however long the wait
+- name: server crash ends a long lock wait
   callTimeout: 2
   steps:
     - direct: AcquireLock

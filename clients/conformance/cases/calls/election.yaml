@@ -1,6 +1,6 @@
 # lead: work runs only during a term, and the candidate campaigns until the work finishes or is cancelled.
 
-- name: a candidate takes over when the leader finishes
+- name: candidate succeeds the leader
   steps:
     - {do: lead, with: {as: a, resource: r}, started: a}
     - event: {event: working, of: a, fencingToken: {$save: first}}
@@ -17,7 +17,7 @@
     - {await: b, error: {kind: CANCELLED}}
     - {direct: GetLock, with: {resource: r}, eventually: {lock: {$absent: true}}, within: 5000}
 
-- name: a cancelled candidate leaves the queue
+- name: cancelled candidate leaves queue
   steps:
     - {direct: AcquireLock, with: {resource: r}, ok: {acquired: {$present: true}}}
     - {do: lead, with: {as: a, resource: r}, started: a}
@@ -27,7 +27,7 @@
     - {direct: GetLock, with: {resource: r}, eventually: {lock: {queueLength: 0}}}
     - noEvent: {event: working}
 
-- name: an outage cancels the work, and the campaign outlasts it
+- name: campaign resumes after an outage
   callTimeout: 1
   steps:
     - {do: lead, with: {as: a, resource: r, leaseMs: 1500}, started: a}
@@ -40,7 +40,7 @@
     - event: {event: working, fencingToken: {$above: "${first}"}}
     - pending: a
 
-- name: failed work resigns, is reported and runs again
+- name: failed leader campaigns again
   steps:
     - {do: lead, with: {as: a, resource: r, leaseMs: 60000}, started: a}
     - event: {event: working, fencingToken: {$save: first}}
@@ -48,7 +48,7 @@
     - event: {event: error, kind: WORK}
     - {event: {event: working, fencingToken: {$above: "${first}"}}, within: 10000}
 
-- name: a campaign stops on errors that a retry cannot fix
+- name: permanent error ends a campaign
   standIn:
     AcquireLock:
       - status: {code: INTERNAL, message: a bug}
@@ -63,7 +63,7 @@
     - {do: lead, with: {as: c, resource: r}, error: {kind: INVALID}}
     - noEvent: {event: working}
 
-- name: the next campaign waits for the cancelled work
+- name: campaign waits for cancelled work
   needs: linger
   steps:
     - {do: lead, with: {as: a, resource: r, leaseMs: 3000}, started: a}
@@ -76,7 +76,7 @@
     - {do: finish, with: {of: a}, ok: {}}
     - event: {event: working}
 
-- name: a shutdown renews until the work returns or its grace period ends
+- name: leader renews during grace period
   needs: linger
   steps:
     - {do: lead, with: {as: a, resource: patient, leaseMs: 1500, lockDelayMs: 60000}, started: a}
@@ -98,7 +98,7 @@
     - {direct: GetLock, with: {resource: patient}, ok: {lock: {$absent: true}}}
     - {direct: GetLock, with: {resource: hasty}, ok: {lock: {freeIn: {$above: 0}}}}
 
-- name: closing the client ends a campaign
+- name: close ends a campaign
   steps:
     - {do: lead, with: {as: a, resource: r, leaseMs: 60000}, started: a}
     - event: {event: working}
@@ -106,7 +106,7 @@
     - exits: 0
     - {direct: GetLock, with: {resource: r}, ok: {lock: {$absent: true}}}
 
-- name: a store outage reaches a queued candidate
+- name: candidate reports a store outage
   callTimeout: 1
   deployment: {front: tcp, serverEnv: {CLAIMLOCK_STORE_TIMEOUT: 1s}}
   steps:

@@ -1,6 +1,6 @@
-# The calls of the contract as they are.
+# The outcomes, validation errors and size limits of the unary RPCs.
 
-- name: Claim, RenewClaim and Complete answer as the contract says
+- name: claim RPC outcomes
   steps:
     - do: call
       with:
@@ -48,7 +48,7 @@
         request: {key: k, scope: anna, operation: POST /orders, jsonBody: e30=, claimToken: another-token-0001}
       ok: {replay: {attempt: "1", response: {status: 201, headers: [{name: a, value: {$bytes: b}}], body: {$bytes: done}}}}
 
-- name: Abandon answers as the contract says
+- name: Abandon RPC outcomes
   steps:
     - do: call
       with: {method: Claim, request: {key: k, claimToken: one-execution-0001, onLeaseOver: LEASE_OVER_POLICY_MARK_UNCERTAIN}}
@@ -66,7 +66,7 @@
       with: {method: Claim, request: {key: k, claimToken: one-execution-0001}}
       ok: {lost: {reason: LOSS_REASON_RELEASED}}
 
-- name: AcquireLock, RenewLock and ReleaseLock answer as the contract says
+- name: lock RPC outcomes
   steps:
     - do: call
       with: {method: AcquireLock, request: {resource: r, lockToken: one-execution-0001, holder: pod-1, lease: 30s}}
@@ -90,7 +90,7 @@
       with: {method: AcquireLock, request: {resource: r, lockToken: one-execution-0001}}
       ok: {lost: {reason: LOSS_REASON_RELEASED}}
 
-- name: a call that the service finds malformed is INVALID, with the service's own words
+- name: malformed request is INVALID
   steps:
     - do: call
       with: {method: Claim, request: {key: "", claimToken: one-execution-0001}}
@@ -102,7 +102,7 @@
       with: {as: l, resource: r, leaseMs: 864000000}
       error: {kind: INVALID, message: {$contains: lease}}
 
-- name: a response of a mebibyte goes there and back
+- name: large response round-trips
   steps:
     - do: begin
       with: {as: c, key: k}
@@ -114,7 +114,7 @@
       with: {as: d, key: k}
       ok: {outcome: replay, response: {body: {$repeat: [AAEC, 262144]}}}
 
-- name: a response that is larger than the service keeps is INVALID, and the claim is held still
+- name: oversized Complete keeps the claim
   steps:
     - do: begin
       with: {as: c, key: k}

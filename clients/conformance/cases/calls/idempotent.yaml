@@ -1,6 +1,6 @@
-# Work that is done once: the one function that does it all.
+# idempotent: claims the key, runs the work and stores its result in one call.
 
-- name: work is done once, and its result replayed to the byte
+- name: work runs once and is replayed
   steps:
     - do: idempotent
       with: {as: w, key: k, operation: POST /orders, body: MTAw}
@@ -17,7 +17,7 @@
       ok: {outcome: done, replayed: true, response: {status: 201, headers: [[X-A, "1"], [X-A, "2"]], body: AAEC/f7/}}
     - noEvent: {of: x}
 
-- name: work that somebody else does is in flight
+- name: duplicate work is in flight
   steps:
     - do: idempotent
       with: {as: w, key: k}
@@ -29,7 +29,7 @@
     - noEvent: {of: x}
     - pending: work
 
-- name: who waits for work that somebody else does gets its result
+- name: duplicate work waits for result
   steps:
     - do: idempotent
       with: {as: w, key: k}
@@ -49,7 +49,7 @@
       ok: {outcome: done, replayed: true, response: {status: 200, body: ZG9uZQ==}}
     - noEvent: {of: x}
 
-- name: a key that was used for other work is a mismatch
+- name: different work is a mismatch
   steps:
     - do: idempotent
       with: {as: w, key: k, json: '{"amount":100}'}
@@ -65,7 +65,7 @@
       ok: {outcome: mismatch}
     - noEvent: {of: x}
 
-- name: work that throws is abandoned with an effect that nobody knows, and then taken over
+- name: failed work is taken over
   steps:
     - do: idempotent
       with: {as: w, key: k}
@@ -86,7 +86,7 @@
     - await: again
       ok: {outcome: done, replayed: false}
 
-- name: work that throws without an effect is done anew, and is nobody's that took over
+- name: no-effect retry is not a takeover
   steps:
     - do: idempotent
       with: {as: w, key: k, body: MQ==}
@@ -107,7 +107,7 @@
     - await: again
       ok: {outcome: done, replayed: false}
 
-- name: work that throws under MARK_UNCERTAIN is uncertain to whoever comes next
+- name: failed work under MARK_UNCERTAIN
   steps:
     - do: idempotent
       with: {as: w, key: k, onLeaseOver: MARK_UNCERTAIN}
@@ -123,7 +123,7 @@
       ok: {outcome: uncertain}
     - noEvent: {of: x}
 
-- name: work that takes longer than its lease keeps its claim
+- name: slow work keeps its claim
   steps:
     - do: idempotent
       with: {as: w, key: k, leaseMs: 3000}
@@ -139,7 +139,7 @@
     - await: work
       ok: {outcome: done, replayed: false}
 
-- name: work whose claim was taken over meanwhile is told so, and its result is not stored
+- name: takeover returns lost_after_work
   steps:
     - do: idempotent
       with: {as: w, key: k, leaseMs: 1000}
@@ -159,7 +159,7 @@
       with: {key: k}
       ok: {claim: {state: CLAIM_STATE_IN_FLIGHT, attempt: "2"}}
 
-- name: work that is told of the loss of its claim can end before it is done
+- name: work can stop on the loss signal
   steps:
     - do: idempotent
       with: {as: w, key: k, leaseMs: 1000}
@@ -185,7 +185,7 @@
       with: {key: k}
       ok: {claim: {state: CLAIM_STATE_IN_FLIGHT, attempt: "2"}}
 
-- name: work whose result cannot be stored is told so, and its claim stands
+- name: Complete timeout is NOT_STORED
   callTimeout: 2
   steps:
     - do: idempotent
@@ -200,12 +200,12 @@
       within: 3500
       error: {kind: NOT_STORED}
     - network: pass
-    # A client may go on storing it.
+    # The client may keep retrying Complete in the background.
     - direct: GetClaim
       with: {key: k}
       ok: {claim: {state: {$oneOf: [CLAIM_STATE_IN_FLIGHT, CLAIM_STATE_COMPLETED]}, attempt: "1"}}
 
-- name: work whose result is larger than the service keeps is told so, and never done again
+- name: oversized result is NOT_STORED
   steps:
     - do: idempotent
       with: {as: w, key: k}
@@ -220,7 +220,7 @@
       with: {key: k}
       ok: {claim: {state: CLAIM_STATE_COMPLETED, attempt: "1"}}
 
-- name: a checkpoint of an attempt that failed, and its downstream keys, are those of the next
+- name: retry resumes from a checkpoint
   steps:
     - do: idempotent
       with: {as: w, key: order-1001}
@@ -245,7 +245,7 @@
       with: {of: x, name: payment}
       ok: {key: 43419f9ed987f5b9909d09ac6e4526033cb426a2956d22173958a8eed84acae1}
 
-- name: a token that was given and is spent does no work
+- name: spent token runs no work
   steps:
     - do: idempotent
       with: {as: w, key: k, token: one-execution-0001}

@@ -1,6 +1,6 @@
 # Measures latency. `realtime_` in the file name makes nextest run it alone.
 
-- name: calls stay fast while another caller behind the proxy fails to authenticate
+- name: others' auth failures add no delay
   deployment:
     front: {http2: {}}
     token: true

@@ -1,6 +1,6 @@
 # The client certificate is renewed on disk while the client runs.
 
-- name: calls, leases and waiters move to a renewed certificate when the old one expires
+- name: live certificate rotation
   deployment:
     front: tcp
     mutualTls: true
@@ -21,7 +21,7 @@
     - {do: release, with: {of: l}, ok: {outcome: released}}
     - {await: waiter, ok: {outcome: acquired}}
 
-- name: a client recovers from an expired certificate and a half-written renewal
+- name: recovery from bad certificates
   deployment:
     front: tcp
     mutualTls: true

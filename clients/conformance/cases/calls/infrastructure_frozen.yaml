@@ -1,6 +1,6 @@
 # The client leaves a replica that is frozen or refuses connections.
 
-- name: a call and a lease leave a frozen replica behind a proxy that responds to pings
+- name: frozen replica failover via proxy
   deployment:
     front: {http2: {}}
   steps:
@@ -23,7 +23,7 @@
     - pending: lost
     - {do: release, with: {of: l}, ok: {outcome: released}}
 
-- name: a call, a lease and a waiter leave a frozen endpoint
+- name: frozen endpoint failover
   deployment:
     front: endpoints
   steps:
@@ -45,7 +45,7 @@
     - {do: release, with: {of: l}, ok: {outcome: released}}
     - {await: waiter, within: 20000, ok: {outcome: acquired}}
 
-- name: an endpoint that refuses connections is skipped, and does not keep the process alive
+- name: unreachable endpoint is skipped
   deployment:
     front: endpoints
   steps:

@@ -1,6 +1,6 @@
 # A reverse proxy's error pages, resets and timeouts cost no call, lease or queue position.
 
-- name: a result is stored despite a proxy's error pages
+- name: Complete survives proxy errors
   callTimeout: 60
   deployment:
     front: {http2: {statuses: [502, 504, 503, 500, 429, 408]}}
@@ -23,7 +23,7 @@
       with: {as: c, key: k}
       ok: {outcome: replay, response: {status: 201}}
 
-- name: locks and queue positions survive a rolling restart behind a proxy
+- name: rolling restart keeps lock and queue
   deployment:
     front: {http2: {statuses: [502, 504]}}
   steps:
@@ -53,7 +53,7 @@
     - {do: release, with: {of: b}, ok: {outcome: released}}
     - {await: third, within: 10000, ok: {outcome: acquired}}
 
-- name: a waiter and a lease survive a proxy's timeouts if the server does not rotate streams
+- name: wait and lease survive proxy timeouts
   deployment:
     front: {http2: {timeoutMs: 2000}}
     serverEnv: {CLAIMLOCK_MAX_STREAM_DURATION: 0s}

@@ -1,6 +1,6 @@
 # The client leaves a replica that has lost Redis.
 
-- name: calls, leases and waiters leave an endpoint that has lost Redis
+- name: endpoint failover on Redis loss
   deployment:
     front: endpoints
     serverEnv: {CLAIMLOCK_STORE_TIMEOUT: 1s}
@@ -33,7 +33,7 @@
 
 # A queue position outlives its last heartbeat by 3 s, of which finding the outage can take 2.3 s. A balancer may then return a
 # waiter to the same replica, so the order is not guaranteed (docs/proxies.md). These waiters share the lock, to be granted it in any order.
-- name: calls, leases and waiters leave a replica behind a TCP balancer that has lost Redis
+- name: TCP balancer failover on Redis loss
   deployment:
     front: tcp
     serverEnv: {CLAIMLOCK_STORE_TIMEOUT: 1s}

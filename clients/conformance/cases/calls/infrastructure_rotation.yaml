@@ -1,6 +1,6 @@
 # The server ends long requests with DRAINING before a proxy times them out, and the client resumes them.
 
-- name: waiters keep their order through a wait longer than the proxy's timeout
+- name: stream rotation keeps queue order
   callTimeout: 4
   deployment:
     front: {http2: {timeoutMs: 5000}}
@@ -37,7 +37,7 @@
     - {await: duplicate, ok: {outcome: replay}}
     - {proxyErrors: 0, within: 0}
 
-- name: an endOnClose lock outlives the proxy's timeout and still ends with its holder
+- name: endOnClose survives stream rotation
   deployment:
     front: {http2: {timeoutMs: 5000}}
     serverEnv: {CLAIMLOCK_MAX_STREAM_DURATION: 2s}

@@ -1,6 +1,6 @@
-# Leases that live for as long as they are held.
+# The client renews each lease for as long as it is held.
 
-- name: leases live on while the service is killed and started again
+- name: leases survive a server crash
   steps:
     - do: begin
       with: {as: c, key: k, leaseMs: 15000}
@@ -14,12 +14,12 @@
     - do: lost
       with: {of: l}
       started: lock lost
-    # Once they are on the stream.
+    # Wait until both leases are on the KeepAlive stream.
     - pass: 1500
     - service: kill
     - service: start
     - pass: 2000
-    # Without a renewal since then there would be less left of them.
+    # This much lease time remains only if the client has renewed since the fault.
     - direct: GetClaim
       with: {key: k}
       within: 11000
@@ -39,7 +39,7 @@
       with: {of: l}
       ok: {outcome: released}
 
-- name: leases live on while the service drains and another comes
+- name: leases survive a graceful restart
   steps:
     - do: begin
       with: {as: c, key: k, leaseMs: 15000}
@@ -53,7 +53,7 @@
     - pass: 1500
     - service: restart
     - pass: 2000
-    # Without a renewal since then there would be less left of them.
+    # This much lease time remains only if the client has renewed since the fault.
     - direct: GetClaim
       with: {key: k}
       within: 11000
@@ -69,7 +69,7 @@
       with: {of: c}
       ok: {outcome: completed}
 
-- name: leases live on over a connection that was cut
+- name: leases survive a disconnect
   steps:
     - do: begin
       with: {as: c, key: k, leaseMs: 15000}
@@ -85,7 +85,7 @@
     - pass: 200
     - network: pass
     - pass: 2000
-    # Without a renewal since then there would be less left of them.
+    # This much lease time remains only if the client has renewed since the fault.
     - direct: GetClaim
       with: {key: k}
       within: 11000
@@ -101,7 +101,7 @@
       with: {of: c}
       ok: {outcome: completed}
 
-- name: leases live on over a connection that has gone dead without a word
+- name: leases survive a dead connection
   steps:
     - do: begin
       with: {as: c, key: k, leaseMs: 15000}
@@ -115,7 +115,7 @@
     - pass: 1500
     - network: strand
     - pass: 2000
-    # Without a renewal since then there would be less left of them.
+    # This much lease time remains only if the client has renewed since the fault.
     - direct: GetClaim
       with: {key: k}
       within: 11000
@@ -131,7 +131,7 @@
       with: {of: c}
       ok: {outcome: completed}
 
-- name: all leases of a client are renewed over one stream, each at a third of its time
+- name: renewals share one stream
   standIn:
     AcquireLock:
       - response: {acquired: {lockToken: one-execution-0001, fencingToken: "1", leaseLeft: 3s}}
@@ -169,7 +169,7 @@
       with: {of: c}
       ok: {outcome: completed}
 
-- name: leases are renewed by calls where the service has no streams
+- name: unary renewal without KeepAlive
   standIn:
     AcquireLock: [response: {acquired: {lockToken: one-execution-0001, fencingToken: "1", leaseLeft: 3s}}]
     RenewLock: [response: {renewed: {leaseLeft: 3s, fencingToken: "1"}}]
@@ -190,7 +190,7 @@
       with: {of: a}
       ok: {outcome: released}
 
-- name: leases are renewed by calls where the stream says nothing
+- name: unary renewal if stream stalls
   standIn:
     AcquireLock: [response: {acquired: {lockToken: one-execution-0001, fencingToken: "1", leaseLeft: 4.5s}}]
     RenewLock: [response: {renewed: {leaseLeft: 4.5s, fencingToken: "1"}}]
@@ -211,7 +211,7 @@
       with: {of: a}
       ok: {outcome: released}
 
-- name: what is given back is not renewed any more
+- name: abandon stops renewal
   steps:
     - do: begin
       with: {as: c, key: k, leaseMs: 2000, token: one-execution-0001}
@@ -223,12 +223,12 @@
     - direct: Claim
       with: {key: k, claimToken: somebody-elses-1, lease: 0.9s}
       ok: {claimed: {$present: true}}
-    # That of the other ends, as nobody renews it.
+    # The new holder's lease expires, because nothing renews it.
     - direct: GetClaim
       with: {key: k}
       eventually: {claim: {state: CLAIM_STATE_LEASE_OVER}}
 
-- name: a lock that was waited for longer than its lease is not told as lost when it is granted
+- name: lock is valid after a long wait
   steps:
     - direct: AcquireLock
       with: {resource: r, lockToken: somebody-elses-1, lease: 3s}
@@ -245,7 +245,7 @@
       with: {of: l}
       ok: {outcome: released}
 
-- name: a claim that was waited for longer than its lease is not told as lost when it is granted
+- name: claim is valid after a long wait
   steps:
     - direct: Claim
       with: {key: k, claimToken: somebody-elses-1, lease: 3s}

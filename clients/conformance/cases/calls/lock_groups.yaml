@@ -1,6 +1,6 @@
 # lockAll: all of the locks or none, in byte order and within one wait budget.
 
-- name: a group has one fencing token per resource, and a default holder like any lease
+- name: group fencing tokens and holder
   steps:
     - do: lockAll
       with: {as: g, resources: [{resource: b}, {resource: a, mode: SHARED}]}
@@ -14,7 +14,7 @@
     - {do: begin, with: {as: c, key: k}, ok: {outcome: claimed}}
     - {direct: GetClaim, with: {key: k}, ok: {claim: {holder: {$contains: " pid "}}}}
 
-- name: an invalid group holds nothing
+- name: invalid group holds nothing
   steps:
     - {do: lockAll, with: {as: g, resources: []}, error: {kind: INVALID}}
     - {do: lockAll, with: {as: g, resources: [{resource: a}, {resource: b}, {resource: a, mode: SHARED}]}, error: {kind: INVALID}}
@@ -22,7 +22,7 @@
     - {do: lockAll, with: {as: g, resources: [{resource: a}, {resource: é}]}, error: {kind: INVALID}}
     - {direct: ListLocks, ok: {locks: []}}
 
-- name: locks are taken in byte order, renewed while waiting and released on cancellation
+- name: group order, renewal and rollback
   steps:
     - {direct: AcquireLock, with: {resource: _, lease: 300s}, ok: {acquired: {$present: true}}}
     - {do: lockAll, with: {as: g, resources: [{resource: a}, {resource: _}, {resource: Z}], leaseMs: 1500, lockDelayMs: 60000, waitMs: 60000}, started: g}
@@ -34,7 +34,7 @@
     - {await: g, error: {kind: CANCELLED}}
     - {direct: ListLocks, eventually: {locks: [{resource: _, queueLength: 0}]}, within: 10000}
 
-- name: the wait is one budget, and a failure names the held resource
+- name: group shares one wait budget
   steps:
     - {direct: AcquireLock, with: {resource: b, lease: 300s}, ok: {acquired: {$present: true}}}
     - {direct: AcquireLock, with: {resource: a, lease: 1.8s}, ok: {acquired: {$present: true}}}
@@ -46,7 +46,7 @@
     - {direct: GetLock, with: {resource: a}, ok: {lock: {$absent: true}}}
     - {do: lockAll, with: {as: h, resources: [{resource: x}, {resource: w}, {resource: z}], waitMs: 1}, ok: {outcome: acquired}}
 
-- name: a lock lost during the wait fails the group
+- name: loss during wait fails the group
   steps:
     - {direct: AcquireLock, with: {resource: c, lease: 300s}, ok: {acquired: {$present: true}}}
     - {do: lockAll, with: {as: g, resources: [{resource: a}, {resource: b}, {resource: c}], leaseMs: 1500, lockDelayMs: 60000, waitMs: 60000}, started: g}
@@ -55,7 +55,7 @@
     - {await: g, ok: {outcome: lost, reason: FORCED}, within: 10000}
     - {direct: ListLocks, eventually: {locks: [{resource: c, queueLength: 0}]}, within: 10000}
 
-- name: losing one lock loses the group, and the others expire with their lock delay
+- name: losing one lock loses the group
   steps:
     - {do: lockAll, with: {as: g, resources: [{resource: a}, {resource: b}], leaseMs: 1500, lockDelayMs: 60000}, ok: {outcome: acquired}}
     - {direct: ForceReleaseLock, with: {resource: b, reason: a test}, ok: {releasedHolders: 1}}

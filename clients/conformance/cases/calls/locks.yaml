@@ -1,6 +1,6 @@
-# Locks on a network that works: tryLock, lock, release and the block form.
+# tryLock, lock, release and withLock, without network faults.
 
-- name: a lock that is free is acquired, with a token and a fencing token that grows
+- name: lock fencing tokens increase
   steps:
     - do: tryLock
       with: {as: a, resource: r, holder: pod-1}
@@ -18,7 +18,7 @@
       with: {as: b, resource: r}
       ok: {outcome: acquired, fencingToken: {$above: "${fence}"}}
 
-- name: a lock that is held is told at once, with who holds it
+- name: tryLock reports the holder
   steps:
     - direct: AcquireLock
       with: {resource: r, lockToken: somebody-elses-1, holder: another pod, lease: 30s}
@@ -28,7 +28,7 @@
       within: 5000
       ok: {outcome: held, holders: [{holder: another pod}], retryAfterMs: {$atLeast: 1}}
 
-- name: a lock is waited for in turn
+- name: lock waiters are FIFO
   steps:
     - do: tryLock
       with: {as: a, resource: r}
@@ -57,7 +57,7 @@
     - await: third
       ok: {outcome: acquired, fencingToken: {$above: "${second}"}}
 
-- name: a lock that is waited for in vain is held, after the wait and not the call's deadline
+- name: lock wait times out
   callTimeout: 2
   steps:
     - direct: AcquireLock
@@ -69,7 +69,7 @@
       within: 4000
       ok: {outcome: held, holders: [{holder: another pod}]}
 
-- name: many share a lock, and nobody has it alone meanwhile
+- name: shared lock blocks exclusive
   steps:
     - do: tryLock
       with: {as: a, resource: r, mode: SHARED}
@@ -90,7 +90,7 @@
       with: {as: d, resource: r}
       ok: {outcome: acquired}
 
-- name: a semaphore is held by as many as it has room for
+- name: semaphore enforces maxHolders
   steps:
     - do: tryLock
       with: {as: a, resource: r, mode: SHARED, maxHolders: 2}
@@ -108,7 +108,7 @@
       with: {as: d, resource: r, mode: SHARED, maxHolders: 2}
       ok: {outcome: acquired}
 
-- name: a lock that is to be held for a time stays taken for that time after its release
+- name: holdAtLeast outlasts release
   steps:
     - do: tryLock
       with: {as: a, resource: r, holdAtLeastMs: 60000}
@@ -120,7 +120,7 @@
       with: {as: b, resource: r}
       ok: {outcome: held, holders: []}
 
-- name: a lock whose token was given is the same when it is asked for again, and lost once released
+- name: lock token is valid until release
   steps:
     - do: tryLock
       with: {as: a, resource: r, token: one-execution-0001}
@@ -135,7 +135,7 @@
       with: {as: c, resource: r, token: one-execution-0001}
       ok: {outcome: lost, reason: RELEASED}
 
-- name: the release of a lock that an operator took away is lost
+- name: force-released lock returns lost
   steps:
     - do: tryLock
       with: {as: a, resource: r}
@@ -147,7 +147,7 @@
       with: {of: a}
       ok: {outcome: lost, reason: FORCED}
 
-- name: work under a lock gets the fencing token, and the lock is free after it
+- name: withLock acquires and releases
   steps:
     - do: withLock
       with: {as: w, resource: r, holder: pod-1}
@@ -166,7 +166,7 @@
       with: {resource: r}
       ok: {lock: {$absent: true}}
 
-- name: work under a lock that is held is not started
+- name: withLock skips work if held
   steps:
     - direct: AcquireLock
       with: {resource: r, lockToken: somebody-elses-1, lease: 30s}
@@ -176,7 +176,7 @@
       error: {kind: HELD}
     - noEvent: {of: w}
 
-- name: work under a lock waits for it
+- name: withLock waits for the lock
   steps:
     - do: tryLock
       with: {as: a, resource: r}
@@ -198,7 +198,7 @@
     - await: work
       ok: {outcome: done}
 
-- name: work under a lock that takes longer than its lease keeps the lock
+- name: withLock renews its lease
   steps:
     - do: withLock
       with: {as: w, resource: r, leaseMs: 3000}
@@ -214,7 +214,7 @@
     - await: work
       ok: {outcome: done}
 
-- name: work under a lock that is taken away meanwhile is lost
+- name: withLock fails on force release
   steps:
     - do: withLock
       with: {as: w, resource: r}
@@ -229,7 +229,7 @@
     - await: lost
       within: 3000
       ok: {reason: FORCED}
-    # It may be dropped already.
+    # The work may already have been cancelled.
     - do: finish
       with: {of: w}
       started: finish

@@ -1,6 +1,6 @@
-# A lease that is lost is told to the work: by the service at once, or by the client's own clock in time.
+# The loss signal fires when the server reports a lost lease, or when the lease expires by the client's clock.
 
-- name: that an operator took a lock away is told at once, however long its lease
+- name: force release signals loss promptly
   steps:
     - do: tryLock
       with: {as: a, resource: r, leaseMs: 60000}
@@ -19,7 +19,7 @@
       within: 2000
       ok: {reason: FORCED}
 
-- name: that a claim was completed by somebody else is told with the next renewal
+- name: renewal detects completed claim
   steps:
     - do: begin
       with: {as: c, key: k, token: one-execution-0001, leaseMs: 6000}
@@ -34,7 +34,7 @@
       within: 3000
       ok: {reason: COMPLETED}
 
-- name: a loss that is asked for late is told too
+- name: late listener receives the loss
   steps:
     - do: tryLock
       with: {as: a, resource: r, leaseMs: 30000}
@@ -48,7 +48,7 @@
       within: 1500
       ok: {reason: FORCED}
 
-- name: a lock that cannot be renewed is lost before its lease ends, by the client's own clock
+- name: unrenewed lock expires locally
   steps:
     - do: tryLock
       with: {as: a, resource: r, leaseMs: 4000}
@@ -58,7 +58,7 @@
       started: lost
     - pass: 1000
     - pending: lost
-    # Whatever was sent before this is the last that was heard; a third of the lease is no reason yet.
+    # No renewal succeeds after this. One missed renewal, a third of the lease, must not signal a loss.
     - mark: away
     - service: kill
     - await: lost
@@ -67,7 +67,7 @@
       within: 5000
       ok: {reason: NOT_RENEWED}
 
-- name: a claim that cannot be renewed is lost before its lease ends, by the client's own clock
+- name: unrenewed claim expires locally
   steps:
     - do: begin
       with: {as: c, key: k, leaseMs: 4000}
@@ -85,9 +85,9 @@
       within: 5000
       ok: {reason: NOT_RENEWED}
 
-- name: what is sent counts from its sending, so an answer that comes late lengthens nothing
+- name: lease counts from send time
   steps:
-    # Connected by then: some clients send nothing before they heard of the service.
+    # Connect first: some clients send no request until the server's handshake arrives.
     - do: call
       with: {method: RenewLock, request: {resource: none, lockToken: one-execution-0000}}
       ok: {lost: {$present: true}}
@@ -98,7 +98,7 @@
     - direct: GetLock
       with: {resource: r}
       eventually: {lock: {holders: {$length: 1}}}
-    # Less than a third of the lease: past that a client may ask for what is left of it.
+    # Less than a third of the lease: after a longer delay, a client may query the remaining time.
     - pass: 1500
     - network: pass
     - await: lock
@@ -110,12 +110,12 @@
     - direct: AcquireLock
       with: {resource: r, lockToken: somebody-elses-1}
       eventually: {acquired: {$present: true}}
-    # Counted from the answer it would be lost 1500 ms after that.
+    # A client that counted from the response would signal the loss 1500 ms later.
     - await: lost
       within: 1200
       ok: {reason: NOT_RENEWED}
 
-- name: a claim that was taken over in a black hole is lost, and its result is not stored
+- name: Complete after takeover is lost
   steps:
     - do: begin
       with: {as: c, key: k, leaseMs: 1000}
@@ -137,7 +137,7 @@
       with: {key: k}
       ok: {claim: {state: CLAIM_STATE_IN_FLIGHT, attempt: "2"}}
 
-- name: a claim that nobody took can be completed after its lease
+- name: expired claim can still complete
   steps:
     - do: begin
       with: {as: c, key: k, leaseMs: 900}
@@ -156,7 +156,7 @@
       with: {of: c}
       ok: {outcome: completed}
 
-- name: a lock whose lease ended in a black hole is not released any more
+- name: release after expiry is lost
   steps:
     - do: tryLock
       with: {as: a, resource: r, leaseMs: 2000}
@@ -178,7 +178,7 @@
       with: {resource: r}
       ok: {lock: {holders: {$length: 1}}}
 
-- name: work under a lock that cannot be renewed is lost
+- name: withLock fails if renewal fails
   steps:
     - do: withLock
       with: {as: w, resource: r, leaseMs: 1500}
@@ -193,7 +193,7 @@
       since: away
       within: 2500
       ok: {reason: NOT_RENEWED}
-    # It may be dropped already.
+    # The work may already have been cancelled.
     - do: finish
       with: {of: w}
       started: finish
@@ -201,7 +201,7 @@
     - await: work
       error: {kind: LOST}
 
-- name: a lock stands until its lease ends when its holder is killed
+- name: crashed holder's lock awaits expiry
   steps:
     - do: tryLock
       with: {as: a, resource: r, leaseMs: 5000}
@@ -217,7 +217,7 @@
       within: 4500
       eventually: {acquired: {$present: true}}
 
-- name: a lock that is to end with its connection is free soon after its holder is killed
+- name: endOnClose frees lock on crash
   steps:
     - do: tryLock
       with: {as: a, resource: r, leaseMs: 60000, endOnClose: true}

@@ -1,9 +1,9 @@
-# The service did as it was asked, and nobody heard of it: the client asks again with the same token. Where the connection ends before
-# the service has sent its reply it takes a grant back, and grants it anew to the repeat: whichever it was, there is one.
+# The server executes a request but its reply is lost, so the client retries with the same token. If the connection closes before
+# the reply is sent, the server rolls the grant back and grants it again to the retry. Either way, there is exactly one grant.
 
-- name: a claim whose reply is lost is granted once
+- name: Claim survives a lost reply
   steps:
-    # Connected by then: some clients send nothing before they heard of the service.
+    # Connect first: some clients send no request until the server's handshake arrives.
     - do: call
       with: {method: RenewLock, request: {resource: none, lockToken: one-execution-0000}}
       ok: {lost: {$present: true}}
@@ -22,9 +22,9 @@
       with: {key: k}
       ok: {claim: {state: CLAIM_STATE_IN_FLIGHT, attempt: "1", fencingToken: "${fence}", takenOver: false}}
 
-- name: a claim that is begun and whose reply is lost is held
+- name: begin survives a lost reply
   steps:
-    # Connected by then: some clients send nothing before they heard of the service.
+    # Connect first: some clients send no request until the server's handshake arrives.
     - do: call
       with: {method: RenewLock, request: {resource: none, lockToken: one-execution-0000}}
       ok: {lost: {$present: true}}
@@ -43,7 +43,7 @@
       with: {of: c}
       ok: {outcome: completed}
 
-- name: a renewal of a claim whose reply is lost is made once
+- name: RenewClaim survives a lost reply
   steps:
     - do: call
       with: {method: Claim, request: {key: k, claimToken: one-execution-0001, lease: 30s}}
@@ -60,7 +60,7 @@
     - await: call
       ok: {renewed: {fencingToken: "${fence}", leaseLeft: {$atLeast: 31000}}}
 
-- name: a result whose reply is lost is stored once
+- name: complete survives a lost reply
   steps:
     - do: begin
       with: {as: c, key: k}
@@ -80,7 +80,7 @@
       with: {as: d, key: k}
       ok: {outcome: replay, response: {status: 201, body: ZG9uZQ==}}
 
-- name: the abandoning of a claim whose reply is lost is done once
+- name: abandon survives a lost reply
   steps:
     - do: begin
       with: {as: c, key: k}
@@ -100,9 +100,9 @@
       with: {as: d, key: k}
       ok: {outcome: claimed, attempt: 2, takenOver: true}
 
-- name: a lock whose reply is lost is acquired once
+- name: tryLock survives a lost reply
   steps:
-    # Connected by then: some clients send nothing before they heard of the service.
+    # Connect first: some clients send no request until the server's handshake arrives.
     - do: call
       with: {method: RenewLock, request: {resource: none, lockToken: one-execution-0000}}
       ok: {lost: {$present: true}}
@@ -124,7 +124,7 @@
       with: {of: a}
       ok: {outcome: released}
 
-- name: a lock that comes in turn while its reply is lost is acquired once
+- name: lock wait survives a lost reply
   steps:
     - direct: AcquireLock
       with: {resource: r, lockToken: somebody-elses-1, lease: 30s}
@@ -150,7 +150,7 @@
       with: {resource: r}
       ok: {lock: {holders: [{holder: pod-1, fencingToken: "${fence}"}]}}
 
-- name: a renewal of a lock whose reply is lost is made once
+- name: RenewLock survives a lost reply
   steps:
     - do: call
       with: {method: AcquireLock, request: {resource: r, lockToken: one-execution-0001, lease: 30s}}
@@ -167,7 +167,7 @@
     - await: call
       ok: {renewed: {fencingToken: "${fence}"}}
 
-- name: a release whose reply is lost is done once
+- name: release survives a lost reply
   steps:
     - do: tryLock
       with: {as: a, resource: r}
@@ -179,7 +179,7 @@
     - direct: GetLock
       with: {resource: r}
       eventually: {lock: {$absent: true}}
-    # Somebody else's lock is not released by the repeat.
+    # The retry must not release the next holder's lock.
     - direct: AcquireLock
       with: {resource: r, lockToken: somebody-elses-1, lease: 30s}
       ok: {acquired: {$present: true}}
@@ -191,7 +191,7 @@
       with: {resource: r}
       ok: {lock: {holders: {$length: 1}}}
 
-- name: work whose result was stored and nobody heard of it is not done again
+- name: idempotent survives a lost reply
   steps:
     - do: idempotent
       with: {as: w, key: k}

@@ -1,6 +1,6 @@
-# A service that is newer than the client: an outcome that it does not know is never a grant.
+# The server is newer than the client. An unknown outcome is never treated as a grant.
 
-- name: a claim without an outcome is no grant, and is given back
+- name: empty claim outcome is rolled back
   standIn:
     Claim: [bytes: ""]
     Abandon: [response: {abandoned: {}}]
@@ -16,7 +16,7 @@
       times: 2
     - {asked: Claim, times: 2}
 
-- name: a claim with an outcome of a later version is no grant
+- name: unknown claim outcome is an error
   standIn:
     # Field 15, a message with one field.
     Claim: [bytes: 7a 02 08 01]
@@ -30,7 +30,7 @@
       with: {method: Claim, request: {key: k, claimToken: one-execution-0001}}
       ok: {claimed: {$absent: true}}
 
-- name: a lock without an outcome, or with that of a later version, is no grant, and is released
+- name: unknown lock outcome is rolled back
   standIn:
     AcquireLock: [bytes: "", bytes: 7a 02 08 01, bytes: 7a 02 08 01]
     ReleaseLock: [response: {released: {}}]
@@ -48,7 +48,7 @@
     - asked: ReleaseLock
       times: 3
 
-- name: a renewal without an outcome lengthens nothing
+- name: empty renewal outcome is ignored
   standIn:
     AcquireLock: [response: {acquired: {lockToken: one-execution-0001, fencingToken: "1", leaseLeft: 1.5s}}]
     RenewLock: [bytes: ""]
@@ -64,7 +64,7 @@
       within: 3000
       ok: {reason: NOT_RENEWED}
 
-- name: a result whose storing has no outcome is not known to be stored
+- name: empty Complete outcome is an error
   standIn:
     Claim: [response: {claimed: {claimToken: one-execution-0001, fencingToken: "1", attempt: "1", leaseLeft: 30s}}]
     Complete: [bytes: ""]
@@ -76,7 +76,7 @@
       with: {of: c}
       error: {kind: DEFECT}
 
-- name: a loss for a reason of a later version is a loss
+- name: unknown loss reason in Complete
   standIn:
     Claim: [response: {claimed: {claimToken: one-execution-0001, fencingToken: "1", attempt: "1", leaseLeft: 30s}}]
     Complete: [response: {lost: {reason: 99, detail: something new}}]
@@ -88,7 +88,7 @@
       with: {of: c}
       ok: {outcome: lost, reason: UNKNOWN}
 
-- name: a loss for a reason of a later version is told to the work
+- name: unknown loss reason in KeepAlive
   standIn:
     AcquireLock: [response: {acquired: {lockToken: one-execution-0001, fencingToken: "1", leaseLeft: 60s}}]
     ReleaseLock: [response: {released: {}}]
@@ -102,7 +102,7 @@
       with: {of: w}
       within: 3000
       ok: {reason: UNKNOWN}
-    # It may be dropped already.
+    # The work may already have been cancelled.
     - do: finish
       with: {of: w}
       started: finish

@@ -1,6 +1,6 @@
 # The concurrency limit and the retry budget: docs/operations/memory-and-overload.md#client-libraries.
 
-- name: only overload limits calls, and only new work
+- name: overload limits only new work
   standIn:
     Claim: [silence]
     AcquireLock:
@@ -26,7 +26,7 @@
     {do: call, with: {method: Complete, request: {key: k}}, ok: {completed: {$present: true}}},
     {asked: Claim, times: 8}, {asked: AcquireLock, times: 4}, {asked: Abandon, times: 0}, {asked: ReleaseLock, times: 1}]
 
-- name: a direct call over the limit waits for a slot
+- name: call over limit waits for a slot
   callTimeout: 30
   standIn:
     Claim: [silence, silence, silence, silence, silence, silence, silence, silence, response: {mismatch: {}}]
@@ -39,7 +39,7 @@
     {do: tryLock, with: {as: l, resource: r}, ok: {outcome: acquired}, since: start, notBefore: 2500},
     {await: claim, ok: {outcome: mismatch}}]
 
-- name: overload is retried 50 times per client
+- name: overload retry budget is 50
   callTimeout: 120
   standIn:
     Claim: [status: {code: UNAVAILABLE, reason: OVERLOADED}]
@@ -49,7 +49,7 @@
     {do: call, with: *claim, error: {kind: UNAVAILABLE, reason: OVERLOADED}},
     {asked: Claim, times: 58}]
 
-- name: a waiter outlasts an overload longer than the call timeout
+- name: waiter outlasts an overload
   callTimeout: 2
   standIn:
     AcquireLock: [&overloaded {status: {code: UNAVAILABLE, reason: OVERLOADED, retryAfterMs: 1100}}, *overloaded, *acquired]
@@ -58,14 +58,14 @@
     - {do: lock, with: {as: l, resource: r, waitMs: 60000}, ok: {outcome: acquired}}
     - {do: begin, with: {as: c, key: k, waitMs: 60000}, ok: {outcome: mismatch}}
 
-- name: a timeout does not hide an overload
+- name: timeout does not hide overload
   callTimeout: 3
   standIn:
     Claim: [*overloaded, status: {code: DEADLINE_EXCEEDED}]
   steps:
     - {do: begin, with: {as: c, key: k}, error: {kind: UNAVAILABLE, reason: OVERLOADED}}
 
-- name: a timeout during an overload is OVERLOADED, and is rolled back
+- name: timeout in overload is rolled back
   callTimeout: 1
   standIn:
     AcquireLock: [status: {code: UNAVAILABLE, reason: OVERLOADED, retryAfterMs: 60000}]
@@ -78,14 +78,14 @@
     - {do: begin, with: {as: c, key: k, waitMs: 1}, error: *shed}
     - {asked: Abandon, times: 2}
 
-- name: a lost connection during an overload is OVERLOADED
+- name: disconnect in overload is OVERLOADED
   callTimeout: 1
   standIn:
     AcquireLock: [status: {code: UNAVAILABLE, reason: OVERLOADED, retryAfterMs: 60000}]
     Claim: [status: {code: UNAVAILABLE}]
   steps: [*reject, {do: call, with: *claim, error: *shed}]
 
-- name: overload is rolled back unless no attempt was executed
+- name: unexecuted call skips rollback
   callTimeout: 2
   standIn:
     Claim: &attempts
@@ -108,13 +108,13 @@
     &try {do: tryLock, with: {as: l, resource: r}, error: *busy}, *try,
     {asked: ReleaseLock, times: 2, each: {request: {resource: r}}}]
 
-- name: a waiter is rolled back even if overload rejected its call
+- name: shed waiter is rolled back
   standIn:
     AcquireLock: [*final]
     ReleaseLock: [response: {released: {}}]
   steps: [{do: lock, with: {as: l, resource: r, waitMs: 5000}, error: *busy}, {asked: ReleaseLock, times: 1}]
 
-- name: a timeout during an overload spends the retry budget
+- name: retry budget covers overload timeouts
   callTimeout: 120
   standIn:
     Claim: [status: {code: UNAVAILABLE, reason: OVERLOADED}]

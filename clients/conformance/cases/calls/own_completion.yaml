@@ -1,6 +1,6 @@
 # The holder has completed its claim in SQL: docs/guides/complete-in-your-transaction.md. tests/effects covers renewals, with a real ledger.
 
-- name: a claim that its holder completed in SQL is neither lost nor replayed
+- name: holder's SQL completion succeeds
   standIn:
     Claim: &claimed [response: {claimed: {claimToken: one-execution-0001, fencingToken: "1", attempt: 1, leaseLeft: 300s}}]
     Complete: [&own {response: {lost: {reason: LOSS_REASON_COMPLETED, completedByHolder: true}}}]
@@ -12,7 +12,7 @@
     - {do: finish, with: {of: w, response: *created}, ok: {}}
     - {await: work, ok: {outcome: done, replayed: false, response: {status: 201}}}
 
-- name: a second, different response is lost if the first may have been stored
+- name: conflicting second Complete is lost
   standIn:
     Claim: *claimed
     Complete: [status: {code: INTERNAL}, *own]

@@ -1,6 +1,6 @@
 # Renewals have their own connection: docs/guides/client-libraries.md#connections.
 
-- name: no renewal queues behind other calls
+- name: renewals use their own connection
   callTimeout: 60
   standIn:
     Claim: [response: {claimed: {claimToken: one-execution-0001, fencingToken: "1", attempt: "1", leaseLeft: 300s}}]

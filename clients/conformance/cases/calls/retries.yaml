@@ -1,7 +1,7 @@
-# UNAVAILABLE is tried again, with the same token, within the deadline, and so is a call over a quota that says when there is room.
-# Nothing else is.
+# UNAVAILABLE, and a quota rejection with a retry delay, are retried with the same token until the deadline.
+# The other errors here are not retried.
 
-- name: a service that is away and then comes is asked again
+- name: calls retry until server starts
   callTimeout: 60
   steps:
     - service: kill
@@ -20,7 +20,7 @@
     - await: lock
       ok: {outcome: acquired}
 
-- name: a service that stays away is UNAVAILABLE when the deadline is over, and the work is not started
+- name: long outage is UNAVAILABLE
   callTimeout: 1
   steps:
     - service: kill
@@ -31,7 +31,7 @@
       error: {kind: UNAVAILABLE}
     - noEvent: {of: w}
 
-- name: UNAVAILABLE is tried again with the same token
+- name: retries reuse the token
   standIn:
     Claim:
       - status: {code: UNAVAILABLE, reason: LEDGER_UNAVAILABLE, retryAfterMs: 100}
@@ -54,7 +54,7 @@
       times: 2
       each: {request: {resource: r, lockToken: {$all: [{$present: true}, {$same: lock token}]}}}
 
-- name: each call that is UNAVAILABLE is tried again
+- name: holder RPCs retry UNAVAILABLE
   standIn:
     RenewClaim: [status: {code: UNAVAILABLE}, response: {renewed: {leaseLeft: 30s, fencingToken: "1"}}]
     Complete: [status: {code: UNAVAILABLE}, response: {completed: {}}]
@@ -78,7 +78,7 @@
       with: {method: ReleaseLock, request: {resource: r, lockToken: one-execution-0001}}
       ok: {released: {$present: true}}
 
-- name: a repeat comes no sooner than the service asks for
+- name: retry honours RetryInfo
   standIn:
     Claim:
       - status: {code: UNAVAILABLE, reason: STORE_UNAVAILABLE, retryAfterMs: 900}
@@ -90,7 +90,7 @@
       within: 6000
       ok: {outcome: claimed}
 
-- name: a call that the service wants back after its deadline is told at once, with the reason and the time
+- name: retry delay past deadline fails fast
   callTimeout: 20
   standIn:
     AcquireLock: [status: {code: UNAVAILABLE, message: the store is away, reason: STORE_UNAVAILABLE, retryAfterMs: 60000}]
@@ -103,7 +103,7 @@
     - asked: AcquireLock
       times: 1
 
-- name: a deadline that is over while a call is tried again is told as UNAVAILABLE, which says more
+- name: timed-out retry is UNAVAILABLE
   callTimeout: 2
   standIn:
     Complete:
@@ -117,7 +117,7 @@
     - asked: Complete
       times: {$atLeast: 2}
 
-- name: a call over a quota is tried again when the service says that there is room
+- name: quota error with delay is retried
   standIn:
     Claim:
       - status: {code: RESOURCE_EXHAUSTED, message: too many, reason: QUOTA_EXCEEDED, retryAfterMs: 300}
@@ -129,7 +129,7 @@
       ok: {outcome: claimed}
     - {asked: Claim, times: 2}
 
-- name: whatever else a call fails with is not tried again, and told for what it is
+- name: permanent errors are not retried
   standIn:
     Claim: [status: {code: INVALID_ARGUMENT, message: the key is empty, reason: INVALID_KEY}]
     RenewClaim: [status: {code: UNAUTHENTICATED, message: who are you}]
@@ -168,7 +168,7 @@
     - {asked: RenewLock, times: 1}
     - {asked: ReleaseLock, times: 1}
 
-- name: a response that the service has lost is RESPONSE_LOST, and not asked for again
+- name: RESPONSE_LOST is not retried
   standIn:
     Claim: [status: {code: UNAVAILABLE, message: it is gone, reason: RESPONSE_LOST}]
     Abandon: [response: {abandoned: {}}]
@@ -178,7 +178,7 @@
       error: {kind: RESPONSE_LOST}
     - {asked: Claim, times: 1}
 
-- name: a claim whose sealing key the service lacks is SEALING_KEY_GONE, and not asked for again
+- name: SEALING_KEY_GONE is not retried
   standIn:
     Claim: [status: {code: UNAVAILABLE, message: the key is gone, reason: SEALING_KEY_GONE}]
     Abandon: [response: {abandoned: {}}]

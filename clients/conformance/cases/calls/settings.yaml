@@ -1,6 +1,6 @@
-# What the client takes from its environment, and what goes with each call.
+# Settings from the environment, request metadata, and forking.
 
-- name: the tenant of the environment is that of each call
+- name: calls use CLAIMLOCK_TENANT
   env: {CLAIMLOCK_TENANT: acme}
   steps:
     - do: begin
@@ -27,7 +27,7 @@
       with: {of: l}
       ok: {outcome: released}
 
-- name: the credential of the environment goes with each call, and each tells its deadline
+- name: calls send credential and deadline
   env: {CLAIMLOCK_CREDENTIAL: s3cret}
   standIn:
     Claim: [response: {claimed: {claimToken: one-execution-0001, fencingToken: "1", attempt: "1", leaseLeft: 30s}}]
@@ -60,7 +60,7 @@
       times: 1
       each: {metadata: {authorization: Bearer s3cret, grpc-timeout: {$present: true}}}
 
-- name: a client that was used goes on in a forked child and in its parent
+- name: client survives a fork
   needs: fork
   steps:
     - do: begin
@@ -72,12 +72,12 @@
     - do: fork
       with: {inner: {do: tryLock, as: l, resource: r}}
       ok: {outcome: acquired}
-    # What the child held is given back as it ends, what the parent holds is not.
+    # On exit, the child releases its own leases but not the parent's.
     - direct: GetLock
       with: {resource: r}
       eventually: {lock: {$absent: true}}
       within: 3000
-    # Without a renewal since then there would be less left of it.
+    # This much lease time remains only if the parent has renewed since the fork.
     - pass: 2000
     - direct: GetClaim
       with: {key: k}

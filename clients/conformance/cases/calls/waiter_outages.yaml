@@ -1,6 +1,6 @@
 # Once a server or proxy has responded with an error, a waiter retries until its wait ends. See also deadlines.yaml.
 
-- name: waiters outlast a proxy's errors, even if they start during them
+- name: waiters outlast proxy errors
   callTimeout: 1
   deployment: {front: {http2: {}}}
   steps:
@@ -17,11 +17,11 @@
     - {await: b, ok: {outcome: acquired}}
     - {await: c, ok: {outcome: claimed}}
 
-- name: a waiter outlasts a graceful stop
+- name: waiter outlasts a graceful stop
   callTimeout: 1
   steps: [*hold, *wait, *queued, service: stop, pass: 2500, service: start, *free, *acquired]
 
-- name: a wait can end or be cancelled during an outage
+- name: wait timeout and cancel in outage
   callTimeout: 1
   deployment: {front: {http2: {statuses: [500]}}}
   steps:
@@ -33,7 +33,7 @@
     - {do: cancel, with: {call: a}, ok: {}}
     - {await: a, within: 2000, error: {kind: CANCELLED}}
 
-- name: candidates and observers report a proxy's errors
+- name: election reports proxy errors
   callTimeout: 1
   deployment: {front: {http2: {}}}
   steps:
@@ -49,7 +49,7 @@
     - {event: {event: error, of: b, kind: UNAVAILABLE}, within: 5000}
 
 # Java retries it until the wait ends, and the others for the call timeout.
-- name: a quota rejection is reported, even after an outage
+- name: quota error surfaces after outage
   callTimeout: 1
   standIn:
     AcquireLock:

@@ -1,6 +1,6 @@
 # leader and observe report the latest state, and never mistake an error for a vacancy.
 
-- name: an observer sees the initial state, a leader and a vacancy
+- name: observer sees leader changes
   callTimeout: 1
   env: {CLAIMLOCK_TENANT: acme}
   steps:
@@ -17,7 +17,7 @@
     - {await: o, error: {kind: CANCELLED}, within: 5000}
     - noEvent: {event: error}
 
-- name: a store outage is not a vacancy
+- name: store outage is not a vacancy
   callTimeout: 1
   deployment: {front: tcp, serverEnv: {CLAIMLOCK_STORE_TIMEOUT: 1s}}
   steps:
@@ -33,7 +33,7 @@
     - event: {event: leader, leader: {holder: two}}
     - noEvent: {event: leader, leader: null}
 
-- name: an observer survives an upgrade, skips repeats and accepts a lower token
+- name: observer retries and deduplicates
   standIn:
     WatchLock:
       - status: {code: UNIMPLEMENTED, message: an older server}
@@ -47,7 +47,7 @@
     - event: {leader: {holder: two}}
     - noEvent: {event: leader, leader: {$oneOf: [null, {holder: repeat}]}}
 
-- name: leader retries an older server until its deadline
+- name: leader query retries older server
   callTimeout: 1
   standIn:
     WatchLock:

@@ -1,6 +1,6 @@
-# Leases: work that takes longer than one, and processes that die in the midst of it.
+# Work that outlasts its lease, and processes that crash during the work.
 
-- case: work that takes longer than its lease keeps its claim
+- case: slow handler keeps its claim
   steps:
     - send: { as: first, do: "gate=g-${id}", background: true }
     - until: { runs: { k: 1 } }
@@ -11,7 +11,7 @@
     - send: { expect: { replay: first } }
     - check: { runs: { k: 1 } }
 
-- case: work that takes longer than its lease keeps its claim over a network that was cut for a moment
+- case: claim survives a brief disconnect
   alone: true
   call_timeout: 10s
   steps:
@@ -24,7 +24,7 @@
     - answer: { of: first, expect: { fresh: 201 } }
     - check: { runs: { k: 1 } }
 
-- case: the work of a process that was killed is taken over when its lease is over
+- case: takeover after a crash
   alone: true
   steps:
     - send: { as: first, do: "gate=g-${id}", background: true }
@@ -35,10 +35,10 @@
     - until: { claim: { state: lease_over } }
     - send: { as: second, expect: { fresh: 201, headers: { X-Attempt: "2", X-Taken-Over: "true" } } }
     - send: { expect: { replay: second } }
-    # Of the new process.
+    # Counts only the new process's runs.
     - check: { runs: { k: 1 } }
 
-- case: the work of a process that was killed is uncertain where so set
+- case: crash under MARK_UNCERTAIN
   alone: true
   steps:
     - send: { to: /orders/uncertain, as: first, do: "gate=g-${id}", background: true }
@@ -49,7 +49,7 @@
     - send: { to: /orders/uncertain, expect: { problem: uncertain } }
     - check: { runs: { k: 0 } }
 
-- case: the stricter policy of nested middleware applies to a failure and to a crash
+- case: nested layers use stricter policy
   alone: true
   steps:
     - send: { to: /orders/nested, key: failed, do: throw, expect: { status: 500 } }

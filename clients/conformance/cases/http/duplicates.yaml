@@ -1,6 +1,6 @@
-# Repeats that come while the first is still at work.
+# Duplicates that arrive while the first request is in flight.
 
-- case: a duplicate of a request at work is refused and told when to come back
+- case: in-flight duplicate is rejected
   steps:
     - send: { as: first, do: "gate=g-${id}", background: true }
     - until: { runs: { k: 1 } }
@@ -11,13 +11,13 @@
     - send: { expect: { replay: first } }
     - check: { runs: { k: 1 } }
 
-- case: a duplicate of a request at work in another process is refused
+- case: cross-process duplicate is rejected
   steps:
     - claim: { as: theirs, lease: 30s, expect: claimed }
     - send: { expect: { problem: in-flight } }
     - check: { runs: { k: 0 } }
 
-- case: a duplicate waits where so set, and gets the response
+- case: waiting duplicate gets the response
   alone: true
   steps:
     - send: { to: /orders/waiting, as: first, do: "gate=g-${id}", background: true }
@@ -30,7 +30,7 @@
     - answer: { of: second, expect: { replay: first } }
     - check: { runs: { k: 1 } }
 
-- case: a duplicate that waits gets the work where the first says that it did nothing
+- case: waiter runs after no-effect error
   alone: true
   steps:
     - send: { to: /orders/waiting, as: first, do: "gate=g-${id};throw-no-effect", background: true }
@@ -42,23 +42,23 @@
     - answer: { of: second, expect: { fresh: 201, headers: { X-Attempt: "2", X-Taken-Over: "false" } } }
     - check: { runs: { k: 2 } }
 
-- case: a duplicate waits no longer than so set
+- case: duplicate wait times out
   steps:
     - claim: { operation: POST /orders/waiting, as: theirs, lease: 30s, expect: claimed }
     - send: { to: /orders/waiting, expect: { problem: in-flight, not_before: 4s } }
     - check: { runs: { k: 0 } }
 
-- case: of twenty at once one is run
+- case: concurrent duplicates run once
   steps:
     - storm: { count: 20, others: [in-flight, replay] }
     - check: { runs: { k: 1 } }
 
-- case: of twenty at once that wait one is run, and all get its response
+- case: concurrent waiters share a response
   steps:
     - storm: { count: 20, to: /orders/waiting, others: [replay] }
     - check: { runs: { k: 1 } }
 
-- case: of twenty at once that are slow one is run
+- case: slow handler serves 20 waiters
   alone: true
   steps:
     - send: { to: /orders/waiting, as: first, do: "gate=g-${id}", background: true }

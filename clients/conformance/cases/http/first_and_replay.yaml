@@ -1,6 +1,6 @@
-# The first request is done; every repeat of it gets what the first one got.
+# The first request runs the handler, and every retry gets the same response.
 
-- case: the first request is passed on and its response goes out whole
+- case: first request runs the handler
   steps:
     - send:
         user: anna
@@ -16,14 +16,14 @@
             X-Downstream: any
     - check: { runs: { k: 1 } }
 
-- case: a repeat gets the stored response and nothing is run again
+- case: retry gets the stored response
   steps:
     - send: { as: first, expect: { fresh: 201 } }
     - send: { expect: { replay: first } }
     - send: { expect: { replay: first } }
     - check: { runs: { k: 1 } }
 
-- case: a repeat gets neither Set-Cookie nor what belongs to one connection
+- case: replay omits cookie and hop headers
   steps:
     - send: { as: first, do: hop, expect: { fresh: 201, headers: { Set-Cookie: any } } }
     - send:
@@ -32,7 +32,7 @@
           headers: { Set-Cookie: none, X-Hop: none, Proxy-Authenticate: none }
     - check: { runs: { k: 1 } }
 
-- case: what is stored holds no cookie, no date, no length and nothing of the connection
+- case: transient headers are not stored
   steps:
     - send: { as: first, do: hop, expect: { fresh: 201 } }
     - claim:
@@ -54,18 +54,18 @@
             Date: none
             Idempotency-Replayed: none
 
-- case: a header that comes twice is replayed with both its values
+- case: repeated header is replayed
   steps:
     - send: { as: first, do: twice, expect: { fresh: 201, headers: { Link: any } } }
     - send: { expect: { replay: first } }
 
-- case: an empty 204 is replayed as an empty 204
+- case: empty 204 is replayed
   steps:
     - send: { as: first, do: empty, expect: { fresh: 204, length: 0 } }
     - send: { expect: { replay: first, length: 0 } }
     - check: { runs: { k: 1 } }
 
-- case: a binary body is replayed byte for byte
+- case: binary body is replayed
   steps:
     - send:
         as: first
@@ -73,39 +73,39 @@
         expect: { fresh: 201, length: 256, pattern: true, headers: { Content-Type: application/octet-stream } }
     - send: { expect: { replay: first, length: 256, pattern: true } }
 
-- case: a response written in three parts is replayed whole
+- case: streamed response is replayed
   steps:
     - send: { as: first, do: stream, expect: { fresh: 201, text: "one of ${order},two of ${order},three of ${order}" } }
     - send: { expect: { replay: first } }
     - check: { runs: { k: 1 } }
 
-- case: PATCH is covered too
+- case: PATCH is protected
   steps:
     - send: { as: first, method: PATCH, to: /orders/patch, expect: { fresh: 201 } }
     - send: { method: PATCH, to: /orders/patch, expect: { replay: first } }
     - check: { runs: { k: 1 } }
 
-- case: a redirect is stored
+- case: 303 redirect is stored
   steps:
     - send: { as: first, do: status=303, expect: { fresh: 303 } }
     - send: { expect: { replay: first } }
     - check: { runs: { k: 1 } }
 
-- case: a request without a body is done once too
+- case: empty request runs once
   steps:
     - send: { as: first, empty: true, expect: { fresh: 201 } }
     - send: { empty: true, expect: { replay: first } }
     - send: { expect: { problem: mismatch } }
     - check: { runs: { k: 1 } }
 
-- case: a request in chunks is the same request as one with a length
+- case: chunking keeps the fingerprint
   steps:
     - send: { as: first, chunked: 5, expect: { fresh: 201, json: { order: "${order}", item: tea, amount: 3, by: anonymous } } }
     - send: { expect: { replay: first } }
     - send: { chunked: 3, text: '{"item":"tea","amount":4}', expect: { problem: mismatch } }
     - check: { runs: { k: 1 } }
 
-- case: a reference is kept instead of the response, and the response is made of it again
+- case: response restored from a reference
   in_process: storeAs callback
   steps:
     - send: { as: first, to: /orders/reference, expect: { fresh: 201, headers: { Set-Cookie: any } } }
@@ -113,7 +113,7 @@
         operation: POST /orders/reference
         expect: replay
         response: { json: { order: "${order}" } }
-    # The handle's headers belong to the claim, which is gone by now.
+    # Headers derived from the claim are not restored, because a replay holds no claim.
     - send:
         to: /orders/reference
         expect:
@@ -124,8 +124,8 @@
           headers: { Content-Type: any, Set-Cookie: none }
     - check: { runs: { k: 1 } }
 
-- case: a connection goes on after whatever was answered on it
-  # Bodies that nobody read and lengths that are not true show on the next request.
+- case: connection stays reusable
+  # An unread body or a wrong Content-Length would break the next request.
   steps:
     - each:
         one_connection: true

@@ -1,6 +1,6 @@
-# Clients that go away mid-way.
+# Clients that disconnect during a request.
 
-- case: a client that hangs up while the handler is at work finds the response stored
+- case: response stored after disconnect
   steps:
     - send: { as: gone, do: "gate=g-${id}", background: true }
     - until: { runs: { k: 1 } }
@@ -10,7 +10,7 @@
     - send: { expect: { status: 201, replayed: true, headers: { X-Order: any } } }
     - check: { runs: { k: 1 } }
 
-- case: a client that resets its connection finds the response stored
+- case: response stored after TCP reset
   steps:
     - send: { as: gone, do: "gate=g-${id};stream", background: true }
     - until: { runs: { k: 1 } }
@@ -20,7 +20,7 @@
     - send: { expect: { status: 201, replayed: true } }
     - check: { runs: { k: 1 } }
 
-- case: a client that hangs up and comes back at once is told that it is in flight
+- case: disconnect keeps claim in flight
   steps:
     - send: { as: gone, do: "gate=g-${id}", background: true }
     - until: { runs: { k: 1 } }
@@ -30,7 +30,7 @@
     - until: { send: { expect: { status: 201, replayed: true } } }
     - check: { runs: { k: 1 } }
 
-- case: a request that was cut off in its body is not done
+- case: truncated body is not processed
   steps:
     - send: { as: half, background: true, stop_after: 10 }
     - until: { is_sent: half }
@@ -38,7 +38,7 @@
     - send: { as: whole, expect: { fresh: 201, headers: { X-Attempt: "1" } } }
     - check: { runs: { k: 1 } }
 
-- case: a request cut off between two chunks is not done
+- case: truncated chunks are not processed
   steps:
     - send: { as: half, background: true, chunked: 5, stop_after: 10 }
     - until: { is_sent: half }
@@ -46,7 +46,7 @@
     - send: { expect: { fresh: 201, headers: { X-Attempt: "1" } } }
     - check: { runs: { k: 1 } }
 
-- case: a client that hangs up before a failure leaves the claim free
+- case: error after disconnect allows retry
   steps:
     - send: { as: gone, do: "gate=g-${id};throw", background: true }
     - until: { runs: { k: 1 } }

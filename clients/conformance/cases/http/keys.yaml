@@ -1,25 +1,25 @@
-# The header Idempotency-Key: a string of RFC 8941, or the same key bare.
+# The Idempotency-Key header: an RFC 8941 string, or the same key without quotes.
 
-- case: a missing key is refused where one is required
+- case: missing required key is rejected
   steps:
     - send: { keys: [], expect: { problem: key-missing } }
 
-- case: a missing key is passed on where none is required, and nothing is stored
+- case: optional key may be omitted
   steps:
     - send: { keys: [], to: /orders/optional, as: first, expect: { fresh: 201, headers: { X-Attempt: none, Set-Cookie: any } } }
     - send: { keys: [], to: /orders/optional, expect: { fresh: 201, other_order_than: first } }
 
-- case: a key is honoured where none is required
+- case: optional key is honoured
   steps:
     - send: { to: /orders/optional, as: first, expect: { fresh: 201 } }
     - send: { to: /orders/optional, expect: { replay: first } }
     - check: { runs: { k: 1 } }
 
-- case: a malformed key is refused where none is required too
+- case: malformed optional key is rejected
   steps:
     - send: { keys: ['"open-${id}'], to: /orders/optional, expect: { problem: key-malformed } }
 
-- case: a quoted key and a bare one are the same key
+- case: quoted and bare keys match
   steps:
     - send: { keys: ['"same-${id}"'], as: first, expect: { fresh: 201 } }
     - send: { keys: ['same-${id}'], expect: { replay: first } }
@@ -28,51 +28,51 @@
     - send: { keys: ['"bare-${id}"'], expect: { replay: second } }
     - check: { runs: { bare: 1 } }
 
-- case: a number and a token are bare keys
+- case: number and token as bare keys
   steps:
     - send: { keys: ['42${id}'], as: number, expect: { fresh: 201 } }
     - send: { keys: ['"42${id}"'], expect: { replay: number } }
     - send: { keys: ['*token:/${id}'], as: token, expect: { fresh: 201 } }
     - send: { keys: ['"*token:/${id}"'], expect: { replay: token } }
 
-- case: a UUID is a key, quoted as bare
+- case: UUID key, quoted or bare
   steps:
     - send: { keys: ['8e03978e-40d5-43dd-bc93-${long:12}'], as: first, expect: { fresh: 201 } }
     - send: { keys: ['"8e03978e-40d5-43dd-bc93-${long:12}"'], expect: { replay: first } }
 
-- case: a quote and a backslash are escaped in a quoted key
+- case: escapes in a quoted key
   steps:
     - send: { keys: ['"a\"b\\c-${id}"'], as: first, expect: { fresh: 201 } }
     - send: { keys: ['"a\"b\\c-${id}"'], expect: { replay: first } }
-    # The service knows the key without the escapes.
+    # The server receives the unescaped key.
     - check: { runs: { 'a"b\c': 1 } }
     - check: { claim: { key: 'a"b\c', state: completed } }
 
-- case: a quoted key may hold a space, a comma and a semicolon
+- case: delimiters in a quoted key
   steps:
     - send: { keys: ['"a b,c;d-${id}"'], as: first, expect: { fresh: 201 } }
     - send: { keys: ['"a b,c;d-${id}"'], expect: { replay: first } }
     - check: { runs: { 'a b,c;d': 1 } }
 
-- case: parameters after a quoted key are ignored
+- case: key parameters are ignored
   steps:
     - send: { keys: ['"p-${id}";v=1'], as: first, expect: { fresh: 201 } }
     - send: { keys: ['"p-${id}"'], expect: { replay: first } }
     - send: { keys: ['"p-${id}"; a;b=?1; c="x;y"; d=1.5'], expect: { replay: first } }
     - check: { runs: { p: 1 } }
 
-- case: white space around a key is no part of it
+- case: key whitespace is trimmed
   steps:
     - send: { keys: ['  w-${id}  '], as: first, expect: { fresh: 201 } }
     - send: { keys: ['"w-${id}" '], expect: { replay: first } }
     - check: { runs: { w: 1 } }
 
-- case: keys differ in upper and lower case
+- case: keys are case-sensitive
   steps:
     - send: { keys: ['case-${id}'], as: lower, expect: { fresh: 201 } }
     - send: { keys: ['CASE-${id}'], expect: { fresh: 201, other_order_than: lower } }
 
-- case: a key of 255 characters is the longest
+- case: key length limit is 255
   steps:
     - send: { keys: ['${long:255}'], as: first, expect: { fresh: 201 } }
     - send: { keys: ['"${long:255}"'], expect: { replay: first } }
@@ -81,17 +81,17 @@
     - send: { keys: ['"${long:256}"'], expect: { problem: key-malformed } }
     - check: { runs: { '${long:256}': 0 } }
 
-- case: the length of a key is counted without its escapes
+- case: key length excludes escapes
   steps:
     - send: { keys: ['"\"\\${long:253}"'], as: first, expect: { fresh: 201 } }
     - send: { keys: ['"\"\\${long:253}"'], expect: { replay: first } }
 
-- case: a key that is neither a string nor a bare key is refused
+- case: malformed keys are rejected
   steps:
     - each:
         expect: { problem: key-malformed }
         requests:
-          # Empty, open, escaped wrongly.
+          # Empty keys, unbalanced quotes and invalid escapes.
           - keys: ['']
           - keys: ['""']
           - keys: ['"']
@@ -100,24 +100,24 @@
           - keys: ['in"side-${id}']
           - keys: ['"wrong\escape-${id}"']
           - keys: ['back\slash-${id}']
-          # Lists, and what is not bare.
+          # Lists, and delimiters in a bare key.
           - keys: ['a-${id},b-${id}']
           - keys: ['"a-${id}", "b-${id}"']
           - keys: ['a-${id} b-${id}']
           - keys: ['a-${id};p=1']
-          # What follows a string must be parameters.
+          # Only valid parameters may follow a string.
           - keys: ['"a-${id}" b']
           - keys: ['"a-${id}"b']
           - keys: ['"a-${id}";']
           - keys: ['"a-${id}";P=1']
           - keys: ['"a-${id}";p="open']
-          # Beyond ASCII, and control characters that HTTP lets through.
+          # Non-ASCII characters, and control characters that HTTP allows.
           - keys: ["\"caf\u00e9-${id}\""]
           - keys: ["caf\u00e9-${id}"]
           - keys: ["\"tab\t-${id}\""]
           - keys: ["tab\t-${id}"]
 
-- case: two headers are refused, the same key or not
+- case: repeated key header is rejected
   steps:
     - each:
         expect: { problem: key-malformed }
@@ -127,7 +127,7 @@
           - keys: ['"two-${id}"', '"three-${id}"']
     - check: { runs: { two: 0, three: 0 } }
 
-- case: a control character in the header is refused
+- case: control characters are rejected
   # Most servers refuse it before the middleware sees it.
   steps:
     - each:
@@ -137,13 +137,13 @@
           - keys: ["bell\u0007-${id}"]
           - keys: ["\"delete\u007f-${id}\""]
 
-- case: a malformed key is refused before anything is claimed
+- case: malformed key claims nothing
   steps:
     - send: { keys: ['m-${id};p=1'], expect: { problem: key-malformed } }
     - check: { runs: { m: 0, 'm-${id};p=1': 0 } }
     - check: { claim: { key: m, state: absent } }
 
-- case: an application shapes the body of a problem
+- case: custom problem body
   in_process: problem body callback
   steps:
     - send: { to: /orders/shaped, keys: [], expect: { status: 400, json: { error: { code: key-missing } } } }

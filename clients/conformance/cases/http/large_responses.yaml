@@ -1,12 +1,12 @@
-# Responses at and over the service's limit of 1 MiB: done, even where they cannot be kept.
+# Responses at and over the server's 1 MiB limit. The claim is completed even if the response is too large to store.
 
-- case: a response at the limit is replayed whole
+- case: 1 MiB response is replayed
   steps:
     - send: { as: first, do: big=1048576, expect: { fresh: 201, length: 1048576, pattern: true } }
     - send: { expect: { replay: first, length: 1048576, pattern: true } }
     - check: { runs: { k: 1 } }
 
-- case: a response over the limit arrives whole, and is never done again
+- case: oversized response is sent once
   steps:
     - send: { do: big=1048577, expect: { fresh: 201, length: 1048577, pattern: true, headers: { Set-Cookie: any } } }
     - check: { claim: { state: completed, response_status: 0, response_bytes: 0 } }
@@ -14,13 +14,13 @@
     - send: { expect: { problem: response-gone } }
     - check: { runs: { k: 1 } }
 
-- case: a response far over the limit arrives whole, and is never done again
+- case: 20 MB response is sent once
   steps:
     - send: { do: big=20000000, expect: { fresh: 201, length: 20000000, pattern: true } }
     - send: { expect: { problem: response-gone } }
     - check: { runs: { k: 1 } }
 
-- case: a reference is kept of a response over the limit
+- case: oversized body stored by reference
   in_process: storeAs callback
   steps:
     - send: { to: /orders/reference, as: first, do: big=1500000, expect: { fresh: 201, length: 1500000, pattern: true } }
@@ -29,7 +29,7 @@
         expect: { status: 201, replayed: true, same_body_as: first, same_headers: { as: first, names: [X-Order] } }
     - check: { runs: { k: 1 } }
 
-- case: the end of a response over the limit is held back until it is completed
+- case: oversized body ends after Complete
   alone: true
   steps:
     - send: { as: first, do: "gate=g-${id};big=1500000", background: true }
@@ -43,8 +43,8 @@
     - send: { expect: { problem: response-gone } }
     - check: { runs: { k: 1 } }
 
-- case: a response over the limit that could not be completed is broken off
-  # Its head is on the way already, so no 503 can be said; whoever got it whole would take it for done.
+- case: failed Complete aborts oversized body
+  # The headers are already sent, so a 503 is impossible, and a full body would imply that the claim was completed.
   alone: true
   call_timeout: 2s
   steps:
@@ -59,13 +59,13 @@
     - send: { expect: { problem: response-gone } }
     - check: { runs: { k: 1 } }
 
-- case: a handler that fails on the way is not completed
+- case: oversized 5xx allows a retry
   steps:
     - send: { as: first, do: big=1500000;status=503, expect: { fresh: 503 } }
     - send: { expect: { fresh: 201 } }
     - check: { runs: { k: 2 } }
 
-- case: a client that stops reading a response over the limit and goes leaves it done
+- case: aborted download still completes
   steps:
     - send: { as: first, do: big=20000000, background: true, read: 100000 }
     - until: { has_read: first }

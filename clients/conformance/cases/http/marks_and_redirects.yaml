@@ -1,6 +1,6 @@
 # The rules of docs/reference/middleware.md for marks on one route, and for 307 and 308.
 
-- case: a mark on a PUT or DELETE route protects it
+- case: marked PUT and DELETE are protected
   steps:
     - each:
         expect: { fresh: 201 }
@@ -11,7 +11,7 @@
     - send: { method: PUT, to: /orders/marked, keys: [], json: { item: tea, amount: 3 }, expect: { problem: key-missing } }
     - check: { runs: { put: 1, delete: 1 } }
 
-- case: a handler's 307 to another resource is stored
+- case: handler's 307 is stored
   steps:
     - each:
         expect: { status: 307, headers: { Location: /receipt } }
@@ -19,12 +19,12 @@
         requests: [{ key: a, do: refuse=307 }, { key: b, to: /orders/uncertain, do: refuse=307 }]
     - check: { runs: { a: 1, b: 1 } }
 
-- case: a 308 after a checkpoint is stored
+- case: 308 after a checkpoint is stored
   steps:
     - send: { do: checkpoint;refuse=308, as: first, expect: { status: 308 } }
     - send: { expect: { replay: first } }
 
-- case: a retry of a redirected request reaches its replay
+- case: redirected retry is replayed
   steps:
     - send: &slash { to: /orders/, expect: { status: 307, headers: { Location: /orders } } }
     - send: &moved { to: /orders/moved, expect: { status: 308, headers: { Location: /orders } } }

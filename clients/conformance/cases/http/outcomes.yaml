@@ -1,20 +1,20 @@
-# What the service answers besides a grant and a replay.
+# Claim outcomes other than a grant or a replay.
 
-- case: an uncertain claim is a conflict of its own kind that waiting does not end
+- case: uncertain claim returns 409
   steps:
     - claim: { operation: POST /orders/uncertain, as: theirs, lease: 1ms, on_lease_over: mark_uncertain, expect: claimed }
     - until: { claim: { state: uncertain } }
     - send: { to: /orders/uncertain, expect: { problem: uncertain } }
     - check: { runs: { k: 0 } }
 
-- case: the stricter of two policies counts
+- case: stricter expiry policy wins
   steps:
     - claim: { as: theirs, lease: 1ms, on_lease_over: mark_uncertain, expect: claimed }
     - until: { claim: { state: uncertain } }
     - send: { expect: { problem: uncertain } }
     - check: { runs: { k: 0 } }
 
-- case: an uncertain claim that an operator settles is replayed
+- case: resolved claim is replayed
   steps:
     - send: { to: /orders/uncertain, do: throw, expect: { status: 500 } }
     - send: { to: /orders/uncertain, expect: { problem: uncertain } }
@@ -24,7 +24,7 @@
         expect: { status: 200, text: settled, replayed: true, headers: { Content-Type: text/plain } }
     - check: { runs: { k: 1 } }
 
-- case: an uncertain claim that an operator forgets is done
+- case: forgotten claim runs again
   steps:
     - send: { to: /orders/uncertain, do: throw, expect: { status: 500 } }
     - send: { to: /orders/uncertain, expect: { problem: uncertain } }
@@ -32,7 +32,7 @@
     - send: { to: /orders/uncertain, expect: { fresh: 201 } }
     - check: { runs: { k: 2 } }
 
-- case: a claim whose holder fell silent is taken over where so set
+- case: expired claim is taken over
   steps:
     - claim: { as: theirs, lease: 1ms, expect: claimed }
     - until: { claim: { state: lease_over } }
@@ -40,20 +40,20 @@
     - send: { expect: { replay: first } }
     - check: { runs: { k: 1 } }
 
-- case: a response whose own retention is over is gone, and the work is not done again
+- case: response-gone after expiry
   steps:
     - send: { to: /orders/brief, as: first, expect: { fresh: 201 } }
     - until: { send: { to: /orders/brief, expect: { problem: response-gone } } }
     - check: { runs: { k: 1 } }
 
-- case: a response that an operator erased is gone, and the work is not done again
+- case: response-gone after erasure
   steps:
     - send: { as: first, expect: { fresh: 201 } }
     - resolve: erase_response
     - send: { expect: { problem: response-gone } }
     - check: { runs: { k: 1 } }
 
-- case: a response that the store lost before its time is gone, and the work is not done again
+- case: response-gone after eviction
   steps:
     - claim: { as: theirs, expect: claimed }
     - complete: { of: theirs, status: 201, text: lost, response_retention: 1h }
@@ -61,14 +61,14 @@
     - send: { expect: { problem: response-gone } }
     - check: { runs: { k: 0 } }
 
-- case: a completed claim without a response is gone, and the work is not done again
+- case: response-gone if none was stored
   steps:
     - claim: { as: theirs, expect: claimed }
     - complete: { of: theirs }
     - send: { expect: { problem: response-gone } }
     - check: { runs: { k: 0 } }
 
-- case: a handler whose claim was taken over and completed answers with the other's response
+- case: stale holder sends winner's response
   alone: true
   call_timeout: 10s
   steps:
@@ -89,7 +89,7 @@
           headers: { Content-Type: text/plain, Set-Cookie: none, X-Order: none }
     - check: { runs: { k: 1 } }
 
-- case: a handler whose claim was taken over by one still at work is told so
+- case: stale holder responds with lost
   alone: true
   call_timeout: 10s
   steps:
@@ -101,13 +101,13 @@
     - network: pass
     - gate: g
     - answer: { of: late, expect: { problem: lost } }
-    # The other's claim is untouched.
+    # The new holder's claim is unaffected.
     - check: { claim: { state: in_flight, attempt: 2 } }
     - complete: { of: theirs, status: 200, text: theirs }
     - send: { expect: { status: 200, text: theirs, replayed: true } }
     - check: { runs: { k: 1 } }
 
-- case: a handler is told that its lease was lost
+- case: handler receives the loss signal
   in_process: loss signal for the handler
   alone: true
   call_timeout: 10s
@@ -121,7 +121,7 @@
     - answer: { of: late, expect: { problem: lost } }
     - check: { runs: { k: 1 } }
 
-- case: a failing handler whose claim was taken over leaves the other's alone
+- case: stale holder cannot abandon
   alone: true
   call_timeout: 10s
   steps:
@@ -135,7 +135,7 @@
     - answer: { of: late, expect: { status: 500, not_ours: true } }
     - check: { claim: { state: in_flight, attempt: 2 } }
 
-- case: a lease that ended unnoticed is no loss where nobody took over
+- case: late completion without takeover
   alone: true
   call_timeout: 10s
   steps:
@@ -149,7 +149,7 @@
     - send: { expect: { replay: late } }
     - check: { runs: { k: 1 } }
 
-- case: a handler whose claim was taken over and completed without a response does not pass off its own
+- case: stale holder's response is discarded
   alone: true
   call_timeout: 10s
   steps:

@@ -1,19 +1,19 @@
-# A key is good for one request: method, path, query, and what was sent.
+# A key is bound to one request: its method, path, query and body.
 
-- case: another payload is refused
+- case: different body is a mismatch
   steps:
     - send: { as: first, expect: { fresh: 201 } }
     - send: { json: { item: tea, amount: 4 }, expect: { problem: mismatch } }
     - send: { expect: { replay: first } }
     - check: { runs: { k: 1 } }
 
-- case: another path is refused
+- case: different path is a mismatch
   steps:
     - send: { as: first, expect: { fresh: 201 } }
     - send: { to: /orders/optional, expect: { problem: mismatch } }
     - check: { runs: { k: 1 } }
 
-- case: another query is refused
+- case: different query is a mismatch
   steps:
     - send: { to: "/orders?currency=EUR", as: first, expect: { fresh: 201 } }
     - send: { to: "/orders?currency=USD", expect: { problem: mismatch } }
@@ -21,19 +21,19 @@
     - send: { to: "/orders?currency=EUR", expect: { replay: first } }
     - check: { runs: { k: 1 } }
 
-- case: the order of the query counts, as it was sent
+- case: query is compared verbatim
   steps:
     - send: { to: "/orders?a=1&b=%20", as: first, expect: { fresh: 201 } }
     - check: { claim: { operation: "POST /orders?a=1&b=%20" } }
     - send: { to: "/orders?b=%20&a=1", expect: { problem: mismatch } }
     - send: { to: "/orders?a=1&b=+", expect: { problem: mismatch } }
 
-- case: another method is refused
+- case: different route is a mismatch
   steps:
     - send: { method: PATCH, to: /orders/patch, expect: { fresh: 201 } }
     - send: { method: POST, to: /orders, expect: { problem: mismatch } }
 
-- case: another payload is refused while the first is still at work
+- case: mismatch while in flight
   steps:
     - send: { as: first, do: "gate=g-${id}", background: true }
     - until: { runs: { k: 1 } }
@@ -42,7 +42,7 @@
     - answer: { of: first, expect: { fresh: 201 } }
     - check: { runs: { k: 1 } }
 
-- case: JSON with other white space and its members in another order is the same request
+- case: JSON is canonicalized
   steps:
     - send: { text: '{"item":"tea","amount":3}', type: application/json, as: first, expect: { fresh: 201 } }
     - send: { text: "{ \"amount\" : 3,\n  \"item\" : \"tea\" }\n", type: application/json, expect: { replay: first } }
@@ -56,7 +56,7 @@
     - send: { text: '{"amount":3,"item":{"a":null,"b":[2,1]}}', expect: { problem: mismatch } }
     - check: { runs: { k: 1 } }
 
-- case: JSON is told by its content type, parameters and suffixes among them
+- case: JSON is detected by content type
   steps:
     - each:
         expect: { status: 201 }
@@ -74,7 +74,7 @@
           - { text: '{"amount": 3, "item": "tea"}', type: application/vnd.orders+json, key: suffix }
     - check: { runs: { plain: 1, charset: 1, upper: 1, suffix: 1 } }
 
-- case: what is not sent as JSON is compared byte for byte
+- case: non-JSON body is compared bytewise
   steps:
     - send: { text: '{"item":"tea","amount":3}', type: text/plain, as: first, expect: { fresh: 201 } }
     - send: { text: '{"item":"tea","amount":3}', type: text/plain, expect: { replay: first } }
@@ -82,14 +82,14 @@
     - send: { text: '{"item":"tea","amount":3}', type: application/json, expect: { problem: mismatch } }
     - check: { runs: { k: 1 } }
 
-- case: binary requests are compared byte for byte, and the handler gets them whole
+- case: binary body is compared bytewise
   steps:
     - send: { fill: 70000, as: first, expect: { fresh: 201, json: { order: "${order}", item: null, amount: 70000, by: anonymous } } }
     - send: { fill: 70000, expect: { replay: first } }
     - send: { fill: 69999, expect: { problem: mismatch } }
     - check: { runs: { k: 1 } }
 
-- case: a request over 256 KiB is compared by its digest, and the handler gets it whole
+- case: body over 256 KiB is hashed
   steps:
     - send: { fill: 300000, as: first, expect: { fresh: 201, json: { order: "${order}", item: null, amount: 300000, by: anonymous } } }
     - send: { fill: 300000, expect: { replay: first } }
@@ -97,14 +97,14 @@
     - claim: { fill: 300000, digest: true, expect: replay, response: { same_body_as: first } }
     - check: { runs: { k: 1 } }
 
-- case: JSON over 256 KiB is compared by its digest too
+- case: JSON over 256 KiB is hashed
   steps:
     - send: { json_fill: 300000, as: first, expect: { fresh: 201 } }
     - send: { json_fill: 300000, expect: { replay: first } }
     - claim: { json_fill: 300000, digest: true, expect: replay, response: { same_body_as: first } }
     - check: { runs: { k: 1 } }
 
-- case: a request of 256 KiB is still told to the service as it is
+- case: 256 KiB body is sent unhashed
   steps:
     - send: { fill: 262144, as: first, key: raw, expect: { fresh: 201 } }
     - claim: { fill: 262144, key: raw, expect: replay, response: { same_body_as: first } }
@@ -113,20 +113,20 @@
     - send: { fill: 262145, as: third, key: over, expect: { fresh: 201 } }
     - claim: { fill: 262145, digest: true, key: over, expect: replay, response: { same_body_as: third } }
 
-- case: a request of three megabytes is done once
+- case: 3 MB request runs once
   steps:
     - send: { fill: 3000000, as: first, expect: { fresh: 201, json: { order: "${order}", item: null, amount: 3000000, by: anonymous } } }
     - send: { fill: 3000000, expect: { replay: first } }
     - check: { runs: { k: 1 } }
 
-- case: another client of the service sees the same request, and its claim the same record
+- case: gRPC client sees the same claim
   steps:
     - send: { user: anna, as: first, expect: { fresh: 201 } }
     - check: { claim: { user: anna, operation: POST /orders, state: completed, attempt: 1, response_status: 201 } }
     - claim: { user: anna, text: '{ "amount": 3, "item": "tea" }', expect: replay, response: { status: 201, same_body_as: first } }
     - claim: { user: anna, json: { item: tea, amount: 4 }, expect: mismatch }
 
-- case: a request that another client of the service has done is replayed
+- case: gRPC client's result is replayed
   steps:
     - claim: { as: theirs, expect: claimed }
     - complete: { of: theirs, status: 202, headers: [[Content-Type, text/plain], [X-Made-By, another]], text: done elsewhere }
@@ -138,7 +138,7 @@
           headers: { Content-Type: text/plain, X-Made-By: another, X-Order: none }
     - check: { runs: { k: 0 } }
 
-- case: a path of over 255 bytes is told to the service by its digest
+- case: long operation is hashed
   steps:
     - send: { to: "/orders?note=${long:300}", as: first, expect: { fresh: 201 } }
     - check: { claim: { operation: "POST sha256:${sha256:/orders?note=${long:300}}" } }

@@ -1,6 +1,6 @@
-# The service cannot be asked: before the work, and after it.
+# The server is unavailable, before or after the handler runs.
 
-- case: nothing is run while the service is away
+- case: fails closed if server is down
   alone: true
   call_timeout: 2s
   steps:
@@ -11,11 +11,11 @@
     - until: { send: { as: first, expect: { status: 201 } } }
     - check: { runs: { k: 1 } }
 
-- case: nothing is run while the service is silent
+- case: fails closed if server hangs
   alone: true
   call_timeout: 2s
   steps:
-    # A connection that stood, and is stranded from now on.
+    # Open a connection first, so that the black hole affects an established one.
     - until: { send: { key: before, expect: { status: 201 } } }
     - network: black_hole
     - send: { expect: { problem: unavailable, within: 10s } }
@@ -24,7 +24,7 @@
     - until: { send: { as: first, expect: { status: 201 } } }
     - check: { runs: { k: 1 } }
 
-- case: a request is passed on unprotected where so set
+- case: fails open if configured
   alone: true
   call_timeout: 2s
   steps:
@@ -35,7 +35,7 @@
     - network: pass
     - until: { send: { to: /orders/open, key: after, expect: { status: 201, headers: { X-Attempt: any } } } }
 
-- case: failing open waits for an unreachable server only once
+- case: fail-open times out only once
   alone: true
   call_timeout: 3s
   steps:
@@ -50,13 +50,13 @@
     - network: pass
     - until: { send: { to: /orders/open, key: after, expect: { status: 201, replayed: true } } }
 
-- case: a route that fails open is protected while the service is there
+- case: healthy fail-open route is protected
   steps:
     - send: { to: /orders/open, as: first, expect: { fresh: 201, headers: { X-Attempt: "1" } } }
     - send: { to: /orders/open, expect: { replay: first } }
     - check: { runs: { k: 1 } }
 
-- case: a malformed key is refused while the service is away, failing open or not
+- case: key is validated during an outage
   alone: true
   call_timeout: 2s
   steps:
@@ -65,7 +65,7 @@
     - send: { to: /orders, keys: ['"open'], expect: { problem: key-malformed } }
     - send: { to: /orders, keys: [], expect: { problem: key-missing } }
 
-- case: reads go on while the service is away
+- case: reads work during an outage
   alone: true
   call_timeout: 2s
   steps:
@@ -73,7 +73,7 @@
     - send: { method: GET, to: /orders/1, expect: { status: 200, headers: { X-Reads: "1" } } }
     - send: { method: HEAD, to: /orders/1, expect: { status: 200, headers: { X-Reads: "2" } } }
 
-- case: work whose result cannot be stored is told so, and stored when the service is back
+- case: failed Complete is retried later
   alone: true
   call_timeout: 2s
   steps:
@@ -89,7 +89,7 @@
     - send: { expect: { status: 201, replayed: true, headers: { X-Attempt: "1" } } }
     - check: { runs: { k: 1 } }
 
-- case: work whose result is not heard of is told so, and stored when the service is back
+- case: timed-out Complete is retried later
   alone: true
   call_timeout: 2s
   steps:
@@ -104,7 +104,7 @@
     - send: { expect: { status: 201, replayed: true } }
     - check: { runs: { k: 1 } }
 
-- case: work whose result cannot be stored is told all the same where it fails open
+- case: fail-open sends unstored response
   alone: true
   call_timeout: 2s
   steps:
@@ -119,7 +119,7 @@
     - send: { to: /orders/open, expect: { replay: first } }
     - check: { runs: { k: 1 } }
 
-- case: a failure whose claim cannot be given up is answered all the same
+- case: error is sent if Abandon fails
   alone: true
   call_timeout: 2s
   steps:
@@ -133,7 +133,7 @@
     - until: { send: { expect: { fresh: 201, headers: { X-Attempt: "2" } } } }
     - check: { runs: { k: 2 } }
 
-- case: a grant whose reply was lost is asked for again and run once
+- case: lost Claim reply is retried
   alone: true
   call_timeout: 10s
   steps:

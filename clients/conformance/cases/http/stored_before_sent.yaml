@@ -1,6 +1,6 @@
-# What a client has received is stored: whatever happens after, the work is not done again.
+# A response is stored before the client receives it, so no later failure can repeat the work.
 
-- case: the response is not sent before it is stored
+- case: response is stored before sending
   alone: true
   call_timeout: 10s
   steps:
@@ -8,7 +8,7 @@
     - until: { runs: { k: 1 } }
     - network: hold_replies
     - gate: g
-    # The service has it, and the middleware does not know yet.
+    # The server has stored the response, but the middleware has no confirmation yet.
     - until: { claim: { state: completed } }
     - pending: { of: first }
     - network: pass
@@ -16,7 +16,7 @@
     - send: { expect: { replay: first } }
     - check: { runs: { k: 1 } }
 
-- case: no part of a streamed response is sent before it is stored
+- case: stream is buffered until stored
   alone: true
   call_timeout: 10s
   steps:
@@ -30,7 +30,7 @@
     - answer: { of: first, expect: { fresh: 201, text: "one of ${order},two of ${order},three of ${order}" } }
     - send: { expect: { replay: first } }
 
-- case: a result whose storing was not confirmed is stored again and sent once
+- case: lost Complete reply is retried
   alone: true
   call_timeout: 10s
   steps:
@@ -45,7 +45,7 @@
     - send: { expect: { replay: first } }
     - check: { runs: { k: 1 } }
 
-- case: a service that dies after the response was received has it stored
+- case: stored response survives a crash
   alone: true
   steps:
     - send: { as: first, expect: { fresh: 201 } }

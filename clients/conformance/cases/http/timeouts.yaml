@@ -1,6 +1,6 @@
 # A timeout responds while the handler is still running: docs/reference/middleware.md#timeouts.
 
-- case: a timeout keeps the lease until the handler ends, and its late response is replayed
+- case: response after timeout is stored
   in_process: timeout
   steps:
     - send: { to: /orders/timed, do: "gate=g-${id}", expect: { status: 503, not_ours: true } }
@@ -11,7 +11,7 @@
     - until: { send: { to: /orders/timed, expect: { status: 201, replayed: true, headers: { X-Attempt: "1" } } } }
     - check: { runs: { k: 1 } }
 
-- case: a handler that fails after a timeout runs again
+- case: error after timeout allows retry
   in_process: timeout
   steps:
     - send: { to: /orders/timed, do: "gate=g-${id};status=500", expect: { status: 503, not_ours: true } }
@@ -20,7 +20,7 @@
     - until: { send: { to: /orders/timed, expect: { status: 201, headers: { X-Attempt: "2" } } } }
     - check: { runs: { k: 2 } }
 
-- case: a handler's own 503 is not a timeout
+- case: handler's 503 is not a timeout
   steps:
     - send: { to: /orders/timed, do: status=503, expect: { fresh: 503 } }
     - send: { to: /orders/timed, expect: { fresh: 201, headers: { X-Attempt: "2" } } }

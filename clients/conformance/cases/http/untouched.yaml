@@ -1,6 +1,6 @@
-# What the middleware leaves alone, and what goes on beside it.
+# Unprotected methods, background tasks and hooks.
 
-- case: reads are left alone, with a key or without
+- case: reads bypass the middleware
   alone: true
   steps:
     - send: { method: GET, to: /orders/1, expect: { status: 200, replayed: false, json: { order: 1, reads: 1 } } }
@@ -10,10 +10,10 @@
     - send: { method: HEAD, to: /orders/1, expect: { status: 200, replayed: false, length: 0, headers: { X-Reads: "5" } } }
     - send: { method: GET, to: /orders/1, keys: ['"malformed'], expect: { status: 200, replayed: false, json: { order: 1, reads: 6 } } }
     - check: { claim: { state: absent }, hooks: { claimed: 0, replayed: 0 } }
-    # And the key is free for a request that is covered.
+    # The key is still free for a protected request.
     - send: { expect: { fresh: 201 } }
 
-- case: background tasks run after the response was sent
+- case: background task outlives response
   steps:
     - send: { as: first, do: "background=b-${id}", expect: { fresh: 201 } }
     - check: { flag: { b: false } }
@@ -22,7 +22,7 @@
     - until: { flag: { b: true } }
     - check: { runs: { k: 1 } }
 
-- case: hooks are told what became of requests
+- case: hooks report request outcomes
   alone: true
   steps:
     - check: { hooks: { claimed: 0, replayed: 0, conflict: 0, mismatch: 0, lost: 0, storeError: 0 } }
@@ -37,7 +37,7 @@
     - send: { key: failing, do: throw, expect: { status: 500 } }
     - check: { hooks: { claimed: 2, replayed: 2, conflict: 1, mismatch: 1, lost: 0, storeError: 0 } }
 
-- case: hooks are told of a claim that was lost
+- case: hooks report a lost claim
   alone: true
   call_timeout: 10s
   steps:
@@ -51,7 +51,7 @@
     - answer: { of: late, expect: { problem: lost } }
     - check: { hooks: { claimed: 1, lost: 1 } }
 
-- case: hooks are told that the service could not be asked
+- case: hooks report a server outage
   alone: true
   call_timeout: 2s
   steps:

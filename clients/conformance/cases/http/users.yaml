@@ -1,6 +1,6 @@
-# A key belongs to whoever sent it.
+# Keys are scoped to the user who sent them.
 
-- case: two users with the same key are independent
+- case: keys are scoped per user
   steps:
     - send: { user: anna, as: hers, expect: { fresh: 201 } }
     - send: { user: bert, as: his, expect: { fresh: 201, other_order_than: hers } }
@@ -8,13 +8,13 @@
     - send: { user: bert, expect: { replay: his } }
     - check: { runs: { k: 2 } }
 
-- case: two users with the same key may ask for different things
+- case: no mismatch across users
   steps:
     - send: { user: anna, expect: { fresh: 201 } }
     - send: { user: bert, json: { item: coffee, amount: 9 }, as: his, expect: { fresh: 201 } }
     - send: { user: bert, json: { item: coffee, amount: 9 }, expect: { replay: his } }
 
-- case: two users with the same key do not wait for each other
+- case: users do not block each other
   steps:
     - send: { user: anna, do: "gate=g-${id}", as: hers, background: true }
     - until: { runs: { k: 1 } }
@@ -23,12 +23,12 @@
     - answer: { of: hers, expect: { fresh: 201 } }
     - check: { runs: { k: 2 } }
 
-- case: a scope that the service refuses is a mistake in the settings, and nothing is run
+- case: overlong scope is rejected
   steps:
     - send: { user: "${long:300}", expect: { problem: misconfigured } }
     - check: { runs: { k: 0 } }
 
-- case: a stringified null or object is not a scope
+- case: null or object scope is rejected
   steps:
     - each:
         expect: { problem: misconfigured }
@@ -45,7 +45,7 @@
           - { user: undefined, to: /orders/open }
     - check: { runs: { k: 0 } }
 
-- case: ordinary user ids are scopes
+- case: ordinary user IDs are scopes
   steps:
     - each:
         expect: { fresh: 201 }
@@ -53,12 +53,12 @@
         requests: [{ user: "42" }, { user: "0" }, { user: "auth0|5f7c" }, { user: nullman }, { user: jörg }, { user: jürg }]
     - check: { runs: { k: 6 }, claim: { user: "42", state: completed } }
 
-- case: a user cannot choose a name that equals another user's hashed scope
+- case: hashed scope cannot be spoofed
   steps:
     - send: { user: "utf8-sha256:00", expect: { fresh: 201 } }
     - check: { claim: { user: "utf8-sha256:${sha256:utf8-sha256:00}", state: completed } }
 
-- case: authentication runs before the claim and before a replay
+- case: authentication runs first
   in_process: access to the application's authentication
   steps:
     - send: { to: /orders/private, expect: { status: 401, not_ours: true } }

@@ -1,6 +1,6 @@
 # A retry may differ from the first request in its credentials, its multipart boundary and the encodings that it accepts.
 
-- case: a request refused before the work leaves the key free under both policies
+- case: early rejection frees the key
   steps:
     - each:
         requests:
@@ -11,7 +11,7 @@
     - send: { as: first, expect: { fresh: 201, headers: { X-Taken-Over: "false" } } }
     - send: { expect: { replay: first } }
 
-- case: a refusal after a checkpoint or a downstream key does not free the key
+- case: late rejection keeps the key
   steps:
     - each:
         expect: { status: 401 }
@@ -23,20 +23,20 @@
     - send: { to: /orders/uncertain, key: d, expect: { problem: uncertain } }
     - check: { runs: { a: 1, b: 1, c: 1, d: 1 } }
 
-- case: a refusal does not hide the possible effect of an earlier attempt
+- case: rejection keeps takeover flag
   steps:
     - send: { do: throw, expect: { status: 500 } }
     - send: { do: refuse=401, expect: { status: 401 } }
     - send: { expect: { fresh: 201, headers: { X-Taken-Over: "true" } } }
 
-- case: an explicit status setting applies to refusals
+- case: status setting covers rejections
   steps:
     - send: { to: /orders/keep-errors, do: refuse=401, as: first, expect: { status: 401 } }
     - send: { to: /orders/keep-errors, expect: { replay: first } }
     - send: { to: /orders/drop-4xx, key: dropped, do: refuse=401, expect: { status: 401 } }
     - send: { to: /orders/drop-4xx, key: dropped, expect: { fresh: 201, headers: { X-Taken-Over: "true" } } }
 
-- case: a form is compared by its content
+- case: form is compared by content
   steps:
     - send:
         form: &upload
@@ -60,12 +60,12 @@
           - form: { boundary: first, parts: [*note, { name: scan, filename: ä.pdf, type: image/png, fill: 300000, text: a }] }
     - check: { runs: { k: 1 } }
 
-- case: the order of a repeated form field matters
+- case: repeated form field order matters
   steps:
     - send: { form: { boundary: b, parts: [{ name: via, text: a }, { name: via, text: b }] }, expect: { fresh: 201 } }
     - send: { form: { boundary: b, parts: [{ name: via, text: b }, { name: via, text: a }] }, expect: { problem: mismatch } }
 
-- case: a form stored under its 0.1.0 fingerprint replays
+- case: 0.1.0 form fingerprint replays
   steps:
     - claim: { form: &small { boundary: b, parts: [*note] }, as: small, expect: claimed }
     - send: { form: *small, expect: { problem: in-flight } }
@@ -76,7 +76,7 @@
     - send: { key: large, form: *upload, expect: { replayed: true, text: large } }
     - check: { runs: { k: 0, large: 0 } }
 
-- case: a compressed response is replayed in an encoding that the retry accepts
+- case: replay honours Accept-Encoding
   steps:
     - send: { do: gzip, headers: { Accept-Encoding: gzip }, as: first, expect: { fresh: 201, headers: { Content-Encoding: gzip } } }
     - each:
@@ -90,7 +90,7 @@
         requests: [{ headers: { Accept-Encoding: identity } }, { headers: { Accept-Encoding: "gzip;q=0, *" } }, {}]
     - check: { runs: { k: 1 } }
 
-- case: a replay and a problem have the CORS headers of their own request
+- case: CORS headers are per request
   in_process: CORS support
   steps:
     - send:
