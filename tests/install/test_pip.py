@@ -48,10 +48,10 @@ def test_the_client_tests_pass_on_the_minimum_versions(project: Path, repository
     run(project, f"{INSTALL} {tools}", WHEEL, *minimum)
     # These tests themselves use newer framework features.
     excluded = [
-        "a_commit_that_fails_in_a_dependency_of_the_function",  # FastAPI's Depends(scope=...)
+        "dependency_commit_failure",  # FastAPI's Depends(scope=...)
         "(users_are_isolated and generator)",  # FastAPI's generator endpoints
         "annotation_defined_after_the_endpoint",  # FastAPI's deferred annotations
-        "a_task_whose_worker_was_killed",  # Kombu's unacked_restore_interval
+        "killed_worker_takeover",  # Kombu's unacked_restore_interval
     ]
     selection = ["--numprocesses=4", "--dist=loadfile", "-m", "not stress", "-k", f"not ({' or '.join(excluded)})"]
     run(repository / "clients/python", project / "venv/bin/pytest", "-q", "--disable-warnings", *selection)

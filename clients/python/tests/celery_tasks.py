@@ -1,4 +1,4 @@
-"""The tasks that the worker of test_celery.py runs. What they did is counted in the broker's Redis."""
+"""Tasks for the worker of test_celery.py. Their runs are recorded in the broker's Redis."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from claimlock import NoEffect, default_client
 from claimlock.celery import current_claim, current_lock, idempotent_task, locked_task
 
 BROKER = os.environ["TEST_BROKER"]
-# Whether what a worker has is soon another's, as where it is killed. Others keep it, however busy the machine is.
+# Kill tests need fast redelivery. Other workers must keep their messages, however busy the machine is.
 IS_KILLED = "TEST_IS_KILLED" in os.environ
 app = Celery("tests", broker=BROKER, backend=BROKER)
 app.conf.update(
     task_acks_late=True,
     worker_prefetch_multiplier=1,
-    # Messages of a worker that was killed come again after so many seconds; looked for each second.
+    # A killed worker's messages are redelivered after this many seconds, checked once a second.
     broker_transport_options={
         "visibility_timeout": 3 if IS_KILLED else 3600,
         "unacked_restore_interval": 1,
@@ -32,7 +32,7 @@ app.conf.update(
 told = Redis.from_url(BROKER, decode_responses=True)
 
 if "TEST_FORKS" in os.environ:
-    # As an application that asks while it is imported: the pool's processes are forked after that.
+    # Simulates an application that uses the client at import time, before the pool forks.
     default_client().lock("before the fork", wait=0).release()
 
 
@@ -42,7 +42,7 @@ def note(task: str, what: Any = 1) -> int:
 
 @task_postrun.connect
 def note_the_end(task_id: str, **_: Any) -> None:
-    """A delivery is over, also one that was skipped and has no result."""
+    """Counts finished deliveries, including skipped ones, which have no result."""
     told.incr(f"over:{task_id}")
 
 

@@ -1,4 +1,4 @@
-"""Tests ask the real service, that of ``CLAIMLOCK_BIN`` or the one that was built in this repository."""
+"""Tests use a real server: ``CLAIMLOCK_BIN``, or the binary built in this repository."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def postgres() -> Iterator[str]:
 
 @contextlib.contextmanager
 def hurried(client: Claimlock, seconds: float = 0.3) -> Iterator[None]:
-    """Calls that are made meanwhile are to fail, and do so soon. Those that are to succeed keep the time they have."""
+    """Shortens the call timeout for a block whose calls are expected to fail."""
     connection = client._core.connection()
     before, connection.timeout = connection.timeout, seconds
     try:

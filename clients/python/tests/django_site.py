@@ -71,7 +71,7 @@ def harmless(request: HttpRequest) -> HttpResponse:
 
 def file(request: HttpRequest) -> FileResponse:
     run()
-    # Closed with the response, as Django has it.
+    # Django closes it with the response.
     content = tempfile.TemporaryFile()  # noqa: SIM115
     content.write(bytes(range(256)) * 100)
     content.seek(0)
@@ -79,7 +79,7 @@ def file(request: HttpRequest) -> FileResponse:
 
 
 class Large:
-    """A stream over the limit that says when it was worked off, and when closed."""
+    """An oversized stream that records when it is drained and when it is closed."""
 
     def __init__(self) -> None:
         self.left = 40
@@ -145,7 +145,7 @@ def alone(request: HttpRequest) -> HttpResponse:
 
 
 def answering(get_response: Any) -> Any:
-    """A middleware within that answers by itself while the header says so."""
+    """An inner middleware that responds itself if the header is set."""
 
     def middleware(request: HttpRequest) -> HttpResponseBase:
         if "X-Maintenance" in request.headers:
@@ -157,7 +157,7 @@ def answering(get_response: Any) -> Any:
 
 
 def reading(get_response: Any) -> Any:
-    """A middleware around that reads the body first."""
+    """An outer middleware that reads the body first."""
 
     def middleware(request: HttpRequest) -> HttpResponseBase:
         assert request.POST is not None
@@ -173,7 +173,7 @@ def consuming(get_response: Any) -> Any:
 
 
 def converting(get_response: Any) -> Any:
-    """A middleware within that makes responses of exceptions."""
+    """An inner middleware that converts exceptions to responses."""
 
     class Converting:
         def __call__(self, request: HttpRequest) -> HttpResponseBase:

@@ -1,4 +1,4 @@
-"""What an operator does meanwhile."""
+"""Operator actions for tests."""
 
 from __future__ import annotations
 
@@ -14,23 +14,23 @@ T = TypeVar("T")
 
 
 def force_release(service: Service, resource: str) -> None:
-    """Takes a lock away from its holders."""
+    """Force-releases a lock."""
     request = admin_pb2.ForceReleaseLockRequest(tenant="default", resource=resource, reason="a test")
     _ask(service, lambda admin: admin.ForceReleaseLock(request, timeout=10))
 
 
 def is_held(service: Service, resource: str) -> bool:
-    """Looks at a lock without taking it, so that whoever asks for it meanwhile gets it."""
+    """Inspects a lock without acquiring it, so that it does not compete with other callers."""
     return bool(_lock(service, resource).holders)
 
 
 def waiters(service: Service, resource: str) -> int:
-    """How many stand in the queue of a lock."""
+    """The length of a lock's queue."""
     return _lock(service, resource).queue_length
 
 
 def lease_left(service: Service, resource: str) -> float:
-    """Of the only holder of a lock, in seconds. It grows by a renewal alone."""
+    """The sole holder's remaining lease, in seconds. Only a renewal increases it."""
     (holder,) = _lock(service, resource).holders
     return holder.lease_left.ToTimedelta().total_seconds()
 

@@ -1,4 +1,4 @@
-"""The ASGI middleware, where the HTTP suite does not reach."""
+"""ASGI middleware behaviour that the HTTP suite does not cover."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ REPLAYED = "idempotency-replayed"
 
 
 class Runs:
-    """Counts how often an application is asked."""
+    """Counts calls to an application."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -58,7 +58,7 @@ def twice(client: TestClient, path: str = "/", key: str = "k", **request: Any) -
 
 
 class TestPerRoute:
-    def test_a_route_of_starlette_can_be_protected_alone(self, options: dict[str, Any], runs: Runs) -> None:
+    def test_single_starlette_route(self, options: dict[str, Any], runs: Runs) -> None:
         async def work(request: Any) -> PlainTextResponse:
             return PlainTextResponse(runs.next())
 
@@ -74,7 +74,7 @@ class TestPerRoute:
         assert (first.text, second.text, second.headers[REPLAYED]) == ("run 1", "run 1", "true")
         assert [response.text for response in twice(client, "/bare")] == ["run 2", "run 3"]
 
-    def test_a_router_of_fastapi_can_be_protected_alone(self, options: dict[str, Any], runs: Runs) -> None:
+    def test_single_fastapi_router(self, options: dict[str, Any], runs: Runs) -> None:
         router = APIRouter(prefix="/payments", route_class=idempotent_route(**options))
 
         @router.post("/")
@@ -108,7 +108,7 @@ class TestPerRoute:
         assert client.get("/v1/payments/", headers={"Idempotency-Key": "k"}).json() is True
         assert client.patch("/v1/payments/", headers={"Idempotency-Key": "k"}).status_code == 405
 
-    def test_a_refused_request_is_replayed_like_any_other(self, options: dict[str, Any], runs: Runs) -> None:
+    def test_raised_404_is_replayed(self, options: dict[str, Any], runs: Runs) -> None:
         router = APIRouter(route_class=idempotent_route(**options))
 
         @router.post("/")
@@ -122,7 +122,7 @@ class TestPerRoute:
         assert second.status_code == 404
         assert second.headers[REPLAYED] == "true"
 
-    def test_within_another_the_outermost_counts(self, options: dict[str, Any], runs: Runs) -> None:
+    def test_outermost_middleware_wins(self, options: dict[str, Any], runs: Runs) -> None:
         async def work(request: Any) -> PlainTextResponse:
             return PlainTextResponse(runs.next())
 
@@ -134,7 +134,7 @@ class TestPerRoute:
         first, second = twice(TestClient(app))
         assert first.text == second.text == "run 1"
 
-    def test_rules_give_paths_options_of_their_own_within_the_mount(self, options: dict[str, Any], runs: Runs) -> None:
+    def test_path_rules_under_a_mount(self, options: dict[str, Any], runs: Runs) -> None:
         async def work(request: Request) -> PlainTextResponse:
             return PlainTextResponse(runs.next())
 
@@ -159,10 +159,8 @@ class TestPerRoute:
         assert rules[1].matches("/orders/7/notes\n")
 
 
-class TestTheApplication:
-    def test_it_gets_a_large_body_whole_and_a_too_large_one_not_at_all(
-        self, options: dict[str, Any], runs: Runs
-    ) -> None:
+class TestApplication:
+    def test_request_body_limit(self, options: dict[str, Any], runs: Runs) -> None:
         async def work(request: Any) -> PlainTextResponse:
             runs.next()
             return PlainTextResponse(str(len(await request.body())))
@@ -179,7 +177,7 @@ class TestTheApplication:
         assert refused.json()["type"].endswith("/body-too-large")
         assert runs.count == 1
 
-    def test_it_goes_on_when_the_server_cancels_the_request(self, options: dict[str, Any]) -> None:
+    def test_survives_cancellation(self, options: dict[str, Any]) -> None:
         async def scenario() -> list[str]:
             started, gate, answered = asyncio.Event(), asyncio.Event(), asyncio.Event()
 
@@ -206,7 +204,7 @@ class TestTheApplication:
 
         assert asyncio.run(scenario()) == ["done"]
 
-    def test_it_is_not_told_that_the_client_is_gone_before_it_has_answered(self, options: dict[str, Any]) -> None:
+    def test_disconnect_is_deferred(self, options: dict[str, Any]) -> None:
         async def scenario() -> list[str]:
             heard: list[str] = []
 
@@ -224,9 +222,7 @@ class TestTheApplication:
 
         assert asyncio.run(scenario()) == ["http.request", "http.disconnect"]
 
-    def test_what_it_raises_after_its_response_reaches_the_server_and_the_response_is_stored(
-        self, options: dict[str, Any], runs: Runs
-    ) -> None:
+    def test_late_error_keeps_response(self, options: dict[str, Any], runs: Runs) -> None:
         def fail() -> None:
             raise RuntimeError("after the response")
 
@@ -248,7 +244,7 @@ class TestTheApplication:
         client = TestClient(IdempotencyMiddleware(work, **options), raise_server_exceptions=False)
         assert [response.text for response in twice(client)] == ["run 1"] * 2
 
-    def test_it_is_offered_no_way_around_the_buffer(self, options: dict[str, Any]) -> None:
+    def test_hides_unbuffered_extensions(self, options: dict[str, Any]) -> None:
         async def scenario() -> dict[str, Any]:
             seen: dict[str, Any] = {}
 
@@ -268,7 +264,7 @@ class TestTheApplication:
 
         assert asyncio.run(scenario()) == {"tls": {"version": 1}}
 
-    def test_connections_that_are_no_requests_are_untouched(self, options: dict[str, Any]) -> None:
+    def test_non_http_passes_through(self, options: dict[str, Any]) -> None:
         async def scenario() -> list[Any]:
             seen: list[Any] = []
 
@@ -285,7 +281,7 @@ class TestTheApplication:
 
         assert len(asyncio.run(scenario())) == 2
 
-    def test_an_error_without_effect_that_became_a_response_leaves_the_key_free(
+    def test_handled_no_effect_frees_key(
         self, claimlock_client: Claimlock, options: dict[str, Any], runs: Runs
     ) -> None:
         app = FastAPI()
@@ -305,9 +301,7 @@ class TestTheApplication:
         first, second = twice(TestClient(app))
         assert (first.status_code, second.status_code) == (503, 200)
 
-    def test_the_no_effect_of_nested_work_does_not_free_the_key(
-        self, claimlock_client: Claimlock, options: dict[str, Any], name: str
-    ) -> None:
+    def test_nested_no_effect_keeps_key(self, claimlock_client: Claimlock, options: dict[str, Any], name: str) -> None:
         app = FastAPI()
         app.add_middleware(IdempotencyMiddleware, **{**options, "on_lease_over": "mark_uncertain"})
 
@@ -321,9 +315,7 @@ class TestTheApplication:
         first, second = twice(TestClient(app, raise_server_exceptions=False))
         assert (first.status_code, second.status_code) == (500, 409)
 
-    def test_a_plain_endpoint_uses_its_claim_on_its_thread(
-        self, claimlock_client: Claimlock, options: dict[str, Any], name: str
-    ) -> None:
+    def test_sync_endpoint_uses_claim(self, claimlock_client: Claimlock, options: dict[str, Any], name: str) -> None:
         app = FastAPI()
         app.add_middleware(IdempotencyMiddleware, **options)
 
@@ -341,9 +333,7 @@ class TestTheApplication:
         assert (attempt.claim.taken_over, attempt.claim.checkpoint) == (True, b"half-way")
         attempt.claim.abandon()
 
-    def test_a_commit_that_fails_in_a_dependency_of_the_function_is_not_stored(
-        self, options: dict[str, Any], runs: Runs
-    ) -> None:
+    def test_dependency_commit_failure(self, options: dict[str, Any], runs: Runs) -> None:
         def session() -> Iterator[None]:
             yield
             if runs.count == 1:
@@ -363,7 +353,7 @@ class TestTheApplication:
 
 
 class TestOptions:
-    def test_functions_may_await_and_hooks_that_fail_break_nothing(
+    def test_async_options_and_failing_hooks(
         self, claimlock_client: Claimlock, name: str, runs: Runs, caplog: pytest.LogCaptureFixture
     ) -> None:
         events: list[Event[Incoming]] = []
@@ -404,7 +394,7 @@ class TestOptions:
         ]
         assert "a hook that fails" in caplog.text
 
-    def test_a_response_of_starlette_may_be_restored(self, options: dict[str, Any], runs: Runs) -> None:
+    def test_restore_starlette_response(self, options: dict[str, Any], runs: Runs) -> None:
         app = FastAPI()
         app.add_middleware(
             IdempotencyMiddleware,
@@ -422,7 +412,7 @@ class TestOptions:
         assert second.headers[REPLAYED] == "true"
         assert "set-cookie" not in second.headers
 
-    def test_a_filter_drops_and_keeps_headers(self, options: dict[str, Any]) -> None:
+    def test_header_filter(self, options: dict[str, Any]) -> None:
         def stored(name: str, by_default: bool) -> bool:
             return name == "set-cookie" or (by_default and name != "x-request-id")
 
@@ -451,15 +441,11 @@ class TestOptions:
             ({"retries": 3}, "retries"),
         ],
     )
-    def test_what_does_not_fit_is_refused_at_the_start(
-        self, options: dict[str, Any], wrong: dict[str, Any], what: str
-    ) -> None:
+    def test_invalid_options(self, options: dict[str, Any], wrong: dict[str, Any], what: str) -> None:
         with pytest.raises(BadOptions, match=what):
             IdempotencyMiddleware(Starlette(), **{**options, **wrong})
 
-    def test_a_predicate_that_fails_leaves_the_decision_to_the_default(
-        self, options: dict[str, Any], runs: Runs
-    ) -> None:
+    def test_failing_predicate_uses_default(self, options: dict[str, Any], runs: Runs) -> None:
         def broken(status: int) -> bool:
             raise RuntimeError("a predicate that fails")
 
@@ -474,9 +460,7 @@ class TestOptions:
         assert first.json() == second.json() == "run 1"
 
 
-def test_the_operation_is_the_path_as_it_was_sent_wherever_the_application_is_mounted(
-    claimlock_client: Claimlock, options: dict[str, Any], name: str
-) -> None:
+def test_operation_is_the_raw_path(claimlock_client: Claimlock, options: dict[str, Any], name: str) -> None:
     async def work(request: Any) -> PlainTextResponse:
         return PlainTextResponse("done")
 
@@ -491,7 +475,7 @@ def test_the_operation_is_the_path_as_it_was_sent_wherever_the_application_is_mo
 
 
 @pytest.mark.parametrize("when", ["is stored", "is made a reference"])
-def test_a_server_that_ends_while_a_response_is_stored_does_not_have_the_request_done_again(
+def test_shutdown_during_complete(
     claimlock_proxy: Any, claimlock_client: Claimlock, options: dict[str, Any], runs: Runs, when: str
 ) -> None:
     async def work(scope: Any, receive: Any, send: Any) -> None:
@@ -512,7 +496,7 @@ def test_a_server_that_ends_while_a_response_is_stored_does_not_have_the_request
         app = IdempotencyMiddleware(work, **{**options, "client": client, "store_as": store_as, "restore": _nothing})
         serving = asyncio.create_task(app(http(), receiving(), sending([])))
         await is_ready.wait()
-        # The loop ends, and cancels all that goes on.
+        # The loop shuts down and cancels all running tasks.
         await asyncio.wait([serving], timeout=1)
 
     client = Claimlock(claimlock_proxy.endpoint, call_timeout=60)
@@ -525,7 +509,7 @@ def test_a_server_that_ends_while_a_response_is_stored_does_not_have_the_request
 
 
 def _nothing(*_: Any) -> None:
-    """Of which no response is made."""
+    """A callback that returns no response."""
 
 
 def http() -> dict[str, Any]:
@@ -542,7 +526,7 @@ def http() -> dict[str, Any]:
 
 
 def receiving() -> Callable[[], Any]:
-    """A client that sends an empty body, and hangs up at once."""
+    """A client that sends an empty body and disconnects at once."""
     messages = [{"type": "http.request", "body": b"", "more_body": False}]
 
     async def receive() -> Any:
@@ -558,7 +542,7 @@ def sending(sent: list[Any]) -> Callable[[Any], Any]:
     return send
 
 
-def test_middleware_of_threads_and_loops_share_a_client(options: dict[str, Any], runs: Runs) -> None:
+def test_client_shared_across_loops(options: dict[str, Any], runs: Runs) -> None:
     """Each TestClient runs its own event loop on its own thread."""
     app = FastAPI()
     app.add_middleware(IdempotencyMiddleware, wait=10, **options)

@@ -1,4 +1,4 @@
-"""Work that was done, whose result cannot be kept."""
+"""Finished work whose result cannot be stored."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def _request(name: str) -> Request:
     return Request(name, operation="charge", json_body=b"{}", on_lease_over=OnLeaseOver.TAKE_OVER)
 
 
-def test_work_whose_result_is_no_json_is_not_done_again(claimlock_client: Claimlock, name: str) -> None:
+def test_non_json_result_runs_once(claimlock_client: Claimlock, name: str) -> None:
     charged: list[int] = []
 
     def charge(_: object) -> object:
@@ -28,9 +28,7 @@ def test_work_whose_result_is_no_json_is_not_done_again(claimlock_client: Claiml
     assert len(charged) == 1
 
 
-def test_a_result_that_waits_to_be_stored_and_is_too_large_does_not_have_the_work_done_again(
-    claimlock_client: Claimlock, name: str
-) -> None:
+def test_oversized_deferred_result(claimlock_client: Claimlock, name: str) -> None:
     attempt = claimlock_client.begin(_request(name))
     assert isinstance(attempt, outcome.Claimed)
     complete_later(attempt.claim, Response(200, (), b"x" * (2 * 1024 * 1024)), None)

@@ -1,4 +1,4 @@
-"""Leases whose end is not told by the loop that keeps them."""
+"""Lease expiry that the renewal loop has not yet reported."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ import sys, time
 from claimlock import Claimlock
 with Claimlock(endpoint=sys.argv[1]) as client:
     lock = client.lock(sys.argv[2], lease=1.0)
-    # Before it says so: it may be stopped as soon as it did.
+    # Read the clock first: the process may be stopped as soon as it prints.
     began = at = time.monotonic()
     print("held", flush=True)
     while at < began + 60:
@@ -28,7 +28,7 @@ with Claimlock(endpoint=sys.argv[1]) as client:
 """
 
 
-def test_a_process_that_stood_still_sees_at_once_that_its_lease_is_over(claimlock_service: Service, name: str) -> None:
+def test_expiry_seen_after_process_pause(claimlock_service: Service, name: str) -> None:
     process = subprocess.Popen(
         [sys.executable, "-c", _STOPPED, claimlock_service.endpoint, name],
         stdout=subprocess.PIPE,

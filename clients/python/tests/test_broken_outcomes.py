@@ -1,4 +1,4 @@
-"""What the middleware makes of answers of the service that are rare, or are none."""
+"""How the middleware handles rare or invalid server responses."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def kind_of(response: Any) -> str:
 
 
 class Service:
-    """A client whose service answers a claim like this."""
+    """A client with a stubbed Claim response."""
 
     def __init__(self, begin: Callable[[Request], Awaitable[Any]]) -> None:
         self.begin = begin
@@ -73,9 +73,7 @@ def gone() -> CallFailed:
         (failure.shed(), 503, "unavailable"),
     ],
 )
-def test_an_answer_that_is_no_grant_does_not_have_the_request_done_also_where_it_fails_open(
-    error: CallFailed, status: int, kind: str, fail_open: bool
-) -> None:
+def test_non_grant_never_fails_open(error: CallFailed, status: int, kind: str, fail_open: bool) -> None:
     app = App(refusing(error), fail_open=fail_open)
     answer = app.post()
     assert (answer.status_code, kind_of(answer)) == (status, kind)
@@ -84,7 +82,7 @@ def test_an_answer_that_is_no_grant_does_not_have_the_request_done_also_where_it
 
 
 @pytest.mark.parametrize("scope", ["", None, True, 7.5])
-def test_callers_who_are_not_known_do_not_share_their_keys(scope: Any, claimlock_client: Claimlock) -> None:
+def test_missing_scope_is_misconfigured(scope: Any, claimlock_client: Claimlock) -> None:
     app = App(claimlock_client, shared=False, scope=lambda _: scope)
     answer = app.post()
     assert (answer.status_code, kind_of(answer)) == (500, "misconfigured")
@@ -93,14 +91,12 @@ def test_callers_who_are_not_known_do_not_share_their_keys(scope: Any, claimlock
     assert "scope" in str(app.errors[0])
 
 
-def test_a_result_that_cannot_be_stored_after_its_lost_claim_was_made_anew_is_stored_later(
-    claimlock_client: Claimlock, name: str
-) -> None:
+def test_complete_retried_after_reclaim(claimlock_client: Claimlock, name: str) -> None:
     real = claimlock_client.as_async()
     claims: list[AsyncClaim] = []
 
     async def lose(*_: Any, **__: Any) -> None:
-        # All that is known of the key is gone, as after a store that was lost.
+        # The key's record is gone, as after data loss in the store.
         await claims[0].abandon("NONE")  # type: ignore[arg-type]
         raise LeaseLost("lost", loss=Loss(LossReason.NOT_FOUND))
 
@@ -108,7 +104,7 @@ def test_a_result_that_cannot_be_stored_after_its_lost_claim_was_made_anew_is_st
         raise failure.stream_is_down()
 
     async def begin(request: Request) -> Any:
-        # The token that was given up is spent on the service, so the second claim is made with another.
+        # The abandoned token is spent, so the second claim uses a new one.
         object.__setattr__(request, "token", None)
         attempt = await real.begin(request)
         if isinstance(attempt, outcome.Claimed):

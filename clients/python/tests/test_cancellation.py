@@ -1,4 +1,4 @@
-"""Callers who give up: what they were granted is given back."""
+"""A cancelled caller's grants are released."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def is_free(client: Claimlock, name: str) -> bool:
 
 @pytest.mark.stress
 @pytest.mark.parametrize("after", [0.0, 0.001, 0.002, 0.004, 0.008, 0.02])
-def test_a_task_that_is_cancelled_at_any_time_leaves_nothing_behind(
+def test_cancellation_leaks_no_grant(
     async_claimlock_client: AsyncClaimlock, claimlock_client: Claimlock, name: str, after: float
 ) -> None:
     cancelled = set()
@@ -57,14 +57,12 @@ def test_a_task_that_is_cancelled_at_any_time_leaves_nothing_behind(
         else:
             attempt = claimlock_client.begin(Request(f"{name}-{number}", wait=20))
             assert isinstance(attempt, outcome.Claimed)
-            # Its work had not begun, unless it was there before it was cancelled.
+            # A cancelled call never started its work, so this is not a takeover.
             assert not (attempt.claim.taken_over and number in cancelled)
             attempt.claim.abandon(Effect.NONE)
 
 
-def test_what_is_given_back_outlives_the_loop_of_its_caller(
-    claimlock_service: Service, claimlock_client: Claimlock, name: str
-) -> None:
+def test_release_outlives_caller_loop(claimlock_service: Service, claimlock_client: Claimlock, name: str) -> None:
     async def main() -> None:
         client = AsyncClaimlock(claimlock_service.endpoint)
         lock = await client.lock(name)
@@ -75,7 +73,7 @@ def test_what_is_given_back_outlives_the_loop_of_its_caller(
     eventually(lambda: is_free(claimlock_client, name))
 
 
-def test_handles_that_are_collected_give_back_what_they_held(claimlock_client: Claimlock, name: str) -> None:
+def test_gc_releases_handles(claimlock_client: Claimlock, name: str) -> None:
     attempt = claimlock_client.begin(Request(name))
     lock = claimlock_client.lock(name)
     lost = lock.lost
@@ -91,10 +89,8 @@ def test_handles_that_are_collected_give_back_what_they_held(claimlock_client: C
 
 
 @pytest.mark.parametrize("where", ["waiting", "working", "entering"])
-def test_an_interrupted_program_gives_back_what_it_held(
-    claimlock_service: Service, claimlock_client: Claimlock, name: str, where: str
-) -> None:
-    """By Ctrl-C, with the exit code and the traceback that Python gives it, and none of ours."""
+def test_sigint_releases_grants(claimlock_service: Service, claimlock_client: Claimlock, name: str, where: str) -> None:
+    """Ctrl-C gives Python's usual exit code and traceback, and none from the client."""
     program = f"""
         import sys, time
         from claimlock import Claimlock
@@ -125,10 +121,8 @@ def test_an_interrupted_program_gives_back_what_it_held(
     eventually(lambda: is_free(claimlock_client, name + "-other"))
 
 
-def test_an_interrupted_call_is_broken_off_and_given_back(
-    claimlock_service: Service, claimlock_client: Claimlock, name: str
-) -> None:
-    """On the main thread of a process that goes on."""
+def test_interrupted_call_rolls_back(claimlock_service: Service, claimlock_client: Claimlock, name: str) -> None:
+    """The main thread is interrupted, and the process keeps running."""
     with Proxy(claimlock_service.grpc_addr) as proxy:
         program = f"""
             import signal, time
@@ -164,7 +158,7 @@ def test_an_interrupted_call_is_broken_off_and_given_back(
         assert process.returncode == 0
 
 
-def test_a_thread_that_waits_for_a_loss_hears_of_a_closed_client(claimlock_service: Service, name: str) -> None:
+def test_close_wakes_loss_waiter(claimlock_service: Service, name: str) -> None:
     client = Claimlock(claimlock_service.endpoint)
     lock = client.lock(name)
     heard: list[LossReason | None] = []

@@ -81,7 +81,7 @@ def tasks(broker: str, claimlock_service: Service) -> Iterator[ModuleType]:
 
 @contextmanager
 def worker(endpoint: str, log: Path, *flags: str, is_killed: bool = False) -> Iterator[subprocess.Popen[bytes]]:
-    """What one has that is to be killed, or one after it, is soon another's."""
+    """Runs a worker. ``is_killed`` enables fast redelivery, for a worker to be killed and for its successor."""
     command = [
         sys.executable,
         "-m",
@@ -118,7 +118,7 @@ def worker(endpoint: str, log: Path, *flags: str, is_killed: bool = False) -> It
 
 
 def kill(process: subprocess.Popen[bytes]) -> None:
-    """The worker and the processes of its pool, all at once."""
+    """Kills the worker and its pool processes together."""
     if process.poll() is None:
         os.killpg(process.pid, signal.SIGKILL)
     process.wait()
@@ -143,23 +143,21 @@ def did(tasks: ModuleType) -> Callable[[str], list[str]]:
 
 @pytest.mark.usefixtures("running")
 class TestIdempotentTasks:
-    def test_a_message_that_is_delivered_twice_is_done_once(self, tasks: ModuleType, did: Any, name: str) -> None:
+    def test_duplicate_delivery_runs_once(self, tasks: ModuleType, did: Any, name: str) -> None:
         first = tasks.charge.apply_async((name,), {"gate": name}, task_id=name)
         eventually(lambda: did(name))
-        # The second delivery meets the first at work, and is put off until it is done.
+        # The second delivery finds the first in flight, and is postponed until it finishes.
         tasks.charge.apply_async((name,), {"gate": name}, task_id=name)
         eventually(lambda: first.state == "RETRY")
         tasks.told.set(f"gate:{name}", 1)
         eventually(lambda: first.state == "SUCCESS")
         tasks.charge.apply_async((name,), {"gate": name}, task_id=name)
         assert first.get(timeout=30) == {"run": name, "by": 1}
-        # The first, the second that was put off at least once and came again, and the third.
+        # The first, the second (postponed and redelivered at least once), and the third.
         eventually(lambda: over(tasks, name) >= 4)
         assert len(did(name)) == 1
 
-    def test_a_retry_by_hand_is_the_next_attempt_at_the_same_claim(
-        self, tasks: ModuleType, did: Any, name: str
-    ) -> None:
+    def test_manual_retry_reuses_claim(self, tasks: ModuleType, did: Any, name: str) -> None:
         assert tasks.retried.delay(name).get(timeout=30) == "done"
         assert did(name) == [
             "attempt 1 taken over False",
@@ -167,36 +165,30 @@ class TestIdempotentTasks:
             "attempt 3 taken over True",
         ]
 
-    def test_a_retry_after_no_effect_goes_on_where_a_guess_is_forbidden(
-        self, tasks: ModuleType, did: Any, name: str
-    ) -> None:
+    def test_retry_after_no_effect_runs(self, tasks: ModuleType, did: Any, name: str) -> None:
         assert tasks.autoretried.delay(name, harmless=True).get(timeout=30) == "done"
         assert len(did(name)) == 2
 
-    def test_a_retry_after_an_unknown_effect_is_uncertain_where_a_guess_is_forbidden(
-        self, tasks: ModuleType, did: Any, name: str
-    ) -> None:
+    def test_unknown_effect_is_uncertain(self, tasks: ModuleType, did: Any, name: str) -> None:
         with pytest.raises(Uncertain):
             tasks.autoretried.delay(name, harmless=False).get(timeout=30)
         assert len(did(name)) == 1
 
-    def test_a_key_of_the_arguments_does_another_message_once_too(self, tasks: ModuleType, did: Any, name: str) -> None:
+    def test_argument_key_deduplicates(self, tasks: ModuleType, did: Any, name: str) -> None:
         assert tasks.by_key.delay(name, 5, note_of="a").get(timeout=30) == 5
         assert tasks.by_key.delay(name, 5, note_of="b").get(timeout=30) == 5
         assert len(did(name)) == 1
         with pytest.raises(Mismatch):
             tasks.by_key.delay(name, 6, note_of="c").get(timeout=30)
 
-    def test_a_different_decimal_is_a_mismatch(self, tasks: ModuleType, did: Any, name: str) -> None:
+    def test_different_decimal_mismatches(self, tasks: ModuleType, did: Any, name: str) -> None:
         assert tasks.priced.delay(name, Decimal(10)).get(timeout=30) == Decimal(10)
         assert tasks.priced.delay(amount=Decimal(10), run=name).get(timeout=30) == Decimal(10)
         with pytest.raises(Mismatch):
             tasks.priced.delay(name, Decimal(9999)).get(timeout=30)
         assert len(did(name)) == 1
 
-    def test_a_delivery_that_finds_another_at_it_is_dropped_where_so_set(
-        self, tasks: ModuleType, did: Any, name: str
-    ) -> None:
+    def test_drop_in_flight_duplicate(self, tasks: ModuleType, did: Any, name: str) -> None:
         first = tasks.ignored.apply_async((name, name), task_id=name)
         eventually(lambda: did(name))
         tasks.ignored.apply_async((name, name), task_id=name)
@@ -205,14 +197,14 @@ class TestIdempotentTasks:
         assert first.get(timeout=30) == "done"
         assert len(did(name)) == 1
 
-    def test_a_result_that_is_no_json_is_remembered_as_done(self, tasks: ModuleType, did: Any, name: str) -> None:
+    def test_non_json_result_completes(self, tasks: ModuleType, did: Any, name: str) -> None:
         first = tasks.unserialisable.apply_async((name,), task_id=name)
         eventually(lambda: first.ready())
         tasks.unserialisable.apply_async((name,), task_id=name)
         eventually(lambda: over(tasks, name) >= 2)
         assert len(did(name)) == 1
 
-    def test_a_reference_is_kept_and_made_the_result_again(self, tasks: ModuleType, did: Any, name: str) -> None:
+    def test_store_as_and_restore(self, tasks: ModuleType, did: Any, name: str) -> None:
         assert tasks.referenced.delay(name).get(timeout=30) == "a name that is not kept"
         assert tasks.referenced.delay(name).get(timeout=30) == 7
         assert len(did(name)) == 1
@@ -220,7 +212,7 @@ class TestIdempotentTasks:
 
 @pytest.mark.usefixtures("running")
 class TestLockedTasks:
-    def test_they_run_one_at_a_time(self, tasks: ModuleType, did: Any, name: str) -> None:
+    def test_mutual_exclusion(self, tasks: ModuleType, did: Any, name: str) -> None:
         results = [tasks.alone.delay(name, name) for _ in range(4)]
         for result in results:
             result.get(timeout=60)
@@ -231,9 +223,7 @@ class TestLockedTasks:
         tokens = [int(line.split()[1]) for line in lines[::2]]
         assert tokens == sorted(set(tokens))
 
-    def test_one_that_finds_the_lock_held_is_skipped_where_so_set(
-        self, tasks: ModuleType, did: Any, name: str, claimlock_client: Claimlock
-    ) -> None:
+    def test_skip_when_locked(self, tasks: ModuleType, did: Any, name: str, claimlock_client: Claimlock) -> None:
         with claimlock_client.lock(name, wait=0):
             skipped = tasks.only_one.delay(name)
             eventually(lambda: over(tasks, skipped.id) >= 1)
@@ -241,9 +231,7 @@ class TestLockedTasks:
         tasks.only_one.delay(name).get(timeout=30)
         assert did(name) == ["1"]
 
-    def test_an_idempotent_one_that_finds_the_lock_held_has_changed_nothing(
-        self, tasks: ModuleType, did: Any, name: str, claimlock_client: Claimlock
-    ) -> None:
+    def test_busy_lock_has_no_effect(self, tasks: ModuleType, did: Any, name: str, claimlock_client: Claimlock) -> None:
         with claimlock_client.lock(name, wait=0):
             result = tasks.once_and_alone.delay(name, name)
             eventually(lambda: result.state == "RETRY")
@@ -251,7 +239,7 @@ class TestLockedTasks:
         assert len(did(name)) == 1
 
 
-def test_a_task_whose_worker_was_killed_is_taken_over(
+def test_killed_worker_takeover(
     tasks: ModuleType, did: Any, claimlock_service: Service, name: str, tmp_path: Path, running: Any
 ) -> None:
     # A queue of its own, so that the other tests' worker does not take the message.
@@ -265,11 +253,11 @@ def test_a_task_whose_worker_was_killed_is_taken_over(
     first_try, second_try = did(name)
     assert first_try.startswith("attempt 1 taken over False")
     assert second_try.startswith("attempt 2 taken over True")
-    # What is handed to the payment provider is the same.
+    # The payment provider receives the same key.
     assert first_try.split()[-1] == second_try.split()[-1]
 
 
-def test_a_process_of_the_pool_that_ends_gives_back_what_it_has(
+def test_pool_exit_releases_grants(
     tasks: ModuleType, claimlock_service: Service, claimlock_client: Claimlock, name: str, tmp_path: Path
 ) -> None:
     with worker(claimlock_service.endpoint, tmp_path / "log", "--queues", name, "--max-tasks-per-child", "1"):
@@ -277,7 +265,7 @@ def test_a_process_of_the_pool_that_ends_gives_back_what_it_has(
         claimlock_client.lock(name, wait=30).release()
 
 
-def test_called_as_a_plain_function_a_task_is_a_plain_function() -> None:
+def test_direct_call_is_unprotected() -> None:
     app = Celery()
 
     @app.task
@@ -289,8 +277,8 @@ def test_called_as_a_plain_function_a_task_is_a_plain_function() -> None:
     assert doubled(2) == 4
 
 
-def test_decorators_in_the_wrong_order_are_refused() -> None:
-    task = Celery().task(test_called_as_a_plain_function_a_task_is_a_plain_function)
+def test_wrong_decorator_order() -> None:
+    task = Celery().task(test_direct_call_is_unprotected)
     with pytest.raises(TypeError, match=r"@app\.task"):
         idempotent_task(on_lease_over="take_over")(task)
     with pytest.raises(TypeError, match=r"@app\.task"):
@@ -314,7 +302,7 @@ def test_outage_postpones(claimlock_proxy: Proxy, name: str, nested: bool) -> No
             assert isinstance(error, CallFailed if nested else Postponed)
 
 
-def test_own_undelivered_lock_is_no_reason_to_skip(claimlock_client: Claimlock, name: str) -> None:
+def test_no_skip_on_own_undelivered_lock(claimlock_client: Claimlock, name: str) -> None:
     class LosesReply:
         def acquire(self, request: Any, wait: float) -> None:
             claimlock_client.acquire(request, wait=wait).leave()
@@ -333,7 +321,7 @@ def test_nested_postponement_keeps_the_key(claimlock_client: Claimlock, name: st
 
 
 def over(tasks: ModuleType, task_id: str) -> int:
-    """Deliveries that a worker is through with: between its queue and its worker a message is counted nowhere."""
+    """Counts finished deliveries. A message in transit from the queue to a worker is not visible anywhere."""
     return int(tasks.told.get(f"over:{task_id}") or 0)
 
 

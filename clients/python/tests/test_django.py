@@ -1,4 +1,4 @@
-"""The Django middleware, where the HTTP suite does not reach."""
+"""Django middleware behaviour that the HTTP suite does not cover."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ Configure = Callable[..., None]
 
 @pytest.fixture
 def configure(claimlock_client: Claimlock, name: str) -> Iterator[Configure]:
-    """Sets CLAIMLOCK and the middleware around and within ours, for the test."""
+    """Sets CLAIMLOCK and the outer and inner middleware for one test."""
     changed: list[Any] = []
 
     def set_up(around: list[str] | None = None, within: list[str] | None = None, **options: Any) -> None:
@@ -66,9 +66,9 @@ def twice_async(path: str, **request: Any) -> tuple[Any, Any]:
 BOTH = pytest.mark.parametrize("ask", [twice, twice_async])
 
 
-class TestTheView:
+class TestView:
     @BOTH
-    def test_it_is_asked_once_and_its_cookie_is_not_replayed(self, configure: Configure, ask: Any) -> None:
+    def test_replay_omits_cookie(self, configure: Configure, ask: Any) -> None:
         configure()
         first, second = ask("/work")
         assert first.content == second.content == b"run 1 attempt 1"
@@ -77,56 +77,54 @@ class TestTheView:
         assert "seen" not in second.cookies
 
     @BOTH
-    def test_an_async_view_uses_its_claim(self, configure: Configure, ask: Any) -> None:
+    def test_async_view_uses_claim(self, configure: Configure, ask: Any) -> None:
         configure()
         first, second = ask("/work-async")
         assert first.content == second.content == b"run 1"
 
     @BOTH
     @pytest.mark.parametrize(("path", "status"), [("/missing", 404), ("/denied", 403)])
-    def test_what_it_refuses_by_raising_is_stored(self, configure: Configure, ask: Any, path: str, status: int) -> None:
+    def test_raised_4xx_is_stored(self, configure: Configure, ask: Any, path: str, status: int) -> None:
         configure()
         first, second = ask(path)
         assert (first.status_code, second.status_code, len(site.runs)) == (status, status, 1)
         assert second[REPLAYED] == "true"
 
     @BOTH
-    def test_what_it_raises_is_not_stored_even_where_server_errors_are(self, configure: Configure, ask: Any) -> None:
+    def test_exception_is_never_stored(self, configure: Configure, ask: Any) -> None:
         configure(stored_statuses=range(200, 600))
         first, second = ask("/throwing")
         assert (first.status_code, second.content) == (500, b"run 2")
 
     @BOTH
-    def test_an_error_without_effect_leaves_the_key_free(self, configure: Configure, ask: Any) -> None:
+    def test_no_effect_frees_key(self, configure: Configure, ask: Any) -> None:
         configure(on_lease_over="mark_uncertain")
         first, second = ask("/harmless")
         assert (first.status_code, second.content) == (500, b"run 2")
 
     @BOTH
-    def test_an_error_leaves_the_claim_uncertain_where_so_set(self, configure: Configure, ask: Any) -> None:
+    def test_error_marks_uncertain(self, configure: Configure, ask: Any) -> None:
         configure(on_lease_over="mark_uncertain")
         first, second = ask("/throwing")
         assert (first.status_code, second.status_code) == (500, 409)
         assert second.json()["type"].endswith("/uncertain")
 
-    def test_an_error_without_effect_that_another_middleware_converts_leaves_the_key_free(
-        self, configure: Configure
-    ) -> None:
-        # Django asks the innermost first, so one around ours sees the exception after it.
+    def test_converted_no_effect_frees_key(self, configure: Configure) -> None:
+        # Django calls the innermost first, so an outer middleware sees the exception after ours.
         configure(around=["tests.django_site.converting"], on_lease_over="mark_uncertain")
         first, second = twice("/harmless")
         assert (first.status_code, second.content) == (503, b"run 2")
 
-    def test_an_error_reaches_who_wants_it_raised(self, configure: Configure) -> None:
+    def test_exception_propagates(self, configure: Configure) -> None:
         configure()
         with override_settings(DEBUG_PROPAGATE_EXCEPTIONS=True), pytest.raises(RuntimeError, match="fell over"):
             Client().post("/throwing", headers={"Idempotency-Key": "k"})
         assert Client().post("/throwing", headers={"Idempotency-Key": "k"}).content == b"run 2"
 
 
-class TestOtherLayers:
+class TestOtherMiddleware:
     @BOTH
-    def test_what_a_layer_within_answers_is_not_stored(self, configure: Configure, ask: Any) -> None:
+    def test_inner_response_is_not_stored(self, configure: Configure, ask: Any) -> None:
         configure(within=["tests.django_site.answering"], on_lease_over="mark_uncertain")
         first, _ = ask("/work", headers={"X-Maintenance": "1"})
         assert first.content == b"come back later"
@@ -135,7 +133,7 @@ class TestOtherLayers:
         # The earlier requests never claimed the key.
         assert first.content == second.content == b"run 1 attempt 1"
 
-    def test_a_forged_request_takes_no_key(self, configure: Configure) -> None:
+    def test_csrf_failure_claims_no_key(self, configure: Configure) -> None:
         configure(around=["django.middleware.csrf.CsrfViewMiddleware"])
         client = Client(enforce_csrf_checks=True)
         assert client.post("/optional", headers={"Idempotency-Key": "k"}).status_code == 403
@@ -144,16 +142,14 @@ class TestOtherLayers:
         answer = client.post("/optional", headers={"Idempotency-Key": "k", "X-CSRFToken": token})
         assert answer.content == b"run 1"
 
-    def test_a_body_that_was_read_before_is_told_to_the_developer(
-        self, configure: Configure, caplog: pytest.LogCaptureFixture
-    ) -> None:
+    def test_consumed_body_is_reported(self, configure: Configure, caplog: pytest.LogCaptureFixture) -> None:
         configure(around=["tests.django_site.consuming"])
         answer, _ = twice("/upload", data={"file": SimpleUploadedFile("a.txt", b"abc"), "note": "n"})
         assert answer.status_code == 500
         assert answer.json()["type"].endswith("/misconfigured")
         assert "fingerprint" in caplog.text
 
-    def test_a_parsed_form_has_the_fingerprint_of_the_raw_one(self, configure: Configure) -> None:
+    def test_parsed_form_fingerprint(self, configure: Configure) -> None:
         def upload(content: bytes) -> Any:
             data = {"file": SimpleUploadedFile("ä.txt", content), "note": "grüße"}
             return Client().post("/upload", data, headers={"Idempotency-Key": "k"})
@@ -163,7 +159,7 @@ class TestOtherLayers:
         with override_settings(MIDDLEWARE=[OURS]):
             assert upload(b"abc")[REPLAYED] == "true"
 
-    def test_a_body_that_was_read_before_does_not_matter_where_parts_are_chosen(self, configure: Configure) -> None:
+    def test_custom_fingerprint_needs_no_body(self, configure: Configure) -> None:
         configure(around=["tests.django_site.reading"], fingerprint=lambda request: request.POST["note"])
         first, second = twice("/upload", data={"file": SimpleUploadedFile("a.txt", b"abc"), "note": "n"})
         assert first.content == second.content == b"a.txt 3 n"
@@ -172,7 +168,7 @@ class TestOtherLayers:
 
 class TestBodies:
     @BOTH
-    def test_an_upload_larger_than_djangos_limit_reaches_the_view_whole(self, configure: Configure, ask: Any) -> None:
+    def test_upload_over_django_limit(self, configure: Configure, ask: Any) -> None:
         configure(fingerprint=lambda request: request.POST["note"])
         with override_settings(DATA_UPLOAD_MAX_MEMORY_SIZE=1000):
             file = SimpleUploadedFile("a.bin", b"x" * 3_000_000)
@@ -180,26 +176,26 @@ class TestBodies:
         assert first.content == b"a.bin 3000000 n"
 
     @BOTH
-    def test_one_that_is_too_large_is_refused(self, configure: Configure, ask: Any) -> None:
+    def test_oversized_body_is_rejected(self, configure: Configure, ask: Any) -> None:
         configure(max_body=1000)
         answer, _ = ask("/work", data=b"x" * 1001, content_type="application/octet-stream")
         assert answer.status_code == 413
         assert site.runs == []
 
     @BOTH
-    def test_a_file_is_replayed(self, configure: Configure, ask: Any) -> None:
+    def test_file_replay(self, configure: Configure, ask: Any) -> None:
         configure()
         first, second = ask("/file")
         assert content_of(first) == second.content == bytes(range(256)) * 100
         assert second["Content-Type"] == "application/x-test"
 
     @BOTH
-    def test_a_stream_is_replayed(self, configure: Configure, ask: Any) -> None:
+    def test_stream_replay(self, configure: Configure, ask: Any) -> None:
         configure()
         first, second = ask("/small-async")
         assert content_of(first) == second.content == b"run 1 in two"
 
-    def test_a_stream_over_the_limit_is_worked_off_before_it_is_closed(self, configure: Configure) -> None:
+    def test_large_stream_drains_before_close(self, configure: Configure) -> None:
         configure()
         first, second = twice("/large")
         assert len(content_of(first)) == 40 * 64 * 1024
@@ -207,7 +203,7 @@ class TestBodies:
         assert site.drained == ["worked off", "closed"]
         assert second.status_code == 409
 
-    def test_a_stream_over_the_limit_is_worked_off_when_nobody_reads_on(self, configure: Configure) -> None:
+    def test_unread_large_stream_drains(self, configure: Configure) -> None:
         configure()
         request = RequestFactory().post("/large", headers={"Idempotency-Key": "k"})
         response: Any = around(site.large)(request)
@@ -216,7 +212,7 @@ class TestBodies:
         assert site.drained == ["worked off", "closed"]
         assert twice("/large")[0].json()["type"].endswith("/response-gone")
 
-    def test_an_async_stream_over_the_limit_is_worked_off_when_nobody_reads_on(self, configure: Configure) -> None:
+    def test_unread_async_stream_drains(self, configure: Configure) -> None:
         configure()
 
         async def ask() -> None:
@@ -241,7 +237,7 @@ def around(view: Any) -> IdempotencyMiddleware:
 
 
 class TestSettings:
-    def test_views_may_have_options_of_their_own_or_be_left_alone(self, configure: Configure) -> None:
+    def test_view_options_and_exemption(self, configure: Configure) -> None:
         configure()
         client = Client()
         assert client.post("/work").status_code == 400
@@ -253,26 +249,24 @@ class TestSettings:
         assert client.post("/nowhere").status_code == 404
         assert client.get("/work", headers={"Idempotency-Key": "k"}).content == b"run 5 attempt None"
 
-    def test_marked_views_alone_may_be_protected(self, configure: Configure) -> None:
+    def test_marked_views_only(self, configure: Configure) -> None:
         configure(views="marked")
         assert Client().post("/work").status_code == 200
         assert Client().put("/class").status_code == 400
 
-    def test_functions_may_be_named_by_their_paths(self, configure: Configure) -> None:
+    def test_dotted_path_callbacks(self, configure: Configure) -> None:
         configure(scope="tests.test_django.scope_by_name")
         assert Client().post("/work", headers={"Idempotency-Key": "k"}).status_code == 200
 
     @pytest.mark.parametrize(
         "wrong", [{"scope": None}, {"on_lease_over": "whatever"}, {"views": "some"}, {"retries": 3}]
     )
-    def test_what_does_not_fit_is_refused_at_the_start(self, configure: Configure, wrong: dict[str, Any]) -> None:
+    def test_invalid_settings(self, configure: Configure, wrong: dict[str, Any]) -> None:
         configure(**wrong)
         with pytest.raises(ImproperlyConfigured, match=r"settings\.CLAIMLOCK"):
             IdempotencyMiddleware(lambda request: None)
 
-    def test_an_async_function_in_a_synchronous_application_is_told_to_the_developer(
-        self, configure: Configure
-    ) -> None:
+    def test_async_callback_in_sync_app(self, configure: Configure) -> None:
         async def scope(request: HttpRequest) -> str:
             await asyncio.sleep(0)
             return ""
@@ -295,7 +289,7 @@ def content_of(response: Any) -> bytes:
     return asyncio.run(read()) if response.is_async else b"".join(response.streaming_content)
 
 
-def test_a_view_goes_on_when_django_gives_the_request_up(configure: Configure) -> None:
+def test_view_survives_cancellation(configure: Configure) -> None:
     configure()
 
     async def ask() -> bytes:

@@ -195,7 +195,7 @@ def test_login_required_middleware_runs_first(post: Any) -> None:
 
 
 @pytest.mark.parametrize("view", [Api.as_view(), needs_permission(order)])
-def test_revoked_permission_blocks_the_replay(post: Any, view: Any) -> None:
+def test_revoked_permission_blocks_replay(post: Any, view: Any) -> None:
     settings.CLAIMLOCK["views"] = "all"
     assert post(view, "ann").status_code == 201
     User.objects.update(is_staff=False, is_superuser=False)
@@ -218,7 +218,7 @@ def test_exempt_action_runs_every_time(post: Any) -> None:
     assert [post(view, "ann").json()["order"] for _ in range(2)] == [1, 2]
 
 
-def test_anonymous_caller_of_a_public_view_gets_no_shared_scope(post: Any) -> None:
+def test_anonymous_gets_no_shared_scope(post: Any) -> None:
     assert (post(idempotent()(order), None).status_code, runs) == (500, [])
 
 
@@ -232,18 +232,18 @@ def test_login_pages_need_no_key(docs: Any, override: Any, url: str) -> None:
 
 
 @pytest.mark.parametrize("kind", [kind for kind, (_, views, _) in VIEWS.items() if views == "marked"])
-def test_mark_without_the_middleware_fails_before_the_view(post: Any, kind: str) -> None:
+def test_mark_requires_middleware(post: Any, kind: str) -> None:
     settings.MIDDLEWARE.pop()
     with pytest.raises(ImproperlyConfigured, match="IdempotencyMiddleware"):
         post(VIEWS[kind][0], "ann")
     assert runs == []
 
 
-def test_unit_tests_can_call_a_marked_view_directly() -> None:
+def test_direct_call_of_marked_view() -> None:
     assert idempotent()(lambda request: "done")(RequestFactory().post("/")) == "done"
 
 
-def test_protecting_a_class_keeps_the_method_order_of_its_subclasses(post: Any) -> None:
+def test_subclass_mro_is_preserved(post: Any) -> None:
     class Accepted(Api):
         def post(self, request: Any) -> Any:
             return Response("accepted", 202)
@@ -253,7 +253,7 @@ def test_protecting_a_class_keeps_the_method_order_of_its_subclasses(post: Any) 
     assert post(type("Both", (marked, Accepted), {}).as_view(), "bob").status_code == 202
 
 
-def test_override_of_a_marked_handler_runs_once(docs: Any, post: Any) -> None:
+def test_overridden_handler_runs_once(docs: Any, post: Any) -> None:
     class Audited(docs["Orders"]):
         def post(self, request: Any) -> Any:
             runs.append(request.user.pk)
@@ -263,7 +263,7 @@ def test_override_of_a_marked_handler_runs_once(docs: Any, post: Any) -> None:
     assert runs == [1, 2]
 
 
-def test_handler_chosen_in_initial_is_protected(post: Any) -> None:
+def test_handler_chosen_in_initial(post: Any) -> None:
     class Versioned(Api):
         def initial(self, request: Any) -> None:
             super().initial(request)

@@ -81,7 +81,7 @@ def served_by(client: Claimlock) -> str:
 
 
 @pytest.mark.parametrize("others", [[], [REFUSING, f"::ffff:{REFUSING}"]])
-def test_clients_spread_over_the_addresses_that_accept_connections(replicas, records, others) -> None:
+def test_spread_over_live_addresses(replicas, records, others) -> None:
     records += [A, B, *others]
     seen = set()
     for _ in range(100):
@@ -92,7 +92,7 @@ def test_clients_spread_over_the_addresses_that_accept_connections(replicas, rec
     assert seen == {A, B}
 
 
-def test_a_failure_moves_to_the_next_address_even_if_the_name_no_longer_resolves(replicas, records) -> None:
+def test_failover_without_dns(replicas, records) -> None:
     records += [A, B]
     with connect(replicas) as client:
         first = served_by(client)
@@ -101,7 +101,7 @@ def test_a_failure_moves_to_the_next_address_even_if_the_name_no_longer_resolves
         assert served_by(client) != first
 
 
-def test_a_name_is_resolved_again_after_its_connection_ends_without_a_failed_call(replicas, records) -> None:
+def test_reconnect_resolves_again(replicas, records) -> None:
     records.append(A)
     with Proxy(f"{A}:{replicas[A].port}") as proxy:
         port = int(proxy.addr.rpartition(":")[2])
@@ -114,7 +114,7 @@ def test_a_name_is_resolved_again_after_its_connection_ends_without_a_failed_cal
             assert served_by(client) == B
 
 
-def test_reconnects_are_rate_limited_and_old_channels_are_closed(replicas) -> None:
+def test_reconnect_limit_and_cleanup(replicas) -> None:
     replicas[A].is_healthy = False
     with Proxy(f"{A}:{replicas[A].port}") as proxy, Claimlock(proxy.endpoint, call_timeout=0.2) as client:
         began = time.monotonic()
@@ -126,7 +126,7 @@ def test_reconnects_are_rate_limited_and_old_channels_are_closed(replicas) -> No
         eventually(lambda: proxy.connections == 1)
 
 
-def test_a_retired_channel_stays_open_for_its_waiter(name, monkeypatch) -> None:
+def test_retired_channel_keeps_waiter(name, monkeypatch) -> None:
     monkeypatch.setattr(channel, "_CLOSE_DELAY", 0)
     with (
         start_claimlock() as service,
@@ -147,7 +147,7 @@ def test_a_retired_channel_stays_open_for_its_waiter(name, monkeypatch) -> None:
         eventually(lambda: proxy.connections == 1)
 
 
-def test_routine_drains_lose_no_lease_and_leak_nothing(name, caplog) -> None:
+def test_drains_keep_leases_without_leaks(name, caplog) -> None:
     def streams() -> int:
         return sum(thread.name == "claimlock-stream" for thread in threading.enumerate())
 
@@ -168,9 +168,7 @@ def test_routine_drains_lose_no_lease_and_leak_nothing(name, caplog) -> None:
 
 
 @pytest.mark.parametrize("breaks", [False, True])
-def test_a_replaced_stream_ends_an_end_on_close_lock_only_if_it_breaks_before_the_lock_moves(
-    claimlock_proxy, claimlock_client, name, breaks
-) -> None:
+def test_end_on_close_stream_handover(claimlock_proxy, claimlock_client, name, breaks) -> None:
     with Claimlock(claimlock_proxy.endpoint) as client:
         lock = client.lock(name, lease=600, end_on_close=True)
         connection = client._core.connection()

@@ -1,4 +1,4 @@
-"""What statuses mean."""
+"""Mapping gRPC statuses to errors."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def of(code: str, text: str = "", reason: str = "", **details: object) -> CallFa
         ("RESOURCE_EXHAUSTED", "", ErrorKind.QUOTA, False),
     ],
 )
-def test_a_status_is_of_a_kind(code: str, reason: str, kind: ErrorKind, nothing_happened: bool) -> None:
+def test_status_to_error_kind(code: str, reason: str, kind: ErrorKind, nothing_happened: bool) -> None:
     failed = of(code, "text", reason)
     assert failed.kind is kind
     assert failed.nothing_happened is nothing_happened
@@ -55,12 +55,12 @@ def test_a_status_is_of_a_kind(code: str, reason: str, kind: ErrorKind, nothing_
         ("INTERNAL", "GOAWAY received; Error code: 1; Debug Text: "),
     ],
 )
-def test_a_connection_that_broke_is_told_by_the_channels_own_words(code: str, text: str) -> None:
+def test_broken_connection_detection(code: str, text: str) -> None:
     assert of(code, text).kind is ErrorKind.UNAVAILABLE
     assert of(code, text, "INTERNAL").kind is not ErrorKind.UNAVAILABLE, "the service said so"
 
 
-def test_leases_may_end_with_a_stream_that_broke_but_not_with_its_credential() -> None:
+def test_auth_failure_keeps_leases() -> None:
     held = keep_alive.KeepAlive(None)  # type: ignore[arg-type]
     for held._state in keep_alive._State:
         assert held._may_end_leases(keep_alive._EndReason.FAILED, of("UNAVAILABLE"))
@@ -69,12 +69,12 @@ def test_leases_may_end_with_a_stream_that_broke_but_not_with_its_credential() -
         assert held._reopen_delay(keep_alive._EndReason.FAILED, refused) < 1
 
 
-def test_an_unheard_service_is_told_with_where_it_was_looked_for() -> None:
+def test_unreachable_names_endpoint() -> None:
     assert str(of("UNAVAILABLE", "refused")).startswith("http://host:1: refused")
     assert "http" not in str(of("UNAVAILABLE", "the store is away", "STORE_UNAVAILABLE"))
 
 
-def test_details_are_read_and_those_of_others_are_not() -> None:
+def test_error_details_parsing() -> None:
     def packed(*details: object) -> tuple[tuple[str, bytes], ...]:
         status = status_pb2.Status()
         for detail in details:

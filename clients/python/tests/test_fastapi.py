@@ -83,7 +83,7 @@ def test_users_are_isolated(options: Any, name: str, auth: Any, refusal: int, pl
 
 
 @AUTH
-def test_early_claim_does_not_replay_before_authentication(options: Any, name: str, auth: Any, refusal: int) -> None:
+def test_no_replay_before_authentication(options: Any, name: str, auth: Any, refusal: int) -> None:
     runs = []
 
     def audit(claim: Claimed) -> None:
@@ -112,7 +112,7 @@ def test_uploads_overrides_and_openapi(options: Any, name: str) -> None:
     assert (first.json(), retry.json(), other.status_code, tasks) == ("a", "a", 422, ["sent"])
 
 
-def test_waiting_duplicates_do_not_exhaust_the_thread_pool(options: Any, name: str) -> None:
+def test_waiters_leave_thread_pool_free(options: Any, name: str) -> None:
     def endpoint() -> int:
         return 1
 
@@ -126,7 +126,7 @@ def test_waiting_duplicates_do_not_exhaust_the_thread_pool(options: Any, name: s
     assert asyncio.run(storm()) == {201}
 
 
-def test_trailing_slash_redirect_and_raised_refusals_free_the_key(options: Any, name: str) -> None:
+def test_redirect_and_refusal_free_key(options: Any, name: str) -> None:
     statuses = iter([401, 429, 402])
     app = FastAPI()
     app.add_middleware(IdempotencyMiddleware, **options)
@@ -139,7 +139,7 @@ def test_trailing_slash_redirect_and_raised_refusals_free_the_key(options: Any, 
     assert [client.post("/orders").status_code for _ in range(3)] == [401, 429, 402]
 
 
-def test_mark_without_idempotent_route_is_reported(options: Any, name: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_mark_requires_idempotent_route(options: Any, name: str, caplog: pytest.LogCaptureFixture) -> None:
     app = app_of(idempotent(wait=1)(lambda: None), APIRoute)
     app.add_middleware(IdempotencyMiddleware, **options)
     poster(app, name)()
@@ -150,7 +150,7 @@ def test_mark_without_idempotent_route_is_reported(options: Any, name: str, capl
 @pytest.mark.parametrize(
     "mark", [{}, {"on_lease_over": "mark_uncertain"}, {"scope": str}, {"required": True}, {"fail_open": False}]
 )
-def test_mark_whose_protection_would_be_lost_fails(options: Any, name: str, above: bool, mark: Any) -> None:
+def test_ineffective_mark_fails(options: Any, name: str, above: bool, mark: Any) -> None:
     app = FastAPI()
     if mark:
         lax = {"on_lease_over": "take_over", "required": False, "fail_open": True}
@@ -161,7 +161,7 @@ def test_mark_whose_protection_would_be_lost_fails(options: Any, name: str, abov
         poster(app, name)()
 
 
-def test_mark_above_the_route_decorator_applies(options: Any, name: str) -> None:
+def test_mark_above_route_applies(options: Any, name: str) -> None:
     router = APIRouter(route_class=idempotent_route(**options | {"on_lease_over": "take_over"}))
 
     @idempotent(on_lease_over="mark_uncertain")
@@ -175,7 +175,7 @@ def test_mark_above_the_route_decorator_applies(options: Any, name: str) -> None
 
 
 @pytest.mark.parametrize("mark", [{"scope": Depends(rejects_with_401)}, {"methods": ["PUT"]}])
-def test_mark_above_the_route_decorator_that_cannot_apply_fails(options: Any, name: str, mark: Any) -> None:
+def test_unusable_mark_above_route_fails(options: Any, name: str, mark: Any) -> None:
     app = FastAPI()
     app.router.route_class = idempotent_route(**options)
     idempotent(**mark)(app.post("/")(lambda: pytest.fail("the endpoint ran")))
@@ -296,7 +296,7 @@ def test_handler_redirect_is_stored(mount: Any, status: int, location: str) -> N
     assert ["Idempotency-Replayed" in client.post("/pay").headers for _ in range(2)] == [False, True]
 
 
-def test_redirected_retry_reaches_its_replay(mount: Any) -> None:
+def test_redirected_retry_replays(mount: Any) -> None:
     runs = iter(range(9))
     client = mount(lambda: next(runs))
     assert [client.post("/pay/").json() for _ in range(2)] == [0, 0]

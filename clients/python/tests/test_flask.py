@@ -1,4 +1,4 @@
-"""The Flask decorator, where the HTTP suite does not reach."""
+"""Flask decorator behaviour that the HTTP suite does not cover."""
 
 from __future__ import annotations
 
@@ -112,14 +112,14 @@ def test_failures_are_not_stored(serve: Any, view: Any, statuses: tuple[int, int
     assert retry.text == "done" or retry.json["type"].endswith("/uncertain")
 
 
-def test_stream_over_the_limit_keeps_its_context(serve: Any) -> None:
+def test_large_stream_keeps_context(serve: Any) -> None:
     post = serve(streamed, max_response=5)
     assert post().text == "POST" * 5
     assert not has_app_context()
     assert post().json["type"].endswith("/response-gone")
 
 
-def test_outer_decorator_does_not_process_a_replay_twice(serve: Any) -> None:
+def test_replay_is_not_processed_twice(serve: Any) -> None:
     post = serve(lambda: "done", outer=lambda view: lambda: f"[{view()}]")
     assert post().text == post().text == "[done]"
 
@@ -144,7 +144,7 @@ BODIES = {
 @pytest.mark.parametrize(
     "before", [lambda: None, lambda: request.form, lambda: request.data, lambda: request.get_data()]
 )
-def test_body_read_by_earlier_code_is_still_compared(serve: Any, body: Any, view: Any, before: Any) -> None:
+def test_preread_body_is_compared(serve: Any, body: Any, view: Any, before: Any) -> None:
     post = serve(view, before)
     assert (post(**body("a")).text, post(**body("b")).status_code) == ("a", 422)
     assert serve(view)(**body("a")).headers["Idempotency-Replayed"] == "true"
@@ -157,7 +157,7 @@ def test_consumed_body_is_misconfigured(serve: Any, size: int, caplog: pytest.Lo
     assert "fingerprint option" in caplog.text
 
 
-def test_misplaced_decorator_fails_before_the_view(claimlock_client: Claimlock) -> None:
+def test_misplaced_decorator_fails(claimlock_client: Claimlock) -> None:
     app, shop = Flask(__name__), Blueprint("shop", __name__)
     once = idempotent(client=claimlock_client, shared=True, on_lease_over="take_over")
     once(app.post("/app")(lambda: pytest.fail("the view ran")))

@@ -26,7 +26,7 @@ from claimlock import (
 from claimlock.testing import Service
 
 
-def test_a_function_is_done_once_for_a_key(claimlock_client: Claimlock, name: str) -> None:
+def test_runs_once_per_key(claimlock_client: Claimlock, name: str) -> None:
     runs = []
 
     @idempotent(name + "-{order}", client=claimlock_client)
@@ -44,7 +44,7 @@ def test_a_function_is_done_once_for_a_key(claimlock_client: Claimlock, name: st
     assert (charge.__name__, charge.__doc__) == ("charge", "Charges.")
 
 
-def test_what_is_compared_can_be_chosen(claimlock_client: Claimlock, name: str) -> None:
+def test_custom_fingerprint(claimlock_client: Claimlock, name: str) -> None:
     class Order:
         number = 7
 
@@ -62,7 +62,7 @@ def test_what_is_compared_can_be_chosen(claimlock_client: Claimlock, name: str) 
     assert chosen(Order()) == chosen(Order()) == 1
 
 
-def test_a_method_is_a_function_too(claimlock_client: Claimlock, name: str) -> None:
+def test_decorated_method(claimlock_client: Claimlock, name: str) -> None:
     class Payments:
         runs = 0
 
@@ -76,7 +76,7 @@ def test_a_method_is_a_function_too(claimlock_client: Claimlock, name: str) -> N
     assert payments.charge(name, "bert") == 2
 
 
-def test_an_asynchronous_function_is_one_still(async_claimlock_client: AsyncClaimlock, name: str) -> None:
+def test_async_function_stays_async(async_claimlock_client: AsyncClaimlock, name: str) -> None:
     @idempotent("{key}", wait=20, client=async_claimlock_client)
     async def work(key: str) -> list[str]:
         await asyncio.sleep(0.1)
@@ -90,7 +90,7 @@ def test_an_asynchronous_function_is_one_still(async_claimlock_client: AsyncClai
     assert asyncio.run(main()) == [[name]] * 5
 
 
-def test_a_function_gets_its_handle(claimlock_client: Claimlock, name: str) -> None:
+def test_handle_injection(claimlock_client: Claimlock, name: str) -> None:
     @idempotent("{key}", claim_as="claim", client=claimlock_client)
     def work(key: str, claim: Claim | None = None) -> str:
         assert isinstance(claim, Claim)
@@ -107,7 +107,7 @@ def test_a_function_gets_its_handle(claimlock_client: Claimlock, name: str) -> N
     assert hold(name) < hold(name)
 
 
-def test_an_asynchronous_function_gets_its_handle(claimlock_client: Claimlock, name: str) -> None:
+def test_async_handle_injection(claimlock_client: Claimlock, name: str) -> None:
     @idempotent("{key}", claim_as="claim", client=claimlock_client)
     async def work(key: str, claim: AsyncClaim | None = None) -> int:
         assert isinstance(claim, AsyncClaim)
@@ -122,7 +122,7 @@ def test_an_asynchronous_function_gets_its_handle(claimlock_client: Claimlock, n
     assert asyncio.run(hold(name))
 
 
-def test_a_locked_function_runs_alone(claimlock_client: Claimlock, name: str) -> None:
+def test_locked_function_is_exclusive(claimlock_client: Claimlock, name: str) -> None:
     @locked(name, wait=0, client=claimlock_client)
     def outer() -> None:
         with pytest.raises(LockHeld):
@@ -132,7 +132,7 @@ def test_a_locked_function_runs_alone(claimlock_client: Claimlock, name: str) ->
     outer()
 
 
-def test_work_that_changed_nothing_can_be_done_again(claimlock_client: Claimlock, name: str) -> None:
+def test_no_effect_allows_retry(claimlock_client: Claimlock, name: str) -> None:
     attempts = []
 
     @idempotent(name, claim_as="claim", client=claimlock_client)
@@ -149,7 +149,7 @@ def test_work_that_changed_nothing_can_be_done_again(claimlock_client: Claimlock
     assert attempts == [(1, False), (2, False)]
 
 
-def test_results_can_be_stored_as_references(claimlock_client: Claimlock, name: str) -> None:
+def test_store_as_reference(claimlock_client: Claimlock, name: str) -> None:
     people = {7: object()}
 
     @idempotent(name, store_as=lambda _: 7, restore=people.__getitem__, client=claimlock_client)
@@ -172,7 +172,7 @@ def test_generators_are_refused() -> None:
                 decorate(function)  # type: ignore[arg-type]
 
 
-def test_names_that_a_function_has_not_are_told(claimlock_client: Claimlock) -> None:
+def test_unknown_parameter_names(claimlock_client: Claimlock) -> None:
     @idempotent("{nothing}", client=claimlock_client)
     def work(key: str, **more: str) -> int:
         return 1
@@ -185,9 +185,7 @@ def test_names_that_a_function_has_not_are_told(claimlock_client: Claimlock) -> 
         work()  # type: ignore[call-arg]
 
 
-def test_the_default_client_is_made_once_from_the_environment(
-    monkeypatch: pytest.MonkeyPatch, claimlock_service: Service, name: str
-) -> None:
+def test_default_client_from_env(monkeypatch: pytest.MonkeyPatch, claimlock_service: Service, name: str) -> None:
     monkeypatch.setattr(functions, "_default", None)
     monkeypatch.setenv("CLAIMLOCK_ENDPOINT", claimlock_service.endpoint)
 

@@ -1,4 +1,4 @@
-"""The rules of the middleware that need no service."""
+"""Middleware rules that need no server."""
 
 from __future__ import annotations
 
@@ -27,16 +27,16 @@ from claimlock.http.spool import Spool
         ("", False),
     ],
 )
-def test_json_is_told_by_its_content_type(content_type: str, json_like: bool) -> None:
+def test_json_content_types(content_type: str, json_like: bool) -> None:
     assert is_json(content_type) is json_like
 
 
-def test_chosen_parts_are_json_or_bytes() -> None:
+def test_custom_fingerprint_types() -> None:
     assert json.loads(custom_fingerprint({"order": 1})["json_body"]) == {"order": 1}
     assert custom_fingerprint(b"raw") == {"body": b"raw"}
 
 
-def test_what_belongs_to_one_response_or_connection_is_not_stored() -> None:
+def test_transient_headers_not_stored() -> None:
     headers = [
         ("Content-Type", b"text/plain"),
         ("Content-Length", b"3"),
@@ -54,7 +54,7 @@ def test_what_belongs_to_one_response_or_connection_is_not_stored() -> None:
     assert {name for name, _ in kept} == {"Content-Type", "Set-Cookie", "date", "Link"}
 
 
-def test_a_problem_says_what_it_is() -> None:
+def test_problem_details() -> None:
     response = Problem.IN_FLIGHT.response("wait", base="https://example.com/", retry_after=0.2)
     body = json.loads(response.body)
     assert body.pop("title")
@@ -67,7 +67,7 @@ def test_a_problem_says_what_it_is() -> None:
     assert ("Content-Type", b"application/problem+json") in response.headers
 
 
-def test_a_body_is_held_whole_up_to_the_limit_and_its_last_chunk_beyond() -> None:
+def test_response_buffer_limit() -> None:
     out = ResponseBuffer(4)
     assert [out.add(b"ab"), out.add(b""), out.add(b"cd")] == [b"", b"", b""]
     assert (out.whole, out.rest()) == (True, b"abcd")
@@ -75,7 +75,7 @@ def test_a_body_is_held_whole_up_to_the_limit_and_its_last_chunk_beyond() -> Non
     assert (out.whole, out.rest()) == (False, b"fg")
 
 
-def test_a_spooled_body_is_read_again() -> None:
+def test_spool_is_rereadable() -> None:
     spool = Spool()
     for _ in range(40):
         spool.write(b"x" * 50_000)
@@ -90,7 +90,7 @@ def test_a_spooled_body_is_read_again() -> None:
     spool.close()
 
 
-def test_what_awaits_nothing_is_run_without_a_loop() -> None:
+def test_coroutine_runs_without_loop() -> None:
     async def inner() -> int:
         return 7
 
@@ -100,7 +100,7 @@ def test_what_awaits_nothing_is_run_without_a_loop() -> None:
     assert run(outer()) == 8
 
 
-def test_the_page_of_problems_has_every_kind_with_its_status() -> None:
+def test_all_problems_are_documented() -> None:
     page = (Path(__file__).parents[3] / "docs" / "problems.md").read_text()
     rows = {
         kind: int(status) for kind, status in re.findall(r"^\| \[([a-z-]+)\]\(#\1\) \| (\d+) \|", page, re.MULTILINE)

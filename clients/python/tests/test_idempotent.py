@@ -1,4 +1,4 @@
-"""Work that is done once, and its result replayed."""
+"""Running work once and replaying its result."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def claimed(attempt: outcome.Attempt[Claim]) -> Claim:
     return attempt.claim
 
 
-def test_work_is_done_once_and_its_result_is_the_same_each_time(claimlock_client: Claimlock, name: str) -> None:
+def test_runs_once_and_replays(claimlock_client: Claimlock, name: str) -> None:
     runs = []
 
     def work(claim: Claim) -> object:
@@ -52,14 +52,14 @@ def test_work_is_done_once_and_its_result_is_the_same_each_time(claimlock_client
     assert first.value == second.value == {"order": 7, "pair": [1, 2], "none": None}
 
 
-def test_work_that_returns_nothing_is_done_once_too(claimlock_client: Claimlock, name: str) -> None:
+def test_none_result_runs_once(claimlock_client: Claimlock, name: str) -> None:
     assert claimlock_client.idempotent(Request(name), lambda _: None).value is None
     again = claimlock_client.idempotent(Request(name), lambda _: pytest.fail("it was done"))
     assert again.replayed
     assert again.value is None
 
 
-def test_a_reference_is_stored_in_place_of_the_result(claimlock_client: Claimlock, name: str) -> None:
+def test_store_as_reference(claimlock_client: Claimlock, name: str) -> None:
     people = {7: "Anna"}
 
     def ask() -> outcome.Done[str]:
@@ -74,7 +74,7 @@ def test_a_reference_is_stored_in_place_of_the_result(claimlock_client: Claimloc
     assert stored.response.body == b"7"
 
 
-def test_another_request_with_the_key_is_a_mismatch(claimlock_client: Claimlock, name: str) -> None:
+def test_different_request_mismatches(claimlock_client: Claimlock, name: str) -> None:
     request = Request(name, operation="charge", json={"a": 1, "b": [2]})
     claimlock_client.idempotent(request, lambda _: 1)
     same = replace(request, json=None, json_body='{ "b":[2],\n"a":1 }')
@@ -85,7 +85,7 @@ def test_another_request_with_the_key_is_a_mismatch(claimlock_client: Claimlock,
         assert refused.value.operation == "charge"
 
 
-def test_whoever_comes_meanwhile_is_told_so_or_waits(claimlock_client: Claimlock, name: str) -> None:
+def test_duplicate_fails_or_waits(claimlock_client: Claimlock, name: str) -> None:
     claim = claimed(claimlock_client.begin(Request(name, holder="first")))
     with pytest.raises(InFlight) as refused:
         claimlock_client.idempotent(Request(name), lambda _: 1)
@@ -103,7 +103,7 @@ def test_whoever_comes_meanwhile_is_told_so_or_waits(claimlock_client: Claimlock
     assert [done.value for done in waited] == [1]
 
 
-def test_no_effect_frees_only_the_innermost_claim(claimlock_client: Claimlock, name: str) -> None:
+def test_no_effect_frees_innermost_claim(claimlock_client: Claimlock, name: str) -> None:
     outer, inner = (Request(name + key, on_lease_over=OnLeaseOver.MARK_UNCERTAIN) for key in "oi")
     reused = NoEffect("declined")
 
@@ -119,12 +119,12 @@ def test_no_effect_frees_only_the_innermost_claim(claimlock_client: Claimlock, n
             claimlock_client.idempotent(inner, declined)
 
 
-def test_what_cannot_be_stored_says_what_to_do(claimlock_client: Claimlock, name: str) -> None:
+def test_unstorable_result_error(claimlock_client: Claimlock, name: str) -> None:
     with pytest.raises(TypeError, match="store_as="):
         claimlock_client.idempotent(Request(name), lambda _: object())
 
 
-def test_asynchronous_work_of_a_synchronous_client_says_what_to_do(claimlock_client: Claimlock, name: str) -> None:
+def test_async_work_on_sync_client(claimlock_client: Claimlock, name: str) -> None:
     async def work(_: Claim) -> int:
         return 1
 
@@ -132,13 +132,13 @@ def test_asynchronous_work_of_a_synchronous_client_says_what_to_do(claimlock_cli
         claimlock_client.idempotent(Request(name), work)
 
 
-def test_a_result_that_is_gone_is_told_and_not_done_again(claimlock_client: Claimlock, name: str) -> None:
+def test_gone_result_is_not_rerun(claimlock_client: Claimlock, name: str) -> None:
     claimed(claimlock_client.begin(Request(name))).complete()
     with pytest.raises(ResponseGone):
         claimlock_client.idempotent(Request(name), lambda _: pytest.fail("it was done"))
 
 
-def test_a_lost_claim_is_told_with_the_result(claimlock_service: Service, name: str) -> None:
+def test_lost_claim_error_has_result(claimlock_service: Service, name: str) -> None:
     with Claimlock(claimlock_service.endpoint) as client:
 
         def work(claim: Claim) -> int:
@@ -153,7 +153,7 @@ def test_a_lost_claim_is_told_with_the_result(claimlock_service: Service, name: 
     assert lost.value.response.body == b"5"
 
 
-def test_a_result_that_is_not_stored_is_told_and_not_abandoned(
+def test_unstored_result_keeps_claim(
     claimlock_service: Service, claimlock_client: Claimlock, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with Proxy(claimlock_service.grpc_addr) as proxy, Claimlock(proxy.endpoint) as client:
@@ -177,19 +177,19 @@ def test_a_result_that_is_not_stored_is_told_and_not_abandoned(
         assert told.value.response is not None
         assert told.value.response.body == b"5"
         proxy.pass_on()
-        # It waits for what is given back.
+        # Waits for background releases.
         client.close(timeout=30)
         assert "Complete" in asked
         assert "Abandon" not in asked
         assert isinstance(claimlock_client.begin(Request(name)), outcome.InFlight)
 
 
-def test_only_one_thing_can_say_what_was_asked_for(claimlock_client: Claimlock, name: str) -> None:
+def test_json_and_body_are_exclusive(claimlock_client: Claimlock, name: str) -> None:
     with pytest.raises(ValueError, match=r"json.*body"):
         claimlock_client.begin(Request(name, json=1, body=b"1"))
 
 
-def test_a_key_that_the_service_refuses_names_the_field(claimlock_client: Claimlock) -> None:
+def test_invalid_key_names_field(claimlock_client: Claimlock) -> None:
     with pytest.raises(Invalid) as refused:
         claimlock_client.begin(Request(""))
     assert refused.value.reason == "INVALID_FIELD"
@@ -197,7 +197,7 @@ def test_a_key_that_the_service_refuses_names_the_field(claimlock_client: Claiml
     assert refused.value.nothing_happened
 
 
-def test_a_block_that_settles_nothing_abandons_its_claim(claimlock_client: Claimlock, name: str) -> None:
+def test_unsettled_block_abandons(claimlock_client: Claimlock, name: str) -> None:
     with claimed(claimlock_client.begin(Request(name))):
         pass
     with pytest.raises(NoEffect), claimed(claimlock_client.begin(Request(name))) as claim:
@@ -208,7 +208,7 @@ def test_a_block_that_settles_nothing_abandons_its_claim(claimlock_client: Claim
         claim.complete()
 
 
-def test_tokens_can_be_fixed(claimlock_client: Claimlock, name: str) -> None:
+def test_fixed_tokens(claimlock_client: Claimlock, name: str) -> None:
     with fixed_tokens("token-of-this-test-1") as given:
         claim = claimed(claimlock_client.begin(Request(name)))
         assert claim.token == "token-of-this-test-1"

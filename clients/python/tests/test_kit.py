@@ -23,7 +23,7 @@ from .conftest import eventually, hurried
 from .test_leases import on_the_stream
 
 
-def test_a_service_keeps_what_it_stored_over_a_restart_and_a_crash(name: str) -> None:
+def test_data_survives_restart_and_crash(name: str) -> None:
     with start_claimlock() as service, Claimlock(service.endpoint, call_timeout=20) as client:
         client.idempotent(Request(name), lambda _: 1)
         for end in (service.stop, service.kill):
@@ -41,7 +41,7 @@ def test_a_service_keeps_what_it_stored_over_a_restart_and_a_crash(name: str) ->
     assert not folder.exists()
 
 
-def test_a_service_that_stands_still_goes_on(name: str) -> None:
+def test_server_pause_and_resume(name: str) -> None:
     with start_claimlock() as service, Claimlock(service.endpoint, call_timeout=20) as client:
         client.lock(name).release()
         service.pause()
@@ -51,7 +51,7 @@ def test_a_service_that_stands_still_goes_on(name: str) -> None:
         assert time.monotonic() - began > 0.5
 
 
-def test_settings_of_the_environment_are_not_those_of_the_service(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+def test_server_ignores_environment(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     monkeypatch.setenv("CLAIMLOCK_REDIS_URL", "not a URL")
     with (
         start_claimlock(environ={"CLAIMLOCK_MAX_RESPONSE_BODY": "1KiB"}) as service,
@@ -60,7 +60,7 @@ def test_settings_of_the_environment_are_not_those_of_the_service(monkeypatch: p
         assert isinstance(client.begin(Request(name)), outcome.Claimed)
 
 
-def test_a_program_that_is_not_there_is_told(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_missing_binary(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("CLAIMLOCK_BIN", str(tmp_path / "nothing"))
     with pytest.raises(BinaryMissing, match="nothing"):
         find_binary()
@@ -72,7 +72,7 @@ def test_a_program_that_is_not_there_is_told(monkeypatch: pytest.MonkeyPatch, tm
     assert find_binary() == str(tmp_path / "claimlock")
 
 
-def test_a_program_that_does_not_serve_is_told(tmp_path: Path) -> None:
+def test_server_startup_failure(tmp_path: Path) -> None:
     program = tmp_path / "claimlock"
     program.write_text("#!/bin/sh\necho it is broken >&2\nexit 1\n")
     program.chmod(0o755)
@@ -112,7 +112,7 @@ def connect(proxy: Proxy) -> socket.socket:
 
 
 def hears(connection: socket.socket, within: float = 0.3) -> bytes | None:
-    """What comes, nothing where that is the end, and None where nothing comes."""
+    """Returns the bytes received: empty at EOF, or None on a timeout."""
     connection.settimeout(within)
     try:
         return connection.recv(100)
@@ -122,7 +122,7 @@ def hears(connection: socket.socket, within: float = 0.3) -> bytes | None:
         return b""
 
 
-def test_a_proxy_does_with_bytes_what_it_is_told(echo: str) -> None:
+def test_proxy_modes(echo: str) -> None:
     with Proxy(echo) as proxy, connect(proxy) as connection:
         connection.sendall(b"one")
         assert hears(connection, 10) == b"one"
@@ -140,7 +140,7 @@ def test_a_proxy_does_with_bytes_what_it_is_told(echo: str) -> None:
 
 
 @pytest.mark.parametrize("lose", ["swallow_replies", "black_hole"])
-def test_a_connection_that_lost_bytes_ends_when_they_pass_again(echo: str, lose: str) -> None:
+def test_resume_closes_lossy_connection(echo: str, lose: str) -> None:
     with Proxy(echo) as proxy, connect(proxy) as connection, connect(proxy) as other:
         eventually(lambda: proxy.connections == 2)
         getattr(proxy, lose)()
@@ -153,7 +153,7 @@ def test_a_connection_that_lost_bytes_ends_when_they_pass_again(echo: str, lose:
         assert hears(other, 10) == b"two"
 
 
-def test_a_stranded_connection_hears_nothing_more_and_new_ones_pass(echo: str) -> None:
+def test_strand_spares_new_connections(echo: str) -> None:
     with Proxy(echo) as proxy, connect(proxy) as connection:
         eventually(lambda: proxy.connections == 1)
         proxy.strand()
@@ -167,7 +167,7 @@ def test_a_stranded_connection_hears_nothing_more_and_new_ones_pass(echo: str) -
         assert hears(connection, 10) == b""
 
 
-def test_a_cut_closes_connections_and_refuses_new_ones(echo: str) -> None:
+def test_cut_closes_and_refuses(echo: str) -> None:
     with Proxy(echo) as proxy, connect(proxy) as connection:
         for _ in range(3):
             proxy.cut()
@@ -180,7 +180,7 @@ def test_a_cut_closes_connections_and_refuses_new_ones(echo: str) -> None:
             assert hears(connection, 10) == b"one"
 
 
-def test_fixtures_skip_or_fail_by_name_where_there_is_no_program(pytester: pytest.Pytester) -> None:
+def test_fixtures_without_binary(pytester: pytest.Pytester) -> None:
     pytester.makeconftest('pytest_plugins = ["claimlock.testing.pytest_plugin"]')
     pytester.makepyfile("def test_it(claimlock_client): pass")
     environ = {**os.environ, "CLAIMLOCK_BIN": "/no/such/program"}

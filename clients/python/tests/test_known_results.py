@@ -1,4 +1,4 @@
-"""Work that was done, and whose result was not stored when its caller gave up: it is not done again."""
+"""Finished work is not repeated if its caller is cancelled before the result is stored."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ from .test_processes import run
 
 
 class TimeIsUp(BaseException):
-    """What a job hears at its time limit."""
+    """Raised in a job at its time limit."""
 
 
 @pytest.fixture
 def time_limit() -> Iterator[Callable[[], None]]:
-    """Sets it, to a second from now."""
+    """Sets the time limit to one second from now."""
 
     def tell(*_: object) -> None:
         raise TimeIsUp
 
     before = signal.signal(signal.SIGALRM, tell)
-    # To this thread alone: on another it would wake nobody who waits here.
+    # Signal this thread: delivery to another would not interrupt the wait.
     alarm = threading.Timer(1, signal.pthread_kill, (threading.get_ident(), signal.SIGALRM))
     yield alarm.start
     alarm.cancel()
@@ -45,16 +45,14 @@ def claimed(attempt: outcome.Attempt[Claim]) -> Claim:
 
 
 def replayed(client: Claimlock, name: str) -> Response | None:
-    """What the next try gets, which waits for the last one to end."""
+    """The result of a retry that waits for the previous attempt to end."""
     attempt = client.begin(Request(name, wait=30))
     assert isinstance(attempt, outcome.Replay), "the work would be done again"
     return attempt.response
 
 
 @pytest.mark.parametrize("pipeline", [False, True])
-def test_a_caller_who_gives_up_while_its_result_is_stored_does_not_have_it_done_again(
-    claimlock_proxy: Proxy, claimlock_client: Claimlock, name: str, pipeline: bool
-) -> None:
+def test_cancel_during_complete(claimlock_proxy: Proxy, claimlock_client: Claimlock, name: str, pipeline: bool) -> None:
     async def main() -> None:
         charged = asyncio.Event()
 
@@ -76,9 +74,7 @@ def test_a_caller_who_gives_up_while_its_result_is_stored_does_not_have_it_done_
     asyncio.run(main())
 
 
-def test_a_job_whose_time_is_up_before_its_result_is_stored_is_not_done_again(
-    claimlock_client: Claimlock, name: str
-) -> None:
+def test_time_limit_before_complete(claimlock_client: Claimlock, name: str) -> None:
     def store_as(_: object) -> object:
         raise TimeIsUp
 
@@ -87,7 +83,7 @@ def test_a_job_whose_time_is_up_before_its_result_is_stored_is_not_done_again(
     assert replayed(claimlock_client, name) is None
 
 
-def test_a_job_whose_time_is_up_while_its_result_is_stored_is_not_done_again(
+def test_time_limit_during_complete(
     claimlock_proxy: Proxy, claimlock_client: Claimlock, name: str, time_limit: Callable[[], None]
 ) -> None:
     with Claimlock(claimlock_proxy.endpoint, call_timeout=60) as client:
@@ -105,7 +101,7 @@ def test_a_job_whose_time_is_up_while_its_result_is_stored_is_not_done_again(
         assert response.body == b"1"
 
 
-def test_a_task_of_celery_whose_time_is_up_while_its_result_is_stored_is_not_done_again(
+def test_celery_limit_during_complete(
     claimlock_proxy: Proxy, claimlock_client: Claimlock, name: str, time_limit: Callable[[], None]
 ) -> None:
     pytest.importorskip("celery")
@@ -127,9 +123,7 @@ def test_a_task_of_celery_whose_time_is_up_while_its_result_is_stored_is_not_don
         assert isinstance(attempt, outcome.Replay)
 
 
-def test_a_block_that_ends_by_the_failure_to_store_its_result_does_not_abandon_it(
-    claimlock_proxy: Proxy, claimlock_client: Claimlock, name: str
-) -> None:
+def test_failed_complete_keeps_claim(claimlock_proxy: Proxy, claimlock_client: Claimlock, name: str) -> None:
     with Claimlock(claimlock_proxy.endpoint) as client:
         with pytest.raises(CallFailed), claimed(client.begin(Request(name))) as claim:
             claimlock_proxy.cut()
@@ -139,9 +133,7 @@ def test_a_block_that_ends_by_the_failure_to_store_its_result_does_not_abandon_i
         assert replayed(claimlock_client, name) == Response(201, (), b"receipt")
 
 
-def test_a_block_that_abandons_its_claim_though_its_result_is_known_is_obeyed(
-    claimlock_proxy: Proxy, claimlock_client: Claimlock, name: str
-) -> None:
+def test_explicit_abandon_wins(claimlock_proxy: Proxy, claimlock_client: Claimlock, name: str) -> None:
     with Claimlock(claimlock_proxy.endpoint) as client:
         with claimed(client.begin(Request(name))) as claim:
             claimlock_proxy.cut()
@@ -153,7 +145,7 @@ def test_a_block_that_abandons_its_claim_though_its_result_is_known_is_obeyed(
 
 
 @pytest.mark.parametrize("goes_on", [False, True])
-def test_a_client_that_is_closed_before_a_result_is_stored_does_not_abandon_it(
+def test_close_stores_pending_result(
     claimlock_proxy: Proxy, claimlock_client: Claimlock, name: str, goes_on: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client = Claimlock(claimlock_proxy.endpoint)
@@ -163,7 +155,7 @@ def test_a_client_that_is_closed_before_a_result_is_stored_does_not_abandon_it(
         with pytest.raises(CallFailed):
             claim.complete(Response(201, (), b"receipt"))
         if goes_on:
-            # As the middleware does. When the client is closed the next try is far off.
+            # Retry in the background, as the middleware does. The client closes long before the next attempt.
             monkeypatch.setattr(completion_retry, "_INITIAL_BACKOFF", 60.0)
             complete_later(claim, Response(201, (), b"receipt"), None)
             time.sleep(0.8)
@@ -172,9 +164,7 @@ def test_a_client_that_is_closed_before_a_result_is_stored_does_not_abandon_it(
     assert replayed(claimlock_client, name) == Response(201, (), b"receipt")
 
 
-def test_a_program_that_ends_before_a_result_is_stored_does_not_abandon_it(
-    claimlock_service: Service, claimlock_client: Claimlock, name: str
-) -> None:
+def test_exit_keeps_pending_result(claimlock_service: Service, claimlock_client: Claimlock, name: str) -> None:
     run(
         claimlock_service,
         name,

@@ -1,4 +1,4 @@
-"""What is done ten thousand times leaves nothing behind."""
+"""Repeated operations leak no resources."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def files() -> int:
 
 
 @pytest.mark.stress
-def test_ten_thousand_claims_and_locks_leave_nothing_behind(claimlock_client: Claimlock, name: str) -> None:
+def test_claims_and_locks_do_not_leak(claimlock_client: Claimlock, name: str) -> None:
     client = claimlock_client.as_async()
 
     async def work(_: object) -> int:
@@ -55,7 +55,7 @@ def test_ten_thousand_claims_and_locks_leave_nothing_behind(claimlock_client: Cl
     assert resident() < before[0] + 30 * 1024 * 1024
 
 
-def test_clients_that_are_closed_or_forgotten_leave_nothing_behind(claimlock_client: Claimlock, name: str) -> None:
+def test_clients_do_not_leak(claimlock_client: Claimlock, name: str) -> None:
     endpoint = claimlock_client.settings.endpoint
 
     def use(number: int) -> None:

@@ -1,4 +1,4 @@
-"""Leases that are kept alive over what happens meanwhile, and losses that are told in time."""
+"""Lease renewal under faults, and timely reporting of losses."""
 
 from __future__ import annotations
 
@@ -23,14 +23,12 @@ def client(claimlock_proxy: Proxy) -> Claimlock:
 
 
 def on_the_stream(client: Claimlock) -> None:
-    """Waits until what the client holds has been renewed over its stream."""
+    """Waits until the client's leases have been renewed over its stream."""
     keep_alive = client._core.connection().keep_alive
     eventually(lambda: keep_alive._stream is not None and keep_alive._state.name == "ACTIVE")
 
 
-def test_a_claim_that_another_token_holds_is_lost(
-    claimlock_service: Service, claimlock_client: Claimlock, name: str
-) -> None:
+def test_takeover_loses_claim(claimlock_service: Service, claimlock_client: Claimlock, name: str) -> None:
     with Proxy(claimlock_service.grpc_addr) as proxy, Claimlock(proxy.endpoint) as client:
         claim = claimed(client.begin(Request(name, lease=1.5)))
         proxy.cut()
@@ -42,7 +40,7 @@ def test_a_claim_that_another_token_holds_is_lost(
         other.abandon(Effect.NONE)
 
 
-def test_a_claim_goes_on_after_its_time_if_nobody_took_it(claimlock_proxy: Proxy, client: Claimlock, name: str) -> None:
+def test_expired_claim_resumes(claimlock_proxy: Proxy, client: Claimlock, name: str) -> None:
     claim = claimed(client.begin(Request(name, lease=1.5)))
     claimlock_proxy.cut()
     assert claim.lost.wait(2.5)
@@ -52,8 +50,8 @@ def test_a_claim_goes_on_after_its_time_if_nobody_took_it(claimlock_proxy: Proxy
     claim.complete()
 
 
-def test_a_stream_whose_peer_is_dead_is_opened_anew(claimlock_proxy: Proxy, client: Claimlock, name: str) -> None:
-    """Also where nothing is due for long."""
+def test_dead_stream_is_reopened(claimlock_proxy: Proxy, client: Claimlock, name: str) -> None:
+    """Even if no renewal is due soon."""
     lock = client.lock(name, lease=3600)
     on_the_stream(client)
     keep_alive = client._core.connection().keep_alive
@@ -64,7 +62,7 @@ def test_a_stream_whose_peer_is_dead_is_opened_anew(claimlock_proxy: Proxy, clie
     lock.release()
 
 
-def test_a_lock_that_ends_with_its_connection_passes_on_soon(
+def test_end_on_close_hands_over(
     claimlock_proxy: Proxy, claimlock_client: Claimlock, client: Claimlock, name: str
 ) -> None:
     lock = client.lock(name, lease=60, end_on_close=True)
@@ -75,18 +73,14 @@ def test_a_lock_that_ends_with_its_connection_passes_on_soon(
     claimlock_client.lock(name, wait=2).release()
 
 
-def test_a_released_lock_that_was_to_end_with_its_connection_is_only_released(
-    claimlock_client: Claimlock, client: Claimlock, name: str
-) -> None:
+def test_end_on_close_clean_release(claimlock_client: Claimlock, client: Claimlock, name: str) -> None:
     for _ in range(3):
         with client.lock(name, wait=20, end_on_close=True, lock_delay=60):
             on_the_stream(client)
     claimlock_client.lock(name, wait=20).release()
 
 
-def test_a_stream_ends_when_nothing_is_held_any_more(
-    monkeypatch: pytest.MonkeyPatch, client: Claimlock, name: str
-) -> None:
+def test_idle_stream_closes(monkeypatch: pytest.MonkeyPatch, client: Claimlock, name: str) -> None:
     from claimlock._core import keep_alive
 
     monkeypatch.setattr(keep_alive, "_IDLE_TIMEOUT", 0.1)
@@ -99,7 +93,7 @@ def test_a_stream_ends_when_nothing_is_held_any_more(
 
 
 @pytest.mark.stress
-def test_a_thousand_leases_share_one_stream(claimlock_service: Service, name: str) -> None:
+def test_leases_share_one_stream(claimlock_service: Service, name: str) -> None:
     with Claimlock(claimlock_service.endpoint, call_timeout=30) as client:
 
         async def main() -> None:

@@ -17,7 +17,7 @@ from .conftest import eventually
 from .operator_ import force_release
 
 
-def test_a_lock_that_is_held_is_not_given_to_others(claimlock_client: Claimlock, name: str) -> None:
+def test_mutual_exclusion(claimlock_client: Claimlock, name: str) -> None:
     lock = claimlock_client.try_lock(name, holder="first")
     assert lock is not None
     assert claimlock_client.try_lock(name) is None
@@ -33,14 +33,14 @@ def test_a_lock_that_is_held_is_not_given_to_others(claimlock_client: Claimlock,
     again.release()
 
 
-def test_a_lock_is_waited_for_as_long_as_it_takes(claimlock_client: Claimlock, name: str) -> None:
+def test_unbounded_wait(claimlock_client: Claimlock, name: str) -> None:
     first = claimlock_client.lock(name)
     threading.Timer(1.0, first.release).start()
     with claimlock_client.lock(name) as second:
         assert second.fencing_token > first.fencing_token
 
 
-def test_a_released_lock_can_be_told_so_again_and_a_spent_token_is_lost(claimlock_client: Claimlock, name: str) -> None:
+def test_double_release_and_spent_token(claimlock_client: Claimlock, name: str) -> None:
     lock = claimlock_client.lock(name, token="spent-token-of-a-test")
     assert lock.release() == lock.release() == 0
     with pytest.raises(LeaseLost) as lost:
@@ -48,7 +48,7 @@ def test_a_released_lock_can_be_told_so_again_and_a_spent_token_is_lost(claimloc
     assert lost.value.loss.reason is LossReason.RELEASED
 
 
-def test_a_semaphore_lets_so_many_in(claimlock_client: Claimlock, name: str) -> None:
+def test_semaphore_limit(claimlock_client: Claimlock, name: str) -> None:
     def take() -> object:
         return claimlock_client.try_lock(name, mode=LockMode.SHARED, max_holders=2)
 
@@ -58,20 +58,20 @@ def test_a_semaphore_lets_so_many_in(claimlock_client: Claimlock, name: str) -> 
     assert claimlock_client.try_lock(name) is None
 
 
-def test_a_lock_stays_taken_as_long_as_it_says(claimlock_client: Claimlock, name: str) -> None:
+def test_hold_at_least(claimlock_client: Claimlock, name: str) -> None:
     lock = claimlock_client.lock(name, hold_at_least=30)
     assert 25 < lock.release() <= 30
     assert claimlock_client.try_lock(name) is None
 
 
-def test_a_lock_that_nobody_refers_to_is_released(claimlock_client: Claimlock, name: str) -> None:
+def test_gc_releases_lock(claimlock_client: Claimlock, name: str) -> None:
     lock = claimlock_client.lock(name)
     del lock
     gc.collect()
     claimlock_client.lock(name, wait=10).release()
 
 
-def test_a_lock_that_is_left_stands(claimlock_client: Claimlock, name: str) -> None:
+def test_leave_keeps_lock(claimlock_client: Claimlock, name: str) -> None:
     lock = claimlock_client.lock(name, lease=2)
     lock.leave()
     del lock
@@ -80,9 +80,7 @@ def test_a_lock_that_is_left_stands(claimlock_client: Claimlock, name: str) -> N
     claimlock_client.lock(name, wait=3.5).release()
 
 
-def test_a_closed_client_gives_back_what_it_holds_and_connects_anew(
-    claimlock_service: Service, claimlock_client: Claimlock, name: str
-) -> None:
+def test_close_releases_and_reconnects(claimlock_service: Service, claimlock_client: Claimlock, name: str) -> None:
     client = Claimlock(claimlock_service.endpoint)
     lock = client.lock(name)
     client.close()
@@ -93,38 +91,30 @@ def test_a_closed_client_gives_back_what_it_holds_and_connects_anew(
     client.close()
 
 
-def test_a_block_whose_lock_was_lost_says_so_at_its_end(
-    claimlock_service: Service, claimlock_client: Claimlock, name: str
-) -> None:
+def test_loss_raises_at_block_exit(claimlock_service: Service, claimlock_client: Claimlock, name: str) -> None:
     with pytest.raises(LeaseLost) as lost, claimlock_client.lock(name) as lock:
         lock.raise_if_lost()
         force_release(claimlock_service, name)
-        # Held for a second it is on the stream, over which that is told.
+        # After a second the lease is on the stream, which reports the loss.
         assert lock.lost.wait(3)
         with pytest.raises(LeaseLost):
             lock.raise_if_lost()
     assert lost.value.loss.reason is LossReason.FORCED
 
 
-def test_what_a_block_raises_itself_is_not_hidden_by_a_loss(
-    claimlock_service: Service, claimlock_client: Claimlock, name: str
-) -> None:
+def test_loss_does_not_mask_error(claimlock_service: Service, claimlock_client: Claimlock, name: str) -> None:
     with pytest.raises(ZeroDivisionError), claimlock_client.lock(name):
         force_release(claimlock_service, name)
         1 // 0  # noqa: B018
 
 
-def test_a_loss_that_only_the_release_tells_is_raised(
-    claimlock_service: Service, claimlock_client: Claimlock, name: str
-) -> None:
+def test_loss_found_at_release_raises(claimlock_service: Service, claimlock_client: Claimlock, name: str) -> None:
     with pytest.raises(LeaseLost), claimlock_client.lock(name):
         force_release(claimlock_service, name)
 
 
 @pytest.mark.parametrize("ended_by", ["its block", "its last reference", "the end of its client"])
-def test_a_lock_that_was_lost_keeps_its_delay_for_work_that_still_goes_on(
-    claimlock_proxy: Proxy, claimlock_client: Claimlock, name: str, ended_by: str
-) -> None:
+def test_lost_lock_keeps_delay(claimlock_proxy: Proxy, claimlock_client: Claimlock, name: str, ended_by: str) -> None:
     client = Claimlock(claimlock_proxy.endpoint)
     lock = client.lock(name, lease=1.5, lock_delay=60)
     core = client._core.connection()
@@ -138,21 +128,19 @@ def test_a_lock_that_was_lost_keeps_its_delay_for_work_that_still_goes_on(
         del lock
         gc.collect()
         eventually(lambda: not core.held)
-    # It waits for what is given back.
+    # Waits for background releases.
     client.close(timeout=30)
     assert claimlock_client.try_lock(name) is None
 
 
-def test_a_task_whose_lock_is_lost_is_cancelled_where_it_stands(
-    claimlock_service: Service, async_claimlock_client: AsyncClaimlock, name: str
-) -> None:
+def test_loss_cancels_task(claimlock_service: Service, async_claimlock_client: AsyncClaimlock, name: str) -> None:
     async def main() -> None:
         with pytest.raises(LeaseLost) as lost:
             async with async_claimlock_client.lock(name):
                 await asyncio.to_thread(force_release, claimlock_service, name)
                 await asyncio.sleep(40)
         assert lost.value.loss.reason is LossReason.FORCED
-        # The task goes on, and can be cancelled by others still.
+        # The task continues, and can still be cancelled.
         await asyncio.sleep(0)
         task = asyncio.current_task()
         assert task is not None
@@ -163,9 +151,7 @@ def test_a_task_whose_lock_is_lost_is_cancelled_where_it_stands(
     assert time.monotonic() - began < 4
 
 
-def test_a_task_goes_on_where_it_wants_to_and_is_told_at_the_end(
-    claimlock_service: Service, async_claimlock_client: AsyncClaimlock, name: str
-) -> None:
+def test_cancel_on_loss_disabled(claimlock_service: Service, async_claimlock_client: AsyncClaimlock, name: str) -> None:
     async def main() -> list[str]:
         did = []
         with pytest.raises(LeaseLost):
@@ -180,7 +166,7 @@ def test_a_task_goes_on_where_it_wants_to_and_is_told_at_the_end(
     assert asyncio.run(main()) == ["went on"]
 
 
-def test_a_task_that_others_cancel_is_not_told_of_a_loss(
+def test_external_cancel_is_not_a_loss(
     async_claimlock_client: AsyncClaimlock, claimlock_client: Claimlock, name: str
 ) -> None:
     async def main() -> None:
@@ -201,7 +187,7 @@ def test_a_task_that_others_cancel_is_not_told_of_a_loss(
     claimlock_client.lock(name, wait=20).release()
 
 
-def test_the_asynchronous_twin_does_the_same(async_claimlock_client: AsyncClaimlock, name: str) -> None:
+def test_async_client_parity(async_claimlock_client: AsyncClaimlock, name: str) -> None:
     async def main() -> None:
         client = async_claimlock_client
         inside = 0
@@ -224,7 +210,7 @@ def test_the_asynchronous_twin_does_the_same(async_claimlock_client: AsyncClaiml
     asyncio.run(main())
 
 
-def test_a_client_serves_several_loops(async_claimlock_client: AsyncClaimlock, name: str) -> None:
+def test_client_shared_across_loops(async_claimlock_client: AsyncClaimlock, name: str) -> None:
     async def work() -> int:
         async with async_claimlock_client.lock(name, wait=20) as lock:
             return lock.fencing_token
@@ -239,7 +225,7 @@ def test_a_client_serves_several_loops(async_claimlock_client: AsyncClaimlock, n
     assert len(set(tokens)) == 5
 
 
-def test_a_lock_is_renewed_while_the_loop_is_blocked(
+def test_renewal_with_blocked_loop(
     async_claimlock_client: AsyncClaimlock, claimlock_client: Claimlock, name: str
 ) -> None:
     async def main() -> None:
@@ -251,13 +237,13 @@ def test_a_lock_is_renewed_while_the_loop_is_blocked(
     asyncio.run(main())
 
 
-def test_waiting_for_a_loss_ends_in_time(claimlock_client: Claimlock, name: str) -> None:
+def test_loss_wait_times_out(claimlock_client: Claimlock, name: str) -> None:
     with claimlock_client.lock(name) as lock:
         assert not lock.lost.wait(0.05)
         assert lock.lost.reason is None
 
 
-def test_many_waiters_leave_nothing_behind(claimlock_client: Claimlock, name: str) -> None:
+def test_waiters_do_not_leak(claimlock_client: Claimlock, name: str) -> None:
     with claimlock_client.lock(name):
 
         def give_up() -> None:
@@ -296,7 +282,7 @@ def test_lead_signals_the_end_of_a_term(claimlock_client: Claimlock, name: str) 
     assert claimlock_client.lead(name, lambda *_: 1, stop=cancelled) is None
 
 
-def test_asyncio_shutdown_lets_a_leader_clean_up(claimlock_client: Claimlock, name: str) -> None:
+def test_leader_cleanup_at_shutdown(claimlock_client: Claimlock, name: str) -> None:
     started, cleaned = asyncio.Event(), asyncio.Event()
 
     async def work(_: int) -> None:

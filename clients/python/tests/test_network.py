@@ -1,4 +1,4 @@
-"""Networks and services that fail."""
+"""Network and server failures."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def client(claimlock_proxy: Proxy) -> Claimlock:
     return Claimlock(claimlock_proxy.endpoint, call_timeout=20)
 
 
-def test_a_service_that_is_away_is_told_with_what_to_do(claimlock_proxy: Proxy, name: str) -> None:
+def test_unreachable_server_error(claimlock_proxy: Proxy, name: str) -> None:
     claimlock_proxy.cut()
     with Claimlock(claimlock_proxy.endpoint, call_timeout=1.5) as client:
         began = time.monotonic()
@@ -46,14 +46,14 @@ def test_a_service_that_is_away_is_told_with_what_to_do(claimlock_proxy: Proxy, 
         assert not away.value.nothing_happened
 
 
-def test_what_is_no_grpc_service_is_told_so(claimlock_service: Service, name: str) -> None:
+def test_non_grpc_endpoint_error(claimlock_service: Service, name: str) -> None:
     with Claimlock(f"http://{claimlock_service.http_addr}", call_timeout=1) as client:
         with pytest.raises(ClaimlockError) as told:
             client.begin(Request(name))
     assert claimlock_service.http_addr in str(told.value)
 
 
-def test_waiters_whose_connections_end_at_their_age_keep_their_places(name: str) -> None:
+def test_max_age_keeps_queue_order(name: str) -> None:
     with (
         start_claimlock(flags=["--max-connection-age", "1s"]) as service,
         Claimlock(service.endpoint) as client,
@@ -79,10 +79,10 @@ def test_waiters_whose_connections_end_at_their_age_keep_their_places(name: str)
 
 
 @pytest.mark.parametrize("what", ["Claim", "AcquireLock"])
-def test_a_grant_whose_lease_is_then_refused_to_be_told_is_given_back_and_not_called_nothing(
+def test_failed_lease_refresh_rolls_back(
     claimlock_service: Service, claimlock_client: Claimlock, name: str, what: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As it was long on its way, it is asked what is left of its lease."""
+    """A delayed grant needs a second call to read its remaining lease."""
     monkeypatch.setattr(acquisition, "is_stale", lambda *_: True)
     with Claimlock(claimlock_service.endpoint) as client:
         sender = client._core.connection().sender
@@ -108,10 +108,8 @@ def test_a_grant_whose_lease_is_then_refused_to_be_told_is_given_back_and_not_ca
 
 
 @pytest.mark.stress
-def test_over_a_thousand_calls_that_wait_do_not_hold_up_what_they_wait_for(
-    claimlock_service: Service, name: str
-) -> None:
-    """As many as a service takes on a connection."""
+def test_waiters_do_not_block_holder(claimlock_service: Service, name: str) -> None:
+    """The waiters reach the server's per-connection limit."""
 
     async def main() -> None:
         async with AsyncClaimlock(claimlock_service.endpoint, call_timeout=60) as client:
@@ -120,7 +118,7 @@ def test_over_a_thousand_calls_that_wait_do_not_hold_up_what_they_wait_for(
             assert isinstance(attempt, outcome.Claimed)
             acquire = pb.AcquireLockRequest(resource=name, wait=duration_pb2.Duration(seconds=600))
             waiting = [asyncio.ensure_future(client.acquire_lock(acquire)) for _ in range(1100)]
-            # Each is sent before what follows.
+            # Let every waiter send its request first.
             await asyncio.sleep(0)
             await attempt.claim.complete()
             await held.release()
@@ -131,13 +129,13 @@ def test_over_a_thousand_calls_that_wait_do_not_hold_up_what_they_wait_for(
     asyncio.run(main())
 
 
-def test_a_message_that_no_call_carries_is_refused_here(client: Claimlock, name: str) -> None:
+def test_oversized_message_fails_locally(client: Claimlock, name: str) -> None:
     with pytest.raises(Invalid, match="reference") as refused:
         client.begin(Request(name, body=b"x" * (81 * 1024 * 1024)))
     assert refused.value.reason == "TOO_LARGE"
 
 
-def test_a_large_response_goes_both_ways() -> None:
+def test_large_response_round_trip() -> None:
     with (
         start_claimlock(flags=["--max-response-body", "8MiB", "--store-timeout", "20s"]) as service,
         Claimlock(service.endpoint, call_timeout=30) as client,
@@ -149,8 +147,8 @@ def test_a_large_response_goes_both_ways() -> None:
 
 
 @pytest.mark.stress
-def test_a_service_that_drains_hands_its_callers_on(name: str) -> None:
-    """Calls in flight while a service restarts all end well: none is told of the connection that ended."""
+def test_calls_survive_drain(name: str) -> None:
+    """Calls in flight during a restart all succeed, with no connection error."""
     with start_claimlock() as service, Claimlock(service.endpoint, call_timeout=20) as client:
         stop = threading.Event()
         errors: list[BaseException] = []
@@ -179,7 +177,7 @@ def test_a_service_that_drains_hands_its_callers_on(name: str) -> None:
 
 
 @pytest.mark.stress
-def test_connections_that_grow_old_are_not_noticed(name: str) -> None:
+def test_max_age_is_transparent(name: str) -> None:
     with (
         start_claimlock(flags=["--max-connection-age", "1s"]) as service,
         Claimlock(service.endpoint, call_timeout=10) as client,
@@ -195,7 +193,7 @@ def test_connections_that_grow_old_are_not_noticed(name: str) -> None:
         held.release()
 
 
-def test_a_dead_service_does_not_stop_other_tasks(client: Claimlock, claimlock_proxy: Proxy, name: str) -> None:
+def test_dead_server_blocks_no_task(client: Claimlock, claimlock_proxy: Proxy, name: str) -> None:
     claimlock_proxy.cut()
 
     async def main() -> None:

@@ -20,7 +20,7 @@ from .conftest import eventually
 from .test_processes import run
 
 
-def test_a_short_request_sends_two_messages_and_sets_up_no_renewal(claimlock_client, name, monkeypatch) -> None:
+def test_short_request_sends_two_rpcs(claimlock_client, name, monkeypatch) -> None:
     monkeypatch.setattr(lease, "_FIRST_RENEWAL", 3600)
     connection = claimlock_client._core.connection()
     call, calls, sent = connection.sender.call, [], []
@@ -82,7 +82,7 @@ def polling_threads(monkeypatch: pytest.MonkeyPatch) -> list[threading.Thread]:
     return threads
 
 
-def test_consecutive_calls_share_a_polling_thread_until_close(client, claimlock_proxy, polling_threads, name) -> None:
+def test_calls_share_polling_thread(client, claimlock_proxy, polling_threads, name) -> None:
     for _ in range(5):
         park(client, claimlock_proxy, name)
     assert len(polling_threads) == 5
@@ -91,14 +91,14 @@ def test_consecutive_calls_share_a_polling_thread_until_close(client, claimlock_
     eventually(lambda: not thread.is_alive())
 
 
-def test_an_idle_polling_thread_exits(client, claimlock_proxy, polling_threads, name, monkeypatch) -> None:
+def test_idle_polling_thread_exits(client, claimlock_proxy, polling_threads, name, monkeypatch) -> None:
     monkeypatch.setattr(poller, "_IDLE_TIMEOUT", 0.01)
     park(client, claimlock_proxy, name)
     eventually(lambda: not polling_threads[0].is_alive())
     client.lock(name).release()
 
 
-def test_a_stream_is_polled_before_and_after_other_calls(client, claimlock_proxy, name) -> None:
+def test_stream_polled_around_calls(client, claimlock_proxy, name) -> None:
     park(client, claimlock_proxy, name)
     keep_alive = client._core.connection().keep_alive
     with client.lock(name, lease=6):
@@ -109,7 +109,7 @@ def test_a_stream_is_polled_before_and_after_other_calls(client, claimlock_proxy
         assert keep_alive._number == 1
 
 
-def test_a_fork_unparks_the_parent_and_does_not_park_the_child(claimlock_service, name) -> None:
+def test_fork_unparks_poller(claimlock_service, name) -> None:
     run(
         claimlock_service,
         name,

@@ -1,4 +1,4 @@
-"""Calls over one stream. The conformance suite, which runs in both modes, tells that they are the same calls."""
+"""Pipelined calls. The conformance suite runs in both modes, and checks that they behave like unary calls."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def handled(service: Service) -> dict[str, int]:
         return {method: count for method, count in counted.items() if count}
 
 
-def test_hundreds_of_calls_are_answered_each_over_one_stream_and_those_that_wait_have_another(name: str) -> None:
+def test_waiters_use_separate_stream(name: str) -> None:
     async def main(endpoint: str) -> None:
         async with AsyncClaimlock(endpoint, pipeline=True, call_timeout=60) as client:
             held = await client.lock(name)
@@ -54,13 +54,13 @@ def test_hundreds_of_calls_are_answered_each_over_one_stream_and_those_that_wait
         asyncio.run(main(service.endpoint))
         eventually(lambda: handled(service).get("Pipeline", 0) >= 2)
         assert handled(service)["Pipeline"] == 2
-        # What the lock was kept alive by, where that took so long, goes by itself.
+        # On a slow run the lock is renewed, which does not use the pipeline.
         assert not {"Claim", "AcquireLock", "ReleaseLock"} & handled(service).keys()
 
 
 @contextlib.contextmanager
 def serving(servicer: coordination_pb2_grpc.CoordinationServiceServicer) -> Iterator[str]:
-    """Where it is."""
+    """Runs a stub server and yields its endpoint."""
     server = grpc.server(concurrent.futures.ThreadPoolExecutor(8))
     coordination_pb2_grpc.add_CoordinationServiceServicer_to_server(servicer, server)
     port = server.add_insecure_port("127.0.0.1:0")
@@ -71,9 +71,7 @@ def serving(servicer: coordination_pb2_grpc.CoordinationServiceServicer) -> Iter
         server.stop(0)
 
 
-def test_a_release_gets_through_though_the_streams_of_those_that_wait_are_full(
-    name: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_release_bypasses_full_streams(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pipeline, "_MAX_WAITERS", 2)
     waiting: queue.SimpleQueue[object] = queue.SimpleQueue()
     is_released = threading.Event()
@@ -82,7 +80,7 @@ def test_a_release_gets_through_though_the_streams_of_those_that_wait_are_full(
         def Pipeline(self, requests: Iterator[pb.PipelineRequest], _: object) -> Iterator[pb.PipelineResponse]:
             for request in requests:
                 if request.HasField("acquire_lock"):
-                    # It reads no more until somebody has released it.
+                    # Stop reading until the lock is released.
                     waiting.put(threading.current_thread())
                     is_released.wait(60)
                     yield pb.PipelineResponse(
@@ -107,7 +105,7 @@ def test_a_release_gets_through_though_the_streams_of_those_that_wait_are_full(
         asyncio.run(main(endpoint))
 
 
-def test_a_call_whose_caller_gave_up_before_the_service_took_it_is_never_sent(name: str) -> None:
+def test_cancelled_call_is_not_sent(name: str) -> None:
     calls = 300
     goes_on = threading.Event()
     taken: list[str | None] = []
@@ -135,7 +133,7 @@ def test_a_call_whose_caller_gave_up_before_the_service_took_it_is_never_sent(na
     assert claims < calls / 2
 
 
-def test_with_a_service_that_has_no_such_stream_each_call_goes_by_itself(name: str) -> None:
+def test_unary_fallback_if_unimplemented(name: str) -> None:
     asked = []
 
     class Older(coordination_pb2_grpc.CoordinationServiceServicer):
@@ -161,7 +159,7 @@ def test_with_a_service_that_has_no_such_stream_each_call_goes_by_itself(name: s
 
 
 @pytest.mark.parametrize("refused", ["the call", "the stream", "a quota"])
-def test_a_call_goes_by_itself_where_it_was_refused_for_its_stream(refused: str, name: str) -> None:
+def test_unary_fallback_if_rejected(refused: str, name: str) -> None:
     class Refusing(coordination_pb2_grpc.CoordinationServiceServicer):
         def Pipeline(
             self, requests: Iterator[pb.PipelineRequest], context: grpc.ServicerContext
@@ -188,7 +186,7 @@ def test_a_call_goes_by_itself_where_it_was_refused_for_its_stream(refused: str,
         server.stop(0)
 
 
-def test_a_stream_that_drains_is_not_broken_off_after_its_last_answer_which_could_take_back_a_grant(name: str) -> None:
+def test_draining_stream_not_cancelled(name: str) -> None:
     draining = pb.CallError(code=code_pb2.UNAVAILABLE, reason="DRAINING")
     answers = iter([{"error": draining}, {"claim": pb.ClaimResponse(mismatch=pb.Mismatch())}])
     ends: queue.SimpleQueue[str] = queue.SimpleQueue()
@@ -214,9 +212,7 @@ def test_a_stream_that_drains_is_not_broken_off_after_its_last_answer_which_coul
         server.stop(0)
 
 
-def test_a_stream_that_nobody_uses_is_closed(
-    claimlock_service: Service, name: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_idle_stream_closes(claimlock_service: Service, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pipeline, "_IDLE_TIMEOUT", 0.3)
 
     def streams() -> set[threading.Thread]:
@@ -230,7 +226,7 @@ def test_a_stream_that_nobody_uses_is_closed(
 
     def open_pipeline(*given: Any) -> Any:
         stream = really(*given)
-        # Whoever looks only after the call may come when it is closed already.
+        # Record it now: the stream may be closed by the time the call returns.
         opened.append(streams() - before)
         return stream
 

@@ -1,4 +1,4 @@
-"""Forks of all kinds, and the ends of processes. Each in a process of its own."""
+"""Forks and process exit. Each test runs in a separate process."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def forked(work):
 
 
 def run(service: Service, name: str, program: str, *, timeout: float = 120) -> str:
-    """What it says, and nothing of a defect."""
+    """Runs a program, checks that it reports no error, and returns its output."""
     done = subprocess.run(
         [
             sys.executable,
@@ -73,14 +73,14 @@ def run(service: Service, name: str, program: str, *, timeout: float = 120) -> s
     assert done.returncode == 0, done.stderr
     assert "Traceback" not in done.stderr, done.stderr
     assert "Exception ignored" not in done.stderr, done.stderr
-    # What grpc says where it prepares nothing for a fork: a child may go on for all that, or abort.
+    # grpc logs this if it does not prepare for a fork. The child may then abort.
     assert "skipping fork() handlers" not in done.stderr, done.stderr
     return done.stdout
 
 
 @pytest.mark.parametrize("pipeline", [False, True])
-def test_a_child_and_its_parent_both_go_on_after_a_fork(claimlock_service: Service, name: str, pipeline: bool) -> None:
-    """With a lock that is held, streams that are open, and calls in flight on other threads."""
+def test_parent_and_child_survive_fork(claimlock_service: Service, name: str, pipeline: bool) -> None:
+    """Forks with a held lock, open streams, and calls in flight on other threads."""
     said = run(
         claimlock_service,
         name,
@@ -116,7 +116,7 @@ def test_a_child_and_its_parent_both_go_on_after_a_fork(claimlock_service: Servi
     assert said == "done\n"
 
 
-def test_a_child_holds_nothing_of_its_parent(claimlock_service: Service, name: str) -> None:
+def test_child_inherits_no_grants(claimlock_service: Service, name: str) -> None:
     run(
         claimlock_service,
         name,
@@ -147,7 +147,7 @@ def test_a_child_holds_nothing_of_its_parent(claimlock_service: Service, name: s
     )
 
 
-def test_a_fork_before_the_first_call_is_no_matter(claimlock_service: Service, name: str) -> None:
+def test_fork_before_first_call(claimlock_service: Service, name: str) -> None:
     run(
         claimlock_service,
         name,
@@ -160,9 +160,7 @@ def test_a_fork_before_the_first_call_is_no_matter(claimlock_service: Service, n
 
 
 @pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
-def test_processes_of_multiprocessing_share_a_lock(
-    claimlock_service: Service, name: str, method: str, tmp_path: Path
-) -> None:
+def test_multiprocessing_shares_lock(claimlock_service: Service, name: str, method: str, tmp_path: Path) -> None:
     program = tmp_path / "program.py"
     program.write_text(
         textwrap.dedent(
@@ -178,7 +176,7 @@ def test_processes_of_multiprocessing_share_a_lock(
                     return lock.fencing_token
 
             def leave(number):
-                # What it holds at its end is given back.
+                # Its grants are released at exit.
                 globals()["kept"] = client.lock(f"{name}-{number}")
 
             if __name__ == "__main__":
@@ -206,7 +204,7 @@ def test_processes_of_multiprocessing_share_a_lock(
     assert "Traceback" not in done.stderr, done.stderr
 
 
-def test_an_asynchronous_program_forks_too(claimlock_service: Service, name: str) -> None:
+def test_fork_with_asyncio(claimlock_service: Service, name: str) -> None:
     run(
         claimlock_service,
         name,
@@ -228,9 +226,9 @@ def test_an_asynchronous_program_forks_too(claimlock_service: Service, name: str
 
 
 @pytest.mark.stress
-def test_a_child_is_answered_whatever_its_parent_was_sending(claimlock_service: Service, name: str) -> None:
-    """The thread of grpc that sends is held up where it must not be when a fork begins, as a busy machine does now and
-    then: it has a lock there that grpc needs to pause its other threads."""
+def test_fork_during_send(claimlock_service: Service, name: str) -> None:
+    """Delays grpc's sender thread at a fork, as a busy machine can, while it holds a lock that grpc needs to pause
+    its other threads."""
     run(
         claimlock_service,
         name,
@@ -252,14 +250,14 @@ def test_a_child_is_answered_whatever_its_parent_was_sending(claimlock_service: 
     )
 
 
-def test_children_of_forks_in_quick_succession_do_not_abort(claimlock_service: Service, name: str) -> None:
-    """The next fork begins before a thread that grpc paused for the last one has gone on, and takes long enough for it
-    to do so."""
+def test_rapid_forks(claimlock_service: Service, name: str) -> None:
+    """The next fork starts before a thread that grpc paused for the previous one has resumed, and lasts until it
+    does."""
     run(
         claimlock_service,
         name,
         """
-        # Registered before grpc's, it comes after that.
+        # Registered before grpc's handler, so it runs after it.
         os.register_at_fork(before=lambda: time.sleep(0.05))
         client = Claimlock(endpoint)
         with client.lock(name, lease=10) as lock:
@@ -274,9 +272,9 @@ def test_children_of_forks_in_quick_succession_do_not_abort(claimlock_service: S
 
 
 @pytest.mark.stress
-def test_a_child_does_not_hang_where_a_stream_was_being_read(claimlock_service: Service, name: str) -> None:
-    """Whoever reads wakes a few times a second, with a lock that grpc needs in the child. Here it keeps that for a
-    while."""
+def test_fork_during_stream_read(claimlock_service: Service, name: str) -> None:
+    """The reader wakes a few times a second and takes a lock that grpc needs in the child. Here it holds the lock
+    longer."""
     run(
         claimlock_service,
         name,
@@ -300,13 +298,13 @@ def test_a_child_does_not_hang_where_a_stream_was_being_read(claimlock_service: 
     )
 
 
-def test_those_who_wait_on_connections_of_their_own_go_on_after_a_fork(claimlock_service: Service, name: str) -> None:
+def test_waiter_connections_survive_fork(claimlock_service: Service, name: str) -> None:
     run(
         claimlock_service,
         name,
         """
         from claimlock._core import transport
-        # As if there were thousands.
+        # Simulates thousands of waiters.
         transport._MAX_PRIMARY_WAITERS = transport._MAX_WAITERS = 1
         client = Claimlock(endpoint)
         held = client.lock(name)
@@ -340,8 +338,8 @@ def test_those_who_wait_on_connections_of_their_own_go_on_after_a_fork(claimlock
 
 
 @pytest.mark.stress
-def test_a_fork_does_not_wait_for_a_network_that_takes_nothing(claimlock_service: Service, name: str) -> None:
-    """What the stream did not take is sent again."""
+def test_fork_with_stalled_network(claimlock_service: Service, name: str) -> None:
+    """Messages that the stream did not accept are resent."""
     run(
         claimlock_service,
         name,
@@ -372,7 +370,7 @@ def test_a_fork_does_not_wait_for_a_network_that_takes_nothing(claimlock_service
     )
 
 
-def test_subprocesses_are_no_matter(claimlock_service: Service, name: str) -> None:
+def test_subprocesses_are_safe(claimlock_service: Service, name: str) -> None:
     run(
         claimlock_service,
         name,
@@ -386,8 +384,8 @@ def test_subprocesses_are_no_matter(claimlock_service: Service, name: str) -> No
     )
 
 
-def test_a_subprocess_that_grpc_aborts_takes_no_lock_with_it(claimlock_service: Service, name: str) -> None:
-    """With `preexec_fn` Python closes the files of threads that grpc has just begun in the child, and may abort it."""
+def test_aborted_subprocess_keeps_lock(claimlock_service: Service, name: str) -> None:
+    """With `preexec_fn`, Python closes the files of grpc's new threads in the child, which may abort it."""
     run(
         claimlock_service,
         name,
@@ -404,7 +402,7 @@ def test_a_subprocess_that_grpc_aborts_takes_no_lock_with_it(claimlock_service: 
     )
 
 
-def test_grpc_that_was_imported_first_warns_at_a_fork(claimlock_service: Service, name: str) -> None:
+def test_early_grpc_import_warns_at_fork(claimlock_service: Service, name: str) -> None:
     done = subprocess.run(
         [
             sys.executable,
@@ -421,9 +419,7 @@ def test_grpc_that_was_imported_first_warns_at_a_fork(claimlock_service: Service
 
 
 @pytest.mark.parametrize("how", ["end", "exit", "error", "thread", "asynchronous"])
-def test_a_program_that_ends_while_it_holds_gives_back_and_says_nothing(
-    claimlock_service: Service, claimlock_client: Claimlock, name: str, how: str
-) -> None:
+def test_exit_releases_silently(claimlock_service: Service, claimlock_client: Claimlock, name: str, how: str) -> None:
     program = f"""
         client = Claimlock(endpoint)
         lock = client.lock(name)
@@ -452,7 +448,7 @@ def test_a_program_that_ends_while_it_holds_gives_back_and_says_nothing(
     claimlock_client.lock(name + "-other", wait=1).release()
 
 
-def test_a_program_whose_service_is_away_ends_all_the_same(claimlock_service: Service, name: str) -> None:
+def test_exit_with_server_down(claimlock_service: Service, name: str) -> None:
     began = run(
         claimlock_service,
         name,
@@ -514,9 +510,7 @@ def gunicorn(claimlock_service: Service, name: str, tmp_path: Path) -> Iterator[
 
 
 @pytest.mark.stress
-def test_the_workers_of_gunicorn_preload_go_on_with_what_was_loaded(
-    gunicorn: str, claimlock_service: Service, name: str
-) -> None:
+def test_gunicorn_preload(gunicorn: str, claimlock_service: Service, name: str) -> None:
     """Workers end after twenty requests, so that the parent forks more while it holds a lock."""
     seen = set()
     tokens = []
@@ -527,15 +521,13 @@ def test_the_workers_of_gunicorn_preload_go_on_with_what_was_loaded(
         tokens.append(token)
     assert len(seen) > 3
     assert tokens == sorted(set(tokens))
-    # The parent holds it, and goes on renewing it.
+    # The parent still holds and renews the lock.
     left = lease_left(claimlock_service, name)
     eventually(lambda: lease_left(claimlock_service, name) > left)
 
 
 @pytest.mark.stress
-def test_the_workers_of_celery_go_on_with_what_was_loaded(
-    claimlock_service: Service, name: str, tmp_path: Path
-) -> None:
+def test_celery_prefork(claimlock_service: Service, name: str, tmp_path: Path) -> None:
     """The parent of the pool has used the client, and holds a lock; a worker is replaced after each two tasks."""
     pytest.importorskip("celery")
     (tmp_path / "tasks.py").write_text(
@@ -563,7 +555,7 @@ def test_the_workers_of_celery_go_on_with_what_was_loaded(
     (tmp_path / "queue").mkdir()
     (tmp_path / "control").mkdir()
     environ = {**os.environ, "PYTHONPATH": os.pathsep.join(os.path.abspath(path) for path in sys.path if path)}
-    # Before the worker starts, which can take a message that is half written.
+    # Send before the worker starts, or it could read a half-written message.
     asking = "import tasks\nfor number in range(10): tasks.work.delay(number)\n"
     subprocess.run([sys.executable, "-c", asking], cwd=tmp_path, env=environ, check=True, timeout=60)
     log = tmp_path / "log"
@@ -591,9 +583,9 @@ def test_the_workers_of_celery_go_on_with_what_was_loaded(
         try:
             worker.wait(15)
         except subprocess.TimeoutExpired:
-            # On a busy machine Celery's pool now and then waits for ever for a lock that one of its processes had when
-            # it ended, also where nobody uses Claimlock.
+            # On a busy machine, Celery's pool can deadlock on a lock that one of its processes held when
+            # it exited, even without Claimlock.
             worker.kill()
             worker.wait()
-        # It is shown where the test fails.
+        # pytest shows this if the test fails.
         print(log.read_text())

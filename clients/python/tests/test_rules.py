@@ -1,4 +1,4 @@
-"""The rules of retries and leases, with what is answered here."""
+"""Retry and lease rules, with stubbed responses."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ Renew = Callable[[float], Awaitable[Renewal]]
 
 
 class Waiting(selectors.DefaultSelector):
-    """What a loop waits with. Time passes only here, and at once: nothing comes too late on a machine that is busy."""
+    """A selector with a virtual clock. Time advances only here, so a busy machine cannot delay anything."""
 
     def __init__(self) -> None:
         super().__init__()
-        # Ahead of the real time, at which leases are looked at too.
+        # Ahead of the real clock, which leases also check.
         self.now = time.monotonic() + 3600
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
@@ -58,7 +58,7 @@ def unavailable() -> Unavailable:
 
 
 class Kept:
-    """A lease that is kept alive, whose renewals are answered in turn."""
+    """A lease whose renewals receive scripted responses."""
 
     def __init__(self, renew: Renew, after: OnExpiry = OnExpiry.STOP, lease: float = LEASE) -> None:
         self.loss = LossState()
@@ -97,7 +97,7 @@ async def until(is_so: Callable[[], bool]) -> None:
 
 
 @pytest.mark.parametrize("renew", [away, never])
-def test_a_lock_is_lost_when_its_time_has_passed_unheard_and_not_before(renew: Renew) -> None:
+def test_unrenewed_lock_expires_on_time(renew: Renew) -> None:
     async def main() -> None:
         kept = Kept(renew)
         assert (await kept.lost()).reason is LossReason.NOT_RENEWED
@@ -111,7 +111,7 @@ def test_a_lock_is_lost_when_its_time_has_passed_unheard_and_not_before(renew: R
     run(main())
 
 
-def test_a_claim_whose_time_passed_unheard_goes_on_once_it_is_renewed() -> None:
+def test_expired_claim_resumes() -> None:
     async def main() -> None:
         number = 0
 
@@ -128,7 +128,7 @@ def test_a_claim_whose_time_passed_unheard_goes_on_once_it_is_renewed() -> None:
     run(asyncio.wait_for(main(), 20))
 
 
-def test_a_loss_that_the_service_tells_is_for_good() -> None:
+def test_reported_loss_is_final() -> None:
     async def main() -> None:
         async def renew(_: float) -> Renewal:
             return Loss(LossReason.TAKEN_OVER, "taken over")
@@ -141,7 +141,7 @@ def test_a_loss_that_the_service_tells_is_for_good() -> None:
     run(main())
 
 
-def test_a_defect_in_a_renewal_does_not_hide_a_loss() -> None:
+def test_renewal_bug_does_not_mask_loss() -> None:
     async def main() -> None:
         async def renew(_: float) -> Renewal:
             raise ZeroDivisionError
@@ -151,7 +151,7 @@ def test_a_defect_in_a_renewal_does_not_hide_a_loss() -> None:
     run(main())
 
 
-def test_a_lease_that_is_to_be_renewed_now_is() -> None:
+def test_immediate_renewal() -> None:
     async def main() -> None:
         async def long(_: float) -> Renewal:
             return Renewed(3600)
@@ -168,7 +168,7 @@ def test_a_lease_that_is_to_be_renewed_now_is() -> None:
 
 
 @pytest.mark.parametrize("again", [True, False])
-def test_only_a_renewal_that_was_sent_after_its_stream_broke_keeps_a_lease(again: bool) -> None:
+def test_broken_stream_needs_new_renewal(again: bool) -> None:
     async def main() -> None:
         loop = asyncio.get_running_loop()
         answer = asyncio.Event()
@@ -203,7 +203,7 @@ def test_only_a_renewal_that_was_sent_after_its_stream_broke_keeps_a_lease(again
     run(main())
 
 
-def test_pauses_grow_up_to_a_bound_and_are_never_shorter_than_asked_for() -> None:
+def test_backoff_bounds() -> None:
     pauses = Backoff()
     for repeat in range(40):
         pause = pauses.next(0.5, math.inf, 2.0)
@@ -211,7 +211,7 @@ def test_pauses_grow_up_to_a_bound_and_are_never_shorter_than_asked_for() -> Non
         assert 0.5 <= pause <= 0.5 + min(0.05 * 2**repeat, 2.0)
 
 
-def test_what_is_left_is_halved_at_most_and_too_little_is_none() -> None:
+def test_backoff_respects_deadline() -> None:
     assert Backoff().next(None, 0.01, 2.0) is None
     assert Backoff().next(5, 4, 2.0) is None
     pause = Backoff().next(None, 0.06, 2.0)
@@ -223,7 +223,7 @@ def test_what_is_left_is_halved_at_most_and_too_little_is_none() -> None:
     ("text", "lasted", "outlasts"),
     [("closed", 1, False), ("closed", 7, True), ("failed to connect", 7, False), ("no healthy upstream", 1, True)],
 )
-def test_a_wait_outlasts_an_outage_of_a_proven_endpoint(text: str, lasted: float, outlasts: bool) -> None:
+def test_wait_outlasts_outage(text: str, lasted: float, outlasts: bool) -> None:
     first, later = (failure.failure("UNAVAILABLE", each, failure.Details(), "") for each in (text, "closed"))
     tries = RetryBudget(10, 1000, waits=True, now=0, wait_end=990)
     assert tries.pause(0, lasted, first) is not None
@@ -235,11 +235,11 @@ def test_a_wait_outlasts_an_outage_of_a_proven_endpoint(text: str, lasted: float
 @pytest.mark.parametrize(
     ("timeout", "ends"), [(4.9, [4.9]), (5, [2.5, 5]), (10, [2.5, 5, 10]), (30, [2.5, 5, 10, 20, 30])]
 )
-def test_attempts_grow_and_the_last_gets_the_remaining_time(timeout: float, ends: list[float]) -> None:
+def test_attempt_timeouts_grow(timeout: float, ends: list[float]) -> None:
     assert [attempt_deadline(0, now, timeout, 100) for now in (0, *ends[:-1])] == ends
 
 
-def test_a_large_request_gets_a_longer_attempt() -> None:
+def test_large_request_extends_attempt() -> None:
     assert attempt_deadline(0, 0, 30, 6 * 1024 * 1024) == 12
 
 
@@ -254,17 +254,17 @@ def test_a_large_request_gets_a_longer_attempt() -> None:
         (0, 0, 0),
     ],
 )
-def test_durations_are_seconds_or_timedeltas(duration: float | timedelta, seconds: int, nanos: int) -> None:
+def test_duration_types(duration: float | timedelta, seconds: int, nanos: int) -> None:
     sent = wire.to_wire(duration)
     assert (sent.seconds, sent.nanos) == (seconds, nanos)
 
 
-def test_what_is_no_duration_is_refused() -> None:
+def test_invalid_durations() -> None:
     with pytest.raises(ValueError, match="timedelta"):
         wire.to_wire(math.nan)
 
 
-def test_own_completion_is_no_loss() -> None:
+def test_own_completion_is_not_a_loss() -> None:
     async def renew(_: float) -> Renewal:
         return wire.loss(pb.Lost(completed_by_holder=True))
 

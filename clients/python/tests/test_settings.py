@@ -1,4 +1,4 @@
-"""Settings from code and from the environment, and how the service is reached by them."""
+"""Connection settings from code and from the environment."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from claimlock._core.transport import ChannelConfig
 from .conftest import eventually
 
 
-def test_settings_are_those_of_the_environment_but_for_what_is_given(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_arguments_override_env(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in {
         "ENDPOINT": "http://one.example:1",
         "TENANT": "acme",
@@ -32,9 +32,7 @@ def test_settings_are_those_of_the_environment_but_for_what_is_given(monkeypatch
     assert "secret" not in repr(Claimlock())
 
 
-def test_a_credential_file_in_code_beats_a_credential_of_the_environment(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_credential_file_overrides_env(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("CLAIMLOCK_CREDENTIAL", "of the environment")
     path = tmp_path / "credential"
     path.write_text("of the file\n")
@@ -42,7 +40,7 @@ def test_a_credential_file_in_code_beats_a_credential_of_the_environment(
     assert ChannelConfig(settings).credential.metadata == _bearer("of the file")
 
 
-def test_a_credential_that_is_renewed_in_its_file_goes_with_the_calls_from_then_on(tmp_path: Path) -> None:
+def test_credential_file_rotation(tmp_path: Path) -> None:
     path = tmp_path / "credential"
     path.write_text("first\n")
     credential = ChannelConfig(Settings(credential_file=str(path))).credential
@@ -63,7 +61,7 @@ def test_a_credential_that_is_renewed_in_its_file_goes_with_the_calls_from_then_
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
-def test_a_credential_file_can_have_a_byte_order_mark(tmp_path: Path, encoding: str) -> None:
+def test_credential_file_with_bom(tmp_path: Path, encoding: str) -> None:
     path = tmp_path / "credential"
     path.write_bytes("\ufefftoken\r\n\r\n".encode(encoding))
     assert ChannelConfig(Settings(credential_file=str(path))).credential.metadata == _bearer("token")
@@ -76,7 +74,7 @@ def _bearer(credential: str) -> tuple[tuple[str, str], ...]:
 @pytest.mark.parametrize(
     ("text", "seconds"), [("10", 10), ("0.5", 0.5), ("500ms", 0.5), ("10s", 10), ("1.5m", 90), ("1h", 3600)]
 )
-def test_a_call_timeout_has_a_unit_or_is_in_seconds(text: str, seconds: float) -> None:
+def test_call_timeout_units(text: str, seconds: float) -> None:
     assert Settings.from_env({"CLAIMLOCK_CALL_TIMEOUT": text}).call_timeout == seconds
 
 
@@ -101,12 +99,12 @@ def test_a_call_timeout_has_a_unit_or_is_in_seconds(text: str, seconds: float) -
         {"call_timeout": 0},
     ],
 )
-def test_settings_that_no_connection_can_be_made_from_are_told_at_once(settings: dict[str, Any]) -> None:
+def test_invalid_settings_fail_early(settings: dict[str, Any]) -> None:
     with pytest.raises(BadSettings):
         Claimlock.from_settings(Settings(**settings))
 
 
-def test_a_call_timeout_that_is_none_is_told() -> None:
+def test_invalid_call_timeout() -> None:
     with pytest.raises(BadSettings, match="CLAIMLOCK_CALL_TIMEOUT"):
         Settings.from_env({"CLAIMLOCK_CALL_TIMEOUT": "soon"})
 
@@ -121,9 +119,9 @@ def test_a_call_timeout_that_is_none_is_told() -> None:
         (" http://one:1 , http://two, ", "one:1 two:80"),
     ],
 )
-def test_an_endpoint_is_a_host_and_a_port(endpoint: str, target: str) -> None:
+def test_endpoint_parsing(endpoint: str, target: str) -> None:
     assert " ".join(each.authority for each in ChannelConfig(Settings(endpoint=endpoint)).endpoints) == target
 
 
-def test_a_name_in_an_endpoint_is_nobodys_business() -> None:
+def test_endpoint_userinfo_is_stripped() -> None:
     assert ChannelConfig(Settings(endpoint="http://user:password@host:1")).endpoints[0].url == "http://host:1"

@@ -1,4 +1,4 @@
-"""TLS with the service, also with certificates of clients."""
+"""TLS and mutual TLS."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def endpoint(certificates: Path, request: pytest.FixtureRequest) -> Iterator[tup
         yield f"https://{service.grpc_addr}", is_mutual
 
 
-def test_a_service_is_asked_over_tls(
+def test_call_over_tls(
     certificates: Path, endpoint: tuple[str, bool], monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     url, is_mutual = endpoint
@@ -62,7 +62,7 @@ def test_a_service_is_asked_over_tls(
         monkeypatch.setenv("CLAIMLOCK_CLIENT_KEY_FILE", str(certificates / "client.key"))
     with Claimlock(url) as client:
         assert client.claim(pb.ClaimRequest(key=name)).HasField("claimed")
-        # Over a connection of its own, as where many wait.
+        # Use a separate connection, as with many waiters.
         monkeypatch.setattr(client._core.connection().transport.primary, "capacity", 0)
         waiting = pb.ClaimRequest(key=name, wait=duration_pb2.Duration(nanos=1_000_000))
         assert client.claim(waiting).HasField("in_flight")
@@ -70,7 +70,7 @@ def test_a_service_is_asked_over_tls(
 
 
 @pytest.mark.parametrize("endpoint", ["server alone"], indirect=True)
-def test_a_service_that_nobody_vouches_for_is_told_so(certificates: Path, endpoint: tuple[str, bool]) -> None:
+def test_untrusted_certificate(certificates: Path, endpoint: tuple[str, bool]) -> None:
     url, _ = endpoint
     for ca in (None, str(certificates / "other.pem")):
         with (
@@ -83,7 +83,7 @@ def test_a_service_that_nobody_vouches_for_is_told_so(certificates: Path, endpoi
 @pytest.mark.parametrize(
     ("certificate", "valid", "invalid"), [("named", "localhost", "127.0.0.1"), ("server", "127.0.0.1", "localhost")]
 )
-def test_the_host_in_the_url_is_verified_not_its_address(certificates: Path, certificate, valid, invalid) -> None:
+def test_verifies_hostname_not_address(certificates: Path, certificate, valid, invalid) -> None:
     files = certificates / certificate
     with start_claimlock(flags=["--tls-cert-file", f"{files}.pem", "--tls-key-file", f"{files}.key"]) as service:
         port, ca = service.grpc_addr.rpartition(":")[2], str(certificates / "ca.pem")
@@ -93,7 +93,7 @@ def test_the_host_in_the_url_is_verified_not_its_address(certificates: Path, cer
             client.claim(pb.ClaimRequest(key="k"))
 
 
-def test_a_half_written_pair_is_ignored_until_it_is_complete(certificates: Path, tmp_path: Path) -> None:
+def test_partial_key_pair_is_ignored(certificates: Path, tmp_path: Path) -> None:
     cert, key = (Path(shutil.copy(certificates / name, tmp_path)) for name in ("client.pem", "client.key"))
     files = TlsFiles(Settings(client_cert_file=str(cert), client_key_file=str(key)))
     new_cert, new_key = ((certificates / name).read_text() for name in ("named.pem", "named.key"))
@@ -108,9 +108,7 @@ def test_a_half_written_pair_is_ignored_until_it_is_complete(certificates: Path,
 
 @pytest.mark.parametrize("endpoint", ["both"], indirect=True)
 @pytest.mark.parametrize("length", [0, 100])
-def test_a_client_created_from_a_half_written_key_recovers(
-    certificates: Path, endpoint, tmp_path: Path, length
-) -> None:
+def test_recovers_from_partial_key(certificates: Path, endpoint, tmp_path: Path, length) -> None:
     key, complete = tmp_path / "client.key", (certificates / "client.key").read_text()
     key.write_text(complete[:length])
     files = {"ca_file": str(certificates / "ca.pem"), "client_cert_file": str(certificates / "client.pem")}

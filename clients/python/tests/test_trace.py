@@ -1,4 +1,4 @@
-"""The W3C trace context goes along."""
+"""W3C trace context propagation."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def listening() -> Iterator[tuple[Listening, str]]:
     server.stop(0)
 
 
-def test_a_traceparent_that_is_given_goes_along(listening: tuple[Listening, str]) -> None:
+def test_explicit_traceparent(listening: tuple[Listening, str]) -> None:
     service, endpoint = listening
     with Claimlock(endpoint, traceparent=GIVEN, credential="secret") as client:
         client.claim(pb.ClaimRequest(key="k"))
@@ -47,15 +47,15 @@ def test_a_traceparent_that_is_given_goes_along(listening: tuple[Listening, str]
     assert service.heard[0]["authorization"] == "Bearer secret"
 
 
-def test_without_a_span_nothing_goes_along(listening: tuple[Listening, str]) -> None:
+def test_no_span_no_traceparent(listening: tuple[Listening, str]) -> None:
     service, endpoint = listening
     with Claimlock(endpoint) as client:
         client.claim(pb.ClaimRequest(key="k"))
     assert "traceparent" not in service.heard[0]
 
 
-def test_the_span_of_whoever_calls_goes_along(listening: tuple[Listening, str]) -> None:
-    """That of the thread or task which calls, though the call is made on another thread."""
+def test_caller_span_propagates(listening: tuple[Listening, str]) -> None:
+    """The span is that of the calling thread or task, although another thread sends the call."""
     sdk = pytest.importorskip("opentelemetry.sdk.trace")
     service, endpoint = listening
     tracer = sdk.TracerProvider().get_tracer("test")

@@ -118,7 +118,7 @@ def protect(request: pytest.FixtureRequest, task: Protect, claimlock_client: Cla
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_arguments_are_compared_and_results_keep_their_types(protect: Protect, value: object, other: object) -> None:
+def test_argument_and_result_types(protect: Protect, value: object, other: object) -> None:
     runs = itertools.count()
     echo = protect()(lambda value: [next(runs), value])
     first = echo(value)
@@ -148,7 +148,7 @@ def test_equal_arguments_replay(protect: Protect, value: object, same: object, o
         work(other)
 
 
-def test_an_unsupported_argument_raises_before_the_work(protect: Protect) -> None:
+def test_unsupported_argument_fails_early(protect: Protect) -> None:
     circular: list[object] = []
     circular.append(circular)
     hidden = dataclass(type("Hidden", (), {}))()
@@ -158,7 +158,7 @@ def test_an_unsupported_argument_raises_before_the_work(protect: Protect) -> Non
             protect()(never)(value)
 
 
-def test_a_data_argument_named_cls_is_compared(protect: Protect) -> None:
+def test_argument_named_cls(protect: Protect) -> None:
     book = protect()(lambda cls: 1)
     book("economy")
     with pytest.raises(Mismatch):
@@ -167,7 +167,7 @@ def test_a_data_argument_named_cls_is_compared(protect: Protect) -> None:
 
 @pytest.mark.parametrize("amount", [5, Decimal(5)])
 @pytest.mark.parametrize("key", ["{order}-{currency}", lambda *args, session: args[-3]])
-def test_all_spellings_of_a_call_are_equal(protect: Protect, key: object, amount: object) -> None:
+def test_call_styles_are_equivalent(protect: Protect, key: object, amount: object) -> None:
     runs, unset = itertools.count(), object()
 
     @Celery(set_as_current=False).task(bind=True, shared=False)
@@ -184,24 +184,24 @@ def test_all_spellings_of_a_call_are_equal(protect: Protect, key: object, amount
 @pytest.mark.parametrize(
     "key", [lambda order, amount, currency: order, lambda o, a: o, lambda *a, **_: a[0], lambda *_, **kw: kw["order"]]
 )
-def test_a_task_key_function_works_with_every_spelling(task: Protect, key: object) -> None:
+def test_task_key_with_any_call_style(task: Protect, key: object) -> None:
     runs = itertools.count()
     charge = task(key=key)(lambda order, amount, currency="eur": next(runs))
     assert charge(7, 5) == charge(7, amount=5) == charge(amount=5, order=7) == charge(7, 5, "eur") == 0
 
 
-def test_a_misordered_task_key_function_gets_no_other_spelling(task: Protect) -> None:
+def test_misordered_task_key_function(task: Protect) -> None:
     with pytest.raises(TypeError, match="amount"):
         task(key=lambda order, currency: currency)(lambda order, amount, currency="eur": never())(7, amount=5)
 
 
-def test_key_functions_receive_arguments_by_position(protect: Protect) -> None:
+def test_positional_key_functions(protect: Protect) -> None:
     seen = []
     protect(key=lambda b, a: seen.append((b, a)) or "k")(lambda a, b: 1)(1, 2)
     assert seen == [(1, 2)]
 
 
-def test_a_scope_template_needs_only_one_field(protect: Protect, name: str) -> None:
+def test_scope_template_with_one_field(protect: Protect, name: str) -> None:
     runs = itertools.count()
     work = protect(key=name, scope="{org}:{user}")(lambda org, user: next(runs))
     assert [work(None, user) for user in (1, 2, 1)] == [0, 1, 0]
@@ -224,9 +224,7 @@ def test_bad_template_fails_at_decoration(protect: Protect, text: str) -> None:
 
 
 @pytest.mark.parametrize("nested", [False, True])
-def test_busy_lock_frees_only_unstarted_work(
-    protect: Protect, claimlock_client: Claimlock, name: str, nested: bool
-) -> None:
+def test_busy_lock_frees_unstarted_work(protect: Protect, claimlock_client: Claimlock, name: str, nested: bool) -> None:
     @locked("{resource}", wait=0, client=claimlock_client)
     def work(resource: str) -> Any:
         return resource == name or work(name)
@@ -238,7 +236,7 @@ def test_busy_lock_frees_only_unstarted_work(
         call()
 
 
-def test_variadic_and_many_optional_arguments(protect: Protect) -> None:
+def test_variadic_and_optional_arguments(protect: Protect) -> None:
     runs = itertools.count()
     work = protect(key="{a}")(lambda a, /, b=1, *rest, c=1, d=1, e=1, f=1, g=1, h=1, **more: next(runs))
     assert work(1, x=1, y=2) == work(1, 1, h=1, y=2, x=1) == 0
@@ -248,7 +246,7 @@ def test_variadic_and_many_optional_arguments(protect: Protect) -> None:
             different()
 
 
-def test_the_claim_can_be_any_parameter(claimlock_client: Claimlock, name: str) -> None:
+def test_claim_as_any_parameter(claimlock_client: Claimlock, name: str) -> None:
     work: Any = idempotent(name, claim_as="claim", client=claimlock_client)(lambda claim, n: claim.attempt + n)
     assert work(2) == 3
 
@@ -272,14 +270,14 @@ def test_task_keys_of_0_1_0_replay(
     assert task()(lambda amount: never())(amount) == "old"
 
 
-def test_json_tasks_keep_the_format_of_0_1_0(task: Protect, claimlock_client: Claimlock, name: str) -> None:
+def test_json_tasks_keep_0_1_0_format(task: Protect, claimlock_client: Claimlock, name: str) -> None:
     task()(lambda order, amount, note="": {"b": 1, "a": 2})(7, amount=5)
     replay = claimlock_client.begin(Request("k", scope=name, json={"args": [7], "kwargs": {"amount": 5}}))
     assert isinstance(replay, outcome.Replay)
     assert replay.response == Response(body=b'{"b": 1, "a": 2}')
 
 
-def test_a_key_freed_during_the_legacy_lookup_gets_the_full_fingerprint(
+def test_key_freed_during_legacy_lookup(
     task: Protect, claimlock_client: Claimlock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def mismatch_once(_: Request) -> outcome.Mismatch:
@@ -293,13 +291,13 @@ def test_a_key_freed_during_the_legacy_lookup_gets_the_full_fingerprint(
         charge(Decimal(9999))
 
 
-def test_the_digest_is_stable() -> None:
+def test_digest_is_stable() -> None:
     request = with_digest(Request("k"), {"a": Money(Decimal(10)), "b": {"x", "y"}, 1: date(2025, 1, 1)}, "")
     text = 'dict[["a",Money(dict[["amount",Decimal("1E+1")],["currency",Currency(1)]])],["b",set["x","y"]],'
     assert request.fingerprint == hashlib.sha256(f'{text}[1,date("2025-01-01")]]'.encode()).digest()
 
 
-def test_a_result_of_an_unknown_class_raises(protect: Protect) -> None:
+def test_unknown_result_class_raises(protect: Protect) -> None:
     cls = make_dataclass("Receipt", [])
     cls.__module__ = "shop.receipts"
     work = protect()(lambda: cls())
@@ -310,9 +308,7 @@ def test_a_result_of_an_unknown_class_raises(protect: Protect) -> None:
         work()
 
 
-def test_a_named_tuple_of_an_unknown_class_replays_as_a_tuple(
-    protect: Protect, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unknown_named_tuple_replay(protect: Protect, monkeypatch: pytest.MonkeyPatch) -> None:
     work = protect()(lambda: Point(1))
     work()
     monkeypatch.setattr(Point, "__module__", "moved")
@@ -329,7 +325,7 @@ def test_a_named_tuple_of_an_unknown_class_replays_as_a_tuple(
         lambda: flask.make_response({"error": "declined"}, 402),
     ],
 )
-def test_a_flask_view_keeps_its_status(claimlock_client: Claimlock, name: str, view: Any, decorated: bool) -> None:
+def test_flask_view_keeps_status(claimlock_client: Claimlock, name: str, view: Any, decorated: bool) -> None:
     app = flask.Flask(__name__)
     if decorated:
         app.post("/")(idempotent(name, client=claimlock_client)(view))
@@ -355,7 +351,7 @@ async def async_generator(_: object) -> AsyncIterator[None]:
 @pytest.mark.parametrize("policy", OnLeaseOver)
 @pytest.mark.parametrize("function", [coroutine, generator, async_generator])
 @pytest.mark.parametrize("wrap", [lambda f: f, functools.partial, lambda f: lambda x: f(x)])
-def test_deferred_work_raises_and_leaves_the_key_free(
+def test_deferred_work_frees_key(
     claimlock_client: Claimlock, task: Protect, name: str, policy: OnLeaseOver, function: Any, wrap: Any
 ) -> None:
     client, work, request = claimlock_client, wrap(function), Request("k", scope=name, on_lease_over=policy)
@@ -376,7 +372,7 @@ def test_deferred_work_raises_and_leaves_the_key_free(
     client.lock(name, wait=0).release()
 
 
-def test_work_that_ran_and_returned_a_generator_is_not_repeated(claimlock_client: Claimlock, name: str) -> None:
+def test_generator_result_runs_once(claimlock_client: Claimlock, name: str) -> None:
     def work(claim: object) -> object:
         return generator(claim)
 
@@ -387,7 +383,7 @@ def test_work_that_ran_and_returned_a_generator_is_not_repeated(claimlock_client
             claimlock_client.idempotent(Request(key), never)
 
 
-def test_synchronous_work_on_the_async_client_runs_once(claimlock_client: Claimlock, name: str) -> None:
+def test_sync_work_on_async_client(claimlock_client: Claimlock, name: str) -> None:
     client: Any = claimlock_client.as_async()
     for work in (lambda _: 1, never):
         assert asyncio.run(client.idempotent(Request(name), work)).value == 1
@@ -435,6 +431,6 @@ pytest.raises(TypeError, pay, Order()).match("unsaved Order")
 """
 
 
-def test_django_models_are_compared_by_primary_key(claimlock_client: Claimlock, name: str) -> None:
+def test_django_models_compare_by_pk(claimlock_client: Claimlock, name: str) -> None:
     # Django can be configured only once in a process.
     subprocess.run([sys.executable, "-c", _DJANGO, claimlock_client.settings.endpoint, name], check=True, timeout=120)

@@ -52,7 +52,7 @@ def test_inner_required_applies(protect: Any) -> None:
     assert post(protect(protect(), required=False), None).status_code == 400
 
 
-def test_different_inner_scope_is_misconfigured(protect: Any, caplog: pytest.LogCaptureFixture) -> None:
+def test_conflicting_inner_scope(protect: Any, caplog: pytest.LogCaptureFixture) -> None:
     app = protect(protect(scope=lambda request: 7), on_lease_over="mark_uncertain", stored_statuses=range(600))
     assert post(app).json["type"].endswith("/misconfigured")
     assert "different scopes" in caplog.text
@@ -72,7 +72,7 @@ def test_inner_fail_closed_applies(protect: Any, claimlock_proxy: Proxy) -> None
 
 
 @pytest.mark.parametrize("fault", [Proxy.cut, Proxy.black_hole])
-def test_fail_open_pays_the_timeout_once_per_client(protect: Any, claimlock_proxy: Proxy, fault: Any) -> None:
+def test_fail_open_times_out_once(protect: Any, claimlock_proxy: Proxy, fault: Any) -> None:
     errors: list[Any] = []
     with Claimlock(claimlock_proxy.endpoint, call_timeout=30) as client:
         first, other = (protect(client=client, fail_open=True, on_store_error=errors.append) for _ in range(2))
@@ -88,7 +88,7 @@ def test_fail_open_pays_the_timeout_once_per_client(protect: Any, claimlock_prox
 
 
 @pytest.mark.stress
-def test_first_request_after_an_idle_recovery_is_protected(protect: Any, claimlock_proxy: Proxy) -> None:
+def test_protected_after_idle_recovery(protect: Any, claimlock_proxy: Proxy) -> None:
     with Claimlock(claimlock_proxy.endpoint, call_timeout=0.5) as client:
         app = protect(client=client, fail_open=True)
         claimlock_proxy.cut()
